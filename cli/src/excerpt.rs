@@ -56,9 +56,13 @@ impl Source {
 fn excerpt(line: &str, number: usize, column: usize, width: usize) -> String {
     let skipped = column.saturating_sub(CONTEXT_CHARS);
     // A tab would move the mark, and a terminal obeys other control characters.
-    let shown: String = line.chars().skip(skipped).take(MAX_EXCERPT_CHARS).map(|c| if c.is_control() { ' ' } else { c }).collect();
+    let shown: String =
+        line.chars().skip(skipped).take(MAX_EXCERPT_CHARS).map(|c| if c.is_control() { ' ' } else { c }).collect();
     let (margin, before) = (" ".repeat(number.to_string().len()), " ".repeat(column - skipped));
-    format!("  {number} | {shown}\n  {margin} | {before}{}", "^".repeat(width.clamp(1, MAX_EXCERPT_CHARS - CONTEXT_CHARS)))
+    format!(
+        "  {number} | {shown}\n  {margin} | {before}{}",
+        "^".repeat(width.clamp(1, MAX_EXCERPT_CHARS - CONTEXT_CHARS))
+    )
 }
 
 /// Lines end as on Linux: a shell takes another end for a part of the last word.

@@ -4,14 +4,14 @@
 use std::ops::Range;
 
 use clap::Arg;
-use gpu_agent::agent::item::{Word, words};
+use gpu_agent::job::sweep_item::{Word, words};
 
 use crate::excerpt::Source;
 use crate::exit::Failure;
 use crate::job::definitions;
 use crate::options::{self, Line, ParsedOption, nearest, overrides};
 use crate::script::code;
-use crate::slurm::{self, Translation, SlurmOption};
+use crate::slurm::{self, SlurmOption, Translation};
 
 const ARES: &str = "#ARES";
 const SLURM: &str = "#SBATCH";
@@ -84,7 +84,9 @@ pub fn parse_directives(source: &Source, said: &[String], left_out: &[String]) -
     let mut lacking = Vec::new();
     for (theirs, fate) in theirs {
         match fate {
-            Translation::Same(words) => found.wishes.extend(words.into_iter().map(|word| translated_directive(word, &theirs))),
+            Translation::Same(words) => {
+                found.wishes.extend(words.into_iter().map(|word| translated_directive(word, &theirs)))
+            }
             // A script with #ARES lines was made for Ares, too: what only Slurm has is for Slurm.
             Translation::Lacking(_) if !ours.is_empty() => {
                 found.remarks.push(format!("{}: {} is left out.", source.name, theirs.name));
@@ -172,7 +174,11 @@ fn of_ares(source: &Source, words: &[Word]) -> Result<Vec<Directive>, Failure> {
     }
     let wish = |(nth, one): (usize, &ParsedOption)| {
         let last = said.get(nth + 1).map_or(next, |other| other.at).saturating_sub(1).max(one.at);
-        Directive { option: one.name().to_owned(), words: vec![one.word()], at: words[one.at].at.start..words[last].at.end }
+        Directive {
+            option: one.name().to_owned(),
+            words: vec![one.word()],
+            at: words[one.at].at.start..words[last].at.end,
+        }
     };
     Ok(said.iter().enumerate().map(wish).collect())
 }

@@ -75,7 +75,8 @@ mod tests {
     async fn each_reason_is_told_once_and_an_end_is_no_failure() {
         let targets = |ids: std::ops::Range<u64>| ids.map(|id| Target::Job(JobRef::from_id(id))).collect::<Vec<_>>();
         let refuse = |target: Target| {
-            let reason = if target == Target::Job(JobRef::from_id(3)) { reason::NOT_OWNER } else { reason::ALREADY_ENDED };
+            let reason =
+                if target == Target::Job(JobRef::from_id(3)) { reason::NOT_OWNER } else { reason::ALREADY_ENDED };
             std::future::ready(Err::<(), _>(Failure { reason: reason.name.to_owned(), ..Failure::new(5, "no") }))
         };
         assert_eq!(change(targets(1..3), refuse).await, (Vec::new(), ExitCode::SUCCESS));

@@ -49,13 +49,14 @@ fn loose_link(dir: &Path, error: &str) -> Option<String> {
 
 /// How to take off the attribute that keeps even root from changing a file. `None`: there is none.
 fn unlock(dir: &Path) -> Option<String> {
-    let (path, of) = match find(dir, MAX_DEPTH, &|path: &Path, _: &fs::Metadata| is_locked(path).then(|| path.to_owned())) {
-        Some(path) => (path, format!("-R -a -i {}", dir.display())),
-        None => {
-            let above = dir.ancestors().skip(1).find(|path| is_locked(path))?;
-            (above.to_owned(), format!("-a -i {}", above.display()))
-        }
-    };
+    let (path, of) =
+        match find(dir, MAX_DEPTH, &|path: &Path, _: &fs::Metadata| is_locked(path).then(|| path.to_owned())) {
+            Some(path) => (path, format!("-R -a -i {}", dir.display())),
+            None => {
+                let above = dir.ancestors().skip(1).find(|path| is_locked(path))?;
+                (above.to_owned(), format!("-a -i {}", above.display()))
+            }
+        };
     Some(format!(
         "{0} has an attribute that forbids changes, as hardening scripts set it: lsattr -d {0} shows a or i. Take it off: sudo chattr {of}",
         path.display()

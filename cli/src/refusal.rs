@@ -151,7 +151,8 @@ mod tests {
             time(120_000)
         );
         assert_eq!((message, advice.as_str()), (wanted, OTHER_WINDOW));
-        let (message, advice) = message_and_advice(reason::INVALID_SPEC, "evict_in_ms is 3456000000, the limit is 2678400000");
+        let (message, advice) =
+            message_and_advice(reason::INVALID_SPEC, "evict_in_ms is 3456000000, the limit is 2678400000");
         assert_eq!(
             (message.as_str(), advice.as_str()),
             ("--evict-after is 40 d, the limit is 31 d", "correct --evict-after")

@@ -1,6 +1,6 @@
 //! Finds the files that a shell's script needs before it starts, and the programs that it calls, without running it.
 
-use gpu_agent::shim::command::is_shell_builtin;
+use gpu_agent::job::exec_diagnosis::is_shell_builtin;
 
 /// Shells that take a script after `-c`.
 const SHELLS: [&str; 5] = ["sh", "bash", "dash", "zsh", "ksh"];

@@ -29,7 +29,7 @@ pub mod tres;
 
 use std::ops::Range;
 
-use gpu_agent::agent::item::Word;
+use gpu_agent::job::sweep_item::Word;
 
 use crate::values::{of_slurm, size_mib, spelled_mib};
 
@@ -250,12 +250,18 @@ pub fn translated(options: Vec<SlurmOption>, said: &[String]) -> Vec<(SlurmOptio
         let name = theirs.name.as_str();
         if let Some(device) = name.strip_prefix("--gres=") {
             let is_share = SHARES.contains(&device.split(':').next().unwrap_or_default());
-            return if is_share { Translation::Lacking(NO_SHARES) } else { Translation::Same(vec![format!("--device={device}")]) };
+            return if is_share {
+                Translation::Lacking(NO_SHARES)
+            } else {
+                Translation::Same(vec![format!("--device={device}")])
+            };
         }
         match SAME.iter().find(|(long, ..)| *long == name) {
             Some((.., ours)) => Translation::Same(translate(name, ours, &theirs.value, &asked)),
             None if QUIET.iter().any(|(long, _)| *long == name) => Translation::Same(Vec::new()),
-            None => Translation::Lacking(LACKING.iter().find(|(long, ..)| *long == name).map_or(UNKNOWN, |(.., near)| *near)),
+            None => Translation::Lacking(
+                LACKING.iter().find(|(long, ..)| *long == name).map_or(UNKNOWN, |(.., near)| *near),
+            ),
         }
     };
     let with_fate = |theirs: SlurmOption| {
@@ -414,7 +420,7 @@ fn exported(value: &str) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use gpu_agent::agent::item::words;
+    use gpu_agent::job::sweep_item::words;
 
     use super::*;
 

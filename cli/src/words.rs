@@ -60,7 +60,7 @@ pub fn moment(unix_ms: i64) -> String {
 
 /// `16 h 51 min`, `90 s`.
 pub fn span(ms: i64) -> String {
-    scheduling::reason::span(ms.max(0).unsigned_abs())
+    scheduling::explain::reason::span(ms.max(0).unsigned_abs())
 }
 
 /// A time limit as text, if there is one.

@@ -105,7 +105,7 @@ fn with_part(page: &str, mark: &str, text: &str) -> String {
 
 fn codes() -> String {
     let mut table = "| code | what keeps the job waiting | what to do |\n|---|---|---|\n".to_owned();
-    for (code, meaning, advice) in scheduling::reason::CODES {
+    for (code, meaning, advice) in scheduling::explain::reason::CODES {
         table.push_str(&format!("| {code} | {meaning} | {advice} |\n"));
     }
     table

@@ -48,7 +48,8 @@ fn write_program(path: &Path, text: &str) {
 fn with_pid_ranges() -> Option<Cluster> {
     let mut cluster = Cluster::start();
     start_agent(&mut cluster, r#"exec "$@""#, &["--containers", "off"]);
-    (cluster.json(&["nodes"])[0]["kill"] == "pidns" && gpu_agent::shim::pid_range::is_supported()).then_some(cluster)
+    (cluster.json(&["nodes"])[0]["kill"] == "pidns" && gpu_agent::shim::isolation::pid_range::is_supported())
+        .then_some(cluster)
 }
 
 #[test]

@@ -1,21 +1,21 @@
 //! Judges an exported history of a cluster: does each job have at most one committed result and each GPU at most one
 //! lease, do tokens and attempts grow, are gangs whole? It shares no code with the state machine, so a fault there
-//! can't hide here. `read` parses the file; `model` holds the invariants.
+//! can't hide here. `parse` parses the file; `invariants` holds the invariants.
 //!
 //! A history is JSON lines: first a [`Header`], then the changes of the keyspace in order, as
 //! `ares watch / --prefix -o jsonl` prints them. Without a header it counts as an excerpt whose beginning is unknown.
 
 #![forbid(unsafe_code)]
 
-mod model;
-mod read;
+mod invariants;
+mod parse;
 
 use std::fmt;
 use std::io::BufRead;
 
 use serde::{Deserialize, Serialize};
 
-pub use read::{FORMAT, Header, MAX_LINE_BYTES, ParseError};
+pub use parse::{FORMAT, Header, MAX_LINE_BYTES, ParseError};
 
 /// The verdict on a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,9 +80,9 @@ impl fmt::Display for Counterexample {
 
 /// Reads a history to its end, or to the first counterexample.
 pub fn judge(history: impl BufRead) -> Result<Judgement, ParseError> {
-    let mut lines = read::Lines::new(history);
+    let mut lines = parse::Lines::new(history);
     let header = lines.header()?;
-    let mut model = model::Model::new(header);
+    let mut model = invariants::Model::new(header);
     while let Some(revision) = lines.next_revision()? {
         if let Err(counterexample) = model.take(&revision) {
             return Ok(Judgement::Broken(*counterexample));

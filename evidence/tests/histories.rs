@@ -131,8 +131,11 @@ fn a_history_that_holds_is_counted() {
 
 #[test]
 fn two_results_of_a_job_are_told_with_their_tokens_and_revisions() {
-    let twice =
-        HistoryBuilder::new().job(1, 1, 1).grant(1, 7, 1, ONE).ended(1, 7, 1).revision(&[("/results/1", result(1, 7, 1))]);
+    let twice = HistoryBuilder::new()
+        .job(1, 1, 1)
+        .grant(1, 7, 1, ONE)
+        .ended(1, 7, 1)
+        .revision(&[("/results/1", result(1, 7, 1))]);
     let story = twice.broken();
     assert_eq!(story.invariant, "result_once");
     let told = story.to_string();

@@ -9,12 +9,12 @@ pub mod checkpoint_log;
 pub mod clock;
 pub mod discovery;
 pub mod fenced_files;
-pub mod huge_pages;
-mod kernel_text;
-mod lock;
+pub mod ipc;
+pub mod job;
+pub mod preflight;
 pub mod shim;
+pub mod sys;
 #[cfg(test)]
 mod testing;
-pub mod user_rights;
 
 pub use agent::{Error, ExitReason, Options, run};

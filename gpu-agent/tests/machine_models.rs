@@ -4,12 +4,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use gpu_agent::discovery::machine::PcieClass;
-use gpu_agent::discovery::sim::{Brake, Verb, VerbError};
-use gpu_agent::discovery::vitals::Vitals;
+use gpu_agent::discovery::sim::{Brake, Verb, VerbError, control, models};
+use gpu_agent::discovery::telemetry::Vitals;
 use gpu_agent::discovery::xid::Action;
-use gpu_agent::discovery::{
-    BackendError, Fault, GpuBackend, Model, ModelError, Selection, SimBackend, control, models, open, survey,
-};
+use gpu_agent::discovery::{BackendError, Fault, GpuBackend, Model, ModelError, Selection, SimBackend, open, survey};
 use serde_json::Value;
 
 fn sim(model: &str) -> SimBackend {

@@ -30,7 +30,7 @@ struct Cli {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let cli = Cli::parse();
-    gpu_agent::shim::descriptors::raise();
+    gpu_agent::sys::descriptors::raise();
     let spread = Duration::try_from_secs_f64(cli.agents as f64 / cli.rate)?;
     let fleet = Fleet::start(&cli.server, &Identity::new(&cli.cluster, &cli.join_token)?, cli.agents, spread);
     while writeln!(std::io::stdout(), "{}", serde_json::to_string(&fleet.census())?).is_ok() {

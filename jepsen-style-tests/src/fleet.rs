@@ -6,11 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use gpu_agent::agent::core::{Action, Core, Event, Launch, AttemptListing};
-use gpu_agent::agent::part::RankState;
-use gpu_agent::agent::session::{RPC_TIMEOUTS, Session, SessionEvent, LogThrottle, for_registration, for_report};
+use gpu_agent::agent::cluster::session::{
+    LogThrottle, RPC_TIMEOUTS, Session, SessionEvent, for_registration, for_report,
+};
+use gpu_agent::agent::core::part::RankState;
+use gpu_agent::agent::core::{Action, AttemptListing, Core, Event, Launch};
 use gpu_agent::clock::boot_ms;
-use gpu_agent::shim::record::{Cause, Exit, Outcome, ResourceUsage};
+use gpu_agent::ipc::record::{Cause, Exit, Outcome, ResourceUsage};
 use proto::{Client, Identity, reason, v1};
 use serde::Serialize;
 use tokio::sync::mpsc;

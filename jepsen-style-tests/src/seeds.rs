@@ -1,5 +1,4 @@
-//! What both tiers of the simulation share to run many seeds: how threads get them, the hash of them all, the spread of a figure over
-//! them, and what they must have reached together to prove anything.
+//! Runs many simulation seeds in parallel, and aggregates their hashes, statistics and coverage.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use jepsen_style_tests::cluster::process::ares;
 use jepsen_style_tests::cluster::{Cluster, WAIT_TIMEOUT, block_on};
-use jepsen_style_tests::load::Load;
-use jepsen_style_tests::process::ares;
+use jepsen_style_tests::workloads::submissions::Load;
 use proto::v1;
 
 #[test]
@@ -41,8 +41,8 @@ fn a_watch_goes_on_over_killed_leaders_without_a_gap_or_a_repeat() {
             };
             text.lines().filter_map(event).collect::<Vec<_>>()
         };
-        let arrived =
-            cluster.try_until("the last job is seen", WAIT_TIMEOUT, async |_| seen().iter().any(|(job, _)| *job == last));
+        let arrived = cluster
+            .try_until("the last job is seen", WAIT_TIMEOUT, async |_| seen().iter().any(|(job, _)| *job == last));
         let arrived = arrived.await;
         watch.kill().expect("killed");
         watch.wait().expect("ended");

@@ -5,10 +5,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use jepsen_style_tests::checks::{self, Digests};
-use jepsen_style_tests::cluster::{Cluster, WAIT_TIMEOUT, Setup, block_on};
-use jepsen_style_tests::disk::Disk;
-use jepsen_style_tests::load::Load;
+use jepsen_style_tests::checkers::replica_checks::{self, Digests};
+use jepsen_style_tests::cluster::disk::Disk;
+use jepsen_style_tests::cluster::{Cluster, Setup, WAIT_TIMEOUT, block_on};
+use jepsen_style_tests::workloads::submissions::Load;
 use proto::{Patience, v1};
 
 /// Largest file below a directory.
@@ -49,7 +49,7 @@ fn a_flipped_byte_in_the_log_stops_that_replica_with_file_and_offset_and_the_oth
         assert_eq!(fs::read(&segment).expect("read")[end / 2], bytes[end / 2] ^ 0x10, "the files are as they were");
         load.more(50, WAIT_TIMEOUT).await.expect("the others go on");
         let acks = load.finish().await;
-        checks::nothing_lost(&cluster, &acks).await.expect("nothing is lost");
+        replica_checks::nothing_lost(&cluster, &acks).await.expect("nothing is lost");
     });
 }
 
@@ -71,8 +71,8 @@ fn a_damaged_image_is_moved_aside_and_built_again() {
 
         cluster.restart_replica(0);
         cluster.wait_for_leader().await;
-        checks::nothing_lost(&cluster, &acks).await.expect("nothing is lost");
-        checks::request_once(&cluster.client(), &acks[..20]).await.expect("the request ids are known");
+        replica_checks::nothing_lost(&cluster, &acks).await.expect("nothing is lost");
+        replica_checks::request_once(&cluster.client(), &acks[..20]).await.expect("the request ids are known");
         let names = fs::read_dir(&dir).expect("listed").flatten().map(|entry| entry.file_name());
         let names: Vec<String> = names.map(|name| name.to_string_lossy().into_owned()).collect();
         let aside = names.iter().any(|name| name.starts_with("image") && name != "image");
@@ -82,7 +82,7 @@ fn a_damaged_image_is_moved_aside_and_built_again() {
         assert_eq!(cluster.stop_replica(0).expect("it ends"), 0);
         cluster.restart_replica(0);
         cluster.wait_for_leader().await;
-        checks::nothing_lost(&cluster, &acks).await.expect("nothing is lost");
+        replica_checks::nothing_lost(&cluster, &acks).await.expect("nothing is lost");
     });
 }
 
@@ -139,7 +139,7 @@ fn a_full_disk_acknowledges_nothing_hands_over_and_resumes_when_there_is_space()
                 cluster.status(leader).await.is_ok_and(|status| !status.disk_full)
             })
             .await;
-        checks::nothing_lost(&cluster, &acks).await.expect("nothing is lost");
-        checks::replicas_equal(&cluster, &mut Digests::default()).await.expect("the replicas are equal");
+        replica_checks::nothing_lost(&cluster, &acks).await.expect("nothing is lost");
+        replica_checks::replicas_equal(&cluster, &mut Digests::default()).await.expect("the replicas are equal");
     });
 }

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use jepsen_style_tests::cluster::disk::{Disk, own_mounts};
 use jepsen_style_tests::cluster::{Cluster, WAIT_TIMEOUT, block_on};
-use jepsen_style_tests::disk::{Disk, own_mounts};
 use proto::v1;
 use rustix::process::Signal;
 

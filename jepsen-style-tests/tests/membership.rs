@@ -2,11 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use jepsen_style_tests::checks::{self, Digests};
-use jepsen_style_tests::cluster::{Cluster, WAIT_TIMEOUT, Setup, USER, block_on, shell_job};
-use jepsen_style_tests::load::Load;
-use jepsen_style_tests::network::{Link, Network};
-use jepsen_style_tests::process;
+use jepsen_style_tests::checkers::replica_checks::{self, Digests};
+use jepsen_style_tests::cluster::network::{Link, Network};
+use jepsen_style_tests::cluster::{Cluster, Setup, USER, WAIT_TIMEOUT, block_on, process, shell_job};
+use jepsen_style_tests::workloads::submissions::Load;
 use proto::v1;
 use rand::distr::{Alphanumeric, SampleString};
 
@@ -44,8 +43,8 @@ fn a_replica_behind_a_purged_log_catches_up_by_snapshot() {
                 back.snapshot_index > had && back.applied_index == leads.applied_index
             })
             .await;
-        checks::nothing_lost(&cluster, &acks).await.expect("nothing is lost");
-        checks::replicas_equal(&cluster, &mut Digests::default()).await.expect("the replicas are equal");
+        replica_checks::nothing_lost(&cluster, &acks).await.expect("nothing is lost");
+        replica_checks::replicas_equal(&cluster, &mut Digests::default()).await.expect("the replicas are equal");
     });
 }
 
@@ -72,7 +71,7 @@ fn a_removal_that_would_lose_the_quorum_is_refused_and_another_is_made() {
             .await;
         let load = Load::start(&cluster.client(), 2);
         load.more(10, WAIT_TIMEOUT).await.expect("two go on");
-        checks::nothing_lost(&cluster, &load.finish().await).await.expect("nothing is lost");
+        replica_checks::nothing_lost(&cluster, &load.finish().await).await.expect("nothing is lost");
 
         let (code, _, error) = cluster.ares(&["cluster", "remove", "12345"]);
         assert!(code != 0 && error.contains("12345"), "{error}");
@@ -121,7 +120,7 @@ fn a_group_is_founded_once_and_another_groups_directory_is_refused() {
 
         cluster.restart_replica(0);
         cluster.wait_for_leader().await;
-        checks::nothing_lost(&cluster, &acks).await.expect("the refusals changed nothing");
+        replica_checks::nothing_lost(&cluster, &acks).await.expect("the refusals changed nothing");
     });
 }
 

@@ -2,17 +2,17 @@
 
 use std::time::{Duration, Instant};
 
-use jepsen_style_tests::checks::{self, Digests};
+use jepsen_style_tests::checkers::replica_checks::{self, Digests};
 use jepsen_style_tests::cluster::{Cluster, WAIT_TIMEOUT, block_on};
-use jepsen_style_tests::load::{Ack, Load};
+use jepsen_style_tests::workloads::submissions::{Ack, Load};
 use proto::v1;
 
 /// Between two progress looks of a load, on a busy machine.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn nothing_lost_and_equal(cluster: &Cluster, acks: &[Ack]) {
-    checks::nothing_lost(cluster, acks).await.expect("nothing is lost");
-    checks::replicas_equal(cluster, &mut Digests::default()).await.expect("the replicas are equal");
+    replica_checks::nothing_lost(cluster, acks).await.expect("nothing is lost");
+    replica_checks::replicas_equal(cluster, &mut Digests::default()).await.expect("the replicas are equal");
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn all_replicas_are_killed_at_once_under_load_and_resume_by_themselves() {
         }
         let acks = load.finish().await;
         nothing_lost_and_equal(&cluster, &acks).await;
-        checks::request_once(&cluster.client(), &acks).await.expect("the request ids are known");
+        replica_checks::request_once(&cluster.client(), &acks).await.expect("the request ids are known");
     });
 }
 

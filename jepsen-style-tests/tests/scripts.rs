@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use jepsen_style_tests::process::ares;
+use jepsen_style_tests::cluster::process::ares;
 
 struct Scripts {
     dir: tempfile::TempDir,

@@ -5,9 +5,9 @@ use std::process::Command;
 
 use jepsen_style_tests::shrink;
 use jepsen_style_tests::sim;
+use jepsen_style_tests::sim::coverage::{KEY_REFUSED, NAME_FREED, NAME_KEPT, ROLE_GAINED, ROLE_LOST, ROTATED};
 use jepsen_style_tests::sim::setup::Setup;
 use jepsen_style_tests::sim::shrink::Corpus;
-use jepsen_style_tests::sim::sometimes::{KEY_REFUSED, NAME_FREED, NAME_KEPT, ROLE_GAINED, ROLE_LOST, ROTATED};
 
 const SEEDS: [u64; 2] = [1, 17];
 

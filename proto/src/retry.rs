@@ -223,7 +223,8 @@ impl Retry {
         }
         self.asked.clear();
         let ms = self.wait_ms.min(self.deadline_ms - now_ms);
-        self.wait_ms = (self.wait_ms * 2).min(if now_ms < LONG_CALL_THRESHOLD_MS { MAX_BACKOFF_MS } else { LONG_CALL_BACKOFF_MS });
+        self.wait_ms =
+            (self.wait_ms * 2).min(if now_ms < LONG_CALL_THRESHOLD_MS { MAX_BACKOFF_MS } else { LONG_CALL_BACKOFF_MS });
         Action::Wait { ms }
     }
 }

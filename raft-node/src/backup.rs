@@ -16,21 +16,23 @@ use statemachine::storage::{self, RestoreOptions, Snapshot, StorageError};
 use statemachine::{Rejection, RequestId, State, Token};
 use tonic::{Status, Streaming};
 
-use crate::clocks::wall_ms;
-use crate::identity::{ClusterId, DataDir, Identity, IdentityError, LOG_DIR, Stage};
+use crate::auth::ca_key;
+use crate::data_dir::identity::{ClusterId, DataDir, Identity, IdentityError, LOG_DIR, Stage};
 use crate::log::{Done, EntryId, Log, LogError, Options, Vote};
-use crate::raft::mark::MarkedState;
-use crate::raft::{parts, service, wire};
+use crate::raft::snapshot::transfer;
+use crate::raft::state::verification_mark::MarkedState;
+use crate::raft::transport::{service, wire};
 use crate::replica::{Peer, Replica};
-use crate::{keys, server};
+use crate::server;
+use crate::wall_clock::wall_ms;
 
-pub use crate::keys::is_awaited as awaits_key;
+pub use crate::auth::ca_key::is_awaited as awaits_key;
 
 /// 2026-01-01 in Unix ms. Generations count minutes from here.
 const EPOCH_MS: i64 = 1_767_225_600_000;
 
 impl Replica {
-    /// This replica's state at a mark; see [`Mark::of`](crate::raft::mark::Mark::of).
+    /// This replica's state at a mark; see [`Mark::of`](crate::raft::state::verification_mark::Mark::of).
     pub(crate) async fn marked(&self, request: RequestId, within: Duration) -> Option<Arc<MarkedState>> {
         self.shared().mark.wait_for_state(request, within).await
     }
@@ -41,7 +43,7 @@ impl Replica {
         at_least: u64,
     ) -> Result<impl Stream<Item = v1::SnapshotPart> + Send + 'static, Status> {
         let ca = self.tls().map(|tls| tls.ca().to_string()).unwrap_or_default();
-        let parts = parts::file_parts(service::snapshot_of(self.raft(), self.shared(), at_least).await?);
+        let parts = transfer::file_parts(service::snapshot_of(self.raft(), self.shared(), at_least).await?);
         Ok(parts.map(move |part| v1::SnapshotPart { ca: ca.clone(), ..part }))
     }
 }
@@ -90,12 +92,12 @@ pub async fn receive(
     let aside = PathBuf::from(aside);
     let mut ca = None;
     let parts = parts.inspect_ok(|part| ca = part.ca.parse().ok());
-    let received = parts::receive_files(&aside, parts).await.map_err(BackupError::Broken);
+    let received = transfer::receive_files(&aside, parts).await.map_err(BackupError::Broken);
     let moved = received.and_then(|files| {
         // The copy holds the jobs' environments.
         close_to_others(files.dir())?;
         server::keep_old_token(files.dir(), join_token)?;
-        keys::note_copied(files.dir(), ca).map_err(io_error("note the CA in", path))?;
+        ca_key::note_copied(files.dir(), ca).map_err(io_error("note the CA in", path))?;
         std::fs::rename(files.dir(), path).map_err(io_error("rename to", path))?;
         let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         std::fs::File::open(parent).and_then(|dir| dir.sync_all()).map_err(io_error("sync", parent))?;
@@ -235,8 +237,9 @@ pub fn restore(wanted: &Restore) -> Result<Restored, BackupError> {
     server::note_addresses(wanted.dir, &wanted.peer, &peer)?;
     let keeps_token = server::hand_down_token(wanted.backup, wanted.dir)?;
     if state.is_secure() {
-        keys::await_old(wanted.dir).map_err(io_error("create", &wanted.dir.join(keys::FILE)))?;
-        keys::note_copied(wanted.dir, keys::copied(wanted.backup)).map_err(io_error("note the CA in", wanted.dir))?;
+        ca_key::await_old(wanted.dir).map_err(io_error("create", &wanted.dir.join(ca_key::FILE)))?;
+        ca_key::note_copied(wanted.dir, ca_key::copied(wanted.backup))
+            .map_err(io_error("note the CA in", wanted.dir))?;
     }
     home.close_to_others();
     home.write(&identity)?;

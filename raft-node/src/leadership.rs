@@ -9,7 +9,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
 
 use crate::raft::Raft;
-use crate::raft::machine::Shared;
+use crate::raft::state::machine::Shared;
 use crate::raft::types::LeaderId;
 
 /// One replica's leadership in one term.

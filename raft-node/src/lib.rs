@@ -1,9 +1,10 @@
 //! One replica of the scheduler. A few replicas form a Raft group; each has the whole state of the cluster in memory.
 //!
 //! - Every change is a command: `proposer` puts it into the replicated log (`log`; openraft is behind `raft`), and each
-//!   replica applies it with the `statemachine` crate. Reads use the local state behind a quorum check (`read`).
+//!   replica applies it with the `statemachine` crate. Reads use the local state behind a quorum check
+//!   (`linearizable_read`).
 //! - The leader alone runs the loops in `leader`: planning, the agents' heartbeats, and the end of silent leases.
-//! - `api` serves clients and agents. `server` runs a replica as a process, `start` makes one by its `options`,
+//! - `api` serves clients and agents. `server` runs a replica as a process, `bootstrap` makes one by its `options`,
 //!   `assemble` and `recovery` build it from its directory, and `replica` is the handle that the other modules use.
 
 // A test of full disks enters a mount namespace.
@@ -13,47 +14,33 @@
 #[cfg(all(feature = "simulated", not(debug_assertions)))]
 compile_error!("simulated sockets and disks are for builds with debug assertions: no release build may hold them");
 
-mod address;
 pub mod api;
-mod assemble;
-mod auth;
+pub mod auth;
 pub mod backup;
-mod clocks;
-mod hard_links;
-pub mod identity;
-mod keys;
+pub mod data_dir;
+pub mod feature_level;
 pub mod leader;
 pub mod leadership;
-pub mod level;
+pub mod linearizable_read;
 pub mod log;
-mod machines;
-pub mod members;
-mod open_dir;
-mod options;
-mod passes;
-mod peers;
-pub mod people;
-mod place;
+pub mod membership;
 pub mod proposer;
+pub mod quorum_loss;
 pub mod raft;
-pub mod read;
-mod recovery;
-mod renewal;
 pub mod replica;
 mod runtime;
 pub mod server;
 #[cfg(feature = "simulated")]
 pub mod simulated;
-mod small_files;
 #[cfg(not(feature = "simulated"))]
 mod sockets;
-mod start;
-pub mod survivor;
-pub use address::is_elsewhere;
+mod startup;
+mod wall_clock;
 pub use api::requests::is_node_name;
-pub use place::does_not_last;
+pub use data_dir::copy_detection::does_not_last;
+pub use server::address_monitor::is_elsewhere;
 #[cfg(feature = "simulated")]
 use simulated::sockets;
 pub use statemachine::REMOVED;
 pub use statemachine::apply::{are_valid_labels, check_checkpoint_path};
-pub use statemachine::fit::is_unfit;
+pub use statemachine::nodes::fit::is_unfit;

@@ -21,13 +21,13 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 pub use self::preview::Preview;
 use self::preview::{Reader, may_start_a_job};
-use self::window::{WindowSlot, Window};
-use crate::clocks::PeerClocks;
+use self::window::{Window, WindowSlot};
 use crate::leadership::Leadership;
 use crate::raft::Raft;
-use crate::raft::machine::Applied;
-use crate::raft::made::SubmittedJob;
+use crate::raft::state::machine::Applied;
+use crate::raft::state::submitted_jobs::SubmittedJob;
 use crate::raft::types::{ApplyReply, Payload, Peer, TypeConfig};
+use crate::wall_clock::PeerClocks;
 
 /// Most commands in one entry.
 pub const MAX_ENTRY_COMMANDS: usize = 1_000;

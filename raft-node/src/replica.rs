@@ -10,26 +10,26 @@ use tokio::runtime::Runtime;
 use tokio::sync::{oneshot, watch};
 use trust::{Authority, Certificate, Tls};
 
-use crate::clocks;
-use crate::identity::{ClusterId, DataDir, Identity};
-use crate::keys::Keys;
+use crate::auth::ca_key::Keys;
+use crate::auth::key_rotation::KeyRotation;
+use crate::data_dir::identity::{ClusterId, DataDir, Identity};
 use crate::leadership::Leadership;
+use crate::linearizable_read::{ReadError, Reads};
 use crate::log::Log;
 use crate::proposer::{self, ProposeError, Proposer};
 use crate::raft::Raft;
-use crate::raft::acquaintance::PeerDiscovery;
-use crate::raft::image::Writer;
-use crate::raft::machine::Shared;
-use crate::raft::mend::{RepairError, HistoryRepairer};
-use crate::raft::pool::Pool;
-use crate::raft::upkeep::MembershipChanges;
-use crate::read::{ReadError, Reads};
-use crate::renewal::KeyRotation;
+use crate::raft::maintenance::MembershipChanges;
+use crate::raft::state::history_repair::{HistoryRepairer, RepairError};
+use crate::raft::state::image_writer::Writer;
+use crate::raft::state::machine::Shared;
+use crate::raft::transport::peer_discovery::PeerDiscovery;
+use crate::raft::transport::pool::Pool;
 use crate::runtime::on_own_thread;
+use crate::wall_clock;
 
-pub use crate::options::{Mode, Options, StartError};
-pub use crate::raft::machine::{Applied, Digest};
+pub use crate::raft::state::machine::{Applied, Digest};
 pub use crate::raft::types::Peer;
+pub use crate::startup::options::{Mode, Options, StartError};
 
 /// How long a stopping leader lets commands under way finish.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -131,7 +131,7 @@ impl Replica {
     pub(crate) fn state_now(&self, leadership: Option<&Leadership>) -> State {
         let mut state = self.state();
         let Some(leadership) = leadership else {
-            return clocks::as_of(state, self.shown_ms());
+            return wall_clock::as_of(state, self.shown_ms());
         };
         let (clock_ms, wall_ms) = self.inner.acquaintance.clocks().now_ms(leadership);
         let wall_ms = wall_ms.max(state.meta.wall_ms);
@@ -182,7 +182,7 @@ impl Replica {
     /// The same with cluster time at present, by which tokens end.
     pub(crate) fn look_now<T>(&self, at: impl FnOnce(&State, u64) -> T) -> T {
         let wall_ms = self.shown_ms();
-        self.with_state(|state| at(state, clocks::clock_ms(state, wall_ms)))
+        self.with_state(|state| at(state, wall_clock::clock_ms(state, wall_ms)))
     }
 
     /// The image, which holds the history of jobs that left memory; `None` while a snapshot replaces it. Callers must

@@ -1,7 +1,8 @@
 //! A replica as a process runs it: the replica itself, its API, the leader's loops, and their orderly end.
 
+pub(crate) mod address_monitor;
 mod addresses;
-mod files;
+mod client_files;
 mod options;
 
 use std::path::Path;
@@ -13,23 +14,22 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::{JoinHandle, JoinSet};
 
-use crate::address::Port;
 use crate::api::{self, Api, ServerHandle};
-use crate::identity::{ClusterId, DataDir, Identity, IdentityError};
+use crate::auth::{key_rotation, rbac};
+use crate::data_dir::identity::{ClusterId, DataDir, Identity, IdentityError};
+use crate::data_dir::metadata_files::{self, TOKEN_FILE};
 use crate::leader::{self, LeaderHandle};
-use crate::options::unencrypted;
-use crate::people;
-use crate::raft::acquaintance;
-use crate::renewal;
+use crate::raft::transport::peer_discovery;
 use crate::replica::{self, Replica, StartError};
-use crate::small_files::{self, TOKEN_FILE};
+use crate::startup::options::unencrypted;
+use address_monitor::Port;
 use addresses::{
     Addresses, DEFAULT_LISTEN, DEFAULT_PEER_LISTEN, ListenAddress, last_addresses, noted_addresses, refuse_hidden,
 };
-use files::{find_token, follow_addresses, follow_members, keep_files, save_accounts, saved_accounts};
+use client_files::{find_token, follow_addresses, follow_members, keep_files, save_accounts, saved_accounts};
 
-pub(crate) use addresses::{last_peer, note_addresses, advertised_addresses};
-pub(crate) use files::{hand_down_token, inherit, keep_old_token};
+pub(crate) use addresses::{advertised_addresses, last_peer, note_addresses};
+pub(crate) use client_files::{hand_down_token, inherit, keep_old_token};
 pub use options::{Access, Mode, Options, ServerError};
 
 /// How long calls under way may take at a stop.
@@ -64,7 +64,7 @@ pub fn start(options: Options) -> BoxFuture<'static, Result<Running, ServerError
 
 async fn start_services(mut options: Options) -> Result<Running, ServerError> {
     let last = last_addresses(&options.dir)?.or_else(|| noted_addresses(&options.dir));
-    renewal::finish_interrupted(&options.dir).map_err(|error| ServerError::file(&options.dir, &error))?;
+    key_rotation::finish_interrupted(&options.dir).map_err(|error| ServerError::file(&options.dir, &error))?;
     let (api_last, peer_last) = last.as_ref().map(Addresses::both).unzip();
     let advertise = options.advertise.as_ref();
     let api_place = ListenAddress::find(options.listen.as_ref(), advertise, api_last, DEFAULT_LISTEN);
@@ -101,13 +101,13 @@ async fn start_services(mut options: Options) -> Result<Running, ServerError> {
     let mut tasks = JoinSet::new();
     tasks.spawn(follow_addresses(options.dir.clone(), replica.clone(), (clients, replicas), token.clone()));
     tasks.spawn(follow_members(options.dir.clone(), replica.clone(), token.clone()));
-    tasks.spawn(small_files::keep(options.dir.clone()));
-    tasks.spawn(people::name_missing_founder(replica.clone()));
+    tasks.spawn(metadata_files::keep(options.dir.clone()));
+    tasks.spawn(rbac::name_missing_founder(replica.clone()));
     let board = LeaderHandle::new(options.mail_program.clone().map(leader::mail::Mailer::new), options.fencing.clone());
     let leader = tokio::spawn(leader::run(replica.clone(), board.clone()));
     let api = Api::new(replica.clone(), board, token.clone());
     tasks.spawn(api.touch.clone().run(replica.clone()));
-    tasks.spawn(api::refusals::write_audit_records(api.clone()));
+    tasks.spawn(api::audit::denied_calls::write_audit_records(api.clone()));
     let served = api::serve(listener, api, options.access).map_err(|error| ServerError::listen(&api_addr, &error))?;
     Ok(Running { replica, join_token: token, api_addr, served, leader, tasks })
 }
@@ -118,7 +118,7 @@ pub fn has_joined(dir: &Path, cluster: &str) -> Result<bool, ServerError> {
     let Some(Identity { cluster: found, replica, .. }) = home.identity().map_err(StartError::from)? else {
         return Ok(false);
     };
-    if acquaintance::was_removed(&home) {
+    if peer_discovery::was_removed(&home) {
         return Err(StartError::Removed { replica }.into());
     }
     match cluster.parse::<ClusterId>() {
@@ -131,7 +131,12 @@ pub fn has_joined(dir: &Path, cluster: &str) -> Result<bool, ServerError> {
 }
 
 /// Starts the replica. If it is to join, it tries the given addresses in turn.
-async fn start_replica(options: &Options, peer: &ListenAddress, api: &str, token: &Secret) -> Result<Replica, ServerError> {
+async fn start_replica(
+    options: &Options,
+    peer: &ListenAddress,
+    api: &str,
+    token: &Secret,
+) -> Result<Replica, ServerError> {
     let modes = match &options.mode {
         Mode::Bootstrap => vec![replica::Mode::Bootstrap],
         Mode::Resume => vec![replica::Mode::Resume],

@@ -10,7 +10,7 @@ use proto::v1::jobs_server::Jobs;
 use proto::v1::peer_client::PeerClient;
 use raft_node::api::Api;
 use raft_node::backup::{self, BackupError, Restore};
-use raft_node::identity::{ClusterId, DataDir, Identity, Stage};
+use raft_node::data_dir::identity::{ClusterId, DataDir, Identity, Stage};
 use raft_node::leader::LeaderHandle;
 use raft_node::replica::{Mode, Options, Peer, Replica};
 use statemachine::State;

@@ -12,11 +12,11 @@ use proto::v1::jobs_client::JobsClient;
 use proto::v1::keyspace_client::KeyspaceClient;
 use proto::v1::people_client::PeopleClient;
 use proto::{Failure, Rpc, reason, v1, wire};
-use raft_node::identity::{ClusterId, DataDir, Identity, Stage};
+use raft_node::data_dir::identity::{ClusterId, DataDir, Identity, Stage};
 use raft_node::server::{self, Mode, Options, Running};
 use statemachine::audit::AuditEntry;
-use statemachine::machine_keys::ShutOut;
-use statemachine::people::CreateToken;
+use statemachine::auth::machine_keys::ShutOut;
+use statemachine::auth::rbac::CreateToken;
 use statemachine::record::Role;
 use statemachine::{Cmd, Command, NodeId, Outcome};
 use tokio::sync::mpsc;
@@ -255,8 +255,11 @@ async fn permits_for_a_jobs_output_are_given_to_its_owner_and_operators() {
         assert!(watch(client, true).await.expect("permitted").is_some());
     }
     let opened = || {
-        let of = |act: AuditEntry| (act.change == "its output was opened").then(|| format!("{}: {}", act.user, act.subject));
-        running.replica.with_state(|state| state.audit_entries(0, "").filter_map(|(act, _)| of(act)).collect::<Vec<_>>())
+        let of =
+            |act: AuditEntry| (act.change == "its output was opened").then(|| format!("{}: {}", act.user, act.subject));
+        running
+            .replica
+            .with_state(|state| state.audit_entries(0, "").filter_map(|(act, _)| of(act)).collect::<Vec<_>>())
     };
     until("the audit log tells of it", || !opened().is_empty()).await;
     for (client, you) in [(&bob, "you are bob (by the token \"bob\"):"), (&victor, "with a viewer's rights alone:")] {
@@ -299,7 +302,7 @@ async fn a_founder_whose_replica_was_killed_too_early_is_an_admin_after_the_next
     DataDir::lock(&path).expect("a directory").write(&identity).expect("written");
     fs::write(path.join("ca.key"), Key::generate().expect("a key").to_bytes()).expect("written");
     let running = start(&path, Mode::Resume, None).await;
-    let founder = trust::accounts::current_account().expect("an account with a name");
+    let founder = trust::socket_owner::current_account().expect("an account with a name");
     until("the founder has a role", || running.replica.with_state(|state| state.people.contains(&founder))).await;
     assert_eq!(running.replica.with_state(|state| state.role_of(&founder)), Role::Admin);
     running.stop().await;

@@ -13,9 +13,10 @@ use raft_node::api::Api;
 use raft_node::leader::LeaderHandle;
 use raft_node::replica::Replica;
 use statemachine::command::*;
+use statemachine::nodes::fit;
 use statemachine::record::{Class, Exit, ExitCause, KillStrength, LogPosition};
 use statemachine::storage::{self, LogBounds};
-use statemachine::{JobId, Token, fit};
+use statemachine::{JobId, Token};
 use tonic::{Code, Request, Status};
 
 use crate::support::stalls::retrying;

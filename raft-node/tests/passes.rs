@@ -4,7 +4,7 @@ use proto::v1::agents_client::AgentsClient;
 use proto::v1::report_item::What;
 use proto::{Rpc, reason, v1};
 use raft_node::server::Running;
-use statemachine::invitation::Invite;
+use statemachine::command::invitation::Invite;
 use statemachine::record::Role;
 use statemachine::{Cmd, Command};
 use tokio::sync::mpsc;
@@ -53,7 +53,8 @@ async fn a_job_calls_as_its_user_from_its_own_machine_while_it_runs() {
     let body = Command::SubmitJob(Box::new(crate::world::job(crate::world::gpus(0))));
     running.replica.propose(Cmd { request: None, actor: "alice".into(), body }).await.expect("it leads");
     until("the job is placed there", || running.replica.with_state(|state| state.leases.len() == 1)).await;
-    let token = running.replica.with_state(|state| state.leases.iter().next().map(|(token, _)| token.0)).expect("its lease");
+    let token =
+        running.replica.with_state(|state| state.leases.iter().next().map(|(token, _)| token.0)).expect("its lease");
 
     let pass = |key: &Key, attempt| Pass::sign(ca, key, &Holder::Attempt(attempt)).expect("signed");
     let given = pass(&own.key, token);

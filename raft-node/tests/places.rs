@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::process::Command as Program;
 
-use raft_node::identity::LOG_DIR;
-use raft_node::members::MemberError;
+use raft_node::data_dir::identity::LOG_DIR;
+use raft_node::membership::MemberError;
 use raft_node::replica::{Mode, Replica, StartError};
 
 use crate::support::stalls::retrying;
@@ -19,7 +19,7 @@ async fn readdress(group: &mut Group, n: usize) {
 /// Waits until every running replica has each of them at its own address in the membership.
 async fn all_noted(group: &Group) {
     let noted = until(SOON, || {
-        let here = |members: &[raft_node::members::Member]| {
+        let here = |members: &[raft_node::membership::Member]| {
             group.running().all(|(_, replica)| members.iter().any(|member| member.peer == replica.peer()))
         };
         group.running().all(|(_, replica)| here(&replica.members())).then_some(())

@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
-use raft_node::identity::DataDir;
+use raft_node::data_dir::identity::DataDir;
 use raft_node::log::storage::LogStore;
 use raft_node::log::{EntryId, Log, Options};
+use raft_node::raft::transport::wire;
 use raft_node::raft::types::{EntryPayload, Payload, StoredMembership};
-use raft_node::raft::wire;
 use statemachine::State;
 use statemachine::record::LogPosition;
 use statemachine::settings::Settings;

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use criterion::{BenchmarkId, Criterion};
 use rustix::time::{ClockId, clock_gettime};
-use scheduling::choose::GpuRequest;
 use scheduling::plan::{Cache, Limits, Plan, plan};
+use scheduling::topology::gpu_selection::GpuRequest;
 use scheduling::why;
 use site::{Site, gpus, hgx, mock_v100, on_nodes};
 use statemachine::spec::Shape;

@@ -4,10 +4,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use scheduling::bandwidth::{BandwidthTable, NO_COMMUNICATION};
-use scheduling::choose::{Shortage, GpuRequest, choose, subsets};
-use scheduling::links::{Links, Mask, first, slots};
-use scheduling::points::{choose_by_points, points};
+use scheduling::topology::bandwidth::{BandwidthTable, NO_COMMUNICATION};
+use scheduling::topology::gpu_selection::{GpuRequest, Shortage, choose, subsets};
+use scheduling::topology::links::{Links, Mask, first, slots};
+use scheduling::topology::points_policy::{choose_by_points, points};
 use statemachine::record::{Class, Nic, PciClass};
 
 const LINK: u32 = 20_000;

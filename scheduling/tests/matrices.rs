@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use scheduling::bandwidth::BandwidthTable;
-use scheduling::choose::{GpuRequest, choose, subsets};
-use scheduling::links::{Mask, first, slots};
+use scheduling::topology::bandwidth::BandwidthTable;
+use scheduling::topology::gpu_selection::{GpuRequest, choose, subsets};
+use scheduling::topology::links::{Mask, first, slots};
 use serde_json::Value;
 use statemachine::record::{Class, Nic, PciClass};
 

@@ -12,7 +12,9 @@ use std::time::{Duration, Instant};
 
 use statemachine::record::*;
 use statemachine::spec::{Retry, Shape};
-use statemachine::storage::{self, MAX_UNFLUSHED_RECORDS, FLUSH_INTERVAL_MS, FLUSH_THRESHOLD_RECORDS, FlushBatch, LogBounds, Persisted};
+use statemachine::storage::{
+    self, FLUSH_INTERVAL_MS, FLUSH_THRESHOLD_RECORDS, FlushBatch, LogBounds, MAX_UNFLUSHED_RECORDS, Persisted,
+};
 use statemachine::*;
 
 /// Commands of an entry under load.
@@ -123,7 +125,8 @@ fn replica(options: &Options, number: u64) -> Tally {
             tally.count(&persisted, ms);
         }
         let uncut = state.unflushed();
-        if !writing && (uncut >= FLUSH_THRESHOLD_RECORDS || last_cut.elapsed().as_millis() as u64 >= FLUSH_INTERVAL_MS) {
+        if !writing && (uncut >= FLUSH_THRESHOLD_RECORDS || last_cut.elapsed().as_millis() as u64 >= FLUSH_INTERVAL_MS)
+        {
             (last_cut, writing) = (Instant::now(), true);
             to_image.send(state.begin_flush()).expect("the writer is alive");
         }

@@ -12,7 +12,8 @@ use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use statemachine::command::{
-    PartReport, TaskPlacement, PlacementPart, Plan, RankExit, RegisterNode, Report, ReportItem, SubmitJob, default_retry,
+    PartReport, PlacementPart, Plan, RankExit, RegisterNode, Report, ReportItem, SubmitJob, TaskPlacement,
+    default_retry,
 };
 use statemachine::record::{Class, Exit, ExitCause, KillStrength, LogPosition, StoredReply};
 use statemachine::spec::{Body, JobSpec, Retry, Shape};

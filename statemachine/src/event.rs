@@ -6,9 +6,9 @@
 use std::ops::Range;
 
 use crate::id::*;
+use crate::keyspace::user_keys::MAX_WATCH_HISTORY_BYTES;
 pub use crate::record::event::{Change, Event, QueuePosition};
 use crate::state::State;
-use crate::user_keys::MAX_WATCH_HISTORY_BYTES;
 
 impl Event {
     fn is_followed_by(&self, next: &Event) -> bool {

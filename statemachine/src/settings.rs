@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::encoding::grown::Extension;
+use crate::encoding::extension::Extension;
 
 /// Default lease of jobs below feature level 2, in ms; servers put it into the submission.
 pub const LEVEL_1_LEASE_TTL_MS: u64 = 300_000;

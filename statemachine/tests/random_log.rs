@@ -2,30 +2,31 @@
 //! was told stays true; the same log gives the same state, also when one begins in its middle; a list and the events
 //! after it are a later list.
 
-mod booked;
-mod made;
+mod accounting;
+mod generators;
 mod op;
-mod told;
+mod replies;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use proptest::prelude::*;
+use statemachine::auth::machine_keys::ShutOut;
 use statemachine::command::*;
-use statemachine::domain::{Level, Topology};
-use statemachine::keyspace::{self, Keyspace, Kv, KeyRange};
-use statemachine::machine_keys::ShutOut;
+use statemachine::keyspace::user_keys::USER_PREFIX;
+use statemachine::keyspace::{self, KeyRange, Keyspace, Kv};
+use statemachine::nodes::network_domain::{Level, Topology};
 use statemachine::record::*;
 use statemachine::settings::Settings;
 use statemachine::spec::{After, AfterKind, JobOptions};
 use statemachine::storage::codec;
-use statemachine::user_keys::USER_PREFIX;
 use statemachine::*;
 
 use crate::world::*;
-use made::*;
+use generators::*;
 use op::{Op, ops};
-use told::ReplyLog;
+use replies::ReplyLog;
+use statemachine::nodes::fit;
 
 fn pick<T: Clone>(from: &[T], nth: u8) -> Option<T> {
     (!from.is_empty()).then(|| from[usize::from(nth) % from.len()].clone())
@@ -412,7 +413,7 @@ proptest! {
         let mut played = world.state.clone();
         same(&mut whole, &mut second);
         same(&mut whole, &mut played);
-        booked::compare(&world.log, fresh());
+        accounting::compare(&world.log, fresh());
     }
 
     #[test]
@@ -541,16 +542,20 @@ fn random_logs_reach_what_matters() {
                     usize::from(matches!((&cmd.body, &outcome), (Command::CancelTasks { .. }, Outcome::Done(_))));
                 if let (Command::Plan(plan), Outcome::Done(Reply::Plan(all))) = (&cmd.body, &outcome) {
                     let granted = plan.places.iter().zip(all).filter(|(_, answer)| answer.is_ok());
-                    let spec = |place: &TaskPlacement| again.jobs.get(&place.task.job).map(|job| job.value.spec.clone());
+                    let spec =
+                        |place: &TaskPlacement| again.jobs.get(&place.task.job).map(|job| job.value.spec.clone());
                     let own = |place: &TaskPlacement| spec(place).is_some_and(|spec| !spec.reservation().is_empty());
-                    let near = |place: &TaskPlacement| spec(place).is_some_and(|spec| spec.shape.required_level().is_some());
+                    let near =
+                        |place: &TaskPlacement| spec(place).is_some_and(|spec| spec.shape.required_level().is_some());
                     together += granted.clone().filter(|(place, _)| near(place)).count();
                     let open = |place: &TaskPlacement| spec(place).is_some_and(|spec| spec.shape.is_open());
                     let cut = |place: &TaskPlacement| open(place) && place.parts.len() > 1;
                     torn += granted.clone().filter(|(place, _)| cut(place)).count();
-                    let gpus = |place: &TaskPlacement| place.parts.iter().map(|part| part.gpu_order.len() as u32).sum::<u32>();
-                    let more =
-                        |place: &TaskPlacement| open(place) && spec(place).is_some_and(|it| gpus(place) > it.shape.gpus());
+                    let gpus =
+                        |place: &TaskPlacement| place.parts.iter().map(|part| part.gpu_order.len() as u32).sum::<u32>();
+                    let more = |place: &TaskPlacement| {
+                        open(place) && spec(place).is_some_and(|it| gpus(place) > it.shape.gpus())
+                    };
                     grown += granted.clone().filter(|(place, _)| more(place)).count();
                     let chose = |place: &TaskPlacement| spec(place).is_some_and(|spec| spec.shape.machines.is_some());
                     chosen += granted.clone().filter(|(place, _)| chose(place)).count();

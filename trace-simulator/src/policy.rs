@@ -13,7 +13,7 @@ pub enum Queue {
     /// delay none of them.
     Easy { depth: usize },
     /// As `Easy` with one planned start, but in the order in which a cluster ranks the jobs of a tenant
-    /// (`scheduling::line`): by the response ratio. Planned starts rest on limits, not on guesses.
+    /// (`scheduling::queue::tenant_queue`): by the response ratio. Planned starts rest on limits, not on guesses.
     ResponseRatio,
     /// As `ResponseRatio`; in a pool where no job has a limit, turns with preemption.
     RatioOrTurns,

@@ -7,8 +7,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-use scheduling::line::Rank;
-use statemachine::runs::{RuntimeHistory, default_estimate_ms};
+use scheduling::queue::tenant_queue::Rank;
+use statemachine::jobs::runtime_estimate::{RuntimeHistory, default_estimate_ms};
 use statemachine::settings::Planning;
 
 use crate::course::{Course, Journey, Spell};

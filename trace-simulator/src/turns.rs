@@ -1,5 +1,5 @@
 //! Runs one pool over virtual time in which no job states a limit. Since run times are unknown, jobs take turns on the
-//! GPUs, by the rules of `statemachine::turns`.
+//! GPUs, by the rules of `statemachine::jobs::time_slicing`.
 //!
 //! - A job is young until it has had `YOUNG_GPU_S`. If a young job has no room, it preempts old jobs of its tenant, or
 //!   of a tenant over its share, those that lose least first. Most jobs are short, and need not wait for the few long

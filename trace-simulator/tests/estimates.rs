@@ -13,8 +13,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
 use scheduling::Start;
+use scheduling::explain::why::why;
 use scheduling::plan::{Cache, Limits, plan};
-use scheduling::why::why;
 use site::{MachineModel, Site, cpu_only, gpus, on_nodes, pairs};
 use statemachine::command::SetPolicy;
 use statemachine::settings::OrderBy;

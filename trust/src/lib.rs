@@ -6,32 +6,32 @@
 
 #![forbid(unsafe_code)]
 
-mod access;
-pub mod accounts;
-mod allowed;
-mod authority;
+mod acceptor;
+mod access_token;
+mod allowed_accounts;
+mod certificate_authority;
+mod certificate_verifier;
 mod invitation;
-mod pass;
-mod site;
+mod signed_pass;
+mod site_certificate;
 mod sock_diag;
-mod stream;
+pub mod socket_owner;
 #[cfg(test)]
 mod tests;
 mod tls;
-mod verify;
 
 use std::fmt;
 use std::str::FromStr;
 
-pub use access::AccessToken;
-pub use allowed::AllowedAccounts;
-pub use authority::{Authority, Key, key_of_machine};
+pub use acceptor::{Accepted, Account, PeerInfo, Via, is_same_host};
+pub use access_token::AccessToken;
+pub use allowed_accounts::AllowedAccounts;
+pub use certificate_authority::{Authority, Key, key_of_machine};
+pub use certificate_verifier::{is_signed, signer};
 pub use invitation::{Invitation, generate_secret};
-pub use pass::{ACCOUNT_PASS_TTL_MS, Holder, Pass};
-pub use site::SiteCertificate;
-pub use stream::{Accepted, Account, PeerInfo, Via, is_same_host};
+pub use signed_pass::{ACCOUNT_PASS_TTL_MS, Holder, Pass};
+pub use site_certificate::SiteCertificate;
 pub use tls::{Certificate, Connection, PLAINTEXT, Tls, TlsError, is_permanent_error};
-pub use verify::{is_signed, signer};
 
 /// What a certificate admits its machine as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -19,7 +19,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
-use crate::verify::{self, RevokedReplicas, Verifier};
+use crate::certificate_verifier::{self, RevokedReplicas, Verifier};
 use crate::{Authority, Ca, Key, Role, SiteCertificate};
 
 #[derive(Debug, thiserror::Error)]
@@ -145,7 +145,7 @@ impl Tls {
     /// Begins TLS on a connection to a machine that must have this role.
     pub async fn connect(&self, role: Role, stream: TcpStream) -> io::Result<Connection> {
         let at = stream.peer_addr();
-        match TlsConnector::from(self.client.clone()).connect(verify::name(role), stream).await {
+        match TlsConnector::from(self.client.clone()).connect(certificate_verifier::name(role), stream).await {
             Ok(stream) => Ok(Either::Left(stream)),
             Err(error) if self.is_lenient && error_message(&error) == PLAINTEXT => {
                 let stream = TcpStream::connect(at?).await?;

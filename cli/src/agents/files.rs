@@ -8,7 +8,7 @@ use proto::v1::agent_files_client::AgentFilesClient;
 use proto::{Client, v1};
 use tonic::{Code, Status, Streaming};
 
-use super::source::{Source, OutputSelector, gone, is_refusal, readable, source};
+use super::source::{OutputSelector, Source, gone, is_refusal, readable, source};
 use crate::connect::follow::Follower;
 use crate::exit::{FAILURE, Failure, NOT_FOUND, UNAVAILABLE};
 

@@ -21,7 +21,7 @@ use tonic::Code;
 use super::source::readable;
 use crate::connect::calls::cancel;
 use crate::connect::user;
-use crate::exit::{Outcome, IO_ERROR};
+use crate::exit::{IO_ERROR, Outcome};
 use crate::peek::{MAX_CHUNK_BYTES, Peek, is_waiting};
 
 /// Bytes kept for the job's next attempt, which reads the input from the beginning.

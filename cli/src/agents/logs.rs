@@ -6,14 +6,14 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use proto::v1::agent_logs_client::AgentLogsClient;
 use proto::{Client, v1};
-use scheduling::reason::PULLING;
+use scheduling::explain::reason::PULLING;
 use tokio_stream::{Stream, StreamExt};
 use tonic::Code;
 
 use super::lines::Printer;
 use super::sinks::{PrintedOffsets, copy_with_file};
 use super::source::{
-    Source, OutputSelector, check_rank, gone, has_writers, in_time, is_refusal, agent_timeout, ranks, readable, source,
+    OutputSelector, Source, agent_timeout, check_rank, gone, has_writers, in_time, is_refusal, ranks, readable, source,
 };
 use crate::connect::calls::known;
 use crate::connect::follow::Follower;
@@ -207,7 +207,12 @@ async fn copy_rank(
 }
 
 /// Copies the output of all ranks of an attempt side by side, as [`copy`] does with that of one.
-async fn copy_all(follower: &Follower, job: &v1::Job, which: OutputSelector, files: Option<&PrintedOffsets>) -> Result<bool, Failure> {
+async fn copy_all(
+    follower: &Follower,
+    job: &v1::Job,
+    which: OutputSelector,
+    files: Option<&PrintedOffsets>,
+) -> Result<bool, Failure> {
     let copies = (0..ranks(job)).map(|rank| async move {
         let which = OutputSelector { rank, ..which };
         let Some(source) = source(follower, job, which).await? else { return Ok(()) };

@@ -8,14 +8,14 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::time::Duration;
 
-use gpu_agent::agent::attached::pattern_letters;
+use gpu_agent::job::attachments::pattern_letters;
 use proto::v1::agent_logs_client::AgentLogsClient;
 use proto::{Client, v1};
 use tonic::{Code, Status};
 
 use super::lines::Printer;
 use super::logs::{copy, is_live};
-use super::source::{Source, OutputSelector, in_time};
+use super::source::{OutputSelector, Source, in_time};
 use crate::connect::follow::Follower;
 use crate::exit::Failure;
 use crate::output::visible;

@@ -11,13 +11,13 @@ use proto::v1::agent_steps_client::AgentStepsClient;
 use proto::v1::step_call::What;
 use proto::v1::{FromStep, StepCall, StepEnd, ToStep};
 use proto::{Client, v1};
-use scheduling::reason::PULLING;
+use scheduling::explain::reason::PULLING;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use super::logs::{copy, each_attempt};
-use super::source::{Source, OutputSelector, check_rank, in_time, is_refusal, agent_timeout, source};
+use super::source::{OutputSelector, Source, agent_timeout, check_rank, in_time, is_refusal, source};
 use crate::connect::calls::{known, read_mode};
 use crate::connect::follow::Follower;
 use crate::exit::{CONFLICT, FAILURE, Failure, INTERRUPTED, Outcome, UNAVAILABLE};
@@ -127,7 +127,8 @@ pub async fn running(follower: &Follower, job_id: u64, rank: u32) -> Result<Sour
         return Err(Failure::new(CONFLICT, what).advise(format!("ares logs -f {job_id} prints what it writes")));
     }
     let has_begun = job.token != 0 && job.reason_code != PULLING;
-    let found = if has_begun { source(follower, &job, OutputSelector { rank, ..Default::default() }).await? } else { None };
+    let found =
+        if has_begun { source(follower, &job, OutputSelector { rank, ..Default::default() }).await? } else { None };
     found.ok_or_else(|| {
         let (what, advice) = match job.result.is_some() {
             true => ("has ended", format!("ares logs {job_id} prints what it wrote")),
@@ -256,7 +257,9 @@ impl StepSession<'_> {
                         // A second call would start a second step.
                         Err(status) if matches!(self.what, What::Start(_)) => {
                             return match status.code() {
-                                Code::NotFound => Ok(SessionEnd::Gone { has_begun: false, why: status.message().into() }),
+                                Code::NotFound => {
+                                    Ok(SessionEnd::Gone { has_begun: false, why: status.message().into() })
+                                }
                                 _ => Err(self.refused(&status)),
                             };
                         }
@@ -347,7 +350,11 @@ impl StepSession<'_> {
     }
 
     /// Until the talk is over or cut. `None`: this process is to stop, and then to come back.
-    async fn listen(&mut self, console: &mut Console, (to, mut from): StepStream) -> Result<Option<SessionEnd>, Status> {
+    async fn listen(
+        &mut self,
+        console: &mut Console,
+        (to, mut from): StepStream,
+    ) -> Result<Option<SessionEnd>, Status> {
         let cut = || Status::unavailable("the connection was cut");
         self.is_open = false;
         self.input.send_again();

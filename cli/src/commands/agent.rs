@@ -13,9 +13,12 @@ use crate::service::{Reload, Systemd, former};
 use crate::signals::{Signals, outlive_log_rotation};
 use crate::values::{duration_ms, size_mib};
 use gpu_agent::ExitReason;
-use gpu_agent::agent::containers::{RuntimeKind, RuntimeChoice};
-use gpu_agent::agent::declared::{DeviceDeclaration, check_links};
-use gpu_agent::agent::{ContainmentChoice, admission, checks, rights};
+use gpu_agent::agent::ContainmentChoice;
+use gpu_agent::agent::cluster::enrollment;
+use gpu_agent::agent::containers::{RuntimeChoice, RuntimeKind};
+use gpu_agent::agent::health::site_checks;
+use gpu_agent::agent::node::custom_devices::{DeviceDeclaration, check_links};
+use gpu_agent::agent::node::privileges;
 use gpu_agent::discovery;
 use proto::Secret;
 use trust::AllowedAccounts;
@@ -82,7 +85,7 @@ pub struct Args {
     #[arg(long, value_name = "KIND", value_parser = ["pidns", "cgroup", "weak"])]
     containment: Option<String>,
     /// The site's own checks: the programs in before.d and after.d there run before and after each job
-    #[arg(long, value_name = "DIR", default_value = checks::DIR)]
+    #[arg(long, value_name = "DIR", default_value = site_checks::DIR)]
     check_dir: PathBuf,
     /// The program that runs jobs with an image in containers; auto tries podman, docker and apptainer, in this order
     #[arg(long, value_name = "PROGRAM", default_value = "auto", value_parser = ["auto", "podman", "docker", "apptainer", "off"])]
@@ -177,7 +180,7 @@ impl Args {
                 .advise("write 1 to 128 bytes without spaces and slashes, or leave it out for the host's name")
         });
         let gpus = self.gpus.as_deref().and_then(|gpus| discovery::check(gpus).err());
-        let user = self.run_as.as_deref().and_then(|user| rights::check_user(user, &self.dir).err());
+        let user = self.run_as.as_deref().and_then(|user| privileges::check_user(user, &self.dir).err());
         let servers = global.server.iter().map(String::as_str).map(str::trim).filter(|server| !server.is_empty());
         let servers = servers.filter_map(|server| address(server).err()).map(|failure| failure.about("--server"));
         let found = [
@@ -216,7 +219,10 @@ fn serve(args: Args, global: Global) -> Result<(ExitReason, Option<PathBuf>), Fa
     let ParsedOptions { labels, keep_output, output_limit, keep_images, image_space } = args.values()?;
     let containers = match args.containers.as_str() {
         "auto" => RuntimeChoice::Any,
-        word => RuntimeKind::ALL.into_iter().find(|kind| kind.as_str() == word).map_or(RuntimeChoice::None, RuntimeChoice::Only),
+        word => RuntimeKind::ALL
+            .into_iter()
+            .find(|kind| kind.as_str() == word)
+            .map_or(RuntimeChoice::None, RuntimeChoice::Only),
     };
     let hold = args.containment.map(|kind| match kind.as_str() {
         "pidns" => ContainmentChoice::PidNamespace,
@@ -225,7 +231,7 @@ fn serve(args: Args, global: Global) -> Result<(ExitReason, Option<PathBuf>), Fa
     });
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let (dir, has_file) = (args.dir.clone(), args.config.is_some());
-    let (ca, admission) = (daemons_ca()?, admission::load(&dir).map_err(|error| agent_failure(error, &dir))?);
+    let (ca, admission) = (daemons_ca()?, enrollment::load(&dir).map_err(|error| agent_failure(error, &dir))?);
     let servers = match &admission {
         Some(admission) if global.server.is_empty() => admission.servers.clone(),
         _ => servers(&global)?,

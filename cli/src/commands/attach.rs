@@ -7,7 +7,7 @@ use proto::v1;
 use proto::v1::step_call::What;
 
 use crate::Global;
-use crate::agents::steps::{SessionEnd, conclude, current, running, run_session};
+use crate::agents::steps::{SessionEnd, conclude, current, run_session, running};
 use crate::connect::follow::Follower;
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, Outcome, of_job};

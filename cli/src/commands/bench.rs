@@ -78,7 +78,12 @@ pub fn run(args: Args, global: Global) -> Outcome {
     match args.verb {
         Verb::Submit { servers, clients, seconds, bytes, batch, jobs, live, no_check } => {
             let share = live.map(|live| live / clients.max(1));
-            submit(&global, &servers, LoadParameters { clients, seconds, bytes, batch: batch.into(), jobs, share }, no_check)
+            submit(
+                &global,
+                &servers,
+                LoadParameters { clients, seconds, bytes, batch: batch.into(), jobs, share },
+                no_check,
+            )
         }
         Verb::Start { jobs } => start(&global, jobs),
         Verb::Clean => clean(&global),

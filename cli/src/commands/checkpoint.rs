@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use gpu_agent::checkpoint_log::{Checkpoint, CheckpointLog, Response};
-use gpu_agent::shim::contain::ATTEMPT_DIR;
+use gpu_agent::shim::isolation::containment::ATTEMPT_DIR;
 use proto::{reason, v1};
 use raft_node::check_checkpoint_path;
 

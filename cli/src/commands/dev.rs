@@ -259,7 +259,10 @@ impl Dev {
                 return Ok(());
             }
             if tokio::time::Instant::now() > deadline {
-                return Err(Failure::new(UNAVAILABLE, format!("the agent did not join within {} s", REGISTER_TIMEOUT.as_secs())));
+                return Err(Failure::new(
+                    UNAVAILABLE,
+                    format!("the agent did not join within {} s", REGISTER_TIMEOUT.as_secs()),
+                ));
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

@@ -6,7 +6,7 @@ use proto::v1::StepStart;
 use proto::v1::step_call::What;
 
 use crate::Global;
-use crate::agents::steps::{conclude, running, run_session};
+use crate::agents::steps::{conclude, run_session, running};
 use crate::connect::follow::Follower;
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, Outcome};

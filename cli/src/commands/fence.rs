@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use gpu_agent::fenced_files::{Error, TargetLock, Target, remove};
-use gpu_agent::huge_pages;
+use gpu_agent::fenced_files::{Error, Target, TargetLock, remove};
+use gpu_agent::sys::huge_pages;
 use serde_json::json;
 
 use crate::Global;

@@ -14,7 +14,7 @@ use tempfile::NamedTempFile;
 
 use crate::Global;
 use crate::agents::files::{open, refused};
-use crate::agents::source::{Source, OutputSelector, check_rank, readable, source};
+use crate::agents::source::{OutputSelector, Source, check_rank, readable, source};
 use crate::connect::calls::known;
 use crate::connect::follow::Follower;
 use crate::connect::{client, runtime};

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gpu_agent::agent::host_name;
-use gpu_agent::agent::readers::ClusterTime;
+use gpu_agent::agent::server::authorization::ClusterTime;
 use proto::reason::{LOGIN_NEEDED, ROLE_NEEDED};
 use proto::{Client, Identity, Members, Patience, v1};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{UnixListener, UnixStream};
-use trust::{ACCOUNT_PASS_TTL_MS, AccessToken, Ca, Holder, Key, Pass, accounts, is_permanent_error};
+use trust::{ACCOUNT_PASS_TTL_MS, AccessToken, Ca, Holder, Key, Pass, is_permanent_error, socket_owner};
 
 use crate::Global;
 use crate::connect::calls::read_mode;
@@ -119,7 +119,9 @@ impl PassStatus {
     fn of(tried: &Result<(), proto::Error>) -> Self {
         match tried {
             Ok(()) => Self::Believed,
-            Err(error) if error.reason() == LOGIN_NEEDED.name || is_permanent_error(&error.to_string()) => Self::Refused,
+            Err(error) if error.reason() == LOGIN_NEEDED.name || is_permanent_error(&error.to_string()) => {
+                Self::Refused
+            }
             Err(_) => Self::Unknown,
         }
     }
@@ -146,7 +148,8 @@ impl Gate {
         self.hear().await?;
         let signed = self.time.now_ms().and_then(|now_ms| self.sign(NO_PERSON, now_ms).ok());
         let Some(pass) = signed else { return Ok(()) };
-        let client = Client::new(self.client.members(), self.identity.clone().holding(&pass)).with_patience(CALL_TIMEOUTS);
+        let client =
+            Client::new(self.client.members(), self.identity.clone().holding(&pass)).with_patience(CALL_TIMEOUTS);
         match client.list_people(v1::ListPeopleRequest { read: read_mode(true) }).await {
             Err(error) if error.reason() != ROLE_NEEDED.name => Err(error),
             _ => Ok(()),
@@ -189,7 +192,11 @@ impl Gate {
     /// A pass for the account that opened the connection, or why there is none.
     async fn pass(&self, caller: &UnixStream) -> Result<String, String> {
         let uid = caller.peer_cred().map_err(|error| error.to_string())?.uid();
-        let looked = tokio::time::timeout(ACCOUNT_LOOKUP_TIMEOUT, tokio::task::spawn_blocking(move || accounts::account_by_uid(uid))).await;
+        let looked = tokio::time::timeout(
+            ACCOUNT_LOOKUP_TIMEOUT,
+            tokio::task::spawn_blocking(move || socket_owner::account_by_uid(uid)),
+        )
+        .await;
         let account = looked.ok().and_then(Result::ok).flatten();
         let account = account.ok_or_else(|| format!("this machine does not tell which account has the uid {uid}"))?;
         if uid == 0 || account.is_system {
@@ -204,7 +211,8 @@ impl Gate {
     }
 
     fn sign(&self, name: &str, now_ms: i64) -> Result<AccessToken, String> {
-        let holder = Holder::Account { name: name.to_owned(), ends_unix_ms: now_ms.saturating_add(ACCOUNT_PASS_TTL_MS) };
+        let holder =
+            Holder::Account { name: name.to_owned(), ends_unix_ms: now_ms.saturating_add(ACCOUNT_PASS_TTL_MS) };
         Pass::sign(self.ca, &self.key, &holder).map_err(|error| error.to_string())
     }
 }

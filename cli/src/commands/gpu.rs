@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use gpu_agent::agent::conditions::GpuMonitor;
+use gpu_agent::agent::health::gpu_monitor::GpuMonitor;
 use gpu_agent::discovery::machine::Gpu;
 use gpu_agent::discovery::{BackendError, GpuBackend};
 use proto::v1;
@@ -142,7 +142,9 @@ fn judge(backend: &dyn GpuBackend, gpus: &[Gpu]) -> Result<(Vec<Row>, bool), Bac
     let health = |uuid: &String| {
         let failed = failed.iter().find(|(gpu, _)| gpu == uuid).map(|(_, why)| why.clone());
         let fault = faults.iter().find(|fault| fault.gpu_uuid == *uuid);
-        failed.or_else(|| fault.map(|fault| fault.judgement.meaning.to_owned())).or_else(|| conditions.unavailable_reason(uuid))
+        failed
+            .or_else(|| fault.map(|fault| fault.judgement.meaning.to_owned()))
+            .or_else(|| conditions.unavailable_reason(uuid))
     };
     let row = |gpu: &Gpu| {
         let vitals = readings.iter().find(|reading| reading.gpu_uuid == gpu.uuid).map(|reading| reading.vitals);

@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use clap::Parser;
-use gpu_agent::agent::{admission, identity};
-use gpu_agent::shim::record;
+use gpu_agent::agent::cluster::{enrollment, identity};
+use gpu_agent::ipc::record;
 use proto::{Client, Identity, Secret, names, v1};
 use raft_node::server::has_joined;
 use trust::{Invitation, Key, Role, Tls};
@@ -53,13 +53,13 @@ pub fn run(mut args: Args, _: Global) -> Outcome {
             let dir = dir.unwrap_or_else(|| "/var/lib/ares".into());
             check("agent", &dir, &args.options)?;
             identity::refuse_replicas(&dir).map_err(|error| agent_failure(error.into(), &dir))?;
-            let kept = admission::load(&dir).map_err(|error| agent_failure(error, &dir))?;
+            let kept = enrollment::load(&dir).map_err(|error| agent_failure(error, &dir))?;
             let is_admitted = match kept.filter(|kept| kept.tls.ca() == invitation.ca) {
                 Some(kept) => !runtime()?.block_on(kept.is_revoked(&at)),
                 None => false,
             };
             if !is_admitted {
-                let asked = admission::enroll(&dir, vec![at], invitation.ca, invitation.secret(), key(&dir)?);
+                let asked = enrollment::enroll(&dir, vec![at], invitation.ca, invitation.secret(), key(&dir)?);
                 runtime()?.block_on(asked).map_err(|error| agent_failure(error, &dir))?;
                 admitted(&dir);
             }

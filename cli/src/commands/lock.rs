@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use gpu_agent::huge_pages;
+use gpu_agent::sys::huge_pages;
 use proto::{Client, v1};
 use serde_json::json;
 

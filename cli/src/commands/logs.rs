@@ -7,10 +7,10 @@ use futures::stream::{self, StreamExt};
 use proto::v1;
 
 use crate::Global;
-use crate::agents::logs::{has_not_started, fetch_job, stream_job};
+use crate::agents::logs::{fetch_job, has_not_started, stream_job};
 use crate::agents::sinks::PrintedOffsets;
 use crate::agents::source::{OutputSelector, has_writers};
-use crate::array::{intersection, indexes, join, nth_of, unstarted, without};
+use crate::array::{indexes, intersection, join, nth_of, unstarted, without};
 use crate::connect::follow::Follower;
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, NOT_FOUND, Outcome, sentence};
@@ -125,7 +125,8 @@ async fn of_tasks(follower: &Follower, array: &v1::Job, named: &[v1::IndexRange]
         let task = Some(JobRef::from_id(array.id).task(index));
         async move { (index, stream_job(follower, id, OutputSelector { task, ..which }, Some(printed)).await) }
     };
-    let mut ends = pin!(stream::iter(there).map(one).buffer_unordered(if which.follow { MAX_FOLLOWED_TASKS } else { 1 }));
+    let mut ends =
+        pin!(stream::iter(there).map(one).buffer_unordered(if which.follow { MAX_FOLLOWED_TASKS } else { 1 }));
     let (mut silent, mut code, mut is_printed) = (intersection(named, &absent), None, false);
     while let Some((index, ended)) = ends.next().await {
         match ended {

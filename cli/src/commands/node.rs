@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 use proto::{Client, reason, v1};
-use raft_node::leader::rivals::LIVES;
-use scheduling::why::gpus_back;
+use raft_node::leader::agents::duplicate_agents::LIVES;
+use scheduling::explain::why::gpus_back;
 
 use crate::Global;
 use crate::connect::calls::{named, no_node, read_mode};
@@ -289,7 +289,12 @@ fn change(verb: Verb, global: &Global) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn drain(client: &Client, node: String, evict_after: Option<&str>, reason: String) -> Result<NodeChange, Failure> {
+async fn drain(
+    client: &Client,
+    node: String,
+    evict_after: Option<&str>,
+    reason: String,
+) -> Result<NodeChange, Failure> {
     let evict_in_ms = evict_after.map(|text| duration_or_none_ms("--evict-after", text)).transpose()?;
     let dropped = match evict_in_ms {
         None => found(client, &node).await.and_then(|before| before.evict_in_ms),

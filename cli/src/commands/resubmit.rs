@@ -10,7 +10,7 @@ use proto::{Client, v1};
 use serde_json::json;
 
 use crate::Global;
-use crate::array::{MAX_RANGES, intersection, indexes, join};
+use crate::array::{MAX_RANGES, indexes, intersection, join};
 use crate::connect::calls::{known, read_mode, tasks_that_ended};
 use crate::connect::level::needs_level;
 use crate::connect::{client, runtime, user};
@@ -18,11 +18,11 @@ use crate::exit::{CONFLICT, Failure, Outcome};
 use crate::job::submission::refused;
 use crate::last_words::InterruptMessage;
 use crate::output::{self, Format};
-use crate::selectors::{ResolvedJobs, Target, Tasks, JobSelector};
+use crate::selectors::{JobSelector, ResolvedJobs, Target, Tasks};
 use crate::texts::again::{FailureKind, later};
 use crate::values::{size_mib, with_unit_ms};
 use crate::words::counted;
-use order::{ResubmittedJob, Parent};
+use order::{Parent, ResubmittedJob};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -247,7 +247,12 @@ fn or_all<'a>(outcomes: &[&'a str]) -> Vec<&'a str> {
 }
 
 /// The new jobs that the one for `old` waits for.
-fn waits(old: &OriginalJob, parents: &[Parent], olds: &[OriginalJob], news: &[ResubmittedJob]) -> Result<Vec<v1::After>, Failure> {
+fn waits(
+    old: &OriginalJob,
+    parents: &[Parent],
+    olds: &[OriginalJob],
+    news: &[ResubmittedJob],
+) -> Result<Vec<v1::After>, Failure> {
     let mut after = Vec::new();
     for parent in parents.iter().filter(|parent| olds.iter().any(|old| parent.is(old))) {
         let new = parent.among(news, &old.tasks);
@@ -356,7 +361,8 @@ mod tests {
         for (id, tasks) in [(17, vec![range(4, 5)]), (9, vec![]), (17, vec![range(1, 1), range(3, 4)])] {
             add(&mut olds, OriginalJob { id, tasks });
         }
-        let wanted = [OriginalJob { id: 17, tasks: vec![range(1, 1), range(3, 5)] }, OriginalJob { id: 9, tasks: vec![] }];
+        let wanted =
+            [OriginalJob { id: 17, tasks: vec![range(1, 1), range(3, 5)] }, OriginalJob { id: 9, tasks: vec![] }];
         assert_eq!(olds, wanted);
     }
 
@@ -364,7 +370,10 @@ mod tests {
     fn what_is_run_again_is_told_with_both_ids() {
         assert_eq!(resubmitted_message(99, 17, &[]), "Job 99 runs job 17 again.");
         assert_eq!(resubmitted_message(99, 17, &[range(3, 3)]), "Array 99 runs task 3 of array 17 again.");
-        assert_eq!(resubmitted_message(99, 17, &[range(3, 3), range(7, 9)]), "Array 99 runs tasks 3,7-9 of array 17 again.");
+        assert_eq!(
+            resubmitted_message(99, 17, &[range(3, 3), range(7, 9)]),
+            "Array 99 runs tasks 3,7-9 of array 17 again."
+        );
         assert_eq!(or_all(&[]), ["SUCCEEDED", "FAILED", "TIMED_OUT", "SKIPPED", "CANCELLED"]);
     }
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use gpu_agent::shim::{cpu_time, descriptors, file_size};
+use gpu_agent::sys::{cpu_time, descriptors, file_size};
 use proto::Secret;
 use raft_node::does_not_last;
 use raft_node::leader::fencing::Fencing;

@@ -17,7 +17,7 @@ use crate::output::{self, Format};
 use crate::selectors::OneJob;
 use crate::texts::attempts::placement;
 use crate::texts::end::why_ended;
-use crate::texts::shape::{each_rank, describe_shape};
+use crate::texts::shape::{describe_shape, each_rank};
 use crate::texts::waits::reason;
 use crate::texts::{again, draining, elsewhere, memory, resubmit, silence};
 use crate::words::{labelled, moment, numbered, quoted, signal_name, span};

@@ -14,7 +14,7 @@ use crate::connect::{client, runtime, user};
 use crate::exit::{Failure, Outcome};
 use crate::many;
 use crate::output::{self, Format};
-use crate::selectors::{JobRef, Jobs, TaskAction, Target, Tasks, UNSTARTED};
+use crate::selectors::{JobRef, Jobs, Target, TaskAction, Tasks, UNSTARTED};
 use crate::words::{counted, to_come};
 
 #[derive(Debug, clap::Args)]

@@ -10,7 +10,7 @@ use crate::Global;
 use crate::array;
 use crate::connect::calls::read_mode;
 use crate::connect::{client, runtime, user};
-use crate::exit::{Failure, Outcome, TIMED_OUT, IO_ERROR, sentence};
+use crate::exit::{Failure, IO_ERROR, Outcome, TIMED_OUT, sentence};
 use crate::hints::{self, slips};
 use crate::job::submission::{refused, within_level};
 use crate::job::{JobArgs, directory, request_id, sweep};
@@ -63,8 +63,10 @@ pub fn run(args: Args, global: Global) -> Outcome {
             return Ok(preview(&why, global.output));
         }
         let again = submission.again();
-        let mut words =
-            InterruptMessage::install(&format!("ares: interrupted; the job may have been submitted. {}.", sentence(&again)));
+        let mut words = InterruptMessage::install(&format!(
+            "ares: interrupted; the job may have been submitted. {}.",
+            sentence(&again)
+        ));
         let reply = submission.submit().await?;
         words.change(&format!("ares: interrupted; job {} was submitted.", reply.job_id));
         submission.report(&reply, global.output).await

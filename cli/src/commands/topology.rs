@@ -6,10 +6,10 @@ use std::process::ExitCode;
 use gpu_agent::discovery::machine::PcieClass;
 use gpu_agent::discovery::{self, OpenBackend, Selection, Survey, matrix};
 use proto::json;
-use scheduling::bandwidth::BandwidthTable;
-use scheduling::choose::{GpuRequest, choose};
-use scheduling::links::{Mask, slots};
-use scheduling::predict::{gpu_list, predict};
+use scheduling::topology::bandwidth::BandwidthTable;
+use scheduling::topology::describe::{gpu_list, predict};
+use scheduling::topology::gpu_selection::{GpuRequest, choose};
+use scheduling::topology::links::{Mask, slots};
 use scheduling::{Class, Nic, PciClass};
 use serde_json::json;
 
@@ -157,11 +157,11 @@ fn by_bandwidth(table: &BandwidthTable, free: Mask, gpus: u32) -> Result<Picked,
 }
 
 fn by_points(table: &BandwidthTable, free: Mask, gpus: u32) -> Result<Picked, Failure> {
-    use scheduling::points::{MAX_SCORED_GPUS, choose_by_points};
+    use scheduling::topology::points_policy::{MAX_SCORED_GPUS, choose_by_points};
     if table.links().gpus() > MAX_SCORED_GPUS {
         let has = table.links().gpus();
         return Err(Failure::usage(format!(
-            "--policy points takes machines of up to {MOST_GPUS} GPUs; this has {has}"
+            "--policy points takes machines of up to {MAX_SCORED_GPUS} GPUs; this has {has}"
         )));
     }
     let (set, points) = choose_by_points(table.links(), free, gpus).ok_or_else(|| too_few(free, gpus))?;

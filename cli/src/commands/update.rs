@@ -17,7 +17,7 @@ use crate::needs::Needs;
 use crate::output::{self, Format};
 use crate::refusal::with_options;
 use crate::selectors::{JobRef, Jobs, Target, instead};
-use crate::texts::shape::{each_rank, describe_shape};
+use crate::texts::shape::{describe_shape, each_rank};
 use crate::values::with_unit_ms;
 use crate::words::{counted, limited, span, spelled};
 

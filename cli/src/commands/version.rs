@@ -27,7 +27,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         (Format::Json | Format::Jsonl, theirs) => output::json(&json!({
             "client": ours,
             "replica": theirs,
-            "known_level": raft_node::level::SUPPORTED_LEVEL,
+            "known_level": raft_node::feature_level::SUPPORTED_LEVEL,
             "debug_build": cfg!(debug_assertions),
         })),
         (_, None) => println!("ares {ours}"),

@@ -6,8 +6,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use gpu_agent::agent::attempts::read_current_ca;
-use gpu_agent::shim::contain::ATTEMPT_DIR;
+use gpu_agent::agent::data_dir::attempts::read_current_ca;
+use gpu_agent::shim::isolation::containment::ATTEMPT_DIR;
 use trust::{AccessToken, Ca};
 
 use super::gate;

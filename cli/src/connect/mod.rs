@@ -16,7 +16,7 @@ use std::path::Path;
 use std::sync::Once;
 use std::time::Duration;
 
-use gpu_agent::agent::environment::{INITIAL_USER, OWNER};
+use gpu_agent::job::environment::{INITIAL_USER, OWNER};
 use proto::{Client, Identity, Patience, Secret, names, v1};
 use trust::{AccessToken, Ca, Tls};
 

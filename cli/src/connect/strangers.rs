@@ -2,7 +2,7 @@
 
 use std::io;
 
-use gpu_agent::agent::accounts::look_up;
+use gpu_agent::agent::launch::accounts::look_up;
 use proto::{Client, names};
 
 /// The accounts of a replica's machine are people of the cluster: a remark on the names that none of them has.

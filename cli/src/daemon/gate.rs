@@ -5,7 +5,7 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use gpu_agent::shim::record::write_atomically;
+use gpu_agent::ipc::record::write_atomically;
 use proto::{Client, Identity, v1};
 use serde::{Deserialize, Serialize};
 use trust::{Ca, Invitation, Key, from_hex, hex};

@@ -10,9 +10,9 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use gpu_agent::shim::descriptors;
+use gpu_agent::sys::descriptors;
 use raft_node::backup::awaits_key;
-use raft_node::identity::IdentityError;
+use raft_node::data_dir::identity::IdentityError;
 use raft_node::replica::StartError;
 use raft_node::server::ServerError;
 
@@ -71,7 +71,7 @@ pub fn ca_key(dir: &Path) -> String {
 /// The exit code of an agent that failed.
 pub fn agent_code(error: &gpu_agent::Error) -> u8 {
     use gpu_agent::Error;
-    use gpu_agent::agent::identity::Error::{InUse, OtherCluster, Replicas};
+    use gpu_agent::agent::cluster::identity::Error::{InUse, OtherCluster, Replicas};
     match error {
         Error::Refused(refusal) => Failure::from(refusal.clone()).code,
         Error::Exposed { .. } | Error::Rights(_) | Error::Gpus(_) => USAGE,

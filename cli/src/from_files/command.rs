@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use gpu_agent::shim::command::first_line;
+use gpu_agent::job::exec_diagnosis::first_line;
 
 use super::table::JobFile;
 use crate::excerpt::Source;

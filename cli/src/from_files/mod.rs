@@ -15,7 +15,7 @@ use clap::error::{ContextKind, ContextValue};
 use crate::excerpt::Source;
 use crate::exit::{Failure, in_one_line};
 use crate::job;
-use crate::lines::{ScriptDirectives, Directive, goes_before, merged, parse_directives};
+use crate::lines::{Directive, ScriptDirectives, goes_before, merged, parse_directives};
 use crate::options::Line;
 use crate::settings::Start;
 use command::Command;

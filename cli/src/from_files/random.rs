@@ -96,7 +96,8 @@ fn a_script_asks_for_what_was_written_in_any_form() {
         fs::write(&path, saved(&text, &mut dice)).expect("a file");
         let source = Source::read(&path.display().to_string()).unwrap_or_else(|refusal| panic!("{seed}: {refusal:?}"));
         assert_eq!(source.text, text, "seed {seed}");
-        let found = parse_directives(&source, &[], &[]).unwrap_or_else(|refusal| panic!("seed {seed}: {refusal:?}\n{text}"));
+        let found =
+            parse_directives(&source, &[], &[]).unwrap_or_else(|refusal| panic!("seed {seed}: {refusal:?}\n{text}"));
         let mut words: Vec<String> = found.wishes.into_iter().flat_map(|wish| wish.words).collect();
         words.sort();
         wanted.sort();

@@ -12,7 +12,11 @@ pub fn has_some(body: &v1::Body) -> bool {
 }
 
 /// `file`: the name and text of the job's script; `text_of`: the text of another file, if it is here.
-pub fn sweep_hint(body: &v1::Body, file: Option<(&str, &str)>, text_of: &dyn Fn(&str) -> Option<String>) -> Option<String> {
+pub fn sweep_hint(
+    body: &v1::Body,
+    file: Option<(&str, &str)>,
+    text_of: &dyn Fn(&str) -> Option<String>,
+) -> Option<String> {
     let attached = body.attached.as_ref().filter(|_| has_some(body))?;
     let words = if attached.json_items { "the words of its element" } else { "the words of its line" };
     if plain(&body.argv).any(|word| word.contains("{}") && !word.contains([' ', '\n', '('])) {

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use gpu_agent::agent::environment::{RANK_VARIABLES, RESERVED_VARIABLES};
+use gpu_agent::job::environment::{RANK_VARIABLES, RESERVED_VARIABLES};
 
 use crate::script::{code, is_part};
 
@@ -17,7 +17,10 @@ pub fn missing_variables_hint(
 ) -> Option<String> {
     let read = if is_of_a_shell { by_a_shell(text) } else { by_python(text) };
     let is_lacking = |name: &&str| {
-        own.contains(*name) && !env.contains_key(*name) && !RESERVED_VARIABLES.contains(name) && !RANK_VARIABLES.contains(name)
+        own.contains(*name)
+            && !env.contains_key(*name)
+            && !RESERVED_VARIABLES.contains(name)
+            && !RANK_VARIABLES.contains(name)
     };
     let lacking: Vec<&str> = read.into_iter().filter(is_lacking).collect();
     let them = if lacking.len() == 1 { "it" } else { "them" };

@@ -1,7 +1,7 @@
 //! Finds a job's variables in the plain words of its command. No shell expands them there, so each task of an array
 //! would get the same words.
 
-use gpu_agent::agent::environment::{RANK_VARIABLES, RESERVED_VARIABLES};
+use gpu_agent::job::environment::{RANK_VARIABLES, RESERVED_VARIABLES};
 
 use super::slurm::ares_variable;
 use crate::script::{self, named, plain};
@@ -79,7 +79,10 @@ fn variable(word: &str) -> Option<&str> {
 }
 
 fn is_of_jobs(name: &str) -> bool {
-    name.starts_with("ARES_") || RESERVED_VARIABLES.contains(&name) || RANK_VARIABLES.contains(&name) || ares_variable(name).is_some()
+    name.starts_with("ARES_")
+        || RESERVED_VARIABLES.contains(&name)
+        || RANK_VARIABLES.contains(&name)
+        || ares_variable(name).is_some()
 }
 
 /// The word with the names of Ares for Slurm's variables.

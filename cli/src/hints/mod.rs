@@ -11,7 +11,7 @@ pub mod starts;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use gpu_agent::agent::environment::NODE_VARIABLES;
+use gpu_agent::job::environment::NODE_VARIABLES;
 use proto::{Client, v1};
 
 use crate::exit::Failure;
@@ -79,7 +79,8 @@ pub async fn local_program_hint(client: &Client, spec: &v1::JobSpec) -> Option<S
     /// Users of a larger cluster have a machine of their own to submit from.
     const MAX_SMALL_CLUSTER_NODES: u32 = 64;
     let hint = slips::local_program_hint(of_machines(spec)?, &std::env::var_os("PATH").unwrap_or_default())?;
-    let request = v1::ListNodesRequest { read: v1::ReadMode::Stale.into(), limit: MAX_SMALL_CLUSTER_NODES, ..Default::default() };
+    let request =
+        v1::ListNodesRequest { read: v1::ReadMode::Stale.into(), limit: MAX_SMALL_CLUSTER_NODES, ..Default::default() };
     for node in client.list_nodes(request).await.unwrap_or_default().nodes {
         // A name is not looked up: that may take long.
         if node.address.parse::<SocketAddr>().is_ok() && !raft_node::is_elsewhere(&node.address).await {

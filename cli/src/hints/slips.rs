@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
-use gpu_agent::agent::environment::{RANK_VARIABLES, RESERVED_VARIABLES};
-use gpu_agent::shim::command::{first_line, is_shell_builtin};
+use gpu_agent::job::environment::{RANK_VARIABLES, RESERVED_VARIABLES};
+use gpu_agent::job::exec_diagnosis::{first_line, is_shell_builtin};
 use proto::v1;
 
 use super::{batch, items, lacking, literal, slurm, starts};
@@ -83,7 +83,9 @@ pub fn lint_command(body: &v1::Body, place: &SubmitContext) -> Result<Vec<String
             quoted([notebook])
         ));
     }
-    told.extend(body.argv.iter().take(2).filter_map(|word| batch::directives_hint(word, &here.join(word), place.options)));
+    told.extend(
+        body.argv.iter().take(2).filter_map(|word| batch::directives_hint(word, &here.join(word), place.options)),
+    );
     if program.contains('/') {
         told.extend(starts::unexecutable(program, here));
     }
@@ -155,7 +157,8 @@ fn of_scripts(body: &v1::Body, file: Option<(&str, &str)>, place: &SubmitContext
             let own = lacking::unset_by(text, &own);
             let called: BTreeSet<String> =
                 script::needed(text).into_iter().filter(|word| word.ends_with(".py")).collect();
-            let lacks = |name: &String| lacking::missing_variables_hint(name, &beginning(name, place.here)?, false, &own, &env);
+            let lacks =
+                |name: &String| lacking::missing_variables_hint(name, &beginning(name, place.here)?, false, &own, &env);
             told.extend(called.iter().filter_map(lacks));
         }
     }

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use gpu_agent::shim::command::{has_crlf, first_line};
+use gpu_agent::job::exec_diagnosis::{first_line, has_crlf};
 use proto::v1;
 
 use crate::script;

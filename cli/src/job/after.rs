@@ -3,7 +3,7 @@
 use proto::{Client, v1};
 
 use crate::exit::{Failure, NOT_FOUND};
-use crate::selectors::{ResolvedJobs, Target, JobSelector};
+use crate::selectors::{JobSelector, ResolvedJobs, Target};
 use crate::values::duration_ms;
 
 /// Jobs that one word names, and what they must have done.

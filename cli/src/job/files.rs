@@ -2,7 +2,7 @@
 
 use std::env;
 
-use gpu_agent::agent::attached::{PATTERN_LETTERS, expand_pattern};
+use gpu_agent::job::attachments::{PATTERN_LETTERS, expand_pattern};
 use proto::v1;
 
 use super::directory;

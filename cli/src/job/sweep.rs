@@ -1,6 +1,6 @@
 //! Files of sweeps: a task for each line, or for each element of a JSON list.
 
-use gpu_agent::agent::item::{Item, words};
+use gpu_agent::job::sweep_item::{Item, words};
 use proto::json::item_line;
 use proto::{Message, v1};
 use serde_json::value::RawValue;

@@ -205,7 +205,8 @@ async fn span(client: &Client, (first, last): (u64, u64), ended: bool) -> Result
         return Ok(jobs.into_values().collect());
     }
     if last - first >= MAX_SPAN_LOOKUPS {
-        return Err(Failure::usage(format!("{first}-{last} has more than {MAX_SPAN_LOOKUPS} ids")).advise("name fewer at a time"));
+        return Err(Failure::usage(format!("{first}-{last} has more than {MAX_SPAN_LOOKUPS} ids"))
+            .advise("name fewer at a time"));
     }
     let mut next = first;
     while next <= last {

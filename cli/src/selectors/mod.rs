@@ -8,7 +8,7 @@ mod pages;
 mod tasks;
 mod words;
 
-pub use found::{ResolvedJobs, Jobs, Target, none_named, spans};
+pub use found::{Jobs, ResolvedJobs, Target, none_named, spans};
 pub use job::{JobRef, OneJob};
 pub use listed::{JobQuery, Selection, ended, states};
 pub use pages::{BULK_PAGE_SIZE, PAGE_SIZE, each_page};

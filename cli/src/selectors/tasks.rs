@@ -5,7 +5,7 @@ use std::fmt;
 use proto::{Client, reason, v1};
 
 use super::job::{JobRef, array_of};
-use crate::array::{MAX_RANGES, all_indexes, all_without, intersection, indexes, join, nth_of, unstarted};
+use crate::array::{MAX_RANGES, all_indexes, all_without, indexes, intersection, join, nth_of, unstarted};
 use crate::connect::calls::{known, read_mode, tasks_that_ended};
 use crate::connect::level::{GatedOption, level, needs_level};
 use crate::connect::user;

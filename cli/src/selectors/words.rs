@@ -63,7 +63,9 @@ impl JobSelector {
     pub async fn resolve_alias(self, client: &Client) -> Result<Self, Failure> {
         Ok(match self {
             JobSelector::Job(job) => JobSelector::Job(job.resolve_alias(client).await?),
-            JobSelector::Tasks(Tasks { array, ranges }) => JobSelector::Tasks(Tasks { array: array.resolve_alias(client).await?, ranges }),
+            JobSelector::Tasks(Tasks { array, ranges }) => {
+                JobSelector::Tasks(Tasks { array: array.resolve_alias(client).await?, ranges })
+            }
             JobSelector::Span(..) => self,
         })
     }

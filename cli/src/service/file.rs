@@ -361,7 +361,8 @@ fn is_said(given: &ArgMatches, option: &Arg) -> bool {
 /// Takes out how the replica comes into its group, if the user says that or its directory knows.
 fn leave_first_start(file: &mut File, given: &ArgMatches, dir: Option<&PathBuf>) {
     let is_typed = FIRST_START.iter().any(|name| given.value_source(name) == Some(ValueSource::CommandLine));
-    let has_begun = dir.cloned().or_else(|| file.directory()).is_some_and(|dir| raft_node::identity::has_begun(&dir));
+    let has_begun =
+        dir.cloned().or_else(|| file.directory()).is_some_and(|dir| raft_node::data_dir::identity::has_begun(&dir));
     if !is_typed && !has_begun {
         return;
     }

@@ -6,6 +6,6 @@ pub mod former;
 mod reload;
 mod systemd;
 
-pub use file::{ExpandedArgs, File, Service, expand_args, completed_anew};
+pub use file::{ExpandedArgs, File, Service, completed_anew, expand_args};
 pub use reload::Reload;
 pub use systemd::Systemd;

@@ -5,11 +5,11 @@ use std::ffi::OsString;
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
-use gpu_agent::shim::record::write_atomically;
+use gpu_agent::ipc::record::write_atomically;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::spawn_blocking;
 
-use super::{ExpandedArgs, File, expand_args, completed_anew, former};
+use super::{ExpandedArgs, File, completed_anew, expand_args, former};
 use crate::exit::{FAILURE, Failure};
 use crate::logging;
 

@@ -5,8 +5,8 @@ use std::fs::{File, create_dir_all, read_to_string, write};
 use std::io;
 use std::path::PathBuf;
 
-use gpu_agent::shim::contain::ATTEMPT_DIR;
-use gpu_agent::shim::steps::claims::{Claim, claim};
+use gpu_agent::shim::isolation::containment::ATTEMPT_DIR;
+use gpu_agent::shim::steps::gpu_claims::{Claim, claim};
 use tempfile::TempDir;
 
 /// Names the directory where the steps of a job find each other that salloc holds.

@@ -30,7 +30,8 @@ pub fn users(line: &Line) -> Vec<String> {
 /// The machines of `--nodelist`.
 pub fn nodes(line: &Line) -> Result<Vec<String>, SlurmError> {
     let named = line.value("nodelist").unwrap_or_default();
-    machines(named, MAX_HOSTLIST_NODES).ok_or_else(|| SlurmError::new(format!("'{named}' invalid entry for --nodelist")))
+    machines(named, MAX_HOSTLIST_NODES)
+        .ok_or_else(|| SlurmError::new(format!("'{named}' invalid entry for --nodelist")))
 }
 
 /// Whether a job is, or was, on one of these machines; none = any.

@@ -12,7 +12,7 @@ use super::seen::SlurmJob;
 use crate::array::{intersection, read};
 use crate::connect::calls::read_mode;
 use crate::connect::times::Clock;
-use crate::selectors::{JobQuery, BULK_PAGE_SIZE};
+use crate::selectors::{BULK_PAGE_SIZE, JobQuery};
 
 /// How long squeue lists an ended job: `MinJobAge` of `scontrol show config`.
 pub const MIN_JOB_AGE_MS: i64 = 300_000;
@@ -97,7 +97,11 @@ pub async fn all(client: &Client, sought: &SlurmJobQuery) -> Result<Vec<SlurmJob
 }
 
 /// What `of` makes of each row. Only that is kept: a row has some KB.
-pub async fn each<T>(client: &Client, sought: &SlurmJobQuery, of: impl Fn(SlurmJob) -> T) -> Result<Vec<T>, SlurmError> {
+pub async fn each<T>(
+    client: &Client,
+    sought: &SlurmJobQuery,
+    of: impl Fn(SlurmJob) -> T,
+) -> Result<Vec<T>, SlurmError> {
     Ok(Rows::new(client).listed(sought.request(), of).await?.rows)
 }
 
@@ -139,7 +143,11 @@ impl<'a, T> Rows<'a, T> {
     }
 
     /// Adds all pages of a list.
-    async fn listed(mut self, mut request: v1::ListJobsRequest, of: impl Fn(SlurmJob) -> T) -> Result<Self, proto::Error> {
+    async fn listed(
+        mut self,
+        mut request: v1::ListJobsRequest,
+        of: impl Fn(SlurmJob) -> T,
+    ) -> Result<Self, proto::Error> {
         let chosen = JobQuery::from(request.filter.clone().unwrap_or_default());
         // A job that ended between two pages is on both, and the later one tells its end.
         let (mut places, mut outdated) = (HashMap::<u64, Range<usize>>::new(), HashSet::new());

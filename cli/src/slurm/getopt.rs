@@ -1,7 +1,7 @@
 //! Command lines as Slurm's programs read them: with getopt_long of the GNU C library, whose rules and messages clients rely on.
 
 use super::fault::SlurmError;
-use super::listed::{Support, Opt, Arity};
+use super::listed::{Arity, Opt, Support};
 
 /// A program that Slurm has, by its options.
 #[derive(Debug)]

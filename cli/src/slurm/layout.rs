@@ -1,7 +1,7 @@
 //! How srun spreads the tasks of a step over the machines of its job.
 
-use gpu_agent::agent::slurm::spread;
-use gpu_agent::shim::steps::claims::Claim;
+use gpu_agent::job::slurm_env::spread;
+use gpu_agent::shim::steps::gpu_claims::Claim;
 
 use super::claims::Claims;
 use super::fault::SlurmError;
@@ -64,7 +64,8 @@ impl LayoutRequest {
     fn shape(&self, places: &[AllocatedNode]) -> Result<(Vec<AllocatedNode>, Vec<u32>), SlurmError> {
         let has = |list: &[String], place: &AllocatedNode| list.contains(&place.name);
         let able = places.iter().skip(self.skipped).filter(|place| !has(&self.without, place));
-        let able: Vec<AllocatedNode> = able.filter(|place| self.named.is_empty() || has(&self.named, place)).cloned().collect();
+        let able: Vec<AllocatedNode> =
+            able.filter(|place| self.named.is_empty() || has(&self.named, place)).cloned().collect();
         if let Some(other) = self.named.iter().find(|name| !places.iter().any(|place| place.name == **name)) {
             return Err(SlurmError::new(format!("Requested nodes are not in the job: {other}")));
         }
@@ -167,15 +168,25 @@ mod tests {
             assert_eq!(rendered_layout(&wanted).as_deref(), Ok(told_as), "{wanted:?}");
         }
         assert!(
-            rendered_layout(&LayoutRequest { nodes: Some(4), ..any.clone() }).is_err_and(|told| told.contains("has 3 such machines"))
+            rendered_layout(&LayoutRequest { nodes: Some(4), ..any.clone() })
+                .is_err_and(|told| told.contains("has 3 such machines"))
         );
-        assert!(rendered_layout(&LayoutRequest { named: vec!["x".into()], ..any }).is_err_and(|told| told.contains("not in the job: x")));
+        assert!(
+            rendered_layout(&LayoutRequest { named: vec!["x".into()], ..any })
+                .is_err_and(|told| told.contains("not in the job: x"))
+        );
     }
 
     #[test]
     fn steps_run_side_by_side_where_there_is_room() {
         let claims = Claims::alone().expect("a directory");
-        let step = |tasks, gpus| LayoutRequest { nodes: Some(1), tasks: Some(tasks), cpus: 1, gpus, ..LayoutRequest::default() };
+        let step = |tasks, gpus| LayoutRequest {
+            nodes: Some(1),
+            tasks: Some(tasks),
+            cpus: 1,
+            gpus,
+            ..LayoutRequest::default()
+        };
         let place = |wanted: &LayoutRequest| wanted.place(&places(), &claims).expect("its files");
         let on = |parts: &Option<Vec<NodeTasks>>| {
             parts.as_ref().map(|parts| (parts[0].place.name.clone(), parts[0].gpus.clone()))

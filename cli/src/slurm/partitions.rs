@@ -35,7 +35,8 @@ pub fn chosen<'a>(all: &'a [v1::Partition], named: &[String]) -> Result<Vec<&'a 
     let one = |name: &String| {
         let found = all.iter().find(|partition| partition.name == *name);
         let known = || all.iter().map(|partition| partition.name.as_str()).collect::<Vec<_>>().join(", ");
-        found.ok_or_else(|| SlurmError::new(format!("invalid partition specified: {name}; the cluster has {}", known())))
+        found
+            .ok_or_else(|| SlurmError::new(format!("invalid partition specified: {name}; the cluster has {}", known())))
     };
     named.iter().map(one).collect()
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use gpu_agent::agent::environment::RANK_VARIABLES;
+use gpu_agent::job::environment::RANK_VARIABLES;
 use proto::{Client, v1};
 use trace_simulator::slurm::machines;
 
@@ -12,7 +12,7 @@ use super::getopt::{Line, ParsedOption};
 use super::listed::Support;
 use super::seen::{DEFAULT, NORMAL};
 use super::submit_options::{OWN, SHARED};
-use super::{Translation, SlurmOption, exclusive, in_their_words, labels, nodes, partitions, times, translated};
+use super::{SlurmOption, Translation, exclusive, in_their_words, labels, nodes, partitions, times, translated};
 use crate::array::{MAX_RANGES, read};
 use crate::connect::calls::read_mode;
 use crate::connect::shown_user;
@@ -145,8 +145,11 @@ async fn after_namesakes(client: &Client, words: &mut Vec<String>) -> Result<(),
         after.split(',').filter(|one| !one.is_empty()).map(str::to_owned).partition(|one| one == "singleton");
     if !singletons.is_empty() {
         let name = words.iter().rev().find_map(|word| word.strip_prefix("--name=")).unwrap_or_default();
-        let sought =
-            SlurmJobQuery { users: vec![shown_user(client).await?], names: vec![name.to_owned()], ..SlurmJobQuery::default() };
+        let sought = SlurmJobQuery {
+            users: vec![shown_user(client).await?],
+            names: vec![name.to_owned()],
+            ..SlurmJobQuery::default()
+        };
         let ids = found::each(client, &sought, |seen| (seen.spec.name == name).then(|| seen.base_id())).await?;
         let ids: BTreeSet<u64> = ids.into_iter().flatten().collect();
         parents.extend(ids.iter().rev().take(MAX_SINGLETON_PARENTS).map(|id| format!("afterany:{id}")));
@@ -241,7 +244,9 @@ fn translation(options: Vec<SlurmOption>) -> Result<Vec<String>, SlurmError> {
     let mut wishes = Vec::new();
     for (theirs, fate) in translated(options, &[]) {
         match fate {
-            Translation::Same(words) => wishes.extend(words.into_iter().map(|word| translated_directive(word, &theirs))),
+            Translation::Same(words) => {
+                wishes.extend(words.into_iter().map(|word| translated_directive(word, &theirs)))
+            }
             Translation::Lacking(near) => return Err(SlurmError::new(format!("{} can't be had: {near}", theirs.name))),
         }
     }

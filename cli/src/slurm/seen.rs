@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 
-use gpu_agent::agent::attached::expand_pattern;
-use gpu_agent::agent::slurm::hostlist;
+use gpu_agent::job::attachments::expand_pattern;
+use gpu_agent::job::slurm_env::hostlist;
 use proto::json::{self, Ran};
 use proto::v1;
 
@@ -119,7 +119,8 @@ impl SlurmJob {
     }
 
     pub fn state(&self) -> State {
-        self.was.unwrap_or_else(|| if self.tasks.is_empty() { State::from_job(&self.job) } else { self.state_of_tasks() })
+        self.was
+            .unwrap_or_else(|| if self.tasks.is_empty() { State::from_job(&self.job) } else { self.state_of_tasks() })
     }
 
     /// As the accounting has it.

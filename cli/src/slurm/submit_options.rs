@@ -1,7 +1,7 @@
 //! The options with which sbatch, salloc and srun describe a job. `request` translates them.
 
-use super::listed::Support::{But, Idle, No, Yes};
 use super::listed::Arity::{Nothing, Perhaps, Value};
+use super::listed::Support::{But, Idle, No, Yes};
 use super::listed::{Opt, opt};
 
 const NO_BUFFERS: &str = "there are no burst buffers";
@@ -153,7 +153,7 @@ pub const OWN: [&str; 21] = [
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::slurm::{Translation, SlurmOption, translated};
+    use crate::slurm::{SlurmOption, Translation, translated};
 
     /// What is accepted here, and what scripts may say to `ares submit`, must be the same.
     #[test]

@@ -10,11 +10,11 @@ use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use gpu_agent::agent::attached::expand_pattern;
-use gpu_agent::agent::slurm::{hostlist, compress_counts};
 use gpu_agent::discovery::amd::VISIBLE_DEVICES;
-use gpu_agent::huge_pages;
-use gpu_agent::shim::steps::keeper::{PREFERRED, gpu_variables};
+use gpu_agent::job::attachments::expand_pattern;
+use gpu_agent::job::slurm_env::{compress_counts, hostlist};
+use gpu_agent::shim::steps::supervisor::{PREFERRED, gpu_variables};
+use gpu_agent::sys::huge_pages;
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::Pid;
 use rustix::process::set_parent_process_death_signal;
@@ -372,7 +372,8 @@ impl Step {
                 _ => return None,
             })
         };
-        expand_pattern(pattern, value).map_err(|what| SlurmError::new(format!("{what} in {pattern} stands for nothing")))
+        expand_pattern(pattern, value)
+            .map_err(|what| SlurmError::new(format!("{what} in {pattern} stands for nothing")))
     }
 }
 

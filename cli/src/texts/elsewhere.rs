@@ -17,7 +17,8 @@ pub async fn fetch_estimates(client: &Client, why: &v1::Why) -> v1::AskElsewhere
     if !why.has_partners || why.code.is_empty() || !why.parts.is_empty() {
         return v1::AskElsewhereReply::default();
     }
-    let asked = tokio::time::timeout(ESTIMATE_TIMEOUT, client.ask_elsewhere(v1::AskElsewhereRequest { job_id: why.job_id }));
+    let asked =
+        tokio::time::timeout(ESTIMATE_TIMEOUT, client.ask_elsewhere(v1::AskElsewhereRequest { job_id: why.job_id }));
     asked.await.ok().and_then(Result::ok).unwrap_or_default()
 }
 

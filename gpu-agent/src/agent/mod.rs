@@ -1,88 +1,16 @@
 //! The agent joins a cluster, runs attempts, keeps their leases and reports their ends. All its decisions are in the
 //! pure [`core`]; the rest of this module is the I/O around it.
 
-mod access;
-pub mod accounts;
-pub mod admission;
-mod ages;
-mod arrivals;
-mod attach;
-pub mod attached;
-pub mod attempts;
-mod awaited;
-mod bystander;
-pub mod caretaker;
-mod checkpoint_relay;
-pub mod checks;
-pub mod conditions;
+pub mod cluster;
 pub mod containers;
-pub mod copied;
 pub mod core;
-pub mod cpus;
-pub mod declared;
-mod driver;
-mod enforced;
-pub mod environment;
-pub mod events;
-pub mod fence;
-pub mod files;
-pub mod finished;
-mod forker;
+pub mod data_dir;
+mod event_loop;
 pub mod health;
-mod health_reports;
-pub mod history;
-mod home;
-pub mod identity;
-pub mod input;
-pub mod inventory;
-pub mod item;
-mod journals;
-mod launcher;
-pub mod lease;
-mod left;
-mod left_alone;
-pub mod logs;
-pub(crate) mod look;
-pub mod machine;
-mod meeting;
-pub mod meter;
-pub mod missing;
-mod mounts;
-mod namespaces;
-mod needs;
-pub mod neighbours;
-pub mod pages;
-pub mod part;
-pub mod ports;
-mod program;
-pub mod readers;
-pub mod reconcile;
-mod remarks;
-mod renewal;
-mod resident;
-pub mod retention;
-mod retry;
-pub mod rights;
-mod rocm;
-mod scope;
-pub mod service;
-pub mod session;
-pub mod shims;
-pub mod slurm;
-mod spawn;
-mod steps;
-mod streak;
-mod tree;
-mod turnover;
-mod undying;
-mod unheard;
-mod unseen;
-mod writer;
-
-mod run;
-
-#[cfg(test)]
-mod core_tests;
+pub mod launch;
+pub mod node;
+mod recovery;
+pub mod server;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -92,14 +20,18 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub use cluster::advertised_address::host_name;
 use containers::RuntimeChoice;
-use declared::DeviceDeclaration;
-pub use home::host_name;
+pub use event_loop::run;
+use node::custom_devices::DeviceDeclaration;
 use proto::Secret;
-pub use run::run;
 use trust::Ca;
 
-use crate::shim::record::Containment;
+use crate::ipc::record::Containment;
+use cluster::identity;
+use health::{gpu_monitor, prolog_epilog, site_checks};
+use launch::{ports, shims};
+use recovery::foreign_namespace;
 
 /// How long the output of an ended attempt is kept.
 pub const DEFAULT_OUTPUT_TTL: Duration = Duration::from_secs(30 * 24 * 3_600);
@@ -157,7 +89,7 @@ pub struct Options {
     /// How long the output and the directory of an ended attempt stay, unless the disk is short.
     pub keep_output: Duration,
     /// Bytes of a rank's output that are kept whole; beyond them only the beginning and the end stay. 0 = all, `None` =
-    /// a share of the disk's free space ([`DiskSpace::share`](crate::shim::space::DiskSpace::share)).
+    /// a share of the disk's free space ([`DiskSpace::share`](crate::sys::disk_space::DiskSpace::share)).
     pub output_limit: Option<u64>,
     /// A rank that has not become its command after this time counts as hanging.
     pub hangs_after: Duration,
@@ -207,9 +139,9 @@ impl Options {
             output_limit: None,
             hangs_after: shims::DEFAULT_START_TIMEOUT,
             exclusive: false,
-            checks: checks::DIR.into(),
-            look_every: conditions::POLL_INTERVAL,
-            frees_within: turnover::DEFAULT_GPU_RELEASE_TIMEOUT,
+            checks: site_checks::DIR.into(),
+            look_every: gpu_monitor::POLL_INTERVAL,
+            frees_within: prolog_epilog::DEFAULT_GPU_RELEASE_TIMEOUT,
             devices: Vec::new(),
             containers: RuntimeChoice::None,
             keep_images: containers::DEFAULT_IMAGE_TTL,
@@ -248,7 +180,7 @@ pub enum Error {
     #[error("this directory is used by {0}: each machine needs a --dir of its own")]
     Shared(String),
     #[error("{0}")]
-    Unseen(unseen::InvisibleJobs),
+    Unseen(foreign_namespace::InvisibleJobs),
     #[error("{0}")]
     Rights(String),
     #[error("{0}")]

@@ -17,13 +17,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 use uuid::Uuid;
 
-use super::backend::{BackendError, TestFailure, GpuBackend, HealthEvent};
+use super::backend::{BackendError, GpuBackend, HealthEvent, TestFailure};
 use super::machine::{Gpu, Host, Inventory, PcieClass, Topology, renumber};
 use super::nvml::Health;
+use super::nvml::slots::{SlotReading, Slots};
 use super::sim::gpu_uuid;
-use super::slots::{SlotReading, Slots};
-use super::vitals::{Load, Occupancy, Reading, Vitals};
-use super::{host, pci, typical};
+use super::telemetry::{Load, Occupancy, Reading, Vitals};
+use super::{hardware_specs, host, pci};
 
 const DEVICES: &str = "sys/class/kfd/kfd/topology/nodes";
 /// Processes that compute, by their numbers, with the memory that each has on each GPU.
@@ -115,7 +115,8 @@ impl KfdGpu {
     /// Links of AMD's fabric that go to the other GPU, or to another partition of the same. Those that all partitions of a GPU
     /// share do not count.
     fn fabric_links_to(&self, other: &Self) -> u32 {
-        let is_direct = |link: &&Properties| is_fabric(link, DIRECT_LINK_WEIGHT) || is_fabric(link, PARTITION_LINK_WEIGHT);
+        let is_direct =
+            |link: &&Properties| is_fabric(link, DIRECT_LINK_WEIGHT) || is_fabric(link, PARTITION_LINK_WEIGHT);
         // Older kernels tell no bandwidth.
         let count = |link: &Properties| (link.get("max_bandwidth").copied().unwrap_or(0) / REPORTED_LINK_MBPS).max(1);
         self.links_to(other).filter(is_direct).map(count).sum::<u64>() as u32
@@ -150,8 +151,9 @@ impl AmdBackend {
         let is_unique = |number: u64| number != 0 && numbers.iter().filter(|other| **other == number).count() == 1;
         let devices: Vec<u64> = gpus.iter().map(|(device, _, _)| *device).collect();
         // Such a link also goes to a CPU in the same package.
-        let is_inside =
-            |link: &Properties| is_fabric(link, PARTITION_LINK_WEIGHT) && link.get("node_to").is_some_and(|to| devices.contains(to));
+        let is_inside = |link: &Properties| {
+            is_fabric(link, PARTITION_LINK_WEIGHT) && link.get("node_to").is_some_and(|to| devices.contains(to))
+        };
         let found = gpus.into_iter().enumerate().map(|(place, (device, it, path))| {
             let number = own_number(&it);
             let (uuid, rocr) = match is_unique(number) {
@@ -369,5 +371,5 @@ fn pcie_mbps(root: &Path, bus: &str) -> u32 {
         32..64 => 5,
         _ => 6,
     };
-    typical::pcie_mbps(generation, first("current_link_width").unwrap_or(16.0) as u32)
+    hardware_specs::pcie_mbps(generation, first("current_link_width").unwrap_or(16.0) as u32)
 }

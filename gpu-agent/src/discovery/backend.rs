@@ -1,4 +1,4 @@
-//! What the agent asks of a machine's GPUs, and what the answers are.
+//! The interface of GPU backends.
 
 use std::ffi::OsString;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use serde::Serialize;
 use tokio::sync::Notify;
 
 use super::machine::{Host, Inventory, Topology};
-use super::vitals::{Occupancy, Reading};
+use super::telemetry::{Occupancy, Reading};
 use super::xid;
 
 /// Why a backend could not answer.

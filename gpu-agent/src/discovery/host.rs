@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use super::backend::BackendError;
 use super::cpulist::CpuList;
 use super::machine::{Host, NumaNode};
-use crate::kernel_text;
+use crate::sys::kernel_text;
 
 /// Reads CPUs by NUMA node and the memory.
 pub fn read(root: &Path) -> Result<Host, BackendError> {

@@ -6,47 +6,41 @@
 //! * `backend`: the questions that both backends answer.
 //! * `machine`: the facts, plain data; bandwidths in MB/s, one direction.
 //! * `matrix`: reader of `nvidia-smi topo -m` text, also behind `ares topology --file`.
-//! * `models`, `from_matrix`, `typical`: simulated machines, by name or from a file.
+//! * `models`, `from_matrix`, `hardware_specs`: simulated machines, by name or from a file.
 //! * `sim`, `control`: the simulated backend and the socket that makes it fail on command.
 //! * `nvml`, `slots`, `watchdog`: NVIDIA's GPUs; all driver calls on one thread, none trusted to return.
 //! * `amd`: AMD's GPUs, from files of the kernel.
 //! * `pci`, `host`, `cpulist`: what the kernel says in /sys and /proc, needed with GPUs or without.
-//! * `caps`: the device files of slices.
+//! * `mig_caps`: the device files of slices.
 //! * `xid`: what follows from an error number of the driver.
-//! * `events`, `vitals`: how such errors are heard, and the condition of a GPU.
-//! * `cuda`: a test of GPUs.
+//! * `events`, `telemetry`: how such errors are heard, and the condition of a GPU.
+//! * `cuda_selftest`: a test of GPUs.
 //!
 //! This module predicts no bandwidth and places no job; the scheduler does. It reads no clock: the agent adds the time
 //! to its reports.
 
 mod backend;
-mod caps;
-mod events;
-mod from_matrix;
 
 pub mod amd;
-pub mod control;
 pub mod cpulist;
-pub mod cuda;
+pub mod cuda_selftest;
+pub mod hardware_specs;
 pub mod host;
 pub mod machine;
 pub mod matrix;
-pub mod models;
 pub mod nvml;
 pub mod pci;
 pub mod sim;
-mod slots;
-pub mod typical;
-pub mod vitals;
+pub mod telemetry;
 pub mod watchdog;
 pub mod xid;
 
 use std::path::Path;
 use std::sync::Arc;
 
-pub use backend::{BackendError, TestFailure, Fault, GpuBackend, HealthEvent};
+pub use backend::{BackendError, Fault, GpuBackend, HealthEvent, TestFailure};
 pub use machine::{Host, Inventory, Survey, Topology};
-pub use models::{ModelError, Selection};
+pub use sim::models::{ModelError, Selection};
 pub use sim::{Model, SimBackend};
 
 /// Everything that an agent registers, in one consistent reading.

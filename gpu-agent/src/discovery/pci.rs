@@ -5,9 +5,8 @@
 
 use std::path::{Path, PathBuf};
 
-use super::host;
 use super::machine::{Nic, PcieClass};
-use super::typical;
+use super::{hardware_specs, host};
 
 /// A PCI device and its path to the CPU.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,7 +98,7 @@ pub fn nics(root: &Path, gpus: &[Option<Device>]) -> Vec<Nic> {
         else {
             continue;
         };
-        let nic = Nic { name, mbps: typical::nic_mbps(gbit), bond: None, classes: classes(&device) };
+        let nic = Nic { name, mbps: hardware_specs::nic_mbps(gbit), bond: None, classes: classes(&device) };
         found.push((device, nic));
     }
     let rdma = found.len();
@@ -112,7 +111,7 @@ pub fn nics(root: &Path, gpus: &[Option<Device>]) -> Vec<Nic> {
             nic.bond = nic.bond.take().or_else(|| bond(&path));
             continue;
         }
-        let nic = Nic { name, mbps: typical::nic_mbps(gbit), bond: bond(&path), classes: classes(&device) };
+        let nic = Nic { name, mbps: hardware_specs::nic_mbps(gbit), bond: bond(&path), classes: classes(&device) };
         found.push((device, nic));
     }
     found.into_iter().map(|(_, nic)| nic).collect()

@@ -110,7 +110,9 @@ impl Remedy {
             Remedy::Reset if gpu.starts_with("MIG-") => "reset its whole GPU: nvidia-smi -r".to_owned(),
             Remedy::Reset => format!("reset it: nvidia-smi -r -i {gpu}"),
             Remedy::Reboot => "reboot the machine".to_owned(),
-            Remedy::Repair => "look at its seat, power and cooling; if they are fine, have it replaced (RMA)".to_owned(),
+            Remedy::Repair => {
+                "look at its seat, power and cooling; if they are fine, have it replaced (RMA)".to_owned()
+            }
         }
     }
 }
@@ -180,7 +182,7 @@ pub fn diagnose(xid: u32) -> Diagnosis {
 
 #[cfg(test)]
 mod tests {
-    use super::{Action, Actions, MEMORY, Remedy, REMAP_FAILED, diagnose};
+    use super::{Action, Actions, MEMORY, REMAP_FAILED, Remedy, diagnose};
 
     #[test]
     fn a_gpu_off_the_bus_waits_for_a_reboot() {
@@ -221,7 +223,10 @@ mod tests {
             assert_eq!(actions.is_empty(), actions.iter().next().is_none());
         }
         assert!(diagnose(9_999).actions.is_empty());
-        assert_eq!(diagnose(95).actions, Actions::from_slice(&[Action::RequeueAll, Action::DrainGpu, Action::ResetGpu]));
+        assert_eq!(
+            diagnose(95).actions,
+            Actions::from_slice(&[Action::RequeueAll, Action::DrainGpu, Action::ResetGpu])
+        );
         assert_eq!(diagnose(63).actions, Actions::from_slice(&[Action::ResetGpuWhenIdle]));
     }
 }

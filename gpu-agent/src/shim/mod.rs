@@ -1,48 +1,26 @@
 //! The shim: one small process for each rank, which outlives the agent. It is init of the rank's PID namespace where
-//! that is permitted (ranks on one machine share theirs: [`together`]), starts the command, reaps processes, enforces
-//! the deadline on its own, and records on disk how the rank ended.
+//! that is permitted (ranks on one machine share theirs: [`shared_namespace`]), starts the command, reaps processes,
+//! enforces the deadline on its own, and records on disk how the rank ended.
 //!
-//! It decides nothing about leases ([`watch`] is its whole policy) and uses no network: the agent writes into a shared
-//! page ([`control`]) and reads the exit record. It must start within a millisecond or two, so it has no async runtime,
-//! and few threads besides the first: for the output, and the [`backstop`] of the deadline.
+//! It decides nothing about leases ([`state_machine`] is its whole policy) and uses no network: the agent writes into a
+//! shared page ([`crate::ipc::control_page`]) and reads the exit record. It must start within a millisecond or two, so
+//! it has no async runtime, and few threads besides the first: for the output, and the [`deadline_watchdog`] of the
+//! deadline.
 
-mod attached;
-pub mod backstop;
-pub mod command;
-pub mod contain;
-pub mod control;
-mod core_dumps;
-pub mod cpu_time;
-pub mod descriptors;
-mod devices;
-pub mod file_size;
-pub mod forker;
-mod gauge;
-pub mod glance;
-pub mod groups;
-mod hidden;
-pub mod inside;
-mod keyring;
-pub mod limits;
-mod marked;
-pub mod memory;
-pub mod order;
-pub mod output;
-pub mod pid_range;
-pub mod place;
-mod process;
-pub mod rank;
+pub mod bootstrap;
+pub mod deadline_watchdog;
+pub mod exec;
+mod graceful_stop;
+pub mod isolation;
+mod process_tree;
 mod reap;
-pub mod record;
-mod saving;
-mod single;
-mod sinks;
-pub mod space;
+pub mod shared_namespace;
+pub mod state_machine;
+pub mod stdio;
 pub mod steps;
-mod title;
-pub mod together;
-pub mod told;
-pub mod watch;
+mod supervisor;
+pub mod usage;
+pub mod zygote;
 
 use std::ffi::OsString;
 use std::io;
@@ -52,20 +30,21 @@ use nix::sys::prctl;
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, fork};
 
-use crate::agent::look;
 use crate::clock;
-use crate::discovery::cuda;
-use inside::Container;
-use record::Containment;
+use crate::discovery::cuda_selftest;
+use crate::ipc::record::{self, Containment};
+use crate::preflight::helper;
+use isolation::container::Container;
+use isolation::containment;
 
 /// The running program, by which an agent starts shims.
 pub const SELF_EXE: &str = "/proc/self/exe";
-/// Where it finds a copy of that in memory (`agent::resident`).
+/// Where it finds a copy of that in memory (`agent::launch::shim_binary`).
 pub const SELF_FD_DIR: &str = "/proc/self/fd";
 
 /// First argument of a probe: tests whether a containment works on this machine, and runs no rank.
 pub const PROBE_FLAG: &str = "--probe";
-/// Only argument of a process that looks for what a job needs (`agent::look`), and runs no rank.
+/// Only argument of a process that looks for what a job needs (`crate::preflight::helper`), and runs no rank.
 pub const PREFLIGHT_FLAG: &str = "--look";
 /// Argument before all others: leases count only the time in which the machine is awake.
 pub const AWAKE_FLAG: &str = "--awake";
@@ -87,12 +66,12 @@ pub fn main(args: &[OsString]) -> i32 {
     };
     let outcome = match args {
         [flag, kind, holder @ ..] if flag == PROBE_FLAG => probe(&kind.to_string_lossy(), holder.first()),
-        [flag] if flag == forker::ZYGOTE_FLAG => forker::main(),
-        [flag] if flag == PREFLIGHT_FLAG => look::main(),
-        [flag, gpus] if flag == cuda::TEST_FLAG => return cuda::main(&gpus.to_string_lossy()),
-        [flag, dir] if flag == steps::STEP_FLAG => steps::keeper::main(Path::new(dir)),
-        [flag, ranks @ ..] if flag == together::SHARED_NAMESPACE_FLAG => together::launch(ranks),
-        [dir] | [dir, _] => order::launch(Path::new(dir)),
+        [flag] if flag == zygote::ZYGOTE_FLAG => zygote::main(),
+        [flag] if flag == PREFLIGHT_FLAG => helper::main(),
+        [flag, gpus] if flag == cuda_selftest::TEST_FLAG => return cuda_selftest::main(&gpus.to_string_lossy()),
+        [flag, dir] if flag == steps::STEP_FLAG => steps::supervisor::main(Path::new(dir)),
+        [flag, ranks @ ..] if flag == shared_namespace::SHARED_NAMESPACE_FLAG => shared_namespace::launch(ranks),
+        [dir] | [dir, _] => bootstrap::launch(Path::new(dir)),
         _ => Err(io::Error::other("shim takes the directory of one rank; it is run by the agent, not by people")),
     };
     match outcome {
@@ -113,7 +92,7 @@ fn probe(kind: &str, holder: Option<&OsString>) -> io::Result<()> {
     };
     let holder = holder.map(|number| number.to_string_lossy().parse::<i32>().map_err(io::Error::other)).transpose()?;
     let container = holder.map(|number| record::Pid::from_number(number).and_then(Container::held_by)).transpose()?;
-    contain::unshare_namespaces(&containment, container.as_ref())?;
+    containment::unshare_namespaces(&containment, container.as_ref())?;
     // SAFETY: this process has one thread.
     match unsafe { fork() }? {
         ForkResult::Parent { child } => match waitpid(child, None)? {
@@ -122,8 +101,8 @@ fn probe(kind: &str, holder: Option<&OsString>) -> io::Result<()> {
             other => Err(io::Error::other(format!("{kind}: {other:?}"))),
         },
         ForkResult::Child => {
-            let tried =
-                contain::init_supervisor(&containment).and_then(|()| container.map_or(Ok(()), |container| container.probe()));
+            let tried = containment::init_supervisor(&containment)
+                .and_then(|()| container.map_or(Ok(()), |container| container.probe()));
             std::process::exit(tried.map_or_else(|error| error.raw_os_error().unwrap_or(1), |()| 0))
         }
     }

@@ -1,10 +1,10 @@
-//! The ends of a process's children, and of orphans below it.
+//! Reaps children and adopted orphans.
 
 use nix::errno::Errno;
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid, waitpid};
 use nix::unistd::Pid;
 
-use super::record::Exit;
+use crate::ipc::record::Exit;
 
 pub enum Reaped {
     Ended(Pid, Exit),

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use proto::v1::report_item::What;
 use proto::v1::{self, DesiredLease};
 
-use crate::leader::{CLUSTER, Leader, lease, said};
-use crate::site::{TestNode, follow, is_root, until};
+use crate::fake_leader::{CLUSTER, Leader, lease, said};
+use crate::test_node::{TestNode, follow, is_root, until};
 use crate::tests;
 
 tests![
@@ -222,7 +222,7 @@ async fn two_nodes_wait_at_the_barrier_and_start_together() {
             leases[0].master_port = port;
         });
     }
-    let both = |state: &crate::leader::State| {
+    let both = |state: &crate::fake_leader::State| {
         let exits = said(state, 41).filter(|what| matches!(what, What::Exited(exited) if exited.released)).count();
         (exits == 2).then_some(())
     };
@@ -263,7 +263,8 @@ async fn output_stays_by_its_age_and_what_went_is_never_started_again() {
     leader.registered(2).await;
     leader.grant("n1", lease(56), &["sleep", "600"]);
     leader.started(56).await;
-    crate::site::until("old attempts are removed", || (51..=55).all(|token| !site.rank_dir(token, 0).exists())).await;
+    crate::test_node::until("old attempts are removed", || (51..=55).all(|token| !site.rank_dir(token, 0).exists()))
+        .await;
     assert!(site.rank_dir(56, 0).exists(), "it runs");
     let address = leader.registered(2).await.machine.unwrap().address;
     let logs = v1::agent_logs_client::AgentLogsClient::connect(format!("http://{address}")).await.unwrap();
@@ -319,7 +320,7 @@ async fn a_simulated_machine_registers_its_model_and_reports_its_faults() {
 /// To the simulated machine.
 pub fn say(site: &TestNode, line: &str) {
     use std::io::{BufRead, BufReader, Write};
-    let socket = site.dir.path().join(gpu_agent::discovery::control::SOCKET);
+    let socket = site.dir.path().join(gpu_agent::discovery::sim::control::SOCKET);
     let mut stream = std::os::unix::net::UnixStream::connect(socket).unwrap();
     writeln!(stream, "{line}").unwrap();
     let mut answer = String::new();
@@ -349,7 +350,7 @@ async fn a_second_agent_on_the_same_directory_is_refused() {
     site.start(&leader.addr);
     leader.registered(1).await;
     let second = std::process::Command::new("/proc/self/exe")
-        .args([crate::site::AGENT, &leader.addr, "n2"])
+        .args([crate::test_node::AGENT, &leader.addr, "n2"])
         .arg(site.dir.path())
         .output()
         .unwrap();

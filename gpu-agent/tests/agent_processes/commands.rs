@@ -4,8 +4,8 @@ use std::os::unix::fs::PermissionsExt;
 
 use proto::v1::JobBody;
 
-use crate::leader::{Leader, lease};
-use crate::site::TestNode;
+use crate::fake_leader::{Leader, lease};
+use crate::test_node::TestNode;
 use crate::tests;
 
 tests![a_command_that_can_not_start_says_what_to_change, a_command_is_searched_in_the_path_of_its_job];

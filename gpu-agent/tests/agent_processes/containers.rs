@@ -8,9 +8,9 @@ use std::process::{Command, Stdio};
 use proto::v1::report_item::What;
 use proto::v1::{self, DesiredLease};
 
-use crate::leader::{Leader, lease, said};
-use crate::site::{TestNode, is_root, signal, until, with_argument, word};
+use crate::fake_leader::{Leader, lease, said};
 use crate::steps::{StepCaller, shell};
+use crate::test_node::{TestNode, is_root, signal, until, with_argument, word};
 use crate::tests;
 
 tests![

@@ -8,19 +8,19 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
-use gpu_agent::agent::attempts::Attempts;
-use gpu_agent::agent::retention::DAY_MS;
+use gpu_agent::agent::data_dir::attempts::Attempts;
+use gpu_agent::agent::data_dir::retention::DAY_MS;
 use gpu_agent::clock::wall_ms;
-use gpu_agent::shim::contain::descendants;
-use gpu_agent::shim::record::{Cause, ExitRecord, Outcome};
+use gpu_agent::ipc::record::{Cause, ExitRecord, Outcome};
+use gpu_agent::shim::isolation::containment::descendants;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use proto::v1::{Attached, DesiredLease, JobBody, LaunchFailed, report_item::What};
 use rustix::fs::{OFlags, fcntl_setfl};
 
+use crate::artifacts::fetch;
 use crate::basics::say;
-use crate::leader::{Leader, lease, said};
-use crate::left::fetch;
-use crate::site::{TestNode, follow, is_root, signal, until, with_argument, word};
+use crate::fake_leader::{Leader, lease, said};
+use crate::test_node::{TestNode, follow, is_root, signal, until, with_argument, word};
 use crate::tests;
 
 tests![

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use proto::v1::{self, DesiredLease};
 
-use crate::leader::{Leader, lease};
-use crate::site::TestNode;
+use crate::fake_leader::{Leader, lease};
+use crate::test_node::TestNode;
 use crate::tests;
 
 tests![frameworks_find_their_processes];

@@ -7,9 +7,9 @@ use std::time::Duration;
 use proto::v1::{DesiredLease, GpuFacts, GpuHealthFact, JobBody};
 
 use crate::basics::say;
-use crate::leader::{Leader, State, lease};
+use crate::fake_leader::{Leader, State, lease};
 use crate::limits::consumed;
-use crate::site::{AWAIT_RELEASE, TestNode, until};
+use crate::test_node::{AWAIT_RELEASE, TestNode, until};
 use crate::tests;
 
 tests![

@@ -3,13 +3,13 @@
 use std::time::{Duration, Instant};
 
 use gpu_agent::clock::boot_ms;
-use gpu_agent::shim::control::ControlPage;
-use gpu_agent::shim::record::{self, Cause, ExitRecord, Outcome};
+use gpu_agent::ipc::control_page::ControlPage;
+use gpu_agent::ipc::record::{self, Cause, ExitRecord, Outcome};
 use proto::v1::agent_logs_client::AgentLogsClient;
 use proto::v1::{DesiredLease, IdentifyRequest};
 
-use crate::leader::{Leader, lease};
-use crate::site::{AWAIT_RELEASE, TestNode, has_status, signal, until, with_argument, word};
+use crate::fake_leader::{Leader, lease};
+use crate::test_node::{AWAIT_RELEASE, TestNode, has_status, signal, until, with_argument, word};
 use crate::tests;
 
 tests![

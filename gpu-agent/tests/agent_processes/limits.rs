@@ -7,8 +7,8 @@ use std::process::{Command, Stdio};
 use proto::v1::report_item::What;
 use proto::v1::{Consumption, DesiredLease, Exit};
 
-use crate::leader::{Leader, lease, said};
-use crate::site::{TestNode, is_alive, signal, until, with_argument, word};
+use crate::fake_leader::{Leader, lease, said};
+use crate::test_node::{TestNode, is_alive, signal, until, with_argument, word};
 use crate::tests;
 
 tests![
@@ -136,7 +136,7 @@ async fn control_groups_go_with_their_ranks() {
     let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     let groups = |site: &TestNode, token: u64| -> Vec<PathBuf> {
-        gpu_agent::shim::record::groups(&site.rank_dir(token, 0)).into_iter().filter(|group| group.exists()).collect()
+        gpu_agent::ipc::record::groups(&site.rank_dir(token, 0)).into_iter().filter(|group| group.exists()).collect()
     };
     for token in [808, 809] {
         leader.grant("n1", lease(token), &["sleep", &word(token)]);

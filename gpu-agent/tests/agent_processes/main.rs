@@ -2,33 +2,33 @@
 //! killed and stopped. The binary is agent, shim and test at once, so it brings its own small harness: names are
 //! sentences, arguments filter them. `--ignored` and `--include-ignored` mean what they mean to other test programs.
 
-mod attach;
-mod attached;
+mod artifacts;
+mod attachments;
 mod basics;
+mod blocked_kills;
 mod commands;
 mod containers;
+mod delayed_start;
 mod disks;
-mod forker;
+mod fake_leader;
 mod frameworks;
-mod frozen;
 mod harness;
 mod health;
-mod held_up;
-mod hindered;
-mod inherited;
-mod lacks;
-mod late;
-mod leader;
+mod hung_data_dir;
+mod inherited_limits;
 mod leases;
-mod left;
 mod limits;
-mod neighbours;
+mod other_agents;
+mod preflight;
+mod reattach;
 mod released;
-mod shared;
-mod site;
+mod shared_data_dir;
+mod slow_leader;
 mod starts;
 mod steps;
-mod successive;
+mod successive_jobs;
+mod test_node;
+mod zygote;
 
 use std::ffi::OsString;
 use std::future::Future;
@@ -55,10 +55,10 @@ macro_rules! tests {
 fn main() -> ExitCode {
     let args: Vec<OsString> = std::env::args_os().skip(1).collect();
     match args.first().and_then(|arg| arg.to_str()) {
-        Some(site::SHIM) => std::process::exit(gpu_agent::shim::main(&args[1..])),
-        Some(site::AGENT) => {
+        Some(test_node::SHIM) => std::process::exit(gpu_agent::shim::main(&args[1..])),
+        Some(test_node::AGENT) => {
             let words: Vec<String> = args[1..].iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
-            std::process::exit(site::agent_main(&words))
+            std::process::exit(test_node::agent_main(&words))
         }
         _ => {}
     }
@@ -66,24 +66,24 @@ fn main() -> ExitCode {
         args.iter().map(|arg| arg.to_string_lossy().into_owned()).filter(|arg| !arg.starts_with('-')).collect();
     let all: Vec<Test> = [
         basics::TESTS,
-        attach::TESTS,
-        attached::TESTS,
+        reattach::TESTS,
+        attachments::TESTS,
         leases::TESTS,
         disks::TESTS,
-        forker::TESTS,
-        frozen::TESTS,
-        held_up::TESTS,
-        hindered::TESTS,
-        shared::TESTS,
+        zygote::TESTS,
+        hung_data_dir::TESTS,
+        delayed_start::TESTS,
+        blocked_kills::TESTS,
+        shared_data_dir::TESTS,
         starts::TESTS,
-        successive::TESTS,
+        successive_jobs::TESTS,
         commands::TESTS,
-        left::TESTS,
-        neighbours::TESTS,
+        artifacts::TESTS,
+        other_agents::TESTS,
         frameworks::TESTS,
-        inherited::TESTS,
-        lacks::TESTS,
-        late::TESTS,
+        inherited_limits::TESTS,
+        preflight::TESTS,
+        slow_leader::TESTS,
         limits::TESTS,
         health::TESTS,
         containers::TESTS,

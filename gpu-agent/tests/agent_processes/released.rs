@@ -6,8 +6,8 @@ use std::process::Command;
 
 use proto::v1::DesiredLease;
 
-use crate::leader::{Leader, lease};
-use crate::site::{AWAIT_RELEASE, TestNode, signal, until, with_argument, word};
+use crate::fake_leader::{Leader, lease};
+use crate::test_node::{AWAIT_RELEASE, TestNode, signal, until, with_argument, word};
 use crate::tests;
 
 tests![agents_of_released_versions_and_ours_take_over_from_each_other];

@@ -9,8 +9,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::basics::say;
-use crate::leader::{Leader, lease};
-use crate::site::{AWAIT_RELEASE, TestNode, follow, is_alive, is_root, signal, until, with_argument, word};
+use crate::fake_leader::{Leader, lease};
+use crate::test_node::{AWAIT_RELEASE, TestNode, follow, is_alive, is_root, signal, until, with_argument, word};
 use crate::tests;
 
 tests![

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use gpu_agent::clock::wall_ms;
-use gpu_agent::shim::record::ExitRecord;
+use gpu_agent::ipc::record::ExitRecord;
 use proto::v1::agent_steps_client::AgentStepsClient;
 use proto::v1::step_call::What;
 use proto::v1::{
@@ -13,8 +13,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
-use crate::leader::{Leader, lease};
-use crate::site::{AWAIT_RELEASE, TestNode, until, with_argument, word};
+use crate::fake_leader::{Leader, lease};
+use crate::test_node::{AWAIT_RELEASE, TestNode, until, with_argument, word};
 use crate::tests;
 
 tests![

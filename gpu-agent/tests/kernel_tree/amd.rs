@@ -4,7 +4,7 @@ use std::path::Path;
 
 use gpu_agent::discovery::amd::AmdBackend;
 use gpu_agent::discovery::machine::PcieClass::{Own, Sys};
-use gpu_agent::discovery::vitals::Load;
+use gpu_agent::discovery::telemetry::Load;
 use gpu_agent::discovery::{Fault, GpuBackend};
 
 use super::lay;

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use jepsen_style_tests::hunt;
+use jepsen_style_tests::scenarios::planted_bugs;
 
 use crate::fault_runs;
 
@@ -46,38 +46,40 @@ pub fn plant(name: &str) -> Result<(), String> {
 /// The table bug -> invariant -> seeds.
 #[cfg(feature = "planted")]
 pub fn hunt(options: &Planted) -> ExitCode {
-    use jepsen_style_tests::sim::bugs;
+    use jepsen_style_tests::sim::planted_bugs;
     // A planted bug ends many runs by a panic of the state machine's own checks: they are counted, not told.
     std::panic::set_hook(Box::new(|_| {}));
     let mut good = true;
     if let Some(plain) = &options.plain {
-        let own = format!("{:016x}", bugs::plain_hash());
+        let own = format!("{:016x}", planted_bugs::plain_hash());
         good &= own == *plain;
         let word = if own == *plain { "the same" } else { "NOT THE SAME" };
-        println!("without a bug, seeds 1 to {}: {own}, in the plain build {plain}: {word}", bugs::SAME);
+        println!("without a bug, seeds 1 to {}: {own}, in the plain build {plain}: {word}", planted_bugs::SAME);
     }
     println!("{:<22} {:<22} {:>5}  checks that failed before", "bug", "caught by", "seeds");
     let wanted = |bug: &&planted::Bug| match options.only.is_empty() {
-        true => bugs::out_of_reach(**bug).is_none() || cfg!(feature = "simulated") && bugs::in_raft(**bug),
+        true => {
+            planted_bugs::out_of_reach(**bug).is_none() || cfg!(feature = "simulated") && planted_bugs::in_raft(**bug)
+        }
         false => options.only.iter().any(|name| name == bug.name()),
     };
     let bugs: Vec<_> = planted::Bug::ALL.iter().filter(wanted).collect();
     let some = options.some.unwrap_or(bugs.len()).min(bugs.len());
     for bug in bugs.iter().cycle().skip(options.from % bugs.len()).take(some) {
         #[cfg(feature = "simulated")]
-        let caught = match bugs::in_raft(**bug) {
+        let caught = match planted_bugs::in_raft(**bug) {
             true => jepsen_style_tests::raft_sim::campaign::hunt(**bug, options.seed, options.seeds),
-            false => bugs::hunt(**bug, options.seed, options.seeds),
+            false => planted_bugs::hunt(**bug, options.seed, options.seeds),
         };
         #[cfg(not(feature = "simulated"))]
-        let caught = bugs::hunt(**bug, options.seed, options.seeds);
+        let caught = planted_bugs::hunt(**bug, options.seed, options.seeds);
         good &= caught.by.is_some();
         let (by, seeds) = caught.by.unwrap_or_else(|| ("NOT CAUGHT".to_owned(), options.seeds));
         let others: Vec<String> = caught.others.iter().map(|(name, times)| format!("{name} {times}")).collect();
         println!("{:<22} {by:<22} {seeds:>5}  {}", bug.name(), others.join(", "));
     }
     for bug in planted::Bug::ALL.iter().filter(|bug| options.only.is_empty() && !wanted(bug)) {
-        if let Some(why) = bugs::out_of_reach(*bug) {
+        if let Some(why) = planted_bugs::out_of_reach(*bug) {
             println!("{:<22} not looked for: {why}", bug.name());
         }
     }
@@ -93,10 +95,10 @@ pub fn hunt(_: &Planted) -> ExitCode {
 /// The table bug -> invariant -> runs and time, of real processes.
 pub fn hunt_in_real_runs(only: &[String]) -> ExitCode {
     let wanted: Vec<_> =
-        hunt::ALL.iter().filter(|one| only.is_empty() || only.iter().any(|name| name == one.bug)).collect();
-    let unknown = only.iter().find(|name| hunt::ALL.iter().all(|one| one.bug != name.as_str()));
+        planted_bugs::ALL.iter().filter(|one| only.is_empty() || only.iter().any(|name| name == one.bug)).collect();
+    let unknown = only.iter().find(|name| planted_bugs::ALL.iter().all(|one| one.bug != name.as_str()));
     if let Some(name) = unknown {
-        let known: Vec<&str> = hunt::ALL.iter().map(|one| one.bug).collect();
+        let known: Vec<&str> = planted_bugs::ALL.iter().map(|one| one.bug).collect();
         eprintln!("--only {name}: no real run is known that must show it; there is one for {}", known.join(", "));
         return ExitCode::from(2);
     }

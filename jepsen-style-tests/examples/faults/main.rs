@@ -9,11 +9,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
-use jepsen_style_tests::disk::Disk;
+use jepsen_style_tests::checkers::reads;
+use jepsen_style_tests::cluster::disk::Disk;
+use jepsen_style_tests::cluster::network::Network;
 use jepsen_style_tests::faults::{Fault, Prerequisite};
-use jepsen_style_tests::network::Network;
+use jepsen_style_tests::scenarios::{corruption, duplicate_requests, nemesis, powercut, soak};
 use jepsen_style_tests::verdict::Verdict;
-use jepsen_style_tests::{cluster, corrupt, nemesis, powercut, reads, replays, report, soak};
+use jepsen_style_tests::{cluster, html_report};
 
 use hunts::{Planted, planted_bug};
 use nightly::Nightly;
@@ -181,7 +183,7 @@ fn main() -> ExitCode {
             vec![secure(Duration::from_secs(60 * minutes), seed, fault_runs().join(format!("secure-{seed}")))]
         }
         Run::Replays { ids, times, seed } => {
-            vec![replayed(replays::Plan { ids, times, seed, planted: None })]
+            vec![replayed(duplicate_requests::Plan { ids, times, seed, planted: None })]
         }
         Run::Soak { hours, dir, seed } => return soaked(hours, dir, seed),
         Run::Nightly(options) => return nightly::run(&options),
@@ -237,7 +239,7 @@ fn power_cuts(cuts: usize, replicas: usize, seed: u64, planted: Option<String>) 
 
 fn corrupted(times: usize, seed: u64) -> Verdict {
     let title = format!("corrupt --times {times} --seed {seed}");
-    print_verdict(&title, cluster::block_on(corrupt::run(&corrupt::Plan { times, seed, planted: None })))
+    print_verdict(&title, cluster::block_on(corruption::run(&corruption::Plan { times, seed, planted: None })))
 }
 
 /// The faults without those that can't be made here; `None` if one of these may not be skipped.
@@ -283,7 +285,7 @@ fn soaked(hours: f64, dir: Option<PathBuf>, seed: u64) -> ExitCode {
     let dir = dir.unwrap_or_else(|| fault_runs().join("soak"));
     let round = |kind, seed, out: &Path| match kind {
         soak::Kind::PowerCuts => power_cuts(20, 3, seed, None),
-        soak::Kind::Replays => replayed(replays::Plan { ids: 10_000, times: 10, seed, planted: None }),
+        soak::Kind::Replays => replayed(duplicate_requests::Plan { ids: 10_000, times: 10, seed, planted: None }),
         soak::Kind::Secure => secure(Duration::from_secs(300), seed, out.to_owned()),
         soak::Kind::Nemesis | soak::Kind::Pairs => {
             let (duration, pairs, out) = (Duration::from_secs(300), kind == soak::Kind::Pairs, out.to_owned());
@@ -310,9 +312,9 @@ fn soaked(hours: f64, dir: Option<PathBuf>, seed: u64) -> ExitCode {
     }
 }
 
-fn replayed(plan: replays::Plan) -> Verdict {
+fn replayed(plan: duplicate_requests::Plan) -> Verdict {
     let title = format!("replays --ids {} --times {} --seed {}", plan.ids, plan.times, plan.seed);
-    print_verdict(&title, cluster::block_on(replays::run(&plan)))
+    print_verdict(&title, cluster::block_on(duplicate_requests::run(&plan)))
 }
 
 fn directory_of(seed: u64) -> PathBuf {
@@ -320,7 +322,7 @@ fn directory_of(seed: u64) -> PathBuf {
 }
 
 fn fault_runs() -> PathBuf {
-    let target = jepsen_style_tests::process::ares().parent().map(PathBuf::from).unwrap_or_default();
+    let target = jepsen_style_tests::cluster::process::ares().parent().map(PathBuf::from).unwrap_or_default();
     target.join("fault-runs")
 }
 
@@ -335,7 +337,7 @@ fn under_faults(mut plan: nemesis::Plan) -> Verdict {
         }
     }
     let mut verdict = cluster::block_on(nemesis::run(&plan));
-    match report::write(&plan.out, &title, &verdict) {
+    match html_report::write(&plan.out, &title, &verdict) {
         Ok(path) => verdict.figure("page", path.display()),
         Err(error) => verdict.empty.push(error),
     }
@@ -344,7 +346,7 @@ fn under_faults(mut plan: nemesis::Plan) -> Verdict {
 
 fn rechecked(dir: &Path) -> Verdict {
     let (title, mut verdict) = (format!("recheck {}", dir.display()), nemesis::recheck(dir));
-    match report::write(dir, &title, &verdict) {
+    match html_report::write(dir, &title, &verdict) {
         Ok(path) => verdict.figure("page", path.display()),
         Err(error) => verdict.empty.push(error),
     }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Command, ExitCode};
 use std::time::{Duration, SystemTime};
 
-use jepsen_style_tests::disk::Disk;
+use jepsen_style_tests::cluster::disk::Disk;
 use jepsen_style_tests::faults::Prerequisite;
 
 use crate::fault_runs;

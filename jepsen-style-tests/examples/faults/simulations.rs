@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use jepsen_style_tests::sim::campaign;
+use jepsen_style_tests::sim::faults::schedule;
 use jepsen_style_tests::sim::shrink::Corpus;
-use jepsen_style_tests::sim::{campaign, fault};
 use jepsen_style_tests::{seeds, shrink};
 use serde::de::DeserializeOwned;
 
@@ -139,7 +140,7 @@ fn simulate_federation(options: &Sim) -> ExitCode {
 /// Whether the tier has such faults.
 fn known_kinds(options: &Sim) -> Result<(), String> {
     let kinds: Vec<&str> = match options.tier {
-        Tier::Core => fault::KINDS.to_vec(),
+        Tier::Core => schedule::KINDS.to_vec(),
         Tier::Federation
             if options.only.is_empty()
                 && options.corpus.is_none()
@@ -152,7 +153,7 @@ fn known_kinds(options: &Sim) -> Result<(), String> {
             return Err("--only, --corpus, --replay and --minutes-simulated are not for the federation tier".into());
         }
         #[cfg(feature = "simulated")]
-        Tier::Raft => jepsen_style_tests::raft_sim::fault::Kind::ALL.iter().map(|kind| kind.name()).collect(),
+        Tier::Raft => jepsen_style_tests::raft_sim::fault_schedule::Kind::ALL.iter().map(|kind| kind.name()).collect(),
         #[cfg(not(feature = "simulated"))]
         Tier::Raft => return Ok(()),
     };

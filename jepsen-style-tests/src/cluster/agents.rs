@@ -1,13 +1,13 @@
 //! The agents of a cluster, their shims, and the power of their machines.
 
-use gpu_agent::agent::fence::{self, FenceState};
+use gpu_agent::agent::data_dir::fence::{self, FenceState};
 use gpu_agent::clock::boot_ms;
 use proto::v1;
 use rustix::process::{Pid, Signal, kill_process};
 
+use super::disk::Disk;
 use super::{Cluster, processes};
-use crate::disk::Disk;
-use crate::ledger::FenceLeft;
+use crate::checkers::ledger::FenceLeft;
 
 impl Cluster {
     /// Starts (or starts again) the agent of a node and waits until the node is ready.

@@ -1,10 +1,10 @@
-//! What people and clouds do to a cluster's directories and addresses: copies, older copies put back, machines that come back elsewhere.
+//! Clones data directories, restores stale copies, and restarts machines at other addresses.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use super::process::Process;
 use super::{Cluster, WAIT_TIMEOUT, read_env};
-use crate::process::Process;
 
 impl Cluster {
     /// Copies the directory of a replica or an agent that is down to a place of its own.
@@ -56,11 +56,12 @@ impl Cluster {
         self.start_replica(at, &["--listen", &api, "--peer-listen", &peer], &[]);
         let env = self.replica_dir(at).join("env");
         let own = || read_env(&env).get("ARES_SERVER").and_then(|all| all.split(',').next().map(str::to_owned));
-        let moved = self.try_until("it has another address", WAIT_TIMEOUT, async |_| own().is_some_and(|own| own != before.0));
+        let moved =
+            self.try_until("it has another address", WAIT_TIMEOUT, async |_| own().is_some_and(|own| own != before.0));
         moved.await.map_err(|error| format!("replica {at}: {error}\n{}", self.replica_log(at)))?;
         self.addresses[at] = own().unwrap_or_default();
-        let known =
-            self.try_until("the group knows its address", WAIT_TIMEOUT, async |cluster| cluster.member(at).await.is_some());
+        let known = self
+            .try_until("the group knows its address", WAIT_TIMEOUT, async |cluster| cluster.member(at).await.is_some());
         known.await.map_err(|error| format!("replica {at}: {error}\n{}", self.replica_log(at)))?;
         Ok(before)
     }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use proto::{Client, Identity, Patience, v1};
 use trust::{AccessToken, Tls};
 
+use super::process::{Process, ProcessContext};
 use super::{Cluster, WAIT_TIMEOUT, read_env};
-use crate::process::{ProcessContext, Process};
 
 impl Cluster {
     /// From now on machines are started with the CA and the join token that this `env` of a replica names.

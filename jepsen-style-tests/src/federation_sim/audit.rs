@@ -6,7 +6,7 @@ use statemachine::record::{Job, TaskOutcome};
 use statemachine::{JobId, State, TaskKey};
 
 use super::Story;
-use super::site::id_of;
+use super::cluster::id_of;
 use super::world::World;
 use crate::sim::world::Failure;
 

@@ -1,12 +1,12 @@
 //! What users, operators and the world do to the clusters.
 
 use statemachine::federation::Federate;
-use statemachine::loans::Ledger;
+use statemachine::federation::loans::Ledger;
 use statemachine::record::FederationPolicy;
 use statemachine::{Command, JobId};
 
 use super::Story;
-use super::site::{Site, id_of, name_of};
+use super::cluster::{Site, id_of, name_of};
 use super::world::{BUSY_MS, Message, TICK_MS, Word, World};
 
 /// In [`Story::LateJoin`] the first cluster is copied, then the last one joins it, then it is restored.
@@ -64,7 +64,11 @@ impl World {
         if submits && self.every(if is_early { 1 } else { 12 }) {
             let other = name_of((at + self.rng.range(1, 2) as usize) % 3);
             let clusters = self.rng.chance(400).then_some(other).into_iter().collect();
-            let abroad = FederationPolicy { clusters, return_after_ms: self.rng.pick(&[0, 0, 30_000]), ..FederationPolicy::default() };
+            let abroad = FederationPolicy {
+                clusters,
+                return_after_ms: self.rng.pick(&[0, 0, 30_000]),
+                ..FederationPolicy::default()
+            };
             let (tasks, lease_ms) = (self.rng.pick(&[1, 1, 1, 1, 1, 4, 5]), self.rng.pick(&[10_000, 30_000]));
             let abroad = self.rng.chance(900).then_some(abroad);
             self.submit(at, abroad, tasks, lease_ms);

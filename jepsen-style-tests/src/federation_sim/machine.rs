@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proto::v1;
-use raft_node::leader::desired::desired;
-use raft_node::leader::keeper::HeartbeatResponse;
+use raft_node::leader::agents::desired_set::desired;
+use raft_node::leader::liveness::lease_expiry::HeartbeatResponse;
 use statemachine::command::*;
 use statemachine::record::{Class, Exit, ExitCause, GpuHealth, History, KillStrength, PastPart, PciClass};
 use statemachine::{GpuUuid, JobId, NodeId, Outcome, Reply, Token};

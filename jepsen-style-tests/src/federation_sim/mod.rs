@@ -5,9 +5,9 @@
 //! ever sent may come again at any time, as in `federation_model.py`, which explores the same rules to the last state.
 
 mod audit;
+mod cluster;
 mod faults;
 mod machine;
-mod site;
 mod world;
 
 use std::collections::BTreeMap;

@@ -2,19 +2,19 @@
 
 use std::fmt;
 
-use raft_node::leader::duties;
-use raft_node::leader::loans::{LoanChallenge, answers_behind_quorum_check};
-use scheduling::abroad::{self, Estimate, CandidatePartner, GpuSupply};
+use raft_node::leader::liveness::loan_expiry::{LoanChallenge, answers_behind_quorum_check};
+use raft_node::leader::timer;
 use scheduling::plan::{Limits, plan};
+use scheduling::spillover::{self, CandidatePartner, Estimate, GpuSupply};
 use statemachine::command::{SubmitJob, default_retry};
 use statemachine::federation::Federate;
-use statemachine::loans::{Ledger, Lend, Statement};
-use statemachine::record::{FederationPolicy, Array, Hosting, PairKey, Partner, PartnerEndpoints};
-use statemachine::spec::{Body, JobSpec, Shape, JobOptions};
+use statemachine::federation::loans::{Ledger, Lend, Statement};
+use statemachine::record::{Array, FederationPolicy, Hosting, PairKey, Partner, PartnerEndpoints};
+use statemachine::spec::{Body, JobOptions, JobSpec, Shape};
 use statemachine::{Command, Outcome};
 
 use super::audit::Audit;
-use super::site::{Site, id_of, name_of};
+use super::cluster::{Site, id_of, name_of};
 use super::{Setup, Story};
 use crate::sim::random::Rng;
 
@@ -203,7 +203,7 @@ impl World {
         }
         let Site { state, leader, .. } = &mut self.sites[at];
         let (own_ms, cluster_ms) = (leader.own_ms(now_ms), leader.cluster_ms(now_ms));
-        let mut due = duties::due(state, &mut leader.keeper, 0, own_ms, cluster_ms);
+        let mut due = timer::due(state, &mut leader.keeper, 0, own_ms, cluster_ms);
         due.extend(leader.lender.due(state, own_ms).into_iter().map(Command::from));
         for command in due {
             if let Command::Federate(change) = &command {
@@ -231,14 +231,20 @@ impl World {
         let prospect = |to: usize| {
             let state = &self.sites[to].state;
             let free = state.nodes.len().saturating_sub(state.leases.len()) as u64;
-            CandidatePartner { name: name_of(to), gpus: vec![GpuSupply { free, ..GpuSupply::default() }], ..CandidatePartner::default() }
+            CandidatePartner {
+                name: name_of(to),
+                gpus: vec![GpuSupply { free, ..GpuSupply::default() }],
+                ..CandidatePartner::default()
+            }
         };
-        let partners: Vec<CandidatePartner> = (0..self.sites.len()).filter(is_settled).filter(takes).map(prospect).collect();
+        let partners: Vec<CandidatePartner> =
+            (0..self.sites.len()).filter(is_settled).filter(takes).map(prospect).collect();
         let Site { state, leader, cache, .. } = &mut self.sites[at];
-        let has_room = partners.iter().any(|partner| partner.free_gpus(&[]) > 0) && abroad::needs_forecast(state);
-        let (state, unheard) = (leader.present(state, now_ms), leader.keeper.silent_nodes(state, leader.own_ms(now_ms)));
-        let outlook = has_room.then(|| abroad::outlook(&state, cache, &unheard));
-        for party in abroad::spillover_groups(&state, outlook.as_ref(), |_| false) {
+        let has_room = partners.iter().any(|partner| partner.free_gpus(&[]) > 0) && spillover::needs_forecast(state);
+        let (state, unheard) =
+            (leader.present(state, now_ms), leader.keeper.silent_nodes(state, leader.own_ms(now_ms)));
+        let outlook = has_room.then(|| spillover::outlook(&state, cache, &unheard));
+        for party in spillover::spillover_groups(&state, outlook.as_ref(), |_| false) {
             let estimate = |partner: &CandidatePartner| {
                 let free_gpus = partner.free_gpus(&[]);
                 Estimate { start_ms: (free_gpus > 0).then_some(0), free_gpus }
@@ -313,7 +319,7 @@ impl World {
         let Site { state, leader, cache, .. } = &mut self.sites[at];
         let own_ms = leader.own_ms(now_ms);
         if let Some(mut intake) = state.intake(&name, ledger) {
-            abroad::admit(
+            spillover::admit(
                 &leader.present(state, now_ms),
                 cache,
                 &leader.keeper.silent_nodes(state, own_ms),

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use super::Report;
 use super::corpus::Corpus;
-use super::drive::SAFETY_MS;
-use super::fault::Kind;
-use super::sometimes::REQUIRED;
+use super::coverage::REQUIRED;
+use super::driver::SAFETY_MS;
+use super::fault_schedule::Kind;
 use crate::seeds::{self, Limits, spread};
 use crate::shrink;
 
@@ -168,7 +168,11 @@ fn answer(mut child: Child, seed: u64) -> Result<Report, String> {
     }
     let ended = child.wait().map_err(|error| error.to_string())?;
     let Ok(text) = read else {
-        return Ok(Report::of_failure(seed, "ends", format!("the run did not end within {} s", SEED_TIMEOUT.as_secs())));
+        return Ok(Report::of_failure(
+            seed,
+            "ends",
+            format!("the run did not end within {} s", SEED_TIMEOUT.as_secs()),
+        ));
     };
     let text = text.map_err(|error| error.to_string())?;
     let (trace, last) = text.trim_end().rsplit_once('\n').unwrap_or(("", text.trim_end()));
@@ -192,7 +196,8 @@ fn tell(plan: &Plan, report: &Report) {
     let Some(dir) = &plan.corpus else { return };
     let found = Corpus { invariant: broken.invariant.clone(), ..Corpus::from_seed(seed, &plan.only) };
     let quiet = Plan { quiet: true, trace: false, ..plan.clone() };
-    let small = found.shrink(MAX_SHRINK_RUNS, |schedule| run_in_subprocess(&quiet, schedule).broken.map(|broken| broken.invariant));
+    let small = found
+        .shrink(MAX_SHRINK_RUNS, |schedule| run_in_subprocess(&quiet, schedule).broken.map(|broken| broken.invariant));
     match shrink::keep(&small, &small.invariant, dir) {
         Ok(path) => {
             println!("  shrunk from {} faults to {}: {}", found.faults.len(), small.faults.len(), path.display())
@@ -240,7 +245,7 @@ pub fn conclude(plan: &Plan, sum: &Summary) -> (String, bool) {
 
 /// Looks for a planted bug: runs seeds with it until a check fails by a name that the bug breaks.
 #[cfg(feature = "planted")]
-pub fn hunt(bug: planted::Bug, first: u64, seeds: u64) -> crate::sim::bugs::Caught {
+pub fn hunt(bug: planted::Bug, first: u64, seeds: u64) -> crate::sim::planted_bugs::Caught {
     let plan = Plan {
         first,
         count: 1,
@@ -253,5 +258,5 @@ pub fn hunt(bug: planted::Bug, first: u64, seeds: u64) -> crate::sim::bugs::Caug
         corpus: None,
         quiet: true,
     };
-    crate::sim::bugs::hunt_by(bug, first, seeds, |seed| one(&plan, seed).broken.map(|broken| broken.invariant))
+    crate::sim::planted_bugs::hunt_by(bug, first, seeds, |seed| one(&plan, seed).broken.map(|broken| broken.invariant))
 }

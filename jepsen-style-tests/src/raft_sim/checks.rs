@@ -121,7 +121,13 @@ impl Checks {
     }
 
     /// One id is one entry, in every log, committed or not.
-    fn logs_match(&mut self, id: u64, replica: &Replica, before: CheckedProgress, now: CheckedProgress) -> Result<(), Violation> {
+    fn logs_match(
+        &mut self,
+        id: u64,
+        replica: &Replica,
+        before: CheckedProgress,
+        now: CheckedProgress,
+    ) -> Result<(), Violation> {
         let Some(last) = now.last else { return Ok(()) };
         let grown = before.last.is_none_or(|before| before.index <= last.index && self.holds(replica, before));
         if !grown {
@@ -144,7 +150,13 @@ impl Checks {
     }
 
     /// What was applied anywhere is the same entry in every log, for ever.
-    fn committed_stays(&mut self, id: u64, replica: &Replica, before: CheckedProgress, now: CheckedProgress) -> Result<(), Violation> {
+    fn committed_stays(
+        &mut self,
+        id: u64,
+        replica: &Replica,
+        before: CheckedProgress,
+        now: CheckedProgress,
+    ) -> Result<(), Violation> {
         for index in before.applied + 1..=now.applied {
             // What came with a snapshot, or was purged, is judged by the digest.
             let Some(written) = replica.written(index) else { continue };

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use super::group::{Running, peer};
 use super::ledger::Ledger;
-use super::stand_in;
+use super::libc_overrides;
 use crate::sim::random::Rng;
 
 /// A client hears nothing of a request for so long, then repeats it elsewhere.
@@ -227,7 +227,7 @@ impl Users {
 /// A UUIDv7 of its own for each request, the same whenever it is repeated.
 fn request_id(request: u64) -> RequestId {
     let mut id = [0; 16];
-    id[..8].copy_from_slice(&((stand_in::WALL_CLOCK_OFFSET.as_millis() as u64) << 16 | 0x7000).to_be_bytes());
+    id[..8].copy_from_slice(&((libc_overrides::WALL_CLOCK_OFFSET.as_millis() as u64) << 16 | 0x7000).to_be_bytes());
     id[8..].copy_from_slice(&request.to_be_bytes());
     id[8] |= 0x80;
     RequestId(id)

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::drive::SAFETY_MS;
-use super::fault::{self, Fault};
+use super::driver::SAFETY_MS;
+use super::fault_schedule::{self, Fault};
 use crate::shrink;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,12 +17,14 @@ pub struct Corpus {
 impl Corpus {
     /// The seed's own faults, or those of these kinds.
     pub fn from_seed(seed: u64, only: &[String]) -> Self {
-        Self { seed, invariant: String::new(), faults: fault::draw(seed, SAFETY_MS, only) }
+        Self { seed, invariant: String::new(), faults: fault_schedule::draw(seed, SAFETY_MS, only) }
     }
 
     /// The fewest faults found with at most `runs` runs by which `broken` tells of the same invariant.
     pub fn shrink(&self, mut runs: usize, broken: impl Fn(&Self) -> Option<String>) -> Self {
         let with = |faults: &[Fault]| Self { faults: faults.to_vec(), ..self.clone() };
-        with(&shrink::minimize(&self.faults, &mut runs, |faults| broken(&with(faults)).as_ref() == Some(&self.invariant)))
+        with(&shrink::minimize(&self.faults, &mut runs, |faults| {
+            broken(&with(faults)).as_ref() == Some(&self.invariant)
+        }))
     }
 }

@@ -12,7 +12,7 @@ use raft_node::log;
 use raft_node::replica::{Mode, Options, Peer, Replica};
 use raft_node::simulated::{self, PORT, disk};
 
-use super::stand_in;
+use super::libc_overrides;
 use crate::sim::random::Rng;
 
 pub const TICK_INTERVAL: Duration = Duration::from_millis(2);
@@ -113,7 +113,7 @@ impl Group {
     }
 
     pub fn step(&mut self) -> Result<(), String> {
-        stand_in::set_now(self.sim.elapsed());
+        libc_overrides::set_now(self.sim.elapsed());
         self.sim.step().map(|_| ()).map_err(|error| error.to_string())
     }
 

@@ -78,8 +78,9 @@ impl Ledger {
     /// Everything that was acknowledged must be in the state of this replica: it has begun to lead, or come to the group's end.
     pub fn whole(&self, replica: u64, state: &State) -> Result<(), Violation> {
         let missing = self.told.iter().find(|told| state.sessions.get(&told.session).is_none());
-        missing
-            .map_or(Ok(()), |told| Err(Violation { invariant: "nothing_lost".to_owned(), ..lost(*told, replica, state) }))
+        missing.map_or(Ok(()), |told| {
+            Err(Violation { invariant: "nothing_lost".to_owned(), ..lost(*told, replica, state) })
+        })
     }
 
     /// No request has two sessions.

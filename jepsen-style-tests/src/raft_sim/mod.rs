@@ -8,12 +8,12 @@ pub mod campaign;
 mod checks;
 mod clients;
 pub mod corpus;
-pub mod drive;
-pub mod fault;
+pub mod coverage;
+pub mod driver;
+pub mod fault_schedule;
 mod group;
 mod ledger;
-pub mod sometimes;
-mod stand_in;
+mod libc_overrides;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use checks::Violation;
 use corpus::Corpus;
-use drive::Driver;
+use driver::Driver;
 
 /// Deep enough for state machine, openraft and gRPC in one thread of an unoptimised build.
 const STACK: usize = 64 << 20;
@@ -75,7 +75,7 @@ impl Report {
 pub fn run(Corpus { seed, faults, .. }: Corpus, root: &Path, loud: bool) -> Report {
     let root = root.to_owned();
     let simulate = move || {
-        stand_in::begin(seed);
+        libc_overrides::begin(seed);
         let drive = Driver::new(seed, &root, loud);
         drive.map_or_else(|error| Report::of_failure(seed, "harness", error), |drive| drive.run(&faults))
     };

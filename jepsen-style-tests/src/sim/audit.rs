@@ -4,19 +4,19 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use gpu_agent::shim::record::Exit;
+use gpu_agent::ipc::record::Exit;
 use proto::v1::DesiredLease;
-use raft_node::leader::desired::gpu_uuids;
+use raft_node::leader::agents::desired_set::gpu_uuids;
 use statemachine::command::{Code, Outcome, Reply};
 use statemachine::event::Change;
 use statemachine::record::{AttemptRow, Element, Part, PartState, StoredReply, TaskOutcome, VerdictKind};
 use statemachine::spec::AfterKind;
 use statemachine::{Command, Entry, JobId, NodeId, RequestId, Revision, SessionId, State, TaskKey, Token};
 
-use super::agent::AGENTS_PER_RACK;
+use super::coverage::DEVICE_GIVEN;
 use super::event::Event;
-use super::machine::Key;
-use super::sometimes::DEVICE_GIVEN;
+use super::model::agent::AGENTS_PER_RACK;
+use super::model::machine::Key;
 use super::world::{TURN_RUN_MS, World};
 
 /// How long a process may go on after its machine woke: until its shim's timer has fired and the kernel has killed.

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::Report;
-use super::fault::KINDS;
+use super::coverage::REQUIRED;
+use super::faults::schedule::KINDS;
 use super::setup::Setup;
 use super::shrink::{Corpus, shrink};
-use super::sometimes::REQUIRED;
 use crate::seeds::{self, Limits, spread};
 
 /// Of so many seeds each thing that must happen sometimes is expected to have happened.
@@ -195,8 +195,11 @@ pub fn conclude(plan: &Plan, sum: &Summary) -> (String, bool) {
         let _ = writeln!(text, "  {kind:<16} {}", sum.took.get(kind).copied().unwrap_or(0));
     }
     if sum.thin > 0 {
-        let _ =
-            writeln!(text, "{} seeds had fewer than {MIN_EFFECTIVE_FAULTS} faults or {MIN_FAULT_KINDS} kinds that took effect", sum.thin);
+        let _ = writeln!(
+            text,
+            "{} seeds had fewer than {MIN_EFFECTIVE_FAULTS} faults or {MIN_FAULT_KINDS} kinds that took effect",
+            sum.thin
+        );
     }
     let required = (sum.seeds >= MIN_SEEDS_FOR_COVERAGE && plan.only.is_empty()).then_some(REQUIRED);
     let failed: Vec<u64> = sum.failures.iter().map(|report| report.setup.seed).collect();

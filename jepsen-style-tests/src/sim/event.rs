@@ -8,7 +8,7 @@ use gpu_agent::agent::core::{self, Launch};
 use proto::v1;
 use statemachine::{Command, JobId, MachineKey, Outcome, RequestId, SessionId};
 
-use super::fault::Fault;
+use super::faults::schedule::Fault;
 
 /// The two ends of a message: replicas, agents, users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -221,7 +221,7 @@ pub enum Event {
         agent: usize,
         slept_us: u64,
     },
-    User(super::users::UserAction),
+    User(super::model::users::UserAction),
     /// The operator's command asks for the next step to another CA.
     Rotation,
 }

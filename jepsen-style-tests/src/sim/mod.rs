@@ -2,39 +2,26 @@
 //! state machine under a Raft oracle; planner, keeper, agents, shims and client retries are the real pure code. What is simulated is
 //! what surrounds them: network, clocks, disks, kernels, and which process runs where.
 
-pub mod agent;
 pub mod audit;
-pub mod blame;
-#[cfg(feature = "planted")]
-pub mod bugs;
 pub mod campaign;
-pub mod checkpoints;
+pub mod coverage;
 pub mod event;
-pub mod fault;
-pub mod fencing;
-pub mod inject;
-pub mod leader;
-pub mod machine;
-pub mod net;
-pub mod planner;
-pub mod raft;
+pub mod faults;
+pub mod model;
+#[cfg(feature = "planted")]
+pub mod planted_bugs;
 pub mod random;
-pub mod secure;
 pub mod setup;
 pub mod shrink;
-pub mod sometimes;
-pub mod submissions;
 pub mod trace;
-pub mod troubles;
-pub mod users;
 pub mod world;
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use fault::Timed;
+use coverage::Coverage;
+use faults::schedule::{self, Timed};
 use setup::Setup;
-use sometimes::Coverage;
 use trace::Trace;
 use world::{Failure, World};
 
@@ -102,5 +89,5 @@ pub(crate) fn failure_of(panic: &(dyn std::any::Any + Send), at_ms: u64) -> Fail
 
 /// The faults of a seed: its swarm, or of these kinds alone.
 pub fn faults_of(setup: &Setup, only: &[String]) -> Vec<Timed> {
-    fault::draw(setup, only)
+    schedule::draw(setup, only)
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::Report;
-use super::fault::Timed;
+use super::faults::schedule::Timed;
 use super::setup::Setup;
 use crate::shrink;
 
@@ -46,8 +46,9 @@ impl Corpus {
 /// The smallest schedule found with at most `runs` runs that still breaks the same invariant.
 pub fn shrink(found: &Corpus, runs: usize) -> Corpus {
     let mut left = runs;
-    let faults =
-        shrink::minimize(&found.faults, &mut left, |faults| Corpus { faults: faults.to_vec(), ..found.clone() }.fails());
+    let faults = shrink::minimize(&found.faults, &mut left, |faults| {
+        Corpus { faults: faults.to_vec(), ..found.clone() }.fails()
+    });
     shorten(Corpus { faults, ..found.clone() }, left)
 }
 

@@ -5,23 +5,23 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use scheduling::plan::Cache;
-use scheduling::tables::BandwidthCache;
+use scheduling::topology::bandwidth_cache::BandwidthCache;
 use statemachine::State;
 use statemachine::settings::{Planning, Settings};
 
 use super::audit::Audit;
-use super::checkpoints::Checkpoints;
-use super::event::{Event, Queue, Endpoint};
-use super::fault::Timed;
-use super::machine::SimMachine;
-use super::net::{Clock, Net};
-use super::raft::{Raft, Replica};
+use super::coverage::Coverage;
+use super::event::{Endpoint, Event, Queue};
+use super::faults::schedule::Timed;
+use super::model::checkpoints::Checkpoints;
+use super::model::machine::SimMachine;
+use super::model::net::{Clock, Net};
+use super::model::raft::{Raft, Replica};
+use super::model::security::Secure;
+use super::model::users::{Call, Users};
 use super::random::Rng;
-use super::secure::Secure;
 use super::setup::Setup;
-use super::sometimes::Coverage;
 use super::trace::Trace;
-use super::users::{Call, Users};
 
 /// How long after the faults all jobs must have ended.
 const LIVENESS_US: u64 = 400_000_000;

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::v1;
 
 #[path = "sample.rs"]
-mod sample;
+pub mod sample;
 
 /// Compares a document with its file.
 fn check(name: &str, document: &Value) {

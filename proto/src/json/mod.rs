@@ -7,7 +7,7 @@ mod clock;
 mod cluster;
 mod federation;
 #[cfg(test)]
-mod golden;
+pub mod golden;
 mod items;
 mod job;
 mod keys;

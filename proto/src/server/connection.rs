@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Sleep;
 use tonic::transport::server::Connected;
-use trust::accounts::Owner;
+use trust::socket_owner::Owner;
 use trust::{Accepted, PeerInfo};
 
 /// The length of the HTTP/2 preface, for which hyper waits without a timeout. After it, keep-alive pings or the header

@@ -11,7 +11,7 @@ use rustix::process::{Resource, getrlimit};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_stream::wrappers::TcpListenerStream;
-use trust::accounts::{self, Owner};
+use trust::socket_owner::{self, Owner};
 use trust::{Accepted, AllowedAccounts, Tls};
 
 use super::Connection;
@@ -98,7 +98,7 @@ impl Acceptor {
             tracing::debug!(%error, "TCP_NODELAY was not set");
         }
         let needs_owner = self.tls.is_some() || self.allowed != AllowedAccounts::All;
-        let owner = if needs_owner { accounts::owner_of(&stream).await } else { Owner::Unknown };
+        let owner = if needs_owner { socket_owner::owner_of(&stream).await } else { Owner::Unknown };
         let denied = (!self.allowed.allows(owner)).then_some(owner);
         let Some(tls) = &self.tls else {
             return Some(Connection::new(Accepted::plain(stream), denied, timeout, permit));

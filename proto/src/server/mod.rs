@@ -10,7 +10,7 @@ use std::time::Duration;
 use tonic::Status;
 use tonic::codegen::http::Extensions;
 use tonic::transport::Server;
-use trust::accounts::Owner;
+use trust::socket_owner::Owner;
 
 use crate::{error, reason};
 

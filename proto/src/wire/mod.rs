@@ -48,7 +48,8 @@ impl Shared {
     /// creates that channel, and a later one replaces it if its task is gone.
     fn channel(&self) -> Arc<transport::Channel> {
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
-        while let Some(at) = channels.iter().position(|channel| Arc::strong_count(channel) <= MAX_CALLS_PER_CONNECTION) {
+        while let Some(at) = channels.iter().position(|channel| Arc::strong_count(channel) <= MAX_CALLS_PER_CONNECTION)
+        {
             if !matches!((*channels[at]).clone().ready().now_or_never(), Some(Err(_))) {
                 return channels[at].clone();
             }

@@ -1,6 +1,9 @@
 //! Lets users verify and back up a cluster: the state of every replica at one log entry, and snapshots. Also reads and
 //! writes the audit log.
 
+pub mod denied_calls;
+mod events;
+
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -12,8 +15,8 @@ use statemachine::record::LogPosition;
 use statemachine::text::utc;
 use tonic::{Request, Response, Status};
 
-use super::operate::Author;
-use super::{Api, MAX_REPLY_BYTES, requests, status};
+use super::admin::change_log::Author;
+use super::{Api, MAX_REPLY_BYTES, errors, requests};
 use crate::runtime::blocking;
 
 /// How long a replica waits for the mark. If it has not applied the mark by then, it lags, or the mark is too old to be
@@ -53,7 +56,7 @@ impl v1::audit_server::Audit for Api {
         &self,
         request: Request<v1::SaveSnapshotRequest>,
     ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
-        let index = self.replica.read_index().await.map_err(|error| status::not_read(self, error))?;
+        let index = self.replica.read_index().await.map_err(|error| errors::not_read(self, error))?;
         self.record(Author::from_request(&request).actor(), "cluster", "copied, with the environments of its jobs");
         let parts = self.replica.snapshot_parts(index).await?;
         Ok(Response::new(parts.map(Ok).boxed()))

@@ -6,7 +6,7 @@ use tonic::codegen::http::HeaderMap;
 use trust::PeerInfo;
 
 use super::Api;
-use crate::people::PresentedCredentials;
+use crate::auth::rbac::PresentedCredentials;
 
 impl web::Host for Api {
     fn address(&self) -> String {
@@ -28,7 +28,10 @@ impl web::Host for Api {
         }
         let state = self.replica.state();
         let id = state.index.node_by_name.get(node)?;
-        let renamed = super::cluster::renamed_nodes(&state, &super::cluster::hidden_nodes(&state, &self.silent_nodes(&state)));
+        let renamed = super::admin::cluster::renamed_nodes(
+            &state,
+            &super::admin::cluster::hidden_nodes(&state, &self.silent_nodes(&state)),
+        );
         let address = &state.nodes.get(renamed.get(id).unwrap_or(id))?.value.address;
         // Another cluster's agent may have taken the address, and has attempts with the same tokens.
         let identity = Identity::new(&self.cluster, "").ok()?.trusting(self.replica.tls());

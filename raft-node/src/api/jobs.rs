@@ -1,8 +1,19 @@
 //! The jobs' service: submissions and cancellations go through the proposer, reads and watches use this replica's
 //! state.
 
-mod pages;
+pub mod attachments;
+mod checkpoints;
+pub(super) mod explain;
+pub(super) mod feasibility;
+pub(super) mod filter;
+pub(super) mod history;
+mod lease_extension;
+mod pagination;
+pub(super) mod planned_starts;
+pub(super) mod resource_update;
+mod resubmit;
 mod submissions;
+pub(super) mod view;
 
 use std::future::ready;
 use std::sync::Arc;
@@ -20,15 +31,15 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::chosen::ListQuery;
-use super::history::HistoryReadError;
-use super::people::ResponseStream;
-use super::{Api, requests, spec, view};
-use crate::people::{Person, explain_rejection};
-use crate::raft::made::SubmittedJob;
+use super::security::users::ResponseStream;
+use super::{Api, requests, spec};
+use crate::auth::rbac::{Person, explain_rejection};
+use crate::raft::state::submitted_jobs::SubmittedJob;
 use crate::replica::Applied;
-use pages::Cursor;
-pub(super) use pages::OrderCache;
+use filter::ListQuery;
+use history::HistoryReadError;
+use pagination::Cursor;
+pub(super) use pagination::OrderCache;
 
 /// Jobs of one page, by default and at most. A job with its command takes ~1 KiB, and a reply holds about 4 MiB.
 const MAX_PAGE_SIZE: usize = 1_000;
@@ -126,7 +137,7 @@ impl v1::jobs_server::Jobs for Api {
             array_limit,
             needs,
         } = request;
-        let needs = needs.map(super::needs::read).transpose()?;
+        let needs = needs.map(resource_update::read).transpose()?;
         let has_needs = needs.is_some();
         let nice = spec::new_nice(nice)?;
         let (id, user) = self.owner(person.clone(), &request_id, JobId(job_id), &user)?;
@@ -134,7 +145,9 @@ impl v1::jobs_server::Jobs for Api {
         let update = UpdateJob { job: JobId(job_id), limit_ms, order, array_limit, needs };
         let cmd = Cmd { request: Some(id), actor: user, body: Command::UpdateJob(update) };
         self.committed(self.replica.propose(self.restricted(person.as_ref(), cmd)?).await)?;
-        let changed = has_needs.then(|| self.replica.with_state(|state| SubmittedJob::from_state(state, JobId(job_id)))).flatten();
+        let changed = has_needs
+            .then(|| self.replica.with_state(|state| SubmittedJob::from_state(state, JobId(job_id))))
+            .flatten();
         let hopeless = changed.map(|job| self.hopeless(&job)).unwrap_or_default();
         Ok(Response::new(v1::UpdateJobReply { hopeless }))
     }
@@ -158,7 +171,7 @@ impl v1::jobs_server::Jobs for Api {
         let state = self.read(request.read).await?;
         let id = JobId(request.job_id);
         if state.is_held_unbegun(id) {
-            return Ok(Response::new(super::why::of_held_task(&state, id)));
+            return Ok(Response::new(explain::of_held_task(&state, id)));
         }
         // Another task that has not started waits as its array does.
         let array = state.unbegun_task(id).filter(|_| !state.is_cancelled_unbegun(id)).map(|(array, _)| array);

@@ -14,10 +14,10 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::history::HistoryReadError;
-use super::people::ResponseStream;
+use super::jobs::history::HistoryReadError;
+use super::security::users::ResponseStream;
 use super::{Api, requests};
-use crate::people::Person;
+use crate::auth::rbac::Person;
 
 /// Keys of one page: `MAX_PAGE_SIZE` by default and at most with values, `MAX_KEYS_ONLY_PAGE_SIZE` at most without.
 const MAX_PAGE_SIZE: usize = 1_000;

@@ -6,8 +6,8 @@ use statemachine::record::StoredReply;
 use statemachine::{RequestId, SessionId, Token};
 use tonic::{Request, Response, Status};
 
-use super::{Api, requests, status};
-use crate::people::Person;
+use super::{Api, errors, requests};
+use crate::auth::rbac::Person;
 
 /// Allowed session TTLs. A shorter session would not survive a change of leader; a longer one would hold a dead
 /// client's locks for more than a day.
@@ -106,7 +106,7 @@ impl Api {
         let context = self.context()?;
         self.check_session(person, session)?;
         let received_ms = context.now_ms();
-        context.check_quorum().await.map_err(|error| status::not_read(self, error))?;
+        context.check_quorum().await.map_err(|error| errors::not_read(self, error))?;
         let state = self.replica.state();
         let mut keeper = context.lease_tracker();
         if !keeper.session_alive(&state, session) {

@@ -1,69 +1,46 @@
 //! The gRPC services for clients and agents. They validate requests and translate them; what a command means is decided
 //! by the state machine.
 
-mod again;
-mod agents;
-pub mod attached;
-mod audit;
-mod checkpoints;
-mod chosen;
-mod cluster;
+mod admin;
+pub(crate) mod audit;
+pub mod enum_names;
+pub mod errors;
 mod etcd;
 mod federation;
-pub mod health;
-mod history;
-mod hopeless;
 mod http;
-mod invitations;
-mod jobs;
-mod kept;
+pub(crate) mod jobs;
 mod keyspace;
-mod leases;
 mod locks;
 mod metrics;
-mod needs;
-mod notes;
-mod operate;
+pub mod nodes;
 mod overview;
-mod people;
-mod permits;
-mod reconcile;
-pub mod refusals;
-mod relay;
-pub mod renew;
 mod reports;
 pub mod requests;
-mod reservations;
-pub mod roll;
-mod server;
-mod silence;
+pub mod security;
+pub(crate) mod server;
 mod spec;
-mod standard;
-pub mod status;
-mod tenants;
-mod together;
-pub mod touch;
-mod view;
-mod why;
-pub mod words;
 
 use std::sync::Arc;
 
 use proto::{Secret, error, v1};
-use scheduling::tables::BandwidthCache;
+use scheduling::topology::bandwidth_cache::BandwidthCache;
 use statemachine::command::Command;
 use statemachine::record::StoredReply;
 use statemachine::{Cmd, NodeId, Outcome, Reply, RequestId, State};
 use tokio::sync::Mutex;
 use tonic::Status;
 
-use crate::leader::{LeaderHandle, LeaderContext};
+use crate::leader::{LeaderContext, LeaderHandle};
 use crate::proposer::ProposeResult;
 use crate::replica::Replica;
 
-use roll::MemberList;
+use audit::denied_calls;
+use jobs::{explain, feasibility};
+use nodes::leader_view;
+use security::job_permits;
+use server::quorum_monitor::QuorumMonitor;
+use server::response_headers::MemberList;
 pub use server::{ServerHandle, serve};
-use touch::QuorumMonitor;
 
 /// About the most that a reply with many parts holds; clients take 16 MiB.
 const MAX_REPLY_BYTES: usize = 4 << 20;
@@ -80,13 +57,13 @@ pub struct Api {
     roll: MemberList,
     pub touch: QuorumMonitor,
     tables: BandwidthCache,
-    outlooks: why::EstimateCache,
+    outlooks: explain::EstimateCache,
     orders: jobs::OrderCache,
     overviews: overview::OverviewCache,
-    silence: silence::LeaderView,
-    refusals: refusals::DeniedCalls,
-    readings: permits::AuditedReads,
-    hopeless: hopeless::FeasibilityCache,
+    silence: leader_view::LeaderView,
+    refusals: denied_calls::DeniedCalls,
+    readings: job_permits::AuditedReads,
+    hopeless: feasibility::FeasibilityCache,
     figures: metrics::MetricsState,
     links: federation::PartnerLinks,
     /// Locked while a whole state is verified: this takes a core for seconds, and any client may ask for it.
@@ -146,11 +123,11 @@ impl Api {
     }
 
     fn committed(&self, answer: ProposeResult) -> Result<Committed, Status> {
-        let (outcome, revision) = answer.map_err(|error| status::not_proposed(self, error))?;
+        let (outcome, revision) = answer.map_err(|error| errors::not_proposed(self, error))?;
         match outcome {
             Outcome::Done(reply) => Ok(Committed { reply, replayed: false, revision }),
             Outcome::Replayed(reply) => Ok(Committed { reply: Reply::Stored(reply), replayed: true, revision }),
-            Outcome::Rejected(rejection) => Err(status::rejected(&rejection)),
+            Outcome::Rejected(rejection) => Err(errors::rejected(&rejection)),
         }
     }
 
@@ -158,7 +135,7 @@ impl Api {
     /// stale data.
     async fn read(&self, mode: i32) -> Result<State, Status> {
         if mode != v1::ReadMode::Stale as i32 {
-            self.replica.read_index().await.map_err(|error| status::not_read(self, error))?;
+            self.replica.read_index().await.map_err(|error| errors::not_read(self, error))?;
         }
         Ok(self.state_now())
     }

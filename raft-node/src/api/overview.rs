@@ -15,9 +15,9 @@ use tokio::time::MissedTickBehavior;
 use tonic::{Request, Response, Status};
 
 use super::Api;
-use super::chosen::ListQuery;
-use super::cluster::hidden_nodes;
-use crate::people::{AuthMethod, Person};
+use super::admin::cluster::hidden_nodes;
+use super::jobs::filter::ListQuery;
+use crate::auth::rbac::{AuthMethod, Person};
 
 /// An overview is reused for `CACHE_TTL_FACTOR` times as long as it took, within these bounds.
 const CACHE_TTL_FACTOR: u32 = 50;
@@ -99,7 +99,10 @@ impl Api {
         };
         // Off the threads that serve calls: there may be ten thousand machines.
         let overview = tokio::task::spawn_blocking(move || api.overview(&state, &outlook)).await.map_err(not_made)?;
-        Ok(CachedOverview { overview, until: Instant::now() + (began.elapsed() * CACHE_TTL_FACTOR).clamp(MIN_CACHE_TTL, MAX_CACHE_TTL) })
+        Ok(CachedOverview {
+            overview,
+            until: Instant::now() + (began.elapsed() * CACHE_TTL_FACTOR).clamp(MIN_CACHE_TTL, MAX_CACHE_TTL),
+        })
     }
 
     fn overview(&self, state: &State, outlook: &Arc<Forecast>) -> v1::Overview {

@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 
 use proto::{error, reason, v1};
 use statemachine::State;
-use statemachine::ledger::{Days, Grouping, DEFAULT_REPORT_DAYS, WaitStats};
+use statemachine::accounting::{DEFAULT_REPORT_DAYS, Days, Grouping, WaitStats};
+use statemachine::auth::redaction::Reader;
 use statemachine::record::{Account, ResourceTime, Sum, Tenant, WAIT_BOUNDS_MS};
-use statemachine::sight::Reader;
 use statemachine::text::{span, utc};
 use tonic::{Request, Response, Status};
 
 use super::Api;
 use super::requests::split_caller;
-use crate::leader::loads::{LoadSnapshot, IDLE_THRESHOLD_MS};
-use crate::people::Person;
+use crate::auth::rbac::Person;
+use crate::leader::agents::gpu_utilization::{IDLE_THRESHOLD_MS, LoadSnapshot};
 use crate::runtime::blocking;
 
 /// Rows of a report of usage: some megabytes.

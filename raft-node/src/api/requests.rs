@@ -7,15 +7,15 @@ use proto::error::invalid_fields;
 use proto::v1;
 use statemachine::apply::{MAX_NODE_NAME_BYTES, MAX_NUMA_DOMAINS};
 use statemachine::command::*;
-use statemachine::fit::MAX_GPUS;
+use statemachine::nodes::fit::MAX_GPUS;
 use statemachine::record::PastPart;
-use statemachine::record::{Class, Consumption, Devices, Exit, GpuUse, DeviceLinks, Nic};
+use statemachine::record::{Class, Consumption, DeviceLinks, Devices, Exit, GpuUse, Nic};
 use statemachine::{JobId, MachineKey, NodeId, RequestId, State, Token, is_slice_name};
 use tonic::{Request, Status};
 
-use super::words;
-use crate::leader::keeper::HEARTBEAT_INTERVAL_MS;
-use crate::people::Person;
+use super::enum_names;
+use crate::auth::rbac::Person;
+use crate::leader::liveness::lease_expiry::HEARTBEAT_INTERVAL_MS;
 
 /// Longest display name of a user, in bytes.
 const MAX_USER_BYTES: usize = 64;
@@ -24,7 +24,7 @@ const MAX_MISSING_NAME_CHARS: usize = 4_200;
 
 /// Collects the field errors of a request.
 #[derive(Default)]
-pub(super) struct FieldErrors(Vec<(String, String)>);
+pub(crate) struct FieldErrors(Vec<(String, String)>);
 
 impl FieldErrors {
     pub(super) fn refuse(&mut self, field: &str, what: impl Into<String>) {
@@ -106,8 +106,10 @@ pub fn register(request: v1::RegisterRequest, present: ArrivalContext) -> Result
     let mut fields = FieldErrors::default();
     let machine = request.machine.unwrap_or_default();
     if !is_node_name(&machine.name) {
-        fields
-            .refuse("machine.name", format!("{:?}; 1 to {MAX_NODE_NAME_BYTES} bytes without slash or space", machine.name));
+        fields.refuse(
+            "machine.name",
+            format!("{:?}; 1 to {MAX_NODE_NAME_BYTES} bytes without slash or space", machine.name),
+        );
     }
     let id = |bytes: &[u8], field: &str, fields: &mut FieldErrors| {
         <[u8; 16]>::try_from(bytes).unwrap_or_else(|_| {
@@ -124,7 +126,7 @@ pub fn register(request: v1::RegisterRequest, present: ArrivalContext) -> Result
     if cores_by_numa.is_empty() || cores_by_numa.len() > MAX_NUMA_DOMAINS {
         fields.refuse("machine.cores_by_numa", format!("{} NUMA nodes; 1 to {MAX_NUMA_DOMAINS}", cores_by_numa.len()));
     }
-    let kill = words::parse_kill(&machine.kill).unwrap_or_else(|| {
+    let kill = enum_names::parse_kill(&machine.kill).unwrap_or_else(|| {
         fields.refuse("machine.kill", format!("{:?}; pidns, cgroup or weak", machine.kill));
         statemachine::record::KillStrength::Weak
     });
@@ -189,7 +191,7 @@ pub fn register_reply(state: &State, node: NodeId, epoch: u64) -> v1::RegisterRe
 }
 
 fn gpu_facts(gpu: &v1::GpuFacts, fields: &mut FieldErrors) -> GpuFacts {
-    let uuid = words::parse_gpu_uuid(&gpu.uuid).unwrap_or_else(|| {
+    let uuid = enum_names::parse_gpu_uuid(&gpu.uuid).unwrap_or_else(|| {
         fields.refuse("machine.gpus.uuid", format!("{:?}; GPU- or MIG- and 32 hex digits", gpu.uuid));
         Default::default()
     });
@@ -231,7 +233,7 @@ fn class(links: v1::MachineLinks, gpus: usize, fields: &mut FieldErrors) -> Clas
         numbers
             .iter()
             .map(|number| {
-                words::parse_pci_class(*number).unwrap_or_else(|| {
+                enum_names::parse_pci_class(*number).unwrap_or_else(|| {
                     fields.refuse("machine.links.pci", format!("{number} is no PCIe class"));
                     Default::default()
                 })
@@ -269,7 +271,7 @@ fn linked(told: Vec<v1::DeviceGroup>, present: ArrivalContext) -> DeviceLinks {
 
 fn running(part: &v1::RunningPart, present: ArrivalContext, fields: &mut FieldErrors) -> RunningPart {
     let gpus = part.gpu_uuids.iter().filter_map(|text| {
-        let uuid = words::parse_gpu_uuid(text);
+        let uuid = enum_names::parse_gpu_uuid(text);
         if uuid.is_none() {
             fields.refuse("running.gpu_uuids", format!("{text:?}; GPU- or MIG- and 32 hex digits"));
         }
@@ -284,7 +286,11 @@ fn running(part: &v1::RunningPart, present: ArrivalContext, fields: &mut FieldEr
     }
 }
 
-fn began_ms(running: &[v1::RunningPart], finished: &[v1::FinishedPart], present: ArrivalContext) -> BTreeMap<Token, u64> {
+fn began_ms(
+    running: &[v1::RunningPart],
+    finished: &[v1::FinishedPart],
+    present: ArrivalContext,
+) -> BTreeMap<Token, u64> {
     let running = running.iter().map(|part| (part.token, part.started_ago_ms));
     let ages = running.chain(finished.iter().map(|part| (part.token, part.started_ago_ms)));
     let starts = ages.map(|(token, ago_ms)| (Token(token), present.late_ms(ago_ms, START_REPORT_TOLERANCE_MS)));
@@ -292,7 +298,7 @@ fn began_ms(running: &[v1::RunningPart], finished: &[v1::FinishedPart], present:
 }
 
 fn rank_exit(exit: &v1::RankExit, present: ArrivalContext, fields: &mut FieldErrors) -> RankExit {
-    let cause = words::parse_cause(&exit.cause).unwrap_or_else(|| {
+    let cause = enum_names::parse_cause(&exit.cause).unwrap_or_else(|| {
         fields.refuse("exits.cause", format!("{:?} is no cause", exit.cause));
         statemachine::record::ExitCause::Own
     });
@@ -325,7 +331,7 @@ pub(super) fn past_part(part: v1::PastPart, present: ArrivalContext) -> Option<P
         nodes: lease.nodes,
         first_rank: lease.first_rank,
         ranks: lease.ranks.try_into().ok()?,
-        gpus: lease.gpu_uuids.iter().map(|uuid| words::parse_gpu_uuid(uuid)).collect::<Option<_>>()?,
+        gpus: lease.gpu_uuids.iter().map(|uuid| enum_names::parse_gpu_uuid(uuid)).collect::<Option<_>>()?,
         cores_by_numa: lease.cores_by_numa.iter().map(|cores| (*cores).try_into().ok()).collect::<Option<_>>()?,
         mem_mib: lease.mem_mib,
         devices: devices(lease.devices, present),
@@ -406,7 +412,9 @@ mod tests {
         let began_ms = |started_ago_ms| {
             let started = v1::report_item::What::Started(v1::Started { port: 1, started_ago_ms });
             let item = v1::ReportItem { token: 7, what: Some(started) };
-            report_item(item, ArrivalContext { level: 2, real_ms: 100_000 }, &mut FieldErrors::default()).unwrap().began_ms
+            report_item(item, ArrivalContext { level: 2, real_ms: 100_000 }, &mut FieldErrors::default())
+                .unwrap()
+                .began_ms
         };
         assert_eq!([60_000, 10, 1, 0].map(began_ms), [40_000, 99_990, 0, 0]);
     }

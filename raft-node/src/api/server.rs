@@ -1,5 +1,11 @@
 //! The server for clients and agents: one listener for all gRPC services and for HTTP, with message limits.
 
+mod health_reflection;
+mod leader_proxy;
+pub mod quorum_monitor;
+pub mod response_headers;
+mod write_batching;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,13 +42,13 @@ use tower::ServiceBuilder;
 use web::{Host, Http};
 
 use super::Api;
+use super::audit::denied_calls::DenialCounter;
 use super::etcd::with_bearer;
-use super::refusals::DenialCounter;
-use super::relay::LeaderProxy;
-use super::standard::StandardServices;
-use super::together::BatchingConnection;
-use crate::auth::AuthLayer;
+use crate::auth::layer::AuthLayer;
 use crate::server::Access;
+use health_reflection::StandardServices;
+use leader_proxy::LeaderProxy;
+use write_batching::BatchingConnection;
 
 /// Largest request, in bytes; a job's body may take 256 KiB of it.
 const MAX_REQUEST: usize = 4 << 20;
@@ -73,7 +79,8 @@ pub fn serve(listener: TcpListener, api: Api, Access { accounts, site }: Access)
     let addr = listener.local_addr()?;
     let (stop, stopped) = oneshot::channel::<()>();
     let tls = api.replica.tls().map(|tls| tls.with_site(site.certificate.clone()));
-    let incoming = server::incoming(listener, Port::Api, tls, accounts.unwrap_or_default()).map_ok(BatchingConnection::new);
+    let incoming =
+        server::incoming(listener, Port::Api, tls, accounts.unwrap_or_default()).map_ok(BatchingConnection::new);
     let (roll, trend, partners) = (api.roll.clone(), api.clone().note_trend(), api.clone().send_summaries());
     let loans = api.clone().run_lending();
     let auth = AuthLayer::of_clients(&api.cluster, &api.join_token, api.replica.applied());

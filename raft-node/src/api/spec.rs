@@ -3,17 +3,19 @@
 use std::collections::{BTreeMap, HashMap};
 
 use proto::{reason, umask, v1};
-use statemachine::apply::{MAX_GANG_NODES, MAX_GPU_TYPES, MAX_SIGNAL, MAX_RANKS_PER_NODE, MAX_RETRIES};
+use statemachine::apply::{MAX_GANG_NODES, MAX_GPU_TYPES, MAX_RANKS_PER_NODE, MAX_RETRIES, MAX_SIGNAL};
 use statemachine::command::{SubmitJob, default_retry};
-use statemachine::domain::Topology;
-use statemachine::record::{FederationPolicy, Array, Counts, Job};
-use statemachine::selector::Selector;
+use statemachine::nodes::network_domain::Topology;
+use statemachine::nodes::selector::Selector;
+use statemachine::record::{Array, Counts, FederationPolicy, Job};
 use statemachine::settings::LEVEL_1_LEASE_TTL_MS;
-use statemachine::spec::{After, AfterKind, Body, Container, JobSpec, Mount, MAX_NICE, Retry, Shape, JobOptions, Warning};
+use statemachine::spec::{
+    After, AfterKind, Body, Container, JobOptions, JobSpec, MAX_NICE, Mount, Retry, Shape, Warning,
+};
 use statemachine::{JobId, State};
 use tonic::Status;
 
-use super::attached;
+use super::jobs::attachments;
 use super::requests::FieldErrors;
 
 /// Time from SIGTERM to SIGKILL for a job that sets none, in ms.
@@ -82,7 +84,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
     if spec.shape.gpus_per_rank == 0 && !gpu_types.is_empty() {
         fields.refuse("shape.gpu_types", "set without GPUs; ask for at least one GPU");
     }
-    let attached = attached::from_proto(body.attached, &mut fields);
+    let attached = attachments::from_proto(body.attached, &mut fields);
     fields.done(SubmitJob {
         tenant: non_empty(job.tenant, "default"),
         queue: non_empty(job.queue, "default"),
@@ -361,10 +363,12 @@ fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>) -> v1::Jo
         labels: spec.labels.clone().into_iter().collect(),
         tenant: String::new(),
         queue: String::new(),
-        abroad: spec.abroad().cloned().map(|FederationPolicy { clusters, region, max_price, data, return_after_ms }| {
-            let (clusters, data) = (clusters.into_iter().collect(), data.into_iter().collect());
-            v1::Abroad { clusters, region, max_price, data, return_after_ms }
-        }),
+        abroad: spec.abroad().cloned().map(
+            |FederationPolicy { clusters, region, max_price, data, return_after_ms }| {
+                let (clusters, data) = (clusters.into_iter().collect(), data.into_iter().collect());
+                v1::Abroad { clusters, region, max_price, data, return_after_ms }
+            },
+        ),
         body: body.map(|body| v1::Body {
             argv: body.argv.clone(),
             // Names only, since values may be secrets: agents fetch them by a call of their own.
@@ -379,7 +383,7 @@ fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>) -> v1::Jo
             container_env: names(&body.container.env),
             terminal: body.terminal,
             warning: warning(body),
-            attached: body.attached.as_deref().map(attached::to_proto),
+            attached: body.attached.as_deref().map(attachments::to_proto),
         }),
         hold: false,
         priority_class: spec.terms.as_ref().map(|terms| terms.class.clone()).unwrap_or_default(),

@@ -1,30 +1,16 @@
 //! The leader's duties: it hears heartbeats, plans, ends silent leases, proposes ticks, and sends agents their desired
 //! sets. All memory here lives for one term; what must last is in the replicated state.
 
-pub mod affected_nodes;
-pub mod beats;
-mod certificates;
-pub mod cycles;
-pub mod desired;
-pub mod duties;
-mod elsewhere;
+pub mod agents;
+mod external_program;
 pub mod fencing;
-mod hearing;
-pub mod keeper;
-mod links;
-pub mod loads;
-pub mod loans;
+pub mod histogram;
+pub mod liveness;
 pub mod mail;
-pub mod offered;
-mod pace;
-mod planner;
-mod remarks;
-pub mod replan;
-pub mod rivals;
-mod site_program;
-pub mod times;
+pub mod planning;
+mod rate_limiter;
+pub mod timer;
 pub mod traces;
-mod troubles;
 
 /// The state machine's small test cluster.
 #[cfg(test)]
@@ -41,23 +27,25 @@ use statemachine::{NodeId, State};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
-pub use beats::ReceivedHeartbeat;
-pub use links::{AgentStream, AgentStreamReceiver};
+pub use agents::streams::{AgentStream, AgentStreamReceiver};
+pub use liveness::heartbeats::ReceivedHeartbeat;
 
-use crate::clocks::wall_ms;
 use crate::leadership::Leadership;
-use crate::read::ReadError;
+use crate::linearizable_read::ReadError;
 use crate::replica::Replica;
-use certificates::Certificates;
-use elsewhere::NegativeCache;
-use keeper::LeaseTracker;
-use links::AgentStreams;
-use loads::GpuLoads;
-use loans::Lender;
-use remarks::NodeWarnings;
-use rivals::DuplicateAgents;
-use times::DurationHistogram;
-use troubles::HealthReports;
+use crate::wall_clock::wall_ms;
+use agents::certificates::Certificates;
+use agents::duplicate_agents::DuplicateAgents;
+use agents::gpu_utilization::GpuLoads;
+use agents::health_reports::HealthReports;
+use agents::node_warnings::NodeWarnings;
+use agents::preflight_search::NegativeCache;
+use agents::streams::{self, AgentStreams};
+use histogram::DurationHistogram;
+use liveness::heartbeats;
+use liveness::lease_expiry::LeaseTracker;
+use liveness::loan_expiry::Lender;
+use planning::planner;
 
 /// The clock by which a term measures silence, in ms since the term began. It is the monotonic one, since a wall clock
 /// can be set.
@@ -80,7 +68,7 @@ pub struct LeaderContext {
     pub admitting: tokio::sync::Mutex<Cache>,
     lender: Mutex<Lender>,
     nowhere: NegativeCache,
-    beats: beats::PendingHeartbeats,
+    beats: heartbeats::PendingHeartbeats,
     /// Notified when the planner may use a node again that was unheard.
     heard: Notify,
     /// What the planner remembers of its last cycle; `None` before the first one.
@@ -106,7 +94,7 @@ impl LeaderContext {
             admitting: Default::default(),
             lender: Mutex::default(),
             nowhere: NegativeCache::default(),
-            beats: beats::PendingHeartbeats::default(),
+            beats: heartbeats::PendingHeartbeats::default(),
             heard: Notify::new(),
             planned: Mutex::default(),
             closed: watch::Sender::new(false),
@@ -252,9 +240,9 @@ async fn serve(
         loops.spawn(fencing::run(context.clone(), fencing));
     }
     board.put(Some(context.clone()));
-    loops.spawn(beats::run(context.clone()));
-    loops.spawn(duties::run(context.clone()));
-    loops.spawn(links::run(context.clone()));
+    loops.spawn(heartbeats::run(context.clone()));
+    loops.spawn(timer::run(context.clone()));
+    loops.spawn(streams::run(context.clone()));
     loops.spawn(traces::run(context.clone()));
     loops.spawn(planner::run(context.clone(), kept.clone(), board.plans.clone()));
     let _ = changes.changed().await;

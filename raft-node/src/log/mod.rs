@@ -5,31 +5,31 @@
 //! | file | what it is |
 //! |---|---|
 //! | `000000000001.log` ... | segments of 16 MiB, see frame.rs |
-//! | `spare` | the next segment's file, made ahead, see spare.rs |
+//! | `spare_segment` | the next segment's file, made ahead, see spare.rs |
 //! | `vote-a`, `vote-b` | the vote, twice, see vote.rs |
 //! | `durable` | how far the log was synced, see witness.rs |
-//! | `reserve` | space kept for handing over leadership on a full disk, see reserve.rs |
+//! | `disk_reserve` | space kept for handing over leadership on a full disk, see reserve.rs |
 //! | `IDENTITY` | whose log this is: a copy that the directory's owner keeps here, see `identity` |
 //!
 //! Guarantees: a change is acknowledged only after `fdatasync`. What was acknowledged is found again, or the log
 //! refuses to open, and names file and offset. Entries can be read as soon as `append` returns. A failed sync stops the
 //! log for good.
 
-#[cfg(feature = "simulated")]
-mod cut;
-mod deleted;
+mod deleted_files;
+mod disk_reserve;
+mod disk_space;
+mod durable_offset;
 mod engine;
 mod frame;
+#[cfg(feature = "simulated")]
+mod power_cut;
 mod recovery;
-mod reserve;
 mod segment;
 mod shared;
-mod space;
-mod spare;
+mod spare_segment;
 pub mod storage;
 mod view;
 mod vote;
-mod witness;
 mod writer;
 
 use std::io;
@@ -39,16 +39,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-#[cfg(feature = "simulated")]
-pub(crate) use cut::exchanged;
 pub use engine::{Log, LogReader, PendingRead};
 pub use frame::MAX_DATA;
+#[cfg(feature = "simulated")]
+pub(crate) use power_cut::exchanged;
 #[cfg(feature = "simulated")]
 pub(crate) use writer::SimulatedWriter;
 
 /// Whether this file of a closed log only keeps space, and is made anew if it is missing.
 pub(crate) fn holds_nothing(path: &Path) -> bool {
-    path.ends_with(spare::FILE) || path.ends_with(reserve::FILE)
+    path.ends_with(spare_segment::FILE) || path.ends_with(disk_reserve::FILE)
 }
 
 /// Identifies an entry. Entries with the same id are the same on every replica.
@@ -184,7 +184,7 @@ impl LogError {
 
     /// Whether the disk, or the user's share of it, is full.
     fn is_full(&self) -> bool {
-        matches!(self, LogError::Io { source, .. } if space::is_full(source))
+        matches!(self, LogError::Io { source, .. } if disk_space::is_full(source))
     }
 
     fn damaged(path: &Path, offset: u64, what: impl Into<String>) -> LogError {

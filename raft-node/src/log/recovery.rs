@@ -14,15 +14,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use rustix::fs::{FlockOperation, flock};
 
+use super::disk_space::is_zero;
+use super::durable_offset::{DurableOffset, DurableOffsetFile};
 use super::frame::{self, Base, Frame, Kind};
-use super::reserve;
 use super::segment::{Segment, SegmentFile};
-use super::space::is_zero;
 use super::view::{FramePosition, View};
 use super::vote::{StoredVote, VoteFiles};
-use super::witness::{DurableOffset, DurableOffsetFile};
-use super::{LogError, Options, Record, Vote};
-use crate::open_dir::OpenDir;
+use super::{LogError, Options, Record, Vote, disk_reserve};
+use crate::data_dir::handle::OpenDir;
 
 /// Tries to get the lock, 300 ms in all.
 const MAX_LOCK_ATTEMPTS: u32 = 30;
@@ -144,8 +143,11 @@ fn replay(dir: &Path, numbers: &[u32], vote: Option<Vote>, options: &Options) ->
 
 /// Fails if the log ends before the point up to which it was once durable.
 fn check_durable(dir: &Path, plan: &Plan, known: DurableOffset) -> Result<(), LogError> {
-    let end =
-        plan.segments.back().map(|last| DurableOffset { segment: last.file.number, offset: last.len }).unwrap_or_default();
+    let end = plan
+        .segments
+        .back()
+        .map(|last| DurableOffset { segment: last.file.number, offset: last.len })
+        .unwrap_or_default();
     if end >= known {
         return Ok(());
     }
@@ -282,11 +284,12 @@ fn commit(
     for path in orphans.iter().chain(&unborn) {
         std::fs::remove_file(path).map_err(LogError::io("remove", path))?;
     }
-    let votes = VoteFiles::open(dir, vote, known).or_else(|error| match error.is_full() && reserve::release(dir) {
-        // Copy-on-write file systems need space to write what is there already.
-        true => VoteFiles::open(dir, vote, known),
-        false => Err(error),
-    })?;
+    let votes =
+        VoteFiles::open(dir, vote, known).or_else(|error| match error.is_full() && disk_reserve::release(dir) {
+            // Copy-on-write file systems need space to write what is there already.
+            true => VoteFiles::open(dir, vote, known),
+            false => Err(error),
+        })?;
     view.vote = vote;
     match segments.back() {
         Some(last) => {

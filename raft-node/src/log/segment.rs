@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::disk_space::{is_ample, is_full, write_zeros};
 use super::frame::{self, Base, Frame, Kind};
-use super::space::{is_ample, is_full, write_zeros};
-use super::spare::{self, SpareFile};
+use super::spare_segment::{self, SpareFile};
 use super::{EntryId, LogError, Record};
-use crate::open_dir::OpenDir;
+use crate::data_dir::handle::OpenDir;
 
 /// An open segment. Readers share it, and may use it after its name is gone from the directory.
 #[derive(Debug)]
@@ -73,7 +73,7 @@ impl Segment {
         let len = head.len() as u64;
         let name = SegmentFile::name(number);
         let (file, size) = match spare {
-            Some(spare) => (name_when_begun(dir, spare.file, &head, spare::FILE, &name)?, spare.bytes.max(len)),
+            Some(spare) => (name_when_begun(dir, spare.file, &head, spare_segment::FILE, &name)?, spare.bytes.max(len)),
             None => (name_when_begun(dir, dir.create_new(&name)?, &head, &name, &name)?, len),
         };
         let file = Arc::new(SegmentFile { number, path: dir.path.join(name), file });
@@ -104,7 +104,7 @@ impl Segment {
             return Err(error);
         }
         #[cfg(feature = "simulated")]
-        super::cut::written(&self.file.path, self.len..end);
+        super::power_cut::written(&self.file.path, self.len..end);
         self.len = end;
         self.size = self.size.max(end);
         Ok(())
@@ -117,7 +117,7 @@ impl Segment {
         };
         self.file.file.write_all_at(unproven, from)?;
         #[cfg(feature = "simulated")]
-        super::cut::written(&self.file.path, from..self.len);
+        super::power_cut::written(&self.file.path, from..self.len);
         Ok(())
     }
 

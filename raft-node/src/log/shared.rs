@@ -1,4 +1,4 @@
-//! What the log's handles and its IO thread share: the view, the requests, and what the log tells of itself.
+//! State shared by the log's handles and its IO thread: the view, the requests and the log's status.
 
 use std::fs::File;
 use std::io;

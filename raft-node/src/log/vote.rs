@@ -12,9 +12,9 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use super::witness::DurableOffset;
+use super::durable_offset::DurableOffset;
 use super::{LogError, Vote};
-use crate::open_dir::OpenDir;
+use crate::data_dir::handle::OpenDir;
 
 const NAMES: [&str; 2] = ["vote-a", "vote-b"];
 const MAGIC: &[u8; 8] = b"ARESVOTE";

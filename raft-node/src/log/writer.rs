@@ -9,9 +9,9 @@
 //! On a full disk the thread waits: nothing is acknowledged, and no later request overtakes. Any other error stops the
 //! log for good, above all a failed sync: the kernel may have dropped the data, and reports that only once.
 
-#[cfg(feature = "simulated")]
-mod by_hand;
 mod repair;
+#[cfg(feature = "simulated")]
+mod simulated;
 
 use std::collections::VecDeque;
 use std::io;
@@ -22,22 +22,22 @@ use std::time::{Duration, Instant};
 
 use planted::{Bug, planted};
 
-use super::deleted::check_place;
+use super::deleted_files::check_place;
+use super::disk_reserve::Reserve;
+use super::disk_space::is_full;
+use super::durable_offset::{DurableOffset, DurableOffsetFile};
 use super::frame::{Base, Frame, Kind};
 use super::recovery::Recovered;
-use super::reserve::Reserve;
 use super::segment::{Segment, SegmentFile};
 use super::shared::{Request, Shared};
-use super::space::is_full;
-use super::spare::Spare;
+use super::spare_segment::Spare;
 use super::view::FramePosition;
 use super::vote::VoteFiles;
-use super::witness::{DurableOffset, DurableOffsetFile};
 use super::{Done, EntryId, LogError, Options, Record, Vote};
-use crate::open_dir::OpenDir;
+use crate::data_dir::handle::OpenDir;
 
 #[cfg(feature = "simulated")]
-pub(crate) use by_hand::SimulatedWriter;
+pub(crate) use simulated::SimulatedWriter;
 
 /// Bytes of frames that are gathered before a write.
 const BUFFER_BYTES: usize = 1 << 20;
@@ -75,7 +75,7 @@ pub(super) struct Writer {
     waiting: Vec<Done>,
     purged_since_sync: bool,
     #[cfg(feature = "simulated")]
-    at_risk: super::cut::UnsyncedBytes,
+    at_risk: super::power_cut::UnsyncedBytes,
     /// Locked.
     dir: Arc<OpenDir>,
 }
@@ -134,7 +134,7 @@ impl Writer {
             waiting: Vec::new(),
             purged_since_sync: false,
             #[cfg(feature = "simulated")]
-            at_risk: super::cut::UnsyncedBytes::behind(recovered_len),
+            at_risk: super::power_cut::UnsyncedBytes::behind(recovered_len),
             dir,
             options,
             shared,
@@ -408,7 +408,7 @@ impl Writer {
         self.synced = next.len;
         #[cfg(feature = "simulated")]
         {
-            self.at_risk = super::cut::UnsyncedBytes::behind(next.len);
+            self.at_risk = super::power_cut::UnsyncedBytes::behind(next.len);
         }
         let full = std::mem::replace(&mut self.current, next);
         self.current_since = Instant::now();

@@ -1,4 +1,5 @@
-//! Counts the entries under way. An entry costs the replicas as much as many commands do, so behind others it waits to be filled.
+//! Limits the entries in flight. An entry costs as much as many commands, so while others are in flight it waits to be
+//! filled.
 
 use std::time::Duration;
 
@@ -46,7 +47,8 @@ impl Window {
     /// Returns when the newest entry, which got its place at `since` and has so many commands, is to wait for further ones no longer.
     pub async fn gather(&self, commands: usize, since: Instant) {
         let has_enough = |others: usize| others < BATCHING_THRESHOLD || commands >= others;
-        let is_worth_it = self.until(|under_way| under_way.entries <= MAX_PARTIAL_ENTRIES && has_enough(under_way.commands));
+        let is_worth_it =
+            self.until(|under_way| under_way.entries <= MAX_PARTIAL_ENTRIES && has_enough(under_way.commands));
         let _ = timeout_at(since + MAX_BATCH_DELAY, is_worth_it).await;
     }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use statemachine::Outcome;
 
-use super::made::SubmittedJob;
+use super::state::submitted_jobs::SubmittedJob;
 
 /// A finished snapshot on this machine, which openraft passes from the state machine to the network.
 pub use statemachine::storage::Snapshot as SnapshotFiles;
@@ -55,7 +55,7 @@ openraft::declare_raft_types!(
         R = ApplyReply,
         NodeId = u64,
         Node = Peer,
-        AsyncRuntime = super::ballot::Runtime,
+        AsyncRuntime = super::election::slow_disks::Runtime,
 );
 
 /// Identifies a leader: its term and replica.

@@ -7,11 +7,12 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use super::address_monitor;
 use super::options::ServerError;
-use crate::identity::{self, DataDir};
+use crate::data_dir::identity::{self, DataDir};
+use crate::data_dir::members_file;
+use crate::data_dir::metadata_files::ADDRESS_FILE;
 use crate::replica::Peer;
-use crate::small_files::ADDRESS_FILE;
-use crate::{address, peers};
 
 pub(super) const DEFAULT_LISTEN: &str = "127.0.0.1:7401";
 pub(super) const DEFAULT_PEER_LISTEN: &str = "127.0.0.1:7400";
@@ -67,7 +68,8 @@ impl ListenAddress {
             (None, None) => (default.to_owned(), None),
         };
         let everywhere = listen.parse().is_ok_and(|listen: SocketAddr| listen.ip().is_unspecified());
-        let was_given = |ip: &IpAddr| last.and_then(|last| last.advertised).unwrap_or_else(|| address::is_gone(*ip));
+        let was_given =
+            |ip: &IpAddr| last.and_then(|last| last.advertised).unwrap_or_else(|| address_monitor::is_gone(*ip));
         let last_ip = last.and_then(|last| host(last.reached)?.trim_matches(['[', ']']).parse().ok());
         let told = last_ip.filter(|ip| everywhere && !was_given(ip));
         Self { listen, host: advertise.cloned().or(kept.filter(|_| told.is_none())), told }
@@ -78,7 +80,7 @@ impl ListenAddress {
         match &self.host {
             Some(host) => with_host(host, bound),
             None => {
-                let found = bound.parse().ok().and_then(|bound| address::of_everywhere(bound, self.told));
+                let found = bound.parse().ok().and_then(|bound| address_monitor::of_everywhere(bound, self.told));
                 found.unwrap_or_else(|| bound.to_owned())
             }
         }
@@ -108,7 +110,7 @@ impl Addresses {
 /// forgotten.
 pub(super) async fn refuse_hidden(place: &ListenAddress, reached: &str, through: &[String]) -> Result<(), ServerError> {
     let is_hidden = place.host.is_none() && reached.parse().is_ok_and(|at: SocketAddr| at.ip().is_loopback());
-    if !is_hidden || !address::is_elsewhere(through.first().map_or("", String::as_str)).await {
+    if !is_hidden || !address_monitor::is_elsewhere(through.first().map_or("", String::as_str)).await {
         return Ok(());
     }
     let what = "no other machine reaches it, and the cluster is on another one: name an address of this machine with --listen and \
@@ -141,7 +143,7 @@ pub(super) fn last_addresses(dir: &Path) -> Result<Option<Addresses>, ServerErro
 /// other machine would reach it.
 pub(super) fn noted_addresses(dir: &Path) -> Option<Addresses> {
     let home = dir.join(identity::IDENTITY).exists().then(|| DataDir::lock(dir).ok())??;
-    let noted = peers::load_members(&home).remove(&home.identity().ok()??.replica)?;
+    let noted = members_file::load_members(&home).remove(&home.identity().ok()??.replica)?;
     Some(Addresses::new(&noted, "", "", None))
 }
 
@@ -153,7 +155,7 @@ pub(crate) fn last_peer(dir: &Path) -> Result<Option<Peer>, ServerError> {
 /// The addresses at which others reach a replica that listens at these.
 pub(crate) fn advertised_addresses(listens: &Peer) -> Peer {
     let of = |addr: &String| {
-        let everywhere = addr.parse().ok().and_then(|bound| address::of_everywhere(bound, None));
+        let everywhere = addr.parse().ok().and_then(|bound| address_monitor::of_everywhere(bound, None));
         everywhere.unwrap_or_else(|| addr.clone())
     };
     Peer { peer_addr: of(&listens.peer_addr), api_addr: of(&listens.api_addr) }
@@ -180,7 +182,7 @@ mod tests {
     use proto::names;
 
     use super::*;
-    use crate::identity::{ClusterId, Identity};
+    use crate::data_dir::identity::{ClusterId, Identity};
 
     #[test]
     fn a_later_start_listens_where_it_listened_and_is_reached_where_it_was() {
@@ -244,7 +246,7 @@ mod tests {
         let mine = Identity::new(ClusterId([7; 16]), identity::Stage::Member);
         home.write(&mine).expect("written");
         let peer = Peer { peer_addr: "10.0.0.5:7400".to_owned(), api_addr: "10.0.0.5:7401".to_owned() };
-        peers::save_members(&home, &[(mine.replica, peer)].into()).expect("written");
+        members_file::save_members(&home, &[(mine.replica, peer)].into()).expect("written");
         drop(home);
         fs::write(dir.path().join(ADDRESS_FILE), "").expect("emptied");
         assert!(last_addresses(dir.path()).expect("damaged, so lost").is_none());

@@ -1,4 +1,4 @@
-//! How a replica is to run as a process, and why it does not.
+//! Options and errors of the server process.
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use proto::Secret;
 use trust::{AllowedAccounts, Ca};
 use web::Site;
 
-use crate::keys;
+use crate::auth::ca_key;
 use crate::replica::StartError;
 
 /// How to run a replica.
@@ -74,7 +74,7 @@ impl Options {
             Mode::Join(_) => self.ca.is_some(),
             Mode::Resume => false,
         };
-        becomes || keys::is_secure(&self.dir)
+        becomes || ca_key::is_secure(&self.dir)
     }
 }
 

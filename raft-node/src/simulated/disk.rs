@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use crate::log::{SimulatedWriter, LogError};
+use crate::log::{LogError, SimulatedWriter};
 
 thread_local! {
     static DISKS: RefCell<BTreeMap<PathBuf, SimulatedWriter>> = const { RefCell::new(BTreeMap::new()) };

@@ -14,14 +14,14 @@ use std::path::{Path, PathBuf};
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use crate::assemble::ReplicaResources;
-use crate::identity::{ClusterId, DataDir, Identity, IdentityError, LOG_DIR, Stage};
+use crate::data_dir::copy_detection::{self, DirOrigin};
+use crate::data_dir::identity::{ClusterId, DataDir, Identity, IdentityError, LOG_DIR, Stage};
 use crate::log::{EntryId, LogState, Vote};
-use crate::options::{Options, StartError};
-use crate::place::{self, DirOrigin};
-use crate::raft::service;
+use crate::raft::transport::service;
 use crate::replica::Replica;
-use crate::start;
+use crate::startup::assemble::ReplicaResources;
+use crate::startup::bootstrap;
+use crate::startup::options::{Options, StartError};
 
 pub use sockets::PORT;
 
@@ -36,7 +36,7 @@ pub fn make(dir: &Path, cluster: [u8; 16], replica: u64, founds: bool) -> Result
 
 /// Recovers a replica from its directory and lets it take part, on this host of the simulation.
 pub async fn start(options: Options) -> Result<(Replica, Running), StartError> {
-    let (replica, rest) = start::start_here(options).await?;
+    let (replica, rest) = bootstrap::start_here(options).await?;
     Ok((replica, Running(rest)))
 }
 
@@ -47,7 +47,7 @@ pub fn narrow(hosts: BTreeSet<String>) {
 
 /// Whether a directory is a copy whose replica has not caught up yet.
 pub fn is_copy(dir: &Path) -> bool {
-    place::detect(dir).is_ok_and(|place| place == DirOrigin::Copy)
+    copy_detection::detect(dir).is_ok_and(|place| place == DirOrigin::Copy)
 }
 
 /// The directory of a replica's log.

@@ -1,6 +1,6 @@
 //! Every RPC and route, with every kind of credential, on the caller's own objects and on another user's.
 
-mod site;
+mod fixture;
 mod table;
 
 use std::time::Duration;
@@ -17,9 +17,9 @@ use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-use self::site::{Credential, HOUR_MS, Kind, Site};
 use self::table::Access;
 use crate::callers::{encrypted_to, run};
+use fixture::{Credential, HOUR_MS, Kind, Site};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// EPOCH_STALE is the refusal for another machine's node.

@@ -15,7 +15,7 @@ use proto::v1::{
     ListNodesRequest, ListUnheardReply, ListUnheardRequest, ReplicaReply, ReplicaRequest, SetGpuAdminReply,
     SetGpuAdminRequest, SetNodeAdminReply, SetNodeAdminRequest, StatusReply, StatusRequest,
 };
-use raft_node::members::MemberError;
+use raft_node::membership::MemberError;
 use raft_node::proposer::ProposeError;
 use raft_node::replica::{Mode, Options, Peer, Replica, StartError};
 use statemachine::{Cmd, Command, Outcome, RequestId};

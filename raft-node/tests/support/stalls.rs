@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use raft_node::members::MemberError;
+use raft_node::linearizable_read::ReadError;
+use raft_node::membership::MemberError;
 use raft_node::proposer::ProposeError;
-use raft_node::read::ReadError;
 
 use super::SOON;
 

@@ -3,7 +3,7 @@
 use crate::site::{Site, gpus, hgx, mock_v100, on_nodes};
 use proptest::prelude::*;
 use scheduling::Reason;
-use scheduling::order::queue;
+use scheduling::queue::fair_share::queue;
 use statemachine::command::SetTenant;
 use statemachine::{JobId, TaskKey};
 

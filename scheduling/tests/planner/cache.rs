@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 
 use crate::site::{MachineModel, Site, cpu_only, hgx, mock_v100, on_nodes};
 use proptest::prelude::*;
+use scheduling::explain::reason::Reason;
 use scheduling::plan::{Cache, Limits, Plan, plan};
-use scheduling::reason::Reason;
 use scheduling::{Explainer, Forecast};
 use statemachine::command::{CreateReservation, Machines, SetPriority, UpdateJob};
-use statemachine::domain::{Level, Topology};
-use statemachine::selector::Selector;
+use statemachine::nodes::network_domain::{Level, Topology};
+use statemachine::nodes::selector::Selector;
 use statemachine::spec::Shape;
 use statemachine::{Command, NodeId, Outcome, Token};
 

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::site::{Site, gpus, hgx, on_nodes};
 use proptest::prelude::*;
+use scheduling::explain::why::why;
 use scheduling::plan::Cache;
-use scheduling::why::why;
 use scheduling::{Forecast, Start};
 use statemachine::command::{CreateReservation, Machines, Preempt};
-use statemachine::domain::{Level, Topology};
+use statemachine::nodes::network_domain::{Level, Topology};
 use statemachine::spec::Shape;
 use statemachine::{Command, JobId, Outcome, TaskKey};
 

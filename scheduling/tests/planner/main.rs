@@ -1,25 +1,25 @@
 //! The planner on small sites, topic by topic. One program for all of them, since building one for each takes minutes.
 
-mod abroad;
 mod arrays;
 mod cache;
-mod cuts;
 mod devices;
 mod domains;
-mod entitled;
 mod failures;
-mod friday;
-mod guarantees;
-mod machines;
+mod gang_layout;
+mod guarantee_enforcement;
+mod node_selection;
 mod order;
 mod planned_starts;
 mod preemption;
 mod properties;
-mod returning;
+mod requeued_jobs;
+mod reservations;
 #[path = "../site/mod.rs"]
 mod site;
 mod small_sites;
+mod spillover;
+mod start_estimates;
+mod starvation;
 mod stories;
-mod told_starts;
 mod why;
-mod windows;
+mod why_guarantees;

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::site::{Site, gpus, hgx, on_nodes};
 use proptest::prelude::*;
-use scheduling::line::Rank;
-use scheduling::order::{Order, Position, queue};
 use scheduling::plan::{Cache, Limits, plan};
+use scheduling::queue::fair_share::{Order, Position, queue};
+use scheduling::queue::tenant_queue::Rank;
 use statemachine::JobId;
 use statemachine::command::{SetPolicy, SetTenant};
 use statemachine::settings::OrderBy;

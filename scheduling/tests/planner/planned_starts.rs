@@ -9,7 +9,7 @@ use proptest::test_runner::TestCaseResult;
 use scheduling::plan::{Cache, Limits, plan};
 use scheduling::{ENDLESS_MS, Reason};
 use statemachine::command::{SetPolicy, SetTenant};
-use statemachine::domain::{Level, Topology};
+use statemachine::nodes::network_domain::{Level, Topology};
 use statemachine::settings::OrderBy;
 use statemachine::spec::Shape;
 use statemachine::{JobId, Token};

@@ -295,7 +295,7 @@ fn a_job_whose_turn_it_is_starts_in_the_place_of_the_one_that_loses_least() {
         .find(|id| site.state.leases.iter().all(|(_, lease)| lease.value.task.job != *id));
     let victim = victim.expect("it waits");
     let line = |site: &Site| -> Vec<JobId> {
-        scheduling::order::queue(&site.state)
+        scheduling::queue::fair_share::queue(&site.state)
             .map(|key| key.task.job)
             .filter(|id| [victim, third].contains(id))
             .collect()
@@ -318,7 +318,7 @@ fn least(site: &Site, urgent: JobId, tokens: &[Token]) -> Option<(u64, u64, usiz
         let chosen: Vec<Token> = (0..tokens.len()).filter(|nth| set & 1 << nth != 0).map(|nth| tokens[nth]).collect();
         let fits = |node: &NodeId| {
             let alloc = state.free_after(*node, &chosen, TaskKey::only(urgent)).unwrap();
-            statemachine::fit::room_for(&state.nodes.get(node).unwrap().value, &alloc, shape).is_ok()
+            statemachine::nodes::fit::room_for(&state.nodes.get(node).unwrap().value, &alloc, shape).is_ok()
         };
         if state.nodes.iter().any(|(node, _)| fits(node)) {
             let losses = chosen.iter().map(|token| state.loss(&state.leases.get(token).unwrap().value));

@@ -6,7 +6,7 @@ use crate::site::{MachineModel, Site, cpu_only, hgx, mock_v100, on_nodes, pairs,
 use proptest::prelude::*;
 use scheduling::Reason;
 use scheduling::plan::{Cache, Limits, plan};
-use statemachine::fit;
+use statemachine::nodes::fit;
 use statemachine::record::Devices;
 use statemachine::spec::Shape;
 use statemachine::{JobId, NodeId, Token};

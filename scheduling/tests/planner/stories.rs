@@ -1,9 +1,9 @@
 //! The planner's decisions as stories, each named by what must hold.
 
 use crate::site::{MachineModel, Site, cpu_only, gpus, hgx, mock_v100, on_nodes, pairs};
-use scheduling::links::Mask;
 use scheduling::plan::{Cache, Limits, Plan, plan};
-use scheduling::predict::predict;
+use scheduling::topology::describe::predict;
+use scheduling::topology::links::Mask;
 use scheduling::{BandwidthTable, Reason};
 use statemachine::spec::Shape;
 use statemachine::storage::codec::encode_entry;

@@ -2,10 +2,10 @@
 //! they promise.
 
 use crate::site::{MachineModel, Site, gpus, hgx, mock_v100, on_nodes};
+use scheduling::explain::why::why;
 use scheduling::explain::{feasibility_snapshot, infeasibility};
-use scheduling::order::queue;
 use scheduling::plan::{Cache, Limits, plan};
-use scheduling::why::why;
+use scheduling::queue::fair_share::queue;
 use scheduling::{Forecast, Start, Why};
 use statemachine::command::{Command, NodeOut, SetPolicy, SetTenant};
 use statemachine::settings::OrderBy;
@@ -598,7 +598,8 @@ fn more_than_a_tenant_may_use_of_each_type_never_starts_also_while_gpus_are_busy
     let job = site.submit_for("infra", gpus(5), 0, &[]);
     let warning = |site: &Site| {
         let record = &site.state.jobs.get(&job).expect("it waits").value;
-        infeasibility(&feasibility_snapshot(&site.state), &mut Cache::default(), record).map(|reason| reason.to_string())
+        infeasibility(&feasibility_snapshot(&site.state), &mut Cache::default(), record)
+            .map(|reason| reason.to_string())
     };
     let wanted = "tenant \"infra\" may never use more than 4 h100 GPUs, and this job needs 5: it can't start";
     assert_eq!((ask(&site, job).reason.to_string().as_str(), warning(&site).as_deref()), (wanted, Some(wanted)));
@@ -691,7 +692,7 @@ fn a_change_that_starts_it_now_does() {
 
 #[test]
 fn every_code_is_documented_once() {
-    let names: Vec<&str> = scheduling::reason::CODES.iter().map(|(name, ..)| *name).collect();
+    let names: Vec<&str> = scheduling::explain::reason::CODES.iter().map(|(name, ..)| *name).collect();
     let mut unique = names.clone();
     unique.sort_unstable();
     unique.dedup();

@@ -3,17 +3,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use scheduling::explain::why::why;
 use scheduling::plan::{Cache, Limits, Plan, plan};
-use scheduling::why::why;
 use scheduling::{Reason, reason_for};
 use statemachine::command::{
     GpuFacts, GpuHealthChange, LaunchFault, NodeOut, PartReport, RankExit, RegisterNode, Report, ReportItem, SetPolicy,
     SetPriority, SetTenant, SubmitJob, default_retry,
 };
+use statemachine::nodes::selector::Selector;
 use statemachine::record::{Array, Class, Exit, ExitCause, GpuHealth, KillStrength, PartState, PciClass, StoredReply};
-use statemachine::selector::Selector;
 use statemachine::settings::Settings;
-use statemachine::spec::{Body, JobSpec, Shape, JobOptions};
+use statemachine::spec::{Body, JobOptions, JobSpec, Shape};
 use statemachine::{Cmd, Command, Entry, GpuUuid, JobId, NodeId, Outcome, Reply, State, Token};
 
 #[path = "../../../statemachine/tests/world/shapes.rs"]

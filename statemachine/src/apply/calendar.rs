@@ -1,14 +1,14 @@
 //! Calendar rules, the only ones that follow wall time: a job's begin time, the last moment at which it may start, and
 //! the windows of reservations. Once a begin time has been reached, setting the wall clock back does not undo it.
 
-use super::reservation;
+use super::nodes::reservation;
+use crate::command::context::Ctx;
 use crate::command::{Code, Rejection};
-use crate::ctx::Ctx;
 use crate::id::TaskKey;
+use crate::jobs::transition::Trigger;
 use crate::record::*;
 use crate::spec::JobSpec;
 use crate::state::{CalendarKind, State};
-use crate::transition::Trigger;
 
 /// Refuses a deadline that the job could not meet even if it started as early as it may.
 pub(super) fn check_deadline(state: &State, spec: &JobSpec) -> Result<(), Rejection> {

@@ -3,70 +3,31 @@
 //!
 //! A command checks everything before it changes anything, so a refused command has changed nothing.
 
-mod abroad;
-mod adopt;
-mod authorize;
+mod auth;
 mod calendar;
-mod cancel;
-mod cancel_tasks;
-mod checkpoint;
-mod clock;
-mod compact;
-mod confirm_dead;
-mod dependents;
-mod extend_leases;
-mod federate;
-mod gpu_admin;
-mod gpu_health;
-mod hold;
-mod hold_tasks;
-mod host;
-mod invitation;
-mod lease_due;
-mod lend;
-mod license;
-mod lock;
-mod member;
-pub(crate) mod names;
-mod needs;
-mod node_admin;
-mod node_remove;
-mod node_silent;
-mod owned;
-mod partition;
-mod peers;
-mod people;
-mod plan;
-mod policy;
-mod preempt;
-mod reconcile;
-mod register;
-pub(crate) mod renamed;
-mod report;
-mod requests;
-mod reservation;
+mod cluster;
+mod deduplication;
+mod federation;
+pub(crate) mod interning;
+mod jobs;
+mod kv;
+mod leases;
+pub(crate) mod nodes;
 pub(crate) mod restore;
-mod retain;
-mod session;
-mod shut_out;
-mod submit;
-mod tenant;
-mod traced;
-mod txn;
-mod update;
+mod timers;
 
-pub use checkpoint::{RELAY_ACTOR, check_checkpoint_path};
-pub use gpu_health::RELEASED;
-pub use names::MAX_GANG_NODES;
-pub use node_remove::REMOVED;
-pub use node_silent::FENCING_ACTOR;
+pub use interning::MAX_GANG_NODES;
+pub use jobs::submit::{MAX_GPU_TYPES, MAX_RANKS_PER_NODE, MAX_RETRIES, MAX_SIGNAL};
+pub use leases::checkpoint::{RELAY_ACTOR, check_checkpoint_path};
+pub use leases::expire::FENCING_ACTOR;
+pub use nodes::gpu_health::RELEASED;
+pub use nodes::register::{MAX_NODE_NAME_BYTES, MAX_NUMA_DOMAINS, are_valid_labels};
+pub use nodes::remove::REMOVED;
 use planted::{Bug, planted};
-pub use register::{MAX_NODE_NAME_BYTES, MAX_NUMA_DOMAINS, are_valid_labels};
-pub use submit::{MAX_GPU_TYPES, MAX_SIGNAL, MAX_RANKS_PER_NODE, MAX_RETRIES};
 
 use crate::audit::Draft;
+use crate::command::context::{Ctx, unknown_node};
 use crate::command::*;
-use crate::ctx::{Ctx, unknown_node};
 pub use crate::encoding::LEVEL;
 use crate::event::Change;
 use crate::id::*;
@@ -74,6 +35,14 @@ use crate::record::*;
 use crate::settings::Settings;
 use crate::state::State;
 use crate::storage::codec::DecodedEntry;
+use auth::{invitation, revoke_machine, roles_and_tokens};
+use cluster::{feature_level, history_retention, license, policy, tenant, trace_cursor};
+use federation::partners;
+use jobs::{cancel, cancel_tasks, dependencies, hold, hold_tasks, submit, update};
+use kv::{compact, lock, session, txn};
+use leases::{checkpoint, confirm_dead, expire, extend, grant, preempt, report, timeout};
+use nodes::{drain, gpu_drain, gpu_health, partition, register, remove, reservation};
+use restore::reconcile;
 
 /// The entry needs a newer binary. This replica must stop: if it skipped the entry, its state would differ from the
 /// others'.
@@ -126,12 +95,12 @@ impl State {
         self.raise_level(entry.level);
         let (before_ms, before_wall_ms) = (self.meta.clock_ms, self.meta.wall_ms);
         self.meta.move_on(entry.clock_ms, entry.wall_ms);
-        dependents::follow_clock(self, entry.salt, before_wall_ms);
-        clock::fire_timers(self, entry.salt);
+        dependencies::follow_clock(self, entry.salt, before_wall_ms);
+        timers::fire_timers(self, entry.salt);
         let outcomes =
             entry.cmds.into_iter().zip(digests).map(|(cmd, digest)| self.run(cmd, digest, entry.salt)).collect();
-        clock::run_chores(self, entry.salt);
-        names::forget_unused(self, before_ms);
+        timers::run_chores(self, entry.salt);
+        interning::forget_unused(self, before_ms);
         #[cfg(debug_assertions)]
         self.check_now_and_then();
         Ok(outcomes)
@@ -156,7 +125,7 @@ impl State {
 
     /// The cluster time at which the next timer or chore is due; the leader then proposes a `Tick`.
     pub fn next_due_ms(&self) -> Option<u64> {
-        clock::next_due_ms(self)
+        timers::next_due_ms(self)
     }
 
     /// The wall time at which the next calendar rule is due; the leader then proposes a `Tick`.
@@ -165,17 +134,17 @@ impl State {
     }
 
     fn run(&mut self, cmd: Cmd, digest: Option<u128>, salt: u64) -> Outcome {
-        let digest = match requests::admit(self, &cmd, digest) {
-            requests::Admitted::Fresh(digest) => digest,
-            requests::Admitted::Known(reply) => return Outcome::Replayed(reply),
-            requests::Admitted::Refused(rejection) => return Outcome::Rejected(rejection),
+        let digest = match deduplication::admit(self, &cmd, digest) {
+            deduplication::Admitted::Fresh(digest) => digest,
+            deduplication::Admitted::Known(reply) => return Outcome::Replayed(reply),
+            deduplication::Admitted::Refused(rejection) => return Outcome::Rejected(rejection),
         };
         let draft = if self.meta.level >= 2 { Draft::begin(self, &cmd.actor, &cmd.body) } else { None };
         let mut ctx = Ctx::new(self, salt, &cmd.actor, cmd.request);
         match self.dispatch(&mut ctx, cmd.body) {
             Ok(reply) => {
                 if let (Some(id), Some(digest), Reply::Stored(reply)) = (cmd.request, digest, &reply) {
-                    requests::remember(self, id, digest, *reply);
+                    deduplication::remember(self, id, digest, *reply);
                 }
                 self.finish(ctx);
                 if let Some((subject, change)) = draft.and_then(|draft| draft.describe(self)) {
@@ -194,22 +163,22 @@ impl State {
         match command {
             Command::SubmitJob(submit) => submit::apply(self, ctx, submit),
             Command::Cancel { job } => cancel::apply(self, ctx, job),
-            Command::Plan(plan) => plan::apply(self, ctx, &plan),
+            Command::Plan(plan) => grant::apply(self, ctx, &plan),
             Command::RegisterNode(register) => register::apply(self, ctx, &register),
             Command::GpuHealth(change) => gpu_health::apply(self, ctx, &change),
             Command::Report(report) => report::apply(self, ctx, &report),
-            Command::NodeSilent { node, epoch, tokens } => node_silent::apply(self, ctx, node, epoch, &tokens),
-            Command::LeaseDue { token, cause } => lease_due::apply(self, ctx, token, cause),
+            Command::NodeSilent { node, epoch, tokens } => expire::apply(self, ctx, node, epoch, &tokens),
+            Command::LeaseDue { token, cause } => timeout::apply(self, ctx, token, cause),
             Command::ConfirmDead { node, token } => confirm_dead::apply(self, ctx, node, token),
             Command::OpenSession { owner, ttl_ms } => session::open(self, &owner, ttl_ms),
             Command::EndSession { session } => session::end(self, ctx, session),
             Command::Acquire { session, name } => lock::acquire(self, ctx, session, &name),
             Command::Unlock { session, name } => lock::unlock(self, ctx, session, &name),
-            Command::Member { replica, level } => member::apply(self, replica, level),
+            Command::Member { replica, level } => feature_level::apply(self, replica, level),
             Command::Compact { rev } => compact::apply(self, rev),
-            Command::Retain { bucket } => retain::apply(self, bucket),
+            Command::Retain { bucket } => history_retention::apply(self, bucket),
             Command::Mark | Command::Tick | Command::Note { .. } => Ok(Reply::Stored(StoredReply::Done)),
-            Command::NodeAdmin { node, out } => node_admin::apply(self, ctx, node, out.as_ref()),
+            Command::NodeAdmin { node, out } => drain::apply(self, ctx, node, out.as_ref()),
             Command::Hold { job } => hold::hold(self, ctx, job),
             Command::Release { job } => hold::release(self, ctx, job),
             Command::Requeue { job } => hold::requeue(self, ctx, job),
@@ -223,30 +192,30 @@ impl State {
             Command::Checkpoint { token, path, step } => checkpoint::apply(self, ctx, token, &path, step),
             Command::CreateReservation(create) => reservation::create(self, ctx, &create),
             Command::EndReservation { name } => reservation::end(self, &name),
-            Command::RemoveNode { node } => node_remove::apply(self, ctx, node),
+            Command::RemoveNode { node } => remove::apply(self, ctx, node),
             Command::UpdateJob(update) => update::apply(self, ctx, &update),
             Command::Invite(invite) => invitation::invite(self, &invite),
             Command::Accept(accept) => invitation::accept(self, &accept),
             Command::CancelTasks { array, ranges } => cancel_tasks::apply(self, ctx, array, &ranges),
             Command::HoldTasks { array, ranges, held } => hold_tasks::apply(self, ctx, array, &ranges, held),
-            Command::SetPerson { name, role } => people::set(self, ctx, &name, role),
-            Command::CreateToken(create) => people::create_token(self, ctx, &create),
-            Command::RevokeToken { name } => people::revoke_token(self, ctx, &name),
-            Command::ShutOut(what) => shut_out::apply(self, ctx, &what),
+            Command::SetPerson { name, role } => roles_and_tokens::set(self, ctx, &name, role),
+            Command::CreateToken(create) => roles_and_tokens::create_token(self, ctx, &create),
+            Command::RevokeToken { name } => roles_and_tokens::revoke_token(self, ctx, &name),
+            Command::ShutOut(what) => revoke_machine::apply(self, ctx, &what),
             Command::Txn(txn) => txn::apply(self, ctx, &txn),
-            Command::GpuAdmin { node, gpu, out } => gpu_admin::apply(self, ctx, node, gpu, out.as_deref()),
+            Command::GpuAdmin { node, gpu, out } => gpu_drain::apply(self, ctx, node, gpu, out.as_deref()),
             Command::SetLicense { name, count } => license::set(self, &name, count),
             Command::SetPartition { name, partition } => partition::set(self, &name, partition.as_ref()),
-            Command::Traced { rev } => traced::apply(self, rev),
+            Command::Traced { rev } => trace_cursor::apply(self, rev),
             Command::History(history) => reconcile::apply(self, ctx, &history),
-            Command::ExtendLeases { tokens, ttl_ms } => extend_leases::apply(self, ctx, &tokens, ttl_ms),
-            Command::Federate(change) => federate::apply(self, ctx, &change),
+            Command::ExtendLeases { tokens, ttl_ms } => extend::apply(self, ctx, &tokens, ttl_ms),
+            Command::Federate(change) => partners::apply(self, ctx, &change),
         }
     }
 
     fn finish(&mut self, ctx: Ctx<'_>) {
         #[cfg(debug_assertions)]
-        let touched = crate::check::Touched::by(&ctx.changes);
+        let touched = crate::state::invariants::Touched::by(&ctx.changes);
         self.publish(ctx.changes, ctx.next_job..self.meta.next_job);
         #[cfg(debug_assertions)]
         self.assert_touched(&touched);

@@ -2,10 +2,11 @@
 //! leader and the machines do by themselves.
 
 use super::values::{Kind, Values};
-use crate::apply::{RELEASED, renamed};
+use crate::apply::RELEASED;
+use crate::apply::nodes::rename;
+use crate::auth::rbac::{ACCOUNTS, CreateToken, DEFAULT_ROLE_KEY};
 use crate::command::{Command, NewOrder, NodeOut, ShutOut, UpdateJob};
 use crate::id::JobId;
-use crate::people::{ACCOUNTS, CreateToken, DEFAULT_ROLE_KEY};
 use crate::record::Partition;
 use crate::state::State;
 use crate::text::span;
@@ -42,7 +43,7 @@ impl Draft {
 
             Command::RegisterNode(new) => {
                 let known = state.index.node_by_name.get(&new.name).copied();
-                let change = match renamed::former(state, new, known) {
+                let change = match rename::former(state, new, known) {
                     Some(former) => format!("renamed from {}, at {}", former.name, new.address),
                     None if known.is_some() => return None,
                     None => format!("joined from {} with {} GPUs", new.address, new.gpus.len()),

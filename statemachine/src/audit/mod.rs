@@ -11,7 +11,7 @@ pub use draft::Draft;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::lease::clip;
+use crate::jobs::lease::clip;
 use crate::record::AuditPage;
 use crate::state::State;
 use crate::storage::snapshot::hex;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use crate::id::GpuTypeId;
-use crate::record::{Ceiling, Policy, Priority, Reservation, Tenant, ReservationPurpose};
+use crate::record::{Ceiling, Policy, Priority, Reservation, ReservationPurpose, Tenant};
 use crate::settings::Planning;
 use crate::state::State;
 use crate::text::{span, utc};

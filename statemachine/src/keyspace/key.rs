@@ -2,9 +2,9 @@
 
 use std::fmt;
 
+use super::user_keys::USER_PREFIX;
 use crate::event::QueuePosition;
 use crate::id::*;
-use crate::user_keys::USER_PREFIX;
 
 /// A parsed key.
 #[derive(Clone, Debug, PartialEq, Eq)]

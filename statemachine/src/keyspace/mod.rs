@@ -19,11 +19,12 @@
 //! revision. Two things cause no event: an ended job that leaves memory (its keys stay, and are read from history), and
 //! retention, which drops whole hours of history.
 //!
-//! In a secure cluster most readers see only a part of `/jobs/ID` ([`crate::sight`]).
+//! In a secure cluster most readers see only a part of `/jobs/ID` ([`crate::auth::redaction`]).
 
 mod key;
-mod past;
-mod span;
+mod key_range;
+mod revisions;
+pub mod user_keys;
 mod value;
 
 use std::iter::Peekable;
@@ -33,16 +34,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 pub use key::Key;
 use key::{Collection, numbers_with_prefix};
-pub use past::KeyChange;
+pub use key_range::KeyRange;
+pub use revisions::KeyChange;
 use serde::{Deserialize, Serialize};
-pub use span::KeyRange;
 
+use crate::auth::redaction::Reader;
 use crate::event::{Change, Event, QueuePosition};
 use crate::id::*;
+use crate::jobs::view::task_view;
 use crate::record::*;
-use crate::sight::Reader;
 use crate::state::{QueueKey, State, TimerKind};
-use crate::view::task_view;
 
 /// A key with its value and revisions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

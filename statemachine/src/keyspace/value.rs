@@ -4,11 +4,11 @@
 use serde_json::{Map, Value, json};
 
 use crate::id::*;
+use crate::jobs::view::{LeaseView, TaskView};
+use crate::nodes::selector::Selector;
 use crate::record::*;
-use crate::selector::Selector;
-use crate::spec::{After, Container, JobSpec, Mount, Shape, JobOptions};
+use crate::spec::{After, Container, JobOptions, JobSpec, Mount, Shape};
 use crate::state::State;
-use crate::view::{LeaseView, TaskView};
 
 /// Leaves out fields that are null.
 fn object(fields: Value) -> String {
@@ -114,7 +114,8 @@ fn container(container: &Container) -> Value {
 
 /// The machines that the job may use.
 fn machines(shape: &Shape) -> Value {
-    let asked = shape.machines.as_ref().map(|selector| Selector { devices: Counts::new(), ..selector.user_specified() });
+    let asked =
+        shape.machines.as_ref().map(|selector| Selector { devices: Counts::new(), ..selector.user_specified() });
     asked.filter(|selector| !selector.is_empty()).map_or(Value::Null, |selector| {
         json!({
             "constraint": selector.constraint.to_string(),
@@ -214,7 +215,7 @@ pub(super) fn gpu_fence(gpu: GpuUuid, last: Token) -> String {
 pub(super) fn result(id: JobId, result: &TaskResult) -> String {
     object(json!({
         "job_id": id.0,
-        "outcome": crate::view::ShownState::from(result.outcome).name(),
+        "outcome": crate::jobs::view::ShownState::from(result.outcome).name(),
         "token": token(result.token),
         "attempt": result.attempt,
         "exit": exit(result.exit),

@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::view::{LeaseView, TaskView};
+use super::jobs::view::{LeaseView, TaskView};
 use super::{Holder, Node, TaskResult, UserKey, Versioned};
-use crate::encoding::grown::Extension;
+use crate::encoding::extension::Extension;
 use crate::id::*;
 
 /// One change of the keyspace. `(rev, sub)` orders the events of one command.

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Federation, Invitation, License, Partition, Reconciliation};
-use crate::encoding::grown::Extension;
+use crate::encoding::extension::Extension;
 use crate::id::*;
-use crate::settings::{LEVEL_1_LEASE_TTL_MS, DEFAULT_LEASE_TTL_MS, Settings, UNLIMITED_LEASE_TTL_MS};
+use crate::settings::{DEFAULT_LEASE_TTL_MS, LEVEL_1_LEASE_TTL_MS, Settings, UNLIMITED_LEASE_TTL_MS};
 
 /// Position in the replicated log. The leader's id is part of it, as several leaders may share a term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -1,4 +1,5 @@
-//! What a restored cluster learns from its agents about the time since the backup. `apply::reconcile` has the rules.
+//! What a restored cluster learns from its agents about the time since the backup. `apply::restore::reconcile` has the
+//! rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 

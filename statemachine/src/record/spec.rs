@@ -1,13 +1,13 @@
-//! What a user asks for when submitting a job. `apply::update` says what can change afterwards.
+//! What a user asks for when submitting a job. `apply::jobs::update` says what can change afterwards.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::selector::Selector;
-use super::topology::Topology;
-use super::{FederationPolicy, Array, Attachments, Counts, Job};
-use crate::encoding::grown::Extension;
+use super::nodes::selector::Selector;
+use super::nodes::topology::Topology;
+use super::{Array, Attachments, Counts, FederationPolicy, Job};
+use crate::encoding::extension::Extension;
 use crate::id::{GpuTypeId, JobId, Revision};
 
 /// The small part of a submission, which `apply` and the planner read. The rest is in `Body`.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::WaitObjective;
-use crate::encoding::grown::Extension;
+use crate::encoding::extension::Extension;
 use crate::id::*;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +46,7 @@ pub struct Policy {
     pub max_limit_ms: u64,
     /// Waiting jobs; 0 = no limit.
     pub max_pending: u64,
-    /// Waiting jobs of one user; 0 = no limit, absent = `account::DEFAULT_MAX_PENDING_PER_USER`.
+    /// Waiting jobs of one user; 0 = no limit, absent = `quota::DEFAULT_MAX_PENDING_PER_USER`.
     #[serde(with = "Extension::<14>")]
     pub max_pending_per_user: Option<u64>,
     /// Priority class of jobs that name none; empty = the parent's, or the cluster's.

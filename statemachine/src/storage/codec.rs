@@ -7,8 +7,8 @@
 //! | record | its fields of the first release, then its tail |
 //! | key | tag u8, then the record's key, big-endian |
 //!
-//! A tail holds the fields that a struct gained since the first release (`grown`). The schema is the feature level that
-//! a binary must know to read the bytes. Among stored values, only the image's head has a schema above the first.
+//! A tail holds the fields that a struct gained since the first release (`extension`). The schema is the feature level
+//! that a binary must know to read the bytes. Among stored values, only the image's head has a schema above the first.
 
 use std::borrow::Cow;
 
@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use crate::command::{Cmd, Command, Entry};
-use crate::encoding::grown::{self, Tail};
+use crate::encoding::extension::{self, Tail};
 pub use crate::encoding::{CODEC, CodecError, MAX_RECORD_BYTES};
 use crate::encoding::{LEVEL, put, take};
 use crate::id::*;
@@ -107,7 +107,7 @@ pub struct EncodedCmd {
 impl EncodedCmd {
     pub fn new(cmd: &Cmd) -> Self {
         let mut released = Vec::with_capacity(512);
-        let tail = grown::written(|| put(cmd, &mut released));
+        let tail = extension::written(|| put(cmd, &mut released));
         Self { released, tail, level: cmd.body.level() }
     }
 
@@ -198,7 +198,7 @@ pub fn read_entry(bytes: &[u8]) -> Result<DecodedEntry, CodecError> {
     for (index, tail) in tails(rest)? {
         let found = usize::try_from(index).ok().and_then(|at| cmds.get_mut(at).zip(bodies.get_mut(at)));
         let (cmd, body) = found.ok_or_else(|| CodecError::Payload("a tail belongs to no command".to_owned()))?;
-        let ((whole, _), level) = grown::read(&tail, || take(body))?;
+        let ((whole, _), level) = extension::read(&tail, || take(body))?;
         (cmd.body, needs) = (whole, needs.max(level));
         *body = Cow::Owned([body, &tail[..]].concat());
     }
@@ -335,7 +335,7 @@ fn hash_parts<const N: usize>(parts: [&[u8]; N]) -> u128 {
 
 /// Appends the canonical bytes of a record: its fields of the first release, then its tail.
 pub fn canonical<T: Serialize>(value: &T, out: &mut Vec<u8>) {
-    let tail = grown::written(|| put(value, out));
+    let tail = extension::written(|| put(value, out));
     out.extend_from_slice(&tail.bytes);
 }
 
@@ -347,7 +347,7 @@ pub fn decode_record<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError>
     let (value, used) = take::<T>(bytes)?;
     match &bytes[used..] {
         [] => Ok(value),
-        tail => grown::read(tail, || take::<T>(bytes).map(|(value, _)| value)).map(|(value, _)| value),
+        tail => extension::read(tail, || take::<T>(bytes).map(|(value, _)| value)).map(|(value, _)| value),
     }
 }
 

@@ -7,11 +7,11 @@ use std::collections::VecDeque;
 
 use super::codec::{self, EncodedRow, StoredKey, Tag};
 use super::error::{ErrorContext, StorageError};
-use super::pages::{PageBuilder, PAGE_BYTES, RowReader};
-use super::store::{Batch, Store};
+use super::pages::{PAGE_BYTES, PageBuilder, RowReader};
+use super::sled_store::{Batch, Store};
+use crate::collections::ring::Ring;
 use crate::event::Event;
 use crate::id::Revision;
-use crate::ring::Ring;
 
 /// The order of all events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

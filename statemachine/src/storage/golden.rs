@@ -15,17 +15,17 @@ use super::codec::{self, StoredKey, Tag};
 use super::history::HistoryKey;
 use super::image::Head;
 use crate::command::*;
+use crate::jobs::runtime_estimate::{RuntimeHistory, RuntimesForLimit};
 use crate::record::*;
-use crate::runs::{RuntimesForLimit, RuntimeHistory};
 use crate::settings::{OrderBy, Planning, Settings};
 use crate::spec::Warning;
 use crate::*;
 
-mod accounts;
+mod accounting;
 mod commands;
 mod devices;
 mod events;
-mod partners;
+mod federation;
 mod samples;
 mod updates;
 
@@ -106,7 +106,8 @@ fn records_are_encoded_as_they_were() {
     golden.record("job.plain", &versioned(Job { spec: plain.clone(), rare: None, ..job() }));
     golden.record("job.of_array", &versioned(Job { spec: plain, rare: Some(rare(of_array)), ..job() }));
     let mut changed = job();
-    changed.rare.get_or_insert_default().changed = Some(SpecChange { rev: Revision(301), times: 2, former_limit_ms: 300 });
+    changed.rare.get_or_insert_default().changed =
+        Some(SpecChange { rev: Revision(301), times: 2, former_limit_ms: 300 });
     golden.record("job.changed", &versioned(changed));
     let mut kept_out = job();
     kept_out.spec.shape.machines.get_or_insert_default().account = "ann".into();
@@ -235,9 +236,14 @@ fn records_are_encoded_as_they_were() {
     golden.record("reservation_maintenance", &window(ReservationPurpose::Maintenance, None));
     let whom = ReservationPurpose::Jobs { tenants: vec![TenantId(1)], users: vec![UserId(300)] };
     golden.record("reservation_jobs", &window(whom, Some(Token(9))));
-    let by_limit =
-        [(0, RuntimesForLimit { last_ms: vec![7], at: 300 }), (3_600_000, RuntimesForLimit { last_ms: vec![1 << 40, 8], at: 299 })];
-    golden.record("runs", &RuntimeHistory { last_ms: vec![7, 1 << 40, 8], by_limit: by_limit.into(), learned: 300, clock_ms: 9 });
+    let by_limit = [
+        (0, RuntimesForLimit { last_ms: vec![7], at: 300 }),
+        (3_600_000, RuntimesForLimit { last_ms: vec![1 << 40, 8], at: 299 }),
+    ];
+    golden.record(
+        "runs",
+        &RuntimeHistory { last_ms: vec![7, 1 << 40, 8], by_limit: by_limit.into(), learned: 300, clock_ms: 9 },
+    );
     golden.record("queue", &Queue { name: "q".into(), tenant: TenantId(1) });
     let session = Session { owner: "o".into(), ttl_ms: 1, opened_clock_ms: 2, locks: vec!["l".into()] };
     golden.record("session", &session);
@@ -283,9 +289,9 @@ fn records_are_encoded_as_they_were() {
     let task = Some(versioned(task(Phase::Ended { outcome: TaskOutcome::Failed })));
     golden.record("history", &HistoryRow { id: JobId(1), job: versioned(job()), body: body(), task, bucket: 2 });
     devices::records(&mut golden);
-    partners::records(&mut golden);
+    federation::records(&mut golden);
     updates::records(&mut golden);
-    accounts::records(&mut golden);
+    accounting::records(&mut golden);
     golden.check();
 }
 
@@ -318,7 +324,7 @@ fn stored_values_and_keys_are_encoded_as_they_were() {
     golden.bytes("key.gpu", &GpuUuid([6; 16]).bytes());
     golden.bytes("key.machine", &MachineKey([7; 32]).bytes());
     golden.bytes("key.history", &HistoryKey { bucket: 268, job: JobId(269) }.bytes());
-    accounts::keys(&mut golden);
+    accounting::keys(&mut golden);
     let tags = [Tag::Meta, Tag::History, Tag::Event].into_iter().chain(super::rows::TAGS.iter().copied());
     tags.for_each(|tag| golden.bytes(&format!("tag.{tag:?}"), &[tag as u8]));
     golden.check();
@@ -328,7 +334,7 @@ fn stored_values_and_keys_are_encoded_as_they_were() {
 #[test]
 fn released_feature_levels_are_frozen() {
     const RELEASED_LEVEL: u16 = 2;
-    let fields = crate::encoding::grown::FIELDS.iter().filter(|field| field.level <= RELEASED_LEVEL);
+    let fields = crate::encoding::extension::FIELDS.iter().filter(|field| field.level <= RELEASED_LEVEL);
     assert_eq!(fields.count(), 102);
     let released = commands().into_iter().filter(|command| command.level() <= RELEASED_LEVEL);
     assert_eq!(released.map(|command| name(&command)).collect::<std::collections::BTreeSet<_>>().len(), 49);
@@ -454,13 +460,13 @@ fn log_entries_are_encoded_as_they_were() {
         ("submit_job.attached", commands().into_iter().filter_map(with_attached).collect()),
         ("devices", devices::sample_commands()),
         ("devices.linked", devices::linked_registration()),
-        ("partners", partners::sample_commands()),
-        ("loans", partners::loans()),
+        ("partners", federation::sample_commands()),
+        ("loans", federation::loans()),
         ("updates", updates::reorder()),
         ("update_job.array_limit", updates::array_limit()),
         ("update_job.needs", updates::needs()),
         ("submit_job.mail", commands().into_iter().filter_map(updates::with_mail).collect()),
-        ("accounts", accounts::sample_commands()),
+        ("accounts", accounting::sample_commands()),
         ("register_node.began_ms", dated.collect()),
     ] {
         let entry = Entry { level: 2, clock_ms: 1, wall_ms: 2, salt: 3, cmds };

@@ -10,10 +10,10 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::codec::{self, StoredKey, Tag};
-use super::error::{ErrorContext, Cause, DamagedHistory, StorageError};
+use super::error::{Cause, DamagedHistory, ErrorContext, StorageError};
 use super::image::StateImage;
 use super::pages::{RowReader, put_row};
-use super::store::Batch;
+use super::sled_store::Batch;
 use crate::id::JobId;
 use crate::record::{Body, Bucket, HistoryRow};
 use crate::state::State;
@@ -77,7 +77,11 @@ pub(super) fn put<'a>(rows: impl Iterator<Item = &'a Arc<HistoryRow>>, index: u6
     for row in rows {
         bytes.clear();
         codec::canonical(row.as_ref(), &mut bytes);
-        put_row(groups.entry((row.bucket, row.id.0 / GROUP_SIZE)).or_default(), &HistoryKey::from_row(row).bytes(), &bytes);
+        put_row(
+            groups.entry((row.bucket, row.id.0 / GROUP_SIZE)).or_default(),
+            &HistoryKey::from_row(row).bytes(),
+            &bytes,
+        );
     }
     for ((bucket, group), payload) in groups {
         batch.put(Tag::History, &[group_key(bucket, group), index.to_be_bytes().to_vec()].concat(), &payload);
@@ -176,7 +180,9 @@ impl StateImage {
         let fits = |row: &HistoryRow| {
             HistoryKey::from_row(row) < before && row.bucket >= first && state.buckets.contains(&row.bucket)
         };
-        rows.extend(state.archived.values().filter(|row| fits(row)).map(|row| (HistoryKey::from_row(row), row.clone())));
+        rows.extend(
+            state.archived.values().filter(|row| fits(row)).map(|row| (HistoryKey::from_row(row), row.clone())),
+        );
 
         let mut read = 0;
         let mut last_group = Vec::new();

@@ -13,11 +13,11 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use super::codec::{self, CodecError, Tag};
-use super::error::{ErrorContext, Cause, StorageError};
+use super::error::{Cause, ErrorContext, StorageError};
 use super::events::EventPages;
-use super::pages::{PageBuilder, PAGE_BYTES, Pages, RowReader, Run};
+use super::pages::{PAGE_BYTES, PageBuilder, Pages, RowReader, Run};
 use super::rows::{self, Rows};
-use super::store::{Batch, Store};
+use super::sled_store::{Batch, Store};
 use crate::id::JobId;
 use crate::record::{HistoryRow, LogPosition, Meta};
 use crate::state::State;

@@ -11,19 +11,22 @@ mod events;
 mod golden;
 mod history;
 mod image;
-mod mend;
 mod pages;
 mod recovery;
-mod renewal;
+mod repair;
+mod restore;
 mod rows;
+mod sled_store;
 pub mod snapshot;
-mod store;
 
 pub use codec::CodecError;
 pub use error::{Cause, StorageError};
 pub use history::{HistoryKey, Window, hash_and_size};
-pub use image::{MAX_UNFLUSHED_BYTES, MAX_UNFLUSHED_RECORDS, FLUSH_INTERVAL_MS, FLUSH_THRESHOLD_RECORDS, FlushBatch, Persisted, StateImage};
-pub use mend::{Copies, canonical_row, copies_in_snapshots};
+pub use image::{
+    FLUSH_INTERVAL_MS, FLUSH_THRESHOLD_RECORDS, FlushBatch, MAX_UNFLUSHED_BYTES, MAX_UNFLUSHED_RECORDS, Persisted,
+    StateImage,
+};
 pub use recovery::{LogBounds, Recovered, Source, install, open, reopen, set_snapshots_aside, snapshots_dir};
-pub use renewal::{RestoreOptions, restore_backup, within_minute};
+pub use repair::{Copies, canonical_row, copies_in_snapshots};
+pub use restore::{RestoreOptions, restore_backup, within_minute};
 pub use snapshot::{Incoming, Snapshot, SnapshotId};

@@ -7,11 +7,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::codec::CodecError;
-use super::error::{ErrorContext, Cause, StorageError};
+use super::error::{Cause, ErrorContext, StorageError};
 use super::history::HistoryKey;
 use super::image::StateImage;
+use super::sled_store;
 use super::snapshot::{self, Snapshot, SnapshotId};
-use super::store;
 use crate::record::LogPosition;
 use crate::state::State;
 
@@ -158,7 +158,7 @@ fn from_image(dir: &Path, log: LogBounds) -> Result<Option<(State, StateImage)>,
         }
         Err(error) if is_newer(&error) || error.is_system_error() => Err(error),
         // A disk that takes no writes says the same as one that can't be read.
-        Err(error) if error.is_disk_error() && store::is_readable(&path) => Err(error),
+        Err(error) if error.is_disk_error() && sled_store::is_readable(&path) => Err(error),
         Err(error) => {
             move_aside(&path, &error)?;
             Ok(None)

@@ -7,8 +7,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::codec::{self, CodecError, EncodedRow, StoredKey, Tag};
+use crate::collections::table::Table;
 use crate::state::State;
-use crate::table::Table;
 
 /// Called with (encoded key, canonical bytes) of each row.
 pub(crate) type EachRow<'a> = &'a mut dyn FnMut(&[u8], &[u8]);

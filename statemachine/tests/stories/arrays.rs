@@ -317,7 +317,11 @@ fn all_parents_count_also_when_they_have_left_memory_before_the_child_comes_so_f
     tokens[0].into_iter().for_each(|token| end(&mut world, node, token, 0));
     end(&mut world, node, tokens[1][1], 0);
     let free = progress(&world, child).paced.expect("it waits for others");
-    assert_eq!(free, DependencyProgress { parents: 0b11, freed: 0, due: false }, "the first peer of the second one runs");
+    assert_eq!(
+        free,
+        DependencyProgress { parents: 0b11, freed: 0, due: false },
+        "the first peer of the second one runs"
+    );
     end(&mut world, node, tokens[1][0], 1);
     world.wait(world.state.meta.settings.linger_ms + 1);
     assert!(!world.state.jobs.contains(&parents[0]) && !world.state.jobs.contains(&parents[1].nth_task(1)));

@@ -2,8 +2,8 @@
 
 use crate::world::*;
 use statemachine::command::*;
+use statemachine::nodes::selector::Selector;
 use statemachine::record::Counts;
-use statemachine::selector::Selector;
 use statemachine::spec::Shape;
 use statemachine::*;
 

@@ -3,7 +3,7 @@
 use super::nodes::code;
 use crate::world::*;
 use statemachine::command::*;
-use statemachine::domain::{Level, Topology};
+use statemachine::nodes::network_domain::{Level, Topology};
 use statemachine::record::*;
 use statemachine::spec::Shape;
 use statemachine::*;

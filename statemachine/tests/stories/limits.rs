@@ -1,11 +1,11 @@
 //! What operators bound for users, and what is changed of a job later: as stories.
 
 use crate::world::*;
-use statemachine::account::DEFAULT_MAX_PENDING_PER_USER;
 use statemachine::command::*;
 use statemachine::record::*;
 use statemachine::settings::DEFAULT_LEASE_TTL_MS;
 use statemachine::spec::JobOptions;
+use statemachine::tenants::quota::DEFAULT_MAX_PENDING_PER_USER;
 use statemachine::*;
 
 fn answer(outcome: Outcome) -> Result<(), (Code, String)> {

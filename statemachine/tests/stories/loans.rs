@@ -3,7 +3,7 @@
 use crate::world::*;
 use statemachine::command::*;
 use statemachine::federation::Federate;
-use statemachine::loans::{Ledger, Lend, TOKENS_PER_LOAN};
+use statemachine::federation::loans::{Ledger, Lend, TOKENS_PER_LOAN};
 use statemachine::record::*;
 use statemachine::{JobId, NodeId, TaskKey, Token};
 

@@ -1,8 +1,8 @@
 //! Which machine speaks for which node in a secure cluster, as stories. Its certificate proves a machine's key.
 
 use crate::world::*;
+use statemachine::auth::machine_keys::ShutOut;
 use statemachine::command::*;
-use statemachine::machine_keys::ShutOut;
 use statemachine::record::*;
 use statemachine::*;
 

@@ -2,7 +2,7 @@
 
 use statemachine::command::*;
 use statemachine::record::*;
-use statemachine::spec::{Shape, JobOptions};
+use statemachine::spec::{JobOptions, Shape};
 use statemachine::*;
 
 use crate::world::*;

@@ -3,7 +3,7 @@
 use crate::world::*;
 use statemachine::command::*;
 use statemachine::record::*;
-use statemachine::spec::{JobSpec, JobOptions};
+use statemachine::spec::{JobOptions, JobSpec};
 use statemachine::*;
 
 const MIN: u64 = 60_000;

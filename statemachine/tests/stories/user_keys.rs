@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use statemachine::command::*;
-use statemachine::keyspace::{Keyspace, Kv, KeyRange};
+use statemachine::keyspace::user_keys::{Compare, KeyOp, Operand, Relation, Txn, TxnReply, USER_PREFIX};
+use statemachine::keyspace::{KeyRange, Keyspace, Kv};
 use statemachine::settings::Settings;
-use statemachine::user_keys::{Compare, KeyOp, Operand, Relation, Txn, TxnReply, USER_PREFIX};
 use statemachine::*;
 
 use crate::world::*;

@@ -10,6 +10,8 @@ use statemachine::settings::Settings;
 use statemachine::spec::{JobSpec, Shape};
 use statemachine::*;
 
+use statemachine::nodes::fit;
+
 mod shapes;
 #[allow(unused_imports)] // Each test binary uses its part.
 pub use shapes::{any_nodes, gpus, on_nodes};

@@ -1,8 +1,8 @@
 //! Plays jobs on machines in virtual time, by the rules of a cluster's planner (`scheduling::plan`) for jobs of one
 //! tenant and one priority:
 //!
-//! - Jobs stand in the order of `scheduling::line`: users with little running first, then by the time waited over the
-//!   likely run time.
+//! - Jobs stand in the order of `scheduling::queue::tenant_queue`: users with little running first, then by the time
+//!   waited over the likely run time.
 //! - The first job that finds no room gets a planned start: machines are kept for it from when they have room, by the
 //!   time limits of what runs. Others start there only if they end before that, or leave it enough. There is one planned
 //!   start for all jobs that accept the same machines.
@@ -15,8 +15,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 
-use scheduling::line::Rank;
-use statemachine::runs::RuntimeHistory;
+use scheduling::queue::tenant_queue::Rank;
+use statemachine::jobs::runtime_estimate::RuntimeHistory;
 use statemachine::settings::Planning;
 
 use crate::world::{Capacity, Free, Request, Slot};

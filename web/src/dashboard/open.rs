@@ -23,7 +23,7 @@ use tonic::codegen::http::{HeaderMap, HeaderValue, Method, Request, Response, St
 use tonic::{Code, Status};
 use tower::util::BoxCloneSyncService;
 use tower::{ServiceExt, service_fn};
-use trust::accounts::Owner;
+use trust::socket_owner::Owner;
 use trust::{AllowedAccounts, PeerInfo};
 
 use super::entry::{FLAGS, cookie, is_meant};

@@ -101,7 +101,9 @@ enum Verb {
 
 pub fn run(args: Args, global: Global) -> Outcome {
     let members = match args.verb {
-        Verb::Status { check, replicas } => return status(&global, check.then_some(replicas.unwrap_or(MIN_REDUNDANT_VOTERS))),
+        Verb::Status { check, replicas } => {
+            return status(&global, check.then_some(replicas.unwrap_or(MIN_REDUNDANT_VOTERS)));
+        }
         Verb::Level { to } => return level(&global, to.unwrap_or_default()),
         Verb::Snapshot(args) => return snapshot::run(args, &global),
         Verb::Recover(args) => return survivor::run(args, &global),
@@ -247,7 +249,8 @@ fn status(global: &Global, wanted: Option<usize>) -> Outcome {
         return Err(refused.map_or_else(|| Failure::no_replica("no replica answered"), |error| error.clone().into()));
     }
     let is_secure = first.is_encrypted();
-    let (strangers, warning) = (majority::foreign_cluster_warnings(&found, is_secure), majority::warning(&found, is_secure));
+    let (strangers, warning) =
+        (majority::foreign_cluster_warnings(&found, is_secure), majority::warning(&found, is_secure));
     let learners = majority::absent_learners(&found);
     let few = wanted.and_then(|wanted| majority::fewer_than(wanted, &found, is_secure));
     strangers.iter().chain(&warning).chain(&learners).chain(&few).for_each(|warning| eprintln!("{warning}"));

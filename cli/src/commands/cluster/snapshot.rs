@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use gpu_agent::shim::file_size;
+use gpu_agent::sys::file_size;
 use proto::{Secret, v1};
 use raft_node::backup::{self, Restore};
 use raft_node::replica::Peer;

@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use gpu_agent::shim::file_size;
-use raft_node::identity::IdentityError;
+use gpu_agent::sys::file_size;
+use raft_node::data_dir::identity::IdentityError;
+use raft_node::quorum_loss::{self, RecoveryReport, SurvivorError};
 use raft_node::replica::StartError;
-use raft_node::survivor::{self, RecoveryReport, SurvivorError};
 use serde_json::json;
 
 use super::new_group;
@@ -38,7 +38,7 @@ pub fn run(args: Args, global: &Global) -> Outcome {
     file_size::raise();
     let old = args.from_survivor;
     let new = args.dir.unwrap_or_else(|| beside(&old));
-    let survived = runtime()?.block_on(survivor::recover(&old, &new, args.open));
+    let survived = runtime()?.block_on(quorum_loss::recover(&old, &new, args.open));
     let survived = survived.map_err(|error| {
         let failure = new_group::in_dir(failure(error), &new);
         if failure.advice.is_empty() { new_group::in_dir(failure, &old) } else { failure }

@@ -90,8 +90,9 @@ impl<'a> CursorContext<'a> {
         }
         if let Some((name, rest)) = typed.strip_prefix("--").and_then(|long| long.split_once('=')) {
             let option = self.long(name).filter(|option| takes_value(option));
-            return option
-                .map_or(Candidates::Words(Vec::new()), |option| value(self.command, option, rest, &format!("--{name}=")));
+            return option.map_or(Candidates::Words(Vec::new()), |option| {
+                value(self.command, option, rest, &format!("--{name}="))
+            });
         }
         if typed.starts_with('-') {
             return Candidates::Words(self.options());

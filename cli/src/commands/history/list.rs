@@ -15,7 +15,7 @@ use crate::connect::{client, runtime};
 use crate::exit::{FAILURE, Failure, Outcome};
 use crate::output::{self, RequestedFormat, Row};
 use crate::progress::Progress;
-use crate::selectors::{JobQuery, BULK_PAGE_SIZE, Selection, ended};
+use crate::selectors::{BULK_PAGE_SIZE, JobQuery, Selection, ended};
 use crate::texts::usage::{Sum, hours};
 use crate::values::{since_ms, until_ms};
 use crate::words::counted;
@@ -172,7 +172,9 @@ impl ListPrinter {
     fn finish(self, more: bool) -> Result<(), Failure> {
         match self.by {
             Some(by) => print_sums(self.asked, by, self.sums)?,
-            None if self.asked == RequestedFormat::Json => println!("{}", if self.all.jobs == 0 { "[]" } else { "\n]" }),
+            None if self.asked == RequestedFormat::Json => {
+                println!("{}", if self.all.jobs == 0 { "[]" } else { "\n]" })
+            }
             None if self.asked == RequestedFormat::Table => output::table(&HEADS, self.rows.into_iter()),
             None => {}
         }

@@ -56,7 +56,12 @@ async fn ask(client: &Client, list: &QueueQuery, known: &v1::KnownCluster) -> Re
     let shown = match known.state.as_str() {
         "HERE" => list.ask(client).await,
         "SILENT" => return Err("it is silent".to_owned()),
-        _ => list.jobs(page).await.map(|(jobs, more)| QueueSnapshot { jobs, more, silent: SilentNodes::new(), clock: None }),
+        _ => list.jobs(page).await.map(|(jobs, more)| QueueSnapshot {
+            jobs,
+            more,
+            silent: SilentNodes::new(),
+            clock: None,
+        }),
     };
     shown.map_err(|error| error.to_string())
 }

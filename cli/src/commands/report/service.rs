@@ -58,8 +58,13 @@ pub fn run(args: Args, global: &Global) -> Outcome {
         Ok::<_, Failure>(client.get_service(request).await?)
     })?;
     let rows: Vec<Row> = report.tenants.iter().map(row).collect();
-    RenderedReport { document: json::service_report(&report), heads: texts(&HEADS), sheet: sheet_of(&KEYS, &rows), rows }
-        .print(global)?;
+    RenderedReport {
+        document: json::service_report(&report),
+        heads: texts(&HEADS),
+        sheet: sheet_of(&KEYS, &rows),
+        rows,
+    }
+    .print(global)?;
     if global.asked == RequestedFormat::Table {
         let is_judged = report.tenants.iter().any(|service| service.within_ms > 0);
         let hint =

@@ -79,7 +79,10 @@ mod tests {
     #[test]
     fn a_parent_is_found_among_the_new_jobs_and_their_tasks() {
         let tasks = |first, last| vec![v1::IndexRange { first, last }];
-        let news = [ResubmittedJob { of: 17, id: 90, tasks: tasks(4, 6) }, ResubmittedJob { of: 17, id: 94, tasks: tasks(9, 9) }];
+        let news = [
+            ResubmittedJob { of: 17, id: 90, tasks: tasks(4, 6) },
+            ResubmittedJob { of: 17, id: 94, tasks: tasks(9, 9) },
+        ];
         let waits = |id, index| {
             format_dependencies(
                 &Parent { after: v1::After { kind: "afterok".into(), job_id: 1, delay_ms: 0 }, id, index }

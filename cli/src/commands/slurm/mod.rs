@@ -24,14 +24,14 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
-use gpu_agent::agent::slurm::CLUSTER;
+use gpu_agent::job::slurm_env::CLUSTER;
 
 use crate::Global;
 use crate::exit::{Failure, in_one_line};
 use crate::logging;
 use crate::slurm::fault::SlurmError;
 use crate::slurm::getopt::{Line, Program};
-use crate::slurm::listed::{Support, Opt, Arity, help, opt};
+use crate::slurm::listed::{Arity, Opt, Support, help, opt};
 use crate::slurm::times::moment;
 
 pub use links::{Args, run};

@@ -10,10 +10,10 @@ use crate::Global;
 use crate::connect::{client, runtime, shown_user};
 use crate::slurm::fault::SlurmError;
 use crate::slurm::filters::{Filter, is_on, nodes, passes, users};
-use crate::slurm::found::{self, SlurmJobRef, SlurmJobQuery};
+use crate::slurm::found::{self, SlurmJobQuery, SlurmJobRef};
 use crate::slurm::getopt::{Line, Program};
-use crate::slurm::listed::Support::{But, Idle, No, Yes};
 use crate::slurm::listed::Arity::{Nothing, Perhaps, Value};
+use crate::slurm::listed::Support::{But, Idle, No, Yes};
 use crate::slurm::listed::{Opt, opt};
 use crate::slurm::seen::{SlurmJob, Unit};
 use crate::slurm::states::{self, State};
@@ -187,7 +187,8 @@ async fn print_scripts(client: &Client, jobs: &[SlurmJobRef]) -> Result<(), Slur
 impl SacctQuery {
     fn of(line: &Line) -> Result<Self, SlurmError> {
         let named = line.list("jobs").join(",");
-        let jobs = SlurmJobRef::read_all(&named).map_err(|text| SlurmError::new(format!("Invalid job id {text:?} specified")))?;
+        let jobs = SlurmJobRef::read_all(&named)
+            .map_err(|text| SlurmError::new(format!("Invalid job id {text:?} specified")))?;
         let time = |name: &str, default: i64| match line.value(name) {
             Some(text) => {
                 times::read(text, true).ok_or_else(|| SlurmError::new(format!("Invalid time specification {text}")))

@@ -1,6 +1,6 @@
 //! The columns of `sacct`. A job that ran has a second row for its batch script, which has what it used.
 
-use gpu_agent::agent::slurm::CLUSTER;
+use gpu_agent::job::slurm_env::CLUSTER;
 use proto::v1;
 
 use crate::slurm::found::SlurmJobRef;
@@ -279,7 +279,10 @@ mod tests {
             rendered_lines("JobID,State,NodeList", &["--parsable2"], "SUCCEEDED"),
             ["JobID|State|NodeList", "1002|COMPLETED|n01", "1002.batch|COMPLETED|n01"]
         );
-        assert_eq!(rendered_lines("JobIdRaw,State", &["-X", "--parsable2", "--noheader"], "SUCCEEDED"), ["1002|COMPLETED"]);
+        assert_eq!(
+            rendered_lines("JobIdRaw,State", &["-X", "--parsable2", "--noheader"], "SUCCEEDED"),
+            ["1002|COMPLETED"]
+        );
         assert_eq!(rendered_lines("jobid,state%20", &["-Xn"], "TIMED_OUT"), ["1002                      TIMEOUT "]);
         let used = rendered_lines("NTasks,MaxRSS,TotalCPU,Elapsed", &["-nP"], "SUCCEEDED");
         assert_eq!(used, ["||01:05.250|00:01:05", "1|2048K|01:05.250|00:01:05"]);

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use gpu_agent::agent::slurm::CLUSTER;
+use gpu_agent::job::slurm_env::CLUSTER;
 use proto::{Client, v1};
 
 use super::COMMON;
@@ -11,8 +11,8 @@ use crate::connect::calls::read_mode;
 use crate::connect::{client, runtime, shown_user};
 use crate::slurm::fault::SlurmError;
 use crate::slurm::getopt::{Line, Program};
-use crate::slurm::listed::Support::{Idle, Yes};
 use crate::slurm::listed::Arity::Nothing;
+use crate::slurm::listed::Support::{Idle, Yes};
 use crate::slurm::listed::{Opt, opt};
 use crate::slurm::seen::{DEFAULT, NORMAL, or};
 use crate::slurm::table::{Column, Table, column};

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::process::{Command, ExitCode, ExitStatus};
 
-use gpu_agent::agent::slurm::variables;
-use gpu_agent::huge_pages;
+use gpu_agent::job::slurm_env::variables;
+use gpu_agent::sys::huge_pages;
 use proto::v1;
 
 use super::COMMON;
@@ -17,8 +17,8 @@ use crate::slurm::allocation::granted;
 use crate::slurm::claims::STEPS_DIR;
 use crate::slurm::fault::SlurmError;
 use crate::slurm::getopt::{Line, Program};
-use crate::slurm::listed::Support::{Idle, No, Yes};
 use crate::slurm::listed::Arity::{Nothing, Perhaps, Value};
+use crate::slurm::listed::Support::{Idle, No, Yes};
 use crate::slurm::listed::{Opt, opt};
 use crate::slurm::request::{self, described, refused};
 use crate::slurm::submit_options::{ALIASES, SHARED};

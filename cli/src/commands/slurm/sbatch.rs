@@ -16,8 +16,8 @@ use crate::lines::sbatch_words;
 use crate::output::while_read;
 use crate::slurm::fault::SlurmError;
 use crate::slurm::getopt::{Line, Program};
-use crate::slurm::listed::Support::{But, Idle, No, Yes};
 use crate::slurm::listed::Arity::{Nothing, Perhaps, Value};
+use crate::slurm::listed::Support::{But, Idle, No, Yes};
 use crate::slurm::listed::{Opt, opt};
 use crate::slurm::partitions::MAIN;
 use crate::slurm::request::{self, described, refused};
@@ -101,7 +101,8 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         if line.has("test-only") {
             return preview(&client, request).await;
         }
-        let mut words = InterruptMessage::install("sbatch: interrupted; the job may have been submitted: squeue --me lists yours");
+        let mut words =
+            InterruptMessage::install("sbatch: interrupted; the job may have been submitted: squeue --me lists yours");
         let reply = client.submit_job(request).await.map_err(|error| failed(refused(error)))?;
         words.change(&format!("sbatch: interrupted; job {} was submitted", reply.job_id));
         let told = match (line.has("parsable"), line.has("quiet")) {
@@ -169,7 +170,7 @@ async fn preview(client: &Client, request: v1::SubmitJobRequest) -> Result<ExitC
     let why = client.preview_job(request).await.map_err(refused)?;
     let partition = partition.unwrap_or_else(|| MAIN.to_owned());
     let cpus: u32 = why.parts.iter().map(|part| part.cores).sum();
-    let nodes = gpu_agent::agent::slurm::hostlist(why.parts.iter().map(|part| part.node.as_str()));
+    let nodes = gpu_agent::job::slurm_env::hostlist(why.parts.iter().map(|part| part.node.as_str()));
     let starts = match (why.parts.is_empty(), why.latest_unix_ms) {
         (false, _) => moment(why.now_unix_ms, "now"),
         (true, 0) => return Err(SlurmError::new(format!("allocation failure: {}", why.reason))),

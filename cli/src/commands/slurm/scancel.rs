@@ -13,10 +13,10 @@ use crate::connect::{client, runtime, shown_user, user};
 use crate::exit::{Failure, NOT_ALLOWED, NOT_FOUND};
 use crate::slurm::fault::SlurmError;
 use crate::slurm::filters::{Filter, is_on, nodes, passes, users};
-use crate::slurm::found::{self, SlurmJobRef, SlurmJobQuery};
+use crate::slurm::found::{self, SlurmJobQuery, SlurmJobRef};
 use crate::slurm::getopt::{Line, Program};
-use crate::slurm::listed::Support::{But, Idle, No, Yes};
 use crate::slurm::listed::Arity::{Nothing, Value};
+use crate::slurm::listed::Support::{But, Idle, No, Yes};
 use crate::slurm::listed::{Opt, opt};
 use crate::slurm::seen::SlurmJob;
 use crate::slurm::states;
@@ -174,7 +174,11 @@ async fn choose(client: &Client, line: &Line, named: &[SlurmJobRef]) -> Result<V
     }
     let mut seen = match named.is_empty() {
         true => {
-            found::all(client, &SlurmJobQuery { users: users.clone(), names: line.list("name"), ..SlurmJobQuery::default() }).await?
+            found::all(
+                client,
+                &SlurmJobQuery { users: users.clone(), names: line.list("name"), ..SlurmJobQuery::default() },
+            )
+            .await?
         }
         false => found::named(client, named, false).await?,
     };

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use gpu_agent::agent::slurm::hostlist;
+use gpu_agent::job::slurm_env::hostlist;
 use proto::{Client, v1};
 use trace_simulator::slurm::machines;
 
@@ -13,12 +13,12 @@ use crate::array::all_indexes;
 use crate::connect::{client, runtime, user};
 use crate::exit::Failure;
 use crate::needs::Needs;
-use crate::selectors::{ResolvedJobs, TaskAction, Target, JobSelector};
+use crate::selectors::{JobSelector, ResolvedJobs, Target, TaskAction};
 use crate::slurm::fault::SlurmError;
-use crate::slurm::found::{self, SlurmJobRef, SlurmJobQuery};
+use crate::slurm::found::{self, SlurmJobQuery, SlurmJobRef};
 use crate::slurm::getopt::{Line, Program};
-use crate::slurm::listed::Support::{But, Idle, Yes};
 use crate::slurm::listed::Arity::{Nothing, Value};
+use crate::slurm::listed::Support::{But, Idle, Yes};
 use crate::slurm::listed::{Opt, opt};
 use crate::slurm::times::limit_ms;
 use crate::slurm::{nodes, partitions};
@@ -69,7 +69,9 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         "release" => steer(TaskAction::Release, rest, global)?,
         "requeue" => steer(TaskAction::Requeue, rest, global)?,
         // Held first, or it could start again in between.
-        "requeuehold" => [TaskAction::Hold, TaskAction::Requeue].into_iter().try_for_each(|how| steer(how, rest, global))?,
+        "requeuehold" => {
+            [TaskAction::Hold, TaskAction::Requeue].into_iter().try_for_each(|how| steer(how, rest, global))?
+        }
         "update" => update(rest, global)?,
         "write" if rest.first().is_some_and(|what| "batch_script".starts_with(*what)) => {
             write_script(&rest[1..], global)?;
@@ -124,7 +126,9 @@ fn show_something(line: &Line, words: &[&str], global: &Global) -> Result<(), Sl
     if records.is_empty() && begins(what, "jobs", 1) {
         println!("No jobs in the system");
     }
-    print_all(&records.iter().map(|record: &Record| show::format_record(record, line.has("oneliner"))).collect::<Vec<_>>());
+    print_all(
+        &records.iter().map(|record: &Record| show::format_record(record, line.has("oneliner"))).collect::<Vec<_>>(),
+    );
     Ok(())
 }
 
@@ -224,7 +228,8 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
             "timelimit+" => limit = Some(format!("+{value}")),
             "timelimit-" => limit = Some(format!("-{value}")),
             "arraytaskthrottle" => {
-                let most = value.parse().map_err(|_| SlurmError::new(format!("Invalid ArrayTaskThrottle value: {value}")));
+                let most =
+                    value.parse().map_err(|_| SlurmError::new(format!("Invalid ArrayTaskThrottle value: {value}")));
                 wanted.array_limit = Some(most?);
             }
             "priority" => wanted.priority = Some(number()?),

@@ -1,6 +1,6 @@
 //! What `scontrol show` prints: `Key=Value` words.
 
-use gpu_agent::agent::slurm::{CLUSTER, hostlist};
+use gpu_agent::job::slurm_env::{CLUSTER, hostlist};
 use proto::v1;
 
 use super::VERSION;

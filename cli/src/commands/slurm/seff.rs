@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use gpu_agent::agent::slurm::CLUSTER;
+use gpu_agent::job::slurm_env::CLUSTER;
 use proto::v1;
 
 use super::COMMON;

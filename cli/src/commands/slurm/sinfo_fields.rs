@@ -1,6 +1,6 @@
 //! The columns of `sinfo`.
 
-use gpu_agent::agent::slurm::{CLUSTER, hostlist};
+use gpu_agent::job::slurm_env::{CLUSTER, hostlist};
 use proto::v1;
 
 use crate::slurm::columns::{Field, field};

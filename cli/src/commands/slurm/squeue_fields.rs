@@ -1,6 +1,6 @@
 //! The columns of `squeue`.
 
-use gpu_agent::agent::slurm::{CLUSTER, hostlist};
+use gpu_agent::job::slurm_env::{CLUSTER, hostlist};
 
 use crate::slurm::columns::{Field, field};
 use crate::slurm::seen::{NULL, SlurmJob, or};

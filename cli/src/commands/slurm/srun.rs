@@ -6,7 +6,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use gpu_agent::discovery::amd::VISIBLE_DEVICES;
-use gpu_agent::huge_pages;
+use gpu_agent::sys::huge_pages;
 use proto::v1;
 use trace_simulator::slurm::machines;
 
@@ -19,10 +19,10 @@ use crate::signals::Signals;
 use crate::slurm::allocation::{HOLDS, Holder, granted, until};
 use crate::slurm::claims::Claims;
 use crate::slurm::fault::SlurmError;
-use crate::slurm::getopt::{Line, Program, ParsedOption};
-use crate::slurm::layout::{Gpus, AllocatedNode, LayoutRequest};
-use crate::slurm::listed::Support::{But, Idle, No, Yes};
+use crate::slurm::getopt::{Line, ParsedOption, Program};
+use crate::slurm::layout::{AllocatedNode, Gpus, LayoutRequest};
 use crate::slurm::listed::Arity::{Nothing, Perhaps, Value};
+use crate::slurm::listed::Support::{But, Idle, No, Yes};
 use crate::slurm::listed::{Opt, opt};
 use crate::slurm::states::State;
 use crate::slurm::step::exec_command;
@@ -144,7 +144,9 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         return Err(SlurmError::new("No command given to execute."));
     }
     if let Some(mpi) = line.value("mpi").filter(|mpi| !["none", "list", "openmpi"].contains(mpi)) {
-        return Err(SlurmError::new(format!("--mpi={mpi} can't be had: mpirun within the job starts tasks that need PMI")));
+        return Err(SlurmError::new(format!(
+            "--mpi={mpi} can't be had: mpirun within the job starts tasks that need PMI"
+        )));
     }
     request::check_distribution(&line)?;
     let named = line.value("jobid").map(str::to_owned).or_else(|| variable("SLURM_JOB_ID"));
@@ -371,7 +373,12 @@ async fn alone(line: &Line, global: &Global) -> Result<ExitCode, SlurmError> {
 }
 
 /// Returns the tasks' exit code, and whether the job has ended.
-async fn run_within(line: &Line, spec: &v1::JobSpec, follower: &Follower, job_id: u64) -> Result<(u8, bool), SlurmError> {
+async fn run_within(
+    line: &Line,
+    spec: &v1::JobSpec,
+    follower: &Follower,
+    job_id: u64,
+) -> Result<(u8, bool), SlurmError> {
     let mut starts = std::pin::pin!(granted(follower, job_id));
     let job = match tokio::time::timeout(Duration::from_secs(2), &mut starts).await {
         Ok(job) => job?,

@@ -10,8 +10,8 @@ use crate::connect::calls::read_mode;
 use crate::connect::{client, runtime, shown_user};
 use crate::slurm::fault::SlurmError;
 use crate::slurm::getopt::{Line, Program};
-use crate::slurm::listed::Support::{But, Idle, Yes};
 use crate::slurm::listed::Arity::{Nothing, Value};
+use crate::slurm::listed::Support::{But, Idle, Yes};
 use crate::slurm::listed::{Opt, opt};
 use crate::slurm::table::{Column, Table, column};
 

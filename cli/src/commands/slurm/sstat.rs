@@ -12,8 +12,8 @@ use crate::connect::{client, runtime};
 use crate::slurm::fault::SlurmError;
 use crate::slurm::found::{self, SlurmJobRef};
 use crate::slurm::getopt::{Line, Program};
-use crate::slurm::listed::Support::{But, Idle, No, Yes};
 use crate::slurm::listed::Arity::{Nothing, Value};
+use crate::slurm::listed::Support::{But, Idle, No, Yes};
 use crate::slurm::listed::{Opt, opt};
 use crate::slurm::seen::Unit;
 use crate::slurm::table::{Column, Table, column};
@@ -126,7 +126,8 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     if jobs.is_empty() {
         return Err(SlurmError::new("name a job: sstat -j 17"));
     }
-    let (table, unit) = (Table::new(line.value("format").unwrap_or(NORMAL), COLUMNS, &line)?, Unit::from_options(&line)?);
+    let (table, unit) =
+        (Table::new(line.value("format").unwrap_or(NORMAL), COLUMNS, &line)?, Unit::from_options(&line)?);
     let client = client(global)?;
     let (mut rows, mut faults) = (Vec::new(), Vec::new());
     runtime()?.block_on(async {
@@ -149,7 +150,9 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     print_all(&table.lines(&rows));
     match (faults.is_empty(), rows.is_empty()) {
         (false, _) => Err(SlurmError::new(faults.join("; "))),
-        (true, true) => Err(SlurmError::new("no steps running for such a job: sacct and seff tell of jobs that have ended")),
+        (true, true) => {
+            Err(SlurmError::new("no steps running for such a job: sacct and seff tell of jobs that have ended"))
+        }
         (true, false) => Ok(ExitCode::SUCCESS),
     }
 }

@@ -233,8 +233,7 @@ mod tests {
             let text = lines.join("\n");
             assert!(lines.len() <= 30 && text.contains(&format!("A cell is {cell}")), "{text}");
             assert!(text.ends_with("more jobs: ares queue"), "{text}");
-            for line in [Pane::Overview, Pane::Map, Pane::Jobs].into_iter().flat_map(|shown| frame.lines(shown, 30))
-            {
+            for line in [Pane::Overview, Pane::Map, Pane::Jobs].into_iter().flat_map(|shown| frame.lines(shown, 30)) {
                 assert!(line.chars().count() <= 100 && !line.contains(char::is_control), "{line:?}");
             }
             // A terminal without any room.

@@ -1,11 +1,11 @@
-//! Containers of attempts. A program that is on this machine makes their file systems (`program`), which ranks enter by
-//! themselves ([`crate::shim::inside`]). Its calls may take long, so each has a thread of its own.
+//! Containers of attempts. A container runtime sets up the file system, and each rank enters it by itself. Runtime
+//! calls can be slow, so each runs in its own thread.
 
-pub(super) mod calls;
-mod holder;
-mod images;
-mod program;
-mod trouble;
+mod image_cache;
+mod pause;
+mod pull_errors;
+mod runtimes;
+pub(crate) mod subprocess;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -18,18 +18,18 @@ use proto::v1;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::attempts::Attempts;
 use super::core::Event;
-use super::events::{Container, ContainerRoot};
-use super::rights::probe;
+use super::core::events::{Container, ContainerRoot};
+use super::data_dir::attempts::Attempts;
+use super::node::privileges::probe;
 use crate::clock::wall_ms;
-use crate::shim::inside::is_image_dir;
-use crate::shim::rank::Failure;
-use crate::shim::record::Pid;
-use crate::shim::space::DiskSpace;
-use images::{CacheLimits, ImageCache};
-pub use program::{RuntimeKind, RuntimeContext};
-use program::{ContainerRuntime, BindMount, candidates};
+use crate::ipc::record::Pid;
+use crate::shim::exec::Failure;
+use crate::shim::isolation::container::is_image_dir;
+use crate::sys::disk_space::DiskSpace;
+use image_cache::{CacheLimits, ImageCache};
+use runtimes::{BindMount, ContainerRuntime, candidates};
+pub use runtimes::{RuntimeContext, RuntimeKind};
 
 /// How long an image stays after its last use.
 pub const DEFAULT_IMAGE_TTL: Duration = Duration::from_secs(30 * 24 * 3_600);
@@ -212,14 +212,19 @@ impl Containers {
     fn find(&self) -> Option<Arc<dyn ContainerRuntime>> {
         let Setup { programs, site, .. } = &self.0.setup;
         let may_be = |kind: &RuntimeKind| programs.allow(*kind, site.is_root);
-        let here: Vec<RuntimeKind> = RuntimeKind::ALL.into_iter().filter(may_be).filter(|kind| kind.is_installed()).collect();
+        let here: Vec<RuntimeKind> =
+            RuntimeKind::ALL.into_iter().filter(may_be).filter(|kind| kind.is_installed()).collect();
         let tried = self.state().tried.replace((Instant::now(), here.clone()));
         let is_news = tried.as_ref().is_none_or(|(_, kinds)| *kinds != here);
         if let Some((at, _)) = tried.filter(|(at, _)| !is_news && at.elapsed() < RUNTIME_RETRY_DELAY) {
             self.state().tried = Some((at, here));
             return None;
         }
-        if is_news && site.is_root && RuntimeKind::Apptainer.is_installed() && here.iter().all(|kind| *kind == RuntimeKind::Apptainer) {
+        if is_news
+            && site.is_root
+            && RuntimeKind::Apptainer.is_installed()
+            && here.iter().all(|kind| *kind == RuntimeKind::Apptainer)
+        {
             tracing::warn!(
                 "apptainer runs the scripts of a job's image as root, and is used only with --containers apptainer: \
                  install podman unless all users are trusted with root"
@@ -258,9 +263,15 @@ impl Containers {
     }
 
     /// Makes a container, which lasts as long as this agent or a rank in it.
-    fn hold(&self, program: &dyn ContainerRuntime, token: u64, image: &str, shown: &[BindMount]) -> Result<Pid, String> {
+    fn hold(
+        &self,
+        program: &dyn ContainerRuntime,
+        token: u64,
+        image: &str,
+        shown: &[BindMount],
+    ) -> Result<Pid, String> {
         let path = lock_in(&self.0.setup.site.dir, token);
-        let lock = holder::create_lock(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+        let lock = pause::create_lock(&path).map_err(|error| format!("{}: {error}", path.display()))?;
         self.state().locks.insert(token, lock);
         program.hold(&self.name(token), image, &path, shown)
     }
@@ -313,7 +324,7 @@ impl Containers {
         let Some(bytes) = program.bytes(image) else {
             self.images().removed(image);
             // The engine may take a name that is not in its store for something else.
-            return fetched.and_then(|()| Err(trouble::classify(image, "it is not in the store after its pull")));
+            return fetched.and_then(|()| Err(pull_errors::classify(image, "it is not in the store after its pull")));
         };
         self.images().fetched(image, bytes, wall_ms());
         fetched
@@ -343,7 +354,7 @@ impl Containers {
         let mut waits = PULL_RETRY_DELAYS_SECS.into_iter();
         loop {
             let Err(said) = program.fetch(image, &is_wanted) else { return Ok(()) };
-            let failure = trouble::classify(image, &said);
+            let failure = pull_errors::classify(image, &said);
             let is_over = failure.node_fault || failure.in_vain || !is_wanted();
             let Some(wait_s) = waits.next().filter(|_| !is_over) else { return Err(failure) };
             tracing::warn!(image, wait_s, "{}; it is fetched again", failure.why);
@@ -453,7 +464,7 @@ impl Containers {
 }
 
 fn root(holder: Pid) -> Result<ContainerRoot, String> {
-    let env = holder::variables(holder).map_err(|error| format!("the image's variables: {error}"))?;
+    let env = pause::variables(holder).map_err(|error| format!("the image's variables: {error}"))?;
     Ok(ContainerRoot { holder, env })
 }
 

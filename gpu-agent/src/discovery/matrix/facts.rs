@@ -3,11 +3,11 @@
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 
+use super::affinity::Affinity;
 use super::cell::Class;
 use super::header::{Header, is_gpu, numbered};
 use super::legend::Names;
 use super::rows::{self, Row};
-use super::tail::Affinity;
 use crate::discovery::cpulist::CpuList;
 
 /// NVLinks of the largest GPU. An island whose members would need more links than this goes through a switch.

@@ -10,18 +10,18 @@
 //! A matrix has exactly one reading or is refused: text that can't be understood is a [`MatrixError`] with line and
 //! column. The reader never guesses, and no text makes it panic. It does not translate classes into bandwidth.
 
+mod affinity;
 mod cell;
 mod facts;
 mod header;
 mod legend;
 mod rows;
-mod tail;
 mod text;
 
 use std::path::Path;
 
 pub use cell::Class;
-pub use facts::{Facts, OrderedMap, Nearest, NicColumn};
+pub use facts::{Facts, Nearest, NicColumn, OrderedMap};
 pub use text::MatrixError;
 
 /// Size limit in bytes; a larger file is no matrix of one machine.

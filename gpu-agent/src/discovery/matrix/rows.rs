@@ -3,9 +3,9 @@
 //! Cells may have lost the tabs between them: there are so few valid cells that a row still has only one reading. A row
 //! with fewer, more or unknown cells is refused.
 
+use super::affinity::{self, Affinity};
 use super::cell::{Class, cell, starts_like_row};
 use super::header::{Header, is_gpu, is_header};
-use super::tail::{self, Affinity};
 use super::text::{Line, MatrixError};
 
 /// The most links in a valid cell. A longer number means that the cell has run into the CPU list.
@@ -124,7 +124,7 @@ fn row<'a>(line: &'a Line, device: usize, header: &Header) -> Result<Row<'a>, Ma
         let message = format!("row {name} has more cells than the {} columns of the header", header.devices.len());
         return Err(line.refuse(next, message));
     }
-    let affinity = tail::read(line, at, &header.titles, name, is_gpu(name))?;
+    let affinity = affinity::read(line, at, &header.titles, name, is_gpu(name))?;
     Ok(Row { device, line, cells, affinity })
 }
 

@@ -7,10 +7,10 @@ use nvml_wrapper::enum_wrappers::device::{P2pCapabilitiesIndex, P2pStatus, Topol
 use nvml_wrapper::error::{NvmlError, nvml_sym, nvml_try};
 use nvml_wrapper::{Device, Nvml};
 
+use super::slots::Slots;
 use super::{SlottedDevice, devices};
 use crate::discovery::machine::{PcieClass, Topology, renumber};
-use crate::discovery::slots::Slots;
-use crate::discovery::{host, pci, typical};
+use crate::discovery::{hardware_specs, host, pci};
 
 /// More NVLinks than any GPU has.
 const MAX_LINKS: u32 = 36;
@@ -34,7 +34,7 @@ pub(super) fn topology(nvml: &Nvml, root: &Path, slots: &mut Slots) -> Result<To
     let cpu = host::cpu(root);
     Ok(Topology {
         nvlink_mbps: if nvlinks.iter().flatten().any(|links| *links > 0) {
-            typical::nvlink_mbps(&capability.unwrap_or_default())
+            hardware_specs::nvlink_mbps(&capability.unwrap_or_default())
         } else {
             0
         },
@@ -56,7 +56,7 @@ pub(super) fn topology(nvml: &Nvml, root: &Path, slots: &mut Slots) -> Result<To
 /// present width. Unknown values count as generation 3 and x16.
 fn pcie_mbps(device: &Device<'_>) -> u32 {
     let width = device.current_pcie_link_width().or_else(|_| device.max_pcie_link_width()).unwrap_or(16);
-    typical::pcie_mbps(device.max_pcie_link_gen().unwrap_or(3), width)
+    hardware_specs::pcie_mbps(device.max_pcie_link_gen().unwrap_or(3), width)
 }
 
 /// PCIe classes from the driver, or from the PCIe tree where the driver does not answer. Slices of one GPU count as

@@ -2,12 +2,12 @@
 //! directory. The rank's shim makes a process for it, its keeper, so that the step has all that holds the rank, can't
 //! outlive it, and goes on while the agent starts anew.
 
-pub mod claims;
-mod ending;
-pub mod keeper;
-pub mod link;
+pub mod gpu_claims;
 pub mod session;
+pub mod socket;
+pub mod supervisor;
 pub mod terminal;
+mod termination;
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -20,10 +20,10 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rustix::fs::{MemfdFlags, memfd_create};
 
-use super::backstop::Deadline;
-use super::contain::{ATTEMPT_DIR, descendants};
-use super::inside::Container;
-use super::record::Spec;
+use super::deadline_watchdog::Deadline;
+use super::isolation::container::Container;
+use super::isolation::containment::{ATTEMPT_DIR, descendants};
+use crate::ipc::record::Spec;
 
 /// Argument of a keeper, before the rank's directory.
 pub const STEP_FLAG: &str = "--step";
@@ -46,7 +46,7 @@ pub struct Steps {
 
 impl Steps {
     pub fn open(dir: &Path) -> Self {
-        Self { listener: link::open(dir, SOCKET).ok(), keepers: BTreeSet::new() }
+        Self { listener: socket::open(dir, SOCKET).ok(), keepers: BTreeSet::new() }
     }
 
     pub fn listener(&self) -> Option<&OwnedFd> {
@@ -63,7 +63,7 @@ impl Steps {
         late: impl Fn() -> Vec<(String, String)>,
         deadline: &Deadline,
     ) {
-        while let Some(caller) = self.listener.as_ref().and_then(link::accept_next) {
+        while let Some(caller) = self.listener.as_ref().and_then(socket::accept_next) {
             let kept = match self.keepers.len() < MAX_STEPS {
                 true => caller.try_clone().and_then(|caller| keep(dir, spec, (container, late()), caller, deadline)),
                 false => Err(io::Error::other(format!("{MAX_STEPS} steps run beside this process, which is the most"))),
@@ -73,7 +73,7 @@ impl Steps {
                     self.keepers.insert(keeper);
                 }
                 Err(error) => {
-                    let _ = keeper::refuse(&caller, format!("no step can be started: {error}"));
+                    let _ = supervisor::refuse(&caller, format!("no step can be started: {error}"));
                 }
             }
         }

@@ -1,5 +1,5 @@
-//! Passes on what a command writes, and what its caller sends. There is one caller at a time. The agent between them can be
-//! started anew, so a caller may be cut off and come back: what it has not seen is held for it.
+//! Relays a command's input and output to one client at a time. The agent in between may restart, so unacknowledged
+//! output is buffered until the client reconnects.
 
 use std::collections::VecDeque;
 use std::io;
@@ -13,9 +13,9 @@ use proto::v1::{FromStep, StepEnd, ToStep};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
-use super::ending::Termination;
-use super::{link, terminal};
-use crate::shim::output::Log;
+use super::termination::Termination;
+use super::{socket, terminal};
+use crate::shim::stdio::output::Log;
 
 /// How long a caller has to come back. Then its step is ended.
 pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -193,9 +193,9 @@ impl Session {
 
     /// The newest caller takes the place of the one before.
     fn let_in(&mut self) {
-        while let Some(link) = link::accept_next(&self.listener) {
+        while let Some(link) = socket::accept_next(&self.listener) {
             if let Some(former) = self.caller.replace(Caller::new(link)) {
-                let _ = link::try_send(&former.link, &FromStep { taken_over: true, ..Default::default() });
+                let _ = socket::try_send(&former.link, &FromStep { taken_over: true, ..Default::default() });
             }
             self.alone_since = None;
             // What was left on its terminal once needs no caller ever again.
@@ -210,7 +210,7 @@ impl Session {
 
     fn hear(&mut self) {
         while let Some(caller) = &self.caller {
-            match link::try_receive(&caller.link) {
+            match socket::try_receive(&caller.link) {
                 Ok(Some(message)) => self.obey(message),
                 Ok(None) => return,
                 Err(_) => self.lose(),
@@ -338,13 +338,13 @@ impl Session {
         if caller.told != Some(self.taken) {
             let (begins, step) = (caller.told.is_none(), self.step);
             let news = FromStep { begins, step, taken: self.taken, ..Default::default() };
-            if !link::try_send(&caller.link, &news)? {
+            if !socket::try_send(&caller.link, &news)? {
                 return Ok(());
             }
             caller.told = Some(self.taken);
         }
         while let Some(piece) = self.held.get(caller.sent) {
-            if !link::try_send(&caller.link, piece)? {
+            if !socket::try_send(&caller.link, piece)? {
                 return Ok(());
             }
             caller.sent += 1;
@@ -412,19 +412,19 @@ mod tests {
 
     /// A new caller that has seen the pieces up to this one.
     fn call(session: &mut Session, dir: &Path, seen: u64) -> OwnedFd {
-        let near = link::connect_to(dir, STEP).unwrap();
+        let near = socket::connect_to(dir, STEP).unwrap();
         say(session, &near, ToStep { call: Some(StepCall { seen, ..Default::default() }), ..Default::default() });
         near
     }
 
     fn say(session: &mut Session, near: &OwnedFd, message: ToStep) {
-        assert!(link::try_send(near, &message).unwrap());
+        assert!(socket::try_send(near, &message).unwrap());
         session.poll_once(&[], POLL_INTERVAL);
     }
 
     fn heard(session: &mut Session, near: &OwnedFd) -> Vec<FromStep> {
         session.poll_once(&[], POLL_INTERVAL);
-        std::iter::from_fn(|| link::try_receive(near).unwrap_or(None)).collect()
+        std::iter::from_fn(|| socket::try_receive(near).unwrap_or(None)).collect()
     }
 
     fn texts(pieces: &[FromStep]) -> Vec<(u64, &[u8], &[u8])> {
@@ -440,14 +440,14 @@ mod tests {
         for end in &ends {
             rustix::fs::fcntl_setfl(end, rustix::fs::OFlags::NONBLOCK).unwrap();
         }
-        let listener = link::open(dir.path(), STEP).unwrap();
-        let near = link::connect_to(dir.path(), STEP).unwrap();
-        let far = link::accept_next(&listener).unwrap();
+        let listener = socket::open(dir.path(), STEP).unwrap();
+        let near = socket::connect_to(dir.path(), STEP).unwrap();
+        let far = socket::accept_next(&listener).unwrap();
         let mut session = Session::from_pipes(listener, 1, ends, input.into()).with(far);
         let began = Instant::now();
         session.poll_once(&[], RECONNECT_TIMEOUT);
         assert!(began.elapsed() < RECONNECT_TIMEOUT, "it waited for an event first");
-        assert!(link::try_receive::<FromStep>(&near).unwrap().is_some_and(|answer| answer.begins));
+        assert!(socket::try_receive::<FromStep>(&near).unwrap().is_some_and(|answer| answer.begins));
     }
 
     #[test]
@@ -461,7 +461,7 @@ mod tests {
         for end in ends.iter().chain([&writer]) {
             rustix::fs::fcntl_setfl(end, rustix::fs::OFlags::NONBLOCK).unwrap();
         }
-        let mut session = Session::from_pipes(link::open(dir.path(), STEP).unwrap(), 1, ends, writer);
+        let mut session = Session::from_pipes(socket::open(dir.path(), STEP).unwrap(), 1, ends, writer);
         let near = call(&mut session, dir.path(), 0);
         output.write_all(b"one").unwrap();
         let first = heard(&mut session, &near);
@@ -500,7 +500,7 @@ mod tests {
     fn a_terminal_goes_on_without_a_caller_and_holds_what_came_last() {
         let dir = tempfile::tempdir().unwrap();
         let (ours, theirs) = terminal::open(None).unwrap();
-        let mut session = Session::from_terminal(link::open(dir.path(), STEP).unwrap(), 1, ours).unwrap();
+        let mut session = Session::from_terminal(socket::open(dir.path(), STEP).unwrap(), 1, ours).unwrap();
         let mut command = std::fs::File::from(theirs);
         for _ in 0..2 * MAX_DETACHED_OUTPUT_BYTES / 1_000 {
             command.write_all(&[b'x'; 1_000]).unwrap();

@@ -10,7 +10,7 @@ use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use rustix::termios::{Winsize, tcgetsid, tcsetwinsize};
 
-use crate::shim::record::User;
+use crate::ipc::record::User;
 
 /// Until a caller tells the size of its own.
 const DEFAULT_SIZE: TerminalSize = TerminalSize { rows: 24, columns: 80 };

@@ -12,14 +12,14 @@ use proto::etcdserverpb::{
 };
 use proto::{error, reason, v1};
 use statemachine::command::Command;
-use statemachine::keyspace::{Kv, KeyRange};
-use statemachine::user_keys::{self, KeyOp, Operand, Relation, Txn, TxnReply, USER_PREFIX};
+use statemachine::keyspace::user_keys::{self, KeyOp, Operand, Relation, Txn, TxnReply, USER_PREFIX};
+use statemachine::keyspace::{KeyRange, Kv};
 use statemachine::{Reply, Revision};
 use tonic::{Request, Response, Status};
 
 use super::{shown, signed, span, worded};
 use crate::api::{Api, requests};
-use crate::people::Person;
+use crate::auth::rbac::Person;
 
 /// Most bytes of keys and values in the answer to a read.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
@@ -158,8 +158,9 @@ fn own(key: &Bytes, end: &Bytes) -> Result<KeyRange, Status> {
     if span.is_in(USER_PREFIX) {
         return Ok(span);
     }
-    let what =
-        format!("etcdserver: permission denied: only keys below {USER_PREFIX} can be written, and read in transactions");
+    let what = format!(
+        "etcdserver: permission denied: only keys below {USER_PREFIX} can be written, and read in transactions"
+    );
     Err(Status::permission_denied(what))
 }
 

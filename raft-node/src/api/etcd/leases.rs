@@ -13,9 +13,9 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{session, signed, worded};
 use crate::api::locks::TTL_MS;
-use crate::api::people::ResponseStream;
-use crate::api::{Api, requests, status};
-use crate::people::Person;
+use crate::api::security::users::ResponseStream;
+use crate::api::{Api, errors, requests};
+use crate::auth::rbac::Person;
 
 /// Answers that may wait for a slow client.
 const BUFFER: usize = 16;
@@ -73,7 +73,7 @@ impl Lease for Api {
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
         let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         let context = self.context().map_err(worded)?;
-        context.check_quorum().await.map_err(|error| worded(status::not_read(self, error)))?;
+        context.check_quorum().await.map_err(|error| worded(errors::not_read(self, error)))?;
         let (state, session) = (self.replica.state(), session(id));
         let left_ms = context.lease_tracker().session_left_ms(&state, session, context.now_ms());
         let granted_ms = state.sessions.get(&session).filter(|_| left_ms.is_some()).map_or(0, |known| known.ttl_ms);

@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 
 use super::signed;
 use crate::api::Api;
-use crate::people::PresentedCredentials;
+use crate::auth::rbac::PresentedCredentials;
 
 /// The API's version: clients go by it.
 const VERSION: &str = "3.4.0";

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use proto::etcdserverpb::ResponseHeader;
 use proto::reason::{self, Reason};
 use proto::{Failure, mvccpb};
-use statemachine::keyspace::{Kv, KeyRange};
+use statemachine::keyspace::{KeyRange, Kv};
 use statemachine::{Revision, SessionId};
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderValue, Request, header::AUTHORIZATION};

@@ -19,11 +19,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{shown, signed};
-use crate::api::history::HistoryReadError;
+use crate::api::jobs::history::HistoryReadError;
 use crate::api::keyspace::{PROGRESS_INTERVAL, with_history};
-use crate::api::people::ResponseStream;
+use crate::api::security::users::ResponseStream;
 use crate::api::{Api, requests};
-use crate::people::Person;
+use crate::auth::rbac::Person;
 
 /// Messages that may wait for a slow client; the events themselves stay in the event ring.
 const BUFFER: usize = 16;

@@ -9,9 +9,9 @@ use statemachine::{JobId, State, Token};
 use tonic::Status;
 
 use super::links::{INTERACTIVE_TIMEOUT, PartnerLink};
-use super::partners::{GUEST, stand_in};
+use super::partner_service::{GUEST, stand_in};
 use crate::api::{Api, spec};
-use crate::raft::made::SubmittedJob;
+use crate::raft::state::submitted_jobs::SubmittedJob;
 
 /// Partners that a person's question about one job goes to.
 const MAX_QUERIED_PARTNERS: usize = 5;
@@ -45,9 +45,9 @@ pub(super) async fn request_estimate(link: PartnerLink, needs: v1::EstimateReque
     };
     let answer = match link.is_silent() {
         true => Err("it is silent".to_owned()),
-        false => {
-            tokio::time::timeout(INTERACTIVE_TIMEOUT.call, estimate).await.unwrap_or(Err("it did not answer in time".to_owned()))
-        }
+        false => tokio::time::timeout(INTERACTIVE_TIMEOUT.call, estimate)
+            .await
+            .unwrap_or(Err("it did not answer in time".to_owned())),
     };
     let start = answer.unwrap_or_else(|trouble| v1::StartElsewhere { trouble, ..Default::default() });
     v1::StartElsewhere { cluster: link.name.clone(), ..start }
@@ -62,8 +62,9 @@ impl Api {
         if here.is_empty() && !must_leave {
             return here;
         }
-        let types: Vec<String> =
-            self.replica.with_state(|state| shape.gpu_types.iter().map(|id| state.gpu_type_name(*id).to_owned()).collect());
+        let types: Vec<String> = self
+            .replica
+            .with_state(|state| shape.gpu_types.iter().map(|id| state.gpu_type_name(*id).to_owned()).collect());
         let named = self.links().into_iter().filter(|link| abroad.names(&link.name));
         let barred = |link: PartnerLink| {
             let bar = link.lending_obstacle(abroad, shape.gpus().into(), &types).filter(|_| !link.is_silent())?;
@@ -87,7 +88,9 @@ impl Api {
         if let Some(loan) = job.loan().filter(|loan| loan.seen.is_some()) {
             let mut links = self.tried_links().await?.into_iter();
             let Some(link) = links.find(|link| link.name == loan.cluster) else { return Ok(reply(Vec::new())) };
-            return Ok(reply(vec![request_estimate(link, v1::EstimateRequest { loan: loan.id.0, ..Default::default() }).await]));
+            return Ok(reply(vec![
+                request_estimate(link, v1::EstimateRequest { loan: loan.id.0, ..Default::default() }).await,
+            ]));
         }
         let Some(needs) = needs(&state, id) else { return Ok(reply(Vec::new())) };
         let types = needs.shape.as_ref().map_or(&[][..], |shape| &shape.gpu_types);

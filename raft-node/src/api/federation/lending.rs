@@ -7,20 +7,20 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use scheduling::Cache;
-use scheduling::abroad::{self, Estimate, SpilloverGroup, CandidatePartner};
+use scheduling::spillover::{self, CandidatePartner, Estimate, SpilloverGroup};
 use statemachine::federation::Federate;
-use statemachine::loans::Lend;
+use statemachine::federation::loans::Lend;
 use statemachine::{JobId, State};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::estimates::{request_estimate, needs};
+use super::estimates::{needs, request_estimate};
 use super::links::PartnerLink;
-use super::people::depart;
+use super::user_service::depart;
 use crate::api::Api;
 use crate::leader::LeaderContext;
-use crate::leader::duties::ACTOR;
-use crate::leader::keeper::HEARTBEAT_TIMEOUT_MS;
+use crate::leader::liveness::lease_expiry::HEARTBEAT_TIMEOUT_MS;
+use crate::leader::timer::ACTOR;
 
 /// Between two rounds of the loops, and two ledgers with open loans.
 const ACTIVE_INTERVAL: Duration = Duration::from_millis(250);
@@ -145,14 +145,16 @@ impl Api {
         let mut outlook = None;
         // A new leader does not know yet which of its machines are there.
         let knows_machines = context.now_ms() > HEARTBEAT_TIMEOUT_MS || context.unusable(state).is_empty();
-        if knows_machines && abroad::needs_forecast(state) {
-            let (state, unheard, mut cache) = (state.clone(), self.silent_nodes(state), std::mem::take(&mut rounds.cache));
-            let planned = tokio::task::spawn_blocking(move || (abroad::outlook(&state, &mut cache, &unheard), cache));
+        if knows_machines && spillover::needs_forecast(state) {
+            let (state, unheard, mut cache) =
+                (state.clone(), self.silent_nodes(state), std::mem::take(&mut rounds.cache));
+            let planned =
+                tokio::task::spawn_blocking(move || (spillover::outlook(&state, &mut cache, &unheard), cache));
             if let Ok((made, cache)) = planned.await {
                 (outlook, rounds.cache) = (Some(made), cache);
             }
         }
-        abroad::spillover_groups(state, outlook.as_ref(), |job| {
+        spillover::spillover_groups(state, outlook.as_ref(), |job| {
             rounds.lent.get(&job).is_some_and(|(at, rest)| at.elapsed() < *rest)
         })
     }
@@ -168,7 +170,8 @@ impl Api {
         let link = |name: &str| links.iter().find(|link| link.name == name);
         // An estimate must count the jobs that are on their way there.
         let now = self.replica.state();
-        let has_answered = |link: &&PartnerLink| now.loans_to(link.partner.cluster).all(|(_, _, loan)| loan.seen.is_some());
+        let has_answered =
+            |link: &&PartnerLink| now.loans_to(link.partner.cluster).all(|(_, _, loan)| loan.seen.is_some());
         let asked = party.partners_to_query(partners, RandomState::new().hash_one(()));
         let asked = asked.into_iter().filter_map(|partner| Some((partner, link(&partner.name).filter(has_answered)?)));
         let (asked, asks): (Vec<&CandidatePartner>, Vec<_>) =

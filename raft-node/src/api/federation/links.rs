@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use proto::{Client, Identity, Patience, error, reason, v1};
-use scheduling::abroad::{CandidatePartner, GpuSupply};
+use scheduling::spillover::{CandidatePartner, GpuSupply};
 use statemachine::State;
 use statemachine::federation::Federate;
 use statemachine::record::{FederationPolicy, Partner};
@@ -23,7 +23,8 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Enough for a replica that does not answer and a handshake around the globe with the next.
 const CALL_TIMEOUT: Patience = Patience { call: Duration::from_secs(4), attempt: Duration::from_secs(2) };
 /// For a call that a person waits for.
-pub(super) const INTERACTIVE_TIMEOUT: Patience = Patience { call: Duration::from_secs(2), attempt: Duration::from_secs(2) };
+pub(super) const INTERACTIVE_TIMEOUT: Patience =
+    Patience { call: Duration::from_secs(2), attempt: Duration::from_secs(2) };
 /// For the output of a job, which the partner gets from an agent. Clients wait for 10 s.
 const OUTPUT_TIMEOUT: Patience = Patience { call: Duration::from_secs(8), attempt: Duration::from_secs(8) };
 
@@ -259,11 +260,16 @@ impl Api {
     }
 
     /// Takes a summary that is proven to be this partner's, and follows its replicas and its CA.
-    pub(super) async fn record_summary(&self, link: &PartnerLink, summary: Option<v1::ClusterSummary>) -> Result<(), Status> {
+    pub(super) async fn record_summary(
+        &self,
+        link: &PartnerLink,
+        summary: Option<v1::ClusterSummary>,
+    ) -> Result<(), Status> {
         let (summary, place) = summary::validate_summary(summary)?;
         check_alike(&link.partner.place.ca, &place.ca)?;
         let (cluster, is_taken) = (link.partner.cluster, link.news().take(summary, Instant::now()));
-        if is_taken && (place != link.partner.place || self.replica.with_state(|state| state.awaits_partner(&cluster))) {
+        if is_taken && (place != link.partner.place || self.replica.with_state(|state| state.awaits_partner(&cluster)))
+        {
             self.commit(None, actor(&link.name), Federate::Heard { cluster, place }.into()).await?;
         }
         Ok(())

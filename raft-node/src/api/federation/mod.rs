@@ -1,15 +1,16 @@
-//! Other clusters: `people` is the service for this cluster's users, `partners` the one for other clusters, `links` calls
-//! them and keeps what they told, and `summary` is what this cluster tells. `lending` and `settling` move jobs, and `output`
-//! brings what these wrote. Nothing that a job of this cluster alone needs waits for a partner.
+//! Other clusters: `user_service` is the service for this cluster's users, `partner_service` the one for other
+//! clusters, `links` calls them and keeps what they told, and `summary` is what this cluster tells. `lending` and
+//! `settlement` move jobs, and `output` brings what these wrote. Nothing that a job of this cluster alone needs waits
+//! for a partner.
 
 mod estimates;
 mod lending;
 mod links;
 mod output;
-mod partners;
-mod people;
-mod settling;
+mod partner_service;
+mod settlement;
 mod summary;
+mod user_service;
 mod wire;
 
 pub(super) use links::PartnerLinks;

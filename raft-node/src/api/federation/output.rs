@@ -13,7 +13,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::links::PartnerLink;
 use crate::api::Api;
-use crate::api::history::HistoryReadError;
+use crate::api::jobs::history::HistoryReadError;
 
 fn missing(what: impl Into<String>) -> Status {
     error::refusal(reason::NOT_FOUND, what.into())

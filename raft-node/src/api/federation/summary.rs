@@ -10,9 +10,10 @@ use statemachine::record::PartnerEndpoints;
 use statemachine::{GpuTypeId, State};
 use tonic::Status;
 
-use crate::api::cluster::hidden_nodes;
+use crate::api::Api;
+use crate::api::admin::cluster::hidden_nodes;
 use crate::api::overview::{gpu_states, point};
-use crate::api::{Api, roll};
+use crate::api::server::response_headers;
 
 const MAX_GPU_TYPES: usize = 16;
 /// More than a summary with the longest names and addresses has.
@@ -26,7 +27,7 @@ impl Api {
 
     pub(super) fn summary(&self) -> v1::ClusterSummary {
         let state = self.state_now();
-        let servers = roll::members(&self.replica).map(|members| members.servers).unwrap_or_default();
+        let servers = response_headers::members(&self.replica).map(|members| members.servers).unwrap_or_default();
         v1::ClusterSummary {
             cluster_id: self.cluster.to_string(),
             name: state.meta.federation.name.clone(),
@@ -68,7 +69,9 @@ impl Api {
 }
 
 /// A summary from outside, and where it says that its cluster is.
-pub(super) fn validate_summary(summary: Option<v1::ClusterSummary>) -> Result<(v1::ClusterSummary, PartnerEndpoints), Status> {
+pub(super) fn validate_summary(
+    summary: Option<v1::ClusterSummary>,
+) -> Result<(v1::ClusterSummary, PartnerEndpoints), Status> {
     let wrong = |what: String| error::refusal(reason::INVALID_ARGUMENT, format!("summary: {what}"));
     let summary = summary.filter(|summary| summary.encoded_len() <= MAX_SUMMARY_BYTES);
     let summary = summary.ok_or_else(|| wrong(format!("it is missing, or has more than {MAX_SUMMARY_BYTES} bytes")))?;

@@ -2,13 +2,14 @@
 
 use proto::{error, reason, v1};
 use statemachine::federation::MAX_PARTNERS;
-use statemachine::loans::{Holdings, MAX_LOANS, Ledger, MAX_OFFERS, Offer, LedgerEntry, Statement};
+use statemachine::federation::loans::{Holdings, Ledger, LedgerEntry, MAX_LOANS, MAX_OFFERS, Offer, Statement};
 use statemachine::record::*;
 use statemachine::{JobId, Token};
 use tonic::Status;
 
-use crate::api::{spec, view, words};
-use crate::leader::loans::LoanChallenge;
+use crate::api::jobs::view;
+use crate::api::{enum_names, spec};
+use crate::leader::liveness::loan_expiry::LoanChallenge;
 
 /// Longest name, text or path that is taken, in bytes.
 const MAX_TEXT_BYTES: usize = 1_024;
@@ -79,7 +80,10 @@ pub(super) fn ledger(ledger: Ledger, answers: Option<LoanChallenge>) -> v1::Ledg
 /// `level`: this cluster's feature level.
 pub(super) fn read_ledger(ledger: v1::Ledger, level: u16) -> Result<(Ledger, Option<LoanChallenge>), Status> {
     // A restored home may take up more loans than it would make.
-    if ledger.loans.len() > 8 * MAX_LOANS || ledger.offers.len() > MAX_OFFERS || !ledger.loans.is_sorted_by_key(|it| it.loan) {
+    if ledger.loans.len() > 8 * MAX_LOANS
+        || ledger.offers.len() > MAX_OFFERS
+        || !ledger.loans.is_sorted_by_key(|it| it.loan)
+    {
         return Err(wrong("ledger: it has too many loans or offers, or they are not in order"));
     }
     let open = |open: v1::OpenLoan| {
@@ -122,7 +126,7 @@ fn read_offer(offer: v1::Offer, level: u16) -> Result<Offer, Status> {
         Ok(submit) if !offer.item.contains('\0') => (submit, None),
         refused => {
             let why = refused.err().map_or_else(|| "its item has a NUL byte".to_owned(), |no| plain(no.message()));
-            (spec::submit(super::partners::stand_in(v1::JobSpec::default()), level)?, Some(why))
+            (spec::submit(super::partner_service::stand_in(v1::JobSpec::default()), level)?, Some(why))
         }
     };
     let origin = Origin {
@@ -170,7 +174,7 @@ pub(super) fn read_statement(statement: v1::Statement) -> Result<(Statement, Opt
 
 fn news(news: GuestStatus) -> v1::GuestNews {
     let end = |end: End| v1::GuestEnd {
-        outcome: end.outcome.map(words::outcome).unwrap_or_default().to_owned(),
+        outcome: end.outcome.map(enum_names::outcome).unwrap_or_default().to_owned(),
         is_by_attempt: end.is_by_attempt,
         exit: end.exit.map(view::exit),
         cause: end.cause.map(EndCause::name).unwrap_or_default().to_owned(),
@@ -193,7 +197,7 @@ fn news(news: GuestStatus) -> v1::GuestNews {
 
 fn read_news(news: v1::GuestNews) -> Result<GuestStatus, Status> {
     let end = |end: v1::GuestEnd| {
-        let outcome = TaskOutcome::ALL.into_iter().find(|outcome| words::outcome(*outcome) == end.outcome);
+        let outcome = TaskOutcome::ALL.into_iter().find(|outcome| enum_names::outcome(*outcome) == end.outcome);
         if outcome.is_none() && !end.outcome.is_empty() {
             return Err(wrong("statement: an outcome is not known"));
         }

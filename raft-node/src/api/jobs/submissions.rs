@@ -8,11 +8,11 @@ use statemachine::record::StoredReply;
 use statemachine::{Cmd, RequestId};
 use tonic::Status;
 
-use crate::api::hopeless::ask_alike;
-use crate::api::{Api, requests, spec, status};
-use crate::people::{Person, explain_rejection};
-use crate::proposer::{ProposeResult, ProposeError};
-use crate::raft::made::SubmittedJob;
+use super::feasibility::ask_alike;
+use crate::api::{Api, errors, requests, spec};
+use crate::auth::rbac::{Person, explain_rejection};
+use crate::proposer::{ProposeError, ProposeResult};
+use crate::raft::state::submitted_jobs::SubmittedJob;
 
 /// Most submissions in one call.
 const MAX_SUBMISSIONS: usize = 1_000;
@@ -82,12 +82,12 @@ impl Api {
         let refusals: Vec<Option<Status>> = requests.into_iter().map(read).collect();
         let proposed = self.replica.proposer().propose_all(submissions).await;
         let (answers, made): (Vec<ProposeResult>, Vec<_>) =
-            proposed.map_err(|error| status::not_proposed(self, error))?.into_iter().unzip();
+            proposed.map_err(|error| errors::not_proposed(self, error))?.into_iter().unzip();
         if let Some(passing) = answers.iter().find_map(|answer| answer.as_ref().err().filter(|error| passes(error))) {
             // A refusal of the call says that nothing has changed.
             let may_have_changed = |answer: &ProposeResult| matches!(answer, Ok(_) | Err(ProposeError::Unknown));
             let error = if answers.iter().any(may_have_changed) { ProposeError::Unknown } else { passing.clone() };
-            return Err(status::not_proposed(self, error));
+            return Err(errors::not_proposed(self, error));
         }
         let mut answers = answers.into_iter().zip(self.hopeless_each(&made));
         let answer = |refusal: Option<Status>| match refusal {

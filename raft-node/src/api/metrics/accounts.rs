@@ -1,13 +1,13 @@
-//! Figures from the accounts. They are part of the replicated state, so a new leader goes on with the last one's counts.
+//! Accounting metrics. They come from the replicated state, so counters survive a change of leader.
 
 use std::collections::BTreeMap;
 
 use statemachine::State;
-use statemachine::ledger::{Days, DEFAULT_REPORT_DAYS, MAX_TENANTS, WHOLE_PPM};
+use statemachine::accounting::{DEFAULT_REPORT_DAYS, Days, MAX_TENANTS, WHOLE_PPM};
+use statemachine::jobs::view::ShownState;
 use statemachine::record::{ResourceTime, TaskOutcome, Tenant, Totals, VerdictKind, WAIT_BOUNDS_MS};
-use statemachine::view::ShownState;
 
-use super::page::{Kind, Page};
+use super::text_format::{Kind, Page};
 
 /// So that the series are there while they are 0.
 const VERDICTS: [VerdictKind; 9] = {
@@ -45,7 +45,13 @@ fn add_unused(totals: &mut BTreeMap<String, Totals>, state: &State) {
 fn jobs(page: &mut Page, totals: &BTreeMap<String, Totals>) {
     use Kind::Counter;
     let submitted = totals.iter().map(|(tenant, its)| ([tenant.clone()], its.submitted as f64));
-    page.labeled(Counter, "ares_jobs_submitted_total", "Jobs that were submitted; an array is one.", ["tenant"], submitted);
+    page.labeled(
+        Counter,
+        "ares_jobs_submitted_total",
+        "Jobs that were submitted; an array is one.",
+        ["tenant"],
+        submitted,
+    );
     let ended = totals.iter().flat_map(|(tenant, its)| {
         let word = |outcome: TaskOutcome| ShownState::from(outcome).name().to_ascii_lowercase();
         let counts = TaskOutcome::ALL.into_iter().zip(its.ended);

@@ -1,5 +1,5 @@
-//! The figures of the whole cluster, which its leader alone tells, so that sums over the replicas are right. Their number
-//! does not grow with jobs or users.
+//! Cluster-wide metrics. Only the leader exports them, so that sums over replicas are correct. Their cardinality does
+//! not grow with jobs or users.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,8 +10,8 @@ use statemachine::record::NodeAdmin;
 use statemachine::state::TimerKind;
 use statemachine::{GpuTypeId, NodeId, State};
 
-use super::page::{Kind, Page};
-use crate::api::cluster::hidden_nodes;
+use super::text_format::{Kind, Page};
+use crate::api::admin::cluster::hidden_nodes;
 use crate::api::overview::gpu_states;
 
 /// Top tenants that have series of their own, the oldest first. The others share one.
@@ -24,7 +24,13 @@ pub(super) fn write_metrics(page: &mut Page, state: &State, unheard: &BTreeSet<N
     use Kind::Gauge;
     let (nodes, gpus) = machines(state, unheard);
     let word = |(word, count): (&str, u64)| ([word.to_owned()], count as f64);
-    page.labeled(Gauge, "ares_nodes", "Machines: ready, out of service, or silent.", ["state"], nodes.into_iter().map(word));
+    page.labeled(
+        Gauge,
+        "ares_nodes",
+        "Machines: ready, out of service, or silent.",
+        ["state"],
+        nodes.into_iter().map(word),
+    );
     let gpus = gpus
         .into_iter()
         .map(|((of, word), count)| ([state.gpu_type_name(of).to_owned(), word.to_owned()], count as f64));
@@ -34,7 +40,13 @@ pub(super) fn write_metrics(page: &mut Page, state: &State, unheard: &BTreeSet<N
     let help = "Time since the submission of the oldest job that waits for machines.";
     page.scalar(Gauge, "ares_oldest_pending_seconds", help, oldest_s(state));
     page.scalar(Gauge, "ares_leases", "Attempts that hold machines.", state.leases.len() as f64);
-    page.labeled(Gauge, "ares_tenant_gpus", "GPUs of a top tenant and those below it.", ["tenant", "kind"], tenants(state));
+    page.labeled(
+        Gauge,
+        "ares_tenant_gpus",
+        "GPUs of a top tenant and those below it.",
+        ["tenant", "kind"],
+        tenants(state),
+    );
 }
 
 /// `outlook`: of this state, or of a slightly older one.

@@ -1,4 +1,4 @@
-//! What agents tell of their GPUs: summed by type among the cluster's figures, and GPU by GPU on a page of its own.
+//! GPU metrics reported by agents: totals by type among the cluster's metrics, and per-GPU series on a separate page.
 
 use std::collections::BTreeMap;
 
@@ -6,9 +6,9 @@ use proto::v1::{self, GpuLoad};
 use statemachine::record::{Gpu, GpuHealth};
 use statemachine::{GpuTypeId, NodeId, State};
 
-use super::page::{Kind, Page};
-use crate::api::{MAX_REPLY_BYTES, words};
-use crate::leader::loads::{LoadSnapshot, IDLE_THRESHOLD_MS};
+use super::text_format::{Kind, Page};
+use crate::api::{MAX_REPLY_BYTES, enum_names};
+use crate::leader::agents::gpu_utilization::{IDLE_THRESHOLD_MS, LoadSnapshot};
 
 const MIB: f64 = 1_048_576.0;
 
@@ -33,7 +33,8 @@ pub(super) fn write_metrics(page: &mut Page, state: &State, heard: &LoadSnapshot
     }
     for (_, lease) in state.leases.iter() {
         if let Some(of) = lease.value.amounts.gpus.keys().next() {
-            sums.entry(*of).or_default().held_idle += u64::from(heard.idleness(state, &lease.value, IDLE_THRESHOLD_MS).idle);
+            sums.entry(*of).or_default().held_idle +=
+                u64::from(heard.idleness(state, &lease.value, IDLE_THRESHOLD_MS).idle);
         }
     }
     let mut tell = |name: &str, help: &str, value: fn(&Sums) -> f64| {
@@ -91,7 +92,7 @@ fn each_within(state: &State, heard: &LoadSnapshot, from: u64, bytes: usize) -> 
                 let seen = GpuSample { gpu, is_held: free >> slot & 1 == 0, load: heard.get(*id, slot) };
                 let Some(value) = value(&seen) else { continue };
                 let gpu_type = state.gpu_type_name(gpu.gpu_type).to_owned();
-                let its = [node.value.name.clone(), slot.to_string(), words::gpu_uuid(gpu), gpu_type];
+                let its = [node.value.name.clone(), slot.to_string(), enum_names::gpu_uuid(gpu), gpu_type];
                 page.series(name, ["node", "gpu", "uuid", "type"], its, value);
             }
         }
@@ -102,7 +103,7 @@ fn each_within(state: &State, heard: &LoadSnapshot, from: u64, bytes: usize) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::leader::loads::GpuLoads;
+    use crate::leader::agents::gpu_utilization::GpuLoads;
     use crate::leader::world::{World, machine};
 
     #[test]

@@ -1,11 +1,11 @@
-//! The service for monitoring: figures of this replica and, if it leads, of the cluster. It needs no quorum, since figures
-//! matter most when there is none.
+//! Prometheus metrics of this replica and, on the leader, of the cluster. They need no quorum, since they matter most
+//! when there is none.
 
 mod accounts;
 mod cluster;
 mod gpus;
-mod page;
-mod reasons;
+mod pending_reasons;
+mod text_format;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status};
 use super::Api;
 use crate::leader::LeaderContext;
 use crate::runtime::blocking;
-use page::{Kind, Page};
+use text_format::{Kind, Page};
 
 /// The cluster's figures are reused for this time, and for `CACHE_TTL_FACTOR` times as long as they took.
 const MIN_CACHE_TTL: Duration = Duration::from_secs(1);
@@ -35,7 +35,7 @@ struct MetricsInner {
     submissions: AtomicU64,
     /// Locked while they are made: other readers wait for them.
     of_cluster: Mutex<Option<CachedMetrics>>,
-    reasons: reasons::ReasonCache,
+    reasons: pending_reasons::ReasonCache,
 }
 
 struct CachedMetrics {
@@ -116,13 +116,19 @@ impl Api {
         ] {
             page.scalar(kind, name, help, value as f64);
         }
-        page.duration_histogram("ares_plan_seconds", "Cycles of the planner while this replica led.", &self.board.plans);
+        page.duration_histogram(
+            "ares_plan_seconds",
+            "Cycles of the planner while this replica led.",
+            &self.board.plans,
+        );
     }
 
     async fn figures_of_cluster(&self, context: &LeaderContext) -> Result<String, Status> {
         let mut made = self.figures.0.of_cluster.lock().await;
         let term = context.leadership.term;
-        let is_fresh = |made: &&CachedMetrics| made.term == term && made.at.elapsed() <= MIN_CACHE_TTL.max(made.took * CACHE_TTL_FACTOR);
+        let is_fresh = |made: &&CachedMetrics| {
+            made.term == term && made.at.elapsed() <= MIN_CACHE_TTL.max(made.took * CACHE_TTL_FACTOR)
+        };
         if let Some(made) = made.as_ref().filter(is_fresh) {
             return Ok(made.text.clone());
         }

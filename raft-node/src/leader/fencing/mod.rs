@@ -11,7 +11,7 @@ use statemachine::{Cmd, Command, NodeId, Outcome, State};
 use tokio::task::JoinSet;
 
 use self::policy::{CALL_TIMEOUT_MS, Policy};
-use super::{LeaderContext, site_program};
+use super::{LeaderContext, external_program};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -64,7 +64,7 @@ async fn fence(context: Arc<LeaderContext>, program: PathBuf, before: State, nod
     } else if name.starts_with('-') {
         Err("the program would read the node's name as an option".to_owned())
     } else {
-        site_program::run(command, b"", Duration::from_millis(CALL_TIMEOUT_MS)).await
+        external_program::run(command, b"", Duration::from_millis(CALL_TIMEOUT_MS)).await
     };
     if let Err(error) = &result {
         tracing::warn!(node = name, error, "fencing failed");

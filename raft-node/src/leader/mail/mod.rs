@@ -3,7 +3,7 @@
 //! A leader tells of the events of its own term alone, and the state keeps no record of what was sent. So no mail is sent
 //! twice, and one may be lost when the leader changes.
 
-mod letter;
+mod message;
 mod program;
 
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use std::time::Duration;
 use statemachine::{Revision, State};
 
 use super::LeaderContext;
-use letter::MailMessage;
+use message::MailMessage;
 pub use program::Mailer;
 
 /// Time between two looks at the events.
@@ -38,5 +38,7 @@ pub(super) async fn run(context: Arc<LeaderContext>, mailer: Mailer, mut seen: R
 
 fn letters(state: &State, seen: Revision) -> Vec<MailMessage> {
     let events = state.events_since(seen.max(state.events_floor())).into_iter().flatten();
-    events.filter_map(|event| Some(MailMessage::compose(state, &state.mail_about(&event.what)?, event.wall_ms))).collect()
+    events
+        .filter_map(|event| Some(MailMessage::compose(state, &state.mail_about(&event.what)?, event.wall_ms)))
+        .collect()
 }

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use statemachine::mail::address_error;
+use statemachine::jobs::mail::address_error;
 use tokio::process::Command;
 use tokio::sync::Semaphore;
 
-use super::letter::MailMessage;
-use crate::leader::site_program;
+use super::message::MailMessage;
+use crate::leader::external_program;
 
 /// Programs that run at a time.
 const MAX_CONCURRENT: usize = 4;
@@ -72,7 +72,7 @@ impl Inner {
         }
         let mut command = Command::new(&self.program);
         command.args(["-s", letter.subject.as_str(), letter.to.as_str()]);
-        site_program::run(command, letter.body.as_bytes(), self.limit).await
+        external_program::run(command, letter.body.as_bytes(), self.limit).await
     }
 }
 

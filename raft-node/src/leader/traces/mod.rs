@@ -20,7 +20,7 @@ use tonic::codegen::http::header::CONTENT_TYPE;
 use tonic::codegen::http::{Request, StatusCode, Uri};
 
 use super::LeaderContext;
-use super::duties::ACTOR;
+use super::timer::ACTOR;
 use crate::runtime::blocking;
 use spans::EndedJob;
 
@@ -146,7 +146,8 @@ fn spans_of(state: &State, image: Option<&StateImage>, id: JobId) -> Result<Vec<
 /// `Ok` also if the collector will never take this batch: it must not hold up the later ones.
 async fn post(http: &Http, url: &str, text: String) -> Result<(), String> {
     let request = Request::post(url).header(CONTENT_TYPE, "application/json").body(text);
-    let answer = tokio::time::timeout(EXPORT_TIMEOUT, http.request(request.map_err(|error| format!("{url}: {error}"))?)).await;
+    let answer =
+        tokio::time::timeout(EXPORT_TIMEOUT, http.request(request.map_err(|error| format!("{url}: {error}"))?)).await;
     let answer = answer.map_err(|_| format!("{url} did not answer within {} s", EXPORT_TIMEOUT.as_secs()))?;
     let answer = answer.map_err(|error| {
         let cause = std::iter::successors(Some::<&dyn Error>(&error), |error| (*error).source()).last();

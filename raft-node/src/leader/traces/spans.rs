@@ -5,8 +5,8 @@ use std::ops::RangeInclusive;
 
 use proto::trace::{PARENT, Parent};
 use serde_json::{Value, json};
+use statemachine::jobs::view::ShownState;
 use statemachine::record::{AttemptRow, Body, Job, Task, TaskOutcome, VerdictKind};
-use statemachine::view::ShownState;
 use statemachine::{JobId, State};
 use xxhash_rust::xxh3::xxh3_128;
 

@@ -1,5 +1,5 @@
 //! Keeps the log's files on the disk while the log is open: writes those again that another program deleted, and goes on
-//! in a new one where it emptied one. `log::deleted` recognises them.
+//! in a new one where it emptied one. `log::deleted_files` recognises them.
 
 use std::io;
 use std::sync::Arc;
@@ -7,10 +7,10 @@ use std::time::Instant;
 
 use super::Writer;
 use crate::log::LogError;
-use crate::log::deleted::{check_place, has_no_name};
-use crate::log::space::is_full;
+use crate::log::deleted_files::{check_place, has_no_name};
+use crate::log::disk_space::is_full;
+use crate::log::durable_offset::DurableOffsetFile;
 use crate::log::vote::VoteFiles;
-use crate::log::witness::DurableOffsetFile;
 
 impl Writer {
     /// From time to time: looks whether the log's files are still there.

@@ -1,11 +1,11 @@
 //! A sample of each command.
 
 use super::*;
+use crate::auth::rbac::CreateToken;
+use crate::command::invitation::{Accept, Invite};
 use crate::federation::Federate;
-use crate::invitation::{Accept, Invite};
 use crate::keyspace::KeyRange;
-use crate::people::CreateToken;
-use crate::user_keys::{Compare, KeyOp, Operand, Relation, Txn};
+use crate::keyspace::user_keys::{Compare, KeyOp, Operand, Relation, Txn};
 
 /// Names the samples of a command. A new command needs an arm here, and a sample below.
 pub(super) fn name(command: &Command) -> &'static str {

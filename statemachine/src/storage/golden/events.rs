@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::event::{Change, Event, QueuePosition};
-use crate::view::{LeaseView, PartView, ShownState, TaskView};
+use crate::jobs::view::{LeaseView, PartView, ShownState, TaskView};
 
 /// Names the samples of a change. A new change needs an arm here, and a sample below.
 fn change_name(change: &Change) -> &'static str {

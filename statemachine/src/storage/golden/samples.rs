@@ -1,11 +1,11 @@
 //! The records that the samples are made of.
 
-use crate::domain::{Level, Topology};
 use crate::id::*;
+use crate::nodes::network_domain::{Level, Topology};
+use crate::nodes::selector::Selector;
 use crate::record::*;
-use crate::selector::Selector;
 use crate::settings::Settings;
-use crate::spec::{After, AfterKind, Container, Mount, Retry, Shape, JobOptions};
+use crate::spec::{After, AfterKind, Container, JobOptions, Mount, Retry, Shape};
 
 pub(super) fn versioned<T>(value: T) -> Versioned<T> {
     Versioned { create_rev: Revision(300), mod_rev: Revision(70_000), version: 2, value }

@@ -8,8 +8,8 @@
 //! Everything is written and synced under another directory name and then renamed, so a directory with such a name is
 //! complete.
 
+mod history_files;
 mod incoming;
-mod known;
 mod manifest;
 mod writer;
 
@@ -26,18 +26,18 @@ use planted::{Bug, planted};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-use self::known::HistoryFiles;
 pub(crate) use self::manifest::hex;
 use super::blocks;
 use super::codec::{self, CodecError, StoredKey, Tag};
-use super::error::{ErrorContext, Cause, StorageError};
+use super::error::{Cause, ErrorContext, StorageError};
 use super::history::{EachHistoryRow, HistoryKey};
 use super::rows;
-use super::store::sync_dir;
+use super::sled_store::sync_dir;
 use crate::event::Event;
 use crate::id::Token;
 use crate::record::LogPosition;
 use crate::state::State;
+use history_files::HistoryFiles;
 
 /// Snapshots kept; a newer one removes the oldest.
 pub const MAX_SNAPSHOTS: usize = 2;

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::super::blocks::BlockWriter;
 use super::super::codec::{self, StoredKey, Tag};
-use super::super::error::{ErrorContext, Cause, StorageError};
+use super::super::error::{Cause, ErrorContext, StorageError};
 use super::super::events::EventKey;
 use super::super::history::HistoryKey;
 use super::super::image::StateImage;

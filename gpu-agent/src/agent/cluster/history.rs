@@ -1,0 +1,186 @@
+//! Tells a cluster that was restored from a backup what ran on this node, from the records of its attempts.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use proto::{Client, Error, v1};
+use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
+
+use super::checkpoint_relay::CheckpointRelay;
+use super::reports;
+use crate::agent::core::finished::Finished;
+use crate::agent::core::part::{Part, RankState};
+use crate::agent::data_dir::attempts::{AttemptRecord, Attempts};
+use crate::checkpoint_log::CheckpointLog;
+use crate::clock::{boot_ms, wall_ms};
+use crate::ipc::record::{ExitRecord, Outcome, is_damaged, is_gone};
+
+/// A page becomes one command of the Raft log, whose size is limited.
+const MAX_PAGE_PARTS: usize = 64;
+const MAX_PAGE_RANKS: u32 = 4_096;
+
+/// What a restored cluster needs, beyond the fence file's entry, to rebuild the attempt's lease.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Grant {
+    attempt: u32,
+    nodes: u32,
+    cores_by_numa: Vec<u32>,
+    mem_mib: u64,
+}
+
+impl Grant {
+    pub fn from_lease(lease: &v1::DesiredLease) -> Self {
+        let v1::DesiredLease { attempt, nodes, mem_mib, .. } = *lease;
+        Self { attempt, nodes, cores_by_numa: lease.cores_by_numa.clone(), mem_mib }
+    }
+}
+
+/// The core's parts at the time of a registration, by token.
+pub type Unsettled = BTreeMap<u64, Part>;
+
+/// Clones share their state.
+#[derive(Clone)]
+pub(crate) struct History {
+    attempts: Attempts,
+    /// The runtime for file operations, which may hang.
+    files: Handle,
+    /// The generation of the cluster that has all settled attempts.
+    reported_to: Arc<AtomicU32>,
+}
+
+impl History {
+    pub fn new(attempts: Attempts, files: Handle) -> Self {
+        Self { attempts, files, reported_to: Arc::default() }
+    }
+
+    /// Registers, and reports the history if the cluster asks for it. Also returns the attempts that are still undecided.
+    pub async fn register(
+        &self,
+        client: &Client,
+        checkpoints: &CheckpointRelay,
+        mut request: v1::RegisterRequest,
+        unsettled: Unsettled,
+    ) -> Result<(v1::RegisterReply, Vec<u64>), Error> {
+        let made = boot_ms();
+        let mut reply = reports::register(client, checkpoints, request.clone(), made).await?;
+        if !reply.unlisted.is_empty() {
+            let settled = move |history: &Self| {
+                let tokens = reply.unlisted.into_iter().filter(|token| !history.attempts.may_run(*token));
+                tokens.filter_map(|token| history.read(token, None).transpose()).collect::<io::Result<Vec<_>>>()
+            };
+            // Without all exits, processes that can't be killed may be left.
+            let has_ended = |part: &v1::PastPart| {
+                part.lease
+                    .as_ref()
+                    .zip(part.progress.as_ref())
+                    .is_some_and(|(lease, it)| it.exits.len() == lease.ranks as usize)
+            };
+            request
+                .finished
+                .extend(self.on_disk(settled).await?.into_iter().filter(has_ended).filter_map(|it| it.progress));
+            request.looked_up = true;
+            reply = reports::register(client, checkpoints, request, made).await?;
+        }
+        let is_wanted = reply.wants_history && reply.node_id != 0;
+        let undecided = if is_wanted { self.report(client, &reply, unsettled).await? } else { Vec::new() };
+        Ok((reply, undecided))
+    }
+
+    async fn report(&self, client: &Client, to: &v1::RegisterReply, unsettled: Unsettled) -> Result<Vec<u64>, Error> {
+        let mut tokens = match self.reported_to.load(Ordering::Relaxed) == to.incarnation {
+            true => unsettled.keys().copied().collect(),
+            false => self.on_disk(|history| history.attempts.tokens()).await?,
+        }
+        .into_iter();
+        let unsettled = Arc::new(unsettled);
+        loop {
+            let (unsettled, parts) = (unsettled.clone(), Vec::new());
+            let mut page = v1::ReportHistoryRequest { node_id: to.node_id, epoch: to.epoch, parts, is_last: false };
+            let fill = move |history: &Self| {
+                let ranks =
+                    |parts: &[v1::PastPart]| parts.iter().flat_map(|it| &it.lease).map(|it| it.ranks).sum::<u32>();
+                while page.parts.len() < MAX_PAGE_PARTS
+                    && ranks(&page.parts) < MAX_PAGE_RANKS
+                    && let Some(token) = tokens.next()
+                {
+                    page.parts.extend(history.read(token, unsettled.get(&token))?);
+                }
+                page.is_last = tokens.len() == 0;
+                Ok((page, tokens))
+            };
+            (page, tokens) = self.on_disk(fill).await?;
+            let undecided = client.report_history(page).await?.undecided;
+            if tokens.len() == 0 {
+                self.reported_to.store(to.incarnation, Ordering::Relaxed);
+                return Ok(undecided);
+            }
+        }
+    }
+
+    async fn on_disk<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Self) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, Error> {
+        let history = self.clone();
+        let result = self.files.spawn_blocking(move || read(&history)).await.map_err(io::Error::other).flatten();
+        result.map_err(|error| Error::Unknown(format!("failed to read the records of past attempts: {error}")))
+    }
+
+    /// `None` if the attempt has no record.
+    fn read(&self, token: u64, unsettled: Option<&Part>) -> io::Result<Option<v1::PastPart>> {
+        let Some(AttemptRecord { live, grant, ttl_ms, .. }) = if_intact(self.attempts.read_record(token))? else {
+            return Ok(None);
+        };
+        let Grant { attempt, nodes, cores_by_numa, mem_mib } = grant.unwrap_or_default();
+        let lease = v1::DesiredLease {
+            token,
+            job_id: live.job_id,
+            attempt,
+            nodes,
+            first_rank: live.first_rank,
+            ranks: live.ranks,
+            gpu_uuids: live.gpus,
+            cores_by_numa,
+            mem_mib,
+            devices: live.devices.into_iter().collect(),
+            ttl_ms: unsettled.map_or(ttl_ms, |part| part.ttl_ms),
+            ..Default::default()
+        };
+        let (part, now) = match unsettled {
+            Some(part) => (part.clone(), boot_ms()),
+            None => (self.settled(&lease)?, wall_ms()),
+        };
+        let newest = CheckpointLog::in_dir(&self.attempts.dir(token)).newest().unwrap_or_default();
+        let (checkpoint, checkpoint_step) = newest.map(|(it, _)| (it.path, it.step)).unwrap_or_default();
+        let (progress, is_running) =
+            (Some(Finished::from_part(&part, now).to_proto(token, now)), part.is_alive() && part.has_started());
+        Ok(Some(v1::PastPart { lease: Some(lease), progress, is_running, checkpoint, checkpoint_step }))
+    }
+
+    /// Its times are wall times, since it may have run in an earlier boot.
+    fn settled(&self, lease: &v1::DesiredLease) -> io::Result<Part> {
+        let mut part = Part::new(lease, RankState::Vanished);
+        for (number, rank) in (lease.first_rank..).zip(&mut part.ranks) {
+            if let Some(mut ended) =
+                if_intact(ExitRecord::read(&self.attempts.rank_dir(lease.token, number)))?.flatten()
+            {
+                if let Outcome::Exited { at, .. } = &mut ended.outcome {
+                    *at = ended.wall_ms;
+                }
+                *rank = RankState::Ended(ended.outcome);
+            }
+        }
+        part.date_start(part.ranks.iter().filter_map(RankState::started_at).max().unwrap_or(0));
+        Ok(part)
+    }
+}
+
+fn if_intact<T>(read: io::Result<T>) -> io::Result<Option<T>> {
+    match read {
+        Err(error) if is_gone(&error) || is_damaged(&error) => Ok(None),
+        read => read.map(Some),
+    }
+}

@@ -1,0 +1,66 @@
+//! Sends reports and registrations. They carry the ages of starts and exits, so each retry adds the elapsed time. An
+//! exit is sent only after the attempt's last checkpoint.
+
+use proto::client::MAX_MESSAGE;
+use proto::v1::agents_client::AgentsClient;
+use proto::v1::report_item::What;
+use proto::{Client, Error, v1};
+
+use super::checkpoint_relay::CheckpointRelay;
+use crate::clock::boot_ms;
+
+pub async fn report(
+    client: &Client,
+    checkpoints: &CheckpointRelay,
+    request: v1::ReportRequest,
+) -> Result<v1::ReportReply, Error> {
+    let made = boot_ms();
+    let ends = request.items.iter().filter(|item| matches!(item.what, Some(What::Exited(_) | What::Released(_))));
+    checkpoints.flush(client, ends.map(|item| item.token).collect()).await?;
+    let call = client.leader_call(|transport| {
+        let (mut request, passed) = (request.clone(), boot_ms().saturating_sub(made));
+        for what in request.items.iter_mut().filter_map(|item| item.what.as_mut()) {
+            match what {
+                What::Started(started) => add(&mut started.started_ago_ms, passed),
+                What::Exited(exited) => age(&mut exited.exits, passed),
+                _ => {}
+            }
+        }
+        async move { AgentsClient::new(transport).max_decoding_message_size(MAX_MESSAGE).report(request).await }
+    });
+    call.await
+}
+
+pub async fn register(
+    client: &Client,
+    checkpoints: &CheckpointRelay,
+    request: v1::RegisterRequest,
+    made: u64,
+) -> Result<v1::RegisterReply, Error> {
+    let ended = request.finished.iter().map(|part| part.token).chain(request.dead.iter().copied());
+    checkpoints.flush(client, ended.collect()).await?;
+    let call = client.leader_call(|transport| {
+        let (mut request, passed) = (request.clone(), boot_ms().saturating_sub(made));
+        request.running.iter_mut().for_each(|part| add(&mut part.started_ago_ms, passed));
+        request.finished.iter_mut().for_each(|part| age_finished(part, passed));
+        async move { AgentsClient::new(transport).max_decoding_message_size(MAX_MESSAGE).register(request).await }
+    });
+    call.await
+}
+
+/// Makes its start and its exits older by `passed` ms.
+pub fn age_finished(part: &mut v1::FinishedPart, passed: u64) {
+    add(&mut part.started_ago_ms, passed);
+    age(&mut part.exits, passed);
+}
+
+fn age(exits: &mut [v1::RankExit], passed: u64) {
+    exits.iter_mut().for_each(|exit| add(&mut exit.ended_ago_ms, passed));
+}
+
+/// 0 = not known, and stays so.
+fn add(ago_ms: &mut u64, passed: u64) {
+    if *ago_ms > 0 {
+        *ago_ms += passed;
+    }
+}

@@ -1,0 +1,238 @@
+//! The agent's calls to the cluster: registration, the session's stream, reports, job bodies. The typed client directs
+//! each call to the leader; each answer becomes an event.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use proto::client::Patience;
+use proto::desired::Mirror;
+use proto::{Client, reason, v1};
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tokio_stream::wrappers::ReceiverStream;
+use trust::PLAINTEXT;
+
+/// Messages buffered for the network. A heartbeat that finds the buffer full is not sent, and so not acknowledged.
+const MAX_OUTBOX_MESSAGES: usize = 16;
+/// Wait after the end of a session, or after a failed attempt to open one.
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
+/// Time limits for one attempt at one replica, and for a call with all its attempts.
+pub const RPC_TIMEOUTS: Patience = Patience { call: Duration::from_secs(15), attempt: Duration::from_secs(2) };
+/// The longest attempt of a call that waits for a commit, as a multiple of the usual one. A leader under load answers late, and
+/// each repetition adds to its load: with a fixed limit a large fleet would never let it recover.
+const MAX_TIMEOUT_FACTOR: u32 = 4;
+
+/// How often the log repeats a problem that lasts.
+const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The client for a report.
+pub fn for_report(client: &Client) -> Client {
+    client
+        .with_patience(Patience { call: 2 * RPC_TIMEOUTS.call, ..RPC_TIMEOUTS })
+        .doubling_to(MAX_TIMEOUT_FACTOR * RPC_TIMEOUTS.attempt)
+}
+
+/// The client for a registration after so many in a row were overtaken. One that is answered too late overtakes its own repetition;
+/// a single one is also overtaken after each restart of the agent.
+pub fn for_registration(client: &Client, overtaken: u32) -> Client {
+    let times = 2u32.saturating_pow(overtaken.saturating_sub(1)).min(MAX_TIMEOUT_FACTOR);
+    client.with_patience(Patience { call: times * RPC_TIMEOUTS.call, attempt: times * RPC_TIMEOUTS.attempt })
+}
+
+/// Problems that were logged lately: failing calls are repeated several times a second. Clones share the list.
+#[derive(Clone, Default)]
+pub struct LogThrottle(Arc<Mutex<BTreeMap<String, Instant>>>);
+
+impl LogThrottle {
+    /// Whether to log this problem now. Texts that differ only in digits (times, ports, counts) are the same problem.
+    pub fn should_log(&self, what: &str) -> bool {
+        let mut told = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        told.retain(|_, at| at.elapsed() < LOG_REPEAT_INTERVAL);
+        // This does not end by itself, so one line has to do, whichever calls fail.
+        let is_open = what.contains(PLAINTEXT);
+        let is_part = |letter: &char| !letter.is_ascii_digit();
+        let what: String = if is_open { PLAINTEXT.to_owned() } else { what.chars().filter(is_part).collect() };
+        let is_news = !told.contains_key(&what);
+        if is_news || is_open {
+            told.insert(what, Instant::now());
+        }
+        is_news
+    }
+}
+
+/// A session's messages to the agent. They carry the session's `number`, since those of an older session are ignored.
+pub enum SessionEvent {
+    /// The sender for the session's messages, and the leader's address.
+    Opened(mpsc::Sender<v1::AgentMessage>, Option<String>),
+    Message(v1::LeaderMessage),
+    Closed,
+    /// The cluster has removed this machine.
+    Removed(proto::Error),
+}
+
+/// A session under way; it ends when this is dropped.
+pub struct Session {
+    pub number: u64,
+    task: JoinHandle<()>,
+    pub outbox: Option<mpsc::Sender<v1::AgentMessage>>,
+    /// Address of the leader with which the session was opened.
+    pub leader: Option<String>,
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl Session {
+    /// `hello` is sent first: it identifies the agent, and has heartbeat number 0, whose acknowledgement extends no
+    /// lease.
+    pub fn open(
+        client: &Client,
+        hello: v1::AgentMessage,
+        number: u64,
+        told: mpsc::Sender<(u64, SessionEvent)>,
+        troubles: LogThrottle,
+    ) -> Self {
+        let client = client.with_patience(RPC_TIMEOUTS);
+        let task = tokio::spawn(async move {
+            if let Err(error) = hold(&client, hello, number, &told).await
+                && troubles.should_log(&error)
+            {
+                tracing::info!(%error, "the session with the leader ended");
+            }
+            tokio::time::sleep(RECONNECT_DELAY).await;
+            let _ = told.send((number, SessionEvent::Closed)).await;
+        });
+        Self { number, task, outbox: None, leader: None }
+    }
+}
+
+async fn hold(
+    client: &Client,
+    hello: v1::AgentMessage,
+    number: u64,
+    told: &mpsc::Sender<(u64, SessionEvent)>,
+) -> Result<(), String> {
+    let slot: Arc<Mutex<Option<mpsc::Sender<v1::AgentMessage>>>> = Arc::default();
+    let opened = client.leader_call(|transport| {
+        // Each attempt has a stream of its own; the last one becomes the session's.
+        let (outbox, queue) = mpsc::channel(MAX_OUTBOX_MESSAGES);
+        let _ = outbox.try_send(hello.clone());
+        *slot.lock().unwrap_or_else(|poisoned| poisoned.into_inner()) = Some(outbox);
+        async move {
+            let mut agents =
+                v1::agents_client::AgentsClient::new(transport).max_decoding_message_size(proto::client::MAX_MESSAGE);
+            agents.session(ReceiverStream::new(queue)).await
+        }
+    });
+    let mut stream = match opened.await {
+        Ok(stream) => stream,
+        Err(error) => {
+            let text = with_advice(&error);
+            if is_removed(&error) {
+                let _ = told.send((number, SessionEvent::Removed(error))).await;
+            }
+            return Err(text);
+        }
+    };
+    let outbox = slot.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).take();
+    let Some(outbox) = outbox else { return Ok(()) };
+    let _ = told.send((number, SessionEvent::Opened(outbox, client.leader()))).await;
+    let mut mirror = Mirror::default();
+    loop {
+        match stream.message().await {
+            Ok(Some(v1::LeaderMessage { what })) => {
+                let what =
+                    what.map(|what| mirror.whole(what).ok_or("changes of its leases were missed")).transpose()?;
+                let _ = told.send((number, SessionEvent::Message(v1::LeaderMessage { what }))).await;
+            }
+            Ok(None) => return Err("the leader closed it".into()),
+            Err(status) => return Err(status.message().to_owned()),
+        }
+    }
+}
+
+/// The error, with what to do if the cluster was restored with another join token while this agent ran, or without the key
+/// of its CA.
+pub fn with_advice(error: &proto::Error) -> String {
+    let text = error.to_string();
+    if text.contains(PLAINTEXT) {
+        return format!(
+            "{text}: this machine joined a secure cluster. If that was restored without its ca.key, bring the key back; if it is to be open, \
+             delete certificate.json in this agent's directory, and start the agent again with --server, --insecure and the join token"
+        );
+    }
+    if text.contains(proto::error::tls_needed().message()) {
+        return "this cluster is secure, and this agent does not know its CA: add the machine by the line that ares invite prints, or start the \
+                agent with ARES_CA and ARES_JOIN_TOKEN, which stand in DIR/env of a replica"
+            .to_owned();
+    }
+    if text.contains("the cluster has a new CA") {
+        return format!(
+            "{text}. If the cluster was restored, give its replica the ca.key that the old ones had last, and start it again. If this \
+             machine's certificate.json is an old one, put the newest back; or, once its jobs have ended, type ares node remove with its name, \
+             and add it by the line that ares invite prints"
+        );
+    }
+    if error.reason() != reason::JOIN_TOKEN_REFUSED.name {
+        return text;
+    }
+    format!("{text}: start this agent again with the right ARES_JOIN_TOKEN, which stands in DIR/env of a replica")
+}
+
+/// The cluster of the replicas at these addresses, if none of them belongs to the known one.
+pub async fn another_cluster(servers: &[String], known: &str) -> Option<String> {
+    let mut other = None;
+    for server in servers.iter().filter(|_| !known.is_empty()) {
+        let patience = Patience { call: RPC_TIMEOUTS.attempt, attempt: RPC_TIMEOUTS.attempt };
+        let client = Client::new(vec![server.clone()], proto::Identity::default()).with_patience(patience);
+        match client.status(v1::StatusRequest {}).await {
+            Ok(status) if status.cluster_id == known => return None,
+            Ok(status) => other = Some(status.cluster_id),
+            Err(_) => {}
+        }
+    }
+    other
+}
+
+/// Whether the cluster has removed this machine: it refuses each call until the machine is invited again.
+pub fn is_removed(error: &proto::Error) -> bool {
+    error.reason() == reason::MACHINE_REMOVED.name
+}
+
+/// Whether the leader would refuse the first registration again. The agent then reports the reason and exits.
+pub fn is_final(error: &proto::Error) -> bool {
+    let finals = [
+        reason::JOIN_TOKEN_REFUSED,
+        reason::CLUSTER_MISMATCH,
+        reason::IDENTITY_CONFLICT,
+        reason::LEVEL_TOO_OLD,
+        reason::INVALID_ARGUMENT,
+        reason::INVALID_SPEC,
+        reason::LIMIT,
+    ];
+    finals.iter().any(|reason| reason.name == error.reason())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_agent_without_the_ca_of_a_secure_cluster_is_told_where_that_stands() {
+        let refused = proto::Error::Unreachable(proto::error::tls_needed().message().to_owned());
+        assert!(with_advice(&refused).contains("ARES_CA"));
+    }
+
+    #[test]
+    fn the_log_tells_of_a_lasting_trouble_once() {
+        let troubles = LogThrottle::default();
+        assert!(troubles.should_log("no answer within 200 ms"));
+        assert!(!troubles.clone().should_log("no answer within 1900 ms"));
+        assert!(troubles.should_log("the join token is not this cluster's"));
+        assert!(troubles.should_log(&format!("register: {PLAINTEXT}")) && !troubles.should_log(PLAINTEXT));
+    }
+}

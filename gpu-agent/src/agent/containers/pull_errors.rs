@@ -1,0 +1,85 @@
+//! Classifies a failed image pull from the error text of the runtime or registry.
+
+use crate::shim::exec::Failure;
+
+/// What registries and programs say of an image that there is not, or not for this user.
+const JOB_ERRORS: [&str; 16] = [
+    "manifest unknown",
+    "manifest_unknown",
+    "name unknown",
+    "name_unknown",
+    "does not exist",
+    "404 not found",
+    "404 (not found)",
+    "access denied",
+    "is denied",
+    "denied: ",
+    ": denied",
+    "unauthorized",
+    "authentication required",
+    "invalid reference format",
+    "must be lowercase",
+    "no image found in",
+];
+const NODE_ERRORS: [&str; 4] = ["no space left", "disk quota exceeded", "read-only file system", "permission denied"];
+/// What a missing host sounds like; its name may only be unknown now.
+const NETWORK_ERRORS: [&str; 4] = ["no such host", "dial tcp", "lookup ", "timeout"];
+/// Longest explanation, in characters.
+const MAX_MESSAGE_CHARS: usize = 300;
+
+/// A failure that is neither the machine's nor met by each attempt is one of the network.
+pub fn classify(image: &str, said: &str) -> Failure {
+    let words = said.to_lowercase();
+    let has = |signs: &[&str]| signs.iter().any(|sign| words.contains(sign));
+    let in_vain = has(&JOB_ERRORS) && !has(&NETWORK_ERRORS);
+    let node_fault = has(&NODE_ERRORS) && !in_vain;
+    Failure { node_fault, in_vain, why: format!("image {image} can't be pulled: {}", last(said)) }
+}
+
+/// The end of what was said, in one line: programs begin with what they were doing.
+fn last(said: &str) -> String {
+    let line = said.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ");
+    match line.char_indices().rev().nth(MAX_MESSAGE_CHARS - 1) {
+        Some((at, _)) if at > 0 => format!("... {}", &line[at..]),
+        _ => line,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_image_is_told_from_a_missing_network() {
+        let judge = |said: &str| {
+            let Failure { node_fault, in_vain, .. } = classify("debian:99", said);
+            (node_fault, in_vain)
+        };
+        for said in [
+            "Error: initializing source docker://debian:99: reading manifest 99 in docker.io/library/debian: manifest unknown",
+            "Error response from daemon: pull access denied for x, repository does not exist or may require 'docker login'",
+            "Error: reading manifest: errors:\ndenied: requested access to the resource is denied\nunauthorized: authentication required",
+            "Error: reading manifest latest in ghcr.io/x/y: denied",
+        ] {
+            assert_eq!(judge(said), (false, true), "{said}");
+        }
+        for said in [
+            "Error: pinging container registry r: Get \"https://r/v2/\": dial tcp: lookup r: no such host",
+            "Error: reading blob: net/http: TLS handshake timeout",
+            "podman did not end within 60 s",
+            "toomanyrequests: You have reached your pull rate limit",
+        ] {
+            assert_eq!(judge(said), (false, false), "{said}");
+        }
+        for said in ["write /var/lib/x: no space left on device", "mkdir /var/lib/x: permission denied"] {
+            assert_eq!(judge(said), (true, false), "{said}");
+        }
+    }
+
+    #[test]
+    fn the_end_of_a_long_explanation_is_told() {
+        let why = classify("i", &format!("Error: {}\nmanifest unknown\n", "é".repeat(400))).why;
+        assert!(why.starts_with("image i can't be pulled: ... é") && why.ends_with("é; manifest unknown"), "{why}");
+        assert_eq!(classify("i", "no\n\n").why, "image i can't be pulled: no");
+    }
+}

@@ -1,0 +1,407 @@
+//! One interface to podman, docker and apptainer. A runtime only has to pull images and run the pause process in a
+//! container.
+
+use std::fs;
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use nix::unistd::{getegid, geteuid, setsid};
+
+use super::pause;
+use super::subprocess::{anonymous_file, clean_command, kill_group, read, run};
+use crate::ipc::record::Pid;
+
+/// How long a program may take to answer, to start a container (it may have to unpack the image first), and to fetch an image.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(1_800);
+const PULL_TIMEOUT: Duration = Duration::from_secs(4 * 3_600);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// An image without files, for a first try.
+const PROBE_IMAGE: &str = "localhost/ares-empty:latest";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RuntimeKind {
+    Podman,
+    Docker,
+    Apptainer,
+}
+
+impl RuntimeKind {
+    /// In the order in which they are tried.
+    pub const ALL: [RuntimeKind; 3] = [RuntimeKind::Podman, RuntimeKind::Docker, RuntimeKind::Apptainer];
+
+    pub fn as_str(self) -> &'static str {
+        match self {
+            RuntimeKind::Podman => "podman",
+            RuntimeKind::Docker => "docker",
+            RuntimeKind::Apptainer => "apptainer",
+        }
+    }
+
+    /// Whether this machine has the program.
+    pub fn is_installed(self) -> bool {
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        std::env::split_paths(&path).any(|dir| dir.join(self.as_str()).is_file())
+            && (self != RuntimeKind::Docker || has_daemon())
+    }
+}
+
+/// Whether docker's daemon may be on this machine: the program alone can call one on another.
+fn has_daemon() -> bool {
+    match std::env::var("DOCKER_HOST") {
+        Ok(address) => address.strip_prefix("unix://").is_some_and(|socket| Path::new(socket).exists()),
+        Err(_) => Path::new("/var/run/docker.sock").exists(),
+    }
+}
+
+/// What the containers of an agent have in common.
+#[derive(Clone, Debug)]
+pub struct RuntimeContext {
+    /// The agent's directory for them.
+    pub dir: PathBuf,
+    /// Unique among the agents of a machine.
+    pub id: String,
+    pub is_root: bool,
+    /// Containers get what programs need for the machine's GPUs.
+    pub has_gpus: bool,
+}
+
+impl RuntimeContext {
+    fn holder(&self) -> PathBuf {
+        self.dir.join("holder")
+    }
+
+    /// Makes what the containers need.
+    pub fn make(&self) -> io::Result<()> {
+        fs::create_dir_all(&self.dir)?;
+        pause::write(&self.holder())
+    }
+}
+
+/// A path of the machine, and where a container shows it.
+pub type BindMount = (PathBuf, PathBuf);
+
+/// A program for containers that is on this machine. Errors are in its words.
+pub trait ContainerRuntime: Send + Sync {
+    fn kind(&self) -> RuntimeKind;
+    /// Size of an image; `None` = it is not here.
+    fn bytes(&self, image: &str) -> Option<u64>;
+    /// `is_wanted`: fetching ends once it is not.
+    fn fetch(&self, image: &str, is_wanted: &dyn Fn() -> bool) -> Result<(), String>;
+    fn remove(&self, image: &str) -> Result<(), String>;
+    /// Where images are.
+    fn store(&self) -> Option<PathBuf>;
+    /// An image without files.
+    fn empty(&self) -> Result<String, String>;
+    /// Starts and returns the holder of a new container. `lock`: the file whose lock keeps it; `shown`: what the program must show itself
+    /// if the container can't be changed from outside.
+    fn hold(&self, name: &str, image: &str, lock: &Path, shown: &[BindMount]) -> Result<Pid, String>;
+    /// Ends a container, if it is there.
+    fn end(&self, name: &str) -> Result<(), String>;
+    /// Names of this agent's containers.
+    fn names(&self) -> Result<Vec<String>, String>;
+}
+
+/// The ways in which a program of this kind may work on this machine.
+pub fn candidates(kind: RuntimeKind, site: &RuntimeContext) -> Vec<Box<dyn ContainerRuntime>> {
+    let engine = |options: &'static [&'static str]| -> Box<dyn ContainerRuntime> {
+        Box::new(Engine { is_docker: kind == RuntimeKind::Docker, options, site: site.clone() })
+    };
+    match kind {
+        // Without systemd it makes no groups there, and crun refuses a mix of both versions of control groups.
+        RuntimeKind::Podman => vec![
+            engine(&[]),
+            engine(&["--cgroup-manager=cgroupfs"]),
+            engine(&["--runtime=runc", "--cgroup-manager=cgroupfs"]),
+        ],
+        RuntimeKind::Docker => vec![engine(&[])],
+        RuntimeKind::Apptainer => vec![Box::new(Apptainer { site: site.clone() })],
+    }
+}
+
+fn always() -> bool {
+    true
+}
+
+fn ask(command: &mut Command) -> Result<String, String> {
+    run(command, COMMAND_TIMEOUT, always)
+}
+
+/// Podman or docker.
+struct Engine {
+    is_docker: bool,
+    /// Before each of its commands.
+    options: &'static [&'static str],
+    site: RuntimeContext,
+}
+
+impl Engine {
+    fn call(&self) -> Command {
+        let mut command = clean_command(self.kind().as_str());
+        command.args(self.options);
+        command
+    }
+
+    fn label(&self) -> String {
+        format!("ares={}", self.site.id)
+    }
+
+    /// The options that only one of the two has, or needs.
+    fn own_options(&self) -> Vec<&'static str> {
+        let RuntimeContext { is_root, has_gpus, .. } = self.site;
+        let mut options = match (self.is_docker, is_root) {
+            (true, _) => vec!["--userns=host"],
+            // The holder must not need more than what this process may have.
+            (false, true) => vec!["--ulimit=nofile=1024:1024", "--ulimit=nproc=1024:1024"],
+            (false, false) => vec!["--userns=keep-id"],
+        };
+        if !self.is_docker {
+            options.extend(["--http-proxy=false", "--image-volume=ignore"]);
+        }
+        if has_gpus {
+            options.push(if self.is_docker { "--gpus=all" } else { "--device=nvidia.com/gpu=all" });
+        }
+        options
+    }
+}
+
+impl ContainerRuntime for Engine {
+    fn kind(&self) -> RuntimeKind {
+        if self.is_docker { RuntimeKind::Docker } else { RuntimeKind::Podman }
+    }
+
+    fn bytes(&self, image: &str) -> Option<u64> {
+        ask(self.call().args(["image", "inspect", "--format={{.Size}}", image])).ok()?.parse().ok()
+    }
+
+    fn fetch(&self, image: &str, is_wanted: &dyn Fn() -> bool) -> Result<(), String> {
+        // Podman would read the registry in `dir:5000/a` as a transport and a local path.
+        let source = if self.is_docker { image.to_owned() } else { format!("docker://{image}") };
+        run(self.call().args(["pull", "--quiet", &source]), PULL_TIMEOUT, is_wanted).map(drop)
+    }
+
+    fn remove(&self, image: &str) -> Result<(), String> {
+        ask(self.call().args(["rmi", image])).map(drop)
+    }
+
+    fn store(&self) -> Option<PathBuf> {
+        let format = if self.is_docker { "--format={{.DockerRootDir}}" } else { "--format={{.Store.GraphRoot}}" };
+        ask(self.call().args(["info", format])).ok().map(PathBuf::from)
+    }
+
+    fn empty(&self) -> Result<String, String> {
+        if self.bytes(PROBE_IMAGE).is_none() {
+            let archive = self.site.dir.join("empty.tar");
+            // An archive ends with blocks of zeros.
+            fs::write(&archive, [0; 10_240]).map_err(|error| format!("{}: {error}", archive.display()))?;
+            ask(self.call().arg("import").arg(archive).arg(PROBE_IMAGE))?;
+        }
+        Ok(PROBE_IMAGE.to_owned())
+    }
+
+    fn hold(&self, name: &str, image: &str, lock: &Path, _: &[BindMount]) -> Result<Pid, String> {
+        let holder = format!("{}:{}:ro", self.site.holder().display(), pause::PROGRAM_PATH);
+        let lock = format!("{}:{}:ro", lock.display(), pause::LOCK_PATH);
+        let mut command = self.call();
+        command.args(["run", "--detach", "--pull=never", "--network=host", "--log-driver=none", "--no-healthcheck"]);
+        command.args(["--security-opt=label=disable", "--stop-timeout=0", "--name", name, "--label", &self.label()]);
+        command.args(self.own_options());
+        // The image must not choose an account that could then control the holder. Rootless docker maps 0 to the agent's.
+        command.arg(if self.is_docker {
+            "--user=0:0".to_owned()
+        } else {
+            format!("--user={}:{}", geteuid(), getegid())
+        });
+        command.args([
+            "--entrypoint",
+            pause::PROGRAM_PATH,
+            "--volume",
+            &holder,
+            "--volume",
+            &lock,
+            image,
+            name,
+            pause::LOCK_PATH,
+        ]);
+        run(&mut command, START_TIMEOUT, always)?;
+        let answer = ask(self.call().args(["container", "inspect", "--format={{.State.Pid}}", name]))?;
+        let started = answer.parse::<i32>().ok().filter(|pid| *pid > 0).ok_or("its process ended at once")?;
+        pause::wait_for_start(started, name)
+            .ok_or_else(|| format!("its process {started} is not a holder with the agent's uid on this machine"))
+    }
+
+    fn end(&self, name: &str) -> Result<(), String> {
+        let mut command = self.call();
+        match self.is_docker {
+            true => command.args(["rm", "--force", "--volumes", name]),
+            false => command.args(["rm", "--force", "--ignore", name]),
+        };
+        match ask(&mut command) {
+            Err(said) if said.contains("No such container") => Ok(()),
+            ended => ended.map(drop),
+        }
+    }
+
+    fn names(&self) -> Result<Vec<String>, String> {
+        let filter = format!("--filter=label={}", self.label());
+        let said = ask(self.call().args(["ps", "--all", "--format={{.Names}}", &filter]))?;
+        Ok(said.lines().map(str::to_owned).collect())
+    }
+}
+
+/// It has no daemon and no list of containers: a container is the process that it runs.
+struct Apptainer {
+    site: RuntimeContext,
+}
+
+impl Apptainer {
+    fn call(&self) -> Command {
+        let mut command = clean_command(self.kind().as_str());
+        // It builds images there, by default in /tmp.
+        command.arg("--quiet").env("APPTAINER_TMPDIR", &self.site.dir);
+        command
+    }
+
+    fn file(&self, image: &str) -> PathBuf {
+        // An image without files is a directory.
+        if image.starts_with('/') {
+            image.into()
+        } else {
+            self.site.dir.join(format!("{}.sif", image.replace('/', "+")))
+        }
+    }
+}
+
+impl ContainerRuntime for Apptainer {
+    fn kind(&self) -> RuntimeKind {
+        RuntimeKind::Apptainer
+    }
+
+    fn bytes(&self, image: &str) -> Option<u64> {
+        fs::metadata(self.file(image)).ok().map(|file| file.len())
+    }
+
+    fn fetch(&self, image: &str, is_wanted: &dyn Fn() -> bool) -> Result<(), String> {
+        let file = self.file(image);
+        let fresh = file.with_extension("new");
+        let mut command = self.call();
+        command.args(["pull", "--force", "--disable-cache"]).arg(&fresh).arg(format!("docker://{image}"));
+        let fetched = run(&mut command, PULL_TIMEOUT, is_wanted)
+            .and_then(|_| fs::rename(&fresh, &file).map_err(|error| format!("{}: {error}", file.display())));
+        if fetched.is_err() {
+            let _ = fs::remove_file(fresh);
+        }
+        fetched
+    }
+
+    fn remove(&self, image: &str) -> Result<(), String> {
+        fs::remove_file(self.file(image)).map_err(|error| error.to_string())
+    }
+
+    fn store(&self) -> Option<PathBuf> {
+        Some(self.site.dir.clone())
+    }
+
+    fn empty(&self) -> Result<String, String> {
+        let empty = self.site.dir.join("empty");
+        let made =
+            ["dev", "proc", "sys", "tmp", "var/tmp"].iter().try_for_each(|dir| fs::create_dir_all(empty.join(dir)));
+        made.map_err(|error| format!("{}: {error}", empty.display()))?;
+        Ok(empty.display().to_string())
+    }
+
+    fn hold(&self, name: &str, image: &str, lock: &Path, shown: &[BindMount]) -> Result<Pid, String> {
+        let bind = |source: &Path, at: &Path, more: &str| format!("--bind={}:{}{more}", source.display(), at.display());
+        let mut command = self.call();
+        command.args(["exec", "--cleanenv", "--no-mount=home,cwd", "--writable-tmpfs"]);
+        command.arg(bind(&self.site.holder(), Path::new(pause::PROGRAM_PATH), ":ro"));
+        command.arg(bind(lock, Path::new(pause::LOCK_PATH), ":ro"));
+        if self.site.is_root {
+            command.arg("--no-privs");
+        } else {
+            // Without root nothing can be made in an image.
+            let known = shown.iter().filter(|(source, _)| source.exists());
+            command.args(known.map(|(source, at)| bind(source, at, "")));
+        }
+        if self.site.has_gpus {
+            command.arg("--nv");
+        }
+        command.arg(self.file(image)).args([pause::PROGRAM_PATH, name, pause::LOCK_PATH]);
+        detach(command, name)
+    }
+
+    fn end(&self, name: &str) -> Result<(), String> {
+        let began = Instant::now();
+        while pause::all().any(|(holder, held)| held == name && !holder.kill()) {
+            if began.elapsed() > COMMAND_TIMEOUT {
+                return Err(format!("the holder of {name} does not end"));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    fn names(&self) -> Result<Vec<String>, String> {
+        Ok(pause::all().map(|(_, name)| name).filter(|name| name.contains(&self.site.id)).collect())
+    }
+}
+
+/// Starts a holder that stays, whatever becomes of the agent, and returns once it is there.
+fn detach(mut command: Command, name: &str) -> Result<Pid, String> {
+    let failed = |error: io::Error| format!("{}: {error}", RuntimeKind::Apptainer.as_str());
+    let mut errors = anonymous_file().map_err(failed)?;
+    command.stdout(Stdio::null()).stderr(errors.try_clone().map_err(failed)?);
+    // SAFETY: between fork and exec it makes one system call.
+    unsafe { command.pre_exec(|| Ok(setsid().map(drop)?)) };
+    let mut child = command.spawn().map_err(failed)?;
+    let began = Instant::now();
+    let holder = loop {
+        if let Some(holder) = pause::find_under(child.id() as i32, name) {
+            break holder;
+        }
+        if let Some(status) = child.try_wait().map_err(failed)? {
+            let said = read(&mut errors).map_err(failed)?;
+            return Err(if said.is_empty() { status.to_string() } else { said });
+        }
+        if began.elapsed() > START_TIMEOUT {
+            kill_group(&mut child);
+            return Err(format!(
+                "{} started nothing within {} s",
+                RuntimeKind::Apptainer.as_str(),
+                START_TIMEOUT.as_secs()
+            ));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    };
+    // Reaps it, whenever it ends.
+    let reaps = std::thread::Builder::new().name("container".into()).spawn(move || child.wait());
+    reaps.map(|_| holder).map_err(failed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_image_of_apptainer_is_a_file_of_its_own() {
+        let site = RuntimeContext { dir: "/d".into(), id: "x".into(), is_root: true, has_gpus: false };
+        let apptainer = Apptainer { site };
+        let file = |image: &str| apptainer.file(image).display().to_string();
+        assert_eq!(file("docker.io/library/debian:12"), "/d/docker.io+library+debian:12.sif");
+        assert_eq!(file("/d/empty"), "/d/empty");
+    }
+
+    #[test]
+    fn each_program_gets_the_options_that_it_knows() {
+        let options = |is_docker, is_root| {
+            let site = RuntimeContext { dir: "/d".into(), id: "x".into(), is_root, has_gpus: true };
+            Engine { is_docker, options: &[], site }.own_options().join(" ")
+        };
+        assert_eq!(options(true, true), "--userns=host --gpus=all");
+        assert!(options(false, false).starts_with("--userns=keep-id --http-proxy=false"));
+        assert!(options(false, true).ends_with("--device=nvidia.com/gpu=all"));
+    }
+}

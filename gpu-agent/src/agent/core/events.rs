@@ -1,0 +1,188 @@
+//! Inputs ([`Event`]) and outputs ([`Action`]) of the state machine.
+
+use std::collections::BTreeMap;
+
+use proto::v1;
+
+use super::part::{Part, RankState};
+use crate::agent::containers::RuntimeKind;
+use crate::ipc::record::Pid;
+use crate::preflight::requirements::UnmetRequirement;
+use crate::shim::exec::Failure;
+
+/// What a registration reports of this machine's attempts.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct AttemptListing {
+    pub running: Vec<v1::RunningPart>,
+    pub finished: Vec<v1::FinishedPart>,
+    pub dead: Vec<u64>,
+    /// Epoch of the newest registration known when this list was made; 0 = none.
+    pub after_epoch: u64,
+    /// Registrations that were overtaken since the last one that was accepted.
+    pub overtaken: u32,
+}
+
+/// What an attempt's container has for its ranks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ContainerRoot {
+    /// The process that holds its file system.
+    pub holder: Pid,
+    /// Variables of the image.
+    pub env: BTreeMap<String, String>,
+}
+
+/// How far the container of an attempt is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Container {
+    /// Its image is not here yet.
+    Fetching,
+    Made(ContainerRoot),
+    Failed(Failure),
+}
+
+/// One attempt to start.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Launch {
+    pub lease: v1::DesiredLease,
+    pub body: v1::JobBody,
+    /// Of its container; `None` = it has none.
+    pub root: Option<ContainerRoot>,
+    /// ms of CLOCK_BOOTTIME.
+    pub deadline: u64,
+    /// Start at once; otherwise wait at the barrier.
+    pub open: bool,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum Event {
+    Tick,
+    Registered(v1::RegisterReply),
+    /// Precedes `Registered`: attempts that a restored cluster may yet adopt. They are neither stopped nor reported on.
+    Undecided(Vec<u64>),
+    /// Another registration of this node came first, perhaps this agent's own with a lost answer; `epoch` is the
+    /// newest.
+    Overtaken {
+        epoch: u64,
+    },
+    /// The registration failed, and is repeated after a wait.
+    RegisterFailed,
+    Connected,
+    Disconnected,
+    FromLeader(v1::LeaderMessage),
+    Bodies(Vec<v1::JobBody>),
+    BodiesFailed,
+    Container {
+        token: u64,
+        container: Container,
+    },
+    /// MASTER_PORT of an attempt whose shims are about to start. Their events may overtake [`Event::Launched`].
+    PortChosen {
+        token: u64,
+        port: u32,
+    },
+    /// The result of a launch: one state per rank, and the port chosen for MASTER_PORT (0 = none).
+    Launched {
+        token: u64,
+        port: u32,
+        ranks: Vec<RankState>,
+    },
+    Rank {
+        token: u64,
+        local: u32,
+        rank: RankState,
+    },
+    /// The attempt does not start here, since this machine lacks what it needs.
+    Lacks {
+        token: u64,
+        lack: UnmetRequirement,
+    },
+    /// Ranks that wait at the barrier can't reach the machine of rank 0.
+    Apart {
+        token: u64,
+        why: String,
+    },
+    /// The state of an attempt that was left alone is known; `deadline`: that of its shims, 0 = none is alive.
+    Found {
+        token: u64,
+        part: Part,
+        deadline: u64,
+    },
+    /// A user whose jobs were refused has an account here now. The next registration lets them come again.
+    AccountFound,
+    /// What jobs lacked is here now, or may be; or the last job that no PID namespace held is gone. The next registration says so.
+    Regained,
+    /// Other machines reach this one at another address now, which the next registration tells.
+    Moved,
+    /// The program by which this machine runs containers now, if it does. The next registration tells.
+    Equipped(Option<RuntimeKind>),
+    /// One answer per item: the refusal, or empty = recorded.
+    Reported(Vec<String>),
+    /// The leader may or may not have recorded the report; `stale_epoch`: it was refused because a newer registration
+    /// exists.
+    ReportFailed {
+        stale_epoch: bool,
+    },
+}
+
+impl Event {
+    /// The attempt, if this is news of its ranks.
+    pub fn rank_event_token(&self) -> Option<u64> {
+        match self {
+            Self::Rank { token, .. } | Self::Launched { token, .. } => Some(*token),
+            _ => None,
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum Action {
+    Register(AttemptListing),
+    /// The leader of the present session does not answer: ask it after all other replicas.
+    Doubt,
+    /// Open a session with the leader, and close the present one.
+    Connect,
+    Heartbeat {
+        number: u64,
+        tokens: Vec<u64>,
+    },
+    Fetch(Vec<u64>),
+    /// Make the container of this attempt, which starts once that is there.
+    Contain {
+        token: u64,
+        body: Box<v1::JobBody>,
+    },
+    /// Start these attempts after one fence write for all of them. `set`: (generation, index) of the desired set that
+    /// asks for them.
+    Launch {
+        set: (u32, u64),
+        launches: Vec<Launch>,
+    },
+    Extend {
+        token: u64,
+        deadline: u64,
+    },
+    /// The barrier is open, for ranks on so many machines.
+    Open {
+        token: u64,
+        nodes: u32,
+        master_addr: String,
+        master_port: u32,
+        /// As in [`v1::DesiredLease`].
+        master_waits: bool,
+    },
+    Stop {
+        token: u64,
+        signal: u8,
+        grace_ms: u64,
+    },
+    /// The time limit of each rank, counted from its start; 0 = none.
+    Limit {
+        token: u64,
+        limit_ms: u64,
+    },
+    Report(Vec<v1::ReportItem>),
+    /// The leader has acknowledged the end of these attempts.
+    Forget(Vec<u64>),
+    /// Another process registered this node later: exit, and let the shims go on.
+    Leave(String),
+}

@@ -1,0 +1,728 @@
+//! The agent's state machine, as one pure function: `step(event, now) -> actions`. It uses no socket, file, process or
+//! clock; `now` is CLOCK_BOOTTIME in ms. The event loop turns actions into I/O, and I/O into events.
+
+mod backoff;
+pub mod events;
+pub mod finished;
+pub mod lease;
+pub mod part;
+pub mod reconcile;
+#[cfg(test)]
+mod tests;
+mod unresolved;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use proto::{reason, v1};
+
+use super::data_dir::fence::FenceEntry;
+use crate::discovery::telemetry::Load;
+use crate::ipc::record::Outcome;
+use backoff::{Backoff, INITIAL_RETRY_DELAY_MS};
+pub use events::{Action, AttemptListing, Event, Launch};
+use finished::Finished;
+use lease::LeaseTracker;
+use part::{Part, RankState, ReportKind};
+use reconcile::{Step, reconcile};
+use unresolved::UnresolvedAttempts;
+
+/// Heartbeat interval if the leader names none.
+pub const HEARTBEAT_MS: u64 = 2_000;
+/// After this many intervals without an acknowledgement the session ends, and another replica is asked.
+const MAX_MISSED_HEARTBEATS: u64 = 2;
+/// The same limit as a share of the shortest lease on this machine: the rest of the lease must suffice to find the next
+/// leader. It doubles with each session that acknowledges nothing, since the leader may be slow and not dead.
+const ACK_TIMEOUT_LEASE_DIVISOR: u64 = 8;
+/// With more attempts than this on their way to a start, reports wait a millisecond for each, up to a limit.
+const BATCH_THRESHOLD: u64 = 8;
+const MAX_BATCH_DELAY_MS: u64 = 100;
+/// Interval of registrations while an attempt is undecided.
+const UNDECIDED_INTERVAL_MS: u64 = 3_000;
+/// How long, and for how many attempts, registrations repeat an acknowledged end: a restored cluster may have lost it.
+const FINISHED_TTL_MS: u64 = 24 * 3_600 * 1_000;
+pub const MAX_FINISHED: usize = 1_000;
+
+#[derive(Clone, Debug, PartialEq)]
+enum Registration {
+    /// Wanted; the request is sent when the retry is due.
+    Due,
+    Asked(AttemptListing),
+    Done,
+}
+
+pub struct Core {
+    registration: Registration,
+    register_retry: Backoff,
+    /// Epoch of the newest registration of this node that the agent knows; 0 = none.
+    newest_epoch: u64,
+    /// See [`AttemptListing::overtaken`].
+    overtaken: u32,
+    node_id: u32,
+    epoch: u64,
+    /// The leader knows a newer epoch of this node, or none.
+    is_stale: bool,
+    cluster_id: String,
+    heartbeat_ms: u64,
+    keeper: LeaseTracker,
+    connected: bool,
+    next_beat: u64,
+    last_beat: u64,
+    /// Since when this session waits for an acknowledgement; `None` = its newest heartbeat is acknowledged.
+    unheard_since: Option<u64>,
+    /// Consecutive sessions that acknowledged nothing.
+    silences: u32,
+    /// Highest (generation, index) of an accepted desired set.
+    seen: (u32, u64),
+    desired: Option<Vec<v1::DesiredLease>>,
+    parts: BTreeMap<u64, Part>,
+    finished: BTreeMap<u64, Finished>,
+    /// Until they are [`Event::Found`].
+    left_alone: UnresolvedAttempts,
+    /// See [`Event::Undecided`], and when to register again for a decision.
+    undecided: Vec<u64>,
+    ask_again_at: u64,
+    bodies: BTreeMap<u64, v1::JobBody>,
+    fetching: Vec<u64>,
+    fetch_retry: Backoff,
+    reporting: Vec<(u64, ReportKind)>,
+    /// The epoch in which `reporting` was sent.
+    reporting_epoch: u64,
+    report_retry: Backoff,
+    /// A start waits for a fresh acknowledgement, so a heartbeat is urgent.
+    beat_first: bool,
+    over: bool,
+}
+
+impl Core {
+    /// `seen`: the newest desired set that the fence file knows.
+    pub fn new(seen: (u32, u64)) -> Self {
+        Self {
+            registration: Registration::Due,
+            register_retry: Backoff::NOW,
+            newest_epoch: 0,
+            overtaken: 0,
+            node_id: 0,
+            epoch: 0,
+            is_stale: false,
+            cluster_id: String::new(),
+            heartbeat_ms: HEARTBEAT_MS,
+            keeper: LeaseTracker::default(),
+            connected: false,
+            next_beat: 0,
+            last_beat: 0,
+            unheard_since: None,
+            silences: 0,
+            seen,
+            desired: None,
+            parts: BTreeMap::new(),
+            finished: BTreeMap::new(),
+            left_alone: UnresolvedAttempts::default(),
+            undecided: Vec::new(),
+            ask_again_at: 0,
+            bodies: BTreeMap::new(),
+            fetching: Vec::new(),
+            fetch_retry: Backoff::NOW,
+            reporting: Vec::new(),
+            reporting_epoch: 0,
+            report_retry: Backoff::NOW,
+            beat_first: false,
+            over: false,
+        }
+    }
+
+    /// Takes over an attempt found on disk when the agent started. `settled`: the leader has its end.
+    pub fn adopt(&mut self, token: u64, part: Part, deadline: u64, settled: bool, now: u64) {
+        if settled {
+            self.finish(token, Finished::from_part(&part, now));
+        } else {
+            self.keeper.adopt(token, part.ttl_ms, deadline);
+            self.parts.insert(token, part);
+        }
+    }
+
+    /// Marks an attempt found on disk that may have a live process: the leader must not hear that its GPUs are free.
+    pub fn mark_unresolved(&mut self, token: u64, unread: Option<FenceEntry>) {
+        self.left_alone.insert(token, unread);
+    }
+
+    pub fn node_id(&self) -> u32 {
+        self.node_id
+    }
+
+    /// 0 = not registered yet.
+    pub fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    pub fn cluster_id(&self) -> &str {
+        &self.cluster_id
+    }
+
+    pub fn seen_index(&self) -> u64 {
+        self.seen.1
+    }
+
+    /// Whether the attempt runs here or is about to start.
+    pub fn knows(&self, token: u64) -> bool {
+        let wanted = self.desired.iter().flatten().any(|lease| lease.token == token);
+        wanted || self.parts.contains_key(&token)
+    }
+
+    /// Whether processes of an attempt may be alive here.
+    pub fn has_processes(&self) -> bool {
+        !self.left_alone.is_empty() || self.parts.values().any(Part::is_alive)
+    }
+
+    /// The attempt's part here, until the leader has acknowledged its end.
+    pub fn part(&self, token: u64) -> Option<&Part> {
+        self.parts.get(&token)
+    }
+
+    /// All such parts. Each TTL covers the part's deadline, which an earlier agent may have set with an extended lease.
+    pub fn unsettled(&self, now: u64) -> BTreeMap<u64, Part> {
+        let mut parts = self.parts.clone();
+        for (token, part) in &mut parts {
+            part.ttl_ms = part.ttl_ms.max(self.keeper.deadline(*token).unwrap_or(0).saturating_sub(now));
+        }
+        parts
+    }
+
+    /// Whether an attempt uses this GPU.
+    pub fn uses(&self, gpu: &str) -> bool {
+        self.parts.values().any(|part| part.is_alive() && part.has(gpu))
+    }
+
+    /// This GPU has failed: its jobs are not to blame for what follows.
+    pub fn record_gpu_fault(&mut self, gpu: &str) {
+        self.parts.values_mut().filter(|part| part.has(gpu)).for_each(|part| part.is_excused = true);
+    }
+
+    /// Counts how much a GPU is used for the attempt that runs there.
+    pub fn record_load(&mut self, gpu: &str, load: Load) {
+        self.parts.values_mut().filter(|part| part.has(gpu)).for_each(|part| part.record_load(load));
+    }
+
+    /// The attempts whose processes run, with their GPUs.
+    pub fn running_attempts(&self) -> impl Iterator<Item = (u64, &[String])> {
+        let parts = self.parts.iter().filter(|(_, part)| part.is_alive() && part.has_started());
+        parts.map(|(token, part)| (*token, part.gpus.as_slice()))
+    }
+
+    /// Whether an attempt whose launch was held up is still to start, and its present deadline. Without a session nothing
+    /// has been said against it.
+    pub fn delayed_launch_deadline(&self, token: u64) -> Option<u64> {
+        let is_wanted = |set: &Vec<v1::DesiredLease>| set.iter().any(|it| it.token == token && it.stop.is_empty());
+        self.desired.as_ref().is_none_or(is_wanted).then(|| self.keeper.deadline(token)).flatten()
+    }
+
+    pub fn job_of(&self, token: u64) -> Option<u64> {
+        self.parts.get(&token).map(|part| part.job_id)
+    }
+
+    /// Whether the machine may take another address: it is registered, and no job's process runs here, or may run.
+    pub fn may_change_address(&self) -> bool {
+        self.registration == Registration::Done && !self.has_processes()
+    }
+
+    /// Whether an attempt is to start here and has not been launched.
+    pub fn starts_soon(&self) -> bool {
+        self.desired.iter().flatten().any(|lease| self.is_to_start(lease))
+    }
+
+    fn is_to_start(&self, lease: &v1::DesiredLease) -> bool {
+        lease.stop.is_empty() && !self.parts.contains_key(&lease.token) && !self.is_closed(lease.token)
+    }
+
+    pub fn step(&mut self, event: Event, now: u64) -> Vec<Action> {
+        self.steps([event], now)
+    }
+
+    /// Takes in all these events, and then looks once at what follows from them.
+    pub fn steps(&mut self, events: impl IntoIterator<Item = Event>, now: u64) -> Vec<Action> {
+        let mut actions = Vec::new();
+        for event in events {
+            if !self.over {
+                self.take(event, now, &mut actions);
+            }
+        }
+        if self.over {
+            return actions;
+        }
+        self.settle(now, &mut actions);
+        self.register_if_due(now, &mut actions);
+        if self.serves() {
+            self.reconcile(now, &mut actions);
+            self.fetch(now, &mut actions);
+        }
+        self.beat_if_due(now, &mut actions);
+        if self.serves() {
+            self.report(now, &mut actions);
+        }
+        actions
+    }
+
+    /// Whether the present epoch allows work. A registration that is due delays only new attempts.
+    pub fn serves(&self) -> bool {
+        match self.registration {
+            Registration::Done => true,
+            Registration::Due => self.epoch > 0 && !self.is_stale,
+            Registration::Asked(_) => false,
+        }
+    }
+
+    /// The latest time for the next [`Event::Tick`].
+    pub fn next_wake(&self, now: u64) -> u64 {
+        let mut wake = now + 60_000;
+        if self.registration == Registration::Due {
+            wake = wake.min(self.register_retry.at);
+        }
+        if self.connected {
+            wake = wake.min(self.next_beat).min(self.unheard_since.map_or(wake, |since| since + self.patience() + 1));
+        }
+        if self.serves() {
+            wake = wake.min(self.report_at().unwrap_or(wake));
+            if self.fetching.is_empty() && self.fetch_retry.at > now {
+                wake = wake.min(self.fetch_retry.at);
+            }
+        }
+        wake.max(now + 1)
+    }
+
+    fn take(&mut self, event: Event, now: u64, actions: &mut Vec<Action>) {
+        match event {
+            Event::Tick => {}
+            Event::Undecided(tokens) => (self.undecided, self.ask_again_at) = (tokens, now + UNDECIDED_INTERVAL_MS),
+            Event::Registered(reply) => self.registered(reply, now, actions),
+            Event::Overtaken { epoch } => {
+                self.registration = Registration::Due;
+                self.is_stale = true;
+                (self.newest_epoch, self.overtaken) = (epoch, self.overtaken.saturating_add(1));
+            }
+            Event::RegisterFailed => {
+                self.registration = Registration::Due;
+                self.register_retry.failed(now);
+            }
+            Event::Connected => {
+                self.connected = true;
+                // The old set may name attempts that have ended since, so the session waits for the leader's present
+                // set.
+                self.desired = None;
+                self.unheard_since = None;
+                self.next_beat = now;
+            }
+            Event::Disconnected => {
+                self.connected = false;
+                if self.epoch > 0 && !self.is_stale {
+                    actions.push(Action::Connect);
+                }
+            }
+            Event::FromLeader(message) => self.hear(message, now, actions),
+            Event::Bodies(bodies) => {
+                // A reply has a size limit, so the rest is requested at once.
+                let has_news = !bodies.is_empty();
+                self.fetching.clear();
+                self.fetch_retry = Backoff::NOW;
+                if !has_news {
+                    self.fetch_retry.failed(now);
+                }
+                self.bodies.extend(bodies.into_iter().map(|body| (body.job_id, body)));
+            }
+            Event::BodiesFailed => {
+                self.fetching.clear();
+                self.fetch_retry.failed(now);
+            }
+            Event::Container { token, container } => {
+                if let Some(part) = self.parts.get_mut(&token) {
+                    part.update_container(container);
+                }
+            }
+            Event::PortChosen { token, port } => {
+                if let Some(part) = self.parts.get_mut(&token) {
+                    part.port = port;
+                }
+            }
+            Event::Launched { token, port, ranks } => {
+                if let Some(part) = self.parts.get_mut(&token) {
+                    part.port = port;
+                    // A rank can end before its part's launch is reported; the end stands.
+                    ranks.into_iter().enumerate().for_each(|(local, rank)| part.update_rank(local, rank, now));
+                }
+            }
+            Event::Lacks { token, lack } => {
+                if let Some(part) = self.parts.get_mut(&token) {
+                    part.decline(lack);
+                }
+            }
+            Event::Apart { token, why } => {
+                if let Some(part) = self.parts.get_mut(&token) {
+                    part.apart = Some(why);
+                }
+            }
+            Event::Rank { token, local, rank } => {
+                if let Some(part) = self.parts.get_mut(&token) {
+                    part.update_rank(local as usize, rank, now);
+                }
+            }
+            Event::Found { token, part, deadline } => {
+                if self.left_alone.remove(token) {
+                    self.adopt(token, part, deadline, false, now);
+                    // The last registration did not know this attempt's state.
+                    self.want_registration();
+                }
+            }
+            Event::AccountFound | Event::Regained | Event::Moved | Event::Equipped(_) => self.want_registration(),
+            Event::Reported(refusals) => self.reported(refusals, now),
+            Event::ReportFailed { stale_epoch } => {
+                self.reporting.clear();
+                self.report_retry.failed(now);
+                if stale_epoch {
+                    self.epoch_is_stale();
+                }
+            }
+        }
+    }
+
+    fn registered(&mut self, reply: v1::RegisterReply, now: u64, actions: &mut Vec<Action>) {
+        let Registration::Asked(listing) = std::mem::replace(&mut self.registration, Registration::Done) else {
+            return;
+        };
+        if reply.incarnation < self.seen.0 {
+            self.over = true;
+            let known = self.seen.0;
+            let text = format!("the cluster's generation {} is older than {known}, known here", reply.incarnation);
+            actions.push(Action::Leave(text));
+            return;
+        }
+        self.register_retry = Backoff::NOW;
+        self.node_id = reply.node_id;
+        self.epoch = reply.epoch;
+        self.is_stale = false;
+        (self.newest_epoch, self.overtaken) = (reply.epoch, 0);
+        self.cluster_id = reply.cluster_id;
+        self.heartbeat_ms = if reply.heartbeat_ms == 0 { HEARTBEAT_MS } else { reply.heartbeat_ms };
+        self.keeper.new_epoch();
+        let mut told = listing.dead;
+        told.retain(|token| self.parts.remove(token).is_some());
+        for token in &told {
+            // Remembered, so that an older set that still names the attempt does not start it again.
+            self.finish(*token, Finished { at: now, ..Finished::default() });
+        }
+        for finished in listing.finished {
+            if let Some(part) = self.parts.remove(&finished.token) {
+                self.finish(finished.token, Finished::from_part(&part, now));
+                told.push(finished.token);
+            }
+        }
+        for token in &told {
+            self.keeper.release(*token);
+        }
+        actions.push(Action::Forget(told));
+        self.connected = false;
+        actions.push(Action::Connect);
+    }
+
+    fn hear(&mut self, message: v1::LeaderMessage, now: u64, actions: &mut Vec<Action>) {
+        use v1::leader_message::What;
+        match message.what {
+            Some(What::Ack(ack)) if ack.epoch == self.epoch && ack.incarnation >= self.seen.0 => {
+                let is_newest = ack.heartbeat >= self.keeper.number();
+                self.unheard_since = (!is_newest).then_some(now);
+                self.silences = 0;
+                self.beat_first = false;
+                let moved = self.keeper.acked(ack.heartbeat, &ack.tokens, now);
+                actions.extend(moved.into_iter().map(|(token, deadline)| Action::Extend { token, deadline }));
+            }
+            Some(What::Desired(set)) => self.desired(set, now),
+            // While a registration is under way, the newer one may be this agent's own, with its answer still to come.
+            Some(What::Reregister(why)) if why.superseded && self.registration == Registration::Done => {
+                self.over = true;
+                actions.push(Action::Leave(why.reason));
+            }
+            Some(What::Reregister(_)) => self.epoch_is_stale(),
+            _ => {}
+        }
+    }
+
+    fn desired(&mut self, set: v1::Desired, now: u64) {
+        let newer = (set.incarnation, set.index) >= self.seen;
+        let ours = set.epoch == self.epoch && set.cluster_id == self.cluster_id;
+        if newer && ours && self.serves() {
+            self.seen = (set.incarnation, set.index);
+            self.bodies.extend(set.bodies.into_iter().map(|body| (body.job_id, body)));
+            let jobs: BTreeSet<u64> = set.leases.iter().map(|lease| lease.job_id).collect();
+            self.bodies.retain(|job, _| jobs.contains(job));
+            let begun: BTreeSet<u64> = set.begun.into_iter().collect();
+            for lease in &set.leases {
+                self.learn(lease);
+                // This agent has forgotten a start of its own: the machine was set back to a snapshot with its memory.
+                if begun.contains(&lease.token) && self.is_to_start(lease) {
+                    self.finish(lease.token, Finished { at: now, ..Finished::default() });
+                    self.want_registration();
+                }
+            }
+            self.desired = Some(set.leases);
+        }
+    }
+
+    /// Takes in a lease that was extended, or whose records were lost: without a TTL no heartbeat would renew it.
+    fn learn(&mut self, lease: &v1::DesiredLease) {
+        let Some(part) = self.parts.get_mut(&lease.token).filter(|part| part.ttl_ms < lease.ttl_ms) else { return };
+        part.ttl_ms = lease.ttl_ms;
+        part.grace_ms = lease.kill_grace_ms.min(lease.ttl_ms / 4);
+        if let Some(deadline) = self.keeper.deadline(lease.token) {
+            self.keeper.adopt(lease.token, lease.ttl_ms, deadline);
+            // The replicas may be about to stop.
+            self.beat_first = true;
+        }
+    }
+
+    fn reported(&mut self, refusals: Vec<String>, now: u64) {
+        let asked = std::mem::take(&mut self.reporting);
+        if refusals.len() != asked.len() {
+            self.report_retry.failed(now);
+            return;
+        }
+        // While many attempts wait for their start, the machine has work, and news can share an entry of the cluster's log.
+        let launching = self.parts.values().filter(|part| part.ranks.contains(&RankState::Launching)).count() as u64;
+        self.report_retry = Backoff {
+            at: if launching > BATCH_THRESHOLD { now + launching.min(MAX_BATCH_DELAY_MS) } else { 0 },
+            ..Backoff::NOW
+        };
+        // The registration under way, or the one since this report, lists the part in its old state: report again after
+        // it.
+        if matches!(self.registration, Registration::Asked(_)) || self.reporting_epoch != self.epoch {
+            return;
+        }
+        let stale = reason::EPOCH_STALE.name;
+        for ((token, say), refusal) in asked.iter().zip(&refusals) {
+            if refusal == stale {
+                self.epoch_is_stale();
+            } else if let Some(part) = self.parts.get_mut(token) {
+                part.acknowledge(say);
+            }
+        }
+    }
+
+    /// Moves attempts whose end the leader has acknowledged out of the live ones.
+    fn settle(&mut self, now: u64, actions: &mut Vec<Action>) {
+        let settled: Vec<u64> =
+            self.parts.iter().filter(|(_, part)| part.is_settled()).map(|(token, _)| *token).collect();
+        for token in &settled {
+            if let Some(part) = self.parts.remove(token) {
+                self.finish(*token, Finished::from_part(&part, now));
+            }
+            self.keeper.release(*token);
+        }
+        if !settled.is_empty() {
+            actions.push(Action::Forget(settled));
+        }
+        if !self.undecided.is_empty() && now >= self.ask_again_at {
+            self.want_registration();
+        }
+        let mut gives_up = || self.desired.as_ref().is_some_and(|desired| self.left_alone.give_up(desired, now));
+        if self.registration == Registration::Done && (gives_up() || self.parts.values().any(Part::is_dead)) {
+            self.want_registration();
+        }
+    }
+
+    fn finish(&mut self, token: u64, end: Finished) {
+        self.finished.insert(token, end);
+        while self.finished.len() > MAX_FINISHED {
+            self.finished.pop_first();
+        }
+    }
+
+    /// Whether the attempt must never be started or declined again.
+    fn is_closed(&self, token: u64) -> bool {
+        self.finished.contains_key(&token) || self.left_alone.contains(token)
+    }
+
+    fn want_registration(&mut self) {
+        if self.registration == Registration::Done {
+            self.registration = Registration::Due;
+        }
+    }
+
+    fn epoch_is_stale(&mut self) {
+        self.is_stale = true;
+        self.want_registration();
+    }
+
+    fn register_if_due(&mut self, now: u64, actions: &mut Vec<Action>) {
+        if self.registration == Registration::Due && now >= self.register_retry.at {
+            let listing = self.listing(now);
+            self.registration = Registration::Asked(listing.clone());
+            actions.push(Action::Register(listing));
+        }
+    }
+
+    fn listing(&self, now: u64) -> AttemptListing {
+        let mut listing =
+            AttemptListing { after_epoch: self.newest_epoch, overtaken: self.overtaken, ..AttemptListing::default() };
+        listing.running.extend(self.left_alone.running());
+        for (token, part) in &self.parts {
+            let never = part.ranks.iter().all(|rank| matches!(rank, RankState::Ended(Outcome::NeverStarted)));
+            // A failed launch is listed as running, so that the leader keeps the attempt until the report with the
+            // reason arrives.
+            if part.is_alive() || (part.failure().is_some() && !part.is_dead()) {
+                listing.running.push(v1::RunningPart {
+                    token: *token,
+                    job_id: part.job_id,
+                    gpu_uuids: part.gpus.clone(),
+                    started: part.has_started(),
+                    started_ago_ms: part.started_ago_ms(now),
+                    devices: part.devices.clone(),
+                });
+            } else if part.is_dead() || never {
+                listing.dead.push(*token);
+            } else {
+                listing.finished.push(Finished::from_part(part, now).to_proto(*token, now));
+            }
+        }
+        let recent = self.finished.iter().filter(|(_, end)| end.at + FINISHED_TTL_MS > now && !end.exits.is_empty());
+        listing.finished.extend(recent.map(|(token, end)| end.to_proto(*token, now)));
+        listing
+    }
+
+    fn reconcile(&mut self, now: u64, actions: &mut Vec<Action>) {
+        let Some(desired) = self.desired.take() else { return };
+        let mut launches = Vec::new();
+        for step in reconcile(&desired, &self.parts, |token| self.is_closed(token)) {
+            let lease = |token: u64| desired.iter().find(|lease| lease.token == token);
+            match step {
+                // The registration lists what runs, so no attempt may start until it is answered.
+                Step::Launch { .. } if self.registration != Registration::Done => {}
+                Step::Launch { token, open } => {
+                    launches.extend(lease(token).and_then(|l| self.launch(l, open, now, actions)));
+                }
+                Step::Open { token } => {
+                    if let (Some(lease), Some(part)) = (lease(token), self.parts.get_mut(&token)) {
+                        part.open = true;
+                        actions.push(Action::Open {
+                            token,
+                            nodes: lease.nodes,
+                            master_addr: lease.master_addr.clone(),
+                            master_port: lease.master_port,
+                            master_waits: lease.master_waits,
+                        });
+                    }
+                }
+                Step::Stop { token, .. } if self.undecided.contains(&token) && lease(token).is_none() => {}
+                Step::Stop { token, signal, grace_ms } => {
+                    if let Some(part) = self.parts.get_mut(&token) {
+                        part.stopping = true;
+                        actions.push(Action::Stop { token, signal, grace_ms });
+                    }
+                }
+                Step::Limit { token, limit_ms } => {
+                    if let Some(part) = self.parts.get_mut(&token) {
+                        part.limit_ms = Some(limit_ms);
+                        actions.push(Action::Limit { token, limit_ms });
+                    }
+                }
+                Step::Decline { token } => {
+                    let never = RankState::Ended(Outcome::NeverStarted);
+                    if let Some(part) = self.parts.get_mut(&token) {
+                        part.ranks.fill(never);
+                    } else if let Some(lease) = lease(token) {
+                        self.parts.insert(token, Part::new(lease, never));
+                    }
+                }
+            }
+        }
+        self.desired = Some(desired);
+        if !launches.is_empty() {
+            actions.push(Action::Launch { set: self.seen, launches });
+        }
+    }
+
+    /// `None` until the job's body and its container are here, and the lease leaves more time than the kill grace.
+    fn launch(&mut self, lease: &v1::DesiredLease, open: bool, now: u64, actions: &mut Vec<Action>) -> Option<Launch> {
+        let (token, body) = (lease.token, self.bodies.get(&lease.job_id)?.clone());
+        let known = self.parts.get(&token);
+        if known.is_none() && !body.image.is_empty() {
+            self.parts.insert(token, Part::new(lease, RankState::Preparing));
+            actions.push(Action::Contain { token, body: Box::new(body) });
+            return None;
+        }
+        let root = known.and_then(|part| part.root.clone());
+        let mut part = Part::new(lease, RankState::Launching);
+        let Some(deadline) = self.keeper.hold(token, lease.ttl_ms, part.grace_ms, now) else {
+            self.beat_first = true;
+            return None;
+        };
+        part.open = open;
+        self.parts.insert(token, part);
+        Some(Launch { lease: lease.clone(), body, root, deadline, open })
+    }
+
+    fn fetch(&mut self, now: u64, actions: &mut Vec<Action>) {
+        if !self.fetching.is_empty() || now < self.fetch_retry.at {
+            return;
+        }
+        let unknown = |lease: &&v1::DesiredLease| self.is_to_start(lease) && !self.bodies.contains_key(&lease.job_id);
+        let mut jobs: Vec<u64> = self.desired.iter().flatten().filter(unknown).map(|lease| lease.job_id).collect();
+        jobs.sort_unstable();
+        jobs.dedup();
+        if !jobs.is_empty() {
+            self.fetching = jobs.clone();
+            actions.push(Action::Fetch(jobs));
+        }
+    }
+
+    fn beat_if_due(&mut self, now: u64, actions: &mut Vec<Action>) {
+        if !self.connected || self.is_stale {
+            return;
+        }
+        if self.unheard_since.is_some_and(|since| now.saturating_sub(since) > self.patience()) {
+            self.connected = false;
+            self.silences += 1;
+            actions.extend([Action::Doubt, Action::Connect]);
+            return;
+        }
+        // A heartbeat that is under way serves the waiting start as well.
+        let urgent = self.beat_first && now >= self.last_beat + INITIAL_RETRY_DELAY_MS;
+        if now >= self.next_beat || urgent {
+            self.next_beat = now + self.heartbeat_ms;
+            self.last_beat = now;
+            self.unheard_since.get_or_insert(now);
+            let tokens = self.parts.iter().filter(|(_, part)| part.is_alive()).map(|(token, _)| *token).collect();
+            actions.push(Action::Heartbeat { number: self.keeper.beat(now), tokens });
+        }
+    }
+
+    /// How long a heartbeat may stay unacknowledged, in ms.
+    fn patience(&self) -> u64 {
+        let most = MAX_MISSED_HEARTBEATS * self.heartbeat_ms;
+        let shortest = self.parts.values().filter(|part| part.is_alive()).map(|part| part.ttl_ms).min();
+        shortest.map_or(most, |ttl_ms| {
+            (ttl_ms / ACK_TIMEOUT_LEASE_DIVISOR).saturating_mul(1 << self.silences.min(16)).min(most)
+        })
+    }
+
+    fn reportable(&self) -> impl Iterator<Item = (&u64, &Part)> {
+        self.parts.iter().filter(|(token, _)| !self.undecided.contains(token))
+    }
+
+    /// When the next report is due; `None` = one is under way, or there are no news.
+    fn report_at(&self) -> Option<u64> {
+        if !self.reporting.is_empty() {
+            return None;
+        }
+        let earliest = self.report_retry.at;
+        let mut due = self.reportable().filter_map(|(_, part)| part.due_at());
+        let first = due.next()?;
+        Some(if first <= earliest { earliest } else { due.fold(first, u64::min).max(earliest) })
+    }
+
+    fn report(&mut self, now: u64, actions: &mut Vec<Action>) {
+        if now < self.report_retry.at || self.report_at().is_none_or(|at| now < at) {
+            return;
+        }
+        let due = |(token, part): (&u64, &Part)| part.due().into_iter().map(|say| (*token, say)).collect::<Vec<_>>();
+        self.reporting = self.reportable().flat_map(due).collect();
+        self.reporting_epoch = self.epoch;
+        let items = self.reporting.iter().map(|(token, say)| self.parts[token].item(*token, say, now)).collect();
+        actions.push(Action::Report(items));
+    }
+}

@@ -1,0 +1,541 @@
+//! One attempt's part on this machine, and what the leader must still be told about it. Pure.
+//!
+//! Reports are derived from the state, not queued, so an unanswered report is found again.
+
+use std::collections::{BTreeSet, HashMap};
+
+use proto::v1;
+
+use super::events::{Container, ContainerRoot};
+use crate::discovery::telemetry::Load;
+use crate::ipc::record::{Cause, Exit, Outcome};
+use crate::preflight::requirements::UnmetRequirement;
+use crate::shim::exec::Failure;
+
+/// The cause of an end after a fault of one of the part's GPUs.
+const GPU_FAULT: &str = "GPU_FAULT";
+const HUNG: &str = "the job's directory or its command does not answer: look at the file system that it is on";
+/// Longest explanation of a failed launch, in characters.
+const MAX_FAILURE_CHARS: usize = 500;
+
+/// The state of one rank's process, from its shim and its records.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RankState {
+    /// Its container is being made.
+    Preparing,
+    /// The shim is being started.
+    Launching,
+    /// Ready at the barrier, or on the way to its command.
+    Waiting,
+    /// The start has failed: the rank's directory or command did not answer in time. The rank is killed, but may live
+    /// for as long as it hangs in the kernel.
+    Hung,
+    Started,
+    Ended(Outcome),
+    /// There is neither a shim nor an exit record, and all processes are known to be gone.
+    Vanished,
+}
+
+impl RankState {
+    pub fn is_alive(&self) -> bool {
+        matches!(
+            self,
+            RankState::Preparing | RankState::Launching | RankState::Waiting | RankState::Hung | RankState::Started
+        )
+    }
+
+    /// Takes in a newer state, which may arrive late: an ended rank never starts again, and a failed start stays
+    /// failed.
+    pub fn advance(&mut self, news: RankState) {
+        match (&*self, news) {
+            (known, _) if !known.is_alive() => {}
+            (RankState::Hung, RankState::Ended(_)) => {
+                *self = RankState::Ended(Outcome::LaunchFailed { node_fault: false, in_vain: false, why: HUNG.into() });
+            }
+            (RankState::Hung, RankState::Launching | RankState::Waiting | RankState::Started) => {}
+            (RankState::Started, RankState::Launching | RankState::Waiting) => {}
+            (_, news) => *self = news,
+        }
+    }
+
+    /// Without the time of its end, which another boot's clock told.
+    pub fn undated(mut self) -> Self {
+        if let RankState::Ended(Outcome::Exited { at, .. }) = &mut self {
+            *at = 0;
+        }
+        self
+    }
+
+    /// When it started, by its exit record; `None` = that does not tell.
+    pub fn started_at(&self) -> Option<u64> {
+        match self {
+            RankState::Ended(Outcome::Exited { at: at @ 1.., used, .. }) => Some(at.saturating_sub(used.run_ms)),
+            _ => None,
+        }
+    }
+
+    /// How the rank ended, why, and when (0 = not known).
+    fn exit(&self) -> Option<(Exit, &'static str, u64)> {
+        match self {
+            RankState::Ended(Outcome::Exited { exit, cause, at, .. }) => Some((*exit, cause.as_str(), *at)),
+            _ => None,
+        }
+    }
+}
+
+/// How long the start of an array's task waits to be told with its end: one entry of the cluster's log then does for both.
+const START_REPORT_DELAY_MS: u64 = 10;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Acknowledged {
+    fetching: bool,
+    prepared: bool,
+    started: bool,
+    failed: bool,
+    exits: BTreeSet<u32>,
+    over: bool,
+}
+
+/// The content of a report, and the key by which its answer is remembered.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ReportKind {
+    Fetching,
+    Prepared { port: u32 },
+    Started { port: u32 },
+    Exited { ranks: Vec<u32>, released: bool },
+    Released,
+    LaunchFailed { node_fault: bool, in_vain: bool, why: String },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Part {
+    pub job_id: u64,
+    pub first_rank: u32,
+    pub gpus: Vec<String>,
+    /// Others, as in the lease.
+    pub devices: HashMap<String, u64>,
+    pub ttl_ms: u64,
+    pub grace_ms: u64,
+    /// The time limit that the shims enforce, 0 = none; `None` = not known since the agent's restart.
+    pub limit_ms: Option<u64>,
+    /// By local rank.
+    pub ranks: Vec<RankState>,
+    /// MASTER_PORT chosen here; 0 = none.
+    pub port: u32,
+    /// The barrier is open; for a part of one node it is open from the start.
+    pub open: bool,
+    /// A stop was passed on to the shims.
+    pub stopping: bool,
+    /// A GPU of it failed: no rank that fails from now on is to blame.
+    pub is_excused: bool,
+    /// Of its container, once that is made.
+    pub root: Option<ContainerRoot>,
+    /// Why it can't reach the machine of rank 0.
+    pub apart: Option<String>,
+    /// What this machine lacks for it; may be empty.
+    lacks: Option<String>,
+    /// The image of its container is not here yet.
+    fetches: bool,
+    /// It is a task of an array.
+    is_task: bool,
+    /// When the last rank started, in ms of CLOCK_BOOTTIME; 0 = not yet, or not known.
+    started_at: u64,
+    on_gpus: GpuUsage,
+    told: Acknowledged,
+}
+
+/// How the part has used its GPUs since this agent started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct GpuUsage {
+    looks: u64,
+    busy_sum: u64,
+    peak_mib: u64,
+}
+
+impl Part {
+    pub fn new(lease: &v1::DesiredLease, rank: RankState) -> Self {
+        Self {
+            job_id: lease.job_id,
+            first_rank: lease.first_rank,
+            gpus: lease.gpu_uuids.clone(),
+            devices: lease.devices.clone(),
+            ttl_ms: lease.ttl_ms,
+            grace_ms: lease.kill_grace_ms.min(lease.ttl_ms / 4),
+            limit_ms: Some(lease.limit_ms),
+            ranks: vec![rank; lease.ranks as usize],
+            port: 0,
+            open: false,
+            stopping: false,
+            is_excused: false,
+            root: None,
+            apart: None,
+            lacks: None,
+            fetches: false,
+            is_task: lease.array_job_id != 0,
+            started_at: 0,
+            on_gpus: GpuUsage::default(),
+            told: Acknowledged::default(),
+        }
+    }
+
+    pub fn is_alive(&self) -> bool {
+        self.ranks.iter().any(RankState::is_alive)
+    }
+
+    /// Whether it waits for its container, or has one and was not launched yet.
+    pub fn is_preparing(&self) -> bool {
+        self.ranks.contains(&RankState::Preparing)
+    }
+
+    /// Takes in how far its container is.
+    pub fn update_container(&mut self, container: Container) {
+        match container {
+            _ if !self.is_preparing() => {}
+            Container::Fetching => self.fetches = true,
+            Container::Made(root) => self.root = Some(root),
+            Container::Failed(Failure { node_fault, in_vain, why }) => {
+                self.ranks.fill(RankState::Ended(Outcome::LaunchFailed { node_fault, in_vain, why }));
+            }
+        }
+    }
+
+    /// Does not start it, as this machine lacks what it needs.
+    pub fn decline(&mut self, UnmetRequirement { what, why }: UnmetRequirement) {
+        self.ranks.fill(RankState::Ended(Outcome::LaunchFailed { node_fault: true, in_vain: false, why }));
+        self.lacks = Some(what);
+    }
+
+    /// No process is left, and at least one shim died without a record. Only a registration can report that.
+    pub fn is_dead(&self) -> bool {
+        !self.is_alive() && self.ranks.contains(&RankState::Vanished)
+    }
+
+    pub fn has_started(&self) -> bool {
+        self.ranks.iter().all(|rank| matches!(rank, RankState::Started) || rank.exit().is_some())
+    }
+
+    pub fn has(&self, gpu: &str) -> bool {
+        self.gpus.iter().any(|own| own == gpu)
+    }
+
+    /// Whether processes of it ran here, which may have left something on its GPUs.
+    pub fn has_run(&self) -> bool {
+        self.ranks.iter().any(|rank| *rank == RankState::Vanished || rank.exit().is_some())
+    }
+
+    /// Whether all ranks did their work; `None` = some were stopped, or did not run.
+    pub fn succeeded(&self) -> Option<bool> {
+        let own =
+            |rank: &RankState| rank.exit().filter(|(_, cause, _)| *cause == Cause::Own.as_str() && !self.is_excused);
+        let did = |rank: &RankState| own(rank).map(|(exit, ..)| exit.code == 0 && exit.signal == 0);
+        let all: Vec<Option<bool>> = self.ranks.iter().map(did).collect();
+        let has_failed = all.contains(&Some(false));
+        if has_failed { Some(false) } else { all.iter().all(Option::is_some).then_some(true) }
+    }
+
+    /// Takes in a newer state of a rank.
+    pub fn update_rank(&mut self, local: usize, rank: RankState, now: u64) {
+        let had_started = self.has_started();
+        let started_at = rank.started_at().unwrap_or(now);
+        if let Some(known) = self.ranks.get_mut(local) {
+            known.advance(rank);
+        }
+        if !had_started && self.has_started() && self.started_at == 0 {
+            self.started_at = started_at;
+        }
+    }
+
+    /// It runs since then, although its shim has not told this agent so.
+    pub fn date_start(&mut self, at: u64) {
+        self.started_at = at;
+    }
+
+    /// 0 = it has not started, or it is not known when.
+    pub fn started_ago_ms(&self, now: u64) -> u64 {
+        if self.started_at == 0 || !self.has_started() { 0 } else { now.saturating_sub(self.started_at).max(1) }
+    }
+
+    /// The part has ended, and the leader knows.
+    pub fn is_settled(&self) -> bool {
+        !self.is_alive() && self.told.over
+    }
+
+    /// The failed launch to report, if there is one.
+    pub fn failure(&self) -> Option<ReportKind> {
+        if let Some(why) = &self.apart {
+            return Some(ReportKind::LaunchFailed { node_fault: true, in_vain: false, why: why.clone() });
+        }
+        self.ranks.iter().find_map(|rank| match rank {
+            RankState::Ended(Outcome::LaunchFailed { node_fault, in_vain, why }) => {
+                Some(ReportKind::LaunchFailed { node_fault: *node_fault, in_vain: *in_vain, why: why.clone() })
+            }
+            RankState::Hung => Some(ReportKind::LaunchFailed { node_fault: false, in_vain: false, why: HUNG.into() }),
+            _ => None,
+        })
+    }
+
+    /// Exits of all ranks that have one, in rank order.
+    pub fn exits(&self, now: u64) -> Vec<v1::RankExit> {
+        let all: Vec<u32> = (0..self.ranks.len() as u32).collect();
+        self.exits_of(&all, now)
+    }
+
+    fn exits_of(&self, local: &[u32], now: u64) -> Vec<v1::RankExit> {
+        let exit = |local: &u32| {
+            let (exit, cause, at) = self.ranks.get(*local as usize)?.exit()?;
+            let is_own_failure = cause == Cause::Own.as_str() && (exit.code != 0 || exit.signal != 0);
+            let cause = if self.is_excused && is_own_failure { GPU_FAULT } else { cause };
+            Some(v1::RankExit {
+                rank: self.first_rank + local,
+                exit: Some(v1::Exit { code: exit.code, signal: u32::from(exit.signal) }),
+                cause: cause.to_owned(),
+                ended_ago_ms: if at == 0 { 0 } else { now.saturating_sub(at).max(1) },
+            })
+        };
+        local.iter().filter_map(exit).collect()
+    }
+
+    /// Counts a look at one of its GPUs, if it runs.
+    pub fn record_load(&mut self, load: Load) {
+        if !self.is_alive() || !self.has_started() {
+            return;
+        }
+        if let Some(busy_pct) = load.busy_pct {
+            self.on_gpus.looks += 1;
+            self.on_gpus.busy_sum += u64::from(busy_pct);
+        }
+        self.on_gpus.peak_mib = self.on_gpus.peak_mib.max(load.used_mib);
+    }
+
+    /// What the ranks used that have ended.
+    pub fn consumed(&self) -> v1::Consumption {
+        let GpuUsage { looks, busy_sum, peak_mib } = self.on_gpus;
+        let mut sum = v1::Consumption {
+            gpu_looks: looks,
+            gpu_busy_sum: busy_sum,
+            peak_gpu_mem_mib: peak_mib,
+            ..Default::default()
+        };
+        for (rank, state) in (self.first_rank..).zip(&self.ranks) {
+            let RankState::Ended(Outcome::Exited { used, .. }) = state else { continue };
+            sum.peak_mem_mib = sum.peak_mem_mib.max(used.peak_mib);
+            sum.cpu_ms = sum.cpu_ms.saturating_add(used.cpu_ms);
+            sum.run_ms = sum.run_ms.max(used.run_ms);
+            sum.starved_rank = sum.starved_rank.or(used.out_of_memory.then_some(rank));
+            sum.oom_killed_rank = sum.oom_killed_rank.or(used.oom_killed.then_some(rank));
+        }
+        sum
+    }
+
+    /// Everything that the leader has not answered yet, in the order in which it happened.
+    pub fn due(&self) -> Vec<ReportKind> {
+        let mut says = Vec::new();
+        if self.is_preparing() {
+            says.extend((self.fetches && !self.told.fetching).then_some(ReportKind::Fetching));
+            return says;
+        }
+        if self.ranks.contains(&RankState::Launching) {
+            // One rank may have ended while another's shim still starts; that end must be reported after Started.
+            return says;
+        }
+        says.extend(self.failure().filter(|_| !self.told.failed));
+        if !self.told.prepared && !self.open && self.ranks.iter().all(|rank| *rank == RankState::Waiting) {
+            says.push(ReportKind::Prepared { port: self.port });
+        }
+        if !self.told.started && self.has_started() {
+            says.push(ReportKind::Started { port: self.port });
+        }
+        let over = !self.is_alive() && !self.is_dead();
+        let untold = |local: &u32| !self.told.exits.contains(local) && self.ranks[*local as usize].exit().is_some();
+        let exited: Vec<u32> = (0..self.ranks.len() as u32).filter(untold).collect();
+        if !exited.is_empty() {
+            says.push(ReportKind::Exited { ranks: exited, released: over });
+        } else if over && !self.told.over {
+            says.push(ReportKind::Released);
+        }
+        says
+    }
+
+    /// From when on its news are worth a report of their own; `None` = it has none.
+    pub fn due_at(&self) -> Option<u64> {
+        match self.due()[..] {
+            [] => None,
+            [ReportKind::Started { .. }] if self.is_task => Some(self.started_at + START_REPORT_DELAY_MS),
+            _ => Some(0),
+        }
+    }
+
+    /// The leader recorded the report, or refused it for good.
+    pub fn acknowledge(&mut self, say: &ReportKind) {
+        match say {
+            ReportKind::Fetching => self.told.fetching = true,
+            ReportKind::Prepared { .. } => self.told.prepared = true,
+            ReportKind::Started { .. } => self.told.started = true,
+            ReportKind::LaunchFailed { .. } => self.told.failed = true,
+            ReportKind::Exited { ranks, released } => {
+                self.told.exits.extend(ranks);
+                self.told.over |= released;
+            }
+            ReportKind::Released => self.told.over = true,
+        }
+    }
+
+    pub fn item(&self, token: u64, say: &ReportKind, now: u64) -> v1::ReportItem {
+        use v1::report_item::What;
+        let what = match say {
+            ReportKind::Fetching => What::Fetching(v1::Fetching {}),
+            ReportKind::Prepared { port } => What::Prepared(v1::Prepared { port: *port }),
+            ReportKind::Started { port } => {
+                What::Started(v1::Started { port: *port, started_ago_ms: self.started_ago_ms(now) })
+            }
+            ReportKind::Exited { ranks, released } => {
+                let consumed = released.then(|| self.consumed());
+                What::Exited(v1::Exited { exits: self.exits_of(ranks, now), released: *released, consumed })
+            }
+            ReportKind::Released => What::Released(v1::Released { consumed: Some(self.consumed()) }),
+            ReportKind::LaunchFailed { node_fault, in_vain, why } => What::LaunchFailed(v1::LaunchFailed {
+                node_fault: *node_fault,
+                in_vain: *in_vain,
+                why: shortened(why),
+                lacks: self.lacks.clone(),
+                unreached: self.apart.is_some(),
+            }),
+        };
+        v1::ReportItem { token, what: Some(what) }
+    }
+}
+
+/// Limits the text, since a command's name can be as long as a job's whole body.
+fn shortened(why: &str) -> String {
+    match why.char_indices().nth(MAX_FAILURE_CHARS) {
+        Some((at, _)) => format!("{} ...", &why[..at]),
+        None => why.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ipc::record::ResourceUsage;
+
+    fn part(ranks: u32) -> Part {
+        let lease = v1::DesiredLease { token: 9, ranks, first_rank: 4, ttl_ms: 40_000, ..Default::default() };
+        Part::new(&lease, RankState::Launching)
+    }
+
+    fn exited(code: i32) -> RankState {
+        let used =
+            ResourceUsage { peak_mib: 100, cpu_ms: 30, run_ms: 0, out_of_memory: code == 9, oom_killed: code == 9 };
+        RankState::Ended(Outcome::Exited { exit: Exit { code, signal: 0 }, cause: Cause::Own, at: 70, used })
+    }
+
+    #[test]
+    fn a_start_and_an_exit_that_were_never_answered_are_told_in_order() {
+        let mut part = part(1);
+        part.open = true;
+        part.ranks[0] = exited(0);
+        let says = part.due();
+        assert_eq!(says, vec![ReportKind::Started { port: 0 }, ReportKind::Exited { ranks: vec![0], released: true }]);
+        for say in &says {
+            part.acknowledge(say);
+        }
+        assert!(part.due().is_empty() && part.is_settled());
+    }
+
+    #[test]
+    fn each_exit_is_told_at_once_and_the_last_one_releases() {
+        let mut part = part(2);
+        part.open = true;
+        part.ranks = vec![RankState::Started, exited(3)];
+        part.acknowledge(&ReportKind::Started { port: 0 });
+        assert_eq!(part.due(), vec![ReportKind::Exited { ranks: vec![1], released: false }]);
+        part.acknowledge(&ReportKind::Exited { ranks: vec![1], released: false });
+        assert!(part.due().is_empty());
+        part.ranks[0] = exited(0);
+        let last = ReportKind::Exited { ranks: vec![0], released: true };
+        assert_eq!(part.due(), vec![last.clone()]);
+        let Some(v1::report_item::What::Exited(told)) = part.item(9, &last, 9_070).what else { panic!("an exit") };
+        let consumed = v1::Consumption { peak_mem_mib: 100, cpu_ms: 60, ..Default::default() };
+        assert_eq!(told.consumed, Some(consumed), "of both ranks");
+        part.ranks[1] = exited(9);
+        assert_eq!(part.consumed().starved_rank, Some(5));
+        part.ranks[1] = exited(3);
+        let exits = part.exits(9_070);
+        assert_eq!((exits[1].rank, exits[1].ended_ago_ms), (5, 9_000));
+        part.ranks[1] = exited(3).undated();
+        assert_eq!(part.exits(9_070)[1].ended_ago_ms, 0, "a clock of another boot tells nothing");
+    }
+
+    #[test]
+    fn gpus_are_looked_at_while_the_part_runs() {
+        let mut part = part(1);
+        let see = |part: &mut Part, busy_pct, used_mib| part.record_load(Load { busy_pct, used_mib });
+        see(&mut part, Some(100), 70_000);
+        part.ranks[0] = RankState::Started;
+        see(&mut part, Some(80), 900);
+        see(&mut part, Some(20), 300);
+        see(&mut part, None, 1_000);
+        part.ranks[0] = exited(0);
+        see(&mut part, Some(0), 70_000);
+        let used = part.consumed();
+        assert_eq!((used.gpu_looks, used.gpu_busy_sum, used.peak_gpu_mem_mib), (2, 100, 1_000));
+    }
+
+    #[test]
+    fn a_failed_launch_is_followed_by_its_release_once_the_other_ranks_are_gone() {
+        let mut part = part(2);
+        part.open = true;
+        let failed =
+            RankState::Ended(Outcome::LaunchFailed { node_fault: false, in_vain: true, why: "no such command".into() });
+        part.ranks = vec![failed, RankState::Started];
+        assert_eq!(
+            part.due(),
+            vec![ReportKind::LaunchFailed { node_fault: false, in_vain: true, why: "no such command".into() }]
+        );
+        part.acknowledge(&part.due()[0].clone());
+        part.ranks[1] = RankState::Ended(Outcome::NeverStarted);
+        assert_eq!(part.due(), vec![ReportKind::Released]);
+    }
+
+    #[test]
+    fn a_start_that_hangs_is_the_jobs_failure_and_released_when_its_process_is_gone() {
+        let mut part = part(1);
+        part.open = true;
+        for news in [RankState::Waiting, RankState::Hung, RankState::Started] {
+            part.ranks[0].advance(news);
+        }
+        let says = part.due();
+        assert!(matches!(&says[..], [ReportKind::LaunchFailed { node_fault: false, .. }]), "{says:?}");
+        assert!(part.is_alive());
+        part.ranks[0].advance(exited(0));
+        assert_eq!(part.due(), [says[0].clone(), ReportKind::Released], "not told yet, and over");
+        part.acknowledge(&says[0]);
+        assert_eq!(part.due(), [ReportKind::Released]);
+    }
+
+    #[test]
+    fn a_rank_that_fails_after_its_gpu_is_not_to_blame() {
+        let mut part = part(2);
+        let causes = |part: &Part| part.exits(9_070).into_iter().map(|exit| exit.cause).collect::<Vec<_>>();
+        part.ranks = vec![exited(0), exited(1)];
+        assert_eq!(causes(&part), ["OWN", "OWN"]);
+        assert_eq!((part.succeeded(), part.has_run()), (Some(false), true));
+        part.is_excused = true;
+        assert_eq!(causes(&part), ["OWN", GPU_FAULT]);
+        assert_eq!(part.succeeded(), None);
+        part.is_excused = false;
+        part.ranks[1] = exited(0);
+        assert_eq!(part.succeeded(), Some(true));
+        part.ranks[1] = RankState::Ended(Outcome::NeverStarted);
+        assert_eq!(part.succeeded(), None);
+    }
+
+    #[test]
+    fn a_vanished_shim_is_never_reported_as_released() {
+        let mut part = part(2);
+        part.open = true;
+        part.ranks = vec![exited(0), RankState::Vanished];
+        assert!(part.is_dead());
+        assert_eq!(part.due(), vec![ReportKind::Exited { ranks: vec![0], released: false }]);
+    }
+}

@@ -1,0 +1,218 @@
+//! Compares what the leader wants with what runs here: a pure function of the whole desired set and the whole actual
+//! state. It is called again after every change, so a step that was not possible yet is found again.
+
+use std::collections::BTreeMap;
+
+use proto::v1::DesiredLease;
+
+use super::part::{Part, RankState};
+use crate::shim::state_machine::SIGTERM;
+
+/// The verdict that sends a job back to the queue.
+const PREEMPTED: &str = "PREEMPTED";
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Prepare the attempt, or start it at once if the barrier is open. One with an image gets its container first.
+    Launch { token: u64, open: bool },
+    /// The barrier opened.
+    Open { token: u64 },
+    /// Send the signal, and SIGKILL after the grace.
+    Stop { token: u64, signal: u8, grace_ms: u64 },
+    /// The job's time limit has changed; 0 = none.
+    Limit { token: u64, limit_ms: u64 },
+    /// The attempt is to end and never started here, so its GPUs are free at once. Its container may be under way.
+    Decline { token: u64 },
+}
+
+/// `desired`: the newest set; `actual`: every attempt that is alive here or whose end is not acknowledged; `ended`: the
+/// settled ones, which never start again.
+pub fn reconcile(desired: &[DesiredLease], actual: &BTreeMap<u64, Part>, ended: impl Fn(u64) -> bool) -> Vec<Step> {
+    let mut steps = Vec::new();
+    let mut wanted: Vec<u64> = desired.iter().map(|lease| lease.token).collect();
+    wanted.sort_unstable();
+    for (token, part) in actual {
+        if wanted.binary_search(token).is_err() {
+            stop(&mut steps, *token, part, (SIGTERM, part.grace_ms));
+        }
+    }
+    for lease in desired {
+        let token = lease.token;
+        match actual.get(&token) {
+            Some(part) if !lease.stop.is_empty() => {
+                stop(&mut steps, token, part, (signal_of(lease), lease.kill_grace_ms));
+            }
+            Some(part) if part.is_preparing() => {
+                steps.extend(part.root.as_ref().map(|_| Step::Launch { token, open: is_open(lease) }));
+            }
+            Some(part) if part.ranks.contains(&RankState::Vanished) || part.failure().is_some() => {
+                stop(&mut steps, token, part, (SIGTERM, part.grace_ms));
+            }
+            Some(part) => {
+                let is_there = part.is_alive() && !part.ranks.contains(&RankState::Launching);
+                if is_there && part.limit_ms != Some(lease.limit_ms) {
+                    steps.push(Step::Limit { token, limit_ms: lease.limit_ms });
+                }
+                if lease.go && !part.open && part.ranks.contains(&RankState::Waiting) {
+                    steps.push(Step::Open { token });
+                }
+            }
+            None if ended(token) => {}
+            None if !lease.stop.is_empty() => steps.push(Step::Decline { token }),
+            None if gpu_in_use(lease, actual) => {}
+            None => steps.push(Step::Launch { token, open: is_open(lease) }),
+        }
+    }
+    steps
+}
+
+/// Whether no barrier holds the ranks up.
+fn is_open(lease: &DesiredLease) -> bool {
+    lease.nodes == 1 || lease.go
+}
+
+/// Stops a part once. If its shims are still starting, the stop follows when they are there.
+fn stop(steps: &mut Vec<Step>, token: u64, part: &Part, (signal, grace_ms): (u8, u64)) {
+    if part.is_preparing() {
+        steps.push(Step::Decline { token });
+    } else if part.is_alive() && !part.stopping && !part.ranks.contains(&RankState::Launching) {
+        steps.push(Step::Stop { token, signal, grace_ms });
+    }
+}
+
+/// A preempted job may have asked for a signal of its own, on which it saves its work.
+fn signal_of(lease: &DesiredLease) -> u8 {
+    match u8::try_from(lease.checkpoint_signal) {
+        Ok(signal) if signal > 0 && lease.stop == PREEMPTED => signal,
+        _ => SIGTERM,
+    }
+}
+
+fn gpu_in_use(lease: &DesiredLease, actual: &BTreeMap<u64, Part>) -> bool {
+    lease.gpu_uuids.iter().any(|gpu| actual.values().any(|part| part.has(gpu) && part.is_alive()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::agent::core::events::{Container, ContainerRoot};
+    use crate::ipc::record::{Outcome, Pid};
+
+    fn lease(token: u64) -> DesiredLease {
+        DesiredLease { token, ranks: 1, nodes: 1, go: true, ttl_ms: 40_000, kill_grace_ms: 7, ..Default::default() }
+    }
+
+    fn gang(token: u64, go: bool) -> DesiredLease {
+        DesiredLease { nodes: 2, go, ..lease(token) }
+    }
+
+    fn with(lease: &DesiredLease, rank: RankState) -> BTreeMap<u64, Part> {
+        BTreeMap::from([(lease.token, Part::new(lease, rank))])
+    }
+
+    fn never(_: u64) -> bool {
+        false
+    }
+
+    #[test]
+    fn a_new_lease_is_launched_and_a_known_one_is_not() {
+        let want = [lease(1)];
+        assert_eq!(reconcile(&want, &BTreeMap::new(), never), vec![Step::Launch { token: 1, open: true }]);
+        assert_eq!(reconcile(&want, &with(&want[0], RankState::Launching), never), vec![]);
+        assert_eq!(reconcile(&want, &with(&want[0], RankState::Started), never), vec![]);
+    }
+
+    #[test]
+    fn an_attempt_that_ended_here_is_not_taken_up_again() {
+        assert_eq!(reconcile(&[lease(1)], &BTreeMap::new(), |token| token == 1), vec![]);
+    }
+
+    #[test]
+    fn a_gang_over_nodes_is_prepared_and_opened_once() {
+        let mut actual = BTreeMap::new();
+        assert_eq!(reconcile(&[gang(1, false)], &actual, never), vec![Step::Launch { token: 1, open: false }]);
+        actual = with(&gang(1, false), RankState::Waiting);
+        assert_eq!(reconcile(&[gang(1, false)], &actual, never), vec![]);
+        assert_eq!(reconcile(&[gang(1, true)], &actual, never), vec![Step::Open { token: 1 }]);
+        actual.get_mut(&1).unwrap().open = true;
+        assert_eq!(reconcile(&[gang(1, true)], &actual, never), vec![]);
+    }
+
+    #[test]
+    fn an_attempt_is_launched_once_its_container_is_made_and_declined_before() {
+        let want = [lease(1)];
+        let mut actual = with(&want[0], RankState::Preparing);
+        assert_eq!(reconcile(&want, &actual, never), vec![]);
+        assert_eq!(reconcile(&[], &actual, never), vec![Step::Decline { token: 1 }]);
+        let root = ContainerRoot { holder: Pid { number: 7, start: 1 }, env: BTreeMap::new() };
+        actual.get_mut(&1).unwrap().update_container(Container::Made(root));
+        assert_eq!(reconcile(&want, &actual, never), vec![Step::Launch { token: 1, open: true }]);
+        let over = [DesiredLease { stop: "CANCELLED".into(), ..lease(1) }];
+        assert_eq!(reconcile(&over, &actual, never), vec![Step::Decline { token: 1 }]);
+    }
+
+    #[test]
+    fn a_changed_time_limit_is_told_once_the_shims_are_there() {
+        let old = lease(1);
+        let new = [DesiredLease { limit_ms: 9_000, ..lease(1) }];
+        assert_eq!(reconcile(&new, &with(&old, RankState::Launching), never), vec![]);
+        let mut actual = with(&old, RankState::Started);
+        assert_eq!(reconcile(&new, &actual, never), vec![Step::Limit { token: 1, limit_ms: 9_000 }]);
+        actual.get_mut(&1).unwrap().limit_ms = Some(9_000);
+        assert_eq!(reconcile(&new, &actual, never), vec![]);
+    }
+
+    #[test]
+    fn what_the_set_lacks_is_stopped_once() {
+        let mut actual = with(&lease(1), RankState::Started);
+        assert_eq!(reconcile(&[], &actual, never), vec![Step::Stop { token: 1, signal: 15, grace_ms: 7 }]);
+        actual.get_mut(&1).unwrap().stopping = true;
+        assert_eq!(reconcile(&[], &actual, never), vec![]);
+    }
+
+    #[test]
+    fn only_a_preemption_is_told_by_the_jobs_own_signal() {
+        for (stop, signal) in [("PREEMPTED", 10), ("CANCELLED", 15), ("LOST", 15)] {
+            let want = [DesiredLease { stop: stop.into(), checkpoint_signal: 10, ..lease(1) }];
+            let steps = reconcile(&want, &with(&want[0], RankState::Started), never);
+            assert_eq!(steps, vec![Step::Stop { token: 1, signal, grace_ms: 7 }], "{stop}");
+        }
+    }
+
+    #[test]
+    fn a_stop_waits_until_the_shims_are_there() {
+        let want = [DesiredLease { stop: "CANCELLED".into(), ..lease(1) }];
+        assert_eq!(reconcile(&want, &with(&want[0], RankState::Launching), never), vec![]);
+        assert_eq!(
+            reconcile(&want, &with(&want[0], RankState::Started), never),
+            vec![Step::Stop { token: 1, signal: 15, grace_ms: 7 }]
+        );
+    }
+
+    #[test]
+    fn a_lease_that_is_to_end_before_it_began_is_declined() {
+        let want = [DesiredLease { stop: "CANCELLED".into(), ..lease(1) }];
+        assert_eq!(reconcile(&want, &BTreeMap::new(), never), vec![Step::Decline { token: 1 }]);
+    }
+
+    #[test]
+    fn a_gpu_is_not_given_to_a_second_attempt_while_the_first_lives() {
+        let old = DesiredLease { gpu_uuids: vec!["GPU-a".into()], ..lease(1) };
+        let new = DesiredLease { gpu_uuids: vec!["GPU-a".into()], ..lease(2) };
+        let mut actual = with(&old, RankState::Started);
+        assert_eq!(
+            reconcile(std::slice::from_ref(&new), &actual, never),
+            vec![Step::Stop { token: 1, signal: 15, grace_ms: 7 }]
+        );
+        actual.get_mut(&1).unwrap().ranks[0] = RankState::Ended(Outcome::NeverStarted);
+        assert_eq!(reconcile(&[new], &actual, never), vec![Step::Launch { token: 2, open: true }]);
+    }
+
+    #[test]
+    fn the_ranks_beside_a_vanished_shim_are_stopped() {
+        let want = [DesiredLease { ranks: 2, ..lease(1) }];
+        let mut actual = with(&want[0], RankState::Started);
+        actual.get_mut(&1).unwrap().ranks[0] = RankState::Vanished;
+        assert_eq!(reconcile(&want, &actual, never), vec![Step::Stop { token: 1, signal: 15, grace_ms: 7 }]);
+    }
+}

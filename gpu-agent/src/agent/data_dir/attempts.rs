@@ -1,0 +1,463 @@
+//! The directories of attempts: `attempts/TOKEN/` holds `part` (the attempt's record), `work/` (its working directory
+//! if the job names none), in a secure cluster `pass`, `script/` with a script that came with the job, and one directory
+//! for each rank, shared with its shim.
+//! [`super::retention`] decides how long they stay; `attempts/removed` has a line for each one that was removed, and
+//! `attempts/cas` tells older jobs of the cluster's present CA. An attempt that left nothing becomes one file (`packed`).
+//!
+//! Only the agent can change these directories, but for `work` and all below it: there a job may put links anywhere.
+
+mod packed;
+
+use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, chown, fchown};
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use proto::v1::DesiredLease;
+use rustix::fs::{FlockOperation, flock};
+use serde::{Deserialize, Serialize};
+use trust::Ca;
+
+use super::fence::FenceEntry;
+use super::retention::{EndedAttempt, RemovalReason};
+use crate::agent::cluster::history::Grant;
+use crate::agent::core::part::RankState;
+use crate::ipc::record::{self, Containment, ExitRecord, User, is_damaged, is_gone, write_atomically};
+use crate::sys::credentials::Credentials;
+use crate::sys::dir_tree;
+
+const ATTEMPTS: &str = "attempts";
+const PART: &str = "part";
+const WORK: &str = "work";
+const PASS: &str = "pass";
+const SCRIPT: &str = "script";
+const REMOVED: &str = "removed";
+const MAX_REMOVAL_LOG_BYTES: usize = 1 << 20;
+/// The cluster's CA, and those before it.
+const CAS: &str = "cas";
+/// Suffix of a rank's directory until its lock is held.
+const UNFINISHED: &str = ".new";
+
+/// What a restarted agent must know of an attempt.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AttemptRecord {
+    /// The attempt's entry for the fence file.
+    #[serde(flatten)]
+    pub live: FenceEntry,
+    pub ttl_ms: u64,
+    pub grace_ms: u64,
+    /// The ranks started at once, without a barrier.
+    pub open: bool,
+    pub port: u32,
+    pub cpus: Vec<u32>,
+    pub boot: String,
+    pub containment: Containment,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grant: Option<Grant>,
+    /// Owner of the job; empty where an earlier release began the attempt.
+    #[serde(default)]
+    pub user: String,
+    /// The PID namespace of the agent that began the attempt; empty as `user`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub pid_namespace: String,
+    /// What the job runs as. Releases up to 0.2.0 did not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub credentials: Option<Credentials>,
+}
+
+#[derive(Clone, Debug)]
+pub struct Attempts {
+    root: PathBuf,
+}
+
+impl Attempts {
+    pub fn open(dir: &Path) -> io::Result<Self> {
+        let root = dir.join(ATTEMPTS);
+        make_dir(&root, 0o711)?;
+        Ok(Self { root })
+    }
+
+    /// The directory of all attempts.
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+
+    pub fn dir(&self, token: u64) -> PathBuf {
+        self.root.join(token.to_string())
+    }
+
+    pub fn rank_dir(&self, token: u64, rank: u32) -> PathBuf {
+        self.dir(token).join(rank.to_string())
+    }
+
+    pub fn log(&self, token: u64, rank: u32) -> PathBuf {
+        self.rank_dir(token, rank).join(record::LOG)
+    }
+
+    pub fn work(&self, token: u64) -> PathBuf {
+        self.dir(token).join(WORK)
+    }
+
+    /// Makes a new attempt's directory, with a work directory that belongs to `user`.
+    pub fn make(&self, token: u64, kept: &AttemptRecord, user: Option<&User>) -> io::Result<()> {
+        let dir = self.dir(token);
+        make_dir(&dir, 0o711)?;
+        let work = self.work(token);
+        make_dir(&work, 0o700)?;
+        if let Some(user) = user {
+            chown(&work, Some(user.uid), Some(user.gid))?;
+        }
+        if !matches!(kept.containment, Containment::PidNamespace { .. }) {
+            write_atomically(&dir.join(record::PLACE), dir.display().to_string().as_bytes(), false)?;
+        }
+        let credentials = Some(user.map_or_else(Credentials::current, |user| Ok(user.into()))?);
+        write_atomically(&dir.join(PART), &serde_json::to_vec(&AttemptRecord { credentials, ..kept.clone() })?, false)
+    }
+
+    /// Makes the file with the pass of the attempt's processes, which only their user can read.
+    pub fn make_pass(&self, token: u64, text: &str, user: Option<&User>) -> io::Result<PathBuf> {
+        let path = self.dir(token).join(PASS);
+        let mut file = OpenOptions::new().create_new(true).write(true).mode(0o400).open(&path)?;
+        writeln!(file, "{text}")?;
+        if let Some(user) = user {
+            fchown(&file, Some(user.uid), Some(user.gid))?;
+        }
+        Ok(path)
+    }
+
+    /// Where the script of an attempt lies that came with its job.
+    pub fn script(&self, token: u64, name: &str) -> PathBuf {
+        self.dir(token).join(SCRIPT).join(name)
+    }
+
+    /// Makes that file, which only the job's user can read and execute.
+    pub fn make_script(&self, token: u64, (name, text): (&str, &str), user: Option<&User>) -> io::Result<PathBuf> {
+        make_dir(&self.dir(token).join(SCRIPT), 0o711)?;
+        let path = self.script(token, name);
+        let mut file = OpenOptions::new().create_new(true).write(true).mode(0o500).open(&path)?;
+        file.write_all(text.as_bytes())?;
+        if let Some(user) = user {
+            fchown(&file, Some(user.uid), Some(user.gid))?;
+        }
+        Ok(path)
+    }
+
+    /// Tells jobs which CA took the place of the one that their variables name.
+    pub fn name_ca(&self, ca: Ca, former: &[String]) -> io::Result<()> {
+        if former.is_empty() {
+            return Ok(());
+        }
+        let path = self.root.join(CAS);
+        let mut file = record::create_temp(&path)?;
+        writeln!(file, "{ca} {}", former.join(" "))?;
+        file.set_permissions(Permissions::from_mode(0o644))?;
+        record::commit_temp(&path, &file, false)
+    }
+
+    /// Makes a rank's directory and returns it with its held lock, which is passed on to the shim. The directory
+    /// appears under its name only once the lock is held: a rank with a free lock counts as ended. `owner`: the user
+    /// that may read the log there.
+    pub fn make_rank(&self, token: u64, rank: u32, owner: Option<&User>) -> io::Result<(PathBuf, File)> {
+        let made = self.dir(token).join(format!("{rank}{UNFINISHED}"));
+        DirBuilder::new().mode(if owner.is_some() { 0o711 } else { 0o700 }).create(&made)?;
+        let create =
+            |name| OpenOptions::new().create_new(true).read(true).write(true).mode(0o600).open(made.join(name));
+        if let Some(owner) = owner {
+            fchown(create(record::LOG)?, Some(owner.uid), Some(owner.gid))?;
+        }
+        let lock = create(record::LOCK)?;
+        flock(&lock, FlockOperation::NonBlockingLockExclusive)?;
+        record::reserve(&made)?;
+        let dir = self.rank_dir(token, rank);
+        fs::rename(made, &dir)?;
+        Ok((dir, lock))
+    }
+
+    pub fn read_record(&self, token: u64) -> io::Result<AttemptRecord> {
+        let bytes = match fs::read(self.dir(token).join(PART)) {
+            Err(error) if is_gone(&error) => fs::read(self.packed(token)),
+            read => read,
+        };
+        Ok(serde_json::from_slice(&bytes?)?)
+    }
+
+    /// Whether the attempt has a directory or is packed.
+    pub fn exists(&self, token: u64) -> io::Result<bool> {
+        Ok(self.dir(token).try_exists()? || self.packed(token).try_exists()?)
+    }
+
+    /// Tokens of all attempts that exist, ascending.
+    pub fn tokens(&self) -> io::Result<Vec<u64>> {
+        let mut tokens = Vec::new();
+        for entry in fs::read_dir(&self.root)? {
+            let name = PathBuf::from(entry?.file_name());
+            if name.extension().is_none_or(|extension| extension == record::PACKED) {
+                tokens.extend(name.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok()));
+            }
+        }
+        tokens.sort_unstable();
+        tokens.dedup();
+        Ok(tokens)
+    }
+
+    /// Whether the attempt's record is missing or damaged, as after a power cut soon after its start, or an agent that was killed while it
+    /// made the directory.
+    pub fn has_no_record(&self, token: u64) -> bool {
+        self.read_record(token).is_err_and(|error| is_gone(&error) || is_damaged(&error))
+    }
+
+    /// Whether a shim of this attempt may be alive.
+    pub fn may_run(&self, token: u64) -> bool {
+        match fs::read_dir(self.dir(token)) {
+            Ok(entries) => entries.into_iter().any(|entry| {
+                let Ok(entry) = entry else { return true };
+                let is_file = entry.file_type().is_ok_and(|kind| kind.is_file());
+                !is_file && entry.file_name() != WORK && is_lock_held(&entry.path())
+            }),
+            Err(error) => !is_gone(&error),
+        }
+    }
+
+    /// What retention needs to know of an attempt that has ended.
+    pub fn retention_info(&self, token: u64) -> io::Result<EndedAttempt> {
+        let modified = if self.is_packed(token) { UNIX_EPOCH } else { fs::metadata(self.dir(token))?.modified()? };
+        let made = modified.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let kept = self.read_record(token).ok();
+        let ends = self.ends(token, kept.as_ref()).map(|ended| ended.wall_ms);
+        let ended_ms = ends.max().unwrap_or(0).max(u64::try_from(made.as_millis()).unwrap_or(0));
+        Ok(EndedAttempt { job_id: kept.map_or(0, |kept| kept.live.job_id), ended_ms, bytes: None })
+    }
+
+    /// The exit records of the attempt's ranks on this machine.
+    fn ends(&self, token: u64, kept: Option<&AttemptRecord>) -> impl Iterator<Item = ExitRecord> {
+        let ranks = kept.map_or(0..0, |kept| kept.live.first_rank..kept.live.first_rank + kept.live.ranks);
+        ranks.filter_map(move |rank| ExitRecord::read(&self.rank_dir(token, rank)).ok()?)
+    }
+
+    /// Processes that still ran when the commands of this attempt's ranks had ended, by name.
+    pub fn left_running(&self, token: u64) -> Vec<String> {
+        let kept = self.read_record(token).ok();
+        let mut names: Vec<String> = self.ends(token, kept.as_ref()).flat_map(|ended| ended.left).collect();
+        names.sort_unstable();
+        names.dedup();
+        names
+    }
+
+    /// What the attempt takes of the disk.
+    pub(super) fn usage(&self, token: u64) -> dir_tree::Usage {
+        dir_tree::usage(&[self.dir(token), self.packed(token)])
+    }
+
+    /// Bytes in the attempt's work directory alone.
+    pub fn work_bytes(&self, token: u64) -> u64 {
+        dir_tree::usage(&[self.work(token)]).bytes
+    }
+
+    /// Adds lines `TOKEN MS WHY`, the newest last. Drops the older half once the file exceeds REMOVED_BYTES.
+    pub fn note_removed(&self, tokens: &[u64], now_ms: u64, why: RemovalReason) -> io::Result<()> {
+        let path = self.root.join(REMOVED);
+        let mut text = match fs::read_to_string(&path) {
+            Err(error) if is_gone(&error) || is_damaged(&error) => String::new(),
+            read => read?,
+        };
+        if text.len() > MAX_REMOVAL_LOG_BYTES {
+            let half = text.split_at(text.len() / 2).1;
+            text = half.split_once('\n').map_or("", |(_, rest)| rest).to_owned();
+        }
+        let why = serde_json::to_string(&why)?;
+        for token in tokens {
+            text.push_str(&format!("{token} {now_ms} {why}\n"));
+        }
+        write_atomically(&path, text.as_bytes(), false)
+    }
+
+    /// The newest attempt whose records were removed; 0 = none.
+    pub fn newest_removed(&self) -> u64 {
+        let text = fs::read_to_string(self.root.join(REMOVED)).unwrap_or_default();
+        text.lines().filter_map(|line| line.split(' ').next()?.parse().ok()).max().unwrap_or(0)
+    }
+
+    /// When the output of this attempt was removed, and why.
+    pub fn removed(&self, token: u64) -> Option<(u64, RemovalReason)> {
+        let text = fs::read_to_string(self.root.join(REMOVED)).ok()?;
+        text.lines().rev().find_map(|line| {
+            let mut words = line.splitn(3, ' ');
+            let is_it = words.next()?.parse() == Ok(token);
+            let found = (words.next()?.parse().ok()?, serde_json::from_str(words.next()?).ok()?);
+            is_it.then_some(found)
+        })
+    }
+
+    /// Removes the attempt's directory, including what the job left in directories without write permission.
+    pub fn remove(&self, token: u64) -> io::Result<()> {
+        // The work directory goes first, so that nothing of the job comes to lie beside the records.
+        dir_tree::remove(&self.work(token))?;
+        dir_tree::remove(&self.dir(token))?;
+        dir_tree::remove(&self.packed(token))
+    }
+}
+
+impl AttemptRecord {
+    pub fn new(lease: &DesiredLease, grace_ms: u64, open: bool, boot: &str, containment: Containment) -> Self {
+        Self {
+            live: FenceEntry::from_lease(lease),
+            ttl_ms: lease.ttl_ms,
+            grace_ms,
+            open,
+            port: 0,
+            cpus: Vec::new(),
+            boot: boot.to_owned(),
+            containment,
+            grant: None,
+            user: String::new(),
+            pid_namespace: String::new(),
+            credentials: None,
+        }
+    }
+}
+
+/// The present CA of the cluster that had this one when a job began. `attempt`: the directory of the job's attempt.
+pub fn read_current_ca(attempt: &Path, named: Ca) -> Ca {
+    let text = attempt.parent().and_then(|root| fs::read_to_string(root.join(CAS)).ok()).unwrap_or_default();
+    let mut cas = text.split_whitespace().filter_map(|ca| ca.parse().ok());
+    cas.next().filter(|_| cas.any(|former: Ca| former == named)).unwrap_or(named)
+}
+
+/// Reads the record of another agent's attempt. Any user may have made that directory.
+pub fn read_foreign_record(dir: &Path) -> io::Result<AttemptRecord> {
+    Ok(serde_json::from_slice(&dir_tree::read(&dir.join(PART))?)?)
+}
+
+/// Whether a shim holds the rank's lock. A directory without a lock never had a shim; a lock that can't be opened may
+/// be held.
+pub fn is_lock_held(rank_dir: &Path) -> bool {
+    match File::open(rank_dir.join(record::LOCK)) {
+        Ok(lock) => flock(&lock, FlockOperation::NonBlockingLockShared).is_err(),
+        Err(error) => !is_gone(&error),
+    }
+}
+
+/// How a rank ended; `None` = no exit record. A damaged record does not say how the rank ended, but once the lock is
+/// free it did end: it counts as vanished.
+pub fn ended(rank_dir: &Path) -> io::Result<Option<RankState>> {
+    match ExitRecord::read(rank_dir) {
+        Ok(ended) => Ok(ended.map(|ended| RankState::Ended(ended.outcome))),
+        Err(error) if is_damaged(&error) && !is_lock_held(rank_dir) => {
+            tracing::error!(dir = %rank_dir.display(), %error, "the exit record is damaged: how this rank ended is lost");
+            Ok(Some(RankState::Vanished))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+fn make_dir(path: &Path, mode: u32) -> io::Result<()> {
+    match DirBuilder::new().mode(mode).create(path) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use nix::unistd::{getegid, geteuid};
+
+    use super::*;
+    use crate::ipc::control_page::ControlPage;
+
+    #[test]
+    fn no_file_that_is_written_in_place_equals_that_of_another_rank() {
+        let dir = tempfile::tempdir().unwrap();
+        let attempts = Attempts::open(dir.path()).unwrap();
+        fs::create_dir(attempts.dir(1)).unwrap();
+        let mut contents = Vec::new();
+        for rank in 0..2 {
+            let (dir, _lock) = attempts.make_rank(1, rank, None).unwrap();
+            ControlPage::create(&dir.join(record::CONTROL), 7, true).unwrap();
+            contents.extend(fs::read_dir(dir).unwrap().map(|file| fs::read(file.unwrap().path()).unwrap()));
+        }
+        contents.retain(|bytes| !bytes.is_empty());
+        let all = contents.len();
+        contents.sort();
+        contents.dedup();
+        assert_eq!((all, contents.len()), (4, 4));
+    }
+
+    #[test]
+    fn a_record_that_is_empty_is_none_and_one_that_can_not_be_read_may_be_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let attempts = Attempts::open(dir.path()).unwrap();
+        for token in 1..=2 {
+            attempts
+                .make(token, &AttemptRecord::new(&DesiredLease::default(), 0, true, "", Containment::Weak), None)
+                .unwrap();
+        }
+        fs::write(attempts.dir(2).join(PART), "").unwrap();
+        fs::create_dir_all(attempts.work(3)).unwrap();
+        fs::create_dir_all(attempts.dir(4).join(PART)).unwrap();
+        assert_eq!([1, 2, 3, 4].map(|token| attempts.has_no_record(token)), [false, true, true, false]);
+    }
+
+    #[test]
+    fn the_record_has_the_keys_of_earlier_releases() {
+        let text = concat!(
+            r#"{"job_id":7,"first_rank":2,"ranks":1,"gpus":["g"],"ttl_ms":3,"grace_ms":4,"open":true,"port":5,"#,
+            r#""cpus":[6],"boot":"b","containment":"Weak","user":"ann"}"#
+        );
+        let kept: AttemptRecord = serde_json::from_str(text).unwrap();
+        let devices = Default::default();
+        assert_eq!(kept.live, FenceEntry { job_id: 7, first_rank: 2, ranks: 1, gpus: vec!["g".into()], devices });
+        assert_eq!(serde_json::to_string(&kept).unwrap(), text);
+    }
+
+    #[test]
+    fn in_a_ranks_directory_each_file_is_open_to_its_owner_alone() {
+        let root = tempfile::tempdir().unwrap();
+        let attempts = Attempts::open(root.path()).unwrap();
+        make_dir(&attempts.dir(1), 0o711).unwrap();
+        let (uid, gid) = (geteuid().as_raw(), getegid().as_raw());
+        let (home, shell) = ("/".into(), "/bin/sh".into());
+        let owner = User { name: "ann".into(), uid, gid, groups: vec![gid], home, shell };
+        let pass = attempts.make_pass(1, "ares-p-1", Some(&owner)).unwrap();
+        assert_eq!(fs::metadata(&pass).unwrap().permissions().mode() & 0o777, 0o400);
+        assert!(fs::read_to_string(pass).unwrap() == "ares-p-1\n" && !attempts.may_run(1));
+        let (dir, _lock) = attempts.make_rank(1, 0, Some(&owner)).unwrap();
+        ControlPage::create(&dir.join(record::CONTROL), 0, false).unwrap();
+        write_atomically(&dir.join(record::GO), b"A=b", false).unwrap();
+        let files: Vec<_> = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap()).collect();
+        assert!(files.len() >= 5, "{files:?}");
+        for file in files {
+            assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600, "{file:?}");
+        }
+    }
+
+    #[test]
+    fn a_job_finds_the_ca_that_took_the_place_of_its_own() {
+        let root = tempfile::tempdir().unwrap();
+        let attempts = Attempts::open(root.path()).unwrap();
+        let [old, older, new, other] = ["a", "b", "c", "d"].map(|digit| digit.repeat(32).parse::<Ca>().unwrap());
+        let found = |named| read_current_ca(&attempts.dir(1), named);
+        assert_eq!(found(old), old);
+        attempts.name_ca(new, &[older.to_string(), old.to_string()]).unwrap();
+        assert_eq!([older, old, new, other].map(found), [new, new, new, other]);
+    }
+
+    #[test]
+    fn a_rank_that_is_to_come_never_looks_as_if_it_had_ended() {
+        let root = tempfile::tempdir().unwrap();
+        let attempts = Attempts::open(root.path()).unwrap();
+        let dir = attempts.dir(1);
+        make_dir(&dir, 0o711).unwrap();
+        for rank in 0..300 {
+            let dir = attempts.rank_dir(1, rank);
+            let reader = thread::spawn(move || {
+                while !dir.exists() {}
+                is_lock_held(&dir)
+            });
+            let _made = attempts.make_rank(1, rank, None).unwrap();
+            assert!(reader.join().unwrap(), "rank {rank} seems to have ended");
+        }
+    }
+}

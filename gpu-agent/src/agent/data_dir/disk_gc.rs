@@ -1,0 +1,393 @@
+//! The garbage collection thread: removes old output under the retention policy, records when and why, packs attempts
+//! that left no files, and reports a full disk.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use tokio::sync::Notify;
+
+use super::attempts::Attempts;
+use super::fence::keep_spare;
+use super::io_watchdog::{IoWatchdog, is_out_of_space};
+use super::owner_stamp::OwnerStamp;
+use super::retention::{DAY_MS, EndedAttempt, RemovalReason, evictable, expired};
+use crate::agent::Error;
+use crate::agent::launch::launcher::LauncherRequest;
+use crate::agent::recovery::exit_journals;
+use crate::agent::server::logs::format_minute;
+use crate::clock::{boot_ms, wall_ms};
+use crate::sys::dir_tree::{self, Usage};
+use crate::sys::disk_space::{DiskSpace, Shortage};
+
+/// Time between two checks of the disk.
+const GC_INTERVAL: Duration = Duration::from_secs(10);
+/// How long after its end an attempt that left nothing keeps its directory.
+const PACK_AFTER_MS: u64 = 5 * 60 * 1_000;
+/// Most time spent on packing in one check.
+const PACK_TIMEOUT: Duration = Duration::from_secs(3);
+/// Bytes below which a job is not named as the one that filled the disk.
+const MIN_CULPRIT_BYTES: u64 = 1 << 20;
+/// Longest path in a reason, in bytes; a whole reason has room for 512.
+const MAX_PATH_BYTES: usize = 200;
+
+/// What a full disk lacks, and the subscriber to changes. Clones share it.
+#[derive(Clone)]
+pub struct DiskStatus {
+    lacks: Arc<Mutex<Option<Shortage>>>,
+    /// A sentence that names the job that holds most of it; empty = not known.
+    holder: Arc<Mutex<String>>,
+    changed: Arc<Mutex<Option<Arc<Notify>>>>,
+}
+
+impl DiskStatus {
+    /// Starts with the disk's present state.
+    pub fn for_dir(dir: &Path) -> Self {
+        let lacks = DiskSpace::at(dir).ok().and_then(|space| space.shortage(None));
+        Self { lacks: Arc::new(Mutex::new(lacks)), holder: Arc::default(), changed: Arc::default() }
+    }
+
+    pub fn holder(&self) -> String {
+        self.holder.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).clone()
+    }
+
+    /// `None` = new work has room.
+    pub fn shortage(&self) -> Option<Shortage> {
+        *self.lacks.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    }
+
+    pub fn subscribe(&self, changed: Arc<Notify>) {
+        *self.changed.lock().unwrap_or_else(|poisoned| poisoned.into_inner()) = Some(changed);
+    }
+
+    fn set(&self, lacks: Option<Shortage>) {
+        let before = std::mem::replace(&mut *self.lacks.lock().unwrap_or_else(|poisoned| poisoned.into_inner()), lacks);
+        if before != lacks
+            && let Some(changed) = &*self.changed.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+        {
+            changed.notify_one();
+        }
+    }
+}
+
+pub struct DiskGc {
+    pub dir: PathBuf,
+    pub boot: String,
+    pub attempts: Attempts,
+    pub keep: Duration,
+    pub disk: DiskStatus,
+    /// Orders to the launcher, which writes the fence file.
+    pub orders: Sender<LauncherRequest>,
+    files: IoWatchdog,
+    old: BTreeMap<u64, EndedAttempt>,
+    /// Ended attempts that have not been considered for packing: the time of the end, and the token.
+    to_pack: BTreeSet<(u64, u64)>,
+    writer: OwnerStamp,
+    /// Whether this agent has written its own record into the directory.
+    noted: bool,
+    /// The attempt last reported as holding most of a full disk, and whether it had ended.
+    told: Option<(u64, bool)>,
+}
+
+/// The sentence on the job that holds most of the disk. `bytes`: all that its attempt holds; `work`: the part in its
+/// work directory. `stays_ms`: until when the files are kept; `None` = the job runs.
+fn describe_largest_user(
+    dir: &Path,
+    (free, bytes, work): (u64, u64, u64),
+    (job, user): (u64, &str),
+    stays_ms: Option<u64>,
+) -> String {
+    let (what, remove) = if work > bytes / 2 { ("files", "rm -r") } else { ("output", "rm") };
+    let path = dir.join(if work > bytes / 2 { "work" } else { "*/log" });
+    let of_user = if user.is_empty() { String::new() } else { format!(" of user {user}") };
+    let told = format!("{} free; {} are {what} of job {job}{of_user}", size(free), size(bytes));
+    match stays_ms {
+        None => format!("{told}, which runs: ares cancel {job} ends it"),
+        // A truncated path could name another directory, and the user is told to remove it.
+        Some(at) if path.as_os_str().len() + of_user.len() > MAX_PATH_BYTES => {
+            format!("{told}, which has ended, and stay until {}", format_minute(at))
+        }
+        Some(at) => format!(
+            "{told}, which has ended, and stay until {}. To free them now, type on that machine: {remove} {}",
+            format_minute(at),
+            path.display()
+        ),
+    }
+}
+
+fn size(bytes: u64) -> String {
+    match bytes >> 20 {
+        0 => format!("{} KiB", bytes >> 10),
+        mib @ 1..10_240 => format!("{mib} MiB"),
+        mib => format!("{} GiB", mib >> 10),
+    }
+}
+
+impl DiskGc {
+    /// `writer`: this machine in its present boot.
+    pub fn new(
+        dir: &Path,
+        mut writer: OwnerStamp,
+        attempts: Attempts,
+        keep: Duration,
+        disk: DiskStatus,
+        orders: Sender<LauncherRequest>,
+        files: IoWatchdog,
+    ) -> Self {
+        let boot = writer.steady.boot.clone();
+        if let Some(known) = OwnerStamp::read(dir) {
+            writer.steady = known.steady;
+        }
+        Self {
+            dir: dir.to_owned(),
+            boot,
+            attempts,
+            keep,
+            disk,
+            orders,
+            files,
+            old: BTreeMap::new(),
+            to_pack: BTreeSet::new(),
+            writer,
+            noted: false,
+            told: None,
+        }
+    }
+
+    /// Runs until the launcher, which reports ended attempts, is gone.
+    pub fn run(mut self, ended: Receiver<Vec<u64>>) {
+        let every = GC_INTERVAL.min(self.keep).max(Duration::from_millis(50));
+        let mut looked: Option<Instant> = None;
+        loop {
+            let wait = looked.map_or(Duration::ZERO, |at| every.saturating_sub(at.elapsed()));
+            match ended.recv_timeout(wait) {
+                Ok(tokens) => {
+                    for token in tokens {
+                        self.learn(token);
+                    }
+                }
+                Err(RecvTimeoutError::Timeout) => {
+                    self.look();
+                    looked = Some(Instant::now());
+                }
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
+        }
+    }
+
+    /// Registers an ended attempt for removal. An attempt that was never started has no directory.
+    fn learn(&mut self, token: u64) {
+        match self.attempts.retention_info(token) {
+            Ok(old) => {
+                self.old.insert(token, old);
+                self.to_pack.insert((old.ended_ms, token));
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => tracing::warn!(token, %error, "an attempt that is over can't be looked at, and stays"),
+        }
+    }
+
+    fn look(&mut self) {
+        let now = wall_ms();
+        let keep_ms = u64::try_from(self.keep.as_millis()).unwrap_or(u64::MAX);
+        let steady_ms = self.writer.steady.observe(&self.boot, boot_ms(), now);
+        let under_way = self.files.begin("noting the clock", &self.dir);
+        // Two machines that started on this directory at the same time find each other here. The one with the lower
+        // boot id stays.
+        if let Some(other) = OwnerStamp::read(&self.dir).filter(|found| self.noted && found.steady.boot < self.boot) {
+            let _ = self.orders.send(LauncherRequest::Leave(Error::Shared(other.to_string())));
+            return;
+        }
+        let noted = self.writer.write(&self.dir);
+        drop(under_way);
+        self.noted |= noted.is_ok();
+        self.files.record_write(&noted);
+        if self.files.write_error().is_some() {
+            return;
+        }
+        if let Err(error) = exit_journals::remove_settled(&self.attempts, |token| self.old.contains_key(&token)) {
+            tracing::debug!(%error, "the exit journals of release 0.2.0 were not removed");
+        }
+        if steady_ms >= keep_ms.min(DAY_MS)
+            && let Some(running) = self.running()
+        {
+            self.remove(expired(&self.old, &running, now, keep_ms), now, RemovalReason::Age);
+            if let Some(space) = self.space()
+                && let Some(bytes) = space.to_free()
+            {
+                let enough = self.enough(Usage { bytes, inodes: space.inodes_to_free() }, &running, now, keep_ms);
+                self.remove(enough, now, RemovalReason::Disk);
+            }
+        }
+        self.pack(now);
+        if let Some(space) = self.space() {
+            let before = self.disk.shortage();
+            let lacks = space.shortage(before);
+            match lacks {
+                Some(lack) if lacks != before => {
+                    let DiskSpace { free, free_files, .. } = space;
+                    tracing::error!(dir = %self.dir.display(), free, free_files, "the disk {}: no new work is taken", lack.description());
+                }
+                None if before.is_some() => {
+                    tracing::info!(dir = %self.dir.display(), free = space.free, "there is room on the disk again");
+                }
+                _ => {}
+            }
+            if lacks == Some(Shortage::Room) {
+                self.find_holder(space.free);
+            }
+            self.disk.set(lacks);
+            if lacks.is_none() {
+                keep_spare(&self.dir);
+            }
+        }
+    }
+
+    /// Packs the attempts that are due, the oldest first.
+    fn pack(&mut self, now: u64) {
+        let due: Vec<(u64, u64)> = self.to_pack.range(..(now.saturating_sub(PACK_AFTER_MS), 0)).copied().collect();
+        if due.is_empty() {
+            return;
+        }
+        let Ok(occupied) = self.attempts.occupied() else { return };
+        let began = Instant::now();
+        for (ended_ms, token) in due.into_iter().take_while(|_| began.elapsed() < PACK_TIMEOUT) {
+            if !occupied.contains(&token) {
+                match self.attempts.pack(token) {
+                    Err(error) if is_out_of_space(&error) => return,
+                    Err(error) => tracing::warn!(token, %error, "an attempt was not packed, and keeps its directory"),
+                    Ok(()) => {}
+                }
+            }
+            self.to_pack.remove(&(ended_ms, token));
+            self.old.entry(token).and_modify(|old| old.bytes = None);
+        }
+    }
+
+    /// Jobs with an attempt on this machine that has not ended; `None` = the launcher is gone.
+    fn running(&self) -> Option<BTreeSet<u64>> {
+        let (tell, answer) = channel();
+        self.orders.send(LauncherRequest::TellJobs(tell)).ok()?;
+        answer.recv().ok()
+    }
+
+    fn space(&self) -> Option<DiskSpace> {
+        DiskSpace::at(&self.dir).inspect_err(|error| tracing::warn!(%error, "the agent's disk can't be looked at")).ok()
+    }
+
+    /// Finds the job that holds most of the disk, and tells its user or an operator how to free the space at once.
+    fn find_holder(&mut self, free: u64) {
+        let tokens = self.attempts.tokens().unwrap_or_default();
+        // The sizes of most ended attempts are known already.
+        let known = |token: u64| self.old.get(&token).and_then(|old| old.bytes);
+        let held: Vec<(u64, u64)> = tokens
+            .into_iter()
+            .map(|token| (known(token).unwrap_or_else(|| self.attempts.usage(token).bytes), token))
+            .collect();
+        for (bytes, token) in &held {
+            self.old.entry(*token).and_modify(|old| old.bytes = Some(*bytes));
+        }
+        let Some((_, token)) = held.into_iter().max() else { return };
+        let bytes = self.attempts.usage(token).bytes;
+        let is_over = self.old.contains_key(&token);
+        self.old.entry(token).and_modify(|old| old.bytes = Some(bytes));
+        let Some(old) = self.attempts.retention_info(token).ok().filter(|_| bytes >= MIN_CULPRIT_BYTES) else { return };
+        if self.told == Some((token, is_over)) {
+            return;
+        }
+        self.told = Some((token, is_over));
+        let stays_ms =
+            old.ended_ms.saturating_add(u64::try_from(self.keep.as_millis()).unwrap_or(u64::MAX).min(DAY_MS));
+        let holder = describe_largest_user(
+            &self.attempts.dir(token),
+            (free, bytes, self.attempts.work_bytes(token)),
+            (old.job_id, &self.attempts.read_record(token).map(|kept| kept.user).unwrap_or_default()),
+            is_over.then_some(stays_ms),
+        );
+        *self.disk.holder.lock().unwrap_or_else(|poisoned| poisoned.into_inner()) = holder;
+    }
+
+    /// The first attempts that may be removed, as many as together hold what is `missing`.
+    fn enough(&mut self, mut missing: Usage, running: &BTreeSet<u64>, now: u64, keep_ms: u64) -> Vec<u64> {
+        for token in evictable(&self.old, running, now, keep_ms) {
+            if let Some(old) = self.old.get_mut(&token).filter(|old| old.bytes.is_none()) {
+                old.bytes = Some(self.attempts.usage(token).bytes);
+            }
+        }
+        let mut enough = evictable(&self.old, running, now, keep_ms);
+        enough.retain(|token| {
+            let wanted = missing.bytes > 0 || missing.inodes > 0;
+            missing.bytes = missing.bytes.saturating_sub(self.old[token].bytes.unwrap_or(0));
+            if missing.inodes > 0 {
+                missing.inodes = missing.inodes.saturating_sub(self.attempts.usage(*token).inodes);
+            }
+            wanted
+        });
+        enough
+    }
+
+    /// Whether the fence file on disk now bars all attempts up to `floor`.
+    fn raise(&self, floor: u64) -> bool {
+        let (done, answer) = channel();
+        self.orders.send(LauncherRequest::Raise { floor, done }).is_ok() && answer.recv() == Ok(true)
+    }
+
+    /// If the disk is full (true), removes these attempts' work directories. Their records still bar a second start.
+    fn make_room_for_fence(&self, tokens: &[u64]) -> bool {
+        let is_full = self.space().is_some_and(|space| space.shortage(None).is_some());
+        if is_full {
+            for token in tokens {
+                // An error recurs, and is logged, when the attempt is removed.
+                let _ = dir_tree::remove(&self.attempts.work(*token));
+            }
+        }
+        is_full
+    }
+
+    /// Removes old attempts. The fence file is raised first, so that none of them can start again.
+    fn remove(&mut self, tokens: Vec<u64>, now: u64, why: RemovalReason) {
+        let Some(floor) = tokens.iter().max().copied() else { return };
+        let is_raised = self.raise(floor) || (self.make_room_for_fence(&tokens) && self.raise(floor));
+        if !is_raised {
+            return;
+        }
+        let noted = self.attempts.note_removed(&tokens, now, why);
+        tracing::info!(attempts = tokens.len(), ?why, "removing old output");
+        for &token in &tokens {
+            if let Err(error) = self.attempts.remove(token) {
+                tracing::warn!(token, %error, "old output can't be removed, and stays");
+            }
+            self.old.remove(&token);
+        }
+        // A full disk has room for the note only now.
+        if let Err(error) = noted.or_else(|_| self.attempts.note_removed(&tokens, now, why)) {
+            tracing::warn!(%error, "why old output was removed can't be noted");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_disk_names_the_job_that_filled_it_and_what_frees_it() {
+        let told = |dir: &str, work, stays_ms| {
+            describe_largest_user(Path::new(dir), (1 << 20, 138 << 20, work), (17, "ann"), stays_ms)
+        };
+        assert_eq!(
+            told("/d/attempts/9", 0, Some(0)),
+            "1 MiB free; 138 MiB are output of job 17 of user ann, which has ended, and stay until 1970-01-01 at 00:00 UTC. To free them now, type \
+             on that machine: rm /d/attempts/9/*/log"
+        );
+        assert!(told("/d/attempts/9", 100 << 20, Some(0)).ends_with("rm -r /d/attempts/9/work"));
+        assert!(
+            told("/d/attempts/9", 0, None)
+                .ends_with("output of job 17 of user ann, which runs: ares cancel 17 ends it")
+        );
+        assert!(!told(&"/d".repeat(100), 0, Some(0)).contains("rm"), "half a path is another one");
+    }
+}

@@ -1,0 +1,10 @@
+//! The agent's data directory: attempt directories, the fence file, garbage collection, and detection of hung, copied
+//! or shared storage.
+
+pub mod attempts;
+pub mod copy_detection;
+pub mod disk_gc;
+pub mod fence;
+pub mod io_watchdog;
+pub(super) mod owner_stamp;
+pub mod retention;

@@ -1,0 +1,139 @@
+//! Takes an attempt through preflight checks, prolog and gang rendezvous before it starts, and through the epilog after
+//! it ends.
+
+use std::sync::mpsc as blocking;
+use std::time::Instant;
+
+use super::Agent;
+use crate::agent::Error;
+use crate::agent::core::part::RankState;
+use crate::agent::core::{Event, Launch};
+use crate::agent::data_dir::attempts::Attempts;
+use crate::agent::health::prolog_epilog::FinishedAttempt;
+use crate::agent::launch::launcher::LauncherRequest;
+use crate::agent::launch::rendezvous;
+use crate::ipc::record::Outcome;
+use crate::job::environment;
+use crate::preflight::requirements::UnmetRequirement;
+
+/// An attempt that was held up.
+pub struct DelayedLaunch {
+    /// (generation, index) of the desired set that asks for it.
+    set: (u32, u64),
+    launch: Launch,
+    refusal: Option<Refusal>,
+}
+
+/// Why the machine does not take an attempt.
+enum Refusal {
+    /// It is not ready.
+    Unready(String),
+    Lacks(UnmetRequirement),
+}
+
+impl Agent {
+    /// Starts attempts, each as soon as this machine is found to be ready for it.
+    pub(super) fn launch(&mut self, set: (u32, u64), launches: Vec<Launch>) {
+        let newest = launches.iter().map(|launch| launch.lease.token).max();
+        self.max_token = self.max_token.max(newest.unwrap_or(0));
+        let given = Instant::now();
+        let mut leases = Vec::new();
+        for launch in launches {
+            let (lease, body) = (&launch.lease, &launch.body);
+            let waits = self.turnover.begins(lease.token, &body.user, &lease.gpu_uuids);
+            leases.extend((!waits).then(|| lease.clone()));
+            let at = (self.core.node_id(), lease.token);
+            let (turnover, told) = (self.turnover.clone(), self.senders.held_up.clone());
+            let (needs, client) = (self.needs.clone(), self.client.clone());
+            self.lane.handle.spawn(async move {
+                let lacks = needs.refusal(&launch.body, (at, given), &client).await;
+                let refusal = match lacks {
+                    Some(lack) => Some(Refusal::Lacks(lack)),
+                    None if waits => {
+                        let admitted = turnover.run_prolog(&launch.lease, &launch.body.user).await;
+                        admitted.err().map(Refusal::Unready)
+                    }
+                    None => None,
+                };
+                let _ = told.send(DelayedLaunch { set, launch, refusal });
+            });
+        }
+        // Their launches are ordered by this same thread, and so come later.
+        let _ = self.orders.send(LauncherRequest::Expect { set, leases });
+    }
+
+    fn order(&self, set: (u32, u64), launches: Vec<Launch>) -> Result<(), Error> {
+        match self.orders.send(LauncherRequest::Launch { set, launches }) {
+            Err(blocking::SendError(LauncherRequest::Launch { launches, .. })) => Err(Error::Launcher(launches.len())),
+            _ => Ok(()),
+        }
+    }
+
+    /// The machine is ready for an attempt that was held up, or can't take it.
+    pub(super) fn admitted(&self, held_up: DelayedLaunch) -> Result<Option<Event>, Error> {
+        let DelayedLaunch { set, launch, refusal } = held_up;
+        let (token, ranks) = (launch.lease.token, launch.lease.ranks as usize);
+        let outcome = match (refusal, self.core.delayed_launch_deadline(token)) {
+            (Some(Refusal::Lacks(lack)), _) => return Ok(Some(Event::Lacks { token, lack })),
+            (Some(Refusal::Unready(why)), _) => Outcome::LaunchFailed { node_fault: true, in_vain: false, why },
+            (None, Some(deadline)) => return self.order(set, vec![Launch { deadline, ..launch }]).map(|()| None),
+            // It was to end meanwhile.
+            (None, None) => Outcome::NeverStarted,
+        };
+        Ok(Some(Event::Launched { token, port: 0, ranks: vec![RankState::Ended(outcome); ranks] }))
+    }
+
+    /// Lets the ranks of a gang start, once the other machines have reached that of rank 0.
+    pub(super) fn open(&self, token: u64, nodes: u32, master: (&str, u32), waits: bool) {
+        let port = self.ports.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).take(token);
+        let is_first = self.core.part(token).is_none_or(|part| part.first_rank == 0);
+        let (address, variables) = (environment::join(master.0, master.1), environment::master(master.0, master.1));
+        let (shims, events, unreached) = (self.shims.clone(), self.senders.events.clone(), self.unreached.clone());
+        self.lane.handle.spawn(async move {
+            if is_first {
+                if let Some(port) = port {
+                    rendezvous::accept_peers(port, nodes.saturating_sub(1)).await;
+                }
+            } else {
+                let reached = rendezvous::connect_to_master(&address, waits).await;
+                unreached.note(reached.clone().err());
+                if let Err(why) = reached {
+                    tracing::warn!(token, "the machine of rank 0 can't be reached {why}");
+                    let _ = events.send(Event::Apart { token, why });
+                    return;
+                }
+            }
+            shims.open(token, &variables);
+        });
+    }
+
+    /// Begins what follows attempts that ended while no agent ran, or whose checks the agent before has not seen pass.
+    pub(super) fn resume_epilogs(&self, attempts: &Attempts) {
+        for token in attempts.tokens().unwrap_or_default() {
+            let over = match self.core.part(token) {
+                Some(part) if part.is_alive() || !part.has_run() => None,
+                Some(part) => Some((part.job_id, part.gpus.clone())),
+                None if !self.turnover.is_unchecked(token) => None,
+                None => attempts.read_record(token).ok().map(|kept| (kept.live.job_id, kept.live.gpus)),
+            };
+            if let Some((job_id, gpus)) = over.filter(|(_, gpus)| !gpus.iter().any(|gpu| self.core.uses(gpu))) {
+                self.turnover.start_epilog(
+                    FinishedAttempt { token, job_id, gpus, succeeded: None },
+                    Vec::new,
+                    &self.lane.handle,
+                );
+            }
+        }
+    }
+
+    /// Begins what follows the end of an attempt, if it has ended.
+    pub(super) fn start_epilog(&self, token: u64) {
+        let Some(part) = self.core.part(token).filter(|part| !part.is_alive() && part.has_run()) else { return };
+        let over = FinishedAttempt { token, job_id: part.job_id, gpus: part.gpus.clone(), succeeded: part.succeeded() };
+        let idle = || {
+            let all = self.facts.gpus.iter().map(|gpu| gpu.uuid.clone());
+            all.filter(|gpu| !self.core.uses(gpu)).collect()
+        };
+        self.turnover.start_epilog(over, idle, &self.lane.handle);
+    }
+}

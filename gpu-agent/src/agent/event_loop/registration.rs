@@ -1,0 +1,150 @@
+//! Builds the registration request, and handles its rejection.
+
+use std::path::Path;
+
+use proto::{reason, v1};
+
+use super::Agent;
+use crate::agent::cluster::enrollment;
+use crate::agent::cluster::session::{another_cluster, for_registration, is_final, is_removed, with_advice};
+use crate::agent::containers::{LABEL, RuntimeKind};
+use crate::agent::core::{AttemptListing, Event};
+use crate::agent::{Error, ExitReason};
+
+/// A registration with more labels is refused.
+const MAX_LABELS: usize = 32;
+
+impl Agent {
+    pub(super) fn register(&self, listing: AttemptListing) {
+        let first = self.core.epoch() == 0;
+        // The leader judges all jobs of a silent machine by one word, so it is that of the one that is held least.
+        let kill = self.weakly_held.values().max().map_or(self.facts.kill.as_str(), |word| word).to_owned();
+        let request = v1::RegisterRequest {
+            machine: Some(v1::MachineFacts { kill, ..self.facts.clone() }),
+            max_token: self.max_token,
+            fence_new: self.fence_new,
+            running: listing.running,
+            finished: listing.finished,
+            dead: listing.dead,
+            after_epoch: listing.after_epoch,
+            instance: self.identity.instance.to_vec().into(),
+            has_other_name: first && self.other_name().is_some(),
+            has_history: true,
+            looked_up: false,
+        };
+        let client = for_registration(&self.client, listing.overtaken);
+        let (events, refusals) = (self.senders.events.clone(), self.senders.refusals.clone());
+        let (generation, troubles) = (self.joined.generation, self.troubles.clone());
+        let (servers, known) = (self.options.servers.clone(), self.joined.cluster.clone());
+        let (membership, name) = (self.identity.membership.clone(), self.facts.name.clone());
+        let (dir, checkpoints) = (self.identity.dir.clone(), self.checkpoints.clone());
+        let (history, unsettled) = (self.history.clone(), self.core.unsettled(crate::clock::boot_ms()));
+        tokio::spawn(async move {
+            let event = match history.register(&client, &checkpoints, request, unsettled).await {
+                Ok((reply, _)) if reply.incarnation < generation => {
+                    let leader = client.leader().unwrap_or_default();
+                    client.found_silent(&leader);
+                    if troubles.should_log("an older generation") {
+                        let certificate = client.is_encrypted().then_some(&*dir);
+                        let both = (reply.incarnation, generation);
+                        tracing::warn!("{}", older_generation_message(&leader, both, &name, certificate));
+                    }
+                    Event::RegisterFailed
+                }
+                Ok((reply, _)) if reply.node_id == 0 => Event::Overtaken { epoch: reply.epoch },
+                Ok((reply, undecided)) => {
+                    let _ = events.send(Event::Undecided(undecided));
+                    Event::Registered(reply)
+                }
+                Err(error) if first && is_final(&error) || is_removed(&error) => {
+                    // The refusal may be that of the directory's own cluster, while the user named another one.
+                    let asked = another_cluster(&servers, &known).await.unwrap_or_default();
+                    let other = membership.check(&known, &asked).err();
+                    let _ = refusals.send(other.map_or(Error::Refused(error), Error::from)).await;
+                    return;
+                }
+                Err(error) => {
+                    if troubles.should_log(&format!("register: {error}")) {
+                        tracing::warn!(error = with_advice(&error), "not registered");
+                    }
+                    Event::RegisterFailed
+                }
+            };
+            let _ = events.send(event);
+        });
+    }
+
+    /// Labels the machine with the program by which it runs containers. A label that its operator gives stays.
+    pub(super) fn label(&mut self, program: Option<RuntimeKind>) {
+        if self.options.labels.contains_key(LABEL) {
+            return;
+        }
+        if self.options.labels.len() >= MAX_LABELS {
+            tracing::warn!(
+                "the machine has {MAX_LABELS} labels of its own, the most there can be: it gets no jobs with an image"
+            );
+            return;
+        }
+        match program {
+            Some(program) => self.facts.labels.insert(LABEL.to_owned(), program.as_str().to_owned()),
+            None => self.facts.labels.remove(LABEL),
+        };
+    }
+
+    /// The name that the user gives the machine, if it keeps an earlier one for its jobs' sake.
+    fn other_name(&self) -> Option<&str> {
+        self.options.name.as_deref().filter(|given| *given != self.facts.name)
+    }
+
+    /// What follows a refusal: the agent ends with it. But if another machine has the name that this one kept, the cluster
+    /// expects nothing more of the jobs here. So this one gives that name up as soon as no process of them is left; `None`:
+    /// some are, and the agent tries again.
+    pub(super) fn handle_rejection(&self, error: Error) -> Result<Option<ExitReason>, Error> {
+        let is_taken = matches!(&error, Error::Refused(refusal) if refusal.reason() == reason::IDENTITY_CONFLICT.name);
+        let Some(other) = self.other_name().filter(|_| is_taken) else { return Err(error) };
+        let known = &self.facts.name;
+        if self.core.has_processes() {
+            if self.troubles.should_log("another machine has the name") {
+                tracing::warn!(
+                    "another machine has the name {known} by now: this one is called {other} once its jobs have ended, with their leases \
+                     at the latest"
+                );
+            }
+            return Ok(None);
+        }
+        self.identity.membership.forget_name()?;
+        tracing::warn!("another machine has the name {known} by now: this one is called {other} from here on");
+        Ok(Some(ExitReason::Renamed))
+    }
+}
+
+/// What to do about a replica of the cluster as it was before a restore. `certificate`: the directory that has one, in a
+/// secure cluster.
+fn older_generation_message(
+    leader: &str,
+    (theirs, ours): (u32, u32),
+    name: &str,
+    certificate: Option<&Path>,
+) -> String {
+    let copy = certificate.map(|dir| format!(" but for a copy of {}", dir.join(enrollment::FILE).display()));
+    format!(
+        "the replica at {leader} belongs to this cluster as it was before it was restored (generation {theirs}, this machine follows {ours}): stop \
+         it, and start this agent with --server and an address of the restored cluster. If that one was restored for practice only, stop it \
+         instead, and go back with a new directory: --server {leader} --name {name} --dir NEW, where NEW is empty{}",
+        copy.unwrap_or_default()
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_ways_out_of_a_practised_restore_are_told() {
+        let told = |certificate| older_generation_message("r1:7401", (0, 7), "n1", certificate);
+        let open = told(None);
+        assert!(open.contains("an address of the restored cluster") && open.contains("for practice only"), "{open}");
+        assert!(open.ends_with("--server r1:7401 --name n1 --dir NEW, where NEW is empty"), "{open}");
+        assert!(told(Some(Path::new("/d"))).ends_with("is empty but for a copy of /d/certificate.json"));
+    }
+}

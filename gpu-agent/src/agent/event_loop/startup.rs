@@ -1,0 +1,642 @@
+//! Starts an agent: finds its machine, takes over the attempts of the agent before it, and starts its threads and watches.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, mpsc as blocking};
+
+use nix::unistd::geteuid;
+use proto::client::{Client, Identity as Caller};
+use proto::{hex, names, v1};
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use trust::{Key, Tls};
+
+use super::{Agent, channels};
+use crate::agent::cluster::advertised_address::{AdvertisedAddress, advertised_host, host_name};
+use crate::agent::cluster::cert_renewal::CertRenewal;
+use crate::agent::cluster::checkpoint_relay::CheckpointRelay;
+use crate::agent::cluster::enrollment::{self, Enrollment};
+use crate::agent::cluster::history::History;
+use crate::agent::cluster::identity::{Identity, Joined, Membership, name_of};
+use crate::agent::cluster::session::{LogThrottle, RPC_TIMEOUTS};
+use crate::agent::containers::{self, Containers, RuntimeChoice};
+use crate::agent::core::{Core, Event};
+use crate::agent::data_dir::attempts::Attempts;
+use crate::agent::data_dir::disk_gc::{DiskGc, DiskStatus};
+use crate::agent::data_dir::fence::{Fence, FenceStatus};
+use crate::agent::data_dir::io_watchdog::{IoRuntime, IoWatchdog};
+use crate::agent::data_dir::owner_stamp::{self, OwnerStamp};
+use crate::agent::data_dir::retention::ClockStability;
+use crate::agent::health::dir_access::DirAccess;
+use crate::agent::health::driver_upgrade::DriverMonitor;
+use crate::agent::health::gpu_monitor::GpuMonitor;
+use crate::agent::health::other_agents::{OtherAgents, alive_in};
+use crate::agent::health::pid_namespaces::NamespaceMonitor;
+use crate::agent::health::prolog_epilog::PrologEpilog;
+use crate::agent::health::report_queue::HealthReports;
+use crate::agent::health::unkillable::UnkillableMonitor;
+use crate::agent::health::warnings::ClockSkew;
+use crate::agent::health::{gpu_rescan, unreported_faults};
+use crate::agent::launch::accounts::Accounts;
+use crate::agent::launch::control_writer::ControlWriter;
+use crate::agent::launch::cpu_affinity::CpuAllocator;
+use crate::agent::launch::launcher::{Launcher, LauncherRequest, Setup};
+use crate::agent::launch::ports::Ports;
+use crate::agent::launch::preflight_policy::Preflight;
+use crate::agent::launch::rendezvous::UnreachablePeer;
+use crate::agent::launch::shim_binary;
+use crate::agent::launch::shims::Shims;
+use crate::agent::launch::start_monitor::StartMonitor;
+use crate::agent::launch::zygote_client::Zygote;
+use crate::agent::node::cgroup_support::{CgroupSupport, base_v2};
+use crate::agent::node::custom_devices::Devices;
+use crate::agent::node::hardware::{self, Hardware};
+use crate::agent::node::{privileges, systemd_settings};
+use crate::agent::recovery::reattach::{ReattachContext, attach_all, repair_fence, retry_until_resolved};
+use crate::agent::recovery::{exit_journals, foreign_namespace};
+use crate::agent::server::authorization::{Authorizer, ClusterTime};
+use crate::agent::server::live_usage::UsageMeter;
+use crate::agent::server::logs::{self, NodeService};
+use crate::agent::server::stdin::{CLAIM_TIMEOUT, StdinPipes};
+use crate::agent::{Error, Options};
+use crate::discovery::GpuBackend;
+use crate::ipc::record::Containment;
+use crate::job::{ares_on_path, environment};
+use crate::shim::deadline_watchdog::Alarm;
+use crate::sys::{cpu_time, descriptors, oom};
+use crate::{clock, shim};
+
+impl Agent {
+    pub(super) async fn start(mut options: Options) -> Result<Self, Error> {
+        if options.awake {
+            clock::count_time_awake();
+            options.shim.push(shim::AWAKE_FLAG.into());
+        }
+        let is_open = options.ca.is_none() && enrollment::load(&options.dir)?.is_none();
+        if is_open {
+            check_exposure(&options)?;
+        }
+        shim_binary::use_memory_copy(&mut options.shim);
+        if let Err(error) = Alarm::new() {
+            tracing::warn!(
+                %error,
+                "the kernel gives this agent no timers: if it dies while a shim is stopped, that job may run beyond its lease. Raise \
+                 ulimit -i (LimitSIGPENDING in a unit), and allow timer_create"
+            );
+        }
+        descriptors::raise();
+        descriptors::set_cloexec_on_inherited();
+        oom::protect();
+        let cpu_seconds = cpu_time::raise();
+        let files = IoWatchdog::start().map_err(Error::io("thread"))?;
+        let lane = IoRuntime::open().map_err(Error::io("threads"))?;
+        let directory = DataDir::open(&options, is_open, &files).await?;
+        options.ca = directory.admission.as_ref().map(|admission| admission.tls.ca());
+        let is_busy = !directory.fence.content.live.is_empty();
+        let machine = NodeSetup::look(&options, &directory.identity, is_busy).await?;
+        let namespace = machine.namespace();
+        let (mut agent, work) = Self::assemble(options, files, lane, directory, machine).await?;
+        agent.load_unreported_faults(unreported_faults::read(&agent.identity.dir, &work.boot));
+        agent.look_at_gpus().await;
+        agent.access.check().await;
+        agent.resume_epilogs(&work.attempts);
+        agent.start_threads(work)?;
+        tokio::spawn(systemd_settings::warn_about_settings(cpu_seconds));
+        let _ = agent.senders.events.send(Event::Tick);
+        agent.looks = agent.watches(namespace);
+        Ok(agent)
+    }
+
+    /// Opens the ways to this agent, takes over the attempts of the one before it, and puts the parts together.
+    async fn assemble(
+        options: Options,
+        files: IoWatchdog,
+        lane: IoRuntime,
+        directory: DataDir,
+        machine: NodeSetup,
+    ) -> Result<(Self, WorkerResources), Error> {
+        let DataDir { identity, joined, admission, boot, mut fence, found, attempts } = directory;
+        let renewal = CertRenewal::new(&options)?;
+        let (tls, key) = admission.map(|admission| (admission.tls, admission.key)).unzip();
+        let cluster = Arc::new(Mutex::new(joined.cluster.clone()));
+        let inputs = StdinPipes::new(attempts.clone(), CLAIM_TIMEOUT);
+        let named = (&*machine.name, tls.is_some());
+        let forker = Zygote::new(&options.shim);
+        let needs = Preflight::new(named, &identity.dir, attempts.root(), machine.accounts.clone(), forker.clone());
+        if let Err(error) = ares_on_path::link(&ares_on_path::bin_dir(attempts.root())) {
+            tracing::warn!(%error, "no link to this program was made: jobs find ares only if their PATH has it");
+        }
+        let access = DirAccess::new(attempts.root(), &machine.accounts);
+        let meter = UsageMeter::new(attempts.clone());
+        let logs = (inputs.clone(), attempts.clone(), needs.clone(), meter.clone());
+        let (address, time) = serve_logs(&options, &identity, logs, cluster.clone(), &lane.handle, tls.clone()).await?;
+        let facts = machine.facts(&options, &identity, address.port());
+        let namespace = machine.namespace();
+
+        let (senders, inbox) = channels();
+        let pages = ControlWriter::open(files.clone(), lane.handle.clone()).map_err(Error::io("thread"))?;
+        let shims = Shims::new(senders.events.clone(), options.hangs_after, pages);
+        let seen = (fence.content.generation, fence.content.index);
+        let mut core = Core::new(seen.max((joined.generation, 0)));
+        identity.membership.save_generation(seen.0)?;
+        let joined = Joined { generation: joined.generation.max(seen.0), ..joined };
+        let NodeSetup { hardware, devices, backend, accounts, no_jobs, containment, enforced, .. } = machine;
+        let mut cpus = CpuAllocator::new(hardware.cpus_by_numa.clone());
+        let site = ReattachContext { attempts: attempts.clone(), shims: shims.clone(), boot: boot.clone(), found };
+        let settled = take_over(&site, &mut fence, &mut cpus, &mut core, &senders.events, &lane.handle)?;
+        let (orders, queue) = blocking::channel();
+        let client = follow_cluster(&options, &identity, &joined.cluster, tls, &orders)?;
+
+        let containers = Containers::new(
+            containers_of(&options, &identity, &attempts, &hardware, namespace),
+            senders.events.clone(),
+        );
+        let checkpoints = CheckpointRelay::new(attempts.clone(), lane.handle.clone());
+        for token in fence.content.live.keys() {
+            if let Err(error) = checkpoints.track(*token) {
+                tracing::debug!(token, %error, "failed to create the attempt's checkpoint log");
+            }
+        }
+        let history = History::new(attempts.clone(), lane.handle.clone());
+        let max_token = fence.content.max_token;
+        let weakly_held = if namespace.is_some() { weakly_held(&attempts, &fence, &boot) } else { BTreeMap::new() };
+        let turnover = PrologEpilog::new(&options, &facts.name, backend.clone(), attempts.clone());
+        let (numa_of_gpu, rocr) = (hardware.numa_of_gpu(), hardware.rocr.clone());
+        let work = WorkerResources {
+            fence,
+            attempts,
+            inputs,
+            cpus,
+            boot,
+            key,
+            containment,
+            enforced,
+            numa_of_gpu,
+            rocr,
+            devices,
+            settled,
+            queue,
+        };
+        let agent = Self {
+            fence_new: found == FenceStatus::Damaged,
+            weakly_held,
+            core,
+            client,
+            max_token,
+            shims,
+            checkpoints,
+            history,
+            ports: Arc::new(Mutex::new(Ports::new(options.ports.clone()))),
+            orders,
+            senders,
+            inbox,
+            troubles: LogThrottle::default(),
+            session: None,
+            sessions: 0,
+            cluster,
+            in_order: Arc::new(Mutex::new(environment::cuda_order(&hardware.gpus, hardware.simulated))),
+            gpu_signal: backend.health_signal(),
+            backend,
+            disk: DiskStatus::for_dir(&identity.dir),
+            files,
+            neighbours: OtherAgents::new(&facts.gpus),
+            driver: DriverMonitor::new(&hardware.notes),
+            conditions: GpuMonitor::default(),
+            meter,
+            turnover,
+            lane,
+            health: HealthReports::default(),
+            unheard_kept: Vec::new(),
+            looks: Vec::new(),
+            home: AdvertisedAddress::new(&options, &facts.host),
+            namespaces: NamespaceMonitor::default(),
+            undying: UnkillableMonitor::default(),
+            clock: ClockSkew::default(),
+            time,
+            renewal,
+            accounts,
+            needs,
+            forker,
+            access,
+            unreached: UnreachablePeer::default(),
+            containers,
+            no_jobs,
+            options,
+            identity,
+            joined,
+            facts,
+        };
+        Ok((agent, work))
+    }
+
+    /// Finds the GPUs that can take no job now, so that the registration says so.
+    async fn look_at_gpus(&mut self) {
+        if let Some(program) = self.others() {
+            self.neighbours.rescan(&self.identity.dir, &program);
+        }
+        let backend = self.backend.clone();
+        let looked = tokio::task::spawn_blocking(move || {
+            backend.listen();
+            backend.vitals()
+        });
+        if let Ok(read) = looked.await {
+            self.conditions.observe(read);
+        }
+        self.take_first_health();
+    }
+
+    /// The program of shims, if jobs of other agents on this machine may use its GPUs.
+    fn others(&self) -> Option<PathBuf> {
+        let is_real = self.options.exclusive || !self.facts.simulated;
+        self.options.shim.first().filter(|_| is_real).map(PathBuf::from)
+    }
+
+    /// Starts the launcher, and the caretaker of the agent's disk.
+    fn start_threads(&self, work: WorkerResources) -> Result<(), Error> {
+        let WorkerResources { fence, attempts, inputs, cpus, boot, key, containment, enforced, .. } = work;
+        let WorkerResources { numa_of_gpu, rocr, devices, settled, queue, .. } = work;
+        let (options, facts) = (&self.options, &self.facts);
+        self.disk.subscribe(self.gpu_signal.clone());
+        self.files.subscribe(self.gpu_signal.clone());
+        let (ended, over) = blocking::channel();
+        let _ = ended.send(settled);
+        let caretaker = DiskGc::new(
+            &self.identity.dir,
+            OwnerStamp {
+                steady: ClockStability::new(&boot),
+                machine: facts.name.clone(),
+                address: facts.address.clone(),
+            },
+            attempts.clone(),
+            options.keep_output,
+            self.disk.clone(),
+            self.orders.clone(),
+            self.files.clone(),
+        );
+        let arrivals = StartMonitor {
+            shims: self.shims.clone(),
+            attempts: attempts.clone(),
+            containment: containment.clone(),
+            events: self.senders.events.clone(),
+            runtime: self.lane.handle.clone(),
+        };
+        let setup = Setup {
+            node_name: facts.name.clone(),
+            host: facts.host.clone(),
+            client: self.client.clone(),
+            cluster: options.cluster.clone(),
+            ca: options.ca,
+            key,
+            boot,
+            accounts: self.accounts.clone(),
+            refusal: self.no_jobs.as_ref().map(|no_jobs| no_jobs.why.clone()),
+            access: self.access.clone(),
+            forker: self.forker.clone(),
+            containment,
+            containers: containers::dir_of(&self.identity.dir),
+            enforced,
+            numa_of_gpu,
+            rocr,
+            devices,
+            gpus: self.in_order.clone(),
+            output_limit: options.output_limit,
+        };
+        let launcher = Launcher {
+            setup,
+            fence,
+            attempts,
+            inputs,
+            arrivals,
+            checkpoints: self.checkpoints.clone(),
+            cpus,
+            ports: self.ports.clone(),
+            events: self.senders.events.clone(),
+            runtime: self.lane.handle.clone(),
+            ports_of: BTreeMap::new(),
+            expected: BTreeSet::new(),
+            former: None,
+            ended,
+            files: self.files.clone(),
+            membership: self.identity.membership.clone(),
+            failed: self.senders.failures.clone(),
+        };
+        in_thread("caretaker", move || caretaker.run(over))?;
+        in_thread("launcher", move || launcher.run(queue))
+    }
+
+    /// Starts the tasks that look after this machine. `namespace`: the kind that holds ranks together, if one does.
+    fn watches(&self, namespace: Option<&'static str>) -> Vec<JoinHandle<()>> {
+        if namespace.is_some() && !crate::shim::isolation::pid_range::is_supported() {
+            tracing::warn!(
+                "this kernel has no ns_last_pid: all jobs get the same PIDs, so their temporary files can collide; --containment cgroup avoids that"
+            );
+        }
+        let registered: Vec<String> = self.facts.gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
+        let lane = &self.lane.handle;
+        let mut watches = vec![
+            tokio::spawn(gpu_rescan::watch(self.backend.clone(), registered.into_iter(), gpu_rescan::RESCAN_INTERVAL)),
+            tokio::spawn(self.driver.clone().watch(self.gpu_signal.clone())),
+            tokio::spawn(self.conditions.clone().watch(
+                self.backend.clone(),
+                self.options.look_every,
+                self.gpu_signal.clone(),
+            )),
+            tokio::spawn(self.checkpoints.clone().run(self.client.clone())),
+            lane.spawn(self.turnover.clone().watch()),
+            lane.spawn(self.undying.clone().watch(self.shims.clone())),
+            lane.spawn(self.accounts.clone().watch(self.senders.events.clone())),
+            lane.spawn(self.needs.clone().watch(self.senders.events.clone())),
+            lane.spawn(self.access.clone().watch()),
+            lane.spawn(self.meter.clone().watch()),
+            lane.spawn(self.containers.clone().watch()),
+        ];
+        if let Some(kind) = namespace {
+            watches.push(tokio::spawn(self.namespaces.clone().watch(self.options.shim.clone(), kind)));
+        }
+        if let Some(program) = self.others() {
+            let own = self.identity.dir.clone();
+            watches.push(lane.spawn(self.neighbours.clone().watch(own, program, self.gpu_signal.clone())));
+        }
+        watches
+    }
+}
+
+/// What only the agent's threads need.
+struct WorkerResources {
+    fence: Fence,
+    attempts: Attempts,
+    inputs: StdinPipes,
+    cpus: CpuAllocator,
+    boot: String,
+    /// The machine's, in a secure cluster.
+    key: Option<Arc<Key>>,
+    containment: Containment,
+    enforced: CgroupSupport,
+    numa_of_gpu: BTreeMap<String, usize>,
+    rocr: BTreeMap<String, String>,
+    devices: Devices,
+    /// Attempts whose end the leader has acknowledged.
+    settled: Vec<u64>,
+    queue: blocking::Receiver<LauncherRequest>,
+}
+
+/// Refuses to show the output of jobs to all users of a network, unless that is meant.
+fn check_exposure(options: &Options) -> Result<(), Error> {
+    if options.listen.ip().is_loopback() {
+        return Ok(());
+    }
+    if !options.insecure {
+        let has_joined = !Membership::at(&options.dir).cluster().is_empty();
+        return Err(Error::Exposed { listen: options.listen, has_joined });
+    }
+    tracing::warn!(listen = %options.listen, "--insecure: every user who reaches this address can read the jobs' output, and run commands in them");
+    Ok(())
+}
+
+/// What the agent's directory holds.
+struct DataDir {
+    identity: Identity,
+    joined: Joined,
+    /// To a secure cluster.
+    admission: Option<Enrollment>,
+    boot: String,
+    fence: Fence,
+    /// The state in which the fence file was found.
+    found: FenceStatus,
+    attempts: Attempts,
+}
+
+impl DataDir {
+    /// Refuses a directory that another agent uses, or whose jobs this one can't see.
+    async fn open(options: &Options, is_open: bool, files: &IoWatchdog) -> Result<Self, Error> {
+        let opening = files.begin("opening the agent's directory", &options.dir);
+        let identity = Identity::open(&options.dir)?;
+        let joined = identity.membership.joined();
+        identity.membership.check_cluster(&options.cluster)?;
+        drop(opening);
+        let admission = enrollment::load_or_enroll(options).await?;
+        if admission.is_none() && !is_open {
+            return Err(Error::Uninvited);
+        }
+        let boot = hex::encode(&identity.boot);
+        if let Some(other) = owner_stamp::find_other_owner(&identity.dir, &boot).await {
+            return Err(Error::Shared(other.to_string()));
+        }
+        let opening = files.begin("opening the fence file", &identity.dir);
+        let (mut fence, found) = Fence::open(&identity.dir, &boot, identity.fresh).map_err(Error::io("fence file"))?;
+        let found = if identity.is_put_back { FenceStatus::Damaged } else { found };
+        let attempts = Attempts::open(&identity.dir).map_err(Error::io("attempts' directory"))?;
+        if let Err(error) = exit_journals::restore(&attempts, &fence.content) {
+            tracing::error!(%error, "the exit journals of release 0.2.0 could not be replayed: tasks that ended just before a power cut may count as lost");
+        }
+        let alive = options.shim.first().map(|shim| alive_in(&identity.dir, Path::new(shim))).unwrap_or_default();
+        let found = repair_fence(&mut fence, found, &attempts, alive)
+            .map_err(Error::io(attempts.root().display().to_string()))?;
+        drop(opening);
+        if let Some(Enrollment { tls, former, .. }) = &admission
+            && let Err(error) = attempts.name_ca(tls.ca(), former)
+        {
+            tracing::warn!(%error, "ares in jobs that began before the cluster's CA changed does not find the new one");
+        }
+        if let Some(jobs) =
+            foreign_namespace::jobs(&attempts, &fence.content.live, &boot, foreign_namespace::LOCK_RELEASE_TIMEOUT)
+                .await
+        {
+            return Err(Error::Unseen(jobs));
+        }
+        Ok(Self { identity, joined, admission, boot, fence, found, attempts })
+    }
+}
+
+/// What the machine has, and how jobs run on it.
+struct NodeSetup {
+    name: String,
+    hardware: Hardware,
+    devices: Devices,
+    backend: Arc<dyn GpuBackend>,
+    accounts: Accounts,
+    no_jobs: Option<privileges::JobsDisabled>,
+    containment: Containment,
+    enforced: CgroupSupport,
+}
+
+impl NodeSetup {
+    /// `is_busy`: the cluster may not know the end of every job here.
+    async fn look(options: &Options, identity: &Identity, is_busy: bool) -> Result<Self, Error> {
+        let (name, note) = name_of(identity.membership.name(), options.name.as_deref(), &host_name(), is_busy);
+        if let Some(note) = note {
+            tracing::warn!("{note}");
+        }
+        let (hardware, backend) = hardware::discover(options.gpus.as_deref(), &name, identity).await?;
+        tracing::info!(source = %hardware.source, gpus = hardware.gpus.len(), "machine");
+        let (devices, missing) = Devices::find(&options.devices);
+        for note in hardware.notes.iter().chain(&missing) {
+            tracing::warn!("{note}");
+        }
+        let (accounts, no_jobs) = privileges::job_accounts(options, &name)?;
+        if let Some(no_jobs) = &no_jobs {
+            tracing::warn!("{}", no_jobs.why);
+        }
+        let of_groups = format!("ares-{}", hex::encode(&identity.machine));
+        let base = base_v2(&of_groups);
+        let containment = privileges::containment(options, base.as_deref(), &of_groups)?;
+        say_containment(&containment);
+        let mut enforced = CgroupSupport::probe(&of_groups, base, &hardware, !devices.facts().is_empty());
+        enforced.limits_shares = options.limit_memory;
+        Ok(Self { name, hardware, devices, backend, accounts, no_jobs, containment, enforced })
+    }
+
+    /// What the agent registers. `port`: where it serves logs.
+    fn facts(&self, options: &Options, identity: &Identity, port: u16) -> v1::MachineFacts {
+        let (host, hardware) = (advertised_host(options), &self.hardware);
+        v1::MachineFacts {
+            name: self.name.clone(),
+            address: environment::join(&host, u32::from(port)),
+            host,
+            machine_id: identity.machine.to_vec().into(),
+            boot_id: identity.boot.to_vec().into(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            gpus: hardware.gpus.clone(),
+            links: Some(hardware.links.clone()),
+            cores_by_numa: hardware.cores_by_numa.clone(),
+            mem_mib: hardware.mem_mib,
+            simulated: hardware.simulated,
+            kill: self.containment.as_str().to_owned(),
+            labels: options.labels.clone().into_iter().collect(),
+            enforced: self.enforced.mechanisms().collect(),
+            devices: self.devices.facts(),
+            linked_devices: self.devices.linked(),
+        }
+    }
+
+    /// The kind of the PID namespaces that hold ranks together, if such do.
+    fn namespace(&self) -> Option<&'static str> {
+        match self.containment {
+            Containment::PidNamespace { user_namespace } => Some(privileges::probe_argument(user_namespace)),
+            _ => None,
+        }
+    }
+}
+
+/// What the agent has for its containers. Without root they need the user namespaces that hold ranks together.
+fn containers_of(
+    options: &Options,
+    identity: &Identity,
+    attempts: &Attempts,
+    hardware: &Hardware,
+    namespace: Option<&'static str>,
+) -> containers::Setup {
+    let is_root = geteuid().is_root();
+    containers::Setup {
+        programs: if is_root || namespace.is_some() { options.containers } else { RuntimeChoice::None },
+        site: containers::RuntimeContext {
+            dir: containers::dir_of(&identity.dir),
+            id: hex::encode(&identity.machine),
+            is_root,
+            has_gpus: !hardware.simulated && !hardware.gpus.is_empty(),
+        },
+        keep_images: options.keep_images,
+        image_space: options.image_space,
+        attempts: attempts.clone(),
+        shim: options.shim.clone(),
+        containment: namespace.unwrap_or("none"),
+    }
+}
+
+/// Takes over the attempts of the agent before, and returns those whose end the leader has acknowledged.
+fn take_over(
+    site: &ReattachContext,
+    fence: &mut Fence,
+    cpus: &mut CpuAllocator,
+    core: &mut Core,
+    events: &mpsc::UnboundedSender<Event>,
+    lane: &Handle,
+) -> Result<Vec<u64>, Error> {
+    let _inside = lane.enter();
+    let sum = attach_all(site, fence, cpus, core).map_err(Error::io("attempts"))?;
+    if sum.all > 0 {
+        tracing::info!(running = sum.running, all = sum.all, "attempts found");
+    }
+    for (token, live) in sum.left_alone {
+        retry_until_resolved(site.clone(), token, live, events.clone());
+    }
+    Ok(sum.settled)
+}
+
+/// The attempts of this boot that began without a PID namespace, and whose end the leader does not have.
+fn weakly_held(attempts: &Attempts, fence: &Fence, boot: &str) -> BTreeMap<u64, &'static str> {
+    let of = |token: &u64| {
+        let kept = attempts.read_record(*token).ok().filter(|kept| kept.boot == boot)?;
+        let is_certain = matches!(kept.containment, Containment::PidNamespace { .. });
+        (!is_certain).then(|| (*token, kept.containment.as_str()))
+    };
+    fence.content.live.keys().filter_map(of).collect()
+}
+
+/// The client for all calls. The launcher records the replicas that it learns, for the next start. `known`: the joined
+/// cluster's id.
+fn follow_cluster(
+    options: &Options,
+    identity: &Identity,
+    known: &str,
+    tls: Option<Tls>,
+    launcher: &blocking::Sender<LauncherRequest>,
+) -> Result<Client, Error> {
+    let asked = if options.cluster.is_empty() { known } else { &options.cluster };
+    let caller = Caller::new(asked, options.join_token.expose()).map_err(Error::Refused)?.trusting(tls);
+    let launcher = launcher.clone();
+    let keep = Box::new(move |members: &proto::Members| {
+        let _ = launcher.send(LauncherRequest::Replicas(members.clone()));
+    });
+    let client = Client::following(options.servers.clone(), caller, identity.membership.replicas(), keep);
+    Ok(client.with_patience(RPC_TIMEOUTS))
+}
+
+fn in_thread(name: &'static str, work: impl FnOnce() + Send + 'static) -> Result<(), Error> {
+    std::thread::Builder::new().name(name.to_owned()).spawn(work).map(drop).map_err(Error::io(name))
+}
+
+async fn serve_logs(
+    options: &Options,
+    identity: &Identity,
+    (inputs, attempts, needs, meter): (StdinPipes, Attempts, Preflight, UsageMeter),
+    cluster: Arc<Mutex<String>>,
+    lane: &Handle,
+    tls: Option<Tls>,
+) -> Result<(SocketAddr, ClusterTime), Error> {
+    let what = format!("--listen {}", options.listen);
+    let listener = TcpListener::bind(options.listen).await.map_err(|error| names::not_bound(options.listen, error));
+    let listener = listener.map_err(Error::io(what.clone()))?;
+    let address = listener.local_addr().map_err(Error::io(what))?;
+    let cluster = move || cluster.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).clone();
+    let identity = v1::IdentifyReply {
+        machine_id: identity.machine.to_vec().into(),
+        boot_id: identity.boot.to_vec().into(),
+        instance: identity.instance.to_vec().into(),
+        output_dir: attempts.root().display().to_string(),
+        keep_output_ms: u64::try_from(options.keep_output.as_millis()).unwrap_or(u64::MAX),
+        left_running: Vec::new(),
+    };
+    let time = ClusterTime::default();
+    let readers = Authorizer { tls: tls.clone(), time: time.clone() };
+    let logs = NodeService { attempts, inputs, cluster: Box::new(cluster), identity, readers, needs, meter };
+    logs::serve(logs, listener, lane, tls, options.allowed_accounts.clone());
+    Ok((address, time))
+}
+
+fn say_containment(containment: &Containment) {
+    match containment {
+        Containment::PidNamespace { .. } => {}
+        Containment::Cgroup(_) => tracing::warn!(
+            "ranks are held together by control groups, not by PID namespaces (the node says `cgroup`): when an agent and a shim \
+             die together, nothing ends the rank before the agent is back"
+        ),
+        Containment::Weak => tracing::warn!(
+            "ranks are held together neither by PID namespaces nor by control groups (the node says `weak`): when an agent and a \
+             shim die together, processes may be left behind"
+        ),
+    }
+}

@@ -1,0 +1,263 @@
+//! Polls the health and load of the GPUs. A memory fault lasts until an operator clears it; a transient condition, such
+//! as overheating, keeps new jobs away while it lasts.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use proto::v1;
+use tokio::sync::Notify;
+
+use super::facts::{DRIVER_ASKS, DRIVER_HANGS, NO_FABRIC, NVLINK_DOWN, REMAP_PENDING, SLOWED};
+use crate::discovery::telemetry::{Load, Reading, Vitals};
+use crate::discovery::xid::{self, Diagnosis, Remedy};
+use crate::discovery::{BackendError, Fault, GpuBackend, HealthEvent};
+
+/// Time between two looks.
+pub const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// Looks in a row that find a GPU slowed down before it counts, and that don't before it counts no more: it cools down as soon
+/// as its job has ended.
+const THROTTLED_SAMPLES: u32 = 6;
+const RECOVERY_SAMPLES: u32 = 60;
+/// Looks whose new memory errors were told already, by an error of the driver.
+const XID_DEDUP_SAMPLES: u32 = 2;
+
+/// Clones share the state.
+#[derive(Clone, Default)]
+pub struct GpuMonitor(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    /// By UUID.
+    gpus: BTreeMap<String, GpuCondition>,
+    /// By UUID, of each look since they were taken.
+    loads: Vec<(String, Load)>,
+    faults: Vec<HealthEvent>,
+    hangs: Option<String>,
+}
+
+#[derive(Default)]
+struct GpuCondition {
+    vitals: Vitals,
+    most_nvlinks: u32,
+    slow: u32,
+    calm: u32,
+    is_slow: bool,
+    told: u32,
+    /// The last look has read it.
+    is_read: bool,
+    /// The first and the last of the latest looks that all found it idle.
+    idle: Option<(Instant, Instant)>,
+}
+
+impl GpuMonitor {
+    /// Looks again and again, for as long as the agent lives. `changed` is notified after each look.
+    pub async fn watch(self, backend: Arc<dyn GpuBackend>, every: Duration, changed: Arc<Notify>) {
+        loop {
+            tokio::time::sleep(every).await;
+            let looking = Arc::clone(&backend);
+            let Ok(read) = tokio::task::spawn_blocking(move || looking.vitals()).await else { return };
+            self.observe(read);
+            changed.notify_one();
+        }
+    }
+
+    pub fn observe(&self, read: Result<Vec<Reading>, BackendError>) {
+        let mut state = self.lock();
+        let State { gpus, loads, faults, hangs } = &mut *state;
+        *hangs = match &read {
+            Err(error @ BackendError::Unresponsive { .. }) => Some(error.to_string()),
+            // Other errors are logged where the GPUs are counted.
+            _ => None,
+        };
+        gpus.values_mut().for_each(|known| known.is_read = false);
+        let now = Instant::now();
+        for Reading { gpu_uuid, slot, vitals } in read.unwrap_or_default() {
+            loads.push((gpu_uuid.clone(), vitals.load));
+            let known = gpus.entry(gpu_uuid.clone()).or_default();
+            known.is_read = true;
+            known.idle = (vitals.load.busy_pct == Some(0)).then(|| (known.idle.map_or(now, |(first, _)| first), now));
+            let found = known.see(vitals);
+            faults.extend(found.into_iter().map(|judgement| HealthEvent {
+                gpu_uuid: gpu_uuid.clone(),
+                slot,
+                what: Fault::Memory,
+                judgement,
+            }));
+        }
+    }
+
+    /// The driver itself has just told of an error on this GPU.
+    pub fn record_driver_error(&self, gpu: &str) {
+        if let Some(known) = self.lock().gpus.get_mut(gpu) {
+            known.told = XID_DEDUP_SAMPLES;
+        }
+    }
+
+    /// Takes the faults that were found since the last call.
+    pub fn take_faults(&self) -> Vec<HealthEvent> {
+        std::mem::take(&mut self.lock().faults)
+    }
+
+    /// Takes how much each GPU was used at each look since the last call.
+    pub fn take_loads(&self) -> Vec<(String, Load)> {
+        std::mem::take(&mut self.lock().loads)
+    }
+
+    /// What the last look has found on these GPUs, for the leader.
+    pub fn last_loads(&self, gpus: &[v1::GpuFacts]) -> Vec<v1::GpuLoad> {
+        let state = self.lock();
+        let told = |(slot, gpu): (u32, &v1::GpuFacts)| {
+            let GpuCondition { vitals, idle, .. } = state.gpus.get(&gpu.uuid).filter(|known| known.is_read)?;
+            Some(v1::GpuLoad {
+                slot,
+                busy_pct: vitals.load.busy_pct,
+                idle_ms: idle.map(|(first, last)| last.duration_since(first).as_millis() as u64),
+                used_mib: vitals.load.used_mib,
+                power_mw: vitals.power_mw,
+                celsius: vitals.celsius,
+            })
+        };
+        (0..).zip(gpus).filter_map(told).collect()
+    }
+
+    /// Why this GPU gets no new job for now.
+    pub fn unavailable_reason(&self, gpu: &str) -> Option<String> {
+        let state = self.lock();
+        let hangs =
+            state.hangs.as_ref().map(|hangs| format!("{DRIVER_HANGS}: {hangs}; if that lasts, reboot the machine"));
+        hangs.or_else(|| state.gpus.get(gpu)?.why(gpu))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl GpuCondition {
+    /// Takes in the newest condition, and returns what is a fault now and was none before.
+    fn see(&mut self, now: Vitals) -> Vec<Diagnosis> {
+        let mut faults = Vec::new();
+        if now.memory_errors > self.vitals.memory_errors && self.told == 0 {
+            faults.push(xid::MEMORY);
+        }
+        if now.remap_failed && !self.vitals.remap_failed {
+            faults.push(xid::REMAP_FAILED);
+        }
+        self.told = self.told.saturating_sub(1);
+        (self.slow, self.calm) = match now.too_hot || now.power_brake {
+            true => (self.slow.saturating_add(1), 0),
+            false => (0, self.calm.saturating_add(1)),
+        };
+        self.is_slow = self.slow >= THROTTLED_SAMPLES || self.is_slow && self.calm < RECOVERY_SAMPLES;
+        self.most_nvlinks = self.most_nvlinks.max(now.nvlinks);
+        self.vitals = now;
+        faults
+    }
+
+    fn why(&self, gpu: &str) -> Option<String> {
+        let (now, reset) = (&self.vitals, Remedy::Reset.instruction(gpu));
+        let down = self.most_nvlinks.saturating_sub(now.nvlinks);
+        if now.off_fabric {
+            let then = "look at nvidia-fabricmanager, which joins it to the others";
+            return Some(format!("{NO_FABRIC}: it has left the NVLink fabric; {then}"));
+        }
+        if let Some(step) = now.asks {
+            return Some(format!("{DRIVER_ASKS}: the driver wants it to be brought back; {}", step.instruction(gpu)));
+        }
+        if down > 0 {
+            return Some(format!("{NVLINK_DOWN}: {down} of its {} NVLinks are down; {reset}", self.most_nvlinks));
+        }
+        if now.remap_pending {
+            return Some(format!(
+                "{REMAP_PENDING}: spare memory takes the place of a bad part at its next reset; {reset}"
+            ));
+        }
+        let why = if now.power_brake { "the power supply of the machine" } else { "heat" };
+        self.is_slow
+            .then(|| format!("{SLOWED}: {why} halves its speed, or worse; look at the machine's fans and power"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GPU: &str = "GPU-a";
+
+    fn see(conditions: &GpuMonitor, vitals: Vitals) -> Vec<&'static str> {
+        conditions.observe(Ok(vec![Reading { gpu_uuid: GPU.into(), slot: 3, vitals }]));
+        conditions.take_faults().into_iter().map(|fault| fault.judgement.meaning).collect()
+    }
+
+    fn why(conditions: &GpuMonitor) -> String {
+        let why = conditions.unavailable_reason(GPU).unwrap_or_default();
+        why.split(':').next().unwrap_or_default().to_owned()
+    }
+
+    #[test]
+    fn bad_memory_is_a_fault_once() {
+        let conditions = GpuMonitor::default();
+        let errors = |memory_errors| Vitals { memory_errors, ..Vitals::default() };
+        assert_eq!(see(&conditions, errors(1)), [xid::MEMORY.meaning], "it came before this agent");
+        assert!(see(&conditions, errors(1)).is_empty() && conditions.unavailable_reason(GPU).is_none());
+        conditions.record_driver_error(GPU);
+        assert!(see(&conditions, errors(2)).is_empty(), "its XID was told");
+        see(&conditions, errors(2));
+        assert_eq!(see(&conditions, errors(3)), [xid::MEMORY.meaning]);
+        assert!(see(&conditions, errors(0)).is_empty(), "it was reset");
+        let worn = Vitals { remap_failed: true, ..Vitals::default() };
+        assert_eq!(see(&conditions, worn), [xid::REMAP_FAILED.meaning]);
+        assert!(see(&conditions, worn).is_empty());
+    }
+
+    #[test]
+    fn what_passes_keeps_new_jobs_away_while_it_lasts() {
+        let conditions = GpuMonitor::default();
+        let sound = Vitals { nvlinks: 18, ..Vitals::default() };
+        for (vitals, word) in [
+            (sound, ""),
+            (Vitals { nvlinks: 16, ..sound }, NVLINK_DOWN),
+            (Vitals { remap_pending: true, ..sound }, REMAP_PENDING),
+            (Vitals { off_fabric: true, nvlinks: 0, ..sound }, NO_FABRIC),
+            (Vitals { asks: Some(Remedy::Reboot), ..sound }, DRIVER_ASKS),
+            (sound, ""),
+        ] {
+            assert!(see(&conditions, vitals).is_empty());
+            assert_eq!(why(&conditions), word);
+        }
+        conditions.observe(Err(BackendError::Unresponsive { call: "inventory", seconds: 30 }));
+        assert_eq!(why(&conditions), DRIVER_HANGS);
+        conditions.observe(Ok(Vec::new()));
+        assert_eq!(why(&conditions), "");
+    }
+
+    #[test]
+    fn a_gpu_that_is_hot_for_a_moment_takes_jobs() {
+        let conditions = GpuMonitor::default();
+        let looks = |too_hot, count: u32| {
+            (0..count).for_each(|_| drop(see(&conditions, Vitals { too_hot, ..Vitals::default() })));
+            why(&conditions)
+        };
+        assert_eq!((looks(true, THROTTLED_SAMPLES - 1).as_str(), looks(false, 1).as_str()), ("", ""));
+        assert_eq!(looks(true, THROTTLED_SAMPLES), SLOWED);
+        assert_eq!(looks(false, RECOVERY_SAMPLES - 1), SLOWED, "without a job it is cool");
+        assert_eq!(looks(false, 1), "");
+    }
+
+    #[test]
+    fn a_gpu_is_idle_from_the_first_of_the_last_looks_that_found_it_so() {
+        let conditions = GpuMonitor::default();
+        let gpus = ["GPU-other", "GPU-a"].map(|uuid| v1::GpuFacts { uuid: uuid.into(), ..Default::default() });
+        let told = |busy_pct| {
+            see(&conditions, Vitals { load: Load { busy_pct, used_mib: 0 }, ..Vitals::default() });
+            conditions.last_loads(&gpus).iter().map(|load| (load.slot, load.idle_ms)).collect::<Vec<_>>()
+        };
+        assert_eq!(told(Some(0)), [(1, Some(0))]);
+        std::thread::sleep(Duration::from_millis(2));
+        assert!(told(Some(0))[0].1 >= Some(2));
+        assert_eq!([told(Some(1)), told(Some(0)), told(None)], [[(1, None)], [(1, Some(0))], [(1, None)]]);
+        conditions.observe(Ok(Vec::new()));
+        assert_eq!(conditions.last_loads(&gpus), [], "an old reading is not told");
+    }
+}

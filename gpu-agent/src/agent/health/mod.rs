@@ -1,0 +1,16 @@
+//! Node and GPU health: the monitors that keep new jobs away or warn operators, and the queue of their reports.
+
+pub(super) mod dir_access;
+pub(super) mod driver_upgrade;
+pub mod facts;
+mod failure_streak;
+pub mod gpu_monitor;
+pub mod gpu_rescan;
+pub mod other_agents;
+pub(super) mod pid_namespaces;
+pub(super) mod prolog_epilog;
+pub(super) mod report_queue;
+pub mod site_checks;
+pub(super) mod unkillable;
+pub(super) mod unreported_faults;
+pub(super) mod warnings;

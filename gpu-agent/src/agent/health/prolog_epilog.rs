@@ -1,0 +1,529 @@
+//! What this machine does between two jobs. Nothing of the last one may be left on its GPUs; the site's
+//! [`site_checks`](super::site_checks) run after and before each job; and the machine is tested after jobs of several
+//! users failed here in a row. A job waits only for what concerns its own GPUs.
+//!
+//! Until the checks after an attempt have passed, its directory has the file `checking`. They read it as their input, and so hold
+//! its lock: an agent that starts meanwhile waits for them, and runs them again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::fs::{self, File, TryLockError};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use proto::v1::DesiredLease;
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+
+use super::facts::DIRTY;
+use super::failure_streak::FailureStreak;
+use super::site_checks::{self, CheckContext, CheckPhase, Failure, SiteChecks};
+use crate::agent::Options;
+use crate::agent::data_dir::attempts::Attempts;
+use crate::discovery::telemetry::Occupancy;
+use crate::discovery::xid::Remedy;
+use crate::discovery::{GpuBackend, TestFailure};
+use crate::sys::kernel_text;
+
+/// How long the driver has to free the memory of a job that ended.
+pub const DEFAULT_GPU_RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Memory that a GPU may have in use beyond the least that was seen on it, in MiB.
+const MARGIN_MIB: u64 = 512;
+/// Time between two looks at GPUs that are not free yet, while a job may wait for them.
+const GPU_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Time between two looks at what keeps jobs away: GPUs on which something is left, and a check that failed.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Ended attempts to remember.
+const MAX_ENDED_ATTEMPTS: usize = 1_000;
+const CHECKING: &str = "checking";
+
+/// An attempt that has ended here.
+#[derive(Clone, Debug)]
+pub struct FinishedAttempt {
+    pub token: u64,
+    pub job_id: u64,
+    pub gpus: Vec<String>,
+    /// `None` = it was stopped, or its end says nothing of its work.
+    pub succeeded: Option<bool>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Work that follows an attempt, by its token: it concerns these GPUs, or the whole machine.
+    under_way: BTreeMap<u64, Option<Vec<String>>>,
+    /// Users of the attempts that this agent started.
+    users: BTreeMap<u64, String>,
+    ended: BTreeSet<u64>,
+    streak: FailureStreak,
+    /// What was on the GPUs at this agent's start is known.
+    has_stock: bool,
+    /// Processes that were on the GPUs when this agent started, such as a monitor's.
+    strangers: BTreeSet<u32>,
+    /// The least memory in use that was seen on each GPU, in MiB.
+    least_mib: BTreeMap<String, u64>,
+    /// GPUs on which something is left, and what.
+    dirty: BTreeMap<String, String>,
+    failure: Option<Failure>,
+    /// The notes of attempts after which a check has failed.
+    failed_after: Vec<PathBuf>,
+    /// GPUs that failed a test, and were not reported yet.
+    faults: Vec<TestFailure>,
+}
+
+/// Clones share the state.
+#[derive(Clone)]
+pub struct PrologEpilog {
+    state: Arc<Mutex<State>>,
+    checks: SiteChecks,
+    backend: Arc<dyn GpuBackend>,
+    attempts: Attempts,
+    shim: Arc<[OsString]>,
+    /// Programs that are no jobs may use the GPUs as they like.
+    is_shared: bool,
+    grace: Duration,
+    changed: Arc<Notify>,
+}
+
+/// Work under way; it ends when this is dropped.
+struct WorkGuard<'a>(&'a PrologEpilog, u64);
+
+impl Drop for WorkGuard<'_> {
+    fn drop(&mut self) {
+        self.0.lock().under_way.remove(&self.1);
+        self.0.changed.notify_one();
+    }
+}
+
+impl PrologEpilog {
+    /// `node`: this machine's name.
+    pub fn new(options: &Options, node: &str, backend: Arc<dyn GpuBackend>, attempts: Attempts) -> Self {
+        Self {
+            state: Arc::default(),
+            checks: SiteChecks::new(&options.checks, node),
+            changed: backend.health_signal(),
+            backend,
+            attempts,
+            shim: options.shim.as_slice().into(),
+            // Under `ares dev` they are those of a person's own machine.
+            is_shared: options.awake,
+            grace: options.frees_within,
+        }
+    }
+
+    /// Notes an attempt that is about to start, and returns whether it has to be [admitted](Self::run_prolog) first.
+    pub fn begins(&self, token: u64, user: &str, gpus: &[String]) -> bool {
+        let mut state = self.lock();
+        state.users.insert(token, user.to_owned());
+        self.checks.has_programs(CheckPhase::Before) || state.is_busy(gpus) || state.left_on(gpus).is_some()
+    }
+
+    /// Drops what is known of attempts that are settled, also of those that never ran.
+    pub fn forget(&self, tokens: &[u64]) {
+        let mut state = self.lock();
+        for token in tokens {
+            state.users.remove(token);
+        }
+    }
+
+    /// Waits until the machine is ready for the attempt. An error says why it can't take it.
+    pub async fn run_prolog(&self, lease: &DesiredLease, user: &str) -> Result<(), String> {
+        while self.lock().is_busy(&lease.gpu_uuids) {
+            tokio::time::sleep(GPU_POLL_INTERVAL / 10).await;
+        }
+        if let Some(left) = self.lock().left_on(&lease.gpu_uuids) {
+            return Err(left);
+        }
+        let about =
+            CheckContext { job_id: lease.job_id, user: user.to_owned(), gpus: lease.gpu_uuids.clone(), input: None };
+        self.check(CheckPhase::Before, about).await
+    }
+
+    /// Begins what has to follow an attempt; call this before the next one can begin. `idle`: GPUs that no attempt uses.
+    pub fn start_epilog(&self, over: FinishedAttempt, idle: impl FnOnce() -> Vec<String>, lane: &Handle) {
+        let mut state = self.lock();
+        let user = state.users.remove(&over.token);
+        if !state.ended.insert(over.token) {
+            return;
+        }
+        if state.ended.len() > MAX_ENDED_ATTEMPTS {
+            state.ended.pop_first();
+        }
+        let is_odd = match over.succeeded {
+            Some(true) => {
+                state.streak.succeeded();
+                false
+            }
+            Some(false) => user.as_ref().is_some_and(|user| state.streak.failed(user)),
+            None => false,
+        };
+        let is_cleaned = state.has_stock && !self.is_shared && !over.gpus.is_empty();
+        if !is_odd && !is_cleaned && !self.checks.has_programs(CheckPhase::After) {
+            return;
+        }
+        state.under_way.insert(over.token, (!is_odd).then(|| over.gpus.clone()));
+        drop(state);
+        let (turnover, idle) = (self.clone(), is_odd.then(idle));
+        lane.spawn(async move {
+            let _under_way = WorkGuard(&turnover, over.token);
+            if turnover.checks.has_programs(CheckPhase::After) {
+                let _ = File::create(turnover.note(over.token));
+            }
+            if is_cleaned {
+                turnover.clean(&over.gpus).await;
+            }
+            if turnover.checks.has_programs(CheckPhase::After) {
+                // An agent before this one may have started the attempt.
+                let kept = || turnover.attempts.read_record(over.token).map(|kept| kept.user).unwrap_or_default();
+                let user = user.unwrap_or_else(kept);
+                turnover
+                    .check_after(over.token, CheckContext { job_id: over.job_id, user, gpus: over.gpus, input: None })
+                    .await;
+            }
+            if let Some(idle) = idle {
+                turnover.test(idle).await;
+            }
+        });
+    }
+
+    /// Whether an agent before this one has left the checks after this attempt unfinished, or failing.
+    pub fn is_unchecked(&self, token: u64) -> bool {
+        self.checks.has_programs(CheckPhase::After) && self.note(token).exists()
+    }
+
+    fn note(&self, token: u64) -> PathBuf {
+        self.attempts.dir(token).join(CHECKING)
+    }
+
+    async fn check_after(&self, token: u64, about: CheckContext) {
+        let (note, began) = (self.note(token), Instant::now());
+        let input = File::open(&note).ok().map(Arc::new);
+        let is_held = |note: &Arc<File>| matches!(note.try_lock(), Err(TryLockError::WouldBlock));
+        while input.as_ref().is_some_and(is_held) && began.elapsed() < site_checks::CHECKS_TIMEOUT {
+            tokio::time::sleep(GPU_POLL_INTERVAL).await;
+        }
+        let has_passed = self.check(CheckPhase::After, CheckContext { input, ..about }).await.is_ok();
+        let mut state = self.lock();
+        if !has_passed && state.failure.is_some() {
+            state.failed_after.push(note);
+        } else {
+            drop(state);
+            let _ = fs::remove_file(note);
+        }
+    }
+
+    /// Runs the site's checks, and notes what failed. An error is for the job that waits.
+    async fn check(&self, when: CheckPhase, about: CheckContext) -> Result<(), String> {
+        let (checks, gpus) = (self.checks.clone(), about.gpus.clone());
+        let ran = tokio::task::spawn_blocking(move || checks.run(when, &about)).await;
+        let Ok(Err(failure)) = ran else { return Ok(()) };
+        tracing::error!(check = %failure.program.display(), "a check of this machine failed: {}", failure.why);
+        let why = failure.why.clone();
+        let mut state = self.lock();
+        if failure.is_of_gpus {
+            state.faults.extend(gpus.into_iter().map(|gpu| (gpu, why.clone())));
+        } else {
+            state.failure = Some(failure);
+        }
+        drop(state);
+        self.changed.notify_one();
+        Err(why)
+    }
+
+    /// Waits until nothing is left on these GPUs; what stays keeps jobs away.
+    async fn clean(&self, gpus: &[String]) {
+        let began = Instant::now();
+        loop {
+            let left = self.left(gpus).await;
+            if left.is_empty() {
+                return;
+            }
+            if began.elapsed() >= self.grace {
+                tracing::error!(?left, "something is left on GPUs whose job has ended: they take no job");
+                self.lock().dirty.extend(left);
+                return;
+            }
+            tokio::time::sleep(GPU_POLL_INTERVAL).await;
+        }
+    }
+
+    /// What is left on these GPUs. A driver that does not answer is told of elsewhere.
+    async fn left(&self, gpus: &[String]) -> BTreeMap<String, String> {
+        let (backend, strangers) = (self.backend.clone(), self.lock().strangers.clone());
+        let look = move || {
+            let is_new = |pid: &&u32| !strangers.contains(*pid);
+            let named = |on: Occupancy| (on.pids.iter().filter(is_new).find_map(|pid| program(*pid)), on);
+            backend.occupancy().map(|all| all.into_iter().map(named).collect::<Vec<_>>())
+        };
+        let Ok(Ok(all)) = tokio::task::spawn_blocking(look).await else { return BTreeMap::new() };
+        let mut state = self.lock();
+        let judged = all.into_iter().filter_map(|(program, on)| {
+            let left = state.judge(&on, program)?;
+            Some((on.gpu_uuid, left))
+        });
+        judged.filter(|(gpu, _)| gpus.contains(gpu)).collect()
+    }
+
+    /// Notes what is on the GPUs before the first job.
+    async fn take_stock(&self) {
+        let backend = self.backend.clone();
+        let all = tokio::task::spawn_blocking(move || backend.occupancy()).await;
+        let mut state = self.lock();
+        state.has_stock = true;
+        let Ok(Ok(all)) = all else { return };
+        for on in all {
+            state.judge(&on, None);
+            state.strangers.extend(on.pids);
+        }
+    }
+
+    /// Tests the machine itself, and the GPUs that no job uses.
+    async fn test(&self, idle: Vec<String>) {
+        tracing::warn!(
+            "jobs of several users failed here one after the other: this machine is tested before it takes the next one"
+        );
+        let (backend, shim) = (self.backend.clone(), self.shim.clone());
+        let tested = tokio::task::spawn_blocking(move || {
+            // It tells of GPUs that are gone.
+            backend.inventory().map_err(|error| error.to_string())?;
+            backend.test(&idle, &shim)
+        });
+        match tested.await {
+            Ok(Ok(faults)) => {
+                tracing::info!(?faults, "the idle GPUs of this machine were tested");
+                self.lock().faults.extend(faults);
+            }
+            Ok(Err(why)) => tracing::info!(why, "the GPUs were not tested"),
+            Err(_) => {}
+        }
+        let _ = self.check(CheckPhase::Before, CheckContext::default()).await;
+    }
+
+    /// Looks again at what keeps jobs away, for as long as the agent lives.
+    pub async fn watch(self) {
+        self.take_stock().await;
+        loop {
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+            let dirty: Vec<String> = self.lock().dirty.keys().cloned().collect();
+            if !dirty.is_empty() {
+                let left = self.left(&dirty).await;
+                self.lock().dirty.retain(|gpu, _| left.contains_key(gpu) || !dirty.contains(gpu));
+            }
+            let (checks, known) = (self.checks.clone(), self.lock().failure.clone());
+            let failed = known.clone();
+            let again = move || {
+                checks.rescan();
+                failed.and_then(|failure| checks.rerun(&failure).err())
+            };
+            let Ok(failure) = tokio::task::spawn_blocking(again).await else { return };
+            self.replace(known.as_ref(), failure);
+            if known.is_some() || !dirty.is_empty() {
+                self.changed.notify_one();
+            }
+        }
+    }
+
+    /// Notes how a check that had failed went again, unless another one has failed since.
+    fn replace(&self, known: Option<&Failure>, failure: Option<Failure>) {
+        let mut state = self.lock();
+        if known.is_some() && state.failure.as_ref() == known {
+            state.failure = failure;
+            if state.failure.is_none() {
+                tracing::info!("the check of this machine that failed passes again");
+                let notes = std::mem::take(&mut state.failed_after);
+                drop(state);
+                notes.into_iter().for_each(|note| _ = fs::remove_file(note));
+            }
+        }
+    }
+
+    /// Why this GPU gets no new job.
+    pub fn unavailable_reason(&self, gpu: &str) -> Option<String> {
+        self.lock().dirty.get(gpu).cloned()
+    }
+
+    /// Why the machine gets no new job.
+    pub fn refusal(&self) -> Option<String> {
+        let state = self.lock();
+        let why = &state.failure.as_ref()?.why;
+        Some(format!(
+            "{why}; it runs again every {} s, and the machine comes back by itself once it passes",
+            RECHECK_INTERVAL.as_secs()
+        ))
+    }
+
+    /// Takes the GPUs that failed a test since the last call.
+    pub fn take_faults(&self) -> Vec<TestFailure> {
+        std::mem::take(&mut self.lock().faults)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    /// Whether work is under way that an attempt on these GPUs has to wait for.
+    fn is_busy(&self, gpus: &[String]) -> bool {
+        let concerns = |of: &Option<Vec<String>>| of.as_ref().is_none_or(|of| of.iter().any(|gpu| gpus.contains(gpu)));
+        self.under_way.values().any(concerns)
+    }
+
+    fn left_on(&self, gpus: &[String]) -> Option<String> {
+        gpus.iter().find_map(|gpu| self.dirty.get(gpu).cloned())
+    }
+
+    /// What is left on a GPU without a job, with the word for it. `program`: a process on it.
+    fn judge(&mut self, on: &Occupancy, program: Option<String>) -> Option<String> {
+        if let Some(program) = program {
+            return Some(format!("{DIRTY}: process {program} uses it, which is of no job: end that process"));
+        }
+        let used_mib = on.used_mib?;
+        let least_mib = self.least_mib.entry(on.gpu_uuid.clone()).or_insert(used_mib);
+        *least_mib = used_mib.min(*least_mib);
+        let left_mib = used_mib - *least_mib;
+        let reset = Remedy::Reset.instruction(&on.gpu_uuid);
+        (left_mib > MARGIN_MIB).then(|| format!("{DIRTY}: {left_mib} MiB of its memory are left of a job; {reset}"))
+    }
+}
+
+/// First letters of the driver's own programs, such as the server of MPS, and of its monitor.
+const DRIVER_PROCESS_PREFIXES: [&str; 3] = ["nvidia-", "nv-hostengine", "dcgm"];
+
+/// A process as people look for it; `None` = it is one of the driver's own.
+fn program(pid: u32) -> Option<String> {
+    let name = kernel_text::read(format!("/proc/{pid}/comm")).unwrap_or_default();
+    match name.trim_end() {
+        "" => Some(pid.to_string()),
+        name if DRIVER_PROCESS_PREFIXES.iter().any(|own| name.starts_with(own)) => None,
+        name => Some(format!("{pid} ({name})")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+    use std::path::Path;
+
+    use super::*;
+    use crate::discovery::sim::Verb;
+    use crate::discovery::{Model, SimBackend};
+
+    struct Site {
+        sim: Arc<SimBackend>,
+        gpus: Vec<String>,
+        turnover: PrologEpilog,
+        dir: tempfile::TempDir,
+    }
+
+    impl Site {
+        fn new() -> Self {
+            let dir = tempfile::tempdir().unwrap();
+            let sim = Arc::new(SimBackend::new(Model::named("hgx-h100").unwrap(), "n1", 7));
+            let gpus = sim.inventory().unwrap().gpus.into_iter().map(|gpu| gpu.uuid).collect();
+            let attempts = Attempts::open(dir.path()).unwrap();
+            let mut options = Options::new(Vec::new(), dir.path().to_owned());
+            (options.checks, options.frees_within) = (dir.path().to_owned(), Duration::from_millis(300));
+            let turnover = PrologEpilog::new(&options, "n1", sim.clone(), attempts);
+            Self { sim, gpus, turnover, dir }
+        }
+
+        fn check(&self, name: &str, script: &str) {
+            let path = self.dir.path().join(name);
+            std::fs::create_dir_all(path.parent().unwrap_or(Path::new("/"))).unwrap();
+            std::fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
+            std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
+            self.turnover.checks.rescan();
+        }
+
+        fn lease(&self, token: u64, gpu: usize) -> DesiredLease {
+            DesiredLease { token, job_id: token, gpu_uuids: vec![self.gpus[gpu].clone()], ..Default::default() }
+        }
+
+        fn ends(&self, token: u64, gpu: usize, succeeded: Option<bool>) {
+            let over = FinishedAttempt { token, job_id: token, gpus: vec![self.gpus[gpu].clone()], succeeded };
+            self.turnover.start_epilog(over, || self.gpus[gpu..].to_vec(), &Handle::current());
+        }
+
+        async fn settled(&self) {
+            while !self.turnover.lock().under_way.is_empty() {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_gpu_with_something_left_on_it_takes_no_job_until_that_is_gone() {
+        let site = Site::new();
+        site.turnover.take_stock().await;
+        let turnover = &site.turnover;
+        assert!(!turnover.begins(1, "ann", &site.lease(1, 3).gpu_uuids), "nothing holds the first one up");
+        site.sim.act(&Verb::Dirty { gpu: 3, mib: 900, pid: None }).unwrap();
+        site.ends(1, 3, Some(true));
+        assert!(turnover.begins(2, "ann", &site.lease(2, 3).gpu_uuids), "the driver may free it yet");
+        assert!(!turnover.begins(3, "ann", &site.lease(3, 4).gpu_uuids), "other GPUs go on");
+        site.sim.act(&Verb::Reset { gpu: 3 }).unwrap();
+        assert_eq!(turnover.run_prolog(&site.lease(2, 3), "ann").await, Ok(()));
+
+        site.sim.act(&Verb::Dirty { gpu: 3, mib: 900, pid: None }).unwrap();
+        site.ends(2, 3, Some(true));
+        let refused = turnover.run_prolog(&site.lease(4, 3), "ann").await;
+        assert!(refused.is_err_and(|why| why.starts_with(DIRTY) && why.contains("900 MiB")));
+        assert!(
+            turnover.unavailable_reason(&site.gpus[3]).is_some()
+                && turnover.unavailable_reason(&site.gpus[4]).is_none()
+        );
+        assert_eq!(turnover.run_prolog(&site.lease(5, 4), "ann").await, Ok(()));
+    }
+
+    #[test]
+    fn memory_and_processes_of_no_job_are_told() {
+        let mut state = State::default();
+        let mut left = |used_mib, program: Option<&str>| {
+            let on = Occupancy { gpu_uuid: "GPU-a".into(), used_mib, pids: Vec::new() };
+            state.judge(&on, program.map(str::to_owned)).unwrap_or_default()
+        };
+        assert_eq!(left(Some(700), None), "", "as the agent found it");
+        assert_eq!(left(Some(3), None), "");
+        assert!(left(Some(700), None).contains("697 MiB"));
+        assert_eq!(left(Some(400), None), "");
+        assert!(left(Some(3), Some("12 (sh)")).contains("process 12 (sh)"));
+        assert_eq!(left(None, None), "", "a display is on it");
+        assert!(program(std::process::id()).is_some_and(|told| told.contains(" (")));
+        assert_eq!(program(u32::MAX), Some(u32::MAX.to_string()), "of another PID namespace");
+    }
+
+    #[tokio::test]
+    async fn a_check_that_fails_keeps_jobs_away_from_the_machine_or_from_the_gpus() {
+        let site = Site::new();
+        site.check("before.d/fans", "echo 'two fans stand still'; exit 1");
+        assert!(site.turnover.begins(1, "ann", &[]));
+        let refused = site.turnover.run_prolog(&site.lease(1, 0), "ann").await;
+        assert_eq!(refused, Err("fans (before.d): two fans stand still".to_owned()));
+        assert!(site.turnover.refusal().is_some_and(|why| why.contains("two fans") && why.contains("by itself")));
+        assert!(site.turnover.take_faults().is_empty());
+
+        site.check("after.d/gpu", "echo 'odd results'; exit 10");
+        site.ends(1, 2, Some(true));
+        site.settled().await;
+        assert_eq!(site.turnover.take_faults(), [(site.gpus[2].clone(), "gpu (after.d): odd results".to_owned())]);
+    }
+
+    #[tokio::test]
+    async fn a_machine_that_fails_users_in_a_row_is_tested_before_the_next_job() {
+        let site = Site::new();
+        site.sim.act(&Verb::Weak { gpu: 5 }).unwrap();
+        for (token, user) in (1..).zip(["ann", "ann", "bob"]) {
+            site.turnover.begins(token, user, &[]);
+            site.ends(token, 0, Some(false));
+        }
+        site.settled().await;
+        assert!(site.turnover.take_faults().is_empty(), "two users may be wrong");
+        site.turnover.begins(4, "eve", &[]);
+        site.ends(4, 0, Some(false));
+        assert!(site.turnover.begins(5, "ann", &[]), "even a job without GPUs waits");
+        assert_eq!(site.turnover.run_prolog(&site.lease(5, 1), "ann").await, Ok(()));
+        let faults = site.turnover.take_faults();
+        assert!(faults.len() == 1 && faults[0].0 == site.gpus[5], "{faults:?}");
+    }
+}

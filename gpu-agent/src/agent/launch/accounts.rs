@@ -1,0 +1,341 @@
+//! Chooses the account that a job runs as: its submitter's in a secure cluster, one for all jobs elsewhere and with
+//! `--run-as`. If the submitter has no account here that may run jobs, the job is refused with a reason that begins
+//! with [`ACCOUNT`]. The leader then sends jobs of that user elsewhere, until this agent registers anew.
+
+use std::collections::BTreeMap;
+use std::ffi::CString;
+use std::io;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, mpsc};
+use std::time::{Duration, Instant};
+
+use nix::errno::Errno;
+use nix::unistd::{Gid, Uid, geteuid, getgrouplist};
+use tokio::sync::mpsc::UnboundedSender;
+use trust::socket_owner::{NOBODY, min_user_uid};
+
+use crate::agent::core::Event;
+use crate::ipc::record::User;
+
+/// First word of the reason; the leader knows it.
+pub const ACCOUNT: &str = "ACCOUNT";
+/// Time between two looks for accounts that were missing.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a refusal is told to operators.
+const WARNING_TTL: Duration = Duration::from_secs(24 * 3_600);
+/// Refused users that are remembered, and those that a remark names.
+const MAX_REFUSED_USERS: usize = 1_000;
+const MAX_USERS_IN_WARNING: usize = 3;
+/// How long the machine's directory of accounts has to answer. It may be a service on another machine, such as LDAP.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Unanswered questions beyond which the directory counts as silent, and is asked no more.
+const MAX_PENDING_LOOKUPS: usize = 4;
+
+/// Why no job of a user runs here.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// There is no account for it.
+    Account(String),
+    /// The directory service does not answer.
+    Unknown(String),
+}
+
+/// Clones share what was refused.
+#[derive(Clone, Debug)]
+pub struct Accounts {
+    rule: Rule,
+    refused: Arc<Mutex<BTreeMap<String, (String, Instant)>>>,
+}
+
+#[derive(Clone, Debug)]
+enum Rule {
+    /// All jobs run as this user; `None` = as the agent's own.
+    Shared(Option<User>),
+    Submitters(AccountPolicy),
+}
+
+/// What decides whether a submitter's account may run jobs here.
+#[derive(Clone, Debug)]
+struct AccountPolicy {
+    /// This machine's name.
+    node: String,
+    /// The agent's own account, if it is not root: it can't take another one's rights.
+    own: Option<String>,
+    root_jobs: bool,
+    /// Lower uids are those of system accounts.
+    least_uid: u32,
+}
+
+impl Accounts {
+    pub fn shared(user: Option<User>) -> Self {
+        Self { rule: Rule::Shared(user), refused: Arc::default() }
+    }
+
+    /// Each job runs as its submitter. `node`: this machine's name; `root_jobs`: root is one of them.
+    pub fn per_submitter(node: &str, root_jobs: bool) -> Self {
+        let own = (!geteuid().is_root()).then(|| own_name(geteuid()));
+        let judge = AccountPolicy { node: node.to_owned(), own, root_jobs, least_uid: min_user_uid() };
+        Self { rule: Rule::Submitters(judge), refused: Arc::default() }
+    }
+
+    /// Whether the jobs of different users must not read each other's output.
+    pub fn isolates_users(&self) -> bool {
+        matches!(self.rule, Rule::Submitters(_))
+    }
+
+    /// The user that a job of `name` runs as; `None` = the agent's own.
+    pub fn user_for_job(&self, name: &str) -> Result<Option<User>, Refusal> {
+        let judged = self.find(name);
+        if let Err(Refusal::Account(why)) = &judged {
+            let mut refused = self.refused();
+            if refused.len() >= MAX_REFUSED_USERS && !refused.contains_key(name) {
+                refused.pop_first();
+            }
+            refused.insert(name.to_owned(), (why.clone(), Instant::now()));
+        }
+        judged
+    }
+
+    /// The same for a job that does not start here, so that no refusal is told.
+    pub fn find(&self, name: &str) -> Result<Option<User>, Refusal> {
+        match &self.rule {
+            Rule::Shared(user) => Ok(user.clone()),
+            Rule::Submitters(judge) => judge.judge(name, look_up),
+        }
+    }
+
+    /// The user that all jobs run as, if it is not the agent's own.
+    pub fn shared_user(&self) -> Option<&User> {
+        match &self.rule {
+            Rule::Shared(user) => user.as_ref(),
+            Rule::Submitters(_) => None,
+        }
+    }
+
+    /// A remark for operators, as a clause without a full stop.
+    pub fn warning(&self) -> Option<String> {
+        let refused = self.refused();
+        let recent: Vec<&str> =
+            refused.values().filter(|(_, at)| at.elapsed() < WARNING_TTL).map(|(why, _)| why.as_str()).collect();
+        let mut told = recent.iter().take(MAX_USERS_IN_WARNING).copied().collect::<Vec<_>>().join("; ");
+        if let Some(more) = recent.len().checked_sub(MAX_USERS_IN_WARNING).filter(|more| *more > 0) {
+            told.push_str(&format!("; the same for {more} more users"));
+        }
+        (!told.is_empty()).then(|| format!("{ACCOUNT}: {told}"))
+    }
+
+    /// Looks for accounts that were missing, and has the agent register anew when one is there.
+    pub async fn watch(self, events: UnboundedSender<Event>) {
+        let Rule::Submitters(judge) = self.rule.clone() else { return };
+        loop {
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+            let (accounts, judge) = (self.clone(), judge.clone());
+            match tokio::task::spawn_blocking(move || accounts.has_come(&judge, look_up)).await {
+                Ok(true) => {
+                    let _ = events.send(Event::AccountFound);
+                }
+                Ok(false) => {}
+                Err(_) => return,
+            }
+        }
+    }
+
+    /// Forgets the refused users that have an account by now; true = there were some.
+    fn has_come(&self, judge: &AccountPolicy, look_up: impl Fn(&str) -> io::Result<Option<User>>) -> bool {
+        // The lock is not held while a directory service is asked.
+        let names: Vec<String> = self.refused().keys().cloned().collect();
+        let come: Vec<String> = names.into_iter().filter(|name| judge.judge(name, &look_up).is_ok()).collect();
+        let mut refused = self.refused();
+        for name in &come {
+            tracing::info!(user = %name, "this user has an account here now: its jobs may run");
+            refused.remove(name);
+        }
+        !come.is_empty()
+    }
+
+    fn refused(&self) -> MutexGuard<'_, BTreeMap<String, (String, Instant)>> {
+        self.refused.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl AccountPolicy {
+    fn judge(
+        &self,
+        name: &str,
+        look_up: impl FnOnce(&str) -> io::Result<Option<User>>,
+    ) -> Result<Option<User>, Refusal> {
+        let node = &self.node;
+        let refused = |why: String| Err(Refusal::Account(why));
+        if let Some(own) = &self.own {
+            return match own == name {
+                true => Ok(None),
+                false => refused(format!("the agent of {node} runs as {own}, and {name} needs one that runs as root")),
+            };
+        }
+        let found = look_up(name)
+            .map_err(|error| Refusal::Unknown(format!("the account {name} can't be looked up on {node}: {error}")))?;
+        match found {
+            None => refused(format!("there is no account {name} on {node}: make one there")),
+            Some(user) if user.uid == 0 && !self.root_jobs => refused(format!(
+                "{name} is root on {node}: start its agent with --allow-root-jobs, or use another account"
+            )),
+            Some(user) if user.uid != 0 && (user.uid < self.least_uid || user.uid == NOBODY) => {
+                refused(format!("{name} is a system account on {node}, with uid {}: use another one", user.uid))
+            }
+            user => Ok(user),
+        }
+    }
+}
+
+type LookupResult = io::Result<Option<User>>;
+
+/// Looks an account up, with its groups; `None` = there is none of this name. It is an error if the directory of accounts
+/// does not answer in time.
+pub fn look_up(name: &str) -> LookupResult {
+    static ASKED: AtomicUsize = AtomicUsize::new(0);
+    in_time(&ASKED, LOOKUP_TIMEOUT, name.to_owned(), ask)
+}
+
+/// A variable of the agent. A service or a container may lack those that a login sets: they then come from its account.
+pub fn own_variable(name: &str) -> Option<String> {
+    static ASKED: AtomicUsize = AtomicUsize::new(0);
+    static OWN: LazyLock<Option<User>> =
+        LazyLock::new(|| in_time(&ASKED, LOOKUP_TIMEOUT, String::new(), |_| ask(&own_name(geteuid()))).ok().flatten());
+    let non_empty = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+    match name {
+        "USER" | "LOGNAME" => [name, "USER", "LOGNAME"]
+            .into_iter()
+            .find_map(non_empty)
+            .or_else(|| Some(OWN.as_ref().map_or_else(|| geteuid().to_string(), |account| account.name.clone()))),
+        "HOME" => non_empty(name).or_else(|| Some(OWN.as_ref()?.home.display().to_string())),
+        "TMPDIR" => non_empty(name),
+        _ => std::env::var(name).ok(),
+    }
+}
+
+/// `asked` counts the questions without an answer: each keeps a thread.
+fn in_time(
+    asked: &'static AtomicUsize,
+    patience: Duration,
+    name: String,
+    ask: fn(&str) -> LookupResult,
+) -> LookupResult {
+    let silent = || io::Error::new(io::ErrorKind::TimedOut, "this machine's directory of accounts does not answer");
+    if asked.fetch_add(1, Ordering::Relaxed) >= MAX_PENDING_LOOKUPS {
+        asked.fetch_sub(1, Ordering::Relaxed);
+        return Err(silent());
+    }
+    let (tell, answer) = mpsc::channel();
+    let asking = std::thread::Builder::new().name("accounts".to_owned()).spawn(move || {
+        let found = ask(&name);
+        asked.fetch_sub(1, Ordering::Relaxed);
+        let _ = tell.send(found);
+    });
+    if let Err(error) = asking {
+        asked.fetch_sub(1, Ordering::Relaxed);
+        return Err(error);
+    }
+    answer.recv_timeout(patience).unwrap_or_else(|_| Err(silent()))
+}
+
+fn ask(name: &str) -> LookupResult {
+    let found = match nix::unistd::User::from_name(name) {
+        // So some directory services say that there is none.
+        Err(Errno::ENOENT | Errno::ESRCH) => None,
+        found => found?,
+    };
+    let Some(user) = found else { return Ok(None) };
+    let groups = getgrouplist(&CString::new(name)?, user.gid)?;
+    Ok(Some(User {
+        name: user.name,
+        uid: user.uid.as_raw(),
+        gid: user.gid.as_raw(),
+        groups: groups.into_iter().map(Gid::as_raw).collect(),
+        home: user.dir,
+        shell: user.shell,
+    }))
+}
+
+/// The name of the agent's own account. In a container it may have none: then the one that the environment names.
+fn own_name(uid: Uid) -> String {
+    let account = nix::unistd::User::from_uid(uid).ok().flatten().map(|user| user.name);
+    account.or_else(|| std::env::var("USER").ok()).unwrap_or_else(|| uid.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn accounts(name: &str) -> io::Result<Option<User>> {
+        let uid = match name {
+            "root" => 0,
+            "daemon" => 2,
+            "ann" => 1_000,
+            "nobody" => NOBODY,
+            "slow" => return Err(io::ErrorKind::TimedOut.into()),
+            _ => return Ok(None),
+        };
+        let (home, shell) = (format!("/home/{name}").into(), "/bin/sh".into());
+        Ok(Some(User { name: name.to_owned(), uid, gid: uid, groups: vec![uid], home, shell }))
+    }
+
+    fn judge(own: Option<&str>, root_jobs: bool) -> AccountPolicy {
+        AccountPolicy { node: "gpu1".into(), own: own.map(str::to_owned), root_jobs, least_uid: 1_000 }
+    }
+
+    #[test]
+    fn a_root_agent_takes_jobs_of_people_alone() {
+        let of = |name: &str, root_jobs| judge(None, root_jobs).judge(name, accounts);
+        assert_eq!(of("ann", false).unwrap().unwrap().uid, 1_000);
+        assert_eq!(of("root", true).unwrap().unwrap().uid, 0);
+        for (name, wanted) in [
+            ("root", "--allow-root-jobs"),
+            ("daemon", "daemon is a system account on gpu1"),
+            ("nobody", "system account"),
+            ("bob", "there is no account bob on gpu1"),
+        ] {
+            let Err(Refusal::Account(why)) = of(name, false) else { panic!("{name}") };
+            assert!(why.contains(wanted), "{why}");
+        }
+        assert!(matches!(of("slow", false), Err(Refusal::Unknown(_))), "that says nothing of the account");
+    }
+
+    #[test]
+    fn any_other_agent_takes_jobs_of_its_own_account_alone() {
+        let agent = judge(Some("ann"), true);
+        assert_eq!(agent.judge("ann", accounts), Ok(None));
+        let Err(Refusal::Account(why)) = agent.judge("bob", accounts) else { panic!("it is not root") };
+        assert!(why.contains("runs as ann") && why.contains("bob"), "{why}");
+    }
+
+    #[test]
+    fn a_refused_user_is_told_until_its_account_is_there() {
+        let judge = judge(None, false);
+        let known = Accounts { rule: Rule::Submitters(judge.clone()), refused: Arc::default() };
+        assert!(matches!(known.user_for_job("no-such-user"), Err(Refusal::Account(_))));
+        assert_eq!(known.warning().unwrap(), "ACCOUNT: there is no account no-such-user on gpu1: make one there");
+        assert!(!known.has_come(&judge, |_| Ok(None)));
+        assert!(known.has_come(&judge, |_| accounts("ann")));
+        assert_eq!(known.warning(), None);
+        assert!(!known.has_come(&judge, accounts));
+    }
+
+    #[test]
+    fn a_directory_of_accounts_that_does_not_answer_holds_nothing_up() {
+        static ASKED: AtomicUsize = AtomicUsize::new(0);
+        let ask = |patience_ms, ask: fn(&str) -> LookupResult| {
+            in_time(&ASKED, Duration::from_millis(patience_ms), "ann".into(), ask)
+        };
+        assert_eq!(ask(60_000, accounts).unwrap().unwrap().uid, 1_000);
+        let hangs: fn(&str) -> LookupResult = |_| {
+            std::thread::sleep(Duration::from_secs(3_600));
+            Ok(None)
+        };
+        for _ in 0..MAX_PENDING_LOOKUPS {
+            assert_eq!(ask(1, hangs).unwrap_err().kind(), io::ErrorKind::TimedOut);
+        }
+        let began = Instant::now();
+        assert_eq!(ask(60_000, accounts).unwrap_err().kind(), io::ErrorKind::TimedOut, "it is not asked again");
+        assert!(began.elapsed() < Duration::from_secs(30));
+    }
+}

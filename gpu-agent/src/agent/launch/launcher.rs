@@ -1,0 +1,535 @@
+//! Starts attempts: first the fence file, synced once for the whole batch, then directories and shims. It runs in one
+//! thread, so that the fence file has one writer and a slow disk delays no heartbeat.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+use std::path::PathBuf;
+use std::sync::mpsc::RecvTimeoutError;
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::Duration;
+
+use proto::{Client, Members, v1};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc::UnboundedSender;
+use trust::{Ca, Holder, Key, Pass};
+
+use super::accounts::{ACCOUNT, Accounts, Refusal as NoAccount, own_variable};
+use super::cpu_affinity::CpuAllocator;
+use super::ports::Ports;
+use super::spawn::{Fault, Prepared, spawn};
+use super::start_monitor::{SpawnedAttempt, StartMonitor, failure, in_background};
+use super::zygote_client::Zygote;
+use crate::agent::Error;
+use crate::agent::cluster::checkpoint_relay::CheckpointRelay;
+use crate::agent::cluster::history::Grant;
+use crate::agent::cluster::identity::{Joined, Membership};
+use crate::agent::containers::lock_in;
+use crate::agent::core::events::ContainerRoot;
+use crate::agent::core::{Event, Launch};
+use crate::agent::data_dir::attempts::{AttemptRecord, Attempts};
+use crate::agent::data_dir::fence::{Fence, FenceEntry, FenceState, Refusal};
+use crate::agent::data_dir::io_watchdog::IoWatchdog;
+use crate::agent::health::dir_access::DirAccess;
+use crate::agent::health::unreported_faults;
+use crate::agent::node::cgroup_support::CgroupSupport;
+use crate::agent::node::custom_devices::Devices;
+use crate::agent::recovery::foreign_namespace;
+use crate::agent::server::stdin::StdinPipes;
+use crate::ipc::control_page::ControlPage;
+use crate::ipc::record::{self, ContainerSpec, Containment, Mount, Spec, User, Warning};
+use crate::job::{ares_on_path, attachments, environment};
+use crate::shim::isolation::container::DEVICES;
+use crate::sys::descriptors;
+use crate::sys::disk_space::DiskSpace;
+
+/// How long no order comes before the fence file drops the attempts that are over. Until then a killed agent leaves them as if
+/// their ends were not told, and its machine keeps its name for them.
+const FENCE_PRUNE_DELAY: Duration = Duration::from_secs(1);
+
+pub enum LauncherRequest {
+    /// These attempts will probably be launched in a moment: the fence file is written meanwhile.
+    Expect {
+        set: (u32, u64),
+        leases: Vec<v1::DesiredLease>,
+    },
+    Launch {
+        set: (u32, u64),
+        launches: Vec<Launch>,
+    },
+    /// The leader has acknowledged the end of these attempts.
+    Forget(Vec<u64>),
+    /// Asks which jobs have an attempt here that has not ended.
+    TellJobs(mpsc::Sender<BTreeSet<u64>>),
+    /// Bars every attempt up to `floor` from starting, since their records are about to be removed. Answers whether
+    /// that is on disk.
+    Raise {
+        floor: u64,
+        done: mpsc::Sender<bool>,
+    },
+    /// Records the cluster that the machine joined. The registration takes effect once that is on disk.
+    Join(Joined, v1::RegisterReply),
+    /// Records the cluster's replicas for the next start.
+    Replicas(Members),
+    /// Keeps these faults of GPUs for the next agent, in place of the last ones.
+    Unheard(Vec<v1::GpuHealthFact>),
+    /// Other machines reach this one at another host now.
+    Move(String),
+    /// The agent must end with this error.
+    Leave(Error),
+    /// Writes the fence file, then answers: the agent is about to exit.
+    Finish(mpsc::Sender<()>),
+}
+
+/// How ranks run on this machine.
+pub struct Setup {
+    pub node_name: String,
+    pub host: String,
+    /// Knows the cluster's replicas, whose addresses are passed to jobs.
+    pub client: Client,
+    pub cluster: String,
+    /// The CA of a secure cluster.
+    pub ca: Option<Ca>,
+    /// The machine's own key there.
+    pub key: Option<Arc<Key>>,
+    pub boot: String,
+    pub accounts: Accounts,
+    /// Why no job may start on this machine; `None` = jobs may start.
+    pub refusal: Option<String>,
+    /// The way to the attempts, which may be closed at any time.
+    pub access: DirAccess,
+    pub forker: Zygote,
+    pub containment: Containment,
+    /// The agent's directory for containers.
+    pub containers: PathBuf,
+    pub enforced: CgroupSupport,
+    /// NUMA domain of each GPU, by UUID.
+    pub numa_of_gpu: BTreeMap<String, usize>,
+    /// As in [`Hardware`](crate::agent::node::hardware::Hardware).
+    pub rocr: BTreeMap<String, String>,
+    pub devices: Devices,
+    /// See [`environment::cuda_order`]; empty once a GPU is lost.
+    pub gpus: Arc<Mutex<Vec<String>>>,
+    /// See [`crate::agent::Options::output_limit`].
+    pub output_limit: Option<u64>,
+}
+
+pub struct Launcher {
+    pub setup: Setup,
+    pub fence: Fence,
+    /// Attempts that the fence file on disk has, and that were not launched yet.
+    pub expected: BTreeSet<u64>,
+    /// The fence file that the write for those replaced. While it is open, they don't wait for the file system to free it.
+    pub former: Option<File>,
+    pub attempts: Attempts,
+    pub inputs: StdinPipes,
+    pub arrivals: StartMonitor,
+    pub checkpoints: CheckpointRelay,
+    pub cpus: CpuAllocator,
+    pub ports: Arc<Mutex<Ports>>,
+    pub events: UnboundedSender<Event>,
+    pub runtime: Handle,
+    /// MASTER_PORT of each attempt that is not forgotten yet.
+    pub ports_of: BTreeMap<u64, u32>,
+    /// Reports attempts whose end the leader has acknowledged to the caretaker.
+    pub ended: mpsc::Sender<Vec<u64>>,
+    pub files: IoWatchdog,
+    pub membership: Membership,
+    /// Reports an error for which the agent must exit.
+    pub failed: tokio::sync::mpsc::UnboundedSender<Error>,
+}
+
+impl Launcher {
+    /// Handles orders until the agent exits.
+    pub fn run(mut self, orders: mpsc::Receiver<LauncherRequest>) {
+        let (mut next, mut is_behind) = (None, false);
+        self.prepare_fence();
+        while let Some(order) = next.take().or_else(|| self.next_order(&orders, &mut is_behind)) {
+            match order {
+                LauncherRequest::Expect { set, leases } => self.expect(set, &leases),
+                LauncherRequest::Launch { mut set, mut launches } => {
+                    next = gather(&orders, &mut set, &mut launches);
+                    self.launch(set, launches);
+                    self.prepare_fence();
+                    self.free_former();
+                }
+                LauncherRequest::Forget(tokens) => {
+                    // This order first comes with the answer to a registration, which has told of the gaps.
+                    is_behind |= std::mem::take(&mut self.fence.content.has_gaps) || !tokens.is_empty();
+                    self.forget(tokens);
+                    if self.expected.is_empty() {
+                        self.free_former();
+                    }
+                }
+                LauncherRequest::TellJobs(tell) => {
+                    let _ = tell.send(self.fence.content.live.values().map(|live| live.job_id).collect());
+                }
+                LauncherRequest::Raise { floor, done } => {
+                    self.fence.content.floor = self.fence.content.floor.max(floor);
+                    let saved = self.save();
+                    if let Err(error) = &saved {
+                        tracing::warn!(%error, "the fence file: old output stays");
+                    }
+                    let _ = done.send(saved.is_ok());
+                    self.prepare_fence();
+                }
+                LauncherRequest::Join(joined, reply) => {
+                    let _under_way = self.files.begin("noting the cluster", &self.fence.dir);
+                    if let Err(error) = self.membership.save(&joined) {
+                        let _ = self.failed.send(error.into());
+                        return;
+                    }
+                    let _ = self.events.send(Event::Registered(reply));
+                }
+                LauncherRequest::Replicas(members) => {
+                    let _under_way = self.files.begin("noting the cluster's replicas", &self.fence.dir);
+                    self.membership.save_replicas(&members);
+                }
+                LauncherRequest::Unheard(faults) => {
+                    let _under_way = self.files.begin("noting faults of GPUs", &self.fence.dir);
+                    if let Err(error) = unreported_faults::write(&self.fence.dir, &self.setup.boot, faults) {
+                        tracing::warn!(%error, "a restarted agent would not know which faults of GPUs the leader has heard of");
+                    }
+                }
+                LauncherRequest::Move(host) => self.setup.host = host,
+                LauncherRequest::Leave(error) => {
+                    let _ = self.failed.send(error);
+                    return;
+                }
+                LauncherRequest::Finish(done) => {
+                    if let Err(error) = self.save() {
+                        tracing::warn!(%error, "the fence file");
+                    }
+                    let _ = done.send(());
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Waits for the next order; `None` = the agent is gone. `is_behind`: the fence file has attempts that are over, and is
+    /// written once no order comes for a while.
+    fn next_order(
+        &mut self,
+        orders: &mpsc::Receiver<LauncherRequest>,
+        is_behind: &mut bool,
+    ) -> Option<LauncherRequest> {
+        if *is_behind {
+            match orders.recv_timeout(FENCE_PRUNE_DELAY) {
+                Err(RecvTimeoutError::Timeout) => *is_behind = false,
+                order => return order.ok(),
+            }
+            if let Err(error) = self.save() {
+                tracing::debug!(%error, "the fence file keeps attempts that are over");
+            }
+            self.prepare_fence();
+        }
+        orders.recv().ok()
+    }
+
+    /// Call it where no start waits. What is wrong with the disk is told at the next write.
+    fn prepare_fence(&mut self) {
+        let _under_way = self.files.begin("writing the fence file", &self.fence.dir);
+        if let Err(error) = self.fence.prepare() {
+            tracing::debug!(%error, "the next fence file was not made ahead");
+        }
+    }
+
+    fn save(&mut self) -> io::Result<()> {
+        let under_way = self.files.begin("writing the fence file", &self.fence.dir);
+        let saved = self.fence.save();
+        drop(under_way);
+        self.files.record_write(&saved);
+        saved
+    }
+
+    /// What is wrong with an attempt or with the disk is told at the launch.
+    fn expect(&mut self, set: (u32, u64), leases: &[v1::DesiredLease]) {
+        let before = self.fence.content.clone();
+        let noted: Vec<u64> = leases.iter().filter(|lease| self.note(lease).is_ok()).map(|lease| lease.token).collect();
+        if !noted.is_empty() && self.former.is_none() {
+            let _under_way = self.files.begin("writing the fence file", &self.fence.dir);
+            self.former = File::open(self.fence.path()).ok();
+        }
+        if self.keep_notes(set, before).is_ok() {
+            self.expected.extend(noted);
+        }
+    }
+
+    fn free_former(&mut self) {
+        if let Some(former) = self.former.take() {
+            let under_way = self.files.begin("writing the fence file", &self.fence.dir);
+            in_background(&self.runtime, move || drop((former, under_way)));
+        }
+    }
+
+    /// Enters an attempt into the fence, if it may start here.
+    fn note(&mut self, lease: &v1::DesiredLease) -> Result<(), Fault> {
+        if self.attempts.exists(lease.token).map_err(Fault::node("attempts' directory"))? {
+            return Err(Fault { node: true, why: Refusal::StartedBefore { token: lease.token }.to_string() });
+        }
+        self.fence.check(lease.token, &lease.gpu_uuids).map_err(|why| Fault { node: true, why: why.to_string() })?;
+        self.fence.add(lease.token, FenceEntry::from_lease(lease));
+        Ok(())
+    }
+
+    /// Writes the fence file if attempts were entered since `before`. After an error they are not entered.
+    fn keep_notes(&mut self, set: (u32, u64), before: FenceState) -> io::Result<()> {
+        // Attempts that waited for the machine come after those of newer sets.
+        let newest = set.max((self.fence.content.generation, self.fence.content.index));
+        (self.fence.content.generation, self.fence.content.index) = newest;
+        if self.fence.content.live.len() == before.live.len() {
+            return Ok(());
+        }
+        self.save().inspect_err(|_| self.fence.content = before)
+    }
+
+    fn launch(&mut self, set: (u32, u64), launches: Vec<Launch>) {
+        let before = self.fence.content.clone();
+        let mut taken = Vec::new();
+        for launch in launches {
+            let is_noted = self.expected.remove(&launch.lease.token);
+            let checked = self.check(&launch);
+            match checked.and_then(|user| if is_noted { Ok(user) } else { self.note(&launch.lease).map(|()| user) }) {
+                Ok(user) => taken.push((launch, user)),
+                Err(fault) => self.failed(&launch.lease, fault),
+            }
+        }
+        if let Err(error) = self.keep_notes(set, before) {
+            for (launch, _) in taken {
+                self.failed(&launch.lease, Fault::node("fence file")(io::Error::new(error.kind(), error.to_string())));
+            }
+            return;
+        }
+        for (launch, user) in taken {
+            if let Err(fault) = self.start(&launch, user.as_ref()) {
+                self.cpus.release(launch.lease.token);
+                self.failed(&launch.lease, fault);
+            }
+        }
+    }
+
+    /// The user that the attempt runs as; `None` = the agent's own.
+    fn check(&self, launch: &Launch) -> Result<Option<User>, Fault> {
+        if let Some(why) = self.setup.refusal.clone().or_else(|| self.setup.access.denial_reason()) {
+            return Err(Fault { node: true, why });
+        }
+        if let Some(why) = environment::fault(&launch.body) {
+            return Err(Fault { node: false, why });
+        }
+        if let Some(why) = self.setup.devices.missing(&launch.lease) {
+            return Err(Fault { node: true, why });
+        }
+        self.setup.accounts.user_for_job(&launch.body.user).map_err(|refusal| match refusal {
+            NoAccount::Account(why) => Fault { node: true, why: format!("{ACCOUNT}: {why}") },
+            NoAccount::Unknown(why) => Fault { node: true, why },
+        })
+    }
+
+    fn start(&mut self, launch: &Launch, user: Option<&User>) -> Result<(), Fault> {
+        let lease = &launch.lease;
+        let token = lease.token;
+        let port = self.port(launch)?;
+        let near: Vec<Option<usize>> = (0..lease.ranks).map(|local| self.nearest(lease, local)).collect();
+        let cpus = self.cpus.take(token, &lease.cores_by_numa, &near);
+
+        let grace_ms = lease.kill_grace_ms.min(lease.ttl_ms / 4);
+        let mut kept =
+            AttemptRecord::new(lease, grace_ms, launch.open, &self.setup.boot, self.setup.containment.clone());
+        kept.port = port;
+        kept.grant = Some(Grant::from_lease(lease));
+        kept.user.clone_from(&launch.body.user);
+        kept.pid_namespace = foreign_namespace::pid_namespace();
+        kept.cpus = cpus.iter().flatten().copied().collect();
+        // The pipe must exist before the directory: a client that finds a directory without a pipe concludes that the
+        // attempt reads no input.
+        let reads = launch.body.input && lease.first_rank == 0;
+        let input = reads.then(|| self.inputs.make(token)).transpose().map_err(Fault::node("pipe of the input"))?;
+        let under_way = self.files.begin("making an attempt's directory", &self.attempts.dir(token));
+        self.attempts.make(token, &kept, user).map_err(Fault::node("attempt's directory"))?;
+        if let Some(script) = attachments::script(&launch.body) {
+            self.attempts.make_script(token, script, user).map_err(Fault::node("file of its script"))?;
+        }
+        self.checkpoints.track(token).map_err(Fault::node("checkpoint log"))?;
+        let pass = self.pass(token, user)?;
+        let of_disk = || DiskSpace::at(&self.attempts.dir(token)).map_or(0, |space| space.share(lease.ranks));
+        let output_limit = self.setup.output_limit.unwrap_or_else(of_disk);
+        let orders = (0..lease.ranks).map(|local| {
+            let limits = (output_limit, grace_ms);
+            self.order((launch, user), local, (port, pass.as_str()), limits, cpus[local as usize].clone())
+        });
+        let orders: Vec<Result<Prepared, Fault>> = orders.collect();
+        drop(under_way);
+        if reads {
+            self.runtime.spawn(self.inputs.clone().close_unclaimed(token));
+        }
+        self.ports_of.insert(token, port);
+        let _ = self.events.send(Event::PortChosen { token, port });
+        let attempt = SpawnedAttempt { token, port, first_rank: lease.first_rank };
+        self.arrivals.await_shims(attempt, spawn(&self.setup.forker, orders, input, &lease.gpu_uuids));
+        Ok(())
+    }
+
+    /// Makes the pass with which the attempt's processes call a secure cluster as their user, and returns its file. Empty:
+    /// there is none. Jobs of different users that share an account could take each other's.
+    fn pass(&self, token: u64, user: Option<&User>) -> Result<String, Fault> {
+        let (Some(ca), Some(key), true) = (self.setup.ca, &self.setup.key, self.setup.accounts.isolates_users()) else {
+            return Ok(String::new());
+        };
+        let signed = Pass::sign(ca, key, &Holder::Attempt(token)).map_err(io::Error::other);
+        let made = signed.and_then(|pass| self.attempts.make_pass(token, &pass.expose(), user));
+        made.map(|path| path.display().to_string()).map_err(Fault::node("attempt's pass"))
+    }
+
+    /// The attempt's MASTER_PORT; 0 = not known before the barrier opens. Rank 0's machine chooses it: at the start, or
+    /// for several machines before it reports Prepared.
+    fn port(&self, launch: &Launch) -> Result<u32, Fault> {
+        let lease = &launch.lease;
+        if lease.first_rank != 0 {
+            return Ok(if launch.open { lease.master_port } else { 0 });
+        }
+        if launch.open && lease.nodes > 1 {
+            return Ok(lease.master_port);
+        }
+        let mut ports = self.ports.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+        let taken = |port: u16| self.ports_of.values().any(|other| *other == u32::from(port));
+        let port = ports.choose(lease.token, taken, !launch.open);
+        let busy = || Fault { node: true, why: "every port of the range for MASTER_PORT is busy".into() };
+        port.map(u32::from).ok_or_else(busy)
+    }
+
+    fn nearest(&self, lease: &v1::DesiredLease, local: u32) -> Option<usize> {
+        let first = environment::gpus(lease, local).into_iter().next()?;
+        self.setup.numa_of_gpu.get(&first).copied()
+    }
+
+    /// Makes a rank's directory, and the order to its shim.
+    fn order(
+        &self,
+        (launch, user): (&Launch, Option<&User>),
+        local: u32,
+        (port, pass): (u32, &str),
+        (output_limit, grace_ms): (u64, u64),
+        cpus: Vec<u32>,
+    ) -> Result<Prepared, Fault> {
+        let (lease, body, setup) = (&launch.lease, &launch.body, &self.setup);
+        let token = lease.token;
+        let rank = lease.first_rank + local;
+        // A uid without an account has no home.
+        let inherited = |name: &str| {
+            own_variable(name).or_else(|| (name == "HOME").then(|| self.attempts.work(token).display().to_string()))
+        };
+        let attempt_dir = self.attempts.dir(token).display().to_string();
+        let containment = setup.containment.for_rank(token, rank);
+        let mut gpus = setup.gpus.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).clone();
+        let mut limits = setup.enforced.limits(lease, rank, &containment, body.gpu_indexes && !gpus.is_empty());
+        if !limits.devices.is_empty() {
+            // CUDA numbers only those that the rank can open.
+            gpus.retain(|gpu| lease.gpu_uuids.contains(gpu));
+        }
+        limits.devices.extend(setup.devices.denied_files(lease));
+        let machine = environment::PartContext {
+            name: &setup.node_name,
+            host: &setup.host,
+            user,
+            servers: &setup.client.servers().join(","),
+            cluster: &setup.cluster,
+            ca: &setup.ca.map(|ca| ca.to_string()).unwrap_or_default(),
+            attempt_dir: &attempt_dir,
+            program_dir: &ares_on_path::bin_dir(self.attempts.root()),
+            pass,
+            gpus: &gpus,
+            rocr: &setup.rocr,
+            devices: setup.devices.variables(lease),
+            inherited: &inherited,
+            image: launch.root.as_ref().map(|root| &root.env),
+        };
+        let known_port = if launch.open { port } else { 0 };
+        let own_cwd = body.cwd.is_empty();
+        let v1::Warning { signal, before_ms } = body.warning.unwrap_or_default();
+        let script = attachments::script(body).map(|(name, _)| self.attempts.script(token, name));
+        let spec = Spec {
+            argv: attachments::command(body, script.as_deref(), rank),
+            env: environment::for_rank(&machine, lease, body, local, known_port),
+            cwd: if own_cwd { self.attempts.work(token) } else { PathBuf::from(&body.cwd) },
+            own_cwd,
+            user: user.cloned(),
+            cpus,
+            grace_ms,
+            limit_ms: lease.limit_ms,
+            containment,
+            files: descriptors::original_limit(),
+            output_limit,
+            cwd_inode: if own_cwd { 0 } else { body.cwd_inode },
+            own_dir: self.attempts.work(token),
+            node: setup.node_name.clone(),
+            tells: local == 0,
+            input: body.input && rank == 0,
+            limits,
+            has_amd_gpus: !setup.rocr.is_empty(),
+            inside: launch.root.as_ref().map(|root| self.inside(token, root, body)),
+            terminal: attachments::has_terminal(body, rank),
+            warning: Warning { signal: u8::try_from(signal).unwrap_or(0), before_ms },
+            attached: attachments::for_rank(lease, body, script, &setup.node_name, rank),
+        };
+        let owner = user.filter(|_| setup.accounts.isolates_users());
+        let (dir, lock) = self.attempts.make_rank(token, rank, owner).map_err(Fault::node("rank's directory"))?;
+        ControlPage::create(&dir.join(record::CONTROL), launch.deadline, launch.open)
+            .map_err(Fault::node("control page"))?;
+        Ok(Prepared { dir, lock, spec })
+    }
+
+    fn inside(&self, token: u64, root: &ContainerRoot, body: &v1::JobBody) -> ContainerSpec {
+        let mount = |mount: &v1::Mount| Mount {
+            source: mount.source.clone().into(),
+            target: mount.target.clone().into(),
+            read_only: mount.read_only,
+        };
+        ContainerSpec {
+            holder: root.holder,
+            lock: lock_in(&self.setup.containers, token),
+            image: body.image.clone(),
+            always: vec![self.attempts.root().to_owned(), DEVICES.into()],
+            mounts: body.mounts.iter().map(mount).collect(),
+            workdir: body.workdir.clone().into(),
+        }
+    }
+
+    fn failed(&self, lease: &v1::DesiredLease, fault: Fault) {
+        let ranks = vec![failure(fault); lease.ranks as usize];
+        let _ = self.events.send(Event::Launched { token: lease.token, port: 0, ranks });
+    }
+
+    /// Drops settled attempts. The fence file is written with the next start, or soon; after a crash before that, their ends
+    /// are only reported again.
+    fn forget(&mut self, tokens: Vec<u64>) {
+        for token in &tokens {
+            self.fence.forget(*token);
+            self.expected.remove(token);
+            self.inputs.forget(*token);
+            self.checkpoints.forget(*token);
+            self.cpus.release(*token);
+            self.ports_of.remove(token);
+            self.ports.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).free(*token);
+        }
+        let _ = self.ended.send(tokens);
+    }
+}
+
+/// Adds the attempts that wait already, so that one write of the fence file does for all. Returns the order behind them.
+fn gather(
+    orders: &mpsc::Receiver<LauncherRequest>,
+    set: &mut (u32, u64),
+    launches: &mut Vec<Launch>,
+) -> Option<LauncherRequest> {
+    while let Ok(order) = orders.try_recv() {
+        match order {
+            LauncherRequest::Launch { set: other, launches: more } => {
+                *set = other.max(*set);
+                launches.extend(more);
+            }
+            other => return Some(other),
+        }
+    }
+    None
+}

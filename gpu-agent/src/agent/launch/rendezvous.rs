@@ -1,0 +1,182 @@
+//! Checks that each node of a gang can reach rank 0's node. Once the barrier opens, each connects to the port that rank
+//! 0's agent still holds. Without this check a firewall would show only as a hung job.
+
+use std::io::{self, ErrorKind};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use proto::names;
+use tokio::net::TcpListener;
+
+/// How long a machine tries to reach that of rank 0.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time between two tries.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long that one waits for the others before rank 0 gets its port. Agents of earlier releases don't come.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a machine that was not reached is told to operators.
+const WARNING_TTL: Duration = Duration::from_secs(600);
+
+/// Waits until so many machines have come. The port is free afterwards.
+pub async fn accept_peers(port: std::net::TcpListener, others: u32) {
+    let all = async {
+        port.set_nonblocking(true)?;
+        let port = TcpListener::from_std(port)?;
+        let mut left = others;
+        while left > 0 {
+            // Without the port the machines that are still to come would be refused, so no failure gives it up.
+            let Ok((visitor, _)) = port.accept().await else {
+                tokio::time::sleep(RETRY_DELAY).await;
+                continue;
+            };
+            // An orderly end of the connection would keep the port from rank 0 for a minute.
+            visitor.set_zero_linger()?;
+            left -= 1;
+        }
+        Ok::<_, io::Error>(())
+    };
+    match tokio::time::timeout(ACCEPT_TIMEOUT, all).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::debug!(%error, "the other machines of a gang were not awaited"),
+        Err(_) => tracing::warn!("not all machines of a gang have reached this one: its ranks start all the same"),
+    }
+}
+
+/// Connects to rank 0's port, `host:port`, until that succeeds or the time for it is over. `waits`: its agent keeps the port for
+/// this. The error goes on from the name of the machine.
+pub async fn connect_to_master(master: &str, waits: bool) -> Result<(), String> {
+    let mut failure = None;
+    let met = async {
+        while let Err(error) = names::connect(master).await {
+            if has_answered(&error, waits) {
+                break;
+            }
+            failure = Some(error);
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    };
+    let is_over = tokio::time::timeout(CONNECT_TIMEOUT, met).await.is_err();
+    match failure.filter(|_| is_over) {
+        Some(error) if keeps_apart(&error) => Err(format!("at {master}: {error}")),
+        Some(error) => {
+            tracing::warn!(%error, "whether {master} can be reached is not known: the ranks start all the same");
+            Ok(())
+        }
+        None if is_over => Err(format!("at {master}: no answer within {} s", CONNECT_TIMEOUT.as_secs())),
+        None => Ok(()),
+    }
+}
+
+/// The connection failed, but the machine was reached.
+fn has_answered(error: &io::Error, waits: bool) -> bool {
+    match error.kind() {
+        // It was made, and ended at once: so `receive` ends each one.
+        ErrorKind::ConnectionReset => true,
+        // Rank 0 has its port already.
+        ErrorKind::ConnectionRefused => !waits,
+        _ => false,
+    }
+}
+
+/// An error that shows, if it lasts, that the network keeps the machines apart. Others may be a passing trouble of this one.
+fn keeps_apart(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::ConnectionRefused | ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable | ErrorKind::TimedOut
+    )
+}
+
+/// The last machine that was not reached. Clones share it.
+#[derive(Clone, Default)]
+pub struct UnreachablePeer(Arc<Mutex<Option<(Instant, String)>>>);
+
+impl UnreachablePeer {
+    /// `why`: as [`connect_to_master`] says it; `None` = a machine was reached.
+    pub fn note(&self, why: Option<String>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = why.map(|why| (Instant::now(), why));
+    }
+
+    /// A remark for operators, as a clause without a full stop.
+    pub fn warning(&self) -> Option<String> {
+        let last = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let (_, why) = last.filter(|(at, _)| at.elapsed() < WARNING_TTL)?;
+        Some(format!("it could not reach another machine of a job {why}; look at the firewalls of both"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::wait_until;
+
+    #[tokio::test]
+    async fn the_port_is_free_once_all_have_come() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let master = address.to_string();
+        let (began, receiving) = (Instant::now(), tokio::spawn(accept_peers(listener, 2)));
+        for _ in 0..2 {
+            connect_to_master(&master, true).await.unwrap();
+        }
+        receiving.await.unwrap();
+        assert!(began.elapsed() < ACCEPT_TIMEOUT, "nothing else is waited for");
+        // Without SO_REUSEADDR, as a job may bind it.
+        let socket =
+            rustix::net::socket(rustix::net::AddressFamily::INET, rustix::net::SocketType::STREAM, None).unwrap();
+        wait_until("the port is free", || rustix::net::bind(&socket, &address).is_ok());
+        assert_eq!(connect_to_master(&master, false).await, Ok(()), "the machine answers");
+        assert!(connect_to_master(&master, true).await.unwrap_err().starts_with(&format!("at {master}: ")));
+    }
+
+    /// Rank 0's agent ends a connection once it has taken it, at times before the other side has seen that it was made.
+    #[tokio::test]
+    async fn a_connection_that_ends_at_once_was_made() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let master = listener.local_addr().unwrap().to_string();
+        let end = async {
+            let (visitor, _) = listener.accept().unwrap();
+            visitor.set_nonblocking(true).unwrap();
+            tokio::net::TcpStream::from_std(visitor).unwrap().set_zero_linger().unwrap();
+        };
+        let (reached, ()) = tokio::join!(biased; connect_to_master(&master, true), end);
+        assert_eq!(reached, Ok(()));
+    }
+
+    #[tokio::test]
+    async fn a_port_that_is_refused_for_a_moment_is_tried_again() {
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let address = socket.local_addr().unwrap();
+        let master = address.to_string();
+        let open = async {
+            tokio::time::sleep(RETRY_DELAY * 3).await;
+            accept_peers(socket.listen(1).unwrap().into_std().unwrap(), 1).await;
+        };
+        let (reached, ()) = tokio::join!(connect_to_master(&master, true), open);
+        assert_eq!(reached, Ok(()));
+    }
+
+    #[test]
+    fn only_what_the_network_does_keeps_machines_apart() {
+        for (kind, apart) in [
+            (ErrorKind::TimedOut, true),
+            (ErrorKind::HostUnreachable, true),
+            (ErrorKind::NetworkUnreachable, true),
+            (ErrorKind::ConnectionRefused, true),
+            (ErrorKind::AddrNotAvailable, false),
+            (ErrorKind::Other, false),
+        ] {
+            assert_eq!(keeps_apart(&io::Error::from(kind)), apart, "{kind:?}");
+        }
+    }
+
+    #[test]
+    fn a_machine_that_is_not_reached_is_told_until_one_is() {
+        let unreached = UnreachablePeer::default();
+        assert_eq!(unreached.warning(), None);
+        unreached.note(Some("at g1:29500: no answer within 3 s".into()));
+        assert!(unreached.warning().unwrap().contains("at g1:29500: no answer"));
+        unreached.note(None);
+        assert_eq!(unreached.warning(), None);
+    }
+}

@@ -1,0 +1,254 @@
+//! Probes at startup which resource limits cgroups can enforce on this node. Without cgroups jobs run unconstrained,
+//! and the node reports that.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use proto::v1;
+
+use super::hardware::{GpuFiles, Hardware};
+use super::systemd_scope;
+use crate::ipc::record::{Containment, DeniedDevices, Group, Limits, Resource};
+use crate::job::rocm;
+use crate::shim::isolation::cgroup_limits::apply_limit;
+use crate::shim::isolation::cgroups::{self, ProcessCgroups};
+
+/// Major number of NVIDIA's GPUs, and the minor numbers of the two files that belong to no GPU.
+const NVIDIA_MAJOR: u32 = 195;
+const MODESET_MINOR: u32 = 254;
+const CONTROL_MINOR: u32 = 255;
+/// The other files of the driver, by their names in /proc/devices.
+const UVM: &str = "nvidia-uvm";
+const CAPS: &str = "nvidia-caps";
+
+/// A limit that is only tried out: more than a machine has.
+const PROBE_LIMIT_MIB: u64 = 1 << 30;
+
+/// A directory in which groups can be made that hold a resource.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct ParentCgroup {
+    is_v2: bool,
+    dir: PathBuf,
+}
+
+impl ParentCgroup {
+    fn word(&self) -> &'static str {
+        if self.is_v2 { "cgroup2" } else { "cgroup1" }
+    }
+}
+
+/// What works here.
+#[derive(Clone, Debug, Default)]
+pub struct CgroupSupport {
+    /// The beginning of the names of groups.
+    name: String,
+    memory: Option<ParentCgroup>,
+    cores: Option<ParentCgroup>,
+    devices: Option<ParentCgroup>,
+    /// Ranks are bound to cores at least by themselves, and could change that.
+    binds: bool,
+    files: BTreeMap<String, GpuFiles>,
+    /// The GPUs are AMD's.
+    is_amd: bool,
+    /// The GPUs have no device files.
+    is_simulated: bool,
+    /// The memory that is reserved for a job is its limit, also if it asked for none.
+    pub limits_shares: bool,
+}
+
+/// The directory for groups of v2: one in which memory can be limited, or at least this process's own.
+pub fn base_v2(name: &str) -> Option<PathBuf> {
+    let own = ProcessCgroups::find().v2?;
+    systemd_scope::find(&own, name).or(Some(own))
+}
+
+impl CgroupSupport {
+    /// Tries the means out. `name`: unique among the agents of a machine; `v2`: as [`base_v2`] found it;
+    /// `has_devices`: beside its GPUs.
+    pub fn probe(name: &str, v2: Option<PathBuf>, hardware: &Hardware, has_devices: bool) -> Self {
+        let own = ProcessCgroups::find();
+        let cpus: Vec<u32> = hardware.cpus_by_numa.iter().flatten().copied().collect();
+        let base = |of: Resource, controller: &str| {
+            let v2 = v2.iter().map(|dir| ParentCgroup { is_v2: true, dir: dir.clone() });
+            let v1 = own.v1(controller).map(|dir| ParentCgroup { is_v2: false, dir: dir.to_owned() });
+            v2.chain(v1).find(|base| works(of, base, name, &cpus))
+        };
+        Self {
+            name: name.to_owned(),
+            memory: base(Resource::Memory, "memory"),
+            cores: if cpus.is_empty() { None } else { base(Resource::Cores, "cpuset") },
+            devices: if hardware.simulated && !has_devices { None } else { base(Resource::Devices, "devices") },
+            binds: !cpus.is_empty(),
+            files: hardware.files.clone(),
+            is_amd: !hardware.rocr.is_empty(),
+            is_simulated: hardware.simulated,
+            limits_shares: false,
+        }
+    }
+
+    /// The means by resource, in the words of the registration.
+    pub fn mechanisms(&self) -> impl Iterator<Item = (String, String)> {
+        let word = |base: &Option<ParentCgroup>, without| base.as_ref().map_or(without, ParentCgroup::word);
+        let cores = word(&self.cores, if self.binds { "pinned" } else { "open" });
+        let all =
+            [("memory", word(&self.memory, "watched")), ("cores", cores), ("devices", word(&self.devices, "open"))];
+        all.into_iter().map(|(resource, means)| (resource.to_owned(), means.to_owned()))
+    }
+
+    /// What holds a rank of this lease. `numbered`: it knows its GPUs by their numbers.
+    pub fn limits(&self, lease: &v1::DesiredLease, rank: u32, containment: &Containment, numbered: bool) -> Limits {
+        let name = format!("{}-{}-{rank}", self.name, lease.token);
+        let all =
+            [(Resource::Memory, &self.memory), (Resource::Cores, &self.cores), (Resource::Devices, &self.devices)];
+        let group = |(of, base): (Resource, &Option<ParentCgroup>)| {
+            let ParentCgroup { is_v2, dir } = base.as_ref()?;
+            let path = match containment {
+                // A process has one group of v2.
+                Containment::Cgroup(path) if *is_v2 => path.clone(),
+                _ => dir.join(&name),
+            };
+            Some(Group { of, is_v2: *is_v2, path })
+        };
+        let closes = self.devices.is_some() && !self.is_simulated;
+        let devices = if closes { self.closed(&lease.gpu_uuids) } else { Vec::new() };
+        Limits {
+            mem_mib: match lease.mem_limit_mib {
+                0 if self.limits_shares => lease.mem_mib / u64::from(lease.ranks.max(1)),
+                asked => asked,
+            },
+            must_close: numbered && !lease.gpu_uuids.is_empty() && !devices.is_empty(),
+            devices,
+            groups: all.into_iter().filter_map(group).collect(),
+        }
+    }
+
+    /// The device files that a job with these GPUs may not open; none if the files of its GPUs are not known.
+    fn closed(&self, gpus: &[String]) -> Vec<DeniedDevices> {
+        let Some(own) = gpus.iter().map(|gpu| self.files.get(gpu)).collect::<Option<Vec<_>>>() else {
+            return Vec::new();
+        };
+        let majors = fs::read_to_string("/proc/devices").unwrap_or_default();
+        if self.is_amd {
+            let minors = |files: &[&GpuFiles]| files.iter().map(|files| files.minor).collect();
+            let all: Vec<&GpuFiles> = self.files.values().collect();
+            return rocm::denied_devices(major(&majors, rocm::KFD), minors(&all), minors(&own));
+        }
+        closed(&majors, minors(Path::new("/dev/nvidia-caps")), &own)
+    }
+}
+
+/// Whether a group there holds a process to the resource.
+fn works(of: Resource, base: &ParentCgroup, name: &str, cpus: &[u32]) -> bool {
+    let group = Group { of, is_v2: base.is_v2, path: base.dir.join(format!("{name}-probe")) };
+    let devices = vec![DeniedDevices::all_except(NVIDIA_MAJOR, Vec::new(), Vec::new())];
+    let limits = Limits { mem_mib: PROBE_LIMIT_MIB, devices, ..Limits::default() };
+    let held = apply_limit(&group, &limits, cpus).map_err(|error| error.to_string());
+    let works = held.and_then(|()| enter(&group.path));
+    cgroups::remove(&group.path);
+    if let Err(why) = &works {
+        tracing::debug!(why, group = %group.path.display(), "this control group can't hold jobs");
+    }
+    works.is_ok()
+}
+
+/// Tries whether a process can enter the group.
+fn enter(group: &Path) -> Result<(), String> {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", "echo 0 >\"$1/cgroup.procs\"", "sh"]).arg(group);
+    shell.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    match shell.status() {
+        Ok(status) if status.success() => Ok(()),
+        other => Err(format!("no process can enter it: {other:?}")),
+    }
+}
+
+/// Minor numbers of the device files in a directory.
+fn minors(dir: &Path) -> Vec<u32> {
+    let metas = fs::read_dir(dir).into_iter().flatten().flatten().filter_map(|entry| entry.metadata().ok());
+    metas.filter(|meta| meta.file_type().is_char_device()).map(|meta| rustix::fs::minor(meta.rdev())).collect()
+}
+
+/// The number of this kind of character devices. `devices`: the text of /proc/devices.
+fn major(devices: &str, name: &str) -> Option<u32> {
+    let numbers = devices.lines().filter_map(|line| line.trim().split_once(' '));
+    numbers.filter(|(_, found)| *found == name).find_map(|(number, _)| number.parse::<u32>().ok())
+}
+
+/// `devices`: the text of /proc/devices; `caps`: the minor numbers that slices have; `own`: the job's GPUs.
+fn closed(devices: &str, caps: Vec<u32>, own: &[&GpuFiles]) -> Vec<DeniedDevices> {
+    let mut open: Vec<u32> = own.iter().map(|files| files.minor).collect();
+    if !own.is_empty() {
+        open.extend([MODESET_MINOR, CONTROL_MINOR]);
+    }
+    let mut closed = vec![DeniedDevices::all_except(NVIDIA_MAJOR, open, (0..=CONTROL_MINOR).collect())];
+    let of_slices = own.iter().flat_map(|files| files.caps.iter().copied()).collect();
+    closed.extend(major(devices, CAPS).map(|major| DeniedDevices::all_except(major, of_slices, caps)));
+    let uvm = major(devices, UVM).filter(|_| own.is_empty());
+    closed.extend(uvm.map(|major| DeniedDevices::all_except(major, Vec::new(), Vec::new())));
+    closed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DEVICES: &str = "Character devices:\n  1 mem\n195 nvidia\n195 nvidiactl\n235 nvidia-caps\n\
+                           508 nvidia-uvm\n\nBlock devices:\n  7 loop\n";
+
+    #[test]
+    fn a_job_opens_the_files_of_its_own_gpus_alone() {
+        let files = |minor, caps: &[u32]| GpuFiles { minor, caps: caps.to_vec() };
+        let open = |own: &[&GpuFiles]| -> Vec<(u32, Vec<u32>)> {
+            let closed = closed(DEVICES, vec![1, 2, 336, 337], own);
+            closed.into_iter().map(|closed| (closed.major, closed.open)).collect()
+        };
+        let (gpu, slice) = (files(3, &[]), files(0, &[336, 337]));
+        assert_eq!(open(&[&gpu]), [(195, vec![3, 254, 255]), (235, vec![])]);
+        assert_eq!(open(&[&slice]), [(195, vec![0, 254, 255]), (235, vec![336, 337])]);
+        assert_eq!(open(&[]), [(195, vec![]), (235, vec![]), (508, vec![])], "a job without GPUs sees none");
+        assert_eq!(closed("", Vec::new(), &[]).len(), 1, "the driver may come later");
+    }
+
+    fn enforced() -> CgroupSupport {
+        let base = |is_v2, dir: &str| Some(ParentCgroup { is_v2, dir: dir.into() });
+        CgroupSupport {
+            name: "ares-7f".into(),
+            memory: base(false, "/m"),
+            devices: base(true, "/u"),
+            binds: true,
+            files: [("GPU-a".to_owned(), GpuFiles::default())].into(),
+            ..CgroupSupport::default()
+        }
+    }
+
+    #[test]
+    fn a_machine_says_by_which_means_it_holds_jobs() {
+        let told: Vec<(String, String)> = enforced().mechanisms().collect();
+        let told: Vec<String> = told.into_iter().map(|(resource, means)| format!("{resource} {means}")).collect();
+        assert_eq!(told, ["memory cgroup1", "cores pinned", "devices cgroup2"]);
+        let without: Vec<String> = CgroupSupport::default().mechanisms().map(|(_, means)| means).collect();
+        assert_eq!(without, ["watched", "open", "open"]);
+    }
+
+    #[test]
+    fn a_rank_has_one_group_of_v2_whatever_holds_its_processes_together() {
+        let lease = |gpu: &str| v1::DesiredLease {
+            token: 5,
+            gpu_uuids: vec![gpu.to_owned()],
+            mem_limit_mib: 64,
+            ..Default::default()
+        };
+        let paths = |containment: &Containment| -> Vec<String> {
+            let limits = enforced().limits(&lease("GPU-a"), 2, containment, true);
+            assert!(limits.must_close && limits.mem_mib == 64);
+            limits.groups.iter().map(|group| group.path.display().to_string()).collect()
+        };
+        assert_eq!(paths(&Containment::Weak), ["/m/ares-7f-5-2", "/u/ares-7f-5-2"]);
+        assert_eq!(paths(&Containment::Cgroup("/own/ares-7f-5-2".into())), ["/m/ares-7f-5-2", "/own/ares-7f-5-2"]);
+        let unknown = enforced().limits(&lease("GPU-b"), 2, &Containment::Weak, true);
+        assert!(unknown.devices.is_empty() && !unknown.must_close, "it may need any file");
+    }
+}

@@ -1,0 +1,8 @@
+//! What this node offers, probed at startup: hardware, custom devices, privileges, cgroups and systemd settings.
+
+pub(super) mod cgroup_support;
+pub mod custom_devices;
+pub mod hardware;
+pub mod privileges;
+mod systemd_scope;
+pub mod systemd_settings;

@@ -1,0 +1,127 @@
+//! A group (v2) below which the kernel limits memory: it does so only below a group without processes of its own. An agent that
+//! is a service of systemd has none, as systemd starts it in the service's own group, and could not start it again while jobs
+//! are limited below that. So the jobs' groups are in a scope beside the service, which a sleeping process holds open until the
+//! next boot.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use nix::unistd::geteuid;
+
+use crate::shim::isolation::cgroups;
+
+const PROCS: &str = "cgroup.procs";
+/// Below the scope: the group of the process that holds it open.
+const KEEPER: &str = "keeper";
+/// How long systemd may take to make the scope.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// systemd leaves the groups below the scope to the agent, and the jobs in it alone: at a shutdown they end with their shims.
+const PROPERTIES: [&str; 3] = ["Delegate=yes", "KillMode=process", "TasksMax=infinity"];
+
+/// `own`: the agent's own group; `name`: unique among the agents of a machine.
+pub fn find(own: &Path, name: &str) -> Option<PathBuf> {
+    let controllers = fs::read_to_string(own.join("cgroup.controllers")).ok()?;
+    if !controllers.split_ascii_whitespace().any(|name| name == "memory") {
+        return None;
+    }
+    let base = match Path::new("/run/systemd/system").exists() {
+        true => beside(own, name)?,
+        // The root of all groups may have processes; any other refuses the controller.
+        false => own.to_owned(),
+    };
+    let control = |controller: &str| fs::write(base.join("cgroup.subtree_control"), controller).is_ok();
+    let has_memory = control("+memory");
+    control("+cpuset");
+    has_memory.then_some(base)
+}
+
+/// The scope beside this service, if the agent may have one made. A limit of the service itself is meant for its jobs as well:
+/// then they stay there.
+fn beside(service: &Path, name: &str) -> Option<PathBuf> {
+    let (slice, slice_name) = slice_of(service)?;
+    let is_free = fs::read_to_string(service.join("memory.max")).is_ok_and(|most| most.trim() == "max");
+    if !is_free || !geteuid().is_root() {
+        return None;
+    }
+    let scope = slice.join(format!("{name}.scope"));
+    if processes(&scope.join(KEEPER)).is_empty() {
+        open(&scope, name, slice_name)?;
+    }
+    Some(scope)
+}
+
+/// The slice that a service is in, with its name.
+fn slice_of(service: &Path) -> Option<(&Path, &str)> {
+    let is_kind = |path: &Path, kind: &str| path.extension().is_some_and(|extension| extension == kind);
+    let slice = service.parent().filter(|slice| is_kind(service, "service") && is_kind(slice, "slice"))?;
+    Some((slice, slice.file_name()?.to_str()?))
+}
+
+fn open(scope: &Path, name: &str, slice: &str) -> Option<()> {
+    let mut command = Command::new("systemd-run");
+    command.args(["--scope", "--quiet", "--collect", "--no-ask-password"]);
+    command.args([format!("--unit={name}.scope"), format!("--slice={slice}")]);
+    command.args(PROPERTIES.map(|property| format!("--property={property}")));
+    // The agent's variables may be secrets, and the process stays.
+    command.args(["sleep", "infinity"]).env_clear().envs(std::env::vars_os().filter(|(name, _)| name == "PATH"));
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    let mut keeper = command.spawn().ok()?;
+    let made = enters(&mut keeper, scope) && keep(scope, &keeper);
+    if !made {
+        tracing::warn!("systemd made no scope for the groups of jobs: their memory is watched instead");
+        let _ = keeper.kill();
+    }
+    // Reaps it, whenever it ends.
+    std::thread::Builder::new().name("scope".into()).spawn(move || keeper.wait()).ok()?;
+    made.then_some(())
+}
+
+/// Waits until the process is in the scope.
+fn enters(keeper: &mut Child, scope: &Path) -> bool {
+    let began = Instant::now();
+    while !processes(scope).contains(&keeper.id()) {
+        if began.elapsed() > CREATE_TIMEOUT || !matches!(keeper.try_wait(), Ok(None)) {
+            return false;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    true
+}
+
+/// Moves the process down, since the scope itself must be empty.
+fn keep(scope: &Path, keeper: &Child) -> bool {
+    let group = scope.join(KEEPER);
+    cgroups::create(&group).is_ok() && fs::write(group.join(PROCS), keeper.id().to_string()).is_ok()
+}
+
+fn processes(group: &Path) -> Vec<u32> {
+    let text = fs::read_to_string(group.join(PROCS)).unwrap_or_default();
+    text.lines().filter_map(|line| line.parse().ok()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_service_in_a_slice_has_a_place_beside_it() {
+        let slice =
+            |path: &str| slice_of(Path::new(path)).map(|(dir, name)| (dir.display().to_string(), name.to_owned()));
+        assert_eq!(
+            slice("/sys/fs/cgroup/a.slice/a-b.slice/ares-agent.service"),
+            Some(("/sys/fs/cgroup/a.slice/a-b.slice".to_owned(), "a-b.slice".to_owned()))
+        );
+        assert_eq!(slice("/sys/fs/cgroup/user.slice/session-3.scope"), None);
+        assert_eq!(slice("/sys/fs/cgroup/ares-agent.service"), None);
+    }
+
+    #[test]
+    fn a_hierarchy_without_the_controller_is_no_place() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("cgroup.controllers"), "hugetlb\n").unwrap();
+        assert_eq!(find(dir.path(), "ares-test"), None);
+    }
+}

@@ -1,0 +1,326 @@
+//! The agent's own port. It serves the output of ranks, read from their files and followed while they run, and takes
+//! the input of rank 0. No output goes through the Raft group. A followed log is polled by its length; without a reader
+//! there is no cost.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::Stream;
+use proto::server::{self, Port};
+use proto::v1::agent_files_server::AgentFilesServer;
+use proto::v1::agent_logs_server::{AgentLogs, AgentLogsServer};
+use proto::v1::agent_steps_server::AgentStepsServer;
+use proto::v1::{
+    IdentifyReply, IdentifyRequest, InputPiece, InputWanted, LogChunk, MeasureReply, MeasureRequest, Permit,
+    ReadLogRequest,
+};
+use proto::{error, reason};
+use rustix::fs::{OFlags, SeekFrom, seek};
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio::task::block_in_place;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::service::InterceptorLayer;
+use tonic::{Code, Request, Response, Status, Streaming};
+use trust::{AllowedAccounts, PeerInfo, Role, Tls, Via};
+
+use super::authorization::Authorizer;
+use super::live_usage::UsageMeter;
+use super::stdin::StdinPipes;
+use crate::agent::data_dir::attempts::{Attempts, is_lock_held};
+use crate::agent::data_dir::retention::RemovalReason;
+use crate::agent::launch::preflight_policy::Preflight;
+use crate::ipc::control_page::ControlPage;
+use crate::ipc::record;
+
+/// Largest piece of a log in one message.
+const MAX_CHUNK_BYTES: usize = 64 << 10;
+/// Smallest hole in a log that counts as removed output, in bytes. File systems may store runs of zeros as smaller
+/// holes.
+const MIN_HOLE_BYTES: u64 = 16 << 10;
+/// Pieces buffered for a slow reader.
+const MAX_BUFFERED_CHUNKS: usize = 4;
+/// Time between two checks of a followed log.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long to wait for a rank's directory: the leader reports RUNNING at the same moment, so a reader may come first.
+const RANK_DIR_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a silent reader's connection is probed, and how long the reader has to answer.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
+
+pub struct NodeService {
+    pub attempts: Attempts,
+    pub inputs: StdinPipes,
+    /// The joined cluster's id; empty before the first registration.
+    pub cluster: Box<dyn Fn() -> String + Send + Sync>,
+    pub identity: IdentifyReply,
+    pub readers: Authorizer,
+    pub needs: Preflight,
+    pub meter: UsageMeter,
+}
+
+/// Serves logs, input, left files and steps on the agent's port. `tls`: of a secure cluster.
+pub fn serve(logs: NodeService, listener: TcpListener, lane: &Handle, tls: Option<Tls>, allowed: AllowedAccounts) {
+    let logs = Arc::new(logs);
+    let serving = server::builder(KEEPALIVE_INTERVAL, KEEPALIVE_INTERVAL)
+        .layer(InterceptorLayer::new(admit(tls.clone())))
+        .add_service(AgentLogsServer::from_arc(logs.clone()))
+        .add_service(AgentFilesServer::from_arc(logs.clone()))
+        .add_service(AgentStepsServer::from_arc(logs))
+        .serve_with_incoming(server::incoming(listener, Port::Agent, tls, allowed));
+    lane.spawn(async move {
+        if let Err(error) = serving.await {
+            tracing::error!(%error, "the log service ended");
+        }
+    });
+}
+
+/// Refuses readers that would get output in plaintext on another machine. Of the cluster's machines only replicas call here,
+/// until they are removed.
+fn admit(tls: Option<Tls>) -> impl Fn(Request<()>) -> Result<Request<()>, Status> + Clone {
+    move |mut request| {
+        server::admit(request.extensions_mut())?;
+        let met = request.extensions().get::<PeerInfo>().filter(|met| met.via != Via::Exposed);
+        let met = met.ok_or_else(error::tls_needed)?;
+        let is_shut_out = |key| tls.as_ref().is_some_and(|tls| tls.is_revoked(key));
+        if met.via == Via::Tls(Some(Role::Agent)) || met.key.as_ref().is_some_and(is_shut_out) {
+            let what = "the agent of a machine answers people and replicas, and this caller is neither";
+            return Err(error::refusal(reason::ROLE_NEEDED, what));
+        }
+        Ok(request)
+    }
+}
+
+type Chunks = Pin<Box<dyn Stream<Item = Result<LogChunk, Status>> + Send>>;
+
+#[tonic::async_trait]
+impl AgentLogs for NodeService {
+    type ReadLogStream = Chunks;
+    type SendInputStream = ReceiverStream<Result<InputWanted, Status>>;
+
+    async fn send_input(
+        &self,
+        request: Request<Streaming<InputPiece>>,
+    ) -> Result<Response<Self::SendInputStream>, Status> {
+        self.check_cluster(&request)?;
+        let caller = request.extensions().get::<PeerInfo>().cloned();
+        let mut pieces = request.into_inner();
+        let first = pieces.message().await?.unwrap_or_default();
+        let began = Instant::now();
+        let input = loop {
+            let taken = match self.check_reader(first.token, first.permit.as_ref(), caller.as_ref()) {
+                Ok(_) => block_in_place(|| self.inputs.take(first.token)),
+                // The attempt is not here yet, so its user is not known.
+                Err(status) if status.code() == Code::NotFound => None,
+                Err(status) => Some(Err(status)),
+            };
+            match taken {
+                Some(input) => break input?,
+                None if began.elapsed() > RANK_DIR_TIMEOUT => {
+                    let text = format!("attempt {} has not started on this machine", first.token);
+                    return Err(error::refusal(reason::NOT_FOUND, text));
+                }
+                None => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        };
+        let (wanted, stream) = mpsc::channel(MAX_BUFFERED_CHUNKS);
+        if let Some(input) = input {
+            tokio::spawn(input.forward(pieces, wanted, first.gives_back));
+        }
+        Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    async fn identify(&self, request: Request<IdentifyRequest>) -> Result<Response<IdentifyReply>, Status> {
+        let caller = request.extensions().get::<PeerInfo>().cloned();
+        let IdentifyRequest { token, permit } = request.into_inner();
+        let may_know = token != 0 && self.check_reader(token, permit.as_ref(), caller.as_ref()).is_ok();
+        let left_running = if may_know { block_in_place(|| self.attempts.left_running(token)) } else { Vec::new() };
+        Ok(Response::new(IdentifyReply { left_running, ..self.identity.clone() }))
+    }
+
+    async fn measure(&self, request: Request<MeasureRequest>) -> Result<Response<MeasureReply>, Status> {
+        self.check_cluster(&request)?;
+        let caller = request.extensions().get::<PeerInfo>().cloned();
+        let MeasureRequest { token, permit } = request.into_inner();
+        self.check_reader(token, permit.as_ref(), caller.as_ref())?;
+        block_in_place(|| {
+            self.attempts.read_record(token).map_err(|_| missing(&self.attempts, token))?;
+            Ok(Response::new(self.meter.measure(token)))
+        })
+    }
+
+    async fn read_log(&self, request: Request<ReadLogRequest>) -> Result<Response<Chunks>, Status> {
+        self.check_cluster(&request)?;
+        let caller = request.extensions().get::<PeerInfo>().cloned();
+        let request = request.into_inner();
+        let dir = self.attempts.rank_dir(request.token, request.rank);
+        if let Some((at, why)) =
+            block_in_place(|| if dir.exists() { None } else { self.attempts.removed(request.token) })
+        {
+            return Err(error::refusal(reason::NOT_FOUND, removed(at, why)));
+        }
+        if !block_in_place(|| self.attempts.is_packed(request.token)) {
+            appear(&dir, &request).await?;
+        }
+        let left = self.check_reader(request.token, request.permit.as_ref(), caller.as_ref())?;
+        // What is there now is sent whole. A follower goes on with another permit.
+        let left = if request.follow { left } else { Duration::MAX };
+        let (chunks, stream) = mpsc::channel(MAX_BUFFERED_CHUNKS);
+        tokio::spawn(async move {
+            if let Ok(Err(error)) = tokio::time::timeout(left, send(&dir, &request, &chunks)).await {
+                let status = Status::internal(format!("{}: {error}", dir.display()));
+                let _ = chunks.send(Err(status)).await;
+            }
+        });
+        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
+    }
+}
+
+impl NodeService {
+    pub fn check_cluster<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        let ours = (self.cluster)();
+        let theirs = request.metadata().get(proto::client::CLUSTER).and_then(|id| id.to_str().ok()).unwrap_or("");
+        if ours.is_empty() || theirs.is_empty() || ours == theirs {
+            return Ok(());
+        }
+        let text = format!("this agent belongs to cluster {ours}, the call names {theirs}");
+        Err(error::refusal(reason::CLUSTER_MISMATCH, text))
+    }
+
+    /// How long the caller may follow the attempt's output; see [`Authorizer::authorize`].
+    pub fn check_reader(
+        &self,
+        token: u64,
+        permit: Option<&Permit>,
+        caller: Option<&PeerInfo>,
+    ) -> Result<Duration, Status> {
+        let user = || {
+            let kept = block_in_place(|| self.attempts.read_record(token));
+            kept.map(|kept| kept.user).map_err(|_| missing(&self.attempts, token))
+        };
+        self.readers.authorize(token, permit, caller, user)
+    }
+}
+
+/// The refusal for an attempt of which nothing is here.
+pub fn missing(attempts: &Attempts, token: u64) -> Status {
+    let state = if attempts.is_packed(token) { "has ended" } else { "never started" };
+    let unknown = || format!("attempt {token} {state} on this machine");
+    let why = attempts.removed(token).map_or_else(unknown, |(at, why)| removed(at, why));
+    error::refusal(reason::NOT_FOUND, why)
+}
+
+/// The message for output that was removed.
+fn removed(at_ms: u64, why: RemovalReason) -> String {
+    let why = match why {
+        RemovalReason::Age => "it was older than this machine keeps output (ares agent --keep-output)",
+        RemovalReason::Disk => "the machine's disk was short of room, and it was the oldest",
+    };
+    format!("the output was removed on {}: {why}", format_minute(at_ms))
+}
+
+/// A time for display, to the minute.
+pub fn format_minute(at_ms: u64) -> String {
+    let at = i64::try_from(at_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok()).unwrap_or_default();
+    format!("{} UTC", at.strftime("%Y-%m-%d at %H:%M"))
+}
+
+/// Waits for the rank's directory if the reader follows the log.
+async fn appear(dir: &Path, request: &ReadLogRequest) -> Result<(), Status> {
+    let began = Instant::now();
+    while !block_in_place(|| dir.exists()) {
+        if !request.follow || began.elapsed() > RANK_DIR_TIMEOUT {
+            let text = format!(
+                "rank {} of attempt {} has no log here: it never started on this machine",
+                request.rank, request.token
+            );
+            return Err(error::refusal(reason::NOT_FOUND, text));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Whether the rank has ended. Call it before reading, so that the read includes the rank's last output.
+pub fn has_ended(dir: &Path) -> bool {
+    dir.join(record::EXIT).exists() || !is_lock_held(dir) || ControlPage::holds(&dir.join(record::CONTROL))
+}
+
+async fn send(dir: &Path, request: &ReadLogRequest, chunks: &mpsc::Sender<Result<LogChunk, Status>>) -> io::Result<()> {
+    let path = dir.join(record::LOG);
+    let mut file: Option<File> = None;
+    let mut offset = request.offset;
+    loop {
+        let ended = block_in_place(|| has_ended(dir));
+        if file.is_none() {
+            file = block_in_place(|| open(&path))?;
+            if let (Some(file), true) = (&file, request.tail_bytes > 0) {
+                offset = file.metadata()?.len().saturating_sub(request.tail_bytes);
+            }
+        }
+        let next = file.as_ref().map_or(offset, |file| after_hole(file, offset));
+        if next > offset {
+            let data = Bytes::from(format!("\n[ares: {} bytes of output are left out here]\n", next - offset));
+            let chunk = LogChunk { offset: next - data.len() as u64, data, end: false };
+            if chunks.send(Ok(chunk)).await.is_err() {
+                return Ok(());
+            }
+            offset = next;
+        }
+        let data = match &file {
+            Some(file) => read(file, offset).await?,
+            None => Bytes::new(),
+        };
+        if data.is_empty() {
+            if ended || !request.follow {
+                let _ = chunks.send(Ok(LogChunk { data, offset, end: ended })).await;
+                return Ok(());
+            }
+            tokio::select! {
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
+                () = chunks.closed() => return Ok(()),
+            }
+            continue;
+        }
+        let length = data.len() as u64;
+        if chunks.send(Ok(LogChunk { data, offset, end: false })).await.is_err() {
+            return Ok(());
+        }
+        offset += length;
+    }
+}
+
+/// `None` = the rank has written nothing yet, or never started.
+fn open(path: &PathBuf) -> io::Result<Option<File>> {
+    // The log may belong to the job's user, whose lock on it must not stop the agent.
+    match File::options().read(true).custom_flags(OFlags::NONBLOCK.bits() as i32).open(path) {
+        Ok(file) => Ok(Some(file)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Where the output continues: the middle of a long log may have been removed.
+fn after_hole(file: &File, offset: u64) -> u64 {
+    match seek(file, SeekFrom::Data(offset)) {
+        Ok(next) if next >= offset + MIN_HOLE_BYTES => next,
+        _ => offset,
+    }
+}
+
+async fn read(file: &File, offset: u64) -> io::Result<Bytes> {
+    let file = file.try_clone()?;
+    let read = tokio::task::spawn_blocking(move || {
+        let mut buffer = vec![0; MAX_CHUNK_BYTES];
+        let n = file.read_at(&mut buffer, offset)?;
+        buffer.truncate(n);
+        Ok(Bytes::from(buffer))
+    });
+    read.await.map_err(io::Error::other)?
+}

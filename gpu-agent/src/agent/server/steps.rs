@@ -1,0 +1,131 @@
+//! Proxies step RPCs to the steps' supervisors. Those buffer the streams, so an agent restart loses no data.
+
+use std::io;
+use std::os::fd::OwnedFd;
+
+use proto::v1::agent_steps_server::AgentSteps;
+use proto::v1::step_call::What;
+use proto::v1::{FromStep, StepCall, ToStep};
+use proto::{Message, error, reason};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::mpsc;
+use tokio::task::block_in_place;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+use trust::PeerInfo;
+
+use super::logs::{NodeService, has_ended, missing};
+use crate::ipc::control_page::{ControlPage, Phase};
+use crate::ipc::record;
+use crate::shim::steps::{SOCKET, socket, socket_name};
+
+/// Messages buffered for a slow caller.
+const MAX_BUFFERED_MESSAGES: usize = 4;
+
+#[tonic::async_trait]
+impl AgentSteps for NodeService {
+    type TalkStream = ReceiverStream<Result<FromStep, Status>>;
+
+    async fn talk(&self, request: Request<Streaming<ToStep>>) -> Result<Response<Self::TalkStream>, Status> {
+        self.check_cluster(&request)?;
+        let caller = request.extensions().get::<PeerInfo>().cloned();
+        let mut said = request.into_inner();
+        let call = said.message().await?.and_then(|first| first.call).unwrap_or_default();
+        self.check_reader(call.token, call.permit.as_ref(), caller.as_ref())?;
+        self.readers.check_steps(call.permit.as_ref())?;
+        let first = ToStep { call: Some(StepCall { permit: None, ..call.clone() }), ..Default::default() };
+        let bytes = first.encoded_len();
+        if bytes > socket::MAX_PACKET_BYTES {
+            let what = format!(
+                "the step's command and variables have {bytes} bytes, the limit is {}",
+                socket::MAX_PACKET_BYTES
+            );
+            return Err(error::refusal(reason::TOO_LARGE, what));
+        }
+        let step = block_in_place(|| self.reach(&call))?;
+        // SAFETY: the socket stays open and unchanged for as long as it is registered, since it is never taken out.
+        let step = unsafe { AsyncFd::register(step) }.map_err(io::Error::from)?;
+        match pass(&step, &first).await {
+            // A shim that has refused the step says why.
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
+            passed => passed?,
+        }
+        let (told, stream) = mpsc::channel(MAX_BUFFERED_MESSAGES);
+        tokio::spawn(async move {
+            tokio::select! {
+                () = up(&step, said) => {}
+                () = down(&step, &told) => {}
+            }
+        });
+        Ok(Response::new(ReceiverStream::new(stream)))
+    }
+}
+
+impl NodeService {
+    /// The way to the step's keeper, or to the shim that makes one.
+    fn reach(&self, call: &StepCall) -> Result<OwnedFd, Status> {
+        let (dir, token) = (self.attempts.rank_dir(call.token, call.rank), call.token);
+        let name = match &call.what {
+            Some(What::Start(_)) => SOCKET.to_owned(),
+            Some(What::Step(step)) => socket_name(*step),
+            None => return Err(error::refusal(reason::INVALID_ARGUMENT, "the call names no step and starts none")),
+        };
+        let refused = match socket::connect_to(&dir, &name) {
+            Ok(step) => return Ok(step),
+            Err(refused) => refused,
+        };
+        let runs = || ControlPage::open(&dir.join(record::CONTROL)).is_ok_and(|page| page.phase() == Phase::Started);
+        Err(match (refused.kind(), &call.what) {
+            _ if !dir.exists() => missing(&self.attempts, token),
+            _ if has_ended(&dir) => error::refusal(reason::NOT_FOUND, format!("attempt {token} has ended here")),
+            _ if !runs() => Status::unavailable(format!("attempt {token} has not started yet")),
+            (io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused, Some(What::Step(step @ 1..))) => {
+                error::refusal(reason::NOT_FOUND, format!("step {step} has ended"))
+            }
+            (io::ErrorKind::NotFound, Some(What::Step(_))) => {
+                let what =
+                    format!("process {} of the job has no terminal: ares exec --pty opens one beside it", call.rank);
+                error::refusal(reason::CONFLICT, what)
+            }
+            (io::ErrorKind::NotFound, _) => {
+                let what = "nothing can be started beside this process: it began under an earlier release of the agent, or the file \
+                            system of the agent's directory has no sockets";
+                error::refusal(reason::CONFLICT, what)
+            }
+            _ => Status::unavailable(format!("attempt {token}: {refused}")),
+        })
+    }
+}
+
+async fn pass(step: &AsyncFd<OwnedFd>, message: &ToStep) -> io::Result<()> {
+    let tell = |step: &OwnedFd| -> io::Result<()> {
+        if socket::try_send(step, message)? { Ok(()) } else { Err(io::ErrorKind::WouldBlock.into()) }
+    };
+    step.async_io(Interest::WRITABLE, tell).await
+}
+
+/// Until the caller is gone.
+async fn up(step: &AsyncFd<OwnedFd>, mut said: Streaming<ToStep>) {
+    while let Ok(Some(message)) = said.message().await {
+        // A packet without bytes would look like the end.
+        if message.encoded_len() > 0 && pass(step, &message).await.is_err() {
+            // What the step has said last is still on its way down.
+            return std::future::pending().await;
+        }
+    }
+}
+
+/// Until the step is gone.
+async fn down(step: &AsyncFd<OwnedFd>, told: &mpsc::Sender<Result<FromStep, Status>>) {
+    let hear = |step: &OwnedFd| -> io::Result<FromStep> {
+        socket::try_receive(step)?.ok_or_else(|| io::ErrorKind::WouldBlock.into())
+    };
+    while let Ok(message) = step.async_io(Interest::READABLE, hear).await {
+        if told.send(Ok(message)).await.is_err() {
+            return;
+        }
+    }
+    let _ =
+        told.send(Err(error::refusal(reason::NOT_FOUND, "the job's attempt has ended, and the step with it"))).await;
+}

@@ -1,0 +1,665 @@
+//! What the agent and the shim leave for each other on disk, in the directory of one rank: the order (`spec`), the
+//! watching process with the rank's control groups (`pid`), and how the rank ended (`exit`, synced and written atomically).
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use rustix::io::Errno;
+use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal, test_kill_process};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::control_page::ControlPage;
+use crate::clock;
+use crate::sys::kernel_text;
+
+pub const PROC: &str = "/proc";
+
+pub const SPEC: &str = "spec";
+pub const LOCK: &str = "lock";
+pub const CONTROL: &str = "control";
+pub const PID: &str = "pid";
+/// In the attempt's directory: init of the PID namespace that its ranks on this machine share.
+pub const INIT: &str = "init";
+/// In an attempt's directory where no PID namespace holds its processes: its path at the start, by which they are marked.
+pub const PLACE: &str = "place";
+/// In a rank's directory: its shim died, and a search that could see all processes found none of it.
+pub const SWEPT: &str = "swept";
+pub const GO: &str = "go";
+pub const EXIT: &str = "exit";
+pub const LOG: &str = "log";
+/// Extension of the file that replaces the directory of an attempt that left no output and no files.
+pub const PACKED: &str = "packed";
+/// Extension of a file that is still being written.
+const TEMP_EXTENSION: &str = "new";
+/// Room reserved for an exit record, in bytes: more than it needs.
+const EXIT_BYTES: usize = 4 << 10;
+/// Longest explanation that is held in the control page.
+const MAX_HELD_CHARS: usize = 500;
+
+/// Whether the error means that the thing looked for is gone. After any other error it may still exist, or be alive.
+pub fn is_gone(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(nix::libc::ESRCH)
+}
+
+/// Whether a record was read but makes no sense: reading it again will not help.
+pub fn is_damaged(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
+}
+
+/// The order to a shim: what to run, and how.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Spec {
+    pub argv: Vec<String>,
+    pub env: Vec<(String, String)>,
+    pub cwd: PathBuf,
+    /// `cwd` is the attempt's own directory: the shim enters it before it takes on the user's rights.
+    pub own_cwd: bool,
+    pub user: Option<User>,
+    /// CPUs that the rank may use; empty = all.
+    pub cpus: Vec<u32>,
+    pub grace_ms: u64,
+    /// Time limit in ms; 0 = none.
+    pub limit_ms: u64,
+    pub containment: Containment,
+    /// The rank's soft limit of open files; 0 = the shim's own.
+    #[serde(default)]
+    pub files: u64,
+    /// Bytes of output that are kept whole; 0 = all.
+    #[serde(default)]
+    pub output_limit: u64,
+    /// Inode of `cwd` where the job was submitted; if it differs here, the rank starts in `own_dir`. 0 = start in `cwd`
+    /// or fail.
+    #[serde(default)]
+    pub cwd_inode: u64,
+    /// The attempt's own directory.
+    #[serde(default)]
+    pub own_dir: PathBuf,
+    /// This machine's name.
+    #[serde(default)]
+    pub node: String,
+    /// The rank's output begins with what differs from the submitting machine. Set for one rank of a machine only.
+    #[serde(default)]
+    pub tells: bool,
+    /// The rank reads the pipe that its shim got as standard output.
+    #[serde(default)]
+    pub input: bool,
+    #[serde(default)]
+    pub limits: Limits,
+    /// Its GPUs are AMD's, which have variables of their own.
+    #[serde(default)]
+    pub has_amd_gpus: bool,
+    /// The container that the rank runs in.
+    #[serde(default)]
+    pub inside: Option<ContainerSpec>,
+    /// The rank has a terminal, to which callers come through the agent.
+    #[serde(default)]
+    pub terminal: bool,
+    #[serde(default)]
+    pub warning: Warning,
+    #[serde(default)]
+    pub attached: Attachments,
+}
+
+/// A container, as its program has made it. A process that does nothing else holds its file system until the attempt is over.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerSpec {
+    pub holder: Pid,
+    /// The holder lives as long as a process shares the lock of this file.
+    pub lock: PathBuf,
+    pub image: String,
+    /// Paths of this machine that it shows, whatever the job asks for.
+    pub always: Vec<PathBuf>,
+    pub mounts: Vec<Mount>,
+    /// Where the rank starts; empty = in `cwd`.
+    pub workdir: PathBuf,
+}
+
+/// A file or directory of this machine, which the rank's user must be able to reach, and where the container shows it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mount {
+    pub source: PathBuf,
+    pub target: PathBuf,
+    pub read_only: bool,
+}
+
+/// A signal before the time limit, for the processes that catch it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Warning {
+    /// 0 = none.
+    pub signal: u8,
+    /// How long before the limit.
+    pub before_ms: u64,
+}
+
+/// Files beside the command.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attachments {
+    /// The command's script, if it came with the job; else empty.
+    pub script: PathBuf,
+    /// What takes the rank's output in place of its log.
+    pub stdout: Option<Sink>,
+    pub stderr: Option<Sink>,
+}
+
+/// A file of the user.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sink {
+    pub path: PathBuf,
+    /// What stands there already is replaced; else the output is added to it.
+    pub replaces: bool,
+}
+
+/// What a rank may use. The default limits nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Limits {
+    /// Memory of all its processes, in MiB; 0 = no limit.
+    pub mem_mib: u64,
+    /// Device files that it may not open.
+    pub devices: Vec<DeniedDevices>,
+    /// It must not start while those are open: it knows its GPUs by their numbers among all that it can open.
+    pub must_close: bool,
+    /// What holds it to that, and to its CPUs, as far as this machine can.
+    pub groups: Vec<Group>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Resource {
+    Memory,
+    Cores,
+    Devices,
+}
+
+/// A control group that holds a rank in one respect. Those of v2 are one and the same directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Group {
+    pub of: Resource,
+    pub is_v2: bool,
+    pub path: PathBuf,
+}
+
+/// The character devices with one major number, some or most of which are closed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeniedDevices {
+    pub major: u32,
+    /// Minor numbers that stay open.
+    pub open: Vec<u32>,
+    /// Minor numbers that are in use. In v1 all can be closed, or some by name, and not all but some.
+    pub known: Vec<u32>,
+    /// So do all that are not in use: they belong to other kinds of devices.
+    #[serde(default)]
+    pub others_open: bool,
+}
+
+impl DeniedDevices {
+    /// All but these.
+    pub fn all_except(major: u32, open: Vec<u32>, known: Vec<u32>) -> Self {
+        Self { major, open, known, others_open: false }
+    }
+
+    /// These alone, but for those that are open.
+    pub fn only(major: u32, known: Vec<u32>, open: Vec<u32>) -> Self {
+        Self { major, open, known, others_open: true }
+    }
+
+    /// Those of the known ones that are closed.
+    pub fn named(&self) -> impl Iterator<Item = u32> {
+        self.known.iter().copied().filter(move |minor| !self.open.contains(minor))
+    }
+}
+
+/// The user that a rank runs as.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct User {
+    pub name: String,
+    pub uid: u32,
+    pub gid: u32,
+    pub groups: Vec<u32>,
+    pub home: PathBuf,
+    pub shell: PathBuf,
+}
+
+/// What holds a rank's processes together, strongest first.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Containment {
+    /// The shim is init of the rank's PID namespace, or init ends with the shim: its death kills every descendant.
+    PidNamespace {
+        /// Made inside a user namespace, for an agent that is not root.
+        user_namespace: bool,
+    },
+    /// The rank's own control group (v2), killed as a whole. In an agent's settings: the beginning of these paths,
+    /// unique among the machine's agents.
+    Cgroup(PathBuf),
+    /// The process group, and descendants found through the child subreaper: a shim that is killed leaves some behind.
+    Weak,
+}
+
+impl Containment {
+    /// The containment of one rank.
+    pub fn for_rank(&self, token: u64, rank: u32) -> Self {
+        match self {
+            Containment::Cgroup(prefix) => {
+                let mut path = prefix.clone().into_os_string();
+                path.push(format!("-{token}-{rank}"));
+                Containment::Cgroup(path.into())
+            }
+            other => other.clone(),
+        }
+    }
+
+    /// The name of this containment in the node's record.
+    pub fn as_str(&self) -> &'static str {
+        match self {
+            Containment::PidNamespace { .. } => "pidns",
+            Containment::Cgroup(_) => "cgroup",
+            Containment::Weak => "weak",
+        }
+    }
+}
+
+/// How the rank's own process ended: an exit code, or a signal (`code` is 0 then).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Exit {
+    pub code: i32,
+    pub signal: u8,
+}
+
+impl Exit {
+    pub const OK: Self = Self { code: 0, signal: 0 };
+}
+
+/// Why the rank ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Cause {
+    Own,
+    Stopped,
+    TimeLimit,
+    LeaseEnd,
+    /// A shutdown or a user told the shim to end. On disk and on the wire this is LeaseEnd, which every release reads:
+    /// the work counts as lost, whatever the exit code.
+    #[serde(rename(serialize = "LeaseEnd"))]
+    Interrupted,
+}
+
+impl Cause {
+    /// The word on the wire.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Cause::Own => "OWN",
+            Cause::Stopped => "STOPPED",
+            Cause::TimeLimit => "TIME_LIMIT",
+            Cause::LeaseEnd | Cause::Interrupted => "LEASE_END",
+        }
+    }
+}
+
+/// What the processes of a rank used together.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResourceUsage {
+    /// The most memory at a time; 0 = not known.
+    pub peak_mib: u64,
+    pub cpu_ms: u64,
+    /// From its command's start to its end.
+    #[serde(default)]
+    pub run_ms: u64,
+    /// It failed after it had needed more memory than its limit.
+    pub out_of_memory: bool,
+    /// One of its processes was killed for lack of memory, whether it failed or not.
+    #[serde(default)]
+    pub oom_killed: bool,
+}
+
+/// The end of one rank. Recorded only when none of its processes is left.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Outcome {
+    Exited {
+        exit: Exit,
+        cause: Cause,
+        /// When its last process was gone, in ms of CLOCK_BOOTTIME; 0 = not known.
+        #[serde(default)]
+        at: u64,
+        #[serde(default)]
+        used: ResourceUsage,
+    },
+    /// Stopped, or its lease ended, while it waited at the barrier.
+    NeverStarted,
+    /// `node_fault`: the disk, the shim or the agent's rights failed; otherwise the job's command, directory or
+    /// environment did.
+    LaunchFailed {
+        node_fault: bool,
+        /// Another attempt would fail as well.
+        #[serde(default)]
+        in_vain: bool,
+        why: String,
+    },
+}
+
+/// The exit record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExitRecord {
+    pub outcome: Outcome,
+    /// ms since 1970: for display, and for how long the output is kept.
+    pub wall_ms: u64,
+    /// Processes that still ran when the rank's command ended by itself, by name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub left: Vec<String>,
+}
+
+/// The exit records in a [`PACKED`] file, by the name of each rank's directory.
+#[derive(Serialize, Deserialize)]
+pub struct PackedExits {
+    pub exits: BTreeMap<String, ExitRecord>,
+}
+
+/// A rank's outcome that the disk refuses; its shim holds it in the control page.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnsavedOutcome {
+    pub outcome: Outcome,
+    /// Why the disk refuses it; 0 = not known.
+    pub errno: i32,
+}
+
+impl UnsavedOutcome {
+    pub fn put(mut outcome: Outcome, error: &io::Error, control: &ControlPage) {
+        if let Outcome::LaunchFailed { why, .. } = &mut outcome {
+            *why = why.chars().take(MAX_HELD_CHARS).collect();
+        }
+        if let Ok(text) = serde_json::to_vec(&UnsavedOutcome { outcome, errno: error.raw_os_error().unwrap_or(0) }) {
+            control.hold(&text);
+        }
+    }
+
+    pub fn from_control(control: &ControlPage) -> Option<Self> {
+        serde_json::from_slice(&control.held()?).ok()
+    }
+}
+
+/// A process with its start time, so that a later process with the same number is not mistaken for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pid {
+    pub number: i32,
+    /// Clock ticks since boot by the machine's own clock; field 22 of /proc/PID/stat is by that of its reader.
+    pub start: u64,
+}
+
+/// Milliseconds of a clock tick in /proc.
+pub(crate) const TICK_MS: i64 = 10;
+
+/// Those of /proc/PID/stat from the third on. The second is the command's name in parentheses, and may hold blanks and parentheses.
+pub(crate) fn stat_fields(stat: &str) -> impl Iterator<Item = &str> {
+    stat.rsplit(')').next().unwrap_or_default().split_ascii_whitespace()
+}
+
+/// Whether it is a zombie. A process whose first thread alone has ended looks like one.
+pub(crate) fn has_ended(stat: &str) -> bool {
+    let mut fields = stat_fields(stat);
+    matches!(fields.next(), Some("Z" | "X")) && matches!(fields.nth(16), Some("0" | "1"))
+}
+
+/// Whether it is a fork that has not executed a program.
+pub(crate) fn is_fork(stat: &str) -> bool {
+    const PF_FORKNOEXEC: u64 = 0x40;
+    stat_fields(stat).nth(6).and_then(|flags| flags.parse::<u64>().ok()).is_some_and(|flags| flags & PF_FORKNOEXEC != 0)
+}
+
+impl Pid {
+    /// The calling process, under its number in `proc` (which may show another PID namespace).
+    pub fn current(proc: &Path) -> io::Result<Self> {
+        let number = fs::read_link(proc.join("self"))?;
+        let number =
+            number.to_str().and_then(|text| text.parse().ok()).ok_or_else(|| io::Error::other("no /proc/self"))?;
+        Self::look(proc, number).map(|(pid, _)| pid)
+    }
+
+    /// The process that has this number now.
+    pub fn from_number(number: i32) -> io::Result<Self> {
+        Self::look(Path::new(PROC), number).map(|(pid, _)| pid)
+    }
+
+    /// The process, and whether it has ended.
+    fn look(proc: &Path, number: i32) -> io::Result<(Self, bool)> {
+        let stat = kernel_text::read(proc.join(format!("{number}/stat")))?;
+        let start = stat_fields(&stat).nth(19).and_then(|start| start.parse::<u64>().ok());
+        let start = start.ok_or_else(|| io::Error::other(format!("/proc/{number}/stat: {stat:?}")))?;
+        Ok((Self { number, start: start.saturating_add_signed(-clock::boot_offset_ms() / TICK_MS) }, has_ended(&stat)))
+    }
+
+    /// A zombie counts as dead: if it was init of a PID namespace, everything in the namespace is dead too. A process
+    /// that can't be read counts as alive.
+    pub fn is_alive(&self) -> bool {
+        match Self::look(Path::new(PROC), self.number) {
+            Ok((now, has_ended)) => now.start == self.start && !has_ended,
+            Err(error) => !is_gone(&error),
+        }
+    }
+
+    /// Whether a process with this number exists that /proc hides from this user.
+    pub fn is_hidden(&self) -> bool {
+        let unseen = Self::look(Path::new(PROC), self.number).is_err_and(|error| is_gone(&error));
+        let number = rustix::process::Pid::from_raw(self.number);
+        unseen && number.is_some_and(|number| test_kill_process(number) == Err(Errno::PERM))
+    }
+
+    /// Sends SIGKILL if the process is alive; true = it was dead already.
+    pub fn kill(&self) -> bool {
+        if !self.is_alive() {
+            return true;
+        }
+        let number = rustix::process::Pid::from_raw(self.number);
+        if let Some(Ok(pidfd)) = number.map(|number| pidfd_open(number, PidfdFlags::empty()))
+            && self.is_alive()
+        {
+            let _ = pidfd_send_signal(&pidfd, Signal::KILL);
+        }
+        false
+    }
+
+    /// The record of a shim, with the cgroups that it will create.
+    pub fn write(&self, dir: &Path, groups: &[PathBuf]) -> io::Result<()> {
+        let groups: String = groups.iter().map(|path| format!("{}\n", path.display())).collect();
+        let text = format!("{} {}\n{groups}", self.number, self.start);
+        write_atomically(&dir.join(PID), text.as_bytes(), false)
+    }
+
+    pub fn write_as(&self, dir: &Path, name: &str) -> io::Result<()> {
+        write_atomically(&dir.join(name), format!("{} {}\n", self.number, self.start).as_bytes(), false)
+    }
+
+    pub fn read(dir: &Path) -> io::Result<Self> {
+        Self::read_as(dir, PID)
+    }
+
+    pub fn read_as(dir: &Path, name: &str) -> io::Result<Self> {
+        let text = fs::read_to_string(dir.join(name))?;
+        let mut words = text.split_ascii_whitespace();
+        let number = words.next().and_then(|word| word.parse().ok());
+        let start = words.next().and_then(|word| word.parse().ok());
+        match (number, start) {
+            (Some(number), Some(start)) => Ok(Self { number, start }),
+            _ => Err(io::Error::new(io::ErrorKind::InvalidData, format!("{}: {text:?}", dir.join(name).display()))),
+        }
+    }
+}
+
+/// CPU time of the shim's earlier ranks, which the kernel includes in its total. Only shims of release 0.2.0 have any.
+pub fn earlier_cpu_ms(dir: &Path) -> u64 {
+    let text = fs::read_to_string(dir.join(PID)).unwrap_or_default();
+    text.lines().next().and_then(|line| line.split(' ').nth(2)?.parse().ok()).unwrap_or(0)
+}
+
+/// The control groups that the rank's shim has noted.
+pub fn groups(dir: &Path) -> Vec<PathBuf> {
+    fs::read_to_string(dir.join(PID)).unwrap_or_default().lines().skip(1).map(PathBuf::from).collect()
+}
+
+impl Spec {
+    /// Readable by the agent's user alone: the environment may hold secrets.
+    pub fn write(&self, dir: &Path) -> io::Result<()> {
+        let text = serde_json::to_vec(self)?;
+        let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(dir.join(SPEC))?;
+        file.write_all(&text)
+    }
+
+    /// Reads the file and removes it.
+    pub fn take(dir: &Path) -> io::Result<Self> {
+        let path = dir.join(SPEC);
+        let spec = serde_json::from_slice(&fs::read(&path)?)?;
+        fs::remove_file(&path)?;
+        Ok(spec)
+    }
+}
+
+/// Reserves room for the exit record before the rank starts, so that its end can be recorded on a full disk.
+pub fn reserve(dir: &Path) -> io::Result<()> {
+    let mut bytes = super::control_page::unique().to_vec();
+    bytes.resize(EXIT_BYTES, b' ');
+    create_temp(&dir.join(EXIT))?.write_all(&bytes)
+}
+
+impl ExitRecord {
+    /// Writes into the reserved room, if there is any, and syncs. The log is synced first, so that no result
+    /// survives a power cut without its output.
+    pub fn write(&self, dir: &Path) -> io::Result<()> {
+        let path = dir.join(EXIT);
+        let mut bytes = serde_json::to_vec(self)?;
+        // Blanks cost less than to shorten the file.
+        bytes.resize(bytes.len().max(EXIT_BYTES), b' ');
+        let mut options = fs::OpenOptions::new();
+        options.write(true).create(true).truncate(false).mode(0o600);
+        let file = options.open(temp_path(&path))?;
+        file.write_all_at(&bytes, 0)?;
+        crate::shim::stdio::output::sync_log(&dir.join(LOG));
+        commit_temp(&path, &file, true)
+    }
+
+    /// `None` = no exit record yet.
+    pub fn read(dir: &Path) -> io::Result<Option<Self>> {
+        if let Some(ended) = read_json(&dir.join(EXIT))? {
+            return Ok(Some(ended));
+        }
+        let Some((attempt, rank)) = dir.parent().zip(dir.file_name()) else { return Ok(None) };
+        let packed: Option<PackedExits> = read_json(&attempt.with_extension(PACKED))?;
+        Ok(packed.and_then(|mut packed| packed.exits.remove(rank.to_str()?)))
+    }
+}
+
+/// `None` = there is no such file.
+fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
+    match fs::read(path) {
+        Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// The uid of a process, given as its directory in /proc. `None` if it is gone, or if its real, effective and saved uids
+/// differ, as in a setuid program.
+pub fn uid_of(process: &Path) -> Option<u32> {
+    let status = kernel_text::read(process.join("status")).ok()?;
+    let mut uids = status.lines().find_map(|line| line.strip_prefix("Uid:"))?.split_ascii_whitespace();
+    let real = uids.next()?;
+    uids.all(|uid| uid == real).then_some(real)?.parse().ok()
+}
+
+/// Writes a file whole or not at all, readable by the agent's user alone. `sync`: it also survives a power cut.
+pub fn write_atomically(path: &Path, bytes: &[u8], sync: bool) -> io::Result<()> {
+    let mut file = create_temp(path)?;
+    file.write_all(bytes)?;
+    commit_temp(path, &file, sync)
+}
+
+/// The file that is written to take the place of this one.
+pub fn temp_path(path: &Path) -> PathBuf {
+    path.with_extension(TEMP_EXTENSION)
+}
+
+/// Makes the fresh file, which [`commit_temp`] puts into place, readable by the agent's user alone.
+pub fn create_temp(path: &Path) -> io::Result<File> {
+    let fresh = temp_path(path);
+    let file = match fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&fresh) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => File::create(fresh)?,
+        made => return made,
+    };
+    file.set_permissions(fs::Permissions::from_mode(0o600))?;
+    Ok(file)
+}
+
+/// Renames the fresh file into place.
+pub fn commit_temp(path: &Path, file: &File, sync: bool) -> io::Result<()> {
+    if sync {
+        file.sync_all()?;
+    }
+    fs::rename(temp_path(path), path)?;
+    path.parent().filter(|_| sync).map_or(Ok(()), sync_dir)
+}
+
+pub fn sync_dir(dir: &Path) -> io::Result<()> {
+    File::open(dir)?.sync_all().map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported => io::Error::new(
+            error.kind(),
+            format!("the file system of {} can't sync a directory: use one on a local disk", dir.display()),
+        ),
+        _ => error,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pid_is_alive_only_with_its_own_start_time() {
+        let me = Pid::current(Path::new(PROC)).unwrap();
+        assert_eq!(me.number as u32, std::process::id());
+        assert!(me.is_alive());
+        assert!(!Pid { start: me.start + 1, ..me }.is_alive());
+    }
+
+    #[test]
+    fn a_spec_is_read_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let spec = Spec {
+            argv: vec!["true".into()],
+            env: vec![("A".into(), "b".into())],
+            cwd: "/".into(),
+            own_cwd: false,
+            user: None,
+            cpus: vec![1],
+            grace_ms: 5,
+            limit_ms: 0,
+            containment: Containment::Weak,
+            files: 0,
+            output_limit: 0,
+            cwd_inode: 0,
+            own_dir: PathBuf::new(),
+            node: String::new(),
+            tells: false,
+            input: false,
+            limits: Limits {
+                groups: vec![Group { of: Resource::Cores, is_v2: true, path: "/g".into() }],
+                ..Limits::default()
+            },
+            has_amd_gpus: true,
+            inside: Some(ContainerSpec {
+                holder: Pid { number: 7, start: 300 },
+                lock: "/l".into(),
+                image: "debian:12".into(),
+                always: vec!["/a".into()],
+                mounts: vec![Mount { source: "/s".into(), target: "/t".into(), read_only: true }],
+                workdir: PathBuf::new(),
+            }),
+            terminal: true,
+            warning: Warning { signal: 12, before_ms: 9 },
+            attached: Attachments {
+                stdout: Some(Sink { path: "/out".into(), replaces: true }),
+                ..Attachments::default()
+            },
+        };
+        spec.write(dir.path()).unwrap();
+        assert_eq!(Spec::take(dir.path()).unwrap(), spec);
+        assert!(Spec::take(dir.path()).is_err());
+    }
+}

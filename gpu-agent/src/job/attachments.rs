@@ -1,0 +1,211 @@
+//! A job's attachments: its batch script, its sweep item, and the name patterns of its output files.
+
+use std::cell::RefCell;
+use std::path::{Path, PathBuf};
+
+use proto::v1;
+
+use super::sweep_item::Item;
+use crate::ipc::record::{Attachments, Sink};
+
+/// What may stand behind `%` in the name of a file for output.
+pub const PATTERN_LETTERS: &str = "jJAaNntxu";
+/// The name of a script whose own can be no file's.
+const SCRIPT: &str = "script";
+const MAX_NAME_BYTES: usize = 255;
+/// Most zeros that a name asks for, as in `%4t`.
+const MAX_PAD_WIDTH: usize = 10;
+
+/// The script that came with the command, and the name of its file.
+pub fn script(body: &v1::JobBody) -> Option<(&str, &str)> {
+    let text = body.attached.as_ref().map(|attached| attached.script.as_str()).filter(|text| !text.is_empty())?;
+    let name = body.argv.first().and_then(|word| word.rsplit('/').next()).unwrap_or_default();
+    let is_name = !["", ".", ".."].contains(&name) && name.len() <= MAX_NAME_BYTES;
+    Some((if is_name { name } else { SCRIPT }, text))
+}
+
+pub fn item(body: &v1::JobBody) -> Option<Item> {
+    let attached = body.attached.as_ref().filter(|attached| !attached.items.is_empty())?;
+    Some(Item::read(&attached.items, attached.json_items))
+}
+
+/// Whether a rank only holds its machine for the job's steps.
+fn only_holds(body: &v1::JobBody, rank: u32) -> bool {
+    rank > 0 && body.attached.as_ref().is_some_and(|attached| attached.once)
+}
+
+/// The command of a rank. `script`: the file of the script on this machine, if one came along.
+pub fn command(body: &v1::JobBody, script: Option<&Path>, rank: u32) -> Vec<String> {
+    if only_holds(body, rank) {
+        return ["sleep", "infinity"].map(str::to_owned).to_vec();
+    }
+    let mut argv = body.argv.clone();
+    if let (Some(script), Some(program)) = (script, argv.first_mut()) {
+        *program = script.display().to_string();
+    }
+    argv.extend(item(body).into_iter().flat_map(|item| item.words));
+    argv
+}
+
+/// Whether this rank has a terminal.
+pub fn has_terminal(body: &v1::JobBody, rank: u32) -> bool {
+    body.terminal && rank == 0
+}
+
+/// What the shim of a rank needs of it. `node`: this machine's name.
+pub fn for_rank(
+    lease: &v1::DesiredLease,
+    body: &v1::JobBody,
+    script: Option<PathBuf>,
+    node: &str,
+    rank: u32,
+) -> Attachments {
+    let Some(attached) = body.attached.as_ref().filter(|_| !only_holds(body, rank)) else {
+        return Attachments::default();
+    };
+    // A partner's job may write into a directory of its home, where this cluster's id is that of another job.
+    let job = if lease.home_job_id == 0 { lease.job_id } else { lease.home_job_id };
+    let array = if lease.array_job_id == 0 { job } else { lease.array_job_id };
+    let value = |letter| {
+        Some(match letter {
+            'j' | 'J' => job.to_string(),
+            'A' => array.to_string(),
+            'a' => lease.task_index.to_string(),
+            'N' => flat(node),
+            'n' => lease.node_rank.to_string(),
+            't' => rank.to_string(),
+            'x' => flat(&body.name),
+            'u' => flat(&body.user),
+            _ => return None,
+        })
+    };
+    let sink = |pattern: &str| {
+        let letters = pattern_letters(pattern);
+        let has = |wanted: &[char]| letters.contains(wanted);
+        // What a terminal shows stays there. And machines that share a file over a network would write over each other's lines: it
+        // is the first one's.
+        if pattern.is_empty() || has_terminal(body, rank) || lease.node_rank > 0 && !has(&['N', 'n', 't']) {
+            return None;
+        }
+        let has_one_writer = (lease.ranks <= 1 || has(&['t'])) && (lease.array_job_id == 0 || has(&['j', 'J', 'a']));
+        Some(Sink {
+            path: expand_pattern(pattern, value).ok()?.into(),
+            replaces: has_one_writer && lease.attempt <= 1 && !attached.appends,
+        })
+    };
+    let stdout = sink(&attached.stdout);
+    let stderr = if attached.stderr.is_empty() { stdout.clone() } else { sink(&attached.stderr) };
+    Attachments { script: script.unwrap_or_default(), stdout, stderr }
+}
+
+/// A value that adds no directory to a path.
+fn flat(text: &str) -> String {
+    text.replace('/', "_")
+}
+
+/// The letters that stand behind a `%`.
+pub fn pattern_letters(pattern: &str) -> String {
+    let letters = RefCell::new(String::new());
+    let _ = expand_pattern(pattern, |letter| {
+        letters.borrow_mut().push(letter);
+        Some(String::new())
+    });
+    letters.into_inner()
+}
+
+/// The pattern with a value for each `%` and letter; `%4t` fills it up with zeros, and `%%` is a `%`. An error is a `%`
+/// with what follows it, if there is no value for that.
+pub fn expand_pattern(pattern: &str, value: impl Fn(char) -> Option<String>) -> Result<String, String> {
+    let (mut name, mut rest) = (String::new(), pattern);
+    while let Some((before, behind)) = rest.split_once('%') {
+        name.push_str(before);
+        let letters = behind.trim_start_matches(|c: char| c.is_ascii_digit());
+        let digits = &behind[..behind.len() - letters.len()];
+        let letter = letters.chars().next();
+        let value = match letter {
+            Some('%') if digits.is_empty() => Some("%".to_owned()),
+            letter => letter.and_then(&value),
+        };
+        let value = value.ok_or_else(|| format!("%{digits}{}", letter.map(String::from).unwrap_or_default()))?;
+        let width = digits.parse::<usize>().unwrap_or(0).min(MAX_PAD_WIDTH);
+        name.push_str(&format!("{value:0>width$}"));
+        rest = &letters[letter.map_or(0, char::len_utf8)..];
+    }
+    name.push_str(rest);
+    Ok(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn body(attached: v1::Attached) -> v1::JobBody {
+        let argv = vec!["dir/job.sh".to_owned(), "a".to_owned()];
+        v1::JobBody { argv, attached: Some(attached), name: "a/b".into(), user: "ann".into(), ..Default::default() }
+    }
+
+    #[test]
+    fn a_script_is_run_by_its_path_with_the_words_of_its_task() {
+        let items = "--lr 'a b'".to_owned();
+        let body = body(v1::Attached { script: "#!/bin/sh\n".into(), items, ..Default::default() });
+        assert_eq!(script(&body), Some(("job.sh", "#!/bin/sh\n")));
+        assert_eq!(command(&body, Some(Path::new("/s/job.sh")), 1), ["/s/job.sh", "a", "--lr", "a b"]);
+        assert_eq!(item(&body).map(|item| item.text).as_deref(), Some("--lr 'a b'"));
+        let odd = v1::JobBody { argv: vec!["..".into()], ..body };
+        assert_eq!(script(&odd).map(|(name, _)| name), Some("script"));
+        assert_eq!(script(&v1::JobBody::default()), None);
+    }
+
+    #[test]
+    fn a_job_that_runs_once_only_holds_its_other_machines() {
+        let body = body(v1::Attached { once: true, stdout: "/o/%t".into(), ..Default::default() });
+        let of = |rank| {
+            let sinks = for_rank(&v1::DesiredLease::default(), &body, None, "n1", rank);
+            (command(&body, None, rank).join(" "), sinks.stdout.is_some())
+        };
+        assert_eq!([0, 1].map(of), [("dir/job.sh a".to_owned(), true), ("sleep infinity".to_owned(), false)]);
+    }
+
+    #[test]
+    fn a_file_for_output_is_named_by_its_pattern() {
+        let lease = v1::DesiredLease {
+            job_id: 19,
+            array_job_id: 17,
+            task_index: 1,
+            attempt: 1,
+            ranks: 2,
+            node_rank: 1,
+            ..Default::default()
+        };
+        let path = |pattern: &str, lease: &v1::DesiredLease| {
+            let body = body(v1::Attached { stdout: pattern.into(), ..Default::default() });
+            let attached = for_rank(lease, &body, None, "n/1", 3);
+            assert_eq!(attached.stdout, attached.stderr);
+            attached.stdout.map(|sink| (sink.path.display().to_string(), sink.replaces))
+        };
+        let full = path("/o/%A_%a/%j-%4t-%N%n-%x-%u-100%%", &lease);
+        assert_eq!(full, Some(("/o/17_1/19-0003-n_11-a_b-ann-100%".to_owned(), true)));
+        let guest = v1::DesiredLease { home_job_id: 40, array_job_id: 0, ..lease.clone() };
+        assert_eq!(path("/o/%A-%j-%t", &guest), Some(("/o/40-40-3".to_owned(), true)));
+        assert_eq!(path("/o/%j", &lease), None, "the first machine has it");
+        let first = v1::DesiredLease { node_rank: 0, ..lease };
+        assert_eq!(path("/o/%j", &first), Some(("/o/19".to_owned(), false)), "two ranks write it");
+        let again = v1::DesiredLease { ranks: 1, attempt: 2, ..first.clone() };
+        assert_eq!(path("/o/%j", &again), Some(("/o/19".to_owned(), false)));
+        let alone = v1::DesiredLease { ranks: 1, ..first };
+        assert_eq!(path("/o/%j", &alone), Some(("/o/19".to_owned(), true)));
+        assert_eq!(path("/o/all", &alone), Some(("/o/all".to_owned(), false)), "all tasks write it");
+        let on_terminal =
+            v1::JobBody { terminal: true, ..body(v1::Attached { stdout: "/o/%t".into(), ..Default::default() }) };
+        let has_file = |rank| for_rank(&alone, &on_terminal, None, "n", rank).stdout.is_some();
+        assert_eq!([0, 1].map(has_file), [false, true], "the first rank has the terminal");
+    }
+
+    #[test]
+    fn what_has_no_value_is_named() {
+        let known = |letter| PATTERN_LETTERS.contains(letter).then(String::new);
+        for (pattern, wanted) in [("a%j", Ok("a")), ("%q", Err("%q")), ("a%", Err("%")), ("%5", Err("%5"))] {
+            assert_eq!(expand_pattern(pattern, known), wanted.map(str::to_owned).map_err(str::to_owned), "{pattern}");
+        }
+    }
+}

@@ -1,0 +1,536 @@
+//! The environment of a rank: a pure function of lease, job body and machine. Ares' own variables override the job's.
+//!
+//! The names are torchrun's (RANK, WORLD_SIZE, LOCAL_RANK, LOCAL_WORLD_SIZE, GROUP_RANK, MASTER_ADDR, MASTER_PORT),
+//! NODE_RANK for scripts, JAX's coordinator, CUDA's devices by UUID, and ARES_*. SLURM_* is for jobs that ask for it, since
+//! frameworks change their mode when they see one: `slurm_env` has it. `declared` has the variables of other devices,
+//! and `rocm` those of AMD's GPUs.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use proto::{restore, v1};
+
+use super::{ares_on_path, attachments, rocm, slurm_env, sweep_item};
+use crate::ipc::record::User;
+use crate::shim::isolation::containment::ATTEMPT_DIR;
+
+pub const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// Inherited from the agent if the rank runs as the agent's user.
+const USER_VARIABLES: [&str; 5] = ["HOME", "USER", "LOGNAME", "SHELL", "TMPDIR"];
+/// Always inherited from the agent.
+pub const NODE_VARIABLES: [&str; 5] = ["PATH", "LANG", "TZ", "LD_LIBRARY_PATH", "SSL_CERT_FILE"];
+
+/// The job's owner, as whom clients in the job call an open cluster, whichever account runs it.
+pub const OWNER: &str = "ARES_OWNER";
+/// The USER that the job started with. Clients take any other USER as a deliberate choice, and ignore [`OWNER`].
+pub const INITIAL_USER: &str = "ARES_INITIAL_USER";
+
+/// The newest checkpoint of an earlier attempt, as `ares checkpoint done` named it, or of the job that this one runs
+/// again. Without one, the job's own value stays.
+const RESTORE_FROM: &str = "ARES_RESTORE_FROM";
+
+/// Variables that each rank gets, whatever the job sets. A task of an array also has ARES_ARRAY_JOB_ID, and on a machine
+/// with AMD's GPUs there are ROCR_VISIBLE_DEVICES and HIP_VISIBLE_DEVICES.
+pub const RESERVED_VARIABLES: [&str; 19] = [
+    "ARES_JOB_ID",
+    "ARES_JOB_NAME",
+    "ARES_TASK_INDEX",
+    "ARES_ATTEMPT",
+    "ARES_FENCING_TOKEN",
+    "ARES_LEASE",
+    "ARES_NODE",
+    ATTEMPT_DIR,
+    "ARES_LEASE_TTL_MS",
+    "ARES_LIMIT_MS",
+    "ARES_KILL_GRACE_MS",
+    "ARES_NODES",
+    "ARES_GPUS",
+    "NODE_RANK",
+    "CUDA_VISIBLE_DEVICES",
+    "CUDA_DEVICE_ORDER",
+    "MASTER_ADDR",
+    "MASTER_PORT",
+    "JAX_COORDINATOR_ADDRESS",
+];
+/// Further ones, unless the job has `no_rank_variables`.
+pub const RANK_VARIABLES: [&str; 5] = ["RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK"];
+
+/// What all ranks of a part share: those of one attempt on this machine.
+pub struct PartContext<'a> {
+    pub name: &'a str,
+    /// Address at which other ranks reach rank 0 when it runs here.
+    pub host: &'a str,
+    pub user: Option<&'a User>,
+    /// Addresses of the cluster, for `ares` inside the job.
+    pub servers: &'a str,
+    pub cluster: &'a str,
+    /// The CA of a secure cluster; empty in an open one.
+    pub ca: &'a str,
+    /// The attempt's directory on this machine.
+    pub attempt_dir: &'a str,
+    /// The directory with a link to `ares`.
+    pub program_dir: &'a Path,
+    /// The file with its pass; empty if it has none.
+    pub pass: &'a str,
+    /// GPU UUIDs as [`cuda_order`] returns them.
+    pub gpus: &'a [String],
+    /// As in [`Hardware`](crate::agent::node::hardware::Hardware).
+    pub rocr: &'a BTreeMap<String, String>,
+    /// Variables of declared devices.
+    pub devices: Vec<(String, String)>,
+    /// The agent's own environment.
+    pub inherited: &'a dyn Fn(&str) -> Option<String>,
+    /// Variables of the image that the part runs in, if it does.
+    pub image: Option<&'a BTreeMap<String, String>>,
+}
+
+/// `port`: 0 = not known before the barrier opens; [`master`] is then added later.
+pub fn for_rank(
+    machine: &PartContext,
+    lease: &v1::DesiredLease,
+    body: &v1::JobBody,
+    local: u32,
+    port: u32,
+) -> Vec<(String, String)> {
+    let mut env = inherited(machine);
+    env.extend(body.env.iter().map(|(name, value)| (name.clone(), value.clone())));
+    if let Some(image) = machine.image {
+        let container = image.iter().chain(&body.container_env);
+        env.extend(container.map(|(name, value)| (name.clone(), value.clone())));
+    }
+    if let Some(path) = env.get_mut("PATH").filter(|_| machine.image.is_none()) {
+        ares_on_path::append(path, machine.program_dir);
+    }
+    // Python buffers its output in blocks unless it writes to a terminal, and a user could not follow the log.
+    env.entry("PYTHONUNBUFFERED".to_owned()).or_insert_with(|| "1".to_owned());
+    // Set only as a default: the job may reach the cluster at another address than its agent.
+    for (name, value) in [("ARES_SERVER", machine.servers), ("ARES_CLUSTER", machine.cluster), ("ARES_CA", machine.ca)]
+    {
+        // An empty ARES_CA says that the cluster is open, whatever the user's own settings name.
+        if !value.is_empty() || name == "ARES_CA" {
+            env.entry(name.to_owned()).or_insert_with(|| value.to_owned());
+        }
+    }
+    if let Some(user) = env.get("USER").filter(|_| !body.user.is_empty() && !body.env.contains_key("USER")).cloned() {
+        env.extend([(OWNER.to_owned(), body.user.clone()), (INITIAL_USER.to_owned(), user)]);
+    }
+    if !machine.pass.is_empty() {
+        env.entry("ARES_TOKEN_FILE".to_owned()).or_insert_with(|| machine.pass.to_owned());
+    }
+    let inherited = env.remove(restore::VARIABLE).and_then(|list| restore::read(&list).remove(&lease.task_index));
+    env.extend(inherited.map(|path| (RESTORE_FROM.to_owned(), path)));
+    if !lease.restore_from.is_empty() {
+        env.insert(RESTORE_FROM.to_owned(), lease.restore_from.clone());
+    }
+    env.extend(machine.devices.iter().cloned());
+    if body.attached.as_ref().is_some_and(|attached| attached.slurm) {
+        let theirs = slurm_env::variables(machine.name, lease, body, local);
+        env.extend(theirs.into_iter().map(|(name, value)| (name.to_owned(), value)));
+    }
+    let rank = lease.first_rank + local;
+    let mut ours: Vec<(&str, String)> = vec![
+        ("ARES_JOB_ID", lease.job_id.to_string()),
+        ("ARES_JOB_NAME", lease.job_name.clone()),
+        ("ARES_TASK_INDEX", lease.task_index.to_string()),
+        ("ARES_ATTEMPT", lease.attempt.to_string()),
+        ("ARES_FENCING_TOKEN", if lease.fencing_token == 0 { lease.token } else { lease.fencing_token }.to_string()),
+        ("ARES_LEASE", lease.token.to_string()),
+        ("ARES_NODE", machine.name.to_owned()),
+        (ATTEMPT_DIR, machine.attempt_dir.to_owned()),
+        ("ARES_LEASE_TTL_MS", lease.ttl_ms.to_string()),
+        ("ARES_LIMIT_MS", lease.limit_ms.to_string()),
+        ("ARES_KILL_GRACE_MS", lease.kill_grace_ms.to_string()),
+        ("ARES_NODES", lease.nodes.max(1).to_string()),
+        ("ARES_GPUS", (lease.world_size.max(1) * lease.gpus_per_rank).to_string()),
+        ("NODE_RANK", lease.node_rank.to_string()),
+        ("CUDA_VISIBLE_DEVICES", devices(machine, body, visible(lease, body, local)).join(",")),
+        ("CUDA_DEVICE_ORDER", "PCI_BUS_ID".to_owned()),
+    ];
+    if !body.no_rank_variables {
+        // A job that starts its own workers would take any of these for another launcher's.
+        ours.extend([
+            ("RANK", rank.to_string()),
+            ("WORLD_SIZE", lease.world_size.max(1).to_string()),
+            ("LOCAL_RANK", local.to_string()),
+            ("LOCAL_WORLD_SIZE", lease.ranks.to_string()),
+            ("GROUP_RANK", lease.node_rank.to_string()),
+        ]);
+    }
+    if lease.array_job_id != 0 {
+        ours.push(("ARES_ARRAY_JOB_ID", lease.array_job_id.to_string()));
+    }
+    if let Some(item) = attachments::item(body) {
+        ours.push((sweep_item::VARIABLE, item.text));
+    }
+    if port != 0 {
+        let addr = if lease.master_addr.is_empty() { machine.host } else { &lease.master_addr };
+        ours.extend(master(addr, port));
+    }
+    if body.attached.as_ref().is_some_and(|attached| attached.slurm) {
+        let gpus = devices(machine, body, lease.gpu_uuids.clone());
+        ours.extend(slurm_env::start_variables(lease, &gpus, crate::clock::wall_ms()));
+    }
+    if !machine.rocr.is_empty() {
+        ours.extend(rocm::variables(machine.rocr, &visible(lease, body, local)));
+    }
+    env.extend(ours.into_iter().map(|(name, value)| (name.to_owned(), value)));
+    env.into_iter().collect()
+}
+
+/// The address of rank 0. An IPv6 address has brackets only before a port.
+pub fn master(addr: &str, port: u32) -> Vec<(&'static str, String)> {
+    vec![
+        ("MASTER_ADDR", addr.trim_start_matches('[').trim_end_matches(']').to_owned()),
+        ("MASTER_PORT", port.to_string()),
+        ("JAX_COORDINATOR_ADDRESS", join(addr, port)),
+    ]
+}
+
+/// `host:port`.
+pub fn join(host: &str, port: u32) -> String {
+    if host.contains(':') && !host.starts_with('[') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+/// The job's variable that chooses which GPUs a rank sees: `all` or `rank`. Any other value is ignored.
+pub const GPU_BIND: &str = "ARES_GPU_BIND";
+
+/// The GPUs that a rank may open. Launchers like torchrun start one process per GPU and show all GPUs to each, and
+/// scripts take the LOCAL_RANK-th. So ranks with one GPU each see all GPUs of the lease on this machine, in rank order.
+/// A rank with more GPUs, or of a job that asks for `rank`, sees only its own, from device 0 on. So does a rank with a
+/// MIG slice, since CUDA shows a process only the first slice.
+fn visible(lease: &v1::DesiredLease, body: &v1::JobBody, local: u32) -> Vec<String> {
+    let asked = body.env.get(GPU_BIND).map(String::as_str);
+    match asked {
+        Some("rank") => gpus(lease, local),
+        Some("all") => lease.gpu_uuids.clone(),
+        _ if lease.gpu_uuids.iter().any(|uuid| uuid.starts_with("MIG-")) => gpus(lease, local),
+        _ if lease.gpus_per_rank == 1 => lease.gpu_uuids.clone(),
+        _ => gpus(lease, local),
+    }
+}
+
+/// UUIDs of the machine's GPUs in the order in which CUDA numbers them. Empty if that order is not certain: a wrong
+/// number would be another job's GPU.
+pub fn cuda_order(gpus: &[v1::GpuFacts], simulated: bool) -> Vec<String> {
+    let is_device = |name: &str| name.strip_prefix("nvidia").is_some_and(|number| number.parse::<u32>().is_ok());
+    let devices = std::fs::read_dir("/dev").into_iter().flatten().flatten();
+    let count = devices.filter(|entry| entry.file_name().to_str().is_some_and(is_device)).count();
+    let whole = gpus.iter().all(|gpu| !gpu.uuid.starts_with("MIG-"));
+    let certain = whole && (simulated || count == gpus.len());
+    gpus.iter().filter(|_| certain).map(|gpu| gpu.uuid.clone()).collect()
+}
+
+/// GPUs by number, if the job asks for that and the numbers are known; otherwise by UUID.
+fn devices(machine: &PartContext, body: &v1::JobBody, uuids: Vec<String>) -> Vec<String> {
+    if !body.gpu_indexes {
+        return uuids;
+    }
+    let index = |uuid: &String| machine.gpus.iter().position(|known| known == uuid).map(|index| index.to_string());
+    uuids.iter().map(index).collect::<Option<Vec<_>>>().unwrap_or(uuids)
+}
+
+/// UUIDs of one local rank's GPUs, in the lease's order.
+pub fn gpus(lease: &v1::DesiredLease, local: u32) -> Vec<String> {
+    let each = lease.gpus_per_rank as usize;
+    lease.gpu_uuids.iter().skip(local as usize * each).take(each).cloned().collect()
+}
+
+fn inherited(machine: &PartContext) -> BTreeMap<String, String> {
+    let mut env = BTreeMap::from([("PATH".to_owned(), PATH.to_owned())]);
+    let take = |env: &mut BTreeMap<String, String>, names: &[&str]| {
+        env.extend(names.iter().filter_map(|name| Some(((*name).to_owned(), (machine.inherited)(name)?))));
+    };
+    let is_image = machine.image.is_some();
+    if !is_image {
+        take(&mut env, &NODE_VARIABLES);
+    }
+    match machine.user {
+        None => take(&mut env, &USER_VARIABLES),
+        Some(user) => {
+            env.insert("HOME".into(), user.home.to_string_lossy().into_owned());
+            env.insert("SHELL".into(), user.shell.to_string_lossy().into_owned());
+            env.insert("USER".into(), user.name.clone());
+            env.insert("LOGNAME".into(), user.name.clone());
+        }
+    }
+    if is_image {
+        // An image may lack both.
+        env.retain(|name, _| name != "SHELL" && name != "TMPDIR");
+    }
+    // Not below the attempt's directory: programs create Unix sockets there, whose paths have at most 107 bytes.
+    env.entry("TMPDIR".into()).or_insert_with(|| "/tmp".into());
+    env
+}
+
+/// Finds a command, directory or variable that no process can be given; this is the job's fault.
+pub fn fault(body: &v1::JobBody) -> Option<String> {
+    if body.argv.first().is_none_or(String::is_empty) {
+        return Some("argv: the command is empty".into());
+    }
+    if let Some(at) = body.argv.iter().position(|arg| arg.contains('\0')) {
+        return Some(format!("argv[{at}]: holds a NUL character"));
+    }
+    if !body.cwd.is_empty() && !body.cwd.starts_with('/') {
+        return Some(format!("cwd: {:?} is not an absolute path", body.cwd));
+    }
+    let bad =
+        |(name, value): &(&String, &String)| name.is_empty() || name.contains(['=', '\0']) || value.contains('\0');
+    let names = body.env.iter().find(bad);
+    names.map(|(name, _)| format!("env: {name:?} is no name for a variable, or its value holds a NUL character"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lease() -> v1::DesiredLease {
+        v1::DesiredLease {
+            token: 77,
+            job_id: 5,
+            attempt: 2,
+            first_rank: 2,
+            ranks: 2,
+            world_size: 4,
+            node_rank: 1,
+            nodes: 2,
+            gpu_uuids: vec!["GPU-a".into(), "GPU-b".into()],
+            gpus_per_rank: 1,
+            ..Default::default()
+        }
+    }
+
+    fn body(env: &[(&str, &str)]) -> v1::JobBody {
+        let env = env.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+        v1::JobBody { argv: vec!["true".into()], env, ..Default::default() }
+    }
+
+    fn env(local: u32, job: &[(&str, &str)], user: Option<&User>, port: u32) -> BTreeMap<String, String> {
+        env_of(&body(job), local, user, port)
+    }
+
+    fn env_of(body: &v1::JobBody, local: u32, user: Option<&User>, port: u32) -> BTreeMap<String, String> {
+        let inherited = |name: &str| (name == "HOME" || name == "LANG").then(|| format!("agent's {name}"));
+        let machine = PartContext {
+            name: "n1",
+            host: "10.0.0.1",
+            user,
+            servers: "h:1",
+            cluster: "",
+            ca: "",
+            attempt_dir: "/d",
+            program_dir: Path::new(""),
+            pass: "",
+            gpus: &["GPU-z", "GPU-b", "GPU-a"].map(str::to_owned),
+            rocr: &BTreeMap::new(),
+            devices: Vec::new(),
+            inherited: &inherited,
+            image: None,
+        };
+        for_rank(&machine, &lease(), body, local, port).into_iter().collect()
+    }
+
+    #[test]
+    fn a_gang_rank_has_the_names_of_torchrun_and_its_gpu_at_its_local_rank() {
+        let env = env(1, &[], None, 29_500);
+        for (name, value) in [
+            ("RANK", "3"),
+            ("WORLD_SIZE", "4"),
+            ("LOCAL_RANK", "1"),
+            ("LOCAL_WORLD_SIZE", "2"),
+            ("GROUP_RANK", "1"),
+            ("NODE_RANK", "1"),
+            ("CUDA_VISIBLE_DEVICES", "GPU-a,GPU-b"),
+            ("MASTER_ADDR", "10.0.0.1"),
+            ("MASTER_PORT", "29500"),
+            ("JAX_COORDINATOR_ADDRESS", "10.0.0.1:29500"),
+            ("ARES_FENCING_TOKEN", "77"),
+            ("ARES_ATTEMPT", "2"),
+            ("ARES_GPUS", "4"),
+        ] {
+            assert_eq!(env[name], value, "{name}");
+        }
+        assert!(!env.keys().any(|name| name.starts_with("SLURM")));
+        assert_eq!((env["ARES_SERVER"].as_str(), env.get(RESTORE_FROM)), ("h:1", None));
+        assert_eq!((env["ARES_CA"].as_str(), env.get("ARES_CLUSTER")), ("", None), "the cluster is open");
+    }
+
+    /// Clients tell users which of their values have no effect.
+    #[test]
+    fn the_lists_have_all_that_a_job_can_not_set() {
+        let own: Vec<(&str, &str)> =
+            RESERVED_VARIABLES.iter().chain(&RANK_VARIABLES).map(|name| (*name, "own")).collect();
+        let env = env(1, &own, None, 29_500);
+        assert!(!env.values().any(|value| value == "own"), "{env:?}");
+        let others = ["ARES_SERVER", "ARES_CA", "HOME", "LANG", "PATH", "PYTHONUNBUFFERED", "TMPDIR"];
+        let ours = env.keys().map(String::as_str).filter(|name| !others.contains(name)).count();
+        assert_eq!(ours, RESERVED_VARIABLES.len() + RANK_VARIABLES.len(), "{env:?}");
+    }
+
+    #[test]
+    fn a_job_calls_with_its_own_token_if_it_has_one() {
+        let file = |own: &[(&str, &str)], pass| {
+            let machine = PartContext { pass, ..bare() };
+            let env: BTreeMap<_, _> = for_rank(&machine, &lease(), &body(own), 0, 0).into_iter().collect();
+            env.get("ARES_TOKEN_FILE").cloned().unwrap_or_default()
+        };
+        assert_eq!((file(&[], "/d/pass").as_str(), file(&[], "").as_str()), ("/d/pass", ""));
+        assert_eq!(file(&[("ARES_TOKEN_FILE", "/own")], "/d/pass"), "/own");
+    }
+
+    #[test]
+    fn gpus_are_named_by_index_and_rank_variables_left_out_where_a_job_asks() {
+        let asked = v1::JobBody { gpu_indexes: true, no_rank_variables: true, ..body(&[("LOCAL_RANK", "own")]) };
+        let env = env_of(&asked, 1, None, 29_500);
+        assert_eq!(env["CUDA_VISIBLE_DEVICES"], "2,1");
+        assert!(["RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK"].iter().all(|name| !env.contains_key(*name)));
+        assert_eq!((env["NODE_RANK"].as_str(), env["LOCAL_RANK"].as_str()), ("1", "own"));
+        assert_eq!((env["MASTER_PORT"].as_str(), env["ARES_NODES"].as_str()), ("29500", "2"));
+    }
+
+    #[test]
+    fn an_address_has_brackets_only_before_a_port() {
+        for (host, addr, jax) in
+            [("::1", "::1", "[::1]:7"), ("[fd00::2]", "fd00::2", "[fd00::2]:7"), ("gpu1", "gpu1", "gpu1:7")]
+        {
+            let master: BTreeMap<_, _> = master(host, 7).into_iter().collect();
+            assert_eq!((master["MASTER_ADDR"].as_str(), master["JAX_COORDINATOR_ADDRESS"].as_str()), (addr, jax));
+        }
+    }
+
+    #[test]
+    fn what_a_rank_sees_is_the_part_by_local_rank_or_its_own_gpus() {
+        let seen = |lease: &v1::DesiredLease, bind: &str, local| {
+            let job: &[(&str, &str)] = &[(GPU_BIND, bind)];
+            visible(lease, &body(if bind.is_empty() { &[] } else { job }), local).join(",")
+        };
+        let one = lease();
+        for local in 0..2 {
+            let all: Vec<String> = seen(&one, "", local).split(',').map(str::to_owned).collect();
+            assert_eq!(all[local as usize], gpus(&one, local)[0], "LOCAL_RANK selects");
+        }
+        assert_eq!((seen(&one, "rank", 1).as_str(), seen(&one, "all", 1).as_str()), ("GPU-b", "GPU-a,GPU-b"));
+        let four = ["GPU-a", "GPU-b", "GPU-c", "GPU-d"].map(str::to_owned).to_vec();
+        let two = v1::DesiredLease { gpus_per_rank: 2, gpu_uuids: four, ..lease() };
+        assert_eq!(seen(&two, "", 1), "GPU-c,GPU-d");
+        assert_eq!(seen(&two, "all", 1), "GPU-a,GPU-b,GPU-c,GPU-d");
+        let slices = v1::DesiredLease { gpu_uuids: ["MIG-a", "MIG-b"].map(str::to_owned).to_vec(), ..lease() };
+        assert_eq!((seen(&slices, "", 0).as_str(), seen(&slices, "", 1).as_str()), ("MIG-a", "MIG-b"));
+    }
+
+    #[test]
+    fn the_jobs_variables_are_there_and_ours_win() {
+        let env = env(0, &[("LR", "0.1"), ("RANK", "99"), ("PATH", "/job/bin")], None, 0);
+        assert_eq!((env["LR"].as_str(), env["RANK"].as_str(), env["PATH"].as_str()), ("0.1", "2", "/job/bin"));
+        assert_eq!(env["LANG"], "agent's LANG");
+        assert!(!env.contains_key("MASTER_PORT"));
+    }
+
+    #[test]
+    fn amds_gpus_are_selected_once_and_then_numbered() {
+        let rocr = [("GPU-a".to_owned(), "GPU-5a".to_owned()), ("GPU-b".to_owned(), "GPU-5b".to_owned())].into();
+        let devices = vec![("FPGAS".to_owned(), "1".to_owned()), ("ARES_NODE".to_owned(), "x".to_owned())];
+        let machine = PartContext { rocr: &rocr, devices, ..bare() };
+        let of = |body: &v1::JobBody| -> BTreeMap<String, String> {
+            for_rank(&machine, &lease(), body, 1, 0).into_iter().collect()
+        };
+        let env = of(&body(&[("HIP_VISIBLE_DEVICES", "7")]));
+        assert_eq!(
+            (env["ROCR_VISIBLE_DEVICES"].as_str(), env["HIP_VISIBLE_DEVICES"].as_str()),
+            ("GPU-5a,GPU-5b", "0,1")
+        );
+        assert_eq!(env["CUDA_VISIBLE_DEVICES"], "0,1", "HIP reads it, too");
+        assert_eq!((env["FPGAS"].as_str(), env["ARES_NODE"].as_str()), ("1", "n"), "a site can't change ours");
+        let own = of(&body(&[(GPU_BIND, "rank")]));
+        assert_eq!((own["ROCR_VISIBLE_DEVICES"].as_str(), own["HIP_VISIBLE_DEVICES"].as_str()), ("GPU-5b", "0"));
+    }
+
+    /// A machine without GPUs, whose agent has no environment.
+    fn bare() -> PartContext<'static> {
+        static NONE: BTreeMap<String, String> = BTreeMap::new();
+        PartContext {
+            name: "n",
+            host: "h",
+            user: None,
+            servers: "",
+            cluster: "",
+            ca: "",
+            attempt_dir: "/d",
+            program_dir: Path::new(""),
+            pass: "",
+            gpus: &[],
+            rocr: &NONE,
+            devices: Vec::new(),
+            inherited: &|_| None,
+            image: None,
+        }
+    }
+
+    #[test]
+    fn an_image_has_its_own_variables_and_none_of_the_machine() {
+        let pairs = |pairs: &[(&str, &str)]| {
+            pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect::<BTreeMap<_, _>>()
+        };
+        let image = pairs(&[("PATH", "/opt/bin"), ("LR", "image"), ("SEED", "image"), ("RANK", "image")]);
+        let inherited = |name: &str| Some(format!("agent's {name}"));
+        let machine =
+            PartContext { image: Some(&image), program_dir: Path::new("/d/bin"), inherited: &inherited, ..bare() };
+        let container_env = pairs(&[("SEED", "container")]).into_iter().collect();
+        let body = v1::JobBody { container_env, ..body(&[("LR", "job"), ("DATA", "job")]) };
+        let env: BTreeMap<_, _> = for_rank(&machine, &lease(), &body, 0, 0).into_iter().collect();
+        for (name, value) in [
+            ("PATH", "/opt/bin"),
+            ("LR", "image"),
+            ("SEED", "container"),
+            ("DATA", "job"),
+            ("HOME", "agent's HOME"),
+            ("TMPDIR", "/tmp"),
+            ("RANK", "2"),
+        ] {
+            assert_eq!(env[name], value, "{name}");
+        }
+        assert!(["LANG", "LD_LIBRARY_PATH", "SHELL"].iter().all(|name| !env.contains_key(*name)));
+    }
+
+    #[test]
+    fn a_task_goes_on_from_the_checkpoint_of_the_old_one_until_it_has_its_own() {
+        let body = body(&[(restore::VARIABLE, r#"{"3":"/old"}"#)]);
+        for (task_index, own, wanted) in [(3, "", Some("/old")), (3, "/new", Some("/new")), (4, "", None)] {
+            let lease = v1::DesiredLease { task_index, restore_from: own.into(), ..lease() };
+            let env: BTreeMap<_, _> = for_rank(&bare(), &lease, &body, 0, 0).into_iter().collect();
+            assert_eq!((env.get(RESTORE_FROM).map(String::as_str), env.get(restore::VARIABLE)), (wanted, None));
+        }
+    }
+
+    #[test]
+    fn a_job_without_gpus_sees_none() {
+        let lease = v1::DesiredLease { ranks: 1, ..Default::default() };
+        let env: BTreeMap<_, _> = for_rank(&bare(), &lease, &body(&[]), 0, 1).into_iter().collect();
+        assert_eq!(env["CUDA_VISIBLE_DEVICES"], "");
+        assert_eq!(env["PATH"], PATH);
+        assert_eq!(env["WORLD_SIZE"], "1");
+    }
+
+    #[test]
+    fn another_user_gets_its_own_home() {
+        let user = User {
+            name: "ada".into(),
+            uid: 7,
+            gid: 7,
+            groups: vec![],
+            home: "/home/ada".into(),
+            shell: "/bin/sh".into(),
+        };
+        let env = env(0, &[], Some(&user), 0);
+        assert_eq!((env["HOME"].as_str(), env["USER"].as_str()), ("/home/ada", "ada"));
+    }
+
+    #[test]
+    fn what_no_process_can_be_given_is_named() {
+        assert_eq!(fault(&body(&[("A", "b")])), None);
+        assert!(fault(&body(&[("A=B", "c")])).unwrap().contains("A=B"));
+        assert!(fault(&body(&[("A", "b\0")])).unwrap().contains("NUL"));
+        assert!(fault(&v1::JobBody::default()).unwrap().contains("argv"));
+        let relative = v1::JobBody { cwd: "x".into(), ..body(&[]) };
+        assert!(fault(&relative).unwrap().contains("absolute"));
+    }
+}

@@ -1,0 +1,11 @@
+//! How a job's specification becomes a rank's command line, environment and working directory. Used by agent, shim and
+//! preflight checks.
+
+pub(crate) mod ares_on_path;
+pub mod attachments;
+pub mod environment;
+pub mod exec_diagnosis;
+pub(crate) mod rocm;
+pub mod slurm_env;
+pub mod sweep_item;
+pub mod working_dir;

@@ -1,0 +1,223 @@
+//! The `SLURM_*` variables of a rank, for jobs that request them.
+
+use proto::v1;
+
+/// The cluster's name in `SLURM_CLUSTER_NAME`, and as `--clusters` takes it.
+pub const CLUSTER: &str = "ares";
+
+/// A group of names: what stands before their numbers, and ranges of these, each by its first one as it is written and its
+/// last one. Without ranges it is a plain name.
+type Group<'a> = (&'a str, Vec<(&'a str, u64)>);
+
+/// The names of machines as Slurm writes them: `n[01-04,07],gpu1`. Their order stays.
+pub fn hostlist<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
+    let mut groups: Vec<Group> = Vec::new();
+    for name in names {
+        let prefix = name.trim_end_matches(|c: char| c.is_ascii_digit());
+        let digits = &name[prefix.len()..];
+        let Some(number) = digits.parse::<u64>().ok().filter(|_| !prefix.is_empty()) else {
+            groups.push((name, Vec::new()));
+            continue;
+        };
+        match groups.last_mut().filter(|(last, ranges)| *last == prefix && !ranges.is_empty()) {
+            Some((_, ranges)) => match ranges.last_mut() {
+                Some((first, last)) if padded(last.saturating_add(1), first.len()) == digits => *last = number,
+                _ => ranges.push((digits, number)),
+            },
+            None => groups.push((prefix, vec![(digits, number)])),
+        }
+    }
+    let range = |(first, last): &(&str, u64)| match padded(*last, first.len()) {
+        last if last == *first => last,
+        last => format!("{first}-{last}"),
+    };
+    let group = |(prefix, ranges): &Group| {
+        let told = ranges.iter().map(range).collect::<Vec<_>>().join(",");
+        if told.contains(['-', ',']) { format!("{prefix}[{told}]") } else { format!("{prefix}{told}") }
+    };
+    groups.iter().map(group).collect::<Vec<_>>().join(",")
+}
+
+/// The number with at least so many digits.
+fn padded(number: u64, width: usize) -> String {
+    format!("{number:0width$}")
+}
+
+/// `2(x3),1`: a number for each machine.
+pub fn compress_counts(counts: &[u32]) -> String {
+    let one = |same: &[u32]| match same.len() {
+        1 => same[0].to_string(),
+        times => format!("{}(x{times})", same[0]),
+    };
+    counts.chunk_by(|a, b| a == b).map(one).collect::<Vec<_>>().join(",")
+}
+
+/// The tasks of each machine, if they are shared evenly. The first ones have one more where they can't be.
+pub fn spread(tasks: u32, nodes: u32) -> Vec<u32> {
+    let nodes = nodes.max(1);
+    (0..nodes).map(|nth| tasks / nodes + u32::from(nth < tasks % nodes)).collect()
+}
+
+/// The variables of a rank on the machine `name`. What only the submission knows, such as `SLURM_CPUS_PER_TASK`, is in the
+/// job's own environment.
+pub fn variables(name: &str, lease: &v1::DesiredLease, body: &v1::JobBody, local: u32) -> Vec<(&'static str, String)> {
+    let once = body.attached.as_ref().is_some_and(|attached| attached.once);
+    // Each rank is what srun calls a task, unless the job is a batch script.
+    let are_tasks = !once && !body.no_rank_variables;
+    let nodes = lease.nodes.max(1);
+    let names = lease.peers.iter().map(|peer| peer.node.as_str());
+    let node_list = if lease.peers.is_empty() { name.to_owned() } else { hostlist(names) };
+    let own_cores = lease.cores_by_numa.iter().sum::<u32>().max(1);
+    let cores: Vec<u32> = lease.peers.iter().map(|peer| peer.cores.max(1)).collect();
+    let tasks = compress_counts(&tasks(lease, body, are_tasks));
+    let mut variables = vec![
+        ("SLURM_CLUSTER_NAME", CLUSTER.to_owned()),
+        ("SLURM_JOB_ID", lease.job_id.to_string()),
+        ("SLURM_JOBID", lease.job_id.to_string()),
+        ("SLURM_JOB_NAME", lease.job_name.clone()),
+        ("SLURM_JOB_USER", body.user.clone()),
+        ("SLURM_JOB_NODELIST", node_list.clone()),
+        ("SLURM_NODELIST", node_list.clone()),
+        ("SLURM_JOB_NUM_NODES", nodes.to_string()),
+        ("SLURM_NNODES", nodes.to_string()),
+        ("SLURM_JOB_CPUS_PER_NODE", if cores.is_empty() { own_cores.to_string() } else { compress_counts(&cores) }),
+        ("SLURM_CPUS_ON_NODE", own_cores.to_string()),
+        ("SLURM_TASKS_PER_NODE", tasks.clone()),
+        ("SLURMD_NODENAME", name.to_owned()),
+        ("SLURM_NODEID", lease.node_rank.to_string()),
+        ("SLURM_PROCID", (lease.first_rank + local).to_string()),
+        ("SLURM_LOCALID", local.to_string()),
+    ];
+    if !lease.gpu_uuids.is_empty() {
+        variables.push(("SLURM_GPUS_ON_NODE", lease.gpu_uuids.len().to_string()));
+    }
+    if lease.attempt > 1 {
+        variables.push(("SLURM_RESTART_COUNT", (lease.attempt - 1).to_string()));
+    }
+    if lease.array_job_id != 0 {
+        variables.push(("SLURM_ARRAY_JOB_ID", lease.array_job_id.to_string()));
+        variables.push(("SLURM_ARRAY_TASK_ID", lease.task_index.to_string()));
+    }
+    if !body.env.contains_key("SLURM_SUBMIT_DIR") && !body.cwd.is_empty() {
+        variables.push(("SLURM_SUBMIT_DIR", body.cwd.clone()));
+    }
+    if are_tasks {
+        let all = lease.world_size.max(1).to_string();
+        variables.extend([
+            ("SLURM_NTASKS", all.clone()),
+            ("SLURM_NPROCS", all.clone()),
+            ("SLURM_NTASKS_PER_NODE", lease.ranks.max(1).to_string()),
+            ("SLURM_STEP_ID", "0".to_owned()),
+            ("SLURM_STEPID", "0".to_owned()),
+            ("SLURM_STEP_NODELIST", node_list),
+            ("SLURM_STEP_NUM_NODES", nodes.to_string()),
+            ("SLURM_STEP_NUM_TASKS", all),
+            ("SLURM_STEP_TASKS_PER_NODE", tasks),
+        ]);
+    }
+    variables
+}
+
+/// Those that are known when the rank starts. `gpus`: those of the job on this machine, as its processes name them.
+pub fn start_variables(lease: &v1::DesiredLease, gpus: &[String], now_ms: u64) -> Vec<(&'static str, String)> {
+    let seconds = |ms: u64| (ms / 1_000).to_string();
+    let mut variables = vec![("SLURM_JOB_START_TIME", seconds(now_ms))];
+    variables.extend((lease.limit_ms > 0).then(|| ("SLURM_JOB_END_TIME", seconds(now_ms + lease.limit_ms))));
+    variables.extend((!gpus.is_empty()).then(|| ("SLURM_JOB_GPUS", gpus.join(","))));
+    variables
+}
+
+/// The tasks of each machine: the ranks, or those that the batch script was submitted with.
+fn tasks(lease: &v1::DesiredLease, body: &v1::JobBody, are_ranks: bool) -> Vec<u32> {
+    let nodes = lease.nodes.max(1);
+    let asked = |name: &str| body.env.get(name).and_then(|value| value.parse::<u32>().ok());
+    let each = if are_ranks { Some(lease.ranks.max(1)) } else { asked("SLURM_NTASKS_PER_NODE") };
+    match each {
+        Some(each) => vec![each; nodes as usize],
+        None => spread(asked("SLURM_NTASKS").unwrap_or(nodes), nodes),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    #[test]
+    fn machines_are_listed_as_slurm_does() {
+        for (names, wanted) in [
+            ("n01 n02 n03 n04 n07 gpu1", "n[01-04,07],gpu1"),
+            ("n8 n9 n10", "n[8-10]"),
+            ("n99 n100 n02", "n[99-100,02]"),
+            ("n02 n01", "n[02,01]"),
+            ("head", "head"),
+            ("n n1 a-b", "n,n1,a-b"),
+            ("7 8", "7,8"),
+            ("", ""),
+        ] {
+            assert_eq!(hostlist(names.split_whitespace()), wanted, "{names}");
+        }
+    }
+
+    #[test]
+    fn numbers_of_machines_are_joined() {
+        assert_eq!(compress_counts(&[2, 2, 2, 1]), "2(x3),1");
+        assert_eq!(compress_counts(&[]), "");
+        assert_eq!((spread(7, 3), spread(1, 2), spread(4, 0)), (vec![3, 2, 2], vec![1, 0], vec![4]));
+    }
+
+    fn lease() -> v1::DesiredLease {
+        let peer = |node: &str| v1::JobMachine { node: node.into(), cores: 8 };
+        v1::DesiredLease {
+            job_id: 19,
+            array_job_id: 17,
+            task_index: 1,
+            attempt: 2,
+            ranks: 2,
+            first_rank: 2,
+            world_size: 4,
+            node_rank: 1,
+            nodes: 2,
+            cores_by_numa: vec![4, 4],
+            peers: vec![peer("n1"), peer("n2")],
+            ..Default::default()
+        }
+    }
+
+    fn rank_variables(lease: &v1::DesiredLease, once: bool, env: &[(&str, &str)]) -> BTreeMap<&'static str, String> {
+        let env = env.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+        let attached = Some(v1::Attached { once, slurm: true, ..Default::default() });
+        variables("n2", lease, &v1::JobBody { env, attached, ..Default::default() }, 1).into_iter().collect()
+    }
+
+    #[test]
+    fn a_rank_is_a_task() {
+        let env = rank_variables(&lease(), false, &[]);
+        for (name, wanted) in [
+            ("SLURM_JOB_NODELIST", "n[1-2]"),
+            ("SLURM_JOB_CPUS_PER_NODE", "8(x2)"),
+            ("SLURM_CPUS_ON_NODE", "8"),
+            ("SLURM_TASKS_PER_NODE", "2(x2)"),
+            ("SLURM_PROCID", "3"),
+            ("SLURM_LOCALID", "1"),
+            ("SLURM_NTASKS", "4"),
+            ("SLURM_RESTART_COUNT", "1"),
+            ("SLURM_ARRAY_JOB_ID", "17"),
+            ("SLURM_ARRAY_TASK_ID", "1"),
+            ("SLURMD_NODENAME", "n2"),
+        ] {
+            assert_eq!(env[name], wanted, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_batch_script_finds_the_tasks_that_were_asked_for() {
+        let first = v1::DesiredLease { ranks: 1, first_rank: 0, world_size: 2, ..lease() };
+        let tasks = |env: &[(&str, &str)]| rank_variables(&first, true, env)["SLURM_TASKS_PER_NODE"].clone();
+        assert_eq!(tasks(&[]), "1(x2)");
+        assert_eq!(tasks(&[("SLURM_NTASKS", "3")]), "2,1");
+        assert_eq!(tasks(&[("SLURM_NTASKS", "8"), ("SLURM_NTASKS_PER_NODE", "4")]), "4(x2)");
+        assert!(!rank_variables(&first, true, &[]).contains_key("SLURM_NTASKS"), "it was not asked for");
+    }
+}

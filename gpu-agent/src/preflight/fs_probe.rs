@@ -1,0 +1,113 @@
+//! Probes the file system in a separate thread with a timeout, so that a hung mount blocks nothing else.
+
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::fs::stat;
+use rustix::io::Errno;
+use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::timeout;
+
+use crate::ipc::record::User;
+
+/// Threads that look at a time. All of them may wait for a file system that never answers.
+const MAX_THREADS: usize = 64;
+
+pub enum ProbeResult<T> {
+    Found(T),
+    /// The file system does not answer.
+    Silent,
+    /// All threads wait for others.
+    Unasked,
+}
+
+impl<T> ProbeResult<T> {
+    pub fn found(self) -> Option<T> {
+        match self {
+            Self::Found(found) => Some(found),
+            Self::Silent | Self::Unasked => None,
+        }
+    }
+}
+
+/// What `look` finds. `patience`: how long it may take.
+pub async fn run_probe<T: Send + 'static>(
+    patience: Duration,
+    look: impl FnOnce() -> T + Send + 'static,
+) -> ProbeResult<T> {
+    static FREE: Semaphore = Semaphore::const_new(MAX_THREADS);
+    let Ok(Ok(permit)) = timeout(patience, FREE.acquire()).await else { return ProbeResult::Unasked };
+    let (tell, answer) = oneshot::channel();
+    let thread = std::thread::Builder::new().name("bystander".to_owned()).spawn(move || {
+        let found = look();
+        drop(permit);
+        let _ = tell.send(found);
+    });
+    if thread.is_err() {
+        return ProbeResult::Unasked;
+    }
+    match timeout(patience, answer).await {
+        Ok(Ok(found)) => ProbeResult::Found(found),
+        _ => ProbeResult::Silent,
+    }
+}
+
+/// Makes a single-threaded helper process the user's, for good. `None` = it is already. The user can then signal it, so
+/// the agent's own threads use [`crate::sys::credentials`].
+pub fn become_user(user: Option<&User>) -> rustix::io::Result<()> {
+    let Some(user) = user else { return Ok(()) };
+    let groups: Vec<Gid> = user.groups.iter().map(|gid| Gid::from_raw(*gid)).collect();
+    let (uid, gid) = (Uid::from_raw(user.uid), Gid::from_raw(user.gid));
+    set_thread_groups(&groups)?;
+    set_thread_res_gid(gid, gid, gid)?;
+    set_thread_res_uid(uid, uid, uid)
+}
+
+/// The first directory on the way to this one, itself included, that this thread may not enter.
+pub fn first_inaccessible_dir(dir: &Path) -> Option<&Path> {
+    let mut way: Vec<&Path> = dir.ancestors().collect();
+    way.reverse();
+    way.into_iter().find(|dir| matches!(stat(dir.join(".")), Err(Errno::ACCESS)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, Permissions};
+    use std::os::unix::fs::PermissionsExt;
+
+    use nix::unistd::geteuid;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_user_is_barred_where_its_own_processes_would_be() {
+        if !geteuid().is_root() {
+            eprintln!("SKIPPED: a_user_is_barred_where_its_own_processes_would_be: needs root");
+            return;
+        }
+        let root = tempfile::tempdir().unwrap();
+        fs::set_permissions(root.path(), Permissions::from_mode(0o711)).unwrap();
+        let (closed, dir) = (root.path().join("p"), root.path().join("p/data"));
+        fs::create_dir_all(&dir).unwrap();
+        let (home, shell) = ("/".into(), "/bin/sh".into());
+        let user = User { name: "ann".into(), uid: 54_321, gid: 54_321, groups: vec![54_321], home, shell };
+        for (mode, wanted) in [(0o700, Some(closed.clone())), (0o711, None)] {
+            fs::set_permissions(&closed, Permissions::from_mode(mode)).unwrap();
+            let (user, dir) = (user.clone(), dir.clone());
+            let found = run_probe(Duration::from_secs(20), move || {
+                crate::sys::credentials::as_user(Some(&user), || first_inaccessible_dir(&dir).map(Path::to_owned))
+                    .unwrap()
+            });
+            assert_eq!(found.await.found().unwrap(), wanted, "{mode:o}");
+            assert!(geteuid().is_root(), "this thread keeps its rights");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_look_that_takes_too_long_is_given_up() {
+        let forever = || std::thread::sleep(Duration::from_secs(3_600));
+        assert!(matches!(run_probe(Duration::from_millis(1), forever).await, ProbeResult::Silent));
+        assert_eq!(run_probe(Duration::from_secs(20), || 7).await.found(), Some(7));
+    }
+}

@@ -1,0 +1,111 @@
+//! Starts a shim: reads the rank's spec, sets up containment, and forks the supervisor.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+
+use nix::unistd::{ForkResult, fork, getpid, setsid};
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::time::Timespec;
+
+use super::isolation::container::Container;
+use super::isolation::{cgroup_limits, containment, keyring, pid_range};
+use super::supervisor::Shim;
+use crate::clock::wall_ms;
+use crate::ipc::record::{self, ExitRecord, Outcome, Pid, Spec};
+
+/// How long the agent waits at most for a rank to run before the launching process returns.
+const READY_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 500_000_000 };
+
+/// What the agent hands to the shim of one rank.
+pub(super) struct RankLaunch {
+    pub(super) dir: PathBuf,
+    /// Held until the shim exits.
+    pub(super) lock: OwnedFd,
+    pub(super) spec: Spec,
+    /// Standard input of the rank; `None` = none.
+    pub(super) input: Option<OwnedFd>,
+    /// Of the rank's container.
+    pub(super) container: Option<Container>,
+}
+
+/// Starts the shim of a rank that is alone on its machine.
+pub(super) fn launch(dir: &Path) -> io::Result<()> {
+    let (lock, input) = (take_stdin()?, take_stdout()?);
+    let spec = match Spec::take(dir) {
+        Ok(spec) => spec,
+        Err(error) => return record(dir, node_fault("shim", &error)),
+    };
+    let order = RankLaunch { dir: dir.to_owned(), lock, input: spec.input.then_some(input), container: None, spec };
+    let (ready, told) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)?;
+    fork_supervisor(order, told)?;
+    wait_until_ready(&ready);
+    Ok(())
+}
+
+/// Makes what contains the rank, and forks the process that watches over it.
+pub(super) fn fork_supervisor(mut order: RankLaunch, told: OwnedFd) -> io::Result<()> {
+    let separated = Container::from_spec(&order.spec).and_then(|container| {
+        order.container = container;
+        containment::unshare_namespaces(&order.spec.containment, order.container.as_ref())
+    });
+    if let Err(error) = separated {
+        return record(&order.dir, node_fault("shim", &error));
+    }
+    // SAFETY: this process has one thread.
+    match unsafe { fork() } {
+        Ok(ForkResult::Parent { .. }) => Ok(()),
+        Ok(ForkResult::Child) => {
+            std::process::exit(i32::from(supervise(order, told, Path::new(record::PROC)).is_err()))
+        }
+        Err(errno) => record(&order.dir, node_fault("fork", &errno.into())),
+    }
+}
+
+/// Returns when the watching process reports that it is ready, or dies. After a limit it returns anyway: the agent must
+/// be able to reach a rank that hangs on the way to its command.
+/// False after that limit.
+pub fn wait_until_ready(ready: &OwnedFd) -> bool {
+    poll(&mut [PollFd::new(ready, PollFlags::IN)], Some(&READY_TIMEOUT)).is_ok_and(|closed| closed > 0)
+}
+
+/// The lock arrives as standard input, so it is held without a gap from before this process existed. It moves to
+/// another descriptor, since the rank needs standard input.
+pub(super) fn take_stdin() -> io::Result<OwnedFd> {
+    let lock = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdin(), 10)?;
+    rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
+    Ok(lock)
+}
+
+/// If the rank reads input, its pipe arrives as standard output.
+pub(super) fn take_stdout() -> io::Result<OwnedFd> {
+    let pipe = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdout(), 10)?;
+    rustix::stdio::dup2_stdout(File::options().write(true).open("/dev/null")?)?;
+    Ok(pipe)
+}
+
+pub(super) fn node_fault(what: &str, error: &io::Error) -> Outcome {
+    Outcome::LaunchFailed { node_fault: true, in_vain: false, why: format!("{what}: {error}") }
+}
+
+pub(super) fn record(dir: &Path, outcome: Outcome) -> io::Result<()> {
+    ExitRecord { outcome, wall_ms: wall_ms(), left: Vec::new() }.write(dir)
+}
+
+/// `proc`: a mount of /proc that shows this process under the number by which the agent knows it.
+pub(super) fn supervise(order: RankLaunch, told: OwnedFd, proc: &Path) -> io::Result<()> {
+    let _ = setsid();
+    let RankLaunch { dir, lock: _lock, spec, input, container } = order;
+    let prepared = Pid::current(proc).and_then(|me| {
+        me.write(&dir, &cgroup_limits::paths(&spec.limits, &spec.cpus))?;
+        containment::init_supervisor(&spec.containment)?;
+        let pids = containment::is_init(getpid()).then(|| pid_range::assign(me.number));
+        keyring::start_session()?;
+        Ok((Shim::new(&dir, spec, (input, container), told)?, pids))
+    });
+    match prepared {
+        Ok((shim, _pids)) => shim.run(),
+        Err(error) => record(&dir, node_fault("shim", &error)),
+    }
+}

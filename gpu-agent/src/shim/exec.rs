@@ -1,0 +1,499 @@
+//! Forks and executes the rank's command with its credentials, directory, CPUs and output. Attributes a failure to the
+//! job or to the node.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::ffi::CString;
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::fchown;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use nix::errno::Errno;
+use nix::libc;
+use nix::sched::{CpuSet, sched_setaffinity};
+use nix::sys::prctl;
+use nix::sys::signal::{SigSet, Signal};
+use nix::unistd::{ForkResult, Gid, Pid, Uid, execve, execvpe, fork, getppid, setgid, setgroups, setsid, setuid};
+use rustix::fs::Mode;
+use rustix::pipe::{PipeFlags, pipe_with};
+use rustix::process::{chdir, ioctl_tiocsctty, umask};
+use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities};
+
+use super::deadline_watchdog::Deadline;
+use super::isolation::container::{self, Container};
+use super::isolation::{cgroup_limits, containment, keyring, process_marker};
+use super::stdio::job_files::{self, Sinks};
+use super::stdio::{output, redirect};
+use crate::ipc::record::{Containment, Group, Spec};
+use crate::job::{exec_diagnosis, working_dir};
+use crate::sys::{core_dumps, credentials, descriptors, huge_pages, oom};
+
+/// Why a rank could not be started, and whether the job or the node is at fault.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failure {
+    pub node_fault: bool,
+    /// A new attempt would fail as well, such as for a missing command, directory or script.
+    pub in_vain: bool,
+    pub why: String,
+}
+
+impl Failure {
+    pub fn node_fault(why: String) -> Self {
+        Self { node_fault: true, in_vain: false, why }
+    }
+
+    /// A fault of the job that a new attempt would meet again.
+    fn in_vain(why: String) -> Self {
+        Self { node_fault: false, in_vain: true, why }
+    }
+}
+
+/// The step at which the child failed. What its container is to show counts as the directory.
+const STEP_RIGHTS: u8 = 1;
+const STEP_DIRECTORY: u8 = 2;
+const STEP_EXEC: u8 = 3;
+/// Maximum size of the child's answer, which is written and read in one call.
+const MAX_REPLY_BYTES: usize = 4096;
+/// How often, and after what pause, a script is tried again that another process still seems to write: the agent may have
+/// forked while it wrote the file.
+const TEXT_BUSY_RETRIES: (u32, Duration) = (100, Duration::from_millis(10));
+
+/// A rank's process that has not become its command yet.
+pub struct Starting {
+    pub pid: Pid,
+    /// Closed without data once the command runs; otherwise carries the step, the errno and a reason in words.
+    answer: OwnedFd,
+}
+
+/// The command's ends of what it reads and writes.
+pub struct ChildStdio {
+    pub input: Option<OwnedFd>,
+    pub output: OwnedFd,
+    /// `None` = they go to the output.
+    pub errors: Option<OwnedFd>,
+    /// The output is a terminal, which becomes the command's own.
+    pub is_terminal: bool,
+    /// The way to the shim for files of the user that take the output.
+    pub files: Option<OwnedFd>,
+}
+
+/// What became of a start.
+pub enum ExecResult {
+    /// Still starting: a network file system can take long to deliver the command or its directory.
+    NotYet,
+    Runs,
+    Failed(Failure),
+}
+
+fn node(what: &'static str) -> impl Fn(io::Error) -> Failure {
+    move |error| Failure::node_fault(format!("{what}: {error}"))
+}
+
+/// What the shim reads of a rank without a terminal.
+pub struct OutputPipes {
+    /// The rank's output for the log.
+    pub log: OwnedFd,
+    /// The way by which files of the user come that take the output; `None` = none do.
+    pub files: Option<OwnedFd>,
+}
+
+/// The same as [`start_on`], with pipes for the output, whose other ends it returns.
+pub fn start(
+    spec: &Spec,
+    held: &[Group],
+    late: Vec<(String, String)>,
+    input: Option<OwnedFd>,
+    container: Option<&Container>,
+    deadline: &Deadline,
+) -> Result<(Starting, OutputPipes), Failure> {
+    let (log, output) = output::pipe(spec.user.as_ref()).map_err(node("pipe of the output"))?;
+    let has_files = spec.attached.stdout.is_some() || spec.attached.stderr.is_some();
+    let way = has_files.then(redirect::socket_pair).transpose().map_err(node("way of the files for its output"))?;
+    let (ours, theirs) = way.unzip();
+    let ends = ChildStdio { input, output, errors: None, is_terminal: false, files: theirs };
+    let starting = start_on(ends, spec, held, late, container, Some(deadline))?;
+    Ok((starting, OutputPipes { log, files: ours }))
+}
+
+/// Makes the rank's process in a session of its own. It enters the groups in `held`, and `container`.
+/// `late` adds what is known only once the barrier opens to the spec's environment. It does not wait for the command to
+/// run, since the shim must keep the deadline meanwhile. `deadline`: `None` = this process is killed then.
+pub fn start_on(
+    ends: ChildStdio,
+    spec: &Spec,
+    held: &[Group],
+    late: Vec<(String, String)>,
+    container: Option<&Container>,
+    deadline: Option<&Deadline>,
+) -> Result<Starting, Failure> {
+    let image = Program::from_spec(spec, late)?;
+    if let (Some(input), Some(user)) = (&ends.input, &spec.user) {
+        // The job may open the pipe by name (`/dev/stdin`), which needs its user's rights.
+        fchown(input, Some(user.uid), Some(user.gid)).map_err(node("pipe of the input"))?;
+    }
+    let cgroup = open_cgroup(&spec.containment).map_err(node("cgroup"))?;
+    let script = job_files::open(&spec.attached).map_err(node("file of its script"))?;
+    let (answer, told) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK).map_err(|e| node("pipe")(e.into()))?;
+    let (cpus, groups) = (cpu_set(&spec.cpus), groups(spec));
+    let limits = cgroup_limits::files_to_enter(held);
+    deadline.map_or(Ok(()), Deadline::allows_start).map_err(|late| Failure::node_fault(late.to_string()))?;
+    let mut child = Child { spec, shim: Pid::this(), image, script, ends, cgroup, limits, cpus, groups, container };
+    // SAFETY: this process has one thread.
+    match unsafe { fork() } {
+        Ok(ForkResult::Parent { child }) => Ok(Starting { pid: child, answer }),
+        Ok(ForkResult::Child) => {
+            let Err(refused) = child.become_the_command();
+            let mut bytes = vec![refused.step];
+            bytes.extend((refused.errno as i32).to_ne_bytes());
+            bytes.extend(refused.why.bytes().take(MAX_REPLY_BYTES - bytes.len()));
+            let _ = rustix::io::write(&told, &bytes);
+            // _exit, since none of the shim's destructors may run in the child.
+            // SAFETY: ends the process.
+            unsafe { libc::_exit(127) }
+        }
+        Err(errno) => Err(node("fork")(errno.into())),
+    }
+}
+
+impl Starting {
+    pub fn answer(&self, spec: &Spec) -> ExecResult {
+        let mut bytes = [0; MAX_REPLY_BYTES];
+        match rustix::io::read(&self.answer, &mut bytes) {
+            Ok(0) => ExecResult::Runs,
+            Ok(length) => {
+                let [step, a, b, c, d, ref why @ ..] = bytes;
+                let why = String::from_utf8_lossy(&why[..length.saturating_sub(5)]);
+                ExecResult::Failed(judge(spec, step, Errno::from_raw(i32::from_ne_bytes([a, b, c, d])), &why))
+            }
+            Err(_) => ExecResult::NotYet,
+        }
+    }
+}
+
+impl AsFd for Starting {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.answer.as_fd()
+    }
+}
+
+const NUL: &str = "command or environment holds a NUL character";
+
+/// The command and its environment, checked for NUL characters.
+struct Program {
+    argv: Vec<CString>,
+    env: BTreeMap<String, String>,
+}
+
+impl Program {
+    fn from_spec(spec: &Spec, late: Vec<(String, String)>) -> Result<Self, Failure> {
+        let job = |why: &str| Failure::in_vain(why.to_owned());
+        let text = |text: String| CString::new(text).map_err(|_| job(NUL));
+        if spec.argv.is_empty() {
+            return Err(job("argv is empty"));
+        }
+        let mut env: BTreeMap<String, String> = spec.env.iter().cloned().collect();
+        env.extend(late);
+        Ok(Self {
+            argv: spec.argv.iter().cloned().map(text).collect::<Result<_, _>>()?,
+            env: match env.iter().any(|(name, value)| name.contains('\0') || value.contains('\0')) {
+                true => return Err(job(NUL)),
+                false => env,
+            },
+        })
+    }
+}
+
+/// Why the child did not become the command.
+struct ExecError {
+    step: u8,
+    errno: Errno,
+    /// In words; empty = the kernel's say all.
+    why: String,
+}
+
+impl ExecError {
+    fn at(step: u8) -> impl Fn(Errno) -> Self {
+        move |errno| Self { step, errno, why: String::new() }
+    }
+}
+
+impl From<container::EnterError> for ExecError {
+    fn from(container::EnterError { is_jobs, what, error }: container::EnterError) -> Self {
+        let step = if is_jobs { STEP_DIRECTORY } else { STEP_RIGHTS };
+        Self { step, errno: Errno::from_raw(error.raw_os_error().unwrap_or(0)), why: format!("{what}: {error}") }
+    }
+}
+
+struct Child<'a> {
+    spec: &'a Spec,
+    shim: Pid,
+    image: Program,
+    script: Option<File>,
+    ends: ChildStdio,
+    cgroup: Option<File>,
+    /// The files by which it enters the groups that hold it to its limits.
+    limits: Vec<File>,
+    cpus: Option<CpuSet>,
+    groups: Vec<Gid>,
+    /// To the rank's container.
+    container: Option<&'a Container>,
+}
+
+impl Child<'_> {
+    /// Returns only on failure.
+    fn become_the_command(&mut self) -> Result<Infallible, ExecError> {
+        self.prepare().map_err(ExecError::at(STEP_RIGHTS))?;
+        let mut env = std::mem::take(&mut self.image.env);
+        // Before the output files are created. The shim keeps the agent's umask: a user must not choose the modes of its records.
+        if let Some(mask) = env.remove(proto::umask::VARIABLE).as_deref().and_then(proto::umask::parse) {
+            umask(Mode::from_raw_mode(mask));
+        }
+        let files = self.ends.files.as_ref();
+        let open_sinks = || files.map(|way| Sinks::open(&self.spec.attached, way, &self.spec.node)).unwrap_or_default();
+        let (told, sinks) = match self.container.zip(self.spec.inside.as_ref()) {
+            Some((container, inside)) => {
+                // They are files of the machine, which the container may not show.
+                let sinks = credentials::as_user(self.spec.user.as_ref(), open_sinks)
+                    .map_err(container::EnterError::of_machine)?;
+                let (start, told) = container.enter(self.spec, inside)?;
+                self.take_rights().map_err(ExecError::at(STEP_RIGHTS))?;
+                chdir(&start).map_err(|error| ExecError {
+                    step: STEP_DIRECTORY,
+                    errno: errno(error),
+                    why: format!("directory {} in image {}: {error}", start.display(), inside.image),
+                })?;
+                container::settle_home(&mut env, &self.spec.own_dir);
+                (told, sinks)
+            }
+            None => {
+                self.take_rights().map_err(ExecError::at(STEP_RIGHTS))?;
+                (self.enter_directory()?, open_sinks())
+            }
+        };
+        env.entry("PWD".to_owned()).or_insert_with(|| self.directory(told.is_some()).display().to_string());
+        let told = [told, working_dir::activate(&mut env, &self.spec.node)];
+        if self.spec.tells {
+            for line in told.iter().flatten() {
+                let _ = rustix::io::write(rustix::stdio::stderr(), line.as_bytes());
+            }
+        }
+        let path = env.get("PATH").map_or("", String::as_str);
+        let env: Vec<CString> =
+            env.iter().filter_map(|(name, value)| CString::new([name, "=", value].concat()).ok()).collect();
+        let found = exec_diagnosis::find_in(&self.spec.argv[0], path.as_ref(), Path::new(""));
+        let is_broken = found.as_deref().is_some_and(exec_diagnosis::names_no_program);
+        if !is_broken {
+            sinks.take_output();
+            self.execute_found(found, &env);
+        }
+        // execvpe and the explanation search this process's PATH, so it must be the job's.
+        // SAFETY: this process has one thread.
+        unsafe { std::env::set_var("PATH", path) };
+        let run = if is_broken { Err(Errno::ENOENT) } else { self.execute(&env) };
+        run.map_err(|errno| {
+            let image = self.spec.inside.as_ref().map(|inside| format!("image {}", inside.image));
+            let place = image.as_ref().unwrap_or(&self.spec.node);
+            ExecError {
+                step: STEP_EXEC,
+                errno,
+                why: exec_diagnosis::explain(&self.spec.argv, errno, place).unwrap_or_default(),
+            }
+        })
+    }
+
+    /// The short way: each directory that execvpe tries in vain costs half an exec. `found`: the first file of the command's name
+    /// in PATH. Returns only on failure.
+    fn execute_found(&self, found: Option<PathBuf>, env: &[CString]) {
+        let found = found.filter(|_| self.script.is_none());
+        if let Some(Ok(path)) = found.map(|path| CString::new(path.into_os_string().into_vec())) {
+            let _ = execve(&path, &self.image.argv, env);
+        }
+    }
+
+    /// Returns only on failure.
+    fn execute(&self, env: &[CString]) -> nix::Result<Infallible> {
+        let program = job_files::program(self.script.as_ref(), &self.image.argv[0]);
+        let script = self.script.as_ref();
+        if let Some(argv) = script.and_then(|script| job_files::by_interpreter(script, &program, &self.image.argv)) {
+            return execvpe(&argv[0], &argv, env);
+        }
+        let (mut left, pause) = TEXT_BUSY_RETRIES;
+        loop {
+            match execvpe(&program, &self.image.argv, env) {
+                Err(Errno::ETXTBSY) if self.script.is_some() && left > 0 => left -= 1,
+                ended => return ended,
+            }
+            std::thread::sleep(pause);
+        }
+    }
+
+    /// Enters the job's directory. Returns a line for the log if this machine has another one there, or none.
+    fn enter_directory(&self) -> Result<Option<String>, ExecError> {
+        if self.spec.cwd_inode != 0 {
+            return Ok(working_dir::enter(self.spec));
+        }
+        if !self.spec.own_cwd {
+            chdir(&self.spec.cwd).map_err(errno).map_err(ExecError::at(STEP_DIRECTORY))?;
+        }
+        Ok(None)
+    }
+
+    /// The name under which the working directory was entered. `is_missing`: this machine lacks the job's.
+    fn directory(&self, is_missing: bool) -> &Path {
+        match &self.spec.inside {
+            Some(inside) if !inside.workdir.as_os_str().is_empty() => &inside.workdir,
+            _ if is_missing => &self.spec.own_dir,
+            _ => &self.spec.cwd,
+        }
+    }
+
+    /// Does what needs the rights of the agent.
+    fn prepare(&self) -> nix::Result<()> {
+        setsid()?;
+        ignore_no_signal();
+        SigSet::empty().thread_set_mask()?;
+        let ChildStdio { input, output, errors, is_terminal, files: _ } = &self.ends;
+        if *is_terminal {
+            ioctl_tiocsctty(output).map_err(errno)?;
+        }
+        if let Some(input) = input.as_ref().or(is_terminal.then_some(output)) {
+            rustix::stdio::dup2_stdin(input).map_err(errno)?;
+        }
+        rustix::stdio::dup2_stdout(output).map_err(errno)?;
+        rustix::stdio::dup2_stderr(errors.as_ref().unwrap_or(output)).map_err(errno)?;
+        if let Some(procs) = &self.cgroup {
+            rustix::io::write(procs, b"0").map_err(errno)?;
+        }
+        for procs in &self.limits {
+            let entered = rustix::io::write(procs, b"0").map_err(errno);
+            if self.spec.limits.must_close {
+                entered?;
+            }
+        }
+        if !matches!(self.spec.containment, Containment::PidNamespace { .. }) {
+            process_marker::mark(&self.spec.env);
+        }
+        if let Some(cpus) = &self.cpus {
+            // Fails where it is not permitted, or the cpuset lacks these CPUs: the rank then runs unpinned.
+            let _ = sched_setaffinity(Pid::from_raw(0), cpus);
+        }
+        descriptors::set(self.spec.files);
+        core_dumps::disable();
+        oom::unprotect();
+        huge_pages::allow();
+        if self.spec.own_cwd {
+            chdir(&self.spec.cwd).map_err(errno)?;
+        } else if self.spec.cwd_inode != 0 {
+            chdir(&self.spec.own_dir).map_err(errno)?;
+        }
+        Ok(())
+    }
+
+    /// Takes on the rights of the rank's user.
+    fn take_rights(&self) -> nix::Result<()> {
+        let has_own_keyring = keyring::is_per_rank();
+        if let Some(user) = &self.spec.user {
+            setgroups(&self.groups)?;
+            setgid(Gid::from_raw(user.gid))?;
+            setuid(Uid::from_raw(user.uid))?;
+        }
+        if has_own_keyring {
+            keyring::link_user_keyring();
+        }
+        clear_inheritable_capabilities().map_err(errno)?;
+        if !containment::is_init(self.shim) {
+            prctl::set_pdeathsig(Signal::SIGKILL)?;
+            if getppid() != self.shim {
+                // The shim died before the death signal was set.
+                return Err(Errno::ESRCH);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// They survive setuid and exec. The kernel clears the ambient ones with them.
+fn clear_inheritable_capabilities() -> rustix::io::Result<()> {
+    let own = capabilities(None)?;
+    if own.inheritable.is_empty() {
+        return Ok(());
+    }
+    set_capabilities(None, CapabilitySets { inheritable: CapabilitySet::empty(), ..own })
+}
+
+/// A signal that is ignored stays so across an exec, and a shell script can't even `trap` it. What starts an agent may leave any
+/// ignored. By the kernel's own call, since the C library refuses for the two that it keeps for itself, and ignores them in what it spawns.
+fn ignore_no_signal() {
+    /// The kernel's `sigaction` for the default, in any order of its fields.
+    const DEFAULT: [u64; 4] = [0; 4];
+    for number in 1..=libc::SIGRTMAX() {
+        // SAFETY: the kernel only reads the action, which runs no code of this program. It refuses SIGKILL and SIGSTOP.
+        unsafe { libc::syscall(libc::SYS_rt_sigaction, number, DEFAULT.as_ptr(), 0usize, size_of::<u64>()) };
+    }
+}
+
+fn errno(error: rustix::io::Errno) -> Errno {
+    Errno::from_raw(error.raw_os_error())
+}
+
+/// `told`: the child's own explanation; may be empty. The shim looks at no path of the job itself: it may be root.
+fn judge(spec: &Spec, step: u8, errno: Errno, told: &str) -> Failure {
+    let program = spec.argv.first().map_or("", String::as_str);
+    let error = io::Error::from(errno);
+    let job = Failure::in_vain;
+    let directory = || match told {
+        "" => format!("directory {}: {error}", spec.cwd.display()),
+        told => told.to_owned(),
+    };
+    match (step, errno) {
+        // The file system does not answer at present: another attempt may succeed.
+        (STEP_DIRECTORY, Errno::EIO | Errno::ESTALE | Errno::ETIMEDOUT | Errno::EHOSTDOWN | Errno::ENOTCONN) => {
+            Failure { node_fault: false, in_vain: false, why: directory() }
+        }
+        (STEP_EXEC, Errno::ETXTBSY) => {
+            Failure { node_fault: false, in_vain: false, why: format!("command {program:?} is being written: {error}") }
+        }
+        (STEP_DIRECTORY, _) => job(directory()),
+        (STEP_EXEC, Errno::ENOENT | Errno::EACCES) if !told.is_empty() => job(told.to_owned()),
+        (STEP_EXEC, Errno::ENOENT) => {
+            job(format!("command {program:?} not found (or, for a script, the interpreter that it names)"))
+        }
+        (STEP_EXEC, Errno::E2BIG) => job(format!("arguments and environment of {program:?} are too large: {error}")),
+        (
+            STEP_EXEC,
+            Errno::EACCES
+            | Errno::EPERM
+            | Errno::ENOTDIR
+            | Errno::EISDIR
+            | Errno::ELOOP
+            | Errno::ENOEXEC
+            | Errno::ENAMETOOLONG
+            | Errno::EINVAL
+            | Errno::ELIBBAD,
+        ) => job(format!("command {program:?} can't be executed: {error}")),
+        (STEP_EXEC, _) => Failure::node_fault(format!("starting {program:?}: {error}")),
+        _ if !told.is_empty() => Failure::node_fault(told.to_owned()),
+        _ => Failure::node_fault(format!("preparing the rank's process: {error}")),
+    }
+}
+
+fn open_cgroup(containment: &Containment) -> io::Result<Option<File>> {
+    match containment {
+        Containment::Cgroup(path) => OpenOptions::new().write(true).open(path.join("cgroup.procs")).map(Some),
+        _ => Ok(None),
+    }
+}
+
+fn cpu_set(cpus: &[u32]) -> Option<CpuSet> {
+    let mut set = CpuSet::new();
+    let known = cpus.iter().filter(|cpu| set.set(**cpu as usize).is_ok()).count();
+    (known > 0).then_some(set)
+}
+
+fn groups(spec: &Spec) -> Vec<Gid> {
+    spec.user.iter().flat_map(|user| &user.groups).map(|gid| Gid::from_raw(*gid)).collect()
+}

@@ -1,0 +1,450 @@
+//! A rank in a container. The container's program has only made its file system, and keeps it for a process that does nothing, the
+//! holder. The rank is a process like any other, below its shim and in its namespace, groups and limits; it enters that file
+//! system just before it takes on its user's rights. So no promise of a job depends on the program, or on its daemon.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::sched::{CloneFlags, setns, unshare};
+use nix::sys::prctl;
+use rustix::fs::{
+    Access, CWD, FlockOperation, Mode, OFlags, ResolveFlags, access, flock, mkdirat, open, openat, openat2,
+};
+use rustix::io::Errno;
+use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
+use rustix::process::{chdir, fchdir, umask};
+use rustix::thread::{
+    CapabilitySet, CapabilitySets, capabilities, clear_ambient_capability_set, configure_capability_in_ambient_set,
+    set_capabilities,
+};
+
+use crate::ipc::record::{ContainerSpec, PROC, Pid, Spec, User};
+use crate::job::working_dir;
+use crate::sys::credentials::as_user;
+
+/// Shown in every container: a rank reaches the same devices as without one, and its limits hold for them.
+pub const DEVICES: &str = "/dev";
+/// Directories of which an image has its own. A job that is submitted from one of them starts in the image's.
+const IMAGE_DIRS: [&str; 12] =
+    ["/", "/bin", "/boot", "/dev", "/etc", "/lib", "/lib64", "/proc", "/sbin", "/sys", "/usr", "/var"];
+/// Largest /etc/passwd of an image that is read.
+const MAX_PASSWD_BYTES: u64 = 16 << 20;
+
+/// Whether the container has the image's directory there, whatever the job's is.
+pub fn is_image_dir(dir: &Path) -> bool {
+    IMAGE_DIRS.iter().any(|known| dir == Path::new(known))
+}
+
+/// The namespaces by which a process enters a container.
+pub struct Container {
+    /// Its user namespace, if it has one of its own.
+    user: Option<File>,
+    files: File,
+    /// Keeps its holder; `None` in a trial.
+    _lock: Option<File>,
+}
+
+/// Shares the lock that keeps a holder, until the file is closed.
+pub fn lock_shared(lock: &Path) -> io::Result<File> {
+    let file = File::open(lock)?;
+    flock(&file, FlockOperation::NonBlockingLockShared)?;
+    Ok(file)
+}
+
+/// Why a rank does not get into its container.
+#[derive(Debug)]
+pub struct EnterError {
+    /// The job asks for what can't be shown; otherwise the machine is at fault.
+    pub is_jobs: bool,
+    pub what: String,
+    pub error: io::Error,
+}
+
+impl EnterError {
+    pub fn of_machine(error: impl Into<io::Error>) -> Self {
+        Self { is_jobs: false, what: "entering the container".into(), error: error.into() }
+    }
+}
+
+impl Container {
+    /// That of a rank's container; `None` = it runs in none. To be called where the holder still has its number.
+    pub fn from_spec(spec: &Spec) -> io::Result<Option<Self>> {
+        let kept = |inside: &ContainerSpec| {
+            let lock = lock_shared(&inside.lock)?;
+            Ok(Self { _lock: Some(lock), ..Self::held_by(inside.holder)? })
+        };
+        spec.inside.as_ref().map(kept).transpose()
+    }
+
+    pub fn held_by(holder: Pid) -> io::Result<Self> {
+        let space = |of: &str, kind: &str| File::open(format!("{PROC}/{of}/ns/{kind}"));
+        let number = holder.number.to_string();
+        let (user, own) = (space(&number, "user")?, space("self", "user")?);
+        let is_own = user.metadata()?.ino() == own.metadata()?.ino();
+        let container = Self { user: (!is_own).then_some(user), files: space(&number, "mnt")?, _lock: None };
+        // Checked last: another process may have got the number.
+        if holder.is_alive() { Ok(container) } else { Err(io::Error::other("the container has ended")) }
+    }
+
+    /// Takes on the rights that its user namespace gives; true = it has one.
+    pub fn enter_user_namespace(&self) -> io::Result<bool> {
+        if let Some(user) = &self.user {
+            setns(user, CloneFlags::CLONE_NEWUSER)?;
+        }
+        Ok(self.user.is_some())
+    }
+
+    /// Gives a program that is about to start the way in, as its standard error, and the rights for it.
+    pub fn lend(&self, to: &mut Command) -> io::Result<()> {
+        to.stderr(self.files.try_clone()?);
+        if self.user.is_some() {
+            // SAFETY: between fork and exec it makes system calls alone.
+            unsafe { to.pre_exec(keep_rights) };
+        }
+        Ok(())
+    }
+
+    /// The way in that this program was lent.
+    pub fn lent() -> io::Result<Self> {
+        let files = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stderr(), 10)?;
+        rustix::stdio::dup2_stderr(File::options().write(true).open("/dev/null")?)?;
+        Ok(Self { user: None, files: files.into(), _lock: None })
+    }
+
+    /// Has a rank's process enter the container, which shows what the job may see of the machine. Returns where the rank
+    /// starts, and a line for its log if that is not the job's directory.
+    pub fn enter(&self, spec: &Spec, inside: &ContainerSpec) -> Result<(PathBuf, Option<String>), EnterError> {
+        let user = spec.user.as_ref();
+        let (mut shown, told) = as_user(user, || of_job(spec, inside)).map_err(EnterError::of_machine)??;
+        for path in &inside.always {
+            shown.push(BindMount::open(path, path).map_err(EnterError::of_machine)?);
+        }
+        self.show(shown, user)?;
+        if !inside.workdir.as_os_str().is_empty() {
+            return Ok((inside.workdir.clone(), None));
+        }
+        let start = if told.is_some() { &spec.own_dir } else { &spec.cwd };
+        Ok((start.clone(), told))
+    }
+
+    /// Enters the container as a rank's process would.
+    pub fn probe(&self) -> io::Result<()> {
+        let devices = Path::new(DEVICES);
+        self.show(vec![BindMount::open(devices, devices)?], None).map_err(|refused| refused.error)
+    }
+
+    fn show(&self, mut shown: Vec<BindMount>, user: Option<&User>) -> Result<(), EnterError> {
+        // What is shown below another place comes after that.
+        shown.sort_by_key(|shown| shown.at.components().count());
+        let trees: io::Result<Vec<BindMount>> = shown.into_iter().map(BindMount::cloned).collect();
+        let trees = trees.map_err(EnterError::of_machine)?;
+        self.join().map_err(EnterError::of_machine)?;
+        make_places(&trees).map_err(EnterError::of_machine)?;
+        if let Some(user) = user {
+            // Programs do without their user's name, but for a few.
+            let _ = add_account(user);
+        }
+        for tree in &trees {
+            tree.attach(user).map_err(|error| match tree.is_jobs {
+                true => EnterError { is_jobs: true, what: format!("mount at {}", tree.at.display()), error },
+                false => EnterError::of_machine(error),
+            })?;
+        }
+        settle().map_err(EnterError::of_machine)
+    }
+
+    /// Enters the container's file system, in a copy of its mounts. The working directory is the machine's /proc, until the rank
+    /// has one of its own.
+    fn join(&self) -> io::Result<()> {
+        let proc = File::open(PROC)?;
+        setns(&self.files, CloneFlags::CLONE_NEWNS)?;
+        unshare(CloneFlags::CLONE_NEWNS)?;
+        change(Path::new("/"), MsFlags::MS_REC | MsFlags::MS_PRIVATE)?;
+        fchdir(proc)?;
+        // An image may have device files, and programs that take on another user's rights.
+        for (point, flags) in mounts()? {
+            match change(
+                &point,
+                MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | flags,
+            ) {
+                // Another mount covers it.
+                Err(nix::Error::EINVAL | nix::Error::ENOENT) => {}
+                changed => changed?,
+            }
+        }
+        // The holder's may lead out of the container, and the image may have links into it.
+        let covered = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+        Ok(mount(Some("none"), PROC, Some("tmpfs"), covered, None::<&str>)?)
+    }
+}
+
+/// Keeps the rights in a user namespace for the program that this process becomes: without root's number there it would have
+/// none.
+fn keep_rights() -> io::Result<()> {
+    let own = capabilities(None)?;
+    set_capabilities(None, CapabilitySets { inheritable: own.permitted, ..own })?;
+    let each = (0..u64::BITS).map(|place| CapabilitySet::from_bits_retain(1 << place));
+    each.filter(|right| own.permitted.contains(*right))
+        .try_for_each(|right| Ok(configure_capability_in_ambient_set(right, true)?))
+}
+
+/// Gives the rank a /proc that shows its namespace, and no way to more rights than its user has.
+fn settle() -> io::Result<()> {
+    umount2(PROC, MntFlags::MNT_DETACH)?;
+    let plain = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+    mount(Some("proc"), PROC, Some("proc"), plain, None::<&str>)?;
+    clear_ambient_capability_set()?;
+    Ok(prctl::set_no_new_privs()?)
+}
+
+/// What the job itself has the container show, opened with its user's rights, and a line for its log if its directory is not
+/// there.
+fn of_job(spec: &Spec, inside: &ContainerSpec) -> Result<(Vec<BindMount>, Option<String>), EnterError> {
+    let mut shown = Vec::new();
+    let mut told = None;
+    if !spec.own_cwd && !is_image_dir(&spec.cwd) {
+        let is_there = match spec.cwd_inode {
+            // The image may have a directory that the machine lacks.
+            0 => chdir(&spec.cwd).is_ok(),
+            _ => {
+                told = working_dir::enter(spec);
+                told.is_none()
+            }
+        };
+        if is_there {
+            shown.push(BindMount::open(Path::new("."), &spec.cwd).map_err(EnterError::of_machine)?);
+        }
+    }
+    for mount in &inside.mounts {
+        let source = mount.source.display();
+        let opened = BindMount::open(&mount.source, &mount.target).map_err(|error| EnterError {
+            is_jobs: true,
+            what: format!("mount of {source} on {}", spec.node),
+            error,
+        })?;
+        shown.push(BindMount { read_only: mount.read_only, is_jobs: true, ..opened });
+    }
+    Ok((shown, told))
+}
+
+/// A file or directory of the machine that the container shows.
+struct BindMount {
+    file: File,
+    at: PathBuf,
+    read_only: bool,
+    /// The job asks for it by name.
+    is_jobs: bool,
+}
+
+impl BindMount {
+    fn open(path: &Path, at: &Path) -> io::Result<Self> {
+        let file = open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+        Ok(Self { file: file.into(), at: at.to_owned(), read_only: false, is_jobs: false })
+    }
+
+    /// The same with all that is mounted below it, ready to be attached elsewhere.
+    fn cloned(self) -> io::Result<Self> {
+        let flags = OpenTreeFlags::OPEN_TREE_CLONE
+            | OpenTreeFlags::OPEN_TREE_CLOEXEC
+            | OpenTreeFlags::AT_EMPTY_PATH
+            | OpenTreeFlags::AT_RECURSIVE;
+        Ok(Self { file: open_tree(&self.file, "", flags)?.into(), ..self })
+    }
+
+    fn attach(&self, user: Option<&User>) -> io::Result<()> {
+        let flags = OFlags::PATH | OFlags::CLOEXEC;
+        // Root resolves the mount point only within the image. Beyond another mount are files of the machine.
+        let place = match openat2(CWD, &self.at, flags, Mode::empty(), ResolveFlags::NO_XDEV) {
+            Ok(place) => place,
+            Err(_) => {
+                let is_dir = self.file.metadata()?.is_dir();
+                as_user(user, || {
+                    make_place(&self.at, is_dir, None)?;
+                    Ok::<_, io::Error>(open(&self.at, flags, Mode::empty())?)
+                })??
+            }
+        };
+        let by_handles = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
+        move_mount(&self.file, "", place, "", by_handles)?;
+        if self.read_only { self.close() } else { Ok(()) }
+    }
+
+    /// Lets nothing be written there, nor in what is mounted below it.
+    fn close(&self) -> io::Result<()> {
+        let own = PathBuf::from(format!("self/fd/{}", self.file.as_raw_fd()));
+        let at = fs::read_link(&own)?;
+        for (point, flags) in mounts()?.into_iter().filter(|(point, _)| point.starts_with(&at)) {
+            let place = if point == at { &own } else { &point };
+            change(place, MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY | flags)?;
+        }
+        Ok(())
+    }
+}
+
+/// Makes the places where the image has none, as far as they are in the image itself: its links may lead to what its program
+/// shows of the machine.
+fn make_places(shown: &[BindMount]) -> io::Result<()> {
+    let device = fs::metadata("/")?.dev();
+    let before = umask(Mode::from_raw_mode(0o022));
+    for shown in shown {
+        let is_dir = shown.file.metadata()?.is_dir();
+        // A place that is missing is told when it is needed.
+        let _ = make_place(&shown.at, is_dir, Some(device));
+    }
+    umask(before);
+    Ok(())
+}
+
+/// `device`: the one on which it may be made; `None` = any.
+fn make_place(at: &Path, is_dir: bool, device: Option<u64>) -> io::Result<()> {
+    let (Some(above), Some(name), Err(_)) = (at.parent(), at.file_name(), fs::metadata(at)) else { return Ok(()) };
+    make_place(above, true, device)?;
+    let dir = File::from(open(above, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?);
+    if device.is_some_and(|device| dir.metadata().map_or(true, |meta| meta.dev() != device)) {
+        return Err(io::ErrorKind::PermissionDenied.into());
+    }
+    let new = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
+    let made = match is_dir {
+        true => mkdirat(&dir, name, Mode::from_raw_mode(0o755)),
+        false => openat(&dir, name, new, Mode::from_raw_mode(0o644)).map(drop),
+    };
+    match made {
+        // By another rank.
+        Err(Errno::EXIST) => Ok(()),
+        made => Ok(made?),
+    }
+}
+
+/// Adds the rank's user to the image's accounts, unless they have it.
+fn add_account(user: &User) -> io::Result<()> {
+    let User { name, uid, gid, home, shell, .. } = user;
+    let path = Path::new("/etc/passwd");
+    let flags = OFlags::RDWR | OFlags::APPEND | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let mut file = File::from(open(path, flags, Mode::empty())?);
+    let mut known = String::new();
+    let meta = file.metadata()?;
+    let is_images = meta.is_file() && meta.len() <= MAX_PASSWD_BYTES && meta.dev() == fs::metadata("/")?.dev();
+    if is_images && file.read_to_string(&mut known).is_ok() && !has_account(&known, *uid) {
+        let end = if known.is_empty() || known.ends_with('\n') { "" } else { "\n" };
+        writeln!(file, "{end}{name}:x:{uid}:{gid}::{}:{}", home.display(), shell.display())?;
+    }
+    Ok(())
+}
+
+fn has_account(accounts: &str, uid: u32) -> bool {
+    accounts.lines().any(|line| line.split(':').nth(2).and_then(|uid| uid.parse().ok()) == Some(uid))
+}
+
+/// Changes the flags of a mount.
+fn change(at: &Path, flags: MsFlags) -> nix::Result<()> {
+    mount(None::<&str>, at, None::<&str>, flags, None::<&str>)
+}
+
+/// This process's mounts. The working directory must be a /proc that shows it.
+fn mounts() -> io::Result<BTreeMap<PathBuf, MsFlags>> {
+    Ok(read_mounts(&fs::read("self/mountinfo")?))
+}
+
+/// Where each mount is, with those of its flags that a change must repeat. Of several at one place the last counts.
+fn read_mounts(text: &[u8]) -> BTreeMap<PathBuf, MsFlags> {
+    let flag = |option: &[u8]| match option {
+        b"ro" => MsFlags::MS_RDONLY,
+        b"nosuid" => MsFlags::MS_NOSUID,
+        b"nodev" => MsFlags::MS_NODEV,
+        b"noexec" => MsFlags::MS_NOEXEC,
+        _ => MsFlags::empty(),
+    };
+    let read = |line: &[u8]| {
+        let mut words = line.split(|byte| *byte == b' ').skip(4);
+        let (point, options) = (words.next()?, words.next()?);
+        let flags = options.split(|byte| *byte == b',').map(flag).fold(MsFlags::empty(), MsFlags::union);
+        Some((PathBuf::from(OsString::from_vec(unescaped(point))), flags))
+    };
+    text.split(|byte| *byte == b'\n').filter_map(read).collect()
+}
+
+/// The kernel writes blanks and line ends as `\040` and the like.
+fn unescaped(text: &[u8]) -> Vec<u8> {
+    let mut plain = Vec::with_capacity(text.len());
+    let mut rest = text;
+    while let [first, after @ ..] = rest {
+        let (byte, left) = match (first, after) {
+            (b'\\', [a @ b'0'..=b'3', b @ b'0'..=b'7', c @ b'0'..=b'7', left @ ..]) => {
+                ((a - b'0') << 6 | (b - b'0') << 3 | (c - b'0'), left)
+            }
+            _ => (*first, after),
+        };
+        plain.push(byte);
+        rest = left;
+    }
+    plain
+}
+
+/// A home directory that the container does not show, or that can't be written there, gives way to the attempt's own
+/// directory: programs keep caches there.
+pub fn settle_home(env: &mut BTreeMap<String, String>, own_dir: &Path) {
+    let is_home = |dir: &String| access(dir, Access::WRITE_OK | Access::EXEC_OK).is_ok();
+    if !env.get("HOME").is_some_and(is_home) {
+        env.insert("HOME".into(), own_dir.display().to_string());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mount_keeps_the_flags_that_it_had() {
+        let text = b"36 35 0:31 / / rw,relatime - overlay overlay rw,lowerdir=/x\n\
+                     37 36 8:1 /a /data/my\\040set ro,nosuid,nodev,noatime master:11 - ext4 /dev/sda1 rw\n\
+                     38 36 0:40 / /dev/shm rw,noexec - tmpfs none rw\n\
+                     39 36 0:41 / /dev/shm rw,nosuid - tmpfs none rw\n";
+        let wanted = [
+            ("/", MsFlags::empty()),
+            ("/data/my set", MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV),
+            ("/dev/shm", MsFlags::MS_NOSUID),
+        ];
+        assert_eq!(read_mounts(text), BTreeMap::from(wanted.map(|(point, flags)| (PathBuf::from(point), flags))));
+        assert_eq!(unescaped(br"a\134b\9\04"), br"a\b\9\04");
+    }
+
+    #[test]
+    fn a_place_is_made_once_and_on_its_device_only() {
+        let dir = tempfile::tempdir().unwrap();
+        let device = fs::metadata(dir.path()).unwrap().dev();
+        let (place, file) = (dir.path().join("a/b"), dir.path().join("a/c"));
+        assert!(make_place(&place, true, Some(device + 1)).is_err());
+        for _ in 0..2 {
+            make_place(&place, true, Some(device)).unwrap();
+            make_place(&file, false, None).unwrap();
+        }
+        assert!(place.is_dir() && file.is_file());
+    }
+
+    #[test]
+    fn an_account_is_known_by_its_number() {
+        let accounts = "root:x:0:0:root:/root:/bin/sh\nann:x:1001:1001::/home/ann:/bin/sh\n";
+        assert!(has_account(accounts, 0) && has_account(accounts, 1001) && !has_account(accounts, 1));
+    }
+
+    #[test]
+    fn a_home_that_can_not_be_written_gives_way() {
+        let dir = tempfile::tempdir().unwrap();
+        let home = |home: &str| {
+            let mut env = BTreeMap::from([("HOME".to_owned(), home.to_owned())]);
+            settle_home(&mut env, Path::new("/own"));
+            env.remove("HOME").unwrap()
+        };
+        let here = dir.path().display().to_string();
+        assert_eq!((home(&here), home("/no/such/home")), (here, "/own".to_owned()));
+    }
+}

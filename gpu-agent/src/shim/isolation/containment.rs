@@ -1,0 +1,346 @@
+//! Containment: holds a rank's processes together so that all of them can be killed. It is entered, killed and probed
+//! here.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use nix::errno::Errno;
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, unshare};
+use nix::sys::prctl;
+use nix::sys::signal::{Signal, kill, killpg};
+use nix::unistd::{Pid, getegid, geteuid};
+
+use super::container::Container;
+use super::process_marker::kill_marked;
+use super::{cgroup_limits, cgroups};
+use crate::ipc::record::{self, Containment, is_gone};
+use crate::sys::{hidepid, kernel_text};
+
+/// How many times in a row to look for new descendants.
+const MAX_SCANS: usize = 100;
+/// How long processes that a command has forked last may take to show what they are.
+const SETTLE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Call before forking the process that will watch: that child becomes init of the new namespace. `container`: the rank's, if it has
+/// one.
+pub fn unshare_namespaces(containment: &Containment, container: Option<&Container>) -> io::Result<()> {
+    let has_user_namespace = container.map_or(Ok(false), Container::enter_user_namespace)?;
+    match containment {
+        Containment::PidNamespace { user_namespace } => {
+            let needs_one = *user_namespace && !has_user_namespace;
+            let (uid, gid) = (geteuid(), getegid());
+            let mut flags = CloneFlags::CLONE_NEWPID | CloneFlags::CLONE_NEWNS;
+            if needs_one {
+                flags |= CloneFlags::CLONE_NEWUSER;
+            }
+            unshare(flags).map_err(|errno| no_namespace(errno, setting))?;
+            if needs_one {
+                fs::write("/proc/self/setgroups", "deny")?;
+                fs::write("/proc/self/uid_map", format!("{uid} {uid} 1"))?;
+                fs::write("/proc/self/gid_map", format!("{gid} {gid} 1"))?;
+            }
+            Ok(())
+        }
+        Containment::Cgroup(path) => cgroups::create(path),
+        Containment::Weak => Ok(()),
+    }
+}
+
+/// The rest of [`unshare_namespaces`], for a process that is init of a new PID namespace already.
+pub fn own_mounts() -> io::Result<()> {
+    unshare(CloneFlags::CLONE_NEWNS).map_err(|errno| no_namespace(errno, setting))
+}
+
+/// The sysctl settings that can forbid namespaces.
+const SETTINGS: [&str; 5] = [
+    "user.max_pid_namespaces",
+    "user.max_mnt_namespaces",
+    "user.max_user_namespaces",
+    "kernel.unprivileged_userns_clone",
+    "kernel.apparmor_restrict_unprivileged_userns",
+];
+
+fn setting(name: &str) -> Option<u64> {
+    fs::read_to_string(Path::new("/proc/sys").join(name.replace('.', "/"))).ok()?.trim().parse().ok()
+}
+
+/// Names the setting that forbids namespaces: the kernel's "No space left on device" suggests a full disk.
+fn no_namespace(errno: Errno, setting: impl Fn(&str) -> Option<u64>) -> io::Error {
+    let is_limit = matches!(errno, Errno::ENOSPC | Errno::EUSERS);
+    let forbids = |name: &&str| match name.strip_prefix("user.") {
+        Some(_) => is_limit && setting(name) == Some(0),
+        None => !is_limit && setting(name) == Some(u64::from(name.contains("restrict"))),
+    };
+    let why = match SETTINGS.iter().find(|name| forbids(name)) {
+        Some(name) => format!("sysctl {name} is {}", setting(name).unwrap_or_default()),
+        None if is_limit => {
+            "a limit of user.max_pid_namespaces, max_mnt_namespaces or max_user_namespaces is reached".into()
+        }
+        None => errno.desc().to_owned(),
+    };
+    io::Error::other(format!("this machine makes no PID namespaces for jobs: {why}"))
+}
+
+/// Runs in the watching process before the rank starts: makes it the parent of orphaned descendants, and mounts a /proc
+/// that shows its namespace. In a namespace that several ranks share, init has done the mount.
+pub fn init_supervisor(containment: &Containment) -> io::Result<()> {
+    match containment {
+        Containment::PidNamespace { .. } if is_init(Pid::this()) => {
+            let none: Option<&str> = None;
+            mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?;
+            let plain = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+            mount(Some("proc"), "/proc", Some("proc"), plain, none)?;
+        }
+        _ => prctl::set_child_subreaper(true)?,
+    }
+    Ok(())
+}
+
+/// Whether this process is init of its namespace: the kernel then kills everything in the namespace when it dies.
+pub fn is_init(pid: Pid) -> bool {
+    pid.as_raw() == 1
+}
+
+/// Sends SIGKILL to every process of the rank that can be found. The caller repeats it until no child is left.
+/// Returns a process that this one may not kill, where no namespace gives it another number than the agent knows.
+pub fn kill_all(containment: &Containment, group: Option<Pid>) -> Option<i32> {
+    let me = Pid::this();
+    let everything = Pid::from_raw(-1);
+    let in_namespace = matches!(containment, Containment::PidNamespace { .. });
+    if in_namespace && is_init(me) {
+        // -1 means every other process in the namespace, and none outside it.
+        let _ = kill(everything, Signal::SIGKILL);
+        return None;
+    }
+    if let Containment::Cgroup(path) = containment {
+        let _ = fs::write(path.join("cgroup.kill"), "1");
+    }
+    if let Some(group) = group {
+        let _ = killpg(group, Signal::SIGKILL);
+    }
+    // Processes may be started during the search, so it is repeated until it finds none.
+    let mut known = BTreeSet::new();
+    let mut spared = None;
+    for _ in 0..MAX_SCANS {
+        // What /proc does not list (`hidepid`) is still named as a child, once all above it are dead.
+        let found = descendants(me.as_raw()).into_iter().chain(children(Path::new(record::PROC), me.as_raw()));
+        let fresh: Vec<i32> = found.filter(|pid| known.insert(*pid)).collect();
+        if fresh.is_empty() {
+            return spared.filter(|_| !in_namespace);
+        }
+        spared = spared.or(kill_each(&fresh));
+    }
+    if in_namespace {
+        // The rank starts processes faster than they are found: kill the attempt's other ranks with it.
+        let _ = kill(everything, Signal::SIGKILL);
+    }
+    spared.filter(|_| !in_namespace)
+}
+
+/// Returns the first one that this process may not kill.
+pub(super) fn kill_each(pids: &[i32]) -> Option<i32> {
+    let mut spared = None;
+    for pid in pids {
+        if kill(Pid::from_raw(*pid), Signal::SIGKILL) == Err(Errno::EPERM) {
+            spared.get_or_insert(*pid);
+        }
+    }
+    spared
+}
+
+/// A shim's children. The main thread's list is complete, since a shim forks only from that thread, and orphans are added
+/// to it.
+pub fn children(proc: &Path, of: i32) -> Vec<i32> {
+    let text = fs::read_to_string(proc.join(format!("{of}/task/{of}/children"))).unwrap_or_default();
+    text.split_ascii_whitespace().filter_map(|pid| pid.parse().ok()).collect()
+}
+
+/// Removes the control group; call it after the last process is gone.
+pub fn remove_cgroup(containment: &Containment) {
+    if let Containment::Cgroup(path) = containment {
+        cgroups::remove(path);
+    }
+}
+
+/// Whether a control group and all groups below it are empty. `cgroup.procs` does not list the processes of groups
+/// below.
+fn is_empty_group(path: &Path) -> io::Result<bool> {
+    match fs::read_to_string(path.join("cgroup.events")) {
+        Ok(events) => Ok(events.lines().any(|line| line == "populated 0")),
+        Err(error) if is_gone(&error) => Ok(true),
+        Err(error) => Err(error),
+    }
+}
+
+/// All descendants of a process.
+pub fn descendants(of: i32) -> Vec<i32> {
+    let parents: Vec<(i32, i32)> =
+        processes(record::PROC).unwrap_or_default().into_iter().filter_map(|pid| Some((pid, parent(pid)?))).collect();
+    let mut found = vec![of];
+    let mut at = 0;
+    while at < found.len() {
+        let above = found[at];
+        found.extend(parents.iter().filter(|(_, parent)| *parent == above).map(|(pid, _)| *pid));
+        at += 1;
+    }
+    found.split_off(1)
+}
+
+/// A process that outlives its rank's command.
+#[derive(Debug, PartialEq, Eq)]
+pub struct LeftoverProcess {
+    pub pid: i32,
+    pub name: String,
+    /// Its input is a pipe, as that of the `tee` in `exec > >(tee log)`: it ends by itself once it has passed on the rest.
+    pub reads_pipe: bool,
+}
+
+/// The descendants of this process that are alive. Python's own helpers are left out: they end with their program, a
+/// moment later.
+pub fn leftover_processes() -> Vec<LeftoverProcess> {
+    const HELPERS: [&str; 2] = ["resource_tracker", "forkserver"];
+    let look = |pid: i32| {
+        let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+        let line = String::from_utf8_lossy(&line);
+        let name = kernel_text::read(format!("/proc/{pid}/comm")).ok()?.trim_end().to_owned();
+        let input = fs::read_link(format!("/proc/{pid}/fd/0"));
+        let reads_pipe = input.is_ok_and(|from| from.as_os_str().as_encoded_bytes().starts_with(b"pipe:"));
+        // A zombie has no command line, and a process within an exec has none yet.
+        let is_left = (reads_pipe || !line.is_empty()) && !HELPERS.iter().any(|helper| line.contains(helper));
+        is_left.then_some(LeftoverProcess { pid, name, reads_pipe })
+    };
+    let began = Instant::now();
+    loop {
+        let all = descendants(Pid::this().as_raw());
+        if began.elapsed() >= SETTLE_TIMEOUT || !all.iter().any(|pid| is_newborn(*pid)) {
+            return all.into_iter().filter_map(look).collect();
+        }
+        std::thread::sleep((began.elapsed() / 4).max(Duration::from_millis(1)));
+    }
+}
+
+/// Whether it is a fork that is at work, and has hardly run: it may not have its input and its program yet.
+fn is_newborn(pid: i32) -> bool {
+    kernel_text::read(format!("/proc/{pid}/stat")).is_ok_and(|stat| {
+        let ticks: u64 =
+            record::stat_fields(&stat).skip(11).take(2).filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
+        record::is_fork(&stat) && matches!(record::stat_fields(&stat).next(), Some("R" | "D")) && ticks < 2
+    })
+}
+
+/// The numbers of all processes.
+pub fn processes(proc: &str) -> io::Result<Vec<i32>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(proc)? {
+        found.extend(entry?.file_name().to_str().and_then(|name| name.parse::<i32>().ok()));
+    }
+    if found.is_empty() {
+        return Err(io::Error::other(format!("{proc} shows not even this process: it is not mounted")));
+    }
+    Ok(found)
+}
+
+fn parent(pid: i32) -> Option<i32> {
+    let stat = kernel_text::read(format!("/proc/{pid}/stat")).ok()?;
+    record::stat_fields(&stat).nth(1)?.parse().ok()
+}
+
+/// Why a rank does not count as dead yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Remains {
+    /// This process was killed, and may take its time.
+    Killed(i32),
+    /// This process belongs to another user, as after `sudo`.
+    Spared(i32),
+    /// None was found, but /proc does not show all.
+    Hidden,
+    /// Processes without a known number are left, or the search failed.
+    Unknown,
+}
+
+/// Kills what is left of a rank whose shim is gone, and with it what is left of its attempt; `Ok` = the search could see
+/// all processes, and found none. Then the control groups that held the rank to its limits go, too.
+pub fn sweep(containment: &Containment, rank_dir: &Path) -> Result<(), Remains> {
+    kill_left(containment, rank_dir)?;
+    cgroup_limits::remove_cgroups(&record::groups(rank_dir));
+    Ok(())
+}
+
+/// In a PID namespace the kernel kills everything once init is dead.
+fn kill_left(containment: &Containment, rank_dir: &Path) -> Result<(), Remains> {
+    let attempt = rank_dir.parent().unwrap_or(rank_dir);
+    match containment {
+        Containment::PidNamespace { .. } => match record::Pid::read_as(attempt, record::INIT) {
+            Ok(init) => init.kill().then_some(()).ok_or(Remains::Killed(init.number)),
+            // No shared init: each rank's shim was init of its own namespace.
+            Err(error) if is_gone(&error) => Ok(()),
+            Err(_) => kill_marked(attempt),
+        },
+        Containment::Cgroup(path) => {
+            let empty = is_empty_group(path).unwrap_or(false);
+            if empty {
+                remove_cgroup(containment);
+            } else {
+                let _ = fs::write(path.join("cgroup.kill"), "1");
+            }
+            // Login sessions, systemd and container runtimes move processes into groups of their own.
+            kill_marked(attempt)?;
+            if empty { has_seen_all(rank_dir) } else { Err(Remains::Unknown) }
+        }
+        Containment::Weak => kill_marked(attempt).and_then(|()| has_seen_all(rank_dir)),
+    }
+}
+
+/// Called after a search that found nothing. A whole search is noted, since each start of an agent searches again, and
+/// /proc may hide processes by then.
+fn has_seen_all(rank_dir: &Path) -> Result<(), Remains> {
+    let note = rank_dir.join(record::SWEPT);
+    if note.exists() {
+        return Ok(());
+    }
+    if hidepid::hides_processes() {
+        return Err(Remains::Hidden);
+    }
+    // /proc may have begun to show all only during the search.
+    kill_marked(rank_dir.parent().unwrap_or(rank_dir))?;
+    let _ = fs::write(note, "");
+    Ok(())
+}
+
+/// The variable that names an attempt's directory, which is unique among all agents of a machine; a token is not.
+pub const ATTEMPT_DIR: &str = "ARES_ATTEMPT_DIR";
+
+/// Whether this process may make groups (v2) below this one, and kill them as a whole.
+pub fn may_kill_in(base: &Path) -> bool {
+    let probe = base.join(format!("ares-probe-{}", std::process::id()));
+    let usable = fs::create_dir(&probe).is_ok() && probe.join("cgroup.kill").exists();
+    cgroups::remove(&probe);
+    usable
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn without_proc_no_process_is_taken_for_gone() {
+        let empty = tempfile::tempdir().unwrap();
+        assert!(processes(empty.path().to_str().unwrap()).is_err());
+    }
+
+    #[test]
+    fn a_machine_that_makes_no_namespaces_names_the_setting() {
+        let why = |errno, zero: &str| {
+            let setting = |name: &str| Some(if name == zero { 0 } else { 1 }).filter(|_| !name.contains("restrict"));
+            no_namespace(errno, setting).to_string()
+        };
+        assert!(why(Errno::ENOSPC, "user.max_pid_namespaces").ends_with("sysctl user.max_pid_namespaces is 0"));
+        assert!(why(Errno::ENOSPC, "").contains("is reached"), "that of a namespace above");
+        assert!(why(Errno::EPERM, "kernel.unprivileged_userns_clone").ends_with("userns_clone is 0"));
+        assert!(why(Errno::EPERM, "user.max_pid_namespaces").ends_with("Operation not permitted"));
+    }
+}

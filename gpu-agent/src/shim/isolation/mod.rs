@@ -1,0 +1,10 @@
+//! Isolation of ranks: namespaces, cgroups, device filters, containers and keyrings.
+
+pub mod cgroup_limits;
+pub mod cgroups;
+pub mod container;
+pub mod containment;
+mod device_filter;
+pub(super) mod keyring;
+pub mod pid_range;
+pub(super) mod process_marker;

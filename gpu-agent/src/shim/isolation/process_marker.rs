@@ -1,0 +1,149 @@
+//! Without a PID namespace, marks an attempt's processes so that they can be found and killed after their shim has
+//! died.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::{fs, io};
+
+use rustix::process::{Resource, Rlimit, setrlimit};
+
+use super::containment::{ATTEMPT_DIR, Remains, kill_each, processes};
+use crate::ipc::record::{self, has_ended, is_gone};
+use crate::sys::kernel_text;
+
+/// Most lists of processes in one search.
+const MAX_SCANS: usize = 1_000;
+
+/// Base of the real-time CPU limits that mark an attempt's processes, in microseconds: 127 years, which no process
+/// reaches. Each attempt adds its own number, and every descendant of its ranks inherits the limit.
+const MARK: u64 = 4_000_000_000_000_000;
+
+fn mark_of(attempt: &str) -> u64 {
+    MARK + u64::from(crc32fast::hash(attempt.as_bytes()))
+}
+
+/// Marks the rank's process where no namespace holds its descendants: a daemon that clears its environment, and a
+/// process that leaves the control group, keep this limit.
+pub fn mark(env: &[(String, String)]) {
+    if let Some((_, attempt)) = env.iter().find(|(name, _)| name == ATTEMPT_DIR) {
+        let mark = Some(mark_of(attempt));
+        let _ = setrlimit(Resource::Rttime, Rlimit { current: mark, maximum: mark });
+    }
+}
+
+fn is_marked(limits: &str, mark: u64) -> bool {
+    let line = limits.lines().find_map(|line| line.strip_prefix("Max realtime timeout"));
+    line.and_then(|line| line.split_ascii_whitespace().nth(1)?.parse().ok()) == Some(mark)
+}
+
+/// What a look at a listed process shows.
+#[derive(Debug, PartialEq, Eq)]
+enum ScanResult {
+    Ours,
+    Other,
+    /// It may have been ours, and may have started another one since the list was made.
+    Ended,
+}
+
+/// Kills the processes whose environment or limits name the attempt; `Ok` = there was none.
+///
+/// One look at each process is not enough: a process that starts its successor and exits is gone when its turn comes. So
+/// the list is made again, until it has twice shown no new process but those of others. One list can miss a successor
+/// whose number has wrapped around.
+pub(super) fn kill_marked(attempt: &Path) -> Result<(), Remains> {
+    let attempt = fs::read_to_string(attempt.join(record::PLACE)).unwrap_or_else(|_| attempt.display().to_string());
+    let (wanted, mark) = (format!("{ATTEMPT_DIR}={attempt}"), mark_of(&attempt));
+    let (mut known, mut killed, mut spared, mut calm) = (BTreeSet::new(), None, None, 0);
+    for _ in 0..MAX_SCANS {
+        calm += 1;
+        let listed = processes(record::PROC).map_err(|_| Remains::Unknown)?;
+        for pid in listed.into_iter().rev().filter(|pid| known.insert(*pid)) {
+            match look(pid, &wanted, mark).map_err(|_| Remains::Unknown)? {
+                ScanResult::Other => continue,
+                ScanResult::Ours => (killed, spared) = (Some(pid), spared.or(kill_each(&[pid]))),
+                ScanResult::Ended => {}
+            }
+            calm = 0;
+        }
+        if calm == 2 {
+            break;
+        }
+    }
+    let unsure = (calm < 2).then_some(Remains::Unknown);
+    spared.map(Remains::Spared).or(killed.map(Remains::Killed)).or(unsure).map_or(Ok(()), Err)
+}
+
+fn look(pid: i32, wanted: &str, mark: u64) -> io::Result<ScanResult> {
+    let read = |name: &str| match fs::read(format!("/proc/{pid}/{name}")) {
+        // An agent that may not read another user's processes did not start them.
+        Err(error) if is_gone(&error) || error.kind() == io::ErrorKind::PermissionDenied => Ok(Vec::new()),
+        read => read,
+    };
+    let is_ours = is_marked(&String::from_utf8_lossy(&read("limits")?), mark)
+        || read("environ")?.split(|byte| *byte == 0).any(|entry| entry == wanted.as_bytes());
+    // Asked last: what has ended meanwhile has shown nothing.
+    Ok(match kernel_text::read(format!("/proc/{pid}/stat")) {
+        Ok(stat) if has_ended(&stat) => ScanResult::Ended,
+        Err(error) if is_gone(&error) => ScanResult::Ended,
+        _ if is_ours => ScanResult::Ours,
+        _ => ScanResult::Other,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::CommandExt;
+    use std::process::Command;
+    use std::time::Duration;
+
+    use super::*;
+
+    fn soon(holds: impl Fn() -> bool) -> bool {
+        (0..3_000).any(|_| {
+            std::thread::sleep(Duration::from_millis(10));
+            holds()
+        })
+    }
+
+    fn marked(attempt: &Path, script: &str) -> Command {
+        let (mut command, mark) = (Command::new("sh"), Some(mark_of(attempt.to_str().unwrap())));
+        let limit = move || Ok(setrlimit(Resource::Rttime, Rlimit { current: mark, maximum: mark })?);
+        // SAFETY: one system call.
+        unsafe { command.args(["-c", script]).current_dir(attempt).pre_exec(limit) };
+        command
+    }
+
+    #[test]
+    fn processes_are_found_after_their_directory_was_renamed() {
+        let (dir, former) = (tempfile::tempdir().unwrap(), format!("/former/{}", std::process::id()));
+        let mut left = Command::new("sleep").arg("60").env(ATTEMPT_DIR, &former).spawn().unwrap();
+        fs::write(dir.path().join(record::PLACE), former).unwrap();
+        // Its environment is shown once it has become its program.
+        assert!(soon(|| kill_marked(dir.path()) == Err(Remains::Killed(left.id() as i32))));
+        assert!(!left.wait().unwrap().success());
+    }
+
+    #[test]
+    fn a_zombie_is_dead() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut left = marked(dir.path(), "exec sleep 60").spawn().unwrap();
+        assert_eq!(kill_marked(dir.path()), Err(Remains::Killed(left.id() as i32)));
+        assert!(soon(|| kill_marked(dir.path()).is_ok()));
+        left.wait().unwrap();
+        let stat = |threads| format!("7 (a) Z) Z 1 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 {threads} 0 900");
+        assert!(has_ended(&stat(1)) && !has_ended(&stat(2)));
+    }
+
+    #[test]
+    fn a_process_that_replaces_itself_all_the_time_is_not_taken_for_dead() {
+        let dir = tempfile::tempdir().unwrap();
+        // It ends with its directory in any case.
+        fs::write(dir.path().join("again"), "echo >> turns || exit; setsid sh again &").unwrap();
+        let turns = || fs::metadata(dir.path().join("turns")).map_or(0, |file| file.len());
+        marked(dir.path(), "sh again").status().unwrap();
+        assert!(soon(|| turns() > 5) && soon(|| kill_marked(dir.path()).is_ok()));
+        let last = turns();
+        std::thread::sleep(Duration::from_millis(300));
+        assert_eq!(turns(), last);
+    }
+}

@@ -1,0 +1,292 @@
+//! Reads a rank's process tree from /proc, to decide which process gets a signal when. No read blocks on a process that
+//! hangs in the kernel.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::iter::successors;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use nix::sys::prctl::get_child_subreaper;
+use nix::sys::signal::Signal;
+use nix::unistd::Pid;
+
+use super::SELF_EXE;
+use super::isolation::containment::descendants;
+use crate::sys::kernel_text;
+
+const SHELLS: [&str; 12] =
+    ["sh", "bash", "dash", "ash", "zsh", "ksh", "mksh", "yash", "fish", "busybox", "csh", "tcsh"];
+/// It catches signals only to send them to all that it runs, workers that read data included. Those are told one by one
+/// here, so it counts as if it caught none.
+const TIMEOUT: &str = "timeout";
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Process {
+    pub pid: i32,
+    pub group: i32,
+    pub is_shell: bool,
+    parent: i32,
+    session: i32,
+    has_terminal: bool,
+    started: u64,
+    name: String,
+    caught: u64,
+    ignored: u64,
+    blocked: u64,
+}
+
+impl Process {
+    /// `None` = the process is gone, or is a zombie.
+    pub fn read(pid: i32) -> Option<Self> {
+        let stat = kernel_text::read(format!("/proc/{pid}/stat")).ok()?;
+        let status = kernel_text::read(format!("/proc/{pid}/status")).ok()?;
+        let process = Self::parse(pid, &stat, &status)?;
+        Some(Self { is_shell: is_shell(pid, &process.name), ..process })
+    }
+
+    fn parse(pid: i32, stat: &str, status: &str) -> Option<Self> {
+        let (head, tail) = stat.rsplit_once(')')?;
+        let fields: Vec<&str> = tail.split_ascii_whitespace().collect();
+        let mask = |name: &str| {
+            let line = status.lines().find_map(|line| line.strip_prefix(name))?;
+            u64::from_str_radix(line.trim(), 16).ok()
+        };
+        let process = Self {
+            pid,
+            group: fields.get(2)?.parse().ok()?,
+            is_shell: false,
+            parent: fields.get(1)?.parse().ok()?,
+            session: fields.get(3)?.parse().ok()?,
+            has_terminal: *fields.get(4)? != "0",
+            started: fields.get(19)?.parse().ok()?,
+            name: head.split_once('(')?.1.to_owned(),
+            caught: mask("SigCgt:")?,
+            ignored: mask("SigIgn:")?,
+            blocked: mask("SigBlk:")?,
+        };
+        (!matches!(fields.first(), Some(&("Z" | "X")))).then_some(process)
+    }
+
+    /// Whether this very process still runs.
+    pub fn is_alive(&self) -> bool {
+        Self::read(self.pid).is_some_and(|now| now.started == self.started)
+    }
+
+    pub fn catches(&self, signal: Signal) -> bool {
+        self.caught & bit(signal) != 0 && self.name != TIMEOUT
+    }
+
+    /// Whether it sends the signal to what it runs. Such programs catch the signal, or block it and read it in other ways.
+    fn passes_on(&self, signal: Signal) -> bool {
+        (self.caught | self.blocked) & bit(signal) != 0 && self.name != TIMEOUT && !self.is_shell
+    }
+
+    fn dies_of(&self, signal: Signal) -> bool {
+        !self.catches(signal) && self.ignored & bit(signal) == 0
+    }
+
+    /// On a terminal a shell ignores the signal, and ends when the terminal is closed.
+    pub fn ends_with_terminal(&self, signal: Signal) -> bool {
+        self.has_terminal && self.ignored & bit(signal) != 0
+    }
+
+    /// Whether its main thread waits until a process ends that it has started. False also where that can't be seen.
+    pub fn waits_for_child(&self) -> bool {
+        fs::read_to_string(format!("/proc/{}/wchan", self.pid)).is_ok_and(|place| place.starts_with("do_wait"))
+    }
+
+    /// Where a shell started it with `&`, it ignores two signals of the keyboard, which the shell itself gets.
+    fn is_behind(&self, shell: &Self) -> bool {
+        let keyboard = bit(Signal::SIGINT) | bit(Signal::SIGQUIT);
+        self.ignored & keyboard == keyboard && shell.ignored & bit(Signal::SIGINT) == 0
+    }
+}
+
+/// By its program, since a script that is started by its own name has that name. Another user's program may not be shown.
+fn is_shell(pid: i32, name: &str) -> bool {
+    let name = if name.ends_with(".sh") { "sh" } else { name };
+    let program = fs::read_link(format!("/proc/{pid}/exe")).ok();
+    let program = program.as_deref().and_then(Path::file_name).map_or(name.into(), |program| program.to_string_lossy());
+    let is_version = |letter: char| letter.is_ascii_digit() || ".-".contains(letter);
+    SHELLS.contains(&program.trim_end_matches(" (deleted)").trim_end_matches(is_version))
+}
+
+fn bit(signal: Signal) -> u64 {
+    1 << (signal as i32 - 1)
+}
+
+/// Pipes into which the process can write.
+fn pipes(pid: i32) -> BTreeSet<PathBuf> {
+    const WRITES: u32 = 0o200;
+    let open = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    let writable = open.filter(|link| link.metadata().is_ok_and(|link| link.permissions().mode() & WRITES != 0));
+    let files = writable.filter_map(|link| fs::read_link(link.path()).ok());
+    files.filter(|file| file.as_os_str().as_encoded_bytes().starts_with(b"pipe:")).collect()
+}
+
+/// Processes at one moment, and how they descend from each other.
+#[derive(Clone, Debug, Default)]
+pub struct ProcessTree(pub Vec<Process>);
+
+impl ProcessTree {
+    /// All below this process.
+    pub fn here() -> Self {
+        Self(descendants(Pid::this().as_raw()).into_iter().filter_map(Process::read).collect())
+    }
+
+    /// Those of a rank or a step that get this signal from here. `first`: the number of its first process, and of that one's
+    /// group and session. One in another group belongs to them, unless a program above it gets the signal, and so passes
+    /// it on: `torchrun` and `tini` give what they run a group of its own.
+    pub fn for_signal(first: i32, signal: Signal) -> Self {
+        let all = Self::here();
+        let is_one = |process: &&Process| {
+            process.group == first
+                || process.has_terminal && process.session == first
+                || all.ancestors(process).any(|above| above.pid == first)
+                    && !all.ancestors(process).any(|above| above.passes_on(signal))
+        };
+        Self(all.0.iter().filter(is_one).cloned().collect())
+    }
+
+    /// Those that have left `first` for good, as a daemon does: this process has adopted them. Keepers of steps are none.
+    pub fn daemons(&self, first: i32) -> Vec<Process> {
+        if Pid::this().as_raw() != 1 && get_child_subreaper() != Ok(true) {
+            return Vec::new();
+        }
+        let (all, own) = (Self::here(), fs::read_link(SELF_EXE).ok());
+        let is_keeper = |process: &Process| fs::read_link(format!("/proc/{}/exe", process.pid)).ok() == own;
+        let adopted = all.0.iter().filter(|it| all.parent(it).is_none() && it.pid != first && !is_keeper(it));
+        let is_other = |process: &&Process| self.0.iter().all(|known| known.pid != process.pid);
+        all.with_all_below(adopted.collect()).into_iter().filter(is_other).cloned().collect()
+    }
+
+    fn parent(&self, process: &Process) -> Option<&Process> {
+        self.0.iter().find(|other| other.pid == process.parent)
+    }
+
+    /// The nearest one first.
+    pub fn ancestors(&self, process: &Process) -> impl Iterator<Item = &Process> {
+        successors(self.parent(process), move |above| self.parent(above))
+    }
+
+    /// These, and all below them.
+    fn with_all_below<'a>(&'a self, mut found: Vec<&'a Process>) -> Vec<&'a Process> {
+        let mut at = 0;
+        while at < found.len() {
+            let above = found[at].pid;
+            found.extend(self.0.iter().filter(|process| process.parent == above));
+            at += 1;
+        }
+        found
+    }
+
+    /// Those that catch the signal, but for workers that only read data.
+    pub fn savers(&self, signal: Signal) -> impl Iterator<Item = &Process> {
+        self.0.iter().filter(move |process| process.catches(signal) && !self.reads_data(process))
+    }
+
+    /// Shells that would die of the signal, and have one of these processes below them.
+    pub fn shells_above(&self, savers: &[Process], signal: Signal) -> Vec<i32> {
+        let above = savers.iter().flat_map(|saver| self.ancestors(saver));
+        let found: BTreeSet<i32> =
+            above.filter(|above| above.is_shell && above.dies_of(signal)).map(|shell| shell.pid).collect();
+        found.into_iter().collect()
+    }
+
+    /// Whether this is a worker of a PyTorch DataLoader. It has nothing to save, and its program fails without it; it
+    /// catches SIGTERM only to end quietly when its parent sends it. Newer versions name the process; older ones are
+    /// known by these fault handlers, which the parent lacks.
+    fn reads_data(&self, process: &Process) -> bool {
+        let faults = bit(Signal::SIGBUS) | bit(Signal::SIGSEGV) | bit(Signal::SIGFPE);
+        process.name == "pt_data_worker"
+            || process.caught & faults == faults
+                && self.parent(process).is_some_and(|it| it.name == process.name && it.caught & faults == 0)
+    }
+
+    /// What the process may wait for, but for workers that read data. A shell runs no `trap` until its programs in the
+    /// foreground have ended. What reads its own output, as in `exec > >(tee log)`, ends only after it.
+    pub fn awaited(&self, by: &Process) -> Vec<Process> {
+        let children = self.0.iter().filter(|child| child.parent == by.pid && !(by.is_shell && child.is_behind(by)));
+        let written = if by.is_shell { pipes(by.pid) } else { BTreeSet::new() };
+        let reads_it = |child: &&Process| {
+            let input = fs::read_link(format!("/proc/{}/fd/0", child.pid));
+            input.is_ok_and(|input| written.contains(&input))
+        };
+        let found = self.with_all_below(children.filter(|child| !reads_it(child)).collect());
+        found.into_iter().filter(|process| !self.reads_data(process)).cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    const STATUS: &str =
+        "Name:\tpython3\nSigBlk:\t0000000000000000\nSigIgn:\t0000000000001000\nSigCgt:\t0000000000004002\n";
+    const TERM: Signal = Signal::SIGTERM;
+
+    /// No process of this machine has a higher number.
+    const MOST: i32 = 1 << 22;
+
+    fn process(number: i32, parent: i32, name: &str, catches: &[Signal]) -> Process {
+        let caught = catches.iter().fold(0, |mask, signal| mask | bit(*signal));
+        let (pid, parent, is_shell) = (MOST + number, MOST + parent, SHELLS.contains(&name));
+        Process { pid, parent, name: name.to_owned(), is_shell, caught, ..Process::default() }
+    }
+
+    fn numbers(processes: &[Process]) -> Vec<i32> {
+        processes.iter().map(|process| process.pid - MOST).collect()
+    }
+
+    #[test]
+    fn a_process_is_read_whatever_its_name() {
+        let stat = "71 (a) b) S 70 2 2 0 -1 4194304 1 2 3 4 5 6 7 8 20 0 1 0 900 1 2";
+        let read = Process::parse(71, stat, STATUS).expect("it is one");
+        assert_eq!((read.parent, read.group, read.started, read.name.as_str()), (70, 2, 900, "a) b"));
+        assert!(read.catches(TERM) && !read.catches(Signal::SIGUSR1));
+        assert!(read.session == 2 && !read.has_terminal);
+        assert_eq!(Process::parse(71, &stat.replace(") S", ") Z"), STATUS), None);
+    }
+
+    #[test]
+    fn a_shell_is_known_by_its_program() {
+        let mut shell = Command::new("sh").args(["-c", "read x"]).stdin(Stdio::piped()).spawn().unwrap();
+        assert!(is_shell(shell.id() as i32, "train"));
+        drop(shell.stdin.take());
+        shell.wait().unwrap();
+        assert!(!is_shell(std::process::id() as i32, "bash"));
+        assert!(is_shell(i32::MAX, "job.sh") && is_shell(i32::MAX, "ksh93") && !is_shell(i32::MAX, "python3.12"));
+    }
+
+    #[test]
+    fn shells_above_what_saves_wait_and_workers_read_on() {
+        let all = ProcessTree(vec![
+            process(2, 1, "bash", &[Signal::SIGCHLD]),
+            process(3, 2, "python3", &[TERM]),
+            process(4, 2, "tee", &[]),
+            process(5, 3, "python3", &[TERM, Signal::SIGBUS, Signal::SIGSEGV, Signal::SIGFPE]),
+            process(6, 3, "pt_data_worker", &[TERM]),
+            process(7, 3, "python3", &[TERM]),
+            process(8, 2, "timeout", &[TERM]),
+        ]);
+        let savers: Vec<Process> = all.savers(TERM).cloned().collect();
+        assert_eq!(numbers(&savers), [3, 7]);
+        assert_eq!(all.shells_above(&savers, TERM), [MOST + 2]);
+        assert_eq!(numbers(&all.awaited(&all.0[1])), [7]);
+    }
+
+    #[test]
+    fn a_shell_waits_for_what_it_did_not_put_behind() {
+        let keyboard = bit(Signal::SIGINT) | bit(Signal::SIGQUIT);
+        let all = ProcessTree(vec![
+            Process { ignored: bit(Signal::SIGQUIT), ..process(2, 1, "bash", &[TERM]) },
+            process(3, 2, "python3", &[]),
+            Process { ignored: keyboard, ..process(4, 2, "rclone", &[]) },
+            process(5, 3, "nvcc", &[]),
+        ]);
+        assert_eq!(numbers(&all.awaited(&all.0[0])), [3, 5]);
+    }
+}

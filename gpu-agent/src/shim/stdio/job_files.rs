@@ -1,0 +1,122 @@
+//! Opens a rank's batch script and output files: in its own process, before it enters a container.
+
+use std::ffi::{CStr, CString};
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use rustix::fs::{Access, StatVfsMountFlags, access, fstatvfs};
+use rustix::io::{FdFlags, fcntl_setfd};
+
+use super::redirect::hand_over;
+use crate::ipc::record::{Attachments, Sink};
+
+/// Bytes of a script in which the kernel looks for its interpreter.
+const MAX_SHEBANG_BYTES: usize = 256;
+
+/// Opens the script, if there is one. Call it before the rank takes on the rights of its user, who may be barred from a
+/// directory above it.
+pub fn open(attached: &Attachments) -> io::Result<Option<File>> {
+    if attached.script.as_os_str().is_empty() { Ok(None) } else { File::open(&attached.script).map(Some) }
+}
+
+/// The name by which the rank can execute its command: a script's path, or where its user can't reach that, the open
+/// file.
+pub fn program(script: Option<&File>, path: &CStr) -> CString {
+    match script {
+        Some(script) if access(path, Access::READ_OK).is_err() => {
+            // The interpreter opens it by this name.
+            let _ = fcntl_setfd(script, FdFlags::empty());
+            CString::new(format!("/proc/self/fd/{}", script.as_raw_fd())).unwrap_or_else(|_| path.to_owned())
+        }
+        _ => path.to_owned(),
+    }
+}
+
+/// What the kernel would execute for a script, if its file system allows no programs (`noexec`). `argv`: of the script itself.
+pub fn by_interpreter(script: &File, program: &CStr, argv: &[CString]) -> Option<Vec<CString>> {
+    fstatvfs(script).ok().filter(|disk| disk.f_flag.contains(StatVfsMountFlags::NOEXEC))?;
+    let mut start = [0; MAX_SHEBANG_BYTES];
+    let length = script.read_at(&mut start, 0).ok()?;
+    let line = start[..length].split(|byte| *byte == b'\n').next()?;
+    let named = line.strip_prefix(b"#!").unwrap_or(b"/bin/sh").trim_ascii();
+    // All behind the interpreter's name is one argument.
+    let words = named.splitn(2, u8::is_ascii_whitespace).map(|word| CString::new(word.trim_ascii()).ok());
+    words.chain([Some(program.to_owned())]).chain(argv.iter().skip(1).cloned().map(Some)).collect()
+}
+
+/// What leads to the user's files that take the output.
+#[derive(Default)]
+pub struct Sinks {
+    stdout: Option<OwnedFd>,
+    stderr: Option<OwnedFd>,
+}
+
+impl Sinks {
+    /// Opens them with the rights that the process has, and hands them over to the shim. The log says where the output goes; what
+    /// can't be opened leaves it there.
+    pub fn open(attached: &Attachments, way: &OwnedFd, node: &str) -> Self {
+        let Attachments { script: _, stdout, stderr } = attached;
+        let is_one = stdout == stderr;
+        let out = stdout.as_ref().and_then(|sink| opened(sink, way, if is_one { "output" } else { "stdout" }, node));
+        let err = match is_one {
+            true => out.as_ref().and_then(|pipe| pipe.try_clone().ok()),
+            false => stderr.as_ref().and_then(|sink| opened(sink, way, "stderr", node)),
+        };
+        Self { stdout: out, stderr: err }
+    }
+
+    /// Sends the output there.
+    pub fn take_output(&self) {
+        if let Some(pipe) = &self.stdout {
+            let _ = rustix::stdio::dup2_stdout(pipe);
+        }
+        if let Some(pipe) = &self.stderr {
+            let _ = rustix::stdio::dup2_stderr(pipe);
+        }
+    }
+}
+
+/// `what` the file takes.
+fn opened(sink: &Sink, way: &OwnedFd, what: &str, node: &str) -> Option<OwnedFd> {
+    let shown = sink.path.display();
+    let (pipe, told) = match create(sink).and_then(|file| hand_over(way, &file, &sink.path)) {
+        Ok(pipe) => (Some(pipe), format!("ares: its {what} is in {shown}\n")),
+        Err(error) => {
+            (None, format!("ares: its {what} stays here, since {shown} can't be written on {node}: {error}\n"))
+        }
+    };
+    let _ = rustix::io::write(rustix::stdio::stderr(), told.as_bytes());
+    pipe
+}
+
+fn create(sink: &Sink) -> io::Result<File> {
+    std::fs::create_dir_all(sink.path.parent().unwrap_or(Path::new("/")))?;
+    let file = File::options().create(true).append(true).open(&sink.path)?;
+    if sink.replaces && file.metadata()?.is_file() {
+        file.set_len(0)?;
+    }
+    Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    #[test]
+    fn a_file_is_made_with_its_directories_and_replaced_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a/b/17.out");
+        for (replaces, wanted) in [(true, "x"), (false, "xx"), (true, "x")] {
+            let mut file = create(&Sink { path: path.clone(), replaces }).unwrap();
+            file.write_all(b"x").unwrap();
+            assert_eq!(std::fs::read_to_string(&path).unwrap(), wanted);
+        }
+        assert!(create(&Sink { path: "/dev/null".into(), replaces: true }).is_ok());
+        assert!(create(&Sink { path: dir.path().to_owned(), replaces: false }).is_err());
+    }
+}

@@ -1,0 +1,349 @@
+//! A rank's output. The rank writes into a pipe, and a thread of its shim copies it to the log. The job never holds the
+//! log file itself, so it can't truncate it (`> /dev/stderr` does that to a file).
+//!
+//! No job waits for its log or fails because of it. Output for which the disk has no room is dropped, and so is the
+//! middle of a log that exceeds its limit: its blocks are freed, the offsets stay. What comes after the largest size that
+//! this process may give a file is dropped, too. The log says where output is missing.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, channel};
+use std::time::Duration;
+
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::fs::{FallocateFlags, OFlags, fallocate, fcntl_setfl};
+use rustix::io::Errno;
+use rustix::pipe::{PipeFlags, pipe_with};
+
+use crate::ipc::record::{self, User};
+use crate::sys::disk_space::DiskSpace;
+use crate::sys::file_size;
+
+pub(super) const CHUNK_BYTES: usize = 64 << 10;
+/// Reads in a row before the loop checks for the end: more than a pipe holds.
+const MAX_CONSECUTIVE_READS: usize = 16;
+const BLOCK: u64 = 4 << 10;
+/// The least number of bytes to free at a time.
+const MIN_PUNCH_BYTES: u64 = 64 << 10;
+
+const NO_ROOM: &str = "the disk of this machine was full";
+const LIMIT: &str = "the log had reached its limit";
+const FILE_SIZE: &str = "this machine's agent may write no larger file (ulimit -f, or LimitFSIZE of its service)";
+/// Room for the last line of a log below the largest file.
+const LAST_LINE_BYTES: u64 = 4 << 10;
+
+/// Returns the read end and the rank's write end. The rank's user owns the write end, so the job may open it by name.
+pub fn pipe(user: Option<&User>) -> io::Result<(OwnedFd, OwnedFd)> {
+    let (reader, writer) = pipe_with(PipeFlags::CLOEXEC)?;
+    fcntl_setfl(&reader, OFlags::NONBLOCK)?;
+    if let Some(user) = user {
+        fchown(&writer, Some(user.uid), Some(user.gid))?;
+    }
+    Ok((reader, writer))
+}
+
+/// The thread that writes the log.
+pub struct Output {
+    /// Closing it tells the thread that no more output comes.
+    over: OwnedFd,
+    done: Receiver<()>,
+}
+
+impl Output {
+    /// The process must not fork after this call, but for an exec: it has a second thread.
+    pub fn start(reader: OwnedFd, log: Log) -> io::Result<Self> {
+        Self::run(log, move |ends, log| copy(&reader, ends, log))
+    }
+
+    /// `work` runs in the thread until the pipe that it gets is closed, and a little longer.
+    pub fn run(mut log: Log, work: impl FnOnce(&OwnedFd, Log) + Send + 'static) -> io::Result<Self> {
+        log.most = file_size::raise().unwrap_or(u64::MAX).saturating_sub(LAST_LINE_BYTES);
+        let (ends, over) = pipe_with(PipeFlags::CLOEXEC)?;
+        let (tell, done) = channel();
+        std::thread::Builder::new().name("output".into()).spawn(move || {
+            work(&ends, log);
+            let _ = tell.send(());
+        })?;
+        Ok(Self { over, done })
+    }
+
+    /// Call after the rank's last process is gone. Waits until its output is in the log, or `within` has passed
+    /// (false).
+    pub fn finish(self, within: Duration) -> bool {
+        drop(self.over);
+        self.done.recv_timeout(within).is_ok()
+    }
+}
+
+fn copy(reader: &OwnedFd, ends: &OwnedFd, mut log: Log) {
+    let mut buffer = vec![0; CHUNK_BYTES];
+    loop {
+        let mut fds = [PollFd::new(reader, PollFlags::IN), PollFd::new(ends, PollFlags::IN)];
+        if !matches!(poll(&mut fds, None), Ok(_) | Err(Errno::INTR)) {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        let over = !fds[1].revents().is_empty();
+        if drain(reader, &mut buffer, |data| log.take(data)) || over {
+            return log.close();
+        }
+    }
+}
+
+/// Copies what a rank has written last for which no thread was started.
+pub fn copy_rest(reader: &OwnedFd, mut log: Log) {
+    if rustix::io::ioctl_fionread(reader) != Ok(0) {
+        log.most = file_size::raise().unwrap_or(u64::MAX).saturating_sub(LAST_LINE_BYTES);
+        drain(reader, &mut vec![0; CHUNK_BYTES], |data| log.take(data));
+        log.close();
+    }
+}
+
+/// Hands on what is in the pipe. True = no process can write into it any more.
+pub(super) fn drain(reader: &OwnedFd, buffer: &mut [u8], mut take: impl FnMut(&[u8])) -> bool {
+    for _ in 0..MAX_CONSECUTIVE_READS {
+        match rustix::io::read(reader, &mut buffer[..]) {
+            Ok(0) => return true,
+            Ok(length) => take(&buffer[..length]),
+            Err(Errno::INTR) => {}
+            Err(_) => return false,
+        }
+    }
+    false
+}
+
+/// Writes what the file takes. Returns how many bytes that were, and why it refused the rest.
+pub(super) fn write_to(file: &mut File, data: &[u8]) -> (usize, Option<io::Error>) {
+    let mut written = 0;
+    while written < data.len() {
+        match file.write(&data[written..]) {
+            Ok(0) => return (written, Some(io::ErrorKind::WriteZero.into())),
+            Ok(length) => written += length,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return (written, Some(error)),
+        }
+    }
+    (written, None)
+}
+
+/// Flushes a regular file to its disk, if it has content and its file system supports that.
+pub(super) fn sync(file: &File) -> io::Result<()> {
+    let meta = file.metadata()?;
+    if !meta.is_file() || meta.len() == 0 {
+        return Ok(());
+    }
+    match file.sync_data() {
+        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Ok(()),
+        synced => synced,
+    }
+}
+
+/// Makes a rank's log durable, or says in the log that this failed. The rank's result does not depend on it.
+pub(crate) fn sync_log(path: &Path) {
+    // The log may belong to the job's user, whose file lease must not block the shim.
+    let opened = OpenOptions::new().append(true).custom_flags(OFlags::NONBLOCK.bits() as i32).open(path);
+    if let Ok(mut log) = opened
+        && let Err(error) = sync(&log)
+    {
+        let _ = writeln!(log, "\n[ares: output may be missing: the disk did not store it: {error}]");
+    }
+}
+
+pub struct Log {
+    path: PathBuf,
+    file: File,
+    length: u64,
+    /// In bytes; 0 = none.
+    limit: u64,
+    /// Bytes that the file may have.
+    most: u64,
+    /// End of the freed part.
+    given_back: u64,
+    /// Bytes dropped since the last successful write, and the reason.
+    missing: u64,
+    why: &'static str,
+    /// No more output is taken: the file is as large as it may be, or the limit is reached and the file system can't free
+    /// the middle of a file.
+    closed: bool,
+}
+
+impl Log {
+    pub fn open(path: &Path, limit: u64) -> io::Result<Self> {
+        let file = OpenOptions::new().create(true).append(true).open(path)?;
+        let (path, length) = (path.to_owned(), file.metadata()?.len());
+        Ok(Self { path, file, length, limit, most: u64::MAX, given_back: 0, missing: 0, why: NO_ROOM, closed: false })
+    }
+
+    pub fn take(&mut self, data: &[u8]) {
+        self.measure();
+        if self.closed || !DiskSpace::for_file(&self.file).map_or(true, |space| space.takes_output()) {
+            self.missing += data.len() as u64;
+            return;
+        }
+        self.tell_missing();
+        if self.missing > 0 {
+            self.missing += data.len() as u64;
+            return;
+        }
+        let fits = data.len().min(usize::try_from(self.most.saturating_sub(self.length)).unwrap_or(usize::MAX));
+        let written = self.write(&data[..fits]);
+        self.missing = data.len() as u64 - written;
+        if fits < data.len() {
+            (self.closed, self.why) = (true, FILE_SIZE);
+            return;
+        }
+        self.give_back();
+    }
+
+    /// Notices that a person has emptied the log to make room on the disk.
+    fn measure(&mut self) {
+        let length = self.file.metadata().map_or(self.length, |file| file.len());
+        if length < self.length {
+            (self.length, self.given_back, self.closed) = (length, 0, false);
+        }
+    }
+
+    /// Returns how many bytes the disk took.
+    fn write(&mut self, data: &[u8]) -> u64 {
+        let (written, _) = write_to(&mut self.file, data);
+        self.length += written as u64;
+        written as u64
+    }
+
+    fn tell_missing(&mut self) {
+        if self.missing > 0 {
+            let text = format!("\n[ares: {} bytes of output are missing here: {}]\n", self.missing, self.why);
+            if self.write(text.as_bytes()) == text.len() as u64 {
+                self.missing = 0;
+            }
+        }
+    }
+
+    /// Frees the middle of a log beyond its limit: the first and the last half of the limit stay.
+    fn give_back(&mut self) {
+        if self.limit == 0 || self.length <= self.limit {
+            return;
+        }
+        let from = self.given_back.max((self.limit / 2).next_multiple_of(BLOCK));
+        let to = self.length.saturating_sub(self.limit / 2) / BLOCK * BLOCK;
+        if to < from + MIN_PUNCH_BYTES {
+            return;
+        }
+        match fallocate(&self.file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, from, to - from) {
+            Ok(()) => self.given_back = to,
+            Err(_) => {
+                self.closed = true;
+                self.why = LIMIT;
+            }
+        }
+    }
+
+    pub(crate) fn close(mut self) {
+        self.tell_missing();
+        let _ = self.put_back();
+    }
+
+    /// Writes the log anew if another file has taken its name: a program that saves space makes hard links of logs that are equal
+    /// so far. A log that a person deleted stays deleted.
+    fn put_back(&self) -> io::Result<()> {
+        let own = self.file.metadata()?;
+        if own.nlink() > 0 || !self.path.try_exists()? {
+            return Ok(());
+        }
+        let mut fresh = record::create_temp(&self.path)?;
+        io::copy(&mut File::open(format!("/proc/self/fd/{}", self.file.as_raw_fd()))?, &mut fresh)?;
+        fchown(&fresh, Some(own.uid()), Some(own.gid()))?;
+        record::commit_temp(&self.path, &fresh, false)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+
+    use super::*;
+
+    const LIMIT_BYTES: u64 = 256 << 10;
+
+    #[test]
+    fn all_that_was_written_is_in_the_log_although_a_stranger_holds_the_pipe() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        let (reader, writer) = pipe(None).unwrap();
+        let output = Output::start(reader, Log::open(&path, 0).unwrap()).unwrap();
+        let mut rank = File::from(writer.try_clone().unwrap());
+        let text = "a line\n".repeat(100_000);
+        rank.write_all(text.as_bytes()).unwrap();
+        output.finish(Duration::from_secs(20));
+        assert_eq!(std::fs::read_to_string(path).unwrap(), text);
+        drop(writer);
+    }
+
+    #[test]
+    fn logs_that_were_made_one_file_end_apart_and_a_deleted_one_stays_away() {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = ["a", "b", "c"].map(|name| dir.path().join(name));
+        let mut logs = paths.each_ref().map(|path| Log::open(path, 0).unwrap());
+        logs.iter_mut().for_each(|log| log.take(b"loading\n"));
+        paths[1..].iter().for_each(|path| std::fs::remove_file(path).unwrap());
+        std::fs::hard_link(&paths[0], &paths[1]).unwrap();
+        for (mut log, last) in logs.into_iter().zip(["1", "2", "3"]) {
+            log.take(last.as_bytes());
+            log.close();
+        }
+        let texts = paths.map(|path| std::fs::read_to_string(path).ok());
+        assert_eq!(texts.each_ref().map(Option::as_deref), [Some("loading\n1"), Some("loading\n2"), None]);
+    }
+
+    #[test]
+    fn a_log_as_large_as_a_file_may_be_says_what_is_missing() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        let mut log = Log::open(&path, 0).unwrap();
+        log.most = 10;
+        ["12345", "67890ab", "cd"].iter().for_each(|text| log.take(text.as_bytes()));
+        log.close();
+        let text = std::fs::read_to_string(path).unwrap();
+        assert!(text.starts_with("1234567890\n[ares: 4 bytes of output are missing here: "), "{text}");
+        assert!(text.contains("ulimit -f"), "{text}");
+    }
+
+    #[test]
+    fn a_log_that_was_emptied_keeps_to_its_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        let mut log = Log::open(&path, LIMIT_BYTES).unwrap();
+        let mut print = |times| (0..times).for_each(|_| log.take(&[b'x'; CHUNK_BYTES]));
+        print(64);
+        File::options().write(true).open(&path).unwrap().set_len(0).unwrap();
+        print(32);
+        if log.closed {
+            eprintln!("SKIPPED: a_log_that_was_emptied: holes can't be made in files here");
+            return;
+        }
+        let file = std::fs::metadata(&path).unwrap();
+        assert_eq!(file.len(), 32 * CHUNK_BYTES as u64);
+        assert!(file.blocks() * 512 <= 2 * LIMIT_BYTES, "{}", file.blocks());
+    }
+
+    #[test]
+    fn a_log_beyond_its_limit_keeps_its_beginning_and_its_end() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        let mut log = Log::open(&path, LIMIT_BYTES).unwrap();
+        let lines: Vec<String> = (0..400_000).map(|number| format!("{number}\n")).collect();
+        lines.chunks(5_000).for_each(|chunk| log.take(chunk.concat().as_bytes()));
+        if log.closed {
+            eprintln!("SKIPPED: a_log_beyond_its_limit: holes can't be made in files here");
+            return;
+        }
+        let mut text = String::new();
+        File::open(&path).unwrap().read_to_string(&mut text).unwrap();
+        assert_eq!(text.len(), lines.concat().len(), "offsets stay");
+        assert!(text.starts_with("0\n1\n2\n") && text.ends_with("\n399998\n399999\n"));
+        let held = std::fs::metadata(&path).unwrap().blocks() * 512;
+        assert!(held <= 2 * LIMIT_BYTES, "{held}");
+    }
+}

@@ -1,0 +1,171 @@
+//! Output for files of the user. The job never holds such a file itself, so it can't truncate it: it writes into a pipe,
+//! as it does for the log. The rank's process opens the file with its user's rights, and hands it over with the other end of
+//! the pipe; a thread of the shim copies from there, and writes with the user's rights too.
+
+use std::fs::File;
+use std::io::{self, IoSlice, IoSliceMut};
+use std::iter;
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::mpsc::Receiver;
+use std::time::Duration;
+
+use rustix::cmsg_space;
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::{Errno, retry_on_intr};
+use rustix::net::{
+    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
+    SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
+};
+
+use super::output::{self, CHUNK_BYTES, Log};
+use crate::ipc::record::User;
+use crate::sys::credentials::as_user;
+
+/// Longest name of a file that is told.
+const MAX_NAME_BYTES: usize = 4 << 10;
+
+/// The way by which files come to the shim: its own end, and that of the rank's process.
+pub fn socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
+    Ok(socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?)
+}
+
+/// Has the shim write to this file. Returns what the rank writes into, which its user may open by name.
+pub fn hand_over(way: &OwnedFd, file: &File, path: &Path) -> io::Result<OwnedFd> {
+    let (reader, writer) = output::pipe(None)?;
+    let both = [reader.as_fd(), file.as_fd()];
+    let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(2))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    control.push(SendAncillaryMessage::ScmRights(&both));
+    let name = path.as_os_str().as_bytes();
+    sendmsg(way, &[IoSlice::new(&name[..name.len().min(MAX_NAME_BYTES)])], &mut control, SendFlags::NOSIGNAL)?;
+    Ok(writer)
+}
+
+/// A pipe of the rank, and the file for what comes out of it.
+struct Redirection {
+    /// `None` once all writers have closed it.
+    from: Option<OwnedFd>,
+    to: Target,
+}
+
+struct Target {
+    file: File,
+    name: String,
+    /// It has refused some of the output. The rest goes to the log.
+    is_closed: bool,
+}
+
+impl Redirection {
+    /// The next one that is handed over. `None` = there are no more: the rank's process has become its command, or is gone.
+    fn receive(way: &OwnedFd) -> Option<Self> {
+        let mut name = [0_u8; MAX_NAME_BYTES];
+        let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(2))];
+        let mut control = RecvAncillaryBuffer::new(&mut space);
+        let received =
+            retry_on_intr(|| recvmsg(way, &mut [IoSliceMut::new(&mut name)], &mut control, RecvFlags::CMSG_CLOEXEC));
+        let length = received.ok().map(|received| received.bytes).filter(|length| *length > 0)?;
+        let mut files: Vec<OwnedFd> = Vec::new();
+        for message in control.drain() {
+            if let RecvAncillaryMessage::ScmRights(received) = message {
+                files.extend(received);
+            }
+        }
+        let (file, from) = (files.pop()?, files.pop()?);
+        let name = String::from_utf8_lossy(&name[..length]).into_owned();
+        Some(Self { from: Some(from), to: Target { file: file.into(), name, is_closed: false } })
+    }
+}
+
+impl Target {
+    /// Returns how many bytes were written, and why the rest was not.
+    fn write(&mut self, data: &[u8], user: Option<&User>) -> (usize, Option<io::Error>) {
+        as_user(user, || output::write_to(&mut self.file, data)).unwrap_or_else(|error| (0, Some(error)))
+    }
+
+    /// Makes the output durable. Network file systems may report a failed write only now.
+    fn sync(&self, user: Option<&User>, log: &mut Log) {
+        let synced = as_user(user, || output::sync(&self.file));
+        if let Err(error) | Ok(Err(error)) = synced {
+            log.take(format!("\n[ares: output may be missing from {}: {error}]\n", self.name).as_bytes());
+        }
+    }
+
+    fn take(&mut self, data: &[u8], user: Option<&User>, log: &mut Log) {
+        let (written, refused) = if self.is_closed { (0, None) } else { self.write(data, user) };
+        if let Some(error) = refused {
+            self.is_closed = true;
+            let told = format!("\n[ares: output goes on here, since {} takes no more: {error}]\n", self.name);
+            log.take(told.as_bytes());
+        }
+        if written < data.len() {
+            log.take(&data[written..]);
+        }
+    }
+}
+
+/// Copies what the rank writes for files of its user, until all its processes have closed the pipes, or `ends` is closed. What
+/// a file does not take goes to the log. `notes`: lines of Ares for the end of the file of errors, which comes last.
+pub fn copy(way: &OwnedFd, ends: &OwnedFd, mut log: Log, notes: &Receiver<String>, user: Option<&User>) {
+    let mut flows: Vec<Redirection> = iter::from_fn(|| Redirection::receive(way)).collect();
+    let mut buffer = vec![0; CHUNK_BYTES];
+    while flows.iter().any(|flow| flow.from.is_some()) {
+        let mut fds = vec![PollFd::new(ends, PollFlags::IN)];
+        fds.extend(flows.iter().filter_map(|flow| flow.from.as_ref()).map(|from| PollFd::new(from, PollFlags::IN)));
+        if !matches!(poll(&mut fds, None), Ok(_) | Err(Errno::INTR)) {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        let is_over = !fds[0].revents().is_empty();
+        drop(fds);
+        for Redirection { from, to } in &mut flows {
+            from.take_if(|from| output::drain(from, &mut buffer, |data| to.take(data, user, &mut log)));
+        }
+        if is_over {
+            break;
+        }
+    }
+    if let Some(errors) = flows.last_mut() {
+        for note in notes {
+            // The log or the job's record says the same.
+            let _ = errors.to.write(note.as_bytes(), user);
+        }
+    }
+    for flow in &flows {
+        flow.to.sync(user, &mut log);
+    }
+    log.close();
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    #[test]
+    fn a_file_gets_what_is_written_and_the_log_what_the_file_refuses() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, log) = (dir.path().join("out"), dir.path().join("log"));
+        let (ours, theirs) = socket_pair().unwrap();
+        let full = Path::new("/dev/full");
+        let mut writers: Vec<File> = Vec::new();
+        for path in [path.as_path(), full] {
+            let file = File::options().create(true).append(true).open(path).unwrap();
+            writers.push(hand_over(&theirs, &file, path).unwrap().into());
+        }
+        drop(theirs);
+        for writer in &mut writers {
+            writer.write_all(b"one\n").unwrap();
+        }
+        drop(writers);
+        let (ends, _over) = output::pipe(None).unwrap();
+        let (_, notes) = std::sync::mpsc::channel();
+        copy(&ours, &ends, Log::open(&log, 0).unwrap(), &notes, None);
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), "one\n");
+        let log = std::fs::read_to_string(&log).unwrap();
+        assert!(log.starts_with("\n[ares: output goes on here, since /dev/full takes no more: "), "{log}");
+        assert!(log.ends_with("]\none\n"), "{log}");
+    }
+}

@@ -1,0 +1,320 @@
+//! Supervises one step: starts its command like the rank's, relays its input and output, and reports its exit. As a
+//! child of the rank's shim it shares the rank's containment and ends with it.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use nix::sys::prctl;
+use nix::sys::signal::{SigSet, Signal, killpg};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use nix::unistd::{Pid, setsid};
+use proto::v1::{self, FromStep, StepEnd, StepStart, ToStep, step_call};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{OFlags, fcntl_setfl};
+use rustix::pipe::{PipeFlags, pipe_with};
+
+use super::gpu_claims::{Claim, claim};
+use super::session::{FLUSH_TIMEOUT, POLL_INTERVAL, Session};
+use super::termination::Termination;
+use super::{socket, socket_name, terminal};
+use crate::discovery::amd;
+use crate::ipc::record::{Attachments, Containment, Exit, Spec, User};
+use crate::shim::bootstrap::{take_stdin, take_stdout};
+use crate::shim::exec::{self, ChildStdio, ExecResult, Failure, Starting};
+use crate::shim::isolation::container::Container;
+use crate::shim::isolation::containment;
+use crate::shim::reap::{Reaped, reap};
+use crate::shim::stdio::output;
+
+/// How long what the command leaves behind may pass on its last output.
+const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(3_600);
+/// How long to wait for the agent's first words, and how often to look for GPUs.
+const REQUEST_TIMEOUT: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
+const GPU_POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
+const DEVICES: &str = "CUDA_VISIBLE_DEVICES";
+/// Among the variables of a step: the GPUs that it takes if they are free, by their places in the rank's list, such as `2,3`.
+pub const PREFERRED: &str = "ARES_PREFERRED_GPUS";
+
+/// The caller is the process's standard input, the rank's own order its standard output, and the way into the rank's
+/// container, if it has one, its standard error. `dir`: the rank's.
+pub fn main(dir: &Path) -> io::Result<()> {
+    let _ = setsid();
+    prctl::set_pdeathsig(Signal::SIGKILL)?;
+    prctl::set_child_subreaper(true)?;
+    let (caller, mut order) = (take_stdin()?, File::from(take_stdout()?));
+    let mut text = Vec::new();
+    order.read_to_end(&mut text)?;
+    let spec: Spec = serde_json::from_slice(&text)?;
+    let container = spec.inside.as_ref().map(|_| Container::lent()).transpose()?;
+    let _ = poll(&mut [PollFd::new(&caller, PollFlags::IN)], Some(&REQUEST_TIMEOUT));
+    let call = socket::try_receive::<ToStep>(&caller)?.and_then(|first| first.call).unwrap_or_default();
+    let Some(step_call::What::Start(start)) = call.what else { return Ok(()) };
+    match Step::prepare(dir, spec, &start, &caller) {
+        Ok(Some(step)) => step.run(dir, caller, container.as_ref()),
+        Ok(None) => Ok(()),
+        Err(error) => refuse(&caller, error.to_string()),
+    }
+}
+
+/// Tells the caller why there is no step.
+pub fn refuse(caller: &OwnedFd, failure: String) -> io::Result<()> {
+    let end = Some(StepEnd { exit: None, failure });
+    socket::try_send(caller, &FromStep { number: 1, end, ..Default::default() }).map(drop)
+}
+
+/// Waits until the GPUs are free that the step asks for. `None` = its caller has left meanwhile.
+fn claimed(dir: &Path, spec: &Spec, start: &StepStart, caller: &OwnedFd) -> io::Result<Option<Claim>> {
+    // Those of AMD have numbers in the other variable, which begin at 0 for each rank.
+    let listed = if spec.has_amd_gpus { amd::VISIBLE_DEVICES } else { DEVICES };
+    let devices = spec.env.iter().rev().find(|(name, _)| name == listed).map_or("", |(_, value)| value.as_str());
+    let preferred = start.env.get(PREFERRED).map_or("", String::as_str);
+    let preferred: Vec<usize> = preferred.split(',').filter_map(|place| place.parse().ok()).collect();
+    let mut all: Vec<(usize, &str)> = devices.split(',').filter(|device| !device.is_empty()).enumerate().collect();
+    all.sort_by_key(|(place, _)| !preferred.contains(place));
+    let all: Vec<&str> = all.into_iter().map(|(_, device)| device).collect();
+    let count = start.gpus as usize;
+    if count > all.len() {
+        return Err(io::Error::other(format!(
+            "{count} GPUs are asked for, and this process of the job has {}",
+            all.len()
+        )));
+    }
+    let mut is_told = false;
+    loop {
+        if let Some(claim) = claim(dir.parent().unwrap_or(dir), &all, count)? {
+            return Ok(Some(claim));
+        }
+        if !is_told {
+            is_told = socket::try_send(caller, &FromStep { waits: true, ..Default::default() })?;
+        }
+        // A caller that waits has nothing to say but that it leaves.
+        let mut fds = [PollFd::new(caller, PollFlags::IN)];
+        if poll(&mut fds, Some(&GPU_POLL_INTERVAL)).is_ok_and(|ready| ready > 0) {
+            return Ok(None);
+        }
+    }
+}
+
+/// The order for the step's command, made from that for the rank's.
+fn ordered(mut spec: Spec, start: &StepStart, claim: &Claim) -> Spec {
+    spec.argv.clone_from(&start.argv);
+    let named = start.env.iter().filter(|(name, _)| *name != PREFERRED);
+    spec.env.extend(named.map(|(name, value)| (name.clone(), value.clone())));
+    if !claim.gpus.is_empty() {
+        spec.env.extend(gpu_variables(&claim.gpus, spec.has_amd_gpus));
+    }
+    match &mut spec.inside {
+        _ if start.cwd.is_empty() => {}
+        // It is one of the container, which goes on to show the job's own.
+        Some(inside) => inside.workdir = start.cwd.clone().into(),
+        None => (spec.cwd, spec.own_cwd, spec.cwd_inode) = (start.cwd.clone().into(), false, 0),
+    }
+    // The rank's script, and the files that take its output, are its own.
+    Spec { tells: false, attached: Attachments::default(), ..spec }
+}
+
+/// The variables by which a command sees these GPUs alone.
+pub fn gpu_variables(gpus: &[String], are_amds: bool) -> Vec<(String, String)> {
+    let variables = if are_amds { amd::visibility_variables(gpus).to_vec() } else { vec![(DEVICES, gpus.join(","))] };
+    variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+/// All that a step needs before its command starts.
+struct Step {
+    spec: Spec,
+    claim: Claim,
+    signals: SignalFd,
+    number: u32,
+    session: Session,
+    ends: ChildStdio,
+}
+
+impl Step {
+    /// `None` = its caller has left.
+    fn prepare(dir: &Path, spec: Spec, start: &StepStart, caller: &OwnedFd) -> io::Result<Option<Self>> {
+        let Some(claim) = claimed(dir, &spec, start, caller)? else { return Ok(None) };
+        let spec = ordered(spec, start, &claim);
+        let mut mask = SigSet::empty();
+        mask.add(Signal::SIGCHLD);
+        mask.add(Signal::SIGTERM);
+        mask.thread_block()?;
+        let signals = SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
+        let (number, listener) = listen(dir)?;
+        let (session, ends) = match start.terminal {
+            Some(size) => {
+                let (ours, theirs) = terminal::open(spec.user.as_ref())?;
+                terminal::resize(&ours, size);
+                let ends = ChildStdio { input: None, output: theirs, errors: None, is_terminal: true, files: None };
+                (Session::from_terminal(listener, number, ours)?, ends)
+            }
+            None => pipes(listener, number, spec.user.as_ref())?,
+        };
+        Ok(Some(Self { spec, claim, signals, number, session, ends }))
+    }
+
+    fn run(self, dir: &Path, caller: OwnedFd, container: Option<&Container>) -> io::Result<()> {
+        let Self { spec, claim, signals, number, session, ends } = self;
+        let mut session = session.with(caller);
+        let mut ends_with_job = false;
+        let end = match exec::start_on(ends, &spec, &spec.limits.groups, Vec::new(), container, None) {
+            Ok(starting) => Running::new(&spec, starting, &signals).watch(&mut session, &mut ends_with_job),
+            Err(Failure { why, .. }) => StepEnd { exit: None, failure: why },
+        };
+        drop(claim);
+        session.end(end);
+        let ended = Instant::now();
+        while !session.is_acknowledged()
+            && !session.is_abandoned()
+            && (!ends_with_job || ended.elapsed() < FLUSH_TIMEOUT)
+        {
+            session.poll_once(&[signals.as_fd()], if ends_with_job { POLL_INTERVAL } else { IDLE_POLL_INTERVAL });
+            ends_with_job |= is_told_to_end(&signals);
+        }
+        fs::remove_file(dir.join(socket_name(number)))
+    }
+}
+
+/// The first number that no other step of the rank has, and a socket for callers that come back.
+fn listen(dir: &Path) -> io::Result<(u32, OwnedFd)> {
+    let mut step = 1;
+    loop {
+        match socket::open(dir, &socket_name(step)) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => step += 1,
+            listener => return Ok((step, listener?)),
+        }
+    }
+}
+
+fn pipes(listener: OwnedFd, step: u32, user: Option<&User>) -> io::Result<(Session, ChildStdio)> {
+    let ((output, to_output), (errors, to_errors)) = (output::pipe(user)?, output::pipe(user)?);
+    let (input, to_input) = pipe_with(PipeFlags::CLOEXEC)?;
+    fcntl_setfl(&to_input, OFlags::NONBLOCK)?;
+    let ends =
+        ChildStdio { input: Some(input), output: to_output, errors: Some(to_errors), is_terminal: false, files: None };
+    Ok((Session::from_pipes(listener, step, [output, errors], to_input), ends))
+}
+
+/// Whether the rank's shim has told this process to end its step. Other signals only wake it.
+fn is_told_to_end(signals: &SignalFd) -> bool {
+    let mut is_told = false;
+    while let Ok(Some(signal)) = signals.read_signal() {
+        is_told |= signal.ssi_signo == Signal::SIGTERM as u32;
+    }
+    is_told
+}
+
+/// A step's command, until none of its processes is left.
+struct Running<'a> {
+    spec: &'a Spec,
+    signals: &'a SignalFd,
+    command: Pid,
+    starting: Option<Starting>,
+    /// Why it could not become its command.
+    failure: Option<String>,
+    exit: Option<(Exit, Instant)>,
+    ending: Option<Termination>,
+}
+
+impl<'a> Running<'a> {
+    fn new(spec: &'a Spec, starting: Starting, signals: &'a SignalFd) -> Self {
+        let command = starting.pid;
+        Self { spec, signals, command, starting: Some(starting), failure: None, exit: None, ending: None }
+    }
+
+    /// `ends_with_job`: the rank's shim has told it to end.
+    fn watch(mut self, session: &mut Session, ends_with_job: &mut bool) -> StepEnd {
+        loop {
+            // Signals are read before the children's ends: one that comes in between wakes the next turn.
+            *ends_with_job |= is_told_to_end(self.signals);
+            self.go_on(session, *ends_with_job);
+            if self.reap() {
+                break;
+            }
+            let mut others = vec![self.signals.as_fd()];
+            others.extend(self.starting.iter().map(AsFd::as_fd));
+            session.poll_once(&others, self.wait());
+        }
+        let exit = self.exit.map(|(exit, _)| v1::Exit { code: exit.code, signal: u32::from(exit.signal) });
+        match self.failure {
+            Some(failure) => StepEnd { exit: None, failure },
+            None => StepEnd { exit, failure: String::new() },
+        }
+    }
+
+    fn wait(&self) -> Duration {
+        match &self.ending {
+            _ if self.exit.is_some() => POLL_INTERVAL,
+            Some(ending) => ending.wait().max(POLL_INTERVAL),
+            None => IDLE_POLL_INTERVAL,
+        }
+    }
+
+    fn go_on(&mut self, session: &mut Session, ends_with_job: bool) {
+        self.look_at_start();
+        let mut is_to_end = ends_with_job || session.is_abandoned();
+        for signal in session.take_signals() {
+            // The step is ended once, whether its caller or its job comes first, and the caller hears the rest.
+            if signal == Signal::SIGTERM as u32 {
+                is_to_end = true;
+            } else if let Ok(signal) = Signal::try_from(signal as i32)
+                && self.exit.is_none()
+            {
+                let _ = killpg(self.command, signal);
+            }
+        }
+        if is_to_end && self.ending.is_none() && self.exit.is_none() {
+            self.ending = Some(Termination::begin(self.command, Duration::from_millis(self.spec.grace_ms)));
+        }
+        let is_late = self.ending.as_mut().is_some_and(Termination::advance);
+        let is_over =
+            self.exit.is_some_and(|(_, ended)| session.is_drained() || ended.elapsed() >= OUTPUT_DRAIN_TIMEOUT);
+        if is_late || is_over {
+            // The command's number may be another process's once it has ended.
+            containment::kill_all(&Containment::Weak, self.exit.is_none().then_some(self.command));
+        }
+    }
+
+    fn look_at_start(&mut self) {
+        let Some(starting) = &self.starting else { return };
+        match starting.answer(self.spec) {
+            ExecResult::NotYet => return,
+            ExecResult::Runs => {}
+            ExecResult::Failed(failure) => self.failure = Some(failure.why),
+        }
+        self.starting = None;
+    }
+
+    /// True = no process of the step is left.
+    fn reap(&mut self) -> bool {
+        loop {
+            match reap() {
+                Ok(Reaped::Ended(pid, exit)) if pid == self.command => {
+                    self.look_at_start();
+                    self.exit = Some((exit, Instant::now()));
+                }
+                Ok(Reaped::Ended(..)) => {}
+                Ok(Reaped::NoneYet) => return false,
+                Ok(Reaped::AllGone) | Err(_) => return true,
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_step_selects_gpus_as_its_rank_does() {
+        let of = |are_amds| {
+            let variables = gpu_variables(&["GPU-b".into(), "GPU-d".into()], are_amds);
+            variables.into_iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
+        };
+        assert_eq!(of(false), "CUDA_VISIBLE_DEVICES=GPU-b,GPU-d");
+        assert_eq!(of(true), "ROCR_VISIBLE_DEVICES=GPU-b,GPU-d HIP_VISIBLE_DEVICES=0,1 CUDA_VISIBLE_DEVICES=0,1");
+    }
+}

@@ -1,0 +1,35 @@
+//! Stops a step's command gracefully, as a rank is stopped.
+
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::Signal;
+use nix::unistd::Pid;
+
+use crate::shim::graceful_stop::{GracefulStop, POLL_INTERVAL_MS};
+
+pub struct Termination {
+    /// While processes save their work.
+    saving: Option<GracefulStop>,
+    kill_at: Instant,
+}
+
+impl Termination {
+    /// `group`: the command's process group.
+    pub fn begin(group: Pid, grace: Duration) -> Self {
+        Self { saving: GracefulStop::begin(group, Signal::SIGTERM, grace), kill_at: Instant::now() + grace }
+    }
+
+    /// How soon to go on.
+    pub fn wait(&self) -> Duration {
+        match self.saving {
+            Some(_) => Duration::from_millis(POLL_INTERVAL_MS),
+            None => self.kill_at.saturating_duration_since(Instant::now()),
+        }
+    }
+
+    /// True = its grace is over, and what is left of it must be killed.
+    pub fn advance(&mut self) -> bool {
+        self.saving.take_if(|saving| !saving.advance());
+        Instant::now() >= self.kill_at
+    }
+}

@@ -1,0 +1,531 @@
+//! Supervises one rank: starts its command, carries out the state machine's actions, and records the exit.
+
+use std::fs;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::mpsc::{Sender, channel};
+use std::time::Duration;
+
+use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use nix::unistd::Pid;
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::time::{Itimerspec, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime};
+
+use super::deadline_watchdog::{Alarm, Deadline};
+use super::exec::{self, ChildStdio, ExecResult, Failure, OutputPipes, Starting};
+use super::graceful_stop::{self, GracefulStop};
+use super::isolation::container::Container;
+use super::isolation::{cgroup_limits, containment};
+use super::reap::{Reaped, has_children, reap};
+use super::state_machine::{ShimAction, ShimCore, ShimEvent};
+use super::stdio::output::{self, Log, Output};
+use super::stdio::redirect;
+use super::steps::session::Session;
+use super::steps::{self, Steps, terminal};
+use super::usage::accounting::UsageTracker;
+use crate::clock::{self, boot_ms, leap, wall_ms};
+use crate::ipc::control_page::{ControlPage, Phase};
+use crate::ipc::deadline_signal;
+use crate::ipc::record::{self, Cause, Containment, Exit, ExitRecord, Group, Outcome, Resource, Spec, UnsavedOutcome};
+use crate::sys::{file_size, oom};
+
+/// How long to wait for the last output of a rank that has ended.
+const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Wait between two attempts to write an exit record that the disk refuses; they go on until the lease ends.
+const RECORD_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Most names of processes that outlived a rank's command in its exit record.
+const MAX_LEFTOVER_NAMES: usize = 8;
+/// How long a silent rank runs without a thread for its output, in ms.
+const OUTPUT_THREAD_DELAY_MS: u64 = 100;
+
+fn of_log(error: io::Error) -> Failure {
+    Failure::node_fault(format!("the log of its output: {error}"))
+}
+
+/// NAME=VALUE lines that the agent wrote when it opened the barrier.
+fn late_environment(dir: &Path) -> Vec<(String, String)> {
+    let text = fs::read_to_string(dir.join(record::GO)).unwrap_or_default();
+    text.lines().filter_map(|line| line.split_once('=')).map(|(k, v)| (k.to_owned(), v.to_owned())).collect()
+}
+
+/// What a rank writes to.
+enum Writer {
+    Pipes(OutputPipes),
+    Terminal(Box<Session>),
+}
+
+/// A rank that has just started, and has written nothing.
+struct DeferredOutput {
+    until: u64,
+    reader: OwnedFd,
+    log: Log,
+    /// No process can write into the pipe any more.
+    is_closed: bool,
+}
+
+pub(super) struct Shim {
+    dir: PathBuf,
+    spec: Spec,
+    control: Arc<ControlPage>,
+    deadline: Deadline,
+    /// `None` = the kernel refused it; the agent then continues a shim that was stopped.
+    alarm: Option<Alarm>,
+    watch: ShimCore,
+    signals: SignalFd,
+    timer: OwnedFd,
+    /// Dropped when the agent need not wait any longer.
+    told: Option<OwnedFd>,
+    rank: Option<Pid>,
+    starting: Option<Starting>,
+    input: Option<OwnedFd>,
+    container: Option<Container>,
+    output: Option<Output>,
+    /// What the thread for the output will need. Many tasks end so soon that they do without.
+    early: Option<DeferredOutput>,
+    /// What copies to files of the user.
+    files: Option<(Output, Sender<String>)>,
+    /// Set from a stop signal until the processes that save their work have ended.
+    saving: Option<GracefulStop>,
+    /// Names of processes that were alive when the rank's own process ended.
+    left: Vec<String>,
+    /// [`oom::kill_count`] before the rank's start, where no group counts for the rank.
+    killed_before: Option<u64>,
+    /// From the rank's start until its end.
+    gauge: Option<UsageTracker>,
+    steps: Steps,
+}
+
+impl Shim {
+    pub(super) fn new(
+        dir: &Path,
+        spec: Spec,
+        (input, container): (Option<OwnedFd>, Option<Container>),
+        told: OwnedFd,
+    ) -> io::Result<Self> {
+        let mut mask = SigSet::empty();
+        for signal in
+            [Signal::SIGCHLD, Signal::SIGUSR1, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT]
+        {
+            mask.add(signal);
+        }
+        // All others too: a job may send any to its parent, as servers do that are ready.
+        SigSet::all().thread_block()?;
+        let control = Arc::new(ControlPage::open(&dir.join(record::CONTROL))?);
+        Ok(Self {
+            deadline: Deadline::from_control(control.clone()),
+            control,
+            alarm: Alarm::new().ok(),
+            watch: ShimCore::new(spec.grace_ms, spec.limit_ms).warn(spec.warning),
+            signals: SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?,
+            timer: timerfd_create(clock::timer_clock(), TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?,
+            dir: dir.to_owned(),
+            spec,
+            told: Some(told),
+            rank: None,
+            starting: None,
+            input,
+            container,
+            output: None,
+            early: None,
+            files: None,
+            saving: None,
+            left: Vec::new(),
+            killed_before: None,
+            gauge: None,
+            steps: Steps::open(dir),
+        })
+    }
+
+    pub(super) fn run(mut self) -> io::Result<()> {
+        loop {
+            self.take_signals()?;
+            if let Some(limit_ms) = self.control.limit() {
+                self.watch.limit(limit_ms);
+            }
+            let page = self.page();
+            self.step(page)?;
+            self.look_at_start()?;
+            if self.gauge.as_mut().is_some_and(UsageTracker::sample_if_due) {
+                self.note(&oom::limit_exceeded_message(self.spec.limits.mem_mib));
+            }
+            let ended = self.reap()?;
+            if self.deadline.is_enforced() {
+                // What has ended since the look at the page did not end by itself.
+                self.step(self.page())?;
+            }
+            self.copy_output_if_due()?;
+            for seen in ended {
+                self.step(seen)?;
+            }
+            let Some(mut at) = self.watch.next_wake() else {
+                return Ok(());
+            };
+            self.set_alarm(at);
+            self.saving.take_if(|saving| !self.watch.is_in_grace() || !saving.advance());
+            if self.saving.is_some() {
+                at = at.min(boot_ms() + graceful_stop::POLL_INTERVAL_MS);
+            }
+            at = self.gauge.as_ref().and_then(UsageTracker::next_sample).map_or(at, |look| at.min(look));
+            at = self.early.as_ref().map_or(at, |early| at.min(early.until));
+            if self.rank.is_none() && self.told.is_some() {
+                self.ready(Phase::Waiting);
+            }
+            if self.takes_steps() {
+                let late = || late_environment(&self.dir);
+                self.steps.accept_pending(&self.dir, &self.spec, self.container.as_ref(), late, &self.deadline);
+            }
+            self.sleep_until(at)?;
+        }
+    }
+
+    fn page(&self) -> ShimEvent {
+        ShimEvent::Page { deadline: self.deadline.at(), stop: self.control.stop(), open: self.control.is_open() }
+    }
+
+    fn set_alarm(&mut self, wake: u64) {
+        if let Some(alarm) = &mut self.alarm {
+            alarm.set(wake);
+        }
+    }
+
+    /// Handles signals to the shim itself, except the wakes.
+    fn take_signals(&mut self) -> io::Result<()> {
+        while let Ok(Some(info)) = self.signals.read_signal() {
+            self.deadline.extend(deadline_signal::deadline(&info).unwrap_or(0));
+            let signal = info.ssi_signo as i32;
+            let is_wake = signal == Signal::SIGCHLD as i32 || signal == Signal::SIGUSR1 as i32;
+            if !is_wake && !self.is_of_job(info.ssi_pid as i32) {
+                self.step(ShimEvent::Signalled)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the sender of a signal is known to belong to the job. A `kill $PPID` is no shutdown, after which the job would start again.
+    fn is_of_job(&self, sender: i32) -> bool {
+        match self.spec.containment {
+            // Processes outside have no number here.
+            Containment::PidNamespace { .. } => sender != 0,
+            _ => {
+                self.rank == Some(Pid::from_raw(sender))
+                    || containment::descendants(Pid::this().as_raw()).contains(&sender)
+            }
+        }
+    }
+
+    fn step(&mut self, seen: ShimEvent) -> io::Result<()> {
+        for what in self.watch.step(seen, boot_ms()) {
+            match what {
+                ShimAction::Start => self.start()?,
+                ShimAction::Signal(signal) => self.signal(signal),
+                ShimAction::Warn(signal) => self.warn(signal),
+                ShimAction::KillAll => {
+                    self.control.set_unkillable_pid(containment::kill_all(&self.spec.containment, self.rank))
+                }
+                ShimAction::Record(outcome) => self.finish(outcome)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn start(&mut self) -> io::Result<()> {
+        let log = match Log::open(&self.dir.join(record::LOG), self.spec.output_limit) {
+            Ok(log) => log,
+            Err(error) => return self.fail(of_log(error)),
+        };
+        let limits = &self.spec.limits;
+        let held = cgroup_limits::set_up(limits, &self.spec.cpus);
+        if limits.must_close && held.iter().all(|group| group.of != Resource::Devices) {
+            return self.fail(Failure::node_fault(
+                "the GPUs of other jobs can't be closed to it here, and it knows its own by their numbers alone".into(),
+            ));
+        }
+        let gauge = UsageTracker::new(limits.mem_mib, &held);
+        self.killed_before =
+            if held.iter().any(|group| group.of == Resource::Memory) { None } else { oom::kill_count() };
+        self.set_alarm(self.deadline.at());
+        let started = match self.spec.terminal {
+            true => {
+                self.start_on_terminal(&held).map(|(starting, session)| (starting, Writer::Terminal(Box::new(session))))
+            }
+            false => {
+                let late = late_environment(&self.dir);
+                exec::start(&self.spec, &held, late, self.input.take(), self.container.as_ref(), &self.deadline)
+                    .map(|(starting, sources)| (starting, Writer::Pipes(sources)))
+            }
+        };
+        let (starting, writer) = match started {
+            Ok(started) => started,
+            Err(failure) => return self.fail(failure),
+        };
+        self.gauge = Some(gauge);
+        self.rank = Some(starting.pid);
+        self.starting = Some(starting);
+        if let Err(error) = self.deadline.enforce(self.spec.containment.clone()) {
+            containment::kill_all(&self.spec.containment, self.rank);
+            return self.fail(Failure::node_fault(format!("a thread for its deadline: {error}")));
+        }
+        match writer {
+            Writer::Pipes(OutputPipes { log: reader, files: None }) => {
+                file_size::raise();
+                self.early =
+                    Some(DeferredOutput { until: boot_ms() + OUTPUT_THREAD_DELAY_MS, reader, log, is_closed: false });
+                Ok(())
+            }
+            writer => self.copy_output(writer, log),
+        }
+    }
+
+    /// Starts the thread for the output, unless the rank is young and has written nothing.
+    fn copy_output_if_due(&mut self) -> io::Result<()> {
+        let is_due = |early: &mut DeferredOutput| {
+            let mut pipe = [PollFd::new(&early.reader, PollFlags::IN)];
+            let _ = poll(&mut pipe, Some(&Timespec::default()));
+            early.is_closed = pipe[0].revents().contains(PollFlags::HUP);
+            pipe[0].revents().contains(PollFlags::IN) || boot_ms() >= early.until
+        };
+        match self.early.take_if(is_due) {
+            Some(DeferredOutput { reader, log, .. }) => {
+                self.copy_output(Writer::Pipes(OutputPipes { log: reader, files: None }), log)
+            }
+            None => Ok(()),
+        }
+    }
+
+    fn copy_output(&mut self, writer: Writer, log: Log) -> io::Result<()> {
+        let grace = Duration::from_millis(self.spec.grace_ms);
+        let output = match writer {
+            Writer::Pipes(OutputPipes { log: reader, files }) => {
+                self.copy_to_files(files).and_then(|()| Output::start(reader, log))
+            }
+            Writer::Terminal(session) => Output::run(log, move |ends, log| session.serve(ends, log, grace)),
+        };
+        match output {
+            Ok(output) => self.output = Some(output),
+            Err(error) => {
+                containment::kill_all(&self.spec.containment, self.rank);
+                return self.fail(of_log(error));
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the output to the user's files that come by this way.
+    fn copy_to_files(&mut self, way: Option<OwnedFd>) -> io::Result<()> {
+        if let Some(way) = way {
+            let log = Log::open(&self.dir.join(record::LOG), self.spec.output_limit)?;
+            let (note, notes) = channel();
+            let user = self.spec.user.clone();
+            let output = Output::run(log, move |ends, log| redirect::copy(&way, ends, log, &notes, user.as_ref()))?;
+            self.files = Some((output, note));
+        }
+        Ok(())
+    }
+
+    fn start_on_terminal(&self, held: &[Group]) -> Result<(Starting, Session), Failure> {
+        let open = || -> io::Result<(Session, OwnedFd)> {
+            let listener = steps::socket::open(&self.dir, &steps::socket_name(0))?;
+            let (ours, theirs) = terminal::open(self.spec.user.as_ref())?;
+            Ok((Session::from_terminal(listener, 0, ours)?, theirs))
+        };
+        let (session, theirs) = open().map_err(|error| Failure::node_fault(format!("terminal: {error}")))?;
+        let ends = ChildStdio { input: None, output: theirs, errors: None, is_terminal: true, files: None };
+        let late = late_environment(&self.dir);
+        let starting = exec::start_on(ends, &self.spec, held, late, self.container.as_ref(), Some(&self.deadline))?;
+        Ok((starting, session))
+    }
+
+    /// Checks whether the rank's process has become its command.
+    fn look_at_start(&mut self) -> io::Result<()> {
+        let Some(starting) = &self.starting else { return Ok(()) };
+        match starting.answer(&self.spec) {
+            ExecResult::NotYet => Ok(()),
+            ExecResult::Runs => {
+                self.starting = None;
+                self.control.set_started_at(boot_ms());
+                self.ready(Phase::Started);
+                self.step(ShimEvent::Started)
+            }
+            ExecResult::Failed(failure) => self.fail(failure),
+        }
+    }
+
+    fn fail(&mut self, failure: Failure) -> io::Result<()> {
+        let Failure { node_fault, in_vain, why } = failure;
+        self.finish(Outcome::LaunchFailed { node_fault, in_vain, why })?;
+        std::process::exit(0)
+    }
+
+    fn signal(&mut self, number: u8) {
+        if let (Some(rank), Ok(signal)) = (self.rank, Signal::try_from(i32::from(number))) {
+            let grace_ms = self.watch.next_wake().map_or(0, |killed_at| killed_at.saturating_sub(boot_ms()));
+            self.saving = GracefulStop::begin(rank, signal, Duration::from_millis(grace_ms));
+            self.steps.stop();
+        }
+    }
+
+    fn warn(&self, number: u8) {
+        let Ok(signal) = Signal::try_from(i32::from(number)) else { return };
+        if !graceful_stop::warn(signal) {
+            self.note(&format!(
+                "\n[ares: the time limit comes near, and no process here catches {signal}: none was sent]\n"
+            ));
+        }
+    }
+
+    /// Whether the rank's command runs, so that others can run beside it.
+    fn takes_steps(&self) -> bool {
+        self.rank.is_some() && self.starting.is_none() && !self.watch.is_in_grace()
+    }
+
+    fn ready(&mut self, phase: Phase) {
+        self.control.set_phase(phase);
+        self.told = None;
+    }
+
+    /// Writes the exit record. If the disk refuses it, retries until the lease ends; meanwhile the agent reads the
+    /// outcome in the control page. There are no retries if the directory was removed. An outcome held in the page
+    /// counts as success, so that the other ranks of the namespace go on.
+    fn finish(&mut self, outcome: Outcome) -> io::Result<()> {
+        if let Some(DeferredOutput { reader, log, .. }) = self.early.take() {
+            output::copy_rest(&reader, log);
+        }
+        let (outcome, last_line) = self.measured(outcome);
+        containment::remove_cgroup(&self.spec.containment);
+        cgroup_limits::remove_cgroups(&cgroup_limits::paths(&self.spec.limits, &self.spec.cpus));
+        if let Some((files, note)) = self.files.take() {
+            // The file's reader has no other sign of why the output ends here.
+            let cut_short = match &outcome {
+                Outcome::Exited { cause: Cause::TimeLimit, .. } => "[ares: the job was ended at its time limit]\n",
+                Outcome::Exited { cause: Cause::Stopped, .. } => {
+                    "[ares: the job was told to end; ares show says why]\n"
+                }
+                _ => "",
+            };
+            let _ = note.send(last_line.clone().unwrap_or_default() + cut_short);
+            drop(note);
+            if !files.finish(OUTPUT_DRAIN_TIMEOUT) {
+                self.note("\n[ares: output may be missing from the job's output file: writing it timed out]\n");
+            }
+        }
+        if let Some(output) = self.output.take() {
+            output.finish(OUTPUT_DRAIN_TIMEOUT);
+            last_line.iter().for_each(|line| self.note(line));
+        }
+        let is_own = matches!(&outcome, Outcome::Exited { cause: Cause::Own, used, .. } if !used.out_of_memory);
+        let left = if is_own { std::mem::take(&mut self.left) } else { Vec::new() };
+        let ended = |outcome: &Outcome| ExitRecord { outcome: outcome.clone(), wall_ms: wall_ms(), left: left.clone() };
+        while let Err(error) = ended(&outcome).write(&self.dir) {
+            UnsavedOutcome::put(outcome.clone(), &error, &self.control);
+            let removed = error.kind() == io::ErrorKind::NotFound;
+            if removed || boot_ms() >= self.deadline.at() {
+                return if self.control.held().is_some() { Ok(()) } else { Err(error) };
+            }
+            std::thread::sleep(RECORD_RETRY_DELAY);
+        }
+        self.ready(Phase::Ended);
+        Ok(())
+    }
+
+    /// Adds what the rank used. Also returns the last line of its log, if memory was short: below its own limit, or on the machine
+    /// while it failed.
+    fn measured(&mut self, mut outcome: Outcome) -> (Outcome, Option<String>) {
+        let on_machine = || self.killed_before.and_then(|before| oom::kill_count()?.checked_sub(before));
+        let Some(gauge) = &mut self.gauge else { return (outcome, None) };
+        let mut last_line = None;
+        if let Outcome::Exited { exit, cause, at, used } = &mut outcome {
+            *used = gauge.total();
+            used.run_ms = self.watch.started_at().map_or(0, |started_at| at.saturating_sub(started_at));
+            let has_failed = *cause == Cause::Own && *exit != Exit::OK;
+            last_line = match used.out_of_memory {
+                true => gauge.newly_exceeded_limit().then(|| oom::limit_exceeded_message(self.spec.limits.mem_mib)),
+                false if has_failed => gauge.oom_kills().or_else(on_machine).and_then(oom::node_oom_message),
+                false => None,
+            };
+            // A command that succeeds without the process that was killed has done its work.
+            used.out_of_memory &= has_failed;
+        }
+        self.gauge = None;
+        (outcome, last_line)
+    }
+
+    /// Adds a line of Ares to the log, and to the user's file for errors.
+    fn note(&self, line: &str) {
+        if let Some((_, note)) = &self.files {
+            let _ = note.send(line.to_owned());
+        }
+        if let Ok(mut log) = Log::open(&self.dir.join(record::LOG), 0) {
+            log.take(line.as_bytes());
+        }
+    }
+
+    /// Everything that ended since the last call.
+    fn reap(&mut self) -> io::Result<Vec<ShimEvent>> {
+        let mut seen = Vec::new();
+        loop {
+            let (pid, exit) = match reap()? {
+                Reaped::Ended(pid, exit) => (pid, exit),
+                Reaped::NoneYet => return Ok(seen),
+                Reaped::AllGone => {
+                    seen.push(ShimEvent::AllGone);
+                    return Ok(seen);
+                }
+            };
+            self.steps.ended(pid);
+            if Some(pid) == self.rank {
+                // The process may have reported just before its end that it could not become the command.
+                self.look_at_start()?;
+                // A machine that shuts down signals the shim first, then the rank, so the signal must be seen before
+                // the rank's end.
+                self.take_signals()?;
+                seen.push(self.end_of_rank(exit));
+            }
+        }
+    }
+
+    /// What the watch is told of the end of the rank's own process. Processes that it left behind are killed, unless one
+    /// may still pass on its output.
+    fn end_of_rank(&mut self, exit: Exit) -> ShimEvent {
+        let group = self.rank.take();
+        if self.watch.is_in_grace() {
+            return ShimEvent::RankEnded(exit);
+        }
+        if !has_children() && !matches!(self.spec.containment, Containment::Cgroup(_)) {
+            return ShimEvent::RankEnded(exit);
+        }
+        // Steps end with the command, and are nothing that it has left behind.
+        let of_steps = self.steps.processes();
+        let left = containment::leftover_processes().into_iter().filter(|left| !of_steps.contains(&left.pid));
+        let (readers, others): (Vec<_>, Vec<_>) = left.partition(|left| left.reads_pipe);
+        self.left = others.into_iter().map(|left| left.name).take(MAX_LEFTOVER_NAMES).collect();
+        if !readers.is_empty() {
+            return ShimEvent::RankEndedBeforePipe(exit);
+        }
+        // The rank is reaped, so its number may soon be another process's: kill the group first.
+        containment::kill_all(&self.spec.containment, group);
+        ShimEvent::RankEnded(exit)
+    }
+
+    /// Sleeps until `at`, a signal, or a wake by the agent.
+    fn sleep_until(&mut self, at: u64) -> io::Result<()> {
+        let once = Itimerspec { it_interval: Timespec { tv_sec: 0, tv_nsec: 0 }, it_value: clock::timespec(at) };
+        timerfd_settime(&self.timer, TimerfdTimerFlags::ABSTIME, &once)?;
+        let mut fds = vec![
+            PollFd::from_borrowed_fd(self.signals.as_fd(), PollFlags::IN),
+            PollFd::from_borrowed_fd(self.timer.as_fd(), PollFlags::IN),
+        ];
+        fds.extend(self.starting.iter().map(|starting| PollFd::new(starting, PollFlags::IN)));
+        let open = self.early.iter().filter(|early| !early.is_closed);
+        fds.extend(open.map(|early| PollFd::new(&early.reader, PollFlags::IN)));
+        if self.takes_steps() {
+            fds.extend(self.steps.listener().map(|listener| PollFd::new(listener, PollFlags::IN)));
+        }
+        match poll(&mut fds, leap::wake().as_ref()) {
+            Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}

@@ -1,0 +1,309 @@
+//! Measures a rank's memory and CPU time, and detects that it exceeded its memory limit.
+//!
+//! Its control group tells the memory of its processes and enforces the limit: the kernel ends the process that has most of
+//! it, and the others go on. Without such a group the shim adds up the processes and does the same itself. Neither number has
+//! the kernel's cache of files, which gives way to what processes need.
+
+use nix::sys::resource::{UsageWho, getrusage};
+use nix::sys::signal::{Signal, kill};
+use nix::sys::time::TimeValLike;
+use nix::unistd::Pid;
+
+use crate::clock::boot_ms;
+use crate::ipc::record::{Group, Resource, ResourceUsage};
+use crate::shim::isolation::containment::descendants;
+use crate::sys::kernel_text;
+
+/// How fast a rank may fill its memory, in bytes a millisecond: decides how soon to look again.
+const MAX_FILL_BYTES_PER_MS: u64 = 4 << 20;
+/// Shortest and longest time between two looks, in ms.
+const MIN_SAMPLE_INTERVAL_MS: u64 = 100;
+const MAX_SAMPLE_INTERVAL_MS: u64 = 10_000;
+/// The first look at a group, in ms. Further ones come after half the rank's age, so that a short one is seen at its work, too.
+const FIRST_SAMPLE_DELAY_MS: u64 = 250;
+/// A look takes at most this part of the time: the kernel goes through all memory of large processes.
+const DUTY_CYCLE_DIVISOR: u64 = 20;
+/// In v1 the kernel tells the most memory that a group had, and not whether the limit was reached.
+const LIMIT_MARGIN_BYTES: u64 = 1 << 20;
+
+pub struct UsageTracker {
+    /// In bytes; 0 = none.
+    limit: u64,
+    /// The group that counts the rank's memory.
+    group: Option<Group>,
+    /// Most bytes in use at any look.
+    peak: u64,
+    is_over: bool,
+    is_told: bool,
+    began: u64,
+    next_look: Option<u64>,
+}
+
+impl UsageTracker {
+    /// `held`: the groups that the rank enters.
+    pub fn new(limit_mib: u64, held: &[Group]) -> Self {
+        let limit = limit_mib.saturating_mul(1 << 20);
+        let group = held.iter().find(|group| group.of == Resource::Memory).cloned();
+        let mut gauge =
+            Self { limit, group, peak: 0, is_over: false, is_told: false, began: boot_ms(), next_look: None };
+        gauge.next_look = gauge.wait(0, 0).map(|wait| gauge.began + wait);
+        gauge
+    }
+
+    /// When to look again, in ms of CLOCK_BOOTTIME; `None` = there is nothing to see.
+    pub fn next_sample(&self) -> Option<u64> {
+        self.next_look
+    }
+
+    /// Looks if it is time to. True = there [is news](Self::newly_exceeded_limit).
+    pub fn sample_if_due(&mut self) -> bool {
+        let now = boot_ms();
+        if self.next_look.is_none_or(|at| now < at) {
+            return false;
+        }
+        let in_use = self.look();
+        let took = boot_ms().saturating_sub(now);
+        self.next_look =
+            self.wait(in_use, now.saturating_sub(self.began)).map(|wait| now + wait.max(took * DUTY_CYCLE_DIVISOR));
+        self.newly_exceeded_limit()
+    }
+
+    /// Whether the rank has needed more memory than it may have. True once.
+    pub fn newly_exceeded_limit(&mut self) -> bool {
+        self.is_over && !std::mem::replace(&mut self.is_told, true)
+    }
+
+    fn look(&mut self) -> u64 {
+        let in_use = match &self.group {
+            Some(group) => {
+                self.is_over |= self.limit > 0 && is_starved(group, self.limit);
+                in_use(group)
+            }
+            None => {
+                let all = of_processes(self.limit);
+                let in_use = sum(&all);
+                for pid in too_large(all, self.limit) {
+                    self.is_over = true;
+                    let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+                }
+                in_use
+            }
+        };
+        self.peak = self.peak.max(in_use);
+        in_use
+    }
+
+    fn wait(&self, in_use: u64, age: u64) -> Option<u64> {
+        match &self.group {
+            // The kernel keeps the limit.
+            Some(_) => Some((age / 2).clamp(FIRST_SAMPLE_DELAY_MS, MAX_SAMPLE_INTERVAL_MS)),
+            None if self.limit == 0 => None,
+            None => Some(
+                (self.limit.saturating_sub(in_use) / MAX_FILL_BYTES_PER_MS)
+                    .clamp(MIN_SAMPLE_INTERVAL_MS, MAX_SAMPLE_INTERVAL_MS),
+            ),
+        }
+    }
+
+    /// How many processes of the rank the kernel has killed for lack of memory; `None` = no group counts them.
+    pub fn oom_kills(&self) -> Option<u64> {
+        killed(self.group.as_ref()?)
+    }
+
+    /// What the rank used, now that its processes have ended. Its group must still be there.
+    pub fn total(&mut self) -> ResourceUsage {
+        let (mut cpu_ms, mut largest) = (0, 0);
+        if let Ok(ended) = getrusage(UsageWho::RUSAGE_CHILDREN) {
+            let time = ended.user_time() + ended.system_time();
+            cpu_ms = u64::try_from(time.num_milliseconds()).unwrap_or(0);
+            largest = ended.max_rss().unsigned_abs() << 10;
+        }
+        // The largest process may have come and gone between two looks. With the files that it mapped it can seem larger than
+        // the whole group ever was.
+        let most = self.group.as_ref().and_then(peak_bytes).unwrap_or(u64::MAX);
+        // Otherwise a look would change nothing, and the kernel takes its time for one.
+        if self.limit > 0 || most > largest {
+            self.look();
+        }
+        let peak = self.peak.max(largest).min(most).max(if self.is_over { self.limit } else { 0 });
+        let oom_killed = self.is_over || self.oom_kills().is_some_and(|killed| killed > 0);
+        ResourceUsage { peak_mib: peak.div_ceil(1 << 20), cpu_ms, run_ms: 0, out_of_memory: self.is_over, oom_killed }
+    }
+}
+
+/// Reads a number of one of the group's files.
+fn number(group: &Group, file: &str, name: &str) -> Option<u64> {
+    field(&kernel_text::read(group.path.join(file)).ok()?, name)
+}
+
+pub(super) fn in_use(group: &Group) -> u64 {
+    let names = if group.is_v2 { ["anon", "shmem"] } else { ["total_rss", "total_shmem"] };
+    let stat = kernel_text::read(group.path.join("memory.stat")).unwrap_or_default();
+    names.iter().filter_map(|name| field(&stat, name)).sum()
+}
+
+/// Most bytes that the group had at any time, with its part of the kernel's cache.
+pub(super) fn peak_bytes(group: &Group) -> Option<u64> {
+    let file = if group.is_v2 { "memory.peak" } else { "memory.max_usage_in_bytes" };
+    kernel_text::read(group.path.join(file)).ok()?.trim().parse().ok()
+}
+
+fn killed(group: &Group) -> Option<u64> {
+    number(group, if group.is_v2 { "memory.events" } else { "memory.oom_control" }, "oom_kill")
+}
+
+/// Whether the kernel has killed a process since the group had reached its own limit, and not since the machine was full.
+fn is_starved(group: &Group, limit: u64) -> bool {
+    let has_reached = || match group.is_v2 {
+        true => number(group, "memory.events", "oom").is_some_and(|times| times > 0),
+        false => peak_bytes(group).is_some_and(|most| most.saturating_add(LIMIT_MARGIN_BYTES) >= limit),
+    };
+    killed(group).is_some_and(|killed| killed > 0) && has_reached()
+}
+
+/// This process's descendants, each behind its memory in bytes; none without a limit, as it takes a while to look.
+fn of_processes(limit: u64) -> Vec<(u64, i32)> {
+    if limit == 0 {
+        return Vec::new();
+    }
+    let all = descendants(Pid::this().as_raw());
+    let each = |file: &str, names: [&str; 2]| -> Vec<(u64, i32)> {
+        let read = |pid: &i32| {
+            let text = kernel_text::read(format!("/proc/{pid}/{file}")).ok()?;
+            Some((kib(&text, names) << 10, *pid))
+        };
+        all.iter().filter_map(read).collect()
+    };
+    // Here shared memory counts for each process. The kernel takes much longer to tell it apart.
+    let most = each("status", ["RssAnon", "RssShmem"]);
+    if sum(&most) <= limit { most } else { each("smaps_rollup", ["Pss_Anon", "Pss_Shmem"]) }
+}
+
+fn sum(all: &[(u64, i32)]) -> u64 {
+    all.iter().map(|(size, _)| size).sum()
+}
+
+/// The largest of these processes, as many as have to end for the others to keep to the limit.
+fn too_large(mut all: Vec<(u64, i32)>, limit: u64) -> Vec<i32> {
+    all.sort_unstable();
+    let (mut in_use, mut found) = (sum(&all), Vec::new());
+    while in_use > limit {
+        let Some((size, pid)) = all.pop() else { break };
+        in_use -= size;
+        found.push(pid);
+    }
+    found
+}
+
+pub(super) fn kib<const N: usize>(text: &str, names: [&str; N]) -> u64 {
+    names.iter().filter_map(|name| field(text, name)).sum()
+}
+
+/// The number behind a name in lines such as `anon 4096` and `RssAnon:    4 kB`.
+fn field(text: &str, name: &str) -> Option<u64> {
+    text.lines().find_map(|line| {
+        let mut words = line.split([' ', ':', '\t']).filter(|word| !word.is_empty());
+        words.next().filter(|first| *first == name)?;
+        words.next()?.parse().ok()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    /// A copy of a group's files.
+    fn group(is_v2: bool, files: &[(&str, &str)]) -> (tempfile::TempDir, Group) {
+        let dir = tempfile::tempdir().unwrap();
+        files.iter().for_each(|(name, text)| fs::write(dir.path().join(name), text).unwrap());
+        let group = Group { of: Resource::Memory, is_v2, path: dir.path().to_owned() };
+        (dir, group)
+    }
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn a_killed_process_is_out_of_memory_only_where_the_ranks_own_limit_was_reached() {
+        let v2 =
+            |events: &str| group(true, &[("memory.events", events), ("memory.stat", "anon 2097152\nshmem 1048576\n")]);
+        let v1 = |most: u64| {
+            let killed = ("memory.oom_control", "oom_kill_disable 0\nunder_oom 0\noom_kill 1\n");
+            let stat = ("memory.stat", "rss 7\ntotal_rss 2097152\ntotal_shmem 1048576\n");
+            group(false, &[("memory.max_usage_in_bytes", most.to_string().as_str()), killed, stat])
+        };
+        for ((_dir, group), starved) in [
+            (v2("oom 1\noom_kill 1\noom_group_kill 1\n"), true),
+            (v2("oom 0\noom_kill 1\n"), false),
+            (v2("oom 3\noom_kill 0\n"), false),
+            (v1(64 * MIB), true),
+            (v1(9 * MIB), false),
+        ] {
+            assert_eq!((in_use(&group), is_starved(&group, 64 * MIB)), (3 * MIB, starved), "{group:?}");
+            let mut gauge = UsageTracker::new(64, std::slice::from_ref(&group));
+            assert_eq!(gauge.total().out_of_memory, starved);
+            assert_eq!(gauge.total().oom_killed, killed(&group) == Some(1), "also where the machine was full");
+            assert!(!starved || gauge.total().peak_mib >= 64, "it used all that it may");
+        }
+    }
+
+    #[test]
+    fn a_young_rank_is_looked_at_often() {
+        let (_dir, group) = group(false, &[]);
+        let gauge = UsageTracker::new(0, &[group]);
+        assert_eq!(gauge.next_sample(), Some(gauge.began + FIRST_SAMPLE_DELAY_MS));
+        assert_eq!(
+            [FIRST_SAMPLE_DELAY_MS, 4_000, 60_000].map(|age| gauge.wait(0, age)),
+            [FIRST_SAMPLE_DELAY_MS, 2_000, MAX_SAMPLE_INTERVAL_MS].map(Some)
+        );
+    }
+
+    #[test]
+    fn the_next_look_comes_before_the_memory_can_be_full() {
+        let (_dir, group) = group(false, &[]);
+        let wait = |limit_mib, held: &[Group], in_use| UsageTracker::new(limit_mib, held).wait(in_use, 3_600_000);
+        assert_eq!(wait(0, &[], 0), None);
+        assert_eq!(wait(64, &[], 0), Some(MIN_SAMPLE_INTERVAL_MS));
+        assert_eq!(wait(16_384, &[], 8_192 * MIB), Some(2_048));
+        assert_eq!(wait(64, &[], 65 * MIB), Some(MIN_SAMPLE_INTERVAL_MS));
+        let counted = [group];
+        assert_eq!(
+            (wait(0, &counted, 0), wait(64, &counted, 64 * MIB)),
+            (Some(MAX_SAMPLE_INTERVAL_MS), Some(MAX_SAMPLE_INTERVAL_MS))
+        );
+    }
+
+    #[test]
+    fn the_largest_processes_end_and_the_others_go_on() {
+        let all = vec![(30, 1), (10, 2), (50, 3), (5, 4)];
+        for (limit, ended) in [(100, vec![]), (60, vec![3]), (20, vec![3, 1]), (0, vec![3, 1, 2, 4])] {
+            assert_eq!(too_large(all.clone(), limit), ended, "{limit}");
+        }
+    }
+
+    #[test]
+    fn what_is_over_the_limit_is_told_once() {
+        let (_dir, group) = group(true, &[("memory.events", "oom 1\noom_kill 1\n")]);
+        let mut gauge = UsageTracker::new(64, &[group]);
+        assert!(!gauge.newly_exceeded_limit());
+        assert!(gauge.total().out_of_memory && gauge.newly_exceeded_limit() && !gauge.newly_exceeded_limit());
+    }
+
+    #[test]
+    fn numbers_are_read_in_both_forms() {
+        let status = "Name:\tsh\nRssAnon:\t     120 kB\nRssFile:\t 9 kB\nRssShmem:\t       8 kB\n";
+        assert_eq!(kib(status, ["RssAnon", "RssShmem"]), 128);
+        assert_eq!((field("anon_thp 5\nanon 4096\n", "anon"), field("anon x\n", "anon")), (Some(4_096), None));
+    }
+
+    #[test]
+    fn the_processes_of_a_rank_are_added_up() {
+        let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
+        let memory = sum(&of_processes(u64::MAX));
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert!(memory > 0, "{memory}");
+        assert!(of_processes(0).is_empty(), "without a limit nothing is counted");
+    }
+}

@@ -1,0 +1,78 @@
+//! The OOM killer: protects agent and shims from it, counts its kills, and explains them in the job's log, where they
+//! would otherwise show only as "signal 9" or a worker's error.
+
+use std::fs;
+
+/// How little the kernel spares this process: -1000 = never killed, 0 = as any other.
+const OOM_SCORE_ADJ: &str = "/proc/self/oom_score_adj";
+/// Counts, among much else, the processes that were killed for lack of memory.
+const VMSTAT: &str = "/proc/vmstat";
+
+/// Of agents and shims: they are small, and jobs can't go on without them.
+const AGENT_SCORE: i32 = -900;
+/// How much less a job is spared than an agent that may not be spared.
+const JOB_SCORE_OFFSET: i32 = 100;
+
+/// Has the kernel spare this process and what it starts, if it may.
+pub fn protect() {
+    if spared().is_some_and(|value| value > AGENT_SCORE) {
+        let _ = fs::write(OOM_SCORE_ADJ, AGENT_SCORE.to_string());
+    }
+}
+
+/// Makes this process, a job's, one that goes before its agent and shim. An agent that the kernel spares must not pass that
+/// on: a job without bound would end everything else on the machine.
+pub fn unprotect() {
+    if let Some(of_agent) = spared() {
+        let _ = fs::write(OOM_SCORE_ADJ, of_job(of_agent).to_string());
+    }
+}
+
+fn of_job(of_agent: i32) -> i32 {
+    if of_agent < 0 { 0 } else { (of_agent + JOB_SCORE_OFFSET).min(1_000) }
+}
+
+fn spared() -> Option<i32> {
+    fs::read_to_string(OOM_SCORE_ADJ).ok()?.trim().parse().ok()
+}
+
+/// How many processes this machine's kernel has killed for lack of memory; `None` = it does not count them.
+pub fn kill_count() -> Option<u64> {
+    count(&fs::read_to_string(VMSTAT).ok()?)
+}
+
+fn count(text: &str) -> Option<u64> {
+    text.lines().find_map(|line| line.strip_prefix("oom_kill ")?.trim().parse().ok())
+}
+
+/// The last line in the log of a job that failed while so many processes were killed.
+pub fn node_oom_message(killed: u64) -> Option<String> {
+    let what = if killed == 1 { "a process".to_owned() } else { format!("{killed} processes") };
+    (killed > 0).then(|| {
+        format!(
+            "\n[ares: memory ran out on this machine while the job ran, and the kernel killed {what}: journalctl -k says which]\n"
+        )
+    })
+}
+
+/// The same of a process that needed more than its own limit, with what it started.
+pub fn limit_exceeded_message(mem_mib: u64) -> String {
+    format!(
+        "\n[ares: this process and what it started needed more memory than the {mem_mib} MiB of --mem: the one that used most of it was killed]\n"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_job_is_told_of_kills_and_goes_before_its_agent() {
+        assert_eq!(count("pgfault 7\noom_kill 3\noom_kill_other 9\n"), Some(3));
+        assert_eq!(count("pgfault 7\n"), None, "an old kernel");
+        assert!(node_oom_message(1).unwrap().contains("killed a process"));
+        assert!(node_oom_message(2).unwrap().contains("killed 2 processes"));
+        assert_eq!(node_oom_message(0), None);
+        assert_eq!([-900, 0, 950].map(of_job), [0, 100, 1_000]);
+    }
+}

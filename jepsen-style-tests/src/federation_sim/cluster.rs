@@ -1,0 +1,121 @@
+//! One cluster: its state, its leader and its machines.
+
+use raft_node::leader::liveness::lease_expiry::LeaseTracker;
+use raft_node::leader::liveness::loan_expiry::Lender;
+use scheduling::Cache;
+use statemachine::record::LogPosition;
+use statemachine::settings::Settings;
+use statemachine::{Cmd, Command, Entry, LEVEL, Outcome, State};
+
+use super::machine::Machine;
+use crate::sim::model::net::EPOCH_MS;
+
+/// What a leader has for one term.
+#[derive(Clone)]
+pub struct Leader {
+    pub term: u64,
+    /// True time of its beginning, and cluster time then.
+    pub began_ms: u64,
+    clock_ms: u64,
+    pub keeper: LeaseTracker,
+    pub lender: Lender,
+    /// True time of each partner's last statement.
+    pub settled_ms: Vec<Option<u64>>,
+}
+
+pub struct Site {
+    pub name: String,
+    pub state: State,
+    pub leader: Leader,
+    /// A former leader that does not know it, with its state, and until when it lives.
+    pub deposed: Option<(Leader, State, u64)>,
+    /// Until then its leaders last seconds.
+    pub restless_until_ms: u64,
+    pub machines: Vec<Machine>,
+    pub cache: Cache,
+    pub copy: Option<State>,
+    pub is_dead: bool,
+    generation: u32,
+}
+
+impl Leader {
+    fn new(term: u64, state: &State, began_ms: u64, clusters: usize) -> Self {
+        let (keeper, clock_ms) = (LeaseTracker::new(state, 0), state.meta.clock_ms);
+        Self { term, began_ms, clock_ms, keeper, lender: Lender::default(), settled_ms: vec![None; clusters] }
+    }
+
+    /// By the term's own clock.
+    pub fn own_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(self.began_ms)
+    }
+
+    pub fn cluster_ms(&self, now_ms: u64) -> u64 {
+        self.clock_ms + self.own_ms(now_ms)
+    }
+
+    /// The state with its clocks at the present time.
+    pub fn present(&self, state: &State, now_ms: u64) -> State {
+        let mut state = state.clone();
+        state.meta.move_on(self.cluster_ms(now_ms), EPOCH_MS.saturating_add_unsigned(now_ms));
+        state
+    }
+}
+
+pub fn id_of(site: usize) -> [u8; 16] {
+    [site as u8 + 1; 16]
+}
+
+pub fn name_of(site: usize) -> String {
+    format!("c{site}")
+}
+
+impl Site {
+    pub fn new(at: usize, clusters: usize, machines: usize) -> Self {
+        // Ended jobs stay in memory, where the audit looks for them.
+        let state = State::new(id_of(at), Settings { linger_ms: u64::MAX / 4, ..Settings::default() });
+        Self {
+            name: name_of(at),
+            leader: Leader::new(1, &state, 0, clusters),
+            state,
+            deposed: None,
+            restless_until_ms: 0,
+            machines: (0..machines).map(Machine::new).collect(),
+            cache: Cache::default(),
+            copy: None,
+            is_dead: false,
+            generation: 0,
+        }
+    }
+
+    pub fn leads(&self, now_ms: u64) -> bool {
+        !self.is_dead && self.leader.began_ms <= now_ms
+    }
+
+    pub fn commit(&mut self, now_ms: u64, body: Command) -> Outcome {
+        let (clock_ms, wall_ms) = (self.leader.cluster_ms(now_ms), EPOCH_MS.saturating_add_unsigned(now_ms));
+        let cmds = vec![Cmd { request: None, actor: String::new(), body }];
+        self.state.set_applied(LogPosition {
+            term: self.leader.term,
+            leader: 1,
+            index: self.state.meta.applied.index + 1,
+        });
+        let outcomes = self.state.apply(&Entry { level: LEVEL, clock_ms, wall_ms, salt: now_ms, cmds });
+        outcomes.ok().and_then(|mut outcomes| outcomes.pop()).expect("one outcome for one command")
+    }
+
+    /// Another leader begins at that time. Returns the former one.
+    pub fn elect(&mut self, at_ms: u64) -> Leader {
+        let next = Leader::new(self.leader.term + 1, &self.state, at_ms, self.leader.settled_ms.len());
+        std::mem::replace(&mut self.leader, next)
+    }
+
+    /// The cluster goes on from its copy; its machines run on.
+    pub fn restore(&mut self, now_ms: u64) -> bool {
+        let Some(copy) = self.copy.clone() else { return false };
+        (self.state, self.deposed, self.cache) = (copy, None, Cache::default());
+        self.generation += 1;
+        self.elect(now_ms);
+        self.commit(now_ms, Command::Restore { generation: self.generation, within_ms: 1 });
+        true
+    }
+}

@@ -1,0 +1,7 @@
+//! Fault schedules and their injection.
+
+pub mod fencing;
+pub mod gpu_conditions;
+pub mod inject;
+pub mod peer_crashes;
+pub mod schedule;

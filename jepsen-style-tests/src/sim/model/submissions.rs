@@ -1,0 +1,140 @@
+//! What the users of a run submit: jobs of all kinds, drawn by the seed.
+
+use statemachine::command::{SetPriority, SubmitJob};
+use statemachine::nodes::network_domain::{Level, Topology};
+use statemachine::nodes::selector::Selector;
+use statemachine::record::Array;
+use statemachine::spec::{Body, JobOptions, JobSpec, Retry, Shape};
+
+use super::agent::{AGENTS_PER_RACK, DEVICE, SLICE};
+use super::machine::Script;
+use crate::sim::random::Rng;
+use crate::sim::setup::Setup;
+
+/// Windows of reserved time that operators make in a run.
+pub const WINDOWS: u64 = 6;
+/// Jobs that are submitted before the named priorities exist.
+const FIRST: usize = 20;
+
+pub fn window_name(nth: u64) -> String {
+    format!("window-{nth}")
+}
+
+/// A priority whose jobs make room for those of another one.
+pub const PREEMPTIBLE: &str = "preemptible";
+pub const URGENT: &str = "urgent";
+
+pub fn priority_of(name: &str) -> SetPriority {
+    let urgent = name == URGENT;
+    let (create, tenants) = (true, Vec::new());
+    let value = if urgent { 100 } else { 0 };
+    SetPriority { name: name.to_owned(), create, value, tenants, preempts: urgent, preemptible: !urgent }
+}
+
+/// What a job says of its machines, if it does: always so that a gang has racks left, and a single one some machines. Whether
+/// those that it names have joined is all one.
+fn draw_machines(rng: &mut Rng, setup: &Setup, nodes: u16) -> Option<Box<Selector>> {
+    if !rng.chance(200) || setup.agents <= 2 * AGENTS_PER_RACK {
+        return None;
+    }
+    let racks = setup.agents.div_ceil(AGENTS_PER_RACK) as u64;
+    let (rack, first) = (rng.below(racks), rng.below(setup.agents as u64));
+    let names = |count: u64| (first..first + count).map(|at| format!("n{}", at % setup.agents as u64)).collect();
+    let by_labels = |text: String| Selector { constraint: text.parse().unwrap_or_default(), ..Selector::default() };
+    let selector = match rng.below(4) {
+        _ if nodes > 1 => by_labels(format!("rack!=r{rack}")),
+        0 => by_labels(format!("rack!=r{rack}")),
+        1 => by_labels(format!("rack=r{rack}|rack=r{}", (rack + 1) % racks)),
+        2 => Selector { only: names(6), ..Selector::default() },
+        _ => Selector { without: names(3), ..Selector::default() },
+    };
+    Some(Box::new(selector))
+}
+
+/// A job of any kind, and whether it ends only when it is told to.
+pub fn draw_submission(rng: &mut Rng, setup: &Setup, n: usize) -> (SubmitJob, bool) {
+    let endless = rng.chance(120);
+    let script = Script {
+        run_ms: match rng.below(10) {
+            _ if endless => 100_000_000,
+            0 => rng.range(1, 50),
+            1..=6 => rng.range(200, 8_000),
+            _ => rng.range(8_000, 30_000),
+        },
+        apart_ms: rng.pick(&[0, 0, 0, 1_500]),
+        code: if rng.chance(200) { rng.pick(&[1, 2, 137]) } else { 0 },
+        on_term: rng.chance(700).then(|| (rng.range(5, 4_000), rng.pick(&[143, 0]))),
+        forks: rng.chance(150),
+    };
+    // The first are there before the classes are: those come a moment later.
+    let classes = ["", "", PREEMPTIBLE, PREEMPTIBLE, PREEMPTIBLE, URGENT];
+    let priority_class = if n < FIRST { String::new() } else { rng.pick(&classes).to_owned() };
+    let nodes = rng.pick(&[1, 1, 1, 1, 1, 1, 1, 2, 2, 3]);
+    let ttl_ms = rng.pick(&setup.ttls_ms);
+    let argv = if rng.chance(20) && !endless { vec!["missing".to_owned()] } else { script.argv() };
+    // Those of odd numbers are for jobs.
+    let inside = rng.chance(120) && n >= FIRST && nodes == 1;
+    let reservation = window_name(rng.below(WINDOWS / 2) * 2 + 1);
+    // Some stand for a few short tasks: one after the other, each with all its retries, they still end in time.
+    let short = nodes == 1 && script.run_ms <= 3_000;
+    let tasks = if rng.chance(50) && short { rng.range(2, 9) as u32 } else { 0 };
+    let array = Array { ranges: vec![(3, 3), (7, 6 + tasks)], throttle: rng.pick(&[0, 1, 3]) };
+    // Some have more GPUs than any machine, and leave open on how many they are.
+    let is_open = nodes == 1 && !inside && rng.chance(80);
+    let ranks_per_node = rng.pick(&[1, 1, 2]);
+    let gpus_per_rank = if is_open { (setup.gpus as u16 + 2) / ranks_per_node } else { rng.pick(&[0, 1, 1, 1, 2]) };
+    let terms = JobOptions {
+        reservation: if inside { reservation } else { String::new() },
+        array: (tasks > 0).then_some(array),
+        doublings: if is_open { rng.pick(&[0, 0, 1]) } else { 0 },
+        nice: rng.pick(&[0, 0, 0, 0, 0, 0, 5, -5]),
+        ..JobOptions::default()
+    };
+    let terms = (terms != JobOptions::default()).then(|| Box::new(terms));
+    let mut spec = JobSpec {
+        name: format!("job-{n}").into(),
+        priority: if priority_class.is_empty() { rng.pick(&[0, 0, 0, 5]) } else { 0 },
+        shape: Shape {
+            nodes: if is_open { 0 } else { nodes },
+            ranks_per_node,
+            gpus_per_rank,
+            gpu_types: [].into(),
+            mix_types: false,
+            cores_per_rank: 0,
+            mem_mib_per_rank: 0,
+            min_bandwidth_mbps: 0,
+            topology: (nodes > 1 && rng.chance(600))
+                .then(|| Topology { level: Level::Rack, required: rng.chance(700) }),
+            machines: if n < FIRST { None } else { draw_machines(rng, setup, nodes) },
+        },
+        limit_ms: if rng.chance(250) { rng.range(1_000, 12_000) } else { 0 },
+        lease_ttl_ms: ttl_ms,
+        kill_grace_ms: rng.range(100, ttl_ms / 4),
+        retry: Retry {
+            max: rng.pick(&[0, 0, 0, 1, 2, 3]),
+            initial_ms: rng.range(100, 1_000),
+            mult_milli: 2_000,
+            max_ms: 2_000,
+            on_exit: [].into(),
+        },
+        labels: Default::default(),
+        terms,
+    };
+    let body = Body { argv, env: Default::default(), cwd: String::new(), ..Body::default() };
+    // Of a GPU for each rank, on any machine, some take slices.
+    let free = nodes == 1 && !is_open && !inside && spec.shape.machines.is_none();
+    let sliced = free && gpus_per_rank == 1 && rng.chance(200);
+    if free && !sliced && n >= FIRST && n % 16 == 5 {
+        spec.shape.machines.get_or_insert_default().devices = [(DEVICE.to_owned(), 1)].into();
+    }
+    let command = SubmitJob {
+        tenant: "default".into(),
+        queue: "default".into(),
+        gpu_types: sliced.then(|| SLICE.to_owned()).into_iter().collect(),
+        spec,
+        body,
+        hold: false,
+        priority_class,
+    };
+    (command, endless)
+}

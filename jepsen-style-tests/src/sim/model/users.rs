@@ -1,0 +1,640 @@
+//! Users and their calls: the load of a run, and the real client's retry around each call. Users know nothing of faults; what they are
+//! told is compared with what the log says.
+
+use std::sync::Arc;
+
+use proto::retry::{Action, Event as Tried, Retry};
+use raft_node::api::enum_names::parse_gpu_uuid;
+use statemachine::command::{
+    Code, CreateReservation, Machines, Outcome, Reply, RequirementsUpdate, SubmitJob, UpdateJob,
+};
+use statemachine::record::{PartState, StoredReply};
+use statemachine::spec::{After, AfterKind};
+use statemachine::{Command, GpuUuid, JobId, NodeId, RequestId, SessionId, State};
+
+use super::net::EPOCH_MS;
+use super::submissions::{PREEMPTIBLE, URGENT, WINDOWS, draw_submission, priority_of, window_name};
+use crate::sim::event::{Endpoint, Event, Rpc, RpcResponse};
+use crate::sim::random::Rng;
+use crate::sim::world::World;
+
+const CALL_TIMEOUT_MS: u64 = 15_000;
+const TRY_TIMEOUT_MS: u64 = 5_000;
+const LOCKERS: usize = 3;
+
+/// What a user wants at some time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum UserAction {
+    Submit(usize),
+    /// The same id and body once more, long after.
+    Again(usize),
+    /// The same id for another job.
+    OtherBody(usize),
+    Cancel(usize),
+    Requeue(usize),
+    Hold(usize),
+    Release(usize),
+    /// Another time limit; for an array also another limit on its tasks, or an end for some.
+    Update(usize),
+    Read(usize),
+    Operate(Box<Command>),
+    /// A command of another person than the jobs' user, sent once.
+    As(&'static str, Box<Command>),
+    OpenSession(usize),
+    Acquire(usize),
+    KeepAlive(usize),
+    Unlock(usize),
+}
+
+impl UserAction {
+    pub fn number(&self) -> u64 {
+        match self {
+            UserAction::Submit(n)
+            | UserAction::Again(n)
+            | UserAction::OtherBody(n)
+            | UserAction::Cancel(n)
+            | UserAction::Requeue(n) => *n as u64,
+            UserAction::Hold(n) | UserAction::Release(n) | UserAction::Update(n) | UserAction::Read(n) => *n as u64,
+            UserAction::OpenSession(n) | UserAction::Acquire(n) | UserAction::KeepAlive(n) | UserAction::Unlock(n) => {
+                *n as u64
+            }
+            UserAction::Operate(_) | UserAction::As(..) => 0,
+        }
+    }
+}
+
+/// The agent or user that makes a call.
+#[derive(Clone, Debug)]
+pub enum Owner {
+    Agent { agent: usize, life: u64 },
+    User { wish: UserAction, floor: u64 },
+}
+
+pub struct Call {
+    owner: Owner,
+    rpc: Arc<Rpc>,
+    retry: Retry,
+    began: u64,
+    attempt: u32,
+    /// When the try that is under way has lasted too long, and when that is looked at.
+    lost_at: u64,
+    look_at: u64,
+}
+
+/// One job that a user wants run.
+pub struct Submission {
+    request: RequestId,
+    command: SubmitJob,
+    pub job: Option<JobId>,
+    pub asked: bool,
+    /// The user stops asking when a call has no answer.
+    pub gives_up: bool,
+    cancel_request: Option<RequestId>,
+}
+
+impl Submission {
+    pub fn argv(&self) -> &[String] {
+        &self.command.body.argv
+    }
+}
+
+#[derive(Default)]
+pub struct Users {
+    pub jobs: Vec<Submission>,
+    sessions: Vec<Option<SessionId>>,
+    /// Highest revision that was acknowledged to any user.
+    pub acknowledged: u64,
+    pub lockers_stop: bool,
+}
+
+impl World {
+    // --------------------------------------------------------------------------------------------------- calls
+
+    pub fn call(&mut self, owner: Owner, rpc: Rpc, call_ms: u64, try_ms: u64) {
+        let id = self.fresh();
+        let servers = (0..self.replicas.len()).map(|at| at.to_string()).collect();
+        let start = self.rng.below(self.replicas.len() as u64) as usize;
+        let retry = Retry::new(servers, None, start, call_ms, try_ms);
+        self.calls
+            .insert(id, Call { owner, rpc: Arc::new(rpc), retry, began: self.now, attempt: 0, lost_at: 0, look_at: 0 });
+        self.drive(id, Tried::Ready);
+    }
+
+    fn drive(&mut self, id: u64, event: Tried) {
+        let now = self.now;
+        let Some(call) = self.calls.get_mut(&id) else { return };
+        call.lost_at = u64::MAX;
+        match call.retry.step(event, (now - call.began) / 1_000) {
+            Action::GiveUp => self.call_over(id, None),
+            Action::Wait { ms } => self.after(ms * 1_000, Event::CallReady { call: id }),
+            Action::Call { addr, timeout_ms } => {
+                call.attempt += 1;
+                let (attempt, rpc, from) = (call.attempt, call.rpc.clone(), site_of(&call.owner));
+                let replica = addr.parse().unwrap_or(0);
+                call.lost_at = now + timeout_ms * 1_000;
+                self.watch_call(id);
+                self.send_request(replica, from, id, attempt, rpc);
+            }
+        }
+    }
+
+    fn send_request(&mut self, replica: usize, from: Endpoint, call: u64, attempt: u32, rpc: Arc<Rpc>) {
+        if !self.replicas[replica].up {
+            let way = self.net.way(&mut self.rng);
+            return self.after(way, Event::Reply { to: from, call, attempt, answer: RpcResponse::Unreachable });
+        }
+        let twice = self.net.duplicate_permille > 0 && self.rng.chance(self.net.duplicate_permille);
+        if twice {
+            // A repetition by whatever stands between: it may come long after the first.
+            let late = self.rng.range(10_000, 20_000_000);
+            self.after(late, Event::Request { replica, from, call, attempt, rpc: rpc.clone() });
+        }
+        if self.net.loses(&mut self.rng) {
+            return;
+        }
+        let way = self.net.way(&mut self.rng);
+        self.after(way, Event::Request { replica, from, call, attempt, rpc });
+    }
+
+    pub fn call_ready(&mut self, id: u64) {
+        self.drive(id, Tried::Ready);
+    }
+
+    /// One look at a time is planned of each call, no later than its try may last: most tries are answered, or others by then.
+    fn watch_call(&mut self, id: u64) {
+        let Some(call) = self.calls.get_mut(&id).filter(|call| call.look_at <= self.now || call.lost_at < call.look_at)
+        else {
+            return;
+        };
+        call.look_at = call.lost_at;
+        self.queue.push(call.look_at, Event::CallTimeout { call: id });
+    }
+
+    pub fn call_timeout(&mut self, id: u64) {
+        let now = self.now;
+        match self.calls.get(&id) {
+            Some(call) if call.lost_at <= now => self.drive(id, Tried::Lost),
+            Some(call) if call.lost_at < u64::MAX => self.watch_call(id),
+            _ => {}
+        }
+    }
+
+    pub fn replied(&mut self, id: u64, attempt: u32, answer: RpcResponse) {
+        let Some(call) = self.calls.get_mut(&id).filter(|call| call.attempt == attempt) else { return };
+        // Whatever comes of it, the timeout of this try is over.
+        call.attempt += 1;
+        match answer {
+            RpcResponse::NotLeader(hint) => self.drive(id, Tried::NotLeader(hint.map(|at| at.to_string()))),
+            RpcResponse::Unknown => self.drive(id, Tried::Lost),
+            RpcResponse::Unreachable => self.drive(id, Tried::Unreachable),
+            answer => self.call_over(id, Some(answer)),
+        }
+    }
+
+    fn call_over(&mut self, id: u64, answer: Option<RpcResponse>) {
+        let Some(call) = self.calls.remove(&id) else { return };
+        match call.owner {
+            Owner::Agent { agent, life } => self.agent_answered(agent, life, &call.rpc, answer),
+            Owner::User { wish, floor } => self.user_answered(wish, floor, answer),
+        }
+    }
+
+    // ----------------------------------------------------------------------------------------------------- load
+
+    /// Everything that users will want, drawn before the run.
+    pub fn draw_load(&mut self) {
+        let mut rng = Rng::new(self.setup.seed, 3);
+        let until = self.setup.busy_ms * 3 / 4;
+        let mut at_ms = 500;
+        for n in 0..self.setup.jobs {
+            // Bursts with pauses between them.
+            let wait =
+                if rng.chance(800) { rng.range(0, 40) } else { rng.range(0, until * 9 / self.setup.jobs as u64) };
+            at_ms = (at_ms + wait).min(until);
+            self.draw_job(&mut rng, n, at_ms);
+        }
+        for (at_ms, priority) in [(350, PREEMPTIBLE), (400, URGENT)] {
+            self.at_ms(at_ms, UserAction::Operate(Box::new(Command::SetPriority(priority_of(priority)))));
+        }
+        for nth in 0..WINDOWS {
+            let at_ms = rng.range(300, until);
+            let create = self.draw_window(&mut rng, nth, at_ms);
+            self.at_ms(at_ms, UserAction::Operate(Box::new(Command::CreateReservation(Box::new(create)))));
+        }
+        for locker in 0..LOCKERS {
+            self.users.sessions.push(None);
+            self.at_ms(rng.range(300, 3_000), UserAction::OpenSession(locker));
+        }
+    }
+
+    /// A window on a machine or two that begins at once or soon, for a maintenance or for the jobs that name it. Whether it
+    /// is refused, for it overlaps another or its machines have not joined, is all one.
+    fn draw_window(&self, rng: &mut Rng, nth: u64, at_ms: u64) -> CreateReservation {
+        let count = rng.range(1, 2).min(self.machines.len() as u64);
+        let first = rng.below(self.machines.len() as u64);
+        let name_of = |at: u64| self.machines[(at % self.machines.len() as u64) as usize].name.clone();
+        CreateReservation {
+            name: window_name(nth),
+            maintenance: nth.is_multiple_of(2),
+            machines: Machines { names: (first..first + count).map(name_of).collect(), ..Machines::default() },
+            start_wall_ms: if rng.chance(300) { 0 } else { EPOCH_MS + (at_ms + rng.range(0, 15_000)) as i64 },
+            duration_ms: rng.range(1_000, 15_000),
+            requeue: rng.chance(500),
+            ..CreateReservation::default()
+        }
+    }
+
+    fn draw_job(&mut self, rng: &mut Rng, n: usize, at_ms: u64) {
+        let (command, endless) = draw_submission(rng, &self.setup, n);
+        let (limited, is_array) = (command.spec.limit_ms > 0, command.spec.array().is_some());
+        let request = request_id(rng, at_ms);
+        self.users.jobs.push(Submission {
+            request,
+            command,
+            job: None,
+            asked: false,
+            gives_up: !endless && rng.chance(200),
+            cancel_request: None,
+        });
+        self.at_ms(at_ms, UserAction::Submit(n));
+        let soon = at_ms + rng.range(5, 12_000);
+        if (endless && !limited) || rng.chance(150) {
+            self.at_ms(soon, UserAction::Cancel(n));
+        }
+        if rng.chance(150) {
+            let late = if rng.chance(500) { rng.range(50, 20_000) } else { rng.range(350_000, 800_000) };
+            self.at_ms(at_ms + late, UserAction::Again(n));
+        }
+        if rng.chance(60) {
+            self.at_ms(soon, UserAction::OtherBody(n));
+        }
+        if rng.chance(60) {
+            self.at_ms(soon, UserAction::Requeue(n));
+        }
+        if rng.chance(40) || is_array && n % 4 == 1 {
+            self.at_ms(soon, UserAction::Hold(n));
+            self.at_ms(soon + rng.range(500, 9_000), UserAction::Release(n));
+        }
+        if rng.chance(300) {
+            self.at_ms(soon, UserAction::Read(n));
+        }
+        if rng.chance(60) || is_array && n % 4 != 1 {
+            self.at_ms(soon, UserAction::Update(n));
+        }
+    }
+
+    pub fn at_ms(&mut self, ms: u64, wish: UserAction) {
+        self.queue.push(ms * 1_000, Event::User(wish));
+    }
+
+    pub fn wish_after(&mut self, us: u64, wish: UserAction) {
+        self.after(us, Event::User(wish));
+    }
+
+    pub fn user(&mut self, wish: UserAction) {
+        let (request, command) = match &wish {
+            UserAction::Submit(n) | UserAction::Again(n) => {
+                // Two of three arrays wait, task by task, for those of an older one.
+                let is_new = !self.users.jobs[*n].asked;
+                let older = if is_new && n % 3 > 0 { self.users.array_before(*n) } else { None };
+                let job = &mut self.users.jobs[*n];
+                if matches!(wish, UserAction::Again(_)) && is_new {
+                    return;
+                }
+                if let Some((parent, ranges)) = older {
+                    job.follow(parent, ranges);
+                    // Of the other jobs a few wait for the start of that array's second task.
+                    if n % 16 == 5 && job.command.spec.terms.is_none() {
+                        let kind = AfterKind::Started { delay_ms: *n as u64 % 3 * 500 };
+                        job.command.spec.terms.get_or_insert_default().after =
+                            vec![After { kind, job: parent.nth_task(1) }];
+                    }
+                }
+                job.asked = true;
+                let command = Command::SubmitJob(Box::new(job.command.clone()));
+                (job.request, command)
+            }
+            UserAction::OtherBody(n) => {
+                let job = &self.users.jobs[*n];
+                let mut other = job.command.clone();
+                other.body.argv.push("other".to_owned());
+                if job.job.is_none() {
+                    // Else it might be the first, and run.
+                    return;
+                }
+                (job.request, Command::SubmitJob(Box::new(other)))
+            }
+            UserAction::Cancel(n) => {
+                let Some(job) = self.users.jobs[*n].job else {
+                    // The submission has no answer yet, so its job's number is not known.
+                    if !self.users.jobs[*n].gives_up {
+                        self.wish_after(500_000, wish);
+                    }
+                    return;
+                };
+                let fresh = self.fresh_request();
+                let request = *self.users.jobs[*n].cancel_request.get_or_insert(fresh);
+                (request, Command::Cancel { job })
+            }
+            UserAction::Requeue(n) | UserAction::Hold(n) | UserAction::Release(n) | UserAction::Update(n) => {
+                let Some(job) = self.users.jobs[*n].job else {
+                    if matches!(wish, UserAction::Release(_)) && !self.users.jobs[*n].gives_up {
+                        self.wish_after(700_000, wish);
+                    }
+                    return;
+                };
+                let is_array = self.users.jobs[*n].command.spec.array().is_some();
+                let command = match wish {
+                    UserAction::Requeue(_) => Command::Requeue { job },
+                    UserAction::Hold(n) | UserAction::Release(n) if is_array && n % 2 == 1 => Command::HoldTasks {
+                        array: job,
+                        ranges: vec![(7, 8)],
+                        held: matches!(wish, UserAction::Hold(_)),
+                    },
+                    UserAction::Update(n) if is_array && n % 4 == 3 => Command::UpdateJob(UpdateJob {
+                        job,
+                        array_limit: Some(1 + n as u32 / 4 % 2),
+                        ..UpdateJob::default()
+                    }),
+                    UserAction::Hold(_) => Command::Hold { job },
+                    UserAction::Update(n) if is_array && n % 2 == 0 => {
+                        Command::CancelTasks { array: job, ranges: vec![(7, 8)] }
+                    }
+                    // Any machine has so much.
+                    UserAction::Update(n) if n % 3 == 0 => {
+                        let needs = Some(Box::new(RequirementsUpdate {
+                            mem_mib_per_rank: Some(64),
+                            ..RequirementsUpdate::default()
+                        }));
+                        Command::UpdateJob(UpdateJob { job, needs, ..UpdateJob::default() })
+                    }
+                    // Never none: some jobs end by it alone.
+                    UserAction::Update(n) => {
+                        let limit_ms = Some(1_000 + n as u64 % 12 * 1_000);
+                        Command::UpdateJob(UpdateJob { job, limit_ms, ..UpdateJob::default() })
+                    }
+                    _ => Command::Release { job },
+                };
+                (self.fresh_request(), command)
+            }
+            UserAction::Read(n) => {
+                let Some(job) = self.users.jobs[*n].job else { return };
+                let owner = Owner::User { wish, floor: self.users.acknowledged };
+                return self.call(owner, Rpc::Read { job }, CALL_TIMEOUT_MS, TRY_TIMEOUT_MS);
+            }
+            UserAction::Operate(command) | UserAction::As(_, command) => (self.fresh_request(), (**command).clone()),
+            UserAction::OpenSession(n) => {
+                if self.users.lockers_stop {
+                    return;
+                }
+                let command = Command::OpenSession { owner: format!("locker {n}"), ttl_ms: 4_000 };
+                (self.fresh_request(), command)
+            }
+            UserAction::Acquire(n) | UserAction::Unlock(n) => {
+                let Some(session) = self.users.sessions[*n] else { return };
+                let name = "lock".to_owned();
+                let command = match wish {
+                    UserAction::Acquire(_) => Command::Acquire { session, name },
+                    _ => Command::Unlock { session, name },
+                };
+                (self.fresh_request(), command)
+            }
+            UserAction::KeepAlive(n) => {
+                let Some(session) = self.users.sessions[*n] else { return };
+                let owner = Owner::User { wish, floor: 0 };
+                return self.call(owner, Rpc::KeepAlive { session }, CALL_TIMEOUT_MS, TRY_TIMEOUT_MS);
+            }
+        };
+        let actor = if let UserAction::As(name, _) = wish { name } else { "user" }.to_owned();
+        let owner = Owner::User { wish, floor: self.users.acknowledged };
+        self.call(owner, Rpc::Propose { request, actor, command }, CALL_TIMEOUT_MS, TRY_TIMEOUT_MS);
+    }
+
+    fn fresh_request(&mut self) -> RequestId {
+        let now_ms = self.now / 1_000;
+        request_id(&mut self.rng, now_ms)
+    }
+
+    fn user_answered(&mut self, wish: UserAction, floor: u64, answer: Option<RpcResponse>) {
+        if let Some(RpcResponse::Outcome(_, revision)) = &answer {
+            self.users.acknowledged = self.users.acknowledged.max(*revision);
+        }
+        match (wish, answer) {
+            (UserAction::Submit(n), None) if self.users.jobs[n].gives_up => {}
+            (
+                wish
+                @ (UserAction::Submit(_) | UserAction::Cancel(_) | UserAction::Release(_) | UserAction::Operate(_)),
+                None,
+            ) => {
+                self.wish_after(300_000, wish);
+            }
+            // The leader's wall clock is wrong: users try again until an operator has set it right.
+            (wish, Some(RpcResponse::Outcome(Outcome::Rejected(no), _))) if no.code == Code::RequestFromFuture => {
+                self.sometimes.hit("a request id was refused as from the future");
+                if let UserAction::Cancel(n) = wish {
+                    self.users.jobs[n].cancel_request = None;
+                }
+                if !matches!(wish, UserAction::Again(_) | UserAction::OtherBody(_)) {
+                    self.wish_after(1_000_000, wish);
+                }
+            }
+            (UserAction::Submit(n) | UserAction::Again(n), Some(RpcResponse::Outcome(outcome, _))) => {
+                self.submitted(n, outcome)
+            }
+            (UserAction::OtherBody(n), Some(RpcResponse::Outcome(outcome, _))) => {
+                let accepted = !matches!(outcome, Outcome::Rejected(_));
+                if accepted {
+                    let text = format!("request {n} was answered with {outcome:?} for another body");
+                    self.violate("request_once", text);
+                }
+            }
+            (UserAction::Read(n), Some(RpcResponse::Seen { revision, found })) => {
+                if revision < floor {
+                    let text = format!("a read saw revision {revision} after {floor} was acknowledged");
+                    self.violate("clients_linearizable", text);
+                } else if !found {
+                    self.violate(
+                        "nothing_lost",
+                        format!("job {:?} was acknowledged, a read lacks it", self.users.jobs[n].job),
+                    );
+                }
+            }
+            (UserAction::OpenSession(n), answer) => self.session_opened(n, answer),
+            (UserAction::KeepAlive(n), answer) => self.session_kept(n, answer),
+            (UserAction::Acquire(n), _) => {
+                let wait = self.rng.range(200_000, 6_000_000);
+                self.wish_after(wait, UserAction::Unlock(n));
+            }
+            (UserAction::Unlock(n), _) => {
+                let wait = self.rng.range(100_000, 2_000_000);
+                self.wish_after(wait, UserAction::Acquire(n));
+            }
+            _ => {}
+        }
+    }
+
+    fn submitted(&mut self, n: usize, outcome: Outcome) {
+        match outcome {
+            Outcome::Done(Reply::Stored(StoredReply::Job(job))) | Outcome::Replayed(StoredReply::Job(job)) => {
+                let known = self.users.jobs[n].job.replace(job);
+                if known.is_some_and(|known| known != job) {
+                    self.violate("request_once", format!("request {n} was job {known:?}, and now job {job}"));
+                }
+            }
+            Outcome::Rejected(no) if no.code == Code::RequestExpired => {
+                self.sometimes.hit("a request id was refused as too old");
+                if self.users.jobs[n].job.is_none() && !self.users.jobs[n].gives_up {
+                    self.users.jobs[n].request = self.fresh_request();
+                    self.wish_after(500_000, UserAction::Submit(n));
+                }
+            }
+            // Its window may be yet to come, as long as operators make some.
+            Outcome::Rejected(no) if no.code == Code::ReservationUnknown => {
+                if self.healed_at.is_some() {
+                    self.users.jobs[n].gives_up = true;
+                } else if self.users.jobs[n].job.is_none() && !self.users.jobs[n].gives_up {
+                    self.wish_after(2_000_000, UserAction::Submit(n));
+                }
+            }
+            // It was refused or lost for so long that the array whose tasks it follows has left memory.
+            Outcome::Rejected(no) if no.code == Code::DependencyUnknown && self.users.jobs[n].follows_in_vain() => {
+                self.users.jobs[n].gives_up = true;
+            }
+            // No machine with its device has joined yet.
+            Outcome::Rejected(no) if no.code == Code::NotFound => {
+                if self.users.jobs[n].job.is_none() && !self.users.jobs[n].gives_up {
+                    self.wish_after(2_000_000, UserAction::Submit(n));
+                }
+            }
+            other => self.violate("request_once", format!("submission {n} was answered with {other:?}")),
+        }
+    }
+
+    fn session_opened(&mut self, n: usize, answer: Option<RpcResponse>) {
+        if let Some(RpcResponse::Outcome(Outcome::Done(Reply::Stored(StoredReply::Session(session))), _)) = answer {
+            self.users.sessions[n] = Some(session);
+            self.wish_after(50_000, UserAction::Acquire(n));
+            self.wish_after(1_200_000, UserAction::KeepAlive(n));
+        } else {
+            self.wish_after(1_000_000, UserAction::OpenSession(n));
+        }
+    }
+
+    /// Alive, or begun anew; now and then a user is silent for longer than its session lives.
+    fn session_kept(&mut self, n: usize, answer: Option<RpcResponse>) {
+        if self.users.lockers_stop {
+            return;
+        }
+        if matches!(answer, Some(RpcResponse::Alive(false))) {
+            self.users.sessions[n] = None;
+            return self.wish_after(100_000, UserAction::OpenSession(n));
+        }
+        let wait = if self.rng.chance(80) { 6_000_000 } else { 1_200_000 };
+        self.wish_after(wait, UserAction::KeepAlive(n));
+    }
+
+    /// Operators clean up after the faults: nodes go back in, jobs that were held with their machines go on. For parts whose
+    /// end is not known they look at the machine, and report it.
+    pub fn operators_clean_up(&mut self) {
+        let Some(leader) = self.raft.leader else { return };
+        (0..self.machines.len()).for_each(|agent| self.kill_unrecorded(agent));
+        let state = &self.replicas[leader].state;
+        let out = |node: &statemachine::record::Node| node.admin != statemachine::record::NodeAdmin::Ready;
+        let mut commands: Vec<Command> = state
+            .nodes
+            .iter()
+            .filter(|(_, node)| out(&node.value))
+            .map(|(id, _)| Command::NodeAdmin { node: NodeId(id.0), out: None })
+            .collect();
+        let is_held = |job: &statemachine::record::Job| {
+            job.holds.launch || job.holds.user || job.array().is_some_and(|(_, progress)| !progress.held.is_empty())
+        };
+        let held = state.jobs.iter().filter(|(_, job)| job.value.ended.is_none() && is_held(&job.value));
+        commands.extend(held.map(|(id, _)| Command::Release { job: *id }));
+        commands.extend(state.nodes.iter().flat_map(|(id, node)| self.sound_gpus(*id, &node.value)));
+        commands.extend(self.found_dead(state));
+        commands.extend(ended_windows(state));
+        for command in commands {
+            self.wish_after(1_000, UserAction::Operate(Box::new(command)));
+        }
+    }
+
+    /// GPUs that are out of service although their machine finds nothing wrong.
+    fn sound_gpus(&self, id: NodeId, node: &statemachine::record::Node) -> Vec<Command> {
+        let machine = self.machines.iter().find(|machine| machine.name == node.name);
+        let told = machine.into_iter().flat_map(|machine| machine.gpus.iter().zip(&machine.gpu_health));
+        let sound = told.filter(|(_, health)| *health == "OK").filter_map(|(uuid, _)| parse_gpu_uuid(uuid));
+        let is_out = |gpu: &GpuUuid| node.gpus.iter().any(|known| known.uuid == *gpu && known.is_faulty());
+        sound.filter(is_out).map(|gpu| Command::GpuAdmin { node: id, gpu, out: None }).collect()
+    }
+
+    /// Stuck parts of which truly no process is left.
+    fn found_dead(&self, state: &State) -> Vec<Command> {
+        let mut dead = Vec::new();
+        for (token, lease) in state.leases.iter() {
+            for part in lease.value.parts.iter().filter(|part| part.state == PartState::Stuck) {
+                let name = state.nodes.get(&part.node).map(|node| &node.value.name);
+                let agent = self.machines.iter().position(|machine| Some(&machine.name) == name);
+                if agent.is_some_and(|agent| self.nothing_runs(agent, token.0)) {
+                    dead.push(Command::ConfirmDead { node: part.node, token: Some(*token) });
+                }
+            }
+        }
+        dead
+    }
+
+    fn nothing_runs(&self, agent: usize, token: u64) -> bool {
+        let machine = &self.machines[agent];
+        let shims = machine.shims.range((token, 0)..=(token, u32::MAX)).next();
+        machine.asleep_until <= self.now && shims.is_none() && !self.audit.runs(agent, token)
+    }
+}
+
+/// Windows that are left, and jobs whose windows have ended: nothing else ends these.
+fn ended_windows(state: &State) -> Vec<Command> {
+    let windows = state.reservations.iter().map(|(_, window)| Command::EndReservation { name: window.name.clone() });
+    let waits = |job: &statemachine::record::Job| job.ended.is_none() && !job.spec.reservation().is_empty();
+    let jobs = state.jobs.iter().filter(|(_, job)| waits(&job.value));
+    windows.chain(jobs.map(|(id, _)| Command::Cancel { job: *id })).collect()
+}
+
+fn site_of(owner: &Owner) -> Endpoint {
+    match owner {
+        Owner::Agent { agent, .. } => Endpoint::Agent(*agent),
+        Owner::User { wish, .. } => Endpoint::User((wish.number() % 3) as usize),
+    }
+}
+
+impl Users {
+    /// The newest array before the n-th job that was accepted, with its indexes.
+    fn array_before(&self, n: usize) -> Option<(JobId, Vec<(u32, u32)>)> {
+        let older = self.jobs[..n].iter().rev();
+        older.filter_map(|older| Some((older.job?, older.command.spec.array()?.ranges.clone()))).next()
+    }
+}
+
+impl Submission {
+    /// Whether it follows an array task by task, and is not known to be a job.
+    fn follows_in_vain(&self) -> bool {
+        self.job.is_none() && self.command.spec.after().iter().any(|after| after.kind == AfterKind::Corr)
+    }
+
+    /// If it is an array it has these indexes, and each task waits for the one of its index.
+    fn follow(&mut self, parent: JobId, ranges: Vec<(u32, u32)>) {
+        let Some(terms) = self.command.spec.terms.as_mut() else { return };
+        let Some(array) = terms.array.as_mut() else { return };
+        array.ranges = ranges;
+        terms.after = vec![After { kind: AfterKind::Corr, job: parent }];
+    }
+}
+
+/// A UUIDv7 of this time: the users' clocks are right, the replicas' may have leapt.
+fn request_id(rng: &mut Rng, at_ms: u64) -> RequestId {
+    let mut bytes = [0; 16];
+    bytes[..8].copy_from_slice(&((EPOCH_MS as u64 + at_ms) << 16).to_be_bytes());
+    bytes[8..].copy_from_slice(&rng.draw().to_be_bytes());
+    let low = rng.draw();
+    bytes[6] = 0x70 | (low & 0xf) as u8;
+    bytes[7] = (low >> 8) as u8;
+    RequestId(bytes)
+}

@@ -1,0 +1,6 @@
+//! Clients that load a cluster during a run and record what they observe.
+
+pub mod jobs;
+pub mod locks;
+pub mod submissions;
+pub mod watchers;

@@ -1,0 +1,595 @@
+//! The operators' service for the Raft group and the machines.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use proto::{error, reason, v1};
+use statemachine::auth::machine_keys::ShutOut;
+use statemachine::command::{Command, GpuHealthChange, NodeOut};
+use statemachine::nodes::fit::is_unfit;
+use statemachine::record::{Alloc, Gpu, GpuHealth, Node, NodeAdmin, Versioned};
+use statemachine::{Cmd, LEVEL, MachineKey, NodeId, RELEASED, REMOVED, State, Token};
+use tonic::{Request, Response, Status};
+
+use super::change_log::Author;
+use crate::api::jobs::planned_starts;
+use crate::api::nodes::health;
+use crate::api::{Api, enum_names, errors, requests};
+use crate::feature_level::LevelError;
+use crate::leader::LeaderContext;
+use crate::leader::agents::duplicate_agents::{is_renamed, renamed_to};
+use crate::leader::liveness::lease_expiry::HEARTBEAT_TIMEOUT_MS;
+use crate::membership::Member;
+use crate::replica::Peer;
+
+#[tonic::async_trait]
+impl v1::cluster_server::Cluster for Api {
+    /// Answers without a quorum, since operators need it most when there is none.
+    async fn status(&self, _request: Request<v1::StatusRequest>) -> Result<Response<v1::StatusReply>, Status> {
+        // So that all replicas report the same number of machines.
+        self.ask_for_silence().await;
+        let state = self.state_now();
+        let metrics = self.replica.metrics();
+        let (leader_id, leader) = metrics.leader.unwrap_or_default();
+        Ok(Response::new(v1::StatusReply {
+            debug_build: cfg!(debug_assertions),
+            replica_id: self.replica.id(),
+            cluster_id: self.replica.cluster().to_string(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            role: metrics.role.to_owned(),
+            term: metrics.term,
+            leader_id,
+            leader_addr: leader.api_addr,
+            last_log_index: metrics.last_log_index,
+            committed_index: metrics.committed_index,
+            applied_index: state.meta.applied.index,
+            snapshot_index: metrics.snapshot_index,
+            purged_index: metrics.purged_index,
+            image_index: metrics.image_index,
+            revision: state.meta.rev.0,
+            cluster_clock_ms: state.meta.real_ms(),
+            members: shown(metrics.members),
+            live_jobs: live_jobs(&state),
+            pending_tasks: (state.index.queue.len() + state.index.waiting.len()) as u64,
+            leases: state.leases.len() as u64,
+            audit_number: state.last_audit_number(),
+            audit_hash: state.last_audit_hash(),
+            nodes: (state.nodes.len() - hidden_nodes(&state, &self.silent_nodes(&state)).len()) as u64,
+            disk_full: metrics.disk_full,
+            digest: metrics.digest.map(|digest| format!("{:032x}", digest.value)).unwrap_or_default(),
+            digest_index: metrics.digest.map(|digest| digest.index).unwrap_or_default(),
+            incarnation: state.meta.generation,
+            quorum_silent_ms: metrics.quorum_silent_ms.unwrap_or_default(),
+            image_refusals: self.replica.proposer().refused_behind(),
+            level: u32::from(state.meta.level),
+            known_level: u32::from(LEVEL),
+            now_unix_ms: state.meta.wall_ms,
+        }))
+    }
+
+    async fn level(&self, request: Request<v1::LevelRequest>) -> Result<Response<v1::LevelReply>, Status> {
+        let (author, wanted) = (Author::from_request(&request), request.into_inner().level);
+        if wanted != 0 {
+            let (wanted, before) = (u16::try_from(wanted).unwrap_or(u16::MAX), self.replica.level());
+            self.replica.raise_level(wanted).await.map_err(|error| errors::level(self, error))?;
+            let now = self.replica.level();
+            author.log(&format!("feature level: {before} -> {now}"));
+            if now > before {
+                self.record(author.actor(), "cluster", format!("feature level {before} -> {now}"));
+            }
+        } else if !self.replica.is_leader() {
+            return Err(errors::level(self, LevelError::NotLeader));
+        }
+        let replicas = self.replica.known_levels().await.into_iter().map(|known| v1::ReplicaLevel {
+            replica_id: known.id,
+            api_addr: known.peer.api_addr,
+            known_level: known.level.map(u32::from),
+        });
+        Ok(Response::new(v1::LevelReply { level: u32::from(self.replica.level()), replicas: replicas.collect() }))
+    }
+
+    async fn add_replica(
+        &self,
+        request: Request<v1::AddReplicaRequest>,
+    ) -> Result<Response<v1::AddReplicaReply>, Status> {
+        let (author, request) = (Author::from_request(&request), request.into_inner());
+        let peer = Peer { peer_addr: request.peer_addr, api_addr: request.api_addr };
+        let admitted = self.replica.admit_program(request.replica_id, &peer).await;
+        admitted.map_err(|error| errors::level(self, error))?;
+        let id = request.replica_id;
+        let (is_new, at) = (!self.is_member(id), peer.peer_addr.clone());
+        let members = self.replica.add_learner(id, peer).await;
+        let members = members.map_err(|error| errors::membership(self, error))?;
+        author.log(&format!("members: replica {id} joins"));
+        if is_new {
+            self.record(author.caller(), format!("replica {id}"), format!("joined from {at}"));
+        }
+        let cluster_id = self.replica.cluster().to_string();
+        Ok(Response::new(v1::AddReplicaReply { cluster_id, members: shown(members) }))
+    }
+
+    async fn promote_replica(
+        &self,
+        request: Request<v1::ReplicaRequest>,
+    ) -> Result<Response<v1::ReplicaReply>, Status> {
+        let (author, id) = (Author::from_request(&request), request.into_inner().replica_id);
+        let members = self.replica.promote(id).await.map_err(|error| errors::membership(self, error))?;
+        author.log(&format!("members: replica {id} votes"));
+        Ok(Response::new(v1::ReplicaReply { members: shown(members) }))
+    }
+
+    async fn remove_replica(&self, request: Request<v1::ReplicaRequest>) -> Result<Response<v1::ReplicaReply>, Status> {
+        let (author, id) = (Author::from_request(&request), request.into_inner().replica_id);
+        if self.replica.is_leader() && self.is_member(id) {
+            // Told before: a leader that removes itself can't tell it afterwards.
+            self.record(author.actor(), format!("replica {id}"), "is to be removed");
+        }
+        let members = self.replica.remove(id).await.map_err(|error| errors::membership(self, error))?;
+        if self.replica.is_secure() && self.replica.level() >= 2 {
+            let replica = ShutOut::Replica { id, key: MachineKey(trust::key_of_replica(id)) };
+            self.commit(None, "operator".to_owned(), Command::ShutOut(replica)).await?;
+        }
+        author.log(&format!("members: replica {id} is removed"));
+        Ok(Response::new(v1::ReplicaReply { members: shown(members) }))
+    }
+
+    async fn transfer_leader(
+        &self,
+        request: Request<v1::ReplicaRequest>,
+    ) -> Result<Response<v1::ReplicaReply>, Status> {
+        let (author, to) = (Author::from_request(&request), request.into_inner().replica_id);
+        self.replica.transfer((to != 0).then_some(to)).await.map_err(|error| errors::membership(self, error))?;
+        author.log("members: the leadership is handed over");
+        Ok(Response::new(v1::ReplicaReply { members: shown(self.replica.members()) }))
+    }
+
+    async fn list_nodes(&self, request: Request<v1::ListNodesRequest>) -> Result<Response<v1::ListNodesReply>, Status> {
+        let mode = request.get_ref().read;
+        if mode != v1::ReadMode::Stale as i32 {
+            // Only the leader knows which machines are silent: a follower would call a dead machine ready.
+            self.context()?;
+        }
+        self.ask_for_silence().await;
+        let state = self.read(mode).await?;
+        let v1::ListNodesRequest { limit, page, names, .. } = request.into_inner();
+        let mut names: BTreeSet<&str> = names.iter().map(String::as_str).collect();
+        let limit = if limit == 0 { usize::MAX } else { limit as usize };
+        let after = match page.as_str() {
+            "" => Bound::Unbounded,
+            page => Bound::Excluded(NodeId(page.parse().map_err(|_| {
+                error::refusal(reason::INVALID_ARGUMENT, format!("page is {page:?}, no next_page of a reply"))
+            })?)),
+        };
+        let silent = self.silent_nodes(&state);
+        let hidden = hidden_nodes(&state, &silent);
+        let renamed: Vec<(NodeId, NodeId)> = renamed_nodes(&state, &hidden).into_iter().collect();
+        for (old, new) in &renamed {
+            if names.contains(state.node_name(*old)) {
+                names.insert(state.node_name(*new));
+            }
+        }
+        let shown = state.nodes.range((after, Bound::Unbounded)).filter(|(id, _)| !hidden.contains(id));
+        let mut left = shown.filter(|(_, node)| names.is_empty() || names.contains(&*node.value.name)).peekable();
+        let mut nodes: Vec<v1::Node> =
+            left.by_ref().take(limit).map(|(id, node)| self.node(&state, *id, node, silent.contains(id))).collect();
+        for (old, new) in renamed {
+            if let Ok(at) = nodes.binary_search_by_key(&new.0, |node| node.id) {
+                nodes[at].former_names.push(state.node_name(old).to_owned());
+            }
+        }
+        let last = nodes.last().filter(|_| left.peek().is_some());
+        let next_page = last.map(|node| node.id.to_string()).unwrap_or_default();
+        Ok(Response::new(v1::ListNodesReply { nodes, revision: state.meta.rev.0, next_page }))
+    }
+
+    async fn list_unheard(
+        &self,
+        _request: Request<v1::ListUnheardRequest>,
+    ) -> Result<Response<v1::ListUnheardReply>, Status> {
+        let context = self.context()?;
+        let node_ids = context.silent_nodes(&self.replica.state()).into_iter().map(|node| node.0).collect();
+        Ok(Response::new(v1::ListUnheardReply {
+            node_ids,
+            kept: context.planner_memory().map(|memory| planned_starts::to_proto(&memory)),
+        }))
+    }
+
+    async fn extend_leases(
+        &self,
+        request: Request<v1::ExtendLeasesRequest>,
+    ) -> Result<Response<v1::ExtendLeasesReply>, Status> {
+        self.extend_all_leases(Author::from_request(&request), request.get_ref().ttl_ms).await.map(Response::new)
+    }
+
+    async fn confirm_dead(
+        &self,
+        request: Request<v1::ConfirmDeadRequest>,
+    ) -> Result<Response<v1::ConfirmDeadReply>, Status> {
+        let (author, request) = (Author::from_request(&request), request.into_inner());
+        let id = requests::request_id(&request.request_id)?;
+        let node = self.node_by_name(&request.node)?;
+        let token = (request.token != 0).then_some(Token(request.token));
+        let ended = self.end_silent(node, token).await?;
+        let done = self.commit(Some(id), author.actor(), Command::ConfirmDead { node, token }).await;
+        let of = token.map_or_else(String::new, |token| format!(" of the attempt with token {token}"));
+        let (subject, said) = (format!("node {}", request.node), format!("no process{of} is alive there"));
+        match done {
+            Err(refused) if error::Failure::from(refused.clone()).reason == reason::NOT_STUCK.name => {
+                if !ended {
+                    return Err(self.heard_lately(node, &request.node).unwrap_or(refused));
+                }
+                // The attempts there have already ended by the silence.
+                self.record(author.actor(), subject.as_str(), said.as_str());
+            }
+            done => drop(done?),
+        }
+        author.log(&format!("{subject}: {said}"));
+        Ok(Response::new(v1::ConfirmDeadReply {}))
+    }
+
+    async fn set_node_admin(
+        &self,
+        request: Request<v1::SetNodeAdminRequest>,
+    ) -> Result<Response<v1::SetNodeAdminReply>, Status> {
+        let (author, request) = (Author::from_request(&request), request.into_inner());
+        let id = requests::request_id(&request.request_id)?;
+        if request.remove && self.context()?.replica.state().requests.contains(&id) {
+            // The node was removed by an earlier try whose answer was lost: its name is unknown by now.
+            return Ok(Response::new(v1::SetNodeAdminReply {}));
+        }
+        let node = self.node_by_name(&request.node)?;
+        let evict_in_ms = request.evict_in_ms;
+        if request.remove && request.shut_out {
+            self.commit_operator_change(&author, id, Command::ShutOut(ShutOut::Node(node))).await?;
+            self.context()?.links.close(node);
+            return Ok(Response::new(v1::SetNodeAdminReply {}));
+        }
+        if request.remove {
+            self.may_be_removed(node, &request.node)?;
+        }
+        if request.remove && self.replica.level() >= 2 {
+            self.commit_operator_change(&author, id, Command::RemoveNode { node }).await?;
+            return Ok(Response::new(v1::SetNodeAdminReply {}));
+        }
+        let out_reason = if request.remove { REMOVED.to_owned() } else { request.out_reason };
+        let out = (!out_reason.is_empty()).then_some(NodeOut { reason: out_reason, evict_in_ms });
+        let releases = request.release_gpus && out.is_none();
+        if let Some(why) = still_unfit(&self.replica.state(), node).filter(|_| out.is_none()) {
+            let what = format!("{} can take no work yet, and comes back by itself once it can: {why}", request.node);
+            return Err(error::refusal(reason::CONFLICT, what));
+        }
+        let unfit = self.hidden(node, health::behind_resume).filter(|_| out.is_none());
+        self.operate_before(&author, id, Command::NodeAdmin { node, out }, unfit).await?;
+        for sound in releases.then(|| sound_again(&self.replica.state(), node)).into_iter().flatten() {
+            let slot = sound.slot;
+            let trouble = self.hidden(node, |state, last| health::behind_release(state, last, slot.into()));
+            let sound = Cmd { request: None, actor: author.actor(), body: Command::GpuHealth(sound) };
+            self.commit_before(sound, trouble).await?;
+            author.log(&format!("node {}: GPU {slot} is sound again", request.node));
+        }
+        Ok(Response::new(v1::SetNodeAdminReply {}))
+    }
+
+    async fn set_gpu_admin(
+        &self,
+        request: Request<v1::SetGpuAdminRequest>,
+    ) -> Result<Response<v1::SetGpuAdminReply>, Status> {
+        let (author, request) = (Author::from_request(&request), request.into_inner());
+        let id = requests::request_id(&request.request_id)?;
+        let node = self.node_by_name(&request.node)?;
+        let gpu = enum_names::parse_gpu_uuid(&request.gpu_uuid).ok_or_else(|| {
+            let what = format!("{:?}; GPU- or MIG- and 32 hex digits", request.gpu_uuid);
+            error::invalid_fields(&[("gpu_uuid".to_owned(), what)])
+        })?;
+        let out = Some(request.out_reason).filter(|reason| !reason.is_empty());
+        let trouble = self.hidden(node, |state, last| {
+            let slot = state.nodes.get(&node)?.value.gpus.iter().position(|known| known.uuid == gpu)?;
+            health::behind_release(state, last, slot).filter(|_| out.is_none() && state.meta.level >= 2)
+        });
+        self.operate_before(&author, id, Command::GpuAdmin { node, gpu, out }, trouble).await?;
+        Ok(Response::new(v1::SetGpuAdminReply {}))
+    }
+}
+
+/// Why the machine can take no work, if its agent took it out of service.
+fn still_unfit(state: &State, id: NodeId) -> Option<String> {
+    match &state.nodes.get(&id)?.value.admin {
+        NodeAdmin::Out { reason, .. } if is_unfit(reason) => Some(reason.clone()),
+        _ => None,
+    }
+}
+
+/// The changes that return the machine's failed GPUs to service.
+fn sound_again(state: &State, id: NodeId) -> Vec<GpuHealthChange> {
+    let Some(node) = state.nodes.get(&id).map(|node| &node.value) else { return Vec::new() };
+    let is_failed = |gpu: &Gpu| gpu.is_faulty() && !node.withheld.contains_key(&gpu.uuid);
+    let slots = (0u8..).zip(&node.gpus).filter(|(_, gpu)| is_failed(gpu));
+    let sound = |(slot, _)| GpuHealthChange {
+        node: id,
+        epoch: node.epoch,
+        slot,
+        health: GpuHealth::Ok,
+        xid: 0,
+        reason: RELEASED.to_owned(),
+        end_lease: false,
+    };
+    slots.map(sound).collect()
+}
+
+impl Api {
+    /// The command that enters a trouble which an operator's word uncovers, by the machine's last report.
+    fn hidden(
+        &self,
+        node: NodeId,
+        find: impl FnOnce(&State, &v1::ReportHealthRequest) -> Option<Command>,
+    ) -> Option<(NodeId, Command)> {
+        let last = self.context().ok()?.troubles.get(node)?;
+        self.replica.with_state(|state| find(state, &last)).map(|command| (node, command))
+    }
+
+    /// The refusal of an operator's word about a machine with jobs, if its agent was heard a moment ago.
+    fn heard_lately(&self, id: NodeId, name: &str) -> Option<Status> {
+        let (context, state) = (self.context().ok()?, self.replica.state());
+        state.allocs.get(&id).filter(|alloc| !alloc.leases.is_empty())?;
+        let (heard_s, left_s) = silent_in(&context, id);
+        let what =
+            format!("the agent of {name} was heard {heard_s} s ago: if the machine is off, try again in {left_s} s");
+        Some(error::refusal(reason::NOT_STUCK, what))
+    }
+
+    /// Ends the attempts on a machine that is silent or was shut out at once: the operator confirms that it is dead, so the
+    /// leases need not run out. True if there were any.
+    async fn end_silent(&self, node: NodeId, token: Option<Token>) -> Result<bool, Status> {
+        let (context, state) = (self.context()?, self.replica.state());
+        let (Some(alloc), Some(known)) = (state.allocs.get(&node), state.nodes.get(&node)) else { return Ok(false) };
+        let named = |held: &Token| token.is_none_or(|token| token == *held);
+
+        let is_away = known.value.admin.is_shut_out() || context.silent_nodes(&state).contains(&node);
+        // The agent registered without this part, so only silence would end it, and an unlimited lease never.
+        let is_unlisted = |held: &Token| {
+            let mut parts = state.leases.get(held).into_iter().flat_map(|lease| &lease.value.parts);
+            parts.any(|part| part.node == node && part.epoch != known.value.epoch)
+        };
+        let tokens: Vec<Token> =
+            alloc.leases.iter().copied().filter(|it| named(it) && (is_away || is_unlisted(it))).collect();
+        if tokens.is_empty() {
+            return Ok(false);
+        }
+        let silent = Command::NodeSilent { node, epoch: known.value.epoch, tokens };
+        self.commit(None, "operator".to_owned(), silent).await?;
+        Ok(true)
+    }
+
+    fn is_member(&self, replica: u64) -> bool {
+        self.replica.members().iter().any(|member| member.id == replica)
+    }
+
+    /// Refuses to remove a machine whose agent answers, or where jobs may still run.
+    fn may_be_removed(&self, id: NodeId, name: &str) -> Result<(), Status> {
+        let (context, state) = (self.context()?, self.replica.state());
+        let runs = state.allocs.get(&id).is_some_and(|alloc| !alloc.leases.is_empty() || !alloc.orphans.is_empty());
+        let what = match context.silent_nodes(&state).contains(&id) {
+            false if context.links.is_connected(id) && self.replica.is_secure() => format!(
+                "the agent of {name} answers: stop it first; or, if the machine is lost, ares node remove {name} --shut-out"
+            ),
+            false if context.links.is_connected(id) => format!("the agent of {name} answers: stop it first"),
+            false => {
+                let (heard_s, left_s) = silent_in(&context, id);
+                format!("the agent of {name} answered {heard_s} s ago, and may come back: try again in {left_s} s")
+            }
+            true if runs => format!("jobs of {name} may still run: ares node confirm-dead {name} says that they don't"),
+            true => return Ok(()),
+        };
+        Err(error::refusal(reason::CONFLICT, what))
+    }
+
+    /// Finds a node on the leader, whose state is the newest; NOT_LEADER elsewhere.
+    fn node_by_name(&self, name: &str) -> Result<NodeId, Status> {
+        self.context()?;
+        self.replica
+            .state()
+            .index
+            .node_by_name
+            .get(name)
+            .copied()
+            .ok_or_else(|| error::refusal(reason::NOT_FOUND, format!("no node is named {name:?}")))
+    }
+
+    fn node(&self, state: &State, id: NodeId, node: &Versioned<Node>, silent: bool) -> v1::Node {
+        let node = &node.value;
+        let context = self.board.context();
+        let heard_ms_ago =
+            context.as_ref().and_then(|context| context.lease_tracker().heard_ms_ago(id, context.now_ms()));
+        let remark = context.as_ref().filter(|_| !silent).map(|context| context.remarks.get(id)).unwrap_or_default();
+        let conflict = context.map(|context| context.rivals.conflict_message(node)).unwrap_or_default();
+        let (word, reason, evict_ms) = match &node.admin {
+            NodeAdmin::Out { reason, evict_ms, .. } if silent => {
+                ("OUT", format!("{reason}; its agent is silent"), *evict_ms)
+            }
+            NodeAdmin::Out { reason, evict_ms, .. } => ("OUT", reason.clone(), *evict_ms),
+            NodeAdmin::Ready if silent => ("SILENT", silence(&conflict), None),
+            NodeAdmin::Ready => ("READY", conflict, None),
+        };
+        let reason =
+            [reason, remark.clone()].into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; ");
+        let none = Alloc::default();
+        let alloc = state.allocs.get(&id).unwrap_or(&none);
+        let sum = |cores: &[u16]| cores.iter().map(|cores| u32::from(*cores)).sum::<u32>();
+        v1::Node {
+            id: id.0,
+            name: node.name.clone(),
+            former_names: Vec::new(),
+            address: node.address.clone(),
+            epoch: node.epoch,
+            version: node.version.clone(),
+            state: word.to_owned(),
+            reason,
+            simulated: node.simulated,
+            cores: sum(&node.cores_by_numa),
+            cores_free: sum(&alloc.cores_free),
+            mem_mib: node.mem_mib,
+            mem_free_mib: alloc.mem_free_mib,
+            gpus: (0u8..).zip(&node.gpus).map(|(slot, gpu)| view_gpu(state, alloc, slot, gpu)).collect(),
+            kill: enum_names::kill(node.kill).to_owned(),
+            cores_by_numa: node.cores_by_numa.iter().map(|cores| u32::from(*cores)).collect(),
+            links: state.classes.get(&node.class).map(links),
+            heard_ms_ago,
+            evict_in_ms: evict_ms.map(|at| at.saturating_sub(state.meta.clock_ms)),
+            leases: alloc.leases.len() as u32,
+            windows: windows(state, id),
+            labels: node.labels.clone().into_iter().collect(),
+            remark,
+            enforced: node.enforced.clone().into_iter().collect(),
+            devices: node.devices.iter().map(|(of, _)| (of.to_owned(), device(node, alloc, of))).collect(),
+        }
+    }
+}
+
+/// How many seconds ago the machine was heard, and in how many more it counts as silent.
+fn silent_in(context: &LeaderContext, id: NodeId) -> (u64, u64) {
+    let heard_ms = context.lease_tracker().heard_ms_ago(id, context.now_ms()).unwrap_or(0);
+    (heard_ms / 1_000, HEARTBEAT_TIMEOUT_MS.saturating_sub(heard_ms) / 1_000 + 1)
+}
+
+fn device(node: &Node, alloc: &Alloc, of: &str) -> v1::DeviceCount {
+    let linked = node.linked.of_type(of).to_vec();
+    v1::DeviceCount { count: node.devices.count(of), free: alloc.devices_free.count(of), linked }
+}
+
+fn silence(conflict: &str) -> String {
+    let silence = "not heard for three heartbeats";
+    if conflict.is_empty() { silence.to_owned() } else { format!("{silence}; {conflict}") }
+}
+
+/// Silent nodes without a lease that operators don't see: those that an operator removed, and those whose machine has
+/// registered under another name since.
+pub(crate) fn hidden_nodes(state: &State, silent: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    let empty = |id: &&NodeId| state.allocs.get(*id).is_none_or(|alloc| alloc.leases.is_empty());
+    let is_removed = |id: &NodeId| state.nodes.get(id).is_some_and(|node| was_removed(&node.value));
+    let (removed, left): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
+        silent.iter().filter(empty).partition(|id| is_removed(id));
+    let has_moved = |id: &NodeId| {
+        let Some(old) = state.nodes.get(id).map(|node| &node.value) else { return false };
+        // A cloned machine has the same machine id, but neither the GPUs nor the boot.
+        let took_gpus = !old.gpus.is_empty() && old.gpus.iter().all(|gpu| gpu.health == GpuHealth::Gone);
+        state.nodes_of_machine(old.machine_id).any(|(other, new)| {
+            let is_newer = (new.registered_clock_ms, other) > (old.registered_clock_ms, *id);
+            is_newer && (took_gpus || is_renamed(old) || new.boot_id == old.boot_id)
+        })
+    };
+    left.into_iter().filter(has_moved).chain(removed.iter().copied()).collect()
+}
+
+/// For each [hidden] node whose machine has another name by now, the node of that name.
+pub(crate) fn renamed_nodes(state: &State, hidden: &BTreeSet<NodeId>) -> BTreeMap<NodeId, NodeId> {
+    let present = |id: &NodeId| {
+        let old = &state.nodes.get(id)?.value;
+        // Clones have its machine id, too.
+        let is_it = |(id, new): &&(NodeId, &Node)| {
+            let is_named = matches!(&old.admin, NodeAdmin::Out { reason, .. } if *reason == renamed_to(&new.name));
+            let has_gpu = old.gpus.iter().any(|gpu| state.index.gpus.get(&gpu.uuid) == Some(id));
+            is_named || has_gpu || new.boot_id == old.boot_id
+        };
+        let all: Vec<_> = state.nodes_of_machine(old.machine_id).filter(|(id, _)| !hidden.contains(id)).collect();
+        let only = all.first().filter(|_| all.len() == 1 && is_renamed(old));
+        Some((*id, all.iter().find(is_it).or(only)?.0))
+    };
+    hidden.iter().filter_map(present).collect()
+}
+
+fn was_removed(node: &Node) -> bool {
+    node.admin.is_shut_out() || matches!(&node.admin, NodeAdmin::Out { reason, .. } if reason == REMOVED)
+}
+
+/// Machines that an operator removed, even if they came back since.
+pub(crate) fn removed_nodes(state: &State) -> BTreeSet<NodeId> {
+    state.nodes.iter().filter(|(_, node)| was_removed(&node.value)).map(|(id, _)| *id).collect()
+}
+
+fn windows(state: &State, id: NodeId) -> Vec<v1::NodeWindow> {
+    let shown = state.reserved_on(id).map(|(_, window)| v1::NodeWindow {
+        reservation: window.name.clone(),
+        maintenance: window.is_maintenance(),
+        start_unix_ms: window.start_wall_ms,
+        end_unix_ms: window.end_wall_ms,
+        begun: window.begun.is_some(),
+    });
+    let mut windows: Vec<v1::NodeWindow> = shown.collect();
+    windows.sort_by_key(|window| window.start_unix_ms);
+    windows
+}
+
+fn shown(members: Vec<Member>) -> Vec<v1::Member> {
+    members
+        .into_iter()
+        .map(|member| v1::Member {
+            replica_id: member.id,
+            peer_addr: member.peer.peer_addr,
+            api_addr: member.peer.api_addr,
+            voter: member.voter,
+            matched_index: member.matched_index,
+        })
+        .collect()
+}
+
+fn view_gpu(state: &State, alloc: &statemachine::record::Alloc, slot: u8, gpu: &statemachine::record::Gpu) -> v1::Gpu {
+    let token = alloc.holders.get(&slot).copied();
+    let job = token.and_then(|token| state.leases.get(&token)).map(|lease| lease.value.task.job);
+    v1::Gpu {
+        slot: u32::from(slot),
+        uuid: enum_names::gpu_uuid(gpu),
+        r#type: crate::api::jobs::view::gpu_type(state, gpu.gpu_type),
+        mem_mib: gpu.mem_mib,
+        numa: u32::from(gpu.numa),
+        health: gpu.health.name().to_owned(),
+        reason: if gpu.health == GpuHealth::Ok { String::new() } else { gpu.reason.clone() },
+        token: token.unwrap_or_default().0,
+        job_id: job.unwrap_or_default().0,
+    }
+}
+
+fn links(class: &statemachine::record::Class) -> v1::MachineLinks {
+    v1::MachineLinks {
+        gpus: u32::from(class.gpus),
+        nvlinks: class.nvlinks.iter().map(|count| u32::from(*count)).collect(),
+        pci: class.pci.iter().map(|class| enum_names::pci_class(*class) as i32).collect(),
+        nvlink_mbps_per_link: class.nvlink_mbps_per_link,
+        nvswitch: class.nvswitch,
+        pcie_mbps: class.pcie_mbps,
+        inter_socket_mbps: class.inter_socket_mbps,
+        intel_cpu: class.intel_cpu,
+        p2p: class.p2p,
+        numa: class.numa.iter().map(|domain| u32::from(*domain)).collect(),
+        nics: class
+            .nics
+            .iter()
+            .map(|nic| v1::Nic {
+                name: nic.name.clone(),
+                mbps: nic.mbps,
+                class_to_gpu: nic.class_to_gpu.iter().map(|class| enum_names::pci_class(*class) as i32).collect(),
+            })
+            .collect(),
+    }
+}
+
+fn live_jobs(state: &State) -> u64 {
+    state.tenants.iter().map(|(_, tenant)| tenant.live_jobs).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use statemachine::command::{Command, NodeOut, RegisterNode};
+
+    use super::*;
+    use crate::leader::world::{World, machine};
+
+    #[test]
+    fn a_former_name_stays_hidden_after_a_reboot() {
+        let mut world = World::new();
+        let (old, _) = world.register(machine("old", 1, 0));
+        let out = NodeOut { reason: "RENAMED: it is called new now".into(), evict_in_ms: None };
+        world.run(Command::NodeAdmin { node: old, out: Some(out) });
+        world.register(RegisterNode { boot_id: [2; 16], ..machine("new", 1, 0) });
+        assert_eq!(hidden_nodes(&world.state, &[old].into()), [old].into());
+    }
+}

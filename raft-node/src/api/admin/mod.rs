@@ -1,0 +1,6 @@
+//! Services for operators: replicas, nodes, tenants, policy and reservations.
+
+pub(super) mod change_log;
+pub(super) mod cluster;
+mod reservations;
+mod tenants;

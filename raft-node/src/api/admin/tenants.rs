@@ -1,0 +1,324 @@
+//! The operators' service for tenants, priorities, the planner's policy, licenses and partitions.
+
+use std::collections::{BTreeMap, HashMap};
+
+use proto::v1;
+use statemachine::command::{Command, SetPolicy, SetPriority, SetTenant};
+use statemachine::record::{License, Partition};
+use statemachine::settings::OrderBy;
+use statemachine::tenants::quota::{Share, Tenant};
+use statemachine::{GpuTypeId, State, TenantId};
+use tonic::{Request, Response, Status};
+
+use super::change_log::Author;
+use crate::api::Api;
+use crate::api::jobs::view;
+use crate::api::requests::{FieldErrors, request_id};
+use crate::leader::traces;
+
+#[tonic::async_trait]
+impl v1::tenants_server::Tenants for Api {
+    async fn set_tenant(&self, request: Request<v1::SetTenantRequest>) -> Result<Response<v1::SetTenantReply>, Status> {
+        let (author, request) = (Author::from_request(&request), request.into_inner());
+        let id = request_id(&request.request_id)?;
+        let set = set_tenant(request)?;
+        self.commit_operator_change(&author, id, Command::SetTenant(Box::new(set))).await?;
+        Ok(Response::new(v1::SetTenantReply {}))
+    }
+
+    async fn remove_tenant(
+        &self,
+        request: Request<v1::RemoveTenantRequest>,
+    ) -> Result<Response<v1::RemoveTenantReply>, Status> {
+        let (author, request) = (Author::from_request(&request), request.into_inner());
+        let id = request_id(&request.request_id)?;
+        self.commit_operator_change(&author, id, Command::RemoveTenant { name: request.name }).await?;
+        Ok(Response::new(v1::RemoveTenantReply {}))
+    }
+
+    async fn list_tenants(
+        &self,
+        request: Request<v1::ListTenantsRequest>,
+    ) -> Result<Response<v1::ListTenantsReply>, Status> {
+        let state = self.read(request.get_ref().read).await?;
+        let half_life_ms = state.meta.settings.usage_half_life_ms;
+        Ok(Response::new(v1::ListTenantsReply { tenants: tree(&state), half_life_ms }))
+    }
+
+    async fn set_priority(
+        &self,
+        request: Request<v1::SetPriorityRequest>,
+    ) -> Result<Response<v1::SetPriorityReply>, Status> {
+        let (author, request) = (Author::from_request(&request), request.into_inner());
+        let id = request_id(&request.request_id)?;
+        let class = request.priority.unwrap_or_default();
+        let set = SetPriority {
+            name: class.name,
+            create: request.create,
+            value: class.value,
+            tenants: class.tenants,
+            preempts: class.preempts,
+            preemptible: class.preemptible,
+        };
+        self.commit_operator_change(&author, id, Command::SetPriority(set)).await?;
+        Ok(Response::new(v1::SetPriorityReply {}))
+    }
+
+    async fn remove_priority(
+        &self,
+        request: Request<v1::RemovePriorityRequest>,
+    ) -> Result<Response<v1::RemovePriorityReply>, Status> {
+        let (author, request) = (Author::from_request(&request), request.into_inner());
+        let id = request_id(&request.request_id)?;
+        self.commit_operator_change(&author, id, Command::RemovePriority { name: request.name }).await?;
+        Ok(Response::new(v1::RemovePriorityReply {}))
+    }
+
+    async fn list_priorities(
+        &self,
+        request: Request<v1::ListPrioritiesRequest>,
+    ) -> Result<Response<v1::ListPrioritiesReply>, Status> {
+        let state = self.read(request.get_ref().read).await?;
+        let shown = |(name, class): (&String, &statemachine::record::Priority)| v1::Priority {
+            name: name.clone(),
+            value: class.value,
+            tenants: class.tenants.iter().filter_map(|id| Some(state.tenants.get(id)?.name.clone())).collect(),
+            preempts: class.preempts,
+            preemptible: class.preemptible,
+        };
+        let mut priorities: Vec<_> = state.priorities.iter().map(shown).collect();
+        priorities.sort_by_key(|class| std::cmp::Reverse(class.value));
+        Ok(Response::new(v1::ListPrioritiesReply { priorities }))
+    }
+
+    async fn set_policy(&self, request: Request<v1::SetPolicyRequest>) -> Result<Response<v1::SetPolicyReply>, Status> {
+        let (author, request) = (Author::from_request(&request), request.into_inner());
+        let id = request_id(&request.request_id)?;
+        let order = request.order.as_deref().map(order_by).transpose()?;
+        let set = SetPolicy {
+            order,
+            reservations: request.reservations,
+            aged_after_ms: request.aged_after_ms,
+            min_run_ms: request.min_run_ms,
+            preemptions: request.preemptions,
+            claim_ms: request.claim_ms,
+            turn_gpu_ms: request.turn_gpu_ms,
+            turn_run_ms: request.turn_run_ms,
+            turn_wait_ms: request.turn_wait_ms,
+            default_class: request.default_priority_class,
+            max_priority: request.max_priority.map(|most| Some(most).filter(|most| *most < i32::MAX)),
+            lease_ms: request.lease_ms,
+            trace_collector: request.trace_collector.as_deref().map(collector).transpose()?,
+        };
+        self.commit_operator_change(&author, id, Command::SetPolicy(set)).await?;
+        Ok(Response::new(v1::SetPolicyReply {}))
+    }
+
+    async fn get_policy(&self, request: Request<v1::GetPolicyRequest>) -> Result<Response<v1::Policy>, Status> {
+        let meta = self.read(request.get_ref().read).await?.meta;
+        let lease_ms = meta.lease_ms();
+        let planning = meta.settings.planning;
+        Ok(Response::new(v1::Policy {
+            order: planning.order.name().to_owned(),
+            reservations: planning.reservations,
+            aged_after_ms: planning.aged_after_ms,
+            min_run_ms: planning.min_run_ms,
+            preemptions: planning.preemptions,
+            claim_ms: planning.claim_ms,
+            turn_gpu_ms: planning.turn_gpu_ms,
+            turn_run_ms: planning.turn_run_ms,
+            turn_wait_ms: planning.turn_wait_ms,
+            default_priority_class: planning.default_class,
+            max_priority: planning.max_priority,
+            trace_collector: planning.trace_collector,
+            lease_ms,
+        }))
+    }
+
+    async fn set_license(
+        &self,
+        request: Request<v1::SetLicenseRequest>,
+    ) -> Result<Response<v1::SetLicenseReply>, Status> {
+        let (author, request) = (Author::from_request(&request), request.into_inner());
+        let id = request_id(&request.request_id)?;
+        self.commit_operator_change(&author, id, Command::SetLicense { name: request.name, count: request.count })
+            .await?;
+        Ok(Response::new(v1::SetLicenseReply {}))
+    }
+
+    async fn list_licenses(
+        &self,
+        request: Request<v1::ListLicensesRequest>,
+    ) -> Result<Response<v1::ListLicensesReply>, Status> {
+        let state = self.read(request.get_ref().read).await?;
+        let shown = |(name, license): (&String, &License)| v1::License {
+            name: name.clone(),
+            count: license.count,
+            held: state.licenses_held(name),
+        };
+        let licenses = state.meta.licenses.iter().map(shown).collect();
+        Ok(Response::new(v1::ListLicensesReply { licenses }))
+    }
+
+    async fn set_partition(
+        &self,
+        request: Request<v1::SetPartitionRequest>,
+    ) -> Result<Response<v1::SetPartitionReply>, Status> {
+        let (author, request) = (Author::from_request(&request), request.into_inner());
+        let id = request_id(&request.request_id)?;
+        let asked = request.partition.unwrap_or_default();
+        let name = asked.name.clone();
+        let partition = if request.remove { None } else { Some(partition(&asked)?) };
+        self.commit_operator_change(&author, id, Command::SetPartition { name, partition }).await?;
+        Ok(Response::new(v1::SetPartitionReply {}))
+    }
+
+    async fn list_partitions(
+        &self,
+        request: Request<v1::ListPartitionsRequest>,
+    ) -> Result<Response<v1::ListPartitionsReply>, Status> {
+        let state = self.read(request.get_ref().read).await?;
+        let with_nodes = request.get_ref().nodes;
+        let nodes = |of: &Partition| {
+            let nodes = state.nodes.iter().map(|(_, node)| &node.value);
+            nodes.filter(|node| with_nodes && of.constraint.holds(node)).map(|node| node.name.clone()).collect()
+        };
+        let shown = |(name, partition): (&String, &Partition)| v1::Partition {
+            name: name.clone(),
+            constraint: partition.constraint.to_string(),
+            default_limit_ms: partition.default_limit_ms,
+            max_limit_ms: partition.max_limit_ms,
+            is_default: partition.is_default,
+            nodes: nodes(partition),
+        };
+        let partitions = state.meta.partitions.iter().map(shown).collect();
+        Ok(Response::new(v1::ListPartitionsReply { partitions }))
+    }
+}
+
+fn partition(asked: &v1::Partition) -> Result<Partition, Status> {
+    let mut fields = FieldErrors::default();
+    let constraint = asked.constraint.parse().map_err(|what: String| fields.refuse("constraint", what));
+    fields.done(Partition {
+        constraint: constraint.unwrap_or_default(),
+        default_limit_ms: asked.default_limit_ms,
+        max_limit_ms: asked.max_limit_ms,
+        is_default: asked.is_default,
+    })
+}
+
+fn collector(named: &str) -> Result<String, Status> {
+    let url = if named.is_empty() { Ok(String::new()) } else { traces::url_of(named) };
+    url.map_err(|what| proto::error::invalid_fields(&[("trace_collector".to_owned(), what)]))
+}
+
+fn order_by(name: &str) -> Result<OrderBy, Status> {
+    let known = OrderBy::ALL.into_iter().find(|order| order.name() == name);
+    known.ok_or_else(|| {
+        let names = OrderBy::ALL.map(OrderBy::name).join(" or ");
+        proto::error::invalid_fields(&[("order".to_owned(), format!("{name:?}; {names}"))])
+    })
+}
+
+fn set_tenant(request: v1::SetTenantRequest) -> Result<SetTenant, Status> {
+    let mut fields = FieldErrors::default();
+    let counts = |counts: Option<v1::TypeCounts>| {
+        counts.map(|counts| counts.counts.into_iter().map(|(slug, n)| (slug.to_ascii_lowercase(), n)).collect())
+    };
+    let mut narrow = |field: &str, bound: Option<v1::Bound>| {
+        bound.map(|bound| {
+            bound.value.map(|value| {
+                u32::try_from(value).unwrap_or_else(|_| {
+                    fields.refuse(field, format!("{value} is above the limit of {}", u32::MAX));
+                    0
+                })
+            })
+        })
+    };
+    let limit_gpus = narrow("limit_gpus", request.limit_gpus);
+    let limit_cores = narrow("limit_cores", request.limit_cores);
+    fields.done(SetTenant {
+        name: request.name,
+        create: request.create,
+        parent: request.parent,
+        weight: request.weight,
+        guaranteed: counts(request.guaranteed),
+        limit_by_type: counts(request.limit_by_type),
+        limit_gpus,
+        limit_cores,
+        limit_mem_mib: request.limit_mem_mib.map(|bound| bound.value),
+        may_borrow: request.may_borrow,
+        default_limit_ms: request.default_limit_ms,
+        max_limit_ms: request.max_limit_ms,
+        max_pending: request.max_pending,
+        max_pending_per_user: request.max_pending_per_user,
+        default_class: request.default_priority_class,
+        owners: request.owners.map(|owners| owners.names),
+        members: request.members.map(|members| members.names),
+        start_within_ms: request.start_within_ms,
+        start_share_ppm: request.start_share_ppm,
+    })
+}
+
+/// All tenants, parents before their children, and those of one parent by name.
+fn tree(state: &State) -> Vec<v1::Tenant> {
+    let shares = state.shares();
+    let mut below: BTreeMap<Option<TenantId>, Vec<(&str, TenantId)>> = BTreeMap::new();
+    for (id, tenant) in state.tenants.iter().filter(|(_, tenant)| !tenant.removed) {
+        below.entry(tenant.parent).or_default().push((&tenant.name, *id));
+    }
+    for tenants in below.values_mut() {
+        tenants.sort_unstable_by(|left, right| right.cmp(left));
+    }
+    let mut shown = Vec::new();
+    let mut open: Vec<(TenantId, u32)> = Vec::new();
+    let push = |open: &mut Vec<(TenantId, u32)>, parent: Option<TenantId>, depth: u32| {
+        open.extend(below.get(&parent).into_iter().flatten().map(|(_, id)| (*id, depth)));
+    };
+    push(&mut open, None, 0);
+    while let Some((id, depth)) = open.pop() {
+        if let Some(tenant) = state.tenants.get(&id) {
+            shown.push(show(state, tenant, depth, shares.get(&id).copied().unwrap_or_default()));
+        }
+        push(&mut open, Some(id), depth + 1);
+    }
+    shown
+}
+
+fn show(state: &State, tenant: &Tenant, depth: u32, share: Share) -> v1::Tenant {
+    let by_type = |counts: &BTreeMap<GpuTypeId, u32>| -> HashMap<String, u32> {
+        counts.iter().map(|(gpu_type, count)| (view::gpu_type(state, *gpu_type), *count)).collect()
+    };
+    let policy = &tenant.policy;
+    v1::Tenant {
+        name: tenant.name.clone(),
+        parent: tenant.parent.and_then(|id| state.tenants.get(&id)).map(|up| up.name.clone()).unwrap_or_default(),
+        depth,
+        weight: policy.weight,
+        guaranteed: by_type(&policy.guaranteed),
+        limit_by_type: by_type(&policy.limit.by_type),
+        limit_gpus: policy.limit.gpus,
+        limit_cores: policy.limit.cores,
+        limit_mem_mib: policy.limit.mem_mib,
+        may_borrow: policy.may_borrow,
+        default_limit_ms: policy.default_limit_ms,
+        max_limit_ms: policy.max_limit_ms,
+        max_pending: policy.max_pending,
+        max_pending_per_user: state.max_pending_per_user(tenant),
+        default_priority_class: policy.default_class.clone(),
+        owners: policy.owners.clone(),
+        members: policy.members.clone(),
+        start_within_ms: policy.promise.within_ms,
+        start_share_ppm: policy.promise.share_ppm,
+        used_gpus: by_type(&tenant.used.gpus),
+        used_cores: tenant.used.cores,
+        used_mem_mib: tenant.used.mem_mib,
+        live_jobs: tenant.live_jobs,
+        running_jobs: tenant.leases,
+        usage_gpu_ms: share.usage.gpu_ms,
+        usage_core_ms: share.usage.core_ms,
+        fair_ppm: share.fair_ppm,
+        used_ppm: share.used_ppm,
+        owed_gpu_ms: share.owed_gpu_ms,
+    }
+}

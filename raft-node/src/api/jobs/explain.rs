@@ -1,0 +1,321 @@
+//! Explains why a job is pending and estimates its start. The replica plans on its own state, one plan at a time, so
+//! these requests use at most one core.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use proto::v1;
+use scheduling::explain::reason::{PULLING, Reason, advice_on};
+use scheduling::explain::why::{Holder, Suggestion, Why, why_after};
+use scheduling::plan::Cache;
+use scheduling::{Forecast, Start};
+use statemachine::command::{Command, PlacementPart, SubmitJob};
+use statemachine::record::{AttemptRow, Job, Phase, StoredReply, VerdictKind};
+use statemachine::{Cmd, Entry, JobId, Outcome, Reply, State, TaskKey};
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tonic::Status;
+
+use super::view;
+use crate::api::{Api, errors};
+use crate::auth::rbac::Person;
+
+/// Steps for the estimates of one outlook, beyond those of its planning cycle. In a long queue only the front gets
+/// estimates.
+const MAX_ESTIMATE_STEPS: u64 = 400_000;
+/// An outlook that took at least this long to make is reused for `CACHE_TTL_FACTOR` times as long as it took.
+const SLOW_PLAN_THRESHOLD: Duration = Duration::from_millis(50);
+const CACHE_TTL_FACTOR: u32 = 10;
+/// How long an outlook is reused for the same log index.
+const SAME_INDEX_TTL: Duration = Duration::from_secs(1);
+
+/// The newest outlook of this replica, made on request.
+#[derive(Clone, Default)]
+pub struct EstimateCache(Arc<Mutex<CacheState>>);
+
+#[derive(Default)]
+struct CacheState {
+    cache: Cache,
+    newest: Option<CachedEstimate>,
+}
+
+struct CachedEstimate {
+    outlook: Arc<Forecast>,
+    /// Applied log index of its state.
+    index: u64,
+    at: Instant,
+    took: Duration,
+}
+
+impl Api {
+    /// Why a job waits, as `reader` may see it. `state` is this replica's, with its clocks at the present time.
+    pub(crate) async fn why(&self, state: State, reader: Option<Person>, job: JobId) -> Result<v1::Why, Status> {
+        self.ask_for_silence().await;
+        let kept = self.outlooks.0.clone().lock_owned().await;
+        let (unheard, last) = (self.silent_nodes(&state), self.planner_memory(&state));
+        let present = self.planning_state(&state, &unheard).into_owned();
+        blocking(kept, move |kept| {
+            let why = why_after(&present, &mut kept.cache, state.front_task(job), &unheard, last);
+            answer(&state, reader.as_ref(), why, job)
+        })
+        .await
+    }
+
+    /// What would happen to a job if it were submitted.
+    pub(crate) async fn preview(&self, state: State, user: String, submit: SubmitJob) -> Result<v1::Why, Status> {
+        let (state, job) = submitted(state, user, submit)?;
+        // Nothing of the caller's own job is hidden.
+        Ok(v1::Why { job_id: 0, ..self.why(state, None, job).await? })
+    }
+
+    /// The outlook of this state, or one that is at most `age` old; a costly one may be older.
+    pub(crate) async fn outlook(&self, state: &State, age: Duration) -> Result<Arc<Forecast>, Status> {
+        self.ask_for_silence().await;
+        let kept = self.outlooks.0.clone().lock_owned().await;
+        let index = state.meta.applied.index;
+        let rested = |made: &CachedEstimate| {
+            if made.took < SLOW_PLAN_THRESHOLD { age } else { age.max(made.took * CACHE_TTL_FACTOR) }
+        };
+        let fresh = |made: &&CachedEstimate| {
+            made.at.elapsed() <= rested(made) || made.index == index && made.at.elapsed() <= SAME_INDEX_TTL
+        };
+        if let Some(made) = kept.newest.as_ref().filter(fresh) {
+            return Ok(made.outlook.clone());
+        }
+        let (unheard, last) = (self.silent_nodes(state), self.planner_memory(state));
+        let state = self.planning_state(state, &unheard).into_owned();
+        blocking(kept, move |kept| {
+            // The first outlook also builds the tables that later ones use, so its time does not count.
+            let (first, began) = (kept.newest.is_none(), Instant::now());
+            let outlook = Arc::new(Forecast::after(&state, &mut kept.cache, &unheard, MAX_ESTIMATE_STEPS, last));
+            let took = if first { Duration::ZERO } else { began.elapsed() };
+            kept.newest = Some(CachedEstimate { outlook: outlook.clone(), index, at: Instant::now(), took });
+            outlook
+        })
+        .await
+    }
+}
+
+/// Plans on a blocking thread, off those that serve calls. The lock makes the next plan wait.
+async fn blocking<T: Send + 'static>(
+    mut kept: OwnedMutexGuard<CacheState>,
+    work: impl FnOnce(&mut CacheState) -> T + Send + 'static,
+) -> Result<T, Status> {
+    let done = tokio::task::spawn_blocking(move || work(&mut kept)).await;
+    done.map_err(|_| Status::internal("the planner panicked; the log of this replica says where"))
+}
+
+/// A copy of the state with the submission applied, and the job's id there.
+fn submitted(mut state: State, actor: String, submit: SubmitJob) -> Result<(State, JobId), Status> {
+    let cmds = vec![Cmd { request: None, actor, body: Command::SubmitJob(Box::new(submit)) }];
+    let (level, clock_ms, wall_ms) = (state.meta.level, state.meta.clock_ms, state.meta.wall_ms);
+    let outcomes = state.apply(&Entry { level, clock_ms, wall_ms, salt: 0, cmds });
+    match outcomes.ok().and_then(|mut outcomes| outcomes.pop()) {
+        Some(Outcome::Done(Reply::Stored(StoredReply::Job(job)))) => Ok((state, job)),
+        Some(Outcome::Rejected(rejection)) => Err(errors::rejected(&rejection)),
+        other => Err(Status::internal(format!("a submission was answered with {other:?}"))),
+    }
+}
+
+fn answer(state: &State, reader: Option<&Person>, why: Option<Why>, job: JobId) -> v1::Why {
+    let shown = state.job_view(job).map(|view| view.task.state.name().to_owned());
+    let about = v1::Why {
+        job_id: job.0,
+        state: shown.unwrap_or_default(),
+        revision: state.meta.rev.0,
+        now_unix_ms: state.meta.wall_ms,
+        has_partners: !state.partners.is_empty() || !state.index.leavers.is_empty(),
+        assumes: exclusions(state, reader, job, why.is_some()),
+        ..Default::default()
+    };
+    match why {
+        Some(why) => to_proto(state, reader, why, about),
+        None => match pulls(state, reader, job) {
+            Some(reason) => v1::Why { code: PULLING.into(), reason, advice: advice_on(PULLING).into(), ..about },
+            None => about,
+        },
+    }
+}
+
+/// The nodes that the job avoids because it or its array failed there, if the reader may know how attempts ended.
+fn exclusions(state: &State, reader: Option<&Person>, id: JobId, waits: bool) -> Vec<String> {
+    let is_visible = |job: &&Job| !state.redacted(reader.map(Person::reader), job, None, None).is_partial;
+    let job = state.jobs.get(&id).map(|job| &job.value).filter(is_visible);
+    let Some(job) = job.filter(|job| waits || job.array().is_some()) else { return Vec::new() };
+    let of_array = state.excluded_by_array(job).map(|(node, suspect)| {
+        let (name, failures) = (state.node_name(node), suspect.failures);
+        format!(
+            "{failures} attempts in a row failed on {name}: the array excludes it if another machine can run its tasks"
+        )
+    });
+    let of_retry = state.exclusions(id, job).of_retry.map(|node| {
+        let name = state.node_name(node);
+        format!(
+            "its last attempt failed on {name}: it waits for another machine if one can run it. After the backoff, \
+             ares requeue {id} lifts that"
+        )
+    });
+    of_array.chain(of_retry).collect()
+}
+
+/// For the task of an array that is held by itself, and is no job yet.
+pub(super) fn of_held_task(state: &State, id: JobId) -> v1::Why {
+    let reason = Reason::held_by_user();
+    v1::Why {
+        job_id: id.0,
+        state: proto::filter::PENDING.to_owned(),
+        code: reason.code().to_owned(),
+        reason: reason.to_string(),
+        advice: reason.advice().to_owned(),
+        revision: state.meta.rev.0,
+        now_unix_ms: state.meta.wall_ms,
+        ..Default::default()
+    }
+}
+
+/// Of an array the answer is about the tasks that may start: this tells of the others.
+fn beside_held(state: &State, id: JobId) -> Option<String> {
+    let (array, progress) = state.jobs.get(&id)?.value.array()?;
+    let held = progress.left(array).saturating_sub(progress.unheld(array));
+    (held > 0 && !progress.has_only_held(array)).then(|| {
+        format!("this is of the tasks that are not held; the array has {held} on hold: ares show {id} names them")
+    })
+}
+
+/// What the machines of a job fetch that has them and has not started.
+fn pulls(state: &State, reader: Option<&Person>, id: JobId) -> Option<String> {
+    let job = &state.jobs.get(&id)?.value;
+    let Phase::Leased { token } = state.tasks.get(&TaskKey::only(id))?.value.phase else { return None };
+    let body = state.redacted(reader.map(Person::reader), job, state.body(id), None).body;
+    view::pulling(state, &state.leases.get(&token)?.value, body.map_or("", |body| &body.container.image))
+}
+
+fn to_proto(state: &State, reader: Option<&Person>, why: Why, about: v1::Why) -> v1::Why {
+    let parts = why.placed.iter().flat_map(|place| {
+        let ranks = state.jobs.get(&place.task.job).map_or(0, |job| u32::from(job.value.spec.shape.ranks_per_node));
+        place.parts.iter().enumerate().map(move |(nth, part)| planned(state, part, nth as u32 * ranks, ranks))
+    });
+    let tries_again = matches!(*why.reason, Reason::Backoff { .. });
+    let last = last_attempt(state, reader, JobId(about.job_id));
+    let launch = last.as_ref().filter(|_| tries_again);
+    let launch = launch.and_then(|last| Some((failed_launch(state, last)?, advice_after(last))));
+    // Why the job was sent back to wait.
+    let sent_back = last.filter(|last| last.verdict == VerdictKind::Preempted || last.verdict.is_of_machine());
+    let sent_back = sent_back.map(|last| {
+        let has_guarantees = state.tenants.iter().any(|(_, tenant)| !tenant.policy.guaranteed.is_empty());
+        let chosen = match last.preemptor {
+            Some(_) if has_guarantees => {
+                "; Ares first ends jobs without which their tenants still have their guarantees, even old ones, and of these the \
+                 ones that lose the least work"
+            }
+            Some(_) => "; Ares ends the jobs that lose the least work",
+            None => "",
+        };
+        format!("attempt {} was ended: {}{chosen}", last.attempt, last.text)
+    });
+    let (reason, advice) = match launch {
+        Some((text, advice)) => (format!("{text}; {}", why.reason), advice.to_owned()),
+        None => (why.reason.to_string(), why.reason.advice().to_owned()),
+    };
+    v1::Why {
+        code: why.reason.code().to_owned(),
+        reason,
+        advice,
+        holders: why.holders.iter().map(|found| holder(state, found)).collect(),
+        soonest_unix_ms: start_unix_ms(state, why.soonest),
+        latest_unix_ms: start_unix_ms(state, why.latest),
+        changes: why.changes.iter().map(|found| change(state, found)).collect(),
+        parts: parts.collect(),
+        assumes: sent_back
+            .into_iter()
+            .chain(beside_held(state, JobId(about.job_id)))
+            .chain(about.assumes)
+            .chain(why.assumes)
+            .collect(),
+        ..about
+    }
+}
+
+/// The last attempt of a job that waits again, if the reader may know how it ended.
+fn last_attempt(state: &State, reader: Option<&Person>, id: JobId) -> Option<AttemptRow> {
+    let (job, task) = (state.jobs.get(&id)?, state.tasks.get(&state.front_task(id))?);
+    let seen = state.redacted(reader.map(Person::reader), &job.value, None, Some(&task.value));
+    seen.task.as_ref()?.attempts.back().filter(|_| !seen.is_partial).cloned()
+}
+
+/// "attempt 10 could not start on gpu1: ...", if it failed to launch.
+fn failed_launch(state: &State, last: &AttemptRow) -> Option<String> {
+    let failed = matches!(last.verdict, VerdictKind::LaunchJob | VerdictKind::LaunchNode);
+    let nodes: Vec<&str> = last.nodes.iter().map(|node| state.node_name(*node)).collect();
+    failed.then(|| format!("attempt {} could not start on {}: {}", last.attempt, nodes.join(", "), last.text))
+}
+
+/// What to do after a launch that failed. Of a gang's machines one may have been at fault, and the next attempt avoids it.
+fn advice_after(last: &AttemptRow) -> &'static str {
+    if last.verdict == VerdictKind::LaunchNode && last.nodes.len() > 1 {
+        "wait: the next attempt does without one of these machines if it can"
+    } else {
+        "waiting won't help until that is fixed"
+    }
+}
+
+/// Wall time of a start; 0 if unknown.
+pub(super) fn start_unix_ms(state: &State, start: Start) -> i64 {
+    match start {
+        Start::Now => state.meta.wall_ms,
+        Start::At(at_ms) => unix_ms(state, at_ms),
+        Start::Unknown => 0,
+    }
+}
+
+/// Wall time of a cluster time, by the present difference of the two clocks.
+fn unix_ms(state: &State, at_ms: u64) -> i64 {
+    let ahead = i128::from(at_ms) - i128::from(state.meta.clock_ms);
+    i64::try_from(i128::from(state.meta.wall_ms) + ahead).unwrap_or(i64::MAX)
+}
+
+fn holder(state: &State, holder: &Holder) -> v1::Holder {
+    let job = state.jobs.get(&holder.job).map(|job| &job.value);
+    let ends = job.is_some_and(|job| job.spec.length_ms().is_some()) || is_ending(state, holder.job);
+    let element = job.and_then(Job::element);
+    v1::Holder {
+        job_id: holder.job.0,
+        array_job_id: element.map_or(0, |element| element.array.0),
+        array_index: element.map_or(0, |element| element.index),
+        name: job.map(|job| job.spec.name.to_string()).unwrap_or_default(),
+        user: job.map(|job| state.user_name(job.user).to_owned()).unwrap_or_default(),
+        node: state.node_name(holder.node).to_owned(),
+        gpus: holder.gpus,
+        cores: holder.cores,
+        mem_mib: holder.mem_mib,
+        ends_unix_ms: holder.ends_ms.map(|at_ms| unix_ms(state, at_ms)).unwrap_or_default(),
+        waits: holder.waits,
+        overdue: ends && holder.ends_ms.is_none() && !holder.waits,
+        devices: holder.devices.clone().into_iter().collect(),
+    }
+}
+
+/// Whether the job's attempt has its verdict, but may still have processes.
+fn is_ending(state: &State, job: JobId) -> bool {
+    let task = state.tasks.get(&state.front_task(job)).map(|task| &task.value);
+    let Some(Phase::Leased { token }) = task.map(|task| &task.phase) else { return false };
+    state.leases.get(token).is_some_and(|lease| lease.value.verdict.is_some())
+}
+
+fn change(state: &State, change: &Suggestion) -> v1::Change {
+    let now = change.start == Start::Now;
+    v1::Change { ask: change.ask.clone(), now, latest_unix_ms: start_unix_ms(state, change.start) }
+}
+
+fn planned(state: &State, part: &PlacementPart, first_rank: u32, ranks: u32) -> v1::PlacedPart {
+    v1::PlacedPart {
+        node_id: part.node.0,
+        node: state.node_name(part.node).to_owned(),
+        gpu_slots: part.gpu_order.iter().map(|slot| u32::from(*slot)).collect(),
+        first_rank,
+        ranks,
+        cores: part.cores_by_numa.iter().map(|cores| u32::from(*cores)).sum(),
+        mem_mib: part.mem_mib,
+        devices: view::device_numbers(&part.devices),
+        ..Default::default()
+    }
+}

@@ -1,0 +1,101 @@
+//! Filters job lists on the stored records, so that no message is built for an excluded job.
+
+use proto::filter::Facts;
+use proto::v1;
+use statemachine::jobs::view::{JobView, ShownState};
+use statemachine::record::{HistoryRow, Job, TaskOutcome};
+use statemachine::storage::Window;
+use statemachine::{JobId, State};
+
+use crate::api::enum_names;
+use crate::auth::rbac::Person;
+
+/// A list that a client asked for.
+pub(crate) struct ListQuery<'a> {
+    pub state: &'a State,
+    pub reader: Option<&'a Person>,
+    pub filter: v1::JobFilter,
+    /// Ended jobs, too.
+    pub ended: bool,
+    /// Without the jobs' commands.
+    pub brief: bool,
+}
+
+impl ListQuery<'_> {
+    /// Whether each job is wanted.
+    pub fn takes_all(&self) -> bool {
+        self.filter == v1::JobFilter::default()
+    }
+
+    /// Whether only jobs are wanted that have ended.
+    pub fn is_of_ended(&self) -> bool {
+        let has_ended =
+            |state: &String| TaskOutcome::ALL.iter().any(|outcome| enum_names::outcome(*outcome) == state.as_str());
+        !self.filter.states.is_empty() && self.filter.states.iter().all(has_ended)
+    }
+
+    /// When the wanted jobs ended.
+    pub fn window(&self) -> Window {
+        Window { since_ms: self.filter.since_unix_ms, until_ms: self.filter.until_unix_ms }
+    }
+
+    /// Whether a job in memory is wanted.
+    pub fn has(&self, id: JobId) -> bool {
+        let fits = |job: &Job| self.state.job_view(id).is_some_and(|view| self.fits(job, &view));
+        self.takes_all() || self.state.jobs.get(&id).is_some_and(|job| fits(&job.value))
+    }
+
+    /// The same for one that has left memory.
+    pub fn has_row(&self, row: &HistoryRow) -> bool {
+        self.takes_all() || self.fits(&row.job.value, &self.state.history_view(row))
+    }
+
+    fn fits(&self, job: &Job, view: &JobView) -> bool {
+        let state = view.ended.as_ref().map_or(view.task.state, |end| ShownState::from(end.outcome));
+        // A label that is hidden from the reader can't be guessed by a search either.
+        let seen = (!self.filter.labels.is_empty())
+            .then(|| self.state.redacted(self.reader.map(Person::reader), job, None, None));
+        let labels = seen.iter().flat_map(|seen| &seen.job.spec.labels);
+        self.filter.has(&Facts {
+            id: view.job.0,
+            array: job.element().map_or(0, |element| element.array.0),
+            user: &view.user,
+            tenant: &view.tenant,
+            name: &view.name,
+            state: state.name(),
+            has_rest: job.array().is_some_and(|(array, progress)| progress.left(array) > 0),
+            nodes: view.nodes.iter().map(String::as_str).collect(),
+            ended_unix_ms: view.ended.as_ref().map_or(0, |end| end.wall_ms),
+            labels: labels.map(|(key, value)| (key.as_str(), value.as_str())).collect(),
+        })
+    }
+
+    /// Jobs in memory, also tasks of arrays, from the highest id below this one on.
+    pub fn all_below(&self, below: JobId, room: usize) -> Vec<JobId> {
+        let first = self.filter.ids.iter().map(|range| range.first).min().unwrap_or(0);
+        let jobs = self.state.jobs.range(..below).rev().take_while(|(id, _)| id.0 >= first);
+        jobs.filter(|(_, job)| self.ended || job.value.ended.is_none()).map(|(id, _)| *id).take(room).collect()
+    }
+
+    /// Jobs in memory that are no tasks of arrays, from the highest id below this one on.
+    pub fn whole_below(&self, below: JobId, room: usize) -> Vec<JobId> {
+        let ids = &self.filter.ids;
+        let first = ids.iter().map(|range| range.first).min().unwrap_or(0);
+        let last = ids.iter().map(|range| range.last).max().unwrap_or(u64::MAX);
+        let mut below = below.min(JobId(last.saturating_add(1)));
+        let mut found = Vec::new();
+        while found.len() < room {
+            let next = self.state.jobs.range(..below).next_back().filter(|(id, _)| id.0 >= first);
+            let Some((id, job)) = next else { break };
+            below = match job.value.element() {
+                // The tasks of an array stand behind it.
+                Some(element) => JobId(element.array.0.saturating_add(1)),
+                None => {
+                    found.extend((self.ended || job.value.ended.is_none()).then_some(*id));
+                    *id
+                }
+            };
+        }
+        found
+    }
+}

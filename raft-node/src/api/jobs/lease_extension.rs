@@ -1,0 +1,66 @@
+//! Extends the leases of running attempts.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use proto::{error, v1};
+use statemachine::{Command, NodeId, Token};
+use tonic::Status;
+
+use crate::api::Api;
+use crate::api::admin::change_log::Author;
+use crate::auth::node_certificates::has_old_agent;
+use crate::leader::LeaderContext;
+use crate::leader::liveness::lease_expiry::HEARTBEAT_INTERVAL_MS;
+
+const _: () = assert!(proto::lease::UNLIMITED_MS == statemachine::settings::UNLIMITED_LEASE_TTL_MS);
+
+const MAX_LEASES_PER_COMMAND: usize = 4_096;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+impl Api {
+    pub(crate) async fn extend_all_leases(&self, author: Author, ttl_ms: u64) -> Result<v1::ExtendLeasesReply, Status> {
+        let (context, state) = (self.context()?, self.replica.state());
+        if !state.meta.allows_lease(ttl_ms) {
+            return Err(error::invalid_fields(&[("lease".into(), "must be 10 s to 24 h, or unlimited".into())]));
+        }
+        let unheard = context.silent_nodes(&state);
+        let ignores =
+            |id: &NodeId| unheard.contains(id) || state.nodes.get(id).is_none_or(|it| has_old_agent(&it.value));
+        let (mut tokens, mut skipped) = (Vec::new(), BTreeSet::new());
+        for (token, lease) in state.leases.iter().filter(|(_, lease)| state.is_extendable(&lease.value)) {
+            let mut ignoring = lease.value.parts.iter().map(|part| part.node).filter(ignores).peekable();
+            match lease.value.ttl_ms >= ttl_ms || ignoring.peek().is_none() {
+                true => tokens.push(*token),
+                false => skipped.extend(ignoring.map(|node| state.node_name(node).to_owned())),
+            }
+        }
+        for tokens in tokens.chunks(MAX_LEASES_PER_COMMAND) {
+            self.commit(None, author.actor(), Command::ExtendLeases { tokens: tokens.to_vec(), ttl_ms }).await?;
+        }
+        let change = format!("{} extended to at least {}", tokens.len(), proto::json::spelled(ttl_ms));
+        author.log(&format!("leases: {change}"));
+        self.record(author.actor(), "leases", change);
+        // Deadlines move with the next heartbeat, and the operator may stop the replicas as soon as this returns.
+        let nodes_of =
+            |token: &Token| state.leases.get(token).into_iter().flat_map(|it| &it.value.parts).map(|part| part.node);
+        let silent = await_heartbeats(&context, tokens.iter().flat_map(nodes_of).collect()).await;
+        tokens.retain(|token| nodes_of(token).all(|node| !silent.contains(&node)));
+        skipped.extend(silent.into_iter().map(|node| state.node_name(node).to_owned()));
+        Ok(v1::ExtendLeasesReply { attempts: tokens.len() as u64, skipped_nodes: skipped.into_iter().collect() })
+    }
+}
+
+/// Returns the nodes that send no heartbeat within two intervals.
+async fn await_heartbeats(context: &LeaderContext, mut nodes: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    let began_ms = context.now_ms();
+    while !nodes.is_empty() && context.now_ms() - began_ms < 2 * HEARTBEAT_INTERVAL_MS {
+        let now_ms = context.now_ms();
+        nodes.retain(|node| {
+            context.lease_tracker().heard_ms_ago(*node, now_ms).is_none_or(|ago| ago >= now_ms - began_ms)
+        });
+        // After the last heartbeat, this lets its response reach the agent.
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    nodes
+}

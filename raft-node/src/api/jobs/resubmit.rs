@@ -1,0 +1,198 @@
+//! Runs a job once more, or some tasks of an array: as a new job that has the old one's description and variables, and
+//! names it. The variables may be secrets, so only the job's own user can do that.
+
+mod checkpoints;
+
+use std::future::ready;
+
+use proto::restore::{self, Checkpoints};
+use proto::{error, reason, v1};
+use statemachine::command::SubmitJob;
+use statemachine::record::{Body, Job, TaskOutcome};
+use statemachine::{JobId, State};
+use tonic::Status;
+
+use super::history::HistoryReadError;
+use crate::api::{Api, enum_names, spec};
+
+/// Most ranges of indexes in a reply.
+const MAX_RANGES: usize = 100_000;
+
+impl Api {
+    /// The submission of an old job of this user, and the checkpoints that it goes on from.
+    pub(super) async fn resubmission(
+        &self,
+        request: &v1::ResubmitJobRequest,
+        user: &str,
+    ) -> Result<(SubmitJob, Checkpoints), Status> {
+        // Another replica may not know the job yet.
+        self.context()?;
+        let level = self.replica.level();
+        if level < 2 {
+            let what = format!("jobs are submitted again from feature level 2 on, the cluster uses {level}");
+            return Err(error::refusal(reason::LEVEL_TOO_OLD, what));
+        }
+        let (state, id) = (self.state_now(), JobId(request.job_id));
+        let (job, mut body) = self.read_with_repair(|| ready(self.records(&state, id))).await?;
+        body.env = super::resource_update::variables(&state, &job, &body).into_iter().collect();
+        let owner = state.user_name(job.user);
+        if owner != user {
+            let what =
+                format!("job {id} is {owner}'s: its variables, which may be secrets, are not for jobs of {user}");
+            return Err(error::refusal(reason::NOT_OWNER, what));
+        }
+        if body.input {
+            let what = format!("job {id} read what was piped to its command: run that again");
+            return Err(error::refusal(reason::CONFLICT, what));
+        }
+        if body.terminal {
+            let what = format!("job {id} had a terminal: ares run --pty starts it again");
+            return Err(error::refusal(reason::CONFLICT, what));
+        }
+        let inherited = body.env.remove(restore::VARIABLE).map(|list| restore::read(&list)).unwrap_or_default();
+        let mut submit = submission(spec::shown(&state, &job, Some(&body)), &job, (id, body), request, level)?;
+        if request.afresh {
+            return Ok((submit, Checkpoints::new()));
+        }
+        let indexes = submit.spec.array().map(|array| array.ranges.clone()).unwrap_or_default();
+        let found = self.checkpoints(state, checkpoints::OriginalJob { id, job, indexes, inherited }).await?;
+        if !found.is_empty() {
+            submit.body.env.insert(restore::VARIABLE.to_owned(), checkpoints::encode_list(&found)?);
+        }
+        Ok((submit, found))
+    }
+
+    /// A job with its command and variables, from memory or history.
+    pub(crate) fn records(&self, state: &State, id: JobId) -> Result<(Job, Body), HistoryReadError> {
+        if let Some(job) = state.jobs.get(&id) {
+            return Ok((job.value.clone(), state.body(id).cloned().unwrap_or_default()));
+        }
+        let image = self.image()?;
+        match image.history(state, id)? {
+            Some(row) => Ok((row.job.value.clone(), image.body_of(state, &row)?)),
+            None => Err(error::refusal(reason::NOT_FOUND, format!("there is no job {id}")).into()),
+        }
+    }
+
+    /// The tasks of an array that ended in one of these ways.
+    pub(crate) async fn tasks(&self, request: v1::ListTasksRequest) -> Result<v1::ListTasksReply, Status> {
+        let (state, id) = (self.read(request.read).await?, JobId(request.array_job_id));
+        let (job, _) = self.read_with_repair(|| ready(self.records(&state, id))).await?;
+        let is_wanted =
+            |outcome: &TaskOutcome| request.outcomes.iter().any(|name| name == enum_names::outcome(*outcome));
+        let wanted: Vec<TaskOutcome> = TaskOutcome::ALL.into_iter().filter(is_wanted).collect();
+        // An array may have millions of tasks.
+        let found = tokio::task::spawn_blocking(move || state.tasks_that_ended(id, &job, &wanted)).await;
+        let found = found.map_err(|_| Status::internal("the search for tasks ended too early"))?;
+        let ranges = spec::ranges(&found[..found.len().min(MAX_RANGES)]);
+        Ok(v1::ListTasksReply { ranges, more: found.len() > MAX_RANGES })
+    }
+}
+
+/// `wanted`: the old job as it is shown.
+fn submission(
+    mut wanted: v1::JobSpec,
+    job: &Job,
+    (id, body): (JobId, Body),
+    request: &v1::ResubmitJobRequest,
+    level: u16,
+) -> Result<SubmitJob, Status> {
+    // The times and parents were for the first run.
+    (wanted.hold, wanted.begin_unix_ms, wanted.deadline_unix_ms) = (false, 0, 0);
+    wanted.after.clone_from(&request.after);
+    if !wanted.priority_class.is_empty() {
+        wanted.priority = 0;
+    }
+    wanted.limit_ms = request.limit_ms.unwrap_or(wanted.limit_ms);
+    if let Some(mem_mib) = request.mem_mib_per_rank {
+        wanted.shape.get_or_insert_default().mem_mib_per_rank = mem_mib;
+    }
+    let mut again_of = id;
+    if let Some(element) = job.element() {
+        let ranges = spec::ranges(&[(element.index, element.index)]);
+        wanted.array = Some(v1::Array { ranges, throttle: 0 });
+        again_of = element.array;
+    } else if !request.ranges.is_empty() {
+        let Some(array) = &mut wanted.array else {
+            return Err(error::refusal(
+                reason::CONFLICT,
+                format!("job {id} is no array: it has no tasks to choose from"),
+            ));
+        };
+        let is_part =
+            |range: &v1::IndexRange| array.ranges.iter().any(|own| own.first <= range.first && range.last <= own.last);
+        if let Some(range) = request.ranges.iter().find(|range| !is_part(range)) {
+            let what = format!("array {id} has no tasks {}-{}", range.first, range.last);
+            return Err(error::refusal(reason::NOT_FOUND, what));
+        }
+        array.ranges.clone_from(&request.ranges);
+    }
+    let mut submit = spec::submit(wanted, level)?;
+    // Clients are shown the names of variables alone.
+    submit.body.env = body.env;
+    submit.body.container.env = body.container.env;
+    submit.spec.terms.get_or_insert_default().again_of = again_of;
+    Ok(submit)
+}
+
+#[cfg(test)]
+mod tests {
+    use statemachine::record::{ArrayRole, Element, Holds, JobExtras};
+    use statemachine::{QueueId, TenantId, UserId};
+
+    use super::*;
+
+    /// Runs 17 again.
+    fn again(
+        wanted: &v1::JobSpec,
+        rare: Option<JobExtras>,
+        request: v1::ResubmitJobRequest,
+    ) -> Result<SubmitJob, Status> {
+        let first = spec::submit(wanted.clone(), 2).expect("valid fields");
+        let job = Job {
+            spec: first.spec,
+            tenant: TenantId(0),
+            user: UserId(1),
+            queue: QueueId(0),
+            request: None,
+            submitted_clock_ms: 0,
+            submitted_wall_ms: 0,
+            seq: 0,
+            holds: Holds::default(),
+            rare: rare.map(Box::new),
+            ended: None,
+            unmet: 0,
+        };
+        submission(wanted.clone(), &job, (JobId(17), first.body), &request, 2)
+    }
+
+    fn ranges(ranges: &[(u32, u32)]) -> Vec<v1::IndexRange> {
+        spec::ranges(ranges)
+    }
+
+    #[test]
+    fn the_new_job_has_the_variables_of_the_old_one_and_names_it() {
+        let env = [("SEED".to_owned(), "7".to_owned())].into();
+        let body = v1::Body { argv: vec!["train".into()], env, ..Default::default() };
+        let wanted = v1::JobSpec {
+            body: Some(body),
+            array: Some(v1::Array { ranges: ranges(&[(0, 9), (20, 29)]), throttle: 4 }),
+            begin_unix_ms: 5,
+            hold: true,
+            ..Default::default()
+        };
+        let some = v1::ResubmitJobRequest { ranges: ranges(&[(3, 4), (25, 25)]), ..Default::default() };
+        let submit = again(&wanted, None, v1::ResubmitJobRequest { limit_ms: Some(60_000), ..some }).expect("accepted");
+        let array = submit.spec.array().expect("an array");
+        assert_eq!((array.ranges.as_slice(), array.throttle), ([(3, 4), (25, 25)].as_slice(), 4));
+        assert_eq!((submit.spec.again_of(), submit.spec.limit_ms, submit.hold), (JobId(17), 60_000, false));
+        assert_eq!((submit.spec.begin_wall_ms(), submit.body.env["SEED"].as_str()), (0, "7"));
+
+        let others = v1::ResubmitJobRequest { ranges: ranges(&[(8, 12)]), ..Default::default() };
+        assert!(again(&wanted, None, others).is_err_and(|no| no.message().contains("no tasks 8-12")));
+        let element = ArrayRole::Task(Element { array: JobId(9), index: 6 });
+        let task = again(&wanted, Some(JobExtras { role: Some(element), ..JobExtras::default() }), Default::default());
+        let spec = task.expect("accepted").spec;
+        assert_eq!((spec.again_of(), spec.array().map(|array| array.ranges.clone())), (JobId(9), Some(vec![(6, 6)])));
+    }
+}

@@ -1,0 +1,117 @@
+//! The checkpoints that an old job leaves to the one that runs it again: of each task that did not succeed the newest one
+//! that it recorded, or else the one that it was given itself.
+
+use std::sync::Arc;
+
+use proto::restore::{self, Checkpoints};
+use proto::{error, reason};
+use statemachine::record::{Job, Task, TaskOutcome};
+use statemachine::storage::StateImage;
+use statemachine::{JobId, State, TaskKey};
+use tonic::Status;
+
+use crate::api::Api;
+use crate::api::jobs::history::HistoryReadError;
+
+/// Most tasks whose records are read for one new array.
+const MAX_TASKS: usize = 50_000;
+/// Most bytes of the list of its checkpoints.
+const MAX_LIST_BYTES: usize = 131_072;
+
+pub struct OriginalJob {
+    pub id: JobId,
+    pub job: Job,
+    /// The tasks of an array that are run again.
+    pub indexes: Vec<(u32, u32)>,
+    /// What it was given when it was resubmitted itself.
+    pub inherited: Checkpoints,
+}
+
+impl Api {
+    pub(super) async fn checkpoints(&self, state: State, old: OriginalJob) -> Result<Checkpoints, Status> {
+        let both = Arc::new((state, old));
+        self.read_with_repair(|| {
+            let (both, image) = (both.clone(), self.image());
+            async move {
+                // An array may have millions of tasks.
+                let found = tokio::task::spawn_blocking(move || both.1.left(&both.0, &image)).await;
+                found.unwrap_or_else(|_| Err(Status::internal("the search for checkpoints ended too early").into()))
+            }
+        })
+        .await
+    }
+}
+
+/// The value of the new job's variable.
+pub fn encode_list(checkpoints: &Checkpoints) -> Result<String, Status> {
+    let list = restore::written(checkpoints);
+    match list.len() > MAX_LIST_BYTES {
+        true => {
+            Err(too_many(&format!("the checkpoints of these tasks have more than {MAX_LIST_BYTES} bytes of paths")))
+        }
+        false => Ok(list),
+    }
+}
+
+fn too_many(what: &str) -> Status {
+    error::refusal(reason::TOO_LARGE, format!("{what}: name a part of them, or run them afresh"))
+}
+
+impl OriginalJob {
+    fn left(&self, state: &State, image: &Result<Arc<StateImage>, Status>) -> Result<Checkpoints, HistoryReadError> {
+        let mut found = self.inherited.clone();
+        let own = self.job.element().map_or(0, |element| element.index);
+        found.retain(|index, _| if self.job.array().is_some() { self.has(*index) } else { *index == own });
+        let mut read = 0;
+        for (index, id) in self.started(own) {
+            let job = state.jobs.get(&id);
+            let outcome = job.and_then(|job| job.value.ended.as_ref()).map(|end| end.outcome);
+            if outcome.or_else(|| state.ended_job(id).map(|(outcome, _)| outcome)) == Some(TaskOutcome::Succeeded) {
+                found.remove(&index);
+                continue;
+            }
+            read += 1;
+            if read > MAX_TASKS {
+                let what = format!("checkpoints are looked for in at most {MAX_TASKS} tasks that did not succeed");
+                return Err(too_many(&what).into());
+            }
+            let path = |task: &Task| task.checkpoint.as_ref().map(|checkpoint| checkpoint.path.clone());
+            let recorded = if job.is_some() {
+                state.tasks.get(&TaskKey::only(id)).and_then(|task| path(&task.value))
+            } else {
+                let row = image.as_ref().map_err(Status::clone)?.history(state, id)?;
+                row.and_then(|row| row.task.as_ref().and_then(|task| path(&task.value)))
+            };
+            found.extend(recorded.map(|path| (index, path)));
+        }
+        Ok(found)
+    }
+
+    fn has(&self, index: u32) -> bool {
+        self.indexes.iter().any(|(first, last)| (*first..=*last).contains(&index))
+    }
+
+    /// The indexes and ids of what is run again and has records of its own. `own`: the index of a job that is no array.
+    fn started(&self, own: u32) -> Box<dyn Iterator<Item = (u32, JobId)> + '_> {
+        let Some((array, progress)) = self.job.array() else { return Box::new(std::iter::once((own, self.id))) };
+        let all = (0..progress.begun).zip(array.ranges.iter().flat_map(|(first, last)| *first..=*last));
+        let started = all.filter(move |(number, index)| {
+            self.has(*index) && progress.end_of(*number).is_none() && !progress.is_unbegun(*number)
+        });
+        Box::new(started.map(move |(number, index)| (index, self.id.nth_task(number))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_that_is_too_long_is_refused_with_what_to_do() {
+        let of = |tasks: u32| (0..tasks).map(|index| (index, "/c".repeat(50))).collect::<Checkpoints>();
+        assert_eq!(restore::read(&encode_list(&of(1_000)).expect("it fits")), of(1_000));
+        assert!(
+            encode_list(&of(2_000)).is_err_and(|no| no.message().contains("name a part of them, or run them afresh"))
+        );
+    }
+}

@@ -1,0 +1,77 @@
+//! Counts pending jobs by reason. This takes a full planning cycle, which can outlast a scrape, so it runs in the
+//! background and a scrape falls back to the previous counts.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::text_format::Page;
+use super::{MIN_CACHE_TTL, cluster};
+use crate::api::Api;
+use crate::leader::LeaderContext;
+
+/// Age up to which the outlook is reused.
+const ESTIMATE_TTL: Duration = Duration::from_secs(10);
+/// Counts are reused for so many times as long as they took, up to that age.
+const CACHE_TTL_FACTOR: u32 = 50;
+/// How long a scrape waits for new counts if it has earlier ones.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(20);
+/// Age from which counts are not told: twice Prometheus' default time between two scrapes.
+const STALE_COUNTS_TTL: Duration = Duration::from_secs(120);
+
+#[derive(Default)]
+pub(super) struct ReasonCache {
+    /// Locked while they are counted.
+    counting: Arc<tokio::sync::Mutex<()>>,
+    last: Mutex<Option<CachedCounts>>,
+}
+
+#[derive(Clone)]
+struct CachedCounts {
+    text: String,
+    term: u64,
+    at: Instant,
+    took: Duration,
+}
+
+impl ReasonCache {
+    fn last(&self) -> MutexGuard<'_, Option<CachedCounts>> {
+        self.last.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn of_term(&self, term: u64) -> Option<CachedCounts> {
+        self.last().clone().filter(|last| last.term == term && last.at.elapsed() < STALE_COUNTS_TTL)
+    }
+}
+
+impl Api {
+    /// Their lines of the page; none if they can't be counted.
+    pub(super) async fn reasons(&self, context: &LeaderContext) -> String {
+        let (reasons, term) = (&self.figures.0.reasons, context.leadership.term);
+        let last = reasons.of_term(term);
+        let is_due = last
+            .as_ref()
+            .is_none_or(|last| last.at.elapsed() > (last.took * CACHE_TTL_FACTOR).clamp(MIN_CACHE_TTL, ESTIMATE_TTL));
+        if is_due && let Ok(counting) = reasons.counting.clone().try_lock_owned() {
+            let api = self.clone();
+            tokio::spawn(async move {
+                api.count_reasons(term).await;
+                drop(counting);
+            });
+        }
+        let patience = if last.is_some() { REFRESH_TIMEOUT } else { STALE_COUNTS_TTL };
+        let _ = tokio::time::timeout(patience, reasons.counting.lock()).await;
+        reasons.of_term(term).map(|last| last.text).unwrap_or_default()
+    }
+
+    async fn count_reasons(&self, term: u64) {
+        let state = self.state_now();
+        let Ok(outlook) = self.outlook(&state, ESTIMATE_TTL).await else { return };
+        let counted = tokio::task::spawn_blocking(move || {
+            let (mut page, began) = (Page::default(), Instant::now());
+            cluster::tell_reasons(&mut page, &state, &outlook);
+            CachedCounts { text: page.text(), term, at: Instant::now(), took: began.elapsed() }
+        });
+        let counted = counted.await.ok();
+        *self.figures.0.reasons.last() = counted;
+    }
+}

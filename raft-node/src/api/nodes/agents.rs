@@ -1,0 +1,351 @@
+//! The agents' service: registration, the stream of heartbeats and desired sets, reports, and the jobs' commands.
+
+use std::collections::BTreeSet;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+
+use futures::Stream;
+use prost::Message;
+use proto::{error, reason, sought, v1};
+use statemachine::command::{Code, Command, RegisterNode};
+use statemachine::record::History;
+use statemachine::{JobId, MachineKey, NodeId, Outcome, Reply, State, Token};
+use tokio::sync::mpsc;
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::{health, reconcile};
+use crate::api::jobs::attachments;
+use crate::api::requests::{self, ArrivalContext};
+use crate::api::{Api, MAX_REPLY_BYTES, errors, spec};
+use crate::auth::node_certificates::CallingMachine;
+use crate::leader::agents::duplicate_agents;
+use crate::leader::{AgentStream, AgentStreamReceiver, LeaderContext, ReceivedHeartbeat};
+
+/// Messages that may wait in a stream for its transport.
+const STREAM_BUFFER: usize = 4;
+/// Most jobs whose bodies go along with a change, and most bytes of one: heartbeats are answered on the same stream.
+const MAX_INLINE_BODIES: (usize, usize) = (8, 8 << 10);
+
+#[tonic::async_trait]
+impl v1::agents_server::Agents for Api {
+    async fn register(&self, request: Request<v1::RegisterRequest>) -> Result<Response<v1::RegisterReply>, Status> {
+        let (machine, request) = (CallingMachine::from_request(&request), request.into_inner());
+        let (instance, has_other_name) = (request.instance.clone(), request.has_other_name);
+        let v1::RegisterRequest { has_history, looked_up, .. } = request;
+        let context = self.context()?;
+        let register = requests::register(request, self.present_time(&context))?;
+        let state = self.replica.state();
+        let has_join_token = machine.has_join_token && state.key_of(&register.name) != MachineKey::NONE;
+        let register = RegisterNode { key: machine.key, has_join_token, ..register };
+        if has_other_name {
+            duplicate_agents::check_own(&state, &register)?;
+        }
+        if let Some(overtaken) = requests::superseded_reply(&state, &register) {
+            return Ok(Response::new(overtaken));
+        }
+        let unlisted = reconcile::unlisted(&state, &register);
+        if has_history && !looked_up && !unlisted.is_empty() {
+            let reply = requests::register_reply(&state, NodeId(0), register.after_epoch);
+            return Ok(Response::new(v1::RegisterReply { unlisted, ..reply }));
+        }
+        let implied_history = (!has_history && state.wants_history()).then(|| reconcile::running_parts(&register));
+        duplicate_agents::admit(&context, &state, &register, &instance, self.replica.tls()).await?;
+        let renamed = duplicate_agents::retire_renamed_node(&state, &register, &instance, self.replica.tls()).await;
+        drop(state);
+        let (name, actor) = (register.name.clone(), format!("agent {}", register.name));
+        for command in renamed {
+            self.commit(None, actor.clone(), command).await?;
+        }
+        let body = Command::RegisterNode(Box::new(register));
+        let proposed = self.replica.propose(statemachine::Cmd { request: None, actor, body }).await;
+        let (outcome, _) = proposed.map_err(|error| errors::not_proposed(self, error))?;
+        let state = self.replica.state();
+        match outcome {
+            Outcome::Done(Reply::Registered { node, epoch }) => {
+                context.rivals.clear(&name);
+                if let Some(parts) = implied_history {
+                    self.commit_history(History { node, epoch, parts, is_last: true }).await?;
+                }
+                Ok(Response::new(requests::register_reply(&state, node, epoch)))
+            }
+            Outcome::Rejected(no) if no.code == Code::EpochStale => {
+                Ok(Response::new(requests::register_reply(&state, NodeId(0), state.node_epoch(&name))))
+            }
+            // The node is silent, so its leases are about to end: the new agent should try again.
+            Outcome::Rejected(no) if no.code == Code::IdentityConflict && is_silent(&context, &state, &name) => {
+                Err(error::retry_later(reason::BUSY, no.detail, duplicate_agents::RETRY_DELAY))
+            }
+            Outcome::Rejected(no) => Err(errors::rejected(&no)),
+            other => Err(Status::internal(format!("a registration was answered with {other:?}"))),
+        }
+    }
+
+    type SessionStream = Pin<Box<dyn Stream<Item = Result<v1::LeaderMessage, Status>> + Send>>;
+
+    async fn session(
+        &self,
+        request: Request<Streaming<v1::AgentMessage>>,
+    ) -> Result<Response<Self::SessionStream>, Status> {
+        let context = self.context()?;
+        let (out, stream) = mpsc::channel(STREAM_BUFFER);
+        let (link, end) = AgentStream::new();
+        let machine = CallingMachine::from_request(&request);
+        tokio::spawn(listen(context.clone(), machine, request.into_inner(), link, out.clone()));
+        tokio::spawn(speak(self.clone(), context, machine, end, out));
+        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
+    }
+
+    async fn report(&self, request: Request<v1::ReportRequest>) -> Result<Response<v1::ReportReply>, Status> {
+        let context = self.context()?;
+        let machine = CallingMachine::from_request(&request);
+        let report = requests::report(request.into_inner(), self.present_time(&context))?;
+        self.replica.with_state(|state| machine.check(state, report.node))?;
+        let items = report.items.len();
+        let actor = format!("node {}", report.node);
+        let (outcome, _) = self
+            .replica
+            .propose(statemachine::Cmd { request: None, actor, body: Command::Report(report) })
+            .await
+            .map_err(|error| errors::not_proposed(self, error))?;
+        let refusals = match outcome {
+            Outcome::Done(Reply::Report(answers)) => answers
+                .into_iter()
+                .map(|answer| answer.err().map(|no| no.code.name().to_owned()).unwrap_or_default())
+                .collect(),
+            // The whole report is refused, for example for its epoch: each item gets the same answer.
+            Outcome::Rejected(no) => vec![no.code.name().to_owned(); items],
+            other => return Err(Status::internal(format!("a report was answered with {other:?}"))),
+        };
+        Ok(Response::new(v1::ReportReply { refusals }))
+    }
+
+    async fn report_history(
+        &self,
+        request: Request<v1::ReportHistoryRequest>,
+    ) -> Result<Response<v1::ReportHistoryReply>, Status> {
+        let (present, machine) = (self.present_time(&*self.context()?), CallingMachine::from_request(&request));
+        let v1::ReportHistoryRequest { node_id, epoch, parts, is_last } = request.into_inner();
+        let node = NodeId(node_id);
+        self.replica.with_state(|state| machine.check(state, node))?;
+        if self.replica.with_state(State::wants_history) {
+            let parts = parts.into_iter().filter_map(|part| requests::past_part(part, present)).collect();
+            self.commit_history(History { node, epoch, parts, is_last }).await?;
+        }
+        let undecided = self.replica.with_state(|state| state.undecided_on(node)).iter().map(|token| token.0).collect();
+        Ok(Response::new(v1::ReportHistoryReply { undecided }))
+    }
+
+    async fn report_health(
+        &self,
+        request: Request<v1::ReportHealthRequest>,
+    ) -> Result<Response<v1::ReportHealthReply>, Status> {
+        // The state of a follower may be older than what the agent reports against.
+        let context = self.context()?;
+        let (machine, report) = (CallingMachine::from_request(&request), request.into_inner());
+        let actor = format!("node {}", report.node_id);
+        self.replica.with_state(|state| machine.check(state, NodeId(report.node_id)))?;
+        let (fitness, commands) =
+            self.replica.with_state(|state| (health::fitness(state, &report), health::of_gpus(state, &report)));
+        let commands = commands?;
+        context.troubles.record(&report);
+        if let Some(command) = fitness {
+            self.commit(None, actor.clone(), command).await?;
+        }
+        // The agent repeats no report that was refused, so a GPU that is not known must not hide the facts behind it.
+        let mut unknown = None;
+        for command in commands {
+            match self.commit(None, actor.clone(), command).await {
+                Err(refusal) if refusal.code() == tonic::Code::NotFound => unknown = unknown.or(Some(refusal)),
+                done => drop(done?),
+            }
+        }
+        let without_fault = self.replica.with_state(|state| health::without_fault(state, &report));
+        unknown.map_or(Ok(Response::new(v1::ReportHealthReply { without_fault })), Err)
+    }
+
+    async fn fetch_bodies(
+        &self,
+        request: Request<v1::FetchBodiesRequest>,
+    ) -> Result<Response<v1::FetchBodiesReply>, Status> {
+        self.context()?;
+        let state = self.replica.state();
+        let placed = CallingMachine::from_request(&request).jobs(&state);
+        let is_placed = |id: &u64| placed.as_ref().is_none_or(|placed| placed.contains(&JobId(*id)));
+        // Jobs that are gone or elsewhere are left out: they have no lease there, as the next desired set shows. An agent
+        // that gets only some of the bodies asks for the rest.
+        let mut bytes = 0;
+        let has_room = |body: &v1::JobBody| {
+            let had_room = bytes < MAX_REPLY_BYTES;
+            bytes += body.encoded_len();
+            had_room
+        };
+        let wanted = request.into_inner().job_ids.into_iter().filter(is_placed);
+        let bodies = wanted.filter_map(|id| body_of(&state, JobId(id)));
+        Ok(Response::new(v1::FetchBodiesReply { bodies: bodies.take_while(has_room).collect() }))
+    }
+
+    async fn seek(&self, request: Request<v1::SeekRequest>) -> Result<Response<v1::SeekReply>, Status> {
+        let context = self.context()?;
+        let machine = CallingMachine::from_request(&request);
+        let v1::SeekRequest { node_id, token, lacks } = request.into_inner();
+        let at = (NodeId(node_id), Token(token));
+        let body = self.replica.with_state(|state| {
+            machine.check(state, at.0)?;
+            let job = state.leases.get(&at.1).map(|lease| lease.value.task.job).filter(|_| state.meta.level >= 2);
+            Ok::<_, Status>(job.and_then(|job| body_of(state, job)))
+        })?;
+        let reply = match body {
+            Some(body) => context.search_other_nodes(at, lacks, sought(&body)).await,
+            None => v1::SeekReply::default(),
+        };
+        Ok(Response::new(reply))
+    }
+}
+
+/// What the machines of a job need to start it.
+fn body_of(state: &State, id: JobId) -> Option<v1::JobBody> {
+    let job = &state.jobs.get(&id)?.value;
+    let body = state.body(id)?;
+    Some(v1::JobBody {
+        job_id: id.0,
+        argv: body.argv.clone(),
+        env: crate::api::jobs::resource_update::variables(state, job, body),
+        cwd: body.cwd.clone(),
+        user: crate::api::jobs::view::user_name(state, job.user),
+        cwd_inode: body.cwd_inode,
+        input: body.input,
+        gpu_indexes: body.gpu_indexes,
+        no_rank_variables: body.no_rank_variables,
+        image: body.container.image.clone(),
+        mounts: spec::mounts(&body.container),
+        workdir: body.container.workdir.clone(),
+        container_env: body.container.env.clone().into_iter().collect(),
+        terminal: body.terminal,
+        warning: spec::warning(body),
+        attached: attachments::of_job(job, body),
+        name: job.spec.name.to_string(),
+    })
+}
+
+/// The small bodies of the first jobs that the change lets start.
+fn bodies_along(state: &State, machine: &CallingMachine, changes: &v1::DesiredChanges) -> Vec<v1::JobBody> {
+    let (most, bytes) = MAX_INLINE_BODIES;
+    let is_new = |lease: &&v1::DesiredLease| lease.stop.is_empty() && !changes.begun.contains(&lease.token);
+    let leases = changes.leases.iter().filter(is_new).take(most);
+    let jobs = leases.filter(|lease| machine.holds(state, Token(lease.token))).map(|lease| JobId(lease.job_id));
+    jobs.filter(|id| state.body(*id).is_some_and(|body| body.size() <= bytes))
+        .filter_map(|id| body_of(state, id))
+        .collect()
+}
+
+impl Api {
+    fn present_time(&self, context: &LeaderContext) -> ArrivalContext {
+        ArrivalContext { level: self.replica.level(), real_ms: self.replica.real_ms(&context.leadership) }
+    }
+}
+
+fn is_silent(context: &LeaderContext, state: &State, name: &str) -> bool {
+    state.index.node_by_name.get(name).is_some_and(|node| context.silent_nodes(state).contains(node))
+}
+
+/// Reads heartbeats until the stream or the term ends.
+async fn listen(
+    context: Arc<LeaderContext>,
+    machine: CallingMachine,
+    mut beats: Streaming<v1::AgentMessage>,
+    link: AgentStream,
+    out: mpsc::Sender<Result<v1::LeaderMessage, Status>>,
+) {
+    let (mut node, mut over, mut closed) = (None, pin!(context.term_ended()), pin!(out.closed()));
+    loop {
+        let message = tokio::select! {
+            message = beats.next() => message,
+            () = &mut over => break,
+            () = &mut closed => break,
+        };
+        let Some(Ok(message)) = message else { break };
+        let from = NodeId(message.node_id);
+        let (is_removed, correction) = context.replica.with_state(|state| {
+            (state.removed_machines.contains(&machine.key), machine.corrected(state, from, message.epoch))
+        });
+        if is_removed {
+            // The stream ends, and the agent's next call is refused.
+            break;
+        }
+        if let Some(correction) = correction {
+            let what = Some(v1::leader_message::What::Reregister(correction));
+            let _ = out.send(Ok(v1::LeaderMessage { what })).await;
+            continue;
+        }
+        // The link of the newest heartbeat gets the node's sets. An old stream may have taken the place late, without a
+        // reader.
+        if !context.links.is_current(from, &link) {
+            node = Some(from);
+            link.allow_changes(message.takes_changes);
+            context.links.connect(from, link.clone());
+            context.offer(&BTreeSet::from([from]));
+        }
+        context.remarks.record(from, &message.remark);
+        context.loads.record(from, &message.loads);
+        context.certificates.record(from, &message);
+        context.receive(ReceivedHeartbeat {
+            node: from,
+            epoch: message.epoch,
+            number: message.heartbeat,
+            link: link.clone(),
+        });
+    }
+    if let Some(node) = node {
+        context.links.disconnect(node, &link);
+    }
+}
+
+/// Writes acknowledgements, the group's members when they changed, and the newest desired set. At the end of the term
+/// it tells the agent which replica leads.
+async fn speak(
+    api: Api,
+    context: Arc<LeaderContext>,
+    machine: CallingMachine,
+    mut end: AgentStreamReceiver,
+    out: mpsc::Sender<Result<v1::LeaderMessage, Status>>,
+) {
+    let (mut told, mut removed, mut over) = (String::new(), 0, pin!(context.term_ended()));
+    loop {
+        let mut what = tokio::select! {
+            // The end of the term goes before messages.
+            biased;
+            () = &mut over => {
+                let _ = out.send(Err(error::not_leader(api.leader_addr().as_deref()))).await;
+                return;
+            }
+            what = end.next() => match what {
+                Some(what) => what,
+                None => return,
+            },
+        };
+        if let v1::leader_message::What::Changes(changes) = &mut what
+            && !changes.leases.is_empty()
+        {
+            changes.bodies = context.replica.with_state(|state| bodies_along(state, &machine, changes));
+        }
+        if let v1::leader_message::What::Ack(ack) = &mut what {
+            ack.wall_unix_ms = context.replica.wall_ms(&context.leadership);
+            context.certificates.fill_ack(ack);
+            let members = api.roll.text();
+            if members != told {
+                ack.members.clone_from(&members);
+                told = members;
+            }
+            let replicas = context.replica.with_state(|state| state.index.removed_replicas.clone());
+            if replicas.len() != removed {
+                removed = replicas.len();
+                ack.removed_replicas = replicas.iter().map(|key| key.0.to_vec().into()).collect();
+            }
+        }
+        if out.send(Ok(v1::LeaderMessage { what: Some(what) })).await.is_err() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! Converts agents' health reports into commands.
+//!
+//! The state has one health for each GPU, and three things decide it, in this order: an operator's word, a *fault* of the GPU, and a
+//! *trouble*, which passes by itself. So when an operator ends one of the first two, the trouble that it hid must be entered again.
+
+use proto::v1;
+use statemachine::command::{Command, GpuHealthChange, NodeOut};
+use statemachine::nodes::fit::is_unfit;
+use statemachine::record::{Gpu, GpuHealth, Node, NodeAdmin};
+use statemachine::{NodeId, State, clip};
+use tonic::Status;
+
+use crate::api::enum_names;
+use crate::api::requests::{FieldErrors, health};
+
+/// Longest reason of a GPU, in characters.
+const MAX_REASON_CHARS: usize = 256;
+
+/// The report's machine, unless its agent has registered again.
+fn machine<'a>(state: &'a State, report: &v1::ReportHealthRequest) -> Option<&'a Node> {
+    state.nodes.get(&NodeId(report.node_id)).map(|node| &node.value).filter(|node| node.epoch == report.epoch)
+}
+
+/// Takes a machine out of service while its agent reports that it can take no new work, and returns it afterwards. An
+/// operator's decision stands; a timed break after failed launches does not, since the agent knows better.
+pub fn fitness(state: &State, report: &v1::ReportHealthRequest) -> Option<Command> {
+    fitness_after(&machine(state, report)?.admin, report)
+}
+
+fn fitness_after(admin: &NodeAdmin, report: &v1::ReportHealthRequest) -> Option<Command> {
+    let is_news = match admin {
+        NodeAdmin::Ready => true,
+        NodeAdmin::Out { reason, back_ms, .. } => *back_ms > 0 || is_unfit(reason) && *reason != clip(&report.unfit),
+    };
+    let out = match (report.unfit.as_str(), admin) {
+        (unfit, _) if is_news && is_unfit(unfit) => Some(NodeOut { reason: unfit.to_owned(), evict_in_ms: None }),
+        ("OK", NodeAdmin::Out { reason, .. }) if is_unfit(reason) => None,
+        _ => return None,
+    };
+    Some(Command::NodeAdmin { node: NodeId(report.node_id), out })
+}
+
+/// What must follow an operator's word that the machine is back in service.
+pub(crate) fn behind_resume(state: &State, last: &v1::ReportHealthRequest) -> Option<Command> {
+    machine(state, last).and_then(|_| fitness_after(&NodeAdmin::Ready, last))
+}
+
+/// The same for this GPU.
+pub(crate) fn behind_release(state: &State, last: &v1::ReportHealthRequest, slot: usize) -> Option<Command> {
+    let gpus = &machine(state, last)?.gpus;
+    gpus.get(slot).filter(|gpu| gpu.is_present())?;
+    let troubles = changes(gpus, last, &last.troubles.as_ref()?.gpus, &mut FieldErrors::default());
+    troubles.into_iter().find(|trouble| usize::from(trouble.slot) == slot).map(Command::GpuHealth)
+}
+
+/// One command for each GPU's change, so that each is accepted or refused on its own. No word of an agent ends a fault: one that was
+/// restarted does not know of it.
+pub fn of_gpus(state: &State, report: &v1::ReportHealthRequest) -> Result<Vec<Command>, Status> {
+    let node = state.nodes.get(&NodeId(report.node_id)).map(|node| &node.value);
+    let mut gpus = node.map(|node| node.gpus.clone()).unwrap_or_default();
+    let mut fields = FieldErrors::default();
+    let facts = changes(&gpus, report, &report.facts, &mut fields);
+    let troubles = report.troubles.as_ref().map(|troubles| changes(&gpus, report, &troubles.gpus, &mut fields));
+    fields.done(())?;
+    let Some(node) = machine(state, report) else {
+        // Apply says what is wrong.
+        return Ok(facts.into_iter().map(Command::GpuHealth).collect());
+    };
+    let hidden = beside_operators_word(node, report, &facts);
+    let mut all: Vec<_> = facts.into_iter().filter_map(|fact| enter(node, &mut gpus, fact)).collect();
+    if let Some(troubles) = troubles {
+        let now = |(slot, gpu): (u8, &Gpu)| {
+            let had_one = matches!(gpu.health, GpuHealth::DrainWhenIdle | GpuHealth::Dirty);
+            let trouble = troubles.iter().find(|trouble| trouble.slot == slot).cloned();
+            trouble.or_else(|| had_one.then(|| sound(report, slot)))
+        };
+        let present: Vec<_> = (0..).zip(&gpus).filter(|(_, gpu)| gpu.is_present()).filter_map(now).collect();
+        all.extend(present.into_iter().filter_map(|change| enter(node, &mut gpus, change)));
+    }
+    Ok(all.into_iter().map(Command::GpuHealth).chain(hidden).collect())
+}
+
+/// Adds the faults of GPUs that an operator has taken out to the operator's reason, which would hide them: a release ends both.
+fn beside_operators_word(node: &Node, report: &v1::ReportHealthRequest, facts: &[GpuHealthChange]) -> Vec<Command> {
+    let added = |(slot, gpu): (u8, &Gpu)| {
+        let before = node.withheld.get(&gpu.uuid)?;
+        let is_fault = |fact: &&GpuHealthChange| {
+            fact.slot == slot && matches!(gravity(&changed(gpu, fact)), Severity::Error | Severity::Quarantine)
+        };
+        let add = |reason: String, fault: &GpuHealthChange| match reason.contains(&fault.reason) {
+            true => reason,
+            false => clip(&format!("{reason}; meanwhile {}", fault.reason)),
+        };
+        let reason = facts.iter().filter(is_fault).fold(before.clone(), add);
+        (reason != *before).then(|| Command::GpuAdmin {
+            node: NodeId(report.node_id),
+            gpu: gpu.uuid,
+            out: Some(reason),
+        })
+    };
+    (0..).zip(&node.gpus).filter_map(added).collect()
+}
+
+/// UUIDs of the machine's GPUs that have no fault.
+pub(super) fn without_fault(state: &State, report: &v1::ReportHealthRequest) -> Vec<String> {
+    let gpus = machine(state, report).into_iter().flat_map(|node| &node.gpus);
+    gpus.filter(|gpu| gravity(gpu) == Severity::NoFault).map(enum_names::gpu_uuid).collect()
+}
+
+fn sound(report: &v1::ReportHealthRequest, slot: u8) -> GpuHealthChange {
+    let (node, epoch) = (NodeId(report.node_id), report.epoch);
+    GpuHealthChange { node, epoch, slot, health: GpuHealth::Ok, xid: 0, reason: String::new(), end_lease: false }
+}
+
+fn changes(
+    gpus: &[Gpu],
+    report: &v1::ReportHealthRequest,
+    facts: &[v1::GpuHealthFact],
+    fields: &mut FieldErrors,
+) -> Vec<GpuHealthChange> {
+    let change = |fact: &v1::GpuHealthFact| {
+        // The state keeps the place of a GPU that vanished. An agent started since does not count that one.
+        let uuid = enum_names::parse_gpu_uuid(&fact.gpu_uuid);
+        let slot = gpus.iter().position(|gpu| Some(gpu.uuid) == uuid).map_or(fact.slot, |slot| slot as u32);
+        GpuHealthChange {
+            node: NodeId(report.node_id),
+            epoch: report.epoch,
+            slot: fields.narrow("facts.slot", slot, 127),
+            health: health(&fact.health, fields),
+            xid: fields.narrow("facts.xid", fact.xid, 65_535),
+            reason: clip(&fact.reason.chars().take(MAX_REASON_CHARS).collect::<String>()),
+            end_lease: fact.end_lease,
+        }
+    };
+    facts.iter().map(change).collect()
+}
+
+/// Enters a change into `gpus`, as far as it counts, and returns what is to be proposed for it.
+fn enter(node: &Node, gpus: &mut [Gpu], change: GpuHealthChange) -> Option<GpuHealthChange> {
+    let Some(gpu) = gpus.get_mut(usize::from(change.slot)) else { return Some(change) };
+    let told = changed(gpu, &change);
+    if gravity(&told) >= gravity(gpu) || !gpu.is_present() {
+        let is_news = told != *gpu;
+        *gpu = told;
+        return (is_news || change.end_lease).then_some(change);
+    }
+    if node.withheld.contains_key(&gpu.uuid) {
+        // Apply keeps an operator's word.
+        return change.end_lease.then_some(change);
+    }
+    let (health, xid, reason) = (gpu.health, gpu.xid, gpu.reason.clone());
+    change.end_lease.then_some(GpuHealthChange { health, xid, reason, ..change })
+}
+
+fn changed(gpu: &Gpu, change: &GpuHealthChange) -> Gpu {
+    Gpu { health: change.health, xid: change.xid, reason: change.reason.clone(), ..*gpu }
+}
+
+/// A GPU's state gives way only to one that is at least as grave.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Severity {
+    NoFault,
+    /// It gets no new job until it is reset.
+    Error,
+    Quarantine,
+    Gone,
+}
+
+fn gravity(gpu: &Gpu) -> Severity {
+    match gpu.health {
+        GpuHealth::Gone => Severity::Gone,
+        GpuHealth::Quarantined => Severity::Quarantine,
+        // A registration tells of an XID by its reason alone.
+        GpuHealth::DrainWhenIdle if gpu.is_faulty() || gpu.reason.starts_with("XID ") => Severity::Error,
+        GpuHealth::DrainWhenIdle | GpuHealth::Ok | GpuHealth::Dirty | GpuHealth::Unresponsive => Severity::NoFault,
+    }
+}

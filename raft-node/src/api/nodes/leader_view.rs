@@ -1,0 +1,126 @@
+//! Silent nodes and planned starts, which only the leader knows. Followers fetch and cache them, so that their
+//! responses neither count on dead nodes nor contradict the leader's plan.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use proto::client::Client;
+use proto::v1::cluster_client::ClusterClient;
+use proto::{Identity, v1};
+use scheduling::plan::Memory;
+use statemachine::{NodeId, State};
+
+use crate::api::Api;
+use crate::api::admin::cluster::{hidden_nodes, removed_nodes};
+use crate::api::jobs::planned_starts;
+
+/// Age up to which the leader's answer is reused: heartbeats are seconds apart.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a call waits for the leader's answer.
+const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
+/// Age from which the leader's last answer is ignored.
+const STALE_VIEW_TTL: Duration = Duration::from_secs(15);
+/// A leader that heard no majority for so long may have been replaced.
+const QUORUM_TIMEOUT_MS: u64 = 5_000;
+
+/// A follower's knowledge of silent machines and planned starts.
+#[derive(Clone, Default)]
+pub struct LeaderView {
+    /// Locked while one call asks the leader; other calls wait for its answer.
+    client: Arc<tokio::sync::Mutex<Option<Client>>>,
+    known: Arc<Mutex<CachedView>>,
+}
+
+#[derive(Default)]
+struct CachedView {
+    asked: Option<Instant>,
+    heard: Option<Instant>,
+    unheard: BTreeSet<NodeId>,
+    kept: Option<v1::KeptStarts>,
+}
+
+impl CachedView {
+    /// The leader has answered recently.
+    fn holds(&self) -> bool {
+        self.heard.is_some_and(|at| at.elapsed() < STALE_VIEW_TTL)
+    }
+}
+
+impl LeaderView {
+    fn known(&self) -> std::sync::MutexGuard<'_, CachedView> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_fresh(&self) -> bool {
+        self.known().asked.is_some_and(|at| at.elapsed() < REFRESH_INTERVAL)
+    }
+}
+
+impl Api {
+    /// Updates `unheard` on a replica that does not lead. If the leader does not answer, or its version does not know
+    /// this call, the last answer stays.
+    pub(crate) async fn ask_for_silence(&self) {
+        if self.board.context().is_some() || self.silence.is_fresh() {
+            return;
+        }
+        let mut client = self.silence.client.lock().await;
+        let Some(leader) = self.leader_addr().filter(|_| !self.silence.is_fresh()) else { return };
+        let client = client.get_or_insert_with(|| {
+            let identity = Identity::new(&self.cluster, "").unwrap_or_default();
+            Client::new(Vec::new(), identity.trusting(self.replica.tls()))
+        });
+        let Ok(transport) = client.transport(&leader) else { return };
+        let call = async { ClusterClient::new(transport).list_unheard(v1::ListUnheardRequest {}).await };
+        let answer = tokio::time::timeout(LEADER_TIMEOUT, call).await;
+        let mut known = self.silence.known();
+        known.asked = Some(Instant::now());
+        if let Ok(Ok(reply)) = answer {
+            let v1::ListUnheardReply { node_ids, kept } = reply.into_inner();
+            known.heard = known.asked;
+            known.unheard = node_ids.into_iter().map(NodeId).collect();
+            known.kept = kept;
+        }
+    }
+
+    /// The state as the planner should see it: without nodes that were removed, or whose machine has another name now.
+    pub(crate) fn planning_state<'a>(&self, state: &'a State, unheard: &BTreeSet<NodeId>) -> Cow<'a, State> {
+        let mut present = Cow::Borrowed(state);
+        for id in hidden_nodes(state, unheard) {
+            let present = present.to_mut();
+            present.nodes.remove(&id);
+            present.allocs.remove(&id);
+        }
+        present
+    }
+
+    /// Machines that the leader finds silent. Without a recent answer from it, the machines that an operator removed:
+    /// only silent ones can be.
+    pub(crate) fn silent_nodes(&self, state: &State) -> BTreeSet<NodeId> {
+        if let Some(context) = self.board.context() {
+            return context.silent_nodes(state);
+        }
+        let known = self.silence.known();
+        if known.holds() { known.unheard.clone() } else { removed_nodes(state) }
+    }
+
+    /// Whether this replica is a leader that a majority answers, or has lately heard from a leader.
+    pub(crate) fn is_in_touch(&self) -> bool {
+        let metrics = self.replica.metrics();
+        match self.board.context() {
+            Some(_) => metrics.quorum_silent_ms.unwrap_or_default() < QUORUM_TIMEOUT_MS,
+            None => metrics.leader.is_some() && self.silence.known().holds(),
+        }
+    }
+
+    /// What the leader's planner remembers of its last cycle, if this replica knows it.
+    pub(crate) fn planner_memory(&self, state: &State) -> Option<Arc<Memory>> {
+        if let Some(context) = self.board.context() {
+            return context.planner_memory();
+        }
+        let known = self.silence.known();
+        let kept = known.kept.clone().filter(|_| known.holds());
+        kept.map(|kept| planned_starts::from_proto(state, kept))
+    }
+}

@@ -1,0 +1,6 @@
+//! The agent service, node health, and node liveness as the API reports it.
+
+mod agents;
+pub mod health;
+pub(super) mod leader_view;
+mod reconcile;

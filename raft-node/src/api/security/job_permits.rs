@@ -1,0 +1,137 @@
+//! Signs permits to read a job's output or run steps in it. Agents do not know users, so the replica that authenticated
+//! the caller vouches for them.
+
+use std::collections::BTreeMap;
+use std::future::ready;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use proto::{error, reason, v1};
+use statemachine::record::Role;
+use statemachine::{JobId, State, TenantId, UserId};
+use tonic::Status;
+
+use super::users::check_rights;
+use crate::api::Api;
+use crate::api::jobs::history::HistoryReadError;
+use crate::auth::rbac::Person;
+
+/// How long a reader may go on with a job's output before the audit log tells of it again.
+const READ_AUDIT_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// Readers of the output of others' jobs, and when the audit log was told of each.
+#[derive(Clone, Default)]
+pub(crate) struct AuditedReads(Arc<Mutex<BTreeMap<(String, JobId), Instant>>>);
+
+impl AuditedReads {
+    fn is_new(&self, reader: &str, job: JobId) -> bool {
+        let mut told = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        told.retain(|_, at| at.elapsed() < READ_AUDIT_INTERVAL);
+        let key = (reader.to_owned(), job);
+        let is_new = !told.contains_key(&key);
+        if is_new {
+            told.insert(key, Instant::now());
+        }
+        is_new
+    }
+}
+
+impl Api {
+    /// Tells the audit log that a person opens the output of another one's job.
+    pub(crate) async fn note_reader(&self, reader: Option<&Person>, job: JobId) -> Result<(), Status> {
+        let Some(reader) = reader else { return Ok(()) };
+        let state = self.replica.state();
+        let Some((user, _)) = self.read_with_repair(|| ready(self.whose(&state, job))).await? else { return Ok(()) };
+        let owner = state.user_name(user);
+        if owner != reader.name && self.readings.is_new(&reader.name, job) {
+            self.record(reader.name.as_str(), format!("job {job} of {owner}"), "its output was opened");
+        }
+        Ok(())
+    }
+
+    /// Refuses a reader without rights over the job. `None`: no output is asked for, or the cluster is open.
+    pub(crate) async fn check_reader(&self, reader: Option<&Person>, job: JobId) -> Result<(), Status> {
+        let Some(reader) = reader else { return Ok(()) };
+        let state = self.replica.state();
+        // A long watch may have outlived the role that it began with.
+        let role = reader.role.min(state.role_of(&reader.name));
+        if role >= Role::Operator {
+            return Ok(());
+        }
+        let reader = Person { role, ..reader.clone() };
+        match self.read_with_repair(|| ready(self.whose(&state, job))).await? {
+            Some(whose) => check_rights(&state, &reader, job, whose, "its output"),
+            None => Ok(()),
+        }
+    }
+
+    /// The job with a permit for the output of its attempts, if there is a reader.
+    pub(crate) async fn with_permit(&self, reader: Option<&Person>, job: v1::Job) -> Result<v1::Job, Status> {
+        if reader.is_none() {
+            return Ok(job);
+        }
+        self.check_reader(reader, JobId(job.id)).await?;
+        Ok(v1::Job { permit: self.permit(&job, false)?, ..job })
+    }
+
+    /// A permit for steps within the job. They read and write whatever its user can, so neither an operator gets one, nor an
+    /// owner of the tenant. An admin could make a token in the user's name as well.
+    pub(crate) fn permit_for_steps(
+        &self,
+        state: &State,
+        person: &Person,
+        job: &v1::Job,
+    ) -> Result<Option<v1::Permit>, Status> {
+        let (id, user) = (job.id, job.user.as_str());
+        let role = person.role.min(state.role_of(&person.name));
+        let is_own = person.name == user;
+        if role < Role::User || !is_own && role < Role::Admin {
+            let what =
+                format!("job {id} is {user}'s, and you are {person}: to run commands in it takes {user} or an admin");
+            return Err(error::refusal(reason::NOT_OWNER, what));
+        }
+        if !is_own {
+            self.record(person.name.as_str(), format!("job {id} of {user}"), "commands could be run in it");
+        }
+        self.permit(job, true)
+    }
+
+    /// `None` in an open cluster.
+    fn permit(&self, job: &v1::Job, steps: bool) -> Result<Option<v1::Permit>, Status> {
+        let tokens = job.attempts.iter().map(|attempt| attempt.token).chain([job.token]).filter(|token| *token != 0);
+        self.permit_of(tokens.collect(), steps)
+    }
+
+    /// Refuses what an agent would refuse, for the output of an attempt in a partner cluster.
+    pub(crate) fn check_permit(&self, permit: Option<&v1::Permit>, token: u64) -> Result<(), Status> {
+        if !self.replica.is_secure() {
+            return Ok(());
+        }
+        let authority = self.authority()?;
+        let left = permit.ok_or("the call has no permit").and_then(|it| it.left(token, self.told_ms(), authority.ca()));
+        left.map(drop).map_err(Status::permission_denied)
+    }
+
+    pub(crate) fn permit_of(&self, tokens: Vec<u64>, steps: bool) -> Result<Option<v1::Permit>, Status> {
+        let Some(own) = self.replica.certificate() else { return Ok(None) };
+        let terms = v1::PermitTerms { tokens, given_unix_ms: self.told_ms(), steps };
+        v1::Permit::sign(&terms, own).map(Some).map_err(|error| Status::internal(error.to_string()))
+    }
+
+    /// The wall time that leaders tell the agents. Cluster time would not do: while nothing is written, only the leader
+    /// knows it, and the next leader goes on from the last entry.
+    fn told_ms(&self) -> i64 {
+        let context = self.board.context();
+        context.map_or_else(|| self.replica.shown_ms(), |context| self.replica.wall_ms(&context.leadership))
+    }
+
+    /// The user and the tenant of a job. `None` for a task of an ended array that never started: it has no output.
+    fn whose(&self, state: &State, id: JobId) -> Result<Option<(UserId, TenantId)>, HistoryReadError> {
+        let of_array = state.unbegun_task(id).map_or(id, |(array, _)| array);
+        if let Some(job) = state.jobs.get(&of_array) {
+            return Ok(Some((job.value.user, job.value.tenant)));
+        }
+        let row = self.image()?.history(state, id)?;
+        Ok(row.map(|row| (row.job.value.user, row.job.value.tenant)))
+    }
+}

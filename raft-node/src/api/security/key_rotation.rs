@@ -1,0 +1,296 @@
+//! Coordinates key rotation, one replica at a time: from open to secure, or to a new CA and join token. Each call
+//! checks the progress and takes one step, so an interrupted rotation resumes.
+
+use futures::future::{join_all, try_join_all};
+use proto::client::USER;
+use proto::v1::invitations_client::InvitationsClient;
+use proto::v1::{KeyHolder, KeyStage, KeysHeld, KeysOrder, RenewProgress, RenewReply, RenewRequest};
+use proto::{error, reason};
+use statemachine::auth::rbac::{ROOT, abbreviate_names};
+use statemachine::command::Command;
+use tonic::{Code, Request, Response, Status};
+
+use crate::api::Api;
+use crate::api::admin::change_log::Author;
+use crate::api::admin::cluster::hidden_nodes;
+use crate::leader::LeaderContext;
+use crate::membership::Member;
+
+/// A replica that lacks more entries than this has not caught up since its last start. No other one may stop meanwhile.
+const MAX_LAG_ENTRIES: u64 = 1_000;
+/// Access tokens that are revoked at a time.
+const REVOKE_BATCH_SIZE: usize = 64;
+
+/// What comes next on the way to other keys.
+#[derive(Debug, PartialEq)]
+pub enum Step<'a> {
+    /// This replica goes on to the stage. It gets the keys `from` one that is there already, if there is one.
+    Order {
+        to: &'a KeyHolder,
+        stage: KeyStage,
+        from: Option<&'a KeyHolder>,
+    },
+    /// The rest takes `finish`.
+    Ready,
+    Done,
+}
+
+/// The next step, or why there is none.
+pub fn next<'a>(holders: &'a [KeyHolder], leader: u64, wanted: &RenewRequest) -> Result<Step<'a>, &'static str> {
+    let round = |stage: KeyStage, is_there: &dyn Fn(&KeyHolder) -> bool| {
+        let from = holders.iter().find(|holder| is_there(holder));
+        let others = holders.iter().filter(|holder| !is_there(holder));
+        // The leader comes last, so that leadership changes once.
+        let to = others.min_by_key(|holder| (holder.replica_id == leader, holder.replica_id));
+        to.map(|to| Step::Order { to, stage, from })
+    };
+    let reaches = |stage: KeyStage| round(stage, &|holder| holder.stage() >= stage);
+    if !wanted.rotate {
+        return Ok(match (reaches(KeyStage::Both), reaches(KeyStage::Secure)) {
+            (Some(order), _) => order,
+            (None, Some(_)) if !wanted.finish => Step::Ready,
+            (None, Some(order)) => order,
+            (None, None) => Step::Done,
+        });
+    }
+    if holders.iter().any(|holder| holder.stage() < KeyStage::Secure) {
+        return Err("this cluster is open, and has no CA: ares cluster secure makes it a secure one");
+    }
+    let renewed = holders.iter().find(|holder| holder.stage() == KeyStage::Renewed);
+    let step = match renewed {
+        Some(renewed) => round(KeyStage::Renewed, &|holder| holder.ca == renewed.ca)
+            .or_else(|| round(KeyStage::Secure, &|holder| holder.stage() == KeyStage::Secure)),
+        None if holders.iter().all(|holder| holder.ca == wanted.replaces) => round(KeyStage::Renewed, &|_| false),
+        None => None,
+    };
+    Ok(step.unwrap_or(Step::Done))
+}
+
+/// What an order changes, for the replica and for the audit log.
+fn changes(holder: &KeyHolder, stage: KeyStage) -> (&'static str, &'static str) {
+    match stage {
+        KeyStage::Both => ("takes TLS as well as plaintext", "a CA was made: the cluster becomes secure"),
+        KeyStage::Renewed => ("has another CA and join token", "a new CA and join token"),
+        _ if holder.stage() == KeyStage::Renewed => ("drops the former CA", "the former CA counts no more"),
+        _ => ("takes plaintext from its own machine alone", "the cluster is secure, with a new join token"),
+    }
+}
+
+impl Api {
+    pub(super) async fn advance_rotation(
+        &self,
+        request: Request<RenewRequest>,
+    ) -> Result<Response<RenewReply>, Status> {
+        if !self.replica.is_leader() && !request.get_ref().passed_on {
+            let user = request.metadata().get(USER).cloned();
+            let mut onward = Request::new(RenewRequest { passed_on: true, ..request.into_inner() });
+            if let Some(user) = user {
+                onward.metadata_mut().insert(USER, user);
+            }
+            let reply = InvitationsClient::new(self.to_leader()?).renew(onward).await?;
+            return Ok(Response::new(reply.into_inner()));
+        }
+        let (author, wanted) = (Author::from_request(&request), request.into_inner());
+        let context = self.context()?;
+        if self.replica.level() < 2 {
+            let what = "the cluster uses feature level 1, as release 0.1.0 does: once all of its replicas are upgraded, \
+                        type ares cluster level 2";
+            return Err(error::refusal(reason::LEVEL_TOO_OLD, what));
+        }
+        // No replica comes or goes meanwhile, and no other call takes a step.
+        let _turn = self.replica.inner.changes.turn().await;
+        let members = self.replica.members();
+        let last = self.replica.metrics().last_log_index;
+        let found = join_all(members.iter().cloned().map(|member| self.look_at(member, last))).await;
+        let (replicas, obstacles): (Vec<KeyHolder>, Vec<Option<String>>) = found.into_iter().unzip();
+        let (progress, told, machines) = match obstacles.into_iter().flatten().next() {
+            Some(obstacle) => (RenewProgress::Waits, obstacle, Vec::new()),
+            None => {
+                let step = next(&replicas, self.replica.id(), &wanted);
+                let step = step.map_err(|what| error::refusal(reason::CONFLICT, what))?;
+                self.go(step, &context, &members, &author, &wanted).await
+            }
+        };
+        Ok(Response::new(RenewReply { progress: progress.into(), told, replicas, machines }))
+    }
+
+    /// The keys of a replica, and why no step can be taken now because of it.
+    async fn look_at(&self, member: Member, last_log_index: u64) -> (KeyHolder, Option<String>) {
+        let (id, at) = (member.id, &member.peer.api_addr);
+        let lacks = if id == self.replica.id() { 0 } else { last_log_index.saturating_sub(member.matched_index) };
+        let held = self.order(&member, KeysOrder::default()).await;
+        let obstacle = match &held {
+            Err(status) if status.code() == Code::Unimplemented => {
+                Some(format!("the program of replica {id} at {at} is too old: install this release there first"))
+            }
+            Err(_) => Some(format!(
+                "replica {id} at {at} does not answer: start it, or take it out with ares cluster remove {id}"
+            )),
+            Ok(_) if lacks > MAX_LAG_ENTRIES => {
+                Some(format!("replica {id} at {at} has not caught up with the others yet"))
+            }
+            Ok(_) => None,
+        };
+        let KeysHeld { stage, ca } = held.unwrap_or_default();
+        (KeyHolder { replica_id: id, api_addr: at.clone(), stage, ca }, obstacle)
+    }
+
+    async fn order(&self, member: &Member, order: KeysOrder) -> Result<KeysHeld, Status> {
+        match member.id == self.replica.id() {
+            true => self.replica.inner.renewal.take(&order).await,
+            false => self.replica.pool().renew(member.id, &member.peer, order).await,
+        }
+    }
+
+    /// Takes the step, if that is wanted. Returns the machines that are in its way.
+    async fn go(
+        &self,
+        step: Step<'_>,
+        context: &LeaderContext,
+        members: &[Member],
+        author: &Author,
+        wanted: &RenewRequest,
+    ) -> (RenewProgress, String, Vec<String>) {
+        let (to, stage, from) = match step {
+            Step::Done => {
+                return (RenewProgress::Done, "all replicas use the cluster's present keys".to_owned(), Vec::new());
+            }
+            Step::Ready => {
+                let ca = self.replica.tls().map(|tls| tls.ca().to_string()).unwrap_or_default();
+                return match self.lacking(context, &ca, false, wanted.act) {
+                    machines if machines.is_empty() => {
+                        let told = "all replicas and machines are ready: --finish makes the cluster secure";
+                        (RenewProgress::Ready, told.to_owned(), machines)
+                    }
+                    machines => (RenewProgress::Waits, told_lacking(&machines), machines),
+                };
+            }
+            Step::Order { to, stage, from } => (to, stage, from),
+        };
+        // From here on the replica may refuse a machine that does not use its certificate. In an open cluster none uses it
+        // until all have one, since users there know no TLS.
+        let uses: &[bool] = match (to.stage(), stage) {
+            (_, KeyStage::Both) => &[],
+            (KeyStage::Both, _) => &[false, true],
+            _ => &[true],
+        };
+        for in_use in uses {
+            let machines = self.lacking(context, &to.ca, *in_use, wanted.act);
+            if !machines.is_empty() {
+                return (RenewProgress::Waits, told_lacking(&machines), machines);
+            }
+        }
+        let (of_replica, of_cluster) = changes(to, stage);
+        let told = format!("replica {} at {} starts again, and {of_replica}", to.replica_id, to.api_addr);
+        let Some(member) = members.iter().find(|member| member.id == to.replica_id).filter(|_| wanted.act) else {
+            return (RenewProgress::Moves, format!("next, {told}"), Vec::new());
+        };
+        let source = from.cloned().unwrap_or_default();
+        let order = KeysOrder { stage: stage.into(), from: source.api_addr, ca: source.ca };
+        let obeys = async {
+            if stage == KeyStage::Renewed && from.is_none() {
+                self.revoke_tokens().await?;
+            }
+            self.order(member, order).await
+        };
+        if let Err(status) = obeys.await {
+            let told = format!("replica {} at {} goes on as it is: {}", to.replica_id, to.api_addr, status.message());
+            return (RenewProgress::Waits, told, Vec::new());
+        }
+        author.log(&told);
+        if from.is_none() {
+            self.record(author.actor(), "cluster", of_cluster);
+        }
+        (RenewProgress::Moves, told, Vec::new())
+    }
+
+    /// Ends all access tokens. They name the CA that goes, so their owners need others in any case.
+    async fn revoke_tokens(&self) -> Result<(), Status> {
+        let names: Vec<String> =
+            self.replica.with_state(|state| state.access.iter().map(|(name, _)| name.clone()).collect());
+        for names in names.chunks(REVOKE_BATCH_SIZE) {
+            let revoke = |name: &String| Command::RevokeToken { name: name.clone() };
+            try_join_all(names.iter().map(|name| self.commit(None, ROOT.to_owned(), revoke(name)))).await?;
+        }
+        Ok(())
+    }
+
+    /// Machines without a certificate of this CA, or that don't use it yet. `tells`: from now on they are told to.
+    fn lacking(&self, context: &LeaderContext, ca: &str, in_use: bool, tells: bool) -> Vec<String> {
+        if tells {
+            context.certificates.set_target(ca, in_use);
+        }
+        let state = self.replica.state();
+        let unheard = context.silent_nodes(&state);
+        let hidden = hidden_nodes(&state, &unheard);
+        let mut lacking = Vec::new();
+        for (id, node) in state.nodes.iter().filter(|(id, _)| !hidden.contains(*id)) {
+            let (name, version) = (&node.value.name, &node.value.version);
+            if unheard.contains(id) {
+                lacking.push(format!("{name} (silent)"));
+            } else if !context.certificates.has(*id, ca, in_use) {
+                lacking.push(format!("{name} (ares {version})"));
+            }
+        }
+        lacking
+    }
+}
+
+fn told_lacking(machines: &[String]) -> String {
+    format!(
+        "machines without a certificate: {}. Their agents get one by themselves. Start those that are silent, upgrade earlier releases, or take \
+         a machine off the lists with ares node remove",
+        abbreviate_names(machines.iter().map(String::as_str))
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Takes all steps, each by another leader, and returns them as (replica, stage, source).
+    fn steps(holders: &mut [KeyHolder], wanted: &RenewRequest) -> Vec<(u64, KeyStage, Option<u64>)> {
+        let mut taken = Vec::new();
+        for turn in 0.. {
+            assert!(turn < 20, "it ends: {taken:?}");
+            let leader = turn % 3 + 1;
+            let Ok(Step::Order { to, stage, from }) = next(holders, leader, wanted) else { break };
+            let id = to.replica_id;
+            taken.push((id, stage, from.map(|from| from.replica_id)));
+            let ca = match (stage, from) {
+                (KeyStage::Both | KeyStage::Renewed, None) => format!("{}+", to.ca),
+                (KeyStage::Both | KeyStage::Renewed, Some(from)) => from.ca.clone(),
+                _ => to.ca.clone(),
+            };
+            let holder = holders.iter_mut().find(|holder| holder.replica_id == id).expect("it is there");
+            (holder.stage, holder.ca) = (stage.into(), ca);
+        }
+        taken
+    }
+
+    #[test]
+    fn replicas_go_one_by_one_and_any_leader_goes_on() {
+        use KeyStage::{Both, Renewed, Secure};
+        let open = |replica_id| KeyHolder { replica_id, stage: KeyStage::Open.into(), ..Default::default() };
+        let mut holders = [1, 2, 3].map(open);
+        let secure = RenewRequest::default();
+        // The leaders are 1, 2 and 3 in turn, and each leaves itself for the end.
+        assert_eq!(steps(&mut holders, &secure), [(2, Both, None), (1, Both, Some(2)), (3, Both, Some(1))]);
+        assert_eq!(next(&holders, 1, &secure), Ok(Step::Ready));
+        let rotate = RenewRequest { rotate: true, replaces: "+".into(), ..Default::default() };
+        assert!(next(&holders, 1, &rotate).is_err(), "it is open");
+        let finish = RenewRequest { finish: true, ..Default::default() };
+        assert_eq!(steps(&mut holders, &finish), [(2, Secure, None), (1, Secure, Some(2)), (3, Secure, Some(1))]);
+        assert_eq!(next(&holders, 1, &finish), Ok(Step::Done));
+
+        let all = steps(&mut holders, &rotate);
+        assert_eq!(all[..3], [(2, Renewed, None), (1, Renewed, Some(2)), (3, Renewed, Some(1))]);
+        assert!(all[3..].iter().all(|(_, stage, _)| *stage == Secure) && all.len() == 6, "{all:?}");
+        assert!(holders.iter().all(|holder| holder.ca == "++"), "one change alone: {holders:?}");
+        // Typed again after it was cut off, the command does not know which CA was to go.
+        (holders[0].stage, holders[0].ca) = (Renewed.into(), "+++".into());
+        let resumed = RenewRequest { replaces: String::new(), ..rotate };
+        assert_eq!(steps(&mut holders, &resumed).len(), 5);
+        assert!(holders.iter().all(|holder| holder.ca == "+++" && holder.stage() == Secure), "{holders:?}");
+    }
+}

@@ -1,0 +1,249 @@
+//! Manages the users, roles and access tokens of a secure cluster, and applies the caller's role to commands and
+//! streams.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use futures::{Stream, StreamExt};
+use proto::error::invalid_fields;
+use proto::{error, reason, v1};
+use statemachine::auth::rbac::{ACCOUNTS, CreateToken, DEFAULT_ROLE_KEY, abbreviate_names};
+use statemachine::command::Command;
+use statemachine::record::{AccessToken, Role};
+use statemachine::{Cmd, JobId, RequestId, SessionId, State, TenantId, UserId};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+
+use crate::api::admin::change_log::Author;
+use crate::api::requests::request_id;
+use crate::api::{Api, Committed, errors};
+use crate::auth::rbac::{AuthMethod, Person, explain_rejection};
+
+/// Longest life of a token, in ms: ten years.
+pub(super) const MAX_TOKEN_TTL_MS: u64 = 3_650 * 24 * 3_600_000;
+/// Time between two looks at whether a stream's reader may still read.
+const REAUTHORIZE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The person behind a call, as the layer in front of the services proved it.
+fn person<T>(request: &Request<T>) -> Result<Person, Status> {
+    let open = || error::refusal(reason::CONFLICT, "this cluster is open: it believes each name, and has no roles");
+    request.extensions().get::<Person>().cloned().ok_or_else(open)
+}
+
+/// A token or pass that leaks must not live on in tokens made with it.
+fn check_tokens_maker(person: &Person) -> Result<(), Status> {
+    if !matches!(person.by, AuthMethod::Account | AuthMethod::Key) && person.role < Role::Admin {
+        let what = format!(
+            "you are {person}: a token changes no tokens, unless it is an admin's; on a replica's machine your account \
+             does, with ARES_TOKEN= before the command"
+        );
+        return Err(error::refusal(reason::ROLE_NEEDED, what));
+    }
+    Ok(())
+}
+
+fn role(name: &str) -> Result<Role, Status> {
+    let unknown = || {
+        let all = Role::ALL.map(Role::name).join(", ");
+        invalid_fields(&[("role".to_owned(), format!("{name:?} is none of {all}"))])
+    };
+    Role::parse(name).ok_or_else(unknown)
+}
+
+/// Cluster time as wall time.
+fn shown(state: &State, name: &str, token: &AccessToken) -> v1::AccessToken {
+    let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
+    let left_ms = signed(token.ends_ms).saturating_sub(signed(state.meta.clock_ms));
+    v1::AccessToken {
+        name: name.to_owned(),
+        user: token.user.clone(),
+        role: token.role.name().to_owned(),
+        ends_unix_ms: state.meta.wall_ms.saturating_add(left_ms),
+    }
+}
+
+/// Refuses a person that owns neither the job nor its tenant, or has a viewer's rights alone. `what`: what is asked for.
+pub(super) fn check_rights(
+    state: &State,
+    person: &Person,
+    job: JobId,
+    (user, tenant): (UserId, TenantId),
+    what: &str,
+) -> Result<(), Status> {
+    let able = || state.owners_of_job(user, tenant);
+    let is_viewer = person.role < Role::User;
+    if !is_viewer && able().any(|name| name == person.name) {
+        return Ok(());
+    }
+    let viewer = if is_viewer { ", with a viewer's rights alone" } else { "" };
+    let (owner, told) = (state.user_name(user), abbreviate_names(able()));
+    let text = format!("job {job} is {owner}'s, and you are {person}{viewer}: {what} takes {told} or an operator");
+    Err(error::refusal(reason::NOT_OWNER, text))
+}
+
+/// A stream of answers.
+pub(crate) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+impl Api {
+    /// Ends a stream soon after its reader's token or role has ended.
+    pub(crate) fn while_known<T: Send + 'static>(
+        &self,
+        person: Option<Person>,
+        answers: ReceiverStream<Result<T, Status>>,
+    ) -> ResponseStream<T> {
+        let Some(person) = person else { return Box::pin(answers) };
+        let replica = self.replica.clone();
+        let ended = async move {
+            while replica.look_now(|state, now_ms| person.is_known(state, now_ms)) {
+                tokio::time::sleep(REAUTHORIZE_INTERVAL).await;
+            }
+        };
+        Box::pin(answers.take_until(ended))
+    }
+
+    async fn commit_by(&self, person: &Person, id: RequestId, body: Command) -> Result<Committed, Status> {
+        let done = self.commit(Some(id), person.name.clone(), body).await;
+        done.map_err(|refusal| explain_rejection(refusal, Some(person)))
+    }
+
+    /// The command, limited to the role of the caller's credential.
+    pub(crate) fn restricted(&self, person: Option<&Person>, mut cmd: Cmd) -> Result<Cmd, Status> {
+        let Some(Person { role, .. }) = person else { return Ok(cmd) };
+        if let Err(rejection) = self.replica.with_state(|state| state.restrict_to(*role, &mut cmd)) {
+            // A follower's state may be stale.
+            self.context()?;
+            return Err(explain_rejection(errors::rejected(&rejection), person));
+        }
+        Ok(cmd)
+    }
+
+    /// Refuses callers without rights over the job, and says how the cluster knew them. `apply` judges all others once
+    /// more, since roles and a tenant's owners may change until then. A token's role and a job's owner never do.
+    pub(crate) fn check_owner(&self, person: Option<&Person>, job: JobId) -> Result<(), Status> {
+        let Some(person) = person.filter(|person| person.role < Role::Operator) else { return Ok(()) };
+        self.context()?;
+        self.replica.with_state(|state| {
+            let of_array = state.unbegun_task(job).map_or(job, |(array, _)| array);
+            let Some(found) = state.jobs.get(&of_array) else {
+                let is_to_come = job.0 >= state.meta.next_job;
+                let unknown = || error::refusal(reason::NOT_FOUND, format!("there is no job {job}"));
+                return if is_to_come { Err(unknown()) } else { Ok(()) };
+            };
+            if found.value.ended.is_some() {
+                return Ok(());
+            }
+            check_rights(state, person, job, (found.value.user, found.value.tenant), "it")
+        })
+    }
+
+    /// The same for a session, whose owner never changes either.
+    pub(crate) fn check_session(&self, person: Option<&Person>, session: SessionId) -> Result<(), Status> {
+        // A stream of keep-alives can outlive the role that it began with.
+        let role = |person: &Person| person.role.min(self.replica.with_state(|state| state.role_of(&person.name)));
+        let Some(person) = person.filter(|person| role(person) < Role::Operator) else { return Ok(()) };
+        self.context()?;
+        self.replica.with_state(|state| match state.sessions.get(&session) {
+            None if session.0 >= state.meta.next_session => {
+                Err(error::refusal(reason::SESSION_UNKNOWN, format!("there is no session {session}")))
+            }
+            Some(found) if found.owner != person.name => {
+                let owner = &found.owner;
+                let what =
+                    format!("session {session} is {owner}'s, and you are {person}: it takes {owner} or an operator");
+                Err(error::refusal(reason::NOT_OWNER, what))
+            }
+            _ => Ok(()),
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl v1::people_server::People for Api {
+    async fn list_people(
+        &self,
+        request: Request<v1::ListPeopleRequest>,
+    ) -> Result<Response<v1::ListPeopleReply>, Status> {
+        let person = person(&request)?;
+        let state = self.read(request.into_inner().read).await?;
+        let shown = |name: &str, role: Role| v1::Person { name: name.to_owned(), role: role.name().to_owned() };
+        let named = state.people.iter().filter(|(name, _)| *name != DEFAULT_ROLE_KEY);
+        Ok(Response::new(v1::ListPeopleReply {
+            people: named.map(|(name, known)| shown(name, known.role)).collect(),
+            newcomers: state.role_of(DEFAULT_ROLE_KEY).name().to_owned(),
+            you: Some(shown(&person.name, person.role)),
+        }))
+    }
+
+    async fn set_person(&self, request: Request<v1::SetPersonRequest>) -> Result<Response<v1::SetPersonReply>, Status> {
+        let (person, author) = (person(&request)?, Author::from_request(&request));
+        let v1::SetPersonRequest { request_id: id, name, role: wanted } = request.into_inner();
+        let (id, role) = (request_id(&id)?, role(&wanted)?);
+        let told = if name == DEFAULT_ROLE_KEY { "newcomers".to_owned() } else { format!("person {name}") };
+        let done = self.commit_by(&person, id, Command::SetPerson { name, role }).await?;
+        if !done.replayed {
+            author.log(&format!("{told}: role {}", role.name()));
+        }
+        Ok(Response::new(v1::SetPersonReply {}))
+    }
+
+    async fn list_tokens(
+        &self,
+        request: Request<v1::ListTokensRequest>,
+    ) -> Result<Response<v1::ListTokensReply>, Status> {
+        let person = person(&request)?;
+        let state = self.read(request.into_inner().read).await?;
+        let seen = state.access.iter().filter(|(_, token)| token.user == person.name || person.role == Role::Admin);
+        Ok(Response::new(v1::ListTokensReply {
+            tokens: seen.map(|(name, token)| shown(&state, name, token)).collect(),
+        }))
+    }
+
+    async fn create_token(
+        &self,
+        request: Request<v1::CreateTokenRequest>,
+    ) -> Result<Response<v1::CreateTokenReply>, Status> {
+        let (person, author) = (person(&request)?, Author::from_request(&request));
+        check_tokens_maker(&person)?;
+        let authority = self.authority()?;
+        let (ca, ca_certificate) = (authority.ca().to_string(), authority.pem());
+        let v1::CreateTokenRequest { request_id: id, name, user, secret_hash, role: wanted, lasts_ms } =
+            request.into_inner();
+        let id = request_id(&id)?;
+        let wrong = |field: &str, what: &str| invalid_fields(&[(field.to_owned(), what.to_owned())]);
+        let secret: [u8; 32] = secret_hash.as_ref().try_into().map_err(|_| wrong("secret_hash", "it has 32 bytes"))?;
+        if !(1..=MAX_TOKEN_TTL_MS).contains(&lasts_ms) {
+            return Err(wrong("lasts_ms", "above zero, and at most ten years"));
+        }
+        if user == ACCOUNTS {
+            return Err(wrong("user", "a machine gets this by ares invite --login"));
+        }
+        let user = if user.is_empty() { person.name.clone() } else { user };
+        let name = if name.is_empty() { format!("{user}-{}", &proto::hex::encode(&secret)[..8]) } else { name };
+        let own = || self.replica.with_state(|state| state.role_of(&user));
+        let role = if wanted.is_empty() { own() } else { role(&wanted)? };
+        let create = CreateToken { name: name.clone(), user: user.clone(), secret, role, lasts_ms };
+        let done = self.commit_by(&person, id, Command::CreateToken(create)).await?;
+        if !done.replayed {
+            author.log(&format!("token {name}: created for {user} as {}", role.name()));
+        }
+        let state = self.state_now();
+        let token = state.access.get(&name).map(|token| shown(&state, &name, token));
+        Ok(Response::new(v1::CreateTokenReply { token, ca, ca_certificate }))
+    }
+
+    async fn revoke_token(
+        &self,
+        request: Request<v1::RevokeTokenRequest>,
+    ) -> Result<Response<v1::RevokeTokenReply>, Status> {
+        let (person, author) = (person(&request)?, Author::from_request(&request));
+        let v1::RevokeTokenRequest { request_id: id, name } = request.into_inner();
+        if !matches!(&person.by, AuthMethod::Token(own, _) if *own == name) {
+            check_tokens_maker(&person)?;
+        }
+        let done = self.commit_by(&person, request_id(&id)?, Command::RevokeToken { name: name.clone() }).await?;
+        if !done.replayed {
+            author.log(&format!("token {name}: revoked"));
+        }
+        Ok(Response::new(v1::RevokeTokenReply {}))
+    }
+}

@@ -1,0 +1,112 @@
+//! Proxies calls to the leader for clients that can't reach it, such as those behind a load balancer, firewall or
+//! tunnel. This applies to etcd clients and those that request it; others are redirected.
+
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::{BoxFuture, Either};
+use proto::client::{CALLER, PASS_ON, PROVEN, never_connected};
+use proto::wire::Channel;
+use proto::{Rpc, error};
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::header::AUTHORIZATION;
+use tonic::codegen::http::{Request, Response};
+use tower::Service;
+use trust::{PeerInfo, Role, Via};
+
+use crate::api::Api;
+use crate::auth::rbac;
+
+/// How long a connection to the leader may take.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A call that never reached the leader changed nothing there, so the client may try again.
+fn refusal(status: Status) -> Status {
+    if never_connected(status.message()) { error::not_leader(None) } else { status }
+}
+
+#[derive(Clone)]
+pub struct LeaderProxy<S> {
+    inner: S,
+    api: Arc<Api>,
+    /// The leader that was last called.
+    leader: Arc<Mutex<Option<(String, Channel)>>>,
+}
+
+impl<S> LeaderProxy<S> {
+    pub fn new(inner: S, api: Arc<Api>) -> Self {
+        Self { inner, api, leader: Arc::default() }
+    }
+
+    fn leader(&self) -> Option<Channel> {
+        let addr = self.api.leader_addr().filter(|_| self.api.board.context().is_none())?;
+        let mut known = self.leader.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, channel)) = known.as_ref().filter(|(known, _)| *known == addr) {
+            return Some(channel.clone());
+        }
+        let tls = self.api.replica.tls().map(|tls| (tls, Role::Replica));
+        let channel = Channel::lazy(&addr, CONNECT_TIMEOUT, tls).ok()?;
+        *known = Some((addr, channel.clone()));
+        Some(channel)
+    }
+
+    /// Whether a client of etcd needs this replica for the call: such clients ask any replica for anything. A call with the
+    /// header was passed on before.
+    fn is_for_any(request: &Request<Body>) -> bool {
+        let rpc = Rpc::at(request.uri().path()).filter(|rpc| rpc.is_etcds() && !rpc.is_read());
+        rpc.is_some() && !request.headers().contains_key(CALLER)
+    }
+
+    /// Whether a client of a secure cluster needs this replica for the call: without TLS it can't reach a leader on
+    /// another machine, and without a token that one does not know it.
+    fn is_stuck_here(&self, request: &Request<Body>, met: Option<&PeerInfo>) -> bool {
+        let is_by_account = rbac::machine(met).is_none() && !request.headers().contains_key(AUTHORIZATION);
+        self.api.replica.is_secure()
+            && met.is_some_and(|met| met.via == Via::Plain || met.account.is_some() && is_by_account)
+            && Rpc::at(request.uri().path()).is_some_and(|rpc| !rpc.is_read() && rpc != Rpc::InvitationsAccept)
+    }
+}
+
+impl<S> Service<Request<Body>> for LeaderProxy<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
+    S::Future: Send + 'static,
+{
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = Either<S::Future, BoxFuture<'static, Result<Response<Body>, Infallible>>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        let met = request.extensions().get::<PeerInfo>().cloned();
+        let is_asked = request.headers_mut().remove(PASS_ON).is_some() || Self::is_for_any(&request);
+        let asks = is_asked || self.is_stuck_here(&request, met.as_ref());
+        // This replica refuses the call itself, whichever one leads.
+        let refuses = |met: &PeerInfo| self.api.replica.is_secure() && met.via == Via::Exposed;
+        let asks = asks && !met.as_ref().is_some_and(refuses);
+        let Some(mut leader) = asks.then(|| self.leader()).flatten() else {
+            return Either::Left(self.inner.call(request));
+        };
+        let caller = met.as_ref().and_then(|met| met.from).map(|addr| addr.ip().to_canonical().to_string());
+        if let Some(caller) = caller.and_then(|caller| caller.parse().ok()) {
+            request.headers_mut().insert(CALLER, caller);
+        }
+        if self.api.replica.tls().is_some() {
+            // Without this header the leader would take the call for this replica's own.
+            request.headers_mut().insert(PROVEN, rbac::passed_on(met.as_ref()));
+        }
+        Either::Right(
+            leader
+                .call(request)
+                .map(|response| Ok(response.unwrap_or_else(|status| refusal(status).into_http())))
+                .boxed(),
+        )
+    }
+}

@@ -1,0 +1,67 @@
+//! Detects that this replica is cut off from its group. It then ends its watch streams, so that clients resume them on
+//! another replica.
+
+use std::time::Duration;
+
+use proto::{error, reason};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tonic::Status;
+
+use crate::linearizable_read::ReadError;
+use crate::replica::Replica;
+
+/// Time between two questions to the group.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// Without an answer for this long the replica counts as out of touch: longer than any election.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// Clones share the result.
+#[derive(Clone)]
+pub struct QuorumMonitor(watch::Sender<bool>);
+
+impl Default for QuorumMonitor {
+    fn default() -> Self {
+        Self(watch::Sender::new(true))
+    }
+}
+
+impl QuorumMonitor {
+    /// Asks the group for as long as this task lives. Without the task the replica always counts as in touch.
+    pub async fn run(self, replica: Replica) {
+        let mut heard = Instant::now();
+        loop {
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            // Other errors, such as that of a replica that lags, still mean that the group answers.
+            if !matches!(replica.read_index().await, Err(ReadError::NoLeader | ReadError::NoQuorum)) {
+                heard = Instant::now();
+            }
+            let is_in_touch = heard.elapsed() < QUORUM_TIMEOUT;
+            if self.0.send_replace(is_in_touch) && !is_in_touch {
+                tracing::warn!("no leader with a majority answers: watchers are sent to other replicas");
+            }
+        }
+    }
+
+    /// Resolves once the replica is out of touch, with the status that ends a watcher's stream.
+    pub async fn lost(&self) -> Status {
+        let mut known = self.0.subscribe();
+        if known.wait_for(|is_in_touch| !is_in_touch).await.is_err() {
+            std::future::pending::<()>().await;
+        }
+        error::refusal(reason::NO_QUORUM, "this replica has lost touch with its group: another one may go on")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_watcher_hears_of_a_lost_group() {
+        let touch = QuorumMonitor::default();
+        assert!(tokio::time::timeout(Duration::from_millis(10), touch.lost()).await.is_err());
+        touch.0.send_replace(false);
+        assert_eq!(touch.lost().await.code(), tonic::Code::Unavailable);
+    }
+}

@@ -1,0 +1,204 @@
+//! The key of the cluster's CA, stored in each replica's directory. A replica that has it belongs to a cluster that is
+//! secure or becoming so. `key_rotation` replaces it.
+
+use std::fs::{self, OpenOptions};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use proto::v1::KeyStage;
+use proto::{Secret, v1};
+use trust::{Authority, Ca, Certificate, Key, Role, Tls, TlsError};
+
+use crate::data_dir::identity::write_private;
+use crate::startup::options::{Mode, Options, StartError, group_client, internal};
+
+pub(crate) const FILE: &str = "ca.key";
+/// The same in a cluster that becomes secure. A replica that loses it is one of an open cluster again.
+pub(crate) const NEXT: &str = "next-ca.key";
+/// The key of the CA before, as long as its certificates count.
+pub(crate) const FORMER: &str = "former-ca.key";
+/// The CA of a copy's cluster: in the copy, and in a directory restored from it until that has started with the key.
+const COPIED: &str = "copied-ca";
+/// The line in `env` that names the CA to clients and agents.
+pub(crate) const ENV_CA: &str = "export ARES_CA=";
+
+/// The CA, and this replica's connections with its certificate.
+#[derive(Debug)]
+pub struct Keys {
+    pub(crate) authority: Authority,
+    pub(crate) own: Certificate,
+    pub(crate) tls: Tls,
+    pub(crate) stage: KeyStage,
+}
+
+impl Keys {
+    fn new(authority: Authority, stage: KeyStage) -> Result<Self, TlsError> {
+        let own = authority.issue(Role::Replica)?;
+        let tls = Tls::for_replica(&authority, &own, stage == KeyStage::Both)?;
+        Ok(Self { authority, own, tls, stage })
+    }
+
+    /// Whether callers need rights. Until the cluster is secure, they are believed as in an open one.
+    pub(crate) fn are_in_force(&self) -> bool {
+        self.stage >= KeyStage::Secure
+    }
+
+    /// With a certificate that names this replica, by which the others know it until it is removed, and the host at which
+    /// clients reach it.
+    pub(crate) fn of_replica(self, id: u64, host: &str) -> Result<Self, StartError> {
+        let issued = self.authority.issue_to_replica(id, &[host, "localhost", "127.0.0.1", "::1"]);
+        let is_lenient = self.stage == KeyStage::Both;
+        let made = issued.and_then(|own| Ok((Tls::for_replica(&self.authority, &own, is_lenient)?, own)));
+        let (tls, own) = made.map_err(|error| internal("make the replica's certificate")(error.to_string()))?;
+        Ok(Self { own, tls, ..self })
+    }
+}
+
+/// Whether the directory belongs to a replica of a secure cluster, even if its key was lost.
+pub(crate) fn is_secure(dir: &Path) -> bool {
+    dir.join(FILE).exists() || noted(dir).is_some()
+}
+
+/// The CA that `env` names to clients.
+fn noted(dir: &Path) -> Option<Ca> {
+    let env = fs::read_to_string(dir.join("env")).ok()?;
+    env.lines().find_map(|line| line.strip_prefix(ENV_CA)?.parse().ok())
+}
+
+/// Whether the directory goes on from a copy of a secure cluster, and waits for the key of that cluster.
+pub fn is_awaited(dir: &Path) -> bool {
+    fs::metadata(dir.join(FILE)).is_ok_and(|found| found.len() == 0)
+}
+
+/// Makes the key's file, for the user to fill with that of an old replica. So the replica is told from one of an open
+/// cluster before it listens anywhere.
+pub(crate) fn await_old(dir: &Path) -> io::Result<()> {
+    match OpenOptions::new().write(true).create_new(true).mode(0o600).open(dir.join(FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        made => made.map(drop),
+    }
+}
+
+pub(crate) fn note_copied(dir: &Path, ca: Option<Ca>) -> io::Result<()> {
+    ca.map_or(Ok(()), |ca| write_private(&dir.join(COPIED), format!("{ca}\n").as_bytes()))
+}
+
+pub(crate) fn copied(dir: &Path) -> Option<Ca> {
+    fs::read_to_string(dir.join(COPIED)).ok()?.trim().parse().ok()
+}
+
+/// Refuses the key of another CA in a restored directory: no machine would come back, and those of that CA would be let in.
+fn check_copied(dir: &Path, keys: &Keys) -> Result<(), StartError> {
+    let (Some(wanted), found, note) = (copied(dir), keys.tls.ca(), dir.join(COPIED)) else { return Ok(()) };
+    if found != wanted {
+        let what = format!(
+            "it is the key of CA {found}, and this replica goes on from a copy of a cluster with CA {wanted}. Copy {FILE} from the directory \
+             of an old replica, whose file env has ARES_CA={wanted}. Only if that cluster got this key by ares cluster rotate after the copy, \
+             delete {}",
+            note.display()
+        );
+        return Err(StartError::Key { path: dir.join(FILE), what });
+    }
+    // The cluster may get another CA from now on.
+    let removed = fs::remove_file(&note).and_then(|()| fs::File::open(dir)?.sync_all());
+    removed.map_err(|error| StartError::Key { path: note, what: error.to_string() })
+}
+
+/// The error of a replica of a secure cluster without the key.
+pub(crate) fn missing(dir: &Path) -> StartError {
+    let what = match is_awaited(dir) {
+        true => "it is empty: this replica goes on from a secure cluster, of which no copy has the key of the CA",
+        false => {
+            "the key of the cluster's CA is missing: copy this file from another replica, or start this one with --join and the address of \
+             one that runs"
+        }
+    };
+    StartError::Key { path: dir.join(FILE), what: what.to_owned() }
+}
+
+/// The directory's key, if it has one.
+pub(crate) fn load_key(dir: &Path) -> Result<Option<Keys>, StartError> {
+    let made = match (authority(dir, FILE)?, authority(dir, FORMER)?) {
+        (Some(present), Some(former)) => present.after(&former).and_then(|ca| Keys::new(ca, KeyStage::Renewed)),
+        (Some(present), None) => Keys::new(present, KeyStage::Secure),
+        (None, _) if is_awaited(dir) => return Ok(None),
+        (None, _) => match authority(dir, NEXT)? {
+            Some(next) => Keys::new(next, KeyStage::Both),
+            None => return Ok(None),
+        },
+    };
+    made.map(Some).map_err(|error| StartError::Key { path: dir.join(FILE), what: error.to_string() })
+}
+
+/// The CA with the key in this file; `None` if that is missing or empty.
+fn authority(dir: &Path, file: &str) -> Result<Option<Authority>, StartError> {
+    let path = dir.join(file);
+    let failed = |what: String| StartError::Key { path: path.clone(), what };
+    match fs::read(&path) {
+        Ok(bytes) if bytes.is_empty() => Ok(None),
+        Ok(bytes) => {
+            let authority = Key::from_bytes(&bytes).and_then(Authority::from_key);
+            authority.map(Some).map_err(|error| failed(error.to_string()))
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(failed(error.to_string())),
+    }
+}
+
+/// The directory's key. A new replica of a secure cluster makes one, or gets it from the replica that it joins, as does
+/// one that lost it.
+pub(crate) async fn find(options: &Options, is_new: bool) -> Result<Option<Keys>, StartError> {
+    let keys = find_any(options, is_new).await?;
+    keys.iter().try_for_each(|keys| check_copied(&options.dir, keys))?;
+    Ok(keys)
+}
+
+async fn find_any(options: &Options, is_new: bool) -> Result<Option<Keys>, StartError> {
+    let failed = |what: String| StartError::Key { path: options.dir.join(FILE), what };
+    let kept = load_key(&options.dir)?;
+    let awaits = is_awaited(&options.dir);
+    let ca = if is_new { options.ca } else { noted(&options.dir).or(options.ca.filter(|_| awaits)) };
+    let key = match &options.mode {
+        Mode::Join { addr } if options.secure && (is_new || kept.is_none()) => match (kept, ca) {
+            // Left by an earlier try to join.
+            (Some(kept), ca) if ca.is_none_or(|ca| ca == kept.tls.ca()) => return Ok(Some(kept)),
+            (_, Some(ca)) => {
+                let tls = Tls::for_client(ca).map_err(|error| failed(error.to_string()))?;
+                fetch_from_cluster(addr, tls, &options.join_token).await?.0
+            }
+            (_, None) if awaits => return Err(missing(&options.dir)),
+            (_, None) => return Ok(None),
+        },
+        _ if kept.is_some() => return Ok(kept),
+        Mode::Bootstrap if is_new && options.secure => Key::generate().map_err(|error| failed(error.to_string()))?,
+        _ if is_secure(&options.dir) => return Err(missing(&options.dir)),
+        _ => return Ok(None),
+    };
+    write_private(&options.dir.join(FILE), &key.to_bytes()).map_err(|error| failed(error.to_string()))?;
+    let keys = Authority::from_key(key).and_then(|authority| Keys::new(authority, KeyStage::Secure));
+    keys.map(Some).map_err(|error| failed(error.to_string()))
+}
+
+/// Gets the key and the join token of the cluster behind `addr`. `secret`: its join token, or nothing if `tls` shows a
+/// replica's certificate.
+pub(crate) async fn fetch_from_cluster(addr: &str, tls: Tls, secret: &Secret) -> Result<(Key, Secret), StartError> {
+    let refused = |error: TlsError| StartError::JoinAnswer { addr: addr.to_owned(), what: error.to_string() };
+    let public_key = Key::generate().map_err(refused)?.public().into();
+    let request = v1::AcceptRequest { secret: secret.expose().to_owned(), public_key, replica: true };
+    let reply = group_client(addr, "", secret, Some(tls))?.accept(request).await;
+    let reply = reply.map_err(|source| StartError::Join { addr: addr.to_owned(), source })?;
+    Ok((Key::from_bytes(&reply.ca_key).map_err(refused)?, reply.join_token.into()))
+}
+
+/// Takes the keys over into the directory of a replica that continues in place of another one.
+pub(crate) fn inherit(from: &Path, to: &Path) -> io::Result<()> {
+    for file in [FILE, FORMER, NEXT, COPIED] {
+        match fs::read(from.join(file)) {
+            Ok(key) => write_private(&to.join(file), &key)?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,263 @@
+//! Middleware that checks each call's token or certificate against its rule (`proto::rpc`) before a service sees it.
+
+use std::future::ready;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures::future::{BoxFuture, Either};
+use proto::client::{CLUSTER, JOIN_TOKEN};
+use proto::rpc::Caller;
+use proto::{Rpc, Secret, error, reason};
+use tokio::sync::watch;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::{HeaderMap, Request, Response};
+use tower::{Layer, Service};
+use trust::{PeerInfo, Role, Via};
+
+use super::node_certificates::{self, CallingMachine};
+use super::rbac::{self, PresentedCredentials};
+use crate::proposer::as_follower;
+use crate::raft::state::machine::{Applied, Shared};
+use crate::raft::transport::pool::REPLICA;
+use crate::replica::Replica;
+
+/// How long a call waits for a newly elected leader to apply what its predecessor committed.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Checks the callers of one port. It is a layer in front of the port's services.
+#[derive(Clone)]
+pub struct AuthLayer {
+    /// The cluster's id in hex.
+    cluster: Arc<str>,
+    /// On the replicas' port: this replica's id in decimal, which callers must name, and its address for clients.
+    replica: Option<(Arc<str>, Arc<str>)>,
+    join_token: Secret,
+    applied: watch::Receiver<Applied>,
+    is_secure: bool,
+    /// In a secure cluster, on the port of clients: knows the people and their tokens.
+    state: Option<Replica>,
+    /// On the replicas' port: knows which ones were removed.
+    shared: Option<Arc<Shared>>,
+}
+
+impl AuthLayer {
+    /// For the port of clients and agents.
+    pub fn of_clients(cluster: &str, join_token: &Secret, applied: watch::Receiver<Applied>) -> Self {
+        Self {
+            cluster: cluster.into(),
+            replica: None,
+            join_token: join_token.clone(),
+            applied,
+            is_secure: false,
+            state: None,
+            shared: None,
+        }
+    }
+
+    /// For the port of clients and agents of a secure cluster.
+    pub fn authenticating(self, replica: Replica) -> Self {
+        Self { is_secure: true, state: Some(replica), ..self }
+    }
+
+    pub fn secured(self, is_secure: bool) -> Self {
+        Self { is_secure, ..self }
+    }
+
+    pub(crate) fn knowing_the_removed(self, shared: Arc<Shared>) -> Self {
+        Self { shared: Some(shared), ..self }
+    }
+
+    /// For the port of other replicas; `clients`: the address of the other port.
+    pub fn of_replicas(
+        cluster: &str,
+        (me, clients): (u64, &str),
+        join_token: &Secret,
+        applied: watch::Receiver<Applied>,
+    ) -> Self {
+        let replica = Some((me.to_string().into(), clients.into()));
+        Self { replica, ..Self::of_clients(cluster, join_token, applied) }
+    }
+
+    /// This replica, if the call is judged by its state and that may lack a change of rights that was acknowledged.
+    fn maybe_behind(&self, request: &Request<Body>) -> Option<Replica> {
+        let replica = self.state.as_ref().filter(|replica| !replica.is_leader())?;
+        let caller = Rpc::at(request.uri().path())?.rule().caller;
+        (caller != Caller::Anyone).then(|| replica.clone())
+    }
+
+    fn admit(&self, request: &mut Request<Body>) -> Result<(), Status> {
+        proto::server::admit(request.extensions_mut())?;
+        let (path, headers, met) = (request.uri().path(), request.headers(), request.extensions().get::<PeerInfo>());
+        self.check_port(headers)?;
+        let rpc = Rpc::at(path);
+        // Jobs that began in an open cluster, on a released agent, record their checkpoints without TLS.
+        let is_of_job = rpc.is_some_and(|rpc| rpc.rule().caller == Caller::Attempt);
+        if self.is_secure && !is_of_job && met.is_none_or(|met| met.via == Via::Exposed) {
+            return Err(error::tls_needed());
+        }
+        if self.is_secure && self.replica.is_some() && rbac::machine(met) != Some(Role::Replica) {
+            return Err(error::refusal(
+                reason::TLS_NEEDED,
+                "only replicas with a certificate of this cluster may call here",
+            ));
+        }
+        // Newer clients rely on this answer when they try a call that this program does not know.
+        let rpc = rpc.ok_or_else(|| Status::unimplemented(format!("this replica knows no call {path}")))?;
+        self.check_meant(headers)?;
+        // By its introduction a removed replica learns what happened.
+        if let Some(shared) = self.shared.as_ref().filter(|_| self.is_secure && rpc != Rpc::PeerIntroduce)
+            && shared.with_state(|state| node_certificates::was_removed(met, state))
+        {
+            return Err(Status::failed_precondition("this replica was removed from the group"));
+        }
+        let shown = headers.get(JOIN_TOKEN).map(|value| value.as_bytes()).unwrap_or_default();
+        if let Some(replica) = &self.state {
+            let join_token = (!shown.is_empty()).then(|| self.join_token.is(shown));
+            let shown = PresentedCredentials { join_token, ..PresentedCredentials::from_request(met, headers) };
+            let (machine, person) = replica.look_now(|state, now_ms| {
+                let machine = CallingMachine::authenticate(met, &shown, state)?;
+                rbac::authorize(rpc, &shown, state, now_ms).map(|person| (machine, person))
+            })?;
+            if let Some(person) = person {
+                request.extensions_mut().insert(person);
+            }
+            // With each call: a service that finds none takes the cluster for an open one.
+            request.extensions_mut().insert(machine);
+            return Ok(());
+        }
+        // Replicas of a secure cluster have shown their certificate. While the cluster becomes secure, their join tokens
+        // may differ.
+        if self.is_secure
+            || !rpc.rule().proof.is_token(self.applied.borrow().level)
+            || PresentedCredentials::from_request(met, headers).machine == Some(Role::Replica)
+        {
+            return Ok(());
+        }
+        if !self.join_token.is(shown) {
+            let what = if shown.is_empty() { "no join token was sent" } else { "the join token is not this cluster's" };
+            return Err(error::refusal(reason::JOIN_TOKEN_REFUSED, what));
+        }
+        Ok(())
+    }
+
+    /// Sends clients that took the replicas' port for theirs to the other one.
+    fn check_port(&self, headers: &HeaderMap) -> Result<(), Status> {
+        match &self.replica {
+            Some((_, clients)) if !headers.contains_key(REPLICA) => {
+                let what = format!("this port is for replicas alone; clients and agents use {clients}");
+                Err(Status::failed_precondition(what))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Refuses a call that names another cluster; a client that does not know its cluster yet names none. Replicas must
+    /// name the cluster and the replica that they mean, since an address may have passed to another replica.
+    fn check_meant(&self, headers: &HeaderMap) -> Result<(), Status> {
+        let said = |key: &str| headers.get(key).map(|value| String::from_utf8_lossy(value.as_bytes()));
+        let Some((replica, _)) = &self.replica else {
+            return match said(CLUSTER) {
+                Some(theirs) if *theirs != *self.cluster => Err(error::refusal(
+                    reason::CLUSTER_MISMATCH,
+                    format!("this replica belongs to cluster {}, the call to {theirs}", self.cluster),
+                )),
+                _ => Ok(()),
+            };
+        };
+        for (key, mine) in [(CLUSTER, &self.cluster), (REPLICA, replica)] {
+            let theirs = said(key).unwrap_or("nothing".into());
+            if *theirs != **mine {
+                return Err(Status::failed_precondition(format!("{key} is {theirs}, this replica has {mine}")));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl<S> Layer<S> for AuthLayer {
+    type Service = AuthService<S>;
+
+    fn layer(&self, inner: S) -> AuthService<S> {
+        AuthService { inner, auth: self.clone() }
+    }
+}
+
+#[derive(Clone)]
+pub struct AuthService<S> {
+    inner: S,
+    auth: AuthLayer,
+}
+
+impl<S> Service<Request<Body>> for AuthService<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
+    S::Future: Send,
+    S::Error: Send,
+{
+    type Response = Response<Body>;
+    type Error = S::Error;
+    type Future = Either<S::Future, BoxFuture<'static, Result<Response<Body>, S::Error>>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        if let Some(replica) = self.auth.maybe_behind(&request) {
+            // The service that was polled is the one that is ready.
+            let fresh = self.clone();
+            let Self { mut inner, auth } = std::mem::replace(self, fresh);
+            return Either::Right(Box::pin(async move {
+                // A follower does not wait: it carries out no command.
+                let Ok(leads) = tokio::time::timeout(CATCH_UP_TIMEOUT, replica.proposer().ensure_leadership()).await
+                else {
+                    let what = "this replica was elected, and does not lead yet";
+                    return Ok(error::refusal(reason::NOT_LEADER, what).into_http());
+                };
+                match auth.admit(&mut request) {
+                    Ok(()) if leads.is_ok() => inner.call(request).await,
+                    Ok(()) => as_follower(inner.call(request)).await,
+                    Err(refusal) => Ok(refusal.into_http()),
+                }
+            }));
+        }
+        match self.auth.admit(&mut request) {
+            Ok(()) => Either::Left(self.inner.call(request)),
+            Err(refusal) => Either::Right(Box::pin(ready(Ok(refusal.into_http())))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_replicas_port_of_a_secure_cluster_goes_by_certificates() {
+        let (_, applied) = watch::channel(Applied::default());
+        let replicas = AuthLayer::of_replicas("c0", (7, "r1:7401"), &"secret".into(), applied).secured(true);
+        let meant = [(CLUSTER, "c0"), (REPLICA, "7"), (JOIN_TOKEN, "secret")];
+        let no_tls = reason::TLS_NEEDED.name;
+        for (via, refused) in [
+            (Via::Plain, no_tls),
+            (Via::Tls(None), no_tls),
+            (Via::Tls(Some(Role::Agent)), no_tls),
+            (Via::Tls(Some(Role::Replica)), ""),
+        ] {
+            let mut request = Request::new(Body::empty());
+            *request.uri_mut() = Rpc::PeerVote.path().parse().expect("a path");
+            request.extensions_mut().insert(PeerInfo { from: None, via, key: None, account: None });
+            for (key, value) in meant {
+                request.headers_mut().insert(key, value.parse().expect("plain ASCII"));
+            }
+            let refusal = replicas.admit(&mut request).err().map(|status| proto::Failure::from(status).reason);
+            assert_eq!(refusal.unwrap_or_default(), refused, "{via:?}");
+            // A client that took the port for its own.
+            request.headers_mut().remove(REPLICA);
+            let refusal = replicas.admit(&mut request).expect_err("it is no replica");
+            assert!(refusal.message().ends_with("clients and agents use r1:7401"), "{via:?}: {refusal}");
+        }
+    }
+}

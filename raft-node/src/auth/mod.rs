@@ -1,0 +1,8 @@
+//! Authentication and authorization of callers, and the cluster's CA key.
+
+pub(crate) mod ca_key;
+pub(crate) mod key_rotation;
+pub(crate) mod layer;
+pub(crate) mod node_certificates;
+mod passes;
+pub mod rbac;

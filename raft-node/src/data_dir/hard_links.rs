@@ -1,0 +1,71 @@
+//! A replica writes into the files of its log and its image in place. A file that has a second name, from a program that saves
+//! space or from `cp -al`, may also be another replica's vote or next segment. So at its start a replica makes such files its own.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use super::identity::{IMAGE_DIR, LOG_DIR};
+use crate::log::holds_nothing;
+
+/// The copy of a file until it is whole.
+const BEGUN: &str = "own.new";
+
+/// The files in a replica's directory that it may write in place, and that have another name.
+pub(crate) fn find(dir: &Path) -> Vec<PathBuf> {
+    // What can't be listed is told when it is opened.
+    let entries = [LOG_DIR, IMAGE_DIR].into_iter().flat_map(|part| fs::read_dir(dir.join(part))).flatten().flatten();
+    let linked = entries.filter(|entry| entry.metadata().is_ok_and(|meta| meta.is_file() && meta.nlink() > 1));
+    linked.map(|entry| entry.path()).filter(|path| !path.ends_with(BEGUN)).collect()
+}
+
+/// Puts a copy in the file's place. It has the same modification time, by which `place` tells a restored directory.
+pub(crate) fn make_own(path: &Path) -> io::Result<()> {
+    if holds_nothing(path) {
+        fs::remove_file(path)?;
+    } else {
+        let begun = path.with_file_name(BEGUN);
+        let _ = fs::remove_file(&begun);
+        let copied = copy(path, &begun).and_then(|()| fs::rename(&begun, path));
+        copied.inspect_err(|_| drop(fs::remove_file(&begun)))?;
+    }
+    File::open(path.parent().unwrap_or(path))?.sync_all()
+}
+
+fn copy(from: &Path, to: &Path) -> io::Result<()> {
+    fs::copy(from, to)?;
+    let copy = File::open(to)?;
+    copy.set_modified(fs::metadata(from)?.modified()?)?;
+    copy.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, SystemTime};
+
+    use super::*;
+
+    #[test]
+    fn a_linked_file_keeps_its_bytes_and_its_time() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = |name: &str| dir.path().join(LOG_DIR).join(name);
+        fs::create_dir(path("")).expect("made");
+        for name in ["vote-a", "spare", "durable"] {
+            fs::write(path(name), name).expect("written");
+        }
+        let then = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
+        File::open(path("vote-a")).and_then(|file| file.set_modified(then)).expect("set back");
+        fs::hard_link(path("vote-a"), path("vote-b")).expect("linked");
+        fs::hard_link(path("spare"), dir.path().join("another")).expect("linked");
+        let mut found = find(dir.path());
+        found.sort();
+        assert_eq!(found, ["spare", "vote-a", "vote-b"].map(path));
+        found.iter().for_each(|path| make_own(path).expect("its own"));
+        assert!(find(dir.path()).is_empty() && !path("spare").exists());
+        for vote in ["vote-a", "vote-b"].map(path) {
+            assert_eq!(fs::read(&vote).expect("read"), b"vote-a");
+            assert_eq!(fs::metadata(&vote).and_then(|meta| meta.modified()).expect("a time"), then);
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! The group's feature level: the level that each replica's program knows, and the change that raises the group's.
+//!
+//! A release that stores or answers anything new has a level of its own. Until an operator raises the group to it, each
+//! replica can go back to the previous program. Afterwards a program that is too old stops at the entry that raised the
+//! level.
+
+use std::time::Duration;
+
+use statemachine::{Cmd, Command, LEVEL};
+
+use crate::membership::MemberError;
+use crate::proposer::ProposeError;
+use crate::raft::transport::pool::PeerVersion;
+use crate::replica::{Peer, Replica};
+
+/// The level that this program knows.
+pub const SUPPORTED_LEVEL: u16 = LEVEL;
+/// How long the founder of a group waits until it leads.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The level that one replica's program knows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SupportedLevel {
+    pub id: u64,
+    pub peer: Peer,
+    /// `None`: the replica does not answer.
+    pub level: Option<u16>,
+    /// Whether its join token differs from this replica's: from level 2 on, the two would refuse each other.
+    pub other_token: bool,
+}
+
+/// Why the level was not raised.
+#[derive(Debug, thiserror::Error)]
+pub enum LevelError {
+    #[error("this replica does not lead")]
+    NotLeader,
+    #[error("{0}")]
+    TooOld(String),
+    #[error(transparent)]
+    NotProposed(#[from] ProposeError),
+    #[error(transparent)]
+    Member(#[from] MemberError),
+}
+
+impl Replica {
+    /// The level that the group uses.
+    pub fn level(&self) -> u16 {
+        self.applied().borrow().level
+    }
+
+    /// Asks each member which level its program knows.
+    pub async fn known_levels(&self) -> Vec<SupportedLevel> {
+        let members = self.members().into_iter().map(|member| async move {
+            let program = match member.id == self.id() {
+                true => Some(PeerVersion { level: LEVEL, other_token: false }),
+                false => self.pool().program(member.id, &member.peer).await.ok(),
+            };
+            let other_token = program.as_ref().is_some_and(|program| program.other_token);
+            SupportedLevel {
+                id: member.id,
+                peer: member.peer,
+                level: program.map(|program| program.level),
+                other_token,
+            }
+        });
+        futures::future::join_all(members).await
+    }
+
+    /// Refuses a new replica whose program is too old for the group. One that does not answer yet is admitted: if it is
+    /// too old, it stops by itself.
+    pub async fn admit_program(&self, id: u64, peer: &Peer) -> Result<(), LevelError> {
+        let level = self.level();
+        match self.pool().program(id, peer).await {
+            Ok(PeerVersion { level: knows, .. }) if knows < level => Err(LevelError::TooOld(format!(
+                "the group uses feature level {level}, the program of replica {id} knows {knows}: install a newer one"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Raises the group to `level`. Refused if a member does not answer, or its program is too old. A lower level than
+    /// the group's changes nothing.
+    pub async fn raise_level(&self, level: u16) -> Result<(), LevelError> {
+        if level > LEVEL {
+            let what =
+                format!("level {level} is asked for, the leader's program knows {LEVEL}: install a newer one first");
+            return Err(LevelError::TooOld(what));
+        }
+        if !self.is_leader() {
+            return Err(LevelError::NotLeader);
+        }
+        // No member may join between the question and the entry.
+        let _turn = self.inner.changes.turn().await;
+        let known = self.known_levels().await;
+        if let Some(what) = known.iter().find_map(|replica| too_old(replica, level)) {
+            return Err(LevelError::TooOld(what));
+        }
+        if let Some(SupportedLevel { id, peer, .. }) = known.iter().find(|replica| replica.other_token) {
+            return Err(LevelError::Member(MemberError::Refused(format!(
+                "replica {id} at {} has another join token than the leader, and from level 2 on replicas show it to each other: copy \
+                 DIR/join-token of the leader to it, and start it again",
+                peer.api_addr
+            ))));
+        }
+        for (replica, knows) in known.into_iter().filter_map(|replica| Some((replica.id, replica.level?))) {
+            // `Member` is a command of the first release: an old program can read the entry, and stops at the level
+            // that the entry names.
+            let body = Command::Member { replica, level: knows };
+            self.proposer().propose_at(Cmd { request: None, actor: "operator".to_owned(), body }, level).await?;
+        }
+        tracing::info!(level, "the group uses a higher feature level: programs that know less stop");
+        Ok(())
+    }
+}
+
+impl Replica {
+    /// Raises a newly founded group to the newest level: a group of one has no older program to wait for.
+    pub(crate) async fn begin_at_newest_level(&self) {
+        let mut leadership = self.leadership();
+        let leads = tokio::time::timeout(BOOTSTRAP_TIMEOUT, leadership.wait_for(Option::is_some))
+            .await
+            .map(|found| found.is_ok());
+        if leads != Ok(true) {
+            tracing::warn!(
+                "no leader was found in time: ares cluster level {LEVEL} lets this group use all that its program knows"
+            );
+            return;
+        }
+        if let Err(error) = self.raise_level(LEVEL).await {
+            tracing::warn!(%error, "the group stays at the feature level of the first release: ares cluster level {LEVEL} raises it");
+        }
+    }
+}
+
+fn too_old(replica: &SupportedLevel, level: u16) -> Option<String> {
+    let SupportedLevel { id, peer, level: knows, .. } = replica;
+    match knows {
+        Some(knows) if *knows >= level => None,
+        Some(knows) => Some(format!(
+            "the program of replica {id} at {} knows level {knows}: install a newer one there first",
+            peer.api_addr
+        )),
+        None => Some(format!(
+            "replica {id} at {} does not answer, so it is not known what its program knows: start it, or take it out with ares cluster \
+             remove {id}",
+            peer.api_addr
+        )),
+    }
+}

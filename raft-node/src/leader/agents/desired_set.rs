@@ -1,0 +1,141 @@
+//! The desired set of a node: every lease that it should run. It is rendered from applied state, whole or lease by lease.
+
+use proto::v1;
+use statemachine::record::{Lease, LeasePhase, Node, Part, PartState, VerdictKind};
+use statemachine::{NodeId, State, Token};
+
+use crate::api::enum_names;
+use crate::api::jobs::attachments::name_inside;
+
+/// Agents of this release free rank 0's port as soon as the barrier opens.
+const FREES_AT_ONCE: &str = "0.1.0";
+
+/// The desired set of one node at the state's applied index; `None` for an unknown node. `ending` tells the parts whose
+/// end was proposed: of these, parts that have not begun are left out, so that they never start.
+pub fn desired(state: &State, id: NodeId, ending: impl Fn(Token) -> bool) -> Option<v1::Desired> {
+    let node = &state.nodes.get(&id)?.value;
+    let tokens = state.allocs.get(&id).map(|alloc| alloc.leases.as_slice()).unwrap_or_default();
+    let leases = tokens.iter().filter_map(|token| desired_lease(state, id, node, *token, ending(*token))).collect();
+    Some(v1::Desired {
+        cluster_id: proto::hex::encode(&state.meta.cluster),
+        incarnation: state.meta.generation,
+        epoch: node.epoch,
+        index: state.meta.applied.index,
+        leases,
+        begun: tokens.iter().filter(|token| has_begun(state, id, **token)).map(|token| token.0).collect(),
+        bodies: Vec::new(),
+    })
+}
+
+/// Whether the node has told of this lease.
+pub(super) fn has_begun(state: &State, id: NodeId, token: Token) -> bool {
+    let parts = state.leases.get(&token).map(|lease| lease.value.parts.as_slice()).unwrap_or_default();
+    parts.iter().any(|part| part.node == id && !matches!(part.state, PartState::Held | PartState::Released))
+}
+
+/// `None` if the node is not to have this lease.
+pub(super) fn desired_lease(
+    state: &State,
+    id: NodeId,
+    node: &Node,
+    token: Token,
+    ending: bool,
+) -> Option<v1::DesiredLease> {
+    let lease = &state.leases.get(&token)?.value;
+    let (at, part) = lease.parts.iter().enumerate().find(|(_, part)| part.node == id)?;
+    if part.state == PartState::Released || (ending && part.state == PartState::Held) {
+        return None;
+    }
+    let job = &state.jobs.get(&lease.task.job)?.value;
+    let spec = &job.spec;
+    let (master_addr, master_port) = master(state, lease, node);
+    // A guest finds its index and the number of its attempt as they are at its home.
+    let origin = job.origin();
+    let at_home = origin.and_then(|origin| origin.task.as_ref()).map(|(array, index, _)| (*array, *index));
+    let (array, task_index) = job.element().map(|it| (it.array, it.index)).or(at_home).unwrap_or_default();
+    Some(v1::DesiredLease {
+        token: token.0,
+        job_id: lease.task.job.0,
+        task_index,
+        array_job_id: array.0,
+        attempt: lease.attempt.saturating_add(origin.map_or(0, |origin| origin.attempts_before)),
+        fencing_token: origin.map_or(0, |_| state.fencing_token(token, lease).0),
+        home_job_id: origin.map_or(0, |origin| origin.job.0),
+        first_rank: part.first_rank,
+        ranks: u32::from(part.ranks),
+        world_size: lease.parts.iter().map(|part| u32::from(part.ranks)).sum(),
+        node_rank: at as u32,
+        nodes: lease.parts.len() as u32,
+        gpu_uuids: gpu_uuids(node, part),
+        gpus_per_rank: (part.gpu_order.len() / usize::from(part.ranks.max(1))) as u32,
+        cores_by_numa: part.cores_by_numa.iter().map(|cores| u32::from(*cores)).collect(),
+        mem_mib: part.mem_mib,
+        // A default share is a reservation alone. Below this level the same held of what a job asked for.
+        mem_limit_mib: if state.meta.level < 2 { 0 } else { spec.shape.mem_mib_per_rank },
+        limit_ms: spec.limit_ms,
+        ttl_ms: lease.ttl_ms,
+        kill_grace_ms: spec.kill_grace_ms,
+        go: lease.phase >= LeasePhase::Go,
+        stop: stop(lease, part),
+        master_addr,
+        master_port,
+        job_name: name_inside(state, lease.task.job, job),
+        checkpoint_signal: u32::from(spec.checkpoint_signal()),
+        restore_from: restore_from(state, lease),
+        devices: part.devices.iter().map(|(of, bits)| (of.to_owned(), bits)).collect(),
+        master_waits: master_waits(state, lease),
+        peers: peers(state, lease),
+    })
+}
+
+/// The job's machines, if its processes are told of them.
+fn peers(state: &State, lease: &Lease) -> Vec<v1::JobMachine> {
+    let attached = state.body(lease.task.job).and_then(|body| body.attached.as_ref());
+    let peer = |part: &Part| v1::JobMachine {
+        node: state.node_name(part.node).to_owned(),
+        cores: part.cores_by_numa.iter().map(|cores| u32::from(*cores)).sum(),
+    };
+    match attached {
+        Some(attached) if attached.slurm => lease.parts.iter().map(peer).collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// The newest checkpoint of an earlier attempt.
+fn restore_from(state: &State, lease: &Lease) -> String {
+    let checkpoint = state.tasks.get(&lease.task).and_then(|task| task.value.checkpoint.as_deref());
+    checkpoint.filter(|it| it.attempt < lease.attempt).map_or_else(String::new, |it| it.path.clone())
+}
+
+/// Why the agent must end the lease; empty if it needn't. After a success something is left to stop only of a job that
+/// ends with its first rank.
+fn stop(lease: &Lease, part: &Part) -> String {
+    match &lease.verdict {
+        Some(verdict) if verdict.kind != VerdictKind::Succeeded || !part.all_exited() => verdict.kind.name().to_owned(),
+        _ => String::new(),
+    }
+}
+
+/// Rank 0's host and port. A job on one node uses that node's host; over several nodes both are empty until rank 0's
+/// agent reports the port that it reserved.
+fn master(state: &State, lease: &Lease, node: &Node) -> (String, u32) {
+    match &lease.master {
+        Some(master) => {
+            let host = state.nodes.get(&master.node).map(|node| node.value.host.clone()).unwrap_or_default();
+            (host, u32::from(master.port))
+        }
+        None if lease.parts.len() == 1 => (node.host.clone(), 0),
+        None => (String::new(), 0),
+    }
+}
+
+/// Whether rank 0's agent keeps its port until the other machines have tried it.
+fn master_waits(state: &State, lease: &Lease) -> bool {
+    let node = lease.master.as_ref().and_then(|master| state.nodes.get(&master.node));
+    lease.parts.len() > 1 && node.is_some_and(|node| node.value.version != FREES_AT_ONCE)
+}
+
+/// GPU UUIDs in rank order.
+pub fn gpu_uuids(node: &Node, part: &Part) -> Vec<String> {
+    part.gpu_order.iter().filter_map(|slot| node.gpus.get(usize::from(*slot))).map(enum_names::gpu_uuid).collect()
+}

@@ -1,0 +1,506 @@
+//! Two agents that register under one name: a cloned machine, a copied directory, or one machine after a restart. The
+//! state takes the newest registration, so the leader first makes sure that the older agent is gone.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use proto::v1::agent_logs_client::AgentLogsClient;
+use proto::{Client, Identity, error, names, reason, v1};
+use statemachine::command::{Command, LaunchFault, NodeOut, PartReport, RegisterNode, Report, ReportItem};
+use statemachine::nodes::fit::RENAMED;
+use statemachine::record::{Gpu, Node, NodeAdmin, PartState};
+use statemachine::{NodeId, State, Token};
+use tonic::{Code, Status};
+use trust::Tls;
+
+use crate::leader::LeaderContext;
+
+/// How long the older agent has to answer.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// After this time an agent that must wait tries again.
+pub const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long a conflict is shown after the newer agent's last try. A service manager restarts it within seconds.
+const CONFLICT_TTL: Duration = Duration::from_secs(30);
+/// Shortest time between two log lines about one conflict.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// In the reason of a silent node whose machine has another agent by now: an operator must not take the machine for dead.
+pub const LIVES: &str = "its machine lives";
+
+/// What answers at the older agent's address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum ProbeResult {
+    /// An agent that identifies itself.
+    Agent {
+        machine: Vec<u8>,
+        boot: Vec<u8>,
+        instance: Vec<u8>,
+    },
+    /// An agent of an older version, which can't identify itself.
+    Unnamed,
+    /// The machine is up, but refuses the connection.
+    Closed,
+    Silence,
+}
+
+/// What happens to the newer agent's registration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RegistrationDecision {
+    Takes,
+    Refused,
+    Waits,
+}
+
+/// An agent may always take its own place. `instance` identifies the newer agent's process.
+fn judge(older: &Node, newer: &RegisterNode, instance: &[u8], found: &ProbeResult) -> RegistrationDecision {
+    let same_boot = older.boot_id == newer.boot_id;
+    // Two agents of one boot can't use one directory at once.
+    let is_itself = same_boot && older.machine_id == newer.machine_id;
+    // A hypervisor starts a virtual machine that it can't reach on another host, while the first one may still run.
+    let is_kept = |gpu: &Gpu| newer.gpus.iter().any(|has| has.uuid == gpu.uuid);
+    let is_elsewhere = !same_boot && !older.gpus.is_empty() && !older.gpus.iter().any(is_kept);
+    match found {
+        ProbeResult::Agent { instance: theirs, .. } if !is_elsewhere && !instance.is_empty() && theirs == instance => {
+            RegistrationDecision::Takes
+        }
+        ProbeResult::Agent { machine, boot, .. } if *machine == older.machine_id && *boot == older.boot_id => {
+            RegistrationDecision::Refused
+        }
+        ProbeResult::Agent { .. } | ProbeResult::Closed if is_elsewhere => RegistrationDecision::Waits,
+        // The older agent is gone: its machine is up, and nothing or another agent listens at its address.
+        ProbeResult::Agent { .. } | ProbeResult::Closed
+            if same_boot || names::host(&older.address) == names::host(&newer.address) =>
+        {
+            RegistrationDecision::Takes
+        }
+        _ if is_itself => RegistrationDecision::Takes,
+        ProbeResult::Unnamed => RegistrationDecision::Refused,
+        ProbeResult::Agent { .. } | ProbeResult::Closed | ProbeResult::Silence => RegistrationDecision::Waits,
+    }
+}
+
+async fn ask(address: &str, tls: Option<Tls>) -> ProbeResult {
+    match tokio::time::timeout(PROBE_TIMEOUT, names::connect(address)).await {
+        Ok(Ok(_)) => {}
+        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => return ProbeResult::Closed,
+        _ => return ProbeResult::Silence,
+    }
+    let client = Client::new(Vec::new(), Identity::default().trusting(tls));
+    let Ok(transport) = client.transport_to_agent(address) else { return ProbeResult::Silence };
+    let mut agent = AgentLogsClient::new(transport);
+    match tokio::time::timeout(PROBE_TIMEOUT, agent.identify(v1::IdentifyRequest::default())).await {
+        Ok(Ok(reply)) => {
+            let v1::IdentifyReply { machine_id, boot_id, instance, .. } = reply.into_inner();
+            ProbeResult::Agent { machine: machine_id.to_vec(), boot: boot_id.to_vec(), instance: instance.to_vec() }
+        }
+        Ok(Err(status)) if status.code() == Code::Unimplemented => ProbeResult::Unnamed,
+        _ => ProbeResult::Silence,
+    }
+}
+
+/// Agents that were refused or told to wait in this term, by the contested name.
+#[derive(Default)]
+pub struct DuplicateAgents(Mutex<BTreeMap<String, DuplicateAgent>>);
+
+struct DuplicateAgent {
+    address: String,
+    /// The newer agent is on the older one's machine, and waits for the end of that one's jobs: the directory was
+    /// moved, restored or made anew.
+    waits_there: bool,
+    tried: Instant,
+    /// When the log last reported it.
+    said: Instant,
+}
+
+impl DuplicateAgents {
+    /// Notes a conflict; true if the log should report it. `waits`: the newer agent is not refused for good.
+    fn note(&self, older: &Node, newer: &RegisterNode, waits: bool) -> bool {
+        let (mut map, now) = (self.map(), Instant::now());
+        let last = map.get(&older.name).map(|rival| rival.said).filter(|said| now.duration_since(*said) < LOG_INTERVAL);
+        let waits_there = waits && older.boot_id == newer.boot_id;
+        let rival =
+            DuplicateAgent { address: newer.address.clone(), waits_there, tried: now, said: last.unwrap_or(now) };
+        map.insert(older.name.clone(), rival);
+        last.is_none()
+    }
+
+    /// Forgets the conflict: an agent has registered under this name.
+    pub fn clear(&self, name: &str) {
+        self.map().remove(name);
+    }
+
+    /// The text that operators see about a conflict over this node's name; empty without one.
+    pub fn conflict_message(&self, node: &Node) -> String {
+        let mut map = self.map();
+        map.retain(|_, rival| rival.tried.elapsed() < LOG_INTERVAL);
+        match map.get(&node.name).filter(|rival| rival.tried.elapsed() < CONFLICT_TTL) {
+            Some(DuplicateAgent { address, waits_there: true, .. }) => format!(
+                "{LIVES}: an agent with another directory, at {address}, waits there for the end of this one's jobs"
+            ),
+            Some(DuplicateAgent { address, .. }) if *address != node.address => {
+                format!("two agents have this name: this one at {}, refused is the one at {address}", node.address)
+            }
+            _ => String::new(),
+        }
+    }
+
+    fn map(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, DuplicateAgent>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Whether this registration may be proposed. Otherwise it is refused, or told to try again while the older agent may
+/// be alive.
+pub async fn admit(
+    context: &LeaderContext,
+    state: &State,
+    newer: &RegisterNode,
+    instance: &[u8],
+    tls: Option<Tls>,
+) -> Result<(), Status> {
+    check_gpus(state, newer, || context.silent_nodes(state))?;
+    let Some((id, older)) = known(state, &newer.name) else { return Ok(()) };
+    if let Err(refused) = state.check_key(newer) {
+        if context.rivals.note(older, newer, false) {
+            tracing::warn!(newer = newer.address, "{}", refused.detail);
+        }
+        return Err(error::refusal(reason::IDENTITY_CONFLICT, refused.detail));
+    }
+    if !older.has_registered() {
+        return Ok(());
+    }
+    let left_ms = context.lease_tracker().may_live_ms(state, id, context.now_ms());
+    let leases = state.allocs.get(&id).map_or(0, |alloc| alloc.leases.len());
+    // The machine or its agent's directory was set up anew: earlier jobs may still run, or their end was never reported.
+    let is_anew = leases > 0 && older.machine_id != newer.machine_id;
+    if left_ms == 0 {
+        if is_anew {
+            // The state refuses it until an operator has confirmed the end of these jobs.
+            context.rivals.note(older, newer, true);
+        }
+        return Ok(());
+    }
+    // The newer agent listens at the older one's address, so the older one can't.
+    let found = if older.address == newer.address { ProbeResult::Closed } else { ask(&older.address, tls).await };
+    // What answers at the address of a renamed machine has another name by now.
+    let judged = if is_renamed(older) { RegistrationDecision::Takes } else { judge(older, newer, instance, &found) };
+    let ruling = if judged == RegistrationDecision::Takes && is_anew { RegistrationDecision::Waits } else { judged };
+    let (name, theirs, ours) = (&older.name, &older.address, &newer.address);
+    match ruling {
+        RegistrationDecision::Takes => Ok(()),
+        RegistrationDecision::Refused => {
+            if context.rivals.note(older, newer, false) {
+                tracing::warn!(
+                    name,
+                    older = theirs,
+                    newer = ours,
+                    "two agents have one name: the newer one is refused"
+                );
+            }
+            let text = format!("name {name:?} is that of the agent at {theirs}, which answers; this one is at {ours}");
+            let trade = told_to_trade(state, newer).unwrap_or_default();
+            Err(error::refusal(reason::IDENTITY_CONFLICT, text + &trade))
+        }
+        RegistrationDecision::Waits => {
+            if context.rivals.note(older, newer, true) {
+                let what = "an agent waits for an older one's end";
+                tracing::info!(name, older = theirs, newer = ours, ?found, left_ms, "{what}");
+            }
+            Err(error::retry_later(reason::BUSY, told_to_wait(older, ours, leases, left_ms), RETRY_DELAY))
+        }
+    }
+}
+
+/// How a machine gets the name of one that is to take its own, and that still has jobs under the old one.
+fn told_to_trade(state: &State, newer: &RegisterNode) -> Option<String> {
+    let (_, known) = state.nodes_of_machine(newer.machine_id).find(|(_, node)| node.name != newer.name)?;
+    Some(format!(
+        ". This machine is known as {}: if the two are to trade names, stop the other one's agent once its jobs have ended, start this one, and \
+         then that one",
+        known.name
+    ))
+}
+
+/// What an agent hears that must wait. The time is no promise, since a new leader gives each lease its whole time again.
+fn told_to_wait(older: &Node, ours: &str, leases: usize, left_ms: u64) -> String {
+    format!(
+        "name {:?} is that of the agent at {}, which is silent; {leases} lease(s) of it may still be alive: this agent, at {ours}, takes its \
+         place once they are over, in {} s if no other replica begins to lead before",
+        older.name,
+        older.address,
+        left_ms.div_ceil(1_000)
+    )
+}
+
+/// Refuses a name that this machine had once, and that is not its own any more. It can take another one, and so need not wait
+/// until it may have the place of the machine with this name.
+pub fn check_own(state: &State, newer: &RegisterNode) -> Result<(), Status> {
+    let owner = known(state, &newer.name).map(|(_, owner)| owner.machine_id);
+    if owner == Some(newer.machine_id) {
+        return Ok(());
+    }
+    let whose = if owner.is_some() { "another machine's" } else { "no machine's" };
+    Err(error::refusal(reason::IDENTITY_CONFLICT, format!("the name {:?} is {whose} by now", newer.name)))
+}
+
+/// A GPU may have moved to this machine. As long as the agent of another one answers that has it, it has not.
+fn check_gpus(state: &State, newer: &RegisterNode, unheard: impl Fn() -> BTreeSet<NodeId>) -> Result<(), Status> {
+    let owners = newer.gpus.iter().filter_map(|gpu| state.index.gpus.get(&gpu.uuid));
+    let is_other = |id: &&NodeId| {
+        let owner = state.nodes.get(id).map(|node| &node.value);
+        owner.is_some_and(|owner| owner.key != newer.key && owner.name != newer.name)
+    };
+    let others: BTreeSet<NodeId> = owners.filter(is_other).copied().collect();
+    let silent = if others.is_empty() { BTreeSet::new() } else { unheard() };
+    let Some(owner) = others.difference(&silent).next() else { return Ok(()) };
+    let text = format!("{} has a GPU that this machine names, too, and its agent answers", state.node_name(*owner));
+    Err(error::retry_later(reason::BUSY, text, RETRY_DELAY))
+}
+
+/// Retires the node under which a machine was known before it got a new name: that node gets no more work, and leases
+/// that never reached its agent are given back, so that they start elsewhere. If the older agent still answers, it is
+/// another one with a copy of the directory, and nothing is retired.
+pub async fn retire_renamed_node(
+    state: &State,
+    newer: &RegisterNode,
+    instance: &[u8],
+    tls: Option<Tls>,
+) -> Vec<Command> {
+    let Some((id, older)) = former(state, newer) else { return Vec::new() };
+    let found = if older.address == newer.address { ProbeResult::Closed } else { ask(&older.address, tls).await };
+    if judge(older, newer, instance, &found) != RegistrationDecision::Takes {
+        return Vec::new();
+    }
+    leave(state, (id, older), newer)
+}
+
+/// The reason of a node whose machine has taken this name.
+pub(crate) fn renamed_to(name: &str) -> String {
+    format!("{RENAMED}: it is called {name} now")
+}
+
+/// Whether the machine of this name has taken another one.
+pub(crate) fn is_renamed(node: &Node) -> bool {
+    matches!(&node.admin, NodeAdmin::Out { reason, .. } if reason.starts_with(RENAMED))
+}
+
+/// The node of the same machine and boot under another name.
+fn former<'a>(state: &'a State, newer: &RegisterNode) -> Option<(NodeId, &'a Node)> {
+    // A name that it has already, or does not get: jobs run under it on another machine.
+    let stays = |(id, node): (NodeId, &Node)| {
+        let is_own = node.machine_id == newer.machine_id;
+        !is_renamed(node) && (is_own || state.allocs.get(&id).is_some_and(|alloc| !alloc.leases.is_empty()))
+    };
+    if known(state, &newer.name).is_some_and(stays) {
+        return None;
+    }
+    let is_itself = |node: &Node| node.boot_id == newer.boot_id && node.key == newer.key;
+    let others = state.nodes_of_machine(newer.machine_id);
+    let others = others.filter(|(_, node)| node.name != newer.name && is_itself(node) && !is_renamed(node));
+    others.max_by_key(|(id, node)| (node.registered_clock_ms, *id))
+}
+
+/// Two agents of one boot can't use one directory at once, so the old name's agent is gone. The fence file has every
+/// lease that ever started there: held leases with a newer token never did.
+fn leave(state: &State, (id, older): (NodeId, &Node), newer: &RegisterNode) -> Vec<Command> {
+    let why = format!("it is called {} now", newer.name);
+    let mut commands = Vec::new();
+    if older.admin == NodeAdmin::Ready {
+        let out = Some(NodeOut { reason: renamed_to(&newer.name), evict_in_ms: None });
+        commands.push(Command::NodeAdmin { node: id, out });
+    }
+    let is_held = |token: &Token| {
+        let parts = state.leases.get(token).map(|lease| lease.value.parts.as_slice()).unwrap_or_default();
+        *token > newer.max_token && parts.iter().any(|part| part.node == id && part.state == PartState::Held)
+    };
+    let failed = PartReport::LaunchFailed { fault: LaunchFault::Node, why, in_vain: false };
+    let both = |token: Token| {
+        [failed.clone(), PartReport::Released].map(|what| ReportItem {
+            token,
+            what,
+            began_ms: 0,
+            consumed: Default::default(),
+        })
+    };
+    let leases = state.allocs.get(&id).map(|alloc| alloc.leases.as_slice()).unwrap_or_default();
+    let items: Vec<ReportItem> = leases.iter().copied().filter(is_held).flat_map(both).collect();
+    if !items.is_empty() && !newer.fence_new {
+        commands.push(Command::Report(Report { node: id, epoch: older.epoch, items }));
+    }
+    commands
+}
+
+fn known<'a>(state: &'a State, name: &str) -> Option<(NodeId, &'a Node)> {
+    let id = *state.index.node_by_name.get(name)?;
+    Some((id, &state.nodes.get(&id)?.value))
+}
+
+#[cfg(test)]
+mod tests {
+    use statemachine::{MachineKey, Outcome};
+
+    use super::*;
+    use crate::leader::world::{World, machine, one_gpu};
+
+    fn agent(node: &RegisterNode, instance: u8) -> ProbeResult {
+        ProbeResult::Agent {
+            machine: node.machine_id.to_vec(),
+            boot: node.boot_id.to_vec(),
+            instance: vec![instance; 16],
+        }
+    }
+
+    #[test]
+    fn an_agent_takes_a_place_once_the_older_one_is_gone() {
+        use RegistrationDecision::{Refused, Takes, Waits};
+        let mut world = World::new();
+        let first = RegisterNode { address: "10.0.0.1:7500".into(), ..machine("n1", 1, 0) };
+        let (id, _) = world.register(first.clone());
+        let older = world.state.nodes.get(&id).unwrap().value.clone();
+        let rule = |newer: &RegisterNode, found: ProbeResult| judge(&older, newer, &[2; 16], &found);
+
+        let restarted = RegisterNode { address: "10.0.0.1:9".into(), ..first.clone() };
+        assert_eq!(rule(&restarted, ProbeResult::Closed), Takes);
+        assert_eq!(rule(&restarted, ProbeResult::Silence), Takes, "a firewall between replicas and agents");
+        assert_eq!(rule(&restarted, ProbeResult::Unnamed), Takes);
+        assert_eq!(rule(&restarted, agent(&first, 2)), Takes, "itself, by another address");
+        assert_eq!(rule(&restarted, agent(&first, 1)), Refused, "a machine that was resumed twice");
+
+        let clone = RegisterNode { address: "10.0.0.2:7500".into(), boot_id: [9; 16], ..first.clone() };
+        assert_eq!(rule(&clone, agent(&first, 1)), Refused);
+        assert_eq!(rule(&clone, ProbeResult::Unnamed), Refused);
+        assert_eq!(rule(&clone, ProbeResult::Silence), Waits);
+        assert_eq!(rule(&clone, ProbeResult::Closed), Waits, "its own log port may be closed by a rule");
+
+        let rebooted = RegisterNode { address: "10.0.0.1:9".into(), boot_id: [9; 16], ..first.clone() };
+        assert_eq!(rule(&rebooted, ProbeResult::Closed), Takes);
+        assert_eq!(rule(&rebooted, ProbeResult::Silence), Waits);
+
+        let copy = RegisterNode { address: "10.0.0.1:9".into(), machine_id: [9; 16], ..first.clone() };
+        assert_eq!(rule(&copy, agent(&first, 1)), Refused);
+        assert_eq!(rule(&copy, ProbeResult::Closed), Takes);
+        let another = RegisterNode { machine_id: [5; 16], ..first };
+        assert_eq!(rule(&copy, agent(&another, 5)), Takes, "the port is another agent's by now");
+    }
+
+    #[test]
+    fn a_machine_that_boots_with_other_gpus_may_still_run_with_its_old_ones() {
+        let mut world = World::new();
+        let first = machine("n1", 1, 2);
+        let (id, _) = world.register(first.clone());
+        let older = world.state.nodes.get(&id).unwrap().value.clone();
+        let rule = |boot_id, gpus: &[_]| {
+            let newer = RegisterNode { boot_id, gpus: gpus.to_vec(), ..first.clone() };
+            judge(&older, &newer, &[2; 16], &ProbeResult::Closed)
+        };
+        let others = machine("n1", 2, 2).gpus;
+        assert_eq!(rule([9; 16], &others), RegistrationDecision::Waits);
+        assert_eq!(rule([9; 16], &[]), RegistrationDecision::Waits);
+        assert_eq!(rule([9; 16], &first.gpus[1..]), RegistrationDecision::Takes, "one GPU was taken out");
+        assert_eq!(rule(first.boot_id, &others), RegistrationDecision::Takes, "the GPUs were cut into slices");
+    }
+
+    #[test]
+    fn an_agent_that_waits_is_promised_nothing_and_shows_that_its_machine_lives() {
+        let mut world = World::new();
+        let first = machine("n1", 1, 0);
+        let (id, _) = world.register(first.clone());
+        let older = world.state.nodes.get(&id).unwrap().value.clone();
+        let told = told_to_wait(&older, "10.0.0.1:9", 1, 15_001);
+        assert!(told.contains("in 16 s if no other replica begins to lead before"), "{told}");
+
+        let rivals = DuplicateAgents::default();
+        assert_eq!(rivals.conflict_message(&older), "");
+        // The agent's directory was moved, and its port is the same.
+        let moved = RegisterNode { machine_id: [9; 16], ..first.clone() };
+        assert!(rivals.note(&older, &moved, true) && !rivals.note(&older, &moved, true), "the log has it once");
+        assert!(rivals.conflict_message(&older).starts_with(LIVES), "{}", rivals.conflict_message(&older));
+        let clone = RegisterNode { boot_id: [9; 16], address: "10.0.0.2:9".into(), ..first };
+        for waits in [true, false] {
+            rivals.note(&older, &clone, waits);
+            assert!(
+                rivals.conflict_message(&older).starts_with("two agents have this name"),
+                "{}",
+                rivals.conflict_message(&older)
+            );
+        }
+        rivals.clear("n1");
+        assert_eq!(rivals.conflict_message(&older), "");
+    }
+
+    #[test]
+    fn a_machine_with_another_name_leaves_one_that_it_lost() {
+        let mut world = World::new();
+        let first = machine("n1", 1, 0);
+        world.register(first.clone());
+        assert!(check_own(&world.state, &first).is_ok());
+        let rebooted = RegisterNode { boot_id: [9; 16], ..first.clone() };
+        assert!(check_own(&world.state, &rebooted).is_ok());
+        let replaced = RegisterNode { machine_id: [9; 16], ..first.clone() };
+        let removed = RegisterNode { name: "n2".into(), ..first };
+        for lost in [replaced, removed] {
+            assert!(check_own(&world.state, &lost).is_err_and(|refused| refused.code() == Code::AlreadyExists));
+        }
+    }
+
+    #[test]
+    fn two_machines_trade_their_names() {
+        let mut world = World::new();
+        let of = |name: &str, seed| RegisterNode { boot_id: [seed; 16], ..machine(name, seed, 0) };
+        world.register(of("n1", 1));
+        world.register(of("n2", 2));
+        let told = told_to_trade(&world.state, &of("n1", 2)).unwrap();
+        assert!(told.contains("known as n2") && told_to_trade(&world.state, &of("n1", 1)).is_none(), "{told}");
+
+        let older = former(&world.state, &of("n2", 1)).unwrap();
+        let id = older.0;
+        for command in leave(&world.state, older, &of("n2", 1)) {
+            assert!(matches!(world.run(command), Outcome::Done(_)));
+        }
+        world.register(of("n2", 1));
+        assert!(is_renamed(&world.state.nodes.get(&id).unwrap().value), "the other one may have this name");
+        assert!(former(&world.state, &of("n1", 2)).is_none(), "its own former one is taken");
+        assert_eq!(world.register(of("n1", 2)).0, id);
+    }
+
+    #[test]
+    fn a_machine_takes_no_gpu_of_another_one_that_answers() {
+        let mut world = World::new();
+        let keys = [1, 2].map(|byte| MachineKey([byte; 32]));
+        let (id, _) = world.register(RegisterNode { key: keys[0], ..machine("n1", 1, 1) });
+        let check = |newer: RegisterNode, silent: &[NodeId]| {
+            check_gpus(&world.state, &newer, || silent.iter().copied().collect()).is_ok()
+        };
+        let thief = RegisterNode { key: keys[1], ..machine("n2", 1, 1) };
+        assert!(!check(thief.clone(), &[]));
+        assert!(check(thief, &[id]), "the GPU was carried over");
+        assert!(check(RegisterNode { key: keys[0], ..machine("n2", 1, 1) }, &[]), "the machine has a new name");
+        assert!(check(RegisterNode { key: keys[1], ..machine("n2", 2, 1) }, &[]));
+    }
+
+    #[test]
+    fn a_machine_with_a_new_name_leaves_nothing_behind_under_the_old_one() {
+        let mut world = World::new();
+        let first = machine("gpu07", 1, 2);
+        let (id, _) = world.register(first.clone());
+        let job = world.submit(one_gpu());
+        let token = world.place(job, &[id]).unwrap();
+        let newer = RegisterNode { name: "gpu09".into(), ..first.clone() };
+        assert!(former(&world.state, &first).is_none(), "an ordinary restart");
+        let clone = RegisterNode { boot_id: [9; 16], ..newer.clone() };
+        assert!(former(&world.state, &clone).is_none());
+        let started = RegisterNode { max_token: token, ..newer.clone() };
+        let older = former(&world.state, &started).unwrap();
+        assert_eq!(leave(&world.state, older, &started).len(), 1, "its agent knows of the job");
+
+        let older = former(&world.state, &newer).unwrap();
+        for command in leave(&world.state, older, &newer) {
+            assert!(matches!(world.run(command), Outcome::Done(_)));
+        }
+        assert!(world.state.leases.get(&token).is_none() && world.task(job).result.is_none(), "it starts elsewhere");
+        world.register(newer);
+        // And back to the first name.
+        assert_eq!(former(&world.state, &first).map(|(_, node)| node.name.as_str()), Some("gpu09"));
+    }
+}

@@ -1,0 +1,110 @@
+//! Current utilization of each GPU. Every heartbeat reports it in full, so it is kept for one term only.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use proto::v1::GpuLoad;
+use statemachine::nodes::fit::MAX_GPUS;
+use statemachine::record::{Lease, PartState};
+use statemachine::{NodeId, State};
+
+/// A GPU that a job holds counts as idle after this time, unless a report names another one.
+pub const IDLE_THRESHOLD_MS: u64 = 600_000;
+
+type ByNode = BTreeMap<NodeId, Arc<[GpuLoad]>>;
+
+#[derive(Default)]
+pub struct GpuLoads(Mutex<ByNode>);
+
+impl GpuLoads {
+    pub fn record(&self, node: NodeId, loads: &[GpuLoad]) {
+        let loads = &loads[..loads.len().min(MAX_GPUS)];
+        let mut map = self.map();
+        if loads.is_empty() {
+            map.remove(&node);
+        } else if map.get(&node).is_none_or(|known| **known != *loads) {
+            map.insert(node, loads.into());
+        }
+    }
+
+    /// What the machines that are heard have told last.
+    pub fn snapshot(&self, unheard: &BTreeSet<NodeId>) -> LoadSnapshot {
+        let mut map = self.map().clone();
+        map.retain(|node, _| !unheard.contains(node));
+        LoadSnapshot(map)
+    }
+
+    fn map(&self) -> MutexGuard<'_, ByNode> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+pub struct LoadSnapshot(ByNode);
+
+/// The GPUs of an attempt, by what they do.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Idleness {
+    pub held: u32,
+    pub unmeasured: u32,
+    pub idle: u32,
+    /// For how long all the idle ones have been so.
+    pub idle_ms: u64,
+    /// The machines that have them.
+    pub nodes: Vec<NodeId>,
+}
+
+impl LoadSnapshot {
+    pub fn get(&self, node: NodeId, slot: usize) -> Option<&GpuLoad> {
+        let loads = self.0.get(&node)?;
+        let is_its = |load: &&GpuLoad| load.slot as usize == slot;
+        loads.get(slot).filter(is_its).or_else(|| loads.iter().find(is_its))
+    }
+
+    /// `for_ms`: how long a GPU must have been idle since the attempt's start.
+    pub fn idleness(&self, state: &State, lease: &Lease, for_ms: u64) -> Idleness {
+        let ran_ms = lease.began_ms().map(|began_ms| state.meta.real_ms().saturating_sub(began_ms));
+        let mut found = Idleness::default();
+        let parts = lease.parts.iter().filter(|part| part.state != PartState::Released);
+        for (node, slot) in parts.flat_map(|part| part.gpu_order.iter().map(|slot| (part.node, *slot))) {
+            found.held += 1;
+            let load = self.get(node, slot.into()).filter(|load| load.busy_pct.is_some());
+            found.unmeasured += u32::from(load.is_none());
+            let idle_ms = load.and_then(|load| Some(load.idle_ms?.min(ran_ms?)));
+            let Some(idle_ms) = idle_ms.filter(|ms| *ms >= for_ms) else { continue };
+            found.idle_ms = if found.idle == 0 { idle_ms } else { found.idle_ms.min(idle_ms) };
+            found.idle += 1;
+            if found.nodes.last() != Some(&node) {
+                found.nodes.push(node);
+            }
+        }
+        found
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use statemachine::command::PartReport;
+
+    use super::*;
+    use crate::leader::world::{World, gpus, job, machine};
+
+    #[test]
+    fn a_gpu_is_idle_within_its_attempt_and_while_its_machine_is_heard() {
+        let mut world = World::new();
+        let (node, _) = world.register(machine("n1", 1, 4));
+        let id = world.submit(job(gpus(3)));
+        let token = world.place(id, &[node]).expect("it fits");
+        world.report(node, token, PartReport::Started { port: 1 }).expect("a live part");
+        world.wait(60_000);
+        let load = |slot, busy_pct, idle_ms| GpuLoad { slot, busy_pct, idle_ms, ..GpuLoad::default() };
+        let loads = GpuLoads::default();
+        loads.record(node, &[load(0, Some(0), Some(IDLE_THRESHOLD_MS)), load(1, Some(90), None), load(2, None, None)]);
+        let lease = &world.state.leases.get(&token).expect("open").value;
+        let told = |unheard: &[NodeId], for_ms| {
+            loads.snapshot(&unheard.iter().copied().collect()).idleness(&world.state, lease, for_ms)
+        };
+        assert_eq!(told(&[], 60_000), Idleness { held: 3, unmeasured: 1, idle: 1, idle_ms: 60_000, nodes: vec![node] });
+        assert_eq!(told(&[], 60_001).idle, 0, "what the GPU did before the job is not the job's fault");
+        assert_eq!(told(&[node], 0), Idleness { held: 3, unmeasured: 3, ..Idleness::default() });
+    }
+}

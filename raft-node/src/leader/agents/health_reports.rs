@@ -1,0 +1,31 @@
+//! The last health report of each node with a transient condition. The agent repeats it while the condition lasts, so
+//! it is kept for one term only.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use proto::v1::ReportHealthRequest;
+use statemachine::NodeId;
+use statemachine::nodes::fit::is_unfit;
+
+#[derive(Default)]
+pub struct HealthReports(Mutex<BTreeMap<NodeId, ReportHealthRequest>>);
+
+impl HealthReports {
+    pub fn record(&self, report: &ReportHealthRequest) {
+        let node = NodeId(report.node_id);
+        // An agent of an earlier release tells only of changes, so its last word may be outdated.
+        match report.troubles.as_ref().is_some_and(|troubles| !troubles.gpus.is_empty() || is_unfit(&report.unfit)) {
+            true => self.map().insert(node, ReportHealthRequest { facts: Vec::new(), ..report.clone() }),
+            false => self.map().remove(&node),
+        };
+    }
+
+    pub fn get(&self, node: NodeId) -> Option<ReportHealthRequest> {
+        self.map().get(&node).cloned()
+    }
+
+    fn map(&self) -> MutexGuard<'_, BTreeMap<NodeId, ReportHealthRequest>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,188 @@
+//! Detects dead nodes: tracks each node's last heartbeat in this term, and which nodes are silent.
+//!
+//! The planner asks for the silent ones after each entry, and a list of machines for each page. So the answer is kept, and only
+//! machines that were heard or have changed since are judged again, until the first of the others could have fallen silent.
+
+use std::cell::{RefCell, RefMut};
+use std::collections::{BTreeMap, BTreeSet};
+
+use statemachine::collections::table::Table;
+use statemachine::record::{Node, Versioned};
+use statemachine::{NodeId, State};
+
+use super::lease_expiry::HEARTBEAT_TIMEOUT_MS;
+
+/// Times are ms of the leader's own monotonic clock.
+#[derive(Clone, Debug, Default)]
+pub(super) struct FailureDetector {
+    last: BTreeMap<NodeId, LastHeartbeat>,
+    kept: RefCell<Option<SilenceCache>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct LastHeartbeat {
+    epoch: u64,
+    at_ms: u64,
+    /// A heartbeat came in this term. Otherwise `at_ms` only says from when the machine's leases count.
+    is_met: bool,
+}
+
+#[derive(Clone, Debug)]
+struct SilenceCache {
+    /// The machines that it is about, and the first and last time at which it holds.
+    nodes: Table<NodeId, Versioned<Node>>,
+    from_ms: u64,
+    until_ms: u64,
+    /// Machines to be judged again.
+    heard_since: BTreeSet<NodeId>,
+    unheard: BTreeSet<NodeId>,
+    unusable: BTreeSet<NodeId>,
+}
+
+impl LastHeartbeat {
+    fn holds_until_ms(&self) -> u64 {
+        self.at_ms.saturating_add(HEARTBEAT_TIMEOUT_MS)
+    }
+
+    fn holds(&self, epoch: u64, now_ms: u64) -> bool {
+        self.epoch == epoch && now_ms <= self.holds_until_ms()
+    }
+}
+
+impl FailureDetector {
+    /// Notes a heartbeat. True if the machine was unusable before.
+    pub(super) fn record_heartbeat(&mut self, node: NodeId, epoch: u64, at_ms: u64) -> bool {
+        let before = self.note(node, LastHeartbeat { epoch, at_ms, is_met: true });
+        !before.is_some_and(|last| last.is_met && last.holds(epoch, at_ms))
+    }
+
+    /// From when the machine's leases count: its last heartbeat, or else the first time that this was asked.
+    pub(super) fn count_from(&mut self, node: NodeId, epoch: u64, now_ms: u64) -> u64 {
+        self.last_ms(node).unwrap_or_else(|| {
+            self.note(node, LastHeartbeat { epoch, at_ms: now_ms, is_met: false });
+            now_ms
+        })
+    }
+
+    fn note(&mut self, node: NodeId, last: LastHeartbeat) -> Option<LastHeartbeat> {
+        if let Some(kept) = self.kept.get_mut() {
+            kept.heard_since.insert(node);
+        }
+        self.last.insert(node, last)
+    }
+
+    pub(super) fn last_ms(&self, node: NodeId) -> Option<u64> {
+        self.last.get(&node).map(|last| last.at_ms)
+    }
+
+    pub(super) fn is_unheard(&self, node: NodeId, epoch: u64, now_ms: u64) -> bool {
+        !self.last.get(&node).is_some_and(|last| last.holds(epoch, now_ms))
+    }
+
+    pub(super) fn silent_nodes(&self, state: &State, now_ms: u64) -> BTreeSet<NodeId> {
+        self.silence(state, now_ms).unheard.clone()
+    }
+
+    pub(super) fn unusable(&self, state: &State, now_ms: u64) -> BTreeSet<NodeId> {
+        self.silence(state, now_ms).unusable.clone()
+    }
+
+    fn silence(&self, state: &State, now_ms: u64) -> RefMut<'_, SilenceCache> {
+        RefMut::map(self.kept.borrow_mut(), |kept| {
+            kept.take_if(|silence| !(silence.from_ms..=silence.until_ms).contains(&now_ms));
+            let silence = kept.get_or_insert_with(SilenceCache::of_no_machines);
+            let before = std::mem::replace(&mut silence.nodes, state.nodes.clone());
+            let heard = std::mem::take(&mut silence.heard_since);
+            for node in state.nodes.changed_since(&before).chain(&heard) {
+                silence.judge(*node, self.last.get(node), now_ms);
+            }
+            silence
+        })
+    }
+}
+
+impl SilenceCache {
+    fn of_no_machines() -> Self {
+        let (heard_since, unheard, unusable) = Default::default();
+        Self { nodes: Table::default(), from_ms: 0, until_ms: u64::MAX, heard_since, unheard, unusable }
+    }
+
+    fn judge(&mut self, node: NodeId, last: Option<&LastHeartbeat>, now_ms: u64) {
+        self.unheard.remove(&node);
+        self.unusable.remove(&node);
+        let Some(record) = self.nodes.get(&node) else { return };
+        let heard = last.filter(|last| last.holds(record.value.epoch, now_ms));
+        if let Some(last) = heard {
+            self.until_ms = self.until_ms.min(last.holds_until_ms());
+        } else {
+            self.from_ms = now_ms;
+            self.unheard.insert(node);
+        }
+        if !heard.is_some_and(|last| last.is_met) {
+            self.unusable.insert(node);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::StdRng;
+    use rand::{RngExt, SeedableRng};
+
+    use super::*;
+    use crate::leader::world::{World, machine};
+
+    fn walked(hearing: &FailureDetector, state: &State, now_ms: u64) -> [BTreeSet<NodeId>; 2] {
+        let nodes = || state.nodes.iter().map(|(id, node)| (*id, node.value.epoch));
+        let is_unheard = |(id, epoch): &(NodeId, u64)| hearing.is_unheard(*id, *epoch, now_ms);
+        let is_unusable = |node: &(NodeId, u64)| is_unheard(node) || !hearing.last[&node.0].is_met;
+        [
+            nodes().filter(is_unheard).map(|node| node.0).collect(),
+            nodes().filter(is_unusable).map(|node| node.0).collect(),
+        ]
+    }
+
+    /// Callers ask with clones of the state, so an older one may follow a newer one.
+    #[test]
+    fn the_kept_answer_is_that_of_a_walk_over_all_machines() {
+        for seed in 0..20 {
+            let mut random = StdRng::seed_from_u64(seed);
+            let (mut world, mut hearing, mut now_ms) = (World::new(), FailureDetector::default(), 0u64);
+            let (mut known, mut states) = (Vec::new(), vec![world.state.clone()]);
+            for _ in 0..400 {
+                match random.random_range(0..20) {
+                    _ if known.is_empty() => known.push(world.register(machine("n1", 1, 1))),
+                    0 => {
+                        let number = random.random_range(1..6);
+                        known.push(world.register(machine(&format!("n{number}"), number, 1)));
+                        states.push(world.state.clone());
+                    }
+                    1 => now_ms = now_ms.saturating_sub(HEARTBEAT_TIMEOUT_MS / 4),
+                    2..7 => now_ms += [1, HEARTBEAT_TIMEOUT_MS / 4, HEARTBEAT_TIMEOUT_MS][random.random_range(0..3)],
+                    step => {
+                        let (node, epoch) = known[known.len() - 1 - random.random_range(0..known.len().min(5))];
+                        match step {
+                            7 => drop(hearing.count_from(node, epoch, now_ms)),
+                            _ => drop(hearing.record_heartbeat(node, epoch, now_ms)),
+                        }
+                    }
+                }
+                let state = &states[states.len() - 1 - random.random_range(0..states.len().min(3))];
+                let kept = [hearing.silent_nodes(state, now_ms), hearing.unusable(state, now_ms)];
+                assert_eq!(kept, walked(&hearing, state, now_ms), "seed {seed} at {now_ms} ms");
+            }
+        }
+    }
+
+    #[test]
+    fn machines_are_not_judged_again_while_none_can_have_fallen_silent() {
+        let (mut world, mut hearing) = (World::new(), FailureDetector::default());
+        let (node, epoch) = world.register(machine("n1", 1, 1));
+        hearing.record_heartbeat(node, epoch, 5);
+        assert_eq!(hearing.silent_nodes(&world.state, 5), BTreeSet::new());
+        // Only a new look could notice this.
+        hearing.last.clear();
+        assert_eq!(hearing.silent_nodes(&world.state, 5 + HEARTBEAT_TIMEOUT_MS), BTreeSet::new());
+        assert_eq!(hearing.silent_nodes(&world.state, 6 + HEARTBEAT_TIMEOUT_MS), BTreeSet::from([node]));
+    }
+}

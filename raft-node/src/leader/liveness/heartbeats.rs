@@ -1,0 +1,119 @@
+//! Heartbeats and their acknowledgement. An acknowledgement waits for a quorum check that began after the heartbeat's
+//! receipt; one check serves all heartbeats received before it.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use planted::{Bug, planted};
+use statemachine::{NodeId, State};
+use tokio::sync::Notify;
+
+use super::lease_expiry::{HeartbeatResponse, LeaseTracker};
+use crate::leader::{AgentStream, LeaderContext};
+use proto::v1;
+
+/// Heartbeats that may wait for the next check. Agents send one each 2 s, so this covers a check that is late by
+/// seconds at 10,000 agents. Beyond it the oldest are dropped: the agent's next heartbeat makes up for it.
+const MAX_PENDING: usize = 65_536;
+
+/// Time in which heartbeats gather for one check, so that thousands of agents cost tens of checks a second.
+const BATCH_DELAY: Duration = Duration::from_millis(20);
+
+/// One heartbeat as received.
+#[derive(Clone)]
+pub struct ReceivedHeartbeat {
+    pub node: NodeId,
+    pub epoch: u64,
+    pub number: u64,
+    pub link: AgentStream,
+}
+
+#[derive(Default)]
+pub(crate) struct PendingHeartbeats {
+    beats: Mutex<Vec<ReceivedHeartbeat>>,
+    filled: Notify,
+}
+
+impl PendingHeartbeats {
+    pub(crate) fn put(&self, beat: ReceivedHeartbeat) {
+        let mut beats = self.beats.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+        if beats.len() >= MAX_PENDING {
+            beats.remove(0);
+        }
+        beats.push(beat);
+        self.filled.notify_one();
+    }
+
+    fn take(&self) -> Vec<ReceivedHeartbeat> {
+        std::mem::take(&mut self.beats.lock().unwrap_or_else(|poisoned| poisoned.into_inner()))
+    }
+}
+
+/// Answers heartbeats for one term.
+pub(crate) async fn run(context: Arc<LeaderContext>) {
+    loop {
+        context.beats.filled.notified().await;
+        tokio::time::sleep(BATCH_DELAY).await;
+        let beats = context.beats.take();
+        if beats.is_empty() {
+            continue;
+        }
+        // The check begins after the receipt of all of `beats`. If no quorum answers, no heartbeat is acknowledged, and
+        // the agents' deadlines keep counting from the last acknowledged one.
+        if behind_quorum_check()
+            && let Err(error) = context.check_quorum().await
+        {
+            tracing::debug!(%error, waiting = beats.len(), "heartbeats are not acknowledged");
+            continue;
+        }
+        answer(&context, &beats);
+    }
+}
+
+fn answer(context: &LeaderContext, beats: &[ReceivedHeartbeat]) {
+    // On an acknowledgement an agent starts the parts in its newest desired set, so parts whose end was proposed must
+    // leave the set first.
+    // The same holds for guests whose right to live has ended.
+    let ending = {
+        let mut keeper = context.lease_tracker();
+        &keeper.rights.review(&context.replica.state(), context.now_ms()) | &keeper.ending_nodes()
+    };
+    if !ending.is_empty() {
+        context.offer(&ending);
+    }
+    let state = context.replica.state();
+    // The keeper stays locked until the answers are sent, so that no end is proposed in between.
+    let keeper = context.lease_tracker();
+    // Their ends were proposed after `ending` was read: their next heartbeats are answered instead.
+    let late = &keeper.ending_nodes() - &ending;
+    for beat in beats.iter().filter(|beat| !late.contains(&beat.node)) {
+        beat.link.send(answer_to(&keeper, &state, beat.node, beat.epoch, beat.number));
+    }
+}
+
+/// The answer to one heartbeat, from state applied behind a quorum check that began after its receipt.
+pub fn answer_to(
+    keeper: &LeaseTracker,
+    state: &State,
+    node: NodeId,
+    epoch: u64,
+    number: u64,
+) -> v1::leader_message::What {
+    match keeper.answer(state, node, epoch) {
+        HeartbeatResponse::Extend(tokens) => v1::leader_message::What::Ack(v1::HeartbeatAck {
+            epoch,
+            heartbeat: number,
+            tokens: tokens.into_iter().map(|token| token.0).collect(),
+            incarnation: state.meta.generation,
+            ..Default::default()
+        }),
+        HeartbeatResponse::Reregister { superseded, reason } => {
+            v1::leader_message::What::Reregister(v1::Reregister { reason, superseded })
+        }
+    }
+}
+
+/// Always true, except where a test plants the bug.
+pub fn behind_quorum_check() -> bool {
+    !planted(Bug::AckWithoutQuorum)
+}

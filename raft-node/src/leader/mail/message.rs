@@ -1,0 +1,82 @@
+//! The text of a mail.
+
+use statemachine::jobs::mail::DueMail;
+use statemachine::jobs::view::ShownState;
+use statemachine::record::{EndCause, Exit, TaskOutcome, TaskResult};
+use statemachine::text::{span, utc};
+use statemachine::{JobId, State, TaskKey};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct MailMessage {
+    pub job: JobId,
+    pub to: String,
+    pub subject: String,
+    /// Each line begins with a word of ours: `mail` takes one that begins with `~` as a command, and `.` as the end.
+    pub body: String,
+}
+
+impl MailMessage {
+    /// `wall_ms`: when it happened.
+    pub(super) fn compose(state: &State, due: &DueMail<'_>, wall_ms: i64) -> Self {
+        let DueMail { id, job, to, result } = *due;
+        let kind = if job.array().is_some() { "array" } else { "job" };
+        let what = result.map_or("began".to_owned(), |result| format!("ended: {}", name(result.outcome)));
+        let task = state
+            .tasks
+            .get(&TaskKey::only(id))
+            .map(|task| &task.value)
+            .filter(|task| result.is_some() && task.attempt > 0);
+        let tasks = job.array().filter(|_| result.is_some()).map(|(_, progress)| {
+            let counts = TaskOutcome::ALL.into_iter().zip(progress.ended).filter(|(_, count)| *count > 0);
+            counts.map(|(outcome, count)| format!("{count} {}", name(outcome))).collect::<Vec<_>>().join(", ")
+        });
+        let lines = [
+            ("Job", Some(id.to_string())),
+            ("Name", Some(job.spec.name.to_string())),
+            ("User", Some(state.user_name(job.user).to_owned())),
+            (if result.is_some() { "Ended" } else { "Began" }, Some(utc(wall_ms))),
+            ("State", result.map(|result| name(result.outcome).to_owned())),
+            ("Cause", result.and_then(cause)),
+            ("Tasks", tasks),
+            ("Attempts", task.map(|task| task.attempt.to_string())),
+            ("Run time", task.map(|task| span(task.had.run_ms))),
+            ("More", Some(format!("ares show {id}"))),
+        ];
+        let line = |(label, value): (&str, Option<String>)| Some(format!("{label:<10}{}\n", in_one_line(&value?)));
+        Self {
+            job: id,
+            to: to.to_owned(),
+            subject: in_one_line(&format!("Ares {kind} {id} ({}) {what}", job.spec.name)),
+            body: lines.into_iter().filter_map(line).collect(),
+        }
+    }
+}
+
+fn name(outcome: TaskOutcome) -> &'static str {
+    ShownState::from(outcome).name()
+}
+
+fn cause(result: &TaskResult) -> Option<String> {
+    Some(match (result.cause, result.exit.filter(|exit| !exit.ok())) {
+        (Some(EndCause::Deadline), _) => "it could not meet its deadline".to_owned(),
+        (Some(EndCause::Parent(parent)), _) => format!("job {parent} did not end as required"),
+        (Some(EndCause::OutOfMemory), _) => "it needed more memory than it asked for".to_owned(),
+        (None, Some(Exit { code, signal: 0 })) => format!("exit code {code}"),
+        (None, Some(Exit { signal, .. })) => format!("signal {signal}"),
+        (None, None) => return None,
+    })
+}
+
+fn in_one_line(text: &str) -> String {
+    text.replace(|c: char| c.is_control() || ['\u{2028}', '\u{2029}'].contains(&c), " ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_text_begins_a_line() {
+        assert_eq!(in_one_line("a\r\n~!b\u{85}\u{2028}训"), "a  ~!b  训");
+    }
+}

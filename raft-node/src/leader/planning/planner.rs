@@ -1,0 +1,181 @@
+//! The planning loop: wakes when a change could let a job start, plans on an O(1) snapshot, and proposes the plan.
+//! Policy never runs inside apply, so a slow plan can't stall the log; apply checks every placement again.
+//!
+//! While few jobs wait, it also plans on the preview of an entry, and the plan then travels in that entry.
+//! [`Cycles`] decides when a cycle runs, and how far it looks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use scheduling::plan::{Cache, plan};
+use scheduling::recall;
+use statemachine::command::Preempt;
+use statemachine::{Cmd, Command};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::cycles::{Cost, Cycles, IDLE_INTERVAL, MAX_FRONT_JOBS};
+use super::replan::SettledPlan;
+use crate::leader::histogram::DurationHistogram;
+use crate::leader::timer::ACTOR;
+use crate::leader::{LeaderContext, PlannerCache, rate_limiter};
+use crate::proposer::Preview;
+use crate::replica::Applied;
+
+/// Entries wait for their plans only after a quick cycle, and with at most so many jobs in the queue.
+const MAX_PREVIEW_JOBS: usize = 64;
+
+pub(crate) async fn run(context: Arc<LeaderContext>, kept: PlannerCache, times: Arc<DurationHistogram>) {
+    let mut applied = context.replica.applied();
+    let take = move || kept.lock().map(|mut cache| std::mem::take(&mut *cache)).unwrap_or_default();
+    let mut cache = tokio::task::spawn_blocking(take).await.unwrap_or_default();
+    let (mut cycles, clock) = (Cycles::new(MAX_FRONT_JOBS), Instant::now());
+    let mut settled: Option<SettledPlan> = None;
+    // The first cycle goes on with what the last leader had planned.
+    let mut is_new = true;
+    // Nothing more can start before a change.
+    let mut waits = false;
+    loop {
+        let takes_preview =
+            cycles.is_quick() && context.replica.with_state(|state| state.index.queue.len() <= MAX_PREVIEW_JOBS);
+        let idle = cycles.idle(clock.elapsed());
+        let woken = if waits { wait(&context, &mut applied, takes_preview, idle).await } else { WakeReason::Change };
+        waits = true;
+        let (state, preview) = match woken {
+            WakeReason::End => return,
+            WakeReason::Preview(preview) => match preview.applied_to(context.replica.state()) {
+                Some(state) if !state.index.queue.is_empty() => (state, Some(preview)),
+                _ => continue,
+            },
+            WakeReason::Change => {
+                rate_limiter::sleep(cycles.pause(clock.elapsed())).await;
+                cycles.wake(clock.elapsed());
+                // Marked before the look, so that a later change wakes the loop again.
+                applied.mark_unchanged();
+                match look(&context, &mut settled) {
+                    NextAction::Empty => {
+                        cycles.queue_is_empty();
+                        context.set_planned(cycles.memory());
+                        continue;
+                    }
+                    NextAction::Settled => continue,
+                    NextAction::Plan => (context.replica.state_now(Some(&context.leadership)), None),
+                }
+            }
+        };
+        let unheard = context.unusable(&state);
+        let began = Instant::now();
+        let mut within = cycles.limits();
+        let begins = std::mem::take(&mut is_new);
+        let planned = tokio::task::spawn_blocking(move || {
+            if begins {
+                within.memory = recall(&state, &mut cache, &unheard);
+            }
+            let plan = plan(&state, &mut cache, &within, &unheard);
+            let memory = plan.memory(&state);
+            let settled = SettledPlan::after(&plan, &within, &state, unheard);
+            (plan, cache, settled, memory)
+        })
+        .await;
+        let took = began.elapsed();
+        let Ok((plan, kept, nothing_more, memory)) = planned else {
+            tracing::error!("the planner panicked; it begins anew with an empty cache");
+            (cache, waits) = (Cache::default(), false);
+            cycles.failed();
+            tokio::time::sleep(IDLE_INTERVAL).await;
+            continue;
+        };
+        times.observe(took);
+        cache = kept;
+        // The real entry may have other revisions than its preview.
+        settled = nothing_more.filter(|_| preview.is_none());
+        cycles.planned(&plan, memory, Cost::from_plan(&plan, took), clock.elapsed());
+        context.set_planned(cycles.memory());
+        // Placements go first: preemptions were planned on top of them.
+        let accepted = propose(&context, plan.commands()).await + preempt(&context, plan.preempts).await;
+        waits = cycles.applied(accepted);
+    }
+}
+
+/// What the loop should do next.
+enum NextAction {
+    /// No job waits.
+    Empty,
+    /// Jobs wait, but none of them could start.
+    Settled,
+    Plan,
+}
+
+/// Reads the state in place: under a stream of submissions this runs after nearly every entry, and a clone would cost
+/// too much.
+fn look(context: &LeaderContext, settled: &mut Option<SettledPlan>) -> NextAction {
+    let (now_ms, clock_ms, keeper) = (context.now_ms(), context.leadership.clock_ms(), context.lease_tracker());
+    context.replica.with_state(|state| {
+        if state.index.queue.is_empty() {
+            return NextAction::Empty;
+        }
+        let holds = settled.as_mut().is_some_and(|settled| {
+            settled.is_valid_at(clock_ms) && settled.still_holds(state, &keeper.unusable(state, now_ms))
+        });
+        if holds { NextAction::Settled } else { NextAction::Plan }
+    })
+}
+
+enum WakeReason {
+    Change,
+    Preview(Preview),
+    /// The replica stops.
+    End,
+}
+
+/// Waits for a change that may matter to the plan, at most for `idle`.
+async fn wait(
+    context: &LeaderContext,
+    applied: &mut watch::Receiver<Applied>,
+    takes_preview: bool,
+    idle: Duration,
+) -> WakeReason {
+    let preview = async { if takes_preview { context.replica.proposer().preview().await.ok() } else { None } };
+    tokio::select! {
+        biased;
+        changed = applied.changed() => if changed.is_ok() { WakeReason::Change } else { WakeReason::End },
+        () = context.heard.notified() => WakeReason::Change,
+        Some(preview) = preview => WakeReason::Preview(preview),
+        () = tokio::time::sleep(idle) => WakeReason::Change,
+    }
+}
+
+/// Proposes preemptions; returns how many apply accepted.
+async fn preempt(context: &LeaderContext, preempts: Vec<Preempt>) -> usize {
+    let mut made = 0;
+    for preempt in preempts {
+        let cmd = Cmd { request: None, actor: ACTOR.to_owned(), body: Command::Preempt(preempt) };
+        match context.replica.propose_in(cmd, context.leadership.term).await {
+            Ok((statemachine::Outcome::Rejected(refusal), _)) => {
+                tracing::debug!(code = refusal.code.name(), detail = refusal.detail, "a preemption was refused");
+            }
+            Ok(_) => made += 1,
+            Err(error) => tracing::debug!(%error, "a preemption was not committed"),
+        }
+    }
+    made
+}
+
+/// Proposes the plans one after the other; returns how many placements apply accepted.
+async fn propose(context: &LeaderContext, plans: Vec<statemachine::command::Plan>) -> usize {
+    let mut placed = 0;
+    for plan in plans {
+        let cmd = Cmd { request: None, actor: ACTOR.to_owned(), body: Command::Plan(plan) };
+        match context.replica.propose_in(cmd, context.leadership.term).await {
+            Ok((statemachine::Outcome::Done(statemachine::Reply::Plan(answers)), _)) => {
+                for refusal in answers.iter().filter_map(|answer| answer.as_ref().err()) {
+                    tracing::debug!(code = refusal.code.name(), detail = refusal.detail, "a placement was refused");
+                }
+                placed += answers.iter().filter(|answer| answer.is_ok()).count();
+            }
+            Ok((other, _)) => tracing::warn!(?other, "an unexpected answer to a plan"),
+            Err(error) => tracing::debug!(%error, "a plan was not committed"),
+        }
+    }
+    placed
+}

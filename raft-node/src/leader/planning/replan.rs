@@ -1,0 +1,197 @@
+//! Decides when another planning cycle would change nothing, from what the last one found.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use scheduling::explain::reason::Reason;
+use scheduling::plan::{Limits, Plan};
+use statemachine::collections::table::Table;
+use statemachine::command::PlacementPart;
+use statemachine::event::Change;
+use statemachine::record::{Alloc, Claim, Devices, Job, Node, Versioned};
+use statemachine::spec::{JobSpec, Shape};
+use statemachine::{NodeId, Revision, State, TaskKey, TenantId};
+
+/// The result of a complete cycle. While the machines stay as it left them, a waiting job can start only if the cycle
+/// did not look at its shape, or if it precedes the job whose shape was barred by a planned start. So a stream of
+/// submissions that wait costs one look at each, not at the whole queue, and a cycle that placed jobs needs no second
+/// one.
+pub struct SettledPlan {
+    nodes: Table<NodeId, Versioned<Node>>,
+    allocs: Table<NodeId, Alloc>,
+    /// Room kept for tasks that preempt others, until those have ended.
+    claims: Table<TaskKey, Claim>,
+    /// What is left on the machines that got placements, until the state shows these.
+    left: BTreeMap<NodeId, FreeCapacity>,
+    unheard: BTreeSet<NodeId>,
+    /// Shapes that find no room.
+    waiting: BTreeSet<Shape>,
+    /// Shapes whose only room is kept for another task: by tenant, the first job that was barred.
+    barred: BTreeMap<(TenantId, Shape), FirstBlocked>,
+    /// Cluster time at which this expires: later the order of waiting jobs may differ, or a running job may have run
+    /// long enough to be preempted.
+    until_ms: u64,
+    seen: Revision,
+    /// Revision of the operators' policy.
+    policy: u64,
+}
+
+/// How long the order of waiting jobs counts as unchanged, at least and at most. A cycle of n steps is made again after n ms:
+/// it takes less than a thousandth of that.
+const ORDER_TTL_MS: (u64, u64) = (1_000, 10_000);
+
+/// The first barred job of a shape. A job behind it in the tenant's queue that asks for no less time can't start
+/// earlier.
+struct FirstBlocked {
+    priority: i32,
+    /// `u64::MAX` without a limit.
+    length_ms: u64,
+}
+
+impl FirstBlocked {
+    fn of(spec: &JobSpec) -> Self {
+        let length_ms = if spec.limit_ms == 0 { u64::MAX } else { spec.limit_ms.saturating_add(spec.kill_grace_ms) };
+        Self { priority: spec.priority, length_ms }
+    }
+}
+
+/// What is free on a machine, and how many leases it holds.
+#[derive(PartialEq, Eq)]
+struct FreeCapacity {
+    gpus: u128,
+    cores: Vec<u16>,
+    mem_mib: u64,
+    devices: Devices,
+    leases: usize,
+}
+
+impl FreeCapacity {
+    fn of(alloc: &Alloc) -> Self {
+        let (cores, leases) = (alloc.cores_free.clone(), alloc.leases.len());
+        let devices = alloc.devices_free.clone();
+        Self { gpus: alloc.free_gpus, cores, mem_mib: alloc.mem_free_mib, devices, leases }
+    }
+
+    fn take(&mut self, part: &PlacementPart) {
+        self.gpus &= !part.gpu_order.iter().fold(0, |mask, slot| mask | 1 << slot);
+        for (free, taken) in self.cores.iter_mut().zip(&part.cores_by_numa) {
+            *free = free.saturating_sub(*taken);
+        }
+        self.mem_mib = self.mem_mib.saturating_sub(part.mem_mib);
+        self.devices.take(&part.devices);
+        self.leases += 1;
+    }
+}
+
+impl SettledPlan {
+    /// `None` when the cycle was not complete, preempts jobs, or keeps room for tasks that are not in the queue.
+    pub fn after(plan: &Plan, limits: &Limits, state: &State, unheard: BTreeSet<NodeId>) -> Option<Self> {
+        if plan.unfinished || limits.after.is_some() || !plan.preempts.is_empty() || plan.has_returning {
+            return None;
+        }
+        let mut left = BTreeMap::new();
+        for part in plan.places.iter().flat_map(|place| &place.parts) {
+            let before = FreeCapacity::of(state.allocs.get(&part.node)?);
+            left.entry(part.node).or_insert(before).take(part);
+        }
+        let (mut waiting, mut barred) = (BTreeSet::new(), BTreeMap::new());
+        let mut has_exclusions = false;
+        for (task, reason) in &plan.reasons {
+            let job = &state.jobs.get(&task.job)?.value;
+            match **reason {
+                // Other jobs of this shape may use the excluded nodes, and an exclusion ends without an event.
+                _ if !state.exclusions(task.job, job).is_empty() => has_exclusions = true,
+                // Quotas and licenses say nothing about the shape, and a shorter job may fit before a window.
+                Reason::Quota { .. } | Reason::LicensesBusy { .. } | Reason::SetAside { .. } => {}
+                _ if !job.spec.reservation().is_empty() => {}
+                Reason::Reserved { .. } => {
+                    let key = (job.tenant, job.spec.shape.clone());
+                    barred.entry(key).or_insert_with(|| FirstBlocked::of(&job.spec));
+                }
+                _ if waiting.contains(&job.spec.shape) => {}
+                _ => {
+                    waiting.insert(job.spec.shape.clone());
+                }
+            }
+        }
+        let keeps_ms = plan.steps.clamp(ORDER_TTL_MS.0, ORDER_TTL_MS.1);
+        let order_keeps = (has_exclusions || !barred.is_empty()).then(|| state.meta.clock_ms.saturating_add(keeps_ms));
+        Some(Self {
+            nodes: state.nodes.clone(),
+            allocs: state.allocs.clone(),
+            claims: state.claims.clone(),
+            left,
+            unheard,
+            waiting,
+            until_ms: order_keeps.into_iter().chain(plan.preempts_from).min().unwrap_or(u64::MAX),
+            barred,
+            seen: state.meta.rev,
+            policy: state.meta.policy,
+        })
+    }
+
+    /// False once time alone may have changed the plan; `clock_ms` is cluster time.
+    pub fn is_valid_at(&self, clock_ms: u64) -> bool {
+        clock_ms < self.until_ms
+    }
+
+    /// False as soon as a machine changed, a shape waits that the cycle did not look at, or the order may have changed.
+    pub fn still_holds(&mut self, state: &State, unheard: &BTreeSet<NodeId>) -> bool {
+        if state.meta.policy != self.policy
+            || !self.is_valid_at(state.meta.clock_ms)
+            || *unheard != self.unheard
+            || !state.nodes.is_same(&self.nodes)
+            || !state.claims.is_same(&self.claims)
+            || !self.has_left(&state.allocs)
+        {
+            return false;
+        }
+        let Ok(mut events) = state.events_since(self.seen) else { return false };
+        let may_start = events.any(|event| match &event.what {
+            Change::Queued { place } => state
+                .jobs
+                .get(&place.task.job)
+                .is_some_and(|job| !self.knows(&job.value) || state.may_preempt(&job.value)),
+            // The planned start may have been that of the task that left the queue.
+            Change::Dequeued { .. } => !self.barred.is_empty(),
+            // Its key is not new. A new time limit may let the job start, or change when its room becomes free.
+            Change::JobSubmitted { .. } => !event.lives.is_empty(),
+            _ => false,
+        });
+        self.seen = state.meta.rev;
+        !may_start
+    }
+
+    /// Whether the machines hold exactly what they held before plus what the cycle placed.
+    fn has_left(&mut self, now: &Table<NodeId, Alloc>) -> bool {
+        if now.is_same(&self.allocs) {
+            return self.left.is_empty();
+        }
+        let is_left = |(node, left): (&NodeId, &FreeCapacity)| {
+            now.get(node).is_some_and(|alloc| FreeCapacity::of(alloc) == *left)
+        };
+        let as_left =
+            now.changed_since(&self.allocs).all(|node| self.left.contains_key(node)) && self.left.iter().all(is_left);
+        if as_left {
+            self.allocs = now.clone();
+            self.left.clear();
+        }
+        as_left
+    }
+
+    /// Whether the last cycle shows that this job can't start.
+    fn knows(&self, job: &Job) -> bool {
+        if !job.spec.reservation().is_empty() {
+            return false;
+        }
+        let shape = &job.spec.shape;
+        let behind = |first: &FirstBlocked| {
+            let own = FirstBlocked::of(&job.spec);
+            own.priority <= first.priority && own.length_ms >= first.length_ms
+        };
+        self.waiting.contains(shape) || self.barred.get(&(job.tenant, shape.clone())).is_some_and(behind)
+    }
+}
+
+#[cfg(test)]
+#[path = "replan_tests.rs"]
+mod tests;

@@ -1,0 +1,57 @@
+//! Rate-limits a loop: a short burst of changes is handled immediately, a sustained stream in batches.
+
+use std::time::Duration;
+
+/// Rounds that may follow each other without a wait: a job's submission, placement, start and end.
+const MAX_BURST: u32 = 4;
+
+/// All times count from one moment of the caller's choice.
+pub(super) struct RateLimiter {
+    every: Duration,
+    /// When the rounds so far would have ended if each had waited.
+    due: Duration,
+}
+
+impl RateLimiter {
+    /// One round in this time, in the long run.
+    pub(super) fn new(every: Duration) -> Self {
+        Self { every, due: Duration::ZERO }
+    }
+
+    /// How long the next round must wait. Call it once for each round.
+    pub(super) fn pause(&mut self, now: Duration) -> Duration {
+        self.add_delay(self.every, now);
+        self.due.saturating_sub(now + self.every * MAX_BURST)
+    }
+
+    /// Counts a rest that the loop owes.
+    pub(super) fn add_delay(&mut self, rest: Duration, now: Duration) {
+        self.due = self.due.max(now) + rest;
+    }
+}
+
+/// For no time at all, tokio would sleep until its next millisecond.
+pub(super) async fn sleep(pause: Duration) {
+    if !pause.is_zero() {
+        tokio::time::sleep(pause).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_few_rounds_go_at_once_and_many_in_step() {
+        let every = Duration::from_millis(10);
+        let (mut pace, mut now) = (RateLimiter::new(every), Duration::ZERO);
+        for _ in 0..2 {
+            let began = now;
+            for round in 1..=20u32 {
+                now += pace.pause(now);
+                assert_eq!(now, began + every * round.saturating_sub(MAX_BURST));
+            }
+            now += every * MAX_BURST;
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! The leader's timer: each round it proposes the commands that are due. Expiry is always a command in the log, so that
+//! all replicas apply it at the same point.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use statemachine::{Cmd, Command, Revision, State};
+
+use super::LeaderContext;
+use super::liveness::lease_expiry::LeaseTracker;
+
+/// How often a round begins.
+pub const ROUND_INTERVAL: Duration = Duration::from_millis(100);
+/// Rounds between two questions to the keeper: silences and limits are seconds, not milliseconds.
+const EXPIRY_CHECK_ROUNDS: u64 = 5;
+/// Rounds between two checks for compaction and retention.
+const HOUSEKEEPING_ROUNDS: u64 = 100;
+/// The actor that the log shows for the leader's own commands.
+pub const ACTOR: &str = "ares";
+
+pub(super) async fn run(context: Arc<LeaderContext>) {
+    let mut ticker = tokio::time::interval(ROUND_INTERVAL);
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    for round in 0u64.. {
+        ticker.tick().await;
+        let state = context.replica.state();
+        let (now_ms, cluster_now_ms) = (context.now_ms(), context.leadership.clock_ms());
+        let mut commands = due(&state, &mut context.lease_tracker(), round, now_ms, cluster_now_ms);
+        let wall_ms = context.replica.wall_ms(&context.leadership);
+        commands.extend(calendar_due(&state, wall_ms).filter(|tick| !commands.contains(tick)));
+        propose(&context, commands).await;
+    }
+}
+
+/// The commands that are due in this round of the term, counted from 0. `now_ms`: the term's own monotonic clock.
+pub fn due(state: &State, keeper: &mut LeaseTracker, round: u64, now_ms: u64, cluster_now_ms: u64) -> Vec<Command> {
+    let mut commands = Vec::new();
+    if state.next_due_ms().is_some_and(|due| due <= cluster_now_ms) {
+        commands.push(Command::Tick);
+    }
+    if round.is_multiple_of(EXPIRY_CHECK_ROUNDS) {
+        commands.extend(keeper.due(state, now_ms, cluster_now_ms));
+    }
+    if round % HOUSEKEEPING_ROUNDS == HOUSEKEEPING_ROUNDS - 1 {
+        commands.extend(housekeeping(state));
+    }
+    commands
+}
+
+/// A tick, once the wall clock has reached the next begin time or deadline.
+pub fn calendar_due(state: &State, wall_now_ms: i64) -> Option<Command> {
+    state.next_due_wall_ms().filter(|due| *due <= wall_now_ms).map(|_| Command::Tick)
+}
+
+/// Compacts events that left the event ring, and drops the oldest hour of history once it is past its retention.
+fn housekeeping(state: &State) -> Vec<Command> {
+    let ring = u64::from(state.meta.settings.event_ring);
+    let floor = state.meta.rev.0.saturating_sub(ring);
+    let mut commands = Vec::new();
+    if floor > state.meta.compacted_rev.0 + ring / 4 {
+        commands.push(Command::Compact { rev: Revision(floor) });
+    }
+    const HOUR_MS: u64 = 3_600_000;
+    let oldest_kept = state.meta.clock_ms.saturating_sub(state.meta.settings.history_keep_ms) / HOUR_MS;
+    if let Some((bucket, _)) = state.buckets.iter().next().filter(|(bucket, _)| u64::from(**bucket) < oldest_kept) {
+        commands.push(Command::Retain { bucket: *bucket });
+    }
+    commands
+}
+
+/// Proposes all commands at once. A command that fails is due again in a later round.
+async fn propose(context: &LeaderContext, commands: Vec<Command>) {
+    let proposals = commands.into_iter().map(|body| {
+        let what = format!("{body:?}");
+        let cmd = Cmd { request: None, actor: ACTOR.to_owned(), body };
+        async move { (what, context.replica.propose_in(cmd, context.leadership.term).await) }
+    });
+    for (what, answer) in futures::future::join_all(proposals).await {
+        match answer {
+            Ok((statemachine::Outcome::Rejected(rejection), _)) => {
+                tracing::debug!(
+                    what,
+                    code = rejection.code.name(),
+                    detail = rejection.detail,
+                    "a due command was refused"
+                )
+            }
+            Ok(_) => {}
+            Err(error) => tracing::debug!(what, %error, "a due command was not committed"),
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Handles files of an open log that another program deletes, replaces or empties. A deleted file (by a cron job that clears
+//! `*.log`, or a cleaner of old files) still has all its data while it is open: it is written again under its name,
+//! since a restart needs it. The data of an emptied file (by `logrotate` with `copytruncate`) is lost: the replica
+//! makes a snapshot to replace it (`upkeep::outlive_emptied`).
+//!
+//! If the whole directory was exchanged, the log stops: the files at its path are another replica's, or hide its own. Until it
+//! notices, it works in the directory that it has open.
+
+use std::fs::File;
+use std::io::{self, Seek, SeekFrom};
+use std::os::unix::fs::{FileExt, MetadataExt};
+
+use rustix::fs::{AtFlags, StatxFlags, statx};
+
+use super::LogError;
+use super::frame::FILE_HEADER;
+use super::segment::SegmentFile;
+use crate::data_dir::handle::OpenDir;
+
+/// Whether the open file is in no directory any more. Its times are not asked for: since Linux 6.13 the next write would then note a
+/// finer time, which a sync has to write too.
+pub(super) fn has_no_name(open: &File) -> bool {
+    match statx(open, "", AtFlags::EMPTY_PATH, StatxFlags::NLINK) {
+        Ok(file) => file.stx_nlink == 0,
+        Err(_) => open.metadata().is_ok_and(|file| file.nlink() == 0),
+    }
+}
+
+/// Fails if the log's path no longer leads to its directory. If that can't be determined, it counts as the same.
+pub(super) fn check_place(dir: &OpenDir) -> Result<(), LogError> {
+    match dir.is_in_place() {
+        Ok(true) => Ok(()),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Ok(()),
+        _ if has_no_name(&dir.file) => Err(LogError::Deleted { path: dir.path.clone() }),
+        _ => Err(LogError::Exchanged { path: dir.path.clone() }),
+    }
+}
+
+impl SegmentFile {
+    /// Whether another program deleted or replaced the file.
+    pub(super) fn is_gone(&self, dir: &OpenDir) -> bool {
+        dir.has_lost(&SegmentFile::name(self.number), &self.file)
+    }
+
+    /// Whether the file's header is gone.
+    pub(super) fn is_emptied(&self) -> bool {
+        let mut head = [0; FILE_HEADER];
+        match self.file.read_exact_at(&mut head, 0) {
+            Ok(()) => head == [0; FILE_HEADER],
+            Err(error) => error.kind() == io::ErrorKind::UnexpectedEof,
+        }
+    }
+
+    /// Writes a new file with all data of this one, under the same name.
+    pub(super) fn write_again(&self, dir: &OpenDir) -> io::Result<SegmentFile> {
+        let name = SegmentFile::name(self.number);
+        let begun = name.replace(".log", ".again");
+        let written = dir.open_or_create(&begun).and_then(|mut file| {
+            copy(&self.file, &mut file)?;
+            dir.rename(&begun, &name)?;
+            dir.sync()?;
+            Ok(file)
+        });
+        if written.is_err() {
+            let _ = dir.remove(&begun);
+        }
+        Ok(SegmentFile { number: self.number, path: self.path.clone(), file: written? })
+    }
+}
+
+/// Uses the file's own position, which is free: reads and writes of a segment pass their offsets.
+fn copy(mut from: &File, to: &mut File) -> io::Result<()> {
+    to.set_len(0)?;
+    from.seek(SeekFrom::Start(0))?;
+    io::copy(&mut from, to)?;
+    to.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::log::frame::file_header;
+
+    #[test]
+    fn a_file_that_was_emptied_and_written_on_is_told_from_a_whole_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = SegmentFile::path(dir.path(), 1);
+        fs::write(&path, [&file_header()[..], b"frames"].concat()).unwrap();
+        let segment = SegmentFile::open(dir.path(), 1).unwrap();
+        assert!(!segment.is_emptied());
+        File::options().write(true).open(&path).unwrap().set_len(0).unwrap();
+        assert!(segment.is_emptied());
+        segment.file.write_all_at(b"more", 4096).unwrap();
+        assert!(segment.is_emptied(), "a hole with new frames behind it");
+    }
+}

@@ -1,0 +1,103 @@
+//! The file `durable`, which notes after each sync how far the log is durable. It is never synced itself, so it costs
+//! next to nothing, and may be behind, but never ahead. With it, recovery tells a last segment that was cut short,
+//! damaged at its end, or lost from a write that never finished. Without a readable note only this check is missing.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use crate::data_dir::handle::OpenDir;
+
+const FILE: &str = "durable";
+const MAGIC: &[u8; 8] = b"ARESSYNC";
+/// Version of the format: the date on which it was fixed.
+const VERSION: u32 = 20261125;
+/// Magic, version, segment u32, offset u64, crc32 of all before.
+const LEN: usize = 28;
+
+/// Everything before this offset of this segment was durable; segment 0: nothing is known. It only grows, since frames
+/// that remove entries are written behind these.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct DurableOffset {
+    pub segment: u32,
+    pub offset: u64,
+}
+
+pub(super) struct DurableOffsetFile {
+    path: PathBuf,
+    /// `None` if the file can't be created, as on a full disk.
+    file: Option<File>,
+}
+
+impl DurableOffsetFile {
+    pub(super) fn read(dir: &Path) -> Option<DurableOffset> {
+        let path = dir.join(FILE);
+        let bytes = match std::fs::read(&path) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+            Err(error) => {
+                tracing::warn!(path = %path.display(), %error, "the note of what was durable cannot be read");
+                return None;
+            }
+        };
+        let known = decode(&bytes);
+        if known.is_none() {
+            tracing::warn!(path = %path.display(), "the note of what was durable is not whole");
+        }
+        known
+    }
+
+    pub(super) fn open(dir: &OpenDir) -> DurableOffsetFile {
+        DurableOffsetFile { path: dir.path.join(FILE), file: dir.open_or_create(FILE).ok() }
+    }
+
+    pub(super) fn is_gone(&self, dir: &OpenDir) -> bool {
+        self.file.as_ref().is_some_and(|file| dir.has_lost(FILE, file))
+    }
+
+    pub(super) fn record(&self, known: DurableOffset) {
+        let written = self.file.as_ref().map_or(Ok(()), |file| file.write_all_at(&encode(known), 0));
+        if let Err(error) = written {
+            tracing::warn!(path = %self.path.display(), %error, "the note of what is durable cannot be written");
+        }
+    }
+}
+
+fn encode(known: DurableOffset) -> [u8; LEN] {
+    let mut out = [0; LEN];
+    out[..8].copy_from_slice(MAGIC);
+    out[8..12].copy_from_slice(&VERSION.to_le_bytes());
+    out[12..16].copy_from_slice(&known.segment.to_le_bytes());
+    out[16..24].copy_from_slice(&known.offset.to_le_bytes());
+    let crc = crc32fast::hash(&out[..24]);
+    out[24..].copy_from_slice(&crc.to_le_bytes());
+    out
+}
+
+fn decode(bytes: &[u8]) -> Option<DurableOffset> {
+    let bytes: &[u8; LEN] = bytes.try_into().ok()?;
+    let half = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
+    if &bytes[..8] != MAGIC || half(8) != VERSION || half(24) != crc32fast::hash(&bytes[..24]) {
+        return None;
+    }
+    Some(DurableOffset {
+        segment: half(12),
+        offset: u64::from_le_bytes(bytes[16..24].try_into().expect("eight bytes")),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_bytes_of_the_note_stay() {
+        let known = DurableOffset { segment: 3, offset: 500 };
+        let bytes = encode(known);
+        let hex: String = bytes.iter().map(|b| format!("{b:02x}")).collect();
+        assert_eq!(hex, "4152455353594e430529350103000000f4010000000000000e84ed23");
+        assert_eq!(decode(&bytes), Some(known));
+        assert_eq!(decode(&bytes[1..]), None);
+    }
+}

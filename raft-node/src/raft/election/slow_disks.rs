@@ -1,0 +1,105 @@
+//! Elections on slow disks. A candidate saves its vote, then each voter does, then the winner once more. openraft gives all that
+//! a fixed time that suits fast disks, and then begins the next term: where a sync takes 60 ms, no election would ever end.
+//!
+//! So the answer to a request for a vote may take long ([`Runtime`]), and a replica that was slow to save a vote neither begins
+//! nor supports another election for twice that time ([`ElectionPacer`]). With fast disks neither has any effect.
+
+use std::future::Future;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use openraft::impls::TokioRuntime;
+use openraft::{AsyncRuntime, OptionalSend};
+
+use crate::raft::settings::MIN_ELECTION_TIMEOUT_MS;
+use crate::raft::transport::pool::locked;
+
+/// How long a voter may take, and the longest pause between two elections.
+pub const VOTE_TIMEOUT: Duration = Duration::from_secs(8);
+/// A vote that is saved within this time causes no pause.
+const FAST_SYNC_THRESHOLD: Duration = Duration::from_millis(25);
+/// From this time on the log tells of it.
+const SLOW_SYNC_LOG_THRESHOLD: Duration = Duration::from_millis(250);
+
+/// Whether an election may still be under way in which this replica takes part. Clones share that.
+#[derive(Clone, Default)]
+pub struct ElectionPacer(Arc<Mutex<Option<Instant>>>);
+
+impl ElectionPacer {
+    /// Notes how long the saving of a vote took.
+    pub fn saved(&self, took: Duration) {
+        *locked(&self.0) = (took > FAST_SYNC_THRESHOLD).then(|| Instant::now() + (took * 2).min(VOTE_TIMEOUT));
+        if took > SLOW_SYNC_LOG_THRESHOLD {
+            tracing::warn!(
+                ms = took.as_millis(),
+                "the disk was slow to save a vote: elections and all changes take longer"
+            );
+        }
+    }
+
+    pub fn is_open(&self) -> bool {
+        locked(&self.0).is_some_and(|until| Instant::now() < until)
+    }
+}
+
+/// openraft's runtime for tokio, but for the limit that it puts around calls of an election. That has no setting of its own: it is
+/// the shortest election timeout, by which it is known here. `network` has a limit for each of these calls.
+#[derive(Debug)]
+pub struct Runtime(TokioRuntime);
+
+impl AsyncRuntime for Runtime {
+    type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
+    type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
+    type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
+    type Instant = <TokioRuntime as AsyncRuntime>::Instant;
+    type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
+    type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
+    type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
+    type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
+    type Watch = <TokioRuntime as AsyncRuntime>::Watch;
+    type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
+    type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
+
+    fn timeout<R, F: Future<Output = R> + OptionalSend>(limit: Duration, future: F) -> Self::Timeout<R, F> {
+        TokioRuntime::timeout(
+            if limit == Duration::from_millis(MIN_ELECTION_TIMEOUT_MS) { VOTE_TIMEOUT } else { limit },
+            future,
+        )
+    }
+
+    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {
+        TokioRuntime::timeout_at(deadline, future)
+    }
+
+    fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
+    where
+        T: Future + OptionalSend + 'static,
+        T::Output: OptionalSend + 'static,
+    {
+        TokioRuntime::spawn(future)
+    }
+
+    fn sleep(duration: Duration) -> Self::Sleep {
+        TokioRuntime::sleep(duration)
+    }
+
+    fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
+        TokioRuntime::sleep_until(deadline)
+    }
+
+    fn is_panic(error: &Self::JoinError) -> bool {
+        TokioRuntime::is_panic(error)
+    }
+
+    fn thread_rng() -> Self::ThreadLocalRng {
+        TokioRuntime::thread_rng()
+    }
+
+    fn new(threads: usize) -> Self {
+        Self(TokioRuntime::new(threads))
+    }
+
+    fn block_on<F: Future<Output = T>, T>(&mut self, future: F) -> T {
+        self.0.block_on(future)
+    }
+}

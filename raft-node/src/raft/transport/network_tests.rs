@@ -1,0 +1,35 @@
+use super::*;
+use crate::raft::election::quorum_check::QuorumCheck;
+use crate::raft::types::LeaderId;
+
+#[tokio::test]
+async fn a_transfer_may_take_any_time_while_it_moves() {
+    let limit = Duration::from_millis(60);
+    let (moves, sent) = watch::channel(Instant::now());
+    let slow = async {
+        for _ in 0..8 {
+            std::thread::sleep(limit / 3);
+            moves.send_replace(Instant::now());
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    };
+    while_it_moves(limit, sent.clone(), slow).await.expect("it moved all along");
+    let stuck = while_it_moves(limit, sent, std::future::pending::<Result<(), _>>()).await;
+    assert_eq!(stuck.map_err(|status| status.code()), Err(Code::DeadlineExceeded));
+}
+
+#[test]
+fn an_append_has_the_time_that_the_bytes_before_it_take() {
+    let (now, mut outstanding) = (Instant::now(), Outstanding::default());
+    let asked = QuorumCheck::default().start_request(LeaderId { term: 1, node_id: 1 });
+    assert_eq!(outstanding.due(), None);
+    outstanding.sent(100 * MIN_BYTES_PER_SECOND as usize, now, asked);
+    outstanding.sent(MIN_BYTES_PER_SECOND as usize, now, asked);
+    assert_eq!(outstanding.due(), Some(now + APPEND_STALL_TIMEOUT + Duration::from_secs(100)));
+    outstanding.answered();
+    assert_eq!(outstanding.due(), Some(now + APPEND_STALL_TIMEOUT + Duration::from_secs(101)));
+    outstanding.answered();
+    outstanding.sent(0, now, asked);
+    assert_eq!(outstanding.due(), Some(now + APPEND_STALL_TIMEOUT));
+}

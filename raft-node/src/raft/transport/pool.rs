@@ -1,0 +1,366 @@
+//! The connection pool for peers, and the RPCs that this replica sends over it. `network` uses it for openraft's
+//! messages; `service` is the receiving side.
+//!
+//! Each kind of traffic has its own connection to a peer, so that none starves another: the log (streams of appends),
+//! control (heartbeats, votes, read indexes, transfers of leadership), snapshots, and test messages. Each call names
+//! the cluster and the replica that it is meant for, and has a deadline.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::Future;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use proto::Secret;
+use proto::client::JOIN_TOKEN;
+use proto::v1::peer_client::PeerClient;
+use proto::v1::{
+    FetchHistoryRequest, FetchSnapshotRequest, HistoryRow, IdentifyReplicaReply, IdentifyReplicaRequest, Introduction,
+    IntroductionReply, KeyStage, KeysHeld, KeysOrder, KnownLevelReply, KnownLevelRequest, MembershipRequest,
+    ReadIndexRequest, SnapshotPart, TryLargeRequest,
+};
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tonic::metadata::{AsciiMetadataValue, MetadataValue};
+use tonic::service::Interceptor;
+use tonic::service::interceptor::InterceptedService;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Request, Status, Streaming};
+use trust::Tls;
+
+use super::address_book::AddressBook;
+use super::wire;
+use crate::raft::election::quorum_check::QuorumCheck;
+use crate::raft::election::slow_disks::ElectionPacer;
+use crate::raft::types::{Peer, StoredMembership};
+use crate::sockets;
+
+/// Metadata of each call: the cluster and the replica that it is meant for, since an address may pass to another
+/// replica.
+pub const CLUSTER: &str = "ares-cluster";
+pub const REPLICA: &str = "ares-replica";
+/// Metadata about the caller: the replica, its process (see `book`), and its address. Older programs leave these out.
+pub const FROM: &str = "ares-from";
+pub const PROCESS: &str = "ares-process";
+pub const AT: &str = "ares-at";
+
+/// Largest message between replicas: an append of `settings::MAX_APPEND_ENTRIES` entries of 320 KiB, with room to
+/// spare.
+pub const MAX_MESSAGE: usize = 32 << 20;
+/// How long connecting may take. Loopback and a machine room need far less.
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
+const TLS_CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
+/// A snapshot's transfer is given up if no part was sent for this long. Its installation may take as long after the
+/// last part.
+pub(super) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a peer may take until it sends the first rows of history.
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a read index may take: the leader asks a quorum for it.
+pub(super) const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a replica may take to identify itself.
+const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long an introduction may take. The receiver checks whether another process has the caller's id, which takes up
+/// to `peer_discovery::PROBE_TIMEOUT`.
+const INTRODUCE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a replica may take to get other keys from a third one.
+const RENEW_TIMEOUT: Duration = Duration::from_secs(10);
+/// Size of a test message, which no link carries in one packet, and how long its answer may take.
+const MTU_PROBE_BYTES: usize = 100 << 10;
+const MTU_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often an idle connection is probed, so that `sockets` notices a dead link.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
+const STREAM_WINDOW: u32 = 8 << 20;
+const CONNECTION_WINDOW: u32 = 16 << 20;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum TrafficClass {
+    Log,
+    Control,
+    Snapshot,
+    /// For test messages, which may get lost, and would hold up other traffic.
+    Trial,
+}
+
+pub(super) type Client = PeerClient<InterceptedService<Channel, MetadataInterceptor>>;
+
+/// Adds metadata to each call: the replica that it is meant for, and the caller.
+#[derive(Clone)]
+pub struct MetadataInterceptor {
+    replica: AsciiMetadataValue,
+    sender: Arc<Vec<(&'static str, AsciiMetadataValue)>>,
+}
+
+impl Interceptor for MetadataInterceptor {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        request.metadata_mut().insert(REPLICA, self.replica.clone());
+        for (key, value) in &*self.sender {
+            request.metadata_mut().insert(*key, value.clone());
+        }
+        Ok(request)
+    }
+}
+
+/// What another replica reports about its program.
+pub struct PeerVersion {
+    /// The highest feature level that it knows.
+    pub level: u16,
+    /// Whether its join token differs from this replica's.
+    pub other_token: bool,
+}
+
+/// This replica's addresses, and the metadata that identifies it in its calls.
+struct LocalPeer {
+    peer: Peer,
+    sender: Arc<Vec<(&'static str, AsciiMetadataValue)>>,
+}
+
+/// Connections to peers, opened when first used, and the peers' addresses. Clones share them.
+#[derive(Clone)]
+pub struct Pool {
+    me: u64,
+    own: Arc<Mutex<LocalPeer>>,
+    /// Random number of this run of the program; see `book`.
+    process: u64,
+    channels: Arc<Mutex<BTreeMap<(String, TrafficClass), Channel>>>,
+    book: Arc<Mutex<AddressBook>>,
+    strangers: Arc<Notify>,
+    /// While set, this replica sends neither entries nor heartbeats, so that the others elect a leader.
+    pub(crate) silent: Arc<AtomicBool>,
+    pub ballot: ElectionPacer,
+    pub roll_call: QuorumCheck,
+    /// `None` in an open cluster.
+    tls: Option<Tls>,
+    /// Serves all connections, whichever task asks for one first: a busy API must not delay heartbeats.
+    runtime: Handle,
+}
+
+impl Pool {
+    /// `cluster`: the cluster's id in hex. Must be called within Raft's runtime.
+    pub fn new(me: u64, cluster: &str, own: Peer, join_token: &Secret, tls: Option<Tls>) -> Self {
+        // 0 stands for a program that does not send this number.
+        let process = rand::random_range(1..=u64::MAX);
+        let cluster = MetadataValue::try_from(cluster).expect("hex is ASCII");
+        let mut sender = vec![(CLUSTER, cluster), (FROM, me.into()), (PROCESS, process.into())];
+        sender.extend(MetadataValue::try_from(own.peer_addr.as_str()).ok().map(|at| (AT, at)));
+        if let Ok(mut token) = MetadataValue::try_from(join_token.expose()) {
+            // Keeps the token out of debug output.
+            token.set_sensitive(true);
+            sender.push((JOIN_TOKEN, token));
+        }
+        Self {
+            me,
+            own: Arc::new(Mutex::new(LocalPeer { peer: own, sender: Arc::new(sender) })),
+            process,
+            channels: Arc::default(),
+            book: Arc::default(),
+            strangers: Arc::default(),
+            silent: Arc::default(),
+            ballot: ElectionPacer::default(),
+            roll_call: QuorumCheck::default(),
+            tls,
+            runtime: Handle::current(),
+        }
+    }
+
+    pub fn me(&self) -> u64 {
+        self.me
+    }
+
+    /// The addresses at which others reach this replica.
+    pub fn own(&self) -> Peer {
+        locked(&self.own).peer.clone()
+    }
+
+    /// Gives this replica new addresses, and tells the others at once.
+    pub fn move_to(&self, place: Peer) {
+        {
+            let mut own = locked(&self.own);
+            let mut sender: Vec<_> = own.sender.iter().filter(|(key, _)| *key != AT).cloned().collect();
+            sender.extend(MetadataValue::try_from(place.peer_addr.as_str()).ok().map(|at| (AT, at)));
+            *own = LocalPeer { peer: place, sender: Arc::new(sender) };
+        }
+        self.strangers.notify_one();
+    }
+
+    pub fn process(&self) -> u64 {
+        self.process
+    }
+
+    /// Reads or changes the book of the replicas' addresses.
+    pub fn with_book<T>(&self, work: impl FnOnce(&mut AddressBook) -> T) -> T {
+        work(&mut self.book.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Notified when a peer does not know this replica, or when one was found at another address.
+    pub fn discovery_needed(&self) -> &Notify {
+        &self.strangers
+    }
+
+    /// A client for a replica at its known address. `noted` is the address for a replica that the book does not have
+    /// yet.
+    pub(super) fn client(&self, to: u64, noted: &str, lane: TrafficClass) -> Result<Client, Status> {
+        let addr = self.with_book(|book| book.peer(to).map(|peer| peer.peer_addr.clone()));
+        self.client_at(to, addr.as_deref().unwrap_or(noted), lane)
+    }
+
+    fn client_at(&self, to: u64, addr: &str, lane: TrafficClass) -> Result<Client, Status> {
+        let channel = {
+            let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+            match channels.get(&(addr.to_owned(), lane)) {
+                Some(channel) => channel.clone(),
+                None => {
+                    let _inside = self.runtime.enter();
+                    let channel = connect_lazy(addr, self.tls.clone())?;
+                    channels.insert((addr.to_owned(), lane), channel.clone());
+                    channel
+                }
+            }
+        };
+        let stamp = MetadataInterceptor { replica: to.into(), sender: locked(&self.own).sender.clone() };
+        let client = PeerClient::with_interceptor(channel, stamp);
+        Ok(client.max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE))
+    }
+
+    /// Asks the leader for a read index: a read that began before this call must wait until it is applied.
+    pub async fn read_index(&self, leader: u64, peer: &Peer) -> Result<u64, Status> {
+        let mut client = self.client(leader, &peer.peer_addr, TrafficClass::Control)?;
+        let reply = with_timeout(READ_INDEX_TIMEOUT, client.read_index(ReadIndexRequest {})).await?;
+        Ok(reply.into_inner().index)
+    }
+
+    /// Asks a peer about its program.
+    pub async fn program(&self, of: u64, peer: &Peer) -> Result<PeerVersion, Status> {
+        let mut client = self.client(of, &peer.peer_addr, TrafficClass::Control)?;
+        match with_timeout(READ_INDEX_TIMEOUT, client.known_level(KnownLevelRequest {})).await {
+            Ok(reply) => {
+                let KnownLevelReply { level, other_token } = reply.into_inner();
+                Ok(PeerVersion { level: u16::try_from(level).unwrap_or(u16::MAX), other_token })
+            }
+            // The first release does not have this call.
+            Err(status) if status.code() == Code::Unimplemented => Ok(PeerVersion { level: 1, other_token: false }),
+            Err(status) => Err(status),
+        }
+    }
+
+    /// Asks a peer for its newest membership; `None` if its program is too old to tell.
+    pub async fn membership(&self, of: u64, peer: &Peer) -> Result<Option<StoredMembership>, Status> {
+        let mut client = self.client(of, &peer.peer_addr, TrafficClass::Control)?;
+        match with_timeout(READ_INDEX_TIMEOUT, client.membership(MembershipRequest {})).await {
+            Ok(reply) => wire::open(reply.into_inner()).map(Some).map_err(|err| Status::data_loss(err.to_string())),
+            Err(status) if status.code() == Code::Unimplemented => Ok(None),
+            Err(status) => Err(status),
+        }
+    }
+
+    /// Asks a replica for its keys, or orders it to use others.
+    pub async fn renew(&self, of: u64, peer: &Peer, order: KeysOrder) -> Result<KeysHeld, Status> {
+        let mut client = self.client(of, &peer.peer_addr, TrafficClass::Control)?;
+        let limit = if order.stage() == KeyStage::Unknown { READ_INDEX_TIMEOUT } else { RENEW_TIMEOUT };
+        Ok(with_timeout(limit, client.renew(order)).await?.into_inner())
+    }
+
+    /// Asks the replica at an address for its process.
+    pub async fn identify(&self, id: u64, addr: &str) -> Result<IdentifyReplicaReply, Status> {
+        let mut client = self.client_at(id, addr, TrafficClass::Control)?;
+        Ok(with_timeout(IDENTIFY_TIMEOUT, client.identify(IdentifyReplicaRequest {})).await?.into_inner())
+    }
+
+    /// Whether replica `id` is at an address, for programs without [`Pool::identify`]. They refuse calls that are meant
+    /// for another replica.
+    pub async fn is_at(&self, id: u64, addr: &str) -> Result<bool, Status> {
+        let mut client = self.client_at(id, addr, TrafficClass::Control)?;
+        let asked = with_timeout(READ_INDEX_TIMEOUT, client.read_index(ReadIndexRequest {})).await;
+        Ok(asked.err().is_none_or(|status| status.code() != Code::FailedPrecondition))
+    }
+
+    /// Whether a message larger than any packet reaches a replica.
+    pub async fn try_large(&self, to: u64) -> bool {
+        let request = TryLargeRequest { padding: vec![0; MTU_PROBE_BYTES].into() };
+        let Ok(mut client) = self.client(to, "", TrafficClass::Trial) else { return false };
+        with_timeout(MTU_PROBE_TIMEOUT, client.try_large(request)).await.is_ok()
+    }
+
+    /// The replicas that replica `id` reaches with such a message.
+    pub async fn whom_reaches(&self, id: u64) -> BTreeSet<u64> {
+        let Ok(mut client) = self.client(id, "", TrafficClass::Control) else { return BTreeSet::new() };
+        let asked = with_timeout(MTU_PROBE_TIMEOUT * 2, client.try_large(TryLargeRequest::default())).await;
+        asked.map(|reply| reply.into_inner().reached.into_iter().collect()).unwrap_or_default()
+    }
+
+    /// Makes a leader silent, or ends its silence.
+    pub fn be_silent(&self, silent: bool) {
+        self.silent.store(silent, Ordering::Relaxed);
+    }
+
+    /// Tells a replica this one's addresses.
+    pub async fn introduce(&self, to: u64) -> Result<IntroductionReply, Status> {
+        let mut client = self.client(to, "", TrafficClass::Control)?;
+        let Peer { peer_addr, api_addr } = self.own();
+        let introduction = Introduction { replica_id: self.me, process: self.process, peer_addr, api_addr };
+        Ok(with_timeout(INTRODUCE_TIMEOUT, client.introduce(introduction)).await?.into_inner())
+    }
+
+    /// Asks a peer for a snapshot that holds entry `at_least`. The peer may have to write it first.
+    pub async fn fetch_snapshot(
+        &self,
+        from: u64,
+        peer: &Peer,
+        at_least: u64,
+    ) -> Result<Streaming<SnapshotPart>, Status> {
+        let mut client = self.client(from, &peer.peer_addr, TrafficClass::Snapshot)?;
+        let request = FetchSnapshotRequest { at_least };
+        Ok(with_timeout(SNAPSHOT_TIMEOUT, client.fetch_snapshot(request)).await?.into_inner())
+    }
+
+    /// Asks a peer for its history rows of these jobs.
+    pub async fn fetch_history(&self, from: u64, peer: &Peer, jobs: Vec<u64>) -> Result<Streaming<HistoryRow>, Status> {
+        let mut client = self.client(from, &peer.peer_addr, TrafficClass::Snapshot)?;
+        Ok(with_timeout(HISTORY_TIMEOUT, client.fetch_history(FetchHistoryRequest { jobs })).await?.into_inner())
+    }
+}
+
+fn connect_lazy(addr: &str, tls: Option<Tls>) -> Result<Channel, Status> {
+    let endpoint = Endpoint::from_shared(format!("http://{addr}"))
+        .map_err(|err| Status::invalid_argument(format!("peer address {addr:?}: {err}")))?;
+    let endpoint = endpoint
+        .connect_timeout(if tls.is_some() { TLS_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT })
+        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+        .keep_alive_while_idle(true)
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW);
+    Ok(sockets::connect_lazy(endpoint, tls))
+}
+
+pub(super) async fn with_timeout<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    match tokio::time::timeout(limit, call).await {
+        Ok(answer) => answer,
+        Err(_) => Err(Status::deadline_exceeded(format!("no answer within {} ms", limit.as_millis()))),
+    }
+}
+
+pub(crate) fn locked<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// As when the API has asked a new member for its program, and is then overloaded.
+    #[test]
+    fn a_connection_does_not_wait_for_the_runtime_that_asked_for_it_first() {
+        let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let (of_raft, stands_still) = (runtime(), runtime());
+        let listener = of_raft.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+        let peer = Peer { peer_addr: listener.local_addr().unwrap().to_string(), api_addr: String::new() };
+        let pool = of_raft.block_on(async { Pool::new(1, "00", peer.clone(), &Secret::default(), None) });
+        stands_still.block_on(async { pool.client(2, &peer.peer_addr, TrafficClass::Control).map(drop) }).unwrap();
+        of_raft.block_on(async {
+            tokio::spawn(async move { pool.program(2, &peer).await.map(drop) });
+            tokio::time::timeout(Duration::from_secs(10), listener.accept()).await.expect("it connects").unwrap();
+        });
+    }
+}

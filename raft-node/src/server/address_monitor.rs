@@ -1,0 +1,130 @@
+//! Tracks the advertised address of a replica that listens on all interfaces. It is the machine's outbound address,
+//! which DHCP may change at any time.
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::time::{Duration, Instant};
+
+use proto::names;
+
+use crate::replica::{Peer, Replica};
+
+/// Time between two checks of the machine's addresses.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Time between two log lines about a lost address.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Whether no interface of this machine has the address. Other failures to bind don't count.
+pub fn is_gone(ip: IpAddr) -> bool {
+    UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+}
+
+/// Whether `host:port` leads to another machine. A name that can't be looked up does not count.
+pub async fn is_elsewhere(addr: &str) -> bool {
+    let found = tokio::net::lookup_host(addr).await;
+    found.is_ok_and(|mut found| found.all(|at| !at.ip().is_loopback() && is_gone(at.ip())))
+}
+
+/// The address to advertise. One that others know already stays while the machine has it, or has no route to others.
+fn choose(
+    told: Option<IpAddr>,
+    is_gone: impl Fn(IpAddr) -> bool,
+    outward: impl Fn() -> Option<IpAddr>,
+) -> Option<IpAddr> {
+    match told {
+        Some(told) if !told.is_loopback() && !is_gone(told) => Some(told),
+        _ => outward().or(told),
+    }
+}
+
+/// The address to advertise for a socket that listens on all interfaces, since 0.0.0.0 reaches no replica; `None` for
+/// other sockets.
+pub fn of_everywhere(bound: SocketAddr, told: Option<IpAddr>) -> Option<String> {
+    // A directory that an earlier program restored may name 0.0.0.0 itself.
+    let told = told.filter(|told| !told.is_unspecified());
+    let localhost: IpAddr = if bound.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
+    // While the network is down, the only address left may be that of a bridge for containers.
+    let outward = || if told.is_some() { names::by_default_route(bound.ip()) } else { names::outward(bound.ip()) };
+    let found = || choose(told, is_gone, outward).unwrap_or(localhost);
+    bound.ip().is_unspecified().then(|| SocketAddr::new(found(), bound.port()).to_string())
+}
+
+/// One of the replica's two ports.
+#[derive(Debug)]
+pub struct Port {
+    pub listens: String,
+    /// Whether the user gave the host under which others know it. Such a host stays.
+    pub is_advertised: bool,
+}
+
+impl Port {
+    fn reached(&self, told: &str) -> String {
+        let listens = self.listens.parse().ok().filter(|_| !self.is_advertised);
+        let ip = told.parse().ok().map(|told: SocketAddr| told.ip());
+        listens.and_then(|listens| of_everywhere(listens, ip)).unwrap_or_else(|| told.to_owned())
+    }
+
+    /// The address at which the port listens, if the machine has lost it.
+    fn lost(&self) -> Option<IpAddr> {
+        let ip = self.listens.parse().ok().map(|listens: SocketAddr| listens.ip())?;
+        (!ip.is_unspecified() && !ip.is_loopback() && is_gone(ip)).then_some(ip)
+    }
+}
+
+/// Tells the other replicas whenever this machine gets another address. `keep` notes the address for the next start.
+pub async fn follow(replica: &Replica, clients: &Port, replicas: &Port, keep: impl Fn()) {
+    let mut said: Option<Instant> = None;
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let told = replica.peer();
+        let now = Peer { peer_addr: replicas.reached(&told.peer_addr), api_addr: clients.reached(&told.api_addr) };
+        if now != told {
+            tracing::warn!(
+                from = told.api_addr,
+                to = now.api_addr,
+                "this machine has another address: the other replicas are told"
+            );
+            replica.move_to(now);
+            keep();
+        }
+        let Some(address) = clients.lost().or_else(|| replicas.lost()) else {
+            said = None;
+            continue;
+        };
+        if said.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            tracing::error!(
+                %address,
+                "this replica listens at an address that its machine no longer has: other replicas, clients and agents don't reach it. Give \
+                 the machine the address again, or start the replica with an address that the machine has: --listen and --peer-listen"
+            );
+            said = Some(Instant::now());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replica_tells_its_address_for_as_long_as_its_machine_has_it() {
+        let (old, new, localhost) = ([10, 0, 0, 3].into(), [10, 0, 0, 43].into(), Ipv4Addr::LOCALHOST.into());
+        let (here, gone) = (|_| false, |_| true);
+        assert_eq!(choose(None, here, || Some(new)), Some(new));
+        assert_eq!(choose(Some(old), here, || Some(new)), Some(old), "another route, and the same machine");
+        assert_eq!(choose(Some(old), gone, || Some(new)), Some(new));
+        assert_eq!(choose(Some(old), gone, || None), Some(old), "its network is not up yet");
+        assert_eq!(choose(Some(localhost), here, || Some(new)), Some(new), "it was started before its network");
+        // Reserved for documentation: no machine has it.
+        assert!(is_gone([192, 0, 2, 1].into()) && !is_gone(localhost));
+        let bound = "0.0.0.0:7401".parse().expect("an address");
+        for told in [None, Some(Ipv4Addr::UNSPECIFIED.into())] {
+            let reached: SocketAddr = of_everywhere(bound, told).and_then(|at| at.parse().ok()).expect("an address");
+            assert!(!reached.ip().is_unspecified() && reached.port() == 7401, "{reached}");
+        }
+        let port = |listens: &str, is_advertised| Port { listens: listens.to_owned(), is_advertised };
+        assert_eq!(port("0.0.0.0:1", true).reached("192.0.2.1:1"), "192.0.2.1:1");
+        assert_eq!(port("192.0.2.1:1", false).reached("192.0.2.1:1"), "192.0.2.1:1");
+        assert!(port("192.0.2.1:1", false).lost().is_some() && port("0.0.0.0:1", false).lost().is_none());
+    }
+}

@@ -1,0 +1,163 @@
+//! Startup options and errors.
+
+use std::path::PathBuf;
+
+use proto::Secret;
+use statemachine::storage::Cause;
+use trust::{AllowedAccounts, Ca, Tls};
+
+use crate::data_dir::identity::IdentityError;
+use crate::log;
+use crate::raft::settings;
+
+/// How to start.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The replica's own directory.
+    pub dir: PathBuf,
+    /// Raft's own address, `host:port`; port 0 takes a free one.
+    pub peer_listen: String,
+    /// The address under which others reach it, if that differs from `peer_listen`.
+    pub peer_advertise: Option<String>,
+    /// The address at which others reach this replica's API.
+    pub api_addr: String,
+    pub mode: Mode,
+    /// The cluster's join token, which replicas show to each other.
+    pub join_token: Secret,
+    /// Allows addresses beyond loopback in an open cluster.
+    pub insecure: bool,
+    /// The cluster is secure, or will be founded so.
+    pub secure: bool,
+    /// To join a secure cluster: its CA.
+    pub ca: Option<Ca>,
+    pub allowed_accounts: AllowedAccounts,
+    /// Accepts a copied or restored directory as the replica's own, whatever it lacks.
+    pub accept_copy: bool,
+    /// Log entries between two snapshots.
+    pub snapshot_entries: u64,
+    pub log: log::Options,
+}
+
+impl Options {
+    /// The defaults, for a replica in `dir`.
+    pub fn new(dir: PathBuf, peer_listen: &str, api_addr: &str, mode: Mode) -> Self {
+        Self {
+            dir,
+            peer_listen: peer_listen.to_owned(),
+            peer_advertise: None,
+            api_addr: api_addr.to_owned(),
+            mode,
+            join_token: Secret::default(),
+            insecure: false,
+            secure: false,
+            ca: None,
+            allowed_accounts: AllowedAccounts::All,
+            accept_copy: false,
+            snapshot_entries: settings::SNAPSHOT_ENTRIES,
+            log: log::Options::default(),
+        }
+    }
+}
+
+/// How the replica comes into its group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// Founds a group of one in an empty directory. Refused in any other.
+    Bootstrap,
+    /// Asks the group behind `addr` (any replica's API) to take it in; the directory is empty, or this replica's own.
+    Join { addr: String },
+    /// Continues from its directory.
+    Resume,
+}
+
+/// Why a replica did not start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    #[error(transparent)]
+    Log(#[from] log::LogError),
+    #[error(transparent)]
+    Storage(#[from] statemachine::storage::StorageError),
+    #[error("peer address {addr}: {what}")]
+    Listen { addr: String, what: String },
+    #[error(
+        "the log of replica {replica} in {} holds no entry, though the replica was a member. If the log has a disk of its own, mount it, and start \
+         the replica again. If it is gone for good, so is what the replica acknowledged, and it could vote for one that lacks it too: keep \
+         the directory for inspection, remove the replica from the group, and let it join again with an empty directory, as a new member",
+        dir.display()
+    )]
+    LogLost { dir: PathBuf, replica: u64 },
+    #[error(
+        "neither the image nor a snapshot in {} is usable, and the log no longer begins at its first entry: it begins behind entry \
+         {purged}. No other replica of the group is known that could give its state. If there is one, start with --join and its address; \
+         else restore the directory from a backup. Nothing was changed",
+        dir.display()
+    )]
+    StateLost { dir: PathBuf, purged: u64 },
+    #[error("{}: {what}", path.display())]
+    Key { path: PathBuf, what: String },
+    #[error("{}", removed(*replica))]
+    Removed { replica: u64 },
+    #[error("{}", duplicate_replica(*replica, there, here))]
+    Twice { replica: u64, there: String, here: String },
+    #[error("could not join through {addr}: {source}")]
+    Join { addr: String, source: proto::Error },
+    #[error("could not join through {addr}: {what}")]
+    JoinAnswer { addr: String, what: String },
+    #[error("{doing}: {what}")]
+    Internal { doing: &'static str, what: String },
+}
+
+impl StartError {
+    /// Whether the log lacks entries that it had, or is damaged. A failing disk does not count.
+    pub(crate) fn is_lost_log(&self) -> bool {
+        match self {
+            StartError::Log(error) => matches!(error, log::LogError::Damaged { .. } | log::LogError::VoteLost { .. }),
+            StartError::Storage(error) => matches!(error.cause, Cause::AheadOfLog { .. }),
+            StartError::LogLost { .. } => true,
+            _ => false,
+        }
+    }
+}
+
+pub(crate) fn internal(doing: &'static str) -> impl FnOnce(String) -> StartError {
+    move |what| StartError::Internal { doing, what }
+}
+
+/// The error of a replica that must stop because another process has its id.
+pub(crate) fn duplicate_replica(id: u64, there: &str, here: &str) -> String {
+    format!(
+        "replica {id} runs at {there} already, and this process at {here} has the same id: one of the two directories is a copy of the other. \
+         To go on here, stop the process there first; for a cluster of its own, restore a snapshot: ares cluster snapshot restore"
+    )
+}
+
+/// The error of a removed replica.
+pub(crate) fn removed(id: u64) -> String {
+    format!(
+        "replica {id} was removed from its group, and its id is never used again: to bring this machine back, join with an empty directory, \
+         if the cluster is secure by a new invitation (ares invite --replica)"
+    )
+}
+
+/// A client of the group behind an address.
+pub(crate) fn group_client(
+    addr: &str,
+    cluster: &str,
+    token: &Secret,
+    tls: Option<Tls>,
+) -> Result<proto::Client, StartError> {
+    let failed = |source| StartError::Join { addr: addr.to_owned(), source };
+    let identity = proto::Identity::new(cluster, token.expose()).map_err(failed)?.trusting(tls);
+    Ok(proto::Client::new(vec![addr.to_owned()], identity))
+}
+
+/// Why a replica without a key does not listen beyond loopback.
+pub(crate) fn unencrypted(joins: bool) -> String {
+    let way = match joins {
+        true => "a secure cluster takes a replica by ares invite --replica",
+        false => "or start it on loopback, and type ares cluster secure first",
+    };
+    format!("it is beyond loopback, and nothing on it is encrypted: pass --insecure to allow it; {way}")
+}

@@ -1,0 +1,304 @@
+//! Finds the earliest start of a task that has no room now: the first time at which enough machines have room for the
+//! whole gang, by the time limits of running jobs, by what is kept for other tasks, and by what `owed` leaves to it.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use statemachine::command::PlacementPart;
+use statemachine::nodes::fit;
+use statemachine::nodes::network_domain::Path;
+use statemachine::record::{Alloc, Node};
+use statemachine::spec::Shape;
+use statemachine::{GpuTypeId, NodeId};
+
+use super::gpu_availability::GpuAvailability;
+use super::guaranteed_demand::CompetingTenants;
+use crate::placement::allocations::{self, Allocation, ENDLESS_MS, ReservedPart};
+use crate::placement::candidates::candidates_on;
+use crate::placement::free_resources::Machines;
+use crate::placement::node_filter::AllowedNodes;
+use crate::plan::cache::Cache;
+use crate::topology::network_domains::{Candidate, domain_for, rank_order_key};
+
+/// A start to come.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct FutureStart {
+    pub at_ms: u64,
+    /// One part for each machine, in the order of the ranks.
+    pub parts: Vec<PlacementPart>,
+}
+
+/// The shape, how long it holds its machines, and until when those of a gang must have room; `None` = for as long as it
+/// runs.
+type StartQuery<'a> = (&'a Shape, Option<u64>, Option<u64>);
+
+/// Most reservations before which a gang is tried to fit: each may cost a look at every machine.
+const MAX_HORIZONS: usize = 4;
+
+/// What is found so far.
+#[derive(Default)]
+struct StartSearch<'a> {
+    /// By the domain, if the gang must be in one, and by the type of the GPUs.
+    comings: BTreeMap<(Path<'a>, Option<GpuTypeId>), EarliestNodes>,
+    /// The earliest start among these.
+    first_ms: Option<u64>,
+    /// The tenants that go first, if there are any.
+    rivals: Option<&'a CompetingTenants<'a>>,
+    /// The same beside the machines that were entered for a gang, by domain.
+    beside: BTreeMap<Path<'a>, CompetingTenants<'a>>,
+}
+
+impl<'a> StartSearch<'a> {
+    fn enter(&mut self, shape: &Shape, of: (Path<'a>, Option<GpuTypeId>), time: u64, seat: Candidate) {
+        let needed = usize::from(shape.nodes);
+        let coming = self.comings.entry(of).or_default();
+        coming.enter(needed, time, seat);
+        self.first_ms = self.first_ms.into_iter().chain(coming.start_ms(needed)).min();
+    }
+
+    /// Whether the tenants that go first keep what they are due if the job has a part on this machine, where these parts
+    /// have ended. `now` and `then` are what is free there at present and then.
+    fn leaves_enough(
+        &mut self,
+        shape: &Shape,
+        (domain, gpu_type): (Path<'a>, Option<GpuTypeId>),
+        (node, now, then): (&Node, &Alloc, &Alloc),
+        ended: &[(u64, &Allocation)],
+    ) -> bool {
+        let (Some(rivals), Some(gpu_type)) = (self.rivals, gpu_type) else { return true };
+        let slots = fit::healthy_gpus(node, &[gpu_type]);
+        let count = |alloc: &Alloc| (alloc.free_gpus & slots).count_ones();
+        let free = (count(now), count(then).saturating_sub(shape.gpus_per_node()));
+        let before = self.beside.get(&domain).unwrap_or(rivals);
+        let Some(taken) = before.beside((gpu_type, slots), ended, free) else { return false };
+        if shape.nodes > 1 {
+            self.beside.entry(domain).or_insert_with(|| rivals.clone()).take(taken);
+        }
+        true
+    }
+
+    /// An earlier start than this time is certain. If types may be mixed all machines are needed for that choice.
+    fn is_late(&self, shape: &Shape, time: u64) -> bool {
+        !shape.mix_types && self.first_ms.is_some_and(|first| first < time)
+    }
+}
+
+/// The machines that have room first, by time: as many as the gang needs, and all that are as early as the last of
+/// these.
+#[derive(Default)]
+struct EarliestNodes {
+    seats: BTreeMap<u64, BTreeSet<Candidate>>,
+    count: usize,
+}
+
+impl EarliestNodes {
+    fn enter(&mut self, needed: usize, time: u64, seat: Candidate) {
+        self.count += usize::from(self.seats.entry(time).or_default().insert(seat));
+        while let Some(last) = self.seats.last_entry()
+            && self.count - last.get().len() >= needed
+        {
+            self.count -= last.remove().len();
+        }
+    }
+
+    /// When the gang has all of its machines.
+    fn start_ms(&self, needed: usize) -> Option<u64> {
+        self.seats.last_key_value().filter(|_| self.count >= needed).map(|(time, _)| *time)
+    }
+
+    /// The machines that have room last. Earlier ones are left to jobs that run longer than until then.
+    fn latest(&self, needed: usize) -> impl Iterator<Item = &Candidate> {
+        self.seats.values().rev().flatten().take(needed)
+    }
+}
+
+/// Machines, each with the type of its GPUs.
+type SelectedNodes = Vec<(NodeId, Option<GpuTypeId>)>;
+
+/// The earliest start of a gang that holds its machines for `length_ms` (`None` = without end). `None` if machines are
+/// kept for other tasks without end, or if `rivals` never leave it enough. Adds the cost to `steps`.
+pub(crate) fn earliest(
+    machines: &Machines<'_>,
+    (cache, prospects): (&mut Cache, &mut GpuAvailability),
+    (shape, length_ms): (&Shape, Option<u64>),
+    rivals: Option<&CompetingTenants<'_>>,
+    steps: &mut u64,
+) -> Option<FutureStart> {
+    // A gang that ends before a reservation begins need not wait for the end of that.
+    let gang_ms = length_ms.filter(|_| shape.nodes > 1);
+    for horizon_ms in machines.windows_ahead().take(gang_ms.map_or(0, |_| MAX_HORIZONS)) {
+        let asked = (shape, length_ms, Some(horizon_ms));
+        let start = earliest_before(machines, (cache, prospects), asked, rivals, steps);
+        let ends = |start: &FutureStart| start.at_ms.saturating_add(gang_ms.unwrap_or(u64::MAX)) <= horizon_ms;
+        if let Some(start) = start.filter(ends) {
+            return Some(start);
+        }
+    }
+    let is_known = |start: &FutureStart| start.at_ms < ENDLESS_MS;
+    let start = earliest_before(machines, (cache, prospects), (shape, length_ms, Some(u64::MAX)), rivals, steps);
+    if start.as_ref().is_some_and(is_known) || gang_ms.is_none() || !machines.keeps_more() {
+        return start;
+    }
+    // A machine may be kept for a job without a time limit that starts once this gang has ended.
+    let before = earliest_before(machines, (cache, prospects), (shape, length_ms, None), rivals, steps);
+    before.filter(is_known).or(start)
+}
+
+/// The earliest start at which a gang's machines stay free up to its horizon, and a single machine for as long as the job
+/// may run.
+fn earliest_before(
+    machines: &Machines<'_>,
+    (cache, prospects): (&mut Cache, &mut GpuAvailability),
+    asked: StartQuery<'_>,
+    rivals: Option<&CompetingTenants<'_>>,
+    steps: &mut u64,
+) -> Option<FutureStart> {
+    let (shape, ..) = asked;
+    let mut soonest = StartSearch { rivals, ..StartSearch::default() };
+    let chosen = cache.fleet.chosen_by(shape);
+    for (time, id) in &*prospects.for_shape(machines, shape, chosen.as_ref().and_then(AllowedNodes::allow_list), steps)
+    {
+        if soonest.is_late(shape, *time) {
+            break;
+        }
+        *steps += 1;
+        let Some(node) = machines.state.nodes.get(id) else { continue };
+        let usable = machines.is_open(*id) && shape.allows(&node.value);
+        if let Some(domain) = domain_for(&node.value, shape).filter(|_| usable) {
+            look_at(machines, cache, asked, (*id, domain), &mut soonest, steps);
+        }
+    }
+    let (at_ms, mut nodes) = pick(shape, &soonest)?;
+    nodes.sort_by_key(|(id, _)| rank_order_key(machines.state, *id));
+    let until_ms = room_until(asked, at_ms);
+    let part = |(id, gpu_type): (NodeId, Option<GpuTypeId>)| {
+        let (node, _) = machines.node(id)?;
+        let free = machines.free_during(id, at_ms, until_ms, u64::MAX)?;
+        let stay = rivals.zip(gpu_type).map_or(0, |(rivals, gpu_type)| {
+            let slots = fit::healthy_gpus(node, &[gpu_type]) & free.free_gpus;
+            let most = slots.count_ones().saturating_sub(shape.gpus_per_node());
+            rivals.stay(gpu_type, machines.holdings(id), slots, most)
+        });
+        if stay != 0 {
+            // What others go on to use is not kept: a job behind this one could take it from them, and delay this one.
+            let beside = Alloc { free_gpus: free.free_gpus & !stay, ..free.clone() };
+            let part = machines.part(&mut cache.choices, (id, node, &beside), shape, gpu_type);
+            if part.is_some() {
+                return part;
+            }
+        }
+        machines.part(&mut cache.choices, (id, node, &free), shape, gpu_type)
+    };
+    let parts: Option<Vec<PlacementPart>> = nodes.into_iter().map(part).collect();
+    parts.map(|parts| FutureStart { at_ms, parts })
+}
+
+/// Until when a machine must have room. The machines of a gang are free at different times, and it starts with the
+/// last: so each must stay free up to the horizon. Without one, and on a single machine, there must be room for as long as
+/// the job may run; it is checked again once the start is known.
+fn room_until((shape, length_ms, horizon_ms): StartQuery<'_>, at_ms: u64) -> u64 {
+    let length_ms = length_ms.filter(|_| shape.nodes == 1 || horizon_ms.is_none());
+    length_ms.map_or(horizon_ms.unwrap_or(u64::MAX), |length| at_ms.saturating_add(length))
+}
+
+/// Notes when the machine first has room, for each type, unless enough others have it sooner.
+fn look_at<'a>(
+    machines: &Machines<'_>,
+    cache: &mut Cache,
+    asked: StartQuery<'_>,
+    (id, domain): (NodeId, Path<'a>),
+    soonest: &mut StartSearch<'a>,
+    steps: &mut u64,
+) {
+    let (shape, ..) = asked;
+    let Some((node, alloc)) = machines.node(id) else { return };
+    let types = types_on(node, shape);
+    let limit = machines.state.meta.settings.leases_per_node as usize;
+    let mut holdings = machines.holdings(id);
+    holdings.sort_by_key(|(end, _)| *end);
+    let kept: Vec<&ReservedPart> = machines.kept_on(id).collect();
+    let ends = holdings.iter().map(|(end, _)| *end).chain(kept.iter().map(|kept| kept.until_ms));
+    let mut times: Vec<u64> = ends.filter(|end| *end != u64::MAX).collect();
+    times.push(machines.state.meta.clock_ms);
+    if let Some((from_ms, until_ms)) = machines.start_bounds() {
+        times.push(from_ms);
+        times.retain(|time| (from_ms..until_ms).contains(time));
+    }
+    times.sort_unstable();
+    times.dedup();
+    let (mut free, mut ended) = (allocations::free_of(alloc), 0);
+    let mut found: BTreeSet<Option<GpuTypeId>> = BTreeSet::new();
+    let healthy = fit::healthy_gpus(node, &shape.gpu_types);
+    for time in times {
+        while let Some((_, holding)) = holdings.get(ended).filter(|(end, _)| *end <= time) {
+            holding.give_back(node, &mut free);
+            ended += 1;
+        }
+        if holdings.len() - ended >= limit || (free.free_gpus & healthy).count_ones() < shape.gpus_per_node() {
+            continue;
+        }
+        if found.len() == types.len() || soonest.is_late(shape, time) {
+            return;
+        }
+        // The cost of `free_during` grows with the number of kept parts.
+        *steps += 1 + kept.len() as u64;
+        let during = match kept.is_empty() {
+            true => Some(Cow::Borrowed(&free)),
+            false => machines.free_during(id, time, room_until(asked, time), u64::MAX).map(Cow::Owned),
+        };
+        let Some(during) = during else { return };
+        for (gpu_type, seat) in candidates_on(machines, cache, shape, (id, node, &during)) {
+            let (of, machine) = ((domain, gpu_type), (node, alloc, &*during));
+            if !found.contains(&gpu_type) && soonest.leaves_enough(shape, of, machine, &holdings[..ended]) {
+                found.insert(gpu_type);
+                soonest.enter(shape, of, time, seat);
+            }
+        }
+    }
+}
+
+/// The accepted types of GPUs that the machine has.
+fn types_on(node: &Node, shape: &Shape) -> Vec<Option<GpuTypeId>> {
+    if shape.gpus_per_node() == 0 {
+        return vec![None];
+    }
+    let has = |gpu_type: &GpuTypeId| node.gpus.iter().any(|gpu| gpu.gpu_type == *gpu_type);
+    fit::acceptable_types(node, shape).into_iter().filter(has).map(Some).collect()
+}
+
+/// The type and domain that have enough machines first, and these machines. Of equal types the most preferred.
+fn pick(shape: &Shape, soonest: &StartSearch<'_>) -> Option<(u64, SelectedNodes)> {
+    let needed = usize::from(shape.nodes);
+    let preference = |gpu_type: &Option<GpuTypeId>| {
+        gpu_type.and_then(|gpu_type| shape.gpu_types.iter().position(|wanted| *wanted == gpu_type))
+    };
+    let of_one_type = soonest
+        .comings
+        .iter()
+        .filter_map(|((_, gpu_type), coming)| Some((coming.start_ms(needed)?, preference(gpu_type), gpu_type, coming)));
+    let mixed = |domain: Path<'_>| {
+        let inside = soonest.comings.iter().filter(|((of, _), _)| *of == domain);
+        let timed = inside.flat_map(|((_, gpu_type), coming)| coming.seats.iter().map(move |at| (at, *gpu_type)));
+        let all = timed.flat_map(|((time, seats), gpu_type)| seats.iter().map(move |seat| ((*time, *seat), gpu_type)));
+        let sorted: BTreeSet<((u64, Candidate), Option<GpuTypeId>)> = all.collect();
+        let mut nodes = BTreeMap::new();
+        for ((time, seat), gpu_type) in sorted {
+            if nodes.len() < needed {
+                nodes.entry(seat.node).or_insert((time, gpu_type));
+            }
+        }
+        let at_ms = nodes.values().map(|(time, _)| *time).max()?;
+        let nodes: SelectedNodes = nodes.into_iter().map(|(id, (_, gpu_type))| (id, gpu_type)).collect();
+        (nodes.len() == needed).then_some((at_ms, nodes))
+    };
+    match of_one_type.min_by_key(|(at_ms, preference, ..)| (*at_ms, *preference)) {
+        Some((at_ms, _, gpu_type, coming)) => {
+            Some((at_ms, coming.latest(needed).map(|seat| (seat.node, *gpu_type)).collect()))
+        }
+        None if shape.mix_types => {
+            let domains: BTreeSet<Path<'_>> = soonest.comings.keys().map(|(domain, _)| *domain).collect();
+            domains.into_iter().filter_map(mixed).min_by_key(|(at_ms, _)| *at_ms)
+        }
+        None => None,
+    }
+}

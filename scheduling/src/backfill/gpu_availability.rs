@@ -1,0 +1,104 @@
+//! The earliest time at which each machine can have so many GPUs, by what runs there. Placements can only delay that.
+//! So it is found once a plan, and a search for a start takes the machines in this order and stops behind the first
+//! certain start.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use statemachine::nodes::fit;
+use statemachine::record::{Node, NodeAdmin};
+use statemachine::spec::Shape;
+use statemachine::{GpuTypeId, NodeId};
+
+use crate::placement::free_resources::Machines;
+
+/// By the accepted types of GPUs; none = any. Then by the number of GPUs.
+#[derive(Default)]
+pub(crate) struct GpuAvailability(BTreeMap<Vec<GpuTypeId>, Vec<AvailableNodes>>);
+
+/// The machines in service that can have so many GPUs, with the cluster time from which they can.
+#[derive(Clone, Default)]
+struct AvailableNodes {
+    machines: Vec<(u64, NodeId)>,
+    is_sorted: bool,
+}
+
+impl GpuAvailability {
+    /// The machines that can have the shape's GPUs, the earliest first, and of equals the oldest. `few`: the job may use no
+    /// others. Adds the cost to `steps`.
+    pub fn for_shape(
+        &mut self,
+        machines: &Machines<'_>,
+        shape: &Shape,
+        few: Option<&[NodeId]>,
+        steps: &mut u64,
+    ) -> Cow<'_, [(u64, NodeId)]> {
+        if let Some(few) = few {
+            *steps += few.len() as u64;
+            return Cow::Owned(of_few(machines, shape, few));
+        }
+        let by_count = self.0.entry(shape.gpu_types.to_vec()).or_insert_with(|| {
+            *steps += machines.state.nodes.len() as u64;
+            of_types(machines, &shape.gpu_types)
+        });
+        let Some(prospect) = by_count.get_mut(shape.gpus_per_node() as usize) else { return Cow::default() };
+        if !prospect.is_sorted {
+            prospect.machines.sort_unstable();
+            prospect.is_sorted = true;
+        }
+        Cow::Borrowed(&prospect.machines)
+    }
+}
+
+fn of_few(machines: &Machines<'_>, shape: &Shape, few: &[NodeId]) -> Vec<(u64, NodeId)> {
+    let gpus = shape.gpus_per_node() as usize;
+    let first = |id: &NodeId| {
+        let node = machines.state.nodes.get(id).filter(|node| is_in_service(machines, *id, &node.value))?;
+        let times = free_at(machines, *id, &node.value, &shape.gpu_types);
+        times.into_iter().find(|(_, count)| *count >= gpus).map(|(time, _)| (time, *id))
+    };
+    let mut found: Vec<(u64, NodeId)> = few.iter().filter_map(first).collect();
+    found.sort_unstable();
+    found
+}
+
+fn is_in_service(machines: &Machines<'_>, id: NodeId, node: &Node) -> bool {
+    node.admin == NodeAdmin::Ready && !machines.unheard.contains(&id)
+}
+
+fn of_types(machines: &Machines<'_>, types: &[GpuTypeId]) -> Vec<AvailableNodes> {
+    let mut by_count: Vec<AvailableNodes> = Vec::new();
+    for (id, node) in machines.state.nodes.iter() {
+        if !is_in_service(machines, *id, &node.value) {
+            continue;
+        }
+        let mut known = 0;
+        for (time, gpus) in free_at(machines, *id, &node.value, types) {
+            if by_count.len() <= gpus {
+                by_count.resize(gpus + 1, AvailableNodes::default());
+            }
+            by_count[known..=gpus].iter_mut().for_each(|prospect| prospect.machines.push((time, *id)));
+            known = gpus + 1;
+        }
+    }
+    by_count
+}
+
+/// The times at which a machine has more usable GPUs than before, with their number.
+fn free_at(machines: &Machines<'_>, id: NodeId, node: &Node, types: &[GpuTypeId]) -> Vec<(u64, usize)> {
+    let Some((_, alloc)) = machines.node(id) else { return Vec::new() };
+    let healthy = fit::healthy_gpus(node, types);
+    let mut ends: Vec<(u64, u128)> =
+        machines.holdings(id).iter().map(|(end, holding)| (*end, holding.gpus())).collect();
+    ends.sort_unstable_by_key(|(end, _)| *end);
+    let mut free = alloc.free_gpus & healthy;
+    let mut steps = vec![(machines.state.meta.clock_ms, free.count_ones() as usize)];
+    for (end, gpus) in ends {
+        free |= gpus & healthy;
+        let count = free.count_ones() as usize;
+        if steps.last().is_some_and(|(_, before)| *before < count) {
+            steps.push((end, count));
+        }
+    }
+    steps
+}

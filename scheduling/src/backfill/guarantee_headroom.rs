@@ -1,0 +1,218 @@
+//! Room within a tenant's guarantee for its first job. At its guarantee a tenant gets each GPU back that it frees, and its small
+//! jobs would take these for ever: a larger one before them would never be within the guarantee, and behind other tenants no
+//! machines are kept for it. So the jobs behind it wait until it is within; it then ends jobs that borrow.
+//!
+//! A first job that is within the guarantee stays so if its start rests on that: one later GPU would take its right to end others.
+//! So does a job while others make room for it: a later one would be the older attempt, and it would count as borrowing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+use statemachine::record::{Job, Lease};
+use statemachine::spec::Shape;
+use statemachine::tenants::quota::Amounts;
+use statemachine::{GpuTypeId, JobId, State, TaskKey, TenantId};
+
+use crate::placement::allocations::lease_end_ms;
+use crate::plan::outcome::PlannedStart;
+use crate::queue::fair_share::waiting_tenants;
+use crate::queue::quota::used;
+
+/// How long a machine that failed under a job is expected back, in ms: the time of a slow reboot.
+const REBOOT_TIMEOUT_MS: u64 = 1_800_000;
+
+/// Why room is kept for a job. A tenant has one such job for each.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum HeadroomCause {
+    /// It is the tenant's first job that found no room.
+    InOrder,
+    /// This plan ends others for it.
+    Clearing,
+    /// Others are ending for it.
+    Claimed,
+    /// It is on its way back to the queue, after the fault of a machine.
+    Returning,
+    /// It is back there.
+    Returned,
+}
+
+impl HeadroomCause {
+    /// The others are found before the order is known.
+    pub(crate) fn is_by_order(self) -> bool {
+        self <= Self::Clearing
+    }
+}
+
+/// The jobs for which a cycle keeps room.
+#[derive(Default)]
+pub(crate) struct GuaranteeHeadroom {
+    kept: BTreeMap<(TenantId, HeadroomCause), HeadJob>,
+    /// Tenants of which a job has found no room.
+    passed: BTreeSet<TenantId>,
+}
+
+impl GuaranteeHeadroom {
+    /// True for the first call about a tenant.
+    pub(crate) fn is_first(&mut self, tenant: TenantId) -> bool {
+        self.passed.insert(tenant)
+    }
+
+    /// Of two jobs with the same cause the one counts that leaves less.
+    pub(crate) fn keep(&mut self, tenant: TenantId, kept: HeadroomCause, first: HeadJob) {
+        let known = self.kept.entry((tenant, kept)).or_insert(first);
+        if first.spare < known.spare {
+            *known = first;
+        }
+    }
+
+    pub(crate) fn for_tenant(&self, tenant: TenantId) -> impl Iterator<Item = (HeadroomCause, HeadJob)> {
+        self.kept.range(Self::all_of(tenant)).map(|((_, kept), first)| (*kept, *first))
+    }
+
+    /// Counts a job of the tenant that starts now, and holds its GPUs until this time.
+    pub(crate) fn take(&mut self, tenant: TenantId, gpus: u32, until_ms: u64) {
+        for (_, first) in self.kept.range_mut(Self::all_of(tenant)).filter(|(_, first)| until_ms > first.within_ms) {
+            first.spare = first.spare.saturating_sub(gpus);
+        }
+    }
+
+    fn all_of(tenant: TenantId) -> RangeInclusive<(TenantId, HeadroomCause)> {
+        (tenant, HeadroomCause::InOrder)..=(tenant, HeadroomCause::Returned)
+    }
+}
+
+/// The job for which a tenant's others wait.
+#[derive(Clone, Copy)]
+pub(crate) struct HeadJob {
+    pub job: JobId,
+    /// Cluster time from which it needs its room within the guarantee.
+    pub within_ms: u64,
+    /// Its latest start, if that is known.
+    pub start_ms: Option<u64>,
+    /// GPUs of the guarantee that jobs behind it may hold beyond `within_ms`.
+    pub spare: u32,
+}
+
+impl HeadJob {
+    /// For a job that is not within the guarantee before this time, and leaves so many GPUs of it then.
+    pub(crate) fn beyond(job: JobId, (within_ms, spare): (u64, u32)) -> Self {
+        Self { job, within_ms, start_ms: Some(within_ms), spare }
+    }
+
+    /// For a job that is within it, if others are to end for its planned start, or if a machine has just failed under it.
+    pub(crate) fn staying(
+        state: &State,
+        (task, job, shape): (TaskKey, &Job, &Shape),
+        start: Option<&PlannedStart>,
+        planned: &BTreeMap<TenantId, Amounts>,
+    ) -> Option<Self> {
+        let clearing_ms = start.filter(|start| !start.victims.is_empty()).map(|start| start.start_ms);
+        let within_ms = clearing_ms.into_iter().chain(back_ms(state, task)).min()?;
+        let mut gone = Amounts::default();
+        fillers(state, job)
+            .iter()
+            .filter(|(end_ms, _)| *end_ms <= within_ms)
+            .for_each(|(_, lease)| gone.add(&lease.amounts));
+        let spare = spare(state, (job, shape), planned, &gone)?;
+        Some(Self { job: task.job, within_ms, start_ms: start.and_then(PlannedStart::known_start_ms), spare })
+    }
+
+    /// For a job that is back in the queue at this time, and is within the guarantee once it holds no more.
+    pub(crate) fn returning(
+        state: &State,
+        (id, job, shape): (JobId, &Job, &Shape),
+        (back_ms, holds): (u64, &Amounts),
+        coming: &BTreeMap<TenantId, Amounts>,
+    ) -> Option<Self> {
+        Some(Self { job: id, within_ms: back_ms, start_ms: None, spare: spare(state, (job, shape), coming, holds)? })
+    }
+
+    /// For a job that is within it and ends others, now or in this plan. Placements are applied first, and must leave it that right.
+    pub(crate) fn clearing(
+        state: &State,
+        (id, job, shape): (JobId, &Job, &Shape),
+        coming: &BTreeMap<TenantId, Amounts>,
+    ) -> Option<Self> {
+        Some(Self::beyond(id, (state.meta.clock_ms, spare(state, (job, shape), coming, &Amounts::default())?)))
+    }
+}
+
+/// The running jobs of its tenant that were submitted after this one and have a known end, with that, the first to end first.
+/// They fill a gap before its start.
+fn fillers<'a>(state: &'a State, job: &Job) -> Vec<(u64, &'a Lease)> {
+    let is_later = |other: &Job| other.tenant == job.tenant && other.seq > job.seq;
+    let leases = state.leases.iter().map(|(_, lease)| &lease.value);
+    let later = leases.filter(|lease| state.jobs.get(&lease.task.job).is_some_and(|other| is_later(&other.value)));
+    let mut found: Vec<_> = later.filter_map(|lease| Some((lease_end_ms(state, lease)?, lease))).collect();
+    found.sort_by_key(|(end_ms, _)| *end_ms);
+    found
+}
+
+/// If only such jobs keep this one beyond its guarantee: when enough of them have ended, and the state in which its tenant uses
+/// that much less.
+pub(crate) fn without_fillers(
+    state: &State,
+    (job, shape): (&Job, &Shape),
+    gpu_type: GpuTypeId,
+) -> Option<(u64, State)> {
+    let tenant = state.tenants.get(&job.tenant)?;
+    let most = tenant.policy.guaranteed.get(&gpu_type)?.checked_sub(shape.gpus())?;
+    let lacking = tenant.used.of_type(gpu_type).checked_sub(most).filter(|lacking| *lacking > 0)?;
+    let mut gone = Amounts::default();
+    let (within_ms, _) = fillers(state, job).into_iter().find(|(_, lease)| {
+        gone.add(&lease.amounts);
+        gone.of_type(gpu_type) >= lacking
+    })?;
+    let mut then = state.clone();
+    for (id, _) in state.tenant_chain(job.tenant) {
+        then.tenants.update(&id, |tenant| tenant.used.take(&gone));
+    }
+    Some((within_ms, then))
+}
+
+/// What the job leaves of its tenant's guarantee, with what the plan gives that and without what is gone by then; `None` if it is
+/// not within.
+fn spare(
+    state: &State,
+    (job, shape): (&Job, &Shape),
+    planned: &BTreeMap<TenantId, Amounts>,
+    gone: &Amounts,
+) -> Option<u32> {
+    let tenant = state.tenants.get(&job.tenant).filter(|tenant| !tenant.policy.guaranteed.is_empty())?;
+    let used = used(planned, job.tenant, tenant);
+    let used = |of: GpuTypeId| used.of_type(of).saturating_sub(gone.of_type(of));
+    let accepted = tenant.policy.guaranteed.iter().filter(|(gpu_type, _)| shape.accepts(**gpu_type));
+    accepted.filter_map(|(of, most)| most.checked_sub(used(*of).saturating_add(shape.gpus()))).max()
+}
+
+/// Until when a machine is expected back that failed under the task's last attempt.
+fn back_ms(state: &State, task: TaskKey) -> Option<u64> {
+    let last = state.tasks.get(&task)?.value.attempts.back().filter(|last| last.verdict.is_of_machine())?;
+    let left_ms = REBOOT_TIMEOUT_MS.checked_sub(state.meta.real_ms().saturating_sub(last.ended_ms))?;
+    Some(state.meta.clock_ms.saturating_add(left_ms))
+}
+
+/// When the job is within its tenant's guarantee, by the time limits of the tenant's running jobs, and the GPUs that it leaves of
+/// that then. `None` if it is already, if that is unknown, if the tenant borrows, or if no other tenant waits.
+pub(crate) fn within(state: &State, job: &Job, shape: &Shape, steps: &mut u64) -> Option<(u64, u32)> {
+    let (tenant, gpus) = (state.tenants.get(&job.tenant)?, shape.gpus());
+    let lacks = |(gpu_type, guaranteed): (&GpuTypeId, &u32)| {
+        let left = guaranteed.checked_sub(tenant.used.of_type(*gpu_type))?;
+        (shape.accepts(*gpu_type) && gpus <= *guaranteed).then_some((gpus.saturating_sub(left), *gpu_type))
+    };
+    let (mut lacking, gpu_type) = tenant.policy.guaranteed.iter().filter_map(lacks).min()?;
+    if lacking == 0 || waiting_tenants(state).nth(1).is_none() {
+        return None;
+    }
+    *steps += state.leases.len() as u64;
+    let is_own = |id: JobId| state.jobs.get(&id).is_some_and(|other| other.value.tenant == job.tenant);
+    let own = state.leases.iter().map(|(_, lease)| &lease.value).filter(|lease| is_own(lease.task.job));
+    let mut ends: Vec<(u64, u32)> =
+        own.filter_map(|lease| Some((lease_end_ms(state, lease)?, lease.amounts.of_type(gpu_type)))).collect();
+    ends.sort_unstable();
+    ends.into_iter().find_map(|(end_ms, freed)| {
+        let spare = freed.checked_sub(lacking);
+        lacking = lacking.saturating_sub(freed);
+        spare.map(|spare| (end_ms, spare))
+    })
+}

@@ -1,0 +1,248 @@
+//! GPUs that do not come free for a job when what runs there ends: other tenants use them within their guarantees and
+//! have more jobs waiting, which go first. No machine is kept, and no start is told, that counts on them.
+//!
+//! Waiting jobs that are soon over change nothing: a start that they delay by some minutes still comes. Were no machine
+//! kept for it, a job without a time limit could take one for ever.
+//!
+//! A tenant takes again no more GPUs than its waiting jobs ask for. Once GPUs idle for a job, it counts only if these would
+//! fill all that it uses of its guarantee: a single job that borrows must not take the machines that were kept.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use statemachine::record::{Job, Tenant};
+use statemachine::spec::Shape;
+use statemachine::state::QueueKey;
+use statemachine::tenants::quota::Amounts;
+use statemachine::{GpuTypeId, JobId, State, TaskKey, TenantId};
+
+use crate::placement::allocations::{Allocation, ENDLESS_MS};
+use crate::plan::outcome::Plan;
+use crate::queue::fair_share::{is_within_guarantee, waiting_tenants};
+use crate::queue::quota::{has_guarantees, used};
+
+/// Waiting jobs count if they keep the GPUs that their tenant uses of its guarantee busy for longer than this, in ms.
+const MIN_DEMAND_DURATION_MS: u64 = 600_000;
+/// Most waiting jobs of a tenant that are added up. With more of them it has `UNBOUNDED_GPU_MS`.
+const MAX_JOBS_SCANNED: usize = 64;
+/// More GPU time in ms than `MAX_JOBS_SCANNED` jobs can take.
+const UNBOUNDED_GPU_MS: u128 = 1 << 110;
+
+/// The GPUs are within the guarantee of the tenant or of one above it, beside what the plan gives these.
+pub(crate) fn is_owed(
+    state: &State,
+    (tenant, shape): (TenantId, &Shape),
+    planned: &BTreeMap<TenantId, Amounts>,
+) -> bool {
+    state.tenant_chain(tenant).any(|(id, above)| is_within_guarantee(above, &used(planned, id, above), shape))
+}
+
+/// The tenants with a guarantee that have jobs waiting.
+#[derive(Default)]
+pub(crate) struct GuaranteedDemand<'a> {
+    /// Of each tenant that has jobs waiting, the highest one in its chain with a guarantee: that includes those of the
+    /// tenants below.
+    tenants: BTreeMap<TenantId, &'a Tenant>,
+    /// Of each tenant, the one in `tenants` that it is or belongs to.
+    above: BTreeMap<TenantId, TenantId>,
+    /// GPU time in ms that the waiting jobs of each of `tenants` take.
+    work: BTreeMap<TenantId, u128>,
+    /// The GPUs that they ask for.
+    wants: BTreeMap<TenantId, u32>,
+    /// What a task of each of these jobs adds to the work and the GPUs of which tenant.
+    jobs: BTreeMap<JobId, (TenantId, u128, u32)>,
+    /// How many placements, preemptions and planned starts were read of the plan.
+    read: (usize, usize, usize),
+}
+
+impl<'a> GuaranteedDemand<'a> {
+    pub fn new(state: &'a State) -> Self {
+        let mut owed = Self::default();
+        if !has_guarantees(state) {
+            return owed;
+        }
+        for waiting in waiting_tenants(state) {
+            let guaranteed = state.tenant_chain(waiting).filter(|(_, above)| !above.policy.guaranteed.is_empty());
+            if let Some((id, tenant)) = guaranteed.last() {
+                owed.tenants.insert(id, tenant);
+                owed.add_work(state, waiting, id);
+            }
+        }
+        let above = |(id, _): (&TenantId, &Tenant)| {
+            let (above, _) = state.tenant_chain(*id).find(|(above, _)| owed.tenants.contains_key(above))?;
+            Some((*id, above))
+        };
+        owed.above = state.tenants.iter().filter_map(above).collect();
+        owed
+    }
+
+    /// Adds up the waiting jobs of one tenant for the one that is guaranteed their GPUs.
+    fn add_work(&mut self, state: &State, waiting: TenantId, guaranteed: TenantId) {
+        let all = state.index.queue.range(QueueKey::first_of(waiting)..).map(|(key, ())| key);
+        let jobs: Vec<JobId> =
+            all.take_while(|key| key.tenant == waiting).take(MAX_JOBS_SCANNED + 1).map(|key| key.task.job).collect();
+        let (mut work, mut wants) = if jobs.len() > MAX_JOBS_SCANNED { (UNBOUNDED_GPU_MS, u32::MAX) } else { (0, 0) };
+        for id in jobs {
+            let Some(job) = state.jobs.get(&id).map(|job| &job.value) else { continue };
+            let (of_task, tasks) = (gpu_ms(job), job.array().map_or(1, |(array, progress)| progress.unheld(array)));
+            self.jobs.insert(id, (guaranteed, of_task, job.spec.shape.gpus()));
+            wants = wants.saturating_add(job.spec.shape.gpus().saturating_mul(tasks));
+            work = work.saturating_add(of_task * u128::from(tasks));
+        }
+        let sum = self.work.entry(guaranteed).or_default();
+        *sum = sum.saturating_add(work);
+        let sum = self.wants.entry(guaranteed).or_default();
+        *sum = sum.saturating_add(wants);
+    }
+
+    /// Takes out the tasks that the plan has started, made room for or kept machines for since: what these take is known.
+    pub fn follow(&mut self, plan: &Plan) {
+        let (places, preempts, starts) = self.read;
+        let placed = plan.places[places..].iter().map(|place| place.task);
+        let claimed = plan.preempts[preempts..].iter().map(|made| made.task);
+        let planned = plan.planned_starts[starts..].iter().map(|start| start.task);
+        for TaskKey { job, .. } in placed.chain(claimed).chain(planned) {
+            if let Some((tenant, of_task, gpus)) = self.jobs.get(&job)
+                && let Some(work) = self.work.get_mut(tenant)
+            {
+                *work = work.saturating_sub(*of_task);
+                self.wants.entry(*tenant).and_modify(|wants| *wants = wants.saturating_sub(*gpus));
+            }
+        }
+        self.read = (plan.places.len(), plan.preempts.len(), plan.planned_starts.len());
+    }
+
+    /// Those that a job of this tenant does not belong to, with what they use, if their waiting jobs last. `planned`: what
+    /// the plan adds to each tenant's use.
+    pub fn others(
+        &self,
+        state: &State,
+        tenant: TenantId,
+        planned: &BTreeMap<TenantId, Amounts>,
+    ) -> Vec<(TenantId, &'a Tenant, Amounts)> {
+        let own: BTreeSet<TenantId> = state.tenant_chain(tenant).map(|(id, _)| id).collect();
+        let others = self.tenants.iter().filter(|(id, _)| !own.contains(id));
+        let others = others.map(|(id, other)| (*id, *other, used(planned, *id, other)));
+        others.filter(|(id, other, used)| self.lasts(*id, other, used)).collect()
+    }
+
+    fn lasts(&self, id: TenantId, tenant: &Tenant, used: &Amounts) -> bool {
+        let guaranteed = tenant.policy.guaranteed.iter();
+        let due: u64 = guaranteed.map(|(gpu_type, most)| u64::from(used.of_type(*gpu_type).min(*most))).sum();
+        self.work.get(&id).is_some_and(|work| *work > u128::from(due) * u128::from(MIN_DEMAND_DURATION_MS))
+    }
+
+    /// What the others use. `None` if there are none, or if the job is within a guarantee itself. `is_promised`: GPUs
+    /// idle for it.
+    pub fn rivals(
+        &self,
+        state: &State,
+        (tenant, shape): (TenantId, &Shape),
+        planned: &BTreeMap<TenantId, Amounts>,
+        is_promised: bool,
+    ) -> Option<CompetingTenants<'_>> {
+        if self.tenants.is_empty() || shape.gpus() == 0 || is_owed(state, (tenant, shape), planned) {
+            return None;
+        }
+        let mut uses = BTreeMap::new();
+        for (id, other, used) in self.others(state, tenant, planned) {
+            for (gpu_type, guaranteed) in &other.policy.guaranteed {
+                let gpus = used.of_type(*gpu_type);
+                let (due, wants) = (gpus.min(*guaranteed), self.wants.get(&id).copied().unwrap_or(0));
+                if !is_promised || wants >= due {
+                    uses.insert((id, *gpu_type), GuaranteeUse { gpus, due, wants });
+                }
+            }
+        }
+        (!uses.is_empty()).then(|| CompetingTenants { above: &self.above, uses, free: BTreeMap::new() })
+    }
+}
+
+/// GPU time in ms that one task takes. One that is not soon over counts as endless, since it can't be divided.
+fn gpu_ms(job: &Job) -> u128 {
+    let length_ms = job.spec.length_ms().filter(|length| *length <= MIN_DEMAND_DURATION_MS).unwrap_or(ENDLESS_MS);
+    u128::from(job.spec.shape.gpus()) * u128::from(length_ms)
+}
+
+/// GPUs of one type that a tenant uses, and how many of these it may have again at once when jobs of it end.
+#[derive(Clone, Copy)]
+struct GuaranteeUse {
+    gpus: u32,
+    due: u32,
+    /// What its waiting jobs ask for.
+    wants: u32,
+}
+
+/// The tenants whose jobs go before one job, with what is left to them beside it.
+#[derive(Clone)]
+pub(crate) struct CompetingTenants<'o> {
+    above: &'o BTreeMap<TenantId, TenantId>,
+    uses: BTreeMap<(TenantId, GpuTypeId), GuaranteeUse>,
+    /// GPUs that are free and kept for no job, by type: tasks that have just ended are followed by others there.
+    pub free: BTreeMap<GpuTypeId, u32>,
+}
+
+/// What one part of the job takes from them.
+pub(crate) struct DisplacedGpus {
+    gpu_type: GpuTypeId,
+    /// GPUs on which the next jobs of each tenant can't follow its last ones.
+    lost: BTreeMap<TenantId, u32>,
+    /// `CompetingTenants::free` from then on.
+    free: u32,
+}
+
+impl CompetingTenants<'_> {
+    /// What the job takes from them if it starts on a machine once these parts have ended there; `None` if that leaves
+    /// them less than they are due. `free`: how many GPUs of the type, which has these slots, are free there now and
+    /// beside the job. A search asks this for each machine and time, so it copies no `CompetingTenants`.
+    pub fn beside(
+        &self,
+        (gpu_type, slots): (GpuTypeId, u128),
+        ended: &[(u64, &Allocation)],
+        (now, then): (u32, u32),
+    ) -> Option<DisplacedGpus> {
+        let mut lost: BTreeMap<TenantId, u32> = BTreeMap::new();
+        for (_, holding) in ended {
+            if let Some((tenant, _)) = self.key_of(holding, gpu_type) {
+                *lost.entry(tenant).or_default() += (holding.gpus() & slots).count_ones();
+            }
+        }
+        let free = self.free.get(&gpu_type).copied().unwrap_or(0).saturating_sub(now).saturating_add(then);
+        let of_type = self.uses.iter().filter(|((_, other), _)| *other == gpu_type);
+        let lacks = of_type.map(|((tenant, _), uses)| {
+            let lost = lost.get(tenant).copied().unwrap_or(0);
+            uses.due.saturating_sub(uses.gpus.saturating_sub(lost)).min(uses.wants)
+        });
+        let lacks = lacks.fold(0, u32::saturating_add);
+        (lacks <= free).then_some(DisplacedGpus { gpu_type, lost, free })
+    }
+
+    /// The job has that part, and looks for another one.
+    pub fn take(&mut self, DisplacedGpus { gpu_type, lost, free }: DisplacedGpus) {
+        for (tenant, gpus) in lost {
+            if let Some(uses) = self.uses.get_mut(&(tenant, gpu_type)) {
+                uses.gpus = uses.gpus.saturating_sub(gpus);
+            }
+        }
+        self.free.insert(gpu_type, free);
+    }
+
+    /// Which of these slots they can stay on if the job leaves so many to them: first those of the parts that end last.
+    pub fn stay(&self, gpu_type: GpuTypeId, mut holdings: Vec<(u64, &Allocation)>, slots: u128, mut most: u32) -> u128 {
+        holdings.sort_by_key(|(end, _)| Reverse(*end));
+        let mut stay = 0;
+        for (_, holding) in holdings.into_iter().filter(|(_, holding)| self.key_of(holding, gpu_type).is_some()) {
+            let gpus = holding.gpus() & slots;
+            if let Some(rest) = most.checked_sub(gpus.count_ones()) {
+                (most, stay) = (rest, stay | gpus);
+            }
+        }
+        stay
+    }
+
+    /// The rival that has this part, if any.
+    fn key_of(&self, holding: &Allocation, gpu_type: GpuTypeId) -> Option<(TenantId, GpuTypeId)> {
+        let key = (*self.above.get(&holding.tenant())?, gpu_type);
+        self.uses.contains_key(&key).then_some(key)
+    }
+}

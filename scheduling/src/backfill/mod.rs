@@ -1,0 +1,9 @@
+//! Plans future starts for blocked jobs and reserves resources for them, so that later jobs start only where they cause
+//! no delay.
+
+pub(crate) mod earliest_start;
+pub(crate) mod gpu_availability;
+pub(crate) mod guarantee_headroom;
+pub(crate) mod guaranteed_demand;
+pub(crate) mod quota_headroom;
+mod requeued_jobs;

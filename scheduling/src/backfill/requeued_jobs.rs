@@ -1,0 +1,122 @@
+//! Room for a task whose attempt ended by the fault of a machine. It is back in the queue only once its last rank has gone and
+//! its backoff is over. Meanwhile later jobs would take the GPUs that it has left, and it could wait for hours behind them. So
+//! these are kept until it is back; then the order decides. Its room within its tenant's guarantee is kept for longer.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use statemachine::command::PlacementPart;
+use statemachine::record::{Job, Part, PartState};
+use statemachine::state::{QueueKey, TimerKind};
+use statemachine::tenants::quota::Amounts;
+use statemachine::{NodeId, State, TaskKey};
+
+use super::guarantee_headroom::{HeadJob, HeadroomCause};
+use crate::placement::allocations::{AllocationIndex, lease_end_ms};
+use crate::plan::cycle::Cycle;
+use crate::plan::outcome::PlannedStart;
+use crate::preemption::victims::types_of;
+use crate::queue::fair_share::waiting_task;
+
+/// Room is kept for a task that is back within this time, in ms.
+const MAX_REQUEUE_DELAY_MS: u64 = 600_000;
+/// The same for a backoff. It is longer only if many attempts in a row have failed, and then the next one may, too.
+const MAX_BACKOFF_MS: u64 = 10_000;
+/// Waiting jobs of a tenant among which those are looked for that are back.
+const MAX_JOBS_SCANNED: usize = 16;
+/// Most timers that are looked at.
+const MAX_TIMERS_SCANNED: usize = 4_096;
+
+/// A task on its way back to the queue.
+struct RequeuedTask<'a> {
+    task: TaskKey,
+    job: &'a Job,
+    /// Cluster time at which it is back at the latest.
+    back_ms: u64,
+    /// The machines that it has left.
+    nodes: Vec<NodeId>,
+    /// What it still holds on others.
+    held: Vec<PlacementPart>,
+    /// What its tenant still counts for it.
+    counts: Amounts,
+}
+
+fn returning<'a>(state: &'a State, held: &AllocationIndex) -> Vec<RequeuedTask<'a>> {
+    let now_ms = state.meta.clock_ms;
+    let draining = held.lost().filter_map(|token| {
+        let lease = &state.leases.get(&token)?.value;
+        let (left, held): (Vec<&Part>, Vec<&Part>) =
+            lease.parts.iter().partition(|part| part.state == PartState::Released);
+        let back_ms =
+            lease_end_ms(state, lease).filter(|end_ms| *end_ms <= now_ms.saturating_add(MAX_REQUEUE_DELAY_MS))?;
+        let (nodes, held) = (left.iter().map(|part| part.node).collect(), held.into_iter().map(again).collect());
+        Some((lease.task, back_ms, nodes, held, lease.amounts.clone()))
+    });
+    let soon = state.index.timers.iter().take_while(|timer| timer.due_ms <= now_ms.saturating_add(MAX_BACKOFF_MS));
+    let backing_off = soon.take(MAX_TIMERS_SCANNED).filter_map(|timer| {
+        let TimerKind::Retry(task) = timer.what else { return None };
+        let last = state.tasks.get(&task)?.value.attempts.back().filter(|last| last.verdict.is_of_machine())?;
+        Some((task, timer.due_ms, last.nodes.clone(), Vec::new(), Amounts::default()))
+    });
+    let of = |(task, back_ms, nodes, held, counts): (TaskKey, u64, Vec<NodeId>, Vec<PlacementPart>, Amounts)| {
+        let job = state.jobs.get(&task.job).map(|job| &job.value).filter(|job| !state.is_barred(job))?;
+        Some(RequeuedTask { task, job, back_ms: back_ms.max(now_ms.saturating_add(1)), nodes, held, counts })
+    };
+    draining.chain(backing_off).filter_map(of).collect()
+}
+
+fn again(part: &Part) -> PlacementPart {
+    let (gpu_order, cores_by_numa, devices) =
+        (part.gpu_order.clone(), part.cores_by_numa.clone(), part.devices.clone());
+    PlacementPart { node: part.node, epoch: part.epoch, gpu_order, cores_by_numa, mem_mib: part.mem_mib, devices }
+}
+
+impl Cycle<'_> {
+    /// Keeps room within the guarantee for such tasks that are back, whichever job of their tenant is first in the order.
+    pub(crate) fn keep_for_returned(&mut self) {
+        let state = self.machines.state;
+        if self.machines.hasty || self.starts_per_pool == 0 {
+            return;
+        }
+        let mut tasks: BTreeSet<TaskKey> = self.memory.planned.iter().copied().map(TaskKey::only).collect();
+        // A new leader remembers none. Such a job has run, so it is among the oldest.
+        for (tenant, _) in state.tenants.iter().filter(|(_, tenant)| !tenant.policy.guaranteed.is_empty()) {
+            let keys = state.index.queue.range(QueueKey::first_of(*tenant)..).map(|(key, ())| key);
+            tasks.extend(keys.take_while(|key| key.tenant == *tenant).take(MAX_JOBS_SCANNED).map(|key| key.task));
+        }
+        for task in tasks {
+            let Some((job, Some(_))) = waiting_task(state, task) else { continue };
+            let shape = self.shape_of(task.job, job);
+            let first = HeadJob::staying(state, (task, job, shape), None, &BTreeMap::new());
+            if let Some(first) = first.filter(|_| shape.gpus() > 1 && job.array().is_none()) {
+                self.keep_within(job.tenant, HeadroomCause::Returned, first);
+            }
+        }
+    }
+
+    /// Keeps a part for each such task on the machines that it has left, where these have room for one.
+    pub(crate) fn keep_for_returning(&mut self) {
+        for RequeuedTask { task, job, back_ms, nodes, held, counts } in returning(self.machines.state, &self.cache.held)
+        {
+            self.plan.has_returning = true;
+            self.steps += nodes.len() as u64;
+            self.machines.set_job(&job.spec);
+            let shape = self.shape_of(task.job, job);
+            let (of_job, coming) = ((task.job, job, shape), self.promised.by_tenant());
+            let first = HeadJob::returning(self.machines.state, of_job, (back_ms, &counts), coming);
+            if let Some(first) = first.filter(|_| shape.gpus() > 1) {
+                self.keep_within(job.tenant, HeadroomCause::Returning, first);
+            }
+            let until_ms = job.spec.length_ms().map_or(u64::MAX, |length| back_ms.saturating_add(length));
+            let (types, bar) = (types_of(&self.cache.fleet, shape), self.machines.bar(until_ms));
+            let part = |id: NodeId| {
+                let (node, free) = self.machines.beside(id, bar).filter(|_| self.machines.takes_leases(id))?;
+                types.iter().find_map(|of| self.machines.part(&mut self.cache.choices, (id, node, &free), shape, *of))
+            };
+            let parts: Vec<_> = nodes.into_iter().filter_map(part).chain(held).take(shape.nodes.into()).collect();
+            parts.iter().for_each(|part| self.machines.keep(back_ms, until_ms, part.clone()));
+            if !parts.is_empty() {
+                self.plan.planned_starts.push(PlannedStart { task, start_ms: back_ms, parts, victims: Vec::new() });
+            }
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! Explains why a job is pending and estimates its start, for the planner, `ares queue`, `ares show` and `ares why`.
+
+pub(crate) mod bottleneck;
+mod node_survey;
+mod protected_victims;
+pub mod reason;
+pub(crate) mod requirements;
+pub mod start_estimate;
+pub(crate) mod unplaced;
+pub mod why;
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use statemachine::record::{Job, Loan, Phase, Wish};
+use statemachine::spec::{AfterKind, Shape};
+use statemachine::state::Index;
+use statemachine::{NodeId, State, TaskKey, TenantId};
+
+use crate::placement::free_resources::Machines;
+use crate::placement::gang_layout::with_nearest_layouts;
+use crate::placement::reservations;
+use crate::plan::cache::Cache;
+use crate::queue::fair_share::waiting_task;
+use crate::queue::licenses::lack_now;
+use crate::queue::quota::{PlannedUsage, never_with_any_type};
+use bottleneck::bottleneck;
+use reason::Reason;
+use requirements::requirements_of;
+use start_estimate::{Forecast, Start};
+
+/// Why a task waits, from any replica's state; `None` if it does not wait.
+///
+/// Plans a whole cycle. For many tasks use one `Explainer`.
+pub fn reason_for(state: &State, task: TaskKey, unheard: &BTreeSet<NodeId>) -> Option<Reason> {
+    let mut cache = Cache::default();
+    let outlook = Arc::new(Forecast::new(state, &mut cache, unheard, 0));
+    let reason = Explainer::new(state, &mut cache, unheard).with(outlook).reason_for(task)?;
+    Some(Reason::clone(&reason))
+}
+
+/// The first thing that keeps a task from starting, whatever other tasks wait.
+pub(crate) fn reason_with(
+    state: &State,
+    cache: &mut Cache,
+    task: TaskKey,
+    unheard: &BTreeSet<NodeId>,
+) -> Option<Reason> {
+    Explainer::new(state, cache, unheard).reason_for(task).map(|reason| Reason::clone(&reason))
+}
+
+/// A clone of what `hopeless` reads. Entries that submit or start jobs change next to nothing of it, so they need not copy
+/// what they change, as they do after a clone of all.
+pub fn feasibility_snapshot(state: &State) -> State {
+    let Index { node_by_name, reservation_by_name, lacks, .. } = &state.index;
+    let (node_by_name, reservation_by_name) = (node_by_name.clone(), reservation_by_name.clone());
+    State {
+        meta: state.meta.clone(),
+        nodes: state.nodes.clone(),
+        classes: state.classes.clone(),
+        tenants: state.tenants.clone(),
+        reservations: state.reservations.clone(),
+        names: state.names.clone(),
+        index: Index { node_by_name, reservation_by_name, lacks: lacks.clone(), ..Index::default() },
+        ..State::default()
+    }
+}
+
+/// Why the job can't run on the machines that there are, were all of them idle and in service; `None` if it can, and
+/// while there is no machine at all.
+pub fn infeasibility(state: &State, cache: &mut Cache, job: &Job) -> Option<Reason> {
+    if job.spec.reservation().is_empty() && !state.reservations.is_empty() {
+        // Reservations end.
+        return infeasibility(&State { reservations: Default::default(), ..feasibility_snapshot(state) }, cache, job);
+    }
+    let (unheard, shape) = (BTreeSet::new(), state.smallest_layout(&job.spec));
+    cache.begin(state, &unheard);
+    let of_tenant = PlannedUsage::default().hit_by_shape(state, job.tenant, &shape).filter(Reason::is_infeasible);
+    let of_license = || lack_now(state, &job.spec).filter(Reason::is_infeasible);
+    of_tenant.or_else(|| never_with_any_type(state, job.tenant, &shape)).or_else(of_license).or_else(|| {
+        let mut machines = Machines::new(state, cache.held.clone(), &unheard);
+        machines.set_job(&job.spec);
+        Some(with_nearest_layouts(state, &job.spec, &bottleneck(&machines, cache, &shape)))
+            .filter(Reason::is_infeasible)
+    })
+}
+
+/// Answers for many tasks of one state. Equal shapes are examined once.
+pub struct Explainer<'a> {
+    machines: Machines<'a>,
+    cache: &'a mut Cache,
+    by_shape: BTreeMap<&'a Shape, Arc<Reason>>,
+    /// The limit of a tenant that holds such jobs back on each machine.
+    limits: BTreeMap<(TenantId, &'a Shape), Option<Arc<Reason>>>,
+    /// The outlook of a whole cycle, which knows the planner's own reasons.
+    outlook: Option<Arc<Forecast>>,
+}
+
+impl<'a> Explainer<'a> {
+    /// `unheard` as the leader knows it. Elsewhere it is empty: silent machines then count as busy or free.
+    pub fn new(state: &'a State, cache: &'a mut Cache, unheard: &'a BTreeSet<NodeId>) -> Self {
+        cache.begin(state, unheard);
+        Self {
+            machines: Machines::new(state, cache.held.clone(), unheard),
+            cache,
+            by_shape: BTreeMap::new(),
+            limits: BTreeMap::new(),
+            outlook: None,
+        }
+    }
+
+    /// Adds the outlook of this state, or of a slightly older one.
+    pub fn with(self, outlook: Arc<Forecast>) -> Self {
+        Self { outlook: Some(outlook), ..self }
+    }
+
+    /// Why a task waits; `None` if it does not.
+    pub fn reason_for(&mut self, key: TaskKey) -> Option<Arc<Reason>> {
+        let state = self.machines.state;
+        let job = &state.jobs.get(&key.job)?.value;
+        let task = state.tasks.get(&key).map(|task| &task.value);
+        if let Some(Phase::Retrying { not_before_ms }) = task.map(|task| &task.phase) {
+            let attempt = task.map_or(0, |task| task.attempt).saturating_add(1);
+            let in_ms = not_before_ms.saturating_sub(state.meta.clock_ms);
+            return Some(Arc::new(Reason::Backoff { attempt, in_ms }));
+        }
+        if let Some(loan) = job.loan() {
+            return loan.live.is_none().then(|| Arc::new(lent(state, job, loan)));
+        }
+        if job.holds.elsewhere && !job.holds.anywhere() && job.ended.is_none() {
+            return Some(Arc::new(of_array(state, job).unwrap_or_else(|| elsewhere(job))));
+        }
+        if task.is_none_or(|task| task.phase == Phase::Pending) && job.holds.any() {
+            return Some(Arc::new(held(state, job)));
+        }
+        if let Some(reason) = of_array(state, job) {
+            return Some(Arc::new(reason));
+        }
+        let spec = &waiting_task(state, key)?.0.spec;
+        if let Some(reason) = reservations::not_yet(state, spec) {
+            // The outlook knows if the machines of its reservation could never run it.
+            let known = self.outlook.as_ref().and_then(|outlook| outlook.reason(key));
+            let never = known.filter(|known| known.is_infeasible()).cloned();
+            return Some(never.unwrap_or_else(|| Arc::new(reason)));
+        }
+        let shape = &spec.shape;
+        if let Some(claim) = state.claims.get(&key) {
+            let left = claim.victims.iter().filter(|victim| state.leases.contains(victim)).count();
+            let victims = u32::try_from(left).unwrap_or(u32::MAX);
+            let gpus = claim.parts.iter().map(|part| part.gpu_order.len()).sum();
+            let shape = spec.shape_of(claim.parts.len(), gpus).unwrap_or(Cow::Borrowed(shape));
+            let needs = requirements_of(state, &shape, self.cache.fleet.allowed(&shape));
+            return Some(Arc::new(Reason::Preempting { needs, victims }));
+        }
+        let of_tenant = PlannedUsage::default().hit_by_shape(state, job.tenant, shape);
+        if let Some(reason) = of_tenant.or_else(|| never_with_any_type(state, job.tenant, shape)) {
+            return Some(Arc::new(reason));
+        }
+        if let Some(reason) = lack_now(state, spec) {
+            return Some(Arc::new(reason));
+        }
+        if !spec.reservation().is_empty() {
+            // Shapes are explained by all machines, but this job may use only those of its reservation.
+            let known = self.outlook.as_ref().and_then(|outlook| outlook.reason(key)).cloned();
+            return Some(known.unwrap_or(Arc::new(Reason::Soon)));
+        }
+        let explained = || {
+            let reason = bottleneck(&self.machines, self.cache, &state.smallest_layout(spec));
+            Arc::new(with_nearest_layouts(state, spec, &reason))
+        };
+        let reason = self.by_shape.entry(shape).or_insert_with(explained).clone();
+        let hit = || {
+            PlannedUsage::default().hit_on_all_machines(state, job.tenant, &state.smallest_layout(spec)).map(Arc::new)
+        };
+        if reason.ends_with_time()
+            && let Some(limit) = self.limits.entry((job.tenant, shape)).or_insert_with(hit)
+        {
+            return Some(limit.clone());
+        }
+        if *reason != Reason::Soon {
+            return Some(reason);
+        }
+        // There is room, but it may be kept for another job, or go to a job before this one.
+        Some(self.outlook.as_ref().and_then(|outlook| outlook.reason(key)).cloned().unwrap_or(reason))
+    }
+
+    /// When the task starts, by the outlook.
+    pub fn start_of(&self, key: TaskKey) -> Start {
+        self.outlook.as_ref().map_or(Start::Unknown, |outlook| outlook.start(key))
+    }
+}
+
+/// Why an array holds this task back: a person's hold, another array, or its own limit.
+fn of_array(state: &State, job: &Job) -> Option<Reason> {
+    if let Some(holds) = state.array_of(job).map(|array| array.holds).filter(|holds| holds.user) {
+        return Some(Reason::Held { holds, ends_in_ms: None });
+    }
+    let (array, progress) = job.array()?;
+    if progress.has_only_held(array) {
+        return Some(Reason::held_by_user());
+    }
+    if let Some(first) = job.peers().next().filter(|_| progress.waits_for_peers()) {
+        let parents = u32::try_from(job.peers().count()).unwrap_or(u32::MAX);
+        return Some(Reason::Dependency { first: (AfterKind::Corr, first), parents });
+    }
+    let full = progress.left(array) > 0 && progress.room(array, &state.meta.settings) == 0;
+    let limit = array.max_open(&state.meta.settings);
+    full.then_some(Reason::ArrayLimit { open: progress.open, limit })
+}
+
+fn lent(state: &State, job: &Job, loan: &Loan) -> Reason {
+    let Loan { cluster, guest, .. } = loan;
+    let text = match (state.wish(job, loan), loan.seen) {
+        (Wish::Cancel, _) => format!("cancelled; it ends once {cluster} has said that no process of it is left"),
+        (Wish::Return | Wish::Requeue, _) => format!("called back from {cluster}, which has not let it go yet"),
+        (Wish::Keep, None) => format!("offered to {cluster}, which has not answered yet"),
+        (Wish::Keep, Some(_)) => format!("lent to {cluster}, where it waits as job {guest}"),
+    };
+    Reason::Lent { text }
+}
+
+fn elsewhere(job: &Job) -> Reason {
+    let abroad = job.spec.abroad().cloned().unwrap_or_default();
+    let names = abroad.clusters.into_iter().collect::<Vec<_>>().join(" or ");
+    let which = if names.is_empty() { format!("a cluster in region {}", abroad.region) } else { names };
+    let remark = job.lending().map(|lending| lending.remark.as_str()).filter(|remark| !remark.is_empty());
+    let remark = remark.map(|remark| format!("; {remark}")).unwrap_or_default();
+    Reason::Elsewhere { text: format!("waits for {which} to take it{remark}") }
+}
+
+/// The hold that applies first: a person's or a fault's, then other jobs, then the begin time.
+pub fn held(state: &State, job: &Job) -> Reason {
+    let holds = job.holds;
+    if holds.restore && !holds.user && state.awaited_nodes().next().is_some() {
+        let nodes = statemachine::auth::rbac::abbreviate_names(state.awaited_nodes().map(|node| state.node_name(node)));
+        return Reason::Reconciling { nodes };
+    }
+    if holds.user || holds.launch || holds.orphan || holds.restore || holds.partners {
+        let is_timed = !(holds.user || holds.launch || holds.orphan || holds.partners);
+        return Reason::Held { holds, ends_in_ms: state.restore_hold_ms(job).filter(|_| is_timed) };
+    }
+    let mut parents = job.waits_for();
+    if let Some(first) = parents.next() {
+        let more = u32::try_from(parents.count()).unwrap_or(u32::MAX);
+        return Reason::Dependency { first: (first.kind, first.job), parents: more.saturating_add(1) };
+    }
+    let in_ms = job.not_before_wall_ms().saturating_sub(state.meta.wall_ms);
+    Reason::BeginTime { in_ms: u64::try_from(in_ms).unwrap_or(0) }
+}

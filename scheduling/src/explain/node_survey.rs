@@ -1,0 +1,258 @@
+//! Counts the machines by what keeps a shape from them, with one look at each group of like machines.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use statemachine::nodes::network_domain::Path;
+use statemachine::spec::Shape;
+use statemachine::{GpuTypeId, NodeId, State};
+
+use super::reason::{ClosestNode, UnavailableNodes};
+use crate::placement::free_resources::gpu_request;
+use crate::placement::node_groups::EquivalentNodes;
+use crate::placement::node_signature::{GpusOfType, NodeSignature, ServiceState};
+use crate::topology::gpu_selection::Shortage;
+use crate::topology::gpu_selection_cache::GpuSelectionCache;
+use crate::topology::links::Mask;
+use crate::topology::network_domains::domain_for;
+
+/// What a machine must have, in the order of the checks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Step {
+    Gpus,
+    /// Other devices.
+    Devices,
+    Cores,
+    Memory,
+    Links,
+    /// Room for one more lease.
+    Leases,
+    /// Enough other machines in its domain for the gang.
+    Together,
+    /// A place among the machines that the job selects.
+    Allowed,
+    /// Nothing is short.
+    Fits,
+}
+
+/// The steps at which a machine can fall short.
+const STEPS: [Step; 6] = [Step::Gpus, Step::Devices, Step::Cores, Step::Memory, Step::Links, Step::Leases];
+
+/// The machines, counted at each step.
+#[derive(Default)]
+pub(crate) struct Survey<'a> {
+    tallies: [Tally; STEPS.len()],
+    pub all: FittingNodes,
+    /// By domain, if the gang must be in one.
+    pub rooms: BTreeMap<Path<'a>, FittingNodes>,
+    must_be_together: bool,
+    pub unhealthy: u32,
+}
+
+/// Machines that pass every step.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct FittingNodes {
+    pub able: u32,
+    /// Of these, out of service by an operator.
+    pub out: u32,
+    pub silent: u32,
+    /// In service, with too few healthy GPUs.
+    pub sick: u32,
+}
+
+impl FittingNodes {
+    fn new(service: ServiceState, is_sick: bool, machines: u32) -> Self {
+        let if_it_is = |what| if service == what { machines } else { 0 };
+        let sick = if is_sick { if_it_is(ServiceState::In) } else { 0 };
+        Self { able: machines, out: if_it_is(ServiceState::Out), silent: if_it_is(ServiceState::Silent), sick }
+    }
+
+    fn add(&mut self, more: FittingNodes) {
+        self.able += more.able;
+        self.out += more.out;
+        self.silent += more.silent;
+        self.sick += more.sick;
+    }
+
+    pub fn away(&self) -> UnavailableNodes {
+        UnavailableNodes { out: self.out + self.silent, sick: self.sick }
+    }
+
+    pub fn in_service(self) -> u32 {
+        self.able - self.out - self.silent - self.sick
+    }
+}
+
+/// The names of a domain, outermost first.
+pub(crate) fn name_of(domain: &Path<'_>) -> String {
+    domain.iter().filter(|name| !name.is_empty()).copied().collect::<Vec<_>>().join("/")
+}
+
+/// One step: how many machines pass it and all before it, and which of those that fail it comes nearest.
+#[derive(Default)]
+pub(crate) struct Tally {
+    pub passed: u32,
+    /// The first machine among those with the most of what is short, and how much it has.
+    nearest: Option<(u64, Reverse<NodeId>)>,
+}
+
+impl Tally {
+    pub fn nearest(&self) -> Option<NodeId> {
+        self.nearest.map(|(_, Reverse(node))| node)
+    }
+
+    pub fn best(&self, state: &State) -> ClosestNode {
+        let Some((has, Reverse(node))) = self.nearest else { return ClosestNode::default() };
+        ClosestNode { node: state.nodes.get(&node).map_or_else(String::new, |node| node.value.name.clone()), has }
+    }
+
+    /// How much the nearest machine has.
+    pub fn has(&self) -> u64 {
+        self.nearest.map_or(0, |(has, _)| has)
+    }
+}
+
+/// A shape with the types that are examined: any of them will do on a machine. None for a shape without GPUs.
+#[derive(Clone, Copy)]
+pub(crate) struct SurveyQuery<'a> {
+    pub shape: &'a Shape,
+    pub types: &'a [GpuTypeId],
+}
+
+impl SurveyQuery<'_> {
+    /// Counts these machines as if they were in service, healthy and empty. The job's selection has left out those with
+    /// too few devices.
+    pub fn survey_idle<'a>(
+        &self,
+        state: &'a State,
+        choices: &mut GpuSelectionCache,
+        machines: &[EquivalentNodes<'_>],
+    ) -> Survey<'a> {
+        let mut survey = self.new_survey();
+        // Many groups differ only in what is free.
+        let mut known: Option<(Mask, &NodeSignature, (Step, u64))> = None;
+        for alike in machines {
+            let face = alike.face;
+            let gpus = self.most(|gpu_type| face.kind(gpu_type).map_or(0, |kind| kind.present));
+            let same = known.filter(|(of, other, _)| (*of, other.class, other.total) == (gpus, face.class, face.total));
+            let lack = same.map_or_else(
+                || self.first_lack(state, choices, face, (gpus, face.total.cores, face.total.mem_mib)),
+                |(.., lack)| lack,
+            );
+            known = Some((gpus, face, lack));
+            if survey.count(alike, lack) {
+                let sound = |gpu_type| face.kind(gpu_type).map_or(0, GpusOfType::healthy);
+                let most = self.types.iter().map(|gpu_type| sound(*gpu_type)).max().unwrap_or(0);
+                survey.add(state, self.shape, alike, most < self.shape.gpus_per_node());
+            }
+        }
+        survey
+    }
+
+    /// Counts the machines in service as the plan has left them.
+    pub fn survey_now<'a>(
+        &self,
+        state: &'a State,
+        choices: &mut GpuSelectionCache,
+        machines: &[EquivalentNodes<'_>],
+    ) -> Survey<'a> {
+        let mut survey = self.new_survey();
+        for alike in machines.iter().filter(|alike| alike.face.service == ServiceState::In) {
+            let face = alike.face;
+            let gpus = self.most(|gpu_type| face.kind(gpu_type).map_or(0, |kind| kind.usable));
+            let lack = match face.short_device(self.shape) {
+                Some((_, free)) if gpus.count_ones() >= self.shape.gpus_per_node() => (Step::Devices, free.into()),
+                _ => self.first_lack(state, choices, face, (gpus, face.cores_free, face.mem_free_mib)),
+            };
+            let is_full = lack == (Step::Fits, 0) && face.is_full;
+            if survey.count(alike, if is_full { (Step::Leases, 0) } else { lack }) {
+                survey.add(state, self.shape, alike, false);
+            }
+            let sick = face.kinds.iter().filter(|kind| self.types.contains(&kind.gpu_type)).map(|kind| kind.sick);
+            survey.unhealthy += sick.sum::<u32>() * count_of(alike);
+        }
+        survey
+    }
+
+    fn new_survey<'a>(&self) -> Survey<'a> {
+        Survey { must_be_together: self.shape.required_level().is_some(), ..Survey::default() }
+    }
+
+    /// The GPUs of the type that the machine has most of.
+    fn most(&self, of_type: impl Fn(GpuTypeId) -> Mask) -> Mask {
+        self.types.iter().map(|gpu_type| of_type(*gpu_type)).max_by_key(|gpus| gpus.count_ones()).unwrap_or(0)
+    }
+
+    /// The first step that a machine with so many GPUs, cores and so much memory fails, and how much it has of what is
+    /// short.
+    fn first_lack(
+        &self,
+        state: &State,
+        choices: &mut GpuSelectionCache,
+        face: &NodeSignature,
+        (gpus, cores, mem_mib): (Mask, u32, u64),
+    ) -> (Step, u64) {
+        if gpus.count_ones() < self.shape.gpus_per_node() {
+            return (Step::Gpus, gpus.count_ones().into());
+        }
+        let (needs_cores, needs_mem_mib) = face.total.request(self.shape);
+        if cores < needs_cores {
+            return (Step::Cores, cores.into());
+        }
+        if mem_mib < needs_mem_mib {
+            return (Step::Memory, mem_mib);
+        }
+        let Some(want) = gpu_request(self.shape) else { return (Step::Fits, 0) };
+        match choices.choose(state, face.class, gpus, want) {
+            Ok(_) => (Step::Fits, 0),
+            Err(Shortage::Bandwidth { best_mbps }) => (Step::Links, (*best_mbps).into()),
+            // More GPUs than the class has links for: how they are linked is unknown.
+            Err(Shortage::Gpus { .. }) => (Step::Links, 0),
+        }
+    }
+}
+
+fn count_of(alike: &EquivalentNodes<'_>) -> u32 {
+    u32::try_from(alike.nodes.len()).unwrap_or(u32::MAX)
+}
+
+impl<'a> Survey<'a> {
+    /// Counts machines at the first step that they fail. Returns true if they fail none.
+    fn count(&mut self, alike: &EquivalentNodes<'_>, (lacks, has): (Step, u64)) -> bool {
+        let machines = count_of(alike);
+        for (step, tally) in STEPS.into_iter().zip(&mut self.tallies) {
+            if step == lacks {
+                tally.nearest = tally.nearest.max(alike.nodes.first().map(|first| (has, Reverse(first))));
+                return false;
+            }
+            tally.passed += machines;
+        }
+        true
+    }
+
+    /// The first step that too few machines pass.
+    pub fn short_step(&self, needed: u32) -> Option<(Step, &Tally)> {
+        STEPS.into_iter().zip(&self.tallies).find(|(_, tally)| tally.passed < needed)
+    }
+
+    fn add(&mut self, state: &'a State, shape: &Shape, alike: &EquivalentNodes<'_>, is_sick: bool) {
+        let service = alike.face.service;
+        self.all.add(FittingNodes::new(service, is_sick, count_of(alike)));
+        if !self.must_be_together {
+            return;
+        }
+        for node in alike.nodes.iter().filter_map(|id| state.nodes.get(&id)) {
+            if let Some(domain) = domain_for(&node.value, shape) {
+                self.rooms.entry(domain).or_default().add(FittingNodes::new(service, is_sick, 1));
+            }
+        }
+    }
+
+    /// The domain that comes nearest and how many machines it has, if the gang must be in one and none has enough.
+    pub fn short_domain(&self, needed: u32, count: impl Fn(FittingNodes) -> u32) -> Option<(String, u32)> {
+        let counted = self.rooms.iter().map(|(domain, room)| (count(*room), domain));
+        let most = counted.max_by_key(|(count, domain)| (*count, Reverse(*domain)));
+        let (count, domain) = most.map_or((0, String::new()), |(count, domain)| (count, name_of(domain)));
+        (self.must_be_together && count < needed).then_some((domain, count))
+    }
+}

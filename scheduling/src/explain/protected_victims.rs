@@ -1,0 +1,118 @@
+//! Estimates when a pending job can preempt jobs that are still protected by `--min-run` or by their preemption count,
+//! by planning at the times at which the protection expires.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use statemachine::jobs::preemption::PreemptionRights;
+use statemachine::record::Lease;
+use statemachine::tenants::quota::Amounts;
+use statemachine::{State, TaskKey, Token};
+
+use super::reason::span;
+use super::start_estimate::{DEFAULT_BUDGET, ForecastContext, TaskForecast};
+use super::why::obstacles::id_of;
+use crate::plan::cache::Cache;
+use crate::plan::outcome::PlannedStart;
+
+/// Most cycles that are planned for one task. With more times to try than these can tell apart, a later one is told.
+const MAX_TRIAL_CYCLES: usize = 6;
+/// Most jobs of which the answer tells when they make room.
+const MAX_LISTED_JOBS: usize = 3;
+
+/// The first time at which running jobs end for a task, if all of them run until then.
+pub(crate) struct ProtectionExpiry {
+    at_ms: u64,
+    pub victims: Vec<Token>,
+    /// Once their grace is over.
+    pub start: PlannedStart,
+}
+
+impl ProtectionExpiry {
+    /// `None` if waiting lets no jobs end for the task, or not so that it starts before `by_ms`.
+    pub fn find(
+        state: &State,
+        cache: &mut Cache,
+        known: ForecastContext<'_>,
+        task: TaskKey,
+        by_ms: u64,
+    ) -> Option<Self> {
+        let mut times = times(state, task);
+        times.retain(|at_ms| *at_ms < by_ms);
+        let mut at = |at_ms: u64| {
+            let mut then = state.clone();
+            then.meta.clock_ms = at_ms;
+            let look = TaskForecast::at(&then, cache, known, task, (DEFAULT_BUDGET, false));
+            let victims = look.preempts.into_iter().find(|made| made.task.job == task.job)?.victims;
+            Some(Self { at_ms, victims, start: look.start? })
+        };
+        let (last, mut sooner) = times.split_last()?;
+        let mut found = at(*last)?;
+        for _ in 1..MAX_TRIAL_CYCLES {
+            let middle = sooner.len() / 2;
+            let Some(at_ms) = sooner.get(middle) else { break };
+            match at(*at_ms) {
+                Some(earlier) => (found, sooner) = (earlier, &sooner[..middle]),
+                None => sooner = &sooner[middle + 1..],
+            }
+        }
+        let helps = found.start.start_ms < by_ms && found.safe(state).next().is_some();
+        helps.then_some(found)
+    }
+
+    /// The victims that are safe now, each with the time until which it is.
+    fn safe<'a>(&'a self, state: &'a State) -> impl Iterator<Item = (&'a Lease, u64)> {
+        let leases = self.victims.iter().filter_map(|token| state.leases.get(token));
+        leases.filter_map(|lease| Some((&lease.value, state.protected_until_ms(&lease.value)?)))
+    }
+
+    /// How long it is until they end.
+    pub fn in_ms(&self, state: &State) -> u64 {
+        self.at_ms.saturating_sub(state.meta.clock_ms)
+    }
+
+    /// A line for each of the first jobs that are safe.
+    pub fn notes(&self, state: &State) -> Vec<String> {
+        let told = |(lease, until_ms): (&Lease, u64)| {
+            let made = match state.tasks.get(&lease.task).map_or(0, |task| task.value.displaced) {
+                0 => String::new(),
+                1 => "has made room once and ".to_owned(),
+                made => format!("has made room {made} times and "),
+            };
+            let least_ms = until_ms.saturating_sub(lease.started_ms.unwrap_or(lease.granted_ms));
+            let safe = format!("it {made}is safe until its attempt has run {}", span(least_ms));
+            format!("job {} makes room for it in {}: {safe}", id_of(state, lease.task.job), span(self.in_ms(state)))
+        };
+        self.safe(state).take(MAX_LISTED_JOBS).map(told).collect()
+    }
+}
+
+/// The state in which no job is safe for a time only.
+pub(crate) fn without_timed_protection(state: &State) -> State {
+    let mut open = state.clone();
+    open.meta.settings.planning.min_run_ms = 0;
+    if state.meta.level >= 2 {
+        open.meta.settings.planning.preemptions = u32::MAX;
+    }
+    open
+}
+
+/// The times, in order, from which the task may end another lease.
+fn times(state: &State, task: TaskKey) -> Vec<u64> {
+    let Some(job) = state.jobs.get(&task.job).map(|job| &job.value).filter(|job| state.may_preempt(job)) else {
+        return Vec::new();
+    };
+    let (shape, open) = (state.smallest_layout(&job.spec), without_timed_protection(state));
+    let mut rights = BTreeMap::new();
+    let until_ms = |(token, lease): (&Token, &Lease)| {
+        let until_ms = state.protected_until_ms(lease)?;
+        let gpu_type = lease.amounts.gpus.keys().copied().find(|gpu_type| shape.accepts(*gpu_type));
+        let rights = rights.entry(gpu_type).or_insert_with(|| {
+            let gpus = gpu_type.filter(|_| shape.gpus() > 0).map(|of| (of, shape.gpus())).into_iter().collect();
+            PreemptionRights::new(&open, task, &Amounts { gpus, ..Amounts::default() }, &BTreeMap::new())
+        });
+        rights.as_ref()?.against(*token).is_ok().then_some(until_ms)
+    };
+    let leases = state.leases.iter().map(|(token, lease)| (token, &lease.value));
+    let times: BTreeSet<u64> = leases.filter_map(until_ms).collect();
+    times.into_iter().collect()
+}

@@ -1,0 +1,334 @@
+//! The one-line message of each reason.
+
+use std::fmt;
+
+use statemachine::nodes::network_domain::Level;
+use statemachine::record::Holds;
+
+use super::{ClosestNode, Reason, Requirements, Shortfall, UnavailableNodes, span};
+use crate::topology::describe::gbps;
+
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Reason::NoNodes => f.write_str("no machine has joined the cluster"),
+            Reason::NoSuchGpuType { wanted, present } => no_such_type(f, wanted, present),
+            Reason::Never { needs, lack } => never(f, needs, lack),
+            Reason::Constraint { needs, text, able, others, gone, short } if gone.is_empty() => {
+                write!(f, "needs {needs} by {text}; {able} of these could run it, {others} of the others")?;
+                if short.is_empty() { Ok(()) } else { write!(f, "; {short}") }
+            }
+            Reason::Constraint { needs, text, gone, .. } => {
+                if needs.allowed.is_none_or(|(allowed, _)| allowed > 0) {
+                    write!(f, "needs {needs} by {text}; ")?;
+                }
+                write!(f, "there is no machine {} any more", gone.join(" or "))
+            }
+            Reason::Containers { needs: Requirements { allowed: Some((0, _)), .. }, .. } => {
+                f.write_str("no machine runs containers, and it has an image")
+            }
+            Reason::Containers { needs, able, others } => {
+                write!(f, "needs {needs} that run containers; {able} of these could run it, {others} of the others")
+            }
+            Reason::Account { needs, user, nodes, more, away } => {
+                write!(f, "needs {needs}; {user} has no account that may run jobs on {}", named(nodes, *more))?;
+                write_away(f, *away)
+            }
+            Reason::Lacking { needs, kind, nodes, more, away } => {
+                write!(f, "needs {needs}; its {kind} is not on {}", named(nodes, *more))?;
+                write_away(f, *away)
+            }
+            Reason::NodesOut { needs, able, out, silent, sick, domain } => {
+                let of = if domain.is_empty() { String::new() } else { format!(" of {domain}") };
+                let away = [(*out, "out of service"), (*silent, "silent"), (*sick, "short of healthy GPUs")];
+                write!(f, "needs {needs}; {able}{of} could run it, {}", describe_unavailable(*able, &away))
+            }
+            Reason::GpusBusy { needs, ready, best, unhealthy, away } => {
+                write!(f, "needs {needs}; {}", ready_now(needs, *ready, "the GPUs"))?;
+                write!(f, "{} {} free on {}", best_of(*ready), best.has, best.node)?;
+                if *unhealthy > 0 {
+                    write!(f, "; {unhealthy} {} unhealthy", plural(*unhealthy, "GPU is", "GPUs are"))?;
+                }
+                write_away(f, *away)
+            }
+            Reason::DevicesBusy { needs, of, count, ready, best, away } => {
+                write!(f, "needs {}; {}", needs.and(&format!("{count} {of}")), ready_now(needs, *ready, "them"))?;
+                write!(f, "{} {} {of} free on {}", best_of(*ready), best.has, best.node)?;
+                write_away(f, *away)
+            }
+            Reason::CoresBusy { needs, ready, best, away } => {
+                write!(f, "needs {}; {}", needs.and(&needs.cores()), ready_now(needs, *ready, "the cores"))?;
+                write!(f, "{} {} cores free on {}", best_of(*ready), best.has, best.node)?;
+                write_away(f, *away)
+            }
+            Reason::MemBusy { needs, ready, best, away } => {
+                write!(f, "needs {}; {}", needs.and(&needs.memory()), ready_now(needs, *ready, "the memory"))?;
+                write!(f, "{} {} MiB free on {}", best_of(*ready), best.has, best.node)?;
+                write_away(f, *away)
+            }
+            Reason::LeasesFull { needs, limit } => {
+                write!(f, "needs {needs}; the machines with room hold {limit} leases, the limit of a machine")
+            }
+            Reason::Bandwidth { needs, ready, best, wanted_mbps } => {
+                write!(
+                    f,
+                    "needs {needs} at {} or more; {}",
+                    gbps(*wanted_mbps),
+                    ready_now(needs, *ready, "such GPUs")
+                )?;
+                write!(f, "{} {} among the free GPUs of {}", best_of(*ready), speed(best), best.node)
+            }
+            Reason::Topology { needs, rooms, more, away } => {
+                let rooms: Vec<String> = rooms.iter().map(|(domain, ready)| format!("{domain} has {ready}")).collect();
+                write!(
+                    f,
+                    "needs {needs}; {} now",
+                    if rooms.is_empty() { "none has any".into() } else { rooms.join(", ") }
+                )?;
+                if *more > 0 {
+                    write!(f, ", {more} more not as many")?;
+                }
+                write_away(f, *away)
+            }
+            Reason::Reserved { needs, job, starts_in_ms, fits_ms, may_end, in_guarantee } => {
+                let kept = if *in_guarantee { "what is left of its tenant's guarantee" } else { "what is free" };
+                write!(f, "needs {needs}; {kept} is kept for job {job}, ")?;
+                match starts_in_ms {
+                    Some(ms) => write!(f, "which starts in {} at the latest", coming(*ms))?,
+                    None => f.write_str("which waits for a machine, or for jobs without a time limit")?,
+                }
+                if *may_end {
+                    write!(f, "; a time limit does not help, since job {job} may end this one")?;
+                }
+                write_fits(f, *fits_ms)
+            }
+            Reason::SetAside { needs, name, maintenance, starts_in_ms, ends_in_ms, fits_ms } => {
+                let window = describe_window(name, *maintenance, (*starts_in_ms, *ends_in_ms));
+                write!(f, "needs {needs}; what is free is kept for {window}")?;
+                write_fits(f, *fits_ms)
+            }
+            Reason::ReservationAhead { name, in_ms } => write!(f, "reservation {name} begins in {}", coming(*in_ms)),
+            Reason::ReservationGone { name } => write!(f, "reservation {name} has ended or was deleted"),
+            Reason::Preempting { needs, victims: 0 } => write!(f, "needs {needs}; that room is kept for it"),
+            Reason::Preempting { needs, victims } => {
+                write!(f, "needs {needs}; {victims} {} to make room for it", plural(*victims, "job ends", "jobs end"))
+            }
+            Reason::Reconciling { nodes } => {
+                write!(
+                    f,
+                    "on hold: the cluster was restored from a backup; waiting for {nodes} to report what ran since"
+                )
+            }
+            Reason::Held { holds, ends_in_ms } => {
+                f.write_str(held(*holds))?;
+                ends_in_ms.map_or(Ok(()), |ms| write!(f, "; the hold ends in {} at the latest", coming(ms)))
+            }
+            Reason::Quota { text, .. } | Reason::Elsewhere { text } | Reason::Lent { text } => f.write_str(text),
+            Reason::LicensesBusy { name, needs, all, .. } if needs > all => {
+                write!(f, "needs {needs} of license {name}; the cluster has {all}")
+            }
+            Reason::LicensesBusy { name, needs, free, all, kept_for } => {
+                write!(f, "needs {needs} of license {name}; {free} of {all} are free")?;
+                kept_for.map_or(Ok(()), |job| write!(f, ", and kept for job {job}"))
+            }
+            Reason::Dependency { first: (kind, job), parents } => {
+                match kind.delay_ms() {
+                    None => write!(f, "waits for job {job} ({})", kind.name())?,
+                    Some(0) => write!(f, "waits for the start of job {job}")?,
+                    Some(ms) => write!(f, "waits until {} after the start of job {job}", super::span(ms))?,
+                }
+                if *parents > 1 { write!(f, " and {} more", parents - 1) } else { Ok(()) }
+            }
+            Reason::BeginTime { in_ms } => write!(f, "begins in {}", coming(*in_ms)),
+            Reason::Backoff { attempt, in_ms } => {
+                write!(f, "attempt {attempt} may start in {}", coming(*in_ms))
+            }
+            Reason::ArrayLimit { open, limit } => {
+                write!(f, "{open} of its tasks have started and not ended, at most {limit} may at a time")
+            }
+            Reason::Soon => f.write_str("fits; its turn comes next"),
+        }
+    }
+}
+
+/// Tells the time limit with which the job would end before the machines are needed.
+fn write_fits(f: &mut fmt::Formatter<'_>, fits_ms: Option<u64>) -> fmt::Result {
+    let fits = |ms: u64| write!(f, "; with a time limit of {} or less it would start now", span(ms));
+    fits_ms.filter(|ms| *ms >= 1_000).map_or(Ok(()), fits)
+}
+
+/// "reservation demo, which begins in 5 min and ends in 35 min". It has begun if the first time is 0.
+pub(crate) fn describe_window(name: &str, maintenance: bool, (starts_in_ms, ends_in_ms): (u64, u64)) -> String {
+    let what = if maintenance { "maintenance" } else { "reservation" };
+    let begins = if starts_in_ms > 0 { format!("begins in {} and ", coming(starts_in_ms)) } else { String::new() };
+    format!("{what} {name}, which {begins}ends in {}", coming(ends_in_ms))
+}
+
+/// Why the machines that could run a job take none, with their numbers: "but it is silent", "1 of them out of service, 2
+/// silent".
+fn describe_unavailable(able: u32, away: &[(u32, &str)]) -> String {
+    let away: Vec<&(u32, &str)> = away.iter().filter(|(count, _)| *count > 0).collect();
+    match away.as_slice() {
+        [(count, what)] if *count == able => format!("but {} {what}", plural(able, "it is", "all are")),
+        [(count, what), others @ ..] => {
+            let others: String = others.iter().map(|(count, what)| format!(", {count} {what}")).collect();
+            format!("{count} of them {what}{others}")
+        }
+        [] => "but not now".to_owned(),
+    }
+}
+
+/// Holds that a person can end come first.
+fn held(holds: Holds) -> &'static str {
+    if holds.user && holds.restore {
+        "on hold until it is released, and then while a machine may still run an attempt that the restored cluster does not know"
+    } else if holds.user {
+        "on hold until it is released"
+    } else if holds.launch {
+        "on hold: 20 attempts in a row failed by no fault of the job; see its attempts, then release it"
+    } else if holds.partners {
+        "on hold: the cluster was restored from a backup, and a partner has not yet said whether it has the job"
+    } else if holds.restore {
+        "on hold: the cluster was restored from a backup, and a machine may still run an attempt that it does not know"
+    } else {
+        "on hold: a machine still runs an earlier attempt of it without a lease, and is ending it"
+    }
+}
+
+fn no_such_type(f: &mut fmt::Formatter<'_>, wanted: &[String], present: &[String]) -> fmt::Result {
+    match (wanted, present) {
+        (_, []) => f.write_str("needs GPUs; no machine has any"),
+        ([], present) => {
+            write!(f, "needs whole GPUs; the cluster has slices, {}: --gpu-type takes one", present.join(", "))
+        }
+        (wanted, present) => {
+            write!(f, "needs {} GPUs; the cluster has {}", wanted.join(" or "), present.join(", "))
+        }
+    }
+}
+
+fn never(f: &mut fmt::Formatter<'_>, needs: &Requirements, lack: &Shortfall) -> fmt::Result {
+    let largest = "no machine could ever run it; the largest,";
+    match lack {
+        Shortfall::Gpus(best) => write!(f, "needs {needs}; {largest} {}, has {}", best.node, best.has),
+        Shortfall::Cores(best) => {
+            write!(f, "needs {}; {largest} {}, has {}", needs.and(&needs.cores()), best.node, best.has)
+        }
+        Shortfall::Memory(best) => {
+            write!(f, "needs {}; {largest} {}, has {} MiB", needs.and(&needs.memory()), best.node, best.has)
+        }
+        Shortfall::Bandwidth(best) => {
+            write!(
+                f,
+                "needs {needs}; no machine links them fast enough, the best, {}, reaches {}",
+                best.node,
+                speed(best)
+            )
+        }
+        Shortfall::Domain { domain, able } => {
+            let level = needs.within.map_or("", Level::name);
+            match domain.as_str() {
+                "" => write!(f, "needs {needs}; no such machine names its {level}: ares agent --label {level}=NAME"),
+                domain => write!(f, "needs {needs}; the largest, {domain}, has {able}, in service or not"),
+            }
+        }
+        Shortfall::Cut(nearest) => write!(f, "needs {needs}; no machines could ever hold it so, {nearest}"),
+        Shortfall::Devices { of, count, able } => {
+            let needs = needs.and(&format!("{count} {of}"));
+            write!(f, "needs {needs}; {able} {} as many", plural(*able, "machine has", "machines have"))
+        }
+        Shortfall::Machines { able } => {
+            let has = if needs.inside.is_empty() { "the cluster has" } else { "there are" };
+            write!(f, "needs {needs}; {has} {able} such, in service or not")
+        }
+    }
+}
+
+impl fmt::Display for Requirements {
+    /// "8 h100 on one machine", "2 machines with 8 h100 each in one rack among 4 of 20 machines", "one machine".
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.and(""))
+    }
+}
+
+impl Requirements {
+    /// The same with something else that it needs on each machine: "8 GPUs and 64 cores on one machine".
+    fn and(&self, more: &str) -> String {
+        let gpus = match self.types.as_slice() {
+            [] => format!("{} {}", self.gpus, plural(self.gpus, "GPU", "GPUs")),
+            types => format!("{} {}", self.gpus, types.join(" or ")),
+        };
+        let each = match (self.gpus, more) {
+            (0, more) => more.to_owned(),
+            (_, "") => gpus.clone(),
+            _ => format!("{gpus} and {more}"),
+        };
+        let mut text = match (self.machines, each.as_str()) {
+            (0, _) if more.is_empty() => format!("{gpus} in equal parts"),
+            (0, _) => format!("{gpus} in equal parts, with {more} on each machine"),
+            (1, "") => "one machine".to_owned(),
+            (1, each) => format!("{each} on one machine"),
+            (machines, "") => format!("{machines} machines"),
+            (machines, each) => format!("{machines} machines with {each} each"),
+        };
+        text.extend(self.within.map(|level| format!(" in one {}", level.name())));
+        text.extend(self.allowed.map(|(allowed, all)| format!(" among {allowed} of {all} machines")));
+        if !self.inside.is_empty() {
+            text.push_str(" in reservation ");
+            text.push_str(&self.inside);
+        }
+        text
+    }
+
+    fn cores(&self) -> String {
+        format!("{} {}", self.cores, plural(self.cores, "core", "cores"))
+    }
+
+    fn memory(&self) -> String {
+        format!("{} MiB", self.mem_mib)
+    }
+}
+
+/// How many machines have room, for a gang.
+/// How many machines have enough of what a gang lacks. They may lack something else.
+fn ready_now(needs: &Requirements, ready: u32, what: &str) -> String {
+    if needs.machines == 1 || ready == 0 {
+        String::new()
+    } else {
+        format!("{ready} {} {what} free, ", plural(ready, "machine has", "machines have"))
+    }
+}
+
+fn best_of(ready: u32) -> &'static str {
+    if ready == 0 { "best has" } else { "best of the others has" }
+}
+
+fn write_away(f: &mut fmt::Formatter<'_>, UnavailableNodes { out, sick }: UnavailableNodes) -> fmt::Result {
+    if out > 0 {
+        write!(f, "; {out} {} out or silent", plural(out, "machine", "machines"))?;
+    }
+    if sick == 0 {
+        Ok(())
+    } else {
+        write!(f, "; {sick} {} too few healthy GPUs", plural(sick, "machine has", "machines have"))
+    }
+}
+
+/// "n0, n1 and 3 more"
+fn named(nodes: &[String], more: usize) -> String {
+    let names = nodes.join(", ");
+    if more > 0 { format!("{names} and {more} more") } else { names }
+}
+
+fn speed(best: &ClosestNode) -> String {
+    gbps(u32::try_from(best.has).unwrap_or(u32::MAX))
+}
+
+/// Rounds up, so that what is a moment away is still to come.
+fn coming(ms: u64) -> String {
+    span(ms.div_ceil(1_000) * 1_000)
+}
+
+fn plural(count: u32, one: &'static str, more: &'static str) -> &'static str {
+    if count == 1 { one } else { more }
+}

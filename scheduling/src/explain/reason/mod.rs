@@ -1,0 +1,523 @@
+//! The reasons why a task waits, each with a stable code, its numbers and a line of text (`messages`). `explain` finds
+//! the one that applies.
+
+mod messages;
+
+pub(crate) use messages::describe_window;
+use statemachine::JobId;
+use statemachine::jobs::gang_layout::NearestLayouts;
+use statemachine::nodes::network_domain::Level;
+use statemachine::record::Holds;
+use statemachine::spec::AfterKind;
+use statemachine::tenants::quota::QuotaHit;
+pub use statemachine::text::span;
+
+/// Why a task does not start. `code()` names it, `Display` gives one line with the numbers, `CODES` says what to do.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reason {
+    NoNodes,
+    NoSuchGpuType {
+        wanted: Vec<String>,
+        present: Vec<String>,
+    },
+    Never {
+        needs: Requirements,
+        lack: Shortfall,
+    },
+    /// The job's own selection of machines is in the way: so many of the selected machines could run it, and so many
+    /// others.
+    Constraint {
+        needs: Requirements,
+        /// The selection, as the job states it.
+        text: String,
+        able: u32,
+        others: u32,
+        /// Machines of its --nodelist that were removed since it was submitted.
+        gone: Vec<String>,
+        /// What the selected machines are too small for, in words; empty if they are only too few.
+        short: Box<str>,
+    },
+    /// The job has an image: so many machines that run containers could run it, and so many others.
+    Containers {
+        needs: Requirements,
+        able: u32,
+        others: u32,
+    },
+    /// These machines could run it, and `more` others, but not as its user.
+    Account {
+        needs: Requirements,
+        user: String,
+        nodes: Vec<String>,
+        more: usize,
+        /// Machines that could run it as they are, were they in service.
+        away: UnavailableNodes,
+    },
+    /// The same of machines that lack a thing that the job needs. `kind`: a word for it. Its name may be for the job's owner
+    /// alone.
+    Lacking {
+        needs: Requirements,
+        kind: String,
+        nodes: Vec<String>,
+        more: usize,
+        away: UnavailableNodes,
+    },
+    NodesOut {
+        needs: Requirements,
+        able: u32,
+        out: u32,
+        silent: u32,
+        /// In service, with too few healthy GPUs.
+        sick: u32,
+        /// The domain of these machines if the gang must be in one; else empty.
+        domain: String,
+    },
+    GpusBusy {
+        needs: Requirements,
+        ready: u32,
+        best: ClosestNode,
+        unhealthy: u32,
+        away: UnavailableNodes,
+    },
+    /// So many of a device are needed on each machine; `best` says how many are free.
+    DevicesBusy {
+        needs: Requirements,
+        of: String,
+        count: u32,
+        ready: u32,
+        best: ClosestNode,
+        away: UnavailableNodes,
+    },
+    CoresBusy {
+        needs: Requirements,
+        ready: u32,
+        best: ClosestNode,
+        away: UnavailableNodes,
+    },
+    /// `best` in MiB.
+    MemBusy {
+        needs: Requirements,
+        ready: u32,
+        best: ClosestNode,
+        away: UnavailableNodes,
+    },
+    LeasesFull {
+        needs: Requirements,
+        limit: u32,
+    },
+    /// `best` in MB/s.
+    Bandwidth {
+        needs: Requirements,
+        ready: u32,
+        best: ClosestNode,
+        wanted_mbps: u32,
+    },
+    /// Enough machines have room, but not in one domain. `rooms` names the domains with the most, and `more` counts the
+    /// others.
+    Topology {
+        needs: Requirements,
+        rooms: Vec<(String, u32)>,
+        more: u32,
+        away: UnavailableNodes,
+    },
+    /// What is free is kept for the planned start of `job`. With a time limit of `fits_ms` or less, this job would start
+    /// now.
+    Reserved {
+        needs: Requirements,
+        job: JobId,
+        starts_in_ms: Option<u64>,
+        fits_ms: Option<u64>,
+        /// `job` may end this one, so that a time limit does not help.
+        may_end: bool,
+        /// No machines are kept from it, but room within its tenant's guarantee.
+        in_guarantee: bool,
+    },
+    /// What is free is set aside by a reservation. With a time limit of `fits_ms` or less, the job would start now: it ends
+    /// before the reservation begins, and before machines are kept for another job.
+    SetAside {
+        needs: Requirements,
+        name: String,
+        maintenance: bool,
+        /// 0 = it has begun.
+        starts_in_ms: u64,
+        ends_in_ms: u64,
+        fits_ms: Option<u64>,
+    },
+    /// The reservation that the job names has not begun.
+    ReservationAhead {
+        name: String,
+        in_ms: u64,
+    },
+    ReservationGone {
+        name: String,
+    },
+    /// So many jobs end to make room for this one.
+    Preempting {
+        needs: Requirements,
+        victims: u32,
+    },
+    Held {
+        holds: Holds,
+        /// The time after which the hold ends by itself, if that is known.
+        ends_in_ms: Option<u64>,
+    },
+    /// On hold after a restore, until these nodes report what they ran.
+    Reconciling {
+        nodes: String,
+    },
+    Quota {
+        hit: QuotaHit,
+        text: String,
+    },
+    /// Too few of a license are free, or these are kept for another job.
+    LicensesBusy {
+        name: String,
+        needs: u32,
+        free: u32,
+        all: u32,
+        kept_for: Option<JobId>,
+    },
+    Dependency {
+        first: (AfterKind, JobId),
+        parents: u32,
+    },
+    BeginTime {
+        in_ms: u64,
+    },
+    Backoff {
+        attempt: u32,
+        in_ms: u64,
+    },
+    /// As many tasks of the array are under way as its limit allows.
+    ArrayLimit {
+        open: u32,
+        limit: u32,
+    },
+    /// The job may run in other clusters alone, and none has it.
+    Elsewhere {
+        /// Which ones, and how its last loan ended.
+        text: String,
+    },
+    /// A partner cluster has the job, or is offered it.
+    Lent {
+        text: String,
+    },
+    Soon,
+}
+
+/// Every code, what it means, and what a person can do.
+pub const CODES: &[(&str, &str, &str)] = &[
+    ("NO_NODES", "no machine has joined the cluster", "join one: ares agent"),
+    (
+        "NO_SUCH_GPU_TYPE",
+        "no machine has GPUs of an accepted type",
+        "accept another --gpu-type, or join such a machine",
+    ),
+    ("NEVER", "the machines could not run it, were they all idle", "ask for less, or join larger machines"),
+    (
+        "CONSTRAINT",
+        "too few of the machines that its --constraint, --nodelist, --exclude and --device leave could run it",
+        "leave one of them out, or give a machine the label: ares agent --label",
+    ),
+    (
+        "NO_CONTAINERS",
+        "too few of the machines that run containers, as its --image needs, could run it",
+        "install podman on machines that could: their agents find it within a minute",
+    ),
+    (
+        "ACCOUNT",
+        "machines that could run it have no account of its user that may run jobs",
+        "have the account made there; ares nodes says what is missing",
+    ),
+    (
+        "LACKING",
+        "machines that could run it lack the directory that it starts in, its environment or its program",
+        "bring it there, such as by mounting its file system: the machine's agent finds it within seconds",
+    ),
+    ("NODES_OUT", "enough machines could run it, but too few are in service", "resume or repair them: ares nodes"),
+    ("GPUS_BUSY", "too few machines have the GPUs free", "wait, or ask for fewer"),
+    ("DEVICES_BUSY", "machines with the GPUs free lack the devices that its --device names", "wait, or ask for fewer"),
+    ("CORES_BUSY", "machines with the GPUs free lack cores", "wait, or ask for fewer --cores"),
+    ("MEM_BUSY", "machines with the GPUs and cores free lack memory", "wait, or ask for less --mem"),
+    ("LEASES_FULL", "the machines with room hold as many leases as a machine may", "wait"),
+    ("BANDWIDTH", "the GPUs that are free are linked too slowly", "wait, or ask for a lower --min-bandwidth"),
+    (
+        "TOPOLOGY",
+        "enough machines have room, but not in one block, rack or switch, as it requires",
+        "wait, or prefer the level: --topology LEVEL:prefer",
+    ),
+    (
+        "RESERVED",
+        "what is free is kept for a job before it in the order, and it would not end in time",
+        "wait, or give it a --time-limit that ends before that job starts",
+    ),
+    (
+        "MAINTENANCE",
+        "what is free is kept for a maintenance, and it would not end before that begins",
+        "wait, or give it a --time-limit that ends before",
+    ),
+    (
+        "SET_ASIDE",
+        "what is free is kept for a reservation of others, and it would not end before that begins",
+        "wait, or give it a --time-limit that ends before; ares reservation list shows whose it is",
+    ),
+    ("RESERVATION_AHEAD", "the reservation that it runs in has not begun", "wait"),
+    (
+        "RESERVATION_GONE",
+        "the reservation that it was to run in has ended or was deleted",
+        "ares cancel and submit it without --reservation, or have one of that name made anew",
+    ),
+    (
+        "PREEMPTING",
+        "jobs end to make room for it; what they held is kept for it",
+        "nothing: it starts once they are gone",
+    ),
+    (
+        "HELD",
+        "a person's word, 20 excused attempts in a row, a restore, or a machine that still runs an attempt without a lease",
+        "ares release lets it start, if a person's word or 20 excused attempts hold it; the other two end by themselves",
+    ),
+    ("QUOTA", "its tenant, or one above it, uses all that it may", "wait, ask for less, or have the limit raised"),
+    ("LICENSES_BUSY", "too few of a license are free, or these go to a job before it", "wait, or ask for fewer"),
+    (
+        "DEPENDENCY",
+        "jobs that it was told to wait for have not ended, or not started",
+        "wait, or ask why they do: ares why",
+    ),
+    ("BEGIN_TIME", "it was told to start later", "wait"),
+    ("BACKOFF", "it failed, and the wait before its next attempt is not over", "wait, or ares requeue"),
+    (
+        "ARRAY_LIMIT",
+        "as many tasks of the array have started and not ended as its %LIMIT allows",
+        "wait, or raise the limit: ares update JOB --array-limit N",
+    ),
+    (
+        "ELSEWHERE",
+        "its --cluster or --region leaves this cluster out, and no partner has taken it",
+        "wait; ares why tells what each partner says, ares clusters which ones are heard",
+    ),
+    (
+        "LENT",
+        "it is lent to a partner cluster, and has no attempt there now",
+        "wait, or call it back: ares requeue. If that cluster is gone for ever: ares clusters write-off",
+    ),
+    ("SOON", "it fits; the planner starts it, or one before it in the order, next", "nothing"),
+    (PULLING, "it has its machines, and they pull its image; the time limit does not count yet", "wait"),
+];
+
+/// The code of a job that has its machines, and starts once they have its image.
+pub const PULLING: &str = "PULLING";
+
+/// What a person can do about a code.
+pub fn advice_on(code: &str) -> &'static str {
+    CODES.iter().find(|(known, ..)| *known == code).map_or("", |(.., advice)| advice)
+}
+
+/// What a gang asks for, as far as the reason needs it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Requirements {
+    /// 0 = as few as hold the GPUs in equal parts.
+    pub machines: u32,
+    /// GPUs on each.
+    pub gpus: u32,
+    /// Accepted types; empty = any.
+    pub types: Vec<String>,
+    /// Cores and MiB on the machine that `best` names.
+    pub cores: u32,
+    pub mem_mib: u64,
+    /// All machines must be in one domain of this level.
+    pub within: Option<Level>,
+    /// The number of machines that the job's selection allows, and of all machines.
+    pub allowed: Option<(u32, u32)>,
+    /// The reservation on whose machines alone it runs; empty = none.
+    pub inside: String,
+}
+
+/// The machine that comes nearest, and how much it has of what is short.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ClosestNode {
+    pub node: String,
+    pub has: u64,
+}
+
+/// Machines that could run the job and take none now.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct UnavailableNodes {
+    /// Out of service or silent.
+    pub out: u32,
+    /// In service, with too few healthy GPUs.
+    pub sick: u32,
+}
+
+/// What the machines lack even when idle.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Shortfall {
+    Gpus(ClosestNode),
+    Cores(ClosestNode),
+    /// In MiB.
+    Memory(ClosestNode),
+    /// In MB/s.
+    Bandwidth(ClosestNode),
+    /// Only so many machines have that many of a device.
+    Devices {
+        of: String,
+        count: u32,
+        able: u32,
+    },
+    /// Only so many machines could hold a part.
+    Machines {
+        able: u32,
+    },
+    /// The domain with the most machines that could hold a part, and how many. Empty if none of them names its domain.
+    Domain {
+        domain: String,
+        able: u32,
+    },
+    /// Machines to hold so many GPUs in equal parts. Names the next counts that could be cut.
+    Cut(NearestLayouts),
+}
+
+impl Reason {
+    /// The stable name.
+    pub fn code(&self) -> &'static str {
+        match self {
+            Reason::NoNodes => "NO_NODES",
+            Reason::NoSuchGpuType { .. } => "NO_SUCH_GPU_TYPE",
+            Reason::Never { .. } => "NEVER",
+            Reason::Constraint { .. } => "CONSTRAINT",
+            Reason::Containers { .. } => "NO_CONTAINERS",
+            Reason::Account { .. } => "ACCOUNT",
+            Reason::Lacking { .. } => "LACKING",
+            Reason::NodesOut { .. } => "NODES_OUT",
+            Reason::GpusBusy { .. } => "GPUS_BUSY",
+            Reason::DevicesBusy { .. } => "DEVICES_BUSY",
+            Reason::CoresBusy { .. } => "CORES_BUSY",
+            Reason::MemBusy { .. } => "MEM_BUSY",
+            Reason::LeasesFull { .. } => "LEASES_FULL",
+            Reason::Bandwidth { .. } => "BANDWIDTH",
+            Reason::Topology { .. } => "TOPOLOGY",
+            Reason::Reserved { .. } => "RESERVED",
+            Reason::SetAside { maintenance: true, .. } => "MAINTENANCE",
+            Reason::SetAside { .. } => "SET_ASIDE",
+            Reason::ReservationAhead { .. } => "RESERVATION_AHEAD",
+            Reason::ReservationGone { .. } => "RESERVATION_GONE",
+            Reason::Preempting { .. } => "PREEMPTING",
+            Reason::Held { .. } | Reason::Reconciling { .. } => "HELD",
+            Reason::Quota { .. } => "QUOTA",
+            Reason::LicensesBusy { .. } => "LICENSES_BUSY",
+            Reason::Dependency { .. } => "DEPENDENCY",
+            Reason::BeginTime { .. } => "BEGIN_TIME",
+            Reason::Backoff { .. } => "BACKOFF",
+            Reason::ArrayLimit { .. } => "ARRAY_LIMIT",
+            Reason::Elsewhere { .. } => "ELSEWHERE",
+            Reason::Lent { .. } => "LENT",
+            Reason::Soon => "SOON",
+        }
+    }
+
+    /// Of tasks of an array that are held one by one.
+    pub fn held_by_user() -> Self {
+        Reason::Held { holds: Holds { user: true, ..Holds::default() }, ends_in_ms: None }
+    }
+
+    /// What a person can do about it.
+    pub fn advice(&self) -> &'static str {
+        match self {
+            Reason::Held { holds, .. } if holds.user || holds.launch => return "ares release lets it start",
+            Reason::Held { holds, .. } if holds.partners => {
+                return "wait for the partners that ares clusters names; for one that is gone: ares clusters write-off";
+            }
+            Reason::Held { holds, ends_in_ms: None } if holds.restore && !holds.orphan => {
+                return "its lease never expires: run ares release once every node that joined after the backup is back or off";
+            }
+            Reason::Reconciling { .. } => {
+                return "start their agents; for a node that is dead, run ares node confirm-dead NODE";
+            }
+            Reason::Held { .. } => return "wait: it starts by itself once no machine can still run it",
+            Reason::Quota { hit, .. } if is_never(hit) => return "ask for no more than that, or have the limit raised",
+            Reason::LicensesBusy { needs, all, .. } if needs > all => return "ask for no more than that",
+            Reason::Reserved { may_end: true, .. } => return "wait",
+            Reason::Constraint { gone, .. } if !gone.is_empty() => {
+                return "submit it again with machines that are there: ares nodes";
+            }
+            Reason::Constraint { short, .. } if !short.is_empty() => return "ask for less, or choose other machines",
+            Reason::CoresBusy { needs, .. } if needs.gpus == 0 => {
+                return "wait, or ask for fewer --cores; jobs with GPUs hold all cores beside them, unless their --cores says less";
+            }
+            Reason::MemBusy { needs, .. } if needs.gpus == 0 => {
+                return "wait, or ask for less --mem; jobs with GPUs hold their share of the memory, unless their --mem says less";
+            }
+            _ => {}
+        }
+        advice_on(self.code())
+    }
+
+    /// The job may start once other jobs have ended.
+    pub(crate) fn ends_for_room(&self) -> bool {
+        self.ends_with_time() || matches!(self, Reason::Quota { .. })
+    }
+
+    /// Machines could run the job that are out of service, or whose GPUs are.
+    pub(crate) fn lacks_machines(&self) -> bool {
+        match self {
+            Reason::NodesOut { out, sick, .. } => out + sick > 0,
+            Reason::Account { away, .. }
+            | Reason::Lacking { away, .. }
+            | Reason::GpusBusy { away, .. }
+            | Reason::DevicesBusy { away, .. }
+            | Reason::CoresBusy { away, .. }
+            | Reason::MemBusy { away, .. }
+            | Reason::Topology { away, .. } => *away != UnavailableNodes::default(),
+            _ => false,
+        }
+    }
+
+    /// The machines that there are could not run the job, were all of them idle and in service; or its tenant may never
+    /// use so much.
+    pub fn is_infeasible(&self) -> bool {
+        match self {
+            Reason::NoSuchGpuType { .. }
+            | Reason::Never { .. }
+            | Reason::Constraint { .. }
+            | Reason::Containers { .. } => true,
+            Reason::Account { away, .. } | Reason::Lacking { away, .. } => *away == UnavailableNodes::default(),
+            Reason::Quota { hit, .. } => is_never(hit),
+            Reason::LicensesBusy { needs, all, .. } => needs > all,
+            _ => false,
+        }
+    }
+
+    /// The job would wait even if all others ended now.
+    pub(crate) fn outlasts_jobs(&self) -> bool {
+        let lacks_all = matches!(
+            self,
+            Reason::NoNodes
+                | Reason::NodesOut { .. }
+                | Reason::Account { .. }
+                | Reason::Lacking { .. }
+                | Reason::ReservationGone { .. }
+        );
+        lacks_all || self.is_infeasible()
+    }
+
+    /// The job starts once enough running jobs have ended, if nothing else changes.
+    pub fn ends_with_time(&self) -> bool {
+        matches!(
+            self,
+            Reason::GpusBusy { .. }
+                | Reason::DevicesBusy { .. }
+                | Reason::CoresBusy { .. }
+                | Reason::MemBusy { .. }
+                | Reason::LeasesFull { .. }
+                | Reason::Bandwidth { .. }
+                | Reason::Topology { .. }
+                | Reason::Reserved { .. }
+                | Reason::SetAside { .. }
+                | Reason::ReservationAhead { .. }
+        ) || matches!(self, Reason::LicensesBusy { .. }) && !self.is_infeasible()
+    }
+}
+
+/// The gang would exceed the limit even if nothing else ran.
+pub(crate) fn is_never(hit: &QuotaHit) -> bool {
+    hit.asks > hit.limit
+}

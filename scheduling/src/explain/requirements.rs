@@ -1,0 +1,69 @@
+//! Puts into words what a job asks for, and which machines it selects (`--constraint`, `--nodelist`, `--exclude`,
+//! `--device`).
+//! `statemachine::nodes::fit` decides whether a machine is one of them.
+
+use std::collections::BTreeSet;
+
+use statemachine::nodes::selector::{Constraint, Selector};
+use statemachine::record::Counts;
+use statemachine::spec::Shape;
+use statemachine::{GpuTypeId, State};
+
+use super::reason::Requirements;
+
+/// Most bytes of a selection in a reason.
+const MAX_SELECTOR_TEXT_BYTES: usize = 200;
+
+/// What a gang asks for, whichever machines it gets. `allowed` is `Fleet::allowed`.
+pub(crate) fn requirements_of(state: &State, shape: &Shape, allowed: Option<(u32, u32)>) -> Requirements {
+    let (cores, mem_mib) = (shape.cores_per_rank.into(), shape.mem_mib_per_rank);
+    let (types, within) = (type_names(state, &shape.gpu_types), shape.required_level());
+    let (machines, gpus, inside) = (shape.nodes.into(), shape.gpus_per_node(), String::new());
+    Requirements { machines, gpus, types, cores, mem_mib, within, allowed, inside }
+}
+
+pub(crate) fn type_names<'a>(state: &State, types: impl IntoIterator<Item = &'a GpuTypeId>) -> Vec<String> {
+    types.into_iter().map(|gpu_type| state.gpu_type_name(*gpu_type).to_owned()).collect()
+}
+
+/// The selection in one line, cut where it is long.
+pub(crate) fn describe_selector(selector: &Selector) -> String {
+    let text = selector.to_string();
+    if text.len() <= MAX_SELECTOR_TEXT_BYTES {
+        return text;
+    }
+    format!("{}...", &text[..text.floor_char_boundary(MAX_SELECTOR_TEXT_BYTES)])
+}
+
+/// Machines that the selection names and that were removed: a job can't be submitted with names that are not there.
+pub(crate) fn removed_nodes(state: &State, selector: &Selector) -> Vec<String> {
+    let is_there = |name: &str| state.index.node_by_name.get(name).is_some_and(|id| state.nodes.contains(id));
+    selector.only.iter().filter(|name| !is_there(name)).map(|name| name.to_string()).collect()
+}
+
+/// The selection without one of its options, for each option; then none at all. The job keeps its devices and its image.
+pub(crate) fn wider(shape: &Shape) -> Vec<(String, Option<Box<Selector>>)> {
+    let Some(selector) = shape.machines.as_ref() else { return Vec::new() };
+    let least = Selector {
+        account: selector.account.clone(),
+        devices: selector.devices.clone(),
+        containers: selector.containers,
+        things: selector.things.clone(),
+        ..Selector::default()
+    };
+    if **selector == least {
+        return Vec::new();
+    }
+    let without = |option: &str, wider: Selector| {
+        let changed = wider != **selector && wider != least;
+        changed.then(|| (format!("no {option}"), Some(Box::new(wider))))
+    };
+    let parts = [
+        without("--constraint", Selector { constraint: Constraint::default(), ..(**selector).clone() }),
+        without("--nodelist", Selector { only: BTreeSet::new(), ..(**selector).clone() }),
+        without("--exclude", Selector { without: BTreeSet::new(), ..(**selector).clone() }),
+    ];
+    let chosen = Selector { devices: Counts::new(), ..selector.user_specified() };
+    let all = (format!("no {}", describe_selector(&chosen)), (!least.is_empty()).then(|| Box::new(least.clone())));
+    parts.into_iter().flatten().chain([all]).collect()
+}

@@ -1,0 +1,251 @@
+//! Why a task that the cycle looked at finds no machines: with all numbers, or in brief for the leader, which shows its
+//! reasons to no user.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use statemachine::command::PlacementPart;
+use statemachine::nodes::fit;
+use statemachine::nodes::network_domain::Path;
+use statemachine::record::{Job, Tenant};
+use statemachine::spec::{JobSpec, Shape};
+use statemachine::{NodeId, State, TenantId};
+
+use super::bottleneck::bottleneck;
+use super::reason::Reason;
+use super::requirements::requirements_of;
+use crate::backfill::guarantee_headroom::HeadJob;
+use crate::backfill::guaranteed_demand::is_owed;
+use crate::placement::allocations::ENDLESS_MS;
+use crate::placement::candidates::{Candidates, has_enough};
+use crate::placement::free_resources::Machines;
+use crate::placement::reservations::Window;
+use crate::plan::cycle::{Cycle, PlacementKey};
+use crate::plan::outcome::PlannedStart;
+use crate::queue::fair_share::is_within_guarantee;
+use crate::topology::network_domains::domain_for;
+
+impl<'a> Cycle<'a> {
+    /// The cache remembers between cycles that this shape has too few seats.
+    pub(crate) fn is_remembered(&self, shape: &Shape) -> bool {
+        self.machines.inside().is_none() && shape.required_level().is_none()
+    }
+
+    /// The cost of a first look at a shape with too few seats, the same whether that was remembered or found. A gang
+    /// without a required domain then has fewer machines listed than it needs.
+    pub(crate) fn few_looks(&self, shape: &Shape) -> u64 {
+        self.cache.fleet.len() as u64 + u64::from(shape.nodes)
+    }
+
+    /// Notes for the rest of the cycle that the shape has no room at this bar, and returns the reason. No machine has a
+    /// seat for it from `full_from` on.
+    pub(crate) fn mark_unplaceable(
+        &mut self,
+        asked: (&'a JobSpec, &'a Shape),
+        bar: u64,
+        full_from: Option<u64>,
+    ) -> Arc<Reason> {
+        let (_, shape) = asked;
+        let looks = self.looks_to_explain(shape);
+        self.steps += looks;
+        let reason = self.no_room(asked, bar, full_from);
+        self.failed.insert(PlacementKey::new(self.machines.inside(), shape), (bar, reason.clone()));
+        reason
+    }
+
+    fn no_room(&mut self, (spec, shape): (&JobSpec, &'a Shape), bar: u64, full_from: Option<u64>) -> Arc<Reason> {
+        let is_remembered = full_from.is_some() && self.is_remembered(shape);
+        let allowed = self.cache.fleet.allowed(shape);
+        let cache = &mut *self.cache;
+        // For a shape that must be in one domain the full reason is needed in any case.
+        let brief = self.brief.as_ref().filter(|_| shape.required_level().is_none());
+        // Idle machines would do: the job waits for busy machines, or for machines that are kept.
+        let would_do = brief.is_some() && is_remembered && cache.able.is_known(shape);
+        let reason = match would_do {
+            true if full_from == Some(0) || !has_enough(&self.machines, cache, shape) => None,
+            true => Some(Reason::Soon),
+            false => Some(bottleneck(&self.machines, cache, shape)),
+        };
+        let fits = reason == Some(Reason::Soon);
+        if !fits && is_remembered {
+            cache.seatless.note(shape, cache.fleet.moves());
+        }
+        if fits && bar > 0 {
+            return self.kept_for_another((spec, shape), bar, allowed);
+        }
+        match (brief, reason) {
+            (Some(brief), None) => brief.busy.clone(),
+            (Some(brief), Some(reason)) if reason.ends_with_time() => brief.busy.clone(),
+            (_, reason) => Arc::new(reason.unwrap_or(Reason::Soon)),
+        }
+    }
+
+    /// Why a job waits that stands behind its tenant's first one: for that one only if there is room.
+    pub(crate) fn behind_first(&mut self, (spec, shape): (&'a JobSpec, &'a Shape), first: HeadJob) -> Arc<Reason> {
+        let state = self.machines.state;
+        if self.brief.is_none() {
+            let look = || Arc::new(bottleneck(&self.machines, self.cache, shape));
+            let lack = self.lacks.entry(PlacementKey::new(self.machines.inside(), shape)).or_insert_with(look).clone();
+            if *lack != Reason::Soon {
+                return self.cuts.reason_as_requested(state, spec, lack);
+            }
+        }
+        let needs = requirements_of(state, shape, self.cache.fleet.allowed(shape));
+        let starts_in_ms = first.start_ms.map(|start_ms| start_ms.saturating_sub(state.meta.clock_ms));
+        Arc::new(Reason::Reserved {
+            needs,
+            job: first.job,
+            starts_in_ms,
+            fits_ms: None,
+            may_end: false,
+            in_guarantee: true,
+        })
+    }
+
+    /// Why the machines of the job's reservation could never run it, if that has not begun.
+    pub(crate) fn infeasibility_in_reservation(&mut self, spec: &'a JobSpec, shape: &'a Shape) -> Option<Arc<Reason>> {
+        let nodes = self.machines.window_nodes()?;
+        let ask = PlacementKey::new(self.machines.inside(), shape);
+        let reason = match self.failed.get(&ask) {
+            Some((_, reason)) => reason.clone(),
+            None => {
+                self.steps += nodes.len() as u64;
+                let reason = Arc::new(bottleneck(&self.machines, self.cache, shape));
+                self.failed.insert(ask, (0, reason.clone()));
+                reason
+            }
+        };
+        reason.is_infeasible().then(|| self.cuts.reason_as_requested(self.machines.state, spec, reason))
+    }
+
+    /// Shapes are explained by groups of machines; those that must be in one domain or in a reservation, by single
+    /// machines.
+    fn looks_to_explain(&mut self, shape: &Shape) -> u64 {
+        let by_machine = shape.required_level().is_some() || self.machines.inside().is_some();
+        let fleet = &mut self.cache.fleet;
+        if by_machine { fleet.machines() as u64 } else { fleet.scan_cost(shape) }
+    }
+
+    /// The planned starts at this bar or earlier.
+    fn barred(&self, bar: u64) -> impl Iterator<Item = &PlannedStart> {
+        self.plan.planned_starts.iter().filter(move |kept| kept.start_ms <= bar)
+    }
+
+    /// Names the job or the reservation for which the machines are kept, and how short this one would have to be. `allowed` is
+    /// as in `Needs`.
+    fn kept_for_another(
+        &mut self,
+        (spec, shape): (&JobSpec, &'a Shape),
+        bar: u64,
+        allowed: Option<(u32, u32)>,
+    ) -> Arc<Reason> {
+        let (state, is_kept) = (self.machines.state, self.barred(bar).next().is_some());
+        let aside = set_aside(&self.machines, (spec, shape));
+        let aside = aside.filter(|(_, others_have_room)| !is_kept || !others_have_room).map(|(window, _)| window);
+        if let Some(brief) = self.brief.as_ref().filter(|_| is_kept && aside.is_none()) {
+            return brief.kept.clone();
+        }
+        let now_ms = state.meta.clock_ms;
+        let ends_ms = if self.brief.is_some() { None } else { self.ends_by(shape, bar) };
+        let fits_ms = ends_ms.and_then(|ends_ms| ends_ms.saturating_sub(now_ms).checked_sub(spec.kill_grace_ms));
+        let needs = requirements_of(state, shape, allowed);
+        if let Some(window) = aside {
+            return Arc::new(Reason::SetAside {
+                needs,
+                name: window.record.name.clone(),
+                maintenance: window.record.is_maintenance(),
+                starts_in_ms: window.from_ms.saturating_sub(now_ms),
+                ends_in_ms: window.until_ms.saturating_sub(now_ms),
+                fits_ms,
+            });
+        }
+        let has_room = |part: &PlacementPart| {
+            let machine = self.machines.node(part.node);
+            machine.is_some_and(|(node, alloc)| fit::room_for(node, alloc, shape).is_ok())
+        };
+        let first = self.barred(bar).find(|kept| kept.parts.iter().any(has_room)).or_else(|| self.barred(bar).next());
+        let Some(first) = first else { return Arc::new(Reason::Soon) };
+        let starts_in_ms = first.known_start_ms().map(|start| start.saturating_sub(now_ms));
+        Arc::new(Reason::Reserved {
+            needs,
+            job: first.task.job,
+            starts_in_ms,
+            fits_ms,
+            may_end: false,
+            in_guarantee: false,
+        })
+    }
+
+    /// By which time a job of this shape must have ended to start now, if it has no room at this bar: the last of those from
+    /// which something is kept. `None` = any known end will do, or none.
+    fn ends_by(&mut self, shape: &'a Shape, bar: u64) -> Option<u64> {
+        let times = self.machines.bars(bar.min(ENDLESS_MS - 1));
+        // Before the first of them nothing is kept, and at each one less is left than before.
+        let later = times.get(1..)?.partition_point(|until_ms| {
+            let (mut seats, _) = Candidates::new(&self.machines, self.cache, shape, self.machines.bar(*until_ms));
+            seats.pick(&self.cache.fleet, &VecDeque::new()).is_some()
+        });
+        times.get(later).copied()
+    }
+}
+
+/// The reason as this job is told it: no time limit is proposed if the job for which machines are kept may end this one.
+pub(crate) fn reason_for_job(state: &State, job: &Job, reason: Arc<Reason>) -> Arc<Reason> {
+    let (first, fits) = match &*reason {
+        Reason::Reserved { job, fits_ms: Some(fits), .. } => (state.jobs.get(job), *fits),
+        _ => return reason,
+    };
+    // For its least run time an attempt is safe.
+    let is_safe = fits <= state.meta.settings.planning.min_run_ms;
+    if is_safe || first.is_none_or(|first| !may_end(state, &first.value, job)) {
+        return reason;
+    }
+    let mut told = Reason::clone(&reason);
+    if let Reason::Reserved { fits_ms, may_end, .. } = &mut told {
+        (*fits_ms, *may_end) = (None, true);
+    }
+    Arc::new(told)
+}
+
+/// The first job may end the other one once that runs, by its priority or for what is guaranteed to its tenant.
+fn may_end(state: &State, first: &Job, other: &Job) -> bool {
+    let by_class = state.preempts_by_class(first) && state.is_preemptible(other);
+    let is_within = |(_, above): &(TenantId, &Tenant)| is_within_guarantee(above, &above.used, &first.spec.shape);
+    let guaranteed = state.tenant_chain(first.tenant).find(is_within).map(|(id, _)| id);
+    let is_other = |id: TenantId| state.tenant_chain(other.tenant).all(|(above, _)| above != id);
+    let borrows = || !is_owed(state, (other.tenant, &other.spec.shape), &BTreeMap::new());
+    state.may_preempt(first)
+        && (by_class && other.spec.priority < first.spec.priority || guaranteed.is_some_and(is_other) && borrows())
+}
+
+/// The reservation that keeps the job from machines with room, if one does, and whether enough other machines have
+/// room.
+fn set_aside<'a>(machines: &Machines<'a>, (spec, shape): (&JobSpec, &Shape)) -> Option<(Window<'a>, bool)> {
+    let until_ms = machines.room_until(spec);
+    if !machines.has_windows_before(until_ms) {
+        return None;
+    }
+    let has_room = |id: &NodeId| {
+        let machine = machines.node(*id).filter(|_| machines.is_open(*id) && machines.takes_leases(*id));
+        machine.is_some_and(|(node, alloc)| fit::room_for(node, alloc, shape).is_ok())
+    };
+    let needed = usize::from(shape.nodes);
+    let mut by_domain: BTreeMap<Path<'_>, Vec<Option<Window<'a>>>> = BTreeMap::new();
+    for (id, node) in machines.state.nodes.iter().filter(|(id, _)| has_room(id)) {
+        if let Some(domain) = domain_for(&node.value, shape) {
+            by_domain.entry(domain).or_default().push(machines.window_on(*id, until_ms));
+        }
+    }
+    // The domain that comes nearest, if the gang must be in one.
+    let room = |windows: &Vec<Option<Window<'_>>>| {
+        (windows.len() >= needed, windows.iter().filter(|window| window.is_none()).count())
+    };
+    let first = by_domain.into_values().max_by_key(room).unwrap_or_default();
+    let others = first.iter().filter(|window| window.is_none()).count();
+    let mut barred: Vec<Window<'a>> = first.into_iter().flatten().collect();
+    // The reservations that begin last leave the most time.
+    barred.sort_by_key(|window| Reverse(window.from_ms));
+    let binding = barred.get(needed.saturating_sub(others + 1)).or(barred.last())?;
+    Some((*binding, others >= needed))
+}

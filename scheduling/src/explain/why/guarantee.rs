@@ -1,0 +1,283 @@
+//! What its tenant's guarantee does for a job that waits. A job within a guarantee always gets one line, whatever it waits for:
+//! that it is within, why no job ends for it, and what an operator can do. What may end is asked of `PreemptionRights`,
+//! as the planner and `apply` do.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use statemachine::jobs::preemption::{PreemptionRights, Protection, Reach};
+use statemachine::nodes::fit;
+use statemachine::record::{Job, Node, NodeAdmin, Tenant};
+use statemachine::spec::Shape;
+use statemachine::tenants::borrowing::Borrowed;
+use statemachine::tenants::quota::Amounts;
+use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId, Token};
+
+use super::obstacles::id_of;
+use crate::backfill::guaranteed_demand::is_owed;
+use crate::explain::protected_victims::{ProtectionExpiry, without_timed_protection};
+use crate::explain::reason::{Reason, span};
+use crate::explain::start_estimate::TaskForecast;
+use crate::placement::allocations;
+
+/// Most machines that are named.
+const MAX_LISTED_NODES: usize = 3;
+
+/// A job that the planner has left waiting.
+pub(crate) struct PendingJob<'a> {
+    pub state: &'a State,
+    pub unheard: &'a BTreeSet<NodeId>,
+    pub task: TaskKey,
+    pub job: &'a Job,
+    pub shape: &'a Shape,
+    pub look: &'a TaskForecast,
+}
+
+/// What ending other jobs does on one machine.
+enum PreemptionEffect {
+    /// It has room, once the jobs have gone that are ending.
+    Free,
+    /// Jobs may end that leave room.
+    Possible,
+    /// This lease would have to end as well.
+    Stays(Token, Protection),
+    /// It goes to a job before this one.
+    Taken(JobId),
+    SetAside,
+}
+
+impl<'a> PendingJob<'a> {
+    /// The line; `None` if the job has no guarantee, or starts, or room is being made.
+    pub fn guarantee_note(&self, reason: &Reason, reprieve: Option<&ProtectionExpiry>) -> Option<String> {
+        if self.look.placed.is_some() || matches!(reason, Reason::Preempting { .. }) {
+            return None;
+        }
+        let Some((tenant, gpu_type, most)) = self.guarantees().find(|guarantee| self.is_within(*guarantee)) else {
+            return self.exceeds().filter(|_| reason.ends_with_time());
+        };
+        let (uses, gpu_type) = (tenant.used.of_type(gpu_type), self.state.gpu_type_name(gpu_type));
+        let why = self.obstacle(reason, reprieve);
+        Some(format!("{} is within its guarantee (it uses {uses} of {most} {gpu_type}), but {why}", tenant.name))
+    }
+
+    /// The guarantees of the job's tenant and of those above it, for types that it accepts.
+    fn guarantees(&self) -> impl Iterator<Item = (&'a Tenant, GpuTypeId, u32)> {
+        let shape = self.shape;
+        let of = |(_, tenant): (TenantId, &'a Tenant)| {
+            tenant.policy.guaranteed.iter().map(move |(gpu_type, most)| (tenant, *gpu_type, *most))
+        };
+        let all = self.state.tenant_chain(self.job.tenant).flat_map(of);
+        all.filter(move |(_, gpu_type, _)| shape.gpus() > 0 && shape.accepts(*gpu_type))
+    }
+
+    fn is_within(&self, (tenant, gpu_type, most): (&Tenant, GpuTypeId, u32)) -> bool {
+        tenant.used.of_type(gpu_type).saturating_add(self.shape.gpus()) <= most
+    }
+
+    /// Says that the job is beyond its guarantee, if jobs of other tenants run.
+    fn exceeds(&self) -> Option<String> {
+        let state = self.state;
+        let (tenant, gpu_type, most) = self.guarantees().next()?;
+        let is_others = |job: JobId| state.jobs.get(&job).is_some_and(|other| other.value.tenant != self.job.tenant);
+        let others_run = state.leases.iter().any(|(_, lease)| is_others(lease.value.task.job));
+        let asks = tenant.used.of_type(gpu_type).saturating_add(self.shape.gpus());
+        let later = self.later_in_guarantee(gpu_type, asks.saturating_sub(most));
+        let later =
+            later.map_or_else(String::new, |jobs| format!("; it would be within that without {jobs}, submitted later"));
+        let (name, gpu_type) = (&tenant.name, state.gpu_type_name(gpu_type));
+        let yet = if self.look.start.as_ref().is_some_and(|start| !start.victims.is_empty()) { " yet" } else { "" };
+        others_run
+            .then(|| format!("no job ends for it{yet}: {name} would use {asks} of {most} guaranteed {gpu_type}{later}"))
+    }
+
+    /// The running jobs of its tenant that were submitted after it, the youngest first, that have so many GPUs together.
+    fn later_in_guarantee(&self, gpu_type: GpuTypeId, gpus: u32) -> Option<String> {
+        let is_later = |other: &Job| other.tenant == self.job.tenant && other.seq > self.job.seq;
+        let (mut found, mut lacking) = (Vec::new(), gpus);
+        for (token, lease) in self.state.leases.range(..).rev() {
+            let has = lease.value.amounts.of_type(gpu_type);
+            if has > 0 && self.state.jobs.get(&lease.value.task.job).is_some_and(|other| is_later(&other.value)) {
+                found.push(*token);
+                lacking = lacking.saturating_sub(has);
+                if lacking == 0 {
+                    return self.jobs_of(found.into_iter());
+                }
+            }
+        }
+        None
+    }
+
+    /// Why a job within its guarantee waits.
+    fn obstacle(&self, reason: &Reason, reprieve: Option<&ProtectionExpiry>) -> String {
+        let state = self.state;
+        if let Some(reprieve) = reprieve {
+            return format!(
+                "the jobs that must end for it are safe for another {}; an operator can shorten that: ares policy set --preemptions, --min-run",
+                span(reprieve.in_ms(state))
+            );
+        }
+        let mut coming = state.kept_for_others(self.task);
+        self.look.coming.iter().for_each(|(id, more)| coming.entry(*id).or_default().add(more));
+        match reason {
+            Reason::Quota { .. } => "a limit holds all the same; an operator can raise it: ares tenant set".to_owned(),
+            Reason::LicensesBusy { .. } => "no job ends for a license".to_owned(),
+            Reason::ReservationAhead { .. } => "it waits for its reservation".to_owned(),
+            Reason::SetAside { name, .. } => format!("reservation {name} goes before any guarantee"),
+            _ if self.look.reason.is_none() => "so many jobs stand before it that its turn has not come".to_owned(),
+            _ if !reason.ends_with_time() => "the end of other jobs would not start it".to_owned(),
+            _ if !is_owed(state, (self.job.tenant, self.shape), &coming) => {
+                "its jobs that go first take what is left of that".to_owned()
+            }
+            Reason::Reserved { job, in_guarantee: false, .. } => {
+                format!("what is free is kept for job {job}, which goes first")
+            }
+            _ if let Some(first) = self.look.behind => format!("that room is kept for job {first}, which goes first"),
+            _ if state.meta.settings.planning.preemptions == 0 => {
+                "preemption is off; an operator can turn it on: ares policy set --preemptions 3".to_owned()
+            }
+            _ => self.by_machines(Reach::Any),
+        }
+    }
+
+    /// Why the machines that could run the job are not cleared for it.
+    fn by_machines(&self, reach: Reach) -> String {
+        let machines = self.machines(reach);
+        let needed = usize::from(self.shape.nodes);
+        let free = machines.iter().filter(|(_, clearing)| matches!(clearing, PreemptionEffect::Free)).count();
+        let cleared =
+            free + machines.iter().filter(|(_, clearing)| matches!(clearing, PreemptionEffect::Possible)).count();
+        if cleared >= needed {
+            return match self.shape.required_level() {
+                Some(level) => format!("no {} has enough machines that can be cleared for it", level.name()),
+                None if free >= needed => "it needs no further job to end: it waits for those that are ending, and for jobs that go first".to_owned(),
+                // Jobs that borrow can always end together, so one that does not is in the way.
+                None if reach == Reach::Any && self.state.meta.level >= 2 => self.by_machines(Reach::Borrowed),
+                None => "its machines can't be cleared together: other tenants would lose more than they borrow, or room is made for other jobs first".to_owned(),
+            };
+        }
+        let borrowed = Borrowed::without(self.state, &BTreeSet::new());
+        let closed = || machines.iter().filter_map(|(node, clearing)| self.closed(node, clearing, &borrowed));
+        let mut told: Vec<String> = closed().take(MAX_LISTED_NODES).collect();
+        match (machines.len() - cleared).saturating_sub(MAX_LISTED_NODES) {
+            _ if told.is_empty() => told.push("too few in service have the GPUs of its guarantee".to_owned()),
+            0 => {}
+            more => told.push(format!("{more} more can't be cleared either")),
+        }
+        let stays = machines.iter().any(|(_, clearing)| matches!(clearing, PreemptionEffect::Stays(..)));
+        told.extend(stays.then(|| "an operator can send such a job back to the queue: ares requeue".to_owned()));
+        match cleared {
+            0 => format!("no machine can be cleared for it: {}", told.join("; ")),
+            _ => format!("only {cleared} of its {needed} machines can be cleared: {}", told.join("; ")),
+        }
+    }
+
+    /// Why this machine can't be cleared; `None` if it can.
+    fn closed(&self, node: &Node, clearing: &PreemptionEffect, borrowed: &Borrowed) -> Option<String> {
+        let (state, name) = (self.state, &node.name);
+        let (token, protection) = match clearing {
+            PreemptionEffect::Free | PreemptionEffect::Possible => return None,
+            PreemptionEffect::Taken(job) => return Some(format!("{name} goes to job {job} first")),
+            PreemptionEffect::SetAside => return Some(format!("a reservation keeps it from {name}")),
+            PreemptionEffect::Stays(token, protection) => (*token, *protection),
+        };
+        let id = state.leases.get(&token)?.value.task.job;
+        let tenant = &state.tenants.get(&state.jobs.get(&id)?.value.tenant)?.name;
+        let why = match protection {
+            Protection::Guarantee => match borrowed.guarantor(state, token, self.job.tenant) {
+                Some(tenant) => format!("is within the guarantee of {tenant}"),
+                None => format!("borrows, but its end would take {tenant} below its guarantee"),
+            },
+            Protection::NoGround => format!("is of {tenant}, and so under the same guarantee"),
+            Protection::MadeRoomForIt => "is one that this job has made room for".to_owned(),
+            Protection::Budget(made) => format!("has made room {made} times, the limit"),
+            Protection::LeastRun { until_ms } => {
+                format!("is safe for another {}", span(until_ms.saturating_sub(state.meta.clock_ms)))
+            }
+            Protection::Decided(_) | Protection::Gone => "should have ended, and has not gone yet".to_owned(),
+        };
+        Some(format!("job {} on {name} {why}", id_of(state, id)))
+    }
+
+    /// The machines in service that could run the job on what is guaranteed.
+    fn machines(&self, reach: Reach) -> Vec<(&'a Node, PreemptionEffect)> {
+        let (state, open) = (self.state, without_timed_protection(self.state));
+        let victims: Vec<Token> = self.look.preempts.iter().flat_map(|made| &made.victims).copied().collect();
+        let of_type = |(_, gpu_type, _): (&Tenant, GpuTypeId, u32)| {
+            let asks = Amounts { gpus: [(gpu_type, self.shape.gpus())].into(), ..Amounts::default() };
+            let mut rights = PreemptionRights::new(&open, self.task, &asks, &self.look.coming)?;
+            rights.set_reach(reach);
+            victims.iter().for_each(|token| rights.count(*token));
+            Some((gpu_type, rights))
+        };
+        let within = self.guarantees().filter(|guarantee| self.is_within(*guarantee));
+        let rights: Vec<(GpuTypeId, PreemptionRights<'_>)> = within.filter_map(of_type).collect();
+        let clearing = |(id, node): (NodeId, &'a Node)| {
+            let is_usable = node.admin == NodeAdmin::Ready && !self.unheard.contains(&id) && self.shape.allows(node);
+            let has = |of: GpuTypeId| fit::healthy_gpus(node, &[of]).count_ones() >= self.shape.gpus_per_node();
+            let (_, rights) = rights.iter().find(|(gpu_type, _)| is_usable && has(*gpu_type))?;
+            Some((node, self.clearing((id, node), rights, &victims)?))
+        };
+        state.nodes.iter().map(|(id, node)| (*id, &node.value)).filter_map(clearing).collect()
+    }
+
+    /// `None` if the machine is too small. `rights` leaves out what is safe for a time; `victims` end for other tasks.
+    fn clearing(
+        &self,
+        (id, node): (NodeId, &Node),
+        rights: &PreemptionRights<'_>,
+        victims: &[Token],
+    ) -> Option<PreemptionEffect> {
+        let state = self.state;
+        let placed = self.look.before.iter().map(|place| (place.task, &place.parts));
+        let firsts = placed.chain(self.look.preempts.iter().map(|made| (made.task, &made.parts)));
+        let firsts = firsts.filter_map(|(task, parts)| Some((task.job, parts.iter().find(|part| part.node == id)?)));
+        let firsts: Vec<_> = firsts.collect();
+        let fits = |leaving: &[Token]| {
+            state.free_after(id, leaving, self.task).is_some_and(|mut alloc| {
+                firsts.iter().for_each(|(_, part)| allocations::take(&mut alloc, part));
+                fit::room_for(node, &alloc, self.shape).is_ok()
+            })
+        };
+        let here = &state.allocs.get(&id)?.leases;
+        if !fits(here) {
+            let mut claims = state.claims.iter().filter(|(_, claim)| claim.parts.iter().any(|part| part.node == id));
+            let first = firsts.first().map(|(job, _)| *job).or_else(|| claims.next().map(|(task, _)| task.job));
+            return first.map(PreemptionEffect::Taken);
+        }
+        if state.may_use(&self.job.spec, id).is_err() {
+            return Some(PreemptionEffect::SetAside);
+        }
+        let (mut leaving, mut others): (Vec<Token>, Vec<Token>) =
+            here.iter().partition(|token| victims.contains(token));
+        if fits(&leaving) {
+            return Some(PreemptionEffect::Free);
+        }
+        // The youngest first: those are the ones that borrow.
+        others.sort_unstable_by_key(|token| Reverse(*token));
+        let mut stay: Vec<(Token, Protection)> = Vec::new();
+        // Asked before the copy is made, so that the copy knows which leases borrow.
+        let alone: Vec<_> = others.iter().map(|token| rights.against(*token)).collect();
+        let mut together: Option<PreemptionRights<'_>> = None;
+        for (token, alone) in others.into_iter().zip(alone) {
+            let right = alone.and_then(|_| together.get_or_insert_with(|| rights.clone()).against(token));
+            match right.and_then(|_| state.may_be_preempted(&state.leases.get(&token).ok_or(Protection::Gone)?.value)) {
+                Ok(()) => {
+                    together.iter_mut().for_each(|rights| rights.count(token));
+                    leaving.push(token);
+                }
+                Err(protection) => stay.push((token, protection)),
+            }
+        }
+        if fits(&leaving) {
+            return Some(PreemptionEffect::Possible);
+        }
+        // The first that is needed even if all behind it end. One that is safe for a time is named only if no other must end.
+        stay.sort_by_key(|(_, protection)| matches!(protection, Protection::LeastRun { .. }));
+        let mut gone = here.clone();
+        let needed = stay.into_iter().find(|(token, _)| {
+            gone.retain(|other| other != token);
+            !fits(&gone)
+        });
+        needed.map(|(token, protection)| PreemptionEffect::Stays(token, protection))
+    }
+}

@@ -1,0 +1,171 @@
+//! The jobs that go before a waiting one, as far as they could take machines from it, and why they go first.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use statemachine::nodes::selector::Selector;
+use statemachine::record::Job;
+use statemachine::settings::OrderBy;
+use statemachine::spec::JobSpec;
+use statemachine::{JobId, State, TaskKey, TenantId};
+
+use crate::backfill::guaranteed_demand::is_owed;
+use crate::explain::reason::span;
+use crate::explain::start_estimate::{TaskForecast, is_wholly_before, may_meet};
+use crate::queue::fair_share::uses_less_now;
+use crate::queue::tenant_queue::{Memory, has_fewer, is_under_way, standing};
+
+/// Tells which other jobs could use the machines that a job waits for. Those of another reservation could not: each has its
+/// machines for itself while it lasts.
+struct CompetitorFilter<'a> {
+    state: &'a State,
+    spec: &'a JobSpec,
+    /// By what the other job selects: it shares a machine with this one.
+    known: BTreeMap<&'a Selector, bool>,
+}
+
+impl<'a> CompetitorFilter<'a> {
+    fn new(state: &'a State, spec: &'a JobSpec) -> Self {
+        Self { state, spec, known: BTreeMap::new() }
+    }
+
+    fn has(&mut self, other: &'a JobSpec) -> bool {
+        if other.reservation() != self.spec.reservation() || !may_meet(&other.shape, &self.spec.shape) {
+            return false;
+        }
+        let (Some(own), Some(theirs)) = (self.spec.shape.machines.as_deref(), other.shape.machines.as_deref()) else {
+            return true;
+        };
+        let state = self.state;
+        let share = || state.nodes.iter().any(|(_, node)| own.allows(&node.value) && theirs.allows(&node.value));
+        *self.known.entry(theirs).or_insert_with(share)
+    }
+}
+
+/// The tasks that go before one in the order, each with its job.
+pub(crate) struct JobsAhead<'a> {
+    /// Those that start now.
+    starting: Vec<(JobId, &'a Job)>,
+    waiting: Vec<(JobId, &'a Job)>,
+    /// The first job for which machines are kept, if none are for this one.
+    kept_for: Option<JobId>,
+}
+
+impl<'a> JobsAhead<'a> {
+    pub fn new(state: &'a State, (task, job): (TaskKey, &'a Job), look: &TaskForecast) -> Self {
+        let mut rivals = CompetitorFilter::new(state, &job.spec);
+        let mut found = |id: JobId| {
+            let first = &state.jobs.get(&id)?.value;
+            rivals.has(&first.spec).then_some((id, first))
+        };
+        let starting = look.before.iter().filter_map(|place| found(place.task.job)).collect();
+        let waiting = look.ahead.iter().filter_map(|task| found(task.job)).collect();
+        let mut kept_for = look.kept_for.iter().filter(|_| !look.kept_for.contains(&task.job));
+        let kept_for = kept_for.find_map(|id| found(*id)).map(|(id, _)| id);
+        Self { starting, waiting, kept_for }
+    }
+
+    fn all(&self) -> impl Iterator<Item = (JobId, &'a Job)> {
+        self.starting.iter().chain(&self.waiting).copied()
+    }
+
+    /// The first job of another tenant that goes before this one here, and not by the other order.
+    pub fn only_here(&self, other: &JobsAhead<'_>, job: &Job) -> Option<(JobId, &'a Job)> {
+        let there: BTreeSet<JobId> = other.all().map(|(id, _)| id).collect();
+        self.all().find(|(id, first)| first.tenant != job.tenant && !there.contains(id))
+    }
+
+    /// How many start before the task. All tasks of an array count that stands before it.
+    pub fn count(&self, state: &State, of: (TaskKey, &Job)) -> usize {
+        let waiting: BTreeMap<JobId, &Job> = self.waiting.iter().copied().collect();
+        let tasks = |(id, first): (JobId, &Job)| {
+            let array = first.array().filter(|_| is_wholly_before(state, (id, first), of));
+            let placed = || self.starting.iter().filter(|(other, _)| *other == id).count();
+            array.map_or(1, |(array, progress)| (progress.unheld(array) as usize).saturating_sub(placed()))
+        };
+        waiting.into_iter().map(tasks).sum::<usize>() + self.starting.len()
+    }
+
+    /// What the start takes for granted that was found for the task. `is_due`: machines are kept for it once its turn comes.
+    pub fn assumptions(&self, is_due: bool) -> String {
+        let granted = "no machine goes, and no other job gets a place before it";
+        match self.kept_for.filter(|_| is_due) {
+            Some(first) => format!("{granted}: machines are kept for job {first}, not yet for it"),
+            None => granted.to_owned(),
+        }
+    }
+
+    /// Names the tenant that goes before the job's own, if the first job in the order is that tenant's.
+    pub fn other_tenant(&self, state: &State, memory: &Memory, job: &Job) -> Option<String> {
+        if state.meta.settings.planning.order == OrderBy::Fifo {
+            return None;
+        }
+        let (id, first) = self.all().next()?;
+        let own: Vec<TenantId> = state.tenant_chain(job.tenant).map(|(id, _)| id).collect();
+        let (_, tenant) = state.tenant_chain(first.tenant).take_while(|(id, _)| !own.contains(id)).last()?;
+        let of_first: Vec<TenantId> = state.tenant_chain(first.tenant).map(|(id, _)| id).collect();
+        let rival = state.tenant_chain(job.tenant).take_while(|(id, _)| !of_first.contains(id)).last();
+        let why = match rival {
+            _ if is_within(state, first) && !is_within(state, job) => "it uses less than it is guaranteed",
+            _ if memory.is_promised(id) => "GPUs have begun to idle for its job, and machines stay kept for it",
+            Some((_, rival)) if uses_less_now(state, tenant, rival) => {
+                "for its weight it uses less now, which counts more than past use"
+            }
+            _ => "it has used no more for its weight",
+        };
+        Some(format!("tenant {} goes first: {why}", tenant.name))
+    }
+
+    /// Tells why a job that has had its turn still waits. Of the jobs that go before it an array is named, if there is one,
+    /// since all its tasks do.
+    pub fn after_turn(&self, state: &State, (task, job): (TaskKey, &Job)) -> Option<String> {
+        let (priority, nice, is_late) = standing(state, task.job, job);
+        if !is_late {
+            return None;
+        }
+        let is_young = |(id, first): &(JobId, &Job)| {
+            first.tenant == job.tenant && standing(state, *id, first) == (priority, nice, false)
+        };
+        let young: Vec<(JobId, &Job)> = self.waiting.iter().copied().filter(is_young).collect();
+        let others = match young.iter().find(|(_, first)| first.array().is_some()).or(young.first()) {
+            Some((id, first)) => match first.array().map_or(0, |(array, progress)| progress.unheld(array)) {
+                0 | 1 => format!("jobs that have not go first: job {id}"),
+                left => format!("jobs that have not go first: job {id} with its {left} tasks"),
+            },
+            None => "no job gives up its place for it".to_owned(),
+        };
+        let then = match state.meta.settings.planning.turn_wait_ms {
+            0 => String::new(),
+            wait_ms => format!("; once it has waited for {} in all it goes first", span(wait_ms)),
+        };
+        Some(format!("it has had its turn, so {others}{then}"))
+    }
+
+    /// Names the first job of the tenant that goes before this one although it was submitted later, and why it does: a
+    /// start that was told moves by that.
+    pub fn overtaking(&self, state: &State, memory: &Memory, (task, job): (TaskKey, &Job)) -> Option<String> {
+        let (id, first) = self.all().find(|(_, first)| first.tenant == job.tenant && first.seq > job.seq)?;
+        let (_, _, is_late) = standing(state, task.job, job);
+        let why = match () {
+            () if first.spec.priority > job.spec.priority => "its priority is higher",
+            () if first.spec.nice() < job.spec.nice() => "its --nice is lower",
+            () if is_late || state.meta.settings.planning.order == OrderBy::Fifo => return None,
+            () if memory.is_firm(id) => "GPUs have begun to idle for it, and machines stay kept for it",
+            () if is_within(state, first) && !is_within(state, job) => "it is within a guarantee",
+            () if job.spec.limit_ms == 0 && memory.has_known_start(id) => {
+                "its start is planned, and this job has no time limit"
+            }
+            () if is_under_way(job) => {
+                let why = "an array that has begun takes turns with other jobs";
+                return Some(format!("job {id}, submitted later, goes first whenever it has room: {why}"));
+            }
+            () if has_fewer(state, first, job) => "its user has fewer jobs running",
+            () => "it has waited longer for the time that it is likely to take",
+        };
+        Some(format!("job {id}, submitted later, goes first: {why}"))
+    }
+}
+
+/// The job's GPUs are within a guarantee.
+pub(crate) fn is_within(state: &State, job: &Job) -> bool {
+    is_owed(state, (job.tenant, &job.spec.shape), &BTreeMap::new())
+}

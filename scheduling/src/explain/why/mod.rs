@@ -1,0 +1,602 @@
+//! The report of `ares why`: why a task is pending, when it starts, and what that estimate assumes.
+
+mod guarantee;
+mod jobs_ahead;
+pub(super) mod obstacles;
+mod order_change;
+mod overtaking;
+mod reservation_delay;
+mod suggestions;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use statemachine::auth::rbac::abbreviate_names;
+use statemachine::command::TaskPlacement;
+use statemachine::nodes::fit;
+use statemachine::record::{Claim, Counts, Gpu, GpuHealth, Job, Lease, Node, NodeAdmin, Part};
+use statemachine::spec::Shape;
+use statemachine::tenants::quota::{QuotaHit, Resource};
+use statemachine::{JobId, NodeId, State, TaskKey, Token};
+
+use super::protected_victims::ProtectionExpiry;
+use super::reason::{ClosestNode, Reason, is_never, span};
+use super::start_estimate::{DEFAULT_BUDGET, ForecastContext, Start, TaskForecast};
+use crate::backfill::guaranteed_demand::GuaranteedDemand;
+use crate::backfill::{earliest_start, guarantee_headroom};
+use crate::explain::reason_with;
+use crate::placement::allocations::{self, ENDLESS_MS, reported_end_ms};
+use crate::plan::cache::Cache;
+use crate::plan::is_kept;
+use crate::plan::outcome::PlannedStart;
+use crate::plan::recover_memory::recall;
+use crate::queue::fair_share::{is_aged, waiting_task};
+use crate::queue::quota::{PlannedUsage, never_with_any_type};
+use crate::queue::tenant_queue::Memory;
+use guarantee::PendingJob;
+use jobs_ahead::JobsAhead;
+use order_change::order_change_note;
+use reservation_delay::ReservationDelay;
+pub use suggestions::Suggestion;
+use suggestions::suggest;
+
+/// Most holders that are named, the largest first.
+const MAX_LISTED_HOLDERS: usize = 16;
+/// Most machines out of service that are told with their reason.
+const MAX_LISTED_NODES: usize = 3;
+/// Most tenants that are named.
+const MAX_LISTED_TENANTS: usize = 4;
+const DAY_MS: u64 = 24 * 3_600_000;
+
+/// The planner's answer for a waiting task.
+#[derive(Clone, Debug)]
+pub struct Why {
+    pub reason: Arc<Reason>,
+    /// The jobs that have what the task waits for.
+    pub holders: Vec<Holder>,
+    /// The start if running jobs ended now and earlier ones were quick. `Unknown` also if time does not help.
+    pub soonest: Start,
+    pub latest: Start,
+    /// What both times take for granted.
+    pub assumes: Vec<String>,
+    /// Where it starts, if it starts now.
+    pub placed: Option<TaskPlacement>,
+    /// Sooner starts, the cheapest first.
+    pub changes: Vec<Suggestion>,
+}
+
+/// A part of a job that has what the task waits for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Holder {
+    pub job: JobId,
+    pub node: NodeId,
+    pub gpus: u32,
+    pub cores: u32,
+    pub mem_mib: u64,
+    /// Other devices, and of the license that the task lacks.
+    pub devices: Counts,
+    /// Cluster time at which the job ends at the latest; `None` = it has no time limit, or is overdue.
+    pub ends_ms: Option<u64>,
+    /// The job does not run yet: machines are kept for it, or it starts now.
+    pub waits: bool,
+}
+
+/// The answer for a task that waits; `None` for one that runs, has ended or is unknown. `unheard` is as for `plan`.
+pub fn why(state: &State, cache: &mut Cache, task: TaskKey, unheard: &BTreeSet<NodeId>) -> Option<Why> {
+    why_after(state, cache, task, unheard, None)
+}
+
+/// The same by the leader's next cycle, which has this memory of the last one; `None` = unknown.
+pub fn why_after(
+    state: &State,
+    cache: &mut Cache,
+    task: TaskKey,
+    unheard: &BTreeSet<NodeId>,
+    last: Option<Arc<Memory>>,
+) -> Option<Why> {
+    let Some((job, _)) = waiting_task(state, task) else {
+        let reason = Arc::new(reason_with(state, cache, task, unheard)?);
+        return Some(Why::from_reason(state, reason));
+    };
+    // The planner remembers for which jobs it keeps machines.
+    let memory = last.unwrap_or_else(|| recall(state, cache, unheard));
+    let known = ForecastContext { unheard, memory: &memory };
+    let (mut look, shape) =
+        (TaskForecast::at(state, cache, known, task, (DEFAULT_BUDGET, false)), state.smallest_layout(&job.spec));
+    let reason = match (&look.placed, look.reason.clone()) {
+        (Some(_), _) => Arc::new(Reason::Soon),
+        (None, Some(reason)) => {
+            // The planner learns of some limits only once it has found room.
+            let busy = reason.ends_with_time();
+            let on_all =
+                || busy.then(|| PlannedUsage::default().hit_on_all_machines(state, job.tenant, &shape)).flatten();
+            let limit = never_with_any_type(state, job.tenant, &shape).or_else(on_all);
+            look.start.take_if(|_| limit.is_some());
+            limit.map_or(reason, Arc::new)
+        }
+        // Its turn did not come within the steps.
+        (None, None) => Arc::new(reason_with(state, cache, task, unheard)?),
+    };
+    let by_ms = look.start.as_ref().map_or(ENDLESS_MS, |start| start.start_ms);
+    let reprieve = reason.ends_for_room().then(|| ProtectionExpiry::find(state, cache, known, task, by_ms)).flatten();
+    if let Some(reprieve) = &reprieve {
+        look.start = Some(reprieve.start.clone());
+    }
+    let latest = look.start();
+    let soonest = match latest {
+        Start::Now => Start::Now,
+        _ if reason.outlasts_jobs() => Start::Unknown,
+        _ => TaskForecast::at(state, cache, known, task, (DEFAULT_BUDGET, true)).start(),
+    };
+    let outranked =
+        if reprieve.is_some() { None } else { outranked(state, cache, known, (task, job), (&look, &reason)) };
+    // Then the holders are those of the start that it would have without the guarantees of others.
+    let alone = outranked.as_ref().map(|(_, alone)| alone).filter(|alone| alone.placed.is_none());
+    let mut holders = match &reprieve {
+        Some(reprieve) => {
+            let victims = reprieve.victims.iter().filter_map(|token| state.leases.get(token));
+            victims.flat_map(|lease| of_lease((state, unheard), &lease.value)).collect()
+        }
+        None => holders((state, unheard), (task, job), alone.unwrap_or(&look), &reason),
+    };
+    let kept = match state.claims.get(&task) {
+        Some(claim) => silent(state, unheard, claim),
+        None if outranked.is_some() => None,
+        None => unkept(state, (task.job, job), &look),
+    };
+    let ends_with_time = reason.ends_with_time();
+    let detour = if ends_with_time { ReservationDelay::find(state, cache, known, (task, job), &look) } else { None };
+    let before = (&*reason, detour.as_ref().and_then(|detour| detour.fits_ms));
+    let changes = match latest {
+        Start::Now => Vec::new(),
+        _ => suggest(state, cache, known, (task, job), before, (latest, look.cut_short)),
+    };
+    let earlier = JobsAhead::new(state, (task, job), &look);
+    let is_outranked = outranked.is_some();
+    let waiting = PendingJob { state, unheard, task, job, shape: &shape, look: &look };
+    let mut assumes: Vec<String> = outranked.into_iter().map(|(told, _)| told).collect();
+    assumes.extend(waiting.guarantee_note(&reason, reprieve.as_ref()));
+    assumes.extend(reprieve.iter().flat_map(|reprieve| reprieve.notes(state)));
+    assumes.extend(assumptions(state, (task, job), (&look, &earlier), &holders));
+    assumes.extend(detour.filter(|detour| !detour.is_in(&reason)).map(|detour| detour.to_string()));
+    if look.start.is_some() && ends_with_time && !is_outranked {
+        assumes.push(earlier.assumptions(kept.is_none()));
+    }
+    if is_aged(state, task) && latest != Start::Now {
+        let days = state.meta.settings.planning.aged_after_ms / DAY_MS;
+        assumes.push(format!("it has waited for {days} days or more: only older jobs of its tenant go before it"));
+    }
+    if let Some(more) = holders.len().checked_sub(MAX_LISTED_HOLDERS).filter(|more| *more > 0) {
+        let have = if more == 1 { "job has" } else { "jobs have" };
+        assumes.push(format!("{more} more {have} what it waits for, beside the {MAX_LISTED_HOLDERS} that are named"));
+    }
+    let untold = || (ends_with_time && !is_outranked).then(|| unknown_start_note(&look)).flatten();
+    assumes.extend(behind(state, &look, &holders).or_else(untold));
+    if ends_with_time {
+        assumes.extend(earlier.other_tenant(state, &memory, job));
+        assumes.extend(earlier.after_turn(state, (task, job)));
+        assumes.extend(earlier.overtaking(state, &memory, (task, job)));
+        let last = last_to_end(state, &look, &holders).filter(|_| !is_outranked);
+        assumes.extend(waiting.overtaken_by(last));
+        let last = last.filter(|_| reprieve.is_none());
+        let turn = last
+            .and_then(|last| order_change_note(state, cache, known, (task, job), (&look, &earlier), (last, &holders)));
+        assumes.extend(turn);
+        assumes.extend(waiting.ends_none().filter(|_| holders.iter().any(|holder| !holder.waits)));
+        assumes.extend(waiting.ends_then());
+        let room = "needs room within the guarantee: the tenant's jobs behind it start only if they leave it that";
+        assumes.extend(look.behind.map(|first| format!("job {first} {room}")));
+        assumes.extend(waiting.short_of_more(&reason));
+    }
+    assumes.extend(out_of_service((state, unheard), job, &reason, &changes));
+    holders.truncate(MAX_LISTED_HOLDERS);
+    assumes.extend(kept);
+    assumes.extend(with_containers(state, job));
+    Some(Why { reason, holders, soonest, latest, assumes, placed: look.placed, changes })
+}
+
+impl Why {
+    /// For a task that waits for a time, a person or other jobs, not for the planner.
+    fn from_reason(state: &State, reason: Arc<Reason>) -> Self {
+        let soonest = match *reason {
+            Reason::BeginTime { in_ms }
+            | Reason::Backoff { in_ms, .. }
+            | Reason::Held { ends_in_ms: Some(in_ms), .. } => Start::At(state.meta.clock_ms.saturating_add(in_ms)),
+            _ => Start::Unknown,
+        };
+        Self {
+            reason,
+            holders: Vec::new(),
+            soonest,
+            latest: Start::Unknown,
+            assumes: Vec::new(),
+            placed: None,
+            changes: Vec::new(),
+        }
+    }
+}
+
+// ----------------------------------------------------------------------------------------------------------- holders
+
+/// The parts that must end before the task's start. If that is unknown, those on the machine that comes nearest, or
+/// those of the tenant whose limit binds.
+fn holders(
+    (state, unheard): (&State, &BTreeSet<NodeId>),
+    (task, job): (TaskKey, &Job),
+    look: &TaskForecast,
+    reason: &Reason,
+) -> Vec<Holder> {
+    if look.placed.is_some() {
+        return Vec::new();
+    }
+    let mut holders: Vec<Holder> = match (reason, nearest(reason)) {
+        (Reason::Quota { hit, .. }, _) if is_never(hit) => Vec::new(),
+        (Reason::Quota { hit, .. }, _) => of_tenant((state, unheard), hit),
+        (Reason::LicensesBusy { name, .. }, _) => of_license((state, unheard), name),
+        (_, nearest) => {
+            let named = nearest.and_then(|best| state.index.node_by_name.get(&best.node)).copied();
+            let of_start: Vec<NodeId> = look.parts().iter().map(|part| part.node).collect();
+            let nodes = if of_start.is_empty() { named.into_iter().collect() } else { of_start };
+            let start_ms = look.start.as_ref().map_or(u64::MAX, |start| start.start_ms);
+            let shape = state.smallest_layout(&job.spec);
+            let running =
+                nodes.iter().flat_map(|node| on_node((state, unheard), *node, start_ms, (task, &shape, look)));
+            let mut found: Vec<Holder> = running.collect();
+            found.extend(look.before.iter().flat_map(starting).filter(|holder| nodes.contains(&holder.node)));
+            found.extend(ahead(state, look, reason, &nodes));
+            found
+        }
+    };
+    let first = match reason {
+        Reason::Reserved { job, .. } => Some(*job),
+        Reason::LicensesBusy { kept_for, .. } => *kept_for,
+        _ => None,
+    };
+    if let Some(job) = first {
+        holders.retain(|holder| holder.waits);
+        holders.push(Holder {
+            job,
+            node: NodeId(0),
+            gpus: 0,
+            cores: 0,
+            mem_mib: 0,
+            devices: Counts::new(),
+            ends_ms: None,
+            waits: true,
+        });
+    }
+    holders.sort_by_key(|holder| (Reverse(holder.gpus), holder.job, holder.node));
+    holders
+}
+
+fn nearest(reason: &Reason) -> Option<&ClosestNode> {
+    match reason {
+        Reason::GpusBusy { best, .. }
+        | Reason::DevicesBusy { best, .. }
+        | Reason::CoresBusy { best, .. }
+        | Reason::MemBusy { best, .. }
+        | Reason::Bandwidth { best, .. } => Some(best),
+        _ => None,
+    }
+}
+
+/// The parts on a machine that must end for the task, of those that end by `start_ms` or at an unknown time. Those of
+/// unknown ends are left out first, then the last to end. Where it is not GPUs, cores or memory that the task lacks, all
+/// are named.
+fn on_node(
+    (state, unheard): (&State, &BTreeSet<NodeId>),
+    id: NodeId,
+    start_ms: u64,
+    (task, shape, look): (TaskKey, &Shape, &TaskForecast),
+) -> Vec<Holder> {
+    let tokens = state.allocs.get(&id).map(|alloc| alloc.leases.as_slice()).unwrap_or_default();
+    let lease = |token: &Token| Some((*token, &state.leases.get(token)?.value));
+    let end_ms = |lease: &Lease| reported_end_ms(state, unheard, lease);
+    let by_then = |lease: &Lease| end_ms(lease).is_none_or(|end| end <= start_ms);
+    let mut ending: Vec<(Token, &Lease)> =
+        tokens.iter().filter_map(lease).filter(|(_, lease)| by_then(lease)).collect();
+    ending.sort_by_key(|(token, lease)| Reverse((end_ms(lease).unwrap_or(u64::MAX), *token)));
+    let first = look.before.iter().flat_map(|place| &place.parts).filter(|part| part.node == id);
+    let fits = |leaving: &[Token]| {
+        let (node, alloc) = (state.nodes.get(&id), state.free_after(id, leaving, task));
+        node.zip(alloc).is_some_and(|(node, mut alloc)| {
+            first.clone().for_each(|part| allocations::take(&mut alloc, part));
+            fit::room_for(&node.value, &alloc, shape).is_ok()
+        })
+    };
+    // Attempts that were decided count as gone there, so these stay in any case.
+    let is_decided = |lease: &Lease| lease.verdict.is_some();
+    let mut needed: Vec<Token> = ending.iter().map(|(token, _)| *token).collect();
+    if fits(&needed) && (!fits(&[]) || ending.iter().any(|(_, lease)| is_decided(lease))) {
+        for (token, _) in ending.iter().filter(|(_, lease)| !is_decided(lease)) {
+            let others: Vec<Token> = needed.iter().copied().filter(|other| other != token).collect();
+            if fits(&others) {
+                needed = others;
+            }
+        }
+    }
+    let needed = ending.into_iter().filter(|(token, _)| needed.contains(token));
+    needed.flat_map(|(_, lease)| of_lease((state, unheard), lease)).filter(|holder| holder.node == id).collect()
+}
+
+fn of_lease((state, unheard): (&State, &BTreeSet<NodeId>), lease: &Lease) -> Vec<Holder> {
+    let ends_ms = reported_end_ms(state, unheard, lease);
+    let part = |part: &Part| Holder {
+        job: lease.task.job,
+        node: part.node,
+        gpus: part.gpus.count_ones(),
+        cores: fit::cores_of(&part.cores_by_numa),
+        mem_mib: part.mem_mib,
+        devices: part.devices.counts(),
+        ends_ms,
+        waits: false,
+    };
+    lease.parts.iter().map(part).collect()
+}
+
+/// The parts of a job that the plan starts before this one.
+fn starting(place: &TaskPlacement) -> impl Iterator<Item = Holder> + '_ {
+    place.parts.iter().map(|part| Holder {
+        job: place.task.job,
+        node: part.node,
+        gpus: part.gpu_order.len() as u32,
+        cores: fit::cores_of(&part.cores_by_numa),
+        mem_mib: part.mem_mib,
+        devices: part.devices.counts(),
+        ends_ms: None,
+        waits: true,
+    })
+}
+
+/// Of the jobs that wait and go first on these machines, the one that leaves them last.
+fn ahead(state: &State, look: &TaskForecast, reason: &Reason, nodes: &[NodeId]) -> Option<Holder> {
+    if !reason.ends_with_time() || matches!(reason, Reason::Reserved { .. }) {
+        return None;
+    }
+    let start_ms = look.start.as_ref().and_then(PlannedStart::known_start_ms).unwrap_or(u64::MAX);
+    let end_ms = |first: &PlannedStart| {
+        length_ms(state, first.task.job).map_or(u64::MAX, |length_ms| first.start_ms.saturating_add(length_ms))
+    };
+    let is_here = |first: &PlannedStart| first.parts.iter().any(|part| nodes.contains(&part.node));
+    let firsts = look.later.values().filter(|first| end_ms(first) <= start_ms && is_here(first));
+    let last = firsts.max_by_key(|first| (end_ms(first), Reverse(first.task)))?;
+    Some(Holder {
+        job: last.task.job,
+        node: NodeId(0),
+        gpus: last.parts.iter().map(|part| part.gpu_order.len() as u32).sum(),
+        cores: last.parts.iter().map(|part| fit::cores_of(&part.cores_by_numa)).sum(),
+        mem_mib: last.parts.iter().map(|part| part.mem_mib).sum(),
+        devices: Counts::new(),
+        ends_ms: None,
+        waits: true,
+    })
+}
+
+/// Of the running jobs the one that ends last, without those that will make room.
+fn last_to_end(state: &State, look: &TaskForecast, holders: &[Holder]) -> Option<JobId> {
+    let victims = look.start.iter().flat_map(|start| &start.victims).filter_map(|token| state.leases.get(token));
+    let victims: BTreeSet<JobId> = victims.map(|lease| lease.value.task.job).collect();
+    let running = holders.iter().filter(|holder| !holder.waits && !victims.contains(&holder.job));
+    running.max_by_key(|holder| (holder.ends_ms.unwrap_or(u64::MAX), Reverse(holder.job))).map(|holder| holder.job)
+}
+
+/// How long a job holds its machines at most; `None` = it has no time limit.
+fn length_ms(state: &State, job: JobId) -> Option<u64> {
+    state.jobs.get(&job)?.value.spec.length_ms()
+}
+
+fn of_tenant((state, unheard): (&State, &BTreeSet<NodeId>), hit: &QuotaHit) -> Vec<Holder> {
+    let belongs = |job: JobId| {
+        let tenant = state.jobs.get(&job).map(|job| job.value.tenant);
+        tenant.is_some_and(|tenant| state.tenant_chain(tenant).any(|(id, _)| id == hit.tenant))
+    };
+    let counts = |lease: &Lease| match hit.what {
+        Resource::Gpus => !lease.amounts.gpus.is_empty(),
+        Resource::GpusOf(gpu_type) => lease.amounts.of_type(gpu_type) > 0,
+        Resource::Cores | Resource::MemMib => true,
+    };
+    let leases = state.leases.iter().filter(|(_, lease)| counts(&lease.value) && belongs(lease.value.task.job));
+    leases.flat_map(|(_, lease)| of_lease((state, unheard), &lease.value)).collect()
+}
+
+/// The jobs that hold the license, each with how many.
+fn of_license((state, unheard): (&State, &BTreeSet<NodeId>), name: &str) -> Vec<Holder> {
+    let holder = |(token, count): (Token, u32)| {
+        let first = of_lease((state, unheard), &state.leases.get(&token)?.value).into_iter().next()?;
+        Some(Holder { devices: [(name.to_owned(), count)].into(), ..first })
+    };
+    state.license_holders(name).filter_map(holder).collect()
+}
+
+// ------------------------------------------------------------------------------------------------------- assumptions
+
+fn assumptions(
+    state: &State,
+    (task, job): (TaskKey, &Job),
+    (look, earlier): (&TaskForecast, &JobsAhead<'_>),
+    holders: &[Holder],
+) -> Vec<String> {
+    let mut assumes = Vec::new();
+    if look.placed.is_some() || look.start.is_none() {
+        return assumes;
+    }
+    assumes.push("soonest: all that runs ends now; latest: it uses its whole time limit".to_owned());
+    match earlier.count(state, (task, job)) {
+        0 => {}
+        1 => {
+            assumes.push("1 job stands before it; if that starts, it uses a tenth to all of its time limit".to_owned())
+        }
+        count => {
+            assumes.push(format!(
+                "{count} jobs stand before it; those that start use a tenth to all of their time limits"
+            ));
+        }
+    }
+    let endless = holders.iter().filter(|holder| holder.ends_ms.is_none() && !holder.waits);
+    let endless = endless.map(|holder| holder.job).collect::<BTreeSet<_>>().len();
+    if endless > 0 && look.start.as_ref().is_some_and(|start| start.known_start_ms().is_none()) {
+        let have = if endless == 1 { "has" } else { "have" };
+        assumes.push(format!(
+            "no latest start can be told: {endless} of its holders {have} no time limit, or should have ended"
+        ));
+    }
+    assumes
+}
+
+/// Names the job without a time limit that goes first, if that is why no latest start can be told.
+fn behind(state: &State, look: &TaskForecast, holders: &[Holder]) -> Option<String> {
+    let is_endless = |holder: &&Holder| holder.waits && length_ms(state, holder.job).is_none();
+    let first = holders.iter().find(is_endless).filter(|_| look.start() == Start::Unknown)?.job;
+    let gpus = match holders.iter().filter(|holder| holder.job == first).map(|holder| holder.gpus).sum::<u32>() {
+        0 => String::new(),
+        1 => "1 GPU, ".to_owned(),
+        gpus => format!("{gpus} GPUs, "),
+    };
+    Some(format!("behind job {first} ({gpus}no time limit), which goes first: no latest start can be told"))
+}
+
+/// Why no start was found, where no single job or tenant is the cause.
+fn unknown_start_note(look: &TaskForecast) -> Option<String> {
+    let why = match look.cut_short || look.reason.is_none() {
+        true => "too many jobs wait before it",
+        false => "what it needs goes to other jobs or a reservation first, with no known end",
+    };
+    (look.placed.is_none() && look.start.is_none()).then(|| format!("no latest start can be told: {why}"))
+}
+
+/// Names the tenants whose jobs go before this one on what is guaranteed to them, if that is why no machines are kept for
+/// it: without these guarantees it would start sooner. The outlook is the one without them.
+fn outranked(
+    state: &State,
+    cache: &mut Cache,
+    known: ForecastContext<'_>,
+    (task, job): (TaskKey, &Job),
+    (look, reason): (&TaskForecast, &Reason),
+) -> Option<(String, TaskForecast)> {
+    if look.placed.is_some() || !reason.ends_with_time() || kept_start(state, job, look) {
+        return None;
+    }
+    let others = GuaranteedDemand::new(state).others(state, job.tenant, &BTreeMap::new());
+    if others.is_empty() {
+        return None;
+    }
+    let mut equal = state.clone();
+    for (id, ..) in &others {
+        // Not removed: room that is being made for their jobs keeps its known end.
+        equal.tenants.update(id, |tenant| tenant.policy.guaranteed.values_mut().for_each(|most| *most = 0));
+    }
+    let start_ms = |look: &TaskForecast| look.start.as_ref().map_or(u64::MAX, |start| start.start_ms);
+    let alone = TaskForecast::at(&equal, cache, known, task, (DEFAULT_BUDGET, false));
+    if alone.placed.is_none() && start_ms(&alone) >= start_ms(look) {
+        return None;
+    }
+    let within = guarantee_headroom::within(state, job, &state.smallest_layout(&job.spec), &mut 0);
+    if let Some((within_ms, _)) = within.filter(|_| known.memory.planned.contains(&task.job)) {
+        let told = format!(
+            "its tenant's jobs behind it wait until it is within the guarantee, in {} at the latest; jobs that borrow then make room",
+            span(within_ms.saturating_sub(state.meta.clock_ms))
+        );
+        return Some((told, alone));
+    }
+    let mut names: Vec<&str> =
+        others.iter().map(|(_, tenant, _)| tenant.name.as_str()).take(MAX_LISTED_TENANTS).collect();
+    if others.len() > MAX_LISTED_TENANTS {
+        names.push("...");
+    }
+    let why = "tenants that have jobs waiting are guaranteed the GPUs that it would need";
+    Some((format!("no machines are kept for it, since {why}: {}", names.join(", ")), alone))
+}
+
+/// Machines are kept for the start that was found.
+fn kept_start(state: &State, job: &Job, look: &TaskForecast) -> bool {
+    look.start.as_ref().is_some_and(|start| {
+        let start = earliest_start::FutureStart { at_ms: start.start_ms, parts: start.parts.clone() };
+        is_kept(state, job, &start)
+    })
+}
+
+/// Says that no machines are kept for the job, because its start is far away or unknown.
+fn unkept(state: &State, (task, job): (JobId, &Job), look: &TaskForecast) -> Option<String> {
+    let told = look.start.as_ref()?;
+    if kept_start(state, job, look) {
+        return None;
+    }
+    let why = match told.known_start_ms() {
+        Some(_) => "its start is more than a day away",
+        None => "jobs without a time limit must end first",
+    };
+    let days = state.meta.settings.planning.aged_after_ms / DAY_MS;
+    let aged = is_aged(state, TaskKey::only(task));
+    let then = if days > 0 && !aged { format!("; once it has waited for {days} days they are") } else { String::new() };
+    Some(format!("no machines are kept for it, since {why}{then}"))
+}
+
+/// Names the machines that run containers, for a job with an image.
+fn with_containers(state: &State, job: &Job) -> Option<String> {
+    job.spec.shape.machines.as_ref().filter(|selector| selector.containers)?;
+    let able = state.nodes.iter().filter(|(_, node)| node.value.runs_containers());
+    let names = abbreviate_names(able.map(|(_, node)| node.value.name.as_str()));
+    (!names.is_empty()).then(|| format!("only machines that run containers can take it: {names}"))
+}
+
+/// Why machines take no job: those whose return would start this one sooner, and the first others that could run it.
+fn out_of_service(
+    (state, unheard): (&State, &BTreeSet<NodeId>),
+    job: &Job,
+    reason: &Reason,
+    changes: &[Suggestion],
+) -> Vec<String> {
+    let shape = state.smallest_layout(&job.spec);
+    let could_run = |id: &NodeId, node: &Node| {
+        let is_in_service = node.admin == NodeAdmin::Ready && !unheard.contains(id);
+        let gpus = if is_in_service { fit::present_gpus } else { fit::healthy_gpus };
+        let has_enough = gpus(node, &shape.gpu_types).count_ones() >= shape.gpus_per_node();
+        reason.lacks_machines() && shape.allows(node) && has_enough
+    };
+    let returns = changes.iter().filter_map(|change| change.ask.strip_prefix(suggestions::RESUME_COMMAND));
+    let returns: Vec<NodeId> = returns.filter_map(|name| state.index.node_by_name.get(name).copied()).collect();
+    let others = state.nodes.iter().filter(|(id, node)| !returns.contains(id) && could_run(id, &node.value));
+    let others = others.map(|(id, _)| *id);
+    let told = returns.iter().copied().chain(others).filter_map(|id| {
+        let node = &state.nodes.get(&id)?.value;
+        match &node.admin {
+            NodeAdmin::Out { reason, .. } => Some(format!("{} is out of service: {reason}", node.name)),
+            NodeAdmin::Ready if unheard.contains(&id) => Some(format!("{} is silent", node.name)),
+            NodeAdmin::Ready => sick(node, &shape),
+        }
+    });
+    told.take(returns.len().max(MAX_LISTED_NODES)).collect()
+}
+
+/// The faults of a machine that would run the job if all its GPUs were healthy, and what ends them.
+fn sick(node: &Node, shape: &Shape) -> Option<String> {
+    if fit::healthy_gpus(node, &shape.gpu_types).count_ones() >= shape.gpus_per_node() {
+        return None;
+    }
+    let mut faults: BTreeMap<(GpuHealth, &str), Vec<String>> = BTreeMap::new();
+    let present = node.gpus.iter().enumerate().filter(|(_, gpu)| gpu.is_present());
+    for (slot, gpu) in present.filter(|(_, gpu)| gpu.health != GpuHealth::Ok && shape.accepts(gpu.gpu_type)) {
+        faults.entry((gpu.health, gpu.reason.as_str())).or_default().push(slot.to_string());
+    }
+    let told = |((health, why), slots): (&(GpuHealth, &str), &Vec<String>)| {
+        let gpus = if slots.len() == 1 { "GPU" } else { "GPUs" };
+        format!("{gpus} {} {}: {why}", slots.join(", "), health.name())
+    };
+    let faults: Vec<String> = faults.iter().map(told).collect();
+    let has_failed = |gpu: &Gpu| gpu.is_faulty() && !node.withheld.contains_key(&gpu.uuid);
+    let then = if node.gpus.iter().any(has_failed) { format!("; {}", gpus_back(&node.name)) } else { String::new() };
+    Some(format!("{} has too few healthy GPUs: {}{then}", node.name, faults.join("; ")))
+}
+
+/// What brings GPUs with a fault back into service.
+pub fn gpus_back(node: &str) -> String {
+    format!("a reboot brings such GPUs back, or ares node resume {node} --gpus once they are sound")
+}
+
+/// Names a silent machine on which room was made for the job.
+fn silent(state: &State, unheard: &BTreeSet<NodeId>, claim: &Claim) -> Option<String> {
+    let node = claim.parts.iter().map(|part| part.node).find(|node| unheard.contains(node))?;
+    let name = &state.nodes.get(&node)?.value.name;
+    Some(format!("{name} is silent: unless it comes back soon, room is made on another machine"))
+}

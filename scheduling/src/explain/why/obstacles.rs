@@ -1,0 +1,96 @@
+//! What stands between a waiting job and GPUs that its user can see: free ones on a machine that lacks something else, and those
+//! of jobs that it might end.
+
+use std::collections::BTreeSet;
+
+use statemachine::auth::rbac::abbreviate_names;
+use statemachine::jobs::preemption::{PreemptionRights, Protection};
+use statemachine::nodes::fit::{self, NoFit};
+use statemachine::record::{Alloc, Job, Node};
+use statemachine::{JobId, NodeId, State, Token};
+
+use super::guarantee::PendingJob;
+use crate::explain::reason::Reason;
+use crate::preemption::victims::asks;
+
+/// Most machines that are named.
+const MAX_LISTED_NODES: usize = 3;
+
+impl PendingJob<'_> {
+    /// Names the machines that have the GPUs free for a job that lacks GPUs, and too few cores or too little memory.
+    pub fn short_of_more(&self, reason: &Reason) -> Vec<String> {
+        let state = self.state;
+        if !matches!(reason, Reason::GpusBusy { ready: 1.., .. }) {
+            return Vec::new();
+        }
+        let short = |(id, node, alloc): (NodeId, &Node, &Alloc)| {
+            let free = fit::usable_gpus(node, alloc, &self.shape.gpu_types).count_ones();
+            if free < self.shape.gpus_per_node() || self.unheard.contains(&id) {
+                return None;
+            }
+            let lack = match fit::room_beside_gpus(node, alloc, self.shape).err()? {
+                NoFit::Cores { needs, free } => format!("{free} of the {needs} cores"),
+                NoFit::Memory { needs, free } => format!("{free} of the {needs} MiB of memory"),
+                _ => return None,
+            };
+            let holders = self.jobs_of(alloc.leases.iter().copied())?;
+            Some(format!("{} has the GPUs free, but only {lack} that it needs there, beside {holders}", node.name))
+        };
+        let machines = state.nodes.iter().filter_map(|(id, node)| Some((*id, &node.value, state.allocs.get(id)?)));
+        machines.filter_map(short).take(MAX_LISTED_NODES).collect()
+    }
+
+    /// Names the jobs that its planned start counts on ending.
+    pub fn ends_then(&self) -> Option<String> {
+        let victims = self.jobs_of(self.look.start.as_ref()?.victims.iter().copied())?;
+        Some(format!(
+            "{victims} will make room for it once the other jobs in its way have ended; if others then lose less work, these will"
+        ))
+    }
+
+    /// Says why its priority ends no job for an urgent one, if no preemptible job may be ended.
+    pub fn ends_none(&self) -> Option<String> {
+        let (state, job) = (self.state, self.job);
+        if !state.may_preempt(job) || !state.preempts_by_class(job) {
+            return None;
+        }
+        let running = state.leases.iter().filter_map(|(token, lease)| {
+            Some((*token, &state.jobs.get(&lease.value.task.job)?.value)).filter(|(_, job)| state.is_preemptible(job))
+        });
+        let running: Vec<(Token, &Job)> = running.collect();
+        if running.is_empty() {
+            return Some("no job ends for it, since none that runs has a priority with --preemptible".to_owned());
+        }
+        let rights = PreemptionRights::new(state, self.task, &asks(self.shape, None), &self.look.coming)?;
+        let mut tenants = BTreeSet::new();
+        for (token, other) in running.into_iter().filter(|(_, other)| other.spec.priority < job.spec.priority) {
+            if rights.against(token) != Err(Protection::Guarantee) {
+                return None;
+            }
+            tenants.insert(state.tenants.get(&other.tenant)?.name.as_str());
+        }
+        Some(match tenants.is_empty() {
+            true => "its priority ends no job: no preemptible one that runs has a lower one".to_owned(),
+            false => format!(
+                "its priority ends no job: that would take {} below what is guaranteed",
+                abbreviate_names(tenants.into_iter())
+            ),
+        })
+    }
+
+    /// "job 7", "jobs 7, 9 (3_1)"; `None` if there is none.
+    pub fn jobs_of(&self, leases: impl Iterator<Item = Token>) -> Option<String> {
+        let ids: Vec<String> =
+            leases.filter_map(|token| Some(id_of(self.state, self.state.leases.get(&token)?.value.task.job))).collect();
+        let word = if ids.len() == 1 { "job" } else { "jobs" };
+        (!ids.is_empty()).then(|| format!("{word} {}", abbreviate_names(ids.iter().map(String::as_str))))
+    }
+}
+
+/// A task of an array also as `ares queue` shows it.
+pub(crate) fn id_of(state: &State, job: JobId) -> String {
+    match state.jobs.get(&job).and_then(|job| job.value.element()) {
+        Some(task) => format!("{job} ({}_{})", task.array, task.index),
+        None => job.to_string(),
+    }
+}

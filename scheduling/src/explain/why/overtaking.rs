@@ -1,0 +1,101 @@
+//! Finds the running jobs that were submitted after a pending one and delayed its estimated start.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use statemachine::nodes::fit;
+use statemachine::record::{Job, Lease, NodeAdmin};
+use statemachine::settings::OrderBy;
+use statemachine::tenants::borrowing::Borrowed;
+use statemachine::{JobId, NodeId, Token};
+
+use super::guarantee::PendingJob;
+use super::obstacles::id_of;
+use crate::placement::allocations::{ENDLESS_MS, reported_end_ms};
+use crate::queue::fair_share::uses_less_now;
+use crate::queue::tenant_queue::has_fewer;
+
+/// Most jobs that are named.
+const MAX_LISTED_JOBS: usize = 3;
+
+impl PendingJob<'_> {
+    /// Names these jobs, the last to end first, and why each could go first. `last`: the holder that ends last.
+    pub fn overtaken_by(&self, last: Option<JobId>) -> Vec<String> {
+        let (state, job) = (self.state, self.job);
+        // One that waited for a time or for others was not passed, nor one while it ran.
+        let last_attempt = state.tasks.get(&self.task).and_then(|task| task.value.attempts.back());
+        let waits_since_ms = last_attempt.map_or(0, |attempt| attempt.ended_ms);
+        let began_late = job.spec.begin_wall_ms() != 0 || !job.spec.after().is_empty();
+        if began_late || job.array().is_some() {
+            return Vec::new();
+        }
+        let later = |(token, lease): (Token, &Lease)| {
+            let first = &state.jobs.get(&lease.task.job).filter(|first| first.value.seq > job.seq)?.value;
+            let holds = || last == Some(lease.task.job) || lease.parts.iter().any(|part| self.took(token, part.node));
+            let took = lease.taken_ms() >= waits_since_ms && holds();
+            let end_ms = reported_end_ms(state, self.unheard, lease).unwrap_or(u64::MAX);
+            took.then_some((Reverse(end_ms), lease.task.job, token, first))
+        };
+        let leases = state.leases.iter().map(|(token, lease)| (*token, &lease.value));
+        let mut found: Vec<_> = leases.filter_map(later).collect();
+        if found.is_empty() {
+            return Vec::new();
+        }
+        found.sort_by_key(|(end_ms, id, ..)| (*end_ms, *id));
+        let borrowed = Borrowed::without(state, &BTreeSet::new());
+        let named = found.iter().take(MAX_LISTED_JOBS).map(|(_, id, token, first)| {
+            format!("job {}, submitted later, went first{}", id_of(state, *id), self.ground(*token, first, &borrowed))
+        });
+        let more = (found.len() > MAX_LISTED_JOBS).then(|| format!("so did {} more", found.len() - MAX_LISTED_JOBS));
+        named.chain(more).collect()
+    }
+
+    /// The lease is still there at the job's start, and with later jobs alone keeps the machine from it until then.
+    fn took(&self, token: Token, id: NodeId) -> bool {
+        let state = self.state;
+        let start_ms = self.look.start.as_ref().map_or(ENDLESS_MS, |start| start.start_ms.min(ENDLESS_MS));
+        let lease = |token: &Token| state.leases.get(token).map(|lease| &lease.value);
+        let ends_sooner = |token: &Token| {
+            lease(token).and_then(|lease| reported_end_ms(state, self.unheard, lease)).is_some_and(|end| end < start_ms)
+        };
+        let is_later = |token: &Token| {
+            let other = lease(token).and_then(|lease| state.jobs.get(&lease.task.job));
+            other.is_some_and(|other| other.value.seq > self.job.seq)
+        };
+        let Some((node, alloc)) = state.nodes.get(&id).zip(state.allocs.get(&id)) else { return false };
+        let fits = |leaves: &dyn Fn(&Token) -> bool| {
+            let leaving: Vec<Token> = alloc.leases.iter().copied().filter(leaves).collect();
+            let free = state.free_after(id, &leaving, self.task);
+            free.is_some_and(|free| fit::room_for(&node.value, &free, self.shape).is_ok())
+        };
+        let is_usable = node.value.admin == NodeAdmin::Ready && self.shape.allows(&node.value);
+        is_usable && !ends_sooner(&token) && !fits(&ends_sooner) && fits(&|token| ends_sooner(token) || is_later(token))
+    }
+
+    /// Why the job of this lease could go first, as the end of a sentence. The planner keeps no record of that: but for what the jobs
+    /// asked for, it is concluded from the present state.
+    fn ground(&self, token: Token, first: &Job, borrowed: &Borrowed) -> String {
+        let (state, job) = (self.state, self.job);
+        let is_fair = state.meta.settings.planning.order == OrderBy::Fair;
+        if let Some(kept_for) = self.look.behind.filter(|_| first.tenant != job.tenant) {
+            return format!(": only jobs of this one's tenant wait behind job {kept_for}");
+        }
+        let guarantor = borrowed.guarantor(state, token, job.tenant).filter(|_| is_fair);
+        if let Some(tenant) = guarantor {
+            return format!(", probably since it started within the guarantee of {tenant}");
+        }
+        let tenants = state.tenants.get(&first.tenant).zip(state.tenants.get(&job.tenant));
+        let is_smaller = first.spec.shape.gpus() < self.shape.gpus();
+        let why = match tenants.filter(|_| is_fair && first.tenant != job.tenant) {
+            Some((theirs, own)) if uses_less_now(state, theirs, own) => "tenants take turns",
+            None if first.spec.priority > job.spec.priority => return ": its priority is higher".to_owned(),
+            None if first.spec.nice() < job.spec.nice() => return ": its --nice is lower".to_owned(),
+            _ if is_smaller => "it asks for less, and found room that was not kept for this job",
+            Some(_) => "its tenant had the turn then, or it found room when this job could not start",
+            None if is_fair && has_fewer(state, first, job) => "its user has fewer jobs running",
+            None if is_fair => "it had waited longer for its likely run time, or its user had fewer jobs running then",
+            None => "it found room that was not kept for this job",
+        };
+        format!(", probably since {why}")
+    }
+}

@@ -1,0 +1,249 @@
+//! The resources that each lease holds on a node, and their expected release times.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+
+use statemachine::collections::table::Table;
+use statemachine::command::PlacementPart;
+use statemachine::record::{Alloc, Devices, Lease, Node, Part, PartState, Versioned};
+use statemachine::{NodeId, State, TenantId, Token};
+
+/// Times from here on mean "after jobs without a time limit": the n-th such job of a machine, the oldest first, is
+/// taken to end n times this later. So a start behind few of them comes before one behind many.
+pub const ENDLESS_MS: u64 = 1 << 45;
+
+/// A job without a known end that has run for a day, in ms, will run for long.
+const DAY_MS: u64 = 24 * 3_600_000;
+
+/// How long a part may be overdue, in ms, before it counts as one without a limit.
+const OVERDUE_TIMEOUT_MS: u64 = 600_000;
+/// The same for one that is ending: behind its grace all its processes were killed.
+const UNKILLABLE_TIMEOUT_MS: u64 = 30_000;
+
+/// When a part ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum End {
+    /// At this cluster time at the latest.
+    By(u64),
+    /// A lease with a time limit, or one that is ending in its grace. If it is overdue by more than `late_ms` its end is
+    /// unknown: the machine may not be able to kill its processes.
+    Due { since_ms: u64, end_ms: u64, late_ms: u64 },
+    /// A job without a time limit, and since when it holds its machine.
+    Unknown { since_ms: u64 },
+}
+
+impl End {
+    /// The expected end. If that is unknown, since when the part holds its machine.
+    fn seen_at(self, now_ms: u64) -> Result<u64, u64> {
+        match self {
+            End::By(end_ms) => Ok(end_ms),
+            End::Due { end_ms, late_ms, .. } if now_ms <= end_ms.saturating_add(late_ms) => Ok(end_ms),
+            End::Due { since_ms, .. } | End::Unknown { since_ms } => Err(since_ms),
+        }
+    }
+}
+
+/// What one part holds on one machine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Allocation {
+    /// Whose job it belongs to.
+    tenant: TenantId,
+    end: End,
+    gpus: u128,
+    cores_by_numa: Vec<u16>,
+    mem_mib: u64,
+    devices: Devices,
+}
+
+/// A part that is kept for a waiting task or by a reservation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ReservedPart {
+    pub from_ms: u64,
+    pub until_ms: u64,
+    pub part: PlacementPart,
+    /// The reservation that keeps it, by its place in `Machines::windows`.
+    pub window: Option<usize>,
+}
+
+impl Allocation {
+    pub(crate) fn from_placement(part: &PlacementPart, end: End, tenant: TenantId) -> Self {
+        let gpus = part.gpu_order.iter().fold(0, |mask, slot| mask | 1 << slot);
+        let (cores_by_numa, devices) = (part.cores_by_numa.clone(), part.devices.clone());
+        Self { tenant, end, gpus, cores_by_numa, mem_mib: part.mem_mib, devices }
+    }
+
+    pub(crate) fn tenant(&self) -> TenantId {
+        self.tenant
+    }
+
+    pub(crate) fn gpus(&self) -> u128 {
+        self.gpus
+    }
+
+    pub(crate) fn take_from(&self, alloc: &mut Alloc) {
+        alloc.free_gpus &= !self.gpus;
+        for (free, cores) in alloc.cores_free.iter_mut().zip(&self.cores_by_numa) {
+            *free = free.saturating_sub(*cores);
+        }
+        alloc.mem_free_mib = alloc.mem_free_mib.saturating_sub(self.mem_mib);
+        alloc.devices_free.take(&self.devices);
+    }
+
+    /// Gives back no more than the machine has: it may have registered again with less than its parts hold.
+    pub(crate) fn give_back(&self, node: &Node, alloc: &mut Alloc) {
+        alloc.free_gpus |= self.gpus;
+        for ((free, cores), all) in alloc.cores_free.iter_mut().zip(&self.cores_by_numa).zip(&node.cores_by_numa) {
+            *free = free.saturating_add(*cores).min(*all);
+        }
+        alloc.mem_free_mib = alloc.mem_free_mib.saturating_add(self.mem_mib).min(node.mem_mib);
+        alloc.devices_free.add(&self.devices.common(&node.devices));
+    }
+}
+
+/// What is free, without the leases.
+pub(crate) fn free_of(alloc: &Alloc) -> Alloc {
+    let Alloc { free_gpus, mem_free_mib, .. } = *alloc;
+    let (cores_free, devices_free) = (alloc.cores_free.clone(), alloc.devices_free.clone());
+    Alloc { free_gpus, mem_free_mib, cores_free, devices_free, ..Alloc::default() }
+}
+
+/// Takes what the part holds.
+pub(crate) fn take(alloc: &mut Alloc, part: &PlacementPart) {
+    for slot in &part.gpu_order {
+        alloc.free_gpus &= !(1 << slot);
+    }
+    for (free, cores) in alloc.cores_free.iter_mut().zip(&part.cores_by_numa) {
+        *free = free.saturating_sub(*cores);
+    }
+    alloc.mem_free_mib = alloc.mem_free_mib.saturating_sub(part.mem_mib);
+    alloc.devices_free.take(&part.devices);
+}
+
+/// Leaves what is free in both.
+pub(crate) fn lower(free: &mut Alloc, other: &Alloc) {
+    free.free_gpus &= other.free_gpus;
+    for (free, other) in free.cores_free.iter_mut().zip(&other.cores_free) {
+        *free = (*free).min(*other);
+    }
+    free.mem_free_mib = free.mem_free_mib.min(other.mem_free_mib);
+    free.devices_free = free.devices_free.common(&other.devices_free);
+}
+
+/// What each lease of a state holds on each machine. Kept from plan to plan.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct AllocationIndex {
+    leases: Table<Token, Versioned<Lease>>,
+    /// Sorted by token.
+    on: BTreeMap<NodeId, Vec<(Token, Allocation)>>,
+    /// The leases that have ended by the fault of a machine, and still drain.
+    lost: BTreeSet<Token>,
+    /// `Meta::paused_ms` of the state.
+    paused_ms: u64,
+}
+
+impl AllocationIndex {
+    /// Reads the leases that changed; one whose job got another time limit counts as changed.
+    pub fn begin(&mut self, state: &State) {
+        if self.paused_ms != state.meta.paused_ms {
+            // In cluster time all leases end sooner now.
+            *self = Self { paused_ms: state.meta.paused_ms, ..Self::default() };
+        }
+        let changed: Vec<Token> = state.leases.changed_since(&self.leases).copied().collect();
+        for token in changed {
+            for part in self.leases.get(&token).iter().flat_map(|lease| &lease.value.parts) {
+                if let Entry::Occupied(mut here) = self.on.entry(part.node) {
+                    here.get_mut().retain(|(of, _)| *of != token);
+                    if here.get().is_empty() {
+                        here.remove();
+                    }
+                }
+            }
+            self.lost.remove(&token);
+            let Some(lease) = state.leases.get(&token) else { continue };
+            if lease.value.verdict.as_ref().is_some_and(|verdict| verdict.kind.is_of_machine()) {
+                self.lost.insert(token);
+            }
+            let end = due(state, &lease.value);
+            let tenant = state.jobs.get(&lease.value.task.job).map(|job| job.value.tenant).unwrap_or_default();
+            for part in lease.value.parts.iter().filter(|part| part.state != PartState::Released) {
+                let (gpus, cores_by_numa, mem_mib) = (part.gpus, part.cores_by_numa.clone(), part.mem_mib);
+                let devices = part.devices.clone();
+                let here = self.on.entry(part.node).or_default();
+                let at = here.partition_point(|(of, _)| *of <= token);
+                here.insert(at, (token, Allocation { tenant, end, gpus, cores_by_numa, mem_mib, devices }));
+            }
+        }
+        self.leases = state.leases.clone();
+    }
+
+    /// Sorted by token.
+    pub fn on(&self, id: NodeId) -> impl ExactSizeIterator<Item = &Allocation> + Clone {
+        let here = self.on.get(&id).map(Vec::as_slice).unwrap_or_default();
+        here.iter().map(|(_, holding)| holding)
+    }
+
+    /// The leases of `on`, in the same order.
+    pub fn tokens_on(&self, id: NodeId) -> impl Iterator<Item = Token> {
+        self.on.get(&id).into_iter().flatten().map(|(token, _)| *token)
+    }
+
+    pub fn lost(&self) -> impl Iterator<Item = Token> {
+        self.lost.iter().copied()
+    }
+}
+
+/// The end by the job's limit, counted in real time from the start of its ranks. Once the attempt is decided, the end of
+/// its grace.
+fn due(state: &State, lease: &Lease) -> End {
+    let Some(job) = state.jobs.get(&lease.task.job) else { return End::By(0) };
+    let spec = &job.value.spec;
+    let since_ms = lease.started_ms.unwrap_or(lease.granted_ms);
+    let end_ms = match &lease.verdict {
+        Some(verdict) => Some(verdict.clock_ms.saturating_add(spec.kill_grace_ms)),
+        None => {
+            spec.length_ms().map(|length| lease.since_ms().saturating_add(length).saturating_sub(state.meta.paused_ms))
+        }
+    };
+    let late_ms = if lease.verdict.is_some() { UNKILLABLE_TIMEOUT_MS } else { OVERDUE_TIMEOUT_MS };
+    end_ms.map_or(End::Unknown { since_ms }, |end_ms| End::Due { since_ms, end_ms, late_ms })
+}
+
+/// The expected end of a lease, if it is known.
+pub(crate) fn lease_end_ms(state: &State, lease: &Lease) -> Option<u64> {
+    due(state, lease).seen_at(state.meta.clock_ms).ok()
+}
+
+/// The same where these machines are silent. There the end of a decided lease is unknown: its processes may run until
+/// their own deadline.
+pub(crate) fn reported_end_ms(state: &State, unheard: &BTreeSet<NodeId>, lease: &Lease) -> Option<u64> {
+    let is_silent = |part: &Part| part.state != PartState::Released && unheard.contains(&part.node);
+    let may_live_on = lease.verdict.is_some() && lease.parts.iter().any(is_silent);
+    if may_live_on { None } else { lease_end_ms(state, lease) }
+}
+
+/// The lease has no known end, and has run for so long that none is to be expected.
+pub(crate) fn runs_indefinitely(state: &State, lease: &Lease) -> bool {
+    lease_end_ms(state, lease).is_none() && lease.granted_ms.saturating_add(DAY_MS) <= state.meta.clock_ms
+}
+
+/// What is held on one machine, each with its end. Ends lie in the future, since these parts still run.
+pub(crate) fn with_ends<'a>(
+    holdings: impl Iterator<Item = &'a Allocation> + Clone,
+    now_ms: u64,
+) -> Vec<(u64, &'a Allocation)> {
+    let since = |holding: &Allocation| holding.end.seen_at(now_ms).err();
+    let mut endless: Vec<u64> = holdings.clone().filter_map(since).collect();
+    endless.sort_unstable();
+    // Parts of equal age count in their order.
+    let mut equal: BTreeMap<u64, u64> = BTreeMap::new();
+    let mut end_ms = |holding: &Allocation| match holding.end.seen_at(now_ms) {
+        Ok(end_ms) => end_ms.max(now_ms.saturating_add(1)),
+        Err(since_ms) => {
+            let nth = equal.entry(since_ms).or_default();
+            *nth += 1;
+            let older = endless.partition_point(|other| *other < since_ms) as u64;
+            ENDLESS_MS.saturating_mul(older + *nth).saturating_add(since_ms)
+        }
+    };
+    holdings.map(|holding| (end_ms(holding), holding)).collect()
+}

@@ -1,0 +1,470 @@
+//! For one shape: the machines that have room for a part of it, the best fit first. Kept up to date while a plan takes
+//! resources, so that the next job of equal shape costs a look-up, not a scan. What is kept for other tasks counts as
+//! taken from the *bar* on: a time at which the task would still run.
+//!
+//! Machines that are alike offer the same. For a job on any one machine their groups are ranked. For other jobs the
+//! machines with room are listed, and `domains` chooses those of a gang.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use statemachine::nodes::fit;
+use statemachine::nodes::network_domain::{Level, Path};
+use statemachine::record::{Alloc, Node, NodeAdmin};
+use statemachine::spec::Shape;
+use statemachine::{GpuTypeId, NodeId, State};
+
+use super::free_resources::{Machines, gpu_request};
+use super::node_filter::AllowedNodes;
+use super::node_groups::Fleet;
+use super::node_signature::{self, NodeSignature};
+use crate::plan::cache::Cache;
+use crate::topology::gpu_selection_cache::GpuSelectionCache;
+use crate::topology::network_domains::{Candidate, Domains, FitScore, NO_COMMON_DOMAIN, rank_order_key};
+
+/// By the type of the GPUs; `None` for a shape without any.
+type FitScores = Vec<(Option<GpuTypeId>, FitScore)>;
+
+pub(crate) struct Candidates<'a> {
+    shape: &'a Shape,
+    bar: u64,
+    state: &'a State,
+    kind: Kind<'a>,
+}
+
+enum Kind<'a> {
+    Ranked(RankedGroups),
+    Listed(RankedNodes<'a>),
+}
+
+/// Groups of machines, the best first.
+#[derive(Default)]
+struct RankedGroups {
+    /// Machines that the job may use, nearly all; `None` = all.
+    among: Option<AllowedNodes>,
+    by_type: BTreeMap<Option<GpuTypeId>, BTreeSet<(FitScore, usize)>>,
+    /// How far `Fleet::born` was read.
+    read: usize,
+}
+
+/// Machines one by one.
+#[derive(Default)]
+struct RankedNodes<'a> {
+    /// Machines that the job may use; `None` = all.
+    among: Option<AllowedNodes>,
+    by_type: BTreeMap<Option<GpuTypeId>, BTreeSet<Candidate>>,
+    of_node: BTreeMap<NodeId, FitScores>,
+    /// The same as `by_type`, for gangs.
+    domains: BTreeMap<Option<GpuTypeId>, Domains<'a>>,
+    /// How far `Machines::touched` was read.
+    read: usize,
+}
+
+impl<'a> Candidates<'a> {
+    /// Looks at each group of machines once, and returns the number of looks. The fleet must have followed the plan.
+    pub(crate) fn new(machines: &Machines<'a>, cache: &mut Cache, shape: &'a Shape, bar: u64) -> (Self, u64) {
+        let among = among(machines, &mut cache.fleet, shape);
+        let (choices, fleet) = (&mut cache.choices, &cache.fleet);
+        let is_ranked = shape.nodes == 1 && among.as_ref().is_none_or(|among| among.are_out);
+        // A group of which the job may use no machine now may get another one.
+        let groups = fleet.alike(among.as_ref().filter(|_| !is_ranked));
+        let kind = match is_ranked {
+            true => {
+                Kind::Ranked(RankedGroups { among: among.clone(), read: fleet.born().len(), ..RankedGroups::default() })
+            }
+            false => Kind::Listed(RankedNodes {
+                among: among.clone(),
+                read: machines.touched.len(),
+                ..RankedNodes::default()
+            }),
+        };
+        let mut seats = Self { shape, bar, state: machines.state, kind };
+        let mut looks = groups.len() as u64;
+        for alike in &groups {
+            let offers = offers_of(machines, choices, alike.face, (shape, bar));
+            match &mut seats.kind {
+                Kind::Ranked(ranking) => ranking.enter(alike.number, &offers),
+                Kind::Listed(listing) if !offers.is_empty() => {
+                    looks += alike.nodes.len() as u64;
+                    alike
+                        .nodes
+                        .iter()
+                        .for_each(|node| listing.enter(path_for(machines.state, shape, node), node, &offers));
+                }
+                Kind::Listed(_) => {}
+            }
+        }
+        (seats, looks)
+    }
+
+    /// Looks again at what has changed, and returns the number of looks. The fleet must have followed the plan.
+    pub(crate) fn refresh(&mut self, machines: &Machines<'a>, cache: &mut Cache) -> u64 {
+        let (choices, fleet) = (&mut cache.choices, &cache.fleet);
+        let asked = (self.shape, self.bar);
+        match &mut self.kind {
+            Kind::Ranked(ranking) => {
+                let born = &fleet.born()[ranking.read..];
+                ranking.read += born.len();
+                for number in born {
+                    ranking.enter(*number, &offers_of(machines, choices, &fleet.group(*number).face, asked));
+                }
+                born.len() as u64
+            }
+            Kind::Listed(listing) => {
+                let touched: BTreeSet<NodeId> = machines.touched[listing.read..].iter().copied().collect();
+                listing.read = machines.touched.len();
+                for node in &touched {
+                    let path = path_for(self.state, self.shape, *node);
+                    listing.leave(path, *node);
+                    if listing.among.as_ref().is_none_or(|among| among.allows(*node)) {
+                        let face = fleet.group_of(*node).map(|number| &fleet.group(number).face);
+                        let offers = face.map(|face| offers_of(machines, choices, face, asked));
+                        listing.enter(path, *node, &offers.unwrap_or_default());
+                    }
+                }
+                touched.len() as u64
+            }
+        }
+    }
+
+    /// Machines for the whole gang with the types of their GPUs, in the order of the ranks. `None` if too few have
+    /// room.
+    ///
+    /// All get GPUs of one type if possible: the first that will do in the shape's order. A shape that accepts any type
+    /// gets the one whose machines are nearest to each other, then fit best. Types are mixed only if the shape allows
+    /// it and no single type is enough. Machines in `avoid` are taken only if the others are not enough.
+    pub(crate) fn pick(&mut self, fleet: &Fleet, avoid: &VecDeque<NodeId>) -> Option<Vec<(NodeId, Option<GpuTypeId>)>> {
+        if let Kind::Ranked(ranking) = &mut self.kind {
+            ranking.forget_empty(fleet);
+        }
+        let of = |gpu_type: &Option<GpuTypeId>| Some((*gpu_type, self.pick_type(fleet, gpu_type, avoid)?));
+        let of_one_type = if self.shape.gpus_per_node() == 0 {
+            of(&None)
+        } else if self.shape.gpu_types.is_empty() {
+            self.types()
+                .into_iter()
+                .filter_map(|gpu_type| of(&gpu_type))
+                .min_by_key(|(_, (spread, seats))| (*spread, fit_of(seats)))
+        } else {
+            self.shape.gpu_types.iter().find_map(|gpu_type| of(&Some(*gpu_type)))
+        };
+        let mut nodes: Vec<(NodeId, Option<GpuTypeId>)> = match of_one_type {
+            Some((gpu_type, (_, seats))) => seats.into_iter().map(|seat| (seat.node, gpu_type)).collect(),
+            None if self.shape.mix_types => self.pick_mixed(avoid)?,
+            None => return None,
+        };
+        nodes.sort_by_key(|(id, _)| rank_order_key(self.state, *id));
+        Some(nodes)
+    }
+
+    /// Types that may have seats.
+    fn types(&self) -> Vec<Option<GpuTypeId>> {
+        match &self.kind {
+            Kind::Ranked(ranking) => ranking.by_type.keys().copied().collect(),
+            Kind::Listed(listing) => listing.by_type.keys().copied().collect(),
+        }
+    }
+
+    /// Seats of one type, and how near they are, as in `Domains::pick`.
+    fn pick_type(
+        &self,
+        fleet: &Fleet,
+        gpu_type: &Option<GpuTypeId>,
+        avoid: &VecDeque<NodeId>,
+    ) -> Option<(usize, Vec<Candidate>)> {
+        let listing = match &self.kind {
+            Kind::Ranked(ranking) => {
+                return ranking.first(fleet, gpu_type, avoid).map(|seat| (NO_COMMON_DOMAIN, vec![seat]));
+            }
+            Kind::Listed(listing) => listing,
+        };
+        let seats = listing.by_type.get(gpu_type)?;
+        if self.shape.nodes > 1 && avoid.is_empty() {
+            return listing.domains.get(gpu_type)?.pick(usize::from(self.shape.nodes), self.shape.topology);
+        }
+        self.nearest(seats.iter().map(|seat| (*seat, ())), avoid).map(|(spread, picked)| {
+            let seats = picked.into_iter().map(|(seat, ())| seat);
+            (spread, seats.collect())
+        })
+    }
+
+    /// The best seat of each machine, whatever its type. A single machine never mixes types.
+    fn pick_mixed(&self, avoid: &VecDeque<NodeId>) -> Option<Vec<(NodeId, Option<GpuTypeId>)>> {
+        let Kind::Listed(listing) = &self.kind else { return None };
+        let best = listing.of_node.iter().filter_map(|(node, offers)| {
+            let (gpu_type, offer) = offers.iter().min_by_key(|(_, offer)| *offer)?;
+            Some((Candidate { offer: *offer, node: *node }, *gpu_type))
+        });
+        let sorted: BTreeSet<(Candidate, Option<GpuTypeId>)> = best.collect();
+        let (_, picked) = self.nearest(sorted.iter().copied(), avoid)?;
+        Some(picked.into_iter().map(|(seat, gpu_type)| (seat.node, gpu_type)).collect())
+    }
+
+    /// Seats of a gang as near to each other as possible, without machines in `avoid`. If it needs some of these, and
+    /// for a single machine, the best seats.
+    fn nearest<T: Copy>(
+        &self,
+        seats: impl Iterator<Item = (Candidate, T)> + Clone,
+        avoid: &VecDeque<NodeId>,
+    ) -> Option<(usize, Vec<(Candidate, T)>)> {
+        if self.shape.nodes > 1 {
+            let liked: BTreeMap<Candidate, T> = seats.clone().filter(|(seat, _)| !avoid.contains(&seat.node)).collect();
+            let mut domains = Domains::default();
+            for seat in liked.keys() {
+                domains.insert(rank_order_key(self.state, seat.node).0, *seat);
+            }
+            if let Some((spread, picked)) = domains.pick(usize::from(self.shape.nodes), self.shape.topology) {
+                return Some((spread, picked.into_iter().map(|seat| (seat, liked[&seat])).collect()));
+            }
+        }
+        let picked = match self.shape.required_level() {
+            Some(level) => self.first_inside(level, seats, avoid),
+            None => self.first(seats, avoid),
+        };
+        picked.map(|picked| (NO_COMMON_DOMAIN, picked))
+    }
+
+    /// Seats of the domain that needs the fewest machines in `avoid`, and has the fewest machines among equals.
+    fn first_inside<T: Copy>(
+        &self,
+        level: Level,
+        seats: impl Iterator<Item = (Candidate, T)>,
+        avoid: &VecDeque<NodeId>,
+    ) -> Option<Vec<(Candidate, T)>> {
+        let mut inside: BTreeMap<Path<'_>, Vec<(Candidate, T)>> = BTreeMap::new();
+        for (seat, what) in seats {
+            if let Some(domain) = self.state.nodes.get(&seat.node).and_then(|node| node.value.domain(level)) {
+                inside.entry(domain).or_default().push((seat, what));
+            }
+        }
+        let picked =
+            inside.into_values().filter_map(|seats| Some((seats.len(), self.first(seats.into_iter(), avoid)?)));
+        let avoided = |seats: &[(Candidate, T)]| seats.iter().filter(|(seat, _)| avoid.contains(&seat.node)).count();
+        picked.min_by_key(|(size, seats)| (avoided(seats), *size)).map(|(_, seats)| seats)
+    }
+
+    /// The first seats, as many as the gang has machines. Those in `avoid` come last, beginning with the one that has been
+    /// there for longest.
+    fn first<T>(
+        &self,
+        seats: impl Iterator<Item = (Candidate, T)>,
+        avoid: &VecDeque<NodeId>,
+    ) -> Option<Vec<(Candidate, T)>> {
+        let needed = usize::from(self.shape.nodes);
+        let (mut picked, mut avoided) = (Vec::with_capacity(needed), Vec::new());
+        for (seat, what) in seats {
+            if picked.len() == needed {
+                break;
+            }
+            if avoid.contains(&seat.node) { avoided.push((seat, what)) } else { picked.push((seat, what)) }
+        }
+        avoided.sort_by_key(|(seat, _)| avoid.iter().position(|node| *node == seat.node));
+        picked.extend(avoided.into_iter().take(needed - picked.len()));
+        (picked.len() == needed).then_some(picked)
+    }
+}
+
+impl RankedGroups {
+    fn enter(&mut self, number: usize, offers: &FitScores) {
+        for (gpu_type, offer) in offers {
+            self.by_type.entry(*gpu_type).or_default().insert((*offer, number));
+        }
+    }
+
+    /// Removes groups in front that have no machine left. A group that gets one again is entered again.
+    fn forget_empty(&mut self, fleet: &Fleet) {
+        for ranked in self.by_type.values_mut() {
+            while ranked.first().is_some_and(|(_, number)| fleet.group(*number).nodes.is_empty()) {
+                ranked.pop_first();
+            }
+        }
+    }
+
+    /// The best seat outside `avoid`, else the best one there. Of equal seats the one in the rack with the fewest idle
+    /// machines.
+    fn first(&self, fleet: &Fleet, gpu_type: &Option<GpuTypeId>, avoid: &VecDeque<NodeId>) -> Option<Candidate> {
+        let ranked = self.by_type.get(gpu_type)?;
+        let best = |may_be: &dyn Fn(&NodeId) -> bool| {
+            let mut best: Option<(FitScore, usize, NodeId)> = None;
+            for (offer, number) in ranked {
+                if best.is_some_and(|(known, ..)| known < *offer) {
+                    break;
+                }
+                let first = fleet.first_of(*number, may_be);
+                best = best.into_iter().chain(first.map(|(idle, node)| (*offer, idle, node))).min();
+            }
+            best.map(|(offer, _, node)| Candidate { offer, node })
+        };
+        let allows = |node: &NodeId| self.among.as_ref().is_none_or(|among| among.allows(*node));
+        best(&|node| !avoid.contains(node) && allows(node)).or_else(|| best(&allows))
+    }
+}
+
+impl<'a> RankedNodes<'a> {
+    fn enter(&mut self, path: Option<Path<'a>>, node: NodeId, offers: &FitScores) {
+        for (gpu_type, offer) in offers {
+            let seat = Candidate { offer: *offer, node };
+            self.by_type.entry(*gpu_type).or_default().insert(seat);
+            if let Some(path) = path {
+                self.domains.entry(*gpu_type).or_default().insert(path, seat);
+            }
+        }
+        if !offers.is_empty() {
+            self.of_node.insert(node, offers.clone());
+        }
+    }
+
+    fn leave(&mut self, path: Option<Path<'a>>, node: NodeId) {
+        for (gpu_type, offer) in self.of_node.remove(&node).unwrap_or_default() {
+            let seat = Candidate { offer, node };
+            self.by_type.entry(gpu_type).or_default().remove(&seat);
+            if let Some(path) = path {
+                self.domains.entry(gpu_type).or_default().remove(path, &seat);
+            }
+        }
+    }
+}
+
+/// Enough machines have seats for the shape, if nothing were kept for other tasks. The fleet must have followed the
+/// plan.
+pub(crate) fn has_enough(machines: &Machines<'_>, cache: &mut Cache, shape: &Shape) -> bool {
+    let among = among(machines, &mut cache.fleet, shape);
+    let (choices, fleet) = (&mut cache.choices, &cache.fleet);
+    let mut counts: BTreeMap<Option<GpuTypeId>, usize> = BTreeMap::new();
+    fleet.alike(among.as_ref()).iter().any(|alike| {
+        let offers = offers_of(machines, choices, alike.face, (shape, 0));
+        // If types may be mixed, each machine counts once.
+        let kinds = offers.iter().map(|(gpu_type, _)| gpu_type.filter(|_| !shape.mix_types));
+        let most = if shape.mix_types { 1 } else { offers.len() };
+        kinds.take(most).any(|kind| {
+            let count = counts.entry(kind).or_default();
+            *count += alike.nodes.len();
+            *count >= usize::from(shape.nodes)
+        })
+    })
+}
+
+/// The shape had too few seats, and no machine that has changed since offers one. The fleet must have followed the
+/// plan.
+pub(crate) fn is_still_unplaceable(machines: &Machines<'_>, cache: &mut Cache, shape: &Shape) -> bool {
+    let Cache { choices, fleet, seatless, .. } = cache;
+    let entered = seatless.since(shape).and_then(|moves| fleet.entered_since(moves));
+    let is_seatless = entered.is_some_and(|groups| {
+        let mut faces = groups.into_iter().map(|number| &fleet.group(number).face);
+        faces.all(|face| offers_of(machines, choices, face, (shape, 0)).is_empty())
+    });
+    if is_seatless {
+        seatless.note(shape, fleet.moves());
+    }
+    is_seatless
+}
+
+/// The machines that a job may use, if its own selection or its reservation restricts them.
+fn among(machines: &Machines<'_>, fleet: &mut Fleet, shape: &Shape) -> Option<AllowedNodes> {
+    let chosen = fleet.chosen_by(shape);
+    fleet.in_window(machines, chosen.as_ref()).or(chosen)
+}
+
+/// The domains of the machine, for a gang.
+fn path_for<'a>(state: &'a State, shape: &Shape, node: NodeId) -> Option<Path<'a>> {
+    if shape.nodes < 2 {
+        return None;
+    }
+    state.nodes.get(&node).map(|node| node.value.path())
+}
+
+/// How well the seats of a gang fit, less is better: free GPUs on the machines, then the lowest bandwidth.
+fn fit_of(seats: &[Candidate]) -> (u32, Reverse<u32>) {
+    let free = seats.iter().map(|seat| seat.offer.gpus_free).sum();
+    let slowest = seats.iter().map(|seat| seat.offer.gbps.0).min().unwrap_or(0);
+    (free, Reverse(slowest))
+}
+
+/// What a machine with this face offers to the shape at this bar.
+fn offers_of(
+    machines: &Machines<'_>,
+    choices: &mut GpuSelectionCache,
+    face: &NodeSignature,
+    (shape, bar): (&Shape, u64),
+) -> FitScores {
+    let Some(alone) = &face.alone else { return offers(machines.state, choices, face, shape) };
+    let beside = if face.has_room() { machines.signature_beside(alone.node, bar) } else { None };
+    beside.map_or_else(Vec::new, |beside| offers(machines.state, choices, &beside, shape))
+}
+
+/// What a machine with this face offers to the shape, if its job may use the machine.
+fn offers(state: &State, choices: &mut GpuSelectionCache, face: &NodeSignature, shape: &Shape) -> FitScores {
+    let (cores, mem_mib) = face.total.request(shape);
+    if !face.has_room() || face.cores_free < cores || face.mem_free_mib < mem_mib {
+        return Vec::new();
+    }
+    if face.short_device(shape).is_some() {
+        return Vec::new();
+    }
+    let cores_free = face.cores_free;
+    let splits_devices = face.splits_devices(shape);
+    let devices_free: u32 = face.devices_free.values().sum();
+    let gpus_present = || face.kinds.iter().map(|kind| kind.present.count_ones()).sum::<u32>();
+    let is_risky = face.is_on_probation && (shape.nodes > 1 || shape.gpus_per_node() > gpus_present() / 2);
+    let is_reliable = !face.is_on_probation;
+    let offer_of =
+        |gpus_free, gbps| FitScore { splits_devices, is_risky, devices_free, gpus_free, gbps, is_reliable, cores_free };
+    let Some(want) = gpu_request(shape) else {
+        // Jobs without GPUs go where the fewest GPUs are free: those may need the cores.
+        let gpus_free = face.kinds.iter().map(|kind| kind.usable.count_ones()).sum();
+        return vec![(None, offer_of(gpus_free, Reverse(0)))];
+    };
+    let offer = |kind: &node_signature::GpusOfType| {
+        let gpus_free = kind.usable.count_ones();
+        if gpus_free < want.gpus {
+            return None;
+        }
+        let choice = choices.choose(state, face.class, kind.usable, want).as_ref().ok()?;
+        let gbps = Reverse(choice.mbps / 1_000);
+        Some((Some(kind.gpu_type), offer_of(gpus_free, gbps)))
+    };
+    // In the order of the shape's types, else of the slots.
+    match shape.gpu_types.is_empty() {
+        true => face.kinds.iter().filter(|kind| shape.accepts(kind.gpu_type)).filter_map(offer).collect(),
+        false => shape.gpu_types.iter().filter_map(|gpu_type| face.kind(*gpu_type)).filter_map(offer).collect(),
+    }
+}
+
+/// The same for one machine with so much free.
+fn offers_on(
+    state: &State,
+    choices: &mut GpuSelectionCache,
+    shape: &Shape,
+    (node, alloc): (&Node, &Alloc),
+) -> FitScores {
+    if node.admin != NodeAdmin::Ready || !shape.allows(node) {
+        return Vec::new();
+    }
+    offers(state, choices, &NodeSignature::with_free(state, node, alloc), shape)
+}
+
+/// The seats of a machine with so much free, by the type of the GPUs.
+pub(crate) fn candidates_on(
+    machines: &Machines<'_>,
+    cache: &mut Cache,
+    shape: &Shape,
+    (id, node, alloc): (NodeId, &Node, &Alloc),
+) -> Vec<(Option<GpuTypeId>, Candidate)> {
+    let offers = offers_on(machines.state, &mut cache.choices, shape, (node, alloc));
+    offers.into_iter().map(|(gpu_type, offer)| (gpu_type, Candidate { offer, node: id })).collect()
+}
+
+/// A machine with so much free has a seat for the shape, with GPUs of this type if it needs some.
+pub(crate) fn is_candidate(
+    machines: &Machines<'_>,
+    cache: &mut Cache,
+    (shape, gpu_type): (&Shape, Option<GpuTypeId>),
+    (node, alloc): (&Node, &Alloc),
+) -> bool {
+    if fit::room_beside_gpus(node, alloc, shape).is_err() {
+        return false;
+    }
+    let (Some(want), Some(gpu_type)) = (gpu_request(shape), gpu_type) else { return true };
+    let usable = fit::usable_gpus(node, alloc, &[gpu_type]);
+    usable.count_ones() >= want.gpus && cache.choices.choose(machines.state, node.class, usable, want).is_ok()
+}

@@ -1,0 +1,422 @@
+//! The machines as one plan sees them: what its placements have left free, what becomes free later, and what is kept
+//! for waiting tasks. `statemachine::nodes::fit` decides what fits.
+
+use std::borrow::Cow;
+use std::cell::RefCell;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use statemachine::command::PlacementPart;
+use statemachine::nodes::fit;
+use statemachine::record::{Alloc, Node};
+use statemachine::spec::{JobSpec, Shape};
+use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId, Token};
+
+use super::allocations::{self, Allocation, AllocationIndex, End, ReservedPart};
+use super::node_signature::NodeSignature;
+use super::reservations::{self, Window};
+use crate::topology::gpu_selection::GpuRequest;
+use crate::topology::gpu_selection_cache::GpuSelectionCache;
+
+/// An optimistic estimate takes jobs to use `1 / HASTE` of their limits: on real logs four of five waiting jobs start
+/// no sooner than that.
+const OPTIMISTIC_SPEEDUP: u64 = 10;
+
+/// What a shape asks of the GPUs of one machine; `None` for a shape without GPUs.
+pub(crate) fn gpu_request(shape: &Shape) -> Option<GpuRequest> {
+    let gpus = shape.gpus_per_node();
+    (gpus > 0).then_some(GpuRequest { gpus, several_nodes: shape.nodes > 1, min_mbps: shape.min_bandwidth_mbps })
+}
+
+/// The state's machines, less what the plan has taken.
+pub(crate) struct Machines<'a> {
+    pub(crate) state: &'a State,
+    pub(crate) unheard: &'a BTreeSet<NodeId>,
+    /// Optimistic estimate: running jobs end at once, and new ones use `1 / HASTE` of their limits.
+    pub(crate) hasty: bool,
+    /// Leases that count as ending at once, since the examined job may end them.
+    pub(crate) cleared: BTreeSet<Token>,
+    left: BTreeMap<NodeId, RemainingResources>,
+    /// Machines that lost something, in order. Each view of the machines remembers how far it has read.
+    pub(crate) touched: Vec<NodeId>,
+    held: Arc<AllocationIndex>,
+    kept: BTreeMap<NodeId, Vec<ReservedPart>>,
+    /// When the parts that are kept for tasks are needed.
+    starts: BTreeSet<u64>,
+    windows: Vec<Window<'a>>,
+    /// When the reservations begin.
+    window_starts: BTreeSet<u64>,
+    /// The reservation that the examined job names, by its place in `windows`.
+    inside: Option<usize>,
+    /// The job can't start before; 0 = at any time.
+    not_before_ms: u64,
+    /// Parts that this plan frees by preemption; the state has no claims for them yet.
+    made_room: Vec<PlacementPart>,
+    /// Faces of the machines where something is kept, until these lose more.
+    faces: RefCell<BTreeMap<NodeId, Signatures>>,
+}
+
+/// By bar and reservation.
+type Signatures = Vec<((u64, Option<usize>), Arc<NodeSignature>)>;
+
+struct RemainingResources {
+    alloc: Alloc,
+    /// Parts that the plan has put here.
+    parts: Vec<Allocation>,
+    /// The number of parts, from the first, that fill a claim of the state.
+    claimed: usize,
+}
+
+impl<'a> Machines<'a> {
+    /// `held` must be of this state.
+    pub(crate) fn new(state: &'a State, held: Arc<AllocationIndex>, unheard: &'a BTreeSet<NodeId>) -> Self {
+        let mut machines = Self {
+            state,
+            unheard,
+            hasty: false,
+            cleared: BTreeSet::new(),
+            left: BTreeMap::new(),
+            touched: Vec::new(),
+            held,
+            kept: BTreeMap::new(),
+            starts: BTreeSet::new(),
+            windows: reservations::from_state(state),
+            window_starts: BTreeSet::new(),
+            inside: None,
+            not_before_ms: 0,
+            made_room: Vec::new(),
+            faces: RefCell::default(),
+        };
+        machines.set_aside();
+        machines
+    }
+
+    /// Keeps the machines of each reservation whole for its time.
+    fn set_aside(&mut self) {
+        for (nth, window) in self.windows.iter().enumerate() {
+            self.window_starts.insert(window.from_ms);
+            for id in &window.record.nodes {
+                let Some(node) = self.state.nodes.get(id) else { continue };
+                let part = reservations::whole(*id, &node.value);
+                let kept = ReservedPart { from_ms: window.from_ms, until_ms: window.until_ms, part, window: Some(nth) };
+                self.kept.entry(*id).or_default().push(kept);
+                self.touched.push(*id);
+            }
+        }
+    }
+
+    /// Sets the examined job: its reservation decides which machines it may use.
+    pub(crate) fn set_job(&mut self, spec: &JobSpec) {
+        let name = spec.reservation();
+        let own = |window: &Window<'_>| window.record.name == name;
+        self.inside = if name.is_empty() { None } else { self.windows.iter().position(own) };
+        self.not_before_ms = 0;
+    }
+
+    /// Starts of the examined job are sought from then on.
+    pub(crate) fn set_earliest_start(&mut self, from_ms: u64) {
+        self.not_before_ms = from_ms;
+    }
+
+    /// The machines of other reservations than the examined job's that begin by then.
+    pub(crate) fn reserved_by(&self, end_ms: u64) -> impl Iterator<Item = NodeId> {
+        let others = self.windows.iter().enumerate().filter(|(nth, _)| Some(*nth) != self.inside);
+        others
+            .filter(move |(_, window)| window.from_ms <= end_ms)
+            .flat_map(|(_, window)| window.record.nodes.iter().copied())
+    }
+
+    /// The reservation of the examined job.
+    pub(crate) fn inside(&self) -> Option<usize> {
+        self.inside
+    }
+
+    /// Its name; empty = the job names none that exists.
+    pub(crate) fn window_name(&self) -> &'a str {
+        self.inside.map_or("", |nth| self.windows[nth].record.name.as_str())
+    }
+
+    /// The machines of that reservation.
+    pub(crate) fn window_nodes(&self) -> Option<&'a BTreeSet<NodeId>> {
+        self.inside.map(|nth| &self.windows[nth].record.nodes)
+    }
+
+    /// The times between which the job may start; `None` = at any time.
+    pub(crate) fn start_bounds(&self) -> Option<(u64, u64)> {
+        let window = self.inside.map(|nth| (self.windows[nth].from_ms, self.windows[nth].until_ms));
+        let (from_ms, until_ms) = window.unwrap_or((0, u64::MAX));
+        let is_bound = window.is_some() || self.not_before_ms > self.state.meta.clock_ms;
+        is_bound.then_some((from_ms.max(self.not_before_ms), until_ms))
+    }
+
+    /// The examined job names no reservation, or one that has this machine.
+    pub(crate) fn is_open(&self, id: NodeId) -> bool {
+        self.inside.is_none_or(|nth| self.windows[nth].record.nodes.contains(&id))
+    }
+
+    /// The first reservation of others on the machine that begins before `until_ms`.
+    pub(crate) fn window_on(&self, id: NodeId, until_ms: u64) -> Option<Window<'a>> {
+        let kept = self.kept_on(id).filter(|kept| kept.window.is_some() && kept.from_ms < until_ms);
+        let first = kept.min_by_key(|kept| kept.from_ms)?;
+        first.window.map(|nth| self.windows[nth])
+    }
+
+    /// Some reservation begins before then.
+    pub(crate) fn has_windows_before(&self, until_ms: u64) -> bool {
+        self.window_starts.range(..until_ms).next().is_some()
+    }
+
+    /// When the reservations to come begin.
+    pub(crate) fn windows_ahead(&self) -> impl Iterator<Item = u64> + '_ {
+        self.window_starts.range(self.state.meta.clock_ms.saturating_add(1)..).copied()
+    }
+
+    pub(crate) fn node(&self, id: NodeId) -> Option<(&'a Node, &Alloc)> {
+        let node = &self.state.nodes.get(&id)?.value;
+        let alloc = self.left.get(&id).map(|left| &left.alloc).or_else(|| self.state.allocs.get(&id))?;
+        Some((node, alloc))
+    }
+
+    /// The machine is not silent and may take one more lease, of a task without a claim.
+    pub(crate) fn takes_leases(&self, id: NodeId) -> bool {
+        self.takes_lease_of(id, TaskKey::only(JobId(0)))
+    }
+
+    /// The same for this task.
+    pub(crate) fn takes_lease_of(&self, id: NodeId, task: TaskKey) -> bool {
+        !self.unheard.contains(&id) && self.has_lease_left(id, task)
+    }
+
+    /// The machine may take one more lease, silent or not.
+    pub(crate) fn has_lease_left(&self, id: NodeId, task: TaskKey) -> bool {
+        let held = self.state.allocs.get(&id).map_or(0, |alloc| alloc.leases.len());
+        self.takes_lease_beside(id, held, task)
+    }
+
+    /// The same if it holds so many leases beside the planned ones.
+    pub(crate) fn takes_lease_beside(&self, id: NodeId, held: usize, task: TaskKey) -> bool {
+        let planned = self.left.get(&id).map_or(0, |left| left.parts.len());
+        self.state.takes_lease(id, held + planned, task)
+    }
+
+    /// How many parts the plan has put on a machine, and how many are kept there.
+    pub(crate) fn changes_on(&self, id: NodeId) -> (usize, usize) {
+        let parts = self.left.get(&id).map_or(0, |left| left.parts.len());
+        (parts, self.kept.get(&id).map_or(0, Vec::len))
+    }
+
+    /// What is free on a machine for a task that still runs at `bar`: parts that are kept from then on or earlier count
+    /// as taken.
+    pub(crate) fn beside(&self, id: NodeId, bar: u64) -> Option<(&'a Node, Cow<'_, Alloc>)> {
+        let (node, alloc) = self.node(id)?;
+        if bar == 0 || self.kept_on(id).all(|kept| kept.from_ms > bar) {
+            return Some((node, Cow::Borrowed(alloc)));
+        }
+        Some((node, Cow::Owned(self.free_during(id, self.state.meta.clock_ms, u64::MAX, bar)?)))
+    }
+
+    /// The face of a machine in service for a task that still runs at `bar`.
+    pub(crate) fn signature_beside(&self, id: NodeId, bar: u64) -> Option<Arc<NodeSignature>> {
+        let asked = (bar, self.inside);
+        let mut faces = self.faces.borrow_mut();
+        let known = faces.entry(id).or_default();
+        if let Some((_, face)) = known.iter().find(|(of, _)| *of == asked) {
+            return Some(face.clone());
+        }
+        let (node, alloc) = self.beside(id, bar)?;
+        let face = Arc::new(NodeSignature::with_free(self.state, node, &alloc));
+        known.push((asked, face.clone()));
+        Some(face)
+    }
+
+    /// What is free on a machine during all of [`from_ms`, `until_ms`), less the parts that are kept from `bar` on or
+    /// earlier.
+    pub(crate) fn free_during(&self, id: NodeId, from_ms: u64, until_ms: u64, bar: u64) -> Option<Alloc> {
+        let (node, alloc) = self.node(id)?;
+        let kept: Vec<&ReservedPart> = self.kept_on(id).filter(|kept| kept.from_ms <= bar).collect();
+        let holdings = self.holdings(id);
+        let at = |time: u64| {
+            let mut alloc = allocations::free_of(alloc);
+            for (_, holding) in holdings.iter().filter(|(end, _)| *end <= time) {
+                holding.give_back(node, &mut alloc);
+            }
+            for kept in kept.iter().filter(|kept| (kept.from_ms..kept.until_ms).contains(&time)) {
+                allocations::take(&mut alloc, &kept.part);
+            }
+            alloc
+        };
+        // Only when a kept part begins does less become free.
+        let later = kept.iter().map(|kept| kept.from_ms).filter(|start| *start > from_ms && *start < until_ms);
+        let mut free = at(from_ms);
+        later.for_each(|start| allocations::lower(&mut free, &at(start)));
+        Some(free)
+    }
+
+    /// The parts on a machine with the times of their ends, in no order.
+    pub(crate) fn holdings(&self, id: NodeId) -> Vec<(u64, &Allocation)> {
+        let leased = self.held.on(id);
+        let planned = self.left.get(&id).map(|left| left.parts.as_slice()).unwrap_or_default();
+        let now_ms = self.state.meta.clock_ms;
+        let mut holdings = allocations::with_ends(leased.clone().chain(planned), now_ms);
+        if self.hasty {
+            holdings.iter_mut().take(leased.len()).for_each(|(end, _)| *end = now_ms.saturating_add(1));
+        } else if !self.cleared.is_empty() {
+            let cleared =
+                holdings.iter_mut().zip(self.held.tokens_on(id)).filter(|(_, token)| self.cleared.contains(token));
+            cleared.for_each(|((end, _), _)| *end = now_ms.saturating_add(1));
+        }
+        holdings
+    }
+
+    /// How long a job holds its machines, and its end if it starts now.
+    pub(crate) fn length_of(&self, spec: &JobSpec) -> (Option<u64>, End) {
+        let (length, now_ms) = (spec.length_ms(), self.state.meta.clock_ms);
+        let length = if self.hasty { Some(length.map_or(1, |length| length / OPTIMISTIC_SPEEDUP)) } else { length };
+        let ends = |length| End::By(now_ms.saturating_add(length));
+        (length, length.map_or(End::Unknown { since_ms: now_ms }, ends))
+    }
+
+    /// How long a job needs room. Its whole limit must end before a reservation begins, even in an optimistic estimate.
+    pub(crate) fn room_ms(&self, spec: &JobSpec) -> Option<u64> {
+        if self.windows.is_empty() { self.length_of(spec).0 } else { spec.length_ms() }
+    }
+
+    /// Until when a job needs room if it starts now.
+    pub(crate) fn room_until(&self, spec: &JobSpec) -> u64 {
+        self.room_ms(spec).map_or(u64::MAX, |length| self.state.meta.clock_ms.saturating_add(length))
+    }
+
+    /// Takes a part that a claim of the state keeps. This comes before all other placements.
+    pub(crate) fn take_claimed(&mut self, part: &PlacementPart, end: End, tenant: TenantId) {
+        self.take(part, end, tenant);
+        if let Some(left) = self.left.get_mut(&part.node) {
+            left.claimed = left.parts.len();
+        }
+    }
+
+    /// Subtracts what the plan has put on the machine, or freed there for other tasks. Claims of the state are
+    /// subtracted already.
+    pub(crate) fn take_planned(&self, id: NodeId, alloc: &mut Alloc) {
+        let planned = self.left.get(&id).map(|left| &left.parts[left.claimed..]).unwrap_or_default();
+        planned.iter().for_each(|holding| holding.take_from(alloc));
+        self.made_room.iter().filter(|part| part.node == id).for_each(|part| allocations::take(alloc, part));
+    }
+
+    /// Keeps a part from now on, for a task that jobs make room for and that ends at `until_ms`. `is_new`: the state has no
+    /// claim for it yet.
+    pub(crate) fn keep_room(&mut self, part: &PlacementPart, until_ms: u64, is_new: bool) {
+        self.keep(self.state.meta.clock_ms, until_ms, part.clone());
+        if is_new {
+            self.made_room.push(part.clone());
+        }
+    }
+
+    /// What is kept on a machine for others than the examined job.
+    pub(crate) fn kept_on(&self, id: NodeId) -> impl Iterator<Item = &ReservedPart> {
+        let kept = self.kept.get(&id).map(Vec::as_slice).unwrap_or_default();
+        kept.iter().filter(|kept| kept.window.is_none() || kept.window != self.inside)
+    }
+
+    /// The bar of a task that ends at `until_ms`: the last time before it from which something is kept; 0 = none.
+    pub(crate) fn bar(&self, until_ms: u64) -> u64 {
+        let of_windows = self.window_starts.range(..until_ms).next_back().copied().unwrap_or(0);
+        self.bar_of_tasks(until_ms).max(of_windows)
+    }
+
+    /// The same for parts that are kept for tasks, without reservations.
+    pub(crate) fn bar_of_tasks(&self, until_ms: u64) -> u64 {
+        self.starts.range(..until_ms).next_back().copied().unwrap_or(0)
+    }
+
+    /// The times up to this bar from which something is kept, in order.
+    pub(crate) fn bars(&self, bar: u64) -> Vec<u64> {
+        let bars: BTreeSet<u64> = self.starts.range(..=bar).chain(self.window_starts.range(..=bar)).copied().collect();
+        bars.into_iter().collect()
+    }
+
+    /// Something is kept from a time to come.
+    pub(crate) fn keeps_more(&self) -> bool {
+        self.bar(u64::MAX) > self.state.meta.clock_ms
+    }
+
+    /// Keeps a part for a waiting task.
+    pub(crate) fn keep(&mut self, from_ms: u64, until_ms: u64, part: PlacementPart) {
+        self.starts.insert(from_ms);
+        self.touch(part.node);
+        self.kept.entry(part.node).or_default().push(ReservedPart { from_ms, until_ms, part, window: None });
+    }
+
+    /// A part of `shape` in what is free on the machine, with GPUs of `gpu_type` if it needs any.
+    pub(crate) fn part(
+        &self,
+        choices: &mut GpuSelectionCache,
+        (id, node, alloc): (NodeId, &Node, &Alloc),
+        shape: &Shape,
+        gpu_type: Option<GpuTypeId>,
+    ) -> Option<PlacementPart> {
+        let (cores, mem_mib) = fit::request_on(node, shape);
+        let gpu_order = match (gpu_request(shape), gpu_type) {
+            (Some(want), Some(gpu_type)) => {
+                let usable = fit::usable_gpus(node, alloc, &[gpu_type]);
+                choices.choose(self.state, node.class, usable, want).as_ref().ok()?.order.clone()
+            }
+            _ => Vec::new(),
+        };
+        let cores_by_numa = cores_beside(node, alloc, cores, &gpu_order)?;
+        let devices = fit::take_devices(node, &alloc.devices_free, shape)?;
+        let part = PlacementPart { node: id, epoch: node.epoch, gpu_order, cores_by_numa, mem_mib, devices };
+        fit::fit(node, alloc, shape, &part).is_ok().then_some(part)
+    }
+
+    /// Takes a part of a job of this tenant out of what is free, until it ends.
+    pub(crate) fn take(&mut self, part: &PlacementPart, end: End, tenant: TenantId) {
+        let left = match self.left.entry(part.node) {
+            Entry::Occupied(left) => left.into_mut(),
+            Entry::Vacant(new) => {
+                let Some(alloc) = self.state.allocs.get(&part.node) else { return };
+                new.insert(RemainingResources { alloc: allocations::free_of(alloc), parts: Vec::new(), claimed: 0 })
+            }
+        };
+        left.parts.push(Allocation::from_placement(part, end, tenant));
+        allocations::take(&mut left.alloc, part);
+        self.touch(part.node);
+    }
+
+    fn touch(&mut self, id: NodeId) {
+        self.touched.push(id);
+        self.faces.get_mut().remove(&id);
+    }
+}
+
+/// Takes cores from the NUMA domains of the GPUs, in proportion to the GPUs there, and missing ones from the other
+/// domains. Without GPUs it takes the fullest domain that has enough.
+fn cores_beside(node: &Node, alloc: &Alloc, cores: u32, gpu_order: &[u8]) -> Option<Vec<u16>> {
+    if gpu_order.is_empty() {
+        let mut domains: Vec<u8> = (0..alloc.cores_free.len()).filter_map(|numa| u8::try_from(numa).ok()).collect();
+        let free = |numa: &u8| u32::from(alloc.cores_free[usize::from(*numa)]);
+        // First the domains with enough free cores, the fullest first; then the others, the emptiest first.
+        domains.sort_by_key(|numa| if free(numa) >= cores { (0, free(numa)) } else { (1, u32::MAX - free(numa)) });
+        return fit::take_cores(alloc, cores, &domains);
+    }
+    let numa_of = |slot: &u8| node.gpus.get(usize::from(*slot)).map_or(0, |gpu| gpu.numa);
+    let mut taken = vec![0u16; alloc.cores_free.len()];
+    let mut given = 0;
+    for (position, slot) in gpu_order.iter().enumerate() {
+        // Cumulative shares: they add up to `cores` whatever the rounding.
+        let share =
+            cores * (position as u32 + 1) / gpu_order.len() as u32 - cores * position as u32 / gpu_order.len() as u32;
+        let numa = usize::from(numa_of(slot));
+        let (Some(free), Some(taken)) = (alloc.cores_free.get(numa), taken.get_mut(numa)) else { continue };
+        let more = u32::from(free.saturating_sub(*taken)).min(share);
+        *taken += more as u16;
+        given += more;
+    }
+    let rest = Alloc {
+        cores_free: alloc.cores_free.iter().zip(&taken).map(|(free, taken)| free - taken).collect(),
+        ..Alloc::default()
+    };
+    let beside: Vec<u8> = gpu_order.iter().map(numa_of).collect();
+    let more = fit::take_cores(&rest, cores - given, &beside)?;
+    Some(taken.into_iter().zip(more).map(|(taken, more)| taken + more).collect())
+}

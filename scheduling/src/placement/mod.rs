@@ -1,0 +1,11 @@
+//! Selects the nodes on which a job starts now, and tracks the resources that a plan leaves free.
+
+pub(crate) mod allocations;
+pub(crate) mod candidates;
+pub(crate) mod free_resources;
+pub(crate) mod gang_layout;
+pub(crate) mod node_exclusion;
+pub(crate) mod node_filter;
+pub(crate) mod node_groups;
+pub(crate) mod node_signature;
+pub(crate) mod reservations;

@@ -1,0 +1,111 @@
+//! Evaluates node selectors, once for each set of nodes with the same labels, devices and missing prerequisites.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use statemachine::NodeId;
+use statemachine::collections::table::Table;
+use statemachine::nodes::selector::Selector;
+use statemachine::record::{Counts, Node, Versioned};
+
+/// Machines by the number of their group.
+pub(crate) type NodesByGroup = BTreeMap<usize, Vec<NodeId>>;
+
+/// The machines that a job may use: those in a list, or all others.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct AllowedNodes {
+    /// In the order of their ids.
+    pub listed: Arc<Vec<NodeId>>,
+    /// The job may use the machines that are not listed.
+    pub are_out: bool,
+    /// The listed machines by group. Valid until any machine moves.
+    pub grouped: Arc<NodesByGroup>,
+    /// How many machines the job may use.
+    pub count: usize,
+}
+
+impl AllowedNodes {
+    pub fn allows(&self, id: NodeId) -> bool {
+        self.listed.binary_search(&id).is_ok() != self.are_out
+    }
+
+    /// The machines, if these are the listed ones.
+    pub fn allow_list(&self) -> Option<&[NodeId]> {
+        (!self.are_out).then_some(&**self.listed)
+    }
+}
+
+/// What selectors ask of a machine beside its name: its labels, the accounts and things that it lacks, and its devices.
+type NodeAttributes = (BTreeMap<String, String>, BTreeSet<String>, Counts);
+
+/// All machines by what selectors ask of them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct AttributeIndex {
+    by_marks: BTreeMap<NodeAttributes, BTreeSet<NodeId>>,
+    by_name: BTreeMap<String, NodeId>,
+}
+
+impl AttributeIndex {
+    pub fn new(nodes: &Table<NodeId, Versioned<Node>>) -> Self {
+        let mut marked = Self::default();
+        nodes.iter().for_each(|(id, node)| marked.enter(*id, &node.value));
+        marked
+    }
+
+    pub fn enter(&mut self, id: NodeId, node: &Node) {
+        self.by_marks.entry(marks_of(node)).or_default().insert(id);
+        self.by_name.insert(node.name.clone(), id);
+    }
+
+    pub fn leave(&mut self, id: NodeId, node: &Node) {
+        if let Entry::Occupied(mut alike) = self.by_marks.entry(marks_of(node)) {
+            alike.get_mut().remove(&id);
+            if alike.get().is_empty() {
+                alike.remove();
+            }
+        }
+        // Another machine may have the name by now.
+        if self.by_name.get(&node.name) == Some(&id) {
+            self.by_name.remove(&node.name);
+        }
+    }
+
+    /// How many machines are asked for a selector.
+    pub fn len(&self) -> usize {
+        self.by_marks.len()
+    }
+
+    /// The machines that the selector allows, or all others if these are fewer. Also tells which of both they are, as
+    /// `AllowedNodes::are_out`.
+    pub fn choose(&self, nodes: &Table<NodeId, Versioned<Node>>, selector: &Selector) -> (Vec<NodeId>, bool) {
+        let named = |names: &BTreeSet<String>| -> BTreeSet<NodeId> {
+            names.iter().filter_map(|name| self.by_name.get(name).copied()).collect()
+        };
+        if !selector.only.is_empty() {
+            let allows = |id: &NodeId| nodes.get(id).is_some_and(|node| selector.allows(&node.value));
+            return (named(&selector.only).into_iter().filter(allows).collect(), false);
+        }
+        let nameless = Selector { without: BTreeSet::new(), ..selector.clone() };
+        let allows = |alike: &BTreeSet<NodeId>| {
+            let first = alike.first().and_then(|id| nodes.get(id));
+            first.is_some_and(|node| nameless.allows(&node.value))
+        };
+        let (allowed, others): (Vec<_>, Vec<_>) = self.by_marks.values().partition(|&alike| allows(alike));
+        let count = |sets: &[&BTreeSet<NodeId>]| sets.iter().map(|alike| alike.len()).sum::<usize>();
+        let are_out = count(&others) < count(&allowed);
+        let fewer = if are_out { others } else { allowed };
+        let mut listed: BTreeSet<NodeId> = fewer.into_iter().flatten().copied().collect();
+        let without = named(&selector.without);
+        if are_out {
+            listed.extend(without)
+        } else {
+            listed.retain(|id| !without.contains(id))
+        }
+        (listed.into_iter().collect(), are_out)
+    }
+}
+
+fn marks_of(node: &Node) -> NodeAttributes {
+    (node.labels.clone(), node.lacks.clone(), node.devices.counts())
+}

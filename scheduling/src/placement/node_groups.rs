@@ -1,0 +1,468 @@
+//! Groups the machines that look alike to every request: the planner checks a shape once a group, not once a machine.
+//! The groups are kept from plan to plan, and only machines that changed are examined again.
+//!
+//! Names, labels, accounts and devices that are taken don't count: `chosen` finds the machines for jobs that select them
+//! by these. A machine where something is kept forms its own group, since that binds some tasks and not others.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use statemachine::collections::table::Table;
+use statemachine::nodes::fit::NodeCapacity;
+use statemachine::nodes::network_domain::Level;
+use statemachine::nodes::selector::Selector;
+use statemachine::record::{Alloc, Node, NodeAdmin, Versioned};
+use statemachine::spec::Shape;
+use statemachine::tenants::quota::Amounts;
+use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey};
+
+use super::free_resources::Machines;
+use super::node_filter::{AllowedNodes, AttributeIndex, NodesByGroup};
+use super::node_signature::{NodeSignature, ServiceState, UniqueTag};
+use crate::topology::racks::Racks;
+
+/// Most selectors whose machines are cached; at the limit all are dropped.
+const MAX_CACHED_SELECTORS: usize = 1_024;
+/// Most moves between groups that are remembered.
+const MAX_TRACKED_MOVES: usize = 1_024;
+
+/// Machines with one face. While a plan is made there may be none.
+#[derive(Clone, Debug)]
+pub(crate) struct Group {
+    pub face: Arc<NodeSignature>,
+    pub nodes: BTreeSet<NodeId>,
+    /// The same machines by rack.
+    by_rack: BTreeMap<Option<usize>, BTreeSet<NodeId>>,
+}
+
+impl Group {
+    fn enter(&mut self, rack: Option<usize>, id: NodeId) {
+        self.nodes.insert(id);
+        self.by_rack.entry(rack).or_default().insert(id);
+    }
+
+    fn leave(&mut self, rack: Option<usize>, id: NodeId) {
+        self.nodes.remove(&id);
+        if let Some(beside) = self.by_rack.get_mut(&rack) {
+            beside.remove(&id);
+            if beside.is_empty() {
+                self.by_rack.remove(&rack);
+            }
+        }
+    }
+}
+
+/// The machines of one group that a shape may use, at least one.
+pub(crate) struct EquivalentNodes<'f> {
+    /// Number of the group.
+    pub number: usize,
+    pub face: &'f NodeSignature,
+    pub nodes: Nodes<'f>,
+}
+
+/// In the order of their ids.
+#[derive(Clone, Copy)]
+pub(crate) enum Nodes<'f> {
+    /// All but the listed ones.
+    AllBut(&'f BTreeSet<NodeId>, &'f [NodeId]),
+    Some(&'f [NodeId]),
+}
+
+impl<'f> Nodes<'f> {
+    pub fn first(&self) -> Option<NodeId> {
+        self.iter().next()
+    }
+
+    pub fn len(&self) -> usize {
+        match self {
+            Nodes::AllBut(nodes, out) => nodes.len() - out.len(),
+            Nodes::Some(nodes) => nodes.len(),
+        }
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = NodeId> + 'f {
+        let (all, out, some): (Option<&'f BTreeSet<NodeId>>, &'f [NodeId], &'f [NodeId]) = match *self {
+            Nodes::AllBut(nodes, out) => (Some(nodes), out, &[]),
+            Nodes::Some(nodes) => (None, &[], nodes),
+        };
+        let all = all.into_iter().flatten().filter(move |id| out.binary_search(id).is_err());
+        all.chain(some).copied()
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Fleet {
+    nodes: Table<NodeId, Versioned<Node>>,
+    allocs: Table<NodeId, Alloc>,
+    claimed: BTreeSet<NodeId>,
+    unheard: BTreeSet<NodeId>,
+    leases_per_node: u32,
+    clock_ms: u64,
+    /// The machines by the end of their probation, at which their faces change.
+    probation_ends: BTreeSet<(u64, NodeId)>,
+    groups: Vec<Group>,
+    /// Numbers of groups that had no machine when the plan began, for reuse.
+    spare: Vec<usize>,
+    by_face: BTreeMap<Arc<NodeSignature>, usize>,
+    of_node: BTreeMap<NodeId, usize>,
+    racks: Racks,
+    /// Machines whose group comes from the plan instead of the state.
+    planned: BTreeSet<NodeId>,
+    /// How far `Machines::touched` was read.
+    read: usize,
+    /// Groups that got their first machine during this plan, in order.
+    born: Vec<usize>,
+    capacity: Amounts,
+    /// By GPU type, the number of machines that have some, in service or not.
+    present: BTreeMap<GpuTypeId, u32>,
+    /// Made for the first selector.
+    marked: Option<AttributeIndex>,
+    /// With `moves` at that time.
+    chosen: BTreeMap<Selector, (u64, AllowedNodes)>,
+    /// How often machines have changed their group.
+    moves: u64,
+    /// The groups of the last moves, in order; `None` = the machine left all groups.
+    entered: VecDeque<Option<usize>>,
+    /// How often machines have changed, joined, left or fallen silent.
+    facts: u64,
+}
+
+impl Fleet {
+    /// Reads a state, before a plan takes anything.
+    pub fn begin(&mut self, state: &State, unheard: &BTreeSet<NodeId>) {
+        let mut changed = std::mem::take(&mut self.planned);
+        changed.extend(self.unheard.symmetric_difference(unheard).copied());
+        changed.extend(state.allocs.changed_since(&self.allocs).copied());
+        let claimed: BTreeSet<NodeId> = state.index.claims.iter().map(|(node, _)| *node).collect();
+        changed.extend(self.claimed.iter().chain(&claimed).copied());
+        let registered: Vec<NodeId> = state.nodes.changed_since(&self.nodes).copied().collect();
+        for id in &registered {
+            let before = self.nodes.get_arc(id);
+            let now = state.nodes.get(id).map(|row| &row.value);
+            self.count(before.as_ref().map(|row| &row.value), false);
+            self.count(now, true);
+            if let Some(marked) = &mut self.marked {
+                before.iter().for_each(|row| marked.leave(*id, &row.value));
+                now.iter().for_each(|node| marked.enter(*id, node));
+            }
+            if let Some(row) = &before {
+                self.probation_ends.remove(&(row.value.probation.until_ms, *id));
+            }
+            self.probation_ends
+                .extend(now.map(|node| (node.probation.until_ms, *id)).filter(|(end_ms, _)| *end_ms > 0));
+            self.put(*id, None);
+            self.racks.enter(*id, now.and_then(|node| node.domain(Level::Rack)));
+        }
+        if !registered.is_empty() || self.unheard != *unheard {
+            self.facts += 1;
+        }
+        let is_named_anew = |id: &NodeId| match (self.nodes.get(id), state.nodes.get(id)) {
+            (Some(before), Some(now)) => {
+                let (before, now) = (&before.value, &now.value);
+                (&before.name, &before.labels, &before.lacks, &before.devices)
+                    != (&now.name, &now.labels, &now.lacks, &now.devices)
+            }
+            _ => true,
+        };
+        if registered.iter().any(is_named_anew) {
+            self.chosen.clear();
+        }
+        changed.extend(registered);
+        // The cache may also be used for an older state.
+        let (from_ms, to_ms) = (self.clock_ms.min(state.meta.clock_ms), self.clock_ms.max(state.meta.clock_ms));
+        changed.extend(self.probation_ends.range((from_ms, NodeId(0))..=(to_ms, NodeId(u32::MAX))).map(|(_, id)| *id));
+        self.clock_ms = state.meta.clock_ms;
+        if self.leases_per_node != state.meta.settings.leases_per_node {
+            changed.extend(state.nodes.iter().map(|(id, _)| *id));
+        }
+        self.leases_per_node = state.meta.settings.leases_per_node;
+        (self.nodes, self.allocs) = (state.nodes.clone(), state.allocs.clone());
+        (self.claimed, self.unheard) = (claimed, unheard.clone());
+        for id in changed {
+            let face = state.nodes.get(&id).map(|node| signature_of(state, unheard, id, &node.value));
+            self.put(id, face);
+        }
+        self.forget_empty();
+        (self.read, self.born) = (0, Vec::new());
+    }
+
+    /// Reads what the plan has taken and kept since.
+    pub fn follow(&mut self, machines: &Machines<'_>) {
+        let touched: BTreeSet<NodeId> = machines.touched[self.read..].iter().copied().collect();
+        self.read = machines.touched.len();
+        for id in touched {
+            self.put(id, planned_signature(machines, id));
+            self.planned.insert(id);
+        }
+    }
+
+    fn put(&mut self, id: NodeId, face: Option<NodeSignature>) {
+        let number = face.map(|face| match self.by_face.get(&face) {
+            Some(number) => *number,
+            None => self.new_group(Arc::new(face)),
+        });
+        let before = self.of_node.get(&id).copied();
+        if before == number {
+            return;
+        }
+        self.moves += 1;
+        self.entered.push_back(number);
+        if self.entered.len() > MAX_TRACKED_MOVES {
+            self.entered.pop_front();
+        }
+        let rack = self.racks.rack_of(id);
+        if let Some(before) = before {
+            self.of_node.remove(&id);
+            let group = &mut self.groups[before];
+            group.leave(rack, id);
+            if group.face.is_idle() {
+                self.racks.count(rack, false);
+            }
+        }
+        if let Some(number) = number {
+            self.of_node.insert(id, number);
+            let group = &mut self.groups[number];
+            if group.nodes.is_empty() {
+                self.born.push(number);
+            }
+            group.enter(rack, id);
+            if group.face.is_idle() {
+                self.racks.count(rack, true);
+            }
+        }
+    }
+
+    fn new_group(&mut self, face: Arc<NodeSignature>) -> usize {
+        let group = Group { face: face.clone(), nodes: BTreeSet::new(), by_rack: BTreeMap::new() };
+        let number = match self.spare.pop() {
+            Some(number) => {
+                self.groups[number] = group;
+                number
+            }
+            None => {
+                self.groups.push(group);
+                self.groups.len() - 1
+            }
+        };
+        self.by_face.insert(face, number);
+        number
+    }
+
+    fn forget_empty(&mut self) {
+        let groups = &self.groups;
+        self.by_face.retain(|_, number| {
+            let stays = !groups[*number].nodes.is_empty();
+            if !stays {
+                self.spare.push(*number);
+            }
+            stays
+        });
+    }
+
+    /// Adds or subtracts what a machine has.
+    fn count(&mut self, node: Option<&Node>, is_new: bool) {
+        let Some(node) = node else { return };
+        let total = NodeCapacity::from_node(node);
+        let mut has = Amounts { gpus: BTreeMap::new(), cores: total.cores, mem_mib: total.mem_mib };
+        node.gpus.iter().for_each(|gpu| *has.gpus.entry(gpu.gpu_type).or_default() += 1);
+        let present: BTreeSet<GpuTypeId> =
+            node.gpus.iter().filter(|gpu| gpu.is_present()).map(|gpu| gpu.gpu_type).collect();
+        if is_new {
+            self.capacity.add(&has);
+            present.into_iter().for_each(|gpu_type| *self.present.entry(gpu_type).or_default() += 1);
+            return;
+        }
+        self.capacity.take(&has);
+        for gpu_type in present {
+            if let Some(left) = self.present.get_mut(&gpu_type) {
+                *left -= 1;
+            }
+        }
+        self.present.retain(|_, machines| *machines > 0);
+    }
+
+    /// Changes whenever a machine does, but not with what runs there.
+    pub fn facts(&self) -> u64 {
+        self.facts
+    }
+
+    /// Resources of all machines, in service or not.
+    pub fn capacity(&self) -> &Amounts {
+        &self.capacity
+    }
+
+    /// Healthy GPUs in service that are free and kept for no task. The fleet must have followed the plan.
+    pub fn free(&self, machines: &Machines<'_>) -> BTreeMap<GpuTypeId, u32> {
+        let bar = machines.bar_of_tasks(u64::MAX);
+        let mut sums: BTreeMap<GpuTypeId, u32> = BTreeMap::new();
+        for (_, group) in self.groups().filter(|(_, group)| group.face.service == ServiceState::In) {
+            let beside = group.face.alone.and_then(|alone| machines.signature_beside(alone.node, bar));
+            for kind in &beside.as_ref().unwrap_or(&group.face).kinds {
+                *sums.entry(kind.gpu_type).or_default() += kind.usable.count_ones() * group.nodes.len() as u32;
+            }
+        }
+        sums
+    }
+
+    /// GPU types that some machine has.
+    pub fn present(&self) -> impl Iterator<Item = GpuTypeId> + '_ {
+        self.present.keys().copied()
+    }
+
+    pub fn machines(&self) -> usize {
+        self.of_node.len()
+    }
+
+    /// Groups with machines, in arbitrary order.
+    pub fn groups(&self) -> impl Iterator<Item = (usize, &Group)> {
+        self.groups.iter().enumerate().filter(|(_, group)| !group.nodes.is_empty())
+    }
+
+    /// Number of groups with machines.
+    pub fn len(&self) -> usize {
+        self.groups().count()
+    }
+
+    pub fn group(&self, number: usize) -> &Group {
+        &self.groups[number]
+    }
+
+    /// The machine of the group that `may_be` allows in the rack with the fewest idle machines, and how many these are.
+    pub fn first_of(&self, number: usize, may_be: &dyn Fn(&NodeId) -> bool) -> Option<(usize, NodeId)> {
+        let racks = self.groups[number].by_rack.iter();
+        let first = |(rack, nodes): (&Option<usize>, &BTreeSet<NodeId>)| {
+            nodes.iter().find(|node| may_be(node)).map(|node| (self.racks.idle(*rack), *node))
+        };
+        racks.filter_map(first).min()
+    }
+
+    /// How often machines have changed their group.
+    pub fn moves(&self) -> u64 {
+        self.moves
+    }
+
+    /// The groups that machines entered after so many moves. `None` if these are forgotten, or so many that checking
+    /// all groups costs no more.
+    pub fn entered_since(&self, moves: u64) -> Option<Vec<usize>> {
+        let most = self.entered.len().min(self.groups.len());
+        let new = usize::try_from(self.moves - moves).ok().filter(|new| *new <= most)?;
+        let entered = self.entered.range(self.entered.len() - new..).copied().flatten();
+        let is_there = |number: &usize| !self.groups[*number].nodes.is_empty();
+        let mut numbers: Vec<usize> = entered.filter(is_there).collect();
+        numbers.sort_unstable();
+        numbers.dedup();
+        Some(numbers)
+    }
+
+    /// Number of the machine's group.
+    pub fn group_of(&self, id: NodeId) -> Option<usize> {
+        self.of_node.get(&id).copied()
+    }
+
+    pub fn born(&self) -> &[usize] {
+        &self.born
+    }
+
+    /// The machines that the selector allows.
+    pub fn chosen(&mut self, selector: &Selector) -> AllowedNodes {
+        let known = self.chosen.get(selector);
+        if let Some((_, chosen)) = known.filter(|(at, _)| *at == self.moves) {
+            return chosen.clone();
+        }
+        let (listed, are_out) = match known {
+            Some((_, chosen)) => (chosen.listed.clone(), chosen.are_out),
+            None => {
+                let marked = self.marked.get_or_insert_with(|| AttributeIndex::new(&self.nodes));
+                let (listed, are_out) = marked.choose(&self.nodes, selector);
+                (Arc::new(listed), are_out)
+            }
+        };
+        let count = if are_out { self.machines() - listed.len() } else { listed.len() };
+        let grouped = Arc::new(self.grouped(&listed));
+        let chosen = AllowedNodes { listed, are_out, grouped, count };
+        if self.chosen.len() >= MAX_CACHED_SELECTORS {
+            self.chosen.clear();
+        }
+        self.chosen.insert(selector.clone(), (self.moves, chosen.clone()));
+        chosen
+    }
+
+    /// The machines that the shape selects; `None` if it selects none.
+    pub fn chosen_by(&mut self, shape: &Shape) -> Option<AllowedNodes> {
+        shape.machines.as_ref().map(|selector| self.chosen(selector))
+    }
+
+    /// How many machines the shape's selection allows, and how many there are; `None` without a selection.
+    pub fn allowed(&mut self, shape: &Shape) -> Option<(u32, u32)> {
+        let count = |machines: usize| u32::try_from(machines).unwrap_or(u32::MAX);
+        let allowed = self.chosen_by(shape)?.count;
+        Some((count(allowed), count(self.machines())))
+    }
+
+    /// What it costs to look at each group of machines that the shape allows.
+    pub fn scan_cost(&mut self, shape: &Shape) -> u64 {
+        let Some(chosen) = self.chosen_by(shape) else { return self.len() as u64 };
+        // To ask a machine takes less than to look at a group.
+        let asked = self.marked.as_ref().map_or(0, AttributeIndex::len) / 8;
+        (self.len() + chosen.listed.len() + asked) as u64
+    }
+
+    /// The machines of the job's reservation that its own selection allows; `None` if it names no reservation.
+    pub fn in_window(&self, machines: &Machines<'_>, chosen: Option<&AllowedNodes>) -> Option<AllowedNodes> {
+        let nodes = machines.window_nodes()?.iter().copied();
+        let listed: Vec<NodeId> = nodes.filter(|id| chosen.is_none_or(|chosen| chosen.allows(*id))).collect();
+        let (count, grouped) = (listed.len(), Arc::new(self.grouped(&listed)));
+        Some(AllowedNodes { listed: Arc::new(listed), are_out: false, grouped, count })
+    }
+
+    fn grouped(&self, nodes: &[NodeId]) -> NodesByGroup {
+        let mut grouped = NodesByGroup::new();
+        for id in nodes {
+            if let Some(number) = self.group_of(*id) {
+                grouped.entry(number).or_default().push(*id);
+            }
+        }
+        grouped
+    }
+
+    /// The groups of all machines, or of these.
+    pub fn alike<'f>(&'f self, among: Option<&'f AllowedNodes>) -> Vec<EquivalentNodes<'f>> {
+        let alike = |number: usize, nodes| EquivalentNodes { number, face: &self.groups[number].face, nodes };
+        let Some(chosen) = among else {
+            return self.groups().map(|(number, group)| alike(number, Nodes::AllBut(&group.nodes, &[]))).collect();
+        };
+        if !chosen.are_out {
+            return chosen.grouped.iter().map(|(number, nodes)| alike(*number, Nodes::Some(nodes))).collect();
+        }
+        let left = self.groups().filter_map(|(number, group)| {
+            let out = chosen.grouped.get(&number).map(Vec::as_slice).unwrap_or_default();
+            (out.len() < group.nodes.len()).then(|| alike(number, Nodes::AllBut(&group.nodes, out)))
+        });
+        left.collect()
+    }
+}
+
+fn service_of(node: &Node, unheard: &BTreeSet<NodeId>, id: NodeId) -> ServiceState {
+    match node.admin {
+        NodeAdmin::Out { .. } => ServiceState::Out,
+        NodeAdmin::Ready if unheard.contains(&id) => ServiceState::Silent,
+        NodeAdmin::Ready => ServiceState::In,
+    }
+}
+
+/// The face by the state.
+fn signature_of(state: &State, unheard: &BTreeSet<NodeId>, id: NodeId, node: &Node) -> NodeSignature {
+    let nothing = Alloc::default();
+    let alloc = state.allocs.get(&id).unwrap_or(&nothing);
+    let is_full = !state.takes_lease(id, alloc.leases.len(), TaskKey::only(JobId(0)));
+    NodeSignature::new(state, node, alloc, service_of(node, unheard, id), is_full, None)
+}
+
+/// The face by what the plan has left there.
+fn planned_signature(machines: &Machines<'_>, id: NodeId) -> Option<NodeSignature> {
+    let (node, alloc) = machines.node(id)?;
+    let (parts, kept) = machines.changes_on(id);
+    let alone = (kept > 0).then_some(UniqueTag { node: id, parts, kept });
+    let is_full = !machines.has_lease_left(id, TaskKey::only(JobId(0)));
+    Some(NodeSignature::new(machines.state, node, alloc, service_of(node, machines.unheard, id), is_full, alone))
+}

@@ -1,0 +1,138 @@
+//! The attributes of a node that matter for placement. Nodes with equal signatures are interchangeable.
+
+use statemachine::nodes::fit::{MAX_GPUS, NodeCapacity, cores_of};
+use statemachine::record::{Alloc, Counts, GpuHealth, Node};
+use statemachine::spec::Shape;
+use statemachine::{ClassId, GpuTypeId, NodeId, State};
+
+use crate::topology::links::Mask;
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct NodeSignature {
+    pub total: NodeCapacity,
+    pub class: ClassId,
+    pub service: ServiceState,
+    /// The machine holds as many leases as it may.
+    pub is_full: bool,
+    /// It has returned from a fault recently.
+    pub is_on_probation: bool,
+    pub cores_free: u32,
+    pub mem_free_mib: u64,
+    /// By GPU type, in the order of the slots.
+    pub kinds: Vec<GpusOfType>,
+    /// Other devices that are free, by type.
+    pub devices_free: Counts,
+    /// The most of these that are linked with each other, for the types whose links are declared.
+    pub linked_free: Counts,
+    pub alone: Option<UniqueTag>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ServiceState {
+    In,
+    Out,
+    /// In service, but silent for too long.
+    Silent,
+}
+
+/// A machine's GPUs of one type.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct GpusOfType {
+    pub gpu_type: GpuTypeId,
+    /// GPUs that are present, healthy or not.
+    pub present: Mask,
+    /// Healthy and free.
+    pub usable: Mask,
+    /// Free, but unhealthy.
+    pub sick: u32,
+    /// Unhealthy, free or not.
+    pub unhealthy: u32,
+}
+
+/// Tells a machine where something is kept from all others. The counts change with each change of the plan there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct UniqueTag {
+    pub node: NodeId,
+    pub parts: usize,
+    pub kept: usize,
+}
+
+impl GpusOfType {
+    /// Healthy GPUs, free or not.
+    pub fn healthy(&self) -> u32 {
+        self.present.count_ones() - self.unhealthy
+    }
+}
+
+impl NodeSignature {
+    pub fn new(
+        state: &State,
+        node: &Node,
+        alloc: &Alloc,
+        service: ServiceState,
+        is_full: bool,
+        alone: Option<UniqueTag>,
+    ) -> Self {
+        let mut kinds: Vec<GpusOfType> = Vec::new();
+        for (slot, gpu) in node.gpus.iter().take(MAX_GPUS).enumerate() {
+            let at = kinds.iter().position(|kind| kind.gpu_type == gpu.gpu_type).unwrap_or_else(|| {
+                kinds.push(GpusOfType { gpu_type: gpu.gpu_type, present: 0, usable: 0, sick: 0, unhealthy: 0 });
+                kinds.len() - 1
+            });
+            let (kind, bit) = (&mut kinds[at], 1 << slot);
+            kind.present |= if gpu.is_present() { bit } else { 0 };
+            kind.unhealthy += u32::from(gpu.is_present() && gpu.health != GpuHealth::Ok);
+            if alloc.free_gpus & bit != 0 {
+                let is_healthy = gpu.health == GpuHealth::Ok;
+                kind.usable |= if is_healthy { bit } else { 0 };
+                kind.sick += u32::from(!is_healthy);
+            }
+        }
+        Self {
+            total: NodeCapacity::from_node(node),
+            class: node.class,
+            service,
+            is_full,
+            is_on_probation: node.is_on_probation(state.meta.clock_ms),
+            cores_free: cores_of(&alloc.cores_free),
+            mem_free_mib: alloc.mem_free_mib,
+            kinds,
+            devices_free: alloc.devices_free.counts(),
+            linked_free: node.linked.most_of(&alloc.devices_free),
+            alone,
+        }
+    }
+
+    /// The face of a machine in service with this much free.
+    pub fn with_free(state: &State, node: &Node, alloc: &Alloc) -> Self {
+        Self::new(state, node, alloc, ServiceState::In, false, None)
+    }
+
+    /// In service, with no job and no sick GPU.
+    pub fn is_idle(&self) -> bool {
+        let has_all = |kind: &GpusOfType| kind.usable == kind.present;
+        self.service == ServiceState::In && self.cores_free == self.total.cores && self.kinds.iter().all(has_all)
+    }
+
+    /// In service, and may take one more lease.
+    pub fn has_room(&self) -> bool {
+        self.service == ServiceState::In && !self.is_full
+    }
+
+    /// The first device of which the shape needs more than are free, and how many are.
+    pub fn short_device<'s>(&self, shape: &'s Shape) -> Option<(&'s str, u32)> {
+        let free = |of: &str| self.devices_free.get(of).copied().unwrap_or(0);
+        let (of, _) = shape.devices()?.iter().find(|(of, needs)| free(of) < **needs)?;
+        Some((of.as_str(), free(of)))
+    }
+
+    /// Whether the shape would get devices of a type that are not all linked, on a machine that has such links.
+    pub fn splits_devices(&self, shape: &Shape) -> bool {
+        let mut asked = shape.devices().into_iter().flatten();
+        asked.any(|(of, needs)| self.linked_free.get(of).is_some_and(|most| most < needs))
+    }
+
+    pub fn kind(&self, gpu_type: GpuTypeId) -> Option<&GpusOfType> {
+        self.kinds.iter().find(|kind| kind.gpu_type == gpu_type)
+    }
+}

@@ -1,0 +1,619 @@
+//! One planning cycle: which waiting tasks start now, and where. A pure function of the state, the silent machines and
+//! the limits. `apply` checks each placement again, and may refuse it.
+//!
+//! `order` gives the order of the tasks. The first task of each pool that has no room gets a *planned start* (EASY
+//! backfill, Lifka 1995): the earliest time at which machines have room for it, by the time limits of running jobs. The
+//! machines are kept for it from then on. Tasks behind it start if they end before that time or leave what is kept
+//! alone, so none delays it. Each cycle plans these starts anew. None is planned more than a day ahead, or behind jobs
+//! without a time limit, until the job has aged (`is_kept`). None counts on GPUs that other tenants go on to use within
+//! their guarantees (`owed`). A job without a time limit does not go before one of its tenant and priority that has a
+//! planned start (`line`): that start would be unknown from then on. Under a tenant's limit the same holds: what comes free
+//! is kept for the first job that the limit holds back (`allowance`), and so are licenses (`licenses`) and room within a
+//! guarantee (`guarantee_headroom`).
+//!
+//! An operator's reservation keeps its machines for its own jobs (`reservations`). Other jobs start there only if they
+//! end before it begins, and a job that names it runs only there, in its time.
+//!
+//! A task without room may end running jobs (`victims`), whatever starts are planned. What they free is kept for this
+//! task, which starts as soon as all of it is free. If that is not enough yet, its planned start counts on them (`clearing`).
+//!
+//! What a task has left whose machine failed is kept until it is back in the queue (`returning`).
+
+pub(crate) mod cache;
+pub(crate) mod cycle;
+pub(crate) mod outcome;
+pub(crate) mod recover_memory;
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use statemachine::command::{PlacementPart, TaskPlacement};
+use statemachine::jobs::preemption::MAX_ARRAY_CLAIMS;
+use statemachine::nodes::fit;
+use statemachine::nodes::selector::Selector;
+use statemachine::record::{Claim, Job, Task};
+use statemachine::settings::OrderBy;
+use statemachine::spec::{JobSpec, Shape};
+use statemachine::state::QueueKey;
+use statemachine::tenants::quota::{Amounts, QuotaHit};
+use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId, Token};
+
+use crate::backfill::earliest_start::{FutureStart, earliest};
+use crate::backfill::guarantee_headroom::{self, HeadJob, HeadroomCause};
+use crate::backfill::guaranteed_demand::{GuaranteedDemand, is_owed};
+use crate::explain::bottleneck::bottleneck;
+use crate::explain::reason::{Reason, is_never};
+use crate::explain::requirements::requirements_of;
+use crate::explain::unplaced::reason_for_job;
+use crate::placement::allocations::{ENDLESS_MS, lease_end_ms, runs_indefinitely};
+use crate::placement::candidates::{Candidates, is_still_unplaceable};
+use crate::placement::gang_layout::ShapeArena;
+use crate::placement::reservations;
+use crate::preemption::victims::{self, EarlierDecisions, PreemptibleLeases};
+use crate::queue::fair_share::{Order, OrderContext, waiting_task};
+pub use crate::queue::tenant_queue::Memory;
+use crate::queue::tenant_queue::has_endless_below;
+pub use cache::Cache;
+pub use cycle::Limits;
+use cycle::{Cycle, PlacementKey, Pool, ReservationScope};
+pub use outcome::{Plan, PlannedStart};
+
+/// Further planned starts of a pool for jobs of a higher priority than some without a time limit that wait in their tenant.
+/// These would take the GPUs that such a job needs for ever.
+const MAX_STARTS_ABOVE_ENDLESS: u32 = 4;
+
+/// Machines are kept for starts within this time, in ms. For a later start they would idle too long.
+const BACKFILL_HORIZON_MS: u64 = 24 * 3_600_000;
+
+/// Most tasks for which one cycle ends running jobs. The next cycle sees the effect.
+const MAX_PREEMPTORS_PER_CYCLE: usize = 16;
+
+/// Plans one cycle. The machines in `unheard` have been silent for too long and get nothing new.
+///
+/// The same arguments give the same plan, whatever the cache holds.
+pub fn plan(state: &State, cache: &mut Cache, limits: &Limits, unheard: &BTreeSet<NodeId>) -> Plan {
+    let shelf = ShapeArena::default();
+    Cycle::new(state, cache, &shelf, limits, unheard).run(limits, None).plan
+}
+
+impl<'a> Cycle<'a> {
+    /// Looks at the tasks in order, up to `last` if that is met.
+    pub(crate) fn run(mut self, limits: &Limits, last: Option<TaskKey>) -> Self {
+        let state = self.machines.state;
+        let from = limits.after.clone().unwrap_or_default();
+        let mut planned: Vec<QueueKey> = Vec::new();
+        let capacity = self.cache.fleet.capacity().clone();
+        let mut known: BTreeMap<&Shape, bool> = BTreeMap::new();
+        let mut could_run = |spec: &'a JobSpec| {
+            let look = || {
+                let reason = bottleneck(&self.machines, self.cache, &state.smallest_layout(spec));
+                reason == Reason::Soon || reason.ends_with_time()
+            };
+            *known.entry(&spec.shape).or_insert_with(look)
+        };
+        let known = OrderContext { capacity, could_run: &mut could_run, memory: limits.memory.clone() };
+        let mut order = Order::with_context(state, from.clone(), known);
+        self.keep_for_returned();
+        self.serve_claims(&mut order);
+        self.keep_for_returning();
+        // First the tasks for which an earlier cycle planned a start: those behind must not delay them.
+        let mut again = from.planned.into_iter();
+        let mut looked = 0usize;
+        loop {
+            // At least one task, so that even the smallest budget gets through the queue.
+            let exhausted = self.steps >= limits.steps && looked > 0;
+            if exhausted || self.plan.places.len() >= limits.places || self.plan.reasons.len() >= limits.passed {
+                self.plan.unfinished = order.has_more();
+                break;
+            }
+            let front = again.next();
+            let is_again = front.is_some();
+            looked += usize::from(!is_again);
+            let still_waits = |key: QueueKey| (key, waiting_task(state, key.task).map(|(job, _)| job));
+            let Some((mut key, job)) = front.map(still_waits).or_else(|| order.next_job()) else { break };
+            if job.is_some_and(|job| job.array().is_some()) {
+                // The next one that this plan does not start yet.
+                let placed = self.array_starts(key.task.job).placed;
+                key.task = state.task_to_start(key.task.job, placed).unwrap_or(key.task);
+            }
+            let (kept, claimed) = (self.plan.planned_starts.len(), self.array_starts(key.task.job).claimed);
+            self.is_sure = is_again || order.has_let_go(key.tenant);
+            self.steps += 1;
+            let takes = job.and_then(|job| self.try_start(key.task, job));
+            let coming = self.array_starts(key.task.job);
+            if let Some(job) = job.filter(|_| takes.is_some() || coming.claimed > claimed) {
+                order.started(key, job, coming);
+                order.placed(key.tenant, &takes.unwrap_or_default());
+            }
+            if self.plan.planned_starts.len() > kept {
+                planned.push(key);
+            }
+            if last == Some(key.task) {
+                self.plan.unfinished = order.has_more();
+                break;
+            }
+        }
+        self.plan.steps = self.steps;
+        let mut reached = order.position();
+        reached.planned = planned;
+        self.plan.reached = (looked > 0).then_some(reached);
+        self
+    }
+
+    /// Starts the task if it has room, and returns what it takes. Every task in the order waits, so its own record is
+    /// read only when it could be placed.
+    fn try_start(&mut self, task: TaskKey, job: &'a Job) -> Option<Amounts> {
+        let state = self.machines.state;
+        let (tenant, spec) = (job.tenant, &job.spec);
+        self.idling.take_if(|(first, _)| *first == task.job);
+        let claimant = self.claimant(task, job)?;
+        self.machines.set_job(spec);
+        let sizes = self.sizes_of(task.job, job);
+        // The largest shape that fits starts. Without room the job waits for the smallest.
+        let (shape, larger) = sizes.split_last()?;
+        if let Some(reason) = reservations::not_yet(state, spec) {
+            let reason = self.infeasibility_in_reservation(spec, shape).unwrap_or_else(|| Arc::new(reason));
+            if reason.ends_with_time() && self.may_plan_start(job, shape) {
+                self.plan_start(task, job, shape);
+            }
+            self.plan.reasons.push((task, reason));
+            return None;
+        }
+        if let Some(reason) = self.licenses.lack(&self.machines, spec) {
+            self.keep_licenses(task, job);
+            self.plan.reasons.push((task, Arc::new(reason)));
+            return None;
+        }
+        let (_, end) = self.machines.length_of(spec);
+        let until_ms = self.machines.room_until(spec);
+        if let Some(first) = self.first_before(job, shape) {
+            let reason = self.behind_first((spec, shape), first);
+            self.plan.reasons.push((task, reason));
+            return None;
+        }
+        let bar = self.machines.bar(until_ms);
+        // What a planned start needs of the tenant's limit, not what is used now, keeps it from starting.
+        let mut leaves_too_little = false;
+        let mut placed_as = |size: &'a Shape| {
+            let of_types = || self.planned.hit_by_types(state, tenant, size, self.cache.fleet.capacity());
+            if let Some(reason) = self.planned.hit_by_shape(state, tenant, size).or_else(of_types) {
+                return Some(Err(Arc::new(reason)));
+            }
+            let failed = self.failed.get(&PlacementKey::new(self.machines.inside(), size));
+            if let Some((_, reason)) = failed.filter(|(failed, _)| *failed <= bar) {
+                return Some(Err(reason.clone()));
+            }
+            let record = waiting_task(state, task)?.1;
+            Some(self.place(task, (spec, size), record, bar).and_then(|place| {
+                let now = self.promised.hit_by(state, tenant, &place.parts);
+                let hit = now.or_else(|| {
+                    let then = self.allowances.hit_by(state, tenant, &place.parts, until_ms);
+                    leaves_too_little |= then.is_some();
+                    then
+                });
+                hit.map_or(Ok(place), |reason| Err(Arc::new(reason)))
+            }))
+        };
+        let grown = larger.iter().find_map(|size| placed_as(size)?.ok());
+        let placed = grown.map_or_else(|| placed_as(shape), |place| Some(Ok(place)))?;
+        match placed {
+            Ok(place) => {
+                let takes = self.planned.add(state, tenant, &place.parts);
+                self.promised.add(state, tenant, &place.parts);
+                self.coming.add(state, tenant, &place.parts);
+                self.allowances.add(state, tenant, &takes, until_ms);
+                self.licenses.take(&self.machines, spec);
+                self.firsts.take(tenant, takes.gpus.values().sum(), until_ms);
+                for part in &place.parts {
+                    self.machines.take(part, end, tenant);
+                }
+                if job.array().is_some() {
+                    self.arrays.entry(task.job).or_default().placed += 1;
+                }
+                self.plan.places.push(place);
+                Some(takes)
+            }
+            Err(reason) => {
+                let making = reason.ends_for_room().then(|| self.try_preempt(claimant, job, shape)).flatten();
+                let reason = match making {
+                    Some(made) => Arc::new(made),
+                    None => {
+                        if reason.ends_with_time() {
+                            self.keep_start_or_room(task, job, shape);
+                        } else if let Reason::Quota { hit, .. } = &*reason
+                            && !leaves_too_little
+                        {
+                            self.reserve_quota(task, job, shape, hit);
+                        }
+                        reason_for_job(state, job, self.cuts.reason_as_requested(state, spec, reason))
+                    }
+                };
+                self.plan.reasons.push((task, reason));
+                None
+            }
+        }
+    }
+
+    /// Plans the start of a task without room. If it is its tenant's first and gets none, keeps room within the guarantee.
+    fn keep_start_or_room(&mut self, task: TaskKey, job: &'a Job, shape: &'a Shape) {
+        let (state, before) = (self.machines.state, self.plan.planned_starts.len());
+        if self.may_plan_start(job, shape) {
+            self.plan_start(task, job, shape);
+        }
+        // No job passes one that asks for the least. The optimistic estimate lets all that runs end.
+        if shape.gpus() < 2 || self.machines.hasty || job.array().is_some() || !self.firsts.is_first(job.tenant) {
+            return;
+        }
+        let start = self.plan.planned_starts.get(before);
+        let may = start.is_none() && self.starts_per_pool > 0 && state.meta.settings.planning.order == OrderBy::Fair;
+        let within = may.then(|| guarantee_headroom::within(state, job, shape, &mut self.steps)).flatten();
+        let within = within.filter(|(at_ms, _)| *at_ms < state.meta.clock_ms.saturating_add(BACKFILL_HORIZON_MS));
+        let planned = self.planned.by_tenant();
+        let staying =
+            || HeadJob::staying(state, (task, job, shape), start, planned).filter(|_| self.starts_per_pool > 0);
+        // What this plan has started for the tenant may hold the spare GPUs.
+        let started: u32 = planned.get(&job.tenant).map_or(0, |takes| takes.gpus.values().sum());
+        let beyond = |(at_ms, spare): (u64, u32)| HeadJob::beyond(task.job, (at_ms, spare.saturating_sub(started)));
+        if let Some(first) = within.map(beyond).or_else(staying) {
+            self.keep_within(job.tenant, HeadroomCause::InOrder, first);
+        }
+    }
+
+    /// Keeps room within the tenant's guarantee.
+    pub(crate) fn keep_within(&mut self, tenant: TenantId, kept: HeadroomCause, first: HeadJob) {
+        self.plan.firsts.push(first.job);
+        self.firsts.keep(tenant, kept, first);
+    }
+
+    /// The job of its tenant that this one would keep from being within the guarantee.
+    pub(crate) fn first_before(&self, job: &Job, shape: &Shape) -> Option<HeadJob> {
+        let state = self.machines.state;
+        let job_of = |first: &HeadJob| state.jobs.get(&first.job).map(|first| &first.value);
+        // An urgent job does not wait for the grace of another one's victims.
+        let stands_before = |first: &HeadJob| {
+            !state.preempts_by_class(job) && job_of(first).is_some_and(|first| first.spec.priority >= job.spec.priority)
+        };
+        let is_kept_from = |first: &HeadJob| {
+            let is_itself = || job_of(first).is_some_and(|first| first.seq == job.seq);
+            shape.gpus() > first.spare && !is_itself() && self.machines.room_until(&job.spec) > first.within_ms
+        };
+        let before =
+            self.firsts.for_tenant(job.tenant).filter(|(kept, first)| kept.is_by_order() || stands_before(first));
+        before.map(|(_, first)| first).find(is_kept_from)
+    }
+
+    /// The task for which room is sought; `None` if it is being made already. For an array that is the first task for
+    /// which none is.
+    fn claimant(&self, task: TaskKey, job: &Job) -> Option<TaskKey> {
+        if job.array().is_none() || !self.machines.state.has_many_claims(task.job) {
+            return (!self.machines.state.claims.contains(&task)).then_some(task);
+        }
+        self.machines.state.task_to_start(task.job, self.array_starts(task.job).all())
+    }
+
+    fn place(
+        &mut self,
+        task: TaskKey,
+        (spec, shape): (&'a JobSpec, &'a Shape),
+        record: Option<&Task>,
+        bar: u64,
+    ) -> Result<TaskPlacement, Arc<Reason>> {
+        let inside = self.machines.inside();
+        self.cache.fleet.follow(&self.machines);
+        let is_remembered = self.is_remembered(shape);
+        let (seats, looks, is_new) = match self.seats.entry((inside, shape, bar)) {
+            Entry::Occupied(known) => {
+                let seats = known.into_mut();
+                let looks = seats.refresh(&self.machines, self.cache);
+                (seats, looks, false)
+            }
+            Entry::Vacant(_) if is_remembered && is_still_unplaceable(&self.machines, self.cache, shape) => {
+                self.steps += self.few_looks(shape);
+                return Err(self.mark_unplaceable((spec, shape), bar, Some(0)));
+            }
+            Entry::Vacant(new) => {
+                let (seats, looks) = Candidates::new(&self.machines, self.cache, shape, bar);
+                (new.insert(seats), looks, true)
+            }
+        };
+        let none = VecDeque::new();
+        let idling = self.idling.as_ref().filter(|_| shape.nodes == 1).map(|(_, machines)| machines);
+        let avoid = record.map(|task| &task.avoid).filter(|failed_on| !failed_on.is_empty()).or(idling);
+        let picked = seats.pick(&self.cache.fleet, avoid.unwrap_or(&none));
+        self.steps += if is_remembered && is_new && picked.is_none() { self.few_looks(shape) } else { looks };
+        let part = |(id, gpu_type): (NodeId, Option<GpuTypeId>)| {
+            let (node, alloc) = self.machines.beside(id, bar)?;
+            self.machines.part(&mut self.cache.choices, (id, node, &alloc), shape, gpu_type)
+        };
+        let full_from = picked.is_none().then_some(bar);
+        let parts: Option<Vec<PlacementPart>> = picked.and_then(|nodes| nodes.into_iter().map(part).collect());
+        match parts {
+            Some(parts) => Ok(TaskPlacement { task, attempt: next_attempt(record), parts }),
+            None => Err(self.mark_unplaceable((spec, shape), bar, full_from)),
+        }
+    }
+
+    /// Starts each task for which running jobs ended, once all of its parts are free. Until then these are kept.
+    fn serve_claims(&mut self, order: &mut Order<'_>) {
+        let state = self.machines.state;
+        for (task, claim) in state.claims.iter() {
+            self.steps += 1 + claim.parts.len() as u64;
+            let Some((job, record)) = waiting_task(state, *task) else { continue };
+            let is_array = state.has_many_claims(task.job);
+            let (tenant, spec) = (job.tenant, &job.spec);
+            let parts = self.free_parts(*task, claim, spec);
+            let parts = parts.filter(|_| self.licenses.lack(&self.machines, spec).is_none());
+            match parts.filter(|parts| self.planned.hit_by(state, tenant, parts).is_none()) {
+                Some(parts) => {
+                    let (_, end) = self.machines.length_of(spec);
+                    order.placed(tenant, &self.planned.add(state, tenant, &parts));
+                    self.promised.add(state, tenant, &parts);
+                    self.licenses.take(&self.machines, spec);
+                    parts.iter().for_each(|part| self.machines.take_claimed(part, end, tenant));
+                    let mut task = *task;
+                    if is_array {
+                        // Its tasks start in their order, on whichever room is free first.
+                        let coming = self.arrays.entry(task.job).or_default();
+                        task = state.task_to_start(task.job, coming.placed).unwrap_or(task);
+                        coming.placed += 1;
+                    }
+                    self.plan.places.push(TaskPlacement { task, attempt: next_attempt(record), parts });
+                }
+                None => {
+                    if is_array {
+                        self.arrays.entry(task.job).or_default().claimed += 1;
+                    }
+                    let until_ms = self.room_until_ms(job);
+                    claim.parts.iter().for_each(|part| self.machines.keep_room(part, until_ms, false));
+                    let gpus = claim.parts.iter().map(|part| part.gpu_order.len()).sum();
+                    let (shape, before) = (spec.shape_of(claim.parts.len(), gpus), self.promised.by_tenant());
+                    let first = shape
+                        .filter(|_| gpus > 0)
+                        .and_then(|shape| HeadJob::clearing(state, (task.job, job, &shape), before));
+                    let end_ms = |token: &Token| lease_end_ms(state, &state.leases.get(token)?.value);
+                    let start_ms = claim.victims.iter().filter_map(end_ms).max().or(Some(state.meta.clock_ms));
+                    if let Some(first) = first {
+                        self.firsts.keep(tenant, HeadroomCause::Claimed, HeadJob { start_ms, ..first });
+                    }
+                    self.promised.add(state, tenant, &claim.parts);
+                    let (start_ms, parts) = (state.meta.clock_ms, claim.parts.clone());
+                    self.licenses.keep(&self.machines, (task.job, spec), (start_ms, false));
+                    self.plan.planned_starts.push(PlannedStart { task: *task, start_ms, parts, victims: Vec::new() });
+                }
+            }
+        }
+    }
+
+    /// The parts that are kept for a task, if all of them are free.
+    fn free_parts(&self, task: TaskKey, claim: &Claim, spec: &JobSpec) -> Option<Vec<PlacementPart>> {
+        let state = self.machines.state;
+        let gpus = claim.parts.iter().map(|part| part.gpu_order.len()).sum();
+        let shape = spec.shape_of(claim.parts.len(), gpus)?;
+        let part = |part: &PlacementPart| {
+            let node = &state.nodes.get(&part.node)?.value;
+            let free = state.free_beside_claims(part.node, state.allocs.get(&part.node)?, task);
+            let part = PlacementPart { epoch: node.epoch, ..part.clone() };
+            let may = self.machines.takes_lease_of(part.node, task) && state.may_use(spec, part.node).is_ok();
+            let fits = may && fit::fit(node, &free, &shape, &part).is_ok();
+            fits.then_some(part)
+        };
+        if !state.are_near_enough(&shape, claim.parts.iter().map(|part| part.node)) {
+            return None;
+        }
+        claim.parts.iter().map(part).collect()
+    }
+
+    /// Ends running jobs for the task, if it may and that is enough, and returns the reason why it still waits.
+    fn try_preempt(&mut self, task: TaskKey, job: &'a Job, shape: &'a Shape) -> Option<Reason> {
+        let state = self.machines.state;
+        let (tenant, spec) = (job.tenant, &job.spec);
+        let claimed = self.array_starts(task.job).claimed;
+        if !state.may_preempt(job)
+            || self.plan.preempts.len() >= MAX_PREEMPTORS_PER_CYCLE
+            || claimed >= MAX_ARRAY_CLAIMS
+        {
+            return None;
+        }
+        let length_ms = if state.reservations.is_empty() { None } else { spec.length_ms() };
+        let turn_at = state.may_take_turn(task, job).then_some(spec.priority);
+        let equal = (self.machines.inside(), shape, length_ms, tenant, state.preempts_by_class(job), turn_at);
+        if self.hopeless.get(&equal).is_some_and(|highest| spec.priority <= *highest) {
+            return None;
+        }
+        let open = self.open.get_or_insert_with(|| PreemptibleLeases::new(state, &mut self.steps));
+        self.plan.preempts_from = open.next_ms;
+        let before = EarlierDecisions { victims: &self.victims, coming: self.coming.by_tenant() };
+        let asked = (task, spec, shape);
+        let made = victims::choose_victims(&self.machines, self.cache, (open, before), asked, &mut self.steps);
+        let Some(made) = made else {
+            self.hopeless.insert(equal, spec.priority);
+            return None;
+        };
+        if let Some(first) = HeadJob::clearing(state, (task.job, job, shape), self.coming.by_tenant()) {
+            self.keep_within(tenant, HeadroomCause::Clearing, first);
+        }
+        self.victims.extend(&made.victims);
+        self.promised.add(state, tenant, &made.parts);
+        self.coming.add(state, tenant, &made.parts);
+        self.licenses.keep(&self.machines, (task.job, spec), (state.meta.clock_ms, false));
+        let until_ms = self.room_until_ms(job);
+        made.parts.iter().for_each(|part| self.machines.keep_room(part, until_ms, true));
+        let victims = u32::try_from(made.victims.len()).unwrap_or(u32::MAX);
+        self.plan.preempts.push(made);
+        if state.has_many_claims(task.job) {
+            self.arrays.entry(task.job).or_default().claimed += 1;
+        }
+        Some(Reason::Preempting { needs: requirements_of(state, shape, self.cache.fleet.allowed(shape)), victims })
+    }
+
+    /// Until when the room that jobs make for this one is taken. Of urgent jobs no end is assumed, since others follow them;
+    /// one that has back what is guaranteed to its tenant starts and ends by its limit.
+    fn room_until_ms(&self, job: &Job) -> u64 {
+        let (state, (length_ms, _)) = (self.machines.state, self.machines.length_of(&job.spec));
+        let is_guaranteed = state.tenant_chain(job.tenant).any(|(_, above)| !above.policy.guaranteed.is_empty());
+        let starts_ms = state.meta.clock_ms.saturating_add(state.meta.settings.planning.claim_ms);
+        length_ms.filter(|_| is_guaranteed).map_or(u64::MAX, |length| starts_ms.saturating_add(length))
+    }
+
+    /// The shape in which the job waits: the smallest that it takes.
+    pub(crate) fn shape_of(&mut self, id: JobId, job: &'a Job) -> &'a Shape {
+        self.sizes_of(id, job).last().unwrap_or(&job.spec.shape)
+    }
+
+    /// Another start may be planned in the job's pool. What goes first by a guarantee takes no other tenant's start.
+    fn may_plan_start(&mut self, job: &Job, shape: &Shape) -> bool {
+        let tries = self.pools.entry(pool_of(self.machines.inside(), &job.spec.shape)).or_default();
+        let is_beside = tries.owed.is_some_and(|first| first != job.tenant);
+        let most = self.starts_per_pool.saturating_add(u32::from(is_beside));
+        let made = tries.made;
+        let may_be_more = self.starts_per_pool > 0 && made < most.saturating_add(MAX_STARTS_ABOVE_ENDLESS);
+        self.is_sure || tries.may_succeed(shape) && (made < most || may_be_more && self.is_above_endless(job))
+    }
+
+    /// Jobs of a lower priority and without a time limit wait in the job's tenant.
+    fn is_above_endless(&mut self, job: &Job) -> bool {
+        let state = self.machines.state;
+        let known = self.above_endless.entry((job.tenant, job.spec.priority));
+        *known.or_insert_with(|| has_endless_below(state, job))
+    }
+
+    /// Plans the task's start and keeps the machines, if `is_kept` agrees to it.
+    fn plan_start(&mut self, task: TaskKey, job: &Job, shape: &'a Shape) {
+        let made = self.keep(task, job, shape, true);
+        let state = self.machines.state;
+        let tries = self.pools.entry(pool_of(self.machines.inside(), &job.spec.shape)).or_default();
+        match made {
+            Ok(start) => {
+                tries.made += 1;
+                if tries.owed.is_none() && is_owed(state, (job.tenant, shape), self.planned.by_tenant()) {
+                    tries.owed = Some(job.tenant);
+                }
+                let takes = state.amounts_of(start.parts.iter().map(PlacementPart::takes));
+                let of_job = (job.tenant, &takes);
+                self.allowances.keep(state, of_job, start.start_ms, &self.planned, &mut self.steps);
+                self.plan.planned_starts.push(start);
+            }
+            Err(found_ms) => {
+                tries.failed += 1;
+                if found_ms.is_some_and(|found_ms| found_ms >= ENDLESS_MS) {
+                    tries.endless.push(shape);
+                }
+                self.unkept.push((task, self.plan.promises()));
+            }
+        }
+    }
+
+    /// Keeps room under its tenant's limit for a job that this holds back, from the time on at which it can start.
+    fn reserve_quota(&mut self, task: TaskKey, job: &Job, shape: &Shape, hit: &QuotaHit) {
+        // No job passes one that asks for the least. The optimistic estimate lets all that runs end.
+        if hit.asks < 2 || is_never(hit) || self.machines.hasty || !self.allowances.is_first(hit.tenant) {
+            return;
+        }
+        let state = self.machines.state;
+        let Some(start) = self.find_start((task.job, job), (shape, 0), true) else { return };
+        let takes = state.amounts_of(start.parts.iter().map(PlacementPart::takes));
+        let of_job = (job.tenant, &takes);
+        let within_ms = self.allowances.within_ms(state, of_job, &self.planned, &mut self.steps);
+        let Some(within_ms) = within_ms else { return };
+        let start = FutureStart { at_ms: start.at_ms.max(within_ms), ..start };
+        if is_kept(state, job, &start) {
+            self.allowances.keep(state, of_job, start.at_ms, &self.planned, &mut self.steps);
+        }
+    }
+
+    /// Keeps licenses for the first job that lacks them, from the time on at which enough are free.
+    fn keep_licenses(&mut self, task: TaskKey, job: &Job) {
+        if !job.spec.licenses().is_some_and(|licenses| self.licenses.is_first(licenses)) {
+            return;
+        }
+        let Some(at_ms) = self.licenses.free_from(&self.machines, &job.spec, &mut self.steps) else { return };
+        if is_kept(self.machines.state, job, &FutureStart { at_ms, parts: Vec::new() }) {
+            self.licenses.keep(&self.machines, (task.job, &job.spec), (at_ms, true));
+        }
+    }
+
+    /// The task's earliest start. Keeps the machines from then on: `is_planned` = only if `is_kept` agrees to it, else in
+    /// any case, for an estimate. The error is the start for which no machines are kept, if there is one.
+    pub(crate) fn keep(
+        &mut self,
+        task: TaskKey,
+        job: &Job,
+        shape: &Shape,
+        is_planned: bool,
+    ) -> Result<PlannedStart, Option<u64>> {
+        let state = self.machines.state;
+        let by_limits = self.find_start((task.job, job), (shape, 0), is_planned);
+        let by_ms = by_limits.as_ref().map_or(u64::MAX, |start| start.at_ms);
+        let sooner = is_planned.then(|| self.start_by_deferred_preemption((task, job), shape, by_ms)).flatten();
+        let Some((start, victims)) = sooner.or(by_limits.map(|start| (start, Vec::new()))) else { return Err(None) };
+        if is_planned && !is_kept(state, job, &start) {
+            return Err(Some(start.at_ms));
+        }
+        let (length_ms, _) = self.machines.length_of(&job.spec);
+        let until_ms = length_ms.map_or(u64::MAX, |length| start.at_ms.saturating_add(length));
+        for part in &start.parts {
+            self.machines.keep(start.at_ms, until_ms, part.clone());
+        }
+        self.licenses.keep(&self.machines, (task.job, &job.spec), (start.at_ms, false));
+        Ok(PlannedStart { task, start_ms: start.at_ms, parts: start.parts, victims })
+    }
+
+    /// The earliest time from `from_ms` on at which machines have room for the job, and these machines.
+    pub(crate) fn find_start(
+        &mut self,
+        (id, job): (JobId, &Job),
+        (shape, from_ms): (&Shape, u64),
+        is_planned: bool,
+    ) -> Option<FutureStart> {
+        let (state, spec) = (self.machines.state, &job.spec);
+        let from_ms = from_ms.max(self.licenses.free_from(&self.machines, spec, &mut self.steps)?);
+        let from_ms = self.first_before(job, shape).map_or(from_ms, |first| from_ms.max(first.within_ms));
+        self.machines.set_job(spec);
+        self.machines.set_earliest_start(from_ms);
+        let room_ms = self.machines.room_ms(spec);
+        let owed = self.owed.get_or_insert_with(|| GuaranteedDemand::new(state));
+        owed.follow(&self.plan);
+        // The optimistic estimate lets all that runs end.
+        let is_hasty = self.machines.hasty;
+        let is_promised = self.memory.is_promised(id);
+        let mut rivals =
+            owed.rivals(state, (job.tenant, shape), self.planned.by_tenant(), is_promised).filter(|_| !is_hasty);
+        if let Some(rivals) = rivals.as_mut().filter(|_| is_planned) {
+            // An estimate comes after the cycle, which has given them what is free.
+            self.cache.fleet.follow(&self.machines);
+            rivals.free = self.cache.fleet.free(&self.machines);
+        }
+        let known = (&mut *self.cache, &mut self.prospects);
+        earliest(&self.machines, known, (shape, room_ms), rivals.as_ref(), &mut self.steps)
+    }
+}
+
+/// Whether machines are kept for a start: if it is less than a day away. For an aged job also if it is later, or if it
+/// is behind jobs without a time limit that have run for less than a day: a job that has run for long will run for
+/// long.
+pub(crate) fn is_kept(state: &State, job: &Job, start: &FutureStart) -> bool {
+    let aged_after_ms = state.meta.settings.planning.aged_after_ms;
+    let now_ms = state.meta.clock_ms;
+    if aged_after_ms == 0 || state.in_line_ms(job) < aged_after_ms {
+        return start.at_ms < now_ms.saturating_add(BACKFILL_HORIZON_MS);
+    }
+    let is_old = |token: &Token| state.leases.get(token).is_some_and(|lease| runs_indefinitely(state, &lease.value));
+    let holds =
+        |part: &PlacementPart| state.allocs.get(&part.node).is_some_and(|alloc| alloc.leases.iter().any(is_old));
+    // A job that takes turns gets no planned start if its time is unknown: the machines would idle.
+    start.at_ms < ENDLESS_MS || !state.takes_turns(job) && !start.parts.iter().any(holds)
+}
+
+fn pool_of(inside: ReservationScope, shape: &Shape) -> Pool {
+    let mut types = shape.gpu_types.to_vec();
+    types.sort_unstable();
+    // An account that some machine lacks makes no pool of its own: each user of such a machine would have one.
+    let machines =
+        shape.machines.as_deref().map(Selector::user_specified).filter(|asked| *asked != Selector::default());
+    (inside, shape.gpus_per_node() == 0, types, machines)
+}
+
+fn next_attempt(task: Option<&Task>) -> u32 {
+    task.map_or(0, |task| task.attempt).saturating_add(1)
+}

@@ -1,0 +1,5 @@
+//! Chooses the running jobs to preempt, now or at a planned start. `statemachine::jobs::preemption` defines which are
+//! eligible.
+
+mod deferred;
+pub(crate) mod victims;

@@ -1,0 +1,193 @@
+//! The cluster's licenses as one plan sees them: how many are held at each time, by jobs that run, that the plan starts,
+//! and that go first. A job that lacks one keeps it from the time on at which enough are free, so that none behind it in
+//! the order delays it. Until then no machines are kept for it.
+
+use std::collections::BTreeMap;
+
+use statemachine::nodes::license::LicenseShortage;
+use statemachine::record::Counts;
+use statemachine::spec::JobSpec;
+use statemachine::{JobId, State};
+
+use crate::explain::reason::Reason;
+use crate::placement::allocations::{ENDLESS_MS, lease_end_ms};
+use crate::placement::free_resources::Machines;
+
+/// Those that some job of the plan needs, by name.
+#[derive(Default)]
+pub(crate) struct Licenses(BTreeMap<String, LicenseTimeline>);
+
+#[derive(Default)]
+struct LicenseTimeline {
+    all: u32,
+    /// Not held by a job that runs or that the plan starts.
+    free: u32,
+    /// By how much the number in use changes at each time.
+    changes: BTreeMap<u64, i64>,
+    /// Jobs for which some are kept, and from when on.
+    kept: Vec<(u64, JobId)>,
+    /// Some job of this plan lacks it.
+    is_lacked: bool,
+    /// What is kept for the first of these jobs: from when, until when, how many.
+    lacked: Option<(u64, u64, u32)>,
+}
+
+/// The reason by the state alone.
+pub(crate) fn lack_now(state: &State, spec: &JobSpec) -> Option<Reason> {
+    let LicenseShortage { name, needs, free, all } = state.license_lack(spec)?;
+    Some(Reason::LicensesBusy { name, needs, free, all, kept_for: None })
+}
+
+impl Licenses {
+    /// The first license that keeps the job from starting now.
+    pub fn lack(&mut self, machines: &Machines<'_>, spec: &JobSpec) -> Option<Reason> {
+        let now_ms = machines.state.meta.clock_ms;
+        for (name, needs) in spec.licenses()? {
+            let stock = self.stock(machines, name);
+            let kept_for = match *needs > stock.free {
+                true => None,
+                false if stock.free_from(*needs, now_ms, machines.length_of(spec).0) == Some(now_ms) => continue,
+                false => stock.kept.iter().min().map(|(_, job)| *job),
+            };
+            let (name, needs, free, all) = (name.clone(), *needs, stock.free, stock.all);
+            return Some(Reason::LicensesBusy { name, needs, free, all, kept_for });
+        }
+        None
+    }
+
+    /// Counts a job that starts now.
+    pub fn take(&mut self, machines: &Machines<'_>, spec: &JobSpec) {
+        let now_ms = machines.state.meta.clock_ms;
+        for (name, count) in spec.licenses().into_iter().flatten() {
+            let stock = self.stock(machines, name);
+            stock.free = stock.free.saturating_sub(*count);
+            stock.enter(now_ms, end_of(machines, spec, now_ms), (*count).into());
+        }
+    }
+
+    /// When all licenses of the job are free, for as long as it runs; `None` = never. From `ENDLESS_MS` on the time is
+    /// unknown. Adds the cost to `steps`.
+    pub fn free_from(&mut self, machines: &Machines<'_>, spec: &JobSpec, steps: &mut u64) -> Option<u64> {
+        let mut from_ms = machines.state.meta.clock_ms;
+        let Some(licenses) = spec.licenses() else { return Some(from_ms) };
+        loop {
+            let before_ms = from_ms;
+            for (name, needs) in licenses {
+                let stock = self.stock(machines, name);
+                *steps += 1 + stock.changes.len() as u64 / 8;
+                from_ms = stock.free_from(*needs, from_ms, machines.length_of(spec).0)?;
+            }
+            if from_ms == before_ms {
+                return Some(from_ms);
+            }
+        }
+    }
+
+    /// Keeps the job's licenses for its start. `is_lacking`: it waits for them, not for machines.
+    pub fn keep(
+        &mut self,
+        machines: &Machines<'_>,
+        (job, spec): (JobId, &JobSpec),
+        (from_ms, is_lacking): (u64, bool),
+    ) {
+        for (name, count) in spec.licenses().into_iter().flatten() {
+            let until_ms = end_of(machines, spec, from_ms);
+            let stock = self.stock(machines, name);
+            stock.enter(from_ms, until_ms, (*count).into());
+            stock.kept.push((from_ms, job));
+            if is_lacking {
+                stock.lacked = Some((from_ms, until_ms, *count));
+            }
+        }
+    }
+
+    /// No other job of this plan lacked one of these.
+    pub fn is_first(&mut self, licenses: &Counts) -> bool {
+        let mut is_first = true;
+        for name in licenses.keys() {
+            if let Some(stock) = self.0.get_mut(name) {
+                is_first &= !std::mem::replace(&mut stock.is_lacked, true);
+            }
+        }
+        is_first
+    }
+
+    /// Gives back what is kept for jobs that lack some, before their starts are estimated.
+    pub fn give_back(&mut self) {
+        for stock in self.0.values_mut() {
+            if let Some((from_ms, until_ms, count)) = stock.lacked.take() {
+                stock.enter(from_ms, until_ms, -i64::from(count));
+            }
+        }
+    }
+
+    fn stock(&mut self, machines: &Machines<'_>, name: &str) -> &mut LicenseTimeline {
+        self.0.entry(name.to_owned()).or_insert_with(|| LicenseTimeline::new(machines, name))
+    }
+}
+
+/// When the job ends if it starts then; for one without a time limit `ENDLESS_MS`.
+fn end_of(machines: &Machines<'_>, spec: &JobSpec, from_ms: u64) -> u64 {
+    let end_ms = machines.length_of(spec).0.map_or(ENDLESS_MS, |length| from_ms.saturating_add(length));
+    end_ms.max(from_ms.saturating_add(1))
+}
+
+impl LicenseTimeline {
+    fn new(machines: &Machines<'_>, name: &str) -> Self {
+        let (state, all) = (machines.state, machines.state.licenses_of(name));
+        let now_ms = state.meta.clock_ms;
+        let mut stock = Self { all, free: all, ..Self::default() };
+        for (token, count) in state.license_holders(name) {
+            let end_ms = state.leases.get(&token).and_then(|lease| lease_end_ms(state, &lease.value));
+            let end_ms = if machines.hasty { 0 } else { end_ms.unwrap_or(ENDLESS_MS) };
+            stock.free = stock.free.saturating_sub(count);
+            stock.enter(now_ms, end_ms.max(now_ms.saturating_add(1)), count.into());
+        }
+        stock
+    }
+
+    fn enter(&mut self, from_ms: u64, until_ms: u64, count: i64) {
+        *self.changes.entry(from_ms).or_default() += count;
+        *self.changes.entry(until_ms).or_default() -= count;
+    }
+
+    /// The first time from `from_ms` on at which so many are free for so long (`None` = for ever).
+    fn free_from(&self, needs: u32, from_ms: u64, length_ms: Option<u64>) -> Option<u64> {
+        let most = i64::from(self.all) - i64::from(needs);
+        if most < 0 {
+            return None;
+        }
+        let until = |start: u64| length_ms.map_or(u64::MAX, |length| start.saturating_add(length.max(1)));
+        let (mut used, mut start) = (0i64, Some(from_ms));
+        for (time, change) in &self.changes {
+            if start.is_some_and(|start| until(start) <= *time) {
+                break;
+            }
+            used += change;
+            start = if used > most { None } else { start.or(Some(from_ms.max(*time))) };
+        }
+        start.filter(|start| *start < u64::MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_job_finds_the_first_time_with_enough_for_its_whole_run() {
+        let mut stock = LicenseTimeline { all: 3, ..LicenseTimeline::default() };
+        stock.enter(10, 50, 2);
+        stock.enter(10, 100, 1);
+        // Kept for a job that goes first.
+        stock.enter(80, 90, 2);
+        assert_eq!(stock.free_from(1, 10, Some(30)), Some(50));
+        assert_eq!(stock.free_from(2, 10, Some(30)), Some(50));
+        assert_eq!(stock.free_from(2, 10, Some(31)), Some(90));
+        assert_eq!(stock.free_from(2, 10, None), Some(90));
+        assert_eq!(stock.free_from(3, 10, None), Some(100));
+        assert_eq!(stock.free_from(4, 10, Some(1)), None);
+        stock.enter(10, u64::MAX, 1);
+        assert_eq!(stock.free_from(3, 10, None), None);
+    }
+}

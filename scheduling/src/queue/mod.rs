@@ -1,0 +1,6 @@
+//! The order in which pending jobs are considered, and the quotas and licenses that admit them.
+
+pub mod fair_share;
+pub(crate) mod licenses;
+pub(crate) mod quota;
+pub mod tenant_queue;

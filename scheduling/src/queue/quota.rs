@@ -1,0 +1,183 @@
+//! Finds the limit of a tenant that keeps a gang from starting, before and after its machines are chosen. `apply`
+//! checks the limits again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use statemachine::command::PlacementPart;
+use statemachine::nodes::fit;
+use statemachine::spec::Shape;
+use statemachine::tenants::quota::{Amounts, QuotaHit, Resource, Tenant};
+use statemachine::{GpuTypeId, State, TenantId};
+
+use crate::explain::reason::{Reason, is_never};
+
+/// What the placements of one cycle take, by tenant. The state does not have it yet.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PlannedUsage(BTreeMap<TenantId, Amounts>);
+
+impl PlannedUsage {
+    pub fn by_tenant(&self) -> &BTreeMap<TenantId, Amounts> {
+        &self.0
+    }
+
+    /// Counts a placement for its tenant and those above, and returns what it takes.
+    pub fn add(&mut self, state: &State, tenant: TenantId, parts: &[PlacementPart]) -> Amounts {
+        let amounts = state.amounts_of(parts.iter().map(PlacementPart::takes));
+        for (id, _) in state.tenant_chain(tenant) {
+            self.0.entry(id).or_default().add(&amounts);
+        }
+        amounts
+    }
+
+    /// The limit that these parts would exceed.
+    pub fn hit_by(&self, state: &State, tenant: TenantId, parts: &[PlacementPart]) -> Option<Reason> {
+        if !is_bounded(state, tenant) {
+            return None;
+        }
+        let asks = state.amounts_of(parts.iter().map(PlacementPart::takes));
+        state.quota_hit(tenant, &asks, &self.0).map(|hit| reason(state, hit))
+    }
+
+    /// The limit that the gang would exceed on any machines; `None` while one accepted type is left.
+    pub fn hit_by_shape(&self, state: &State, tenant: TenantId, shape: &Shape) -> Option<Reason> {
+        if !is_bounded(state, tenant) {
+            return None;
+        }
+        let gpus = shape.gpus();
+        let cores = shape.ranks() * u32::from(shape.cores_per_rank);
+        let mem_mib = u64::from(shape.ranks()).saturating_mul(shape.mem_mib_per_rank);
+        let hit = |of_type: Option<GpuTypeId>| {
+            let gpus = of_type.map(|gpu_type| (gpu_type, gpus)).into_iter().collect();
+            let asks = Amounts { gpus, cores, mem_mib };
+            never_within(state, tenant, &asks).or_else(|| state.quota_hit(tenant, &asks, &self.0))
+        };
+        let hit = match (gpus, &*shape.gpu_types) {
+            (0, _) => hit(None),
+            // The gang takes any type, so that limits on single types can't be judged yet.
+            (_, []) => hit(Some(GpuTypeId(u16::MAX))).filter(|hit| !of_unknown_type(hit)),
+            (_, types) => {
+                let hits: Option<Vec<QuotaHit>> = types.iter().map(|gpu_type| hit(Some(*gpu_type))).collect();
+                // It waits for a type that it may have at some time.
+                hits?.into_iter().min_by_key(is_never)
+            }
+        };
+        hit.map(|hit| reason(state, hit))
+    }
+
+    /// The limit that a gang which takes any type of GPUs exceeds with each type of the `capacity`.
+    pub fn hit_by_types(&self, state: &State, tenant: TenantId, shape: &Shape, capacity: &Amounts) -> Option<Reason> {
+        if shape.gpus() == 0 || !shape.gpu_types.is_empty() || shape.mix_types || !is_bounded(state, tenant) {
+            return None;
+        }
+        let types = capacity.gpus.keys().filter(|gpu_type| shape.accepts(**gpu_type));
+        self.hit_by_all(state, tenant, types.map(|gpu_type| (Some(*gpu_type), shape.gpus(), 0, 0)))
+    }
+
+    /// The limit that the gang exceeds on each of the machines that have its GPUs, with the cores and memory that it gets there.
+    pub fn hit_on_all_machines(&self, state: &State, tenant: TenantId, shape: &Shape) -> Option<Reason> {
+        if shape.mix_types || !is_bounded(state, tenant) {
+            return None;
+        }
+        let mut seen = BTreeSet::new();
+        let nodes = state.nodes.iter().map(|(_, node)| &node.value).filter(|node| shape.allows(node));
+        let ways = nodes.flat_map(|node| {
+            let (cores, mem_mib) = fit::request_on(node, shape);
+            let (cores, mem_mib) =
+                (cores.saturating_mul(shape.nodes.into()), mem_mib.saturating_mul(shape.nodes.into()));
+            let has = move |of: &GpuTypeId| fit::present_gpus(node, &[*of]).count_ones() >= shape.gpus_per_node();
+            let types: Vec<Option<GpuTypeId>> = match shape.gpus() {
+                0 => vec![None],
+                _ => fit::acceptable_types(node, shape).into_iter().filter(has).map(Some).collect(),
+            };
+            types.into_iter().map(move |gpu_type| (gpu_type, shape.gpus(), cores, mem_mib))
+        });
+        self.hit_by_all(state, tenant, ways.filter(|way| seen.insert(*way)))
+    }
+
+    /// `None` if one of these ways to run is within all limits. Of the limits one that time lifts, if there is one.
+    fn hit_by_all(&self, state: &State, tenant: TenantId, ways: impl Iterator<Item = GangDemand>) -> Option<Reason> {
+        let hit = |(gpu_type, gpus, cores, mem_mib): GangDemand| {
+            let asks = Amounts { gpus: gpu_type.map(|of| (of, gpus)).into_iter().collect(), cores, mem_mib };
+            never_within(state, tenant, &asks).or_else(|| state.quota_hit(tenant, &asks, &self.0))
+        };
+        let hits: Option<Vec<QuotaHit>> = ways.map(hit).collect();
+        hits?.into_iter().min_by_key(is_never).map(|hit| reason(state, hit))
+    }
+}
+
+/// What a gang takes in all: the type and number of its GPUs, cores, and MiB.
+type GangDemand = (Option<GpuTypeId>, u32, u32, u64);
+
+/// The limit that a gang which takes any type of GPUs exceeds with each type that the machines have.
+pub(crate) fn never_with_any_type(state: &State, tenant: TenantId, shape: &Shape) -> Option<Reason> {
+    if shape.gpus() == 0 || !shape.gpu_types.is_empty() || shape.mix_types || !is_bounded(state, tenant) {
+        return None;
+    }
+    let gpus = state.nodes.iter().flat_map(|(_, node)| &node.value.gpus);
+    let (mut seen, mut first) = (BTreeSet::new(), None);
+    for gpu_type in gpus.map(|gpu| gpu.gpu_type).filter(|gpu_type| !gpu_type.is_slice() && seen.insert(*gpu_type)) {
+        let asks = Amounts { gpus: [(gpu_type, shape.gpus())].into_iter().collect(), cores: 0, mem_mib: 0 };
+        first.get_or_insert(never_within(state, tenant, &asks)?);
+    }
+    first.map(|hit| reason(state, hit))
+}
+
+/// What a tenant uses, with what the plan gives it.
+pub(crate) fn used(planned: &BTreeMap<TenantId, Amounts>, id: TenantId, tenant: &Tenant) -> Amounts {
+    let mut used = tenant.used.clone();
+    planned.get(&id).into_iter().for_each(|more| used.add(more));
+    used
+}
+
+pub(crate) fn has_guarantees(state: &State) -> bool {
+    state.tenants.iter().any(|(_, tenant)| !tenant.policy.guaranteed.is_empty())
+}
+
+/// The tenant, or one above it, has a limit.
+fn is_bounded(state: &State, tenant: TenantId) -> bool {
+    state.tenant_chain(tenant).any(|(_, tenant)| tenant.policy.is_bounded())
+}
+
+/// A limit of the tenant, or of one above it, that is lower than what the gang asks for.
+fn never_within(state: &State, tenant: TenantId, asks: &Amounts) -> Option<QuotaHit> {
+    let hits = state.tenant_chain(tenant).filter_map(|(id, tenant)| tenant.hit(id, &tenant.used, asks));
+    hits.filter(|hit| hit.what != Resource::GpusOf(GpuTypeId(u16::MAX))).find(is_never)
+}
+
+fn of_unknown_type(hit: &QuotaHit) -> bool {
+    matches!(hit.what, Resource::GpusOf(_))
+}
+
+pub(crate) fn reason(state: &State, hit: QuotaHit) -> Reason {
+    let text = if is_never(&hit) { never(state, &hit) } else { passed(state, &hit) };
+    Reason::Quota { text, hit }
+}
+
+/// Tells what the tenant uses now. What goes to jobs before this one may count, too.
+fn passed(state: &State, hit: &QuotaHit) -> String {
+    let uses = |tenant: &Tenant| match hit.what {
+        Resource::Gpus => tenant.used.all_gpus(),
+        Resource::GpusOf(gpu_type) => tenant.used.of_type(gpu_type).into(),
+        Resource::Cores => tenant.used.cores.into(),
+        Resource::MemMib => tenant.used.mem_mib,
+    };
+    let used = state.tenants.get(&hit.tenant).map_or(hit.used, uses);
+    let text = state.quota_text(&QuotaHit { used, ..hit.clone() });
+    if used == hit.used { text } else { format!("{text} beside jobs that go first") }
+}
+
+/// `tenant "a" may never use more than 4 GPUs, and this job needs 6: it can't start`.
+fn never(state: &State, hit: &QuotaHit) -> String {
+    let QuotaHit { what, asks, limit, .. } = hit;
+    let name = state.tenants.get(&hit.tenant).map_or("", |tenant| tenant.name.as_str());
+    let plural = if *limit == 1 { "" } else { "s" };
+    let unit = match what {
+        Resource::Gpus => format!("GPU{plural}"),
+        Resource::GpusOf(gpu_type) => format!("{} GPU{plural}", state.gpu_type_name(*gpu_type)),
+        Resource::Cores => format!("core{plural}"),
+        Resource::MemMib => "MiB".to_owned(),
+    };
+    let may =
+        if *limit == 0 { format!("may use no {unit}") } else { format!("may never use more than {limit} {unit}") };
+    format!("tenant {name:?} {may}, and this job needs {asks}: it can't start")
+}

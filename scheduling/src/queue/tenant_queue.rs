@@ -1,0 +1,581 @@
+//! The order of the waiting jobs of one tenant and one priority: the lowest `nice` first, then the highest response
+//! ratio. That is the time waited over the likely run time, which is guessed from the user's last jobs. The simulator's
+//! `default` goes by this ratio and by age alone.
+//!
+//! Users share: a user with many running jobs stands behind users with few. The next task of a running array stands
+//! behind the single jobs of users with fewer than four; with other arrays and users it takes turns by how much each user has.
+//!
+//! While machines idle for a job with a planned start, no other job of its priority overtakes it: the machines would
+//! have idled in vain. A job without a time limit overtakes none that has a planned start: it may hold the machines for
+//! ever, however short its user's last jobs were.
+//!
+//! The ratio of a waiting job grows without bound, the faster the shorter the job. Aged jobs go before all others, the
+//! oldest first. A guess only decides the order; planned starts rest on time limits.
+//!
+//! The jobs of one user with one time limit are *kin*. They have the same guess, so the oldest is first, and a line
+//! compares one job of each kin.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use statemachine::record::{Job, Versioned};
+use statemachine::settings::OrderBy;
+use statemachine::state::{Holders, QueueKey, SchedulingClass, Waiter};
+use statemachine::{JobId, NodeId, State, TaskKey, TenantId, UserId};
+
+use super::quota::has_guarantees;
+
+/// Most kin, and most jobs of each, that `TenantQueue::first_that` looks at.
+const MAX_CLASSES_SCANNED: usize = 16;
+const MAX_JOBS_SCANNED: usize = 32;
+
+/// Resolution of the ratio.
+const RATIO_SCALE: u128 = 1 << 20;
+
+/// The shortest guess in ms, as in the bounded slowdown.
+const MIN_RUNTIME_ESTIMATE_MS: u64 = 10_000;
+
+/// What a cycle tells the next one, so that the order does not turn against a job for which machines idle.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Memory {
+    /// The jobs with planned starts, and those for which room is kept within a guarantee.
+    pub(crate) planned: BTreeSet<JobId>,
+    /// Those of them whose start is known or whose room is kept, without arrays: no job without a time limit should overtake them.
+    pub(crate) told: BTreeSet<Waiter>,
+    /// Those for which GPUs idle: no job of the same priority should overtake them any more. Small jobs that may would
+    /// keep a few GPUs of each machine busy, and the others idle in vain. Of a job that takes one GPU of each machine,
+    /// four fifths must idle: on published logs, which have such machines, earlier protection costs more than it gains.
+    pub(crate) firm: BTreeSet<JobId>,
+    /// The first of these, and its machines. Jobs that go before it take others, if others have room.
+    pub(crate) idling: Option<(JobId, VecDeque<NodeId>)>,
+    /// What each user had running, if a start is planned on machines with several GPUs. When many jobs of a user end at
+    /// once, the user's next ones would else count as those of a user with few, and take the machines before the job is
+    /// firm: one small job holds up a whole machine.
+    pub(crate) holders: Holders,
+    /// All jobs without a time limit stand behind the others of their priority: to find out what they may have overtaken.
+    pub(crate) endless_last: bool,
+}
+
+impl Memory {
+    /// A cycle with it may differ from one without.
+    pub(crate) fn matters(&self, state: &State) -> bool {
+        !self.firm.is_empty() || !self.planned.is_empty() && has_guarantees(state)
+    }
+
+    /// GPUs idle for the job, so that no other of its priority overtakes it.
+    pub(crate) fn is_firm(&self, job: JobId) -> bool {
+        self.firm.contains(&job)
+    }
+
+    /// The job's start is known, so that none without a time limit overtakes it.
+    pub(crate) fn has_known_start(&self, job: JobId) -> bool {
+        self.told.iter().any(|first| first.job == job)
+    }
+
+    /// Both hold, so that no other tenant's turn takes the job's machines either.
+    pub(crate) fn is_promised(&self, job: JobId) -> bool {
+        self.is_firm(job) && self.has_known_start(job)
+    }
+
+    /// What other replicas need of it.
+    pub fn kept_for(&self) -> MemorySummary {
+        MemorySummary {
+            planned: self.planned.iter().copied().collect(),
+            told: self.told.iter().map(|first| first.job).collect(),
+            firm: self.firm.iter().copied().collect(),
+        }
+    }
+}
+
+/// A leader's memory as other replicas know it: the jobs in `planned`, `told` and `firm`. The rest holds for one cycle.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MemorySummary {
+    pub planned: Vec<JobId>,
+    pub told: Vec<JobId>,
+    pub firm: Vec<JobId>,
+}
+
+/// Less goes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rank {
+    /// False for the next task of an array of a higher priority, whose other jobs have all been passed.
+    behind: bool,
+    nice: i16,
+    /// The job has no time limit, and one with a planned start is still to come.
+    held: bool,
+    /// The job has had its turn, and stands behind those that have not.
+    late: bool,
+    /// How much the user has running, in steps: fewer than 4 attempts, fewer than 32, and so on. On published logs
+    /// finer steps cost more than the ratio gains.
+    has: u32,
+    /// For the next task of a running array: how much its user has running. 0 = another job.
+    sweep: u32,
+    ratio: Reverse<u64>,
+    /// Place in the order of submission.
+    seq: u64,
+}
+
+impl Rank {
+    /// `aged_after_ms` is the wait after which a job goes before any ratio; 0 = never.
+    pub fn new(waited_ms: u64, guess_ms: u64, aged_after_ms: u64, seq: u64) -> Self {
+        let aged = aged_after_ms > 0 && waited_ms >= aged_after_ms;
+        let ratio = u128::from(waited_ms) * RATIO_SCALE / u128::from(guess_ms.max(MIN_RUNTIME_ESTIMATE_MS));
+        let ratio = u64::try_from(ratio).unwrap_or(u64::MAX);
+        // The highest number stands for aged jobs, the second highest for firm ones.
+        let ratio = Reverse(if aged { u64::MAX } else { ratio.min(u64::MAX - 2) });
+        Self { behind: true, nice: 0, held: false, late: false, has: 0, sweep: 0, ratio, seq }
+    }
+
+    /// Adds how much the user has running, and had at the last cycle. `under_way`: the job's array has begun.
+    pub fn beside(self, running: u32, had: u32, under_way: bool) -> Self {
+        let has = step_of(running.max(had));
+        match (self.ratio.0, under_way) {
+            (u64::MAX, _) => self,
+            (_, true) => Self { has, sweep: running.saturating_add(1), ratio: Reverse(0), ..self },
+            (_, false) => Self { has, ..self },
+        }
+    }
+
+    /// Beside a running array, the single jobs of a user with several running take turns with it as another array would.
+    fn beside_array(self, running: u32) -> Self {
+        match self.has > 0 {
+            true => Self { sweep: running.saturating_add(1), ..self },
+            false => self,
+        }
+    }
+
+    /// The rank of a job for which machines idle.
+    pub fn firm(self) -> Self {
+        Self { late: false, ratio: self.ratio.min(Reverse(u64::MAX - 1)), ..self }
+    }
+
+    /// The rank of an aged job.
+    fn first(self) -> Self {
+        Self { ratio: Reverse(u64::MAX), ..self }
+    }
+}
+
+/// How far a tenant's line was walked: the level (queue and priority), and the last job that was passed of each kin
+/// there.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct QueueCursor {
+    level: SchedulingClass,
+    last: BTreeMap<SchedulingClass, (u64, JobId)>,
+}
+
+/// The waiting jobs of one tenant, from the highest priority down.
+pub(crate) struct TenantQueue<'a> {
+    state: &'a State,
+    passed: QueueCursor,
+    kin: Vec<ClassQueue<'a>>,
+    /// The first job of each kin at this level, in order, with the kin's place in `kin`.
+    heads: BTreeSet<(Rank, usize)>,
+    /// The kin that have a head, by user.
+    of_users: BTreeSet<(UserId, usize)>,
+    /// Tasks that this walk has started, by user.
+    started: BTreeMap<UserId, u32>,
+    memory: Arc<Memory>,
+    /// The jobs of this level that have a planned start and were not passed.
+    told: BTreeSet<Waiter>,
+    /// Jobs without a time limit stood behind the last one that was passed for its planned start alone.
+    has_let_go: bool,
+    /// A running array waits at this level.
+    has_array: bool,
+}
+
+/// Jobs of one kin.
+struct ClassQueue<'a> {
+    alike: ClassRank,
+    head: Waiter,
+    /// Of the head, as it stands in `TenantQueue::heads`.
+    rank: Rank,
+    job: Option<&'a Job>,
+    /// The jobs behind the head, once they are needed.
+    behind: Option<Box<dyn Iterator<Item = Waiter> + 'a>>,
+    rows: JobCursor<'a>,
+    last: Option<(SchedulingClass, (u64, JobId))>,
+    /// An array that has just started a task and has another: it stands apart from its kin.
+    again: bool,
+}
+
+/// What the ranks of all jobs of a kin have in common, for as long as a walk lasts.
+#[derive(Clone, Copy)]
+struct ClassRank {
+    guess_ms: u64,
+    /// Attempts of the user: now, and at the last cycle.
+    running: u32,
+    had: u32,
+}
+
+/// Looks up jobs by ascending ids: a few steps from the last one cost less than a new look-up.
+struct JobCursor<'a> {
+    state: &'a State,
+    at: JobId,
+    behind: Option<Box<dyn Iterator<Item = Row<'a>> + 'a>>,
+}
+
+type Row<'a> = (&'a JobId, &'a Versioned<Job>);
+
+/// Ids this close are reached by steps.
+const MAX_STEP_DISTANCE: u64 = 16;
+
+impl<'a> JobCursor<'a> {
+    fn get(&mut self, id: JobId) -> Option<&'a Job> {
+        let is_near = id > self.at && id.0 - self.at.0 <= MAX_STEP_DISTANCE;
+        self.at = id;
+        if !is_near {
+            self.behind = None;
+            return self.state.jobs.get(&id).map(|job| &job.value);
+        }
+        let state = self.state;
+        let behind = self.behind.get_or_insert_with(|| Box::new(state.jobs.range(id..)));
+        behind.find(|(other, _)| **other >= id).filter(|(other, _)| **other == id).map(|(_, job)| &job.value)
+    }
+}
+
+impl<'a> TenantQueue<'a> {
+    /// Starts behind `passed`, and leaves out the tasks in `skip`.
+    pub fn new(
+        state: &'a State,
+        tenant: TenantId,
+        passed: Option<QueueCursor>,
+        skip: &BTreeSet<QueueKey>,
+        memory: Arc<Memory>,
+    ) -> Self {
+        let level = SchedulingClass::first_of(tenant);
+        let passed = passed.unwrap_or(QueueCursor { level, last: BTreeMap::new() });
+        let mut line = Self {
+            state,
+            passed,
+            kin: Vec::new(),
+            heads: BTreeSet::new(),
+            of_users: BTreeSet::new(),
+            started: BTreeMap::new(),
+            memory,
+            told: BTreeSet::new(),
+            has_let_go: false,
+            has_array: false,
+        };
+        line.enter(skip);
+        line
+    }
+
+    pub fn into_passed(mut self) -> QueueCursor {
+        self.passed.last.extend(self.kin.iter().filter_map(|kin| kin.last));
+        self.passed
+    }
+
+    pub fn first(&self) -> Option<QueueKey> {
+        self.heads.first().map(|(_, kin)| self.kin[*kin].head.key())
+    }
+
+    /// The first waiting jobs that `fits` lets through, in order, as far as a look at some of each kin finds them.
+    pub fn first_that(&self, fits: &dyn Fn(&Job) -> bool, skip: &BTreeSet<QueueKey>) -> VecDeque<QueueKey> {
+        let state = self.state;
+        let here = self.heads.iter().map(|(_, kin)| &self.kin[*kin]);
+        let here = here.map(|kin| (kin.head, kin.alike, kin.again));
+        let below = classes_below(state, self.passed.level).map(|first| (first, self.alike(first.kin), false));
+        let mut found: Vec<(SchedulingClass, Rank, QueueKey)> = Vec::new();
+        for (first, alike, again) in here.chain(below).take(MAX_CLASSES_SCANNED) {
+            let behind = state.index.kins.behind(first).take(if again { 0 } else { MAX_JOBS_SCANNED });
+            for waiter in std::iter::once(first).chain(behind) {
+                let job = state.jobs.get(&waiter.job).map(|job| &job.value);
+                if job.is_some_and(fits) && (again || !skip.contains(&waiter.key())) {
+                    found.push((waiter.kin.level(), self.rank(&waiter, job, alike, again), waiter.key()));
+                }
+            }
+        }
+        found.sort_unstable();
+        found.into_iter().map(|(.., key)| key).take(MAX_JOBS_SCANNED).collect()
+    }
+
+    /// Passes the first job and returns it.
+    pub fn pass(&mut self, skip: &BTreeSet<QueueKey>) -> Option<&'a Job> {
+        let (_, kin) = self.heads.pop_first()?;
+        let ClassQueue { head, job, again, .. } = self.kin[kin];
+        if !again {
+            self.kin[kin].last = Some((head.kin, (head.seq, head.job)));
+        }
+        self.let_go(head.key());
+        self.follow(kin, skip);
+        job
+    }
+
+    /// This task leaves the line. Those that stood behind it for its planned start alone go to their places.
+    fn let_go(&mut self, key: QueueKey) {
+        let before = self.told.len();
+        self.told.retain(|first| first.key() != key);
+        self.has_let_go = false;
+        if self.told.len() < before {
+            let held: Vec<usize> = self.heads.iter().filter(|(rank, _)| rank.held).map(|(_, kin)| *kin).collect();
+            self.has_let_go = !held.is_empty();
+            held.into_iter().for_each(|kin| self.rank_again(kin));
+        }
+    }
+
+    pub fn has_let_go(&self) -> bool {
+        self.has_let_go
+    }
+
+    /// A task of this job starts: the user's other jobs fall back. `goes_on`: it is an array with another task to
+    /// start.
+    pub fn start(&mut self, job: (JobId, &'a Job), goes_on: bool) {
+        let (id, job) = job;
+        *self.started.entry(job.user).or_default() += 1;
+        self.classes_of(job.user).into_iter().for_each(|kin| self.rank_again(kin));
+        if goes_on {
+            let head = Waiter { kin: SchedulingClass::new(job, None), seq: job.seq, job: id };
+            let alike = self.alike(head.kin);
+            let rank = self.rank(&head, Some(job), alike, true);
+            let rows = JobCursor { state: self.state, at: JobId(0), behind: None };
+            let behind = Some(Box::new(std::iter::empty()) as Box<dyn Iterator<Item = Waiter>>);
+            self.join(ClassQueue { alike, head, rank, job: Some(job), behind, rows, last: None, again: true });
+        }
+    }
+
+    /// Ranks the head of a kin anew.
+    fn rank_again(&mut self, kin: usize) {
+        let ClassQueue { head, rank: before, job, alike, again, .. } = self.kin[kin];
+        let rank = self.rank(&head, job, alike, again);
+        if rank != before {
+            self.heads.remove(&(before, kin));
+            self.heads.insert((rank, kin));
+            self.kin[kin].rank = rank;
+        }
+    }
+
+    /// Puts the head of a new kin in line.
+    fn join(&mut self, kin: ClassQueue<'a>) {
+        self.heads.insert((kin.rank, self.kin.len()));
+        self.of_users.insert((kin.head.kin.user, self.kin.len()));
+        self.kin.push(kin);
+    }
+
+    /// The user's kin that have a head.
+    fn classes_of(&self, user: UserId) -> Vec<usize> {
+        self.of_users.range((user, 0)..=(user, usize::MAX)).map(|(_, kin)| *kin).collect()
+    }
+
+    fn alike(&self, kin: SchedulingClass) -> ClassRank {
+        let running = |holders: &Holders| holders.get(&(kin.tenant, kin.user)).copied().unwrap_or(0);
+        let (running, had) = (running(&self.state.index.holders), running(&self.memory.holders));
+        ClassRank { guess_ms: self.state.guess_ms(kin.user, kin.limit_ms), running, had }
+    }
+
+    /// `again`: this walk has started a task of the array.
+    fn rank(
+        &self,
+        waiter: &Waiter,
+        job: Option<&Job>,
+        ClassRank { guess_ms, running, had }: ClassRank,
+        again: bool,
+    ) -> Rank {
+        let started = self.started.get(&waiter.kin.user).copied().unwrap_or(0);
+        let behind = waiter.kin.level() == self.passed.level;
+        let rank = Rank { behind, ..rank(self.state, waiter, job, guess_ms) };
+        let is_array = job.is_some_and(|job| job.array().is_some());
+        match self.state.meta.settings.planning.order {
+            OrderBy::Fair if !is_array && self.memory.is_firm(waiter.job) => rank.firm(),
+            OrderBy::Fair => {
+                let under_way = job.is_some_and(is_under_way) || again;
+                let rank = rank.beside(running.saturating_add(started), had, under_way);
+                let rank = if self.has_array { rank.beside_array(running.saturating_add(started)) } else { rank };
+                Rank { held: rank.ratio.0 < u64::MAX && self.is_held(waiter), ..rank }
+            }
+            OrderBy::Fifo => rank,
+        }
+    }
+
+    /// The job has no time limit, and one of the same priority and `nice` has a planned start.
+    fn is_held(&self, waiter: &Waiter) -> bool {
+        let place = |waiter: &Waiter| (waiter.kin.level(), waiter.kin.nice);
+        let is_behind = || self.told.iter().any(|first| place(first) == place(waiter)) && !self.told.contains(waiter);
+        waiter.kin.limit_ms == 0 && (self.memory.endless_last || is_behind())
+    }
+
+    /// Removes a task that was taken out of order. `skip` must contain it.
+    pub fn leave(&mut self, key: QueueKey, skip: &BTreeSet<QueueKey>) {
+        self.let_go(key);
+        let user = self.state.jobs.get(&key.task.job).map(|job| job.value.user);
+        let kin = user.and_then(|user| self.classes_of(user).into_iter().find(|kin| self.kin[*kin].head.key() == key));
+        let Some(kin) = kin else { return };
+        self.heads.remove(&(self.kin[kin].rank, kin));
+        self.follow(kin, skip);
+    }
+
+    /// Moves on to the next job of the kin, and to the next level if this one is empty.
+    fn follow(&mut self, kin: usize, skip: &BTreeSet<QueueKey>) {
+        let state = self.state;
+        let of_kin = &mut self.kin[kin];
+        let head = of_kin.head;
+        let behind = of_kin.behind.get_or_insert_with(|| Box::new(state.index.kins.behind(head)));
+        if let Some(next) = behind.find(|other| skip.is_empty() || !skip.contains(&other.key())) {
+            (of_kin.head, of_kin.job) = (next, of_kin.rows.get(next.job));
+            let (job, alike) = (of_kin.job, of_kin.alike);
+            let rank = self.rank(&next, job, alike, false);
+            self.kin[kin].rank = rank;
+            self.heads.insert((rank, kin));
+        } else {
+            self.of_users.remove(&(head.kin.user, kin));
+        }
+        if self.heads.is_empty() && self.descend() {
+            self.enter(skip);
+        }
+    }
+
+    /// Returns false behind the tenant's last level.
+    fn descend(&mut self) -> bool {
+        let next = self.passed.level.next_level();
+        if let Some(level) = next {
+            self.passed = QueueCursor { level, last: BTreeMap::new() };
+            self.kin.clear();
+        }
+        next.is_some()
+    }
+
+    /// Goes to the first level from here on that has jobs left.
+    fn enter(&mut self, skip: &BTreeSet<QueueKey>) {
+        loop {
+            let QueueCursor { level, last } = &mut self.passed;
+            let first = self.state.index.kins.firsts(*level).next();
+            let Some(first) = first.filter(|first| first.kin.tenant == level.tenant) else { return };
+            if first.kin.level() != *level {
+                *level = first.kin.level();
+                last.clear();
+            }
+            self.find_heads(skip);
+            if !self.heads.is_empty() || !self.descend() {
+                return;
+            }
+        }
+    }
+
+    /// Finds the first job of each kin behind the last one passed.
+    fn find_heads(&mut self, skip: &BTreeSet<QueueKey>) {
+        let (state, level) = (self.state, self.passed.level);
+        self.told = self.known_starts_here(skip);
+        self.has_array = false;
+        let mut before: Option<(UserId, u64, ClassRank)> = None;
+        for waiter in state.index.kins.firsts(level).take_while(|waiter| waiter.kin.level() == level) {
+            let stands = |other: &Waiter| !skip.contains(&other.key());
+            let first = match self.passed.last.get(&waiter.kin) {
+                None if stands(&waiter) => Some(waiter),
+                None => state.index.kins.behind(waiter).find(stands),
+                Some((seq, job)) => {
+                    state.index.kins.behind(Waiter { kin: waiter.kin, seq: *seq, job: *job }).find(stands)
+                }
+            };
+            if let Some(first) = first {
+                let (user, limit_ms) = (waiter.kin.user, waiter.kin.limit_ms);
+                let known = before.filter(|(of, limit, _)| (*of, *limit) == (user, limit_ms));
+                let alike = known.map_or_else(|| self.alike(waiter.kin), |(.., alike)| alike);
+                before = Some((user, limit_ms, alike));
+                let mut rows = JobCursor { state, at: JobId(0), behind: None };
+                let job = rows.get(first.job);
+                let rank = self.rank(&first, job, alike, false);
+                self.join(ClassQueue { alike, head: first, rank, job, behind: None, rows, last: None, again: false });
+            }
+        }
+        let heads = || self.heads.iter().map(|(_, kin)| *kin);
+        if heads().any(|kin| self.kin[kin].job.is_some_and(is_under_way)) {
+            let heads: Vec<usize> = heads().collect();
+            self.has_array = true;
+            heads.into_iter().for_each(|kin| self.rank_again(kin));
+        }
+    }
+
+    /// The jobs of this level with planned starts that still wait and were not passed.
+    fn known_starts_here(&self, skip: &BTreeSet<QueueKey>) -> BTreeSet<Waiter> {
+        let QueueCursor { level, last } = &self.passed;
+        let here = self.memory.told.range(Waiter::first_of(*level)..).take_while(|first| first.kin.level() == *level);
+        let is_passed = |first: &Waiter| last.get(&first.kin).is_some_and(|last| (first.seq, first.job) <= *last);
+        let stands = |first: &&Waiter| {
+            self.state.index.kins.contains(first) && !is_passed(first) && !skip.contains(&first.key())
+        };
+        here.filter(stands).copied().collect()
+    }
+}
+
+/// The first job of each kin of the tenant's lower priorities.
+fn classes_below(state: &State, level: SchedulingClass) -> impl Iterator<Item = Waiter> + '_ {
+    let firsts = level.next_level().into_iter().flat_map(|below| state.index.kins.firsts(below));
+    firsts.take_while(move |first| first.kin.tenant == level.tenant)
+}
+
+/// Jobs without a time limit wait in the job's tenant at a lower priority, as far as a look at some kin finds them.
+pub(crate) fn has_endless_below(state: &State, job: &Job) -> bool {
+    let mut below = classes_below(state, SchedulingClass::new(job, None).level()).take(MAX_CLASSES_SCANNED);
+    below.any(|first| first.kin.limit_ms == 0)
+}
+
+/// Users whose numbers of running attempts lie in one step count as equal: fewer than 4, fewer than 32, and so on.
+fn step_of(running: u32) -> u32 {
+    (u32::BITS - running.leading_zeros()) / 3
+}
+
+/// The user of the first job has fewer jobs running than that of the second, by a step.
+pub(crate) fn has_fewer(state: &State, first: &Job, second: &Job) -> bool {
+    let step = |job: &Job| step_of(state.index.holders.get(&(job.tenant, job.user)).copied().unwrap_or(0));
+    step(first) < step(second)
+}
+
+/// The array has running tasks. It does not age meanwhile, since its tasks start one after the other.
+pub(crate) fn is_under_way(job: &Job) -> bool {
+    job.array().is_some_and(|(_, progress)| progress.open > 0)
+}
+
+/// What of a job's place time does not change: less goes first. All tasks of an array go before the jobs of its tenant
+/// that stand behind it in this, not only the next one.
+pub(crate) fn standing(state: &State, id: JobId, job: &Job) -> (Reverse<i32>, i16, bool) {
+    let task = state.tasks.get(&TaskKey::only(id)).map(|task| &task.value);
+    let rank = rank(state, &Waiter { kin: SchedulingClass::new(job, task), seq: job.seq, job: id }, Some(job), 0);
+    (Reverse(job.spec.priority), rank.nice, rank.late)
+}
+
+fn rank(state: &State, waiter: &Waiter, job: Option<&Job>, guess_ms: u64) -> Rank {
+    let planning = &state.meta.settings.planning;
+    let Some(job) = job.filter(|_| planning.order == OrderBy::Fair) else {
+        return Rank {
+            behind: true,
+            nice: waiter.kin.nice,
+            held: false,
+            late: false,
+            has: 0,
+            sweep: 0,
+            ratio: Reverse(0),
+            seq: waiter.seq,
+        };
+    };
+    let aged_after_ms = if is_under_way(job) { 0 } else { planning.aged_after_ms };
+    let rank = Rank::new(state.in_line_ms(job), guess_ms, aged_after_ms, waiter.seq);
+    let rank = Rank { nice: waiter.kin.nice, ..rank };
+    if !state.takes_turns(job) {
+        return rank;
+    }
+    let had = state.tasks.get(&TaskKey::only(waiter.job)).map(|task| task.value.had).unwrap_or_default();
+    match state.is_owed_first(job, had.run_ms) {
+        true => rank.first(),
+        false => Rank { late: had.turn && rank.ratio.0 < u64::MAX, ..rank },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_ratio_grows_faster_for_the_shorter_and_age_goes_before_it() {
+        let rank = |waited_s: u64, guess_s: u64, seq| Rank::new(waited_s * 1_000, guess_s * 1_000, 604_800_000, seq);
+        assert!(rank(60, 60, 2) < rank(3_000, 3_600, 1), "one run of waiting goes before less than one");
+        assert!(rank(60, 60, 1) < rank(60, 60, 2), "of equals the first comes first");
+        assert!(rank(60, 1, 2) > rank(60, 5, 1), "below ten seconds a job is no shorter");
+        assert!(rank(604_800, 604_800, 9) < rank(604_799, 10, 1), "a week");
+        assert!(rank(604_800, 604_800, 8) < rank(999_999, 10, 9), "of the aged the first comes first");
+        assert!(
+            Rank::new(604_800_000, 604_800_000, 0, 1) > Rank::new(604_799_000, 10_000, 0, 2),
+            "never, if it is off"
+        );
+        assert!(Rank::new(u64::MAX, 0, 0, 1) > Rank::new(1, u64::MAX, 1, 2), "no number is as high as age");
+    }
+}

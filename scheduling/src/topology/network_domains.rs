@@ -1,0 +1,153 @@
+//! Chooses the domain (block, rack or switch) of a gang, and the order of its ranks.
+//! `statemachine::nodes::network_domain` defines domains.
+//!
+//! A gang goes to the innermost domain that has room for it, or to one of the level that it prefers. Of several it
+//! takes the one where the fewest machines have room, so that emptier domains stay whole. A gang that no domain can
+//! hold is spread over as few as possible, unless it requires one. Without labels all machines count as equally near.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use statemachine::nodes::network_domain::{Level, Path, Topology, down_to};
+use statemachine::record::Node;
+use statemachine::spec::Shape;
+use statemachine::{NodeId, State};
+
+/// A machine with room, in the order of best fit, then the oldest node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Candidate {
+    pub offer: FitScore,
+    pub node: NodeId,
+}
+
+/// How well a machine fits: linked devices beside the GPUs, the fewest free such devices, the fewest free GPUs, the highest
+/// bandwidth in GB/s among those, the fewest free cores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct FitScore {
+    pub splits_devices: bool,
+    /// A large job on a machine on probation.
+    pub is_risky: bool,
+    pub devices_free: u32,
+    pub gpus_free: u32,
+    pub gbps: Reverse<u32>,
+    /// Of machines that fit a small job equally well, those on probation come first.
+    pub is_reliable: bool,
+    pub cores_free: u32,
+}
+
+/// The path of a machine without labels. It sorts before all others.
+pub(crate) const NO_DOMAIN: Path<'static> = [""; Level::ALL.len()];
+
+/// The domain that a gang of this shape must share with the machine: `NO_DOMAIN` if it requires none, `None` if the
+/// machine has no such domain.
+pub(crate) fn domain_for<'a>(node: &'a Node, shape: &Shape) -> Option<Path<'a>> {
+    shape.required_level().map_or(Some(NO_DOMAIN), |level| node.domain(level))
+}
+
+/// Sort key for the machines of a gang: ranks that follow each other get machines of one domain.
+pub(crate) fn rank_order_key(state: &State, id: NodeId) -> (Path<'_>, NodeId) {
+    (state.nodes.get(&id).map_or(NO_DOMAIN, |node| node.value.path()), id)
+}
+
+/// The seats of one GPU type by domain, with the number in each domain.
+#[derive(Debug, Default)]
+pub(crate) struct Domains<'a> {
+    seats: BTreeMap<Path<'a>, BTreeSet<Candidate>>,
+    counts: BTreeMap<(Level, Path<'a>), usize>,
+    /// By level and count: the first domain that is large enough fits best.
+    sizes: BTreeSet<(Level, usize, Path<'a>)>,
+}
+
+impl<'a> Domains<'a> {
+    pub(crate) fn insert(&mut self, path: Path<'a>, seat: Candidate) {
+        if self.seats.entry(path).or_default().insert(seat) {
+            self.recount(path, |count| count + 1);
+        }
+    }
+
+    pub(crate) fn remove(&mut self, path: Path<'a>, seat: &Candidate) {
+        let Some(seats) = self.seats.get_mut(&path).filter(|seats| seats.contains(seat)) else { return };
+        seats.remove(seat);
+        if seats.is_empty() {
+            self.seats.remove(&path);
+        }
+        self.recount(path, |count| count - 1);
+    }
+
+    /// Updates the count of each domain on the path.
+    fn recount(&mut self, path: Path<'a>, change: impl Fn(usize) -> usize) {
+        for level in Level::ALL.into_iter().filter(|level| !path[*level as usize].is_empty()) {
+            let domain = down_to(path, level);
+            let before = self.counts.remove(&(level, domain)).unwrap_or(0);
+            self.sizes.remove(&(level, before, domain));
+            let after = change(before);
+            if after > 0 {
+                self.counts.insert((level, domain), after);
+                self.sizes.insert((level, after, domain));
+            }
+        }
+    }
+
+    /// Picks so many seats, as near to each other as possible or as the job prefers. Also tells how near: 0 = in a
+    /// domain of the best level, `NO_COMMON_DOMAIN` = in no common domain. `None` if there are too few seats.
+    pub(crate) fn pick(&self, needed: usize, wanted: Option<Topology>) -> Option<(usize, Vec<Candidate>)> {
+        // A switch outside all racks is in no rack.
+        let required = wanted.filter(|topology| topology.required).map(|topology| topology.level as usize);
+        let has_required = |path: &Path<'_>| required.is_none_or(|level| !path[level].is_empty());
+        for (spread, level) in levels(wanted).enumerate() {
+            let large = self.sizes.range((level, needed, NO_DOMAIN)..);
+            let mut large = large.take_while(|(at, ..)| *at == level);
+            let Some((_, _, domain)) = large.find(|(.., path)| has_required(path)) else { continue };
+            let inside = self.seats.range(*domain..).take_while(|(path, _)| down_to(**path, level) == *domain);
+            let inside: Vec<Leaf<'_>> = inside.map(|(path, seats)| (*path, seats)).collect();
+            return Some((spread, fill(&inside, level as usize + 1, needed)));
+        }
+        if required.is_some() {
+            return None;
+        }
+        let all: Vec<Leaf<'_>> = self.seats.iter().map(|(path, seats)| (*path, seats)).collect();
+        (room_in(&all) >= needed).then(|| (NO_COMMON_DOMAIN, fill(&all, 0, needed)))
+    }
+}
+
+/// The seats share no domain, in the answer of `Domains::pick`.
+pub(crate) const NO_COMMON_DOMAIN: usize = Level::ALL.len();
+
+/// The levels at which the job accepts a domain, the best first.
+fn levels(wanted: Option<Topology>) -> impl Iterator<Item = Level> {
+    let will_do = move |level: &Level| wanted.is_none_or(|it| !it.required || *level >= it.level);
+    let preferred = wanted.filter(|it| !it.required).map(|it| it.level);
+    let others = Level::ALL.into_iter().rev().filter(move |level| will_do(level) && preferred != Some(*level));
+    preferred.into_iter().chain(others)
+}
+
+/// The seats of the machines with one path.
+type Leaf<'a> = (Path<'a>, &'a BTreeSet<Candidate>);
+
+fn room_in(leaves: &[Leaf<'_>]) -> usize {
+    leaves.iter().map(|(_, seats)| seats.len()).sum()
+}
+
+/// Picks `needed` of the seats from as few domains as possible, at this level and below: the largest domains whole,
+/// then the one that fits the rest best. There must be as many seats.
+fn fill(leaves: &[Leaf<'_>], level: usize, needed: usize) -> Vec<Candidate> {
+    if leaves.len() < 2 || level == Level::ALL.len() {
+        return leaves.iter().flat_map(|(_, seats)| seats.iter().copied()).take(needed).collect();
+    }
+    let mut groups: Vec<&[Leaf<'_>]> = leaves.chunk_by(|a, b| a.0[level] == b.0[level]).collect();
+    let is_named = |group: &&[Leaf<'_>]| group.iter().all(|(path, _)| !path[level].is_empty());
+    let (mut picked, mut missing) = (Vec::with_capacity(needed), needed);
+    while missing > 0 && !groups.is_empty() {
+        let numbered = || groups.iter().enumerate();
+        // Machines without a domain at this level are near no others: they come last.
+        let best = numbered().filter(|(_, group)| is_named(group) && room_in(group) >= missing);
+        let best = best.min_by_key(|(_, group)| room_in(group));
+        let largest = || numbered().min_by_key(|(_, group)| (!is_named(group), Reverse(room_in(group))));
+        let Some(at) = best.or_else(largest).map(|(at, _)| at) else { break };
+        let group = groups.remove(at);
+        let taken = missing.min(room_in(group));
+        picked.extend(fill(group, level + 1, taken));
+        missing -= taken;
+    }
+    picked
+}

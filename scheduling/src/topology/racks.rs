@@ -1,0 +1,46 @@
+//! Counts the idle machines of each rack. Jobs on one machine go where the fewest are, so that other racks stay whole
+//! for gangs.
+
+use std::collections::BTreeMap;
+
+use statemachine::NodeId;
+use statemachine::nodes::network_domain::{Level, Path};
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Racks {
+    by_path: BTreeMap<[String; Level::ALL.len()], usize>,
+    of_node: BTreeMap<NodeId, usize>,
+    /// The number of idle machines, by rack.
+    idle: Vec<usize>,
+}
+
+impl Racks {
+    /// The number of the machine's rack, if it is in one.
+    pub fn rack_of(&self, id: NodeId) -> Option<usize> {
+        self.of_node.get(&id).copied()
+    }
+
+    /// The number of idle machines in the rack; 0 for none.
+    pub fn idle(&self, rack: Option<usize>) -> usize {
+        rack.map_or(0, |rack| self.idle[rack])
+    }
+
+    /// Notes the rack of a machine, if it is in one. The machine must not count as idle.
+    pub fn enter(&mut self, id: NodeId, path: Option<Path<'_>>) {
+        self.of_node.remove(&id);
+        let Some(path) = path else { return };
+        let next = self.idle.len();
+        let rack = *self.by_path.entry(path.map(str::to_owned)).or_insert(next);
+        if rack == next {
+            self.idle.push(0);
+        }
+        self.of_node.insert(id, rack);
+    }
+
+    /// Counts one idle machine more, or one less.
+    pub fn count(&mut self, rack: Option<usize>, is_idle: bool) {
+        if let Some(rack) = rack {
+            self.idle[rack] = if is_idle { self.idle[rack] + 1 } else { self.idle[rack] - 1 };
+        }
+    }
+}

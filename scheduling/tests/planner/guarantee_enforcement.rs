@@ -1,0 +1,610 @@
+//! Three groups with guarantees: each gets what is guaranteed to it, or `ares why` tells why not.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use proptest::prelude::*;
+use scheduling::explain::why::{Why, why_after};
+use scheduling::plan::{Cache, Limits, Plan, plan};
+use scheduling::{Forecast, Start, recall};
+use statemachine::command::{SetPolicy, SetTenant};
+use statemachine::nodes::selector::Selector;
+use statemachine::spec::Shape;
+use statemachine::tenants::borrowing::Borrowed;
+use statemachine::{Command, JobId, Outcome, TaskKey, Token};
+
+use crate::site::{MachineModel, Site, cpu_only, gpus, hgx, mock_v100, on_nodes};
+
+const MINUTE: u64 = 60_000;
+const GROUPS: [&str; 3] = ["vision", "speech", "nlp"];
+
+/// A site whose planner remembers its last cycle.
+struct Groups {
+    site: Site,
+    limits: Limits,
+}
+
+impl Groups {
+    fn new(machines: usize, guarantees: [u32; 3]) -> Self {
+        let mut site = Site::default();
+        (1..=machines).for_each(|n| _ = site.join(&format!("n{n}"), hgx("h100")));
+        for (name, most) in GROUPS.into_iter().zip(guarantees) {
+            let guaranteed = (most > 0).then(|| [("h100".to_owned(), most)].into());
+            site.tenant(SetTenant { name: name.into(), guaranteed, ..SetTenant::default() });
+        }
+        Self { site, limits: Limits::default() }
+    }
+
+    /// Six machines, two for each group.
+    fn equal() -> Self {
+        Self::new(6, [16; 3])
+    }
+
+    /// One cycle, all of which `apply` must accept.
+    fn cycle(&mut self) -> Plan {
+        let plan = plan(&self.site.state, &mut Cache::default(), &self.limits, &self.site.unheard);
+        self.limits.memory = plan.memory(&self.site.state);
+        self.site.grant(&plan).into_iter().for_each(|token| self.site.started(token));
+        for made in &plan.preempts {
+            let outcome = self.site.command(Command::Preempt(made.clone()));
+            assert!(matches!(outcome, Outcome::Done(_)), "{outcome:?}");
+        }
+        plan
+    }
+
+    /// Cycles until no job starts or ends any more.
+    fn settle(&mut self) {
+        for _ in 0..50 {
+            let plan = self.cycle();
+            let leases = self.site.state.leases.iter();
+            let ending: Vec<Token> = leases.filter(|(_, it)| it.value.verdict.is_some()).map(|(it, _)| *it).collect();
+            if plan.places.is_empty() && ending.is_empty() {
+                return;
+            }
+            ending.into_iter().for_each(|token| self.site.drain(token));
+        }
+        panic!("jobs end each other in turn");
+    }
+
+    /// With a time limit in minutes; 0 = none.
+    fn submit(&mut self, tenant: &str, shape: Shape, minutes: u64) -> JobId {
+        let job = self.site.submit_limited(tenant, shape, 0, &[], minutes * MINUTE);
+        self.settle();
+        job
+    }
+
+    fn lease(&self, job: JobId) -> Option<Token> {
+        self.site.state.leases.iter().find(|(_, lease)| lease.value.task.job == job).map(|(token, _)| *token)
+    }
+
+    fn runs(&self, job: JobId) -> bool {
+        self.lease(job).is_some()
+    }
+
+    fn why(&self, job: JobId) -> Why {
+        let (Site { state, unheard, .. }, memory) = (&self.site, Some(self.limits.memory.clone()));
+        why_after(state, &mut Cache::default(), TaskKey::only(job), unheard, memory).expect("it waits")
+    }
+
+    fn outlook(&self) -> Arc<Forecast> {
+        let (Site { state, unheard, .. }, memory) = (&self.site, Some(self.limits.memory.clone()));
+        Arc::new(Forecast::after(state, &mut Cache::default(), unheard, 100_000, memory))
+    }
+
+    #[track_caller]
+    fn tells(&self, job: JobId, words: &str) {
+        let told = self.why(job).assumes;
+        assert_eq!(told.iter().filter(|line| line.contains(words)).count(), 1, "{words}: {told:#?}");
+    }
+}
+
+fn whole(machines: u16) -> Shape {
+    on_nodes(machines).gpus(8)
+}
+
+fn on(node: &str, shape: Shape) -> Shape {
+    Shape { machines: Some(Box::new(Selector { only: [node.to_owned()].into(), ..Selector::default() })), ..shape }
+}
+
+#[test]
+fn a_guaranteed_job_on_each_machine_is_named() {
+    let mut groups = Groups::equal();
+    let loops: Vec<JobId> = (1..=6).map(|n| groups.submit("nlp", on(&format!("n{n}"), gpus(1)), 0)).collect();
+    (0..6).for_each(|_| _ = groups.submit("vision", gpus(7), 0));
+    let waits = groups.submit("speech", gpus(8), 5);
+    let within = "speech is within its guarantee (it uses 0 of 16 h100), but no machine can be cleared for it";
+    groups.tells(waits, &format!("{within}: job {} on n1 is within the guarantee of nlp;", loops[0]));
+    groups.tells(waits, "3 more can't be cleared either; an operator can");
+}
+
+#[test]
+fn a_job_larger_than_its_tenants_guarantee_makes_room() {
+    for gangs in [&[("vision", 6)][..], &[("vision", 3), ("nlp", 3)]] {
+        let mut groups = Groups::equal();
+        let gangs: Vec<JobId> = gangs.iter().map(|(tenant, size)| groups.submit(tenant, whole(*size), 0)).collect();
+        let notebook = groups.submit("speech", gpus(1), 0);
+        assert!(groups.runs(notebook));
+        let ended: Vec<JobId> = gangs.into_iter().filter(|gang| !groups.runs(*gang)).collect();
+        assert_eq!(ended.len(), 1);
+        groups.tells(ended[0], "of 16 guaranteed h100");
+    }
+}
+
+/// Five machines: of vision a long job and one of a minute, of nlp a gang and a job that borrows.
+fn with_a_borrower() -> (Groups, JobId, JobId) {
+    let mut groups = Groups::new(5, [16; 3]);
+    groups.submit("vision", gpus(8), 60);
+    let short = groups.submit("vision", gpus(4), 1);
+    groups.submit("nlp", whole(2), 60);
+    let borrower = groups.submit("nlp", gpus(8), 60);
+    (groups, short, borrower)
+}
+
+#[test]
+fn a_planned_start_counts_on_the_jobs_that_will_make_room() {
+    let (mut groups, short, borrower) = with_a_borrower();
+    let gang = groups.submit("speech", whole(2), 60);
+    let (why, now_ms) = (groups.why(gang), groups.site.state.meta.clock_ms);
+    assert!(matches!(why.latest, Start::At(at_ms) if at_ms < now_ms + 2 * MINUTE), "{why:#?}");
+    assert_eq!(why.latest, groups.outlook().start(TaskKey::only(gang)));
+    assert_eq!(why.holders.iter().map(|holder| holder.job).collect::<Vec<_>>(), [short]);
+    groups.tells(gang, &format!("job {borrower} will make room for it"));
+
+    let filler = groups.submit("vision", gpus(1), 50);
+    assert!(!groups.runs(filler));
+    groups.site.finish(groups.lease(short).unwrap());
+    groups.settle();
+    assert!(groups.runs(gang) && !groups.runs(borrower));
+}
+
+#[test]
+fn a_later_job_does_not_take_the_room_within_the_guarantee_that_such_a_start_needs() {
+    let (mut groups, short, _) = with_a_borrower();
+    let gang = groups.submit("speech", whole(2), 60);
+    groups.site.join("late", MachineModel { gpu_type: "h100", ..mock_v100() });
+    let notebook = groups.site.submit_limited("speech", gpus(1), 0, &["h100"], 0);
+    groups.settle();
+    assert!(!groups.runs(notebook));
+    groups.tells(notebook, &format!("job {gang} needs room within the guarantee"));
+    let reason = groups.why(notebook).reason.to_string();
+    assert!(reason.contains(&format!("what is left of its tenant's guarantee is kept for job {gang}")), "{reason}");
+    groups.site.finish(groups.lease(short).unwrap());
+    groups.settle();
+    assert!(groups.runs(gang) && groups.runs(notebook));
+}
+
+/// The last holder ends in steps, and the notebook would be first by its wait.
+#[test]
+fn nor_does_it_while_the_last_holder_ends() {
+    for step in ["overdue", "ending", "preemption refused", "new leader"] {
+        let (mut groups, short, _) = with_a_borrower();
+        let gang = groups.submit("speech", whole(2), 600);
+        groups.site.join("late", MachineModel { gpu_type: "h100", ..mock_v100() });
+        let notebook = groups.site.submit_limited("speech", gpus(1), 0, &["h100"], 0);
+        groups.settle();
+        let token = groups.lease(short).unwrap();
+        match step {
+            "overdue" => groups.site.wait_ms(5 * MINUTE),
+            "ending" => groups.site.cancel(short),
+            _ => groups.site.finish(token),
+        }
+        for _ in 0..3 {
+            let (state, unheard) = (&groups.site.state, &groups.site.unheard);
+            if step == "new leader" {
+                groups.limits.memory = recall(state, &mut Cache::default(), unheard);
+            }
+            let plan = plan(state, &mut Cache::default(), &groups.limits, unheard);
+            groups.limits.memory = plan.memory(state);
+            assert_eq!(plan.places, [], "{step}");
+            assert!(groups.limits.memory.kept_for().told.contains(&gang), "{step}");
+        }
+        if groups.runs(short) {
+            groups.site.finish(token);
+        }
+        groups.settle();
+        assert!(groups.runs(gang) && groups.runs(notebook), "{step}");
+    }
+}
+
+#[test]
+fn nor_while_room_is_made_since_the_gang_would_then_borrow() {
+    let (mut groups, short, borrower) = with_a_borrower();
+    let gang = groups.submit("speech", whole(2), 60);
+    groups.site.join("late", MachineModel { gpu_type: "h100", ..mock_v100() });
+    let notebook = groups.site.submit_limited("speech", gpus(1), 0, &["h100"], 0);
+    groups.site.finish(groups.lease(short).unwrap());
+    for _ in 0..3 {
+        assert_eq!(groups.cycle().places, []);
+    }
+    groups.tells(notebook, &format!("job {gang} needs room within the guarantee"));
+    groups.site.drain(groups.lease(borrower).unwrap());
+    groups.settle();
+    assert!(groups.runs(gang) && groups.lease(gang) < groups.lease(notebook));
+}
+
+#[test]
+fn nor_behind_a_short_job_of_its_tenant_in_the_gap() {
+    let mut groups = Groups::new(5, [16; 3]);
+    groups.submit("vision", gpus(8), 0);
+    let holder = groups.submit("vision", gpus(4), 10);
+    groups.submit("nlp", whole(2), 0);
+    let borrower = groups.submit("nlp", gpus(8), 0);
+    let gang = groups.submit("speech", whole(2), 60);
+    let told = groups.why(gang).latest;
+    let short = groups.submit("speech", gpus(1), 2);
+    assert!(groups.runs(short) && matches!(told, Start::At(_)));
+    assert_eq!(groups.why(gang).latest, told);
+    groups.tells(gang, &format!("job {borrower} will make room for it"));
+    groups.tells(
+        gang,
+        &format!("17 of 16 guaranteed h100; it would be within that without job {short}, submitted later"),
+    );
+    groups.site.join("late", MachineModel { gpu_type: "h100", ..mock_v100() });
+    let notebook = groups.site.submit_limited("speech", gpus(1), 0, &["h100"], 0);
+    for ends in [short, holder] {
+        groups.settle();
+        assert!(!groups.runs(notebook));
+        groups.site.finish(groups.lease(ends).unwrap());
+    }
+    groups.settle();
+    assert!(groups.runs(gang) && groups.lease(gang) < groups.lease(notebook));
+}
+
+/// A gang of nlp has lost a machine, which is still away; the others have what is guaranteed to them. A notebook of nlp follows.
+fn with_a_machine_away() -> (Groups, JobId, JobId) {
+    let mut groups = Groups::equal();
+    let [gang, ..] = ["nlp", "vision", "speech"].map(|tenant| groups.submit(tenant, whole(2), 480));
+    let token = groups.lease(gang).unwrap();
+    groups.site.unheard.insert(groups.site.state.leases.get(&token).unwrap().value.parts[0].node);
+    groups.site.lose(token);
+    groups.site.drain(token);
+    let notebook = groups.submit("nlp", gpus(1), 0);
+    assert!(!groups.runs(notebook));
+    (groups, gang, notebook)
+}
+
+#[test]
+fn a_gang_stays_within_the_guarantee_while_its_machine_reboots() {
+    let (mut groups, gang, _) = with_a_machine_away();
+    assert_eq!(groups.limits.memory.kept_for().told, [gang], "so that the notebook does not come to stand before it");
+    groups.site.wait_ms(10 * MINUTE);
+    groups.settle();
+    groups.site.unheard.clear();
+    groups.settle();
+    assert!(groups.runs(gang));
+}
+
+#[test]
+fn and_on_its_way_back_to_the_queue() {
+    let mut groups = Groups::equal();
+    let [gang, ..] = ["nlp", "vision", "speech"].map(|tenant| groups.submit(tenant, whole(2), 480));
+    let (token, notebook) = (groups.lease(gang).unwrap(), groups.submit("nlp", gpus(1), 0));
+    groups.site.unheard.insert(groups.site.state.leases.get(&token).unwrap().value.parts[0].node);
+    groups.site.lose(token);
+    groups.site.join("late", MachineModel { gpu_type: "h100", ..mock_v100() });
+    assert_eq!(groups.cycle().places, [], "while its other machine lets it go");
+    groups.site.drain(token);
+    assert_eq!(groups.cycle().places, [], "in its backoff");
+    groups.site.wait_ms(MINUTE);
+    groups.settle();
+    assert!(!groups.runs(notebook));
+}
+
+#[test]
+fn also_if_a_short_job_of_its_tenant_stands_before_it() {
+    for has_seen_backoff in [false, true] {
+        let mut groups = Groups::equal();
+        let [gang, ..] = ["nlp", "vision"].map(|tenant| groups.submit(tenant, whole(2), 480));
+        (0..4).for_each(|_| _ = groups.submit("speech", gpus(4), 480));
+        (0..4).for_each(|_| _ = groups.submit("vision", gpus(4), 60));
+        let [notebook, short] = [(1, 0), (4, 5)].map(|(count, minutes)| groups.submit("nlp", gpus(count), minutes));
+        groups.site.wait_ms(MINUTE);
+        let token = groups.lease(gang).unwrap();
+        groups.site.unheard.insert(groups.site.state.leases.get(&token).unwrap().value.parts[0].node);
+        groups.site.lose(token);
+        groups.site.drain(token);
+        if !has_seen_backoff {
+            groups.site.wait_ms(MINUTE);
+        }
+        groups.settle();
+        groups.site.wait_ms(MINUTE);
+        groups.settle();
+        assert!(groups.runs(short) && !groups.runs(notebook), "{has_seen_backoff}");
+        groups.site.unheard.clear();
+        groups.settle();
+        groups.site.finish(groups.lease(short).unwrap());
+        groups.settle();
+        assert!(groups.runs(gang), "{has_seen_backoff}");
+    }
+}
+
+#[test]
+fn a_later_job_that_moved_the_start_is_named_beside_one_that_will_make_room() {
+    let mut groups = Groups::new(2, [16; 3]);
+    let holder = groups.submit("nlp", gpus(8), 60);
+    groups.site.tenant(SetTenant { name: "guests".into(), ..SetTenant::default() });
+    let borrower = groups.submit("guests", gpus(8), 0);
+    let gang = groups.site.submit_limited("vision", whole(2), 0, &[], 120 * MINUTE);
+    groups.site.state.meta.settings.planning.preemptions = 0;
+    let later = groups.site.submit_limited("nlp", gpus(8), 0, &[], 480 * MINUTE);
+    groups.site.finish(groups.lease(holder).unwrap());
+    groups.settle();
+    groups.site.state.meta.settings.planning.preemptions = 3;
+    assert!(groups.runs(later));
+    groups.tells(gang, &format!("job {borrower} will make room for it"));
+    groups.tells(gang, &format!("job {later}, submitted later, went first"));
+}
+
+#[test]
+fn if_that_takes_too_long_it_is_told_of_the_job_that_took_its_room() {
+    let (mut groups, gang, notebook) = with_a_machine_away();
+    groups.site.wait_ms(31 * MINUTE);
+    groups.settle();
+    assert!(groups.runs(notebook));
+    groups.tells(
+        gang,
+        &format!("17 of 16 guaranteed h100; it would be within that without job {notebook}, submitted later"),
+    );
+}
+
+#[test]
+fn it_does_not_count_on_a_job_that_borrows_no_more_by_then() {
+    let mut groups = Groups::new(2, [8, 16, 0]);
+    groups.submit("vision", gpus(8), 1);
+    groups.submit("vision", gpus(8), 60);
+    let gang = groups.submit("speech", whole(2), 60);
+    let (why, now_ms) = (groups.why(gang), groups.site.state.meta.clock_ms);
+    assert!(matches!(why.latest, Start::At(at_ms) if at_ms > now_ms + 59 * MINUTE), "{why:#?}");
+}
+
+#[test]
+fn a_job_behind_its_tenants_first_one_is_not_told_that_free_gpus_are_kept_if_none_is_free() {
+    let mut groups = Groups::equal();
+    (0..2).for_each(|_| _ = groups.submit("vision", gpus(8), 60));
+    ["nlp", "speech"].into_iter().for_each(|tenant| _ = groups.submit(tenant, whole(2), 60));
+    groups.submit("speech", gpus(1), 0);
+    groups.submit("nlp", gpus(8), 60);
+    let behind = groups.submit("nlp", gpus(8), 60);
+    assert_eq!(groups.why(behind).reason.code(), "GPUS_BUSY");
+}
+
+#[test]
+fn a_job_has_what_its_tenants_first_one_leaves_of_the_guarantee_and_is_told_of_the_rest() {
+    let mut groups = Groups::new(1, [0, 4, 8]);
+    groups.submit("vision", gpus(1), 0);
+    groups.submit("nlp", gpus(7), 1_200);
+    let first = groups.submit("nlp", gpus(7), 0);
+    groups.submit("speech", gpus(2), 0);
+    let notebook = groups.submit("nlp", gpus(1), 0);
+    assert!(groups.runs(notebook) && !groups.runs(first));
+
+    let mut groups = Groups::new(1, [0, 4, 8]);
+    groups.submit("vision", gpus(1), 0);
+    groups.submit("nlp", gpus(7), 1_200);
+    let first = groups.submit("nlp", gpus(8), 0);
+    groups.submit("speech", gpus(2), 0);
+    let notebook = groups.submit("nlp", gpus(1), 0);
+    groups.tells(notebook, &format!("(it uses 7 of 8 h100), but that room is kept for job {first}"));
+}
+
+#[test]
+fn a_job_of_one_core_that_keeps_a_gang_from_a_machine_is_named() {
+    let mut groups = Groups::new(3, [16; 3]);
+    let small = groups.submit("speech", on("n2", on_nodes(1).gpus(0)), 0);
+    groups.submit("nlp", whole(2), 60);
+    let gang = groups.submit("speech", whole(2), 60);
+    groups.tells(gang, "n2 has the GPUs free, but only");
+    groups.tells(gang, &format!("cores that it needs there, beside job {small}"));
+}
+
+#[test]
+fn a_job_that_made_room_is_told_of_later_ones_that_go_first() {
+    let mut groups = Groups::equal();
+    let gang = groups.submit("nlp", whole(5), 60);
+    groups.submit("vision", whole(2), 5);
+    let later = groups.submit("speech", whole(2), 480);
+    groups.tells(
+        gang,
+        &format!("job {later}, submitted later, went first, probably since it started within the guarantee of speech"),
+    );
+}
+
+#[test]
+fn an_urgent_job_is_told_whose_guarantees_keep_the_preemptible_jobs() {
+    let mut groups = Groups::new(3, [8; 3]);
+    groups.site.urgent_and_low();
+    ["nlp", "speech"].into_iter().for_each(|tenant| _ = groups.site.submit_of("low", tenant, gpus(8)));
+    groups.submit("vision", gpus(8), 60);
+    let urgent = groups.site.submit_of("high", "vision", gpus(8));
+    groups.tells(urgent, "its priority ends no job: that would take nlp, speech below what is guaranteed");
+}
+
+#[test]
+fn below_level_2_it_does_not_and_that_is_told() {
+    let mut groups = Groups::equal();
+    groups.site.state.meta.level = 1;
+    let gang = groups.submit("vision", whole(6), 0);
+    let notebook = groups.submit("speech", gpus(1), 0);
+    groups.tells(notebook, &format!("job {gang} on n1 borrows, but its end would take vision below its guarantee"));
+}
+
+#[test]
+fn a_job_within_its_guarantee_does_not_end_for_what_a_later_one_borrows() {
+    let mut groups = Groups::new(3, [16, 8, 1]);
+    let gang = groups.submit("vision", whole(2), 0);
+    groups.submit("vision", gpus(1), 0);
+    groups.submit("nlp", gpus(1), 0);
+    let waits = groups.submit("speech", gpus(8), 0);
+    assert!(groups.runs(gang));
+    groups.tells(waits, &format!("job {gang} on n1 is within the guarantee of vision"));
+}
+
+#[test]
+fn a_tenant_keeps_its_guarantee_if_another_job_can_make_room() {
+    let mut groups = Groups::equal();
+    let rest = [0; 3].map(|_| groups.submit("default", gpus(8), 0));
+    groups.site.wait_ms(60 * MINUTE);
+    let gang = groups.submit("vision", whole(3), 0);
+    groups.submit("speech", gpus(1), 0);
+    assert!(groups.runs(gang) && rest.iter().filter(|job| groups.runs(**job)).count() == 2);
+}
+
+#[test]
+fn a_notebook_that_borrows_takes_no_machine_that_idles_for_a_gang() {
+    for (machines, minutes) in [(6, 0), (6, 30), (4, 0)] {
+        let mut groups = Groups::equal();
+        for (tenant, size) in [("vision", 1), ("nlp", 2), ("speech", 2)] {
+            groups.submit(tenant, whole(size), 10);
+        }
+        let gang = groups.submit("vision", whole(machines), 5);
+        let before = groups.why(gang).latest;
+        let notebook = groups.submit("speech", gpus(1), minutes);
+        assert!(matches!(before, Start::At(_)) && groups.why(gang).latest == before, "{machines} {minutes}");
+        assert!(machines < 6 || groups.why(notebook).reason.code() == "RESERVED");
+    }
+}
+
+#[test]
+fn the_later_job_that_took_a_kept_machine_is_named() {
+    let mut groups = Groups::equal();
+    (0..4).for_each(|_| _ = groups.submit("vision", gpus(8), 2));
+    groups.submit("nlp", gpus(8), 0);
+    let gang = groups.submit("vision", whole(5), 5);
+    let notebook = groups.submit("speech", gpus(1), 0);
+    groups.tells(
+        gang,
+        &format!(
+            "job {notebook}, submitted later, went first, probably since it started within the guarantee of speech"
+        ),
+    );
+}
+
+#[test]
+fn the_queue_has_a_job_behind_the_one_that_goes_first() {
+    for tenant in ["speech", "default"] {
+        let mut groups = Groups::equal();
+        groups.submit("vision", whole(2), 10);
+        groups.submit("nlp", whole(2), 10);
+        let gang = groups.submit("speech", whole(4), 5);
+        let notebook = groups.submit(tenant, gpus(1), 0);
+        assert_eq!(groups.why(notebook).reason.code(), "RESERVED");
+        assert_eq!(groups.outlook().queue(&groups.site.state).collect::<Vec<_>>(), [gang, notebook]);
+    }
+}
+
+#[test]
+fn borrowers_that_have_made_room_too_often_are_told_with_the_time() {
+    let mut groups = Groups::equal();
+    groups.submit("nlp", whole(2), 600);
+    let borrowers = [0; 2].map(|_| groups.submit("vision", whole(2), 600));
+    for _ in 0..6 {
+        let quick = groups.submit("speech", gpus(1), 1);
+        let token = groups.lease(quick).expect("it is guaranteed");
+        groups.site.finish(token);
+        groups.settle();
+    }
+    for shape in [gpus(1), whole(2)] {
+        let waits = groups.submit("speech", shape, 0);
+        groups.tells(waits, "speech is within its guarantee (it uses 0 of 16 h100), but the jobs that must end for it");
+        groups.tells(waits, "it has made room 3 times and is safe until its attempt has run 1 h");
+        let told = groups.why(waits);
+        assert!(told.holders.iter().all(|holder| borrowers.contains(&holder.job)), "{:?}", told.holders);
+        assert!(told.latest <= Start::At(groups.site.state.meta.clock_ms + 61 * MINUTE), "{:?}", told.latest);
+        assert_eq!(groups.outlook().start(TaskKey::only(waits)), told.latest);
+        groups.site.cancel(waits);
+    }
+}
+
+#[test]
+fn a_gang_keeps_its_reasons_while_room_is_made_for_another_job() {
+    let mut groups = Groups::equal();
+    groups.submit("nlp", whole(2), 60);
+    (0..5).for_each(|_| _ = groups.submit("vision", gpus(8), 60));
+    let gang = groups.submit("nlp", whole(6), 5);
+    groups.site.submit_limited("speech", gpus(8), 0, &[], 60 * MINUTE);
+    assert_eq!(groups.cycle().preempts.len(), 1);
+    groups.tells(gang, "are guaranteed the GPUs that it would need: vision");
+}
+
+#[test]
+fn a_full_cluster_hides_no_limit() {
+    let guaranteed = Some([("h100".to_owned(), 8)].into());
+    let of_type = SetTenant { guaranteed, may_borrow: Some(false), ..SetTenant::default() };
+    for limit in [of_type, SetTenant { limit_cores: Some(Some(100)), ..SetTenant::default() }] {
+        let mut groups = Groups::new(2, [0; 3]);
+        groups.site.tenant(SetTenant { name: "infra".into(), ..limit });
+        let own = [0; 3].map(|_| groups.submit("infra", gpus(4), 0));
+        groups.submit("default", gpus(8), 0);
+        let told = groups.why(own[2]);
+        assert_eq!((told.reason.code(), groups.site.reason(own[2]).code()), ("QUOTA", "QUOTA"));
+        assert_eq!(told.holders.iter().map(|holder| holder.job).collect::<Vec<_>>(), own[..2]);
+    }
+}
+
+#[test]
+fn what_the_chosen_machine_lacks_is_named() {
+    let mut groups = Groups::new(1, [0; 3]);
+    groups.site.join("small", cpu_only());
+    let large = Shape { mem_mib_per_rank: 102_400, ..gpus(0) };
+    for (shape, lacks) in
+        [(large, "memory: small has 32768 MiB, it needs 102400 MiB"), (gpus(1), "GPUs: small has 0, it needs 1")]
+    {
+        let job = groups.submit("default", on("small", shape), 0);
+        let reason = groups.why(job).reason;
+        assert!(reason.to_string().ends_with(lacks) && !reason.advice().contains("label"), "{reason}");
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(96))]
+
+    /// Every plan is accepted and the site comes to rest. Each job that waits within its guarantee is then told so, with a cause
+    /// that is true; none waits for a machine that only borrowers hold.
+    #[test]
+    fn a_job_within_its_guarantee_starts_or_is_told_why_not(
+        machines in 1..=4usize,
+        guarantees in proptest::array::uniform3(prop_oneof![Just(0u32), Just(4), Just(8), Just(16)]),
+        (preemptions, min_run, level) in (0..4u32, 0..4u64, 0..6u8),
+        jobs in proptest::collection::vec((0..4usize, 0..7usize, 0..3u64, 0..8u8), 4..20),
+    ) {
+        let mut groups = Groups::new(machines, guarantees);
+        let min_run_ms = if min_run == 0 { 10 * MINUTE } else { 0 };
+        groups.site.policy(SetPolicy { preemptions: Some(preemptions), min_run_ms: Some(min_run_ms), ..SetPolicy::default() });
+        if level == 0 {
+            groups.site.state.meta.level = 1;
+        }
+        let mut all = Vec::new();
+        for (group, size, hours, what) in jobs {
+            let shape = [gpus(1), gpus(2), gpus(7), gpus(8), whole(2), whole(3), on("n1", gpus(1))][size].clone();
+            let asks = shape.gpus();
+            all.push((groups.submit(GROUPS.get(group).unwrap_or(&"default"), shape, hours * 600), group, asks));
+            if let Some(token) = groups.lease(all[usize::from(what) % all.len()].0).filter(|_| what < 2) {
+                groups.site.finish(token);
+            }
+            groups.site.wait_ms(u64::from(what) * 1_000);
+            groups.settle();
+        }
+        let state = &groups.site.state;
+        let borrowed = Borrowed::without(state, &BTreeSet::new());
+        let waiting: Vec<JobId> = groups.outlook().queue(state).collect();
+        for (job, group, asks) in all.into_iter().filter(|(job, ..)| waiting.contains(job)) {
+            let tenant = state.jobs.get(&job).unwrap().value.tenant;
+            let uses = state.tenants.get(&tenant).unwrap().used.all_gpus();
+            let is_within = guarantees.get(group).is_some_and(|most| uses + u64::from(asks) <= u64::from(*most));
+            let told = groups.why(job);
+            let lines: Vec<&String> = told.assumes.iter().filter(|line| line.contains("guarantee (it uses")).collect();
+            prop_assert_eq!(lines.len(), usize::from(is_within), "job {}: {:?}", job, told);
+            for line in lines {
+                prop_assert!(!line.contains("preemption is off") || preemptions == 0, "{}", line);
+                prop_assert!(!line.contains("needs no further job"), "nothing is ending: {}", line);
+                let is_vague = line.contains("can't be cleared together") || line.contains("borrows, but");
+                prop_assert!(!is_vague || level == 0, "{}", line);
+                for (token, lease) in state.leases.iter() {
+                    let named = format!("job {} on ", lease.value.task.job);
+                    let claims = line.split(';').any(|part| part.contains(&named) && part.contains("within the"));
+                    prop_assert!(!claims || borrowed.is_covered(*token), "{}", line);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,211 @@
+//! A start that a job was told moves only for a reason that is told, too, and answers agree with what the leader plans next.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::site::{Site, gpus, hgx, on_nodes};
+use scheduling::explain::why::{Why, why, why_after};
+use scheduling::plan::{Cache, Limits, Memory, Plan, plan};
+use scheduling::{Forecast, Start, memory_of};
+use statemachine::command::SetTenant;
+use statemachine::{JobId, TaskKey, Token};
+
+const MINUTE: u64 = 60_000;
+
+/// A machine with eight GPUs, on which `cem` runs so many jobs of one. Earlier ones took a moment, so the next ones are taken
+/// for as short, whatever their limit.
+fn beside_short_jobs(running: usize) -> Site {
+    let mut site = Site::default();
+    site.join("n0", hgx("h100"));
+    (0..2).for_each(|_| site.ran("cem", 10 * MINUTE, 100));
+    (0..running).for_each(|_| _ = site.submit_by("cem", gpus(1), 0, 10 * MINUTE));
+    site.start();
+    site
+}
+
+/// What the leader plans after a cycle that it remembers.
+fn next(site: &Site, memory: &Arc<Memory>) -> Plan {
+    let limits = Limits { memory: memory.clone(), ..Limits::default() };
+    plan(&site.state, &mut Cache::default(), &limits, &site.unheard)
+}
+
+fn kept(plan: &Plan) -> Vec<JobId> {
+    plan.planned_starts.iter().map(|start| start.task.job).collect()
+}
+
+fn why_with_memory(site: &Site, job: JobId, memory: &Arc<Memory>) -> Why {
+    let answer = why_after(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard, Some(memory.clone()));
+    answer.expect("it waits")
+}
+
+#[test]
+fn no_small_job_of_its_tenant_passes_a_job_for_which_gpus_idle() {
+    let mut site = beside_short_jobs(3);
+    let whole = site.submit_by("bob", gpus(8), 0, 60 * MINUTE);
+    let memory = site.plan().memory(&site.state);
+    let small = site.submit_by("cem", gpus(1), 0, 10 * MINUTE);
+    site.wait_ms(MINUTE);
+    assert!(site.placed(&site.plan(), small).is_some(), "it has the higher ratio by now");
+    let plan = next(&site, &memory);
+    assert_eq!((plan.places.len(), kept(&plan)), (0, vec![whole]));
+    // All replicas answer so, with the leader's memory or without it.
+    let alone = why(&site.state, &mut Cache::default(), TaskKey::only(small), &site.unheard).expect("it waits");
+    for answer in [alone, why_with_memory(&site, small, &memory)] {
+        assert_eq!((answer.reason.code(), answer.holders[0].job), ("RESERVED", whole));
+    }
+    // With a limit that ends before that start it uses what idles.
+    let short = site.submit_by("cem", gpus(1), 0, 5 * MINUTE);
+    assert_eq!(next(&site, &memory).places.iter().map(|place| place.task.job).collect::<Vec<_>>(), [short]);
+}
+
+/// A shell loop submits them, with limits far above the half to whole minute that each takes.
+#[test]
+fn a_loop_of_small_jobs_keeps_no_machine_half_idle_beside_a_job_that_needs_it_whole() {
+    let mut site = Site::default();
+    site.join("n0", hgx("h100"));
+    (0..200).for_each(|_| _ = site.submit_by("ann", gpus(1), 0, 60 * MINUTE));
+    let (mut memory, mut ends, mut whole) = (Arc::default(), BTreeMap::<Token, u64>::new(), JobId::default());
+    for second in 0..160 {
+        site.wait_ms(1_000);
+        let over: Vec<Token> = ends.iter().filter(|(_, end)| **end <= second).map(|(token, _)| *token).collect();
+        for token in over {
+            ends.remove(&token);
+            site.finish(token);
+        }
+        if second == 90 {
+            whole = site.submit_by("bob", gpus(8), 0, 60 * MINUTE);
+        }
+        let plan = next(&site, &memory);
+        memory = plan.memory(&site.state);
+        for token in site.grant(&plan) {
+            site.started(token);
+            ends.insert(token, second + 30 + token.0 * 7_919 % 31);
+        }
+    }
+    let task = site.state.tasks.get(&TaskKey::only(whole));
+    assert!(task.is_some_and(|task| task.value.attempt > 0), "it starts once those that ran have ended");
+}
+
+/// Both need the whole machine, and none of its GPUs idles: the shorter one goes first, and the other is told so.
+#[test]
+fn a_job_that_was_passed_is_told_by_which_and_why() {
+    let mut site = beside_short_jobs(8);
+    let long = site.submit_by("bob", gpus(8), 0, 60 * MINUTE);
+    let memory = site.plan().memory(&site.state);
+    let short = site.submit_by("cem", gpus(8), 0, 10 * MINUTE);
+    site.wait_ms(MINUTE);
+    assert_eq!(kept(&next(&site, &memory)), [long], "cem has more running");
+    let lines = why_with_memory(&site, long, &memory).assumes;
+    assert!(lines.iter().all(|line| !line.contains("submitted later")), "{lines:?}");
+
+    let shorter = site.submit_by("dan", gpus(8), 0, MINUTE);
+    site.wait_ms(5 * MINUTE);
+    assert_eq!(kept(&next(&site, &memory)), [shorter]);
+    let lines = why_with_memory(&site, long, &memory).assumes;
+    let why = "it has waited longer for the time that it is likely to take";
+    assert!(lines.contains(&format!("job {shorter}, submitted later, goes first: {why}")), "{lines:?}");
+    let lines = why_with_memory(&site, short, &memory).assumes;
+    assert!(lines.contains(&format!("job {shorter}, submitted later, goes first: its user has fewer jobs running")));
+}
+
+/// Once GPUs idle for a job, another tenant's turn does not take them. A job that has come before has no time limit, so the start is
+/// unknown from then on.
+#[test]
+fn a_job_that_took_a_start_by_its_tenants_turn_is_named_once_it_runs() {
+    let mut site = beside_short_jobs(2);
+    site.tenant(SetTenant { name: "other".into(), parent: Some(String::new()), ..SetTenant::default() });
+    let whole = site.submit_by("bob", gpus(8), 0, 60 * MINUTE);
+    let memory = site.plan().memory(&site.state);
+    assert!(matches!(why_with_memory(&site, whole, &memory).latest, Start::At(_)));
+    let notebook = site.submit_for("other", gpus(1), 0, &[]);
+    assert!(next(&site, &memory).places.is_empty());
+    let lines = why_with_memory(&site, notebook, &memory).assumes;
+    assert!(
+        lines.iter().any(|line| line
+            == "tenant default goes first: GPUs have begun to idle for its job, and machines stay kept for it"),
+        "{lines:?}"
+    );
+    let plan = next(&site, &Arc::default());
+    assert!(site.placed(&plan, notebook).is_some());
+    site.grant(&plan);
+    let answer = why_with_memory(&site, whole, &plan.memory(&site.state));
+    let line = format!("job {notebook}, submitted later, went first, probably since tenants take turns");
+    assert_eq!(answer.latest, Start::Unknown);
+    assert!(answer.assumes.contains(&line), "{:?}", answer.assumes);
+}
+
+/// `robots` uses all machines now and has used less before: by its present use it goes last, and first once that ends.
+#[test]
+fn a_job_is_told_whose_turn_it_may_be_once_its_machines_are_free() {
+    let mut site = Site::default();
+    for name in ["n0", "n1"] {
+        site.join(name, hgx("h100"));
+    }
+    for name in ["robots", "speech"] {
+        site.tenant(SetTenant { name: name.into(), parent: Some(String::new()), ..SetTenant::default() });
+    }
+    site.submit_limited("speech", gpus(8), 0, &[], 60 * MINUTE);
+    let past = site.start()[0];
+    site.started(past);
+    site.wait_ms(10 * MINUTE);
+    site.finish(past);
+    let runs = site.submit_limited("robots", on_nodes(2).gpus(8), 0, &[], MINUTE);
+    let token = site.start()[0];
+    let gang = site.submit_limited("speech", on_nodes(2).gpus(8), 0, &[], 2 * MINUTE);
+    let single = site.submit_limited("robots", gpus(8), 0, &[], 5 * MINUTE);
+    assert_eq!(kept(&site.plan()), [gang]);
+    let told = site.why_notes(gang);
+    let line = format!(
+        "once job {runs} has ended it may be the turn of tenant robots: then job {single} goes first, and this one starts in 6 min"
+    );
+    assert!(told.iter().any(|told| told.starts_with(&line)), "{told:?}");
+    let told = site.why_notes(single);
+    let line = format!("once job {runs} has ended it may be its own tenant's turn: then it goes before job {gang}");
+    assert!(told.contains(&line), "{told:?}");
+    site.finish(token);
+    let placed: Vec<JobId> = site.plan().places.iter().map(|place| place.task.job).collect();
+    assert_eq!(placed, [single]);
+}
+
+/// All GPUs are busy, so none idles for the larger job yet when one of them comes free.
+#[test]
+fn a_short_job_that_moved_a_start_is_named_once_it_runs() {
+    let mut site = Site::default();
+    site.join("n0", hgx("h100"));
+    (0..2).for_each(|_| site.ran("dan", 30 * MINUTE, 100));
+    (0..8).for_each(|_| _ = site.submit_by("cem", gpus(1), 0, 10 * MINUTE));
+    let running = site.start();
+    let whole = site.submit_by("bob", gpus(8), 0, 60 * MINUTE);
+    let memory = site.plan().memory(&site.state);
+    let before = why_with_memory(&site, whole, &memory).latest;
+    let quick = site.submit_by("dan", gpus(1), 0, 30 * MINUTE);
+    site.wait_ms(MINUTE);
+    site.finish(running[0]);
+    let plan = next(&site, &memory);
+    assert!(site.placed(&plan, quick).is_some());
+    site.grant(&plan);
+    let answer = why_with_memory(&site, whole, &plan.memory(&site.state));
+    let why = "it asks for less, and found room that was not kept for this job";
+    let line = format!("job {quick}, submitted later, went first, probably since {why}");
+    assert!(answer.latest > before && answer.latest != Start::Unknown);
+    assert!(answer.assumes.contains(&line), "{:?}", answer.assumes);
+}
+
+/// A later one with a higher ratio waits for the machine, too. By the state alone it would go first.
+#[test]
+fn with_the_leaders_memory_a_replica_tells_the_start_that_the_leader_plans() {
+    let mut site = beside_short_jobs(2);
+    let first = site.submit_by("bob", gpus(8), 0, 60 * MINUTE);
+    let leader = site.plan().memory(&site.state);
+    let short = site.submit_by("dan", gpus(8), 0, MINUTE);
+    site.wait_ms(MINUTE);
+    assert_eq!(kept(&site.plan()), [short]);
+    let planned = next(&site, &leader).planned_starts;
+    // As another replica hears of it.
+    let memory = memory_of(&site.state, leader.kept_for());
+    let start = Start::At(planned[0].start_ms);
+    assert_eq!((planned[0].task.job, why_with_memory(&site, first, &memory).latest), (first, start));
+    let outlook = Forecast::after(&site.state, &mut Cache::default(), &site.unheard, 10_000, Some(memory.clone()));
+    assert_eq!(outlook.start(TaskKey::only(first)), start);
+    assert_eq!(outlook.start(TaskKey::only(short)), why_with_memory(&site, short, &memory).latest);
+}

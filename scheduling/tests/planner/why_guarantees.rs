@@ -1,0 +1,105 @@
+//! What `ares why` tells where guarantees and the right to end other jobs decide.
+
+use crate::planned_starts::{run_small, with_guarantee};
+use crate::site::{Site, gpus, hgx, on_nodes};
+use scheduling::explain::why::why;
+use scheduling::plan::Cache;
+use statemachine::command::SetPolicy;
+use statemachine::{Command, TaskKey};
+
+const MINUTE: u64 = 60_000;
+
+#[test]
+fn a_guarantee_that_the_job_would_exceed_is_told() {
+    let mut site = with_guarantee(2, 16);
+    for (tenant, count) in [("v", 1), ("o", 7), ("o", 8)] {
+        site.submit_for(tenant, gpus(count), 0, &[]);
+        assert_eq!(site.start().len(), 1);
+    }
+    let gang = site.submit_for("v", on_nodes(2).gpus(8), 0, &[]);
+    let told = site.why_notes(gang);
+    assert!(told.iter().any(|line| line == "no job ends for it: v would use 17 of 16 guaranteed h100"), "{told:?}");
+}
+
+#[test]
+fn a_job_that_need_not_make_room_yet_is_told() {
+    let mut site = with_guarantee(1, 8);
+    site.policy(SetPolicy { preemptions: Some(1), ..SetPolicy::default() });
+    let notebook = site.submit_for("o", gpus(8), 0, &[]);
+    let first = site.start()[0];
+    site.started(first);
+    site.submit_limited("v", gpus(8), 0, &[], 5 * MINUTE);
+    let made = site.plan().preempts.remove(0);
+    site.command(Command::Preempt(made));
+    site.drain(first);
+    let quick = site.start()[0];
+    site.finish(quick);
+    let second = site.start()[0];
+    site.started(second);
+    let waits = site.submit_limited("v", gpus(8), 0, &[], 5 * MINUTE);
+    let is_told = |site: &Site, least: &str| {
+        let (job, safe) =
+            (format!("job {notebook} makes room for it in "), format!("until its attempt has run {least}"));
+        let told = site.why_notes(waits);
+        let safe = format!("it has made room once and is safe {safe}");
+        assert!(told.iter().any(|line| line.starts_with(&job) && line.ends_with(&safe)), "{told:?}");
+    };
+    is_told(&site, "1 h");
+    site.policy(SetPolicy { preemptions: Some(3), min_run_ms: Some(10 * MINUTE), ..SetPolicy::default() });
+    is_told(&site, "10 min");
+}
+
+#[test]
+fn no_time_limit_is_proposed_where_the_other_job_may_end_this_one() {
+    let mut site = Site::default();
+    site.urgent_and_low();
+    site.join("n01", hgx("h100"));
+    site.submit_of_limited("", gpus(4), 10 * MINUTE);
+    site.start();
+    let urgent = site.submit_of_limited("high", gpus(8), MINUTE);
+    let [low, plain] = ["low", ""].map(|class| site.submit_of(class, "default", gpus(2)));
+    let in_vain = |job| format!("a time limit does not help, since job {job} may end this one");
+    assert!(site.reason(low).to_string().ends_with(&in_vain(urgent)), "{}", site.reason(low));
+    assert!(site.reason(plain).to_string().ends_with("it would start now"), "{}", site.reason(plain));
+
+    // For what is guaranteed to its tenant, as soon as the first job has run for a minute.
+    let mut site = with_guarantee(1, 8);
+    site.policy(SetPolicy { min_run_ms: Some(MINUTE), ..SetPolicy::default() });
+    site.submit_limited("o", gpus(4), 0, &[], 10 * MINUTE);
+    site.start();
+    let owed = site.submit_limited("v", gpus(8), 0, &[], MINUTE);
+    let borrows = site.submit_for("o", gpus(2), 0, &[]);
+    assert!(site.reason(borrows).to_string().ends_with(&in_vain(owed)), "{}", site.reason(borrows));
+}
+
+#[test]
+fn a_job_that_went_first_by_a_guarantee_is_told_with_that() {
+    let mut site = with_guarantee(1, 4);
+    site.submit_limited("o", gpus(2), 0, &[], 10 * MINUTE);
+    site.start();
+    let whole = site.submit_limited("b", gpus(8), 0, &[], 60 * MINUTE);
+    let notebook = site.submit_for("v", gpus(1), 0, &[]);
+    assert_eq!(site.start().len(), 1);
+    let told = site.why_notes(whole);
+    let line =
+        format!("job {notebook}, submitted later, went first, probably since it started within the guarantee of v");
+    assert!(told.contains(&line), "{told:?}");
+}
+
+/// The gang would start in an hour if `v` did not go on to use the second machine. The third has a notebook.
+#[test]
+fn the_jobs_that_it_would_wait_for_without_guarantees_are_named() {
+    let mut site = with_guarantee(3, 8);
+    let half_an_hour = site.submit_limited("o", gpus(8), 0, &[], 30 * MINUTE);
+    site.start();
+    run_small(&mut site, "v", 8);
+    site.submit_for("o", gpus(8), 0, &[]);
+    site.start();
+    site.submit_limited("v", gpus(1), 0, &[], 60 * MINUTE);
+    let gang = site.submit_limited("b", on_nodes(2).gpus(8), 0, &[], MINUTE);
+    let told = why(&site.state, &mut Cache::default(), TaskKey::only(gang), &site.unheard).expect("it waits");
+    assert!(told.assumes[0].ends_with("are guaranteed the GPUs that it would need: v"), "{:?}", told.assumes);
+    assert!(told.assumes.iter().all(|line| !line.contains("have no time limit")), "{:?}", told.assumes);
+    assert!(told.holders.iter().all(|holder| holder.ends_ms.is_some()), "{:?}", told.holders);
+    assert_eq!((told.holders.len(), told.holders[0].job), (9, half_an_hour));
+}

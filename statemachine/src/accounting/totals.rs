@@ -1,0 +1,105 @@
+//! Counters by top tenant, for monitoring. They are few whatever the cluster has, and none ever falls: what was counted under
+//! one name is never moved to another.
+
+use std::collections::BTreeMap;
+
+use super::usage::outcome_index;
+use crate::id::*;
+use crate::record::*;
+use crate::state::State;
+
+/// Top tenants with counters of their own.
+pub const MAX_TENANTS: usize = 50;
+/// GPU types with counters of their own, in each of them.
+pub const MAX_GPU_TYPES: usize = 16;
+/// The name under which all further tenants and types are counted.
+pub const OTHERS: &str = "other";
+
+impl Totals {
+    fn of_type(&mut self, name: &str) -> &mut ResourceTime {
+        let is_own = self.gpus.contains_key(name) || self.gpus.len() < MAX_GPU_TYPES;
+        self.gpus.entry(if is_own { name } else { OTHERS }.to_owned()).or_default()
+    }
+}
+
+impl State {
+    fn top_tenant(&self, id: TenantId) -> Option<&Tenant> {
+        self.tenant_chain(id).last().map(|(_, tenant)| tenant)
+    }
+
+    /// Changes the counters that count the tenant.
+    pub(super) fn count(&mut self, tenant: TenantId, change: impl FnOnce(&mut Totals)) {
+        let Some(top) = self.top_tenant(tenant).filter(|_| self.keeps_accounts()) else { return };
+        let mut name = top.name.clone();
+        if !self.totals.contains(&name) {
+            let others = OTHERS.to_owned();
+            let has_others = self.totals.contains(&others);
+            // Open leases may have been shown among the others: they stay there.
+            let is_shown = has_others && !top.used.gpus.is_empty();
+            if is_shown || self.totals.len() - usize::from(has_others) >= MAX_TENANTS {
+                name = others;
+            }
+            if !self.totals.contains(&name) {
+                self.totals.insert(name.clone(), Totals::default());
+            }
+        }
+        self.totals.update(&name, change);
+    }
+
+    pub(crate) fn count_submitted(&mut self, tenant: TenantId) {
+        self.count(tenant, |totals| totals.submitted = totals.submitted.saturating_add(1));
+    }
+
+    pub(crate) fn count_outcome(&mut self, tenant: TenantId, outcome: TaskOutcome) {
+        let place = outcome_index(outcome);
+        self.count(tenant, |totals| totals.ended[place] = totals.ended[place].saturating_add(1));
+    }
+
+    /// Counts an attempt whose lease closes, while its tenant still has the GPUs.
+    pub(crate) fn count_attempt(&mut self, tenant: TenantId, lease: &Lease, verdict: VerdictKind) {
+        let (course, held_ms) =
+            (self.course(lease, Some(verdict)), self.meta.real_ms().saturating_sub(lease.taken_ms()));
+        let of_type = |(id, count): (&GpuTypeId, &u32)| {
+            let spent = course.spent(&course.whole(), *count, 0);
+            (
+                self.gpu_type_name(*id).to_owned(),
+                ResourceTime { held_ms: held_ms.saturating_mul(u64::from(*count)), ..spent },
+            )
+        };
+        let by_type: Vec<(String, ResourceTime)> = lease.amounts.gpus.iter().map(of_type).collect();
+        self.count(tenant, |totals| {
+            let attempts = totals.attempts.entry(verdict).or_default();
+            *attempts = attempts.saturating_add(1);
+            by_type.iter().for_each(|(name, spent)| totals.of_type(name).add(spent));
+        });
+    }
+
+    /// A removed tenant gives up its counters, so that a new one can have some.
+    pub(crate) fn forget_totals(&mut self, name: &str) {
+        if name != OTHERS {
+            self.totals.remove(&name.to_owned());
+        }
+    }
+
+    /// All counters, with what open leases have held up to this real time.
+    pub fn totals_at(&self, real_ms: u64) -> BTreeMap<String, Totals> {
+        let mut all: BTreeMap<String, Totals> =
+            self.totals.iter().map(|(name, it)| (name.clone(), it.clone())).collect();
+        let mut open: BTreeMap<(TenantId, GpuTypeId), u64> = BTreeMap::new();
+        for (_, Versioned { value: lease, .. }) in self.leases.iter() {
+            let Some(job) = self.jobs.get(&lease.task.job) else { continue };
+            for (id, count) in &lease.amounts.gpus {
+                let held_ms = real_ms.saturating_sub(lease.taken_ms()).saturating_mul(u64::from(*count));
+                let sum = open.entry((job.value.tenant, *id)).or_default();
+                *sum = sum.saturating_add(held_ms);
+            }
+        }
+        for ((tenant, gpu_type), held_ms) in open {
+            let own = self.top_tenant(tenant).map(|top| top.name.as_str()).filter(|name| all.contains_key(*name));
+            if let Some(totals) = all.get_mut(own.unwrap_or(OTHERS)) {
+                totals.of_type(self.gpu_type_name(gpu_type)).add(&ResourceTime { held_ms, ..ResourceTime::default() });
+            }
+        }
+        all
+    }
+}

@@ -1,0 +1,196 @@
+//! GPU time by day, tenant, user and GPU type. An attempt is booked when its lease closes, on each day that it touched.
+//! Reports add the leases that are open.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use super::periods::{DAY_MS, Days, RETENTION_DAYS, RETENTION_MONTHS, book, day_of, midnight_ms};
+use crate::auth::redaction::Reader;
+use crate::record::*;
+use crate::state::State;
+
+/// Of a longer attempt only so much is booked: more is not kept.
+const MAX_BOOKED_DURATION_MS: u64 = (RETENTION_DAYS + 31 * RETENTION_MONTHS) as u64 * DAY_MS.unsigned_abs();
+
+/// By what the rows of a report differ.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Grouping {
+    pub day: bool,
+    pub month: bool,
+    pub tenant: bool,
+    pub user: bool,
+    pub gpu_type: bool,
+}
+
+/// A row of a report; what it is not grouped by is empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct UsageKey {
+    /// As [`Period::text`] has it.
+    pub period: String,
+    pub tenant: String,
+    pub user: String,
+    pub gpu_type: String,
+}
+
+/// The times of an attempt, as Unix times in ms.
+pub(super) struct AttemptTimes {
+    held: Range<i64>,
+    ran: Range<i64>,
+    lost: Range<i64>,
+    gpus: GpuUse,
+}
+
+impl AttemptTimes {
+    pub(super) fn whole(&self) -> Range<i64> {
+        self.held.clone()
+    }
+
+    /// What so many GPUs and cores used of it within this time.
+    pub(super) fn spent(&self, within: &Range<i64>, gpus: u32, cores: u32) -> ResourceTime {
+        let of = |part: &Range<i64>, count: u32| {
+            let ms = part.end.min(within.end).saturating_sub(part.start.max(within.start));
+            u64::try_from(ms).unwrap_or(0).saturating_mul(u64::from(count))
+        };
+        let (held_ms, ran_ms) = (of(&self.held, gpus), of(&self.ran, gpus));
+        let whole = u128::from(self.gpus.looks) * 100;
+        let busy_ms = (u128::from(ran_ms) * u128::from(self.gpus.busy_sum)).checked_div(whole);
+        ResourceTime {
+            held_ms,
+            measured_ms: busy_ms.map_or(0, |_| held_ms),
+            busy_ms: busy_ms.map_or(0, |ms| u64::try_from(ms).map_or(ran_ms, |ms| ms.min(ran_ms))),
+            lost_ms: of(&self.lost, gpus),
+            core_ms: of(&self.held, cores),
+            ended: [0; 5],
+        }
+    }
+}
+
+/// The place of an outcome in `TaskOutcome::ALL`.
+pub(super) fn outcome_index(outcome: TaskOutcome) -> usize {
+    TaskOutcome::ALL.iter().position(|known| *known == outcome).unwrap_or(0)
+}
+
+impl State {
+    /// The Unix time in ms of a real time that has passed.
+    pub fn wall_of(&self, real_ms: u64) -> i64 {
+        self.meta.wall_ms.saturating_sub_unsigned(self.meta.real_ms().saturating_sub(real_ms))
+    }
+
+    /// `verdict`: `None` while the lease is open; how busy its GPUs were is told at its end.
+    pub(super) fn course(&self, lease: &Lease, verdict: Option<VerdictKind>) -> AttemptTimes {
+        use VerdictKind::*;
+        let ended_ms = self.ended_ms(lease);
+        let taken_ms = lease.taken_ms().clamp(ended_ms.saturating_sub(MAX_BOOKED_DURATION_MS), ended_ms);
+        let from = |ms: u64| self.wall_of(ms.clamp(taken_ms, ended_ms))..self.wall_of(ended_ms);
+        let is_lost = matches!(verdict, Some(Lost | LaunchNode | GpuFault | Preempted));
+        let kept_ms = self.checkpointed_ms(lease).unwrap_or(taken_ms);
+        AttemptTimes {
+            held: from(taken_ms),
+            ran: from(lease.began_ms().unwrap_or(ended_ms)),
+            lost: from(if is_lost { kept_ms } else { ended_ms }),
+            gpus: verdict.map_or_else(GpuUse::default, |_| lease.consumed.gpus),
+        }
+    }
+
+    /// Real time of the attempt's newest checkpoint.
+    fn checkpointed_ms(&self, lease: &Lease) -> Option<u64> {
+        let checkpoint = self.tasks.get(&lease.task)?.value.checkpoint.as_deref()?;
+        (checkpoint.attempt == lease.attempt).then_some(checkpoint.clock_ms)
+    }
+
+    /// The rows that an attempt adds to, with what it adds. Its cores and its outcome stand with its first GPU type.
+    fn rows_of(
+        &self,
+        lease: &Lease,
+        course: &AttemptTimes,
+        outcome: Option<TaskOutcome>,
+    ) -> Vec<(Account, ResourceTime)> {
+        let Some(job) = self.jobs.get(&lease.task.job).map(|job| &job.value) else { return Vec::new() };
+        let gpus = &lease.amounts.gpus;
+        let types = gpus.iter().map(|(id, count)| (self.gpu_type_name(*id), *count));
+        let types = types.chain(gpus.is_empty().then_some(("", 0)));
+        let (first, last) = (day_of(course.held.start), day_of(course.held.end));
+        let mut rows = Vec::new();
+        for (nth, (gpu_type, count)) in types.enumerate() {
+            for day in first..=last {
+                let cores = if nth == 0 { lease.amounts.cores } else { 0 };
+                let mut spent = course.spent(&(midnight_ms(day)..midnight_ms(day) + DAY_MS), count, cores);
+                if let Some(outcome) = outcome.filter(|_| nth == 0 && day == last) {
+                    spent.ended[outcome_index(outcome)] = 1;
+                }
+                let account = Account {
+                    period: Period::Day(day),
+                    tenant: self.name_of_tenant(job.tenant).to_owned(),
+                    gpu_type: gpu_type.to_owned(),
+                    user: self.user_name(job.user).to_owned(),
+                };
+                rows.extend((spent != ResourceTime::default()).then_some((account, spent)));
+            }
+        }
+        rows
+    }
+
+    /// Books an attempt whose lease closes. `outcome`: of its job, if that ends with it.
+    pub(crate) fn book_attempt(&mut self, lease: &Lease, verdict: VerdictKind, outcome: Option<TaskOutcome>) {
+        if !self.keeps_accounts() {
+            return;
+        }
+        let course = self.course(lease, Some(verdict));
+        for (account, spent) in self.rows_of(lease, &course, outcome) {
+            book(&mut self.spent, account, &spent);
+        }
+    }
+
+    /// Whether the reader may see the accounts of all people. Without one, as in an open cluster, nothing is hidden.
+    pub fn shows_all_accounts(&self, reader: Option<Reader<'_>>) -> bool {
+        reader.is_none_or(|Reader { name, role }| role.min(self.role_of(name)) >= Role::Operator)
+    }
+
+    /// Whether the reader may see what this user used in this tenant: its own use, and that of the tenants that it owns.
+    pub fn shows_account(&self, reader: Option<Reader<'_>>, tenant: &str, user: &str) -> bool {
+        let owns = |name: &str| {
+            let id = self.index.tenant_by_name.get(tenant);
+            id.is_some_and(|id| self.owners_of(*id).any(|owner| owner == name))
+        };
+        reader.is_some_and(|reader| reader.name == user || owns(reader.name)) || self.shows_all_accounts(reader)
+    }
+
+    /// Whether a tenant is this one or stands below it at present.
+    pub fn is_within_tenant(&self, tenant: &str, above: &str) -> bool {
+        let below = |id: &_| self.tenant_chain(*id).any(|(_, tenant)| tenant.name == above);
+        tenant == above || self.index.tenant_by_name.get(tenant).is_some_and(below)
+    }
+
+    /// What was used on these days up to the state's time, by the accounts that `counts` takes; and the days that this is
+    /// of, which are more where only months are kept.
+    pub fn usage(
+        &self,
+        days: Days,
+        by: Grouping,
+        counts: impl Fn(&Account) -> bool,
+    ) -> (Days, BTreeMap<UsageKey, ResourceTime>) {
+        let days = days.as_kept(&self.spent);
+        let mut sums: BTreeMap<UsageKey, ResourceTime> = BTreeMap::new();
+        let mut add = |account: &Account, spent: &ResourceTime| {
+            if !counts(account) {
+                return;
+            }
+            let named = |is_wanted: bool, name: &str| if is_wanted { name.to_owned() } else { String::new() };
+            let period = if by.day { Some(account.period) } else { by.month.then(|| account.period.month()) };
+            let key = UsageKey {
+                period: period.map(Period::text).unwrap_or_default(),
+                tenant: named(by.tenant, &account.tenant),
+                user: named(by.user, &account.user),
+                gpu_type: named(by.gpu_type, &account.gpu_type),
+            };
+            sums.entry(key).or_default().add(spent);
+        };
+        days.rows(&self.spent).for_each(|(account, spent)| add(account, spent));
+        for (_, lease) in self.leases.iter() {
+            let rows = self.rows_of(&lease.value, &self.course(&lease.value, None), None);
+            let is_asked = |account: &Account| matches!(account.period, Period::Day(day) if days.has(day));
+            rows.iter().filter(|(account, _)| is_asked(account)).for_each(|(account, spent)| add(account, spent));
+        }
+        (days, sums)
+    }
+}

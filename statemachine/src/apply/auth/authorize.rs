@@ -1,0 +1,37 @@
+//! A command's log entry names its actor, and `apply` grants the role of that name. A token or a pass may carry a lower
+//! role, so the leader checks such a caller's commands against that role before it proposes them.
+
+use crate::apply::cluster::tenant;
+use crate::apply::jobs::{ownership, submit, update};
+use crate::command::context::Ctx;
+use crate::command::{Cmd, Command, Rejection};
+use crate::record::Role;
+use crate::state::State;
+
+impl State {
+    /// Rejects what only an operator may do, or rewrites it to what it means for a user. Ownership is checked separately.
+    pub fn restrict_to(&self, role: Role, cmd: &mut Cmd) -> Result<(), Rejection> {
+        if role >= Role::Operator || !self.is_at_least(Role::Operator, &cmd.actor) {
+            return Ok(());
+        }
+        let checked = self.check_as_user(cmd);
+        // A retry gets its stored response.
+        if cmd.request.is_some_and(|id| self.requests.contains(&id)) { Ok(()) } else { checked }
+    }
+
+    fn check_as_user(&self, cmd: &mut Cmd) -> Result<(), Rejection> {
+        match &mut cmd.body {
+            Command::SubmitJob(job) => tenant::check_member_as_user(self, &cmd.actor, tenant::find(self, &job.tenant)?),
+            Command::UpdateJob(change) => {
+                let Some(limit_ms) = &mut change.limit_ms else { return Ok(()) };
+                let job = ownership::live_job(self, &Ctx::new(self, 0, &cmd.actor, None), change.job)?;
+                // From an operator 0 means no limit; from a user, the tenant's default.
+                *limit_ms = submit::time_limit(self, *limit_ms, job.tenant)?;
+                let lease = self.lease_of(change.job).and_then(|token| self.leases.get(&token));
+                update::another_limit(self, false, (change.job, job), lease.map(|lease| &lease.value), *limit_ms)
+                    .map(drop)
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! Commands for cluster-wide configuration and housekeeping.
+
+pub(super) mod feature_level;
+pub(super) mod history_retention;
+pub(super) mod license;
+pub(super) mod policy;
+pub(super) mod tenant;
+pub(super) mod trace_cursor;

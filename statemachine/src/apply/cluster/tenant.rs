@@ -1,0 +1,372 @@
+//! SetTenant, RemoveTenant, SetPriority and RemovePriority: the tenants' quotas and rules, and the named priorities.
+//!
+//! Refuse INVALID_SPEC with all wrong numbers at once, TENANT_UNKNOWN, PRIORITY_UNKNOWN, CONFLICT (a name that exists
+//! or is in use), NOT_EMPTY (jobs, leases or tenants below), LIMIT. They change no key.
+
+use crate::accounting::WHOLE_PPM;
+use crate::apply::auth::roles_and_tokens;
+use crate::apply::interning;
+use crate::auth::rbac::abbreviate_names;
+use crate::command::context::DONE;
+use crate::command::{Code, Rejection, Reply, SetPriority, SetTenant};
+use crate::id::*;
+use crate::record::*;
+use crate::spec::MAX_LIMIT_MS;
+use crate::state::State;
+use crate::tenants::quota::{MAX_TENANT_DEPTH, Policy, Tenant};
+
+const WEIGHT_RANGE: std::ops::RangeInclusive<u32> = 1..=1_000_000;
+/// Named priorities, and the tenants that one of them may name.
+const MAX_PRIORITIES: usize = 256;
+const MAX_ALLOWED_TENANTS: usize = 1_024;
+/// Owners and members of one tenant.
+const MAX_OWNERS: usize = 64;
+const MAX_MEMBERS: usize = 1_024;
+/// The share of a promise that names none.
+const DEFAULT_OBJECTIVE_PPM: u32 = 950_000;
+
+pub(crate) fn set(state: &mut State, set: &SetTenant) -> Result<Reply, Rejection> {
+    check_name("tenant", &set.name)?;
+    let known = state.index.tenant_by_name.get(&set.name).copied();
+    match (known, set.create) {
+        (Some(_), true) => return Err(conflict(format!("tenant {:?} exists already", set.name))),
+        (None, false) => return Err(unknown(state, &set.name)),
+        _ => {}
+    }
+    let parent = match &set.parent {
+        None => known.and_then(|id| state.tenants.get(&id)?.parent),
+        Some(name) if name.is_empty() => None,
+        Some(name) => Some(find(state, name)?),
+    };
+    let types = set.guaranteed.iter().flatten().chain(set.limit_by_type.iter().flatten());
+    let types: Vec<&str> = types.map(|(name, _)| name.as_str()).collect();
+    if let Some(bad) = types.iter().find(|name| !interning::is_slug(name)) {
+        return Err(invalid(format!("{:?} is no GPU type", crate::jobs::lease::clip(bad))));
+    }
+    state.gpu_types_left(types.into_iter(), 0)?;
+    check_place(state, known, parent)?;
+    if let Some(class) = set.default_class.as_deref().filter(|class| !class.is_empty()) {
+        check_default(state, class, &set.name, known.or(parent))?;
+    }
+    check_numbers(set)?;
+    let new = Policy::default();
+    let present = known.and_then(|id| state.tenants.get(&id)).map_or(&new, |tenant| &tenant.policy);
+    let promise = promised(present.promise, set)?;
+    let owners = listed("owners", &present.owners, set.owners.as_deref(), MAX_OWNERS)?;
+    let members = listed("members", &present.members, set.members.as_deref(), MAX_MEMBERS)?;
+    let is_emptied = |names: &Vec<String>| !names.is_empty() && members.as_ref().is_some_and(Vec::is_empty);
+    if set.members.as_ref().is_some_and(is_emptied) {
+        let detail = "no member would be left, and all users could submit: an empty list says that this is meant";
+        return Err(conflict(detail.into()));
+    }
+    check_room(state, known)?;
+
+    let id = known.unwrap_or_else(|| new_tenant(state, &set.name));
+    let policy = Policy { promise, ..changed(state, id, set, (owners, members)) };
+    state.tenants.update(&id, |tenant| {
+        tenant.parent = parent;
+        tenant.policy = policy;
+        tenant.used_at_change = tenant.used.clone();
+    });
+    state.meta.policy = state.meta.policy.saturating_add(1);
+    DONE
+}
+
+pub(crate) fn remove(state: &mut State, name: &str) -> Result<Reply, Rejection> {
+    let id = find(state, name)?;
+    if id == TenantId(0) {
+        return Err(conflict(format!("tenant {name:?} is the one of jobs that name none")));
+    }
+    let children = state.tenants.iter().filter(|(_, tenant)| !tenant.removed && tenant.parent == Some(id)).count();
+    let jobs = state.tenants.get(&id).map_or(0, |tenant| tenant.live_jobs);
+    if children > 0 || jobs > 0 {
+        let detail = format!("tenant {name:?} has {jobs} jobs that have not ended and {children} tenants below it");
+        return Err(Rejection::new(Code::NotEmpty, detail));
+    }
+    state.tenants.update(&id, |tenant| tenant.removed = true);
+    state.index.tenant_by_name.remove(name);
+    state.forget_totals(name);
+    state.note_use(NameKey::Tenant(id));
+    state.meta.policy = state.meta.policy.saturating_add(1);
+    DONE
+}
+
+pub(crate) fn set_priority(state: &mut State, set: &SetPriority) -> Result<Reply, Rejection> {
+    check_name("priority", &set.name)?;
+    let known = state.priorities.contains(&set.name);
+    if known && set.create {
+        return Err(conflict(format!("priority {:?} exists already", set.name)));
+    }
+    if !known && !set.create {
+        return Err(unknown_priority(&set.name));
+    }
+    if !known && state.priorities.len() >= MAX_PRIORITIES {
+        return Err(Rejection::new(Code::Limit, format!("there are {MAX_PRIORITIES} priorities, the limit")));
+    }
+    if set.tenants.len() > MAX_ALLOWED_TENANTS {
+        return Err(invalid(format!("tenants names {}, the limit is {MAX_ALLOWED_TENANTS}", set.tenants.len())));
+    }
+    let tenants = set.tenants.iter().map(|name| find(state, name)).collect::<Result<_, _>>()?;
+    let class = Priority { value: set.value, tenants, preempts: set.preempts, preemptible: set.preemptible };
+    state.priorities.insert(set.name.clone(), class);
+    state.meta.policy = state.meta.policy.saturating_add(1);
+    DONE
+}
+
+pub(crate) fn remove_priority(state: &mut State, name: &str) -> Result<Reply, Rejection> {
+    let of_tenant = state.tenants.iter().find(|(_, tenant)| !tenant.removed && tenant.policy.default_class == name);
+    if let Some((_, tenant)) = of_tenant.filter(|_| !name.is_empty()) {
+        let detail = format!("priority {name:?} is the one of jobs of tenant {:?} that name none", tenant.name);
+        return Err(conflict(detail));
+    }
+    if !name.is_empty() && state.meta.settings.planning.default_class == name {
+        return Err(conflict(format!("priority {name:?} is the one of jobs that name none")));
+    }
+    if state.priorities.remove(&name.to_owned()).is_none() {
+        return Err(unknown_priority(name));
+    }
+    state.meta.policy = state.meta.policy.saturating_add(1);
+    DONE
+}
+
+pub(crate) fn find(state: &State, name: &str) -> Result<TenantId, Rejection> {
+    state.index.tenant_by_name.get(name).copied().ok_or_else(|| unknown(state, name))
+}
+
+/// In a secure cluster, refuses a user whom the members of the tenant, or of one above it, do not include.
+pub(crate) fn check_member(state: &State, user: &str, tenant: TenantId) -> Result<(), Rejection> {
+    if state.people.is_empty() || state.manages(user, tenant) {
+        return Ok(());
+    }
+    check_member_as_user(state, user, tenant)
+}
+
+pub(crate) fn check_member_as_user(state: &State, user: &str, tenant: TenantId) -> Result<(), Rejection> {
+    let takes = |policy: &Policy| policy.members.is_empty() || policy.members.iter().any(|member| member == user);
+    let refuses = state.tenant_chain(tenant).find(|(_, above)| !takes(&above.policy));
+    let Some((id, closed)) = refuses.filter(|_| state.owners_of(tenant).all(|owner| owner != user)) else {
+        return Ok(());
+    };
+    let members = abbreviate_names(closed.policy.members.iter().map(String::as_str));
+    let owners = match abbreviate_names(state.owners_of(id)) {
+        owners if owners.is_empty() => owners,
+        owners => format!(" (owners: {owners})"),
+    };
+    let (name, admin) = (&closed.name, state.an_admin());
+    let detail = format!("tenant {name:?} takes jobs of {members}{owners}, not of {user}; {admin} can add {user}");
+    Err(Rejection::new(Code::TenantDenied, detail))
+}
+
+/// The priority class of jobs that name none: the nearest tenant's default, or the cluster's. Empty if there is none,
+/// or if the tenant may not use it.
+pub(crate) fn default_class(state: &State, tenant: TenantId) -> &str {
+    let own = state.tenant_chain(tenant).map(|(_, tenant)| tenant.policy.default_class.as_str());
+    let class = own.chain([state.meta.settings.planning.default_class.as_str()]).find(|class| !class.is_empty());
+    class.filter(|class| priority_of(state, class, tenant).is_ok()).unwrap_or_default()
+}
+
+/// `above` is the tenant itself, or the parent of a new one.
+fn check_default(state: &State, class: &str, tenant: &str, above: Option<TenantId>) -> Result<(), Rejection> {
+    let found = state.priorities.get(&class.to_owned()).ok_or_else(|| unknown_priority(class))?;
+    let chain = above.into_iter().flat_map(|id| state.tenant_chain(id));
+    if found.tenants.is_empty() || chain.map(|(id, _)| id).any(|id| found.tenants.contains(&id)) {
+        return Ok(());
+    }
+    Err(Rejection::new(Code::PriorityDenied, format!("priority {class:?} is not for tenant {tenant:?}")))
+}
+
+/// The value of a priority class; refuses a class that neither the tenant nor one above it may use.
+pub(crate) fn priority_of(state: &State, class: &str, tenant: TenantId) -> Result<i32, Rejection> {
+    let found = state.priorities.get(&class.to_owned()).ok_or_else(|| unknown_priority(class))?;
+    let allowed = |id: TenantId| found.tenants.contains(&id);
+    if !found.tenants.is_empty() && !state.tenant_chain(tenant).any(|(id, _)| allowed(id)) {
+        let name = state.tenants.get(&tenant).map_or("", |tenant| tenant.name.as_str());
+        let detail = format!("priority {class:?} is not for tenant {name:?}");
+        return Err(Rejection::new(Code::PriorityDenied, detail));
+    }
+    Ok(found.value)
+}
+
+fn unknown(state: &State, name: &str) -> Rejection {
+    let known: Vec<&str> = state.index.tenant_by_name.keys().take(8).map(String::as_str).collect();
+    Rejection::new(Code::TenantUnknown, format!("tenant {name:?} does not exist, known: {}", known.join(", ")))
+}
+
+pub(super) fn unknown_priority(name: &str) -> Rejection {
+    Rejection::new(Code::PriorityUnknown, format!("priority {name:?} does not exist"))
+}
+
+fn conflict(detail: String) -> Rejection {
+    Rejection::new(Code::Conflict, detail)
+}
+
+fn invalid(detail: String) -> Rejection {
+    Rejection::new(Code::InvalidSpec, detail)
+}
+
+fn check_name(what: &str, name: &str) -> Result<(), Rejection> {
+    if interning::is_slug(name) {
+        return Ok(());
+    }
+    Err(invalid(format!("{what} {:?} must be 1 to 64 of a-z 0-9 . _ -", crate::jobs::lease::clip(name))))
+}
+
+/// The list that these names ask for: themselves; or, if each begins with + or -, the present ones with these added and
+/// removed.
+fn listed(
+    field: &str,
+    present: &[String],
+    names: Option<&[String]>,
+    most: usize,
+) -> Result<Option<Vec<String>>, Rejection> {
+    let Some(names) = names else { return Ok(None) };
+    let is_change = |name: &String| name.starts_with(['+', '-']);
+    let are_changes = names.iter().any(is_change);
+    if are_changes && !names.iter().all(is_change) {
+        return Err(invalid(format!("{field}: either each name begins with + or -, or none does")));
+    }
+    let mut list = if are_changes { present.to_vec() } else { names.to_vec() };
+    for change in names.iter().filter(|_| are_changes) {
+        let (sign, name) = change.split_at(1);
+        let known = list.iter().position(|known| known == name);
+        match (sign, known) {
+            ("+", None) => list.push(name.to_owned()),
+            ("-", Some(at)) => drop(list.remove(at)),
+            ("-", None) => return Err(invalid(format!("{:?} is none of the {field}", crate::jobs::lease::clip(name)))),
+            _ => {}
+        }
+    }
+    if list.len() > most {
+        return Err(invalid(format!("{field} names {}, the limit is {most}", list.len())));
+    }
+    list.iter().try_for_each(|name| roles_and_tokens::check_name(field, name, false))?;
+    Ok(Some(list))
+}
+
+/// Refuses a tenant below itself, a tree that is too deep, and a move of a tenant with leases, since the tenants above
+/// it count them.
+fn check_place(state: &State, known: Option<TenantId>, parent: Option<TenantId>) -> Result<(), Rejection> {
+    let above: Vec<TenantId> = parent.map_or(Vec::new(), |id| state.tenant_chain(id).map(|(id, _)| id).collect());
+    let Some(id) = known else {
+        return check_depth(above.len() + 1);
+    };
+    if above.contains(&id) {
+        return Err(conflict("parent stands below the tenant itself".into()));
+    }
+    let moved = state.tenants.get(&id).is_some_and(|tenant| tenant.parent != parent);
+    let uses = state.tenants.get(&id).is_some_and(|tenant| tenant.used != Default::default());
+    if moved && uses {
+        let detail = "the tenant has running jobs: it moves once they have ended";
+        return Err(Rejection::new(Code::NotEmpty, detail));
+    }
+    check_depth(above.len() + height(state, id))
+}
+
+fn check_depth(depth: usize) -> Result<(), Rejection> {
+    if depth <= MAX_TENANT_DEPTH {
+        return Ok(());
+    }
+    Err(Rejection::new(
+        Code::Limit,
+        format!("the tree of tenants would be {depth} deep, the limit is {MAX_TENANT_DEPTH}"),
+    ))
+}
+
+/// Levels of the tree from this tenant down, itself included.
+fn height(state: &State, id: TenantId) -> usize {
+    let depth_below = |other: TenantId| {
+        let chain: Vec<TenantId> = state.tenant_chain(other).map(|(id, _)| id).collect();
+        chain.iter().position(|above| *above == id).map_or(0, |place| place + 1)
+    };
+    let live = state.tenants.iter().filter(|(_, tenant)| !tenant.removed);
+    live.map(|(other, _)| depth_below(*other)).max().unwrap_or(1)
+}
+
+fn check_numbers(set: &SetTenant) -> Result<(), Rejection> {
+    let mut wrong = Vec::new();
+    if let Some(weight) = set.weight.filter(|weight| !WEIGHT_RANGE.contains(weight)) {
+        wrong.push(format!("weight is {weight}, must be {} to {}", WEIGHT_RANGE.start(), WEIGHT_RANGE.end()));
+    }
+    for (field, ms) in [("default_limit_ms", set.default_limit_ms), ("max_limit_ms", set.max_limit_ms)] {
+        if let Some(ms) = ms.filter(|ms| *ms > MAX_LIMIT_MS) {
+            wrong.push(format!("{field} is {ms}, the limit is {MAX_LIMIT_MS}"));
+        }
+    }
+    if wrong.is_empty() { Ok(()) } else { Err(invalid(wrong.join("; "))) }
+}
+
+/// The tenant's promise after the command.
+fn promised(present: WaitObjective, set: &SetTenant) -> Result<WaitObjective, Rejection> {
+    let within_ms = set.start_within_ms.unwrap_or(present.within_ms);
+    if within_ms == 0 {
+        let alone = || invalid("start_share_ppm needs start_within_ms: the time within which that share starts".into());
+        return set.start_share_ppm.map_or(Ok(WaitObjective::default()), |_| Err(alone()));
+    }
+    if !WAIT_BOUNDS_MS.contains(&within_ms) {
+        let bounds = WAIT_BOUNDS_MS.map(|ms| ms.to_string()).join(", ");
+        return Err(invalid(format!("start_within_ms is {within_ms}, must be one of {bounds}")));
+    }
+    let share_ppm =
+        set.start_share_ppm.unwrap_or(if present.within_ms == 0 { DEFAULT_OBJECTIVE_PPM } else { present.share_ppm });
+    if !(1..=WHOLE_PPM).contains(&share_ppm) {
+        return Err(invalid(format!("start_share_ppm is {share_ppm}, must be 1 to {WHOLE_PPM}")));
+    }
+    Ok(WaitObjective { within_ms, share_ppm })
+}
+
+fn check_room(state: &State, known: Option<TenantId>) -> Result<(), Rejection> {
+    let limit = state.meta.settings.tenants as usize;
+    let (count, which) = match state.meta.level {
+        ..2 => (state.tenants.len(), ", removed ones included"),
+        _ => (state.index.tenant_by_name.len(), ""),
+    };
+    if known.is_none() && count >= limit {
+        let detail = format!("there are {count} tenants{which}; the limit is {limit}");
+        return Err(Rejection::new(Code::Limit, detail));
+    }
+    Ok(())
+}
+
+fn new_tenant(state: &mut State, name: &str) -> TenantId {
+    let id = TenantId(state.meta.next_tenant);
+    state.meta.next_tenant = id.0.saturating_add(1);
+    let now_ms = state.meta.real_ms();
+    let usage = crate::tenants::quota::Usage { at_ms: now_ms, decayed_ms: now_ms, ..Default::default() };
+    state.tenants.insert(id, Tenant { name: name.to_owned(), usage, ..Tenant::default() });
+    state.index.tenant_by_name.insert(name.to_owned(), id);
+    id
+}
+
+/// The tenant's policy after the command, with these owners and members if it names any.
+fn changed(
+    state: &mut State,
+    id: TenantId,
+    set: &SetTenant,
+    (owners, members): (Option<Vec<String>>, Option<Vec<String>>),
+) -> Policy {
+    let mut policy = state.tenants.get(&id).map(|tenant| tenant.policy.clone()).unwrap_or_default();
+    let mut by_type = |named: &std::collections::BTreeMap<String, u32>| {
+        named.iter().map(|(name, count)| (state.intern_gpu_type(name), *count)).collect()
+    };
+    if let Some(guaranteed) = &set.guaranteed {
+        policy.guaranteed = by_type(guaranteed);
+    }
+    if let Some(limit) = &set.limit_by_type {
+        policy.limit.by_type = by_type(limit);
+    }
+    policy.limit.gpus = set.limit_gpus.unwrap_or(policy.limit.gpus);
+    policy.limit.cores = set.limit_cores.unwrap_or(policy.limit.cores);
+    policy.limit.mem_mib = set.limit_mem_mib.unwrap_or(policy.limit.mem_mib);
+    policy.weight = set.weight.unwrap_or(policy.weight);
+    policy.may_borrow = set.may_borrow.unwrap_or(policy.may_borrow);
+    policy.default_limit_ms = set.default_limit_ms.unwrap_or(policy.default_limit_ms);
+    policy.max_limit_ms = set.max_limit_ms.unwrap_or(policy.max_limit_ms);
+    policy.max_pending = set.max_pending.unwrap_or(policy.max_pending);
+    policy.max_pending_per_user = set.max_pending_per_user.or(policy.max_pending_per_user);
+    if let Some(class) = &set.default_class {
+        policy.default_class = class.clone();
+    }
+    policy.owners = owners.unwrap_or(policy.owners);
+    policy.members = members.unwrap_or(policy.members);
+    policy
+}

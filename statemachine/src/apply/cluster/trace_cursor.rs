@@ -1,0 +1,16 @@
+//! Traced: the leader has sent the traces of all jobs that ended up to a revision, so the next leader goes on behind it.
+//!
+//! Refuses FUTURE_REVISION. Changes no key.
+
+use crate::command::context::DONE;
+use crate::command::{Code, Rejection, Reply};
+use crate::id::Revision;
+use crate::state::State;
+
+pub(crate) fn apply(state: &mut State, rev: Revision) -> Result<Reply, Rejection> {
+    if rev > state.meta.rev {
+        return Err(Rejection::new(Code::FutureRevision, format!("rev is {rev}, the newest is {}", state.meta.rev)));
+    }
+    state.meta.traced_rev = state.meta.traced_rev.max(rev);
+    DONE
+}

@@ -1,0 +1,235 @@
+//! A partner's side of a loan: it takes or declines a job, lets its guest go, and files its end. `loans` has the rules.
+//!
+//! These commands refuse nothing: an offer that this cluster would refuse is declined with that reason.
+
+use planted::{Bug, planted};
+
+use crate::apply::jobs::submit;
+use crate::command::context::Ctx;
+use crate::command::{Reply, SubmitJob};
+use crate::federation::loans::{Intake, MAX_LOANS, Offer};
+use crate::id::*;
+use crate::jobs::lease::{Ruling, clip};
+use crate::jobs::transition::Trigger;
+use crate::record::*;
+use crate::state::State;
+
+/// Results that are kept for one home, in case it is restored from a copy.
+const MAX_FILED_RESULTS: usize = 20_000;
+
+pub(super) fn take_in(state: &mut State, ctx: &mut Ctx<'_>, name: &String, intake: &Intake) {
+    let Some(home) = state.home_in(name, intake.life).map(|home| home.cluster) else { return };
+    hear_life(state, ctx, name, intake.life);
+    for offer in &intake.offers {
+        take(state, ctx, name, offer);
+    }
+    state.partners.update(name, |home| {
+        home.refused = home.refused.max(intake.refuses);
+        if let Some(told) = intake.partners.clone() {
+            (home.partners, home.partners_upto) = told;
+        }
+    });
+    for (loan, wish) in &intake.wishes {
+        let_go(state, ctx, (home, *loan), *wish, &format!("{name} called it back"));
+    }
+    for loan in &intake.over {
+        let key = GuestKey { home, is_filed: false, loan: *loan };
+        if state.guests.get(&key).is_some_and(|guest| guest.last.is_some()) {
+            file(state, key);
+        }
+    }
+    if !intake.over.is_empty() {
+        forget_old(state, home);
+    }
+}
+
+/// The guests of a partner's earlier lives start no more: the job may have had a later attempt that the new life does not know.
+pub(super) fn hear_life(state: &mut State, ctx: &mut Ctx<'_>, name: &String, life: Token) {
+    let Some(home) = state.partners.get(name).filter(|home| life > home.life).map(|home| home.cluster) else { return };
+    state.partners.update(name, |home| home.life = life);
+    for loan in under_way(state, home) {
+        let_go(state, ctx, (home, loan), Wish::Return, &format!("{name} was restored from a copy"));
+    }
+}
+
+fn under_way(state: &State, home: [u8; 16]) -> Vec<Token> {
+    state.guests_of(home, false).map(|(loan, _)| loan).collect()
+}
+
+fn take(state: &mut State, ctx: &mut Ctx<'_>, name: &String, offer: &Offer) {
+    let loan = offer.origin.loan;
+    let Some(home) = state.partners.get(name).filter(|home| loan > home.refused).cloned() else { return };
+    state.partners.update(name, |home| home.refused = loan);
+    if !state.is_for_me(offer.to_life) {
+        return;
+    }
+    let mut guest = Guest {
+        home_job: offer.origin.job,
+        job: JobId(0),
+        wish: Wish::Keep,
+        why: String::new(),
+        last: None,
+        at_ms: state.meta.clock_ms,
+    };
+    match submit_guest(state, ctx, (name, &home), offer) {
+        Ok(job) => guest.job = job,
+        Err(why) => {
+            let end = Some(End { why: clip(&why), ..End::default() });
+            guest.last = Some(GuestStatus { loan, home_job: guest.home_job, end, ..GuestStatus::default() });
+        }
+    }
+    state.guests.insert(GuestKey { home: home.cluster, is_filed: false, loan }, guest);
+}
+
+fn submit_guest(
+    state: &mut State,
+    ctx: &mut Ctx<'_>,
+    (name, home): (&str, &Partner),
+    offer: &Offer,
+) -> Result<JobId, String> {
+    let hosting = home.hosting(name)?;
+    if let Some(why) = &offer.declined {
+        return Err(why.clone());
+    }
+    if state.guests.len() >= MAX_LOANS && state.guests_of(home.cluster, false).count() >= MAX_LOANS {
+        return Err(format!("it has {MAX_LOANS} guests of {name}, the limit"));
+    }
+    let submit = Box::new(hosting.submission(offer.submit.clone()));
+    let mut own = Ctx { actor: &hosting.account, request: None, changes: Vec::new(), ..*ctx };
+    let Reply::Stored(StoredReply::Job(id)) = submit::apply(state, &mut own, submit).map_err(|no| no.detail)? else {
+        return Err("the submission made no job".to_owned());
+    };
+    ctx.changes.append(&mut own.changes);
+    let promised_ms = offer.within_ms.map(|ms| state.meta.clock_ms.saturating_add(ms));
+    let (home, cluster) = (home.cluster, name.to_owned());
+    let origin = Origin { home, cluster, promised_ms, is_cancelled: false, ..offer.origin.clone() };
+    state.change_job(ctx, id, |state, _| {
+        state.jobs.update(&id, |job| job.value.rare.get_or_insert_default().origin = Some(Box::new(origin)));
+        if let Some((path, step)) = offer.checkpoint.clone() {
+            state.touch_task(TaskKey::only(id));
+            let checkpoint = Checkpoint { path, attempt: 0, clock_ms: 0, step };
+            state.tasks.update(&TaskKey::only(id), |task| task.value.checkpoint = Some(checkpoint.into()));
+        }
+    });
+    Ok(id)
+}
+
+impl Hosting {
+    /// A partner's job on this cluster's terms: no partner chooses its tenant, its priority or a reservation.
+    pub fn submission(&self, offered: SubmitJob) -> SubmitJob {
+        let (tenant, queue) = (self.tenant.clone(), "default".to_owned());
+        let mut submit = SubmitJob { tenant, queue, hold: false, priority_class: String::new(), ..offered };
+        submit.spec.priority = 0;
+        submit.spec.terms = submit.spec.terms.as_deref().and_then(spec::JobOptions::of_guest);
+        submit.body.attached.iter_mut().for_each(|attached| attached.mail = Mail::default());
+        submit
+    }
+}
+
+/// The guest starts no more, and its job ends as CANCELLED unless its attempt brings a result.
+pub(super) fn let_go(state: &mut State, ctx: &mut Ctx<'_>, (home, loan): ([u8; 16], Token), wish: Wish, why: &str) {
+    let Some((key, guest)) = state.guest(home, loan).filter(|(_, guest)| guest.last.is_none() && wish > guest.wish)
+    else {
+        return;
+    };
+    let id = guest.job;
+    state.guests.update(&key, |guest| (guest.wish, guest.why) = (wish, why.to_owned()));
+    state.change_job(ctx, id, |state, ctx| {
+        state.stop_guest(id, ctx.rev);
+        let verdict = if wish == Wish::Cancel { VerdictKind::Cancelled } else { VerdictKind::Preempted };
+        match state.lease_of(id) {
+            Some(_) if wish == Wish::Return => {}
+            // An earlier verdict stands.
+            Some(token) => drop(state.decide(ctx, token, Ruling::new(verdict, why))),
+            None => state.end_unstarted(ctx, TaskKey::only(id), Trigger::Cancel, None),
+        }
+    });
+}
+
+/// Guests with a time bound whose home has not answered in time.
+pub(super) fn lapse(state: &mut State, ctx: &mut Ctx<'_>, jobs: &[JobId]) {
+    for id in jobs {
+        let Some(origin) = state.jobs.get(id).and_then(|job| job.value.origin()) else { continue };
+        let why = format!("{} was not heard within the job's --return-after", origin.cluster);
+        let_go(state, ctx, (origin.home, origin.loan), Wish::Requeue, &why);
+    }
+}
+
+/// Ends all guests of a home that will ask for them no more.
+pub(super) fn dismiss(state: &mut State, ctx: &mut Ctx<'_>, home: [u8; 16], why: &str) {
+    for loan in under_way(state, home) {
+        let_go(state, ctx, (home, loan), Wish::Requeue, why);
+        file(state, GuestKey { home, is_filed: false, loan });
+    }
+}
+
+/// Of a loan that went back without an attempt nothing is kept: it is among those that are refused for good.
+fn file(state: &mut State, key: GuestKey) {
+    let is_kept = |guest: &Guest| !guest.has_gone_back() || guest.has_run() && state.meta.level >= 3;
+    let Some(guest) = state.guests.remove(&key).filter(|guest| is_kept(guest)) else { return };
+    let mut guest = Guest { at_ms: state.meta.clock_ms, ..(*guest).clone() };
+    if let Some(last) = &mut guest.last {
+        last.tried.drain(..last.tried.len().saturating_sub(1));
+    }
+    state.guests.insert(GuestKey { is_filed: true, ..key }, guest);
+}
+
+fn forget_old(state: &mut State, home: [u8; 16]) {
+    let surplus = if state.guests.len() > MAX_FILED_RESULTS {
+        state.guests_of(home, true).count().saturating_sub(MAX_FILED_RESULTS)
+    } else {
+        0
+    };
+    let kept_ms = state.meta.clock_ms.saturating_sub(state.meta.settings.history_keep_ms);
+    let ended = state.guests_of(home, true).filter(|(_, guest)| guest.last.is_some()).enumerate();
+    let old = ended.take_while(|(nth, (_, guest))| *nth < surplus || guest.at_ms < kept_ms);
+    let old: Vec<Token> = old.map(|(_, (loan, _))| loan).collect();
+    for loan in old {
+        state.guests.remove(&GuestKey { home, is_filed: true, loan });
+    }
+}
+
+/// After a restore the count of a guest's attempts is lost, and with it the next token.
+pub(crate) fn stop_guests(state: &mut State, ctx: &mut Ctx<'_>) {
+    let live = state.guests.iter().filter(|(_, guest)| guest.last.is_none() && !planted(Bug::TokensGoOn));
+    let live: Vec<GuestKey> = live.map(|(key, _)| *key).collect();
+    for key in live {
+        let_go(state, ctx, (key.home, key.loan), Wish::Return, "it was restored from a copy");
+    }
+}
+
+impl State {
+    /// Must run inside `change_job` of the guest.
+    pub(crate) fn stop_guest(&mut self, id: JobId, rev: Revision) {
+        self.jobs.update(&id, |job| {
+            let by = job.value.user;
+            job.value.rare.get_or_insert_default().stop.get_or_insert(Stop { by, rev });
+        });
+    }
+
+    /// Keeps the end of a guest's job for its home.
+    pub(crate) fn end_guest(&mut self, id: JobId, result: &TaskResult) {
+        let Some(origin) = self.jobs.get(&id).and_then(|job| job.value.origin()) else { return };
+        let Some((key, guest)) = self.guest(origin.home, origin.loan) else { return };
+        let is_cancelled = result.outcome == TaskOutcome::Cancelled && result.cause.is_none();
+        let why = match () {
+            () if !is_cancelled => String::new(),
+            () if origin.is_cancelled => format!("a user of {} cancelled it", self.meta.federation.name),
+            () if guest.wish > Wish::Keep => guest.why.clone(),
+            () => format!("{} attempts brought no result", result.attempt),
+        };
+        let end = End {
+            outcome: (!is_cancelled || origin.is_cancelled).then_some(result.outcome),
+            is_by_attempt: result.token.is_some(),
+            exit: result.exit,
+            cause: result.cause,
+            at_ms: self.meta.real_ms().saturating_sub(self.meta.wall_ms.abs_diff(result.wall_ms)),
+            why,
+        };
+        let last = GuestStatus { end: Some(end), ..self.news(key.loan, guest) };
+        if planted(Bug::ResultForgottenEarly) {
+            return drop(self.guests.remove(&key));
+        }
+        self.guests.update(&key, |guest| guest.last = Some(last));
+    }
+}

@@ -1,0 +1,54 @@
+//! The checks of a submission that may run in another cluster.
+//!
+//! Refuses NOT_FOUND (a cluster) and INVALID_SPEC.
+
+use crate::apply::interning::is_slug;
+use crate::command::{Code, Rejection, SubmitJob};
+use crate::federation::loans::MIN_RETURN_TIMEOUT_MS;
+use crate::jobs::lease::clip;
+use crate::record::FederationPolicy;
+use crate::spec::MAX_LIMIT_MS;
+use crate::state::State;
+
+/// Data sets of one job.
+const MAX_DATA_SETS: usize = 16;
+
+pub(crate) fn check(state: &State, submit: &SubmitJob) -> Result<(), Rejection> {
+    let Some(abroad) = submit.spec.abroad() else { return Ok(()) };
+    let own = &state.meta.federation.name;
+    if let Some(name) = abroad.clusters.iter().find(|name| *name != own && !state.partners.contains(name)) {
+        let known: Vec<&str> = state.partners.iter().map(|(name, _)| name.as_str()).collect();
+        let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
+        let detail = format!("abroad.clusters names {:?}, there is no such partner; known: {known}", clip(name));
+        return Err(Rejection::new(Code::NotFound, detail));
+    }
+    wrong(abroad, submit).map_or(Ok(()), |detail| Err(Rejection::new(Code::InvalidSpec, detail)))
+}
+
+fn wrong(abroad: &FederationPolicy, submit: &SubmitJob) -> Option<String> {
+    const SLUG: &str = "must be 1 to 64 of a-z 0-9 . _ -";
+    if !abroad.region.is_empty() && !is_slug(&abroad.region) {
+        return Some(format!("abroad.region is {:?}, {SLUG}", clip(&abroad.region)));
+    }
+    if let Some(name) = abroad.data.keys().find(|name| !is_slug(name)) {
+        return Some(format!("abroad.data names {:?}, {SLUG}", clip(name)));
+    }
+    if abroad.data.len() > MAX_DATA_SETS {
+        return Some(format!("abroad.data names {} data sets, the limit is {MAX_DATA_SETS}", abroad.data.len()));
+    }
+    let bound_ms = abroad.return_after_ms;
+    if bound_ms != 0 && !(MIN_RETURN_TIMEOUT_MS..=MAX_LIMIT_MS).contains(&bound_ms) {
+        return Some(format!(
+            "abroad.return_after_ms is {bound_ms}, must be {MIN_RETURN_TIMEOUT_MS} to {MAX_LIMIT_MS}"
+        ));
+    }
+    let names_machines = submit.spec.shape.machines.as_ref().is_some_and(|machines| !machines.only.is_empty());
+    let local = [
+        (names_machines, "shape.nodelist"),
+        (!submit.spec.reservation().is_empty(), "a reservation"),
+        (submit.body.terminal, "a terminal"),
+        (submit.body.input, "piped input"),
+    ];
+    let (_, what) = local.into_iter().find(|(is_used, _)| *is_used)?;
+    Some(format!("a job with {what} runs in its own cluster alone"))
+}

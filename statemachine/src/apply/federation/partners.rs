@@ -1,0 +1,245 @@
+//! Federate: the cluster's name and its partners. `lend` and `host` have the two sides of loans.
+//!
+//! Refuses INVALID_SPEC, LIMIT, INVITATION_REFUSED, NOT_FOUND, and CONFLICT: the cluster has no name, a name or an id is
+//! taken, or a cluster with partners would get another name.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{host, lend};
+use crate::apply::cluster::tenant;
+use crate::apply::interning::is_slug;
+use crate::command::context::{Ctx, DONE};
+use crate::command::{Code, Rejection, Reply, SetTenant};
+use crate::federation::{Federate, INVITATION_TTL_MS, MAX_ADDRESSES, MAX_PARTNERS};
+use crate::id::Token;
+use crate::jobs::lease::clip;
+use crate::record::{GuestKey, Hosting, Partner, PartnerEndpoints, PartnerInvitation};
+use crate::state::State;
+
+const MAX_INVITATIONS: usize = 128;
+const MAX_ADDRESS_BYTES: usize = 300;
+/// Prices of a cluster, and its data sets: both are in each summary.
+const MAX_ADVERTISED_ITEMS: usize = 32;
+
+pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, change: &Federate) -> Result<Reply, Rejection> {
+    match change {
+        Federate::Set { name, region } => set(state, name.as_ref(), region.as_ref())?,
+        Federate::Invite { secret } => invite(state, secret)?,
+        Federate::Admit { secret, name, partner } => admit(state, secret, name, partner)?,
+        Federate::Join { name, partner } => {
+            check_new(state, name, partner, false)?;
+            state.partners.insert(name.clone(), partner.clone());
+        }
+        Federate::Heard { cluster, place } => heard(state, cluster, place)?,
+        Federate::Leave { name } => leave(state, name)?,
+        Federate::Left { name } => {
+            host::dismiss(state, ctx, id_of(state, name)?, &format!("{name} has ended the partnership"));
+            leave(state, name)?;
+        }
+        Federate::Advertise { prices, data } => advertise(state, prices.as_ref(), data.as_ref())?,
+        Federate::Host { name, hosting } => set_hosting(state, name, hosting.as_ref())?,
+        Federate::WriteOff { name } => write_off(state, ctx, name)?,
+        Federate::Lend(lends) => lend::lend(state, ctx, lends),
+        Federate::Learn { name, statement } => lend::learn(state, ctx, name, statement),
+        Federate::TakeBack { name, loans } => {
+            let remark = format!("{name} was not heard within the job's --return-after");
+            lend::take_back(state, ctx, id_of(state, name)?, loans, &remark);
+        }
+        Federate::TakeIn { name, intake } => host::take_in(state, ctx, name, intake),
+        Federate::Lapse(jobs) => host::lapse(state, ctx, jobs),
+    }
+    DONE
+}
+
+fn id_of(state: &State, name: &String) -> Result<[u8; 16], Rejection> {
+    state.partners.get(name).map(|partner| partner.cluster).ok_or_else(|| unknown(name))
+}
+
+fn leave(state: &mut State, name: &String) -> Result<(), Rejection> {
+    let home = id_of(state, name)?;
+    if state.has_dealings(name) {
+        state.partners.update(name, |partner| partner.is_leaving = true);
+        return Ok(());
+    }
+    let filed: Vec<Token> = state.guests_of(home, true).map(|(loan, _)| loan).collect();
+    for loan in filed {
+        state.guests.remove(&GuestKey { home, is_filed: true, loan });
+    }
+    state.partners.remove(name);
+    end_invitation(state, &home);
+    Ok(())
+}
+
+/// The partner stays: should it come back, it hears that its loans are over.
+fn write_off(state: &mut State, ctx: &mut Ctx<'_>, name: &String) -> Result<(), Rejection> {
+    match id_of(state, name) {
+        Ok(partner) => {
+            let loans: Vec<Token> = state.loans_to(partner).map(|(_, _, loan)| loan.id).collect();
+            let remark = format!("{} wrote {name} off", ctx.actor);
+            lend::take_back(state, ctx, partner, &loans, &remark);
+            host::dismiss(state, ctx, partner, &remark);
+        }
+        // A restored cluster has heard of it from another partner.
+        Err(_) if state.meta.federation.asking.contains(name) => {}
+        Err(unknown) => return Err(unknown),
+    }
+    lend::stop_asking(state, ctx, name);
+    Ok(())
+}
+
+fn advertise(
+    state: &mut State,
+    prices: Option<&BTreeMap<String, u32>>,
+    data: Option<&BTreeSet<String>>,
+) -> Result<(), Rejection> {
+    let own = &mut state.meta.federation;
+    let (prices, data) = (prices.unwrap_or(&own.prices).clone(), data.unwrap_or(&own.data).clone());
+    if prices.len().max(data.len()) > MAX_ADVERTISED_ITEMS {
+        return refuse(
+            Code::Limit,
+            format!("a cluster has at most {MAX_ADVERTISED_ITEMS} prices, and as many data sets"),
+        );
+    }
+    prices.keys().try_for_each(|name| check_slug("GPU type", name))?;
+    data.iter().try_for_each(|name| check_slug("data set", name))?;
+    (own.prices, own.data) = (prices, data);
+    Ok(())
+}
+
+fn set_hosting(state: &mut State, name: &String, hosting: Option<&Hosting>) -> Result<(), Rejection> {
+    id_of(state, name)?;
+    if let Some(Hosting { account, tenant }) = hosting {
+        if state.partners.get(name).is_some_and(|partner| partner.is_leaving) {
+            return refuse(Code::Conflict, format!("the partnership with {name} is ending: join it anew after that"));
+        }
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
+        if !(1..=64).contains(&account.len()) || !account.chars().all(is_plain) || account == "root" {
+            let what = "must be 1 to 64 of letters, digits and . _ - @, and not root";
+            return refuse(Code::InvalidSpec, format!("account is {:?}, {what}", clip(account)));
+        }
+        match state.index.tenant_by_name.get(tenant) {
+            Some(id) => tenant::check_member(state, account, *id)?,
+            None => {
+                drop(tenant::set(state, &SetTenant { name: tenant.clone(), create: true, ..SetTenant::default() })?)
+            }
+        }
+    }
+    state.partners.update(name, |partner| partner.hosting = hosting.cloned());
+    Ok(())
+}
+
+fn refuse(code: Code, detail: impl Into<String>) -> Result<(), Rejection> {
+    Err(Rejection::new(code, detail.into()))
+}
+
+fn unknown(name: &str) -> Rejection {
+    Rejection::new(Code::NotFound, format!("there is no partner {:?}", clip(name)))
+}
+
+fn set(state: &mut State, name: Option<&String>, region: Option<&String>) -> Result<(), Rejection> {
+    name.map_or(Ok(()), |name| check_slug("name", name))?;
+    region.filter(|region| !region.is_empty()).map_or(Ok(()), |region| check_slug("region", region))?;
+    let own = &mut state.meta.federation;
+    if name.is_some_and(|name| *name != own.name) && !state.partners.is_empty() {
+        return refuse(Code::Conflict, format!("partners know this cluster as {}: leave them first", own.name));
+    }
+    own.name = name.unwrap_or(&own.name).clone();
+    own.region = region.unwrap_or(&own.region).clone();
+    Ok(())
+}
+
+fn invite(state: &mut State, secret: &[u8; 32]) -> Result<(), Rejection> {
+    check_named(state)?;
+    let now_ms = state.meta.clock_ms;
+    let live = state.meta.federation.invitations.iter().filter(|invitation| invitation.ends_ms > now_ms);
+    if live.clone().count() >= MAX_INVITATIONS {
+        return refuse(Code::Limit, format!("{MAX_INVITATIONS} invitations for clusters are open, which is the limit"));
+    }
+    if live.clone().any(|invitation| invitation.secret == *secret) {
+        return refuse(Code::Conflict, "another invitation has this secret");
+    }
+    let new = PartnerInvitation { secret: *secret, ends_ms: now_ms.saturating_add(INVITATION_TTL_MS), used_by: None };
+    state.meta.federation.invitations = live.cloned().chain([new]).collect();
+    Ok(())
+}
+
+fn admit(state: &mut State, secret: &[u8; 32], name: &str, partner: &Partner) -> Result<(), Rejection> {
+    let is_shown = |invitation: &PartnerInvitation| {
+        invitation.secret == *secret
+            && invitation.ends_ms > state.meta.clock_ms
+            && invitation.used_by.is_none_or(|cluster| cluster == partner.cluster)
+    };
+    let Some(at) = state.meta.federation.invitations.iter().position(is_shown) else {
+        return refuse(Code::InvitationRefused, "the invitation has ended, was used, or is not this cluster's");
+    };
+    check_new(state, name, partner, state.meta.federation.invitations[at].used_by.is_some())?;
+    state.meta.federation.invitations[at].used_by = Some(partner.cluster);
+    state.partners.insert(name.to_owned(), partner.clone());
+    Ok(())
+}
+
+fn heard(state: &mut State, cluster: &[u8; 16], place: &PartnerEndpoints) -> Result<(), Rejection> {
+    let name = state.partner(cluster).map(|(name, _)| name.clone()).ok_or_else(|| unknown("of this id"))?;
+    check_addresses(&place.addresses)?;
+    state.partners.update(&name, |partner| partner.place = place.clone());
+    end_invitation(state, cluster);
+    Ok(())
+}
+
+fn end_invitation(state: &mut State, used_by: &[u8; 16]) {
+    state.meta.federation.invitations.retain(|invitation| invitation.used_by != Some(*used_by));
+}
+
+/// `is_again`: the same cluster repeats a join that it could not finish.
+fn check_new(state: &State, name: &str, partner: &Partner, is_again: bool) -> Result<(), Rejection> {
+    check_named(state)?;
+    check_slug("name", name)?;
+    check_addresses(&partner.place.addresses)?;
+    if !partner.given.is_empty() {
+        check_addresses(&partner.given)?;
+    }
+    let own = &state.meta.federation.name;
+    if partner.cluster == state.meta.cluster {
+        return refuse(
+            Code::Conflict,
+            "a cluster can't be a partner of itself, or of one that was restored from its copy",
+        );
+    }
+    if name == own {
+        return refuse(Code::Conflict, format!("both clusters have the name {name}"));
+    }
+    match state.partner(&partner.cluster) {
+        Some((known, _)) if is_again && known == name => Ok(()),
+        Some((known, _)) => refuse(Code::Conflict, format!("{own} has this partner already, as {known}")),
+        None if state.partners.contains(&name.to_owned()) => {
+            refuse(Code::Conflict, format!("{own} has another partner with the name {name}"))
+        }
+        None if state.partners.len() >= MAX_PARTNERS => {
+            refuse(Code::Limit, format!("{own} has {MAX_PARTNERS} partners, the limit"))
+        }
+        None => Ok(()),
+    }
+}
+
+fn check_named(state: &State) -> Result<(), Rejection> {
+    if state.meta.federation.name.is_empty() { refuse(Code::Conflict, "this cluster has no name yet") } else { Ok(()) }
+}
+
+fn check_slug(what: &str, text: &str) -> Result<(), Rejection> {
+    if is_slug(text) {
+        return Ok(());
+    }
+    refuse(Code::InvalidSpec, format!("a cluster's {what} must be 1 to 64 of a-z 0-9 . _ -, not {:?}", clip(text)))
+}
+
+fn check_addresses(addresses: &[String]) -> Result<(), Rejection> {
+    let is_one =
+        |address: &String| address.len() <= MAX_ADDRESS_BYTES && address.bytes().all(|it| it.is_ascii_graphic());
+    if (1..=MAX_ADDRESSES).contains(&addresses.len()) && addresses.iter().all(is_one) {
+        return Ok(());
+    }
+    refuse(
+        Code::InvalidSpec,
+        format!("a partner has 1 to {MAX_ADDRESSES} addresses, each up to {MAX_ADDRESS_BYTES} bytes of ASCII"),
+    )
+}

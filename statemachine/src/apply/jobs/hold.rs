@@ -1,0 +1,90 @@
+//! Hold, Release and Requeue: a user keeps a job from starting, lets it start again, or sends it back to its place in
+//! the queue. Each accepts a job that is already in that state and changes nothing.
+//!
+//! Hold: a running job goes on, and is held when it returns to the queue. A held array starts no task, and none of its
+//! tasks starts again. The task of an array that has not begun is held and released as by `hold_tasks`.
+//!
+//! Release ends the user's hold, the hold after too many excused attempts (their count starts anew), and the hold of a
+//! restore (the user thereby confirms that no old attempt runs). From level 2 on that one stays while there is another to end: the
+//! user may only repeat a release that the restore forgot. The hold for an orphan ends by itself. Of an array
+//! it also releases the tasks that were held before they began.
+//!
+//! Requeue ends a running attempt as PREEMPTED and cuts a backoff short; a lent job is called back. It refuses ALREADY_DECIDED if the attempt has
+//! a verdict, and CONFLICT for an array. A pending retry may then use the node on which it failed.
+//!
+//! All refuse NOT_FOUND, ALREADY_ENDED, NOT_OWNER.
+
+use super::{hold_tasks, ownership};
+use crate::command::context::{Ctx, DONE};
+use crate::command::{Code, Rejection, Reply};
+use crate::id::*;
+use crate::jobs::lease::Ruling;
+use crate::jobs::retry::REQUEUED_BY;
+use crate::jobs::transition::{self, Trigger};
+use crate::record::*;
+use crate::state::State;
+
+pub(crate) fn hold(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result<Reply, Rejection> {
+    if let Some((array, index)) = ownership::waiting_task(state, id) {
+        return hold_tasks::apply(state, ctx, array, &[(index, index)], true);
+    }
+    if !ownership::live_job(state, ctx, id)?.holds.user {
+        state.change_job(ctx, id, |state, _| state.jobs.update(&id, |job| job.value.holds.user = true));
+    }
+    DONE
+}
+
+pub(crate) fn release(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result<Reply, Rejection> {
+    if let Some((array, index)) = ownership::waiting_task(state, id) {
+        return hold_tasks::apply(state, ctx, array, &[(index, index)], false);
+    }
+    let job = ownership::live_job(state, ctx, id)?;
+    let (holds, has_held) = (job.holds, job.array().is_some_and(|(_, progress)| !progress.held.is_empty()));
+    let has_other = holds.user || holds.launch || has_held;
+    let restore = holds.restore && has_other && state.meta.level >= 2;
+    if has_other || holds.restore {
+        state.change_job(ctx, id, |state, ctx| {
+            state.jobs.update(&id, |job| {
+                job.value.holds.user = false;
+                job.value.holds.launch = false;
+                job.value.holds.restore = restore;
+                if let Some(progress) = job.value.progress_mut() {
+                    progress.release(&[(0, u32::MAX)]);
+                }
+            });
+            state.tasks.update(&TaskKey::only(id), |task| task.value.excused_in_row = 0);
+            state.settle_recovered(ctx, id);
+        });
+    }
+    DONE
+}
+
+pub(crate) fn requeue(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result<Reply, Rejection> {
+    if let Some((array, _)) = ownership::waiting_task(state, id) {
+        // It has its place in the queue.
+        return ownership::live_job(state, ctx, array).and(DONE);
+    }
+    if ownership::live_job(state, ctx, id)?.array().is_some() {
+        let detail = format!("job {id} is an array: requeue those of its tasks that run");
+        return Err(Rejection::new(Code::Conflict, detail));
+    }
+    if state.jobs.get(&id).is_some_and(|job| job.value.holds.away) {
+        state.jobs.update(&id, |job| job.value.lending_mut().loan.iter_mut().for_each(|loan| loan.is_recalled = true));
+        return DONE;
+    }
+    let task = TaskKey::only(id);
+    match state.tasks.get(&task).map(|task| task.value.phase.clone()) {
+        Some(Phase::Leased { token }) => state.change_job(ctx, id, |state, ctx| {
+            let ruling = Ruling::new(VerdictKind::Preempted, format!("{REQUEUED_BY} {}", ctx.actor));
+            state.decide(ctx, token, ruling)
+        })?,
+        Some(phase @ Phase::Retrying { .. }) => state.change_job(ctx, id, |state, _| {
+            if let Some(next) = transition::next(&phase, Trigger::BackoffOver) {
+                state.tasks.update(&task, |task| task.value.phase = next.phase);
+            }
+        }),
+        Some(Phase::Pending) => state.lift_retry_exclusion(id),
+        Some(Phase::Ended { .. }) | None => {}
+    }
+    DONE
+}

@@ -1,0 +1,64 @@
+//! HoldTasks: holds or releases tasks of an array that have not begun, named by ranges of indexes. The array goes on with
+//! the others. Named tasks that have begun are jobs with holds of their own, and stay as they are.
+//!
+//! To release some tasks of a held array turns its hold into one of all its other tasks that have not begun.
+//!
+//! Refuses INVALID_SPEC, NOT_FOUND, ALREADY_ENDED (all named tasks ended before they began), NOT_OWNER, and LIMIT for
+//! too many ranges. Tasks that are in the wanted state already are accepted.
+
+use super::{cancel_tasks, ownership};
+use crate::command::context::{Ctx, DONE};
+use crate::command::{Code, Rejection, Reply};
+use crate::id::*;
+use crate::jobs::array::pending::MAX_HELD_RANGES;
+use crate::jobs::array::ranges::{common, without};
+use crate::record::*;
+use crate::state::State;
+
+pub(crate) fn apply(
+    state: &mut State,
+    ctx: &mut Ctx<'_>,
+    id: JobId,
+    ranges: &[(u32, u32)],
+    held: bool,
+) -> Result<Reply, Rejection> {
+    let job = ownership::live_job(state, ctx, id)?;
+    let Some((array, before)) = job.array() else {
+        return Err(Rejection::new(Code::InvalidSpec, format!("array_job_id is {id}, which is no array")));
+    };
+    let (named, left) = (cancel_tasks::numbers(id, array, ranges)?, before.unbegun(array));
+    let tasks = common(&left, &named);
+    if tasks.is_empty() || before.rest.is_some() {
+        let has_jobs = !without(&without(&named, &left), &before.cancelled).is_empty();
+        return if has_jobs { DONE } else { Err(cancel_tasks::ended(state, id, array, &named)) };
+    }
+    let (mut progress, is_split) = (before.clone(), job.holds.user && !held);
+    if is_split {
+        progress.hold(&without(&left, &tasks));
+    }
+    match held {
+        true => progress.hold(&tasks),
+        false => progress.release(&tasks),
+    }
+    check_ranges(id, &progress)?;
+    state.change_job(ctx, id, |state, _| {
+        state.jobs.update(&id, |job| {
+            job.value.holds.user &= !is_split;
+            job.value.progress_mut().map(|known| *known = progress)
+        });
+    });
+    DONE
+}
+
+/// Refuses a change after which the array would have to keep too many ranges.
+pub(super) fn check_ranges(id: JobId, progress: &Progress) -> Result<(), Rejection> {
+    let kept = progress.held_ranges();
+    if kept <= MAX_HELD_RANGES {
+        return Ok(());
+    }
+    let detail = format!(
+        "array {id} would have {kept} ranges of tasks that are or were held and have not started, the limit is \
+         {MAX_HELD_RANGES}: name neighbours of those, or the whole array"
+    );
+    Err(Rejection::new(Code::Limit, detail))
+}

@@ -1,0 +1,12 @@
+//! Commands that submit, update, hold and cancel jobs, and the dependencies between jobs.
+
+pub(super) mod array_dependencies;
+pub(super) mod cancel;
+pub(super) mod cancel_tasks;
+pub(super) mod dependencies;
+pub(super) mod hold;
+pub(super) mod hold_tasks;
+pub(super) mod ownership;
+pub(super) mod submit;
+pub(super) mod update;
+mod update_requirements;

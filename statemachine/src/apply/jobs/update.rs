@@ -1,0 +1,136 @@
+//! UpdateJob: changes the time limit of a job that has not ended, or its place in the queue. The machines of a running
+//! attempt are told. For an array this applies to tasks that start later. An array can also get another limit on
+//! its open tasks; a lower one ends none of them. `update_requirements` has the rest: what a waiting job asks for.
+//!
+//! Starts of other jobs are planned by the limits of those that run. So in a secure cluster it takes an operator to give a
+//! running job more time, who may go beyond the tenant's longest limit.
+//!
+//! Refuses NOT_FOUND, CONFLICT (the task of an array that has not started, or a limit that the running attempt has
+//! passed), ALREADY_ENDED, NOT_OWNER, ROLE_NEEDED; INVALID_SPEC for a limit above the tenant's or the longest, and for other
+//! wrong fields; DEADLINE_TOO_SOON; PRIORITY_UNKNOWN, PRIORITY_DENIED.
+
+use super::{ownership, submit, update_requirements};
+use crate::apply::calendar;
+use crate::command::context::{Ctx, DONE};
+use crate::command::{Code, NewOrder, Rejection, Reply, UpdateJob};
+use crate::event::Change;
+use crate::id::*;
+use crate::record::*;
+use crate::spec::{JobOptions, MAX_NICE};
+use crate::state::State;
+
+pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) -> Result<Reply, Rejection> {
+    let id = update.job;
+    let job = ownership::live_job(state, ctx, id)?;
+    if let Some(Loan { cluster, .. }) = job.loan() {
+        let detail =
+            format!("job {id} is lent to {cluster}: hold and requeue it, which brings it back, then change it");
+        return Err(Rejection::new(Code::Conflict, detail));
+    }
+    let token = state.lease_of(id);
+    let mut spec = job.spec.clone();
+    if let Some(limit_ms) = update.limit_ms {
+        let lease = token.and_then(|token| state.leases.get(&token));
+        let is_operator = state.is_at_least(Role::Operator, ctx.actor);
+        spec.limit_ms = another_limit(state, is_operator, (id, job), lease.map(|lease| &lease.value), limit_ms)?;
+    }
+    let judged =
+        update.needs.as_ref().map(|new| update_requirements::validate(state, (id, job), new, &mut spec)).transpose()?;
+    let judged = judged.unwrap_or_default();
+    reorder(state, job.tenant, &update.order, &mut spec)?;
+    if let Some(most) = update.array_limit {
+        let Some(array) = spec.terms.as_mut().and_then(|terms| terms.array.as_mut()) else {
+            return Err(Rejection::new(Code::InvalidSpec, format!("array_limit is {most}, and job {id} is no array")));
+        };
+        array.throttle = most;
+    }
+    let before = job.spec.clone();
+    judged.complete(state, &mut spec);
+    if spec == before {
+        return DONE;
+    }
+    let wall_ms = state.meta.wall_ms;
+    let most_open = spec.array().map_or(0, |array| array.max_open(&state.meta.settings));
+    state.change_job(ctx, id, |state, ctx| {
+        // The room that is kept for it was chosen for the former shape.
+        if spec.shape != before.shape || spec.doublings() != before.doublings() {
+            state.drop_claims_of(id);
+        }
+        state.jobs.update(&id, |job| {
+            let limit_ms = spec.limit_ms;
+            let former = std::mem::replace(&mut job.value.spec, spec);
+            let changed = &mut job.value.rare.get_or_insert_default().changed;
+            let former_limit_ms = match *changed {
+                Some(before) if former.limit_ms == limit_ms => before.former_limit_ms,
+                _ => former.limit_ms,
+            };
+            let times = changed.map_or(0, |it| it.times).saturating_add(1);
+            *changed = Some(SpecChange { rev: ctx.rev, times, former_limit_ms });
+            judged.hold(&mut job.value, wall_ms);
+            if let Some(progress) = job.value.progress_mut() {
+                progress.surplus = progress.open.saturating_sub(most_open);
+            }
+        });
+        // Marks the lease as changed: planners look only at changed leases, and this one's end has moved.
+        token.and_then(|token| state.leases.update(&token, |_| ()));
+        ctx.emit(Change::JobSubmitted { job: id });
+    });
+    DONE
+}
+
+/// The time limit that the job gets if `asked_ms` is wanted. `lease`: it runs.
+pub(crate) fn another_limit(
+    state: &State,
+    is_operator: bool,
+    (id, job): (JobId, &Job),
+    lease: Option<&Lease>,
+    asked_ms: u64,
+) -> Result<u64, Rejection> {
+    if let Some(wrong) = submit::time_limit_error(asked_ms) {
+        return Err(Rejection::new(Code::InvalidSpec, wrong));
+    }
+    let by_operator = lease.is_some() && is_operator;
+    let limit_ms = if by_operator { asked_ms } else { submit::time_limit(state, asked_ms, job.tenant)? };
+    let present_ms = job.spec.limit_ms;
+    if limit_ms == present_ms {
+        return Ok(limit_ms);
+    }
+    let spec = JobSpec { limit_ms, ..job.spec.clone() };
+    let Some(lease) = lease else {
+        calendar::check_deadline(state, &spec)?;
+        return Ok(limit_ms);
+    };
+    let is_longer = present_ms > 0 && (limit_ms == 0 || limit_ms > present_ms);
+    if is_longer && !by_operator && !state.people.is_empty() {
+        let detail = format!("job {id} runs, and other jobs were told when it ends: more time takes an operator");
+        return Err(Rejection::new(Code::RoleNeeded, detail));
+    }
+    let ran_ms = state.run_ms(lease);
+    // A job is ended by Cancel, not by a limit that was meant to be added or had the wrong unit.
+    if (1..=ran_ms).contains(&limit_ms) && lease.verdict.is_none() {
+        let detail = format!("limit_ms is {limit_ms}, the job has run for {ran_ms}");
+        return Err(Rejection::new(Code::Conflict, detail));
+    }
+    calendar::check_start(&spec, state.meta.wall_ms.saturating_sub_unsigned(ran_ms))?;
+    Ok(limit_ms)
+}
+
+/// Changes what decides on the place among the jobs that wait.
+fn reorder(state: &State, tenant: TenantId, order: &NewOrder, spec: &mut JobSpec) -> Result<(), Rejection> {
+    if order.priority.is_some() || order.class.is_some() {
+        spec.priority = order.priority.unwrap_or(0);
+        if let Some(terms) = &mut spec.terms {
+            terms.class.clear();
+        }
+        submit::set_priority(state, order.class.as_deref().unwrap_or_default(), tenant, spec)?;
+    }
+    if let Some(nice) = order.nice {
+        if nice.unsigned_abs() > MAX_NICE.unsigned_abs() {
+            let detail = format!("nice is {nice}, must be -{MAX_NICE} to {MAX_NICE}");
+            return Err(Rejection::new(Code::InvalidSpec, detail));
+        }
+        spec.terms.get_or_insert_default().nice = nice;
+    }
+    spec.terms.take_if(|terms| **terms == JobOptions::default());
+    Ok(())
+}

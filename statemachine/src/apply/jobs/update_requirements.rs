@@ -1,0 +1,137 @@
+//! The part of UpdateJob that changes what a waiting job needs: GPUs, cores, memory, machines and parents. The job keeps
+//! its id and its place. An array changes for the tasks that have not started.
+//!
+//! Refuses what a submission of the changed job would be refused for; CONFLICT if the job runs, for other parents of a job
+//! that has started before, for a parent that has ended otherwise than required, and for a circle; LIMIT if too many jobs
+//! would have to be searched for a circle.
+
+use super::dependencies::{self, Parents};
+use super::submit;
+use crate::apply::nodes::reservation;
+use crate::command::{Code, NewGpus, Rejection, RequirementsUpdate};
+use crate::id::*;
+use crate::record::*;
+use crate::state::State;
+
+/// What is left to do once all checks have passed.
+#[derive(Default)]
+pub(super) struct ValidatedUpdate {
+    /// Set if the shape is to change.
+    gpu_types: Option<Vec<String>>,
+    /// Set if the parents change.
+    parents: Option<Parents>,
+}
+
+/// Writes the needs into `spec`, a copy of the job's, and checks it.
+pub(super) fn validate(
+    state: &State,
+    (id, job): (JobId, &Job),
+    needs: &RequirementsUpdate,
+    spec: &mut JobSpec,
+) -> Result<ValidatedUpdate, Rejection> {
+    let conflict = |detail: String| Err(Rejection::new(Code::Conflict, detail));
+    let task = state.tasks.get(&TaskKey::only(id)).map(|task| &task.value);
+    if matches!(task.map(|task| &task.phase), Some(Phase::Leased { .. })) {
+        return conflict(format!("job {id} runs: what a job needs can change only while it waits"));
+    }
+    if job.array().is_some_and(|(array, progress)| progress.left(array) == 0) {
+        return conflict(format!("all tasks of array {id} have started"));
+    }
+    for (key, value) in &needs.labels {
+        match value.is_empty() {
+            true => spec.labels.remove(key),
+            false => spec.labels.insert(key.clone(), value.clone()),
+        };
+    }
+    if let Some(after) = &needs.after {
+        spec.terms.get_or_insert_default().after.clone_from(after);
+    }
+    submit::check_options(state, spec)?;
+    let mut judged = ValidatedUpdate::default();
+    if *needs
+        != (RequirementsUpdate {
+            labels: needs.labels.clone(),
+            after: needs.after.clone(),
+            ..RequirementsUpdate::default()
+        })
+    {
+        let gpu_types = reshape(state, id, needs, spec)?;
+        submit::check_needs(state, spec, &gpu_types)?;
+        reservation::check_submission(state, state.user_name(job.user), job.tenant, spec)?;
+        judged.gpu_types = Some(gpu_types);
+    }
+    if spec.after() != job.spec.after() {
+        let has_tasks = job.array().is_some_and(|(_, progress)| progress.has_begun());
+        if has_tasks || job.element().is_some() || task.is_some_and(|task| task.attempt > 0) {
+            return conflict(format!("job {id} has begun: its dependencies can change only before its first start"));
+        }
+        judged.parents = Some(dependencies::check_updated_parents(state, id, spec)?);
+    }
+    Ok(judged)
+}
+
+/// Changes the shape, and takes its types of GPUs out, as in a submission. Returns their names.
+fn reshape(state: &State, id: JobId, needs: &RequirementsUpdate, spec: &mut JobSpec) -> Result<Vec<String>, Rejection> {
+    let wrong = |detail: String| Err(Rejection::new(Code::InvalidSpec, detail));
+    let (nodes, doublings) = (spec.shape.nodes, spec.doublings());
+    // A batch script for one machine would run on each of several.
+    let attached = state.body(id).and_then(|body| body.attached.as_ref());
+    let is_for_one = nodes == 1 && attached.is_some_and(|attached| attached.slurm && !attached.once);
+    let (nodes, gpus, doublings) = match needs.gpus {
+        None => (nodes, spec.shape.gpus_per_node(), doublings),
+        Some(NewGpus::InAll { count: 0, .. } | NewGpus::OnEach(0)) => (nodes.max(1), 0, 0),
+        Some(NewGpus::InAll { count, doublings }) => (u16::from(is_for_one), count.into(), doublings),
+        Some(NewGpus::OnEach(_)) if nodes == 0 => {
+            return wrong(format!("job {id} leaves the number of its machines open: name its GPUs in all"));
+        }
+        Some(NewGpus::OnEach(count)) => (nodes, count.into(), 0),
+    };
+    let ranks = needs.ranks_per_node.unwrap_or(spec.shape.ranks_per_node);
+    let each = gpus.checked_div(ranks.into()).filter(|_| gpus.is_multiple_of(ranks.into()));
+    let Some(gpus_per_rank) = each.and_then(|each| u16::try_from(each).ok()) else {
+        return wrong(format!(
+            "{gpus} GPUs can't be shared evenly by {ranks} processes: change shape.ranks_per_node too"
+        ));
+    };
+    spec.terms.get_or_insert_default().doublings = doublings;
+    let shape = &mut spec.shape;
+    (shape.nodes, shape.ranks_per_node, shape.gpus_per_rank) = (nodes, ranks, gpus_per_rank);
+    shape.cores_per_rank = needs.cores_per_rank.unwrap_or(shape.cores_per_rank);
+    shape.mem_mib_per_rank = needs.mem_mib_per_rank.unwrap_or(shape.mem_mib_per_rank);
+    if let Some(constraint) = &needs.constraint {
+        shape.machines.get_or_insert_default().constraint = constraint.clone();
+        shape.machines.take_if(|machines| machines.is_empty());
+    }
+    let former = std::mem::take(&mut shape.gpu_types);
+    match &needs.gpu_types {
+        Some(types) if gpus == 0 && !types.is_empty() => {
+            wrong("shape.gpu_types is set, and the job has no GPUs".into())
+        }
+        Some(types) => Ok(types.clone()),
+        None => Ok(former.iter().filter(|_| gpus > 0).map(|id| state.gpu_type_name(*id).to_owned()).collect()),
+    }
+}
+
+impl ValidatedUpdate {
+    /// Fills in what a submission gets when it is stored.
+    pub(super) fn complete(&self, state: &mut State, spec: &mut JobSpec) {
+        let Some(names) = &self.gpu_types else { return };
+        spec.shape.gpu_types = names.iter().map(|name| state.intern_gpu_type(name)).collect();
+        spec.shape.nodes = submit::nodes_for_good(state, spec);
+    }
+
+    /// Lets the job, which has its new spec, wait for its new parents.
+    pub(super) fn hold(&self, job: &mut Job, wall_ms: i64) {
+        let Some(parents) = self.parents else { return };
+        (job.unmet, job.holds.after) = (parents.unmet, parents.unmet != 0);
+        // The delays behind the former parents are void.
+        job.holds.begin &= job.spec.begin_wall_ms() > wall_ms;
+        job.rare.get_or_insert_default().delayed_wall_ms = 0;
+        job.delay(parents.delayed_wall_ms);
+        if let Some(progress) = job.progress_mut() {
+            let freed = progress.next_number();
+            progress.paced =
+                (parents.paced != 0).then_some(DependencyProgress { parents: parents.paced, freed, due: true });
+        }
+    }
+}

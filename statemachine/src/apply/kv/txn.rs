@@ -1,0 +1,122 @@
+//! Txn: reads and writes clients' own keys. Each key changes at most once, since all changes share a revision.
+//!
+//! Refuses INVALID_SPEC (a key that can't be written, or changes twice), NOT_FOUND (something is to stay as it is of a
+//! key that is not there), SESSION_UNKNOWN, LIMIT. Emits the keys.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use crate::command::context::{Ctx, unknown_session};
+use crate::command::{Code, Rejection, Reply};
+use crate::id::SessionId;
+use crate::keyspace::user_keys::{KeyOp, MAX_KEYS, MAX_TOTAL_BYTES, Txn, TxnReply, USER_PREFIX, size};
+use crate::keyspace::{KeyRange, Kv};
+use crate::record::UserKey;
+use crate::state::State;
+
+/// Most comparisons, and most operations of either list.
+const MAX_OPS: usize = 128;
+/// Longest key, in bytes.
+const MAX_KEY_BYTES: usize = 512;
+/// Largest value, in bytes.
+const MAX_VALUE_BYTES: usize = 3 << 19;
+/// Most keys that the reads of a transaction find, and most bytes of them: each replica collects them while it applies the
+/// entry.
+const MAX_READ_KEYS: usize = 10_000;
+const MAX_READ_BYTES: u64 = 16 << 20;
+
+pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, txn: &Txn) -> Result<Reply, Rejection> {
+    let most = [txn.compares.len(), txn.then.len(), txn.otherwise.len()].into_iter().max().unwrap_or(0);
+    if most > MAX_OPS {
+        return Err(Rejection::new(
+            Code::Limit,
+            format!("a list of the transaction has {most} parts, the limit is {MAX_OPS}"),
+        ));
+    }
+    let succeeded = txn.compares.iter().all(|compare| compare.holds(state));
+    let ops = if succeeded { &txn.then } else { &txn.otherwise };
+    check(state, ops)?;
+    let found = ops.iter().map(|op| run(state, ctx, op)).collect();
+    let rev = if ctx.changes.is_empty() { state.meta.rev } else { ctx.rev };
+    Ok(Reply::Txn(TxnReply { succeeded, rev, found }))
+}
+
+fn check(state: &State, ops: &[KeyOp]) -> Result<(), Rejection> {
+    let is_deleted = |key: &str| ops.iter().any(|op| matches!(op, KeyOp::Delete(span) if span.has(key)));
+    let (mut written, mut reads, mut read_bytes) = (BTreeSet::new(), 0, 0u64);
+    let (mut keys, mut bytes) = (state.user_keys.len(), state.index.user_bytes);
+    for op in ops {
+        match op {
+            KeyOp::Get(span) => {
+                for (key, record) in state.user_keys_in(span).take(MAX_READ_KEYS + 1) {
+                    reads += 1;
+                    read_bytes = read_bytes.saturating_add(size(key, &record.value.value));
+                }
+            }
+            KeyOp::Delete(_) => {}
+            KeyOp::Put { key, value, session } => {
+                if is_deleted(key) || !written.insert(key) {
+                    let detail = format!("key {:?} would change twice at once", crate::jobs::lease::clip(key));
+                    return Err(Rejection::new(Code::InvalidSpec, detail));
+                }
+                check_put(state, key, value.as_ref(), *session)?;
+                let known = state.user_keys.get(key).map(|record| &record.value.value);
+                keys += usize::from(known.is_none());
+                if let Some(value) = value {
+                    let before = known.map_or(0, |value| size(key, value));
+                    bytes = bytes.saturating_sub(before).saturating_add(size(key, value));
+                }
+            }
+        }
+    }
+    let limit = |what: String| Err(Rejection::new(Code::Limit, what));
+    if reads > MAX_READ_KEYS || read_bytes > MAX_READ_BYTES {
+        return limit(format!("a transaction reads at most {MAX_READ_KEYS} keys with {MAX_READ_BYTES} bytes"));
+    }
+    if written.is_empty() || keys <= MAX_KEYS && bytes <= MAX_TOTAL_BYTES {
+        return Ok(());
+    }
+    limit(format!(
+        "there would be {keys} keys with {bytes} bytes below {USER_PREFIX}, the limits are {MAX_KEYS} and {MAX_TOTAL_BYTES}"
+    ))
+}
+
+fn check_put(state: &State, key: &str, value: Option<&Bytes>, session: Option<SessionId>) -> Result<(), Rejection> {
+    if !key.starts_with(USER_PREFIX) || key.len() > MAX_KEY_BYTES {
+        let detail =
+            format!("a key begins with {USER_PREFIX} and has at most {MAX_KEY_BYTES} bytes, not {}", key.len());
+        return Err(Rejection::new(Code::InvalidSpec, detail));
+    }
+    if let Some(value) = value.filter(|value| value.len() > MAX_VALUE_BYTES) {
+        let detail = format!("the value has {} bytes, the limit is {MAX_VALUE_BYTES}", value.len());
+        return Err(Rejection::new(Code::Limit, detail));
+    }
+    if (value.is_none() || session.is_none()) && !state.user_keys.contains(&key.to_owned()) {
+        return Err(Rejection::new(Code::NotFound, format!("there is no key {key:?}")));
+    }
+    match session {
+        Some(id) if id != SessionId(0) && !state.sessions.contains(&id) => Err(unknown_session(id)),
+        _ => Ok(()),
+    }
+}
+
+/// Returns what the operation found.
+fn run(state: &mut State, ctx: &mut Ctx<'_>, op: &KeyOp) -> Vec<Kv> {
+    let span = match op {
+        KeyOp::Get(span) | KeyOp::Delete(span) => span,
+        KeyOp::Put { key, .. } => &KeyRange::one(key),
+    };
+    let found: Vec<Kv> = state.user_keys_in(span).map(|(key, record)| Kv::from_user_key(key.clone(), record)).collect();
+    match op {
+        KeyOp::Get(_) => {}
+        KeyOp::Delete(_) => found.iter().for_each(|kv| state.set_user_key(ctx, &kv.key, None)),
+        KeyOp::Put { key, value, session } => {
+            let before = found.first();
+            let value = value.clone().or_else(|| before.map(|kv| kv.value.clone())).unwrap_or_default();
+            let session = session.or(before.map(|kv| kv.session)).unwrap_or_default();
+            state.set_user_key(ctx, key, Some(UserKey { value, session }));
+        }
+    }
+    found
+}

@@ -1,0 +1,364 @@
+//! Report: what an agent saw of its parts. Exits and releases of a live part are always recorded, even if the lease has
+//! a verdict already; the agent is then told ALREADY_DECIDED. After any refusal the agent must not send the item again.
+//!
+//! Refuses NOT_FOUND (node), LIMIT (items); per item EPOCH_STALE, TOKEN_STALE, ALREADY_DECIDED, NOT_DUE (a start before
+//! the barrier), INVALID_SPEC (a rank of another part, no port).
+
+use std::collections::BTreeSet;
+
+use planted::{Bug, planted};
+
+use crate::command::context::Ctx;
+use crate::command::*;
+use crate::id::*;
+use crate::jobs::lease::{Ruling, clip};
+use crate::jobs::retry::jitter;
+use crate::record::*;
+use crate::state::State;
+
+/// Items of one command; bounds its work and its events.
+const MAX_ITEMS: usize = 4_096;
+/// How long a machine gets no work after launches failed on it.
+const LAUNCH_FAILURE_COOLDOWN_MS: u64 = 600_000;
+
+pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, report: &Report) -> Result<Reply, Rejection> {
+    if report.items.len() > MAX_ITEMS {
+        let detail = format!("items has {} entries, the limit is {MAX_ITEMS}", report.items.len());
+        return Err(Rejection::new(Code::Limit, detail));
+    }
+    if let Err(rejection) = state.node_of_epoch(report.node, report.epoch) {
+        return match rejection.code {
+            Code::EpochStale => Ok(Reply::Report(vec![Err(rejection); report.items.len()])),
+            _ => Err(rejection),
+        };
+    }
+    Ok(Reply::Report(report.items.iter().map(|item| one(state, ctx, report.node, report.epoch, item)).collect()))
+}
+
+fn one(state: &mut State, ctx: &mut Ctx<'_>, node: NodeId, epoch: u64, item: &ReportItem) -> Result<(), Rejection> {
+    let token = match () {
+        () if planted(Bug::ResultWithoutToken) => any_lease(state, node, item.token),
+        () if planted(Bug::ResultByAttempt) => lease_of_same_job(state, node, item.token),
+        () => item.token,
+    };
+    let Some(part) = live_part(state, token, node) else { return orphan_gone(state, ctx, node, item) };
+    if part.epoch != epoch {
+        // The agent's registration did not list the part, so the agent can't know its state: only silence frees it.
+        return Err(stale(token));
+    }
+    check(part, &item.what)?;
+    let lease = &state.leases.get(&token).ok_or_else(|| stale(token))?.value;
+    if let (PartReport::Started { .. }, LeasePhase::Prepare) = (&item.what, lease.phase) {
+        return Err(Rejection::new(Code::NotDue, format!("lease {token} still waits at its start barrier")));
+    }
+    let before = lease.verdict.as_ref().map(|verdict| verdict.kind);
+    let job = lease.task.job;
+    state.change_job(ctx, job, |state, ctx| {
+        let late = |kind: Option<VerdictKind>| kind.map_or(Ok(()), |kind| Err(decided(token, kind)));
+        match &item.what {
+            PartReport::Prepared { port } => {
+                advance_part(state, token, node, PartState::Prepared { port: *port });
+                late(before)
+            }
+            PartReport::Started { port } => {
+                started(state, token, node, *port, item.began_ms);
+                late(before)
+            }
+            PartReport::Exited { exits, released } => {
+                let news = exited(state, ctx, token, node, exits);
+                state.consume(token, item.consumed);
+                if *released || planted(Bug::FreedOnFirstExit) {
+                    state.release_reported(ctx, token, node);
+                }
+                late(before.filter(|_| news.iter().any(|exit| exit.cause != ExitCause::Stopped)))
+            }
+            PartReport::Released => {
+                state.consume(token, item.consumed);
+                state.release_reported(ctx, token, node);
+                Ok(())
+            }
+            PartReport::LaunchFailed { fault, why, in_vain } => {
+                launch_failed(state, ctx, (token, node), (*fault, *in_vain), why)
+            }
+            PartReport::Fetching => {
+                state.leases.update(&token, |lease| lease.value.fetch.nodes.insert(node));
+                late(before)
+            }
+            PartReport::Lacks { what, why } => lacks(state, ctx, (token, node), what, why),
+            PartReport::Unreached { why } => unreached(state, ctx, (token, node), why),
+        }
+    })
+}
+
+/// For a planted bug: takes any lease that the node holds.
+fn any_lease(state: &State, node: NodeId, token: Token) -> Token {
+    let held = state.allocs.get(&node).map(|alloc| alloc.leases.as_slice()).unwrap_or_default();
+    if held.contains(&token) { token } else { held.first().copied().unwrap_or(token) }
+}
+
+/// For a planted bug: takes an attempt that is over for its successor.
+fn lease_of_same_job(state: &State, node: NodeId, token: Token) -> Token {
+    let held = state.allocs.get(&node).map(|alloc| alloc.leases.as_slice()).unwrap_or_default();
+    let was = |lease: &Lease| {
+        let task = state.tasks.get(&lease.task);
+        task.is_some_and(|task| task.value.attempts.iter().any(|row| row.token == token))
+    };
+    let next = held.iter().copied().find(|held| state.leases.get(held).is_some_and(|lease| was(&lease.value)));
+    next.unwrap_or(token)
+}
+
+/// The part of this lease on this node, unless it was released.
+fn live_part(state: &State, token: Token, node: NodeId) -> Option<&Part> {
+    let lease = &state.leases.get(&token)?.value;
+    lease.parts.iter().find(|part| part.node == node && part.state != PartState::Released)
+}
+
+fn check(part: &Part, what: &PartReport) -> Result<(), Rejection> {
+    match what {
+        PartReport::Exited { exits, .. } => match exits.iter().find(|exit| !part.has_rank(exit.rank)) {
+            Some(exit) => {
+                let last = part.first_rank.saturating_add(u32::from(part.ranks)).saturating_sub(1);
+                let detail = format!("rank is {}, this part has {} to {last}", exit.rank, part.first_rank);
+                Err(Rejection::new(Code::InvalidSpec, detail))
+            }
+            None => Ok(()),
+        },
+        PartReport::Prepared { port: 0 } if part.first_rank == 0 => {
+            Err(Rejection::new(Code::InvalidSpec, "port is 0, rank 0's agent must name the port it reserved"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// An orphan is gone from the node: frees its GPUs and ends its job's hold.
+fn orphan_gone(state: &mut State, ctx: &mut Ctx<'_>, node: NodeId, item: &ReportItem) -> Result<(), Rejection> {
+    let gone = matches!(item.what, PartReport::Released | PartReport::Exited { released: true, .. });
+    let orphans = state.allocs.get(&node).map(|alloc| alloc.orphans.clone()).unwrap_or_default();
+    if !gone || !orphans.iter().any(|orphan| orphan.token == item.token) {
+        return Err(stale(item.token));
+    }
+    let left = orphans.into_iter().filter(|orphan| orphan.token != item.token).collect();
+    state.set_orphans(ctx, node, left);
+    Ok(())
+}
+
+/// Notes when the ranks of a part started. `told_ms`: real time; 0 = now.
+pub(crate) fn date_start(state: &mut State, token: Token, told_ms: u64) {
+    let (now_ms, level) = (state.meta.real_ms(), state.meta.level);
+    state.leases.update(&token, |lease| {
+        let lease = &mut lease.value;
+        if level >= 2 && lease.started_ms.is_none() {
+            let began_ms = if told_ms == 0 { now_ms } else { told_ms.min(now_ms).max(lease.taken_ms()) };
+            lease.told_start_ms = lease.told_start_ms.max(began_ms);
+        }
+    });
+}
+
+fn started(state: &mut State, token: Token, node: NodeId, port: u16, told_ms: u64) {
+    date_start(state, token, told_ms);
+    state.leases.update(&token, |lease| {
+        let lease = &mut lease.value;
+        if port > 0 && lease.parts.len() == 1 && lease.master.is_none() {
+            lease.master = Some(Master { node, port });
+        }
+    });
+    advance_part(state, token, node, PartState::Started);
+    if state.nodes.get(&node).is_some_and(|node| !node.value.launch_fails.is_empty()) {
+        state.nodes.update(&node, |node| node.value.launch_fails.clear());
+    }
+}
+
+/// Moves the part forward, and the lease once all its parts are there. The part also moves to the node's epoch.
+pub(crate) fn advance_part(state: &mut State, token: Token, node: NodeId, to: PartState) {
+    let Some(epoch) = state.nodes.get(&node).map(|node| node.value.epoch) else { return };
+    let now = state.meta.clock_ms;
+    state.leases.update(&token, |lease| {
+        for part in lease.value.parts.iter_mut().filter(|part| part.node == node) {
+            part.epoch = epoch;
+            if part.may_become(to) {
+                part.state = to;
+            }
+        }
+        lease.value.fetch.end(node, now);
+        lease.value.advance(now);
+    });
+}
+
+/// Records exits that are not known yet, and decides the lease by them. Returns the new exits.
+pub(crate) fn exited(
+    state: &mut State,
+    ctx: &mut Ctx<'_>,
+    token: Token,
+    node: NodeId,
+    exits: &[RankExit],
+) -> Vec<RankExit> {
+    let (now, real_ms, level) = (state.meta.clock_ms, state.meta.real_ms(), state.meta.level);
+    let news = state.leases.update(&token, |lease| {
+        let Some(part) = lease.value.parts.iter_mut().find(|part| part.node == node) else { return Vec::new() };
+        let mut known: BTreeSet<u32> = part.exits.iter().map(|exit| exit.rank).collect();
+        let fresh = exits.iter().filter(|exit| part.has_rank(exit.rank) && known.insert(exit.rank));
+        let news: Vec<RankExit> = fresh.copied().collect();
+        part.exits.extend_from_slice(&news);
+        if part.all_exited() && part.may_become(PartState::Exited) {
+            part.state = PartState::Exited;
+        }
+        if level >= 2 {
+            lease.value.date_exits(real_ms);
+        }
+        lease.value.advance(now);
+        news
+    });
+    let news = news.unwrap_or_default();
+    if !news.is_empty() {
+        state.decide_by_exits(ctx, token, &news, node);
+    }
+    news
+}
+
+fn launch_failed(
+    state: &mut State,
+    ctx: &mut Ctx<'_>,
+    (token, node): (Token, NodeId),
+    (fault, in_vain): (LaunchFault, bool),
+    why: &str,
+) -> Result<(), Rejection> {
+    let kind = match fault {
+        LaunchFault::Job => VerdictKind::LaunchJob,
+        LaunchFault::Node => VerdictKind::LaunchNode,
+    };
+    let no_account = fault == LaunchFault::Node && state.is_of_account(why);
+    if no_account {
+        state.note_no_account(token, node);
+    }
+    state.decide(ctx, token, Ruling::new(kind, why).on(node).in_vain(in_vain))?;
+    if fault == LaunchFault::Node && !no_account {
+        state.blame_launch(ctx, token, node, why);
+    }
+    Ok(())
+}
+
+/// Not the machine's fault, which may lack by intent what few jobs need.
+fn lacks(
+    state: &mut State,
+    ctx: &Ctx<'_>,
+    (token, node): (Token, NodeId),
+    what: &str,
+    why: &str,
+) -> Result<(), Rejection> {
+    let job = state.leases.get(&token).map(|lease| lease.value.task.job).filter(|_| !what.is_empty());
+    if let Some(job) = job {
+        state.note_lack(token, node, what.to_owned());
+        state.keep_to(job, what);
+    }
+    state.decide(ctx, token, Ruling::new(VerdictKind::LaunchNode, why).on(node))
+}
+
+/// Either of the two may be at fault, and each may be sound for jobs that need it alone. The next attempt avoids one of them
+/// by lot, so that later ones find machines that can meet.
+fn unreached(state: &mut State, ctx: &Ctx<'_>, (token, node): (Token, NodeId), why: &str) -> Result<(), Rejection> {
+    let lease = &state.leases.get(&token).ok_or_else(|| stale(token))?.value;
+    let first = lease.parts.first().map_or(node, |part| part.node);
+    let avoided = if jitter(ctx.salt, lease.task, lease.attempt).is_multiple_of(2) { first } else { node };
+    let text = format!("{} can't reach {} {why}", state.node_name(node), state.node_name(first));
+    state.decide(ctx, token, Ruling::new(VerdictKind::LaunchNode, text).on(avoided))
+}
+
+impl State {
+    /// Counts a launch that failed by the node's fault. Failures of `node_launch_fails` different jobs take the node
+    /// out for a while.
+    pub(crate) fn blame_launch(&mut self, ctx: &mut Ctx<'_>, token: Token, node: NodeId, why: &str) {
+        // An array counts as one job: its tasks alone can't take a machine out.
+        let Some(job) = self.leases.get(&token).map(|lease| self.body_id(lease.value.task.job)) else { return };
+        let limit = usize::from(self.meta.settings.node_launch_fails);
+        let out = self.nodes.update(&node, |node| {
+            let node = &mut node.value;
+            if node.launch_fails.contains(&job) || node.launch_fails.len() >= limit {
+                return false;
+            }
+            node.launch_fails.push(job);
+            node.launch_fails.len() >= limit && node.admin == NodeAdmin::Ready
+        });
+        let Some(failed) = self.nodes.get(&node).filter(|_| out == Some(true)) else { return };
+        let jobs: Vec<String> = failed.value.launch_fails.iter().map(ToString::to_string).collect();
+        let jobs = jobs.join(", ");
+        let admin = if self.meta.level < 2 {
+            let reason = format!("launches of {limit} different jobs failed by its fault: {jobs}");
+            NodeAdmin::Out { reason, evict_ms: None, back_ms: 0 }
+        } else {
+            let reason =
+                format!("jobs {jobs} could not be started here, the last one: {why}; it is tried again by itself");
+            let back_ms = self.meta.clock_ms.saturating_add(LAUNCH_FAILURE_COOLDOWN_MS);
+            NodeAdmin::Out { reason: clip(&reason), evict_ms: None, back_ms }
+        };
+        self.set_admin(node, admin);
+        self.show_node(ctx, node);
+    }
+}
+
+impl Part {
+    pub(crate) fn has_rank(&self, rank: u32) -> bool {
+        rank >= self.first_rank && rank - self.first_rank < u32::from(self.ranks)
+    }
+
+    /// Reports only move a part forward. A stuck part is alive again when its agent reports on it.
+    fn may_become(&self, to: PartState) -> bool {
+        match (self.state, to) {
+            (PartState::Held, PartState::Prepared { .. } | PartState::Started | PartState::Exited)
+            | (PartState::Prepared { .. }, PartState::Started | PartState::Exited)
+            | (PartState::Started, PartState::Exited)
+            | (PartState::Stuck, PartState::Started | PartState::Exited) => true,
+            (PartState::Prepared { port: old }, PartState::Prepared { port: new }) => old != new,
+            _ => false,
+        }
+    }
+
+    fn started(&self) -> bool {
+        matches!(self.state, PartState::Started | PartState::Exited) || self.all_exited()
+    }
+}
+
+impl ImagePull {
+    /// The machine has told more of its part, so it fetches nothing any more.
+    fn end(&mut self, node: NodeId, now_ms: u64) {
+        if self.nodes.remove(&node) {
+            self.over_ms = now_ms;
+        }
+    }
+}
+
+impl Lease {
+    /// Notes when ranks ended while others run on: once all have ended, only the last report's time is known.
+    fn date_exits(&mut self, now_ms: u64) {
+        if self.parts.iter().all(Part::all_exited) {
+            return;
+        }
+        for exit in self.parts.iter_mut().flat_map(|part| &mut part.exits).filter(|exit| exit.ended_ms == 0) {
+            exit.ended_ms = now_ms;
+        }
+    }
+
+    /// The last prepared part opens the barrier; the last started one makes the gang RUNNING.
+    fn advance(&mut self, now_ms: u64) {
+        if self.verdict.is_some() {
+            // The verdict has overtaken the news of the start: the attempt has run, though it never was RUNNING.
+            if self.told_start_ms != 0 && self.parts.iter().all(Part::started) {
+                self.started_ms.get_or_insert(now_ms);
+            }
+            return;
+        }
+        if self.phase == LeasePhase::Prepare
+            && self.parts.iter().all(|part| part.started() || matches!(part.state, PartState::Prepared { .. }))
+        {
+            self.phase = LeasePhase::Go;
+            self.go_ms = Some(now_ms);
+            self.master = self.parts.first().and_then(|part| match part.state {
+                PartState::Prepared { port } => Some(Master { node: part.node, port }),
+                _ => None,
+            });
+        }
+        if self.phase == LeasePhase::Go && self.parts.iter().all(Part::started) {
+            self.phase = LeasePhase::Running;
+            self.started_ms = Some(now_ms);
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! NodeAdmin: takes a node out of scheduling, with a reason, or back in. Running jobs run on, unless the command sets a
+//! time: then each lease that still has a part there ends as PREEMPTED and its job returns to the queue.
+//!
+//! Refuses NOT_FOUND; INVALID_SPEC (a time beyond the limit); CONFLICT (the machine was shut out). Emits the node.
+
+use crate::command::context::{Ctx, DONE, unknown_node};
+use crate::command::{Code, NodeOut, Rejection, Reply};
+use crate::id::*;
+use crate::jobs::lease::{Ruling, clip};
+use crate::record::*;
+use crate::state::{State, Timer, TimerKind};
+
+/// Longest time until jobs on a drained node are preempted: a month.
+const MAX_EVICTION_DELAY_MS: u64 = 31 * 24 * 3_600_000;
+
+pub(crate) fn apply(
+    state: &mut State,
+    ctx: &mut Ctx<'_>,
+    id: NodeId,
+    out: Option<&NodeOut>,
+) -> Result<Reply, Rejection> {
+    let node = &state.nodes.get(&id).ok_or_else(|| unknown_node(id))?.value;
+    if let Some(ms) = out.and_then(|out| out.evict_in_ms).filter(|ms| *ms > MAX_EVICTION_DELAY_MS) {
+        return Err(Rejection::new(
+            Code::InvalidSpec,
+            format!("evict_in_ms is {ms}, the limit is {MAX_EVICTION_DELAY_MS}"),
+        ));
+    }
+    if state.meta.level >= 2 && node.admin.is_shut_out() {
+        let detail = format!(
+            "{} was shut out, and its certificate opens nothing any more: type ares invite on a replica's machine, and there the command that it prints",
+            node.name
+        );
+        return Err(Rejection::new(Code::Conflict, detail));
+    }
+    let now_ms = state.meta.clock_ms;
+    let admin = match out {
+        Some(out) => NodeAdmin::Out {
+            reason: clip(&out.reason),
+            evict_ms: out.evict_in_ms.map(|ms| now_ms.saturating_add(ms)),
+            back_ms: 0,
+        },
+        None => NodeAdmin::Ready,
+    };
+    if node.admin == admin && node.launch_fails.is_empty() {
+        return DONE;
+    }
+    state.set_admin(id, admin);
+    if out.is_none() {
+        state.nodes.update(&id, |node| node.value.launch_fails.clear());
+    }
+    state.show_node(ctx, id);
+    DONE
+}
+
+/// The grace time of a drained node is over: jobs that still run there go back to the queue.
+pub(crate) fn evict(state: &mut State, ctx: &mut Ctx<'_>, id: NodeId) {
+    let Some(NodeAdmin::Out { reason, .. }) = state.nodes.get(&id).map(|node| node.value.admin.clone()) else { return };
+    let tokens = state.allocs.get(&id).map(|alloc| alloc.leases.clone()).unwrap_or_default();
+    for token in tokens {
+        let Some(job) = state.leases.get(&token).map(|lease| lease.value.task.job) else { continue };
+        let text = format!("{} is out of service: {reason}", state.node_name(id));
+        // An earlier verdict stands.
+        state.change_job(ctx, job, |state, ctx| {
+            let _ = state.decide(ctx, token, Ruling::new(VerdictKind::Preempted, text));
+        });
+    }
+    state.set_admin(id, NodeAdmin::Out { reason, evict_ms: None, back_ms: 0 });
+    state.show_node(ctx, id);
+}
+
+/// Returns a machine to service after failed launches. One more failure takes it out again.
+pub(crate) fn try_again(state: &mut State, ctx: &mut Ctx<'_>, id: NodeId) {
+    let kept = usize::from(state.meta.settings.node_launch_fails).saturating_sub(1);
+    state.set_admin(id, NodeAdmin::Ready);
+    state.nodes.update(&id, |node| node.value.launch_fails.truncate(kept));
+    state.show_node(ctx, id);
+}
+
+impl NodeAdmin {
+    pub(crate) fn timer(&self, node: NodeId) -> Option<Timer> {
+        match self {
+            NodeAdmin::Out { evict_ms: Some(due_ms), .. } => {
+                Some(Timer { due_ms: *due_ms, what: TimerKind::Evict(node) })
+            }
+            NodeAdmin::Out { evict_ms: None, back_ms, .. } if *back_ms > 0 => {
+                Some(Timer { due_ms: *back_ms, what: TimerKind::TryAgain(node) })
+            }
+            NodeAdmin::Out { .. } | NodeAdmin::Ready => None,
+        }
+    }
+}
+
+impl State {
+    /// Sets whether the node takes work, and keeps its timer in step.
+    pub(crate) fn set_admin(&mut self, id: NodeId, admin: NodeAdmin) {
+        let new = admin.timer(id);
+        let old = self.nodes.update(&id, |node| std::mem::replace(&mut node.value.admin, admin));
+        if let Some(old) = old.and_then(|admin| admin.timer(id)) {
+            self.index.timers.remove(&old);
+        }
+        if let Some(new) = new {
+            self.index.timers.insert(new);
+        }
+    }
+}

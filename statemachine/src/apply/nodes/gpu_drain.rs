@@ -1,0 +1,56 @@
+//! GpuAdmin: takes one GPU out of service, with a reason, or back in. What runs on it runs on. While a GPU is out, what its
+//! machine tells of it counts only if it vanishes; back in, it counts as sound.
+//!
+//! Refuses NOT_FOUND (node, GPU). Emits the node.
+
+use std::collections::BTreeSet;
+
+use super::gpu_health::RELEASED;
+use crate::command::context::{Ctx, DONE, unknown_node};
+use crate::command::{Code, Rejection, Reply};
+use crate::id::*;
+use crate::jobs::lease::clip;
+use crate::nodes::fit::MAX_GPUS;
+use crate::record::*;
+use crate::state::State;
+
+pub(crate) fn apply(
+    state: &mut State,
+    ctx: &mut Ctx<'_>,
+    id: NodeId,
+    uuid: GpuUuid,
+    out: Option<&str>,
+) -> Result<Reply, Rejection> {
+    let node = &state.nodes.get(&id).ok_or_else(|| unknown_node(id))?.value;
+    let is_there = node.gpus.iter().any(|gpu| gpu.uuid == uuid);
+    if !is_there && (out.is_some() || !node.withheld.contains_key(&uuid)) {
+        return Err(Rejection::new(Code::NotFound, format!("node {} has no such GPU", node.name)));
+    }
+    state.nodes.update(&id, |node| match out {
+        Some(reason) => node.value.take_out(uuid, reason),
+        None => node.value.take_back(uuid),
+    });
+    state.show_node(ctx, id);
+    DONE
+}
+
+impl Node {
+    fn take_out(&mut self, uuid: GpuUuid, reason: &str) {
+        if self.withheld.len() >= MAX_GPUS {
+            // Most are of GPUs that were replaced long ago.
+            let present: BTreeSet<GpuUuid> = self.gpus.iter().map(|gpu| gpu.uuid).collect();
+            self.withheld.retain(|known, _| present.contains(known));
+        }
+        self.withheld.insert(uuid, clip(reason));
+        self.withhold();
+    }
+
+    fn take_back(&mut self, uuid: GpuUuid) {
+        let was_withheld = self.withheld.remove(&uuid).is_some();
+        let is_it = |gpu: &&mut Gpu| gpu.uuid == uuid && gpu.is_present() && (was_withheld || gpu.is_faulty());
+        for gpu in self.gpus.iter_mut().filter(is_it) {
+            (gpu.health, gpu.xid) = (GpuHealth::Ok, 0);
+            RELEASED.clone_into(&mut gpu.reason);
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! SetPartition: a named selection of machines, or its end.
+//!
+//! SetPartition refuses INVALID_SPEC, LIMIT and NOT_FOUND (there is no such partition to remove). It changes no key, and no
+//! job: a job has the constraint and the limit with which it was submitted.
+
+use crate::apply::interning::is_slug;
+use crate::command::context::DONE;
+use crate::command::{Code, Rejection, Reply};
+use crate::record::Partition;
+use crate::state::State;
+
+const MAX_PARTITIONS: usize = 64;
+
+pub(crate) fn set(state: &mut State, name: &str, partition: Option<&Partition>) -> Result<Reply, Rejection> {
+    let partitions = &mut state.meta.partitions;
+    let refuse = |code, detail: String| Err(Rejection::new(code, detail));
+    let Some(partition) = partition else {
+        return match partitions.remove(name) {
+            Some(_) => DONE,
+            None => refuse(Code::NotFound, format!("there is no partition {:?}", crate::jobs::lease::clip(name))),
+        };
+    };
+    if !is_slug(name) {
+        return refuse(Code::InvalidSpec, "a partition's name must be 1 to 64 of a-z 0-9 . _ -".into());
+    }
+    if partition.max_limit_ms > 0 && partition.default_limit_ms > partition.max_limit_ms {
+        return refuse(Code::InvalidSpec, "default_limit_ms is above max_limit_ms".into());
+    }
+    if !partitions.contains_key(name) && partitions.len() >= MAX_PARTITIONS {
+        return refuse(Code::Limit, format!("there are {MAX_PARTITIONS} partitions, the limit"));
+    }
+    if partition.is_default {
+        partitions.values_mut().for_each(|other| other.is_default = false);
+    }
+    partitions.insert(name.to_owned(), partition.clone());
+    DONE
+}

@@ -1,0 +1,65 @@
+//! What a machine takes along to another name, from feature level 2 on: a drain, its reservations, the GPUs that an operator took out, and, until it boots,
+//! the faults of its GPUs. It is a part of the registration, so that no job is placed in between.
+
+use crate::apply::restore;
+use crate::command::RegisterNode;
+use crate::id::NodeId;
+use crate::nodes::fit::{RENAMED, is_unfit};
+use crate::record::{Node, NodeAdmin};
+use crate::state::State;
+
+/// The machine's record under its last name, if it comes with another one. `known`: the node that has the new name.
+pub(crate) fn former(state: &State, register: &RegisterNode, known: Option<NodeId>) -> Option<Node> {
+    let is_left = |node: &Node| matches!(&node.admin, NodeAdmin::Out { reason, .. } if reason.starts_with(RENAMED));
+    if state.meta.level < 2 || known.and_then(|id| state.nodes.get(&id)).is_some_and(|node| !is_left(&node.value)) {
+        return None;
+    }
+    let own = state.nodes_of_machine(register.machine_id).map(|(_, node)| node).filter(|node| node.key == register.key);
+    own.max_by_key(|node| node.registered_clock_ms).filter(|node| node.name != register.name).cloned()
+}
+
+pub(super) fn carry_over(state: &mut State, id: NodeId, former: &Node) {
+    let admin = restore::heard(former.admin.clone());
+    // The agent tells anew what it finds wrong itself.
+    if matches!(&admin, NodeAdmin::Out { reason, .. } if !is_unfit(reason)) && !admin.is_shut_out() {
+        state.set_admin(id, admin);
+    }
+    if let Some(old) = state.index.node_by_name.get(&former.name).copied() {
+        take_reservations(state, old, id);
+    }
+    state.nodes.update(&id, |node| {
+        let node = &mut node.value;
+        node.withheld.clear();
+        for (slot, gpu) in node.gpus.iter_mut().enumerate().filter(|(_, gpu)| gpu.is_present()) {
+            // The UUIDs of simulated GPUs follow the machine's name.
+            let by_slot = former.gpus.get(slot).filter(|_| former.simulated);
+            let Some(old) = former.gpus.iter().find(|old| old.uuid == gpu.uuid).or(by_slot) else { continue };
+            if let Some(reason) = former.withheld.get(&old.uuid) {
+                node.withheld.insert(gpu.uuid, reason.clone());
+            } else if old.is_faulty() && former.boot_id == node.boot_id {
+                (gpu.health, gpu.xid) = (old.health, old.xid);
+                gpu.reason.clone_from(&old.reason);
+            }
+        }
+        node.withhold();
+    });
+}
+
+/// A name that another machine had may have jobs or reservations of its own: they stand.
+fn take_reservations(state: &mut State, old: NodeId, new: NodeId) {
+    if state.allocs.get(&new).is_some_and(|alloc| !alloc.leases.is_empty()) {
+        return;
+    }
+    let windows: Vec<_> = state.reserved_on(old).map(|(id, window)| (id, window.clone())).collect();
+    for (id, window) in windows {
+        let mut moved = window.clone();
+        moved.nodes.remove(&old);
+        moved.nodes.insert(new);
+        if state.reserved_on(new).all(|(_, other)| !other.overlaps(&moved)) {
+            state.index.leave_reservation(id, &window);
+            state.index.enter_reservation(id, &moved);
+            state.reservations.insert(id, moved);
+            state.meta.policy = state.meta.policy.saturating_add(1);
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! Restore: the first command of a cluster that continues from a backup. The old cluster may have gone on after the
+//! backup, and parts of its work may still run. So:
+//!
+//! | since the backup, the old cluster may have | therefore |
+//! |---|---|
+//! | minted tokens | the generation, their high bits, rises: no old token is ever minted again |
+//! | been restored from the same backup in the same minute | tokens begin at the moment, and job ids at a random place |
+//! | given out ids of jobs and sessions, and revisions | the counters jump further than the old cluster can have come |
+//! | started other attempts of known jobs | each live job is on hold `restore` until such an attempt's lease is over |
+//! | registered agents again | epochs jump: every agent must register anew and list what runs |
+//! | started work on machines | a machine takes no work until its agent has registered |
+//! | lent jobs to partners, or run theirs | rules 5 and 6 of `loans` |
+//! | given locks to other clients | every session ends: a lock must be acquired again, with a new token |
+//!
+//! Leases in the backup stay: the agent reports whether they run, ended or are dead, or falls silent. One that has not
+//! started never does. Later attempts are adopted (`reconcile`); below level 3 they are orphans, and are killed.
+//!
+//! The hold ends by `Release`, or when all machines of the backup have reported and its time is over: a machine that joined
+//! after the backup may run an attempt too.
+//!
+//! Refuses GENERATION_STALE, LIMIT. Its work is not bounded: it runs once, before there are clients.
+
+mod adopt;
+pub(super) mod reconcile;
+
+use super::federation::{host, lend};
+use super::kv::session;
+use crate::command::context::{Ctx, DONE};
+use crate::command::{Code, Rejection, Reply};
+use crate::id::*;
+use crate::record::*;
+use crate::settings::UNLIMITED_LEASE_TTL_MS;
+use crate::state::State;
+
+/// How far the counters jump: more than a cluster submits or changes between a backup and its restore. At the highest
+/// measured rate a cluster submits so many jobs in two days: with a shorter jump an id could come twice.
+const JOB_ID_JUMP: u64 = 1 << 32;
+/// Distance in jobs, and in tokens, between the first ids of two restores in the same minute.
+const JOBS_APART: u64 = 1 << 16;
+const TOKENS_APART: u64 = 1 << 24;
+const SESSION_ID_JUMP: u64 = 1 << 32;
+const REVISION_JUMP: u64 = 1 << 32;
+/// Job ids stay below this; the higher bits are reserved.
+const JOB_END: u64 = 1 << 48;
+/// The leader measures silence in the same way: a process is dead after its lease, the clocks' drift and the kill.
+const DRIFT_PERCENT: u64 = 1;
+const KILL_MARGIN_MS: u64 = 2_000;
+/// The reason text of a machine that has not registered since the restore.
+const UNHEARD: &str = "its agent has not registered since the restore from a backup";
+
+pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, generation: u32, within_ms: u16) -> Result<Reply, Rejection> {
+    check_generation(state, generation)?;
+    let place = if within_ms == 0 { 0 } else { ctx.salt % (JOB_ID_JUMP / JOBS_APART) };
+    let next_job = state.meta.next_job.saturating_add(JOB_ID_JUMP + place * JOBS_APART);
+    if next_job >= JOB_END {
+        return Err(Rejection::new(Code::Limit, format!("job ids would go on from {next_job}, they end at {JOB_END}")));
+    }
+    begin_generation(state, ctx, generation, next_job);
+    state.meta.token.0 += u64::from(within_ms) * TOKENS_APART;
+    hold_live_jobs(state, ctx);
+    if !state.meta.federation.name.is_empty() {
+        state.meta.federation.life = state.meta.token;
+        lend::begin_asking(state, ctx);
+        host::stop_guests(state, ctx);
+    }
+    distrust_nodes(state, ctx);
+    if state.meta.level >= 3 {
+        let awaited = state.nodes.iter().filter(|(_, node)| !node.value.admin.is_shut_out()).map(|(id, _)| *id);
+        state.meta.reconciliation = Some(Reconciliation { awaited: awaited.collect() });
+    }
+    end_sessions(state, ctx)?;
+    end_watches(state, ctx);
+    DONE
+}
+
+fn check_generation(state: &State, generation: u32) -> Result<(), Rejection> {
+    let known = state.generation();
+    if generation <= known {
+        let detail = format!("generation is {generation}, the backup is of generation {known}: it must be above");
+        return Err(Rejection::new(Code::GenerationStale, detail));
+    }
+    if generation > Token::GENERATION_MAX {
+        let detail = format!("generation is {generation}, the limit is {}", Token::GENERATION_MAX);
+        return Err(Rejection::new(Code::Limit, detail));
+    }
+    Ok(())
+}
+
+fn begin_generation(state: &mut State, ctx: &mut Ctx<'_>, generation: u32, next_job: u64) {
+    let meta = &mut state.meta;
+    ctx.rev = Revision(meta.rev.0.saturating_add(REVISION_JUMP));
+    meta.rev = ctx.rev;
+    meta.generation = generation;
+    meta.token = Token::first_of(generation);
+    meta.next_job = next_job;
+    meta.next_session = meta.next_session.saturating_add(SESSION_ID_JUMP);
+    meta.restored_ms = Some(meta.clock_ms);
+}
+
+fn hold_live_jobs(state: &mut State, ctx: &mut Ctx<'_>) {
+    let live: Vec<JobId> = state.jobs.iter().filter(|(_, job)| job.value.ended.is_none()).map(|(id, _)| *id).collect();
+    for id in live {
+        state.change_job(ctx, id, |state, _| {
+            let may_miss_deadline = state.jobs.update(&id, |job| {
+                job.value.holds.restore = true;
+                job.value.spec.deadline_wall_ms() != 0 && job.value.recovered().is_none()
+            });
+            // It may have started in time, so it counts as undecided and is not cancelled yet.
+            if state.meta.level >= 3 && may_miss_deadline == Some(true) && state.lease_of(id).is_none() {
+                state.set_recovered(id, Some(Recovered::Parts(Default::default())));
+            }
+        });
+    }
+}
+
+fn distrust_nodes(state: &mut State, ctx: &mut Ctx<'_>) {
+    let nodes: Vec<NodeId> = state.nodes.iter().map(|(id, _)| *id).collect();
+    for id in nodes {
+        state.nodes.update(&id, |node| node.value.begin_life());
+        if state.nodes.get(&id).is_some_and(|node| node.value.admin == NodeAdmin::Ready) {
+            state.set_admin(id, NodeAdmin::Out { reason: UNHEARD.into(), evict_ms: None, back_ms: 0 });
+        }
+        state.show_node(ctx, id);
+    }
+}
+
+fn end_sessions(state: &mut State, ctx: &mut Ctx<'_>) -> Result<(), Rejection> {
+    let sessions: Vec<SessionId> = state.sessions.iter().map(|(id, _)| *id).collect();
+    for id in sessions {
+        session::end(state, ctx, id)?;
+    }
+    Ok(())
+}
+
+/// Ends all watches: revisions before the restore may mean other changes in the old cluster. Clients are told that
+/// their revisions are compacted, and list again.
+fn end_watches(state: &mut State, ctx: &mut Ctx<'_>) {
+    ctx.changes.clear();
+    state.drop_events_to(ctx.rev);
+    state.meta.compacted_rev = ctx.rev;
+}
+
+/// Whether a machine takes work once its agent has registered.
+pub(super) fn heard(admin: NodeAdmin) -> NodeAdmin {
+    match admin {
+        NodeAdmin::Out { reason, evict_ms: None, .. } if reason == UNHEARD => NodeAdmin::Ready,
+        other => other,
+    }
+}
+
+/// Cluster time at which reconciliation or the first hold `restore` ends.
+pub(super) fn next_due_ms(state: &State) -> Option<u64> {
+    if state.meta.reconciliation.is_some() {
+        return reconcile::end_ms(state);
+    }
+    let (span_ms, _) = state.index.restoring.get_min()?;
+    Some(state.meta.restored_ms.unwrap_or(0).saturating_add(*span_ms))
+}
+
+/// Ends the `restore` holds whose time is over, at most `limit`.
+pub(super) fn end_holds(state: &mut State, ctx: &mut Ctx<'_>, limit: u32) {
+    reconcile::finish(state, ctx, limit as usize);
+    if state.meta.reconciliation.is_some() {
+        return;
+    }
+    for _ in 0..limit {
+        let due = next_due_ms(state).is_some_and(|due_ms| due_ms <= state.meta.clock_ms);
+        let Some((_, id)) = state.index.restoring.get_min().copied().filter(|_| due) else { return };
+        state.change_job(ctx, id, |state, ctx| {
+            state.jobs.update(&id, |job| job.value.holds.restore = false);
+            state.settle_recovered(ctx, id);
+        });
+    }
+}
+
+/// How long after the restore an attempt that the backup does not know may still be alive.
+pub(crate) fn span_ms(job: &Job) -> u64 {
+    lease_span_ms(job.spec.lease_ttl_ms)
+}
+
+/// The same for a lease of this length.
+pub(crate) fn lease_span_ms(ttl_ms: u64) -> u64 {
+    ttl_ms.saturating_add(ttl_ms.saturating_mul(DRIFT_PERCENT) / 100).saturating_add(KILL_MARGIN_MS)
+}
+
+impl State {
+    /// Cluster time in ms until the job's hold `restore` ends; `None` without such a hold, or if only a release ends it.
+    pub fn restore_hold_ms(&self, job: &Job) -> Option<u64> {
+        let end_ms = self.meta.restored_ms.unwrap_or(0).saturating_add(span_ms(job));
+        (job.holds.restore && job.spec.lease_ttl_ms != UNLIMITED_LEASE_TTL_MS)
+            .then(|| end_ms.saturating_sub(self.meta.clock_ms))
+    }
+
+    /// Number of the cluster's generation: 0 until its first restore from a backup.
+    pub fn generation(&self) -> u32 {
+        self.meta.generation.max(self.meta.token.generation())
+    }
+}

@@ -1,0 +1,279 @@
+//! History: after a restore, each node reports the attempts that it ran or still runs. A job's highest token wins.
+//!
+//! - A higher token proves that the old cluster closed all earlier leases and loans of the job, so these end at once.
+//! - The attempt is adopted (`adopt`) when all nodes of its gang have reported it. Until then its agents let it run.
+//! - An attempt that still runs is the job's last one, since two never run at once.
+//! - An attempt that has ended may have been given up. Its result is deferred until every node and partner has reported,
+//!   and until then no job of the backup starts. Releasing a job, or confirming a node dead, overrides that.
+//!
+//! Refuses NOT_FOUND, EPOCH_STALE. A repeated page changes nothing.
+
+use super::adopt;
+use crate::apply::check_checkpoint_path;
+use crate::apply::federation::lend;
+use crate::apply::leases::report;
+use crate::command::context::{Ctx, DONE};
+use crate::command::{Rejection, Reply};
+use crate::event::Change;
+use crate::id::*;
+use crate::jobs::lease::Ruling;
+use crate::record::*;
+use crate::state::State;
+use crate::state::invariants::{Violation, must};
+
+/// Nodes that joined after the backup can't be awaited by name. They get this long to report before results are committed.
+const MIN_DURATION_MS: u64 = 10_000;
+/// Array tasks that one command turns into jobs. The leader repeats a page that needs more.
+const MAX_TASKS_PER_COMMAND: u32 = 2_048;
+const SUPERSEDED: &str = "given up after the backup that this cluster was restored from";
+
+pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, history: &History) -> Result<Reply, Rejection> {
+    state.node_of_epoch(history.node, history.epoch)?;
+    let mut budget = MAX_TASKS_PER_COMMAND;
+    for part in &history.parts {
+        while budget > 0 && state.needs_task_for(part) {
+            budget -= 1;
+            lend::begin_towards(state, ctx, part.job);
+        }
+        if state.jobs.contains(&part.job) && state.is_interested_in(part) {
+            learn(state, ctx, history, part);
+        }
+    }
+    if history.is_last {
+        state.stop_awaiting(history.node);
+    }
+    DONE
+}
+
+fn learn(state: &mut State, ctx: &mut Ctx<'_>, history: &History, part: &PastPart) {
+    let (id, token, node) = (part.job, part.token, history.node);
+    // Home numbers a guest's attempts, and runs the job again if it comes back.
+    let is_guest = state.jobs.get(&id).is_some_and(|job| job.value.origin().is_some());
+    if token > state.newest_token(id) {
+        state.change_job(ctx, id, |state, ctx| {
+            state.supersede(ctx, id);
+            if state.jobs.get(&id).is_some_and(|job| job.value.lending().is_some_and(|it| it.loan.is_some())) {
+                lend::close(state, id, SUPERSEDED);
+            }
+            if !is_guest && state.is_live(id) {
+                count_attempt(state, ctx, part);
+            }
+            lend::end_if_due(state, ctx, id);
+        });
+    }
+    release_displaced(state, ctx, node, part);
+    if !is_guest {
+        learn_checkpoint(state, part);
+    }
+    let last_closed = state.tasks.get(&TaskKey::only(id)).and_then(|task| Some(task.value.attempts.back()?.token));
+    if token != state.newest_token(id) || last_closed == Some(token) || !state.is_live(id) {
+        return;
+    }
+    state.change_job(ctx, id, |state, ctx| {
+        if let Some(Recovered::Parts(mut parts)) = state.recovered(id).cloned() {
+            parts.insert(node, (history.epoch, PastPart { checkpoint: None, ..part.clone() }));
+            state.set_recovered(id, Some(Recovered::Parts(parts)));
+        } else if part.is_running && state.allocs.get(&node).is_some_and(|it| it.leases.contains(&token)) {
+            state.jobs.update(&id, |job| job.value.holds.restore = false);
+            // The old cluster may have extended the lease, and acknowledged the exits of some ranks.
+            state.leases.update(&token, |lease| lease.value.ttl_ms = lease.value.ttl_ms.max(part.ttl_ms));
+            report::exited(state, ctx, token, node, &part.exits);
+        }
+    });
+    adopt::if_complete(state, ctx, id, token);
+}
+
+/// The old cluster had released the parts that held this attempt's GPUs before it, even if their agent has no exit records.
+fn release_displaced(state: &mut State, ctx: &mut Ctx<'_>, id: NodeId, part: &PastPart) {
+    let (Some(node), Some(alloc)) = (state.nodes.get(&id), state.allocs.get(&id)) else { return };
+    let is_reused = |slot: u8| node.value.gpus.get(usize::from(slot)).is_some_and(|gpu| part.gpus.contains(&gpu.uuid));
+    let holders = alloc.holders.iter().filter(|(slot, holder)| **holder < part.token && is_reused(**slot));
+    for token in holders.map(|(_, token)| *token).collect::<Vec<_>>() {
+        if let Some(job) = state.leases.get(&token).map(|lease| lease.value.task.job) {
+            state.change_job(ctx, job, |state, ctx| state.release_part(ctx, token, id));
+        }
+    }
+}
+
+/// Makes the part's attempt the job's newest. It and any unknown ones before it count as preempted, which costs nothing.
+fn count_attempt(state: &mut State, ctx: &mut Ctx<'_>, part: &PastPart) {
+    let key = TaskKey::only(part.job);
+    state.touch_task(key);
+    state.tasks.update(&key, |task| {
+        let task = &mut task.value;
+        let more = u16::try_from(part.attempt.saturating_sub(task.attempt).max(1)).unwrap_or(u16::MAX);
+        let more = more.min(u16::MAX - task.used.preempted);
+        task.attempt = task.attempt.saturating_add(more.into());
+        task.used.preempted += more;
+        task.phase = Phase::Pending;
+        task.raise_fence(part.token, ctx.rev);
+    });
+    ctx.emit(Change::JobFenced { task: key, token: part.token });
+    // The old cluster had ended these holds. Other nodes of the gang may run it still, even if it was released here.
+    state.jobs.update(&part.job, |job| {
+        job.value.holds = Holds { user: false, launch: false, restore: true, ..job.value.holds }
+    });
+    state.set_recovered(part.job, Some(Recovered::Parts(Default::default())));
+}
+
+fn learn_checkpoint(state: &mut State, part: &PastPart) {
+    let Some((path, step)) = part.checkpoint.clone().filter(|it| check_checkpoint_path(&it.0).is_ok()) else { return };
+    let clock_ms = state.meta.restored_ms.unwrap_or(0).saturating_add(state.meta.paused_ms);
+    let is_newest = part.token == state.newest_token(part.job);
+    state.tasks.update(&TaskKey::only(part.job), |task| {
+        let attempt = if is_newest { task.value.attempt } else { part.attempt.min(task.value.attempt) };
+        // One that was recorded since the restore stays.
+        if task.value.checkpoint.as_ref().is_none_or(|it| (it.attempt, it.clock_ms) <= (attempt, clock_ms)) {
+            task.value.checkpoint = Some(Checkpoint { path, attempt, clock_ms, step }.into());
+        }
+    });
+}
+
+/// Cluster time at which reconciliation ends; `None` while a node is awaited.
+pub(super) fn end_ms(state: &State) -> Option<u64> {
+    state.meta.reconciliation.as_ref().filter(|it| it.awaited.is_empty())?;
+    Some(state.meta.restored_ms.unwrap_or(0).saturating_add(MIN_DURATION_MS))
+}
+
+fn is_open(state: &State) -> bool {
+    state.meta.reconciliation.is_some() && end_ms(state).is_none_or(|end_ms| state.meta.clock_ms < end_ms)
+}
+
+/// Commits at most `limit` deferred results, and ends reconciliation after the last.
+pub(super) fn finish(state: &mut State, ctx: &mut Ctx<'_>, limit: usize) {
+    if state.meta.reconciliation.is_none() || is_open(state) {
+        return;
+    }
+    let held = state.index.restoring.iter().map(|(_, id)| *id);
+    let due: Vec<JobId> = held.filter(|id| state.confirmed_result(*id).is_some()).take(limit).collect();
+    if due.len() < limit {
+        state.meta.reconciliation = None;
+    }
+    for id in due {
+        state.change_job(ctx, id, |state, ctx| state.settle_recovered(ctx, id));
+    }
+}
+
+impl State {
+    /// Whether nodes should report their history when they register.
+    pub fn wants_history(&self) -> bool {
+        self.meta.level >= 3 && (self.meta.reconciliation.is_some() || !self.index.restoring.is_empty())
+    }
+
+    pub fn is_before_restore(&self, token: Token) -> bool {
+        token.generation() < self.meta.generation
+    }
+
+    /// Whether the part may tell something new. Most of a node's history is about jobs that have ended or are unknown.
+    pub fn is_interested_in(&self, part: &PastPart) -> bool {
+        let Some(job) = self.jobs.get(&part.job).map(|job| &job.value) else { return self.needs_task_for(part) };
+        let is_undecided = self.is_before_restore(self.newest_token(part.job)) && job.ended.is_none();
+        self.is_before_restore(part.token) && is_undecided && job.array().is_none()
+    }
+
+    /// Whether the part is of an array's task that is no job yet, and can become one.
+    pub fn needs_task_for(&self, part: &PastPart) -> bool {
+        let has_room = u64::try_from(self.jobs.len()).is_ok_and(|jobs| jobs < self.meta.settings.live_jobs);
+        let waits = self.unbegun_task(part.job).is_some() && self.end_of_unbegun(part.job).is_none();
+        has_room && waits && self.is_before_restore(part.token)
+    }
+
+    /// The node's orphans that may yet be adopted, which its agent must not stop.
+    pub fn undecided_on(&self, node: NodeId) -> Vec<Token> {
+        let is_undecided = |orphan: &&Orphan| {
+            let has_parts = matches!(self.recovered(orphan.job), Some(Recovered::Parts(_)));
+            has_parts && self.is_live(orphan.job) && self.newest_token(orphan.job) == orphan.token
+        };
+        self.allocs.get(&node).iter().flat_map(|it| &it.orphans).filter(is_undecided).map(|it| it.token).collect()
+    }
+
+    pub fn awaited_nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.meta.reconciliation.iter().flat_map(|it| &it.awaited).copied()
+    }
+
+    /// Returns whether the node was awaited.
+    pub(crate) fn stop_awaiting(&mut self, node: NodeId) -> bool {
+        self.meta.reconciliation.as_mut().is_some_and(|it| it.awaited.remove(&node))
+    }
+
+    /// Whether the result of this attempt has to wait, since a later attempt may have run.
+    pub(crate) fn defers_result(&self, id: JobId, token: Token) -> bool {
+        let is_in_doubt = |holds: Holds| holds.partners || holds.restore && is_open(self);
+        self.meta.level >= 3
+            && self.is_before_restore(token)
+            && self.jobs.get(&id).is_some_and(|job| is_in_doubt(job.value.holds))
+    }
+
+    fn confirmed_result(&self, id: JobId) -> Option<TaskResult> {
+        let Recovered::Result(result) = self.recovered(id).filter(|_| self.is_live(id))? else { return None };
+        (!self.defers_result(id, result.token?)).then(|| result.clone())
+    }
+
+    /// Follows the end of a hold: commits a deferred result, or gives up an incomplete gang. Must run inside `change_job`.
+    pub(crate) fn settle_recovered(&mut self, ctx: &mut Ctx<'_>, id: JobId) {
+        let is_held = self.jobs.get(&id).is_some_and(|job| job.value.holds.restore);
+        if let Some(result) = self.confirmed_result(id) {
+            self.set_recovered(id, None);
+            self.tasks.update(&TaskKey::only(id), |task| task.value.phase = Phase::Ended { outcome: result.outcome });
+            self.end_task(ctx, TaskKey::only(id), TaskResult { rev: ctx.rev, ..result });
+        } else if !is_held && matches!(self.recovered(id), Some(Recovered::Parts(_))) {
+            self.set_recovered(id, None);
+        }
+    }
+
+    /// A later attempt or loan of the job has turned up: drops its lease or deferred result. Must run inside `change_job`.
+    pub(crate) fn supersede(&mut self, ctx: &mut Ctx<'_>, id: JobId) {
+        if let Some(token) = self.lease_of(id) {
+            let lease = self.leases.update(&token, |lease| {
+                lease.value.verdict = None;
+                lease.value.parts.iter().map(|part| part.node).collect::<Vec<_>>()
+            });
+            let _ = self.decide(ctx, token, Ruling::new(VerdictKind::Lost, SUPERSEDED));
+            lease.into_iter().flatten().for_each(|node| self.release_part(ctx, token, node));
+        }
+        if matches!(self.recovered(id), Some(Recovered::Result(_))) {
+            self.tasks.update(&TaskKey::only(id), |task| {
+                task.value.used.lost = task.value.used.lost.saturating_add(1);
+                if let Some(row) = task.value.attempts.back_mut() {
+                    (row.verdict, row.text) = (VerdictKind::Lost, SUPERSEDED.to_owned());
+                }
+            });
+        }
+        self.set_recovered(id, None);
+    }
+
+    pub(super) fn recovered(&self, id: JobId) -> Option<&Recovered> {
+        self.jobs.get(&id)?.value.recovered()
+    }
+
+    pub(crate) fn set_recovered(&mut self, id: JobId, recovered: Option<Recovered>) {
+        if recovered.is_some() || self.recovered(id).is_some() {
+            self.jobs.update(&id, |job| job.value.rare.get_or_insert_default().recovered = recovered.map(Box::new));
+        }
+    }
+
+    fn is_live(&self, id: JobId) -> bool {
+        self.jobs.get(&id).is_some_and(|job| job.value.ended.is_none())
+    }
+
+    /// Of the job's attempts and loans.
+    fn newest_token(&self, id: JobId) -> Token {
+        let fence = self.tasks.get(&TaskKey::only(id)).and_then(|task| Some(task.value.fence.as_ref()?.value));
+        fence.max(self.jobs.get(&id).and_then(|job| Some(job.value.lending()?.newest))).unwrap_or_default()
+    }
+
+    /// An undecided attempt is the job's newest, and no other starts meanwhile.
+    pub(crate) fn check_recovered(&self, id: JobId, job: &Job) -> Result<(), Violation> {
+        let Some(recovered) = job.recovered().filter(|_| job.ended.is_none()) else { return Ok(()) };
+        let (newest, holds) = (self.newest_token(id), job.holds);
+        let is_sound = match recovered {
+            Recovered::Parts(parts) => holds.restore && parts.values().all(|(_, part)| part.token == newest),
+            Recovered::Result(result) => {
+                result.token == Some(newest) && (holds.partners || holds.restore && self.meta.reconciliation.is_some())
+            }
+        };
+        must(is_sound && self.lease_of(id).is_none(), "highest_token_wins", || {
+            format!("job {id} with token {newest} and holds {:?} has {recovered:?}", holds.names())
+        })
+    }
+}

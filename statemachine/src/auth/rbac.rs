@@ -1,0 +1,102 @@
+//! Role-based access control. Replicas authenticate each caller and check the role that an RPC requires; `apply` checks
+//! rights over other users' jobs and tokens, so that a role change takes effect at its log entry.
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{MachineKey, TenantId, UserId};
+use crate::record::{AccessToken, Role};
+use crate::state::State;
+
+/// The account that can read the CA's key on a replica's machine: always an admin.
+pub const ROOT: &str = "root";
+/// The record whose role all people have that have none of their own.
+pub const DEFAULT_ROLE_KEY: &str = "";
+/// The user of the record by which a machine where people log in stands among the tokens: for each of its accounts it
+/// signs passes, with the key that the record names in place of a secret.
+pub const ACCOUNTS: &str = "*";
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CreateToken {
+    pub name: String,
+    pub user: String,
+    /// SHA-256 of the token's secret.
+    pub secret: [u8; 32],
+    pub role: Role,
+    pub lasts_ms: u64,
+}
+
+/// The first of these names, and the number of the others.
+pub fn abbreviate_names<'a>(names: impl Iterator<Item = &'a str>) -> String {
+    const MAX_LISTED_NAMES: usize = 4;
+    let names: Vec<&str> = names.collect();
+    let told = names.iter().take(MAX_LISTED_NAMES).copied().collect::<Vec<_>>().join(", ");
+    match names.len().saturating_sub(MAX_LISTED_NAMES) {
+        0 => told,
+        more => format!("{told} and {more} more"),
+    }
+}
+
+impl State {
+    /// Whether a secure cluster has this state: the replica that founds one names its first admin, and its machines have
+    /// keys.
+    pub fn is_secure(&self) -> bool {
+        !self.people.is_empty() || !self.index.node_by_key.is_empty()
+    }
+
+    /// Makes it the state of an open cluster, which believes each name: nothing may follow from a role that was proven
+    /// before. For a cluster that goes on without its CA's key.
+    pub fn open(&mut self) {
+        (self.people, self.access, self.removed_machines) = Default::default();
+        (self.index.access, self.index.removed_replicas) = Default::default();
+        self.meta.invitations.clear();
+        for (_, id) in std::mem::take(&mut self.index.node_by_key) {
+            self.nodes.update(&id, |node| node.value.key = MachineKey::NONE);
+        }
+    }
+
+    /// The role of a person whose name was proven.
+    pub fn role_of(&self, name: &str) -> Role {
+        if name == ROOT {
+            return Role::Admin;
+        }
+        let known = self.people.get(&name.to_owned()).or_else(|| self.people.get(&DEFAULT_ROLE_KEY.to_owned()));
+        known.map_or(Role::User, |person| person.role)
+    }
+
+    /// Whether the author of a command has this role. In an open cluster names are not proven, and none has a role.
+    /// If a user's command depends on this, [`State::restrict_to`] must check it too.
+    pub(crate) fn is_at_least(&self, role: Role, name: &str) -> bool {
+        !self.people.is_empty() && self.role_of(name) >= role
+    }
+
+    /// The owners of the tenant and of those above it.
+    pub fn owners_of(&self, tenant: TenantId) -> impl Iterator<Item = &str> {
+        self.tenant_chain(tenant).flat_map(|(_, tenant)| tenant.policy.owners.iter().map(String::as_str))
+    }
+
+    /// The job's user, and the owners of its tenant and of those above it.
+    pub fn owners_of_job(&self, user: UserId, tenant: TenantId) -> impl Iterator<Item = &str> {
+        let user = self.user_name(user);
+        std::iter::once(user).chain(self.owners_of(tenant).filter(move |owner| *owner != user))
+    }
+
+    /// An admin whom people can ask: root only if there is no other.
+    pub fn an_admin(&self) -> &str {
+        // The package's account founds its clusters, and is no person.
+        let is_asked = |name: &str| ![DEFAULT_ROLE_KEY, ROOT, "ares"].contains(&name);
+        let mut admins = self.people.iter().filter(|(_, person)| person.role == Role::Admin);
+        admins.find(|(name, _)| is_asked(name)).map_or(ROOT, |(name, _)| name.as_str())
+    }
+
+    /// Whether the author of a command may change all jobs of the tenant.
+    pub(crate) fn manages(&self, name: &str, tenant: TenantId) -> bool {
+        let is_owner = || self.owners_of(tenant).any(|owner| owner == name);
+        !self.people.is_empty() && (self.role_of(name) >= Role::Operator || is_owner())
+    }
+
+    /// The name and record of the token with this hash, whether it has ended or not.
+    pub fn token_of(&self, secret: &[u8; 32]) -> Option<(&str, &AccessToken)> {
+        let name = self.index.access.get(secret)?;
+        Some((name, self.access.get(name)?))
+    }
+}

@@ -1,0 +1,707 @@
+//! The commands in the replicated log, and their answers.
+//!
+//! Enums here are append-only: the log stores a variant's position as its number, and no number is ever reused.
+//! Decisions that depend on a replica's own configuration are made before a command is proposed, so that `apply` only
+//! sees facts.
+
+pub(crate) mod context;
+pub mod invitation;
+mod requirements;
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::auth::rbac::CreateToken;
+use crate::encoding::extension::Extension;
+use crate::federation::Federate;
+use crate::id::*;
+use crate::keyspace::user_keys::{Txn, TxnReply};
+use crate::record::{
+    Body, Class, Consumption, DeviceLinks, Devices, GpuHealth, History, KillStrength, Partition, Role, StoredReply,
+    VerdictKind,
+};
+pub use crate::record::{PlacementPart, RankExit};
+use crate::settings::OrderBy;
+use crate::spec::{JobSpec, Retry};
+use invitation::{Accept, Invite};
+pub use requirements::{NewGpus, RequirementsUpdate};
+
+/// One entry of the replicated log: time and randomness from the leader, then commands of many clients.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    /// Feature level that the commands need; a replica below it stops.
+    pub level: u16,
+    /// The leader's cluster time; the state's clock is the highest one seen.
+    pub clock_ms: u64,
+    /// The leader's wall time, for display and calendar rules only.
+    pub wall_ms: i64,
+    /// Random number from the leader: the only randomness that `apply` may use.
+    pub salt: u64,
+    pub cmds: Vec<Cmd>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cmd {
+    pub request: Option<RequestId>,
+    /// The user that the server authenticated; interned by `apply`.
+    pub actor: String,
+    pub body: Command,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Command {
+    SubmitJob(Box<SubmitJob>),
+    Cancel {
+        job: JobId,
+    },
+    Plan(Plan),
+    RegisterNode(Box<RegisterNode>),
+    /// Facts about a GPU's health, and the action that the server decided on.
+    GpuHealth(GpuHealthChange),
+    Report(Report),
+    /// The node has been silent for longer than its leases allow, or an operator confirmed that nothing runs on a
+    /// silent node.
+    NodeSilent {
+        node: NodeId,
+        epoch: u64,
+        tokens: Vec<Token>,
+    },
+    LeaseDue {
+        token: Token,
+        cause: DueCause,
+    },
+    /// An operator confirms that no process of the part is alive.
+    ConfirmDead {
+        node: NodeId,
+        token: Option<Token>,
+    },
+    OpenSession {
+        owner: String,
+        ttl_ms: u64,
+    },
+    EndSession {
+        session: SessionId,
+    },
+    Acquire {
+        session: SessionId,
+        name: String,
+    },
+    Unlock {
+        session: SessionId,
+        name: String,
+    },
+    Member {
+        replica: u64,
+        level: u16,
+    },
+    Compact {
+        rev: Revision,
+    },
+    Retain {
+        bucket: u32,
+    },
+    /// Changes nothing: replicas keep a copy of their state at this entry, to compare it.
+    Mark,
+    /// Runs due timers and chores.
+    Tick,
+    /// Takes a node out of scheduling, with a reason, or back in.
+    NodeAdmin {
+        node: NodeId,
+        out: Option<NodeOut>,
+    },
+    /// Keeps a job from starting until it is released.
+    Hold {
+        job: JobId,
+    },
+    Release {
+        job: JobId,
+    },
+    /// Sends a job back to its place in the queue; a running attempt ends as PREEMPTED.
+    Requeue {
+        job: JobId,
+    },
+    SetTenant(Box<SetTenant>),
+    RemoveTenant {
+        name: String,
+    },
+    SetPriority(SetPriority),
+    RemovePriority {
+        name: String,
+    },
+    /// The cluster continues from a backup, as a new generation.
+    Restore {
+        generation: u32,
+        /// Milliseconds into the generation's minute, from 1, so that two restores in the same minute mint different
+        /// tokens. 0 = at its beginning.
+        #[serde(with = "Extension::<2>")]
+        within_ms: u16,
+    },
+    SetPolicy(SetPolicy),
+    Preempt(Preempt),
+    /// A running attempt recorded a checkpoint; its token authorizes the command.
+    Checkpoint {
+        token: Token,
+        path: String,
+        step: u64,
+    },
+    CreateReservation(Box<CreateReservation>),
+    /// Ends a reservation early, or cancels it before it begins; running jobs run on.
+    EndReservation {
+        name: String,
+    },
+    /// The machine is gone for good.
+    RemoveNode {
+        node: NodeId,
+    },
+    UpdateJob(UpdateJob),
+    Invite(Invite),
+    Accept(Accept),
+    /// Cancels those tasks of an array whose indexes are in these ranges; both ends are included.
+    CancelTasks {
+        array: JobId,
+        ranges: Vec<(u32, u32)>,
+    },
+    /// Gives a person of a secure cluster a role.
+    SetPerson {
+        name: String,
+        role: Role,
+    },
+    CreateToken(CreateToken),
+    RevokeToken {
+        name: String,
+    },
+    ShutOut(ShutOut),
+    /// A replica tells the audit log what no other command does: that a copy was made, or a call refused.
+    Note {
+        subject: String,
+        change: String,
+    },
+    Txn(Txn),
+    /// Takes one GPU out of service, with a reason, or back in.
+    GpuAdmin {
+        node: NodeId,
+        gpu: GpuUuid,
+        out: Option<String>,
+    },
+    /// Says how many of a license the cluster has.
+    SetLicense {
+        name: String,
+        /// 0 = the license is forgotten.
+        count: u32,
+    },
+    /// Gives a selection of machines a name.
+    SetPartition {
+        name: String,
+        /// `None` = the partition is removed.
+        partition: Option<Partition>,
+    },
+    /// The collector has the traces of the jobs that ended up to this revision.
+    Traced {
+        rev: Revision,
+    },
+    /// Holds or releases those tasks of an array with these indexes that have not started.
+    HoldTasks {
+        array: JobId,
+        ranges: Vec<(u32, u32)>,
+        held: bool,
+    },
+    Federate(Box<Federate>),
+    /// After a restore: what a node ran and still runs.
+    History(History),
+    /// Gives running attempts a longer lease, until they end.
+    ExtendLeases {
+        tokens: Vec<Token>,
+        ttl_ms: u64,
+    },
+}
+
+impl Command {
+    /// The feature level that introduced this variant. For its fields see `encoding::extension`.
+    pub fn level(&self) -> u16 {
+        match self {
+            Command::RemoveNode { .. } | Command::UpdateJob(_) | Command::CancelTasks { .. } => 2,
+            Command::Invite(_) | Command::Accept(_) => 2,
+            Command::SetPerson { .. } | Command::CreateToken(_) | Command::RevokeToken { .. } => 2,
+            Command::History(_) | Command::ExtendLeases { .. } => 3,
+            Command::ShutOut(_) => 2,
+            Command::Note { .. } | Command::Txn(_) | Command::GpuAdmin { .. } | Command::SetLicense { .. } => 2,
+            Command::SetPartition { .. } | Command::Traced { .. } => 2,
+            Command::HoldTasks { .. } | Command::Federate(_) => 2,
+            Command::SubmitJob(submit) if submit.spec.after().iter().any(|it| it.kind.delay_ms().is_some()) => 2,
+            Command::Report(report) if report.items.iter().any(|item| item.what.is_of_level_2()) => 2,
+            _ => 1,
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CreateReservation {
+    pub name: String,
+    /// No job may use the machines.
+    pub maintenance: bool,
+    /// Tenants and users that may use it, unless it is for maintenance; both empty = all.
+    pub tenants: Vec<String>,
+    pub users: Vec<String>,
+    pub machines: Machines,
+    /// 0 = at once.
+    pub start_wall_ms: i64,
+    pub duration_ms: u64,
+    pub requeue: bool,
+    pub reason: String,
+}
+
+/// The machines of a reservation: by name, or all that match the other fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Machines {
+    pub names: Vec<String>,
+    /// GPU type; empty = any. Names and the fields from here on exclude each other.
+    pub gpu_type: String,
+    pub labels: BTreeMap<String, String>,
+    /// How many of the matching machines to take, free ones first; 0 = all of them.
+    pub count: u32,
+}
+
+/// Ends running attempts and sends them back to the queue, so that a waiting task can start: all of them or none.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Preempt {
+    pub task: TaskKey,
+    pub victims: Vec<Token>,
+    /// What the task will take; kept for it from this command on.
+    pub parts: Vec<PlacementPart>,
+}
+
+/// Changes the planner's order and preemption rules; absent fields keep their values.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetPolicy {
+    pub order: Option<OrderBy>,
+    pub reservations: Option<u32>,
+    /// 0 = never.
+    pub aged_after_ms: Option<u64>,
+    pub min_run_ms: Option<u64>,
+    /// 0 = no job is preempted for another one.
+    pub preemptions: Option<u32>,
+    pub claim_ms: Option<u64>,
+    /// 0 = no turns.
+    pub turn_gpu_ms: Option<u64>,
+    pub turn_run_ms: Option<u64>,
+    /// 0 = never.
+    pub turn_wait_ms: Option<u64>,
+    /// Empty = none.
+    #[serde(with = "Extension::<19>")]
+    pub default_class: Option<String>,
+    /// The inner `None` lifts the limit.
+    #[serde(with = "Extension::<21>")]
+    pub max_priority: Option<Option<i32>>,
+    #[serde(with = "Extension::<23>")]
+    pub lease_ms: Option<u64>,
+    /// Empty = none.
+    #[serde(with = "Extension::<80>")]
+    pub trace_collector: Option<String>,
+}
+
+/// Changes a submitted job's spec; absent fields keep their values.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpdateJob {
+    pub job: JobId,
+    /// 0 = no limit, as at a submission.
+    pub limit_ms: Option<u64>,
+    #[serde(with = "Extension::<70>")]
+    pub order: NewOrder,
+    /// For an array: its `throttle`.
+    #[serde(with = "Extension::<88>")]
+    pub array_limit: Option<u32>,
+    #[serde(with = "Extension::<90>")]
+    pub needs: Option<Box<RequirementsUpdate>>,
+}
+
+/// Another place among the jobs that wait; absent fields keep their values.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewOrder {
+    /// As at a submission, a number or a class: each of them replaces both.
+    pub priority: Option<i32>,
+    /// Empty = that of jobs which name none.
+    pub class: Option<String>,
+    pub nice: Option<i16>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeOut {
+    pub reason: String,
+    /// Milliseconds of cluster time after which work that still runs there goes back to the queue; absent = it runs on.
+    pub evict_in_ms: Option<u64>,
+}
+
+/// A machine that the cluster hears no more.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ShutOut {
+    Node(NodeId),
+    Replica { id: u64, key: MachineKey },
+}
+
+/// Creates or changes a tenant; absent fields keep their values, or get their defaults.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetTenant {
+    pub name: String,
+    /// Whether the tenant must be new; otherwise it must exist.
+    pub create: bool,
+    /// Empty = no parent.
+    pub parent: Option<String>,
+    pub weight: Option<u32>,
+    /// GPUs by type slug; replaces the whole map.
+    pub guaranteed: Option<BTreeMap<String, u32>>,
+    pub limit_by_type: Option<BTreeMap<String, u32>>,
+    /// The inner `None` lifts the limit.
+    pub limit_gpus: Option<Option<u32>>,
+    pub limit_cores: Option<Option<u32>>,
+    pub limit_mem_mib: Option<Option<u64>>,
+    pub may_borrow: Option<bool>,
+    /// 0 = none.
+    pub default_limit_ms: Option<u64>,
+    /// 0 = none.
+    pub max_limit_ms: Option<u64>,
+    /// 0 = no limit.
+    pub max_pending: Option<u64>,
+    /// 0 = no limit.
+    #[serde(with = "Extension::<15>")]
+    pub max_pending_per_user: Option<u64>,
+    /// Empty = the parent's, or the cluster's.
+    #[serde(with = "Extension::<17>")]
+    pub default_class: Option<String>,
+    /// Replaces the whole list; or adds and removes, if each name begins with + or -.
+    #[serde(with = "Extension::<29>")]
+    pub owners: Option<Vec<String>>,
+    /// The same; empty = all users.
+    #[serde(with = "Extension::<38>")]
+    pub members: Option<Vec<String>>,
+    /// One of `WAIT_BOUNDS_MS`; 0 = nothing is promised.
+    #[serde(with = "Extension::<76>")]
+    pub start_within_ms: Option<u64>,
+    #[serde(with = "Extension::<77>")]
+    pub start_share_ppm: Option<u32>,
+}
+
+/// Creates or replaces a named priority.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetPriority {
+    pub name: String,
+    pub create: bool,
+    pub value: i32,
+    /// Empty = all tenants may use it.
+    pub tenants: Vec<String>,
+    pub preempts: bool,
+    pub preemptible: bool,
+}
+
+/// A submission, with names as the client gave them; `apply` interns tenant, queue and GPU types.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SubmitJob {
+    pub tenant: String,
+    pub queue: String,
+    /// GPU types by slug; `apply` fills the spec's own `gpu_types`, which is empty here.
+    pub gpu_types: Vec<String>,
+    pub spec: JobSpec,
+    pub body: Body,
+    /// The job waits until it is released.
+    pub hold: bool,
+    /// A named priority, whose value replaces the spec's; empty = none.
+    pub priority_class: String,
+}
+
+/// Placements computed at one log index. `apply` checks each again, since the state may have changed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Plan {
+    pub base_index: u64,
+    pub places: Vec<TaskPlacement>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskPlacement {
+    pub task: TaskKey,
+    /// The number that the attempt will have.
+    pub attempt: u32,
+    pub parts: Vec<PlacementPart>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RegisterNode {
+    pub name: String,
+    pub address: String,
+    pub host: String,
+    pub machine_id: [u8; 16],
+    pub boot_id: [u8; 16],
+    pub version: String,
+    pub class: Class,
+    pub cores_by_numa: Vec<u16>,
+    pub mem_mib: u64,
+    pub gpus: Vec<GpuFacts>,
+    pub simulated: bool,
+    pub kill: KillStrength,
+    pub labels: BTreeMap<String, String>,
+    /// The highest token in the agent's fence file: the token counter is raised to at least this.
+    pub max_token: Token,
+    /// The fence file was created anew within the same boot, so it may lack parts that still run: only silence frees
+    /// them.
+    pub fence_new: bool,
+    /// Parts whose shim is alive.
+    pub running: Vec<RunningPart>,
+    /// Parts that ended; the agent keeps their exits until they are acknowledged.
+    pub finished: Vec<FinishedPart>,
+    /// Parts in the fence file without shim or exit status, whose processes are gone.
+    pub dead: Vec<Token>,
+    /// Epoch of the node's newest registration when the agent wrote this one; 0 = none. If the node has registered
+    /// since, this one is late and its lists are out of date.
+    pub after_epoch: u64,
+    /// Proven by the machine's certificate.
+    #[serde(with = "Extension::<35>")]
+    pub key: MachineKey,
+    /// The agent has shown the cluster's join token, and takes a name that belongs to another key.
+    #[serde(with = "Extension::<36>")]
+    pub has_join_token: bool,
+    /// As in the node's record.
+    #[serde(with = "Extension::<49>")]
+    pub enforced: BTreeMap<String, String>,
+    /// As in the node's record.
+    #[serde(with = "Extension::<60>")]
+    pub devices: Devices,
+    /// As in the node's record.
+    #[serde(with = "Extension::<84>")]
+    pub linked: DeviceLinks,
+    /// Real time at which parts started that are running or finished, where the agent knows it.
+    #[serde(with = "Extension::<102>")]
+    pub began_ms: BTreeMap<Token, u64>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GpuFacts {
+    pub uuid: GpuUuid,
+    pub gpu_type: String,
+    pub mem_mib: u32,
+    pub numa: u8,
+    pub health: GpuHealth,
+    pub reason: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunningPart {
+    pub token: Token,
+    pub job: JobId,
+    pub gpus: Vec<GpuUuid>,
+    /// All ranks of the part were started.
+    pub started: bool,
+    #[serde(with = "Extension::<61>")]
+    pub devices: Devices,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FinishedPart {
+    pub token: Token,
+    pub exits: Vec<RankExit>,
+    #[serde(with = "Extension::<48>")]
+    pub consumed: Consumption,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GpuHealthChange {
+    pub node: NodeId,
+    pub epoch: u64,
+    pub slot: u8,
+    pub health: GpuHealth,
+    pub xid: u16,
+    pub reason: String,
+    /// Ends the lease on this GPU as GPU_FAULT: the job is requeued without using up a retry.
+    pub end_lease: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    pub node: NodeId,
+    pub epoch: u64,
+    pub items: Vec<ReportItem>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReportItem {
+    pub token: Token,
+    pub what: PartReport,
+    /// For `Started`: the real time of the start, if it is told late; 0 = now.
+    #[serde(with = "Extension::<43>")]
+    pub began_ms: u64,
+    /// With the release of a part: what all its ranks used.
+    #[serde(with = "Extension::<47>")]
+    pub consumed: Consumption,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PartReport {
+    /// Ready at the barrier; rank 0's agent names the port it reserved, the others 0.
+    Prepared { port: u16 },
+    /// All ranks of the part run; on a single node with the port that the agent picked.
+    Started { port: u16 },
+    /// Ranks that ended; `released` if no process of the part is left and the GPUs are clean.
+    Exited { exits: Vec<RankExit>, released: bool },
+    /// No process of the part is left: it was stopped, or never started.
+    Released,
+    LaunchFailed {
+        fault: LaunchFault,
+        why: String,
+        /// No such command, directory or script: another attempt would fail the same way.
+        #[serde(with = "Extension::<11>")]
+        in_vain: bool,
+    },
+    /// The machine fetches the job's image. The next report on the part ends that.
+    Fetching,
+    /// The machine lacks something that the job needs.
+    Lacks {
+        /// What others have, as the agent calls it; empty = it is not known that they do.
+        what: String,
+        why: String,
+    },
+    /// The machine can't reach that of rank 0. `why` says where, and what came of it.
+    Unreached { why: String },
+}
+
+impl PartReport {
+    fn is_of_level_2(&self) -> bool {
+        matches!(self, PartReport::Fetching | PartReport::Lacks { .. } | PartReport::Unreached { .. })
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LaunchFault {
+    /// Command, directory or user not found; bad environment.
+    Job,
+    /// Disk, cgroup, dirty GPU, shim.
+    Node,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DueCause {
+    StartTimeout,
+    TimeLimit,
+}
+
+// -------------------------------------------------------------------------------------------------------- answers
+
+/// The answer to one command.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Outcome {
+    Done(Reply),
+    /// The request id was answered before: the same reply, no new effect.
+    Replayed(StoredReply),
+    Rejected(Rejection),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reply {
+    Stored(StoredReply),
+    Registered {
+        node: NodeId,
+        epoch: u64,
+    },
+    /// One per placement, in order.
+    Plan(Vec<Result<Token, Rejection>>),
+    /// One per report item, in order. After a refusal the agent must not send the item again.
+    Report(Vec<Result<(), Rejection>>),
+    Txn(TxnReply),
+}
+
+/// An expected refusal: the same on every replica, and nothing changed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rejection {
+    pub code: Code,
+    /// Names the field, the value and the limit.
+    pub detail: String,
+}
+
+impl Rejection {
+    pub fn new(code: Code, detail: impl Into<String>) -> Self {
+        Self { code, detail: detail.into() }
+    }
+}
+
+pub(crate) fn stale(token: Token) -> Rejection {
+    Rejection::new(Code::TokenStale, format!("token {token} names no live lease of this node"))
+}
+
+pub(crate) fn decided(token: Token, kind: VerdictKind) -> Rejection {
+    Rejection::new(Code::AlreadyDecided, format!("lease {token} was already decided: {}", kind.name()))
+}
+
+macro_rules! codes {
+    ($($code:ident $name:literal;)*) => {
+        /// The stable reasons of refusal; in UPPER_SNAKE on the wire.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+        pub enum Code {
+            $($code),*
+        }
+
+        impl Code {
+            /// Every code, by its stored number.
+            pub const ALL: &[Code] = &[$(Code::$code),*];
+
+            /// The name on the wire, in REST problems and in the command line.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Code::$code => $name),*
+                }
+            }
+        }
+    };
+}
+
+codes! {
+    RequestMismatch "REQUEST_MISMATCH";
+    RequestExpired "REQUEST_EXPIRED";
+    RequestFromFuture "REQUEST_FROM_FUTURE";
+    RequestsFull "REQUESTS_FULL";
+    TenantUnknown "TENANT_UNKNOWN";
+    QueueUnknown "QUEUE_UNKNOWN";
+    NeverFits "NEVER_FITS";
+    InvalidSpec "INVALID_SPEC";
+    StateFull "STATE_FULL";
+    NotFound "NOT_FOUND";
+    AlreadyEnded "ALREADY_ENDED";
+    NotOwner "NOT_OWNER";
+    TaskGone "TASK_GONE";
+    AttemptMoved "ATTEMPT_MOVED";
+    NodeNotReady "NODE_NOT_READY";
+    EpochMoved "EPOCH_MOVED";
+    GpuTaken "GPU_TAKEN";
+    GpuUnhealthy "GPU_UNHEALTHY";
+    NoFit "NO_FIT";
+    Quota "QUOTA";
+    IdentityConflict "IDENTITY_CONFLICT";
+    Limit "LIMIT";
+    EpochStale "EPOCH_STALE";
+    TokenStale "TOKEN_STALE";
+    AlreadyDecided "ALREADY_DECIDED";
+    NotDue "NOT_DUE";
+    NotStuck "NOT_STUCK";
+    SessionUnknown "SESSION_UNKNOWN";
+    LockNotHeld "LOCK_NOT_HELD";
+    FutureRevision "FUTURE_REVISION";
+    LevelTooOld "LEVEL_TOO_OLD";
+    DependencyUnknown "DEPENDENCY_UNKNOWN";
+    DeadlineTooSoon "DEADLINE_TOO_SOON";
+    GenerationStale "GENERATION_STALE";
+    Conflict "CONFLICT";
+    NotEmpty "NOT_EMPTY";
+    QuotaPending "QUOTA_PENDING";
+    PriorityUnknown "PRIORITY_UNKNOWN";
+    PriorityDenied "PRIORITY_DENIED";
+    Claimed "CLAIMED";
+    VictimProtected "VICTIM_PROTECTED";
+    Reserved "RESERVED";
+    ReservationUnknown "RESERVATION_UNKNOWN";
+    ReservationDenied "RESERVATION_DENIED";
+    InvitationRefused "INVITATION_REFUSED";
+    RoleNeeded "ROLE_NEEDED";
+    MachineRemoved "MACHINE_REMOVED";
+    TenantDenied "TENANT_DENIED";
+}
+
+/// Retries of `ares submit` by default; `run`, `dev` and the Slurm commands use none.
+pub fn default_retry() -> Retry {
+    Retry { max: 3, initial_ms: 1_000, mult_milli: 2_000, max_ms: 300_000, on_exit: [].into() }
+}

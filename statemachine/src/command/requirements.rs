@@ -1,0 +1,60 @@
+//! The payload that changes a pending job's resource requirements.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::nodes::selector::Constraint;
+use crate::spec::After;
+
+/// Absent fields keep their values.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RequirementsUpdate {
+    pub gpus: Option<NewGpus>,
+    /// They share the GPUs of a machine evenly.
+    pub ranks_per_node: Option<u16>,
+    /// By slug; empty = any type.
+    pub gpu_types: Option<Vec<String>>,
+    /// 0 = the default, as the next one.
+    pub cores_per_rank: Option<u16>,
+    pub mem_mib_per_rank: Option<u64>,
+    pub constraint: Option<Constraint>,
+    /// Labels of the job to set; an empty value removes one. A partition is a constraint and a label.
+    pub labels: BTreeMap<String, String>,
+    /// All its parents.
+    pub after: Option<Vec<After>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NewGpus {
+    /// On as few machines as hold them; if there is room, doubled up to so many times.
+    InAll { count: u16, doublings: u8 },
+    /// On each of the machines that the job has asked for.
+    OnEach(u16),
+}
+
+impl RequirementsUpdate {
+    /// For the audit log.
+    pub(crate) fn audit_text(&self) -> String {
+        let Self { gpus, ranks_per_node, gpu_types, cores_per_rank, mem_mib_per_rank, constraint, labels, after } =
+            self;
+        let listed = |all: Vec<String>| if all.is_empty() { "none".to_owned() } else { all.join(" ") };
+        let parent = |after: &After| format!("{}:{}", after.kind.name(), after.job);
+        let told = [
+            gpus.map(|gpus| match gpus {
+                NewGpus::InAll { count, doublings: 0 } => format!("GPUs {count}"),
+                NewGpus::InAll { count, .. } => format!("GPUs {count} or more"),
+                NewGpus::OnEach(count) => format!("GPUs of a machine {count}"),
+            }),
+            ranks_per_node.map(|ranks| format!("ranks of a machine {ranks}")),
+            gpu_types.clone().map(|types| format!("GPU types {}", listed(types))),
+            cores_per_rank.map(|cores| format!("cores {cores}")),
+            mem_mib_per_rank.map(|mib| format!("memory {mib} MiB")),
+            constraint.as_ref().map(|constraint| format!("constraint \"{constraint}\"")),
+            // Their values are for the job's owners alone.
+            (!labels.is_empty()).then(|| "labels".to_owned()),
+            after.as_ref().map(|after| format!("after {}", listed(after.iter().map(parent).collect()))),
+        ];
+        told.into_iter().flatten().collect::<Vec<_>>().join(", ")
+    }
+}

@@ -1,0 +1,331 @@
+//! Extension fields: those added to stored structs after the first release.
+//!
+//! Records and commands are encoded by position: with one more field among the others, no stored record could be read
+//! any more. So a released struct keeps its bytes, and newer fields follow in a *tail*: one item for each that differs
+//! from its default. Without such a field, the bytes are those of the first release.
+//!
+//! A new field is declared in its struct and gets a line in [`FIELDS`]:
+//!
+//! ```ignore
+//! /// The default must stand for what happened before the field existed.
+//! #[serde(with = "Extension::<1>")]
+//! pub nice: i16,
+//! ```
+//!
+//! | an item of a tail | |
+//! |---|---|
+//! | number u16 | the field's number in `FIELDS` |
+//! | visit u32 | how many structs with this field come before this one in the record |
+//! | value | its length, then its canonical bytes |
+
+use std::cell::RefCell;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::{CodecError, put, take, take_all};
+
+/// The fields by number. Append-only: a number is never used for another field.
+pub const FIELDS: &[Field] = &[
+    Field { number: 1, of: "Terms", name: "nice", level: 2 },
+    Field { number: 2, of: "Command::Restore", name: "within_ms", level: 2 },
+    Field { number: 3, of: "NodeAdmin::Out", name: "back_ms", level: 2 },
+    Field { number: 4, of: "Request", name: "ahead", level: 2 },
+    Field { number: 5, of: "Meta", name: "wall_ahead_ms", level: 2 },
+    Field { number: 6, of: "Meta", name: "leaps", level: 2 },
+    Field { number: 7, of: "Body", name: "cwd_inode", level: 2 },
+    Field { number: 8, of: "Body", name: "input", level: 2 },
+    Field { number: 9, of: "Body", name: "gpu_indexes", level: 2 },
+    Field { number: 10, of: "Body", name: "no_rank_variables", level: 2 },
+    Field { number: 11, of: "PartReport::LaunchFailed", name: "in_vain", level: 2 },
+    Field { number: 12, of: "Verdict", name: "in_vain", level: 2 },
+    Field { number: 13, of: "Bucket", name: "oldest_ms", level: 2 },
+    Field { number: 14, of: "Policy", name: "max_pending_per_user", level: 2 },
+    Field { number: 15, of: "SetTenant", name: "max_pending_per_user", level: 2 },
+    Field { number: 16, of: "Policy", name: "default_class", level: 2 },
+    Field { number: 17, of: "SetTenant", name: "default_class", level: 2 },
+    Field { number: 18, of: "Planning", name: "default_class", level: 2 },
+    Field { number: 19, of: "SetPolicy", name: "default_class", level: 2 },
+    Field { number: 20, of: "Planning", name: "max_priority", level: 2 },
+    Field { number: 21, of: "SetPolicy", name: "max_priority", level: 2 },
+    Field { number: 22, of: "Planning", name: "lease_ms", level: 2 },
+    Field { number: 23, of: "SetPolicy", name: "lease_ms", level: 2 },
+    Field { number: 24, of: "Rare", name: "changed", level: 2 },
+    Field { number: 25, of: "Meta", name: "invitations", level: 2 },
+    Field { number: 26, of: "Progress", name: "cancelled", level: 2 },
+    Field { number: 27, of: "Progress", name: "stopping", level: 2 },
+    Field { number: 28, of: "Policy", name: "owners", level: 2 },
+    Field { number: 29, of: "SetTenant", name: "owners", level: 2 },
+    Field { number: 30, of: "RankExit", name: "ended_ms", level: 2 },
+    Field { number: 31, of: "Node", name: "lacks", level: 2 },
+    Field { number: 32, of: "Selector", name: "account", level: 2 },
+    Field { number: 33, of: "Used", name: "refused", level: 2 },
+    Field { number: 34, of: "Node", name: "key", level: 2 },
+    Field { number: 35, of: "RegisterNode", name: "key", level: 2 },
+    Field { number: 36, of: "RegisterNode", name: "has_join_token", level: 2 },
+    Field { number: 37, of: "Policy", name: "members", level: 2 },
+    Field { number: 38, of: "SetTenant", name: "members", level: 2 },
+    Field { number: 39, of: "Meta", name: "paused_ms", level: 2 },
+    Field { number: 40, of: "Meta", name: "resumes", level: 2 },
+    Field { number: 41, of: "Lease", name: "paused_ms", level: 2 },
+    Field { number: 42, of: "Lease", name: "told_start_ms", level: 2 },
+    Field { number: 43, of: "ReportItem", name: "began_ms", level: 2 },
+    Field { number: 44, of: "Progress", name: "cancelled_by", level: 2 },
+    Field { number: 45, of: "Lease", name: "consumed", level: 2 },
+    Field { number: 46, of: "AttemptRow", name: "consumed", level: 2 },
+    Field { number: 47, of: "ReportItem", name: "consumed", level: 2 },
+    Field { number: 48, of: "FinishedPart", name: "consumed", level: 2 },
+    Field { number: 49, of: "RegisterNode", name: "enforced", level: 2 },
+    Field { number: 50, of: "Node", name: "enforced", level: 2 },
+    Field { number: 51, of: "Event", name: "lives", level: 2 },
+    Field { number: 52, of: "Node", name: "withheld", level: 2 },
+    Field { number: 53, of: "Selector", name: "devices", level: 2 },
+    Field { number: 54, of: "Terms", name: "licenses", level: 2 },
+    Field { number: 55, of: "Node", name: "devices", level: 2 },
+    Field { number: 56, of: "Alloc", name: "devices_free", level: 2 },
+    Field { number: 57, of: "Orphan", name: "devices", level: 2 },
+    Field { number: 58, of: "Part", name: "devices", level: 2 },
+    Field { number: 59, of: "PlacePart", name: "devices", level: 2 },
+    Field { number: 60, of: "RegisterNode", name: "devices", level: 2 },
+    Field { number: 61, of: "RunningPart", name: "devices", level: 2 },
+    Field { number: 62, of: "Meta", name: "licenses", level: 2 },
+    Field { number: 63, of: "Selector", name: "containers", level: 2 },
+    Field { number: 64, of: "Body", name: "container", level: 2 },
+    Field { number: 65, of: "Lease", name: "fetch", level: 2 },
+    Field { number: 66, of: "Body", name: "attached", level: 2 },
+    Field { number: 67, of: "Consumption", name: "gpus", level: 2 },
+    Field { number: 68, of: "Body", name: "terminal", level: 2 },
+    Field { number: 69, of: "Body", name: "warning", level: 2 },
+    Field { number: 70, of: "UpdateJob", name: "order", level: 2 },
+    Field { number: 71, of: "Terms", name: "again_of", level: 2 },
+    Field { number: 72, of: "Bucket", name: "first_end_ms", level: 2 },
+    Field { number: 73, of: "Selector", name: "things", level: 2 },
+    Field { number: 74, of: "Meta", name: "partitions", level: 2 },
+    Field { number: 75, of: "Policy", name: "promise", level: 2 },
+    Field { number: 76, of: "SetTenant", name: "start_within_ms", level: 2 },
+    Field { number: 77, of: "SetTenant", name: "start_share_ppm", level: 2 },
+    Field { number: 78, of: "Rare", name: "eligible_wall_ms", level: 2 },
+    Field { number: 79, of: "Planning", name: "trace_collector", level: 2 },
+    Field { number: 80, of: "SetPolicy", name: "trace_collector", level: 2 },
+    Field { number: 81, of: "Meta", name: "traced_rev", level: 2 },
+    Field { number: 82, of: "Consumption", name: "oom_killed", level: 2 },
+    Field { number: 83, of: "Node", name: "linked", level: 2 },
+    Field { number: 84, of: "RegisterNode", name: "linked", level: 2 },
+    Field { number: 85, of: "Progress", name: "held", level: 2 },
+    Field { number: 86, of: "Progress", name: "released", level: 2 },
+    Field { number: 87, of: "Progress", name: "surplus", level: 2 },
+    Field { number: 88, of: "UpdateJob", name: "array_limit", level: 2 },
+    Field { number: 89, of: "Rare", name: "delayed_wall_ms", level: 2 },
+    Field { number: 90, of: "UpdateJob", name: "needs", level: 2 },
+    Field { number: 91, of: "Attached", name: "mail", level: 2 },
+    Field { number: 92, of: "Rare", name: "mailed_begin", level: 2 },
+    Field { number: 93, of: "Meta", name: "federation", level: 2 },
+    Field { number: 94, of: "Terms", name: "abroad", level: 2 },
+    Field { number: 95, of: "Rare", name: "lending", level: 2 },
+    Field { number: 96, of: "Rare", name: "origin", level: 2 },
+    Field { number: 97, of: "Holds", name: "away", level: 2 },
+    Field { number: 98, of: "Holds", name: "elsewhere", level: 2 },
+    Field { number: 99, of: "Holds", name: "partners", level: 2 },
+    Field { number: 100, of: "AttemptRow", name: "stay", level: 2 },
+    Field { number: 101, of: "Ended", name: "unbegun", level: 2 },
+    Field { number: 102, of: "RegisterNode", name: "began_ms", level: 2 },
+    Field { number: 103, of: "Consumption", name: "run_ms", level: 3 },
+    Field { number: 104, of: "Progress", name: "suspects", level: 3 },
+    Field { number: 105, of: "Node", name: "probation", level: 3 },
+    Field { number: 106, of: "Meta", name: "reconciliation", level: 3 },
+    Field { number: 107, of: "Rare", name: "recovered", level: 3 },
+];
+
+#[derive(Debug, PartialEq, Eq)]
+pub struct Field {
+    /// N in `Extension::<N>`: 1 for the first line, 2 for the second.
+    pub number: u16,
+    /// The struct that has the field, or the variant of an enum.
+    pub of: &'static str,
+    /// The name that users know.
+    pub name: &'static str,
+    /// Feature level from which on the field may differ from its default.
+    pub level: u16,
+}
+
+const _: () = {
+    let mut place = 0;
+    while place < FIELDS.len() {
+        assert!(FIELDS[place].number as usize == place + 1, "the numbers of FIELDS must be 1, 2, 3 ...");
+        place += 1;
+    }
+};
+
+/// Encodes the field of this number for serde: nothing in its place, and an item in the tail if it differs from its
+/// default.
+pub(crate) struct Extension<const NUMBER: usize>;
+
+/// The newer fields of one record or command, which follow its released part.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Tail {
+    pub bytes: Vec<u8>,
+    /// The field with the highest level; `None` = the tail is empty.
+    pub newest: Option<&'static Field>,
+}
+
+/// How many structs with each field came so far.
+type Visits = [u32; FIELDS.len()];
+const NO_VISITS: Visits = [0; FIELDS.len()];
+
+struct Writing {
+    visits: Visits,
+    tail: Tail,
+}
+
+struct Reading {
+    visits: Visits,
+    items: Vec<Item>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Item {
+    number: u16,
+    visit: u32,
+    value: Vec<u8>,
+}
+
+// serde passes a field only its own value, so the state of the whole record is kept here.
+thread_local! {
+    static WRITING: RefCell<Writing> =
+        const { RefCell::new(Writing { visits: NO_VISITS, tail: Tail { bytes: Vec::new(), newest: None } }) };
+    /// `None` while reading a record without a tail, as nearly all are.
+    static READING: RefCell<Option<Reading>> = const { RefCell::new(None) };
+}
+
+impl<const NUMBER: usize> Extension<NUMBER> {
+    const PLACE: usize = {
+        assert!(NUMBER >= 1 && NUMBER <= FIELDS.len(), "the field has no line in FIELDS");
+        NUMBER - 1
+    };
+
+    pub fn serialize<T, S>(value: &T, serializer: S) -> Result<S::Ok, S::Error>
+    where
+        T: Serialize + Default + PartialEq,
+        S: Serializer,
+    {
+        let visit = WRITING.with_borrow_mut(|writing| next(&mut writing.visits[Self::PLACE]));
+        if *value != T::default() {
+            // The tail must not be borrowed here: the value may have newer fields of its own.
+            let mut bytes = Vec::new();
+            put(value, &mut bytes);
+            let item = Item { number: NUMBER as u16, visit, value: bytes };
+            WRITING.with_borrow_mut(|writing| {
+                put(&item, &mut writing.tail.bytes);
+                writing.tail.newest = newer(writing.tail.newest, &FIELDS[Self::PLACE]);
+            });
+        }
+        serializer.serialize_unit()
+    }
+
+    pub fn deserialize<'de, T, D>(deserializer: D) -> Result<T, D::Error>
+    where
+        T: DeserializeOwned + Default + PartialEq,
+        D: Deserializer<'de>,
+    {
+        <()>::deserialize(deserializer)?;
+        let item = READING.with_borrow_mut(|reading| {
+            let Reading { visits, items } = reading.as_mut()?;
+            let visit = next(&mut visits[Self::PLACE]);
+            let at = items.iter().position(|item| (usize::from(item.number), item.visit) == (NUMBER, visit))?;
+            Some(items.swap_remove(at))
+        });
+        let Some(item) = item else { return Ok(T::default()) };
+        let value = take_all(&item.value).map_err(serde::de::Error::custom)?;
+        if value == T::default() {
+            return Err(serde::de::Error::custom("a field in the tail has its default"));
+        }
+        Ok(value)
+    }
+}
+
+fn newer(known: Option<&'static Field>, other: &'static Field) -> Option<&'static Field> {
+    Some(known.filter(|known| known.level >= other.level).unwrap_or(other))
+}
+
+fn next(visits: &mut u32) -> u32 {
+    *visits += 1;
+    *visits - 1
+}
+
+/// Runs `write`, which encodes one record, and returns the tail to store after it.
+pub(crate) fn written(write: impl FnOnce()) -> Tail {
+    WRITING.with_borrow_mut(|writing| writing.visits = NO_VISITS);
+    write();
+    WRITING.with_borrow_mut(|writing| std::mem::take(&mut writing.tail))
+}
+
+/// Runs `read`, which decodes the record that has this tail. Also returns the highest level of the tail's fields.
+pub(crate) fn read<T>(tail: &[u8], read: impl FnOnce() -> Result<T, CodecError>) -> Result<(T, u16), CodecError> {
+    let items = items(tail)?;
+    let level_of = |item: &Item| {
+        let field = FIELDS.get(usize::from(item.number).wrapping_sub(1));
+        field.map(|field| field.level).ok_or(CodecError::Field(item.number))
+    };
+    let levels: Vec<u16> = items.iter().map(level_of).collect::<Result<_, _>>()?;
+    READING.set(Some(Reading { visits: NO_VISITS, items }));
+    let value = read();
+    let left = READING.take().map_or(0, |reading| reading.items.len());
+    match value {
+        Ok(_) if left > 0 => Err(CodecError::Payload(format!("{left} fields of the tail belong to no struct"))),
+        value => Ok((value?, levels.into_iter().max().unwrap_or(0))),
+    }
+}
+
+fn items(mut tail: &[u8]) -> Result<Vec<Item>, CodecError> {
+    let mut items = Vec::new();
+    while !tail.is_empty() {
+        let (item, used) = take::<Item>(tail).map_err(|_| CodecError::Trailing(tail.len()))?;
+        items.push(item);
+        tail = &tail[used..];
+    }
+    Ok(items)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::{Path, PathBuf};
+
+    use super::*;
+
+    /// (number, struct or variant, name) of each field with `Extension` in a source.
+    fn uses(source: &str) -> Vec<(u16, String, String)> {
+        let (mut uses, mut number, mut item, mut variant) = (Vec::new(), None, "", "");
+        for line in source.lines() {
+            let named = line.strip_prefix("    ").and_then(|line| line.strip_suffix(" {"));
+            if let Some(rest) = line.strip_prefix("pub struct ").or(line.strip_prefix("pub enum ")) {
+                (item, variant) = (rest.split([' ', '<', '(', ';']).next().unwrap_or_default(), "");
+            } else if let Some(name) = named.filter(|name| name.chars().all(char::is_alphanumeric)) {
+                variant = name;
+            } else if let Some(rest) = line.trim().strip_prefix("#[serde(with = \"Extension::<") {
+                number = Some(rest.trim_end_matches(">\")]").parse().expect("a number"));
+            } else if let Some(number) = number.take() {
+                let name = line.trim().trim_start_matches("pub ").split(':').next().unwrap_or_default();
+                let of = if variant.is_empty() { item.to_owned() } else { format!("{item}::{variant}") };
+                uses.push((number, of, name.to_owned()));
+            }
+        }
+        uses
+    }
+
+    fn uses_below(dir: &Path) -> Vec<(u16, String, String)> {
+        let paths = std::fs::read_dir(dir).expect("the sources").map(|entry| entry.expect("an entry").path());
+        let of = |path: PathBuf| match path.is_dir() {
+            true => uses_below(&path),
+            false => uses(&std::fs::read_to_string(&path).expect("a source")),
+        };
+        paths.flat_map(of).collect()
+    }
+
+    #[test]
+    fn each_number_stands_at_its_field_and_nowhere_else() {
+        let mut uses = uses_below(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
+        uses.sort();
+        let fields = FIELDS.iter().map(|field| (field.number, field.of.to_owned(), field.name.to_owned()));
+        assert_eq!(uses, fields.collect::<Vec<_>>());
+    }
+}

@@ -1,0 +1,121 @@
+//! Loans: a job's *home* lends it to a partner, where it is a *guest*. Home's leader sends a [`Ledger`] again and again, and
+//! gets a [`Statement`]. Each is read off the state, so it may be lost, repeated or late. `home` and `host` have what the two
+//! sides say, `apply::federation::lend` and `apply::federation::host` what they do.
+//!
+//! 1. A loan ends by its guest's [`End`](crate::record::End), by its time bound, or by a person's word.
+//! 2. An answer follows the commit that keeps it true: before a partner says that a loan has no guest, it refuses that loan
+//!    and all older ones for good.
+//! 3. Messages name the *lives* of both clusters, which grow with each restore. Words from or to an older life change nothing.
+//! 4. A guest's fencing tokens are home's: the loan's id and the 255 behind it.
+//! 5. A restored partner gives nothing back until attempts that it can't know are dead. Its guests run on, and start no more.
+//! 6. In a restored home, jobs that may leave neither start nor end until each partner has said what it holds, and which
+//!    other partners of home it knows. The newest loan of a job is taken up.
+
+mod home;
+mod host;
+mod invariants;
+
+use serde::{Deserialize, Serialize};
+
+use crate::command::SubmitJob;
+use crate::id::*;
+use crate::record::{GuestStatus, GuestVersion, Origin, Wish};
+
+/// Tokens of one loan.
+pub const TOKENS_PER_LOAN: u64 = 256;
+/// Attempts of one guest.
+pub(crate) const MAX_GUEST_ATTEMPTS: u32 = 255;
+/// Open loans to one partner.
+pub const MAX_LOANS: usize = 10_000;
+/// Offers in one ledger, and loans in one command.
+pub const MAX_OFFERS: usize = 64;
+/// A guest that has missed its promised start by so much is called back.
+pub const LATE_START_TIMEOUT_MS: u64 = 10 * 60_000;
+/// After so many moves a job stays where it is.
+pub const MAX_MOVES: u16 = 3;
+/// The shortest `Abroad::return_after_ms`: its half is a lease.
+pub const MIN_RETURN_TIMEOUT_MS: u64 = 30_000;
+
+/// All loans that home has open with one partner. Others up to `upto` are over, unless home asks.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Ledger {
+    pub life: Token,
+    /// Home's newest token.
+    pub upto: Token,
+    /// The names of all of home's partners.
+    pub partners: Vec<String>,
+    /// Home was restored, and wants [`Holdings`].
+    pub is_asking: bool,
+    /// The longest lease of the jobs that this is about.
+    pub lease_ms: u64,
+    /// By id.
+    pub loans: Vec<LedgerEntry>,
+    /// The oldest of them that the partner has not answered.
+    pub offers: Vec<Offer>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LedgerEntry {
+    pub loan: Token,
+    pub to_life: Token,
+    pub wish: Wish,
+    pub seen: Option<GuestVersion>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Offer {
+    /// The partner fills in `home`, `cluster` and `promised_ms`.
+    pub origin: Origin,
+    pub to_life: Token,
+    pub within_ms: Option<u64>,
+    /// The partner sets tenant and priority.
+    pub submit: SubmitJob,
+    /// Its path and step.
+    pub checkpoint: Option<(String, u64)>,
+    /// Set by the partner's leader: why it does not take the job.
+    pub declined: Option<String>,
+}
+
+/// What a ledger changes in the partner.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Intake {
+    pub life: Token,
+    /// With the ledger's `upto`; `None` = as before.
+    pub partners: Option<(Vec<String>, Token)>,
+    pub offers: Vec<Offer>,
+    /// Loans up to this one that have no guest will never have one.
+    pub refuses: Token,
+    pub wishes: Vec<(Token, Wish)>,
+    pub over: Vec<Token>,
+}
+
+/// A partner's answer to a ledger.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Statement {
+    pub life: Token,
+    /// The ledger's.
+    pub to_life: Token,
+    /// The partner's real time.
+    pub now_ms: u64,
+    pub news: Vec<GuestStatus>,
+    pub holdings: Option<Holdings>,
+}
+
+/// What a partner has of a home that was restored.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Holdings {
+    /// Each loan that has had an attempt or has not gone back, with home's id of its job.
+    pub guests: Vec<(Token, JobId)>,
+    /// Home has left some of them for its next command.
+    pub has_more: bool,
+    /// Home's partners, as it told them last.
+    pub partners: Vec<String>,
+}
+
+/// A job goes to a partner; of an array the next task does.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lend {
+    pub job: JobId,
+    pub partner: String,
+    pub within_ms: Option<u64>,
+}

@@ -1,0 +1,542 @@
+//! How a lease ends, in three steps: it is *decided* (its verdict), *drains* part by part, and is *closed* with
+//! the release of its last part. Closing it writes the task's next state and its only result.
+//!
+//! Ranks crash when they lose a peer, usually long before the peer's node is known to be lost. So FAILED stops the other
+//! ranks at once, but is provisional until the lease closes: a fault of a node or GPU replaces it.
+//!
+//! Callers must run these functions inside [`State::change_job`] of the lease's job.
+
+use planted::{Bug, planted};
+
+use super::preemption::Loss;
+use super::retry::{self, REQUEUED_BY};
+use super::time_slicing::gpus_of;
+use super::transition::{self, AttemptCounter, CloseFacts, Trigger};
+use crate::command::context::Ctx;
+use crate::command::{Rejection, decided, default_retry, stale};
+use crate::id::*;
+use crate::nodes::fit;
+use crate::record::*;
+use crate::state::State;
+
+const MAX_AVOIDED_NODES: usize = 8;
+/// Attempts of a task that are remembered: all of a job that fails, is moved and makes room within reason.
+pub(crate) const MAX_ATTEMPT_ROWS: usize = 20;
+/// The same at feature level 1.
+const MAX_ATTEMPT_ROWS_LEVEL_1: usize = 4;
+/// Longest text taken from a command, in bytes; the rest is cut off.
+const MAX_TEXT_BYTES: usize = 512;
+
+/// A verdict to be given.
+#[derive(Clone, Debug)]
+pub(crate) struct Ruling {
+    pub kind: VerdictKind,
+    pub exit: Option<Exit>,
+    pub node: Option<NodeId>,
+    pub preemptor: Option<JobId>,
+    pub for_turn: bool,
+    pub text: String,
+    /// Another attempt would end the same way.
+    pub in_vain: bool,
+}
+
+impl Ruling {
+    pub(crate) fn new(kind: VerdictKind, text: impl Into<String>) -> Self {
+        Self { kind, exit: None, node: None, preemptor: None, for_turn: false, text: text.into(), in_vain: false }
+    }
+
+    pub(crate) fn on(self, node: NodeId) -> Self {
+        Self { node: Some(node), ..self }
+    }
+
+    pub(crate) fn making_room_for(self, job: JobId, for_turn: bool) -> Self {
+        Self { preemptor: Some(job), for_turn, ..self }
+    }
+
+    pub(crate) fn in_vain(self, in_vain: bool) -> Self {
+        Self { in_vain, ..self }
+    }
+
+    pub(crate) fn with_exit(self, exit: Exit) -> Self {
+        Self { exit: Some(exit), ..self }
+    }
+}
+
+pub fn clip(text: &str) -> String {
+    text[..text.floor_char_boundary(MAX_TEXT_BYTES)].to_owned()
+}
+
+impl State {
+    /// Gives the lease its verdict. The first one in log order stands, except that a machine fault replaces FAILED.
+    pub(crate) fn decide(&mut self, ctx: &Ctx<'_>, token: Token, ruling: Ruling) -> Result<(), Rejection> {
+        let lease = &self.leases.get(&token).ok_or_else(|| stale(token))?.value;
+        let outranks_failure = self.meta.level >= 3 && ruling.kind.is_of_machine() && !planted(Bug::FirstExitDecides);
+        let clock_ms = match &lease.verdict {
+            None => self.meta.clock_ms,
+            // The grace period began with the first verdict.
+            Some(first) if first.kind == VerdictKind::Failed && outranks_failure => first.clock_ms,
+            Some(first) => return Err(decided(token, first.kind)),
+        };
+        let verdict = Verdict {
+            kind: ruling.kind,
+            rev: ctx.rev,
+            clock_ms,
+            exit: ruling.exit,
+            node: ruling.node,
+            preemptor: ruling.preemptor,
+            for_turn: ruling.for_turn,
+            text: clip(&ruling.text),
+            in_vain: ruling.in_vain,
+        };
+        self.leases.update(&token, |lease| lease.value.verdict = Some(verdict));
+        Ok(())
+    }
+
+    /// Decides by exits: failure at the first bad one, success once every rank of every part has exited with 0, or the
+    /// first rank of a job that runs once.
+    pub(crate) fn decide_by_exits(&mut self, ctx: &Ctx<'_>, token: Token, news: &[RankExit], node: NodeId) {
+        let Some(lease) = self.leases.get(&token) else { return };
+        let is_bad = |exit: &&RankExit| match exit.cause {
+            ExitCause::Own => !exit.exit.ok(),
+            ExitCause::Stopped if self.meta.level < 3 => !exit.exit.ok(),
+            // Without a verdict, the agent stopped it: a sibling's shim died, or a leader withdrew the lease.
+            ExitCause::Stopped => lease.value.verdict.is_none(),
+            ExitCause::TimeLimit | ExitCause::LeaseEnd | ExitCause::GpuFault => true,
+        };
+        let mut rulings: Vec<Ruling> =
+            news.iter().filter(is_bad).map(|bad| self.ruling_of_exit(&lease.value, bad, node)).collect();
+        if rulings.is_empty() {
+            let text = match lease.value.parts.iter().all(Part::all_exited) {
+                true => "every rank exited 0",
+                false if self.is_over(&lease.value) => "its command exited 0",
+                false => return,
+            };
+            rulings.push(Ruling::new(VerdictKind::Succeeded, text).with_exit(Exit { code: 0, signal: 0 }));
+        }
+        for ruling in rulings {
+            // The exits are recorded even if an earlier verdict stands.
+            let _ = self.decide(ctx, token, ruling);
+        }
+    }
+
+    fn ruling_of_exit(&self, lease: &Lease, bad: &RankExit, node: NodeId) -> Ruling {
+        let (rank, on_node) = (bad.rank, self.on_node(node));
+        let text = match bad.exit {
+            Exit { signal: 0, code } => format!("rank {rank} exited with {code}"),
+            Exit { signal, .. } => format!("rank {rank} was ended by signal {signal}"),
+        };
+        let (kind, text) = match bad.cause {
+            ExitCause::Stopped if self.meta.level >= 3 => {
+                (VerdictKind::Lost, format!("rank {rank} was stopped{on_node}: another rank or the lease was lost"))
+            }
+            ExitCause::Own | ExitCause::Stopped => (VerdictKind::Failed, text),
+            ExitCause::TimeLimit if self.is_by_former_limit(lease) => {
+                (VerdictKind::Lost, format!("rank {rank} was ended at the job's former time limit"))
+            }
+            ExitCause::TimeLimit => (VerdictKind::TimedOut, format!("rank {rank} reached the time limit")),
+            ExitCause::LeaseEnd if self.meta.level < 2 => {
+                (VerdictKind::Lost, format!("rank {rank} outlived its lease"))
+            }
+            ExitCause::LeaseEnd => {
+                let why = "its lease ended, or its machine or the agent's service was stopped";
+                (VerdictKind::Lost, format!("rank {rank} was cut off{on_node}: {why}"))
+            }
+            ExitCause::GpuFault => (VerdictKind::GpuFault, format!("{text} after a GPU fault{on_node}")),
+        };
+        Ruling::new(kind, text).on(node).with_exit(bad.exit)
+    }
+
+    /// " on NAME" for the text of a verdict. Empty below level 3, whose texts are frozen.
+    pub(crate) fn on_node(&self, node: NodeId) -> String {
+        if self.meta.level < 3 { String::new() } else { format!(" on {}", self.node_name(node)) }
+    }
+
+    /// Whether the first rank has exited, and the job ends with it.
+    fn is_over(&self, lease: &Lease) -> bool {
+        let attached = self.body(lease.task.job).and_then(|body| body.attached.as_ref());
+        let mut exits = lease.parts.iter().flat_map(|part| &part.exits);
+        attached.is_some_and(|attached| attached.once) && exits.any(|exit| exit.rank == 0)
+    }
+
+    /// An agent of an earlier release does not learn of a longer limit and ends the job at the former one. That is
+    /// assumed if the attempt's run time is nearer to the former limit than to the present one.
+    fn is_by_former_limit(&self, lease: &Lease) -> bool {
+        let Some(job) = self.jobs.get(&lease.task.job) else { return false };
+        let former_ms = job.value.changed().map_or(0, |changed| changed.former_limit_ms);
+        let limit_ms = job.value.spec.limit_ms;
+        let is_longer = former_ms > 0 && (limit_ms == 0 || limit_ms > former_ms);
+        is_longer && (limit_ms == 0 || self.run_ms(lease) < former_ms.midpoint(limit_ms))
+    }
+
+    /// Frees the part's GPUs, cores and memory. The last part closes the lease. If a part is released before all its
+    /// ranks have exited, the whole lease is LOST.
+    pub(crate) fn release_part(&mut self, ctx: &mut Ctx<'_>, token: Token, node: NodeId) {
+        self.release_since(
+            ctx,
+            token,
+            node,
+            "has no process of the attempt left, and does not know how its ranks ended",
+        );
+    }
+
+    /// Releases a part at its agent's report. Ranks that a verdict stopped before their start have no exits, which is no
+    /// fault of the node.
+    pub(crate) fn release_reported(&mut self, ctx: &mut Ctx<'_>, token: Token, node: NodeId) {
+        let Some(lease) = self.leases.get(&token).map(|lease| &lease.value) else { return };
+        let is_unstarted =
+            |part: &Part| part.node == node && matches!(part.state, PartState::Held | PartState::Prepared { .. });
+        if lease.verdict.is_some() && lease.parts.iter().any(is_unstarted) {
+            self.free_part(ctx, token, node);
+        } else {
+            self.release_part(ctx, token, node);
+        }
+    }
+
+    /// `what` tells the cause, if the ranks had not exited.
+    pub(crate) fn release_since(&mut self, ctx: &mut Ctx<'_>, token: Token, node: NodeId, what: &str) {
+        let Some(lease) = self.leases.get(&token) else { return };
+        let Some(part) = lease.value.parts.iter().find(|part| part.node == node) else { return };
+        if part.state == PartState::Released {
+            return;
+        }
+        if !part.all_exited() {
+            let text = format!("{} {what}", self.node_name(node));
+            let _ = self.decide(ctx, token, Ruling::new(VerdictKind::Lost, text).on(node));
+        }
+        self.free_part(ctx, token, node);
+    }
+
+    fn free_part(&mut self, ctx: &mut Ctx<'_>, token: Token, node: NodeId) {
+        let open = self.leases.update(&token, |lease| {
+            for part in lease.value.parts.iter_mut().filter(|part| part.node == node) {
+                part.state = PartState::Released;
+            }
+            lease.value.parts.iter().any(|part| part.state != PartState::Released)
+        });
+        self.give_back(node, token);
+        if open == Some(false) {
+            self.close(ctx, token);
+        }
+    }
+
+    /// Counts what a part used, which its agent tells with its release.
+    pub(crate) fn consume(&mut self, token: Token, consumed: Consumption) {
+        if consumed != Consumption::default() {
+            self.leases.update(&token, |lease| lease.value.consumed.add(consumed));
+        }
+    }
+
+    /// Frees what a part held that is released now. A machine may run hundreds of parts without GPUs: these are not counted anew
+    /// for each. Where nothing is free, though, the machine may have less than its parts hold.
+    fn give_back(&mut self, node: NodeId, token: Token) {
+        let part = self.leases.get(&token).and_then(|lease| lease.value.parts.iter().find(|part| part.node == node));
+        let is_plain = |(part, alloc): &(&Part, &Alloc)| {
+            let mut cores = alloc.cores_free.iter().zip(&part.cores_by_numa);
+            part.gpu_order.is_empty()
+                && part.devices == Devices::default()
+                && alloc.leases.binary_search(&token).is_ok()
+                && (alloc.mem_free_mib > 0 || part.mem_mib == 0)
+                && cores.all(|(free, held)| *free > 0 || *held == 0)
+        };
+        let Some((part, _)) = part.zip(self.allocs.get(&node)).filter(is_plain) else { return self.recount(node) };
+        self.allocs.update(&node, |alloc| {
+            alloc.leases.retain(|other| *other != token);
+            alloc.mem_free_mib = alloc.mem_free_mib.saturating_add(part.mem_mib);
+            for (free, held) in alloc.cores_free.iter_mut().zip(&part.cores_by_numa) {
+                *free = free.saturating_add(*held);
+            }
+        });
+    }
+
+    /// Computes the free resources of a node from its parts.
+    pub(crate) fn recount(&mut self, node: NodeId) {
+        let Some(alloc) = self.allocs.get(&node) else { return };
+        let orphans = alloc.orphans.clone();
+        if let Some(alloc) = self.count_alloc(node, &alloc.leases, orphans) {
+            self.allocs.insert(node, alloc);
+        }
+    }
+
+    pub(crate) fn count_alloc(&self, id: NodeId, tokens: &[Token], orphans: Vec<Orphan>) -> Option<Alloc> {
+        let node = self.nodes.get(&id)?;
+        let parts = tokens.iter().filter_map(|token| {
+            let part = self.leases.get(token)?.value.parts.iter().find(|part| part.node == id)?;
+            Some((*token, part))
+        });
+        Some(fit::alloc_of(&node.value, parts, orphans))
+    }
+
+    /// Removes the lease, and writes the task's next state and, if the task ended, its result.
+    fn close(&mut self, ctx: &mut Ctx<'_>, token: Token) {
+        let Some(lease) = self.leases.remove(&token) else { return };
+        let recorded = &lease.value;
+        let corrected = self.without_clock_skew(recorded);
+        let lease = corrected.as_ref().unwrap_or(recorded);
+        let verdict = lease.verdict.clone().unwrap_or_else(|| Verdict {
+            kind: VerdictKind::Succeeded,
+            rev: ctx.rev,
+            clock_ms: self.meta.clock_ms,
+            exit: Some(Exit { code: 0, signal: 0 }),
+            node: None,
+            preemptor: None,
+            for_turn: false,
+            text: String::new(),
+            in_vain: false,
+        });
+        // A guest is stopped so that it goes back: work that it has done counts.
+        let is_stopped = |job: &Job| self.is_stopped(job) && job.origin().is_none();
+        // A script that ends with a requeue of its own job may exit before the signal arrives.
+        let is_requeued_by_owner = |job: &Job| {
+            self.meta.level >= 3
+                && verdict.text.strip_prefix(REQUEUED_BY).is_some_and(|by| by.trim_start() == self.user_name(job.user))
+        };
+        let stands = self
+            .jobs
+            .get(&lease.task.job)
+            .is_some_and(|job| is_stopped(&job.value) || is_requeued_by_owner(&job.value));
+        let verdict = if stands { verdict } else { soften(lease, verdict) };
+        if let Some(job) = self.jobs.get(&lease.task.job) {
+            let tenant = job.value.tenant;
+            self.index.count_lease(token, &job.value, false);
+            // These counters have included the open lease, and must never decrease.
+            self.count_attempt(tenant, recorded, verdict.kind);
+            self.discharge(tenant, lease, recorded.taken_ms());
+        }
+        let Some(facts) = self.close_facts(ctx, lease, &verdict) else { return };
+        let Some(phase) = self.tasks.get(&lease.task).map(|task| &task.value.phase) else { return };
+        let Some(next) = transition::next(phase, Trigger::Close { verdict: verdict.kind, facts }) else { return };
+        let outcome = if let Phase::Ended { outcome } = next.phase { Some(outcome) } else { None };
+        self.book_attempt(lease, verdict.kind, outcome);
+        let cause = self.write_attempt(token, lease, &verdict, &next);
+        self.update_suspects(lease, verdict.kind);
+        if next.hold {
+            self.jobs.update(&lease.task.job, |job| job.value.holds.launch = true);
+        }
+        if next.burns == Some(AttemptCounter::Refused) && self.is_of_account(&verdict.text) {
+            self.keep_to_account(lease.task.job);
+        }
+        if let Some(outcome) = outcome {
+            self.learn_run(lease, &verdict);
+            let exit = lease_exit(lease, &verdict);
+            let since_ms = self.since_end_ms(lease);
+            let result = TaskResult {
+                outcome,
+                token: Some(token),
+                attempt: lease.attempt,
+                exit,
+                rev: ctx.rev,
+                wall_ms: self.meta.wall_ms.saturating_sub_unsigned(since_ms),
+                cause: cause.filter(|_| outcome == TaskOutcome::Failed),
+            };
+            if outcome != TaskOutcome::Cancelled && self.defers_result(lease.task.job, token) {
+                self.tasks.update(&lease.task, |task| task.value.phase = Phase::Pending);
+                self.set_recovered(lease.task.job, Some(Recovered::Result(result)));
+            } else {
+                self.end_task(ctx, lease.task, result);
+            }
+        }
+    }
+
+    fn close_facts(&self, ctx: &Ctx<'_>, lease: &Lease, verdict: &Verdict) -> Option<CloseFacts> {
+        let job = &self.jobs.get(&lease.task.job)?.value;
+        let task = &self.tasks.get(&lease.task)?.value;
+        let (spec, settings) = (&job.spec.retry, &self.meta.settings);
+        let wanted =
+            spec.on_exit.is_empty() || verdict.exit.is_some_and(|exit| spec.on_exit.contains(&exit.shell_code()));
+        let nth = match verdict.kind {
+            VerdictKind::Lost => u32::from(task.used.lost),
+            VerdictKind::LaunchNode | VerdictKind::GpuFault => u32::from(task.excused_in_row).saturating_add(1),
+            _ => u32::from(task.used.retries).saturating_add(1),
+        };
+        let requeue = retry::nth_requeue_backoff(task, verdict, self.run_ms(lease)).filter(|_| self.meta.level >= 3);
+        let wait_ms = match (requeue, nth) {
+            // This backoff protects the cluster, so the job's own settings don't apply.
+            (Some(nth), _) => retry::backoff_ms(&default_retry(), nth, ctx.salt, lease.task, lease.attempt),
+            // After the first lost node the task may start again at once.
+            (None, 0) => 0,
+            (None, nth) => retry::backoff_ms(spec, nth, ctx.salt, lease.task, lease.attempt),
+        };
+        let excused_out = task.excused_in_row.saturating_add(1) >= settings.excused_in_row
+            || task.used.excused().saturating_add(1) >= settings.excused_in_sum;
+        let is_excused = verdict.kind.is_of_machine() || verdict.kind == VerdictKind::LaunchNode;
+        // In place of a hold, which no user here would end, a guest goes back.
+        let goes_back = excused_out && is_excused && job.origin().is_some();
+        Some(CloseFacts {
+            stop: self.is_stopped(job) && !job.holds.is_unsettled() || goes_back,
+            retry_left: wanted
+                && !verdict.in_vain
+                && !is_short_of_memory(job, task, lease, verdict)
+                && task.used.retries < spec.max,
+            excused_out,
+            not_before_ms: self.meta.clock_ms.saturating_add(wait_ms),
+            refused: self.is_refused(job, verdict),
+            requeue_loop: requeue.is_some(),
+        })
+    }
+
+    /// Returns what made the attempt fail, where that is known.
+    fn write_attempt(
+        &mut self,
+        token: Token,
+        lease: &Lease,
+        verdict: &Verdict,
+        next: &transition::Next,
+    ) -> Option<EndCause> {
+        let preempted = verdict.kind == VerdictKind::Preempted;
+        let loss = if preempted { self.loss(lease) } else { Loss::default() };
+        let mut row = AttemptRow {
+            attempt: lease.attempt,
+            token,
+            verdict: verdict.kind,
+            exit: verdict.exit,
+            nodes: lease.parts.iter().map(|part| part.node).collect(),
+            granted_ms: lease.taken_ms(),
+            started_ms: lease.began_ms(),
+            ended_ms: self.ended_ms(lease),
+            text: if preempted { loss.append_to(&verdict.text) } else { verdict.text.clone() },
+            preemptor: verdict.preemptor.filter(|_| preempted),
+            lost_gpu_ms: loss.gpu_ms,
+            consumed: lease.consumed,
+            stay: None,
+        };
+        let cause = row.cause();
+        if let Some(rank) = lease.consumed.starved.filter(|_| cause.is_some()) {
+            // Other ranks often fail first, since they miss this one.
+            row.text = self.starved(lease, rank);
+        }
+        let (run_ms, gpus) = (self.booked_run_ms(lease), gpus_of(lease));
+        let turn_gpu_ms = self.meta.settings.planning.turn_gpu_ms;
+        let most = if self.meta.level < 2 { MAX_ATTEMPT_ROWS_LEVEL_1 } else { MAX_ATTEMPT_ROWS };
+        self.tasks.update(&lease.task, |task| {
+            let task = &mut task.value;
+            task.phase = next.phase.clone();
+            task.charge(next.burns);
+            task.had.add(run_ms, gpus, turn_gpu_ms);
+            if row.preemptor.is_some() && next.burns == Some(AttemptCounter::Preempted) {
+                let count = if verdict.for_turn { &mut task.had.given } else { &mut task.displaced };
+                *count = count.saturating_add(1);
+            }
+            if let Some(node) =
+                verdict.node.filter(|_| next.burns.is_some_and(|burns| burns != AttemptCounter::Refused))
+            {
+                task.avoid.retain(|avoided| *avoided != node);
+                task.avoid.push_back(node);
+                while task.avoid.len() > MAX_AVOIDED_NODES {
+                    task.avoid.pop_front();
+                }
+            }
+            task.attempts.push_back(row);
+            while task.attempts.len() > most {
+                task.attempts.pop_front();
+            }
+        });
+        cause
+    }
+
+    fn starved(&self, lease: &Lease, rank: u32) -> String {
+        let may_mib = self.jobs.get(&lease.task.job).map_or(0, |job| job.value.spec.shape.mem_mib_per_rank);
+        let used = format!("rank {rank} used {} MiB of memory", lease.consumed.peak_mib);
+        match may_mib {
+            0 => format!("{used}, all of its share, to which its machine holds it: --mem asks for more"),
+            _ => format!("{used}, and --mem allows {may_mib} MiB"),
+        }
+    }
+
+    /// Ends a task and its job, and counts it in its array. The task's phase must be Ended already.
+    pub(crate) fn end_task(&mut self, ctx: &mut Ctx<'_>, task: TaskKey, result: TaskResult) {
+        let end = JobEnd { outcome: result.outcome, clock_ms: self.meta.clock_ms, wall_ms: result.wall_ms };
+        debug_assert_eq!(result.rev, ctx.rev);
+        if result.outcome != TaskOutcome::Skipped {
+            self.book_wait(task.job, false);
+        }
+        self.end_guest(task.job, &result);
+        self.tasks.update(&task, |task| task.value.result = Some(result));
+        let outcome = end.outcome;
+        let job = self.jobs.update(&task.job, |job| {
+            job.value.ended = Some(Box::new(end));
+            // After a restore an attempt that ran here may end the job beside a loan that was taken up.
+            if std::mem::take(&mut job.value.holds.away) {
+                job.value.lending_mut().loan = None;
+            }
+            (job.value.tenant, job.value.element())
+        });
+        let Some((tenant, element)) = job else { return };
+        self.tenants.update(&tenant, |tenant| tenant.live_jobs = tenant.live_jobs.saturating_sub(1));
+        match element {
+            Some(element) => self.count_ended(ctx, element.array, outcome),
+            None => self.count_outcome(tenant, outcome),
+        }
+    }
+}
+
+/// Whether the attempt needed more memory than the job asked for, as the next one would. That one may do with less if it goes
+/// on from a checkpoint, and a job that lists the exits to be retried is taken at its word.
+fn is_short_of_memory(job: &Job, task: &Task, lease: &Lease, verdict: &Verdict) -> bool {
+    let has_left = task.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.attempt == lease.attempt);
+    let is_starved = verdict.kind == VerdictKind::Failed && lease.consumed.starved.is_some();
+    is_starved && !has_left && job.spec.retry.on_exit.is_empty()
+}
+
+/// Turns PREEMPTED into SUCCEEDED if every rank exited with 0 by itself, before it was told to stop: the work was done.
+/// An exit after the signal does not count, since training scripts exit with 0 once they have saved a checkpoint.
+fn soften(lease: &Lease, verdict: Verdict) -> Verdict {
+    let done = |exit: &RankExit| exit.exit.ok() && exit.cause == ExitCause::Own;
+    let whole = lease.parts.iter().all(|part| part.all_exited() && part.exits.iter().all(done));
+    match verdict.kind {
+        VerdictKind::Preempted if whole => {
+            Verdict { kind: VerdictKind::Succeeded, exit: Some(Exit { code: 0, signal: 0 }), ..verdict }
+        }
+        _ => verdict,
+    }
+}
+
+/// The exit that the result shows: the verdict's, or the first bad one of any rank.
+fn lease_exit(lease: &Lease, verdict: &Verdict) -> Option<Exit> {
+    let exits = lease.parts.iter().flat_map(|part| &part.exits);
+    verdict.exit.or_else(|| exits.map(|exit| exit.exit).find(|exit| !exit.ok()))
+}
+
+impl Task {
+    /// A task that never left its first PENDING.
+    pub(crate) fn untouched() -> Self {
+        Self {
+            phase: Phase::Pending,
+            attempt: 0,
+            used: AttemptCounts::default(),
+            excused_in_row: 0,
+            avoid: Default::default(),
+            attempts: Default::default(),
+            result: None,
+            fence: None,
+            displaced: 0,
+            checkpoint: None,
+            had: TimeSliceUsage::default(),
+        }
+    }
+
+    fn charge(&mut self, burns: Option<AttemptCounter>) {
+        self.excused_in_row = match burns {
+            Some(AttemptCounter::Lost | AttemptCounter::Launch | AttemptCounter::GpuFault) => {
+                self.excused_in_row.saturating_add(1)
+            }
+            Some(AttemptCounter::Refused) => self.excused_in_row,
+            _ => 0,
+        };
+        let used = &mut self.used;
+        let counter = match burns {
+            None => return,
+            Some(AttemptCounter::Retry) => &mut used.retries,
+            Some(AttemptCounter::Lost) if planted(Bug::LostBurnsRetry) => &mut used.retries,
+            Some(AttemptCounter::Lost) => &mut used.lost,
+            Some(AttemptCounter::Launch) => &mut used.launch,
+            Some(AttemptCounter::Refused) => {
+                used.refused = used.refused.saturating_add(1);
+                return;
+            }
+            Some(AttemptCounter::GpuFault) => &mut used.gpu_fault,
+            Some(AttemptCounter::Preempted) => &mut used.preempted,
+            Some(AttemptCounter::Timeout) => &mut used.timeout,
+        };
+        *counter = counter.saturating_add(1);
+    }
+}

@@ -1,0 +1,15 @@
+//! The life cycle of a job: task states, leases, retries, preemption, arrays and gang layout.
+
+pub mod array;
+mod attachments;
+mod clock_skew;
+pub mod gang_layout;
+pub(crate) mod lease;
+pub mod mail;
+pub mod node_exclusion;
+pub mod preemption;
+pub(crate) mod retry;
+pub mod runtime_estimate;
+mod time_slicing;
+pub(crate) mod transition;
+pub mod view;

@@ -1,0 +1,595 @@
+//! Preemption: which leases may end to make room for a task, what is lost by it, and what is kept for the task. `apply`
+//! enforces these rules and the planner follows them; the planner chooses the victims.
+//!
+//! There are three grounds:
+//!
+//! - A higher priority ends a lower one if the classes of both allow it, also to get under a limit of its own tenant.
+//! - A tenant within its guarantee ends jobs of tenants that borrow.
+//! - A job whose turn it is ends jobs that have had theirs (`turns`).
+//!
+//! No tenant is taken below its guarantee, but from feature level 2 on another tenant's guarantee ends any job that
+//! borrows ([`Borrowed`]). Each attempt may run for a least time, and preemptions of one job are
+//! limited. A job may not end a job that recently preempted it, as far back as its attempts are remembered: otherwise
+//! the two could preempt each other in turn when the other's tenant borrows.
+
+use std::borrow::Cow;
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::time_slicing::gpus_of;
+use crate::command::{Code, PlacementPart, Rejection, TaskPlacement, decided, stale};
+use crate::id::*;
+use crate::nodes::fit::{self, cores_of};
+use crate::record::*;
+use crate::state::{State, Timer, TimerKind};
+use crate::tenants::borrowing::Borrowed;
+use crate::tenants::quota::QuotaHit;
+
+/// How long after its grace, in ms, a lease with a verdict still counts as about to free its GPUs.
+const DRAIN_TIMEOUT_MS: u64 = 10_000;
+/// Most tasks of one array for which room is made at a time.
+pub const MAX_ARRAY_CLAIMS: u32 = 64;
+/// Least run time, in ms, of a job that has used up its limit on preemptions; each further preemption adds as much. So
+/// above the limit preemption is delayed, but not ruled out.
+const OVER_BUDGET_MIN_RUN_MS: u64 = 3_600_000;
+
+/// Work that is lost if an attempt ends: since its newest checkpoint, or since its start.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Loss {
+    pub gpu_ms: u64,
+    pub core_ms: u64,
+    /// Time from the attempt's start to its newest checkpoint; `None` = it recorded none.
+    checkpoint_ms: Option<u64>,
+    started: bool,
+}
+
+impl Loss {
+    /// The text of a verdict, with the loss added.
+    pub(crate) fn append_to(self, text: &str) -> String {
+        let lost = match (self.started, self.checkpoint_ms) {
+            (false, _) => "nothing was lost, it had not started".to_owned(),
+            (true, None) => format!("{} GPU-s lost since its start", self.gpu_ms / 1_000),
+            (true, Some(ms)) => {
+                format!("{} GPU-s lost since the checkpoint {} s into the attempt", self.gpu_ms / 1_000, ms / 1_000)
+            }
+        };
+        if text.is_empty() { lost } else { format!("{text}; {lost}") }
+    }
+}
+
+/// Why a lease may not be ended for a task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protection {
+    /// There is no such lease.
+    Gone,
+    Decided(VerdictKind),
+    /// Its job has made room this often, and may not have to again.
+    Budget(u32),
+    /// Its attempt is protected until this cluster time.
+    LeastRun {
+        until_ms: u64,
+    },
+    NoGround,
+    /// The task was itself preempted for this lease's job.
+    MadeRoomForIt,
+    /// Its tenant would fall below its guarantee.
+    Guarantee,
+}
+
+/// Why a task may end a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Ground {
+    Priority,
+    /// The task's tenant takes back what is guaranteed to it.
+    Reclaim,
+    /// The lease's job has had its turn.
+    Turn,
+}
+
+/// Which leases of tenants with a guarantee a task takes that has a guarantee itself. `apply` accepts `Any`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reach {
+    /// Those without which their tenant still has its guarantee.
+    Surplus,
+    /// Those that borrow. All of them may end together.
+    Borrowed,
+    /// Both.
+    Any,
+}
+
+/// What a waiting task may do to leases. Chosen victims are counted, as they affect what else may end.
+#[derive(Clone, Debug)]
+pub struct PreemptionRights<'a> {
+    state: &'a State,
+    priority: i32,
+    by_class: bool,
+    /// The task may take its turn from others of its priority.
+    by_turn: bool,
+    /// The task's tenant and those above it.
+    chain: Vec<TenantId>,
+    /// The tenant in `chain` that stays within its guarantee with what the task asks for.
+    reclaims_for: Option<TenantId>,
+    /// Jobs for which the task's last attempts were preempted.
+    made_room_for: Vec<JobId>,
+    /// What each tenant loses by the victims counted so far.
+    leaving: BTreeMap<TenantId, Amounts>,
+    /// These victims.
+    counted: BTreeSet<Token>,
+    /// Which of the other leases borrow, once that is asked.
+    borrowed: OnceCell<Borrowed>,
+    reach: Reach,
+}
+
+impl<'a> PreemptionRights<'a> {
+    /// `None` if the task may end no lease. `asks` is what the task would take; `planned` is what tenants, including
+    /// those above them, get in addition to the state.
+    pub fn new(state: &'a State, task: TaskKey, asks: &Amounts, planned: &BTreeMap<TenantId, Amounts>) -> Option<Self> {
+        let job = &state.jobs.get(&task.job)?.value;
+        let (by_class, by_turn) = (state.preempts_by_class(job), state.may_take_turn(task, job));
+        let incoming = state.incoming();
+        let within = |(id, tenant): &(TenantId, &Tenant)| {
+            let of = |sums: &BTreeMap<TenantId, Amounts>, gpu_type| sums.get(id).map_or(0, |sum| sum.of_type(gpu_type));
+            let coming = |gpu_type| of(&incoming, gpu_type).saturating_add(of(planned, gpu_type));
+            let fits = |(gpu_type, count): (&GpuTypeId, &u32)| {
+                let used = tenant.used.of_type(*gpu_type).saturating_add(coming(*gpu_type));
+                let guaranteed = tenant.policy.guaranteed.get(gpu_type).copied().unwrap_or(0);
+                used.saturating_add(*count) <= guaranteed
+            };
+            !asks.gpus.is_empty() && asks.gpus.iter().all(fits)
+        };
+        let reclaims_for = state.tenant_chain(job.tenant).find(within).map(|(id, _)| id);
+        if !by_class && !by_turn && reclaims_for.is_none() {
+            return None;
+        }
+        let chain = state.tenant_chain(job.tenant).map(|(id, _)| id).collect();
+        let rows = state.tasks.get(&task).into_iter().flat_map(|task| &task.value.attempts);
+        let made_room_for = rows.filter_map(|row| row.preemptor).collect();
+        let (priority, leaving) = (job.spec.priority, BTreeMap::new());
+        let (counted, borrowed, reach) = (BTreeSet::new(), OnceCell::new(), Reach::Any);
+        let mut rights = Self {
+            state,
+            priority,
+            by_class,
+            by_turn,
+            chain,
+            reclaims_for,
+            made_room_for,
+            leaving,
+            counted,
+            borrowed,
+            reach,
+        };
+        let victims = state.claims.iter().flat_map(|(_, claim)| &claim.victims);
+        victims.for_each(|victim| rights.count(*victim));
+        Some(rights)
+    }
+
+    /// The task may end jobs that borrow, even if their tenants then use less than their guarantees.
+    pub fn takes_borrowed(&self) -> bool {
+        self.reclaims_for.is_some() && self.state.meta.level >= 2
+    }
+
+    pub fn set_reach(&mut self, reach: Reach) {
+        self.reach = reach;
+    }
+
+    /// The ground on which the task may end this lease, in addition to the victims counted so far.
+    pub fn against(&self, token: Token) -> Result<Ground, Protection> {
+        let state = self.state;
+        let lease = &state.leases.get(&token).ok_or(Protection::Gone)?.value;
+        let job = &state.jobs.get(&lease.task.job).ok_or(Protection::Gone)?.value;
+        let below = || state.tenant_chain(job.tenant).take_while(|(id, _)| !self.chain.contains(id));
+        let guaranteed = |gpu_type| below().any(|(_, tenant)| tenant.policy.guaranteed.contains_key(gpu_type));
+        let borrows = || lease.amounts.gpus.keys().any(guaranteed);
+        let equal = || job.spec.priority == self.priority && (self.chain.first() == Some(&job.tenant) || borrows());
+        let by_turn = self.by_turn && equal() && state.gives_turn(lease);
+        if !by_turn {
+            state.may_be_preempted(lease)?;
+        }
+        let is_above = |id: TenantId| state.tenant_chain(job.tenant).any(|(other, _)| other == id);
+        let by_class = self.by_class && job.spec.priority < self.priority && state.is_preemptible(job);
+        let ground = match self.reclaims_for {
+            _ if by_turn => Ground::Turn,
+            _ if by_class => Ground::Priority,
+            Some(tenant) if !is_above(tenant) => Ground::Reclaim,
+            _ => return Err(Protection::NoGround),
+        };
+        if self.made_room_for.contains(&lease.task.job) {
+            return Err(Protection::MadeRoomForIt);
+        }
+        let of_types = |(id, tenant)| lease.amounts.gpus.iter().map(move |(of, count)| (id, tenant, *of, *count));
+        let loses = || below().flat_map(of_types);
+        let keeps = |(id, tenant, gpu_type, count): (TenantId, &Tenant, GpuTypeId, u32)| {
+            let Some(guaranteed) = tenant.policy.guaranteed.get(&gpu_type) else { return true };
+            let leaving = self.leaving.get(&id).map_or(0, |amounts| amounts.of_type(gpu_type));
+            let left = tenant.used.of_type(gpu_type).saturating_sub(leaving);
+            self.reach != Reach::Borrowed && left >= guaranteed.saturating_add(count)
+        };
+        if loses().all(keeps) {
+            return Ok(ground);
+        }
+        let reclaims = self.takes_borrowed() && self.reclaims_for.is_some_and(|tenant| !is_above(tenant));
+        if !reclaims || self.reach == Reach::Surplus {
+            return Err(Protection::Guarantee);
+        }
+        // A turn is no ground for this, so it does not lift the limit on preemptions either.
+        state.may_be_preempted(lease)?;
+        let borrowed = self.borrowed.get_or_init(|| Borrowed::without(state, &self.counted));
+        let may_lose = loses().all(|loss| keeps(loss) || borrowed.has(token, loss.0, loss.2));
+        if may_lose { Ok(Ground::Reclaim) } else { Err(Protection::Guarantee) }
+    }
+
+    /// Counts a chosen victim.
+    pub fn count(&mut self, token: Token) {
+        let Some(lease) = self.state.leases.get(&token) else { return };
+        let Some(job) = self.state.jobs.get(&lease.value.task.job) else { return };
+        for (id, _) in self.state.tenant_chain(job.value.tenant) {
+            self.leaving.entry(id).or_default().add(&lease.value.amounts);
+        }
+        self.counted.insert(token);
+        // What it had of a guarantee goes to younger leases.
+        if self.borrowed.get().is_some_and(|borrowed| borrowed.is_covered(token)) {
+            self.borrowed.take();
+        }
+    }
+}
+
+/// What the task's tenants will use once everything that drains is gone and other tasks have taken what is kept for
+/// them. So ending leases within a tenant also makes room under its limits.
+#[derive(Clone, Debug)]
+pub struct Headroom<'a> {
+    state: &'a State,
+    /// Use of the bounded tenants in the task's chain.
+    used: Vec<(TenantId, Amounts)>,
+}
+
+impl<'a> Headroom<'a> {
+    /// `planned` is what tenants, including those above them, get in addition to the state; `leaving` are leases that
+    /// end for other tasks.
+    pub fn new(
+        state: &'a State,
+        task: TaskKey,
+        planned: &BTreeMap<TenantId, Amounts>,
+        leaving: impl IntoIterator<Item = Token>,
+    ) -> Self {
+        let tenant = state.jobs.get(&task.job).map(|job| job.value.tenant).unwrap_or_default();
+        let bounded = state.tenant_chain(tenant).filter(|(_, tenant)| tenant.policy.is_bounded());
+        let used = bounded.map(|(id, tenant)| (id, tenant.used.clone())).collect();
+        let mut headroom = Self { state, used };
+        if !headroom.is_bounded() {
+            return headroom;
+        }
+        let draining = state.leases.iter().filter(|(_, lease)| state.is_draining(&lease.value));
+        let draining: Vec<Token> = draining.map(|(token, _)| *token).collect();
+        draining.into_iter().chain(leaving).collect::<BTreeSet<_>>().into_iter().for_each(|token| headroom.free(token));
+        let kept = state.kept_for_others(task);
+        for (id, used) in &mut headroom.used {
+            [planned.get(id), kept.get(id)].into_iter().flatten().for_each(|more| used.add(more));
+        }
+        headroom
+    }
+
+    /// Some tenant in the task's chain has a bound.
+    pub fn is_bounded(&self) -> bool {
+        !self.used.is_empty()
+    }
+
+    fn free(&mut self, token: Token) {
+        let Some(lease) = self.state.leases.get(&token) else { return };
+        let Some(job) = self.state.jobs.get(&lease.value.task.job) else { return };
+        for (id, _) in self.state.tenant_chain(job.value.tenant) {
+            if let Some((_, used)) = self.used.iter_mut().find(|(other, _)| *other == id) {
+                used.take(&lease.value.amounts);
+            }
+        }
+    }
+
+    /// The bound that `asks` would exceed once the leases in `leaving` are gone too.
+    pub fn hit(&self, asks: &Amounts, leaving: &[Token]) -> Option<QuotaHit> {
+        let mut after = Cow::Borrowed(self);
+        if self.is_bounded() && !leaving.is_empty() {
+            leaving.iter().for_each(|token| after.to_mut().free(*token));
+        }
+        after.used.iter().find_map(|(id, used)| self.state.tenants.get(id)?.hit(*id, used, asks))
+    }
+}
+
+impl State {
+    /// What would be lost if the lease ended now.
+    pub fn loss(&self, lease: &Lease) -> Loss {
+        let Some(started_ms) = lease.began_ms() else { return Loss::default() };
+        let checkpoint = self.tasks.get(&lease.task).and_then(|task| task.value.checkpoint.as_deref());
+        let checkpoint_ms = checkpoint.filter(|it| it.attempt == lease.attempt).map(|it| it.clock_ms);
+        let since_ms = checkpoint_ms.unwrap_or(started_ms).max(started_ms);
+        let ms = self.ended_ms(lease).saturating_sub(since_ms);
+        let gpus = u64::from(gpus_of(lease));
+        let cores: u64 = lease.parts.iter().map(|part| u64::from(cores_of(&part.cores_by_numa))).sum();
+        Loss {
+            gpu_ms: ms.saturating_mul(gpus),
+            core_ms: ms.saturating_mul(cores),
+            checkpoint_ms: checkpoint_ms.map(|at| at.saturating_sub(started_ms)),
+            started: true,
+        }
+    }
+
+    /// The job has some ground to preempt: its class, a guarantee or its turn.
+    pub fn may_preempt(&self, job: &Job) -> bool {
+        let guaranteed = |(_, tenant): (TenantId, &Tenant)| !tenant.policy.guaranteed.is_empty();
+        self.meta.settings.planning.preemptions > 0
+            && (self.preempts_by_class(job) || self.tenant_chain(job.tenant).any(guaranteed) || self.takes_turns(job))
+    }
+
+    pub fn preempts_by_class(&self, job: &Job) -> bool {
+        self.class_of(job).is_some_and(|class| class.preempts)
+    }
+
+    /// A higher priority may end the job.
+    pub fn is_preemptible(&self, job: &Job) -> bool {
+        self.class_of(job).is_some_and(|class| class.preemptible)
+    }
+
+    fn class_of(&self, job: &Job) -> Option<&Priority> {
+        self.priorities.get(&job.spec.terms.as_ref()?.class)
+    }
+
+    /// Whether the lease may be ended for some task, as far as the lease itself decides it.
+    pub fn may_be_preempted(&self, lease: &Lease) -> Result<(), Protection> {
+        if let Some(verdict) = &lease.verdict {
+            return Err(Protection::Decided(verdict.kind));
+        }
+        let (made, budget) = (self.preemption_count(lease), self.meta.settings.planning.preemptions);
+        if made >= budget && (budget == 0 || self.meta.level < 2) {
+            return Err(Protection::Budget(made));
+        }
+        self.protected_until_ms(lease).map_or(Ok(()), |until_ms| Err(Protection::LeastRun { until_ms }))
+    }
+
+    /// The refusal to end a lease.
+    pub(crate) fn refusal(&self, token: Token, protection: Protection) -> Rejection {
+        let Some(lease) = self.leases.get(&token) else { return stale(token) };
+        let (planning, job) = (&self.meta.settings.planning, lease.value.task.job);
+        let why = match protection {
+            Protection::Gone => return stale(token),
+            Protection::Decided(kind) => return decided(token, kind),
+            Protection::Budget(made) => {
+                format!("job {job} has made room {made} times, the limit is {}", planning.preemptions)
+            }
+            Protection::LeastRun { until_ms } => format!(
+                "job {job} makes room at {until_ms} ms, the clock is {} ms: its attempt has not run for the least time",
+                self.meta.clock_ms
+            ),
+            Protection::NoGround => {
+                format!("job {job}: neither its priority nor a guarantee nor a turn lets this task end it")
+            }
+            Protection::MadeRoomForIt => format!("job {job}: this task made room for it"),
+            Protection::Guarantee => format!("job {job}: its tenant would fall below what is guaranteed to it"),
+        };
+        Rejection::new(Code::VictimProtected, why)
+    }
+
+    /// Cluster time up to which the attempt is protected by its least run time; `None` if that is over.
+    pub fn protected_until_ms(&self, lease: &Lease) -> Option<u64> {
+        let since_ms = lease.started_ms.unwrap_or(lease.granted_ms);
+        let planning = &self.meta.settings.planning;
+        let over = if self.meta.level < 2 {
+            0
+        } else {
+            (self.preemption_count(lease) + 1).saturating_sub(planning.preemptions)
+        };
+        let least_ms = planning.min_run_ms.max(u64::from(over).saturating_mul(OVER_BUDGET_MIN_RUN_MS));
+        let until_ms = since_ms.saturating_add(least_ms);
+        (until_ms > self.meta.clock_ms).then_some(until_ms)
+    }
+
+    /// How often the lease's task has made room for others.
+    fn preemption_count(&self, lease: &Lease) -> u32 {
+        self.tasks.get(&lease.task).map_or(0, |task| u32::from(task.value.displaced))
+    }
+
+    // -------------------------------------------------------------------------------------------------------- claims
+
+    /// What tenants, and those above them, will get by claims.
+    fn incoming(&self) -> BTreeMap<TenantId, Amounts> {
+        self.claims_of(|_| true)
+    }
+
+    /// The same, without this task's claim.
+    pub fn kept_for_others(&self, task: TaskKey) -> BTreeMap<TenantId, Amounts> {
+        self.claims_of(|other| other != task)
+    }
+
+    fn claims_of(&self, whose: impl Fn(TaskKey) -> bool) -> BTreeMap<TenantId, Amounts> {
+        let mut incoming: BTreeMap<TenantId, Amounts> = BTreeMap::new();
+        for (task, claim) in self.claims.iter().filter(|(task, _)| whose(**task)) {
+            let Some(job) = self.jobs.get(&task.job) else { continue };
+            for (id, _) in self.tenant_chain(job.value.tenant) {
+                incoming.entry(id).or_default().add(&claim.amounts);
+            }
+        }
+        incoming
+    }
+
+    /// The parts of a node that are kept for other tasks.
+    fn claimed(&self, node: NodeId, task: TaskKey) -> impl Iterator<Item = (&Claim, &PlacementPart)> + '_ {
+        let first = (node, TaskKey { job: JobId(0), index: 0 });
+        let here = self.index.claims.range(first..).take_while(move |(of, _)| *of == node);
+        let others = here.filter(move |(_, other)| *other != task);
+        others.filter_map(move |(_, other)| {
+            let claim = self.claims.get(other)?;
+            Some((claim, claim.parts.iter().find(|part| part.node == node)?))
+        })
+    }
+
+    /// A machine with `held` leases may get one more for this task. Claims of other tasks count, since they become
+    /// leases.
+    pub fn takes_lease(&self, node: NodeId, held: usize, task: TaskKey) -> bool {
+        held + self.claimed(node, task).count() < self.meta.settings.leases_per_node as usize
+    }
+
+    /// The free resources of a node (`alloc`) without those kept for other tasks. What a claim still waits to get from
+    /// its victims is not subtracted, as it is not free yet.
+    pub fn free_beside_claims<'a>(&'a self, node: NodeId, alloc: &'a Alloc, task: TaskKey) -> Cow<'a, Alloc> {
+        let mut kept = Alloc { cores_free: vec![0; alloc.cores_free.len()], ..Alloc::default() };
+        let mut draining: Vec<Token> = Vec::new();
+        for (claim, part) in self.claimed(node, task) {
+            kept.free_gpus |= mask_of(part);
+            kept.devices_free.add(&part.devices);
+            for (sum, cores) in kept.cores_free.iter_mut().zip(&part.cores_by_numa) {
+                *sum = sum.saturating_add(*cores);
+            }
+            kept.mem_free_mib = kept.mem_free_mib.saturating_add(part.mem_mib);
+            draining.extend(&claim.victims);
+        }
+        let no_device = kept.free_gpus == 0 && kept.devices_free.is_empty();
+        if no_device && kept.mem_free_mib == 0 && cores_of(&kept.cores_free) == 0 {
+            return Cow::Borrowed(alloc);
+        }
+        let leases = draining.iter().filter_map(|token| self.leases.get(token));
+        let held = leases.flat_map(|lease| &lease.value.parts);
+        for part in held.filter(|part| part.node == node && part.state != PartState::Released) {
+            for (sum, cores) in kept.cores_free.iter_mut().zip(&part.cores_by_numa) {
+                *sum = sum.saturating_sub(*cores);
+            }
+            kept.mem_free_mib = kept.mem_free_mib.saturating_sub(part.mem_mib);
+        }
+        let mut free = alloc.clone();
+        free.free_gpus &= !kept.free_gpus;
+        free.devices_free.take(&kept.devices_free);
+        for (free, kept) in free.cores_free.iter_mut().zip(&kept.cores_free) {
+            *free = free.saturating_sub(*kept);
+        }
+        free.mem_free_mib = free.mem_free_mib.saturating_sub(kept.mem_free_mib);
+        Cow::Owned(free)
+    }
+
+    /// The lease has a verdict and its grace is about to end, so its resources can be counted on.
+    fn is_draining(&self, lease: &Lease) -> bool {
+        let grace_ms = self.jobs.get(&lease.task.job).map_or(0, |job| job.value.spec.kill_grace_ms);
+        let by_ms = |verdict: &Verdict| verdict.clock_ms.saturating_add(grace_ms).saturating_add(DRAIN_TIMEOUT_MS);
+        let in_time = lease.verdict.as_ref().is_some_and(|verdict| self.meta.clock_ms <= by_ms(verdict));
+        in_time && lease.parts.iter().all(|part| part.state != PartState::Stuck)
+    }
+
+    /// What will be free on a node for the task once the leases in `leaving` and all draining ones are gone. Lists the
+    /// leases that stay, but not which GPUs they hold.
+    pub fn free_after(&self, node: NodeId, leaving: &[Token], task: TaskKey) -> Option<Alloc> {
+        let now = self.allocs.get(&node)?;
+        let mut alloc = fit::alloc_of(&self.nodes.get(&node)?.value, [].into_iter(), now.orphans.clone());
+        for token in now.leases.iter().filter(|token| !leaving.contains(token)) {
+            let Some(lease) = self.leases.get(token).filter(|lease| !self.is_draining(&lease.value)) else { continue };
+            let here = |part: &&Part| part.node == node && part.state != PartState::Released;
+            if let Some(part) = lease.value.parts.iter().find(here) {
+                alloc.take_share(part);
+                alloc.leases.push(*token);
+            }
+        }
+        for (_, part) in self.claimed(node, task) {
+            alloc.free_gpus &= !mask_of(part);
+            alloc.devices_free.take(&part.devices);
+            for (free, cores) in alloc.cores_free.iter_mut().zip(&part.cores_by_numa) {
+                *free = free.saturating_sub(*cores);
+            }
+            alloc.mem_free_mib = alloc.mem_free_mib.saturating_sub(part.mem_mib);
+        }
+        Some(alloc)
+    }
+
+    pub(crate) fn keep_claim(&mut self, task: TaskKey, claim: Claim) {
+        self.index.timers.insert(claim.timer(task));
+        self.index.claims.extend(claim.parts.iter().map(|part| (part.node, task)));
+        self.claims.insert(task, claim);
+    }
+
+    /// The job is an array, for whose next tasks room may be made at the same time.
+    pub fn has_many_claims(&self, job: JobId) -> bool {
+        self.meta.level >= 2 && self.jobs.get(&job).is_some_and(|job| job.value.array().is_some())
+    }
+
+    /// The task that plans name for this one: of an array only the next may start.
+    pub(crate) fn front_of(&self, task: TaskKey) -> TaskKey {
+        if self.has_many_claims(task.job) { self.front_task(task.job) } else { task }
+    }
+
+    /// The first task of an array that may start and has no claim.
+    pub fn unclaimed_task(&self, array: JobId) -> Option<TaskKey> {
+        let mut next = (0..MAX_ARRAY_CLAIMS).map_while(|nth| self.task_to_start(array, nth));
+        next.find(|task| !self.claims.contains(task))
+    }
+
+    pub fn claims_of_job(&self, job: JobId) -> impl Iterator<Item = (&TaskKey, &Claim)> + '_ {
+        self.claims.range(TaskKey::only(job)..=TaskKey { job, index: u32::MAX })
+    }
+
+    /// The tasks whose claim a placement may use: its own, or any of the same array with these GPUs and devices. The next
+    /// task of an array takes whichever room is free first.
+    pub(crate) fn claimants(&self, place: &TaskPlacement) -> Vec<TaskKey> {
+        if !self.has_many_claims(place.task.job) {
+            return vec![place.task];
+        }
+        let is_same = |kept: &PlacementPart, part: &PlacementPart| {
+            kept.node == part.node && mask_of(kept) == mask_of(part) && kept.devices == part.devices
+        };
+        let is_used = |claim: &Claim| {
+            claim.parts.len() == place.parts.len() && claim.parts.iter().zip(&place.parts).all(|(a, b)| is_same(a, b))
+        };
+        let used = self.claims_of_job(place.task.job).filter(|(_, claim)| is_used(claim));
+        let mut used: Vec<TaskKey> = used.map(|(task, _)| *task).collect();
+        if used.is_empty() {
+            // The task of no job: all claims are then those of others.
+            used.push(TaskKey::only(JobId(0)));
+        }
+        used
+    }
+
+    /// Drops claims. The others of an array go to the tasks that are next.
+    pub(crate) fn give_up_claims(&mut self, tasks: Vec<TaskKey>) {
+        tasks.iter().for_each(|task| self.drop_claim(*task));
+        let jobs: BTreeSet<JobId> = tasks.into_iter().map(|task| task.job).collect();
+        for job in jobs {
+            if self.has_many_claims(job) {
+                self.reseat_claims(job);
+            }
+        }
+    }
+
+    /// Gives an array's claims to the tasks that are next now. Mostly these have them already: then nothing changes.
+    pub(crate) fn reseat_claims(&mut self, array: JobId) {
+        let is_next = |(nth, (task, _)): (u32, (&TaskKey, &Claim))| self.task_to_start(array, nth) == Some(*task);
+        if (0..).zip(self.claims_of_job(array)).all(is_next) {
+            return;
+        }
+        let claims: Vec<(TaskKey, Claim)> =
+            self.claims_of_job(array).map(|(task, claim)| (*task, claim.clone())).collect();
+        claims.iter().for_each(|(task, _)| self.drop_claim(*task));
+        for (nth, (_, claim)) in (0..).zip(claims) {
+            let Some(task) = self.task_to_start(array, nth) else { return };
+            self.keep_claim(task, claim);
+        }
+    }
+
+    /// Drops the claims of a job that no longer waits, or whose next task has become a job.
+    pub(crate) fn drop_claims_of(&mut self, job: JobId) {
+        let kept: Vec<TaskKey> = self.claims_of_job(job).map(|(task, _)| *task).collect();
+        kept.into_iter().for_each(|task| self.drop_claim(task));
+    }
+
+    /// Drops a claim: the resources are free for all tasks.
+    pub(crate) fn drop_claim(&mut self, task: TaskKey) {
+        let Some(claim) = self.claims.remove(&task) else { return };
+        self.index.timers.remove(&claim.timer(task));
+        for part in &claim.parts {
+            self.index.claims.remove(&(part.node, task));
+        }
+    }
+}
+
+impl Claim {
+    pub(crate) fn timer(&self, task: TaskKey) -> Timer {
+        Timer { due_ms: self.until_ms, what: TimerKind::Claim(task) }
+    }
+}
+
+/// The slots of the part's GPUs as a mask.
+pub fn mask_of(part: &PlacementPart) -> u128 {
+    part.gpu_order.iter().filter(|slot| **slot < 128).fold(0, |mask, slot| mask | 1 << slot)
+}

@@ -1,0 +1,181 @@
+//! Keys that clients write themselves, below `/user/`, as etcd's `put`, `del` and `txn` do. A key can belong to a session,
+//! which etcd calls a lease: then it ends with it.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::command::context::Ctx;
+use crate::event::{Change, Event};
+use crate::id::{Revision, SessionId};
+use crate::keyspace::{KeyRange, Kv};
+use crate::record::{UserKey, Versioned};
+use crate::state::{Index, State};
+
+/// The folder of these keys.
+pub const USER_PREFIX: &str = "/user/";
+/// Most keys. One command may end them all, and watchers get that in one message.
+pub(crate) const MAX_KEYS: usize = 20_000;
+/// Most bytes of all keys and their values.
+pub(crate) const MAX_TOTAL_BYTES: u64 = 128 << 20;
+/// Most bytes of earlier and present values in the events for watches.
+pub(crate) const MAX_WATCH_HISTORY_BYTES: u64 = 128 << 20;
+
+/// What a client does with these keys, all at once: `then` if all comparisons hold, and else `otherwise`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Txn {
+    pub compares: Vec<Compare>,
+    pub then: Vec<KeyOp>,
+    pub otherwise: Vec<KeyOp>,
+}
+
+/// Holds if each key of the span stands in this relation to the operand. If there is none, it is judged as one with zeros
+/// and without a value.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Compare {
+    pub span: KeyRange,
+    pub is: Relation,
+    pub to: Operand,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Relation {
+    Equal,
+    Greater,
+    Less,
+    NotEqual,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Operand {
+    Version(i64),
+    CreateRevision(i64),
+    ModRevision(i64),
+    Value(Bytes),
+    Session(i64),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KeyOp {
+    Get(KeyRange),
+    /// What is absent stays as it is.
+    Put {
+        key: String,
+        value: Option<Bytes>,
+        session: Option<SessionId>,
+    },
+    Delete(KeyRange),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TxnReply {
+    /// Whether the comparisons held.
+    pub succeeded: bool,
+    /// Of the keys that were written, or else the newest one.
+    pub rev: Revision,
+    /// For each operation the keys of its span, as they were before it.
+    pub found: Vec<Vec<Kv>>,
+}
+
+impl Compare {
+    pub(crate) fn holds(&self, state: &State) -> bool {
+        let mut records = state.user_keys_in(&self.span).map(|(_, record)| record).peekable();
+        match records.peek() {
+            None => self.fits(None),
+            Some(_) => records.all(|record| self.fits(Some(record))),
+        }
+    }
+
+    fn fits(&self, record: Option<&Versioned<UserKey>>) -> bool {
+        let number = |of: fn(&Versioned<UserKey>) -> u64, operand: i64| {
+            i64::try_from(record.map_or(0, of)).unwrap_or(i64::MAX).cmp(&operand)
+        };
+        let order = match &self.to {
+            Operand::Version(operand) => number(|record| record.version.into(), *operand),
+            Operand::CreateRevision(operand) => number(|record| record.create_rev.0, *operand),
+            Operand::ModRevision(operand) => number(|record| record.mod_rev.0, *operand),
+            Operand::Session(operand) => number(|record| record.value.session.0, *operand),
+            Operand::Value(operand) => match record {
+                Some(record) => record.value.value.cmp(operand),
+                None => return false,
+            },
+        };
+        match self.is {
+            Relation::Equal => order.is_eq(),
+            Relation::Greater => order.is_gt(),
+            Relation::Less => order.is_lt(),
+            Relation::NotEqual => order.is_ne(),
+        }
+    }
+}
+
+impl State {
+    /// Clients' own keys in this span, in order.
+    pub(crate) fn user_keys_in<'a>(
+        &'a self,
+        span: &'a KeyRange,
+    ) -> impl Iterator<Item = (&'a String, &'a Versioned<UserKey>)> {
+        let rows = self.user_keys.range(span.first().to_owned()..);
+        rows.skip_while(move |(key, _)| key.as_bytes() < &span.key[..]).take_while(move |(key, _)| span.has(key))
+    }
+
+    /// The keys that end with this session.
+    pub fn keys_of_session(&self, id: SessionId) -> Vec<String> {
+        let keys = self.index.leased.range((id, String::new())..).take_while(|(session, _)| *session == id);
+        keys.map(|(_, key)| key.clone()).collect()
+    }
+
+    /// Writes the key, or deletes it.
+    pub(crate) fn set_user_key(&mut self, ctx: &mut Ctx<'_>, key: &str, value: Option<UserKey>) {
+        let key = key.to_owned();
+        let before = self.user_keys.get(&key).cloned();
+        let now = value.map(|value| match before.clone() {
+            Some(known) => {
+                let mut record = Versioned { value, ..known };
+                record.bump(ctx.rev);
+                record
+            }
+            None => Versioned::new(ctx.rev, value),
+        });
+        if let Some(record) = &before {
+            self.index.count_user_key(&key, &record.value, false);
+        }
+        match &now {
+            Some(record) => {
+                self.index.count_user_key(&key, &record.value, true);
+                self.user_keys.insert(key.clone(), record.clone());
+            }
+            None => drop(self.user_keys.remove(&key)),
+        }
+        if before.is_some() || now.is_some() {
+            ctx.emit(Change::UserKey { key, before: before.map(Box::new), now: now.map(Box::new) });
+        }
+    }
+}
+
+/// Bytes of a key with its value.
+pub(crate) fn size(key: &str, value: &Bytes) -> u64 {
+    (key.len() as u64).saturating_add(value.len() as u64)
+}
+
+impl Index {
+    /// Counts a key that is written, or the record that this replaces.
+    pub(crate) fn count_user_key(&mut self, key: &str, record: &UserKey, is_new: bool) {
+        let (bytes, place) = (size(key, &record.value), (record.session, key.to_owned()));
+        match is_new {
+            true => self.user_bytes = self.user_bytes.saturating_add(bytes),
+            false => self.user_bytes = self.user_bytes.saturating_sub(bytes),
+        }
+        match is_new && record.session != SessionId(0) {
+            true => drop(self.leased.insert(place)),
+            false => drop(self.leased.remove(&place)),
+        }
+    }
+}
+
+impl Event {
+    /// Bytes of the values that it holds.
+    pub(crate) fn value_bytes(&self) -> u64 {
+        let Change::UserKey { before, now, .. } = &self.what else { return 0 };
+        [before, now].into_iter().flatten().map(|record| record.value.value.len() as u64).sum()
+    }
+}

@@ -1,0 +1,535 @@
+//! Whether a part fits on a machine. The planner uses it to make a plan, and `apply` to check the plan again.
+//!
+//! Covers GPUs (type, health, free), other devices, cores by NUMA domain, and memory. The planner chooses among the GPUs
+//! that fit.
+
+use std::cmp::Reverse;
+
+use crate::id::GpuTypeId;
+use crate::id::Token;
+use crate::record::{Alloc, Devices, Gpu, GpuHealth, Node, NodeAdmin, Part, PartState, PlacementPart};
+use crate::spec::{Shape, accepts};
+
+/// Memory in MiB of a rank that asks for none and uses no GPU.
+pub const DEFAULT_MEM_MIB: u64 = 1_024;
+/// GPUs of one machine: the bits of a `u128`.
+pub const MAX_GPUS: usize = 128;
+
+/// First words of the reasons for which a machine's own agent takes it out of service, and back once they are over.
+const UNFIT: [&str; 10] = [
+    "DISK_FULL",
+    "DISK_HANGS",
+    "READ_ONLY",
+    "ADDRESS_GONE",
+    "ROOT_JOBS",
+    "CAP_KILL",
+    "DIR_CLOSED",
+    "NO_NAMESPACES",
+    "CHECK_FAILED",
+    RENAMED,
+];
+/// The same for a name that a machine had before.
+pub const RENAMED: &str = "RENAMED";
+
+/// Whether the machine's agent, not an operator, ends this reason.
+pub fn is_unfit(reason: &str) -> bool {
+    UNFIT.iter().any(|word| reason.starts_with(word))
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NoFit {
+    #[error("node is out: {0}")]
+    NotReady(String),
+    #[error("{0}")]
+    NotAllowed(&'static str),
+    #[error("GPU slot {0} is not healthy ({1:?})")]
+    Unhealthy(u8, GpuHealth),
+    #[error("GPU slot {0} is taken")]
+    Taken(u8),
+    #[error("{0}")]
+    Shape(String),
+    #[error("needs {needs} of device {of}, {free} are free")]
+    Devices { of: String, needs: u32, free: u32 },
+    #[error("needs {needs} cores, {free} are free")]
+    Cores { needs: u32, free: u32 },
+    #[error("needs {needs} MiB of memory, {free} are free")]
+    Memory { needs: u64, free: u64 },
+}
+
+/// All resources of a machine. A shape that names no cores or no memory gets a share of them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct NodeCapacity {
+    pub gpus: u32,
+    pub cores: u32,
+    pub mem_mib: u64,
+}
+
+impl NodeCapacity {
+    pub fn from_node(node: &Node) -> Self {
+        let gpus = u32::try_from(node.gpus.len()).unwrap_or(u32::MAX);
+        Self { gpus, cores: cores_of(&node.cores_by_numa), mem_mib: node.mem_mib }
+    }
+
+    /// Cores and memory (MiB) that one part of `shape` takes on such a machine, for all its ranks. If the shape names
+    /// none: with GPUs a share of the machine in proportion to the GPUs taken (at least one core), without GPUs one
+    /// core and 1 GiB per rank.
+    pub fn request(&self, shape: &Shape) -> (u32, u64) {
+        let ranks = u32::from(shape.ranks_per_node);
+        let gpus = shape.gpus_per_node();
+        let all_gpus = u64::from(self.gpus).max(1);
+        let cores = match (shape.cores_per_rank, gpus) {
+            (0, 0) => ranks,
+            (0, gpus) => {
+                let share = u64::from(self.cores) * u64::from(gpus) / all_gpus;
+                u32::try_from(share).unwrap_or(u32::MAX).max(1)
+            }
+            (each, _) => u32::from(each).saturating_mul(ranks),
+        };
+        let mem_mib = match (shape.mem_mib_per_rank, gpus) {
+            (0, 0) => DEFAULT_MEM_MIB.saturating_mul(u64::from(ranks)),
+            (0, gpus) => self.mem_mib.saturating_mul(u64::from(gpus)) / all_gpus,
+            (each, _) => each.saturating_mul(u64::from(ranks)),
+        };
+        (cores, mem_mib)
+    }
+}
+
+/// [`NodeCapacity::request`] on this machine.
+pub fn request_on(node: &Node, shape: &Shape) -> (u32, u64) {
+    NodeCapacity::from_node(node).request(shape)
+}
+
+/// GPUs that a new lease may take: free, healthy, and of an accepted type.
+pub fn usable_gpus(node: &Node, alloc: &Alloc, types: &[GpuTypeId]) -> u128 {
+    healthy_gpus(node, types) & alloc.free_gpus
+}
+
+/// The same as if the machine had no leases.
+pub fn healthy_gpus(node: &Node, types: &[GpuTypeId]) -> u128 {
+    gpus_that(node, types, |gpu| gpu.health == GpuHealth::Ok)
+}
+
+/// The same as if all GPUs that are in the machine were healthy, too.
+pub fn present_gpus(node: &Node, types: &[GpuTypeId]) -> u128 {
+    gpus_that(node, types, Gpu::is_present)
+}
+
+fn gpus_that(node: &Node, types: &[GpuTypeId], are: impl Fn(&Gpu) -> bool) -> u128 {
+    let gpus = node.gpus.iter().take(MAX_GPUS).enumerate();
+    let wanted = gpus.filter(|(_, gpu)| are(gpu) && accepts(types, gpu.gpu_type));
+    wanted.fold(0, |mask, (slot, _)| mask | 1 << slot)
+}
+
+/// Takes `cores` from the NUMA domains in the order of `prefer`, then from the others by number. Returns the cores
+/// taken from each domain, or `None` if too few are free.
+pub fn take_cores(alloc: &Alloc, cores: u32, prefer: &[u8]) -> Option<Vec<u16>> {
+    let mut taken = vec![0u16; alloc.cores_free.len()];
+    let mut missing = cores;
+    let all = prefer.iter().map(|numa| usize::from(*numa)).chain(0..alloc.cores_free.len());
+    for numa in all {
+        let (Some(free), Some(taken)) = (alloc.cores_free.get(numa), taken.get_mut(numa)) else { continue };
+        let more = u32::from(free.saturating_sub(*taken)).min(missing);
+        *taken += u16::try_from(more).unwrap_or(0);
+        missing -= more;
+    }
+    (missing == 0).then_some(taken)
+}
+
+/// Checks for enough usable GPUs of one acceptable type, cores and memory for a part of `shape`. Returns the usable
+/// GPUs of the first acceptable type (in the shape's order) that has enough; 0 for a shape without GPUs.
+pub fn room_for(node: &Node, alloc: &Alloc, shape: &Shape) -> Result<u128, NoFit> {
+    room_beside_gpus(node, alloc, shape)?;
+    let gpus = shape.gpus_per_node();
+    if gpus == 0 {
+        return Ok(0);
+    }
+    let mut most = 0;
+    for gpu_type in acceptable_types(node, shape) {
+        let usable = usable_gpus(node, alloc, &[gpu_type]);
+        if usable.count_ones() >= gpus {
+            return Ok(usable);
+        }
+        most = most.max(usable.count_ones());
+    }
+    Err(NoFit::Shape(format!("needs {gpus} GPUs of one acceptable type, {most} are usable")))
+}
+
+/// The same without GPUs: the machine is in service and allowed, and has the cores and the memory.
+pub fn room_beside_gpus(node: &Node, alloc: &Alloc, shape: &Shape) -> Result<(), NoFit> {
+    ready(node)?;
+    allowed(node, shape)?;
+    enough_devices(&alloc.devices_free, shape)?;
+    let (cores, mem_mib) = request_on(node, shape);
+    let free = cores_of(&alloc.cores_free);
+    if free < cores {
+        return Err(NoFit::Cores { needs: cores, free });
+    }
+    if alloc.mem_free_mib < mem_mib {
+        return Err(NoFit::Memory { needs: mem_mib, free: alloc.mem_free_mib });
+    }
+    Ok(())
+}
+
+/// The GPU types to try on this machine, best first: the shape's, or else all types of whole GPUs on the machine, by
+/// slot.
+pub fn acceptable_types(node: &Node, shape: &Shape) -> Vec<GpuTypeId> {
+    if !shape.gpu_types.is_empty() {
+        return shape.gpu_types.to_vec();
+    }
+    let mut types = Vec::new();
+    for gpu in &node.gpus {
+        if shape.accepts(gpu.gpu_type) && !types.contains(&gpu.gpu_type) {
+            types.push(gpu.gpu_type);
+        }
+    }
+    types
+}
+
+/// Checks a chosen part. Returns the mask of its GPUs and their type.
+pub fn fit(
+    node: &Node,
+    alloc: &Alloc,
+    shape: &Shape,
+    part: &PlacementPart,
+) -> Result<(u128, Option<GpuTypeId>), NoFit> {
+    ready(node)?;
+    allowed(node, shape)?;
+    let (mask, gpu_type) = fit_gpus(node, alloc, shape, &part.gpu_order)?;
+    fit_devices(alloc, shape, &part.devices)?;
+    fit_cores(node, alloc, shape, &part.cores_by_numa)?;
+    let (_, mem_mib) = request_on(node, shape);
+    if part.mem_mib != mem_mib {
+        return Err(NoFit::Shape(format!("mem_mib is {}, must be {mem_mib}", part.mem_mib)));
+    }
+    if alloc.mem_free_mib < mem_mib {
+        return Err(NoFit::Memory { needs: mem_mib, free: alloc.mem_free_mib });
+    }
+    Ok((mask, gpu_type))
+}
+
+fn ready(node: &Node) -> Result<(), NoFit> {
+    match &node.admin {
+        NodeAdmin::Ready => Ok(()),
+        NodeAdmin::Out { reason, .. } => Err(NoFit::NotReady(reason.clone())),
+    }
+}
+
+fn allowed(node: &Node, shape: &Shape) -> Result<(), NoFit> {
+    let refusal = shape.machines.as_ref().and_then(|selector| selector.refusal(node));
+    refusal.map_or(Ok(()), |why| Err(NoFit::NotAllowed(why)))
+}
+
+fn fit_gpus(node: &Node, alloc: &Alloc, shape: &Shape, order: &[u8]) -> Result<(u128, Option<GpuTypeId>), NoFit> {
+    let needs = shape.gpus_per_node();
+    if u32::try_from(order.len()) != Ok(needs) {
+        return Err(NoFit::Shape(format!("gpu_order names {} slots, must be {needs}", order.len())));
+    }
+    let (mut mask, mut of_type) = (0u128, None);
+    for slot in order {
+        let gpu = node.gpus.get(usize::from(*slot)).filter(|_| usize::from(*slot) < MAX_GPUS);
+        let gpu = gpu.ok_or_else(|| NoFit::Shape(format!("gpu_order names slot {slot}, the node has none such")))?;
+        let bit = 1u128 << slot;
+        if mask & bit != 0 {
+            return Err(NoFit::Shape(format!("gpu_order names slot {slot} twice")));
+        }
+        if gpu.health != GpuHealth::Ok {
+            return Err(NoFit::Unhealthy(*slot, gpu.health));
+        }
+        if alloc.free_gpus & bit == 0 {
+            return Err(NoFit::Taken(*slot));
+        }
+        if !shape.accepts(gpu.gpu_type) {
+            return Err(NoFit::Shape(format!("GPU slot {slot} is of a type that the job does not accept")));
+        }
+        if of_type.replace(gpu.gpu_type).is_some_and(|other| other != gpu.gpu_type) {
+            return Err(NoFit::Shape(format!("GPU slot {slot} is of another type than the slots before it")));
+        }
+        mask |= bit;
+    }
+    Ok((mask, of_type))
+}
+
+/// Checks for enough of each device that a part of `shape` needs.
+pub fn enough_devices(free: &Devices, shape: &Shape) -> Result<(), NoFit> {
+    for (of, needs) in shape.devices().into_iter().flatten() {
+        let free = free.count(of);
+        if free < *needs {
+            return Err(NoFit::Devices { of: of.clone(), needs: *needs, free });
+        }
+    }
+    Ok(())
+}
+
+/// The devices of a new part, of those that are free on the machine. `None` if there are too few.
+pub fn take_devices(node: &Node, free: &Devices, shape: &Shape) -> Option<Devices> {
+    let asked = shape.devices().into_iter().flatten();
+    asked.map(|(of, needs)| Some((of.clone(), closest(free.of_type(of), node.linked.of_type(of), *needs)?))).collect()
+}
+
+/// `count` of the free devices, out of as few groups as can be; a device without links is a group of its own. Of the groups
+/// that have enough, one stays whole if another can serve; then the one with the fewest free serves, then the lowest numbers.
+fn closest(free: u64, groups: &[u64], count: u32) -> Option<u64> {
+    if groups.is_empty() || count == 0 {
+        return lowest(free, count);
+    }
+    let alone = groups.iter().fold(free, |alone, group| alone & !group);
+    let alone = (0..u64::BITS).map(|number| 1 << number).filter(|device| alone & device != 0);
+    // What is free of each group, and whether that is all of it.
+    let offers = groups.iter().copied().chain(alone).map(|group| (group & free, group & !free == 0));
+    let enough = offers.clone().filter(|(bits, _)| bits.count_ones() >= count);
+    let breaks = |bits: u64, is_whole: bool| is_whole && bits.count_ones() > count;
+    match enough.min_by_key(|(bits, is_whole)| (breaks(*bits, *is_whole), bits.count_ones(), bits.trailing_zeros())) {
+        Some((bits, _)) => lowest(bits, count),
+        None => {
+            let some = offers.filter(|(bits, _)| *bits != 0);
+            let (most, _) =
+                some.min_by_key(|(bits, is_whole)| (Reverse(bits.count_ones()), *is_whole, bits.trailing_zeros()))?;
+            Some(most | closest(free & !most, groups, count.saturating_sub(most.count_ones()))?)
+        }
+    }
+}
+
+/// The lowest `count` bits of those that are set.
+fn lowest(mut bits: u64, count: u32) -> Option<u64> {
+    let all = bits;
+    for _ in 0..count {
+        if bits == 0 {
+            return None;
+        }
+        bits &= bits - 1;
+    }
+    Some(all & !bits)
+}
+
+fn fit_devices(alloc: &Alloc, shape: &Shape, chosen: &Devices) -> Result<(), NoFit> {
+    enough_devices(&chosen.common(&alloc.devices_free), shape)?;
+    let needs = shape.devices().into_iter().flatten().fold(0u32, |sum, (_, needs)| sum.saturating_add(*needs));
+    let named = chosen.iter().fold(0u32, |sum, (_, bits)| sum.saturating_add(bits.count_ones()));
+    if named == needs {
+        return Ok(());
+    }
+    Err(NoFit::Shape(format!("devices names {named}, must name {needs}")))
+}
+
+fn fit_cores(node: &Node, alloc: &Alloc, shape: &Shape, by_numa: &[u16]) -> Result<(), NoFit> {
+    let (needs, _) = request_on(node, shape);
+    let chosen = cores_of(by_numa);
+    if chosen != needs {
+        return Err(NoFit::Shape(format!("cores_by_numa sums up to {chosen}, must be {needs}")));
+    }
+    for (numa, cores) in by_numa.iter().enumerate() {
+        let free = alloc.cores_free.get(numa).copied().unwrap_or(0);
+        if *cores > free {
+            return Err(NoFit::Cores { needs: u32::from(*cores), free: u32::from(free) });
+        }
+    }
+    Ok(())
+}
+
+pub fn cores_of(by_numa: &[u16]) -> u32 {
+    by_numa.iter().fold(0u32, |sum, cores| sum.saturating_add(u32::from(*cores)))
+}
+
+/// What is free on a machine, given its parts. Never below zero: a machine may register with less than its running
+/// parts hold.
+pub(crate) fn alloc_of<'a>(
+    node: &Node,
+    parts: impl Iterator<Item = (Token, &'a Part)>,
+    orphans: Vec<crate::record::Orphan>,
+) -> Alloc {
+    let slots = node.gpus.len().min(MAX_GPUS);
+    let mut alloc = Alloc {
+        free_gpus: if slots == MAX_GPUS { u128::MAX } else { (1 << slots) - 1 },
+        cores_free: node.cores_by_numa.clone(),
+        mem_free_mib: node.mem_mib,
+        devices_free: node.devices.clone(),
+        ..Alloc::default()
+    };
+    for (token, part) in parts.filter(|(_, part)| part.state != PartState::Released) {
+        alloc.take(token, part);
+    }
+    for orphan in orphans {
+        alloc.free_gpus &= !orphan.gpus;
+        alloc.devices_free.take(&orphan.devices);
+        alloc.orphans.push(orphan);
+    }
+    alloc
+}
+
+impl Alloc {
+    /// Takes what a part holds. `leases` stays sorted by token.
+    pub(crate) fn take(&mut self, token: Token, part: &Part) {
+        self.take_share(part);
+        for slot in &part.gpu_order {
+            self.holders.insert(*slot, token);
+        }
+        if let Err(place) = self.leases.binary_search(&token) {
+            self.leases.insert(place, token);
+        }
+    }
+
+    /// The same, without recording the lease.
+    pub(crate) fn take_share(&mut self, part: &Part) {
+        self.free_gpus &= !part.gpus;
+        self.devices_free.take(&part.devices);
+        for (free, cores) in self.cores_free.iter_mut().zip(&part.cores_by_numa) {
+            *free = free.saturating_sub(*cores);
+        }
+        self.mem_free_mib = self.mem_free_mib.saturating_sub(part.mem_mib);
+    }
+}
+
+#[cfg(test)]
+#[path = "../../tests/world/shapes.rs"]
+mod shapes;
+
+#[cfg(test)]
+mod tests {
+    use super::shapes::{gpus, on_nodes};
+    use super::*;
+    use crate::id::*;
+    use crate::nodes::selector::Selector;
+    use crate::record::*;
+
+    fn node(gpus: usize, cores_by_numa: Vec<u16>, mem_mib: u64) -> Node {
+        let gpu = |slot: usize| Gpu {
+            uuid: GpuUuid([u8::try_from(slot).unwrap(); 16]),
+            gpu_type: GpuTypeId(u16::try_from(slot / 4).unwrap()),
+            mem_mib: 80_000,
+            numa: 0,
+            health: if slot == 1 { GpuHealth::Quarantined } else { GpuHealth::Ok },
+            reason: String::new(),
+            xid: 0,
+        };
+        Node {
+            name: "n".into(),
+            address: String::new(),
+            host: String::new(),
+            machine_id: [0; 16],
+            boot_id: [0; 16],
+            epoch: 1,
+            version: String::new(),
+            class: ClassId(1),
+            cores_by_numa,
+            mem_mib,
+            gpus: (0..gpus).map(gpu).collect(),
+            simulated: true,
+            kill: KillStrength::Cgroup,
+            admin: NodeAdmin::Ready,
+            launch_fails: Vec::new(),
+            labels: Default::default(),
+            registered_clock_ms: 0,
+            lacks: Default::default(),
+            key: Default::default(),
+            enforced: Default::default(),
+            withheld: Default::default(),
+            probation: Default::default(),
+            devices: [("fpga".to_owned(), 0b1101), ("tpu".to_owned(), 1)].into_iter().collect(),
+            linked: Default::default(),
+        }
+    }
+
+    #[test]
+    fn a_part_beside_gpus_gets_the_machines_share() {
+        let node = node(8, vec![48, 48], 2_000_000);
+        assert_eq!(request_on(&node, &gpus(1)), (12, 250_000));
+        assert_eq!(request_on(&node, &on_nodes(1).ranks(2).gpus(4)), (96, 2_000_000));
+        assert_eq!(request_on(&node, &on_nodes(1).ranks(3).gpus(0)), (3, 3_072));
+        let asked = Shape { cores_per_rank: 5, mem_mib_per_rank: 100, ..on_nodes(1).ranks(2).gpus(1) };
+        assert_eq!(request_on(&node, &asked), (10, 200));
+    }
+
+    #[test]
+    fn a_small_machine_still_gives_one_core() {
+        assert_eq!(request_on(&node(8, vec![2], 4_000), &gpus(1)), (1, 500));
+    }
+
+    #[test]
+    fn cores_come_from_the_preferred_domain_first() {
+        let alloc = Alloc { cores_free: vec![4, 4, 4], ..Alloc::default() };
+        assert_eq!(take_cores(&alloc, 6, &[2]), Some(vec![2, 0, 4]));
+        assert_eq!(take_cores(&alloc, 13, &[]), None);
+        assert_eq!(take_cores(&alloc, 3, &[9, 1, 1]), Some(vec![0, 3, 0]));
+    }
+
+    fn with_devices(counts: &[(&str, u32)]) -> Shape {
+        let devices = counts.iter().map(|(of, count)| ((*of).to_owned(), *count)).collect();
+        Shape { machines: Some(Box::new(Selector { devices, ..Selector::default() })), ..gpus(0) }
+    }
+
+    #[test]
+    fn devices_are_given_by_their_lowest_free_numbers() {
+        let node = node(0, vec![16], 64_000);
+        let mut alloc = alloc_of(&node, std::iter::empty(), Vec::new());
+        let shape = with_devices(&[("fpga", 2)]);
+        assert_eq!(room_for(&node, &alloc, &shape), Ok(0));
+        let first = take_devices(&node, &alloc.devices_free, &shape).expect("two are free");
+        assert_eq!(first.iter().collect::<Vec<_>>(), [("fpga", 0b0101)]);
+        alloc.devices_free.take(&first);
+        let lack = Err(NoFit::Devices { of: "fpga".into(), needs: 2, free: 1 });
+        assert_eq!(room_for(&node, &alloc, &shape), lack);
+        assert_eq!(take_devices(&node, &alloc.devices_free, &shape), None);
+        let both = with_devices(&[("fpga", 1), ("tpu", 1)]);
+        let rest = take_devices(&node, &alloc.devices_free, &both).expect("one of each is free");
+        assert_eq!(rest, alloc.devices_free);
+        let never = with_devices(&[("fpga", 4)]);
+        assert!(matches!(room_for(&node, &alloc, &never), Err(NoFit::NotAllowed(_))));
+    }
+
+    /// Each choice among seven devices, against all that could be made.
+    #[test]
+    fn linked_devices_come_out_of_the_fewest_groups() {
+        let (groups, alone) = ([0b000_0101, 0b011_1000], [0b000_0010, 0b100_0000]);
+        let spans = |bits: u64| groups.iter().chain(&alone).filter(|group| **group & bits != 0).count();
+        let whole = |bits: u64| groups.iter().filter(|group| **group & !bits == 0).count();
+        for (free, count) in (0..128u64).flat_map(|free| (1..=8).map(move |count| (free, count))) {
+            let all = || (0..128u64).filter(move |bits| bits & !free == 0 && bits.count_ones() == count);
+            let chosen = closest(free, &groups, count);
+            assert_eq!(chosen.map(spans), all().map(spans).min(), "{count} of {free:b}");
+            assert!(chosen.is_none_or(|chosen| all().any(|bits| bits == chosen)), "{count} of {free:b}");
+            if count == 1 {
+                let left = |bits: u64| whole(free & !bits);
+                assert_eq!(chosen.map(left), all().map(left).max(), "one of {free:b}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_part_names_just_the_devices_that_its_job_asks_for() {
+        let node = node(0, vec![16], 64_000);
+        let alloc = alloc_of(&node, std::iter::empty(), Vec::new());
+        let shape = with_devices(&[("fpga", 1)]);
+        let fits = |devices: &[(&str, u64)]| {
+            let devices = devices.iter().map(|(of, bits)| ((*of).to_owned(), *bits)).collect();
+            let part = PlacementPart {
+                node: NodeId(1),
+                epoch: 1,
+                gpu_order: Vec::new(),
+                cores_by_numa: vec![1],
+                mem_mib: DEFAULT_MEM_MIB,
+                devices,
+            };
+            fit(&node, &alloc, &shape, &part).map(|_| ())
+        };
+        assert_eq!(fits(&[("fpga", 0b1000)]), Ok(()));
+        let lack = Err(NoFit::Devices { of: "fpga".into(), needs: 1, free: 0 });
+        assert_eq!(fits(&[("fpga", 0b0010)]), lack, "the machine has no such number");
+        assert_eq!(fits(&[]), lack);
+        for too_many in [&[("fpga", 0b1001)][..], &[("fpga", 1), ("tpu", 1)]] {
+            assert!(matches!(fits(too_many), Err(NoFit::Shape(_))), "{too_many:?}");
+        }
+    }
+
+    #[test]
+    fn room_is_of_one_type_and_of_healthy_gpus() {
+        let node = node(8, vec![16], 64_000);
+        let alloc = alloc_of(&node, std::iter::empty(), Vec::new());
+        assert_eq!(room_for(&node, &alloc, &gpus(3)), Ok(0b0000_1101));
+        assert_eq!(room_for(&node, &alloc, &gpus(4)), Ok(0b1111_0000));
+        assert!(matches!(room_for(&node, &alloc, &gpus(5)), Err(NoFit::Shape(_))));
+        let wants = Shape { gpu_types: [GpuTypeId(1), GpuTypeId(0)].into(), ..gpus(2) };
+        assert_eq!(room_for(&node, &alloc, &wants), Ok(0b1111_0000));
+        let greedy = Shape { cores_per_rank: 17, ..gpus(0) };
+        assert_eq!(room_for(&node, &alloc, &greedy), Err(NoFit::Cores { needs: 17, free: 16 }));
+    }
+}

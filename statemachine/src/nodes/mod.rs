@@ -1,0 +1,9 @@
+//! Which nodes and resources a job may use. `apply` enforces these rules and the planner follows them.
+
+pub mod fit;
+pub mod license;
+pub mod network_domain;
+pub(crate) mod prerequisites;
+mod probation;
+pub mod reservation;
+pub mod selector;

@@ -1,0 +1,260 @@
+//! Which machines a job may use, by their labels, names and devices.
+//!
+//! The labels and devices count that a machine has when the job is placed. Later changes don't affect running jobs.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::str::FromStr;
+
+use crate::record::Node;
+use crate::record::nodes::selector::Term;
+pub use crate::record::nodes::selector::{Constraint, Selector};
+use crate::spec::Shape;
+
+/// Longest constraint, in bytes.
+const MAX_CONSTRAINT_BYTES: usize = 1_024;
+/// Most terms of a constraint, in all its alternatives.
+const MAX_TERMS: usize = 16;
+/// Most machine names in both lists together.
+const MAX_NODE_NAMES: usize = 128;
+/// Types of devices that a job may ask for, licenses included.
+const MAX_DEVICE_TYPES: usize = 16;
+/// The label of machines that run containers, which their agents set. Its value names the program.
+const CONTAINERS: &str = "containers";
+/// Keeps out a machine that the job's user has no account on.
+pub(crate) const NO_ACCOUNT: &str = "its user has no account there that may run jobs";
+/// Keeps out a machine that lacks the job's directory, environment or program.
+pub(crate) const LACKING: &str = "it lacks what the job needs";
+
+impl Term {
+    fn holds(&self, node: &Node) -> bool {
+        match self {
+            Term::Has(key) => node.labels.contains_key(key),
+            Term::Is(key, value) => node.labels.get(key) == Some(value),
+            Term::IsNot(key, value) => node.labels.get(key) != Some(value),
+        }
+    }
+}
+
+impl Constraint {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn holds(&self, node: &Node) -> bool {
+        self.is_empty() || self.0.iter().any(|terms| terms.iter().all(|term| term.holds(node)))
+    }
+}
+
+/// Terms are `KEY=VALUE`, `KEY!=VALUE` or `KEY`; `&` joins them, and binds closer than `|`.
+impl FromStr for Constraint {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if text.trim().is_empty() {
+            return Ok(Self::default());
+        }
+        if text.len() > MAX_CONSTRAINT_BYTES {
+            return Err(format!("{} bytes, the limit is {MAX_CONSTRAINT_BYTES}", text.len()));
+        }
+        let alternative = |text: &str| text.split('&').map(|term| term.trim().parse()).collect();
+        let alternatives = text.split('|').map(alternative).collect::<Result<Vec<Vec<Term>>, String>>()?;
+        let constraint = Self(alternatives);
+        constraint.wrong().map_or(Ok(constraint), Err)
+    }
+}
+
+impl Constraint {
+    fn wrong(&self) -> Option<String> {
+        let terms = self.0.iter().fold(0usize, |sum, terms| sum.saturating_add(terms.len()));
+        let bytes = self.to_string().len();
+        if terms > MAX_TERMS {
+            return Some(format!("{terms} terms, the limit is {MAX_TERMS}"));
+        }
+        if bytes > MAX_CONSTRAINT_BYTES {
+            return Some(format!("{bytes} bytes, the limit is {MAX_CONSTRAINT_BYTES}"));
+        }
+        // An empty alternative would allow every machine.
+        self.0.iter().any(Vec::is_empty).then(|| "an alternative has no term".to_owned())
+    }
+}
+
+impl FromStr for Term {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (key, value, is) = match text.split_once('=') {
+            None => (text, None, true),
+            Some((key, value)) => match key.strip_suffix('!') {
+                Some(key) => (key, Some(value), false),
+                None => (key, Some(value), true),
+            },
+        };
+        let named = |text: &str| !text.is_empty() && !text.contains(['!', '=']) && !text.chars().any(char::is_control);
+        let (key, value) = (key.trim(), value.map(str::trim));
+        if !named(key) || value.is_some_and(|value| !named(value)) {
+            return Err(format!(
+                "term {text:?} is none of KEY=VALUE, KEY!=VALUE and KEY; & joins terms, | alternatives"
+            ));
+        }
+        let key = key.to_owned();
+        Ok(match value {
+            None => Term::Has(key),
+            Some(value) if is => Term::Is(key, value.to_owned()),
+            Some(value) => Term::IsNot(key, value.to_owned()),
+        })
+    }
+}
+
+impl fmt::Display for Term {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Term::Has(key) => f.write_str(key),
+            Term::Is(key, value) => write!(f, "{key}={value}"),
+            Term::IsNot(key, value) => write!(f, "{key}!={value}"),
+        }
+    }
+}
+
+impl fmt::Display for Constraint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (nth, terms) in self.0.iter().enumerate() {
+            f.write_str(if nth > 0 { "|" } else { "" })?;
+            for (nth, term) in terms.iter().enumerate() {
+                write!(f, "{}{term}", if nth > 0 { "&" } else { "" })?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Selector {
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    pub fn allows(&self, node: &Node) -> bool {
+        self.refusal(node).is_none()
+    }
+
+    /// What the job's user wrote about machines.
+    pub fn user_specified(&self) -> Self {
+        Self { account: String::new(), things: BTreeSet::new(), containers: false, ..self.clone() }
+    }
+
+    /// The condition that keeps a machine out. A fixed text, because the planner asks this for each machine.
+    pub fn refusal(&self, node: &Node) -> Option<&'static str> {
+        if self.without.contains(&node.name) {
+            return Some("the job excludes it");
+        }
+        if !self.only.is_empty() && !self.only.contains(&node.name) {
+            return Some("it is none of those that the job names");
+        }
+        if !self.constraint.holds(node) {
+            return Some("the job's constraint does not hold");
+        }
+        if self.devices.iter().any(|(of, needs)| node.devices.count(of) < *needs) {
+            return Some("it has too few of the devices that the job needs");
+        }
+        if self.containers && !node.runs_containers() {
+            return Some("it runs no containers, and the job has an image");
+        }
+        if node.lacks.contains(&self.account) {
+            return Some(NO_ACCOUNT);
+        }
+        self.things.iter().any(|thing| node.lacks.contains(thing)).then_some(LACKING)
+    }
+
+    /// What is wrong with the selector, for a gang of `nodes` machines.
+    pub(crate) fn validation_error(&self, nodes: u16) -> Option<String> {
+        let names = self.only.len().saturating_add(self.without.len());
+        if names > MAX_NODE_NAMES {
+            return Some(format!("shape.nodelist and shape.exclude have {names} names, the limit is {MAX_NODE_NAMES}"));
+        }
+        if let Some(both) = self.only.intersection(&self.without).next() {
+            return Some(format!("shape.nodelist and shape.exclude both name {:?}", crate::jobs::lease::clip(both)));
+        }
+        if !self.only.is_empty() && self.only.len() < usize::from(nodes) {
+            let named = self.only.len();
+            return Some(format!(
+                "shape.nodelist has {named} names, shape.nodes is {nodes}: it must name as many or more"
+            ));
+        }
+        if self.devices.len() > MAX_DEVICE_TYPES {
+            return Some(format!("devices names {} types, the limit is {MAX_DEVICE_TYPES}", self.devices.len()));
+        }
+        if let Some((of, _)) = self.devices.iter().find(|(_, count)| **count == 0) {
+            return Some(format!("devices asks for 0 of {:?}, must be at least 1", crate::jobs::lease::clip(of)));
+        }
+        self.constraint.wrong().map(|what| format!("shape.constraint has {what}"))
+    }
+}
+
+impl Node {
+    /// The machine has a program for containers that works.
+    pub fn runs_containers(&self) -> bool {
+        self.labels.contains_key(CONTAINERS)
+    }
+}
+
+impl Shape {
+    /// The job may use this machine.
+    pub fn allows(&self, node: &Node) -> bool {
+        self.machines.as_ref().is_none_or(|selector| selector.allows(node))
+    }
+}
+
+/// What its user wrote, as command-line options: "--constraint rack=r1 --exclude n2 --device fpga:1 --image".
+impl fmt::Display for Selector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names = |names: &BTreeSet<String>| names.iter().map(String::as_str).collect::<Vec<_>>().join(",");
+        let options = [
+            ("--constraint", self.constraint.to_string()),
+            ("--nodelist", names(&self.only)),
+            ("--exclude", names(&self.without)),
+        ];
+        let devices = self.devices.iter().map(|(of, count)| ("--device", format!("{of}:{count}")));
+        let given = options.into_iter().filter(|(_, value)| !value.is_empty()).chain(devices);
+        let mut told: Vec<String> = given.map(|(option, value)| format!("{option} {value}")).collect();
+        told.extend(self.containers.then(|| "--image".to_owned()));
+        f.write_str(&told.join(" "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_constraint_is_read_as_it_is_written() {
+        for text in ["rack=r1", "ssd", "rack!=r1", "rack=r1&ssd", "zone=a&rack!=r1|zone=b&ssd|x"] {
+            assert_eq!(text.parse::<Constraint>().map(|it| it.to_string()), Ok(text.to_owned()));
+        }
+        assert_eq!(" rack = r1 & ssd | x ".parse::<Constraint>().map(|it| it.to_string()), Ok("rack=r1&ssd|x".into()));
+        assert!("".parse::<Constraint>().is_ok_and(|it| it.is_empty()));
+        for wrong in ["=r1", "rack=", "rack!=", "a=b=c", "&", "a&", "a||b", "|a", "!rack", "a==b", "a&&b"] {
+            let told = wrong.parse::<Constraint>().unwrap_err();
+            assert!(told.contains("is none of KEY=VALUE, KEY!=VALUE and KEY"), "{wrong}: {told}");
+        }
+        let many = vec!["a"; MAX_TERMS + 1];
+        assert_eq!(many.join("|").parse::<Constraint>(), Err("17 terms, the limit is 16".into()));
+        assert!(many[1..].join("&").parse::<Constraint>().is_ok());
+        let long = "x".repeat(MAX_CONSTRAINT_BYTES + 1);
+        assert_eq!(long.parse::<Constraint>(), Err("1025 bytes, the limit is 1024".into()));
+    }
+
+    #[test]
+    fn a_selector_is_told_by_its_options() {
+        let selector = Selector {
+            constraint: "rack=r1|ssd".parse().expect("a constraint"),
+            only: ["a".into(), "b".into()].into(),
+            without: ["c".into()].into(),
+            account: "ann".into(),
+            devices: [("fpga".to_owned(), 2), ("tpu".to_owned(), 1)].into(),
+            containers: true,
+            things: ["program train".into()].into(),
+        };
+        let told = "--constraint rack=r1|ssd --nodelist a,b --exclude c --device fpga:2 --device tpu:1 --image";
+        assert_eq!(selector.to_string(), told);
+    }
+}

@@ -1,0 +1,50 @@
+//! The people of a secure cluster, and the tokens with which their programs call. Both tables are empty in an open one.
+
+use serde::{Deserialize, Serialize};
+
+/// What a person may do: all that the roles before it may, and more.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Role {
+    #[default]
+    None,
+    Viewer,
+    User,
+    Operator,
+    Admin,
+}
+
+impl Role {
+    pub const ALL: [Role; 5] = [Role::None, Role::Viewer, Role::User, Role::Operator, Role::Admin];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Role::None => "none",
+            Role::Viewer => "viewer",
+            Role::User => "user",
+            Role::Operator => "operator",
+            Role::Admin => "admin",
+        }
+    }
+
+    pub fn parse(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|role| role.name() == name)
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Person {
+    pub role: Role,
+}
+
+/// Lets a program call as a person.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AccessToken {
+    /// [`ACCOUNTS`](crate::auth::rbac::ACCOUNTS) for a machine that vouches for its accounts.
+    pub user: String,
+    /// SHA-256 of the token's secret, or of the machine's public key.
+    pub secret: [u8; 32],
+    /// The person's own role counts where it is lower.
+    pub role: Role,
+    /// Cluster time from which on it is refused.
+    pub ends_ms: u64,
+}

@@ -1,0 +1,194 @@
+//! Jobs, without their specs.
+
+use planted::{Bug, planted};
+use serde::{Deserialize, Serialize};
+
+use crate::encoding::extension::Extension;
+use crate::id::*;
+use crate::record::{Array, ArrayRole, Element, JobSpec, Lending, Origin, Progress, Recovered, SpecChange};
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Job {
+    pub spec: JobSpec,
+    pub tenant: TenantId,
+    pub user: UserId,
+    pub queue: QueueId,
+    pub request: Option<RequestId>,
+    pub submitted_clock_ms: u64,
+    pub submitted_wall_ms: i64,
+    /// Place among the jobs of one priority: the revision of the submission, kept over requeues.
+    pub seq: u64,
+    /// Reasons why the job must not start yet.
+    pub holds: Holds,
+    /// Fields that few jobs need.
+    pub rare: Option<Box<JobExtras>>,
+    pub ended: Option<Box<JobEnd>>,
+    /// The parents in `spec.after` that the job still waits for: bit n is the n-th.
+    pub unmet: u64,
+}
+
+/// Kept apart from `Job` so that a plain waiting job stays small in memory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobExtras {
+    /// Set once by a cancel: no task starts any more, and a task that would return to the queue becomes CANCELLED.
+    pub stop: Option<Stop>,
+    /// Set if the job is an array or the task of one.
+    pub role: Option<ArrayRole>,
+    /// Set if the spec was changed after the submission.
+    #[serde(with = "Extension::<24>")]
+    pub changed: Option<SpecChange>,
+    /// When its last hold before its first start ended; 0 = it had none.
+    #[serde(with = "Extension::<78>")]
+    pub eligible_wall_ms: i64,
+    /// The job does not start before this wall time, by the delays behind the starts of its parents; 0 = it has none.
+    #[serde(with = "Extension::<89>")]
+    pub delayed_wall_ms: i64,
+    /// If the job asks for mail at its begin: the token of its first grant, for an array of any task's.
+    #[serde(with = "Extension::<92>")]
+    pub mailed_begin: Option<Token>,
+    /// Set once the job was lent to a partner cluster.
+    #[serde(with = "Extension::<95>")]
+    pub lending: Option<Box<Lending>>,
+    /// Set if a partner cluster has lent the job to this one.
+    #[serde(with = "Extension::<96>")]
+    pub origin: Option<Box<Origin>>,
+    #[serde(with = "Extension::<107>")]
+    pub recovered: Option<Box<Recovered>>,
+}
+
+impl Job {
+    pub fn recovered(&self) -> Option<&Recovered> {
+        self.rare.as_ref()?.recovered.as_deref()
+    }
+
+    /// The accepted cancel, if any.
+    pub fn stop(&self) -> Option<Stop> {
+        self.rare.as_ref()?.stop
+    }
+
+    /// From when on nothing but the queue kept it from its first start.
+    pub fn eligible_wall_ms(&self) -> i64 {
+        self.rare.as_ref().map(|rare| rare.eligible_wall_ms).filter(|ms| *ms != 0).unwrap_or(self.submitted_wall_ms)
+    }
+
+    /// The wall time before which it does not start: its own begin time, or the end of a delay behind a parent's start.
+    pub fn not_before_wall_ms(&self) -> i64 {
+        let delayed_ms = self.rare.as_ref().map(|rare| rare.delayed_wall_ms).filter(|ms| *ms != 0);
+        self.spec.begin_wall_ms().max(delayed_ms.unwrap_or(i64::MIN))
+    }
+
+    /// For an array: its tasks and their progress.
+    pub fn array(&self) -> Option<(&Array, &Progress)> {
+        match (self.spec.array(), &self.rare.as_deref()?.role) {
+            (Some(array), Some(ArrayRole::Whole(progress))) => Some((array, progress)),
+            _ => None,
+        }
+    }
+
+    /// For the task of an array: the array and the index.
+    pub fn element(&self) -> Option<Element> {
+        match &self.rare.as_deref()?.role {
+            Some(ArrayRole::Task(element)) => Some(*element),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn progress_mut(&mut self) -> Option<&mut Progress> {
+        match &mut self.rare.as_deref_mut()?.role {
+            Some(ArrayRole::Whole(progress)) => Some(progress),
+            _ => None,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Holds {
+    /// Too many excused attempts in a row.
+    pub launch: bool,
+    /// A machine reported a running attempt of this job that has no live lease.
+    pub orphan: bool,
+    /// Set by a user or operator, until it is released.
+    pub user: bool,
+    /// The job's begin time has not come.
+    pub begin: bool,
+    /// A parent of the job has not ended, or not started.
+    pub after: bool,
+    /// The cluster was restored from a backup: an attempt that the backup does not know may still run.
+    pub restore: bool,
+    /// The job is lent to a partner cluster.
+    #[serde(with = "Extension::<97>")]
+    pub away: bool,
+    /// The job may run in other clusters alone.
+    #[serde(with = "Extension::<98>")]
+    pub elsewhere: bool,
+    /// The cluster was restored from a backup, and a partner has not yet said whether it has the job.
+    #[serde(with = "Extension::<99>")]
+    pub partners: bool,
+}
+
+impl Holds {
+    /// The job must not start in this cluster.
+    pub fn any(self) -> bool {
+        self.anywhere() || self.elsewhere || self.away && !planted(Bug::StartWhileAway)
+    }
+
+    /// It waits for something else than room, in whichever cluster.
+    pub fn anywhere(self) -> bool {
+        self.launch || self.orphan || self.user || self.begin || self.after || self.restore || self.partners
+    }
+
+    /// A partner cluster may run the job, so it must not end here.
+    pub fn is_unsettled(self) -> bool {
+        self.away || self.partners && !planted(Bug::CancelledAtOnce)
+    }
+
+    /// The names of the holds that are set.
+    pub fn names(self) -> Vec<&'static str> {
+        let words = [
+            (self.launch, "LAUNCH"),
+            (self.orphan, "ORPHAN"),
+            (self.user, "USER"),
+            (self.begin, "BEGIN"),
+            (self.after, "AFTER"),
+            (self.restore, "RESTORE"),
+            (self.away, "AWAY"),
+            (self.elsewhere, "ELSEWHERE"),
+            (self.partners, "PARTNERS"),
+        ];
+        words.into_iter().filter(|word| word.0).map(|word| word.1).collect()
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stop {
+    pub by: UserId,
+    pub rev: Revision,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobEnd {
+    pub outcome: TaskOutcome,
+    pub clock_ms: u64,
+    pub wall_ms: i64,
+}
+
+/// How a task ended. The order matters: a job's outcome is the first of these that occurs among its tasks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum TaskOutcome {
+    Failed,
+    TimedOut,
+    Cancelled,
+    Skipped,
+    Succeeded,
+}
+
+impl TaskOutcome {
+    /// In the order of a job's outcome.
+    pub const ALL: [TaskOutcome; 5] = [
+        TaskOutcome::Failed,
+        TaskOutcome::TimedOut,
+        TaskOutcome::Cancelled,
+        TaskOutcome::Skipped,
+        TaskOutcome::Succeeded,
+    ];
+}

@@ -1,0 +1,287 @@
+//! Leases, and the claims that keep resources for a task.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::encoding::extension::Extension;
+use crate::id::*;
+use crate::record::{Amounts, Devices, Exit};
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lease {
+    pub task: TaskKey,
+    pub attempt: u32,
+    pub phase: LeasePhase,
+    pub granted_ms: u64,
+    pub go_ms: Option<u64>,
+    pub started_ms: Option<u64>,
+    pub ttl_ms: u64,
+    pub verdict: Option<Verdict>,
+    /// Where rank 0 listens. Set at Go for several nodes, at Started for a single one.
+    pub master: Option<Master>,
+    /// Ordered by rank: each part holds the ranks from its `first_rank` on.
+    pub parts: Vec<Part>,
+    /// What the lease counts against its tenants' quotas.
+    pub amounts: Amounts,
+    /// `Meta::paused_ms` at the grant.
+    #[serde(with = "Extension::<41>")]
+    pub paused_ms: u64,
+    /// Real time at which the last rank started, as the agents told it; 0 = not told.
+    #[serde(with = "Extension::<42>")]
+    pub told_start_ms: u64,
+    /// By the parts that are released.
+    #[serde(with = "Extension::<45>")]
+    pub consumed: Consumption,
+    #[serde(with = "Extension::<65>")]
+    pub fetch: ImagePull,
+}
+
+/// Machines that fetch the image of the attempt's job.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImagePull {
+    pub nodes: BTreeSet<NodeId>,
+    /// Cluster time at which the last machine had it; 0 = none has fetched one.
+    pub over_ms: u64,
+}
+
+/// What the processes of an attempt used.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Consumption {
+    /// The most memory that one rank had at a time; 0 = not told.
+    pub peak_mib: u64,
+    /// CPU time of all ranks.
+    pub cpu_ms: u64,
+    /// The rank that was ended since it needed more memory than the job asked for.
+    pub starved: Option<u32>,
+    #[serde(with = "Extension::<67>")]
+    pub gpus: GpuUse,
+    /// A rank in which a process was killed for lack of memory, whether the rank failed or not. It decides nothing.
+    #[serde(with = "Extension::<82>")]
+    pub oom_killed: Option<u32>,
+    /// The longest run time of a rank, by its node's monotonic clock; 0 = not reported.
+    #[serde(with = "Extension::<103>")]
+    pub run_ms: u64,
+}
+
+/// How an attempt used its GPUs, as its agents saw it from time to time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GpuUse {
+    /// How often a GPU was seen, and the sum of how busy it was, in percent.
+    pub looks: u64,
+    pub busy_sum: u64,
+    /// The most memory in use on one GPU; 0 = not told.
+    pub peak_mib: u64,
+}
+
+impl GpuUse {
+    /// The part of the time in which its GPUs were busy, in percent.
+    pub fn busy_pct(self) -> Option<u32> {
+        let mean = self.busy_sum.checked_div(self.looks)?;
+        Some(u32::try_from(mean).unwrap_or(100).min(100))
+    }
+
+    fn add(&mut self, more: Self) {
+        self.looks = self.looks.saturating_add(more.looks);
+        self.busy_sum = self.busy_sum.saturating_add(more.busy_sum);
+        self.peak_mib = self.peak_mib.max(more.peak_mib);
+    }
+}
+
+impl Consumption {
+    /// Adds that of other ranks.
+    pub(crate) fn add(&mut self, more: Self) {
+        self.peak_mib = self.peak_mib.max(more.peak_mib);
+        self.cpu_ms = self.cpu_ms.saturating_add(more.cpu_ms);
+        self.starved = self.starved.or(more.starved);
+        self.oom_killed = self.oom_killed.or(more.oom_killed);
+        self.run_ms = self.run_ms.max(more.run_ms);
+        self.gpus.add(more.gpus);
+    }
+}
+
+impl Lease {
+    /// Real time of the grant.
+    pub fn taken_ms(&self) -> u64 {
+        self.granted_ms.saturating_add(self.paused_ms)
+    }
+
+    /// Real time of the start, if the ranks have started.
+    pub fn began_ms(&self) -> Option<u64> {
+        let untold_ms = self.started_ms?.saturating_add(self.paused_ms);
+        Some(if self.told_start_ms == 0 { untold_ms } else { self.told_start_ms })
+    }
+
+    /// Cluster time from which on the ranks have the start timeout; `None` = a machine fetches the job's image.
+    pub fn starts_since_ms(&self) -> Option<u64> {
+        self.fetch.nodes.is_empty().then(|| self.granted_ms.max(self.fetch.over_ms))
+    }
+
+    /// Real time of the start or, before it, of the grant.
+    pub fn since_ms(&self) -> u64 {
+        self.began_ms().unwrap_or_else(|| self.taken_ms())
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum LeasePhase {
+    /// Several nodes: each prepares its part, and the last one to do so opens the barrier.
+    Prepare,
+    Go,
+    Running,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Master {
+    pub node: NodeId,
+    pub port: u16,
+}
+
+/// Why a lease ends. The first verdict in log order stands, except that a machine fault replaces FAILED.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Verdict {
+    pub kind: VerdictKind,
+    pub rev: Revision,
+    pub clock_ms: u64,
+    /// The exit that decided it, if one did.
+    pub exit: Option<Exit>,
+    /// The node at fault, if there is one.
+    pub node: Option<NodeId>,
+    /// The job that this lease makes room for.
+    pub preemptor: Option<JobId>,
+    /// The lease ends because its job has had its turn.
+    pub for_turn: bool,
+    pub text: String,
+    /// Another attempt would end the same way, so there is none.
+    #[serde(with = "Extension::<12>")]
+    pub in_vain: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum VerdictKind {
+    Succeeded,
+    Failed,
+    TimedOut,
+    Cancelled,
+    Lost,
+    /// The launch failed by the job's fault: uses up a retry like a failure.
+    LaunchJob,
+    /// The launch failed by a node's fault, or not every part started in time: excused.
+    LaunchNode,
+    GpuFault,
+    Preempted,
+}
+
+impl VerdictKind {
+    /// A machine or one of its GPUs failed under the attempt.
+    pub fn is_of_machine(self) -> bool {
+        matches!(self, VerdictKind::Lost | VerdictKind::GpuFault)
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            VerdictKind::Succeeded => "SUCCEEDED",
+            VerdictKind::Failed => "FAILED",
+            VerdictKind::TimedOut => "TIMED_OUT",
+            VerdictKind::Cancelled => "CANCELLED",
+            VerdictKind::Lost => "LOST",
+            VerdictKind::LaunchJob => "LAUNCH_FAILED",
+            VerdictKind::LaunchNode => "LAUNCH_FAILED_BY_NODE",
+            VerdictKind::GpuFault => "GPU_FAULT",
+            VerdictKind::Preempted => "PREEMPTED",
+        }
+    }
+}
+
+/// A lease's share on one node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Part {
+    pub node: NodeId,
+    /// The node's epoch at the grant, or at its last registration that listed the token.
+    pub epoch: u64,
+    /// Slots of the node's GPUs as a mask; the ranks take them in `gpu_order`, `gpus_per_rank` each.
+    pub gpus: u128,
+    /// The same slots in rank order (the ring that the bandwidth model chose).
+    pub gpu_order: Vec<u8>,
+    pub first_rank: u32,
+    pub ranks: u16,
+    /// Cores taken from each NUMA domain, indexed as in the node's capacity.
+    pub cores_by_numa: Vec<u16>,
+    pub mem_mib: u64,
+    pub state: PartState,
+    pub exits: Vec<RankExit>,
+    /// All ranks of the part share them.
+    #[serde(with = "Extension::<58>")]
+    pub devices: Devices,
+}
+
+impl Part {
+    pub fn all_exited(&self) -> bool {
+        self.exits.len() >= usize::from(self.ranks)
+    }
+
+    /// What `State::amounts_of` needs of a part.
+    pub fn takes(&self) -> (NodeId, &[u8], &[u16], u64) {
+        (self.node, &self.gpu_order, &self.cores_by_numa, self.mem_mib)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum PartState {
+    Held,
+    Prepared {
+        port: u16,
+    },
+    Started,
+    Exited,
+    Released,
+    /// Silent on a machine whose kernel can't promise the kill: only its agent or an operator frees the part.
+    Stuck,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RankExit {
+    pub rank: u32,
+    pub exit: Exit,
+    pub cause: ExitCause,
+    /// Real time at which the process ended; 0 = it was told at once.
+    #[serde(with = "Extension::<30>")]
+    pub ended_ms: u64,
+}
+
+/// Why a process ended, as its shim saw it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum ExitCause {
+    /// The process ended by itself.
+    Own,
+    /// Stopped because of the lease's verdict.
+    Stopped,
+    TimeLimit,
+    LeaseEnd,
+    GpuFault,
+}
+
+/// Resources kept for a waiting task after preemption, until the task starts, stops waiting, or `until_ms` has come.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claim {
+    /// One part per machine; its resources are free already, or held by leases that drain.
+    pub parts: Vec<PlacementPart>,
+    /// The leases that end to make room.
+    pub victims: Vec<Token>,
+    /// The sum of the parts.
+    pub amounts: Amounts,
+    /// Cluster time at which the claim ends.
+    pub until_ms: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlacementPart {
+    pub node: NodeId,
+    pub epoch: u64,
+    /// Slots in rank order.
+    pub gpu_order: Vec<u8>,
+    pub cores_by_numa: Vec<u16>,
+    pub mem_mib: u64,
+    #[serde(with = "Extension::<59>")]
+    pub devices: Devices,
+}

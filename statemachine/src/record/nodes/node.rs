@@ -1,0 +1,239 @@
+//! Machines: their GPUs and links, and what of them is free.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::encoding::extension::Extension;
+use crate::id::*;
+use crate::record::{DeviceLinks, Devices};
+
+/// What registration and health reports change about a machine. Grants rewrite `Alloc` only, which is smaller.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Node {
+    pub name: String,
+    /// Where the agent serves logs, `host:port`.
+    pub address: String,
+    /// Host name or IP at which ranks on other machines reach a rank here.
+    pub host: String,
+    /// A random id in the agent's directory: an agent with another directory counts as another machine.
+    pub machine_id: [u8; 16],
+    pub boot_id: [u8; 16],
+    /// Grows with each registration; a message of an older epoch changes nothing. The high 32 bits count restores from
+    /// a backup, the low 32 registrations since the last restore.
+    pub epoch: u64,
+    pub version: String,
+    pub class: ClassId,
+    pub cores_by_numa: Vec<u16>,
+    pub mem_mib: u64,
+    pub gpus: Vec<Gpu>,
+    pub simulated: bool,
+    pub kill: KillStrength,
+    pub admin: NodeAdmin,
+    /// Jobs whose launch failed here by the node's fault since the last good launch.
+    pub launch_fails: Vec<JobId>,
+    pub labels: BTreeMap<String, String>,
+    pub registered_clock_ms: u64,
+    /// For want of which the agent has refused jobs since it registered: accounts of users by their names, and things as
+    /// the agent calls them.
+    #[serde(with = "Extension::<31>")]
+    pub lacks: BTreeSet<String>,
+    /// The key of the machine that may speak for this node.
+    #[serde(with = "Extension::<34>")]
+    pub key: MachineKey,
+    /// What holds jobs to their memory, cores and devices there, in the words of its agent; empty = not told.
+    #[serde(with = "Extension::<50>")]
+    pub enforced: BTreeMap<String, String>,
+    /// GPUs that an operator took out of service, and why. It outlasts boots, and the absence of the GPU.
+    #[serde(with = "Extension::<52>")]
+    pub withheld: BTreeMap<GpuUuid, String>,
+    /// Its devices beside the GPUs.
+    #[serde(with = "Extension::<55>")]
+    pub devices: Devices,
+    /// Which of these are linked.
+    #[serde(with = "Extension::<83>")]
+    pub linked: DeviceLinks,
+    #[serde(with = "Extension::<105>")]
+    pub probation: Probation,
+}
+
+/// The time after a fault in which a node is likely to fail again. `probation` has the rules.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Probation {
+    /// Cluster time at which it ends; 0 = the node never had a fault.
+    pub until_ms: u64,
+    /// The node has not registered since the fault.
+    pub awaits_return: bool,
+}
+
+/// A machine that was removed from a secure cluster. It is kept for good, since certificates never end.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemovedMachine {
+    pub name: String,
+    pub is_replica: bool,
+}
+
+/// What kills a rank's processes when its shim dies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum KillStrength {
+    /// The shim is init of the ranks' PID namespace, so the kernel kills all of them with it.
+    PidNamespace,
+    Cgroup,
+    /// Process groups only: a silent node's parts become Stuck.
+    Weak,
+}
+
+impl Node {
+    /// Epochs between two restores from a backup.
+    const LIFE: u64 = 1 << 32;
+
+    /// The cluster was restored from a backup: all earlier epochs are over, and no agent has registered yet.
+    pub(crate) fn begin_life(&mut self) {
+        self.epoch = (self.epoch / Self::LIFE + 1).saturating_mul(Self::LIFE);
+    }
+
+    /// An agent has registered since the last restore.
+    pub fn has_registered(&self) -> bool {
+        !self.epoch.is_multiple_of(Self::LIFE)
+    }
+
+    /// Puts an operator's word on a GPU before what the machine tells of it. Call this after each change of the GPUs.
+    pub(crate) fn withhold(&mut self) {
+        let name = &self.name;
+        for (slot, gpu) in self.gpus.iter_mut().enumerate().filter(|(_, gpu)| gpu.is_present()) {
+            if let Some(reason) = self.withheld.get(&gpu.uuid) {
+                (gpu.health, gpu.xid) = (GpuHealth::Quarantined, 0);
+                gpu.reason = format!("{reason}; ares gpu release {name}:{slot} brings it back");
+            }
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NodeAdmin {
+    Ready,
+    /// Gets no new work; the reason names the cause and the operator.
+    Out {
+        reason: String,
+        /// Cluster time at which work that still runs there goes back to the queue; absent = it runs on, or is gone
+        /// already.
+        evict_ms: Option<u64>,
+        /// Cluster time at which the node takes work again by itself; 0 = only when an operator resumes it.
+        #[serde(with = "Extension::<3>")]
+        back_ms: u64,
+    },
+}
+
+/// The reason text of a machine that was shut out.
+pub const SHUT_OUT: &str = "shut out by an operator; ares invite lets it join again";
+
+impl NodeAdmin {
+    /// The cluster refuses the machine's certificate, and no operator's word alone brings it back.
+    pub fn is_shut_out(&self) -> bool {
+        matches!(self, NodeAdmin::Out { reason, .. } if reason == SHUT_OUT)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gpu {
+    pub uuid: GpuUuid,
+    pub gpu_type: GpuTypeId,
+    pub mem_mib: u32,
+    /// Index into the node's `cores_by_numa`.
+    pub numa: u8,
+    pub health: GpuHealth,
+    pub reason: String,
+    pub xid: u16,
+}
+
+impl Gpu {
+    /// The GPU is in the machine, whatever its health.
+    pub fn is_present(&self) -> bool {
+        self.health != GpuHealth::Gone
+    }
+
+    /// The driver reported a fault: a reboot ends this, or an operator's word that the GPU is sound.
+    pub fn is_faulty(&self) -> bool {
+        self.health == GpuHealth::Quarantined || self.health == GpuHealth::DrainWhenIdle && self.xid != 0
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum GpuHealth {
+    Ok,
+    /// Gets no new lease; running work may finish.
+    DrainWhenIdle,
+    Quarantined,
+    Dirty,
+    Unresponsive,
+    /// The UUID vanished. The slot stays until the machine registers again without leases on it.
+    Gone,
+}
+
+/// What a machine has free and what holds the rest: the only node record that a grant rewrites.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Alloc {
+    /// Slots held by neither a lease nor an orphan, healthy or not.
+    pub free_gpus: u128,
+    pub cores_free: Vec<u16>,
+    pub mem_free_mib: u64,
+    /// The lease that holds each taken slot.
+    pub holders: BTreeMap<u8, Token>,
+    /// Leases with a part here that is not Released.
+    pub leases: Vec<Token>,
+    /// Attempts that run here without a live lease; their slots stay taken until the agent has killed them.
+    pub orphans: Vec<Orphan>,
+    #[serde(with = "Extension::<56>")]
+    pub devices_free: Devices,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Orphan {
+    pub token: Token,
+    pub job: JobId,
+    pub gpus: u128,
+    #[serde(with = "Extension::<57>")]
+    pub devices: Devices,
+}
+
+/// How the GPUs and NICs of a machine are linked; equal machines share one record. Bandwidths are in MB/s (10^6
+/// bytes/s), one direction.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Class {
+    /// Number of GPUs; the matrices below are row-major `gpus x gpus`.
+    pub gpus: u8,
+    /// NVLinks between each pair; 0 = none.
+    pub nvlinks: Vec<u8>,
+    /// PCIe class of each pair, even where NVLink connects it.
+    pub pci: Vec<PciClass>,
+    pub nvlink_mbps_per_link: u32,
+    /// The NVLinks end in a switch: every subset of GPUs has equal bandwidth.
+    pub nvswitch: bool,
+    pub pcie_mbps: u32,
+    pub inter_socket_mbps: u32,
+    pub intel_cpu: bool,
+    /// GPUs can reach each other's memory without staging in host memory.
+    pub p2p: bool,
+    /// NUMA domain of each GPU, as index from 0.
+    pub numa: Vec<u8>,
+    pub nics: Vec<Nic>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum PciClass {
+    #[default]
+    Same,
+    Pix,
+    Pxb,
+    Phb,
+    Node,
+    Sys,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Nic {
+    pub name: String,
+    pub mbps: u32,
+    /// PCIe class from the NIC to each GPU.
+    pub class_to_gpu: Vec<PciClass>,
+}

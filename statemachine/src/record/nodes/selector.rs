@@ -1,0 +1,45 @@
+//! Which machines a job may use. `selector` reads and checks it.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::encoding::extension::Extension;
+use crate::record::Counts;
+
+/// A machine must pass all conditions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Selector {
+    pub constraint: Constraint,
+    /// Only these machines, by name; empty = all.
+    pub only: BTreeSet<String>,
+    /// None of these machines.
+    pub without: BTreeSet<String>,
+    /// No machine that lacks this account, the job's user's: `lacks` sets it once such a machine is known. Empty =
+    /// no condition.
+    #[serde(with = "Extension::<32>")]
+    pub account: String,
+    /// Devices that each machine gives to the job, whose processes there share them. No machine that has fewer.
+    #[serde(with = "Extension::<53>")]
+    pub devices: Counts,
+    /// Only machines that run containers, for a job with an image.
+    #[serde(with = "Extension::<63>")]
+    pub containers: bool,
+    /// No machine that lacks one of these, as it or another one told: `lacks` adds them.
+    #[serde(with = "Extension::<73>")]
+    pub things: BTreeSet<String>,
+}
+
+/// Alternatives. In each, all terms must hold; empty = any labels.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Constraint(pub(crate) Vec<Vec<Term>>);
+
+/// A condition on one label.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum Term {
+    /// The machine has the label, with any value.
+    Has(String),
+    Is(String, String),
+    /// The label has another value, or the machine lacks it.
+    IsNot(String, String),
+}

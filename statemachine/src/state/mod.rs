@@ -1,0 +1,332 @@
+//! The replicated state: tables, indexes derived from them, and the recent events.
+
+mod index;
+pub mod invariants;
+pub mod scheduling_class;
+#[allow(unsafe_code)]
+mod send_sync;
+
+use std::sync::Arc;
+
+use imbl::{OrdMap, OrdSet};
+
+use crate::collections::ring::Ring;
+use crate::collections::table::Table;
+use crate::id::*;
+use crate::record::event::Event;
+use crate::record::jobs::runtime_history::RuntimeHistory;
+use crate::record::*;
+use crate::spec::After;
+use scheduling_class::SchedulingClasses;
+
+/// Everything that the replicas agree on. A clone is O(1), so readers, the planner and snapshots each work on their
+/// own.
+#[derive(Clone, Debug, Default)]
+pub struct State {
+    pub meta: Meta,
+    pub jobs: Table<JobId, Versioned<Job>>,
+    pub bodies: Table<JobId, Body>,
+    pub tasks: Table<TaskKey, Versioned<Task>>,
+    pub leases: Table<Token, Versioned<Lease>>,
+    pub nodes: Table<NodeId, Versioned<Node>>,
+    pub allocs: Table<NodeId, Alloc>,
+    pub classes: Table<ClassId, Class>,
+    pub tenants: Table<TenantId, Tenant>,
+    pub queues: Table<QueueId, Queue>,
+    pub priorities: Table<String, Priority>,
+    pub claims: Table<TaskKey, Claim>,
+    pub reservations: Table<ReservationId, Reservation>,
+    pub runs: Table<UserId, RuntimeHistory>,
+    pub sessions: Table<SessionId, Session>,
+    pub locks: Table<String, Versioned<Lock>>,
+    /// Clients' own keys, by their whole text.
+    pub user_keys: Table<String, Versioned<UserKey>>,
+    pub requests: Table<RequestId, Request>,
+    /// Outcomes of jobs that left memory, by job id / 256.
+    pub ended: Table<u64, Ended>,
+    pub buckets: Table<u32, Bucket>,
+    pub names: Table<NameKey, String>,
+    /// Last use of each name and of each removed tenant; empty below level 2.
+    pub last_use: Table<NameKey, LastUse>,
+    /// People with a role of their own, by name; empty in an open cluster.
+    pub people: Table<String, Person>,
+    /// Tokens with which people's programs call, by name.
+    pub access: Table<String, AccessToken>,
+    /// Machines that a secure cluster hears no more.
+    pub removed_machines: Table<MachineKey, RemovedMachine>,
+    /// The audit log in pages, by the number of their first record; empty below level 2.
+    pub audit: Table<u64, AuditPage>,
+    /// What attempts used, and how long jobs waited, by day; empty below level 2.
+    pub spent: Table<Account, ResourceTime>,
+    pub waits: Table<Account, Waits>,
+    /// The same as counters, by the name of a top tenant.
+    pub totals: Table<String, Totals>,
+    /// Other clusters that this one trusts, by name.
+    pub partners: Table<String, Partner>,
+    /// The jobs that they have lent to this one.
+    pub guests: Table<GuestKey, Guest>,
+    /// Last token granted for each GPU, for `/fencing/gpu/`.
+    pub gpu_tokens: Table<GpuUuid, Versioned<Token>>,
+    pub index: Index,
+    /// Recent events in order, at most `settings.event_ring`.
+    pub events: Ring<Event>,
+    /// Bytes of clients' values in `events`.
+    pub event_bytes: u64,
+    /// Jobs that left memory since the last cut of the image; readable here until the image holds them.
+    pub archived: OrdMap<JobId, Arc<HistoryRow>>,
+}
+
+/// Derived from the tables: rebuilt on load, never stored or hashed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Index {
+    /// Tasks that may be placed, in the planner's order: tenant, queue, priority descending, `seq`.
+    pub queue: OrdMap<QueueKey, ()>,
+    /// The same tasks, grouped by what makes them alike to the planner.
+    pub kins: SchedulingClasses,
+    /// PENDING tasks whose job is on hold.
+    pub waiting: OrdSet<TaskKey>,
+    pub timers: OrdSet<Timer>,
+    /// What falls due by wall time.
+    pub calendar: OrdSet<Calendar>,
+    /// (parent, child) for each child that waits for this parent.
+    pub dependants: OrdSet<(Awaited, JobId)>,
+    /// Starts and ends of parents that their children have not been told yet.
+    pub ripe: OrdSet<Awaited>,
+    pub user_by_name: OrdMap<String, UserId>,
+    pub gpu_type_by_name: OrdMap<String, GpuTypeId>,
+    /// Names by the day of their last use.
+    pub last_use: OrdSet<(u32, NameKey)>,
+    pub removed_nodes: OrdSet<(String, NodeId)>,
+    /// (account or thing, machine) for each machine that lacks it.
+    pub lacks: OrdSet<(String, NodeId)>,
+    pub node_by_name: OrdMap<String, NodeId>,
+    /// (machine id, node): a machine has a node for each name that it had, and its clones have its id.
+    pub nodes_of_machine: OrdSet<([u8; 16], NodeId)>,
+    /// The node for which a machine speaks, by its key.
+    pub node_by_key: OrdMap<MachineKey, NodeId>,
+    /// Of the removed machines: agents are told of them.
+    pub removed_replicas: OrdSet<MachineKey>,
+    /// Without removed tenants.
+    pub tenant_by_name: OrdMap<String, TenantId>,
+    pub class_by_facts: OrdMap<Class, ClassId>,
+    /// Requests by bucket, the order in which they are forgotten.
+    pub requests: OrdSet<(u32, RequestId)>,
+    /// The machine that last registered each GPU, unless the GPU vanished from it.
+    pub gpus: OrdMap<GpuUuid, NodeId>,
+    /// Attempts that run without a live lease; each keeps its job on hold.
+    pub orphans: OrdSet<(JobId, NodeId, Token)>,
+    /// Names of access tokens, by the hash of their secret.
+    pub access: OrdMap<[u8; 32], String>,
+    /// Machines on which a claim keeps resources for a task.
+    pub claims: OrdSet<(NodeId, TaskKey)>,
+    pub reservation_by_name: OrdMap<String, ReservationId>,
+    /// Machines that each reservation sets aside.
+    pub reserved: OrdSet<(NodeId, ReservationId)>,
+    /// Jobs with the `restore` hold, by the time after the restore (ms) at which the hold ends.
+    pub restoring: OrdSet<(u64, JobId)>,
+    /// Users with known run times, by the time at which the newest was learned.
+    pub learned: OrdSet<(u64, UserId)>,
+    /// Number of leases of a user in a tenant.
+    pub holders: Holders,
+    /// How many of each license a lease holds.
+    pub licenses: OrdMap<(String, Token), u32>,
+    /// Number of jobs of a user in a tenant that have not ended.
+    pub live: OrdMap<(TenantId, UserId), u32>,
+    /// Cancelled arrays with tasks that the cancel has not reached yet.
+    pub sweeping: OrdSet<JobId>,
+    /// (parent, child): arrays, and the arrays whose tasks wait for their tasks (`aftercorr`).
+    pub paced: OrdSet<(JobId, JobId)>,
+    /// Children in `paced` that a chore has to check.
+    pub pacing: OrdSet<JobId>,
+    /// Clients' own keys that end with a session.
+    pub leased: OrdSet<(SessionId, String)>,
+    /// `Tenant::body_bytes` of all tenants.
+    pub body_bytes: u64,
+    /// Bytes of all of clients' own keys and their values.
+    pub user_bytes: u64,
+    /// Jobs that may run in another cluster, and wait for room alone.
+    pub leavers: OrdSet<SpilloverKey>,
+    /// Jobs that are lent, by the partner and the loan.
+    pub loans: OrdMap<([u8; 16], Token), JobId>,
+    /// Guests that may live only while their home is heard.
+    pub bound: OrdSet<JobId>,
+}
+
+/// Sorts by priority descending, then submission.
+pub type SpilloverKey = (std::cmp::Reverse<i32>, u64, JobId);
+
+impl Job {
+    pub(crate) fn place_among_leavers(&self, id: JobId) -> SpilloverKey {
+        (std::cmp::Reverse(self.spec.priority), self.seq, id)
+    }
+}
+
+/// The start or the end of a parent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Awaited {
+    pub job: JobId,
+    pub is_end: bool,
+}
+
+impl Awaited {
+    pub(crate) fn by(after: &After) -> Self {
+        Self { job: after.job, is_end: after.kind.delay_ms().is_none() }
+    }
+}
+
+/// Number of leases by tenant and user; a user without any has no entry.
+pub type Holders = OrdMap<(TenantId, UserId), u32>;
+
+/// Sorts by tenant, queue, priority descending, then submission.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct QueueKey {
+    pub tenant: TenantId,
+    pub queue: QueueId,
+    pub priority: std::cmp::Reverse<i32>,
+    pub seq: u64,
+    pub task: TaskKey,
+}
+
+impl QueueKey {
+    /// Sorts before every key of the tenant.
+    pub fn first_of(tenant: TenantId) -> Self {
+        let task = TaskKey { job: JobId(0), index: 0 };
+        Self { tenant, queue: QueueId(0), priority: std::cmp::Reverse(i32::MAX), seq: 0, task }
+    }
+}
+
+pub(crate) const HOUR_MS: u64 = 3_600_000;
+
+/// What makes waiting jobs alike to the planner: they differ in nothing but their turn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SchedulingClass {
+    pub tenant: TenantId,
+    pub queue: QueueId,
+    pub priority: std::cmp::Reverse<i32>,
+    pub user: UserId,
+    /// 0 = no limit.
+    pub limit_ms: u64,
+    pub nice: i16,
+    /// The requested begin time, which has passed; 0 = none.
+    pub begin_wall_ms: i64,
+    /// For jobs without a time limit that have had their turn: 1 + the hour of cluster time at submission plus run
+    /// time, so that time spent running does not count as waiting. 0 for all other jobs.
+    pub turn_hour: u64,
+}
+
+impl SchedulingClass {
+    /// `task` is absent while the task has never left its first PENDING.
+    pub fn new(job: &Job, task: Option<&Task>) -> Self {
+        let had = task.map(|task| task.had).filter(|had| had.turn && job.spec.limit_ms == 0);
+        Self {
+            tenant: job.tenant,
+            queue: job.queue,
+            priority: std::cmp::Reverse(job.spec.priority),
+            user: job.user,
+            limit_ms: job.spec.limit_ms,
+            nice: job.spec.nice(),
+            begin_wall_ms: job.spec.begin_wall_ms(),
+            turn_hour: had.map_or(0, |had| 1 + job.submitted_clock_ms.saturating_add(had.run_ms) / HOUR_MS),
+        }
+    }
+
+    /// Sorts before every kin of the tenant.
+    pub fn first_of(tenant: TenantId) -> Self {
+        let priority = std::cmp::Reverse(i32::MAX);
+        Self {
+            tenant,
+            queue: QueueId(0),
+            priority,
+            user: UserId(0),
+            limit_ms: 0,
+            nice: i16::MIN,
+            begin_wall_ms: i64::MIN,
+            turn_hour: 0,
+        }
+    }
+
+    /// Sorts before every kin of the same queue and priority.
+    pub fn level(self) -> Self {
+        Self { queue: self.queue, priority: self.priority, ..Self::first_of(self.tenant) }
+    }
+
+    /// The start of the next lower priority, or of the next queue; `None` after the last queue.
+    pub fn next_level(self) -> Option<Self> {
+        let first = Self::first_of(self.tenant);
+        match self.priority.0.checked_sub(1) {
+            Some(priority) => Some(Self { queue: self.queue, priority: std::cmp::Reverse(priority), ..first }),
+            None => Some(Self { queue: QueueId(self.queue.0.checked_add(1)?), ..first }),
+        }
+    }
+}
+
+/// A waiting task among its kin, in order of submission.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Waiter {
+    pub kin: SchedulingClass,
+    pub seq: u64,
+    pub job: JobId,
+}
+
+impl Waiter {
+    /// Sorts before every waiter of the kin.
+    pub fn first_of(kin: SchedulingClass) -> Self {
+        Self { kin, seq: 0, job: JobId(0) }
+    }
+
+    /// The key of the same task in `Index::queue`.
+    pub fn key(&self) -> QueueKey {
+        let SchedulingClass { tenant, queue, priority, .. } = self.kin;
+        QueueKey { tenant, queue, priority, seq: self.seq, task: TaskKey::only(self.job) }
+    }
+}
+
+impl Index {
+    pub fn enqueue(&mut self, waiter: Waiter) {
+        self.queue.insert(waiter.key(), ());
+        self.kins.insert(waiter);
+    }
+
+    pub fn dequeue(&mut self, waiter: &Waiter) {
+        self.queue.remove(&waiter.key());
+        self.kins.remove(waiter);
+    }
+}
+
+/// Something that `apply` does by itself when cluster time reaches `due_ms`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Timer {
+    pub due_ms: u64,
+    pub what: TimerKind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TimerKind {
+    /// The backoff is over: RETRYING -> PENDING.
+    Retry(TaskKey),
+    /// An ended job leaves memory.
+    Archive(JobId),
+    /// Jobs that still run on a drained node go back to the queue.
+    Evict(NodeId),
+    /// A node taken out for failed launches takes work again.
+    TryAgain(NodeId),
+    /// A claim ends: the resources kept for the task are free for others.
+    Claim(TaskKey),
+}
+
+/// Something that `apply` does by itself when wall time reaches `due_wall_ms`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Calendar {
+    pub due_wall_ms: i64,
+    pub what: CalendarKind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CalendarKind {
+    /// The job may start.
+    Begin(JobId),
+    /// The job can't meet its deadline any more.
+    Deadline(JobId),
+    ReservationBegins(ReservationId),
+    ReservationEnds(ReservationId),
+}

@@ -1,0 +1,169 @@
+//! Pending tasks, grouped by scheduling class: the attributes that make them equivalent to the planner. A class is
+//! stored once, however many tasks it has.
+
+use std::ops::Bound;
+
+use imbl::{OrdMap, OrdSet};
+
+use crate::id::JobId;
+use crate::state::{SchedulingClass, Waiter};
+
+/// No kin is empty. Cloning is O(1).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SchedulingClasses(OrdMap<SchedulingClass, Members>);
+
+/// A waiter's `seq` and job.
+type MemberKey = (u64, JobId);
+
+/// So many of a kin's last tasks lie side by side.
+const TAIL_CAPACITY: usize = 32;
+
+/// In the order of their turns.
+#[derive(Clone, Debug, Eq)]
+struct Members {
+    /// Apart from the others: the planner asks for it most, and many kins have no second task.
+    first: MemberKey,
+    others: OrdSet<MemberKey>,
+    /// These join the others together. When many users submit in turn, the processor has none of their trees at hand.
+    newest: Vec<MemberKey>,
+}
+
+impl Members {
+    fn behind(&self, turn: MemberKey) -> impl Iterator<Item = MemberKey> + '_ {
+        let is_behind = move |other: &&MemberKey| **other > turn;
+        let others = self.others.range((Bound::Excluded(turn), Bound::Unbounded));
+        Some(&self.first)
+            .filter(is_behind)
+            .into_iter()
+            .chain(others)
+            .chain(self.newest.iter().filter(is_behind))
+            .copied()
+    }
+
+    fn insert(&mut self, turn: MemberKey) {
+        let last = self.newest.last().or_else(|| self.others.get_max()).unwrap_or(&self.first);
+        let is_last = turn > *last;
+        if !is_last || self.newest.len() == TAIL_CAPACITY {
+            self.others.extend(self.newest.drain(..));
+        }
+        if is_last {
+            self.newest.push(turn);
+        } else if turn != self.first {
+            self.others.insert(turn.max(self.first));
+            self.first = turn.min(self.first);
+        }
+    }
+
+    /// False if that is the only one.
+    fn remove(&mut self, turn: MemberKey) -> bool {
+        if self.first == turn {
+            let next = self.others.remove_min().or_else(|| (!self.newest.is_empty()).then(|| self.newest.remove(0)));
+            return next.map(|next| self.first = next).is_some();
+        }
+        match self.newest.binary_search(&turn) {
+            Ok(at) => drop(self.newest.remove(at)),
+            Err(_) => drop(self.others.remove(&turn)),
+        }
+        true
+    }
+}
+
+/// Wherever each of them is kept.
+impl PartialEq for Members {
+    fn eq(&self, other: &Self) -> bool {
+        self.first == other.first && self.behind(self.first).eq(other.behind(self.first))
+    }
+}
+
+impl SchedulingClasses {
+    /// The first task of each kin from this one on.
+    pub fn firsts(&self, from: SchedulingClass) -> impl Iterator<Item = Waiter> + '_ {
+        self.0.range(from..).map(|(&kin, &Members { first: (seq, job), .. })| Waiter { kin, seq, job })
+    }
+
+    /// The tasks of the same kin behind this one, which need not wait any more.
+    pub fn behind(&self, Waiter { kin, seq, job }: Waiter) -> impl Iterator<Item = Waiter> + '_ {
+        let members = self.0.get(&kin).into_iter();
+        members.flat_map(move |members| members.behind((seq, job))).map(move |(seq, job)| Waiter { kin, seq, job })
+    }
+
+    pub fn contains(&self, waiter: &Waiter) -> bool {
+        let turn = (waiter.seq, waiter.job);
+        let has = |them: &Members| them.first == turn || them.newest.contains(&turn) || them.others.contains(&turn);
+        self.0.get(&waiter.kin).is_some_and(has)
+    }
+
+    pub(crate) fn insert(&mut self, waiter: Waiter) {
+        let turn = (waiter.seq, waiter.job);
+        match self.0.get_mut(&waiter.kin) {
+            None => drop(self.0.insert(waiter.kin, Members { first: turn, others: OrdSet::new(), newest: Vec::new() })),
+            Some(members) => members.insert(turn),
+        }
+    }
+
+    pub(crate) fn remove(&mut self, waiter: &Waiter) {
+        if self.0.get_mut(&waiter.kin).is_some_and(|members| !members.remove((waiter.seq, waiter.job))) {
+            self.0.remove(&waiter.kin);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use xxhash_rust::xxh3::xxh3_64;
+
+    use super::*;
+    use crate::id::TenantId;
+
+    #[test]
+    fn tasks_that_mostly_come_in_turn_keep_it() {
+        let (mut kins, mut all) = (SchedulingClasses::default(), BTreeSet::new());
+        let waiter = |seq| Waiter { kin: SchedulingClass::first_of(TenantId(0)), seq, job: JobId(seq) };
+        for step in 0..1_500u64 {
+            let [what, back, ..] = xxh3_64(&step.to_le_bytes()).to_le_bytes();
+            let earlier = waiter(step.saturating_sub(u64::from(back % 50)));
+            // The queue grows and empties in turn.
+            let first = all.first().copied().filter(|_| step / 250 % 2 == 1 && what < 220);
+            if let Some(gone) = first.or((what < 40).then_some(earlier)) {
+                kins.remove(&gone);
+                all.remove(&gone);
+            } else {
+                let new = if what == 255 { earlier } else { waiter(step) };
+                kins.insert(new);
+                all.insert(new);
+            }
+            assert_eq!(kins.contains(&earlier), all.contains(&earlier));
+            assert!(kins.behind(earlier).eq(all.iter().copied().filter(|other| *other > earlier)), "step {step}");
+            let mut rebuilt = SchedulingClasses::default();
+            all.iter().rev().for_each(|waiter| rebuilt.insert(*waiter));
+            assert_eq!(kins, rebuilt, "step {step}");
+        }
+    }
+
+    #[test]
+    fn they_answer_as_a_set_of_waiters_does() {
+        let (mut kins, mut all) = (SchedulingClasses::default(), BTreeSet::new());
+        for step in 0..5_000u64 {
+            let [tenant, seq, adds, ..] = xxh3_64(&step.to_le_bytes()).to_le_bytes();
+            // Kins of up to 1, 4, 16 and 64 tasks.
+            let (tenant, seq) = (tenant % 4, u64::from(seq % (1 << (tenant % 4 * 2))));
+            let waiter =
+                Waiter { kin: SchedulingClass::first_of(TenantId(tenant.into())), seq: seq / 2, job: JobId(seq) };
+            assert_eq!(kins.contains(&waiter), all.contains(&waiter));
+            if adds % 2 == 0 {
+                kins.insert(waiter);
+                all.insert(waiter);
+            } else {
+                kins.remove(&waiter);
+                all.remove(&waiter);
+            }
+            let behind = all.iter().copied().filter(|other| other.kin == waiter.kin && *other > waiter);
+            assert!(kins.behind(waiter).eq(behind), "step {step}");
+            let mut firsts: Vec<Waiter> = all.range(Waiter::first_of(waiter.kin)..).copied().collect();
+            firsts.dedup_by_key(|first| first.kin);
+            assert!(kins.firsts(waiter.kin).eq(firsts), "step {step}");
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! Samples of the accounts, of a tenant's promise, and of traces.
+
+use super::*;
+
+pub(super) fn records(golden: &mut Golden) {
+    let spent = ResourceTime {
+        held_ms: 1 << 40,
+        measured_ms: 70_000,
+        busy_ms: 300,
+        lost_ms: 4,
+        core_ms: 5,
+        ended: [1, 2, 3, 4, 300],
+    };
+    golden.record("spent", &spent);
+    let counts: WaitCounts = std::array::from_fn(|place| 100 * place as u64);
+    let waits = Waits { started: counts, started_ms: 70_000, given_up: counts.map(|count| count + 1) };
+    golden.record("waits", &waits);
+    golden.record("waits.bounds", &WAIT_BOUNDS_MS);
+    let (attempts, gpus) = ([(VerdictKind::Lost, 300)].into(), [("h100".into(), spent)].into());
+    golden.record("totals", &Totals { submitted: 300, ended: [1, 2, 3, 4, 5], attempts, waits, gpus });
+    let policy = Policy { promise: WaitObjective { within_ms: 900_000, share_ppm: 950_000 }, ..Policy::default() };
+    golden.record("tenant.promise", &Tenant { policy, ..Tenant::default() });
+    let mut released = job();
+    released.rare.get_or_insert_default().eligible_wall_ms = 1_800_000_000_000;
+    golden.record("job.eligible", &versioned(released));
+    let mut traced = Meta { traced_rev: Revision(300), ..meta() };
+    traced.settings.planning.trace_collector = "http://collector:4318/v1/traces".into();
+    golden.record("meta.traced", &traced);
+}
+
+pub(super) fn keys(golden: &mut Golden) {
+    let key = |period, tenant: &str, gpu_type: &str, user: &str| Account {
+        period,
+        tenant: tenant.into(),
+        gpu_type: gpu_type.into(),
+        user: user.into(),
+    };
+    let (month, day) = (Period::Month(20_454), Period::Day(300));
+    let keys =
+        [key(month, "b", "", ""), key(day, "a", "z", "z"), key(day, "a-", "", "\0"), key(day, "a-", "h100", "ann")];
+    assert!(keys.is_sorted() && keys.iter().map(StoredKey::bytes).is_sorted());
+    for (nth, key) in keys.iter().enumerate() {
+        assert_eq!(Account::take(&key.bytes()).as_ref(), Some(key));
+        golden.bytes(&format!("key.account.{nth}"), &key.bytes());
+    }
+}
+
+pub(super) fn sample_commands() -> Vec<Cmd> {
+    let (start_within_ms, start_share_ppm) = (Some(900_000), Some(990_000));
+    let promised = SetTenant { name: "a".into(), start_within_ms, start_share_ppm, ..SetTenant::default() };
+    let traced = SetPolicy { trace_collector: Some("http://collector:4318/v1/traces".into()), ..SetPolicy::default() };
+    let bodies = [Command::SetTenant(promised.into()), Command::SetPolicy(traced)];
+    bodies.map(|body| Cmd { request: None, actor: "operator".into(), body }).into()
+}

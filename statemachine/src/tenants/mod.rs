@@ -1,0 +1,4 @@
+//! The tenant tree: quotas, guarantees and fair-share usage.
+
+pub mod borrowing;
+pub mod quota;

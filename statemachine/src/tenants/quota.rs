@@ -1,0 +1,376 @@
+//! Quotas, current allocation and decayed fair-share usage of tenants. Tenants form a tree; `used` and `usage` of a
+//! tenant include its descendants.
+
+use std::collections::BTreeMap;
+
+use crate::id::*;
+use crate::record::Lease;
+pub use crate::record::{Amounts, Ceiling, Policy, Tenant, Usage};
+use crate::state::State;
+
+/// Default limit on one user's waiting jobs in a tenant: a tenth of the jobs that the cluster has room for.
+pub const DEFAULT_MAX_PENDING_PER_USER: u64 = 100_000;
+/// Levels in the tree of tenants.
+pub const MAX_TENANT_DEPTH: usize = 8;
+/// Steps in which past usage decays over one half-life.
+const DECAY_STEPS: u64 = 256;
+
+impl Usage {
+    /// The usage at a later time, if `used` was in use since it was last counted.
+    pub fn at(mut self, now_ms: u64, used: &Amounts, half_life_ms: u64) -> Self {
+        let since_ms = now_ms.saturating_sub(self.at_ms);
+        let step_ms = (half_life_ms / DECAY_STEPS).max(1);
+        let steps = now_ms.saturating_sub(self.decayed_ms) / step_ms;
+        let later = |sum: u64, used: u64| decay(sum, steps).saturating_add(decayed_use(used, since_ms, step_ms));
+        self.gpu_ms = later(self.gpu_ms, used.all_gpus());
+        self.core_ms = later(self.core_ms, u64::from(used.cores));
+        self.at_ms = self.at_ms.max(now_ms);
+        // The rest of a step counts towards the next one.
+        self.decayed_ms = self.decayed_ms.saturating_add(steps.saturating_mul(step_ms));
+        self
+    }
+
+    /// [`Usage::at`] as it is below feature level 2: a long job's use decays as if all of it had come at the job's
+    /// start.
+    fn at_first(mut self, now_ms: u64, used: &Amounts, half_life_ms: u64) -> Self {
+        let since = now_ms.saturating_sub(self.at_ms);
+        self.gpu_ms = self.gpu_ms.saturating_add(used.all_gpus().saturating_mul(since));
+        self.core_ms = self.core_ms.saturating_add(u64::from(used.cores).saturating_mul(since));
+        self.at_ms = self.at_ms.max(now_ms);
+        let step_ms = (half_life_ms / DECAY_STEPS).max(1);
+        let steps = now_ms.saturating_sub(self.decayed_ms) / step_ms;
+        self.gpu_ms = decay(self.gpu_ms, steps);
+        self.core_ms = decay(self.core_ms, steps);
+        // The rest of a step counts towards the next one.
+        self.decayed_ms = self.decayed_ms.saturating_add(steps.saturating_mul(step_ms));
+        self
+    }
+}
+
+/// The use that counts after `since_ms` of constant use, with decay.
+fn decayed_use(used: u64, since_ms: u64, step_ms: u64) -> u64 {
+    /// 1 / (1 - 2^(-1/256)) in thousandths: the steps that endless use amounts to.
+    const FOR_EVER: u64 = 369_830;
+    let (steps, rest_ms) = (since_ms / step_ms, since_ms % step_ms);
+    let for_ever = used.saturating_mul(step_ms).saturating_mul(FOR_EVER) / 1_000;
+    let of_steps = for_ever.saturating_sub(decay(for_ever, steps));
+    of_steps.saturating_add(used.saturating_mul(rest_ms))
+}
+
+/// `value` x 2^(-steps / 256), rounded down.
+fn decay(value: u64, steps: u64) -> u64 {
+    /// 2^(-1/2), 2^(-1/4) .. 2^(-1/256) in units of 2^-32.
+    const ROOTS: [u64; 8] = [
+        3_037_000_499,
+        3_611_622_602,
+        3_938_502_375,
+        4_112_874_772,
+        4_202_935_002,
+        4_248_703_253,
+        4_271_772_685,
+        4_283_353_945,
+    ];
+    let Some(mut left) = u32::try_from(steps / DECAY_STEPS).ok().and_then(|halves| value.checked_shr(halves)) else {
+        return 0;
+    };
+    for (bit, root) in ROOTS.iter().enumerate() {
+        if steps & (128 >> bit) != 0 {
+            left = u64::try_from((u128::from(left) * u128::from(*root)) >> 32).unwrap_or(u64::MAX);
+        }
+    }
+    left
+}
+
+/// The bound of a tenant that a grant would exceed.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct QuotaHit {
+    pub tenant: TenantId,
+    pub what: Resource,
+    pub used: u64,
+    pub asks: u64,
+    pub limit: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Resource {
+    Gpus,
+    GpusOf(GpuTypeId),
+    Cores,
+    MemMib,
+}
+
+impl Tenant {
+    /// The tenant's bound for one GPU type: its limit, and its guarantee if it may not borrow.
+    pub fn limit_of(&self, gpu_type: GpuTypeId) -> Option<u32> {
+        let own = self.policy.limit.by_type.get(&gpu_type).copied();
+        let guaranteed = self.policy.guaranteed.get(&gpu_type).copied().unwrap_or(0);
+        match (own, self.policy.may_borrow) {
+            (own, true) => own,
+            (own, false) => Some(own.map_or(guaranteed, |own| own.min(guaranteed))),
+        }
+    }
+
+    /// A bound that the tenant exceeds although its use has grown since the policy changed: some grant must have
+    /// exceeded it.
+    pub(crate) fn over(&self, id: TenantId) -> Option<QuotaHit> {
+        let grown = |now: u32, then: u32| if now > then { now } else { 0 };
+        let mut asks = Amounts {
+            gpus: self.used.gpus.iter().map(|(id, now)| (*id, grown(*now, self.used_at_change.of_type(*id)))).collect(),
+            cores: grown(self.used.cores, self.used_at_change.cores),
+            mem_mib: if self.used.mem_mib > self.used_at_change.mem_mib { self.used.mem_mib } else { 0 },
+        };
+        if self.used.all_gpus() <= self.used_at_change.all_gpus() {
+            // Some GPUs may have been exchanged for another type: only bounds of single types count.
+            let bounded = |id: &GpuTypeId| self.limit_of(*id).is_some();
+            asks.gpus.retain(|id, _| bounded(id) && self.policy.limit.gpus.is_none());
+        }
+        self.hit(id, &Amounts::default(), &asks)
+    }
+
+    /// The first bound that `used` and `asks` together would exceed.
+    pub fn hit(&self, id: TenantId, used: &Amounts, asks: &Amounts) -> Option<QuotaHit> {
+        let over = |what, used: u64, asks: u64, limit: Option<u64>| {
+            let limit = limit?;
+            (asks > 0 && used.saturating_add(asks) > limit).then_some(QuotaHit { tenant: id, what, used, asks, limit })
+        };
+        let limit = &self.policy.limit;
+        let of_type = asks.gpus.iter().find_map(|(gpu_type, count)| {
+            let bound = self.limit_of(*gpu_type).map(u64::from);
+            over(Resource::GpusOf(*gpu_type), u64::from(used.of_type(*gpu_type)), u64::from(*count), bound)
+        });
+        over(Resource::Gpus, used.all_gpus(), asks.all_gpus(), limit.gpus.map(u64::from))
+            .or(of_type)
+            .or_else(|| over(Resource::Cores, u64::from(used.cores), u64::from(asks.cores), limit.cores.map(u64::from)))
+            .or_else(|| over(Resource::MemMib, used.mem_mib, asks.mem_mib, limit.mem_mib))
+    }
+}
+
+impl State {
+    /// Waiting jobs of a user in a tenant: those that have neither ended nor a lease. An array counts as one.
+    pub fn pending_of(&self, tenant: TenantId, user: UserId) -> u64 {
+        let count = |jobs: &imbl::OrdMap<_, u32>| u64::from(jobs.get(&(tenant, user)).copied().unwrap_or(0));
+        count(&self.index.live).saturating_sub(count(&self.index.holders))
+    }
+
+    /// Limit on the waiting jobs of one user of this tenant; 0 = no limit.
+    pub fn max_pending_per_user(&self, tenant: &Tenant) -> u64 {
+        let default = if self.meta.level < 2 { 0 } else { DEFAULT_MAX_PENDING_PER_USER };
+        tenant.policy.max_pending_per_user.unwrap_or(default)
+    }
+
+    /// The tenant and those above it, lowest first.
+    pub fn tenant_chain(&self, id: TenantId) -> impl Iterator<Item = (TenantId, &Tenant)> + '_ {
+        let mut next = Some(id);
+        std::iter::from_fn(move || {
+            let id = next?;
+            let tenant = self.tenants.get(&id)?;
+            next = tenant.parent;
+            Some((id, tenant))
+        })
+        .take(MAX_TENANT_DEPTH)
+    }
+
+    /// The bound of the tenant, or of one above it, that `asks` would exceed. `planned` counts as used, in addition to
+    /// the state.
+    pub fn quota_hit(
+        &self,
+        tenant: TenantId,
+        asks: &Amounts,
+        planned: &BTreeMap<TenantId, Amounts>,
+    ) -> Option<QuotaHit> {
+        self.tenant_chain(tenant).find_map(|(id, tenant)| match planned.get(&id) {
+            None => tenant.hit(id, &tenant.used, asks),
+            Some(planned) => {
+                let mut used = tenant.used.clone();
+                used.add(planned);
+                tenant.hit(id, &used, asks)
+            }
+        })
+    }
+
+    /// `tenant "a" uses 6 of its 8 GPUs, 4 more would pass the limit`.
+    pub fn quota_text(&self, hit: &QuotaHit) -> String {
+        let name = self.tenants.get(&hit.tenant).map_or("", |tenant| tenant.name.as_str());
+        let unit = match hit.what {
+            Resource::Gpus => "GPUs".to_owned(),
+            Resource::GpusOf(gpu_type) => format!("{} GPUs", self.gpu_type_name(gpu_type)),
+            Resource::Cores => "cores".to_owned(),
+            Resource::MemMib => "MiB".to_owned(),
+        };
+        let QuotaHit { used, asks, limit, .. } = hit;
+        format!("tenant {name:?} uses {used} of its {limit} {unit}, {asks} more would pass the limit")
+    }
+
+    /// The resources that a placement takes.
+    pub fn amounts_of<'a>(&self, parts: impl Iterator<Item = (NodeId, &'a [u8], &'a [u16], u64)>) -> Amounts {
+        let mut sum = Amounts::default();
+        for (node, slots, cores, mem_mib) in parts {
+            let gpus = self.nodes.get(&node).map(|node| node.value.gpus.as_slice()).unwrap_or_default();
+            for gpu in slots.iter().filter_map(|slot| gpus.get(usize::from(*slot))) {
+                *sum.gpus.entry(gpu.gpu_type).or_default() += 1;
+            }
+            sum.cores = sum.cores.saturating_add(crate::nodes::fit::cores_of(cores));
+            sum.mem_mib = sum.mem_mib.saturating_add(mem_mib);
+        }
+        sum
+    }
+
+    /// Counts a new lease for its tenant and those above it.
+    pub(crate) fn charge(&mut self, tenant: TenantId, lease: &Lease) {
+        self.account(tenant, |own, used| {
+            own.leases = own.leases.saturating_add(used);
+            own.used.add(&lease.amounts);
+        });
+    }
+
+    /// Takes a closed lease off the counts of its tenant and those above it, with the time that it was held for an agent
+    /// that was away. It was charged from `charged_from_ms` on, which is before its grant if that was corrected for clock skew.
+    pub(crate) fn discharge(&mut self, tenant: TenantId, lease: &Lease, charged_from_ms: u64) {
+        let (since_ms, step_ms) =
+            (self.since_end_ms(lease), (self.meta.settings.usage_half_life_ms / DECAY_STEPS).max(1));
+        let refund = |used: u64| {
+            let use_from = |from_ms: u64| decayed_use(used, self.meta.real_ms().saturating_sub(from_ms), step_ms);
+            let skew = use_from(charged_from_ms).saturating_sub(use_from(lease.taken_ms()));
+            decayed_use(used, since_ms, step_ms).saturating_add(skew)
+        };
+        let (gpu_ms, core_ms) = (refund(lease.amounts.all_gpus()), refund(lease.amounts.cores.into()));
+        self.account(tenant, |own, used| {
+            own.leases = own.leases.saturating_sub(used);
+            own.used.take(&lease.amounts);
+            own.usage.gpu_ms = own.usage.gpu_ms.saturating_sub(gpu_ms);
+            own.usage.core_ms = own.usage.core_ms.saturating_sub(core_ms);
+        });
+    }
+
+    /// Counts GPU time in a partner cluster towards the share of the tenant and those above it.
+    pub(crate) fn charge_remote(&mut self, tenant: TenantId, gpu_ms: u64) {
+        if gpu_ms > 0 {
+            self.account(tenant, |own, _| own.usage.gpu_ms = own.usage.gpu_ms.saturating_add(gpu_ms));
+        }
+    }
+
+    /// Brings usage up to date at each level, then applies `change`: with 1 for the tenant itself, 0 for those above
+    /// it.
+    fn account(&mut self, tenant: TenantId, change: impl Fn(&mut Tenant, u64)) {
+        let now = self.usage_now();
+        let chain: Vec<TenantId> = self.tenant_chain(tenant).map(|(id, _)| id).collect();
+        for id in chain {
+            self.tenants.update(&id, |account| {
+                account.usage = now(account);
+                change(account, u64::from(id == tenant));
+            });
+        }
+    }
+}
+
+/// A tenant's share of what the tenants of the same parent used together, and the share that its weight would give it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Share {
+    pub usage: Usage,
+    /// Parts per million of the weights.
+    pub fair_ppm: u32,
+    /// Parts per million of the GPU-ms used.
+    pub used_ppm: u32,
+    /// GPU-ms below (or, if negative, above) the fair share.
+    pub owed_gpu_ms: i64,
+}
+
+impl State {
+    /// A function for a tenant's usage as of the state's clock.
+    pub fn usage_now(&self) -> impl Fn(&Tenant) -> Usage + use<> {
+        let (now_ms, half_life_ms) = (self.meta.real_ms(), self.meta.settings.usage_half_life_ms);
+        let at = if self.meta.level >= 2 { Usage::at } else { Usage::at_first };
+        move |tenant| at(tenant.usage, now_ms, &tenant.used, half_life_ms)
+    }
+
+    /// The shares of all tenants that were not removed, as of the state's clock.
+    pub fn shares(&self) -> BTreeMap<TenantId, Share> {
+        let live = || self.tenants.iter().filter(|(_, tenant)| !tenant.removed);
+        let usage = self.usage_now();
+        let mut sums: BTreeMap<Option<TenantId>, (u64, u64)> = BTreeMap::new();
+        for (_, tenant) in live() {
+            let (weights, used) = sums.entry(tenant.parent).or_default();
+            *weights = weights.saturating_add(u64::from(tenant.policy.weight));
+            *used = used.saturating_add(usage(tenant).gpu_ms);
+        }
+        let share = |tenant: &Tenant| {
+            let (weights, used) = sums.get(&tenant.parent).copied().unwrap_or_default();
+            let (usage, weight) = (usage(tenant), u64::from(tenant.policy.weight));
+            let fair_ms = part(used, weight, weights);
+            Share {
+                usage,
+                fair_ppm: u32::try_from(part(1_000_000, weight, weights)).unwrap_or(u32::MAX),
+                used_ppm: u32::try_from(part(1_000_000, usage.gpu_ms, used)).unwrap_or(u32::MAX),
+                owed_gpu_ms: i64::try_from(fair_ms).unwrap_or(i64::MAX).saturating_sub_unsigned(usage.gpu_ms),
+            }
+        };
+        live().map(|(id, tenant)| (*id, share(tenant))).collect()
+    }
+}
+
+/// `whole` x `of` / `all`; 0 if `all` is 0.
+fn part(whole: u64, of: u64, all: u64) -> u64 {
+    if all == 0 { 0 } else { u64::try_from(u128::from(whole) * u128::from(of) / u128::from(all)).unwrap_or(u64::MAX) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn gpus(count: u32) -> Amounts {
+        Amounts { gpus: [(GpuTypeId(1), count)].into(), cores: count, mem_mib: 0 }
+    }
+
+    #[test]
+    fn usage_halves_once_a_half_life_and_short_jobs_count() {
+        const HALF: u64 = 7 * 24 * 3_600_000;
+        let start = Usage::default();
+        let short = start.at(600_000, &gpus(8), HALF);
+        assert_eq!((short.gpu_ms, short.core_ms), (4_800_000, 4_800_000));
+        let idle = short.at(600_000 + HALF, &Amounts::default(), HALF);
+        assert!((2_399_000..=2_400_000).contains(&idle.gpu_ms), "{idle:?}");
+        assert_eq!(short.at(600_000 + 80 * HALF, &Amounts::default(), HALF).gpu_ms, 0);
+    }
+
+    #[test]
+    fn one_long_use_counts_as_many_short_ones() {
+        const HALF: u64 = 7 * 24 * 3_600_000;
+        let month = 54 * 24 * 3_600_000;
+        let one = Usage::default().at(month, &gpus(8), HALF);
+        let many = (1..=54 * 24).fold(Usage::default(), |usage, hour| usage.at(hour * 3_600_000, &gpus(8), HALF));
+        assert!(one.gpu_ms.abs_diff(many.gpu_ms) < one.gpu_ms / 500, "{one:?} {many:?}");
+        let first = Usage::default().at_first(month, &gpus(8), HALF);
+        assert!(first.gpu_ms * 20 < one.gpu_ms, "{first:?}");
+    }
+
+    #[test]
+    fn many_small_looks_decay_as_one_does() {
+        const HALF: u64 = 256_000;
+        let begin = Usage { gpu_ms: 1 << 40, ..Usage::default() };
+        let one = begin.at(256_000, &Amounts::default(), HALF);
+        let many = (1..=512).fold(begin, |usage, nth| usage.at(nth * 500, &Amounts::default(), HALF));
+        assert!(one.gpu_ms.abs_diff(1 << 39) < 1 << 20, "{one:?}");
+        assert!(one.gpu_ms.abs_diff(many.gpu_ms) < 1 << 20, "{one:?} {many:?}");
+    }
+
+    #[test]
+    fn a_tenant_that_may_not_borrow_is_bound_by_its_guarantee() {
+        let mut tenant = Tenant { used: gpus(3), ..Tenant::default() };
+        assert_eq!(tenant.hit(TenantId(1), &tenant.used, &gpus(9)), None);
+        tenant.policy.guaranteed = [(GpuTypeId(1), 4)].into();
+        tenant.policy.may_borrow = false;
+        assert_eq!(tenant.hit(TenantId(1), &tenant.used, &gpus(1)), None);
+        let hit = tenant.hit(TenantId(1), &tenant.used, &gpus(2)).expect("over its guarantee");
+        assert_eq!((hit.what, hit.used, hit.asks, hit.limit), (Resource::GpusOf(GpuTypeId(1)), 3, 2, 4));
+        tenant.policy.limit.cores = Some(3);
+        assert_eq!(tenant.hit(TenantId(1), &tenant.used, &gpus(1)).map(|hit| hit.what), Some(Resource::Cores));
+    }
+
+    #[test]
+    fn amounts_given_back_leave_no_zeros() {
+        let mut sum = gpus(2);
+        sum.add(&gpus(3));
+        sum.take(&gpus(5));
+        assert_eq!(sum, Amounts::default());
+    }
+}

@@ -1,0 +1,43 @@
+//! The accounts of a log, compared with what its placements and attempts say.
+
+use std::collections::BTreeMap;
+
+use statemachine::command::*;
+use statemachine::record::*;
+use statemachine::*;
+
+/// Replays the log on a new state.
+pub fn compare(log: &[Entry], mut state: State) {
+    let (mut gpus, mut held_ms) = (BTreeMap::<Token, u64>::new(), BTreeMap::<Token, u64>::new());
+    let mut counted = BTreeMap::new();
+    for entry in log {
+        for (cmd, outcome) in entry.cmds.iter().zip(state.apply(entry).expect("a known level")) {
+            match (&cmd.body, outcome) {
+                (Command::Plan(plan), Outcome::Done(Reply::Plan(tokens))) => {
+                    let count =
+                        |place: &TaskPlacement| place.parts.iter().map(|part| part.gpu_order.len() as u64).sum::<u64>();
+                    gpus.extend(
+                        plan.places.iter().zip(tokens).filter_map(|(it, token)| Some((token.ok()?, count(it)))),
+                    );
+                }
+                (Command::RemoveTenant { name }, Outcome::Done(_)) => drop(counted.remove(name)),
+                _ => {}
+            }
+        }
+        let attempts = state.tasks.iter().flat_map(|(_, task)| &task.value.attempts);
+        held_ms.extend(attempts.map(|row| (row.token, gpus[&row.token] * (row.ended_ms - row.granted_ms))));
+        for (tenant, totals) in state.totals_at(state.meta.real_ms()) {
+            let now = counters(&totals);
+            let before = counted.insert(tenant, now).unwrap_or_default();
+            assert!(before.iter().zip(now).all(|(before, now)| *before <= now), "{before:?} fell to {now:?}");
+        }
+    }
+    let booked_ms: u64 = state.spent.iter().map(|(_, spent)| spent.held_ms).sum();
+    assert_eq!(booked_ms, held_ms.values().sum::<u64>());
+}
+
+fn counters(totals: &Totals) -> [u64; 5] {
+    let held_ms = totals.gpus.values().map(|spent| spent.held_ms).sum();
+    let [ended, started] = [&totals.ended[..], &totals.waits.started[..]].map(|counts| counts.iter().sum());
+    [totals.submitted, ended, started, totals.attempts.values().sum(), held_ms]
+}

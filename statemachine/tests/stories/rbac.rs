@@ -1,0 +1,295 @@
+//! Who may do what in a secure cluster, as stories. The names were proven before a command is proposed.
+
+use crate::world::*;
+use statemachine::auth::rbac::CreateToken;
+use statemachine::auth::redaction::Reader;
+use statemachine::command::*;
+use statemachine::keyspace::Keyspace;
+use statemachine::record::*;
+use statemachine::*;
+
+use statemachine::auth::rbac;
+use statemachine::command::invitation;
+
+const HOUR_MS: u64 = 3_600_000;
+
+fn set(name: &str, role: Role) -> Command {
+    Command::SetPerson { name: name.into(), role }
+}
+
+fn token(name: &str, user: &str, role: Role) -> Command {
+    let secret = [name.len() as u8; 32];
+    Command::CreateToken(CreateToken { name: name.into(), user: user.into(), secret, role, lasts_ms: HOUR_MS })
+}
+
+fn names(names: &[&str]) -> Option<Vec<String>> {
+    Some(names.iter().map(|name| (*name).to_owned()).collect())
+}
+
+/// Gives a tenant these owners and no others.
+fn owned(tenant: &str, owners: &[&str]) -> Command {
+    Command::SetTenant(Box::new(SetTenant { name: tenant.into(), owners: names(owners), ..Default::default() }))
+}
+
+/// Gives a tenant these members and no others.
+fn closed(tenant: &str, members: &[&str]) -> Command {
+    Command::SetTenant(Box::new(SetTenant { name: tenant.into(), members: names(members), ..Default::default() }))
+}
+
+fn job_of(tenant: &str) -> SubmitJob {
+    SubmitJob { tenant: tenant.into(), ..one_gpu() }
+}
+
+fn submit(tenant: &str) -> Command {
+    Command::SubmitJob(Box::new(job_of(tenant)))
+}
+
+/// A secure cluster that root founded, in which carol is an admin and oscar an operator.
+fn secure() -> World {
+    let mut world = World::new();
+    for (name, role) in [("root", Role::Admin), ("carol", Role::Admin), ("oscar", Role::Operator)] {
+        assert_eq!(World::code(&world.run_as("root", None, set(name, role))), None, "{name}");
+    }
+    world
+}
+
+/// The same with the tenant vision, and robots below it.
+fn with_teams() -> World {
+    let mut world = secure();
+    for (name, parent) in [("vision", ""), ("robots", "vision")] {
+        let create = SetTenant { name: name.into(), create: true, parent: Some(parent.into()), ..Default::default() };
+        assert_eq!(World::code(&world.run(Command::SetTenant(Box::new(create)))), None);
+    }
+    world
+}
+
+#[test]
+fn only_admins_give_roles() {
+    let mut world = secure();
+    for actor in ["ada", "oscar"] {
+        assert_eq!(World::code(&world.run_as(actor, None, set(actor, Role::Admin))), Some(Code::RoleNeeded));
+    }
+    assert_eq!(World::code(&world.run_as("carol", None, set("ada", Role::Operator))), None);
+    assert_eq!(world.state.role_of("ada"), Role::Operator);
+    assert_eq!(World::code(&world.run_as("carol", None, set("root", Role::User))), Some(Code::InvalidSpec));
+    assert_eq!(World::code(&world.run_as("carol", None, set("a b", Role::User))), Some(Code::InvalidSpec));
+}
+
+#[test]
+fn newcomers_are_users_unless_an_admin_says_otherwise() {
+    let mut world = secure();
+    assert_eq!(world.state.role_of("ada"), Role::User);
+    world.run_as("carol", None, set(rbac::DEFAULT_ROLE_KEY, Role::None));
+    assert_eq!((world.state.role_of("ada"), world.state.role_of("oscar")), (Role::None, Role::Operator));
+    assert_eq!(world.state.role_of("root"), Role::Admin);
+}
+
+#[test]
+fn a_job_is_changed_by_its_owner_and_by_operators() {
+    let mut world = secure();
+    let id = world.submit(one_gpu());
+    assert_eq!(World::code(&world.run_as("bob", None, Command::Hold { job: id })), Some(Code::NotOwner));
+    for actor in ["ada", "oscar", "carol", "root"] {
+        assert_eq!(World::code(&world.run_as(actor, None, Command::Hold { job: id })), None, "{actor}");
+    }
+    // The role at the command's own entry counts.
+    world.run_as("carol", None, set("oscar", Role::User));
+    assert_eq!(World::code(&world.run_as("oscar", None, Command::Cancel { job: id })), Some(Code::NotOwner));
+}
+
+#[test]
+fn the_owner_of_a_tenant_changes_the_jobs_in_it_and_below_it() {
+    let mut world = with_teams();
+    assert_eq!(World::code(&world.run(owned("vision", &["olga"]))), None);
+    assert_eq!(World::code(&world.run(owned("robots", &["rob"]))), None);
+    for wrong in [&[""][..], &["a b"], &["olga"; 65]] {
+        assert_eq!(World::code(&world.run(owned("vision", wrong))), Some(Code::InvalidSpec), "{wrong:?}");
+    }
+    let [above, below] = ["vision", "robots"].map(|tenant| world.submit(job_of(tenant)));
+    for (actor, job, refused) in
+        [("olga", above, None), ("olga", below, None), ("rob", below, None), ("rob", above, Some(Code::NotOwner))]
+    {
+        assert_eq!(World::code(&world.run_as(actor, None, Command::Hold { job })), refused, "{actor} {job}");
+    }
+    // The owners at the command's own entry count.
+    assert_eq!(World::code(&world.run(owned("vision", &[]))), None);
+    assert_eq!(World::code(&world.run_as("olga", None, Command::Release { job: below })), Some(Code::NotOwner));
+    assert_eq!(World::code(&world.run_as("rob", None, Command::Release { job: below })), None);
+}
+
+#[test]
+fn members_alone_submit_to_a_tenant_and_to_those_below_it() {
+    let mut world = with_teams();
+    assert_eq!(World::code(&world.run_as("eve", None, submit("robots"))), None, "without members it takes all users");
+    for wrong in [&[""][..], &["a b"], &["alice"; 1_025]] {
+        assert_eq!(World::code(&world.run(closed("vision", wrong))), Some(Code::InvalidSpec), "{}", wrong.len());
+    }
+    assert_eq!(World::code(&world.run(owned("vision", &["olga"]))), None);
+    assert_eq!(World::code(&world.run(closed("vision", &["alice", "bob"]))), None);
+    for tenant in ["vision", "robots"] {
+        for actor in ["alice", "bob", "olga", "oscar", "carol", "root"] {
+            assert_eq!(World::code(&world.run_as(actor, None, submit(tenant))), None, "{actor} {tenant}");
+        }
+        let Outcome::Rejected(no) = world.run_as("eve", None, submit(tenant)) else { panic!("eve is no member") };
+        let told = "tenant \"vision\" takes jobs of alice, bob (owners: olga), not of eve; carol can add eve";
+        assert_eq!((no.code, no.detail.as_str()), (Code::TenantDenied, told));
+    }
+    assert_eq!(World::code(&world.run_as("eve", None, submit("default"))), None);
+    // Each list on the way up counts.
+    assert_eq!(World::code(&world.run(closed("robots", &["bob", "eve"]))), None);
+    for (actor, refused) in [("alice", Some(Code::TenantDenied)), ("bob", None), ("eve", Some(Code::TenantDenied))] {
+        assert_eq!(World::code(&world.run_as(actor, None, submit("robots"))), refused, "{actor}");
+    }
+    // The members at the command's own entry count, but what was accepted stays so.
+    assert_eq!(World::code(&world.run_as("alice", Some(request(1)), submit("vision"))), None);
+    assert_eq!(World::code(&world.run(closed("vision", &["eve"]))), None);
+    assert!(matches!(world.run_as("alice", Some(request(1)), submit("vision")), Outcome::Replayed(_)));
+    assert_eq!(World::code(&world.run_as("alice", None, submit("vision"))), Some(Code::TenantDenied));
+    assert_eq!(World::code(&world.run_as("eve", None, submit("robots"))), None);
+}
+
+#[test]
+fn people_are_added_to_a_tenant_and_removed_without_the_others() {
+    let mut world = with_teams();
+    let listed = |world: &World, of: fn(&Tenant) -> &Vec<String>| {
+        let id = world.state.index.tenant_by_name.get("vision").expect("it is there");
+        of(world.state.tenants.get(id).expect("it is there")).join(" ")
+    };
+    assert_eq!(World::code(&world.run(closed("vision", &["alice", "bob"]))), None);
+    for (change, refused) in [
+        (&["+carl", "-alice", "+bob"][..], None),
+        (&["+dora", "eve"][..], Some(Code::InvalidSpec)),
+        (&["-bobb"][..], Some(Code::InvalidSpec)),
+        (&["+"][..], Some(Code::InvalidSpec)),
+        // Then all users could submit.
+        (&["-bob", "-carl"][..], Some(Code::Conflict)),
+    ] {
+        assert_eq!(World::code(&world.run(closed("vision", change))), refused, "{change:?}");
+    }
+    assert_eq!(listed(&world, |tenant| &tenant.policy.members), "bob carl");
+    assert_eq!(World::code(&world.run(owned("vision", &["+olga"]))), None);
+    assert_eq!(World::code(&world.run(owned("vision", &["-olga"]))), None);
+    assert_eq!(listed(&world, |tenant| &tenant.policy.owners), "");
+    assert_eq!(World::code(&world.run(closed("vision", &[]))), None);
+}
+
+#[test]
+fn strangers_to_a_job_see_neither_its_command_nor_its_last_words() {
+    let mut world = with_teams();
+    assert_eq!(World::code(&world.run(owned("vision", &["olga"]))), None);
+    let (node, _) = world.register(machine("n1", 1, 1));
+    let mut job = job_of("robots");
+    job.spec.labels = [("topic".into(), "hush".into())].into();
+    job.body = Body {
+        argv: vec!["hush.py".into()],
+        env: [("HUSH".into(), "1".into())].into(),
+        cwd: "/hush".into(),
+        ..Default::default()
+    };
+    let id = world.submit(job);
+    let token = world.place(id, &[node]).unwrap();
+    let failed = PartReport::LaunchFailed { fault: LaunchFault::Job, why: "no /hush/hush.py".into(), in_vain: true };
+    world.report(node, token, failed).unwrap();
+    world.report(node, token, PartReport::Released).unwrap();
+
+    let state = &world.state;
+    let record = &state.jobs.get(&id).expect("in memory").value;
+    let told = |reader: Option<Reader<'_>>| {
+        let seen = state.redacted(reader, record, state.body(id), Some(world.task(id)));
+        let key = Keyspace::new(state).seen_by(reader).get(&format!("/jobs/{id}")).expect("its key");
+        let key = keyspace::text(key.value);
+        assert!(key.contains("\"user\":\"ada\"") && key.contains("\"tenant\":\"robots\""), "{key}");
+        [key, format!("{seen:?}")]
+    };
+    for (name, role, sees) in [
+        ("ada", Role::Viewer, true),
+        ("olga", Role::User, true),
+        ("oscar", Role::Operator, true),
+        ("eve", Role::User, false),
+        // By a token that allows less than its person may.
+        ("oscar", Role::Viewer, false),
+        // An operator until a moment ago.
+        ("eve", Role::Operator, false),
+    ] {
+        for text in told(Some(Reader { name, role })) {
+            assert_eq!(text.to_lowercase().contains("hush"), sees, "{name} as {}: {text}", role.name());
+        }
+    }
+    assert!(told(None).iter().all(|text| text.contains("hush.py")), "an open cluster has no readers");
+}
+
+#[test]
+fn in_an_open_cluster_no_name_has_a_role() {
+    let mut world = World::new();
+    let id = world.submit(one_gpu());
+    assert_eq!(World::code(&world.run(owned("default", &["olga"]))), None);
+    assert_eq!(World::code(&world.run(closed("default", &["olga"]))), None);
+    assert_eq!(World::code(&world.run(submit("default"))), None);
+    for actor in ["root", "olga"] {
+        assert_eq!(World::code(&world.run_as(actor, None, Command::Cancel { job: id })), Some(Code::NotOwner));
+    }
+}
+
+#[test]
+fn a_token_is_made_by_its_person_or_an_admin_and_has_no_higher_role() {
+    let mut world = secure();
+    assert_eq!(World::code(&world.run_as("ada", None, token("a", "ada", Role::User))), None);
+    assert_eq!(World::code(&world.run_as("ada", None, token("ab", "ada", Role::Operator))), Some(Code::RoleNeeded));
+    assert_eq!(World::code(&world.run_as("ada", None, token("ab", "bob", Role::User))), Some(Code::RoleNeeded));
+    assert_eq!(World::code(&world.run_as("carol", None, token("ab", "bob", Role::Viewer))), None);
+    assert_eq!(World::code(&world.run_as("ada", None, token("a", "ada", Role::User))), Some(Code::Conflict));
+    let found = world.state.token_of(&[2; 32]).map(|(name, token)| (name.to_owned(), token.user.clone()));
+    assert_eq!(found, Some(("ab".to_owned(), "bob".to_owned())));
+
+    let revoke = || Command::RevokeToken { name: "ab".into() };
+    assert_eq!(World::code(&world.run_as("ada", None, revoke())), Some(Code::RoleNeeded));
+    assert_eq!(World::code(&world.run_as("bob", None, revoke())), None);
+    assert_eq!(World::code(&world.run_as("bob", None, revoke())), Some(Code::NotFound));
+    assert_eq!(world.state.token_of(&[2; 32]), None);
+}
+
+#[test]
+fn a_token_that_ended_is_kept_for_a_while() {
+    let mut world = secure();
+    world.run_as("ada", None, token("a", "ada", Role::User));
+    world.wait(2 * HOUR_MS);
+    world.run_as("ada", None, token("ab", "ada", Role::User));
+    assert!(world.state.token_of(&[1; 32]).is_some_and(|(_, token)| token.ends_ms < world.state.meta.clock_ms));
+    world.wait(40 * 24 * HOUR_MS);
+    world.run_as("ada", None, token("abc", "ada", Role::User));
+    assert_eq!(world.state.token_of(&[1; 32]), None);
+}
+
+/// It stands among the tokens, by its key.
+#[test]
+fn a_machine_that_vouches_for_its_accounts_comes_by_an_invitation_and_does_not_return_by_it() {
+    let mut world = secure();
+    let (secret, key) = ([9; 32], [6; 32]);
+    world.run_as("carol", None, set(rbac::DEFAULT_ROLE_KEY, Role::None));
+    let admitted = token("login1", rbac::ACCOUNTS, Role::User);
+    assert_eq!(World::code(&world.run_as("ada", None, admitted.clone())), Some(Code::RoleNeeded));
+    let invite = Command::Invite(invitation::Invite { secret, replica: false, lasts_ms: HOUR_MS });
+    let accept = || Command::Accept(invitation::Accept { secret, replica: false, machine: key });
+    for (actor, command) in [("carol", invite), ("machine", accept()), ("machine", accept()), ("root", admitted)] {
+        assert_eq!(World::code(&world.run_as(actor, None, command.clone())), None, "{command:?}");
+    }
+    assert_eq!(world.state.token_of(&key).map(|(name, _)| name), Some("login1"));
+    assert_eq!(World::code(&world.run_as("carol", None, Command::RevokeToken { name: "login1".into() })), None);
+    assert_eq!(World::code(&world.run_as("machine", None, accept())), Some(Code::InvitationRefused));
+}
+
+/// The copy of a secure cluster whose CA's key is lost.
+#[test]
+fn in_a_cluster_that_was_opened_a_name_gives_no_rights() {
+    let mut world = secure();
+    assert!(world.state.is_secure());
+    let (node, _) = world.register(RegisterNode { key: MachineKey([1; 32]), ..machine("n1", 1, 1) });
+    assert_eq!(World::code(&world.run_as("alice", None, token("grafana", "alice", Role::Viewer))), None);
+    let job = world.submit(one_gpu());
+    assert_eq!(World::code(&world.run_as("oscar", None, Command::Hold { job })), None, "an operator may");
+    world.state.open();
+    assert!(!world.state.is_secure() && world.state.token_of(&[7; 32]).is_none());
+    assert_eq!(World::code(&world.run_as("oscar", None, Command::Cancel { job })), Some(Code::NotOwner));
+    assert_eq!(world.register(machine("n1", 1, 1)).0, node, "without a key, since an open cluster proves none");
+    world.state.check().expect("all invariants hold");
+}

@@ -1,0 +1,158 @@
+//! Which account of this machine opened a connection. The kernel names the owner of the socket at the other end.
+
+use std::fs;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::OnceLock;
+
+use nix::unistd::{Uid, User};
+use tokio::net::TcpStream;
+
+use crate::sock_diag::{self, Socket};
+use crate::{Account, is_same_host};
+
+/// All TCP sockets, for where [`sock_diag`] gives no answer.
+const PROC_TCP_TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
+/// Where a machine says from which uid on accounts are people's.
+const LOGIN_DEFS: &str = "/etc/login.defs";
+/// The uid of `nobody`, which stands for accounts that are unknown here.
+pub const NOBODY: u32 = 65_534;
+
+/// The owner of the socket at the other end of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Owner {
+    Uid(u32),
+    /// The client has closed its end, so the kernel no longer reports an owner.
+    Closed,
+    /// The socket is on another machine or in another network namespace.
+    Unknown,
+}
+
+/// Looks up the owner of a new connection, from which nothing was read yet.
+pub async fn owner_of(stream: &TcpStream) -> Owner {
+    let (theirs, ours) = match (is_same_host(stream), stream.peer_addr(), stream.local_addr()) {
+        (Ok(true), Ok(theirs), Ok(ours)) => (plain(theirs), plain(ours)),
+        (Ok(false), ..) => return Owner::Unknown,
+        _ => return Owner::Closed,
+    };
+    let found = match sock_diag::socket(theirs, ours) {
+        Some(Socket::Of(uid)) => Owner::Uid(uid),
+        Some(Socket::Unowned) => Owner::Closed,
+        None => {
+            let scan =
+                move || PROC_TCP_TABLES.iter().find_map(|list| owner(&fs::read_to_string(list).ok()?, theirs, ours));
+            tokio::task::spawn_blocking(scan).await.ok().flatten().map_or(Owner::Unknown, Owner::Uid)
+        }
+    };
+    // A caller that broke the connection off may have left its port to another account before the kernel was asked.
+    if matches!(stream.take_error(), Ok(None)) { found } else { Owner::Closed }
+}
+
+impl Owner {
+    /// `None` also for a uid without a name.
+    pub async fn account(self) -> Option<Account> {
+        let Self::Uid(uid) = self else { return None };
+        tokio::task::spawn_blocking(move || account_by_uid(uid)).await.ok()?
+    }
+}
+
+/// The account with this uid; `None`: this machine knows none. A directory of accounts on another machine may take long.
+pub fn account_by_uid(uid: u32) -> Option<Account> {
+    let user = User::from_uid(Uid::from_raw(uid)).ok()??;
+    let is_system = uid != 0 && uid < min_user_uid() || uid == NOBODY;
+    Some(Account { name: user.name.into(), is_system })
+}
+
+/// The lowest uid of a person's account on this machine.
+pub fn min_user_uid() -> u32 {
+    static LEAST: OnceLock<u32> = OnceLock::new();
+    *LEAST.get_or_init(|| least_in(&fs::read_to_string(LOGIN_DEFS).unwrap_or_default()))
+}
+
+fn least_in(definitions: &str) -> u32 {
+    const USUAL: u32 = 1_000;
+    let value = definitions.lines().find_map(|line| line.trim_start().strip_prefix("UID_MIN")?.trim().parse().ok());
+    value.unwrap_or(USUAL)
+}
+
+/// The account of this process, if it has a name.
+pub fn current_account() -> Option<String> {
+    Some(User::from_uid(Uid::effective()).ok()??.name)
+}
+
+fn plain(addr: SocketAddr) -> SocketAddr {
+    SocketAddr::new(addr.ip().to_canonical(), addr.port())
+}
+
+/// The user id of the socket with these ends. Only an established connection that a process holds counts: for all
+/// others the kernel may write 0, which is root.
+fn owner(list: &str, local: SocketAddr, remote: SocketAddr) -> Option<u32> {
+    const ESTABLISHED: &str = "01";
+    list.lines().skip(1).find_map(|line| {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let [_, own, other, state, _, _, _, uid, _, inode, ..] = words[..] else { return None };
+        let is_held = state == ESTABLISHED && inode != "0";
+        (is_held && address(own) == Some(local) && address(other) == Some(remote)).then(|| uid.parse().ok())?
+    })
+}
+
+/// An address as the kernel writes it: words of 32 bits as this machine has them in memory, and the port.
+fn address(text: &str) -> Option<SocketAddr> {
+    let (ip, port) = text.split_once(':')?;
+    let words: Vec<[u8; 4]> = (0..ip.len())
+        .step_by(8)
+        .map(|at| u32::from_str_radix(ip.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes))
+        .collect::<Option<_>>()?;
+    let ip: IpAddr = match words[..] {
+        [v4] => Ipv4Addr::from(v4).into(),
+        [_, _, _, _] => Ipv6Addr::from(<[u8; 16]>::try_from(words.concat()).ok()?).into(),
+        _ => return None,
+    };
+    Some(SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_connection_from_this_machine_has_the_account_of_its_process() {
+        let own = current_account().expect("an account with a name");
+        for at in ["127.0.0.1:0", "[::]:0"] {
+            let Ok(listener) = TcpListener::bind(at).await else { continue };
+            let port = listener.local_addr().expect("bound").port();
+            let caller = TcpStream::connect(("127.0.0.1", port)).await.expect("it listens");
+            let (accepted, _) = listener.accept().await.expect("connected");
+            let found = owner_of(&accepted).await.account().await;
+            assert_eq!(found.map(|account| account.name.to_string()), Some(own.clone()), "{at}");
+            drop(caller);
+            // The port may be another account's by now.
+            accepted.readable().await.expect("it ended");
+            assert_eq!(owner_of(&accepted).await.account().await, None, "{at}");
+        }
+    }
+
+    #[test]
+    fn people_begin_where_the_machine_says() {
+        assert_eq!(least_in("# UID_MIN 7\nSYS_UID_MIN\t101\nUID_MIN\t\t\t  500\n"), 500);
+        assert_eq!(least_in(""), 1_000);
+    }
+
+    #[test]
+    #[cfg(target_endian = "little")]
+    fn a_socket_that_no_process_holds_has_no_owner() {
+        let list = |state: &str, inode: &str| {
+            format!(
+                "head\n 2: 0100007F:85F6 0100007F:BEFF {state} 00000000:00000000 00:00000000 00000000  1007  0 {inode} 2 0\n"
+            )
+        };
+        let (caller, here) = ("127.0.0.1:34294".parse().expect("one"), "127.0.0.1:48895".parse().expect("one"));
+        assert_eq!(owner(&list("01", "1761651"), caller, here), Some(1007));
+        assert_eq!(owner(&list("01", "1761651"), here, caller), None);
+        assert_eq!(owner(&list("01", "0"), caller, here), None, "not accepted yet, or given up");
+        assert_eq!(owner(&list("05", "1761651"), caller, here), None, "closed");
+        let v6 = address("0000000000000000FFFF00000100007F:0050");
+        assert_eq!(v6, Some("127.0.0.1:80".parse().expect("an address")));
+    }
+}
