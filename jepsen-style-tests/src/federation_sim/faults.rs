@@ -293,10 +293,12 @@ impl World {
             let is_unknown = state.meta.federation.asking.contains(&name) && !state.partners.contains(&name);
             let has_guests =
                 self.sites[other].state.guests.iter().any(|(key, it)| key.home == id_of(at) && it.last.is_none());
-            if is_unknown && has_guests {
-                // The other cluster's admin ends them first.
+            let is_partner = self.sites[other].state.partners.get(&name_of(at)).is_some_and(|it| !it.is_leaving);
+            if is_unknown && (has_guests || is_partner) {
+                // The other cluster's admin first ends its guests and leaves, so that it declines delayed offers.
                 if self.sites[other].leads(self.now_ms) {
                     self.write_off(other, at);
+                    self.commit(other, Federate::Leave { name: name_of(at) }.into());
                 }
             } else if is_unknown || self.sites[other].is_dead && state.has_dealings(&name) {
                 self.write_off(at, other);

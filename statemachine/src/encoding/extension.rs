@@ -134,6 +134,7 @@ pub const FIELDS: &[Field] = &[
     Field { number: 105, of: "Node", name: "probation", level: 3 },
     Field { number: 106, of: "Meta", name: "reconciliation", level: 3 },
     Field { number: 107, of: "Rare", name: "recovered", level: 3 },
+    Field { number: 108, of: "Meta", name: "partners_without_history", level: 3 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

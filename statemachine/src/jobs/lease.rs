@@ -330,7 +330,7 @@ impl State {
             };
             if outcome != TaskOutcome::Cancelled && self.defers_result(lease.task.job, token) {
                 self.tasks.update(&lease.task, |task| task.value.phase = Phase::Pending);
-                self.set_recovered(lease.task.job, Some(Recovered::Result(result)));
+                self.defer_result(lease.task.job, result);
             } else {
                 self.end_task(ctx, lease.task, result);
             }

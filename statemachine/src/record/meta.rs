@@ -1,6 +1,6 @@
 //! The one record of the whole cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -83,6 +83,9 @@ pub struct Meta {
     pub federation: Federation,
     #[serde(with = "Extension::<106>")]
     pub reconciliation: Option<Reconciliation>,
+    /// Partners that may have run jobs since the backup and can't say which: they were restored too, or written off.
+    #[serde(with = "Extension::<108>")]
+    pub partners_without_history: BTreeSet<String>,
 }
 
 impl Meta {

@@ -56,4 +56,15 @@ pub enum Recovered {
     Parts(BTreeMap<NodeId, (u64, PastPart)>),
     /// It would have ended the job, but a later attempt may still turn up.
     Result(TaskResult),
+    /// The same for an attempt that outlived the restore, so that no other one can have followed it.
+    LastResult(TaskResult),
+}
+
+impl Recovered {
+    pub fn result(&self) -> Option<&TaskResult> {
+        match self {
+            Self::Parts(_) => None,
+            Self::Result(result) | Self::LastResult(result) => Some(result),
+        }
+    }
 }

@@ -11,15 +11,17 @@ use std::path::PathBuf;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::codec::{self, StoredKey, Tag};
-use super::history::HistoryKey;
-use super::image::Head;
+use commands::{commands, name, with_attached};
+use crate::*;
 use crate::command::*;
 use crate::jobs::runtime_estimate::{RuntimeHistory, RuntimesForLimit};
 use crate::record::*;
 use crate::settings::{OrderBy, Planning, Settings};
 use crate::spec::Warning;
-use crate::*;
+use samples::{CAUSES, EXIT, HEALTHS, OUTCOMES, alloc, attempt, body, class, container, job, lease, meta, node, progress, rare, result, spec, task, user_key, versioned};
+use super::codec::{StoredKey, Tag, self};
+use super::history::HistoryKey;
+use super::image::Head;
 
 mod accounting;
 mod commands;
@@ -28,12 +30,6 @@ mod events;
 mod federation;
 mod samples;
 mod updates;
-
-use commands::{commands, name, with_attached};
-use samples::{
-    CAUSES, EXIT, HEALTHS, OUTCOMES, alloc, attempt, body, class, container, job, lease, meta, node, progress, rare,
-    result, spec, task, user_key, versioned,
-};
 
 struct Golden {
     path: PathBuf,
@@ -93,9 +89,14 @@ fn records_are_encoded_as_they_were() {
     golden.record("meta.site", &Meta { level: 2, settings, ..meta() });
     let reconciliation = Some(Reconciliation { awaited: [NodeId(4), NodeId(300)].into() });
     golden.record("meta.reconciliation", &Meta { level: 3, reconciliation, ..meta() });
+    let partners_without_history = ["berlin".to_owned()].into();
+    golden.record("meta.partners_without_history", &Meta { level: 3, partners_without_history, ..meta() });
     let parts = Recovered::Parts([(NodeId(4), (300, commands::past_part()))].into());
-    for (name, recovered) in [("job.parts", parts), ("job.deferred", Recovered::Result(result(TaskOutcome::Succeeded)))]
-    {
+    for (name, recovered) in [
+        ("job.parts", parts),
+        ("job.deferred", Recovered::Result(result(TaskOutcome::Succeeded))),
+        ("job.deferred_last", Recovered::LastResult(result(TaskOutcome::Succeeded))),
+    ] {
         let rare = Some(JobExtras { recovered: Some(recovered.into()), ..JobExtras::default() }.into());
         golden.record(name, &versioned(Job { rare, ..job() }));
     }

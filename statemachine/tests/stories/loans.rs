@@ -254,3 +254,50 @@ fn a_late_ledger_makes_no_partner_forget_a_cluster_that_home_has_joined() {
     pair.running(anywhere());
     assert_eq!(known(&pair), "berlin");
 }
+
+#[test]
+fn a_result_from_before_a_restore_is_dropped_if_a_partner_has_lost_its_history() {
+    for (partner, outlives_restore, expected) in [
+        ("intact", false, "SUCCEEDED"),
+        ("restored", false, "PENDING"),
+        ("written off", false, "PENDING"),
+        ("restored", true, "SUCCEEDED"),
+        ("written off", true, "SUCCEEDED"),
+    ] {
+        let mut pair = Pair::new();
+        let mut register = machine("m1", 2, 1);
+        let (node, _) = pair.home.register(register.clone());
+        let job = pair.home.submit(anywhere());
+        let token = pair.home.place(job, &[node]).expect("placed");
+        pair.home.report(node, token, PartReport::Started { port: 1 }).expect("started");
+        pair.home.run(Command::Restore { generation: 5, within_ms: 1 });
+
+        let gpus = vec![register.gpus[0].uuid];
+        if outlives_restore {
+            register.running.push(RunningPart { token, job, gpus, started: true, devices: Devices::default() });
+        } else {
+            register.finished.push(FinishedPart {
+                token,
+                exits: exits(0, 1, 0, ExitCause::Own),
+                consumed: Consumption::default(),
+            });
+        }
+        let (_, epoch) = pair.home.register(register);
+        let parts = vec![PastPart { token, job, is_running: outlives_restore, ..PastPart::default() }];
+        pair.home.run(Command::History(History { node, epoch, parts, is_last: true }));
+        if outlives_restore {
+            pair.home.report(node, token, ended(0, 1, 0)).expect("recorded");
+        }
+
+        match partner {
+            "restored" => _ = pair.there.run(Command::Restore { generation: 5, within_ms: 1 }),
+            "written off" => _ = pair.home.run(Federate::WriteOff { name: "berlin".into() }.into()),
+            _ => {}
+        }
+        pair.there.wait(3_600_000);
+        pair.home.wait(3_600_000);
+        pair.settle();
+        assert!(pair.home.shown(job).starts_with(expected), "{partner}, {outlives_restore}: {}", pair.home.shown(job));
+        assert_eq!(pair.home.state.index.queue.len(), usize::from(expected == "PENDING"));
+    }
+}

@@ -47,6 +47,7 @@ pub(super) fn take_in(state: &mut State, ctx: &mut Ctx<'_>, name: &String, intak
 pub(super) fn hear_life(state: &mut State, ctx: &mut Ctx<'_>, name: &String, life: Token) {
     let Some(home) = state.partners.get(name).filter(|home| life > home.life).map(|home| home.cluster) else { return };
     state.partners.update(name, |home| home.life = life);
+    state.lose_partner_history(name);
     for loan in under_way(state, home) {
         let_go(state, ctx, (home, loan), Wish::Return, &format!("{name} was restored from a copy"));
     }

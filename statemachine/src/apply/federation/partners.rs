@@ -83,6 +83,7 @@ fn write_off(state: &mut State, ctx: &mut Ctx<'_>, name: &String) -> Result<(), 
         Err(_) if state.meta.federation.asking.contains(name) => {}
         Err(unknown) => return Err(unknown),
     }
+    state.lose_partner_history(name);
     lend::stop_asking(state, ctx, name);
     Ok(())
 }

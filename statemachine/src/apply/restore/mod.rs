@@ -55,6 +55,10 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, generation: u32, withi
     if next_job >= JOB_END {
         return Err(Rejection::new(Code::Limit, format!("job ids would go on from {next_job}, they end at {JOB_END}")));
     }
+    // Unless the backup was taken while an earlier restore was being reconciled.
+    if state.meta.reconciliation.is_none() && state.meta.federation.asking.is_empty() {
+        state.meta.partners_without_history.clear();
+    }
     begin_generation(state, ctx, generation, next_job);
     state.meta.token.0 += u64::from(within_ms) * TOKENS_APART;
     hold_live_jobs(state, ctx);

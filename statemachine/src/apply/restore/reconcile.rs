@@ -5,6 +5,7 @@
 //! - An attempt that still runs is the job's last one, since two never run at once.
 //! - An attempt that has ended may have been given up. Its result is deferred until every node and partner has reported,
 //!   and until then no job of the backup starts. Releasing a job, or confirming a node dead, overrides that.
+//! - If a partner that may have run the job has lost its own history, the deferred result is dropped and the job runs again.
 //!
 //! Refuses NOT_FOUND, EPOCH_STALE. A repeated page changes nothing.
 
@@ -26,6 +27,7 @@ const MIN_DURATION_MS: u64 = 10_000;
 /// Array tasks that one command turns into jobs. The leader repeats a page that needs more.
 const MAX_TASKS_PER_COMMAND: u32 = 2_048;
 const SUPERSEDED: &str = "given up after the backup that this cluster was restored from";
+const UNCONFIRMED: &str = "its result is in doubt: a partner may have run the job later, and has lost its records";
 
 pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, history: &History) -> Result<Reply, Rejection> {
     state.node_of_epoch(history.node, history.epoch)?;
@@ -145,7 +147,7 @@ pub(super) fn finish(state: &mut State, ctx: &mut Ctx<'_>, limit: usize) {
         return;
     }
     let held = state.index.restoring.iter().map(|(_, id)| *id);
-    let due: Vec<JobId> = held.filter(|id| state.confirmed_result(*id).is_some()).take(limit).collect();
+    let due: Vec<JobId> = held.filter(|id| state.due_result(*id).is_some()).take(limit).collect();
     if due.len() < limit {
         state.meta.reconciliation = None;
     }
@@ -204,15 +206,38 @@ impl State {
             && self.jobs.get(&id).is_some_and(|job| is_in_doubt(job.value.holds))
     }
 
-    fn confirmed_result(&self, id: JobId) -> Option<TaskResult> {
-        let Recovered::Result(result) = self.recovered(id).filter(|_| self.is_live(id))? else { return None };
+    pub(crate) fn defer_result(&mut self, id: JobId, result: TaskResult) {
+        let is_held = self.jobs.get(&id).is_some_and(|job| job.value.holds.restore);
+        self.set_recovered(id, Some(if is_held { Recovered::Result(result) } else { Recovered::LastResult(result) }));
+    }
+
+    /// The partner can't report the loans that it had. That matters only if this cluster still waits for them.
+    pub(crate) fn lose_partner_history(&mut self, name: &str) {
+        if self.meta.level >= 3 && self.meta.federation.asking.contains(name) {
+            self.meta.partners_without_history.insert(name.to_owned());
+        }
+    }
+
+    /// Whether an attempt that nobody can report may have followed the deferred result.
+    fn may_have_unreported_attempt(&self, id: JobId) -> bool {
+        let policy = self.jobs.get(&id).and_then(|job| job.value.spec.abroad());
+        matches!(self.recovered(id), Some(Recovered::Result(_)))
+            && policy.is_some_and(|policy| self.meta.partners_without_history.iter().any(|name| policy.names(name)))
+    }
+
+    fn due_result(&self, id: JobId) -> Option<TaskResult> {
+        let result = self.recovered(id).filter(|_| self.is_live(id))?.result()?;
         (!self.defers_result(id, result.token?)).then(|| result.clone())
     }
 
     /// Follows the end of a hold: commits a deferred result, or gives up an incomplete gang. Must run inside `change_job`.
     pub(crate) fn settle_recovered(&mut self, ctx: &mut Ctx<'_>, id: JobId) {
         let is_held = self.jobs.get(&id).is_some_and(|job| job.value.holds.restore);
-        if let Some(result) = self.confirmed_result(id) {
+        if let Some(result) = self.due_result(id) {
+            if self.may_have_unreported_attempt(id) {
+                self.drop_recovered(id, UNCONFIRMED);
+                return lend::end_if_due(self, ctx, id);
+            }
             self.set_recovered(id, None);
             self.tasks.update(&TaskKey::only(id), |task| task.value.phase = Phase::Ended { outcome: result.outcome });
             self.end_task(ctx, TaskKey::only(id), TaskResult { rev: ctx.rev, ..result });
@@ -231,11 +256,16 @@ impl State {
             let _ = self.decide(ctx, token, Ruling::new(VerdictKind::Lost, SUPERSEDED));
             lease.into_iter().flatten().for_each(|node| self.release_part(ctx, token, node));
         }
-        if matches!(self.recovered(id), Some(Recovered::Result(_))) {
+        self.drop_recovered(id, SUPERSEDED);
+    }
+
+    /// The attempt of a deferred result counts as lost.
+    fn drop_recovered(&mut self, id: JobId, reason: &str) {
+        if self.recovered(id).and_then(Recovered::result).is_some() {
             self.tasks.update(&TaskKey::only(id), |task| {
                 task.value.used.lost = task.value.used.lost.saturating_add(1);
                 if let Some(row) = task.value.attempts.back_mut() {
-                    (row.verdict, row.text) = (VerdictKind::Lost, SUPERSEDED.to_owned());
+                    (row.verdict, row.text) = (VerdictKind::Lost, reason.to_owned());
                 }
             });
         }
@@ -268,7 +298,7 @@ impl State {
         let (newest, holds) = (self.newest_token(id), job.holds);
         let is_sound = match recovered {
             Recovered::Parts(parts) => holds.restore && parts.values().all(|(_, part)| part.token == newest),
-            Recovered::Result(result) => {
+            Recovered::Result(result) | Recovered::LastResult(result) => {
                 result.token == Some(newest) && (holds.partners || holds.restore && self.meta.reconciliation.is_some())
             }
         };
