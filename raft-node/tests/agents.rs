@@ -139,6 +139,7 @@ async fn submit(at: &Running) -> JobId {
 }
 
 async fn options(dir: &TempDir, mode: Mode) -> Options {
+    crate::support::slots::acquire();
     Options {
         dir: dir.path().join("replica"),
         mode,

@@ -17,6 +17,7 @@ use statemachine::State;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::Request;
 
+use crate::support::stalls::retrying;
 use crate::support::{Group, SOON, free_addr, until};
 
 const JOBS: u64 = 7;
@@ -168,7 +169,7 @@ async fn replicas_are_judged_at_one_entry() {
     submit(&leading).await;
     let request_id = proto::request_id();
     let mark = v1::MarkStateRequest { request_id: request_id.clone() };
-    leading.mark_state(Request::new(mark)).await.expect("marked");
+    retrying(|| leading.mark_state(Request::new(mark.clone()))).await.expect("marked");
     // What comes behind the mark is not in the judgement.
     submit(&leading).await;
     let mut judged = Vec::new();

@@ -36,6 +36,7 @@ const SOON: Duration = Duration::from_secs(60);
 const REPLICA: &str = "ares-replica";
 
 fn options(dir: &Path, mode: Mode, token: Option<&str>) -> Options {
+    crate::support::slots::acquire();
     Options {
         dir: dir.to_owned(),
         mode,

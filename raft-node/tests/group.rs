@@ -48,7 +48,7 @@ async fn many_callers_share_entries_and_each_gets_its_own_outcome() {
     let before = leader.state().meta.applied.index;
     let calls = (0..2_000u64).map(|request| {
         let leader = leader.clone();
-        tokio::spawn(async move { (request, leader.propose(session(request)).await) })
+        tokio::spawn(async move { (request, retrying(|| leader.propose(session(request))).await) })
     });
     let mut sessions = BTreeSet::new();
     for call in futures::future::join_all(calls).await {
@@ -212,7 +212,8 @@ async fn a_watch_goes_on_where_it_was_after_all_replicas_were_stopped() {
         let leader = group.replica(group.leader().await);
         let session = *leader.state().sessions.iter().next().expect("one was opened").0;
         let body = Command::Acquire { session, name: format!("lock {lock}") };
-        leader.propose(Cmd { request: None, actor: "tests".to_owned(), body }).await.expect("committed");
+        let command = Cmd { request: None, actor: "tests".to_owned(), body };
+        retrying(|| leader.propose(command.clone())).await.expect("committed");
     }
     group.assert_equal().await;
     let seen = Revision(5);
@@ -556,7 +557,8 @@ async fn acknowledged_writes_survive_kills_under_load() {
 async fn write_until(replicas: Vec<Replica>, stop: Arc<AtomicBool>, first: u64) -> Vec<u64> {
     let mut acknowledged = Vec::new();
     let mut request = first;
-    while !stop.load(Ordering::Acquire) {
+    let began = std::time::Instant::now();
+    while !stop.load(Ordering::Acquire) || acknowledged.len() < 2 && began.elapsed() < SOON {
         match replicas.iter().find(|replica| replica.is_leader()) {
             Some(leader) => match leader.propose(session(request)).await {
                 Ok((outcome, _)) if is_done(&outcome) => acknowledged.push(request),

@@ -88,6 +88,8 @@ fn ten_minutes_later(dir: &Path) {
 
 /// Does something to every row of a replica that is not running.
 fn change(dir: &Path, change: impl Fn(&sled::Tree, sled::IVec, &mut [u8])) {
+    // sled's threads release the lock some time after the replica has stopped.
+    std::fs::File::open(dir.join("image/db")).and_then(|file| file.lock()).expect("the lock is released");
     let db = sled::Config::new().path(dir.join("image")).segment_size(SEGMENT).open().expect("closed");
     let tree = db.open_tree("image").expect("the image's");
     let mut changed = 0;

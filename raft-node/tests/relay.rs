@@ -17,6 +17,7 @@ pub async fn replica(dir: &tempfile::TempDir, name: &str, join: Option<&Running>
 }
 
 async fn replica_at(listen: &str, dir: &tempfile::TempDir, name: &str, join: Option<&Running>) -> Running {
+    crate::support::slots::acquire();
     let options = Options {
         dir: dir.path().join(name),
         mode: join.map_or(Mode::Bootstrap, |first| Mode::Join(vec![first.api_addr.clone()])),

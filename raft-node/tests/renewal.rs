@@ -32,6 +32,7 @@ struct Group {
 
 impl ReplicaSlot {
     async fn start(dir: PathBuf, mode: Mode, join_token: Option<&str>) -> Self {
+        crate::support::slots::acquire();
         let is_new = mode != Mode::Resume;
         let listen = if is_new { Some(free_addr().await.to_string()) } else { None };
         let peer_listen = if is_new { Some(free_addr().await.to_string()) } else { None };

@@ -8,6 +8,7 @@ use raft_node::quorum_loss::{self, SurvivorError};
 use raft_node::replica::{Mode, Options, Replica, StartError};
 use tonic::Request;
 
+use crate::support::stalls::retrying;
 use crate::support::{Group, SOON, until};
 
 async fn submit(replica: &Replica) -> u64 {
@@ -15,7 +16,7 @@ async fn submit(replica: &Replica) -> u64 {
     let job = v1::JobSpec { body: Some(body), ..Default::default() };
     let submit = v1::SubmitJobRequest::new(job, "u");
     let api = Api::new(replica.clone(), LeaderHandle::default(), "secret");
-    api.submit_job(Request::new(submit)).await.expect("accepted").into_inner().job_id
+    retrying(|| api.submit_job(Request::new(submit.clone()))).await.expect("accepted").into_inner().job_id
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

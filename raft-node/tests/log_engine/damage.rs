@@ -57,11 +57,17 @@ fn one_flipped_bit_far_from_the_end_is_refused_with_file_and_offset() {
 #[test]
 fn damage_in_the_newest_batch_is_seen_once_the_log_was_quiet() {
     let dir = tempfile::tempdir().expect("a directory");
-    let options = Options { mark_after: Duration::from_millis(5), ..quiet() };
-    let log = open(dir.path(), &options);
-    save_vote(&log, 1);
-    append(&log, records(0..10, 1, 300));
-    let end = frames_end(&last_segment(dir.path()));
+    let write = |dir: &Path, options: &Options| {
+        let log = open(dir, options);
+        save_vote(&log, 1);
+        append(&log, records(0..10, 1, 300));
+        log
+    };
+    // The batch is measured in a log that writes no mark, since the mark may come at any moment.
+    let unmarked = tempfile::tempdir().expect("a directory");
+    let _unmarked_log = write(unmarked.path(), &quiet());
+    let end = frames_end(&last_segment(unmarked.path()));
+    let _log = write(dir.path(), &Options { mark_after: Duration::from_millis(5), ..quiet() });
     let marked = (0..2000).any(|_| {
         std::thread::sleep(Duration::from_millis(5));
         frames_end(&last_segment(dir.path())) > end

@@ -1,6 +1,7 @@
 //! A group of replicas in one process, on loopback, with real logs and images in temporary directories; and as much of the cluster's API as
 //! a joining replica needs.
 
+pub mod slots;
 pub mod stalls;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -138,6 +139,7 @@ impl Group {
     }
 
     pub async fn with(size: usize, snapshot_entries: u64) -> Self {
+        slots::acquire();
         init_tracing();
         let root = tempfile::tempdir().expect("a directory");
         let mut group = Self { _root: root, places: Vec::new(), snapshot_entries };

@@ -20,7 +20,7 @@ impl Stall for ProposeError {
 
 impl Stall for MemberError {
     fn is_stall(&self) -> bool {
-        matches!(self, Self::NotLeader(None))
+        matches!(self, Self::NotLeader(None)) || matches!(self, Self::Refused(why) if why.contains("no quorum"))
     }
 }
 
