@@ -1,77 +1,31 @@
-//! `ares`: the replica, the agent and the client in one binary. This file parses the command line and returns the
-//! command's exit code. Each command is a file in `commands/`; what several commands need is in the modules beside it,
-//! which import no command. docs/ARCHITECTURE.md has a table of them.
+//! `ares`: the replica, the agent and the client in one binary. This file parses the command line, and `commands` dispatches
+//! it to the `client` and `slurm` crates or to `daemon`. Without the feature `daemons` the binary is the client alone.
 
-/// Shadows the standard macro, which panics if stderr is a closed pipe: messages there must not end a command.
-macro_rules! eprintln {
-    ($($told:tt)*) => {{
-        use std::io::Write as _;
-        $crate::output::clear();
-        let _ = writeln!(std::io::stderr(), $($told)*);
-    }};
-}
+// Replaces the standard print macros.
+#[macro_use]
+extern crate client;
 
-/// Shadow the standard macros, which panic if stdout takes nothing, as on a full disk. On a terminal these
-/// escape control characters.
-macro_rules! println {
-    ($($told:tt)*) => {
-        $crate::output::text(&format!("{}\n", format_args!($($told)*)))
-    };
-}
-macro_rules! print {
-    ($($told:tt)*) => {
-        $crate::output::text(&std::fmt::format(format_args!($($told)*)))
-    };
-}
-
-mod agents;
-mod array;
 mod commands;
-mod connect;
+#[cfg_attr(not(feature = "daemons"), path = "client_only.rs")]
 mod daemon;
-mod excerpt;
-mod exit;
-mod file;
-mod from_files;
-mod global;
-mod habits;
-mod hints;
-mod job;
-mod last_words;
-mod lines;
-mod logging;
-mod many;
-mod needs;
-mod options;
-mod output;
-mod owner;
-mod peek;
-mod progress;
-mod refusal;
-mod retyped;
-mod script;
-mod selectors;
-mod service;
-mod settings;
-mod signals;
-mod slurm;
-mod spreadsheet;
-mod terminal;
-mod texts;
-mod topics;
-mod values;
-mod words;
+mod suggestions;
 
 /// The C library's allocator caused half of a busy replica's CPU cost; this one is made for many threads.
+#[cfg(feature = "daemons")]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-use clap::{Args, FromArgMatches, Parser};
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+use clap::{Args, FromArgMatches, Parser};
+use client::connect;
+use client::global::Global;
+use client::output::logging;
+use client::process::signals;
+use client::submit::job_file;
+
 use commands::Command;
-use global::Global;
 
 /// A self-contained, Raft-replicated scheduler for GPU clusters.
 #[derive(Debug, Parser)]
@@ -113,18 +67,22 @@ fn main() -> ExitCode {
     plant();
     signals::clear_inherited();
     let args: Vec<OsString> = std::env::args_os().collect();
-    if let Some(code) = commands::slurm::main(&args) {
+    if let Some(code) = slurm::main(&args) {
         return code;
     }
     // The shim is started once per rank and must be cheap: it goes before everything else.
+    #[cfg(feature = "daemons")]
     if args.get(1).is_some_and(|arg| arg == "shim") {
         return ExitCode::from(gpu_agent::shim::main(&args[2..]).clamp(0, 255) as u8);
     }
-    let service::ExpandedArgs { words, file } = match service::expand_args(&args) {
+    #[cfg(feature = "daemons")]
+    let daemon::service::ExpandedArgs { words, file } = match daemon::service::expand_args(&args) {
         Ok(completed) => completed,
         Err(failure) => return failure.report(),
     };
-    let given = match from_files::expand_args(words) {
+    #[cfg(not(feature = "daemons"))]
+    let words = args.clone();
+    let given = match job_file::expand_args(words) {
         Ok(given) => given,
         Err(failure) => return failure.report(),
     };
@@ -132,11 +90,13 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         // Help and version are not errors; anything else is exit code 2.
         Err(error) => {
-            let of_file = file.and_then(|file| file.locate_error(&error)).or_else(|| given.locate_error(&error));
-            if let Some(failure) = of_file.or_else(|| habits::suggest(&error, &args)) {
+            let of_file = given.locate_error(&error);
+            #[cfg(feature = "daemons")]
+            let of_file = file.and_then(|file| file.locate_error(&error)).or(of_file);
+            if let Some(failure) = of_file.or_else(|| suggestions::suggest(&error, &args)) {
                 return failure.report();
             }
-            habits::plain_usage(error, &args).exit()
+            suggestions::plain_usage(error, &args).exit()
         }
     };
     if let Err(failure) = cli.command.attach(given.script) {

@@ -2,13 +2,11 @@
 //!
 //! `discovery` reports the machine's hardware; it owns no lease and starts no process. `agent` joins the cluster, runs
 //! attempts and keeps their leases. `shim` is the small process behind each rank, which outlives the agent.
-//! `fenced_files` offers jobs files and directories that refuse writes by an older attempt.
+//! What the agent shares with the commands that run inside jobs is in the `job-runtime` crate.
 
 pub mod agent;
-pub mod checkpoint_log;
 pub mod clock;
 pub mod discovery;
-pub mod fenced_files;
 pub mod ipc;
 pub mod job;
 pub mod preflight;

@@ -6,7 +6,7 @@
 //! tried after a short wait, and the address that worked comes first from then on.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::pin::Pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -269,6 +269,17 @@ fn begin(
         tell.send_replace(Some(answer));
     });
     asked
+}
+
+/// Whether no interface of this machine has the address. Other failures to bind don't count.
+pub fn is_gone(ip: IpAddr) -> bool {
+    UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+}
+
+/// Whether `host:port` leads to another machine. A name that can't be looked up does not count.
+pub async fn is_elsewhere(addr: &str) -> bool {
+    let found = tokio::net::lookup_host(addr).await;
+    found.is_ok_and(|mut found| found.all(|at| !at.ip().is_loopback() && is_gone(at.ip())))
 }
 
 #[cfg(test)]

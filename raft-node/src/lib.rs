@@ -38,9 +38,5 @@ mod startup;
 mod wall_clock;
 pub use api::requests::is_node_name;
 pub use data_dir::copy_detection::does_not_last;
-pub use server::address_monitor::is_elsewhere;
 #[cfg(feature = "simulated")]
 use simulated::sockets;
-pub use statemachine::REMOVED;
-pub use statemachine::apply::{are_valid_labels, check_checkpoint_path};
-pub use statemachine::nodes::fit::is_unfit;

@@ -14,6 +14,7 @@ mod certificate_verifier;
 mod invitation;
 mod signed_pass;
 mod site_certificate;
+#[cfg(target_os = "linux")]
 mod sock_diag;
 pub mod socket_owner;
 #[cfg(test)]

@@ -7,6 +7,7 @@ use std::sync::OnceLock;
 use nix::unistd::{Uid, User};
 use tokio::net::TcpStream;
 
+#[cfg(target_os = "linux")]
 use crate::sock_diag::{self, Socket};
 use crate::{Account, is_same_host};
 
@@ -34,17 +35,20 @@ pub async fn owner_of(stream: &TcpStream) -> Owner {
         (Ok(false), ..) => return Owner::Unknown,
         _ => return Owner::Closed,
     };
-    let found = match sock_diag::socket(theirs, ours) {
-        Some(Socket::Of(uid)) => Owner::Uid(uid),
-        Some(Socket::Unowned) => Owner::Closed,
-        None => {
-            let scan =
-                move || PROC_TCP_TABLES.iter().find_map(|list| owner(&fs::read_to_string(list).ok()?, theirs, ours));
-            tokio::task::spawn_blocking(scan).await.ok().flatten().map_or(Owner::Unknown, Owner::Uid)
-        }
-    };
+    let found = look_up(theirs, ours).await;
     // A caller that broke the connection off may have left its port to another account before the kernel was asked.
     if matches!(stream.take_error(), Ok(None)) { found } else { Owner::Closed }
+}
+
+async fn look_up(theirs: SocketAddr, ours: SocketAddr) -> Owner {
+    #[cfg(target_os = "linux")]
+    match sock_diag::socket(theirs, ours) {
+        Some(Socket::Of(uid)) => return Owner::Uid(uid),
+        Some(Socket::Unowned) => return Owner::Closed,
+        None => {}
+    }
+    let scan = move || PROC_TCP_TABLES.iter().find_map(|list| owner(&fs::read_to_string(list).ok()?, theirs, ours));
+    tokio::task::spawn_blocking(scan).await.ok().flatten().map_or(Owner::Unknown, Owner::Uid)
 }
 
 impl Owner {

@@ -3,15 +3,13 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use client::connect::{address, parse_ca};
+use client::exit::{Failure, Outcome};
+use client::global::Global;
+use client::job::environment::Export;
+use client::output::{self, Format, Row};
+use client::settings::{self, Key, Settings};
 use serde_json::json;
-
-use crate::Global;
-use crate::connect::{address, parse_ca};
-use crate::exit::{Failure, NOT_FOUND, Outcome};
-use crate::job::environment::Export;
-use crate::output::{self, Format, Row};
-use crate::service::Service;
-use crate::settings::{self, Key, Settings};
 
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -48,7 +46,7 @@ enum Verb {
 
 pub fn run(args: Args, global: Global) -> Outcome {
     if let Some(Verb::Check { file }) = args.verb {
-        return judge(file);
+        return crate::daemon::config_check::run(file);
     }
     match (args.key, args.value) {
         (Some(key), Some(value)) => {
@@ -63,33 +61,6 @@ pub fn run(args: Args, global: Global) -> Outcome {
         (None, _) => show(&global, &Key::ALL)?,
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// Judges the given file, or those of this machine's services.
-fn judge(file: Option<PathBuf>) -> Outcome {
-    let files: Vec<(Service, PathBuf)> = match file {
-        Some(file) => vec![(Service::of_file(&file)?, file)],
-        None => Service::ALL
-            .map(|service| (service, service.file()))
-            .into_iter()
-            .filter(|(_, file)| file.exists())
-            .collect(),
-    };
-    if files.is_empty() {
-        return Err(Failure::new(NOT_FOUND, "there is neither /etc/ares/server.toml nor /etc/ares/agent.toml")
-            .advise("name the file: ares config check FILE"));
-    }
-    let mut code = ExitCode::SUCCESS;
-    for (service, path) in files {
-        match service.validate(&path) {
-            Ok(remarks) => {
-                println!("{}: ares {} takes it", path.display(), service.verb());
-                remarks.iter().for_each(|remark| eprintln!("{}: {remark}.", path.display()));
-            }
-            Err(mistakes) => mistakes.into_iter().for_each(|mistake| code = mistake.report()),
-        }
-    }
-    Ok(code)
 }
 
 /// Refuses invalid values here, so that they don't break each later command.

@@ -1,19 +1,10 @@
-//! `ares gpu`: takes one GPU out of service and back, and tests the GPUs of this machine.
+//! `ares gpu`: the client's subcommands, and the test of local GPUs.
 
-use std::ffi::OsString;
-use std::process::ExitCode;
+use client::commands::nodes::gpu;
+use client::exit::Outcome;
+use client::global::Global;
 
-use gpu_agent::agent::health::gpu_monitor::GpuMonitor;
-use gpu_agent::discovery::machine::Gpu;
-use gpu_agent::discovery::{BackendError, GpuBackend};
-use proto::v1;
-use serde_json::json;
-
-use crate::Global;
-use crate::connect::level::needs_level;
-use crate::connect::{client, runtime};
-use crate::exit::{FAILURE, Failure, NOT_FOUND, Outcome};
-use crate::output::{self, Format, Row};
+use crate::daemon::gpu_test;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -23,173 +14,15 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// Give it no new job until ares gpu release; what runs on it runs on, and the machine's other GPUs take jobs
-    Quarantine {
-        /// Its machine and number, such as n01:3, or its UUID or the beginning of that: ares node health NODE lists them
-        gpu: String,
-        /// Shown to users who ask why
-        #[arg(long, default_value = "taken out by an operator", value_parser = clap::builder::NonEmptyStringValueParser::new())]
-        reason: String,
-    },
-    /// It is sound: jobs get it again, after a quarantine or a fault
-    Release {
-        /// Its machine and number, such as n01:3, or its UUID or the beginning of that
-        gpu: String,
-    },
+    #[command(flatten)]
+    Client(gpu::Verb),
     /// Test the GPUs of this machine, and show what the driver tells of them; no cluster is needed
-    Test(TestArgs),
-}
-
-#[derive(Debug, clap::Args)]
-struct TestArgs {
-    /// Their numbers [default: all]. The test takes up to 256 MiB of each for some seconds
-    #[arg(value_name = "SLOT")]
-    slots: Vec<u32>,
-    /// A simulated machine: sim:NAME or sim:FILE
-    #[arg(long, value_name = "sim:NAME")]
-    gpus: Option<String>,
+    Test(gpu_test::Args),
 }
 
 pub fn run(args: Args, global: Global) -> Outcome {
     match args.verb {
-        Verb::Quarantine { gpu, reason } => change(&gpu, reason, &global),
-        Verb::Release { gpu } => change(&gpu, String::new(), &global),
-        Verb::Test(args) => test(&args, global.output),
-    }
-}
-
-/// Takes a GPU out of service; without a reason, back in.
-fn change(word: &str, out_reason: String, global: &Global) -> Outcome {
-    let client = client(global)?;
-    let is_out = !out_reason.is_empty();
-    let (name, state) = runtime()?.block_on(async {
-        needs_level(&client, &[(true, "ares gpu", 2)]).await?;
-        let nodes = client.list_nodes(v1::ListNodesRequest::default()).await?.nodes;
-        let (node, gpu) = find(&nodes, word)?;
-        let (request_id, gpu_uuid) = (proto::request_id(), gpu.uuid.clone());
-        let admin = v1::SetGpuAdminRequest { request_id, node: node.name.clone(), gpu_uuid, out_reason };
-        client.set_gpu_admin(admin).await?;
-        let after = client.list_nodes(v1::ListNodesRequest::default()).await.unwrap_or_default().nodes;
-        let state = find(&after, &gpu.uuid).map(|(_, gpu)| gpu.clone()).unwrap_or_default();
-        Ok::<_, Failure>((named(node, gpu), state))
-    })?;
-    match (is_out, state.health.as_str()) {
-        (true, _) => eprintln!("GPU {name} gets no new job. ares gpu release {name} brings it back."),
-        (false, "OK" | "") => eprintln!("GPU {name} takes jobs again."),
-        (false, health) => eprintln!("GPU {name} still gets no job: {health}: {}", state.reason),
-    }
-    match global.output {
-        Format::Json | Format::Jsonl => output::json(&json!({ "gpu": name })),
-        Format::Name => println!("{name}"),
-        Format::Table => {}
-    }
-    Ok(ExitCode::SUCCESS)
-}
-
-/// `n01:3`
-pub fn named(node: &v1::Node, gpu: &v1::Gpu) -> String {
-    format!("{}:{}", node.name, gpu.slot)
-}
-
-fn find<'a>(nodes: &'a [v1::Node], word: &str) -> Result<(&'a v1::Node, &'a v1::Gpu), Failure> {
-    let is_uuid = word.starts_with("GPU-") || word.starts_with("MIG-");
-    let is_meant = |node: &v1::Node, gpu: &v1::Gpu| named(node, gpu) == word || is_uuid && gpu.uuid.starts_with(word);
-    let all = nodes.iter().flat_map(|node| node.gpus.iter().map(move |gpu| (node, gpu)));
-    let found: Vec<(&v1::Node, &v1::Gpu)> = all.filter(|(node, gpu)| is_meant(node, gpu)).collect();
-    match found[..] {
-        [one] => Ok(one),
-        [] => Err(Failure::new(NOT_FOUND, format!("there is no GPU {word:?}"))
-            .advise("write its machine and number, such as n01:3; ares node health NODE lists them")),
-        _ => {
-            let names: Vec<String> = found.iter().map(|(node, gpu)| named(node, gpu)).collect();
-            Err(Failure::usage(format!("{word:?} may be each of these GPUs: {}", names.join(", ")))
-                .advise("write the one that you mean"))
-        }
-    }
-}
-
-fn test(args: &TestArgs, format: Format) -> Outcome {
-    let unread = |error: BackendError| Failure::new(FAILURE, error.to_string());
-    let backend = super::topology::opened(args.gpus.as_deref())?.backend;
-    let inventory = backend.inventory().map_err(unread)?;
-    if let Some(slot) = args.slots.iter().find(|slot| inventory.gpus.iter().all(|gpu| gpu.slot != **slot)) {
-        return Err(
-            Failure::new(NOT_FOUND, format!("this machine has no GPU {slot}")).advise("ares topology lists them")
-        );
-    }
-    if inventory.gpus.is_empty() {
-        return Err(Failure::new(NOT_FOUND, format!("this machine has no GPU: {}", inventory.notes.join("; "))));
-    }
-    let is_meant = |gpu: &Gpu| args.slots.is_empty() || args.slots.contains(&gpu.slot);
-    let gpus: Vec<Gpu> = inventory.gpus.into_iter().filter(is_meant).collect();
-    let (rows, is_sound) = judge(backend.as_ref(), &gpus).map_err(unread)?;
-    output::rows(format, &["GPU", "TYPE", "NVLINKS", "MEMORY ERRORS", "MEMORY IN USE", "HEALTH"], rows);
-    Ok(if is_sound { ExitCode::SUCCESS } else { ExitCode::from(FAILURE) })
-}
-
-/// A row for each GPU, and whether all are sound.
-fn judge(backend: &dyn GpuBackend, gpus: &[Gpu]) -> Result<(Vec<Row>, bool), BackendError> {
-    let (readings, used) = (backend.vitals()?, backend.occupancy()?);
-    let conditions = GpuMonitor::default();
-    conditions.observe(Ok(readings.clone()));
-    let faults = conditions.take_faults();
-    let uuids: Vec<String> = gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
-    let tested = backend.test(&uuids, &["/proc/self/exe", "shim"].map(OsString::from));
-    let failed = tested.as_deref().unwrap_or_default();
-    if let Err(why) = &tested {
-        eprintln!("The memory and the ways between the GPUs were not tested: {why}.");
-    }
-    let health = |uuid: &String| {
-        let failed = failed.iter().find(|(gpu, _)| gpu == uuid).map(|(_, why)| why.clone());
-        let fault = faults.iter().find(|fault| fault.gpu_uuid == *uuid);
-        failed
-            .or_else(|| fault.map(|fault| fault.judgement.meaning.to_owned()))
-            .or_else(|| conditions.unavailable_reason(uuid))
-    };
-    let row = |gpu: &Gpu| {
-        let vitals = readings.iter().find(|reading| reading.gpu_uuid == gpu.uuid).map(|reading| reading.vitals);
-        let vitals = vitals.unwrap_or_default();
-        let used_mib = used.iter().find(|on| on.gpu_uuid == gpu.uuid).and_then(|on| on.used_mib);
-        let health = health(&gpu.uuid).unwrap_or_else(|| "OK".to_owned());
-        Row {
-            name: gpu.slot.to_string(),
-            cells: vec![
-                gpu.slot.to_string(),
-                gpu.gpu_type.clone(),
-                vitals.nvlinks.to_string(),
-                vitals.memory_errors.to_string(),
-                used_mib.map_or_else(|| "-".to_owned(), |mib| format!("{mib} MiB")),
-                health.clone(),
-            ],
-            json: json!({
-                "gpu": gpu.slot,
-                "uuid": gpu.uuid,
-                "type": gpu.gpu_type,
-                "nvlinks": vitals.nvlinks,
-                "memory_errors": vitals.memory_errors,
-                "used_mib": used_mib,
-                "health": health,
-            }),
-        }
-    };
-    let is_sound = tested.is_ok() && uuids.iter().all(|uuid| health(uuid).is_none());
-    Ok((gpus.iter().map(row).collect(), is_sound))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_gpu_is_found_by_its_place_or_its_uuid() {
-        let gpu = |slot: u32, uuid: &str| v1::Gpu { slot, uuid: uuid.into(), ..Default::default() };
-        let node = |name: &str, gpus| v1::Node { name: name.into(), gpus, ..Default::default() };
-        let nodes = [node("n1", vec![gpu(0, "GPU-a1"), gpu(1, "GPU-a2")]), node("n11", vec![gpu(1, "GPU-b1")])];
-        let found = |word: &str| find(&nodes, word).map(|(node, gpu)| named(node, gpu)).map_err(|failure| failure.code);
-        for (word, place) in [("n1:1", "n1:1"), ("n11:1", "n11:1"), ("GPU-b", "n11:1"), ("GPU-a2", "n1:1")] {
-            assert_eq!(found(word).as_deref(), Ok(place));
-        }
-        assert_eq!((found("n1"), found("n1:7"), found("a2")), (Err(NOT_FOUND), Err(NOT_FOUND), Err(NOT_FOUND)));
-        assert!(find(&nodes, "GPU-a").is_err_and(|failure| failure.message.ends_with("n1:0, n1:1")));
+        Verb::Client(verb) => gpu::run(verb, global),
+        Verb::Test(args) => gpu_test::run(args, &global),
     }
 }

@@ -3,11 +3,11 @@
 use std::process::ExitCode;
 
 use clap::CommandFactory;
+use client::exit::{Failure, Outcome};
+use client::submit::job_file::schema::schema;
 
+use super::help_topics::{ENVIRONMENT, EXIT_CODES};
 use crate::Cli;
-use crate::exit::{Failure, Outcome};
-use crate::from_files::schema::schema;
-use crate::topics::{ENVIRONMENT, EXIT_CODES};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

@@ -7,10 +7,10 @@ use std::process::ExitCode;
 
 use clap::{Command, CommandFactory};
 use clap_mangen::Man;
+use client::exit::Outcome;
 
+use super::help_topics::{ENVIRONMENT, EXIT_CODES};
 use crate::Cli;
-use crate::exit::Outcome;
-use crate::topics::{ENVIRONMENT, EXIT_CODES};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

@@ -1,65 +1,33 @@
-//! The subcommands, one file each. What several of them need is in the modules beside this one: a command imports another
-//! one only to run it.
+//! The list of subcommands and their dispatch. Most are implemented in the `client` crate; those here need the whole parser,
+//! combine client and daemon code, or need no cluster.
 
-mod agent;
-mod attach;
-mod audit;
-mod bench;
-mod cancel;
-mod checkpoint;
 mod cluster;
-mod clusters;
 mod completion;
 mod config;
-mod dev;
-mod exec;
-mod fence;
-mod fetch;
-mod gate;
-mod get;
 mod gpu;
-mod health;
 mod help;
-mod history;
-mod invite;
-mod join;
-mod license;
-mod lock;
-mod login;
-mod logs;
+mod help_topics;
 mod man;
-mod node;
-mod open;
-mod partition;
-mod people;
-mod policy;
-mod priority;
-mod queue;
-mod report;
-mod reservation;
-mod resubmit;
-mod run;
-mod server;
-mod show;
 mod simulate;
-pub mod slurm;
-mod steer;
-mod submit;
-mod tenant;
-mod token;
-mod top;
-mod topology;
-mod update;
-mod verify;
 mod version;
-mod wait;
-mod watch;
-mod why;
 
-use crate::Global;
-use crate::exit::{Failure, Outcome};
-use crate::output::RequestedFormat;
-use crate::selectors::OneJob;
+use client::commands::access::{audit, invite, login, token, users};
+use client::commands::coordination::{checkpoint, fence, get, lock, watch};
+use client::commands::diagnostics::{bench, verify};
+use client::commands::federation;
+use client::commands::jobs::{
+    attach, cancel, control, exec, fetch, logs, resubmit, run, show, submit, update, wait, why,
+};
+use client::commands::nodes::{node, topology};
+use client::commands::scheduler::{license, partition, policy, priority, reservation, tenant};
+use client::commands::status::{history, open, queue, report, top};
+use client::exit::{Failure, Outcome};
+use client::global::Global;
+use client::output::RequestedFormat;
+use client::selectors::OneJob;
+use client::submit::args::{DevArgs, RunArgs, SubmitArgs};
+
+use crate::daemon::{agent, dev, gate, join, server};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
@@ -68,11 +36,11 @@ pub enum Command {
     /// Run the agent of a GPU machine
     Agent(agent::Args),
     /// One replica and one agent in one command; with a command after --, run it and exit with its code
-    Dev(dev::Args),
+    Dev(DevArgs),
     /// Submit a job and print its id
-    Submit(submit::Args),
+    Submit(SubmitArgs),
     /// Submit a job, stream its output and exit with its code
-    Run(run::Args),
+    Run(RunArgs),
     /// Wait until jobs have ended; exit with the job's code
     Wait(wait::Args),
     /// Print a job's output
@@ -86,14 +54,14 @@ pub enum Command {
     #[command(after_help = fetch::AFTER_HELP)]
     Fetch(fetch::Args),
     /// Cancel jobs
-    #[command(after_help = steer::AFTER_HELP)]
+    #[command(after_help = control::AFTER_HELP)]
     Cancel(cancel::Args),
     /// Keep jobs from starting
-    Hold(steer::Args),
+    Hold(control::Args),
     /// Let held jobs start
-    Release(steer::Args),
+    Release(control::Args),
     /// Send jobs back to their place in the queue; a running attempt is ended
-    Requeue(steer::Args),
+    Requeue(control::Args),
     /// Run jobs again that have ended, or of an array what failed, under new ids
     Resubmit(resubmit::Args),
     /// Give jobs that wait or run another time limit, or other priorities
@@ -152,7 +120,7 @@ pub enum Command {
     /// The Raft group
     Cluster(cluster::Args),
     /// This cluster and its partners: their free GPUs, and how another one joins
-    Clusters(clusters::Args),
+    Clusters(federation::Args),
     /// Let one more machine join a secure cluster: prints the command for it
     Invite(invite::Args),
     /// Join a secure cluster with this machine, by an invitation
@@ -164,7 +132,7 @@ pub enum Command {
     /// Tokens with which programs call a secure cluster for a person
     Token(token::Args),
     /// The people of a secure cluster and their roles
-    People(people::Args),
+    People(users::Args),
     /// Your own settings: where jobs start, what of your environment they get, which replicas to ask; and a check of a service's file
     Config(config::Args),
     /// Job traces under named policies, in virtual time: no cluster is needed
@@ -172,7 +140,7 @@ pub enum Command {
     /// Measure the cluster
     Bench(bench::Args),
     /// Give ares the names of Slurm's programs, such as sbatch and squeue, in a directory of links
-    SlurmLinks(slurm::Args),
+    SlurmLinks(slurm::LinksArgs),
     /// Have your shell complete the words of ares: commands, options, jobs, machines and tenants
     #[command(alias = "completions")]
     Completion(completion::Args),
@@ -193,8 +161,8 @@ impl Command {
     pub fn frequent(name: &str) -> Option<clap::Command> {
         use clap::Args as _;
         let with_options = match name {
-            "submit" => submit::Args::augment_args,
-            "run" => run::Args::augment_args,
+            "submit" => SubmitArgs::augment_args,
+            "run" => RunArgs::augment_args,
             "wait" => wait::Args::augment_args,
             "logs" => logs::Args::augment_args,
             "cancel" => cancel::Args::augment_args,
@@ -231,6 +199,7 @@ impl Command {
     }
 
     /// All mistakes in a service's options that show without a start, each with the name of its option.
+    #[cfg(feature = "daemons")]
     pub fn validate(&self, global: &Global) -> Vec<Failure> {
         match self {
             Command::Server(args) => args.validate(),
@@ -262,9 +231,9 @@ pub fn run(command: Command, global: Global) -> Outcome {
         Command::Attach(args) => attach::run(args, global),
         Command::Fetch(args) => fetch::run(args, global),
         Command::Cancel(args) => cancel::run(args, global),
-        Command::Hold(args) => steer::run(args, steer::Verb::Hold, global),
-        Command::Release(args) => steer::run(args, steer::Verb::Release, global),
-        Command::Requeue(args) => steer::run(args, steer::Verb::Requeue, global),
+        Command::Hold(args) => control::run(args, control::Verb::Hold, global),
+        Command::Release(args) => control::run(args, control::Verb::Release, global),
+        Command::Requeue(args) => control::run(args, control::Verb::Requeue, global),
         Command::Resubmit(args) => resubmit::run(args, global),
         Command::Update(args) => update::run(args, global),
         Command::Show(args) => show::run(args, global),
@@ -274,7 +243,7 @@ pub fn run(command: Command, global: Global) -> Outcome {
         Command::Open(args) => open::run(args, global),
         Command::Tenant(args) => tenant::run(args, global),
         Command::Priority(args) => priority::run(args, global),
-        Command::Clusters(args) => clusters::run(args, global),
+        Command::Clusters(args) => federation::run(args, global),
         Command::License(args) => license::run(args, global),
         Command::Partition(args) => partition::run(args, global),
         Command::Reservation(args) => reservation::run(args, global),
@@ -284,7 +253,10 @@ pub fn run(command: Command, global: Global) -> Outcome {
         Command::Nodes(args) => node::list(args, global),
         Command::Node(args) => node::run(args, global),
         Command::Gpu(args) => gpu::run(args, global),
-        Command::Topology(args) => topology::run(args, global),
+        Command::Topology(args) => match &args.node {
+            Some(node) => topology::of_node(node, &global),
+            None => crate::daemon::topology::run(args, global),
+        },
         Command::Get(args) => get::run(args, global),
         Command::Watch(args) => watch::run(args, global),
         Command::History(args) => history::run(args, global),
@@ -299,11 +271,11 @@ pub fn run(command: Command, global: Global) -> Outcome {
         Command::Login(args) => login::run(args, global),
         Command::Gate(args) => gate::run(args, global),
         Command::Token(args) => token::run(args, global),
-        Command::People(args) => people::run(args, global),
+        Command::People(args) => users::run(args, global),
         Command::Config(args) => config::run(args, global),
         Command::Simulate(args) => simulate::run(args, global),
         Command::Bench(args) => bench::run(args, global),
-        Command::SlurmLinks(args) => slurm::run(args, global),
+        Command::SlurmLinks(args) => slurm::create_links(args, global),
         Command::Completion(args) => completion::run(args),
         Command::Complete(args) => completion::complete(args, &global),
         Command::Man(args) => man::run(args),

@@ -2,13 +2,12 @@
 
 use std::process::ExitCode;
 
+use client::connect::{client, runtime};
+use client::exit::Outcome;
+use client::global::Global;
+use client::output::{self, Format};
 use proto::v1;
 use serde_json::json;
-
-use crate::Global;
-use crate::connect::{client, runtime};
-use crate::exit::Outcome;
-use crate::output::{self, Format};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -27,7 +26,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         (Format::Json | Format::Jsonl, theirs) => output::json(&json!({
             "client": ours,
             "replica": theirs,
-            "known_level": raft_node::feature_level::SUPPORTED_LEVEL,
+            "known_level": statemachine::LEVEL,
             "debug_build": cfg!(debug_assertions),
         })),
         (_, None) => println!("ares {ours}"),

@@ -1,85 +1,253 @@
-//! What a machine where people log in keeps in its directory: `ares join` puts it there, and `ares gate` vouches with it.
+//! `ares gate`: lets the accounts of a machine where people log in call a secure cluster. The kernel names the account behind
+//! each connection to the gate's socket, and the gate signs a pass for it with the machine's own key.
 
-use std::fmt::Display;
-use std::fs;
+use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
 
-use gpu_agent::ipc::record::write_atomically;
-use proto::{Client, Identity, v1};
-use serde::{Deserialize, Serialize};
-use trust::{Ca, Invitation, Key, from_hex, hex};
+use client::connect::calls::read_mode;
+use client::connect::gate::{REFUSED, SOCKET};
+use client::connect::{runtime, tls};
+use client::exit::{FAILURE, Failure, Outcome};
+use client::global::Global;
+use client::process::signals::{Signals, outlive_log_rotation};
+use gpu_agent::agent::host_name;
+use gpu_agent::agent::server::authorization::ClusterTime;
+use proto::reason::{LOGIN_NEEDED, ROLE_NEEDED};
+use proto::{Client, Identity, Members, Patience, v1};
+use tokio::io::AsyncWriteExt;
+use tokio::net::{UnixListener, UnixStream};
+use trust::{ACCOUNT_PASS_TTL_MS, AccessToken, Ca, Holder, Key, Pass, is_permanent_error, socket_owner};
 
-use crate::connect::tls;
-use crate::exit::{FAILURE, Failure};
-use crate::owner;
+use super::gate_files::{DIR, Kept, failed, file};
 
-/// The directory, unless another one is named.
-pub const DIR: &str = "/var/lib/ares-gate";
+/// How long the machine's directory of accounts has to answer.
+const ACCOUNT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+const CALL_TIMEOUTS: Patience = Patience { call: Duration::from_secs(5), attempt: Duration::from_secs(2) };
+/// Time between two looks at the cluster's clock and members, and at what it makes of a pass.
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
+/// The same while no replica answers.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// For whom the gate signs a pass of its own, to see whether the cluster takes it.
+const NO_PERSON: &str = "nobody";
 
-#[derive(Clone, Serialize, Deserialize)]
-pub struct Kept {
-    ca: String,
-    key: String,
-    pub servers: Vec<String>,
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+ares invite --login prints the command for the first start. From then on users of this machine type ares commands, and are known \
+by their account, with a user's rights at most. ares token revoke NAME ends that.")]
+pub struct Args {
+    /// This machine's own directory
+    #[arg(long, value_name = "DIR", default_value = DIR)]
+    dir: PathBuf,
+    /// Where users' commands find it; at another place they need ARES_GATE
+    #[arg(long, value_name = "PATH", default_value = SOCKET)]
+    socket: PathBuf,
+    /// For ares join: what the cluster calls this machine [default: the host's name]
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
 }
 
-/// Has the machine's key, so only the owner may read it.
-pub fn file(dir: &Path) -> PathBuf {
-    dir.join("gate.json")
+impl Args {
+    pub fn name(&self) -> String {
+        self.name.clone().unwrap_or_else(host_name)
+    }
 }
 
-/// Why a file of the gate can't be used, with advice.
-pub fn failed(path: &Path, error: &dyn Display) -> Failure {
-    let what = format!("{}: {error}", path.display());
-    Failure::new(FAILURE, &what).advise(owner::advice(path.parent().unwrap_or(path), &what).unwrap_or_default())
+pub fn run(args: Args, _: Global) -> Outcome {
+    let Args { dir, socket, .. } = args;
+    let not_joined = || {
+        let what = format!("this machine has not joined a cluster: there is no {}", file(&dir).display());
+        Failure::new(FAILURE, what)
+            .advise("type ares invite --login on a replica's machine, and here the command that it prints")
+    };
+    let kept = Kept::read(&dir)?.ok_or_else(not_joined)?;
+    let (ca, key) = kept.key(&dir)?;
+    let (servers, identity) = (kept.servers.clone(), Identity::default().trusting(tls(Some(ca))?));
+    let keep = Box::new(move |members: &Members| {
+        if let Err(error) = kept.save_servers(&members.servers, &dir) {
+            tracing::warn!(%error, "the cluster's replicas were not noted for the next start");
+        }
+    });
+    let client = Client::following(servers, identity.clone(), None, keep).with_patience(CALL_TIMEOUTS);
+    let gate = Arc::new(Gate { ca, key, identity, client, time: ClusterTime::default() });
+    runtime()?.block_on(async {
+        let mut signals = Signals::listen()?;
+        outlive_log_rotation(false)?;
+        let listener = listen(&socket).map_err(|error| failed(&socket, &error))?;
+        tokio::spawn(gate.clone().follow(socket));
+        // The socket's file stays after the end: without it users' commands would look for a replica on this machine, where
+        // any user could pretend to be one.
+        tokio::select! {
+            _ = signals.next() => Ok(ExitCode::SUCCESS),
+            () = gate.serve(listener) => Ok(ExitCode::SUCCESS),
+        }
+    })
 }
 
-impl Kept {
-    /// `None`: the machine has not joined.
-    pub fn read(dir: &Path) -> Result<Option<Self>, Failure> {
-        let path = file(dir);
-        match fs::read(&path) {
-            Ok(text) => serde_json::from_slice(&text).map(Some).map_err(|error| failed(&path, &error)),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(failed(&path, &error)),
+/// Opens the socket to all accounts, in the place of one that a gate before this one has left.
+fn listen(socket: &Path) -> io::Result<UnixListener> {
+    if let Some(dir) = socket.parent().filter(|dir| !dir.exists()) {
+        DirBuilder::new().recursive(true).create(dir)?;
+        fs::set_permissions(dir, Permissions::from_mode(0o755))?;
+    }
+    if std::os::unix::net::UnixStream::connect(socket).is_ok() {
+        let what = "another gate answers there; it takes over a new invitation when it starts again: systemctl restart ares-gate";
+        return Err(io::Error::new(ErrorKind::AddrInUse, what));
+    }
+    if fs::symlink_metadata(socket).is_ok_and(|found| found.file_type().is_socket()) {
+        fs::remove_file(socket)?;
+    }
+    let listener = UnixListener::bind(socket)?;
+    fs::set_permissions(socket, Permissions::from_mode(0o666))?;
+    Ok(listener)
+}
+
+/// What the cluster makes of the machine's passes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PassStatus {
+    Believed,
+    /// The machine was shut out, or the cluster has another CA.
+    Refused,
+    Unknown,
+}
+
+impl PassStatus {
+    fn of(tried: &Result<(), proto::Error>) -> Self {
+        match tried {
+            Ok(()) => Self::Believed,
+            Err(error) if error.reason() == LOGIN_NEEDED.name || is_permanent_error(&error.to_string()) => {
+                Self::Refused
+            }
+            Err(_) => Self::Unknown,
+        }
+    }
+}
+
+struct Gate {
+    ca: Ca,
+    key: Key,
+    /// Without a pass.
+    identity: Identity,
+    client: Client,
+    time: ClusterTime,
+}
+
+impl Gate {
+    async fn hear(&self) -> Result<(), proto::Error> {
+        let status = self.client.status(v1::StatusRequest {}).await?;
+        self.time.update(status.now_unix_ms);
+        Ok(())
+    }
+
+    /// Shows the cluster a pass, as a user's command would.
+    async fn try_pass(&self) -> Result<(), proto::Error> {
+        self.hear().await?;
+        let signed = self.time.now_ms().and_then(|now_ms| self.sign(NO_PERSON, now_ms).ok());
+        let Some(pass) = signed else { return Ok(()) };
+        let client =
+            Client::new(self.client.members(), self.identity.clone().holding(&pass)).with_patience(CALL_TIMEOUTS);
+        match client.list_people(v1::ListPeopleRequest { read: read_mode(true) }).await {
+            Err(error) if error.reason() != ROLE_NEEDED.name => Err(error),
+            _ => Ok(()),
         }
     }
 
-    fn write(&self, dir: &Path) -> io::Result<()> {
-        write_atomically(&file(dir), &serde_json::to_vec_pretty(self)?, true)
+    /// Follows the cluster's clock, since this machine's own may be wrong, its members, and whether it believes this machine.
+    async fn follow(self: Arc<Self>, socket: PathBuf) {
+        let mut known = None;
+        loop {
+            let tried = self.try_pass().await;
+            let standing = PassStatus::of(&tried);
+            if known.replace(standing) != Some(standing) {
+                tell(&socket, standing, tried.err());
+            }
+            tokio::time::sleep(if standing == PassStatus::Unknown { RETRY_INTERVAL } else { POLL_INTERVAL }).await;
+        }
     }
 
-    /// Notes the cluster's replicas for the next start.
-    pub fn save_servers(&self, servers: &[String], dir: &Path) -> io::Result<()> {
-        Self { servers: servers.to_vec(), ..self.clone() }.write(dir)
+    async fn serve(self: Arc<Self>, listener: UnixListener) {
+        loop {
+            match listener.accept().await {
+                Ok((caller, _)) => drop(tokio::spawn(self.clone().answer(caller))),
+                Err(error) => {
+                    tracing::warn!(%error, "a connection was not taken");
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                }
+            }
+        }
     }
 
-    /// The cluster's CA, and the machine's key.
-    pub fn key(&self, dir: &Path) -> Result<(Ca, Key), Failure> {
-        self.parsed().map_err(|error| failed(&file(dir), &error))
+    async fn answer(self: Arc<Self>, mut caller: UnixStream) {
+        let said = self.pass(&caller).await.unwrap_or_else(|why| format!("{REFUSED}{why}"));
+        let line = format!("{} {said}\n", self.client.members().join(","));
+        if let Err(error) = caller.write_all(line.as_bytes()).await {
+            tracing::debug!(%error, "a command did not wait for its answer");
+        }
     }
 
-    fn parsed(&self) -> Result<(Ca, Key), String> {
-        let key = from_hex(&self.key).ok_or("the key is damaged")?;
-        Ok((self.ca.parse()?, Key::from_bytes(&key).map_err(|error| error.to_string())?))
+    /// A pass for the account that opened the connection, or why there is none.
+    async fn pass(&self, caller: &UnixStream) -> Result<String, String> {
+        let uid = caller.peer_cred().map_err(|error| error.to_string())?.uid();
+        let looked = tokio::time::timeout(
+            ACCOUNT_LOOKUP_TIMEOUT,
+            tokio::task::spawn_blocking(move || socket_owner::account_by_uid(uid)),
+        )
+        .await;
+        let account = looked.ok().and_then(Result::ok).flatten();
+        let account = account.ok_or_else(|| format!("this machine does not tell which account has the uid {uid}"))?;
+        if uid == 0 || account.is_system {
+            let name = &account.name;
+            return Err(format!("{name} is no person's account, and this machine vouches for people alone"));
+        }
+        if self.time.now_ms().is_none() {
+            self.hear().await.map_err(|error| error.to_string())?;
+        }
+        let now_ms = self.time.now_ms().ok_or("the cluster does not tell its time")?;
+        self.sign(&account.name, now_ms).map(|pass| pass.expose())
+    }
+
+    fn sign(&self, name: &str, now_ms: i64) -> Result<AccessToken, String> {
+        let holder =
+            Holder::Account { name: name.to_owned(), ends_unix_ms: now_ms.saturating_add(ACCOUNT_PASS_TTL_MS) };
+        Pass::sign(self.ca, &self.key, &holder).map_err(|error| error.to_string())
     }
 }
 
-/// The key with which this machine joined the cluster of this CA.
-pub fn known_key(dir: &Path, ca: Ca) -> Result<Option<Key>, Failure> {
-    let Some(kept) = Kept::read(dir)? else { return Ok(None) };
-    let (of, key) = kept.key(dir)?;
-    Ok((of == ca).then_some(key))
+fn tell(socket: &Path, standing: PassStatus, error: Option<proto::Error>) {
+    let error = error.map(|error| error.to_string()).unwrap_or_default();
+    match standing {
+        PassStatus::Believed => {
+            tracing::info!(socket = %socket.display(), "the accounts of this machine get passes here");
+        }
+        PassStatus::Refused => tracing::error!(
+            %error,
+            "the cluster refuses all users of this machine: type ares invite --login on a replica's machine, and here the \
+             command that it prints"
+        ),
+        PassStatus::Unknown => tracing::warn!(%error, "no replica answers"),
+    }
 }
 
-/// Trades an invitation: from then on the cluster believes what this key signs for the machine's accounts. With a key that
-/// the cluster knows, none is used up.
-pub async fn admit(dir: &Path, at: &str, invitation: &Invitation, name: String, key: &Key) -> Result<(), Failure> {
-    let servers = vec![at.to_owned()];
-    let client = Client::new(servers.clone(), Identity::default().trusting(tls(Some(invitation.ca))?));
-    let (secret, public_key) = (invitation.secret().to_owned(), key.public().into());
-    client.accept_login(v1::AcceptLoginRequest { secret, public_key, name }).await?;
-    let kept = Kept { ca: invitation.ca.to_string(), key: hex(&key.to_bytes()), servers };
-    kept.write(dir).map_err(|error| failed(&file(dir), &error))
+#[cfg(test)]
+mod tests {
+    use proto::{Error, Failure};
+
+    use super::*;
+
+    #[test]
+    fn a_machine_that_was_shut_out_is_no_silent_cluster() {
+        let refused = |reason| Error::from(Failure::from(proto::error::refusal(reason, "it was shut out")));
+        for (error, standing) in [
+            (refused(LOGIN_NEEDED), PassStatus::Refused),
+            (refused(proto::reason::NO_QUORUM), PassStatus::Unknown),
+            (Error::Unreachable(trust::PLAINTEXT.to_owned()), PassStatus::Refused),
+            (Error::Unreachable("timed out".to_owned()), PassStatus::Unknown),
+        ] {
+            assert!(PassStatus::of(&Err(error)) == standing);
+        }
+    }
 }

@@ -1,163 +1,18 @@
-//! What the commands that run replicas, agents and gates share: why one does not run, with advice, files in its directory,
-//! and its new start.
+//! The daemons, and the commands that need their code: backups, recovery and local GPUs. Linux only; `client_only.rs`
+//! replaces this module in a build without the feature `daemons`.
 
+pub mod agent;
+pub mod backup;
+pub mod config_check;
+pub mod dev;
+mod file_advice;
 pub mod gate;
-
-use std::ffi::OsString;
-use std::fs;
-use std::io::{self, ErrorKind};
-use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
-use std::process::Command;
-
-use gpu_agent::sys::descriptors;
-use raft_node::backup::awaits_key;
-use raft_node::data_dir::identity::IdentityError;
-use raft_node::replica::StartError;
-use raft_node::server::ServerError;
-
-use crate::exit::{CONFLICT, FAILURE, Failure, USAGE};
-use crate::owner;
-use crate::words::quoted;
-
-/// In a replica's directory: the key of a secure cluster's CA.
-pub const CA_KEY: &str = "ca.key";
-
-/// The machine's key while it joins. An invitation is for one key alone, so a join that failed half-way can be repeated
-/// in the same directory.
-pub const INVITED: &str = ".invited";
-
-/// Why the replica in this directory does not run, with advice.
-pub fn replica_failure(error: ServerError, dir: &Path) -> Failure {
-    let lacks_key = matches!(error, ServerError::Start(StartError::Key { .. }));
-    let failure = failure(error);
-    let advice = owner::advice(dir, &failure.message);
-    match advice.or_else(|| lacks_key.then(|| ca_key(dir))) {
-        Some(advice) => failure.advise(advice),
-        None => failure,
-    }
-}
-
-/// Why the replica does not run, with advice.
-fn failure(error: ServerError) -> Failure {
-    use ServerError::Start;
-    let code = match &error {
-        // A join that was refused or not answered gets the same exit code as any other call.
-        Start(StartError::Join { source, .. }) => Failure::from(source.clone()).code,
-        Start(StartError::Identity(IdentityError::Io { .. } | IdentityError::Damaged { .. })) => FAILURE,
-        Start(StartError::Identity(_) | StartError::Twice { .. } | StartError::Removed { .. }) => CONFLICT,
-        _ => FAILURE,
-    };
-    let advice = error.advice();
-    Failure::new(code, error.to_string()).advise(advice)
-}
-
-/// How a replica of a secure cluster gets the lost key of its CA, or goes on without.
-pub fn ca_key(dir: &Path) -> String {
-    let typed = |path: &Path| quoted([&*path.to_string_lossy()]);
-    match awaits_key(dir) {
-        true => format!(
-            "copy the key of the cluster's CA from the directory of any old replica (cp OLD_DIR/{CA_KEY} {}); only if it is lost everywhere, restore \
-             anew with --open, which goes on as an open cluster",
-            typed(&dir.join(CA_KEY))
-        ),
-        false => format!(
-            "if no replica has it any more, ares cluster recover --from-survivor {} --open goes on as an open cluster",
-            typed(dir)
-        ),
-    }
-}
-
-/// The exit code of an agent that failed.
-pub fn agent_code(error: &gpu_agent::Error) -> u8 {
-    use gpu_agent::Error;
-    use gpu_agent::agent::cluster::identity::Error::{InUse, OtherCluster, Replicas};
-    match error {
-        Error::Refused(refusal) => Failure::from(refusal.clone()).code,
-        Error::Exposed { .. } | Error::Rights(_) | Error::Gpus(_) => USAGE,
-        Error::Identity(InUse(_) | OtherCluster { .. } | Replicas(_)) | Error::Shared(_) | Error::Unseen(_) => CONFLICT,
-        _ => FAILURE,
-    }
-}
-
-/// The failure of an agent, with advice.
-pub fn agent_failure(error: gpu_agent::Error, dir: &Path) -> Failure {
-    let (code, text) = (agent_code(&error), error.to_string());
-    match error {
-        gpu_agent::Error::Refused(refusal) => Failure { message: text, ..Failure::from(refusal) },
-        _ => Failure::new(code, &text).advise(owner::advice(dir, &text).unwrap_or_default()),
-    }
-}
-
-/// Forgets the key of a machine that has joined.
-pub fn admitted(dir: &Path) {
-    let _ = fs::remove_file(dir.join(INVITED));
-}
-
-/// The text of a file that a replica keeps for others in its directory, such as its `env`.
-pub fn read(dir: &Path, name: &str) -> Result<String, Failure> {
-    let path = dir.join(name);
-    fs::read_to_string(&path).map_err(|error| unread(&path, &error))
-}
-
-/// Why a replica's file can't be read, and what to type.
-fn unread(path: &Path, error: &io::Error) -> Failure {
-    let advice = match error.kind() {
-        ErrorKind::PermissionDenied => "it is the replica's own: type the command with sudo, or as the replica's user",
-        ErrorKind::NotFound => "--dir is the directory of a replica on this machine, as its ares server --dir names it",
-        _ => "",
-    };
-    Failure::new(FAILURE, format!("{}: {error}", path.display())).advise(advice)
-}
-
-/// The path of this program. After an upgrade the new one is there, and Linux marks the old one's path.
-fn program() -> PathBuf {
-    let program = std::env::current_exe().unwrap_or_default();
-    let upgraded = program.to_str().and_then(|path| path.strip_suffix(" (deleted)")).map(PathBuf::from);
-    match upgraded {
-        Some(new) if runs(&new) => new,
-        Some(new) => {
-            eprintln!("{} is missing or does not run: this program starts again in its place.", new.display());
-            "/proc/self/exe".into()
-        }
-        None => program,
-    }
-}
-
-/// Whether this file is a whole program of Ares. An upgrade that was cut off leaves an empty one, or half of one.
-fn runs(program: &Path) -> bool {
-    let told = Command::new(program).arg0("ares").arg("--version").output();
-    told.is_ok_and(|told| told.status.success() && told.stdout.starts_with(b"ares "))
-}
-
-/// Becomes a new process with these arguments, and with these variables beside the present ones; returns only if that
-/// fails.
-pub fn start_again(args: impl IntoIterator<Item = OsString>, variables: &[(&str, &Path)]) -> Failure {
-    // A new agent records the limit for its ranks, and goes on holding what this one was given.
-    descriptors::restore();
-    let error = Command::new(program()).args(args).envs(variables.iter().copied()).exec();
-    Failure::new(FAILURE, format!("ares does not start again: {error}")).advise("type the same command again")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_empty_file_is_no_program() {
-        use std::os::unix::fs::PermissionsExt;
-        let dir = tempfile::tempdir().expect("a directory");
-        let path = dir.path().join("ares");
-        assert!(!runs(&path));
-        fs::write(&path, "").expect("written");
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("its own");
-        assert!(!runs(&path));
-    }
-
-    #[test]
-    fn a_directory_that_is_not_read_is_told_with_what_to_type() {
-        let told = |kind: ErrorKind| unread(Path::new("/r1/env"), &kind.into()).advice;
-        assert!(told(ErrorKind::PermissionDenied).contains("with sudo"));
-        assert!(told(ErrorKind::NotFound).starts_with("--dir is the directory of a replica"));
-    }
-}
+mod gate_files;
+pub mod gpu_test;
+pub mod join;
+mod lifecycle;
+mod new_group;
+pub mod recover;
+pub mod server;
+pub mod service;
+pub mod topology;

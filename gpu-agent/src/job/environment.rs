@@ -8,52 +8,20 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use job_runtime::variables::{ATTEMPT_DIR, INITIAL_USER, NODE_VARIABLES, OWNER};
+use job_runtime::{slurm_env, sweep_item};
 use proto::{restore, v1};
 
-use super::{ares_on_path, attachments, rocm, slurm_env, sweep_item};
+use super::{ares_on_path, attachments, rocm};
 use crate::ipc::record::User;
-use crate::shim::isolation::containment::ATTEMPT_DIR;
 
 pub const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Inherited from the agent if the rank runs as the agent's user.
 const USER_VARIABLES: [&str; 5] = ["HOME", "USER", "LOGNAME", "SHELL", "TMPDIR"];
-/// Always inherited from the agent.
-pub const NODE_VARIABLES: [&str; 5] = ["PATH", "LANG", "TZ", "LD_LIBRARY_PATH", "SSL_CERT_FILE"];
-
-/// The job's owner, as whom clients in the job call an open cluster, whichever account runs it.
-pub const OWNER: &str = "ARES_OWNER";
-/// The USER that the job started with. Clients take any other USER as a deliberate choice, and ignore [`OWNER`].
-pub const INITIAL_USER: &str = "ARES_INITIAL_USER";
 
 /// The newest checkpoint of an earlier attempt, as `ares checkpoint done` named it, or of the job that this one runs
 /// again. Without one, the job's own value stays.
 const RESTORE_FROM: &str = "ARES_RESTORE_FROM";
-
-/// Variables that each rank gets, whatever the job sets. A task of an array also has ARES_ARRAY_JOB_ID, and on a machine
-/// with AMD's GPUs there are ROCR_VISIBLE_DEVICES and HIP_VISIBLE_DEVICES.
-pub const RESERVED_VARIABLES: [&str; 19] = [
-    "ARES_JOB_ID",
-    "ARES_JOB_NAME",
-    "ARES_TASK_INDEX",
-    "ARES_ATTEMPT",
-    "ARES_FENCING_TOKEN",
-    "ARES_LEASE",
-    "ARES_NODE",
-    ATTEMPT_DIR,
-    "ARES_LEASE_TTL_MS",
-    "ARES_LIMIT_MS",
-    "ARES_KILL_GRACE_MS",
-    "ARES_NODES",
-    "ARES_GPUS",
-    "NODE_RANK",
-    "CUDA_VISIBLE_DEVICES",
-    "CUDA_DEVICE_ORDER",
-    "MASTER_ADDR",
-    "MASTER_PORT",
-    "JAX_COORDINATOR_ADDRESS",
-];
-/// Further ones, unless the job has `no_rank_variables`.
-pub const RANK_VARIABLES: [&str; 5] = ["RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK"];
 
 /// What all ranks of a part share: those of one attempt on this machine.
 pub struct PartContext<'a> {
@@ -281,6 +249,8 @@ pub fn fault(body: &v1::JobBody) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use job_runtime::variables::{RANK_VARIABLES, RESERVED_VARIABLES};
+
     use super::*;
 
     fn lease() -> v1::DesiredLease {

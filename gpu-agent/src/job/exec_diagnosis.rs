@@ -3,21 +3,12 @@
 //! answer blocks nothing else.
 
 use std::ffi::OsStr;
-use std::fs::{self, File};
-use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use job_runtime::script::{first_line, has_crlf, is_shell_builtin};
 use nix::errno::Errno;
 use rustix::fs::{Access, StatVfsMountFlags, access, statvfs};
-
-/// How many bytes of a script's first line the kernel reads.
-const MAX_SHEBANG_BYTES: u64 = 256;
-/// Commands that exist only inside a shell.
-const SHELL_BUILTINS: [&str; 25] = [
-    ".", "alias", "bg", "cd", "declare", "eval", "exec", "export", "for", "function", "if", "let", "local", "module",
-    "popd", "pushd", "read", "set", "shopt", "source", "trap", "ulimit", "umask", "unset", "while",
-];
 
 /// `None` = nothing to add to the kernel's own message.
 pub fn explain(argv: &[String], errno: Errno, node: &str) -> Option<String> {
@@ -65,10 +56,6 @@ pub fn is_no_program(word: &str) -> bool {
     is_shell_builtin(word) || sets_variable(word)
 }
 
-pub fn is_shell_builtin(program: &str) -> bool {
-    SHELL_BUILTINS.contains(&program)
-}
-
 fn sets_variable(word: &str) -> bool {
     let is_name = |name: &str| {
         !name.is_empty()
@@ -91,14 +78,6 @@ pub fn find_in(program: &str, path: &OsStr, cwd: &Path) -> Option<PathBuf> {
     std::env::split_paths(path).map(|dir| cwd.join(dir).join(program)).find(|path| path.is_file())
 }
 
-/// The first line without its line end, as far as the kernel reads it.
-pub fn first_line(path: &Path) -> Option<Vec<u8>> {
-    let is_file = fs::metadata(path).is_ok_and(|meta| meta.is_file());
-    let mut start = Vec::with_capacity(MAX_SHEBANG_BYTES as usize);
-    File::open(path).ok().filter(|_| is_file)?.take(MAX_SHEBANG_BYTES).read_to_end(&mut start).ok()?;
-    start.split(|byte| *byte == b'\n').next().map(<[u8]>::to_vec)
-}
-
 /// The program that a script's first line names.
 pub fn interpreter(line: &[u8]) -> Option<PathBuf> {
     let named = line.strip_prefix(b"#!")?.trim_ascii().split(u8::is_ascii_whitespace).next()?;
@@ -111,11 +90,6 @@ pub fn started_by_env(line: &[u8]) -> Option<String> {
     let mut words = line.strip_prefix(b"#!")?.trim_ascii().split(u8::is_ascii_whitespace).skip(1);
     let name = words.find(|word| !word.is_empty() && !word.starts_with(b"-") && !word.contains(&b'='))?;
     Some(String::from_utf8_lossy(name).into_owned())
-}
-
-/// Whether a script's first line has a Windows line end.
-pub fn has_crlf(line: &[u8]) -> bool {
-    line.starts_with(b"#!") && line.ends_with(b"\r")
 }
 
 fn missing(program: &str, node: &str) -> Option<String> {

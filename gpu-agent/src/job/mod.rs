@@ -6,6 +6,4 @@ pub mod attachments;
 pub mod environment;
 pub mod exec_diagnosis;
 pub(crate) mod rocm;
-pub mod slurm_env;
-pub mod sweep_item;
 pub mod working_dir;

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::discovery::amd::visibility_variables;
+use job_runtime::rocm::visibility_variables;
+
 use crate::ipc::record::DeniedDevices;
 
 /// Major number of /dev/dri.

@@ -6,6 +6,7 @@ use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::path::Path;
 
+use job_runtime::script;
 use proto::v1;
 use rustix::fs::{Access, StatVfsMountFlags, access, fstatvfs};
 use serde::{Deserialize, Serialize};
@@ -99,14 +100,14 @@ fn program(body: &v1::JobBody, path: &OsStr) -> Option<String> {
                 return None;
             }
             match exec_diagnosis::find_in(program, path, cwd) {
-                Some(found) => exec_diagnosis::first_line(&found),
+                Some(found) => script::first_line(&found),
                 None if !is_path => return Some(program.clone()),
                 None if is_below(Path::new(program)) => return None,
                 None => return Some(cwd.join(program).display().to_string()),
             }
         }
     }?;
-    let interpreter = exec_diagnosis::interpreter(&line).filter(|_| !exec_diagnosis::has_crlf(&line))?;
+    let interpreter = exec_diagnosis::interpreter(&line).filter(|_| !script::has_crlf(&line))?;
     if !cwd.join(&interpreter).exists() {
         return (!is_below(&interpreter)).then(|| interpreter.display().to_string());
     }

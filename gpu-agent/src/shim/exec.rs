@@ -12,6 +12,7 @@ use std::os::unix::fs::fchown;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use job_runtime::huge_pages;
 use nix::errno::Errno;
 use nix::libc;
 use nix::sched::{CpuSet, sched_setaffinity};
@@ -30,7 +31,7 @@ use super::stdio::job_files::{self, Sinks};
 use super::stdio::{output, redirect};
 use crate::ipc::record::{Containment, Group, Spec};
 use crate::job::{exec_diagnosis, working_dir};
-use crate::sys::{core_dumps, credentials, descriptors, huge_pages, oom};
+use crate::sys::{core_dumps, credentials, descriptors, oom};
 
 /// Why a rank could not be started, and whether the job or the node is at fault.
 #[derive(Clone, Debug, PartialEq, Eq)]

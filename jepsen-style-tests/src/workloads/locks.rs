@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use gpu_agent::fenced_files;
+use job_runtime::fenced_files;
 use proto::{Client, v1};
-use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use rand::rngs::StdRng;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 

@@ -1,11 +1,10 @@
 //! Tracks the advertised address of a replica that listens on all interfaces. It is the machine's outbound address,
 //! which DHCP may change at any time.
 
-use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use proto::names;
+use proto::names::{self, is_gone};
 
 use crate::replica::{Peer, Replica};
 
@@ -13,17 +12,6 @@ use crate::replica::{Peer, Replica};
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Time between two log lines about a lost address.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
-
-/// Whether no interface of this machine has the address. Other failures to bind don't count.
-pub fn is_gone(ip: IpAddr) -> bool {
-    UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
-}
-
-/// Whether `host:port` leads to another machine. A name that can't be looked up does not count.
-pub async fn is_elsewhere(addr: &str) -> bool {
-    let found = tokio::net::lookup_host(addr).await;
-    found.is_ok_and(|mut found| found.all(|at| !at.ip().is_loopback() && is_gone(at.ip())))
-}
 
 /// The address to advertise. One that others know already stays while the machine has it, or has no route to others.
 fn choose(

@@ -69,7 +69,7 @@ impl ListenAddress {
         };
         let everywhere = listen.parse().is_ok_and(|listen: SocketAddr| listen.ip().is_unspecified());
         let was_given =
-            |ip: &IpAddr| last.and_then(|last| last.advertised).unwrap_or_else(|| address_monitor::is_gone(*ip));
+            |ip: &IpAddr| last.and_then(|last| last.advertised).unwrap_or_else(|| proto::names::is_gone(*ip));
         let last_ip = last.and_then(|last| host(last.reached)?.trim_matches(['[', ']']).parse().ok());
         let told = last_ip.filter(|ip| everywhere && !was_given(ip));
         Self { listen, host: advertise.cloned().or(kept.filter(|_| told.is_none())), told }
@@ -110,7 +110,7 @@ impl Addresses {
 /// forgotten.
 pub(super) async fn refuse_hidden(place: &ListenAddress, reached: &str, through: &[String]) -> Result<(), ServerError> {
     let is_hidden = place.host.is_none() && reached.parse().is_ok_and(|at: SocketAddr| at.ip().is_loopback());
-    if !is_hidden || !address_monitor::is_elsewhere(through.first().map_or("", String::as_str)).await {
+    if !is_hidden || !proto::names::is_elsewhere(through.first().map_or("", String::as_str)).await {
         return Ok(());
     }
     let what = "no other machine reaches it, and the cluster is on another one: name an address of this machine with --listen and \

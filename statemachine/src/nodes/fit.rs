@@ -5,8 +5,7 @@
 
 use std::cmp::Reverse;
 
-use crate::id::GpuTypeId;
-use crate::id::Token;
+use crate::id::{GpuTypeId, Token};
 use crate::record::{Alloc, Devices, Gpu, GpuHealth, Node, NodeAdmin, Part, PartState, PlacementPart};
 use crate::spec::{Shape, accepts};
 
@@ -382,6 +381,9 @@ impl Alloc {
 #[cfg(test)]
 #[path = "../../tests/world/shapes.rs"]
 mod shapes;
+
+/// In the reason of a silent node whose machine has another agent by now: an operator must not take the machine for dead.
+pub const LIVES: &str = "its machine lives";
 
 #[cfg(test)]
 mod tests {

@@ -17,8 +17,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustix::fs::{Advice, fadvise};
-
 use super::codec::{self, Tag};
 use super::error::{Cause, ErrorContext, LOCKED, StorageError, parse_os_error};
 
@@ -459,7 +457,10 @@ fn forget_what_was_read(dir: &Path) -> Result<(), StorageError> {
         if let Err(error) = file.sync_data() {
             tracing::warn!(path = %path.display(), %error, "not all of the image reached the disk: it goes on from what did");
         }
-        fadvise(&file, 0, None, Advice::DontNeed).map_err(std::io::Error::from).at(&path, "read anew")?;
+        #[cfg(target_os = "linux")]
+        rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)
+            .map_err(std::io::Error::from)
+            .at(&path, "read anew")?;
     }
     Ok(())
 }

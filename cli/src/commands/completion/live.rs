@@ -4,11 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use client::array::{label, unstarted};
+use client::connect::{client, runtime, user};
+use client::global::Global;
 use proto::{Client, Patience, v1};
-
-use crate::Global;
-use crate::array::{label, unstarted};
-use crate::connect::{client, runtime, user};
 
 /// What the cluster is asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,17 +1,18 @@
 //! `ares completion`: the scripts with which shells complete the words of `ares`. They ask the hidden `ares complete` at each press of Tab,
 //! so they know the options of the program that is installed, and the jobs, machines and tenants of the cluster.
 
+mod candidates;
 mod live;
-mod next;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::CommandFactory;
+use client::exit::Outcome;
+use client::global::Global;
 
-use crate::exit::Outcome;
-use crate::{Cli, Global};
-use next::Candidates;
+use crate::Cli;
+use candidates::Candidates;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -60,7 +61,7 @@ pub fn complete(args: CompleteArgs, global: &Global) -> Outcome {
     let (typed, before) = words.split_last().map_or(("", &words[..]), |(typed, before)| (typed.as_str(), before));
     let mut command = Cli::command();
     command.build();
-    match next::next(&command, before, typed) {
+    match candidates::next(&command, before, typed) {
         Candidates::Files => println!(":files"),
         Candidates::Directories => println!(":directories"),
         Candidates::Command => println!(":command"),

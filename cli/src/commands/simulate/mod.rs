@@ -11,6 +11,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Instant;
 
+use client::exit::{Failure, Outcome};
+use client::global::Global;
+use client::input::file;
+use client::output::Format;
 use trace_simulator::course::Course;
 use trace_simulator::dice::Dice;
 use trace_simulator::policy::Policy;
@@ -19,10 +23,6 @@ use trace_simulator::trace::{Trace, read, read_untimed};
 use trace_simulator::{Options, run as simulate, shares};
 
 use experiment::{Experiment, Made, Tried};
-
-use crate::exit::{Failure, Outcome};
-use crate::output::Format;
-use crate::{Global, file};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = after_help())]
@@ -128,8 +128,8 @@ pub fn run(args: Args, global: Global) -> Outcome {
         write_file(path, &page::page(&experiment))?;
     }
     match global.asked.format() {
-        None => crate::output::raw(page::page(&experiment).as_bytes()),
-        Some(Format::Json) => crate::output::json(&report::document(&experiment)),
+        None => client::output::raw(page::page(&experiment).as_bytes()),
+        Some(Format::Json) => client::output::json(&report::document(&experiment)),
         Some(Format::Jsonl) => report::documents(&experiment).iter().for_each(|document| println!("{document}")),
         Some(Format::Name) => experiment.results.iter().for_each(|result| println!("{}", result.policy.name)),
         Some(Format::Table) => report::table(&experiment),
@@ -187,7 +187,7 @@ fn write_file(path: &Path, text: &str) -> Result<(), Failure> {
 }
 
 fn unwritten(path: &Path, error: &dyn std::fmt::Display) -> Failure {
-    Failure::new(crate::exit::FAILURE, format!("{} can't be written: {error}", path.display()))
+    Failure::new(client::exit::FAILURE, format!("{} can't be written: {error}", path.display()))
 }
 
 #[cfg(test)]

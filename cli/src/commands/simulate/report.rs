@@ -3,8 +3,9 @@
 use serde_json::{Map, Value, json};
 pub(super) use web::look::grouped;
 
+use client::output;
+
 use super::experiment::{Experiment, Made, Tried};
-use crate::output;
 
 /// One object for one policy, an array for several.
 pub(super) fn document(experiment: &Experiment) -> Value {

@@ -6,12 +6,12 @@ use std::io::ErrorKind;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use job_runtime::checkpoint_log::{Checkpoint, CheckpointLog, Response};
 use proto::{Client, Error, reason, v1};
 use tokio::runtime::Handle;
 
 use super::session::LogThrottle;
 use crate::agent::data_dir::attempts::Attempts;
-use crate::checkpoint_log::{Checkpoint, CheckpointLog, Response};
 use crate::ipc::record::sync_dir;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use job_runtime::checkpoint_log::CheckpointLog;
 use proto::{Client, Error, v1};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
@@ -14,7 +15,6 @@ use super::reports;
 use crate::agent::core::finished::Finished;
 use crate::agent::core::part::{Part, RankState};
 use crate::agent::data_dir::attempts::{AttemptRecord, Attempts};
-use crate::checkpoint_log::CheckpointLog;
 use crate::clock::{boot_ms, wall_ms};
 use crate::ipc::record::{ExitRecord, Outcome, is_damaged, is_gone};
 

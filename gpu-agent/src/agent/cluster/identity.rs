@@ -6,13 +6,13 @@ use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use job_runtime::file_lock::FileLock;
 use proto::{Members, hex};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
 use crate::agent::data_dir::copy_detection::{self, LockStamp};
 use crate::ipc::record::{PROC, write_atomically};
-use crate::sys::file_lock::FileLock;
 
 const LOCK: &str = "lock";
 const MACHINE: &str = "machine";

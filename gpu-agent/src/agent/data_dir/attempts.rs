@@ -14,6 +14,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, chown, fc
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
+use job_runtime::ca_rotation::CAS;
 use proto::v1::DesiredLease;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
@@ -34,8 +35,6 @@ const PASS: &str = "pass";
 const SCRIPT: &str = "script";
 const REMOVED: &str = "removed";
 const MAX_REMOVAL_LOG_BYTES: usize = 1 << 20;
-/// The cluster's CA, and those before it.
-const CAS: &str = "cas";
 /// Suffix of a rank's directory until its lock is held.
 const UNFINISHED: &str = ".new";
 
@@ -317,13 +316,6 @@ impl AttemptRecord {
     }
 }
 
-/// The present CA of the cluster that had this one when a job began. `attempt`: the directory of the job's attempt.
-pub fn read_current_ca(attempt: &Path, named: Ca) -> Ca {
-    let text = attempt.parent().and_then(|root| fs::read_to_string(root.join(CAS)).ok()).unwrap_or_default();
-    let mut cas = text.split_whitespace().filter_map(|ca| ca.parse().ok());
-    cas.next().filter(|_| cas.any(|former: Ca| former == named)).unwrap_or(named)
-}
-
 /// Reads the record of another agent's attempt. Any user may have made that directory.
 pub fn read_foreign_record(dir: &Path) -> io::Result<AttemptRecord> {
     Ok(serde_json::from_slice(&dir_tree::read(&dir.join(PART))?)?)
@@ -362,6 +354,7 @@ fn make_dir(path: &Path, mode: u32) -> io::Result<()> {
 mod tests {
     use std::thread;
 
+    use job_runtime::ca_rotation::read_current_ca;
     use nix::unistd::{getegid, geteuid};
 
     use super::*;

@@ -5,11 +5,11 @@
 use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::io;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use nix::errno::Errno;
+use job_runtime::accounts::{LOOKUP_TIMEOUT, in_time, passwd_entry};
 use nix::unistd::{Gid, Uid, geteuid, getgrouplist};
 use tokio::sync::mpsc::UnboundedSender;
 use trust::socket_owner::{NOBODY, min_user_uid};
@@ -26,10 +26,6 @@ const WARNING_TTL: Duration = Duration::from_secs(24 * 3_600);
 /// Refused users that are remembered, and those that a remark names.
 const MAX_REFUSED_USERS: usize = 1_000;
 const MAX_USERS_IN_WARNING: usize = 3;
-/// How long the machine's directory of accounts has to answer. It may be a service on another machine, such as LDAP.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Unanswered questions beyond which the directory counts as silent, and is asked no more.
-const MAX_PENDING_LOOKUPS: usize = 4;
 
 /// Why no job of a user runs here.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -213,38 +209,8 @@ pub fn own_variable(name: &str) -> Option<String> {
     }
 }
 
-/// `asked` counts the questions without an answer: each keeps a thread.
-fn in_time(
-    asked: &'static AtomicUsize,
-    patience: Duration,
-    name: String,
-    ask: fn(&str) -> LookupResult,
-) -> LookupResult {
-    let silent = || io::Error::new(io::ErrorKind::TimedOut, "this machine's directory of accounts does not answer");
-    if asked.fetch_add(1, Ordering::Relaxed) >= MAX_PENDING_LOOKUPS {
-        asked.fetch_sub(1, Ordering::Relaxed);
-        return Err(silent());
-    }
-    let (tell, answer) = mpsc::channel();
-    let asking = std::thread::Builder::new().name("accounts".to_owned()).spawn(move || {
-        let found = ask(&name);
-        asked.fetch_sub(1, Ordering::Relaxed);
-        let _ = tell.send(found);
-    });
-    if let Err(error) = asking {
-        asked.fetch_sub(1, Ordering::Relaxed);
-        return Err(error);
-    }
-    answer.recv_timeout(patience).unwrap_or_else(|_| Err(silent()))
-}
-
 fn ask(name: &str) -> LookupResult {
-    let found = match nix::unistd::User::from_name(name) {
-        // So some directory services say that there is none.
-        Err(Errno::ENOENT | Errno::ESRCH) => None,
-        found => found?,
-    };
-    let Some(user) = found else { return Ok(None) };
+    let Some(user) = passwd_entry(name)? else { return Ok(None) };
     let groups = getgrouplist(&CString::new(name)?, user.gid)?;
     Ok(Some(User {
         name: user.name,
@@ -264,6 +230,8 @@ fn own_name(uid: Uid) -> String {
 
 #[cfg(test)]
 mod tests {
+    use job_runtime::accounts::MAX_PENDING_LOOKUPS;
+
     use super::*;
 
     fn accounts(name: &str) -> io::Result<Option<User>> {

@@ -2,10 +2,9 @@
 //! here.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
@@ -310,9 +309,6 @@ fn has_seen_all(rank_dir: &Path) -> Result<(), Remains> {
     let _ = fs::write(note, "");
     Ok(())
 }
-
-/// The variable that names an attempt's directory, which is unique among all agents of a machine; a token is not.
-pub const ATTEMPT_DIR: &str = "ARES_ATTEMPT_DIR";
 
 /// Whether this process may make groups (v2) below this one, and kill them as a whole.
 pub fn may_kill_in(base: &Path) -> bool {

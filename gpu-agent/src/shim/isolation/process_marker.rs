@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::{fs, io};
 
+use job_runtime::variables::ATTEMPT_DIR;
 use rustix::process::{Resource, Rlimit, setrlimit};
 
-use super::containment::{ATTEMPT_DIR, Remains, kill_each, processes};
+use super::containment::{Remains, kill_each, processes};
 use crate::ipc::record::{self, has_ended, is_gone};
 use crate::sys::kernel_text;
 

@@ -2,7 +2,6 @@
 //! directory. The rank's shim makes a process for it, its keeper, so that the step has all that holds the rank, can't
 //! outlive it, and goes on while the agent starts anew.
 
-pub mod gpu_claims;
 pub mod session;
 pub mod socket;
 pub mod supervisor;
@@ -16,13 +15,14 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use job_runtime::variables::ATTEMPT_DIR;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::deadline_watchdog::Deadline;
 use super::isolation::container::Container;
-use super::isolation::containment::{ATTEMPT_DIR, descendants};
+use super::isolation::containment::descendants;
 use crate::ipc::record::Spec;
 
 /// Argument of a keeper, before the rank's directory.

@@ -7,6 +7,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use job_runtime::steps::RECONNECT_TIMEOUT;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use proto::v1::{FromStep, StepEnd, ToStep};
@@ -17,8 +18,6 @@ use super::termination::Termination;
 use super::{socket, terminal};
 use crate::shim::stdio::output::Log;
 
-/// How long a caller has to come back. Then its step is ended.
-pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bytes of output that wait for the caller; then the command waits.
 const MAX_BUFFERED_OUTPUT_BYTES: usize = 1 << 20;
 /// Bytes of output that are held while a terminal has no caller: its command goes on.

@@ -7,6 +7,9 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use job_runtime::gpu_claims::{Claim, claim};
+use job_runtime::rocm;
+use job_runtime::steps::{DEVICES, PREFERRED, gpu_variables};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, killpg};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
@@ -16,11 +19,9 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::pipe::{PipeFlags, pipe_with};
 
-use super::gpu_claims::{Claim, claim};
 use super::session::{FLUSH_TIMEOUT, POLL_INTERVAL, Session};
 use super::termination::Termination;
 use super::{socket, socket_name, terminal};
-use crate::discovery::amd;
 use crate::ipc::record::{Attachments, Containment, Exit, Spec, User};
 use crate::shim::bootstrap::{take_stdin, take_stdout};
 use crate::shim::exec::{self, ChildStdio, ExecResult, Failure, Starting};
@@ -35,9 +36,6 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How long to wait for the agent's first words, and how often to look for GPUs.
 const REQUEST_TIMEOUT: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
 const GPU_POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
-const DEVICES: &str = "CUDA_VISIBLE_DEVICES";
-/// Among the variables of a step: the GPUs that it takes if they are free, by their places in the rank's list, such as `2,3`.
-pub const PREFERRED: &str = "ARES_PREFERRED_GPUS";
 
 /// The caller is the process's standard input, the rank's own order its standard output, and the way into the rank's
 /// container, if it has one, its standard error. `dir`: the rank's.
@@ -69,7 +67,7 @@ pub fn refuse(caller: &OwnedFd, failure: String) -> io::Result<()> {
 /// Waits until the GPUs are free that the step asks for. `None` = its caller has left meanwhile.
 fn claimed(dir: &Path, spec: &Spec, start: &StepStart, caller: &OwnedFd) -> io::Result<Option<Claim>> {
     // Those of AMD have numbers in the other variable, which begin at 0 for each rank.
-    let listed = if spec.has_amd_gpus { amd::VISIBLE_DEVICES } else { DEVICES };
+    let listed = if spec.has_amd_gpus { rocm::VISIBLE_DEVICES } else { DEVICES };
     let devices = spec.env.iter().rev().find(|(name, _)| name == listed).map_or("", |(_, value)| value.as_str());
     let preferred = start.env.get(PREFERRED).map_or("", String::as_str);
     let preferred: Vec<usize> = preferred.split(',').filter_map(|place| place.parse().ok()).collect();
@@ -115,12 +113,6 @@ fn ordered(mut spec: Spec, start: &StepStart, claim: &Claim) -> Spec {
     }
     // The rank's script, and the files that take its output, are its own.
     Spec { tells: false, attached: Attachments::default(), ..spec }
-}
-
-/// The variables by which a command sees these GPUs alone.
-pub fn gpu_variables(gpus: &[String], are_amds: bool) -> Vec<(String, String)> {
-    let variables = if are_amds { amd::visibility_variables(gpus).to_vec() } else { vec![(DEVICES, gpus.join(","))] };
-    variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
 /// All that a step needs before its command starts.
@@ -301,20 +293,5 @@ impl<'a> Running<'a> {
                 Ok(Reaped::AllGone) | Err(_) => return true,
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_step_selects_gpus_as_its_rank_does() {
-        let of = |are_amds| {
-            let variables = gpu_variables(&["GPU-b".into(), "GPU-d".into()], are_amds);
-            variables.into_iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
-        };
-        assert_eq!(of(false), "CUDA_VISIBLE_DEVICES=GPU-b,GPU-d");
-        assert_eq!(of(true), "ROCR_VISIBLE_DEVICES=GPU-b,GPU-d HIP_VISIBLE_DEVICES=0,1 CUDA_VISIBLE_DEVICES=0,1");
     }
 }

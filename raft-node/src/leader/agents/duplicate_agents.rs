@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use proto::v1::agent_logs_client::AgentLogsClient;
 use proto::{Client, Identity, error, names, reason, v1};
 use statemachine::command::{Command, LaunchFault, NodeOut, PartReport, RegisterNode, Report, ReportItem};
-use statemachine::nodes::fit::RENAMED;
+use statemachine::nodes::fit::{LIVES, RENAMED};
 use statemachine::record::{Gpu, Node, NodeAdmin, PartState};
 use statemachine::{NodeId, State, Token};
 use tonic::{Code, Status};
@@ -25,8 +25,6 @@ pub const RETRY_DELAY: Duration = Duration::from_secs(1);
 const CONFLICT_TTL: Duration = Duration::from_secs(30);
 /// Shortest time between two log lines about one conflict.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// In the reason of a silent node whose machine has another agent by now: an operator must not take the machine for dead.
-pub const LIVES: &str = "its machine lives";
 
 /// What answers at the older agent's address.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,15 +7,15 @@ mod report;
 use std::path::Path;
 use std::process::ExitCode;
 
+use client::exit::{Failure, Outcome};
+use client::global::Global;
+use client::output::{self, Format};
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
 use jiff::{Timestamp, ToSpan};
 use trace_simulator::slurm::{Compared, Comparison, GroupBy, Refusal, Remedy, compare, sacct_command};
 
 use super::{Args, file, write_file, write_table};
-use crate::Global;
-use crate::exit::{Failure, Outcome};
-use crate::output::{self, Format};
 
 pub(super) fn run(log: &Path, args: &Args, global: &Global) -> Outcome {
     let (name, text) = read(log)?;
@@ -55,7 +55,7 @@ fn refused(refusal: Refusal) -> Failure {
 
 /// The command for a log of last month.
 fn command() -> String {
-    let zone = crate::values::here().unwrap_or(jiff::tz::TimeZone::UTC);
+    let zone = client::values::here().unwrap_or(jiff::tz::TimeZone::UTC);
     let until = zone.to_datetime(Timestamp::now()).date().first_of_month();
     let from = until.checked_sub(1.month()).unwrap_or(until);
     sacct_command(&from.to_string(), &until.to_string())

@@ -1,12 +1,12 @@
 //! The comparison as tables and as JSON.
 
+use client::output;
 use serde_json::{Value, json};
 use trace_simulator::slurm::{Change, Comparison, Doubt, Fate, Group, GroupBy, Usage, Waits};
 
 use super::clock;
 use crate::commands::simulate::page::span;
 use crate::commands::simulate::report::grouped;
-use crate::output;
 
 /// Most users that gain, and most that lose, in a table.
 const USERS: usize = 10;

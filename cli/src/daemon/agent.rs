@@ -1,0 +1,313 @@
+//! `ares agent`: the worker agent of a GPU machine.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use client::connect::{address, can_listen, cluster_id, daemons_ca, is_loopback, servers};
+use client::exit::{CONFLICT, Failure, Outcome};
+use client::global::Global;
+use client::process::signals::{Signals, outlive_log_rotation};
+use client::values::{duration_ms, size_mib};
+use gpu_agent::agent::ContainmentChoice;
+use gpu_agent::agent::cluster::enrollment;
+use gpu_agent::agent::containers::{RuntimeChoice, RuntimeKind};
+use gpu_agent::agent::health::site_checks;
+use gpu_agent::agent::node::custom_devices::{DeviceDeclaration, check_links};
+use gpu_agent::agent::node::privileges;
+use gpu_agent::{ExitReason, discovery};
+use proto::Secret;
+use trust::AllowedAccounts;
+
+use super::lifecycle::{agent_failure, start_again};
+use super::service::{Reload, Systemd, rollback};
+
+const DAY: Duration = Duration::from_secs(24 * 3_600);
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+GPUS:
+  Real NVIDIA and AMD GPUs are found by themselves. --gpus sim:NAME simulates a machine: hgx-h100, dgx1-v100,
+  a100-bridged, rtx4090x8; --gpus sim:./matrix.txt reads an nvidia-smi topo -m matrix. ARES_MOCK_GPU=true is 4 x V100.")]
+pub struct Args {
+    /// Where the agent keeps its identity, fence file and the output of jobs
+    #[arg(long, value_name = "DIR")]
+    dir: PathBuf,
+    /// A file with these options as keys; options and variables go before it [default: /etc/ares/agent.toml, unless --dir is given]
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Name of this machine [default: the host name]
+    #[arg(long, env = "WORKER_ID")]
+    name: Option<String>,
+    /// Simulate GPUs: sim:NAME or sim:FILE
+    #[arg(long, value_name = "sim:NAME")]
+    gpus: Option<String>,
+    /// The cluster's join token
+    #[arg(long, env = "ARES_JOIN_TOKEN", hide_env_values = true, default_value = "")]
+    join_token: Secret,
+    /// Address of the log service; port 0 picks a free one [default: 127.0.0.1:0; in a secure cluster with replicas on
+    /// other machines 0.0.0.0:0]
+    #[arg(long, value_name = "HOST:PORT")]
+    listen: Option<String>,
+    /// Host under which clients and other machines reach this one [default: the host of --listen]
+    #[arg(long, value_name = "HOST")]
+    advertise: Option<String>,
+    /// Labels of the machine, NAME=VALUE; `block`, `rack` and `switch` say where it stands in the network, and gangs are kept together
+    /// by them
+    #[arg(long = "label", value_name = "NAME=VALUE")]
+    labels: Vec<String>,
+    /// Devices beside GPUs, such as type=fpga,file=/dev/xdma0,variable=FPGAS: jobs ask for them with --device fpga:1, and find the
+    /// numbers of theirs in the variable. With count=2 or more, an n in curly braces stands for each one's number in the file's name.
+    /// linked=0-1,linked=2+4 names groups of linked ones, of which jobs get theirs. In the file of settings each is a table, `[[device]]`
+    #[arg(long = "device", value_name = "type=TYPE,...")]
+    devices: Vec<DeviceDeclaration>,
+    /// Run all jobs as this user (the agent must be root) [default: in a secure cluster each job runs as its own user]
+    #[arg(long, value_name = "USER")]
+    run_as: Option<String>,
+    /// Let jobs run as root: in an open cluster all, if the agent is root and no --run-as is given; in a secure one those of root
+    #[arg(long)]
+    allow_root_jobs: bool,
+    /// Hold jobs without --mem to the memory that is reserved for them, too: their GPUs' share of the machine, else 1GiB a process
+    #[arg(long)]
+    limit_memory: bool,
+    /// How long the output and the directory of an attempt stay after its end, a day at least. Where the disk gets short they go
+    /// earlier, the oldest first, but never on the day after their job's end
+    #[arg(long, default_value = "30d", value_name = "TIME")]
+    keep_output: String,
+    /// Output of one process that is kept whole, such as 10GiB, or all; beyond it the beginning and the end are kept [default: a tenth of
+    /// the disk, and no job gets more than half of what is free]
+    #[arg(long, value_name = "SIZE")]
+    output_limit: Option<String>,
+    /// What holds the processes of a job together [default: the first of these that is permitted here]. With cgroup and weak
+    /// nothing ends a job when its agent dies together with the shim: the jobs of a silent machine then wait for its reboot, or for
+    /// `ares node confirm-dead`
+    #[arg(long, value_name = "KIND", value_parser = ["pidns", "cgroup", "weak"])]
+    containment: Option<String>,
+    /// The site's own checks: the programs in before.d and after.d there run before and after each job
+    #[arg(long, value_name = "DIR", default_value = site_checks::DIR)]
+    check_dir: PathBuf,
+    /// The program that runs jobs with an image in containers; auto tries podman, docker and apptainer, in this order
+    #[arg(long, value_name = "PROGRAM", default_value = "auto", value_parser = ["auto", "podman", "docker", "apptainer", "off"])]
+    containers: String,
+    /// How long an image that was pulled for a job stays after its last use
+    #[arg(long, default_value = "30d", value_name = "TIME")]
+    keep_images: String,
+    /// Room for such images, such as 500GiB; beyond it those go that no job has used for longest [default: what is free, but for
+    /// a tenth of the disk]
+    #[arg(long, value_name = "SIZE")]
+    image_space: Option<String>,
+    /// Listen beyond loopback without TLS
+    #[arg(long)]
+    insecure: bool,
+    /// Who may connect: all; own (this account, root and that of --run-as, on this machine); or those and more, such as ann,bob
+    #[arg(long, value_name = "ACCOUNTS", default_value = "all")]
+    allow_accounts: AllowedAccounts,
+}
+
+/// What the texts of some options mean.
+struct ParsedOptions {
+    labels: BTreeMap<String, String>,
+    keep_output: Duration,
+    /// In MiB; 0 = all.
+    output_limit: Option<u64>,
+    keep_images: Duration,
+    /// In MiB.
+    image_space: Option<u64>,
+}
+
+impl Args {
+    fn values(&self) -> Result<ParsedOptions, Failure> {
+        self.links()?;
+        Ok(ParsedOptions {
+            labels: self.labels()?,
+            keep_output: self.keep_output()?,
+            output_limit: self.output_limit()?,
+            keep_images: self.keep_images()?,
+            image_space: self.image_space()?,
+        })
+    }
+
+    fn labels(&self) -> Result<BTreeMap<String, String>, Failure> {
+        let labels = self.labels.iter().map(|label| match label.split_once('=') {
+            Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
+            _ => Err(Failure::usage(format!("--label {label:?} has no value; write NAME=VALUE"))),
+        });
+        let labels: BTreeMap<String, String> = labels.collect::<Result<_, _>>()?;
+        match statemachine::apply::are_valid_labels(&labels) {
+            true => Ok(labels),
+            false => Err(Failure::usage("--label: a machine has at most 32 labels, of at most 128 bytes")),
+        }
+    }
+
+    fn links(&self) -> Result<(), Failure> {
+        check_links(&self.devices).map_err(|why| Failure::usage(format!("--device: {why}")))
+    }
+
+    fn keep_output(&self) -> Result<Duration, Failure> {
+        let keep_output = Duration::from_millis(duration_ms("--keep-output", &self.keep_output)?);
+        match keep_output < DAY {
+            true => Err(Failure::usage(format!("--keep-output {} is less than a day", self.keep_output))
+                .advise("write such as 7d; where the disk gets short, output goes earlier by itself")),
+            false => Ok(keep_output),
+        }
+    }
+
+    fn output_limit(&self) -> Result<Option<u64>, Failure> {
+        match self.output_limit.as_deref() {
+            Some("all") => Ok(Some(0)),
+            size => size.map(|size| size_mib("--output-limit", size)).transpose(),
+        }
+    }
+
+    fn keep_images(&self) -> Result<Duration, Failure> {
+        duration_ms("--keep-images", &self.keep_images).map(Duration::from_millis)
+    }
+
+    fn image_space(&self) -> Result<Option<u64>, Failure> {
+        self.image_space.as_deref().map(|size| size_mib("--image-space", size)).transpose()
+    }
+
+    /// All mistakes that show without a start, each with the name of its option.
+    pub fn validate(&self, global: &Global) -> Vec<Failure> {
+        let wrong = |option: &str, error: &dyn std::fmt::Display| match error.to_string() {
+            told if told.starts_with("--") => Failure::usage(told),
+            told => Failure::usage(told).about(option),
+        };
+        let name = self.name.as_deref().filter(|name| !raft_node::is_node_name(name));
+        let name = name.map(|name| {
+            Failure::usage(format!("--name {name:?} is no name of a machine"))
+                .advise("write 1 to 128 bytes without spaces and slashes, or leave it out for the host's name")
+        });
+        let gpus = self.gpus.as_deref().and_then(|gpus| discovery::check(gpus).err());
+        let user = self.run_as.as_deref().and_then(|user| privileges::check_user(user, &self.dir).err());
+        let servers = global.server.iter().map(String::as_str).map(str::trim).filter(|server| !server.is_empty());
+        let servers = servers.filter_map(|server| address(server).err()).map(|failure| failure.about("--server"));
+        let found = [
+            name,
+            self.listen.as_deref().and_then(|listen| can_listen("--listen", listen).err()),
+            gpus.map(|error| wrong("--gpus", &error)),
+            user.map(|error| wrong("--run-as", &error)),
+            self.labels().err(),
+            self.links().err(),
+            self.keep_output().err(),
+            self.output_limit().err(),
+            self.keep_images().err(),
+            self.image_space().err(),
+            cluster_id(global).err(),
+        ];
+        found.into_iter().flatten().chain(servers).collect()
+    }
+}
+
+/// An agent that starts again with a changed file, and does not run with it, goes on with what the file said before.
+pub fn run(args: Args, global: Global) -> Outcome {
+    let began = Instant::now();
+    let (left, former) = serve(args, global).map_err(|failure| rollback::go_back(failure, began.elapsed()))?;
+    match left {
+        ExitReason::Stopped if former.is_none() => Ok(ExitCode::SUCCESS),
+        ExitReason::Superseded(reason) => Err(Failure::new(CONFLICT, format!("this agent was superseded: {reason}"))
+            .advise("its jobs go on; another agent with this directory's identity has taken over")),
+        ExitReason::Stopped | ExitReason::Renamed | ExitReason::Readmitted => {
+            Err(start_again(std::env::args_os().skip(1), &rollback::restart_variables(former.as_deref())))
+        }
+    }
+}
+
+/// Runs the agent until it leaves. Also returns where its former settings are, if it left for new ones.
+fn serve(args: Args, global: Global) -> Result<(ExitReason, Option<PathBuf>), Failure> {
+    let ParsedOptions { labels, keep_output, output_limit, keep_images, image_space } = args.values()?;
+    let containers = match args.containers.as_str() {
+        "auto" => RuntimeChoice::Any,
+        word => RuntimeKind::ALL
+            .into_iter()
+            .find(|kind| kind.as_str() == word)
+            .map_or(RuntimeChoice::None, RuntimeChoice::Only),
+    };
+    let hold = args.containment.map(|kind| match kind.as_str() {
+        "pidns" => ContainmentChoice::PidNamespace,
+        "cgroup" => ContainmentChoice::Cgroup,
+        _ => ContainmentChoice::Weak,
+    });
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    let (dir, has_file) = (args.dir.clone(), args.config.is_some());
+    let (ca, admission) = (daemons_ca()?, enrollment::load(&dir).map_err(|error| agent_failure(error, &dir))?);
+    let servers = match &admission {
+        Some(admission) if global.server.is_empty() => admission.servers.clone(),
+        _ => servers(&global)?,
+    };
+    let is_secure = ca.is_some() || admission.is_some();
+    let listen = args.listen.unwrap_or_else(|| {
+        let is_far = is_secure && !servers.iter().all(|server| is_loopback(server));
+        if is_far { "0.0.0.0:0" } else { "127.0.0.1:0" }.to_owned()
+    });
+    let listen = runtime.block_on(proto::names::to_listen(&listen, true)).map_err(|error| {
+        Failure::usage(format!("--listen {listen:?}: {error}")).advise("write such as 127.0.0.1:0 or gpu1:7402")
+    })?;
+    let options = gpu_agent::Options {
+        name: args.name,
+        listen,
+        advertise: args.advertise,
+        gpus: args.gpus,
+        devices: args.devices,
+        labels,
+        join_token: args.join_token,
+        ca,
+        cluster: cluster_id(&global)?.to_owned(),
+        allowed_accounts: args.allow_accounts.with(args.run_as.as_deref()),
+        run_as: args.run_as,
+        allow_root_jobs: args.allow_root_jobs,
+        limit_memory: args.limit_memory,
+        insecure: args.insecure,
+        keep_output,
+        output_limit: output_limit.map(|mib| mib << 20),
+        hold,
+        checks: args.check_dir,
+        containers,
+        keep_images,
+        image_space: image_space.map(|mib| mib << 20),
+        ..gpu_agent::Options::new(servers, args.dir)
+    };
+    let mut former = None;
+    let left = runtime.block_on(async {
+        let mut reload = Reload::of_this_service(has_file)?;
+        outlive_log_rotation(reload.is_some())?;
+        let mut signals = Signals::listen()?;
+        let systemd = Systemd::of_environment();
+        let stop = async {
+            // The agent has started when it first looks whether it is to stop.
+            systemd.ready(&format!("its directory is {}", dir.display()));
+            former = tokio::select! {
+                _ = signals.next() => None,
+                former = changed(reload.as_mut(), &dir) => Some(former),
+            };
+        };
+        systemd.watch(gpu_agent::run(options, stop), || {}).await.map_err(|error| agent_failure(error, &dir))
+    })?;
+    Ok((left, former))
+}
+
+/// Returns when the agent's file says something new that it takes over by a new start: where a copy of the former settings is.
+async fn changed(reload: Option<&mut Reload>, dir: &Path) -> PathBuf {
+    let Some(reload) = reload else { return std::future::pending().await };
+    loop {
+        let keys = reload.needed().await;
+        if keys.iter().any(|key| key == "dir") {
+            tracing::error!(
+                "nothing is changed, since {} names another dir, and an agent's jobs stay with its own: stop the agent first, once no job runs here",
+                reload.path()
+            );
+            continue;
+        }
+        match reload.keep_former(dir).await {
+            Ok(former) => {
+                tracing::info!(file = %reload.path(), ?keys, "this agent starts again with what its file says now; its jobs run on");
+                return former;
+            }
+            Err(error) => tracing::error!(
+                "nothing is changed, since the present settings can't be kept in {}: {error}",
+                dir.display()
+            ),
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! `ares cluster snapshot`: copies of the whole cluster. `save` asks a running cluster; `inspect` and `restore` need
+//! only files.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use client::connect::{address, client_with_token, runtime};
+use client::exit::{Failure, Outcome};
+use client::global::Global;
+use client::output::{self, Format};
+use gpu_agent::sys::file_size;
+use proto::{Secret, v1};
+use raft_node::backup::{self, Restore};
+use raft_node::replica::Peer;
+use serde_json::json;
+
+use super::lifecycle::CA_KEY;
+use super::new_group::{failure, in_dir, next_steps, print, report};
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Verb {
+    /// Take a copy of the running cluster: all that was acknowledged before
+    Save {
+        /// A directory that does not exist yet; whole or not there at all. It holds the environments of jobs: guard it
+        path: PathBuf,
+        /// The cluster's join token, from a replica's DIR/env
+        #[arg(long, env = "ARES_JOIN_TOKEN", hide_env_values = true, default_value = "", hide_default_value = true)]
+        join_token: Secret,
+    },
+    /// What a copy holds, once every checksum, the digest and all invariants are found right
+    Inspect { path: PathBuf },
+    /// Make of a copy the first replica of a new group, without a running cluster
+    #[command(after_help = "\
+The old replicas must never run again. The new group keeps the cluster's id and is a new generation of it, whose tokens are all
+higher. Agents report what ran since the copy. Its other jobs start after all nodes have reported and one lease has passed.
+Agents register anew, and kill such attempts. Jobs that the copy does not know are lost: submit them again.
+
+A copy of a secure cluster has no key of its CA: the new replica starts once ca.key of an old one is in its directory.")]
+    Restore {
+        path: PathBuf,
+        /// The new replica's directory: new or empty
+        #[arg(long, value_name = "DIR")]
+        dir: PathBuf,
+        /// Where it will listen for clients and agents
+        #[arg(long, default_value = "127.0.0.1:7401", value_name = "HOST:PORT")]
+        listen: String,
+        /// Where it will listen for other replicas
+        #[arg(long, default_value = "127.0.0.1:7400", value_name = "HOST:PORT")]
+        peer_listen: String,
+        /// Above the copy's generation [default: minutes since 2026-01-01]
+        #[arg(long, value_name = "N")]
+        generation: Option<u32>,
+        /// Of a secure cluster whose ca.key is lost everywhere: go on without, as an open cluster. It believes each user's name,
+        /// encrypts nothing, and forgets roles and tokens; each agent has to be started anew
+        #[arg(long)]
+        open: bool,
+    },
+}
+
+pub fn run(args: Args, global: &Global) -> Outcome {
+    file_size::raise();
+    match args.verb {
+        Verb::Save { path, join_token } => save(&path, &join_token, global),
+        Verb::Inspect { path } => inspect(&path, global),
+        Verb::Restore { path, dir, listen, peer_listen, generation, open } => {
+            let peer = Peer { peer_addr: fixed(&peer_listen)?, api_addr: fixed(&listen)? };
+            if open && dir.join(CA_KEY).exists() {
+                let what = format!("{} is there, so the cluster stays secure", dir.join(CA_KEY).display());
+                return Err(Failure::usage(what).advise("leave --open out, or remove the file"));
+            }
+            restore(&Restore { backup: &path, dir: &dir, peer, generation, opens: open }, global)
+        }
+    }
+}
+
+/// An address with a fixed port: the group's membership stores it, so the system can't choose one later.
+fn fixed(listen: &str) -> Result<String, Failure> {
+    let listen = address(listen)?;
+    match listen.ends_with(":0") {
+        true => Err(Failure::usage(format!("{listen:?} names no port")).advise("name the port that others will find")),
+        false => Ok(listen),
+    }
+}
+
+fn save(path: &Path, join_token: &Secret, global: &Global) -> Outcome {
+    if join_token.is_empty() {
+        return Err(Failure::no_join_token("a copy of the cluster"));
+    }
+    let client = client_with_token(global, join_token)?;
+    let saved = runtime()?.block_on(async {
+        let parts = client.save_snapshot(v1::SaveSnapshotRequest {}).await?;
+        backup::receive(path, join_token, parts).await.map_err(failure)
+    })?;
+    match global.output {
+        Format::Json | Format::Jsonl => {
+            output::json(&json!({ "path": path, "id": saved.id.to_string(), "bytes": saved.size() }))
+        }
+        Format::Name => println!("{}", path.display()),
+        Format::Table => println!("{}: entry {}, {} bytes", path.display(), saved.id.0.index, saved.size()),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn inspect(path: &Path, global: &Global) -> Outcome {
+    let facts = backup::inspect(path).map_err(failure)?;
+    let mut report = json!(facts);
+    if let Some(map) = report.as_object_mut() {
+        map.remove("wall_ms");
+        map.insert("time".to_owned(), json!(output::time(facts.wall_ms)));
+    }
+    print(&report, global.output);
+    Ok(ExitCode::SUCCESS)
+}
+
+fn restore(wanted: &Restore, global: &Global) -> Outcome {
+    let restored = backup::restore(wanted).map_err(|error| in_dir(failure(error), wanted.dir))?;
+    print(&report(&restored, wanted.dir), global.output);
+    if matches!(global.output, Format::Table) {
+        next_steps(&restored, wanted.dir, &wanted.peer).iter().for_each(|line| println!("{line}"));
+    }
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,178 @@
+//! Advice for a daemon or command that can't use its files. Mostly it runs as another user than before: after a single
+//! start as root a service can't open its own files, and sudo drops variables. It can't make a directory in one of root's
+//! either. Or the files have attributes that forbid changes, or may not grow, or are on a disk that is not mounted.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+use rustix::process::geteuid;
+
+/// The deepest path is `DIR/attempts/TOKEN/...`.
+const MAX_DEPTH: usize = 6;
+
+/// The advice for a file that reached the largest size that the program may write.
+pub const TOO_LARGE: &str = "raise the limit on the size of files: ulimit -f unlimited in the shell that starts it, or LimitFSIZE=infinity in the \
+     [Service] section of its unit";
+
+pub fn is_too_large(error: &str) -> bool {
+    error.contains("File too large")
+}
+
+/// The advice if `error` names a limit or an attribute of files, or a link to nothing; or if it says that permission was
+/// denied, and `dir` is missing, or it or a file in it belongs to another user.
+pub fn advice(dir: &Path, error: &str) -> Option<String> {
+    if is_too_large(error) {
+        return Some(TOO_LARGE.to_owned());
+    }
+    if error.contains("Operation not permitted") {
+        return unlock(dir);
+    }
+    advice_to(geteuid().as_raw(), dir, error).or_else(|| loose_link(dir, error))
+}
+
+/// A link on the way to the directory, or in it, that leads nowhere, if the error names it.
+fn loose_link(dir: &Path, error: &str) -> Option<String> {
+    let inside = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let is_loose = |path: &PathBuf| path.is_symlink() && !path.exists();
+    let is_named = |path: &PathBuf| path.file_name().is_some_and(|name| error.contains(&*name.to_string_lossy()));
+    let link = dir.ancestors().map(Path::to_owned).chain(inside).find(|path| is_loose(path) && is_named(path))?;
+    let target = fs::read_link(&link).ok()?;
+    Some(format!(
+        "{} is a link to {}, which is missing: if that is on a disk of its own, mount it, and start this again",
+        link.display(),
+        target.display()
+    ))
+}
+
+/// How to take off the attribute that keeps even root from changing a file. `None`: there is none.
+fn unlock(dir: &Path) -> Option<String> {
+    let (path, of) =
+        match find(dir, MAX_DEPTH, &|path: &Path, _: &fs::Metadata| is_locked(path).then(|| path.to_owned())) {
+            Some(path) => (path, format!("-R -a -i {}", dir.display())),
+            None => {
+                let above = dir.ancestors().skip(1).find(|path| is_locked(path))?;
+                (above.to_owned(), format!("-a -i {}", above.display()))
+            }
+        };
+    Some(format!(
+        "{0} has an attribute that forbids changes, as hardening scripts set it: lsattr -d {0} shows a or i. Take it off: sudo chattr {of}",
+        path.display()
+    ))
+}
+
+/// Whether the file may not be changed, or only be appended to.
+fn is_locked(path: &Path) -> bool {
+    let attributes = StatxAttributes::IMMUTABLE | StatxAttributes::APPEND;
+    let found = statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::TYPE);
+    found.is_ok_and(|found| found.stx_attributes.intersects(attributes))
+}
+
+fn advice_to(own: u32, dir: &Path, error: &str) -> Option<String> {
+    if own == 0 || !error.contains("ermission denied") {
+        return None;
+    }
+    if matches!(fs::symlink_metadata(dir), Err(error) if error.kind() == ErrorKind::NotFound) {
+        let dir = dir.display();
+        return Some(format!(
+            "make the directory first, for the user that runs this: sudo install -d -m 700 -o {own} {dir}"
+        ));
+    }
+    let (path, owner) = foreign(dir, own, MAX_DEPTH)?;
+    let owner = if owner == 0 { "root".to_owned() } else { format!("the user with id {owner}") };
+    if fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none()) {
+        return Some(format!(
+            "{0} is empty and belongs to {owner}. If it was used before, its disk is not mounted: mount it. A new one needs: sudo chown {own} {0}",
+            dir.display()
+        ));
+    }
+    Some(format!(
+        "{} belongs to {owner}, as after a start by that user; this one runs with id {own}. Give the directory back: sudo chown -R {own} {}",
+        path.display(),
+        dir.display()
+    ))
+}
+
+/// The first entry that belongs to another user than `own`.
+fn foreign(path: &Path, own: u32, depth: usize) -> Option<(PathBuf, u32)> {
+    find(path, depth, &|path: &Path, meta: &fs::Metadata| (meta.uid() != own).then(|| (path.to_owned(), meta.uid())))
+}
+
+/// What `look` finds first, at `path` or below it.
+fn find<T>(path: &Path, depth: usize, look: &impl Fn(&Path, &fs::Metadata) -> Option<T>) -> Option<T> {
+    let meta = fs::symlink_metadata(path).ok()?;
+    if let Some(found) = look(path, &meta) {
+        return Some(found);
+    }
+    if !meta.is_dir() || depth == 0 {
+        return None;
+    }
+    fs::read_dir(path).ok()?.flatten().find_map(|entry| find(&entry.path(), depth - 1, look))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    #[test]
+    fn a_limit_and_an_attribute_are_told() {
+        let dir = tempfile::tempdir().expect("a directory");
+        assert!(advice(dir.path(), "image: File too large (os error 27)").expect("advice").contains("LimitFSIZE"));
+        let (log, refused) = (dir.path().join("1.log"), "1.log: cannot open: Operation not permitted (os error 1)");
+        fs::write(&log, "").expect("written");
+        assert_eq!(advice(dir.path(), refused), None);
+        let chattr = |change: &str| Command::new("chattr").arg(change).arg(&log).stderr(Stdio::null()).status();
+        if !chattr("+a").is_ok_and(|status| status.success()) {
+            return eprintln!("SKIPPED: only root sets attributes, and not on each file system");
+        }
+        let told = advice(dir.path(), refused);
+        assert!(chattr("-a").is_ok());
+        let told = told.unwrap_or_default();
+        assert!(told.contains(&format!("lsattr -d {} ", log.display())), "{told}");
+        assert!(told.ends_with(&format!("sudo chattr -R -a -i {}", dir.path().display())), "{told}");
+    }
+
+    #[test]
+    fn a_link_to_a_disk_that_is_not_mounted_is_told() {
+        let root = tempfile::tempdir().expect("a directory");
+        let (dir, disk) = (root.path().join("ares"), root.path().join("disk"));
+        fs::create_dir(&dir).expect("made");
+        for name in ["log", "other"] {
+            std::os::unix::fs::symlink(&disk, dir.join(name)).expect("linked");
+        }
+        let refused = format!("{}/log: cannot create: File exists (os error 17)", dir.display());
+        let told = advice(&dir, &refused).unwrap_or_default();
+        assert!(told.starts_with(&format!("{}/log is a link to {}, which", dir.display(), disk.display())), "{told}");
+        let linked = root.path().join("linked");
+        std::os::unix::fs::symlink(&disk, &linked).expect("linked");
+        assert!(advice(&linked, "linked: File exists").is_some_and(|told| told.contains("linked is a link to")));
+        fs::create_dir(&disk).expect("mounted");
+        assert_eq!(advice(&dir, &refused), None);
+    }
+
+    #[test]
+    fn the_first_file_of_another_user_is_found() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let inner = dir.path().join("log");
+        fs::create_dir(&inner).expect("made");
+        fs::write(inner.join("1.log"), "").expect("written");
+        let own = geteuid().as_raw();
+        let refused = "log: Permission denied (os error 13)";
+        let told = |dir: &Path| advice_to(own + 1, dir, refused).unwrap_or_default();
+        assert!(told(&dir.path().join("missing")).contains(&format!("sudo install -d -m 700 -o {}", own + 1)));
+        let empty = tempfile::tempdir().expect("a directory");
+        assert!(told(empty.path()).contains("its disk is not mounted"));
+        assert!(told(dir.path()).contains(&format!("sudo chown -R {}", own + 1)));
+        assert_eq!(foreign(dir.path(), own, MAX_DEPTH), None);
+        assert_eq!(foreign(dir.path(), own + 1, MAX_DEPTH), Some((dir.path().to_owned(), own)));
+        if own != 0 {
+            return eprintln!("SKIPPED: only root gives a file away");
+        }
+        std::os::unix::fs::chown(inner.join("1.log"), Some(12), None).expect("given away");
+        assert_eq!(foreign(dir.path(), own, MAX_DEPTH), Some((inner.join("1.log"), 12)));
+    }
+}

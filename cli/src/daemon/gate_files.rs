@@ -1,0 +1,85 @@
+//! What a machine where people log in keeps in its directory: `ares join` puts it there, and `ares gate` vouches with it.
+
+use std::fmt::Display;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use client::connect::tls;
+use client::exit::{FAILURE, Failure};
+use gpu_agent::ipc::record::write_atomically;
+use proto::{Client, Identity, v1};
+use serde::{Deserialize, Serialize};
+use trust::{Ca, Invitation, Key, from_hex, hex};
+
+use super::file_advice;
+
+/// The directory, unless another one is named.
+pub const DIR: &str = "/var/lib/ares-gate";
+
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Kept {
+    ca: String,
+    key: String,
+    pub servers: Vec<String>,
+}
+
+/// Has the machine's key, so only the owner may read it.
+pub fn file(dir: &Path) -> PathBuf {
+    dir.join("gate.json")
+}
+
+/// Why a file of the gate can't be used, with advice.
+pub fn failed(path: &Path, error: &dyn Display) -> Failure {
+    let what = format!("{}: {error}", path.display());
+    Failure::new(FAILURE, &what).advise(file_advice::advice(path.parent().unwrap_or(path), &what).unwrap_or_default())
+}
+
+impl Kept {
+    /// `None`: the machine has not joined.
+    pub fn read(dir: &Path) -> Result<Option<Self>, Failure> {
+        let path = file(dir);
+        match fs::read(&path) {
+            Ok(text) => serde_json::from_slice(&text).map(Some).map_err(|error| failed(&path, &error)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(failed(&path, &error)),
+        }
+    }
+
+    fn write(&self, dir: &Path) -> io::Result<()> {
+        write_atomically(&file(dir), &serde_json::to_vec_pretty(self)?, true)
+    }
+
+    /// Notes the cluster's replicas for the next start.
+    pub fn save_servers(&self, servers: &[String], dir: &Path) -> io::Result<()> {
+        Self { servers: servers.to_vec(), ..self.clone() }.write(dir)
+    }
+
+    /// The cluster's CA, and the machine's key.
+    pub fn key(&self, dir: &Path) -> Result<(Ca, Key), Failure> {
+        self.parsed().map_err(|error| failed(&file(dir), &error))
+    }
+
+    fn parsed(&self) -> Result<(Ca, Key), String> {
+        let key = from_hex(&self.key).ok_or("the key is damaged")?;
+        Ok((self.ca.parse()?, Key::from_bytes(&key).map_err(|error| error.to_string())?))
+    }
+}
+
+/// The key with which this machine joined the cluster of this CA.
+pub fn known_key(dir: &Path, ca: Ca) -> Result<Option<Key>, Failure> {
+    let Some(kept) = Kept::read(dir)? else { return Ok(None) };
+    let (of, key) = kept.key(dir)?;
+    Ok((of == ca).then_some(key))
+}
+
+/// Trades an invitation: from then on the cluster believes what this key signs for the machine's accounts. With a key that
+/// the cluster knows, none is used up.
+pub async fn admit(dir: &Path, at: &str, invitation: &Invitation, name: String, key: &Key) -> Result<(), Failure> {
+    let servers = vec![at.to_owned()];
+    let client = Client::new(servers.clone(), Identity::default().trusting(tls(Some(invitation.ca))?));
+    let (secret, public_key) = (invitation.secret().to_owned(), key.public().into());
+    client.accept_login(v1::AcceptLoginRequest { secret, public_key, name }).await?;
+    let kept = Kept { ca: invitation.ca.to_string(), key: hex(&key.to_bytes()), servers };
+    kept.write(dir).map_err(|error| failed(&file(dir), &error))
+}

@@ -1,0 +1,90 @@
+//! `ares gpu test`: tests the GPUs of this machine.
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+use client::exit::{FAILURE, Failure, NOT_FOUND, Outcome};
+use client::global::Global;
+use client::output::{self, Row};
+use gpu_agent::agent::health::gpu_monitor::GpuMonitor;
+use gpu_agent::discovery::machine::Gpu;
+use gpu_agent::discovery::{BackendError, GpuBackend};
+use serde_json::json;
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Their numbers [default: all]. The test takes up to 256 MiB of each for some seconds
+    #[arg(value_name = "SLOT")]
+    slots: Vec<u32>,
+    /// A simulated machine: sim:NAME or sim:FILE
+    #[arg(long, value_name = "sim:NAME")]
+    gpus: Option<String>,
+}
+
+pub fn run(args: Args, global: &Global) -> Outcome {
+    let unread = |error: BackendError| Failure::new(FAILURE, error.to_string());
+    let backend = super::topology::opened(args.gpus.as_deref())?.backend;
+    let inventory = backend.inventory().map_err(unread)?;
+    if let Some(slot) = args.slots.iter().find(|slot| inventory.gpus.iter().all(|gpu| gpu.slot != **slot)) {
+        return Err(
+            Failure::new(NOT_FOUND, format!("this machine has no GPU {slot}")).advise("ares topology lists them")
+        );
+    }
+    if inventory.gpus.is_empty() {
+        return Err(Failure::new(NOT_FOUND, format!("this machine has no GPU: {}", inventory.notes.join("; "))));
+    }
+    let is_meant = |gpu: &Gpu| args.slots.is_empty() || args.slots.contains(&gpu.slot);
+    let gpus: Vec<Gpu> = inventory.gpus.into_iter().filter(is_meant).collect();
+    let (rows, is_sound) = judge(backend.as_ref(), &gpus).map_err(unread)?;
+    output::rows(global.output, &["GPU", "TYPE", "NVLINKS", "MEMORY ERRORS", "MEMORY IN USE", "HEALTH"], rows);
+    Ok(if is_sound { ExitCode::SUCCESS } else { ExitCode::from(FAILURE) })
+}
+
+/// A row for each GPU, and whether all are sound.
+fn judge(backend: &dyn GpuBackend, gpus: &[Gpu]) -> Result<(Vec<Row>, bool), BackendError> {
+    let (readings, used) = (backend.vitals()?, backend.occupancy()?);
+    let conditions = GpuMonitor::default();
+    conditions.observe(Ok(readings.clone()));
+    let faults = conditions.take_faults();
+    let uuids: Vec<String> = gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
+    let tested = backend.test(&uuids, &["/proc/self/exe", "shim"].map(OsString::from));
+    let failed = tested.as_deref().unwrap_or_default();
+    if let Err(why) = &tested {
+        eprintln!("The memory and the ways between the GPUs were not tested: {why}.");
+    }
+    let health = |uuid: &String| {
+        let failed = failed.iter().find(|(gpu, _)| gpu == uuid).map(|(_, why)| why.clone());
+        let fault = faults.iter().find(|fault| fault.gpu_uuid == *uuid);
+        failed
+            .or_else(|| fault.map(|fault| fault.judgement.meaning.to_owned()))
+            .or_else(|| conditions.unavailable_reason(uuid))
+    };
+    let row = |gpu: &Gpu| {
+        let vitals = readings.iter().find(|reading| reading.gpu_uuid == gpu.uuid).map(|reading| reading.vitals);
+        let vitals = vitals.unwrap_or_default();
+        let used_mib = used.iter().find(|on| on.gpu_uuid == gpu.uuid).and_then(|on| on.used_mib);
+        let health = health(&gpu.uuid).unwrap_or_else(|| "OK".to_owned());
+        Row {
+            name: gpu.slot.to_string(),
+            cells: vec![
+                gpu.slot.to_string(),
+                gpu.gpu_type.clone(),
+                vitals.nvlinks.to_string(),
+                vitals.memory_errors.to_string(),
+                used_mib.map_or_else(|| "-".to_owned(), |mib| format!("{mib} MiB")),
+                health.clone(),
+            ],
+            json: json!({
+                "gpu": gpu.slot,
+                "uuid": gpu.uuid,
+                "type": gpu.gpu_type,
+                "nvlinks": vitals.nvlinks,
+                "memory_errors": vitals.memory_errors,
+                "used_mib": used_mib,
+                "health": health,
+            }),
+        }
+    };
+    let is_sound = tested.is_ok() && uuids.iter().all(|uuid| health(uuid).is_none());
+    Ok((gpus.iter().map(row).collect(), is_sound))
+}

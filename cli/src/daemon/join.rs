@@ -1,0 +1,188 @@
+//! `ares join`: trades an invitation for what this machine needs, then becomes its agent, a replica, or its gate. The secret
+//! does not stay in the list of processes.
+
+use std::ffi::OsString;
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use clap::Parser;
+use client::connect::local_replica::data_dir;
+use client::connect::{address, is_loopback, runtime};
+use client::exit::{FAILURE, Failure, Outcome, in_one_line};
+use client::global::Global;
+use gpu_agent::agent::cluster::{enrollment, identity};
+use gpu_agent::ipc::record;
+use proto::{Client, Identity, Secret, names, v1};
+use raft_node::server::has_joined;
+use trust::{Invitation, Key, Role, Tls};
+
+use super::lifecycle::{INVITED, admitted, agent_failure, replica_failure};
+use super::service::Service;
+use super::{file_advice, gate_files};
+use crate::Cli;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Copy the whole command from ares invite. Later starts need no invitation: ares agent, ares server or ares gate with --dir DIR.")]
+pub struct Args {
+    /// A replica of the cluster
+    #[arg(value_name = "HOST:PORT")]
+    at: String,
+    /// What ares invite printed
+    #[arg(value_name = "INVITATION")]
+    invitation: Secret,
+    /// This machine's own directory [default: the one in the service's file in /etc/ares, whose other settings an agent then takes, too; else
+    /// /var/lib/ares, for a replica /var/lib/ares-replica, for a gate /var/lib/ares-gate]
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Options of ares agent, ares server or ares gate, such as --name NAME or --run-as USER
+    #[arg(last = true, value_name = "OPTIONS")]
+    options: Vec<OsString>,
+}
+
+pub fn run(mut args: Args, _: Global) -> Outcome {
+    let at = address(&args.at)?;
+    let invitation: Invitation = args.invitation.expose().parse().map_err(|error: String| Failure::usage(error))?;
+    let mut next = Command::new(std::env::current_exe()?);
+    next.env_remove("ARES_SERVER").env_remove("ARES_CLUSTER").env_remove("ARES_CA").env_remove("ARES_JOIN_TOKEN");
+    match invitation.role {
+        Some(Role::Agent) => {
+            let dir = args.dir.or_else(|| as_the_service(&Service::Agent.file(), &mut args.options));
+            let dir = dir.unwrap_or_else(|| "/var/lib/ares".into());
+            check("agent", &dir, &args.options)?;
+            identity::refuse_replicas(&dir).map_err(|error| agent_failure(error.into(), &dir))?;
+            let kept = enrollment::load(&dir).map_err(|error| agent_failure(error, &dir))?;
+            let is_admitted = match kept.filter(|kept| kept.tls.ca() == invitation.ca) {
+                Some(kept) => !runtime()?.block_on(kept.is_revoked(&at)),
+                None => false,
+            };
+            if !is_admitted {
+                let asked = enrollment::enroll(&dir, vec![at], invitation.ca, invitation.secret(), key(&dir)?);
+                runtime()?.block_on(asked).map_err(|error| agent_failure(error, &dir))?;
+                admitted(&dir);
+            }
+            next.args(["agent", "--dir"]).arg(dir).args(args.options);
+        }
+        Some(Role::Replica) => {
+            let dir = args.dir.or_else(|| data_dir(&Service::Server.file()));
+            let dir = dir.unwrap_or_else(|| "/var/lib/ares-replica".into());
+            let own = names::outward(Ipv4Addr::UNSPECIFIED.into()).filter(|_| !is_loopback(&at));
+            let own = own.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
+            let is_given = |option: &str| {
+                let is_it = |given: &OsString| given.to_string_lossy().split('=').next() == Some(option);
+                args.options.iter().any(is_it)
+            };
+            let ports =
+                [("--listen", 7401), ("--peer-listen", 7400)].into_iter().filter(|(option, _)| !is_given(option));
+            let mut options: Vec<OsString> =
+                ports.map(|(option, port)| format!("{option}={own}:{port}").into()).collect();
+            options.extend_from_slice(&args.options);
+            let join = ["--join", at.as_str()].map(OsString::from);
+            check("server", &dir, &[&join[..], &options[..]].concat())?;
+            let token = runtime()?.block_on(token(&dir, &at, &invitation))?;
+            next.args(["server", "--dir"]).arg(dir);
+            if let Some(token) = token {
+                next.env("ARES_CA", invitation.ca.to_string()).env("ARES_JOIN_TOKEN", token).args(join);
+            }
+            next.args(options);
+        }
+        None => {
+            let dir = args.dir.unwrap_or_else(|| gate_files::DIR.into());
+            let name = match read("gate", &dir, &args.options)?.command {
+                crate::commands::Command::Gate(gate) => gate.name(),
+                _ => String::new(),
+            };
+            let own = gate_files::known_key(&dir, invitation.ca)?.map_or_else(|| key(&dir), Ok)?;
+            runtime()?.block_on(gate_files::admit(&dir, &at, &invitation, name, &own))?;
+            admitted(&dir);
+            next.args(["gate", "--dir"]).arg(dir).args(args.options);
+        }
+    }
+    let error = next.exec();
+    Err(Failure::new(FAILURE, format!("ares does not start again: {error}")))
+}
+
+/// The directory that the file of the agent's service names. The agent then gets that file, so that it joins as the machine that the
+/// service will be.
+fn as_the_service(file: &Path, options: &mut Vec<OsString>) -> Option<PathBuf> {
+    let is_config = |option: &OsString| option.to_string_lossy().split('=').next() == Some("--config");
+    let dir = data_dir(file).filter(|_| !options.iter().any(is_config))?;
+    options.extend(["--config".into(), file.into()]);
+    Some(dir)
+}
+
+/// A mistake in the options of the command that this process is to become must use up no invitation, and leave nothing in
+/// the directory.
+fn check(verb: &str, dir: &Path, options: &[OsString]) -> Result<(), Failure> {
+    let cli = read(verb, dir, options)?;
+    cli.command.validate(&cli.global).into_iter().next().map_or(Ok(()), Err)
+}
+
+fn read(verb: &str, dir: &Path, options: &[OsString]) -> Result<Cli, Failure> {
+    let command = ["ares", verb, "--dir"].map(OsString::from).into_iter().chain([dir.into()]);
+    let error = match Cli::try_parse_from(command.chain(options.iter().cloned())) {
+        Ok(cli) => return Ok(cli),
+        Err(error) => error,
+    };
+    if !error.use_stderr() {
+        // The user asks for the options.
+        error.exit();
+    }
+    let advice = match options.iter().any(|option| option.to_string_lossy().starts_with("--dir")) {
+        true => "--dir stands before the --".to_owned(),
+        false => format!("ares help {verb} lists the options that may stand there"),
+    };
+    Err(Failure::usage(format!("behind --: {}", in_one_line(&error))).advise(advice))
+}
+
+/// The join token, with which a replica gets the CA's key and joins the group; `None` if it has joined before.
+async fn token(dir: &Path, at: &str, invitation: &Invitation) -> Result<Option<String>, Failure> {
+    let failed = |error: trust::TlsError| Failure::new(FAILURE, error.to_string());
+    let identity = Identity::default().trusting(Some(Tls::for_client(invitation.ca).map_err(failed)?));
+    let client = Client::new(vec![at.to_owned()], identity);
+    let cluster = client.status(v1::StatusRequest {}).await?.cluster_id;
+    if has_joined(dir, &cluster).map_err(|error| replica_failure(error, dir))? {
+        return Ok(None);
+    }
+    // Only this directory can use the invitation from then on.
+    let public_key = key(dir)?.public().into();
+    let request = v1::AcceptRequest { secret: invitation.secret().to_owned(), public_key, replica: true };
+    Ok(Some(client.accept(request).await?.join_token))
+}
+
+/// The key of an earlier try in this directory, or a new one that later tries find.
+fn key(dir: &Path) -> Result<Key, Failure> {
+    let path = dir.join(INVITED);
+    let kept = fs::read(&path).ok().and_then(|bytes| Key::from_bytes(&bytes).ok());
+    let keep_new = || -> io::Result<Key> {
+        DirBuilder::new().recursive(true).mode(0o755).create(dir)?;
+        let key = Key::generate().map_err(io::Error::other)?;
+        record::write_atomically(&path, &key.to_bytes(), true)?;
+        Ok(key)
+    };
+    kept.map_or_else(keep_new, Ok).map_err(|error| {
+        let what = format!("{}: {error}", path.display());
+        Failure::new(FAILURE, &what).advise(file_advice::advice(dir, &what).unwrap_or_default())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_agent_joins_with_the_directory_and_the_settings_of_its_service() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (file, mut options) = (dir.path().join("agent.toml"), Vec::new());
+        assert_eq!((as_the_service(&file, &mut options), options.len()), (None, 0));
+        fs::write(&file, "dir = \"/data/ares\"\nname = \"g8\"\n").expect("written");
+        assert_eq!(as_the_service(&file, &mut options), Some("/data/ares".into()));
+        assert_eq!(options, ["--config".as_ref(), file.as_os_str()]);
+        assert_eq!((as_the_service(&file, &mut options), options.len()), (None, 2), "a file that was named counts");
+    }
+}

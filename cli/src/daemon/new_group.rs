@@ -1,0 +1,165 @@
+//! What `ares cluster snapshot restore` and `ares cluster recover` tell about the new group, or why there is none.
+
+use std::path::Path;
+
+use client::commands::cluster::quorum::join_hint;
+use client::connect::is_loopback;
+use client::exit::{CONFLICT, FAILURE, Failure};
+use client::output::humanize::quoted;
+use client::output::{self, Format};
+use raft_node::backup::{BackupError, Restored, awaits_key};
+use raft_node::replica::Peer;
+use serde_json::{Value, json};
+
+use super::file_advice;
+use super::lifecycle::{CA_KEY, ca_key};
+
+/// What `restore` and `recover` both report about the new directory.
+pub fn report(restored: &Restored, dir: &Path) -> Value {
+    json!({
+        "cluster_id": restored.identity.cluster.to_string(),
+        "replica_id": restored.identity.replica.to_string(),
+        "generation": restored.generation,
+        "held_jobs": restored.held_jobs,
+        "nodes": restored.nodes,
+        "dir": dir,
+    })
+}
+
+pub fn print(report: &Value, format: Format) {
+    match format {
+        Format::Json | Format::Jsonl => output::json(report),
+        Format::Name => println!("{}", report["cluster_id"].as_str().unwrap_or_default()),
+        Format::Table => {
+            let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+            let rows = report.as_object().into_iter().flatten();
+            output::table(&["FACT", "VALUE"], rows.map(|(name, value)| vec![name.clone(), text(value)]));
+        }
+    }
+}
+
+/// What to do with the new directory, and what will look strange.
+pub fn next_steps(restored: &Restored, dir: &Path, peer: &Peer) -> Vec<String> {
+    let first = awaits_key(dir).then(|| format!("First of all, {}.", ca_key(dir)));
+    let is_secure = first.is_some() || dir.join(CA_KEY).exists();
+    let mut lines: Vec<String> = first.into_iter().collect();
+    lines.push(start(dir, peer, is_secure));
+    lines.push(match restored.is_opened {
+        true => format!(
+            "The cluster is open now, and its agents don't come back by themselves: on each machine delete certificate.json in the agent's \
+             directory, and start the agent with --server {}, --insecure and the join token from DIR/env.",
+            restored.peer.api_addr
+        ),
+        false => agents(&restored.peer.api_addr, restored.keeps_token),
+    });
+    if !is_secure && !restored.is_opened {
+        lines.push(
+            "If the cluster became secure after this copy was made, no agent comes back before certificate.json is deleted in its directory, \
+             and it is started again with --server, --insecure and the join token from DIR/env."
+                .to_owned(),
+        );
+    }
+    lines.push(format!("Other replicas join it, each with an empty directory: {}.", join_hint(is_secure)));
+    if is_secure {
+        lines.push(
+            "It has the join token, the access tokens and the machines of that time, also those that were revoked or shut out since. If there \
+             are any, type ares cluster rotate once it runs."
+                .to_owned(),
+        );
+    }
+    lines.push(format!(
+        "New jobs have ids from {} on, since the old cluster may have given out lower ones that this one does not know.",
+        restored.next_job
+    ));
+    lines
+}
+
+/// The command that starts the new replica. Beyond loopback it needs `--insecure`, unless the cluster is secure.
+fn start(dir: &Path, peer: &Peer, is_secure: bool) -> String {
+    let is_local = is_loopback(&peer.api_addr) && is_loopback(&peer.peer_addr);
+    let insecure = if is_local || is_secure { "" } else { " --insecure" };
+    format!("Start it with: ares server --dir {}{insecure}", quoted([&*dir.to_string_lossy()]))
+}
+
+/// How agents of the old cluster reach the new one.
+fn agents(addr: &str, keeps_token: bool) -> String {
+    if keeps_token {
+        return format!(
+            "Agents that know {addr} come back by themselves; start each other one again with --server {addr}."
+        );
+    }
+    format!(
+        "This copy has no join token. Start the replica with --join-token and the old one, and agents that know {addr} come back by \
+         themselves; without it a new one is drawn, in DIR/env, and each agent must be started again with that."
+    )
+}
+
+/// Advice for files that this user may not read, or a directory that it may not write to.
+pub const DENIED: &str = "another user owns it: type the command as that user, with sudo -u USER";
+
+pub fn is_denied(message: &str) -> bool {
+    message.contains("ermission denied")
+}
+
+/// The same failure, with what to type if it is about this replica's directory, and the files there can't be used.
+pub fn in_dir(failure: Failure, dir: &Path) -> Failure {
+    let name = dir.to_string_lossy();
+    let is_its = failure.message.starts_with(&*name) || failure.message.contains(&format!(" {name}/"));
+    match file_advice::advice(dir, &failure.message).filter(|_| is_its) {
+        Some(advice) => failure.advise(advice),
+        None => failure,
+    }
+}
+
+pub fn failure(error: BackupError) -> Failure {
+    let message = error.to_string();
+    let code = match &error {
+        BackupError::Exists(_) | BackupError::InUse { .. } | BackupError::Identity(_) | BackupError::Refused(_) => {
+            CONFLICT
+        }
+        _ => FAILURE,
+    };
+    let advice = match &error {
+        _ if is_denied(&message) => DENIED,
+        _ if file_advice::is_too_large(&message) => file_advice::TOO_LARGE,
+        BackupError::Storage(error) if error.is_system_error() => "",
+        BackupError::Storage(_) | BackupError::Invalid(_) => "use another copy; this one is left as it is",
+        BackupError::Broken(_) => "save again, maybe from another replica; nothing was left at the path",
+        _ => "",
+    };
+    Failure::new(code, message).advise(advice)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_of_another_user_are_told_as_such() {
+        let source = std::io::ErrorKind::PermissionDenied.into();
+        let failure = failure(BackupError::Io { doing: "read", path: "/copy".into(), source });
+        assert_eq!(
+            (failure.message.as_str(), failure.advice.as_str()),
+            ("/copy: cannot read: permission denied", DENIED)
+        );
+        assert_eq!(in_dir(failure, Path::new("/d")).advice, DENIED, "it is not about the new directory");
+    }
+
+    #[test]
+    fn a_limit_of_the_system_does_not_speak_against_the_copy() {
+        let source = std::io::Error::from_raw_os_error(27);
+        let failure = failure(BackupError::Io { doing: "write", path: "/copy".into(), source });
+        assert_eq!(failure.advice, file_advice::TOO_LARGE);
+    }
+
+    #[test]
+    fn the_line_that_starts_a_replica_works_where_it_listens() {
+        let line = |api: &str, peer: &str| {
+            start(Path::new("/d"), &Peer { api_addr: api.to_owned(), peer_addr: peer.to_owned() }, false)
+        };
+        assert_eq!(line("127.0.0.1:7401", "[::1]:7400"), "Start it with: ares server --dir /d");
+        for (api, peer) in [("10.77.0.11:7401", "127.0.0.1:7400"), ("localhost:7401", "gpu1:7400")] {
+            assert_eq!(line(api, peer), "Start it with: ares server --dir /d --insecure");
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! `ares cluster recover`: makes a new group from the last remaining replica of an old one.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use client::connect::runtime;
+use client::exit::{CONFLICT, FAILURE, Failure, Outcome};
+use client::global::Global;
+use client::output::{self, Format};
+use gpu_agent::sys::file_size;
+use raft_node::data_dir::identity::IdentityError;
+use raft_node::quorum_loss::{self, RecoveryReport, SurvivorError};
+use raft_node::replica::StartError;
+use serde_json::json;
+
+use super::{file_advice, new_group};
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Only for a group whose majority will never run again: as long as it may, start its replicas. What the lost replicas had acknowledged and the
+survivor had not received yet is lost. Of several survivors take the one with the highest APPLIED in ares cluster status. The new group keeps
+the cluster's id, its addresses and its join token, and is a new generation of it, as after ares cluster snapshot restore. The survivor's
+directory stays as it is, and does not start any more.")]
+pub struct Args {
+    /// The directory of the stopped replica that is left
+    #[arg(long, value_name = "DIR")]
+    from_survivor: PathBuf,
+    /// The new replica's directory: new or empty [default: that of the survivor with -recovered behind it]
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Of a secure cluster whose ca.key is lost everywhere: go on without, as an open cluster. It believes each user's name,
+    /// encrypts nothing, and forgets roles and tokens; each agent has to be started anew
+    #[arg(long)]
+    open: bool,
+}
+
+pub fn run(args: Args, global: &Global) -> Outcome {
+    file_size::raise();
+    let old = args.from_survivor;
+    let new = args.dir.unwrap_or_else(|| beside(&old));
+    let survived = runtime()?.block_on(quorum_loss::recover(&old, &new, args.open));
+    let survived = survived.map_err(|error| {
+        let failure = new_group::in_dir(failure(error), &new);
+        if failure.advice.is_empty() { new_group::in_dir(failure, &old) } else { failure }
+    })?;
+    let RecoveryReport { restored, peer, last_index, last_wall_ms, unsure, lost_log, others } = survived;
+    let at = output::time(last_wall_ms);
+    let lost: Vec<&str> = others.iter().map(|(_, peer)| peer.api_addr.as_str()).collect();
+    let mut report = new_group::report(&restored, &new);
+    report["last_index"] = json!(last_index);
+    report["last_time"] = json!(at);
+    report["unsure_entries"] = json!(unsure);
+    report["lost_replicas"] = json!(lost);
+    if let Some(why) = &lost_log {
+        report["lost_log"] = json!(why.to_string());
+    }
+    new_group::print(&report, global.output);
+    if let Some(why) = lost_log {
+        eprintln!("WARNING: the replica's log could not be read, so what it received after {at} is lost, too: {why}");
+    }
+    eprintln!(
+        "WARNING: the new group knows what this replica had received until {at}. Jobs, results and locks that the others acknowledged later are \
+         lost: submit such jobs again. The old replicas ({}) must never run again.",
+        if lost.is_empty() { "none is known".to_owned() } else { lost.join(", ") }
+    );
+    if matches!(global.output, Format::Table) {
+        new_group::next_steps(&restored, &new, &peer).iter().for_each(|line| println!("{line}"));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn beside(old: &Path) -> PathBuf {
+    let old = old.canonicalize().unwrap_or_else(|_| old.to_owned());
+    let mut name = old.into_os_string();
+    name.push("-recovered");
+    name.into()
+}
+
+fn failure(error: SurvivorError) -> Failure {
+    let error = match error {
+        SurvivorError::Backup(error) => return new_group::failure(error),
+        error => error,
+    };
+    let message = error.to_string();
+    let (code, advice) = match &error {
+        _ if new_group::is_denied(&message) => (FAILURE, new_group::DENIED),
+        _ if file_advice::is_too_large(&message) => (FAILURE, file_advice::TOO_LARGE),
+        SurvivorError::Alive { .. } => {
+            (CONFLICT, "start the other replicas; if most of them are gone for good, stop this one first")
+        }
+        SurvivorError::Identity(IdentityError::InUse(_)) => (CONFLICT, "stop the replica that runs there first"),
+        SurvivorError::Identity(_) => (CONFLICT, ""),
+        SurvivorError::Start(StartError::StateLost { .. }) => {
+            (FAILURE, "ares cluster snapshot restore goes on from a copy")
+        }
+        _ => (FAILURE, ""),
+    };
+    Failure::new(code, message).advise(advice)
+}

@@ -1,0 +1,230 @@
+//! `ares server`: a scheduler replica.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use client::connect::{address, can_listen, daemons_ca, to_listen};
+use client::exit::{Failure, Outcome};
+use client::global::Global;
+use client::output;
+use client::process::signals::outlive_log_rotation;
+use gpu_agent::sys::{cpu_time, descriptors, file_size};
+use proto::Secret;
+use raft_node::does_not_last;
+use raft_node::leader::fencing::Fencing;
+use raft_node::server::{self, Access, ExitReason, Mode, Options};
+use trust::{AllowedAccounts, SiteCertificate};
+use web::{PublicUrl, Site};
+
+use super::file_advice;
+use super::lifecycle::{admitted, replica_failure, start_again};
+use super::service::{Reload, Systemd};
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+The first replica of a cluster is started once with --bootstrap, others with --join and the address of any replica; after
+that the directory says where a replica belongs, and neither flag is needed. DIR/env holds what clients and agents need.")]
+pub struct Args {
+    /// Where this replica keeps its log, image and identity
+    #[arg(long, value_name = "DIR")]
+    dir: PathBuf,
+    /// A file with these options as keys; options and variables go before it [default: /etc/ares/server.toml, unless --dir is given]
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Found a new cluster, a secure one if it listens beyond loopback; refused when the directory belongs to one
+    #[arg(long, conflicts_with = "join")]
+    bootstrap: bool,
+    /// Join the cluster of these replicas, host:port
+    #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
+    join: Vec<String>,
+    /// The cluster's join token, from the first replica's DIR/env
+    #[arg(long, env = "ARES_JOIN_TOKEN", hide_env_values = true)]
+    join_token: Option<Secret>,
+    /// Address for clients and agents; port 0 picks a free one [default: the last one, at first 127.0.0.1:7401]
+    #[arg(long, value_name = "HOST:PORT")]
+    listen: Option<String>,
+    /// Address for the other replicas [default: the last one, at first 127.0.0.1:7400]
+    #[arg(long, value_name = "HOST:PORT")]
+    peer_listen: Option<String>,
+    /// Host under which others reach this replica [default: the host of --listen]
+    #[arg(long, value_name = "HOST")]
+    advertise: Option<String>,
+    /// Found a secure cluster also on loopback: it knows its users, machines talk over TLS, and ares invite adds more of them
+    #[arg(long, requires = "bootstrap", conflicts_with = "insecure")]
+    secure: bool,
+    /// Listen beyond loopback without TLS, in an open cluster
+    #[arg(long)]
+    insecure: bool,
+    /// Who may connect: all; own (this account and root, on this machine); or those and more, such as ann,bob. Give it to each replica
+    /// and agent [default: the last value, at first all]
+    #[arg(long, value_name = "ACCOUNTS")]
+    allow_accounts: Option<AllowedAccounts>,
+    /// URL of a reverse proxy in front of this replica. In a secure cluster, HTTP requests then need a token also from this machine
+    #[arg(long, value_name = "URL")]
+    public_url: Option<PublicUrl>,
+    /// Your own certificate chain (PEM) for HTTPS under its DNS names, in a secure cluster; reloaded when it changes
+    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    tls_cert: Option<PathBuf>,
+    /// The private key of --tls-cert (PEM)
+    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    tls_key: Option<PathBuf>,
+    /// Start from a directory that was copied, or put back from a copy, without waiting for every other replica: what was acknowledged
+    /// since the copy was made may be lost
+    #[arg(long)]
+    accept_copy: bool,
+    /// Sends the mail that jobs ask for while this replica leads, as PROGRAM -s SUBJECT ADDRESS, such as /usr/bin/mail; give it
+    /// to each replica [default: none]
+    #[arg(long, value_name = "PROGRAM")]
+    mail_program: Option<PathBuf>,
+    /// Powers off a silent node, so that its jobs restart elsewhere at once. Called as PROGRAM NODE, it must exit with 0 only when the
+    /// node is off; give it to each replica [default: none]
+    #[arg(long, value_name = "PROGRAM")]
+    fence_program: Option<PathBuf>,
+    /// Silence after which a node with jobs is fenced, at least 10s [default: 45s]
+    #[arg(long, value_name = "TIME", requires = "fence_program")]
+    fence_after: Option<String>,
+    /// Make a snapshot after so many entries of log: lets tests purge a short log
+    #[arg(long, hide = true, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    snapshot_entries: Option<u64>,
+}
+
+impl Args {
+    fn fencing(&self) -> Result<Option<Fencing>, Failure> {
+        let Some(program) = &self.fence_program else { return Ok(None) };
+        if !program.is_file() || rustix::fs::access(program, rustix::fs::Access::EXEC_OK).is_err() {
+            return Err(Failure::usage(format!("--fence-program {program:?} is not an executable file")));
+        }
+        match client::values::duration_ms("--fence-after", self.fence_after.as_deref().unwrap_or("45s"))? {
+            ..10_000 => Err(Failure::usage("--fence-after must be at least 10s")),
+            after_ms => Ok(Some(Fencing { program: std::path::absolute(program)?, after_ms })),
+        }
+    }
+
+    /// All mistakes that show without a start, each with the name of its option.
+    pub fn validate(&self) -> Vec<Failure> {
+        let places = [("--listen", &self.listen), ("--peer-listen", &self.peer_listen)];
+        let places = places.into_iter().filter_map(|(option, place)| can_listen(option, place.as_deref()?).err());
+        let others = self.join.iter().filter_map(|server| address(server).err());
+
+        places
+            .chain(others.map(|failure| failure.about("--join")))
+            .chain(self.site().err())
+            .chain(self.fencing().err())
+            .collect()
+    }
+
+    fn site(&self) -> Result<Site, Failure> {
+        let files = self.tls_cert.as_deref().zip(self.tls_key.as_deref());
+        let certificate = files.map(|(chain, key)| SiteCertificate::load(chain, key)).transpose();
+        let certificate = certificate.map_err(|error| Failure::usage(error.to_string()).about("--tls-cert"))?;
+        Ok(Site { public_url: self.public_url.clone(), certificate: certificate.map(Arc::new) })
+    }
+}
+
+pub fn run(args: Args, global: Global) -> Outcome {
+    if !args.join.is_empty() && args.join_token.as_ref().is_none_or(|token| token.is_empty()) {
+        return Err(Failure::no_join_token("joining a cluster"));
+    }
+    args.listen.iter().chain(&args.peer_listen).try_for_each(|listen| to_listen(listen))?;
+    let (dir, has_file) = (args.dir.clone(), args.config.is_some());
+    let failure = |error| replica_failure(error, &dir);
+    // The directory has all other settings of a replica that starts again.
+    let mut again: Vec<OsString> = vec!["server".into(), "--dir".into(), dir.clone().into()];
+    let fencing = args.fencing()?;
+    if let Some(Fencing { program, after_ms }) = &fencing {
+        again.extend(["--fence-program".into(), program.into(), format!("--fence-after={after_ms}ms").into()]);
+    }
+    let files = [
+        ("--config", &args.config),
+        ("--mail-program", &args.mail_program),
+        ("--tls-cert", &args.tls_cert),
+        ("--tls-key", &args.tls_key),
+    ];
+    for (option, file) in files {
+        again.extend(file.iter().flat_map(|file| [OsString::from(option), file.into()]));
+    }
+    again.extend(args.public_url.iter().map(|url| format!("--public-url={url}").into()));
+    again.extend(args.allow_accounts.iter().map(|accounts| format!("--allow-accounts={accounts}").into()));
+    if args.insecure {
+        again.push("--insecure".into());
+    }
+    if !global.log.is_empty() {
+        again.extend([OsString::from("--log"), global.log.into()]);
+    }
+    let options = Options {
+        access: Access { site: args.site()?, accounts: args.allow_accounts },
+        dir: args.dir,
+        mode: match (args.bootstrap, args.join.is_empty()) {
+            (true, _) => Mode::Bootstrap,
+            (false, false) => Mode::Join(args.join.iter().map(|server| address(server)).collect::<Result<_, _>>()?),
+            (false, true) => Mode::Resume,
+        },
+        join_token: args.join_token,
+        listen: args.listen,
+        peer_listen: args.peer_listen,
+        advertise: args.advertise,
+        insecure: args.insecure,
+        secure: args.secure,
+        ca: daemons_ca()?,
+        snapshot_entries: args.snapshot_entries,
+        accept_copy: args.accept_copy,
+        mail_program: args.mail_program,
+        fencing,
+    };
+    // The replica's files hold the jobs' environments and the cluster's secret.
+    rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
+    // Services start with a limit of 1,024 open files. `ares dev` leaves this to its agent, which records the original
+    // limit for the ranks.
+    descriptors::raise();
+    descriptors::set_cloexec_on_inherited();
+    let (largest_file, cpu_seconds) = (file_size::raise(), cpu_time::raise());
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(api_threads()).enable_all().build()?;
+    runtime.block_on(async {
+        let reload = Reload::of_this_service(has_file)?;
+        outlive_log_rotation(reload.is_some())?;
+        if let Some(bytes) = largest_file {
+            tracing::warn!(
+                bytes,
+                "the system lets this replica write no larger file, and its image grows with the cluster: it stops then. To prevent that, {}",
+                file_advice::TOO_LARGE
+            );
+        }
+        if let Some(seconds) = cpu_seconds {
+            tracing::warn!("the system kills this replica after {seconds} s of CPU time: {}", cpu_time::ADVICE);
+        }
+        let running = server::start(options).await.map_err(failure)?;
+        admitted(&dir);
+        if let Some(why) = does_not_last(&dir) {
+            tracing::warn!(
+                dir = %dir.display(),
+                why,
+                "what this replica acknowledges is lost with its directory: use one on a disk of the machine; in a container, a volume"
+            );
+        }
+        output::greet(&running.greeting());
+        if let Some(reload) = reload {
+            tokio::spawn(tell_of_changes(reload));
+        }
+        let (systemd, replica) = (Systemd::of_environment(), running.replica.clone());
+        systemd.ready(&running.greeting());
+        match systemd.watch(running.until_signal(), || replica.with_state(|_| ())).await.map_err(failure)? {
+            ExitReason::Stopped => Ok(ExitCode::SUCCESS),
+            ExitReason::ForKeys => Err(start_again(again, &[])),
+        }
+    })
+}
+
+/// A replica does not start anew by itself: the others may be about to do so, too.
+async fn tell_of_changes(mut reload: Reload) {
+    loop {
+        let keys = reload.needed().await;
+        tracing::warn!(file = %reload.path(), ?keys, "these keys take effect when this replica starts again: restart one after the other");
+    }
+}
+
+/// Half of the cores serve the APIs: Raft, the log and the image have threads of their own.
+fn api_threads() -> usize {
+    std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).clamp(1, 8))
+}

@@ -1,0 +1,91 @@
+//! SIGHUP has a service read its file again. What the log shows changes at once. For the rest the service needs a new start: an agent begins
+//! anew by itself, since its jobs run on, and a replica says which keys wait for that.
+
+use std::ffi::OsString;
+use std::io::{self, IsTerminal};
+use std::path::{Path, PathBuf};
+
+use client::exit::{FAILURE, Failure};
+use client::output::logging;
+use gpu_agent::ipc::record::write_atomically;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::task::spawn_blocking;
+
+use super::{ExpandedArgs, File, completed_anew, expand_args, rollback};
+
+/// The key that changes while the service runs.
+const LOG: &str = "log";
+/// The copy of an agent's former settings, in its directory.
+const FORMER: &str = "former-settings.toml";
+
+pub struct Reload {
+    hangup: Signal,
+    words: Vec<OsString>,
+    /// What the file said when the service started.
+    before: File,
+}
+
+impl Reload {
+    /// `None`: the service has no file, or the signal means that its terminal was closed. Must be called within a runtime.
+    pub fn of_this_service(has_file: bool) -> Result<Option<Self>, Failure> {
+        if !has_file || io::stdin().is_terminal() {
+            return Ok(None);
+        }
+        let hangup = signal(SignalKind::hangup())?;
+        let words: Vec<OsString> = std::env::args_os().collect();
+        let Some(before) = expand_args(&words)?.file else { return Ok(None) };
+        for remark in before.warnings() {
+            tracing::warn!(file = %before.path().display(), "{remark}");
+        }
+        if rollback::fallback_copy().is_some() {
+            tracing::error!(
+                "this service does not run with what {} says, and goes on with what it said before: correct it, and reload it",
+                before.path().display()
+            );
+        }
+        Ok(Some(Self { hangup, words, before }))
+    }
+
+    /// Waits until the file says something that needs a new start, and returns its keys. A file with a mistake changes nothing.
+    pub async fn needed(&mut self) -> Vec<String> {
+        while self.hangup.recv().await.is_some() {
+            let (words, before) = (self.words.clone(), self.before.clone());
+            // The machine's directory of accounts may take long to answer.
+            let read = spawn_blocking(move || read(&words, &before)).await;
+            match read.unwrap_or_else(|error| Err(vec![Failure::new(FAILURE, error.to_string())])) {
+                Ok(keys) if keys.is_empty() => {}
+                Ok(keys) => return keys,
+                Err(mistakes) => {
+                    for Failure { message, advice, .. } in mistakes {
+                        tracing::error!("nothing is changed, since the file is wrong: {message}. {advice}");
+                    }
+                }
+            }
+        }
+        std::future::pending().await
+    }
+
+    pub fn path(&self) -> std::path::Display<'_> {
+        self.before.path().display()
+    }
+
+    /// Keeps the present settings in this directory of an agent, which then starts again with others; returns where.
+    pub async fn keep_former(&self, dir: &Path) -> io::Result<PathBuf> {
+        let (text, path) = (self.before.text().to_owned(), dir.join(FORMER));
+        let keep = move || write_atomically(&path, text.as_bytes(), false).map(|()| path);
+        spawn_blocking(keep).await.map_err(io::Error::other)?
+    }
+}
+
+/// Takes over what can change, and returns the keys of the rest; or all that is wrong with the file.
+fn read(words: &[OsString], before: &File) -> Result<Vec<String>, Vec<Failure>> {
+    let ExpandedArgs { words, file } = completed_anew(words).map_err(|failure| vec![failure])?;
+    let Some(file) = file else { return Ok(Vec::new()) };
+    let cli = file.parse(words)?;
+    let mut keys = before.differences(&file);
+    logging::set_filter(&cli.global.log);
+    let path = file.path().display();
+    tracing::info!(file = %path, log = cli.global.log, ?keys, "read again; the keys are those that changed since the start");
+    keys.retain(|key| key != LOG);
+    Ok(keys)
+}

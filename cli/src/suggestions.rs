@@ -1,0 +1,600 @@
+//! Answers invalid command lines that follow other schedulers' habits with the option or command of Ares.
+
+use std::error::Error;
+use std::ffi::OsString;
+use std::num::{IntErrorKind, ParseFloatError, ParseIntError};
+
+use clap::CommandFactory;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use client::exit::Failure;
+use client::lint::corrections;
+use client::output::humanize::quoted;
+use client::selectors::{JobRef, none_named};
+
+const TERMINAL: &str = "ares run --pty -- bash starts a job with a terminal, and ares exec --pty JOB -- bash opens one within a job that runs";
+/// How other schedulers let a job be named.
+const JOB: [&str; 4] = ["-j", "--job", "--jobs", "--jobid"];
+const STREAMS: [&str; 6] = ["--stderr", "--err", "--error", "-e", "--stdout", "--out"];
+const TIMES: [&str; 4] = ["--since", "--since-time", "--timestamps", "-t"];
+const NO_TIMES: &str = "the output has the job's own lines alone, without times: -n LINES prints the last ones";
+const CHOOSING: [&str; 6] = ["--failed", "--state", "--name", "--me", "--user", "--label"];
+const ONE_JOB: &str =
+    "ares logs takes an id: ares history --name NAME lists jobs, and ares wait ARRAY names the tasks that failed";
+const APART: &str = "stdout and stderr are one output; submit --stderr FILE gives stderr a file of its own";
+const NO_PARTITIONS: &str = "Ares has no partitions outside sbatch: --constraint or --gpu-type chooses machines";
+const MEMORY: &str = "--mem is for each process; without it a job gets its GPUs' share of the machine's memory";
+const GIVES_UP: &str = "it is how many seconds a call to the cluster may take: --patience 10m gives up waiting";
+const LIMITS: &str = "it is how many seconds a call to the cluster may take: --time-limit 10m ends the job";
+
+/// One sentence of advice, for cases in which clap's most similar name would be a wrong guess.
+pub fn suggest(error: &clap::Error, args: &[OsString]) -> Option<Failure> {
+    let of_a_job = ["submit", "run", "dev"].iter().any(|verb| args.iter().any(|arg| arg == verb));
+    let named = |kind| match error.get(kind) {
+        Some(ContextValue::String(named)) => named.as_str(),
+        _ => "",
+    };
+    let wrong = [ContextKind::InvalidArg, ContextKind::InvalidValue, ContextKind::InvalidSubcommand].map(named);
+    if let Some(failure) = wrong.into_iter().find_map(|wrong| long_dash(wrong, args)) {
+        return Some(failure);
+    }
+    match error.kind() {
+        ErrorKind::UnknownArgument => of_option(named(ContextKind::InvalidArg), args, of_a_job),
+        ErrorKind::InvalidSubcommand => of_command(named(ContextKind::InvalidSubcommand), args),
+        ErrorKind::InvalidValue if of_a_job && named(ContextKind::InvalidArg).starts_with("--output") => {
+            let format = named(ContextKind::InvalidValue);
+            let advice =
+                "the output of a job is kept by itself: ares logs JOB prints it; --stdout FILE writes it to a file";
+            Some(Failure::usage(format!("--output (-o) is table, json, jsonl or name, not {format:?}")).advise(advice))
+        }
+        // `scontrol update job=17 TimeLimit=240`
+        ErrorKind::ValueValidation if is_verb(args, "update") && named(ContextKind::InvalidValue).contains('=') => {
+            let words: Vec<&str> = args.iter().filter_map(|arg| arg.to_str()).collect();
+            let job = job_in(&words).map_or("JOB".to_owned(), |job| job.to_string());
+            let what = format!("{:?} is no job's id", named(ContextKind::InvalidValue));
+            Some(Failure::usage(what).advise(format!("write such as ares update {job} --time-limit 4h")))
+        }
+        ErrorKind::ValueValidation => {
+            no_number(error, named(ContextKind::InvalidArg), named(ContextKind::InvalidValue), args)
+        }
+        ErrorKind::InvalidValue if named(ContextKind::InvalidArg).starts_with("--output") && queues(args) => {
+            let format = named(ContextKind::InvalidValue);
+            Some(Failure::usage(format!("--output (-o) is table, json, jsonl or name, not {format:?}")).advise(FIELDS))
+        }
+        ErrorKind::MissingRequiredArgument if lacks(error, "<JOB>") => Some(none_named()),
+        ErrorKind::MissingRequiredArgument if args.iter().any(|arg| arg == "checkpoint" || arg == "fence") => {
+            lacks(error, "--token").then(|| {
+                Failure::usage("this works only inside a job, which has ARES_FENCING_TOKEN")
+                    .advise("elsewhere --token names the token of the job's attempt: ares show JOB tells it")
+            })
+        }
+        ErrorKind::ArgumentConflict if of_a_job => machines(args),
+        _ => None,
+    }
+}
+
+/// Advice for an unknown option, and for a word where an option or the command of a job should be.
+fn of_option(theirs: &str, args: &[OsString], of_a_job: bool) -> Option<Failure> {
+    const CHANGES: &str = "ares update --help lists what can be changed of a submitted job: this job goes on as it is, and ares \
+                           submit takes another one with other options";
+    const NO_USERS: &str = "a tenant has no list of users: each job names its tenant with submit --tenant";
+    if let Some(failure) = named_by_kind(theirs, args) {
+        return Some(failure);
+    }
+    let no_option = Failure::usage(format!("there is no option {theirs}"));
+    if let Some(ours) = on_each_machine(theirs, args).filter(|_| of_a_job) {
+        return Some(no_option.advise(ours));
+    }
+    // `ares run` has its own -q, which is not an error.
+    let changes_limit = is_verb(args, "update") && option(theirs) == option("--time");
+    if let Some(ours) = option(theirs).filter(|_| of_a_job || changes_limit) {
+        return Some(no_option.advise(format!("did you mean {ours}?")));
+    }
+    let names_users = ["--users", "--user", "--members"].contains(&theirs);
+    let advice = sentence(theirs)
+        .filter(|_| of_a_job)
+        .or_else(|| is_verb(args, "update").then_some(CHANGES))
+        .or_else(|| (is_verb(args, "tenant") && names_users).then_some(NO_USERS))
+        .or_else(|| listing(theirs).filter(|_| queues(args)))
+        .or_else(|| (is_verb(args, "logs") && STREAMS.contains(&theirs)).then_some(APART))
+        .or_else(|| (is_verb(args, "logs") && TIMES.contains(&theirs)).then_some(NO_TIMES))
+        .or_else(|| (is_verb(args, "logs") && CHOOSING.contains(&theirs)).then_some(ONE_JOB))
+        .or_else(|| (is_verb(args, "exec") && sentence(theirs) == Some(TERMINAL)).then_some("did you mean --pty?"))
+        .or_else(|| (theirs == "--json").then_some("did you mean -o json?"))
+        .map(str::to_owned)
+        .or_else(|| of_machines(theirs, args).filter(|_| is_verb(args, "nodes")))
+        .or_else(|| steering(theirs, args));
+    if let Some(advice) = advice {
+        return Some(no_option.advise(advice));
+    }
+    // An unknown option is a typo.
+    if !of_a_job && !is_verb(args, "exec") || theirs.starts_with('-') {
+        return None;
+    }
+    if args.iter().any(|arg| arg == "--") {
+        let is_of_a_job = !["lock", "fence"].iter().any(|verb| is_verb(args, verb));
+        return is_of_a_job.then(|| corrections::stray(theirs, args));
+    }
+    // The most likely mistake: `ares run python3 train.py`.
+    let line = corrections::with_dashes(theirs, args);
+    Some(Failure::usage(format!("the command of a job goes behind --: {line}")))
+}
+
+/// Advice for an unknown command.
+fn of_command(theirs: &str, args: &[OsString]) -> Option<Failure> {
+    // `ares tenant update` and the like are not about jobs.
+    let command = crate::Cli::command();
+    let is_nested = |pair: &&[OsString]| pair[1] == theirs && command.find_subcommand(&pair[0]).is_some();
+    if let Some(pair) = args.windows(2).find(is_nested) {
+        let above = pair[0].to_string_lossy();
+        let advice = nested(&above, theirs)?;
+        return Some(Failure::usage(format!("there is no command \"{above} {theirs}\"")).advise(advice));
+    }
+    let behind = args.iter().skip_while(|arg| *arg != theirs).skip(1);
+    let behind: Vec<&str> = behind.filter_map(|arg| arg.to_str()).collect();
+    let no_command = Failure::usage(format!("there is no command {theirs:?}"));
+    let ours = of_jobs(theirs, behind.first().copied().unwrap_or_default());
+    if let Some(advice) = missing(theirs).filter(|_| ours.is_none()) {
+        return Some(no_command.advise(advice));
+    }
+    let job = job_in(&behind).map_or("JOB".to_owned(), |job| job.to_string());
+    let ours = ours.or_else(|| verb(theirs))?.replace("JOB", &job);
+    Some(no_command.advise(format!("did you mean ares {ours}?")))
+}
+
+/// Whether a required argument that begins so is missing.
+fn lacks(error: &clap::Error, begin: &str) -> bool {
+    match error.get(ContextKind::InvalidArg) {
+        Some(ContextValue::Strings(missing)) => missing.iter().any(|arg| arg.starts_with(begin)),
+        _ => false,
+    }
+}
+
+fn queues(args: &[OsString]) -> bool {
+    args.iter().any(|arg| arg == "queue")
+}
+
+fn is_verb(args: &[OsString], verb: &str) -> bool {
+    args.get(1).is_some_and(|first| first == verb)
+}
+
+/// Editors and chats put one long dash in place of two short ones: `—gpus 1`, `submit — python3 train.py`.
+fn long_dash(theirs: &str, args: &[OsString]) -> Option<Failure> {
+    let rest = theirs.strip_prefix(['\u{2014}', '\u{2013}', '\u{2015}', '\u{2212}'])?;
+    let failure = Failure::usage(format!("{theirs:?} begins with a long dash"));
+    if !rest.is_empty() {
+        let dashes = if rest.chars().count() == 1 { "-" } else { "--" };
+        return Some(failure.advise(format!("did you mean {dashes}{rest}?")));
+    }
+    let words = corrections::typed(args);
+    let at = words.iter().position(|word| word == theirs).filter(|at| at + 1 < words.len());
+    let command = |at: usize| corrections::command(&words[at + 1..], &corrections::here());
+    let line = at.map(|at| format!(" Write: ares {} -- {}", quoted(&words[..at]), command(at)));
+    Some(failure.advise(format!("did you mean --?{}", line.unwrap_or_default())))
+}
+
+/// The first job that these words name: `17`, `-j17`, `--job=17`, `JobId=17`, and not `TimeLimit=240`.
+fn job_in(words: &[&str]) -> Option<JobRef> {
+    let is_job = |name: &str| name.trim_start_matches('-').to_ascii_lowercase().starts_with('j');
+    let id = |word: &&str| match word.split_once('=') {
+        Some((name, id)) => id.parse().ok().filter(|_| is_job(name)),
+        None => word.trim_start_matches("-j").parse().ok(),
+    };
+    words.iter().find_map(id)
+}
+
+/// `show job 17`, `logs -j 17` and `show node n1`.
+fn named_by_kind(theirs: &str, args: &[OsString]) -> Option<Failure> {
+    let words: Vec<&str> = args.iter().skip(1).filter_map(|arg| arg.to_str()).collect();
+    match words.as_slice() {
+        ["show", "node" | "nodes", name, ..] if *name == theirs && !name.starts_with('-') => {
+            Some(Failure::usage("ares nodes lists all machines").advise(format!("did you mean ares topology {name}?")))
+        }
+        [
+            verb @ ("show" | "why" | "logs" | "attach" | "fetch" | "wait" | "cancel" | "hold" | "release" | "requeue"
+            | "resubmit" | "queue"),
+            rest @ ..,
+        ] if JOB.contains(&theirs) || rest.first() == Some(&"job") => {
+            let job = job_in(rest)?;
+            Some(Failure::usage("a job is named by its id alone").advise(format!("did you mean ares {verb} {job}?")))
+        }
+        _ => None,
+    }
+}
+
+/// A word in place of a number: `-p gpu`, `logs -r all`, `wait --timeout 10m`.
+fn no_number(error: &clap::Error, option: &str, value: &str, args: &[OsString]) -> Option<Failure> {
+    let source = error.source()?;
+    let is_word = match source.downcast_ref::<ParseIntError>() {
+        Some(error) => matches!(error.kind(), IntErrorKind::InvalidDigit | IntErrorKind::Empty),
+        None => source.is::<ParseFloatError>(),
+    };
+    let name = option.split(' ').next().unwrap_or_default();
+    let failure = Failure::usage(format!("{name} is a number, not {value:?}"));
+    is_word.then(|| match name {
+        "--priority" => failure.advise(NO_PARTITIONS),
+        "--timeout" if is_verb(args, "wait") => failure.advise(GIVES_UP),
+        "--timeout" if ["submit", "run"].iter().any(|verb| is_verb(args, verb)) => failure.advise(LIMITS),
+        "--rank" => {
+            failure.advise("--rank 0 is the first process, and ares logs --all-ranks JOB prints what all wrote")
+        }
+        _ => failure,
+    })
+}
+
+/// `ares cancel --all`.
+fn steering(theirs: &str, args: &[OsString]) -> Option<String> {
+    let verbs = ["cancel", "hold", "release", "requeue", "wait"];
+    let verb = verbs.into_iter().find(|verb| args.iter().any(|arg| arg == verb))?;
+    let ours = match theirs {
+        "--all" | "-a" => "--me",
+        "--jobname" => "--name",
+        "--account" => "--tenant",
+        _ => return None,
+    };
+    Some(format!("did you mean ares {verb} {ours}?"))
+}
+
+const FIELDS: &str =
+    "ares queue -o json has all that is known of each job, for a program such as jq; --long has more columns";
+
+/// Advice for options of `squeue` without a counterpart.
+fn listing(theirs: &str) -> Option<&'static str> {
+    Some(match theirs {
+        "-i" | "--iterate" | "-f" | "--follow" => "did you mean --watch (-w)?",
+        "--start" => "the column START has the latest start, and ares why JOB says more",
+        "-S" | "--starttime" | "-E" | "--endtime" => "--since 7d lists what ended in the last seven days, too",
+        "--format" | "--Format" | "-O" | "--noheader" | "--sort" => FIELDS,
+        "-p" | "--partition" => "Ares has no partitions outside squeue: --tenant and --node choose among the jobs",
+        _ => return None,
+    })
+}
+
+/// Advice for `ares nodes --free 8`, and for options of `sinfo`.
+fn of_machines(theirs: &str, args: &[OsString]) -> Option<String> {
+    Some(match theirs {
+        "--free" | "--idle" | "--available" | "--gpus" | "--gpu" | "-G" | "-g" => {
+            let number = |arg: &OsString| arg.to_str()?.rsplit('=').next()?.parse::<u32>().ok();
+            let gpus = args.iter().find_map(number).unwrap_or(1);
+            format!(
+                "GPUS FREE tells it for each machine, and ares submit --gpus {gpus} --dry-run -- true whether a job would \
+                 get them now"
+            )
+        }
+        "-i" | "--iterate" | "--watch" | "-f" | "--follow" => {
+            "to see the list again and again type watch -n 5 ares nodes".to_owned()
+        }
+        "-n" | "--nodes" | "--node" | "-w" | "--nodelist" | "--name" => "ares nodes n1 n2 lists these alone".to_owned(),
+        "-a" | "--all" | "-l" | "--long" | "-N" | "--Node" => "ares nodes alone lists all that there are".to_owned(),
+        "-t" | "--state" | "--states" | "--type" | "--gpu-type" | "--label" | "--format" | "--sort" | "--noheader" => {
+            "ares nodes -o json has all that is known of each machine, for a program such as jq".to_owned()
+        }
+        _ => return None,
+    })
+}
+
+/// The usage text without the options that came from the environment, which the user did not type.
+pub fn plain_usage(mut error: clap::Error, args: &[OsString]) -> clap::Error {
+    // Following the tip "To pass '-w' as a value, use '-- -w'" would make -w the job's command.
+    if let Some(ContextValue::StyledStrs(tips)) = error.get(ContextKind::Suggested) {
+        let tips = tips.iter().filter(|tip| !tip.to_string().contains("as a value, use")).cloned().collect();
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(tips));
+    }
+    if error.get(ContextKind::Usage).is_some() {
+        let mut command = crate::Cli::command();
+        command.build();
+        for arg in args.iter().skip(1).filter_map(|arg| arg.to_str()) {
+            if let Some(named) = command.find_subcommand(arg) {
+                command = named.clone();
+            }
+        }
+        error.insert(ContextKind::Usage, ContextValue::StyledStr(command.render_usage()));
+    }
+    error
+}
+
+fn option(theirs: &str) -> Option<&'static str> {
+    Some(match theirs {
+        "--time" | "--limit" | "--timelimit" | "--walltime" => "--time-limit (-t)",
+        "--job-name" => "--name (-J)",
+        "--gres" | "--gpus-per-task" | "--gpu" | "-G" | "-g" => "--gpus",
+        "--cpus-per-task" | "--cpus" => "--cores (-c)",
+        "--ntasks-per-node" | "--ntasks" | "-n" => "--ranks-per-node",
+        "--dependency" | "-d" => "--after",
+        "--workdir" | "--cwd" => "--chdir (-D)",
+        "--account" | "-A" => "--tenant",
+        "--qos" | "-q" => "--priority-class",
+        "--licenses" | "-L" => "--device",
+        "--container-image" => "--image",
+        "--container-mounts" => "--mount",
+        "--container-workdir" => "--workdir",
+        "-w" => "--nodelist",
+        "-x" => "--exclude",
+        "-a" => "--array",
+        "-C" => "--constraint",
+        "-b" => "--begin",
+        "--test-only" => "--dry-run",
+        "--max-fails" | "--crash-limit" => "--retries",
+        "--comment" => "--label comment=TEXT",
+        "--error" => "--stderr",
+        _ => return None,
+    })
+}
+
+/// Advice for options without a counterpart.
+fn sentence(theirs: &str) -> Option<&'static str> {
+    Some(match theirs {
+        "--pty" | "--interactive" | "--tty" | "-i" | "-it" => TERMINAL,
+        "--wrap" => "write the command behind --, such as: ares submit -- sh -c 'python3 a.py && python3 b.py'",
+        "--dry-run" => "ares submit --dry-run says when and where it would start",
+        "--exclusive" => "ask for all GPUs of a machine, such as --gpus 8: the cores and memory beside them come along",
+        "--partition" => NO_PARTITIONS,
+        "--mem-per-gpu" | "--mem-per-cpu" => MEMORY,
+        "--wait" | "-W" => {
+            "ares run waits for the job and exits with its code; ares wait JOB does so for a submitted one"
+        }
+        "--parsable" => "leave it out: ares submit prints the job's id alone on stdout",
+        "--requeue" => "a job whose machine is lost starts again by itself; --retries N is for one that fails",
+        "--no-requeue" => "--retries 0 keeps a job that fails from starting again",
+        _ => return None,
+    })
+}
+
+/// Advice for commands without a counterpart.
+fn missing(theirs: &str) -> Option<&'static str> {
+    Some(match theirs {
+        "rerun" | "retry" | "restart" => {
+            "ares requeue JOB starts a running job anew, ares resubmit JOB one that has ended"
+        }
+        _ => return None,
+    })
+}
+
+/// Advice for what operators type behind `ares node`, `ares tenant` and their like.
+fn nested(above: &str, theirs: &str) -> Option<&'static str> {
+    Some(match (above, theirs) {
+        ("node", "list" | "ls" | "show" | "get" | "status" | "describe" | "info") => {
+            "ares nodes lists all, ares nodes NAME one, and ares topology NAME its GPUs with their jobs"
+        }
+        ("node", "undrain" | "undo" | "enable" | "in" | "up") => "did you mean ares node resume?",
+        ("node", "add" | "create" | "join") => "a machine joins when its agent starts: ares help agent",
+        ("node", "rename") => {
+            "its agent gives a machine another name when it starts with --name, while no job runs there"
+        }
+        ("tenant", "update" | "modify" | "edit" | "change") => "did you mean ares tenant set?",
+        ("priority", "update" | "modify" | "edit" | "change") => "did you mean ares priority set?",
+        ("license", "remove" | "delete") => "ares license set NAME 0 forgets it",
+        _ => return None,
+    })
+}
+
+/// Commands of two words: HyperQueue's, such as `job list`, `job cat 3` and `task list 3`, and those of `scontrol`.
+fn of_jobs(theirs: &str, next: &str) -> Option<&'static str> {
+    Some(match (theirs, next) {
+        ("job" | "task", "cat" | "log" | "logs" | "output") => "logs JOB",
+        ("job" | "task", "info" | "explain" | "show" | "status") => "show JOB",
+        ("job", "wait" | "progress") => "wait JOB",
+        ("job", "cancel" | "close" | "forget") => "cancel JOB",
+        ("job" | "task", _) => "queue, or ares queue --all",
+        ("scontrol", "update") => "update JOB --time-limit 4h",
+        ("scontrol", "hold" | "uhold") => "hold JOB",
+        ("scontrol", "release") => "release JOB",
+        ("scontrol", "requeue") => "requeue JOB",
+        _ => return None,
+    })
+}
+
+fn verb(theirs: &str) -> Option<&'static str> {
+    Some(match theirs {
+        "sbatch" | "qsub" | "bsub" => "submit SCRIPT, or submit -- COMMAND",
+        "srun" => "run -- COMMAND",
+        "salloc" | "shell" | "ssh" => "run --pty -- bash",
+        "squeue" | "qstat" | "bjobs" | "ps" | "jobs" | "list" => "queue",
+        "status" => "queue, or ares cluster status",
+        "sacct" => "history --me --since 1d",
+        "modify" => "update JOB --time-limit 4h",
+        "sinfo" | "machines" | "hosts" | "gpus" | "free" => "nodes",
+        "info" => "show JOB, or ares nodes",
+        "dashboard" | "ui" | "web" => "open",
+        "stats" => "share, or ares show JOB",
+        "scancel" | "qdel" | "bkill" | "kill" | "delete" | "del" | "rm" | "remove" | "stop" | "abort" => "cancel JOB",
+        "sreport" => "report usage",
+        "seff" | "sstat" | "describe" => "show JOB",
+        "sprio" => "why JOB, or ares queue",
+        "sacctmgr" => "tenant",
+        "cat" | "log" | "output" => "logs JOB",
+        "suspend" | "pause" => "hold, which lets go on what runs",
+        "resume" => "release, or ares node resume",
+        "drain" => "node drain",
+        "scontrol" => "show JOB, or ares node",
+        "sshare" => "share",
+        "sattach" => "attach JOB",
+        "tail" => "logs -f JOB",
+        _ => return None,
+    })
+}
+
+/// The number that an option before the job's command has, or ends with: `-N 2`, `-N2`, `--gres=gpu:2`.
+fn number_of(names: &[&str], args: &[OsString]) -> Option<u32> {
+    let words: Vec<&str> = args.iter().map_while(|arg| arg.to_str()).take_while(|arg| *arg != "--").collect();
+    words.iter().enumerate().find_map(|(at, word)| {
+        let short = word.split_at_checked(2).filter(|(name, value)| *name != "--" && !value.is_empty());
+        let apart = (*word, words.get(at + 1).copied().unwrap_or_default());
+        let (name, value) = word.split_once('=').or(short).unwrap_or(apart);
+        value.rsplit(':').next().filter(|_| names.contains(&name))?.parse().ok()
+    })
+}
+
+/// Advice for `-n 4` and `--gres gpu:2` in a job of several machines.
+fn on_each_machine(theirs: &str, args: &[OsString]) -> Option<String> {
+    let nodes = number_of(&["--nodes", "-N"], args).filter(|nodes| *nodes > 1)?;
+    let number = number_of(&[theirs], args);
+    Some(match (theirs, number) {
+        ("--gres", Some(gpus)) => format!("did you mean --gpus-per-node {gpus}?"),
+        ("--gres", None) => "did you mean --gpus-per-node?".to_owned(),
+        ("--ntasks" | "-n", Some(all)) if all.is_multiple_of(nodes) => {
+            format!("did you mean --ranks-per-node {}? That makes {all} on {nodes} machines", all / nodes)
+        }
+        ("--ntasks" | "-n", _) => format!("--ranks-per-node N starts N processes on each of the {nodes} machines"),
+        _ => return None,
+    })
+}
+
+/// `--gpus 8 --nodes 2`: the valid options for the same request.
+fn machines(args: &[OsString]) -> Option<Failure> {
+    let (gpus, nodes) = (number_of(&["--gpus"], args)?, number_of(&["--nodes", "-N"], args)?);
+    let whole = gpus.checked_rem(nodes)? == 0;
+    let advice = match whole {
+        true => format!("write --nodes {nodes} --gpus-per-node {}", gpus / nodes),
+        false => format!("write --nodes {nodes} --gpus-per-node N; {gpus} are no equal parts on {nodes}"),
+    };
+    Some(Failure::usage("--gpus chooses the machines itself, and can't be used with --nodes").advise(advice))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[test]
+    fn habits_of_other_schedulers_get_one_sentence() {
+        for (line, wanted) in [
+            ("run --pty bash", "goes behind --: ares run --pty -- bash"),
+            ("submit -it -- bash", "ares run --pty -- bash starts a job with a terminal"),
+            ("exec -it 17 -- bash", "Did you mean --pty?"),
+            ("exec 17 nvidia-smi", "goes behind --: ares exec 17 -- nvidia-smi"),
+            ("attach --job 17", "Did you mean ares attach 17?"),
+            ("submit --wrap x", "Write the command behind --"),
+            ("submit -n 4 -- x", "--ranks-per-node"),
+            ("run -N 2 -n 4 -- x", "Did you mean --ranks-per-node 2? That makes 4 on 2 machines"),
+            ("run -N2 --ntasks=3 -- x", "N processes on each of the 2 machines"),
+            ("run -N 2 --gres=gpu:2 -- x", "Did you mean --gpus-per-node 2?"),
+            ("submit -o x.out -- x", "ares logs JOB prints it"),
+            ("submit --gpus=8 --nodes 2 -- x", "Write --nodes 2 --gpus-per-node 4"),
+            ("submit --gpus 9 -N 2 -- x", "no equal parts on 2"),
+            ("run --gpus 1 python3 train.py", "goes behind --: ares run --gpus 1 -- python3 train.py"),
+            ("submit train.py", "ares submit -- train.py"),
+            ("cancel --all", "Did you mean ares cancel --me?"),
+            ("kill 3", "ares cancel 3?"),
+            ("tail 17_5", "ares logs -f 17_5?"),
+            ("scancel", "ares cancel JOB?"),
+            ("show", "that stands for it is empty ares queue --me --all lists yours"),
+            ("logs -f", "no job is named"),
+            ("queue -o %i", "ares queue -o json has all that is known"),
+            ("queue -i 5", "Did you mean --watch (-w)?"),
+            ("queue --start", "column START has the latest start"),
+            ("submit --error x -- true", "Did you mean --stderr?"),
+            ("sbatch job.sh", "ares submit SCRIPT, or submit -- COMMAND?"),
+            ("submit --gpus 1 \u{2014} python3 x", "Did you mean --? Write: ares submit --gpus 1 -- python3 x"),
+            ("submit \u{2014}gpus 1 -- x", "Did you mean --gpus?"),
+            ("submit \u{2013}t 5m -- x", "Did you mean -t?"),
+            ("cancel \u{2014}all", "Did you mean --all?"),
+            ("queue -j 5", "Did you mean ares queue 5?"),
+            ("queue --job=17_5", "Did you mean ares queue 17_5?"),
+            ("show job 17", "a job is named by its id alone Did you mean ares show 17?"),
+            ("logs -f --jobid=17_5", "Did you mean ares logs 17_5?"),
+            ("cancel -j 5", "Did you mean ares cancel 5?"),
+            ("show node n1", "Did you mean ares topology n1?"),
+            ("nodes --free 8", "ares submit --gpus 8 --dry-run -- true whether a job would get them now"),
+            ("nodes --state=idle", "ares nodes -o json has all that is known of each machine"),
+            ("nodes -w n1", "ares nodes n1 n2 lists these alone"),
+            ("queue --json", "Did you mean -o json?"),
+            ("logs --since 1h 3", "-n LINES prints the last ones"),
+            ("run LR=1 -- x", "-e sets a variable of the job: ares run -e "),
+            ("submit --name my job -- x", "A value with spaces needs quotes"),
+            ("run 'python3 train.py'", "goes behind --: ares run -- python3 train.py"),
+            ("run 'cd src && make'", "goes behind --: ares run -- sh -c 'cd src && make'"),
+            ("logs --stderr 3", "submit --stderr FILE"),
+            ("update 17 TimeLimit=240", "Write such as ares update 17 --time-limit 4h"),
+            ("update TimeLimit=+30 JobId=5", "ares update 5 --time-limit 4h"),
+            ("scontrol show job 17", "ares show 17, or ares node?"),
+            ("scontrol update job=17 TimeLimit=240", "ares update 17 --time-limit 4h?"),
+            ("update 280 --retries 4", "ares update --help lists what can be changed"),
+            ("update 313 --time 1m", "there is no option --time Did you mean --time-limit (-t)?"),
+            ("update 313 --limit=+1h", "Did you mean --time-limit (-t)?"),
+            ("modify 280", "Did you mean ares update 280 --time-limit 4h?"),
+            ("sacct -X", "Did you mean ares history --me --since 1d?"),
+            ("info 3", "ares show 3, or ares nodes?"),
+            ("dashboard", "ares open?"),
+            ("stats", "ares share, or ares show JOB?"),
+            ("run --dry-run -- true", "ares submit --dry-run says when"),
+            ("submit --exclusive -- true", "Ask for all GPUs of a machine, such as --gpus 8"),
+            ("submit --gpu 2 -- true", "Did you mean --gpus?"),
+            ("submit -gpus 2 -- true", "Did you mean --gpus?"),
+            ("submit -w n1 -- true", "Did you mean --nodelist?"),
+            ("submit -x n1 -- true", "Did you mean --exclude?"),
+            ("submit -a 0-3 -- true", "Did you mean --array?"),
+            ("submit -C ssd -- true", "Did you mean --constraint?"),
+            ("submit -q high -- true", "Did you mean --priority-class?"),
+            ("submit --test-only -- true", "Did you mean --dry-run?"),
+            ("submit --comment x -- true", "Did you mean --label comment=TEXT?"),
+            ("submit --cwd /x -- true", "Did you mean --chdir (-D)?"),
+            ("submit --container-image x -- true", "Did you mean --image?"),
+            ("submit --wait -- true", "ares run waits for the job"),
+            ("submit --requeue -- true", "--retries N is for one that fails"),
+            ("submit --no-requeue -- true", "--retries 0 keeps"),
+            ("submit --parsable -- true", "ares submit prints the job's id alone"),
+            ("submit --mem-per-gpu 8G -- true", "--mem is for each process"),
+            ("submit -p gpu -- true", "--priority is a number, not \"gpu\" Ares has no partitions"),
+            ("logs -r all 3", "--rank is a number, not \"all\" --rank 0 is the first process"),
+            ("queue --limit many", "--limit is a number, not \"many\""),
+            ("wait 5 --timeout 10m", "--timeout is a number, not \"10m\" It is how many seconds a call"),
+            ("run --timeout 10m -- x", "--time-limit 10m ends the job"),
+            ("checkpoint done x", "this works only inside a job"),
+            ("delete 5", "ares cancel 5?"),
+            ("stop 5", "ares cancel 5?"),
+            ("rm 5", "ares cancel 5?"),
+            ("sreport", "ares report usage?"),
+            ("seff 5", "ares show 5?"),
+            ("rerun 5", "ares resubmit JOB one that has ended"),
+            ("job list", "ares queue, or ares queue --all?"),
+            ("job cat 5 stdout", "ares logs 5?"),
+            ("task list 5", "ares queue --all?"),
+            ("node list", "there is no command \"node list\" ares nodes lists all"),
+            ("node undrain n7", "ares node resume?"),
+            ("node rename n7 n8", "--name"),
+            ("tenant update lab --weight 2", "Did you mean ares tenant set?"),
+            ("tenant create lab --users ann", "submit --tenant"),
+        ] {
+            let words = shlex::split(line).expect("whole quotes");
+            let args: Vec<OsString> = ["ares".to_owned()].into_iter().chain(words).map(OsString::from).collect();
+            let error = crate::Cli::try_parse_from(&args).expect_err("it is wrong");
+            let failure = suggest(&error, &args).unwrap_or_else(|| panic!("{line}: {error}"));
+            let told = format!("{} {}", failure.message, client::exit::sentence(&failure.advice));
+            assert!(told.contains(wanted), "{line}: {told}");
+        }
+    }
+
+    #[test]
+    fn operators_need_not_know_which_of_two_like_verbs_a_command_has() {
+        for line in [
+            "tenant add lab",
+            "tenant delete lab",
+            "priority add urgent --value 1",
+            "priority delete urgent",
+            "reservation add spring --all --duration 1h",
+            "reservation remove spring",
+            "node delete n7",
+            "node drain n7 --deadline 30m",
+            "cluster list",
+            "cluster delete gpu3",
+            "policy list",
+        ] {
+            let parsed = crate::Cli::try_parse_from(["ares"].into_iter().chain(line.split(' ')));
+            assert!(parsed.is_ok(), "{line}: {parsed:?}");
+        }
+    }
+
+    #[test]
+    fn an_unknown_option_is_not_told_to_be_the_command() {
+        for (line, wanted) in
+            [("submit --frobnicate -- true", "--frobnicate"), ("run --ndoes 2 python3 x", "'--nodes'")]
+        {
+            let args: Vec<OsString> = ["ares"].into_iter().chain(line.split(' ')).map(OsString::from).collect();
+            let error = crate::Cli::try_parse_from(&args).expect_err("it is wrong");
+            assert!(suggest(&error, &args).is_none(), "{line}");
+            let told = plain_usage(error, &args).to_string();
+            assert!(told.contains(wanted) && !told.contains("as a value"), "{told}");
+        }
+    }
+}

@@ -1,0 +1,404 @@
+//! Passes the input that is piped to `ares run` to the job's first process. Input is looked at only when the job asks
+//! for it, and consumed only when the job has read it, so that the rest stays for the shell:
+//! `while read x; do ares run -- true; done <list` keeps its list.
+
+use std::future::Future;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use proto::v1::agent_logs_client::AgentLogsClient;
+use proto::{Client, v1};
+use tokio::sync::{Mutex, mpsc};
+use tokio::task::JoinHandle;
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Code;
+
+use super::source::readable;
+use crate::connect::calls::cancel;
+use crate::connect::user;
+use crate::exit::{IO_ERROR, Outcome};
+use crate::input::stdin::{MAX_CHUNK_BYTES, Peek, is_waiting};
+
+/// Bytes kept for the job's next attempt, which reads the input from the beginning.
+const MAX_REPLAY_BYTES: usize = 64 << 20;
+/// How long to wait, after the job's end, for its agent to say how much the job read.
+const FINAL_ACK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Looks at the input in its own thread, and only when asked.
+struct Reader {
+    source: Arc<Peek>,
+    asks: std::sync::mpsc::Sender<()>,
+    pieces: mpsc::Receiver<io::Result<Vec<u8>>>,
+    asked: bool,
+}
+
+impl Reader {
+    fn new(from: OwnedFd) -> Self {
+        let source = Arc::new(Peek::new(from));
+        let (asks, asked) = std::sync::mpsc::channel();
+        let (give, pieces) = mpsc::channel(1);
+        let looks_at = source.clone();
+        std::thread::spawn(move || while asked.recv().is_ok() && give.blocking_send(looks_at.peek()).is_ok() {});
+        Self { source, asks, pieces, asked: false }
+    }
+
+    /// The next piece; empty at the end. If a call is abandoned, the next one returns its piece.
+    async fn next(&mut self) -> io::Result<Vec<u8>> {
+        if !self.asked {
+            self.asked = self.asks.send(()).is_ok();
+        }
+        let piece = self.pieces.recv().await;
+        self.asked = false;
+        piece.unwrap_or_else(|| Ok(Vec::new()))
+    }
+}
+
+/// The input, including what earlier attempts were sent.
+struct Input {
+    reader: Reader,
+    read: Vec<u8>,
+    /// Bytes that were looked at, and how many of them the job has read.
+    seen: usize,
+    taken: usize,
+    /// `seen` and `taken` differ.
+    is_open: Arc<AtomicBool>,
+    /// The newest attempt has read input, and lost its way to the rest.
+    is_cut: Arc<AtomicBool>,
+    ended: bool,
+    /// More was read than is kept, so another attempt can't start from the beginning.
+    lost: bool,
+}
+
+impl Input {
+    fn new(from: OwnedFd) -> Self {
+        let (reader, is_open) = (Reader::new(from), Arc::default());
+        Self { reader, read: Vec::new(), seen: 0, taken: 0, is_open, is_cut: Arc::default(), ended: false, lost: false }
+    }
+
+    /// The input after the first `at` bytes, which the job has read; empty at the end.
+    async fn after(&mut self, at: usize) -> io::Result<Vec<u8>> {
+        if !self.lost && at < self.read.len() {
+            return Ok(self.read[at..self.read.len().min(at + MAX_CHUNK_BYTES)].to_vec());
+        }
+        if self.ended {
+            return Ok(Vec::new());
+        }
+        self.take(self.seen);
+        let piece = self.reader.next().await?;
+        self.ended = piece.is_empty();
+        self.seen += piece.len();
+        self.is_open.store(self.seen > self.taken, Ordering::Release);
+        self.lost |= self.read.len() + piece.len() > MAX_REPLAY_BYTES;
+        match self.lost {
+            true => self.read = Vec::new(),
+            false => self.read.extend(&piece),
+        }
+        Ok(piece)
+    }
+
+    /// Consumes the first `count` bytes for the job; the rest stays for the shell.
+    fn take(&mut self, count: usize) {
+        let more = count.min(self.seen).saturating_sub(self.taken);
+        if more > 0 {
+            self.reader.source.take(more);
+            self.taken += more;
+        }
+        self.is_open.store(self.seen > self.taken, Ordering::Release);
+    }
+}
+
+/// Where an attempt's first process runs.
+#[derive(Clone)]
+struct InputTarget {
+    node: String,
+    address: String,
+    token: u64,
+    permit: Option<v1::Permit>,
+}
+
+/// Passes stdin to each attempt of the job in turn, while `following` waits for the job's end. A job takes input that is cut off
+/// for all of it, so its success is then not the command's.
+pub async fn pass_on(client: &Client, job_id: u64, following: impl Future<Output = Outcome>) -> Outcome {
+    let Ok(stdin) = io::stdin().as_fd().try_clone_to_owned() else { return following.await };
+    let input = Input::new(stdin);
+    let is_cut = input.is_cut.clone();
+    let feeding = feed(client, job_id, input);
+    tokio::pin!(following, feeding);
+    let code = tokio::select! {
+        ended = &mut following => {
+            // The command does not wait if the cluster stops answering at this point.
+            let _ = tokio::time::timeout(2 * FINAL_ACK_TIMEOUT, feeding).await;
+            ended?
+        }
+        () = &mut feeding => following.await?,
+    };
+    Ok(if code == ExitCode::SUCCESS && is_cut.load(Ordering::Acquire) { IO_ERROR.into() } else { code })
+}
+
+/// Ends with the job, once unread input is left to the shell again.
+async fn feed(client: &Client, job_id: u64, input: Input) {
+    // The calls that follow the job already report a cluster that does not answer.
+    let mut client = client.clone();
+    client.on_silence = None;
+    let is_open = input.is_open.clone();
+    let input = Arc::new(Mutex::new(input));
+    let mut last = 0;
+    let mut sending: Option<SendTask> = None;
+    loop {
+        let mut updates = client.watch_job(v1::WatchJobRequest { job_id, output: true }).await.ok();
+        while let Some(updates) = &mut updates
+            && let Some(Ok(job)) = updates.next().await
+        {
+            if job.result.is_some() {
+                if let Some(sending) = sending.as_mut().filter(|_| is_open.load(Ordering::Acquire))
+                    && tokio::time::timeout(FINAL_ACK_TIMEOUT, &mut sending.0).await.is_err()
+                {
+                    sending.0.abort();
+                    input.lock().await.take(usize::MAX);
+                }
+                return;
+            }
+            // The job may wait long for its next attempt, and the last one's agent is not asked meanwhile.
+            if job.token != last
+                && !is_open.load(Ordering::Acquire)
+                && job.attempts.iter().any(|over| over.token == last)
+            {
+                sending = None;
+            }
+            let Some(part) = job.parts.iter().find(|part| part.first_rank == 0) else { continue };
+            if job.token == 0 || job.token == last {
+                continue;
+            }
+            last = job.token;
+            // The previous attempt is over; this releases the input.
+            drop(sending.take());
+            let (node, address) = (part.node.clone(), part.address.clone());
+            let place = InputTarget { node, address, token: job.token, permit: job.permit.clone() };
+            let (client, input) = (client.clone(), input.clone());
+            sending = Some(SendTask(tokio::spawn(async move { send(&client, job_id, &place, &input).await })));
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// Aborts its task when it is dropped.
+struct SendTask(JoinHandle<()>);
+
+impl Drop for SendTask {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+async fn send(client: &Client, job_id: u64, place: &InputTarget, input: &Mutex<Input>) {
+    let mut input = input.lock().await;
+    if input.lost {
+        eprintln!("Job {job_id} starts again, and its input can't be read a second time: cancelling it.");
+        let cancelled = cancel(client, job_id, user()).await;
+        if let Err(failure) = cancelled {
+            failure.report();
+        }
+        return;
+    }
+    input.is_cut.store(false, Ordering::Release);
+    let (mut sent, mut place) = (None, place.clone());
+    loop {
+        let Err(status) = attempt(client, &place, &mut input, &mut sent).await else { return };
+        if let Some(sent) = sent {
+            eprintln!("The input of job {job_id} ends early, after {sent} bytes: {}.", status.message());
+            input.is_cut.store(true, Ordering::Release);
+            return;
+        }
+        match status.code() {
+            Code::PermissionDenied if place.permit.is_some() => {
+                // It has ended.
+                place.permit = readable(client, job_id).await.ok().and_then(|job| job.permit);
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+            // The job's processes, or the agent, have not started yet, or have just ended.
+            Code::NotFound | Code::Unavailable => tokio::time::sleep(Duration::from_millis(100)).await,
+            code => {
+                // An attempt that ended before it read anything needs no input; this task then ends with the job.
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                while !is_waiting() {
+                    tokio::time::sleep(Duration::from_millis(200)).await;
+                }
+                let why = match code {
+                    Code::Unimplemented => "its agent passes none on: it is of an earlier release",
+                    _ => status.message(),
+                };
+                eprintln!("Job {job_id} gets no input on {}: {why}.", place.node);
+                return;
+            }
+        }
+    }
+}
+
+/// One call to the agent, until the input or the attempt has ended. `sent`: bytes; `None` until the job asks for some.
+async fn attempt(
+    client: &Client,
+    place: &InputTarget,
+    input: &mut Input,
+    sent: &mut Option<usize>,
+) -> Result<(), tonic::Status> {
+    let transport =
+        client.transport_to_agent(&place.address).map_err(|error| tonic::Status::unavailable(error.to_string()))?;
+    let (pieces, stream) = mpsc::channel(2);
+    let gone = |_| tonic::Status::unavailable("the connection was cut");
+    let permit = place.permit.clone();
+    let first = v1::InputPiece { token: place.token, gives_back: true, permit, ..Default::default() };
+    pieces.send(first).await.map_err(gone)?;
+    let mut wanted = AgentLogsClient::new(transport).send_input(ReceiverStream::new(stream)).await?.into_inner();
+    let (mut pieces, mut is_asked) = (Some(pieces), false);
+    let end = loop {
+        // The agent may go while the job waits for input that is slow to come.
+        let data = tokio::select! {
+            biased;
+            asked = wanted.next() => match asked {
+                Some(Ok(asked)) if asked.is_over => {
+                    input.take(usize::try_from(asked.read).unwrap_or(usize::MAX));
+                    return Ok(());
+                }
+                Some(Ok(_)) => {
+                    sent.get_or_insert(0);
+                    is_asked = pieces.is_some();
+                    continue;
+                }
+                Some(Err(status)) => break Err(status),
+                None => break Err(tonic::Status::unavailable("its agent has stopped")),
+            },
+            data = input.after(sent.unwrap_or(0)), if is_asked => data.unwrap_or_else(|error| {
+                eprintln!("Standard input can't be read: {error}. The job's input ends here.");
+                Vec::new()
+            }),
+        };
+        let is_last = data.is_empty();
+        (*sent, is_asked) = (sent.map(|sent| sent + data.len()), false);
+        if let Some(to) = &pieces {
+            // If that fails, the call's end tells why.
+            let _ = to.send(v1::InputPiece { data: data.into(), ..Default::default() }).await;
+        }
+        // The agent ends the call once it has received everything.
+        pieces.take_if(|_| is_last);
+    };
+    // Without the agent's word on how much was read, all that was sent counts.
+    input.take(sent.unwrap_or(0));
+    if pieces.is_some() { end } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+    use std::pin::Pin;
+
+    use proto::Identity;
+    use proto::v1::agent_logs_server::{AgentLogs, AgentLogsServer};
+    use proto::v1::{IdentifyReply, IdentifyRequest, InputPiece, InputWanted, LogChunk, ReadLogRequest};
+    use tokio_stream::wrappers::TcpListenerStream;
+    use tonic::{Request, Response, Status, Streaming};
+
+    use super::*;
+
+    /// Asks for input `asks` times and keeps what it gets; then the attempt ends, having read all but `leaves` bytes.
+    struct Agent {
+        asks: usize,
+        leaves: u64,
+        got: mpsc::Sender<(u64, Vec<u8>)>,
+    }
+
+    type Stream<T> = Pin<Box<dyn tokio_stream::Stream<Item = Result<T, Status>> + Send>>;
+
+    #[tonic::async_trait]
+    impl AgentLogs for Agent {
+        type ReadLogStream = Stream<LogChunk>;
+        type SendInputStream = ReceiverStream<Result<InputWanted, Status>>;
+
+        async fn read_log(&self, _: Request<ReadLogRequest>) -> Result<Response<Self::ReadLogStream>, Status> {
+            Err(Status::unimplemented(""))
+        }
+
+        async fn measure(
+            &self,
+            _: Request<proto::v1::MeasureRequest>,
+        ) -> Result<Response<proto::v1::MeasureReply>, Status> {
+            Err(Status::unimplemented(""))
+        }
+
+        async fn identify(&self, _: Request<IdentifyRequest>) -> Result<Response<IdentifyReply>, Status> {
+            Err(Status::unimplemented(""))
+        }
+
+        async fn send_input(
+            &self,
+            request: Request<Streaming<InputPiece>>,
+        ) -> Result<Response<Self::SendInputStream>, Status> {
+            let mut pieces = request.into_inner();
+            let token = pieces.message().await?.unwrap_or_default().token;
+            let (out, wanted) = mpsc::channel(1);
+            let (asks, leaves, got) = (self.asks, self.leaves, self.got.clone());
+            tokio::spawn(async move {
+                let mut all = Vec::new();
+                for _ in 0..asks {
+                    let _ = out.send(Ok(InputWanted::default())).await;
+                    match pieces.message().await {
+                        Ok(Some(piece)) if !piece.data.is_empty() => all.extend(piece.data),
+                        _ => break,
+                    }
+                }
+                let _ = out.send(Ok(InputWanted { is_over: true, read: all.len() as u64 - leaves })).await;
+                let _ = got.send((token, all)).await;
+            });
+            Ok(Response::new(ReceiverStream::new(wanted)))
+        }
+    }
+
+    /// What an agent that asks `asks` times gets of this input.
+    async fn sent(asks: usize, leaves: u64, token: u64, input: &Mutex<Input>) -> (u64, Vec<u8>) {
+        let (got, mut given) = mpsc::channel(1);
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let service = AgentLogsServer::new(Agent { asks, leaves, got });
+        let server = tonic::transport::Server::builder().add_service(service);
+        let serving = tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
+        let client = Client::new(vec![address.clone()], Identity::default());
+        send(&client, 1, &InputTarget { node: "n1".into(), address, token, permit: None }, input).await;
+        serving.abort();
+        given.recv().await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn input_is_read_as_it_is_asked_for_and_once_more_for_the_next_attempt() {
+        let (reader, mut writer) = std::io::pipe().unwrap();
+        let mut shell = reader.try_clone().unwrap();
+        let input = Mutex::new(Input::new(reader.into()));
+        std::io::Write::write_all(&mut writer, b"one").unwrap();
+        assert_eq!(sent(0, 0, 7, &input).await, (7, Vec::new()));
+        let mut left = [0; 3];
+        shell.read_exact(&mut left).unwrap();
+        assert_eq!(&left, b"one", "the job asked for nothing: it is still there");
+
+        std::io::Write::write_all(&mut writer, b"two").unwrap();
+        assert_eq!(sent(1, 0, 8, &input).await, (8, b"two".to_vec()));
+        std::io::Write::write_all(&mut writer, b"three").unwrap();
+        drop(writer);
+        assert_eq!(sent(9, 0, 9, &input).await, (9, b"twothree".to_vec()));
+    }
+
+    #[tokio::test]
+    async fn what_the_job_has_not_read_is_the_shells() {
+        let (reader, mut writer) = std::io::pipe().unwrap();
+        let mut shell = reader.try_clone().unwrap();
+        let input = Mutex::new(Input::new(reader.into()));
+        std::io::Write::write_all(&mut writer, b"one\ntwo\n").unwrap();
+        assert_eq!(sent(1, 4, 7, &input).await, (7, b"one\ntwo\n".to_vec()));
+        drop(writer);
+        let mut left = String::new();
+        shell.read_to_string(&mut left).unwrap();
+        assert_eq!(left, "two\n");
+    }
+}

@@ -1,0 +1,14 @@
+//! Talks to the agents of a job's machines, which have its output and its files, pass on its input, and run
+//! commands beside its own.
+
+pub(crate) mod files;
+pub(crate) mod input;
+pub(crate) mod log_stream;
+pub(crate) mod logs;
+pub(crate) mod output_files;
+pub(crate) mod output_location;
+mod printer;
+pub mod signal;
+pub mod source;
+pub(crate) mod steps;
+pub mod usage;

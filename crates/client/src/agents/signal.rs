@@ -1,0 +1,144 @@
+//! Sends signals to a running job's processes, through `ares exec`.
+
+use std::io;
+use std::process::{Command, Stdio};
+
+use crate::output::humanize::signal_name;
+
+/// Which processes of a job get a signal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SignalTarget {
+    /// What srun started.
+    Steps,
+    /// The same of one step.
+    Step(u32),
+    /// The batch script's shell alone.
+    Batch,
+    /// Those that catch it, but for workers that only read data: a shell or a `tee` around the program would die of it.
+    Catching,
+    All,
+}
+
+/// Marks a process that only stands for a task on another machine: the task gets its signals there.
+pub const STANDS_IN: &str = "ARES_FOR_TASK";
+
+/// Sends the signal `$1` to the processes of this attempt that `$2` means. It and its own helpers ignore the signal. srun
+/// is left out, since it would pass the signal on to tasks that have it. `$3` is the signal's number; a line is printed for each
+/// process that got it.
+const SEND: &str = r#"
+trap '' "$1" 2>/dev/null
+line='
+'
+leads() {
+    id=$1
+    set -- ${2##*) }
+    [ "$id" = "$4" ]
+}
+caught() { sed -n 's/^SigCgt:.*\(........\)$/0x\1/p' "/proc/$1/status" | grep . || echo 0; }
+reads_data() {
+    name=$(cat "/proc/$1/comm")
+    parent=$(sed -n 's/^PPid:[^0-9]*//p' "/proc/$1/status")
+    faults=1216
+    [ "$name" = pt_data_worker ] || {
+        [ $(($(caught "$1") & faults)) = $faults ] && [ "$name" = "$(cat "/proc/$parent/comm")" ] &&
+            [ $(($(caught "$parent") & faults)) = 0 ]
+    }
+}
+for dir in /proc/[0-9]*; do
+    own=$(tr '\0' '\n' <"$dir/environ")
+    case "$line$own$line" in
+        *"${line}ARES_FOR_TASK="*) continue ;;
+        *"${line}ARES_FENCING_TOKEN=$ARES_FENCING_TOKEN$line"*) ;;
+        *) continue ;;
+    esac
+    id=${dir#/proc/}
+    case "$id:$(cat "$dir/comm")" in "$$":* | *:srun) continue ;; esac
+    case "$2:$line$own$line" in
+        "catching:"*"${line}ARES_NODE=$ARES_NODE$line"*)
+            [ $(($(caught "$id") >> ($3 - 1) & 1)) = 1 ] && ! reads_data "$id" && kill -s "$1" "$id" ;;
+        [0-9]*"${line}SLURM_STEP_ID=$2$line"*) kill -s "$1" "$id" ;;
+        [0-9]* | catching:*) continue ;;
+        all:* | "steps:"*"${line}SLURM_STEP_ID="*) kill -s "$1" "$id" ;;
+        "batch:"*"${line}SLURM_STEP_ID="* | steps:*) continue ;;
+        *) leads "$id" "$(cat "$dir/stat")" && kill -s "$1" "$id" ;;
+    esac && echo
+done 2>/dev/null
+exit 0
+"#;
+
+/// `ares exec` beside this process of a job; the command's own words follow behind `--`.
+pub fn exec_command(job_id: u64, rank: u32) -> io::Result<Command> {
+    let mut command = Command::new(std::env::current_exe()?);
+    command.args(["exec", &job_id.to_string(), "--rank", &rank.to_string()]);
+    Ok(command)
+}
+
+/// The command that sends a signal to processes of a job, on the machine of this rank, and prints a line for each.
+pub fn sender(job_id: u64, rank: u32, signal: u32, whom: SignalTarget) -> io::Result<Command> {
+    let whom = match whom {
+        SignalTarget::Steps => "steps".to_owned(),
+        SignalTarget::Step(number) => number.to_string(),
+        SignalTarget::Batch => "batch".to_owned(),
+        SignalTarget::Catching => "catching".to_owned(),
+        SignalTarget::All => "all".to_owned(),
+    };
+    let name = signal_name(signal).unwrap_or_default();
+    let mut command = exec_command(job_id, rank)?;
+    command.args(["--", "sh", "-c", SEND, "sh", name, &whom, &signal.to_string()]).stdin(Stdio::null());
+    Ok(command)
+}
+
+/// Runs a [`sender`]. Returns how many processes got the signal, or why it failed.
+pub fn reached(sender: &mut Command) -> Result<usize, String> {
+    let sent = sender.output().map_err(|error| error.to_string())?;
+    match sent.status.success() {
+        true => Ok(String::from_utf8_lossy(&sent.stdout).lines().count()),
+        false => Err(String::from_utf8_lossy(&sent.stderr).trim().trim_start_matches("ares: ").to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::{CommandExt, ExitStatusExt};
+    use std::process::Child;
+
+    use super::*;
+
+    /// A process of an attempt, which leads a session as a rank does.
+    fn process(token: &str, is_step: bool) -> Child {
+        let mut command = Command::new("sleep");
+        command.arg("60").env_clear().env("PATH", "/usr/bin:/bin").env("ARES_FENCING_TOKEN", token);
+        if is_step {
+            command.env("SLURM_STEP_ID", "0");
+        }
+        // SAFETY: the only call between fork and exec is safe there.
+        unsafe { command.pre_exec(|| Ok(nix::unistd::setsid().map(drop)?)) };
+        command.stdin(Stdio::null()).spawn().expect("sleep")
+    }
+
+    /// Which of a batch script, a step and a process of another attempt got the signal.
+    fn got(whom: &str) -> [bool; 3] {
+        let token = format!("{}{}", std::process::id(), whom.len());
+        let mut processes = [process(&token, false), process(&token, true), process("1", true)];
+        // Their environment is their own once they run their program.
+        std::thread::sleep(std::time::Duration::from_millis(300));
+        let sent = Command::new("sh").args(["-c", SEND, "sh", "USR2", whom]).env("ARES_FENCING_TOKEN", &token).status();
+        assert!(sent.is_ok_and(|sent| sent.success()));
+        std::thread::sleep(std::time::Duration::from_millis(300));
+        processes.each_mut().map(|process| {
+            let ended = process.try_wait().expect("its state");
+            let _ = process.kill();
+            let _ = process.wait();
+            ended.is_some_and(|ended| ended.signal() == Some(nix::libc::SIGUSR2))
+        })
+    }
+
+    #[test]
+    fn a_signal_reaches_those_that_are_meant() {
+        assert_eq!(got("steps"), [false, true, false]);
+        assert_eq!(got("batch"), [true, false, false]);
+        assert_eq!(got("all"), [true, true, false]);
+        assert_eq!(got("0"), [false, true, false]);
+        assert_eq!(got("10"), [false; 3]);
+    }
+}

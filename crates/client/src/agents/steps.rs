@@ -1,0 +1,591 @@
+//! Talks with a command within a running attempt: prints what it writes, and passes on what is typed or piped here. The
+//! command is a step, or the job's own on a terminal. If a call is cut, the next one goes on where that ended.
+
+use std::io::{self, Write};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use job_runtime::steps::RECONNECT_TIMEOUT;
+use nix::sys::signal::Signal;
+use proto::Client;
+use proto::v1::agent_steps_client::AgentStepsClient;
+use proto::v1::step_call::What;
+use proto::v1::{self, FromStep, StepCall, StepEnd, ToStep};
+use scheduling::explain::reason::PULLING;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status, Streaming};
+
+use super::log_stream::copy;
+use super::logs::each_attempt;
+use super::source::{OutputSelector, Source, agent_timeout, check_rank, in_time, is_refusal, source};
+use crate::connect::calls::{known, read_mode};
+use crate::connect::follow::Follower;
+use crate::exit::{CONFLICT, FAILURE, Failure, INTERRUPTED, Outcome, UNAVAILABLE};
+use crate::input::stdin::MAX_CHUNK_BYTES;
+use crate::messages::attempts::ended_within;
+use crate::output;
+use crate::process::terminal::{self, Console, Event};
+
+/// Bytes of input that the command has not taken: no more is read meanwhile.
+const WINDOW: usize = 256 << 10;
+/// Words that wait for the connection.
+const MAX_QUEUED_MESSAGES: usize = 4;
+/// How soon to call again, at first and later; and after how long to ask whether the attempt goes on.
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(200);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
+const LIVENESS_CHECK_DELAY: Duration = Duration::from_secs(1);
+/// How long to wait until the other end has heard the last word.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How a talk ended.
+pub enum SessionEnd {
+    /// With the command. Of the job's own the end is empty: the job tells it.
+    Ended(StepEnd),
+    /// The command goes on. 0 = the job's own.
+    Left { step: u32, code: u8 },
+    /// Another caller talks with the command now.
+    Replaced,
+    /// This process is to end with this code, and the command ends, too.
+    Stopped(u8),
+    /// The command's end was not heard.
+    Gone { has_begun: bool, why: String },
+}
+
+impl SessionEnd {
+    /// What a command answers that ran or visited a step beside this process of the job.
+    pub fn outcome(self, job_id: u64, rank: u32) -> Outcome {
+        let code = match self {
+            SessionEnd::Ended(StepEnd { exit: Some(exit), .. }) => code_of(exit),
+            SessionEnd::Ended(end) => return Err(Failure::new(FAILURE, end.failure)),
+            SessionEnd::Left { step, code } => {
+                let step = if step == 0 { String::new() } else { format!(" --step {step}") };
+                let rank = if rank == 0 { String::new() } else { format!(" --rank {rank}") };
+                eprintln!("It goes on: ares attach {job_id}{step}{rank} comes back to it.");
+                code
+            }
+            SessionEnd::Replaced => {
+                return Err(Failure::new(CONFLICT, "another ares attach has taken this terminal's place"));
+            }
+            SessionEnd::Stopped(code) => code,
+            SessionEnd::Gone { why, .. } => return Err(Failure::new(FAILURE, why)),
+        };
+        Ok(ExitCode::from(code))
+    }
+}
+
+fn code_of(exit: v1::Exit) -> u8 {
+    match exit.signal {
+        0 => (exit.code & 0xff) as u8,
+        signal => 128u8.saturating_add(u8::try_from(signal).unwrap_or(u8::MAX)),
+    }
+}
+
+/// What a command answers that ran or visited a step within the attempt with this token. If the attempt's end was that of the
+/// step, it says so.
+pub async fn conclude(follower: &Follower, over: SessionEnd, (job_id, token): (u64, u64), rank: u32) -> Outcome {
+    /// The codes after SIGHUP, SIGKILL and SIGTERM, one of which ends a step with its job.
+    const ENDED: [u8; 3] = [129, 137, 143];
+    match &over {
+        SessionEnd::Ended(StepEnd { exit: Some(exit), .. }) if ENDED.contains(&code_of(*exit)) => {
+            end_of_attempt(follower, job_id, token).await.iter().for_each(|told| eprintln!("{told}"));
+        }
+        SessionEnd::Gone { .. } => {
+            if let Some(told) = end_of_attempt(follower, job_id, token).await {
+                return Err(Failure::new(FAILURE, told));
+            }
+        }
+        _ => {}
+    }
+    over.outcome(job_id, rank)
+}
+
+/// Why a step was ended with its attempt, which the cluster learns a moment later. `None` if that goes on.
+async fn end_of_attempt(follower: &Follower, job_id: u64, token: u64) -> Option<String> {
+    let began = Instant::now();
+    loop {
+        let job = tokio::time::timeout(LIVENESS_CHECK_DELAY, current(follower, job_id)).await.ok()?.ok()?;
+        if job.token != token || began.elapsed() >= LIVENESS_CHECK_DELAY {
+            return ended_within(&job, token);
+        }
+        tokio::time::sleep(INITIAL_RETRY_DELAY).await;
+    }
+}
+
+/// The job as it is now.
+pub async fn current(follower: &Follower, job_id: u64) -> Result<v1::Job, Failure> {
+    let request = v1::GetJobRequest { job_id, read: read_mode(false) };
+    let look = async |client: Client| client.get_job(request).await;
+    follower.call(job_id, look).await.map_err(|error| known(error, job_id))
+}
+
+/// Where this process of a job runs.
+pub async fn running(follower: &Follower, job_id: u64, rank: u32) -> Result<Source, Failure> {
+    let job = current(follower, job_id).await?;
+    check_rank(&job, rank)?;
+    if let Some(v1::Lent { cluster, .. }) = &job.lent {
+        let what = format!("job {job_id} is lent to {cluster}, where no command of this cluster reaches it");
+        return Err(Failure::new(CONFLICT, what).advise(format!("ares logs -f {job_id} prints what it writes")));
+    }
+    let has_begun = job.token != 0 && job.reason_code != PULLING;
+    let found =
+        if has_begun { source(follower, &job, OutputSelector { rank, ..Default::default() }).await? } else { None };
+    found.ok_or_else(|| {
+        let (what, advice) = match job.result.is_some() {
+            true => ("has ended", format!("ares logs {job_id} prints what it wrote")),
+            false => ("does not run yet", format!("ares why {job_id} says when it starts")),
+        };
+        Failure::new(CONFLICT, format!("job {job_id} {what}")).advise(advice)
+    })
+}
+
+/// Gives each attempt of the job this terminal, until the job has ended, or the user has left it.
+pub async fn on_terminal(
+    follower: &Follower,
+    job_id: u64,
+    which: OutputSelector,
+    console: &mut Console,
+) -> Result<Option<SessionEnd>, Failure> {
+    let mut left = None;
+    each_attempt(follower, job_id, which, async |job: &v1::Job, source: Source| {
+        match run_session(follower, source.clone(), which.rank, What::Step(0), console).await? {
+            SessionEnd::Ended(_) => {}
+            // It ended before the call.
+            SessionEnd::Gone { has_begun: false, .. } => {
+                copy(follower, job_id, source, which, job.result.is_some()).await?;
+            }
+            SessionEnd::Gone { why, .. } => {
+                eprintln!("The last output may be missing here: {why}. ares logs {job_id} has all.")
+            }
+            over => {
+                left = Some(over);
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    })
+    .await?;
+    Ok(left)
+}
+
+/// Talks with the command until one of them ends or leaves. The terminal is the user's again after that.
+pub async fn run_session(
+    follower: &Follower,
+    source: Source,
+    rank: u32,
+    what: What,
+    console: &mut Console,
+) -> Result<SessionEnd, Failure> {
+    let talk = StepSession {
+        follower,
+        source,
+        rank,
+        what,
+        permit: None,
+        has_begun: false,
+        is_open: false,
+        had: 0,
+        printed: 0,
+        told: 0,
+        end: None,
+        printer: Printer::start(),
+        input: Input::default(),
+        is_resized: false,
+        signals: Vec::new(),
+    };
+    let over = talk.go_on(console).await;
+    terminal::give_back();
+    over
+}
+
+/// `None` in an open cluster.
+async fn permit(follower: &Follower, job_id: u64) -> Result<Option<v1::Permit>, Failure> {
+    if !follower.client.is_encrypted() {
+        return Ok(None);
+    }
+    let ask = async |client: Client| client.permit_steps(v1::PermitStepsRequest { job_id }).await;
+    Ok(follower.call(job_id, ask).await.map_err(|error| known(error, job_id))?.permit)
+}
+
+struct StepSession<'a> {
+    follower: &'a Follower,
+    source: Source,
+    rank: u32,
+    what: What,
+    permit: Option<v1::Permit>,
+    has_begun: bool,
+    /// The command has answered the present call.
+    is_open: bool,
+    /// The newest pieces of output that were received and printed, and what the other end knows of the latter.
+    had: u64,
+    printed: u64,
+    told: u64,
+    end: Option<StepEnd>,
+    printer: Printer,
+    input: Input,
+    is_resized: bool,
+    signals: Vec<Signal>,
+}
+
+type StepStream = (mpsc::Sender<ToStep>, Streaming<FromStep>);
+
+impl StepSession<'_> {
+    async fn go_on(mut self, console: &mut Console) -> Result<SessionEnd, Failure> {
+        let mut heard_at = Instant::now();
+        let mut has_new_permit = false;
+        loop {
+            if self.permit.is_none() && !has_new_permit {
+                match until_stopped(console, permit(self.follower, self.source.job_id)).await {
+                    Ok(permit) => self.permit = permit?,
+                    Err(code) => return Ok(SessionEnd::Stopped(code)),
+                }
+                has_new_permit = true;
+            }
+            let failed = match until_stopped(console, self.call()).await {
+                Err(code) => return Ok(SessionEnd::Stopped(code)),
+                Ok(Err(status)) => status,
+                Ok(Ok(line)) => {
+                    let listened = self.listen(console, line).await;
+                    heard_at = Instant::now();
+                    has_new_permit = false;
+                    match listened {
+                        Ok(Some(over)) => return Ok(over),
+                        Ok(None) => {
+                            console.pause();
+                            heard_at = Instant::now();
+                            continue;
+                        }
+                        // A second call would start a second step.
+                        Err(status) if matches!(self.what, What::Start(_)) => {
+                            return match status.code() {
+                                Code::NotFound => {
+                                    Ok(SessionEnd::Gone { has_begun: false, why: status.message().into() })
+                                }
+                                _ => Err(self.refused(&status)),
+                            };
+                        }
+                        Err(status) => status,
+                    }
+                }
+            };
+            if is_refusal(&failed) && !has_new_permit {
+                // It has ended.
+                self.permit = None;
+                continue;
+            }
+            if let Some(over) = self.judge(&failed, heard_at.elapsed()).await? {
+                return Ok(over);
+            }
+            let pause = (heard_at.elapsed() / 10).clamp(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
+            if let Err(code) = until_stopped(console, tokio::time::sleep(pause)).await {
+                return Ok(SessionEnd::Stopped(code));
+            }
+        }
+    }
+
+    async fn call(&self) -> Result<StepStream, Status> {
+        let client = &self.follower.client;
+        let transport = client
+            .transport_to_agent(&self.source.address)
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let call = StepCall {
+            token: self.source.token,
+            rank: self.rank,
+            permit: self.permit.clone(),
+            what: Some(self.what.clone()),
+            seen: self.printed,
+        };
+        let (to, words) = mpsc::channel(MAX_QUEUED_MESSAGES);
+        let _ = to.try_send(ToStep { call: Some(call), ..Default::default() });
+        let mut agent = AgentStepsClient::new(transport);
+        Ok((to, in_time(client, agent.talk(ReceiverStream::new(words))).await?.into_inner()))
+    }
+
+    /// What a failed call means; `None` = call again. `silent`: how long no call has worked.
+    async fn judge(&mut self, failed: &Status, silent: Duration) -> Result<Option<SessionEnd>, Failure> {
+        let has_begun = self.has_begun;
+        let gone = |why: &str| Ok(Some(SessionEnd::Gone { has_begun, why: why.to_owned() }));
+        let patience = match &self.what {
+            _ if has_begun => RECONNECT_TIMEOUT,
+            // It runs soon, or its attempt ends.
+            What::Step(0) => Duration::MAX,
+            _ => agent_timeout(&self.follower.client),
+        };
+        // An agent may not know yet of an attempt that begins.
+        let is_unknown = failed.code() == Code::NotFound;
+        if is_unknown && (has_begun || matches!(self.what, What::Step(1..))) {
+            return gone(failed.message());
+        }
+        let is_passing = is_unknown || is_cut(failed);
+        if !is_passing || silent >= patience {
+            return Err(self.refused(failed));
+        }
+        if !is_unknown && silent < LIVENESS_CHECK_DELAY {
+            return Ok(None);
+        }
+        // The attempt may be over, and an agent that was started anew may listen at another address.
+        let looked = tokio::time::timeout(LIVENESS_CHECK_DELAY, current(self.follower, self.source.job_id)).await;
+        let Ok(Ok(job)) = looked else { return Ok(None) };
+        if job.token != self.source.token {
+            return gone("the job's attempt has ended");
+        }
+        let which = OutputSelector { rank: self.rank, ..Default::default() };
+        if let Ok(Some(now)) = source(self.follower, &job, which).await {
+            self.source = now;
+        }
+        Ok(None)
+    }
+
+    fn refused(&self, status: &Status) -> Failure {
+        let node = &self.source.node;
+        match status.code() {
+            Code::Unimplemented => Failure::new(
+                UNAVAILABLE,
+                format!("the agent of node {node} runs no commands beside jobs: it is of an earlier release"),
+            )
+            .advise("install the newer release on that machine, and start its agent again; its jobs go on"),
+            _ if is_cut(status) => Failure::new(UNAVAILABLE, format!("node {node}: {}", status.message()))
+                .advise(format!("ares nodes {node} tells whether it answers")),
+            _ => proto::Error::from(proto::Failure::from(status.clone())).into(),
+        }
+    }
+
+    /// Until the talk is over or cut. `None`: this process is to stop, and then to come back.
+    async fn listen(
+        &mut self,
+        console: &mut Console,
+        (to, mut from): StepStream,
+    ) -> Result<Option<SessionEnd>, Status> {
+        let cut = || Status::unavailable("the connection was cut");
+        self.is_open = false;
+        self.input.send_again();
+        loop {
+            if self.printed == self.had
+                && let Some(end) = self.end.take()
+            {
+                part((to, from), ToStep { seen: self.printed, ..Default::default() }).await;
+                return Ok(Some(SessionEnd::Ended(end)));
+            }
+            let (has_word, takes_input) = (self.has_word(), self.is_open && self.input.unsent.len() < WINDOW);
+            let last = tokio::select! {
+                heard = from.message(), if self.end.is_none() => {
+                    let heard = heard?.ok_or_else(cut)?;
+                    if heard.taken_over {
+                        return Ok(Some(SessionEnd::Replaced));
+                    }
+                    self.hear(heard, console)?;
+                    None
+                }
+                room = to.reserve(), if has_word => {
+                    room.map_err(|_| cut())?.send(self.word());
+                    None
+                }
+                printed = self.printer.printed.recv() => match printed {
+                    Some(Ok(number)) => {
+                        self.printed = number;
+                        None
+                    }
+                    unread => ends(unread.and_then(Result::err).map_or(0, |error| output::write_error_code(&error))),
+                },
+                event = console.next(takes_input) => self.pass_on(event, console),
+            };
+            if let Some((last, over)) = last {
+                part((to, from), last).await;
+                return Ok(over);
+            }
+        }
+    }
+
+    fn hear(&mut self, heard: FromStep, console: &mut Console) -> io::Result<()> {
+        if heard.begins {
+            self.what = What::Step(heard.step);
+            (self.has_begun, self.is_open, self.is_resized) = (true, true, console.is_terminal);
+            console.begin()?;
+        }
+        if heard.waits {
+            console.notify("Other commands within the job have its GPUs: waiting for them.");
+        }
+        self.input.forget(heard.taken);
+        // After a cut some come twice.
+        if heard.number > self.had {
+            self.had = heard.number;
+            self.end.clone_from(&heard.end);
+            self.printer.print(heard);
+        }
+        Ok(())
+    }
+
+    fn has_word(&self) -> bool {
+        let has_news = self.is_resized || !self.signals.is_empty() || self.told < self.printed;
+        self.is_open && (has_news || self.input.is_due())
+    }
+
+    fn word(&mut self) -> ToStep {
+        let (input, input_ends) = self.input.next();
+        let size = std::mem::take(&mut self.is_resized).then(terminal::size);
+        let signal = if self.signals.is_empty() { 0 } else { self.signals.remove(0) as u32 };
+        self.told = self.printed;
+        ToStep { input: input.into(), input_ends, size, signal, seen: self.printed, ..Default::default() }
+    }
+
+    /// Returns the last word to the command, and how the talk ends, if it does so by this event.
+    fn pass_on(&mut self, event: Event, console: &Console) -> Option<(ToStep, Option<SessionEnd>)> {
+        let leaves = ToStep { detaches: true, ..Default::default() };
+        match event {
+            Event::Input(piece) => self.input.add(piece),
+            Event::Resized => self.is_resized = console.is_terminal,
+            // The command does not run yet.
+            Event::Signal(_) if !self.is_open => return ends(INTERRUPTED),
+            Event::Signal(signal) => self.signals.push(signal),
+            Event::Ends(code) => return ends(code),
+            Event::Leaves(code) => {
+                let step = if let What::Step(step) = self.what { step } else { 0 };
+                return Some((leaves, Some(SessionEnd::Left { step, code })));
+            }
+            Event::Pauses if !self.is_open => console.pause(),
+            Event::Pauses if console.is_terminal => return Some((leaves, None)),
+            Event::Pauses => {
+                // No shell is there to stop it at SIGTSTP.
+                self.signals.push(Signal::SIGCONT);
+                return Some((ToStep { signal: Signal::SIGSTOP as u32, ..leaves }, None));
+            }
+        }
+        None
+    }
+}
+
+/// Whether the agent was not reached, or could not answer yet.
+fn is_cut(status: &Status) -> bool {
+    let codes = [Code::Unavailable, Code::Unknown, Code::Internal, Code::Cancelled, Code::DeadlineExceeded];
+    codes.contains(&status.code())
+}
+
+/// The command is to end with this process.
+fn ends(code: u8) -> Option<(ToStep, Option<SessionEnd>)> {
+    Some((ToStep { ends: true, ..Default::default() }, Some(SessionEnd::Stopped(code))))
+}
+
+/// Waits for an answer, unless this process is to end before: with this code.
+async fn until_stopped<T>(console: &mut Console, answer: impl Future<Output = T>) -> Result<T, u8> {
+    tokio::pin!(answer);
+    loop {
+        tokio::select! {
+            answer = &mut answer => return Ok(answer),
+            event = console.next(false) => match event {
+                Event::Ends(code) | Event::Leaves(code) => return Err(code),
+                Event::Signal(_) => return Err(INTERRUPTED),
+                Event::Pauses => console.pause(),
+                Event::Input(_) | Event::Resized => {}
+            },
+        }
+    }
+}
+
+/// Says the last word, and waits until the other end has it.
+async fn part((to, mut from): StepStream, last: ToStep) {
+    let heard = async {
+        let _ = to.send(last).await;
+        while let Ok(Some(_)) = from.message().await {}
+    };
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, heard).await;
+}
+
+/// What was typed or piped, from the first byte on that the command has not taken.
+#[derive(Default)]
+struct Input {
+    unsent: Vec<u8>,
+    /// How much of it the present call has sent.
+    sent: usize,
+    taken: u64,
+    has_ended: bool,
+    end_is_sent: bool,
+}
+
+impl Input {
+    /// An empty piece is the end.
+    fn add(&mut self, piece: Vec<u8>) {
+        self.has_ended |= piece.is_empty();
+        self.unsent.extend(piece);
+    }
+
+    fn send_again(&mut self) {
+        (self.sent, self.end_is_sent) = (0, false);
+    }
+
+    /// `taken`: what the command has taken from its start on.
+    fn forget(&mut self, taken: u64) {
+        let more = usize::try_from(taken.saturating_sub(self.taken)).unwrap_or(usize::MAX).min(self.unsent.len());
+        self.unsent.drain(..more);
+        self.sent = self.sent.saturating_sub(more);
+        self.taken = self.taken.max(taken);
+    }
+
+    fn is_due(&self) -> bool {
+        self.sent < self.unsent.len() || self.has_ended && !self.end_is_sent
+    }
+
+    /// The next piece, and whether none comes after it.
+    fn next(&mut self) -> (Vec<u8>, bool) {
+        let until = self.unsent.len().min(self.sent + MAX_CHUNK_BYTES);
+        let piece = self.unsent[self.sent..until].to_vec();
+        self.sent = until;
+        self.end_is_sent = self.has_ended && until == self.unsent.len();
+        (piece, self.end_is_sent)
+    }
+}
+
+/// Prints in a thread of its own: a pager that waits for its user must not cut the call.
+struct Printer {
+    pieces: std::sync::mpsc::Sender<FromStep>,
+    /// The numbers of the pieces. After an error nothing more is printed.
+    printed: mpsc::UnboundedReceiver<io::Result<u64>>,
+}
+
+impl Printer {
+    fn start() -> Self {
+        let (pieces, waiting) = std::sync::mpsc::channel::<FromStep>();
+        let (tell, printed) = mpsc::unbounded_channel();
+        std::thread::spawn(move || {
+            for piece in waiting {
+                let _ = io::stderr().write_all(&piece.errors);
+                let written = output::while_read(&piece.output).map(|()| piece.number);
+                let is_over = written.is_err();
+                if tell.send(written).is_err() || is_over {
+                    return;
+                }
+            }
+        });
+        Self { pieces, printed }
+    }
+
+    fn print(&self, piece: FromStep) {
+        let _ = self.pieces.send(piece);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn input_goes_on_behind_what_the_command_has_taken() {
+        let mut input = Input::default();
+        input.forget(7);
+        assert!(!input.is_due(), "another caller sent that");
+        input.add(b"abcdef".to_vec());
+        assert_eq!(input.next(), (b"abcdef".to_vec(), false));
+        assert!(!input.is_due());
+        input.forget(9);
+        input.add(b"g".to_vec());
+        assert_eq!(input.next(), (b"g".to_vec(), false));
+        input.add(Vec::new());
+        assert_eq!(input.next(), (Vec::new(), true));
+        assert!(!input.is_due());
+        // The call was cut, and the next one tells that one more byte was taken.
+        input.send_again();
+        input.forget(10);
+        assert_eq!(input.next(), (b"defg".to_vec(), true));
+        input.add(vec![0; 2 * MAX_CHUNK_BYTES]);
+        assert_eq!(input.next().0.len(), MAX_CHUNK_BYTES);
+    }
+}

@@ -1,0 +1,179 @@
+//! What a running job uses, as the agents of its machines tell it.
+
+use std::time::Duration;
+
+use futures::{StreamExt, stream};
+use proto::v1::agent_logs_client::AgentLogsClient;
+use proto::{Client, v1};
+use serde_json::Value;
+use tokio::time::{Instant, timeout_at};
+use tonic::Code;
+
+use super::output_location::own_permit;
+use crate::output::humanize::span;
+
+/// Machines that are asked at once.
+const MAX_CONCURRENT: usize = 128;
+/// Up to so many GPUs of a job have a line each.
+const MAX_LISTED_GPUS: usize = 16;
+/// From this age on a look at a GPU is told with its age.
+const STALE_THRESHOLD_MS: u64 = 30_000;
+const SILENT: &str = "its agent did not answer in time";
+const NO_LOAD: &str = "no load was seen: the agent looks every 10 s, and simulated GPUs have none unless one is set";
+
+/// One machine of a running job.
+pub struct NodeUsage {
+    pub node: String,
+    /// The job's GPUs there: their numbers and UUIDs.
+    gpus: Vec<(u32, String)>,
+    /// Or why it is not known.
+    pub told: Result<v1::MeasureReply, &'static str>,
+}
+
+/// Asks all machines of the job, for at most `patience`; none if it does not run. In a secure cluster the job needs its
+/// permit, unless it is the user's own.
+pub async fn measure(client: &Client, job: &v1::Job, patience: Duration) -> Vec<NodeUsage> {
+    if job.token == 0 || job.started_clock_ms == 0 || job.lent.is_some() {
+        return Vec::new();
+    }
+    let until = Instant::now() + patience;
+    let permit = &match &job.permit {
+        Some(permit) => Ok(Some(permit.clone())),
+        None => timeout_at(until, own_permit(client, job)).await.map_err(|_| "no replica gave a permit in time"),
+    };
+    let of_part = async |part: &v1::PlacedPart| {
+        let asked = async {
+            let request = v1::MeasureRequest { token: job.token, permit: permit.clone()? };
+            let transport = client.transport_to_agent(&part.address).map_err(|_| SILENT)?;
+            let reply = AgentLogsClient::new(transport).measure(request).await;
+            reply.map(tonic::Response::into_inner).map_err(|status| why_not(status.code()))
+        };
+        let gpus = part.gpu_slots.iter().copied().zip(part.gpu_uuids.iter().cloned()).collect();
+        NodeUsage { node: part.node.clone(), gpus, told: timeout_at(until, asked).await.unwrap_or(Err(SILENT)) }
+    };
+    stream::iter(job.parts.iter().map(of_part)).buffered(MAX_CONCURRENT).collect().await
+}
+
+fn why_not(code: Code) -> &'static str {
+    match code {
+        Code::PermissionDenied => "it is told to the job's user",
+        Code::Unimplemented => "its agent is of an older release",
+        Code::NotFound => "the job has not started there",
+        _ => SILENT,
+    }
+}
+
+impl NodeUsage {
+    /// Each of the job's GPUs with its number, and what was seen of it.
+    fn each_gpu(&self) -> impl Iterator<Item = (u32, &str, Option<&v1::MeasuredGpu>)> {
+        let seen = self.told.as_ref().map_or(&[][..], |told| told.gpus.as_slice());
+        self.gpus.iter().map(move |(slot, uuid)| (*slot, uuid.as_str(), seen.iter().find(|gpu| gpu.uuid == *uuid)))
+    }
+
+    /// A stable format, as that of the job.
+    pub fn json(&self) -> Value {
+        let gpus = self.gpus.iter().map(|(slot, uuid)| (*slot, uuid.as_str()));
+        proto::json::job_usage(&self.node, gpus, self.told.as_ref().map_err(|why| *why))
+    }
+}
+
+/// The lines of `ares show`, each behind its head.
+pub fn lines(all: &[NodeUsage]) -> Vec<(String, String)> {
+    let are_few = all.iter().map(|machine| machine.gpus.len()).sum::<usize>() <= MAX_LISTED_GPUS;
+    let mut lines = Vec::new();
+    for machine in all {
+        let uses =
+            machine.told.as_ref().map_or_else(|why| format!("not known, as {why}"), |told| of_ranks(&told.ranks));
+        lines.push(("Uses".to_owned(), format!("on {}: {uses}", machine.node)));
+        let Some(told) = machine.told.as_ref().ok().filter(|_| !machine.gpus.is_empty()) else { continue };
+        if told.gpus.is_empty() {
+            lines.push(("  GPUs".to_owned(), NO_LOAD.to_owned()));
+        } else if are_few {
+            let line = |(slot, _, seen): (u32, &str, Option<&v1::MeasuredGpu>)| {
+                (
+                    format!("  GPU {slot}"),
+                    seen.map_or("not seen".to_owned(), |seen| of_gpus(std::slice::from_ref(seen))),
+                )
+            };
+            lines.extend(machine.each_gpu().map(line));
+        } else {
+            lines.push(("  GPUs".to_owned(), of_gpus(&told.gpus)));
+        }
+    }
+    lines
+}
+
+/// `199 MiB of memory (at most 210 MiB in a rank so far), 14 s of CPU time`.
+fn of_ranks(ranks: &[v1::MeasuredRank]) -> String {
+    let Some(peak) = ranks.iter().map(|rank| rank.peak_mem_mib).max() else { return "no process yet".to_owned() };
+    let now: u64 = ranks.iter().map(|rank| rank.mem_mib).sum();
+    let cpu = span(i64::try_from(ranks.iter().map(|rank| rank.cpu_ms).sum::<u64>()).unwrap_or(i64::MAX));
+    format!("{now} MiB of memory (at most {peak} MiB in a rank so far), {cpu} of CPU time")
+}
+
+/// `busy 40 % (38 % on average), 30000 MiB of memory (at most 31000 MiB)`; of several GPUs `busy 3 to 40 %`.
+fn of_gpus(gpus: &[v1::MeasuredGpu]) -> String {
+    let range = |of: fn(&v1::MeasuredGpu) -> Option<u64>| {
+        let (least, most) = (gpus.iter().filter_map(of).min()?, gpus.iter().filter_map(of).max()?);
+        Some(if least == most { most.to_string() } else { format!("{least} to {most}") })
+    };
+    let busy = range(|gpu| gpu.busy_pct.map(u64::from)).zip(range(|gpu| gpu.mean_busy_pct.map(u64::from)));
+    let busy = busy.map(|(now, mean)| format!("busy {now} % ({mean} % on average)"));
+    let most = |of: fn(&v1::MeasuredGpu) -> u64| gpus.iter().map(of).max().unwrap_or(0);
+    let peak = most(|gpu| gpu.peak_mem_mib);
+    let memory = range(|gpu| Some(gpu.mem_mib)).map(|now| format!("{now} MiB of memory (at most {peak} MiB)"));
+    let age = Some(most(|gpu| gpu.seen_ms_ago)).filter(|ms| *ms >= STALE_THRESHOLD_MS);
+    let age = age.map(|ms| format!("seen {} ago", span(i64::try_from(ms).unwrap_or(i64::MAX))));
+    [busy, memory, age].into_iter().flatten().collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn machine(gpus: u32, seen: u32) -> NodeUsage {
+        let gpu = |slot: u32| v1::MeasuredGpu {
+            uuid: format!("GPU-{slot}"),
+            busy_pct: Some(10 * slot),
+            mean_busy_pct: Some(5),
+            mem_mib: 100,
+            peak_mem_mib: 200,
+            seen_ms_ago: 0,
+        };
+        let rank = |rank| v1::MeasuredRank { rank, mem_mib: 30, peak_mem_mib: 40, cpu_ms: 1_000 };
+        let told = v1::MeasureReply { ranks: vec![rank(0), rank(1)], gpus: (0..seen).map(gpu).collect() };
+        NodeUsage {
+            node: "n1".into(),
+            gpus: (0..gpus).map(|slot| (slot, format!("GPU-{slot}"))).collect(),
+            told: Ok(told),
+        }
+    }
+
+    fn text(all: &[NodeUsage]) -> Vec<String> {
+        lines(all).into_iter().map(|(head, told)| format!("{head} {told}")).collect()
+    }
+
+    #[test]
+    fn what_was_not_seen_is_never_told_as_zero() {
+        let told = [
+            "Uses on n1: 60 MiB of memory (at most 40 MiB in a rank so far), 2 s of CPU time",
+            "  GPU 0 busy 0 % (5 % on average), 100 MiB of memory (at most 200 MiB)",
+            "  GPU 1 not seen",
+        ];
+        assert_eq!(text(&[machine(2, 1)]), told);
+        let unseen = &text(&[machine(2, 0)])[1];
+        assert!(unseen.starts_with("  GPUs no load was seen") && unseen.contains("simulated"), "{unseen}");
+        assert_eq!(machine(2, 1).json()["gpus"][1]["busy_pct"], Value::Null);
+        let silent = NodeUsage { told: Err(SILENT), ..machine(2, 2) };
+        assert_eq!((&silent.json()["error"], &silent.json()["ranks"]), (&json!(SILENT), &json!([])));
+        assert_eq!(text(&[silent]), ["Uses on n1: not known, as its agent did not answer in time"]);
+    }
+
+    #[test]
+    fn a_large_job_has_one_line_for_the_gpus_of_each_machine() {
+        let told = text(&[machine(8, 8), machine(8, 8), machine(8, 8)]);
+        assert!(told.len() == 6 && told[1].starts_with("  GPUs busy 0 to 70 % (5 % on average), 100 MiB"), "{told:?}");
+    }
+}

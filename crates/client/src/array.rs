@@ -1,0 +1,279 @@
+//! Arrays: `--array 0-99%8`, and their tasks as they are shown.
+
+use proto::v1;
+
+use crate::exit::Failure;
+use crate::output::humanize::counted;
+
+/// Most ranges in one array: the cluster's limit.
+pub const MAX_RANGES: usize = 64;
+
+/// The value of `--array`.
+pub fn parse(text: &str) -> Result<v1::Array, Failure> {
+    const MANY: &str = "number the tasks without gaps, and let each compute its value: \
+                        -- sh -c 'python3 train.py $((ARES_TASK_INDEX * 2))'";
+    read(text, MAX_RANGES).map_err(|what| {
+        let is_long = what.starts_with("it has more than ");
+        let advice = if is_long { MANY } else { "write such as 0-99, 1,4,7-9, 0-15:4 or 0-999%50" };
+        Failure::usage(format!("--array {text:?}: {what}")).advise(advice)
+    })
+}
+
+/// Reads `0-99`, `1,4,7-9`, `0-15:4` (each fourth), with `%N` for at most N at a time. An error says what is wrong.
+/// `most`: ranges.
+pub fn read(text: &str, most: usize) -> Result<v1::Array, String> {
+    let number = |text: &str| text.parse::<u32>().map_err(|_| format!("{text:?} is no index of 0 to {}", u32::MAX));
+    let (list, throttle) = match text.split_once('%') {
+        None => (text, 0),
+        Some((list, limit)) => match limit.parse() {
+            Ok(limit) if limit > 0 => (list, limit),
+            _ => return Err(format!("the limit {limit:?} is no number from 1 on")),
+        },
+    };
+    if list.trim().is_empty() {
+        return Err("it names no index".to_owned());
+    }
+    let mut ranges = Vec::new();
+    for item in list.split(',') {
+        let (span, step) = match item.split_once(':') {
+            None => (item, 1),
+            Some((span, step)) => match step.parse::<u32>() {
+                Ok(step) if step > 0 => (span, step),
+                _ => return Err(format!("the step {step:?} is no number from 1 on")),
+            },
+        };
+        let (first, last) = span.split_once('-').unwrap_or((span, span));
+        let (first, last) = (number(first)?, number(last)?);
+        if last < first {
+            return Err(format!("{span} ends before it begins"));
+        }
+        match step {
+            1 => ranges.push(v1::IndexRange { first, last }),
+            step => {
+                let each = (first..=last).step_by(step as usize).take(most + 1);
+                ranges.extend(each.map(|index| v1::IndexRange { first: index, last: index }));
+            }
+        }
+    }
+    ranges.sort_unstable_by_key(|range| range.first);
+    if let Some(pair) = ranges.windows(2).find(|pair| pair[1].first <= pair[0].last) {
+        return Err(format!("index {} is named twice", pair[1].first));
+    }
+    join(&mut ranges);
+    if ranges.len() > most {
+        return Err(format!("it has more than {most} ranges, the limit"));
+    }
+    Ok(v1::Array { ranges, throttle })
+}
+
+/// Makes one range of neighbours, and of those that overlap. The ranges ascend.
+pub fn join(ranges: &mut Vec<v1::IndexRange>) {
+    ranges.dedup_by(|next, range| {
+        let joins = next.first <= range.last.saturating_add(1);
+        if joins {
+            range.last = range.last.max(next.last);
+        }
+        joins
+    });
+}
+
+/// What two lists of ranges have in common.
+pub fn intersection(ranges: &[v1::IndexRange], others: &[v1::IndexRange]) -> Vec<v1::IndexRange> {
+    let cut = |range: &v1::IndexRange, other: &v1::IndexRange| {
+        let cut = v1::IndexRange { first: range.first.max(other.first), last: range.last.min(other.last) };
+        (cut.first <= cut.last).then_some(cut)
+    };
+    ranges.iter().flat_map(|range| others.iter().filter_map(move |other| cut(range, other))).collect()
+}
+
+/// What is left of a range without these indexes, which ascend.
+pub fn without(range: v1::IndexRange, cancelled: &[v1::IndexRange]) -> Vec<v1::IndexRange> {
+    let (mut left, mut next) = (Vec::new(), Some(range.first));
+    for gap in cancelled.iter().filter(|gap| gap.last >= range.first && gap.first <= range.last) {
+        if let Some(first) = next.filter(|first| *first < gap.first) {
+            left.push(v1::IndexRange { first, last: gap.first - 1 });
+        }
+        next = gap.last.checked_add(1).filter(|next| *next <= range.last);
+    }
+    left.extend(next.map(|first| v1::IndexRange { first, last: range.last }));
+    left
+}
+
+/// The same of several ranges.
+pub fn all_without(ranges: &[v1::IndexRange], others: &[v1::IndexRange]) -> Vec<v1::IndexRange> {
+    ranges.iter().flat_map(|range| without(*range, others)).collect()
+}
+
+pub fn nth_of(ranges: &[v1::IndexRange], index: u32) -> Option<u32> {
+    let mut before = 0;
+    for range in ranges {
+        if (range.first..=range.last).contains(&index) {
+            return Some(before + (index - range.first));
+        }
+        before += range.last - range.first + 1;
+    }
+    None
+}
+
+/// `0-9,12`, as [`read`] takes it.
+pub fn all_indexes(ranges: &[v1::IndexRange]) -> String {
+    let one = |range: &v1::IndexRange| match range.first == range.last {
+        true => range.first.to_string(),
+        false => format!("{}-{}", range.first, range.last),
+    };
+    ranges.iter().map(one).collect::<Vec<_>>().join(",")
+}
+
+/// The same; a long list is cut off with dots.
+pub fn indexes(ranges: &[v1::IndexRange]) -> String {
+    const MAX_SHOWN: usize = 4;
+    let shown = all_indexes(&ranges[..ranges.len().min(MAX_SHOWN)]);
+    format!("{shown}{}", if ranges.len() > MAX_SHOWN { ",..." } else { "" })
+}
+
+/// The hint about `--array 200`, which is one task.
+pub fn single_task_hint(array: &v1::Array) -> Option<String> {
+    let [v1::IndexRange { first, last }] = array.ranges.as_slice() else { return None };
+    (first == last && *first > 1)
+        .then(|| format!("--array {first} is one task, with index {first}: --array 0-{} is {first} tasks.", first - 1))
+}
+
+/// `task 1 of array 328`, if the job is one.
+pub fn task(job: &v1::Job) -> Option<String> {
+    (job.array_job_id != 0).then(|| format!("task {} of array {}", job.array_index, job.array_job_id))
+}
+
+/// A job's name in tables: `17_5` for a task; an array with its indexes that have not started: `17_[8-99%4]`.
+pub fn label(job: &v1::Job) -> String {
+    if job.array_job_id != 0 {
+        return format!("{}_{}", job.array_job_id, job.array_index);
+    }
+    let left = unstarted(job);
+    if left.is_empty() {
+        return job.id.to_string();
+    }
+    let throttle = job.spec.as_ref().and_then(|spec| spec.array.as_ref()).map_or(0, |array| array.throttle);
+    let limit = if throttle == 0 { String::new() } else { format!("%{throttle}") };
+    format!("{}_[{}{limit}]", job.id, indexes(&left))
+}
+
+/// The indexes of an array that have not started and still may; none for another job.
+pub fn unstarted(job: &v1::Job) -> Vec<v1::IndexRange> {
+    let array = job.spec.as_ref().and_then(|spec| spec.array.as_ref());
+    let (Some(array), Some(progress)) = (array, &job.array) else { return Vec::new() };
+    if progress.left > 0 && !job.unstarted_indexes.is_empty() {
+        return job.unstarted_indexes.clone();
+    }
+    let mut left = Vec::new();
+    for range in array.ranges.iter().filter(|range| progress.left > 0 && range.last >= progress.next_index) {
+        let first = range.first.max(progress.next_index);
+        left.extend(without(v1::IndexRange { first, last: range.last }, &job.cancelled_indexes));
+    }
+    left
+}
+
+/// The indexes of an array that have not started, and are not held one by one.
+pub fn unheld(job: &v1::Job) -> Vec<v1::IndexRange> {
+    all_without(&unstarted(job), &job.held_indexes)
+}
+
+/// `100 tasks: 88 not started, 4 under way, 7 succeeded, 1 failed`.
+pub fn summary(progress: &v1::ArrayProgress) -> String {
+    let counts = [
+        (progress.left, "not started"),
+        (progress.open, "under way"),
+        (progress.succeeded, "succeeded"),
+        (progress.failed, "failed"),
+        (progress.timed_out, "timed out"),
+        (progress.cancelled, "cancelled"),
+        (progress.skipped, "skipped"),
+    ];
+    let told: Vec<String> =
+        counts.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}")).collect();
+    format!("{}: {}", counted(progress.tasks, "task"), told.join(", "))
+}
+
+/// The tasks of an array that were cancelled, each by itself or with the array, before they started.
+pub fn never_started(job: &v1::Job) -> Vec<v1::IndexRange> {
+    let ranges = job.spec.as_ref().and_then(|spec| spec.array.as_ref()).map(|array| array.ranges.as_slice());
+    let mut never = job.cancelled_indexes.clone();
+    if job.array.is_some_and(|progress| progress.left == 0) {
+        never.extend(&job.unstarted_indexes);
+    }
+    // Of these it is the last ones.
+    let mut begun = job.array.as_ref().map_or(0, |progress| progress.tasks.saturating_sub(progress.never_started));
+    for range in ranges.unwrap_or_default() {
+        let count = range.last - range.first + 1;
+        if begun < count {
+            never.push(v1::IndexRange { first: range.first + begun, last: range.last });
+        }
+        begun = begun.saturating_sub(count);
+    }
+    never.sort_unstable_by_key(|range| range.first);
+    join(&mut never);
+    never
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed_ranges(text: &str) -> Result<(Vec<(u32, u32)>, u32), String> {
+        let array = parse(text).map_err(|failure| failure.message)?;
+        Ok((array.ranges.iter().map(|range| (range.first, range.last)).collect(), array.throttle))
+    }
+
+    #[test]
+    fn indexes_are_read_as_they_are_written_elsewhere() {
+        assert_eq!(parsed_ranges("0-99"), Ok((vec![(0, 99)], 0)));
+        assert_eq!(parsed_ranges("7-9,1,4%2"), Ok((vec![(1, 1), (4, 4), (7, 9)], 2)));
+        assert_eq!(parsed_ranges("0-15:4"), Ok((vec![(0, 0), (4, 4), (8, 8), (12, 12)], 0)));
+        assert_eq!(parsed_ranges("0-4,5-9,10"), Ok((vec![(0, 10)], 0)), "neighbours are one range");
+    }
+
+    #[test]
+    fn what_can_not_be_read_is_told_with_what_is_wrong() {
+        for (text, what) in [
+            ("", "it names no index"),
+            ("%5", "it names no index"),
+            ("1,", "\"\" is no index of 0 to 4294967295"),
+            ("a-3", "\"a\" is no index of 0 to 4294967295"),
+            ("5-3", "5-3 ends before it begins"),
+            ("1,1", "index 1 is named twice"),
+            ("0-5,5-9", "index 5 is named twice"),
+            ("0-9%0", "the limit \"0\" is no number from 1 on"),
+            ("0-9:0", "the step \"0\" is no number from 1 on"),
+            ("0-999:2", "it has more than 64 ranges, the limit"),
+        ] {
+            assert_eq!(parsed_ranges(text), Err(format!("--array {text:?}: {what}")));
+        }
+    }
+
+    #[test]
+    fn one_index_is_no_number_of_tasks() {
+        let told = |text: &str| parse(text).ok().and_then(|array| single_task_hint(&array)).unwrap_or_default();
+        assert_eq!(told("200"), "--array 200 is one task, with index 200: --array 0-199 is 200 tasks.");
+        assert!(told("200%10").ends_with("--array 0-199 is 200 tasks."));
+        assert_eq!(["0", "1", "0-199", "3,5"].map(told), [""; 4]);
+        assert!(parse("0-999:2").is_err_and(|failure| failure.advice.contains("$((ARES_TASK_INDEX * 2))")));
+    }
+
+    #[test]
+    fn an_array_is_shown_by_what_has_not_started() {
+        let spec = v1::JobSpec { array: parse("0-9,20-29%3").ok(), ..Default::default() };
+        let progress =
+            v1::ArrayProgress { tasks: 20, left: 12, open: 1, succeeded: 7, next_index: 8, ..Default::default() };
+        let job = v1::Job { id: 17, spec: Some(spec), array: Some(progress), ..Default::default() };
+        assert_eq!(label(&job), "17_[8-9,20-29%3]");
+        let cancelled_indexes = parse("2-3,9,21-22,29").unwrap_or_default().ranges;
+        assert_eq!(label(&v1::Job { cancelled_indexes, ..job }), "17_[8,20,23-28%3]");
+        assert_eq!(summary(&progress), "20 tasks: 12 not started, 1 under way, 7 succeeded");
+        assert_eq!(label(&v1::Job { array_job_id: 17, array_index: 4, ..Default::default() }), "17_4");
+    }
+
+    #[test]
+    fn the_place_of_a_task_is_found_by_its_index() {
+        let ranges = parse("3-5,9").unwrap_or_default().ranges;
+        assert_eq!([3, 5, 9, 6].map(|index| nth_of(&ranges, index)), [Some(0), Some(2), Some(3), None]);
+    }
+}

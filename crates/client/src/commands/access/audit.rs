@@ -1,0 +1,265 @@
+//! `ares audit`: who changed what; and whether a copy of that log is still true.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use jiff::Timestamp;
+use proto::{Client, v1};
+use serde_json::{Value, json};
+
+use crate::connect::calls::read_mode;
+use crate::connect::{client, runtime};
+use crate::exit::{FAILURE, Failure, Outcome};
+use crate::global::Global;
+use crate::output::humanize::moment;
+use crate::output::{self, Format, Row};
+use crate::values::since_ms;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Each record holds the SHA-256 of the one before. So a copy outside the cluster proves what stands in it, even to the admins:
+  ares audit --since 400d -o jsonl > copy            # or the logs of the replicas, which have the same lines
+  ares audit --verify copy")]
+pub struct Args {
+    /// Only records from this time on: 7d for the last seven days, 2026-11-25, or 08:30
+    #[arg(long, value_name = "TIME", default_value = "7d")]
+    since: String,
+    /// Only what this user did
+    #[arg(long, short = 'u', value_name = "USER")]
+    user: Option<String>,
+    /// Compare a copy of the records with itself and with the cluster
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["since", "user"])]
+    verify: Option<PathBuf>,
+}
+
+pub fn run(args: Args, global: Global) -> Outcome {
+    match &args.verify {
+        Some(file) => verify(file, &global),
+        None => list(&args, &global),
+    }
+}
+
+fn list(args: &Args, global: &Global) -> Outcome {
+    let wanted = v1::ListRecordsRequest {
+        read: read_mode(false),
+        after: 0,
+        since_unix_ms: since_ms(&args.since, Timestamp::now().as_millisecond())?,
+        user: args.user.clone().unwrap_or_default(),
+    };
+    let lines = runtime()?.block_on(fetch(&client(global)?, wanted, u64::MAX))?;
+    if global.output == Format::Jsonl {
+        // Byte by byte, since the next record has their hash.
+        lines.iter().for_each(|line| println!("{line}"));
+        return Ok(ExitCode::SUCCESS);
+    }
+    let rows = lines.iter().filter_map(|line| row(serde_json::from_str(line).ok()?));
+    output::rows(global.output, &["NUMBER", "TIME", "USER", "SUBJECT", "CHANGE"], rows.collect());
+    Ok(ExitCode::SUCCESS)
+}
+
+fn row(record: Value) -> Option<Row> {
+    let number = record["number"].as_u64()?.to_string();
+    let text = |key: &str| record[key].as_str().unwrap_or_default().to_owned();
+    let at = text("time").parse::<Timestamp>().map_or_else(|_| text("time"), |at| moment(at.as_millisecond()));
+    let cells = vec![number.clone(), at, text("user"), text("subject"), text("change")];
+    Some(Row { name: number, cells, json: record })
+}
+
+/// The cluster's records, at least up to the one with the number `last`.
+async fn fetch(client: &Client, mut wanted: v1::ListRecordsRequest, last: u64) -> Result<Vec<String>, proto::Error> {
+    let mut lines = Vec::new();
+    loop {
+        let reply = client.list_records(&wanted).await?;
+        lines.extend(reply.records);
+        if reply.next == 0 || reply.next >= last {
+            return Ok(lines);
+        }
+        wanted.after = reply.next;
+    }
+}
+
+fn verify(file: &Path, global: &Global) -> Outcome {
+    let copy = records_in(file)?;
+    let Some((first, last)) = copy.ends() else {
+        return Err(Failure::new(FAILURE, format!("{} has no record of the audit log", file.display()))
+            .advise("ares audit -o jsonl prints them, and the logs of replicas have them"));
+    };
+    let wanted = v1::ListRecordsRequest { after: first - 1, ..Default::default() };
+    let theirs = runtime()?.block_on(fetch(&client(global)?, wanted, last))?;
+    let compared = Records::of(theirs.iter().map(String::as_str)).and_then(|theirs| copy.compare(&theirs));
+    let gone = compared.map_err(|what| Failure::new(FAILURE, what).advise(CHANGED))?;
+    let (records, missing) = (copy.0.len(), last - first + 1 - copy.0.len() as u64);
+    match global.output {
+        Format::Table => {
+            let some = |count: u64, what: &str| if count == 0 { String::new() } else { format!("; {count} {what}") };
+            let missing = some(missing, "between them are not in the copy");
+            let gone = some(gone, "are so old that the cluster has them no more");
+            println!("PASS: {records} records from {first} to {last} are those of the cluster{missing}{gone}");
+        }
+        Format::Name => println!("{last}"),
+        Format::Json | Format::Jsonl => output::json(&json!({
+            "records": records,
+            "first": first,
+            "last": last,
+            "missing": missing,
+            "gone": gone,
+        })),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Reads line by line: the log of a replica may be larger than the memory.
+fn records_in(file: &Path) -> Result<Records, Failure> {
+    let failed = |what: String| Failure::new(FAILURE, what);
+    let unread = |error: io::Error| failed(format!("{}: {error}", file.display()));
+    let mut records = Records::default();
+    for line in BufReader::new(File::open(file).map_err(unread)?).split(b'\n') {
+        let line = line.map_err(unread)?;
+        let line = line.strip_suffix(b"\r").unwrap_or(&line);
+        records.add(&String::from_utf8_lossy(line)).map_err(failed)?;
+    }
+    records.chained().map_err(failed)
+}
+
+/// Advice where copy and cluster differ.
+const CHANGED: &str = "if the cluster was restored from a copy of itself, its log goes on from there with other records; else one \
+     of the two was changed: keep both, and compare them with the logs of all replicas";
+
+/// Lines of the audit log by their numbers.
+#[derive(Debug, Default)]
+struct Records(BTreeMap<u64, Record>);
+
+#[derive(Debug, PartialEq, Eq)]
+struct Record {
+    /// Byte by byte.
+    line: String,
+    /// The hash of the line before, as this one has it.
+    before: String,
+}
+
+impl Record {
+    /// From a line that `ares audit -o jsonl` printed, or from a replica's log, where it is a message. `journalctl` puts
+    /// its own words in front.
+    fn read(line: &str) -> Option<(u64, Self)> {
+        let line = line.get(line.find('{')?..)?;
+        let value: Value = serde_json::from_str(line).ok()?;
+        if let Some(message) = value["message"].as_str() {
+            return Self::read(message);
+        }
+        let before = value["before"].as_str()?.to_owned();
+        Some((value["number"].as_u64().filter(|number| *number > 0)?, Self { line: line.to_owned(), before }))
+    }
+
+    fn hash(&self) -> String {
+        trust::hex(&trust::hash(self.line.as_bytes()))
+    }
+}
+
+impl Records {
+    fn of<'a>(mut lines: impl Iterator<Item = &'a str>) -> Result<Self, String> {
+        let mut records = Self::default();
+        lines.try_for_each(|line| records.add(line))?;
+        Ok(records)
+    }
+
+    /// A line that is no record is left out. Several replicas may have logged the same one.
+    fn add(&mut self, line: &str) -> Result<(), String> {
+        let Some((number, record)) = Record::read(line) else { return Ok(()) };
+        if self.0.get(&number).is_some_and(|known| *known != record) {
+            return Err(format!("record {number} stands there twice, and not with the same words"));
+        }
+        self.0.insert(number, record);
+        Ok(())
+    }
+
+    fn ends(&self) -> Option<(u64, u64)> {
+        Some((*self.0.first_key_value()?.0, *self.0.last_key_value()?.0))
+    }
+
+    /// Compares each record with the hash that the next one holds.
+    fn chained(self) -> Result<Self, String> {
+        let next = |number: &u64| self.0.get(&(number + 1));
+        let broken = self.0.iter().find(|(number, record)| next(number).is_some_and(|it| it.before != record.hash()));
+        match broken {
+            Some((number, _)) => {
+                Err(format!("record {number} or the one after it was changed: its hash is another one"))
+            }
+            None => Ok(self),
+        }
+    }
+
+    /// Compares a copy with the cluster's records. Returns how many are so old that the cluster has them no more.
+    fn compare(&self, theirs: &Self) -> Result<u64, String> {
+        let oldest = theirs.0.first_key_value();
+        let mut gone = 0;
+        for (number, record) in &self.0 {
+            match (theirs.0.get(number), oldest) {
+                (Some(same), _) if same == record => {}
+                (Some(other), _) => {
+                    return Err(format!("record {number} of the cluster is another one: {}", other.line));
+                }
+                (None, Some((oldest, next))) if number < oldest => {
+                    if number + 1 == *oldest && next.before != record.hash() {
+                        return Err(format!(
+                            "record {oldest} of the cluster does not follow record {number} of the copy"
+                        ));
+                    }
+                    gone += 1;
+                }
+                (None, _) => return Err(format!("the cluster has no record {number}")),
+            }
+        }
+        Ok(gone)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// So many records, each of which follows the one before.
+    fn log(count: u64) -> Vec<String> {
+        (1..=count).fold(Vec::new(), |mut lines: Vec<String>, number| {
+            let before = lines.last().map(|line| trust::hex(&trust::hash(line.as_bytes()))).unwrap_or_default();
+            lines.push(format!(r#"{{"number":{number},"user":"bob","before":"{before}"}}"#));
+            lines
+        })
+    }
+
+    fn read(lines: &[String]) -> Result<Records, String> {
+        Records::of(lines.iter().map(String::as_str)).and_then(Records::chained)
+    }
+
+    #[test]
+    fn a_copy_is_compared_with_itself_and_with_the_cluster() {
+        let all = log(9);
+        let cluster = read(&all[3..]).expect("whole");
+        assert_eq!(read(&all).expect("whole").compare(&cluster), Ok(3), "the cluster forgot the first ones");
+        assert_eq!(read(&[all[4].clone(), all[7].clone()]).expect("some").compare(&cluster), Ok(0));
+
+        let mut changed = all.clone();
+        changed[5] = changed[5].replace("bob", "eve");
+        assert!(read(&changed).is_err_and(|what| what.starts_with("record 6 or the one after it was changed")));
+        let alone = read(&changed[5..6]).expect("nothing to compare it with");
+        assert!(alone.compare(&cluster).is_err_and(|what| what.starts_with("record 6 of the cluster is another one")));
+        let old = read(&[all[2].replace("bob", "eve")]).expect("one").compare(&cluster);
+        assert_eq!(old, Err("record 4 of the cluster does not follow record 3 of the copy".to_owned()));
+        let cut = read(&all[..5]).expect("a log that lost its end");
+        assert_eq!(read(&all).expect("whole").compare(&cut), Err("the cluster has no record 6".to_owned()));
+    }
+
+    #[test]
+    fn the_log_of_a_replica_is_a_copy() {
+        let all = log(3);
+        let logged = |line: &String| json!({ "level": "INFO", "message": line, "target": "audit" }).to_string();
+        let of_system = |line: &String| format!("Nov 25 08:30:12 r1 ares[7]: {}", logged(line));
+        let other = ["began to lead".to_owned(), "{\"message\":\"{\"}".to_owned(), "{".to_owned(), "7".to_owned()];
+        let lines: Vec<String> = all.iter().map(logged).chain(all.iter().map(of_system)).chain(other).collect();
+        assert_eq!(read(&lines).expect("whole").0, read(&all).expect("whole").0);
+        let twice = [all[0].clone(), all[0].replace("bob", "eve")];
+        assert!(read(&twice).is_err_and(|what| what.starts_with("record 1 stands there twice")));
+    }
+}

@@ -1,0 +1,92 @@
+//! `ares invite`: a secret with which one more machine joins a secure cluster.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use proto::{Secret, v1};
+use serde_json::json;
+use trust::{Ca, Invitation, Role, generate_secret};
+
+use crate::connect::{client_of, local_replica, reachable, runtime, users_ca};
+use crate::exit::{FAILURE, Failure, Outcome};
+use crate::global::Global;
+use crate::output::{self, Format};
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+The invitation holds for an hour, and for one machine. It takes an admin, or the cluster's join token, which --dir DIR finds on \
+a replica's machine.")]
+pub struct Args {
+    /// Invite a replica; otherwise a machine that runs jobs
+    #[arg(long)]
+    replica: bool,
+    /// Invite a machine where people log in: it vouches for its accounts, as users at most
+    #[arg(long, conflicts_with = "replica")]
+    login: bool,
+    /// A replica's directory
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// The cluster's join token, from a replica's DIR/env
+    #[arg(long, env = "ARES_JOIN_TOKEN", hide_env_values = true, default_value = "", hide_default_value = true)]
+    join_token: Secret,
+}
+
+pub fn run(args: Args, mut global: Global) -> Outcome {
+    let (mut token, mut ca) = (args.join_token, users_ca()?);
+    if let Some(dir) = args.dir {
+        let env = local_replica::read(&dir, "env")?;
+        let value = |name: &str| {
+            let named =
+                env.lines().find_map(|line| line.strip_prefix("export ")?.strip_prefix(name)?.strip_prefix('='));
+            named.unwrap_or_default().to_owned()
+        };
+        token = value("ARES_JOIN_TOKEN").into();
+        ca = value("ARES_CA").parse().ok();
+        global.server = value("ARES_SERVER").split(',').map(str::to_owned).collect();
+        global.cluster_id = value("ARES_CLUSTER");
+    }
+    let client = client_of(&global, &token, ca)?;
+    let failed = |error: &dyn std::fmt::Display| Failure::new(FAILURE, error.to_string());
+    let role = match (args.replica, args.login) {
+        (true, _) => Some(Role::Replica),
+        (_, true) => None,
+        _ => Some(Role::Agent),
+    };
+    let secret = generate_secret().map_err(|error| failed(&error))?;
+    let request = v1::InviteRequest {
+        request_id: proto::request_id(),
+        secret_hash: Invitation::lookup_hash(role, &secret).to_vec().into(),
+        replica: args.replica,
+    };
+    let reply = runtime()?.block_on(client.invite(request))?;
+    let ca: Ca = reply.ca.parse().map_err(|error: String| failed(&error))?;
+    let server = reachable(&client).into_iter().next().unwrap_or_default();
+    let invitation = Invitation::new(ca, role, secret).expose();
+    match global.output {
+        Format::Json | Format::Jsonl => {
+            output::json(&json!({ "server": server, "invitation": invitation, "lasts_ms": reply.lasts_ms }))
+        }
+        Format::Name => println!("{invitation}"),
+        Format::Table => {
+            println!("sudo ares join {server} {invitation}");
+            eprintln!("{}", next(role));
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// What to do with the printed command.
+fn next(role: Option<Role>) -> &'static str {
+    match role {
+        Some(Role::Replica) => {
+            "Type this on the new replica's machine within an hour, with sudo -u USER for a service that runs as USER."
+        }
+        None => {
+            "Type this within an hour on the machine where people log in. They type ares commands there from then on."
+        }
+        Some(Role::Agent) => {
+            "Type this on the new machine within an hour. Each job runs there as the user that submitted it; with -- --run-as USER behind \
+             the command all run as USER."
+        }
+    }
+}

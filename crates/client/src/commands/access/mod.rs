@@ -1,0 +1,7 @@
+//! Commands for authentication, roles and the audit log.
+
+pub mod audit;
+pub mod invite;
+pub mod login;
+pub mod token;
+pub mod users;

@@ -1,0 +1,114 @@
+//! `ares token`: what lets a program call a secure cluster for a person.
+
+use std::process::ExitCode;
+
+use proto::{Client, v1};
+use serde_json::json;
+use trust::{AccessToken, generate_secret, hash};
+
+use crate::connect::calls::read_mode;
+use crate::connect::{client, reachable, runtime};
+use crate::exit::{FAILURE, Failure, Outcome};
+use crate::global::Global;
+use crate::output::{self, Format, Row};
+use crate::values::duration_ms;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Programs find their token in ARES_TOKEN, or in the file that ARES_TOKEN_FILE names. A token gives at most the role that its person \
+has at the time of the call.")]
+pub struct Args {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Verb {
+    /// Make a token and print it: the only time that it is shown
+    Create {
+        /// viewer, user, operator or admin [default: the person's own]
+        #[arg(long, default_value = "", hide_default_value = true)]
+        role: String,
+        /// How long it holds, such as 12h or 90d
+        #[arg(long, value_name = "DURATION")]
+        expires: String,
+        /// What to call it [default: made from the person's name]
+        #[arg(long, default_value = "", hide_default_value = true)]
+        name: String,
+        /// Whom it stands for; for others than yourself it takes an admin
+        #[arg(long, default_value = "", hide_default_value = true)]
+        user: String,
+    },
+    /// Your tokens; for admins those of all people
+    List,
+    /// End a token at once
+    Revoke {
+        /// Its name, as ares token list shows it
+        name: String,
+    },
+}
+
+pub fn run(args: Args, global: Global) -> Outcome {
+    match args.verb {
+        Verb::Create { role, expires, name, user } => {
+            let lasts_ms = duration_ms("--expires", &expires)?;
+            let request = v1::CreateTokenRequest { name, user, role, lasts_ms, ..Default::default() };
+            create(request, &global)
+        }
+        Verb::List => list(&global),
+        Verb::Revoke { name } => {
+            let request = v1::RevokeTokenRequest { request_id: proto::request_id(), name: name.clone() };
+            runtime()?.block_on(client(&global)?.revoke_token(request))?;
+            eprintln!("Token {name} is revoked.");
+            match global.output {
+                Format::Json | Format::Jsonl => output::json(&json!({ "token": name })),
+                Format::Name => println!("{name}"),
+                Format::Table => {}
+            }
+            Ok(ExitCode::SUCCESS)
+        }
+    }
+}
+
+/// `request`: without its id and secret.
+fn create(request: v1::CreateTokenRequest, global: &Global) -> Outcome {
+    let failed = |error: String| Failure::new(FAILURE, error);
+    let secret = generate_secret().map_err(|error| failed(error.to_string()))?;
+    let secret_hash = hash(secret.as_bytes()).to_vec().into();
+    let request = v1::CreateTokenRequest { request_id: proto::request_id(), secret_hash, ..request };
+    let client: Client = client(global)?;
+    let reply = runtime()?.block_on(client.create_token(request))?;
+    let token = AccessToken::new(reply.ca.parse().map_err(failed)?, secret).expose();
+    let made = reply.token.unwrap_or_default();
+    match global.output {
+        Format::Json | Format::Jsonl => {
+            let mut shown = shown(&made);
+            shown["token"] = token.into();
+            shown["servers"] = reachable(&client).into();
+            shown["ca_certificate"] = reply.ca_certificate.into();
+            output::json(&shown);
+        }
+        Format::Name | Format::Table => println!("{token}"),
+    }
+    if global.output == Format::Table {
+        let ends = output::time(made.ends_unix_ms);
+        eprintln!("Token {} stands for {} as {} until {ends}. It is not shown again.", made.name, made.user, made.role);
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn shown(token: &v1::AccessToken) -> serde_json::Value {
+    json!({ "name": token.name, "user": token.user, "role": token.role, "ends": output::time(token.ends_unix_ms) })
+}
+
+fn list(global: &Global) -> Outcome {
+    let client = client(global)?;
+    let reply = runtime()?.block_on(client.list_tokens(v1::ListTokensRequest { read: read_mode(false) }))?;
+    let rows = reply.tokens.iter().map(|token| Row {
+        name: token.name.clone(),
+        cells: vec![token.name.clone(), token.user.clone(), token.role.clone(), output::time(token.ends_unix_ms)],
+        json: shown(token),
+    });
+    output::rows(global.output, &["TOKEN", "USER", "ROLE", "ENDS"], rows.collect());
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,83 @@
+//! `ares people`: who may do what in a secure cluster.
+
+use std::process::ExitCode;
+
+use proto::v1;
+use serde_json::json;
+
+use crate::connect::calls::read_mode;
+use crate::connect::{client, runtime, unknown_users};
+use crate::exit::{Failure, Outcome};
+use crate::global::Global;
+use crate::output::{self, Format, Row};
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Each role may do all that the ones before it may: none, viewer, user, operator, admin. Without a verb, ares people lists them.")]
+pub struct Args {
+    #[command(subcommand)]
+    verb: Option<Verb>,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Verb {
+    /// The people with a role of their own, the role of all others, and as whom the cluster knows you
+    List,
+    /// Give a person a role
+    Set {
+        /// The person's account name; with --newcomers the role itself
+        #[arg(value_name = "NAME")]
+        name: String,
+        /// none, viewer, user, operator or admin
+        #[arg(value_name = "ROLE", required_unless_present = "newcomers")]
+        role: Option<String>,
+        /// The role of all people that have none of their own, in place of a person's
+        #[arg(long, conflicts_with = "role")]
+        newcomers: bool,
+    },
+}
+
+pub fn run(args: Args, global: Global) -> Outcome {
+    match args.verb {
+        None | Some(Verb::List) => list(&global),
+        Some(Verb::Set { name, role: Some(role), .. }) => set(&global, name, role),
+        Some(Verb::Set { name: role, role: None, .. }) => set(&global, String::new(), role),
+    }
+}
+
+fn set(global: &Global, name: String, role: String) -> Outcome {
+    let whose = if name.is_empty() { "newcomers".to_owned() } else { name.clone() };
+    let named = Some(name.clone()).filter(|name| !name.is_empty()).into_iter().collect();
+    let request = v1::SetPersonRequest { request_id: proto::request_id(), name, role: role.clone() };
+    let client = client(global)?;
+    runtime()?.block_on(client.set_person(request))?;
+    eprintln!("The role of {whose} is {role}.");
+    if let Some(remark) = unknown_users::remark(&client, named) {
+        eprintln!("{remark}");
+    }
+    match global.output {
+        Format::Json | Format::Jsonl => output::json(&json!({ "name": whose, "role": role })),
+        Format::Name => println!("{whose}"),
+        Format::Table => {}
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn list(global: &Global) -> Outcome {
+    let client = client(global)?;
+    let reply = runtime()?.block_on(client.list_people(v1::ListPeopleRequest { read: read_mode(false) }))?;
+    let you = reply.you.ok_or_else(|| Failure::new(crate::exit::FAILURE, "the replica did not say who you are"))?;
+    let rows = reply.people.iter().map(|person| Row {
+        name: person.name.clone(),
+        cells: vec![person.name.clone(), person.role.clone()],
+        json: json!({ "name": person.name, "role": person.role }),
+    });
+    output::rows(global.output, &["NAME", "ROLE"], rows.collect());
+    if global.output == Format::Table {
+        eprintln!("The role of all others is {}. You are {}, with the role {}.", reply.newcomers, you.name, you.role);
+        if reply.people.iter().any(|person| person.name == you.name && person.role != you.role) {
+            eprintln!("The pass or token with which you call gives no more; one of ares login has your whole role.");
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,442 @@
+//! `ares cluster`: the Raft group.
+
+mod ca_rotation;
+mod leases;
+pub mod quorum;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use proto::{Client, Patience, Secret, json, names, reason, v1};
+
+use crate::connect::calls::{STATUS_TIMEOUT, leader_status, status_of};
+use crate::connect::{address, client, client_with_token, runtime, servers, timeout};
+use crate::exit::{CONFLICT, FAILURE, Failure, Outcome, UNAVAILABLE};
+use crate::global::Global;
+use crate::output::{self, Row};
+
+#[derive(Debug, clap::Subcommand)]
+pub enum Verb {
+    /// Each replica: role, term, indexes, disk
+    Status {
+        /// For monitoring: exit with 6 if nothing can be submitted, with 1 if a replica is missing or its disk is full
+        #[arg(long)]
+        check: bool,
+        /// With --check: how many replicas should vote [default: 3]
+        #[arg(long, value_name = "N", requires = "check")]
+        replicas: Option<usize>,
+    },
+    /// The replicas of the group, as the leader knows them
+    #[command(alias = "list")]
+    Members,
+    /// Make a replica a learner; it becomes a voter once it has caught up
+    Add {
+        /// The new replica's id, as its server printed it
+        id: u64,
+        /// Its Raft address
+        #[arg(long, value_name = "HOST:PORT")]
+        peer: String,
+        /// Its address for clients and agents
+        #[arg(long, value_name = "HOST:PORT")]
+        api: String,
+        /// The cluster's join token, from a replica's DIR/env
+        #[arg(long, env = "ARES_JOIN_TOKEN", hide_env_values = true, default_value = "", hide_default_value = true)]
+        join_token: Secret,
+    },
+    /// Make a learner a voter
+    Promote {
+        /// Its id or one of its addresses, as ares cluster members shows them
+        #[arg(value_name = "REPLICA")]
+        id: String,
+    },
+    /// Remove a replica; refused when the rest would have no quorum
+    #[command(alias = "delete")]
+    Remove {
+        /// Its id or one of its addresses, as ares cluster members shows them
+        #[arg(value_name = "REPLICA")]
+        id: String,
+    },
+    /// Which feature level the cluster uses and each replica's program knows; with N: raise it, after an upgrade of all replicas
+    Level {
+        /// There is no way back to programs that know less
+        #[arg(value_name = "N")]
+        to: Option<u32>,
+    },
+    /// Make this open cluster a secure one while it runs. Typed again at any time, the command goes on where it stopped
+    Secure {
+        #[command(flatten)]
+        args: ca_rotation::Args,
+        /// Take the last step: from then on plaintext from other machines is refused
+        #[arg(long)]
+        finish: bool,
+    },
+    /// Give a secure cluster another CA and join token, and refuse the old ones. Typed again after a break, it goes on
+    Rotate(ca_rotation::Args),
+    /// Before maintenance of the replicas: let the running jobs survive a longer outage
+    ExtendLeases {
+        /// Their lease until they end: up to 24h, or unlimited
+        #[arg(value_name = "TIME")]
+        time: String,
+    },
+    /// Hand leadership over, to a replica or to any that is up to date
+    Transfer {
+        /// Its id or one of its addresses, as ares cluster members shows them
+        #[arg(value_name = "REPLICA")]
+        id: Option<String>,
+    },
+}
+
+pub fn run(verb: Verb, global: Global) -> Outcome {
+    let members = match verb {
+        Verb::Status { check, replicas } => {
+            return status(&global, check.then_some(replicas.unwrap_or(MIN_REDUNDANT_VOTERS)));
+        }
+        Verb::Level { to } => return level(&global, to.unwrap_or_default()),
+        Verb::Secure { args, finish } => return ca_rotation::secure(args, finish, &global),
+        Verb::Rotate(args) => return ca_rotation::rotate(args, &global),
+        Verb::ExtendLeases { time } => return leases::extend(&time, &global),
+        Verb::Members => {
+            let client = client(&global)?;
+            runtime()?.block_on(leader_status(&client))?.members
+        }
+        Verb::Add { id, peer, api, join_token } => {
+            let client = client_with_token(&global, &join_token)?;
+            let request = v1::AddReplicaRequest {
+                replica_id: id,
+                peer_addr: address(&peer)?,
+                api_addr: address(&api)?,
+                version: env!("CARGO_PKG_VERSION").to_owned(),
+            };
+            runtime()?.block_on(client.add_replica(request))?.members
+        }
+        Verb::Promote { id } => {
+            let (replica_id, client) = (id_of(&global, &id)?, client(&global)?);
+            runtime()?.block_on(client.promote_replica(v1::ReplicaRequest { replica_id }))?.members
+        }
+        Verb::Remove { id } => {
+            let (replica_id, client) = (known(&global, &id)?, client(&global)?);
+            let left = runtime()?.block_on(client.remove_replica(v1::ReplicaRequest { replica_id }))?.members;
+            quorum::of_few(&left, client.is_encrypted()).iter().for_each(|warning| eprintln!("{warning}"));
+            left
+        }
+        Verb::Transfer { id } => transfer(&global, id.map_or(Ok(0), |id| id_of(&global, &id))?)?,
+    };
+    print_members(&members, global.output);
+    Ok(ExitCode::SUCCESS)
+}
+
+fn level(global: &Global, to: u32) -> Outcome {
+    let client = client(global)?;
+    let reply = runtime()?.block_on(client.level(v1::LevelRequest { level: to }))?;
+    if to > 0 && to < reply.level {
+        let what = format!("the cluster uses level {}: a level is never lowered", reply.level);
+        return Err(Failure::new(CONFLICT, what)
+            .advise("to go back to an earlier program, restore a copy made before the raise"));
+    }
+    let rows = reply.replicas.iter().map(|replica| {
+        let knows = replica.known_level.map_or("DOWN".to_owned(), |level| level.to_string());
+        Row {
+            name: replica.replica_id.to_string(),
+            cells: vec![replica.replica_id.to_string(), replica.api_addr.clone(), knows, reply.level.to_string()],
+            json: json::replica_level(replica, reply.level),
+        }
+    });
+    output::rows(global.output, &["REPLICA", "API", "KNOWS", "CLUSTER USES"], rows.collect());
+    if to > 0 {
+        eprintln!("The cluster uses level {}. Earlier programs can't take part any more.", reply.level);
+    }
+    let newest = reply.replicas.iter().map(|replica| replica.known_level).min().flatten();
+    if let Some(newest) = newest.filter(|newest| *newest > reply.level) {
+        eprintln!(
+            "Every replica knows level {newest}: ares cluster level {newest} lets the cluster use it. After that no replica can go back to an \
+             earlier program; until then each can."
+        );
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The member with this id or address. The group accepts the removal of an id that is no member, so that a removal can
+/// be repeated after a lost answer; so a mistyped id must be caught here.
+fn known(global: &Global, id: &str) -> Result<u64, Failure> {
+    let client = client(global)?;
+    named(&runtime()?.block_on(leader_status(&client))?.members, id)
+}
+
+/// A host without a port names its replica, if only one is there.
+fn named(members: &[v1::Member], id: &str) -> Result<u64, Failure> {
+    let is_meant =
+        |member: &&v1::Member| member.replica_id.to_string() == id || member.api_addr == id || member.peer_addr == id;
+    if let Some(member) = members.iter().find(is_meant) {
+        return Ok(member.replica_id);
+    }
+    let host = id.trim_matches(['[', ']']);
+    let is_there =
+        |member: &&v1::Member| [&member.api_addr, &member.peer_addr].iter().any(|at| names::host(at) == host);
+    match members.iter().filter(is_there).collect::<Vec<_>>()[..] {
+        [member] => Ok(member.replica_id),
+        [] => Err(Failure::new(CONFLICT, format!("replica {id} is no member"))
+            .advise("ares cluster members lists ids and addresses")),
+        _ => Err(Failure::new(CONFLICT, format!("several replicas are at {id}"))
+            .advise("name one by its id or its address with the port: ares cluster members lists them")),
+    }
+}
+
+/// The id itself, or that of the member with this address.
+fn id_of(global: &Global, id: &str) -> Result<u64, Failure> {
+    id.parse().or_else(|_| known(global, id))
+}
+
+/// To this replica, or with 0 to any.
+fn transfer(global: &Global, replica_id: u64) -> Result<Vec<v1::Member>, Failure> {
+    let client = client(global)?;
+    runtime()?.block_on(async {
+        let members = client.transfer_leader(v1::ReplicaRequest { replica_id }).await?.members;
+        // Only the new leader knows how much each member has. The transfer is done, whatever becomes of this question.
+        let Some(now) = leader_status(&client).await.ok().filter(|now| !now.leader_addr.is_empty()) else {
+            return Ok(members);
+        };
+        eprintln!("The replica at {} leads.", now.leader_addr);
+        Ok(now.members)
+    })
+}
+
+/// With fewer voting replicas the cluster stops when one goes.
+const MIN_REDUNDANT_VOTERS: usize = 3;
+
+/// The status of every replica that any answering replica names. Each is asked directly, so this works without a
+/// quorum. `wanted`: how many should vote, for a check.
+fn status(global: &Global, wanted: Option<usize>) -> Outcome {
+    let first = client(global)?;
+    let named = servers(global)?;
+    let patience = timeout(global).min(STATUS_TIMEOUT);
+    let found = runtime()?.block_on(async {
+        let mut found = all_statuses(&first, named, patience).await;
+        // Behind an address that several replicas share, their own ones may lead nowhere, and would use up a read's time.
+        found.iter().filter(|(_, reply)| reply.is_err()).for_each(|(address, _)| first.found_silent(address));
+        if quorum::has_leader_by_hearsay(&found) {
+            match is_led(&first, patience).await {
+                true => ask_again(&first, &mut found, patience).await,
+                false => quorum::forget_leader(&mut found),
+            }
+        }
+        found
+    });
+    let answered = found.iter().filter(|(_, reply)| reply.is_ok()).count();
+    let newest = quorum::newest(&found);
+    let heads = ["ADDRESS", "ROLE", "TERM", "COMMITTED", "APPLIED", "REVISION", "JOBS", "NODES", "NOTE"];
+    output::rows(
+        global.output,
+        &heads,
+        found.iter().map(|(address, reply)| status_row(address, reply, newest, &found)).collect(),
+    );
+    if answered == 0 {
+        let refused = found.iter().filter_map(|(_, reply)| reply.as_ref().err()).find(|error| is_refused(error));
+        return Err(refused.map_or_else(|| Failure::no_replica("no replica answered"), |error| error.clone().into()));
+    }
+    let is_secure = first.is_encrypted();
+    let (strangers, warning) =
+        (quorum::foreign_cluster_warnings(&found, is_secure), quorum::warning(&found, is_secure));
+    let learners = quorum::absent_learners(&found);
+    let few = wanted.and_then(|wanted| quorum::fewer_than(wanted, &found, is_secure));
+    strangers.iter().chain(&warning).chain(&learners).chain(&few).for_each(|warning| eprintln!("{warning}"));
+    let is_old = |(_, reply): &(_, Result<_, _>)| reply.as_ref().is_ok_and(|status| is_from_before(status, &found));
+    let is_whole = || quorum::is_whole(&found) && few.is_none() && !found.iter().any(is_old);
+    Ok(match wanted {
+        Some(_) if !quorum::is_at_work(&found) => ExitCode::from(UNAVAILABLE),
+        Some(_) if !is_whole() => ExitCode::from(FAILURE),
+        _ => ExitCode::SUCCESS,
+    })
+}
+
+/// Whether a majority answers a read. Without a majority a replica goes on naming a leader that has died.
+async fn is_led(client: &Client, patience: Duration) -> bool {
+    let patience = patience.min(QUORUM_TIMEOUT);
+    let client = client.with_patience(Patience { call: patience, attempt: patience });
+    client.get_policy(v1::GetPolicyRequest::default()).await.is_ok()
+}
+
+/// The read may have waited for an election, so the replicas that answered may name another leader now.
+async fn ask_again(client: &Client, found: &mut StatusReplies, patience: Duration) {
+    for (address, reply) in found.iter_mut().filter(|(_, reply)| reply.is_ok()) {
+        *reply = status_of(patience, client, address).await;
+    }
+}
+
+async fn all_statuses(
+    client: &Client,
+    mut addresses: Vec<String>,
+    patience: Duration,
+) -> Vec<(String, Result<v1::StatusReply, proto::Error>)> {
+    let mut found = Vec::new();
+    let (mut at, mut is_encrypted) = (0, client.is_encrypted());
+    while at < addresses.len() {
+        // All known replicas are asked at once, so a slow or silent one delays no other.
+        let asked: Vec<_> = addresses[at..]
+            .iter()
+            .map(|address| {
+                let (client, address) = (client.clone(), address.clone());
+                tokio::spawn(async move { (status_of(patience, &client, &address).await, address) })
+            })
+            .collect();
+        at = addresses.len();
+        for asked in asked {
+            let Ok((reply, address)) = asked.await else { continue };
+            if let Ok(reply) = &reply {
+                let more = reply.members.iter().map(|member| member.api_addr.clone());
+                addresses.extend(more.filter(|address| !addresses.contains(address)).collect::<Vec<_>>());
+            }
+            found.push((address, reply));
+        }
+        if !std::mem::replace(&mut is_encrypted, client.is_encrypted()) && is_encrypted {
+            // The replica on this machine has told the CA, so that the others can be asked, too.
+            for (address, reply) in found.iter_mut().filter(|(_, reply)| wants_tls(reply)) {
+                *reply = status_of(patience, client, address).await;
+            }
+        }
+        if at == addresses.len() && found.iter().all(|(_, reply)| reply.is_err()) {
+            // No replica answers: ask those that an earlier command learned.
+            let others = client.servers().into_iter().filter(|other| !addresses.contains(other));
+            addresses.extend(others.collect::<Vec<_>>());
+        }
+    }
+    found
+}
+
+/// Whether something answered, and does not take calls of this client.
+fn is_refused(error: &proto::Error) -> bool {
+    matches!(error, proto::Error::Refused { .. }) || trust::is_permanent_error(&error.to_string())
+}
+
+fn wants_tls(reply: &Result<v1::StatusReply, proto::Error>) -> bool {
+    reply.as_ref().is_err_and(|error| error.reason() == reason::TLS_NEEDED.name)
+}
+
+/// How long a majority has to answer: longer than an election takes.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
+
+type StatusReplies = [(String, Result<v1::StatusReply, proto::Error>)];
+
+/// Whether the cluster went on as another group without this replica: restored from a snapshot, or recovered from a
+/// survivor.
+fn is_from_before(status: &v1::StatusReply, found: &StatusReplies) -> bool {
+    let replies = found.iter().filter_map(|(_, reply)| reply.as_ref().ok());
+    let mut later = replies
+        .filter(|other| other.cluster_id == status.cluster_id && other.incarnation > status.incarnation)
+        .filter(|other| !other.members.is_empty())
+        .peekable();
+    // A replica that is still joining has no members.
+    !status.members.is_empty()
+        && later.peek().is_some()
+        && later.all(|other| other.members.iter().all(|member| member.replica_id != status.replica_id))
+}
+
+/// A replica that does not answer counts as down only if it belongs to the group.
+fn status_row(
+    address: &str,
+    reply: &Result<v1::StatusReply, proto::Error>,
+    newest: Option<&v1::StatusReply>,
+    found: &StatusReplies,
+) -> Row {
+    let members = newest.map(|reply| reply.members.as_slice()).unwrap_or_default();
+    let is_member = members.is_empty() || members.iter().any(|member| member.api_addr == address);
+    match reply {
+        Ok(status) => Row {
+            name: address.to_owned(),
+            cells: vec![
+                address.to_owned(),
+                status.role.clone(),
+                status.term.to_string(),
+                status.committed_index.to_string(),
+                status.applied_index.to_string(),
+                status.revision.to_string(),
+                status.live_jobs.to_string(),
+                status.nodes.to_string(),
+                match newest {
+                    Some(newest) if newest.cluster_id != status.cluster_id => "OTHER CLUSTER".to_owned(),
+                    _ if is_from_before(status, found) => {
+                        "belongs to the group before the recovery: stop it and delete its directory".to_owned()
+                    }
+                    _ if status.disk_full => "DISK FULL: free space there, and it goes on by itself".to_owned(),
+                    _ if status.role == "LEADER" && !quorum::is_at_work(found) => "has no quorum".to_owned(),
+                    _ => String::new(),
+                },
+            ],
+            json: json::status(address, status),
+        },
+        Err(error) => {
+            let (role, note) = match error {
+                _ if !is_member => {
+                    ("NO MEMBER", "no replica of the group has this address: leave it out of --server".to_owned())
+                }
+                _ if is_refused(error) => ("REFUSES", error.to_string()),
+                proto::Error::Unreachable(why) => ("DOWN", why.clone()),
+                _ => ("DOWN", error.to_string()),
+            };
+            Row {
+                name: address.to_owned(),
+                cells: [address, role, "", "", "", "", "", "", &note].map(str::to_owned).to_vec(),
+                json: serde_json::json!({
+                    "address": address,
+                    "role": "DOWN",
+                    "member": is_member,
+                    "error": error.to_string(),
+                }),
+            }
+        }
+    }
+}
+
+fn print_members(members: &[v1::Member], format: output::Format) {
+    let rows = members.iter().map(|member| Row {
+        name: member.replica_id.to_string(),
+        cells: vec![
+            member.replica_id.to_string(),
+            if member.voter { "voter" } else { "learner" }.to_owned(),
+            member.api_addr.clone(),
+            member.peer_addr.clone(),
+            // Only the leader knows it, and only for members that it has heard.
+            if member.matched_index == 0 { String::new() } else { member.matched_index.to_string() },
+        ],
+        json: json::member(member),
+    });
+    output::rows(format, &["REPLICA", "KIND", "API", "RAFT", "MATCHED"], rows.collect());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replica_is_named_by_its_id_its_address_or_its_host() {
+        let member = |replica_id, api_addr: &str| v1::Member {
+            replica_id,
+            api_addr: api_addr.to_owned(),
+            peer_addr: api_addr.replace(":7401", ":7400"),
+            ..Default::default()
+        };
+        let members =
+            [member(1, "10.0.0.1:7401"), member(2, "[fd99::2]:7401"), member(3, "gpu3:1"), member(4, "gpu3:2")];
+        for (id, meant) in
+            [("2", 2), ("10.0.0.1:7400", 1), ("10.0.0.1", 1), ("fd99::2", 2), ("[fd99::2]", 2), ("gpu3:2", 4)]
+        {
+            assert_eq!(named(&members, id).map_err(|failure| failure.message), Ok(meant), "{id}");
+        }
+        assert!(named(&members, "gpu3").is_err_and(|failure| failure.message == "several replicas are at gpu3"));
+        assert!(named(&members, "5").is_err_and(|failure| failure.message == "replica 5 is no member"));
+    }
+
+    #[test]
+    fn a_replica_of_the_group_before_a_recovery_is_told_from_one_that_joins() {
+        let status = |replica_id, incarnation, members: &[u64]| v1::StatusReply {
+            replica_id,
+            incarnation,
+            members: members.iter().map(|id| v1::Member { replica_id: *id, ..Default::default() }).collect(),
+            ..Default::default()
+        };
+        let [old, new, learner, joins] =
+            [status(1, 0, &[1, 2]), status(9, 1, &[9, 8]), status(8, 0, &[1]), status(5, 0, &[])];
+        let found = [&old, &new, &learner, &joins].map(|status| (String::new(), Ok(status.clone())));
+        let told = [&old, &new, &learner, &joins].map(|status| is_from_before(status, &found));
+        assert_eq!(told, [true, false, false, false]);
+    }
+}

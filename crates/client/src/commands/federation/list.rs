@@ -1,0 +1,86 @@
+//! This cluster and its partners as a table.
+
+use std::process::ExitCode;
+
+use proto::v1;
+
+use crate::connect::{client, runtime};
+use crate::exit::Outcome;
+use crate::global::Global;
+use crate::job::abroad::price;
+use crate::output::{self, Format, Row};
+
+const HEADS: [&str; 9] = ["NAME", "REGION", "STATE", "GPUS FREE/ALL", "RUNNING", "WAITING", "LENT", "GUESTS", "HEARD"];
+
+pub fn run(global: &Global) -> Outcome {
+    let v1::ListClustersReply { clusters, asking } =
+        runtime()?.block_on(client(global)?.list_clusters(v1::ListClustersRequest {}))?;
+    output::rows(global.output, &HEADS, clusters.iter().map(row).collect());
+    if global.output == Format::Table {
+        clusters.iter().flat_map(remarks).for_each(|remark| eprintln!("{}", output::visible(&remark)));
+        for name in asking {
+            eprintln!(
+                "This cluster was restored, and jobs that may leave wait until {name} has said which it has. If it runs none and \
+                 can't tell: ares clusters write-off {name}"
+            );
+        }
+        if clusters.len() == 1 {
+            eprintln!(
+                "This cluster has no partner: ares clusters invite prints the line with which another one joins."
+            );
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn row(known: &v1::KnownCluster) -> Row {
+    let summary = known.summary.clone().unwrap_or_default();
+    let or_dash = |text: String| if text.is_empty() { "-".to_owned() } else { text };
+    let present = |count: u64| if known.state == "SILENT" { "?".to_owned() } else { count.to_string() };
+    let stock = |stock: &v1::GpuStock| {
+        let price = if stock.price == 0 { String::new() } else { format!(" at {}", price(stock.price)) };
+        format!("{} {}/{}{price}", stock.gpu_type, present(stock.free), stock.all)
+    };
+    let (gpus, heard) = match known.heard_ms {
+        None => ("?".to_owned(), "not yet".to_owned()),
+        Some(ms) => (
+            or_dash(summary.gpus.iter().map(stock).collect::<Vec<_>>().join(", ")),
+            if known.state == "HERE" { "-".to_owned() } else { format!("{} ago", output::age(ms as i64)) },
+        ),
+    };
+    let (running, waiting) = (present(summary.running_jobs), present(summary.waiting_jobs));
+    let (name, region) = (or_dash(summary.name.clone()), or_dash(summary.region));
+    let cells = vec![
+        name,
+        region,
+        known.state.clone(),
+        gpus,
+        running,
+        waiting,
+        known.lent.to_string(),
+        known.guests.to_string(),
+        heard,
+    ];
+    Row { name: summary.name, cells, json: proto::json::known_cluster(known) }
+}
+
+fn remarks(known: &v1::KnownCluster) -> Vec<String> {
+    let v1::ClusterSummary { name, data, takes_guests, .. } = known.summary.clone().unwrap_or_default();
+    let (trouble, is_heard) = (&known.trouble, known.state == "OK");
+    let end = if known.lent + known.guests > 0 { "write-off" } else { "leave" };
+    let told = [
+        (
+            !trouble.is_empty() && !is_heard,
+            format!("{name}: {trouble}. If it is gone for good: ares clusters {end} {name}"),
+        ),
+        (!trouble.is_empty() && is_heard, format!("The last call to {name} failed: {trouble}")),
+        (known.is_leaving, format!("The partnership with {name} ends when no job is lent either way.")),
+        (is_heard && !takes_guests && !known.is_leaving, format!("{name} takes no jobs of this cluster.")),
+        (
+            !known.account.is_empty(),
+            format!("Jobs of {name} run here as {}, in tenant {}.", known.account, known.tenant),
+        ),
+        (!data.is_empty(), format!("{name} has the data sets {}.", data.join(", "))),
+    ];
+    told.into_iter().filter(|(is_so, _)| *is_so).map(|(_, remark)| remark).collect()
+}

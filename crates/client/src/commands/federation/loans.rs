@@ -1,0 +1,86 @@
+//! What an admin decides about loans: whose jobs run here, and that a partner is gone.
+
+use proto::v1;
+
+use super::refused;
+use crate::connect::feature_level::needs_level;
+use crate::connect::{client_with_token, runtime};
+use crate::exit::Failure;
+use crate::global::Global;
+use crate::output::humanize::counted;
+use crate::selectors::spans;
+
+#[derive(Debug, clap::Args)]
+pub struct Host {
+    /// The partner's name
+    partner: String,
+    /// The user that its jobs run as; in a secure cluster the machines need this account
+    #[arg(long, value_name = "USER", required_unless_present = "stop", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    account: Option<String>,
+    /// The tenant that they count for; it is created if there is none of this name
+    #[arg(long, default_value = "guests")]
+    tenant: String,
+    /// Take no new job of it; those that are here go on
+    #[arg(long, conflicts_with_all = ["account", "tenant"])]
+    stop: bool,
+    /// This cluster's join token, from a replica's DIR/env; admins of a secure cluster need none
+    #[arg(long, env = "ARES_JOIN_TOKEN", hide_env_values = true, default_value = "", hide_default_value = true)]
+    join_token: proto::Secret,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct WriteOff {
+    /// The partner's name
+    partner: String,
+    /// Also if it still answers
+    #[arg(long)]
+    force: bool,
+    /// This cluster's join token, from a replica's DIR/env; admins of a secure cluster need none
+    #[arg(long, env = "ARES_JOIN_TOKEN", hide_env_values = true, default_value = "", hide_default_value = true)]
+    join_token: proto::Secret,
+}
+
+pub fn host(args: Host, global: &Global) -> Result<String, Failure> {
+    let client = client_with_token(global, &args.join_token)?;
+    let (name, account, tenant) = (args.partner, args.account.unwrap_or_default(), args.tenant);
+    let told = match args.stop {
+        true => format!("No new job of {name} runs here; those that are here go on."),
+        false => format!(
+            "Jobs of {name} may run here, as {account} and in tenant {tenant}: ares tenant set {tenant} limits them."
+        ),
+    };
+    let request = v1::HostClusterRequest { request_id: proto::request_id(), name, account, tenant };
+    let reply = runtime()?.block_on(async {
+        needs_level(&client, &[(true, "ares clusters", 2)]).await?;
+        client.host_cluster(request).await.map_err(refused)
+    })?;
+    eprintln!("{told}");
+    Ok(reply.name)
+}
+
+pub fn write_off(WriteOff { partner: name, force, join_token }: WriteOff, global: &Global) -> Result<String, Failure> {
+    let client = client_with_token(global, &join_token)?;
+    let reply = runtime()?.block_on(async {
+        let clusters = client.list_clusters(v1::ListClustersRequest {}).await?.clusters;
+        let is_named = |known: &&v1::KnownCluster| known.summary.as_ref().is_some_and(|it| it.name == name);
+        if !force && clusters.iter().find(is_named).is_some_and(|known| known.state == "OK") {
+            return Err(Failure::new(
+                crate::exit::CONFLICT,
+                format!("{name} was heard within the last 15 s, and may run the jobs"),
+            )
+            .advise("ares requeue calls a job back safely; --force writes the cluster off all the same"));
+        }
+        let request = v1::WriteOffClusterRequest { request_id: proto::request_id(), name: name.clone() };
+        client.write_off_cluster(request).await.map_err(refused)
+    })?;
+    let jobs: Vec<String> = reply.job_ids.iter().map(u64::to_string).collect();
+    let jobs = if jobs.is_empty() {
+        "It had no job of this cluster".to_owned()
+    } else {
+        format!("Back from it: job {}", spans(&jobs))
+    };
+    let guests = u32::try_from(reply.guests).ok().filter(|guests| *guests > 0);
+    let guests = guests.map(|guests| format!(" Ended here: {} of it.", counted(guests, "job"))).unwrap_or_default();
+    eprintln!("{name} is written off. {jobs}.{guests} ares clusters leave {name} ends the partnership.");
+    Ok(name)
+}

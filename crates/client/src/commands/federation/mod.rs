@@ -1,0 +1,264 @@
+//! `ares clusters`: this cluster's name, and the other clusters that it is a partner of.
+
+mod invitation;
+mod list;
+mod loans;
+
+use std::process::ExitCode;
+
+use proto::{Client, Secret, reason, v1};
+use serde_json::json;
+
+use crate::connect::feature_level::needs_level;
+use crate::connect::{address, client, client_with_token, reachable, runtime};
+use crate::exit::{FAILURE, Failure, Outcome};
+use crate::global::Global;
+use crate::job::abroad::hundredths;
+use crate::output::{self, Format};
+use invitation::Invitation;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Partners see each other's free GPUs and queues, and run the jobs that are submitted with --anywhere, --cluster or --region \
+once an admin lets them. The replicas of one cluster are in ares cluster.
+
+EXAMPLES:
+  ares clusters invite --name munich          # prints a line: type it in the other cluster, with --name berlin
+  ares clusters host munich --account guest   # in berlin: munich's jobs may run here
+  ares clusters                               # both, with their free GPUs")]
+pub struct Args {
+    #[command(subcommand)]
+    verb: Option<Verb>,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Verb {
+    /// This cluster and its partners, as without a word
+    List,
+    /// Give this cluster its name, region, prices or data sets
+    Set(Set),
+    /// Print the line with which one other cluster joins, within an hour
+    Invite(Admin),
+    /// Become a partner of the cluster that has printed this line
+    Join {
+        /// Replicas of that cluster, with commas between them
+        #[arg(value_name = "HOST:PORT")]
+        addresses: String,
+        /// The word that begins with ares-c-
+        invitation: Secret,
+        #[command(flatten)]
+        admin: Admin,
+    },
+    /// Let a partner's jobs run here
+    Host(loans::Host),
+    /// A partner is gone for ever: the jobs that it had wait here again. If it still runs one, that job runs twice
+    WriteOff(loans::WriteOff),
+    /// End the partnership with a cluster once no job is lent either way; on both sides if it answers
+    #[command(alias = "remove")]
+    Leave {
+        /// Its name
+        partner: String,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+struct Own {
+    /// This cluster's name: 1 to 64 of a-z 0-9 . _ -; it stays while there are partners
+    #[arg(long)]
+    name: Option<String>,
+    /// This cluster's region, such as eu; empty for none
+    #[arg(long)]
+    region: Option<String>,
+}
+
+#[derive(Debug, clap::Args)]
+struct Set {
+    #[command(flatten)]
+    own: Own,
+    /// What a GPU hour costs partners, such as h100=2.10; may be repeated, and replaces all prices. Empty for none
+    #[arg(long, value_name = "TYPE=PRICE")]
+    price: Option<Vec<String>>,
+    /// The data sets that the machines have, with commas; replaces the list. Empty for none
+    #[arg(long, value_delimiter = ',', value_name = "NAME")]
+    data: Option<Vec<String>>,
+}
+
+#[derive(Debug, clap::Args)]
+struct Admin {
+    #[command(flatten)]
+    own: Own,
+    /// This cluster's join token, from a replica's DIR/env; admins of a secure cluster need none
+    #[arg(long, env = "ARES_JOIN_TOKEN", hide_env_values = true, default_value = "", hide_default_value = true)]
+    join_token: Secret,
+}
+
+pub fn run(args: Args, global: Global) -> Outcome {
+    let name = match args.verb {
+        None | Some(Verb::List) => return list::run(&global),
+        Some(Verb::Invite(admin)) => return invite(admin, &global),
+        Some(Verb::Set(args)) => set_all(args, &global)?,
+        Some(Verb::Host(args)) => loans::host(args, &global)?,
+        Some(Verb::WriteOff(args)) => loans::write_off(args, &global)?,
+        Some(Verb::Join { addresses, invitation, admin }) => join(&addresses, &invitation, admin, &global)?,
+        Some(Verb::Leave { partner }) => leave(partner, &global)?,
+    };
+    match global.output {
+        Format::Json | Format::Jsonl => output::json(&json!({ "cluster": name })),
+        Format::Name => println!("{name}"),
+        Format::Table => {}
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn set_all(Set { own, price, data }: Set, global: &Global) -> Result<String, Failure> {
+    let named = |all: Vec<String>| all.into_iter().filter(|it| !it.is_empty()).map(|it| it.trim().to_ascii_lowercase());
+    let priced = |text: String| {
+        let price = text.split_once('=').and_then(|(of, price)| Some((of.to_owned(), hundredths(price).ok()?)));
+        price.ok_or_else(|| Failure::usage(format!("--price {text:?} is no price")).advise("write such as h100=2.10"))
+    };
+    let prices = price.map(|all| named(all).map(priced).collect()).transpose()?.map(|by_type| v1::Prices { by_type });
+    let data = data.map(|all| v1::DataSets { names: named(all).collect() });
+    let advertises = prices.is_some() || data.is_some();
+    if own.name.is_none() && own.region.is_none() && !advertises {
+        return Err(Failure::usage("nothing is to be set").advise("add --name NAME, --region, --price or --data"));
+    }
+    let client = client(global)?;
+    let name = runtime()?.block_on(async {
+        let name = set(&client, own).await?;
+        if !advertises {
+            return Ok(name);
+        }
+        if let Some(prices) = &prices {
+            warn_of_gaps(&client, prices).await?;
+        }
+        let request = v1::SetClusterRequest { request_id: proto::request_id(), prices, data, ..Default::default() };
+        client.set_cluster(request).await.map(|reply| reply.name).map_err(refused)
+    })?;
+    eprintln!("It is set: ares clusters shows it.");
+    Ok(name)
+}
+
+/// A type without a price costs nothing, as after a typo.
+async fn warn_of_gaps(client: &Client, v1::Prices { by_type }: &v1::Prices) -> Result<(), Failure> {
+    let here = client.list_clusters(v1::ListClustersRequest {}).await?.clusters.into_iter().next();
+    let stock = here.and_then(|here| here.summary).unwrap_or_default().gpus;
+    for stock in stock.iter().filter(|stock| !by_type.is_empty() && !by_type.contains_key(&stock.gpu_type)) {
+        eprintln!("WARNING: GPUs of type {} have no price now, so partners count them as free.", stock.gpu_type);
+    }
+    Ok(())
+}
+
+/// Returns the cluster's name; empty if nothing was to be set.
+async fn set(client: &Client, Own { name, region }: Own) -> Result<String, Failure> {
+    needs_level(client, &[(true, "ares clusters", 2)]).await?;
+    if name.is_none() && region.is_none() {
+        return Ok(String::new());
+    }
+    let request = v1::SetClusterRequest { request_id: proto::request_id(), name, region, ..Default::default() };
+    Ok(client.set_cluster(request).await.map_err(refused)?.name)
+}
+
+fn draw() -> Result<String, Failure> {
+    trust::generate_secret().map_err(|error| Failure::new(FAILURE, error.to_string()))
+}
+
+fn invite(admin: Admin, global: &Global) -> Outcome {
+    let (client, secret) = (client_with_token(global, &admin.join_token)?, draw()?);
+    let secret_hash = trust::hash(secret.as_bytes()).to_vec().into();
+    let reply = runtime()?.block_on(async {
+        set(&client, admin.own).await?;
+        client
+            .invite_cluster(v1::InviteClusterRequest { request_id: proto::request_id(), secret_hash })
+            .await
+            .map_err(refused)
+    })?;
+    let servers = reachable(&client).join(",");
+    let invitation = Invitation { cluster_id: reply.cluster_id, secret, ca: reply.ca }.expose();
+    match global.output {
+        Format::Json | Format::Jsonl => {
+            output::json(&json!({ "server": servers, "invitation": invitation, "lasts_ms": reply.lasts_ms }))
+        }
+        Format::Name => println!("{invitation}"),
+        Format::Table => {
+            println!("ares clusters join {servers} {invitation}");
+            eprintln!(
+                "An admin of the other cluster types this within an hour, with --name NAME if that one has no name yet. \
+                 Each cluster then sees the other's queue, without commands and environments."
+            );
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn join(addresses: &str, invitation: &Secret, admin: Admin, global: &Global) -> Result<String, Failure> {
+    let Invitation { cluster_id, secret, ca } = Invitation::read(invitation.expose())?;
+    let addresses = addresses.split(',').map(|one| address(one.trim())).collect::<Result<_, _>>()?;
+    let request =
+        v1::JoinClusterRequest { request_id: proto::request_id(), addresses, cluster_id, ca, secret, key: draw()? };
+    let client = client_with_token(global, &admin.join_token)?;
+    let v1::ClusterReply { name } = runtime()?.block_on(async {
+        let before = named(&client).await?;
+        set(&client, admin.own).await?;
+        let joined = client.join_cluster(request).await;
+        if joined.as_ref().is_err_and(|error| matches!(error, proto::Error::Refused { .. })) {
+            set(&client, before).await?;
+        }
+        joined.map_err(refused)
+    })?;
+    eprintln!(
+        "{name} and this cluster are partners: ares clusters shows both. Its jobs run here after: ares clusters host {name} --account USER"
+    );
+    Ok(name)
+}
+
+/// The name and the region that the cluster has now. One without a name keeps the first that it gets.
+async fn named(client: &Client) -> Result<Own, Failure> {
+    needs_level(client, &[(true, "ares clusters", 2)]).await?;
+    let here = client.list_clusters(v1::ListClustersRequest {}).await?.clusters.into_iter().next();
+    let v1::ClusterSummary { name, region, .. } = here.and_then(|here| here.summary).unwrap_or_default();
+    Ok(Own { name: Some(name).filter(|name| !name.is_empty()), region: Some(region) })
+}
+
+fn leave(name: String, global: &Global) -> Result<String, Failure> {
+    let request = v1::LeaveClusterRequest { request_id: proto::request_id(), name: name.clone() };
+    match runtime()?.block_on(client(global)?.leave_cluster(request)).map_err(refused)? {
+        v1::LeaveClusterReply { waits: true, .. } => eprintln!(
+            "Jobs are lent between {name} and this cluster: no new one is, and the partnership ends with the last. If {name} is \
+             gone for ever: ares clusters write-off {name}"
+        ),
+        v1::LeaveClusterReply { told: true, .. } => eprintln!("{name} and this cluster are partners no more."),
+        _ => eprintln!(
+            "{name} is no partner any more, but could not be told. If it still lists this cluster, its admin types ares clusters leave."
+        ),
+    }
+    eprintln!("Without the partnership, ares logs and ares fetch don't reach the jobs that ran in {name}.");
+    Ok(name)
+}
+
+fn refused(error: proto::Error) -> Failure {
+    let says = |words: &str| error.to_string().contains(words);
+    let is_theirs = says("the other cluster: ");
+    let advice = match error.reason() {
+        _ if says("has no name") || says("both clusters have the name") => "give it one of its own with --name NAME",
+        _ if says("must be alike") => "make the open one secure first: ares cluster secure",
+        _ if says("another partner") && is_theirs => {
+            "choose another --name; if that partner is gone, the other cluster's admin ends it: ares clusters leave NAME"
+        }
+        _ if says("partner already") && is_theirs => {
+            "end that partnership in the other cluster first: ares clusters leave NAME"
+        }
+        _ if says("partner already") || says("another partner") => {
+            "end that partnership first: ares clusters leave NAME"
+        }
+        _ if is_theirs && (says("no replica answered") || says("the call to")) || says("for replicas alone") => {
+            "the addresses must be those for clients of the cluster that printed the line, and this cluster's replicas must reach them"
+        }
+        _ if says("invitation itself") => "type the line in the other cluster",
+        name if name == reason::INVITATION_REFUSED.name => "make a new one in the other cluster: ares clusters invite",
+        name if name == reason::NOT_FOUND.name || name == reason::CONFLICT.name => {
+            "look at the partners: ares clusters"
+        }
+        _ => return error.into(),
+    };
+    Failure::from(error).advise(advice)
+}

@@ -1,0 +1,114 @@
+//! `ares cancel`: ends jobs, or with `--signal` only sends them a signal. Each job is tried; the exit code is the first
+//! failure's.
+
+use std::process::ExitCode;
+
+use proto::{Client, v1};
+
+use super::control::{self, Verb};
+use crate::agents::signal::{SignalTarget, reached, sender};
+use crate::array::{label, nth_of};
+use crate::connect::calls::{known, read_mode};
+use crate::connect::{client, runtime};
+use crate::exit::{CONFLICT, FAILURE, Failure, Outcome};
+use crate::global::Global;
+use crate::output::humanize::{signal_name, signal_number};
+use crate::output::{self, Format};
+use crate::selectors::{Jobs, Target, each_page};
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Do not cancel: send this signal, such as USR1, to the processes of the jobs that catch it
+    #[arg(long, value_name = "SIGNAL")]
+    signal: Option<String>,
+    #[command(flatten)]
+    jobs: Jobs,
+}
+
+pub fn run(args: Args, global: Global) -> Outcome {
+    let Some(text) = &args.signal else { return control::run(control::Args { jobs: args.jobs }, Verb::Cancel, global) };
+    let signal = signal_number(text).and_then(|number| Some((number, signal_name(number)?)));
+    let signal = signal.filter(|(_, name)| !["KILL", "STOP"].contains(name)).ok_or_else(|| {
+        Failure::usage(format!("--signal {text:?} is no signal that a process can catch"))
+            .advise("write such as USR1; without --signal the jobs are ended")
+    })?;
+    let client = client(&global)?;
+    runtime()?.block_on(async {
+        let found = args.jobs.find(&client, false).await?;
+        found.left_out().iter().for_each(|others| eprintln!("{others}"));
+        if found.targets.is_empty() {
+            eprintln!("{}", args.jobs.none_found());
+        }
+        let (mut done, mut code) = (Vec::new(), None);
+        for target in found.targets {
+            let sent = match running(&client, target).await {
+                Ok(jobs) => jobs.iter().map(|job| send(job, signal, &global)).collect(),
+                Err(failure) => vec![Err(failure)],
+            };
+            for sent in sent {
+                match sent {
+                    Ok(id) => done.push(id),
+                    Err(failure) => code = code.or(Some(failure.report())),
+                }
+            }
+        }
+        match global.output {
+            Format::Json | Format::Jsonl => output::json(&serde_json::json!({ "signalled": done })),
+            Format::Name => done.iter().for_each(|id| println!("{id}")),
+            Format::Table => {}
+        }
+        Ok(code.unwrap_or(ExitCode::SUCCESS))
+    })
+}
+
+/// The job, or of an array the tasks that run; an error if none does.
+async fn running(client: &Client, target: Target) -> Result<Vec<v1::Job>, Failure> {
+    let (name, job_id, ranges) = match target {
+        Target::Job(job) => (job.to_string(), job.resolve(client).await?, None),
+        Target::Tasks(some) => (some.to_string(), some.array.number(), Some(some.ranges)),
+    };
+    let request = v1::GetJobRequest { job_id, read: read_mode(false) };
+    let job = client.get_job(request).await.map_err(|error| known(error, job_id))?;
+    let mut jobs = Vec::new();
+    if job.array.is_some() {
+        let ids = vec![v1::IdRange { first: job_id, last: job_id }];
+        let request =
+            v1::ListJobsRequest { filter: Some(v1::JobFilter { ids, ..Default::default() }), ..Default::default() };
+        let is_named = |task: &v1::Job| {
+            task.array_job_id == job_id
+                && ranges.as_ref().is_none_or(|ranges| nth_of(ranges, task.array_index).is_some())
+        };
+        each_page(client, request, |page| {
+            jobs.extend(page.into_iter().filter(|task| is_named(task)));
+            true
+        })
+        .await?;
+    } else {
+        jobs.push(job);
+    }
+    jobs.retain(|job| job.state == "RUNNING");
+    if jobs.is_empty() {
+        return Err(Failure::new(CONFLICT, format!("job {name} does not run, and gets no signal"))
+            .advise(format!("ares why {job_id} says why")));
+    }
+    Ok(jobs)
+}
+
+/// Sends the signal on each machine of the job, and returns its id.
+fn send(job: &v1::Job, (number, signal): (u32, &str), global: &Global) -> Result<u64, Failure> {
+    let (name, mut processes) = (label(job), 0);
+    for part in &job.parts {
+        let mut sender = sender(job.id, part.first_rank, number, SignalTarget::Catching)?;
+        sender.envs((!global.server.is_empty()).then(|| ("ARES_SERVER", global.server.join(","))));
+        processes += reached(sender.env("ARES_CLUSTER", &global.cluster_id)).map_err(|why| {
+            Failure::new(FAILURE, format!("{signal} may not have reached job {name} on {}: {why}", part.node))
+        })?;
+    }
+    if processes == 0 {
+        return Err(Failure::new(CONFLICT, format!("no process of job {name} catches {signal}, so it was not sent"))
+            .advise(format!("it would only end the job, as ares cancel {name} does")));
+    }
+    let processes = if processes == 1 { "1 process".to_owned() } else { format!("{processes} processes") };
+    eprintln!("Sent {signal} to {processes} of job {name}.");
+    Ok(job.id)
+}

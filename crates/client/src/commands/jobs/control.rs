@@ -1,0 +1,401 @@
+//! The verbs that change jobs: `ares cancel`, `hold`, `release` and `requeue`. Each job is tried; the exit code is the first
+//! failure's.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+use proto::{Client, v1};
+
+use crate::array;
+use crate::connect::calls::known;
+use crate::connect::feature_level::needs_level;
+use crate::connect::{client, runtime, user};
+use crate::exit::{Failure, Outcome};
+use crate::global::Global;
+use crate::output::humanize::{counted, to_come};
+use crate::output::{self, Format};
+use crate::selectors::{JobRef, Jobs, Target, TaskAction, Tasks, UNSTARTED, bulk};
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    #[command(flatten)]
+    pub(super) jobs: Jobs,
+}
+
+/// Shown below the help of `ares cancel`.
+pub const AFTER_HELP: &str = "\
+The options are those of ares queue, which lists the same jobs first. They mean your own jobs unless --user says whose.
+
+EXAMPLES:
+  ares cancel 17 18
+  ares cancel 17_50-99              # some tasks of array 17
+  ares cancel 40-60                 # of the jobs 40 to 60 yours
+  ares cancel --signal USR1 17      # only a signal: the job goes on
+  ares cancel --me                  # all your jobs
+  ares cancel -t pending -n 'eval*' # yours of these names that wait";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verb {
+    Cancel,
+    Hold,
+    Release,
+    Requeue,
+}
+
+/// What was changed: jobs by their ids, and tasks that may be none yet.
+#[derive(Debug, Default)]
+struct ChangedJobs {
+    jobs: Vec<u64>,
+    tasks: Vec<String>,
+}
+
+impl ChangedJobs {
+    fn of(all: Vec<Self>) -> Self {
+        let mut jobs: Vec<u64> = all.iter().flat_map(|done| &done.jobs).copied().collect();
+        jobs.sort_unstable();
+        Self { jobs, tasks: all.into_iter().flat_map(|done| done.tasks).collect() }
+    }
+}
+
+impl Verb {
+    /// The key of the changed jobs in JSON.
+    fn done(self) -> &'static str {
+        match self {
+            Verb::Cancel => "cancelled",
+            Verb::Hold => "held",
+            Verb::Release => "released",
+            Verb::Requeue => "requeued",
+        }
+    }
+
+    /// `None` for a cancel.
+    fn steer(self) -> Option<TaskAction> {
+        match self {
+            Verb::Cancel => None,
+            Verb::Hold => Some(TaskAction::Hold),
+            Verb::Release => Some(TaskAction::Release),
+            Verb::Requeue => Some(TaskAction::Requeue),
+        }
+    }
+
+    /// Of tasks that are changed by their ranges.
+    fn told_of_tasks(self) -> &'static str {
+        match self {
+            Verb::Cancel => "are being cancelled",
+            Verb::Hold => "do not start until they are released",
+            Verb::Release => "may start",
+            Verb::Requeue => "have not started, and keep their places in the queue",
+        }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Verb::Cancel => "cancel",
+            Verb::Hold => "hold",
+            Verb::Release => "release",
+            Verb::Requeue => "requeue",
+        }
+    }
+
+    /// Before many jobs are changed: `Cancelling 12 jobs of ann: 40-51.`
+    fn begin(self) -> &'static str {
+        match self {
+            Verb::Cancel => "Cancelling",
+            Verb::Hold => "Holding",
+            Verb::Release => "Releasing",
+            Verb::Requeue => "Requeueing",
+        }
+    }
+
+    /// Afterwards.
+    fn result_message(self, jobs: usize) -> String {
+        let what = match (self, jobs) {
+            (Verb::Cancel, 1) => "is being cancelled",
+            (Verb::Cancel, _) => "are being cancelled",
+            (Verb::Hold, 1) => "does not start until it is released",
+            (Verb::Hold, _) => "do not start until they are released",
+            (Verb::Release, _) => "may start",
+            (Verb::Requeue, 1) => "goes back to its place in the queue",
+            (Verb::Requeue, _) => "go back to their places in the queue",
+        };
+        format!("{} {what}.", counted(u32::try_from(jobs).unwrap_or(u32::MAX), "job"))
+    }
+
+    /// The refusal, with the command that does what the user meant.
+    fn refused(self, job: JobRef, failure: Failure) -> Failure {
+        if failure.reason == proto::reason::ALREADY_ENDED.name {
+            return failure.advise(match self {
+                Verb::Cancel => format!("ares show {job} says how it ended"),
+                _ => format!("ares resubmit {job} runs it again"),
+            });
+        }
+        if failure.reason == proto::reason::NOT_OWNER.name {
+            return Failure { message: failure.message.replacen("the job", &format!("job {job}"), 1), ..failure };
+        }
+        match job.array().filter(|_| failure.reason == proto::reason::CONFLICT.name) {
+            Some(array) => failure.advise(format!("ares {} {array} does it for all tasks of the array", self.name())),
+            None => failure,
+        }
+    }
+
+    /// `job`: as the reply names it; `waits`: what is told of a released job that can't start yet.
+    fn tell(self, job: &str, waits: Option<String>) {
+        let what = match (self, waits) {
+            (Verb::Cancel, _) => "is being cancelled".to_owned(),
+            (Verb::Hold, _) => "does not start until it is released; what runs goes on".to_owned(),
+            (Verb::Release, Some(waits)) => waits,
+            (Verb::Release, None) => "may start".to_owned(),
+            (Verb::Requeue, _) => "goes back to its place in the queue".to_owned(),
+        };
+        eprintln!("Job {job} {what}.");
+    }
+}
+
+pub fn run(args: Args, verb: Verb, global: Global) -> Outcome {
+    let client = client(&global)?;
+    runtime()?.block_on(async {
+        let found = args.jobs.find(&client, false).await?;
+        found.left_out().iter().for_each(|others| eprintln!("{others}"));
+        if found.targets.is_empty() {
+            eprintln!("{}", args.jobs.none_found());
+        }
+        let (done, code) = match found.summary() {
+            Some(jobs) => {
+                eprintln!("{} {jobs}.", verb.begin());
+                let (all, code) = bulk::change(found.targets, |target| change(&client, verb, target)).await;
+                eprintln!("{}", verb.result_message(all.len()));
+                (ChangedJobs::of(all), code)
+            }
+            None => {
+                let mut work = Work { client: &client, verb, done: ChangedJobs::default(), code: ExitCode::SUCCESS };
+                work.each(found.targets).await;
+                (work.done, work.code)
+            }
+        };
+        match global.output {
+            Format::Json | Format::Jsonl => {
+                let mut told = serde_json::json!({ verb.done(): done.jobs });
+                if !done.tasks.is_empty() {
+                    told[format!("{}_tasks", verb.done())] = done.tasks.into();
+                }
+                output::json(&told);
+            }
+            Format::Name => {
+                done.jobs.iter().for_each(|id| println!("{id}"));
+                done.tasks.iter().for_each(|some| println!("{some}"));
+            }
+            Format::Table => {}
+        }
+        Ok(code)
+    })
+}
+
+/// One of many: a job, or some tasks of an array.
+async fn change(client: &Client, verb: Verb, target: Target) -> Result<ChangedJobs, Failure> {
+    let mut done = ChangedJobs::default();
+    let jobs = match target {
+        Target::Job(job) => vec![job],
+        Target::Tasks(some) => {
+            let (changed, jobs) = change_tasks(client, verb, some).await?;
+            done.tasks.extend(changed.as_ref().map(Tasks::to_string));
+            jobs
+        }
+    };
+    for job in jobs {
+        done.jobs.push(steer(client, verb, job).await?.0);
+    }
+    Ok(done)
+}
+
+/// Returns the tasks that were changed by their ranges, and the jobs that are still to change.
+async fn change_tasks(client: &Client, verb: Verb, some: Tasks) -> Result<(Option<Tasks>, Vec<JobRef>), Failure> {
+    match verb.steer() {
+        Some(how) => some.steer(client, how).await,
+        None => some.cancel(client).await.map(|()| (Some(some.clone()), Vec::new())),
+    }
+}
+
+/// Jobs that the user named one by one: each has its own message.
+struct Work<'a> {
+    client: &'a Client,
+    verb: Verb,
+    done: ChangedJobs,
+    code: ExitCode,
+}
+
+impl Work<'_> {
+    async fn each(&mut self, targets: Vec<Target>) {
+        // Below level 2 all unstarted tasks of an array are refused for the same reason, so one message counts them.
+        let mut told = BTreeMap::<u64, u32>::new();
+        for target in targets {
+            let jobs = match target {
+                Target::Job(job) => vec![job],
+                Target::Tasks(some) => self.tasks(some).await,
+            };
+            for job in jobs {
+                self.job(job, &mut told).await;
+            }
+        }
+        for (array, more) in told.into_iter().filter(|(_, more)| *more > 0) {
+            eprintln!("ares: the same holds for {} more of array {array}.", counted(more, "task"));
+        }
+    }
+
+    /// Returns the jobs that are still to change.
+    async fn tasks(&mut self, some: Tasks) -> Vec<JobRef> {
+        let (changed, jobs) = change_tasks(self.client, self.verb, some).await.unwrap_or_else(|failure| {
+            self.report(failure);
+            (None, Vec::new())
+        });
+        if let Some(changed) = changed {
+            eprintln!("Tasks {changed} {}.", self.verb.told_of_tasks());
+            self.done.tasks.push(changed.to_string());
+        }
+        jobs
+    }
+
+    /// `told`: arrays with a task that was refused as all that have not started are, and how many more were.
+    async fn job(&mut self, job: JobRef, told: &mut BTreeMap<u64, u32>) {
+        match steer(self.client, self.verb, job).await {
+            Ok((job_id, waits)) => {
+                self.verb.tell(&name(self.client, job).await, waits);
+                self.done.jobs.push(job_id);
+            }
+            Err(failure) => {
+                let array = job.array().filter(|_| failure.reason == proto::reason::CONFLICT.name);
+                let array = array.map(JobRef::number);
+                if let Some(more) = array.and_then(|array| told.get_mut(&array)) {
+                    *more += 1;
+                    return;
+                }
+                told.extend(array.map(|array| (array, 0)));
+                self.report(failure);
+            }
+        }
+    }
+
+    fn report(&mut self, failure: Failure) {
+        let reported = failure.report();
+        if self.code == ExitCode::SUCCESS {
+            self.code = reported;
+        }
+    }
+}
+
+/// The job as the reply names it. `ares queue -o name` lists tasks by ids of their own: `329 (task 1 of array 328)`.
+async fn name(client: &Client, job: JobRef) -> String {
+    if job.array().is_some() {
+        return job.to_string();
+    }
+    let request = v1::GetJobRequest { job_id: job.number(), read: v1::ReadMode::Stale.into() };
+    let task = client.get_job(request).await.ok().as_ref().and_then(array::task);
+    task.map_or_else(|| job.to_string(), |task| format!("{job} ({task})"))
+}
+
+/// In the reason of a job that a restore holds.
+const RESTORED: &str = "restored from a backup";
+
+/// After a restore, an attempt that the snapshot doesn't know may still run on a machine whose agent has not come back.
+fn warn_after_restore(job: JobRef, reason: &str) {
+    if reason.contains(RESTORED) {
+        eprintln!(
+            "Job {job} may still run on a machine that has not come back since the restore: then it runs twice. By itself it starts once that is \
+             ruled out."
+        );
+    }
+}
+
+/// When a job with `--begin` may start, if that is still to come.
+fn begins(job: &v1::Job, now: i64) -> Option<String> {
+    let begin = job.spec.as_ref().map_or(0, |spec| spec.begin_unix_ms);
+    (begin > now).then(|| to_come(begin, now))
+}
+
+/// The refusal to send back a job whose attempt is ending already; `ending`: how.
+fn ends_already(job: JobRef, ending: &str, failure: Failure) -> Failure {
+    let (what, then) = match ending {
+        "CANCELLED" => ("is being cancelled", format!("once it has ended, ares resubmit {job} runs it again")),
+        "PREEMPTED" | "LOST" => ("is on its way back to the queue", format!("ares show {job} says where it is")),
+        _ => ("is ending", format!("ares show {job} says how")),
+    };
+    Failure { message: format!("job {job} {what}"), ..failure }.advise(then)
+}
+
+/// What is told of a job that can't start yet though it was just released; `before` and `after`: the job around that.
+fn still_waits(job: JobRef, before: &v1::Job, after: &v1::Job) -> Option<String> {
+    if after.reason.contains(RESTORED) {
+        let then = format!("If nothing of the old cluster runs, another ares release {job} ends that hold at once");
+        return Some(format!("is released, but stays {}. {then}", after.reason));
+    }
+    warn_after_restore(job, &before.reason);
+    begins(before, jiff::Timestamp::now().as_millisecond()).map(|begins| format!("may start from {begins} on"))
+}
+
+/// Returns the job's id, and for a release what [`still_waits`] tells.
+async fn steer(client: &Client, verb: Verb, job: JobRef) -> Result<(u64, Option<String>), Failure> {
+    let job_id = job.resolve(client).await?;
+    let (request_id, user) = (proto::request_id(), user());
+    let look = async || client.get_job(v1::GetJobRequest { job_id, ..Default::default() }).await.unwrap_or_default();
+    let before = if verb == Verb::Release { look().await } else { v1::Job::default() };
+    let steer = v1::SteerJobRequest { request_id: request_id.clone(), job_id, user: user.clone() };
+    let done = match verb {
+        Verb::Cancel => client.cancel_job(v1::CancelJobRequest { request_id, job_id, user }).await.map(drop),
+        Verb::Hold => client.hold_job(steer).await.map(drop),
+        Verb::Release => client.release_job(steer).await.map(drop),
+        Verb::Requeue => client.requeue_job(steer).await.map(drop),
+    };
+    match done {
+        Ok(()) if verb == Verb::Release => Ok((job_id, still_waits(job, &before, &look().await))),
+        Ok(()) => Ok((job_id, None)),
+        Err(error) if error.reason() == proto::reason::ALREADY_DECIDED.name => {
+            Err(ends_already(job, &look().await.ending, error.into()))
+        }
+        Err(error) => {
+            let failure = known(error, job_id);
+            if verb == Verb::Cancel && failure.reason == proto::reason::CONFLICT.name {
+                let reason = failure.reason.clone();
+                needs_level(client, UNSTARTED).await.map_err(|old| Failure { reason, ..old })?;
+            }
+            Err(verb.refused(job, failure))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_released_job_tells_for_which_time_it_waits() {
+        let spec = v1::JobSpec { begin_unix_ms: 3_600_000, ..Default::default() };
+        let job = v1::Job { spec: Some(spec), ..Default::default() };
+        assert!(begins(&job, 0).is_some_and(|begins| begins.ends_with("(in 60 min)") || begins.ends_with("(in 1 h)")));
+        assert_eq!(begins(&job, 3_600_000), None);
+    }
+
+    #[test]
+    fn many_jobs_are_told_in_one_sentence() {
+        assert_eq!(Verb::Cancel.result_message(1), "1 job is being cancelled.");
+        assert_eq!(Verb::Hold.result_message(12), "12 jobs do not start until they are released.");
+        assert_eq!(Verb::Requeue.result_message(0), "0 jobs go back to their places in the queue.");
+        let tasks = ChangedJobs { jobs: Vec::new(), tasks: vec!["17_5-9".to_owned()] };
+        let all = ChangedJobs::of(vec![
+            ChangedJobs { jobs: vec![22], ..ChangedJobs::default() },
+            tasks,
+            ChangedJobs { jobs: vec![9], ..ChangedJobs::default() },
+        ]);
+        assert_eq!((all.jobs, all.tasks), (vec![9, 22], vec!["17_5-9".to_owned()]));
+    }
+
+    #[test]
+    fn a_job_that_is_ending_is_told_by_its_name_and_end() {
+        let job: JobRef = "17_5".parse().expect("a task");
+        for (ending, wanted) in [
+            ("CANCELLED", "job 17_5 is being cancelled"),
+            ("PREEMPTED", "job 17_5 is on its way back to the queue"),
+            ("TIMED_OUT", "job 17_5 is ending"),
+        ] {
+            assert_eq!(ends_already(job, ending, Failure::new(crate::exit::CONFLICT, "lease 7")).message, wanted);
+        }
+    }
+}

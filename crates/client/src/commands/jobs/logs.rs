@@ -1,0 +1,175 @@
+//! `ares logs`: what a job printed.
+
+use std::pin::pin;
+use std::process::ExitCode;
+
+use futures::stream::{self, StreamExt};
+use proto::v1;
+
+use crate::agents::log_stream::fetch_job;
+use crate::agents::logs::{has_not_started, stream_job};
+use crate::agents::output_files::PrintedOffsets;
+use crate::agents::source::{OutputSelector, has_writers};
+use crate::array::{indexes, intersection, join, never_started, nth_of, unstarted, without};
+use crate::connect::follow::Follower;
+use crate::connect::{client, runtime};
+use crate::exit::{Failure, NOT_FOUND, Outcome, sentence};
+use crate::global::Global;
+use crate::messages::outcome::failed_rank;
+use crate::selectors::{JobRef, JobSelector};
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+EXAMPLES:
+  ares logs -f 17         # follows the output of job 17 until it ends
+  ares logs -n 20 17_5    # the last 20 lines of task 5 of array 17
+  ares logs -n 1 17       # the last line of each task of array 17
+  ares logs --rank 3 17   # what process 3 printed")]
+pub struct Args {
+    /// Id of a job that runs or ended; of an array, or 17_0-3 for some of its tasks, each line has its task before it
+    #[arg(value_name = "JOB")]
+    job: JobSelector,
+    /// Stay until the job has ended
+    #[arg(long, short = 'f')]
+    follow: bool,
+    /// Which process of a gang
+    #[arg(long, short = 'r', default_value_t = 0, value_name = "N")]
+    rank: u32,
+    /// What all processes wrote, each line behind the number of its process
+    #[arg(long, conflicts_with = "rank")]
+    all_ranks: bool,
+    /// Output of this attempt [default: the newest]
+    #[arg(long, value_name = "N")]
+    attempt: Option<u32>,
+    /// Only the last so many lines
+    #[arg(long, short = 'n', value_name = "N", conflicts_with = "tail")]
+    lines: Option<u32>,
+    /// Only the last so many bytes; -n counts lines
+    #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "BYTES")]
+    tail: u64,
+}
+
+/// Tasks that are followed at a time; the output of further ones comes when some have ended.
+const MAX_FOLLOWED_TASKS: usize = 128;
+
+pub fn run(args: Args, global: Global) -> Outcome {
+    let follower = Follower::new(&client(&global)?, &global);
+    let which = OutputSelector {
+        rank: args.rank,
+        attempt: args.attempt,
+        follow: args.follow,
+        tail_bytes: args.tail,
+        lines: args.lines,
+        all_ranks: args.all_ranks,
+        ..Default::default()
+    };
+    // Behind the output it is seen, but followed output may go on for days.
+    let hint = in_lines(args.tail);
+    hint.iter().filter(|_| which.follow).for_each(|hint| eprintln!("{hint}"));
+    let code = runtime()?.block_on(print(&follower, args.job, which))?;
+    hint.iter().filter(|_| !which.follow).for_each(|hint| eprintln!("{hint}"));
+    Ok(code)
+}
+
+async fn print(follower: &Follower, word: JobSelector, which: OutputSelector) -> Outcome {
+    let client = &follower.client;
+    let named = match word.resolve_alias(client).await? {
+        JobSelector::Job(named) => named,
+        JobSelector::Tasks(some) => {
+            let ranges = some.of_array(client).await?;
+            return of_tasks(follower, &fetch_job(follower, some.array.number()).await?, &ranges, which).await;
+        }
+        JobSelector::Span(first, last) => {
+            return Err(Failure::usage(format!("{first}-{last} are several jobs"))
+                .advise(format!("name one, or tasks of an array: 17_{first}-{last} for those of array 17")));
+        }
+    };
+    let mut job = fetch_job(follower, named.resolve(client).await?).await?;
+    if let Some(array) = job.spec.as_ref().and_then(|spec| spec.array.as_ref()) {
+        return of_tasks(follower, &job, &array.ranges, which).await;
+    }
+    let printed = PrintedOffsets::default();
+    stream_job(follower, job.id, which, Some(&printed)).await?;
+    if which.follow && has_writers(&job) {
+        job = fetch_job(follower, job.id).await.unwrap_or_default();
+    }
+    let is_newest = job.token == 0 && which.attempt.is_none();
+    if let Some(rank) = failed_rank(&job).filter(|rank| is_newest && !which.all_ranks && *rank != which.rank) {
+        eprintln!(
+            "This is rank {}, and rank {rank} failed: ares logs {named} -r {rank} shows what it wrote.",
+            which.rank
+        );
+    }
+    Ok(unread(&printed).unwrap_or(ExitCode::SUCCESS))
+}
+
+/// The exit code if a file with output could not be read.
+fn unread(printed: &PrintedOffsets) -> Option<ExitCode> {
+    printed.lacks_some().then(|| ExitCode::from(NOT_FOUND))
+}
+
+/// Prints these tasks of an array: one after the other, or side by side if they are followed. Each is tried; the exit code
+/// is the first failure's.
+async fn of_tasks(follower: &Follower, array: &v1::Job, named: &[v1::IndexRange], which: OutputSelector) -> Outcome {
+    let all = array.spec.as_ref().and_then(|spec| spec.array.clone()).unwrap_or_default().ranges;
+    let mut absent = never_started(array);
+    if !which.follow {
+        absent.extend(unstarted(array));
+        absent.sort_unstable_by_key(|range| range.first);
+        join(&mut absent);
+    }
+    let there = named.iter().flat_map(|range| without(*range, &absent)).flat_map(|range| range.first..=range.last);
+    let printed = &PrintedOffsets::default();
+    let one = |index: u32| {
+        let id = array.id + 1 + u64::from(nth_of(&all, index).unwrap_or_default());
+        let task = Some(JobRef::from_id(array.id).task(index));
+        async move { (index, stream_job(follower, id, OutputSelector { task, ..which }, Some(printed)).await) }
+    };
+    let mut ends =
+        pin!(stream::iter(there).map(one).buffer_unordered(if which.follow { MAX_FOLLOWED_TASKS } else { 1 }));
+    let (mut silent, mut code, mut is_printed) = (intersection(named, &absent), None, false);
+    while let Some((index, ended)) = ends.next().await {
+        match ended {
+            Ok(()) => is_printed = true,
+            Err(failure) if has_not_started(&failure) => silent.push(v1::IndexRange { first: index, last: index }),
+            Err(failure) => {
+                let reported =
+                    Failure { message: format!("task {}_{index}: {}", array.id, failure.message), ..failure }.report();
+                code = code.or(Some(reported));
+            }
+        }
+    }
+    let code = code.or_else(|| unread(printed));
+    silent.sort_unstable_by_key(|range| range.first);
+    join(&mut silent);
+    if silent.is_empty() {
+        return Ok(code.unwrap_or(ExitCode::SUCCESS));
+    }
+    let id = array.id;
+    let what = format!("tasks that have not started have no output: {id}_{}", indexes(&silent));
+    let advice = match array.result.is_some() || which.follow {
+        true => format!("ares show {id} says why"),
+        false => format!("ares logs -f {id} waits for them"),
+    };
+    if !is_printed && code.is_none() {
+        return Err(Failure::new(NOT_FOUND, what).advise(advice));
+    }
+    eprintln!("{}; {advice}.", sentence(&what));
+    Ok(code.unwrap_or(ExitCode::SUCCESS))
+}
+
+/// The hint for users of docker and kubectl, whose --tail counts lines. Few people want so few bytes.
+fn in_lines(tail_bytes: u64) -> Option<String> {
+    (1..=1_000).contains(&tail_bytes).then(|| format!("--tail counts bytes; --lines {tail_bytes} counts lines."))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_small_tail_is_told_to_be_bytes() {
+        assert_eq!(in_lines(2).as_deref(), Some("--tail counts bytes; --lines 2 counts lines."));
+        assert_eq!([0, 4_096].map(in_lines), [None, None]);
+    }
+}

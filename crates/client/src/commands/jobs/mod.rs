@@ -1,0 +1,15 @@
+//! Commands that submit, follow and change jobs.
+
+pub mod attach;
+pub mod cancel;
+pub mod control;
+pub mod exec;
+pub mod fetch;
+pub mod logs;
+pub mod resubmit;
+pub mod run;
+pub mod show;
+pub mod submit;
+pub mod update;
+pub mod wait;
+pub mod why;

@@ -1,0 +1,379 @@
+//! `ares resubmit`: runs jobs again that have ended, or of an array the tasks that failed. Each becomes a new job with a new
+//! id, which names the old one.
+
+mod order;
+
+use std::collections::BTreeSet;
+use std::process::ExitCode;
+
+use proto::{Client, v1};
+use serde_json::json;
+
+use crate::array::{MAX_RANGES, indexes, intersection, join};
+use crate::connect::calls::{known, read_mode, tasks_that_ended};
+use crate::connect::feature_level::needs_level;
+use crate::connect::{client, runtime, user};
+use crate::exit::{CONFLICT, Failure, Outcome};
+use crate::global::Global;
+use crate::job::submission::refused;
+use crate::messages::failed_tasks::{FailureKind, later};
+use crate::output::humanize::counted;
+use crate::output::{self, Format};
+use crate::process::interrupt_message::InterruptMessage;
+use crate::selectors::{JobSelector, ResolvedJobs, Target, Tasks};
+use crate::values::{size_mib, with_unit_ms};
+use order::{Parent, ResubmittedJob};
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+The new job asks for the same and has the same variables. What did not succeed goes on from its newest checkpoint, if it recorded one. Jobs that are run again together wait for each other as the old ones did, and for no other job.
+
+EXAMPLES:
+  ares resubmit 16 --time-limit 8h          # job 16 with more time, from its checkpoint
+  ares resubmit --failed 17                 # of array 17 the tasks that failed
+  ares resubmit --failed 17 --mem 64GiB     # the same with more memory for each process
+  ares resubmit 17_3 17_8-9                 # tasks 3, 8 and 9 of array 17
+  ares resubmit --failed $(ares history --me --since 1d -t failed -o name)")]
+pub struct Args {
+    /// 17; of array 17 also 17_5, 17_50-99 and 17_1,5,7-9; your jobs 40-60; last for your newest
+    #[arg(value_name = "JOB")]
+    jobs: Vec<JobSelector>,
+    /// Only what did not succeed, without what was cancelled
+    #[arg(long)]
+    failed: bool,
+    /// Only what was cancelled; with --failed both
+    #[arg(long)]
+    cancelled: bool,
+    /// Another time limit, such as 90m or 4h, or none
+    #[arg(long, short = 't', value_name = "TIME")]
+    time_limit: Option<String>,
+    /// Other memory for each process, such as 16GiB
+    #[arg(long, value_name = "SIZE")]
+    mem: Option<String>,
+    /// Start from the beginning, not from the checkpoint that the old job recorded
+    #[arg(long)]
+    afresh: bool,
+}
+
+/// A job that has ended, and of an array the tasks to run again.
+#[derive(Debug, PartialEq)]
+pub struct OriginalJob {
+    id: u64,
+    tasks: Vec<v1::IndexRange>,
+}
+
+/// What one word of the command line stands for.
+struct ResolvedSelector {
+    old: OriginalJob,
+    /// The tasks among it that succeeded, if it names a whole array.
+    succeeded: u32,
+}
+
+impl ResolvedSelector {
+    fn alone(old: OriginalJob) -> Self {
+        Self { old, succeeded: 0 }
+    }
+}
+
+/// What the new jobs have in place of the old ones' values.
+#[derive(Clone, Copy, Default)]
+struct Changes {
+    limit_ms: Option<u64>,
+    mem_mib_per_rank: Option<u64>,
+    afresh: bool,
+}
+
+pub fn run(args: Args, global: Global) -> Outcome {
+    let limit_ms = args.time_limit.as_deref().map(|text| match text {
+        "none" => Ok(0),
+        text => with_unit_ms("--time-limit", text),
+    });
+    let mem_mib_per_rank = args.mem.as_deref().map(|text| size_mib("--mem", text)).transpose()?;
+    let changes = Changes { limit_ms: limit_ms.transpose()?, mem_mib_per_rank, afresh: args.afresh };
+    let asked = [(args.failed, FailureKind::Failed), (args.cancelled, FailureKind::Cancelled)];
+    let outcomes: Vec<&str> =
+        asked.into_iter().filter(|(is_asked, _)| *is_asked).flat_map(|(_, ended)| ended.outcomes()).copied().collect();
+    let client = client(&global)?;
+    runtime()?.block_on(async {
+        let found = ResolvedJobs::named(&client, &args.jobs, true).await?;
+        needs_level(&client, &[(true, "ares resubmit", 2)]).await?;
+        found.left_out().iter().for_each(|others| eprintln!("{others}"));
+        let (mut olds, mut code) = (Vec::new(), ExitCode::SUCCESS);
+        let mut note = |failure: Failure| {
+            let reported = failure.report();
+            code = if code == ExitCode::SUCCESS { reported } else { code };
+        };
+        let (mut named, mut in_part) = (Vec::new(), BTreeSet::new());
+        for target in found.targets {
+            match old(&client, target, &outcomes, &mut in_part).await {
+                Ok(old) => named.extend(old),
+                Err(failure) => note(failure),
+            }
+        }
+        for ResolvedSelector { old, succeeded } in named {
+            let (id, tasks) = (old.id, counted(succeeded, "task"));
+            if succeeded > 0 && in_part.contains(&id) {
+                // Lists of jobs have an array beside its tasks.
+                eprintln!("Array {id} is named beside tasks of its own: only these are meant, not the whole array.");
+                continue;
+            }
+            if succeeded > 0 {
+                eprintln!(
+                    "Array {id} is run again whole, with {tasks} that succeeded: --failed takes only what did not."
+                );
+            }
+            add(&mut olds, old);
+        }
+        let (mut left, mut news) = (Vec::new(), Vec::new());
+        for old in &olds {
+            match order::parents(&client, old.id).await {
+                Ok(parents) => left.push((old, parents)),
+                Err(failure) => note(failure),
+            }
+        }
+        while let Some((old, parents)) = order::next(&mut left) {
+            let submitted = async {
+                let after = waits(old, &parents, &olds, &news)?;
+                submit(&client, old, &after, changes, global.output).await
+            };
+            let submitted = submitted.await;
+            match submitted {
+                Ok(new) => {
+                    tell_of_others(old, &parents, &olds);
+                    news.extend(new);
+                }
+                Err(failure) => note(failure),
+            }
+        }
+        let done: Vec<u64> = news.iter().map(|new| new.id).collect();
+        if olds.is_empty() && code == ExitCode::SUCCESS {
+            let what = match (args.failed, args.cancelled) {
+                (true, _) => "failed",
+                (false, true) => "was cancelled",
+                (false, false) => "has ended",
+            };
+            eprintln!("None of these {what}: nothing is run again.");
+        }
+        if matches!(global.output, Format::Json | Format::Jsonl) {
+            output::json(&json!({ "submitted": done }));
+        }
+        Ok(code)
+    })
+}
+
+/// Tasks of one array become one new array.
+fn add(olds: &mut Vec<OriginalJob>, old: OriginalJob) {
+    match olds.iter_mut().find(|known| known.id == old.id) {
+        Some(known) => {
+            known.tasks.extend(old.tasks);
+            known.tasks.sort_unstable_by_key(|range| range.first);
+            join(&mut known.tasks);
+        }
+        None => olds.push(old),
+    }
+}
+
+/// `None` if nothing of it ended in one of these ways. Without any, all that has ended is meant. `in_part` gets the
+/// array of which the target is some tasks.
+async fn old(
+    client: &Client,
+    target: Target,
+    outcomes: &[&str],
+    in_part: &mut BTreeSet<u64>,
+) -> Result<Option<ResolvedSelector>, Failure> {
+    let job = match target {
+        Target::Tasks(some) => return tasks(client, some, outcomes, in_part).await,
+        Target::Job(job) => job,
+    };
+    if let (Some(array), Some(index)) = (job.array(), job.index()) {
+        let ranges = vec![v1::IndexRange { first: index, last: index }];
+        return tasks(client, Tasks { array, ranges }, outcomes, in_part).await;
+    }
+    let job_id = job.number();
+    let request = v1::GetJobRequest { job_id, read: read_mode(false) };
+    let found = client.get_job(request).await.map_err(|error| known(error, job_id))?;
+    if let Some(progress) = found.array {
+        if found.result.is_none() {
+            eprintln!("Array {job} goes on: tasks that end from now on are not among these.");
+        }
+        if let Some(later) = later(client, &found).await {
+            eprintln!("Tasks of array {job} were run again before, as {later}.");
+        }
+        let old = unless_empty(job_id, tasks_that_ended(client, job_id, &or_all(outcomes)).await?);
+        let succeeded = if outcomes.is_empty() { progress.succeeded } else { 0 };
+        return Ok(old.map(|old| ResolvedSelector { old, succeeded }));
+    }
+    in_part.extend(Some(found.array_job_id).filter(|array| *array != 0));
+    let Some(result) = &found.result else {
+        return Err(Failure::new(CONFLICT, format!("job {job} has not ended: it is {}", found.state))
+            .advise(format!("ares requeue {job} sends it back to the queue, ares submit starts another one")));
+    };
+    let is_meant = outcomes.is_empty() || outcomes.contains(&result.outcome.as_str());
+    let ranges = vec![v1::IndexRange { first: found.array_index, last: found.array_index }];
+    Ok(match found.array_job_id {
+        _ if !is_meant => None,
+        0 => Some(ResolvedSelector::alone(OriginalJob { id: job_id, tasks: Vec::new() })),
+        array => Some(ResolvedSelector::alone(OriginalJob { id: array, tasks: ranges })),
+    })
+}
+
+async fn tasks(
+    client: &Client,
+    named: Tasks,
+    outcomes: &[&str],
+    in_part: &mut BTreeSet<u64>,
+) -> Result<Option<ResolvedSelector>, Failure> {
+    let id = named.array.number();
+    in_part.insert(id);
+    let ended = tasks_that_ended(client, id, &or_all(outcomes)).await?;
+    let found = intersection(&named.of_array(client).await?, &ended);
+    if found.is_empty() && outcomes.is_empty() {
+        return Err(
+            Failure::new(CONFLICT, format!("{named} has not ended")).advise(format!("ares show {id} says more"))
+        );
+    }
+    Ok(unless_empty(id, found).map(ResolvedSelector::alone))
+}
+
+fn unless_empty(id: u64, tasks: Vec<v1::IndexRange>) -> Option<OriginalJob> {
+    (!tasks.is_empty()).then_some(OriginalJob { id, tasks })
+}
+
+fn or_all<'a>(outcomes: &[&'a str]) -> Vec<&'a str> {
+    match outcomes {
+        [] => [&["SUCCEEDED"][..], FailureKind::Failed.outcomes(), FailureKind::Cancelled.outcomes()].concat(),
+        some => some.to_vec(),
+    }
+}
+
+/// The new jobs that the one for `old` waits for.
+fn waits(
+    old: &OriginalJob,
+    parents: &[Parent],
+    olds: &[OriginalJob],
+    news: &[ResubmittedJob],
+) -> Result<Vec<v1::After>, Failure> {
+    let mut after = Vec::new();
+    for parent in parents.iter().filter(|parent| olds.iter().any(|old| parent.is(old))) {
+        let new = parent.among(news, &old.tasks);
+        if new.is_empty() {
+            let (id, parent) = (old.id, parent.after.job_id);
+            return Err(Failure::new(
+                CONFLICT,
+                format!("job {id} is not run again: job {parent}, which it waited for, was not"),
+            )
+            .advise(format!("ares resubmit {id} runs it at once")));
+        }
+        after.extend(new);
+    }
+    Ok(after)
+}
+
+/// Tells of the jobs that the old one waited for, and that are not run again.
+fn tell_of_others(old: &OriginalJob, parents: &[Parent], olds: &[OriginalJob]) {
+    let others = parents.iter().filter(|parent| !olds.iter().any(|old| parent.is(old)));
+    let others: Vec<v1::After> = others.map(|parent| parent.after.clone()).collect();
+    if !others.is_empty() {
+        let what = if others.len() == parents.len() { "waits for nothing" } else { "waits for no other job" };
+        eprintln!(
+            "It {what}, though job {} had --after {}: only jobs that one ares resubmit runs again keep their order.",
+            old.id,
+            order::format_dependencies(&others)
+        );
+    }
+}
+
+/// Returns the new jobs: an array has at most 64 ranges of indexes.
+async fn submit(
+    client: &Client,
+    old: &OriginalJob,
+    after: &[v1::After],
+    changes: Changes,
+    format: Format,
+) -> Result<Vec<ResubmittedJob>, Failure> {
+    let (job_id, Changes { limit_ms, mem_mib_per_rank, afresh }) = (old.id, changes);
+    let mut parts: Vec<&[v1::IndexRange]> = old.tasks.chunks(MAX_RANGES).collect();
+    if parts.is_empty() {
+        parts.push(&[]);
+    }
+    let mut new = Vec::new();
+    for ranges in parts {
+        let (request_id, user) = (proto::request_id(), user());
+        let request = v1::ResubmitJobRequest {
+            request_id,
+            job_id,
+            user,
+            ranges: ranges.to_vec(),
+            limit_ms,
+            mem_mib_per_rank,
+            after: after.to_vec(),
+            afresh,
+        };
+        let _words = InterruptMessage::install(&format!(
+            "ares: interrupted; job {job_id} may have been submitted again. ares queue --me lists yours."
+        ));
+        let reply = client.resubmit_job(request).await.map_err(refused)?;
+        // At once, so that no id is lost if a later call fails.
+        eprintln!("{}", resubmitted_message(reply.job_id, job_id, ranges));
+        goes_on(&reply, !ranges.is_empty()).iter().for_each(|told| eprintln!("{told}"));
+        if !after.is_empty() {
+            eprintln!("It keeps its order, with --after {}.", order::format_dependencies(after));
+        }
+        if !matches!(format, Format::Json | Format::Jsonl) {
+            println!("{}", reply.job_id);
+        }
+        new.push(ResubmittedJob { of: job_id, id: reply.job_id, tasks: ranges.to_vec() });
+    }
+    Ok(new)
+}
+
+fn resubmitted_message(new: u64, old: u64, tasks: &[v1::IndexRange]) -> String {
+    match tasks {
+        [] => format!("Job {new} runs job {old} again."),
+        [one] if one.first == one.last => format!("Array {new} runs task {} of array {old} again.", one.first),
+        some => format!("Array {new} runs tasks {} of array {old} again.", indexes(some)),
+    }
+}
+
+/// Tells of the checkpoints that the new job was given.
+fn goes_on(reply: &v1::SubmitJobReply, is_array: bool) -> Option<String> {
+    let (index, path) = reply.checkpoints.iter().min()?;
+    let path = output::visible(path);
+    let what = match reply.checkpoints.len() {
+        _ if !is_array => format!("It goes on from its checkpoint, with {path}"),
+        1 => format!("Task {index} goes on from its checkpoint, with {path}"),
+        count => format!("{count} tasks go on from their checkpoints, such as task {index} with {path}"),
+    };
+    Some(format!("{what} in ARES_RESTORE_FROM; --afresh starts from the beginning."))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn range(first: u32, last: u32) -> v1::IndexRange {
+        v1::IndexRange { first, last }
+    }
+
+    #[test]
+    fn tasks_of_one_array_become_one_array() {
+        let mut olds = Vec::new();
+        for (id, tasks) in [(17, vec![range(4, 5)]), (9, vec![]), (17, vec![range(1, 1), range(3, 4)])] {
+            add(&mut olds, OriginalJob { id, tasks });
+        }
+        let wanted =
+            [OriginalJob { id: 17, tasks: vec![range(1, 1), range(3, 5)] }, OriginalJob { id: 9, tasks: vec![] }];
+        assert_eq!(olds, wanted);
+    }
+
+    #[test]
+    fn what_is_run_again_is_told_with_both_ids() {
+        assert_eq!(resubmitted_message(99, 17, &[]), "Job 99 runs job 17 again.");
+        assert_eq!(resubmitted_message(99, 17, &[range(3, 3)]), "Array 99 runs task 3 of array 17 again.");
+        assert_eq!(
+            resubmitted_message(99, 17, &[range(3, 3), range(7, 9)]),
+            "Array 99 runs tasks 3,7-9 of array 17 again."
+        );
+        assert_eq!(or_all(&[]), ["SUCCEEDED", "FAILED", "TIMED_OUT", "SKIPPED", "CANCELLED"]);
+    }
+}

@@ -1,0 +1,100 @@
+//! Jobs that are run again together wait for each other as the old ones did.
+
+use proto::{Client, v1};
+
+use super::OriginalJob;
+use crate::array::nth_of;
+use crate::connect::calls::{known, read_mode};
+use crate::exit::Failure;
+
+/// A job that an old one waited for.
+#[derive(Clone, Debug)]
+pub struct Parent {
+    pub after: v1::After,
+    /// Its own id, or of a task that of its array and its index.
+    id: u64,
+    index: Option<u32>,
+}
+
+/// A new job, and which tasks it has if it is an array.
+pub struct ResubmittedJob {
+    pub of: u64,
+    pub id: u64,
+    pub tasks: Vec<v1::IndexRange>,
+}
+
+impl Parent {
+    /// Whether it is run again with this job.
+    pub fn is(&self, old: &OriginalJob) -> bool {
+        old.id == self.id && self.index.is_none_or(|index| nth_of(&old.tasks, index).is_some())
+    }
+
+    /// The same wait for the new jobs that stand for it. `own`: the tasks of the job that waits.
+    pub fn among(&self, news: &[ResubmittedJob], own: &[v1::IndexRange]) -> Vec<v1::After> {
+        let id = |new: &ResubmittedJob| match self.index {
+            Some(index) => nth_of(&new.tasks, index).map(|nth| new.id + 1 + u64::from(nth)),
+            None => Some(new.id),
+        };
+        let after = |new: &ResubmittedJob| {
+            // Only arrays with the same indexes go task by task.
+            let differs = self.index.is_none() && !own.is_empty() && !new.tasks.is_empty() && new.tasks != own;
+            let kind = if differs && self.after.kind == "aftercorr" { "afterok" } else { &self.after.kind };
+            Some(v1::After { kind: kind.to_owned(), job_id: id(new)?, ..self.after })
+        };
+        news.iter().filter(|new| new.of == self.id).filter_map(after).collect()
+    }
+}
+
+pub async fn parents(client: &Client, job_id: u64) -> Result<Vec<Parent>, Failure> {
+    let look = async |job_id| client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await;
+    let job = look(job_id).await.map_err(|error| known(error, job_id))?;
+    let mut parents = Vec::new();
+    for after in job.spec.unwrap_or_default().after {
+        let (id, index) = match look(after.job_id).await {
+            Ok(task) if task.array_job_id != 0 => (task.array_job_id, Some(task.array_index)),
+            Err(error) if error.reason() != proto::reason::NOT_FOUND.name => return Err(error.into()),
+            _ => (after.job_id, None),
+        };
+        parents.push(Parent { after, id, index });
+    }
+    Ok(parents)
+}
+
+/// Takes out the first job that waited for none of the others.
+pub fn next<'a>(left: &mut Vec<(&'a OriginalJob, Vec<Parent>)>) -> Option<(&'a OriginalJob, Vec<Parent>)> {
+    let is_left = |parent: &Parent| left.iter().any(|(old, _)| parent.is(old));
+    let at = left.iter().position(|(_, parents)| !parents.iter().any(is_left)).unwrap_or_default();
+    (!left.is_empty()).then(|| left.remove(at))
+}
+
+/// `afterok:12,afterany:13`.
+pub fn format_dependencies(after: &[v1::After]) -> String {
+    after.iter().map(crate::output::humanize::parent).collect::<Vec<_>>().join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_parent_is_found_among_the_new_jobs_and_their_tasks() {
+        let tasks = |first, last| vec![v1::IndexRange { first, last }];
+        let news = [
+            ResubmittedJob { of: 17, id: 90, tasks: tasks(4, 6) },
+            ResubmittedJob { of: 17, id: 94, tasks: tasks(9, 9) },
+        ];
+        let waits = |id, index| {
+            format_dependencies(
+                &Parent { after: v1::After { kind: "afterok".into(), job_id: 1, delay_ms: 0 }, id, index }
+                    .among(&news, &[]),
+            )
+        };
+        assert_eq!(waits(17, None), "afterok:90,afterok:94");
+        assert_eq!(waits(17, Some(5)), "afterok:92");
+        assert_eq!([waits(17, Some(7)), waits(16, None)], ["", ""]);
+        let each =
+            Parent { after: v1::After { kind: "aftercorr".into(), job_id: 17, delay_ms: 0 }, id: 17, index: None };
+        let waits = |own: &[v1::IndexRange]| format_dependencies(&each.among(&news[..1], own));
+        assert_eq!([waits(&tasks(4, 6)), waits(&tasks(4, 7))], ["aftercorr:90", "afterok:90"]);
+    }
+}

@@ -1,0 +1,201 @@
+//! `ares run`: submits a job, streams its output, and exits with its code.
+
+use std::io::{self, IsTerminal};
+use std::process::ExitCode;
+
+use proto::{Client, v1};
+
+use crate::agents::source::OutputSelector;
+use crate::agents::steps::{self, SessionEnd};
+use crate::agents::{files, input, logs};
+use crate::connect::calls::cancel;
+use crate::connect::follow::{Follower, until_ended};
+use crate::connect::{client, runtime, user};
+use crate::exit::{self, Failure, Outcome};
+use crate::global::Global;
+use crate::input::stdin::{is_piped, is_waiting};
+use crate::job::directory;
+use crate::job::submission::{refused, within_level};
+use crate::lint;
+use crate::messages::accepted::{infeasible_warning, launched_twice, many_gpus, retried, unlimited};
+use crate::messages::attempts::could_not_start;
+use crate::messages::out_of_memory;
+use crate::messages::outcome::{failed_rank, report_job_end};
+use crate::output::humanize::limited;
+use crate::process::signals::Signals;
+use crate::process::terminal::{self, Console};
+use crate::submit::args::RunArgs;
+
+/// What the user sees of the job.
+#[derive(Clone, Copy, Default)]
+pub struct View {
+    quiet: bool,
+    all_ranks: bool,
+}
+
+pub fn run(mut args: RunArgs, global: Global) -> Outcome {
+    args.job.has_terminal = args.pty;
+    let mut spec = args.job.cluster_spec(0)?;
+    if args.pty {
+        terminal::demand()?;
+        let body = spec.body.get_or_insert_default();
+        body.terminal = true;
+        terminal::describe(&mut body.env);
+    }
+    let client = client(&global)?;
+    runtime()?.block_on(async {
+        args.job.by_its_clock(&client, &mut spec).await?;
+        let signals = if args.pty { Signals::with_terminal()? } else { Signals::listen()? };
+        let view = View { quiet: args.quiet, all_ranks: args.all_ranks };
+        submit_and_stream(&client, spec, &global, (signals, view)).await
+    })
+}
+
+/// The refusal of an array, by the option that made it.
+pub fn no_array(spec: &v1::JobSpec) -> Option<Failure> {
+    let attached = spec.body.as_ref().and_then(|body| body.attached.as_ref());
+    let option = match attached.filter(|attached| !attached.items.is_empty()) {
+        Some(attached) if attached.json_items => "--from-json",
+        Some(_) => "--each-line",
+        None => "--array",
+    };
+    spec.array
+        .is_some()
+        .then(|| Failure::usage(format!("{option} makes an array of jobs, and this command runs one job")))
+}
+
+/// `--stderr /dev/stderr` names the job's own, on its machine, and so changes nothing.
+fn one_output(spec: &mut v1::JobSpec) -> Option<&'static str> {
+    let attached = spec.body.as_mut()?.attached.as_mut()?;
+    let is_own = |path: &String| ["", "/dev/stdout", "/dev/stderr"].contains(&path.as_str());
+    if !is_own(&attached.stdout) || !is_own(&attached.stderr) {
+        return None;
+    }
+    attached.stdout.clear();
+    (std::mem::take(&mut attached.stderr) == "/dev/stderr").then_some(
+        "--stderr /dev/stderr changes nothing: a job's stdout and stderr are one output, which is printed to stdout. --stderr FILE \
+         keeps them apart.",
+    )
+}
+
+/// Streams the output until the job has ended. The first Ctrl-C or SIGTERM cancels the job and waits for its end; the
+/// second one exits at once.
+pub async fn submit_and_stream(
+    client: &Client,
+    mut spec: v1::JobSpec,
+    global: &Global,
+    (mut signals, view): (Signals, View),
+) -> Outcome {
+    if let Some(failure) = no_array(&spec) {
+        return Err(failure.advise("ares submit takes the same options, and ares logs -f last then follows all tasks"));
+    }
+    one_output(&mut spec).iter().for_each(|slip| eprintln!("{slip}"));
+    let stays = spec.abroad.is_none();
+    spec.body.get_or_insert_default().input = stays && is_piped();
+    tokio::select! {
+        adjusted = within_level(client, &mut spec) => adjusted?,
+        code = signals.next() => return Ok(ExitCode::from(code)),
+    }
+    let body = spec.body.clone().unwrap_or_default();
+    let (has_input, told) = (body.input, directory::told(&body));
+    lint::check_command(&spec)?.iter().for_each(|slip| eprintln!("{slip}"));
+    unlimited(&spec).iter().for_each(|slip| eprintln!("{slip}"));
+    launched_twice(&spec).iter().for_each(|slip| eprintln!("{slip}"));
+    let quiet = view.quiet;
+    let (many, retried) = (many_gpus(&spec), retried(&spec).map(|retried| format!(" {retried}")).unwrap_or_default());
+    let limit = limited(spec.limit_ms).map(|limit| format!(", with a time limit of {limit}")).unwrap_or_default();
+    let request = v1::SubmitJobRequest::new(spec.clone(), user());
+    let reply = signals.outlast(client.submit_job(request)).await?.map_err(refused)?;
+    let job_id = reply.job_id;
+    if !quiet {
+        eprintln!("Job {job_id} submitted{limit}. {told}{retried}");
+        many.iter().for_each(|hint| eprintln!("{hint}"));
+    }
+    if !quiet && body.terminal {
+        eprintln!("It ends if this terminal closes; Ctrl-] three times leaves it running.");
+    } else if !quiet && !signals.has_terminal() && io::stderr().is_terminal() {
+        eprintln!("Ctrl-C cancels it. If this terminal closes, it goes on until ares cancel {job_id}.");
+        if stays && io::stdin().is_terminal() {
+            eprintln!("What you type does not reach it: for input() or a debugger use ares run --pty.");
+        }
+    }
+    infeasible_warning(&reply, &spec, "Ctrl-C").iter().for_each(|warning| eprintln!("{warning}"));
+    crate::job::mail::no_program(&reply, &spec).iter().for_each(|warning| eprintln!("{warning}"));
+    if !has_input && is_waiting() {
+        let why = match stays {
+            true => "the cluster's feature level is too low, see ares cluster level",
+            false => "it may run in another cluster",
+        };
+        eprintln!("Job {job_id} does not get what is piped to this command: {why}.");
+    }
+    if !quiet {
+        lint::local_program_hint(client, &spec).await.iter().for_each(|hint| eprintln!("{hint}"));
+    }
+    let follower = Follower::new(client, global).answered();
+    let following = async {
+        let following = follow(&follower, job_id, view, body.terminal);
+        if has_input { input::pass_on(client, job_id, following).await } else { following.await }
+    };
+    tokio::pin!(following);
+    let code = tokio::select! {
+        ended = &mut following => return ended,
+        code = signals.next() => code,
+    };
+    terminal::give_back();
+    eprintln!("Interrupted: cancelling job {job_id}; once more leaves at once.");
+    cancel(client, job_id, user()).await?;
+    tokio::select! {
+        ended = following => {
+            ended?;
+        }
+        _ = signals.next() => {}
+    }
+    Ok(ExitCode::from(code))
+}
+
+/// Follows the job to its end. If not all of its output could be read, the command does not exit with 0. `is_typed`: it has
+/// this terminal.
+async fn follow(follower: &Follower, job_id: u64, view: View, is_typed: bool) -> Outcome {
+    let quiet = view.quiet;
+    let all_ranks = !is_typed && (view.all_ranks || io::stdout().is_terminal());
+    let which = OutputSelector { follow: true, is_own: true, say_where: !quiet, all_ranks, ..Default::default() };
+    let streamed = match is_typed {
+        true => match steps::on_terminal(follower, job_id, which, &mut Console::new(true, None)).await {
+            Ok(Some(SessionEnd::Stopped(code))) => {
+                cancel(&follower.client, job_id, user()).await?;
+                return Ok(ExitCode::from(code));
+            }
+            Ok(Some(left)) => return left.outcome(job_id, which.rank),
+            streamed => streamed.map(drop),
+        },
+        false => logs::stream_job(follower, job_id, which, None).await,
+    };
+    let job = until_ended(follower, job_id, true).await?;
+    // An attempt that could not start has no output, and the job's end says why.
+    let started = job.attempts.last().and_then(could_not_start).is_none();
+    let lost = streamed.err().filter(|_| started);
+    if let Some(failure) = &lost {
+        eprintln!("The output of job {job_id} is incomplete: {}.", failure.message);
+    }
+    if let Some(rank) = failed_rank(&job) {
+        // If this fails, `ares logs` gives the reason.
+        let _ = logs::show_end(follower, &job, rank).await;
+    }
+    // A shell ends with the code of its last command.
+    let has_exited = |result: &v1::Result| {
+        let is_code = result.has_exit && result.exit.as_ref().is_some_and(|exit| exit.signal == 0);
+        is_typed && started && is_code && result.outcome == "FAILED" && result.cause.is_empty()
+    };
+    if !quiet || job.result.as_ref().is_none_or(|result| result.outcome != "SUCCEEDED" && !has_exited(result)) {
+        report_job_end(&job);
+    } else if let Some(warning) = out_of_memory::warning(&job) {
+        eprintln!("{warning}");
+    }
+    if !quiet && started {
+        files::artifacts_hint(follower, &job).await.iter().for_each(|left| eprintln!("{left}"));
+    }
+    Ok(ExitCode::from(match exit::of_job(&job) {
+        0 if lost.is_some() => exit::IO_ERROR,
+        code => code,
+    }))
+}

@@ -1,0 +1,395 @@
+//! `ares show`: everything about one job.
+
+use std::process::ExitCode;
+
+use proto::json::{Ran, run_ms};
+use proto::v1;
+
+use crate::agents::output_location::{AGENT_TIMEOUT, locate_output};
+use crate::agents::usage::{self, NodeUsage, measure};
+use crate::array;
+use crate::connect::calls::{known, read_mode};
+use crate::connect::{client, run_time, runtime};
+use crate::exit::{Failure, NOT_ALLOWED, NOT_FOUND, Outcome};
+use crate::global::Global;
+use crate::job::container::typed;
+use crate::messages::attempts::placement;
+use crate::messages::outcome::why_ended;
+use crate::messages::pending_reason::reason;
+use crate::messages::resources::{describe_shape, each_rank};
+use crate::messages::{draining, failed_tasks, out_of_memory, partners, resubmit, unreachable_nodes};
+use crate::output::humanize::{labelled, moment, numbered, quoted, signal_name, span};
+use crate::output::{self, Format};
+use crate::selectors::OneJob;
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    #[command(flatten)]
+    job: OneJob,
+    /// Print the script that came with the job, and nothing else
+    #[arg(long)]
+    script: bool,
+    /// Print what the tasks of a sweep are about, and nothing else
+    #[arg(long, conflicts_with = "script")]
+    items: bool,
+}
+
+pub fn run(args: Args, global: Global) -> Outcome {
+    let client = client(&global)?;
+    let (part, args) = (Part::of(&args), args.job);
+    let read = read_mode(args.stale);
+    if let Some(part) = part {
+        return runtime()?.block_on(async {
+            let job_id = args.job.resolve(&client).await?;
+            let job = client.get_job(v1::GetJobRequest { job_id, read }).await.map_err(|error| known(error, job_id))?;
+            print!("{}", part.text(&job)?);
+            Ok(ExitCode::SUCCESS)
+        });
+    }
+    let (job, ran, output, uses, more) = runtime()?.block_on(async {
+        let job_id = args.job.resolve(&client).await?;
+        let job = client.get_job(v1::GetJobRequest { job_id, read }).await.map_err(|error| known(error, job_id))?;
+        let ran = if global.output == Format::Name { None } else { run_time::attempt_times(&client, &job).await };
+        let (output, uses) = match global.output {
+            Format::Name => (None, Vec::new()),
+            _ => tokio::join!(locate_output(&client, &job), measure(&client, &job, AGENT_TIMEOUT)),
+        };
+        let mut more = Vec::new();
+        if global.output == Format::Table {
+            if job.result.is_some() {
+                let policy = client.get_policy(v1::GetPolicyRequest { read }).await.unwrap_or_default();
+                if let Some(line) = resubmit::line(&job, policy.lease_ms) {
+                    more.push(("Again", line));
+                    more.extend(resubmit::without(&job).map(|names| ("  without", names)));
+                    more.extend(resubmit::parents(&job).map(|after| ("  without", after)));
+                    more.extend(resubmit::environment(&job).map(|told| ("  activate", told)));
+                }
+            }
+            more.extend(unreachable_nodes::lines(&client, &job).await);
+            more.extend(partners::staleness_warning(&client, &job).await.map(|told| ("Partner", told)));
+            more.extend(failed_tasks::first_unstarted(&client, &job).await.map(|told| ("Not run", told)));
+            more.extend(failed_tasks::later(&client, &job).await.map(|later| ("Again as", later)));
+            let tasks = failed_tasks::lines(&client, &job).await;
+            let has_tasks = !tasks.is_empty();
+            more.extend(tasks.into_iter().map(|(ended, tasks)| (ended.head(), tasks)));
+            if has_tasks && job.result.is_none() {
+                more.push(("  so far", "the array goes on: tasks that end from now on are not among these".to_owned()));
+            }
+            more.extend(output.iter().map(|output| ("Output", output.to_string())));
+            more.extend(output.iter().filter_map(|output| output.cut_off(&job)).map(|told| ("Cut off", told)));
+            more.extend(draining::drain_notice(&client, &job).await.map(|told| ("Draining", told)));
+        }
+        Ok::<_, Failure>((job, ran, output, uses, more))
+    })?;
+    match global.output {
+        Format::Json | Format::Jsonl => {
+            let mut shown = proto::json::job_that_ran(&job, ran);
+            shown["output"] = output.map_or(serde_json::Value::Null, |output| output.json());
+            shown["usage"] = uses.iter().map(NodeUsage::json).collect();
+            output::json(&shown);
+        }
+        Format::Name => println!("{}", job.id),
+        Format::Table => {
+            print(&job, ran, &uses);
+            more.iter().for_each(|(name, value)| line(name, value));
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// A text that came with a job.
+enum Part {
+    Script,
+    Items,
+}
+
+impl Part {
+    fn of(args: &Args) -> Option<Self> {
+        match (args.script, args.items) {
+            (true, _) => Some(Self::Script),
+            (_, true) => Some(Self::Items),
+            _ => None,
+        }
+    }
+
+    /// As `ares submit` takes it again.
+    fn text(&self, job: &v1::Job) -> Result<String, Failure> {
+        let body = job.spec.clone().unwrap_or_default().body.unwrap_or_default();
+        let v1::Attached { script, items, json_items, .. } = body.attached.unwrap_or_default();
+        let (text, what) = match self {
+            Self::Script => (script, "script"),
+            Self::Items if json_items => (format!("[\n{}\n]\n", items.replace('\n', ",\n")), "list of elements"),
+            Self::Items if items.is_empty() => (items, "lines of a file"),
+            Self::Items => (items + "\n", "lines of a file"),
+        };
+        let is_hidden = !job.details_for.is_empty();
+        match text.is_empty() {
+            true if is_hidden => Err(Failure::new(NOT_ALLOWED, hidden(job))),
+            true => Err(Failure::new(NOT_FOUND, format!("job {} came without {what}", job.id))
+                .advise(format!("ares show {} tells its command", job.id))),
+            false => Ok(text),
+        }
+    }
+}
+
+fn print(job: &v1::Job, ran: Option<Ran>, uses: &[NodeUsage]) {
+    let spec = job.spec.clone().unwrap_or_default();
+    print_state(job, &spec.name);
+    print_wishes(job, spec);
+    print_course(job, ran);
+    usage::lines(uses).iter().for_each(|(name, value)| line(name, value));
+    print_attempts(job);
+}
+
+/// What the job does now, and why.
+fn print_state(job: &v1::Job, name: &str) {
+    let state = if job.ending.is_empty() { job.state.clone() } else { format!("{}, ending {}", job.state, job.ending) };
+    let id = if job.array_job_id == 0 { job.id.to_string() } else { format!("{}, job {}", array::label(job), job.id) };
+    line("Job", &format!("{id} ({name})"));
+    line("State", &state);
+    if let Some(progress) = &job.array {
+        line("Array", &array::summary(progress));
+        line("Held", &array::all_indexes(&job.held_indexes));
+    }
+    line("Reason", &reason(job, jiff::Timestamp::now().as_millisecond()));
+    line("Guest", &if job.home.is_empty() { String::new() } else { format!("job {} of a partner", job.home) });
+    if let Some(v1::Lent { cluster, job_id, since_unix_ms, .. }) = &job.lent {
+        let there = if *job_id == 0 { String::new() } else { format!(", as its job {job_id}") };
+        line("Lent", &format!("to {cluster} since {}{there}", moment(*since_unix_ms)));
+    } else if !job.reason.contains(&job.loan_remark) {
+        line("Last loan", &job.loan_remark);
+    }
+    line("Starts by", &moment(job.latest_start_unix_ms));
+}
+
+/// What the user asked for.
+fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
+    let v1::JobSpec {
+        name: _,
+        priority,
+        shape,
+        limit_ms,
+        lease_ttl_ms: _,
+        kill_grace_ms,
+        retry,
+        labels,
+        tenant,
+        queue: _,
+        body,
+        image,
+        hold: _,
+        begin_unix_ms,
+        deadline_unix_ms,
+        after,
+        priority_class,
+        checkpoint_signal,
+        reservation,
+        array: _,
+        nice,
+        devices,
+        abroad,
+    } = spec;
+    let (shape, body) = (shape.unwrap_or_default(), body.unwrap_or_default());
+    line("Command", &quoted(&body.argv));
+    print_attached(job, body.attached);
+    line("Directory", &body.cwd);
+    line("Image", &image);
+    line("  shows", &body.mounts.iter().map(typed).collect::<Vec<_>>().join(", "));
+    line("  begins in", &body.workdir);
+    line("Hidden", &hidden(job));
+    line("User", &job.user);
+    line("Tenant", &tenant);
+    let class = if priority_class.is_empty() { String::new() } else { format!(" ({priority_class})") };
+    let nice = if nice == 0 { String::new() } else { format!(", nice {nice}") };
+    line("Priority", &format!("{priority}{class}{nice}"));
+    print_machines(&shape);
+    line("Clusters", &abroad.as_ref().map(crate::job::abroad::options).unwrap_or_default().join(" "));
+    line("Devices", &numbered(&devices).join(", "));
+    line("Labels", &labelled(&labels).join(", "));
+    line("Each rank", &each_rank(&shape));
+    let limit = if limit_ms > 0 { output::age(limit_ms as i64) } else { "none".to_owned() };
+    line("Limit", &limit);
+    if let Some((signal, before_ms)) = body.warning.and_then(|it| Some((signal_name(it.signal)?, it.before_ms))) {
+        line("  before it", &format!("{signal}, {}", span(i64::try_from(before_ms).unwrap_or(i64::MAX))));
+    }
+    line("Grace", &format!("{} from SIGTERM to SIGKILL", span(kill_grace_ms as i64)));
+    if let Some(signal) = signal_name(checkpoint_signal) {
+        line("Signal", &format!("{signal} tells an attempt that goes back to the queue to save its work"));
+    }
+    line("Retries", &format!("{}, {} used", retry.map_or(0, |retry| retry.max), job.retries_used));
+    line("Reserved", &reservation);
+    line("Begin", &moment(begin_unix_ms));
+    line("Deadline", &moment(deadline_unix_ms));
+    let after: Vec<String> = after.iter().map(crate::output::humanize::parent).collect();
+    line("After", &after.join(", "));
+    line("Again of", &if job.again_of == 0 { String::new() } else { job.again_of.to_string() });
+}
+
+/// What came with the command, and where the output goes.
+fn print_attached(job: &v1::Job, attached: Option<v1::Attached>) {
+    let v1::Attached {
+        script,
+        items,
+        json_items: _,
+        stdout,
+        stderr,
+        appends: _,
+        known_as: _,
+        once,
+        slurm: _,
+        mail_types,
+        mail_user,
+    } = attached.unwrap_or_default();
+    line("Runs", if once { "once, on its first machine; the others are for its steps" } else { "" });
+    let item = items.lines().nth(job.array_index as usize).filter(|_| job.array_job_id != 0);
+    line("Item", item.unwrap_or_default());
+    if !script.is_empty() {
+        line("Script", &format!("came with the job: ares show {} --script prints it", job.id));
+    }
+    line("Stdout", &stdout);
+    line("Stderr", &stderr);
+    if !mail_types.is_empty() {
+        let to = if mail_user.is_empty() { &job.user } else { &mail_user };
+        line("Mail", &format!("at {} to {to}", mail_types.join(", ")));
+    }
+}
+
+/// Which machines the job may get.
+fn print_machines(shape: &v1::Shape) {
+    let v1::Shape {
+        // In `wished`.
+        nodes: _,
+        ranks_per_node: _,
+        gpus_per_rank: _,
+        gpu_types: _,
+        most_gpus_per_rank: _,
+        // In `each_rank`.
+        cores_per_rank: _,
+        mem_mib_per_rank: _,
+        min_bandwidth_mbps,
+        mix_types,
+        topology,
+        constraint,
+        nodelist,
+        exclude,
+    } = shape;
+    line("Shape", &describe_shape(shape));
+    line("GPU types", if *mix_types { "may differ between its nodes" } else { "" });
+    if *min_bandwidth_mbps > 0 {
+        line("Bandwidth", &format!("at least {} among the GPUs of a node", output::bandwidth(*min_bandwidth_mbps)));
+    }
+    line("Topology", topology);
+    line("Constraint", constraint);
+    line("Only on", &nodelist.join(", "));
+    line("Not on", &exclude.join(", "));
+}
+
+/// When it was submitted, ran and ended, and where it runs.
+fn print_course(job: &v1::Job, ran: Option<Ran>) {
+    line("Submitted", &moment(job.submitted_unix_ms));
+    if let Some(ran) = ran {
+        line("Started", &moment(ran.started_unix_ms));
+        line("Ran", &run_time(job, ran));
+    }
+    line("Ended", &moment(job.ended_unix_ms));
+    if job.token != 0 {
+        line("Attempt", &format!("{} with token {}", job.attempt, job.token));
+    }
+    for part in &job.parts {
+        line("Placement", &format!("{} ({})", placement(part), part.state));
+    }
+    for why in &job.placement_why {
+        line("  because", why);
+    }
+}
+
+/// What earlier attempts left behind, and the result.
+fn print_attempts(job: &v1::Job) {
+    if let Some(checkpoint) = &job.checkpoint {
+        let step = if checkpoint.step == 0 { String::new() } else { format!(", step {}", checkpoint.step) };
+        line("Checkpoint", &format!("{} by attempt {}{step}", checkpoint.path, checkpoint.attempt));
+    }
+    if job.made_room > 0 {
+        line("Made room", &format!("{} {}", job.made_room, if job.made_room == 1 { "time" } else { "times" }));
+    }
+    let shape = job.spec.as_ref().and_then(|spec| spec.shape.as_ref());
+    let limit_mib = shape.map_or(0, |shape| shape.mem_mib_per_rank);
+    for attempt in &job.attempts {
+        line("Tried", &tried(attempt));
+        line("  used", &used(attempt, limit_mib));
+        line("  warning", &out_of_memory::killed(attempt).unwrap_or_default());
+    }
+    if let Some(result) = &job.result {
+        line("Result", &ended(job, result));
+    }
+}
+
+/// What the caller may not see, and the people who do.
+fn hidden(job: &v1::Job) -> String {
+    match job.details_for.as_str() {
+        "" => String::new(),
+        people => format!("command, directory, variables, labels and error messages: {people} and operators see them"),
+    }
+}
+
+/// The newest attempt's run time, such as `3m12s`, and that of all attempts if there were several.
+fn run_time(job: &v1::Job, ran: Ran) -> String {
+    let newest = output::age(ran.run_ms);
+    let goes_on = job.token != 0;
+    let now = if goes_on { ran.run_ms } else { 0 };
+    let all = job.attempts.iter().map(run_ms).fold(now, i64::saturating_add);
+    let attempts = job.attempts.len() + usize::from(goes_on);
+    let so_far = if goes_on { " so far" } else { "" };
+    // The oldest of many attempts are forgotten.
+    let which = if attempts < job.attempt as usize { "the last" } else { "all" };
+    let all = if attempts > 1 { format!("; {which} {attempts} attempts {}", output::age(all)) } else { String::new() };
+    format!("{newest}{so_far}{all}")
+}
+
+/// `SUCCEEDED by attempt 1 with token 7`, `SKIPPED: job 3 did not end as --after afterok needs`.
+fn ended(job: &v1::Job, result: &v1::Result) -> String {
+    match (why_ended(job, result), result.token) {
+        (Some(why), _) => format!("{}: {why}", result.outcome),
+        (None, 0) => result.outcome.clone(),
+        (None, token) => {
+            let cause = if result.cause.is_empty() { String::new() } else { format!(": {}", result.cause) };
+            format!("{} by attempt {} with token {token}{cause}", result.outcome, result.attempt)
+        }
+    }
+}
+
+fn line(name: &str, value: &str) {
+    if !value.is_empty() {
+        println!("{name:<10} {}", output::visible(value));
+    }
+}
+
+/// `at most 612 MiB of memory in a rank, 90 s of CPU time; GPUs busy 87 % of the time, at most 39000 MiB of memory on a GPU`;
+/// empty if its machines did not tell. `limit_mib`: the memory that a rank may have; 0 = any.
+fn used(attempt: &v1::Attempt, limit_mib: u64) -> String {
+    let cpu = span(i64::try_from(attempt.cpu_ms).unwrap_or(i64::MAX));
+    let memory = |mib: u64, of: &str| (mib > 0).then(|| format!("at most {mib} MiB of memory {of}"));
+    let is_all = limit_mib > 0 && attempt.peak_mem_mib >= limit_mib;
+    let of_ranks = memory(attempt.peak_mem_mib, if is_all { "in a rank, all that --mem allows" } else { "in a rank" });
+    let of_ranks = of_ranks.map(|memory| format!("{memory}, {cpu} of CPU time"));
+    let busy = attempt.gpu_busy_pct.map(|busy| format!("GPUs busy {busy} % of the time"));
+    let of_gpus: Vec<String> = busy.into_iter().chain(memory(attempt.peak_gpu_mem_mib, "on a GPU")).collect();
+    let of_gpus = Some(of_gpus.join(", ")).filter(|told| !told.is_empty());
+    of_ranks.into_iter().chain(of_gpus).collect::<Vec<_>>().join("; ")
+}
+
+fn tried(attempt: &v1::Attempt) -> String {
+    let exit = match &attempt.exit {
+        Some(exit) if attempt.has_exit && exit.signal > 0 => format!(", signal {}", exit.signal),
+        Some(exit) if attempt.has_exit => format!(", exit code {}", exit.code),
+        _ => String::new(),
+    };
+    let text = if attempt.text.is_empty() { String::new() } else { format!(": {}", attempt.text) };
+    format!(
+        "attempt {} (token {}) on {}: {}{exit}{text}",
+        attempt.attempt,
+        attempt.token,
+        attempt.nodes.join(", "),
+        attempt.verdict
+    )
+}

@@ -1,0 +1,271 @@
+//! `ares submit`: prints the id on stdout, everything else on stderr; with `--dry-run` tells what would happen to the
+//! job.
+
+use std::io::IsTerminal;
+use std::process::ExitCode;
+
+use proto::{Client, v1};
+
+use crate::array;
+use crate::connect::calls::read_mode;
+use crate::connect::{client, runtime, user};
+use crate::exit::{Failure, IO_ERROR, Outcome, TIMED_OUT, sentence};
+use crate::global::Global;
+use crate::input::stdin::is_waiting;
+use crate::job::submission::{refused, within_level};
+use crate::job::{JobArgs, directory, request_id, sweep};
+use crate::lint::{self, command};
+use crate::messages::accepted::{infeasible_warning, launched_twice, many_gpus, retried, unlimited};
+use crate::messages::outcome;
+use crate::messages::why::lines;
+use crate::output::humanize::limited;
+use crate::output::{self, Format};
+use crate::process::interrupt_message::InterruptMessage;
+use crate::submit::args::SubmitArgs;
+
+/// Retries of a submitted job that names none; `run` and `dev --` have none.
+const DEFAULT_RETRIES: u32 = 3;
+
+pub fn run(args: SubmitArgs, global: Global) -> Outcome {
+    let user = user();
+    let named = args.request_id.as_deref().map(|text| request_id::read(text, &user)).transpose()?;
+    let spec = args.job.cluster_spec(DEFAULT_RETRIES)?;
+    let client = client(&global)?;
+    runtime()?.block_on(async {
+        let request_id = proto::request_id().to_vec();
+        let mut submission = Submission { client: &client, job: &args.job, request_id, is_named: false, user, spec };
+        submission.adjust(named.filter(|_| !args.dry_run)).await?;
+        warn(&submission.spec)?;
+        if args.dry_run {
+            let why = client.preview_job(submission.request()).await.map_err(refused)?;
+            return Ok(preview(&why, global.output));
+        }
+        let again = submission.again();
+        let mut words = InterruptMessage::install(&format!(
+            "ares: interrupted; the job may have been submitted. {}.",
+            sentence(&again)
+        ));
+        let reply = submission.submit().await?;
+        words.change(&format!("ares: interrupted; job {} was submitted.", reply.job_id));
+        submission.report(&reply, global.output).await
+    })
+}
+
+/// A job on its way to the cluster.
+struct Submission<'a> {
+    client: &'a Client,
+    job: &'a JobArgs,
+    request_id: Vec<u8>,
+    /// The user named the request.
+    is_named: bool,
+    user: String,
+    spec: v1::JobSpec,
+}
+
+impl Submission<'_> {
+    /// Adjusts the job to the cluster, which may have an earlier submission of the same name.
+    async fn adjust(&mut self, named: Option<request_id::Named>) -> Result<(), Failure> {
+        if let Some(named) = named {
+            let (known, is_former) = named.of_cluster(self.client, &self.user).await?;
+            self.request_id = known.as_bytes().to_vec();
+            self.is_named = true;
+            if is_former {
+                self.spec = self.job.former_spec(DEFAULT_RETRIES)?;
+            }
+        }
+        self.job.by_its_clock(self.client, &mut self.spec).await?;
+        within_level(self.client, &mut self.spec).await?;
+        if self.is_named {
+            // These releases would refuse a repetition with another umask or none. Their agents ignore it anyway.
+            let version = self.client.status(v1::StatusRequest {}).await?.version;
+            if ["0.1.", "0.2."].iter().any(|release| version.starts_with(release)) {
+                self.spec.body.get_or_insert_default().env.remove(proto::umask::VARIABLE);
+            }
+        }
+        Ok(())
+    }
+
+    fn request(&self) -> v1::SubmitJobRequest {
+        let request_id = self.request_id.clone().into();
+        v1::SubmitJobRequest { request_id, job: Some(Box::new(self.spec.clone())), user: self.user.clone() }
+    }
+
+    async fn submit(&self) -> Result<v1::SubmitJobReply, Failure> {
+        let submitted = match self.client.submit_job(self.request()).await {
+            Err(error) if self.is_named && error.reason() == proto::reason::REQUEST_MISMATCH.name => {
+                self.repeated().await?.ok_or(error)
+            }
+            submitted => submitted,
+        };
+        match submitted {
+            Ok(reply) => Ok(reply),
+            Err(error) => Err(self.refusal(error).await),
+        }
+    }
+
+    /// The answer to the first submission of this name, if the same options made another description then: at another time,
+    /// with or without a umask (which replicas up to 0.2.0 compare), or with the defaults of release 0.1.0.
+    async fn repeated(&self) -> Result<Option<v1::SubmitJobReply>, Failure> {
+        let first = request_id::submitted(self.client, &self.request_id).await;
+        let then = first.map(|first| self.job.as_at(first, self.spec.clone())).filter(|then| *then != self.spec);
+        let mut without_umask = then.clone().unwrap_or_else(|| self.spec.clone());
+        without_umask.body.get_or_insert_default().env.remove(proto::umask::VARIABLE);
+        // A submission without a name has it with any replica, and is repeated by its printed id.
+        let mut with_umask = without_umask.clone();
+        proto::umask::export(&mut with_umask.body.get_or_insert_default().env);
+        for spec in then.into_iter().chain([without_umask, with_umask, self.job.former_spec(DEFAULT_RETRIES)?]) {
+            if let Ok(reply) =
+                self.client.submit_job(v1::SubmitJobRequest { job: Some(Box::new(spec)), ..self.request() }).await
+            {
+                return Ok(Some(reply));
+            }
+        }
+        Ok(None)
+    }
+
+    /// What to do if it is not known whether the cluster has the job.
+    fn again(&self) -> String {
+        match self.is_named {
+            true => "repeat the same command: it takes effect once".to_owned(),
+            false => {
+                format!("repeat it with --request-id {}: it takes effect once", proto::request_text(&self.request_id))
+            }
+        }
+    }
+
+    /// The refusal, with what to do.
+    async fn refusal(&self, error: proto::Error) -> Failure {
+        let is_used = error.reason() == proto::reason::REQUEST_MISMATCH.name;
+        let failure = refused(error);
+        if failure.code == TIMED_OUT {
+            return failure.advise(self.again());
+        }
+        if let Some(too_long) = self.spec.body.as_ref().and_then(|body| sweep::too_long(body, &failure)) {
+            return too_long;
+        }
+        let holder = match is_used {
+            true => request_id::holder(self.client, &self.request_id, &self.spec).await,
+            false => None,
+        };
+        match holder {
+            Some(holder) => failure.advise(format!("{holder}: if this is to be a second job, use a new request id")),
+            None => failure,
+        }
+    }
+
+    /// Prints the accepted job's id, and what its user should know.
+    async fn report(&self, reply: &v1::SubmitJobReply, format: Format) -> Outcome {
+        let (job_id, body) = (reply.job_id, self.spec.body.clone().unwrap_or_default());
+        let has_reader = std::io::stderr().is_terminal();
+        let why = self.why(job_id, format, has_reader).await;
+        match format {
+            Format::Json | Format::Jsonl => {
+                let answer = proto::json::submitted(reply, &self.request_id, &body.cwd, why.as_ref());
+                tell(job_id, &output::document(&answer))?;
+            }
+            _ => {
+                if reply.replayed {
+                    eprintln!("This request id was submitted before: the same job.");
+                }
+                tell(job_id, &job_id.to_string())?;
+                if why.as_ref().is_some_and(|why| why.state == "SKIPPED") {
+                    let request = v1::GetJobRequest { job_id, read: read_mode(false) };
+                    self.client.get_job(request).await.iter().for_each(outcome::report_job_end);
+                    return Ok(ExitCode::SUCCESS);
+                }
+                self.tell_limit(has_reader);
+                explain(job_id, &self.spec, &body, why.as_ref(), has_reader);
+            }
+        }
+        // With the answer to why it waits, a user at a terminal has the same reason already.
+        let is_told =
+            format == Format::Table && has_reader && why.as_ref().is_some_and(|why| why.reason == reply.hopeless);
+        let warning = infeasible_warning(reply, &self.spec, &format!("ares cancel {job_id}")).filter(|_| !is_told);
+        warning.iter().for_each(|warning| eprintln!("{warning}"));
+        self.job.mail.unsent().iter().for_each(|unsent| eprintln!("{unsent}"));
+        crate::job::mail::no_program(reply, &self.spec).iter().for_each(|warning| eprintln!("{warning}"));
+        if is_waiting() {
+            eprintln!("Job {job_id} does not get what is piped to this command: ares run passes input on.");
+        }
+        lint::local_program_hint(self.client, &self.spec).await.iter().for_each(|hint| eprintln!("{hint}"));
+        Ok(ExitCode::SUCCESS)
+    }
+
+    /// Users at a terminal and programs that read JSON also get the reason why the job waits. The id alone needs no
+    /// second call.
+    async fn why(&self, job_id: u64, format: Format, has_reader: bool) -> Option<v1::Why> {
+        let is_wanted = match format {
+            Format::Json | Format::Jsonl => true,
+            // The job has already ended if a parent did not end as required.
+            Format::Table => has_reader || !self.spec.after.is_empty(),
+            Format::Name => false,
+        };
+        if !is_wanted {
+            return None;
+        }
+        // The job is submitted, even if this call fails.
+        self.client.why_job(v1::WhyJobRequest { job_id, read: read_mode(false) }).await.ok()
+    }
+
+    fn tell_limit(&self, has_reader: bool) {
+        let is_plain = self.job.has_plain_limit();
+        if let Some(limit) = limited(self.spec.limit_ms).filter(|_| is_plain || has_reader) {
+            let unit = if is_plain { "; a plain number is seconds, 90m is 90 minutes" } else { "" };
+            eprintln!("Its time limit is {limit}{unit}.");
+        }
+    }
+}
+
+/// Tells of mistakes in the command; an error if it can't work.
+fn warn(spec: &v1::JobSpec) -> Result<(), Failure> {
+    let body = spec.body.clone().unwrap_or_default();
+    if command::reads_its_program(&body) && is_waiting() {
+        return Err(Failure::usage(format!(
+            "{} reads its script from its input, and a submitted job gets none",
+            body.argv[0]
+        ))
+        .advise("ares run passes on what is piped to it; or write the script to a file and name that"));
+    }
+    let slips = lint::check_command(spec)?.into_iter().chain(spec.array.as_ref().and_then(array::single_task_hint));
+    let slips = slips.chain(sweep::comments(&body)).chain(launched_twice(spec));
+    slips.chain(unlimited(spec).map(str::to_owned)).for_each(|slip| eprintln!("{slip}"));
+    Ok(())
+}
+
+/// Prints where the job starts and where its output is, and why it waits. `has_reader`: a person reads that.
+fn explain(job_id: u64, spec: &v1::JobSpec, body: &v1::Body, why: Option<&v1::Why>, has_reader: bool) {
+    if has_reader {
+        let first = spec.array.as_ref().and_then(|array| array.ranges.first());
+        let task = first.map(|range| format!("_{}", range.first)).unwrap_or_default();
+        eprintln!("{}", directory::told(body));
+        eprintln!(
+            "ares logs {job_id}{task} prints its output, which stays where it ran, by default for 30 days after its end."
+        );
+        many_gpus(spec).into_iter().chain(retried(spec)).for_each(|hint| eprintln!("{hint}"));
+    } else if directory::overlooked(body).is_some() {
+        eprintln!("{}", directory::told(body));
+    }
+    let starts_later = spec.hold || spec.begin_unix_ms > 0 || !spec.after.is_empty();
+    let waits = why.is_some_and(|why| !why.code.is_empty() && why.parts.is_empty() && why.code != "SOON");
+    if let Some(later) = lint::deferred_script_hint(body).filter(|_| starts_later || waits) {
+        eprintln!("{later}");
+    }
+    let told = why.filter(|why| has_reader && !why.code.is_empty()).map(lines);
+    told.iter().flatten().for_each(|line| eprintln!("{line}"));
+}
+
+/// Prints the answer. The job is accepted by then, so its id is told even where stdout takes nothing.
+fn tell(job_id: u64, answer: &str) -> Result<(), Failure> {
+    output::while_read(format!("{answer}\n").as_bytes()).map_err(|error| {
+        Failure::new(IO_ERROR, format!("Job {job_id} was submitted; its id can't be written: {error}"))
+    })
+}
+
+fn preview(why: &v1::Why, format: Format) -> ExitCode {
+    match format {
+        Format::Json | Format::Jsonl => output::json(&proto::json::why(why)),
+        Format::Name => println!("{}", why.code),
+        Format::Table => lines(why).iter().for_each(|line| println!("{line}")),
+    }
+    ExitCode::SUCCESS
+}

@@ -1,0 +1,365 @@
+//! `ares update`: changes the time limit of jobs that wait or run, the place and the needs of those that wait, and how many
+//! tasks of an array run at a time. Each job is tried; the exit code is the first failure's.
+
+use std::process::ExitCode;
+
+use proto::{Client, v1};
+use serde_json::json;
+
+use crate::connect::calls::{known, read_mode};
+use crate::connect::feature_level::needs_level;
+use crate::connect::refusal::with_options;
+use crate::connect::{client, run_time, runtime, user};
+use crate::exit::{CONFLICT, Failure, Outcome};
+use crate::global::Global;
+use crate::job::submission::refused;
+use crate::messages::resources::{describe_shape, each_rank};
+use crate::output::humanize::{counted, limited, span, spelled};
+use crate::output::{self, Format};
+use crate::requirements::Needs;
+use crate::selectors::{JobRef, Jobs, Target, bulk, instead};
+use crate::values::with_unit_ms;
+
+/// The options of which one must be given.
+const CHANGES: [&str; 14] = [
+    "time_limit",
+    "priority",
+    "priority_class",
+    "nice",
+    "array_limit",
+    "gpus",
+    "gpus_per_node",
+    "ranks_per_node",
+    "gpu_type",
+    "cores",
+    "mem",
+    "partition",
+    "constraint",
+    "after",
+];
+
+#[derive(Debug, clap::Args)]
+#[command(mut_arg("state", |state| state.short(None)))]
+#[command(group = clap::ArgGroup::new("change").required(true).multiple(true).args(CHANGES))]
+#[command(after_help = "\
+In a secure cluster it takes an operator to give a job more time that runs: other jobs were told when it ends.
+
+EXAMPLES:
+  ares update 17 --time-limit 4h
+  ares update 17 --time-limit +30m           # half an hour more
+  ares update 17 --gpus 4 --mem 64G          # it keeps its place in the queue
+  ares update 17 --after none
+  ares update 17 --array-limit 8             # as --array 0-99%8
+  ares update --name 'eval*' --priority 5    # your jobs of these names")]
+pub struct Args {
+    #[command(flatten)]
+    jobs: Jobs,
+    #[command(flatten)]
+    to: Changes,
+    #[command(flatten)]
+    needs: Needs,
+}
+
+#[derive(Debug, clap::Args)]
+struct Changes {
+    /// Longest run time of one attempt, counted from its start, such as 90s, 30m or 4h, or none; +30m adds to the present limit. Of an
+    /// array it holds for tasks that start from then on. An agent of release 0.1.0 still ends a running attempt at the former limit; the job then starts anew
+    #[arg(long, short = 't', value_name = "TIME")]
+    time_limit: Option<String>,
+    /// Higher goes first
+    #[arg(long, short = 'p', allow_negative_numbers = true, value_name = "N")]
+    priority: Option<i32>,
+    /// A named priority, in place of a number: ares priority list
+    #[arg(long, value_name = "NAME", conflicts_with = "priority")]
+    priority_class: Option<String>,
+    /// Among jobs of its priority less goes first, from -10000 to 10000
+    #[arg(long, allow_negative_numbers = true, value_name = "N")]
+    nice: Option<i32>,
+    /// Most tasks of an array at a time, as behind the % of --array, or none. A lower limit ends no task
+    #[arg(long, value_name = "N", value_parser = array_limit)]
+    array_limit: Option<u32>,
+}
+
+/// 0 = none.
+fn array_limit(text: &str) -> Result<u32, &'static str> {
+    match text.trim_start_matches('%').parse() {
+        _ if text == "none" => Ok(0),
+        Ok(0) => Err("none lifts the limit, and ares hold starts no more tasks"),
+        Ok(most) => Ok(most),
+        Err(_) => Err("it is a number of tasks, or none"),
+    }
+}
+
+/// The wanted limit in ms; 0 = none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Limit {
+    To(u64),
+    /// So much more than the present one.
+    More(u64),
+}
+
+impl Limit {
+    fn parse(text: &str) -> Result<Self, Failure> {
+        match text.strip_prefix('+') {
+            _ if text == "none" => Ok(Limit::To(0)),
+            Some(more) => with_unit_ms("--time-limit", more).map(Limit::More),
+            None => with_unit_ms("--time-limit", text).map(Limit::To),
+        }
+    }
+
+    /// The limit of a job that has `present_ms`.
+    fn of(self, name: JobRef, present_ms: u64) -> Result<u64, Failure> {
+        match self {
+            Limit::To(limit_ms) => Ok(limit_ms),
+            Limit::More(more_ms) if present_ms == 0 => Err(Failure::new(
+                CONFLICT,
+                format!("job {name} has no time limit to which {} could be added", spelled(more_ms)),
+            )
+            .advise("it may run on without one; -t 4h gives it one")),
+            Limit::More(more_ms) => Ok(present_ms.saturating_add(more_ms)),
+        }
+    }
+}
+
+/// What the jobs get.
+struct NewValues<'a> {
+    limit: Option<Limit>,
+    asked: &'a Changes,
+    needs: &'a Needs,
+    /// These as they are sent.
+    new: Option<v1::NewNeeds>,
+}
+
+pub fn run(args: Args, global: Global) -> Outcome {
+    let limit = args.to.time_limit.as_deref().map(Limit::parse).transpose()?;
+    let client = client(&global)?;
+    runtime()?.block_on(async {
+        let found = args.jobs.find(&client, false).await?;
+        needs_level(&client, &[(true, "ares update", 2)]).await?;
+        let to = NewValues { limit, asked: &args.to, needs: &args.needs, new: args.needs.read(&client).await? };
+        found.left_out().iter().for_each(|others| eprintln!("{others}"));
+        if found.targets.is_empty() {
+            eprintln!("{}", args.jobs.none_found());
+        }
+        let (done, code) = match found.summary() {
+            Some(jobs) => {
+                eprintln!("Changing {jobs}.");
+                let (done, code) = bulk::change(found.targets, |target| change(&client, target, &to)).await;
+                eprintln!("{} changed.", counted(u32::try_from(done.len()).unwrap_or(u32::MAX), "job"));
+                (done.concat(), code)
+            }
+            None => each(&client, found.targets, &to).await,
+        };
+        match global.output {
+            Format::Json | Format::Jsonl => output::json(&json!({ "updated": done })),
+            Format::Name => done.iter().for_each(|id| println!("{id}")),
+            Format::Table => {}
+        }
+        Ok(code)
+    })
+}
+
+/// Jobs that the user named one by one: each has its own message.
+async fn each(client: &Client, targets: Vec<Target>, to: &NewValues<'_>) -> (Vec<u64>, ExitCode) {
+    let (mut done, mut code) = (Vec::new(), ExitCode::SUCCESS);
+    for target in targets {
+        let changed = async {
+            for job in jobs(client, target).await? {
+                done.push(update(client, job, to).await?);
+                tell(client, job, to).await;
+            }
+            Ok::<_, Failure>(())
+        };
+        if let Err(failure) = changed.await {
+            let reported = failure.report();
+            code = if code == ExitCode::SUCCESS { reported } else { code };
+        }
+    }
+    (done, code)
+}
+
+async fn change(client: &Client, target: Target, to: &NewValues<'_>) -> Result<Vec<u64>, Failure> {
+    let mut done = Vec::new();
+    for job in jobs(client, target).await? {
+        done.push(update(client, job, to).await?);
+    }
+    Ok(done)
+}
+
+async fn jobs(client: &Client, target: Target) -> Result<Vec<JobRef>, Failure> {
+    match target {
+        Target::Job(job) => Ok(vec![job]),
+        Target::Tasks(some) => some.jobs(client, "update").await,
+    }
+}
+
+/// Returns the job's id.
+async fn update(client: &Client, job: JobRef, to: &NewValues<'_>) -> Result<u64, Failure> {
+    if let Some(array) = job.array().filter(|_| to.asked.array_limit.is_some()) {
+        let advice = format!("ares update {array} --array-limit changes it");
+        return Err(Failure::usage(format!("{job} is a task, and the limit is its array's")).advise(advice));
+    }
+    let job_id = job.resolve(client).await?;
+    let present_ms = match to.limit {
+        Some(Limit::More(_)) => {
+            let request = v1::GetJobRequest { job_id, read: read_mode(false) };
+            let now = client.get_job(request).await.map_err(|error| known(error, job_id))?;
+            now.spec.map_or(0, |spec| spec.limit_ms)
+        }
+        _ => 0,
+    };
+    let limit_ms = to.limit.map(|limit| limit.of(job, present_ms)).transpose()?;
+    let (request_id, user) = (proto::request_id(), user());
+    let Changes { time_limit: _, priority, priority_class, nice, array_limit } = to.asked;
+    let (priority, priority_class, nice, array_limit) = (*priority, priority_class.clone(), *nice, *array_limit);
+    let needs = to.new.clone();
+    let mut request =
+        v1::UpdateJobRequest { request_id, job_id, user, limit_ms, priority, priority_class, nice, array_limit, needs };
+    to.needs.bound(client, &mut request).await?;
+    let reply = client.update_job(request).await.map_err(|error| refusal(job, job_id, error))?;
+    if !reply.hopeless.is_empty() {
+        eprintln!("WARNING: job {job} can't run now: {}. It waits until that changes.", reply.hopeless);
+    }
+    Ok(job_id)
+}
+
+/// Says what the job has now. It is changed, even if these calls fail.
+async fn tell(client: &Client, job: JobRef, to: &NewValues<'_>) {
+    let Ok(job_id) = job.resolve(client).await else { return };
+    let Ok(now) = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await else { return };
+    if let Some((new, spec)) = to.new.as_ref().zip(now.spec.as_ref()) {
+        asks(job, spec, new, &to.needs.partition).iter().for_each(|line| eprintln!("{line}"));
+    }
+    if to.limit.is_some() || !to.needs.partition.is_empty() {
+        let ran = run_time::attempt_times(client, &now).await.filter(|_| now.token != 0);
+        eprintln!("{}", time_limit_message(job, &now, ran.map(|ran| ran.run_ms)));
+    }
+    if let Some(most) = to.asked.array_limit {
+        eprintln!("{}", at_a_time(job, most, now.array.map_or(0, |progress| progress.open)));
+    }
+    if to.asked.priority.is_some() || to.asked.priority_class.is_some() || to.asked.nice.is_some() {
+        eprintln!("{}", place(job, &now.spec.unwrap_or_default()));
+    }
+}
+
+/// What the job needs now, as far as `new` and `partitions` are about it.
+fn asks(name: JobRef, spec: &v1::JobSpec, new: &v1::NewNeeds, partitions: &[String]) -> Vec<String> {
+    let shape = spec.shape.clone().unwrap_or_default();
+    let is_reshaped = v1::NewNeeds { constraint: None, parents: None, ..new.clone() } != v1::NewNeeds::default();
+    let after: Vec<String> = spec.after.iter().map(crate::output::humanize::parent).collect();
+    let lines = [
+        is_reshaped.then(|| format!("asks for {} now; for each rank {}", describe_shape(&shape), each_rank(&shape))),
+        (!partitions.is_empty()).then(|| format!("is in partition {} now", partitions.join(","))),
+        new.constraint.as_ref().map(|_| match shape.constraint.as_str() {
+            "" => "has no constraint now".to_owned(),
+            constraint => format!("has the constraint {constraint} now"),
+        }),
+        new.parents.as_ref().map(|_| match after.is_empty() {
+            true => "waits for no other job now".to_owned(),
+            false => format!("starts after {} now", after.join(", ")),
+        }),
+    ];
+    let kind = if spec.array.is_some() { "What has not started of array" } else { "Job" };
+    lines.into_iter().flatten().map(|line| format!("{kind} {name} {line}.")).collect()
+}
+
+/// `open`: the array's tasks that have started and not ended.
+fn at_a_time(name: JobRef, most: u32, open: u32) -> String {
+    let more = if open > most { format!("; the {open} that have started go on") } else { String::new() };
+    match most {
+        0 => format!("Array {name} has no limit of its own now."),
+        _ => format!("Array {name} runs at most {} at a time now{more}.", counted(most, "task")),
+    }
+}
+
+fn place(name: JobRef, spec: &v1::JobSpec) -> String {
+    let class = if spec.priority_class.is_empty() { String::new() } else { format!(" ({})", spec.priority_class) };
+    let nice = if spec.nice == 0 { String::new() } else { format!(", nice {}", spec.nice) };
+    format!("Job {name} has priority {}{class}{nice} now.", spec.priority)
+}
+
+fn refusal(job: JobRef, job_id: u64, error: proto::Error) -> Failure {
+    const FROM_START: &str = "it counts from the start of the attempt: -t +30m adds half an hour to the present limit";
+    match &error {
+        _ if error.reason() == proto::reason::NOT_FOUND.name => known(error, job_id),
+        // The job has run for longer.
+        proto::Error::Refused { message, .. }
+            if message.starts_with("limit_ms is ") && message.contains(" has run for ") =>
+        {
+            let message = with_options(message);
+            Failure { message, ..Failure::from(error) }.advise(FROM_START)
+        }
+        proto::Error::Refused { message, .. } if message.ends_with("only while it waits") => {
+            refused(error).advise(format!("ares hold {job} and ares requeue {job} end its attempt, and let it wait"))
+        }
+        _ => match job.array().filter(|_| error.reason() == proto::reason::CONFLICT.name) {
+            Some(array) => refused(error).advise(instead("update", array, &job)),
+            None => refused(error),
+        },
+    }
+}
+
+/// `ran_ms`: how long the current attempt has run.
+fn time_limit_message(name: JobRef, job: &v1::Job, ran_ms: Option<i64>) -> String {
+    let limit_ms = job.spec.as_ref().map_or(0, |spec| spec.limit_ms);
+    let limit = limited(limit_ms);
+    if job.array.is_some() {
+        let limit = limit.map_or_else(|| "no time limit".to_owned(), |limit| format!("a time limit of {limit}"));
+        return format!("Tasks of array {name} that start from now on have {limit}; those that run keep theirs.");
+    }
+    let Some(limit) = limit else { return format!("Job {name} has no time limit now.") };
+    let left_ms = ran_ms.map(|ran_ms| i64::try_from(limit_ms).unwrap_or(i64::MAX).saturating_sub(ran_ms));
+    let left = left_ms.map(|left_ms| format!(", of which {} is left", span(left_ms))).unwrap_or_default();
+    format!("The time limit of job {name} is {limit} now{left}.")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_plus_adds_to_the_present_limit() {
+        let name: JobRef = "7".parse().expect("an id");
+        let of = |text: &str, present_ms| {
+            Limit::parse(text).and_then(|limit| limit.of(name, present_ms)).map_err(|failure| failure.message)
+        };
+        assert_eq!((of("+30m", 3_600_000), of("30m", 3_600_000), of("none", 1)), (Ok(5_400_000), Ok(1_800_000), Ok(0)));
+        assert_eq!(of("+30m", 0), Err("job 7 has no time limit to which 30m could be added".to_owned()));
+        assert!(of("+", 1).is_err() && of("+soon", 1).is_err() && of("-30m", 1).is_err());
+    }
+
+    #[test]
+    fn a_limit_that_has_passed_is_refused_with_the_way_to_a_longer_one() {
+        let error = proto::Error::Refused {
+            reason: proto::reason::CONFLICT.name.to_owned(),
+            code: tonic::Code::FailedPrecondition,
+            message: "limit_ms is 4000, the job has run for 7200000".to_owned(),
+            retry_after: None,
+        };
+        let failure = refusal("17_5".parse().expect("a task"), 23, error);
+        assert_eq!(failure.message, "--time-limit is 4 s, the job has run for 2 h");
+        assert!(failure.code == CONFLICT && failure.advice.contains("-t +30m adds"), "{}", failure.advice);
+    }
+
+    #[test]
+    fn a_place_in_the_queue_is_told_by_all_that_decides_on_it() {
+        let spec = v1::JobSpec { priority: 5, nice: -3, priority_class: "urgent".into(), ..Default::default() };
+        let name: JobRef = "7".parse().expect("an id");
+        assert_eq!(place(name, &spec), "Job 7 has priority 5 (urgent), nice -3 now.");
+        assert_eq!(place(name, &v1::JobSpec::default()), "Job 7 has priority 0 now.");
+    }
+
+    #[test]
+    fn what_is_left_is_told() {
+        let name: JobRef = "7".parse().expect("an id");
+        let job =
+            |limit_ms| v1::Job { spec: Some(v1::JobSpec { limit_ms, ..Default::default() }), ..Default::default() };
+        for (limit_ms, ran_ms, wanted) in [
+            (0, Some(5), "Job 7 has no time limit now."),
+            (7_200_000, None, "The time limit of job 7 is 2 h now."),
+            (7_200_000, Some(3_600_000), "The time limit of job 7 is 2 h now, of which 1 h is left."),
+        ] {
+            assert_eq!(time_limit_message(name, &job(limit_ms), ran_ms), wanted);
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! `ares wait`: waits until jobs have ended, and turns their end into an exit code.
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use proto::{Client, json, v1};
+
+use crate::array::{all_indexes, label};
+use crate::connect::calls::tasks_that_ended;
+use crate::connect::follow::{Follower, seen_until_ended};
+use crate::connect::{client, runtime};
+use crate::exit::{self, Failure, Outcome, TIMED_OUT, sentence};
+use crate::global::Global;
+use crate::messages::attempts::{could_not_start, failed_otherwise};
+use crate::messages::outcome::{failed_rank, more_time, report_job_end};
+use crate::messages::output_files::caveat;
+use crate::messages::{failed_tasks, pending_reason, status_line};
+use crate::output;
+use crate::output::humanize::span;
+use crate::output::progress::{Progress, bar};
+use crate::selectors::{JobRef, Jobs, Target, spans};
+use crate::values::duration_ms;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+The exit code is that of the first job in the list that did not succeed. At a terminal a line shows how far they are.
+
+EXAMPLES:
+  ares wait 17 && ares fetch 17 model.pt   # once job 17 has succeeded
+  ares wait --me                           # until all have ended that you have now")]
+pub struct Args {
+    #[command(flatten)]
+    jobs: Jobs,
+    /// Give up after this time, such as 10m; the jobs go on
+    #[arg(long, value_name = "TIME")]
+    patience: Option<String>,
+}
+
+pub fn run(args: Args, global: Global) -> Outcome {
+    let follower = Follower::new(&client(&global)?, &global);
+    let patience = args.patience.as_deref().map(|text| duration_ms("--patience", text)).transpose()?;
+    runtime()?.block_on(async {
+        let found = args.jobs.find(&follower.client, true).await?;
+        found.left_out().iter().for_each(|others| eprintln!("{others}"));
+        if let Some(jobs) = found.summary() {
+            eprintln!("Waiting for {jobs}.");
+        }
+        if found.targets.is_empty() {
+            eprintln!("{}", args.jobs.none_found());
+        }
+        let mut jobs = Vec::new();
+        for target in found.targets {
+            match target {
+                Target::Job(job) => jobs.push(job),
+                Target::Tasks(some) => jobs.extend(some.each(&follower.client).await?),
+            }
+        }
+        let typed = args.patience.is_none().then(|| typed_timeout(&global)).flatten();
+        let all = async {
+            tokio::select! {
+                ended = wait_for_all(&follower, &jobs, global.output) => ended,
+                never = remind(typed) => never,
+            }
+        };
+        match patience {
+            None => all.await,
+            Some(ms) => {
+                tokio::time::timeout(Duration::from_millis(ms), all).await.unwrap_or_else(|_| Err(late(&jobs, ms)))
+            }
+        }
+    })
+}
+
+/// The seconds of a `--timeout` on the command line. One from the environment is meant for calls.
+fn typed_timeout(global: &Global) -> Option<u64> {
+    let is_it = |word: OsString| word.to_string_lossy().split('=').next() == Some("--timeout");
+    global.timeout.filter(|_| std::env::args_os().any(is_it))
+}
+
+/// Tells, once that time is over, which option would have ended the wait.
+async fn remind(seconds: Option<u64>) -> Outcome {
+    if let Some(seconds) = seconds {
+        tokio::time::sleep(Duration::from_secs(seconds)).await;
+        eprintln!("--timeout is for each call to the cluster, and this waits on: --patience {seconds}s gives up then.");
+    }
+    std::future::pending().await
+}
+
+/// Tells why the job waits, and each other reason from then on. `last`: the one that was told last.
+fn tell_wait(job: &v1::Job, last: &mut String) {
+    // Of an array that runs, the reason is that of the tasks which wait.
+    if let Some(waits) = pending_reason::line(job).filter(|_| job.state != "RUNNING" && job.reason_code != *last) {
+        eprintln!("{waits}");
+        last.clone_from(&job.reason_code);
+    }
+}
+
+fn late(jobs: &[JobRef], ms: u64) -> Failure {
+    let jobs = spans(&jobs.iter().map(JobRef::to_string).collect::<Vec<_>>());
+    Failure::new(TIMED_OUT, format!("not ended within {}: job {jobs}", span(i64::try_from(ms).unwrap_or(i64::MAX))))
+        .advise("ares queue says where they are")
+}
+
+/// What a person sees while the job changes that is waited for.
+fn so_far(before: usize, all: usize, job: &v1::Job) -> String {
+    let now = status_line::line(job, Timestamp::now().as_millisecond());
+    if all > 1 { format!("{}; {now}", bar(before as u64, all as u64, "jobs")) } else { sentence(&now) }
+}
+
+/// The command that shows what a job wrote before it failed, or the tasks of an array that did; or why these could not start.
+async fn output_of(client: &Client, job: &v1::Job) -> Option<String> {
+    const FAILED: [&str; 2] = ["FAILED", "TIMED_OUT"];
+    /// Ranges of indexes that a line to copy has at most.
+    const MAX_LISTED_RANGES: usize = 8;
+    if let Some(progress) = job.array {
+        if progress.failed + progress.timed_out == 0 {
+            return None;
+        }
+        let tasks = tasks_that_ended(client, job.id, &FAILED).await.ok()?;
+        if let Some(told) = failed_tasks::unstarted(client, job.id, tasks.first()?.first).await {
+            return Some(format!("The first task that failed is {told}."));
+        }
+        let which = if tasks.len() > MAX_LISTED_RANGES { "the first failed tasks" } else { "failed tasks" };
+        let tasks = all_indexes(&tasks[..tasks.len().min(MAX_LISTED_RANGES)]);
+        return Some(format!(
+            "ares logs -n 20 {}_{tasks} shows how the output of {which} ends{}.",
+            job.id,
+            caveat(job)
+        ));
+    }
+    let has_failed = FAILED.contains(&job.result.as_ref()?.outcome.as_str());
+    // Another rank than the first is named with the job's end.
+    (has_failed && could_not_start(job.attempts.last()?).is_none() && failed_rank(job).is_none())
+        .then(|| format!("ares logs -n 20 {} shows how its output ends{}.", label(job), caveat(job)))
+}
+
+async fn wait_for_all(follower: &Follower, jobs: &[JobRef], format: output::Format) -> Outcome {
+    let (mut code, mut is_read) = (0, true);
+    let (mut ended, mut progress) = (Vec::new(), Progress::new());
+    let is_for_people = !matches!(format, output::Format::Json | output::Format::Jsonl);
+    for (nth, job) in jobs.iter().enumerate() {
+        let (job_id, mut last) = (job.resolve(&follower.client).await?, String::new());
+        let see = |job: &v1::Job| match progress.has_reader() {
+            true => progress.update(&so_far(nth, jobs.len(), job)),
+            false if is_for_people => tell_wait(job, &mut last),
+            false => {}
+        };
+        let job = seen_until_ended(follower, job_id, false, see).await?;
+        match format {
+            output::Format::Json => ended.push(json::job(&job)),
+            output::Format::Jsonl if is_read => {
+                is_read = output::while_read(format!("{}\n", json::job(&job)).as_bytes()).is_ok();
+                if !is_read {
+                    eprintln!("Nothing reads this output any more. This command waits on, for its exit code.");
+                }
+            }
+            output::Format::Jsonl => {}
+            _ => {
+                report_job_end(&job);
+                more_time(&job).iter().for_each(|told| eprintln!("{told}"));
+                failed_otherwise(&job).iter().for_each(|earlier| eprintln!("{earlier}"));
+                output_of(&follower.client, &job).await.iter().for_each(|told| eprintln!("{told}"));
+                let tasks = failed_tasks::lines(&follower.client, &job).await;
+                tasks.iter().for_each(|(ended, tasks)| eprintln!("{}, {tasks}", ended.which()));
+            }
+        }
+        if code == 0 {
+            code = exit::of_job(&job);
+        }
+    }
+    if format == output::Format::Json {
+        output::json(&serde_json::Value::Array(ended));
+    }
+    Ok(ExitCode::from(code))
+}

@@ -1,0 +1,104 @@
+//! `ares gpu quarantine` and `release`: take one GPU out of service and back.
+
+use std::process::ExitCode;
+
+use proto::v1;
+use serde_json::json;
+
+use crate::connect::feature_level::needs_level;
+use crate::connect::{client, runtime};
+use crate::exit::{Failure, NOT_FOUND, Outcome};
+use crate::global::Global;
+use crate::output::{self, Format};
+
+#[derive(Debug, clap::Subcommand)]
+pub enum Verb {
+    /// Give it no new job until ares gpu release; what runs on it runs on, and the machine's other GPUs take jobs
+    Quarantine {
+        /// Its machine and number, such as n01:3, or its UUID or the beginning of that: ares node health NODE lists them
+        gpu: String,
+        /// Shown to users who ask why
+        #[arg(long, default_value = "taken out by an operator", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        reason: String,
+    },
+    /// It is sound: jobs get it again, after a quarantine or a fault
+    Release {
+        /// Its machine and number, such as n01:3, or its UUID or the beginning of that
+        gpu: String,
+    },
+}
+
+pub fn run(verb: Verb, global: Global) -> Outcome {
+    match verb {
+        Verb::Quarantine { gpu, reason } => change(&gpu, reason, &global),
+        Verb::Release { gpu } => change(&gpu, String::new(), &global),
+    }
+}
+
+/// Takes a GPU out of service; without a reason, back in.
+fn change(word: &str, out_reason: String, global: &Global) -> Outcome {
+    let client = client(global)?;
+    let is_out = !out_reason.is_empty();
+    let (name, state) = runtime()?.block_on(async {
+        needs_level(&client, &[(true, "ares gpu", 2)]).await?;
+        let nodes = client.list_nodes(v1::ListNodesRequest::default()).await?.nodes;
+        let (node, gpu) = find(&nodes, word)?;
+        let (request_id, gpu_uuid) = (proto::request_id(), gpu.uuid.clone());
+        let admin = v1::SetGpuAdminRequest { request_id, node: node.name.clone(), gpu_uuid, out_reason };
+        client.set_gpu_admin(admin).await?;
+        let after = client.list_nodes(v1::ListNodesRequest::default()).await.unwrap_or_default().nodes;
+        let state = find(&after, &gpu.uuid).map(|(_, gpu)| gpu.clone()).unwrap_or_default();
+        Ok::<_, Failure>((named(node, gpu), state))
+    })?;
+    match (is_out, state.health.as_str()) {
+        (true, _) => eprintln!("GPU {name} gets no new job. ares gpu release {name} brings it back."),
+        (false, "OK" | "") => eprintln!("GPU {name} takes jobs again."),
+        (false, health) => eprintln!("GPU {name} still gets no job: {health}: {}", state.reason),
+    }
+    match global.output {
+        Format::Json | Format::Jsonl => output::json(&json!({ "gpu": name })),
+        Format::Name => println!("{name}"),
+        Format::Table => {}
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// `n01:3`
+pub fn named(node: &v1::Node, gpu: &v1::Gpu) -> String {
+    format!("{}:{}", node.name, gpu.slot)
+}
+
+fn find<'a>(nodes: &'a [v1::Node], word: &str) -> Result<(&'a v1::Node, &'a v1::Gpu), Failure> {
+    let is_uuid = word.starts_with("GPU-") || word.starts_with("MIG-");
+    let is_meant = |node: &v1::Node, gpu: &v1::Gpu| named(node, gpu) == word || is_uuid && gpu.uuid.starts_with(word);
+    let all = nodes.iter().flat_map(|node| node.gpus.iter().map(move |gpu| (node, gpu)));
+    let found: Vec<(&v1::Node, &v1::Gpu)> = all.filter(|(node, gpu)| is_meant(node, gpu)).collect();
+    match found[..] {
+        [one] => Ok(one),
+        [] => Err(Failure::new(NOT_FOUND, format!("there is no GPU {word:?}"))
+            .advise("write its machine and number, such as n01:3; ares node health NODE lists them")),
+        _ => {
+            let names: Vec<String> = found.iter().map(|(node, gpu)| named(node, gpu)).collect();
+            Err(Failure::usage(format!("{word:?} may be each of these GPUs: {}", names.join(", ")))
+                .advise("write the one that you mean"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_gpu_is_found_by_its_place_or_its_uuid() {
+        let gpu = |slot: u32, uuid: &str| v1::Gpu { slot, uuid: uuid.into(), ..Default::default() };
+        let node = |name: &str, gpus| v1::Node { name: name.into(), gpus, ..Default::default() };
+        let nodes = [node("n1", vec![gpu(0, "GPU-a1"), gpu(1, "GPU-a2")]), node("n11", vec![gpu(1, "GPU-b1")])];
+        let found = |word: &str| find(&nodes, word).map(|(node, gpu)| named(node, gpu)).map_err(|failure| failure.code);
+        for (word, place) in [("n1:1", "n1:1"), ("n11:1", "n11:1"), ("GPU-b", "n11:1"), ("GPU-a2", "n1:1")] {
+            assert_eq!(found(word).as_deref(), Ok(place));
+        }
+        assert_eq!((found("n1"), found("n1:7"), found("a2")), (Err(NOT_FOUND), Err(NOT_FOUND), Err(NOT_FOUND)));
+        assert!(find(&nodes, "GPU-a").is_err_and(|failure| failure.message.ends_with("n1:0, n1:1")));
+    }
+}

@@ -1,0 +1,87 @@
+//! `ares node health`: the machines and GPUs that take no job, and why.
+
+use std::process::ExitCode;
+
+use proto::v1;
+use serde_json::json;
+
+use super::gpu::named;
+use crate::connect::calls::no_node;
+use crate::connect::{client, runtime};
+use crate::exit::Outcome;
+use crate::global::Global;
+use crate::output::humanize::counted;
+use crate::output::{self, Row};
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// This machine with all its GPUs [default: the machines and GPUs that are not well]
+    #[arg(value_name = "NODE")]
+    node: Option<String>,
+}
+
+pub fn run(args: &Args, global: &Global) -> Outcome {
+    let client = client(global)?;
+    let nodes = runtime()?.block_on(client.list_nodes(v1::ListNodesRequest::default()))?.nodes;
+    let rows: Vec<Row> = match &args.node {
+        Some(name) => {
+            let node = nodes.iter().find(|node| node.name == *name).ok_or_else(|| no_node(name))?;
+            std::iter::once(of_node(node)).chain(node.gpus.iter().map(|gpu| of_gpu(node, gpu))).collect()
+        }
+        None => nodes.iter().flat_map(unwell).collect(),
+    };
+    if rows.is_empty() {
+        let gpus = nodes.iter().map(|node| node.gpus.len() as u32).sum();
+        eprintln!("{} and {} are well.", counted(nodes.len() as u32, "machine"), counted(gpus, "GPU"));
+    }
+    output::rows(global.output, &["NODE", "GPU", "HEALTH", "JOB", "REASON"], rows);
+    Ok(ExitCode::SUCCESS)
+}
+
+/// What an operator may look at.
+fn unwell(node: &v1::Node) -> Vec<Row> {
+    let machine = (node.state != "READY" || !node.reason.is_empty()).then(|| of_node(node));
+    let gpus = node.gpus.iter().filter(|gpu| gpu.health != "OK").map(|gpu| of_gpu(node, gpu));
+    machine.into_iter().chain(gpus).collect()
+}
+
+fn of_node(node: &v1::Node) -> Row {
+    let cells = [node.name.as_str(), "-", &node.state, "-", &node.reason].map(str::to_owned).to_vec();
+    let json = json!({ "node": node.name, "gpu": null, "health": node.state, "reason": node.reason });
+    Row { name: node.name.clone(), cells, json }
+}
+
+fn of_gpu(node: &v1::Node, gpu: &v1::Gpu) -> Row {
+    let job = if gpu.job_id == 0 { "-".to_owned() } else { gpu.job_id.to_string() };
+    Row {
+        name: named(node, gpu),
+        cells: vec![node.name.clone(), gpu.slot.to_string(), gpu.health.clone(), job, gpu.reason.clone()],
+        json: json!({
+            "node": node.name,
+            "gpu": gpu.slot,
+            "uuid": gpu.uuid,
+            "health": gpu.health,
+            "job": (gpu.job_id > 0).then_some(gpu.job_id),
+            "reason": gpu.reason,
+        }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_is_not_well_is_listed() {
+        let gpu = |slot: u32, health: &str| v1::Gpu { slot, health: health.into(), ..Default::default() };
+        let node = |state: &str, reason: &str, gpus| {
+            let (name, state, reason) = ("n1".into(), state.into(), reason.into());
+            v1::Node { name, state, reason, gpus, ..Default::default() }
+        };
+        let names = |node: &v1::Node| unwell(node).into_iter().map(|row| row.name).collect::<Vec<_>>();
+        assert!(names(&node("READY", "", vec![gpu(0, "OK")])).is_empty());
+        assert_eq!(names(&node("READY", "", vec![gpu(0, "OK"), gpu(1, "DIRTY")])), ["n1:1"]);
+        assert_eq!(names(&node("OUT", "CHECK_FAILED: fans", vec![gpu(0, "OK")])), ["n1"]);
+        assert_eq!(names(&node("READY", "its clock is wrong", Vec::new())), ["n1"]);
+    }
+}

@@ -1,0 +1,480 @@
+//! `ares nodes` and `ares node`: the machines.
+
+use std::process::ExitCode;
+
+use proto::{Client, reason, v1};
+use scheduling::explain::why::gpus_back;
+use statemachine::nodes::fit::LIVES;
+
+use crate::connect::calls::{named, no_node, read_mode};
+use crate::connect::refusal::by_options;
+use crate::connect::{client, runtime};
+use crate::exit::{Failure, Outcome, sentence};
+use crate::global::Global;
+use crate::output::humanize::{counted, to_come};
+use crate::output::{self, Format, Row};
+use crate::values::duration_or_none_ms;
+
+#[derive(Debug, clap::Args)]
+pub struct ListArgs {
+    /// These machines alone
+    #[arg(value_name = "NODE")]
+    nodes: Vec<String>,
+    /// From the asked replica's memory, without a read index
+    #[arg(long)]
+    stale: bool,
+}
+
+pub fn list(args: ListArgs, global: Global) -> Outcome {
+    let client = client(&global)?;
+    let reply = runtime()?
+        .block_on(client.list_nodes(v1::ListNodesRequest { read: read_mode(args.stale), ..named(&args.nodes) }))?;
+    if let Some(name) = args.nodes.iter().find(|name| reply.nodes.iter().all(|node| node.name != **name)) {
+        // `ares nodes drain n07`
+        let is_verb = <Verbs as clap::Subcommand>::has_subcommand(name);
+        let meant = format!("did you mean ares node {}?", args.nodes.join(" "));
+        return Err(if is_verb { no_node(name).advise(meant) } else { no_node(name) });
+    }
+    let is_meant = |node: &&v1::Node| args.nodes.is_empty() || args.nodes.contains(&node.name);
+    let heads = ["NODE", "STATE", "GPUS FREE", "TYPE", "CORES FREE", "MEM FREE", "KILL", "REASON"];
+    output::rows(
+        global.output,
+        &heads,
+        reply.nodes.iter().filter(is_meant).map(|node| row(node, global.output)).collect(),
+    );
+    Ok(ExitCode::SUCCESS)
+}
+
+fn row(node: &v1::Node, format: Format) -> Row {
+    let free = node.gpus.iter().filter(|gpu| gpu.token == 0 && gpu.health == "OK").count();
+    let mut types: Vec<&str> = Vec::new();
+    for gpu in &node.gpus {
+        if !types.contains(&gpu.r#type.as_str()) {
+            types.push(&gpu.r#type);
+        }
+    }
+    let kind = match (types.is_empty(), node.simulated) {
+        (true, _) => "-".to_owned(),
+        (false, true) => format!("{} (simulated)", types.join(",")),
+        (false, false) => types.join(","),
+    };
+    let reason = std::iter::once(node.reason.clone()).filter(|reason| !reason.is_empty());
+    let reason = reason.chain(draining(node)).chain(left_behind(node)).chain(way_back(node));
+    let reason = reason.chain(sickness(node)).chain(remedy(node)).chain(open_devices(node)).chain(devices(node));
+    let reason = reason.chain(node.windows.iter().map(window));
+    Row {
+        name: node.name.clone(),
+        cells: vec![
+            node.name.clone(),
+            node.state.clone(),
+            format!("{free}/{}", node.gpus.len()),
+            kind,
+            format!("{}/{}", node.cores_free, node.cores),
+            format!("{}/{} MiB", node.mem_free_mib, node.mem_mib),
+            node.kill.clone(),
+            reason.collect::<Vec<_>>().join("; "),
+        ],
+        // With thousands of machines it would take a third of the time of a table.
+        json: if matches!(format, Format::Json | Format::Jsonl) { proto::json::node(node) } else { Default::default() },
+    }
+}
+
+/// The remark on a machine that keeps no job from the GPUs and devices of others.
+fn open_devices(node: &v1::Node) -> Option<String> {
+    let is_open = node.enforced.get("devices").is_some_and(|means| means == "open");
+    let has_gpus = !node.simulated && !node.gpus.is_empty();
+    let what = if has_gpus { Some("GPUs") } else { (!node.devices.is_empty()).then_some("devices") };
+    what.filter(|_| is_open).map(|what| format!("devices: open (a job can use the {what} of others)"))
+}
+
+/// Its devices beside GPUs: `fpga: 1/2 free, tpu: 4/4 free`.
+fn devices(node: &v1::Node) -> Option<String> {
+    let told = |(of, devices): (&String, &v1::DeviceCount)| format!("{of}: {}/{} free", devices.free, devices.count);
+    let mut devices: Vec<String> = node.devices.iter().map(told).collect();
+    devices.sort_unstable();
+    (!devices.is_empty()).then(|| devices.join(", "))
+}
+
+/// The jobs of a silent machine, which wait for its lease to end, or for the operator's word.
+fn left_behind(node: &v1::Node) -> Option<String> {
+    let is_silent = node.state == "SILENT" || node.reason.contains("its agent is silent");
+    let jobs = counted(Some(node.leases).filter(|left| *left > 0 && is_silent)?, "job");
+    let name = &node.name;
+    Some(match node.reason.contains(LIVES) {
+        true => {
+            format!("ares node confirm-dead {name} lets its {jobs} start again once no process of them is left there")
+        }
+        false => format!("if the machine is dead, ares node confirm-dead {name} lets its {jobs} start elsewhere"),
+    })
+}
+
+/// How many jobs are left on a machine that is out of service, and when they go back to the queue.
+fn draining(node: &v1::Node) -> Option<String> {
+    let left = Some(node.leases).filter(|left| *left > 0 && node.state == "OUT")?;
+    let then = node.evict_in_ms.map(|in_ms| format!(", sent back to the queue at {}", coming(in_ms)));
+    Some(format!("draining: {} left{}", counted(left, "job"), then.unwrap_or_default()))
+}
+
+/// What brings a machine back that is out of service; `None` if it comes back by itself, or its reason says how.
+fn way_back(node: &v1::Node) -> Option<String> {
+    const TOLD: [&str; 4] = ["by itself", "ares node resume", "ares invite", "since the restore"];
+    let is_told =
+        statemachine::nodes::fit::is_unfit(&node.reason) || TOLD.iter().any(|words| node.reason.contains(words));
+    (node.state == "OUT" && !is_told).then(|| format!("ares node resume {} brings it back", node.name))
+}
+
+/// `21:41 (in 20 min)`
+fn coming(in_ms: u64) -> String {
+    let now = jiff::Timestamp::now().as_millisecond();
+    to_come(now.saturating_add_unsigned(in_ms), now)
+}
+
+/// "maintenance spring until TIME", "reservation demo from TIME to TIME".
+fn window(window: &v1::NodeWindow) -> String {
+    let what = if window.maintenance { "maintenance" } else { "reservation" };
+    let (name, start, end) =
+        (&window.reservation, output::time(window.start_unix_ms), output::time(window.end_unix_ms));
+    if window.begun { format!("{what} {name} until {end}") } else { format!("{what} {name} from {start} to {end}") }
+}
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    #[command(subcommand)]
+    verb: Verbs,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Verbs {
+    /// What is wrong with the machines and their GPUs, and what an operator does about it
+    Health(super::health::Args),
+    #[command(flatten)]
+    Change(Verb),
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Verb {
+    /// Give it nothing new until ares node resume; running work goes on, unless a time is named
+    #[command(visible_alias = "out")]
+    Drain {
+        /// Its name: ares nodes lists them
+        node: String,
+        /// Send what still runs there back to the queue after this time, such as 30m; 0 = at once
+        #[arg(long, alias = "deadline", value_name = "TIME")]
+        evict_after: Option<String>,
+        /// Shown to users who ask why
+        #[arg(long, default_value = "taken out by an operator", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        reason: String,
+    },
+    /// Back into scheduling after a drain
+    #[command(visible_alias = "ready")]
+    Resume {
+        /// Its name
+        node: String,
+        /// Its GPUs that drain or are quarantined after a fault, too: they were repaired, reset or found to be sound, without a reboot
+        #[arg(long)]
+        gpus: bool,
+    },
+    /// Out of all lists and reservations, for a machine that is gone for good; if its agent comes back, it is shown again, in a secure cluster only
+    /// with a new invitation
+    #[command(alias = "delete")]
+    Remove {
+        /// Its name
+        node: String,
+        /// Also if its agent answers or jobs run there: a secure cluster refuses the machine at once. For one that was stolen or broken into
+        #[arg(long)]
+        shut_out: bool,
+    },
+    /// Your word that no process of a silent machine is alive: what ran there is lost, and its jobs start elsewhere. If it is wrong they run twice
+    ConfirmDead {
+        /// Its name
+        node: String,
+        /// Only this lease
+        #[arg(long)]
+        token: Option<u64>,
+    },
+}
+
+/// No job waits for the operator's word about this machine.
+fn not_stuck(error: proto::Error, node: &str) -> Failure {
+    let failure = Failure::from(error);
+    if failure.message.contains("try again in ") {
+        return failure.advise("");
+    }
+    match failure.reason == reason::NOT_STUCK.name {
+        true => Failure { message: format!("no job waits for your word about {node}"), ..failure }
+            .advise("its agent is heard, or nothing of the cluster runs there: ares nodes shows its state"),
+        false => failure,
+    }
+}
+
+/// Why a resumed machine still can't take all jobs, and what to do.
+fn still_out(node: &v1::Node) -> Option<String> {
+    if node.state == "SILENT" {
+        return Some(
+            "Its agent is silent: nothing starts there until it is heard again. Look at the agent's log.".to_owned(),
+        );
+    }
+    if node.state == "OUT" {
+        return Some(format!("It can take no work yet: {}.", node.reason));
+    }
+    let (sick, count) = (sickness(node), node.gpus.iter().filter(|gpu| gpu.health != "OK").count());
+    let all = if count == node.gpus.len() { "no job that needs a GPU starts there" } else { "jobs get the others" };
+    (count > 0).then(|| {
+        let stay = if count == 1 { "stays" } else { "stay" };
+        let then = remedy(node).map_or_else(String::new, |then| format!(" {}.", sentence(&then)));
+        format!("{count} of its {} GPUs {stay} out of service, and {all}: {}.{then}", node.gpus.len(), sick.join("; "))
+    })
+}
+
+/// What brings GPUs back into service; `None` if they come back by themselves.
+fn remedy(node: &v1::Node) -> Option<String> {
+    let has_error =
+        |gpu: &v1::Gpu| gpu.health == "QUARANTINED" || gpu.health == "DRAIN_WHEN_IDLE" && gpu.reason.contains("XID");
+    // An operator took it out, and its reason says how it comes back.
+    let is_told = |gpu: &v1::Gpu| gpu.reason.contains("ares gpu release");
+    if node.gpus.iter().any(|gpu| has_error(gpu) && !is_told(gpu)) {
+        return Some(gpus_back(&node.name));
+    }
+    let is_gone = node.gpus.iter().any(|gpu| gpu.health == "GONE");
+    is_gone
+        .then(|| "a reboot brings a lost GPU back; if it was taken out or cut anew, start the agent again".to_owned())
+}
+
+/// The faults of the machine's GPUs that are out of service; GPUs with the same fault share an entry.
+fn sickness(node: &v1::Node) -> Vec<String> {
+    let mut faults: Vec<(&str, &str, Vec<String>)> = Vec::new();
+    for gpu in node.gpus.iter().filter(|gpu| gpu.health != "OK") {
+        match faults.iter_mut().find(|(health, reason, _)| (*health, *reason) == (&*gpu.health, &*gpu.reason)) {
+            Some((.., slots)) => slots.push(gpu.slot.to_string()),
+            None => faults.push((&gpu.health, &gpu.reason, vec![gpu.slot.to_string()])),
+        }
+    }
+    let told = |(health, reason, slots): (&str, &str, Vec<String>)| {
+        let gpus = if slots.len() == 1 { "GPU" } else { "GPUs" };
+        format!("{gpus} {} {health}: {reason}", slots.join(", "))
+    };
+    faults.into_iter().map(told).collect()
+}
+
+/// What was done to a machine, in words.
+struct NodeChange {
+    node: String,
+    what: String,
+    also: Option<String>,
+}
+
+pub fn run(args: Args, global: Global) -> Outcome {
+    match args.verb {
+        Verbs::Health(args) => super::health::run(&args, &global),
+        Verbs::Change(verb) => change(verb, &global),
+    }
+}
+
+fn change(verb: Verb, global: &Global) -> Outcome {
+    let client = client(global)?;
+    let NodeChange { node, what, also } = runtime()?.block_on(async {
+        match verb {
+            Verb::Drain { node, evict_after, reason } => drain(&client, node, evict_after.as_deref(), reason).await,
+            Verb::Resume { node, gpus } => resume(&client, node, gpus).await,
+            Verb::Remove { node, shut_out } => remove(&client, node, shut_out).await,
+            Verb::ConfirmDead { node, token } => confirm_dead(&client, node, token).await,
+        }
+    })?;
+    eprintln!("Node {node} {what}.");
+    also.iter().for_each(|text| eprintln!("{text}"));
+    match global.output {
+        Format::Json | Format::Jsonl => output::json(&serde_json::json!({ "node": node })),
+        Format::Name => println!("{node}"),
+        Format::Table => {}
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn drain(
+    client: &Client,
+    node: String,
+    evict_after: Option<&str>,
+    reason: String,
+) -> Result<NodeChange, Failure> {
+    let evict_in_ms = evict_after.map(|text| duration_or_none_ms("--evict-after", text)).transpose()?;
+    let dropped = match evict_in_ms {
+        None => found(client, &node).await.and_then(|before| before.evict_in_ms),
+        Some(_) => None,
+    };
+    let admin = v1::SetNodeAdminRequest {
+        request_id: proto::request_id(),
+        node: node.clone(),
+        out_reason: reason,
+        evict_in_ms,
+        ..Default::default()
+    };
+    client.set_node_admin(admin).await.map_err(by_options)?;
+    let what = match (evict_in_ms, dropped) {
+        (None, None) => "gets nothing new; running work goes on".to_owned(),
+        (None, Some(in_ms)) => format!(
+            "gets nothing new; running work goes on, and is no longer sent back to the queue at {}",
+            coming(in_ms)
+        ),
+        (Some(0), _) => "gets nothing new; running work goes back to the queue".to_owned(),
+        (Some(in_ms), _) => {
+            format!("gets nothing new; what still runs there at {} goes back to the queue", coming(in_ms))
+        }
+    };
+    let also = Some(format!("ares node resume {node} brings it back."));
+    Ok(NodeChange { node, what, also })
+}
+
+async fn resume(client: &Client, node: String, release_gpus: bool) -> Result<NodeChange, Failure> {
+    let request_id = proto::request_id();
+    let admin = v1::SetNodeAdminRequest { request_id, node: node.clone(), release_gpus, ..Default::default() };
+    client.set_node_admin(admin).await?;
+    let also = found(client, &node).await.as_ref().and_then(still_out);
+    let what = if also.is_some() { "is back in scheduling" } else { "takes work again" }.to_owned();
+    Ok(NodeChange { node, what, also })
+}
+
+async fn remove(client: &Client, node: String, shut_out: bool) -> Result<NodeChange, Failure> {
+    let admin = v1::SetNodeAdminRequest {
+        request_id: proto::request_id(),
+        node: node.clone(),
+        // A leader of release 0.1.0 ignores `remove`, and takes an empty reason for "back in service".
+        out_reason: statemachine::REMOVED.to_owned(),
+        remove: true,
+        shut_out,
+        ..Default::default()
+    };
+    let before = reservations(client).await;
+    client.set_node_admin(admin).await?;
+    let mut also = left_reservations(client, &node, before).await;
+    also.extend(shut_out.then(|| {
+        format!(
+            "Its jobs start elsewhere once their leases are over, if its KILL is pidns; ares node confirm-dead {node}, your word that it is off, ends \
+             them at once."
+        )
+    }));
+    let what = if shut_out { "is refused from now on" } else { "is shown no more" }.to_owned();
+    Ok(NodeChange { node, what, also: (!also.is_empty()).then(|| also.join("\n")) })
+}
+
+/// `None` if the cluster does not tell.
+async fn reservations(client: &Client) -> Option<Vec<v1::Reservation>> {
+    Some(client.list_reservations(v1::ListReservationsRequest::default()).await.ok()?.reservations)
+}
+
+/// A sentence for each reservation that had the machine `before` it was removed, and has it no more.
+async fn left_reservations(client: &Client, node: &str, before: Option<Vec<v1::Reservation>>) -> Vec<String> {
+    let has_it = |reservation: &v1::Reservation| reservation.nodes.iter().any(|name| name == node);
+    let had: Vec<_> = before.into_iter().flatten().filter(has_it).collect();
+    if had.is_empty() {
+        return Vec::new();
+    }
+    let Some(now) = reservations(client).await else { return Vec::new() };
+    let told = |v1::Reservation { name, .. }| match now.iter().find(|now| now.name == name) {
+        Some(now) if has_it(now) => None,
+        Some(now) => {
+            let left = counted(u32::try_from(now.nodes.len()).unwrap_or(u32::MAX), "machine");
+            Some(format!("Reservation {name} loses it, also if it joins again, and has {left} left."))
+        }
+        None => Some(format!("Reservation {name} is deleted, since it had no other machine.")),
+    };
+    had.into_iter().filter_map(told).collect()
+}
+
+async fn confirm_dead(client: &Client, node: String, token: Option<u64>) -> Result<NodeChange, Failure> {
+    let (request_id, token) = (proto::request_id(), token.unwrap_or_default());
+    let request = v1::ConfirmDeadRequest { request_id, node: node.clone(), token };
+    client.confirm_dead(request).await.map_err(|error| not_stuck(error, &node))?;
+    let what = "has no living process by your word: what ran there is lost, and its jobs may start elsewhere";
+    Ok(NodeChange { node, what: what.to_owned(), also: None })
+}
+
+/// The machine of this name, if the cluster tells.
+async fn found(client: &Client, name: &str) -> Option<v1::Node> {
+    let nodes = client.list_nodes(named([&name.to_owned()])).await.unwrap_or_default().nodes;
+    nodes.into_iter().find(|node| node.name == name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_left_on_a_machine_is_told_with_its_time() {
+        let node = |state: &str, leases, evict_in_ms| {
+            draining(&v1::Node { state: state.into(), leases, evict_in_ms, ..Default::default() })
+        };
+        assert_eq!((node("READY", 2, None), node("OUT", 0, Some(9))), (None, None));
+        assert_eq!(node("OUT", 2, None).as_deref(), Some("draining: 2 jobs left"));
+        let out_of_service = |state: &str, reason: &str, leases| {
+            let (name, state, reason) = ("n7".into(), state.into(), reason.into());
+            v1::Node { name, state, reason, leases, ..Default::default() }
+        };
+        let behind = |state: &str, reason: &str, leases| left_behind(&out_of_service(state, reason, leases));
+        assert_eq!((behind("READY", "", 2), behind("SILENT", "", 0), behind("OUT", "new fans", 1)), (None, None, None));
+        for (state, reason) in [("SILENT", ""), ("OUT", "new fans; its agent is silent")] {
+            let told = behind(state, reason, 1).unwrap_or_default();
+            assert!(told.contains("ares node confirm-dead n7 lets its 1 job start elsewhere"), "{told}");
+        }
+        let told = behind("SILENT", &format!("not heard; {LIVES}: an agent waits there"), 1).unwrap_or_default();
+        assert!(told.contains("confirm-dead n7") && !told.contains("dead,"), "{told}");
+        let back = |state: &str, reason: &str| way_back(&out_of_service(state, reason, 0));
+        assert_eq!(back("OUT", "new fans; its agent is silent").as_deref(), Some("ares node resume n7 brings it back"));
+        let shut_out = "shut out by an operator; ares invite lets it join again";
+        for reason in
+            ["DISK_FULL: no room", statemachine::REMOVED, shut_out, "jobs 1 failed; it is tried again by itself"]
+        {
+            assert_eq!((back("OUT", reason), back("READY", "")), (None, None), "{reason}");
+        }
+        let told = node("OUT", 1, Some(1_200_000)).unwrap_or_default();
+        assert!(told.starts_with("draining: 1 job left, sent back to the queue at ") && told.ends_with("(in 20 min)"));
+    }
+
+    #[test]
+    fn a_machine_whose_gpus_are_open_to_each_job_says_so() {
+        let node = |devices: &str, gpus: usize| v1::Node {
+            gpus: vec![v1::Gpu::default(); gpus],
+            enforced: [("devices".to_owned(), devices.to_owned())].into(),
+            ..Default::default()
+        };
+        assert!(open_devices(&node("open", 1)).is_some_and(|told| told.starts_with("devices: open")));
+        assert_eq!((open_devices(&node("open", 0)), open_devices(&node("cgroup2", 1))), (None, None));
+        assert_eq!(open_devices(&v1::Node { simulated: true, ..node("open", 1) }), None);
+        let devices = [("fpga".to_owned(), v1::DeviceCount::default())].into();
+        assert!(
+            open_devices(&v1::Node { devices, ..node("open", 0) }).is_some_and(|told| told.contains("the devices of"))
+        );
+    }
+
+    #[test]
+    fn a_machine_that_comes_back_says_what_it_lacks() {
+        let gpu = |slot: u32, health: &str| v1::Gpu {
+            slot,
+            health: health.into(),
+            reason: "XID 79".into(),
+            ..Default::default()
+        };
+        let node = |state: &str, gpus: Vec<v1::Gpu>| v1::Node { state: state.into(), gpus, ..Default::default() };
+        assert_eq!(still_out(&node("READY", vec![gpu(0, "OK")])), None);
+        assert_eq!(still_out(&node("READY", Vec::new())), None);
+        let one = still_out(&node("READY", vec![gpu(0, "OK"), gpu(1, "QUARANTINED")])).unwrap_or_default();
+        assert!(
+            one.starts_with(
+                "1 of its 2 GPUs stays out of service, and jobs get the others: GPU 1 QUARANTINED: XID 79."
+            )
+        );
+        let all = still_out(&node("READY", vec![gpu(0, "QUARANTINED"), gpu(1, "QUARANTINED")])).unwrap_or_default();
+        assert!(all.contains("2 of its 2 GPUs stay out of service, and no job that needs a GPU starts there"), "{all}");
+        assert!(all.contains("GPUs 0, 1 QUARANTINED: XID 79."), "{all}");
+        assert!(all.ends_with("once they are sound."), "{all}");
+        let told = |health: &str, reason: &str| {
+            let gpus = vec![v1::Gpu { health: health.into(), reason: reason.into(), ..Default::default() }];
+            remedy(&v1::Node { name: "n7".into(), gpus, ..Default::default() }).unwrap_or_default()
+        };
+        for health in ["QUARANTINED", "DRAIN_WHEN_IDLE"] {
+            assert!(told(health, "XID 63: a row").contains("ares node resume n7 --gpus"), "{health}");
+        }
+        assert!(told("GONE", "GPU lost").starts_with("a reboot brings a lost GPU back"));
+        assert_eq!(told("DRAIN_WHEN_IDLE", "DISK_FULL: the disk is full"), "", "it comes back by itself");
+        assert!(still_out(&node("SILENT", Vec::new())).is_some_and(|text| text.contains("agent is silent")));
+    }
+}

@@ -1,0 +1,81 @@
+//! `ares license`: what only so many jobs of the cluster may use at a time.
+
+use std::process::ExitCode;
+
+use proto::v1;
+use serde_json::json;
+
+use crate::connect::calls::read_mode;
+use crate::connect::feature_level::needs_level;
+use crate::connect::refusal::by_options;
+use crate::connect::{client, runtime};
+use crate::exit::{Failure, NOT_FOUND, Outcome};
+use crate::global::Global;
+use crate::output::{self, Format, Row};
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Verb {
+    /// Say how many of a license there are. Jobs ask for them with --device NAME:N; running ones keep theirs
+    #[command(aliases = ["create", "add"])]
+    Set {
+        /// The name: 1 to 64 of a-z 0-9 . _ -
+        license: String,
+        /// How many may be in use at a time; 0 forgets the license
+        count: u32,
+    },
+    /// The licenses, and how many are in use
+    List,
+}
+
+pub fn run(args: Args, global: Global) -> Outcome {
+    match args.verb {
+        Verb::Set { license, count } => set(license, count, &global),
+        Verb::List => list(&global),
+    }
+}
+
+fn set(name: String, count: u32, global: &Global) -> Outcome {
+    let client = client(global)?;
+    runtime()?.block_on(async {
+        needs_level(&client, &[(true, "ares license set", 2)]).await?;
+        let request = v1::SetLicenseRequest { request_id: proto::request_id(), name: name.clone(), count };
+        client.set_license(request).await.map_err(refused)?;
+        Ok::<_, Failure>(())
+    })?;
+    match count {
+        0 => eprintln!("License {name} is forgotten."),
+        _ => eprintln!("License {name}: at most {count} in use at a time."),
+    }
+    match global.output {
+        Format::Json | Format::Jsonl => output::json(&json!({ "license": name })),
+        Format::Name => println!("{name}"),
+        Format::Table => {}
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn refused(error: proto::Error) -> Failure {
+    let failure = by_options(error);
+    match failure.code {
+        NOT_FOUND => failure.advise("look it up: ares license list"),
+        _ => failure,
+    }
+}
+
+fn list(global: &Global) -> Outcome {
+    let request = v1::ListLicensesRequest { read: read_mode(false) };
+    let reply = runtime()?.block_on(client(global)?.list_licenses(request))?;
+    let rows = reply.licenses.iter().map(|license| Row {
+        name: license.name.clone(),
+        cells: vec![license.name.clone(), license.count.to_string(), license.held.to_string()],
+        json: proto::json::license(license),
+    });
+    output::rows(global.output, &["LICENSE", "COUNT", "IN USE"], rows.collect());
+    Ok(ExitCode::SUCCESS)
+}

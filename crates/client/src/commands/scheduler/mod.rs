@@ -1,0 +1,8 @@
+//! Commands that configure scheduling: tenants, priorities, licenses, partitions and reservations.
+
+pub mod license;
+pub mod partition;
+pub mod policy;
+pub mod priority;
+pub mod reservation;
+pub mod tenant;

@@ -1,0 +1,136 @@
+//! `ares partition`: names for selections of machines, as `sbatch` and `sinfo` know them.
+
+use std::process::ExitCode;
+
+use proto::v1;
+use serde_json::json;
+
+use crate::connect::calls::read_mode;
+use crate::connect::feature_level::needs_level;
+use crate::connect::refusal::by_options;
+use crate::connect::{client, runtime};
+use crate::exit::{Failure, NOT_FOUND, Outcome};
+use crate::global::Global;
+use crate::output::humanize::{counted, limited};
+use crate::output::{self, Format, Row};
+use crate::values::duration_or_none_ms;
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Verb {
+    /// Give machines a name for sbatch --partition. Options that are left out have their defaults
+    #[command(aliases = ["create", "add"])]
+    Set(SetArgs),
+    /// The partitions and their machines
+    List,
+    /// Take the name away. Jobs keep the machines and limits with which they were submitted
+    #[command(aliases = ["delete", "rm"])]
+    Remove {
+        /// The partition's name
+        partition: String,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+struct SetArgs {
+    /// The name: 1 to 64 of a-z 0-9 . _ -
+    partition: String,
+    /// Its machines by their labels, as for a job: ares submit --constraint [default: all]
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "EXPR")]
+    constraint: String,
+    /// Time limit of jobs that name none, such as 1h [default: none]
+    #[arg(long, value_name = "TIME")]
+    default_limit: Option<String>,
+    /// Longest time limit of its jobs [default: any]
+    #[arg(long, value_name = "TIME")]
+    max_limit: Option<String>,
+    /// For jobs that name no partition; no other one is the default then
+    #[arg(long)]
+    default: bool,
+}
+
+pub fn run(args: Args, global: Global) -> Outcome {
+    match args.verb {
+        Verb::Set(args) => set(args, &global),
+        Verb::List => list(&global),
+        Verb::Remove { partition } => {
+            change(v1::Partition { name: partition.clone(), ..Default::default() }, true, &global)?;
+            report_change(&partition, "is removed", &global)
+        }
+    }
+}
+
+fn set(args: SetArgs, global: &Global) -> Outcome {
+    let limit = |option: &str, text: Option<&str>| text.map_or(Ok(0), |text| duration_or_none_ms(option, text));
+    let partition = v1::Partition {
+        name: args.partition.clone(),
+        constraint: args.constraint,
+        default_limit_ms: limit("--default-limit", args.default_limit.as_deref())?,
+        max_limit_ms: limit("--max-limit", args.max_limit.as_deref())?,
+        is_default: args.default,
+        nodes: Vec::new(),
+    };
+    change(partition, false, global)?;
+    report_change(&args.partition, "is set: ares partition list shows its machines", global)
+}
+
+fn change(partition: v1::Partition, remove: bool, global: &Global) -> Result<(), Failure> {
+    let client = client(global)?;
+    runtime()?.block_on(async {
+        needs_level(&client, &[(true, "ares partition set", 2)]).await?;
+        let partition = Some(partition);
+        let request = v1::SetPartitionRequest { request_id: proto::request_id(), partition, remove };
+        client.set_partition(request).await.map_err(refused)?;
+        Ok(())
+    })
+}
+
+fn refused(error: proto::Error) -> Failure {
+    let failure = by_options(error);
+    match failure.code {
+        NOT_FOUND => failure.advise("look it up: ares partition list"),
+        _ => failure,
+    }
+}
+
+fn report_change(name: &str, what: &str, global: &Global) -> Outcome {
+    eprintln!("Partition {name} {what}.");
+    match global.output {
+        Format::Json | Format::Jsonl => output::json(&json!({ "partition": name })),
+        Format::Name => println!("{name}"),
+        Format::Table => {}
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn list(global: &Global) -> Outcome {
+    let request = v1::ListPartitionsRequest { read: read_mode(false), nodes: true };
+    let reply = runtime()?.block_on(client(global)?.list_partitions(request))?;
+    let limit = |ms| limited(ms).unwrap_or_else(|| "-".to_owned());
+    let machines = |partition: &v1::Partition| {
+        let count = u32::try_from(partition.nodes.len()).unwrap_or(u32::MAX);
+        let which = if partition.constraint.is_empty() { "all" } else { partition.constraint.as_str() };
+        format!("{}: {which}", counted(count, "machine"))
+    };
+    let rows = reply.partitions.iter().map(|partition| Row {
+        name: partition.name.clone(),
+        cells: vec![
+            partition.name.clone(),
+            if partition.is_default { "yes" } else { "-" }.to_owned(),
+            limit(partition.default_limit_ms),
+            limit(partition.max_limit_ms),
+            machines(partition),
+        ],
+        json: proto::json::partition(partition),
+    });
+    output::rows(global.output, &["PARTITION", "DEFAULT", "LIMIT", "LONGEST", "MACHINES"], rows.collect());
+    if global.output == Format::Table && reply.partitions.is_empty() {
+        eprintln!("There is none: sbatch and sinfo show all machines as the partition main.");
+    }
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,204 @@
+//! `ares policy`: the order in which waiting jobs are considered, and which running jobs are protected.
+
+use std::process::ExitCode;
+
+use proto::json::{self, or_never};
+use proto::v1;
+
+use crate::connect::calls::read_mode;
+use crate::connect::feature_level::needs_level;
+use crate::connect::refusal::by_options;
+use crate::connect::{client, runtime};
+use crate::exit::{Failure, Outcome};
+use crate::global::Global;
+use crate::output::humanize::spelled;
+use crate::output::{self, Format};
+use crate::values::{duration_ms, duration_or_none_ms};
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Verb {
+    /// The policy that is in force
+    #[command(alias = "list")]
+    Show,
+    /// Change what is named; it holds from the planner's next cycle on
+    Set(Box<Set>),
+}
+
+#[derive(Debug, clap::Args)]
+struct Set {
+    /// fair: tenants by guarantee and share, inside one jobs by priority, --nice, then waiting time over expected run time; fifo: all
+    /// jobs by priority, --nice, then submission
+    #[arg(long, value_name = "fair|fifo")]
+    order: Option<String>,
+    /// Of the first jobs that find no room, so many of each pool of GPUs get a start that no job behind them delays
+    #[arg(long, value_name = "N")]
+    reservations: Option<u32>,
+    /// A job that was submitted so long ago goes before younger ones of its tenant (fifo: of all), such as 7d, or never
+    #[arg(long, value_name = "TIME")]
+    aged_after: Option<String>,
+    /// An attempt makes room for no other job before it has run so long, such as 10m, or 0
+    #[arg(long, value_name = "TIME")]
+    min_run: Option<String>,
+    /// How often a job may have to make room for another one; 0 = no job makes room
+    #[arg(long, value_name = "N")]
+    preemptions: Option<u32>,
+    /// How long what was taken for a job is kept for it, beyond the grace of the jobs that ended
+    #[arg(long, value_name = "TIME")]
+    claim: Option<String>,
+    /// GPU time after which a preemptible job without a time limit has had its turn, such as 200m (of one GPU), or 0: no turns
+    #[arg(long, value_name = "TIME")]
+    turn_gpu_time: Option<String>,
+    /// An attempt gives its place to another one's turn no sooner than after so long, and so long again for each time before
+    #[arg(long, value_name = "TIME")]
+    turn_run: Option<String>,
+    /// A job that takes turns and has waited so long, all of it together, goes first and gives its place to none: such as 64h, or never
+    #[arg(long, value_name = "TIME")]
+    turn_wait: Option<String>,
+    /// The named priority of jobs that name none, so that they make room and take turns as it says; "" for none
+    #[arg(long, value_name = "NAME")]
+    default_priority_class: Option<String>,
+    /// The highest --priority that a job may have without a named priority, or any. In an open cluster a guard against
+    /// slips alone, since all users may change it
+    #[arg(long, allow_negative_numbers = true, value_name = "N")]
+    max_priority: Option<String>,
+    /// Lease of jobs that name none: so long they outlive a control plane that is away, and so much later they start anew when their
+    /// machine is gone without a word; 2m to 24h, or unlimited
+    #[arg(long, value_name = "TIME")]
+    lease: Option<String>,
+    /// A collector of OpenTelemetry that gets the trace of each job that ends, such as http://collector:4318; "" for none
+    #[arg(long, value_name = "URL")]
+    trace_collector: Option<String>,
+}
+
+pub fn run(args: Args, global: Global) -> Outcome {
+    match args.verb {
+        Verb::Show => show(&global),
+        Verb::Set(set) => {
+            let (request, client) = (request(*set)?, client(&global)?);
+            let newer = [
+                (request.default_priority_class.is_some(), "--default-priority-class", 2),
+                (request.max_priority.is_some(), "--max-priority", 2),
+                (request.lease_ms.is_some(), "--lease", 2),
+                (request.lease_ms == Some(proto::lease::UNLIMITED_MS), "--lease unlimited", 3),
+                (request.trace_collector.is_some(), "--trace-collector", 2),
+            ];
+            runtime()?.block_on(async {
+                needs_level(&client, &newer).await?;
+                client.set_policy(request).await.map_err(by_options)
+            })?;
+            eprintln!("The policy is changed.");
+            show(&global)
+        }
+    }
+}
+
+fn request(set: Set) -> Result<v1::SetPolicyRequest, Failure> {
+    let unless_never = |name, text: Option<&str>| match text {
+        None => Ok(None),
+        Some("never") => Ok(Some(0)),
+        Some(text) => duration_ms(name, text).map(Some),
+    };
+    let or_none = |name, text: Option<&str>| text.map(|text| duration_or_none_ms(name, text)).transpose();
+    let timed = |name, text: Option<&str>| text.map(|text| duration_ms(name, text)).transpose();
+    let max_priority = set.max_priority.as_deref().map(|text| match text {
+        "any" => Ok(i32::MAX),
+        text => text.parse().map_err(|_| {
+            Failure::usage(format!("--max-priority {text:?} is no priority")).advise("write a whole number, or any")
+        }),
+    });
+    let request = v1::SetPolicyRequest {
+        request_id: Default::default(),
+        order: set.order,
+        reservations: set.reservations,
+        aged_after_ms: unless_never("--aged-after", set.aged_after.as_deref())?,
+        min_run_ms: or_none("--min-run", set.min_run.as_deref())?,
+        preemptions: set.preemptions,
+        claim_ms: timed("--claim", set.claim.as_deref())?,
+        turn_gpu_ms: or_none("--turn-gpu-time", set.turn_gpu_time.as_deref())?,
+        turn_run_ms: timed("--turn-run", set.turn_run.as_deref())?,
+        turn_wait_ms: unless_never("--turn-wait", set.turn_wait.as_deref())?,
+        default_priority_class: set.default_priority_class,
+        max_priority: max_priority.transpose()?,
+        lease_ms: set.lease.as_deref().map(|text| crate::values::lease_ms("--lease", text)).transpose()?,
+        trace_collector: set.trace_collector.map(|url| if url == "none" { String::new() } else { url }),
+    };
+    if request == v1::SetPolicyRequest::default() {
+        return Err(Failure::usage("nothing to change").advise(
+            "name --order, --reservations, --aged-after, --min-run, --preemptions, --claim, --turn-gpu-time, --turn-run, --turn-wait, \
+             --default-priority-class, --max-priority, --lease or --trace-collector",
+        ));
+    }
+    Ok(v1::SetPolicyRequest { request_id: proto::request_id(), ..request })
+}
+
+fn show(global: &Global) -> Outcome {
+    let request = v1::GetPolicyRequest { read: read_mode(false) };
+    let policy = runtime()?.block_on(client(global)?.get_policy(request))?;
+    match global.output {
+        Format::Json | Format::Jsonl => output::json(&json::policy(&policy)),
+        Format::Name => println!("{}", policy.order),
+        Format::Table => {
+            println!("Order         {}", policy.order);
+            println!("Reservations  {} of each pool of GPUs", policy.reservations);
+            println!("Aged after    {}", or_never(policy.aged_after_ms));
+            println!(
+                "Makes room    {} times a job, after {} of an attempt",
+                policy.preemptions,
+                spelled(policy.min_run_ms)
+            );
+            println!("Room is kept  {} beyond the grace", spelled(policy.claim_ms));
+            match policy.turn_gpu_ms {
+                0 => println!("Turns         none"),
+                ms => println!(
+                    "Turns         {} of GPU time, {} of an attempt; first after {} of waiting; among jobs of a --preemptible priority",
+                    spelled(ms),
+                    spelled(policy.turn_run_ms),
+                    or_never(policy.turn_wait_ms)
+                ),
+            }
+            let class = policy.default_priority_class.as_str();
+            println!("Priority      {} where a job names none", if class.is_empty() { "no class" } else { class });
+            match policy.max_priority {
+                Some(most) => println!("              at most {most} without a class"),
+                None => println!("              any number without a class"),
+            }
+            println!("Lease         {} where a job names none", spelled(policy.lease_ms));
+            if !policy.trace_collector.is_empty() {
+                println!("Traces        go to {}", policy.trace_collector);
+            }
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        set: Set,
+    }
+
+    #[test]
+    fn no_time_is_written_as_any_other() {
+        let asked = |line: &str| {
+            let line = Line::try_parse_from(line.split(' ')).expect("options of ares policy set");
+            request(line.set).map_err(|failure| failure.message)
+        };
+        for none in ["0", "0s", "0m"] {
+            let request = asked(&format!("set --min-run {none} --turn-gpu-time {none}")).expect("both may be none");
+            assert_eq!((request.min_run_ms, request.turn_gpu_ms), (Some(0), Some(0)), "{none}");
+        }
+        assert_eq!(asked("set --claim 0s").err().as_deref(), Some("--claim \"0s\" is not above zero"));
+    }
+}

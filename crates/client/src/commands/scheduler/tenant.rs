@@ -1,0 +1,474 @@
+//! `ares tenant` and `ares share`: tenants with their shares and limits, and what each has used and is owed.
+
+use std::collections::{BTreeSet, HashMap};
+use std::process::ExitCode;
+
+use proto::v1;
+use serde_json::json;
+
+use crate::connect::calls::read_mode;
+use crate::connect::feature_level::needs_level;
+use crate::connect::refusal::by_options;
+use crate::connect::{client, runtime, unknown_users};
+use crate::exit::{Failure, NOT_FOUND, Outcome};
+use crate::global::Global;
+use crate::output::{self, Format, Row};
+use crate::values::{self, duration_ms, share_ppm, size_mib};
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Verb {
+    /// Make a tenant
+    #[command(alias = "add")]
+    Create(Set),
+    /// Change what is named, leave the rest
+    Set(Set),
+    /// Everything about a tenant
+    Show {
+        /// Its name
+        tenant: String,
+    },
+    /// The tree of tenants, with what they use and may use
+    List,
+    /// Take away a tenant without jobs and without tenants below it
+    #[command(alias = "delete")]
+    Remove {
+        /// Its name
+        tenant: String,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+struct Set {
+    /// Its name: 1 to 64 of a-z 0-9 . _ -
+    tenant: String,
+    /// The tenant above it; "" for a top one
+    #[arg(long, value_name = "TENANT")]
+    parent: Option<String>,
+    /// Share among the tenants of one parent [default: 1]
+    #[arg(long, value_name = "N")]
+    weight: Option<u32>,
+    /// GPUs that no other tenant keeps it from, by type, such as h100:8,a100:4; "" for none
+    #[arg(long, value_name = "TYPE:N")]
+    guarantee: Option<String>,
+    /// Never more GPUs of a type than this; "" for no limit
+    #[arg(long, value_name = "TYPE:N")]
+    limit_types: Option<String>,
+    /// Never more GPUs of all types than this, or none
+    #[arg(long, value_name = "N")]
+    limit_gpus: Option<String>,
+    /// Never more cores than this, or none
+    #[arg(long, value_name = "N")]
+    limit_cores: Option<String>,
+    /// Never more memory than this, such as 4TiB, or none
+    #[arg(long, value_name = "SIZE")]
+    limit_mem: Option<String>,
+    /// May use more than its guarantee while no other tenant needs it [default: true]
+    #[arg(long, value_name = "true|false")]
+    may_borrow: Option<bool>,
+    /// Time limit of jobs that name none, or none
+    #[arg(long, value_name = "TIME")]
+    default_limit: Option<String>,
+    /// Longest time limit of its jobs and of those of tenants below it, or none; jobs without one get it
+    #[arg(long, value_name = "TIME")]
+    max_limit: Option<String>,
+    /// Jobs that may wait; 0 = no limit
+    #[arg(long, value_name = "N")]
+    max_pending: Option<u64>,
+    /// Jobs of each of its users that may wait; 0 = no limit [default: 100000]
+    #[arg(long, value_name = "N")]
+    max_pending_per_user: Option<u64>,
+    /// The named priority of jobs that name none; "" for that of its parent, or of ares policy
+    #[arg(long, value_name = "NAME")]
+    default_priority_class: Option<String>,
+    /// People who may change its jobs and those of tenants below it, in a secure cluster; +NAME adds one, -NAME removes one, "" is for none
+    #[arg(long, value_name = "NAMES", allow_hyphen_values = true)]
+    owners: Option<String>,
+    /// People who may submit to it and to tenants below it, in a secure cluster; +NAME adds one, -NAME removes one, "" is for all users
+    #[arg(long, value_name = "NAMES", allow_hyphen_values = true)]
+    members: Option<String>,
+    /// Promise that its jobs start within this time, or none: 10s 30s 1m 2m 5m 10m 15m 30m 1h 2h 4h 8h 12h 1d 2d 3d 7d. ares report
+    /// service tells whether they do
+    #[arg(long, value_name = "TIME")]
+    start_within: Option<String>,
+    /// The share of its jobs that is promised such a start [default: 95]
+    #[arg(long, alias = "share", value_name = "PERCENT")]
+    start_share: Option<String>,
+}
+
+pub fn run(args: Args, global: Global) -> Outcome {
+    match args.verb {
+        Verb::Create(set) => change(set, true, &global),
+        Verb::Set(set) => change(set, false, &global),
+        Verb::Show { tenant } => show(&tenant, &global),
+        Verb::List => list(&global),
+        Verb::Remove { tenant } => {
+            let request = v1::RemoveTenantRequest { request_id: proto::request_id(), name: tenant.clone() };
+            runtime()?.block_on(client(&global)?.remove_tenant(request))?;
+            done(&global, &tenant, "is gone")
+        }
+    }
+}
+
+fn done(global: &Global, name: &str, what: &str) -> Outcome {
+    eprintln!("Tenant {name} {what}.");
+    match global.output {
+        Format::Json | Format::Jsonl => output::json(&json!({ "tenant": name })),
+        Format::Name => println!("{name}"),
+        Format::Table => {}
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn change(set: Set, create: bool, global: &Global) -> Outcome {
+    let name = set.tenant.clone();
+    let request = request(set, create)?;
+    let empty =
+        v1::SetTenantRequest { request_id: request.request_id.clone(), name: name.clone(), ..Default::default() };
+    let done_what = match (create, request == empty) {
+        (true, _) => "is created",
+        (false, true) => "stays as it is: ares help tenant set lists what can be set",
+        (false, false) => "is changed",
+    };
+    let client = client(global)?;
+    let lists: Vec<&v1::Names> = [&request.owners, &request.members].into_iter().flatten().collect();
+    let (has_people, named) = (!lists.is_empty(), added(&lists));
+    let types: Vec<String> = [&request.guaranteed, &request.limit_by_type]
+        .into_iter()
+        .flatten()
+        .flat_map(|types| types.counts.keys().cloned())
+        .collect();
+    let newer = [
+        (request.max_pending_per_user.is_some(), "--max-pending-per-user", 2),
+        (request.default_priority_class.is_some(), "--default-priority-class", 2),
+        (request.owners.is_some(), "--owners", 2),
+        (request.members.is_some(), "--members", 2),
+        (request.start_within_ms.is_some(), "--start-within", 2),
+        (request.start_share_ppm.is_some(), "--start-share", 2),
+    ];
+    let (whose, warnings) = runtime()?.block_on(async {
+        needs_level(&client, &newer).await?;
+        client.set_tenant(request).await.map_err(by_options)?;
+        if types.is_empty() && !has_people {
+            return Ok::<_, Failure>((None, [None, None]));
+        }
+        let tenants = client.list_tenants(v1::ListTenantsRequest { read: read_mode(false) }).await?.tenants;
+        let whose = tenants.iter().find(|tenant| tenant.name == name).filter(|_| has_people).map(whose);
+        if types.is_empty() {
+            return Ok((whose, [None, None]));
+        }
+        let nodes = client.list_nodes(v1::ListNodesRequest::default()).await?.nodes;
+        Ok((whose, [more_than_there_is(&tenants, &nodes), of_no_machine(types, &nodes)]))
+    })?;
+    let remark = unknown_users::remark(&client, named);
+    warnings.iter().flatten().chain(&remark).for_each(|warning| eprintln!("{warning}"));
+    done(global, &name, &format!("{done_what}{}", whose.unwrap_or_default()))
+}
+
+/// The owners and members that the tenant has now.
+fn whose(tenant: &v1::Tenant) -> String {
+    format!(" (owners: {}; members: {})", people(&tenant.owners, "none"), people(&tenant.members, "all users"))
+}
+
+/// The people that these lists name, but those to be removed.
+fn added(lists: &[&v1::Names]) -> Vec<String> {
+    let names = lists.iter().flat_map(|list| &list.names).filter(|name| !name.starts_with('-'));
+    names.map(|name| name.trim_start_matches('+').to_owned()).collect()
+}
+
+fn people(names: &[String], none: &str) -> String {
+    if names.is_empty() { none.to_owned() } else { names.join(", ") }
+}
+
+/// GPU types that no machine has, as after a typing error: their limits limit nothing.
+fn of_no_machine(mut types: Vec<String>, nodes: &[v1::Node]) -> Option<String> {
+    let has =
+        |name: &String| nodes.iter().flat_map(|node| &node.gpus).any(|gpu| gpu.r#type == name.to_ascii_lowercase());
+    types.retain(|name| !has(name));
+    types.sort();
+    types.dedup();
+    (!types.is_empty())
+        .then(|| format!("No machine has GPUs of type {}: ares nodes lists the types.", types.join(", ")))
+}
+
+/// GPU types of which more is guaranteed than the cluster has, so that not all guarantees can be kept at once.
+fn more_than_there_is(tenants: &[v1::Tenant], nodes: &[v1::Node]) -> Option<String> {
+    /// The GPUs guaranteed below `parent`. A tenant counts with its own guarantee, or with that of its children if it
+    /// is higher.
+    fn below(tenants: &[v1::Tenant], parent: &str, slug: &str) -> u64 {
+        let each = tenants.iter().filter(|tenant| tenant.parent == parent && tenant.name != parent);
+        let own = |tenant: &v1::Tenant| u64::from(tenant.guaranteed.get(slug).copied().unwrap_or_default());
+        each.map(|tenant| own(tenant).max(below(tenants, &tenant.name, slug))).sum()
+    }
+    let slugs: BTreeSet<&String> = tenants.iter().flat_map(|tenant| tenant.guaranteed.keys()).collect();
+    let over = slugs.into_iter().filter_map(|slug| {
+        let there = nodes.iter().flat_map(|node| &node.gpus).filter(|gpu| gpu.r#type == *slug).count();
+        let guaranteed = below(tenants, "", slug);
+        (guaranteed > there as u64).then(|| format!("{guaranteed} {slug}, of which the cluster has {there}"))
+    });
+    let over: Vec<String> = over.collect();
+    (!over.is_empty()).then(|| {
+        format!(
+            "Tenants are now guaranteed more GPUs than there are: {}. Not all of that can be kept at once.",
+            over.join("; ")
+        )
+    })
+}
+
+fn request(set: Set, create: bool) -> Result<v1::SetTenantRequest, Failure> {
+    let types = |option: &str, text: Option<String>| {
+        text.map(|text| Ok::<_, Failure>(v1::TypeCounts { counts: counts(option, &text)? })).transpose()
+    };
+    let limit_mem = set.limit_mem.map(|text| bound(&text, |text| size_mib("--limit-mem", text))).transpose()?;
+    let limit_ms = |option: &str, text: Option<&str>| match text {
+        None => Ok::<_, Failure>(None),
+        Some("none" | "0") => Ok(Some(0)),
+        Some(text) => duration_ms(option, text).map(Some),
+    };
+    let default_limit_ms = limit_ms("--default-limit", set.default_limit.as_deref())?;
+    let max_limit_ms = limit_ms("--max-limit", set.max_limit.as_deref())?;
+    Ok(v1::SetTenantRequest {
+        request_id: proto::request_id(),
+        name: set.tenant,
+        create,
+        parent: set.parent,
+        weight: set.weight,
+        guaranteed: types("--guarantee", set.guarantee)?,
+        limit_by_type: types("--limit-types", set.limit_types)?,
+        limit_gpus: set.limit_gpus.map(|text| bound(&text, |text| number("--limit-gpus", text))).transpose()?,
+        limit_cores: set.limit_cores.map(|text| bound(&text, |text| number("--limit-cores", text))).transpose()?,
+        limit_mem_mib: limit_mem,
+        may_borrow: set.may_borrow,
+        default_limit_ms,
+        max_limit_ms,
+        max_pending: set.max_pending,
+        max_pending_per_user: set.max_pending_per_user,
+        default_priority_class: set.default_priority_class,
+        owners: set.owners.map(|names| v1::Names { names: listed(&names) }),
+        members: set.members.map(|names| v1::Names { names: listed(&names) }),
+        start_within_ms: limit_ms("--start-within", set.start_within.as_deref())?,
+        start_share_ppm: set.start_share.map(|text| share_ppm("--start-share", &text)).transpose()?,
+    })
+}
+
+/// `alice,bob`.
+fn listed(names: &str) -> Vec<String> {
+    names.split(',').map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect()
+}
+
+/// `none` removes a limit.
+fn bound(text: &str, read: impl Fn(&str) -> Result<u64, Failure>) -> Result<v1::Bound, Failure> {
+    let value = if text == "none" { None } else { Some(read(text)?) };
+    Ok(v1::Bound { value })
+}
+
+fn number(option: &str, text: &str) -> Result<u64, Failure> {
+    text.parse()
+        .map_err(|_| Failure::usage(format!("{option} {text:?} is no number")).advise("write a number, or none"))
+}
+
+/// `h100:8,a100:4`.
+fn counts(option: &str, text: &str) -> Result<HashMap<String, u32>, Failure> {
+    let pairs = text.split(',').filter(|pair| !pair.is_empty());
+    let one = |pair: &str| {
+        let (slug, count) = pair.split_once(':')?;
+        Some((slug.to_owned(), count.parse().ok()?)).filter(|_| !slug.is_empty())
+    };
+    pairs
+        .map(|pair| {
+            one(pair).ok_or_else(|| {
+                Failure::usage(format!("{option} {pair:?} names no type and number"))
+                    .advise("write such as h100:8,a100:4")
+            })
+        })
+        .collect()
+}
+
+fn tenants(global: &Global) -> Result<v1::ListTenantsReply, Failure> {
+    Ok(runtime()?.block_on(client(global)?.list_tenants(v1::ListTenantsRequest { read: read_mode(false) }))?)
+}
+
+fn list(global: &Global) -> Outcome {
+    let heads = ["TENANT", "WEIGHT", "GUARANTEED", "USES", "LIMIT", "RUN", "WAIT"];
+    let all = tenants(global)?;
+    let rows = all.tenants.iter().map(|tenant| Row {
+        name: tenant.name.clone(),
+        cells: vec![
+            indented(tenant),
+            tenant.weight.to_string(),
+            by_type(&tenant.guaranteed),
+            uses(tenant),
+            limits(tenant),
+            tenant.running_jobs.to_string(),
+            tenant.live_jobs.saturating_sub(tenant.running_jobs).to_string(),
+        ],
+        json: proto::json::tenant(tenant),
+    });
+    output::rows(global.output, &heads, rows.collect());
+    Ok(ExitCode::SUCCESS)
+}
+
+fn show(name: &str, global: &Global) -> Outcome {
+    let all = tenants(global)?;
+    let Some(tenant) = all.tenants.iter().find(|tenant| tenant.name == name) else {
+        return Err(
+            Failure::new(NOT_FOUND, format!("there is no tenant {name:?}")).advise("ares tenant list lists them")
+        );
+    };
+    match global.output {
+        Format::Json | Format::Jsonl => output::json(&proto::json::tenant(tenant)),
+        Format::Name => println!("{name}"),
+        Format::Table => {
+            let limit_of = |ms: u64| if ms == 0 { "none".to_owned() } else { age(ms) };
+            let limit = format!("{}, at most {}", limit_of(tenant.default_limit_ms), limit_of(tenant.max_limit_ms));
+            let most = |jobs: u64| if jobs == 0 { "no limit".to_owned() } else { jobs.to_string() };
+            let pending = format!("{}; {} of each user", most(tenant.max_pending), most(tenant.max_pending_per_user));
+            let class = match tenant.default_priority_class.as_str() {
+                "" => "as its parent, or ares policy, says",
+                class => class,
+            };
+            let parent = if tenant.parent.is_empty() { "none" } else { &tenant.parent };
+            for (head, text) in [
+                ("Tenant", tenant.name.as_str()),
+                ("Parent", parent),
+                ("Weight", &tenant.weight.to_string()),
+                ("Guaranteed", &by_type(&tenant.guaranteed)),
+                ("Uses", &uses(tenant)),
+                ("Limit", &limits(tenant)),
+                ("May borrow", if tenant.may_borrow { "yes" } else { "no" }),
+                ("Time limit", &limit),
+                ("May wait", &pending),
+                ("Priority", class),
+                ("Promised", &promised(tenant)),
+                ("Owners", &people(&tenant.owners, "none")),
+                ("Members", &people(&tenant.members, "all users")),
+                ("Used", &hours(tenant.usage_gpu_ms)),
+                ("Owed", &owed(tenant)),
+            ] {
+                println!("{head:<10} {text}");
+            }
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn promised(tenant: &v1::Tenant) -> String {
+    match tenant.start_within_ms {
+        0 => "nothing".to_owned(),
+        ms => {
+            format!("{} of its jobs start within {}", values::percent(tenant.start_share_ppm), proto::json::spelled(ms))
+        }
+    }
+}
+
+fn age(ms: u64) -> String {
+    output::age(i64::try_from(ms).unwrap_or(i64::MAX))
+}
+
+fn indented(tenant: &v1::Tenant) -> String {
+    format!("{}{}", "  ".repeat(tenant.depth as usize), tenant.name)
+}
+
+/// `4 a100, 8 h100`.
+fn by_type(counts: &HashMap<String, u32>) -> String {
+    let mut pairs: Vec<(&String, &u32)> = counts.iter().collect();
+    pairs.sort();
+    let texts: Vec<String> = pairs.iter().map(|(slug, count)| format!("{count} {slug}")).collect();
+    if texts.is_empty() { "-".to_owned() } else { texts.join(", ") }
+}
+
+fn uses(tenant: &v1::Tenant) -> String {
+    match (tenant.used_gpus.is_empty(), tenant.used_cores) {
+        (true, 0) => "-".to_owned(),
+        (true, cores) => format!("{cores} cores"),
+        (false, _) => by_type(&tenant.used_gpus),
+    }
+}
+
+fn limits(tenant: &v1::Tenant) -> String {
+    let gpus = tenant.limit_gpus.map(|count| format!("{count} GPUs"));
+    let types = (!tenant.limit_by_type.is_empty()).then(|| by_type(&tenant.limit_by_type));
+    let cores = tenant.limit_cores.map(|count| format!("{count} cores"));
+    let mem = tenant.limit_mem_mib.map(|mib| format!("{mib} MiB"));
+    let texts: Vec<String> = [gpus, types, cores, mem].into_iter().flatten().collect();
+    if texts.is_empty() { "-".to_owned() } else { texts.join(", ") }
+}
+
+#[derive(Debug, clap::Args)]
+pub struct ShareArgs {}
+
+/// Each tenant's past usage, which halves once per half-life, and what it is owed.
+pub fn share(_: ShareArgs, global: Global) -> Outcome {
+    let reply = tenants(&global)?;
+    let heads = ["TENANT", "WEIGHT", "FAIR", "USED", "GPU HOURS", "OWED", "USES NOW"];
+    let rows = reply.tenants.iter().map(|tenant| Row {
+        name: tenant.name.clone(),
+        cells: vec![
+            indented(tenant),
+            tenant.weight.to_string(),
+            percent(tenant.fair_ppm),
+            percent(tenant.used_ppm),
+            hours(tenant.usage_gpu_ms),
+            owed(tenant),
+            uses(tenant),
+        ],
+        json: proto::json::tenant(tenant),
+    });
+    output::rows(global.output, &heads, rows.collect());
+    if global.output == Format::Table {
+        eprintln!("Usage counts half after {}; shares are among the tenants of one parent.", age(reply.half_life_ms));
+        eprintln!("For the next job, what a tenant uses now counts far more than what it is owed.");
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn percent(ppm: u32) -> String {
+    format!("{:.1} %", f64::from(ppm) / 10_000.0)
+}
+
+fn hours(gpu_ms: u64) -> String {
+    format!("{:.2}", gpu_ms as f64 / 3_600_000.0)
+}
+
+fn owed(tenant: &v1::Tenant) -> String {
+    format!("{:+.2}", tenant.owed_gpu_ms as f64 / 3_600_000.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn guarantees_above_what_there_is_are_told() {
+        let tenant = |name: &str, parent: &str, count: u32| v1::Tenant {
+            name: name.into(),
+            parent: parent.into(),
+            guaranteed: HashMap::from([("h100".to_owned(), count)]),
+            ..Default::default()
+        };
+        let gpu = v1::Gpu { r#type: "h100".into(), ..Default::default() };
+        let nodes = [v1::Node { gpus: vec![gpu; 8], ..Default::default() }];
+        let typed = |name: &str| of_no_machine(vec![name.to_owned()], &nodes);
+        assert_eq!((typed("H100"), typed("h10").is_some_and(|told| told.contains("type h10:"))), (None, true));
+        let within = [tenant("a", "", 4), tenant("a1", "a", 3), tenant("b", "", 4)];
+        assert_eq!(more_than_there_is(&within, &nodes), None);
+        let above = [tenant("a", "", 4), tenant("a1", "a", 5), tenant("b", "", 4)];
+        let told = more_than_there_is(&above, &nodes).unwrap_or_default();
+        assert!(told.contains("9 h100, of which the cluster has 8"), "{told}");
+    }
+
+    #[test]
+    fn counts_by_type_are_read_and_written() {
+        let read = counts("--guarantee", "h100:8,a100:4").map_err(|failure| failure.message);
+        assert_eq!(read.as_ref().map(by_type), Ok("4 a100, 8 h100".to_owned()));
+        assert!(counts("--guarantee", "").is_ok_and(|counts| counts.is_empty()));
+        for text in ["h100", "h100:", ":4", "h100:x"] {
+            assert!(counts("--guarantee", text).is_err(), "{text}");
+        }
+    }
+}

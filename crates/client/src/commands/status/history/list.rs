@@ -1,0 +1,262 @@
+//! The jobs that have ended, page by page, newest first; or what they used in all.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+use jiff::Timestamp;
+use proto::v1;
+use serde::Serialize;
+use serde_json::json;
+
+use super::record::{HEADS, Record, cells};
+use crate::connect::calls::read_mode;
+use crate::connect::{client, runtime};
+use crate::exit::{FAILURE, Failure, Outcome};
+use crate::global::Global;
+use crate::messages::usage::{Sum, hours};
+use crate::output::humanize::counted;
+use crate::output::progress::Progress;
+use crate::output::{self, RequestedFormat, Row};
+use crate::selectors::{BULK_PAGE_SIZE, JobQuery, Selection, ended};
+use crate::values::{since_ms, until_ms};
+
+/// Jobs in a table that names no limit.
+const DEFAULT_LIMIT: u32 = 1_000;
+
+#[derive(Clone, Debug, Default, PartialEq, clap::Args)]
+pub struct HistoryQuery {
+    #[command(flatten)]
+    jobs: Selection,
+    /// None that ended before: 7d for the last seven days, 2026-11-25, or 08:30
+    #[arg(long, value_name = "TIME")]
+    since: Option<String>,
+    /// None that ended then or later
+    #[arg(long, value_name = "TIME")]
+    until: Option<String>,
+    /// In place of the jobs how many there were and what they used, by user, tenant or name
+    #[arg(long, value_enum, hide_possible_values = true, value_name = "WHAT")]
+    by: Option<GroupBy>,
+    /// At most so many jobs [default: 1000 in a table, else all]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    limit: Option<u32>,
+    /// From the asked replica's memory, without a read index
+    #[arg(long)]
+    stale: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum GroupBy {
+    User,
+    Tenant,
+    Name,
+}
+
+impl GroupBy {
+    /// As JSON names it.
+    fn key(self) -> &'static str {
+        match self {
+            GroupBy::User => "user",
+            GroupBy::Tenant => "tenant",
+            GroupBy::Name => "name",
+        }
+    }
+
+    fn of(self, record: &Record) -> &str {
+        match self {
+            GroupBy::User => &record.user,
+            GroupBy::Tenant => &record.tenant,
+            GroupBy::Name => &record.name,
+        }
+    }
+}
+
+pub fn run(wanted: &HistoryQuery, global: &Global) -> Outcome {
+    let now = Timestamp::now().as_millisecond();
+    let since_unix_ms = wanted.since.as_deref().map_or(Ok(0), |text| since_ms(text, now))?;
+    let until_unix_ms = wanted.until.as_deref().map_or(Ok(0), |text| until_ms(text, now))?;
+    let client = client(global)?;
+    runtime()?.block_on(async {
+        let mut chosen = wanted.jobs.read(&client).await?;
+        (chosen.filter.since_unix_ms, chosen.filter.until_unix_ms) = (since_unix_ms, until_unix_ms);
+        only_ended(&mut chosen)?;
+        let in_table = global.asked == RequestedFormat::Table && wanted.by.is_none();
+        let mut left = wanted.limit.unwrap_or(if in_table { DEFAULT_LIMIT } else { u32::MAX }) as usize;
+        let mut request = v1::ListJobsRequest {
+            read: read_mode(wanted.stale),
+            ended: true,
+            filter: Some(chosen.filter.clone()),
+            brief: true,
+            ..Default::default()
+        };
+        let (mut listed, mut progress) = (ListPrinter::new(global.asked, wanted.by), Progress::new());
+        let more = loop {
+            // One job more than is shown tells whether there are more.
+            request.limit = BULK_PAGE_SIZE.min(u32::try_from(left + 1).unwrap_or(u32::MAX));
+            let reply = client.list_jobs(&request).await?;
+            let is_last = reply.next_page.is_empty() || chosen.ends_with(reply.jobs.last());
+            let mut jobs: Vec<v1::Job> = reply.jobs.into_iter().filter(|job| chosen.has(job)).collect();
+            let more = jobs.len() > left;
+            jobs.truncate(left);
+            left -= jobs.len();
+            listed.add(&jobs)?;
+            if is_last || more {
+                break more;
+            }
+            progress.now_and_then(|| format!("{} so far", counted(listed.all.jobs, "job")));
+            request.page = reply.next_page;
+        };
+        drop(progress);
+        let hint = chosen.count_as_name().filter(|_| listed.all.jobs == 0);
+        listed.finish(more)?;
+        hint.iter().for_each(|hint| eprintln!("{hint}"));
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+fn only_ended(chosen: &mut JobQuery) -> Result<(), Failure> {
+    let ended = ended();
+    let states = &mut chosen.filter.states;
+    if let Some(state) = states.iter().find(|state| !ended.contains(state)) {
+        return Err(Failure::usage(format!("a job that is {state} has not ended"))
+            .advise("ares queue lists those that wait and run"));
+    }
+    if states.is_empty() {
+        *states = ended;
+    }
+    Ok(())
+}
+
+/// What was printed so far, and what is still to be printed.
+struct ListPrinter {
+    asked: RequestedFormat,
+    by: Option<GroupBy>,
+    all: Sum,
+    rows: Vec<Vec<String>>,
+    sums: BTreeMap<String, Sum>,
+}
+
+impl ListPrinter {
+    fn new(asked: RequestedFormat, by: Option<GroupBy>) -> Self {
+        Self { asked, by, all: Sum::default(), rows: Vec::new(), sums: BTreeMap::new() }
+    }
+
+    fn add(&mut self, jobs: &[v1::Job]) -> Result<(), Failure> {
+        let records: Vec<Record> = jobs.iter().map(Record::from_job).collect();
+        let is_first = self.all.jobs == 0;
+        for record in &records {
+            self.all.add(record.used());
+            if let Some(by) = self.by {
+                self.sums.entry(by.of(record).to_owned()).or_default().add(record.used());
+            }
+        }
+        if self.by.is_some() || records.is_empty() {
+            return Ok(());
+        }
+        let lines = |line: &dyn Fn(&Record) -> String| records.iter().map(line).collect::<Vec<_>>();
+        match self.asked {
+            RequestedFormat::Csv => output::raw(&spreadsheet(&records, is_first)?),
+            RequestedFormat::Json => {
+                let documents = lines(&|record| record.json().to_string()).join(",\n");
+                print!("{}\n{documents}", if is_first { "[" } else { "," });
+            }
+            RequestedFormat::Jsonl => println!("{}", lines(&|record| record.json().to_string()).join("\n")),
+            RequestedFormat::Name => println!("{}", lines(&|record| record.id.to_string()).join("\n")),
+            RequestedFormat::Table | RequestedFormat::Html => {
+                self.rows.extend(jobs.iter().zip(&records).map(|(job, record)| cells(job, record)));
+            }
+        }
+        Ok(())
+    }
+
+    /// `more`: there are further jobs.
+    fn finish(self, more: bool) -> Result<(), Failure> {
+        match self.by {
+            Some(by) => print_sums(self.asked, by, self.sums)?,
+            None if self.asked == RequestedFormat::Json => {
+                println!("{}", if self.all.jobs == 0 { "[]" } else { "\n]" })
+            }
+            None if self.asked == RequestedFormat::Table => output::table(&HEADS, self.rows.into_iter()),
+            None => {}
+        }
+        if self.asked == RequestedFormat::Table {
+            match self.all.jobs {
+                0 => eprintln!("No such job has ended."),
+                _ => eprintln!("{}", self.all.summary(more)),
+            }
+        }
+        if more {
+            let (shown, next) = (counted(self.all.jobs, "job"), self.all.jobs.saturating_mul(10));
+            eprintln!("The list ends after {shown}: --limit {next} shows more.");
+        }
+        Ok(())
+    }
+}
+
+/// The largest first.
+fn print_sums(asked: RequestedFormat, by: GroupBy, sums: BTreeMap<String, Sum>) -> Result<(), Failure> {
+    let mut sums: Vec<(String, Sum)> = sums.into_iter().collect();
+    sums.sort_by_key(|(_, sum)| std::cmp::Reverse(sum.gpu_ms));
+    let Some(format) = asked.format() else {
+        let heads = (by.key(), "jobs", "gpu_ms");
+        let lines = sums.iter().map(|(name, sum)| (name, sum.jobs, sum.gpu_ms));
+        output::raw(&spreadsheet(&[heads], false)?);
+        output::raw(&spreadsheet(&lines.collect::<Vec<_>>(), false)?);
+        return Ok(());
+    };
+    let row = |(name, sum): (String, Sum)| Row {
+        cells: vec![name.clone(), sum.jobs.to_string(), hours(Some(sum.gpu_ms))],
+        json: json!({ by.key(): name, "jobs": sum.jobs, "gpu_ms": sum.gpu_ms }),
+        name,
+    };
+    let head = by.key().to_ascii_uppercase();
+    output::rows(format, &[&head, "JOBS", "GPU HOURS"], sums.into_iter().map(row).collect());
+    Ok(())
+}
+
+fn spreadsheet(lines: &[impl Serialize], with_heads: bool) -> Result<Vec<u8>, Failure> {
+    let failed = |error: String| Failure::new(FAILURE, error);
+    let mut table = csv::WriterBuilder::new().has_headers(with_heads).from_writer(Vec::new());
+    lines.iter().try_for_each(|line| table.serialize(line)).map_err(|error| failed(error.to_string()))?;
+    let written = table.into_inner().map_err(|error| failed(error.to_string()))?;
+    let rows: Result<Vec<_>, _> =
+        csv::ReaderBuilder::new().has_headers(false).from_reader(&*written).records().collect();
+    crate::output::spreadsheet::lines(&rows.map_err(|error| failed(error.to_string()))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn job(id: u64, name: &str) -> v1::Job {
+        let spec = v1::JobSpec { name: name.into(), ..Default::default() };
+        v1::Job { id, spec: Some(spec), user: "ann".into(), state: "FAILED".into(), ..Default::default() }
+    }
+
+    #[test]
+    fn a_spreadsheet_has_one_head_and_quotes_what_needs_it() {
+        let records = [Record::from_job(&job(3, "a,b")), Record::from_job(&job(4, "=c"))];
+        let text = |with_heads| String::from_utf8(spreadsheet(&records, with_heads).expect("written")).expect("text");
+        let with_heads = text(true);
+        let mut lines = with_heads.lines();
+        assert!(lines.next().is_some_and(|head| head.starts_with("id,array_job,array_index,name,user,tenant,state,")));
+        assert!(lines.next().is_some_and(|line| line.starts_with("3,,,\"a,b\",ann,,FAILED,")), "{with_heads}");
+        assert!(lines.next().is_some_and(|line| line.starts_with("4,,,'=c,")), "no name is a formula: {with_heads}");
+        assert_eq!((with_heads.lines().count(), text(false).lines().count()), (3, 2));
+    }
+
+    #[test]
+    fn jobs_are_summed_by_what_is_asked_for() {
+        let mut listed = ListPrinter::new(RequestedFormat::Table, Some(GroupBy::Name));
+        listed.add(&[job(3, "a"), job(4, "b"), job(5, "a")]).expect("nothing is printed yet");
+        let sums: Vec<(&str, u32)> = listed.sums.iter().map(|(name, sum)| (name.as_str(), sum.jobs)).collect();
+        assert_eq!((sums, listed.all.jobs), (vec![("a", 2), ("b", 1)], 3));
+    }
+
+    #[test]
+    fn only_jobs_that_have_ended_are_listed() {
+        let mut chosen = JobQuery::default();
+        assert!(only_ended(&mut chosen).is_ok() && chosen.filter.states == ended());
+        chosen.filter.states = vec!["RUNNING".to_owned()];
+        assert!(only_ended(&mut chosen).is_err_and(|failure| failure.advice.starts_with("ares queue")));
+    }
+}

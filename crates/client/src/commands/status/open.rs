@@ -1,0 +1,80 @@
+//! `ares open`: the dashboard in this machine's browser, with the user's login and without a warning about the cluster's CA.
+
+use std::net::Ipv4Addr;
+use std::process::{ExitCode, Stdio};
+
+use proto::v1;
+use serde_json::json;
+use tokio::net::TcpListener;
+use web::dashboard::open::Window;
+
+use crate::connect::{client, runtime, shown_user};
+use crate::exit::{FAILURE, Failure, Outcome};
+use crate::global::Global;
+use crate::output::{self, Format};
+use crate::process::signals::Signals;
+use crate::selectors::JobRef;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+The pages are served on this machine's loopback until you press Ctrl-C. The link lets one browser in, once. It is opened \
+with the program that BROWSER names, or with xdg-open.
+
+EXAMPLES:
+  ares open last                                                      # your newest job
+  ssh -tL 7400:127.0.0.1:7400 HOST ares open --port 7400 --no-browser   # from a machine without ares")]
+pub struct Args {
+    /// Begin with this job
+    #[arg(value_name = "JOB")]
+    job: Option<JobRef>,
+    /// Port on 127.0.0.1 [default: a free one]
+    #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
+    port: u16,
+    /// Only print the link
+    #[arg(long)]
+    no_browser: bool,
+}
+
+pub fn run(args: Args, global: Global) -> Outcome {
+    let mut client = client(&global)?;
+    runtime()?.block_on(async {
+        // A cluster that does not answer, or not to this user, is told of here and not in the browser.
+        client.get_overview(v1::GetOverviewRequest::default()).await?;
+        let job = match args.job {
+            Some(job) => Some(job.resolve(&client).await?),
+            None => None,
+        };
+        let (user, mut signals) = (shown_user(&client).await?, Signals::listen()?);
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await.map_err(|error| {
+            Failure::new(FAILURE, format!("127.0.0.1:{}: {error}", args.port)).advise("name another --port, or none")
+        })?;
+        // The pages tell of these.
+        (client.on_silence, client.on_stranger) = (None, None);
+        let window = Window::new(listener.local_addr()?, client, user.clone(), job)?;
+        match global.output {
+            Format::Json | Format::Jsonl => output::json(&json!({ "link": window.link(), "user": user })),
+            Format::Table | Format::Name => println!("{}", window.link()),
+        }
+        eprintln!("This link lets one browser in as {}. Ctrl-C ends it.", output::visible(&user));
+        if !args.no_browser {
+            browse(&window.link());
+        }
+        tokio::select! {
+            code = signals.next() => Ok(ExitCode::from(code)),
+            ended = window.serve(listener) => Ok(ended.map(|()| ExitCode::SUCCESS)?),
+        }
+    })
+}
+
+/// Without a desktop xdg-open would start a browser for terminals, which uses the link up.
+fn browse(link: &str) {
+    let set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
+    let desktop = set("DISPLAY").or(set("WAYLAND_DISPLAY")).map(|_| "xdg-open".into());
+    let Some(program) = set("BROWSER").or(desktop) else { return };
+    let mut browser = tokio::process::Command::new(&program);
+    // In a group of its own, so that Ctrl-C leaves it open.
+    browser.arg(link).process_group(0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    if let Err(error) = browser.spawn() {
+        eprintln!("{} does not start ({error}): open the link yourself.", program.display());
+    }
+}

@@ -1,0 +1,77 @@
+//! `ares report idle`.
+
+use std::process::ExitCode;
+
+use proto::{json, v1};
+
+use super::{PARTIAL, RenderedReport, sheet_of, texts};
+use crate::connect::{client, runtime};
+use crate::exit::Outcome;
+use crate::global::Global;
+use crate::output::{self, RequestedFormat, Row};
+use crate::values::duration_or_none_ms;
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// A GPU counts once it has been busy less than 1 % of the time for so long; 0 = at present
+    #[arg(long = "for", default_value = "10m", value_name = "TIME")]
+    lasting: String,
+    /// Only this tenant and those below it
+    #[arg(long, value_name = "TENANT")]
+    tenant: Option<String>,
+    /// Only this user
+    #[arg(long, short = 'u', value_name = "USER")]
+    user: Option<String>,
+}
+
+const HEADS: [&str; 8] = ["JOB", "NAME", "USER", "TENANT", "GPU TYPE", "IDLE GPUS", "IDLE FOR", "NODES"];
+const KEYS: [&str; 9] = ["id", "name", "user", "tenant", "gpu_type", "gpus", "idle_gpus", "idle_ms", "nodes"];
+
+pub fn run(args: Args, global: &Global) -> Outcome {
+    let request = v1::GetIdleRequest {
+        for_ms: Some(duration_or_none_ms("--for", &args.lasting)?),
+        tenant: args.tenant.unwrap_or_default(),
+        user: args.user.unwrap_or_default(),
+    };
+    let report = runtime()?.block_on(client(global)?.get_idle(request))?;
+    let rows: Vec<Row> = report.jobs.iter().map(row).collect();
+    RenderedReport { document: json::idle_report(&report), heads: texts(&HEADS), sheet: sheet_of(&KEYS, &rows), rows }
+        .print(global)?;
+    if global.asked == RequestedFormat::Table {
+        eprintln!("{}", summary(&report));
+    }
+    if report.partial {
+        eprintln!("{PARTIAL}");
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn row(job: &v1::IdleJob) -> Row {
+    Row {
+        name: job.job_id.to_string(),
+        cells: vec![
+            job.job_id.to_string(),
+            job.name.clone(),
+            job.user.clone(),
+            job.tenant.clone(),
+            job.gpu_type.clone(),
+            format!("{} of {}", job.idle_gpus, job.gpus),
+            output::age(i64::try_from(job.idle_ms).unwrap_or(i64::MAX)),
+            job.nodes.join(","),
+        ],
+        json: json::idle_job(job),
+    }
+}
+
+fn summary(report: &v1::IdleReport) -> String {
+    if report.held_gpus == 0 {
+        return "No such job holds a GPU.".to_owned();
+    }
+    let lasting =
+        if report.for_ms == 0 { "at present".to_owned() } else { format!("for {}", json::spelled(report.for_ms)) };
+    let unknown = match report.unmeasured_gpus {
+        0 => String::new(),
+        count => format!("; no agent tells how busy {count} of the held ones are"),
+    };
+    format!("Idle {lasting}: {} of {} held GPUs{unknown}.", report.idle_gpus, report.held_gpus)
+}

@@ -1,0 +1,147 @@
+//! `ares report`: what GPUs were used for, which of them are held and do nothing, and how long jobs waited.
+
+mod idle;
+mod service;
+mod usage;
+
+use jiff::Timestamp;
+use proto::days::midnight_ms;
+use serde_json::Value;
+
+use crate::exit::{Failure, Outcome};
+use crate::global::Global;
+use crate::output::{self, RequestedFormat, Row, spreadsheet};
+use crate::values::{since_ms, until_ms};
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+EXAMPLES:
+  ares report usage                                        # GPU hours of 30 days, by tenant
+  ares report usage --month 2026-11 --by tenant,user -o csv
+  ares report usage --since 7d --by day,gpu-type --tenant vision
+  ares report idle --for 30m                               # jobs that hold GPUs and don't use them
+  ares report service                                      # how soon jobs start, and what was promised")]
+pub struct Args {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Verb {
+    /// GPU hours that were held, busy and lost, by day, tenant, user or GPU type
+    Usage(usage::Args),
+    /// Running jobs that hold GPUs and don't use them
+    Idle(idle::Args),
+    /// How long each tenant's jobs waited for their start, and whether that is what it is promised
+    Service(service::Args),
+}
+
+pub fn run(args: Args, global: Global) -> Outcome {
+    match args.verb {
+        Verb::Usage(args) => usage::run(args, &global),
+        Verb::Idle(args) => idle::run(args, &global),
+        Verb::Service(args) => service::run(args, &global),
+    }
+}
+
+/// The days of a report.
+#[derive(Debug, clap::Args)]
+struct Days {
+    /// From this day of UTC on, such as 2026-11-01, or 7d for so long ago [default: 30 days]
+    #[arg(long, value_name = "DAY")]
+    since: Option<String>,
+    /// Up to the beginning of this day of UTC [default: now]
+    #[arg(long, value_name = "DAY")]
+    until: Option<String>,
+    /// One month of UTC, such as 2026-11
+    #[arg(long, value_name = "MONTH", conflicts_with_all = ["since", "until"])]
+    month: Option<String>,
+}
+
+const DAY_MS: i64 = 86_400_000;
+
+impl Days {
+    /// Its beginning and end as the calls take them.
+    fn span(&self) -> Result<(i64, i64), Failure> {
+        if let Some(month) = &self.month {
+            let first = midnight_ms(month).filter(|_| month.len() == "2026-11".len());
+            let next = first.and_then(|first| midnight_ms(day(first + 31 * DAY_MS).get(.."2026-11".len())?));
+            let wrong = || Failure::usage(format!("--month {month:?} is no month")).advise("write such as 2026-11");
+            return first.zip(next).map(|(first, next)| (first.max(1), next.max(1))).ok_or_else(wrong);
+        }
+        let now = Timestamp::now().as_millisecond();
+        let read = |text: &Option<String>, other: fn(&str, i64) -> Result<i64, Failure>| match text {
+            None => Ok(0),
+            Some(text) => midnight_ms(text).map_or_else(|| other(text, now), Ok).map(|ms| ms.max(1)),
+        };
+        Ok((read(&self.since, since_ms)?, read(&self.until, until_ms)?))
+    }
+}
+
+/// `2026-11-25`, in UTC.
+fn day(unix_ms: i64) -> String {
+    output::time(unix_ms.max(1)).chars().take("2026-11-25".len()).collect()
+}
+
+/// `From 2026-11-01 to 2026-11-30 (UTC)`.
+fn from_to(since_unix_ms: i64, until_unix_ms: i64) -> String {
+    format!("From {} to {} (UTC)", day(since_unix_ms), day(until_unix_ms - 1))
+}
+
+/// A report in all its forms.
+struct RenderedReport {
+    /// What `-o json` prints, and HTTP answers.
+    document: Value,
+    heads: Vec<String>,
+    rows: Vec<Row>,
+    /// The spreadsheet, its heads first.
+    sheet: Vec<Vec<String>>,
+}
+
+impl RenderedReport {
+    fn print(self, global: &Global) -> Result<(), Failure> {
+        match global.asked {
+            RequestedFormat::Csv => output::raw(&spreadsheet::lines(self.sheet)?),
+            RequestedFormat::Json => output::json(&self.document),
+            RequestedFormat::Table if self.rows.is_empty() => {}
+            _ => output::rows(global.output, &self.heads.iter().map(String::as_str).collect::<Vec<_>>(), self.rows),
+        }
+        Ok(())
+    }
+}
+
+/// A spreadsheet with these keys of each row's JSON.
+fn sheet_of(keys: &[&str], rows: &[Row]) -> Vec<Vec<String>> {
+    fn cell(value: &Value) -> String {
+        match value {
+            Value::Null => String::new(),
+            Value::String(text) => text.clone(),
+            Value::Array(items) => items.iter().map(cell).collect::<Vec<_>>().join(" "),
+            other => other.to_string(),
+        }
+    }
+    let lines = rows.iter().map(|row| keys.iter().map(|key| cell(&row.json[*key])).collect());
+    std::iter::once(texts(keys)).chain(lines).collect()
+}
+
+fn texts(words: &[&str]) -> Vec<String> {
+    words.iter().map(|word| (*word).to_owned()).collect()
+}
+
+const PARTIAL: &str = "This is your own use, and that of the tenants that you own. Operators see all.";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_month_is_its_days_of_utc() {
+        let told = |month: &str| {
+            let span = Days { since: None, until: None, month: Some(month.into()) }.span();
+            span.map(|(since, until)| from_to(since, until)).unwrap_or_else(|failure| failure.message)
+        };
+        assert_eq!(told("2024-02"), "From 2024-02-01 to 2024-02-29 (UTC)");
+        assert_eq!(told("2026-12"), "From 2026-12-01 to 2026-12-31 (UTC)");
+        assert_eq!(told("2026-12-05"), "--month \"2026-12-05\" is no month");
+    }
+}

@@ -1,0 +1,118 @@
+//! Calls of commands that follow a job. Since the job goes on while the control plane is down, the command waits for
+//! the cluster without limit once it has answered, unless the user gave a timeout.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use proto::{Client, Error, Patience, v1};
+use tokio_stream::StreamExt;
+
+use super::calls::known;
+use crate::exit::Failure;
+use crate::global::Global;
+
+/// Longer than any job.
+const UNLIMITED_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 86_400);
+/// After this long without an answer the user is told.
+const NOTICE_DELAY: Duration = Duration::from_secs(10);
+
+pub struct Follower {
+    pub client: Client,
+    /// The patience of calls once the cluster has answered.
+    then: Patience,
+    answered: Cell<bool>,
+}
+
+impl Follower {
+    pub fn new(client: &Client, global: &Global) -> Self {
+        let then = match global.timeout {
+            Some(_) => client.patience,
+            None => Patience { call: UNLIMITED_TIMEOUT, ..client.patience },
+        };
+        Self { client: client.clone(), then, answered: Cell::new(false) }
+    }
+
+    /// Notes that the cluster has answered another call.
+    pub fn answered(self) -> Self {
+        self.answered.set(true);
+        self
+    }
+
+    /// Makes a call about this job.
+    pub async fn call<T>(&self, job_id: u64, call: impl AsyncFnOnce(Client) -> Result<T, Error>) -> Result<T, Error> {
+        let client = match self.answered.get() {
+            true => self.client.with_patience(self.then),
+            false => self.client.clone(),
+        };
+        let calling = call(client);
+        tokio::pin!(calling);
+        let answer = tokio::select! {
+            answer = &mut calling => answer,
+            () = tokio::time::sleep(NOTICE_DELAY) => {
+                if self.answered.get() {
+                    eprintln!("The cluster does not answer; job {job_id} goes on meanwhile. Waiting for the cluster.");
+                }
+                calling.await
+            }
+        };
+        if matches!(&answer, Ok(_) | Err(Error::Refused { .. })) {
+            self.answered.set(true);
+        }
+        answer
+    }
+}
+
+/// Follows the job through leader changes until it has ended. `output`: the caller will read its output.
+pub async fn until_ended(follower: &Follower, job_id: u64, output: bool) -> Result<v1::Job, Failure> {
+    seen_until_ended(follower, job_id, output, |_| {}).await
+}
+
+/// The same; `see` gets the job after each change before its end.
+pub async fn seen_until_ended(
+    follower: &Follower,
+    job_id: u64,
+    output: bool,
+    mut see: impl FnMut(&v1::Job),
+) -> Result<v1::Job, Failure> {
+    loop {
+        let watch = async |client: Client| client.watch_job(v1::WatchJobRequest { job_id, output }).await;
+        let mut stream = follower.call(job_id, watch).await.map_err(|error| known(error, job_id))?;
+        while let Some(Ok(job)) = stream.next().await {
+            if job.result.is_some() {
+                return Ok(job);
+            }
+            see(&job);
+        }
+        // The replica failed or the stream was cut: the next call may reach another replica.
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Arg, Args, Command, FromArgMatches};
+    use proto::Identity;
+
+    use super::*;
+
+    /// Whether a call outlasts the client's patience while no replica answers.
+    async fn goes_on(args: &[&str], answered: bool) -> bool {
+        let parser = Global::augment_args(Command::new("ares")).subcommand(Command::new("wait").arg(Arg::new("job")));
+        let global = Global::from_arg_matches(&parser.get_matches_from(args)).unwrap();
+        let patience = Patience { call: Duration::from_millis(100), attempt: Duration::from_millis(100) };
+        let client = Client::new(vec!["127.0.0.1:1".to_owned()], Identity::default()).with_patience(patience);
+        let follower = Follower::new(&client, &global);
+        let follower = if answered { follower.answered() } else { follower };
+        let call = follower.call(1, async |client| client.get_job(proto::v1::GetJobRequest::default()).await);
+        tokio::time::timeout(Duration::from_millis(1_000), call).await.is_err()
+    }
+
+    #[tokio::test]
+    async fn a_cluster_that_has_answered_is_waited_for_without_end() {
+        // In the environment of the tests it would count as a given timeout.
+        assert!(std::env::var_os("ARES_TIMEOUT").is_none());
+        assert!(goes_on(&["ares", "wait", "1"], true).await);
+        assert!(!goes_on(&["ares", "wait", "1"], false).await, "perhaps there is none");
+        assert!(!goes_on(&["ares", "wait", "1", "--timeout", "15"], true).await, "a time was given");
+    }
+}

@@ -1,0 +1,47 @@
+//! The files of a replica on this machine that client commands read.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use crate::exit::{FAILURE, Failure};
+
+/// The text of a file that a replica keeps for others in its directory, such as its `env`.
+pub fn read(dir: &Path, name: &str) -> Result<String, Failure> {
+    let path = dir.join(name);
+    fs::read_to_string(&path).map_err(|error| unread(&path, &error))
+}
+
+/// Why a replica's file can't be read, and what to type.
+fn unread(path: &Path, error: &io::Error) -> Failure {
+    let advice = match error.kind() {
+        ErrorKind::PermissionDenied => "it is the replica's own: type the command with sudo, or as the replica's user",
+        ErrorKind::NotFound => "--dir is the directory of a replica on this machine, as its ares server --dir names it",
+        _ => "",
+    };
+    Failure::new(FAILURE, format!("{}: {error}", path.display())).advise(advice)
+}
+
+/// The default configuration file of `ares server` or `ares agent`.
+pub fn service_file(command: &str) -> PathBuf {
+    PathBuf::from(format!("/etc/ares/{command}.toml"))
+}
+
+/// The data directory in a service's configuration file, if the user may read the file.
+pub fn data_dir(config: &Path) -> Option<PathBuf> {
+    let text = crate::input::file::text(config).ok()?;
+    let table: toml::Table = toml::from_str(&text).ok()?;
+    Some(table.get("dir")?.as_str()?.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_that_is_not_read_is_told_with_what_to_type() {
+        let told = |kind: ErrorKind| unread(Path::new("/r1/env"), &kind.into()).advice;
+        assert!(told(ErrorKind::PermissionDenied).contains("with sudo"));
+        assert!(told(ErrorKind::NotFound).starts_with("--dir is the directory of a replica"));
+    }
+}

@@ -1,0 +1,272 @@
+//! Talks to the cluster's replicas: a client from the global options, and calls that several commands make.
+
+pub(crate) mod access_token;
+pub mod calls;
+pub(crate) mod feature_level;
+pub mod follow;
+pub mod gate;
+pub mod local_replica;
+pub(crate) mod refusal;
+mod replica_cache;
+pub mod run_time;
+mod runtime;
+pub(crate) mod unknown_users;
+
+use std::io;
+use std::net::{IpAddr, Ipv6Addr, TcpListener, ToSocketAddrs};
+use std::path::Path;
+use std::sync::Once;
+use std::time::Duration;
+
+use job_runtime::variables::{INITIAL_USER, OWNER};
+use proto::{Client, Identity, Patience, Secret, names, v1};
+use trust::{AccessToken, Ca, Tls};
+
+use crate::exit::{FAILURE, Failure};
+use crate::global::Global;
+use crate::settings::{self, Key, Settings};
+
+pub use runtime::runtime;
+
+/// The address to ask if none is named.
+pub const DEFAULT_SERVER: &str = "127.0.0.1:7401";
+/// In seconds.
+const DEFAULT_TIMEOUT: u64 = 15;
+
+/// A client of the cluster that the options name.
+pub fn client(global: &Global) -> Result<Client, Failure> {
+    client_with_token(global, &Secret::default())
+}
+
+/// The same for calls that need the join token.
+pub fn client_with_token(global: &Global, join_token: &Secret) -> Result<Client, Failure> {
+    client_of(global, join_token, users_ca()?)
+}
+
+/// The CA of the secure cluster that a client talks to: that of ARES_CA, else the user's own setting.
+pub fn users_ca() -> Result<Option<Ca>, Failure> {
+    let named = settings::chosen(Key::Ca)?.map(|named| parse_ca("ARES_CA, ares config ca", &named)).transpose()?;
+    Ok(named.map(access_token::current_ca))
+}
+
+/// The CA of a replica or an agent: ARES_CA alone, since a daemon's cluster is not that of the user who starts it.
+pub fn daemons_ca() -> Result<Option<Ca>, Failure> {
+    let named = Key::Ca.variable_value().filter(|named| !named.is_empty());
+    named.map(|named| parse_ca("ARES_CA", &named)).transpose()
+}
+
+pub fn parse_ca(whose: &str, text: &str) -> Result<Ca, Failure> {
+    text.parse().map_err(|error: String| {
+        Failure::usage(format!("{whose}: {error}")).advise("take what stands behind ARES_CA= in DIR/env of a replica")
+    })
+}
+
+pub fn client_of(global: &Global, join_token: &Secret, ca: Option<Ca>) -> Result<Client, Failure> {
+    let servers = servers(global)?;
+    let token = access_token::token(&servers, ca)?;
+    let identity = holding(token.as_ref(), ca, Identity::new(cluster_id(global)?, join_token.expose())?)?;
+    let identity = identity.named(&user());
+    let (known, given) = (replica_cache::load_cached(&servers), servers.clone());
+    let keep = Box::new(move |members: &proto::Members| replica_cache::save(&given, members));
+    let mut client = Client::following(servers, identity, known, keep);
+    let call = timeout(global);
+    client.patience = Patience { call, attempt: call.min(Duration::from_secs(5)) };
+    client.on_silence = Some(silent);
+    client.on_stranger = Some(stranger);
+    // On a replica's machine ARES_CA is not needed, and jobs run on others.
+    client.takes_ca = true;
+    client.on_ended = token.filter(AccessToken::is_pass).map(|_| gate::renewed as fn() -> Option<AccessToken>);
+    Ok(client)
+}
+
+/// Adds what a secure cluster asks for: encryption, and the user's access token if there is one.
+pub fn known_to(servers: &[String], ca: Option<Ca>, identity: Identity) -> Result<Identity, Failure> {
+    holding(access_token::token(servers, ca)?.as_ref(), ca, identity)
+}
+
+fn holding(token: Option<&AccessToken>, ca: Option<Ca>, identity: Identity) -> Result<Identity, Failure> {
+    Ok(match token {
+        Some(token) => identity.trusting(tls(Some(access_token::current_ca(token.ca)))?).holding(token),
+        None => identity.trusting(tls(ca)?),
+    })
+}
+
+/// The replicas that other machines can reach; if there are none, all of them.
+pub fn reachable(client: &Client) -> Vec<String> {
+    let (near, far): (Vec<_>, Vec<_>) = client.members().into_iter().partition(|server| is_loopback(server));
+    if far.is_empty() { near } else { far }
+}
+
+/// Encryption for a program without a certificate.
+pub fn tls(ca: Option<Ca>) -> Result<Option<Tls>, Failure> {
+    ca.map(Tls::for_client).transpose().map_err(|error| Failure::new(FAILURE, error.to_string()))
+}
+
+/// How long a call may take.
+pub fn timeout(global: &Global) -> Duration {
+    Duration::from_secs(global.timeout.unwrap_or(DEFAULT_TIMEOUT).max(1))
+}
+
+/// Tells the user about a call without an answer, while the call goes on.
+fn silent(address: &str, left: Duration) {
+    // Without --timeout some commands retry without end.
+    let left = match left.as_secs() {
+        left @ ..86_400 => format!(" for {} s", left.max(1)),
+        _ => String::new(),
+    };
+    eprintln!("{address} has not answered for 2 s; asking on{left}. --server or ARES_SERVER names other replicas.");
+}
+
+fn stranger(address: &str) {
+    eprintln!(
+        "{address} belongs to another cluster than the replicas beside it: it is left out. See ares cluster status."
+    );
+}
+
+pub fn servers(global: &Global) -> Result<Vec<String>, Failure> {
+    let named = |servers: &mut dyn Iterator<Item = &str>| -> Vec<String> {
+        servers.map(|server| server.trim().to_owned()).filter(|server| !server.is_empty()).collect()
+    };
+    let mut servers = named(&mut global.server.iter().map(String::as_str));
+    if servers.is_empty() {
+        let kept = Settings::load()?;
+        servers = match kept.get(Key::Server) {
+            Some(kept) => named(&mut kept.split(',')),
+            None => match gate::servers()? {
+                Some(servers) => named(&mut servers.split(',')),
+                None => vec![
+                    own_replica(&local_replica::service_file("server")).unwrap_or_else(|| default_server().to_owned()),
+                ],
+            },
+        };
+    }
+    servers.iter().map(|server| address(server)).collect()
+}
+
+/// The address of the replica whose service has this file. Root and the service's account can read it.
+fn own_replica(file: &Path) -> Option<String> {
+    let env = std::fs::read_to_string(local_replica::data_dir(file)?.join("env")).ok()?;
+    let servers = env.lines().find_map(|line| line.strip_prefix("export ARES_SERVER="))?;
+    servers.split(',').next().map(str::to_owned)
+}
+
+/// The default, with a warning if the user's settings may have named another one.
+fn default_server() -> &'static str {
+    static WARN_ONCE: Once = Once::new();
+    WARN_ONCE.call_once(|| settings::emptied().iter().for_each(|told| eprintln!("{DEFAULT_SERVER} is asked: {told}.")));
+    DEFAULT_SERVER
+}
+
+/// An IPv6 address without brackets, and the port behind it.
+fn without_brackets(text: &str) -> Option<(&str, &str)> {
+    text.rsplit_once(':').filter(|(host, port)| host.parse::<Ipv6Addr>().is_ok() && port.parse::<u16>().is_ok())
+}
+
+/// Checks an address to listen on. There an IPv6 address may lack its brackets, as in the first release.
+pub fn to_listen(text: &str) -> Result<(), Failure> {
+    if without_brackets(text).is_some() { Ok(()) } else { address(text).map(drop) }
+}
+
+/// Refuses an address to listen on that this machine lacks. Whether its port is free only the start shows.
+pub fn can_listen(option: &str, text: &str) -> Result<(), Failure> {
+    to_listen(text).map_err(|failure| failure.about(option))?;
+    let bind = || {
+        let found = text.to_socket_addrs()?.next().ok_or_else(|| io::Error::other("it names no address"))?;
+        let any_port = std::net::SocketAddr::new(found.ip(), 0);
+        TcpListener::bind(any_port).map_err(|error| names::not_bound(any_port, error))
+    };
+    bind().map(drop).map_err(|error| Failure::usage(format!("{option} {text:?}: {error}")))
+}
+
+/// Checks for the form host:port, so that a typo is a usage error and not a timeout.
+pub fn address(text: &str) -> Result<String, Failure> {
+    if let Some((host, port)) = without_brackets(text) {
+        return Err(Failure::usage(format!("{text:?} has an IPv6 address without brackets"))
+            .advise(format!("write [{host}]:{port}")));
+    }
+    let plain =
+        |host: &str| !host.is_empty() && host.chars().all(|c| c.is_ascii_graphic() && !"/@?#\"<>\\^`{|}".contains(c));
+    match text.rsplit_once(':') {
+        Some((host, port)) if plain(host) && port.parse::<u16>().is_ok() => Ok(text.to_owned()),
+        _ => Err(Failure::usage(format!("{text:?} is no address")).advise("write host:port, such as 127.0.0.1:7401")),
+    }
+}
+
+/// Whether an address leads to this machine itself.
+pub fn is_loopback(address: &str) -> bool {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
+}
+
+/// The cluster id in the options; empty for any cluster.
+pub fn cluster_id(global: &Global) -> Result<&str, Failure> {
+    let id = global.cluster_id.as_str();
+    if id.is_empty() || (id.len() == 32 && id.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))) {
+        return Ok(id);
+    }
+    Err(Failure::usage(format!("--cluster-id {id:?} is no cluster id: it has 32 hex digits"))
+        .advise("take it from ares cluster status -o json or a replica's DIR/env, or leave it out"))
+}
+
+/// The answer of one replica, without retries at others.
+pub async fn answer_of<T>(
+    address: &str,
+    within: Duration,
+    call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+) -> Result<T, proto::Error> {
+    match tokio::time::timeout(within, call).await {
+        Ok(Ok(reply)) => Ok(reply.into_inner()),
+        Ok(Err(status)) => Err(proto::Failure::from(status).into()),
+        Err(_) => Err(proto::Error::Unreachable(format!("{address} did not answer"))),
+    }
+}
+
+/// The user name that the cluster shows for this client's jobs.
+pub async fn shown_user(client: &Client) -> Result<String, proto::Error> {
+    if !client.is_encrypted() {
+        return Ok(user());
+    }
+    let reply = client.list_people(v1::ListPeopleRequest { read: v1::ReadMode::Stale.into() }).await?;
+    Ok(reply.you.map(|you| you.name).unwrap_or_default())
+}
+
+/// The user name that the client sends. Open clusters believe it.
+pub fn user() -> String {
+    let variable = |name: &str| std::env::var(name).ok().filter(|user| !user.is_empty());
+    let named = ["USER", "LOGNAME"].into_iter().find_map(variable);
+    variable(OWNER).filter(|_| named == variable(INITIAL_USER)).or(named).unwrap_or_else(|| {
+        let uid = nix::unistd::getuid();
+        match nix::unistd::User::from_uid(uid) {
+            Ok(Some(user)) => user.name,
+            _ => format!("uid {uid}"),
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_replica_of_this_machine_is_found_by_the_file_of_its_service() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let file = dir.path().join("server.toml");
+        assert_eq!(own_replica(&file), None);
+        std::fs::write(&file, format!("dir = {:?}\n", dir.path())).expect("written");
+        assert_eq!(own_replica(&file), None, "the package is on each machine, and a replica on few");
+        std::fs::write(dir.path().join("env"), "export ARES_SERVER=10.0.0.5:7401,10.0.0.6:7401\n").expect("written");
+        assert_eq!(own_replica(&file).as_deref(), Some("10.0.0.5:7401"));
+    }
+
+    #[test]
+    fn an_address_is_host_and_port() {
+        for good in ["127.0.0.1:7401", "[::1]:7401", "gpu-1.lan:1"] {
+            assert!(address(good).is_ok(), "{good}");
+        }
+        for bad in ["", "host", ":7401", "host:", "host:99999", "http://host:7401", "a b:1", "host:x"] {
+            assert!(address(bad).is_err_and(|failure| failure.code == crate::exit::USAGE), "{bad}");
+        }
+        assert!(address("fd99::13:7501").is_err_and(|failure| failure.advice == "write [fd99::13]:7501"));
+        assert!(to_listen("fd99::13:7501").is_ok() && to_listen("host").is_err());
+    }
+}

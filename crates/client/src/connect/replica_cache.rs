@@ -1,0 +1,71 @@
+//! Remembers the replicas behind each address that the command line was given, for use when that address does not
+//! answer. One file per address, in the user's cache directory; without that directory nothing is kept.
+
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::time::Duration;
+use std::{fs, io};
+
+use proto::Members;
+
+fn dir() -> Option<PathBuf> {
+    let of = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let cache = of("XDG_CACHE_HOME").or_else(|| Some(of("HOME")?.join(".cache")))?;
+    Some(cache.join("ares/replicas"))
+}
+
+/// The newest members that are kept for these addresses.
+pub fn load_cached(servers: &[String]) -> Option<Members> {
+    let dir = dir()?;
+    read(&dir, servers)
+}
+
+/// How long a command waits for the file: the user's home may hang.
+const FILE_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Keeps the members for all of these addresses. A failed write is harmless, since the next answer names them again.
+pub fn save(servers: &[String], members: &Members) {
+    let Some(dir) = dir() else { return };
+    let (servers, members) = (servers.to_vec(), members.clone());
+    let (done, kept) = mpsc::channel();
+    std::thread::spawn(move || {
+        if let Err(error) = write(&dir, &servers, &members) {
+            tracing::debug!(%error, dir = %dir.display(), "the addresses of the replicas were not kept");
+        }
+        let _ = done.send(());
+    });
+    let _ = kept.recv_timeout(FILE_TIMEOUT);
+}
+
+fn read(dir: &Path, servers: &[String]) -> Option<Members> {
+    let kept = servers.iter().filter_map(|server| fs::read_to_string(dir.join(server)).ok()?.parse::<Members>().ok());
+    kept.max_by_key(|members| members.age)
+}
+
+fn write(dir: &Path, servers: &[String], members: &Members) -> io::Result<()> {
+    fs::create_dir_all(dir)?;
+    for server in servers {
+        // Renamed into place, since another command may be reading it.
+        let fresh = dir.join(format!("{server}.{}", std::process::id()));
+        fs::write(&fresh, format!("{members}\n"))?;
+        fs::rename(&fresh, dir.join(server))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_kept_for_an_address_is_found_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path().join("new");
+        let servers = ["a:1".to_owned(), "b:2".to_owned()];
+        assert_eq!(read(&dir, &servers), None);
+        let members: Members = "c0 1.7 a:1,c:3".parse().unwrap();
+        write(&dir, &servers[..1], &"c0 1.2 a:1".parse().unwrap()).unwrap();
+        write(&dir, &servers[1..], &members).unwrap();
+        assert_eq!(read(&dir, &servers), Some(members));
+    }
+}

@@ -1,0 +1,36 @@
+//! Tells of people whom an operator names and no account stands for, as after a typing error.
+
+use std::io;
+
+use job_runtime::accounts;
+use proto::{Client, names};
+
+/// The accounts of a replica's machine are people of the cluster: a remark on the names that none of them has.
+pub fn remark(client: &Client, names: Vec<String>) -> Option<String> {
+    let is_replicas = client.servers().iter().any(|server| names::is_near(server));
+    if is_replicas { without_account(names) } else { None }
+}
+
+fn without_account(names: Vec<String>) -> Option<String> {
+    let looked = names.into_iter().map(|name| Ok((!accounts::exists(&name)?, name)));
+    let looked: Vec<(bool, String)> = looked.collect::<io::Result<_>>().ok()?;
+    let strangers: Vec<String> = looked.into_iter().filter_map(|(is_one, name)| is_one.then_some(name)).collect();
+    (!strangers.is_empty()).then(|| {
+        let names = strangers.join(", ");
+        format!(
+            "This machine has no account {names}: check the spelling, unless other machines or tokens name people so."
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_without_an_account_are_told() {
+        let told = |names: &[&str]| without_account(names.iter().map(|name| (*name).to_owned()).collect());
+        assert_eq!(told(&["root"]), None);
+        assert!(told(&["root", "no-such", "nor-this"]).is_some_and(|told| told.contains("account no-such, nor-this:")));
+    }
+}

@@ -1,0 +1,288 @@
+//! Exit codes and error texts: one paragraph that says what happened and what to do.
+//!
+//! 0 ok, 1 failure, 2 usage, 3 not found, 4 not allowed, 5 conflict, 6 unavailable, 7 timed out, 74 if stdout takes
+//! nothing or a job's output could not be read; `run`, `wait` and `dev --` pass on the job's own code, 128 + signal if it
+//! was killed, 75 if the infrastructure lost it for good, 124 if its time limit ended it without a code of its own but 0;
+//! 130 on Ctrl-C, 143 on SIGTERM. The text for users is `ares help exit-codes`.
+
+use std::process::ExitCode;
+
+use proto::{Error, reason, v1};
+use trust::{PLAINTEXT, is_permanent_error};
+
+pub const FAILURE: u8 = 1;
+pub const USAGE: u8 = 2;
+pub const NOT_FOUND: u8 = 3;
+pub const NOT_ALLOWED: u8 = 4;
+pub const CONFLICT: u8 = 5;
+pub const UNAVAILABLE: u8 = 6;
+pub const TIMED_OUT: u8 = 7;
+/// The command did its work, and its output can't be written, or a job's output or input was cut off; the same code as
+/// EX_IOERR of sysexits.h.
+pub const IO_ERROR: u8 = 74;
+/// The infrastructure lost the job for good.
+pub const LOST: u8 = 75;
+/// The time limit ended the job, which left no code of its own but 0; the same code as timeout(1).
+pub const OUT_OF_TIME: u8 = 124;
+/// The terminal was closed.
+pub const HUNG_UP: u8 = 129;
+pub const INTERRUPTED: u8 = 130;
+pub const TERMINATED: u8 = 143;
+
+/// Why a command failed, in words for the user.
+#[derive(Debug)]
+pub struct Failure {
+    pub code: u8,
+    /// The stable name of the reason, if the server sent one.
+    pub reason: String,
+    pub message: String,
+    pub advice: String,
+    /// Lines of a file that show the place of the mistake.
+    pub excerpt: String,
+}
+
+pub type Outcome = Result<ExitCode, Failure>;
+
+impl Failure {
+    pub fn new(code: u8, message: impl Into<String>) -> Self {
+        Self { code, reason: String::new(), message: message.into(), advice: String::new(), excerpt: String::new() }
+    }
+
+    pub fn usage(message: impl Into<String>) -> Self {
+        Self::new(USAGE, message)
+    }
+
+    pub fn advise(mut self, advice: impl Into<String>) -> Self {
+        self.advice = advice.into();
+        self
+    }
+
+    /// The same for a value of this option.
+    pub fn about(self, option: &str) -> Self {
+        Self { message: format!("{option}: {}", self.message), ..self }
+    }
+
+    /// No replica answers.
+    pub fn no_replica(message: impl Into<String>) -> Self {
+        Self::new(UNAVAILABLE, message).advise(through_sudo("ARES_SERVER", LOOK_FOR_CLUSTER))
+    }
+
+    /// The cluster's join token is missing; `what` needs it.
+    pub fn no_join_token(what: &str) -> Self {
+        let advice = "source DIR/env of a replica, or set ARES_JOIN_TOKEN to the token that stands in it";
+        Self::new(NOT_ALLOWED, format!("{what} takes the cluster's join token"))
+            .advise(through_sudo("ARES_JOIN_TOKEN", advice))
+    }
+
+    /// Prints the paragraph and returns the exit code.
+    pub fn report(self) -> ExitCode {
+        let mut text = format!("ares: {}", self.message.trim_end_matches('.'));
+        if !self.reason.is_empty() {
+            text.push_str(&format!(" [{}]", self.reason));
+        }
+        let is_last = self.reason.is_empty() && self.advice.is_empty();
+        text.push_str(if is_last { end(&self.message) } else { "." });
+        if !self.advice.is_empty() {
+            let advice = self.advice.trim_end_matches('.');
+            text.push_str(&format!(" {}{}", sentence(advice), end(advice)));
+        }
+        eprintln!("{text}");
+        if !self.excerpt.is_empty() {
+            eprintln!("{}", self.excerpt);
+        }
+        ExitCode::from(self.code)
+    }
+}
+
+/// The closing full stop. None follows a command line to copy, since it would become part of the last word.
+fn end(text: &str) -> &'static str {
+    let line = |begin: &str| text.split_once(begin).map(|(_, line)| line);
+    let is_line = line(": ares ").is_some_and(|line| line.contains(" -- ") || line.contains("$("))
+        || [": -- ", ": sh -c ", ": sacct ", ": scontrol "].into_iter().any(|begin| line(begin).is_some());
+    if is_line || text.ends_with('?') { "" } else { "." }
+}
+
+/// What is wrong with a command line, without the usage.
+pub fn in_one_line(error: &clap::Error) -> String {
+    let told = error.to_string();
+    let is_usage = |line: &str| line.starts_with("Usage") || line.starts_with("For more information");
+    let lines = told.lines().take_while(|line| !is_usage(line)).map(str::trim);
+    let what = lines.filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ");
+    what.trim_start_matches("error: ").to_owned()
+}
+
+/// Capitalizes the text, unless it begins with a command to type.
+pub fn sentence(text: &str) -> String {
+    let mut rest = text.chars();
+    match rest.next() {
+        Some(first) if !text.starts_with("ares ") => first.to_uppercase().chain(rest).collect(),
+        _ => text.to_owned(),
+    }
+}
+
+/// The advice when no replica answers.
+const LOOK_FOR_CLUSTER: &str = "ares config server HOST:PORT keeps your cluster's address, which its operator knows; --server and ARES_SERVER \
+     go before it. If the address is right, the cluster is down";
+
+/// The advice about replicas that are not what this user's settings say.
+fn unlike(told: &str) -> &'static str {
+    if told.contains(PLAINTEXT) {
+        "if this cluster is meant to be open, unset ARES_CA, and take the setting back: ares config ca \"\""
+    } else if told.contains("cluster CA") {
+        "ares login NAME@HOST finds a new CA, where HOST runs a replica; ARES_CA and ares config ca take it from DIR/env of a replica. \
+         If the address leads to another cluster, --server names yours"
+    } else {
+        "--server takes the address of a replica for clients, such as HOST:7401"
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        use tonic::Code;
+        match error {
+            Error::Unreachable(text) if is_permanent_error(&text) => {
+                let advice = unlike(&text);
+                Failure::new(UNAVAILABLE, format!("no replica can be trusted: {text}")).advise(advice)
+            }
+            Error::Unreachable(text) => Failure::no_replica(format!("no replica answered: {text}")),
+            Error::Unknown(text) => Failure::new(TIMED_OUT, format!("no answer in time: {text}")).advise(
+                "the call may have taken effect: look (ares queue, ares nodes, ares cluster status) before you repeat it",
+            ),
+            Error::Refused { reason: word, code, message, .. } => {
+                let exit = match code {
+                    _ if word == reason::NO_QUORUM.name || word == reason::NOT_LEADER.name => UNAVAILABLE,
+                    Code::InvalidArgument | Code::Unimplemented => USAGE,
+                    Code::NotFound => NOT_FOUND,
+                    Code::PermissionDenied | Code::Unauthenticated => NOT_ALLOWED,
+                    Code::AlreadyExists | Code::FailedPrecondition | Code::Aborted | Code::OutOfRange => CONFLICT,
+                    Code::Unavailable | Code::ResourceExhausted => UNAVAILABLE,
+                    Code::DeadlineExceeded => TIMED_OUT,
+                    _ => FAILURE,
+                };
+                // A CONFLICT or NOT_OWNER whose message has its own advice after a colon needs no more.
+                let may_tell = [reason::CONFLICT.name, reason::NOT_OWNER.name].contains(&word.as_str());
+                let is_told = may_tell && message.contains(": ");
+                let advice = reason::find(&word).filter(|_| !is_told).map(|reason| reason.advice).unwrap_or_default();
+                let advice = match word == reason::JOIN_TOKEN_REFUSED.name {
+                    true => through_sudo("ARES_JOIN_TOKEN", advice),
+                    false => advice.to_owned(),
+                };
+                let message = clocks(&word, &message, jiff::Timestamp::now().as_millisecond()).unwrap_or(message);
+                Failure { reason: word, advice, ..Failure::new(exit, message) }
+            }
+        }
+    }
+}
+
+/// Explains a refused request id by this machine's clock: the id holds its time, and is refused if that is wrong.
+fn clocks(word: &str, message: &str, now_ms: i64) -> Option<String> {
+    let mut numbers = message.split(' ').filter_map(|word| word.parse::<i64>().ok());
+    let first = numbers.next()?;
+    // To the minute, since the call itself took time.
+    let about = |ms: i64| scheduling::explain::reason::span(ms.max(0).unsigned_abs().div_ceil(60_000) * 60_000);
+    if word == reason::REQUEST_FROM_FUTURE.name {
+        return Some(format!("this machine's clock is {} ahead of the cluster's", about(first.saturating_mul(1_000))));
+    }
+    // An id that was made just now can't have expired: the clock is wrong.
+    let is_new = word == reason::REQUEST_EXPIRED.name && (now_ms - first).abs() < 60_000;
+    let forgotten = numbers.next_back().filter(|_| is_new)?;
+    Some(format!("this machine's clock is more than {} behind the cluster's", about(forgotten - first)))
+}
+
+impl From<std::io::Error> for Failure {
+    fn from(error: std::io::Error) -> Self {
+        Failure::new(FAILURE, error.to_string())
+    }
+}
+
+/// The exit code for a job that has ended: its own code; 128 + signal; 75 if the infrastructure lost it. A signal sent for a time limit or a cancellation
+/// does not count as the job's own end.
+pub fn of_job(job: &v1::Job) -> u8 {
+    let Some(result) = &job.result else { return FAILURE };
+    match (result.outcome.as_str(), &result.exit) {
+        ("SUCCEEDED", _) => 0,
+        (_, Some(exit)) if result.has_exit && exit.signal == 0 && exit.code & 0xff != 0 => (exit.code & 0xff) as u8,
+        ("TIMED_OUT", _) => OUT_OF_TIME,
+        ("CANCELLED", _) => INTERRUPTED,
+        (_, Some(exit)) if result.has_exit && exit.signal > 0 => 128u8.saturating_add(exit.signal as u8),
+        _ if job.attempts.last().is_some_and(|attempt| attempt.verdict == "LOST") => LOST,
+        _ => FAILURE,
+    }
+}
+
+/// The same advice, with a reminder if sudo may have dropped this variable.
+pub fn through_sudo(variable: &str, advice: &str) -> String {
+    reminded(variable, advice, |name| std::env::var(name).is_ok_and(|value| !value.is_empty()))
+}
+
+fn reminded(variable: &str, advice: &str, is_set: impl Fn(&str) -> bool) -> String {
+    match is_set("SUDO_UID") && !is_set(variable) {
+        true => {
+            format!("{advice}. If your shell has {variable}, sudo dropped it: sudo --preserve-env={variable} keeps it")
+        }
+        false => advice.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn advice_is_a_sentence_and_a_command_is_as_one_types_it() {
+        assert_eq!(sentence("write host:port"), "Write host:port");
+        assert_eq!(sentence("ares nodes lists them"), "ares nodes lists them");
+        assert_eq!(sentence(""), "");
+    }
+
+    #[test]
+    fn a_line_to_copy_has_no_full_stop() {
+        for line in [
+            "it goes behind --: ares run -- x --lr 0.1",
+            "write: ares cancel $(ares queue)",
+            "such as: -- x",
+            "type: sacct -P > a",
+            "why?",
+        ] {
+            assert_eq!(end(line), "", "{line}");
+        }
+        for text in ["look: ares nodes", "ares run -- bash runs what is piped to it", ""] {
+            assert_eq!(end(text), ".", "{text}");
+        }
+    }
+
+    #[test]
+    fn a_new_ca_is_told_with_where_to_find_it() {
+        let told = |text: &str| {
+            let failure = Failure::from(Error::Unreachable(format!("tls connect error: {text}")));
+            (failure.code, failure.advice)
+        };
+        let (code, advice) = told("its certificate is not of cluster CA 00");
+        assert!(code == UNAVAILABLE && advice.contains("ares login") && !advice.contains("is down"), "{advice}");
+        assert!(told(PLAINTEXT).1.contains("unset ARES_CA"));
+        assert!(told("its certificate is not a replica's").1.contains("HOST:7401"));
+        assert!(told("connection reset").1.contains("the cluster is down"));
+    }
+
+    #[test]
+    fn a_wrong_clock_is_told_as_such() {
+        let ahead = "request_id was made 431999 s ahead of the cluster's clock, the limit is 300 s";
+        let told = clocks("REQUEST_FROM_FUTURE", ahead, 0);
+        assert_eq!(told.as_deref(), Some("this machine's clock is 5 d ahead of the cluster's"));
+        let behind = "request_id was made at 1000000 ms, ids up to 8200000 ms were forgotten";
+        let told = clocks("REQUEST_EXPIRED", behind, 1_000_500);
+        assert_eq!(told.as_deref(), Some("this machine's clock is more than 2 h behind the cluster's"));
+        assert_eq!(clocks("REQUEST_EXPIRED", behind, 9_000_000), None, "a former id");
+        assert_eq!(clocks("QUOTA", behind, 0), None);
+    }
+
+    #[test]
+    fn a_variable_that_sudo_dropped_is_told() {
+        let told = |set: &[&str]| reminded("ARES_JOIN_TOKEN", "source DIR/env", |name| set.contains(&name));
+        assert_eq!(
+            (told(&[]), told(&["SUDO_UID", "ARES_JOIN_TOKEN"])),
+            ("source DIR/env".into(), "source DIR/env".into())
+        );
+        assert!(told(&["SUDO_UID"]).ends_with("sudo --preserve-env=ARES_JOIN_TOKEN keeps it"));
+    }
+}

@@ -1,0 +1,6 @@
+//! Reads what users supply: text files, standard input and shell scripts.
+
+pub mod excerpt;
+pub mod file;
+pub(crate) mod shell_script;
+pub(crate) mod stdin;

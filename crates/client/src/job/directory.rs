@@ -1,0 +1,198 @@
+//! The directory in which a job starts.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Component, Path, PathBuf};
+
+use proto::v1;
+
+use crate::exit::{FAILURE, Failure};
+use crate::input::shell_script;
+use crate::settings::{self, Start};
+
+/// The directory in which a job starts, and its inode. With an inode, a machine on which the path is another directory
+/// may start the job in a fresh one; 0 = the user named the directory.
+pub fn of(named: &str, command: &[String], rule: Option<Start>) -> Result<(String, u64), Failure> {
+    if !named.is_empty() {
+        return Ok((chosen(named)?, 0));
+    }
+    let rule = rule.map_or_else(settings::start, |rule| Ok(Some(rule)))?;
+    // A directory that was deleted, or whose name is not UTF-8, can't be used.
+    let place = here().ok().and_then(|path| Some((path.to_str()?.to_owned(), path.metadata().ok()?.ino())));
+    let wanted = |path: &str| match rule {
+        Some(rule) => rule == Start::Here,
+        None => names_something(command, Path::new(path)),
+    };
+    Ok(place.filter(|(path, _)| wanted(path)).unwrap_or_default())
+}
+
+/// The directory that `--chdir` names. A relative path is resolved here, since the machines don't know the current
+/// directory.
+fn chosen(named: &str) -> Result<String, Failure> {
+    if named.starts_with('/') {
+        return Ok(named.to_owned());
+    }
+    let path: PathBuf = here()?.join(named).components().collect();
+    let Some(path) = path.to_str().filter(|path| Path::new(path).is_dir()) else {
+        return Err(Failure::usage(format!("--chdir {named:?}: there is no directory {} here", path.display()))
+            .advise("write its whole path, from / on, if only the GPU machines have it"));
+    };
+    Ok(path.to_owned())
+}
+
+/// The current directory, by the shell's name for it: if that is a link to shared storage, other machines may know only
+/// the link.
+pub fn here() -> Result<PathBuf, Failure> {
+    let real = std::env::current_dir()
+        .map_err(|error| Failure::new(FAILURE, format!("the directory you stand in can't be found: {error}")))?;
+    let shell = std::env::var_os("PWD").map(PathBuf::from).filter(|path| path.is_absolute());
+    Ok(shell.filter(|path| path.canonicalize().is_ok_and(|path| path == real)).unwrap_or(real))
+}
+
+/// Whether the command names a file or directory that exists here: `python3 train.py`, `./job.sh`, `--config=a.yaml`,
+/// `-m package`, also in the script of `sh -c`, or by an absolute path. Other commands can run in a fresh directory,
+/// and get one.
+fn names_something(command: &[String], here: &Path) -> bool {
+    let is_meant = |name: &str| is_there(name, here) || is_below(Path::new(name), here);
+    let module = |name: &str| {
+        let path = name.replace('.', "/");
+        is_there(&path, here) || is_there(&format!("{path}.py"), here)
+    };
+    // For `data/*.csv` and `data/$X.csv` the directory is checked.
+    let known = |word: &str| match word.find(['*', '?', '[', '$']) {
+        Some(at) => word[..at].rsplit_once('/').map(|(dir, _)| dir.to_owned()).unwrap_or_default(),
+        None => word.to_owned(),
+    };
+    let is_named = |words: &[String], at: usize| {
+        let word = known(&words[at]);
+        is_meant(&word)
+            || word.split_once('=').is_some_and(|(_, value)| is_meant(value))
+            || (at > 0 && words[at - 1] == "-m" && module(&word))
+    };
+    let scripts: Vec<usize> = shell_script::scripts(command).collect();
+    let named = command.iter().enumerate().filter(|(at, _)| !scripts.contains(at)).any(|(at, word)| match at {
+        // A program without a slash is looked up in PATH.
+        0 => word.contains('/') && is_meant(word),
+        _ => is_named(command, at),
+    });
+    named
+        || scripts.iter().any(|at| {
+            let needed = shell_script::needed(&command[*at]);
+            (0..needed.len()).any(|at| is_named(&needed, at))
+        })
+}
+
+/// Whether a relative path exists here.
+fn is_there(name: &str, here: &Path) -> bool {
+    let path = Path::new(name);
+    // `.` and `..` exist everywhere.
+    path.is_relative() && path.components().any(|part| matches!(part, Component::Normal(_))) && here.join(path).exists()
+}
+
+/// Whether an absolute path exists below the current directory. Never true in /, where every path is below, nor for a
+/// file in a `bin` directory, which is an installed program.
+fn is_below(path: &Path, here: &Path) -> bool {
+    let is_below = |path: &Path, here: &Path| path != here && path.starts_with(here);
+    let real = || Some(is_below(&path.canonicalize().ok()?, &here.canonicalize().ok()?));
+    let is_installed = || path.parent().is_some_and(|dir| dir.ends_with("bin"));
+    path.is_absolute()
+        && here.parent().is_some()
+        && path.exists()
+        && !is_installed()
+        && (is_below(path, here) || real().unwrap_or_default())
+}
+
+/// For a job in a fresh directory: a file here that its command may mean in a way that is not understood, such as
+/// `python3 -c 'open("a.txt")'`.
+pub fn overlooked(body: &v1::Body) -> Option<String> {
+    // A rule of the user's own needs no remark.
+    if !body.cwd.is_empty() || settings::start().is_ok_and(|rule| rule.is_some()) {
+        return None;
+    }
+    missed(&body.argv, &here().ok()?)
+}
+
+fn missed(command: &[String], here: &Path) -> Option<String> {
+    let words = command.iter().enumerate().filter(|(at, word)| *at > 0 || word.contains('/'));
+    let mut parts = words.flat_map(|(_, word)| shell_script::parts(word));
+    // Without a dot or slash most are plain words.
+    parts.find(|part| part.contains(['.', '/']) && is_there(part, here)).map(str::to_owned)
+}
+
+/// Where the job starts, and how to choose another directory.
+pub fn told(body: &v1::Body) -> String {
+    match (body.cwd.as_str(), body.cwd_inode) {
+        ("", _) => match overlooked(body) {
+            Some(name) => format!("It starts in a fresh directory, and {name} is in yours: -D . starts it there."),
+            None => "It starts in a fresh directory; -D . starts it in yours.".to_owned(),
+        },
+        (cwd, 0) => format!("It starts in {cwd}."),
+        (cwd, _) => format!("It starts in {cwd}; -D DIR starts it elsewhere."),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_job_starts_where_its_command_finds_what_it_names() {
+        let dir = tempfile::tempdir().unwrap();
+        let here = dir.path();
+        std::fs::create_dir_all(here.join("pkg/sub")).unwrap();
+        std::fs::create_dir(here.join("bin")).unwrap();
+        for file in ["train.py", "job.sh", "pkg/sub/run.py", "true", "bin/python"] {
+            std::fs::write(here.join(file), "").unwrap();
+        }
+        let (file, program) = (here.join("train.py"), here.join("bin/python"));
+        let script = |script: &str| names_something(&["sh", "-c", script].map(str::to_owned), here);
+        for there in [
+            "python3 train.py",
+            "cd pkg && python3 sub/run.py",
+            "wc -l pkg/*.py",
+            "cat <train.py",
+            "L=\"$(sed -n 1p train.py)\"; echo $L",
+            "echo \"`cat train.py`\"",
+            "cat \"$PWD/train.py\"",
+            "eval \"echo $(cat train.py)\"",
+            "bash -c \"python3 train.py $X\"",
+            "python3 /x.py --config=train.py",
+            "python3 -m train",
+            "cat \"pkg/$ARES_TASK_INDEX.txt\"",
+        ] {
+            assert!(script(there), "{there}");
+        }
+        for anywhere in ["true", "date >train.py", "mkdir -p pkg", "cd /tmp && cat train.py", "exec sleep 60", "ls *"] {
+            assert!(!script(anywhere), "{anywhere}");
+        }
+        for (command, wanted) in [
+            (["python3", "-c", "open('train.py')"], Some("train.py")),
+            (["sh", "-c", "D=.; cat \"$D/pkg/sub/run.py\""], Some("pkg/sub/run.py")),
+            (["sh", "-c", "true; ls /; echo pkg .."], None),
+        ] {
+            assert_eq!(missed(&command.map(str::to_owned), here).as_deref(), wanted, "{command:?}");
+        }
+        assert!(names_something(&["python3".to_owned(), file.display().to_string()], here));
+        assert!(!names_something(&[program.display().to_string(), "-V".to_owned()], here), "it is installed");
+        assert!(!names_something(&["cat".to_owned(), file.display().to_string()], Path::new("/")));
+        let names = |line: &str| {
+            let command: Vec<String> = line.split(' ').map(str::to_owned).collect();
+            names_something(&command, here)
+        };
+        for line in [
+            "python3 train.py",
+            "./job.sh",
+            "bash job.sh x",
+            "ls pkg/",
+            "python3 /x.py --config=train.py",
+            "python3 -m train",
+            "torchrun -m pkg.sub.run",
+        ] {
+            assert!(names(line), "{line}");
+        }
+        for line in
+            ["true", "ls .", "ls ..", "ls ./", "python3 /x/train.py", "python3 -m venv", "sh -c", "echo a=b", "echo "]
+        {
+            assert!(!names(line), "{line}");
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! `--request-id`: the user's name for a submission, so that repeating it takes effect once.
+
+use proto::named::{NAME_BYTES, digest, id_of};
+use proto::{Client, Error, v1};
+use uuid::Uuid;
+
+use crate::exit::Failure;
+use crate::output::humanize::quoted;
+
+/// A request id as a user gives it.
+pub enum Named {
+    /// Unique by itself: it means the same job for every user.
+    Uuid(Uuid),
+    /// Text: two users can give the same text to different jobs.
+    Text {
+        own: Uuid,
+        /// The id that release 0.1.0 derived from the text, the same for all users.
+        former: Uuid,
+    },
+}
+
+pub fn read(text: &str, user: &str) -> Result<Named, Failure> {
+    if text.is_empty() || text.len() > NAME_BYTES {
+        return Err(Failure::usage(format!("--request-id has {} bytes; 1 to {NAME_BYTES}", text.len()))
+            .advise("write a name such as nightly-2026-11-25, or a UUID"));
+    }
+    if let Ok(id) = Uuid::parse_str(text) {
+        return Ok(Named::Uuid(id));
+    }
+    Ok(Named::Text { own: id_of(user, text), former: digest(text) })
+}
+
+impl Named {
+    /// The id under which the cluster knows the submission, and whether release 0.1.0 derived it: a text that was
+    /// submitted before an upgrade keeps its former id, if that belongs to a job of this user.
+    pub async fn of_cluster(self, client: &Client, user: &str) -> Result<(Uuid, bool), Failure> {
+        Ok(match self {
+            Named::Uuid(id) => (id, false),
+            Named::Text { former, .. } if is_of(client, former, user).await? => (former, true),
+            Named::Text { own, .. } => (own, false),
+        })
+    }
+}
+
+/// Whether the id belongs to a job of this user that is in the queue or ended recently.
+async fn is_of(client: &Client, id: Uuid, user: &str) -> Result<bool, Failure> {
+    // Job 0 does not exist, so this call changes nothing; a known id is refused with another reason.
+    let request_id = id.as_bytes().to_vec().into();
+    match client.cancel_job(v1::CancelJobRequest { request_id, job_id: 0, user: user.to_owned() }).await {
+        Err(error) if error.reason() == proto::reason::REQUEST_MISMATCH.name => {}
+        Err(error @ (Error::Unreachable(_) | Error::Unknown(_))) => return Err(error.into()),
+        _ => return Ok(false),
+    }
+    Ok(find(client, id).await?.is_some_and(|job| job.user == user))
+}
+
+/// The job that was submitted with this id, if it is in the queue or ended recently.
+async fn find(client: &Client, id: Uuid) -> Result<Option<v1::Job>, Error> {
+    let id = id.to_string();
+    let mut page = String::new();
+    loop {
+        let request = v1::ListJobsRequest { ended: true, page: page.clone(), ..Default::default() };
+        let reply = client.list_jobs(request).await?;
+        if let Some(job) = reply.jobs.into_iter().find(|job| job.request_id == id) {
+            return Ok(Some(job));
+        }
+        page = reply.next_page;
+        if page.is_empty() {
+            return Ok(None);
+        }
+    }
+}
+
+/// The description of the job that has this id.
+pub async fn submitted(client: &Client, id: &[u8]) -> Option<v1::JobSpec> {
+    find(client, Uuid::from_slice(id).ok()?).await.ok()??.spec
+}
+
+/// Which job already has the id of a refused submission, and how the two differ.
+pub async fn holder(client: &Client, id: &[u8], wanted: &v1::JobSpec) -> Option<String> {
+    let job = find(client, Uuid::from_slice(id).ok()?).await.ok()??;
+    let (theirs, ours) = (job.spec?.body.unwrap_or_default(), wanted.body.clone().unwrap_or_default());
+    let place = |cwd: &str| if cwd.is_empty() { "a fresh directory".to_owned() } else { cwd.to_owned() };
+    let differs = match () {
+        () if !job.details_for.is_empty() => format!("it is {}'s", job.user),
+        () if theirs.argv != ours.argv => format!("its command is {}", quoted(&theirs.argv)),
+        () if theirs.cwd != ours.cwd => {
+            format!("it starts in {}, this one in {}", place(&theirs.cwd), place(&ours.cwd))
+        }
+        () => "it had other options or variables".to_owned(),
+    };
+    Some(format!("job {} has this request id, and {differs}", job.id))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_text_belongs_to_its_user_and_a_uuid_to_all() {
+        let id = |text: &str, user: &str| match read(text, user) {
+            Ok(Named::Uuid(id)) => id,
+            Ok(Named::Text { own, .. }) => own,
+            Err(failure) => panic!("{}", failure.message),
+        };
+        assert_eq!(id("nightly-1", "ann"), id("nightly-1", "ann"));
+        assert_ne!(id("nightly-1", "ann"), id("nightly-1", "bob"));
+        let uuid = "0190b5a4-7c3e-7a10-8000-0123456789ab";
+        assert_eq!(id(uuid, "ann"), id(uuid, "bob"));
+        assert!(read("", "ann").is_err() && read(&"x".repeat(201), "ann").is_err());
+    }
+}

@@ -1,0 +1,152 @@
+//! Files of sweeps: a task for each line, or for each element of a JSON list.
+
+use job_runtime::sweep_item::{Item, words};
+use proto::json::item_line;
+use proto::{Message, v1};
+use serde_json::value::RawValue;
+
+use crate::exit::Failure;
+use crate::input::excerpt::Source;
+use crate::output::humanize::counted;
+
+/// What a cluster takes of a job's command, variables and items together.
+const MOST_KIB: usize = 256;
+
+/// What the tasks of an array are about.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Items {
+    /// The file, as its user names it.
+    pub name: String,
+    /// One a line.
+    pub text: String,
+    pub count: u32,
+    pub are_json: bool,
+}
+
+/// `--each-line`. Blank lines are no tasks.
+pub fn lines(source: &Source) -> Result<Items, Failure> {
+    let (mut items, mut begin) = (Vec::new(), 0);
+    for line in source.text.split_inclusive('\n') {
+        // Files that were joined have a byte order mark each.
+        let rest = line.trim_start_matches('\u{feff}').trim_start();
+        let item = rest.trim_end();
+        if let Err(quote) = words(item) {
+            let at = begin + (line.len() - rest.len()) + quote;
+            return Err(source.error_at(&(at..at + 1), "this quote is not closed").advise(
+                "a line is split into words as by a shell: write \\' for an apostrophe, or give whole texts in a list to --from-json",
+            ));
+        }
+        items.extend(Some(item).filter(|item| !item.is_empty()));
+        begin += line.len();
+    }
+    all(source, items, false)
+}
+
+/// The hint about lines that look like comments, and are tasks as all others.
+pub fn comments(body: &v1::Body) -> Option<String> {
+    let attached = body.attached.as_ref().filter(|attached| !attached.json_items)?;
+    let count = attached.items.lines().filter(|item| item.starts_with('#')).count();
+    (count > 0).then(|| {
+        let lines = counted(u32::try_from(count).unwrap_or(u32::MAX), "line");
+        format!("--each-line makes a task of each line, also of {lines} with # in front: leave out comments.")
+    })
+}
+
+/// The refusal of a job's size in other words, if the items are most of it.
+pub fn too_long(body: &v1::Body, refusal: &Failure) -> Option<Failure> {
+    let attached = body.attached.as_ref()?;
+    let bytes = attached.items.len();
+    // The state, the log and gRPC have a limit each, and the highest one that is passed refuses it.
+    let is_size = refusal.reason == proto::reason::TOO_LARGE.name
+        || ["env and cwd hold ", "message length too large"].iter().any(|told| refusal.message.contains(told));
+    (is_size && 2 * bytes > body.encoded_len()).then(|| {
+        let message =
+            format!("the sweep has {} KiB; with its command it may have {MOST_KIB} KiB", bytes.div_ceil(1_024));
+        let look_up = "split the file, or let each task look its line up: \
+            ares submit --array 1-N -- sh -c 'train $(sed -n \"${ARES_TASK_INDEX}p\" FILE)'";
+        let failure = Failure { reason: refusal.reason.clone(), ..Failure::usage(message) };
+        failure.advise(if attached.json_items { "split the file" } else { look_up })
+    })
+}
+
+/// `--from-json`: a list, or several values one after the other.
+pub fn elements(source: &Source) -> Result<Items, Failure> {
+    let wrong = |error: serde_json::Error| {
+        let (at, told) = (source.byte_offset(error.line(), error.column()), error.to_string());
+        source.error_at(&(at..at + 1), told.split(" at line ").next().unwrap_or_default())
+    };
+    let values = serde_json::Deserializer::from_str(&source.text).into_iter::<&RawValue>();
+    let values = values.collect::<Result<Vec<_>, _>>().map_err(wrong)?;
+    let list = match values.as_slice() {
+        [one] if one.get().starts_with('[') => Some(serde_json::from_str::<Vec<&RawValue>>(one.get()).map_err(wrong)?),
+        [_] => {
+            return Err(Failure::usage(format!("{} has one value, not a list of them", source.name))
+                .advise("write [ before it and ] behind it"));
+        }
+        _ => None,
+    };
+    let texts: Vec<String> = list.unwrap_or(values).into_iter().map(item_line).collect();
+    all(source, texts.iter().map(String::as_str).collect(), true)
+}
+
+fn all(source: &Source, items: Vec<&str>, are_json: bool) -> Result<Items, Failure> {
+    let has_nul = |item: &&str| Item::read(item, are_json).words.iter().any(|word| word.contains('\0'));
+    if let Some(index) = items.iter().position(has_nul) {
+        let name = &source.name;
+        return Err(Failure::usage(format!("task {index} of {name} has a NUL character, which no process can take")));
+    }
+    match u32::try_from(items.len()) {
+        Ok(count) if count > 0 => Ok(Items { name: source.name.clone(), text: items.join("\n"), count, are_json }),
+        Ok(_) => Err(Failure::usage(format!("{} is empty, and so names no task", source.name))),
+        Err(_) => Err(Failure::usage(format!("{} has too many lines", source.name))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn source(text: &str) -> Source {
+        Source { name: "p".into(), text: text.into() }
+    }
+
+    fn told(read: Result<Items, Failure>) -> Result<(String, u32), String> {
+        read.map(|items| (items.text, items.count)).map_err(|failure| failure.message)
+    }
+
+    #[test]
+    fn each_line_is_a_task() {
+        assert_eq!(told(lines(&source("--lr 1\n\n \t--lr 2 \n"))), Ok(("--lr 1\n--lr 2".to_owned(), 2)));
+        assert_eq!(
+            told(lines(&source("a\n  it's\n"))),
+            Err("p, line 2, column 5: this quote is not closed".to_owned())
+        );
+        assert_eq!(told(lines(&source("a\n\u{feff}b\n"))), Ok(("a\nb".to_owned(), 2)));
+        assert_eq!(told(lines(&source("\n"))), Err("p is empty, and so names no task".to_owned()));
+    }
+
+    #[test]
+    fn lines_that_look_like_comments_are_told() {
+        let told = |items: &str, json_items: bool| {
+            let attached = Some(v1::Attached { items: items.into(), json_items, ..Default::default() });
+            comments(&v1::Body { attached, ..Default::default() })
+        };
+        assert!(told("# rates\n--lr 1", false).is_some_and(|told| told.contains("1 line with # in front")));
+        assert_eq!([told("--lr 1 # x", false), told("#", true)], [None, None]);
+    }
+
+    #[test]
+    fn each_element_is_a_task() {
+        for (text, items, count) in [
+            ("[{\"lr\": 1e-4,\n  \"x\": [1]}, \"a b\", 3]\n", "{\"lr\": 1e-4,   \"x\": [1]}\n\"a b\"\n3", 3),
+            ("{\"a\": 1}\n{\"a\": 2}\n", "{\"a\": 1}\n{\"a\": 2}", 2),
+        ] {
+            assert_eq!(told(elements(&source(text))), Ok((items.to_owned(), count)), "{text}");
+        }
+        assert_eq!(told(elements(&source("{\"a\": 1}"))), Err("p has one value, not a list of them".to_owned()));
+        let nul = told(elements(&source("[\"a\", [\"b\\u0000\"]]"))).expect_err("no process takes it");
+        assert!(nul.starts_with("task 1 of p has a NUL"), "{nul}");
+        let wrong = told(elements(&source("[1,\n 2 3]"))).expect_err("no comma");
+        assert!(wrong.starts_with("p, line 2, column ") && wrong.contains("expected `,` or `]`"), "{wrong}");
+    }
+}

@@ -1,0 +1,452 @@
+//! Finds mistakes in a job's command before it is submitted. Only a command that fails on every machine is refused,
+//! since a machine may have what is missing here.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+
+use job_runtime::script::{first_line, is_shell_builtin};
+use job_runtime::variables::{RANK_VARIABLES, RESERVED_VARIABLES};
+use proto::v1;
+
+use super::{ignored_directives, missing_variables, script_startup, slurm_usage, sweep_items, unexpanded_variables};
+use crate::exit::Failure;
+use crate::input::shell_script;
+use crate::output::humanize::quoted;
+
+/// Programs whose first argument is a script.
+const INTERPRETERS: [&str; 7] = ["python", "bash", "sh", "zsh", "perl", "ruby", "node"];
+/// The ends of scripts' names.
+const SCRIPTS: [&str; 6] = [".py", ".sh", ".bash", ".pl", ".R", ".jl"];
+/// Bytes of a script that are looked at.
+const MAX_SCANNED_BYTES: u64 = 1 << 18;
+/// Directories of programs that every machine has.
+const USUAL: [&str; 6] = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
+
+/// Where the user typed the command.
+pub struct SubmitContext<'a> {
+    /// The current directory.
+    pub here: &'a Path,
+    /// The user's PATH.
+    pub path: &'a OsStr,
+    /// Names of the user's variables, without those that each machine sets for its jobs.
+    pub own: &'a BTreeSet<String>,
+    /// The options before the command.
+    pub options: &'a [String],
+}
+
+/// Refuses a first word that no machine can execute.
+pub fn check_program(body: &v1::Body, place: &SubmitContext, starts_now: bool) -> Result<(), Failure> {
+    let Some(program) = body.argv.first().filter(|_| attached_script(body).is_none()) else { return Ok(()) };
+    let is_line =
+        program.split_once(' ').is_some_and(|(first, _)| !first.contains('/') && found(first, place.path).is_some());
+    // With --chdir, "test runs/go.sh" may be a path on the machines.
+    let may_be_there = program.contains('/') && !body.cwd.is_empty() && body.cwd_inode == 0;
+    let why = match is_line && !may_be_there && !place.here.join(program).exists() {
+        true => of_program(body, program, place),
+        // With an inode the job starts in this very directory.
+        false if starts_now && body.cwd_inode != 0 && program.contains('/') && Path::new(program).is_relative() => {
+            script_startup::unexecutable(program, place.here)
+                .filter(|_| !script_startup::is_executable(&place.here.join(program)))
+        }
+        false => None,
+    };
+    why.map_or(Ok(()), |why| Err(Failure::usage("the command can't start, so nothing was submitted").advise(why)))
+}
+
+/// Warnings about the command; an error if it can't work on any machine.
+pub fn lint_command(body: &v1::Body, place: &SubmitContext) -> Result<Vec<String>, Failure> {
+    let Some(program) = body.argv.first() else { return Ok(Vec::new()) };
+    if let Some(text) = attached_script(body) {
+        let told = of_file(body, Some((program.as_str(), text)), place);
+        return Ok(told.into_iter().chain(unexpanded_variables::beside_script(&body.argv)).collect());
+    }
+    let here = place.here;
+    let is_fresh = body.cwd.is_empty();
+    let is_missing = |word: &str| Path::new(word).is_relative() && !here.join(word).exists();
+    if is_fresh && program.contains('/') && !program.contains(' ') && is_missing(program) {
+        return Err(Failure::usage(format!("there is no {program} in {}: nothing was submitted", here.display()))
+            .advise("write its name as it is here, or its whole path on the machines"));
+    }
+    let mut told: Vec<String> = of_program(body, program, place).into_iter().collect();
+    let interprets = interprets(program);
+    told.extend(idle_shell_hint(body));
+    if let Some(script) = body.argv.get(1).filter(|word| interprets && !word.starts_with('-') && word.contains('.'))
+        && is_missing(script)
+        && (is_fresh || body.cwd_inode != 0)
+    {
+        told.push(format!("There is no {script} in this directory."));
+    }
+    let started = if interprets { body.argv[1..].iter().find(|word| !word.starts_with('-')) } else { Some(program) };
+    if let Some(notebook) = started.filter(|word| word.ends_with(".ipynb")) {
+        told.push(format!(
+            "{notebook} is a notebook, which no interpreter reads: jupyter nbconvert --to notebook --execute --inplace {} runs it.",
+            quoted([notebook])
+        ));
+    }
+    told.extend(
+        body.argv
+            .iter()
+            .take(2)
+            .filter_map(|word| ignored_directives::directives_hint(word, &here.join(word), place.options)),
+    );
+    if program.contains('/') {
+        told.extend(script_startup::unexecutable(program, here));
+    }
+    let file = script(body, here).and_then(|name| Some((name, beginning(name, here)?)));
+    let file = file.as_ref().map(|(name, text)| (*name, text.as_str()));
+    told.extend(of_file(body, file, place));
+    // The tasks of a sweep differ by their words.
+    let is_array = names_array(place.options) && !sweep_items::has_some(body);
+    let alike = || {
+        let (name, text) = file.filter(|(name, text)| is_array && !slurm_usage::is_of_a_shell(body, name, text))?;
+        unexpanded_variables::unused_index_hint(&body.argv, name, text)
+    };
+    told.extend(unexpanded_variables::unexpanded_variables_hint(&body.argv, is_array).or_else(alike));
+    Ok(told)
+}
+
+/// The hint about a shell, or another interpreter, that has nothing to run.
+pub fn idle_shell_hint(body: &v1::Body) -> Option<String> {
+    let program = body.argv.first().filter(|_| reads_its_program(body) && !body.input && !body.terminal)?;
+    Some(format!(
+        "A job gets no terminal unless it is asked for, and {program} nothing to read: ares run --pty -- {program} has one, ares run -- \
+         {program} runs what is piped to it."
+    ))
+}
+
+/// The text of a script that comes with the job.
+pub fn attached_script(body: &v1::Body) -> Option<&str> {
+    body.attached.as_ref().map(|attached| attached.script.as_str()).filter(|script| !script.is_empty())
+}
+
+/// What shows in the job's script and in the options before it. `file` as in `of_scripts`.
+fn of_file(body: &v1::Body, file: Option<(&str, &str)>, place: &SubmitContext) -> Vec<String> {
+    let link_dir = |program: &str| {
+        let path = found(program, place.path)?;
+        let is_ours = path.canonicalize().ok()? == std::env::current_exe().ok()?;
+        path.parent().filter(|_| is_ours).map(Path::to_owned)
+    };
+    let mut told = slurm_usage::slurm_hints_with_links(body, file, &link_dir);
+    told.extend(of_scripts(body, file, place));
+    told.extend(sweep_items::sweep_hint(body, file, &|name| beginning(name, place.here)));
+    told.extend(emptied(place.options));
+    told.extend(joined(place.options));
+    told.extend(overridden(place.options, body.no_rank_variables, names_array(place.options)));
+    told
+}
+
+fn names_array(options: &[String]) -> bool {
+    options.iter().any(|word| word == "--array" || word.starts_with("--array="))
+}
+
+/// What the job's scripts need and don't get. `file`: the name and text of the one that is a file here.
+fn of_scripts(body: &v1::Body, file: Option<(&str, &str)>, place: &SubmitContext) -> Vec<String> {
+    // `env LR=1 sh -c 'echo $LR'`
+    let given = body.argv.iter().filter_map(|word| word.split_once('='));
+    let mut env = body.env.clone();
+    env.extend(given.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    let typed = shell_script::scripts(&body.argv).map(|at| ("The command", body.argv[at].as_str(), true));
+    let read = typed.chain(file.map(|(name, text)| (name, text, slurm_usage::is_of_a_shell(body, name, text))));
+    let mut told = Vec::new();
+    for (name, text, is_of_a_shell) in read {
+        // A profile may set any variable.
+        let has_profile = is_of_a_shell && script_startup::reads_profile(name, text, &body.argv);
+        let own = if has_profile { BTreeSet::new() } else { place.own.clone() };
+        told.extend(missing_variables::missing_variables_hint(name, text, is_of_a_shell, &own, &env));
+        if is_of_a_shell {
+            told.extend(script_startup::of_shell(name, text, &body.argv, &env));
+            told.extend(script_startup::late_trap(name, text, body.warning));
+            // `sh -c 'python3 train.py $ARES_TASK_INDEX'`
+            let own = missing_variables::unset_by(text, &own);
+            let called: BTreeSet<String> =
+                shell_script::needed(text).into_iter().filter(|word| word.ends_with(".py")).collect();
+            let lacks = |name: &String| {
+                missing_variables::missing_variables_hint(name, &beginning(name, place.here)?, false, &own, &env)
+            };
+            told.extend(called.iter().filter_map(lacks));
+        }
+    }
+    let mut programs = slurm_usage::called_programs(body, file);
+    programs.extend(file.map(|(name, _)| name.to_owned()));
+    told.extend(missing_variables::modules(&programs, place.own, &env));
+    told
+}
+
+fn beginning(script: &str, here: &Path) -> Option<String> {
+    ignored_directives::beginning(&here.join(script), MAX_SCANNED_BYTES)
+}
+
+/// `--env A=1,B=2`: other schedulers read two variables, Ares one. The hint leaves the values out, since they may be
+/// secret.
+fn joined(options: &[String]) -> Option<String> {
+    // A value that contains another = is a list that belongs together.
+    let name = |part: &'_ str| {
+        let (name, value) = part.split_once('=')?;
+        (shell_script::is_variable(part) && !value.contains('=')).then(|| name.to_owned())
+    };
+    variables(options).find_map(|given| {
+        let names: Vec<String> = given.split(',').map(name).collect::<Option<_>>()?;
+        let (first, rest) = names.split_first().filter(|(_, rest)| !rest.is_empty())?;
+        let are = if rest.len() == 1 { "is" } else { "are" };
+        let each: Vec<String> = names.iter().map(|name| format!("-e {name}=...")).collect();
+        Some(format!("{} {are} part of {first}'s value: {} sets each.", rest.join(", "), each.join(" ")))
+    })
+}
+
+/// `--time-limit "$LIMIT"` of a variable that is not set: the job would run without a limit, and nothing said so.
+fn emptied(options: &[String]) -> Option<String> {
+    let is_option = |word: &str| word.starts_with('-') && !word.contains('=');
+    let behind = options.windows(2).filter(|pair| is_option(&pair[0]) && pair[1].is_empty()).map(|pair| &*pair[0]);
+    // `-eLR=` gives a variable an empty value.
+    let is_long = |name: &&str| name.starts_with("--") && is_option(name);
+    let within = options.iter().filter_map(|word| word.strip_suffix('=')).filter(is_long);
+    let names: Vec<&str> = behind.chain(within).collect();
+    let (has, does) = if names.len() == 1 { ("has", "does") } else { ("have", "do") };
+    (!names.is_empty()).then(|| {
+        format!("{} {has} an empty value, as of a variable that is not set, and {does} nothing.", names.join(", "))
+    })
+}
+
+/// The values of `--env`.
+fn variables(options: &[String]) -> impl Iterator<Item = &str> {
+    let behind = options.windows(2).filter(|pair| ["--env", "-e"].contains(&pair[0].as_str())).map(|pair| &*pair[1]);
+    behind.chain(options.iter().filter_map(|word| word.strip_prefix("--env=")))
+}
+
+/// `--env RANK=7`: the job gets the value of Ares.
+fn overridden(options: &[String], no_rank_variables: bool, is_array: bool) -> Option<String> {
+    let named: Vec<&str> = variables(options).map(|given| given.split('=').next().unwrap_or_default()).collect();
+    let is_of_ranks = |name: &&str| !no_rank_variables && RANK_VARIABLES.contains(name);
+    let is_of_tasks = |name: &&str| is_array && *name == "ARES_ARRAY_JOB_ID";
+    let is_ours = |name: &&str| is_of_ranks(name) || RESERVED_VARIABLES.contains(name) || is_of_tasks(name);
+    let ours: Vec<&str> = named.into_iter().filter(is_ours).collect();
+    let more = match ours.first()? {
+        first if *first == "CUDA_VISIBLE_DEVICES" => " --gpus N asks for GPUs.",
+        first if is_of_ranks(first) => " --rank-variables off leaves RANK and its like to the job.",
+        _ => "",
+    };
+    Some(format!("Ares sets {} itself for each process: the value of --env has no effect.{more}", ours.join(", ")))
+}
+
+/// What is wrong with the command's first word as a program.
+fn of_program(body: &v1::Body, program: &str, place: &SubmitContext) -> Option<String> {
+    let here = place.here;
+    let rest = || quoted(&body.argv[1..]);
+    if program == "--" {
+        return Some("-- is written twice, and the second one is taken for a program: leave one out.".to_owned());
+    }
+    if program.contains(' ') && !here.join(program).exists() {
+        let shell = if rest().is_empty() { format!(", or write sh -c {}", quoted([program])) } else { String::new() };
+        return Some(format!("{program:?} is one word, and so the name of a program: leave out the quotes{shell}"));
+    }
+    if program == "conda" && body.argv.get(1).is_some_and(|word| word == "activate") {
+        return Some(
+            "conda activate works in a shell alone: activate the environment here, and the job gets it; or write conda run -n NAME COMMAND."
+                .to_owned(),
+        );
+    }
+    if program.contains('/') {
+        return None;
+    }
+    if let Some((name, _)) = program.split_once('=').filter(|(name, _)| !name.is_empty()) {
+        return Some(format!("{program} is taken for a program: --env {} before -- sets {name}.", quoted([program])));
+    }
+    match (program, body.argv.len()) {
+        ("cd", 2) => return Some(format!("cd is no program: -D {} before -- starts the job there.", rest())),
+        _ if is_shell_builtin(program) => {
+            // Some shells named sh lack `source`, and `module` exists only in a login shell.
+            let shell = if program == "module" { "bash -lc" } else { "bash -c" };
+            return Some(format!("{program} works in a shell alone: write {shell} '{program} ... && COMMAND'."));
+        }
+        _ => {}
+    }
+    (found(program, place.path).is_none() && here.join(program).is_file()).then(|| {
+        let line = script_startup::command_of(program, here).unwrap_or_else(|| format!("./{program}"));
+        format!("{program} is looked for in PATH alone: write {line} for the one in this directory. The job is submitted as it is, since the machines may have one in their PATH.")
+    })
+}
+
+/// The program as the user's own shell finds it.
+fn found(program: &str, path: &OsStr) -> Option<PathBuf> {
+    std::env::split_paths(path).map(|dir| dir.join(program)).find(|path| path.is_file())
+}
+
+/// The hint about a program that this machine has in a place of its own, where others may have none.
+pub fn local_program_hint(body: &v1::Body, path: &OsStr) -> Option<String> {
+    let is_named = |program: &&String| attached_script(body).is_none() && !program.contains(['/', ' ', '=']);
+    // Each agent gives its jobs its own program.
+    let program = body.argv.first().filter(is_named).filter(|program| *program != "ares")?;
+    let found = found(program, path)?;
+    let dir = found.parent()?;
+    let comes_along = ["PATH", "ARES_PATH_PREPEND"].iter().filter_map(|name| body.env.get(*name));
+    let is_known = USUAL.iter().any(|usual| dir == Path::new(usual))
+        || comes_along.flat_map(std::env::split_paths).any(|path| path == dir);
+    (!is_known).then(|| {
+        format!(
+            "{program} is {} here. If the machines don't find it, write that whole path, or --export PATH.",
+            found.display()
+        )
+    })
+}
+
+/// Whether a program takes a script.
+fn interprets(program: &str) -> bool {
+    let name = program.rsplit('/').next().unwrap_or_default();
+    INTERPRETERS.contains(&name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.'))
+}
+
+/// Whether the command reads its program from standard input: `bash`, `python3 -`, `bash -s`.
+pub fn reads_its_program(body: &v1::Body) -> bool {
+    let Some((program, words)) = body.argv.split_first() else { return false };
+    let reads = match words.iter().find(|word| !["-i", "-l", "--login", "-u"].contains(&word.as_str())) {
+        None => true,
+        Some(word) => ["-", "-s", "/dev/stdin"].contains(&word.as_str()),
+    };
+    interprets(program) && reads
+}
+
+/// The script that the job runs, if it is a local file: its content is read only when the job starts.
+pub fn script<'a>(body: &'a v1::Body, here: &Path) -> Option<&'a str> {
+    let program = body.argv.first()?;
+    let is_script = |at: usize, word: &String| match at {
+        0 => word.contains('/') && starts_with(&here.join(word), b"#!"),
+        _ => {
+            (at == 1 && interprets(program) || SCRIPTS.iter().any(|end| word.ends_with(end)))
+                && here.join(word).is_file()
+        }
+    };
+    body.argv.iter().enumerate().find(|(at, word)| is_script(*at, word)).map(|(_, word)| word.as_str())
+}
+
+fn starts_with(path: &Path, wanted: &[u8]) -> bool {
+    first_line(path).is_some_and(|line| line.starts_with(wanted))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_can_not_work_is_told() {
+        let dir = tempfile::tempdir().unwrap();
+        let here = dir.path();
+        std::fs::write(here.join("job.sh"), "#!/bin/sh\n#SBATCH --gres=gpu:2\ntrue\n").unwrap();
+        std::fs::write(here.join("dos.sh"), "#!/bin/sh\r\ntrue\r\n").unwrap();
+        std::fs::write(here.join("train.py"), "").unwrap();
+        std::fs::write(here.join("fold.py"), "os.environ['SLURM_ARRAY_TASK_ID']").unwrap();
+        std::fs::write(here.join("lr.py"), "os.environ.get('DATA', '1e-3')").unwrap();
+        let body = |line: &str| v1::Body { argv: shlex::split(line).unwrap(), ..Default::default() };
+        let tools = here.join("tools");
+        std::fs::create_dir(&tools).unwrap();
+        std::fs::write(tools.join("mytool"), "").unwrap();
+        let own = ["DATA".to_owned()].into();
+        let place = SubmitContext { here, path: tools.as_os_str(), own: &own, options: &[] };
+        let spaced = body("'mytool runs/go.sh'");
+        assert!(check_program(&spaced, &place, true).is_err());
+        assert!(check_program(&v1::Body { cwd: "/on/machines".into(), ..spaced }, &place, true).is_ok());
+        let told = |line: &str| match lint_command(&body(line), &place) {
+            Ok(told) => told.join(" "),
+            Err(failure) => failure.message,
+        };
+        for (line, wanted) in [
+            ("'python3 train.py'", "leave out the quotes, or write sh -c 'python3 train.py'"),
+            ("'python3 train.py' --lr 1", "\"python3 train.py\" is one word"),
+            ("job.sh", "write sh job.sh for the one in this directory"),
+            ("bash dos.sh", "The lines of dos.sh end as on Windows"),
+            (
+                "./fold.py",
+                "There is no right to execute ./fold.py: chmod +x ./fold.py gives it, or write python3 ./fold.py.",
+            ),
+            ("python3 eval.ipynb", "eval.ipynb is a notebook"),
+            ("sh -c 'ls $DATA'", "The command reads DATA, which you have set and the job has not: --export DATA"),
+            ("python3 lr.py", "lr.py reads DATA, which you have set and the job has not: --export DATA"),
+            ("sh -c 'python3 lr.py $ARES_TASK_INDEX'", "lr.py reads DATA, which you have set"),
+            ("sh -c 'SEED=1 python3 lr.py'", "lr.py reads DATA, which you have set"),
+            ("conda activate t", "activate the environment here, and the job gets it"),
+            ("sh -c 'nohup python3 train.py &'", "The command leaves its last work in the background"),
+            ("./job.sh", "./job.sh has #SBATCH lines, which are not read behind --."),
+            ("./dos.sh", "The first line of ./dos.sh ends as on Windows"),
+            ("./jb.sh", "there is no ./jb.sh in /"),
+            ("python3 trian.py", "There is no trian.py in this directory."),
+            ("bash", "A job gets no terminal"),
+            ("python3 -", "A job gets no terminal"),
+            ("cd src", "-D src before --"),
+            ("source venv/bin/activate", "source works in a shell alone: write bash -c 'source ..."),
+            ("module load cuda", "write bash -lc 'module ..."),
+            (
+                "python3 fold.py",
+                "fold.py reads variables of Slurm, which only --compat slurm gives to a job: SLURM_ARRAY_TASK_ID is",
+            ),
+            ("sh -c 'echo $SLURM_JOB_ID'", "The command reads variables of Slurm"),
+            ("python3 train.py '$SLURM_ARRAY_TASK_ID'", "write sh -c 'python3 train.py $ARES_TASK_INDEX'"),
+            ("X=1 python3 train.py", "--env 'X=1' before -- sets X"),
+            ("-- python3 train.py", "-- is written twice"),
+            ("sh -c 'srun true'", "The job calls srun"),
+        ] {
+            assert!(told(line).contains(wanted), "{line}: {}", told(line));
+        }
+        for fine in [
+            "python3 train.py",
+            "python3 train.py eval.ipynb",
+            "sh -c 'a b'",
+            "sh -c 'DATA=/x python3 lr.py'",
+            "env DATA=/x sh -c 'ls $DATA'",
+            "bash -lc 'ls $DATA; python3 lr.py'",
+            "python3 /x/y.py",
+            "true",
+            "/x/y",
+            "mytool",
+        ] {
+            assert_eq!(told(fine), "", "{fine}");
+        }
+        let attached = Some(v1::Attached { script: "true\n".into(), ..Default::default() });
+        let sent = v1::Body { attached, ..body("job.sh '$SLURM_PROCID'") };
+        let of_sent = super::lint_command(&sent, &place).unwrap_or_default().join(" ");
+        assert!(of_sent.ends_with("$SLURM_PROCID stays as it is: write it into the script."), "{of_sent}");
+        let warning = Some(v1::Warning { signal: 10, before_ms: 6_000 });
+        let late = v1::Body { warning, ..body("sh -c 'trap save USR1; python3 train.py'") };
+        let of_late = super::lint_command(&late, &place).unwrap_or_default().join(" ");
+        assert!(of_late.starts_with("The command has a trap for USR1, which"), "{of_late}");
+        let away = local_program_hint(&body("mytool"), place.path).unwrap_or_default();
+        assert!(
+            away.ends_with(
+                "/tools/mytool here. If the machines don't find it, write that whole path, or --export PATH."
+            )
+        );
+        for (line, wanted) in [
+            ("submit --env A=1,B=2", "B is part of A's value: -e A=... -e B=... sets each."),
+            ("submit --env=A=1,B=,C=3", "B, C are part of A's value"),
+            ("submit -e A=1,2 -e B=x=1,y=2 -l A=1,B=2", ""),
+        ] {
+            let told = joined(&shlex::split(line).unwrap()).unwrap_or_default();
+            assert!(told.starts_with(wanted) && told.is_empty() == wanted.is_empty(), "{line}: {told}");
+        }
+        for (line, off, wanted) in [
+            ("submit -e CUDA_VISIBLE_DEVICES=3", false, "Ares sets CUDA_VISIBLE_DEVICES itself for each process"),
+            ("submit --env=RANK=7 -e A=1 -e MASTER_PORT=1", false, "Ares sets MASTER_PORT, RANK itself"),
+            ("submit -e ARES_LIMIT_MS=5 --array=1", false, "Ares sets ARES_LIMIT_MS itself"),
+            ("submit --array=1 -e ARES_ARRAY_JOB_ID=5", false, "Ares sets ARES_ARRAY_JOB_ID itself"),
+            ("submit -e RANK=7 -e ARES_SERVER=x:1 -e ARES_ARRAY_JOB_ID=5 -e ARES_RESTORE_FROM=x", true, ""),
+        ] {
+            let told = overridden(&shlex::split(line).unwrap(), off, line.contains("--array")).unwrap_or_default();
+            assert!(told.starts_with(wanted) && told.is_empty() == wanted.is_empty(), "{line}: {told}");
+        }
+        for (line, wanted) in [
+            ("submit --time-limit '' -c 2 --begin=", "--time-limit, --begin have an empty value"),
+            ("submit -t ''", "-t has an empty value"),
+            ("submit -e A= --env=B= -eC= -t 5m", ""),
+        ] {
+            let told = emptied(&shlex::split(line).unwrap()).unwrap_or_default();
+            assert!(told.starts_with(wanted) && told.is_empty() == wanted.is_empty(), "{line}: {told}");
+        }
+        for (line, wanted) in [
+            ("python3 -u train.py", Some("train.py")),
+            ("./job.sh x", Some("./job.sh")),
+            ("sh -c true", None),
+            ("cat job.txt", None),
+        ] {
+            assert_eq!(script(&body(line), here), wanted, "{line}");
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! The hint about a script with `#SBATCH` or `#ARES` lines behind `--`, where they are not read.
+
+use std::io::Read;
+use std::path::Path;
+
+use crate::input::excerpt::Source;
+use crate::output::humanize::quoted;
+use crate::submit::command_line::Line;
+use crate::submit::directives::{Directive, goes_before, has_some, parse_directives};
+
+/// `options`: the command line up to the job's command. If it says all that the lines ask for, there is nothing to tell.
+pub fn directives_hint(script: &str, path: &Path, options: &[String]) -> Option<String> {
+    // The lines stand before the first command, so the beginning of the file is enough.
+    let source = Source { name: script.to_owned(), text: beginning(path, 8_192)? };
+    let mark = has_some(&source.text)?;
+    let line = Line::read(options);
+    let said = line.as_ref().map(|line| line.parsed_options(options)).unwrap_or_default();
+    let names: Vec<String> = said.iter().map(|one| one.name().to_owned()).collect();
+    let is_said = |wish: &Directive| line.as_ref().is_some_and(|line| goes_before(line, &said, wish));
+    if parse_directives(&source, &names, &[]).is_ok_and(|found| found.wishes.iter().all(is_said)) {
+        return None;
+    }
+    let verb = line.as_ref().map_or("submit", |line| options[line.verb].as_str());
+    let shown = quoted([script]);
+    Some(format!("{script} has {mark} lines, which are not read behind --. Without it they are: ares {verb} {shown}"))
+}
+
+/// The beginning of a regular file. A pipe is not opened, since that would wait for its writer.
+pub fn beginning(path: &Path, most: u64) -> Option<String> {
+    let mut text = Vec::new();
+    let file = path.is_file().then(|| std::fs::File::open(path).ok()).flatten()?;
+    file.take(most).read_to_end(&mut text).ok()?;
+    Some(String::from_utf8_lossy(&text).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_behind_dashes_are_told_unless_the_options_say_the_same() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("job.sh");
+        let told = |lines: &str, typed: &str| {
+            std::fs::write(&path, format!("#!/bin/sh\n{lines}\ntrue\n")).unwrap();
+            directives_hint("./job.sh", &path, &shlex::split(typed).unwrap()).unwrap_or_default()
+        };
+        let hint = "./job.sh has #SBATCH lines, which are not read behind --. Without it they are: ares run ./job.sh";
+        assert_eq!(told("#SBATCH --gres=gpu:2 -t 10", "ares run --gpus 2"), hint);
+        assert!(told("#SBATCH --partition=x", "ares submit").ends_with("ares submit ./job.sh"));
+        assert!(told("#ARES --gpus 2", "").contains("has #ARES lines"));
+        for (lines, typed) in [
+            ("#SBATCH --gres=gpu:2 -t 10", "ares run -t 5m --gpus 1"),
+            ("#SBATCH --requeue", "ares submit"),
+            ("# SBATCH is unknown here", "ares submit"),
+        ] {
+            assert_eq!(told(lines, typed), "", "{lines}");
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! Mistakes in a job's command that show before it is submitted, and what to write instead.
+
+pub(crate) mod command;
+pub mod corrections;
+mod ignored_directives;
+mod missing_variables;
+pub(crate) mod script_startup;
+mod slurm_usage;
+mod sweep_items;
+mod unexpanded_variables;
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use job_runtime::variables::NODE_VARIABLES;
+use proto::{Client, v1};
+
+use crate::exit::Failure;
+use crate::job::directory;
+use crate::job::environment::NEVER;
+use crate::submit::command_line::Line;
+
+/// Variables of a session that scripts ask for, such as `DISPLAY`: on another machine they lead nowhere.
+const OF_THE_SESSION: [&str; 7] =
+    ["DISPLAY", "WAYLAND_DISPLAY", "XAUTHORITY", "XDG_RUNTIME_DIR", "SSH_CLIENT", "SSH_CONNECTION", "SSH_TTY"];
+
+/// Warnings about the command before it is submitted; an error if it fails on every machine.
+pub fn check_command(spec: &v1::JobSpec) -> Result<Vec<String>, Failure> {
+    spec.body.iter().filter(|_| spec.array.is_some()).try_for_each(slurm_usage::check_index)?;
+    let Some(body) = of_machines(spec) else { return Ok(spec.body.as_ref().map(in_an_image).unwrap_or_default()) };
+    let mut options: Vec<String> = std::env::args().take_while(|word| word != "--").collect();
+    // What stands behind a script is its own.
+    options.truncate(Line::read(&options).map_or(options.len(), |line| line.next));
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let Some(here) = begins_in(body) else { return Ok(Vec::new()) };
+    // Slurm's variables have hints of their own.
+    let is_own = |name: &String| {
+        let is_set_there = |names: &[&str]| names.contains(&name.as_str());
+        !is_set_there(&NEVER)
+            && !is_set_there(&OF_THE_SESSION)
+            && !is_set_there(&NODE_VARIABLES)
+            && !name.starts_with("ARES_")
+            && !name.starts_with("SLURM")
+    };
+    let set = std::env::vars_os().filter(|(_, value)| !value.is_empty());
+    let own = set.filter_map(|(name, _)| name.into_string().ok()).filter(is_own).collect();
+    let place = command::SubmitContext { here: &here, path: &path, own: &own, options: &options };
+    // Its user has time to mend a file of a job that starts later.
+    let starts_now = !spec.hold && spec.begin_unix_ms == 0 && spec.after.is_empty();
+    command::check_program(body, &place, starts_now)?;
+    let mut told = command::lint_command(body, &place)?;
+    told.extend(unexpanded_variables::in_options(&options));
+    Ok(told)
+}
+
+/// The command, if it runs on the machines' own files. What this machine has tells nothing of an image.
+fn of_machines(spec: &v1::JobSpec) -> Option<&v1::Body> {
+    spec.body.as_ref().filter(|_| spec.image.is_empty())
+}
+
+/// What is told of a command whatever files are around it.
+fn in_an_image(body: &v1::Body) -> Vec<String> {
+    let file = body.argv.first().map(String::as_str).zip(command::attached_script(body));
+    let of_items = sweep_items::sweep_hint(body, file, &|_| None);
+    match file {
+        Some((name, text)) => {
+            let mut told = slurm_usage::slurm_hints(body, file);
+            told.extend(of_items);
+            let late = script_startup::late_trap(name, text, body.warning);
+            told.extend(late.filter(|_| slurm_usage::is_of_a_shell(body, name, text)));
+            told.extend(unexpanded_variables::beside_script(&body.argv));
+            told
+        }
+        None => command::idle_shell_hint(body).into_iter().chain(of_items).collect(),
+    }
+}
+
+/// The hint about a program that the machines may not find, unless one of them is this machine.
+pub async fn local_program_hint(client: &Client, spec: &v1::JobSpec) -> Option<String> {
+    /// Users of a larger cluster have a machine of their own to submit from.
+    const MAX_SMALL_CLUSTER_NODES: u32 = 64;
+    let hint = command::local_program_hint(of_machines(spec)?, &std::env::var_os("PATH").unwrap_or_default())?;
+    let request =
+        v1::ListNodesRequest { read: v1::ReadMode::Stale.into(), limit: MAX_SMALL_CLUSTER_NODES, ..Default::default() };
+    for node in client.list_nodes(request).await.unwrap_or_default().nodes {
+        // A name is not looked up: that may take long.
+        if node.address.parse::<SocketAddr>().is_ok() && !proto::names::is_elsewhere(&node.address).await {
+            return None;
+        }
+    }
+    Some(hint)
+}
+
+/// The directory in which a job's script is looked for: that of `--chdir`, if it is here, else the current one.
+fn begins_in(body: &v1::Body) -> Option<PathBuf> {
+    let chosen = PathBuf::from(&body.cwd);
+    if chosen.is_dir() { Some(chosen) } else { directory::here().ok() }
+}
+
+/// For a job that starts later: a note that its script is read only then.
+pub fn deferred_script_hint(body: &v1::Body) -> Option<String> {
+    let script = command::script(body, &begins_in(body)?)?;
+    Some(format!(
+        "{script} is read when the job starts: what is changed in it until then holds. To keep this version, submit a copy of it."
+    ))
+}

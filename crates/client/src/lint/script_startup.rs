@@ -1,0 +1,175 @@
+//! Hints about scripts that work where they are typed and not in a job: files that can't be executed, shells that nothing
+//! has set up, work in the background.
+
+use std::collections::HashMap;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use job_runtime::script::{first_line, has_crlf};
+use proto::v1;
+
+use crate::input::shell_script;
+use crate::output::humanize::{quoted, signal_name};
+
+/// Begins text files of some editors on Windows.
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+/// Words of scripts that set their shell up themselves, for `module` and `conda`.
+const SET_UP: [&str; 7] =
+    ["/etc/profile", "/init/", "lmod", "bashrc", "bash_profile", "etc/profile.d/conda.sh", "shell.bash hook"];
+
+/// By this variable bash passes on its function `module`: `--export all` has it.
+const MODULE: &str = "BASH_FUNC_module%%";
+
+/// What keeps the kernel from executing this file.
+pub fn unexecutable(program: &str, here: &Path) -> Option<String> {
+    let (path, word) = (here.join(program), quoted([program]));
+    let line = first_line(&path)?;
+    if has_crlf(&line) {
+        return Some(format!(
+            "The first line of {program} ends as on Windows, and its interpreter is not found so: sed -i 's/\\r$//' {word} mends it."
+        ));
+    }
+    if line.starts_with(BYTE_ORDER_MARK) {
+        return Some(format!(
+            "{program} begins with a byte order mark, as on Windows, and its interpreter is not found so: sed -i '1s/^\\xEF\\xBB\\xBF//' {word} \
+             mends it."
+        ));
+    }
+    let by_interpreter = command_of(program, here).map(|line| format!(", or write {line}")).unwrap_or_default();
+    (!is_executable(&path))
+        .then(|| format!("There is no right to execute {program}: chmod +x {word} gives it{by_interpreter}."))
+}
+
+pub fn is_executable(path: &Path) -> bool {
+    path.metadata().is_ok_and(|meta| meta.permissions().mode() & 0o111 != 0)
+}
+
+/// How a job starts a file of this directory: by its path, or by its interpreter if it may not be executed.
+pub fn command_of(file: &str, here: &Path) -> Option<String> {
+    let path = here.join(file);
+    let line = first_line(&path)?;
+    if is_executable(&path) {
+        return Some(if file.contains('/') { quoted([file]) } else { quoted([&format!("./{file}")]) });
+    }
+    let line = String::from_utf8_lossy(&line);
+    let program = |word: &str| word.rsplit('/').next().unwrap_or_default().to_owned();
+    let named = line
+        .strip_prefix("#!")
+        .and_then(|line| line.split_whitespace().map(program).find(|word| word != "env" && !word.starts_with('-')));
+    let usual = match path.extension().and_then(|ending| ending.to_str()) {
+        Some("py") => Some("python3".to_owned()),
+        Some("sh") => Some("bash".to_owned()),
+        _ => None,
+    };
+    Some(format!("{} {}", named.or(usual)?, quoted([file])))
+}
+
+/// Whether the script's shell is a login shell, which reads the profile of its user.
+pub fn reads_profile(name: &str, text: &str, argv: &[String]) -> bool {
+    let first = text.lines().next().filter(|line| line.starts_with("#!")).unwrap_or_default();
+    let is_login =
+        |word: &str| word == "--login" || word.starts_with('-') && !word.starts_with("--") && word.contains('l');
+    argv.iter().map(String::as_str).take_while(|word| *word != name).chain(first.split(' ')).any(is_login)
+}
+
+/// The hints about what a shell runs. `name`: what the user calls the script; `argv` and `env`: the job's command and
+/// variables.
+pub fn of_shell(name: &str, text: &str, argv: &[String], env: &HashMap<String, String>) -> Vec<String> {
+    let mut told = Vec::new();
+    // The kernel stumbles over the first line of a program before a shell does.
+    if text.contains("\r\n") && argv.first().is_none_or(|program| program != name) {
+        told.push(format!(
+            "The lines of {name} end as on Windows, and a shell takes that for a part of their last words: sed -i 's/\\r$//' {} mends it.",
+            quoted([name])
+        ));
+    }
+    if shell_script::ends_before_its_work(text) {
+        told.push(format!(
+            "{name} leaves its last work in the background (&) and ends. The job ends with it, and kills that work: leave the & out, or write \
+             wait as the last line."
+        ));
+    }
+    let is_set_up = SET_UP.iter().any(|word| text.contains(word)) || reads_profile(name, text, argv);
+    let calls = shell_script::programs(text);
+    if !is_set_up && !env.contains_key(MODULE) && calls.iter().any(|call| call == "module") {
+        told.push(format!(
+            "{name} calls module, which a login shell alone knows: bash -l SCRIPT starts one, as does #!/bin/bash -l in its first line, and bash -lc one for a command in quotes."
+        ));
+    }
+    if !is_set_up && calls.iter().any(|call| call == "conda") && text.contains("conda activate") {
+        told.push(format!(
+            "{name} calls conda activate, which fails in a shell that conda has not set up. Leave it out, and activate the environment before \
+             you submit: the job gets it."
+        ));
+    }
+    told
+}
+
+/// The hint about a `trap` for the signal before the time limit. It ends with what to type, without a full stop.
+pub fn late_trap(name: &str, text: &str, warning: Option<v1::Warning>) -> Option<String> {
+    let signal = signal_name(warning?.signal)?;
+    shell_script::traps_late(text, signal).then(|| {
+        format!(
+            "{name} has a trap for {signal}, which its shell runs only once the program in the foreground has ended. For one that runs at once, \
+             write COMMAND & wait $! || wait $!"
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_is_started_by_its_path_or_its_interpreter() {
+        let dir = tempfile::tempdir().unwrap();
+        let here = dir.path();
+        for (file, text, mode, wanted) in [
+            ("a.sh", "#!/bin/bash -l\n", 0o755, Some("./a.sh")),
+            ("b.sh", "#!/bin/sh\n", 0o644, Some("sh b.sh")),
+            ("c", "#!/usr/bin/env -S python3 -u\n", 0o644, Some("python3 c")),
+            ("d e.py", "import x\n", 0o644, Some("python3 'd e.py'")),
+            ("f.sh", "ls\n", 0o644, Some("bash f.sh")),
+            ("g.txt", "ls\n", 0o644, None),
+        ] {
+            std::fs::write(here.join(file), text).unwrap();
+            std::fs::set_permissions(here.join(file), PermissionsExt::from_mode(mode)).unwrap();
+            assert_eq!(command_of(file, here).as_deref(), wanted, "{file}");
+        }
+        assert_eq!(command_of("missing.sh", here), None);
+        assert_eq!(unexecutable("./a.sh", here), None);
+        let told = unexecutable("./b.sh", here).unwrap();
+        assert!(told.ends_with("chmod +x ./b.sh gives it, or write sh ./b.sh."), "{told}");
+        std::fs::write(here.join("h.sh"), "\u{feff}#!/bin/sh\n").unwrap();
+        assert!(unexecutable("./h.sh", here).is_some_and(|told| told.contains("byte order mark")));
+    }
+
+    #[test]
+    fn what_a_shell_of_a_job_lacks_is_told() {
+        let argv = |line: &str| shlex::split(line).unwrap();
+        for (line, text, wanted) in [
+            ("bash job.sh", "cd data\r\npython3 x.py\r\n", "sed -i 's/\\r$//' job.sh mends it"),
+            ("./job.sh", "nohup python3 x.py &\n", "write wait as the last line"),
+            ("./job.sh", "#!/bin/bash\nmodule load cuda\n", "bash -l SCRIPT"),
+            ("./job.sh", "#!/bin/bash\nconda activate t\npython3 x.py\n", "activate the environment before you submit"),
+        ] {
+            let told = of_shell("job.sh", text, &argv(line), &HashMap::new()).join(" ");
+            assert!(told.contains(wanted), "{line}, {text:?}: {told}");
+        }
+        for (line, text) in [
+            ("bash -l job.sh", "module load cuda\n"),
+            ("./job.sh", "#!/bin/bash -l\nmodule load cuda\n"),
+            ("./job.sh", "source ~/miniconda3/etc/profile.d/conda.sh\nconda activate t\n"),
+            ("./job.sh", "eval \"$(conda shell.bash hook)\"\nconda activate t\n"),
+            ("./job.sh", "a &\nb &\nwait\n"),
+        ] {
+            assert!(of_shell("job.sh", text, &argv(line), &HashMap::new()).is_empty(), "{line}, {text:?}");
+        }
+        let trap = "trap save USR1\npython3 x.py\n";
+        let told = |signal: u32| late_trap("job.sh", trap, Some(v1::Warning { signal, before_ms: 6_000 }));
+        assert!(told(10).is_some_and(|told| told.ends_with("write COMMAND & wait $! || wait $!")));
+        assert_eq!((told(12), late_trap("job.sh", trap, None)), (None, None));
+        let exported = [(MODULE.to_owned(), "() { :; }".to_owned())].into();
+        assert!(of_shell("job.sh", "module load cuda\n", &argv("bash job.sh"), &exported).is_empty());
+    }
+}

@@ -1,0 +1,238 @@
+//! Hints about commands that expect Slurm around them: only jobs that ask for its variables have them, and its programs know
+//! no job of Ares.
+
+use std::collections::{BTreeMap, HashSet};
+use std::path::PathBuf;
+
+use proto::v1;
+
+use crate::exit::Failure;
+use crate::input::shell_script::{self, code, is_part, is_shell};
+use crate::submit::directives;
+
+/// Slurm's variables, and the variables of Ares that replace them.
+const VARIABLES: [(&str, &str); 16] = [
+    ("SLURM_ARRAY_TASK_ID", "ARES_TASK_INDEX"),
+    ("SLURM_ARRAY_JOB_ID", "ARES_ARRAY_JOB_ID"),
+    ("SLURM_JOB_ID", "ARES_JOB_ID"),
+    ("SLURM_JOBID", "ARES_JOB_ID"),
+    ("SLURM_JOB_NAME", "ARES_JOB_NAME"),
+    ("SLURM_PROCID", "RANK"),
+    ("SLURM_NTASKS", "WORLD_SIZE"),
+    ("SLURM_NPROCS", "WORLD_SIZE"),
+    ("SLURM_LOCALID", "LOCAL_RANK"),
+    ("SLURM_NTASKS_PER_NODE", "LOCAL_WORLD_SIZE"),
+    ("SLURM_NODEID", "NODE_RANK"),
+    ("SLURM_NNODES", "ARES_NODES"),
+    ("SLURM_JOB_NUM_NODES", "ARES_NODES"),
+    ("SLURM_GPUS", "ARES_GPUS"),
+    ("SLURM_JOB_GPUS", "CUDA_VISIBLE_DEVICES"),
+    ("SLURMD_NODENAME", "ARES_NODE"),
+];
+/// Slurm's variables without a counterpart among variables, and what to use instead.
+const OTHERWISE: [(&str, &str); 5] = [
+    ("SLURM_SUBMIT_DIR", "the directory in which -D . starts the job"),
+    ("SLURM_RESTART_COUNT", "ARES_ATTEMPT less 1"),
+    ("SLURM_CPUS_PER_TASK", "the number that --cores names"),
+    ("SLURM_JOB_NODELIST", "not needed: MASTER_ADDR is the first machine"),
+    ("SLURM_NODELIST", "not needed: MASTER_ADDR is the first machine"),
+];
+/// Slurm's programs, and what to do instead.
+const PROGRAMS: [(&str, &str); 8] = [
+    (
+        "srun",
+        "leave it out, since Ares starts each process itself; --ranks-per-node N starts several on a machine. Or submit it with sbatch, which ares slurm-links makes",
+    ),
+    ("sbatch", "write ares submit -- COMMAND"),
+    ("salloc", "write ares run -- COMMAND"),
+    ("scontrol", "ares show JOB tells about a job, and MASTER_ADDR is the address of its first machine"),
+    ("squeue", "write ares queue"),
+    ("scancel", "write ares cancel JOB"),
+    ("sacct", "write ares history"),
+    ("sinfo", "write ares nodes"),
+];
+
+/// The hints about a job's command; `file`: the name and text of its script, if that is a file here.
+pub fn slurm_hints(body: &v1::Body, file: Option<(&str, &str)>) -> Vec<String> {
+    slurm_hints_with_links(body, file, &|_| None)
+}
+
+/// The same. `link_dir`: the directory in which the user's shell finds a program as a link to `ares`.
+pub fn slurm_hints_with_links(
+    body: &v1::Body,
+    file: Option<(&str, &str)>,
+    link_dir: &dyn Fn(&str) -> Option<PathBuf>,
+) -> Vec<String> {
+    if body.attached.as_ref().is_some_and(|attached| attached.slurm) {
+        return Vec::new();
+    }
+    let (command, called) = (body.argv.join("\n"), called_programs(body, file));
+    let of_file = file.and_then(|(name, text)| variables(name, text, body, &HashSet::new()));
+    // The hint about words that no shell reads tells of those with a counterpart.
+    let literal: HashSet<&str> = shell_script::plain(&body.argv)
+        .flat_map(shell_script::variables)
+        .filter(|name| ares_variable(name).is_some())
+        .collect();
+    let of_command = variables("The command", &command, body, &literal);
+    let programs = PROGRAMS.iter().filter(|(theirs, _)| called.iter().any(|program| program == theirs));
+    let programs = programs.filter_map(|(theirs, instead)| {
+        let Some(dir) = link_dir(theirs) else {
+            return Some(format!("The job calls {theirs}, which is Slurm's: {instead}."));
+        };
+        let has_it = body.env.get("PATH").is_some_and(|path| std::env::split_paths(path).any(|known| known == dir));
+        (!has_it).then(|| {
+            format!("The job calls {theirs}, and gets the machine's PATH, not yours with {}: add --export PATH, or submit it with sbatch.", dir.display())
+        })
+    });
+    of_file.into_iter().chain(of_command).chain(programs).collect()
+}
+
+/// Refuses an array whose script was written for Slurm and lacks its task's index here: all tasks would do the same work.
+pub fn check_index(body: &v1::Body) -> Result<(), Failure> {
+    const INDEX: &str = "SLURM_ARRAY_TASK_ID";
+    let Some(attached) = body.attached.as_ref().filter(|attached| !attached.slurm) else { return Ok(()) };
+    let code: Vec<&str> = attached.script.lines().map(code).collect();
+    let has_ours = body.env.contains_key(INDEX) || code.iter().any(|line| line.contains("ARES_TASK_"));
+    if has_ours || directives::has_some(&attached.script) != Some("#SBATCH") || !read(&code).contains_key(INDEX) {
+        return Ok(());
+    }
+    let name = body.argv.first().map_or("the script", String::as_str);
+    Err(Failure::usage(format!("{name} reads {INDEX}, which would be empty in each task: nothing was submitted"))
+        .advise("--compat slurm sets it, as sbatch does; or write ARES_TASK_INDEX in its place"))
+}
+
+/// The variable of Ares that has the value of this one of Slurm.
+pub fn ares_variable(theirs: &str) -> Option<&'static str> {
+    VARIABLES.iter().find(|(name, _)| *name == theirs).map(|(_, ours)| *ours)
+}
+
+/// The programs that a job calls, without their directories; `file` as above.
+pub fn called_programs(body: &v1::Body, file: Option<(&str, &str)>) -> Vec<String> {
+    let mut called: Vec<String> =
+        shell_script::scripts(&body.argv).flat_map(|at| shell_script::programs(&body.argv[at])).collect();
+    called.extend(body.argv.first().and_then(|program| program.rsplit('/').next()).map(str::to_owned));
+    if let Some((_, text)) = file.filter(|(name, text)| is_of_a_shell(body, name, text)) {
+        called.extend(shell_script::programs(text));
+    }
+    called
+}
+
+/// Whether a shell runs this script.
+pub fn is_of_a_shell(body: &v1::Body, name: &str, text: &str) -> bool {
+    let first = text.lines().next().unwrap_or_default();
+    match first.strip_prefix("#!") {
+        Some(interpreter) => interpreter.split_whitespace().any(is_shell),
+        None => name.ends_with(".sh") || body.argv.first().is_some_and(|program| is_shell(program)),
+    }
+}
+
+/// The hint about variables that are empty here: each task of an array would do the same work. `told`: those that another
+/// hint is about.
+fn variables(script: &str, text: &str, body: &v1::Body, told: &HashSet<&str>) -> Option<String> {
+    let lines: Vec<&str> = text.lines().map(code).collect();
+    let words: HashSet<&str> = lines.iter().flat_map(|line| line.split(|c: char| !is_part(c))).collect();
+    let (mut replaced, mut without) = (Vec::new(), Vec::new());
+    for (theirs, has_default) in read(&lines) {
+        let is_there = |ours: &str| ours.starts_with("ARES_") || ours.starts_with("CUDA_") || !body.no_rank_variables;
+        match ares_variable(theirs).filter(|ours| is_there(ours)) {
+            _ if body.env.contains_key(theirs) || told.contains(theirs) => {}
+            // A script that reads both names works here, too.
+            Some(ours) if words.contains(ours) => {}
+            Some(ours) => replaced.push(format!("{theirs} is {ours}")),
+            None if has_default => {}
+            None => match OTHERWISE.iter().find(|(name, _)| *name == theirs) {
+                Some((_, instead)) => replaced.push(format!("{theirs} is {instead}")),
+                None => without.push(theirs),
+            },
+        }
+    }
+    if !without.is_empty() {
+        let (names, have) = (without.join(", "), if without.len() == 1 { "has" } else { "have" });
+        replaced.push(format!("{names} {have} no counterpart"));
+    }
+    (!replaced.is_empty()).then(|| {
+        format!("{script} reads variables of Slurm, which only --compat slurm gives to a job: {}.", replaced.join(", "))
+    })
+}
+
+/// Slurm's variables that a script reads and does not set itself, and whether it has a default for each: `${NAME:-1}`.
+fn read<'a>(lines: &[&'a str]) -> BTreeMap<&'a str, bool> {
+    let (mut read, mut set) = (BTreeMap::new(), HashSet::new());
+    for line in lines {
+        for (at, _) in line.match_indices("SLURM").filter(|(at, _)| !line[..*at].ends_with(is_part)) {
+            let end = line[at..].find(|c: char| !is_part(c)).map_or(line.len(), |length| at + length);
+            let (name, rest) = (&line[at..end], &line[end..]);
+            if !["SLURM_", "SLURMD_"].iter().any(|begin| name.len() > begin.len() && name.starts_with(begin)) {
+                continue;
+            }
+            if rest.starts_with('=') && !rest.starts_with("==") || line.trim_start().starts_with("unset ") {
+                set.insert(name);
+            } else {
+                *read.entry(name).or_insert(true) &= rest.starts_with(":-");
+            }
+        }
+    }
+    read.retain(|name, _| !set.contains(name));
+    read
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn hints(line: &str, file: Option<(&str, &str)>) -> String {
+        let env = [("SLURM_JOB_ID".to_owned(), "1".to_owned())].into();
+        slurm_hints(&v1::Body { argv: shlex::split(line).unwrap(), env, ..Default::default() }, file).join(" ")
+    }
+
+    #[test]
+    fn variables_that_a_job_lacks_are_told() {
+        for (script, wanted) in [
+            ("train --fold $SLURM_ARRAY_TASK_ID", "gives to a job: SLURM_ARRAY_TASK_ID is ARES_TASK_INDEX."),
+            ("os.environ['SLURM_PROCID'], 'SLURM_NNODES'", "SLURM_NNODES is ARES_NODES, SLURM_PROCID is RANK."),
+            ("${SLURM_ARRAY_TASK_ID:-$ARES_TASK_INDEX} $SLURM_JOB_ID", ""),
+            ("# $SLURM_PROCID\nls # in $SLURM_SUBMIT_DIR", ""),
+            ("cd $SLURM_SUBMIT_DIR", "SLURM_SUBMIT_DIR is the directory in which -D . starts the job."),
+            ("cp a \"$SLURM_TMPDIR\"; $SLURM_X", "to a job: SLURM_TMPDIR, SLURM_X have no counterpart."),
+            ("SLURM_TMPDIR=/tmp; cp a $SLURM_TMPDIR ${SLURM_X:-1}\nunset SLURM_Y", ""),
+            ("env | grep SLURM_", ""),
+        ] {
+            let told = hints("python3 x.py", Some(("x.py", script)));
+            assert!(told.ends_with(wanted) && told.is_empty() == wanted.is_empty(), "{script}: {told}");
+        }
+        let command = "python3 x.py --seed '$SLURM_ARRAY_TASK_ID' --out '$SLURM_TMPDIR'";
+        let told = hints(command, Some(("x.py", "os.environ['SLURM_PROCID']")));
+        let of_command = "which only --compat slurm gives to a job: SLURM_TMPDIR has no counterpart.";
+        assert!(told.starts_with("x.py reads") && told.ends_with(of_command) && !told.contains("TASK_ID"), "{told}");
+        let attached = Some(v1::Attached { slurm: true, ..Default::default() });
+        let body = v1::Body { argv: vec!["srun".into()], attached, ..Default::default() };
+        assert!(super::slurm_hints(&body, None).is_empty(), "it asks for them");
+    }
+
+    #[test]
+    fn a_link_to_ares_needs_the_users_path() {
+        let told = |path: &str| {
+            let env = [("PATH".to_owned(), path.to_owned())].into();
+            let body = v1::Body { argv: vec!["srun".into()], env, ..Default::default() };
+            slurm_hints_with_links(&body, None, &|_| Some("/h/slurm".into())).join(" ")
+        };
+        assert!(told("/bin").contains("not yours with /h/slurm: add --export PATH"));
+        assert_eq!(told("/h/slurm:/bin"), "");
+    }
+
+    #[test]
+    fn programs_of_slurm_are_told_with_what_replaces_them() {
+        for (line, file, wanted) in [
+            ("srun python3 x.py", Some(("x.py", "")), "The job calls srun, which is Slurm's: leave it out"),
+            ("sh -c 'cd x && scancel 5'", None, "scancel, which is Slurm's: write ares cancel JOB."),
+            ("./job.sh", Some(("./job.sh", "#!/bin/bash -l\nsqueue --me")), "write ares queue."),
+            ("bash job", Some(("job", "sbatch next.sh")), "write ares submit -- COMMAND."),
+            ("sh -c 'echo srun # sbatch'", None, ""),
+            ("./job.sh", Some(("./job.sh", "#!/bin/sh\n# srun python3 x.py\npython3 x.py")), ""),
+            ("python3 x.py", Some(("x.py", "srun = 1")), ""),
+        ] {
+            let told = hints(line, file);
+            assert!(told.contains(wanted) && told.is_empty() == wanted.is_empty(), "{line}: {told}");
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! Finds a job's variables in the plain words of its command. No shell expands them there, so each task of an array
+//! would get the same words.
+
+use job_runtime::variables::{RANK_VARIABLES, RESERVED_VARIABLES};
+
+use super::slurm_usage::ares_variable;
+use crate::input::shell_script::{self, named, plain};
+use crate::output::humanize::quoted;
+
+const INDEX: &str = "$ARES_TASK_INDEX";
+
+/// The hint about such a command. It ends with the corrected command line, without a full stop so that it can be
+/// copied.
+pub fn unexpanded_variables_hint(argv: &[String], is_array: bool) -> Option<String> {
+    let has_script = shell_script::scripts(argv).next().is_some();
+    let told = match has_script {
+        true => beside_script(argv),
+        false => stays(argv).map(|what| format!("{what}: {}", line(argv))),
+    };
+    if told.is_some() || has_script || !is_array {
+        return told;
+    }
+    // A word with spaces or brackets is a program's text, not a placeholder.
+    if plain(argv).any(|word| word.contains("{}") && !word.contains([' ', '\n', '('])) {
+        let words: Vec<String> = argv.iter().map(|word| word.replace("{}", INDEX)).collect();
+        return Some(format!("{{}} stays as it is in each task; for the task's index {}", line(&words)));
+    }
+    // The user's own shell has expanded a variable that is not set there.
+    let is_empty = |word: &str| word.is_empty() || word.starts_with('-') && word.ends_with('=');
+    plain(argv).any(is_empty).then(|| {
+        let filled = |word: &String| if is_empty(word) { format!("{word}{INDEX}") } else { word.clone() };
+        let words: Vec<String> = argv.iter().map(filled).collect();
+        format!("The command has an empty value in each task; for the task's index {}", line(&words))
+    })
+}
+
+/// The hint about the words behind a script.
+pub fn beside_script(argv: &[String]) -> Option<String> {
+    stays(argv).map(|what| format!("{what}: write it into the script."))
+}
+
+fn stays(argv: &[String]) -> Option<String> {
+    let name = plain(argv).find_map(variable)?;
+    Some(format!("No shell reads this command, so ${name} stays as it is"))
+}
+
+/// The hint about the same in the options before the command, such as `--env 'SEED=$ARES_TASK_INDEX'`.
+pub fn in_options(options: &[String]) -> Option<String> {
+    let name = options.iter().find_map(|word| variable(word))?;
+    let known = ares_variable(name).unwrap_or(name);
+    Some(format!(
+        "No shell reads the options, so ${name} stays as it is there. In the job's command sh -c '... ${known}' has its value."
+    ))
+}
+
+/// The hint about an array whose program, with this name and text, does not read its task's index, and whose command
+/// does not pass it on. The user's own shell leaves out a variable that is not set there.
+pub fn unused_index_hint(argv: &[String], name: &str, text: &str) -> Option<String> {
+    let reads = |text: &str| ["ARES_", "ARRAY_TASK_ID"].iter().any(|word| text.contains(word));
+    if reads(text) || argv.iter().any(|word| reads(word)) || shell_script::scripts(argv).next().is_some() {
+        return None;
+    }
+    let words = [argv, &[INDEX.to_owned()]].concat();
+    Some(format!(
+        "{name} does not read ARES_TASK_INDEX, and may do the same work in each task; to pass the index on {}",
+        line(&words)
+    ))
+}
+
+/// The command whose shell expands the job's variables.
+fn line(words: &[String]) -> String {
+    let script: Vec<String> = words.iter().map(|word| live(&translated(word))).collect();
+    format!("write sh -c {}", quoted([&script.join(" ")]))
+}
+
+/// The first variable of a job that a word names, by its own name or by Slurm's.
+fn variable(word: &str) -> Option<&str> {
+    shell_script::variables(word).find(|name| is_of_jobs(name))
+}
+
+fn is_of_jobs(name: &str) -> bool {
+    name.starts_with("ARES_")
+        || RESERVED_VARIABLES.contains(&name)
+        || RANK_VARIABLES.contains(&name)
+        || ares_variable(name).is_some()
+}
+
+/// The word with the names of Ares for Slurm's variables.
+fn translated(word: &str) -> String {
+    let (first, rest) = word.split_at(word.find('$').unwrap_or(word.len()));
+    let mut text = first.to_owned();
+    for (bracket, name, rest) in rest.split('$').skip(1).map(named) {
+        text.extend(["$", bracket, ares_variable(name).unwrap_or(name), rest]);
+    }
+    text
+}
+
+/// A word quoted for a shell's script, so that only the job's variables are expanded.
+fn live(word: &str) -> String {
+    let mut text = String::new();
+    for (at, c) in word.char_indices() {
+        if matches!(c, '"' | '\\' | '`') || c == '$' && !is_of_jobs(named(&word[at + 1..]).1) {
+            text.push('\\');
+        }
+        text.push(c);
+    }
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "$_-./=:,+%@".contains(c);
+    if !word.is_empty() && text.chars().all(is_plain) { text } else { format!("\"{text}\"") }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_variable_that_no_shell_reads_is_told_with_the_line_that_reads_it() {
+        let told = |line: &str, is_array: bool| {
+            super::unexpanded_variables_hint(&shlex::split(line).unwrap_or_default(), is_array).unwrap_or_default()
+        };
+        for (line, wanted) in [
+            (
+                "python3 train.py --seed '$ARES_TASK_INDEX'",
+                "No shell reads this command, so $ARES_TASK_INDEX stays as it is: \
+                 write sh -c 'python3 train.py --seed $ARES_TASK_INDEX'",
+            ),
+            ("x '--out=a b/${RANK}.txt'", "write sh -c 'x \"--out=a b/${RANK}.txt\"'"),
+            ("sh -c 'echo $1' x '$RANK'", "so $RANK stays as it is: write it into the script."),
+            (
+                "x --seed '$SLURM_ARRAY_TASK_ID' 'a b/${SLURM_PROCID}.txt'",
+                "so $SLURM_ARRAY_TASK_ID stays as it is: write sh -c 'x --seed $ARES_TASK_INDEX \"a b/${RANK}.txt\"'",
+            ),
+        ] {
+            assert!(told(line, false).ends_with(wanted), "{line}: {}", told(line, false));
+        }
+        for (line, wanted) in [
+            (
+                "x --seed {}",
+                "{} stays as it is in each task; for the task's index write sh -c 'x --seed $ARES_TASK_INDEX'",
+            ),
+            ("x --seed=", "an empty value in each task; for the task's index write sh -c 'x --seed=$ARES_TASK_INDEX'"),
+            ("x --seed ''", "write sh -c 'x --seed $ARES_TASK_INDEX'"),
+        ] {
+            assert!(told(line, true).ends_with(wanted), "{line}: {}", told(line, true));
+            assert_eq!(told(line, false), "", "{line}");
+        }
+        for fine in [
+            "sh -c 'x $ARES_TASK_INDEX'",
+            "x '$HOME' '$RANKS' '$SLURM_TMPDIR'",
+            "ssh n1 'echo $RANK'",
+            "bash -lc 'x {}'",
+            "x a=",
+        ] {
+            assert_eq!(told(fine, true), "", "{fine}");
+        }
+        assert_eq!(super::live("$HOME/$RANK"), "\"\\$HOME/$RANK\"", "other variables are not the job's");
+    }
+
+    #[test]
+    fn a_variable_in_an_option_is_told_as_well() {
+        let told = |line: &str| super::in_options(&shlex::split(line).unwrap_or_default()).unwrap_or_default();
+        for (line, wanted) in [
+            ("ares submit --array 0-9 -e 'SEED=$ARES_TASK_INDEX'", "sh -c '... $ARES_TASK_INDEX' has its value."),
+            ("ares submit --name='fold-$SLURM_ARRAY_TASK_ID'", "so $SLURM_ARRAY_TASK_ID stays as it is there."),
+        ] {
+            assert!(told(line).contains(wanted), "{line}: {}", told(line));
+        }
+        assert_eq!(told("ares submit -e 'PROMPT=$HOME' --name x"), "");
+    }
+
+    #[test]
+    fn tasks_that_may_all_be_alike_are_told() {
+        let alike = |line: &str, text: &str| {
+            super::unused_index_hint(&shlex::split(line).unwrap_or_default(), "x.py", text).unwrap_or_default()
+        };
+        let told = alike("python3 x.py --seed", "import sys");
+        assert!(told.ends_with("write sh -c 'python3 x.py --seed $ARES_TASK_INDEX'"), "{told}");
+        for (line, text) in [
+            ("python3 x.py", "os.environ['ARES_TASK_INDEX']"),
+            ("python3 x.py", "os.environ['SLURM_ARRAY_TASK_ID']"),
+            ("python3 x.py '$ARES_TASK_INDEX'", ""),
+            ("sh -c 'python3 $0' x.py", ""),
+        ] {
+            assert_eq!(alike(line, text), "", "{line}, {text}");
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! Hints for the user whose job was accepted just now.
+
+use proto::v1;
+
+use super::pending_reason::plain;
+use crate::output::humanize::spelled;
+
+/// How often a failed job is tried again.
+pub fn retried(spec: &v1::JobSpec) -> Option<String> {
+    let most = spec.retry.as_ref().map(|retry| retry.max).filter(|most| *most > 0)?;
+    let times = if most == 1 { "once".to_owned() } else { format!("up to {most} times") };
+    Some(format!("It is tried again {times} if it fails; --retries 0 turns that off."))
+}
+
+/// The warning for a job that was accepted, and that no machine of the cluster can run. `stop`: what ends its wait.
+pub fn infeasible_warning(reply: &v1::SubmitJobReply, spec: &v1::JobSpec, stop: &str) -> Option<String> {
+    /// As long as many would wait for a machine to come back.
+    const SUGGESTED_DEADLINE_MS: u64 = 600_000;
+    let (id, why) = (reply.job_id, plain(&reply.hopeless));
+    // A deadline is that of the job's end if it has a time limit.
+    let deadline = match spec.deadline_unix_ms {
+        0 => format!(
+            "; with --deadline now+{} a job ends by itself if it can't start within {}",
+            spelled(SUGGESTED_DEADLINE_MS.saturating_add(spec.limit_ms)),
+            spelled(SUGGESTED_DEADLINE_MS)
+        ),
+        _ => String::new(),
+    };
+    (!why.is_empty()).then(|| {
+        format!(
+            "WARNING: job {id} can't run now: {why}. It waits until that changes; ares why {id} says more. {stop} ends the wait{deadline}."
+        )
+    })
+}
+
+/// The hint for a job that wants a signal before its time limit, and has none.
+pub fn unlimited(spec: &v1::JobSpec) -> Option<&'static str> {
+    let is_warned = spec.body.as_ref().is_some_and(|body| body.warning.is_some());
+    (is_warned && spec.limit_ms == 0)
+        .then_some("--signal comes before the time limit, and this job has none: --time-limit gives it one.")
+}
+
+/// Whether a command starts its processes by a launcher such as torchrun.
+fn launches<'a>(mut words: impl Iterator<Item = &'a str>) -> bool {
+    const LAUNCHERS: [&str; 8] =
+        ["torchrun", "accelerate", "deepspeed", "mpirun", "mpiexec", "ray", "vllm", "horovodrun"];
+    words.any(|word| LAUNCHERS.iter().any(|name| word.rsplit(['/', '.']).any(|part| part == *name)))
+}
+
+/// The hint for a job of several processes on a machine, of which each would start several more.
+pub fn launched_twice(spec: &v1::JobSpec) -> Option<String> {
+    const LAUNCHERS: [&str; 6] =
+        ["torchrun", "torch.distributed.run", "torch.distributed.launch", "mpirun", "mpiexec", "horovodrun"];
+    let (ranks, body) = (spec.shape.as_ref()?.ranks_per_node, spec.body.as_ref()?);
+    let attached = body.attached.clone().unwrap_or_default();
+    let lines = attached.script.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let words = body.argv.iter().map(String::as_str).chain(lines).flat_map(str::split_whitespace);
+    let words: Vec<&str> = words.map(|word| word.rsplit('/').next().unwrap_or(word)).collect();
+    let is_launcher = |at: &usize| match words[*at] {
+        "accelerate" => words.get(at + 1) == Some(&"launch"),
+        "deepspeed" => *at == 0,
+        word => LAUNCHERS.contains(&word),
+    };
+    let launcher = words[(0..words.len()).find(is_launcher)?];
+    (ranks > 1 && !attached.once).then(|| {
+        format!(
+            "{launcher} starts processes itself, and --ranks-per-node starts it {ranks} times on each machine: leave one of the two out."
+        )
+    })
+}
+
+/// The hint for a process with several GPUs whose command is not known to start a process for each of them.
+pub fn many_gpus(spec: &v1::JobSpec) -> Option<String> {
+    let (shape, body) = (spec.shape.as_ref()?, spec.body.as_ref()?);
+    let gpus = shape.gpus_per_rank.max(shape.most_gpus_per_rank);
+    let script = body.attached.as_ref().map_or("", |attached| &attached.script);
+    let words = body.argv.iter().map(String::as_str).chain(script.split_whitespace());
+    if gpus < 2 || body.no_rank_variables || launches(words) {
+        return None;
+    }
+    // If the cluster chooses the machines, there is a process on each, with that machine's part of the GPUs.
+    let to = if shape.most_gpus_per_rank > 0 { "up to " } else { "" };
+    let gets = match shape.nodes {
+        0 => format!(
+            "One process gets {to}{gpus} GPUs; if they lie on several machines, each has a process with its part"
+        ),
+        _ => format!("One process gets {to}{gpus} GPUs"),
+    };
+    Some(format!(
+        "{gets}. --ranks-per-node starts several, and docs/FRAMEWORKS.md has the line for torchrun, Lightning, \
+         DeepSpeed and others."
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_job_that_can_not_run_is_told_with_what_ends_its_wait() {
+        let reply =
+            v1::SubmitJobReply { job_id: 17, hopeless: "no machine is large enough".into(), ..Default::default() };
+        let spec = |limit_ms, deadline_unix_ms| v1::JobSpec { limit_ms, deadline_unix_ms, ..Default::default() };
+        for (limit_ms, deadline, wanted) in [
+            (0, 0, "Ctrl-C ends the wait; with --deadline now+10m a job ends by itself if it can't start within 10m."),
+            (3_600_000, 0, "with --deadline now+1h10m a job ends by itself if it can't start within 10m."),
+            (0, 1, "ares why 17 says more. Ctrl-C ends the wait."),
+        ] {
+            let told = infeasible_warning(&reply, &spec(limit_ms, deadline), "Ctrl-C").unwrap_or_default();
+            assert!(told.ends_with(wanted), "{told}");
+        }
+        assert_eq!(infeasible_warning(&v1::SubmitJobReply::default(), &spec(0, 0), "Ctrl-C"), None);
+    }
+}

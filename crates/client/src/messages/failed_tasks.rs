@@ -1,0 +1,230 @@
+//! The tasks of an array that did not succeed, and the commands that run them again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use proto::Client;
+use proto::v1::{self, IndexRange};
+
+use super::attempts::could_not_start;
+use super::out_of_memory;
+use crate::array::{MAX_RANGES, all_indexes, indexes, join, without};
+use crate::connect::calls::{read_mode, tasks_that_ended};
+use crate::selectors::{JobRef, PAGE_SIZE, each_page};
+use crate::values::spelled_mib;
+
+/// How tasks ended that did not succeed. Users cancel what they don't want, so those tasks have a command of their own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FailureKind {
+    Failed,
+    /// FAILED, since it needed more memory than it asked for.
+    Short,
+    Cancelled,
+}
+
+impl FailureKind {
+    /// Begins the line in `ares show`.
+    pub fn head(self) -> &'static str {
+        match self {
+            FailureKind::Failed => "Run again",
+            FailureKind::Short => "More --mem",
+            FailureKind::Cancelled => "Cancelled",
+        }
+    }
+
+    pub fn which(self) -> &'static str {
+        match self {
+            FailureKind::Failed => "Those that did not succeed",
+            FailureKind::Short => "Those that ran out of memory",
+            FailureKind::Cancelled => "Those that were cancelled",
+        }
+    }
+
+    /// As the cluster names them.
+    pub fn outcomes(self) -> &'static [&'static str] {
+        match self {
+            FailureKind::Failed => &["FAILED", "TIMED_OUT", "SKIPPED"],
+            FailureKind::Short => &["FAILED"],
+            FailureKind::Cancelled => &["CANCELLED"],
+        }
+    }
+}
+
+/// `tasks 1,4-5: ares resubmit --failed 17`, for each way in which tasks have ended.
+pub async fn lines(client: &Client, job: &v1::Job) -> Vec<(FailureKind, String)> {
+    let Some(progress) = job.array else { return Vec::new() };
+    let mut lines = Vec::new();
+    if progress.failed + progress.timed_out + progress.skipped > 0
+        && let Ok(tasks) = tasks_that_ended(client, job.id, FailureKind::Failed.outcomes()).await
+    {
+        let more_mib = job.spec.as_ref().and_then(|spec| spec.shape.as_ref()).map_or(0, out_of_memory::next_mib);
+        let short = if more_mib > 0 { short_of_memory(client, job, progress.failed).await } else { Vec::new() };
+        let parents = if progress.skipped > 0 { failed_parents(client, job).await } else { Vec::new() };
+        lines.extend(of_failed((job.id, &parents), &tasks, &short, more_mib));
+    }
+    if progress.cancelled > 0
+        && let Ok(tasks) = tasks_that_ended(client, job.id, FailureKind::Cancelled.outcomes()).await
+    {
+        lines.push((FailureKind::Cancelled, line(&tasks, &format!("--cancelled {}", job.id))));
+    }
+    lines
+}
+
+/// The jobs for whose failure tasks of this array were skipped, and those before them. Without them the tasks would start at once.
+async fn failed_parents(client: &Client, array: &v1::Job) -> Vec<u64> {
+    /// Most requests.
+    const MAX_REQUESTS: usize = 64;
+    let needed = |job: &v1::Job| -> Vec<u64> {
+        let after = job.spec.iter().flat_map(|spec| &spec.after);
+        after
+            .filter(|after| ["afterok", "aftercorr"].contains(&after.kind.as_str()))
+            .map(|after| after.job_id)
+            .collect()
+    };
+    let (mut open, mut found) = (needed(array), BTreeSet::new());
+    for _ in 0..MAX_REQUESTS {
+        let Some(job_id) = open.pop() else { break };
+        let Ok(parent) = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await else { continue };
+        let has_failed = match parent.array {
+            Some(tasks) => tasks.failed + tasks.timed_out + tasks.skipped > 0,
+            None => FailureKind::Failed.outcomes().contains(&parent.state.as_str()),
+        };
+        if has_failed && found.insert(job_id) {
+            open.extend(needed(&parent));
+        }
+    }
+    found.into_iter().collect()
+}
+
+/// `17_3: attempt 1 could not start ...`, if that is how this task failed: then it has no output.
+pub async fn unstarted(client: &Client, array: u64, index: u32) -> Option<String> {
+    let task = JobRef::from_id(array).task(index);
+    let request = v1::GetJobRequest { job_id: task.resolve(client).await.ok()?, read: read_mode(false) };
+    let why = could_not_start(client.get_job(request).await.ok()?.attempts.last()?)?;
+    Some(format!("{task}: {why}"))
+}
+
+/// The same of the first task of an array that failed.
+pub async fn first_unstarted(client: &Client, job: &v1::Job) -> Option<String> {
+    job.array.filter(|tasks| tasks.failed > 0)?;
+    let failed = tasks_that_ended(client, job.id, &["FAILED"]).await.ok()?;
+    unstarted(client, job.id, failed.first()?.first).await
+}
+
+/// `218 (SUCCEEDED), 240 (RUNNING)`: the jobs that run an array's tasks again, as far as a short search finds them.
+pub async fn later(client: &Client, job: &v1::Job) -> Option<String> {
+    /// Most requests, and most jobs that are named.
+    const MAX_PAGES: usize = 10;
+    const MAX_LISTED_JOBS: usize = 5;
+    job.array.filter(|tasks| tasks.failed + tasks.timed_out + tasks.skipped + tasks.cancelled > 0)?;
+    let filter = v1::JobFilter {
+        users: vec![job.user.clone()],
+        names: job.spec.iter().map(|spec| spec.name.clone()).filter(|name| !name.is_empty()).collect(),
+        since_unix_ms: job.submitted_unix_ms,
+        whole: true,
+        ..Default::default()
+    };
+    let request =
+        v1::ListJobsRequest { ended: true, brief: true, limit: PAGE_SIZE, filter: Some(filter), ..Default::default() };
+    let (mut found, mut pages) = (BTreeMap::new(), 0);
+    let take = |page: Vec<v1::Job>| {
+        found.extend(page.into_iter().filter(|new| new.again_of == job.id).map(|new| (new.id, new.state)));
+        pages += 1;
+        pages < MAX_PAGES
+    };
+    // Without an answer none is named.
+    let _ = each_page(client, request, take).await;
+    let older = found.len().saturating_sub(MAX_LISTED_JOBS);
+    let named: Vec<String> = found.iter().skip(older).map(|(id, state)| format!("{id} ({state})")).collect();
+    let more = if older > 0 { format!(" and {older} earlier") } else { String::new() };
+    (!named.is_empty()).then(|| format!("{}{more}", named.join(", ")))
+}
+
+/// The tasks that needed more memory than they asked for, among so many that failed.
+async fn short_of_memory(client: &Client, array: &v1::Job, failed: u32) -> Vec<IndexRange> {
+    /// Most requests.
+    const MAX_PAGES: usize = 40;
+    let filter = v1::JobFilter {
+        ids: vec![v1::IdRange { first: array.id, last: array.id }],
+        states: FailureKind::Short.outcomes().iter().map(|state| (*state).to_owned()).collect(),
+        since_unix_ms: array.submitted_unix_ms,
+        ..Default::default()
+    };
+    let request =
+        v1::ListJobsRequest { ended: true, brief: true, limit: PAGE_SIZE, filter: Some(filter), ..Default::default() };
+    let (mut short, mut seen, mut pages) = (Vec::new(), 0, 0);
+    let take = |page: Vec<v1::Job>| {
+        for task in page.iter().filter(|task| task.array_job_id == array.id && task.state == "FAILED") {
+            seen += 1;
+            let one = IndexRange { first: task.array_index, last: task.array_index };
+            short.extend(out_of_memory::was_short(task).then_some(one));
+        }
+        pages += 1;
+        seen < failed && pages < MAX_PAGES
+    };
+    // Without an answer they are among those that failed.
+    let _ = each_page(client, request, take).await;
+    short.sort_unstable_by_key(|range| range.first);
+    join(&mut short);
+    short
+}
+
+/// `short`: those of them that need more memory, and so get `more_mib`.
+fn of_failed(
+    (array, parents): (u64, &[u64]),
+    failed: &[IndexRange],
+    short: &[IndexRange],
+    more_mib: u64,
+) -> Vec<(FailureKind, String)> {
+    let all: String = parents.iter().chain([&array]).map(|id| format!(" {id}")).collect();
+    let others: Vec<IndexRange> = failed.iter().flat_map(|range| without(*range, short)).collect();
+    if short.is_empty() {
+        return vec![(FailureKind::Failed, line(failed, &format!("--failed{all}")))];
+    }
+    let more = format!("--mem {}", spelled_mib(more_mib));
+    // A long list of indexes is not for people: then the others get more memory, too.
+    if others.is_empty() || others.len().max(short.len()) > MAX_RANGES {
+        return vec![(FailureKind::Short, line(failed, &format!("--failed{all} {more}")))];
+    }
+    let named = |tasks: &[IndexRange]| format!("{array}_{}", all_indexes(tasks));
+    vec![
+        (FailureKind::Failed, line(&others, &named(&others))),
+        (FailureKind::Short, line(short, &format!("{} {more}", named(short)))),
+    ]
+}
+
+/// `with`: the words behind `ares resubmit`.
+fn line(tasks: &[IndexRange], with: &str) -> String {
+    let are_many = tasks.iter().any(|range| range.first < range.last) || tasks.len() > 1;
+    format!("task{} {}: ares resubmit {with}", if are_many { "s" } else { "" }, indexes(tasks))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn range(first: u32, last: u32) -> IndexRange {
+        IndexRange { first, last }
+    }
+
+    #[test]
+    fn tasks_are_run_again_by_one_command() {
+        let failed = of_failed((17, &[]), &[range(1, 1), range(4, 5)], &[], 0);
+        assert_eq!(failed, [(FailureKind::Failed, "tasks 1,4-5: ares resubmit --failed 17".to_owned())]);
+        assert_eq!(line(&[range(3, 3)], "--cancelled 17"), "task 3: ares resubmit --cancelled 17");
+    }
+
+    #[test]
+    fn tasks_that_ran_out_of_memory_get_more() {
+        let failed = [range(1, 1), range(4, 6)];
+        let apart = [
+            (FailureKind::Failed, "tasks 1,4,6: ares resubmit 17_1,4,6".to_owned()),
+            (FailureKind::Short, "task 5: ares resubmit 17_5 --mem 2GiB".to_owned()),
+        ];
+        assert_eq!(of_failed((17, &[]), &failed, &[range(5, 5)], 2_048), apart);
+        let all = "tasks 1,4-6: ares resubmit --failed 17 --mem 2GiB".to_owned();
+        assert_eq!(of_failed((17, &[]), &failed, &failed, 2_048), [(FailureKind::Short, all)]);
+        let odd: Vec<IndexRange> = (0..100).map(|nth| range(2 * nth, 2 * nth)).collect();
+        let all = "tasks 0-199: ares resubmit --failed 17 --mem 2GiB".to_owned();
+        assert_eq!(of_failed((17, &[]), &[range(0, 199)], &odd, 2_048), [(FailureKind::Short, all)]);
+    }
+}

@@ -1,0 +1,190 @@
+//! How a job ended.
+
+use proto::v1;
+
+use super::out_of_memory;
+use super::output_files::caveat;
+use crate::array::{label, summary};
+use crate::output::humanize::{span, spelled};
+
+/// Reports on stderr how the job ended.
+pub fn report_job_end(job: &v1::Job) {
+    let Some((end, more)) = ending(job) else { return };
+    let what = if job.array.is_some() { "Array" } else { "Job" };
+    eprintln!("{what} {} {end}.", job.id);
+    more.iter().for_each(|line| eprintln!("{line}"));
+}
+
+/// How the job ended, in a few words, and further lines for its user; `None` if it has not ended.
+pub fn ending(job: &v1::Job) -> Option<(String, Vec<String>)> {
+    let result = job.result.as_ref()?;
+    let exit = match &result.exit {
+        Some(exit) if result.has_exit && exit.signal > 0 => format!(", signal {}", exit.signal),
+        Some(exit) if result.has_exit => format!(", exit code {}", exit.code),
+        _ => String::new(),
+    };
+    let (why, tasks) = (why_ended(job, result), job.array.as_ref().map(summary));
+    if why.is_some() || tasks.is_some() {
+        let told: Vec<String> = [why, tasks].into_iter().flatten().collect();
+        return Some((format!("{}: {}", result.outcome, told.join("; ")), Vec::new()));
+    }
+    let text = job.attempts.last().map(|attempt| attempt.text.as_str()).filter(|text| !text.is_empty());
+    let text = text.map(|text| of_script(job, text));
+    let why = text.filter(|_| result.outcome != "SUCCEEDED").map(|text| format!(": {text}")).unwrap_or_default();
+    let cause = if result.cause.is_empty() { String::new() } else { format!("{}, ", result.cause) };
+    // A result that no attempt has brought has no token of its own.
+    let token = job.attempts.last().filter(|_| result.token == 0).map_or(result.token, |last| last.token);
+    let end = format!("{} ({cause}attempt {}, token {token}{exit}){why}", result.outcome, result.attempt);
+    let mut more = Vec::new();
+    if let Some(rank) = failed_rank(job).filter(|_| result.outcome != "SUCCEEDED") {
+        more.push(format!("ares logs {} -r {rank} shows all that it wrote{}.", job.id, caveat(job)));
+    }
+    more.extend(cut_short(job, result));
+    more.extend(out_of_memory::warning(job).or_else(|| killed(result)));
+    more.extend(out_of_memory::hint(job));
+    Some((end, more))
+}
+
+/// The next step for a job that reached its time limit, if it can be run again.
+pub fn more_time(job: &v1::Job) -> Option<String> {
+    let spec = job.spec.as_ref().filter(|spec| spec.limit_ms > 0 && job.array.is_none())?;
+    spec.body.as_ref().filter(|body| !body.input && !body.terminal && job.details_for.is_empty())?;
+    job.result.as_ref().filter(|result| result.outcome == "TIMED_OUT" && result.cause.is_empty())?;
+    let from = if job.checkpoint.is_some() { ", from its checkpoint" } else { "" };
+    let limit = spelled(spec.limit_ms.saturating_mul(2));
+    Some(format!("ares resubmit {} --time-limit {limit} runs it again with more time{from}.", label(job)))
+}
+
+/// A batch script is rank 0 of its job, and no task of srun.
+fn of_script(job: &v1::Job, text: &str) -> String {
+    let shape = job.spec.as_ref().and_then(|spec| spec.shape.as_ref());
+    let is_alone = shape.is_some_and(|shape| shape.nodes == 1 && shape.ranks_per_node <= 1);
+    let body = job.spec.as_ref().and_then(|spec| spec.body.as_ref()).filter(|body| body.no_rank_variables);
+    let attached = body.and_then(|body| body.attached.as_ref());
+    let is_batch = attached.is_some_and(|attached| !attached.script.is_empty() && (attached.once || is_alone));
+    text.strip_prefix("rank 0 ")
+        .filter(|_| is_batch)
+        .map_or_else(|| text.to_owned(), |rest| format!("its script {rest}"))
+}
+
+/// Where an ended job ran last, and what went wrong.
+pub fn place_and_cause(job: &v1::Job, result: &v1::Result) -> String {
+    let last = job.attempts.last();
+    let nodes = last.map(|last| last.nodes.join(",")).unwrap_or_default();
+    let text = last.map(|last| last.text.clone()).filter(|text| !text.is_empty() && result.outcome != "SUCCEEDED");
+    let words = [
+        Some(nodes).filter(|nodes| !nodes.is_empty()),
+        why_ended(job, result).or(text).or_else(|| out_of_memory::killed(last?)),
+    ];
+    words.into_iter().flatten().collect::<Vec<_>>().join(": ")
+}
+
+/// Why a job ended, if its last attempt did not decide that.
+pub fn why_ended(job: &v1::Job, result: &v1::Result) -> Option<String> {
+    match result.cause.as_str() {
+        "" if result.outcome == "CANCELLED" => cancelled(job, result),
+        "DEADLINE" => Some("it could not keep its deadline any more".to_owned()),
+        "PARENT" => {
+            let after = job.spec.iter().flat_map(|spec| &spec.after).find(|after| after.job_id == result.parent_id);
+            let kind = after.map(|after| after.kind.as_str()).or(is_skipped_alone(job).then_some("aftercorr"));
+            let wish = kind.map_or_else(|| "it".to_owned(), |kind| format!("--after {kind}"));
+            Some(format!("job {} did not end as {wish} needs", result.parent_id))
+        }
+        _ => None,
+    }
+}
+
+/// Whether it is a task that was skipped for the one with its index in another array. It does not keep its array's `--after`.
+pub fn is_skipped_alone(job: &v1::Job) -> bool {
+    let has_no_parents = job.spec.as_ref().is_some_and(|spec| spec.after.is_empty());
+    job.array_job_id != 0 && has_no_parents && job.result.as_ref().is_some_and(|result| result.cause == "PARENT")
+}
+
+/// Which user cancelled a job that did not run then. Of one that ran, the last attempt tells it.
+fn cancelled(job: &v1::Job, result: &v1::Result) -> Option<String> {
+    let when = match result.attempt {
+        _ if job.array.is_some() => String::new(),
+        0 => " before it started".to_owned(),
+        attempt => format!(" after attempt {attempt}"),
+    };
+    let is_told = job.attempts.last().is_some_and(|last| last.verdict == "CANCELLED");
+    match result.cancelled_by.as_str() {
+        _ if is_told => None,
+        // Only some of its tasks were cancelled.
+        "" if job.array.is_some() => None,
+        "" => Some(format!("it was cancelled{when}")),
+        // What a guest's home wants is done in the name of the guests' account.
+        user if user == job.user && !job.home.is_empty() => Some(format!("the loan of {} ended{when}", job.home)),
+        user => Some(format!("{user} cancelled it{when}")),
+    }
+}
+
+/// The hint for a job that was killed for no reason that Ares knows.
+fn killed(result: &v1::Result) -> Option<String> {
+    let is_open = result.outcome == "FAILED" && result.cause.is_empty();
+    let exit = result.exit.as_ref().filter(|_| result.has_exit && is_open)?;
+    // A shell ends with 128 + N if signal N killed its last command.
+    let signal = if exit.signal == 0 { exit.code - 128 } else { exit.signal as i32 };
+    let hint = match signal {
+        9 => {
+            "Ares did not send that signal 9. Linux does when a machine has no memory left: --mem reserves more for the job."
+        }
+        24 => {
+            "Linux sends signal 24 to a process that has used all the CPU time that it may: by ulimit -t in the job, or by the limit with \
+             which the machine's agent was started, as the agent's log says."
+        }
+        _ => return None,
+    };
+    Some(hint.to_owned())
+}
+
+/// The hint for a job that was killed after its time limit, perhaps while it still saved its work.
+fn cut_short(job: &v1::Job, result: &v1::Result) -> Option<String> {
+    let was_killed = result.exit.as_ref().is_some_and(|exit| result.has_exit && exit.signal == 9);
+    let grace = job.spec.as_ref().map_or(0, |spec| spec.kill_grace_ms);
+    (result.outcome == "TIMED_OUT" && was_killed && grace > 0).then(|| {
+        let grace = span(i64::try_from(grace).unwrap_or(i64::MAX));
+        format!("It was killed {grace} after SIGTERM, perhaps while it saved its work: --kill-grace gives it longer.")
+    })
+}
+
+/// The rank whose failure ended the job, unless it is rank 0, whose output is shown anyway.
+pub fn failed_rank(job: &v1::Job) -> Option<u32> {
+    let text = job.attempts.last()?.text.strip_prefix("rank ")?;
+    text.split(' ').next()?.parse().ok().filter(|rank| *rank > 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::exit::of_job;
+
+    #[test]
+    fn a_job_without_enough_memory_ends_with_the_cause_and_no_guess() {
+        let exit = Some(v1::Exit { code: 0, signal: 9 });
+        let result = |cause: &str| v1::Result {
+            outcome: "FAILED".into(),
+            attempt: 1,
+            token: 5,
+            exit,
+            has_exit: true,
+            cause: cause.into(),
+            ..Default::default()
+        };
+        let text = "rank 0 used 64 MiB of memory, and --mem allows 64 MiB".to_owned();
+        let job = |cause: &str| v1::Job {
+            result: Some(result(cause)),
+            attempts: vec![v1::Attempt { text: text.clone(), ..Default::default() }],
+            ..Default::default()
+        };
+        let told = format!("FAILED (OUT_OF_MEMORY, attempt 1, token 5, signal 9): {text}");
+        assert_eq!(ending(&job("OUT_OF_MEMORY")), Some((told, Vec::new())));
+        let shape = Some(v1::Shape { mem_mib_per_rank: 64, ..Default::default() });
+        let asked = v1::Job { spec: Some(v1::JobSpec { shape, ..Default::default() }), ..job("OUT_OF_MEMORY") };
+        let (_, more) = ending(&asked).unwrap_or_default();
+        assert!(more.len() == 1 && more[0].contains("with more, such as --mem 128MiB"), "{more:?}");
+        assert_eq!(of_job(&job("OUT_OF_MEMORY")), 137);
+        let (end, more) = ending(&job("")).unwrap_or_default();
+        assert!(end.starts_with("FAILED (attempt 1") && more[0].contains("did not send that signal 9"), "{end}");
+    }
+}

@@ -1,0 +1,82 @@
+//! When partner clusters would start a job that waits here, and what became of the one that has it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use proto::{Client, v1};
+
+use super::why::row;
+use crate::output::humanize::{span, to_come};
+use crate::output::visible;
+
+/// `why` also answers without a leader, and only a leader asks partners.
+const ESTIMATE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Empty without partners, and if the leader does not answer.
+pub async fn fetch_estimates(client: &Client, why: &v1::Why) -> v1::AskElsewhereReply {
+    if !why.has_partners || why.code.is_empty() || !why.parts.is_empty() {
+        return v1::AskElsewhereReply::default();
+    }
+    let asked =
+        tokio::time::timeout(ESTIMATE_TIMEOUT, client.ask_elsewhere(v1::AskElsewhereRequest { job_id: why.job_id }));
+    asked.await.ok().and_then(Result::ok).unwrap_or_default()
+}
+
+pub fn lines(asked: &v1::AskElsewhereReply, now_unix_ms: i64) -> Vec<String> {
+    let (head, verb, s) = match asked {
+        v1::AskElsewhereReply { is_lent: true, .. } => ("There", "it", "s"),
+        v1::AskElsewhereReply { may_leave: true, .. } => ("Elsewhere", "it would", ""),
+        _ => ("Elsewhere", "such a job, submitted there, would", ""),
+    };
+    let line = |start: &v1::StartElsewhere| {
+        let told = match start.latest_ms {
+            _ if !start.trouble.is_empty() => start.trouble.clone(),
+            _ if asked.may_leave && !start.no_guests.is_empty() => start.no_guests.clone(),
+            Some(0) => format!("{verb} start{s} now"),
+            Some(ms) => format!("{verb} start{s} by {}", to_come(now_unix_ms.saturating_add_unsigned(ms), now_unix_ms)),
+            None => format!("{verb} wait{s} ({}), and its start can't be told", start.code),
+        };
+        let reason =
+            if asked.is_lent && !start.reason.is_empty() { format!("; {}", start.reason) } else { String::new() };
+        row(head, &visible(&format!("{}: {told}{reason}", start.cluster)))
+    };
+    let would_take = |start: &v1::StartElsewhere| start.latest_ms.is_some() && start.no_guests.is_empty();
+    let rule = match asked.may_leave {
+        true => {
+            "it goes where it starts 10 min and a quarter of its wait sooner; with no start known here, where it starts now"
+        }
+        false => "a job that is submitted with --anywhere goes there if that is much sooner",
+    };
+    let rule = (!asked.is_lent && asked.starts.iter().any(would_take)).then(|| row("", rule));
+    asked.starts.iter().map(line).chain(rule).collect()
+}
+
+/// Silent partners by name, and for how many ms if they were ever heard. Empty if the leader does not answer.
+pub async fn silent_partners(client: &Client) -> SilentNodes {
+    let listed = tokio::time::timeout(ESTIMATE_TIMEOUT, client.list_clusters(v1::ListClustersRequest {})).await;
+    let clusters = listed.ok().and_then(Result::ok).unwrap_or_default().clusters;
+    let silent = clusters.into_iter().filter(|known| known.state == "SILENT");
+    silent.filter_map(|known| Some((known.summary?.name, known.heard_ms))).collect()
+}
+
+/// For a lent job whose partner is not heard, or was restored: what is shown of it may be out of date.
+pub async fn staleness_warning(client: &Client, job: &v1::Job) -> Option<String> {
+    let v1::Lent { cluster: name, is_unsure, .. } = job.lent.as_ref()?;
+    let Some(heard_ms) = silent_partners(client).await.remove(name) else {
+        return is_unsure.then(|| {
+            format!(
+                "{name} was restored from a copy. Unless the job runs on there, it comes back or is cancelled once the longest \
+                 lease of the lent jobs has passed since then, 15 min by default"
+            )
+        });
+    };
+    let since = heard_ms.map(|ms| format!(" for {}", span(ms as i64))).unwrap_or_default();
+    let then = match job.spec.as_ref().and_then(|spec| spec.abroad.as_ref()).map_or(0, |it| it.return_after_ms) {
+        0 => format!("If it is gone for ever: ares clusters write-off {name}"),
+        ms => format!("The job comes back after {} of that", span(ms as i64)),
+    };
+    Some(format!("{name} was not heard{since}, and the job may have gone on there. {then}"))
+}
+
+/// Silent machines, and for how many ms, if the answering replica knows.
+pub type SilentNodes = BTreeMap<String, Option<u64>>;

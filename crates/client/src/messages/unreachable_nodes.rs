@@ -1,0 +1,78 @@
+//! Jobs on silent machines: it is not known whether they still run, which the state RUNNING alone would hide.
+
+use proto::{Client, v1};
+
+use super::partners::{SilentNodes, silent_partners};
+use crate::connect::calls::machines_of;
+use crate::output::humanize::span;
+
+/// The silent machines among those of these jobs. All machines of a silent partner are.
+pub async fn machines(client: &Client, jobs: &[v1::Job]) -> SilentNodes {
+    let mut silent = silent(&machines_of(client, jobs).await);
+    if jobs.iter().any(|job| job.lent.is_some() && !job.parts.is_empty()) {
+        silent.extend(of_partners(jobs, &silent_partners(client).await));
+    }
+    silent
+}
+
+fn of_partners(jobs: &[v1::Job], partners: &SilentNodes) -> SilentNodes {
+    let unheard = jobs.iter().filter_map(|job| Some((job, *partners.get(&job.lent.as_ref()?.cluster)?)));
+    unheard.flat_map(|(job, heard_ms)| job.parts.iter().map(move |part| (part.node.clone(), heard_ms))).collect()
+}
+
+fn silent(nodes: &[v1::Node]) -> SilentNodes {
+    let silent = nodes.iter().filter(|node| node.state == "SILENT");
+    silent.map(|node| (node.name.clone(), node.heard_ms_ago)).collect()
+}
+
+/// Lines of `ares show`: the job's silent machines, and the remarks of its machines' agents.
+pub async fn lines(client: &Client, job: &v1::Job) -> Vec<(&'static str, String)> {
+    let nodes = machines_of(client, std::slice::from_ref(job)).await;
+    let is_its = |node: &&v1::Node| job.parts.iter().any(|part| part.node == node.name);
+    let remarks = nodes.iter().filter(is_its).filter(|node| !node.remark.is_empty());
+    let remarks = remarks.map(|node| ("Machine", format!("{}: {}", node.name, node.remark)));
+    silence_warnings(job, &silent(&nodes)).into_iter().map(|told| ("Silent", told)).chain(remarks).collect()
+}
+
+/// The machines of a job as `ares queue` lists them.
+pub fn marked(job: &v1::Job, silent: &SilentNodes) -> String {
+    let name = |part: &v1::PlacedPart| match silent.contains_key(&part.node) {
+        true => format!("{} (silent)", part.node),
+        false => part.node.clone(),
+    };
+    job.parts.iter().map(name).collect::<Vec<_>>().join(",")
+}
+
+/// Warnings about the job's silent machines, a line each.
+fn silence_warnings(job: &v1::Job, silent: &SilentNodes) -> Vec<String> {
+    let line = |part: &v1::PlacedPart| {
+        // A leader knows nothing of the time before its term.
+        let since =
+            silent.get(&part.node)?.map(|ms| format!(" for at least {}", span(i64::try_from(ms).unwrap_or(i64::MAX))));
+        Some(format!(
+            "{} has not been heard{}: whether the job still runs there is not known. If that machine is dead, ares node confirm-dead {} lets \
+             the job start elsewhere at once.",
+            part.node,
+            since.unwrap_or_default(),
+            part.node
+        ))
+    };
+    job.parts.iter().filter(|part| part.state != "RELEASED").filter_map(line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_machines_of_a_silent_partner_are_marked_and_those_of_another_one_are_not() {
+        let lent_to = |cluster: &str| v1::Job {
+            lent: Some(v1::Lent { cluster: cluster.to_owned(), ..Default::default() }),
+            parts: vec![v1::PlacedPart { node: format!("{cluster}/n1"), ..Default::default() }],
+            ..Default::default()
+        };
+        let jobs = [lent_to("berlin"), lent_to("paris")];
+        let silent = of_partners(&jobs, &[("berlin".to_owned(), Some(20_000))].into());
+        assert_eq!(jobs.map(|job| marked(&job, &silent)), ["berlin/n1 (silent)", "paris/n1"]);
+    }
+}

@@ -1,0 +1,47 @@
+//! GPU time of jobs, and its sum.
+
+use crate::output::humanize::counted;
+
+/// `4.5`; `?` if it is not known.
+pub fn hours(gpu_ms: Option<i64>) -> String {
+    gpu_ms.map_or("?".to_owned(), |ms| format!("{:.1}", ms as f64 / 3_600_000.0))
+}
+
+/// What several jobs used.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Sum {
+    pub jobs: u32,
+    pub gpu_ms: i64,
+    /// What some of the jobs used is not known.
+    pub is_least: bool,
+}
+
+impl Sum {
+    pub fn add(&mut self, gpu_ms: Option<i64>) {
+        self.jobs = self.jobs.saturating_add(1);
+        self.gpu_ms = self.gpu_ms.saturating_add(gpu_ms.unwrap_or(0));
+        self.is_least |= gpu_ms.is_none();
+    }
+
+    /// `more`: there are further jobs, which are not listed.
+    pub fn summary(&self, more: bool) -> String {
+        let least = if self.is_least { "at least " } else { "" };
+        let of = if more { format!(" of the {}", counted(self.jobs, "listed job")) } else { String::new() };
+        format!("Together: {least}{} GPU hours{of}.", hours(Some(self.gpu_ms)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sum_tells_what_it_lacks() {
+        let mut sum = Sum::default();
+        [Some(14_400_000), None, Some(1_800_000)].into_iter().for_each(|ms| sum.add(ms));
+        assert_eq!(sum.summary(false), "Together: at least 4.5 GPU hours.");
+        let sum = Sum { is_least: false, jobs: 2, ..sum };
+        assert_eq!(sum.summary(true), "Together: 4.5 GPU hours of the 2 listed jobs.");
+        assert_eq!([None, Some(0)].map(hours), ["?", "0.0"]);
+    }
+}

@@ -1,0 +1,280 @@
+//! Data goes to stdout in the chosen format; everything else goes to stderr.
+
+pub mod humanize;
+pub mod logging;
+pub(crate) mod progress;
+pub(crate) mod spreadsheet;
+
+use std::io::{IsTerminal, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use comfy_table::{ContentArrangement, Table, presets};
+pub use proto::json::time;
+use serde_json::Value;
+
+use crate::exit::{Failure, IO_ERROR};
+
+/// Whether a line stands on the terminal that the next message has to replace.
+static HAS_LINE: AtomicBool = AtomicBool::new(false);
+
+/// Erases the rest of a line on a terminal.
+pub const TO_END: &str = "\x1b[K";
+
+/// What `-o` names.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum RequestedFormat {
+    #[default]
+    Table,
+    Json,
+    Jsonl,
+    Name,
+    /// A page of plots
+    Html,
+    /// Comma-separated values, for spreadsheets
+    Csv,
+}
+
+/// The formats that every command supports.
+const FORMATS: &str = "write table, json, jsonl or name";
+
+impl RequestedFormat {
+    /// `None` for those that only one command has.
+    pub fn format(self) -> Option<Format> {
+        match self {
+            RequestedFormat::Table => Some(Format::Table),
+            RequestedFormat::Json => Some(Format::Json),
+            RequestedFormat::Jsonl => Some(Format::Jsonl),
+            RequestedFormat::Name => Some(Format::Name),
+            RequestedFormat::Html | RequestedFormat::Csv => None,
+        }
+    }
+
+    /// The refusal of a command that does not have this format.
+    pub fn refused(self) -> Failure {
+        let only = if self == RequestedFormat::Csv {
+            "only ares history and ares report have -o csv"
+        } else {
+            "only ares simulate has -o html"
+        };
+        Failure::usage(only).advise(FORMATS)
+    }
+}
+
+/// How data is printed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Format {
+    /// Columns for people
+    #[default]
+    Table,
+    /// One JSON document
+    Json,
+    /// One JSON document a line
+    Jsonl,
+    /// Ids or keys alone, one a line
+    Name,
+}
+
+/// One JSON document, pretty on a terminal.
+pub fn json(value: &Value) {
+    println!("{}", document(value));
+}
+
+/// The text of that document.
+pub fn document(value: &Value) -> String {
+    let text = if std::io::stdout().is_terminal() {
+        serde_json::to_string_pretty(value)
+    } else {
+        serde_json::to_string(value)
+    };
+    text.unwrap_or_default()
+}
+
+/// Rows in the chosen format: the table's cells, the JSON of each row, or its name.
+pub fn rows(format: Format, heads: &[&str], rows: Vec<Row>) {
+    match format {
+        Format::Json => json(&Value::Array(rows.into_iter().map(|row| row.json).collect())),
+        Format::Jsonl => rows.iter().for_each(|row| println!("{}", row.json)),
+        Format::Name => rows.iter().for_each(|row| println!("{}", row.name)),
+        Format::Table => table(heads, rows.into_iter().map(|row| row.cells)),
+    }
+}
+
+/// One row in all its forms.
+pub struct Row {
+    pub name: String,
+    pub cells: Vec<String>,
+    pub json: Value,
+}
+
+pub fn table(heads: &[&str], rows: impl Iterator<Item = Vec<String>>) {
+    println!("{}", lines(heads, rows).join("\n"));
+}
+
+/// The lines of a table, its head first.
+pub fn lines(heads: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Vec<String> {
+    let width = if std::io::stdout().is_terminal() { known(Table::new().width()) } else { None };
+    let heads = heads.iter().map(|head| (*head).to_owned()).collect();
+    fitted(std::iter::once(heads).chain(rows).collect(), width)
+}
+
+/// Some terminals report 0 columns if they don't know their width.
+fn known(columns: Option<u16>) -> Option<usize> {
+    columns.filter(|columns| *columns > 0).map(usize::from)
+}
+
+/// The lines of a table, its head first. If a row is too wide for the terminal, its last column moves to lines of its
+/// own below.
+fn fitted(mut rows: Vec<Vec<String>>, width: Option<usize>) -> Vec<String> {
+    const INDENT: &str = "    ";
+    let Some(width) = width else { return aligned(&rows) };
+    let is_wide = |line: &String| line.chars().count() > width;
+    let wide: Vec<bool> = aligned(&rows).iter().map(is_wide).collect();
+    let take = |(row, wide): (&mut Vec<String>, &bool)| match wide {
+        true => row.last_mut().map(std::mem::take).unwrap_or_default(),
+        false => String::new(),
+    };
+    let last: Vec<String> = rows.iter_mut().zip(&wide).map(take).collect();
+    let room = width.saturating_sub(INDENT.len()).max(1);
+    let below = |text: String| wrapped(&text, room).into_iter().map(|line| format!("{INDENT}{line}"));
+    aligned(&rows).into_iter().zip(last).flat_map(|(line, text)| std::iter::once(line).chain(below(text))).collect()
+}
+
+/// One line a row, whatever its width.
+pub fn aligned(rows: &[Vec<String>]) -> Vec<String> {
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
+    rows.iter().for_each(|row| {
+        // A line break in a cell would break the row.
+        table.add_row(row.iter().map(|cell| visible(&cell.replace('\n', " "))));
+    });
+    for column in table.column_iter_mut() {
+        column.set_padding((0, 2));
+    }
+    table.to_string().lines().map(|line| line.trim_end().to_owned()).collect()
+}
+
+/// Lines of at most `room` characters, broken between words where they allow it.
+pub fn wrapped(text: &str, room: usize) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split_whitespace() {
+        match lines.last_mut() {
+            Some(line) if line.chars().count() + 1 + word.chars().count() <= room => {
+                line.push(' ');
+                line.push_str(word);
+            }
+            _ => lines.push(word.to_owned()),
+        }
+    }
+    lines
+}
+
+/// Writes text to stdout, for `println!` and `print!`. A terminal gets no control characters but newlines and tabs. They
+/// are escaped as in JSON, so that documents stay valid. Files and pipes get the text unchanged.
+pub fn text(text: &str) {
+    let is_unsafe = |c: char| c.is_control() && c != '\n' && c != '\t';
+    if !text.contains(is_unsafe) || !std::io::stdout().is_terminal() {
+        return raw(text.as_bytes());
+    }
+    let escape = |c: char| if is_unsafe(c) { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() };
+    raw(text.chars().map(escape).collect::<String>().as_bytes());
+}
+
+/// Writes bytes to stdout at once, unchanged. A closed pipe ends the program quietly, as in
+/// `ares queue | head`; any other error ends it with a message.
+pub fn raw(bytes: &[u8]) {
+    if let Err(error) = while_read(bytes) {
+        std::process::exit(write_error_code(&error).into());
+    }
+}
+
+/// The exit code of a command whose output can't be written, which it tells unless the reader has left.
+pub fn write_error_code(error: &std::io::Error) -> u8 {
+    if error.kind() == std::io::ErrorKind::BrokenPipe {
+        return 0;
+    }
+    eprintln!("ares: the output can't be written: {error}.");
+    IO_ERROR
+}
+
+/// The same for a command that goes on without a reader, as in `ares run -- ... | head -1`. After an error nothing more
+/// can be written.
+pub fn while_read(bytes: &[u8]) -> std::io::Result<()> {
+    let mut out = std::io::stdout().lock();
+    clear();
+    out.write_all(bytes).and_then(|()| out.flush())
+}
+
+/// Writes a line to a terminal's last row, which the next message replaces.
+pub fn replace(line: &str) {
+    let _ = write!(std::io::stderr(), "\r{line}{TO_END}");
+    HAS_LINE.store(true, Ordering::Relaxed);
+}
+
+/// Removes that line. All that writes to the terminal calls this first.
+pub fn clear() {
+    if HAS_LINE.swap(false, Ordering::Relaxed) {
+        let _ = write!(std::io::stderr(), "\r{TO_END}");
+    }
+}
+
+/// The first lines of a program that serves others, and so goes on if they can't be written.
+pub fn greet(lines: &str) {
+    if let Err(error) = while_read(format!("{lines}\n").as_bytes()) {
+        tracing::warn!(%error, lines, "these lines can't be written to stdout");
+    }
+}
+
+/// Users' text with control characters escaped, so that a terminal does not interpret them.
+pub fn visible(text: &str) -> String {
+    let one = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };
+    if text.contains(char::is_control) { text.chars().map(one).collect() } else { text.to_owned() }
+}
+
+/// A duration for users, such as `3m12s`.
+pub fn age(ms: i64) -> String {
+    let seconds = ms.max(0) / 1_000;
+    match seconds {
+        0..60 => format!("{seconds}s"),
+        60..3_600 => format!("{}m{:02}s", seconds / 60, seconds % 60),
+        3_600..86_400 => format!("{}h{:02}m", seconds / 3_600, seconds % 3_600 / 60),
+        _ => format!("{}d{:02}h", seconds / 86_400, seconds % 86_400 / 3_600),
+    }
+}
+
+/// `40 GB/s` from MB/s.
+pub fn bandwidth(mbps: u32) -> String {
+    match mbps {
+        0..10_000 => format!("{:.1} GB/s", f64::from(mbps) / 1_000.0),
+        _ => format!("{:.0} GB/s", f64::from(mbps) / 1_000.0),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rows() -> Vec<Vec<String>> {
+        let rows = [["JOB", "NAME", "REASON"], ["1", "train", "needs 64 GPUs on one machine"], ["2", "eval", ""]];
+        rows.iter().map(|row| row.map(str::to_owned).to_vec()).collect()
+    }
+
+    #[test]
+    fn a_table_that_fits_is_a_line_a_row() {
+        let wanted = ["JOB  NAME   REASON", "1    train  needs 64 GPUs on one machine", "2    eval"];
+        assert_eq!(fitted(rows(), None), wanted);
+        assert_eq!(fitted(rows(), Some(41)), wanted);
+        assert_eq!(fitted(rows(), known(Some(0))), wanted, "a terminal that does not tell its width");
+    }
+
+    #[test]
+    fn the_last_column_goes_below_where_it_is_too_wide() {
+        let wanted = ["JOB  NAME   REASON", "1    train", "    needs 64 GPUs on", "    one machine", "2    eval"];
+        assert_eq!(fitted(rows(), Some(20)), wanted);
+    }
+
+    #[test]
+    fn a_line_break_in_a_cell_breaks_no_row() {
+        assert_eq!(fitted(vec![vec!["a\nb".to_owned(), "c".to_owned()]], None), ["a b  c"]);
+        assert_eq!(fitted(vec![vec!["a\u{1b}[2J".to_owned()]], None), ["a\\u{1b}[2J"]);
+    }
+}

@@ -1,0 +1,163 @@
+//! Partitions: those that `ares partition` has set, else one with all machines.
+
+use proto::{Client, Error, v1};
+
+use crate::connect::calls::read_mode;
+use crate::exit::Failure;
+
+/// The label of a job that names its partition.
+pub const LABEL: &str = "partition";
+/// The partition of a site that has set none.
+pub const MAIN: &str = "main";
+
+/// `with_nodes`: with the names of their machines.
+pub async fn all(client: &Client, with_nodes: bool) -> Result<Vec<v1::Partition>, Error> {
+    let request = v1::ListPartitionsRequest { read: read_mode(false), nodes: with_nodes };
+    let set = match client.list_partitions(request).await {
+        Ok(reply) => reply.partitions,
+        // An earlier release.
+        Err(Error::Refused { code: tonic::Code::Unimplemented, .. }) => Vec::new(),
+        Err(error) => return Err(error),
+    };
+    let main = || vec![v1::Partition { name: MAIN.to_owned(), is_default: true, ..Default::default() }];
+    Ok(if set.is_empty() { main() } else { set })
+}
+
+pub fn has(partition: &v1::Partition, node: &str) -> bool {
+    partition.constraint.is_empty() || partition.nodes.iter().any(|name| name == node)
+}
+
+/// The partitions that a job names, or the default one.
+pub fn chosen<'a>(all: &'a [v1::Partition], named: &[String]) -> Result<Vec<&'a v1::Partition>, Failure> {
+    if named.is_empty() {
+        return Ok(all.iter().find(|partition| partition.is_default).or(all.first()).into_iter().collect());
+    }
+    let one = |name: &String| {
+        let found = all.iter().find(|partition| partition.name == *name);
+        let known = || all.iter().map(|partition| partition.name.as_str()).collect::<Vec<_>>().join(", ");
+        found.ok_or_else(|| Failure::usage(format!("invalid partition specified: {name}; the cluster has {}", known())))
+    };
+    named.iter().map(one).collect()
+}
+
+/// A job's own constraint and time limit in ms (0 = none) within these partitions.
+pub fn bounded(chosen: &[&v1::Partition], constraint: &str, limit_ms: u64) -> Result<(String, u64), Failure> {
+    let most = |limit: fn(&v1::Partition) -> u64| chosen.iter().map(|partition| limit(partition)).max().unwrap_or(0);
+    let is_bounded = chosen.iter().all(|partition| partition.max_limit_ms > 0);
+    let max_ms = if is_bounded { most(|partition| partition.max_limit_ms) } else { 0 };
+    let limit_ms = match (limit_ms, most(|partition| partition.default_limit_ms)) {
+        (0, 0) => max_ms,
+        (0, default_ms) => default_ms,
+        (limit_ms, _) => limit_ms,
+    };
+    if max_ms > 0 && limit_ms > max_ms {
+        return Err(Failure::usage("Requested time limit is invalid (missing or exceeds some limit)"));
+    }
+    Ok((within(chosen, constraint), limit_ms))
+}
+
+/// The machines of any of the partitions that meet the job's own constraint, too.
+fn within(chosen: &[&v1::Partition], own: &str) -> String {
+    if chosen.is_empty() || chosen.iter().any(|partition| partition.constraint.is_empty()) {
+        return own.to_owned();
+    }
+    let both = |theirs: &str| -> Vec<String> {
+        let one = |own: &str| if own.trim().is_empty() { theirs.to_owned() } else { format!("{theirs}&{own}") };
+        own.split('|').map(one).collect()
+    };
+    chosen.iter().flat_map(|partition| partition.constraint.split('|')).flat_map(both).collect::<Vec<_>>().join("|")
+}
+
+/// The job's own part of the constraint that it got within these partitions; `None` if they have changed since.
+fn own_part(chosen: &[&v1::Partition], whole: &str) -> Option<String> {
+    let theirs = within(chosen, "");
+    if theirs.is_empty() {
+        return Some(whole.to_owned());
+    }
+    let first = theirs.split('|').next()?;
+    let alternatives = whole.split('|').take(whole.split('|').count() / theirs.split('|').count());
+    let own: Option<Vec<&str>> =
+        alternatives.map(|one| Some(one.strip_prefix(first)?.trim_start_matches('&'))).collect();
+    Some(own?.join("|")).filter(|own| within(chosen, own) == whole)
+}
+
+/// Puts a job that waits into other partitions, or gives it another constraint within its own. `named`: empty = it stays.
+pub fn moved(
+    all: &[v1::Partition],
+    job: &v1::JobSpec,
+    named: &[String],
+    request: &mut v1::UpdateJobRequest,
+) -> Result<(), Failure> {
+    let label = job.labels.get(LABEL);
+    let is_slurms = job.body.as_ref().and_then(|body| body.attached.as_ref()).is_some_and(|attached| attached.slurm);
+    let former = label.map(String::as_str).or(is_slurms.then_some(MAIN));
+    let former: Option<Vec<&v1::Partition>> =
+        former.iter().flat_map(|names| names.split(',')).map(|name| all.iter().find(|it| it.name == name)).collect();
+    let whole = job.shape.as_ref().map_or("", |shape| shape.constraint.as_str());
+    let needs = request.needs.get_or_insert_default();
+    let own = needs.constraint.clone().or_else(|| own_part(former.as_ref()?, whole));
+    let Some(own) = own.or_else(|| (label.is_none() || whole.is_empty()).then(|| whole.to_owned())) else {
+        let what = format!("the job's partition has changed since it got the constraint {whole:?}");
+        return Err(Failure::usage(format!("{what}: name its own constraint too, or an empty one")));
+    };
+    if named.is_empty() {
+        needs.constraint = Some(within(&former.unwrap_or_default(), &own));
+        return Ok(());
+    }
+    let limit_ms = request.limit_ms.unwrap_or(job.limit_ms);
+    let (constraint, bounded_ms) = bounded(&chosen(all, named)?, &own, limit_ms)?;
+    needs.constraint = Some(constraint);
+    needs.labels.insert(LABEL.to_owned(), Some(named.join(",")).filter(|names| names != MAIN).unwrap_or_default());
+    if bounded_ms != limit_ms {
+        request.limit_ms = Some(bounded_ms);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn site() -> Vec<v1::Partition> {
+        let partition = |name: &str, constraint: &str, default_limit_ms, max_limit_ms| v1::Partition {
+            name: name.into(),
+            constraint: constraint.into(),
+            default_limit_ms,
+            max_limit_ms,
+            is_default: name == "gpu",
+            nodes: Vec::new(),
+        };
+        vec![partition("debug", "rack=r1", 0, 600_000), partition("gpu", "gpu|fast", 60_000, 0)]
+    }
+
+    fn effective_bounds(named: &[&str], limit_ms: u64, own: &str) -> Result<(String, u64), String> {
+        let (all, named) = (site(), named.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>());
+        let done = chosen(&all, &named).and_then(|chosen| bounded(&chosen, own, limit_ms));
+        done.map_err(|failure| failure.message)
+    }
+
+    #[test]
+    fn a_jobs_own_constraint_is_found_again() {
+        let all = site();
+        for chosen in [vec![], vec![&all[0]], vec![&all[1]], vec![&all[0], &all[1]]] {
+            for own in ["", "ssd", "gpu", "ssd&fast|rack=r2"] {
+                assert_eq!(own_part(&chosen, &within(&chosen, own)).as_deref(), Some(own));
+            }
+        }
+        assert_eq!(own_part(&[&all[0]], "rack=r10&ssd"), None);
+    }
+
+    #[test]
+    fn a_job_runs_within_its_partitions() {
+        let job = |constraint: &str, limit_ms| Ok((constraint.to_owned(), limit_ms));
+        assert_eq!(effective_bounds(&[], 0, ""), job("gpu|fast", 60_000));
+        assert_eq!(effective_bounds(&["gpu"], 5, "ssd|rack=r2"), job("gpu&ssd|gpu&rack=r2|fast&ssd|fast&rack=r2", 5));
+        assert_eq!(effective_bounds(&["debug"], 0, ""), job("rack=r1", 600_000), "the longest one is the default");
+        assert_eq!(effective_bounds(&["debug", "gpu"], 700_000, ""), job("rack=r1|gpu|fast", 700_000));
+        assert!(effective_bounds(&["debug"], 700_000, "").is_err_and(|told| told.contains("time limit is invalid")));
+        assert_eq!(
+            effective_bounds(&["x"], 0, ""),
+            Err("invalid partition specified: x; the cluster has debug, gpu".to_owned())
+        );
+    }
+}

@@ -1,0 +1,5 @@
+//! The command's own process: its signals and its terminal.
+
+pub mod interrupt_message;
+pub mod signals;
+pub(crate) mod terminal;

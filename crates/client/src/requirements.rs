@@ -1,0 +1,97 @@
+//! Other needs of a job that waits, from the options of `ares update` to what the cluster gets. `scontrol update` uses it, too.
+
+use proto::{Client, v1};
+
+use crate::connect::calls::{known, read_mode};
+use crate::exit::Failure;
+use crate::job::after;
+use crate::job::gpus::Gpus;
+use crate::partitions;
+use crate::values::size_mib;
+
+/// The group of these options in the help.
+const WAITING: &str = "While it waits";
+
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct Needs {
+    /// GPUs of the job, on as few machines as hold them: 8, 8..32, or with types such as h100:8
+    #[arg(long, value_name = "N", conflicts_with = "gpus_per_node", help_heading = WAITING)]
+    pub gpus: Option<Gpus>,
+    /// GPUs on each of the machines that it has asked for
+    #[arg(long, value_name = "N", help_heading = WAITING)]
+    pub gpus_per_node: Option<u32>,
+    /// Processes on each machine; they share its GPUs evenly
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), help_heading = WAITING)]
+    pub ranks_per_node: Option<u32>,
+    /// Acceptable GPU types in order of preference, or any
+    #[arg(long, value_delimiter = ',', value_name = "TYPE", help_heading = WAITING)]
+    pub gpu_type: Vec<String>,
+    /// Cores of each process; 0 is the default
+    #[arg(long, short = 'c', value_name = "N", help_heading = WAITING)]
+    pub cores: Option<u32>,
+    /// Memory of each process, such as 16GiB, or none for the default
+    #[arg(long, value_name = "SIZE", help_heading = WAITING)]
+    pub mem: Option<String>,
+    /// The partitions whose machines and time limits it gets: ares partition list
+    #[arg(long, value_delimiter = ',', value_name = "NAME", help_heading = WAITING)]
+    pub partition: Vec<String>,
+    /// Machines by their labels, within its partition; '' for any
+    #[arg(long, value_name = "EXPR", help_heading = WAITING)]
+    pub constraint: Option<String>,
+    /// All jobs that it waits for, as ares submit takes them, or none
+    #[arg(long, value_delimiter = ',', value_name = "KIND:ID", help_heading = WAITING)]
+    pub after: Vec<String>,
+}
+
+impl Needs {
+    /// What is the same for all jobs; `None` if no option is given.
+    pub async fn read(&self, client: &Client) -> Result<Option<v1::NewNeeds>, Failure> {
+        let (count, types) = match &self.gpus {
+            None => (None, &self.gpu_type),
+            Some(Gpus::Count(count)) => (Some(*count), &self.gpu_type),
+            Some(Gpus::Types(types, count)) if self.gpu_type.is_empty() => (Some(*count), types),
+            Some(Gpus::Types(..)) => {
+                return Err(Failure::usage("--gpus and --gpu-type both name GPU types").advise("leave --gpu-type out"));
+            }
+            Some(Gpus::Machine(machine)) => {
+                return Err(Failure::usage(format!("--gpus {machine:?} is no number of GPUs")));
+            }
+        };
+        let names = if *types == ["any"] { Vec::new() } else { types.clone() };
+        let mem = |size: &str| if ["none", "0"].contains(&size) { Ok(0) } else { size_mib("--mem", size) };
+        let needs = v1::NewNeeds {
+            gpus: count.map(|count| count.least),
+            most_gpus: count.map_or(0, |count| count.most),
+            gpus_per_node: self.gpus_per_node,
+            ranks_per_node: self.ranks_per_node,
+            gpu_types: (!types.is_empty()).then_some(v1::GpuTypes { names }),
+            cores_per_rank: self.cores,
+            mem_mib_per_rank: self.mem.as_deref().map(mem).transpose()?,
+            constraint: self.constraint.clone(),
+            labels: Default::default(),
+            parents: self.parents(client).await?.map(|after| v1::Parents { after }),
+        };
+        Ok((needs != v1::NewNeeds::default() || !self.partition.is_empty()).then_some(needs))
+    }
+
+    async fn parents(&self, client: &Client) -> Result<Option<Vec<v1::After>>, Failure> {
+        match self.after.as_slice() {
+            [] => Ok(None),
+            [only] if only == "none" => Ok(Some(Vec::new())),
+            given => after::known(client, given).await?.map_or_else(|| after::read(given), Ok).map(Some),
+        }
+    }
+
+    /// Adds to the request for one job what follows from its partitions.
+    pub async fn bound(&self, client: &Client, request: &mut v1::UpdateJobRequest) -> Result<(), Failure> {
+        if self.partition.is_empty() && self.constraint.is_none() {
+            return Ok(());
+        }
+        let job_id = request.job_id;
+        let job = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await;
+        let spec = job.map_err(|error| known(error, job_id))?.spec.unwrap_or_default();
+        let all = partitions::all(client, false).await?;
+        partitions::moved(&all, &spec, &self.partition, request)
+            .map_err(|failure| failure.advise("ares partition list has their machines and time limits"))
+    }
+}

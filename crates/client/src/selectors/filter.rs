@@ -1,0 +1,265 @@
+//! Jobs by what they have in common, as `ares queue` lists them.
+
+use std::str::FromStr;
+
+use proto::filter::{Facts, PENDING};
+use proto::{Client, v1};
+
+use super::job_states::{STATES, ended, states};
+use super::syntax::JobSelector;
+use crate::array;
+use crate::connect::shown_user;
+use crate::exit::Failure;
+
+/// Options that choose among jobs.
+#[derive(Clone, Debug, Default, PartialEq, clap::Args)]
+pub struct Common {
+    /// The jobs of these users alone; * stands for any text
+    #[arg(long, short = 'u', value_name = "USER", value_delimiter = ',')]
+    user: Vec<String>,
+    /// In these states alone, such as running, pending or failed
+    #[arg(long, short = 't', value_name = "STATE", value_delimiter = ',')]
+    state: Vec<State>,
+    /// Of these names alone; * stands for any text
+    #[arg(long, short = 'n', value_name = "NAME", value_delimiter = ',')]
+    name: Vec<String>,
+    /// Of these tenants alone
+    #[arg(long, short = 'A', value_name = "TENANT", value_delimiter = ',')]
+    tenant: Vec<String>,
+    /// On these machines alone
+    #[arg(long, short = 'w', visible_alias = "nodelist", value_name = "NODE", value_delimiter = ',')]
+    node: Vec<String>,
+}
+
+impl Common {
+    pub fn is_empty(&self) -> bool {
+        let Self { user, state, name, tenant, node } = self;
+        state.is_empty() && [user, name, tenant, node].iter().all(|wanted| wanted.is_empty())
+    }
+
+    pub fn names_users(&self) -> bool {
+        !self.user.is_empty()
+    }
+
+    /// The same as a cluster takes it.
+    pub fn filter(&self) -> v1::JobFilter {
+        let Self { user, state, name, tenant, node } = self.clone();
+        let states = state.into_iter().map(|state| state.0.to_owned()).collect();
+        v1::JobFilter { users: user, tenants: tenant, names: name, states, nodes: node, ..Default::default() }
+    }
+}
+
+/// The jobs of a list. What is said of their time is for each command to say.
+#[derive(Clone, Debug, Default, PartialEq, clap::Args)]
+pub struct Selection {
+    /// These jobs alone: 17 with the tasks of an array, 17_5, 17_50-99, 40-60, or last for your newest
+    #[arg(value_name = "JOB")]
+    words: Vec<JobSelector>,
+    /// Your own jobs alone
+    #[arg(long, visible_alias = "mine", conflicts_with = "user")]
+    me: bool,
+    #[command(flatten)]
+    by: Common,
+}
+
+/// A state of a job, by the name that the cluster gives it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct State(&'static str);
+
+impl FromStr for State {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let word = text.trim().to_ascii_uppercase().replace('-', "_");
+        if word == "ALL" {
+            return Err("--all lists jobs in all states".to_owned());
+        }
+        let found = STATES.iter().find(|(name, theirs)| *name == word || theirs.contains(&word.as_str()));
+        found
+            .map(|(name, _)| State(name))
+            .ok_or_else(|| format!("{text:?} is no state of a job: write {}", states().collect::<Vec<_>>().join(", ")))
+    }
+}
+
+/// The jobs that a command lists: what the cluster is asked for, and what remains to be done where it knows no filters.
+#[derive(Clone, Debug, Default)]
+pub struct JobQuery {
+    pub filter: v1::JobFilter,
+    words: Vec<JobSelector>,
+}
+
+impl Selection {
+    /// Takes what stands behind the `-w` of `ares queue`: a job, or machines as behind that of squeue. Returns whether it is a
+    /// job.
+    pub fn also(&mut self, text: &str) -> bool {
+        let word = text.parse::<JobSelector>();
+        let is_job = word.is_ok();
+        match word {
+            Ok(word) => self.words.push(word),
+            Err(_) => self.by.node.extend(text.split(',').map(str::to_owned)),
+        }
+        is_job
+    }
+
+    pub async fn read(&self, client: &Client) -> Result<JobQuery, Failure> {
+        let me = if self.me { shown_user(client).await? } else { String::new() };
+        let mut words = Vec::new();
+        for word in &self.words {
+            words.push(word.clone().resolve_alias(client).await?);
+        }
+        Ok(self.chosen(words, me))
+    }
+
+    /// `me`: the caller's name in the cluster.
+    fn chosen(&self, words: Vec<JobSelector>, me: String) -> JobQuery {
+        let mut filter = self.by.filter();
+        filter.users.extend(self.me.then_some(me));
+        filter.ids = words.iter().map(JobSelector::ids).collect();
+        JobQuery { filter, words }
+    }
+}
+
+impl From<v1::JobFilter> for JobQuery {
+    fn from(filter: v1::JobFilter) -> Self {
+        Self { filter, words: Vec::new() }
+    }
+}
+
+impl JobQuery {
+    /// Whether jobs are wanted that have ended.
+    pub fn with_ended(&self) -> bool {
+        let ended = ended();
+        self.filter.since_unix_ms > 0 || self.filter.states.iter().any(|state| ended.contains(state))
+    }
+
+    /// Whether each listed job is wanted.
+    pub fn takes_all(&self) -> bool {
+        self.filter == v1::JobFilter::default()
+    }
+
+    /// The hint for a list without jobs whose user took `-n 3` for how many.
+    pub fn count_as_name(&self) -> Option<String> {
+        let count = self.filter.names.iter().find_map(|name| name.parse::<u32>().ok().filter(|count| *count > 0))?;
+        Some(format!("-n {count} stands for jobs with that name: --limit {count} shows so many."))
+    }
+
+    pub fn has(&self, job: &v1::Job) -> bool {
+        has(&self.filter, job) && (self.words.is_empty() || self.words.iter().any(|word| word.has(job)))
+    }
+
+    /// Whether an array, of which tasks run, is wanted for those that wait alone.
+    pub fn takes_rest_of(&self, job: &v1::Job) -> bool {
+        let is_asked = |name: &str| self.filter.states.iter().any(|state| state == name);
+        is_asked(PENDING) && !is_asked(&job.state) && !array::unstarted(job).is_empty()
+    }
+
+    /// Whether no job that is listed behind this one ended late enough. Replicas with filters end the list by themselves.
+    pub fn ends_with(&self, last: Option<&v1::Job>) -> bool {
+        /// Ended jobs are in order by the hour in which they left the replicas' memory, soon after their end.
+        const ORDER_MS: i64 = 2 * 3_600_000;
+        last.is_some_and(|last| {
+            last.ended_unix_ms > 0 && last.ended_unix_ms < self.filter.since_unix_ms.saturating_sub(ORDER_MS)
+        })
+    }
+}
+
+/// Whether a job fits the filter, for clusters that send all.
+pub fn has(filter: &v1::JobFilter, job: &v1::Job) -> bool {
+    let (name, tenant) = job.spec.as_ref().map_or(("", ""), |spec| (spec.name.as_str(), spec.tenant.as_str()));
+    let last = job.attempts.last().filter(|_| job.token == 0);
+    let ran_on = last.into_iter().flat_map(|last| &last.nodes);
+    filter.has(&Facts {
+        id: job.id,
+        array: job.array_job_id,
+        user: &job.user,
+        tenant,
+        name,
+        state: &job.state,
+        has_rest: !array::unstarted(job).is_empty(),
+        nodes: job.parts.iter().map(|part| &part.node).chain(ran_on).map(String::as_str).collect(),
+        ended_unix_ms: job.ended_unix_ms,
+        labels: job.spec.iter().flat_map(|spec| &spec.labels).map(|(key, it)| (key.as_str(), it.as_str())).collect(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        of: Selection,
+    }
+
+    fn chosen(line: &str) -> JobQuery {
+        let words = shlex::split(&format!("queue {line}")).expect("whole quotes");
+        let Selection { words, me, by } =
+            Line::try_parse_from(words).unwrap_or_else(|error| panic!("{line}: {error}")).of;
+        Selection { words: Vec::new(), me, by }.chosen(words, "me".to_owned())
+    }
+
+    #[test]
+    fn jobs_are_chosen_by_all_that_is_named() {
+        let spec = v1::JobSpec { name: "train-7".into(), tenant: "lab".into(), ..Default::default() };
+        let parts = vec![v1::PlacedPart { node: "n1".into(), ..Default::default() }];
+        let (user, state) = ("ann".into(), "RUNNING".into());
+        let job = v1::Job { id: 17, spec: Some(spec), user, state, parts, token: 1, ..Default::default() };
+        for (line, wanted) in [
+            ("", true),
+            ("-u ann,bob", true),
+            ("-u bob", false),
+            ("--me", false),
+            ("-t running", true),
+            ("-t PD,R", true),
+            ("-t pending", false),
+            ("-n train", false),
+            ("-n 'train*'", true),
+            ("-n '*a*-7' -A lab -w n1,n2", true),
+            ("-n 'train*' -A lab -w n2", false),
+            ("--tenant other", false),
+            ("17", true),
+            ("3 10-20 -t running", true),
+            ("18 17_3", false),
+        ] {
+            let chosen = chosen(line);
+            assert_eq!(chosen.has(&job), wanted, "{line}");
+            assert_eq!((chosen.takes_all(), chosen.with_ended()), (line.is_empty(), false), "{line}");
+        }
+        // Of an array the tasks that run are listed apart.
+        let array = v1::Array { ranges: vec![v1::IndexRange { first: 0, last: 2 }], throttle: 0 };
+        let spec = v1::JobSpec { array: Some(array), ..Default::default() };
+        let progress = v1::ArrayProgress { tasks: 3, left: 1, next_index: 2, open: 2, ..Default::default() };
+        let sweep = v1::Job { state: "RUNNING".into(), spec: Some(spec), array: Some(progress), ..Default::default() };
+        for (states, listed, rest) in [("pending", true, true), ("PD,R", true, false), ("failed", false, false)] {
+            let chosen = chosen(&format!("-t {states}"));
+            assert_eq!((chosen.has(&sweep), chosen.takes_rest_of(&sweep)), (listed, rest), "{states}");
+        }
+        assert!(chosen("--state timed-out").with_ended());
+        assert!(chosen("-n 3").count_as_name().is_some_and(|told| told.contains("--limit 3 ")));
+        assert_eq!([chosen("-n a3"), chosen("3")].map(|chosen| chosen.count_as_name()), [None, None]);
+        assert!("all".parse::<State>().is_err_and(|told| told.starts_with("--all lists")));
+        assert!("busy".parse::<State>().is_err_and(|told| told.contains("write pending, starting, running")));
+        assert_eq!(ended().join(" "), "SUCCEEDED FAILED CANCELLED TIMED_OUT SKIPPED");
+    }
+
+    #[test]
+    fn what_stands_behind_w_is_a_machine_or_a_job() {
+        let mut of = Selection::default();
+        assert_eq!(["n1,n2", "17_3"].map(|text| of.also(text)), [false, true]);
+        assert_eq!((of.by.node.join(" "), of.words.len()), ("n1 n2".to_owned(), 1));
+    }
+
+    #[test]
+    fn what_ended_is_listed_back_to_a_time() {
+        const SINCE_MS: i64 = 1_800_000_000_000;
+        let filter = v1::JobFilter { since_unix_ms: SINCE_MS, ..Default::default() };
+        let chosen = JobQuery::from(filter);
+        let ended = |ago_ms: i64| v1::Job { ended_unix_ms: SINCE_MS - ago_ms, ..Default::default() };
+        assert!(chosen.has(&ended(-1)) && !chosen.has(&ended(1)));
+        assert!(chosen.ends_with(Some(&ended(3 * 3_600_000))) && !chosen.ends_with(Some(&ended(1))));
+        assert!(!chosen.ends_with(Some(&v1::Job::default())) && !chosen.ends_with(None));
+    }
+}

@@ -1,0 +1,38 @@
+//! The caller's newest job, which `last` names.
+
+use proto::{Client, v1};
+
+use super::pagination::each_page;
+use crate::connect::feature_level::needs_level;
+use crate::connect::shown_user;
+use crate::exit::{Failure, NOT_FOUND};
+
+pub async fn newest(client: &Client) -> Result<u64, Failure> {
+    needs_level(client, &[(true, "last in place of a job's id", 2)]).await?;
+    let users = vec![shown_user(client).await?];
+    let filter = v1::JobFilter { users, whole: true, ..Default::default() };
+    let request = v1::ListJobsRequest { ended: true, limit: 1, brief: true, ..Default::default() };
+    let in_memory = v1::ListJobsRequest { by_id: true, filter: Some(filter.clone()), ..request.clone() };
+    let mut found: Option<v1::Job> = None;
+    each_page(client, in_memory, |jobs| {
+        found = jobs.into_iter().next();
+        found.is_none()
+    })
+    .await?;
+    // A newer one may have ended and left the replicas' memory while this one runs on: after this one was submitted.
+    let mut past = v1::ListJobsRequest { limit: 0, ..request };
+    loop {
+        let since_unix_ms = found.as_ref().map_or(0, |job| job.submitted_unix_ms);
+        let states = super::job_states::ended();
+        past.filter = Some(v1::JobFilter { states, since_unix_ms, ..filter.clone() });
+        let reply = client.list_jobs(&past).await?;
+        found = found.into_iter().chain(reply.jobs).max_by_key(|job| job.id);
+        past.page = reply.next_page;
+        if past.page.is_empty() {
+            break;
+        }
+    }
+    let none =
+        || Failure::new(NOT_FOUND, "you have no job that the cluster knows").advise("ares queue --all lists all");
+    found.map(|job| job.id).ok_or_else(none)
+}

@@ -1,0 +1,19 @@
+//! Which jobs a command is about: one by its id, some tasks of an array, a span of ids, or all that have something in common.
+
+pub(crate) mod bulk;
+mod filter;
+mod job;
+mod job_states;
+mod last;
+mod pagination;
+mod resolve;
+mod syntax;
+mod tasks;
+
+pub use filter::{JobQuery, Selection};
+pub use job::{JobRef, OneJob};
+pub use job_states::{ended, states};
+pub use pagination::{BULK_PAGE_SIZE, PAGE_SIZE, each_page};
+pub use resolve::{Jobs, ResolvedJobs, Target, none_named, spans};
+pub use syntax::JobSelector;
+pub use tasks::{TaskAction, Tasks, UNSTARTED, instead};

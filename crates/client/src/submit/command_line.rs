@@ -1,0 +1,174 @@
+//! Options by their definitions in the parser: which ones the words of a command line say, and which words a key of a
+//! file stands for.
+
+use clap::{Arg, ArgAction, Command};
+use toml::de::DeValue;
+
+use super::args::parser;
+
+/// The commands that take a job.
+const VERBS: [&str; 3] = ["submit", "run", "dev"];
+
+/// An option that words say.
+#[derive(Clone, Debug)]
+pub struct ParsedOption<'a> {
+    pub option: &'a Arg,
+    /// `None` for one that takes none.
+    pub value: Option<String>,
+    /// The place of its first word.
+    pub at: usize,
+}
+
+impl ParsedOption<'_> {
+    pub fn name(&self) -> &str {
+        self.option.get_long().unwrap_or_default()
+    }
+
+    /// The option as one word.
+    pub fn word(&self) -> String {
+        match &self.value {
+            Some(value) => format!("--{}={value}", self.name()),
+            None => format!("--{}", self.name()),
+        }
+    }
+}
+
+/// The options with which these words begin, and the number of words that they take. The next one is no option, or none
+/// that can be read.
+pub fn parse_options<'a>(command: &'a Command, words: &[String]) -> (Vec<ParsedOption<'a>>, usize) {
+    let (mut said, mut at) = (Vec::new(), 0);
+    while let Some((mut options, takes_next)) = words.get(at).and_then(|word| of_word(command, word, at)) {
+        if takes_next {
+            let (Some(last), Some(value)) = (options.last_mut(), words.get(at + 1)) else { break };
+            last.value = Some(value.clone());
+        }
+        said.extend(options);
+        at += 1 + usize::from(takes_next);
+    }
+    (said, at)
+}
+
+/// The options in this word, and whether the value of the last one is the next word. `None`: it is no known option.
+fn of_word<'a>(command: &'a Command, word: &str, at: usize) -> Option<(Vec<ParsedOption<'a>>, bool)> {
+    if let Some(long) = word.strip_prefix("--").filter(|long| !long.is_empty()) {
+        let (name, value) = long.split_once('=').map_or((long, None), |(name, value)| (name, Some(value.to_owned())));
+        let has_name = |option: &&Arg| {
+            option.get_long() == Some(name) || option.get_all_aliases().is_some_and(|all| all.contains(&name))
+        };
+        let option = command.get_arguments().find(has_name)?;
+        let takes_next = option.get_action().takes_values() && value.is_none();
+        return Some((vec![ParsedOption { option, value, at }], takes_next));
+    }
+    let letters = word.strip_prefix('-').filter(|letters| !letters.is_empty() && !letters.starts_with('-'))?;
+    let mut said = Vec::new();
+    for (place, letter) in letters.char_indices() {
+        let option = command.get_arguments().find(|option| option.get_short() == Some(letter))?;
+        if option.get_action().takes_values() {
+            let value = &letters[place + letter.len_utf8()..];
+            let is_here = !value.is_empty();
+            let value = is_here.then(|| value.strip_prefix('=').unwrap_or(value).to_owned());
+            said.push(ParsedOption { option, value, at });
+            return Some((said, !is_here));
+        }
+        said.push(ParsedOption { option, value: None, at });
+    }
+    Some((said, false))
+}
+
+/// A command line that takes a job, up to the first word that is no option.
+pub struct Line {
+    pub command: Command,
+    /// The place of the verb.
+    pub verb: usize,
+    /// The place of the first word behind it that is no option.
+    pub next: usize,
+}
+
+impl Line {
+    /// `words` begin with the program's name. `None`: another command, or one that can't be read.
+    pub fn read(words: &[String]) -> Option<Self> {
+        let is_verb = |word: &&String| VERBS.contains(&word.as_str());
+        // Other commands need not be parsed twice.
+        words.iter().find(is_verb)?;
+        let mut root = parser(words);
+        root.build();
+        let verb = 1 + parse_options(&root, words.get(1..)?).1;
+        let name = words.get(verb).filter(is_verb)?;
+        let command = root.find_subcommand(name)?.clone();
+        let next = verb + 1 + parse_options(&command, &words[verb + 1..]).1;
+        Some(Self { command, verb, next })
+    }
+
+    /// The options behind the verb.
+    pub fn parsed_options(&self, words: &[String]) -> Vec<ParsedOption<'_>> {
+        parse_options(&self.command, &words[self.verb + 1..self.next]).0
+    }
+}
+
+/// Whether what was said goes before another option: it is the same one, or one that can't stand beside it.
+pub fn overrides(command: &Command, said: &Arg, option: &Arg) -> bool {
+    let excludes = |one: &Arg, other: &Arg| {
+        command.get_arg_conflicts_with(one).into_iter().any(|excluded| excluded.get_id() == other.get_id())
+    };
+    said.get_id() == option.get_id() || excludes(said, option) || excludes(option, said)
+}
+
+/// Of these options the one whose name was probably meant.
+pub fn nearest<'a>(options: impl Iterator<Item = &'a Arg>, wrong: &str) -> Option<&'a str> {
+    let likeness = |name: &str| {
+        let is_part = name.contains(wrong) || wrong.contains(name);
+        strsim::jaro(name, wrong) + if is_part { 1.0 } else { 0.0 }
+    };
+    let visible = options.filter(|option| !option.is_hide_set()).filter_map(Arg::get_long);
+    let near = visible.max_by(|one, other| likeness(one).total_cmp(&likeness(other)));
+    near.filter(|near| likeness(near) > 0.6)
+}
+
+/// The words for a value in a file, or why it is none of this option.
+pub fn typed(option: &Arg, name: &str, value: &DeValue<'_>) -> Result<Vec<String>, String> {
+    if !option.get_action().takes_values() {
+        return match value {
+            DeValue::Boolean(true) => Ok(vec![format!("--{name}")]),
+            DeValue::Boolean(false) => Ok(Vec::new()),
+            _ => Err(format!("{name} is true or false, without quotes")),
+        };
+    }
+    let takes_many = matches!(option.get_action(), ArgAction::Append);
+    let typed = |value: &DeValue<'_>| match value {
+        DeValue::String(text) => Ok(format!("--{name}={text}")),
+        DeValue::Integer(number) => Ok(format!("--{name}={number}")),
+        DeValue::Float(number) => Ok(format!("--{name}={number}")),
+        _ if takes_many => Err(format!("{name} is a list of texts, such as {name} = [\"...\", \"...\"]")),
+        _ => Err(format!("{name} is one text, such as {name} = \"...\"")),
+    };
+    match value {
+        DeValue::Array(values) if takes_many => values.iter().map(|value| typed(value.get_ref())).collect(),
+        value => typed(value).map(|word| vec![word]),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn options_are_found_as_the_parser_reads_them() {
+        let read = |line: &str| {
+            let words = shlex::split(line).expect("whole quotes");
+            let line = Line::read(&words)?;
+            let said = line.parsed_options(&words).iter().map(ParsedOption::word).collect::<Vec<_>>().join(" ");
+            Some((said, words.get(line.next).cloned().unwrap_or_default()))
+        };
+        for (line, said, next) in [
+            ("ares submit -N2 -J x --hold job.sh -c 4", "--nodes=2 --name=x --hold", "job.sh"),
+            ("ares -s submit:1 -ojson submit -HD=/w -- x", "--hold --chdir=/w", "--"),
+            ("ares run --gpus 2 --gpus=3 -", "--gpus=2 --gpus=3", "-"),
+            ("ares run --gpus", "", "--gpus"),
+            ("ares submit -t 5m --frob x", "--time-limit=5m", "--frob"),
+            ("ares submit --array 0-3", "--array=0-3", ""),
+        ] {
+            assert_eq!(read(line), Some((said.to_owned(), next.to_owned())), "{line}");
+        }
+        assert!(read("ares queue --name submit").is_none() && read("ares").is_none());
+    }
+}

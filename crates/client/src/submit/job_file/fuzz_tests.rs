@@ -1,0 +1,123 @@
+//! Random files: each is read for what was written there, or refused with a mark below the mistake.
+
+use std::fs;
+
+use trace_simulator::dice::Dice;
+
+use super::parse::JobFile;
+use crate::exit::Failure;
+use crate::input::excerpt::Source;
+use crate::output::humanize::quoted;
+use crate::submit::directives::parse_directives;
+
+/// The mark of a line, a form of an option there, and the option of Ares that it stands for.
+const FORMS: [(&str, &str, &str); 15] = [
+    ("#ARES", "--name=", "--name"),
+    ("#ARES", "-J", "--name"),
+    ("#SBATCH", "--job-name ", "--name"),
+    ("#ARES", "-D ", "--chdir"),
+    ("#SBATCH", "--chdir=", "--chdir"),
+    ("#SBATCH", "-D", "--chdir"),
+    ("#ARES", "--tenant ", "--tenant"),
+    ("#SBATCH", "--account=", "--tenant"),
+    ("#SBATCH", "-A ", "--tenant"),
+    ("#ARES", "--constraint=", "--constraint"),
+    ("#SBATCH", "-C", "--constraint"),
+    ("#ARES", "--output ", "--stdout"),
+    ("#ARES", "-o", "--stdout"),
+    ("#SBATCH", "--output=", "--stdout"),
+    ("#SBATCH", "-o ", "--stdout"),
+];
+/// Parts of values, with all that means something in a line.
+const PIECES: [&str; 14] = ["a", "B7", " ", "#", " # ", "'", "\"", "\\", "$x", "`", "=", "-", "ü", "\u{a0}"];
+/// What is put into files by mistake.
+const BREAKS: [&str; 16] =
+    ["'", "\"", "\\", "\n", "\r", "#", "=", ",", "[", "]", "-", ":", "{", "9999999999", "é", "\n#ARES "];
+
+/// A script, and the options of Ares that its lines stand for.
+fn draw(dice: &mut Dice) -> (String, Vec<String>) {
+    let (mut text, mut wanted, mut last) = ("#!/bin/sh".to_owned(), Vec::new(), "");
+    let mut options = ["--name", "--chdir", "--tenant", "--constraint", "--stdout"];
+    dice.shuffle(&mut options);
+    for ours in options {
+        let forms: Vec<_> = FORMS.iter().filter(|(.., option)| *option == ours).collect();
+        let (mark, form, _) = *forms[dice.below(forms.len())];
+        let pieces = dice.below(6);
+        let value: String = std::iter::once("x").chain((0..pieces).map(|_| PIECES[dice.below(PIECES.len())])).collect();
+        text += &match dice.below(4) {
+            0 | 1 if last == mark => "\t".to_owned(),
+            0 => format!("  # it's\n\n{mark} "),
+            _ => format!("\n{mark}\t"),
+        };
+        text += &format!("{form}{}", quoted([&value]));
+        wanted.push(format!("{ours}={value}"));
+        last = mark;
+    }
+    (text + "\ntrue\n", wanted)
+}
+
+/// The text as different editors save it.
+fn saved(text: &str, dice: &mut Dice) -> Vec<u8> {
+    let text = text.replace('\n', ["\n", "\r\n", "\r"][dice.below(3)]);
+    let marked = format!("\u{feff}{text}");
+    let utf16 = |order: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(order).collect::<Vec<u8>>();
+    match dice.below(4) {
+        0 => text.into_bytes(),
+        1 => marked.as_bytes().to_vec(),
+        2 => utf16(u16::to_le_bytes),
+        _ => utf16(u16::to_be_bytes),
+    }
+}
+
+/// The text with a few mistakes.
+fn broken(mut text: String, dice: &mut Dice) -> String {
+    for _ in 0..1 + dice.below(5) {
+        let from = text.floor_char_boundary(dice.below(text.len()));
+        let until = text.floor_char_boundary((from + dice.below(12)).min(text.len())).max(from);
+        text.replace_range(from..until, BREAKS[dice.below(BREAKS.len())]);
+    }
+    text
+}
+
+/// A refusal shows the place.
+fn judge<T>(read: Result<T, Failure>, seed: u64, text: &str) {
+    if let Err(Failure { message, excerpt, .. }) = read {
+        assert!(message.contains(", line ") && excerpt.contains('^'), "seed {seed}: {message}\n{excerpt}\n{text}");
+    }
+}
+
+#[test]
+fn a_script_asks_for_what_was_written_in_any_form() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("job.sh");
+    for seed in 0..200 {
+        let mut dice = Dice::new(seed);
+        let (text, mut wanted) = draw(&mut dice);
+        fs::write(&path, saved(&text, &mut dice)).expect("a file");
+        let source = Source::read(&path.display().to_string()).unwrap_or_else(|refusal| panic!("{seed}: {refusal:?}"));
+        assert_eq!(source.text, text, "seed {seed}");
+        let found =
+            parse_directives(&source, &[], &[]).unwrap_or_else(|refusal| panic!("seed {seed}: {refusal:?}\n{text}"));
+        let mut words: Vec<String> = found.wishes.into_iter().flat_map(|wish| wish.words).collect();
+        words.sort();
+        wanted.sort();
+        assert_eq!(words, wanted, "seed {seed}:\n{text}");
+    }
+}
+
+#[test]
+fn no_text_breaks_the_reading() {
+    const LINES: &str = "#!/bin/sh\n#SBATCH --gres=gpu:a100:2(S:0),x:1 -n 4 --mem-per-cpu=2G -w n[01-03],m1 --nodes=2-4\n\
+                         #SBATCH --time=1-2:3 --signal=B:USR1@60 --export=ALL,A=1 --cpus-per-task 3\n";
+    const FILE: &str = "gpus = 4\nenv = { LR = 0.1 }\nretry_on = [1, 75]\nhold = true\ncommand = [\"a\", 'b c']\n";
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("job.toml");
+    for seed in 0..300 {
+        let mut dice = Dice::new(seed);
+        let text = broken(draw(&mut dice).0.replacen("#!/bin/sh\n", LINES, 1), &mut dice);
+        judge(parse_directives(&Source { name: "job.sh".into(), text: text.clone() }, &[], &[]), seed, &text);
+        let text = broken(FILE.to_owned(), &mut dice);
+        fs::write(&path, &text).expect("a file");
+        judge(JobFile::read(&path.display().to_string()), seed, &text);
+    }
+}

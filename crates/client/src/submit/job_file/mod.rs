@@ -1,0 +1,226 @@
+//! What files say of a job, on the command lines of `submit`, `run` and `dev`: a script that travels with it, and a job
+//! file. Their options are put before those that the user typed, unless those go before them. So one parser judges all,
+//! and no option can be forgotten.
+
+mod command;
+#[cfg(test)]
+mod fuzz_tests;
+mod parse;
+pub mod schema;
+
+use std::ffi::OsString;
+
+use clap::error::{ContextKind, ContextValue};
+
+use super::command_line::Line;
+use super::directives::{Directive, ScriptDirectives, goes_before, merged, parse_directives};
+use crate::exit::{Failure, in_one_line};
+use crate::input::excerpt::Source;
+use crate::job;
+use crate::settings::Start;
+use command::Command;
+use parse::JobFile;
+
+/// A command line with what files add to it.
+#[derive(Debug, Default)]
+pub struct ExpandedArgs {
+    pub words: Vec<OsString>,
+    /// The text of the script that travels with the job; empty = none.
+    pub script: String,
+    /// What the user should know about the lines of a script.
+    pub remarks: Vec<String>,
+    /// What each file says.
+    files: Vec<(Source, Vec<Directive>)>,
+}
+
+/// Completes what the user typed. Words that can't be read are left to the parser that comes next.
+pub fn expand_args(typed: Vec<OsString>) -> Result<ExpandedArgs, Failure> {
+    let words: Option<Vec<String>> = typed.iter().map(|word| word.to_str().map(str::to_owned)).collect();
+    let line = words.as_deref().and_then(Line::read);
+    match (&words, line) {
+        (Some(words), Some(line)) => Ok(with_files(words, &line)?.unwrap_or_else(|| ExpandedArgs::of(typed))),
+        _ => Ok(ExpandedArgs::of(typed)),
+    }
+}
+
+/// `None`: no file adds anything.
+fn with_files(words: &[String], line: &Line) -> Result<Option<ExpandedArgs>, Failure> {
+    let said = line.parsed_options(words);
+    let values = |name: &str| {
+        let named = said.iter().filter(|one| one.name() == name).filter_map(|one| one.value.clone());
+        named.collect::<Vec<_>>()
+    };
+    let file = values("file").last().map(|path| JobFile::read(path)).transpose()?;
+    let verb = words[line.verb].as_str();
+    let command = match Command::typed(verb, &words[line.next..])? {
+        Some(command) => command,
+        None if file.is_none() => return Ok(None),
+        None => Command { words: words[line.next..].to_vec(), ..Command::default() },
+    };
+    let (file, command) = match file {
+        Some(file) => {
+            let command = if command.is_given() { command } else { Command::of_file(verb, &file)? };
+            (Some((file.source, file.wishes)), command)
+        }
+        None => (None, command),
+    };
+    let names: Vec<String> = said.iter().map(|one| one.name().to_owned()).collect();
+    let left_out: Vec<String> =
+        values("leave-out").iter().flat_map(|names| names.split(',')).map(str::to_owned).collect();
+    let ScriptDirectives { wishes, mut remarks } = match &command.script {
+        Some(script) => parse_directives(script, &names, &left_out)?,
+        None => ScriptDirectives::default(),
+    };
+    if names.iter().any(|name| name == "quiet") {
+        remarks.clear();
+    }
+    let script = command.script.clone().map(|script| (script, wishes));
+    let files: Vec<(Source, Vec<Directive>)> = file.into_iter().chain(script).collect();
+    for (source, wishes) in &files {
+        wishes.iter().try_for_each(|wish| judge(source, wish))?;
+    }
+    let wishes = merged(files.iter().map(|(_, wishes)| wishes.clone()).collect());
+    let title =
+        command.title.filter(|_| !names.iter().chain(wishes.iter().map(|wish| &wish.option)).any(|it| it == "name"));
+    let counting = wishes.iter().filter(|wish| !goes_before(line, &said, wish)).flat_map(|wish| &wish.words);
+    let completed = words[..=line.verb]
+        .iter()
+        .cloned()
+        .chain(title.map(|title| format!("--name={title}")))
+        .chain(counting.cloned())
+        .chain(words[line.verb + 1..line.next].iter().cloned())
+        .chain(command.words);
+    let words = completed.map(OsString::from).collect();
+    let script = command.script.map(|script| script.text).unwrap_or_default();
+    Ok(Some(ExpandedArgs { words, script, remarks, files }))
+}
+
+/// Judges an option by itself, so that its refusal can name the place.
+fn judge(source: &Source, wish: &Directive) -> Result<(), Failure> {
+    let words = wish.words.iter().map(String::as_str).chain(["--", "true"]);
+    let judged = match job::read(words) {
+        Ok(job) => job.spec(0, Some(Start::Fresh)).map(drop),
+        Err(error) => Err(Failure::usage(in_one_line(&error))),
+    };
+    judged.map_err(|failure| source.error_at(&wish.at, failure.message).advise(failure.advice))
+}
+
+impl ExpandedArgs {
+    fn of(typed: Vec<OsString>) -> Self {
+        Self { words: typed, ..Self::default() }
+    }
+
+    /// The parser's refusal with the place in a file, if it is about an option there.
+    pub fn locate_error(&self, error: &clap::Error) -> Option<Failure> {
+        let named = match error.get(ContextKind::InvalidArg)? {
+            ContextValue::String(one) => std::slice::from_ref(one),
+            ContextValue::Strings(all) => all.as_slice(),
+            _ => return None,
+        };
+        // `--gpus <N>`
+        let name = |option: &String| option.trim_start_matches('-').split([' ', '=']).next().map(str::to_owned);
+        named.iter().filter_map(name).find_map(|name| {
+            let mut files = self.files.iter().rev();
+            files.find_map(|(source, wishes)| {
+                let wish = wishes.iter().rev().find(|wish| wish.option == name)?;
+                Some(source.error_at(&wish.at, in_one_line(error)))
+            })
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The words behind `ares` in a directory with these files, and the script that travels.
+    fn line(files: &[(&str, &str)], typed: &str) -> Result<(String, String), String> {
+        let dir = tempfile::tempdir().expect("a directory");
+        let here = dir.path().display().to_string();
+        for (name, text) in files {
+            std::fs::write(dir.path().join(name), text).expect("a file");
+        }
+        let words = shlex::split(&format!("ares {}", typed.replace("HERE", &here))).expect("whole quotes");
+        let completed = expand_args(words.into_iter().map(OsString::from).collect());
+        let completed = completed.map_err(|failure| {
+            format!("{}. {}\n{}", failure.message, failure.advice, failure.excerpt).replace(&here, "HERE")
+        })?;
+        let words: Vec<String> = completed.words[1..].iter().map(|word| word.to_string_lossy().into_owned()).collect();
+        crate::submit::args::parser(&words).try_get_matches_from(&completed.words).map_err(|error| match completed
+            .locate_error(&error)
+        {
+            Some(failure) => failure.message.replace(&here, "HERE"),
+            None => error.to_string(),
+        })?;
+        Ok((words.join(" ").replace(&here, "HERE"), completed.script))
+    }
+
+    #[test]
+    fn a_script_stands_for_its_options_and_the_command_line_goes_before_them() {
+        let script = "#!/bin/sh\n#SBATCH --gres=gpu:2 -t 10\n#ARES -e A=1\ntrue\n";
+        let with = |typed: &str| line(&[("job.sh", script)], typed).map(|(words, _)| words);
+        for (typed, wanted) in [
+            ("submit HERE/job.sh --lr 1 -c", "submit --gpus=2 --time-limit=10m --env=A=1 -- job.sh --lr 1 -c"),
+            ("-o json run -t 5m -e A=2 HERE/job.sh", "-o json run --gpus=2 --env=A=1 -t 5m -e A=2 -- job.sh"),
+            ("submit --nodes 2 HERE/job.sh", "submit --gpus-per-node=2 --time-limit=10m --env=A=1 --nodes 2 -- job.sh"),
+            ("submit --gpus 1 -- HERE/job.sh", "submit --gpus 1 -- HERE/job.sh"),
+            ("queue --name submit", "queue --name submit"),
+        ] {
+            assert_eq!(with(typed).as_deref(), Ok(wanted), "{typed}");
+        }
+        assert_eq!(line(&[("job.sh", script)], "submit HERE/job.sh").map(|(_, script)| script).as_deref(), Ok(script));
+        let with_file = "#!/bin/bash\n#SBATCH -o %j.out -e %j.err -t 10 --signal=B:USR1@60\ntrue\n";
+        let typed = line(&[("job.sh", with_file)], "run --pty HERE/job.sh").map(|(words, _)| words);
+        assert_eq!(
+            typed.as_deref(),
+            Ok("run --time-limit=10m --signal=USR1@60 --pty -- job.sh"),
+            "it writes to the terminal"
+        );
+    }
+
+    #[test]
+    fn a_file_that_is_no_script_is_told_with_the_same_command() {
+        for verb in ["submit", "run"] {
+            let told = line(&[("a.py", "print()\n")], &format!("{verb} HERE/a.py")).expect_err("no first line");
+            assert!(told.contains(&format!("or: ares {verb} -- python3 HERE/a.py")), "{told}");
+        }
+    }
+
+    #[test]
+    fn a_job_file_says_what_no_option_says() {
+        let file = "# mine\ngpus = 4\ntime_limit = \"1h\"\nretry-multiplier = 1.5\nretry_on = [1, 75]\nhold = true\n\
+                    command = [\"python3\", \"a b.py\"]\n[env]\nLR = 0.1\nNAME = \"a b\"\n";
+        let options = "--retry-multiplier=1.5 --retry-on=1 --retry-on=75 --hold --env=LR=0.1 --env=NAME=a b";
+        let (words, _) = line(&[("job.toml", file)], "submit --file HERE/job.toml").expect("a job");
+        let wanted = format!("submit --gpus=4 --time-limit=1h {options} --file HERE/job.toml -- python3 a b.py");
+        assert_eq!(words, wanted);
+        let (words, _) =
+            line(&[("job.toml", file)], "run -t 5m --gpus-per-node 2 --file=HERE/job.toml -- x").expect("a job");
+        assert_eq!(words, format!("run {options} -t 5m --gpus-per-node 2 --file=HERE/job.toml -- x"));
+        let files = [
+            ("job.toml", "gpus = 4\nname = \"n\"\nscript = [\"HERE/a.sh\", \"x\"]"),
+            ("a.sh", "#!/bin/sh\n#ARES --gpus 1\n"),
+        ];
+        let told = line(&files, "submit --file HERE/job.toml").expect_err("the path is none");
+        assert!(told.contains("there is no HERE/a.sh"), "{told}");
+    }
+
+    #[test]
+    fn mistakes_are_told_with_their_place() {
+        for (name, text, wanted) in [
+            ("a.sh", "#!/bin/sh\n#ARES --mem lots\n", "HERE/a.sh, line 2, column 7: --mem \"lots\" is no memory size"),
+            ("a.sh", "#!/bin/sh\n#SBATCH -d singleton\n", "line 2, column 9: --after \"singleton\" can't be had"),
+            ("a.sh", "#!/bin/sh\n#ARES --nodes 0\n", "line 2, column 7: invalid value '0' for '--nodes <N>'"),
+            ("a.sh", "#!/bin/sh\n#ARES --gpus 2 --nodes 2\n", "line 2, column "),
+            ("a.sh", "true\n", "HERE/a.sh has no first line that names its interpreter, such as #!/bin/bash"),
+            ("a.toml", "gpu = 2\n", "HERE/a.toml, line 1, column 1: there is no key \"gpu\". did you mean gpus?"),
+            ("a.toml", "\ngpus = 2x\n", "HERE/a.toml, line 2, column "),
+            ("a.toml", "nodes = [1]\n", "line 1, column 1: nodes is one text"),
+            ("a.toml", "time-limit = \"soon\"\n", "line 1, column 1: --time-limit \"soon\" is no duration"),
+        ] {
+            let typed = if name == "a.sh" { "submit HERE/a.sh" } else { "submit --file HERE/a.toml -- true" };
+            let told = line(&[(name, text)], typed).expect_err(text);
+            assert!(told.contains(wanted), "{text}: {told}");
+        }
+    }
+}

@@ -1,0 +1,470 @@
+//! Options of Slurm in the terms of Ares.
+//!
+//! In Slurm a job's script runs once, and its tasks are what `srun` starts. So the script gets the cores, memory and GPUs
+//! of all tasks on its machine, in one process. Ares starts that process on each machine.
+
+use std::ops::Range;
+
+use job_runtime::sweep_item::Word;
+
+use crate::values::{of_slurm, size_mib, spelled_mib};
+
+/// Slurm's options with a counterpart, and those of pyxis: long name, short name, and the option of Ares. Those without one
+/// tell how many tasks there are.
+const SAME: [(&str, &str, &str); 41] = [
+    ("--job-name", "-J", "--name"),
+    ("--nodes", "-N", "--nodes"),
+    ("--ntasks-per-node", "", ""),
+    ("--ntasks", "-n", ""),
+    ("--cpus-per-task", "-c", "--cores"),
+    ("--cpus-per-gpu", "", "--cores"),
+    ("--mem", "", "--mem"),
+    ("--mem-per-cpu", "", "--mem"),
+    ("--mem-per-gpu", "", "--mem"),
+    ("--time", "-t", "--time-limit"),
+    ("--array", "-a", "--array"),
+    ("--gpus", "-G", "--gpus"),
+    ("--gpus-per-node", "", "--gpus"),
+    ("--gpus-per-task", "", "--gpus"),
+    ("--constraint", "-C", "--constraint"),
+    ("--nodelist", "-w", "--nodelist"),
+    ("--exclude", "-x", "--exclude"),
+    ("--dependency", "-d", "--after"),
+    ("--account", "-A", "--tenant"),
+    ("--qos", "-q", "--priority-class"),
+    ("--priority", "", "--priority"),
+    ("--nice", "", "--nice"),
+    ("--licenses", "-L", "--device"),
+    ("--chdir", "-D", "--chdir"),
+    ("--begin", "-b", "--begin"),
+    ("--deadline", "", "--deadline"),
+    ("--export", "", "--export"),
+    ("--hold", "-H", "--hold"),
+    ("--reservation", "", "--reservation"),
+    ("--signal", "", "--signal"),
+    ("--no-requeue", "", "--retries"),
+    ("--output", "-o", "--stdout"),
+    ("--error", "-e", "--stderr"),
+    ("--open-mode", "", "--open-mode"),
+    ("--comment", "", "--label"),
+    ("--mail-type", "", "--mail-type"),
+    ("--mail-user", "", "--mail-user"),
+    ("--container-image", "", "--image"),
+    ("--container-mounts", "", "--mount"),
+    ("--container-workdir", "", "--workdir"),
+    ("--container-env", "", "--container-env"),
+];
+/// Options that change nothing which matters here: Ares does so by itself, or chooses better. docs/slurm.md lists them.
+const QUIET: [(&str, &str); 29] = [
+    ("--requeue", ""),
+    ("--wait-all-nodes", ""),
+    ("--no-kill", "-k"),
+    ("--overcommit", "-O"),
+    ("--oversubscribe", "-s"),
+    ("--distribution", "-m"),
+    ("--hint", ""),
+    ("--cpu-bind", ""),
+    ("--mem-bind", ""),
+    ("--gpu-bind", ""),
+    ("--threads-per-core", ""),
+    ("--cores-per-socket", ""),
+    ("--sockets-per-node", ""),
+    ("--ntasks-per-core", ""),
+    ("--ntasks-per-socket", ""),
+    ("--contiguous", ""),
+    ("--use-min-nodes", ""),
+    ("--spread-job", ""),
+    ("--kill-on-invalid-dep", ""),
+    ("--acctg-freq", ""),
+    ("--propagate", ""),
+    ("--wckey", ""),
+    ("--parsable", ""),
+    ("--quiet", "-Q"),
+    ("--verbose", "-v"),
+    ("--container-writable", ""),
+    ("--no-container-mount-home", ""),
+    ("--no-container-remap-root", ""),
+    ("--no-container-entrypoint", ""),
+];
+/// Options that ask for what there is not, and what comes closest.
+const LACKING: [(&str, &str, &str); 11] = [
+    ("--partition", "-p", "sbatch alone knows partitions; --gpu-type, --constraint and --nodelist choose machines"),
+    ("--exclusive", "", "a job has a machine to itself only by all of its GPUs, as with --gpus-per-node 8"),
+    ("--clusters", "-M", "--server names another cluster"),
+    ("--switches", "", "--topology rack:prefer keeps its machines together"),
+    ("--tmp", "", "no room on disks is set aside"),
+    ("--input", "-i", "write <FILE behind the command that reads it"),
+    ("--get-user-env", "", "the first line #!/bin/bash -l reads your profile"),
+    ("--wait", "-W", "ares run waits for the job"),
+    ("--test-only", "", "ares submit --dry-run says when it would start"),
+    ("--container-mount-home", "", "--mount ~ shows your home directory"),
+    ("--container-remap-root", "", "the job has your own account in the container, too"),
+];
+/// Generic resources that are no devices.
+const SHARES: [&str; 3] = ["mps", "shard", "tmpdisk"];
+const NO_SHARES: &str = "no part of a GPU, and no room on disks, is set aside";
+const UNKNOWN: &str = "Ares has nothing like it";
+/// Options behind which no value stands.
+const FLAGS: [&str; 16] = [
+    "--hold",
+    "--requeue",
+    "--no-requeue",
+    "--exclusive",
+    "--no-kill",
+    "--overcommit",
+    "--oversubscribe",
+    "--contiguous",
+    "--use-min-nodes",
+    "--spread-job",
+    "--parsable",
+    "--quiet",
+    "--verbose",
+    "--wait",
+    "--get-user-env",
+    "--test-only",
+];
+/// Options of which the second counts if a script has both, since Slurm would make one request of them.
+const OUTRANKED: [(&str, &str); 6] = [
+    ("--gpus-per-task", "--gpus-per-node"),
+    ("--gpus-per-task", "--gpus"),
+    ("--gpus", "--gpus-per-node"),
+    ("--ntasks", "--ntasks-per-node"),
+    ("--mem-per-cpu", "--mem"),
+    ("--requeue", "--no-requeue"),
+];
+
+/// An option as a script has it, by its long name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SlurmOption {
+    pub name: String,
+    pub value: String,
+    pub at: Range<usize>,
+}
+
+/// What becomes of an option.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Translation {
+    /// These options of Ares ask for the same.
+    Same(Vec<String>),
+    /// The job would be another one without it. What comes closest.
+    Lacking(&'static str),
+}
+
+/// The parts of a script's request on which the translation of its other options depends.
+struct RequestContext {
+    names_nodes: bool,
+    nodes: u32,
+    /// Tasks, and their GPUs, on each machine.
+    tasks: u32,
+    gpus: u32,
+    cpus: Option<u32>,
+    cpus_of_gpu: Option<u32>,
+    /// Processes that share what a machine's tasks ask for.
+    ranks: u32,
+}
+
+impl RequestContext {
+    /// `said`: options of Ares that go before the script's, without dashes.
+    fn of(options: &[SlurmOption], said: &[String]) -> Self {
+        let value = |name: &str| options.iter().find(|option| option.name == name).map(|option| option.value.as_str());
+        let number =
+            |name: &str| value(name).and_then(|value| least(value).parse::<u32>().ok()).filter(|value| *value > 0);
+        let is_said = |name: &str| said.iter().any(|option| option == name);
+        let nodes = number("--nodes").unwrap_or(1);
+        let tasks = number("--ntasks-per-node").unwrap_or_else(|| number("--ntasks").unwrap_or(nodes).div_ceil(nodes));
+        let gpus = |name: &str| value(name).map(|value| gpus(value).1);
+        Self {
+            names_nodes: value("--nodes").is_some() || is_said("nodes"),
+            nodes,
+            tasks,
+            gpus: gpus("--gpus-per-node")
+                .or_else(|| gpus("--gpus").map(|all| all.div_ceil(nodes)))
+                .or_else(|| gpus("--gpus-per-task").map(|each| each.saturating_mul(tasks)))
+                .unwrap_or(0),
+            cpus: number("--cpus-per-task"),
+            cpus_of_gpu: number("--cpus-per-gpu"),
+            ranks: if is_said("ranks-per-node") { tasks } else { 1 },
+        }
+    }
+}
+
+/// `--mem=4G -c 4 -N2`: each option with its value. An error is a word that belongs to none.
+pub fn options(words: Vec<Word>) -> Result<Vec<SlurmOption>, Word> {
+    let mut options: Vec<SlurmOption> = Vec::new();
+    for word in words {
+        let text = word.text.as_str();
+        let parts = match text.strip_prefix("--") {
+            Some(_) => Some(text.split_once('=').unwrap_or((text, ""))),
+            None if text.starts_with('-') && text.is_char_boundary(2) && text.len() > 1 => Some(text.split_at(2)),
+            None => None,
+        };
+        match (parts, options.last_mut()) {
+            (Some((name, value)), _) => {
+                options.push(SlurmOption { name: long(name), value: value.to_owned(), at: word.at.clone() });
+            }
+            (None, Some(last)) if last.value.is_empty() && !FLAGS.contains(&last.name.as_str()) => {
+                (last.value, last.at.end) = (text.to_owned(), word.at.end);
+            }
+            (None, _) => return Err(word),
+        }
+    }
+    Ok(options)
+}
+
+/// The long name of an option. Some have two.
+fn long(name: &str) -> String {
+    let same = SAME.iter().chain(&LACKING).map(|(long, short, _)| (*long, *short));
+    let known = same.chain(QUIET).find(|(_, short)| *short == name).map(|(long, _)| long);
+    known.unwrap_or(if name == "--tasks-per-node" { "--ntasks-per-node" } else { name }).to_owned()
+}
+
+/// What becomes of a script's options. `said`: options of Ares that go before them, without dashes.
+pub fn translated(options: Vec<SlurmOption>, said: &[String]) -> Vec<(SlurmOption, Translation)> {
+    let options = effective(options);
+    let asked = RequestContext::of(&options, said);
+    let fate = |theirs: &SlurmOption| {
+        let name = theirs.name.as_str();
+        if let Some(device) = name.strip_prefix("--gres=") {
+            let is_share = SHARES.contains(&device.split(':').next().unwrap_or_default());
+            return if is_share {
+                Translation::Lacking(NO_SHARES)
+            } else {
+                Translation::Same(vec![format!("--device={device}")])
+            };
+        }
+        match SAME.iter().find(|(long, ..)| *long == name) {
+            Some((.., ours)) => Translation::Same(translate(name, ours, &theirs.value, &asked)),
+            None if QUIET.iter().any(|(long, _)| *long == name) => Translation::Same(Vec::new()),
+            None => Translation::Lacking(
+                LACKING.iter().find(|(long, ..)| *long == name).map_or(UNKNOWN, |(.., near)| *near),
+            ),
+        }
+    };
+    let with_fate = |theirs: SlurmOption| {
+        let fate = fate(&theirs);
+        (theirs, fate)
+    };
+    options.into_iter().map(with_fate).collect()
+}
+
+/// A text with the options of Slurm in place of their counterparts.
+pub fn in_their_words(text: &str) -> String {
+    let word = |word: &str| {
+        let option = word.trim_end_matches([':', ',', ';', '.']);
+        if option == "--device" {
+            return word.replacen(option, "--gres or --licenses", 1);
+        }
+        let mut theirs = SAME.iter().filter(|(_, _, ours)| *ours == option).map(|(theirs, ..)| *theirs);
+        let is_the_same = theirs.clone().any(|theirs| theirs == option);
+        let other = theirs.next().filter(|_| !is_the_same);
+        other.map_or_else(|| word.to_owned(), |theirs| word.replacen(option, theirs, 1))
+    };
+    text.split(' ').map(word).collect::<Vec<_>>().join(" ")
+}
+
+/// The tasks that a script wants on each machine.
+pub fn tasks(options: &[SlurmOption]) -> u32 {
+    RequestContext::of(options, &[]).tasks
+}
+
+/// The options of a script that count in Slurm: of equal ones the last. `--gres` becomes an option for each resource.
+fn effective(options: Vec<SlurmOption>) -> Vec<SlurmOption> {
+    let resources = |theirs: SlurmOption| -> Vec<SlurmOption> {
+        let resource = |one: &str| {
+            let one = one.trim_start_matches("gres").trim_start_matches([':', '/']);
+            let (name, value) = match one.split_once(':').unwrap_or((one, "1")) {
+                ("gpu", count) => ("--gpus-per-node".to_owned(), count.to_owned()),
+                _ => (format!("--gres={one}"), String::new()),
+            };
+            SlurmOption { name, value, at: theirs.at.clone() }
+        };
+        if theirs.name != "--gres" {
+            return vec![theirs];
+        }
+        theirs.value.split(',').filter(|one| *one != "none").map(resource).collect()
+    };
+    let options: Vec<SlurmOption> = options.into_iter().flat_map(resources).collect();
+    let counts = |at: &usize| {
+        let name = &options[*at].name;
+        let is_there = |other: &str| options.iter().any(|option| option.name == other);
+        let is_outranked = |(less, more): &(&str, &str)| name == less && is_there(more);
+        !options[at + 1..].iter().any(|later| later.name == *name) && !OUTRANKED.iter().any(is_outranked)
+    };
+    (0..options.len()).filter(counts).map(|at| options[at].clone()).collect()
+}
+
+/// Translates one option. Slurm counts some resources for the whole job; Ares counts them per machine if the job names
+/// machines, and cores and memory per process.
+fn translate(theirs: &str, ours: &str, value: &str, asked: &RequestContext) -> Vec<String> {
+    let one = |value: &str| vec![format!("{ours}={value}")];
+    let on_each = |all: u32| if all.is_multiple_of(asked.nodes) { all / asked.nodes } else { all };
+    let number = || value.parse::<u32>().unwrap_or(1);
+    let cores = |all: u32| vec![format!("--cores={}", (all / asked.ranks).max(1))];
+    match theirs {
+        "--gpus" | "--gpus-per-node" | "--gpus-per-task" => {
+            let (kind, count) = gpus(value);
+            let count = match theirs {
+                "--gpus" => on_each(count),
+                "--gpus-per-task" => count.saturating_mul(asked.tasks),
+                _ => count,
+            };
+            let option = if asked.names_nodes { "--gpus-per-node" } else { "--gpus" };
+            let kind = kind.map(|kind| format!("--gpu-type={kind}"));
+            std::iter::once(format!("{option}={count}")).chain(kind).collect()
+        }
+        // Beside GPUs a job gets their share of the cores.
+        "--ntasks" | "--ntasks-per-node" => {
+            let is_told = asked.cpus.is_some() || asked.gpus > 0 || asked.tasks <= asked.ranks;
+            if is_told { Vec::new() } else { cores(asked.tasks) }
+        }
+        "--cpus-per-task" => cores(number().saturating_mul(asked.tasks)),
+        "--cpus-per-gpu" => cores(number().saturating_mul(asked.gpus.max(1))),
+        // `--mem 0` is Slurm's form for all memory of the machine.
+        "--mem" if value == "0" => Vec::new(),
+        "--mem" => one(&times(value, 1, asked.ranks)),
+        "--mem-per-cpu" => {
+            let by_gpus = asked.cpus_of_gpu.map(|each| each.saturating_mul(asked.gpus.max(1)));
+            one(&times(value, by_gpus.unwrap_or(asked.cpus.unwrap_or(1).saturating_mul(asked.tasks)), asked.ranks))
+        }
+        "--mem-per-gpu" => one(&times(value, asked.gpus.max(1), asked.ranks)),
+        "--export" => exported(value),
+        // Slurm's forms for no limit.
+        "--time" if NO_LIMIT.contains(&value.to_ascii_uppercase().as_str()) => Vec::new(),
+        "--time" => one(&of_slurm(value).unwrap_or_else(|| value.to_owned())),
+        "--nodes" => one(least(value)),
+        "--nodelist" | "--exclude" => one(&machines(value)),
+        // `B:USR1@60`: in Ares all processes that catch it get it, the script's shell among them.
+        "--signal" => one(value.rsplit(':').next().unwrap_or(value)),
+        "--no-requeue" => one("0"),
+        "--comment" => one(&format!("comment={value}")),
+        "--hold" => vec![ours.to_owned()],
+        // `nvcr.io#nvidia/pytorch:24.07-py3`.
+        "--container-image" => one(&value.replacen('#', "/", 1)),
+        "--container-mounts" => value.split(',').map(|mount| format!("{ours}={mount}")).collect(),
+        "--container-env" => {
+            let set = |name: &str| Some(format!("{ours}={name}={}", std::env::var(name).ok()?));
+            value.split(',').filter_map(set).collect()
+        }
+        _ => one(value),
+    }
+}
+
+/// `a100:2`, `gpu:2`, `2(S:0)`: the type, if one is named, and the number.
+pub fn gpus(value: &str) -> (Option<&str>, u32) {
+    let value = value.split([',', '(']).next().unwrap_or_default();
+    let value = value.strip_prefix("gpu:").unwrap_or(value);
+    let (kind, count) = match value.rsplit_once(':') {
+        Some((kind, count)) => (Some(kind), count),
+        None if value.starts_with(|c: char| c.is_ascii_digit()) => (None, value),
+        None => (Some(value), "1"),
+    };
+    (kind, count.parse().unwrap_or(1))
+}
+
+/// `2-4`, `2,4`: the least number of machines.
+fn least(value: &str) -> &str {
+    value.split(['-', ',']).next().unwrap_or(value)
+}
+
+/// `n[01-03,7],m1`: the names one by one. A longer list stays as it is.
+fn machines(list: &str) -> String {
+    const MAX_HOSTLIST_NODES: usize = 128;
+    trace_simulator::slurm::machines(list, MAX_HOSTLIST_NODES).map_or_else(|| list.to_owned(), |names| names.join(","))
+}
+
+/// The size multiplied by `times` and divided by `parts`.
+fn times(size: &str, times: u32, parts: u32) -> String {
+    match size_mib("--mem", size) {
+        Ok(mib) if times != parts => spelled_mib((mib.saturating_mul(times.into()) / u64::from(parts)).max(1)),
+        _ => size.to_owned(),
+    }
+}
+
+/// `ALL,FOO=1`: Slurm copies and sets variables with one option, Ares with two.
+pub fn exported(value: &str) -> Vec<String> {
+    let (set, named): (Vec<&str>, Vec<&str>) = value.split(',').partition(|word| word.contains('='));
+    let word = |word: &str| match word {
+        "ALL" | "all" => Some("all".to_owned()),
+        "NONE" | "none" => Some("none".to_owned()),
+        // Slurm leaves out variables that are not set.
+        name => std::env::var_os(name).map(|_| name.to_owned()),
+    };
+    let named: Vec<String> = named.into_iter().filter_map(word).collect();
+    let named = (!named.is_empty()).then(|| format!("--export={}", named.join(",")));
+    named.into_iter().chain(set.into_iter().map(|word| format!("--env={word}"))).collect()
+}
+
+/// Time limits that are none.
+pub const NO_LIMIT: [&str; 3] = ["0", "UNLIMITED", "INFINITE"];
+
+#[cfg(test)]
+mod tests {
+    use job_runtime::sweep_item::words;
+
+    use super::*;
+
+    /// The options of Ares for those of a line, and in brackets what can't be had.
+    fn said(line: &str, said: &[&str]) -> String {
+        let options = options(words(line).expect("whole quotes")).expect("options alone");
+        let said: Vec<String> = said.iter().map(|name| (*name).to_owned()).collect();
+        let fate = |(theirs, fate): (SlurmOption, Translation)| match fate {
+            Translation::Same(ours) => ours,
+            Translation::Lacking(_) => vec![format!("[{}]", theirs.name)],
+        };
+        translated(options, &said).into_iter().flat_map(fate).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn a_script_asks_for_the_same_of_both() {
+        for (line, wanted) in [
+            ("--gres=gpu:2 --time=1:30:00 -c 4 --array=0-3", "--gpus=2 --time-limit=90m --cores=4 --array=0-3"),
+            ("--nodes=1 --ntasks-per-node=8 --gpus-per-node=8 --mem=300G", "--nodes=1 --gpus-per-node=8 --mem=300G"),
+            ("--ntasks=4 --mem=64G --gpus-per-task=a100:2", "--mem=64G --gpus=8 --gpu-type=a100"),
+            ("--mem=64G -N2 -n8 --gpus=a100:8", "--mem=64G --nodes=2 --gpus-per-node=4 --gpu-type=a100"),
+            ("--mem-per-cpu=4G -c 4 -n 2", "--mem=32GiB --cores=8"),
+            ("--gres=gpu:2 --cpus-per-gpu=6 --mem-per-gpu 20G", "--gpus=2 --cores=12 --mem=40GiB"),
+            ("--gres=gpu:2 --cpus-per-gpu=6 --mem-per-cpu 1G", "--gpus=2 --cores=12 --mem=12GiB"),
+            ("-n 16", "--cores=16"),
+            ("--mem=0 -c 4", "--cores=4"),
+            ("--nodes=2-4 --gres=gpu:1,tmpdisk:10", "--nodes=2 --gpus-per-node=1 [--gres=tmpdisk:10]"),
+            ("--gpus-per-node=4 --gpus-per-task=1 --ntasks-per-node=4", "--gpus=4"),
+            ("--time=10 -c 2 -t 20", "--cores=2 --time-limit=20m"),
+            ("-d afterok:12:13 --time=UNLIMITED", "--after=afterok:12:13"),
+            ("--no-requeue --signal=B:USR1@60 -H", "--retries=0 --signal=USR1@60 --hold"),
+            ("--nodelist=n[08-10],m1", "--nodelist=n08,n09,n10,m1"),
+            ("--gres=gpu:a100:2(S:0)", "--gpus=2 --gpu-type=a100"),
+            ("--export=ALL,FOO=1 --comment='a b'", "--export=all --env=FOO=1 --label=comment=a b"),
+            ("--export=PATH,NO_SUCH_VARIABLE", "--export=PATH"),
+            ("-o logs/%j.out -e %x.err --open-mode=append", "--stdout=logs/%j.out --stderr=%x.err --open-mode=append"),
+            ("--requeue --partition=gpu --mail-type END --exclusive", "[--partition] --mail-type=END [--exclusive]"),
+            ("--frobnicate", "[--frobnicate]"),
+            ("--licenses=matlab:2,solver", "--device=matlab:2,solver"),
+            ("--gres=gpu:1,fpga:2,mps:50 -L solver", "--gpus=1 --device=fpga:2 [--gres=mps:50] --device=solver"),
+            ("--gres=none", ""),
+            (
+                "--container-image=nvcr.io#nvidia/cuda:12 --container-mounts=/a:/b:ro,/c --container-workdir /b",
+                "--image=nvcr.io/nvidia/cuda:12 --mount=/a:/b:ro --mount=/c --workdir=/b",
+            ),
+            (
+                "--container-env=NO_SUCH_VARIABLE --no-container-mount-home --container-remap-root",
+                "[--container-remap-root]",
+            ),
+        ] {
+            assert_eq!(said(line, &[]), wanted, "{line}");
+        }
+    }
+
+    #[test]
+    fn a_refusal_names_the_options_that_were_typed() {
+        let told = "--time-limit \"x\" is no duration: correct --tenant, --mem";
+        assert_eq!(in_their_words(told), "--time \"x\" is no duration: correct --account, --mem");
+    }
+
+    #[test]
+    fn options_of_the_command_line_are_heeded() {
+        assert_eq!(said("--gres=gpu:4", &["nodes"]), "--gpus-per-node=4");
+        assert_eq!(said("-n 4 -c 2 --mem=64G", &["ranks-per-node"]), "--cores=2 --mem=16GiB");
+        let stray = options(words("--hold x").expect("whole quotes")).expect_err("a stray word");
+        assert_eq!((stray.text.as_str(), stray.at), ("x", 7..8));
+    }
+}

@@ -1,0 +1,54 @@
+//! Account lookups with a timeout, since a directory service such as LDAP may hang.
+
+use std::io;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc;
+use std::time::Duration;
+
+use nix::errno::Errno;
+
+/// How long the machine's directory of accounts has to answer. It may be a service on another machine, such as LDAP.
+pub const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Unanswered questions beyond which the directory counts as silent, and is asked no more.
+pub const MAX_PENDING_LOOKUPS: usize = 4;
+
+/// `asked` counts the questions without an answer: each keeps a thread.
+pub fn in_time<T: Send + 'static>(
+    asked: &'static AtomicUsize,
+    patience: Duration,
+    name: String,
+    ask: fn(&str) -> io::Result<T>,
+) -> io::Result<T> {
+    let silent = || io::Error::new(io::ErrorKind::TimedOut, "this machine's directory of accounts does not answer");
+    if asked.fetch_add(1, Ordering::Relaxed) >= MAX_PENDING_LOOKUPS {
+        asked.fetch_sub(1, Ordering::Relaxed);
+        return Err(silent());
+    }
+    let (tell, answer) = mpsc::channel();
+    let asking = std::thread::Builder::new().name("accounts".to_owned()).spawn(move || {
+        let found = ask(&name);
+        asked.fetch_sub(1, Ordering::Relaxed);
+        let _ = tell.send(found);
+    });
+    if let Err(error) = asking {
+        asked.fetch_sub(1, Ordering::Relaxed);
+        return Err(error);
+    }
+    answer.recv_timeout(patience).unwrap_or_else(|_| Err(silent()))
+}
+
+/// Whether this machine has the account. Fails if the directory service times out.
+pub fn exists(name: &str) -> io::Result<bool> {
+    static PENDING: AtomicUsize = AtomicUsize::new(0);
+    Ok(in_time(&PENDING, LOOKUP_TIMEOUT, name.to_owned(), passwd_entry)?.is_some())
+}
+
+/// Blocks until the directory service responds.
+pub fn passwd_entry(name: &str) -> io::Result<Option<nix::unistd::User>> {
+    match nix::unistd::User::from_name(name) {
+        // Some directory services report a missing account as an error.
+        Err(Errno::ENOENT | Errno::ESRCH) => Ok(None),
+        found => Ok(found?),
+    }
+}

@@ -1,0 +1,130 @@
+//! The file through which an attempt hands its checkpoints to the agent. It works while the agent or the cluster is down.
+//!
+//! The job's account owns the file, but not its directory. The job appends a line of JSON for each checkpoint, and the
+//! agent one for each response of the cluster.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::OFlags;
+use serde::{Deserialize, Serialize};
+
+/// Only the end of the file is read: a job can make it as long as it likes.
+const TAIL_BYTES: u64 = 8 << 10;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Checkpoint {
+    pub request_id: [u8; 16],
+    pub path: String,
+    pub step: u64,
+}
+
+impl Checkpoint {
+    pub fn new(path: String, step: u64) -> Self {
+        // Replicas read no time from a UUIDv8, so it stays valid through an outage and with a wrong clock.
+        Self { request_id: uuid::Uuid::new_v8(uuid::Uuid::now_v7().into_bytes()).into_bytes(), path, step }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Response {
+    Replicated,
+    Refused { reason: String, message: String },
+}
+
+#[derive(Serialize, Deserialize)]
+enum Line {
+    Checkpoint(Checkpoint),
+    Response([u8; 16], Response),
+}
+
+#[derive(Clone, Debug)]
+pub struct CheckpointLog(PathBuf);
+
+impl CheckpointLog {
+    pub fn in_dir(attempt_dir: &Path) -> Self {
+        Self(attempt_dir.join("checkpoints"))
+    }
+
+    /// Creates the file if it is missing, for the owner of the attempt's work directory.
+    pub fn create(&self, work_dir: &Path) -> io::Result<()> {
+        let owner = fs::symlink_metadata(work_dir)?.uid();
+        fchown(self.open(File::options().append(true).create(true).mode(0o600))?, Some(owner), None)
+    }
+
+    pub fn remove_if_empty(&self) -> io::Result<()> {
+        if fs::symlink_metadata(&self.0)?.len() == 0 { fs::remove_file(&self.0) } else { Ok(()) }
+    }
+
+    /// Returns when the checkpoint is on disk.
+    pub fn record(&self, checkpoint: &Checkpoint) -> io::Result<()> {
+        self.append(&Line::Checkpoint(checkpoint.clone()))?.sync_all()
+    }
+
+    /// Drops all entries. This works on a full disk.
+    pub fn clear(&self) -> io::Result<()> {
+        self.open(File::options().write(true))?.set_len(0)
+    }
+
+    pub fn respond(&self, to: &Checkpoint, response: Response) -> io::Result<()> {
+        self.append(&Line::Response(to.request_id, response)).map(drop)
+    }
+
+    /// The newest checkpoint, with the cluster's response if there is one.
+    pub fn newest(&self) -> io::Result<Option<(Checkpoint, Option<Response>)>> {
+        let (mut file, mut tail) = (self.open(File::options().read(true))?, Vec::new());
+        file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(TAIL_BYTES)))?;
+        file.take(2 * TAIL_BYTES).read_to_end(&mut tail)?;
+        let mut responses = Vec::new();
+        for line in tail.rsplit(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok()) {
+            match line {
+                Line::Response(id, response) => responses.push((id, response)),
+                Line::Checkpoint(checkpoint) => {
+                    let found = responses.into_iter().find(|(id, _)| *id == checkpoint.request_id);
+                    return Ok(Some((checkpoint, found.map(|(_, response)| response))));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    fn append(&self, line: &Line) -> io::Result<File> {
+        let mut file = self.open(File::options().append(true))?;
+        // One write, since ranks append concurrently. The leading newline ends a torn line.
+        file.write_all(format!("\n{}\n", serde_json::to_string(line)?).as_bytes())?;
+        Ok(file)
+    }
+
+    /// Without O_NONBLOCK, a file lease that the job holds would block the agent.
+    fn open(&self, options: &mut OpenOptions) -> io::Result<File> {
+        options.custom_flags((OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed()).open(&self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_checkpoint_survives_torn_lines_and_late_responses() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = CheckpointLog::in_dir(dir.path());
+        let (old, new) = (Checkpoint::new("old".into(), 1), Checkpoint::new("\"".repeat(1_024), 2));
+        assert!(log.record(&old).is_err(), "only the agent creates the file");
+        log.create(dir.path()).unwrap();
+        assert_eq!(log.newest().unwrap(), None);
+        log.record(&old).unwrap();
+        let line = fs::read(&log.0).unwrap();
+        for cut in (0..line.len() - 1).step_by(7) {
+            fs::write(&log.0, [&[0xff; 20_000], &line[..], &line[..cut]].concat()).unwrap();
+            assert_eq!(log.newest().unwrap(), Some((old.clone(), None)));
+            log.record(&new).unwrap();
+            log.respond(&old, Response::Replicated).unwrap();
+            assert_eq!(log.newest().unwrap(), Some((new.clone(), None)));
+        }
+        log.respond(&new, Response::Replicated).unwrap();
+        assert_eq!(log.newest().unwrap(), Some((new, Some(Response::Replicated))));
+    }
+}

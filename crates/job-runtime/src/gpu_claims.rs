@@ -1,0 +1,75 @@
+//! GPUs that a step has for itself among the steps of its attempt. Each one is a locked file in the attempt's directory:
+//! the kernel gives it back when the step's keeper ends, in whatever way.
+
+use std::fs::OpenOptions;
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
+
+use crate::file_lock::FileLock;
+
+/// Held while a step chooses, so that two steps never take a part each of what both need.
+const SELECTION_LOCK: &str = "gpus";
+
+#[derive(Debug, Default)]
+pub struct Claim {
+    /// As the rank's own list has them.
+    pub gpus: Vec<String>,
+    _locks: Vec<FileLock>,
+}
+
+/// `None` = too few are free now. `gpus`: those of the rank.
+pub fn claim(attempt: &Path, gpus: &[&str], count: usize) -> io::Result<Option<Claim>> {
+    if count == 0 {
+        return Ok(Some(Claim::default()));
+    }
+    let _choice = lock(attempt, SELECTION_LOCK, FlockOperation::LockExclusive)?;
+    let (mut names, mut locks) = (Vec::new(), Vec::new());
+    for gpu in gpus {
+        if names.len() == count {
+            break;
+        }
+        // Older drivers name a slice by a path.
+        let name = format!("{SELECTION_LOCK}.{}", gpu.replace('/', "_"));
+        if let Some(lock) = lock(attempt, &name, FlockOperation::NonBlockingLockExclusive)? {
+            names.push((*gpu).to_owned());
+            locks.push(lock);
+        }
+    }
+    Ok((names.len() == count).then_some(Claim { gpus: names, _locks: locks }))
+}
+
+/// `None` = another process has it.
+fn lock(attempt: &Path, name: &str, how: FlockOperation) -> io::Result<Option<FileLock>> {
+    let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(attempt.join(name))?;
+    match flock(&file, how) {
+        Ok(()) => Ok(Some(FileLock(file))),
+        Err(Errno::AGAIN) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_gpu_has_one_step_until_that_ends() {
+        let attempt = tempfile::tempdir().unwrap();
+        let claim = |count| {
+            let claim = claim(attempt.path(), &["GPU-a", "GPU-b", "GPU-c"], count).unwrap();
+            claim.map(|claim| (claim.gpus.join(" "), claim))
+        };
+        let (first, _held) = claim(2).unwrap();
+        assert_eq!(first, "GPU-a GPU-b");
+        assert!(claim(2).is_none(), "one is left, and stays free");
+        let (second, third) = claim(1).unwrap();
+        assert_eq!(second, "GPU-c");
+        assert!(claim(1).is_none());
+        drop(third);
+        assert!(claim(1).is_some());
+    }
+}

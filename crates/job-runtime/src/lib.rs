@@ -1,0 +1,17 @@
+//! The environment that a job runs in, shared by the agent that sets it up and the commands that rely on it: variables,
+//! files in the attempt's directory, and how programs are started. It builds on Linux and macOS.
+
+pub mod accounts;
+pub mod ca_rotation;
+pub mod checkpoint_log;
+pub mod fenced_files;
+pub mod file_lock;
+pub mod gpu_claims;
+pub mod huge_pages;
+pub mod output_pattern;
+pub mod rocm;
+pub mod script;
+pub mod slurm_env;
+pub mod steps;
+pub mod sweep_item;
+pub mod variables;

@@ -1,0 +1,54 @@
+//! Placeholders in the names of output files, such as `%j`.
+
+use std::cell::RefCell;
+
+/// What may stand behind `%` in the name of a file for output.
+pub const PATTERN_LETTERS: &str = "jJAaNntxu";
+
+/// Most zeros that a name asks for, as in `%4t`.
+const MAX_PAD_WIDTH: usize = 10;
+
+/// The letters that stand behind a `%`.
+pub fn pattern_letters(pattern: &str) -> String {
+    let letters = RefCell::new(String::new());
+    let _ = expand_pattern(pattern, |letter| {
+        letters.borrow_mut().push(letter);
+        Some(String::new())
+    });
+    letters.into_inner()
+}
+
+/// The pattern with a value for each `%` and letter; `%4t` fills it up with zeros, and `%%` is a `%`. An error is a `%`
+/// with what follows it, if there is no value for that.
+pub fn expand_pattern(pattern: &str, value: impl Fn(char) -> Option<String>) -> Result<String, String> {
+    let (mut name, mut rest) = (String::new(), pattern);
+    while let Some((before, behind)) = rest.split_once('%') {
+        name.push_str(before);
+        let letters = behind.trim_start_matches(|c: char| c.is_ascii_digit());
+        let digits = &behind[..behind.len() - letters.len()];
+        let letter = letters.chars().next();
+        let value = match letter {
+            Some('%') if digits.is_empty() => Some("%".to_owned()),
+            letter => letter.and_then(&value),
+        };
+        let value = value.ok_or_else(|| format!("%{digits}{}", letter.map(String::from).unwrap_or_default()))?;
+        let width = digits.parse::<usize>().unwrap_or(0).min(MAX_PAD_WIDTH);
+        name.push_str(&format!("{value:0>width$}"));
+        rest = &letters[letter.map_or(0, char::len_utf8)..];
+    }
+    name.push_str(rest);
+    Ok(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_has_no_value_is_named() {
+        let known = |letter| PATTERN_LETTERS.contains(letter).then(String::new);
+        for (pattern, wanted) in [("a%j", Ok("a")), ("%q", Err("%q")), ("a%", Err("%")), ("%5", Err("%5"))] {
+            assert_eq!(expand_pattern(pattern, known), wanted.map(str::to_owned).map_err(str::to_owned), "{pattern}");
+        }
+    }
+}

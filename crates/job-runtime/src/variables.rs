@@ -1,0 +1,40 @@
+//! Names of the environment variables that the agent sets for a job.
+
+/// The variable that names an attempt's directory, which is unique among all agents of a machine; a token is not.
+pub const ATTEMPT_DIR: &str = "ARES_ATTEMPT_DIR";
+
+/// Always inherited from the agent.
+pub const NODE_VARIABLES: [&str; 5] = ["PATH", "LANG", "TZ", "LD_LIBRARY_PATH", "SSL_CERT_FILE"];
+
+/// The job's owner, as whom clients in the job call an open cluster, whichever account runs it.
+pub const OWNER: &str = "ARES_OWNER";
+
+/// The USER that the job started with. Clients take any other USER as a deliberate choice, and ignore [`OWNER`].
+pub const INITIAL_USER: &str = "ARES_INITIAL_USER";
+
+/// Variables that each rank gets, whatever the job sets. A task of an array also has ARES_ARRAY_JOB_ID, and on a machine
+/// with AMD's GPUs there are ROCR_VISIBLE_DEVICES and HIP_VISIBLE_DEVICES.
+pub const RESERVED_VARIABLES: [&str; 19] = [
+    "ARES_JOB_ID",
+    "ARES_JOB_NAME",
+    "ARES_TASK_INDEX",
+    "ARES_ATTEMPT",
+    "ARES_FENCING_TOKEN",
+    "ARES_LEASE",
+    "ARES_NODE",
+    ATTEMPT_DIR,
+    "ARES_LEASE_TTL_MS",
+    "ARES_LIMIT_MS",
+    "ARES_KILL_GRACE_MS",
+    "ARES_NODES",
+    "ARES_GPUS",
+    "NODE_RANK",
+    "CUDA_VISIBLE_DEVICES",
+    "CUDA_DEVICE_ORDER",
+    "MASTER_ADDR",
+    "MASTER_PORT",
+    "JAX_COORDINATOR_ADDRESS",
+];
+
+/// Further ones, unless the job has `no_rank_variables`.
+pub const RANK_VARIABLES: [&str; 5] = ["RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK"];

@@ -1,0 +1,37 @@
+//! The options and output loops that all Slurm commands share.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use crate::error::SlurmError;
+use crate::format::times::moment;
+use crate::options::getopt::{Arity, Line, Opt, Support, opt};
+
+/// Newer versions make some clients ask for what older ones lack.
+pub const VERSION: &str = "slurm 23.02.0";
+
+/// Options of every program.
+pub const COMMON: &[Opt] = &[
+    opt("help", '\0', Arity::Nothing, Support::Yes),
+    opt("usage", '\0', Arity::Nothing, Support::Yes),
+    opt("version", 'V', Arity::Nothing, Support::Yes),
+    opt("verbose", 'v', Arity::Nothing, Support::Idle),
+];
+
+/// Prints lines, many with each write.
+pub fn print_all(lines: &[String]) {
+    lines.chunks(1_024).for_each(|some| println!("{}", some.join("\n")));
+}
+
+/// Prints lines once, or again and again with `--iterate`.
+pub fn print_each_time(line: &Line, lines: impl Fn() -> Result<Vec<String>, SlurmError>) -> Result<ExitCode, SlurmError> {
+    let every = line.number("iterate")?;
+    loop {
+        if every.is_some() {
+            println!("{}", moment(jiff::Timestamp::now().as_millisecond(), ""));
+        }
+        print_all(&lines()?);
+        let Some(every) = every else { return Ok(ExitCode::SUCCESS) };
+        std::thread::sleep(Duration::from_secs(every.max(1).into()));
+    }
+}

@@ -1,0 +1,94 @@
+//! The programs of Slurm's names: `ares` is one of them if a link of that name calls it.
+
+mod common;
+mod links;
+mod sacct;
+mod sacctmgr;
+mod salloc;
+mod sbatch;
+mod scancel;
+mod scontrol;
+mod seff;
+mod sinfo;
+mod sprio;
+mod squeue;
+mod srun;
+mod sshare;
+mod sstat;
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+use clap::Parser;
+use client::exit::{Failure, in_one_line};
+use client::global::Global;
+use client::output::logging;
+use job_runtime::slurm_env::CLUSTER;
+
+use crate::error::SlurmError;
+use crate::options::getopt::{Line, Program};
+use crate::options::help::help;
+use common::VERSION;
+
+pub use links::{Args, run};
+
+type Run = fn(Line, &Global) -> Result<ExitCode, SlurmError>;
+
+static ALL: [(&Program, Run); 13] = [
+    (&sbatch::PROGRAM, sbatch::run),
+    (&srun::PROGRAM, srun::run),
+    (&salloc::PROGRAM, salloc::run),
+    (&squeue::PROGRAM, squeue::run),
+    (&sinfo::PROGRAM, sinfo::run),
+    (&scancel::PROGRAM, scancel::run),
+    (&scontrol::PROGRAM, scontrol::run),
+    (&sacct::PROGRAM, sacct::run),
+    (&sacctmgr::PROGRAM, sacctmgr::run),
+    (&sprio::PROGRAM, sprio::run),
+    (&sshare::PROGRAM, sshare::run),
+    (&sstat::PROGRAM, sstat::run),
+    (&seff::PROGRAM, seff::run),
+];
+
+/// The environment says what `ares` takes as options.
+#[derive(Parser)]
+struct Environment {
+    #[command(flatten)]
+    global: Global,
+}
+
+/// Runs the program by whose name this one was called, if Slurm has one of that name.
+pub fn main(args: &[OsString]) -> Option<ExitCode> {
+    let name = args.first()?.to_str()?.rsplit('/').next()?;
+    let (program, run) = ALL.iter().find(|(program, _)| program.name == name)?;
+    let words = args[1..].iter().map(|word| word.to_string_lossy().into_owned()).collect();
+    Some(start(program, *run, words).unwrap_or_else(|fault| {
+        eprintln!("{}", fault.lines(name));
+        ExitCode::FAILURE
+    }))
+}
+
+fn start(program: &Program, run: Run, words: Vec<String>) -> Result<ExitCode, SlurmError> {
+    let line = program.read(words)?;
+    if line.has("version") {
+        println!("{VERSION}");
+        return Ok(ExitCode::SUCCESS);
+    }
+    if line.has("help") || line.has("usage") {
+        print!("{}", help(program));
+        return Ok(ExitCode::SUCCESS);
+    }
+    let line = line.over(program.said_by(|name| std::env::var(name).ok()));
+    let named = line.list("clusters");
+    if let Some(other) = named.iter().find(|name| ![CLUSTER, "all"].contains(&name.as_str())) {
+        return Err(SlurmError::new(format!("No cluster {other:?} known by database.")));
+    }
+    run(line, &global()?)
+}
+
+fn global() -> Result<Global, SlurmError> {
+    let environment = Environment::try_parse_from(["ares"]);
+    let global = environment.map_err(|error| Failure::usage(in_one_line(&error)))?.global;
+    drop(logging::start(&global.log, false));
+    Ok(global)
+}

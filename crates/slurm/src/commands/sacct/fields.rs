@@ -1,0 +1,290 @@
+//! The columns of `sacct`. A job that ran has a second row for its batch script, which has what it used.
+
+use job_runtime::slurm_env::CLUSTER;
+use proto::v1;
+
+use crate::format::table::{Column, column};
+use crate::format::times::{cpu_time, full_span, moment};
+use crate::format::tres::Tres;
+use crate::query::job_view::SlurmJob;
+use crate::query::lookup::SlurmJobRef;
+use crate::query::states::State;
+
+const BATCH: &str = "batch";
+const UNKNOWN: &str = "Unknown";
+/// The columns that need the body of a job.
+pub const OF_BODY: [&str; 5] = ["Container", "StdErr", "StdOut", "SubmitLine", "WorkDir"];
+
+/// A job, or its batch script.
+pub struct Row {
+    seen: SlurmJob,
+    is_batch: bool,
+}
+
+impl Row {
+    /// The rows of a job; `named`: steps that were asked for by their names, `alone`: without steps.
+    pub fn for_job(seen: SlurmJob, named: &[SlurmJobRef], alone: bool) -> Vec<Self> {
+        let id = seen.base_id();
+        let steps: Vec<Option<&str>> = named
+            .iter()
+            .filter(|named| [id, seen.job.id].contains(&named.id))
+            .map(|named| named.step.as_deref())
+            .collect();
+        let is_asked = |step: Option<&str>| steps.is_empty() || steps.contains(&None) || steps.contains(&step);
+        let has_run = seen.started_ms() > 0;
+        let batch = (!alone && has_run && is_asked(Some(BATCH))).then(|| Self { seen: seen.clone(), is_batch: true });
+        is_asked(None).then_some(Self { seen, is_batch: false }).into_iter().chain(batch).collect()
+    }
+
+    /// Of a job alone.
+    fn own(&self, value: impl FnOnce(&SlurmJob) -> String) -> String {
+        if self.is_batch { String::new() } else { value(&self.seen) }
+    }
+
+    /// Of a batch script alone.
+    fn of_batch(&self, value: impl FnOnce(&v1::Attempt) -> String) -> String {
+        let last = self.seen.job.attempts.last().filter(|_| self.is_batch);
+        last.map(value).unwrap_or_default()
+    }
+
+    fn step(&self, id: String) -> String {
+        if self.is_batch { format!("{id}.{BATCH}") } else { id }
+    }
+
+    fn cpus(&self) -> u32 {
+        if self.seen.recorded() == State::Pending { 0 } else { self.seen.cpus() }
+    }
+}
+
+fn nothing(_: &Row) -> String {
+    String::new()
+}
+
+fn cpu_ms(row: &Row) -> u64 {
+    row.seen.job.attempts.last().map_or(0, |last| last.cpu_ms)
+}
+
+fn max_rss(row: &Row) -> String {
+    row.of_batch(|last| if last.peak_mem_mib == 0 { String::new() } else { row.seen.unit.used(last.peak_mem_mib) })
+}
+
+/// What the batch script used, which is one task. Of its GPUs: their mean load, and the most memory on one.
+fn tres_used(row: &Row) -> String {
+    row.of_batch(|last| {
+        let cpu_ms = (last.peak_mem_mib > 0).then_some(last.cpu_ms);
+        let (gpu_mem_mib, gpu_busy_pct) = (last.peak_gpu_mem_mib, last.gpu_busy_pct);
+        Tres { cpu_ms, mem_mib: last.peak_mem_mib, gpu_mem_mib, gpu_busy_pct }.render(row.seen.unit)
+    })
+}
+
+fn nodes(row: &Row) -> String {
+    let list = row.seen.node_list();
+    if list.is_empty() { "None assigned".to_owned() } else { list }
+}
+
+fn limit(row: &Row) -> String {
+    row.own(|seen| if seen.limit_s() == 0 { "UNLIMITED".to_owned() } else { full_span(seen.limit_s()) })
+}
+
+fn limit_minutes(row: &Row) -> String {
+    row.own(|seen| if seen.limit_s() == 0 { "UNLIMITED".to_owned() } else { (seen.limit_s() / 60).to_string() })
+}
+
+fn starts(row: &Row) -> String {
+    moment(row.seen.started_ms(), UNKNOWN)
+}
+
+/// A cancelled job has an end, which moves on while its processes have their grace.
+fn ends(Row { seen, .. }: &Row) -> String {
+    let is_ending = seen.state() == State::Completing && seen.recorded().has_ended();
+    moment(if is_ending { seen.now_ms } else { seen.ended_ms() }, UNKNOWN)
+}
+
+fn waited(row: &Row) -> String {
+    let until = if row.seen.started_ms() > 0 { row.seen.started_ms() } else { row.seen.now_ms };
+    row.own(|seen| full_span((until - seen.job.submitted_unix_ms) / 1_000))
+}
+
+fn account(row: &Row) -> Option<nix::unistd::User> {
+    nix::unistd::User::from_name(&row.seen.job.user).ok()?
+}
+
+pub const COLUMNS: &[Column<Row>] = &[
+    column("Account", 10, |row| row.seen.account()),
+    column("AdminComment", 15, nothing),
+    column("AllocCPUS", 10, |row| row.cpus().to_string()),
+    column("AllocNodes", 10, |row| row.seen.nodes().len().to_string()),
+    column("AllocTRES", 10, |row| if row.cpus() == 0 { String::new() } else { row.seen.tres() }),
+    column("AssocID", 7, nothing),
+    column("AveCPU", 10, |row| row.of_batch(|last| full_span(i64::try_from(last.cpu_ms / 1_000).unwrap_or(i64::MAX)))),
+    column("AveCPUFreq", 10, nothing),
+    column("AveDiskRead", 14, nothing),
+    column("AveDiskWrite", 14, nothing),
+    column("AvePages", 10, nothing),
+    column("AveRSS", 10, max_rss),
+    column("AveVMSize", 10, nothing),
+    column("BlockID", 16, nothing),
+    column("Cluster", 10, |_| CLUSTER.to_owned()),
+    column("Comment", 14, |row| row.own(SlurmJob::comment)),
+    column("Constraints", 19, |row| row.own(|seen| seen.shape.constraint.clone())),
+    column("ConsumedEnergy", 14, nothing),
+    column("ConsumedEnergyRaw", 17, nothing),
+    column("Container", 19, |row| row.own(|seen| seen.spec.image.clone())),
+    column("CPUTime", 10, |row| full_span(row.seen.run_s() * i64::from(row.cpus()))),
+    column("CPUTimeRAW", 10, |row| (row.seen.run_s() * i64::from(row.cpus())).to_string()),
+    column("DBIndex", -21, |row| row.seen.job.id.to_string()),
+    column("DerivedExitCode", 15, |row| row.own(SlurmJob::exit_code)),
+    column("Elapsed", 10, |row| full_span(row.seen.run_s())),
+    column("ElapsedRaw", 10, |row| row.seen.run_s().to_string()),
+    column("Eligible", 19, |row| moment(row.seen.job.submitted_unix_ms.max(row.seen.spec.begin_unix_ms), UNKNOWN)),
+    column("End", 19, ends),
+    column("ExitCode", 8, |row| row.seen.exit_code()),
+    column("Extra", 14, nothing),
+    column("FailedNode", 8, nothing),
+    column("Flags", 19, nothing),
+    column("GID", 6, |row| account(row).map(|user| user.gid.to_string()).unwrap_or_default()),
+    column("Group", 9, |row| {
+        let group = account(row).and_then(|user| nix::unistd::Group::from_gid(user.gid).ok()?);
+        group.map(|group| group.name).unwrap_or_default()
+    }),
+    column("JobID", -12, |row| row.step(row.seen.id())),
+    column("JobIDRaw", -12, |row| row.step(row.seen.raw_id().to_string())),
+    column("JobName", 10, |row| if row.is_batch { BATCH.to_owned() } else { row.seen.spec.name.clone() }),
+    column("Layout", 9, nothing),
+    column("Licenses", 10, |row| row.own(SlurmJob::licenses)),
+    column("MaxDiskRead", 12, nothing),
+    column("MaxDiskReadNode", 15, nothing),
+    column("MaxDiskReadTask", 15, nothing),
+    column("MaxDiskWrite", 12, nothing),
+    column("MaxDiskWriteNode", 16, nothing),
+    column("MaxDiskWriteTask", 16, nothing),
+    column("MaxPages", 8, nothing),
+    column("MaxPagesNode", 12, nothing),
+    column("MaxPagesTask", 14, nothing),
+    column("MaxRSS", 10, max_rss),
+    column("MaxRSSNode", 10, nothing),
+    column("MaxRSSTask", 10, nothing),
+    column("MaxVMSize", 10, nothing),
+    column("MaxVMSizeNode", 14, nothing),
+    column("MaxVMSizeTask", 14, nothing),
+    column("McsLabel", 12, nothing),
+    column("MinCPU", 10, nothing),
+    column("MinCPUNode", 10, nothing),
+    column("MinCPUTask", 10, nothing),
+    column("NCPUS", 10, |row| row.cpus().to_string()),
+    column("NNodes", 8, |row| row.seen.node_count().to_string()),
+    column("NodeList", 15, nodes),
+    column("NTasks", 8, |row| row.of_batch(|_| "1".to_owned())),
+    column("Partition", 10, |row| row.own(SlurmJob::partition)),
+    column("Planned", 10, waited),
+    column("PlannedCPU", 10, nothing),
+    column("PlannedCPURAW", 13, nothing),
+    column("Priority", 10, |row| row.own(|seen| seen.spec.priority.to_string())),
+    column("QOS", 10, |row| row.own(SlurmJob::qos)),
+    column("QOSRAW", 6, nothing),
+    column("QOSREQ", 10, |row| row.own(SlurmJob::qos)),
+    column("Reason", 22, |row| row.own(|seen| seen.reason().to_owned())),
+    column("ReqCPUFreq", 10, nothing),
+    column("ReqCPUFreqGov", 13, nothing),
+    column("ReqCPUFreqMax", 13, nothing),
+    column("ReqCPUFreqMin", 13, nothing),
+    column("ReqCPUS", 8, |row| row.seen.cpus().to_string()),
+    column("ReqMem", 10, |row| row.own(|seen| seen.unit.size(seen.mem_mib()))),
+    column("ReqNodes", 8, |row| row.seen.node_count().to_string()),
+    column("ReqTRES", 10, |row| row.own(SlurmJob::tres)),
+    column("Reservation", 20, |row| row.own(|seen| seen.spec.reservation.clone())),
+    column("ReservationId", 8, nothing),
+    column("Restarts", 8, |row| row.own(|seen| seen.job.attempt.saturating_sub(1).to_string())),
+    column("Start", 19, starts),
+    column("State", 10, |row| row.seen.recorded().name().to_owned()),
+    column("StdErr", 20, |row| row.own(|seen| seen.output(true))),
+    column("StdIn", 20, |row| row.own(|_| "/dev/null".to_owned())),
+    column("StdOut", 20, |row| row.own(|seen| seen.output(false))),
+    column("Submit", 19, |row| moment(row.seen.job.submitted_unix_ms, UNKNOWN)),
+    column("SubmitLine", 20, |row| row.own(SlurmJob::command)),
+    column("Suspended", 10, |_| full_span(0)),
+    column("SystemComment", 15, nothing),
+    column("SystemCPU", 10, |_| cpu_time(0)),
+    column("Timelimit", 10, limit),
+    column("TimelimitRaw", 10, limit_minutes),
+    column("TotalCPU", 10, |row| cpu_time(cpu_ms(row))),
+    column("TRESUsageInAve", 14, tres_used),
+    column("TRESUsageInMax", 14, tres_used),
+    column("TRESUsageInMaxNode", 18, nothing),
+    column("TRESUsageInMaxTask", 18, nothing),
+    column("TRESUsageInMin", 14, nothing),
+    column("TRESUsageInMinNode", 18, nothing),
+    column("TRESUsageInMinTask", 18, nothing),
+    column("TRESUsageInTot", 14, nothing),
+    column("TRESUsageOutAve", 15, nothing),
+    column("TRESUsageOutMax", 15, nothing),
+    column("TRESUsageOutMaxNode", 19, nothing),
+    column("TRESUsageOutMaxTask", 19, nothing),
+    column("TRESUsageOutMin", 15, nothing),
+    column("TRESUsageOutMinNode", 19, nothing),
+    column("TRESUsageOutMinTask", 19, nothing),
+    column("TRESUsageOutTot", 15, nothing),
+    column("UID", 6, |row| account(row).map(|user| user.uid.to_string()).unwrap_or_default()),
+    column("User", 9, |row| row.own(|seen| seen.job.user.clone())),
+    column("UserCPU", 10, |row| cpu_time(cpu_ms(row))),
+    column("WCKey", 10, nothing),
+    column("WCKeyID", 10, nothing),
+    column("WorkDir", 20, |row| row.own(|seen| seen.body.cwd.clone())),
+];
+
+#[cfg(test)]
+mod tests {
+    use proto::json::Ran;
+
+    use super::*;
+    use crate::format::table::Table;
+    use crate::options::getopt::Line;
+
+    /// The lines for a job that has ended.
+    fn rendered_lines(format: &str, options: &[&str], outcome: &str) -> Vec<String> {
+        let words = options.iter().map(|word| (*word).to_owned());
+        let line: Line = crate::commands::sacct::PROGRAM.read(words).unwrap_or_default();
+        let attempt = v1::Attempt { nodes: vec!["n01".into()], cpu_ms: 65_250, peak_mem_mib: 2, ..Default::default() };
+        let job = v1::Job {
+            id: 1002,
+            state: outcome.into(),
+            user: "ana".into(),
+            result: Some(v1::Result { outcome: outcome.into(), ..Default::default() }),
+            attempts: vec![attempt],
+            spec: Some(v1::JobSpec { name: "train".into(), ..Default::default() }),
+            ..Default::default()
+        };
+        let ran = Some(Ran { started_unix_ms: 1_000, run_ms: 65_000 });
+        let seen = SlurmJob::rows(job, ran, 0).into_iter();
+        let rows: Vec<Row> = seen.flat_map(|seen| Row::for_job(seen, &[], line.has("allocations"))).collect();
+        Table::new(format, COLUMNS, &line).expect("known columns").lines(&rows)
+    }
+
+    #[test]
+    fn the_default_has_slurms_columns() {
+        let lines = rendered_lines("jobid,jobname,partition,account,alloccpus,state,exitcode", &["-X"], "CANCELLED");
+        assert_eq!(
+            lines,
+            [
+                "JobID           JobName  Partition    Account  AllocCPUS      State ExitCode ",
+                "------------ ---------- ---------- ---------- ---------- ---------- -------- ",
+                "1002              train       main    default          1  CANCELLED      0:0 ",
+            ]
+        );
+    }
+
+    #[test]
+    fn clients_get_what_they_ask_for() {
+        assert_eq!(
+            rendered_lines("JobID,State,NodeList", &["--parsable2"], "SUCCEEDED"),
+            ["JobID|State|NodeList", "1002|COMPLETED|n01", "1002.batch|COMPLETED|n01"]
+        );
+        assert_eq!(
+            rendered_lines("JobIdRaw,State", &["-X", "--parsable2", "--noheader"], "SUCCEEDED"),
+            ["1002|COMPLETED"]
+        );
+        assert_eq!(rendered_lines("jobid,state%20", &["-Xn"], "TIMED_OUT"), ["1002                      TIMEOUT "]);
+        let used = rendered_lines("NTasks,MaxRSS,TotalCPU,Elapsed", &["-nP"], "SUCCEEDED");
+        assert_eq!(used, ["||01:05.250|00:01:05", "1|2048K|01:05.250|00:01:05"]);
+    }
+}

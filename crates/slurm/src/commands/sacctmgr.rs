@@ -1,0 +1,186 @@
+//! `sacctmgr`: tenants as accounts, priority classes as QOS. It only shows them.
+
+use std::process::ExitCode;
+
+use client::connect::calls::read_mode;
+use client::connect::{client, runtime, shown_user};
+use client::global::Global;
+use job_runtime::slurm_env::CLUSTER;
+use proto::{Client, v1};
+
+use super::common::COMMON;
+use crate::error::SlurmError;
+use crate::format::table::{Column, Table, column};
+use crate::options::getopt::Arity::Nothing;
+use crate::options::getopt::Support::{Idle, Yes};
+use crate::options::getopt::{Line, Opt, Program, opt};
+use crate::query::job_view::{DEFAULT, NORMAL, or};
+
+const OPTIONS: &[Opt] = &[
+    opt("associations", 's', Nothing, Yes),
+    opt("help", 'h', Nothing, Yes),
+    opt("immediate", 'i', Nothing, Idle),
+    opt("noheader", 'n', Nothing, Yes),
+    opt("parsable", 'p', Nothing, Yes),
+    opt("parsable2", 'P', Nothing, Yes),
+    opt("quiet", 'Q', Nothing, Idle),
+    opt("readonly", 'r', Nothing, Idle),
+];
+
+pub static PROGRAM: Program = Program {
+    name: "sacctmgr",
+    operands: " show account|association|cluster|qos|user [NAME=VALUE]... [format=COLUMNS]",
+    about: "Tenants as accounts, and priority classes as QOS; ares tenant and ares priority change them.",
+    options: &[OPTIONS, COMMON],
+    aliases: &[],
+    variables: &[],
+    runs_a_command: false,
+};
+
+/// A row of any list.
+#[derive(Clone, Debug, Default)]
+struct Row {
+    /// The account, QOS or cluster.
+    name: String,
+    parent: String,
+    user: String,
+    priority: i32,
+    share: u32,
+    host: String,
+}
+
+static COLUMNS: [Column<Row>; 16] = [
+    column("Account", 10, |row| row.name.clone()),
+    column("AdminLevel", 9, |_| "None".to_owned()),
+    column("Cluster", 10, |_| CLUSTER.to_owned()),
+    column("ControlHost", 15, |row| row.host.rsplit_once(':').map_or("", |(host, _)| host).to_owned()),
+    column("ControlPort", 12, |row| row.host.rsplit_once(':').map_or("", |(_, port)| port).to_owned()),
+    column("DefaultAccount", 10, |_| DEFAULT.to_owned()),
+    column("DefaultQOS", 9, |_| NORMAL.to_owned()),
+    column("Description", 20, |row| row.name.clone()),
+    column("Fairshare", 9, |row| row.share.to_string()),
+    column("Name", 10, |row| row.name.clone()),
+    column("Organization", 20, |row| row.parent.clone()),
+    column("ParentName", 10, |row| row.parent.clone()),
+    column("Priority", 10, |row| row.priority.to_string()),
+    column("QOS", 20, |_| NORMAL.to_owned()),
+    column("Share", 9, |row| row.share.to_string()),
+    column("User", 10, |row| row.user.clone()),
+];
+
+/// The words behind what is listed.
+struct Words<'a>(&'a [String]);
+
+impl Words<'_> {
+    fn format(&self) -> Option<&str> {
+        self.0.iter().find_map(|word| word.split_once('=').filter(|(name, _)| begins(name, "format"))).map(|(_, it)| it)
+    }
+
+    /// The values of `user=ana,bob`. `is_own`: those of words that stand alone, too.
+    fn names(&self, option: &str, is_own: bool) -> Vec<String> {
+        let value = |word: &String| match word.split_once('=') {
+            Some((name, value)) if name.trim_end_matches('s').eq_ignore_ascii_case(option) => Some(value.to_owned()),
+            None if is_own && word != "where" => Some(word.clone()),
+            _ => None,
+        };
+        let values = self.0.iter().filter_map(value).collect::<Vec<_>>().join(",");
+        values.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect()
+    }
+}
+
+fn begins(word: &str, name: &str) -> bool {
+    !word.is_empty() && name.starts_with(&word.to_ascii_lowercase())
+}
+
+pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
+    let word = |at: usize| line.operands.get(at).map(String::as_str).unwrap_or_default();
+    let (verb, entity) = (word(0), word(1));
+    if !begins(verb, "show") && !begins(verb, "list") {
+        let why = "sacctmgr only shows; ares tenant, ares priority and ares people change";
+        return Err(SlurmError::new(format!("{verb:?} can't be had: {why}")));
+    }
+    let words = Words(line.operands.get(2..).unwrap_or_default());
+    let is_long = line.has("associations") || words.format().is_some();
+    let client = client(global)?;
+    let (default, rows) = runtime()?.block_on(rows(&client, entity, &words, is_long))?;
+    let table = Table::new(words.format().unwrap_or(default), &COLUMNS, &line)?;
+    table.lines(&rows).iter().for_each(|line| println!("{line}"));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The default columns of a list, and its rows. `is_long`: users have a row for each account.
+async fn rows(
+    client: &Client,
+    entity: &str,
+    words: &Words<'_>,
+    is_long: bool,
+) -> Result<(&'static str, Vec<Row>), SlurmError> {
+    let chosen = |mut rows: Vec<Row>, names: Vec<String>| {
+        rows.retain(|row| names.is_empty() || names.contains(&row.name));
+        rows
+    };
+    Ok(match entity {
+        _ if begins(entity, "accounts") => {
+            ("Account,Description,Organization", chosen(accounts(client).await?, words.names("account", true)))
+        }
+        _ if begins(entity, "qos") => ("Name,Priority", chosen(classes(client).await?, words.names("name", true))),
+        _ if begins(entity, "clusters") => {
+            let host = client.status(v1::StatusRequest {}).await?.leader_addr;
+            ("Cluster,ControlHost,ControlPort", vec![Row { name: CLUSTER.to_owned(), host, ..Row::default() }])
+        }
+        _ if begins(entity, "associations") || begins(entity, "users") => {
+            let is_of_users = begins(entity, "users");
+            let mut users = words.names("user", is_of_users);
+            if users.is_empty() {
+                users.push(shown_user(client).await?);
+            }
+            let mut accounts = chosen(accounts(client).await?, words.names("account", false));
+            if is_of_users && !is_long {
+                accounts.truncate(1);
+            }
+            let of = |user: String| accounts.iter().map(move |row| Row { user: user.clone(), ..row.clone() });
+            let default = if is_of_users { "User,DefaultAccount,AdminLevel" } else { "Cluster,Account,User,Share,QOS" };
+            (default, users.into_iter().flat_map(of).collect())
+        }
+        _ => {
+            return Err(SlurmError::new(format!(
+                "there is no list of {entity:?}; sacctmgr --help names those that there are"
+            )));
+        }
+    })
+}
+
+async fn accounts(client: &Client) -> Result<Vec<Row>, proto::Error> {
+    let reply = client.list_tenants(v1::ListTenantsRequest { read: read_mode(false) }).await?;
+    let row = |tenant: v1::Tenant| Row {
+        name: tenant.name,
+        parent: or(&tenant.parent, "root"),
+        share: tenant.weight,
+        ..Row::default()
+    };
+    Ok(reply.tenants.into_iter().map(row).collect())
+}
+
+/// The priority classes, and what jobs without one have.
+async fn classes(client: &Client) -> Result<Vec<Row>, proto::Error> {
+    let reply = client.list_priorities(v1::ListPrioritiesRequest { read: read_mode(false) }).await?;
+    let row = |class: v1::Priority| Row { name: class.name, priority: class.value, ..Row::default() };
+    let mut rows: Vec<Row> = reply.priorities.into_iter().map(row).collect();
+    if !rows.iter().any(|row| row.name == NORMAL) {
+        rows.push(Row { name: NORMAL.to_owned(), ..Row::default() });
+    }
+    Ok(rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_stand_alone_or_behind_their_option() {
+        let words = ["ana", "format=account%256", "accounts=lab,old"].map(str::to_owned);
+        let words = Words(&words);
+        assert_eq!((words.format(), words.names("user", true)), (Some("account%256"), vec!["ana".to_owned()]));
+        assert_eq!(words.names("account", false), ["lab", "old"]);
+    }
+}

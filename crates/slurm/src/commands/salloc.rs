@@ -1,0 +1,162 @@
+//! `salloc`: holds machines for a command on this one, such as a shell in which srun starts steps.
+
+use std::collections::BTreeMap;
+use std::process::{Command, ExitCode, ExitStatus};
+
+use client::connect::calls::cancel;
+use client::connect::follow::Follower;
+use client::connect::{client, runtime, user};
+use client::global::Global;
+use client::process::signals::Signals;
+use job_runtime::huge_pages;
+use job_runtime::slurm_env::variables;
+use proto::v1;
+
+use super::common::COMMON;
+use crate::error::SlurmError;
+use crate::options::getopt::Arity::{Nothing, Perhaps, Value};
+use crate::options::getopt::Support::{Idle, No, Yes};
+use crate::options::getopt::{Line, Opt, Program, opt};
+use crate::options::submit_options::{ALIASES, SHARED};
+use crate::steps::allocation::granted;
+use crate::steps::claims::STEPS_DIR;
+use crate::submit::request::{self, described, refused};
+
+const OPTIONS: &[Opt] = &[
+    opt("bell", '\0', Nothing, Idle),
+    opt("immediate", 'I', Perhaps, No("Ctrl-C ends the wait")),
+    opt("kill-command", 'K', Perhaps, Idle),
+    opt("no-bell", '\0', Nothing, Idle),
+    opt("no-shell", '\0', Nothing, Yes),
+    opt("wait-all-nodes", '\0', Value, Idle),
+    opt("x11", '\0', Perhaps, No("ssh -X leads to a machine's screen")),
+];
+
+pub static PROGRAM: Program = Program {
+    name: "salloc",
+    operands: " [COMMAND]",
+    about: "Holds machines while a command runs here: a shell, unless one is named.",
+    options: &[OPTIONS, SHARED, COMMON],
+    aliases: ALIASES,
+    variables: &[
+        ("SALLOC_ACCOUNT", "account"),
+        ("SALLOC_CONSTRAINT", "constraint"),
+        ("SALLOC_CPUS_PER_GPU", "cpus-per-gpu"),
+        ("SALLOC_EXCLUSIVE", "exclusive"),
+        ("SALLOC_GPUS", "gpus"),
+        ("SALLOC_GPUS_PER_NODE", "gpus-per-node"),
+        ("SALLOC_GPUS_PER_TASK", "gpus-per-task"),
+        ("SALLOC_GRES", "gres"),
+        ("SALLOC_MEM_PER_CPU", "mem-per-cpu"),
+        ("SALLOC_MEM_PER_GPU", "mem-per-gpu"),
+        ("SALLOC_MEM_PER_NODE", "mem"),
+        ("SALLOC_PARTITION", "partition"),
+        ("SALLOC_QOS", "qos"),
+        ("SALLOC_RESERVATION", "reservation"),
+        ("SALLOC_TIMELIMIT", "time"),
+    ],
+    runs_a_command: true,
+};
+
+/// Variables of a process in the job, which the command here is not.
+const OF_PROCESS: [&str; 5] =
+    ["SLURMD_NODENAME", "SLURM_NODEID", "SLURM_PROCID", "SLURM_LOCALID", "SLURM_CPUS_ON_NODE"];
+
+pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
+    let client = client(global)?;
+    let shell = || vec![std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".to_owned())];
+    let command = if line.operands.is_empty() { shell() } else { line.operands.clone() };
+    let program = line.operands.first().and_then(|word| word.rsplit('/').next()).unwrap_or("interactive");
+    // The job only holds its machines.
+    let holder = ["sleep", "infinity"].map(str::to_owned).to_vec();
+    let holder = request::Program { command: holder, script: String::new(), words: Vec::new() };
+    runtime()?.block_on(async {
+        let spec = described(&client, &line, program, holder).await?;
+        let request = v1::SubmitJobRequest::new(spec.clone(), user());
+        let failed = |fault: SlurmError| fault.with_context("Job submit/allocate failed");
+        let (steps, mut signals) = (tempfile::tempdir()?, Signals::with_terminal()?);
+        let reply = signals.outlast(client.submit_job(request)).await?.map_err(|error| failed(refused(error)))?;
+        client::job::mail::no_program(&reply, &spec).iter().for_each(|warning| eprintln!("salloc: {warning}"));
+        let job_id = reply.job_id;
+        eprintln!("salloc: Pending job allocation {job_id}");
+        let follower = Follower::new(&client, global).answered();
+        let granted = tokio::select! {
+            granted = granted(&follower, job_id) => granted?,
+            code = signals.next() => {
+                cancel(&client, job_id, user()).await?;
+                eprintln!("salloc: Job allocation {job_id} has been revoked.");
+                return Ok(ExitCode::from(code));
+            }
+        };
+        eprintln!("salloc: Granted job allocation {job_id}");
+        if line.has("no-shell") {
+            return Ok(ExitCode::SUCCESS);
+        }
+        let mut local = tokio::process::Command::from(with_environment(&command, &granted, &spec));
+        let ended = match local.env(STEPS_DIR, steps.path()).kill_on_drop(true).spawn() {
+            // What is typed for the command, such as Ctrl-C, must not end the allocation.
+            Ok(mut child) => loop {
+                tokio::select! {
+                    ended = child.wait() => break ended,
+                    code = signals.next() => if code != client::exit::INTERRUPTED {
+                        let _ = child.start_kill();
+                    },
+                }
+            },
+            Err(error) => Err(error),
+        };
+        eprintln!("salloc: Relinquishing job allocation {job_id}");
+        cancel(&client, job_id, user()).await?;
+        Ok(ExitCode::from(code_of(ended?)))
+    })
+}
+
+fn code_of(ended: ExitStatus) -> u8 {
+    use std::os::unix::process::ExitStatusExt;
+    match (ended.code(), ended.signal()) {
+        (Some(code), _) => (code & 0xff) as u8,
+        (None, signal) => 128u8.saturating_add(signal.unwrap_or(0) as u8),
+    }
+}
+
+/// The command with the variables of the job.
+fn with_environment(command: &[String], job: &v1::Job, spec: &v1::JobSpec) -> Command {
+    let peer = |part: &v1::PlacedPart| v1::JobMachine { node: part.node.clone(), cores: part.cores };
+    let lease = v1::DesiredLease {
+        job_id: job.id,
+        job_name: spec.name.clone(),
+        nodes: job.parts.len() as u32,
+        peers: job.parts.iter().map(peer).collect(),
+        ..Default::default()
+    };
+    let body = spec.body.clone().unwrap_or_default();
+    let submitted = body.env.iter().filter(|(name, _)| name.starts_with("SLURM_"));
+    let mut env: BTreeMap<String, String> = submitted.map(|(name, value)| (name.clone(), value.clone())).collect();
+    let body = v1::JobBody { env: body.env, user: job.user.clone(), no_rank_variables: true, ..Default::default() };
+    let of_job = variables("", &lease, &body, 0).into_iter().filter(|(name, _)| !OF_PROCESS.contains(name));
+    env.extend(of_job.map(|(name, value)| (name.to_owned(), value)));
+    let mut command_of = huge_pages::command(&command[0]);
+    command_of.args(&command[1..]).envs(env);
+    command_of
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_here_finds_the_machines_of_its_job() {
+        let part = |node: &str| v1::PlacedPart { node: node.into(), cores: 8, ..Default::default() };
+        let job = v1::Job { id: 17, parts: vec![part("n1"), part("n2")], ..Default::default() };
+        let env = [("SLURM_NTASKS".to_owned(), "4".to_owned()), ("LR".to_owned(), "1".to_owned())].into();
+        let spec = v1::JobSpec { body: Some(v1::Body { env, ..Default::default() }), ..Default::default() };
+        let command = with_environment(&["true".to_owned()], &job, &spec);
+        let set: BTreeMap<_, _> =
+            command.get_envs().filter_map(|(name, value)| Some((name.to_str()?, value?.to_str()?))).collect();
+        assert_eq!(
+            [set["SLURM_JOB_ID"], set["SLURM_JOB_NODELIST"], set["SLURM_TASKS_PER_NODE"]],
+            ["17", "n[1-2]", "2(x2)"]
+        );
+        assert_eq!((set["SLURM_NTASKS"], set.get("SLURM_PROCID"), set.get("LR")), ("4", None, None));
+    }
+}

@@ -1,0 +1,220 @@
+//! `scancel`: ends jobs, or sends them a signal.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use client::agents::signal::SignalTarget;
+use client::connect::calls::cancel;
+use client::connect::{client, runtime, shown_user, user};
+use client::exit::{Failure, NOT_ALLOWED, NOT_FOUND};
+use client::global::Global;
+use futures::stream::{self, StreamExt};
+use proto::{Client, reason, v1};
+
+use super::common::COMMON;
+use crate::error::SlurmError;
+use crate::options::getopt::Arity::{Nothing, Value};
+use crate::options::getopt::Support::{But, Idle, No, Yes};
+use crate::options::getopt::{Line, Opt, Program, opt};
+use crate::query::filters::{Filter, is_on, nodes, passes, users};
+use crate::query::job_view::SlurmJob;
+use crate::query::lookup::{self, SlurmJobQuery, SlurmJobRef};
+use crate::query::states;
+use crate::steps::signal::send;
+
+const OPTIONS: &[Opt] = &[
+    opt("account", 'A', Value, Yes),
+    opt("admin-comment", '\0', Value, No("ares audit has the user that cancelled a job")),
+    opt("batch", 'b', Nothing, Yes),
+    opt("clusters", 'M', Value, But("ares is the only one")),
+    opt("cron", 'c', Nothing, No("there are no jobs of cron")),
+    opt("ctld", '\0', Nothing, Idle),
+    opt("full", 'f', Nothing, Yes),
+    opt("hurry", 'H', Nothing, Idle),
+    opt("interactive", 'i', Nothing, No("squeue shows what would be cancelled")),
+    opt("me", '\0', Nothing, Yes),
+    opt("name", 'n', Value, Yes),
+    opt("nodelist", 'w', Value, Yes),
+    opt("partition", 'p', Value, Yes),
+    opt("qos", 'q', Value, Yes),
+    opt("quiet", 'Q', Nothing, Yes),
+    opt("reservation", 'R', Value, Yes),
+    opt("sibling", '\0', Value, No("ares is the only cluster")),
+    opt("signal", 's', Value, Yes),
+    opt("state", 't', Value, Yes),
+    opt("user", 'u', Value, Yes),
+    opt("wckey", '\0', Value, No("jobs have none")),
+];
+
+pub static PROGRAM: Program = Program {
+    name: "scancel",
+    operands: " [JOB]...",
+    about: "Ends jobs, or sends a signal to what srun started in them.",
+    options: &[OPTIONS, COMMON],
+    aliases: &[("cluster", "clusters"), ("jobname", "name")],
+    variables: &[
+        ("SCANCEL_ACCOUNT", "account"),
+        ("SCANCEL_NAME", "name"),
+        ("SCANCEL_PARTITION", "partition"),
+        ("SCANCEL_QOS", "qos"),
+        ("SCANCEL_STATE", "state"),
+        ("SCANCEL_USER", "user"),
+    ],
+    runs_a_command: false,
+};
+/// The signal that ends a job. Others are only sent: submitit plays a preemption with SIGTERM.
+const ENDING: [&str; 2] = ["KILL", "9"];
+/// Cancels that are under way at a time.
+const MAX_CONCURRENT: usize = 64;
+
+/// Options that choose jobs.
+const CHOICES: [&str; 9] = ["account", "me", "name", "nodelist", "partition", "qos", "reservation", "state", "user"];
+
+/// A job, or tasks of an array.
+type Target = (u64, Vec<v1::IndexRange>);
+
+pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
+    let named = line.operands.join(",");
+    let named = SlurmJobRef::read_all(&named).map_err(|text| SlurmError::new(format!("Invalid job id {text}")))?;
+    let chooses = CHOICES.iter().any(|option| line.has(option));
+    if named.is_empty() && !chooses {
+        return Err(SlurmError::new("No job identification provided"));
+    }
+    let client = client(global)?;
+    let runtime = runtime()?;
+    let signal = line.value("signal").map(|signal| signal.to_ascii_uppercase());
+    let signal = signal.as_deref().map(|signal| signal.trim_start_matches("SIG"));
+    // A step ends alone: its job goes on.
+    let (steps, named): (Vec<SlurmJobRef>, Vec<SlurmJobRef>) =
+        named.into_iter().partition(|one| one.step.as_deref().is_some_and(|step| step != "batch"));
+    for one in &steps {
+        let step = one.step.as_deref().unwrap_or_default();
+        let number = step.parse().map_err(|_| SlurmError::new(format!("Invalid job id {}.{step}", one.id)))?;
+        let seen = runtime.block_on(choose(&client, &line, std::slice::from_ref(one)))?;
+        runtime.block_on(send_all(&client, &seen, signal.unwrap_or("KILL"), SignalTarget::Step(number)))?;
+    }
+    if named.is_empty() && !steps.is_empty() {
+        return Ok(ExitCode::SUCCESS);
+    }
+    let chosen = || runtime.block_on(choose(&client, &line, &named));
+    if let Some(signal) = signal.filter(|signal| !ENDING.contains(signal)) {
+        let whom = match (line.has("full"), line.has("batch") || named.iter().any(|one| one.step.is_some())) {
+            (true, _) => SignalTarget::All,
+            (_, true) => SignalTarget::Batch,
+            _ => SignalTarget::Steps,
+        };
+        let seen = chosen()?;
+        runtime.block_on(send_all(&client, &seen, signal, whom))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let targets: Vec<Target> = match chooses {
+        true => chosen()?.into_iter().map(target).collect(),
+        false => named.iter().map(|named| (named.id, named.indexes.clone())).collect(),
+    };
+    let ends = stream::iter(targets).map(|target| end(&client, target)).buffered(MAX_CONCURRENT);
+    let faults: Vec<SlurmError> = runtime.block_on(ends.filter_map(async |ended| ended.err()).collect());
+    faults.iter().for_each(|fault| eprintln!("{}", fault.lines(PROGRAM.name)));
+    Ok(if faults.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Sends a signal on each machine of these jobs.
+async fn send_all(client: &Client, jobs: &[SlurmJob], signal: &str, whom: SignalTarget) -> Result<(), SlurmError> {
+    /// How often to look whether the job has ended, which the cluster learns a moment later.
+    const MAX_POLLS: u32 = 20;
+    'jobs: for seen in jobs {
+        let job = &seen.job;
+        let sent = match whom {
+            // The processes of a job that was not submitted as Slurm's are its tasks.
+            SignalTarget::Steps if !seen.attached.slurm => send_to(seen, signal, SignalTarget::Catching)
+                .and_then(|reached| if reached == 0 { send_to(seen, signal, SignalTarget::All) } else { Ok(reached) }),
+            whom => send_to(seen, signal, whom),
+        };
+        if sent == Ok(0) && !matches!(whom, SignalTarget::Step(_)) {
+            let why = match (job.parts.is_empty(), whom) {
+                (false, SignalTarget::Steps) => {
+                    "srun runs nothing in it; --batch sends it to the script, --full to all processes"
+                }
+                _ => "it does not run",
+            };
+            eprintln!("scancel: no process of job {} got the signal: {why}", seen.id());
+        }
+        // The signal may end the job before its sender has answered.
+        for _ in (0..MAX_POLLS).take_while(|_| sent.is_err()) {
+            if lookup::job(client, job.id).await?.is_none_or(|now| now.token != job.token || !now.ending.is_empty()) {
+                continue 'jobs;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        sent?;
+    }
+    Ok(())
+}
+
+/// Returns how many processes of the job got the signal.
+fn send_to(seen: &SlurmJob, signal: &str, whom: SignalTarget) -> Result<usize, SlurmError> {
+    let id = seen.job.id;
+    let on_machine = |part: &v1::PlacedPart| match (whom, part.first_rank) {
+        // The other machines have no batch script, but a process that holds them: the job would end with it.
+        (SignalTarget::Batch, 1..) => Ok(0),
+        (SignalTarget::All, rank @ 1..) if seen.attached.once => send(id, rank, signal, SignalTarget::Steps),
+        (whom, rank) => send(id, rank, signal, whom),
+    };
+    seen.job.parts.iter().map(on_machine).sum()
+}
+
+fn target(seen: SlurmJob) -> Target {
+    (seen.job.id, seen.tasks)
+}
+
+/// The jobs that have not ended, and that the line chooses.
+async fn choose(client: &Client, line: &Line, named: &[SlurmJobRef]) -> Result<Vec<SlurmJob>, SlurmError> {
+    let mut users = users(line);
+    if line.has("me") {
+        users.push(shown_user(client).await?);
+    }
+    let mut seen = match named.is_empty() {
+        true => {
+            lookup::all(
+                client,
+                &SlurmJobQuery { users: users.clone(), names: line.list("name"), ..SlurmJobQuery::default() },
+            )
+            .await?
+        }
+        false => lookup::named(client, named, false).await?,
+    };
+    let (nodes, states) = (nodes(line)?, states::read(&line.list("state"))?.unwrap_or_default());
+    let filters: [Filter; 6] = [
+        (users, |seen| seen.job.user.clone()),
+        (line.list("account"), SlurmJob::account),
+        (line.list("name"), |seen| seen.spec.name.clone()),
+        (line.list("partition"), SlurmJob::partition),
+        (line.list("qos"), SlurmJob::qos),
+        (line.list("reservation"), |seen| seen.spec.reservation.clone()),
+    ];
+    seen.retain(|seen| {
+        !seen.state().has_ended()
+            && (states.is_empty() || states.contains(&seen.recorded()))
+            && is_on(seen, &nodes)
+            && filters.iter().all(|filter| passes(filter, seen))
+    });
+    Ok(seen)
+}
+
+/// Clients also cancel what has ended, and what was never there.
+async fn end(client: &Client, (job_id, ranges): Target) -> Result<(), SlurmError> {
+    let ended = match ranges.is_empty() {
+        true => cancel(client, job_id, user()).await,
+        false => {
+            let request_id = proto::request_id();
+            let request = v1::CancelTasksRequest { request_id, array_job_id: job_id, ranges, user: user() };
+            client.cancel_tasks(request).await.map(drop).map_err(Failure::from)
+        }
+    };
+    match ended {
+        Err(failure) if failure.code == NOT_FOUND || failure.reason == reason::ALREADY_ENDED.name => Ok(()),
+        Err(failure) if failure.code == NOT_ALLOWED => {
+            Err(SlurmError::new(format!("Kill job error on job id {job_id}: Access/permission denied")))
+        }
+        ended => Ok(ended?),
+    }
+}

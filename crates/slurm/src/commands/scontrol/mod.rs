@@ -1,0 +1,356 @@
+//! `scontrol`: looks at jobs, machines and partitions, and steers jobs.
+
+mod show;
+
+use std::process::ExitCode;
+
+use client::array::all_indexes;
+use client::connect::{client, runtime, user};
+use client::exit::Failure;
+use client::global::Global;
+use client::partitions;
+use client::requirements::Needs;
+use client::selectors::{JobSelector, ResolvedJobs, Target, TaskAction};
+use job_runtime::slurm_env::hostlist;
+use proto::{Client, v1};
+use trace_simulator::slurm::machines;
+
+use super::common::{COMMON, VERSION, print_all};
+use crate::error::SlurmError;
+use crate::format::times::limit_ms;
+use crate::options::getopt::Arity::{Nothing, Value};
+use crate::options::getopt::Support::{But, Idle, Yes};
+use crate::options::getopt::{Line, Opt, Program, opt};
+use crate::query::lookup::{self, SlurmJobQuery, SlurmJobRef};
+use crate::query::nodes;
+use show::Record;
+
+const OPTIONS: &[Opt] = &[
+    opt("all", 'a', Nothing, Idle),
+    opt("clusters", 'M', Value, But("ares is the only one")),
+    opt("details", 'd', Nothing, Yes),
+    opt("federation", 'F', Nothing, Idle),
+    opt("future", '\0', Nothing, Idle),
+    opt("help", 'h', Nothing, Yes),
+    opt("hide", '\0', Nothing, Idle),
+    opt("local", '\0', Nothing, Idle),
+    opt("oneliner", 'o', Nothing, Yes),
+    opt("quiet", 'Q', Nothing, Idle),
+    opt("sibling", '\0', Nothing, Idle),
+];
+
+pub static PROGRAM: Program = Program {
+    name: "scontrol",
+    operands: " COMMAND",
+    about: "\
+show job|node|partition [NAME], show config, show hostnames|hostlist [LIST], requeue|requeuehold|hold|release JOB,
+update JobId=JOB TimeLimit=TIME|Priority=N|Nice=N|QOS=NAME|ArrayTaskThrottle=N, and of a job that waits
+Gres=gpu:N|NumCPUs=N|MinCPUsNode=N|MinMemoryNode=MB|Partition=NAME|Features=EXPR|Dependency=LIST,
+write batch_script JOB [FILE], ping and version.",
+    options: &[OPTIONS, COMMON],
+    aliases: &[("cluster", "clusters")],
+    variables: &[],
+    runs_a_command: false,
+};
+
+/// Most names in a list of machines.
+const MAX_HOSTLIST_NODES: usize = 1_000_000;
+
+pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
+    let words: Vec<&str> = line.operands.iter().map(String::as_str).collect();
+    let command = words.first().map(|word| word.to_ascii_lowercase()).unwrap_or_default();
+    let rest = words.get(1..).unwrap_or_default();
+    match command.as_str() {
+        "version" => println!("{VERSION}"),
+        "ping" => {
+            let status = runtime()?.block_on(client(global)?.status(v1::StatusRequest {}))?;
+            println!("Slurmctld(primary) at {} is UP", status.leader_addr);
+        }
+        "show" => show_something(&line, rest, global)?,
+        "hold" | "uhold" => steer(TaskAction::Hold, rest, global)?,
+        "release" => steer(TaskAction::Release, rest, global)?,
+        "requeue" => steer(TaskAction::Requeue, rest, global)?,
+        // Held first, or it could start again in between.
+        "requeuehold" => {
+            [TaskAction::Hold, TaskAction::Requeue].into_iter().try_for_each(|how| steer(how, rest, global))?
+        }
+        "update" => update(rest, global)?,
+        "write" if rest.first().is_some_and(|what| "batch_script".starts_with(*what)) => {
+            write_script(&rest[1..], global)?;
+        }
+        "" => return Err(SlurmError::new("a command is missing: scontrol --help lists them")),
+        other => return Err(SlurmError::new(format!("invalid keyword: {other}; scontrol --help lists what there is"))),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Whether a word is the beginning of a name.
+fn begins(word: &str, name: &str, least: usize) -> bool {
+    word.len() >= least && name.get(..word.len()).is_some_and(|begin| begin.eq_ignore_ascii_case(word))
+}
+
+fn show_something(line: &Line, words: &[&str], global: &Global) -> Result<(), SlurmError> {
+    // `show job=17` is `show job 17`.
+    let mut words = words.iter().flat_map(|word| word.split('='));
+    let what = words.next().unwrap_or_default();
+    let names = words.collect::<Vec<_>>().join(",");
+    if begins(what, "hostnames", 5) {
+        return hosts(&names).map(|names| names.iter().for_each(|name| println!("{name}")));
+    }
+    if begins(what, "hostlistsorted", 5) {
+        let mut names = hosts(&names)?;
+        if what.len() > "hostlist".len() {
+            names.sort_unstable();
+        }
+        println!("{}", hostlist(names.iter().map(String::as_str)));
+        return Ok(());
+    }
+    if begins(what, "config", 1) {
+        print!("{}", show::config());
+        return Ok(());
+    }
+    let client = client(global)?;
+    let records = runtime()?.block_on(async {
+        if begins(what, "jobs", 1) || begins(what, "jobid", 4) {
+            jobs(&client, &names, line.has("details")).await
+        } else if begins(what, "nodes", 1) {
+            let (nodes, partitions) = (nodes::all(&client).await?, partitions::all(&client, true).await?);
+            chosen(nodes, |node| &node.name, &names, "Node")
+                .map(|nodes| nodes.iter().map(|node| show::node(node, &partitions)).collect())
+        } else if begins(what, "partitions", 1) {
+            let (nodes, partitions) = (nodes::all(&client).await?, partitions::all(&client, true).await?);
+            chosen(partitions, |partition| &partition.name, &names, "Partition")
+                .map(|partitions| partitions.iter().map(|partition| show::partition(partition, &nodes)).collect())
+        } else {
+            Err(SlurmError::new(format!("invalid entity:{what} for keyword:show")))
+        }
+    })?;
+    if records.is_empty() && begins(what, "jobs", 1) {
+        println!("No jobs in the system");
+    }
+    print_all(
+        &records.iter().map(|record: &Record| show::format_record(record, line.has("oneliner"))).collect::<Vec<_>>(),
+    );
+    Ok(())
+}
+
+/// The names of a list, or of the job's machines.
+fn hosts(list: &str) -> Result<Vec<String>, SlurmError> {
+    let own = || std::env::var("SLURM_JOB_NODELIST").unwrap_or_default();
+    let list = if list.is_empty() { own() } else { list.to_owned() };
+    if list.is_empty() {
+        return Err(SlurmError::new("host list is empty"));
+    }
+    machines(&list, MAX_HOSTLIST_NODES).ok_or_else(|| SlurmError::new(format!("Invalid hostlist: {list}")))
+}
+
+/// All things, or those that are named.
+fn chosen<T>(all: Vec<T>, name: fn(&T) -> &String, names: &str, kind: &str) -> Result<Vec<T>, SlurmError> {
+    if names.is_empty() {
+        return Ok(all);
+    }
+    let wanted = machines(names, MAX_HOSTLIST_NODES).unwrap_or_default();
+    let found: Vec<T> = all.into_iter().filter(|one| wanted.contains(name(one))).collect();
+    if found.is_empty() { Err(SlurmError::named(format!("{kind} {names} not found"))) } else { Ok(found) }
+}
+
+async fn jobs(client: &Client, names: &str, details: bool) -> Result<Vec<Record>, SlurmError> {
+    let load = |fault: SlurmError| fault.of_call("slurm_load_jobs");
+    let named = SlurmJobRef::read_all(names).map_err(|_| load(SlurmError::new("Invalid job id specified")))?;
+    let seen = match named.is_empty() {
+        true => lookup::all(client, &SlurmJobQuery { with_bodies: true, ..SlurmJobQuery::default() }).await,
+        false => lookup::named(client, &named, true).await,
+    };
+    let seen = seen.map_err(load)?;
+    if seen.is_empty() && !named.is_empty() {
+        return Err(load(SlurmError::new("Invalid job id specified")));
+    }
+    Ok(seen.iter().map(|seen| show::job(seen, details)).collect())
+}
+
+/// The job ids of `17,18_5,19_[1-3]`. `how`: it is done at once to ranges of tasks that have not started, which have no ids
+/// then; `None` for an update.
+async fn ids(client: &Client, list: &str, how: Option<TaskAction>) -> Result<Vec<u64>, SlurmError> {
+    let wrong = |word: &str| SlurmError::new(format!("Invalid job id specified: {word}"));
+    let (all, mut ids) = (SlurmJobRef::read_all(list).map_err(|word| wrong(&word))?, Vec::new());
+    if all.is_empty() {
+        return Err(SlurmError::new("a job's id is missing"));
+    }
+    for SlurmJobRef { id, indexes, .. } in all {
+        let word = if indexes.is_empty() { id.to_string() } else { format!("{id}_{}", all_indexes(&indexes)) };
+        let named: JobSelector = word.parse().map_err(|_| wrong(&word))?;
+        for target in ResolvedJobs::named(client, &[named], false).await?.targets {
+            let jobs = match (target, how) {
+                (Target::Job(job), _) => vec![job],
+                (Target::Tasks(some), Some(how)) => some.steer(client, how).await?.1,
+                (Target::Tasks(some), None) => some.jobs(client, "update").await?,
+            };
+            for job in jobs {
+                ids.push(job.resolve(client).await?);
+            }
+        }
+    }
+    Ok(ids)
+}
+
+fn steer(how: TaskAction, words: &[&str], global: &Global) -> Result<(), SlurmError> {
+    let client = client(global)?;
+    runtime()?.block_on(async {
+        for job_id in ids(&client, &words.join(","), Some(how)).await? {
+            let request = v1::SteerJobRequest { request_id: proto::request_id(), job_id, user: user() };
+            let steered = match how {
+                TaskAction::Requeue => client.requeue_job(request).await,
+                TaskAction::Release => client.release_job(request).await,
+                TaskAction::Hold => client.hold_job(request).await,
+            };
+            match steered {
+                Err(error) if error.reason() == proto::reason::ALREADY_ENDED.name => {
+                    let instead = format!("ares resubmit {} runs what has ended again", words.join(" "));
+                    return Err(SlurmError::new(format!("Job has already finished: {instead}")));
+                }
+                steered => steered.map_err(|error| SlurmError::from(error).with_context(&format!("job {job_id}")))?,
+            };
+        }
+        Ok(())
+    })
+}
+
+/// `JobId=17 TimeLimit=+30`.
+fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
+    let (mut jobs, mut limit, mut wanted) = ("", None, v1::UpdateJobRequest { user: user(), ..Default::default() });
+    let (mut needs, mut cpus) = (Needs::default(), None);
+    let mut words = words.iter().copied();
+    while let Some(word) = words.next() {
+        // `update job 17` is `update job=17`.
+        let (name, value) = word.split_once('=').unwrap_or_else(|| (word, words.next().unwrap_or_default()));
+        let number = || value.parse().map_err(|_| SlurmError::new(format!("Invalid numeric value in {word}")));
+        match name.to_ascii_lowercase().as_str() {
+            "job" | "jobid" => jobs = value,
+            "timelimit" => limit = Some(value.to_owned()),
+            "timelimit+" => limit = Some(format!("+{value}")),
+            "timelimit-" => limit = Some(format!("-{value}")),
+            "arraytaskthrottle" => {
+                let most =
+                    value.parse().map_err(|_| SlurmError::new(format!("Invalid ArrayTaskThrottle value: {value}")));
+                wanted.array_limit = Some(most?);
+            }
+            "priority" => wanted.priority = Some(number()?),
+            "nice" => wanted.nice = Some(number()?),
+            "qos" => wanted.priority_class = Some(value.to_owned()),
+            "gres" | "trespernode" => set_gpus(&mut needs, value)?,
+            name @ ("numcpus" | "mincpusnode") => {
+                let count =
+                    value.split('-').next().and_then(|least| least.parse::<u32>().ok()).filter(|count| *count > 0);
+                cpus = Some((
+                    count.ok_or_else(|| SlurmError::new(format!("Invalid numeric value in {word}")))?,
+                    name == "numcpus",
+                ));
+            }
+            "minmemorynode" => needs.mem = Some(value.to_owned()),
+            "partition" => needs.partition = value.split(',').map(str::to_owned).collect(),
+            "features" => needs.constraint = Some(value.to_owned()),
+            "dependency" if ["", "0"].contains(&value) => needs.after = vec!["none".to_owned()],
+            "dependency" => needs.after = value.split(',').map(str::to_owned).collect(),
+            "nodename" => return Err(SlurmError::new("update NodeName: ares node drain and ares node resume do that")),
+            _ => {
+                return Err(SlurmError::new(format!("update {name} can't be had: scontrol --help lists what can")));
+            }
+        }
+    }
+    let client = client(global)?;
+    runtime()?.block_on(async {
+        wanted.needs = needs.read(&client).await?;
+        for job_id in ids(&client, jobs, None).await? {
+            let mut request = v1::UpdateJobRequest { request_id: proto::request_id(), job_id, ..wanted.clone() };
+            if let Some(limit) = &limit {
+                let now = lookup::job(&client, job_id).await?.and_then(|job| job.spec).unwrap_or_default();
+                request.limit_ms = Some(changed(limit, now.limit_ms)?);
+            }
+            if cpus.is_some() || needs.mem.is_some() {
+                let shape = lookup::job(&client, job_id).await?.and_then(|job| job.spec?.shape).unwrap_or_default();
+                share(request.needs.get_or_insert_default(), cpus, &shape);
+            }
+            needs.bound(&client, &mut request).await?;
+            let hopeless = client.update_job(request).await.map_err(crate::submit::request::refused)?.hopeless;
+            if !hopeless.is_empty() {
+                eprintln!("scontrol: job {job_id} waits for other machines: {hopeless}");
+            }
+        }
+        Ok(())
+    })
+}
+
+/// `gpu:2`, `gres/gpu:a100:2`, `gpu:a100`, `none`. As in Slurm it replaces the type, too.
+fn set_gpus(needs: &mut Needs, text: &str) -> Result<(), SlurmError> {
+    let words: Vec<&str> = text.trim_start_matches("gres").trim_start_matches(['/', ':']).split([':', '=']).collect();
+    let read = match words[..] {
+        _ if text.contains(',') => None,
+        ["" | "none"] => Some(("any", 0)),
+        ["gpu"] => Some(("any", 1)),
+        ["gpu", last] => Some(last.parse().map_or((last, 1), |count| ("any", count))),
+        ["gpu", kind, count] => count.parse().ok().map(|count| (kind, count)),
+        _ => None,
+    };
+    let (kind, count) =
+        read.ok_or_else(|| SlurmError::new(format!("Gres={text} can't be had: gpu:N and gpu:TYPE:N can")))?;
+    (needs.gpu_type, needs.gpus_per_node) = (vec![kind.to_owned()], Some(count));
+    Ok(())
+}
+
+/// Slurm counts memory by the machine, and cores by it or, with `true`, for the whole job; Ares counts both by the process.
+fn share(needs: &mut v1::NewNeeds, cpus: Option<(u32, bool)>, shape: &v1::Shape) {
+    let ranks = shape.ranks_per_node.max(1);
+    needs.cores_per_rank =
+        cpus.map(|(count, in_all)| count.div_ceil(if in_all { ranks * shape.nodes.max(1) } else { ranks }));
+    needs.mem_mib_per_rank = needs.mem_mib_per_rank.map(|mib| mib.div_ceil(ranks.into()));
+}
+
+/// The new time limit, which may be told by its distance from the present one.
+fn changed(text: &str, present_ms: u64) -> Result<u64, Failure> {
+    let read = |text| limit_ms("TimeLimit", text);
+    match (text.strip_prefix('+'), text.strip_prefix('-')) {
+        (Some(more), _) => Ok(present_ms.saturating_add(read(more)?)),
+        (_, Some(less)) => Ok(present_ms.saturating_sub(read(less)?).max(1)),
+        _ => read(text),
+    }
+}
+
+fn write_script(words: &[&str], global: &Global) -> Result<(), SlurmError> {
+    let client = client(global)?;
+    let (job_id, script) = runtime()?.block_on(async {
+        let named = SlurmJobRef::read_all(words.first().copied().unwrap_or_default()).unwrap_or_default();
+        let job_id = named.first().ok_or_else(|| SlurmError::new("a job's id is missing"))?.id;
+        let body = lookup::job(&client, job_id).await?.and_then(|job| job.spec?.body).unwrap_or_default();
+        Ok::<_, SlurmError>((job_id, body.attached.unwrap_or_default().script))
+    })?;
+    if script.is_empty() {
+        return Err(SlurmError::new(format!("job {job_id} came without a script")));
+    }
+    match words.get(1) {
+        Some(&"-") => print!("{script}"),
+        named => {
+            let name = named.map_or_else(|| format!("slurm-{job_id}.sh"), |name| (*name).to_owned());
+            std::fs::write(&name, script)?;
+            println!("batch script for job {job_id} written to {name}");
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_expanded_and_limits_changed() {
+        let names = hosts("n[01-02],head").unwrap_or_default();
+        assert_eq!(names, ["n01", "n02", "head"]);
+        assert!(begins("hostname", "hostnames", 5) && !begins("host", "hostnames", 5));
+        let limit = |text: &str| changed(text, 3_600_000).ok();
+        assert_eq!(
+            [limit("240"), limit("+30"), limit("-30"), limit("UNLIMITED")],
+            [Some(14_400_000), Some(5_400_000), Some(1_800_000), Some(0)]
+        );
+        assert_eq!(limit("soon"), None);
+    }
+}

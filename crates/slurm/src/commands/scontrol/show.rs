@@ -1,0 +1,250 @@
+//! What `scontrol show` prints: `Key=Value` words.
+
+use client::output::humanize::labelled;
+use client::output::visible;
+use client::partitions::has;
+use job_runtime::slurm_env::{CLUSTER, hostlist};
+use proto::v1;
+
+use crate::commands::common::VERSION;
+use crate::format::times::{full_span, moment};
+use crate::query::job_view::{NULL, SlurmJob, or};
+use crate::query::lookup::MIN_JOB_AGE_MS;
+use crate::query::nodes::{State as NodeState, gres};
+use crate::query::states::State;
+
+/// Lines of words.
+pub type Record = Vec<Vec<(&'static str, String)>>;
+
+pub fn format_record(record: &Record, in_one_line: bool) -> String {
+    let words = |words: &Vec<(&str, String)>| {
+        words.iter().map(|(name, value)| format!("{name}={}", visible(value))).collect::<Vec<_>>().join(" ")
+    };
+    let lines = record.iter().map(words).collect::<Vec<_>>();
+    if in_one_line { lines.join(" ") } else { lines.join("\n   ") + "\n" }
+}
+
+fn limit(seconds: i64) -> String {
+    if seconds == 0 { "UNLIMITED".to_owned() } else { full_span(seconds) }
+}
+
+fn yes(is_so: bool) -> String {
+    if is_so { "YES" } else { "NO" }.to_owned()
+}
+
+pub fn job(seen: &SlurmJob, details: bool) -> Record {
+    let account = nix::unistd::User::from_name(&seen.job.user).ok().flatten();
+    let (uid, gid) = account.map_or((0, 0), |user| (user.uid.as_raw(), user.gid.as_raw()));
+    let state = seen.state();
+    let time = |unix_ms: i64| moment(unix_ms, "Unknown");
+    let starts_ms = if seen.started_ms() > 0 { seen.started_ms() } else { seen.job.latest_start_unix_ms };
+    let nodes = seen.nodes();
+    let mut record = vec![
+        vec![("JobId", seen.job.id.to_string()), ("JobName", seen.spec.name.clone())],
+        vec![
+            ("UserId", format!("{}({uid})", seen.job.user)),
+            ("GroupId", format!("{gid}")),
+            ("MCS_label", "N/A".into()),
+        ],
+        vec![
+            ("Priority", seen.spec.priority.to_string()),
+            ("Nice", seen.spec.nice.to_string()),
+            ("Account", seen.account()),
+            ("QOS", seen.qos()),
+        ],
+        vec![
+            ("JobState", state.name().to_owned()),
+            ("Reason", seen.reason().to_owned()),
+            ("Dependency", or(&seen.dependency(), NULL)),
+        ],
+        vec![
+            ("Requeue", "1".to_owned()),
+            ("Restarts", seen.job.attempt.saturating_sub(1).to_string()),
+            ("BatchFlag", "1".to_owned()),
+            ("Reboot", "0".to_owned()),
+            ("ExitCode", seen.exit_code()),
+        ],
+        vec![("RunTime", full_span(seen.run_s())), ("TimeLimit", limit(seen.limit_s())), ("TimeMin", "N/A".to_owned())],
+        vec![
+            ("SubmitTime", time(seen.job.submitted_unix_ms)),
+            ("EligibleTime", time(seen.job.submitted_unix_ms.max(seen.spec.begin_unix_ms))),
+        ],
+        vec![
+            ("StartTime", time(starts_ms)),
+            ("EndTime", time(seen.ends_ms())),
+            ("Deadline", moment(seen.spec.deadline_unix_ms, "N/A")),
+        ],
+        vec![("Partition", seen.partition())],
+        vec![
+            ("ReqNodeList", or(&hostlist(seen.shape.nodelist.iter().map(String::as_str)), NULL)),
+            ("ExcNodeList", or(&hostlist(seen.shape.exclude.iter().map(String::as_str)), NULL)),
+        ],
+        vec![("NodeList", or(&seen.node_list(), NULL))],
+        vec![
+            ("NumNodes", seen.node_count().to_string()),
+            ("NumCPUs", seen.cpus().to_string()),
+            ("NumTasks", seen.ntasks().to_string()),
+            ("CPUs/Task", seen.cpus_of_task().to_string()),
+        ],
+        vec![("ReqTRES", seen.tres())],
+        vec![("AllocTRES", if state == State::Pending { NULL.to_owned() } else { seen.tres() })],
+        vec![("Features", or(&seen.shape.constraint, NULL)), ("Reservation", or(&seen.spec.reservation, NULL))],
+        vec![("Licenses", or(&seen.licenses(), NULL)), ("Comment", or(&seen.comment(), NULL))],
+        vec![("Command", or(&seen.command(), NULL))],
+        vec![("WorkDir", seen.body.cwd.clone())],
+        vec![("StdErr", seen.output(true))],
+        vec![("StdIn", "/dev/null".to_owned())],
+        vec![("StdOut", seen.output(false))],
+    ];
+    if !seen.indexes().is_empty() {
+        if let Some(array) = seen.spec.array.as_ref().filter(|array| array.throttle > 0) {
+            record[0].insert(1, ("ArrayTaskThrottle", array.throttle.to_string()));
+        }
+        record[0].insert(1, ("ArrayTaskId", seen.indexes()));
+        record[0].insert(1, ("ArrayJobId", seen.base_id().to_string()));
+    }
+    if let Some(first) = nodes.first() {
+        record[10].push(("BatchHost", (*first).to_owned()));
+    }
+    if seen.gpus > 0 {
+        record.push(vec![("TresPerNode", seen.gres_of_node())]);
+    }
+    if details {
+        let part = |part: &v1::PlacedPart| {
+            let slots = part.gpu_slots.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
+            let gpus = format!("gpu:{}(IDX:{slots})", part.gpu_slots.len());
+            let gpus = if part.gpu_slots.is_empty() { String::new() } else { gpus };
+            vec![("Nodes", part.node.clone()), ("Mem", part.mem_mib.to_string()), ("GRES", gpus)]
+        };
+        record.push(vec![("JOB_GRES", if seen.gpus == 0 { NULL.to_owned() } else { format!("gpu:{}", seen.gpus) })]);
+        record.extend(seen.job.parts.iter().map(part));
+    }
+    record
+}
+
+fn tres(cpus: u32, mem_mib: u64, gpus: usize) -> String {
+    let gpus = if gpus == 0 { String::new() } else { format!(",gres/gpu={gpus}") };
+    if cpus == 0 && mem_mib == 0 { String::new() } else { format!("cpu={cpus},mem={mem_mib}M,billing={cpus}{gpus}") }
+}
+
+pub fn node(node: &v1::Node, partitions: &[v1::Partition]) -> Record {
+    let (cpus, mem_mib) = (node.cores.saturating_sub(node.cores_free), node.mem_mib.saturating_sub(node.mem_free_mib));
+    let used = node.gpus.iter().filter(|gpu| gpu.token != 0).count();
+    let own = partitions.iter().filter(|partition| has(partition, &node.name)).map(|partition| partition.name.as_str());
+    let own = own.collect::<Vec<_>>().join(",");
+    let state = match NodeState::from_node(node) {
+        NodeState::Draining => "ALLOCATED+DRAIN".to_owned(),
+        NodeState::Drained => "IDLE+DRAIN".to_owned(),
+        state => state.name().to_ascii_uppercase(),
+    };
+    let mut record = vec![
+        vec![("NodeName", node.name.clone()), ("CoresPerSocket", node.cores.to_string())],
+        vec![
+            ("CPUAlloc", cpus.to_string()),
+            ("CPUEfctv", node.cores.to_string()),
+            ("CPUTot", node.cores.to_string()),
+            ("CPULoad", "N/A".to_owned()),
+        ],
+        vec![("AvailableFeatures", or(&labelled(&node.labels).join(","), NULL))],
+        vec![("ActiveFeatures", or(&labelled(&node.labels).join(","), NULL))],
+        vec![("Gres", gres(node, false))],
+        vec![("NodeAddr", node.name.clone()), ("NodeHostName", node.name.clone()), ("Version", node.version.clone())],
+        vec![
+            ("RealMemory", node.mem_mib.to_string()),
+            ("AllocMem", mem_mib.to_string()),
+            ("FreeMem", node.mem_free_mib.to_string()),
+            ("Sockets", "1".to_owned()),
+            ("Boards", "1".to_owned()),
+        ],
+        vec![
+            ("State", state),
+            ("ThreadsPerCore", "1".to_owned()),
+            ("TmpDisk", "0".to_owned()),
+            ("Weight", "1".to_owned()),
+        ],
+        vec![("Partitions", own)],
+        vec![("CfgTRES", tres(node.cores, node.mem_mib, node.gpus.len()))],
+        vec![("AllocTRES", tres(cpus, mem_mib, used))],
+    ];
+    if !node.reason.is_empty() {
+        record.push(vec![("Reason", node.reason.clone())]);
+    }
+    record
+}
+
+pub fn partition(partition: &v1::Partition, nodes: &[v1::Node]) -> Record {
+    let own: Vec<&v1::Node> = nodes.iter().filter(|node| has(partition, &node.name)).collect();
+    let seconds = |ms: u64| i64::try_from(ms / 1_000).unwrap_or(i64::MAX);
+    let default = match partition.default_limit_ms {
+        0 => "NONE".to_owned(),
+        ms => full_span(seconds(ms)),
+    };
+    let cpus: u32 = own.iter().map(|node| node.cores).sum();
+    let gpus = own.iter().map(|node| node.gpus.len()).sum();
+    vec![
+        vec![("PartitionName", partition.name.clone())],
+        vec![("AllowGroups", "ALL".to_owned()), ("AllowAccounts", "ALL".to_owned()), ("AllowQos", "ALL".to_owned())],
+        vec![("AllocNodes", "ALL".to_owned()), ("Default", yes(partition.is_default)), ("QoS", "N/A".to_owned())],
+        vec![("DefaultTime", default), ("DisableRootJobs", yes(false)), ("Hidden", yes(false))],
+        vec![
+            ("MaxNodes", "UNLIMITED".to_owned()),
+            ("MaxTime", limit(seconds(partition.max_limit_ms))),
+            ("MinNodes", "0".to_owned()),
+        ],
+        vec![("Nodes", hostlist(own.iter().map(|node| node.name.as_str())))],
+        vec![("OverSubscribe", yes(false)), ("PreemptMode", "OFF".to_owned())],
+        vec![("State", "UP".to_owned()), ("TotalCPUs", cpus.to_string()), ("TotalNodes", own.len().to_string())],
+        vec![("TRES", tres(cpus, own.iter().map(|node| node.mem_mib).sum(), gpus))],
+    ]
+}
+
+/// Clients look for these lines alone.
+pub fn config() -> String {
+    let rows = [
+        ("ClusterName", CLUSTER.to_owned()),
+        ("MaxArraySize", "1001".to_owned()),
+        ("MinJobAge", format!("{} sec", MIN_JOB_AGE_MS / 1_000)),
+        ("SLURM_VERSION", VERSION.trim_start_matches("slurm ").to_owned()),
+    ];
+    let lines: String = rows.iter().map(|(name, value)| format!("{name:<24}= {value}\n")).collect();
+    format!("Configuration data as of {}\n{lines}", moment(jiff::Timestamp::now().as_millisecond(), ""))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_is_words_with_values() {
+        let job = v1::Job { id: 17, state: "PENDING".into(), reason_code: "HELD".into(), ..Default::default() };
+        let seen = SlurmJob::rows(job, None, 0).remove(0);
+        let lines = format_record(&super::job(&seen, false), false);
+        assert!(lines.starts_with("JobId=17 JobName=\n   UserId="), "{lines}");
+        assert!(lines.contains("\n   JobState=PENDING Reason=JobHeldUser Dependency=(null)\n"), "{lines}");
+        let part = v1::PlacedPart { node: "n01".into(), gpu_slots: vec![0, 3], ..Default::default() };
+        let runs = v1::Job { state: "RUNNING".into(), parts: vec![part], ..seen.job.clone() };
+        let line = format_record(&super::job(&SlurmJob::rows(runs, None, 0).remove(0), true), true);
+        assert!(line.contains(" NodeList=n01 BatchHost=n01 ") && line.contains("GRES=gpu:2(IDX:0,3)"), "{line}");
+    }
+
+    #[test]
+    fn clients_find_what_they_ask_for() {
+        assert!(config().contains("MinJobAge               = 300 sec\n") && config().contains("= 1001\n"));
+        let gpu = |token| v1::Gpu { r#type: "h100".into(), token, ..Default::default() };
+        let node = v1::Node {
+            name: "n01".into(),
+            state: "READY".into(),
+            leases: 1,
+            cores: 8,
+            cores_free: 6,
+            gpus: vec![gpu(0), gpu(7)],
+            ..Default::default()
+        };
+        let main = v1::Partition { name: "main".into(), max_limit_ms: 3_600_000, ..Default::default() };
+        let shown = format_record(&super::node(&node, std::slice::from_ref(&main)), true);
+        assert!(shown.contains(" CfgTRES=cpu=8,mem=0M,billing=8,gres/gpu=2 "), "{shown}");
+        assert!(shown.ends_with(" AllocTRES=cpu=2,mem=0M,billing=2,gres/gpu=1"), "{shown}");
+        let shown = format_record(&partition(&main, &[node]), true);
+        assert!(shown.contains("PartitionName=main ") && shown.contains(" MaxTime=01:00:00 "), "{shown}");
+    }
+}

@@ -1,0 +1,146 @@
+//! `seff`: how much of what a job had it has used.
+
+use std::process::ExitCode;
+
+use client::connect::{client, runtime};
+use client::global::Global;
+use client::messages::out_of_memory;
+use job_runtime::slurm_env::CLUSTER;
+use proto::v1;
+
+use super::common::COMMON;
+use crate::error::SlurmError;
+use crate::format::times::full_span;
+use crate::options::getopt::{Line, Program};
+use crate::query::job_view::SlurmJob;
+use crate::query::lookup::{self, SlurmJobRef};
+
+pub static PROGRAM: Program = Program {
+    name: "seff",
+    operands: " JOB",
+    about: "How much of its cores, memory and GPUs the last attempt of a job has used.",
+    options: &[COMMON],
+    aliases: &[],
+    variables: &[],
+    runs_a_command: false,
+};
+
+pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
+    let named = SlurmJobRef::read_all(&line.operands.join(",")).unwrap_or_default();
+    if named.is_empty() {
+        return Err(SlurmError::new("name a job: seff 17"));
+    }
+    let client = client(global)?;
+    let mut seen = runtime()?.block_on(lookup::named(&client, &named, true))?;
+    if seen.is_empty() {
+        return Err(SlurmError::new("Job not found."));
+    }
+    // Of an array the tasks that ran, in their order.
+    if seen.iter().any(|seen| seen.tasks.is_empty()) {
+        seen.retain(|seen| seen.tasks.is_empty());
+    }
+    seen.sort_by_cached_key(|seen| seen.job.id);
+    seen.iter().for_each(|seen| print!("{}{}", efficiency_report(seen), more(&seen.job)));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// `25.00% of 00:04:20`.
+fn share(used: f64, of: f64, what: &str) -> String {
+    format!("{:.2}% of {what}", if of > 0.0 { 100.0 * used / of } else { 0.0 })
+}
+
+/// `1.50 GB`.
+fn size(mib: u64) -> String {
+    if mib < 1_024 { format!("{mib}.00 MB") } else { format!("{:.2} GB", mib as f64 / 1_024.0) }
+}
+
+fn efficiency_report(seen: &SlurmJob) -> String {
+    let last = seen.job.attempts.last().cloned().unwrap_or_default();
+    let (nodes, cpus, run_s) = (seen.node_count(), seen.cpus(), seen.run_s());
+    let cpu_s = (last.cpu_ms / 1_000) as i64;
+    let core_s = run_s * i64::from(cpus);
+    let mem_mib = seen.mem_mib();
+    let id = if seen.job.array_job_id == 0 { String::new() } else { format!("Array Job ID: {}\n", seen.id()) };
+    let code = seen.exit_code();
+    let state = seen.recorded();
+    let head =
+        format!("Job ID: {}\n{id}Cluster: {CLUSTER}\nUser: {}\nState: {}", seen.job.id, seen.job.user, state.name());
+    if !seen.state().has_ended() {
+        return format!(
+            "{head}\nWARNING: Efficiency statistics can only be obtained after the job has ended.\nsstat {} tells what it uses while it runs.\n",
+            seen.id()
+        );
+    }
+    if seen.job.attempts.is_empty() {
+        return format!("{head}\nEfficiency not available for jobs that did not run.\n");
+    }
+    let (used, of_all) = match last.peak_mem_mib {
+        0 => ("not measured".to_owned(), format!("not measured, of {}", size(mem_mib))),
+        peak => (size(peak), share(peak as f64, mem_mib as f64, &size(mem_mib))),
+    };
+    format!(
+        "{head} (exit code {})\nNodes: {nodes}\nCores per node: {}\n\
+         CPU Utilized: {}\nCPU Efficiency: {} core-walltime\nJob Wall-clock time: {}\n\
+         Memory Utilized: {used}\nMemory Efficiency: {of_all}\n",
+        code.split(':').next().unwrap_or_default(),
+        cpus / nodes.max(1),
+        full_span(cpu_s),
+        share(cpu_s as f64, core_s as f64, &full_span(core_s)),
+        full_span(run_s),
+    )
+}
+
+/// What Slurm's seff has no lines for.
+fn more(job: &v1::Job) -> String {
+    let Some(last) = job.attempts.last().filter(|_| job.token == 0) else { return String::new() };
+    let busy = last.gpu_busy_pct.map(|busy| format!("GPU Efficiency: {busy}.00% of the time busy\n"));
+    let peak = (last.peak_gpu_mem_mib > 0)
+        .then(|| format!("GPU Memory Utilized: {} (most on one GPU)\n", size(last.peak_gpu_mem_mib)));
+    let killed = out_of_memory::killed(last).map(|killed| format!("WARNING: {killed}.\n"));
+    [busy, peak, killed].into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::json::Ran;
+
+    use super::*;
+
+    #[test]
+    fn gpus_and_kills_are_told_where_they_were_seen() {
+        let of = |attempt| more(&v1::Job { attempts: vec![attempt], ..Default::default() });
+        assert_eq!(of(v1::Attempt::default()), "");
+        let seen = v1::Attempt {
+            gpu_busy_pct: Some(40),
+            peak_gpu_mem_mib: 2_048,
+            oom_killed_rank: Some(1),
+            ..Default::default()
+        };
+        let told = "GPU Efficiency: 40.00% of the time busy\nGPU Memory Utilized: 2.00 GB (most on one GPU)\n\
+                    WARNING: a process of rank 1 was killed for lack of memory.\n";
+        assert_eq!(of(seen), told);
+    }
+
+    #[test]
+    fn what_was_used_is_compared_with_what_there_was() {
+        let shape = v1::Shape { nodes: 1, cores_per_rank: 4, mem_mib_per_rank: 2_048, ..Default::default() };
+        let job = v1::Job {
+            id: 17,
+            user: "ana".into(),
+            state: "SUCCEEDED".into(),
+            spec: Some(v1::JobSpec { shape: Some(shape), ..Default::default() }),
+            result: Some(v1::Result::default()),
+            attempts: vec![v1::Attempt { cpu_ms: 65_000, peak_mem_mib: 512, ..Default::default() }],
+            ..Default::default()
+        };
+        let ran = Some(Ran { started_unix_ms: 1_000, run_ms: 65_000 });
+        let told = efficiency_report(&SlurmJob::rows(job, ran, 0)[0]);
+        for line in [
+            "Job ID: 17\nCluster: ares\nUser: ana\nState: COMPLETED (exit code 0)\n",
+            "CPU Efficiency: 25.00% of 00:04:20 core-walltime\n",
+            "Memory Utilized: 512.00 MB\nMemory Efficiency: 25.00% of 2.00 GB\n",
+        ] {
+            assert!(told.contains(line), "{told}");
+        }
+    }
+}

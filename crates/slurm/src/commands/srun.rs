@@ -1,0 +1,472 @@
+//! `srun`: runs tasks. Within a job they are a step of it, beside others; else they get a job of their own.
+
+use std::collections::BTreeMap;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, ExitCode};
+use std::time::Duration;
+
+use client::agents::signal::exec_command;
+use client::connect::calls::cancel;
+use client::connect::follow::Follower;
+use client::connect::{client, runtime, user};
+use client::global::Global;
+use client::process::signals::Signals;
+use job_runtime::huge_pages;
+use job_runtime::rocm::VISIBLE_DEVICES;
+use proto::v1;
+use trace_simulator::slurm::machines;
+
+use super::common::COMMON;
+use crate::error::SlurmError;
+use crate::format::times::limit_ms;
+use crate::options::getopt::Arity::{Nothing, Perhaps, Value};
+use crate::options::getopt::Support::{But, Idle, No, Yes};
+use crate::options::getopt::{Line, Opt, ParsedOption, Program, opt};
+use crate::options::submit_options::{ALIASES, SHARED};
+use crate::query::lookup;
+use crate::query::states::State;
+use crate::steps::allocation::{HOLDS, Holder, granted, until};
+use crate::steps::claims::Claims;
+use crate::steps::layout::{AllocatedNode, Gpus, LayoutRequest};
+use crate::steps::tasks::{Sink, Step};
+use crate::submit::request;
+
+const ONE_COMMAND: &str = "all tasks run one command, which finds its task in $SLURM_PROCID";
+const BESIDE: &str = "srun COMMAND & runs a step beside the script";
+const SHARED_DIR: &str = "a job's machines read the program from a directory that they share";
+const NO_SCRIPTS: &str = "the batch script can run it before and after srun";
+
+const OPTIONS: &[Opt] = &[
+    opt("async", '\0', Nothing, No(BESIDE)),
+    opt("bcast", '\0', Perhaps, No(SHARED_DIR)),
+    opt("bcast-exclude", '\0', Value, No(SHARED_DIR)),
+    opt("compress", '\0', Perhaps, Idle),
+    opt("cpu-bind", '\0', Value, Idle),
+    opt("disable-status", 'X', Nothing, Idle),
+    opt("epilog", '\0', Value, No(NO_SCRIPTS)),
+    opt("error", 'e', Value, Yes),
+    opt("exact", '\0', Nothing, Idle),
+    opt("exclusive", '\0', Perhaps, But("in a job that is the default: a step has its cores for itself")),
+    opt("export", '\0', Value, Yes),
+    opt("external-launcher", '\0', Perhaps, Idle),
+    opt("het-group", '\0', Value, No("jobs have one kind of part")),
+    opt("ignore-signals", '\0', Value, No("trap '' SIGNAL before srun")),
+    opt("immediate", 'I', Perhaps, No("Ctrl-C ends the wait")),
+    opt("input", 'i', Value, But("without it the first task alone gets the input")),
+    opt("interactive", '\0', Nothing, Idle),
+    opt("jobid", '\0', Value, Yes),
+    opt("kill-on-bad-exit", 'K', Perhaps, Yes),
+    opt("label", 'l', Nothing, Yes),
+    opt("mem", '\0', Value, But("within a job a step has no memory of its own: all share the job's")),
+    opt("mpi", '\0', Value, But("none alone: mpirun within the job starts tasks that need PMI")),
+    opt("msg-timeout", '\0', Value, Idle),
+    opt("multi-prog", '\0', Nothing, No(ONE_COMMAND)),
+    opt("no-allocate", 'Z', Nothing, No("all tasks belong to a job")),
+    opt("open-mode", '\0', Value, Yes),
+    opt("output", 'o', Value, Yes),
+    opt("overlap", '\0', Nothing, Yes),
+    opt("parsable", '\0', Nothing, No(BESIDE)),
+    opt("preserve-env", 'E', Nothing, Idle),
+    opt("prolog", '\0', Value, No(NO_SCRIPTS)),
+    opt("propagate", '\0', Perhaps, Idle),
+    opt("pty", '\0', Perhaps, Yes),
+    opt("quit-on-interrupt", '\0', Nothing, Idle),
+    opt("relative", 'r', Value, Yes),
+    opt("send-libs", '\0', Perhaps, Idle),
+    opt("slurmd-debug", '\0', Value, Idle),
+    opt("task-epilog", '\0', Value, No(NO_SCRIPTS)),
+    opt("task-prolog", '\0', Value, No(NO_SCRIPTS)),
+    opt("test-only", '\0', Nothing, No("sbatch --test-only says when a job would start")),
+    opt("threads", 'T', Value, Idle),
+    opt("treewidth", '\0', Value, Idle),
+    opt("unbuffered", 'u', Nothing, Idle),
+    opt("wait", 'W', Value, Yes),
+    opt("wait-for-children", '\0', Nothing, No("a task ends with its first process: end that with wait")),
+    opt("whole", '\0', Nothing, Idle),
+    opt("x11", '\0', Perhaps, No("ssh -X leads to a machine's screen")),
+];
+
+pub static PROGRAM: Program = Program {
+    name: "srun",
+    operands: " COMMAND",
+    about: "Runs tasks: within a job a step of it, else in a job of their own.",
+    options: &[OPTIONS, SHARED, COMMON],
+    aliases: ALIASES,
+    variables: &[
+        ("SLURM_ACCOUNT", "account"),
+        ("SLURM_CONSTRAINT", "constraint"),
+        ("SLURM_EXPORT_ENV", "export"),
+        ("SLURM_GPUS_PER_TASK", "gpus-per-task"),
+        ("SLURM_KILL_BAD_EXIT", "kill-on-bad-exit"),
+        ("SLURM_LABELIO", "label"),
+        ("SLURM_NTASKS", "ntasks"),
+        ("SLURM_NTASKS_PER_NODE", "ntasks-per-node"),
+        ("SLURM_OPEN_MODE", "open-mode"),
+        ("SLURM_PARTITION", "partition"),
+        ("SLURM_QOS", "qos"),
+        ("SLURM_RESERVATION", "reservation"),
+        ("SLURM_WAIT", "wait"),
+        ("SRUN_CPUS_PER_TASK", "cpus-per-task"),
+    ],
+    runs_a_command: true,
+};
+
+/// Options of a step, beside those that only a job has.
+const OF_STEP: [&str; 12] = [
+    "chdir",
+    "cpus-per-task",
+    "error",
+    "export",
+    "gpus-per-task",
+    "input",
+    "kill-on-bad-exit",
+    "label",
+    "nodes",
+    "open-mode",
+    "output",
+    "wait",
+];
+/// Of these a job without steps has no counterpart.
+const OF_TASKS: [&str; 4] = ["error", "input", "label", "output"];
+/// Variables that a task has even with `--export=NONE`.
+const BASE: [&str; 7] = ["HOME", "LOGNAME", "PATH", "SHELL", "TMPDIR", "USER", "LANG"];
+/// Variables that `--pty` leaves as the job has them, so that srun in its shell still starts all tasks.
+const OF_JOB: [&str; 4] = ["SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NNODES", "SLURM_TASKS_PER_NODE"];
+/// Between two looks for room.
+const PLACEMENT_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
+    if line.operands.is_empty() {
+        return Err(SlurmError::new("No command given to execute."));
+    }
+    if let Some(mpi) = line.value("mpi").filter(|mpi| !["none", "list", "openmpi"].contains(mpi)) {
+        return Err(SlurmError::new(format!(
+            "--mpi={mpi} can't be had: mpirun within the job starts tasks that need PMI"
+        )));
+    }
+    request::check_distribution(&line)?;
+    let named = line.value("jobid").map(str::to_owned).or_else(|| variable("SLURM_JOB_ID"));
+    let named = match named.map_or_else(job_of_ares, |named| Ok(Some(named)))? {
+        Some(named) => named,
+        None if line.has("pty") || line.has("container-image") => return by_run(&line, global),
+        None => return runtime()?.block_on(alone(&line, global)),
+    };
+    let job_id = named.parse().map_err(|_| SlurmError::new(format!("Invalid job id: {named}")))?;
+    let is_inside = variable("ARES_JOB_ID").is_some_and(|own| own == named);
+    if let Some(other) = typed(&line).iter().find(|said| said.name.starts_with("container-") && !line.has("pty")) {
+        let why = "a step runs in the image of its job, which sbatch --container-image names";
+        return Err(SlurmError::new(format!("--{} can't be had within a job: {why}", other.name)));
+    }
+    let places = if is_inside && variable("ARES_NODES").as_deref() == Some("1") {
+        vec![here()]
+    } else {
+        places(job_id, is_inside, global)?
+    };
+    if line.has("pty") {
+        return Err(on_terminal(&line, job_id, &places)?);
+    }
+    let step = step(&line, wanted(&line)?, job_id, &places)?;
+    step.pass_signals_on()?;
+    Ok(ExitCode::from(step.run()?))
+}
+
+/// The job that srun is called in, if that was submitted without Slurm's variables. A job of its own would run beside the
+/// GPUs that this one holds.
+fn job_of_ares() -> Result<Option<String>, SlurmError> {
+    let Some(job_id) = variable("ARES_JOB_ID") else { return Ok(None) };
+    if ["ARES_NODES", "WORLD_SIZE"].into_iter().filter_map(variable).any(|count| count != "1") {
+        return Err(SlurmError::new(format!(
+            "job {job_id} runs its command several times, and each would start all tasks: leave srun out, or submit the \
+             script with sbatch"
+        )));
+    }
+    Ok(Some(job_id))
+}
+
+/// The machine of a job that has no other.
+fn here() -> AllocatedNode {
+    let cores = variable("SLURM_CPUS_ON_NODE").and_then(|cores| cores.parse().ok());
+    let cores = cores.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32));
+    AllocatedNode { name: variable("ARES_NODE").unwrap_or_default(), rank: 0, cores, gpus: gpus(), is_here: true }
+}
+
+/// The GPUs of the job on this machine.
+fn gpus() -> Vec<String> {
+    let listed = [VISIBLE_DEVICES, "CUDA_VISIBLE_DEVICES"].into_iter().find_map(variable).unwrap_or_default();
+    listed.split(',').filter(|gpu| !gpu.is_empty()).map(str::to_owned).collect()
+}
+
+fn places(job_id: u64, is_inside: bool, global: &Global) -> Result<Vec<AllocatedNode>, SlurmError> {
+    let client = client(global)?;
+    let job = runtime()?.block_on(lookup::job(&client, job_id))?;
+    let job = job.filter(|job| !job.parts.is_empty());
+    let job =
+        job.ok_or_else(|| SlurmError::new(format!("Unable to confirm allocation for job {job_id}: it does not run")))?;
+    Ok(places_of(&job, variable("ARES_NODE").filter(|_| is_inside).as_deref()))
+}
+
+/// `own`: the machine of the job that srun runs on.
+fn places_of(job: &v1::Job, own: Option<&str>) -> Vec<AllocatedNode> {
+    let place = |part: &v1::PlacedPart| {
+        let is_here = own == Some(part.node.as_str());
+        let there = 0..part.gpu_slots.len() / part.ranks.max(1) as usize;
+        let gpus = if is_here { gpus() } else { there.map(|place| format!("{}.gpu{place}", part.node)).collect() };
+        AllocatedNode { name: part.node.clone(), rank: part.first_rank, cores: part.cores.max(1), gpus, is_here }
+    };
+    job.parts.iter().map(place).collect()
+}
+
+fn step(line: &Line, wanted: LayoutRequest, job_id: u64, places: &[AllocatedNode]) -> Result<Step, SlurmError> {
+    let claims = Claims::here()?;
+    let mut is_told = false;
+    let (number, parts) = loop {
+        let choosing = claims.choosing()?;
+        if let Some(parts) = wanted.place(places, &claims)? {
+            break (claims.next_step()?, parts);
+        }
+        drop(choosing);
+        if !std::mem::replace(&mut is_told, true) {
+            eprintln!("srun: Job {job_id} step creation temporarily disabled, retrying (Requested nodes are busy)");
+        }
+        std::thread::sleep(PLACEMENT_RETRY_INTERVAL);
+    };
+    let sink = |name: &str| line.value(name).map(Sink::read);
+    let limit = line.value("time").map(|text| limit_ms("--time", text)).transpose()?.map(Duration::from_millis);
+    Ok(Step {
+        job_id,
+        number,
+        command: line.operands.clone(),
+        env: environment(line),
+        dir: line.value("chdir").map_or_else(std::env::current_dir, std::path::absolute)?,
+        gpus: wanted.gpus,
+        parts,
+        stdin: sink("input").unwrap_or(Sink::OfTask(0)),
+        stdout: sink("output").unwrap_or_default(),
+        stderr: sink("error"),
+        appends: line.value("open-mode").is_some_and(|mode| mode.starts_with('a')),
+        labelled: line.has("label"),
+        ends_together: line.value("kill-on-bad-exit").is_some_and(|value| value != "0"),
+        patience: line.number("wait")?.filter(|wait| *wait > 0).map(|wait| Duration::from_secs(wait.into())),
+        limit: limit.filter(|limit| !limit.is_zero()),
+    })
+}
+
+/// The options that were typed, without those that the environment says.
+fn typed(line: &Line) -> &[ParsedOption] {
+    line.said.get(line.inherited..).unwrap_or_default()
+}
+
+fn wanted(line: &Line) -> Result<LayoutRequest, SlurmError> {
+    let list = |name: &str| {
+        let named = line.value(name).unwrap_or_default();
+        machines(named, 100_000).ok_or_else(|| SlurmError::new(format!("'{named}' invalid entry for --{name}")))
+    };
+    let is_typed = |name: &str| typed(line).iter().any(|said| said.name == name);
+    let count = |name: &str| line.value(name).and_then(|value| value.rsplit([':', '=']).next()?.parse::<u32>().ok());
+    let nodes: Option<u32> = line.value("nodes").and_then(|nodes| nodes.split(['-', ',']).next()?.parse().ok());
+    let gres = line.value("gres").unwrap_or_default().split(',').find(|one| one.contains("gpu"));
+    let of_gres = |gres: &str| gres.rsplit(':').next().and_then(|count| count.parse().ok()).unwrap_or(1);
+    let of_node = count("gpus-per-node").or(gres.map(of_gres));
+    let gpus = match (count("gpus"), of_node, count("gpus-per-task")) {
+        (Some(all), ..) => Gpus::OfNode(all.div_ceil(nodes.unwrap_or(1).max(1))),
+        (_, Some(all), _) => Gpus::OfNode(all),
+        (.., Some(each)) => Gpus::OfTask(each),
+        _ => Gpus::Any,
+    };
+    // The job's own number of tasks does not count for a step that names another one for each machine.
+    let tasks = line.number("ntasks")?.filter(|_| is_typed("ntasks") || !is_typed("ntasks-per-node"));
+    let on_node = line.number("ntasks-per-node")?.filter(|_| is_typed("ntasks-per-node") || !is_typed("ntasks"));
+    Ok(LayoutRequest {
+        nodes,
+        tasks,
+        on_node,
+        cpus: line.number("cpus-per-task")?.unwrap_or(1),
+        gpus,
+        named: list("nodelist")?,
+        without: list("exclude")?,
+        skipped: line.number("relative")?.unwrap_or(0) as usize,
+        overlaps: line.has("overlap"),
+    })
+}
+
+/// What the tasks get of srun's environment.
+fn environment(line: &Line) -> BTreeMap<String, String> {
+    let named: Vec<&str> = line.value("export").unwrap_or("ALL").split(',').collect();
+    let gets_all = named.iter().any(|name| name.eq_ignore_ascii_case("all"));
+    let is_ours = |name: &str| {
+        ["SLURM", "ARES_", "CUDA_", "ROCR_", "HIP_"].iter().any(|begin| name.starts_with(begin)) || BASE.contains(&name)
+    };
+    let own =
+        std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    let own = own.filter(|(name, _)| gets_all || is_ours(name) || named.contains(&name.as_str()));
+    let set = named.iter().filter_map(|word| word.split_once('='));
+    let set = set.map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let cpus = line.value("cpus-per-task").map(|cpus| ("SLURM_CPUS_PER_TASK".to_owned(), cpus.to_owned()));
+    own.chain(set).chain(cpus).collect()
+}
+
+/// Puts this terminal at one command of the job. Returns only a failure.
+fn on_terminal(line: &Line, job_id: u64, places: &[AllocatedNode]) -> Result<SlurmError, SlurmError> {
+    let mut named = wanted(line)?.named;
+    if named.is_empty() {
+        named.extend(places.iter().filter(|place| place.is_here).map(|place| place.name.clone()));
+    }
+    let one = LayoutRequest { tasks: Some(1), named, overlaps: true, ..LayoutRequest::default() };
+    let step = step(line, one, job_id, places)?;
+    let own = step.first_variables().into_iter().filter(|(name, _)| !OF_JOB.contains(&name.as_str()));
+    let mut command;
+    match step.parts.first().map(|part| &part.place).filter(|place| !place.is_here) {
+        None => {
+            command = huge_pages::command(&line.operands[0]);
+            command.envs(&step.env).envs(own);
+        }
+        Some(place) => {
+            command = exec_command(job_id, place.rank)?;
+            command.args(own.map(|(name, value)| format!("--env={name}={value}")));
+            command.args(["--pty", "--", &line.operands[0]]);
+        }
+    }
+    Ok(command.args(&line.operands[1..]).exec().into())
+}
+
+/// The name of the job for this command.
+fn job_name(line: &Line) -> &str {
+    line.operands[0].rsplit('/').next().unwrap_or_default()
+}
+
+/// Runs the tasks as the one step of a job of their own, which ends with them and with srun.
+async fn alone(line: &Line, global: &Global) -> Result<ExitCode, SlurmError> {
+    let client = client(global)?;
+    let failed = |fault: SlurmError| fault.with_context("Unable to allocate resources");
+    let holder = request::Program { command: line.operands.clone(), script: HOLDS.to_owned(), words: Vec::new() };
+    let spec = request::described(&client, line, job_name(line), holder).await.map_err(failed)?;
+    let mut signals = Signals::unless_nohup()?;
+    let request = v1::SubmitJobRequest::new(spec.clone(), user());
+    let reply = signals.outlast(client.submit_job(request)).await?.map_err(|error| failed(request::refused(error)))?;
+    let (job_id, follower) = (reply.job_id, Follower::new(&client, global).answered());
+    client::job::mail::no_program(&reply, &spec).iter().for_each(|warning| eprintln!("srun: {warning}"));
+    if !reply.hopeless.is_empty() {
+        eprintln!("srun: job {job_id} waits for other machines: {}", reply.hopeless);
+    }
+    let mut running = std::pin::pin!(run_within(line, &spec, &follower, job_id));
+    let code = tokio::select! {
+        ended = &mut running => {
+            // After a failure, or a preemption, the job would wait for tasks that do not come.
+            if !matches!(ended, Ok((_, true))) {
+                cancel(&client, job_id, user()).await?;
+            }
+            return Ok(ExitCode::from(ended?.0));
+        }
+        code = signals.next() => code,
+    };
+    eprintln!("srun: Cancelling job {job_id}");
+    cancel(&client, job_id, user()).await?;
+    tokio::select! {
+        _ = running => {}
+        _ = signals.next() => {}
+    }
+    Ok(ExitCode::from(code))
+}
+
+/// Returns the tasks' exit code, and whether the job has ended.
+async fn run_within(
+    line: &Line,
+    spec: &v1::JobSpec,
+    follower: &Follower,
+    job_id: u64,
+) -> Result<(u8, bool), SlurmError> {
+    let mut starts = std::pin::pin!(granted(follower, job_id));
+    let job = match tokio::time::timeout(Duration::from_secs(2), &mut starts).await {
+        Ok(job) => job?,
+        Err(_) if line.has("quiet") => starts.await?,
+        Err(_) => {
+            eprintln!("srun: job {job_id} queued and waiting for resources");
+            let job = starts.await?;
+            eprintln!("srun: job {job_id} has been allocated resources");
+            job
+        }
+    };
+    let holder = Holder::keep(job_id)?;
+    let submitted = spec.body.iter().flat_map(|body| &body.env).filter(|(name, _)| name.starts_with("SLURM_"));
+    let mut submitted: BTreeMap<String, String> =
+        submitted.map(|(name, value)| (name.clone(), value.clone())).collect();
+    submitted.insert("SLURM_JOB_NAME".to_owned(), spec.name.clone());
+    let line = of_step(line, &submitted);
+    let mut step = step(&line, wanted(&line)?, job_id, &places_of(&job, None))?;
+    step.env.extend(submitted);
+    let (tell, ended) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || tell.send(step.run()));
+    let code = ended.await.map_err(|_| SlurmError::new("the tasks were lost sight of"))??;
+    holder.end(code);
+    let job = until(follower, job_id, |now| now.token != job.token).await?;
+    if !matches!(State::from_job(&job), State::Completed | State::Failed) {
+        let how = if job.result.is_some() { State::from_job(&job).name() } else { "its machines were taken from it" };
+        eprintln!("srun: error: job {job_id} has ended: {how}");
+    }
+    Ok((code, job.result.is_some()))
+}
+
+/// The line without what the job has seen to, and with the numbers of tasks that it was submitted with.
+fn of_step(line: &Line, submitted: &BTreeMap<String, String>) -> Line {
+    let mut said = line.said[..line.inherited].to_vec();
+    said.extend(typed(line).iter().filter(|said| OF_STEP.contains(&said.name)).cloned());
+    for (name, variable) in [("ntasks", "SLURM_NTASKS"), ("ntasks-per-node", "SLURM_NTASKS_PER_NODE")] {
+        said.extend(submitted.get(variable).map(|count| ParsedOption { name, value: Some(count.clone()) }));
+    }
+    Line { said, ..line.clone() }
+}
+
+/// Runs one task that has this terminal or an image as the only process of a job, by `ares run`.
+fn by_run(line: &Line, global: &Global) -> Result<ExitCode, SlurmError> {
+    let is_one = |name: &str| line.value(name).is_none_or(|count| count == "1");
+    let is_plain = !typed(line).iter().any(|said| OF_TASKS.contains(&said.name));
+    if !(line.has("pty") || is_plain && ["nodes", "ntasks", "ntasks-per-node"].into_iter().all(is_one)) {
+        let instead = "ares run --image IMAGE --all-ranks --ranks-per-node N starts them";
+        return Err(SlurmError::new(format!("--container-image can't be had for several tasks: {instead}")));
+    }
+    let client = client(global)?;
+    let mut options = runtime()?.block_on(request::options(&client, line, job_name(line)))?;
+    options.retain(|option| option != "--rank-variables=off");
+    let mut command = Command::new(std::env::current_exe()?);
+    // It starts where its user stands.
+    command.args(["run", "--quiet"]).args(line.has("pty").then_some("--pty")).env("ARES_START", "here");
+    Err(command.args(options).arg("--").args(&line.operands).exec().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(words: &str) -> Line {
+        PROGRAM.read(words.split(' ').map(str::to_owned)).expect("good options")
+    }
+
+    #[test]
+    fn a_step_is_described_by_its_options() {
+        let any = LayoutRequest { cpus: 1, ..LayoutRequest::default() };
+        for (words, told) in [
+            ("hostname", any.clone()),
+            (
+                "-N1 -n1 -w n[02] hostname -n",
+                LayoutRequest { nodes: Some(1), tasks: Some(1), named: vec!["n02".into()], ..any.clone() },
+            ),
+            ("--ntasks-per-node=2 -c4 x", LayoutRequest { on_node: Some(2), cpus: 4, ..any.clone() }),
+            ("--gres=gpu:a100:2 --overlap x", LayoutRequest { gpus: Gpus::OfNode(2), overlaps: true, ..any.clone() }),
+            ("-N 2 --gpus=8 x", LayoutRequest { nodes: Some(2), gpus: Gpus::OfNode(4), ..any.clone() }),
+            ("-n 4 --gpus-per-task 1 x", LayoutRequest { tasks: Some(4), gpus: Gpus::OfTask(1), ..any.clone() }),
+        ] {
+            assert_eq!(wanted(&read(words)), Ok(told), "{words}");
+        }
+    }
+
+    #[test]
+    fn tasks_get_the_variables_that_are_named() {
+        let env = environment(&read("--export=NONE,A=1 -c 2 x"));
+        assert_eq!((env["A"].as_str(), env["SLURM_CPUS_PER_TASK"].as_str()), ("1", "2"));
+        assert!(env.contains_key("PATH") && environment(&read("x")).len() >= env.len() - 2);
+    }
+}

@@ -1,0 +1,77 @@
+//! `sshare`: what each account is owed.
+
+use std::process::ExitCode;
+
+use client::connect::calls::read_mode;
+use client::connect::{client, runtime, shown_user};
+use client::global::Global;
+use proto::v1;
+
+use super::common::COMMON;
+use crate::error::SlurmError;
+use crate::format::table::{Column, Table, column};
+use crate::options::getopt::Arity::{Nothing, Value};
+use crate::options::getopt::Support::{But, Idle, Yes};
+use crate::options::getopt::{Line, Opt, Program, opt};
+
+const OPTIONS: &[Opt] = &[
+    opt("accounts", 'A', Value, Yes),
+    opt("all", 'a', Nothing, Idle),
+    opt("clusters", 'M', Value, But("ares is the only one")),
+    opt("format", 'o', Value, Yes),
+    opt("long", 'l', Nothing, Idle),
+    opt("noheader", 'n', Nothing, Yes),
+    opt("parsable", 'p', Nothing, Yes),
+    opt("parsable2", 'P', Nothing, Yes),
+    opt("partition", 'm', Nothing, Idle),
+    opt("users", 'u', Value, But("shares are those of accounts: each user has the same")),
+    opt("Users", 'U', Nothing, But("the accounts that you may use")),
+];
+
+pub static PROGRAM: Program = Program {
+    name: "sshare",
+    operands: "",
+    about: "The share of each account, and what it has used; ares share says more.",
+    options: &[OPTIONS, COMMON],
+    aliases: &[],
+    variables: &[],
+    runs_a_command: false,
+};
+
+/// A tenant, and the user that its row is about.
+struct Row(v1::Tenant, String);
+
+/// Parts of a whole.
+fn part(ppm: u32) -> String {
+    format!("{:.6}", f64::from(ppm) / 1_000_000.0)
+}
+
+static COLUMNS: [Column<Row>; 7] = [
+    column("Account", -20, |row| row.0.name.clone()),
+    column("User", 10, |row| row.1.clone()),
+    column("RawShares", 10, |row| row.0.weight.to_string()),
+    column("NormShares", 11, |row| part(row.0.fair_ppm)),
+    column("RawUsage", 11, |row| (row.0.usage_gpu_ms / 1_000).to_string()),
+    column("EffectvUsage", 13, |row| part(row.0.used_ppm)),
+    // Slurm's formula: a half for an account that uses its share.
+    column("FairShare", 10, |row| {
+        let (used, fair) = (f64::from(row.0.used_ppm), f64::from(row.0.fair_ppm.max(1)));
+        format!("{:.6}", (-used / fair).exp2())
+    }),
+];
+
+pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
+    let format = line.value("format").unwrap_or("Account,User,RawShares,NormShares,RawUsage,EffectvUsage,FairShare");
+    let table = Table::new(format, &COLUMNS, &line)?;
+    let client = client(global)?;
+    let (tenants, user) = runtime()?.block_on(async {
+        let tenants = client.list_tenants(v1::ListTenantsRequest { read: read_mode(false) }).await?.tenants;
+        let user = if line.has("Users") { shown_user(&client).await? } else { String::new() };
+        Ok::<_, proto::Error>((tenants, user))
+    })?;
+    let named = line.list("accounts");
+    let wanted = tenants.into_iter().filter(|tenant| named.is_empty() || named.contains(&tenant.name));
+    let rows: Vec<Row> = wanted.map(|tenant| Row(tenant, user.clone())).collect();
+    table.lines(&rows).iter().for_each(|line| println!("{line}"));
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,105 @@
+//! Why a program of Slurm's name fails, in Slurm's words where clients look for them.
+
+use client::connect::gate::explain_failure;
+use client::exit::{FAILURE, Failure, TIMED_OUT, UNAVAILABLE};
+
+const NO_CONTACT: &str = "Unable to contact slurm controller (connect failure)";
+const NO_ANSWER: &str = "Socket timed out on send/recv operation";
+
+#[derive(Debug, PartialEq, Eq)]
+pub struct SlurmError {
+    text: String,
+    /// What stands between the program's name and the text.
+    begin: ErrorPrefix,
+    /// Lines for people, behind those that clients read.
+    more: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ErrorPrefix {
+    /// `squeue: error: `
+    Error,
+    /// `squeue: `
+    Name,
+    /// The text alone.
+    Nothing,
+}
+
+impl SlurmError {
+    pub fn new(text: impl Into<String>) -> Self {
+        Self { text: text.into(), begin: ErrorPrefix::Error, more: String::new() }
+    }
+
+    /// Without `error:` behind the program's name, as getopt writes.
+    pub fn named(text: impl Into<String>) -> Self {
+        Self { begin: ErrorPrefix::Name, ..Self::new(text) }
+    }
+
+    /// The failure of a call, as libslurm tells it: `slurm_load_jobs error: ...`.
+    pub fn of_call(self, call: &str) -> Self {
+        Self { text: format!("{call} error: {}", self.text), begin: ErrorPrefix::Nothing, ..self }
+    }
+
+    /// The same behind other words.
+    pub fn with_context(self, what: &str) -> Self {
+        Self { text: format!("{what}: {}", self.text), ..self }
+    }
+
+    pub fn lines(&self, program: &str) -> String {
+        let begin = match self.begin {
+            ErrorPrefix::Error => format!("{program}: error: "),
+            ErrorPrefix::Name => format!("{program}: "),
+            ErrorPrefix::Nothing => String::new(),
+        };
+        let more = if self.more.is_empty() { String::new() } else { format!("\n{}", self.more) };
+        format!("{begin}{}{more}", self.text)
+    }
+}
+
+impl From<Failure> for SlurmError {
+    fn from(failure: Failure) -> Self {
+        let failure = explain_failure(failure);
+        let advice = if failure.advice.is_empty() { String::new() } else { format!("; {}", failure.advice) };
+        let told = format!("{}{advice}", failure.message);
+        let theirs = match failure.code {
+            UNAVAILABLE => NO_CONTACT,
+            TIMED_OUT => NO_ANSWER,
+            _ => return Self::new(told),
+        };
+        Self { more: format!("ares: {told}"), ..Self::new(theirs) }
+    }
+}
+
+impl From<proto::Error> for SlurmError {
+    fn from(error: proto::Error) -> Self {
+        Failure::from(error).into()
+    }
+}
+
+impl From<std::io::Error> for SlurmError {
+    fn from(error: std::io::Error) -> Self {
+        Failure::new(FAILURE, error.to_string()).into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_find_the_words_that_they_look_for() {
+        let away = || SlurmError::from(proto::Error::Unreachable("h:1".into()));
+        let told = away().of_call("slurm_load_jobs").lines("squeue");
+        let first =
+            "slurm_load_jobs error: Unable to contact slurm controller (connect failure)\nares: no replica answered";
+        assert!(told.starts_with(first), "{told}");
+        let late = SlurmError::from(proto::Error::Unknown("h:1".into())).with_context("Batch job submission failed");
+        let told = late.lines("sbatch");
+        assert!(
+            told.starts_with("sbatch: error: Batch job submission failed: Socket timed out on send/recv operation\n"),
+            "{told}"
+        );
+        let usage = SlurmError::from(Failure::usage("no number").advise("write one"));
+        assert_eq!(usage.lines("srun"), "srun: error: no number; write one");
+    }
+}

@@ -1,0 +1,309 @@
+//! Command lines as Slurm's programs read them: with getopt_long of the GNU C library, whose rules and messages clients rely on.
+
+use crate::error::SlurmError;
+
+/// A program that Slurm has, by its options.
+#[derive(Debug)]
+pub struct Program {
+    pub name: &'static str,
+    /// What stands behind the options, for the help.
+    pub operands: &'static str,
+    pub about: &'static str,
+    /// Tables of its options. Of equal names the first counts.
+    pub options: &'static [&'static [Opt]],
+    /// Other names of options.
+    pub aliases: &'static [(&'static str, &'static str)],
+    /// Variables that say an option where the command line does not.
+    pub variables: &'static [(&'static str, &'static str)],
+    /// The first word that is no option ends them: a command follows.
+    pub runs_a_command: bool,
+}
+
+/// An option of a command line, by its long name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ParsedOption {
+    pub name: &'static str,
+    pub value: Option<String>,
+}
+
+/// What a command line says.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Line {
+    pub said: Vec<ParsedOption>,
+    pub operands: Vec<String>,
+    /// So many of the first options were not typed: the environment or a script says them.
+    pub inherited: usize,
+}
+
+impl Line {
+    pub fn has(&self, name: &str) -> bool {
+        self.said.iter().any(|said| said.name == name)
+    }
+
+    /// The last value of an option, empty for one without a value.
+    pub fn value(&self, name: &str) -> Option<&str> {
+        self.values(name).last()
+    }
+
+    pub fn values(&self, name: &str) -> impl Iterator<Item = &str> {
+        self.said.iter().filter(move |said| said.name == name).map(|said| said.value.as_deref().unwrap_or_default())
+    }
+
+    /// All values of an option that takes a list, whether it stands once or often.
+    pub fn list(&self, name: &str) -> Vec<String> {
+        let values = self.values(name).flat_map(|value| value.split(','));
+        values.map(str::trim).filter(|value| !value.is_empty()).map(str::to_owned).collect()
+    }
+
+    /// The value as a number.
+    pub fn number(&self, name: &str) -> Result<Option<u32>, SlurmError> {
+        let read = |value: &str| {
+            let number = value.trim().parse().ok();
+            number.ok_or_else(|| SlurmError::new(format!("Invalid numeric value {value:?} for --{name}.")))
+        };
+        self.value(name).map(read).transpose()
+    }
+
+    /// Adds what goes before it.
+    pub fn behind(mut self, mut earlier: Self) -> Self {
+        earlier.said.append(&mut self.said);
+        earlier.operands.append(&mut self.operands);
+        earlier
+    }
+}
+
+impl Program {
+    pub fn all(&self) -> impl Iterator<Item = &'static Opt> {
+        self.options.iter().flat_map(|table| table.iter())
+    }
+
+    /// The options that the environment says.
+    pub fn said_by(&self, variable: impl Fn(&str) -> Option<String>) -> Line {
+        let one = |(name, option): &(&str, &'static str)| {
+            let value = variable(name)?;
+            let needs_value = self.all().any(|it| it.long == *option && it.takes == Arity::Value);
+            if needs_value && value.is_empty() {
+                return None;
+            }
+            let has_value = self.all().any(|it| it.long == *option && it.takes != Arity::Nothing);
+            Some(ParsedOption { name: option, value: Some(value).filter(|value| has_value && !value.is_empty()) })
+        };
+        Line { said: self.variables.iter().filter_map(one).collect(), ..Line::default() }
+    }
+
+    /// Reads the words behind the program's name. Options that can't be had are refused by name.
+    pub fn read(&self, words: impl IntoIterator<Item = String>) -> Result<Line, SlurmError> {
+        let line = self.parsed(words)?;
+        for said in &line.said {
+            let option = self.all().find(|option| option.long == said.name);
+            if let Some(Support::No(near)) = option.map(|option| option.here) {
+                return Err(SlurmError::new(format!("--{} can't be had: {near}", said.name)));
+            }
+        }
+        Ok(line)
+    }
+
+    fn parsed(&self, words: impl IntoIterator<Item = String>) -> Result<Line, SlurmError> {
+        let mut line = Line::default();
+        let mut words = words.into_iter();
+        while let Some(word) = words.next() {
+            if word == "--" {
+                line.operands.extend(words);
+                break;
+            }
+            if let Some(long) = word.strip_prefix("--") {
+                let (typed, value) = match long.split_once('=') {
+                    Some((name, value)) => (name, Some(value.to_owned())),
+                    None => (long, None),
+                };
+                let option = self.by_long(typed)?;
+                let value = match (option.takes, value) {
+                    (Arity::Nothing, Some(_)) => {
+                        return Err(self.wrong(format!("option '--{}' doesn't allow an argument", option.long)));
+                    }
+                    (Arity::Value, None) => Some(
+                        words
+                            .next()
+                            .ok_or_else(|| self.wrong(format!("option '--{}' requires an argument", option.long)))?,
+                    ),
+                    (_, value) => value,
+                };
+                line.said.push(ParsedOption { name: option.long, value });
+            } else if word.len() > 1 && word.starts_with('-') {
+                self.read_letters(&word[1..], &mut words, &mut line.said)?;
+            } else {
+                line.operands.push(word);
+                if self.runs_a_command {
+                    line.operands.extend(words);
+                    break;
+                }
+            }
+        }
+        Ok(line)
+    }
+
+    /// `-hn4`: options by letters, of which one that takes a value takes the rest, or the next word.
+    fn read_letters(
+        &self,
+        letters: &str,
+        words: &mut impl Iterator<Item = String>,
+        said: &mut Vec<ParsedOption>,
+    ) -> Result<(), SlurmError> {
+        for (at, letter) in letters.char_indices() {
+            let option = self.all().find(|option| option.short == Some(letter));
+            let option = option.ok_or_else(|| self.wrong(format!("invalid option -- '{letter}'")))?;
+            let rest = &letters[at + letter.len_utf8()..];
+            let value = match option.takes {
+                Arity::Nothing => None,
+                _ if !rest.is_empty() => Some(rest.to_owned()),
+                Arity::Perhaps => None,
+                Arity::Value => {
+                    Some(words.next().ok_or_else(|| self.wrong(format!("option requires an argument -- '{letter}'")))?)
+                }
+            };
+            let is_over = value.is_some();
+            said.push(ParsedOption { name: option.long, value });
+            if is_over {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// An option by its name, or by the beginning of its name alone.
+    fn by_long(&self, typed: &str) -> Result<&'static Opt, SlurmError> {
+        let names = || {
+            let own = self.all().map(|option| (option.long, option.long));
+            own.chain(self.aliases.iter().copied())
+        };
+        let exact = names().find(|(name, _)| *name == typed);
+        let mut found: Vec<(&str, &str)> = names().filter(|(name, _)| name.starts_with(typed)).collect();
+        if let Some(exact) = exact {
+            found = vec![exact];
+        }
+        let means_one = found.windows(2).all(|pair| pair[0].1 == pair[1].1);
+        let option = match found.first().filter(|_| !typed.is_empty()) {
+            Some((_, name)) if means_one => self.all().find(|option| option.long == *name),
+            Some(_) => {
+                let names = found.iter().map(|(name, _)| format!(" '--{name}'")).collect::<String>();
+                return Err(self.wrong(format!("option '--{typed}' is ambiguous; possibilities:{names}")));
+            }
+            None => None,
+        };
+        option.ok_or_else(|| self.wrong(format!("unrecognized option '--{typed}'")))
+    }
+
+    fn wrong(&self, what: String) -> SlurmError {
+        SlurmError::named(format!("{what}\nTry \"{} --help\" for more information", self.name))
+    }
+}
+
+/// Whether a value follows an option.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Arity {
+    Nothing,
+    Value,
+    /// Only one that is joined to it: `--nice=5`.
+    Perhaps,
+}
+
+/// What becomes of an option.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Support {
+    Yes,
+    /// Yes, with this difference.
+    But(&'static str),
+    /// Accepted, and nothing depends on it.
+    Idle,
+    /// Refused; what comes closest.
+    No(&'static str),
+}
+
+#[derive(Debug)]
+pub struct Opt {
+    pub long: &'static str,
+    pub short: Option<char>,
+    pub takes: Arity,
+    pub here: Support,
+}
+
+/// `short`: NUL for none.
+pub const fn opt(long: &'static str, short: char, takes: Arity, here: Support) -> Opt {
+    Opt { long, short: if short == '\0' { None } else { Some(short) }, takes, here }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::opt;
+    use super::*;
+
+    const OPTIONS: &[Opt] = &[
+        opt("array", 'r', Arity::Nothing, Support::Yes),
+        opt("format", 'o', Arity::Value, Support::Yes),
+        opt("jobs", 'j', Arity::Perhaps, Support::Yes),
+        opt("noheader", 'n', Arity::Nothing, Support::Yes),
+        opt("ntasks-per-node", '\0', Arity::Value, Support::Yes),
+        opt("node", '\0', Arity::Value, Support::No("it is a test")),
+    ];
+
+    const PROGRAM: Program = Program {
+        name: "sx",
+        operands: "",
+        about: "",
+        options: &[OPTIONS],
+        aliases: &[("tasks-per-node", "ntasks-per-node")],
+        variables: &[("SX_FORMAT", "format"), ("SX_ARRAY", "array"), ("SX_NODE", "node")],
+        runs_a_command: false,
+    };
+
+    fn read(words: &str, runs_a_command: bool) -> Result<String, String> {
+        let program = Program { runs_a_command, ..PROGRAM };
+        let line = program.read(words.split_whitespace().map(str::to_owned));
+        let line = line.map_err(|fault| fault.lines("sx"))?;
+        let said = |said: &ParsedOption| match &said.value {
+            Some(value) => format!("{}={value}", said.name),
+            None => said.name.to_owned(),
+        };
+        Ok(format!("{} | {}", line.said.iter().map(said).collect::<Vec<_>>().join(" "), line.operands.join(" ")))
+    }
+
+    #[test]
+    fn a_line_is_read_as_getopt_does() {
+        for (words, wanted) in [
+            ("-nro %i x", "noheader array format=%i | x"),
+            ("x -n --form=%i --job 5", "noheader format=%i jobs | x 5"),
+            ("-j5 --jobs=6 -j 7", "jobs=5 jobs=6 jobs | 7"),
+            ("--tasks-per-node 2 --ta=3 --nt 4", "ntasks-per-node=2 ntasks-per-node=3 ntasks-per-node=4 | "),
+            ("-- -n", " | -n"),
+            ("-", " | -"),
+        ] {
+            assert_eq!(read(words, false).as_deref(), Ok(wanted), "{words}");
+        }
+        assert_eq!(read("-n cmd -r", true).as_deref(), Ok("noheader | cmd -r"));
+    }
+
+    #[test]
+    fn what_is_wrong_is_told_as_getopt_does() {
+        const MORE: &str = "\nTry \"sx --help\" for more information";
+        for (words, wanted) in [
+            ("-n -1", "sx: invalid option -- '1'"),
+            ("--frob", "sx: unrecognized option '--frob'"),
+            ("--no x", "sx: option '--no' is ambiguous; possibilities: '--noheader' '--node'"),
+            ("--format", "sx: option '--format' requires an argument"),
+            ("-o", "sx: option requires an argument -- 'o'"),
+            ("--array=5", "sx: option '--array' doesn't allow an argument"),
+        ] {
+            assert_eq!(read(words, false), Err(format!("{wanted}{MORE}")), "{words}");
+        }
+        assert_eq!(read("--node x", false), Err("sx: error: --node can't be had: it is a test".to_owned()));
+    }
+
+    #[test]
+    fn the_environment_says_options_behind_the_command_line() {
+        let set = |name: &str| (name != "SX_NODE").then(|| "%i".to_owned());
+        let line = PROGRAM.read(["-o".to_owned(), "%j".to_owned()]).unwrap_or_default();
+        let line = line.over(PROGRAM.said_by(set));
+        assert_eq!((line.value("format"), line.has("array"), line.has("node")), (Some("%j"), true, false));
+        assert_eq!(line.values("format").collect::<Vec<_>>(), ["%j"]);
+    }
+}

@@ -1,0 +1,172 @@
+//! The options with which sbatch, salloc and srun describe a job. `request` translates them.
+
+use super::getopt::Arity::{Nothing, Perhaps, Value};
+use super::getopt::Support::{But, Idle, No, Yes};
+use super::getopt::{Opt, opt};
+
+const NO_BUFFERS: &str = "there are no burst buffers";
+const TOGETHER: &str = "--switches=1 keeps its machines together";
+const NO_IMAGE: &str = "--container-image names an image";
+const OWN_CORES: &str = "all cores of a job are its own: --cpus-per-task";
+
+/// Those that all three have.
+pub const SHARED: &[Opt] = &[
+    opt("account", 'A', Value, Yes),
+    opt("acctg-freq", '\0', Value, Idle),
+    opt("bb", '\0', Value, No(NO_BUFFERS)),
+    opt("bbf", '\0', Value, No(NO_BUFFERS)),
+    opt("begin", 'b', Value, Yes),
+    opt("chdir", 'D', Value, Yes),
+    opt("cluster-constraint", '\0', Value, Idle),
+    opt("clusters", 'M', Value, But("ares is the only one")),
+    opt("comment", '\0', Value, Yes),
+    opt("consolidate-segments", '\0', Nothing, No(TOGETHER)),
+    opt("constraint", 'C', Value, But("names labels of machines, such as ssd or 'rack=r1|rack=r2'")),
+    opt("container", '\0', Value, No(NO_IMAGE)),
+    opt("container-env", '\0', Value, Yes),
+    opt("container-id", '\0', Value, No(NO_IMAGE)),
+    opt("container-image", '\0', Value, Yes),
+    opt("container-mounts", '\0', Value, Yes),
+    opt("container-workdir", '\0', Value, Yes),
+    opt("container-writable", '\0', Nothing, Idle),
+    opt("contiguous", '\0', Nothing, Idle),
+    opt("core-spec", 'S', Value, No(OWN_CORES)),
+    opt("cores-per-socket", '\0', Value, Idle),
+    opt("cpu-freq", '\0', Value, No("machines choose the speed of their cores")),
+    opt("cpus-per-gpu", '\0', Value, Yes),
+    opt("cpus-per-task", 'c', Value, Yes),
+    opt("deadline", '\0', Value, Yes),
+    opt("delay-boot", '\0', Value, Idle),
+    opt("dependency", 'd', Value, But("after, afterok, afterany, afternotok, aftercorr, singleton; all must hold")),
+    opt("distribution", 'm', Value, But("tasks are in blocks")),
+    opt("exclude", 'x', Value, Yes),
+    opt(
+        "exclusive",
+        '\0',
+        Perhaps,
+        But("machines of the most common size that fits: all cores, and all GPUs if none are named"),
+    ),
+    opt("extra", '\0', Value, Idle),
+    opt("extra-node-info", 'B', Value, Idle),
+    opt("gpu-bind", '\0', Value, Idle),
+    opt("gpu-freq", '\0', Value, No("machines choose the speed of their GPUs")),
+    opt("gpus", 'G', Value, Yes),
+    opt("gpus-per-node", '\0', Value, Yes),
+    opt("gpus-per-socket", '\0', Value, No("--gpus-per-node")),
+    opt("gpus-per-task", '\0', Value, Yes),
+    opt("gres", '\0', Value, But("gpu and the devices of machines; no shares of GPUs, such as mps")),
+    opt("gres-flags", '\0', Value, Idle),
+    opt("help", 'h', Nothing, Yes),
+    opt("hint", '\0', Value, Idle),
+    opt("hold", 'H', Nothing, Yes),
+    opt("job-name", 'J', Value, Yes),
+    opt("licenses", 'L', Value, Yes),
+    opt(
+        "mail-type",
+        '\0',
+        Value,
+        But("BEGIN, END, FAIL, TIME_LIMIT, ALL, NONE; the others are accepted, and send nothing"),
+    ),
+    opt("mail-user", '\0', Value, Yes),
+    opt("mcs-label", '\0', Value, Idle),
+    opt("mem", '\0', Value, Yes),
+    opt("mem-bind", '\0', Value, Idle),
+    opt("mem-per-cpu", '\0', Value, Yes),
+    opt("mem-per-gpu", '\0', Value, Yes),
+    opt("mem-update", '\0', Value, No("a job keeps the memory that it has asked for")),
+    opt("mincpus", '\0', Value, No("--cpus-per-task")),
+    opt("network", '\0', Value, Idle),
+    opt("nice", '\0', Perhaps, Yes),
+    opt("no-container-entrypoint", '\0', Nothing, Idle),
+    opt("no-container-mount-home", '\0', Nothing, Idle),
+    opt("no-container-remap-root", '\0', Nothing, Idle),
+    opt("no-kill", 'k', Perhaps, Idle),
+    opt("nodefile", 'F', Value, No("--nodelist")),
+    opt("nodelist", 'w', Value, But("the job runs on these machines alone; without --nodes on all of them")),
+    opt("nodes", 'N', Value, But("of a range the least")),
+    opt("ntasks", 'n', Value, Yes),
+    opt("ntasks-per-core", '\0', Value, Idle),
+    opt("ntasks-per-gpu", '\0', Value, Yes),
+    opt("ntasks-per-node", '\0', Value, Yes),
+    opt("ntasks-per-socket", '\0', Value, Idle),
+    opt("oom-kill-step", '\0', Perhaps, No("srun --kill-on-bad-exit ends a step with its first failure")),
+    opt("overcommit", 'O', Nothing, Idle),
+    opt("oversubscribe", 's', Nothing, Idle),
+    opt("partition", 'p', Value, Yes),
+    opt("power", '\0', Value, Idle),
+    opt("prefer", '\0', Value, Idle),
+    opt("priority", '\0', Value, Yes),
+    opt("profile", '\0', Value, Idle),
+    opt("qos", 'q', Value, But("a priority class; normal is none")),
+    opt("quiet", 'Q', Nothing, Yes),
+    opt("reboot", '\0', Nothing, No("machines are not booted for a job")),
+    opt("reservation", '\0', Value, Yes),
+    opt("resources", '\0', Value, No("--licenses")),
+    opt("resv-ports", '\0', Perhaps, Idle),
+    opt("runtime", '\0', Value, No(NO_IMAGE)),
+    opt("segment", '\0', Value, No(TOGETHER)),
+    opt("signal", '\0', Value, But("also the script's shell gets it, if it catches it")),
+    opt("sockets-per-node", '\0', Value, Idle),
+    opt("spread-job", '\0', Nothing, Idle),
+    opt("spread-segments", '\0', Nothing, No(TOGETHER)),
+    opt("stepmgr", '\0', Nothing, Idle),
+    opt("switches", '\0', Value, But("1 keeps the machines at one switch if there is room")),
+    opt("thread-spec", '\0', Value, No(OWN_CORES)),
+    opt("threads-per-core", '\0', Value, Idle),
+    opt("time", 't', Value, Yes),
+    opt("time-min", '\0', Value, Idle),
+    opt("tmp", '\0', Value, No("no room on disks is set aside")),
+    opt("tres-bind", '\0', Value, Idle),
+    opt("tres-per-task", '\0', Value, No("--cpus-per-task and --gpus-per-task")),
+    opt("use-min-nodes", '\0', Nothing, Idle),
+    opt("wckey", '\0', Value, Idle),
+];
+
+/// Their other names.
+pub const ALIASES: &[(&str, &str)] = &[("tasks-per-node", "ntasks-per-node"), ("cluster", "clusters")];
+
+/// Those that `request` reads by itself, since they have no counterpart.
+pub const OWN: [&str; 21] = [
+    "begin",
+    "clusters",
+    "comment",
+    "deadline",
+    "distribution",
+    "error",
+    "exclusive",
+    "export",
+    "get-user-env",
+    "gid",
+    "input",
+    "no-requeue",
+    "ntasks-per-gpu",
+    "open-mode",
+    "output",
+    "partition",
+    "qos",
+    "switches",
+    "test-only",
+    "wait",
+    "wrap",
+];
+
+#[cfg(test)]
+mod tests {
+    use client::submit::slurm_options::{SlurmOption, Translation, translated};
+
+    use super::*;
+
+    /// What is accepted here, and what scripts may say to `ares submit`, must be the same.
+    #[test]
+    fn each_option_has_a_counterpart_or_changes_nothing() {
+        for option in SHARED.iter().filter(|option| !OWN.contains(&option.long)) {
+            let theirs = SlurmOption { name: format!("--{}", option.long), value: "1".to_owned(), at: 0..0 };
+            let fate = translated(vec![theirs], &[]).pop().map(|(_, fate)| fate);
+            let is_known = match option.here {
+                Yes | But(_) => matches!(fate, None | Some(Translation::Same(_))),
+                Idle | No(_) => !matches!(fate, Some(Translation::Same(ours)) if !ours.is_empty()),
+            };
+            assert!(is_known || option.long == "help", "{}", option.long);
+        }
+    }
+}

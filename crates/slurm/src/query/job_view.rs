@@ -1,0 +1,514 @@
+//! A job as the programs of Slurm's names show it.
+
+use std::collections::HashMap;
+
+use client::array::{all_indexes, never_started, nth_of, unheld};
+use client::output::humanize::{numbered, parent};
+use client::partitions;
+use job_runtime::output_pattern::expand_pattern;
+use job_runtime::slurm_env::hostlist;
+use proto::json::{self, Ran};
+use proto::v1;
+
+use super::labels;
+use super::states::{State, reason};
+use crate::error::SlurmError;
+use crate::options::getopt::Line;
+
+/// The QOS of a job without a priority class, and the account of one without a tenant.
+pub const NORMAL: &str = "normal";
+pub const DEFAULT: &str = "default";
+/// What stands for a value that there is not.
+pub const NULL: &str = "(null)";
+/// Of each process of a job without GPUs that names none.
+const DEFAULT_MEM_MIB: u64 = 1_024;
+
+#[derive(Clone, Debug, Default)]
+pub struct SlurmJob {
+    pub job: v1::Job,
+    pub spec: v1::JobSpec,
+    pub shape: v1::Shape,
+    pub body: v1::Body,
+    pub attached: v1::Attached,
+    pub gpus: u32,
+    /// The row stands for these tasks of an array, which have not started.
+    pub tasks: Vec<v1::IndexRange>,
+    /// They never will.
+    pub are_over: bool,
+    /// The array of which this is the last task.
+    pub closes: Option<u64>,
+    pub ran: Option<Ran>,
+    pub now_ms: i64,
+    /// The row is of an earlier attempt, which ended so.
+    pub was: Option<State>,
+    pub unit: Unit,
+    /// Cores and MiB of the machines on which an ended job had a share by its GPUs, which its record does not tell.
+    pub had: Option<(u32, u64)>,
+    /// The same for each attempt that is over.
+    pub attempts_had: Vec<Option<(u32, u64)>>,
+}
+
+/// In which unit sizes are shown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Unit {
+    /// The largest that leaves a whole number, up to G.
+    #[default]
+    Fitting,
+    /// That in which Slurm keeps the value.
+    Kept,
+    /// One of `UNITS`, by its place.
+    Named(usize),
+}
+
+const UNITS: [&str; 5] = ["K", "M", "G", "T", "P"];
+
+impl Unit {
+    /// By `--units` and `--noconvert`.
+    pub fn from_options(line: &Line) -> Result<Self, SlurmError> {
+        let Some(named) = line.value("units") else {
+            return Ok(if line.has("noconvert") { Self::Kept } else { Self::Fitting });
+        };
+        let at = UNITS.iter().position(|unit| unit.eq_ignore_ascii_case(named));
+        at.map(Self::Named)
+            .ok_or_else(|| SlurmError::new(format!("Invalid unit type '{named}'. Possible options are 'KMGTP'")))
+    }
+
+    /// `64G`, `1500M`, `1.46G`.
+    pub fn size(self, mib: u64) -> String {
+        match self {
+            Self::Fitting if mib > 0 && mib.is_multiple_of(1_024) => format!("{}G", mib / 1_024),
+            Self::Fitting | Self::Kept => format!("{mib}M"),
+            Self::Named(at) => {
+                let (kib, each) = (mib.saturating_mul(1_024), 1 << (10 * at));
+                let digits = if kib.is_multiple_of(each) { 0 } else { 2 };
+                format!("{:.digits$}{}", kib as f64 / each as f64, UNITS[at])
+            }
+        }
+    }
+
+    /// The same for memory that was measured, which Slurm keeps in K.
+    pub fn used(self, mib: u64) -> String {
+        if matches!(self, Self::Named(_)) { self.size(mib) } else { Self::Named(0).size(mib) }
+    }
+}
+
+impl SlurmJob {
+    /// A job's rows. An array has one for its tasks that wait, one for those that are held, and one for those that never
+    /// started; each other task is a job with its own.
+    pub fn rows(job: v1::Job, ran: Option<Ran>, now_ms: i64) -> Vec<Self> {
+        if job.spec.as_ref().is_none_or(|spec| spec.array.is_none()) {
+            return vec![Self::new(job, ran, now_ms)];
+        }
+        let parts =
+            [(unheld(&job), false, false), (job.held_indexes.clone(), true, false), (never_started(&job), false, true)];
+        let row = |(tasks, are_held, are_over)| {
+            let mut row = Self { tasks, are_over, ..Self::new(job.clone(), None, now_ms) };
+            if are_held {
+                (row.job.reason_code, row.job.latest_start_unix_ms, row.spec.hold) = ("HELD".to_owned(), 0, true);
+            }
+            row
+        };
+        parts.into_iter().filter(|(tasks, ..)| !tasks.is_empty()).map(row).collect()
+    }
+
+    fn new(mut job: v1::Job, ran: Option<Ran>, now_ms: i64) -> Self {
+        let gpus = json::gpus(&job).unwrap_or_default();
+        let mut spec = job.spec.take().unwrap_or_default();
+        let (shape, mut body) = (spec.shape.take().unwrap_or_default(), spec.body.take().unwrap_or_default());
+        let attached = body.attached.take().unwrap_or_default();
+        Self { job, spec, shape, body, attached, gpus, ran, now_ms, ..Self::default() }
+    }
+
+    pub fn state(&self) -> State {
+        self.was
+            .unwrap_or_else(|| if self.tasks.is_empty() { State::from_job(&self.job) } else { self.state_of_tasks() })
+    }
+
+    /// As the accounting has it.
+    pub fn recorded(&self) -> State {
+        if self.tasks.is_empty() && self.was.is_none() { State::recorded(&self.job) } else { self.state() }
+    }
+
+    fn state_of_tasks(&self) -> State {
+        if self.are_over { State::Cancelled } else { State::Pending }
+    }
+
+    pub fn reason(&self) -> &'static str {
+        reason(self.state(), &self.job.reason_code)
+    }
+
+    /// The tasks that the row stands for.
+    pub fn each_task(&self) -> impl Iterator<Item = Self> {
+        self.tasks.iter().flat_map(|range| range.first..=range.last).map(|index| self.task(index))
+    }
+
+    fn task(&self, index: u32) -> Self {
+        let mut task = self.clone();
+        let ranges = self.spec.array.as_ref().map(|array| array.ranges.as_slice()).unwrap_or_default();
+        let nth = nth_of(ranges, index).unwrap_or_default();
+        (task.job.array_job_id, task.job.array_index) = (self.job.id, index);
+        task.job.id = self.job.id + 1 + u64::from(nth);
+        task
+    }
+
+    /// A row for each attempt before the one that this row tells of.
+    pub fn earlier(&self) -> Vec<Self> {
+        let attempts = &self.job.attempts;
+        // `ran` is about the newest attempt, and relates the cluster's clock to wall time.
+        let newest_ms = if self.job.token == 0 {
+            attempts.last().map_or(0, |it| it.started_clock_ms)
+        } else {
+            self.job.started_clock_ms
+        };
+        let unix_ms =
+            |clock_ms: u64| Some(self.ran?.started_unix_ms - i64::try_from(newest_ms.checked_sub(clock_ms)?).ok()?);
+        let row = |(at, attempt): (usize, &v1::Attempt)| {
+            let run_ms = json::run_ms(attempt);
+            let started = unix_ms(attempt.started_clock_ms).filter(|_| attempt.started_clock_ms > 0);
+            let job = v1::Job {
+                attempt: attempt.attempt,
+                attempts: vec![attempt.clone()],
+                parts: Vec::new(),
+                result: Some(v1::Result::default()),
+                ended_unix_ms: started.map_or(0, |started| started + run_ms),
+                ..self.job.clone()
+            };
+            let was = match attempt.verdict.as_str() {
+                "LOST" => State::NodeFail,
+                _ if attempt.preemptor_id != 0 => State::Preempted,
+                _ => State::Requeued,
+            };
+            let ran = started.map(|started_unix_ms| Ran { started_unix_ms, run_ms });
+            Self { job, ran, was: Some(was), had: self.attempts_had.get(at).copied().flatten(), ..self.clone() }
+        };
+        let own = usize::from(self.job.result.is_some());
+        attempts.iter().take(attempts.len().saturating_sub(own)).enumerate().map(row).collect()
+    }
+
+    /// Leaves of its run what lies between these times, in Unix ms.
+    pub fn truncate(&mut self, from_ms: i64, to_ms: i64) {
+        let Some(ran) = &mut self.ran else { return };
+        let ended_ms = ran.started_unix_ms + ran.run_ms;
+        ran.started_unix_ms = ran.started_unix_ms.max(from_ms).min(to_ms);
+        ran.run_ms = (ended_ms.min(to_ms) - ran.started_unix_ms).max(0);
+        if ended_ms > to_ms {
+            self.job.ended_unix_ms = to_ms;
+        }
+    }
+
+    /// `17`, of a task `17_5`, and of tasks that have not started `17_[8-99%4]`.
+    pub fn id(&self) -> String {
+        match (self.job.array_job_id, self.tasks.is_empty()) {
+            (0, true) => self.job.id.to_string(),
+            (0, false) => format!("{}_[{}]", self.job.id, self.indexes()),
+            (array, _) => format!("{array}_{}", self.job.array_index),
+        }
+    }
+
+    /// The job's number in the accounting, where the last task of an array has that of the array. Some clients look for it
+    /// alone.
+    pub fn raw_id(&self) -> u64 {
+        self.closes.unwrap_or(self.job.id)
+    }
+
+    /// The array's id, or the job's own.
+    pub fn base_id(&self) -> u64 {
+        if self.job.array_job_id == 0 { self.job.id } else { self.job.array_job_id }
+    }
+
+    /// The indexes of the tasks that the row is about, if it is about some.
+    pub fn indexes(&self) -> String {
+        let throttle = self.spec.array.as_ref().map_or(0, |array| array.throttle);
+        match (self.job.array_job_id, self.tasks.is_empty()) {
+            (0, true) => String::new(),
+            (0, false) if throttle > 0 && !self.are_over => format!("{}%{throttle}", all_indexes(&self.tasks)),
+            (0, false) => all_indexes(&self.tasks),
+            _ => self.job.array_index.to_string(),
+        }
+    }
+
+    pub fn partition(&self) -> String {
+        self.spec.labels.get(partitions::LABEL).cloned().unwrap_or_else(|| partitions::MAIN.to_owned())
+    }
+
+    pub fn account(&self) -> String {
+        or(&self.spec.tenant, DEFAULT)
+    }
+
+    pub fn qos(&self) -> String {
+        or(&self.spec.priority_class, NORMAL)
+    }
+
+    pub fn comment(&self) -> String {
+        labels::comment(&self.spec.labels)
+    }
+
+    /// The machines of the attempt that runs, or ran last.
+    pub fn nodes(&self) -> Vec<&str> {
+        let last = self.job.attempts.last().filter(|_| self.job.result.is_some());
+        match last {
+            Some(last) if self.job.parts.is_empty() => last.nodes.iter().map(String::as_str).collect(),
+            _ => self.job.parts.iter().map(|part| part.node.as_str()).collect(),
+        }
+    }
+
+    pub fn node_list(&self) -> String {
+        hostlist(self.nodes())
+    }
+
+    /// The machines that the job has or had, else those that it asks for.
+    pub fn node_count(&self) -> u32 {
+        match self.nodes().len() {
+            0 => self.shape.nodes.max(1),
+            has => has as u32,
+        }
+    }
+
+    pub fn cpus(&self) -> u32 {
+        let has: u32 = self.job.parts.iter().map(|part| part.cores).sum();
+        let asked = self.shape.cores_per_rank.max(1) * self.ranks() * self.node_count();
+        let had = self.had.filter(|_| self.shape.cores_per_rank == 0).map(|(cores, _)| cores);
+        if has > 0 { has } else { had.unwrap_or(asked) }
+    }
+
+    /// Whether an attempt is over that had a share of cores or memory by its GPUs.
+    pub fn had_a_share(&self) -> bool {
+        let is_open = self.shape.cores_per_rank == 0 || self.shape.mem_mib_per_rank == 0;
+        !self.job.attempts.is_empty() && self.gpus > 0 && is_open
+    }
+
+    /// Works these shares out, by the machines as they are now.
+    pub fn find_shares(&mut self, machines: &HashMap<String, v1::Node>) {
+        self.attempts_had = self.job.attempts.iter().map(|attempt| self.share_of(&attempt.nodes, machines)).collect();
+        self.had = self.attempts_had.last().copied().flatten().filter(|_| self.job.result.is_some());
+    }
+
+    fn share_of(&self, nodes: &[String], machines: &HashMap<String, v1::Node>) -> Option<(u32, u64)> {
+        let gpus = self.gpus.checked_div(nodes.len() as u32)?;
+        nodes.iter().try_fold((0, 0), |(cores, mem_mib), name| {
+            let node = machines.get(name)?;
+            let all = u32::try_from(node.gpus.len()).ok().filter(|all| *all > 0)?;
+            Some((cores + (node.cores * gpus / all).max(1), mem_mib + node.mem_mib * u64::from(gpus) / u64::from(all)))
+        })
+    }
+
+    fn ranks(&self) -> u32 {
+        self.shape.ranks_per_node.max(1)
+    }
+
+    /// Memory on each machine; 0 = not known before the job starts.
+    pub fn node_mem_mib(&self) -> u64 {
+        let has = self.job.parts.first().map_or(0, |part| part.mem_mib);
+        let each = if self.gpus == 0 && self.shape.mem_mib_per_rank == 0 {
+            DEFAULT_MEM_MIB
+        } else {
+            self.shape.mem_mib_per_rank
+        };
+        match (has, each) {
+            (0, 0) => self.had.map_or(0, |(_, mem_mib)| mem_mib / u64::from(self.node_count())),
+            (0, each) => each * u64::from(self.ranks()),
+            (has, _) => has,
+        }
+    }
+
+    /// The number of tasks that the job was submitted with.
+    pub fn ntasks(&self) -> u32 {
+        let told = self.spec.labels.get(labels::TASKS).and_then(|tasks| tasks.parse().ok());
+        told.unwrap_or_else(|| self.ranks() * self.node_count())
+    }
+
+    pub fn cpus_of_task(&self) -> u32 {
+        (self.shape.cores_per_rank * self.ranks() * self.node_count() / self.ntasks().max(1)).max(1)
+    }
+
+    /// Memory on all machines.
+    pub fn mem_mib(&self) -> u64 {
+        self.node_mem_mib() * u64::from(self.node_count())
+    }
+
+    /// `cpu=8,mem=64G,node=1,billing=8,gres/gpu=2`.
+    pub fn tres(&self) -> String {
+        let mem_mib = self.mem_mib();
+        let mem = if mem_mib == 0 { String::new() } else { format!(",mem={}", self.unit.size(mem_mib)) };
+        let gpus = if self.gpus == 0 { String::new() } else { format!(",gres/gpu={}", self.gpus) };
+        let cpus = self.cpus();
+        format!("cpu={cpus}{mem},node={},billing={cpus}{gpus}", self.node_count())
+    }
+
+    /// `gres/gpu:2`; empty without GPUs.
+    pub fn gres_of_node(&self) -> String {
+        let gpus = self.gpus / self.node_count().max(1);
+        if gpus == 0 { String::new() } else { format!("gres/gpu:{gpus}") }
+    }
+
+    pub fn run_s(&self) -> i64 {
+        self.ran.filter(|_| self.state() != State::Pending).map_or(0, |ran| ran.run_ms / 1_000)
+    }
+
+    /// 0 = it has not started.
+    pub fn started_ms(&self) -> i64 {
+        self.ran.filter(|_| self.state() != State::Pending).map_or(0, |ran| ran.started_unix_ms)
+    }
+
+    /// 0 = no limit.
+    pub fn limit_s(&self) -> i64 {
+        i64::try_from(self.spec.limit_ms / 1_000).unwrap_or(i64::MAX)
+    }
+
+    /// The end of an ended job.
+    pub fn ended_ms(&self) -> i64 {
+        self.job.ended_unix_ms
+    }
+
+    /// The same, or the latest one of a job that runs with a time limit.
+    pub fn ends_ms(&self) -> i64 {
+        match (self.ended_ms(), self.started_ms(), self.limit_s()) {
+            (0, 0, _) | (0, _, 0) => 0,
+            (0, started_ms, limit_s) => started_ms.saturating_add(limit_s.saturating_mul(1_000)),
+            (ended_ms, ..) => ended_ms,
+        }
+    }
+
+    /// `3:0`, or `0:9` for a signal.
+    pub fn exit_code(&self) -> String {
+        let exit = self.job.result.as_ref().filter(|result| result.has_exit).and_then(|result| result.exit.as_ref());
+        match (self.state(), exit) {
+            (State::OutOfMemory, _) => "0:125".to_owned(),
+            (State::Failed | State::NodeFail, Some(exit)) if exit.signal > 0 => format!("0:{}", exit.signal),
+            (State::Failed | State::NodeFail, Some(exit)) => format!("{}:0", exit.code),
+            // It could not start. Programs take 0:0 for success.
+            (State::Failed, None) => "1:0".to_owned(),
+            _ => "0:0".to_owned(),
+        }
+    }
+
+    /// The command of the job, with its script's name.
+    pub fn command(&self) -> String {
+        self.body.argv.join(" ")
+    }
+
+    /// The file that takes the output, where the job has one. `stderr`: that of errors.
+    pub fn output(&self, stderr: bool) -> String {
+        let own = &self.attached.stderr;
+        let pattern = if stderr && !own.is_empty() { own } else { &self.attached.stdout };
+        let value = |letter| {
+            Some(match letter {
+                'j' | 'J' => self.job.id.to_string(),
+                'A' => self.base_id().to_string(),
+                'a' => self.job.array_index.to_string(),
+                'N' => self.nodes().first().copied().unwrap_or_default().to_owned(),
+                'n' | 't' => "0".to_owned(),
+                'x' => self.spec.name.clone(),
+                'u' => self.job.user.clone(),
+                _ => return None,
+            })
+        };
+        expand_pattern(pattern, value).unwrap_or_default()
+    }
+
+    /// `afterok:12,afterany:13`.
+    pub fn dependency(&self) -> String {
+        self.spec.after.iter().map(parent).collect::<Vec<_>>().join(",")
+    }
+
+    /// Licenses and other devices.
+    pub fn licenses(&self) -> String {
+        numbered(&self.spec.devices).join(",")
+    }
+}
+
+/// The text, or another one where it is empty.
+pub fn or(text: &str, none: &str) -> String {
+    if text.is_empty() { none.to_owned() } else { text.to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    use client::array;
+
+    use super::*;
+
+    fn array_job(progress: v1::ArrayProgress) -> v1::Job {
+        let spec = v1::JobSpec { array: array::parse("0-9,20-29%3").ok(), ..Default::default() };
+        v1::Job { id: 17, state: "RUNNING".into(), spec: Some(spec), array: Some(progress), ..Default::default() }
+    }
+
+    fn rendered_rows(job: v1::Job) -> Vec<String> {
+        let row = |seen: SlurmJob| format!("{} {}", seen.id(), seen.recorded().name());
+        SlurmJob::rows(job, None, 0).into_iter().map(row).collect()
+    }
+
+    #[test]
+    fn tasks_that_have_not_started_share_a_row() {
+        let progress = v1::ArrayProgress { tasks: 20, left: 12, open: 1, next_index: 8, ..Default::default() };
+        let cancelled_indexes = array::parse("2-3").unwrap_or_default().ranges;
+        let job = v1::Job { cancelled_indexes, ..array_job(progress) };
+        assert_eq!(rendered_rows(job), ["17_[8-9,20-29%3] PENDING", "17_[2-3] CANCELLED"]);
+        let cut = v1::ArrayProgress { tasks: 20, never_started: 11, ..Default::default() };
+        assert_eq!(rendered_rows(array_job(cut)), ["17_[9,20-29] CANCELLED"]);
+        let all = v1::ArrayProgress { tasks: 20, succeeded: 20, ..Default::default() };
+        assert_eq!(rendered_rows(array_job(all)), [""; 0], "each task has its own row");
+        let task = v1::Job { id: 23, array_job_id: 17, array_index: 5, state: "RUNNING".into(), ..Default::default() };
+        assert_eq!(rendered_rows(task), ["17_5 RUNNING"]);
+    }
+
+    #[test]
+    fn a_row_has_what_the_job_got_and_else_what_it_asked_for() {
+        let shape =
+            v1::Shape { nodes: 2, gpus_per_rank: 4, ranks_per_node: 1, cores_per_rank: 8, ..Default::default() };
+        let spec = v1::JobSpec { limit_ms: 3_600_000, shape: Some(shape), ..Default::default() };
+        let waits = v1::Job { id: 5, state: "PENDING".into(), spec: Some(spec), ..Default::default() };
+        let row = |job: &v1::Job, ran| SlurmJob::rows(job.clone(), ran, 0).remove(0);
+        let asked = row(&waits, None);
+        assert_eq!((asked.tres().as_str(), asked.node_list().as_str()), ("cpu=16,node=2,billing=16,gres/gpu=8", ""));
+        assert_eq!((asked.gres_of_node().as_str(), asked.ends_ms()), ("gres/gpu:4", 0));
+        let part = |node: &str| v1::PlacedPart { node: node.into(), cores: 12, mem_mib: 2_048, ..Default::default() };
+        let runs = v1::Job { state: "RUNNING".into(), token: 7, parts: vec![part("n01"), part("n02")], ..waits };
+        let has = row(&runs, Some(Ran { started_unix_ms: 1_000_000, run_ms: 65_000 }));
+        assert_eq!((has.node_list().as_str(), has.run_s()), ("n[01-02]", 65));
+        assert_eq!((has.tres().as_str(), has.ends_ms()), ("cpu=24,mem=4G,node=2,billing=24,gres/gpu=8", 4_600_000));
+
+        let attempts = vec![v1::Attempt { nodes: vec!["n01".into(), "n02".into()], ..Default::default() }];
+        let mut ended =
+            row(&v1::Job { result: Some(v1::Result::default()), attempts, parts: Vec::new(), ..runs }, None);
+        ended.shape.cores_per_rank = 0;
+        let node = v1::Node { cores: 64, mem_mib: 8_192, gpus: vec![v1::Gpu::default(); 8], ..Default::default() };
+        ended.find_shares(&["n01", "n02"].map(|name| (name.to_owned(), node.clone())).into());
+        assert_eq!((ended.had_a_share(), ended.tres().as_str()), (true, "cpu=64,mem=8G,node=2,billing=64,gres/gpu=8"));
+    }
+
+    #[test]
+    fn earlier_attempts_have_rows_with_their_own_times() {
+        let attempt = |verdict: &str, started_clock_ms, ended_clock_ms| v1::Attempt {
+            verdict: verdict.into(),
+            started_clock_ms,
+            ended_clock_ms,
+            ..Default::default()
+        };
+        let attempts = vec![attempt("LOST", 1_000, 3_000), attempt("PREEMPTED", 5_000, 9_000)];
+        let job =
+            v1::Job { state: "RUNNING".into(), token: 7, started_clock_ms: 10_000, attempts, ..Default::default() };
+        let mut runs = SlurmJob::rows(job, Some(Ran { started_unix_ms: 110_000, run_ms: 60_000 }), 0).remove(0);
+        let told = |seen: &SlurmJob| (seen.recorded().name(), seen.started_ms(), seen.run_s(), seen.ended_ms());
+        let earlier: Vec<_> = runs.earlier().iter().map(told).collect();
+        assert_eq!(earlier, [("NODE_FAIL", 101_000, 2, 103_000), ("REQUEUED", 105_000, 4, 109_000)]);
+        runs.truncate(120_000, 150_000);
+        assert_eq!(told(&runs), ("RUNNING", 120_000, 30, 150_000));
+    }
+
+    #[test]
+    fn sizes_are_in_the_unit_that_is_asked_for() {
+        let units = [Unit::Fitting, Unit::Kept, Unit::Named(2)];
+        assert_eq!(units.map(|unit| unit.size(2_048)), ["2G", "2048M", "2G"]);
+        assert_eq!(units.map(|unit| unit.used(1_500)), ["1536000K", "1536000K", "1.46G"]);
+    }
+
+    #[test]
+    fn the_file_for_output_has_its_name() {
+        let attached = v1::Attached { stdout: "/o/%x-%A_%a".into(), ..Default::default() };
+        let job = v1::Job { id: 19, array_job_id: 17, array_index: 1, ..Default::default() };
+        let spec = v1::JobSpec { name: "a".into(), ..Default::default() };
+        let seen = SlurmJob { job, spec, attached, ..SlurmJob::default() };
+        assert_eq!((seen.output(false).as_str(), seen.output(true).as_str()), ("/o/a-17_1", "/o/a-17_1"));
+    }
+}

@@ -1,0 +1,8 @@
+//! Fetches jobs and nodes from the cluster, and presents them in Slurm's terms.
+
+pub mod filters;
+pub mod job_view;
+pub mod labels;
+pub mod lookup;
+pub mod nodes;
+pub mod states;

@@ -1,0 +1,217 @@
+//! The states of jobs, and the reasons why they wait, by Slurm's names.
+
+use proto::v1;
+
+use crate::error::SlurmError;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum State {
+    Pending,
+    Configuring,
+    Running,
+    Completing,
+    Completed,
+    Cancelled,
+    Failed,
+    Timeout,
+    NodeFail,
+    Deadline,
+    OutOfMemory,
+    /// Of an earlier attempt, as the next one.
+    Preempted,
+    Requeued,
+}
+
+/// Each state with its full and its short name.
+const STATES: [(State, &str, &str); 13] = [
+    (State::Pending, "PENDING", "PD"),
+    (State::Configuring, "CONFIGURING", "CF"),
+    (State::Running, "RUNNING", "R"),
+    (State::Completing, "COMPLETING", "CG"),
+    (State::Completed, "COMPLETED", "CD"),
+    (State::Cancelled, "CANCELLED", "CA"),
+    (State::Failed, "FAILED", "F"),
+    (State::Timeout, "TIMEOUT", "TO"),
+    (State::NodeFail, "NODE_FAIL", "NF"),
+    (State::Deadline, "DEADLINE", "DL"),
+    (State::OutOfMemory, "OUT_OF_MEMORY", "OOM"),
+    (State::Preempted, "PREEMPTED", "PR"),
+    (State::Requeued, "REQUEUED", "RQ"),
+];
+/// The states of jobs that have not ended.
+pub const LIVE: [State; 4] = [State::Pending, State::Configuring, State::Running, State::Completing];
+/// Slurm's states that no job has here. Clients name them in lists.
+const OTHERS: [(&str, &str); 10] = [
+    ("SUSPENDED", "S"),
+    ("BOOT_FAIL", "BF"),
+    ("LAUNCH_FAILED", "LF"),
+    ("RECONFIG_FAIL", "RF"),
+    ("REQUEUE_FED", "RF"),
+    ("REQUEUE_HOLD", "RH"),
+    ("RESIZING", "RS"),
+    ("REVOKED", "RV"),
+    ("SIGNALING", "SI"),
+    ("STOPPED", "ST"),
+];
+/// What keeps a job waiting, by the codes of Ares. Another code is about resources.
+const REASONS: [(&str, &str); 16] = [
+    ("HELD", "JobHeldUser"),
+    ("DEPENDENCY", "Dependency"),
+    ("BEGIN_TIME", "BeginTime"),
+    ("BACKOFF", "BeginTime"),
+    ("ARRAY_LIMIT", "JobArrayTaskLimit"),
+    ("RESERVED", "Priority"),
+    ("PREEMPTING", "Priority"),
+    ("SOON", "Priority"),
+    ("NODES_OUT", "ReqNodeNotAvail"),
+    ("LICENSES_BUSY", "Licenses"),
+    ("QUOTA", "AssocGrpGRES"),
+    ("MAINTENANCE", "ReqNodeNotAvail"),
+    ("SET_ASIDE", "Reservation"),
+    ("RESERVATION_AHEAD", "Reservation"),
+    ("RESERVATION_GONE", "Reservation"),
+    ("ACCOUNT", "BadConstraints"),
+];
+/// Those of jobs that no machine could run.
+const INFEASIBLE: [&str; 5] = ["NO_NODES", "NO_SUCH_GPU_TYPE", "NEVER", "CONSTRAINT", "NO_CONTAINERS"];
+
+impl State {
+    pub fn from_job(job: &v1::Job) -> Self {
+        let cause = job.result.as_ref().map_or("", |result| result.cause.as_str());
+        let was_lost = || job.attempts.last().is_some_and(|last| last.verdict == "LOST");
+        match job.state.as_str() {
+            _ if job.result.is_none() && !job.ending.is_empty() => Self::Completing,
+            "PENDING" | "RETRYING" | "PREEMPTED" | "LOST" => Self::Pending,
+            "STARTING" => Self::Configuring,
+            "RUNNING" => Self::Running,
+            "SUCCEEDED" => Self::Completed,
+            "TIMED_OUT" => Self::Timeout,
+            "CANCELLED" | "SKIPPED" if cause == "DEADLINE" => Self::Deadline,
+            "CANCELLED" | "SKIPPED" => Self::Cancelled,
+            _ if cause == "OUT_OF_MEMORY" => Self::OutOfMemory,
+            _ if was_lost() => Self::NodeFail,
+            _ => Self::Failed,
+        }
+    }
+
+    /// As the accounting has it, which knows no state between: clients wait for one that is final. A job that goes back to
+    /// the queue has never failed there, and one that is cancelled is so at once, while its processes have their grace.
+    pub fn recorded(job: &v1::Job) -> Self {
+        match Self::from_job(job) {
+            Self::Completing if ["PREEMPTED", "LOST"].contains(&job.ending.as_str()) => Self::Pending,
+            Self::Completing if job.ending == "CANCELLED" => Self::Cancelled,
+            Self::Configuring | Self::Completing => Self::Running,
+            state => state,
+        }
+    }
+
+    fn names(self) -> (&'static str, &'static str) {
+        let found = STATES.iter().find(|(state, ..)| *state == self);
+        found.map_or(("UNKNOWN", "?"), |(_, name, short)| (name, short))
+    }
+
+    pub fn name(self) -> &'static str {
+        self.names().0
+    }
+
+    pub fn short(self) -> &'static str {
+        self.names().1
+    }
+
+    pub fn has_ended(self) -> bool {
+        self >= Self::Completed
+    }
+}
+
+/// The states of a list such as `PD,running`; `None` for `all`.
+pub fn read(names: &[String]) -> Result<Option<Vec<State>>, SlurmError> {
+    let mut states = Vec::new();
+    for name in names {
+        let is_it = |full: &str, short: &str| [full, short].iter().any(|other| other.eq_ignore_ascii_case(name));
+        match STATES.iter().find(|(_, full, short)| is_it(full, short)) {
+            Some((state, ..)) => states.push(*state),
+            None if name.eq_ignore_ascii_case("all") => return Ok(None),
+            None if OTHERS.iter().any(|(full, short)| is_it(full, short)) => {}
+            None => {
+                let known = STATES.iter().map(|(_, full, _)| *full).chain(OTHERS.iter().map(|(full, _)| *full));
+                let known = known.collect::<Vec<_>>().join(",");
+                return Err(SlurmError::new(format!(
+                    "Invalid job state specified: {name}\nValid job states include: {known}"
+                )));
+            }
+        }
+    }
+    Ok(Some(states))
+}
+
+/// Why a job in this state waits, by the code of Ares, or what ended it.
+pub fn reason(state: State, code: &str) -> &'static str {
+    match state {
+        State::Pending => match code {
+            "" => "None",
+            code if INFEASIBLE.contains(&code) => "BadConstraints",
+            code => REASONS.iter().find(|(ours, _)| *ours == code).map_or("Resources", |(_, theirs)| theirs),
+        },
+        State::Failed => "NonZeroExitCode",
+        State::Timeout => "TimeLimit",
+        State::OutOfMemory => "OutOfMemory",
+        State::NodeFail => "NodeDown",
+        State::Deadline => "DeadLine",
+        _ => "None",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn job(state: &str, ending: &str) -> v1::Job {
+        v1::Job { state: state.into(), ending: ending.into(), ..Default::default() }
+    }
+
+    fn ended(state: &str, cause: &str, verdict: &str) -> v1::Job {
+        let result = Some(v1::Result { cause: cause.into(), ..Default::default() });
+        let attempts = vec![v1::Attempt { verdict: verdict.into(), ..Default::default() }];
+        v1::Job { result, attempts, ..job(state, "") }
+    }
+
+    #[test]
+    fn jobs_have_the_states_that_clients_wait_for() {
+        for (job, live, recorded) in [
+            (job("PENDING", ""), "PENDING", "PENDING"),
+            (job("RETRYING", ""), "PENDING", "PENDING"),
+            (job("STARTING", ""), "CONFIGURING", "RUNNING"),
+            (job("RUNNING", ""), "RUNNING", "RUNNING"),
+            (job("RUNNING", "CANCELLED"), "COMPLETING", "CANCELLED"),
+            (job("RUNNING", "FAILED"), "COMPLETING", "RUNNING"),
+            (job("RUNNING", "PREEMPTED"), "COMPLETING", "PENDING"),
+            (ended("SUCCEEDED", "", "SUCCEEDED"), "COMPLETED", "COMPLETED"),
+            (ended("CANCELLED", "", "CANCELLED"), "CANCELLED", "CANCELLED"),
+            (ended("CANCELLED", "DEADLINE", ""), "DEADLINE", "DEADLINE"),
+            (ended("SKIPPED", "PARENT", ""), "CANCELLED", "CANCELLED"),
+            (ended("FAILED", "", "FAILED"), "FAILED", "FAILED"),
+            (ended("FAILED", "", "LOST"), "NODE_FAIL", "NODE_FAIL"),
+            (ended("FAILED", "OUT_OF_MEMORY", "FAILED"), "OUT_OF_MEMORY", "OUT_OF_MEMORY"),
+            (ended("TIMED_OUT", "", "TIMED_OUT"), "TIMEOUT", "TIMEOUT"),
+        ] {
+            assert_eq!((State::from_job(&job).name(), State::recorded(&job).name()), (live, recorded), "{job:?}");
+        }
+    }
+
+    #[test]
+    fn states_are_chosen_by_either_name() {
+        let of = |names: &str| read(&names.split(',').map(str::to_owned).collect::<Vec<_>>());
+        assert_eq!(of("pd,RUNNING,S"), Ok(Some(vec![State::Pending, State::Running])));
+        assert_eq!(of("all"), Ok(None));
+        assert!(of("x").is_err_and(|fault| fault.lines("squeue").contains("specified: x\n")));
+    }
+
+    #[test]
+    fn each_code_has_a_reason() {
+        let told = ["GPUS_BUSY", "HELD", "NEVER", ""].map(|code| reason(State::Pending, code));
+        assert_eq!(told, ["Resources", "JobHeldUser", "BadConstraints", "None"]);
+        let known = |code: &str| scheduling::explain::reason::CODES.iter().any(|(ours, ..)| *ours == code);
+        let ours = REASONS.iter().map(|(code, _)| *code).chain(INFEASIBLE);
+        assert_eq!(ours.filter(|code| !known(code)).collect::<Vec<_>>(), [""; 0]);
+    }
+}

@@ -1,0 +1,76 @@
+//! A job that only holds machines, for the steps that salloc and srun start from outside.
+
+use std::io::{self, Write};
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Stdio};
+use std::time::Duration;
+
+use client::agents::signal::exec_command;
+use client::connect::follow::Follower;
+use client::messages::outcome::ending;
+use proto::{Client, v1};
+use tokio_stream::StreamExt;
+
+use crate::error::SlurmError;
+
+/// The script of srun's own job. Through a named pipe it hears one byte when srun is there, and the tasks' exit code when they
+/// have ended. If srun is gone, so is the other end of the pipe.
+pub const HOLDS: &str = r#"#!/bin/sh
+# This script holds the job's machines while srun runs its tasks there.
+pipe=$ARES_ATTEMPT_DIR/work/.srun-pipe
+mkdir -p "${pipe%/*}" && mkfifo "$pipe" 2>/dev/null
+exec 4<>"$pipe"
+timeout 60 dd bs=1 count=1 <&4 >/dev/null 2>&1 || { echo "srun has left before its job began."; exit 1; }
+exec 3<"$pipe" 4<&-
+read -r code <&3 || echo "srun has left before its tasks had ended."
+rm -f "$pipe"
+exit "${code:-1}"
+"#;
+/// That other end.
+const TELLS: &str = r#"pipe=$ARES_ATTEMPT_DIR/work/.srun-pipe
+mkdir -p "${pipe%/*}" && mkfifo "$pipe"
+exec cat >"$pipe""#;
+
+/// Keeps a job that runs [`HOLDS`] from ending.
+pub struct Holder(Child);
+
+impl Holder {
+    pub fn keep(job_id: u64) -> io::Result<Self> {
+        let mut command = exec_command(job_id, 0)?;
+        // Ctrl-C is for the tasks.
+        command.args(["--", "sh", "-c", TELLS]).process_group(0);
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+        child.stdin.as_mut().map_or(Ok(()), |pipe| pipe.write_all(b"."))?;
+        Ok(Self(child))
+    }
+
+    /// The job ends with this code, unless it has ended already.
+    pub fn end(mut self, code: u8) {
+        if let Some(mut pipe) = self.0.stdin.take() {
+            let _ = writeln!(pipe, "{code}");
+        }
+    }
+}
+
+/// Waits until the job has its machines.
+pub async fn granted(follower: &Follower, job_id: u64) -> Result<v1::Job, SlurmError> {
+    let job = until(follower, job_id, |job| job.state == "RUNNING").await?;
+    match ending(&job) {
+        Some((how, _)) => Err(SlurmError::new(format!("Job allocation {job_id} has been revoked: {how}"))),
+        None => Ok(job),
+    }
+}
+
+/// Waits until the job is so, or has ended.
+pub async fn until(follower: &Follower, job_id: u64, is_so: impl Fn(&v1::Job) -> bool) -> Result<v1::Job, SlurmError> {
+    loop {
+        let watch = async |client: Client| client.watch_job(v1::WatchJobRequest { job_id, output: false }).await;
+        let mut updates = follower.call(job_id, watch).await?;
+        while let Some(Ok(job)) = updates.next().await {
+            if job.result.is_some() || is_so(&job) {
+                return Ok(job);
+            }
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}

@@ -1,0 +1,75 @@
+//! Which cores and GPUs of a job its steps have taken. Locks on files hold them, so that they are free again when srun
+//! ends, however it does.
+
+use std::fs::{File, create_dir_all, read_to_string, write};
+use std::io;
+use std::path::PathBuf;
+
+use job_runtime::gpu_claims::{Claim, claim};
+use job_runtime::variables::ATTEMPT_DIR;
+use tempfile::TempDir;
+
+/// Names the directory where the steps of a job find each other that salloc holds.
+pub const STEPS_DIR: &str = "ARES_STEPS_DIR";
+
+/// Where the steps of one job find each other.
+pub struct Claims {
+    dir: PathBuf,
+    /// Deleted with this.
+    _own: Option<TempDir>,
+}
+
+impl Claims {
+    /// Those of the job in which srun runs, or of the shell that salloc started.
+    pub fn here() -> io::Result<Self> {
+        let named = |name| std::env::var_os(name).map(PathBuf::from);
+        let Some(dir) = named(STEPS_DIR).or_else(|| Some(named(ATTEMPT_DIR)?.join("work/.srun"))) else {
+            return Self::alone();
+        };
+        create_dir_all(&dir)?;
+        Ok(Self { dir, _own: None })
+    }
+
+    /// Those that no other step knows.
+    pub fn alone() -> io::Result<Self> {
+        let own = tempfile::tempdir()?;
+        Ok(Self { dir: own.path().to_owned(), _own: Some(own) })
+    }
+
+    /// Held while a step chooses, so that no two take a part each and wait for the rest.
+    pub fn choosing(&self) -> io::Result<File> {
+        let file = File::create(self.dir.join("choice"))?;
+        file.lock()?;
+        Ok(file)
+    }
+
+    /// The number of the next step. Only one may be choosing.
+    pub fn next_step(&self) -> io::Result<u32> {
+        let path = self.dir.join("steps");
+        let next = read_to_string(&path).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
+        write(&path, format!("{}\n", next + 1))?;
+        Ok(next)
+    }
+
+    /// So many of these cores or GPUs. `None`: too few are free.
+    pub fn take(&self, all: &[String], count: u32) -> io::Result<Option<Claim>> {
+        claim(&self.dir, &all.iter().map(String::as_str).collect::<Vec<_>>(), count as usize)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_step_has_what_no_other_one_has() {
+        let claims = Claims::alone().expect("a directory");
+        let cores = ["a", "b", "c"].map(str::to_owned);
+        let first = claims.take(&cores, 2).expect("its files").expect("all are free");
+        assert_eq!(first.gpus, ["a", "b"]);
+        assert!(claims.take(&cores, 2).expect("its files").is_none(), "one is left");
+        drop(first);
+        assert!(claims.take(&cores, 3).expect("its files").is_some());
+        assert_eq!([claims.next_step().ok(), claims.next_step().ok()], [Some(0), Some(1)]);
+    }
+}

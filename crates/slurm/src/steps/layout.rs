@@ -1,0 +1,206 @@
+//! How srun spreads the tasks of a step over the machines of its job.
+
+use job_runtime::gpu_claims::Claim;
+use job_runtime::slurm_env::spread;
+
+use super::claims::Claims;
+use crate::error::SlurmError;
+
+/// A machine of the job.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AllocatedNode {
+    pub name: String,
+    /// The job's first process there.
+    pub rank: u32,
+    pub cores: u32,
+    /// As the variables of the job name them; on other machines than srun's own, names that only claims use.
+    pub gpus: Vec<String>,
+    /// srun runs there, too.
+    pub is_here: bool,
+}
+
+/// GPUs that a step asks for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Gpus {
+    /// It sees all that the job has, as do others.
+    #[default]
+    Any,
+    OfTask(u32),
+    /// All tasks there share them.
+    OfNode(u32),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LayoutRequest {
+    pub nodes: Option<u32>,
+    pub tasks: Option<u32>,
+    pub on_node: Option<u32>,
+    pub cpus: u32,
+    pub gpus: Gpus,
+    /// Only these machines; empty = all.
+    pub named: Vec<String>,
+    pub without: Vec<String>,
+    /// The first machines that are left out.
+    pub skipped: usize,
+    /// It shares cores and GPUs with other steps.
+    pub overlaps: bool,
+}
+
+/// The tasks on one machine.
+#[derive(Debug)]
+pub struct NodeTasks {
+    pub place: AllocatedNode,
+    pub tasks: u32,
+    /// The GPUs of all its tasks; empty = all.
+    pub gpus: Vec<String>,
+    _claims: Vec<Claim>,
+}
+
+/// GPUs, and what holds them and the cores of their tasks.
+type Held = (Vec<String>, Vec<Claim>);
+
+impl LayoutRequest {
+    /// The job's machines that the step may use, and how many tasks are on each of those that it gets.
+    fn shape(&self, places: &[AllocatedNode]) -> Result<(Vec<AllocatedNode>, Vec<u32>), SlurmError> {
+        let has = |list: &[String], place: &AllocatedNode| list.contains(&place.name);
+        let able = places.iter().skip(self.skipped).filter(|place| !has(&self.without, place));
+        let able: Vec<AllocatedNode> =
+            able.filter(|place| self.named.is_empty() || has(&self.named, place)).cloned().collect();
+        if let Some(other) = self.named.iter().find(|name| !places.iter().any(|place| place.name == **name)) {
+            return Err(SlurmError::new(format!("Requested nodes are not in the job: {other}")));
+        }
+        let all = able.len() as u32;
+        let by_tasks = self.tasks.map(|tasks| self.on_node.map_or(tasks.min(all), |each| tasks.div_ceil(each.max(1))));
+        let nodes = self.nodes.or(by_tasks).unwrap_or(all);
+        if nodes == 0 || nodes > all {
+            let what = "Requested node configuration is not available";
+            return Err(SlurmError::new(format!(
+                "Unable to create step: {what}: the job has {all} such machines, not {nodes}"
+            )));
+        }
+        let tasks = self.tasks.unwrap_or(nodes.saturating_mul(self.on_node.unwrap_or(1)));
+        // With fewer tasks some machines would have none.
+        let nodes = nodes.min(tasks.max(1));
+        let counts = match self.on_node {
+            Some(each) => (0..nodes).map(|nth| tasks.saturating_sub(each.saturating_mul(nth)).min(each)).collect(),
+            None => spread(tasks, nodes),
+        };
+        Ok((able, counts))
+    }
+
+    /// The step's machines. `None`: too much is in use, by other steps.
+    pub fn place(&self, places: &[AllocatedNode], claims: &Claims) -> Result<Option<Vec<NodeTasks>>, SlurmError> {
+        let (able, counts) = self.shape(places)?;
+        let mut counts = counts.into_iter().peekable();
+        let mut parts = Vec::new();
+        let mut left = able.len();
+        for place in able {
+            let Some(tasks) = counts.peek().copied() else { break };
+            left -= 1;
+            if let Some((gpus, claims)) = self.claim(&place, tasks, claims)? {
+                counts.next();
+                parts.push(NodeTasks { place, tasks, gpus, _claims: claims });
+            } else if left < counts.len() {
+                return Ok(None);
+            }
+        }
+        Ok(counts.peek().is_none().then_some(parts))
+    }
+
+    /// The GPUs of the tasks there, and what holds them and their cores. `None`: too few are free.
+    fn claim(&self, place: &AllocatedNode, tasks: u32, claims: &Claims) -> Result<Option<Held>, SlurmError> {
+        let gpus = match self.gpus {
+            // The agent of another machine gives a GPU to one task alone, so tasks that share some see all.
+            Gpus::OfNode(_) if !place.is_here && tasks > 1 => 0,
+            Gpus::Any => 0,
+            Gpus::OfTask(each) => each.saturating_mul(tasks),
+            Gpus::OfNode(all) => all,
+        };
+        let Some(first) = place.gpus.get(..gpus as usize) else {
+            let (has, node) = (place.gpus.len(), &place.name);
+            return Err(SlurmError::new(format!(
+                "Unable to create step: it asks for {gpus} GPUs, and the job has {has} on {node}"
+            )));
+        };
+        if self.overlaps {
+            return Ok(Some((first.to_vec(), Vec::new())));
+        }
+        let cores: Vec<String> = (0..place.cores).map(|core| format!("{}.core{core}", place.name)).collect();
+        // More tasks than cores share them.
+        let wanted = tasks.saturating_mul(self.cpus.max(1)).min(place.cores);
+        let Some(cores) = claims.take(&cores, wanted)? else { return Ok(None) };
+        let Some(gpus) = claims.take(&place.gpus, gpus)? else { return Ok(None) };
+        Ok(Some((gpus.gpus.clone(), vec![cores, gpus])))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn places() -> Vec<AllocatedNode> {
+        let place = |nth: u32| {
+            let gpus = if nth == 0 { ["a", "b"].map(str::to_owned).to_vec() } else { Vec::new() };
+            AllocatedNode { name: format!("n{nth}"), rank: nth, cores: 4, gpus, is_here: nth == 0 }
+        };
+        (0..3).map(place).collect()
+    }
+
+    fn rendered_layout(wanted: &LayoutRequest) -> Result<String, String> {
+        let (able, counts) = wanted.shape(&places()).map_err(|fault| fault.lines("srun"))?;
+        let pairs = able.iter().zip(counts).map(|(place, tasks)| format!("{}:{tasks}", place.name));
+        Ok(pairs.collect::<Vec<_>>().join(" "))
+    }
+
+    #[test]
+    fn tasks_are_spread_in_blocks() {
+        let any = LayoutRequest::default();
+        for (wanted, told_as) in [
+            (any.clone(), "n0:1 n1:1 n2:1"),
+            (LayoutRequest { tasks: Some(1), ..any.clone() }, "n0:1"),
+            (LayoutRequest { tasks: Some(5), ..any.clone() }, "n0:2 n1:2 n2:1"),
+            (LayoutRequest { on_node: Some(2), ..any.clone() }, "n0:2 n1:2 n2:2"),
+            (LayoutRequest { on_node: Some(4), tasks: Some(6), ..any.clone() }, "n0:4 n1:2"),
+            (LayoutRequest { nodes: Some(1), tasks: Some(1), named: vec!["n2".into()], ..any.clone() }, "n2:1"),
+            (LayoutRequest { nodes: Some(2), without: vec!["n0".into()], ..any.clone() }, "n1:1 n2:1"),
+            (LayoutRequest { nodes: Some(1), skipped: 1, ..any.clone() }, "n1:1"),
+        ] {
+            assert_eq!(rendered_layout(&wanted).as_deref(), Ok(told_as), "{wanted:?}");
+        }
+        assert!(
+            rendered_layout(&LayoutRequest { nodes: Some(4), ..any.clone() })
+                .is_err_and(|told| told.contains("has 3 such machines"))
+        );
+        assert!(
+            rendered_layout(&LayoutRequest { named: vec!["x".into()], ..any })
+                .is_err_and(|told| told.contains("not in the job: x"))
+        );
+    }
+
+    #[test]
+    fn steps_run_side_by_side_where_there_is_room() {
+        let claims = Claims::alone().expect("a directory");
+        let step = |tasks, gpus| LayoutRequest {
+            nodes: Some(1),
+            tasks: Some(tasks),
+            cpus: 1,
+            gpus,
+            ..LayoutRequest::default()
+        };
+        let place = |wanted: &LayoutRequest| wanted.place(&places(), &claims).expect("its files");
+        let on = |parts: &Option<Vec<NodeTasks>>| {
+            parts.as_ref().map(|parts| (parts[0].place.name.clone(), parts[0].gpus.clone()))
+        };
+        let first = place(&step(3, Gpus::OfTask(0)));
+        let second = place(&step(1, Gpus::OfNode(1)));
+        let third = place(&step(4, Gpus::Any));
+        assert_eq!(on(&first), Some(("n0".to_owned(), Vec::new())));
+        assert_eq!(on(&second), Some(("n0".to_owned(), vec!["a".to_owned()])));
+        assert_eq!(on(&third), Some(("n1".to_owned(), Vec::new())));
+        let all = LayoutRequest { cpus: 1, ..LayoutRequest::default() };
+        assert!(place(&all).is_none(), "two machines are full");
+        assert!(place(&LayoutRequest { overlaps: true, ..all.clone() }).is_some());
+        drop((first, third));
+        assert!(place(&all).is_some());
+    }
+}

@@ -1,0 +1,7 @@
+//! Job steps: the allocation that they run in, and the layout and launch of their tasks.
+
+pub mod allocation;
+pub mod claims;
+pub mod layout;
+pub mod signal;
+pub mod tasks;

@@ -1,0 +1,499 @@
+//! The tasks of a step: processes of srun on its own machine, and on others what `ares exec` starts there.
+
+use std::collections::BTreeMap;
+use std::fs::{File, OpenOptions, create_dir_all};
+use std::io::{self, Read, Write};
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::PathBuf;
+use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
+use std::sync::mpsc;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use client::agents::signal::{STANDS_IN, SignalTarget, exec_command};
+use job_runtime::huge_pages;
+use job_runtime::output_pattern::expand_pattern;
+use job_runtime::rocm::VISIBLE_DEVICES;
+use job_runtime::slurm_env::{compress_counts, hostlist};
+use job_runtime::steps::{PREFERRED, gpu_variables};
+use nix::sys::signal::{SigSet, Signal, kill};
+use nix::unistd::Pid;
+
+use super::layout::{Gpus, NodeTasks};
+use super::signal::send;
+use crate::error::SlurmError;
+
+/// Variables of one machine or process, which must not follow a task to another one.
+const OF_MACHINE: [&str; 13] = [
+    "CUDA_VISIBLE_DEVICES",
+    "ROCR_VISIBLE_DEVICES",
+    "HIP_VISIBLE_DEVICES",
+    "HOSTNAME",
+    "NODE_RANK",
+    "OLDPWD",
+    "PWD",
+    "SHLVL",
+    "SLURM_GPUS_ON_NODE",
+    "SLURM_JOB_GPUS",
+    "SLURM_STEP_GPUS",
+    "TMPDIR",
+    "_",
+];
+/// From SIGTERM to SIGKILL for tasks that are ended since another one failed.
+const KILL_GRACE_PERIOD: Duration = Duration::from_secs(30);
+
+/// Where the tasks' output goes, or their input comes from.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Sink {
+    /// To srun's own.
+    #[default]
+    Own,
+    /// Of one task alone.
+    OfTask(u32),
+    Nowhere,
+    /// By a pattern, with `%t` for the task.
+    File(String),
+}
+
+impl Sink {
+    pub fn read(text: &str) -> Self {
+        match text {
+            "all" => Self::Own,
+            "none" => Self::Nowhere,
+            text => text.parse().map_or_else(|_| Self::File(text.to_owned()), Self::OfTask),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub struct Step {
+    pub job_id: u64,
+    pub number: u32,
+    pub command: Vec<String>,
+    /// The tasks' variables, beside those of each one.
+    pub env: BTreeMap<String, String>,
+    pub dir: PathBuf,
+    pub gpus: Gpus,
+    pub parts: Vec<NodeTasks>,
+    pub stdin: Sink,
+    pub stdout: Sink,
+    /// `None`: as stdout.
+    pub stderr: Option<Sink>,
+    pub appends: bool,
+    pub labelled: bool,
+    /// One task that fails ends the others.
+    pub ends_together: bool,
+    /// So long after the first task the others are ended.
+    pub patience: Option<Duration>,
+    /// So long after their start all are ended.
+    pub limit: Option<Duration>,
+}
+
+/// One task's place in the step.
+struct Task<'a> {
+    part: &'a NodeTasks,
+    node: usize,
+    rank: u32,
+    local: u32,
+}
+
+/// How a task ended.
+struct TaskExit {
+    rank: u32,
+    status: io::Result<ExitStatus>,
+}
+
+/// A task that runs, and the threads that pass on what it prints.
+type Running = (Child, Vec<JoinHandle<()>>);
+
+fn signal_all(running: &BTreeMap<u32, Pid>, signal: Signal) {
+    for pid in running.values() {
+        let _ = kill(*pid, signal);
+    }
+}
+
+impl Step {
+    /// From now on SIGUSR1 and SIGUSR2 for srun go to its tasks, as batch scripts expect that pass a warning on. They are
+    /// waited for and not caught, since the warning of `--signal` goes to each process that catches it: tasks would get it
+    /// twice. Call it while there is no other thread.
+    pub fn pass_signals_on(&self) -> io::Result<()> {
+        let signals = Signal::SIGUSR1 | Signal::SIGUSR2;
+        signals.thread_block()?;
+        let (job_id, whom) = (self.job_id, SignalTarget::Step(self.number));
+        let ranks: Vec<u32> = self.parts.iter().map(|part| part.place.rank).collect();
+        thread::spawn(move || {
+            while let Ok(signal) = signals.wait() {
+                let faults = ranks.iter().filter_map(|rank| send(job_id, *rank, signal.as_str(), whom).err());
+                faults.for_each(|fault| eprintln!("{}", fault.lines("srun")));
+            }
+        });
+        Ok(())
+    }
+
+    /// Runs the tasks, and returns the highest exit code.
+    pub fn run(&self) -> Result<u8, SlurmError> {
+        let tasks = self.tasks();
+        let (ended, endings) = mpsc::channel();
+        let mut running: BTreeMap<u32, Pid> = BTreeMap::new();
+        let mut inputs = Vec::new();
+        for task in &tasks {
+            let (mut child, readers) = self.start(task, &tasks).map_err(|fault| {
+                signal_all(&running, Signal::SIGTERM);
+                fault.with_context(&format!("task {}: {}", task.rank, self.command[0]))
+            })?;
+            inputs.extend(child.stdin.take());
+            running.insert(task.rank, Pid::from_raw(child.id() as i32));
+            let (ended, rank) = (ended.clone(), task.rank);
+            thread::spawn(move || {
+                let status = child.wait();
+                // Its last lines come before the news of its end.
+                readers.into_iter().for_each(|reader| drop(reader.join()));
+                ended.send(TaskExit { rank, status })
+            });
+        }
+        drop(ended);
+        if !inputs.is_empty() {
+            thread::spawn(move || hand_out(io::stdin(), inputs));
+        }
+        Ok(self.wait(&tasks, &endings, running))
+    }
+
+    fn wait(&self, tasks: &[Task<'_>], endings: &mpsc::Receiver<TaskExit>, mut running: BTreeMap<u32, Pid>) -> u8 {
+        /// The longest wait of one call.
+        const WAIT_TIMEOUT: Duration = Duration::from_secs(3_600);
+        let (mut highest, mut signal) = (0, Signal::SIGTERM);
+        let mut deadline = self.limit.map(|limit| Instant::now() + limit);
+        while !running.is_empty() {
+            let left = deadline.map_or(WAIT_TIMEOUT, |at| at.saturating_duration_since(Instant::now()));
+            match endings.recv_timeout(left.min(WAIT_TIMEOUT)) {
+                Ok(TaskExit { rank, status }) => {
+                    running.remove(&rank);
+                    let code = self.report_failure(tasks, rank, status);
+                    highest = highest.max(code);
+                    let patience = if code != 0 && self.ends_together { Some(Duration::ZERO) } else { self.patience };
+                    let at = patience.map(|patience| Instant::now() + patience);
+                    deadline = deadline.into_iter().chain(at).min();
+                }
+                Err(mpsc::RecvTimeoutError::Timeout) if left.is_zero() => {
+                    if signal == Signal::SIGTERM {
+                        eprintln!("srun: Terminating StepId={}.{}", self.job_id, self.number);
+                    }
+                    signal_all(&running, signal);
+                    (signal, deadline) = (Signal::SIGKILL, Some(Instant::now() + KILL_GRACE_PERIOD));
+                }
+                Err(mpsc::RecvTimeoutError::Timeout) => {}
+                Err(mpsc::RecvTimeoutError::Disconnected) => break,
+            }
+        }
+        highest
+    }
+
+    /// Tells a failure, and returns the exit code.
+    fn report_failure(&self, tasks: &[Task<'_>], rank: u32, status: io::Result<ExitStatus>) -> u8 {
+        let node = tasks.iter().find(|task| task.rank == rank).map_or("", |task| task.part.place.name.as_str());
+        let (code, what) = match status {
+            Ok(status) if status.success() => return 0,
+            Ok(status) => match (status.code(), status.signal().and_then(|number| Signal::try_from(number).ok())) {
+                (Some(code), _) => ((code & 0xff) as u8, format!("Exited with exit code {code}")),
+                (None, Some(signal)) => (128u8.saturating_add(signal as u8), signal.as_str().to_owned()),
+                (None, None) => (1, status.to_string()),
+            },
+            Err(error) => (1, error.to_string()),
+        };
+        eprintln!("srun: error: {node}: task {rank}: {what}");
+        code
+    }
+
+    fn tasks(&self) -> Vec<Task<'_>> {
+        let parts = self.parts.iter().enumerate();
+        let of_part = parts.flat_map(|(node, part)| (0..part.tasks).map(move |local| (node, part, local)));
+        of_part.zip(0..).map(|((node, part, local), rank)| Task { part, node, rank, local }).collect()
+    }
+
+    fn start(&self, task: &Task<'_>, tasks: &[Task<'_>]) -> Result<Running, SlurmError> {
+        let mut command = match task.part.place.is_here {
+            true => self.here(task),
+            false => self.there(task)?,
+        };
+        // It ends with srun.
+        let prepare = || -> io::Result<()> {
+            SigSet::empty().thread_set_mask()?;
+            #[cfg(target_os = "linux")]
+            rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))?;
+            Ok(())
+        };
+        // SAFETY: between fork and exec it only makes two system calls.
+        unsafe { command.pre_exec(prepare) };
+        command.stdin(self.input(task)?);
+        let is_own = |sink: &Sink| self.labelled && *sink == Sink::Own;
+        let stderr = self.stderr.as_ref().unwrap_or(&self.stdout);
+        command.stdout(if is_own(&self.stdout) { Stdio::piped() } else { self.sink(&self.stdout, task, tasks)? });
+        command.stderr(match (&self.stderr, stderr) {
+            _ if is_own(stderr) => Stdio::piped(),
+            // The file of stdout, which that has replaced.
+            (None, Sink::File(pattern)) => Stdio::from(self.file(pattern, task, &[], true)?),
+            _ => self.sink(stderr, task, tasks)?,
+        });
+        let mut child = command.spawn()?;
+        let width = tasks.len().saturating_sub(1).to_string().len();
+        let label = format!("{:>width$}: ", task.rank);
+        let stdout = child.stdout.take().map(|from| pass_on(from, label.clone(), io::stdout()));
+        let stderr = child.stderr.take().map(|from| pass_on(from, label, io::stderr()));
+        Ok((child, stdout.into_iter().chain(stderr).collect()))
+    }
+
+    fn here(&self, task: &Task<'_>) -> Command {
+        let mut command = huge_pages::command(&self.command[0]);
+        command.args(&self.command[1..]).env_clear().envs(&self.env).envs(self.variables(task)).current_dir(&self.dir);
+        command.envs(self.visible(task));
+        // The shell's name for the same directory may lead through links.
+        if !self.env.get("PWD").is_some_and(|named| std::fs::canonicalize(named).is_ok_and(|dir| dir == self.dir)) {
+            command.env("PWD", &self.dir);
+        }
+        let own = task.part.gpus.join(",");
+        let gpus = if own.is_empty() { task.part.place.gpus.join(",") } else { own };
+        command.envs((!gpus.is_empty()).then_some(("SLURM_STEP_GPUS", gpus)));
+        command
+    }
+
+    fn there(&self, task: &Task<'_>) -> io::Result<Command> {
+        let mut command = exec_command(self.job_id, task.part.place.rank)?;
+        let gpus = self.gpus_of(task);
+        let places = task.part.place.gpus.iter().enumerate().filter(|(_, gpu)| gpus.contains(gpu));
+        let places: Vec<String> = places.map(|(place, _)| place.to_string()).collect();
+        command.args(["--gpus", &gpus.len().to_string(), "--chdir"]).arg(&self.dir);
+        if !places.is_empty() {
+            command.args(["--env", &format!("{PREFERRED}={}", places.join(","))]);
+        }
+        let own: BTreeMap<String, String> = self.variables(task).into_iter().collect();
+        for name in self.env.keys().chain(own.keys()).filter(|name| travels(name)) {
+            command.args(["--env", name]);
+        }
+        command.envs(&self.env).envs(&own).env(STANDS_IN, "1").arg("--").args(&self.command);
+        Ok(command)
+    }
+
+    /// Empty = all of the job there.
+    fn gpus_of(&self, task: &Task<'_>) -> Vec<String> {
+        let all = task.part.gpus.iter().cloned();
+        match self.gpus {
+            Gpus::OfTask(each) => all.skip((task.local * each) as usize).take(each as usize).collect(),
+            _ => all.collect(),
+        }
+    }
+
+    /// The variables by which a task on this machine sees its GPUs alone.
+    fn visible(&self, task: &Task<'_>) -> Vec<(String, String)> {
+        let own = self.gpus_of(task);
+        if own.is_empty() { Vec::new() } else { gpu_variables(&own, self.env.contains_key(VISIBLE_DEVICES)) }
+    }
+
+    /// The variables of the first task.
+    pub fn first_variables(&self) -> Vec<(String, String)> {
+        self.tasks().first().map(|task| self.variables(task)).unwrap_or_default()
+    }
+
+    fn variables(&self, task: &Task<'_>) -> Vec<(String, String)> {
+        let counts: Vec<u32> = self.parts.iter().map(|part| part.tasks).collect();
+        let all: u32 = counts.iter().sum();
+        let nodes = hostlist(self.parts.iter().map(|part| part.place.name.as_str()));
+        let number = self.number.to_string();
+        let first = task.rank - task.local;
+        let beside: Vec<String> = (first..first + task.part.tasks).map(|rank| rank.to_string()).collect();
+        let values = [
+            ("SLURM_JOB_ID", self.job_id.to_string()),
+            ("SLURM_JOBID", self.job_id.to_string()),
+            ("SLURM_STEP_ID", number.clone()),
+            ("SLURM_STEPID", number),
+            ("SLURM_PROCID", task.rank.to_string()),
+            ("SLURM_LOCALID", task.local.to_string()),
+            ("SLURM_GTIDS", beside.join(",")),
+            ("SLURM_NODEID", task.node.to_string()),
+            ("SLURMD_NODENAME", task.part.place.name.clone()),
+            ("SLURM_NTASKS", all.to_string()),
+            ("SLURM_NPROCS", all.to_string()),
+            ("SLURM_NNODES", self.parts.len().to_string()),
+            ("SLURM_TASKS_PER_NODE", compress_counts(&counts)),
+            ("SLURM_CPUS_ON_NODE", task.part.place.cores.to_string()),
+            ("SLURM_STEP_NODELIST", nodes),
+            ("SLURM_STEP_NUM_NODES", self.parts.len().to_string()),
+            ("SLURM_STEP_NUM_TASKS", all.to_string()),
+            ("SLURM_STEP_TASKS_PER_NODE", compress_counts(&counts)),
+        ];
+        let launcher = self.env.get("MASTER_ADDR").map(|address| ("SLURM_LAUNCH_NODE_IPADDR", address.clone()));
+        values.into_iter().chain(launcher).map(|(name, value)| (name.to_owned(), value)).collect()
+    }
+
+    /// What is typed or piped here goes to one task, or to all.
+    fn input(&self, task: &Task<'_>) -> Result<Stdio, SlurmError> {
+        Ok(match &self.stdin {
+            Sink::Own => Stdio::piped(),
+            Sink::OfTask(rank) if *rank == task.rank => Stdio::inherit(),
+            Sink::File(pattern) => Stdio::from(File::open(self.dir.join(self.name(pattern, task)?))?),
+            _ => Stdio::null(),
+        })
+    }
+
+    fn sink(&self, sink: &Sink, task: &Task<'_>, tasks: &[Task<'_>]) -> Result<Stdio, SlurmError> {
+        Ok(match sink {
+            Sink::Own => Stdio::inherit(),
+            Sink::OfTask(rank) if *rank == task.rank => Stdio::inherit(),
+            Sink::OfTask(_) | Sink::Nowhere => Stdio::null(),
+            Sink::File(pattern) => Stdio::from(self.file(pattern, task, tasks, self.appends)?),
+        })
+    }
+
+    /// The file of a task. Unless it `appends`, the first task of those that share a file replaces it.
+    fn file(&self, pattern: &str, task: &Task<'_>, tasks: &[Task<'_>], appends: bool) -> Result<File, SlurmError> {
+        let name = self.name(pattern, task)?;
+        let path = self.dir.join(&name);
+        path.parent().map_or(Ok(()), create_dir_all)?;
+        let mut earlier = tasks.iter().filter(|other| other.rank < task.rank);
+        if !appends && !earlier.any(|other| self.name(pattern, other).is_ok_and(|its| its == name)) {
+            File::create(&path)?;
+        }
+        // All append, so that tasks that share a file don't overwrite each other's lines.
+        Ok(OpenOptions::new().create(true).append(true).open(&path)?)
+    }
+
+    fn name(&self, pattern: &str, task: &Task<'_>) -> Result<String, SlurmError> {
+        let variable = |name: &str| self.env.get(name).cloned().unwrap_or_default();
+        let value = |letter| {
+            Some(match letter {
+                'j' => self.job_id.to_string(),
+                'J' => format!("{}.{}", self.job_id, self.number),
+                's' => self.number.to_string(),
+                'A' if self.env.contains_key("SLURM_ARRAY_JOB_ID") => variable("SLURM_ARRAY_JOB_ID"),
+                'A' => self.job_id.to_string(),
+                'a' => variable("SLURM_ARRAY_TASK_ID"),
+                't' => task.rank.to_string(),
+                'n' => task.node.to_string(),
+                'N' => task.part.place.name.clone(),
+                'x' => variable("SLURM_JOB_NAME"),
+                'u' => variable("USER"),
+                _ => return None,
+            })
+        };
+        expand_pattern(pattern, value)
+            .map_err(|what| SlurmError::new(format!("{what} in {pattern} stands for nothing")))
+    }
+}
+
+/// Whether a variable follows a task to another machine.
+fn travels(name: &str) -> bool {
+    !name.starts_with("ARES_") && !OF_MACHINE.contains(&name)
+}
+
+/// Gives the input to each task that still takes it, at the pace of the slowest.
+fn hand_out(mut from: impl Read, mut tasks: Vec<ChildStdin>) {
+    let mut buffer = vec![0; 64 << 10];
+    while !tasks.is_empty() {
+        let Ok(count @ 1..) = from.read(&mut buffer) else { return };
+        tasks.retain_mut(|task| task.write_all(&buffer[..count]).is_ok());
+    }
+}
+
+/// Passes lines on with a label before each. A progress bar, which returns to the beginning of its line, does not wait for
+/// the line's end.
+fn pass_on(mut from: impl Read + Send + 'static, label: String, mut to: impl Write + Send + 'static) -> JoinHandle<()> {
+    thread::spawn(move || {
+        let (mut buffer, mut begun) = (vec![0; 64 << 10], Vec::new());
+        loop {
+            let count = from.read(&mut buffer).unwrap_or(0);
+            begun.extend_from_slice(&buffer[..count]);
+            let text = labelled(&mut begun, &label, count == 0);
+            if to.write_all(&text).and_then(|()| to.flush()).is_err() || count == 0 {
+                break;
+            }
+        }
+    })
+}
+
+/// Takes the lines that have their end out of `begun`, or all.
+fn labelled(begun: &mut Vec<u8>, label: &str, all: bool) -> Vec<u8> {
+    let (mut text, mut taken) = (Vec::new(), 0);
+    for (at, byte) in begun.iter().enumerate() {
+        let next = begun.get(at + 1);
+        // Of `\r\n` the second ends the line.
+        if *byte == b'\n' || *byte == b'\r' && next.is_some_and(|next| *next != b'\n') || all && next.is_none() {
+            text.extend_from_slice(label.as_bytes());
+            text.extend_from_slice(&begun[taken..=at]);
+            taken = at + 1;
+        }
+    }
+    begun.drain(..taken);
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::steps::claims::Claims;
+    use crate::steps::layout::{AllocatedNode, LayoutRequest};
+
+    /// A step of two tasks on this machine.
+    fn step(dir: &std::path::Path, script: &str) -> Step {
+        let place = AllocatedNode { name: "n1".into(), cores: 4, is_here: true, ..AllocatedNode::default() };
+        let wanted = LayoutRequest { tasks: Some(2), overlaps: true, ..LayoutRequest::default() };
+        let claims = Claims::alone().expect("a directory");
+        let parts = wanted.place(&[place], &claims).expect("its files").expect("room");
+        let env = [("PATH", "/usr/bin:/bin"), ("CUDA_VISIBLE_DEVICES", "GPU-a,GPU-b")];
+        Step {
+            job_id: 17,
+            number: 3,
+            command: ["sh", "-c", script].map(str::to_owned).to_vec(),
+            env: env.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
+            dir: dir.to_owned(),
+            gpus: Gpus::OfTask(1),
+            parts,
+            stdin: Sink::Nowhere,
+            stdout: Sink::File("out.%t".into()),
+            stderr: None,
+            appends: false,
+            labelled: false,
+            ends_together: false,
+            patience: None,
+            limit: None,
+        }
+    }
+
+    #[test]
+    fn tasks_find_their_place_and_their_gpus() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let script = "echo $SLURM_PROCID/$SLURM_NTASKS $SLURM_STEP_ID $SLURM_TASKS_PER_NODE $CUDA_VISIBLE_DEVICES; exit $SLURM_PROCID";
+        let mut step = step(dir.path(), script);
+        step.parts[0].gpus = ["GPU-a", "GPU-b"].map(str::to_owned).to_vec();
+        assert_eq!(step.run(), Ok(1), "the highest code");
+        let told = |rank| std::fs::read_to_string(dir.path().join(format!("out.{rank}"))).unwrap_or_default();
+        assert_eq!([told(0), told(1)], ["0/2 3 2 GPU-a\n", "1/2 3 2 GPU-b\n"]);
+    }
+
+    #[test]
+    fn a_progress_bar_gets_its_label_at_once() {
+        let mut begun = b"a\r\n1 %\r2 %".to_vec();
+        assert_eq!(labelled(&mut begun, "0: ", false), b"0: a\r\n0: 1 %\r");
+        assert_eq!((labelled(&mut begun, "0: ", true), begun), (b"0: 2 %".to_vec(), Vec::new()));
+    }
+
+    #[test]
+    fn tasks_may_share_a_file() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let file = dir.path().join("new/17.3");
+        for appends in [false, true, false] {
+            let step = step(dir.path(), "echo a; echo b >&2");
+            assert_eq!(Step { stdout: Sink::File("new/%J".into()), appends, ..step }.run(), Ok(0));
+            let lines = std::fs::read_to_string(&file).unwrap_or_default().lines().count();
+            assert_eq!(lines, if appends { 8 } else { 4 });
+        }
+    }
+
+    #[test]
+    fn one_that_fails_may_end_the_others() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let script = "[ $SLURM_PROCID = 0 ] && exit 3; sleep 60";
+        let step = Step { ends_together: true, ..step(dir.path(), script) };
+        let begun = Instant::now();
+        assert_eq!(step.run(), Ok(128 + 15));
+        assert!(begun.elapsed() < Duration::from_secs(30));
+    }
+}
