@@ -18,18 +18,19 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::{Args, FromArgMatches, Parser};
+use clap::error::ErrorKind::{DisplayHelp, DisplayHelpOnMissingArgumentOrSubcommand};
+use clap::{Args, CommandFactory, FromArgMatches, Parser};
 use client::connect;
 use client::global::Global;
 use client::output::logging;
 use client::process::signals;
 use client::submit::job_file;
 
-use commands::Command;
+use commands::{Command, help};
 
 /// A self-contained, Raft-replicated scheduler for GPU clusters.
 #[derive(Debug, Parser)]
-#[command(name = "ares", bin_name = "ares", version, disable_help_subcommand = true, max_term_width = 100)]
+#[command(name = "ares", bin_name = "ares", version, disable_help_subcommand = true, max_term_width = help::WIDTH)]
 #[command(after_help = "ares help exit-codes, environment or a COMMAND says more.")]
 struct Cli {
     #[command(flatten)]
@@ -88,6 +89,9 @@ fn main() -> ExitCode {
     };
     let mut cli = match Cli::read(&given.words) {
         Ok(cli) => cli,
+        Err(error) if matches!(error.kind(), DisplayHelp | DisplayHelpOnMissingArgumentOrSubcommand) => {
+            help::with_groups(Cli::command()).try_get_matches_from(&given.words).err().unwrap_or(error).exit()
+        }
         // Help and version are not errors; anything else is exit code 2.
         Err(error) => {
             let of_file = given.locate_error(&error);
@@ -117,8 +121,6 @@ fn main() -> ExitCode {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]

@@ -65,7 +65,8 @@ fn compare_with(name: &str, wanted: impl FnOnce(&str) -> String) {
 #[test]
 fn every_command_and_topic_has_help() {
     let top = run(ares(&["help"])).ok();
-    let names = top.out.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
+    let names =
+        top.out.split(" commands:\n").skip(1).flat_map(|group| group.lines().take_while(|line| !line.is_empty()));
     let names: Vec<&str> =
         names.filter(|line| !line.starts_with("   ")).filter_map(|line| line.split_whitespace().next()).collect();
     assert!(names.len() >= 19 && names.contains(&"dev"), "{names:?}");

@@ -9,6 +9,23 @@ use client::submit::job_file::schema::schema;
 use super::help_topics::{ENVIRONMENT, EXIT_CODES};
 use crate::Cli;
 
+/// The maximum line width of help texts.
+pub const WIDTH: usize = 100;
+
+/// The sections of `ares --help`, and the commands in each.
+const GROUPS: [(&str, &str); 6] = [
+    ("Job", "submit run wait logs show why exec attach fetch cancel hold release requeue resubmit update"),
+    ("Cluster status", "queue top open nodes topology history share report"),
+    ("Scripting", "checkpoint fence lock get watch"),
+    (
+        "Administration",
+        "node gpu tenant priority license partition reservation policy people token invite audit \
+         cluster backup clusters verify bench",
+    ),
+    ("Daemon", "dev server agent gate join"),
+    ("Other", "login config simulate slurm-links completion version help"),
+];
+
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// exit-codes, environment, job-schema (of job files, for editors), or a command
@@ -27,7 +44,7 @@ pub fn run(args: Args) -> Outcome {
 }
 
 fn of_command(path: &[String]) -> Result<clap::builder::StyledStr, Failure> {
-    let mut command = Cli::command();
+    let mut command = with_groups(Cli::command());
     command.build();
     for name in path {
         command = command.find_subcommand(name).cloned().ok_or_else(|| {
@@ -38,11 +55,48 @@ fn of_command(path: &[String]) -> Result<clap::builder::StyledStr, Failure> {
     Ok(command.render_help())
 }
 
+/// Lists the subcommands by group in the help. clap has only one section for them, so each group is rendered separately.
+pub fn with_groups(root: clap::Command) -> clap::Command {
+    let sections = GROUPS.map(|(title, names)| {
+        let commands = names.split(' ').filter_map(|name| root.find_subcommand(name)).enumerate();
+        let list = clap::Command::new("ares")
+            .subcommands(commands.map(|(order, command)| command.clone().display_order(order)))
+            .disable_help_subcommand(true)
+            .max_term_width(WIDTH)
+            .help_template("{subcommands}")
+            .render_help();
+        format!("{title} commands:\n{list}\n")
+    });
+    let template = ["{about}\n\n{usage-heading} {usage}\n\n", &sections.concat(), "{all-args}{after-help}"].concat();
+    root.help_template(template)
+        .override_usage("ares [OPTIONS] <COMMAND>")
+        .mut_subcommands(|command| command.hide(true))
+}
+
 #[cfg(test)]
 mod tests {
     use clap::Parser;
 
     use super::*;
+
+    #[test]
+    fn each_visible_command_is_in_one_group() {
+        let root = Cli::command();
+        let mut visible: Vec<&str> =
+            root.get_subcommands().filter(|command| !command.is_hide_set()).map(clap::Command::get_name).collect();
+        let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.split(' ')).collect();
+        visible.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, visible);
+    }
+
+    #[test]
+    fn aliases_parse_like_the_released_names() {
+        let parse = |line: &str| format!("{:?}", Cli::try_parse_from(line.split(' ')).expect(line).command);
+        assert_eq!(parse("ares user list"), parse("ares people list"));
+        let backup = parse("ares backup inspect dir").replace("Backup", "Snapshot");
+        assert!(parse("ares cluster snapshot inspect dir").contains(&backup));
+    }
 
     /// A line is pasted whole, with its remark.
     #[test]

@@ -5,7 +5,7 @@ mod cluster;
 mod completion;
 mod config;
 mod gpu;
-mod help;
+pub mod help;
 mod help_topics;
 mod man;
 mod simulate;
@@ -27,7 +27,7 @@ use client::output::RequestedFormat;
 use client::selectors::OneJob;
 use client::submit::args::{DevArgs, RunArgs, SubmitArgs};
 
-use crate::daemon::{agent, dev, gate, join, server};
+use crate::daemon::{agent, backup, dev, gate, join, server};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
@@ -119,6 +119,8 @@ pub enum Command {
     Checkpoint(checkpoint::Args),
     /// The Raft group
     Cluster(cluster::Args),
+    /// Save, inspect or restore a backup; the same as ares cluster snapshot
+    Backup(backup::Args),
     /// This cluster and its partners: their free GPUs, and how another one joins
     Clusters(federation::Args),
     /// Let one more machine join a secure cluster: prints the command for it
@@ -131,7 +133,8 @@ pub enum Command {
     Gate(gate::Args),
     /// Tokens with which programs call a secure cluster for a person
     Token(token::Args),
-    /// The people of a secure cluster and their roles
+    /// The users of a secure cluster and their roles
+    #[command(visible_alias = "user")]
     People(users::Args),
     /// Your own settings: where jobs start, what of your environment they get, which replicas to ask; and a check of a service's file
     Config(config::Args),
@@ -265,6 +268,7 @@ pub fn run(command: Command, global: Global) -> Outcome {
         Command::Lock(args) => lock::run(args, global),
         Command::Fence(args) => fence::run(args, global),
         Command::Checkpoint(args) => checkpoint::run(args, global),
+        Command::Backup(args) => backup::run(args, &global),
         Command::Cluster(args) => cluster::run(args, global),
         Command::Invite(args) => invite::run(args, global),
         Command::Join(args) => join::run(args, global),

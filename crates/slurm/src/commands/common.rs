@@ -24,7 +24,10 @@ pub fn print_all(lines: &[String]) {
 }
 
 /// Prints lines once, or again and again with `--iterate`.
-pub fn print_each_time(line: &Line, lines: impl Fn() -> Result<Vec<String>, SlurmError>) -> Result<ExitCode, SlurmError> {
+pub fn print_each_time(
+    line: &Line,
+    lines: impl Fn() -> Result<Vec<String>, SlurmError>,
+) -> Result<ExitCode, SlurmError> {
     let every = line.number("iterate")?;
     loop {
         if every.is_some() {
