@@ -10,7 +10,7 @@ use rcgen::{
 };
 use rustls::pki_types::PrivatePkcs8KeyDer;
 
-use crate::{Ca, Certificate, Role, TlsError, certificate_verifier, hash, name_of_replica};
+use crate::{Ca, Role, TlsError, certificate_verifier, hash, name_of_replica};
 
 /// The dates of all certificates, for other programs: ours don't look at them.
 const VALIDITY_YEARS: (i32, i32) = (1975, 4096);
@@ -182,4 +182,19 @@ fn dated(names: Vec<String>, subject: &str, (from, to): (i32, i32)) -> Result<Ce
     params.distinguished_name.push(DnType::CommonName, subject);
     (params.not_before, params.not_after) = (date_time_ymd(from, 1, 1), date_time_ymd(to, 1, 1));
     Ok(params)
+}
+
+/// A machine's key, with its certificate and that of the CA, in DER.
+#[derive(Debug)]
+pub struct Certificate {
+    pub chain: Vec<Vec<u8>>,
+    pub key: Key,
+}
+
+impl Certificate {
+    /// The machine's signature of a message, for [`is_signed`](crate::is_signed). The key signs other things, too: each
+    /// kind of message begins with words of its own.
+    pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, TlsError> {
+        self.key.sign(message)
+    }
 }

@@ -11,6 +11,7 @@ mod access_token;
 mod allowed_accounts;
 mod certificate_authority;
 mod certificate_verifier;
+mod error;
 mod invitation;
 mod signed_pass;
 mod site_certificate;
@@ -20,6 +21,7 @@ pub mod socket_owner;
 #[cfg(test)]
 mod tests;
 mod tls;
+mod tls_config;
 
 use std::fmt;
 use std::str::FromStr;
@@ -27,12 +29,13 @@ use std::str::FromStr;
 pub use acceptor::{Accepted, Account, PeerInfo, Via, is_same_host};
 pub use access_token::AccessToken;
 pub use allowed_accounts::AllowedAccounts;
-pub use certificate_authority::{Authority, Key, key_of_machine};
+pub use certificate_authority::{Authority, Certificate, Key, key_of_machine};
 pub use certificate_verifier::{is_signed, signer};
+pub use error::TlsError;
 pub use invitation::{Invitation, generate_secret};
 pub use signed_pass::{ACCOUNT_PASS_TTL_MS, Holder, Pass};
 pub use site_certificate::SiteCertificate;
-pub use tls::{Certificate, Connection, PLAINTEXT, Tls, TlsError, is_permanent_error};
+pub use tls::{Connection, PLAINTEXT, Tls, is_permanent_error};
 
 /// What a certificate admits its machine as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

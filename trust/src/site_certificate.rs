@@ -11,7 +11,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::NoClientAuth;
 use webpki::EndEntityCert;
 
-use crate::{Role, TlsError, tls};
+use crate::{Role, TlsError, tls_config};
 
 /// A certificate chain and its key in PEM files, which are reloaded when they change.
 #[derive(Debug)]
@@ -66,7 +66,7 @@ impl Loaded {
             return Err(invalid(chain_file, &"its first certificate has no DNS name in subjectAltName"));
         }
         let key = PrivateKeyDer::from_pem_file(key_file).map_err(|error| invalid(key_file, &error))?;
-        let config = tls::server(Arc::new(tls::provider()), Arc::new(NoClientAuth), chain, key);
+        let config = tls_config::server(Arc::new(tls_config::provider()), Arc::new(NoClientAuth), chain, key);
         Ok(Self { versions, leaf, config: config.map_err(|error| invalid(key_file, &error))? })
     }
 

@@ -5,13 +5,9 @@ use std::io;
 use std::sync::Arc;
 
 use rustls::client::Resumption;
-use rustls::crypto::ring::cipher_suite::{
-    TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256,
-};
-use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::CryptoProvider;
+use rustls::crypto::ring::kx_group::X25519;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
-use rustls::server::danger::ClientCertVerifier;
 use rustls::version::TLS13;
 use rustls::{CertificateError, ClientConfig, InvalidMessage, ServerConfig};
 use tokio::net::TcpStream;
@@ -20,36 +16,8 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
 use crate::certificate_verifier::{self, RevokedReplicas, Verifier};
-use crate::{Authority, Ca, Key, Role, SiteCertificate};
-
-#[derive(Debug, thiserror::Error)]
-pub enum TlsError {
-    #[error("it is no P-256 key")]
-    Key,
-    #[error("{0}")]
-    Other(String),
-}
-
-impl TlsError {
-    pub(crate) fn other(error: impl fmt::Display) -> Self {
-        Self::Other(error.to_string())
-    }
-}
-
-/// A machine's key, with its certificate and that of the CA, in DER.
-#[derive(Debug)]
-pub struct Certificate {
-    pub chain: Vec<Vec<u8>>,
-    pub key: Key,
-}
-
-impl Certificate {
-    /// The machine's signature of a message, for [`is_signed`](crate::is_signed). The key signs other things, too: each
-    /// kind of message begins with words of its own.
-    pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, TlsError> {
-        self.key.sign(message)
-    }
-}
+use crate::tls_config::{ALPN_H2, provider, server};
+use crate::{Authority, Ca, Certificate, Key, Role, SiteCertificate, TlsError};
 
 /// The settings for TLS with one cluster. Clones share them.
 #[derive(Clone)]
@@ -72,11 +40,6 @@ impl fmt::Debug for Tls {
         write!(f, "Tls({})", self.ca)
     }
 }
-
-/// HTTP/2, which all connections of ours carry.
-const ALPN_H2: &[u8] = b"h2";
-/// What other programs may talk to a replica.
-const ALPN_HTTP1: &[u8] = b"http/1.1";
 
 impl Tls {
     /// For a program without a certificate.
@@ -157,20 +120,6 @@ impl Tls {
     }
 }
 
-/// The first key exchange and cipher are as strong as the CA's key. The library's first ones, P-384 and SHA-384, make each connection
-/// take milliseconds longer.
-#[expect(
-    deprecated,
-    reason = "ring has no post-quantum key exchange, see docs/decisions/0027-a-ca-of-the-clusters-own.md"
-)]
-pub(crate) fn provider() -> CryptoProvider {
-    CryptoProvider {
-        cipher_suites: vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256],
-        kx_groups: vec![X25519, SECP256R1, SECP384R1],
-        ..ring::default_provider()
-    }
-}
-
 /// What [`Tls::connect`] tells of a program that answers in plaintext.
 pub const PLAINTEXT: &str = "it talks in plaintext, as an open cluster does";
 /// How it begins to tell of a machine with another certificate than the wanted one.
@@ -189,23 +138,6 @@ fn error_message(error: &io::Error) -> String {
         Some(rustls::Error::InvalidCertificate(CertificateError::Other(own))) => own.to_string(),
         _ => error.to_string(),
     }
-}
-
-pub(crate) fn server(
-    provider: Arc<CryptoProvider>,
-    verifier: Arc<dyn ClientCertVerifier>,
-    chain: Vec<CertificateDer<'static>>,
-    key: PrivateKeyDer<'static>,
-) -> Result<Arc<ServerConfig>, TlsError> {
-    let mut server = ServerConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&TLS13])
-        .map_err(TlsError::other)?
-        .with_client_cert_verifier(verifier)
-        .with_single_cert(chain, key)
-        .map_err(TlsError::other)?;
-    server.alpn_protocols = vec![ALPN_H2.to_vec(), ALPN_HTTP1.to_vec()];
-    server.send_tls13_tickets = 0;
-    Ok(Arc::new(server))
 }
 
 fn chain(own: &Certificate) -> Vec<CertificateDer<'static>> {
