@@ -17,7 +17,8 @@ use statemachine::{Rejection, RequestId, State, Token};
 use tonic::{Status, Streaming};
 
 use crate::auth::ca_key;
-use crate::data_dir::identity::{ClusterId, DataDir, Identity, IdentityError, LOG_DIR, Stage};
+use crate::data_dir::LOG_DIR;
+use crate::data_dir::identity::{ClusterId, DataDir, Identity, IdentityError, Stage};
 use crate::log::{Done, EntryId, Log, LogError, Options, Vote};
 use crate::raft::snapshot::transfer;
 use crate::raft::state::verification_mark::MarkedState;

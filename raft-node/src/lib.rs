@@ -24,6 +24,7 @@ pub mod leadership;
 pub mod linearizable_read;
 pub mod log;
 pub mod membership;
+mod mutex;
 pub mod proposer;
 pub mod quorum_loss;
 pub mod raft;

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use crate::support::stalls::retrying;
 use crate::support::{Group, SOON, session, until};
-use raft_node::data_dir::identity::{IMAGE_DIR, IdentityError, LOG_DIR};
+use raft_node::data_dir::identity::IdentityError;
+use raft_node::data_dir::{IMAGE_DIR, LOG_DIR};
 use raft_node::raft::election::slow_disks::VOTE_TIMEOUT;
 use raft_node::replica::{Mode, StartError};
 

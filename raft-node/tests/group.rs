@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use raft_node::data_dir::identity::{IdentityError, LOG_DIR};
+use raft_node::data_dir::LOG_DIR;
+use raft_node::data_dir::identity::IdentityError;
 use raft_node::membership::MemberError;
 use raft_node::proposer::{MAX_COMMAND_BYTES, ProposeError, as_follower};
 use raft_node::replica::{Mode, Replica, StartError};

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command as Program;
 
-use raft_node::data_dir::identity::LOG_DIR;
+use raft_node::data_dir::LOG_DIR;
 use raft_node::membership::MemberError;
 use raft_node::replica::{Mode, Replica, StartError};
 

@@ -15,7 +15,7 @@ use tonic::{Request, Status};
 
 use super::enum_names;
 use crate::auth::rbac::Person;
-use crate::leader::liveness::lease_expiry::HEARTBEAT_INTERVAL_MS;
+use crate::leader::liveness::HEARTBEAT_INTERVAL_MS;
 
 /// Longest display name of a user, in bytes.
 const MAX_USER_BYTES: usize = 64;

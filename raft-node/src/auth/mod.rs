@@ -4,5 +4,4 @@ pub(crate) mod ca_key;
 pub(crate) mod key_rotation;
 pub(crate) mod layer;
 pub(crate) mod node_certificates;
-mod passes;
 pub mod rbac;

@@ -7,16 +7,15 @@ use proto::client::PROVEN;
 use proto::rpc::Caller;
 use proto::{Failure, Rpc, Secret, error, reason};
 use scheduling::explain::reason::span;
-use statemachine::auth::rbac::ROOT;
+use statemachine::auth::rbac::{ACCOUNTS, ROOT};
 use statemachine::auth::redaction::Reader;
 use statemachine::command::Command;
 use statemachine::record::Role;
-use statemachine::{Cmd, JobId, Outcome, State, Token};
+use statemachine::{Cmd, JobId, MachineKey, Outcome, State, Token};
 use tonic::codegen::http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
 use tonic::{Code, Status};
-use trust::{AccessToken, Account, Pass, PeerInfo, Via, socket_owner};
+use trust::{ACCOUNT_PASS_TTL_MS, AccessToken, Account, Holder, Pass, PeerInfo, Via, socket_owner};
 
-use super::passes;
 use crate::replica::Replica;
 
 /// The person behind a call: the services find it in the request's extensions.
@@ -149,10 +148,8 @@ impl PresentedCredentials {
         }
         let login = |what: String| error::refusal(reason::LOGIN_NEEDED, what);
         if let Some(pass) = &self.pass {
-            let person = pass
-                .as_ref()
-                .map_err(|why| (*why).to_owned())
-                .and_then(|pass| passes::authenticate_pass(pass, state, now_ms));
+            let person =
+                pass.as_ref().map_err(|why| (*why).to_owned()).and_then(|pass| authenticate_pass(pass, state, now_ms));
             return person.map_err(login);
         }
         if let Some(text) = &self.token {
@@ -306,6 +303,44 @@ fn join_token(shown: &PresentedCredentials) -> Result<(), Status> {
         None => "no join token was sent",
     };
     Err(error::refusal(reason::JOIN_TOKEN_REFUSED, what))
+}
+
+/// The person behind a pass, or why there is none.
+///
+/// A node signs passes for the jobs that run on it, and a login machine for its accounts. A compromised machine can act
+/// for these users, but never as an operator or admin.
+fn authenticate_pass(pass: &Pass, state: &State, now_ms: u64) -> Result<Person, String> {
+    let (name, by) = match &pass.holder {
+        Holder::Attempt(token) => {
+            let found = job_of(state, MachineKey(pass.key), Token(*token));
+            let (job, user) = found.ok_or("the pass is of an attempt that is over, or runs on another machine")?;
+            (user, AuthMethod::Job(job, Token(*token)))
+        }
+        Holder::Account { name, ends_unix_ms } => {
+            let found = state.token_of(&pass.key).filter(|(_, machine)| machine.user == ACCOUNTS);
+            let (machine, known) =
+                found.ok_or("the machine that signed the pass was shut out, or is another cluster's")?;
+            let wall_ms = state.meta.wall_ms.saturating_add_unsigned(now_ms.saturating_sub(state.meta.clock_ms));
+            // The clock by which it was signed may have been ahead.
+            if known.ends_ms <= now_ms || !(1..=2 * ACCOUNT_PASS_TTL_MS).contains(&ends_unix_ms.saturating_sub(wall_ms))
+            {
+                return Err(format!("the pass of {name} on {machine} has ended"));
+            }
+            if name == ROOT {
+                return Err(format!("root on {machine} is none of the cluster's people"));
+            }
+            (name.as_str(), AuthMethod::Login(machine.to_owned(), pass.key))
+        }
+    };
+    Ok(Person { name: name.to_owned(), role: state.role_of(name).min(Role::User), by })
+}
+
+/// The job of an attempt that runs on this machine, and the job's user.
+fn job_of(state: &State, machine: MachineKey, attempt: Token) -> Option<(JobId, &str)> {
+    let alloc = state.allocs.get(state.index.node_by_key.get(&machine)?)?;
+    let lease = state.leases.get(&attempt).filter(|_| alloc.leases.contains(&attempt))?;
+    let job = lease.value.task.job;
+    Some((job, state.user_name(state.jobs.get(&job)?.value.user)))
 }
 
 #[cfg(test)]

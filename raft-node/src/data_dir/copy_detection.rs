@@ -20,10 +20,8 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
-use super::identity::IDENTITY;
+use super::{IDENTITY, LOG_DIR};
 
-/// The log's subdirectory in the directory of a replica.
-pub const LOG_DIR: &str = "log";
 const FILE: &str = "PLACE";
 /// The log's files as an orderly end left them.
 const SHUTDOWN_FILE: &str = "PLACE.rest";

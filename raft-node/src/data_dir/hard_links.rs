@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::identity::{IMAGE_DIR, LOG_DIR};
+use super::{IMAGE_DIR, LOG_DIR};
 use crate::log::holds_nothing;
 
 /// The copy of a file until it is whole.

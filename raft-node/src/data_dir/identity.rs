@@ -14,14 +14,11 @@ use serde::{Deserialize, Serialize};
 
 use super::copy_detection::{self, DirOrigin};
 use super::handle::OpenDir;
-use super::hard_links;
-
-pub use super::copy_detection::LOG_DIR;
+use super::{IDENTITY, IMAGE_DIR, LOG_DIR, SNAPSHOT_DIR, hard_links};
 
 /// Version of the directory's layout: the date on which it was fixed.
 const FORMAT: u32 = 20_261_125;
 const LOCK: &str = "LOCK";
-pub(crate) const IDENTITY: &str = "IDENTITY";
 /// An agent keeps the id of its machine in this file, beside its lock.
 const AGENTS: &str = "machine";
 const AGENTS_LOCK: &str = "lock";
@@ -352,8 +349,6 @@ impl DataDir {
     }
 }
 
-pub const IMAGE_DIR: &str = "image";
-pub const SNAPSHOT_DIR: &str = "snapshots";
 /// Subdirectories of a replica. If they exist without an identity, the identity was lost.
 const OWNED: [&str; 3] = [LOG_DIR, IMAGE_DIR, SNAPSHOT_DIR];
 /// Damaged data that recovery set aside for inspection.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::handle::OpenDir;
-use super::{identity, members_file};
+use super::{IDENTITY, members_file};
 use crate::auth::ca_key;
 use crate::runtime::blocking;
 
@@ -16,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The same after one that failed: a disk that stays full must not get a line each time.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 const NAMES: [&str; 8] =
-    [identity::IDENTITY, ca_key::FILE, members_file::FILE, TOKEN_FILE, ADDRESS_FILE, ENV_FILE, CA_FILE, ACCOUNTS_FILE];
+    [IDENTITY, ca_key::FILE, members_file::FILE, TOKEN_FILE, ADDRESS_FILE, ENV_FILE, CA_FILE, ACCOUNTS_FILE];
 /// The cluster's join token, in the replica's directory.
 pub(crate) const TOKEN_FILE: &str = "join-token";
 /// The replica's last addresses, in its directory: the other replicas know them.
@@ -97,7 +97,7 @@ mod tests {
         let root = tempfile::tempdir().expect("a directory");
         let (dir, aside) = (root.path().join("replica"), root.path().join("aside"));
         fs::create_dir(&dir).expect("made");
-        let files = [identity::IDENTITY, ca_key::FILE].map(|name| dir.join(name));
+        let files = [IDENTITY, ca_key::FILE].map(|name| dir.join(name));
         for path in &files {
             fs::write(path, "mine").expect("written");
         }
@@ -106,7 +106,7 @@ mod tests {
         for path in &files {
             fs::remove_file(path).expect("deleted");
         }
-        assert_eq!(kept.look().expect("written"), [identity::IDENTITY, ca_key::FILE]);
+        assert_eq!(kept.look().expect("written"), [IDENTITY, ca_key::FILE]);
         assert!(files.iter().all(|path| fs::read(path).is_ok_and(|bytes| bytes == b"mine")));
 
         // As under a file system that is mounted there.

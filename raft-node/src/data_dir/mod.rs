@@ -6,3 +6,9 @@ mod hard_links;
 pub mod identity;
 pub(crate) mod members_file;
 pub(crate) mod metadata_files;
+
+pub(crate) const IDENTITY: &str = "IDENTITY";
+pub const IMAGE_DIR: &str = "image";
+pub const SNAPSHOT_DIR: &str = "snapshots";
+/// The log's subdirectory in the directory of a replica.
+pub const LOG_DIR: &str = "log";

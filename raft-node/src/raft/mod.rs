@@ -1,8 +1,6 @@
 //! The openraft instance: its types, settings, network and state machine, and the tasks that keep a replica in its
 //! group.
 
-use state::adapter;
-
 pub mod election;
 pub mod maintenance;
 pub mod settings;
@@ -12,4 +10,4 @@ pub mod transport;
 pub mod types;
 
 /// Ares' handle to openraft.
-pub type Raft = openraft::Raft<types::TypeConfig, adapter::StateMachine>;
+pub type Raft = openraft::Raft<types::TypeConfig, state::adapter::StateMachine>;

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use super::address_monitor;
 use super::options::ServerError;
 use crate::data_dir::identity::{self, DataDir};
-use crate::data_dir::members_file;
 use crate::data_dir::metadata_files::ADDRESS_FILE;
+use crate::data_dir::{IDENTITY, members_file};
 use crate::replica::Peer;
 
 pub(super) const DEFAULT_LISTEN: &str = "127.0.0.1:7401";
@@ -142,7 +142,7 @@ pub(super) fn last_addresses(dir: &Path) -> Result<Option<Addresses>, ServerErro
 /// The addresses at which the group knew the replica of this directory. On loopback, where a new replica listens, no
 /// other machine would reach it.
 pub(super) fn noted_addresses(dir: &Path) -> Option<Addresses> {
-    let home = dir.join(identity::IDENTITY).exists().then(|| DataDir::lock(dir).ok())??;
+    let home = dir.join(IDENTITY).exists().then(|| DataDir::lock(dir).ok())??;
     let noted = members_file::load_members(&home).remove(&home.identity().ok()??.replica)?;
     Some(Addresses::new(&noted, "", "", None))
 }

@@ -14,8 +14,9 @@ use std::path::{Path, PathBuf};
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
+use crate::data_dir::LOG_DIR;
 use crate::data_dir::copy_detection::{self, DirOrigin};
-use crate::data_dir::identity::{ClusterId, DataDir, Identity, IdentityError, LOG_DIR, Stage};
+use crate::data_dir::identity::{ClusterId, DataDir, Identity, IdentityError, Stage};
 use crate::log::{EntryId, LogState, Vote};
 use crate::raft::transport::service;
 use crate::replica::Replica;

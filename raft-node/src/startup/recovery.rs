@@ -14,8 +14,8 @@ use tokio::sync::oneshot;
 
 use super::options::{Mode, Options, StartError, group_client, internal};
 use crate::auth::ca_key;
-use crate::data_dir::identity::{DataDir, Identity, LOG_DIR, Stage};
-use crate::data_dir::members_file;
+use crate::data_dir::identity::{DataDir, Identity, Stage};
+use crate::data_dir::{LOG_DIR, members_file};
 use crate::log::storage::to_id;
 use crate::log::{Done, EntryId, Log, LogError};
 use crate::raft::snapshot::fetch;

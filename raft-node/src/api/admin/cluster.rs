@@ -18,7 +18,7 @@ use crate::api::{Api, enum_names, errors, requests};
 use crate::feature_level::LevelError;
 use crate::leader::LeaderContext;
 use crate::leader::agents::duplicate_agents::{is_renamed, renamed_to};
-use crate::leader::liveness::lease_expiry::HEARTBEAT_TIMEOUT_MS;
+use crate::leader::liveness::HEARTBEAT_TIMEOUT_MS;
 use crate::membership::Member;
 use crate::replica::Peer;
 

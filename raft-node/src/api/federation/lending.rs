@@ -19,7 +19,7 @@ use super::links::PartnerLink;
 use super::user_service::depart;
 use crate::api::Api;
 use crate::leader::LeaderContext;
-use crate::leader::liveness::lease_expiry::HEARTBEAT_TIMEOUT_MS;
+use crate::leader::liveness::HEARTBEAT_TIMEOUT_MS;
 use crate::leader::timer::ACTOR;
 
 /// Between two rounds of the loops, and two ledgers with open loans.

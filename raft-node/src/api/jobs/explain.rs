@@ -15,7 +15,7 @@ use statemachine::{Cmd, Entry, JobId, Outcome, Reply, State, TaskKey};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tonic::Status;
 
-use super::view;
+use super::view::{self, start_unix_ms, unix_ms};
 use crate::api::{Api, errors};
 use crate::auth::rbac::Person;
 
@@ -256,21 +256,6 @@ fn advice_after(last: &AttemptRow) -> &'static str {
     } else {
         "waiting won't help until that is fixed"
     }
-}
-
-/// Wall time of a start; 0 if unknown.
-pub(super) fn start_unix_ms(state: &State, start: Start) -> i64 {
-    match start {
-        Start::Now => state.meta.wall_ms,
-        Start::At(at_ms) => unix_ms(state, at_ms),
-        Start::Unknown => 0,
-    }
-}
-
-/// Wall time of a cluster time, by the present difference of the two clocks.
-fn unix_ms(state: &State, at_ms: u64) -> i64 {
-    let ahead = i128::from(at_ms) - i128::from(state.meta.clock_ms);
-    i64::try_from(i128::from(state.meta.wall_ms) + ahead).unwrap_or(i64::MAX)
 }
 
 fn holder(state: &State, holder: &Holder) -> v1::Holder {

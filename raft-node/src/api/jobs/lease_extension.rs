@@ -11,7 +11,7 @@ use crate::api::Api;
 use crate::api::admin::change_log::Author;
 use crate::auth::node_certificates::has_old_agent;
 use crate::leader::LeaderContext;
-use crate::leader::liveness::lease_expiry::HEARTBEAT_INTERVAL_MS;
+use crate::leader::liveness::HEARTBEAT_INTERVAL_MS;
 
 const _: () = assert!(proto::lease::UNLIMITED_MS == statemachine::settings::UNLIMITED_LEASE_TTL_MS);
 

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use proto::devices::numbers;
 use proto::v1;
+use scheduling::Start;
 use scheduling::explain::Explainer;
 use scheduling::explain::reason::{PULLING, Reason};
 use scheduling::topology::bandwidth_cache::BandwidthCache;
@@ -13,7 +14,6 @@ use statemachine::jobs::view::{ShownState, remote_machine_name};
 use statemachine::record::*;
 use statemachine::{GpuTypeId, JobId, State, TaskKey, UserId};
 
-use super::explain::start_unix_ms;
 use crate::api::{enum_names, spec};
 use crate::auth::rbac::Person;
 use crate::leader::agents::desired_set::gpu_uuids;
@@ -358,4 +358,19 @@ fn why(state: &State, lease: &Lease, tables: &BandwidthCache) -> Vec<String> {
         Some(format!("{}: {text}{network}", node.name))
     };
     lease.parts.iter().filter_map(line).collect()
+}
+
+/// Wall time of a start; 0 if unknown.
+pub(super) fn start_unix_ms(state: &State, start: Start) -> i64 {
+    match start {
+        Start::Now => state.meta.wall_ms,
+        Start::At(at_ms) => unix_ms(state, at_ms),
+        Start::Unknown => 0,
+    }
+}
+
+/// Wall time of a cluster time, by the present difference of the two clocks.
+pub(super) fn unix_ms(state: &State, at_ms: u64) -> i64 {
+    let ahead = i128::from(at_ms) - i128::from(state.meta.clock_ms);
+    i64::try_from(i128::from(state.meta.wall_ms) + ahead).unwrap_or(i64::MAX)
 }

@@ -1,10 +1,12 @@
 //! Tracks which certificate each node reports in its heartbeats, and which it should have. Kept for one term.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use proto::v1;
 use statemachine::NodeId;
+
+use crate::mutex::locked;
 
 /// A certificate's CA, by its fingerprint in hex, and whether the machine uses the certificate.
 type Certificate = (String, bool);
@@ -13,10 +15,6 @@ type Certificate = (String, bool);
 pub struct Certificates {
     known: Mutex<BTreeMap<NodeId, Certificate>>,
     wanted: Mutex<Certificate>,
-}
-
-fn locked<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Certificates {

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use statemachine::{NodeId, State};
 
-use crate::leader::liveness::lease_expiry::{HEARTBEAT_TIMEOUT_MS, LeaseTracker};
+use crate::leader::liveness::HEARTBEAT_TIMEOUT_MS;
+use crate::leader::liveness::lease_expiry::LeaseTracker;
 
 /// A call takes at most this long, and a node's next call begins no sooner.
 pub const CALL_TIMEOUT_MS: u64 = 60_000;

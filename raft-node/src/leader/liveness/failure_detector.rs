@@ -10,7 +10,7 @@ use statemachine::collections::table::Table;
 use statemachine::record::{Node, Versioned};
 use statemachine::{NodeId, State};
 
-use super::lease_expiry::HEARTBEAT_TIMEOUT_MS;
+use super::HEARTBEAT_TIMEOUT_MS;
 
 /// Times are ms of the leader's own monotonic clock.
 #[derive(Clone, Debug, Default)]

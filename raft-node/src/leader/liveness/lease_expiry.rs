@@ -20,15 +20,8 @@ use statemachine::{Command, NodeId, SessionId, State, Token};
 
 use super::failure_detector::FailureDetector;
 use super::loan_expiry::GuestRights;
+use super::{DRIFT_PERCENT, HEARTBEAT_TIMEOUT_MS, KILL_MARGIN_MS};
 
-/// Bound on the difference of clock rates, in percent of the TTL.
-pub const DRIFT_PERCENT: u64 = 1;
-/// Time from SIGKILL until no process of a rank is left, on a machine that can't be asked; in ms.
-pub const KILL_MARGIN_MS: u64 = 2_000;
-/// Agents send a heartbeat this often, in ms.
-pub const HEARTBEAT_INTERVAL_MS: u64 = 2_000;
-/// A node that is silent for longer gets no new work: three heartbeats.
-pub const HEARTBEAT_TIMEOUT_MS: u64 = 3 * HEARTBEAT_INTERVAL_MS;
 /// A proposed end that is not applied yet is proposed again after this long, in ms.
 const REPROPOSE_DELAY_MS: u64 = 2_000;
 /// Agents' shims enforce time limits. The leader steps in when a job overruns its limit and kill grace by this much, in

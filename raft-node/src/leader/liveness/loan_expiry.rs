@@ -15,7 +15,7 @@ use statemachine::federation::loans::Ledger;
 use statemachine::record::{Lease, Phase, Wish};
 use statemachine::{JobId, NodeId, State, TaskKey, Token};
 
-use super::lease_expiry::{DRIFT_PERCENT, KILL_MARGIN_MS};
+use super::{DRIFT_PERCENT, KILL_MARGIN_MS};
 
 /// A guest that has not started waits so long for home's first answer in a term, in ms.
 const FIRST_RESPONSE_TIMEOUT_MS: u64 = 10_000;

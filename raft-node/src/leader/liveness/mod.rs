@@ -4,3 +4,12 @@ mod failure_detector;
 pub mod heartbeats;
 pub mod lease_expiry;
 pub mod loan_expiry;
+
+/// Bound on the difference of clock rates, in percent of the TTL.
+pub const DRIFT_PERCENT: u64 = 1;
+/// Time from SIGKILL until no process of a rank is left, on a machine that can't be asked; in ms.
+pub const KILL_MARGIN_MS: u64 = 2_000;
+/// Agents send a heartbeat this often, in ms.
+pub const HEARTBEAT_INTERVAL_MS: u64 = 2_000;
+/// A node that is silent for longer gets no new work: three heartbeats.
+pub const HEARTBEAT_TIMEOUT_MS: u64 = 3 * HEARTBEAT_INTERVAL_MS;

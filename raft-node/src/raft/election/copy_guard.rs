@@ -22,8 +22,8 @@ use self::inquiry::Peers;
 use super::slow_disks::VOTE_TIMEOUT;
 use crate::data_dir::copy_detection::{self, DirOrigin};
 use crate::data_dir::identity::DataDir;
+use crate::mutex::locked;
 use crate::raft::Raft;
-use crate::raft::transport::pool::locked;
 use crate::raft::types::{LogId, Peer, TypeConfig};
 use crate::runtime::blocking;
 

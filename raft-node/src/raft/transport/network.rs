@@ -20,11 +20,10 @@ use tokio::sync::watch;
 use tonic::{Code, Status};
 
 use super::commit_piggyback::with_next_entries;
-use super::pool::{
-    CONNECT_TIMEOUT, Client, Pool, READ_INDEX_TIMEOUT, SNAPSHOT_TIMEOUT, TrafficClass, locked, with_timeout,
-};
+use super::pool::{CONNECT_TIMEOUT, Client, Pool, READ_INDEX_TIMEOUT, SNAPSHOT_TIMEOUT, TrafficClass, with_timeout};
 use super::wire::{self, AppendResponse, SnapshotHeader, Wire, WireError};
 use crate::log::LogReader;
+use crate::mutex::locked;
 use crate::raft::election::quorum_check::SentRequest;
 use crate::raft::election::slow_disks::VOTE_TIMEOUT;
 use crate::raft::snapshot::transfer::snapshot_parts;

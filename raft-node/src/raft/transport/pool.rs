@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use proto::Secret;
@@ -30,6 +30,7 @@ use trust::Tls;
 
 use super::address_book::AddressBook;
 use super::wire;
+use crate::mutex::locked;
 use crate::raft::election::quorum_check::QuorumCheck;
 use crate::raft::election::slow_disks::ElectionPacer;
 use crate::raft::types::{Peer, StoredMembership};
@@ -339,10 +340,6 @@ pub(super) async fn with_timeout<T>(
         Ok(answer) => answer,
         Err(_) => Err(Status::deadline_exceeded(format!("no answer within {} ms", limit.as_millis()))),
     }
-}
-
-pub(crate) fn locked<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
