@@ -18,8 +18,14 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::cluster::disk::Disk;
 use crate::cluster::network::{CLIENTS, Link, Network};
 use crate::cluster::{Cluster, WAIT_TIMEOUT};
-use crate::scenarios::nemesis::{GPUS, LEASE_TTL, NODES, REPLICAS};
 use file_damage::{Damage, Outcome};
+
+pub(crate) const REPLICAS: usize = 3;
+/// Simulated machines, so that the real one's cores don't bound the jobs.
+pub(crate) const NODES: [&str; 3] = ["n1", "n2", "n3"];
+pub(crate) const GPUS: &str = "sim:rtx4090x8";
+/// The shortest lease, as all jobs have it; a machine that is silent this long and a margin has lost its jobs.
+pub(crate) const LEASE_TTL: Duration = Duration::from_secs(10);
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]

@@ -9,9 +9,9 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use rustix::process::{Pid, Signal, kill_process};
 
+use super::{GPUS, REPLICAS};
 use crate::cluster::{Cluster, USER, WAIT_TIMEOUT, processes, shell_job};
 use crate::faults::{Injection, busy, comes_back, epoch};
-use crate::scenarios::nemesis::{GPUS, REPLICAS};
 
 /// For how long a copied agent tries to take the place of its original.
 const TAKEOVER_DURATION: Duration = Duration::from_secs(5);

@@ -10,9 +10,9 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
+use super::REPLICAS;
 use crate::cluster::{Cluster, USER, WAIT_TIMEOUT, shell_job};
 use crate::faults::Injection;
-use crate::scenarios::nemesis::REPLICAS;
 
 /// How long a squeezed replica is given to meet its limit.
 const EXHAUSTION_TIMEOUT: Duration = Duration::from_secs(10);

@@ -10,9 +10,9 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::operational::{applied, caught_up, copied_follower};
+use super::{GPUS, REPLICAS};
 use crate::cluster::{Cluster, WAIT_TIMEOUT};
 use crate::faults::{Injection, busy, comes_back, epoch};
-use crate::scenarios::nemesis::{GPUS, REPLICAS};
 
 /// How long a rotation may take: each replica starts twice, and each agent once.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(180);

@@ -18,7 +18,7 @@ use crate::checkers::reads;
 use crate::checkers::replica_checks::{self, Digests};
 use crate::cluster::network::{Link, Network};
 use crate::cluster::{Cluster, Setup, WAIT_TIMEOUT};
-use crate::faults::{Fault, Prerequisite, inject_fault};
+use crate::faults::{Fault, GPUS, LEASE_TTL, NODES, Prerequisite, REPLICAS, inject_fault};
 use crate::history::History;
 use crate::verdict::Verdict;
 use crate::workloads::jobs::{self, Accepted, JobWorkload, READERS, SUBMITTERS};
@@ -26,10 +26,6 @@ use crate::workloads::locks::{self, Lockers};
 use crate::workloads::submissions::Ack;
 use crate::workloads::watchers::{self, Watchers};
 
-pub(crate) const REPLICAS: usize = 3;
-/// Simulated machines, so that the real one's cores don't bound the jobs.
-pub(crate) const NODES: [&str; 3] = ["n1", "n2", "n3"];
-pub(crate) const GPUS: &str = "sim:rtx4090x8";
 /// Where the clients of locks leave their files, and the first number of their processes.
 const LOCKS: &str = "locks";
 const LOCKERS_FROM: usize = SUBMITTERS + READERS;
@@ -37,8 +33,6 @@ const LOCKERS_FROM: usize = SUBMITTERS + READERS;
 const DISK_MIB: u64 = 256;
 /// So few that each replica makes snapshots and purges its log within minutes.
 const SNAPSHOT_ENTRIES: &str = "500";
-/// The shortest lease, as all jobs have it; a machine that is silent this long and a margin has lost its jobs.
-pub(crate) const LEASE_TTL: Duration = Duration::from_secs(10);
 /// After the last fault every accepted job must end within this: a lease with its margin, a run, and a busy machine.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(90);
 
