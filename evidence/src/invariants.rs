@@ -53,7 +53,7 @@ struct Attempt {
 }
 
 impl Attempt {
-    fn to_fact(&self) -> Fact {
+    fn to_fact(self) -> Fact {
         self.at.fact(format!("attempt {} with token {}", self.number, self.token))
     }
 }
