@@ -17,7 +17,7 @@ use tokio_util::either::Either;
 
 use crate::certificate_verifier::{self, RevokedReplicas, Verifier};
 use crate::tls_config::{ALPN_H2, provider, server};
-use crate::{Authority, Ca, Certificate, Key, Role, SiteCertificate, TlsError};
+use crate::{Authority, Ca, Certificate, Role, SiteCertificate, TlsError};
 
 /// The settings for TLS with one cluster. Clones share them.
 #[derive(Clone)]

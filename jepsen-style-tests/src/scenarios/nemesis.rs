@@ -18,7 +18,7 @@ use crate::checkers::reads;
 use crate::checkers::replica_checks::{self, Digests};
 use crate::cluster::network::{Link, Network};
 use crate::cluster::{Cluster, Setup, WAIT_TIMEOUT};
-use crate::faults::{Fault, GPUS, LEASE_TTL, NODES, Prerequisite, REPLICAS, inject_fault};
+use crate::faults::{Fault, GPUS, NODES, Prerequisite, REPLICAS, inject_fault};
 use crate::history::History;
 use crate::verdict::Verdict;
 use crate::workloads::jobs::{self, Accepted, JobWorkload, READERS, SUBMITTERS};
