@@ -301,3 +301,25 @@ fn a_result_from_before_a_restore_is_dropped_if_a_partner_has_lost_its_history()
         assert_eq!(pair.home.state.index.queue.len(), usize::from(expected == "PENDING"));
     }
 }
+
+#[test]
+fn a_cancel_does_not_overwrite_the_result_that_a_restored_partner_has_yet_to_collect() {
+    let mut pair = Pair::new();
+    let (job, _, token) = pair.running(anywhere());
+    pair.there.run(Command::Restore { generation: 5, within_ms: 1 });
+    pair.home.run(Command::Cancel { job });
+    pair.settle();
+
+    let mut register = machine("b1", 1, 8);
+    register.finished.push(FinishedPart {
+        token,
+        exits: exits(0, 1, 0, ExitCause::Own),
+        consumed: Consumption::default(),
+    });
+    let (node, epoch) = pair.there.register(register);
+    pair.there.run(Command::History(History { node, epoch, parts: Vec::new(), is_last: true }));
+    pair.settle();
+    pair.there.wait(60_000);
+    pair.settle();
+    assert_eq!(pair.home.shown(job), "SUCCEEDED");
+}

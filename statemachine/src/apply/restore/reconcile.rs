@@ -206,6 +206,18 @@ impl State {
             && self.jobs.get(&id).is_some_and(|job| is_in_doubt(job.value.holds))
     }
 
+    /// Whether the job has a deferred result, or an attempt on a node that has not reported since the restore.
+    pub(crate) fn may_recover_result(&self, id: JobId) -> bool {
+        let Some(reconciliation) = &self.meta.reconciliation else { return false };
+        let lease = self.lease_of(id).and_then(|token| self.leases.get(&token));
+        let is_held = self.jobs.get(&id).is_some_and(|job| job.value.holds.restore);
+        self.recovered(id).and_then(Recovered::result).is_some()
+            || is_held
+                && lease.is_some_and(|lease| {
+                    lease.value.parts.iter().any(|part| reconciliation.awaited.contains(&part.node))
+                })
+    }
+
     pub(crate) fn defer_result(&mut self, id: JobId, result: TaskResult) {
         let is_held = self.jobs.get(&id).is_some_and(|job| job.value.holds.restore);
         self.set_recovered(id, Some(if is_held { Recovered::Result(result) } else { Recovered::LastResult(result) }));

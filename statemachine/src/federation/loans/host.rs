@@ -69,6 +69,8 @@ impl State {
             let wish = open.map_or(if is_over { Wish::Cancel } else { Wish::Keep }, |open| open.wish);
             match guest.last {
                 Some(_) if is_over && intake.over.len() < MAX_CHANGES => intake.over.push(loan),
+                // A cancel would overwrite a result from before the restore. Home repeats it with each ledger.
+                None if self.may_recover_result(guest.job) => {}
                 None if wish > guest.wish && intake.wishes.len() < MAX_CHANGES => intake.wishes.push((loan, wish)),
                 _ => {}
             }
