@@ -1,4 +1,4 @@
-//! docs/CLI.md and docs/security.md say what the program says. With ARES_WRITE_DOCS set, their generated parts are written instead.
+//! The generated parts of docs/reference/ match the program. With ARES_WRITE_DOCS set, they are rewritten instead.
 
 use std::collections::BTreeMap;
 use std::os::unix::process::CommandExt;
@@ -12,7 +12,7 @@ use proto::rpc::{Caller, Proof, Rule};
 fn the_page_has_the_codes_variables_and_reasons_of_the_program() {
     let help = |topic: &str| format!("```text\n{}```\n", run(ares(&["help", topic])).ok().out);
     compare(
-        "docs/CLI.md",
+        "docs/reference/cli.md",
         &[
             ("exit-codes", help("exit-codes")),
             ("environment", help("environment")),
@@ -24,7 +24,7 @@ fn the_page_has_the_codes_variables_and_reasons_of_the_program() {
 
 #[test]
 fn the_page_on_security_has_the_rules_of_all_calls() {
-    compare("docs/security.md", &[("roles", roles()), ("calls", calls())]);
+    compare("docs/reference/access-control.md", &[("roles", roles()), ("calls", calls())]);
 }
 
 #[test]
@@ -35,7 +35,7 @@ fn the_page_for_people_from_slurm_has_each_option() {
         format!("```text\n{}```\n", run(command).ok().out)
     };
     let programs = ["sbatch", "srun", "salloc", "squeue", "sacct", "sinfo", "scancel"];
-    compare("docs/from-slurm.md", &programs.map(|program| (program, help(program))));
+    compare("docs/reference/slurm.md", &programs.map(|program| (program, help(program))));
 }
 
 /// Editors read it from the repository, without a program.
@@ -70,11 +70,11 @@ fn every_command_and_topic_has_help() {
     let names: Vec<&str> =
         names.filter(|line| !line.starts_with("   ")).filter_map(|line| line.split_whitespace().next()).collect();
     assert!(names.len() >= 19 && names.contains(&"dev"), "{names:?}");
-    let page = include_str!("../../docs/CLI.md");
+    let page = include_str!("../../docs/reference/cli.md");
     for name in names {
         run(ares(&["help", name])).ok().shows(&[&format!("Usage: ares {name}")]);
         assert_eq!(run(ares(&["help", name])).out, run(ares(&[name, "-h"])).ok().out);
-        assert!(page.contains(&format!("`{name}")), "docs/CLI.md does not tell of {name}");
+        assert!(page.contains(&format!("`{name}")), "docs/reference/cli.md does not tell of {name}");
     }
     run(ares(&["help", "lock", "run"])).ok().shows(&["Usage: ares lock run"]);
 }

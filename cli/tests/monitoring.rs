@@ -116,7 +116,7 @@ fn queries_count_the_same_whichever_replicas_led() {
             series.push(json!({ "series": name, "values": values }));
         }
     }
-    let manual = std::fs::read_to_string(monitoring().join("../../docs/monitoring.md")).expect("it is there");
+    let manual = std::fs::read_to_string(monitoring().join("../../docs/admin/monitoring.md")).expect("it is there");
     let example = manual.split("```promql").nth(1).and_then(|rest| rest.split("```").next()).expect("an example");
     let mut queries = queries_of_grafana();
     queries.retain(|query| OF_ACCOUNTS.iter().any(|(name, _)| query.contains(name)));

@@ -1,4 +1,4 @@
-//! What the processes of a job inherit, as docs/machines.md lists it.
+//! What the processes of a job inherit, as docs/reference/job-environment.md lists it.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};

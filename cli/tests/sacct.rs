@@ -154,8 +154,8 @@ fn what_is_missing_is_named_with_the_command_to_type() {
         Site::of(LOG.lines().map(kept).collect::<String>())
     };
     let command = "Type on the Slurm cluster: sacct -a -D -X -P -S 2";
-    let page = include_str!("../../docs/slurm.md");
-    assert!(page.contains(&sacct_command("2026-11-01", "2026-12-01")), "docs/slurm.md has another command");
+    let page = include_str!("../../docs/guide/slurm.md");
+    assert!(page.contains(&sacct_command("2026-11-01", "2026-12-01")), "docs/guide/slurm.md has another command");
     for column in ["User", "Start", "Timelimit", "AllocTRES", "NodeList"] {
         without(column).simulate(&[]).misused(&[&format!("month.txt has no column {column}"), command]);
     }

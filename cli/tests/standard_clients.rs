@@ -17,7 +17,7 @@ use crate::http::get;
 use crate::ports::{curl, installed, program};
 use crate::secure::token;
 
-/// The name in the examples of docs/http.md. It is never resolved.
+/// The name in the examples of docs/admin/reverse-proxy.md. It is never resolved.
 const HOST: &str = "ares.example.org";
 
 /// The defaults of Python 3.13, in any version.
@@ -91,7 +91,8 @@ fn behind_proxy(name: &str, frame: &str, listen: [&str; 2], args: &[&str]) {
     let (scratch, site) = (tempfile::tempdir().expect("a directory"), format!("https://{HOST}"));
     let (dir, [cert, _]) = (scratch.path().display().to_string(), certificate(scratch.path()));
     let mut cluster = Cluster::founded(&["--bootstrap", "--secure", "--public-url", &site]);
-    let (_, example) = include_str!("../../docs/http.md").split_once(&format!("```{name}\n")).expect("an example");
+    let (_, example) =
+        include_str!("../../docs/admin/reverse-proxy.md").split_once(&format!("```{name}\n")).expect("an example");
     let example = example.split("```").next().unwrap_or_default();
     assert!(example.contains(listen[0]), "{example}");
     let config = frame.replace("{example}", &example.replace(listen[0], listen[1])).replace("{dir}", &dir);

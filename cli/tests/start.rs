@@ -137,7 +137,7 @@ fn request_ids(cluster: &Cluster) {
 
 fn gpus_of_a_process(cluster: &Cluster) {
     let hint = "One process gets 2 GPUs; if they lie on several machines, each has a process with its part.";
-    cluster.ares(&["run", "--gpus", "2", "--", "true"]).ok().says(&[hint, "docs/FRAMEWORKS.md"]);
+    cluster.ares(&["run", "--gpus", "2", "--", "true"]).ok().says(&[hint, "docs/guide/distributed-training.md"]);
     let launcher = cluster.ares(&["run", "--gpus", "2", "--", "sh", "-c", ":", "torchrun"]).ok();
     assert!(!launcher.err.contains(hint), "{launcher:?}");
     let options = ["submit", "--gpus", "2", "--gpu-ids", "index", "--rank-variables", "off", "--", "true"];

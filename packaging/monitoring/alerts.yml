@@ -1,4 +1,4 @@
-# Alerts on a cluster of Ares, for Prometheus: rule_files of prometheus.yml. docs/monitoring.md says what to do about each.
+# Alerts on a cluster of Ares, for Prometheus: rule_files of prometheus.yml. docs/admin/monitoring.md says what to do about each.
 groups:
   - name: ares
     rules:

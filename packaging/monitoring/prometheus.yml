@@ -1,4 +1,4 @@
-# The part of prometheus.yml that is about a cluster of Ares. docs/monitoring.md has more.
+# The part of prometheus.yml that is about a cluster of Ares. docs/admin/monitoring.md has more.
 rule_files:
   - alerts.yml
 scrape_configs:

@@ -1,4 +1,4 @@
-//! docs/LIMITS.md says what the program does: behind a value stands, as a comment, where the program has it.
+//! Each value in docs/reference/limits.md matches the constant named in the comment after it.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -67,17 +67,17 @@ fn computed(source: &str, expression: &str) -> u64 {
 
 #[test]
 fn the_page_has_the_programs_values() {
-    let page = read("docs/LIMITS.md");
+    let page = read("docs/reference/limits.md");
     let values = values(&page);
     assert!(values.len() > 40, "{values:?}");
     for (text, file, name) in &values {
         let source = read(file);
         let is = computed(&source, expression(&source, name));
-        assert_eq!(said(text), is, "docs/LIMITS.md says {text} of {name} in {file}, which is {is}");
+        assert_eq!(said(text), is, "docs/reference/limits.md says {text} of {name} in {file}, which is {is}");
     }
     let settings = serde_json::to_value(Settings::default()).expect("plain fields");
     let told: BTreeSet<&str> = values.iter().map(|(_, _, name)| *name).chain(INNER).collect();
     for name in settings.as_object().expect("a struct").keys() {
-        assert!(told.contains(name.as_str()), "docs/LIMITS.md does not tell of {name}");
+        assert!(told.contains(name.as_str()), "docs/reference/limits.md does not tell of {name}");
     }
 }

@@ -23,7 +23,7 @@ const ALPN_HTTP1: &[u8] = b"http/1.1";
 /// take milliseconds longer.
 #[expect(
     deprecated,
-    reason = "ring has no post-quantum key exchange, see docs/decisions/0027-a-ca-of-the-clusters-own.md"
+    reason = "ring has no post-quantum key exchange, see docs/decisions/0027-built-in-ca.md"
 )]
 pub(crate) fn provider() -> CryptoProvider {
     CryptoProvider {

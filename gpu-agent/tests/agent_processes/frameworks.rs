@@ -1,5 +1,6 @@
-//! The lines of docs/FRAMEWORKS.md with the real frameworks, on CPUs. Only where ARES_FRAMEWORKS names a virtual environment that has
-//! them (docs/FRAMEWORKS.md says how it is made): it takes minutes. ARES_FRAMEWORKS_ONLY runs the lines whose name has that word.
+//! Runs the commands of docs/guide/distributed-training.md with the real frameworks, on CPUs. This takes minutes, so it
+//! runs only if ARES_FRAMEWORKS names a virtual environment that has them (see docs/reference/job-environment.md).
+//! ARES_FRAMEWORKS_ONLY selects commands by name.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-"""What `train.py` of docs/FRAMEWORKS.md does to begin with, on CPUs."""
+"""What `train.py` of docs/guide/distributed-training.md does to begin with, on CPUs."""
 import os
 
 import torch

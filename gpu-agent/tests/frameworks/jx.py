@@ -1,4 +1,4 @@
-"""JAX adds up over all devices, as docs/FRAMEWORKS.md says it for several machines."""
+"""JAX adds up over all devices, as docs/guide/distributed-training.md says it for several machines."""
 import os
 
 import jax

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use job_runtime::fenced_files;
 use proto::{Client, v1};
-use rand::{RngExt, SeedableRng};
 use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 

@@ -74,7 +74,7 @@ fn after_help() -> String {
     let policies = Policy::ALL.iter().map(|policy| format!("  {:<15} {}", policy.name, policy.about));
     format!(
         "Policies:\n{}\n\nFiles are tables with a head line, as programs and spreadsheets save them as text, plain or gzip; an \
-         empty field is unknown. A tenant whose name is a type of machines has these for itself. docs/SCHEDULING.md explains the figures.",
+         empty field is unknown. A tenant whose name is a type of machines has these for itself. docs/reference/simulator.md explains the figures.",
         policies.collect::<Vec<_>>().join("\n")
     )
 }

@@ -87,7 +87,7 @@ pub fn many_gpus(spec: &v1::JobSpec) -> Option<String> {
         _ => format!("One process gets {to}{gpus} GPUs"),
     };
     Some(format!(
-        "{gets}. --ranks-per-node starts several, and docs/FRAMEWORKS.md has the line for torchrun, Lightning, \
+        "{gets}. --ranks-per-node starts several, and docs/guide/distributed-training.md has the line for torchrun, Lightning, \
          DeepSpeed and others."
     ))
 }

@@ -54,7 +54,7 @@ const SAME: [(&str, &str, &str); 41] = [
     ("--container-workdir", "", "--workdir"),
     ("--container-env", "", "--container-env"),
 ];
-/// Options that change nothing which matters here: Ares does so by itself, or chooses better. docs/slurm.md lists them.
+/// Options that are accepted and have no effect. docs/reference/slurm.md lists them.
 const QUIET: [(&str, &str); 29] = [
     ("--requeue", ""),
     ("--wait-all-nodes", ""),

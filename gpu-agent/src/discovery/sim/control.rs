@@ -81,7 +81,7 @@ pub fn answer(line: &str, sim: &SimBackend) -> String {
         Ok(verb) => verb,
         Err(error) => {
             return format!(
-                "expected {{\"do\":\"xid\",\"gpu\":SLOT,\"code\":N}} or another line of docs/gpus.md: {error}"
+                "expected {{\"do\":\"xid\",\"gpu\":SLOT,\"code\":N}} or another line of docs/reference/gpus.md: {error}"
             );
         }
     };

@@ -1,7 +1,7 @@
 //! When each planning cycle runs, and how far it looks. Pure: the planner's loop and the simulation tell the time.
 //!
 //! After a long cycle the planner rests, and meanwhile plans for the front of the queue alone
-//! (docs/decisions/0059-short-cycles-between-long-ones.md).
+//! (docs/decisions/0059-short-planning-cycles.md).
 
 use std::sync::Arc;
 use std::time::Duration;

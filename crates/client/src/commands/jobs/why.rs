@@ -20,7 +20,7 @@ use crate::selectors::OneJob;
 /// Shown below the command's help; the arguments are those of `ares show`.
 pub const AFTER_HELP: &str = "\
 Any replica answers, with the planner's own code. The interval of the start goes from \"all that runs ends now\" to \"it uses
-its whole time limit\"; each change was planned with. docs/CLI.md lists the codes.";
+its whole time limit\"; each change was planned with. docs/reference/cli.md lists the codes.";
 
 pub fn run(args: OneJob, global: Global) -> Outcome {
     let client = client(&global)?;
