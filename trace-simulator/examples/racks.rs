@@ -18,7 +18,7 @@ use statemachine::command::{Preempt, SetPriority, TaskPlacement};
 use statemachine::nodes::network_domain::{Level, Topology};
 use statemachine::spec::Shape;
 use statemachine::{Command, JobId, Outcome, Token};
-use trace_simulator::dice::Dice;
+use trace_simulator::rng::Rng;
 
 const MACHINES: usize = 1_250;
 const GPUS: usize = 8;
@@ -79,10 +79,10 @@ struct Ask {
 }
 
 fn draw(seed: u64, most: u64) -> Vec<Ask> {
-    let (mut dice, mut more) = (Dice::new(seed), Dice::new(seed ^ u64::MAX));
+    let (mut rng, mut more) = (Rng::new(seed), Rng::new(seed ^ u64::MAX));
     let mut asks = Vec::new();
     for _ in 0..JOBS {
-        let mut at = dice.below(100);
+        let mut at = rng.below(100);
         let size = SIZES.iter().find(|(weight, ..)| {
             let hit = at < *weight;
             at = at.saturating_sub(*weight);
@@ -90,23 +90,23 @@ fn draw(seed: u64, most: u64) -> Vec<Ask> {
         });
         let (_, nodes, gpus) = *size.expect("the weights add up to 100");
         // 10 min to 21 h, each octave as often as any other.
-        let runs_ms = ((10 + dice.below(10)) << dice.below(7)) as u64 * MINUTE;
+        let runs_ms = ((10 + rng.below(10)) << rng.below(7)) as u64 * MINUTE;
         let collectives = if nodes > 1 { 10 * more.below(most as usize / 10 + 1) as u64 } else { 0 };
         let longest_ms = runs_ms * (100 + collectives * (SLOWEST - 1)) / 100;
-        let limit_ms = longest_ms * [2, 3, 4, 8][dice.below(4)] / 2;
-        let class = ["low", "low", "low", "low", "low", "low", "", "", "", "urgent"][dice.below(10)];
+        let limit_ms = longest_ms * [2, 3, 4, 8][rng.below(4)] / 2;
+        let class = ["low", "low", "low", "low", "low", "low", "", "", "", "urgent"][rng.below(10)];
         asks.push(Ask { at_ms: 0, nodes, gpus, runs_ms, collectives, limit_ms, class });
     }
     let gpu_ms: u64 = asks.iter().map(|ask| u64::from(ask.nodes) * u64::from(ask.gpus) * ask.runs_ms).sum();
     let span_ms = gpu_ms * 100 / (MACHINES * GPUS) as u64 / LOAD;
-    let mut times: Vec<u64> = (0..JOBS).map(|_| dice.below(span_ms as usize) as u64).collect();
+    let mut times: Vec<u64> = (0..JOBS).map(|_| rng.below(span_ms as usize) as u64).collect();
     times.sort_unstable();
     asks.iter_mut().zip(times).for_each(|(ask, at_ms)| ask.at_ms = at_ms);
     asks
 }
 
 #[derive(Default)]
-struct Figures {
+struct Metrics {
     /// Starts of gangs that a rack could hold, and those of them in one.
     fit: u64,
     whole: u64,
@@ -132,7 +132,7 @@ struct Play {
     started: BTreeSet<JobId>,
     now_ms: u64,
     last_ask_ms: u64,
-    figures: Figures,
+    metrics: Metrics,
 }
 
 impl Play {
@@ -168,12 +168,12 @@ impl Play {
             started: BTreeSet::new(),
             now_ms,
             last_ask_ms,
-            figures: Figures::default(),
+            metrics: Metrics::default(),
         };
         (play, shapes)
     }
 
-    fn run(mut self, shapes: &[Shape]) -> Figures {
+    fn run(mut self, shapes: &[Shape]) -> Metrics {
         loop {
             let end = self.ends.peek().map(|Reverse((at, _))| *at);
             let ask = self.asks.get(self.jobs.len()).map(|ask| ask.at_ms);
@@ -195,12 +195,12 @@ impl Play {
         }
         assert_eq!(self.started.len(), JOBS, "all of them ran");
         self.site.state.check().expect("all invariants hold");
-        self.figures
+        self.metrics
     }
 
     /// To this time, in which nothing changes.
     fn pass(&mut self, to_ms: u64) {
-        let (state, figures) = (&self.site.state, &mut self.figures);
+        let (state, metrics) = (&self.site.state, &mut self.metrics);
         let ms = to_ms.min(self.last_ask_ms).saturating_sub(self.now_ms);
         let idle: u64 = state.allocs.iter().map(|(_, alloc)| u64::from(alloc.free_gpus.count_ones())).sum();
         let asks = |job: &JobId| {
@@ -210,8 +210,8 @@ impl Play {
         // The waiting jobs, in their order, on idle GPUs as if these were together.
         let waiting = state.index.queue.keys().map(|key| asks(&key.task.job));
         let left = waiting.fold(idle, |left, ask| left.checked_sub(ask).unwrap_or(left));
-        figures.used += ((MACHINES * GPUS) as u64 - idle) * ms;
-        figures.idle += (idle - left) * ms;
+        metrics.used += ((MACHINES * GPUS) as u64 - idle) * ms;
+        metrics.idle += (idle - left) * ms;
         self.now_ms = to_ms.max(self.now_ms);
         self.site.state.meta.clock_ms = self.site.state.meta.clock_ms.max(self.now_ms);
     }
@@ -235,9 +235,9 @@ impl Play {
         let ask = &self.asks[self.jobs.binary_search(&job).expect("a job of the trace")];
         self.site.started(token);
         if self.started.insert(job) {
-            self.figures.waits_ms.push(self.now_ms - ask.at_ms);
+            self.metrics.waits_ms.push(self.now_ms - ask.at_ms);
         }
-        let slower = if ask.nodes > 1 { self.figures.count_gang(ask, place) } else { 100 };
+        let slower = if ask.nodes > 1 { self.metrics.count_gang(ask, place) } else { 100 };
         let runs_ms = ask.runs_ms * (100 - ask.collectives) / 100 + ask.runs_ms * ask.collectives * slower / 10_000;
         self.ends.push(Reverse((self.now_ms + runs_ms, token)));
     }
@@ -247,14 +247,14 @@ impl Play {
         let leases = made.victims.iter().filter_map(|token| self.site.state.leases.get(token));
         let lost: u64 = leases.map(|lease| self.site.state.loss(&lease.value).gpu_ms).sum();
         if matches!(self.site.command(Command::Preempt(made.clone())), Outcome::Done(_)) {
-            self.figures.lost += lost;
-            self.figures.preempted += made.victims.len() as u64;
+            self.metrics.lost += lost;
+            self.metrics.preempted += made.victims.len() as u64;
             made.victims.iter().for_each(|token| self.site.drain(*token));
         }
     }
 }
 
-impl Figures {
+impl Metrics {
     /// How long its collectives take, in percent of the shortest time.
     fn count_gang(&mut self, ask: &Ask, place: &TaskPlacement) -> u64 {
         let crossed = |size: usize| {
@@ -278,7 +278,7 @@ impl Figures {
         100 * best_mbps / mbps
     }
 
-    fn add(&mut self, more: Figures) {
+    fn add(&mut self, more: Metrics) {
         self.fit += more.fit;
         self.whole += more.whole;
         self.mbps += more.mbps;
@@ -310,30 +310,30 @@ fn main() {
 
 fn run(seeds: &[u64], most: u64, name: &str, how: How) {
     let began = Instant::now();
-    let (mut figures, mut all_ms) = (Figures::default(), 0);
+    let (mut metrics, mut all_ms) = (Metrics::default(), 0);
     for seed in seeds {
         let (play, shapes) = Play::new(how, draw(*seed, most));
         all_ms += play.last_ask_ms * (MACHINES * GPUS) as u64;
-        figures.add(play.run(&shapes));
+        metrics.add(play.run(&shapes));
     }
-    figures.waits_ms.sort_unstable();
+    metrics.waits_ms.sort_unstable();
     let hours = |gpu_ms: u64| gpu_ms as f64 / 3_600_000.0 / seeds.len() as f64;
     let percent = |part: u64, all: u64| 100.0 * part as f64 / all as f64;
-    let waits = figures.waits_ms.len();
+    let waits = metrics.waits_ms.len();
     println!(
         "{name}: {:.1} % of {} gangs that fit a rack are in one; bandwidth {:.1} % of the optimum; used {:.1} %; \
          GPU-hours a seed: {:.0} used, {:.0} idle that the waiting jobs would take, were they together, {:.0} lost to {} preemptions; \
          wait mean {:.1} min, p99 {:.1} h; {:.0} s",
-        percent(figures.whole, figures.fit),
-        figures.fit,
-        percent(figures.mbps, figures.best_mbps),
-        percent(figures.used, all_ms),
-        hours(figures.used),
-        hours(figures.idle),
-        hours(figures.lost),
-        figures.preempted / seeds.len() as u64,
-        figures.waits_ms.iter().sum::<u64>() as f64 / waits as f64 / MINUTE as f64,
-        figures.waits_ms[waits * 99 / 100] as f64 / 3_600_000.0,
+        percent(metrics.whole, metrics.fit),
+        metrics.fit,
+        percent(metrics.mbps, metrics.best_mbps),
+        percent(metrics.used, all_ms),
+        hours(metrics.used),
+        hours(metrics.idle),
+        hours(metrics.lost),
+        metrics.preempted / seeds.len() as u64,
+        metrics.waits_ms.iter().sum::<u64>() as f64 / waits as f64 / MINUTE as f64,
+        metrics.waits_ms[waits * 99 / 100] as f64 / 3_600_000.0,
         began.elapsed().as_secs_f64()
     );
 }

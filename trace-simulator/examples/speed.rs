@@ -5,8 +5,8 @@
 use std::fmt::Write;
 use std::time::Instant;
 
-use trace_simulator::dice::Dice;
 use trace_simulator::policy::Policy;
+use trace_simulator::rng::Rng;
 use trace_simulator::slurm::{GroupBy, compare};
 use trace_simulator::trace::{Trace, read};
 use trace_simulator::{Options, run};
@@ -17,17 +17,17 @@ const ROWS: usize = 1_000_000;
 
 /// More demand than 1,250 machines of 8 GPUs have: 1 to 64 GPUs, heavy-tailed run times, limits of 1 to 10 times those.
 fn overloaded() -> Trace {
-    let mut dice = Dice::new(1);
+    let mut rng = Rng::new(1);
     let mut submit_s = 0;
     let mut jobs = String::from("id,submit_s,duration_s,gpus,tenant,requested_s\n");
     for id in 0..JOBS {
-        submit_s += [0, 0, 1, 1, 2][dice.below(5)];
-        let gpus = [1, 1, 1, 1, 1, 2, 4, 8, 8, 64][dice.below(10)];
+        submit_s += [0, 0, 1, 1, 2][rng.below(5)];
+        let gpus = [1, 1, 1, 1, 1, 2, 4, 8, 8, 64][rng.below(10)];
         // Each half as often as the one before it is twice as long.
-        let doublings = (0..9).take_while(|_| dice.below(2) == 0).count();
-        let duration_s = (200 + dice.below(200)) << doublings;
-        let requested_s = 60 + duration_s * [2, 3, 6, 20][dice.below(4)] / 2;
-        let _ = writeln!(jobs, "{id},{submit_s},{duration_s},{gpus},u{},{requested_s}", dice.below(300));
+        let doublings = (0..9).take_while(|_| rng.below(2) == 0).count();
+        let duration_s = (200 + rng.below(200)) << doublings;
+        let requested_s = 60 + duration_s * [2, 3, 6, 20][rng.below(4)] / 2;
+        let _ = writeln!(jobs, "{id},{submit_s},{duration_s},{gpus},u{},{requested_s}", rng.below(300));
     }
     let nodes: String = (0..1_250).map(|node| format!("n{node},8\n")).collect();
     read(("jobs", &jobs), ("nodes", &format!("name,gpus\n{nodes}"))).expect("a well-formed trace")
@@ -37,17 +37,17 @@ fn overloaded() -> Trace {
 fn month() -> String {
     // A midnight.
     const BEGIN_S: usize = 20_000 * 86_400;
-    let mut dice = Dice::new(2);
+    let mut rng = Rng::new(2);
     let mut log = String::from("JobID|User|State|Submit|Start|End|Timelimit|AllocTRES\n");
     for id in 0..ROWS / 3 {
-        let start_s = BEGIN_S + dice.below(30 * 86_400);
-        let gpus = [0, 0, 1, 1, 1, 1, 2, 4, 8, 16][dice.below(10)];
-        let doublings = (0..9).take_while(|_| dice.below(2) == 0).count();
-        let end_s = start_s + ((800 + dice.below(800)) << doublings);
-        let limit = ["04:00:00", "1-00:00:00", "2-00:00:00", "7-00:00:00"][(doublings / 2 + dice.below(2)).min(3)];
+        let start_s = BEGIN_S + rng.below(30 * 86_400);
+        let gpus = [0, 0, 1, 1, 1, 1, 2, 4, 8, 16][rng.below(10)];
+        let doublings = (0..9).take_while(|_| rng.below(2) == 0).count();
+        let end_s = start_s + ((800 + rng.below(800)) << doublings);
+        let limit = ["04:00:00", "1-00:00:00", "2-00:00:00", "7-00:00:00"][(doublings / 2 + rng.below(2)).min(3)];
         let has = format!("cpu={},mem={}G,gres/gpu={gpus},node={}", 4 + 8 * gpus, 8 + 60 * gpus, 1 + gpus / 9);
         for step in ["", ".batch", ".extern"] {
-            let user = if step.is_empty() { format!("u{}", dice.below(300)) } else { String::new() };
+            let user = if step.is_empty() { format!("u{}", rng.below(300)) } else { String::new() };
             let _ = writeln!(log, "{id}{step}|{user}|COMPLETED|{start_s}|{start_s}|{end_s}|{limit}|{has}");
         }
     }
@@ -67,8 +67,10 @@ fn main() {
     compare_month();
     let trace = overloaded();
     let began = Instant::now();
-    let figures = run(&trace, &Policy::by_name("easy").expect("a policy"), Options::default()).figures(&trace);
-    println!("{:.1} s; {figures:?}", began.elapsed().as_secs_f64());
-    assert_eq!(figures.jobs as usize, JOBS, "all of them end");
-    assert!(figures.wait_mean > 100_000, "the cluster was not full: {figures:?}");
+    let metrics = run(&trace, &Policy::by_name("easy").expect("a policy"), Options::default())
+        .expect("a schedule")
+        .metrics(&trace);
+    println!("{:.1} s; {metrics:?}", began.elapsed().as_secs_f64());
+    assert_eq!(metrics.jobs as usize, JOBS, "all of them end");
+    assert!(metrics.wait_mean > 100_000, "the cluster was not full: {metrics:?}");
 }

@@ -1,31 +1,28 @@
-//! Runs job traces in virtual time to compare policies: reads lists of jobs and machines, starts the jobs under a named
-//! policy, and gives the figures. `saturation` fills a cluster until nothing fits. `slurm` compares what a Slurm site did
-//! with what a cluster would have done. Text in, figures out: the caller has the files and the clock.
+//! Replays job traces in virtual time. Text in, metrics out: the caller has the files and the clock.
+//!
+//! - `trace` reads jobs and machines, and `schedule` holds the result and its metrics.
+//! - `planner` runs them through the product's own scheduler.
+//! - `baseline` and `placement` are the policies from the literature that it is compared with.
+//! - `slurm` compares a Slurm accounting log with what the planner would have done.
 
 #![forbid(unsafe_code)]
 
-pub mod course;
-pub mod dice;
-mod floor;
-pub mod fragmentation;
-mod names;
+pub mod baseline;
+mod interner;
+pub mod placement;
+mod planner;
 pub mod policy;
-mod pools;
-pub mod profile;
-mod queue;
-pub mod saturation;
-pub mod score;
+pub mod resources;
+pub mod rng;
+pub mod schedule;
 pub mod slurm;
-mod table;
 pub mod trace;
-mod turns;
-mod waiting;
-pub mod world;
 
-use course::Course;
-use policy::{Policy, Queue};
-pub use pools::shares;
+pub use planner::workload::SimulationError;
+use policy::{Policy, Scheduler};
+use schedule::Schedule;
 use trace::Trace;
+pub use trace::pools::shares;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Options {
@@ -37,19 +34,15 @@ pub struct Options {
 }
 
 /// Runs each pool of the trace under the policy.
-pub fn run(trace: &Trace, policy: &Policy, options: Options) -> Course {
-    let mut course = Course { journeys: vec![None; trace.jobs.len()], spells: Vec::new() };
-    for pool in pools::pools(trace, options.pooled) {
-        let states_limits = pool.jobs.iter().any(|job| trace.jobs[*job].requested_s.is_some());
-        let queue = match policy.queue {
-            Queue::RatioOrTurns if !states_limits => {
-                turns::run(trace, pool, policy, options.seed, shares(trace, options.pooled), &mut course);
-                continue;
-            }
-            Queue::RatioOrTurns => Queue::ResponseRatio,
-            queue => queue,
+pub fn run(trace: &Trace, policy: &Policy, options: Options) -> Result<Schedule, SimulationError> {
+    let mut schedule = Schedule::new(trace.jobs.len());
+    let (scheduler, shares) = (policy.scheduler_for(trace), shares(trace, options.pooled));
+    for pool in trace::pools::pools(trace, options.pooled).iter().filter(|pool| !pool.jobs.is_empty()) {
+        let of_pool = match scheduler {
+            Scheduler::Planner => planner::driver::simulate(&planner::from_trace::workload(trace, pool, &shares))?,
+            Scheduler::Baseline(queue) => baseline::queue::simulate(trace, pool, queue, policy.score, options.seed),
         };
-        queue::run(trace, pool, &Policy { queue, ..*policy }, options.seed, &mut course);
+        schedule.merge(of_pool, &pool.jobs);
     }
-    course
+    Ok(schedule)
 }

@@ -1,6 +1,7 @@
 //! The policies by name: which waiting jobs start, and on which machines.
 
-use crate::score::Score;
+use crate::placement::score::Score;
+use crate::trace::Trace;
 
 /// Which waiting jobs of a pool start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -12,50 +13,63 @@ pub enum Queue {
     /// In order of arrival. The first `depth` jobs that don't fit get planned starts, and later jobs start only if they
     /// delay none of them.
     Easy { depth: usize },
-    /// As `Easy` with one planned start, but in the order in which a cluster ranks the jobs of a tenant
-    /// (`scheduling::queue::tenant_queue`): by the response ratio. Planned starts rest on limits, not on guesses.
+    /// As `Easy` with one planned start, but highest response ratio first, by predicted run times.
     ResponseRatio,
-    /// As `ResponseRatio`; in a pool where no job has a limit, turns with preemption.
-    RatioOrTurns,
 }
 
-/// A queue and a score under one name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scheduler {
+    /// `scheduling::plan`, which also chooses the machines.
+    Planner,
+    Baseline(Queue),
+}
+
+/// A scheduler and a placement score under one name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
     pub name: &'static str,
-    pub queue: Queue,
+    pub scheduler: Scheduler,
     pub score: Score,
     pub about: &'static str,
 }
 
-const fn named(name: &'static str, queue: Queue, score: Score, about: &'static str) -> Policy {
-    Policy { name, queue, score, about }
+const fn baseline(name: &'static str, queue: Queue, score: Score, about: &'static str) -> Policy {
+    Policy { name, scheduler: Scheduler::Baseline(queue), score, about }
 }
 
 impl Policy {
     pub const ALL: [Policy; 11] = [
-        named(
-            "default",
-            Queue::RatioOrTurns,
-            Score::LeastLoss,
-            "as `ratio`, but turns where no job has a limit; least loss of shared GPUs",
-        ),
-        named(
+        Policy {
+            name: "default",
+            scheduler: Scheduler::Planner,
+            score: Score::LeastLoss,
+            about: "a cluster's own planner; with GPU fractions or --saturate: `ratio`, least loss of shared GPUs",
+        },
+        baseline(
             "ratio",
             Queue::ResponseRatio,
             Score::BestFit,
-            "response ratio by learned run times with one protected reservation, as a cluster; best fit",
+            "response ratio by learned run times with one protected reservation; best fit",
         ),
-        named("easy", Queue::Easy { depth: 1 }, Score::BestFit, "arrival with one protected reservation; best fit"),
-        named("fifo", Queue::Fifo, Score::BestFit, "arrival, stops at the first that does not fit; best fit"),
-        named("fifo-skip", Queue::FifoSkip, Score::BestFit, "arrival, skips what does not fit; best fit"),
-        named("first-fit", Queue::FifoSkip, Score::First, "fifo-skip; the first machine with room"),
-        named("random", Queue::FifoSkip, Score::Random, "fifo-skip; any machine with room, by the seed"),
-        named("best-fit", Queue::FifoSkip, Score::BestFit, "fifo-skip; the fewest cores and GPUs left"),
-        named("gpu-packing", Queue::FifoSkip, Score::GpuPacking, "fifo-skip; shared GPUs, then used machines"),
-        named("gpu-clustering", Queue::FifoSkip, Score::GpuClustering, "fifo-skip; jobs of one size together"),
-        named("fgd", Queue::FifoSkip, Score::Fgd, "fifo-skip; fragmentation gradient descent (ATC '23)"),
+        baseline("easy", Queue::Easy { depth: 1 }, Score::BestFit, "arrival with one protected reservation; best fit"),
+        baseline("fifo", Queue::Fifo, Score::BestFit, "arrival, stops at the first that does not fit; best fit"),
+        baseline("fifo-skip", Queue::FifoSkip, Score::BestFit, "arrival, skips what does not fit; best fit"),
+        baseline("first-fit", Queue::FifoSkip, Score::First, "fifo-skip; the first machine with room"),
+        baseline("random", Queue::FifoSkip, Score::Random, "fifo-skip; any machine with room, by the seed"),
+        baseline("best-fit", Queue::FifoSkip, Score::BestFit, "fifo-skip; the fewest cores and GPUs left"),
+        baseline("gpu-packing", Queue::FifoSkip, Score::GpuPacking, "fifo-skip; shared GPUs, then used machines"),
+        baseline("gpu-clustering", Queue::FifoSkip, Score::GpuClustering, "fifo-skip; jobs of one size together"),
+        baseline("fgd", Queue::FifoSkip, Score::Fgd, "fifo-skip; fragmentation gradient descent (ATC '23)"),
     ];
+
+    /// The planner allocates whole GPUs, so a trace with fractions gets the nearest baseline instead.
+    pub fn scheduler_for(&self, trace: &Trace) -> Scheduler {
+        let has_fractions = trace.jobs.iter().any(|job| job.request.is_share());
+        match self.scheduler {
+            Scheduler::Planner if has_fractions => Scheduler::Baseline(Queue::ResponseRatio),
+            scheduler => scheduler,
+        }
+    }
 
     pub fn by_name(name: &str) -> Option<Policy> {
         Self::ALL.iter().find(|policy| policy.name == name).copied()

@@ -1,16 +1,16 @@
-//! Traces in virtual time: the published EASY schedules of two real logs, job by job; the default policy on three logs;
+//! Traces in virtual time: the published EASY schedules of two real logs, job by job; time slicing by the planner;
 //! and that nothing depends on a run time that has not passed. The logs are in $ARES_TEST_DATA/traces.
 
 mod traces;
 
 use std::collections::BTreeMap;
 
-use trace_simulator::course::Course;
-use trace_simulator::dice::Dice;
-use trace_simulator::policy::{Policy, Queue};
-use trace_simulator::profile::Profile;
+use trace_simulator::Options;
+use trace_simulator::baseline::profile::Profile;
+use trace_simulator::policy::{Policy, Queue, Scheduler};
+use trace_simulator::rng::Rng;
+use trace_simulator::schedule::Schedule;
 use trace_simulator::trace::{Trace, TraceJob, read};
-use trace_simulator::{Options, run, shares};
 use traces::unpacked;
 
 /// The log and its published waits by job.
@@ -27,14 +27,18 @@ fn slowdowns<'a>(jobs: impl Iterator<Item = (&'a TraceJob, u64)>) -> u64 {
     jobs.map(|(job, wait)| ((wait + job.duration_s) * 1_000 / job.duration_s.max(10)).max(1_000)).sum()
 }
 
+fn run(trace: &Trace, policy: &Policy, options: Options) -> Schedule {
+    trace_simulator::run(trace, policy, options).expect("a schedule")
+}
+
 fn policy(queue: Queue) -> Policy {
-    Policy { queue, ..Policy::by_name("easy").expect("a policy") }
+    Policy { scheduler: Scheduler::Baseline(queue), ..Policy::by_name("easy").expect("a policy") }
 }
 
 /// By job, the seconds that it waited.
 fn waits(trace: &Trace, queue: Queue) -> Vec<Option<u64>> {
-    let course = run(trace, &policy(queue), Options::default());
-    (0..trace.jobs.len()).map(|job| course.wait_s(trace, job)).collect()
+    let schedule = run(trace, &policy(queue), Options::default());
+    (0..trace.jobs.len()).map(|job| schedule.wait_s(trace, job)).collect()
 }
 
 fn agrees(name: &str) {
@@ -52,28 +56,28 @@ fn agrees(name: &str) {
     assert!(ours.abs_diff(theirs) * 1_000 <= theirs, "{name}: {ours} thousandths, published {theirs}");
 }
 
-/// The default policy waits less than the best published one without hindsight (58.9 and 65.1), and its worst job is no
+/// The ratio policy waits less than the best published one without hindsight (58.9 and 65.1), and its worst job is no
 /// worse than twice the worst under EASY (14,805 and 10,953; 262,194 s and 459,740 s).
 fn waits_less(name: &str, mean: u64, worst: u64, worst_wait_s: u64) {
     let (trace, _) = log(name);
-    let course = run(&trace, &Policy::by_name("default").expect("a policy"), Options::default());
-    let figures = course.figures(&trace);
-    println!("{name}: {figures:?}");
-    assert_eq!(figures.jobs as usize, trace.jobs.len());
-    assert!(figures.bounded_slowdown_mean <= mean * 1_000, "{name}: {figures:?}");
-    assert!(figures.bounded_slowdown_max <= 2 * worst * 1_000, "{name}: {figures:?}");
-    assert!(figures.wait_max <= 2 * worst_wait_s * 1_000, "{name}: {figures:?}");
+    let schedule = run(&trace, &policy(Queue::ResponseRatio), Options::default());
+    let metrics = schedule.metrics(&trace);
+    println!("{name}: {metrics:?}");
+    assert_eq!(metrics.jobs as usize, trace.jobs.len());
+    assert!(metrics.bounded_slowdown_mean <= mean * 1_000, "{name}: {metrics:?}");
+    assert!(metrics.bounded_slowdown_max <= 2 * worst * 1_000, "{name}: {metrics:?}");
+    assert!(metrics.wait_max <= 2 * worst_wait_s * 1_000, "{name}: {metrics:?}");
 }
 
 #[test]
 #[ignore = "needs ARES_TEST_DATA"]
-fn the_default_policy_waits_less_on_kth_sp2() {
+fn the_ratio_policy_waits_less_on_kth_sp2() {
     waits_less("kth-sp2", 58, 14_805, 262_194);
 }
 
 #[test]
 #[ignore = "needs ARES_TEST_DATA"]
-fn the_default_policy_waits_less_on_sdsc_sp2() {
+fn the_ratio_policy_waits_less_on_sdsc_sp2() {
     waits_less("sdsc-sp2", 65, 10_953, 459_740);
 }
 
@@ -112,8 +116,8 @@ fn a_small_job_passes_only_where_it_delays_no_reservation() {
 /// out anew among those, long enough for them not to have ended.
 #[test]
 fn durations_that_have_not_passed_decide_nothing() {
-    let mut dice = Dice::new(7);
-    let mut draw = |most: usize| dice.below(most) as u64;
+    let mut rng = Rng::new(7);
+    let mut draw = |most: usize| rng.below(most) as u64;
     let rows: Vec<(u64, u64, u32, u64)> = (0..400)
         .map(|at| {
             let limit = [20, 60, 300, 900][draw(4) as usize];
@@ -151,23 +155,24 @@ fn durations_that_have_not_passed_decide_nothing() {
 /// The same where GPUs go round, for each time that a job holds any.
 #[test]
 fn nor_where_gpus_go_round() {
-    let mut dice = Dice::new(11);
-    let line = |at: usize, dice: &mut Dice| {
-        let duration = [300, 2_000, 9_000, 40_000][dice.below(4)] + dice.below(300);
-        format!("{at},{},{duration},{}\n", at * 1_700 + dice.below(900), 1 + dice.below(8))
+    let mut rng = Rng::new(11);
+    let line = |at: usize, rng: &mut Rng| {
+        let duration = [300, 2_000, 9_000, 40_000][rng.below(4)] + rng.below(300);
+        format!("{at},{},{duration},{}\n", at * 1_700 + rng.below(900), 1 + rng.below(8))
     };
-    let rows: String = (0..300).map(|at| line(at, &mut dice)).collect();
+    let rows: String = (0..300).map(|at| line(at, &mut rng)).collect();
     let text = format!("id,submit_s,duration_s,gpus\n{rows}");
     let log = read(("jobs", &text), ("nodes", "name,gpus\nm,8\nn,8\n")).expect("a well-formed trace");
     let default = Policy::by_name("default").expect("a policy");
     let first = run(&log, &default, Options::default());
-    assert!(first.figures(&log).preemptions > 50, "too few preemptions to tell");
+    assert!(first.metrics(&log).preemptions > 50, "too few preemptions to tell");
     for moment in [90_000, 250_000, 420_000] {
-        let held = |course: &Course, job: usize| -> u64 {
-            let spells = course.spells.iter().filter(|spell| spell.job == job && spell.from_s < moment);
-            spells.map(|spell| spell.until_s.min(moment) - spell.from_s).sum()
+        let held = |schedule: &Schedule, job: usize| -> u64 {
+            let intervals =
+                schedule.intervals.iter().filter(|interval| interval.job == job && interval.from_s < moment);
+            intervals.map(|interval| interval.until_s.min(moment) - interval.from_s).sum()
         };
-        let ends = |job: usize| first.journeys[job].expect("it ends").end_s;
+        let ends = |job: usize| first.outcomes[job].expect("it ends").end_s;
         let rest: Vec<usize> = (0..log.jobs.len()).filter(|job| ends(*job) > moment).collect();
         let mut other = log.clone();
         for (at, job) in rest.iter().enumerate() {
@@ -175,11 +180,12 @@ fn nor_where_gpus_go_round() {
             other.jobs[*job].duration_s = dealt.max(held(&first, *job) + 1);
         }
         let second = run(&other, &default, Options::default());
-        let until = |course: &Course| {
-            let spells = course.spells.iter().filter(|spell| spell.from_s <= moment);
-            let mut spells: Vec<_> = spells.map(|spell| (spell.from_s, spell.job, spell.until_s.min(moment))).collect();
-            spells.sort_unstable();
-            spells
+        let until = |schedule: &Schedule| {
+            let intervals = schedule.intervals.iter().filter(|interval| interval.from_s <= moment);
+            let mut intervals: Vec<_> =
+                intervals.map(|interval| (interval.from_s, interval.job, interval.until_s.min(moment))).collect();
+            intervals.sort_unstable();
+            intervals
         };
         assert!(until(&first) == until(&second), "other decisions until {moment}");
     }
@@ -200,34 +206,34 @@ fn a_week_of_waiting_goes_before_any_ratio() {
 }
 
 /// By job, (first start, end, preemptions).
-fn journeys(jobs: &str, nodes: &str, pooled: bool) -> Vec<Option<(u64, u64, u32)>> {
+fn outcomes(jobs: &str, nodes: &str, pooled: bool) -> Vec<Option<(u64, u64, u32)>> {
     let jobs = format!("id,submit_s,duration_s,gpus,tenant\n{jobs}");
     let log = read(("jobs", &jobs), ("nodes", nodes)).expect("a well-formed trace");
     let options = Options { pooled, ..Options::default() };
-    let course = run(&log, &Policy::by_name("default").expect("a policy"), options);
-    course.journeys.iter().map(|journey| journey.map(|it| (it.start_s, it.end_s, it.preemptions))).collect()
+    let schedule = run(&log, &Policy::by_name("default").expect("a policy"), options);
+    schedule.outcomes.iter().map(|outcome| outcome.map(|it| (it.start_s, it.end_s, it.preemptions))).collect()
 }
 
 #[test]
 fn a_young_job_goes_before_an_old_one_that_has_run_its_least_time() {
     // The first is old after 1,200 s but may be preempted from 1,800 s on; it loses 60 s. The third fits beside the second.
     let jobs = "a,0,10000,10,x\nb,1000,100,1,x\nc,1790,100,9,x\n";
-    let of = journeys(jobs, "name,gpus\nn,10\n", false);
+    let of = outcomes(jobs, "name,gpus\nn,10\n", false);
     assert_eq!(of, [Some((0, 10_160, 1)), Some((1_800, 1_900, 0)), Some((1_800, 1_900, 0))]);
     // A young job is never preempted.
-    let of = journeys("a,0,2000,5,x\nb,1900,100,10,x\n", "name,gpus\nn,10\n", false);
+    let of = outcomes("a,0,2000,5,x\nb,1900,100,10,x\n", "name,gpus\nn,10\n", false);
     assert_eq!(of, [Some((0, 2_000, 0)), Some((2_000, 2_100, 0))]);
 }
 
 #[test]
 fn who_waited_long_is_preempted_for_no_young_job() {
-    // The second waits for the first, which is young all the time with its 0.04 GPUs; the third would take its turn from the second.
+    // The second waits for the first, which has a time limit and is not preempted; the third would take its turn from the second.
     let starts = |long: u64| -> Vec<u64> {
-        let head = "id,submit_s,duration_s,gpus,gpu_milli\n";
-        let jobs = format!("{head}a,0,{long},1,40\nb,0,50000,1,1000\nc,{},100,1,1000\n", long + 40_000);
+        let head = "id,submit_s,duration_s,gpus,requested_s\n";
+        let jobs = format!("{head}a,0,{long},1,{long}\nb,0,50000,1,\nc,{},100,1,\n", long + 40_000);
         let log = read(("jobs", &jobs), ("nodes", "name,gpus\nm,1\n")).expect("a well-formed trace");
-        let course = run(&log, &Policy::by_name("default").expect("a policy"), Options::default());
-        course.journeys.iter().map(|journey| journey.expect("it runs").start_s).collect()
+        let schedule = run(&log, &Policy::by_name("default").expect("a policy"), Options::default());
+        schedule.outcomes.iter().map(|outcome| outcome.expect("it runs").start_s).collect()
     };
     let long = 64 * 3_600;
     assert_eq!(starts(long), [0, long, long + 50_000]);
@@ -240,9 +246,9 @@ fn each_time_a_job_is_preempted_after_a_longer_run() {
     let young: String = (0..11_000).step_by(10).map(|at| format!("y{at},{at},1,1\n")).collect();
     let jobs = format!("id,submit_s,duration_s,gpus\na,0,12000,8\n{young}");
     let log = read(("jobs", &jobs), ("nodes", "name,gpus\nm,8\n")).expect("a well-formed trace");
-    let course = run(&log, &Policy::by_name("default").expect("a policy"), Options::default());
-    let own = course.spells.iter().filter(|spell| spell.job == 0);
-    let own: Vec<u64> = own.map(|spell| spell.until_s - spell.from_s).collect();
+    let schedule = run(&log, &Policy::by_name("default").expect("a policy"), Options::default());
+    let own = schedule.intervals.iter().filter(|interval| interval.job == 0);
+    let own: Vec<u64> = own.map(|interval| interval.until_s - interval.from_s).collect();
     assert_eq!(own, [1_800, 3_600, 5_400, 12_000 + 3 * 60 - 10_800]);
 }
 
@@ -251,24 +257,18 @@ fn what_is_lent_comes_back() {
     let nodes = "name,gpus,gpu_type\nm,5,x\nn,5,y\n";
     let jobs = "a,0,9000,10,x\nb,2000,100,5,y\nc,2000,100,5,x\n";
     // Within 100 s the second has its share; the third has its tenant's own, which the first can't use alone.
-    let of = journeys(jobs, nodes, true);
+    let of = outcomes(jobs, nodes, true);
     assert_eq!(of, [Some((0, 9_160, 1)), Some((2_000, 2_100, 0)), Some((2_000, 2_100, 0))]);
     // Apart, the first fits nowhere.
-    assert_eq!(journeys(jobs, nodes, false), [None, Some((2_000, 2_100, 0)), Some((2_000, 2_100, 0))]);
+    assert_eq!(outcomes(jobs, nodes, false), [None, Some((2_000, 2_100, 0)), Some((2_000, 2_100, 0))]);
 }
 
 #[test]
-#[ignore = "needs ARES_TEST_DATA"]
-fn philly_in_one_pool_gives_each_tenant_its_share() {
-    let [jobs, nodes] = ["jobs.csv.gz", "nodes.csv"].map(|kind| unpacked(&format!("philly.{kind}")));
-    let mut log = read(("jobs", &jobs), ("nodes", &nodes)).expect("a well-formed trace");
-    log.jobs.retain(|job| (2_592_000..7_862_400).contains(&job.submit_s));
-    let default = Policy::by_name("default").expect("a policy");
-    let pooled = run(&log, &default, Options { pooled: true, ..Options::default() });
-    let (figures, shortfall) = (pooled.figures(&log), pooled.shortfall(&log, &shares(&log, true)));
-    println!("pooled: shortfall {shortfall}, {figures:?}");
-    assert!(shortfall < 200 && figures.jct_mean <= 14_237_000, "shortfall {shortfall}, {figures:?}");
-    assert_eq!(figures.jobs, 38_128);
+fn the_default_policy_places_gpu_fractions() {
+    let jobs = "id,submit_s,duration_s,gpus,gpu_milli\na,0,10,1,500\nb,0,10,1,500\nc,0,10,1,500\n";
+    let log = read(("jobs", jobs), ("nodes", "name,gpus\nm,1\n")).expect("a well-formed trace");
+    let schedule = run(&log, &Policy::by_name("default").expect("a policy"), Options::default());
+    assert_eq!([0, 1, 2].map(|job| schedule.wait_s(&log, job)), [0, 0, 10].map(Some));
 }
 
 #[test]
@@ -282,8 +282,8 @@ fn a_profile_finds_the_first_gap() {
     assert_eq!(profile.earliest(0, 1, 11), None);
     assert_eq!(profile.earliest(120, 30, 10), Some(120));
     assert_eq!(profile.earliest(121, 30, 10), Some(200));
-    let stairs = profile.stairs(0);
-    assert_eq!([2, 4, 5].map(|gpus| stairs.until(gpus)), [Some(u64::MAX), Some(150), None]);
+    let availability = profile.availability(0);
+    assert_eq!([2, 4, 5].map(|gpus| availability.until(gpus)), [Some(u64::MAX), Some(150), None]);
     profile.give(40, 100, 6);
     profile.give(150, 200, 8);
     profile.advance(40);

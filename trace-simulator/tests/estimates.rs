@@ -21,9 +21,9 @@ use statemachine::settings::OrderBy;
 use statemachine::spec::Shape;
 use statemachine::{JobId, TaskKey, Token};
 use trace_simulator::policy::Policy;
-use trace_simulator::slurm::{Compared, compare};
+use trace_simulator::slurm::{ComparedJob, compare};
 use trace_simulator::trace::{Trace, TraceJob, read};
-use trace_simulator::{Options, run};
+use trace_simulator::{Options, run, shares};
 
 /// Jobs of a log that are played, from its beginning.
 const JOBS: usize = 10_000;
@@ -161,9 +161,11 @@ fn measure(name: &str, order: OrderBy, most_late: usize) {
     let mean = slowdowns.clone().sum::<u64>() / trace.jobs.len() as u64;
     println!("{name}: bounded slowdown {mean} thousandths, at worst {}", slowdowns.max().unwrap_or(0));
     let policy = if order == OrderBy::Fair { "ratio" } else { "easy" };
-    let figures = run(&trace, &Policy::by_name(policy).expect("a policy"), Options::default()).figures(&trace);
-    let simulated = figures.bounded_slowdown_mean;
-    println!("{name}: simulated {policy} {simulated} thousandths, at worst {}", figures.bounded_slowdown_max);
+    let metrics = run(&trace, &Policy::by_name(policy).expect("a policy"), Options::default())
+        .expect("a schedule")
+        .metrics(&trace);
+    let simulated = metrics.bounded_slowdown_mean;
+    println!("{name}: simulated {policy} {simulated} thousandths, at worst {}", metrics.bounded_slowdown_max);
     // A cluster does better where it protects large jobs for which machines idle, which the simulator does not.
     let is_near = mean * 10 <= simulated * 11 && mean * 10 >= simulated * 8;
     assert!(is_near, "{name}: what a cluster runs is not what is simulated");
@@ -189,7 +191,7 @@ fn slowdown_of_slurm_log(trace: &Trace, pool: u32) -> u64 {
     let log = format!("JobID|User|State|Submit|Start|End|Timelimit|AllocTRES\n{rows}");
     let nodes: String = (0..pool).map(|n| format!("NodeName=n{n} CPUTot=1 Gres=gpu:1 State=IDLE\n")).collect();
     let found = compare(("log", &log), Some(("nodes", &nodes))).expect("a well-formed log");
-    let slowdown = |job: &Compared| ((job.ares_wait_s() + job.runs_s) * 1_000 / job.runs_s.max(10)).max(1_000);
+    let slowdown = |job: &ComparedJob| ((job.ares_wait_s() + job.runs_s) * 1_000 / job.runs_s.max(10)).max(1_000);
     found.jobs.iter().map(slowdown).sum::<u64>() / found.jobs.len() as u64
 }
 
@@ -307,4 +309,17 @@ fn a_start_on_machines_is_nearly_always_kept() {
         let (late, all) = measure_kept(name, Play::new(machines), |nodes| on_nodes(nodes).gpus(1));
         assert!(late * 20 <= all, "{name}: {late} of {all}");
     }
+}
+
+#[test]
+#[ignore = "minutes without optimisation: .ci/run has it in the simulator's build, with ARES_TEST_DATA"]
+fn philly_in_one_pool_gives_each_tenant_its_share() {
+    let mut log = log("philly");
+    log.jobs.retain(|job| (2_592_000..7_862_400).contains(&job.submit_s));
+    let default = Policy::by_name("default").expect("a policy");
+    let pooled = run(&log, &default, Options { pooled: true, ..Options::default() }).expect("a schedule");
+    let (metrics, shortfall) = (pooled.metrics(&log), pooled.shortfall(&log, &shares(&log, true)));
+    println!("pooled: shortfall {shortfall}, {metrics:?}");
+    assert!(shortfall < 200 && metrics.jct_mean <= 14_237_000, "shortfall {shortfall}, {metrics:?}");
+    assert_eq!(metrics.jobs, 38_128);
 }

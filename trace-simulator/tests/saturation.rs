@@ -3,10 +3,10 @@
 
 mod traces;
 
-use trace_simulator::saturation::saturate;
-use trace_simulator::score::Score;
+use trace_simulator::placement::saturation::saturate;
+use trace_simulator::placement::score::Score;
+use trace_simulator::resources::{Capacity, Free, Request, Slot};
 use trace_simulator::trace::{Trace, read, read_untimed};
-use trace_simulator::world::{Capacity, Free, Request, Slot};
 use traces::unpacked;
 
 fn list(name: &str) -> Trace {

@@ -3,21 +3,23 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use super::doubts::{Doubt, Doubts};
-use super::fields::{JobId, Part};
-use super::fleet::{Fleet, Lanes};
-use super::log::{Log, Ran};
-use super::nodes::Node;
-use super::replay::{Cause, Kind, Passes, Task, play};
-use crate::course::percentile;
-use crate::names::Names;
-use crate::world::Capacity;
+use super::caveats::{Caveat, Caveats};
+use super::inventory::Inventory;
+use super::overtaking::{Cause, Overtakes, count_overtakes};
+use super::parse::fields::{JobId, Part};
+use super::parse::sacct::{JobRecord, Log};
+use super::parse::scontrol::Node;
+use crate::interner::Interner;
+use crate::planner::driver::simulate;
+use crate::planner::workload::{Gang, Job, SimulationError, Submission, Workload};
+use crate::resources::{Capacity, Request};
+use crate::schedule::percentile;
 
 const DAY_S: u64 = 86_400;
 
-/// A job in both courses. Times are seconds on the log's clock.
+/// A job in both schedules. Times are seconds on the log's clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Compared {
+pub struct ComparedJob {
     pub id: JobId,
     /// Machines alone kept it waiting from then on.
     pub since_s: u64,
@@ -34,7 +36,7 @@ pub struct Compared {
     qos: u32,
 }
 
-impl Compared {
+impl ComparedJob {
     pub fn slurm_wait_s(&self) -> u64 {
         self.slurm_start_s - self.since_s
     }
@@ -57,7 +59,7 @@ pub enum GroupBy {
 
 /// Waits of several jobs, in seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Waits {
+pub struct WaitStats {
     pub median_s: u64,
     /// Nine in ten jobs waited no longer.
     pub p90_s: u64,
@@ -78,14 +80,14 @@ pub struct Group {
     pub jobs: u64,
     /// GPU hours, or CPU hours where there are no GPUs.
     pub hours: f64,
-    pub slurm: Waits,
-    pub ares: Waits,
+    pub slurm: WaitStats,
+    pub ares: WaitStats,
     pub change: Change,
     /// Why a user's jobs fare as they do with Ares; empty for other groups.
     pub why: &'static str,
 }
 
-/// What became of the machines in one course.
+/// What became of the machines in one schedule.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Usage {
     /// GPU hours, or CPU hours where there are no GPUs.
@@ -105,18 +107,18 @@ pub struct Comparison {
     pub cpus: u64,
     /// The machines are those of a list, not only those on which jobs ran.
     pub is_listed: bool,
-    pub jobs: Vec<Compared>,
-    pub doubts: Doubts,
-    users: Names,
-    accounts: Names,
-    partitions: Names,
-    qos: Names,
-    passes: Vec<Passes>,
+    pub jobs: Vec<ComparedJob>,
+    pub caveats: Caveats,
+    users: Interner,
+    accounts: Interner,
+    partitions: Interner,
+    qos: Interner,
+    overtakes: Vec<Overtakes>,
 }
 
 /// The sizes by which jobs are put together: the most that a job of it has, and its name.
-type Sizes = &'static [(u32, &'static str)];
-const GPUS: Sizes = &[
+type SizeBuckets = &'static [(u32, &'static str)];
+const GPU_BUCKETS: SizeBuckets = &[
     (0, "no GPU"),
     (1, "1 GPU"),
     (4, "2 to 4 GPUs"),
@@ -125,7 +127,7 @@ const GPUS: Sizes = &[
     (128, "33 to 128 GPUs"),
     (u32::MAX, "more than 128 GPUs"),
 ];
-const CPUS: Sizes = &[
+const CPU_BUCKETS: SizeBuckets = &[
     (1, "1 CPU"),
     (8, "2 to 8 CPUs"),
     (32, "9 to 32 CPUs"),
@@ -135,48 +137,50 @@ const CPUS: Sizes = &[
 ];
 
 impl Comparison {
-    pub(super) fn of(mut log: Log, nodes: Option<&[Node<'_>]>) -> Self {
-        let fleet = Fleet::of(&mut log, nodes.unwrap_or_default());
+    pub(super) fn new(mut log: Log, nodes: Option<&[Node<'_>]>) -> Result<Self, SimulationError> {
+        let inventory = Inventory::of(&mut log, nodes.unwrap_or_default());
         let (from_s, until_s) = window(&log);
-        let mut jobs = std::mem::take(&mut log.jobs);
-        jobs.sort_by_key(|job| (arrives_s(job, from_s), job.since_s, job.id));
-        let mut lanes = Lanes::default();
-        let mut tasks = Vec::with_capacity(jobs.len());
-        for job in &jobs {
-            let (lane, is_open) = fleet.lane(&mut lanes, &log, job);
-            log.doubts.add(Doubt::Features, u64::from(is_open));
-            log.doubts.add(Doubt::Begun, u64::from(job.start_s < from_s));
-            tasks.push(task_of(job, lane, (from_s, until_s)));
+        let mut records = std::mem::take(&mut log.jobs);
+        records.sort_by_key(|record| (submit_s(record, from_s), record.since_s, record.id));
+        let mut workload = Workload { machines: inventory.capacities(), first_cycle_s: from_s, ..Workload::default() };
+        let mut machine_sets = BTreeMap::new();
+        for record in &records {
+            let key = (record.partition, record.asked_type, record.constraint);
+            let (machine_set, is_relaxed) = *machine_sets.entry(key).or_insert_with(|| {
+                let (machines, is_relaxed) = inventory.eligible_machines(&log, record);
+                (workload.intern_machine_set(machines), is_relaxed)
+            });
+            log.caveats.add(Caveat::Features, u64::from(is_relaxed));
+            log.caveats.add(Caveat::Begun, u64::from(record.start_s < from_s));
+            workload.jobs.push(simulated_job(&log, record, machine_set, (from_s, until_s)));
         }
-        let begun = (0u32..).zip(&jobs).filter(|(_, job)| job.start_s < from_s);
-        let begun: Vec<(u32, &[u32])> =
-            begun.map(|(number, job)| (number, log.lists[job.list as usize].as_slice())).collect();
-        let capacities = fleet.capacities();
-        let played = play(&capacities, &lanes.lanes, &tasks, &begun);
-        let no_machine = played.starts_s.iter().filter(|start_s| start_s.is_none()).count();
-        log.doubts.add(Doubt::NoMachine, no_machine as u64);
-        let both = jobs.iter().zip(&tasks).zip(&played.starts_s);
-        let both = both.filter_map(|((job, task), start_s)| Some(compared(job, task, (*start_s)?, from_s)));
+        let schedule = simulate(&workload)?;
+        let no_machine = schedule.outcomes.iter().filter(|outcome| outcome.is_none()).count();
+        log.caveats.add(Caveat::NoMachine, no_machine as u64);
+        let overtakes = count_overtakes(&workload, &schedule, log.users.names.len());
+        let both = records.iter().zip(&workload.jobs).zip(schedule.outcomes);
+        let both = both.filter_map(|((record, job), outcome)| Some(compared(record, job, outcome?.start_s, from_s)));
+        let capacities = &workload.machines;
         let sum = |of: fn(&Capacity) -> u32| capacities.iter().map(|capacity| u64::from(of(capacity))).sum::<u64>();
-        Self {
+        Ok(Self {
             from_s,
             until_s,
-            machines: capacities.iter().filter(|capacity| capacity.cpus > 0).count() as u64,
+            machines: capacities.iter().filter(|capacity| capacity.cpus > 0 || capacity.gpus > 0).count() as u64,
             gpus: sum(|capacity| capacity.gpus),
             cpus: sum(|capacity| capacity.cpus / 1_000),
             is_listed: nodes.is_some(),
             jobs: both.collect(),
-            doubts: log.doubts,
+            caveats: log.caveats,
             users: log.users,
             accounts: log.accounts,
             partitions: log.partitions,
             qos: log.qos,
-            passes: played.passes,
-        }
+            overtakes,
+        })
     }
 
     /// What a job has of what is scarce: GPUs, or CPUs where there are no GPUs.
-    pub fn weight(&self, job: &Compared) -> u32 {
+    pub fn weight(&self, job: &ComparedJob) -> u32 {
         if self.gpus > 0 { job.gpus } else { job.cpus }
     }
 
@@ -186,7 +190,7 @@ impl Comparison {
     }
 
     /// The use of the machines if each job starts when `start_s` tells.
-    pub fn usage(&self, start_s: fn(&Compared) -> u64) -> Usage {
+    pub fn usage(&self, start_s: fn(&ComparedJob) -> u64) -> Usage {
         // By time: how much more is in use from then on, and how much more is waited for.
         let mut changes: Vec<(u64, i64, i64)> = Vec::with_capacity(3 * self.jobs.len());
         let within = |time_s: u64| time_s.clamp(self.from_s, self.until_s);
@@ -211,8 +215,8 @@ impl Comparison {
 
     /// The jobs whose waits can be compared, put together: sizes in their order, others by the time that they gain.
     pub fn groups(&self, by: GroupBy) -> Vec<Group> {
-        let sizes = if self.gpus > 0 { GPUS } else { CPUS };
-        let key = |job: &Compared| match by {
+        let sizes = if self.gpus > 0 { GPU_BUCKETS } else { CPU_BUCKETS };
+        let key = |job: &ComparedJob| match by {
             GroupBy::All => 0,
             GroupBy::Size => sizes.partition_point(|(most, _)| *most < self.weight(job)) as u32,
             GroupBy::User => job.user,
@@ -220,7 +224,7 @@ impl Comparison {
             GroupBy::Partition => job.partition,
             GroupBy::Qos => job.qos,
         };
-        let mut groups: BTreeMap<u32, Vec<&Compared>> = BTreeMap::new();
+        let mut groups: BTreeMap<u32, Vec<&ComparedJob>> = BTreeMap::new();
         self.jobs.iter().filter(|job| job.counts).for_each(|job| groups.entry(key(job)).or_default().push(job));
         let mut groups: Vec<(i128, Group)> = groups
             .into_iter()
@@ -233,8 +237,9 @@ impl Comparison {
                     GroupBy::Partition => self.partitions.name(key),
                     GroupBy::Qos => self.qos.name(key),
                 };
-                let passes = Some(key as usize).filter(|_| by == GroupBy::User).and_then(|user| self.passes.get(user));
-                self.group(name, &jobs, passes)
+                let overtakes =
+                    Some(key as usize).filter(|_| by == GroupBy::User).and_then(|user| self.overtakes.get(user));
+                self.group(name, &jobs, overtakes)
             })
             .collect();
         if by != GroupBy::Size {
@@ -244,9 +249,9 @@ impl Comparison {
     }
 
     /// With the seconds that its jobs gain together.
-    fn group(&self, name: &str, jobs: &[&Compared], passes: Option<&Passes>) -> (i128, Group) {
-        let (slurm_s, slurm) = waits(jobs, Compared::slurm_wait_s);
-        let (ares_s, ares) = waits(jobs, Compared::ares_wait_s);
+    fn group(&self, name: &str, jobs: &[&ComparedJob], overtakes: Option<&Overtakes>) -> (i128, Group) {
+        let (slurm_s, slurm) = waits(jobs, ComparedJob::slurm_wait_s);
+        let (ares_s, ares) = waits(jobs, ComparedJob::ares_wait_s);
         let seconds: f64 = jobs.iter().map(|job| f64::from(self.weight(job)) * job.runs_s as f64).sum();
         let change = change(slurm.mean_s, ares.mean_s);
         let group = Group {
@@ -256,7 +261,7 @@ impl Comparison {
             slurm,
             ares,
             change,
-            why: passes.map_or("", |passes| why(change, &ares, passes)),
+            why: overtakes.map_or("", |overtakes| why(change, &ares, overtakes)),
         };
         (slurm_s as i128 - ares_s as i128, group)
     }
@@ -272,46 +277,51 @@ fn window(log: &Log) -> (u64, u64) {
     (from_s, until_s.max(from_s + 1))
 }
 
-/// When machines alone keep the job waiting.
-fn since_s(job: &Ran) -> u64 {
-    if job.kept_back.is_some() { job.start_s } else { job.since_s }
-}
-
-fn arrives_s(job: &Ran, from_s: u64) -> u64 {
-    if job.start_s < from_s { from_s } else { since_s(job).max(from_s) }
-}
-
-fn task_of(job: &Ran, lane: u32, (from_s, until_s): (u64, u64)) -> Task {
-    // How long it had run when the log begins.
-    let ran_s = from_s.saturating_sub(job.start_s);
-    let limit_s = job.limit_s.map_or(0, |limit_s| limit_s.saturating_sub(ran_s).max(1));
-    let known_s = job.end_s.map(|end_s| end_s - job.start_s);
-    let runs_s = known_s.unwrap_or_else(|| until_s.saturating_sub(job.start_s).max(job.limit_s.unwrap_or(0)));
-    let runs_s = runs_s.saturating_sub(ran_s);
-    Task {
-        kind: Kind {
-            lane,
-            request: job.part,
-            nodes: job.nodes,
-            limit_s,
-            user: job.user,
-            array: if matches!(job.id.part, Part::Task(_)) { job.id.job } else { 0 },
-        },
-        arrives_s: arrives_s(job, from_s),
-        since_s: if ran_s > 0 { 0 } else { since_s(job) },
-        runs_s: if limit_s > 0 { runs_s.min(limit_s) } else { runs_s },
-        tells: job.tells && ran_s == 0,
+/// The time from which the job waits for machines alone.
+fn submit_s(job: &JobRecord, from_s: u64) -> u64 {
+    if job.start_s < from_s {
+        from_s
+    } else if job.kept_back.is_some() {
+        job.start_s
+    } else {
+        job.since_s
     }
 }
 
-fn compared(job: &Ran, task: &Task, ares_start_s: u64, from_s: u64) -> Compared {
+fn simulated_job(log: &Log, job: &JobRecord, machine_set: usize, (from_s, until_s): (u64, u64)) -> Job {
+    // How long it had run when the log begins.
+    let ran_s = from_s.saturating_sub(job.start_s);
+    let limit_s = job.limit_s.map(|limit_s| limit_s.saturating_sub(ran_s).max(1));
+    let known_s = job.end_s.map(|end_s| end_s - job.start_s);
+    let runs_s = known_s.unwrap_or_else(|| until_s.saturating_sub(job.start_s).max(job.limit_s.unwrap_or(0)));
+    let runs_s = runs_s.saturating_sub(ran_s);
+    // Rounded down to whole cores, so that jobs that shared a machine under Slurm still can.
+    let per_machine = Request { cpus: job.part.cpus / 1_000 * 1_000, ..job.part };
+    let array = (matches!(job.id.part, Part::Task(_)) && ran_s == 0).then_some(job.id.job);
+    Job {
+        submission: Submission {
+            submit_s: submit_s(job, from_s),
+            user: job.user,
+            gang: Gang { machines: job.nodes, per_machine, machine_set },
+            limit_s,
+            preemptible: false,
+            array,
+        },
+        runtime_s: runs_s.min(limit_s.unwrap_or(u64::MAX)),
+        // An array would exclude the machines on which its tasks fail, although they are not the cause here.
+        fails: array.is_none() && (!job.predicts_runtime || ran_s > 0),
+        running_on: (ran_s > 0).then(|| log.lists[job.list as usize].clone()),
+    }
+}
+
+fn compared(job: &JobRecord, simulated: &Job, ares_start_s: u64, from_s: u64) -> ComparedJob {
     let slurm_start_s = job.start_s.max(from_s);
-    Compared {
+    ComparedJob {
         id: job.id,
-        since_s: if job.start_s < from_s { from_s } else { task.since_s },
+        since_s: simulated.submission.submit_s,
         slurm_start_s,
         ares_start_s,
-        runs_s: task.runs_s,
+        runs_s: simulated.runtime_s,
         gpus: job.gpus,
         cpus: (u64::from(job.part.cpus) * u64::from(job.nodes) / 1_000) as u32,
         counts: job.start_s >= from_s && job.kept_back.is_none(),
@@ -323,12 +333,12 @@ fn compared(job: &Ran, task: &Task, ares_start_s: u64, from_s: u64) -> Compared 
 }
 
 /// The sum of the waits, and what is typical of them.
-fn waits(jobs: &[&Compared], wait_s: fn(&Compared) -> u64) -> (u128, Waits) {
+fn waits(jobs: &[&ComparedJob], wait_s: fn(&ComparedJob) -> u64) -> (u128, WaitStats) {
     let mut waits: Vec<u64> = jobs.iter().map(|job| wait_s(job)).collect();
     waits.sort_unstable();
     let sum: u128 = waits.iter().map(|wait_s| u128::from(*wait_s)).sum();
     let mean_s = (sum / waits.len().max(1) as u128) as u64;
-    (sum, Waits { median_s: percentile(&waits, 50), p90_s: percentile(&waits, 90), mean_s })
+    (sum, WaitStats { median_s: percentile(&waits, 50), p90_s: percentile(&waits, 90), mean_s })
 }
 
 /// Less than a minute, or a twentieth, is no difference.
@@ -341,8 +351,8 @@ fn change(slurm_s: u64, ares_s: u64) -> Change {
     }
 }
 
-fn why(change: Change, ares: &Waits, passes: &Passes) -> &'static str {
-    const CAUSES: [Cause; 3] = [Cause::Gap, Cause::Shorter, Cause::Fewer];
+fn why(change: Change, ares: &WaitStats, overtakes: &Overtakes) -> &'static str {
+    const CAUSES: [Cause; 3] = [Cause::Backfill, Cause::Shorter, Cause::FairShare];
     let most = |counts: &[u64; 3]| {
         let cause = CAUSES.into_iter().max_by_key(|cause| counts[*cause as usize]);
         cause.filter(|cause| counts[*cause as usize] > 0)
@@ -350,16 +360,16 @@ fn why(change: Change, ares: &Waits, passes: &Passes) -> &'static str {
     match change {
         Change::Equal => "",
         Change::Gains if ares.p90_s < 60 => "nearly all start at once: enough machines are free",
-        Change::Gains => match most(&passes.made) {
-            Some(Cause::Gap) => "fit into gaps that larger jobs leave",
+        Change::Gains => match most(&overtakes.made) {
+            Some(Cause::Backfill) => "fit into gaps that larger jobs leave",
             Some(Cause::Shorter) => "run shorter than the jobs that they pass",
-            Some(Cause::Fewer) => "go before those of users with more running",
+            Some(Cause::FairShare) => "go before those of users with more running",
             None => "all jobs before them are done sooner",
         },
-        Change::Loses => match most(&passes.suffered) {
-            Some(Cause::Gap) => "ask for much at a time: smaller jobs use the gaps before them",
+        Change::Loses => match most(&overtakes.suffered) {
+            Some(Cause::Backfill) => "ask for much at a time: smaller jobs use the gaps before them",
             Some(Cause::Shorter) => "run longer than the jobs that pass them",
-            Some(Cause::Fewer) => "go behind those of users with less running",
+            Some(Cause::FairShare) => "go behind those of users with less running",
             None => "had a priority with Slurm that a log does not tell",
         },
     }
@@ -383,7 +393,7 @@ mod tests {
     fn both_courses_stand_side_by_side() {
         let found = compare(("month.txt", LOG), None).expect("a log");
         assert_eq!((found.machines, found.gpus, found.until_s - found.from_s), (2, 5, 37_200));
-        assert_eq!(found.doubts.all().collect::<Vec<_>>(), [(Doubt::Begun, 1)]);
+        assert_eq!(found.caveats.all().collect::<Vec<_>>(), [(Caveat::Begun, 1)]);
         let users = found.groups(GroupBy::User);
         let told = |group: &Group| (group.name.clone(), group.slurm.median_s, group.ares.median_s, group.change);
         let told: Vec<_> = users.iter().map(told).collect();
@@ -414,8 +424,8 @@ mod tests {
         let free = with("a", LOG);
         assert_eq!((free.machines, free.gpus, free.is_listed), (3, 12, true));
         assert_eq!(free.groups(GroupBy::All)[0].ares.p90_s, 0);
-        assert_eq!(with("gone", LOG).doubts.all().collect::<Vec<_>>(), [(Doubt::Begun, 1)], "it had these machines");
+        assert_eq!(with("gone", LOG).caveats.all().collect::<Vec<_>>(), [(Caveat::Begun, 1)], "it had these machines");
         let none = with("gone", &LOG.replace("|n1\n", "|\n").replace("|n2\n", "|\n"));
-        assert_eq!(none.doubts.all().collect::<Vec<_>>(), [(Doubt::NoMachine, 4), (Doubt::Begun, 1)]);
+        assert_eq!(none.caveats.all().collect::<Vec<_>>(), [(Caveat::NoMachine, 4), (Caveat::Begun, 1)]);
     }
 }

@@ -1,7 +1,7 @@
 //! `ares simulate --sacct`: what happened on a Slurm site beside what Ares would have done. `trace_simulator::slurm`
-//! compares; this module has the files, `report` and `page` present the result.
+//! compares; this module has the files, `report` and `html` present the result.
 
-mod page;
+mod html;
 mod report;
 
 use std::path::Path;
@@ -9,13 +9,13 @@ use std::process::ExitCode;
 
 use client::exit::{Failure, Outcome};
 use client::global::Global;
+use client::input::file;
 use client::output::{self, Format};
-use jiff::civil::DateTime;
-use jiff::tz::Offset;
 use jiff::{Timestamp, ToSpan};
-use trace_simulator::slurm::{Compared, Comparison, GroupBy, Refusal, Remedy, compare, sacct_command};
+use trace_simulator::slurm::{ComparedJob, Comparison, GroupBy, InputError, Remedy, compare, sacct_command};
 
-use super::{Args, file, write_file, write_table};
+use super::args::Args;
+use super::export::{write_file, write_table};
 
 pub(super) fn run(log: &Path, args: &Args, global: &Global) -> Outcome {
     let (name, text) = read(log)?;
@@ -26,10 +26,10 @@ pub(super) fn run(log: &Path, args: &Args, global: &Global) -> Outcome {
         write_waits(path, &found)?;
     }
     if let Some(path) = &args.html {
-        write_file(path, &page::page(&found))?;
+        write_file(path, &html::page(&found))?;
     }
     match global.asked.format() {
-        None => output::raw(page::page(&found).as_bytes()),
+        None => output::raw(html::page(&found).as_bytes()),
         Some(Format::Json) => output::json(&report::document(&found)),
         Some(Format::Jsonl) => report::groups(&found, GroupBy::User).iter().for_each(|user| println!("{user}")),
         Some(Format::Name) => {
@@ -45,12 +45,12 @@ fn read(path: &Path) -> Result<(String, String), Failure> {
     Ok((path.display().to_string(), file::printed(path)?))
 }
 
-fn refused(refusal: Refusal) -> Failure {
-    let advice = match refusal.remedy {
+fn refused(error: InputError) -> Failure {
+    let advice = match error.remedy {
         Remedy::Log => format!("type on the Slurm cluster: {}", command()),
         Remedy::Nodes => "type on the Slurm cluster: scontrol show node -o > nodes.txt".to_owned(),
     };
-    Failure::usage(refusal.what).advise(advice)
+    Failure::usage(error.what).advise(advice)
 }
 
 /// The command for a log of last month.
@@ -64,12 +64,7 @@ fn command() -> String {
 /// The waits of each job that can be compared.
 fn write_waits(path: &Path, found: &Comparison) -> Result<(), Failure> {
     let heads = ["id", "slurm_wait_s", "ares_wait_s"].map(str::to_owned).to_vec();
-    let row = |job: &Compared| vec![job.id.to_string(), job.slurm_wait_s().to_string(), job.ares_wait_s().to_string()];
+    let row =
+        |job: &ComparedJob| vec![job.id.to_string(), job.slurm_wait_s().to_string(), job.ares_wait_s().to_string()];
     write_table(path, std::iter::once(heads).chain(found.jobs.iter().filter(|job| job.counts).map(row)))
-}
-
-/// The time on the log's clock.
-fn clock(second: u64) -> DateTime {
-    let second = i64::try_from(second).unwrap_or_default();
-    Offset::UTC.to_datetime(Timestamp::from_second(second).unwrap_or_default())
 }

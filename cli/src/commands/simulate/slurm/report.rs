@@ -1,18 +1,20 @@
 //! The comparison as tables and as JSON.
 
 use client::output;
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::Offset;
 use serde_json::{Value, json};
-use trace_simulator::slurm::{Change, Comparison, Doubt, Fate, Group, GroupBy, Usage, Waits};
+use trace_simulator::slurm::{Caveat, Change, Comparison, Group, GroupBy, Treatment, Usage, WaitStats};
+use web::look::grouped;
 
-use super::clock;
-use crate::commands::simulate::page::span;
-use crate::commands::simulate::report::grouped;
+use crate::commands::simulate::plots::span;
 
 /// Most users that gain, and most that lose, in a table.
-const USERS: usize = 10;
+const MAX_USERS: usize = 10;
 
 /// What the comparison takes for granted, whatever the log says.
-pub(super) const ASSUMED: [&str; 4] = [
+pub(super) const ASSUMPTIONS: [&str; 4] = [
     "People submit the same jobs at the same time. If jobs wait less, people submit other ones.",
     "Jobs run as long as they did, and each on as many machines.",
     "All jobs have one tenant and one priority: no share, guarantee, limit or QOS of the site goes before another.",
@@ -20,13 +22,13 @@ pub(super) const ASSUMED: [&str; 4] = [
 ];
 
 pub(super) fn document(found: &Comparison) -> Value {
-    let doubts = found.doubts.all().map(|(doubt, jobs)| {
-        let fate = match doubt.fate() {
-            Fate::LeftOut => "left_out",
-            Fate::NotCompared => "not_compared",
-            Fate::Assumed => "assumed",
+    let caveats = found.caveats.all().map(|(caveat, jobs)| {
+        let treatment = match caveat.treatment() {
+            Treatment::LeftOut => "left_out",
+            Treatment::NotCompared => "not_compared",
+            Treatment::Assumed => "assumed",
         };
-        json!({ "name": doubt.name(), "jobs": jobs, "fate": fate, "about": told(found, doubt) })
+        json!({ "name": caveat.name(), "jobs": jobs, "fate": treatment, "about": describe(found, caveat) })
     });
     json!({
         "from": clock(found.from_s).to_string(),
@@ -44,8 +46,8 @@ pub(super) fn document(found: &Comparison) -> Value {
         "accounts": groups(found, GroupBy::Account),
         "partitions": groups(found, GroupBy::Partition),
         "qos": groups(found, GroupBy::Qos),
-        "not_told": doubts.collect::<Vec<Value>>(),
-        "assumed": ASSUMED,
+        "not_told": caveats.collect::<Vec<Value>>(),
+        "assumed": ASSUMPTIONS,
     })
 }
 
@@ -58,7 +60,7 @@ fn usage(usage: &Usage) -> Value {
 }
 
 pub(super) fn groups(found: &Comparison, by: GroupBy) -> Vec<Value> {
-    let waits = |waits: &Waits| json!({ "median_s": waits.median_s, "p90_s": waits.p90_s, "mean_s": waits.mean_s });
+    let waits = |waits: &WaitStats| json!({ "median_s": waits.median_s, "p90_s": waits.p90_s, "mean_s": waits.mean_s });
     let group = |group: &Group| {
         json!({
             "name": group.name,
@@ -99,18 +101,20 @@ pub(super) fn about(found: &Comparison) -> String {
 }
 
 /// What a doubt says of the jobs behind their number.
-pub(super) fn told(found: &Comparison, doubt: Doubt) -> String {
-    let more = match doubt {
-        Doubt::Unreadable => found.doubts.unread().map(|(line, why)| format!("line {line}: {}", output::visible(why))),
-        Doubt::KeptBack => {
-            let reasons = found.doubts.reasons();
+pub(super) fn describe(found: &Comparison, caveat: Caveat) -> String {
+    let more = match caveat {
+        Caveat::Unreadable => {
+            found.caveats.unread().map(|(line, why)| format!("line {line}: {}", output::visible(why)))
+        }
+        Caveat::KeptBack => {
+            let reasons = found.caveats.reasons();
             let first =
                 reasons.iter().take(3).map(|(reason, jobs)| format!("{} {}", grouped(*jobs), output::visible(reason)));
             Some(first.chain((reasons.len() > 3).then(|| "others".to_owned())).collect::<Vec<_>>().join(", "))
         }
         _ => None,
     };
-    more.map_or_else(|| doubt.about().to_owned(), |more| format!("{} ({more})", doubt.about()))
+    more.map_or_else(|| caveat.about().to_owned(), |more| format!("{} ({more})", caveat.about()))
 }
 
 /// The rows of the first table: what it is, with Slurm, with Ares.
@@ -121,7 +125,7 @@ pub(super) fn totals(found: &Comparison) -> Vec<[String; 3]> {
     let unit = unit(found);
     let mut rows = Vec::new();
     if let Some(all) = found.groups(GroupBy::All).first() {
-        type Of = fn(&Waits) -> u64;
+        type Of = fn(&WaitStats) -> u64;
         let waits: [(&str, Of); 3] = [
             ("median wait", |waits| waits.median_s),
             ("nine in ten jobs waited at most", |waits| waits.p90_s),
@@ -172,7 +176,7 @@ pub(super) fn tables(found: &Comparison) {
     output::raw(b"\n");
     table(&heads(found, "SIZE"), found.groups(GroupBy::Size).iter().map(cells));
     let users = found.groups(GroupBy::User);
-    let (shown, others) = extremes(&users, USERS);
+    let (shown, others) = extremes(&users, MAX_USERS);
     if !shown.is_empty() {
         output::raw(b"\n");
         let row = |user: &&Group| [cells(user), vec![change(user).to_owned(), user.why.to_owned()]].concat();
@@ -183,12 +187,18 @@ pub(super) fn tables(found: &Comparison) {
         println!("\n{} other users gain or lose less, or nothing; -o json has all.", grouped(others as u64));
     }
     println!("\nWhat a log does not tell:");
-    for (doubt, jobs) in found.doubts.all() {
-        println!("  {} {}.", grouped(jobs), told(found, doubt));
+    for (caveat, jobs) in found.caveats.all() {
+        println!("  {} {}.", grouped(jobs), describe(found, caveat));
     }
-    ASSUMED.iter().for_each(|text| println!("  {text}"));
+    ASSUMPTIONS.iter().for_each(|text| println!("  {text}"));
 }
 
 fn table(heads: &[String], rows: impl Iterator<Item = Vec<String>>) {
     output::table(&heads.iter().map(String::as_str).collect::<Vec<_>>(), rows);
+}
+
+/// The time on the log's clock.
+fn clock(second: u64) -> DateTime {
+    let second = i64::try_from(second).unwrap_or_default();
+    Offset::UTC.to_datetime(Timestamp::from_second(second).unwrap_or_default())
 }

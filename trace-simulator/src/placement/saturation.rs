@@ -1,0 +1,77 @@
+//! How much of a cluster can be filled: jobs drawn from a list arrive until their GPU demand is a multiple of the
+//! cluster, nothing ends, what does not fit is dropped (Weng et al., ATC '23, section 6).
+
+use crate::placement::fragmentation::WorkloadMix;
+use crate::placement::score::{NodeScorer, Score};
+use crate::resources::{MILLI_PER_GPU, NodePool, Request};
+use crate::rng::Rng;
+use crate::trace::Trace;
+
+/// Allocated share of the cluster's GPUs, each time another percent of the cluster has arrived.
+#[derive(Clone, Debug, Default)]
+pub struct Saturation {
+    /// (arrived percent, allocated hundredths of a percent).
+    pub alloc: Vec<(u32, u32)>,
+    pub placed: usize,
+    pub dropped: usize,
+}
+
+/// Runs the experiment once. The published one has `arrive_percent` = 130. `shuffle_nodes` draws the order of the
+/// machines, too.
+pub fn saturate(trace: &Trace, score: Score, arrive_percent: u64, seed: u64, shuffle_nodes: bool) -> Saturation {
+    let mut rng = Rng::new(seed);
+    let mut machines = trace.machines.clone();
+    machines.retain(|machine| machine.gpus > 0);
+    if shuffle_nodes {
+        rng.shuffle(&mut machines);
+    }
+    let requests: Vec<Request> = trace.jobs.iter().map(|job| job.request).collect();
+    let mut world = NodePool::new(machines);
+    let capacity = world.gpus() * u64::from(MILLI_PER_GPU);
+    let arrivals = draw(&requests, capacity * arrive_percent / 100, &mut rng);
+    let kinds = WorkloadMix::of(requests.iter());
+    let mut scorer = NodeScorer::new(score, kinds, world.machines.len());
+    let (mut arrived, mut allocated) = (0u64, 0u64);
+    let mut outcome = Saturation::default();
+    for request in &arrivals {
+        let chosen = scorer.choose(&world, request, &mut |n| rng.below(n));
+        match chosen {
+            Some((node, slot)) => {
+                world.take(node, request, slot);
+                scorer.touched(node, request);
+                allocated += request.total_milli_of_gpus();
+                outcome.placed += 1;
+            }
+            None => outcome.dropped += 1,
+        }
+        let before = arrived * 100 / capacity.max(1);
+        arrived += request.total_milli_of_gpus();
+        for percent in before + 1..=arrived * 100 / capacity.max(1) {
+            outcome.alloc.push((percent as u32, (allocated * 10_000 / capacity.max(1)) as u32));
+        }
+    }
+    outcome
+}
+
+impl Request {
+    /// Thousandths of GPUs in all; 0 without GPUs.
+    fn total_milli_of_gpus(&self) -> u64 {
+        if self.gpus == 0 { 0 } else { self.total_milli() }
+    }
+}
+
+/// Draws jobs until the demand is reached, then their order.
+fn draw(requests: &[Request], demand: u64, rng: &mut Rng) -> Vec<Request> {
+    let mut drawn = Vec::new();
+    let mut sum = 0;
+    if requests.iter().all(|request| request.gpus == 0) {
+        return drawn;
+    }
+    while sum < demand {
+        let request = requests[rng.below(requests.len())];
+        sum += request.total_milli_of_gpus();
+        drawn.push(request);
+    }
+    rng.shuffle(&mut drawn);
+    drawn
+}

@@ -1,0 +1,82 @@
+//! The input of a simulation with the planner: machines, tenants and jobs.
+
+use std::fmt;
+
+use crate::resources::{Capacity, Free, Request};
+
+#[derive(Clone, Debug, Default)]
+pub struct Workload {
+    pub machines: Vec<Capacity>,
+    /// The distinct sets of machines that jobs accept, as ascending indexes into `machines`.
+    pub machine_sets: Vec<Vec<u32>>,
+    /// Guaranteed GPUs by user. A user with a guarantee is a tenant; all others share the default tenant.
+    pub guarantees: Vec<u32>,
+    /// In order of submission.
+    pub jobs: Vec<Job>,
+    /// Jobs submitted earlier wait until this time.
+    pub first_cycle_s: u64,
+}
+
+#[derive(Clone, Debug)]
+pub struct Job {
+    pub submission: Submission,
+    /// The actual run time, which the planner does not see.
+    pub runtime_s: u64,
+    /// The cluster learns no run time from a job that fails.
+    pub fails: bool,
+    /// The machines on which the job is already running when it is submitted.
+    pub running_on: Option<Vec<u32>>,
+}
+
+/// What the cluster knows of a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Submission {
+    pub submit_s: u64,
+    pub user: u32,
+    pub gang: Gang,
+    pub limit_s: Option<u64>,
+    pub preemptible: bool,
+    /// Consecutive jobs with an array ID and equal submissions are submitted as one array.
+    pub array: Option<u64>,
+}
+
+/// The same resources on each of several machines.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Gang {
+    pub machines: u32,
+    pub per_machine: Request,
+    /// Index into `Workload::machine_sets`.
+    pub machine_set: usize,
+}
+
+impl Workload {
+    /// Returns the index of the set, which is added if it is new.
+    pub fn intern_machine_set(&mut self, set: Vec<u32>) -> usize {
+        self.machine_sets.iter().position(|known| *known == set).unwrap_or_else(|| {
+            self.machine_sets.push(set);
+            self.machine_sets.len() - 1
+        })
+    }
+
+    /// The machines that could hold a part of the gang if they were idle.
+    pub fn candidates(&self, gang: Gang) -> impl Iterator<Item = &Capacity> {
+        let accepted = self.machine_sets[gang.machine_set].iter().map(|machine| &self.machines[*machine as usize]);
+        accepted.filter(move |machine| Free::of(machine).fits(&gang.per_machine))
+    }
+
+    pub fn is_feasible(&self, gang: Gang) -> bool {
+        self.candidates(gang).count() >= gang.machines as usize
+    }
+}
+
+/// The workload exceeds a limit of a cluster, or the state machine rejected a command.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SimulationError(pub(crate) String);
+
+impl fmt::Display for SimulationError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the cluster cannot be simulated: {}", self.0)
+    }
+}
+
+impl std::error::Error for SimulationError {}

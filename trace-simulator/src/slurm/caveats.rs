@@ -1,0 +1,143 @@
+//! What a log does not tell of a job, and what the comparison makes of it.
+
+use std::collections::BTreeMap;
+
+/// What becomes of jobs of which the log does not tell all.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Treatment {
+    /// They are not played.
+    LeftOut,
+    /// They are played, and their waits are not compared.
+    NotCompared,
+    /// They are played and compared, with an assumption.
+    Assumed,
+}
+
+/// One thing that a log does not tell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Caveat {
+    Unreadable,
+    CutOff,
+    StillWaiting,
+    NeverStarted,
+    NoMachine,
+    Begun,
+    KeptBack,
+    Later,
+    Unfinished,
+    NoLimit,
+    Features,
+    StartedAgain,
+    Interrupted,
+    Components,
+    Shares,
+}
+
+impl Caveat {
+    /// Its name in documents, and what it says of the jobs behind their number.
+    const fn name_and_description(self) -> (&'static str, &'static str) {
+        match self {
+            Caveat::Unreadable => ("unreadable", "rows can't be read"),
+            Caveat::CutOff => ("cut_off", "row is cut, since the file ends in it"),
+            Caveat::StillWaiting => {
+                ("still_waiting", "jobs still waited when the log was made, so their run time is unknown")
+            }
+            Caveat::NeverStarted => ("never_started", "jobs ended before they started"),
+            Caveat::NoMachine => ("no_machine", "jobs ask for more than the machines of their partition have"),
+            Caveat::Begun => ("begun", "jobs ran before the log begins; they stay where they were until they end"),
+            Caveat::KeptBack => (
+                "kept_back",
+                "jobs were kept back by a limit, a reservation or a licence, not by busy machines; Ares may start them \
+                 when Slurm did",
+            ),
+            Caveat::Later => (
+                "later",
+                "jobs waited first for another job, a begin time or a release; all count from when Slurm let them start",
+            ),
+            Caveat::Unfinished => {
+                ("unfinished", "jobs still ran when the log was made; they are taken to use their whole time limit")
+            }
+            Caveat::NoLimit => {
+                ("no_limit", "jobs have no time limit, or that of their partition, which a log does not tell")
+            }
+            Caveat::Features => (
+                "features",
+                "jobs ask for features or types that the list of machines does not tell; any machine of their partition \
+                 will do",
+            ),
+            Caveat::StartedAgain => {
+                ("started_again", "jobs are further attempts after a requeue; each counts as a job")
+            }
+            Caveat::Interrupted => (
+                "interrupted",
+                "jobs were ended by a lost machine or for another job; they run as long here, and end as they did",
+            ),
+            Caveat::Components => ("components", "jobs are components of a heterogeneous job; each starts by itself"),
+            Caveat::Shares => ("shares", "jobs have shares of GPUs (gres/shard, gres/mps), which count as no GPU"),
+        }
+    }
+
+    pub fn name(self) -> &'static str {
+        self.name_and_description().0
+    }
+
+    pub fn about(self) -> &'static str {
+        self.name_and_description().1
+    }
+
+    pub fn treatment(self) -> Treatment {
+        match self {
+            Caveat::Unreadable | Caveat::CutOff | Caveat::StillWaiting | Caveat::NeverStarted | Caveat::NoMachine => {
+                Treatment::LeftOut
+            }
+            Caveat::Begun | Caveat::KeptBack => Treatment::NotCompared,
+            _ => Treatment::Assumed,
+        }
+    }
+}
+
+/// How many jobs there are with each doubt. A job may have several.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Caveats {
+    counts: BTreeMap<Caveat, u64>,
+    /// What kept jobs back, in Slurm's words.
+    reasons: BTreeMap<String, u64>,
+    /// Of the first row that can't be read: its line, and why.
+    unread: Option<(usize, String)>,
+}
+
+impl Caveats {
+    pub(super) fn add(&mut self, caveat: Caveat, jobs: u64) {
+        if jobs > 0 {
+            *self.counts.entry(caveat).or_default() += jobs;
+        }
+    }
+
+    pub(super) fn add_kept_back(&mut self, reason: &str) {
+        self.add(Caveat::KeptBack, 1);
+        *self.reasons.entry(reason.to_owned()).or_default() += 1;
+    }
+
+    pub(super) fn add_unread(&mut self, line: usize, why: String) {
+        self.add(Caveat::Unreadable, 1);
+        self.unread.get_or_insert((line, why));
+    }
+
+    /// Those that some job has, each with the number of jobs.
+    pub fn all(&self) -> impl Iterator<Item = (Caveat, u64)> + '_ {
+        self.counts.iter().map(|(caveat, jobs)| (*caveat, *jobs))
+    }
+
+    /// The words of Slurm that kept most jobs back, with their number.
+    pub fn reasons(&self) -> Vec<(&str, u64)> {
+        let mut reasons: Vec<(&str, u64)> =
+            self.reasons.iter().map(|(reason, jobs)| (reason.as_str(), *jobs)).collect();
+        reasons.sort_by_key(|(_, jobs)| std::cmp::Reverse(*jobs));
+        reasons
+    }
+
+    /// The line of the first row that can't be read, and why.
+    pub fn unread(&self) -> Option<(usize, &str)> {
+        self.unread.as_ref().map(|(line, why)| (*line, why.as_str()))
+    }
+}

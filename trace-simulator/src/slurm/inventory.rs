@@ -1,0 +1,144 @@
+//! The machines of a site, and which of them a job may use: by the list of `scontrol`, and by what ran on them.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, BinaryHeap};
+
+use super::parse::sacct::{JobRecord, Log};
+use super::parse::scontrol::Node;
+use crate::resources::{Capacity, Request, UNBOUNDED};
+
+/// Names are numbers in the lists of `Log`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct LoggedMachine {
+    gpus: u64,
+    /// In thousandths.
+    cpus: u64,
+    mem_mib: u64,
+    partitions: BTreeSet<u32>,
+    /// With the constraints of the jobs that ran there.
+    features: BTreeSet<u32>,
+    gpu_types: BTreeSet<u32>,
+    is_out: bool,
+    has_run: bool,
+}
+
+pub(super) struct Inventory {
+    /// By their numbers in `Log::machines`.
+    machines: Vec<LoggedMachine>,
+}
+
+/// What jobs have on one machine while the log is walked.
+#[derive(Clone, Default)]
+struct Load {
+    gpus: u64,
+    cpus: u64,
+    mem_mib: u64,
+    ends: BinaryHeap<Reverse<(u64, Request)>>,
+}
+
+impl Inventory {
+    /// Every machine that is listed, or on which a job ran. It has at least what was in use at a time: some sites give
+    /// out more than there is, and others note all memory for each job.
+    pub fn of(log: &mut Log, nodes: &[Node<'_>]) -> Self {
+        let listed: Vec<(u32, LoggedMachine)> = nodes.iter().map(|node| listed(log, node)).collect();
+        let mut machines = vec![LoggedMachine::default(); log.machines.names.len()];
+        for (number, machine) in listed {
+            machines[number as usize] = machine;
+        }
+        let mut loads = vec![Load::default(); machines.len()];
+        let mut order: Vec<&JobRecord> = log.jobs.iter().collect();
+        order.sort_by_key(|job| job.start_s);
+        for job in order {
+            for number in &log.lists[job.list as usize] {
+                let machine = &mut machines[*number as usize];
+                loads[*number as usize].begin(job, machine);
+                machine.has_run = true;
+                // The list may have changed since.
+                machine.partitions.insert(job.partition);
+                machine.features.insert(job.constraint);
+                machine.gpu_types.insert(job.got_type);
+            }
+        }
+        Self { machines }
+    }
+
+    /// A machine that ran nothing and is out of service has nothing to give.
+    pub fn capacities(&self) -> Vec<Capacity> {
+        let of = |machine: &LoggedMachine| {
+            let is_there = machine.has_run || !machine.is_out;
+            let most = |value: u64| if is_there { value.min(u64::from(UNBOUNDED)) as u32 } else { 0 };
+            let (gpus, cpus, mem_mib) = (most(machine.gpus), most(machine.cpus), most(machine.mem_mib));
+            Capacity { gpus, gpu_type: 0, cpus, mem_mib }
+        };
+        self.machines.iter().map(of).collect()
+    }
+
+    /// The machines that a job may use, and whether its GPU type and its constraint had to be ignored.
+    pub fn eligible_machines(&self, log: &Log, job: &JobRecord) -> (Vec<u32>, bool) {
+        let is_any = log.partitions.name(job.partition).is_empty();
+        let any_type = log.gpu_types.name(job.asked_type).is_empty();
+        let serves = |machine: &LoggedMachine| is_any || machine.partitions.contains(&job.partition);
+        let suits = |machine: &LoggedMachine| {
+            (any_type || machine.gpu_types.contains(&job.asked_type)) && machine.meets(log, job.constraint)
+        };
+        let numbers = |suits: &dyn Fn(&LoggedMachine) -> bool| -> Vec<u32> {
+            let all = (0u32..).zip(&self.machines);
+            all.filter(|(_, machine)| serves(machine) && suits(machine)).map(|(number, _)| number).collect()
+        };
+        let exact = numbers(&suits);
+        let any = if exact.is_empty() { numbers(&|_| true) } else { Vec::new() };
+        let is_relaxed = !any.is_empty();
+        ([exact, any].concat(), is_relaxed)
+    }
+}
+
+/// The number and the record of a machine that `scontrol` lists.
+fn listed(log: &mut Log, node: &Node<'_>) -> (u32, LoggedMachine) {
+    let machine = LoggedMachine {
+        gpus: node.gpus,
+        cpus: node.cpus * 1_000,
+        mem_mib: node.mem_mib,
+        partitions: node.partitions.iter().map(|name| log.partitions.intern(name)).collect(),
+        features: node.features.iter().map(|name| log.constraints.intern(name)).collect(),
+        gpu_types: node.gpu_types.iter().map(|name| log.gpu_types.intern(name)).collect(),
+        is_out: node.is_out,
+        has_run: false,
+    };
+    (log.machines.intern(node.name), machine)
+}
+
+impl Load {
+    /// A job begins on the machine.
+    fn begin(&mut self, job: &JobRecord, machine: &mut LoggedMachine) {
+        let has_ended = |Reverse((end_s, _)): &Reverse<(u64, Request)>| *end_s <= job.start_s;
+        while let Some(Reverse((_, part))) = self.ends.peek().copied().filter(has_ended) {
+            self.ends.pop();
+            self.gpus -= u64::from(part.gpus);
+            self.cpus -= u64::from(part.cpus);
+            self.mem_mib -= u64::from(part.mem_mib);
+        }
+        self.gpus += u64::from(job.part.gpus);
+        self.cpus += u64::from(job.part.cpus);
+        self.mem_mib += u64::from(job.part.mem_mib);
+        self.ends.push(Reverse((job.end_s.unwrap_or(u64::MAX), job.part)));
+        machine.gpus = machine.gpus.max(self.gpus);
+        machine.cpus = machine.cpus.max(self.cpus);
+        machine.mem_mib = machine.mem_mib.max(self.mem_mib);
+    }
+}
+
+impl LoggedMachine {
+    /// Features joined by `&` or by `|`. Anything else is met where such a job ran.
+    fn meets(&self, log: &Log, constraint: u32) -> bool {
+        let text = log.constraints.name(constraint);
+        if text.is_empty() || self.features.contains(&constraint) {
+            return true;
+        }
+        let has = |name: &str| log.constraints.find(name.trim()).is_some_and(|number| self.features.contains(&number));
+        match (text.contains(['(', '[', '*', ':']), text.contains('|'), text.contains(['&', ','])) {
+            (false, true, false) => text.split('|').any(has),
+            (false, false, true) => text.split(['&', ',']).all(has),
+            _ => false,
+        }
+    }
+}
