@@ -5,12 +5,12 @@ mod traces;
 
 use std::collections::BTreeMap;
 
-use trace_simulator::Options;
 use trace_simulator::baseline::profile::Profile;
 use trace_simulator::policy::{Policy, Queue, Scheduler};
 use trace_simulator::rng::Rng;
 use trace_simulator::schedule::Schedule;
 use trace_simulator::trace::{Trace, TraceJob, read};
+use trace_simulator::{Options, shares};
 use traces::unpacked;
 
 /// The log and its published waits by job.
@@ -56,11 +56,11 @@ fn agrees(name: &str) {
     assert!(ours.abs_diff(theirs) * 1_000 <= theirs, "{name}: {ours} thousandths, published {theirs}");
 }
 
-/// The ratio policy waits less than the best published one without hindsight (58.9 and 65.1), and its worst job is no
+/// The policy waits less than the best published one without hindsight (58.9 and 65.1), and its worst job is no
 /// worse than twice the worst under EASY (14,805 and 10,953; 262,194 s and 459,740 s).
-fn waits_less(name: &str, mean: u64, worst: u64, worst_wait_s: u64) {
+fn waits_less(policy: &str, name: &str, mean: u64, worst: u64, worst_wait_s: u64) {
     let (trace, _) = log(name);
-    let schedule = run(&trace, &policy(Queue::ResponseRatio), Options::default());
+    let schedule = run(&trace, &Policy::by_name(policy).expect("a policy"), Options::default());
     let metrics = schedule.metrics(&trace);
     println!("{name}: {metrics:?}");
     assert_eq!(metrics.jobs as usize, trace.jobs.len());
@@ -72,13 +72,13 @@ fn waits_less(name: &str, mean: u64, worst: u64, worst_wait_s: u64) {
 #[test]
 #[ignore = "needs ARES_TEST_DATA"]
 fn the_ratio_policy_waits_less_on_kth_sp2() {
-    waits_less("kth-sp2", 58, 14_805, 262_194);
+    waits_less("ratio", "kth-sp2", 58, 14_805, 262_194);
 }
 
 #[test]
 #[ignore = "needs ARES_TEST_DATA"]
 fn the_ratio_policy_waits_less_on_sdsc_sp2() {
-    waits_less("sdsc-sp2", 65, 10_953, 459_740);
+    waits_less("ratio", "sdsc-sp2", 65, 10_953, 459_740);
 }
 
 #[test]
@@ -289,4 +289,30 @@ fn a_profile_finds_the_first_gap() {
     profile.advance(40);
     assert!(profile.fits(40, u64::MAX, 10));
     assert_eq!((profile.free_at(40), profile.free_at(150)), (10, 10));
+}
+
+#[test]
+#[ignore = "the planner takes minutes on a whole log: run with --release and ARES_TEST_DATA"]
+fn philly_in_one_pool_gives_each_tenant_its_share() {
+    let [jobs, nodes] = ["jobs.csv.gz", "nodes.csv"].map(|kind| unpacked(&format!("philly.{kind}")));
+    let mut log = read(("jobs", &jobs), ("nodes", &nodes)).expect("a well-formed trace");
+    log.jobs.retain(|job| (2_592_000..7_862_400).contains(&job.submit_s));
+    let default = Policy::by_name("default").expect("a policy");
+    let pooled = run(&log, &default, Options { pooled: true, ..Options::default() });
+    let (metrics, shortfall) = (pooled.metrics(&log), pooled.shortfall(&log, &shares(&log, true)));
+    println!("pooled: shortfall {shortfall}, {metrics:?}");
+    assert!(shortfall < 200 && metrics.jct_mean <= 14_237_000, "shortfall {shortfall}, {metrics:?}");
+    assert_eq!(metrics.jobs, 38_128);
+}
+
+#[test]
+#[ignore = "the planner takes minutes on a whole log: run with --release and ARES_TEST_DATA"]
+fn the_default_policy_waits_less_on_kth_sp2() {
+    waits_less("default", "kth-sp2", 58, 14_805, 262_194);
+}
+
+#[test]
+#[ignore = "the planner takes minutes on a whole log: run with --release and ARES_TEST_DATA"]
+fn the_default_policy_waits_less_on_sdsc_sp2() {
+    waits_less("default", "sdsc-sp2", 65, 10_953, 459_740);
 }

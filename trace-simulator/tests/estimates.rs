@@ -1,6 +1,6 @@
 //! How good the estimated start is: the planner itself, as a cluster runs it, over real logs of submissions under virtual
 //! time. Each log is one pool of equal machines with one GPU each; a job asks for as many as it had processors, and its time
-//! limit is what its user asked for. The simulator plays the same jobs, also as a log of Slurm, and must come near. The
+//! limit is what its user asked for. The baselines `ratio` and `easy` run the same jobs, and must come near. The
 //! logs are in $ARES_TEST_DATA/traces. Minutes in release:
 //! `cargo test --release -p trace-simulator --test estimates -- --ignored --nocapture`.
 #![allow(clippy::print_stdout)]
@@ -21,9 +21,8 @@ use statemachine::settings::OrderBy;
 use statemachine::spec::Shape;
 use statemachine::{JobId, TaskKey, Token};
 use trace_simulator::policy::Policy;
-use trace_simulator::slurm::{ComparedJob, compare};
 use trace_simulator::trace::{Trace, TraceJob, read};
-use trace_simulator::{Options, run, shares};
+use trace_simulator::{Options, run};
 
 /// Jobs of a log that are played, from its beginning.
 const JOBS: usize = 10_000;
@@ -169,30 +168,6 @@ fn measure(name: &str, order: OrderBy, most_late: usize) {
     // A cluster does better where it protects large jobs for which machines idle, which the simulator does not.
     let is_near = mean * 10 <= simulated * 11 && mean * 10 >= simulated * 8;
     assert!(is_near, "{name}: what a cluster runs is not what is simulated");
-    if order == OrderBy::Fair {
-        let compared = slowdown_of_slurm_log(&trace, pool);
-        println!("{name}: compared as a log of Slurm {compared} thousandths");
-        assert!(compared.abs_diff(mean) * 7 <= mean, "{name}: what a cluster runs is not what Slurm is compared with");
-    }
-}
-
-/// The mean that `ares simulate --sacct` finds for the same jobs on the same machines.
-fn slowdown_of_slurm_log(trace: &Trace, pool: u32) -> u64 {
-    // A midnight.
-    const BEGIN_S: u64 = 11_574 * 86_400;
-    let row = |(id, job): (usize, &TraceJob)| {
-        let (start_s, cpus) = (BEGIN_S + job.submit_s, job.request.gpus);
-        let limit = job.requested_s.map_or("UNLIMITED".to_owned(), |limit_s| format!("00:00:{limit_s}"));
-        let end_s = start_s + job.duration_s;
-        let has = format!("cpu={cpus},gres/gpu={cpus},node={cpus}");
-        format!("{id}|user{}|COMPLETED|{start_s}|{start_s}|{end_s}|{limit}|{has}\n", job.tenant)
-    };
-    let rows: String = trace.jobs.iter().enumerate().map(row).collect();
-    let log = format!("JobID|User|State|Submit|Start|End|Timelimit|AllocTRES\n{rows}");
-    let nodes: String = (0..pool).map(|n| format!("NodeName=n{n} CPUTot=1 Gres=gpu:1 State=IDLE\n")).collect();
-    let found = compare(("log", &log), Some(("nodes", &nodes))).expect("a well-formed log");
-    let slowdown = |job: &ComparedJob| ((job.ares_wait_s() + job.runs_s) * 1_000 / job.runs_s.max(10)).max(1_000);
-    found.jobs.iter().map(slowdown).sum::<u64>() / found.jobs.len() as u64
 }
 
 /// In thousandths.
@@ -309,17 +284,4 @@ fn a_start_on_machines_is_nearly_always_kept() {
         let (late, all) = measure_kept(name, Play::new(machines), |nodes| on_nodes(nodes).gpus(1));
         assert!(late * 20 <= all, "{name}: {late} of {all}");
     }
-}
-
-#[test]
-#[ignore = "minutes without optimisation: .ci/run has it in the simulator's build, with ARES_TEST_DATA"]
-fn philly_in_one_pool_gives_each_tenant_its_share() {
-    let mut log = log("philly");
-    log.jobs.retain(|job| (2_592_000..7_862_400).contains(&job.submit_s));
-    let default = Policy::by_name("default").expect("a policy");
-    let pooled = run(&log, &default, Options { pooled: true, ..Options::default() }).expect("a schedule");
-    let (metrics, shortfall) = (pooled.metrics(&log), pooled.shortfall(&log, &shares(&log, true)));
-    println!("pooled: shortfall {shortfall}, {metrics:?}");
-    assert!(shortfall < 200 && metrics.jct_mean <= 14_237_000, "shortfall {shortfall}, {metrics:?}");
-    assert_eq!(metrics.jobs, 38_128);
 }
