@@ -1,4 +1,4 @@
-//! The client commands of `ares`. This crate builds on Linux and macOS, without the replica or the agent.
+//! The client commands of `ares`. They must stay portable to macOS, and depend on neither the replica nor the agent.
 //!
 //! `commands` has the commands by subject, and no other module imports it. A submission passes through `submit` (scripts
 //! and job files), `job` (options) and `lint` (likely mistakes). `connect` calls the replicas, and `agents` the agents.

@@ -1,5 +1,5 @@
 //! The environment that a job runs in, shared by the agent that sets it up and the commands that rely on it: variables,
-//! files in the attempt's directory, and how programs are started. It builds on Linux and macOS.
+//! files in the attempt's directory, and how programs are started. It must stay portable to macOS.
 
 pub mod accounts;
 pub mod ca_rotation;

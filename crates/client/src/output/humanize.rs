@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 
-use nix::sys::signal::Signal;
 pub use proto::json::spelled;
 
 use crate::output;
@@ -68,17 +67,20 @@ pub fn limited(ms: u64) -> Option<String> {
     (ms > 0).then(|| span(i64::try_from(ms).unwrap_or(i64::MAX)))
 }
 
+/// Linux's signals from number 1 on. Jobs run on Linux, but the client's own system may number them differently.
+const SIGNALS: &str = "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT \
+                       CHLD CONT STOP TSTP TTIN TTOU URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS";
+
 /// `USR1`; `None` for 0, and for a number without a name.
 pub fn signal_name(number: u32) -> Option<&'static str> {
-    let signal = i32::try_from(number).ok().and_then(|number| Signal::try_from(number).ok())?;
-    Some(signal.as_str().trim_start_matches("SIG"))
+    SIGNALS.split(' ').nth(number.checked_sub(1)? as usize)
 }
 
 /// The number of `USR1`, `SIGUSR1` or `10`.
 pub fn signal_number(text: &str) -> Option<u32> {
     let name = text.to_ascii_uppercase();
-    let full = if name.starts_with("SIG") { name } else { format!("SIG{name}") };
-    let number = text.parse().ok().or_else(|| full.parse::<Signal>().ok().map(|signal| signal as u32));
+    let name = name.strip_prefix("SIG").unwrap_or(&name);
+    let number = text.parse().ok().or_else(|| (1..32).find(|number| signal_name(*number) == Some(name)));
     number.filter(|number| *number > 0)
 }
 
@@ -109,6 +111,16 @@ pub fn parent(after: &proto::v1::After) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn signals_have_the_numbers_of_linux() {
+        for signal in nix::sys::signal::Signal::iterator() {
+            assert_eq!(signal_number(signal.as_str()), Some(signal as u32));
+            assert_eq!(signal_name(signal as u32), signal.as_str().strip_prefix("SIG"));
+        }
+        assert_eq!((signal_name(0), signal_name(32), signal_number("SIG")), (None, None, None));
+    }
     use crate::values::duration_ms;
 
     #[test]
