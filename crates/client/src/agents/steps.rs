@@ -423,7 +423,7 @@ impl StepSession<'_> {
     fn word(&mut self) -> ToStep {
         let (input, input_ends) = self.input.next();
         let size = std::mem::take(&mut self.is_resized).then(terminal::size);
-        let signal = if self.signals.is_empty() { 0 } else { self.signals.remove(0) as u32 };
+        let signal = if self.signals.is_empty() { 0 } else { linux_number(self.signals.remove(0)) };
         self.told = self.printed;
         ToStep { input: input.into(), input_ends, size, signal, seen: self.printed, ..Default::default() }
     }
@@ -447,7 +447,7 @@ impl StepSession<'_> {
             Event::Pauses => {
                 // No shell is there to stop it at SIGTSTP.
                 self.signals.push(Signal::SIGCONT);
-                return Some((ToStep { signal: Signal::SIGSTOP as u32, ..leaves }, None));
+                return Some((ToStep { signal: linux_number(Signal::SIGSTOP), ..leaves }, None));
             }
         }
         None
@@ -561,6 +561,11 @@ impl Printer {
     fn print(&self, piece: FromStep) {
         let _ = self.pieces.send(piece);
     }
+}
+
+/// The signal's number on the job's node.
+fn linux_number(signal: Signal) -> u32 {
+    output::humanize::signal_number(signal.as_str()).unwrap_or_default()
 }
 
 #[cfg(test)]
