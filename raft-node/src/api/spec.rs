@@ -3,16 +3,14 @@
 use std::collections::{BTreeMap, HashMap};
 
 use proto::{reason, umask, v1};
+use statemachine::{JobId, State};
 use statemachine::apply::{MAX_GANG_NODES, MAX_GPU_TYPES, MAX_RANKS_PER_NODE, MAX_RETRIES, MAX_SIGNAL};
 use statemachine::command::{SubmitJob, default_retry};
 use statemachine::nodes::network_domain::Topology;
 use statemachine::nodes::selector::Selector;
 use statemachine::record::{Array, Counts, FederationPolicy, Job};
 use statemachine::settings::LEVEL_1_LEASE_TTL_MS;
-use statemachine::spec::{
-    After, AfterKind, Body, Container, JobOptions, JobSpec, MAX_NICE, Mount, Retry, Shape, Warning,
-};
-use statemachine::{JobId, State};
+use statemachine::spec::{After, AfterKind, Body, Container, JobOptions, JobSpec, MAX_NICE, Mount, Retry, Shape, Warning};
 use tonic::Status;
 
 use super::jobs::attachments;
@@ -27,55 +25,96 @@ pub(super) const MAX_RANK_CORES: u32 = 4_096;
 
 /// The command for a submission. `level`: the group's feature level.
 pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> {
-    if !job.image.is_empty() && level < 2 {
-        let what = format!("image: {:?}; containers need feature level 2, the cluster uses {level}", job.image);
+    let v1::JobSpec {
+        name,
+        priority,
+        shape,
+        limit_ms,
+        lease_ttl_ms,
+        kill_grace_ms,
+        retry,
+        labels,
+        tenant,
+        queue,
+        body,
+        image,
+        hold,
+        begin_unix_ms,
+        deadline_unix_ms,
+        after,
+        priority_class,
+        checkpoint_signal,
+        reservation,
+        array,
+        nice,
+        devices,
+        abroad,
+    } = job;
+    if !image.is_empty() && level < 2 {
+        let what = format!("image: {image:?}; containers need feature level 2, the cluster uses {level}");
         return Err(proto::error::refusal(reason::LEVEL_TOO_OLD, what));
     }
     let mut fields = FieldErrors::default();
-    let body = job.body.unwrap_or_default();
-    let container = container(job.image, &body, &mut fields);
-    if body.argv.first().is_none_or(String::is_empty) {
+    let body = body.unwrap_or_default();
+    let container = container(image, &body, &mut fields);
+    let v1::Body {
+        argv,
+        env,
+        cwd,
+        cwd_inode,
+        input,
+        gpu_indexes,
+        no_rank_variables,
+        terminal,
+        warning,
+        attached,
+        // Read by `container`.
+        mounts: _,
+        workdir: _,
+        container_env: _,
+    } = body;
+    if argv.first().is_none_or(String::is_empty) {
         fields.refuse("body.argv", "empty; name the command to run");
     }
-    check_environment("body.env", &body.env, &mut fields);
-    let shape = job.shape.unwrap_or_default();
-    let ttl_ms = if level < 2 { or_default(job.lease_ttl_ms, LEVEL_1_LEASE_TTL_MS) } else { job.lease_ttl_ms };
+    check_environment("body.env", &env, &mut fields);
+    let shape = shape.unwrap_or_default();
+    let ttl_ms = if level < 2 { or_default(lease_ttl_ms, LEVEL_1_LEASE_TTL_MS) } else { lease_ttl_ms };
     if ttl_ms == proto::lease::UNLIMITED_MS && level < 3 {
         fields.refuse("lease_ttl_ms", "unlimited needs feature level 3: see ares cluster level");
     }
-    let kill_grace_ms = kill_grace(job.kill_grace_ms, ttl_ms, &mut fields);
+    let kill_grace_ms = kill_grace(kill_grace_ms, ttl_ms, &mut fields);
     let terms = JobOptions {
-        begin_wall_ms: job.begin_unix_ms,
-        deadline_wall_ms: job.deadline_unix_ms,
-        after: job.after.iter().filter_map(|parent| after(parent, &mut fields)).collect(),
+        begin_wall_ms: begin_unix_ms,
+        deadline_wall_ms: deadline_unix_ms,
+        after: after.iter().filter_map(|parent| self::after(parent, &mut fields)).collect(),
         class: String::new(),
-        checkpoint_signal: fields.narrow("checkpoint_signal", job.checkpoint_signal, MAX_SIGNAL.into()),
-        reservation: job.reservation,
-        array: job.array.map(|array| Array {
+        checkpoint_signal: fields.narrow("checkpoint_signal", checkpoint_signal, MAX_SIGNAL.into()),
+        reservation,
+        array: array.map(|array| Array {
             ranges: array.ranges.iter().map(|range| (range.first, range.last)).collect(),
             throttle: array.throttle,
         }),
         doublings: doublings(&shape, &mut fields),
-        nice: nice(job.nice, &mut fields),
+        nice: self::nice(nice, &mut fields),
         // Named among the devices until the job is stored.
         licenses: Counts::new(),
         // Of jobs that are submitted by their old ones.
         again_of: JobId(0),
-        abroad: job.abroad.map(read_abroad),
+        abroad: abroad.map(read_abroad),
     };
-    let name = if job.name.is_empty() { default_name(&body.argv) } else { job.name };
+    let name = if name.is_empty() { default_name(&argv) } else { name };
     let spec = JobSpec {
         name: name.into(),
-        priority: job.priority,
-        shape: read_shape(&shape, &job.devices, !container.image.is_empty(), &mut fields),
-        limit_ms: job.limit_ms,
+        priority,
+        shape: read_shape(&shape, &devices, !container.image.is_empty(), &mut fields),
+        limit_ms,
         lease_ttl_ms: ttl_ms,
         kill_grace_ms,
-        retry: read_retry(&job.retry.unwrap_or_default(), &mut fields),
-        labels: job.labels.into_iter().collect(),
+        retry: read_retry(&retry.unwrap_or_default(), &mut fields),
+        labels: labels.into_iter().collect(),
         terms: (terms != JobOptions::default()).then(|| Box::new(terms)),
     };
-    let warning = body.warning.unwrap_or_default();
+    let warning = warning.unwrap_or_default();
     let signal = fields.narrow("warning.signal", warning.signal, MAX_SIGNAL.into());
     let gpu_types = shape.gpu_types;
     if gpu_types.len() > MAX_GPU_TYPES {
@@ -84,27 +123,27 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
     if spec.shape.gpus_per_rank == 0 && !gpu_types.is_empty() {
         fields.refuse("shape.gpu_types", "set without GPUs; ask for at least one GPU");
     }
-    let attached = attachments::from_proto(body.attached, &mut fields);
+    let attached = attachments::from_proto(attached, &mut fields);
     fields.done(SubmitJob {
-        tenant: non_empty(job.tenant, "default"),
-        queue: non_empty(job.queue, "default"),
+        tenant: non_empty(tenant, "default"),
+        queue: non_empty(queue, "default"),
         gpu_types: gpu_types.iter().map(|slug| slug.to_ascii_lowercase()).collect(),
         spec,
         body: Body {
-            argv: body.argv,
-            env: body.env.into_iter().collect(),
-            cwd: body.cwd,
-            cwd_inode: body.cwd_inode,
-            input: body.input,
-            gpu_indexes: body.gpu_indexes,
-            no_rank_variables: body.no_rank_variables,
+            argv,
+            env: env.into_iter().collect(),
+            cwd,
+            cwd_inode,
+            input,
+            gpu_indexes,
+            no_rank_variables,
             container,
-            terminal: body.terminal,
+            terminal,
             warning: Warning { signal, before_ms: warning.before_ms },
             attached,
         },
-        hold: job.hold,
-        priority_class: job.priority_class,
+        hold,
+        priority_class,
     })
 }
 
