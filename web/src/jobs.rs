@@ -15,7 +15,7 @@ use crate::calls::Calls;
 use crate::events::place;
 use crate::layer::Common;
 use crate::problem::Problem;
-use crate::submission::{Submission, as_sent};
+use crate::submission::{as_sent, job_spec};
 use crate::times::unix_ms;
 use crate::{answer, ids};
 
@@ -217,8 +217,7 @@ pub(crate) async fn preview(asked: &Asked) -> Result<Response<Body>, Problem> {
 
 /// The submission that the request's body describes.
 async fn request_of(asked: &Asked) -> Result<v1::SubmitJobRequest, Problem> {
-    let submission = asked.body::<Submission>()?.with_items(&asked.text)?;
-    asked.calls.needs_level_2(&submission.newer()).await?;
+    let mut job = job_spec(&asked.calls, asked.body()?, &asked.text).await?;
     let header = |name: &str| asked.headers.get(name).and_then(|value| value.to_str().ok());
     let mut traced = proto::trace::variables(header("traceparent"), header("tracestate"));
     let status = |calls: Calls| async move { calls.cluster().status(v1::StatusRequest {}).await };
@@ -226,7 +225,6 @@ async fn request_of(asked: &Asked) -> Result<v1::SubmitJobRequest, Problem> {
     if !traced.is_empty() && asked.calls.read(status).await?.level < 2 {
         traced.clear();
     }
-    let mut job = submission.into_spec()?;
     proto::trace::pass_on(traced, &mut job);
     Ok(v1::SubmitJobRequest { request_id: asked.request_id()?, job: Some(Box::new(job)), user: asked.user.clone() })
 }

@@ -1,5 +1,6 @@
 //! Runs a job again that has ended, or some tasks of an array, as new jobs.
 
+use api_model::request::Dependency;
 use bytes::Bytes;
 use proto::named::id_of;
 use proto::{error, reason, v1};
@@ -11,7 +12,7 @@ use tonic::codegen::http::{Response, StatusCode};
 use crate::asked::Asked;
 use crate::calls::Calls;
 use crate::problem::Problem;
-use crate::submission::{After, as_sent};
+use crate::submission::as_sent;
 use crate::{answer, jobs, tasks};
 
 /// Most ranges of indexes in one array.
@@ -32,7 +33,7 @@ struct Again {
     indexes: Vec<(u32, u32)>,
     limit_ms: Option<u64>,
     mem_mib_per_rank: Option<u64>,
-    after: Vec<After>,
+    after: Vec<Dependency>,
     afresh: bool,
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use api_model::request::Dependency;
 use proto::v1;
 use serde::Deserialize;
 use serde_json::json;
@@ -12,7 +13,7 @@ use crate::answer;
 use crate::asked::Asked;
 use crate::calls::Calls;
 use crate::problem::Problem;
-use crate::submission::{After, as_sent};
+use crate::submission::as_sent;
 
 #[derive(Debug, Deserialize)]
 struct Wanted {
@@ -37,7 +38,7 @@ struct Update {
     mem_mib_per_rank: Option<u64>,
     constraint: Option<String>,
     labels: HashMap<String, String>,
-    after: Option<Vec<After>>,
+    after: Option<Vec<Dependency>>,
 }
 
 impl Update {

@@ -1,1 +1,3 @@
 //! Typed requests and JSON views shared by the command line and the HTTP API.
+
+pub mod request;

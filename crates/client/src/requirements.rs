@@ -1,12 +1,12 @@
 //! Other needs of a job that waits, from the options of `ares update` to what the cluster gets. `scontrol update` uses it, too.
 
+use api_model::request::Gpus;
 use proto::{Client, v1};
 
+use crate::partitions;
 use crate::connect::calls::{known, read_mode};
 use crate::exit::Failure;
 use crate::job::after;
-use crate::job::gpus::Gpus;
-use crate::partitions;
 use crate::values::size_mib;
 
 /// The group of these options in the help.

@@ -9,6 +9,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING, Any, TypeAlias, TypedDict
 
+from ._fields import Fields
+
 if TYPE_CHECKING:
     from ._job import Job
 
@@ -20,7 +22,7 @@ SIZES_MIB = {"m": 1, "g": 1 << 10, "t": 1 << 20}
 NUMBER = r"\d+(?:\.\d+)?"
 
 
-class Options(TypedDict, total=False):
+class Options(Fields, total=False):
     """What a job can ask for. What is left out has the default of `ares submit`.
 
         gpus=2            GPUs in all; gpu_types=["h100", "a100"] names acceptable types, the best first
@@ -39,63 +41,13 @@ class Options(TypedDict, total=False):
     time_limit: str | float | timedelta
     cores: int
     mem: str
-    name: str
-    tenant: str
-    priority: int
-    priority_class: str
-    nice: int
-    gpus: int
-    nodes: int
-    ranks_per_node: int
-    gpus_per_node: int
-    gpus_per_rank: int
-    gpu_types: Sequence[str]
-    mix_types: bool
-    cores_per_rank: int
-    mem_mib_per_rank: int
-    min_bandwidth_mbps: int
-    topology: str
-    constraint: str
-    nodelist: Sequence[str]
-    exclude: Sequence[str]
-    devices: Mapping[str, int]
-    limit_ms: int
-    lease_ttl_ms: int
-    kill_grace_ms: int
-    checkpoint_signal: int
-    retries: int
-    retry_initial_ms: int
-    retry_max_ms: int
-    retry_on: Sequence[int]
-    hold: bool
     begin: str | datetime
     deadline: str | datetime
     after: Sequence[Parent]
-    reservation: str
     array: range | Sequence[tuple[int, int]]
-    array_limit: int
-    items: Sequence[object]
-    labels: Mapping[str, str]
-    env: Mapping[str, str]
-    script: str
     directory: str | os.PathLike[str]
     stdout: str | os.PathLike[str]
     stderr: str | os.PathLike[str]
-    mail_types: Sequence[str]
-    mail_user: str
-    image: str
-    mounts: Sequence[Mapping[str, str | bool]]
-    workdir: str
-    container_env: Mapping[str, str]
-    gpu_ids: str
-    rank_variables: bool
-    warning: Mapping[str, int]
-    anywhere: bool
-    clusters: Sequence[str]
-    region: str
-    max_price: float
-    data_mib: Mapping[str, int]
-    return_after_ms: int
 
 
 class Changes(TypedDict, total=False):

@@ -1,5 +1,6 @@
 //! `--after`: the jobs after whose end or start a job starts.
 
+use api_model::request::Dependency;
 use proto::{Client, v1};
 
 use crate::exit::{Failure, NOT_FOUND};
@@ -61,7 +62,7 @@ fn parents(given: &[String]) -> Result<Vec<Parents>, Failure> {
             let advice = "write afterany:last, or submit it with sbatch";
             return Err(Failure::usage(format!("--after {text:?} can't be had")).advise(advice));
         }
-        let is_known = ["after", "afterok", "afterany", "afternotok", "aftercorr"].contains(&kind);
+        let is_known = Dependency::KINDS.contains(&kind);
         let mut named = Vec::new();
         for word in words {
             let (jobs, delay_ms) = match word.split_once('+').filter(|_| is_known) {

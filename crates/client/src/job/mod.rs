@@ -1,14 +1,14 @@
-//! A job's description: from the options that `submit`, `run` and `dev --` share to what the cluster gets.
+//! The command line's side of `api_model::request::JobRequest`: parses its flags, adds what comes from the user's
+//! files, directory and environment, and explains refusals.
 
-pub mod abroad;
+mod abroad;
 pub mod after;
 mod args;
-pub mod container;
-mod devices;
+mod container;
 pub mod directory;
 pub mod environment;
 mod files;
-pub mod gpus;
+pub mod flags;
 pub mod mail;
 pub mod request_id;
 pub mod submission;

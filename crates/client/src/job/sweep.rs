@@ -1,7 +1,7 @@
 //! Files of sweeps: a task for each line, or for each element of a JSON list.
 
+use api_model::request::{Items, item_line};
 use job_runtime::sweep_item::{Item, words};
-use proto::json::item_line;
 use proto::{Message, v1};
 use serde_json::value::RawValue;
 
@@ -11,17 +11,6 @@ use crate::output::humanize::counted;
 
 /// What a cluster takes of a job's command, variables and items together.
 const MOST_KIB: usize = 256;
-
-/// What the tasks of an array are about.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Items {
-    /// The file, as its user names it.
-    pub name: String,
-    /// One a line.
-    pub text: String,
-    pub count: u32,
-    pub are_json: bool,
-}
 
 /// `--each-line`. Blank lines are no tasks.
 pub fn lines(source: &Source) -> Result<Items, Failure> {

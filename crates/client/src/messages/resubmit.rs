@@ -1,124 +1,40 @@
 //! The command line that submits a job again, built from the cluster's record of the job.
 
+use api_model::request::Flags;
 use proto::v1;
 
+use crate::job::{flags, title};
+use crate::job::environment::{ROOTS, is_activated};
+use crate::output::humanize::{labelled, numbered, quoted, signal_name, spelled};
 use super::out_of_memory;
 use super::outcome::is_skipped_alone;
-use crate::array::all_indexes;
-use crate::job::container::typed;
-use crate::job::environment::{ROOTS, is_activated};
-use crate::job::title;
-use crate::output::humanize::{labelled, numbered, quoted, signal_name, spelled};
-use crate::values::spelled_mib;
-
-/// The defaults of `ares submit`, which the line leaves out.
-const RETRIES: u32 = 3;
-const RETRY_MS: (u64, u64) = (1_000, 300_000);
-const MULTIPLIER_MILLI: u32 = 2_000;
-const GRACE_MS: u64 = 30_000;
 
 /// Leaves out the environment, times and dependencies. A job that ran out of memory gets more. `None` for a job that read
 /// input piped to `ares run`, or was typed to.
 /// `site_lease_ms`: the lease of jobs that name none.
 pub fn line(job: &v1::Job, site_lease_ms: u64) -> Option<String> {
-    let v1::JobSpec {
-        name,
-        priority,
-        shape,
-        limit_ms,
-        lease_ttl_ms,
-        kill_grace_ms,
-        retry,
-        labels,
-        tenant,
-        queue: _,
-        body,
-        image,
-        hold: _,
-        begin_unix_ms: _,
-        deadline_unix_ms: _,
-        after: _,
-        priority_class,
-        checkpoint_signal,
-        reservation,
-        array,
-        nice,
-        devices,
-        abroad,
-    } = job.spec.clone()?;
-    let v1::Body {
-        argv,
-        env: _,
-        cwd,
-        cwd_inode: _,
-        input: _,
-        gpu_indexes,
-        no_rank_variables,
-        mounts,
-        workdir,
-        // Told by `without`.
-        container_env: _,
-        terminal: _,
-        warning,
-        attached,
-    } = body.filter(|body| !body.input && !body.terminal)?;
-    let attached = attached.unwrap_or_default();
-    let v1::Attached {
-        script,
-        items,
-        json_items,
-        stdout,
-        stderr,
-        appends,
-        known_as,
-        once,
-        slurm,
-        mail_types,
-        mail_user,
-    } = attached;
+    let mut spec = job.spec.clone()?;
+    let v1::Body { argv, attached, .. } = spec.body.clone().filter(|body| !body.input && !body.terminal)?;
+    let v1::Attached { script, items, json_items, known_as, .. } = attached.unwrap_or_default();
     let program = argv.first()?.rsplit('/').next().unwrap_or_default();
     // A script that comes from a pipe has no name.
-    let is_default = || script.is_empty() && title::of(&argv).as_deref().unwrap_or(program) == name;
-    let has_own_name = known_as.is_empty() && !name.is_empty() && !is_default();
-    let mut shape = shape?;
-    if out_of_memory::was_short(job) {
-        shape.mem_mib_per_rank = out_of_memory::next_mib(&shape);
+    let is_default = script.is_empty() && title::of(&argv).as_deref().unwrap_or(program) == spec.name;
+    if is_default || !known_as.is_empty() {
+        spec.name.clear();
     }
-    let mix_types = shape.mix_types;
-    let mut line = Line(vec!["ares".to_owned(), "submit".to_owned()]);
-    line.say(has_own_name, "--name", name);
-    line.say_shape(shape);
-    line.say(!devices.is_empty(), "--device", numbered(&devices).join(","));
-    line.say(gpu_indexes, "--gpu-ids", "index");
-    line.say(no_rank_variables, "--rank-variables", "off");
-    line.say(priority_class.is_empty() && priority != 0, "--priority", priority.to_string());
-    line.say(!priority_class.is_empty(), "--priority-class", priority_class);
-    line.say(nice != 0, "--nice", nice.to_string());
-    line.say(!["", "default"].contains(&tenant.as_str()), "--tenant", tenant);
-    line.say(!reservation.is_empty(), "--reservation", reservation);
-    line.say(job.array_job_id != 0, "--array", job.array_index.to_string());
-    line.say(array.is_some(), "--array", array.as_ref().map(indexes).unwrap_or_default());
-    line.say(limit_ms > 0, "--time-limit", spelled(limit_ms));
-    line.say_lease([0, site_lease_ms].contains(&lease_ttl_ms), lease_ttl_ms, kill_grace_ms);
-    let signal = signal_name(checkpoint_signal);
-    line.say(signal.is_some(), "--checkpoint-signal", signal.unwrap_or_default());
-    let warning = warning.as_ref().and_then(warned);
-    line.say(warning.is_some(), "--signal", warning.unwrap_or_default());
-    line.say_retry(retry.unwrap_or_default());
-    labelled(&labels).into_iter().for_each(|label| line.say(true, "--label", label));
-    line.say(!cwd.is_empty(), "--chdir", cwd);
-    line.say(!image.is_empty(), "--image", image);
-    mounts.iter().for_each(|mount| line.say(true, "--mount", typed(mount)));
-    line.say(!workdir.is_empty(), "--workdir", workdir);
-    line.say(!stdout.is_empty(), "--stdout", stdout);
-    line.say(!stderr.is_empty(), "--stderr", stderr);
-    line.say(appends, "--open-mode", "append");
-    line.say(!mail_types.is_empty(), "--mail-type", mail_types.join(","));
-    line.say(!mail_user.is_empty(), "--mail-user", mail_user);
-    line.say(slurm, "--compat", "slurm");
-    line.0.extend(abroad.iter().flat_map(crate::job::abroad::options));
-    line.0.extend(mix_types.then(|| "--mix-types".to_owned()));
-    line.0.extend(once.then(|| "--once".to_owned()));
+    let shape = spec.shape.as_mut()?;
+    if out_of_memory::was_short(job) {
+        shape.mem_mib_per_rank = out_of_memory::next_mib(shape);
+    }
+    if spec.lease_ttl_ms == site_lease_ms {
+        spec.lease_ttl_ms = 0;
+    }
+    if job.array_job_id != 0 {
+        let ranges = vec![v1::IndexRange { first: job.array_index, last: job.array_index }];
+        spec.array = Some(v1::Array { ranges, throttle: 0 });
+    }
+    let mut line = vec!["ares".to_owned(), "submit".to_owned()];
+    line.extend(flags::to_words(Flags::from_spec(spec)));
     let id = if job.array_job_id == 0 { job.id } else { job.array_job_id };
     let sweep = match (items.is_empty(), json_items) {
         (true, _) => String::new(),
@@ -126,80 +42,12 @@ pub fn line(job: &v1::Job, site_lease_ms: u64) -> Option<String> {
         (_, true) => format!(" --from-json <(ares show {id} --items)"),
     };
     Some(match script.is_empty() {
-        true => format!("{}{sweep} -- {}", quoted(&line.0), quoted(&argv)),
+        true => format!("{}{sweep} -- {}", quoted(&line), quoted(&argv)),
         false => {
             let words = quoted(std::iter::once("-").chain(argv[1..].iter().map(String::as_str)));
-            format!("ares show {id} --script | {}{sweep} {words}", quoted(&line.0))
+            format!("ares show {id} --script | {}{sweep} {words}", quoted(&line))
         }
     })
-}
-
-/// `USR1@10m`.
-fn warned(warning: &v1::Warning) -> Option<String> {
-    Some(format!("{}@{}", signal_name(warning.signal)?, spelled(warning.before_ms)))
-}
-
-/// The words of a command line.
-struct Line(Vec<String>);
-
-impl Line {
-    fn say(&mut self, is_said: bool, option: &str, value: impl Into<String>) {
-        if is_said {
-            self.0.extend([option.to_owned(), value.into()]);
-        }
-    }
-
-    fn say_shape(&mut self, shape: v1::Shape) {
-        let v1::Shape {
-            nodes,
-            ranks_per_node,
-            gpus_per_rank,
-            gpu_types,
-            cores_per_rank,
-            mem_mib_per_rank,
-            min_bandwidth_mbps,
-            // It stands behind the options with values.
-            mix_types: _,
-            topology,
-            constraint,
-            nodelist,
-            exclude,
-            most_gpus_per_rank,
-        } = shape;
-        let ranks = ranks_per_node.max(1);
-        let (least, most) = (ranks * gpus_per_rank, ranks * most_gpus_per_rank);
-        let range = if most > least { format!("{least}..{most}") } else { least.to_string() };
-        self.say(nodes == 0, "--gpus", range);
-        self.say(nodes > 1, "--nodes", nodes.to_string());
-        self.say(nodes > 0 && least > 0, "--gpus-per-node", least.to_string());
-        self.say(ranks > 1, "--ranks-per-node", ranks.to_string());
-        self.say(!gpu_types.is_empty(), "--gpu-type", gpu_types.join(","));
-        self.say(cores_per_rank > 0, "--cores", cores_per_rank.to_string());
-        self.say(mem_mib_per_rank > 0, "--mem", spelled_mib(mem_mib_per_rank));
-        self.say(min_bandwidth_mbps > 0, "--min-bandwidth", format!("{min_bandwidth_mbps}MB/s"));
-        self.say(!topology.is_empty(), "--topology", topology);
-        self.say(!constraint.is_empty(), "--constraint", constraint);
-        self.say(!nodelist.is_empty(), "--nodelist", nodelist.join(","));
-        self.say(!exclude.is_empty(), "--exclude", exclude.join(","));
-    }
-
-    /// `is_the_sites`: the job has the lease of jobs that name none.
-    fn say_lease(&mut self, is_the_sites: bool, lease_ttl_ms: u64, kill_grace_ms: u64) {
-        let grace_ms = if is_the_sites { GRACE_MS } else { GRACE_MS.min(lease_ttl_ms / 4) };
-        self.say(!is_the_sites, "--lease-ttl", spelled(lease_ttl_ms));
-        self.say(![0, grace_ms].contains(&kill_grace_ms), "--kill-grace", spelled(kill_grace_ms));
-    }
-
-    fn say_retry(&mut self, retry: v1::Retry) {
-        let v1::Retry { max, initial_ms, mult_milli, max_ms, on_exit } = retry;
-        self.say(max != RETRIES, "--retries", max.to_string());
-        self.say(initial_ms != RETRY_MS.0, "--retry-initial", spelled(initial_ms));
-        let multiplier = f64::from(mult_milli) / 1_000.0;
-        self.say(mult_milli != MULTIPLIER_MILLI, "--retry-multiplier", multiplier.to_string());
-        self.say(max_ms != RETRY_MS.1, "--retry-max", spelled(max_ms));
-        let codes: Vec<String> = on_exit.iter().map(u32::to_string).collect();
-        self.say(!codes.is_empty(), "--retry-on", codes.join(","));
-    }
 }
 
 /// The job's own variables, whose values the cluster gives to agents alone: the line lacks them, and `ares resubmit` does not.
@@ -239,14 +87,9 @@ pub fn environment(job: &v1::Job) -> Option<String> {
     ))
 }
 
-/// `0-9,12%4`.
-fn indexes(array: &v1::Array) -> String {
-    let limit = if array.throttle == 0 { String::new() } else { format!("%{}", array.throttle) };
-    format!("{}{limit}", all_indexes(&array.ranges))
-}
-
 #[cfg(test)]
 mod tests {
+    use api_model::request::defaults::RETRIES;
     use clap::Parser;
 
     use super::*;
@@ -283,6 +126,8 @@ mod tests {
             "submit --retry-max 1h --retry-on 3,4 -l a=b -l c='d e' --lease-ttl 20s -- x -- y",
             "submit -D /w --image debian:12 --mount /data --mount /a:/b:ro --workdir /opt -- x",
             "submit -N 2 --rank-variables off --compat slurm --once -- x",
+            "submit --cluster a,b --region eu --max-price 2.5 --data x:1GiB,y:5 --return-after 1m -- x",
+            "submit --anywhere --stdout /o --stderr /e --open-mode append --mail-type ALL --mail-user a,b -- x",
         ] {
             let job = v1::Job { spec: Some(spec(line)), ..Default::default() };
             let again = super::line(&job, 900_000).expect("it has a command");

@@ -194,7 +194,7 @@ pub async fn described(client: &Client, line: &Line, name: &str, program: Progra
     let read = job::read(words.chain(program.command.iter().map(String::as_str)));
     let mut job = read.map_err(|error| in_theirs(Failure::usage(in_one_line(&error))))?;
     job.attach(program.script)?;
-    job.mail.unsent().iter().for_each(|unsent| eprintln!("{unsent}"));
+    job.mail_warning().iter().for_each(|unsent| eprintln!("{unsent}"));
     let mut spec = job.spec(0, Some(Start::Here)).map_err(in_theirs)?;
     job.by_its_clock(client, &mut spec).await?;
     forget_outer(&mut spec, &options);

@@ -2,13 +2,13 @@
 
 use std::process::ExitCode;
 
+use api_model::request::format_price;
 use proto::v1;
 
 use crate::connect::{client, runtime};
 use crate::exit::Outcome;
 use crate::global::Global;
-use crate::job::abroad::price;
-use crate::output::{self, Format, Row};
+use crate::output::{Format, Row, self};
 
 const HEADS: [&str; 9] = ["NAME", "REGION", "STATE", "GPUS FREE/ALL", "RUNNING", "WAITING", "LENT", "GUESTS", "HEARD"];
 
@@ -38,7 +38,7 @@ fn row(known: &v1::KnownCluster) -> Row {
     let or_dash = |text: String| if text.is_empty() { "-".to_owned() } else { text };
     let present = |count: u64| if known.state == "SILENT" { "?".to_owned() } else { count.to_string() };
     let stock = |stock: &v1::GpuStock| {
-        let price = if stock.price == 0 { String::new() } else { format!(" at {}", price(stock.price)) };
+        let price = if stock.price == 0 { String::new() } else { format!(" at {}", format_price(stock.price)) };
         format!("{} {}/{}{price}", stock.gpu_type, present(stock.free), stock.all)
     };
     let (gpus, heard) = match known.heard_ms {

@@ -6,15 +6,15 @@ mod loans;
 
 use std::process::ExitCode;
 
+use api_model::request::parse_price;
 use proto::{Client, Secret, reason, v1};
 use serde_json::json;
 
-use crate::connect::feature_level::needs_level;
 use crate::connect::{address, client, client_with_token, reachable, runtime};
+use crate::connect::feature_level::needs_level;
 use crate::exit::{FAILURE, Failure, Outcome};
 use crate::global::Global;
-use crate::job::abroad::hundredths;
-use crate::output::{self, Format};
+use crate::output::{Format, self};
 use invitation::Invitation;
 
 #[derive(Debug, clap::Args)]
@@ -113,7 +113,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
 fn set_all(Set { own, price, data }: Set, global: &Global) -> Result<String, Failure> {
     let named = |all: Vec<String>| all.into_iter().filter(|it| !it.is_empty()).map(|it| it.trim().to_ascii_lowercase());
     let priced = |text: String| {
-        let price = text.split_once('=').and_then(|(of, price)| Some((of.to_owned(), hundredths(price).ok()?)));
+        let price = text.split_once('=').and_then(|(of, price)| Some((of.to_owned(), parse_price(price).ok()?)));
         price.ok_or_else(|| Failure::usage(format!("--price {text:?} is no price")).advise("write such as h100=2.10"))
     };
     let prices = price.map(|all| named(all).map(priced).collect()).transpose()?.map(|by_type| v1::Prices { by_type });

@@ -2,24 +2,24 @@
 
 use std::process::ExitCode;
 
-use proto::json::{Ran, run_ms};
+use api_model::request::{Flags, format_mount};
 use proto::v1;
+use proto::json::{Ran, run_ms};
 
-use crate::agents::output_location::{AGENT_TIMEOUT, locate_output};
-use crate::agents::usage::{self, NodeUsage, measure};
 use crate::array;
-use crate::connect::calls::{known, read_mode};
+use crate::agents::output_location::{AGENT_TIMEOUT, locate_output};
+use crate::agents::usage::{NodeUsage, measure, self};
 use crate::connect::{client, run_time, runtime};
+use crate::connect::calls::{known, read_mode};
 use crate::exit::{Failure, NOT_ALLOWED, NOT_FOUND, Outcome};
 use crate::global::Global;
-use crate::job::container::typed;
+use crate::messages::{draining, failed_tasks, out_of_memory, partners, resubmit, unreachable_nodes};
 use crate::messages::attempts::placement;
 use crate::messages::outcome::why_ended;
 use crate::messages::pending_reason::reason;
 use crate::messages::resources::{describe_shape, each_rank};
-use crate::messages::{draining, failed_tasks, out_of_memory, partners, resubmit, unreachable_nodes};
+use crate::output::{Format, self};
 use crate::output::humanize::{labelled, moment, numbered, quoted, signal_name, span};
-use crate::output::{self, Format};
 use crate::selectors::OneJob;
 
 #[derive(Debug, clap::Args)]
@@ -194,7 +194,7 @@ fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
     print_attached(job, body.attached);
     line("Directory", &body.cwd);
     line("Image", &image);
-    line("  shows", &body.mounts.iter().map(typed).collect::<Vec<_>>().join(", "));
+    line("  shows", &body.mounts.iter().map(format_mount).collect::<Vec<_>>().join(", "));
     line("  begins in", &body.workdir);
     line("Hidden", &hidden(job));
     line("User", &job.user);
@@ -203,7 +203,7 @@ fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
     let nice = if nice == 0 { String::new() } else { format!(", nice {nice}") };
     line("Priority", &format!("{priority}{class}{nice}"));
     print_machines(&shape);
-    line("Clusters", &abroad.as_ref().map(crate::job::abroad::options).unwrap_or_default().join(" "));
+    line("Clusters", &crate::job::flags::to_words(abroad.map(Flags::from_federation).unwrap_or_default()).join(" "));
     line("Devices", &numbered(&devices).join(", "));
     line("Labels", &labelled(&labels).join(", "));
     line("Each rank", &each_rank(&shape));

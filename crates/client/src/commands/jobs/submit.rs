@@ -4,32 +4,30 @@
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
+use api_model::request::defaults::RETRIES;
 use proto::{Client, v1};
 
 use crate::array;
-use crate::connect::calls::read_mode;
 use crate::connect::{client, runtime, user};
+use crate::connect::calls::read_mode;
 use crate::exit::{Failure, IO_ERROR, Outcome, TIMED_OUT, sentence};
 use crate::global::Global;
 use crate::input::stdin::is_waiting;
-use crate::job::submission::{refused, within_level};
 use crate::job::{JobArgs, directory, request_id, sweep};
-use crate::lint::{self, command};
-use crate::messages::accepted::{infeasible_warning, launched_twice, many_gpus, retried, unlimited};
+use crate::job::submission::{refused, within_level};
+use crate::lint::{command, self};
 use crate::messages::outcome;
+use crate::messages::accepted::{infeasible_warning, launched_twice, many_gpus, retried, unlimited};
 use crate::messages::why::lines;
+use crate::output::{Format, self};
 use crate::output::humanize::limited;
-use crate::output::{self, Format};
 use crate::process::interrupt_message::InterruptMessage;
 use crate::submit::args::SubmitArgs;
-
-/// Retries of a submitted job that names none; `run` and `dev --` have none.
-const DEFAULT_RETRIES: u32 = 3;
 
 pub fn run(args: SubmitArgs, global: Global) -> Outcome {
     let user = user();
     let named = args.request_id.as_deref().map(|text| request_id::read(text, &user)).transpose()?;
-    let spec = args.job.cluster_spec(DEFAULT_RETRIES)?;
+    let spec = args.job.cluster_spec(RETRIES)?;
     let client = client(&global)?;
     runtime()?.block_on(async {
         let request_id = proto::request_id().to_vec();
@@ -70,7 +68,7 @@ impl Submission<'_> {
             self.request_id = known.as_bytes().to_vec();
             self.is_named = true;
             if is_former {
-                self.spec = self.job.former_spec(DEFAULT_RETRIES)?;
+                self.spec = self.job.former_spec(RETRIES)?;
             }
         }
         self.job.by_its_clock(self.client, &mut self.spec).await?;
@@ -113,7 +111,7 @@ impl Submission<'_> {
         // A submission without a name has it with any replica, and is repeated by its printed id.
         let mut with_umask = without_umask.clone();
         proto::umask::export(&mut with_umask.body.get_or_insert_default().env);
-        for spec in then.into_iter().chain([without_umask, with_umask, self.job.former_spec(DEFAULT_RETRIES)?]) {
+        for spec in then.into_iter().chain([without_umask, with_umask, self.job.former_spec(RETRIES)?]) {
             if let Ok(reply) =
                 self.client.submit_job(v1::SubmitJobRequest { job: Some(Box::new(spec)), ..self.request() }).await
             {
@@ -182,7 +180,7 @@ impl Submission<'_> {
             format == Format::Table && has_reader && why.as_ref().is_some_and(|why| why.reason == reply.hopeless);
         let warning = infeasible_warning(reply, &self.spec, &format!("ares cancel {job_id}")).filter(|_| !is_told);
         warning.iter().for_each(|warning| eprintln!("{warning}"));
-        self.job.mail.unsent().iter().for_each(|unsent| eprintln!("{unsent}"));
+        self.job.mail_warning().iter().for_each(|unsent| eprintln!("{unsent}"));
         crate::job::mail::no_program(reply, &self.spec).iter().for_each(|warning| eprintln!("{warning}"));
         if is_waiting() {
             eprintln!("Job {job_id} does not get what is piped to this command: ares run passes input on.");

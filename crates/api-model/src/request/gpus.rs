@@ -6,9 +6,9 @@ use std::str::FromStr;
 /// How many GPUs a job wants or, only for `ares dev`, which machine to simulate.
 #[derive(Clone, Debug)]
 pub enum Gpus {
-    Count(Count),
+    Count(GpuCount),
     /// This many GPUs of one of these types, the first that has them.
-    Types(Vec<String>, Count),
+    Types(Vec<String>, GpuCount),
     Machine(String),
 }
 
@@ -22,15 +22,15 @@ impl FromStr for Gpus {
         // Slurm's forms: `gpu:2` for any type, `gpu:h100:2` for one type.
         let text = text.strip_prefix("gpu:").unwrap_or(text);
         if text.contains(':') {
-            return by_types(text);
+            return parse_types(text);
         }
         text.parse().map(Gpus::Count)
     }
 }
 
 /// `h100:8|a100:8`.
-fn by_types(text: &str) -> Result<Gpus, String> {
-    let mut types: Vec<(String, Count)> = Vec::new();
+fn parse_types(text: &str) -> Result<Gpus, String> {
+    let mut types: Vec<(String, GpuCount)> = Vec::new();
     for part in text.split('|').map(str::trim) {
         let read = part.split_once(':').filter(|(name, _)| !name.is_empty());
         let (name, count) = read.ok_or_else(|| format!("{part:?} is no TYPE:N; write such as 'h100:8|a100:8'"))?;
@@ -48,26 +48,26 @@ fn by_types(text: &str) -> Result<Gpus, String> {
 }
 
 /// From `least` to `most` GPUs, where `most` is `least` doubled some number of times.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Count {
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct GpuCount {
     pub least: u32,
     pub most: u32,
 }
 
-impl Count {
+impl GpuCount {
     pub fn exactly(count: u32) -> Self {
         Self { least: count, most: count }
     }
 }
 
-impl fmt::Display for Count {
+impl fmt::Display for GpuCount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.least == self.most { write!(f, "{}", self.least) } else { write!(f, "{}..{}", self.least, self.most) }
     }
 }
 
 /// `8` or `8..32`.
-impl FromStr for Count {
+impl FromStr for GpuCount {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -93,14 +93,14 @@ mod tests {
 
     #[test]
     fn a_type_may_stand_behind_the_word_gpu() {
-        assert!(matches!("gpu:1".parse(), Ok(Gpus::Count(count)) if count == Count::exactly(1)));
+        assert!(matches!("gpu:1".parse(), Ok(Gpus::Count(count)) if count == GpuCount::exactly(1)));
         assert!(matches!("gpu:h100:2".parse(), Ok(Gpus::Types(types, _)) if types == ["h100"]));
     }
 
     #[test]
     fn a_range_is_of_doublings() {
         for (text, least, most) in [("8", 8, 8), ("0", 0, 0), ("8..8", 8, 8), ("8..32", 8, 32), ("3..12", 3, 12)] {
-            assert_eq!(text.parse(), Ok(Count { least, most }), "{text}");
+            assert_eq!(text.parse(), Ok(GpuCount { least, most }), "{text}");
         }
         for (text, wanted) in [
             ("8..24", "24 is not 8 doubled some times over; write 8..16 or 8..32"),
@@ -110,7 +110,7 @@ mod tests {
             ("8..", "a number of GPUs is expected, not \"\""),
             ("eight", "a number of GPUs is expected, not \"eight\""),
         ] {
-            assert_eq!(text.parse::<Count>(), Err(wanted.to_owned()), "{text}");
+            assert_eq!(text.parse::<GpuCount>(), Err(wanted.to_owned()), "{text}");
         }
     }
 }

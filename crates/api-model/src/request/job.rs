@@ -1,0 +1,584 @@
+//! The definition of a job request, and its conversion to the gRPC message.
+//!
+//! A field's name is its flag, its job file key and its JSON key; its doc comment is its help and its OpenAPI
+//! description. Attributes state where the released interfaces differ. `#[serde(skip)]` marks a flag that HTTP lacks.
+
+use std::collections::HashMap;
+
+use proto::json::spelled;
+use proto::v1;
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+use super::values::{MAX_DURATION_MS, at_least, device_counts, on_or_off, parse_device, parse_price};
+use super::{Dependency, GpuCount, Gpus, Input, Items, Mount, Warning, defaults, json, mail};
+
+// Headings in the help.
+const MACHINES: &str = "Machines and GPUs";
+const TIME: &str = "Time and retries";
+const FILES: &str = "Files";
+const CONTAINER: &str = "Containers";
+const CLUSTERS: &str = "Other clusters";
+
+const GPU_IDS: [&str; 2] = ["uuid", "index"];
+
+/// What to run, and on what.
+#[derive(Clone, Debug, Default, clap::Args, Deserialize, JsonSchema)]
+#[group(skip)]
+#[serde(default, deny_unknown_fields)]
+#[schemars(rename = "Submission", extend("required" = ["command"]), transform = json::normalize)]
+#[schemars(
+    description = "A job to submit. The names are those of Job, and what is left out has the default of ares submit"
+)]
+pub struct JobRequest {
+    /// Name of the job [default: the command's]
+    #[arg(long, short = 'J', default_value = "", hide_default_value = true)]
+    #[schemars(length(max = 128))]
+    #[schemars(description = "By default the file that the command names")]
+    pub name: String,
+    /// GPUs of a job, on as few machines as hold them in equal parts: 8, 8..32 (as many as there is room for), or by types
+    /// such as 'h100:8|a100:8'
+    #[arg(long, conflicts_with_all = ["gpus_per_node", "nodes"], value_name = "N", allow_negative_numbers = true)]
+    #[arg(help_heading = MACHINES)]
+    #[serde(deserialize_with = "json::gpus")]
+    #[schemars(with = "u32")]
+    #[schemars(description = "GPUs in all, on as few machines as hold them in equal parts; in place of nodes, \
+        gpus_per_node and gpus_per_rank")]
+    pub gpus: Vec<Gpus>,
+    /// Machines of a gang
+    #[arg(long, short = 'N', default_value_t = 1, value_name = "N", value_parser = at_least(1))]
+    #[arg(help_heading = MACHINES, allow_negative_numbers = true)]
+    #[schemars(range(max = 4_096))]
+    #[schemars(description = "Machines; 0 leaves their number to the cluster")]
+    pub nodes: u32,
+    /// GPUs on each machine
+    #[arg(long, default_value_t = 0, value_name = "N", value_parser = at_least(0))]
+    #[arg(help_heading = MACHINES, allow_negative_numbers = true)]
+    #[schemars(range(max = 112))]
+    #[schemars(description = "GPUs on each machine, which its processes share evenly")]
+    pub gpus_per_node: u32,
+    /// Processes on each machine; they share its GPUs evenly
+    #[arg(long, default_value_t = 1, value_name = "N", value_parser = at_least(1))]
+    #[arg(help_heading = MACHINES, allow_negative_numbers = true)]
+    #[schemars(range(max = 1_024))]
+    #[schemars(description = "Processes on each machine; by default 1")]
+    pub ranks_per_node: u32,
+    /// Acceptable GPU types in order of preference, such as h100,a100
+    #[arg(long, value_delimiter = ',', value_name = "TYPE", help_heading = MACHINES)]
+    #[serde(rename = "gpu_types")]
+    #[schemars(length(max = 4))]
+    pub gpu_type: Vec<String>,
+    /// Let the machines of a gang have GPUs of different types
+    #[arg(long, help_heading = MACHINES)]
+    pub mix_types: bool,
+    /// Cores of each process, where its machine can bind it to them [default: the machine's share beside GPUs, else 1]
+    #[arg(long, short = 'c', default_value_t = 0, hide_default_value = true, value_name = "N", value_parser = at_least(0))]
+    #[arg(help_heading = MACHINES, allow_negative_numbers = true)]
+    #[serde(rename = "cores_per_rank")]
+    #[schemars(range(max = 4_096))]
+    #[schemars(description = "Cores of each process; by default a share by its GPUs, or 1")]
+    pub cores: u32,
+    /// Memory of each process with all that it starts, such as 512MiB or 16GiB: reserved for it; beyond that the largest of them is killed
+    /// [default: reserved is the machine's share beside GPUs, else 1GiB, and nothing is limited]
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "SIZE", help_heading = MACHINES)]
+    #[serde(rename = "mem_mib_per_rank")]
+    #[schemars(range(max = json::MAX_SAFE_INTEGER))]
+    #[schemars(description = "Where a process needs more with all that it starts, the largest of them is killed")]
+    pub mem: Input<u64>,
+    /// Run the command on the first machine alone, as a batch script; the others are held for what it starts there
+    #[arg(long, help_heading = MACHINES)]
+    #[serde(skip)]
+    pub once: bool,
+    /// How CUDA_VISIBLE_DEVICES names GPUs: uuid, or index for programs that can't read UUIDs
+    #[arg(long, default_value = "uuid", value_name = "uuid|index", value_parser = GPU_IDS, help_heading = MACHINES)]
+    #[arg(hide_possible_values = true)]
+    #[schemars(extend("enum" = GPU_IDS))]
+    #[schemars(description = "What CUDA_VISIBLE_DEVICES holds; by default uuid")]
+    pub gpu_ids: String,
+    /// off: without RANK, LOCAL_RANK, WORLD_SIZE and their like, for a framework that starts its own processes
+    #[arg(long, default_value = "on", value_name = "on|off", value_parser = on_or_off(), help_heading = MACHINES)]
+    #[arg(hide_possible_values = true)]
+    #[schemars(description = "Whether it finds RANK, WORLD_SIZE and their like; by default true")]
+    pub rank_variables: Option<bool>,
+    /// Least predicted bandwidth among the GPUs of a machine, such as 100GB/s
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "RATE", help_heading = MACHINES)]
+    #[serde(rename = "min_bandwidth_mbps")]
+    #[schemars(description = "Least bandwidth between its GPUs on a machine")]
+    pub min_bandwidth: Input<u32>,
+    /// Other devices on each machine, or licenses of the cluster for the whole job, such as fpga:2; may be repeated
+    #[arg(long = "device", value_delimiter = ',', value_name = "TYPE:N", value_parser = parse_device, help_heading = MACHINES)]
+    #[serde(deserialize_with = "json::entries")]
+    #[schemars(with = "HashMap<String, u32>")]
+    #[schemars(description = "Other devices of each machine, and licenses of the cluster")]
+    pub devices: Vec<(String, u32)>,
+    /// Machines of a gang in one block, rack or switch: rack:require (or it waits), rack:prefer (where one has room)
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "LEVEL:HOW", help_heading = MACHINES)]
+    pub topology: String,
+    /// Machines by their labels: KEY=VALUE, KEY!=VALUE or KEY, joined by &, alternatives by |, such as 'ssd&rack!=r1'
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "EXPR", help_heading = MACHINES)]
+    pub constraint: String,
+    /// Only these machines: as many of them as it needs, and no other
+    #[arg(long, value_delimiter = ',', value_name = "NODE", help_heading = MACHINES)]
+    #[schemars(length(max = 128))]
+    pub nodelist: Vec<String>,
+    /// None of these machines
+    #[arg(long, value_delimiter = ',', value_name = "NODE", help_heading = MACHINES)]
+    #[schemars(length(max = 128))]
+    #[schemars(description = "None of these machines; at most 128 names with nodelist")]
+    pub exclude: Vec<String>,
+    /// Higher goes first
+    #[arg(long, short = 'p', default_value_t = 0, allow_negative_numbers = true, value_name = "N")]
+    pub priority: i32,
+    /// Among jobs of its priority less goes first, from -10000 to 10000
+    #[arg(long, default_value_t = 0, allow_negative_numbers = true, value_name = "N")]
+    #[schemars(range(min = -10_000, max = 10_000))]
+    pub nice: i32,
+    /// A named priority, in place of a number: ares priority list
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "NAME", conflicts_with = "priority")]
+    #[schemars(description = "One of /v1/priorities, in place of priority")]
+    pub priority_class: String,
+    /// The tenant whose share and limits it counts for: ares tenant list [default: default]
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "TENANT")]
+    #[schemars(description = "The tenant that it counts for; by default the tenant default")]
+    pub tenant: String,
+    /// Run on the machines of this reservation, in its time: ares reservation list
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "NAME", help_heading = TIME)]
+    #[schemars(description = "Runs on the machines of this one of /v1/reservations, in its time")]
+    pub reservation: String,
+    /// A task for each index, which it finds in ARES_TASK_INDEX: 0-99 is 100 tasks; 1,4,7-9, 0-15:4, or 0-999%50 for 50 at a time
+    #[arg(long, value_name = "INDEXES")]
+    #[schemars(length(min = 1, max = 64))]
+    #[schemars(description = "A task for each index in these ranges, such as [[0, 99]]")]
+    pub array: Option<Input<Vec<[u32; 2]>>>,
+    /// Wait until `ares release` lets it start
+    #[arg(long, short = 'H', help_heading = TIME)]
+    #[schemars(description = "Waits until it is released")]
+    pub hold: bool,
+    /// Start no sooner, such as now+1h, 08:30 or 2026-11-25T08:30
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "TIME", help_heading = TIME)]
+    #[serde(deserialize_with = "json::unix_ms")]
+    #[schemars(with = "String", extend("format" = "date-time"))]
+    #[schemars(description = "Starts no sooner")]
+    pub begin: Input<i64>,
+    /// Cancel it when it can't start by then any more; with --time-limit: start and end
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "TIME", help_heading = TIME)]
+    #[serde(deserialize_with = "json::unix_ms")]
+    #[schemars(with = "String", extend("format" = "date-time"))]
+    #[schemars(description = "Is cancelled if it can't end by then")]
+    pub deadline: Input<i64>,
+    /// Start after jobs have ended: afterok:ID, afterany:ID, afternotok:ID or aftercorr:ID; after:ID+MINUTES counts from its start. Several with commas; 17_5 is a task, last your newest job
+    #[arg(long, value_delimiter = ',', value_name = "KIND:ID", help_heading = TIME)]
+    #[schemars(length(max = 64))]
+    #[schemars(description = "Jobs that must end before it starts; with the kind after, start")]
+    pub after: Vec<Input<Dependency>>,
+    /// Longest run time of one attempt, such as 90s, 30m, 2h or 1-12:00:00 (days before the dash) [default: none]
+    #[arg(long, short = 't', default_value = "", hide_default_value = true, value_name = "TIME", help_heading = TIME)]
+    #[serde(rename = "limit_ms")]
+    #[schemars(range(max = MAX_DURATION_MS))]
+    #[schemars(description = "Longest run time of an attempt; 0 is the tenant's default")]
+    pub time_limit: Input<u64>,
+    /// How long an attempt outlives its agent's contact to the cluster: 10s to 24h, or unlimited [default: the site's: ares policy show]
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "TIME", help_heading = TIME)]
+    #[serde(rename = "lease_ttl_ms")]
+    #[schemars(range(min = 10_000, max = proto::lease::UNLIMITED_MS))]
+    #[schemars(description = "How long an attempt goes on without contact to the replicas: up to 86400000, or the \
+        maximum for no expiry; by default as /v1/policy says")]
+    pub lease_ttl: Input<u64>,
+    #[arg(help = format!("From SIGTERM to SIGKILL, to save work in; at most a quarter of the lease \
+        [default: {}, or that quarter if it is less]", spelled(defaults::KILL_GRACE_MS)))]
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "TIME", help_heading = TIME)]
+    #[serde(rename = "kill_grace_ms")]
+    #[schemars(range(max = 21_600_000))]
+    #[schemars(description = format!("From SIGTERM to SIGKILL, at most a quarter of the lease; \
+        by default {}, or that quarter", defaults::KILL_GRACE_MS))]
+    pub kill_grace: Input<u64>,
+    /// Tells an attempt that goes back to the queue to save its work, such as USR1 [default: TERM]
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "SIGNAL", help_heading = TIME)]
+    #[schemars(range(max = 31))]
+    #[schemars(description = "The signal that tells a preempted attempt to save its work, neither 9 nor 19; by \
+        default SIGTERM")]
+    pub checkpoint_signal: Input<u32>,
+    /// This signal so long before the time limit, such as USR1@10m, to the job's processes that catch it [default time: 1m]
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "SIGNAL@TIME", help_heading = TIME)]
+    #[serde(rename = "warning")]
+    #[schemars(with = "Warning")]
+    #[schemars(description = "A signal before the time limit, by its number, for the processes that catch it")]
+    pub signal: Input<Option<Warning>>,
+    #[arg(help = format!("Retries after a non-zero exit [default: {} for submit, 0 for run and dev]", defaults::RETRIES))]
+    #[arg(long, value_name = "N", value_parser = at_least(0), help_heading = TIME, allow_negative_numbers = true)]
+    #[schemars(range(max = 1_000))]
+    #[schemars(description = format!("After failures of its own; by default {}", defaults::RETRIES))]
+    pub retries: Option<u32>,
+    /// Wait before the first retry
+    #[arg(long, default_value = spelled(defaults::RETRY_INITIAL_MS), value_name = "TIME", help_heading = TIME)]
+    #[serde(rename = "retry_initial_ms")]
+    #[schemars(range(max = 604_800_000))]
+    #[schemars(description = format!("The pause before the first retry, which then doubles; \
+        by default {}", defaults::RETRY_INITIAL_MS))]
+    pub retry_initial: Input<u64>,
+    /// Factor from one wait to the next
+    #[arg(long, default_value_t = defaults::RETRY_MULTIPLIER, value_name = "X", help_heading = TIME)]
+    #[arg(allow_negative_numbers = true)]
+    #[serde(skip)]
+    pub retry_multiplier: f64,
+    /// Longest wait before a retry
+    #[arg(long, default_value = spelled(defaults::RETRY_MAX_MS), value_name = "TIME", help_heading = TIME)]
+    #[serde(rename = "retry_max_ms")]
+    #[schemars(range(max = 604_800_000))]
+    #[schemars(description = format!("The longest such pause; by default {}", defaults::RETRY_MAX_MS))]
+    pub retry_max: Input<u64>,
+    /// Exit codes that are retried [default: every failure]
+    #[arg(long, value_delimiter = ',', value_name = "CODE", value_parser = at_least(0), help_heading = TIME)]
+    #[arg(allow_negative_numbers = true)]
+    #[schemars(length(max = 255), inner(range(min = 1, max = 255)))]
+    pub retry_on: Vec<u32>,
+    /// Environment of the job, NAME=VALUE; NAME alone copies yours
+    #[arg(long, short = 'e', value_name = "NAME=VALUE")]
+    #[serde(deserialize_with = "json::input_entries")]
+    #[schemars(with = "HashMap<String, String>")]
+    #[schemars(description = "Variables of its environment, which has none of the caller's")]
+    pub env: Vec<Input<(String, String)>>,
+    /// What of your environment it gets: none, all, or names [default: an activated Python or conda environment]
+    #[arg(long, value_name = "none|all|NAMES")]
+    #[serde(skip)]
+    pub export: Option<String>,
+    /// slurm: its processes find the variables of Slurm, too, such as SLURM_JOB_ID and SLURM_PROCID
+    #[arg(long, value_name = "slurm", value_parser = ["slurm"], hide_possible_values = true)]
+    #[serde(skip)]
+    pub compat: Option<String>,
+    /// Working directory, from where you stand [default: the one you are in if the command names something there, for --pty and for dev;
+    /// else a fresh one on the machine]
+    #[arg(long, short = 'D', default_value = "", hide_default_value = true, value_name = "DIR")]
+    #[serde(rename = "directory")]
+    #[schemars(description = "Where it starts, from / on, which must be on its machines; by default a fresh \
+        directory")]
+    pub chdir: String,
+    /// Labels, NAME=VALUE
+    #[arg(long, short = 'l', value_name = "NAME=VALUE")]
+    #[serde(rename = "labels", deserialize_with = "json::input_entries")]
+    #[schemars(with = "HashMap<String, String>")]
+    #[schemars(description = "At most 32; a key and a value have up to 128 bytes each")]
+    pub label: Vec<Input<(String, String)>>,
+    /// Send mail at BEGIN, END, FAIL or TIME_LIMIT, with commas; or ALL, or NONE. An array has one for all its tasks
+    #[arg(long, value_delimiter = ',', value_name = "TYPE", value_parser = mail::parse_type)]
+    #[serde(rename = "mail_types")]
+    #[schemars(description = "When mail is sent, if the site has a mail program: BEGIN, END, FAIL, TIME_LIMIT")]
+    pub mail_type: Vec<String>,
+    /// Where that mail goes; several addresses with commas [default: your user name]
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "ADDRESS")]
+    #[schemars(description = "Addresses with commas between them; without it the name of the user")]
+    pub mail_user: String,
+    /// File with options of the job, such as gpus = 2, for what neither the command line nor its script says
+    #[arg(long, value_name = "FILE", help_heading = FILES)]
+    #[serde(skip)]
+    pub file: Option<String>,
+    /// #SBATCH options of the script that Ares lacks, and is to leave out, such as partition,exclusive
+    #[arg(long, value_delimiter = ',', value_name = "NAME", help_heading = FILES)]
+    #[serde(skip)]
+    pub leave_out: Vec<String>,
+    /// A task for each line of this file, which has the line in ARES_TASK_ITEM, and its words behind those of the command
+    #[arg(long, value_name = "FILE", help_heading = FILES)]
+    #[serde(skip)]
+    pub each_line: Option<String>,
+    /// The same for each element of a JSON list; {"lr": 0.1} is --lr=0.1 there
+    #[arg(long, value_name = "FILE", help_heading = FILES, conflicts_with = "each_line")]
+    #[serde(skip)]
+    pub from_json: Option<String>,
+    /// File for what the job prints, such as logs/%x-%j.out [default: ares logs has it]
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "FILE", help_heading = FILES)]
+    #[schemars(description = "A file that takes its output in place of the log, from / on; %j is its id")]
+    pub stdout: String,
+    /// File for its stderr alone [default: as --stdout]
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "FILE", help_heading = FILES)]
+    #[schemars(description = "The same for its stderr alone; by default as stdout")]
+    pub stderr: String,
+    /// append: the first attempt adds to these files, too, and does not replace them
+    #[arg(long, default_value = "truncate", value_name = "truncate|append", value_parser = ["truncate", "append"])]
+    #[arg(hide_possible_values = true, hide_default_value = true, help_heading = FILES)]
+    #[serde(skip)]
+    pub open_mode: String,
+    /// Run it in a container of this image, such as debian:12 or nvcr.io/nvidia/pytorch:24.07-py3. The container shows the
+    /// directory in which you are, and the command starts there
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "IMAGE", help_heading = CONTAINER)]
+    #[schemars(description = "The image of a container that it runs in")]
+    pub image: String,
+    /// Show a file or directory of the machine in it, at the same place or at DST; with ro nothing can be written there
+    #[arg(long, value_name = "SRC[:DST[:ro]]", help_heading = CONTAINER)]
+    #[serde(rename = "mounts")]
+    #[schemars(length(max = 64))]
+    #[schemars(description = "Paths of the machine that its container shows")]
+    pub mount: Vec<Input<Mount>>,
+    /// Where in the container the command starts
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "DIR", help_heading = CONTAINER)]
+    #[schemars(description = "Where it starts in its container; by default as directory")]
+    pub workdir: String,
+    /// Variables that go before those of the image, while those of --env go behind them
+    #[arg(long, value_name = "NAME=VALUE", help_heading = CONTAINER)]
+    #[serde(deserialize_with = "json::input_entries")]
+    #[schemars(with = "HashMap<String, String>")]
+    #[schemars(description = "Variables that go before those of the image, which go before env")]
+    pub container_env: Vec<Input<(String, String)>>,
+    /// Run in a partner cluster if it starts there much sooner. Its command and variables go there; its files don't
+    #[arg(long, conflicts_with_all = ["cluster", "region"], help_heading = CLUSTERS)]
+    pub anywhere: bool,
+    /// Run in one of these clusters: ares clusters. This one only if it is named
+    #[arg(long, value_delimiter = ',', value_name = "NAME", help_heading = CLUSTERS)]
+    #[serde(rename = "clusters")]
+    #[schemars(description = "It runs in one of these clusters; in this one only if it is named")]
+    pub cluster: Vec<String>,
+    /// Run in a cluster of this region
+    #[arg(long, value_name = "REGION", help_heading = CLUSTERS)]
+    pub region: Option<String>,
+    /// Only in partners that ask at most this for a GPU hour, such as 2.50
+    #[arg(long, value_name = "PRICE", value_parser = parse_price, help_heading = CLUSTERS)]
+    #[serde(deserialize_with = "json::price")]
+    #[schemars(with = "f64", range(min = 0, max = 40_000_000))]
+    #[schemars(description = "The most that a partner may ask for a GPU hour")]
+    pub max_price: Option<u32>,
+    /// A data set that the job copies where a cluster lacks it, which counts as waiting: imagenet:150GiB; may be repeated
+    #[arg(long, value_delimiter = ',', value_name = "NAME:SIZE", help_heading = CLUSTERS)]
+    #[serde(rename = "data_mib", deserialize_with = "json::input_entries")]
+    #[schemars(with = "HashMap<String, json::SafeInteger>")]
+    #[schemars(description = "Data sets that it copies where a cluster lacks them, which counts as waiting")]
+    pub data: Vec<Input<(String, u64)>>,
+    /// Take it back from a partner that is silent for so long, at least 30s; there it is ended before [default: never]
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "TIME", help_heading = CLUSTERS)]
+    #[serde(rename = "return_after_ms")]
+    #[schemars(range(max = MAX_DURATION_MS))]
+    #[schemars(description = "It comes back from a partner that is silent for so long, at least 30000; 0 = never")]
+    pub return_after: Input<u64>,
+    /// The command and its arguments
+    #[arg(last = true, value_name = "COMMAND")]
+    #[schemars(length(min = 1, max = 4_096))]
+    #[schemars(description = "The program and its arguments; no shell reads them")]
+    pub command: Vec<String>,
+
+    // Fields without a flag. The command line derives them from other flags and from files.
+    /// GPUs of each process, at most 112 beside nodes
+    #[arg(skip)]
+    #[schemars(range(max = 65_535))]
+    pub gpus_per_rank: u32,
+    /// With array or items: most tasks that run at once; 0 is no limit
+    #[arg(skip)]
+    pub array_limit: u32,
+    /// The text of a script that each machine gets; command[0] is then its name
+    #[arg(skip)]
+    pub script: String,
+    /// The values of a sweep.
+    #[arg(skip)]
+    #[schemars(with = "Vec<serde_json::Value>", length(min = 1))]
+    #[schemars(description = "A task for each value, from index 0 on: it finds the value as it is written in \
+        ARES_TASK_ITEM, and as arguments behind the command")]
+    pub items: Option<Items>,
+    /// Inode of a working directory that the client chose; 0 if the user named it.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub cwd_inode: u64,
+    /// The job's name in its own environment, if that differs from `name`.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub known_as: String,
+}
+
+impl JobRequest {
+    /// The count and the types of the last `--gpus` that has a count.
+    pub fn total_gpus(&self) -> Option<(GpuCount, &[String])> {
+        self.gpus.iter().rev().find_map(|gpus| match gpus {
+            Gpus::Count(count) => Some((*count, [].as_slice())),
+            Gpus::Types(types, count) => Some((*count, types.as_slice())),
+            Gpus::Machine(_) => None,
+        })
+    }
+
+    /// Whether the job may run in another cluster.
+    pub fn is_federated(&self) -> bool {
+        self.anywhere || self.names_clusters()
+    }
+
+    /// Whether the job selects clusters by name or region.
+    pub fn names_clusters(&self) -> bool {
+        !self.cluster.is_empty() || self.region.as_ref().is_some_and(|region| !region.is_empty())
+    }
+
+    /// Applies the defaults and builds the gRPC message.
+    ///
+    /// # Panics
+    /// If an [`Input`] from the command line has not been parsed.
+    pub fn into_spec(self) -> v1::JobSpec {
+        let is_federated = self.is_federated();
+        let (total, types) = self.total_gpus().map(|(count, types)| (count, types.to_vec())).unwrap_or_default();
+        let Self {
+            name,
+            gpus: _,
+            nodes,
+            gpus_per_node,
+            ranks_per_node,
+            gpu_type,
+            mix_types,
+            cores,
+            mem,
+            once,
+            gpu_ids,
+            rank_variables,
+            min_bandwidth,
+            devices,
+            topology,
+            constraint,
+            nodelist,
+            exclude,
+            priority,
+            nice,
+            priority_class,
+            tenant,
+            reservation,
+            array,
+            hold,
+            begin,
+            deadline,
+            after,
+            time_limit,
+            lease_ttl,
+            kill_grace,
+            checkpoint_signal,
+            signal,
+            retries,
+            retry_initial,
+            retry_multiplier,
+            retry_max,
+            retry_on,
+            env,
+            export: _,
+            compat,
+            chdir,
+            label,
+            mail_type,
+            mail_user,
+            file: _,
+            leave_out: _,
+            each_line: _,
+            from_json: _,
+            stdout,
+            stderr,
+            open_mode,
+            image,
+            mount,
+            workdir,
+            container_env,
+            anywhere: _,
+            cluster,
+            region,
+            max_price,
+            data,
+            return_after,
+            command,
+            gpus_per_rank,
+            array_limit,
+            script,
+            items,
+            cwd_inode,
+            known_as,
+        } = self;
+
+        let ranks_per_node = ranks_per_node.max(1);
+        let (nodes, gpus_per_rank) = match (total.least, gpus_per_node) {
+            (0, 0) => (nodes, gpus_per_rank),
+            (0, per_node) => (nodes.max(1), per_node / ranks_per_node),
+            // The cluster chooses the number of nodes.
+            (total, _) => (0, total / ranks_per_node),
+        };
+        let shape = v1::Shape {
+            nodes,
+            ranks_per_node,
+            gpus_per_rank,
+            most_gpus_per_rank: if total.most > total.least { total.most / ranks_per_node } else { 0 },
+            gpu_types: if types.is_empty() { gpu_type } else { types },
+            mix_types,
+            cores_per_rank: cores,
+            mem_mib_per_rank: mem.value(),
+            min_bandwidth_mbps: min_bandwidth.value(),
+            topology,
+            constraint,
+            nodelist,
+            exclude,
+        };
+
+        let items = items.unwrap_or_default();
+        let ranges = array.map(Input::value).or_else(|| items.last_index().map(|last| vec![[0, last]]));
+        let array = ranges.map(|ranges| v1::Array {
+            ranges: ranges.into_iter().map(|[first, last]| v1::IndexRange { first, last }).collect(),
+            throttle: array_limit,
+        });
+        let attached = v1::Attached {
+            script,
+            items: items.text,
+            json_items: items.are_json,
+            appends: open_mode == "append" && !(stdout.is_empty() && stderr.is_empty()),
+            stdout,
+            stderr,
+            known_as,
+            once,
+            slurm: compat.is_some(),
+            mail_types: mail_type,
+            mail_user,
+        };
+        let body = v1::Body {
+            argv: command,
+            env: env.into_iter().map(Input::value).collect(),
+            cwd: chdir,
+            cwd_inode,
+            input: false,
+            terminal: false,
+            gpu_indexes: gpu_ids == "index",
+            no_rank_variables: rank_variables == Some(false),
+            warning: signal.value().map(v1::Warning::from),
+            mounts: mount.into_iter().map(|mount| mount.value().into()).collect(),
+            workdir,
+            container_env: container_env.into_iter().map(Input::value).collect(),
+            attached: (attached != v1::Attached::default()).then_some(attached),
+        };
+
+        let retry = v1::Retry {
+            max: retries.unwrap_or(defaults::RETRIES),
+            initial_ms: retry_initial.value(),
+            mult_milli: (retry_multiplier * 1_000.0).round() as u32,
+            max_ms: retry_max.value(),
+            on_exit: retry_on,
+        };
+        let abroad = v1::Abroad {
+            clusters: cluster,
+            region: region.unwrap_or_default(),
+            max_price,
+            data: data.into_iter().map(Input::value).collect(),
+            return_after_ms: return_after.value(),
+        };
+        let lease_ttl_ms = lease_ttl.value();
+        v1::JobSpec {
+            name,
+            tenant,
+            queue: String::new(),
+            priority,
+            priority_class,
+            nice,
+            shape: Some(shape),
+            devices: device_counts(devices),
+            limit_ms: time_limit.value(),
+            lease_ttl_ms,
+            kill_grace_ms: match kill_grace.value() {
+                0 => defaults::kill_grace_ms(lease_ttl_ms),
+                given => given,
+            },
+            checkpoint_signal: checkpoint_signal.value(),
+            retry: Some(retry),
+            hold,
+            begin_unix_ms: begin.value(),
+            deadline_unix_ms: deadline.value(),
+            after: after.into_iter().map(|dependency| v1::After::from(&dependency.value())).collect(),
+            reservation,
+            array,
+            labels: label.into_iter().map(Input::value).collect(),
+            image,
+            body: Some(body),
+            abroad: is_federated.then_some(abroad),
+        }
+    }
+}

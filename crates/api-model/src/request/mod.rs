@@ -1,0 +1,24 @@
+//! The job request. [`JobRequest`] is its only definition: the flags of `submit`, `run` and `dev`, the keys of job
+//! files, the HTTP body, its OpenAPI schema and the Python package's options all derive from it.
+//!
+//! A new field goes into `job.rs` (definition, request to gRPC) and `spec.rs` (gRPC to flags, feature level). Both
+//! destructure exhaustively, so the build fails until the field is converted in each direction.
+
+pub mod defaults;
+mod gpus;
+mod input;
+mod job;
+mod json;
+pub mod mail;
+#[cfg(test)]
+mod python;
+mod spec;
+#[cfg(test)]
+mod tests;
+mod values;
+
+pub use gpus::{GpuCount, Gpus};
+pub use input::Input;
+pub use job::JobRequest;
+pub use spec::{FIELD_FLAGS, FlagValue, Flags, LevelRequirement, field_key, level_requirements};
+pub use values::{Dependency, Items, Mount, Warning, format_mount, format_price, item_line, parse_price};

@@ -1,0 +1,299 @@
+//! From a `JobSpec` back to the request: the flags that reproduce it, the feature levels that it needs, and the
+//! user's names for the fields in a refusal.
+
+use std::collections::HashMap;
+
+use proto::json::spelled;
+use proto::v1;
+
+use super::{GpuCount, defaults, format_mount, format_price};
+
+/// The value of a flag. Sizes, signals and indexes are formatted by the client, which also parses them.
+#[derive(Debug)]
+pub enum FlagValue {
+    Switch,
+    Text(String),
+    Mib(u64),
+    DataSets(HashMap<String, u64>),
+    Signal(u32),
+    Warning(v1::Warning),
+    Indexes(v1::Array),
+}
+
+/// Flags of `ares submit` with their values.
+#[derive(Debug, Default)]
+pub struct Flags(pub Vec<(&'static str, FlagValue)>);
+
+impl Flags {
+    /// The flags that submit `spec` again, without defaults. Leaves out the command with its script and items, the
+    /// environment, and what applied to the first run only: hold, times and dependencies.
+    pub fn from_spec(spec: v1::JobSpec) -> Self {
+        let v1::JobSpec {
+            name,
+            priority,
+            shape,
+            limit_ms,
+            lease_ttl_ms,
+            kill_grace_ms,
+            retry,
+            labels,
+            tenant,
+            queue: _,
+            body,
+            image,
+            hold: _,
+            begin_unix_ms: _,
+            deadline_unix_ms: _,
+            after: _,
+            priority_class,
+            checkpoint_signal,
+            reservation,
+            array,
+            nice,
+            devices,
+            abroad,
+        } = spec;
+        let v1::Shape {
+            nodes,
+            ranks_per_node,
+            gpus_per_rank,
+            most_gpus_per_rank,
+            gpu_types,
+            mix_types,
+            cores_per_rank,
+            mem_mib_per_rank,
+            min_bandwidth_mbps,
+            topology,
+            constraint,
+            nodelist,
+            exclude,
+        } = shape.unwrap_or_default();
+        let v1::Body {
+            argv: _,
+            env: _,
+            cwd,
+            cwd_inode: _,
+            input: _,
+            gpu_indexes,
+            no_rank_variables,
+            mounts,
+            workdir,
+            container_env: _,
+            terminal: _,
+            warning,
+            attached,
+        } = body.unwrap_or_default();
+        let v1::Attached {
+            script: _,
+            items: _,
+            json_items: _,
+            stdout,
+            stderr,
+            appends,
+            known_as: _,
+            once,
+            slurm,
+            mail_types,
+            mail_user,
+        } = attached.unwrap_or_default();
+        let v1::Retry { max, initial_ms, mult_milli, max_ms, on_exit } = retry.unwrap_or_default();
+
+        let ranks = ranks_per_node.max(1);
+        let gpus = GpuCount { least: ranks * gpus_per_rank, most: ranks * most_gpus_per_rank.max(gpus_per_rank) };
+        let has_default_grace = [0, defaults::kill_grace_ms(lease_ttl_ms)].contains(&kill_grace_ms);
+        let multiplier = f64::from(mult_milli) / 1_000.0;
+
+        let mut flags = Self::default();
+        flags.text("--name", name);
+        flags.text_if(nodes == 0, "--gpus", gpus);
+        flags.text_if(nodes > 1, "--nodes", nodes);
+        flags.text_if(nodes > 0 && gpus.least > 0, "--gpus-per-node", gpus.least);
+        flags.text_if(ranks > 1, "--ranks-per-node", ranks);
+        flags.text("--gpu-type", gpu_types.join(","));
+        flags.text_if(cores_per_rank > 0, "--cores", cores_per_rank);
+        flags.push_if(mem_mib_per_rank > 0, "--mem", FlagValue::Mib(mem_mib_per_rank));
+        flags.text_if(min_bandwidth_mbps > 0, "--min-bandwidth", format!("{min_bandwidth_mbps}MB/s"));
+        flags.text("--topology", topology);
+        flags.text("--constraint", constraint);
+        flags.text("--nodelist", nodelist.join(","));
+        flags.text("--exclude", exclude.join(","));
+        flags.text("--device", sorted_pairs(devices, ':').join(","));
+        flags.text_if(gpu_indexes, "--gpu-ids", "index");
+        flags.text_if(no_rank_variables, "--rank-variables", "off");
+        flags.text_if(priority_class.is_empty() && priority != 0, "--priority", priority);
+        flags.text("--priority-class", priority_class);
+        flags.text_if(nice != 0, "--nice", nice);
+        flags.text_if(!["", "default"].contains(&tenant.as_str()), "--tenant", tenant);
+        flags.text("--reservation", reservation);
+        flags.0.extend(array.map(|array| ("--array", FlagValue::Indexes(array))));
+        flags.text_if(limit_ms > 0, "--time-limit", spelled(limit_ms));
+        flags.text_if(lease_ttl_ms > 0, "--lease-ttl", spelled(lease_ttl_ms));
+        flags.text_if(!has_default_grace, "--kill-grace", spelled(kill_grace_ms));
+        flags.push_if(checkpoint_signal > 0, "--checkpoint-signal", FlagValue::Signal(checkpoint_signal));
+        flags.0.extend(warning.map(|warning| ("--signal", FlagValue::Warning(warning))));
+        flags.text_if(max != defaults::RETRIES, "--retries", max);
+        flags.text_if(initial_ms != defaults::RETRY_INITIAL_MS, "--retry-initial", spelled(initial_ms));
+        flags.text_if(multiplier != defaults::RETRY_MULTIPLIER, "--retry-multiplier", multiplier);
+        flags.text_if(max_ms != defaults::RETRY_MAX_MS, "--retry-max", spelled(max_ms));
+        flags.text("--retry-on", on_exit.iter().map(u32::to_string).collect::<Vec<_>>().join(","));
+        sorted_pairs(labels, '=').into_iter().for_each(|label| flags.text("--label", label));
+        flags.text("--chdir", cwd);
+        flags.text("--image", image);
+        mounts.iter().for_each(|mount| flags.text("--mount", format_mount(mount)));
+        flags.text("--workdir", workdir);
+        flags.text("--stdout", stdout);
+        flags.text("--stderr", stderr);
+        flags.text_if(appends, "--open-mode", "append");
+        flags.text("--mail-type", mail_types.join(","));
+        flags.text("--mail-user", mail_user);
+        flags.text_if(slurm, "--compat", "slurm");
+        flags.0.extend(abroad.map(Self::from_federation).unwrap_or_default().0);
+        flags.push_if(mix_types, "--mix-types", FlagValue::Switch);
+        flags.push_if(once, "--once", FlagValue::Switch);
+        flags
+    }
+
+    /// The flags that select the clusters in which a job may run.
+    pub fn from_federation(abroad: v1::Abroad) -> Self {
+        let v1::Abroad { clusters, region, max_price, data, return_after_ms } = abroad;
+        let mut flags = Self::default();
+        flags.push_if(clusters.is_empty() && region.is_empty(), "--anywhere", FlagValue::Switch);
+        flags.text("--cluster", clusters.join(","));
+        flags.text("--region", region);
+        flags.text("--max-price", max_price.map(format_price).unwrap_or_default());
+        flags.push_if(!data.is_empty(), "--data", FlagValue::DataSets(data));
+        flags.text_if(return_after_ms > 0, "--return-after", spelled(return_after_ms));
+        flags
+    }
+
+    /// Adds the flag unless its value is empty.
+    fn text(&mut self, flag: &'static str, value: String) {
+        self.push_if(!value.is_empty(), flag, FlagValue::Text(value));
+    }
+
+    fn text_if(&mut self, is_set: bool, flag: &'static str, value: impl ToString) {
+        self.push_if(is_set, flag, FlagValue::Text(value.to_string()));
+    }
+
+    fn push_if(&mut self, is_set: bool, flag: &'static str, value: FlagValue) {
+        self.0.extend(is_set.then_some((flag, value)));
+    }
+}
+
+fn sorted_pairs(map: HashMap<String, impl std::fmt::Display>, separator: char) -> Vec<String> {
+    let mut pairs: Vec<String> = map.into_iter().map(|(name, value)| format!("{name}{separator}{value}")).collect();
+    pairs.sort_unstable();
+    pairs
+}
+
+/// A field that replicas below a feature level would drop silently, so that clients must refuse it there.
+#[derive(Clone, Copy, Debug)]
+pub struct LevelRequirement {
+    pub level: u32,
+    /// The field's name on the command line.
+    pub flag: &'static str,
+    /// The field's name over HTTP.
+    pub key: &'static str,
+}
+
+/// The fields set in `spec` that need more than feature level 1.
+pub fn level_requirements(spec: &v1::JobSpec) -> Vec<LevelRequirement> {
+    let empty = <(v1::Body, v1::Attached, v1::Abroad)>::default();
+    let body = spec.body.as_ref().unwrap_or(&empty.0);
+    let attached = body.attached.as_ref().unwrap_or(&empty.1);
+    let v1::Abroad { clusters, region, .. } = spec.abroad.as_ref().unwrap_or(&empty.2);
+    let federated = "a job in another cluster";
+    [
+        (2, "--nice", "nice", spec.nice != 0),
+        (2, "--after after:ID", "after", spec.after.iter().any(|after| after.kind == "after")),
+        (2, "--device", "devices", !spec.devices.is_empty()),
+        (2, "--gpu-ids", "gpu_ids", body.gpu_indexes),
+        (2, "--rank-variables", "rank_variables", body.no_rank_variables),
+        (2, "--image", "image", !spec.image.is_empty()),
+        (2, federated, "anywhere", spec.abroad.is_some() && clusters.is_empty() && region.is_empty()),
+        (2, federated, "clusters", !clusters.is_empty()),
+        (2, federated, "region", !region.is_empty()),
+        (2, "--pty", "terminal", body.terminal),
+        (2, "--signal", "warning", body.warning.is_some()),
+        (2, "a script that travels with its job", "script", !attached.script.is_empty()),
+        (2, "a task for each line or element", "items", !attached.items.is_empty()),
+        (2, "--stdout", "stdout", !attached.stdout.is_empty()),
+        (2, "--stderr", "stderr", !attached.stderr.is_empty()),
+        (2, "--once", "once", attached.once),
+        (2, "--compat", "compat", attached.slurm),
+        (2, "--mail-type", "mail_types", !attached.mail_types.is_empty()),
+    ]
+    .into_iter()
+    .filter_map(|(level, flag, key, is_set)| is_set.then_some(LevelRequirement { level, flag, key }))
+    .collect()
+}
+
+/// The flag for each field that the cluster may name in a refusal.
+pub const FIELD_FLAGS: &[(&str, &str)] = &[
+    ("gpu_indexes", "--gpu-ids"),
+    ("no_rank_variables", "--rank-variables"),
+    ("array", "--array"),
+    ("checkpoint_signal", "--checkpoint-signal"),
+    ("warning.signal", "--signal"),
+    ("devices", "--device"),
+    ("nice", "--nice"),
+    ("shape.nodes", "--nodes"),
+    ("shape.ranks_per_node", "--ranks-per-node"),
+    ("shape.gpus_per_rank", "--gpus"),
+    ("shape.most_gpus_per_rank", "--gpus"),
+    ("shape.gpu_types", "--gpu-type"),
+    ("shape.cores_per_rank", "--cores"),
+    ("mem_mib_per_rank", "--mem"),
+    ("min_bandwidth_mbps", "--min-bandwidth"),
+    ("shape.topology", "--topology"),
+    ("shape.constraint", "--constraint"),
+    ("shape.nodelist", "--nodelist"),
+    ("shape.exclude", "--exclude"),
+    ("limit_ms", "--time-limit"),
+    ("lease_ttl_ms", "--lease-ttl"),
+    ("kill_grace_ms", "--kill-grace"),
+    ("retry.max", "--retries"),
+    ("retry.on_exit", "--retry-on"),
+    ("retry.initial_ms", "--retry-initial"),
+    ("retry.mult_milli", "--retry-multiplier"),
+    ("labels", "--label"),
+    ("body.env", "--env"),
+    ("attached.items", "--array"),
+    ("attached.stdout", "--stdout"),
+    ("attached.stderr", "--stderr"),
+    ("attached.mail_user", "--mail-user"),
+    ("image", "--image"),
+    ("body.mounts", "--mount"),
+    ("body.workdir", "--workdir"),
+    ("body.container_env", "--container-env"),
+    ("begin_wall_ms", "--begin"),
+    ("deadline_wall_ms", "--deadline"),
+    ("after", "--after"),
+    ("abroad.clusters", "--cluster"),
+    ("abroad.region", "--region"),
+    ("abroad.data", "--data"),
+    ("abroad.return_after_ms", "--return-after"),
+    ("array_limit", "--array-limit"),
+];
+
+/// The JSON key for each such field whose name differs by more than its enclosing message.
+const FIELD_KEYS: &[(&str, &str)] = &[
+    ("data", "data_mib"),
+    ("argv", "command"),
+    ("cwd", "directory"),
+    ("retry.max", "retries"),
+    ("retry.initial_ms", "retry_initial_ms"),
+    ("retry.max_ms", "retry_max_ms"),
+    ("retry.on_exit", "retry_on"),
+    ("begin_wall_ms", "begin"),
+    ("deadline_wall_ms", "deadline"),
+    ("gpu_indexes", "gpu_ids"),
+    ("no_rank_variables", "rank_variables"),
+];
+
+/// The request's JSON key for a field that the cluster names in a refusal, such as `shape.nodes`.
+pub fn field_key(field: &str) -> &str {
+    let inner = ["shape.", "body.", "attached.", "abroad."].into_iter().find_map(|outer| field.strip_prefix(outer));
+    let field = inner.unwrap_or(field);
+    FIELD_KEYS.iter().find(|(name, _)| *name == field).map_or(field, |(_, key)| key)
+}
