@@ -73,7 +73,7 @@ pub fn run(args: DevArgs, global: Global) -> Outcome {
         };
         let outcome = match spec {
             Some(spec) => {
-                let spec = if args.job.says_gpus() { spec } else { dev.with_gpus(spec).await };
+                let spec = if args.job.requests_gpus() { spec } else { dev.with_gpus(spec).await };
                 match dev.can_run(&spec).await {
                     Ok(()) => submit_and_stream(&dev.client, spec, &global, (signals, View::default())).await,
                     Err(failure) => Err(failure),

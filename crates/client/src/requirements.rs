@@ -3,10 +3,10 @@
 use api_model::request::Gpus;
 use proto::{Client, v1};
 
-use crate::partitions;
 use crate::connect::calls::{known, read_mode};
 use crate::exit::Failure;
-use crate::job::after;
+use crate::job::dependencies;
+use crate::partitions;
 use crate::values::size_mib;
 
 /// The group of these options in the help.
@@ -78,7 +78,9 @@ impl Needs {
         match self.after.as_slice() {
             [] => Ok(None),
             [only] if only == "none" => Ok(Some(Vec::new())),
-            given => after::known(client, given).await?.map_or_else(|| after::read(given), Ok).map(Some),
+            given => {
+                dependencies::resolve_ids(client, given).await?.map_or_else(|| dependencies::parse(given), Ok).map(Some)
+            }
         }
     }
 

@@ -3,17 +3,17 @@
 use api_model::request::{Gpus, Input, JobRequest, Warning};
 use proto::{Client, v1};
 
+use super::flags::{parse_pairs, texts};
+use super::{container, default_name, dependencies, directory, environment, federation, files, mail};
 use crate::connect::calls::ahead_ms;
 use crate::exit::Failure;
 use crate::input::stdin::is_waiting;
 use crate::output::humanize::signal_number;
-use crate::settings::{Start, self};
+use crate::settings::{self, Start};
 use crate::values::{duration_ms, lease_ms, optional_ms, rate_mbps, size_mib, unix_ms};
-use super::{abroad, after, container, directory, environment, files, mail, title};
-use super::flags::{parse_pairs, texts};
 
 /// The lease that release 0.1.0 sent if the user named none.
-const FORMER_LEASE_MS: u64 = 300_000;
+const LEGACY_LEASE_TTL_MS: u64 = 300_000;
 
 /// What to run, and on what.
 #[derive(Clone, Debug, clap::Args)]
@@ -35,13 +35,13 @@ impl JobArgs {
     }
 
     /// Whether the time limit is a plain number, which other schedulers read as minutes.
-    pub fn has_plain_limit(&self) -> bool {
+    pub fn has_unitless_limit(&self) -> bool {
         let limit = self.request.time_limit.text();
         !limit.is_empty() && limit.bytes().all(|byte| byte.is_ascii_digit())
     }
 
     /// Whether the options name a number of GPUs.
-    pub fn says_gpus(&self) -> bool {
+    pub fn requests_gpus(&self) -> bool {
         self.request.total_gpus().is_some() || self.request.gpus_per_node > 0
     }
 
@@ -62,7 +62,7 @@ impl JobArgs {
 
     /// The warning about mail types that have no effect.
     pub fn mail_warning(&self) -> Option<String> {
-        mail::unsent(&self.request)
+        mail::ignored_types_warning(&self.request)
     }
 
     /// The spec for a cluster, which can't simulate a machine for the job.
@@ -75,12 +75,12 @@ impl JobArgs {
     }
 
     /// The spec as release 0.1.0 sent it: jobs got no part of the user's environment or directory by default.
-    pub fn former_spec(&self, retries: u32) -> Result<v1::JobSpec, Failure> {
+    pub fn legacy_spec(&self, retries: u32) -> Result<v1::JobSpec, Failure> {
         let mut legacy = self.clone();
         legacy.request.export.get_or_insert_with(|| "none".to_owned());
         let mut spec = legacy.spec(retries, Some(Start::Fresh))?;
         if self.request.lease_ttl.text().is_empty() {
-            spec.lease_ttl_ms = FORMER_LEASE_MS;
+            spec.lease_ttl_ms = LEGACY_LEASE_TTL_MS;
         }
         // It left the names of jobs to the cluster, too.
         spec.name.clone_from(&self.request.name);
@@ -91,10 +91,10 @@ impl JobArgs {
 
     /// Adjusts times relative to now to the cluster's clock, in case this machine's is wrong, and asks it for the ids of
     /// parents.
-    pub async fn by_its_clock(&self, client: &Client, spec: &mut v1::JobSpec) -> Result<(), Failure> {
+    pub async fn resolve_with_cluster(&self, client: &Client, spec: &mut v1::JobSpec) -> Result<(), Failure> {
         spec.begin_unix_ms += ahead_ms(client, self.request.begin.text()).await?;
         spec.deadline_unix_ms += ahead_ms(client, self.request.deadline.text()).await?;
-        if let Some(parents) = after::known(client, &texts(&self.request.after)).await? {
+        if let Some(parents) = dependencies::resolve_ids(client, &texts(&self.request.after)).await? {
             spec.after = parents;
         }
         Ok(())
@@ -102,7 +102,7 @@ impl JobArgs {
 
     /// `spec` as these options made it at the time of `first`: `now+1h`, `23:30`, `last` and spans of ids meant something else
     /// then, and a file that the command names may be the job's own output.
-    pub fn as_at(&self, first: v1::JobSpec, mut spec: v1::JobSpec) -> v1::JobSpec {
+    pub fn as_first_submitted(&self, first: v1::JobSpec, mut spec: v1::JobSpec) -> v1::JobSpec {
         let moves = |time: &str| !time.is_empty() && !time.contains('-');
         if moves(self.request.begin.text()) && first.begin_unix_ms != 0 {
             spec.begin_unix_ms = first.begin_unix_ms;
@@ -147,23 +147,24 @@ impl JobArgs {
         request.retry_initial.parse(|text| duration_ms("--retry-initial", text))?;
         request.retry_max.parse(|text| duration_ms("--retry-max", text))?;
         request.label = parse_pairs("--label", &request.label)?;
-        (request.chdir, request.cwd_inode) = directory::of(&request.chdir, &request.command, self.start(start)?)?;
+        (request.chdir, request.cwd_inode) = directory::resolve(&request.chdir, &request.command, self.start(start)?)?;
         files::resolve_paths(&mut request)?;
         request.env = self.environment()?;
         request.signal.parse_optional(|text| parse_warning(text, self.request.time_limit.text()).map(Some))?;
         container::resolve(&mut request)?;
         request.begin.parse(|text| unix_ms("--begin", text))?;
         request.deadline.parse(|text| unix_ms("--deadline", text))?;
-        request.after = after::read(&texts(&request.after))?.into_iter().map(|it| Input::Value(it.into())).collect();
+        request.after =
+            dependencies::parse(&texts(&request.after))?.into_iter().map(|it| Input::Value(it.into())).collect();
         files::resolve_array(&mut request)?;
-        abroad::resolve(&mut request)?;
+        federation::resolve(&mut request)?;
         mail::resolve(&mut request);
         if request.name.is_empty()
             && request.script.is_empty()
-            && let Some(name) = title::of(&request.command)
+            && let Some(name) = default_name::from_command(&request.command)
         {
             // In its environment the job keeps the program's name, which scripts use in paths.
-            (request.name, request.known_as) = (name, title::of_program(&request.command));
+            (request.name, request.known_as) = (name, default_name::from_program(&request.command));
         }
         Ok(request)
     }
@@ -177,7 +178,7 @@ impl JobArgs {
     fn environment(&self) -> Result<Vec<Input<(String, String)>>, Failure> {
         // A container has no use for an environment that was activated on this machine.
         let mut env = environment::exported(self.request.export.as_deref().or(self.has_image().then_some("none")))?;
-        env.extend(environment::given(&texts(&self.request.env))?);
+        env.extend(environment::parse_env_flags(&texts(&self.request.env))?);
         Ok(env.into_iter().map(Input::Value).collect())
     }
 

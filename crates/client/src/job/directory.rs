@@ -11,27 +11,27 @@ use crate::settings::{self, Start};
 
 /// The directory in which a job starts, and its inode. With an inode, a machine on which the path is another directory
 /// may start the job in a fresh one; 0 = the user named the directory.
-pub fn of(named: &str, command: &[String], rule: Option<Start>) -> Result<(String, u64), Failure> {
+pub fn resolve(named: &str, command: &[String], rule: Option<Start>) -> Result<(String, u64), Failure> {
     if !named.is_empty() {
-        return Ok((chosen(named)?, 0));
+        return Ok((resolve_chdir(named)?, 0));
     }
     let rule = rule.map_or_else(settings::start, |rule| Ok(Some(rule)))?;
     // A directory that was deleted, or whose name is not UTF-8, can't be used.
-    let place = here().ok().and_then(|path| Some((path.to_str()?.to_owned(), path.metadata().ok()?.ino())));
+    let place = current().ok().and_then(|path| Some((path.to_str()?.to_owned(), path.metadata().ok()?.ino())));
     let wanted = |path: &str| match rule {
         Some(rule) => rule == Start::Here,
-        None => names_something(command, Path::new(path)),
+        None => refers_to_local_path(command, Path::new(path)),
     };
     Ok(place.filter(|(path, _)| wanted(path)).unwrap_or_default())
 }
 
 /// The directory that `--chdir` names. A relative path is resolved here, since the machines don't know the current
 /// directory.
-fn chosen(named: &str) -> Result<String, Failure> {
+fn resolve_chdir(named: &str) -> Result<String, Failure> {
     if named.starts_with('/') {
         return Ok(named.to_owned());
     }
-    let path: PathBuf = here()?.join(named).components().collect();
+    let path: PathBuf = current()?.join(named).components().collect();
     let Some(path) = path.to_str().filter(|path| Path::new(path).is_dir()) else {
         return Err(Failure::usage(format!("--chdir {named:?}: there is no directory {} here", path.display()))
             .advise("write its whole path, from / on, if only the GPU machines have it"));
@@ -41,7 +41,7 @@ fn chosen(named: &str) -> Result<String, Failure> {
 
 /// The current directory, by the shell's name for it: if that is a link to shared storage, other machines may know only
 /// the link.
-pub fn here() -> Result<PathBuf, Failure> {
+pub fn current() -> Result<PathBuf, Failure> {
     let real = std::env::current_dir()
         .map_err(|error| Failure::new(FAILURE, format!("the directory you stand in can't be found: {error}")))?;
     let shell = std::env::var_os("PWD").map(PathBuf::from).filter(|path| path.is_absolute());
@@ -51,11 +51,11 @@ pub fn here() -> Result<PathBuf, Failure> {
 /// Whether the command names a file or directory that exists here: `python3 train.py`, `./job.sh`, `--config=a.yaml`,
 /// `-m package`, also in the script of `sh -c`, or by an absolute path. Other commands can run in a fresh directory,
 /// and get one.
-fn names_something(command: &[String], here: &Path) -> bool {
-    let is_meant = |name: &str| is_there(name, here) || is_below(Path::new(name), here);
+fn refers_to_local_path(command: &[String], here: &Path) -> bool {
+    let is_meant = |name: &str| exists_in(name, here) || is_below(Path::new(name), here);
     let module = |name: &str| {
         let path = name.replace('.', "/");
-        is_there(&path, here) || is_there(&format!("{path}.py"), here)
+        exists_in(&path, here) || exists_in(&format!("{path}.py"), here)
     };
     // For `data/*.csv` and `data/$X.csv` the directory is checked.
     let known = |word: &str| match word.find(['*', '?', '[', '$']) {
@@ -82,7 +82,7 @@ fn names_something(command: &[String], here: &Path) -> bool {
 }
 
 /// Whether a relative path exists here.
-fn is_there(name: &str, here: &Path) -> bool {
+fn exists_in(name: &str, here: &Path) -> bool {
     let path = Path::new(name);
     // `.` and `..` exist everywhere.
     path.is_relative() && path.components().any(|part| matches!(part, Component::Normal(_))) && here.join(path).exists()
@@ -103,25 +103,25 @@ fn is_below(path: &Path, here: &Path) -> bool {
 
 /// For a job in a fresh directory: a file here that its command may mean in a way that is not understood, such as
 /// `python3 -c 'open("a.txt")'`.
-pub fn overlooked(body: &v1::Body) -> Option<String> {
+pub fn overlooked_file(body: &v1::Body) -> Option<String> {
     // A rule of the user's own needs no remark.
     if !body.cwd.is_empty() || settings::start().is_ok_and(|rule| rule.is_some()) {
         return None;
     }
-    missed(&body.argv, &here().ok()?)
+    find_local_file(&body.argv, &current().ok()?)
 }
 
-fn missed(command: &[String], here: &Path) -> Option<String> {
+fn find_local_file(command: &[String], here: &Path) -> Option<String> {
     let words = command.iter().enumerate().filter(|(at, word)| *at > 0 || word.contains('/'));
     let mut parts = words.flat_map(|(_, word)| shell_script::parts(word));
     // Without a dot or slash most are plain words.
-    parts.find(|part| part.contains(['.', '/']) && is_there(part, here)).map(str::to_owned)
+    parts.find(|part| part.contains(['.', '/']) && exists_in(part, here)).map(str::to_owned)
 }
 
 /// Where the job starts, and how to choose another directory.
-pub fn told(body: &v1::Body) -> String {
+pub fn describe(body: &v1::Body) -> String {
     match (body.cwd.as_str(), body.cwd_inode) {
-        ("", _) => match overlooked(body) {
+        ("", _) => match overlooked_file(body) {
             Some(name) => format!("It starts in a fresh directory, and {name} is in yours: -D . starts it there."),
             None => "It starts in a fresh directory; -D . starts it in yours.".to_owned(),
         },
@@ -144,7 +144,7 @@ mod tests {
             std::fs::write(here.join(file), "").unwrap();
         }
         let (file, program) = (here.join("train.py"), here.join("bin/python"));
-        let script = |script: &str| names_something(&["sh", "-c", script].map(str::to_owned), here);
+        let script = |script: &str| refers_to_local_path(&["sh", "-c", script].map(str::to_owned), here);
         for there in [
             "python3 train.py",
             "cd pkg && python3 sub/run.py",
@@ -169,14 +169,14 @@ mod tests {
             (["sh", "-c", "D=.; cat \"$D/pkg/sub/run.py\""], Some("pkg/sub/run.py")),
             (["sh", "-c", "true; ls /; echo pkg .."], None),
         ] {
-            assert_eq!(missed(&command.map(str::to_owned), here).as_deref(), wanted, "{command:?}");
+            assert_eq!(find_local_file(&command.map(str::to_owned), here).as_deref(), wanted, "{command:?}");
         }
-        assert!(names_something(&["python3".to_owned(), file.display().to_string()], here));
-        assert!(!names_something(&[program.display().to_string(), "-V".to_owned()], here), "it is installed");
-        assert!(!names_something(&["cat".to_owned(), file.display().to_string()], Path::new("/")));
+        assert!(refers_to_local_path(&["python3".to_owned(), file.display().to_string()], here));
+        assert!(!refers_to_local_path(&[program.display().to_string(), "-V".to_owned()], here), "it is installed");
+        assert!(!refers_to_local_path(&["cat".to_owned(), file.display().to_string()], Path::new("/")));
         let names = |line: &str| {
             let command: Vec<String> = line.split(' ').map(str::to_owned).collect();
-            names_something(&command, here)
+            refers_to_local_path(&command, here)
         };
         for line in [
             "python3 train.py",

@@ -10,11 +10,11 @@ use crate::values::pairs;
 /// Directories that the agent puts before PATH, if the machine has them.
 const PATH_PREPEND: &str = "ARES_PATH_PREPEND";
 /// Variables that hold the root of an activated environment.
-pub const ROOTS: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
+pub const VIRTUAL_ENV_ROOTS: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
 /// The environment's name, set together with CONDA_PREFIX.
 const CONDA_NAME: &str = "CONDA_DEFAULT_ENV";
 /// Variables of the login, the machine or the shell, which would be wrong on another machine.
-pub const NEVER: [&str; 12] =
+pub const HOST_VARIABLES: [&str; 12] =
     ["HOME", "USER", "LOGNAME", "SHELL", "PWD", "OLDPWD", "SHLVL", "_", "HOSTNAME", "TMPDIR", "TERM", "SSH_AUTH_SOCK"];
 
 /// The part of the user's environment that a job gets: `none`, `all`, or names beside the activated environment.
@@ -43,10 +43,10 @@ impl Export {
     }
 
     /// The exported variables. A named variable that is not set is left out, or refused if `strict`.
-    fn of(&self, own: &BTreeMap<String, String>, strict: bool) -> Result<HashMap<String, String>, Failure> {
+    fn select(&self, own: &BTreeMap<String, String>, strict: bool) -> Result<HashMap<String, String>, Failure> {
         let mut env = HashMap::new();
         if self.all {
-            let travels = |name: &str| !NEVER.contains(&name) && !name.starts_with("ARES_");
+            let travels = |name: &str| !HOST_VARIABLES.contains(&name) && !name.starts_with("ARES_");
             env.extend(own.iter().filter(|(name, _)| travels(name)).map(|(name, value)| (name.clone(), value.clone())));
         } else if self.activated {
             env.extend(activated(own));
@@ -67,7 +67,7 @@ impl Export {
 
 /// Whether a variable comes along with an activated environment.
 pub fn is_activated(name: &str) -> bool {
-    ROOTS.contains(&name) || [PATH_PREPEND, CONDA_NAME].contains(&name)
+    VIRTUAL_ENV_ROOTS.contains(&name) || [PATH_PREPEND, CONDA_NAME].contains(&name)
 }
 
 /// The variables that a job gets by `--export`, else by the user's settings.
@@ -75,11 +75,11 @@ pub fn exported(option: Option<&str>) -> Result<HashMap<String, String>, Failure
     let text = option.map_or_else(|| settings::chosen(Key::Export), |text| Ok(Some(text.to_owned())))?;
     let own =
         std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    Export::parse(&text.unwrap_or_default())?.of(&own.collect(), option.is_some())
+    Export::parse(&text.unwrap_or_default())?.select(&own.collect(), option.is_some())
 }
 
 /// The variables of `--env`: NAME=VALUE, or NAME alone for the user's own.
-pub fn given(env: &[String]) -> Result<HashMap<String, String>, Failure> {
+pub fn parse_env_flags(env: &[String]) -> Result<HashMap<String, String>, Failure> {
     pairs("--env", env, |name| {
         std::env::var(name).map_err(|_| {
             let failure = Failure::usage(format!("--env {name}: your environment has no such variable"));
@@ -97,7 +97,7 @@ fn activated(own: &BTreeMap<String, String>) -> HashMap<String, String> {
     let mut env = HashMap::new();
     let mut first = Vec::new();
     for dir in own.get("PATH").map(String::as_str).unwrap_or_default().split(':') {
-        let root = ROOTS.iter().find_map(|name| {
+        let root = VIRTUAL_ENV_ROOTS.iter().find_map(|name| {
             let root = own.get(*name).filter(|root| root.len() > 1 && Path::new(root).is_absolute())?;
             (dir != root && Path::new(dir).starts_with(root)).then_some((*name, root))
         });
@@ -127,7 +127,7 @@ mod tests {
 
     fn exported(text: &str, own: &BTreeMap<String, String>) -> BTreeMap<String, String> {
         let export = Export::parse(text).map_err(|failure| failure.message).unwrap();
-        export.of(own, true).map_err(|failure| failure.message).unwrap().into_iter().collect()
+        export.select(own, true).map_err(|failure| failure.message).unwrap().into_iter().collect()
     }
 
     #[test]
@@ -151,6 +151,6 @@ mod tests {
         assert_eq!(exported("all", &mine), own(&[("A", "1"), ("PATH", "/x")]));
         assert!(Export::parse("A=1").is_err());
         let gone = Export::parse("GONE").unwrap_or_else(|_| unreachable!());
-        assert!(gone.of(&mine, true).is_err() && gone.of(&mine, false).is_ok_and(|env| env.is_empty()));
+        assert!(gone.select(&mine, true).is_err() && gone.select(&mine, false).is_ok_and(|env| env.is_empty()));
     }
 }

@@ -6,16 +6,16 @@ use api_model::request::{Input, Items, JobRequest};
 use job_runtime::output_pattern::{PATTERN_LETTERS, expand_pattern};
 use proto::v1;
 
+use super::{directory, sweep};
 use crate::array;
 use crate::exit::Failure;
 use crate::input::excerpt::Source;
-use super::{directory, sweep};
 
 /// Reads the file of a sweep. Call it once: the file may be a pipe.
 pub(super) fn read_items(request: &JobRequest) -> Result<Option<Items>, Failure> {
     Ok(match (&request.each_line, &request.from_json) {
-        (Some(name), _) => Some(sweep::lines(&Source::read(name)?)?),
-        (None, Some(name)) => Some(sweep::elements(&Source::read(name)?)?),
+        (Some(name), _) => Some(sweep::parse_lines(&Source::read(name)?)?),
+        (None, Some(name)) => Some(sweep::parse_json(&Source::read(name)?)?),
         (None, None) => None,
     })
 }
@@ -56,13 +56,13 @@ pub(super) fn resolve_paths(request: &mut JobRequest) -> Result<(), Failure> {
         return Err(Failure::usage("--leave-out is for the #SBATCH lines of a script")
             .advise("ares submit job.sh reads them; behind -- they are not read"));
     }
-    request.stdout = path("--stdout", &request.stdout, &request.chdir)?;
-    request.stderr = path("--stderr", &request.stderr, &request.chdir)?;
+    request.stdout = output_path("--stdout", &request.stdout, &request.chdir)?;
+    request.stderr = output_path("--stderr", &request.stderr, &request.chdir)?;
     Ok(())
 }
 
 /// The whole path of a file for output: relative ones begin where the job does, else where the user stands.
-fn path(option: &str, pattern: &str, cwd: &str) -> Result<String, Failure> {
+fn output_path(option: &str, pattern: &str, cwd: &str) -> Result<String, Failure> {
     if pattern.is_empty() {
         return Ok(String::new());
     }
@@ -78,7 +78,7 @@ fn path(option: &str, pattern: &str, cwd: &str) -> Result<String, Failure> {
     let (base, rest) = match home {
         _ if pattern.starts_with('/') => return Ok(pattern.to_owned()),
         Some(home) => home,
-        None if cwd.is_empty() => (directory::here()?.display().to_string(), pattern),
+        None if cwd.is_empty() => (directory::current()?.display().to_string(), pattern),
         None => (cwd.to_owned(), pattern),
     };
     Ok(format!("{}/{}", base.trim_end_matches('/').replace('%', "%%"), rest.trim_start_matches("./")))
@@ -90,13 +90,13 @@ mod tests {
 
     #[test]
     fn a_file_for_output_has_its_whole_path() {
-        let told = |pattern: &str| path("--stdout", pattern, "/w/100%").map_err(|failure| failure.message);
+        let resolve = |pattern: &str| output_path("--stdout", pattern, "/w/100%").map_err(|failure| failure.message);
         for (pattern, wanted) in
             [("", ""), ("/o/%j", "/o/%j"), ("./a/%x", "/w/100%%/a/%x"), ("%5j.out", "/w/100%%/%5j.out")]
         {
-            assert_eq!(told(pattern).as_deref(), Ok(wanted), "{pattern}");
+            assert_eq!(resolve(pattern).as_deref(), Ok(wanted), "{pattern}");
         }
-        assert_eq!(told("%q"), Err("--stdout \"%q\": %q stands for nothing".to_owned()));
+        assert_eq!(resolve("%q"), Err("--stdout \"%q\": %q stands for nothing".to_owned()));
     }
 
     #[test]

@@ -5,8 +5,8 @@ use proto::v1;
 
 use crate::array::all_indexes;
 use crate::exit::Failure;
-use crate::values::{pairs, spelled_mib};
 use crate::output::humanize::{signal_name, spelled};
+use crate::values::{pairs, spelled_mib};
 
 /// The values of a repeated flag, as typed.
 pub(super) fn texts<T>(values: &[Input<T>]) -> Vec<String> {

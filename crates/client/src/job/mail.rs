@@ -19,7 +19,7 @@ fn has_type(request: &JobRequest, name: &str) -> bool {
     request.mail_type.iter().any(|given| given == name)
 }
 
-pub(super) fn unsent(request: &JobRequest) -> Option<String> {
+pub(super) fn ignored_types_warning(request: &JobRequest) -> Option<String> {
     let ignored: Vec<&str> = IGNORED_TYPES.into_iter().filter(|name| has_type(request, name)).collect();
     (!ignored.is_empty()).then(|| {
         format!("--mail-type {} has no effect: mail is sent for {}.", ignored.join(","), SUPPORTED_TYPES.join(", "))
@@ -27,7 +27,7 @@ pub(super) fn unsent(request: &JobRequest) -> Option<String> {
 }
 
 /// The warning for an accepted job that asks for mail in a cluster that sends none.
-pub fn no_program(reply: &v1::SubmitJobReply, spec: &v1::JobSpec) -> Option<&'static str> {
+pub fn no_program_warning(reply: &v1::SubmitJobReply, spec: &v1::JobSpec) -> Option<&'static str> {
     let attached = spec.body.as_ref()?.attached.as_ref()?;
     (!attached.mail_types.is_empty() && !reply.sends_mail).then_some(
         "No mail will be sent: the cluster has no mail program. An operator sets one with ares server --mail-program.",

@@ -1,31 +1,31 @@
 //! The command line's side of `api_model::request::JobRequest`: parses its flags, adds what comes from the user's
 //! files, directory and environment, and explains refusals.
 
-mod abroad;
-pub mod after;
 mod args;
 mod container;
+pub mod default_name;
+pub mod dependencies;
 pub mod directory;
 pub mod environment;
+mod federation;
 mod files;
 pub mod flags;
 pub mod mail;
 pub mod request_id;
 pub mod submission;
 pub mod sweep;
-pub mod title;
 
 pub use args::JobArgs;
 
 /// Reads options that describe a job, and the command behind `--`, from words without a program's name.
-pub fn read<'a>(words: impl IntoIterator<Item = &'a str>) -> Result<JobArgs, clap::Error> {
+pub fn parse<'a>(words: impl IntoIterator<Item = &'a str>) -> Result<JobArgs, clap::Error> {
     #[derive(clap::Parser)]
-    struct Alone {
+    struct Standalone {
         #[command(flatten)]
         job: JobArgs,
     }
     let words = std::iter::once("ares").chain(words);
-    Ok(<Alone as clap::Parser>::try_parse_from(words)?.job)
+    Ok(<Standalone as clap::Parser>::try_parse_from(words)?.job)
 }
 
 /// The definitions of the options that describe a job.

@@ -8,7 +8,7 @@ use crate::exit::Failure;
 use crate::output::humanize::quoted;
 
 /// A request id as a user gives it.
-pub enum Named {
+pub enum RequestId {
     /// Unique by itself: it means the same job for every user.
     Uuid(Uuid),
     /// Text: two users can give the same text to different jobs.
@@ -19,31 +19,31 @@ pub enum Named {
     },
 }
 
-pub fn read(text: &str, user: &str) -> Result<Named, Failure> {
+pub fn parse(text: &str, user: &str) -> Result<RequestId, Failure> {
     if text.is_empty() || text.len() > NAME_BYTES {
         return Err(Failure::usage(format!("--request-id has {} bytes; 1 to {NAME_BYTES}", text.len()))
             .advise("write a name such as nightly-2026-11-25, or a UUID"));
     }
     if let Ok(id) = Uuid::parse_str(text) {
-        return Ok(Named::Uuid(id));
+        return Ok(RequestId::Uuid(id));
     }
-    Ok(Named::Text { own: id_of(user, text), former: digest(text) })
+    Ok(RequestId::Text { own: id_of(user, text), former: digest(text) })
 }
 
-impl Named {
+impl RequestId {
     /// The id under which the cluster knows the submission, and whether release 0.1.0 derived it: a text that was
     /// submitted before an upgrade keeps its former id, if that belongs to a job of this user.
-    pub async fn of_cluster(self, client: &Client, user: &str) -> Result<(Uuid, bool), Failure> {
+    pub async fn resolve(self, client: &Client, user: &str) -> Result<(Uuid, bool), Failure> {
         Ok(match self {
-            Named::Uuid(id) => (id, false),
-            Named::Text { former, .. } if is_of(client, former, user).await? => (former, true),
-            Named::Text { own, .. } => (own, false),
+            RequestId::Uuid(id) => (id, false),
+            RequestId::Text { former, .. } if belongs_to(client, former, user).await? => (former, true),
+            RequestId::Text { own, .. } => (own, false),
         })
     }
 }
 
 /// Whether the id belongs to a job of this user that is in the queue or ended recently.
-async fn is_of(client: &Client, id: Uuid, user: &str) -> Result<bool, Failure> {
+async fn belongs_to(client: &Client, id: Uuid, user: &str) -> Result<bool, Failure> {
     // Job 0 does not exist, so this call changes nothing; a known id is refused with another reason.
     let request_id = id.as_bytes().to_vec().into();
     match client.cancel_job(v1::CancelJobRequest { request_id, job_id: 0, user: user.to_owned() }).await {
@@ -72,12 +72,12 @@ async fn find(client: &Client, id: Uuid) -> Result<Option<v1::Job>, Error> {
 }
 
 /// The description of the job that has this id.
-pub async fn submitted(client: &Client, id: &[u8]) -> Option<v1::JobSpec> {
+pub async fn submitted_spec(client: &Client, id: &[u8]) -> Option<v1::JobSpec> {
     find(client, Uuid::from_slice(id).ok()?).await.ok()??.spec
 }
 
 /// Which job already has the id of a refused submission, and how the two differ.
-pub async fn holder(client: &Client, id: &[u8], wanted: &v1::JobSpec) -> Option<String> {
+pub async fn describe_conflict(client: &Client, id: &[u8], wanted: &v1::JobSpec) -> Option<String> {
     let job = find(client, Uuid::from_slice(id).ok()?).await.ok()??;
     let (theirs, ours) = (job.spec?.body.unwrap_or_default(), wanted.body.clone().unwrap_or_default());
     let place = |cwd: &str| if cwd.is_empty() { "a fresh directory".to_owned() } else { cwd.to_owned() };
@@ -98,15 +98,15 @@ mod tests {
 
     #[test]
     fn a_text_belongs_to_its_user_and_a_uuid_to_all() {
-        let id = |text: &str, user: &str| match read(text, user) {
-            Ok(Named::Uuid(id)) => id,
-            Ok(Named::Text { own, .. }) => own,
+        let id = |text: &str, user: &str| match parse(text, user) {
+            Ok(RequestId::Uuid(id)) => id,
+            Ok(RequestId::Text { own, .. }) => own,
             Err(failure) => panic!("{}", failure.message),
         };
         assert_eq!(id("nightly-1", "ann"), id("nightly-1", "ann"));
         assert_ne!(id("nightly-1", "ann"), id("nightly-1", "bob"));
         let uuid = "0190b5a4-7c3e-7a10-8000-0123456789ab";
         assert_eq!(id(uuid, "ann"), id(uuid, "bob"));
-        assert!(read("", "ann").is_err() && read(&"x".repeat(201), "ann").is_err());
+        assert!(parse("", "ann").is_err() && parse(&"x".repeat(201), "ann").is_err());
     }
 }

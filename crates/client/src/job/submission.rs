@@ -10,7 +10,7 @@ use crate::exit::{Failure, USAGE};
 /// Replicas of an earlier release silently drop fields that they don't know. So a job with such fields first asks for
 /// the cluster's feature level: below theirs, an option that the user gave is refused, and a field that ares added is
 /// left out. One of those is the span in which ares runs. The umask is added at every level.
-pub async fn within_level(client: &Client, spec: &mut v1::JobSpec) -> Result<(), Failure> {
+pub async fn adapt_to_level(client: &Client, spec: &mut v1::JobSpec) -> Result<(), Failure> {
     let newer: Vec<_> = level_requirements(spec).iter().map(|field| (true, field.flag, field.level)).collect();
     let body = spec.body.get_or_insert_default();
     umask::export(&mut body.env);
@@ -39,11 +39,11 @@ pub async fn within_level(client: &Client, spec: &mut v1::JobSpec) -> Result<(),
     Ok(())
 }
 
-const OTHER_DEVICE: &str =
+const UNKNOWN_DEVICE_ADVICE: &str =
     "correct --device: ares nodes has the devices of machines, ares license list the licenses; --gpus asks for GPUs";
 
 /// The message with options in place of the wire's names, such as `shape.nodes`. A plain name may be a word of the text.
-fn by_flags(message: &str) -> String {
+fn with_flag_names(message: &str) -> String {
     let word = |word: &str| {
         let name = word.trim_end_matches([':', ',', ';']);
         let flag = FIELD_FLAGS.iter().find(|(field, _)| *field == name && field.contains(['.', '_']));
@@ -53,15 +53,15 @@ fn by_flags(message: &str) -> String {
 }
 
 /// The failure of a refused submission, with the options for the fields that the refusal names.
-pub fn refused(error: proto::Error) -> Failure {
+pub fn explain_refusal(error: proto::Error) -> Failure {
     let mut failure = Failure::from(error);
     let message = std::mem::take(&mut failure.message);
     if failure.code != USAGE {
-        failure.message = by_flags(&message);
+        failure.message = with_flag_names(&message);
         let is_device = message.contains(" is neither a device of a machine nor a license");
-        return if is_device { failure.advise(OTHER_DEVICE) } else { failure };
+        return if is_device { failure.advise(UNKNOWN_DEVICE_ADVICE) } else { failure };
     }
-    failure.message = by_flags(&with_options(&message));
+    failure.message = with_flag_names(&with_options(&message));
     let named = |field: &str| message.split([' ', ':', ';', ',', '(', ')']).any(|word| word == field);
     let flags: Vec<&str> = FIELD_FLAGS.iter().filter(|(field, _)| named(field)).map(|(_, flag)| *flag).collect();
     match flags.as_slice() {
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn a_refusal_names_no_field_of_the_wire() {
-        let told = "shape.topology: \"x\"; shape.nodelist has 1 names, shape.nodes is 2, after";
-        assert_eq!(by_flags(told), "--topology: \"x\"; --nodelist has 1 names, --nodes is 2, after");
+        let message = "shape.topology: \"x\"; shape.nodelist has 1 names, shape.nodes is 2, after";
+        assert_eq!(with_flag_names(message), "--topology: \"x\"; --nodelist has 1 names, --nodes is 2, after");
     }
 }

@@ -10,10 +10,10 @@ use crate::input::excerpt::Source;
 use crate::output::humanize::counted;
 
 /// What a cluster takes of a job's command, variables and items together.
-const MOST_KIB: usize = 256;
+const MAX_BODY_KIB: usize = 256;
 
 /// `--each-line`. Blank lines are no tasks.
-pub fn lines(source: &Source) -> Result<Items, Failure> {
+pub fn parse_lines(source: &Source) -> Result<Items, Failure> {
     let (mut items, mut begin) = (Vec::new(), 0);
     for line in source.text.split_inclusive('\n') {
         // Files that were joined have a byte order mark each.
@@ -28,11 +28,11 @@ pub fn lines(source: &Source) -> Result<Items, Failure> {
         items.extend(Some(item).filter(|item| !item.is_empty()));
         begin += line.len();
     }
-    all(source, items, false)
+    collect_items(source, items, false)
 }
 
 /// The hint about lines that look like comments, and are tasks as all others.
-pub fn comments(body: &v1::Body) -> Option<String> {
+pub fn comment_hint(body: &v1::Body) -> Option<String> {
     let attached = body.attached.as_ref().filter(|attached| !attached.json_items)?;
     let count = attached.items.lines().filter(|item| item.starts_with('#')).count();
     (count > 0).then(|| {
@@ -42,15 +42,15 @@ pub fn comments(body: &v1::Body) -> Option<String> {
 }
 
 /// The refusal of a job's size in other words, if the items are most of it.
-pub fn too_long(body: &v1::Body, refusal: &Failure) -> Option<Failure> {
+pub fn size_failure(body: &v1::Body, refusal: &Failure) -> Option<Failure> {
     let attached = body.attached.as_ref()?;
     let bytes = attached.items.len();
     // The state, the log and gRPC have a limit each, and the highest one that is passed refuses it.
     let is_size = refusal.reason == proto::reason::TOO_LARGE.name
-        || ["env and cwd hold ", "message length too large"].iter().any(|told| refusal.message.contains(told));
+        || ["env and cwd hold ", "message length too large"].iter().any(|message| refusal.message.contains(message));
     (is_size && 2 * bytes > body.encoded_len()).then(|| {
         let message =
-            format!("the sweep has {} KiB; with its command it may have {MOST_KIB} KiB", bytes.div_ceil(1_024));
+            format!("the sweep has {} KiB; with its command it may have {MAX_BODY_KIB} KiB", bytes.div_ceil(1_024));
         let look_up = "split the file, or let each task look its line up: \
             ares submit --array 1-N -- sh -c 'train $(sed -n \"${ARES_TASK_INDEX}p\" FILE)'";
         let failure = Failure { reason: refusal.reason.clone(), ..Failure::usage(message) };
@@ -59,10 +59,10 @@ pub fn too_long(body: &v1::Body, refusal: &Failure) -> Option<Failure> {
 }
 
 /// `--from-json`: a list, or several values one after the other.
-pub fn elements(source: &Source) -> Result<Items, Failure> {
+pub fn parse_json(source: &Source) -> Result<Items, Failure> {
     let wrong = |error: serde_json::Error| {
-        let (at, told) = (source.byte_offset(error.line(), error.column()), error.to_string());
-        source.error_at(&(at..at + 1), told.split(" at line ").next().unwrap_or_default())
+        let (at, message) = (source.byte_offset(error.line(), error.column()), error.to_string());
+        source.error_at(&(at..at + 1), message.split(" at line ").next().unwrap_or_default())
     };
     let values = serde_json::Deserializer::from_str(&source.text).into_iter::<&RawValue>();
     let values = values.collect::<Result<Vec<_>, _>>().map_err(wrong)?;
@@ -75,10 +75,10 @@ pub fn elements(source: &Source) -> Result<Items, Failure> {
         _ => None,
     };
     let texts: Vec<String> = list.unwrap_or(values).into_iter().map(item_line).collect();
-    all(source, texts.iter().map(String::as_str).collect(), true)
+    collect_items(source, texts.iter().map(String::as_str).collect(), true)
 }
 
-fn all(source: &Source, items: Vec<&str>, are_json: bool) -> Result<Items, Failure> {
+fn collect_items(source: &Source, items: Vec<&str>, are_json: bool) -> Result<Items, Failure> {
     let has_nul = |item: &&str| Item::read(item, are_json).words.iter().any(|word| word.contains('\0'));
     if let Some(index) = items.iter().position(has_nul) {
         let name = &source.name;
@@ -99,29 +99,29 @@ mod tests {
         Source { name: "p".into(), text: text.into() }
     }
 
-    fn told(read: Result<Items, Failure>) -> Result<(String, u32), String> {
+    fn outcome(read: Result<Items, Failure>) -> Result<(String, u32), String> {
         read.map(|items| (items.text, items.count)).map_err(|failure| failure.message)
     }
 
     #[test]
     fn each_line_is_a_task() {
-        assert_eq!(told(lines(&source("--lr 1\n\n \t--lr 2 \n"))), Ok(("--lr 1\n--lr 2".to_owned(), 2)));
+        assert_eq!(outcome(parse_lines(&source("--lr 1\n\n \t--lr 2 \n"))), Ok(("--lr 1\n--lr 2".to_owned(), 2)));
         assert_eq!(
-            told(lines(&source("a\n  it's\n"))),
+            outcome(parse_lines(&source("a\n  it's\n"))),
             Err("p, line 2, column 5: this quote is not closed".to_owned())
         );
-        assert_eq!(told(lines(&source("a\n\u{feff}b\n"))), Ok(("a\nb".to_owned(), 2)));
-        assert_eq!(told(lines(&source("\n"))), Err("p is empty, and so names no task".to_owned()));
+        assert_eq!(outcome(parse_lines(&source("a\n\u{feff}b\n"))), Ok(("a\nb".to_owned(), 2)));
+        assert_eq!(outcome(parse_lines(&source("\n"))), Err("p is empty, and so names no task".to_owned()));
     }
 
     #[test]
-    fn lines_that_look_like_comments_are_told() {
-        let told = |items: &str, json_items: bool| {
+    fn lines_that_look_like_comments_get_a_hint() {
+        let message = |items: &str, json_items: bool| {
             let attached = Some(v1::Attached { items: items.into(), json_items, ..Default::default() });
-            comments(&v1::Body { attached, ..Default::default() })
+            comment_hint(&v1::Body { attached, ..Default::default() })
         };
-        assert!(told("# rates\n--lr 1", false).is_some_and(|told| told.contains("1 line with # in front")));
-        assert_eq!([told("--lr 1 # x", false), told("#", true)], [None, None]);
+        assert!(message("# rates\n--lr 1", false).is_some_and(|message| message.contains("1 line with # in front")));
+        assert_eq!([message("--lr 1 # x", false), message("#", true)], [None, None]);
     }
 
     #[test]
@@ -130,12 +130,12 @@ mod tests {
             ("[{\"lr\": 1e-4,\n  \"x\": [1]}, \"a b\", 3]\n", "{\"lr\": 1e-4,   \"x\": [1]}\n\"a b\"\n3", 3),
             ("{\"a\": 1}\n{\"a\": 2}\n", "{\"a\": 1}\n{\"a\": 2}", 2),
         ] {
-            assert_eq!(told(elements(&source(text))), Ok((items.to_owned(), count)), "{text}");
+            assert_eq!(outcome(parse_json(&source(text))), Ok((items.to_owned(), count)), "{text}");
         }
-        assert_eq!(told(elements(&source("{\"a\": 1}"))), Err("p has one value, not a list of them".to_owned()));
-        let nul = told(elements(&source("[\"a\", [\"b\\u0000\"]]"))).expect_err("no process takes it");
+        assert_eq!(outcome(parse_json(&source("{\"a\": 1}"))), Err("p has one value, not a list of them".to_owned()));
+        let nul = outcome(parse_json(&source("[\"a\", [\"b\\u0000\"]]"))).expect_err("no process takes it");
         assert!(nul.starts_with("task 1 of p has a NUL"), "{nul}");
-        let wrong = told(elements(&source("[1,\n 2 3]"))).expect_err("no comma");
+        let wrong = outcome(parse_json(&source("[1,\n 2 3]"))).expect_err("no comma");
         assert!(wrong.starts_with("p, line 2, column ") && wrong.contains("expected `,` or `]`"), "{wrong}");
     }
 }

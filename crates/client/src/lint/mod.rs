@@ -17,7 +17,7 @@ use proto::{Client, v1};
 
 use crate::exit::Failure;
 use crate::job::directory;
-use crate::job::environment::NEVER;
+use crate::job::environment::HOST_VARIABLES;
 use crate::submit::command_line::Line;
 
 /// Variables of a session that scripts ask for, such as `DISPLAY`: on another machine they lead nowhere.
@@ -36,7 +36,7 @@ pub fn check_command(spec: &v1::JobSpec) -> Result<Vec<String>, Failure> {
     // Slurm's variables have hints of their own.
     let is_own = |name: &String| {
         let is_set_there = |names: &[&str]| names.contains(&name.as_str());
-        !is_set_there(&NEVER)
+        !is_set_there(&HOST_VARIABLES)
             && !is_set_there(&OF_THE_SESSION)
             && !is_set_there(&NODE_VARIABLES)
             && !name.starts_with("ARES_")
@@ -94,7 +94,7 @@ pub async fn local_program_hint(client: &Client, spec: &v1::JobSpec) -> Option<S
 /// The directory in which a job's script is looked for: that of `--chdir`, if it is here, else the current one.
 fn begins_in(body: &v1::Body) -> Option<PathBuf> {
     let chosen = PathBuf::from(&body.cwd);
-    if chosen.is_dir() { Some(chosen) } else { directory::here().ok() }
+    if chosen.is_dir() { Some(chosen) } else { directory::current().ok() }
 }
 
 /// For a job that starts later: a note that its script is read only then.

@@ -3,11 +3,11 @@
 use api_model::request::Flags;
 use proto::v1;
 
-use crate::job::{flags, title};
-use crate::job::environment::{ROOTS, is_activated};
-use crate::output::humanize::{labelled, numbered, quoted, signal_name, spelled};
 use super::out_of_memory;
 use super::outcome::is_skipped_alone;
+use crate::job::environment::{VIRTUAL_ENV_ROOTS, is_activated};
+use crate::job::{default_name, flags};
+use crate::output::humanize::{labelled, numbered, quoted, signal_name, spelled};
 
 /// Leaves out the environment, times and dependencies. A job that ran out of memory gets more. `None` for a job that read
 /// input piped to `ares run`, or was typed to.
@@ -18,7 +18,7 @@ pub fn line(job: &v1::Job, site_lease_ms: u64) -> Option<String> {
     let v1::Attached { script, items, json_items, known_as, .. } = attached.unwrap_or_default();
     let program = argv.first()?.rsplit('/').next().unwrap_or_default();
     // A script that comes from a pipe has no name.
-    let is_default = script.is_empty() && title::of(&argv).as_deref().unwrap_or(program) == spec.name;
+    let is_default = script.is_empty() && default_name::from_command(&argv).as_deref().unwrap_or(program) == spec.name;
     if is_default || !known_as.is_empty() {
         spec.name.clear();
     }
@@ -80,7 +80,7 @@ pub fn parents(job: &v1::Job) -> Option<String> {
 /// What to do before the line is typed, if the job had an activated environment: the line takes the one that is active there.
 pub fn environment(job: &v1::Job) -> Option<String> {
     let env = &job.spec.as_ref()?.body.as_ref()?.env;
-    let name = ROOTS.into_iter().find(|name| env.contains_key(*name))?;
+    let name = VIRTUAL_ENV_ROOTS.into_iter().find(|name| env.contains_key(*name))?;
     let id = job.id;
     Some(format!(
         "first the environment of the job ({name}), or it runs without; ares resubmit {id} runs it again with that"

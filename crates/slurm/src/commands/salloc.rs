@@ -76,7 +76,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         let failed = |fault: SlurmError| fault.with_context("Job submit/allocate failed");
         let (steps, mut signals) = (tempfile::tempdir()?, Signals::with_terminal()?);
         let reply = signals.outlast(client.submit_job(request)).await?.map_err(|error| failed(refused(error)))?;
-        client::job::mail::no_program(&reply, &spec).iter().for_each(|warning| eprintln!("salloc: {warning}"));
+        client::job::mail::no_program_warning(&reply, &spec).iter().for_each(|warning| eprintln!("salloc: {warning}"));
         let job_id = reply.job_id;
         eprintln!("salloc: Pending job allocation {job_id}");
         let follower = Follower::new(&client, global).answered();

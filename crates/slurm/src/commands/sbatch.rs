@@ -114,7 +114,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         if !reply.hopeless.is_empty() {
             eprintln!("sbatch: job {} waits for other machines: {}", reply.job_id, reply.hopeless);
         }
-        client::job::mail::no_program(&reply, &spec).iter().for_each(|warning| eprintln!("sbatch: {warning}"));
+        client::job::mail::no_program_warning(&reply, &spec).iter().for_each(|warning| eprintln!("sbatch: {warning}"));
         if !is_waited_for {
             return Ok(ExitCode::SUCCESS);
         }

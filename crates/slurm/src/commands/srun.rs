@@ -348,7 +348,7 @@ async fn alone(line: &Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let request = v1::SubmitJobRequest::new(spec.clone(), user());
     let reply = signals.outlast(client.submit_job(request)).await?.map_err(|error| failed(request::refused(error)))?;
     let (job_id, follower) = (reply.job_id, Follower::new(&client, global).answered());
-    client::job::mail::no_program(&reply, &spec).iter().for_each(|warning| eprintln!("srun: {warning}"));
+    client::job::mail::no_program_warning(&reply, &spec).iter().for_each(|warning| eprintln!("srun: {warning}"));
     if !reply.hopeless.is_empty() {
         eprintln!("srun: job {job_id} waits for other machines: {}", reply.hopeless);
     }

@@ -6,7 +6,7 @@ use client::array::{MAX_RANGES, read};
 use client::connect::calls::read_mode;
 use client::connect::shown_user;
 use client::exit::{Failure, in_one_line};
-use client::job::submission::{self, within_level};
+use client::job::submission::{self, adapt_to_level};
 use client::job::{self, directory};
 use client::output::humanize::spelled;
 use client::partitions;
@@ -191,14 +191,14 @@ fn within(words: &mut Vec<String>, chosen: &[&v1::Partition]) -> Result<(), Slur
 pub async fn described(client: &Client, line: &Line, name: &str, program: Program) -> Result<v1::JobSpec, SlurmError> {
     let options = options(client, line, name).await?;
     let words = options.iter().chain(&program.words).map(String::as_str).chain(["--"]);
-    let read = job::read(words.chain(program.command.iter().map(String::as_str)));
+    let read = job::parse(words.chain(program.command.iter().map(String::as_str)));
     let mut job = read.map_err(|error| in_theirs(Failure::usage(in_one_line(&error))))?;
     job.attach(program.script)?;
     job.mail_warning().iter().for_each(|unsent| eprintln!("{unsent}"));
     let mut spec = job.spec(0, Some(Start::Here)).map_err(in_theirs)?;
-    job.by_its_clock(client, &mut spec).await?;
+    job.resolve_with_cluster(client, &mut spec).await?;
     forget_outer(&mut spec, &options);
-    within_level(client, &mut spec).await?;
+    adapt_to_level(client, &mut spec).await?;
     Ok(spec)
 }
 
@@ -218,7 +218,7 @@ fn forget_outer(spec: &mut v1::JobSpec, options: &[String]) {
 
 /// The refusal of a submission.
 pub fn refused(error: proto::Error) -> SlurmError {
-    in_theirs(submission::refused(error))
+    in_theirs(submission::explain_refusal(error))
 }
 
 fn in_theirs(failure: Failure) -> SlurmError {
@@ -323,7 +323,7 @@ fn variables(line: &Line, tasks: &Tasks, words: &[String]) -> Vec<(String, Strin
     let number = |value: Option<u32>| value.map(|value| value.to_string());
     let given = |option: &str| line.value(option).map(str::to_owned);
     let mib = |option: &str| Some(size_mib("--mem", line.value(option)?).ok()?.to_string());
-    let here = directory::here().map(|here| here.display().to_string()).ok();
+    let here = directory::current().map(|here| here.display().to_string()).ok();
     let partition = format!("--label={}=", partitions::LABEL);
     let set = [
         ("SLURM_NTASKS", number(tasks.all)),

@@ -54,7 +54,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     if !chdir.is_empty() && Path::new(&chdir).is_relative() {
         return Err(Failure::usage(format!("--chdir {chdir:?} is no whole path")).advise("begin it with /"));
     }
-    let mut env = environment::given(&env)?;
+    let mut env = environment::parse_env_flags(&env)?;
     proto::umask::export(&mut env);
     if pty {
         terminal::demand()?;

@@ -15,7 +15,7 @@ use crate::exit::{self, Failure, Outcome};
 use crate::global::Global;
 use crate::input::stdin::{is_piped, is_waiting};
 use crate::job::directory;
-use crate::job::submission::{refused, within_level};
+use crate::job::submission::{adapt_to_level, explain_refusal};
 use crate::lint;
 use crate::messages::accepted::{infeasible_warning, launched_twice, many_gpus, retried, unlimited};
 use crate::messages::attempts::could_not_start;
@@ -44,7 +44,7 @@ pub fn run(mut args: RunArgs, global: Global) -> Outcome {
     }
     let client = client(&global)?;
     runtime()?.block_on(async {
-        args.job.by_its_clock(&client, &mut spec).await?;
+        args.job.resolve_with_cluster(&client, &mut spec).await?;
         let signals = if args.pty { Signals::with_terminal()? } else { Signals::listen()? };
         let view = View { quiet: args.quiet, all_ranks: args.all_ranks };
         submit_and_stream(&client, spec, &global, (signals, view)).await
@@ -93,11 +93,11 @@ pub async fn submit_and_stream(
     let stays = spec.abroad.is_none();
     spec.body.get_or_insert_default().input = stays && is_piped();
     tokio::select! {
-        adjusted = within_level(client, &mut spec) => adjusted?,
+        adjusted = adapt_to_level(client, &mut spec) => adjusted?,
         code = signals.next() => return Ok(ExitCode::from(code)),
     }
     let body = spec.body.clone().unwrap_or_default();
-    let (has_input, told) = (body.input, directory::told(&body));
+    let (has_input, told) = (body.input, directory::describe(&body));
     lint::check_command(&spec)?.iter().for_each(|slip| eprintln!("{slip}"));
     unlimited(&spec).iter().for_each(|slip| eprintln!("{slip}"));
     launched_twice(&spec).iter().for_each(|slip| eprintln!("{slip}"));
@@ -105,7 +105,7 @@ pub async fn submit_and_stream(
     let (many, retried) = (many_gpus(&spec), retried(&spec).map(|retried| format!(" {retried}")).unwrap_or_default());
     let limit = limited(spec.limit_ms).map(|limit| format!(", with a time limit of {limit}")).unwrap_or_default();
     let request = v1::SubmitJobRequest::new(spec.clone(), user());
-    let reply = signals.outlast(client.submit_job(request)).await?.map_err(refused)?;
+    let reply = signals.outlast(client.submit_job(request)).await?.map_err(explain_refusal)?;
     let job_id = reply.job_id;
     if !quiet {
         eprintln!("Job {job_id} submitted{limit}. {told}{retried}");
@@ -120,7 +120,7 @@ pub async fn submit_and_stream(
         }
     }
     infeasible_warning(&reply, &spec, "Ctrl-C").iter().for_each(|warning| eprintln!("{warning}"));
-    crate::job::mail::no_program(&reply, &spec).iter().for_each(|warning| eprintln!("{warning}"));
+    crate::job::mail::no_program_warning(&reply, &spec).iter().for_each(|warning| eprintln!("{warning}"));
     if !has_input && is_waiting() {
         let why = match stays {
             true => "the cluster's feature level is too low, see ares cluster level",

@@ -8,25 +8,25 @@ use api_model::request::defaults::RETRIES;
 use proto::{Client, v1};
 
 use crate::array;
-use crate::connect::{client, runtime, user};
 use crate::connect::calls::read_mode;
+use crate::connect::{client, runtime, user};
 use crate::exit::{Failure, IO_ERROR, Outcome, TIMED_OUT, sentence};
 use crate::global::Global;
 use crate::input::stdin::is_waiting;
+use crate::job::submission::{adapt_to_level, explain_refusal};
 use crate::job::{JobArgs, directory, request_id, sweep};
-use crate::job::submission::{refused, within_level};
-use crate::lint::{command, self};
-use crate::messages::outcome;
+use crate::lint::{self, command};
 use crate::messages::accepted::{infeasible_warning, launched_twice, many_gpus, retried, unlimited};
+use crate::messages::outcome;
 use crate::messages::why::lines;
-use crate::output::{Format, self};
 use crate::output::humanize::limited;
+use crate::output::{self, Format};
 use crate::process::interrupt_message::InterruptMessage;
 use crate::submit::args::SubmitArgs;
 
 pub fn run(args: SubmitArgs, global: Global) -> Outcome {
     let user = user();
-    let named = args.request_id.as_deref().map(|text| request_id::read(text, &user)).transpose()?;
+    let named = args.request_id.as_deref().map(|text| request_id::parse(text, &user)).transpose()?;
     let spec = args.job.cluster_spec(RETRIES)?;
     let client = client(&global)?;
     runtime()?.block_on(async {
@@ -35,7 +35,7 @@ pub fn run(args: SubmitArgs, global: Global) -> Outcome {
         submission.adjust(named.filter(|_| !args.dry_run)).await?;
         warn(&submission.spec)?;
         if args.dry_run {
-            let why = client.preview_job(submission.request()).await.map_err(refused)?;
+            let why = client.preview_job(submission.request()).await.map_err(explain_refusal)?;
             return Ok(preview(&why, global.output));
         }
         let again = submission.again();
@@ -62,17 +62,17 @@ struct Submission<'a> {
 
 impl Submission<'_> {
     /// Adjusts the job to the cluster, which may have an earlier submission of the same name.
-    async fn adjust(&mut self, named: Option<request_id::Named>) -> Result<(), Failure> {
+    async fn adjust(&mut self, named: Option<request_id::RequestId>) -> Result<(), Failure> {
         if let Some(named) = named {
-            let (known, is_former) = named.of_cluster(self.client, &self.user).await?;
+            let (known, is_former) = named.resolve(self.client, &self.user).await?;
             self.request_id = known.as_bytes().to_vec();
             self.is_named = true;
             if is_former {
-                self.spec = self.job.former_spec(RETRIES)?;
+                self.spec = self.job.legacy_spec(RETRIES)?;
             }
         }
-        self.job.by_its_clock(self.client, &mut self.spec).await?;
-        within_level(self.client, &mut self.spec).await?;
+        self.job.resolve_with_cluster(self.client, &mut self.spec).await?;
+        adapt_to_level(self.client, &mut self.spec).await?;
         if self.is_named {
             // These releases would refuse a repetition with another umask or none. Their agents ignore it anyway.
             let version = self.client.status(v1::StatusRequest {}).await?.version;
@@ -104,14 +104,15 @@ impl Submission<'_> {
     /// The answer to the first submission of this name, if the same options made another description then: at another time,
     /// with or without a umask (which replicas up to 0.2.0 compare), or with the defaults of release 0.1.0.
     async fn repeated(&self) -> Result<Option<v1::SubmitJobReply>, Failure> {
-        let first = request_id::submitted(self.client, &self.request_id).await;
-        let then = first.map(|first| self.job.as_at(first, self.spec.clone())).filter(|then| *then != self.spec);
+        let first = request_id::submitted_spec(self.client, &self.request_id).await;
+        let then =
+            first.map(|first| self.job.as_first_submitted(first, self.spec.clone())).filter(|then| *then != self.spec);
         let mut without_umask = then.clone().unwrap_or_else(|| self.spec.clone());
         without_umask.body.get_or_insert_default().env.remove(proto::umask::VARIABLE);
         // A submission without a name has it with any replica, and is repeated by its printed id.
         let mut with_umask = without_umask.clone();
         proto::umask::export(&mut with_umask.body.get_or_insert_default().env);
-        for spec in then.into_iter().chain([without_umask, with_umask, self.job.former_spec(RETRIES)?]) {
+        for spec in then.into_iter().chain([without_umask, with_umask, self.job.legacy_spec(RETRIES)?]) {
             if let Ok(reply) =
                 self.client.submit_job(v1::SubmitJobRequest { job: Some(Box::new(spec)), ..self.request() }).await
             {
@@ -134,15 +135,15 @@ impl Submission<'_> {
     /// The refusal, with what to do.
     async fn refusal(&self, error: proto::Error) -> Failure {
         let is_used = error.reason() == proto::reason::REQUEST_MISMATCH.name;
-        let failure = refused(error);
+        let failure = explain_refusal(error);
         if failure.code == TIMED_OUT {
             return failure.advise(self.again());
         }
-        if let Some(too_long) = self.spec.body.as_ref().and_then(|body| sweep::too_long(body, &failure)) {
+        if let Some(too_long) = self.spec.body.as_ref().and_then(|body| sweep::size_failure(body, &failure)) {
             return too_long;
         }
         let holder = match is_used {
-            true => request_id::holder(self.client, &self.request_id, &self.spec).await,
+            true => request_id::describe_conflict(self.client, &self.request_id, &self.spec).await,
             false => None,
         };
         match holder {
@@ -181,7 +182,7 @@ impl Submission<'_> {
         let warning = infeasible_warning(reply, &self.spec, &format!("ares cancel {job_id}")).filter(|_| !is_told);
         warning.iter().for_each(|warning| eprintln!("{warning}"));
         self.job.mail_warning().iter().for_each(|unsent| eprintln!("{unsent}"));
-        crate::job::mail::no_program(reply, &self.spec).iter().for_each(|warning| eprintln!("{warning}"));
+        crate::job::mail::no_program_warning(reply, &self.spec).iter().for_each(|warning| eprintln!("{warning}"));
         if is_waiting() {
             eprintln!("Job {job_id} does not get what is piped to this command: ares run passes input on.");
         }
@@ -206,7 +207,7 @@ impl Submission<'_> {
     }
 
     fn tell_limit(&self, has_reader: bool) {
-        let is_plain = self.job.has_plain_limit();
+        let is_plain = self.job.has_unitless_limit();
         if let Some(limit) = limited(self.spec.limit_ms).filter(|_| is_plain || has_reader) {
             let unit = if is_plain { "; a plain number is seconds, 90m is 90 minutes" } else { "" };
             eprintln!("Its time limit is {limit}{unit}.");
@@ -225,7 +226,7 @@ fn warn(spec: &v1::JobSpec) -> Result<(), Failure> {
         .advise("ares run passes on what is piped to it; or write the script to a file and name that"));
     }
     let slips = lint::check_command(spec)?.into_iter().chain(spec.array.as_ref().and_then(array::single_task_hint));
-    let slips = slips.chain(sweep::comments(&body)).chain(launched_twice(spec));
+    let slips = slips.chain(sweep::comment_hint(&body)).chain(launched_twice(spec));
     slips.chain(unlimited(spec).map(str::to_owned)).for_each(|slip| eprintln!("{slip}"));
     Ok(())
 }
@@ -235,13 +236,13 @@ fn explain(job_id: u64, spec: &v1::JobSpec, body: &v1::Body, why: Option<&v1::Wh
     if has_reader {
         let first = spec.array.as_ref().and_then(|array| array.ranges.first());
         let task = first.map(|range| format!("_{}", range.first)).unwrap_or_default();
-        eprintln!("{}", directory::told(body));
+        eprintln!("{}", directory::describe(body));
         eprintln!(
             "ares logs {job_id}{task} prints its output, which stays where it ran, by default for 30 days after its end."
         );
         many_gpus(spec).into_iter().chain(retried(spec)).for_each(|hint| eprintln!("{hint}"));
-    } else if directory::overlooked(body).is_some() {
-        eprintln!("{}", directory::told(body));
+    } else if directory::overlooked_file(body).is_some() {
+        eprintln!("{}", directory::describe(body));
     }
     let starts_later = spec.hold || spec.begin_unix_ms > 0 || !spec.after.is_empty();
     let waits = why.is_some_and(|why| !why.code.is_empty() && why.parts.is_empty() && why.code != "SOON");

@@ -12,7 +12,7 @@ use crate::connect::refusal::with_options;
 use crate::connect::{client, run_time, runtime, user};
 use crate::exit::{CONFLICT, Failure, Outcome};
 use crate::global::Global;
-use crate::job::submission::refused;
+use crate::job::submission::explain_refusal;
 use crate::messages::resources::{describe_shape, each_rank};
 use crate::output::humanize::{counted, limited, span, spelled};
 use crate::output::{self, Format};
@@ -289,12 +289,11 @@ fn refusal(job: JobRef, job_id: u64, error: proto::Error) -> Failure {
             let message = with_options(message);
             Failure { message, ..Failure::from(error) }.advise(FROM_START)
         }
-        proto::Error::Refused { message, .. } if message.ends_with("only while it waits") => {
-            refused(error).advise(format!("ares hold {job} and ares requeue {job} end its attempt, and let it wait"))
-        }
+        proto::Error::Refused { message, .. } if message.ends_with("only while it waits") => explain_refusal(error)
+            .advise(format!("ares hold {job} and ares requeue {job} end its attempt, and let it wait")),
         _ => match job.array().filter(|_| error.reason() == proto::reason::CONFLICT.name) {
-            Some(array) => refused(error).advise(instead("update", array, &job)),
-            None => refused(error),
+            Some(array) => explain_refusal(error).advise(instead("update", array, &job)),
+            None => explain_refusal(error),
         },
     }
 }

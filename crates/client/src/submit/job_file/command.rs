@@ -7,7 +7,7 @@ use job_runtime::script::first_line;
 use super::parse::JobFile;
 use crate::exit::{Failure, NOT_FOUND};
 use crate::input::excerpt::Source;
-use crate::job::title;
+use crate::job::default_name;
 use crate::lint::corrections::here;
 use crate::lint::script_startup::command_of;
 
@@ -56,7 +56,7 @@ impl Command {
         if ["-", "/dev/stdin"].contains(&script) {
             let source = Source::read(script)?;
             check_first_line(&source, "write one, such as #!/bin/sh")?;
-            let title = title::of_script(&source.text);
+            let title = default_name::from_script(&source.text);
             let words = behind_dashes(std::iter::once(&PIPED.to_owned()).chain(rest));
             return Ok(Some(Self { words, script: Some(source), title }));
         }

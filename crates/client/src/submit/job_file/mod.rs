@@ -98,7 +98,7 @@ fn with_files(words: &[String], line: &Line) -> Result<Option<ExpandedArgs>, Fai
 /// Judges an option by itself, so that its refusal can name the place.
 fn judge(source: &Source, wish: &Directive) -> Result<(), Failure> {
     let words = wish.words.iter().map(String::as_str).chain(["--", "true"]);
-    let judged = match job::read(words) {
+    let judged = match job::parse(words) {
         Ok(job) => job.spec(0, Some(Start::Fresh)).map(drop),
         Err(error) => Err(Failure::usage(in_one_line(&error))),
     };

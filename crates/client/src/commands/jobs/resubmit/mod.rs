@@ -15,7 +15,7 @@ use crate::connect::feature_level::needs_level;
 use crate::connect::{client, runtime, user};
 use crate::exit::{CONFLICT, Failure, Outcome};
 use crate::global::Global;
-use crate::job::submission::refused;
+use crate::job::submission::explain_refusal;
 use crate::messages::failed_tasks::{FailureKind, later};
 use crate::output::humanize::counted;
 use crate::output::{self, Format};
@@ -312,7 +312,7 @@ async fn submit(
         let _words = InterruptMessage::install(&format!(
             "ares: interrupted; job {job_id} may have been submitted again. ares queue --me lists yours."
         ));
-        let reply = client.resubmit_job(request).await.map_err(refused)?;
+        let reply = client.resubmit_job(request).await.map_err(explain_refusal)?;
         // At once, so that no id is lost if a later call fails.
         eprintln!("{}", resubmitted_message(reply.job_id, job_id, ranges));
         goes_on(&reply, !ranges.is_empty()).iter().for_each(|told| eprintln!("{told}"));

@@ -5,7 +5,7 @@ use std::path::Path;
 use crate::input::shell_script;
 
 /// Programs that run another one, or a file that they are given.
-const RUNNERS: [&str; 27] = [
+const LAUNCHERS: [&str; 27] = [
     "accelerate",
     "apptainer",
     "bash",
@@ -35,59 +35,59 @@ const RUNNERS: [&str; 27] = [
     "uv",
 ];
 /// The ends of names of files that such programs run.
-const FILES: [&str; 8] = [".py", ".sh", ".bash", ".pl", ".R", ".jl", ".rb", ".js"];
+const SCRIPT_EXTENSIONS: [&str; 8] = [".py", ".sh", ".bash", ".pl", ".R", ".jl", ".rb", ".js"];
 /// Programs that run a module behind `-m`.
-const MODULES: [&str; 3] = ["python", "torchrun", "accelerate"];
+const MODULE_LAUNCHERS: [&str; 3] = ["python", "torchrun", "accelerate"];
 /// Programs of a script that say nothing about its work.
-const SETTING_UP: [&str; 42] = [
+const SETUP_COMMANDS: [&str; 42] = [
     ".", ":", "[", "case", "cat", "cd", "conda", "cp", "date", "declare", "done", "echo", "esac", "eval", "exit",
     "export", "false", "fi", "for", "kill", "let", "local", "ls", "mkdir", "module", "mv", "printf", "pwd", "read",
     "readonly", "rm", "set", "shift", "sleep", "source", "test", "touch", "trap", "true", "typeset", "unset", "wait",
 ];
 
 /// Longest name that is taken from a command.
-const BYTES: usize = 64;
+const MAX_NAME_BYTES: usize = 64;
 
 /// `None`: the name of the program says as much.
-pub fn of(command: &[String]) -> Option<String> {
+pub fn from_command(command: &[String]) -> Option<String> {
     let program = file_name(command.first()?);
-    let is_runner = RUNNERS.contains(&program.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.'))
-        || RUNNERS.contains(&program);
+    let is_runner = LAUNCHERS.contains(&program.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.'))
+        || LAUNCHERS.contains(&program);
     if !is_runner {
         return None;
     }
     match shell_script::scripts(command).next() {
-        Some(at) => of_script(&command[at]),
-        None => of_words(command),
+        Some(at) => from_script(&command[at]),
+        None => from_words(command),
     }
     .filter(|title| title != program)
 }
 
 /// The name that the cluster gives to a job without one.
-pub fn of_program(command: &[String]) -> String {
+pub fn from_program(command: &[String]) -> String {
     let name = command.first().map(|word| word.rsplit('/').next().unwrap_or_default()).unwrap_or_default();
-    if name.is_empty() { "job".to_owned() } else { name[..name.floor_char_boundary(BYTES)].to_owned() }
+    if name.is_empty() { "job".to_owned() } else { name[..name.floor_char_boundary(MAX_NAME_BYTES)].to_owned() }
 }
 
 /// What a shell's script is about.
-pub fn of_script(text: &str) -> Option<String> {
+pub fn from_script(text: &str) -> Option<String> {
     let plain = |word: &str| word.trim_matches(['"', '\'', ';', '(', ')']).to_owned();
     let words: Vec<String> =
         text.lines().flat_map(|line| shell_script::code(line).split_whitespace().map(plain)).collect();
-    of_words(&words).or_else(|| {
-        let is_work = |name: &String| !SETTING_UP.contains(&name.as_str()) && !RUNNERS.contains(&name.as_str());
-        shell_script::programs(text).into_iter().find(is_work).and_then(|name| short(&name))
+    from_words(&words).or_else(|| {
+        let is_work = |name: &String| !SETUP_COMMANDS.contains(&name.as_str()) && !LAUNCHERS.contains(&name.as_str());
+        shell_script::programs(text).into_iter().find(is_work).and_then(|name| valid_name(&name))
     })
 }
 
 /// The file that is run, or the module of Python.
-fn of_words(words: &[String]) -> Option<String> {
+fn from_words(words: &[String]) -> Option<String> {
     let is_value = |word: &str| word.starts_with('-') || shell_script::is_variable(word);
-    let is_file = |word: &&String| !is_value(word) && FILES.iter().any(|end| word.ends_with(end));
-    let is_python = |word: &String| MODULES.iter().any(|program| file_name(word).starts_with(program));
+    let is_file = |word: &&String| !is_value(word) && SCRIPT_EXTENSIONS.iter().any(|end| word.ends_with(end));
+    let is_python = |word: &String| MODULE_LAUNCHERS.iter().any(|program| file_name(word).starts_with(program));
     let option = words.iter().position(|word| word == "-m").filter(|at| words[..*at].iter().any(is_python));
     let module = option.and_then(|at| words.get(at + 1));
-    words.iter().find(is_file).or(module).and_then(|word| short(file_name(word)))
+    words.iter().find(is_file).or(module).and_then(|word| valid_name(file_name(word)))
 }
 
 fn file_name(word: &str) -> &str {
@@ -95,9 +95,10 @@ fn file_name(word: &str) -> &str {
 }
 
 /// As the cluster takes names.
-fn short(name: &str) -> Option<String> {
+fn valid_name(name: &str) -> Option<String> {
     let is_plain = |c: char| c.is_alphanumeric() || "._-+@".contains(c);
-    (!name.is_empty() && name.chars().all(is_plain)).then(|| name[..name.floor_char_boundary(BYTES)].to_owned())
+    (!name.is_empty() && name.chars().all(is_plain))
+        .then(|| name[..name.floor_char_boundary(MAX_NAME_BYTES)].to_owned())
 }
 
 #[cfg(test)]
@@ -127,8 +128,8 @@ mod tests {
             ("rsync a.py b:", None),
             ("nvidia-smi", None),
         ] {
-            assert_eq!(super::of(&shlex::split(line).expect("whole quotes")).as_deref(), wanted, "{line}");
+            assert_eq!(super::from_command(&shlex::split(line).expect("whole quotes")).as_deref(), wanted, "{line}");
         }
-        assert_eq!(super::of_script("#!/bin/sh\n# x.py\nexec python3 \"eval.py\"\n").as_deref(), Some("eval.py"));
+        assert_eq!(super::from_script("#!/bin/sh\n# x.py\nexec python3 \"eval.py\"\n").as_deref(), Some("eval.py"));
     }
 }

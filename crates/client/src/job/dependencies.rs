@@ -9,33 +9,33 @@ use crate::values::duration_ms;
 
 /// Jobs that one word names, and what they must have done.
 #[derive(Debug)]
-struct Parents {
+struct DependencySelector {
     kind: String,
     jobs: JobSelector,
     delay_ms: u64,
 }
 
-impl Parents {
+impl DependencySelector {
     fn with_id(&self, job_id: u64) -> v1::After {
         v1::After { kind: self.kind.clone(), job_id, delay_ms: self.delay_ms }
     }
 }
 
 /// `afterok:12:13,after:14+5`; the option may be repeated. What is no job's id, such as `17_5`, `40-60` or `last`, stands for
-/// one job until [`known`] has asked the cluster.
-pub fn read(given: &[String]) -> Result<Vec<v1::After>, Failure> {
-    Ok(parents(given)?.iter().map(|some| some.with_id(some.jobs.ids().first)).collect())
+/// one job until [`resolve_ids`] has asked the cluster.
+pub fn parse(given: &[String]) -> Result<Vec<v1::After>, Failure> {
+    Ok(parse_selectors(given)?.iter().map(|some| some.with_id(some.jobs.ids().first)).collect())
 }
 
 /// The same with the ids of all jobs and tasks; `None` if each is named by its id already.
-pub async fn known(client: &Client, given: &[String]) -> Result<Option<Vec<v1::After>>, Failure> {
-    let parents = parents(given)?;
+pub async fn resolve_ids(client: &Client, given: &[String]) -> Result<Option<Vec<v1::After>>, Failure> {
+    let parents = parse_selectors(given)?;
     if parents.iter().all(|some| some.jobs.is_id()) {
         return Ok(None);
     }
     let mut known = Vec::new();
     for some in &parents {
-        let Parents { kind, jobs, .. } = some;
+        let DependencySelector { kind, jobs, .. } = some;
         let found = ResolvedJobs::named(client, std::slice::from_ref(jobs), true).await?;
         found.left_out().iter().for_each(|others| eprintln!("{others}"));
         if found.targets.is_empty() {
@@ -53,7 +53,7 @@ pub async fn known(client: &Client, given: &[String]) -> Result<Option<Vec<v1::A
     Ok(Some(known))
 }
 
-fn parents(given: &[String]) -> Result<Vec<Parents>, Failure> {
+fn parse_selectors(given: &[String]) -> Result<Vec<DependencySelector>, Failure> {
     let mut parents = Vec::new();
     for text in given {
         let mut words = text.split(':');
@@ -66,12 +66,16 @@ fn parents(given: &[String]) -> Result<Vec<Parents>, Failure> {
         let mut named = Vec::new();
         for word in words {
             let (jobs, delay_ms) = match word.split_once('+').filter(|_| is_known) {
-                Some((jobs, delay)) => (jobs, delay_ms(text, kind, delay)?),
+                Some((jobs, delay)) => (jobs, parse_delay_ms(text, kind, delay)?),
                 None => (word, 0),
             };
-            named.push(jobs.parse().ok().map(|jobs| Parents { kind: kind.to_owned(), jobs, delay_ms }));
+            named.push(jobs.parse().ok().map(|jobs| DependencySelector { kind: kind.to_owned(), jobs, delay_ms }));
         }
-        match named.into_iter().collect::<Option<Vec<Parents>>>().filter(|named| is_known && !named.is_empty()) {
+        match named
+            .into_iter()
+            .collect::<Option<Vec<DependencySelector>>>()
+            .filter(|named| is_known && !named.is_empty())
+        {
             Some(named) => parents.extend(named),
             None => {
                 let is_job = text.split(':').all(|word| word.parse::<JobSelector>().is_ok());
@@ -92,7 +96,7 @@ fn parents(given: &[String]) -> Result<Vec<Parents>, Failure> {
 }
 
 /// A plain number is minutes, as in Slurm.
-fn delay_ms(text: &str, kind: &str, delay: &str) -> Result<u64, Failure> {
+fn parse_delay_ms(text: &str, kind: &str, delay: &str) -> Result<u64, Failure> {
     if kind != "after" {
         let advice = "only after:ID+MINUTES has one, which counts from the start of that job";
         return Err(Failure::usage(format!("--after {text:?}: {kind} takes no delay")).advise(advice));
@@ -109,26 +113,27 @@ mod tests {
 
     #[test]
     fn a_delay_behind_a_start_is_minutes_or_has_a_unit() {
-        let after = read(&["after:1:2+10:3+90s:4+0".into()]).map_err(|failure| failure.message).expect("good ones");
+        let after = parse(&["after:1:2+10:3+90s:4+0".into()]).map_err(|failure| failure.message).expect("good ones");
         assert_eq!(after.iter().map(|after| after.delay_ms).collect::<Vec<_>>(), [0, 600_000, 90_000, 0]);
-        let told: Vec<String> = after.iter().map(crate::output::humanize::parent).collect();
-        assert_eq!((told[1].as_str(), read(&told).ok()), ("after:2+10", Some(after)));
+        let formatted: Vec<String> = after.iter().map(crate::output::humanize::parent).collect();
+        assert_eq!((formatted[1].as_str(), parse(&formatted).ok()), ("after:2+10", Some(after)));
     }
 
     #[test]
     fn parents_are_read_as_slurm_writes_them() {
-        let after = read(&["afterok:1:2".into(), "afterany:3".into()]).map_err(|failure| failure.message);
+        let after = parse(&["afterok:1:2".into(), "afterany:3".into()]).map_err(|failure| failure.message);
         let pairs: Vec<(String, u64)> =
             after.expect("good ones").into_iter().map(|after| (after.kind, after.job_id)).collect();
         assert_eq!(pairs, [("afterok".into(), 1), ("afterok".into(), 2), ("afterany".into(), 3)]);
-        let tasks = parents(&["afterok:234_7".into()]).map_err(|failure| failure.message).expect("a task");
+        let tasks = parse_selectors(&["afterok:234_7".into()]).map_err(|failure| failure.message).expect("a task");
         assert_eq!(tasks[0].jobs.to_string(), "234_7");
-        let many = parents(&["afterany:17_5-9:40-60:last".into()]).map_err(|failure| failure.message).expect("jobs");
+        let many =
+            parse_selectors(&["afterany:17_5-9:40-60:last".into()]).map_err(|failure| failure.message).expect("jobs");
         assert!(many.iter().all(|some| some.kind == "afterany" && !some.jobs.is_id()) && many.len() == 3);
         for text in
             ["afterok", "afterok:", "afterok:x", "afterok:2_", "before:1", "1", "after:1+", "after:1+x", "after:+5"]
         {
-            assert!(read(&[text.into()]).is_err(), "{text}");
+            assert!(parse(&[text.into()]).is_err(), "{text}");
         }
         for (text, wanted) in [
             ("1851", "write afterok:1851 "),
@@ -136,7 +141,7 @@ mod tests {
             ("", "write such as"),
             ("afterok:3+5", "only after:ID+MINUTES"),
         ] {
-            assert!(read(&[text.into()]).is_err_and(|failure| failure.advice.starts_with(wanted)), "{text}");
+            assert!(parse(&[text.into()]).is_err_and(|failure| failure.advice.starts_with(wanted)), "{text}");
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::output::humanize::spelled;
 use crate::values::{optional_ms, size_mib};
 
 /// The shortest `--return-after` that a cluster takes.
-const RETURN_AFTER_MS: u64 = 30_000;
+const MIN_RETURN_AFTER_MS: u64 = 30_000;
 
 /// Parses and checks these flags.
 pub(super) fn resolve(request: &mut JobRequest) -> Result<(), Failure> {
@@ -17,9 +17,9 @@ pub(super) fn resolve(request: &mut JobRequest) -> Result<(), Failure> {
     if request.region.as_deref() == Some("") {
         return Err(Failure::usage("--region is empty").advise("name one, or write --anywhere"));
     }
-    if (1..RETURN_AFTER_MS).contains(&return_after_ms) {
+    if (1..MIN_RETURN_AFTER_MS).contains(&return_after_ms) {
         let what = format!("--return-after {} is too short", request.return_after.text());
-        return Err(Failure::usage(what).advise(format!("write {} or more", spelled(RETURN_AFTER_MS))));
+        return Err(Failure::usage(what).advise(format!("write {} or more", spelled(MIN_RETURN_AFTER_MS))));
     }
     request.return_after = Input::Value(return_after_ms);
     let has_conditions = request.max_price.is_some() || !request.data.is_empty() || return_after_ms > 0;
