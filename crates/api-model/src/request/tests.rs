@@ -16,7 +16,6 @@ fn the_schema_has_bounds_and_no_nulls_or_placeholder_defaults() {
     assert_eq!(field("begin"), json!({ "type": "string", "format": "date-time" }));
     assert_eq!(field("gpu_ids"), json!({ "enum": ["uuid", "index"] }));
     assert_eq!(schema["required"], json!(["command"]));
-    std::fs::write("/tmp/w/job/schema.json", schema.to_string()).unwrap();
 }
 
 #[test]

@@ -1,0 +1,61 @@
+"""Generated from `JobRequest` by `ARES_BLESS=1 cargo test -p api-model python`. Do not edit."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TypedDict
+
+
+class Fields(TypedDict, total=False):
+    """The fields of a submission that are passed as plain JSON."""
+
+    anywhere: bool
+    array_limit: int
+    checkpoint_signal: int
+    clusters: Sequence[str]
+    constraint: str
+    container_env: Mapping[str, str]
+    cores_per_rank: int
+    data_mib: Mapping[str, int]
+    devices: Mapping[str, int]
+    env: Mapping[str, str]
+    exclude: Sequence[str]
+    gpu_ids: str
+    gpu_types: Sequence[str]
+    gpus: int
+    gpus_per_node: int
+    gpus_per_rank: int
+    hold: bool
+    image: str
+    items: Sequence[object]
+    kill_grace_ms: int
+    labels: Mapping[str, str]
+    lease_ttl_ms: int
+    limit_ms: int
+    mail_types: Sequence[str]
+    mail_user: str
+    max_price: float
+    mem_mib_per_rank: int
+    min_bandwidth_mbps: int
+    mix_types: bool
+    mounts: Sequence[Mapping[str, bool | str]]
+    name: str
+    nice: int
+    nodelist: Sequence[str]
+    nodes: int
+    priority: int
+    priority_class: str
+    rank_variables: bool
+    ranks_per_node: int
+    region: str
+    reservation: str
+    retries: int
+    retry_initial_ms: int
+    retry_max_ms: int
+    retry_on: Sequence[int]
+    return_after_ms: int
+    script: str
+    tenant: str
+    topology: str
+    warning: Mapping[str, int]
+    workdir: str
