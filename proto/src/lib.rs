@@ -1,4 +1,4 @@
-//! The wire protocol of Ares: messages and services generated from `ares/v1/*.proto`, their JSON, the frozen list of
+//! The wire protocol of Ares: messages and services generated from `ares/v1/*.proto`, the frozen list of
 //! error reasons, and the typed client; and the part of etcd's protocol that replicas speak. It knows no domain type.
 
 #![forbid(unsafe_code)]
@@ -14,7 +14,6 @@ pub mod filter;
 pub mod hex;
 pub mod image;
 mod interfaces;
-pub mod json;
 pub mod lease;
 pub mod members;
 pub mod named;

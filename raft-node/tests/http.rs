@@ -370,6 +370,8 @@ async fn a_secure_cluster_knows_its_callers_over_http() {
 
 /// Adds where an answer has other keys than its schema tells.
 fn compare(document: &Value, schema: &Value, answer: &Value, at: &str, wrong: &mut Vec<String>) {
+    // A nullable reference is `anyOf` the reference and null.
+    let schema = schema["anyOf"].get(0).unwrap_or(schema);
     let schema = match schema["$ref"].as_str() {
         Some(to) => document.pointer(to.trim_start_matches('#')).expect("it leads somewhere"),
         None => schema,

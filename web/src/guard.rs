@@ -3,16 +3,16 @@
 
 use std::net::IpAddr;
 
+use axum::http::header::{CONTENT_TYPE, HOST, ORIGIN};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, Method, StatusCode, Version};
 use proto::{error, reason, server};
 use tonic::Status;
-use tonic::codegen::http::header::{CONTENT_TYPE, HOST, ORIGIN};
-use tonic::codegen::http::request::Parts;
-use tonic::codegen::http::{HeaderMap, Method, StatusCode, Version};
 use trust::{PeerInfo, Via};
 
-use crate::layer::Host;
 use crate::problem::Problem;
-use crate::{PublicUrl, Site};
+use crate::site::{PublicUrl, Site};
+use crate::state::Host;
 
 /// The check of every request at a replica's client port, before any dispatch.
 pub(crate) fn admit(host: &dyn Host, site: &Site, parts: &mut Parts) -> Result<(), Status> {
@@ -62,30 +62,30 @@ fn is_probe(parts: &Parts) -> bool {
 /// Refuses a request that another site's page may have sent. An attacker's own name may lead to a replica, but no name is
 /// needed: so the request must be for an address, or for a name of this replica.
 pub(crate) fn check_site(host: &dyn Host, site: &Site, parts: &Parts) -> Result<(), Status> {
-    let meant = meant(parts);
-    let (name, names) = (host_of(meant), names(host));
+    let target = target(parts);
+    let (name, names) = (host_of(target), names(host));
     if !is_address(name) && !names.iter().any(|own| own.eq_ignore_ascii_case(name)) && !site.has_host(name) {
         let what = format!(
-            "Host: {meant:?}; this replica is {}, or an address; ares server --public-url adds a name",
+            "Host: {target:?}; this replica is {}, or an address; ares server --public-url adds a name",
             names.join(", ")
         );
         return Err(error::refusal(reason::HTTP_REFUSED, what));
     }
     let is_own = |origin: &str| {
-        origin.split_once("://").is_some_and(|(_, authority)| authority.eq_ignore_ascii_case(meant))
+        origin.split_once("://").is_some_and(|(_, authority)| authority.eq_ignore_ascii_case(target))
             || site.public_url.as_ref().is_some_and(|url| url.origin == origin)
     };
     match parts.headers.get(ORIGIN) {
         Some(origin) if !origin.to_str().is_ok_and(is_own) => Err(error::refusal(
             reason::HTTP_REFUSED,
-            format!("Origin: {origin:?}; pages of other sites may not call {meant}"),
+            format!("Origin: {origin:?}; pages of other sites may not call {target}"),
         )),
         _ => Ok(()),
     }
 }
 
 /// The host and port that a request is for.
-fn meant(parts: &Parts) -> &str {
+fn target(parts: &Parts) -> &str {
     let said = || parts.headers.get(HOST)?.to_str().ok();
     parts.uri.authority().map(|authority| authority.as_str()).or_else(said).unwrap_or_default()
 }
@@ -100,11 +100,11 @@ pub(crate) fn is_encrypted(parts: &Parts) -> bool {
 }
 
 /// The replica as the caller addresses it, such as `http://localhost:7401`.
-pub(crate) fn site(parts: &Parts) -> String {
+pub(crate) fn base_url(parts: &Parts) -> String {
     if let Some(url) = parts.extensions.get::<PublicUrl>() {
         return url.to_string();
     }
-    format!("{}://{}", if is_encrypted(parts) { "https" } else { "http" }, meant(parts))
+    format!("{}://{}", if is_encrypted(parts) { "https" } else { "http" }, target(parts))
 }
 
 /// Refuses changes from other machines in an open cluster, which believes each caller: many programs can be brought to send
@@ -149,7 +149,7 @@ fn host_of(authority: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use tonic::codegen::http::Request;
+    use axum::http::Request;
 
     use super::*;
 

@@ -1,40 +1,28 @@
-//! The HTTP API of a replica, for programs that speak no gRPC: jobs, machines, events and metrics, on the same port.
+//! The HTTP API and the dashboard of a replica, served on its gRPC port.
 //!
-//! A request becomes calls to the replica's own gRPC services, in the name of its caller. So a route has the rules of the
-//! calls that it makes, and what they mean is decided in one place. The document in `openapi/` says what may be asked and
-//! what is answered: requests are checked against it.
+//! A request passes `service` (gRPC or HTTP), `guard` (Host and Origin), `router` and `validation`, and reaches a
+//! handler in `api`. Handlers call the replica's own gRPC services as the caller (`rpc`), so authorisation is decided
+//! in one place. `openapi` derives the API's description from the handlers' signatures.
 
 #![forbid(unsafe_code)]
 
-mod advice;
-mod answer;
-mod asked;
-mod calls;
+mod api;
 pub mod dashboard;
-mod document;
-mod events;
-mod files;
+mod extract;
 mod guard;
-mod ids;
-mod jobs;
-mod layer;
-mod lists;
-mod logs;
-pub mod look;
-mod manual;
-mod operators;
+pub mod local;
+mod openapi;
 mod problem;
-mod reports;
-mod resubmit;
-mod routes;
-mod schema;
+mod response;
+mod router;
+mod rpc;
+mod service;
 mod site;
-mod source;
-mod submission;
-mod tasks;
-mod times;
-mod update;
-mod usage;
+mod sse;
+mod state;
+pub mod theme;
+mod validation;
 
-pub use layer::{Host, Http};
+pub use service::Http;
 pub use site::{PublicUrl, Site};
+pub use state::Host;

@@ -1,29 +1,33 @@
-//! Why a request was refused, as JSON (RFC 9457).
+//! Error responses (RFC 9457).
 
+use std::fmt;
 use std::time::Duration;
 
+use api_model::view::to_json;
+use axum::http::header::{ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::{IntoResponse, Response};
 use proto::Failure;
 use proto::reason::{self, Reason};
-use serde_json::{Value, json};
-use tonic::body::Body;
-use tonic::codegen::http::header::{ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
-use tonic::codegen::http::{HeaderValue, Response, StatusCode};
+use schemars::JsonSchema;
+use serde::Serialize;
+use serde_json::Value;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
-use crate::{advice, answer};
+use crate::response;
 
-const KIND: &str = "application/problem+json";
+pub(crate) const PROBLEM_JSON: &str = "application/problem+json";
 
 /// A field, and what is wrong with its value.
-pub(crate) type Fault = (String, String);
+pub(crate) type FieldError = (String, String);
 
 #[derive(Debug)]
 pub(crate) struct Problem {
     pub(crate) status: StatusCode,
     pub(crate) reason: String,
     pub(crate) detail: String,
-    pub(crate) fields: Vec<Fault>,
+    pub(crate) fields: Vec<FieldError>,
     pub(crate) retry_after: Option<Duration>,
     /// The methods that the path has, if it lacks this one. In a box, since each result has the size of a problem.
     pub(crate) allow: Option<Box<HeaderValue>>,
@@ -37,36 +41,40 @@ impl Problem {
         Self { status, reason, detail, fields: Vec::new(), retry_after: None, allow: None, advice: None }
     }
 
-    pub(crate) fn of_request(detail: impl Into<String>) -> Self {
+    pub(crate) fn bad_request(detail: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, reason::INVALID_ARGUMENT, detail)
     }
 
-    pub(crate) fn of_fields(fields: Vec<Fault>) -> Self {
-        let told: Vec<String> = fields.iter().map(|(field, what)| format!("{field}: {what}")).collect();
-        Self { fields, ..Self::of_request(told.join("; ")) }
+    pub(crate) fn invalid_fields(fields: Vec<FieldError>) -> Self {
+        let messages: Vec<String> = fields.iter().map(|(field, what)| format!("{field}: {what}")).collect();
+        Self { fields, ..Self::bad_request(messages.join("; ")) }
     }
 
-    pub(crate) fn of_field(field: &str, what: impl Into<String>) -> Self {
-        Self::of_fields(vec![(field.to_owned(), what.into())])
+    pub(crate) fn invalid_field(field: &str, what: impl Into<String>) -> Self {
+        Self::invalid_fields(vec![(field.to_owned(), what.into())])
     }
 
     pub(crate) fn not_found(detail: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_FOUND, reason::NOT_FOUND, detail)
     }
 
+    pub(crate) fn no_route(path: &str) -> Self {
+        Self::not_found(format!("there is no {path}")).with_advice("/docs lists what there is")
+    }
+
     /// A field names what is not there.
     pub(crate) fn missing(field: &str, what: impl Into<String>) -> Self {
         let reason = reason::NOT_FOUND.name.to_owned();
-        Self { status: StatusCode::NOT_FOUND, reason, ..Self::of_field(field, what) }
-            .advise("correct the field it names")
+        Self { status: StatusCode::NOT_FOUND, reason, ..Self::invalid_field(field, what) }
+            .with_advice("correct the field it names")
     }
 
-    pub(crate) fn advise(self, advice: &'static str) -> Self {
+    pub(crate) fn with_advice(self, advice: &'static str) -> Self {
         Self { advice: Some(advice), ..self }
     }
 
     /// With the fields of this body of which the cluster's text speaks: `weight is 0, must be 1 to 1000000; ...`.
-    pub(crate) fn naming(mut self, body: &Value) -> Self {
+    pub(crate) fn with_fields_of(mut self, body: &Value) -> Self {
         if self.fields.is_empty() {
             let clauses = self.detail.split("; ").filter_map(|clause| clause.split_once(' '));
             let given = clauses.filter(|(field, _)| body.get(field).is_some());
@@ -75,27 +83,86 @@ impl Problem {
         self
     }
 
-    pub(crate) fn no_method(detail: String, allow: &str) -> Self {
+    pub(crate) fn method_not_allowed(detail: String, allow: &str) -> Self {
         let allow = HeaderValue::from_str(allow).ok().map(Box::new);
         Self { allow, ..Self::new(StatusCode::METHOD_NOT_ALLOWED, reason::INVALID_ARGUMENT, detail) }
     }
 
     pub(crate) fn document(&self) -> Value {
-        let fields = self.fields.iter().map(|(field, what)| json!({ "field": field, "detail": what }));
-        json!({
-            "status": self.status.as_u16(),
-            "reason": self.reason,
-            "detail": self.detail,
-            "advice": self.advice.or_else(|| advice::of(self)),
-            "fields": fields.collect::<Vec<_>>(),
-            "retry_after_ms": self.retry_after.map(|after| after.as_millis() as u64),
+        to_json(ProblemDetails {
+            status: self.status.as_u16(),
+            reason: self.reason.clone(),
+            detail: self.detail.clone(),
+            advice: self.advice.or_else(|| default_advice(self)),
+            fields: self.fields.iter().cloned().map(|(field, detail)| InvalidField { field, detail }).collect(),
+            retry_after_ms: self.retry_after.map(|after| after.as_millis() as u64),
         })
     }
+}
 
-    pub(crate) fn into_response(self) -> Response<Body> {
-        let mut answer = answer::json(self.status, &self.document());
-        let headers = answer.headers_mut();
-        headers.insert(CONTENT_TYPE, HeaderValue::from_static(KIND));
+/// Why a request was refused (RFC 9457).
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "Problem")]
+pub(super) struct ProblemDetails {
+    /// The HTTP status.
+    status: u16,
+    /// A stable code: see docs/CLI.md#reasons.
+    reason: String,
+    /// What is wrong, with the value and the limit.
+    detail: String,
+    /// What to do.
+    advice: Option<&'static str>,
+    /// The fields that are wrong.
+    fields: Vec<InvalidField>,
+    /// After this time the same request may succeed.
+    retry_after_ms: Option<u64>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub(super) struct InvalidField {
+    field: String,
+    detail: String,
+}
+
+/// Replaces the reasons' own advice, which is written for the command line.
+const HTTP_ADVICE: [(Reason, &str); 13] = [
+    (reason::NOT_FOUND, "GET /v1/jobs?ended=true lists the jobs, and /v1/nodes the machines"),
+    (reason::ALREADY_ENDED, "GET /v1/jobs/ID tells how it ended; POST /v1/jobs/ID/resubmit runs it again"),
+    (reason::CONFLICT, "GET what it names, then ask for what goes with that"),
+    (reason::NOT_OWNER, "let its owner or an operator do it; in an open cluster the header Ares-User names the user"),
+    (reason::OUTCOME_UNKNOWN, "repeat the request with the same Idempotency-Key: it takes effect once"),
+    (reason::BUSY, "wait as long as Retry-After says, and repeat the request with the same Idempotency-Key"),
+    (reason::IMAGE_BEHIND, "the disk is slower than the load: wait as long as Retry-After says"),
+    (reason::REQUEST_MISMATCH, "use a new Idempotency-Key for another request"),
+    (reason::TENANT_UNKNOWN, "name one of GET /v1/tenants; PUT /v1/tenants/NAME makes one"),
+    (reason::PRIORITY_UNKNOWN, "name one of GET /v1/priorities"),
+    (reason::RESERVATION_UNKNOWN, "name one of GET /v1/reservations"),
+    (reason::DEPENDENCY_UNKNOWN, "name jobs that exist: GET /v1/jobs?ended=true lists them"),
+    (reason::DEADLINE_TOO_SOON, "name a later deadline, an earlier begin or reservation, or a shorter limit_ms"),
+];
+
+fn default_advice(problem: &Problem) -> Option<&'static str> {
+    if problem.status == StatusCode::METHOD_NOT_ALLOWED {
+        return Some(
+            "use a method that the header Allow names; POST /v1/jobs/ID/cancel ends a job, and POST /v1/jobs/ID/update changes one",
+        );
+    }
+    let own = HTTP_ADVICE.iter().find(|(reason, _)| reason.name == problem.reason).map(|(_, advice)| *advice);
+    own.or_else(|| reason::find(&problem.reason).map(|reason| reason.advice))
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.detail)
+    }
+}
+
+impl IntoResponse for Problem {
+    fn into_response(self) -> Response {
+        let mut response = response::json(self.status, &self.document());
+        let headers = response.headers_mut();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static(PROBLEM_JSON));
         if self.status == StatusCode::UNAUTHORIZED {
             headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
@@ -105,7 +172,7 @@ impl Problem {
         if let Some(allow) = self.allow {
             headers.insert(ALLOW, *allow);
         }
-        answer
+        response
     }
 }
 
@@ -155,9 +222,9 @@ mod tests {
         assert_eq!((problem.status, problem.reason.as_str()), (StatusCode::BAD_REQUEST, "INVALID_ARGUMENT"));
         assert_eq!(problem.fields, [("nice".to_owned(), "90000; from -10000 to 10000".to_owned())]);
         let busy = proto::error::retry_later(reason::BUSY, "come again", Duration::from_millis(300));
-        let answer = Problem::from(busy).into_response();
-        assert_eq!(answer.status(), StatusCode::TOO_MANY_REQUESTS);
-        assert_eq!(answer.headers()[RETRY_AFTER], "1");
+        let response = Problem::from(busy).into_response();
+        assert_eq!(response.status(), StatusCode::TOO_MANY_REQUESTS);
+        assert_eq!(response.headers()[RETRY_AFTER], "1");
         let unknown = Problem::from(proto::error::refusal(reason::LOGIN_NEEDED, "no token")).into_response();
         assert!(unknown.headers().contains_key(WWW_AUTHENTICATE));
     }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use tonic::codegen::http::Uri;
+use axum::http::Uri;
 use trust::SiteCertificate;
 
 #[derive(Clone, Debug, Default)]

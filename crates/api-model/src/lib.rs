@@ -1,3 +1,5 @@
 //! Typed requests and JSON views shared by the command line and the HTTP API.
 
 pub mod request;
+pub mod schema;
+pub mod view;

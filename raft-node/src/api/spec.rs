@@ -3,14 +3,16 @@
 use std::collections::{BTreeMap, HashMap};
 
 use proto::{reason, umask, v1};
-use statemachine::{JobId, State};
 use statemachine::apply::{MAX_GANG_NODES, MAX_GPU_TYPES, MAX_RANKS_PER_NODE, MAX_RETRIES, MAX_SIGNAL};
 use statemachine::command::{SubmitJob, default_retry};
 use statemachine::nodes::network_domain::Topology;
 use statemachine::nodes::selector::Selector;
 use statemachine::record::{Array, Counts, FederationPolicy, Job};
 use statemachine::settings::LEVEL_1_LEASE_TTL_MS;
-use statemachine::spec::{After, AfterKind, Body, Container, JobOptions, JobSpec, MAX_NICE, Mount, Retry, Shape, Warning};
+use statemachine::spec::{
+    After, AfterKind, Body, Container, JobOptions, JobSpec, MAX_NICE, Mount, Retry, Shape, Warning,
+};
+use statemachine::{JobId, State};
 use tonic::Status;
 
 use super::jobs::attachments;
@@ -473,7 +475,7 @@ pub(super) fn ranges(indexes: &[(u32, u32)]) -> Vec<v1::IndexRange> {
 }
 
 #[cfg(test)]
-#[path = "../../../proto/src/json/sample.rs"]
+#[path = "../../../crates/api-model/src/view/sample.rs"]
 mod sample;
 
 #[cfg(test)]

@@ -3,11 +3,11 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::LazyLock;
 
-use tonic::body::Body;
-use tonic::codegen::http::header::CACHE_CONTROL;
-use tonic::codegen::http::{HeaderValue, Response, StatusCode};
+use axum::body::Body;
+use axum::http::header::CACHE_CONTROL;
+use axum::http::{HeaderValue, Response, StatusCode};
 
-use crate::{answer, look};
+use crate::{response, theme};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Asset {
@@ -40,7 +40,7 @@ impl Asset {
 
     fn parts(self) -> &'static [&'static str] {
         match self {
-            Asset::Style => &[look::STYLE, include_str!("assets/page.css")],
+            Asset::Style => &[theme::STYLE, include_str!("assets/page.css")],
             Asset::Script => &[include_str!("assets/page.js")],
             Asset::Icon => &[include_str!("assets/icon.svg")],
         }
@@ -51,7 +51,7 @@ impl Asset {
     }
 
     pub(super) fn answer(self) -> Response<Body> {
-        let mut answer = answer::text(StatusCode::OK, self.name_and_kind().1, self.parts().concat());
+        let mut answer = response::text(StatusCode::OK, self.name_and_kind().1, self.parts().concat());
         answer.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("max-age=86400"));
         answer
     }

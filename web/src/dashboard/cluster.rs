@@ -6,28 +6,31 @@ use proto::v1::audit_client::AuditClient;
 use proto::v1::tenants_client::TenantsClient;
 use serde_json::Value;
 
-use super::frame::{Tab, View, facts, table};
-use super::glance::counted;
-use super::{Visit, entry, words};
-use crate::calls::Calls;
-use crate::look::grouped;
+use super::layout::{Tab, View, facts, table};
+use super::request::PageRequest;
+use super::summary::counted;
+use super::{format, login};
 use crate::problem::Problem;
+use crate::rpc::RpcClient;
+use crate::theme::grouped;
 
 /// Of the audit log.
-const RECORDS: u64 = 20;
+const MAX_AUDIT_RECORDS: u64 = 20;
 
-pub(super) async fn view(visit: &Visit<'_>) -> Result<View, Problem> {
+pub(super) async fn view(visit: &PageRequest<'_>) -> Result<View, Problem> {
     let read = v1::ReadMode::Stale.into();
     // Any program gets a replica's status, but pages are for viewers.
-    let check =
-        |calls| async move { TenantsClient::new(calls).list_priorities(v1::ListPrioritiesRequest { read }).await };
-    visit.calls.read(check).await?;
-    let ask = |calls: Calls| async move { calls.cluster().status(v1::StatusRequest {}).await };
-    let status = visit.calls.read(ask).await?;
-    let request =
-        &v1::ListRecordsRequest { read, after: status.audit_number.saturating_sub(RECORDS), ..Default::default() };
-    let list = |calls| async move { AuditClient::new(calls).list_records(request.clone()).await };
-    let records = visit.calls.read(list).await;
+    let check = |rpc| async move { TenantsClient::new(rpc).list_priorities(v1::ListPrioritiesRequest { read }).await };
+    visit.rpc.read(check).await?;
+    let ask = |rpc: RpcClient| async move { rpc.cluster().status(v1::StatusRequest {}).await };
+    let status = visit.rpc.read(ask).await?;
+    let request = &v1::ListRecordsRequest {
+        read,
+        after: status.audit_number.saturating_sub(MAX_AUDIT_RECORDS),
+        ..Default::default()
+    };
+    let list = |rpc| async move { AuditClient::new(rpc).list_records(request.clone()).await };
+    let records = visit.rpc.read(list).await;
     let voters = status.members.iter().filter(|member| member.voter).count() as u64;
     let main = html! {
         h1 { "Cluster" }
@@ -45,7 +48,7 @@ pub(super) async fn view(visit: &Visit<'_>) -> Result<View, Problem> {
             @match &records {
                 Ok(reply) if reply.records.is_empty() => p.soft { "The audit log has no record." },
                 Ok(reply) => (audit(&reply.records)),
-                Err(problem) => p.soft { (words::sentence(&problem.detail)) },
+                Err(problem) => p.soft { (format::sentence(&problem.detail)) },
             }
         }
     };
@@ -63,7 +66,7 @@ fn members(status: &v1::StatusReply) -> Markup {
         @for member in &status.members {
             tr {
                 th scope="row" { (member.api_addr) }
-                td { (words::badge(role(member))) }
+                td { (format::badge(role(member))) }
                 td.n {
                     @if member.replica_id == status.leader_id { "0" }
                     @else if status.role == "LEADER" { (grouped(status.last_log_index.saturating_sub(member.matched_index))) }
@@ -75,7 +78,7 @@ fn members(status: &v1::StatusReply) -> Markup {
     table("Replicas", &["Address", "Role", "#Entries behind"], rows)
 }
 
-fn described(visit: &Visit<'_>, status: &v1::StatusReply) -> Markup {
+fn described(visit: &PageRequest<'_>, status: &v1::StatusReply) -> Markup {
     let own = status.members.iter().find(|member| member.replica_id == status.replica_id);
     facts([
         ("Address", html! { @if let Some(own) = own { (own.api_addr) } }),
@@ -90,8 +93,8 @@ fn described(visit: &Visit<'_>, status: &v1::StatusReply) -> Markup {
             "You",
             html! {
                 div.actions {
-                    @if let Some(user) = visit.user() { (words::user(&user)) } @else { a href="/login?next=/cluster" { "Sign in" } }
-                    @if entry::is_signed_in(visit) { form method="post" action="/logout" { button { "Sign out" } } }
+                    @if let Some(user) = visit.user() { (format::user(&user)) } @else { a href="/login?next=/cluster" { "Sign in" } }
+                    @if login::is_signed_in(visit) { form method="post" action="/logout" { button { "Sign out" } } }
                 }
             },
         ),
@@ -104,7 +107,7 @@ fn audit(records: &[String]) -> Markup {
         @for record in records {
             @let text = |key: &str| record[key].as_str().unwrap_or_default();
             tr {
-                td { (words::moment(text("time").parse::<jiff::Timestamp>().map_or(0, |at| at.as_millisecond()), true)) }
+                td { (format::moment(text("time").parse::<jiff::Timestamp>().map_or(0, |at| at.as_millisecond()), true)) }
                 td { (text("user")) }
                 td { (text("subject")) }
                 td.text { (text("change")) }

@@ -1,45 +1,46 @@
 //! One job: why it waits or how it ended, its attempts and its output, and what can be done to it.
 
+use api_model::view::{self, Clock, Ran, run_ms};
+use axum::body::Body;
+use axum::http::{Response, StatusCode};
 use maud::{Markup, html};
-use proto::json::{Clock, Ran, run_ms};
 use proto::v1;
-use serde_json::json;
-use tonic::body::Body;
-use tonic::codegen::http::{HeaderMap, Response, StatusCode};
 
-use super::frame::{self, Tab, View, facts, table};
-use super::glance::{counted, within};
-use super::words::{self, moment, span};
-use super::{Visit, map, query};
-use crate::asked::Asked;
-use crate::calls::Calls;
+use super::format::{self, moment, span};
+use super::layout::{self, Tab, View, facts, table};
+use super::request::PageRequest;
+use super::summary::{counted, within};
+use super::{map, query};
+use crate::api::jobs::{self, JobAction};
+use crate::api::tasks::task_offset;
 use crate::guard;
-use crate::jobs::{self, Steer};
 use crate::problem::Problem;
-use crate::tasks::place_of;
+use crate::rpc::RpcClient;
 
 /// Bytes of the output's end with which the page begins.
-const TAIL: u32 = 65_536;
+const LOG_TAIL_BYTES: u32 = 65_536;
 /// Most machines of a gang that are listed.
-const PARTS: usize = 64;
+const MAX_LISTED_NODES: usize = 64;
 /// Most tasks of an array that are linked, for each way to end.
-const TASKS: usize = 100;
+const MAX_LINKED_TASKS: usize = 100;
 
-const VERBS: [(Steer, &str); 4] =
-    [(Steer::Hold, "hold"), (Steer::Release, "release"), (Steer::Requeue, "requeue"), (Steer::Cancel, "cancel")];
+const ACTIONS: [(JobAction, &str); 4] = [
+    (JobAction::Hold, "hold"),
+    (JobAction::Release, "release"),
+    (JobAction::Requeue, "requeue"),
+    (JobAction::Cancel, "cancel"),
+];
 
-pub(super) fn steer_named(verb: &str) -> Option<Steer> {
-    VERBS.into_iter().find(|(_, its)| *its == verb).map(|(how, _)| how)
+pub(super) fn parse_action(verb: &str) -> Option<JobAction> {
+    ACTIONS.into_iter().find(|(_, its)| *its == verb).map(|(how, _)| how)
 }
 
-pub(super) async fn steer(visit: &Visit<'_>, id: u64, how: Steer) -> Result<Response<Body>, Problem> {
+pub(super) async fn act(visit: &PageRequest<'_>, id: u64, how: JobAction) -> Result<Response<Body>, Problem> {
     guard::check_change(visit.host, &visit.parts)?;
     let unknown = || Problem::new(StatusCode::UNAUTHORIZED, proto::reason::LOGIN_NEEDED, "a change needs a user");
-    let (user, calls) = (visit.user().ok_or_else(unknown)?, visit.calls.clone());
-    let parameters = json!({ "id": id });
-    let asked = Asked { calls, parameters, body: json!(null), text: String::new(), headers: HeaderMap::new(), user };
-    jobs::steer(&asked, how).await?;
-    Ok(frame::see_other(&query::of_job(id)))
+    let user = visit.user().ok_or_else(unknown)?;
+    how.apply(&visit.rpc, v1::SteerJobRequest { request_id: proto::request_id(), job_id: id, user }).await?;
+    Ok(layout::see_other(&query::of_job(id)))
 }
 
 /// `17`, or `17_5` for a task of an array.
@@ -54,16 +55,16 @@ pub(super) fn name(job: &v1::Job) -> &str {
     job.spec.as_ref().map_or("", |spec| &spec.name)
 }
 
-pub(super) async fn of_task(visit: &Visit<'_>, array: u64, index: u32) -> Result<View, Problem> {
-    let indexes = jobs::found(&visit.calls, array).await?.spec.and_then(|spec| spec.array);
+pub(super) async fn of_task(visit: &PageRequest<'_>, array: u64, index: u32) -> Result<View, Problem> {
+    let indexes = jobs::fetch(&visit.rpc, array).await?.spec.and_then(|spec| spec.array);
     let indexes = indexes.ok_or_else(|| Problem::not_found(format!("job {array} is no array")))?;
-    let place = place_of(&indexes.ranges, index);
+    let place = task_offset(&indexes.ranges, index);
     let place = place.ok_or_else(|| Problem::not_found(format!("array {array} has no task {index}")))?;
     view(visit, array + 1 + place).await
 }
 
 /// Links to the tasks of an array that failed or timed out: their pages have cause and output.
-async fn failures(visit: &Visit<'_>, job: &v1::Job) -> Result<Markup, Problem> {
+async fn failures(visit: &PageRequest<'_>, job: &v1::Job) -> Result<Markup, Problem> {
     let Some(tasks) = &job.array else { return Ok(html! {}) };
     let mut cards = Vec::new();
     for (outcome, title, count) in
@@ -75,8 +76,9 @@ async fn failures(visit: &Visit<'_>, job: &v1::Job) -> Result<Markup, Problem> {
         let (read, outcomes) = (v1::ReadMode::Stale.into(), vec![outcome.to_owned()]);
         let request = &v1::ListTasksRequest { array_job_id: job.id, read, outcomes };
         let ended =
-            visit.calls.read(|calls: Calls| async move { calls.jobs().list_tasks(request.clone()).await }).await?;
-        let linked: Vec<u32> = ended.ranges.iter().flat_map(|range| range.first..=range.last).take(TASKS).collect();
+            visit.rpc.read(|rpc: RpcClient| async move { rpc.jobs().list_tasks(request.clone()).await }).await?;
+        let linked: Vec<u32> =
+            ended.ranges.iter().flat_map(|range| range.first..=range.last).take(MAX_LINKED_TASKS).collect();
         let more = (count as usize).saturating_sub(linked.len());
         cards.push(html! {
             section.card {
@@ -96,17 +98,17 @@ async fn failures(visit: &Visit<'_>, job: &v1::Job) -> Result<Markup, Problem> {
     Ok(html! { @for card in cards { (card) } })
 }
 
-pub(super) async fn view(visit: &Visit<'_>, job_id: u64) -> Result<View, Problem> {
+pub(super) async fn view(visit: &PageRequest<'_>, job_id: u64) -> Result<View, Problem> {
     // The first look sees what the reader has just changed.
     let read = if visit.is_refresh() { v1::ReadMode::Stale } else { v1::ReadMode::Linearizable }.into();
-    let get = |calls: Calls| async move { calls.jobs().get_job(v1::GetJobRequest { job_id, read }).await };
-    let job = visit.calls.read(get).await?;
+    let get = |rpc: RpcClient| async move { rpc.jobs().get_job(v1::GetJobRequest { job_id, read }).await };
+    let job = visit.rpc.read(get).await?;
     let read = v1::ReadMode::Stale.into();
-    let ask = |calls: Calls| async move { calls.jobs().why_job(v1::WhyJobRequest { job_id, read }).await };
-    let why = if job.reason_code.is_empty() { None } else { visit.calls.read(ask).await.ok() };
+    let ask = |rpc: RpcClient| async move { rpc.jobs().why_job(v1::WhyJobRequest { job_id, read }).await };
+    let why = if job.reason_code.is_empty() { None } else { visit.rpc.read(ask).await.ok() };
     let why = why.filter(|why| !why.code.is_empty());
-    let status = |calls: Calls| async move { calls.cluster().status(v1::StatusRequest {}).await };
-    let status = visit.calls.read(status).await?;
+    let status = |rpc: RpcClient| async move { rpc.cluster().status(v1::StatusRequest {}).await };
+    let status = visit.rpc.read(status).await?;
     let ran = match (&job.result, Clock::of(&status)) {
         (None, Some(clock)) => clock.ran(&job),
         _ => Ran::of_ended(&job),
@@ -114,7 +116,7 @@ pub(super) async fn view(visit: &Visit<'_>, job_id: u64) -> Result<View, Problem
     let failures = failures(visit, &job).await?;
     let main = html! {
         div.head {
-            h1 { span.soft { "Job " (label(&job)) } " " bdi { (name(&job)) } " " (words::badge(&job.state)) }
+            h1 { span.soft { "Job " (label(&job)) } " " bdi { (name(&job)) } " " (format::badge(&job.state)) }
             @if job.result.is_none() { (actions(visit, &job)) }
         }
         p.lead id="verdict" { (verdict(&job, why.as_ref(), ran)) }
@@ -134,7 +136,7 @@ pub(super) async fn view(visit: &Visit<'_>, job_id: u64) -> Result<View, Problem
 fn verdict(job: &v1::Job, why: Option<&v1::Why>, ran: Option<Ran>) -> Markup {
     let after = ran.map(|ran| format!(" after {}", span(ran.run_ms))).unwrap_or_default();
     let state = job.state.to_lowercase().replace('_', " ");
-    let on = words::machines(job.parts.iter().map(|part| &part.node));
+    let on = format::machines(job.parts.iter().map(|part| &part.node));
     html! {
         @if let Some(result) = &job.result {
             @if ["CANCELLED", "SKIPPED"].contains(&&*job.state) { "It was " } @else { "It " } (state) (after) (cause(job, result)) "."
@@ -159,14 +161,14 @@ fn verdict(job: &v1::Job, why: Option<&v1::Why>, ran: Option<Ran>) -> Markup {
 fn cause(job: &v1::Job, result: &v1::Result) -> Markup {
     let text = job.attempts.last().map_or("", |last| last.text.trim_end_matches('.'));
     html! {
-        @if result.cause == "PARENT" { ": " (words::job(result.parent_id)) " did not end as it needs" }
+        @if result.cause == "PARENT" { ": " (format::job(result.parent_id)) " did not end as it needs" }
         @else if result.cause == "DEADLINE" { ": it could not keep its deadline" }
         @else if !result.cancelled_by.is_empty() { " by " bdi { (result.cancelled_by) } }
         @else if result.outcome != "SUCCEEDED" && !text.is_empty() { ": " bdi { (text) } }
     }
 }
 
-fn actions(visit: &Visit<'_>, job: &v1::Job) -> Markup {
+fn actions(visit: &PageRequest<'_>, job: &v1::Job) -> Markup {
     if !guard::may_change(visit.host, &visit.parts) {
         return html! { p.soft { code { "ares open " (job.id) } " shows this page with its buttons." } };
     }
@@ -198,9 +200,9 @@ fn reasons(why: &v1::Why) -> Markup {
     let list = |items: Vec<Markup>| html! { @if !items.is_empty() { ul { @for item in items { li { (item) } } } } };
     let holder = |holder: &v1::Holder| {
         html! {
-            (words::job(holder.job_id)) " (" bdi { (holder.name) } ") of " bdi { (holder.user) }
+            (format::job(holder.job_id)) " (" bdi { (holder.name) } ") of " bdi { (holder.user) }
             @if holder.gpus > 0 { ", " (counted(holder.gpus.into(), "GPU")) }
-            @if !holder.node.is_empty() { " on " (words::machine(&holder.node)) }
+            @if !holder.node.is_empty() { " on " (format::machine(&holder.node)) }
             @if holder.waits { "; goes first" }
             @else if holder.overdue { "; should have ended" }
             @else if holder.ends_unix_ms == 0 { "; no time limit" }
@@ -230,11 +232,11 @@ fn described(job: &v1::Job, ran: Option<Ran>) -> Markup {
     let code = |text: &str| html! { @if !text.is_empty() { code { (text) } } };
     let mut labels: Vec<String> = spec.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
     labels.sort_unstable();
-    let gpu_hours = proto::json::gpu_ms(job, ran).filter(|ms| *ms > 0).map(|ms| ms as f64 / 3_600_000.0);
+    let gpu_hours = view::gpu_ms(job, ran).filter(|ms| *ms > 0).map(|ms| ms as f64 / 3_600_000.0);
     facts([
-        ("User", words::user(&job.user)),
+        ("User", format::user(&job.user)),
         ("Tenant", html! { (spec.tenant) }),
-        ("Command", code(&words::command(body.argv.iter().map(String::as_str)))),
+        ("Command", code(&format::command(body.argv.iter().map(String::as_str)))),
         ("Directory", code(&body.cwd)),
         ("Image", code(&spec.image)),
         (
@@ -244,7 +246,7 @@ fn described(job: &v1::Job, ran: Option<Ran>) -> Markup {
         (
             "GPUs",
             html! {
-                @if let Some(gpus) = proto::json::gpus(job) { (gpus) } @else { "as many as there is room for" }
+                @if let Some(gpus) = view::gpus(job) { (gpus) } @else { "as many as there is room for" }
                 @if !shape.gpu_types.is_empty() { " of " (shape.gpu_types.join(" or ")) }
             },
         ),
@@ -254,7 +256,7 @@ fn described(job: &v1::Job, ran: Option<Ran>) -> Markup {
         ("Labels", code(&labels.join(" "))),
         (
             "Array",
-            html! { @if job.array_job_id != 0 { "task " (job.array_index) " of " (words::job(job.array_job_id)) } },
+            html! { @if job.array_job_id != 0 { "task " (job.array_index) " of " (format::job(job.array_job_id)) } },
         ),
         ("Tasks", html! { @if let Some(tasks) = &job.array { (progress(tasks)) } }),
         ("Checkpoint", code(job.checkpoint.as_ref().map_or("", |checkpoint| &checkpoint.path))),
@@ -279,43 +281,43 @@ fn progress(tasks: &v1::ArrayProgress) -> String {
 
 fn placement(job: &v1::Job) -> Markup {
     let rows = html! {
-        @for part in job.parts.iter().take(PARTS) {
+        @for part in job.parts.iter().take(MAX_LISTED_NODES) {
             tr {
-                th scope="row" { (words::machine(&part.node)) }
+                th scope="row" { (format::machine(&part.node)) }
                 td { (part.first_rank) @if part.ranks > 1 { " to " (part.first_rank + part.ranks - 1) } }
                 td { (part.gpu_slots.iter().map(u32::to_string).collect::<Vec<_>>().join(", ")) }
                 td.n { (part.cores) }
-                td.n { (words::memory(part.mem_mib)) }
+                td.n { (format::memory(part.mem_mib)) }
             }
         }
     };
     html! {
         (table("Machines", &["Machine", "Ranks", "GPUs", "#Cores", "#Memory"], rows))
-        @if job.parts.len() > PARTS { p.soft { "And " (counted((job.parts.len() - PARTS) as u64, "more machine")) "." } }
+        @if job.parts.len() > MAX_LISTED_NODES { p.soft { "And " (counted((job.parts.len() - MAX_LISTED_NODES) as u64, "more machine")) "." } }
         @if let Some(why) = job.placement_why.first() { p.soft { (why) } }
     }
 }
 
 fn attempts(job: &v1::Job) -> Markup {
-    let known = |mib: u64| if mib == 0 { "not known".to_owned() } else { words::memory(mib) };
+    let known = |mib: u64| if mib == 0 { "not known".to_owned() } else { format::memory(mib) };
     let rows = html! {
         @for attempt in &job.attempts {
             tr {
                 th scope="row" { (attempt.attempt) }
-                td { (words::badge(&attempt.verdict)) }
-                td { (words::machines(attempt.nodes.iter())) }
+                td { (format::badge(&attempt.verdict)) }
+                td { (format::machines(attempt.nodes.iter())) }
                 td.n { (span(run_ms(attempt))) }
                 td { @if let Some(busy) = attempt.gpu_busy_pct { (map::share(busy.into(), 100)) } @else { "not known" } }
                 td.n { (known(attempt.peak_gpu_mem_mib)) }
                 td.n { (known(attempt.peak_mem_mib)) }
-                td.text { (attempt.text) @if attempt.preemptor_id != 0 { " (for " (words::job(attempt.preemptor_id)) ")" } }
+                td.text { (attempt.text) @if attempt.preemptor_id != 0 { " (for " (format::job(attempt.preemptor_id)) ")" } }
             }
         }
     };
     table("Attempts", &["Attempt", "End", "Machines", "#Ran", "GPUs busy", "#GPU memory", "#Memory", "Why"], rows)
 }
 
-fn output(visit: &Visit<'_>, job: &v1::Job) -> Markup {
+fn output(visit: &PageRequest<'_>, job: &v1::Job) -> Markup {
     let chosen = |field: &str| visit.query.get(field).parse::<u32>().ok();
     let (rank, attempt) = (chosen("rank").unwrap_or(0), chosen("attempt").unwrap_or(job.attempt));
     let whole = format!("/v1/jobs/{}/logs?rank={rank}&attempt={attempt}", job.id);
@@ -330,7 +332,7 @@ fn output(visit: &Visit<'_>, job: &v1::Job) -> Markup {
                 }
             }
             pre id="log" role="group" aria-label="The end of the output" tabindex="0"
-                data-source={ (whole) "&tail=" (TAIL) "&follow=true" } {}
+                data-source={ (whole) "&tail=" (LOG_TAIL_BYTES) "&follow=true" } {}
             p.soft {
                 a href=(whole) { "All of it as text" } ", or "
                 code { "ares logs " (job.id) " --rank " (rank) " --attempt " (attempt) }

@@ -5,20 +5,20 @@ use std::fmt::Write;
 use maud::{Markup, PreEscaped, html};
 use proto::v1;
 
-use super::frame::{Tab, View, beneath, table};
-use super::glance::{self, IN_DETAIL, Mark, Part, Tally, counted};
+use super::format;
+use super::layout::{Tab, View, beneath, table};
 use super::query::{self, Query};
-use super::words;
-use crate::look::grouped;
+use super::summary::{self, IN_DETAIL, Mark, Part, Tally, counted};
 use crate::problem::Problem;
+use crate::theme::grouped;
 
 /// Users that have a colour and a letter of their own.
 const LETTERS: [char; 8] = ['A', 'B', 'C', 'D', 'E', 'F', 'G', 'H'];
 /// Users that the table lists.
-const USERS: usize = 50;
+const MAX_LISTED_USERS: usize = 50;
 /// Machines in a row of a rack's tile, and the side of one in the units of the patterns.
-const ROW: usize = 8;
-const SIDE: usize = 10;
+const NODES_PER_ROW: usize = 8;
+const CELL_SIZE: usize = 10;
 
 /// What fills the machines of a tile, by the class of their mark.
 const PATTERNS: [(Mark, &str); 7] = [
@@ -42,7 +42,7 @@ pub(super) fn class(mark: Mark) -> &'static str {
 
 pub(super) fn view(overview: &v1::Overview, query: &Query) -> Result<View, Problem> {
     let (at, by_user) = (query.get("at"), query.get("by") == "user");
-    let parts = glance::parts(&overview.machines);
+    let parts = summary::parts(&overview.machines);
     let chosen = parts.iter().find(|part| part.machines.iter().any(|machine| machine.name == at));
     if chosen.is_none() && !at.is_empty() {
         return Err(Problem::not_found(format!("no machine is named {at:?}")));
@@ -74,7 +74,7 @@ pub(super) fn view(overview: &v1::Overview, query: &Query) -> Result<View, Probl
 
 /// The map of these machines, with its legend and its table. Keyboards and screen readers go by the table.
 pub(super) fn picture(overview: &v1::Overview, machines: &[v1::MachineGlance], by_user: bool) -> Markup {
-    let parts = glance::parts(machines);
+    let parts = summary::parts(machines);
     html! {
         @if machines.is_empty() {
             p.soft { "No machine has joined. " code { "ares agent" } " joins one." }
@@ -98,7 +98,7 @@ pub(super) fn picture(overview: &v1::Overview, machines: &[v1::MachineGlance], b
         } @else {
             svg.patterns aria-hidden="true" { defs {
                 @for (mark, shape) in PATTERNS {
-                    pattern id={ "p-" (class(mark)) } class=(class(mark)) width=(SIDE) height=(SIDE) patternUnits="userSpaceOnUse" {
+                    pattern id={ "p-" (class(mark)) } class=(class(mark)) width=(CELL_SIZE) height=(CELL_SIZE) patternUnits="userSpaceOnUse" {
                         (PreEscaped(shape))
                     }
                 }
@@ -186,18 +186,18 @@ fn address(part: &Part<'_>) -> String {
 fn tile(part: &Part<'_>) -> Markup {
     let marks: Vec<Mark> = part.machines.iter().map(Mark::of_machine).collect();
     let mut outlines: [String; Mark::ALL.len()] = Default::default();
-    for (row, marks) in marks.chunks(ROW).enumerate() {
+    for (row, marks) in marks.chunks(NODES_PER_ROW).enumerate() {
         let mut left = 0;
         for run in marks.chunk_by(|one, next| one == next) {
-            let width = run.len() * SIDE;
-            let _ = write!(outlines[run[0] as usize], "M{left} {}h{width}v{SIDE}h-{width}z", row * SIDE);
+            let width = run.len() * CELL_SIZE;
+            let _ = write!(outlines[run[0] as usize], "M{left} {}h{width}v{CELL_SIZE}h-{width}z", row * CELL_SIZE);
             left += width;
         }
     }
     let free = Tally::of_gpus(part.machines).count(Mark::Free);
     html! {
         a href=(address(part)) tabindex="-1" title={ (part.name) ": " (counted(free, "free GPU")) } {
-            svg viewBox={ "0 0 " (ROW * SIDE) " " (marks.len().div_ceil(ROW) * SIDE) } {
+            svg viewBox={ "0 0 " (NODES_PER_ROW * CELL_SIZE) " " (marks.len().div_ceil(NODES_PER_ROW) * CELL_SIZE) } {
                 @for (mark, outline) in Mark::ALL.into_iter().zip(&outlines) {
                     @if !outline.is_empty() { (filled(mark, outline)) }
                 }
@@ -218,12 +218,12 @@ fn row_of_machine(overview: &v1::Overview, machine: &v1::MachineGlance) -> Marku
     jobs.dedup();
     html! {
         tr {
-            th scope="row" { (words::machine(&machine.name)) }
+            th scope="row" { (format::machine(&machine.name)) }
             td { (machine.rack) }
             td { (Mark::of_machine(machine).word()) }
             (counts(std::slice::from_ref(machine)))
             td.text { @for (nth, (job, _, user)) in jobs.into_iter().enumerate() {
-                @if nth > 0 { ", " } (words::job(job)) " of " bdi { (user) }
+                @if nth > 0 { ", " } (format::job(job)) " of " bdi { (user) }
             } }
         }
     }
@@ -235,7 +235,7 @@ fn row_of_part(part: &Part<'_>) -> Markup {
             th scope="row" { a href=(address(part)) { (part.name) } }
             td.n { (part.machines.len()) }
             (counts(part.machines))
-            td.n { (glance::troubled(part.machines).len()) }
+            td.n { (summary::troubled(part.machines).len()) }
         }
     }
 }
@@ -243,9 +243,9 @@ fn row_of_part(part: &Part<'_>) -> Markup {
 fn users(overview: &v1::Overview) -> Markup {
     let all = Tally::of_gpus(&overview.machines).all().max(1);
     let rows = html! {
-        @for user in overview.users.iter().take(USERS) {
+        @for user in overview.users.iter().take(MAX_LISTED_USERS) {
             tr {
-                td { (words::user(&user.name)) }
+                td { (format::user(&user.name)) }
                 td.n { (grouped(user.gpus)) }
                 td.share { (share(user.gpus, all)) }
             }
@@ -253,7 +253,7 @@ fn users(overview: &v1::Overview) -> Markup {
     };
     html! {
         (table("GPUs by user", &["User", "#GPUs", "Of the cluster"], rows))
-        @if overview.users.len() > USERS { p.soft { "And " (counted((overview.users.len() - USERS) as u64, "more user")) "." } }
+        @if overview.users.len() > MAX_LISTED_USERS { p.soft { "And " (counted((overview.users.len() - MAX_LISTED_USERS) as u64, "more user")) "." } }
     }
 }
 

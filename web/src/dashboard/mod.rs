@@ -2,41 +2,41 @@
 //! Like all routes they are made of calls in the reader's name.
 
 mod assets;
+pub(crate) mod cache;
 mod cluster;
-mod entry;
-mod frame;
-pub mod glance;
+mod format;
 mod job;
-mod kept;
-mod machine;
+pub(crate) mod layout;
+pub(crate) mod login;
 mod map;
-pub mod open;
+mod node;
 mod overview;
-mod query;
+pub(crate) mod query;
 mod queue;
+mod request;
+pub mod summary;
 mod usage;
-mod words;
 
 use std::sync::Arc;
 
+use axum::body::Body;
+use axum::http::header::ORIGIN;
+use axum::http::request::Parts;
+use axum::http::{Method, Response, StatusCode};
 use maud::html;
-use tonic::body::Body;
-use tonic::codegen::http::header::{IF_NONE_MATCH, ORIGIN};
-use tonic::codegen::http::request::Parts;
-use tonic::codegen::http::{Method, Response, StatusCode};
-use trust::PeerInfo;
 
-use crate::asked::decoded;
-use crate::calls::{Calls, Inside};
+use crate::api::jobs::JobAction;
 use crate::guard;
-use crate::jobs::Steer;
-use crate::layer::{Common, Host};
 use crate::problem::Problem;
+use crate::rpc::RpcClient;
+use crate::state::Host;
+use crate::validation::percent_decode;
 use assets::Asset;
-pub(crate) use entry::show_cookie;
-use frame::{Page, Tab, View};
-pub(crate) use kept::Kept;
+pub(crate) use cache::PageCache;
+use layout::{Page, Tab, View};
+pub(crate) use login::apply_cookie;
 use query::Query;
+use request::PageRequest;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Route {
@@ -57,7 +57,7 @@ pub(crate) enum Route {
     Asset(Asset),
     SignIn,
     SignOut,
-    Steer(u64, Steer),
+    JobAction(u64, JobAction),
 }
 
 impl Route {
@@ -68,8 +68,8 @@ impl Route {
                 [""] => Route::Overview,
                 ["map"] => Route::Map,
                 ["queue"] => Route::Queue,
-                ["jobs", typed] => Self::of_job(&decoded(typed)),
-                ["machines", name] => Route::Machine(decoded(name)),
+                ["jobs", typed] => Self::of_job(&percent_decode(typed)),
+                ["machines", name] => Route::Machine(percent_decode(name)),
                 ["usage"] => Route::Usage,
                 ["cluster"] => Route::Cluster,
                 ["find"] => Route::Find,
@@ -79,7 +79,7 @@ impl Route {
             },
             (&Method::POST, ["login"]) => Route::SignIn,
             (&Method::POST, ["logout"]) => Route::SignOut,
-            (&Method::POST, ["jobs", id, verb]) => Route::Steer(id.parse().ok()?, job::steer_named(verb)?),
+            (&Method::POST, ["jobs", id, verb]) => Route::JobAction(id.parse().ok()?, job::parse_action(verb)?),
             _ => return None,
         })
     }
@@ -92,75 +92,58 @@ impl Route {
     }
 }
 
-/// A request for a page.
-struct Visit<'a> {
-    host: &'a dyn Host,
-    calls: Calls,
+pub(crate) async fn respond(
+    route: Route,
+    rpc: RpcClient,
+    host: &dyn Host,
+    cache: &PageCache,
     parts: Parts,
-    query: Query,
-}
-
-impl Visit<'_> {
-    /// The reader as proven, or else as stated.
-    fn user(&self) -> Option<String> {
-        let headers = &self.parts.headers;
-        let stated = || headers.get(proto::client::USER).map(|name| String::from_utf8_lossy(name.as_bytes()).into());
-        let proven = self.host.name_of(self.parts.extensions.get::<PeerInfo>(), headers);
-        proven.or_else(|| stated().filter(|_| !self.host.is_secure())).filter(|name: &String| !name.is_empty())
-    }
-
-    /// The script asks again for a page that it has.
-    fn is_refresh(&self) -> bool {
-        self.parts.headers.contains_key(IF_NONE_MATCH)
-    }
-
-    /// Path and query.
-    fn address(&self) -> &str {
-        self.parts.uri.path_and_query().map_or("/", |address| address.as_str())
-    }
-}
-
-pub(crate) async fn respond(route: Route, inside: Inside, common: &Common, parts: Parts, body: Body) -> Response<Body> {
-    let calls = Calls::new(inside, parts.extensions.get::<PeerInfo>().cloned(), &parts.headers);
+    body: Body,
+) -> Response<Body> {
     let query = Query::read(parts.uri.query().unwrap_or_default());
-    let visit = Visit { host: &*common.host, calls, parts, query };
-    match answer(route, &visit, &common.pages, body).await {
+    let visit = PageRequest { host, rpc, parts, query };
+    match answer(route, &visit, cache, body).await {
         Ok(answer) => answer,
-        Err(problem) if entry::is_missing(&problem) => entry::ask(&visit, &problem),
+        Err(problem) if login::is_missing(&problem) => login::ask(&visit, &problem),
         Err(problem) => refusal(&problem),
     }
 }
 
-async fn answer(route: Route, visit: &Visit<'_>, kept: &Kept, body: Body) -> Result<Response<Body>, Problem> {
+async fn answer(
+    route: Route,
+    visit: &PageRequest<'_>,
+    cache: &PageCache,
+    body: Body,
+) -> Result<Response<Body>, Problem> {
     if visit.parts.method == Method::POST && !visit.parts.headers.contains_key(ORIGIN) {
         return Err(guard::refused("a form must come from a page of this replica; programs call /v1".to_owned()));
     }
     let page = match route {
         Route::Asset(asset) => return Ok(asset.answer()),
-        Route::Entry => return Ok(entry::page(visit)),
-        Route::SignIn => return entry::sign_in(visit, body).await,
-        Route::SignOut => return Ok(entry::sign_out(visit)),
-        Route::Steer(id, how) => return job::steer(visit, id, how).await,
-        Route::Find => return Ok(frame::see_other(&found(visit.query.get("q").trim()))),
+        Route::Entry => return Ok(login::page(visit)),
+        Route::SignIn => return login::sign_in(visit, body).await,
+        Route::SignOut => return Ok(login::sign_out(visit)),
+        Route::JobAction(id, how) => return job::act(visit, id, how).await,
+        Route::Find => return Ok(layout::see_other(&found(visit.query.get("q").trim()))),
         Route::Queue if !visit.query.get("mine").is_empty() => return Ok(queue::mine(visit)),
-        Route::Overview => kept.shared(visit).await?.page("/", |all| Ok(overview::view(all))).await?,
-        Route::Map => kept.shared(visit).await?.page(visit.address(), |all| map::view(all, &visit.query)).await?,
+        Route::Overview => cache.shared(visit).await?.page("/", |all| Ok(overview::view(all))).await?,
+        Route::Map => cache.shared(visit).await?.page(visit.address(), |all| map::view(all, &visit.query)).await?,
         Route::Queue if visit.query.is_empty() => {
-            kept.shared(visit).await?.page("/queue", |all| Ok(queue::view(all))).await?
+            cache.shared(visit).await?.page("/queue", |all| Ok(queue::view(all))).await?
         }
         Route::Machine(name) => {
-            let shared = kept.shared(visit).await?;
-            let make = kept.in_turn(visit, machine::view(visit, &shared.overview, &name));
+            let shared = cache.shared(visit).await?;
+            let make = cache.in_turn(visit, node::view(visit, &shared.overview, &name));
             shared.page_of_calls(visit.parts.uri.path(), make).await?
         }
-        Route::Queue => own(kept.in_turn(visit, queue::chosen(visit)).await?),
-        Route::Job(id) => own(kept.in_turn(visit, job::view(visit, id)).await?),
-        Route::Task(array, index) => own(kept.in_turn(visit, job::of_task(visit, array, index)).await?),
+        Route::Queue => own(cache.in_turn(visit, queue::chosen(visit)).await?),
+        Route::Job(id) => own(cache.in_turn(visit, job::view(visit, id)).await?),
+        Route::Task(array, index) => own(cache.in_turn(visit, job::of_task(visit, array, index)).await?),
         Route::NoJob(typed) => {
             return Err(Problem::not_found(format!("{typed:?} is no id of a job, such as 17, or 17_5 for a task")));
         }
-        Route::Usage => own(kept.in_turn(visit, usage::view(visit)).await?),
-        Route::Cluster => own(kept.in_turn(visit, cluster::view(visit)).await?),
+        Route::Usage => own(cache.in_turn(visit, usage::view(visit)).await?),
+        Route::Cluster => own(cache.in_turn(visit, cluster::view(visit)).await?),
     };
     Ok(page.answer(&visit.parts.headers))
 }
@@ -180,12 +163,12 @@ fn found(typed: &str) -> String {
     }
 }
 
-fn refusal(problem: &Problem) -> Response<Body> {
+pub(crate) fn refusal(problem: &Problem) -> Response<Body> {
     let title = if problem.status == StatusCode::NOT_FOUND { "Not found" } else { "That did not work" };
     let advice = proto::reason::find(&problem.reason).map(|reason| reason.advice);
     let main = html! {
         h1 { (title) }
-        p.lead { (words::sentence(&problem.detail)) }
+        p.lead { (format::sentence(&problem.detail)) }
         @if let Some(advice) = advice.filter(|_| problem.status != StatusCode::NOT_FOUND) {
             p.soft { (problem.reason) ": " (advice) "." }
         }
@@ -200,7 +183,7 @@ mod tests {
 
     #[test]
     fn only_a_form_changes_something() {
-        assert_eq!(Route::of(&Method::POST, "/jobs/7/cancel"), Some(Route::Steer(7, Steer::Cancel)));
+        assert_eq!(Route::of(&Method::POST, "/jobs/7/cancel"), Some(Route::JobAction(7, JobAction::Cancel)));
         assert_eq!(Route::of(&Method::HEAD, "/machines/a%3Cb"), Some(Route::Machine("a<b".to_owned())));
         for (method, path) in [
             (Method::GET, "/jobs/7/cancel"),

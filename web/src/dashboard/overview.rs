@@ -3,27 +3,27 @@
 use maud::{Markup, PreEscaped, html};
 use proto::v1;
 
-use super::frame::{Tab, View, beneath};
-use super::glance::{self, Mark, Tally, counted};
-use super::{map, queue, words};
-use crate::look::grouped;
-use crate::look::plots::{Axis, Series, lines, rounded_up};
+use super::layout::{Tab, View, beneath};
+use super::summary::{self, Mark, Tally, counted};
+use super::{format, map, queue};
+use crate::theme::grouped;
+use crate::theme::plots::{Axis, Series, lines, rounded_up};
 
 /// Machines in trouble that stand open, and those that are listed at all.
-const TROUBLED: usize = 4;
-const LISTED: usize = 100;
+const MAX_EXPANDED_NODES: usize = 4;
+const MAX_LISTED_NODES: usize = 100;
 /// Jobs of the queue's head.
-const JOBS: usize = 6;
+const MAX_QUEUED_JOBS: usize = 6;
 /// Most points of a plot, and most rows of its table.
-const POINTS: usize = 180;
-const ROWS: usize = 24;
+const MAX_PLOT_POINTS: usize = 180;
+const MAX_ROWS: usize = 24;
 
 pub(super) fn view(overview: &v1::Overview) -> View {
     let gpus = Tally::of_gpus(&overview.machines);
     let waiting = overview.waiting.as_ref().filter(|waiting| !waiting.first.is_empty());
     let main = html! {
         h1 id="sentence" {
-            @for word in glance::sentence(overview).split_inclusive(' ') {
+            @for word in summary::sentence(overview).split_inclusive(' ') {
                 @if word.starts_with(|first: char| first.is_ascii_digit()) { b { (word) } } @else { (word) }
             }
         }
@@ -36,7 +36,7 @@ pub(super) fn view(overview: &v1::Overview) -> View {
         @if let Some(waiting) = waiting {
             section.card {
                 div.head { h2 { "Next in the queue" } a href="/queue" { "To the queue" } }
-                (queue::jobs("Next in the queue", waiting.first.iter().take(JOBS), overview.now_unix_ms))
+                (queue::jobs("Next in the queue", waiting.first.iter().take(MAX_QUEUED_JOBS), overview.now_unix_ms))
             }
         }
         (trend(overview, gpus.all()))
@@ -66,15 +66,15 @@ fn shares(gpus: &Tally) -> Markup {
 }
 
 fn attention(overview: &v1::Overview) -> Markup {
-    let troubled = glance::troubled(&overview.machines);
+    let troubled = summary::troubled(&overview.machines);
     if troubled.is_empty() && overview.hopeless == 0 && !overview.cut_off {
         return html! {};
     }
     let item = |machine: &v1::MachineGlance| {
         let mark = Mark::of_machine(machine);
-        html! { li { (map::cell(mark)) span { (words::machine(&machine.name)) " is " (mark.word()) ": " bdi { (glance::trouble(machine)) } } } }
+        html! { li { (map::cell(mark)) span { (format::machine(&machine.name)) " is " (mark.word()) ": " bdi { (summary::trouble(machine)) } } } }
     };
-    let (first, rest) = troubled.split_at(troubled.len().min(TROUBLED));
+    let (first, rest) = troubled.split_at(troubled.len().min(MAX_EXPANDED_NODES));
     html! {
         section.card id="attention" {
             h2 { "Needs attention" }
@@ -93,7 +93,7 @@ fn attention(overview: &v1::Overview) -> Markup {
             @if !rest.is_empty() {
                 details {
                     summary { (counted(rest.len() as u64, "more machine")) }
-                    ul.marked { @for machine in rest.iter().take(LISTED) { (item(machine)) } }
+                    ul.marked { @for machine in rest.iter().take(MAX_LISTED_NODES) { (item(machine)) } }
                     p.soft { code { "ares node health" } " tells of all, and what to do." }
                 }
             }
@@ -115,7 +115,8 @@ fn trend(overview: &v1::Overview, gpus: u64) -> Markup {
     let from = (minutes(first) / unit).min(-5.0);
     let x = Axis { label: label.to_owned(), from, to: 0.0, log: false, write: |value| format!("{:.0}", value.abs()) };
     let plot = |head: &str, of: fn(&v1::TrendPoint) -> u64, least: u64| {
-        let points = thinned(&overview.trend, POINTS).map(|point| (minutes(point) / unit, of(point) as f64)).collect();
+        let points =
+            thinned(&overview.trend, MAX_PLOT_POINTS).map(|point| (minutes(point) / unit, of(point) as f64)).collect();
         let most = overview.trend.iter().map(of).fold(least.max(5), u64::max);
         let write = |value: f64| grouped(value as u64);
         let y = Axis { label: String::new(), from: 0.0, to: rounded_up(most as f64), log: false, write };
@@ -129,9 +130,9 @@ fn trend(overview: &v1::Overview, gpus: u64) -> Markup {
                 (plot("Jobs that wait", |point| point.waiting_jobs, 0))
             }
             (beneath("The plots", &["Time", "#GPUs held", "#Jobs that wait"], html! {
-                @for point in thinned(&overview.trend, ROWS) {
+                @for point in thinned(&overview.trend, MAX_ROWS) {
                     tr {
-                        td { (words::moment(point.unix_ms, false)) }
+                        td { (format::moment(point.unix_ms, false)) }
                         td.n { (grouped(point.held_gpus)) }
                         td.n { (grouped(point.waiting_jobs)) }
                     }
@@ -145,7 +146,7 @@ fn trend(overview: &v1::Overview, gpus: u64) -> Markup {
 mod tests {
     use proto::v1::GpuState;
 
-    use super::super::frame::Page;
+    use super::super::layout::Page;
     use super::super::query::Query;
     use super::*;
 
@@ -157,7 +158,7 @@ mod tests {
             trouble: if nth.is_multiple_of(7) { HOSTILE.to_owned() } else { String::new() },
             jobs: vec![7, 0],
             users: vec![0, 0],
-            ..glance::tests::machine(&format!("{HOSTILE}{nth}"), &[GpuState::Held, GpuState::Free])
+            ..summary::tests::machine(&format!("{HOSTILE}{nth}"), &[GpuState::Held, GpuState::Free])
         };
         let spec = v1::JobSpec { name: HOSTILE.into(), tenant: HOSTILE.into(), ..Default::default() };
         let job = v1::Job { user: HOSTILE.into(), reason: HOSTILE.into(), spec: Some(spec), ..Default::default() };
@@ -174,9 +175,9 @@ mod tests {
 
     #[tokio::test]
     async fn what_users_typed_stays_text_and_ten_thousand_machines_are_a_small_page() {
+        use axum::http::HeaderValue;
+        use axum::http::header::ACCEPT_ENCODING;
         use http_body_util::BodyExt;
-        use tonic::codegen::http::HeaderValue;
-        use tonic::codegen::http::header::ACCEPT_ENCODING;
 
         for overview in [cluster(3), cluster(10_000)] {
             let map = |query| map::view(&overview, &Query::read(query)).expect("a map");

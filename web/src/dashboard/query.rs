@@ -2,60 +2,60 @@
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-use crate::asked::decoded;
+use crate::validation::percent_decode;
 
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 
 /// The fields that have a value.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Query(Vec<(String, String)>);
+pub(crate) struct Query(Vec<(String, String)>);
 
 impl Query {
-    pub(super) fn read(text: &str) -> Self {
-        let plain = |text: &str| decoded(&text.replace('+', " "));
+    pub(crate) fn read(text: &str) -> Self {
+        let plain = |text: &str| percent_decode(&text.replace('+', " "));
         let fields = text.split('&').filter_map(|field| field.split_once('=')).filter(|(_, value)| !value.is_empty());
         Self(fields.map(|(name, value)| (plain(name), plain(value))).collect())
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Empty if the field is missing.
-    pub(super) fn get(&self, name: &str) -> &str {
+    pub(crate) fn get(&self, name: &str) -> &str {
         self.0.iter().find(|(its, _)| its == name).map_or("", |(_, value)| value)
     }
 
     /// The address of `path` with these fields, of which one is changed; an empty value takes it away.
-    pub(super) fn with(&self, path: &str, name: &str, value: &str) -> String {
+    pub(crate) fn with(&self, path: &str, name: &str, value: &str) -> String {
         let others = self.0.iter().map(|(name, value)| (&**name, &**value)).filter(|(its, _)| *its != name);
         address(path, others.chain([(name, value)]))
     }
 }
 
-pub(super) fn encoded(text: &str) -> String {
+pub(crate) fn encoded(text: &str) -> String {
     utf8_percent_encode(text, ESCAPED).to_string()
 }
 
-pub(super) fn address<'a>(path: &str, fields: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
+pub(crate) fn address<'a>(path: &str, fields: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
     let given = fields.into_iter().filter(|(_, value)| !value.is_empty());
     let fields: Vec<String> = given.map(|(name, value)| format!("{}={}", encoded(name), encoded(value))).collect();
     if fields.is_empty() { path.to_owned() } else { format!("{path}?{}", fields.join("&")) }
 }
 
-pub(super) fn of_job(id: u64) -> String {
+pub(crate) fn of_job(id: u64) -> String {
     format!("/jobs/{id}")
 }
 
-pub(super) fn of_task(array: u64, index: u32) -> String {
+pub(crate) fn of_task(array: u64, index: u32) -> String {
     format!("/jobs/{array}_{index}")
 }
 
-pub(super) fn of_machine(name: &str) -> String {
+pub(crate) fn of_machine(name: &str) -> String {
     format!("/machines/{}", encoded(name))
 }
 
-pub(super) fn of_user(name: &str) -> String {
+pub(crate) fn of_user(name: &str) -> String {
     address("/queue", [("user", name)])
 }
 

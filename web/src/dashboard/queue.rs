@@ -1,26 +1,29 @@
 //! The jobs that wait, each with its reason and latest start, and those that run; or the jobs that the reader chose.
 
+use api_model::view;
+use axum::body::Body;
+use axum::http::Response;
 use maud::{Markup, html};
 use proto::v1;
-use tonic::body::Body;
-use tonic::codegen::http::Response;
 
-use super::frame::{self, Tab, View, table};
+use super::layout::{self, Tab, View, table};
 use super::query::{self, Query};
-use super::{Visit, glance, job, words};
-use crate::calls::Calls;
-use crate::jobs::OUTCOMES;
-use crate::look::grouped;
+use super::request::PageRequest;
+use super::{format, job, summary};
+use crate::api::jobs::OUTCOMES;
 use crate::problem::Problem;
+use crate::rpc::RpcClient;
+use crate::theme::grouped;
 
 /// Jobs of a page that the reader chose.
-const JOBS: u32 = 100;
+const PAGE_SIZE: u32 = 100;
 /// Most calls for one page: with a filter each ends after some time, with what it has found.
-const CALLS: usize = 8;
+const MAX_CALLS_PER_PAGE: usize = 8;
 /// Of jobs that have not ended.
-const STATES: [&str; 6] = ["PENDING", "STARTING", "RUNNING", "RETRYING", "PREEMPTED", "LOST"];
+const LIVE_STATES: [&str; 6] = ["PENDING", "STARTING", "RUNNING", "RETRYING", "PREEMPTED", "LOST"];
 /// The fields of the form, which are the options of `ares queue`.
-const FIELDS: [(&str, &str); 4] = [("user", "User"), ("tenant", "Tenant"), ("name", "Name"), ("node", "Machine")];
+const FILTER_FIELDS: [(&str, &str); 4] =
+    [("user", "User"), ("tenant", "Tenant"), ("name", "Name"), ("node", "Machine")];
 
 pub(super) fn view(overview: &v1::Overview) -> View {
     let section = |title: &str, none: &str, list: Option<&v1::JobsGlance>| {
@@ -46,14 +49,14 @@ pub(super) fn view(overview: &v1::Overview) -> View {
 }
 
 /// Leads to the reader's own jobs: a page that all readers share can't name them.
-pub(super) fn mine(visit: &Visit<'_>) -> Response<Body> {
-    frame::see_other(&match visit.user() {
+pub(super) fn mine(visit: &PageRequest<'_>) -> Response<Body> {
+    layout::see_other(&match visit.user() {
         Some(user) => query::of_user(&user),
         None => query::address("/login", [("next", visit.address())]),
     })
 }
 
-pub(super) async fn chosen(visit: &Visit<'_>) -> Result<View, Problem> {
+pub(super) async fn chosen(visit: &PageRequest<'_>) -> Result<View, Problem> {
     let query = &visit.query;
     let named = |field| Some(query.get(field).trim().to_owned()).into_iter().filter(|it| !it.is_empty()).collect();
     let filter = v1::JobFilter {
@@ -67,24 +70,26 @@ pub(super) async fn chosen(visit: &Visit<'_>) -> Result<View, Problem> {
     let with_ended = !query.get("all").is_empty();
     let ended = with_ended || OUTCOMES.contains(&query.get("state"));
     let mut reply = v1::ListJobsReply { next_page: query.get("page").to_owned(), ..Default::default() };
-    for _ in 0..CALLS {
-        let (read, limit, filter) = (v1::ReadMode::Stale.into(), JOBS - reply.jobs.len() as u32, Some(filter.clone()));
+    for _ in 0..MAX_CALLS_PER_PAGE {
+        let (read, limit, filter) =
+            (v1::ReadMode::Stale.into(), PAGE_SIZE - reply.jobs.len() as u32, Some(filter.clone()));
         let request =
             &v1::ListJobsRequest { read, ended, limit, page: reply.next_page, filter, brief: true, by_id: false };
-        let more =
-            visit.calls.read(|calls: Calls| async move { calls.jobs().list_jobs(request.clone()).await }).await?;
+        let more = visit.rpc.read(|rpc: RpcClient| async move { rpc.jobs().list_jobs(request.clone()).await }).await?;
         reply.jobs.extend(more.jobs);
         reply.next_page = more.next_page;
-        if reply.jobs.len() >= JOBS as usize || reply.next_page.is_empty() {
+        if reply.jobs.len() >= PAGE_SIZE as usize || reply.next_page.is_empty() {
             break;
         }
     }
     let mut command = vec!["ares".to_owned(), "queue".to_owned()];
-    for field in FIELDS.map(|(field, _)| field).into_iter().chain(["state"]).filter(|it| !query.get(it).is_empty()) {
+    for field in
+        FILTER_FIELDS.map(|(field, _)| field).into_iter().chain(["state"]).filter(|it| !query.get(it).is_empty())
+    {
         command.extend([format!("--{field}"), query.get(field).to_owned()]);
     }
     command.extend(with_ended.then(|| "--all".to_owned()));
-    let now = words::now();
+    let now = format::now();
     let main = html! {
         (head(query))
         section.card aria-label="Jobs" {
@@ -95,7 +100,7 @@ pub(super) async fn chosen(visit: &Visit<'_>) -> Result<View, Problem> {
             (further(query, &reply.next_page))
         }
     };
-    let command = words::command(command.iter().map(String::as_str));
+    let command = format::command(command.iter().map(String::as_str));
     Ok(View { title: "Queue".into(), tab: Tab::Queue, command, unix_ms: now, main })
 }
 
@@ -114,12 +119,12 @@ fn head(query: &Query) -> Markup {
             }
         }
         form.fields action="/queue" {
-            @for (field, label) in FIELDS { label.grow { (label) input name=(field) value=(query.get(field)); } }
+            @for (field, label) in FILTER_FIELDS { label.grow { (label) input name=(field) value=(query.get(field)); } }
             label.grow {
                 "State"
                 select name="state" {
                     option value="" { "any" }
-                    @for state in STATES.into_iter().chain(OUTCOMES) {
+                    @for state in LIVE_STATES.into_iter().chain(OUTCOMES) {
                         option value=(state) selected[query.get("state") == state] { (state.to_lowercase().replace('_', " ")) }
                     }
                 }
@@ -137,11 +142,11 @@ pub(super) fn jobs<'a>(label: &str, jobs: impl Iterator<Item = &'a v1::Job>, now
                 th.job scope="row" {
                     a href=(query::of_job(job.id)) { span.soft { (job::label(job)) } " " bdi { (job::name(job)) } }
                 }
-                td { (words::user(&job.user)) }
-                td { (words::badge(&job.state)) }
-                td.n data-unit="GPUs" { (proto::json::gpus(job).map_or("?".to_owned(), |gpus| gpus.to_string())) }
+                td { (format::user(&job.user)) }
+                td { (format::badge(&job.state)) }
+                td.n data-unit="GPUs" { (view::gpus(job).map_or("?".to_owned(), |gpus| gpus.to_string())) }
                 td data-unit="Starts" {
-                    @if job.latest_start_unix_ms != 0 { (glance::within(job.latest_start_unix_ms, now)) }
+                    @if job.latest_start_unix_ms != 0 { (summary::within(job.latest_start_unix_ms, now)) }
                     @else if !job.reason_code.is_empty() { span.soft { "not known" } }
                 }
                 td.text { (place_or_reason(job)) }
@@ -156,9 +161,9 @@ fn place_or_reason(job: &v1::Job) -> Markup {
     html! {
         @if !job.reason.is_empty() { (job.reason) }
         @else if let Some(last) = last {
-            (words::machines(last.nodes.iter()))
+            (format::machines(last.nodes.iter()))
             @if !last.text.is_empty() && job.state != "SUCCEEDED" { ": " bdi { (last.text) } }
         }
-        @else { (words::machines(job.parts.iter().map(|part| &part.node))) }
+        @else { (format::machines(job.parts.iter().map(|part| &part.node))) }
     }
 }

@@ -1,47 +1,49 @@
 //! What GPUs were used for, which ones are held and do nothing, how long jobs waited, and what the tenants hold now.
 
+use api_model::view;
 use maud::{Markup, PreEscaped, html};
 use proto::v1;
 use proto::v1::reports_client::ReportsClient;
 use proto::v1::tenants_client::TenantsClient;
 
-use super::frame::{Tab, View, beneath, table};
-use super::glance::counted;
-use super::{Visit, map, query, words};
-use crate::calls::Calls;
-use crate::look::grouped;
-use crate::look::plots::{Axis, Series, lines, rounded_up};
+use super::layout::{Tab, View, beneath, table};
+use super::request::PageRequest;
+use super::summary::counted;
+use super::{format, map, query};
 use crate::problem::Problem;
+use crate::rpc::RpcClient;
+use crate::theme::grouped;
+use crate::theme::plots::{Axis, Series, lines, rounded_up};
 
 /// Most rows of a table.
-const ROWS: usize = 100;
+const MAX_ROWS: usize = 100;
 /// The days that a report may be of, and what its rows may differ by; the first is the default.
-const DAYS: [i64; 3] = [30, 7, 90];
-const BY: [(&str, &str); 3] = [("tenant", "Tenant"), ("user", "User"), ("gpu-type", "GPU type")];
+const PERIOD_DAYS: [i64; 3] = [30, 7, 90];
+const GROUPINGS: [(&str, &str); 3] = [("tenant", "Tenant"), ("user", "User"), ("gpu-type", "GPU type")];
 const DAY_MS: i64 = 86_400_000;
 
-fn reports(calls: Calls) -> ReportsClient<Calls> {
-    ReportsClient::new(calls).max_decoding_message_size(proto::client::MAX_MESSAGE)
+fn reports(rpc: RpcClient) -> ReportsClient<RpcClient> {
+    ReportsClient::new(rpc).max_decoding_message_size(proto::client::MAX_MESSAGE)
 }
 
-pub(super) async fn view(visit: &Visit<'_>) -> Result<View, Problem> {
-    let (calls, query, read, now) = (&visit.calls, &visit.query, v1::ReadMode::Stale.into(), words::now());
-    let days = DAYS.into_iter().find(|days| days.to_string() == query.get("days")).unwrap_or(DAYS[0]);
-    let (by, head) = BY.into_iter().find(|(by, _)| *by == query.get("by")).unwrap_or(BY[0]);
+pub(super) async fn view(visit: &PageRequest<'_>) -> Result<View, Problem> {
+    let (rpc, query, read, now) = (&visit.rpc, &visit.query, v1::ReadMode::Stale.into(), format::now());
+    let days = PERIOD_DAYS.into_iter().find(|days| days.to_string() == query.get("days")).unwrap_or(PERIOD_DAYS[0]);
+    let (by, head) = GROUPINGS.into_iter().find(|(by, _)| *by == query.get("by")).unwrap_or(GROUPINGS[0]);
     let since_unix_ms = (now / DAY_MS - days + 1) * DAY_MS;
-    let list = |calls| async move {
-        let mut tenants = TenantsClient::new(calls).max_decoding_message_size(proto::client::MAX_MESSAGE);
+    let list = |rpc| async move {
+        let mut tenants = TenantsClient::new(rpc).max_decoding_message_size(proto::client::MAX_MESSAGE);
         tenants.list_tenants(v1::ListTenantsRequest { read }).await
     };
-    let tenants = calls.read(list).await?.tenants;
+    let tenants = rpc.read(list).await?.tenants;
     let of = |by: &str| v1::GetUsageRequest { read, since_unix_ms, by: vec![by.to_owned()], ..Default::default() };
     let (rows, daily) = (&of(by), &of("day"));
-    let used = calls.read(|calls| async move { reports(calls).get_usage(rows.clone()).await }).await;
-    let daily = calls.read(|calls| async move { reports(calls).get_usage(daily.clone()).await }).await;
+    let used = rpc.read(|rpc| async move { reports(rpc).get_usage(rows.clone()).await }).await;
+    let daily = rpc.read(|rpc| async move { reports(rpc).get_usage(daily.clone()).await }).await;
     let request = &v1::GetServiceRequest { read, since_unix_ms, ..Default::default() };
-    let service = calls.read(|calls| async move { reports(calls).get_service(request.clone()).await }).await;
-    let idle = calls.read(|calls| async move { reports(calls).get_idle(v1::GetIdleRequest::default()).await }).await;
-    let since = proto::json::time(since_unix_ms).chars().take(10).collect::<String>();
+    let service = rpc.read(|rpc| async move { reports(rpc).get_service(request.clone()).await }).await;
+    let idle = rpc.read(|rpc| async move { reports(rpc).get_idle(v1::GetIdleRequest::default()).await }).await;
+    let since = view::time(since_unix_ms).chars().take(10).collect::<String>();
     let main = html! {
         div.head {
             h1 { "Usage" }
@@ -53,7 +55,7 @@ pub(super) async fn view(visit: &Visit<'_>) -> Result<View, Problem> {
         section.card {
             div.head {
                 h2 { "GPU hours" }
-                nav.tabs aria-label="Rows" { @for (its, name) in BY {
+                nav.tabs aria-label="Rows" { @for (its, name) in GROUPINGS {
                     a href=(query.with("/usage", "by", its)) aria-current=[(its == by).then_some("true")] { (name) }
                 } }
             }
@@ -72,7 +74,7 @@ pub(super) async fn view(visit: &Visit<'_>) -> Result<View, Problem> {
 
 /// A report, or why there is none.
 fn told<T>(report: &Result<T, Problem>, write: impl FnOnce(&T) -> Markup) -> Markup {
-    report.as_ref().map_or_else(|problem| html! { p.soft { (words::sentence(&problem.detail)) } }, write)
+    report.as_ref().map_or_else(|problem| html! { p.soft { (format::sentence(&problem.detail)) } }, write)
 }
 
 fn hours(ms: u64) -> String {
@@ -93,7 +95,7 @@ fn summary(report: &v1::UsageReport, days: i64) -> String {
 fn of_rows(report: &v1::UsageReport, head: &str) -> Markup {
     let all = report.total.unwrap_or_default().held_gpu_ms;
     let rows = html! {
-        @for row in report.rows.iter().take(ROWS) {
+        @for row in report.rows.iter().take(MAX_ROWS) {
             @let usage = row.usage.unwrap_or_default();
             tr {
                 th scope="row" { ([&row.tenant, &row.user, &row.gpu_type].into_iter().find(|name| !name.is_empty()).map_or("none", String::as_str)) }
@@ -114,12 +116,12 @@ fn of_rows(report: &v1::UsageReport, head: &str) -> Markup {
 }
 
 fn more(rows: usize) -> Markup {
-    html! { @if rows > ROWS { p.soft { "And " (rows - ROWS) " more." } } }
+    html! { @if rows > MAX_ROWS { p.soft { "And " (rows - MAX_ROWS) " more." } } }
 }
 
 fn of_days(report: &v1::UsageReport, since_unix_ms: i64, days: i64) -> Markup {
     let of_day = |day: i64| {
-        let time = proto::json::time(since_unix_ms + day * DAY_MS);
+        let time = view::time(since_unix_ms + day * DAY_MS);
         let row = report.rows.iter().find(|row| row.period.len() == 10 && time.starts_with(&row.period));
         ((day + 1 - days) as f64, row.and_then(|row| row.usage).unwrap_or_default().held_gpu_ms as f64 / 3_600_000.0)
     };
@@ -139,18 +141,18 @@ fn of_days(report: &v1::UsageReport, since_unix_ms: i64, days: i64) -> Markup {
 
 fn of_idle(report: &v1::IdleReport) -> Markup {
     let rows = html! {
-        @for job in report.jobs.iter().take(ROWS) {
+        @for job in report.jobs.iter().take(MAX_ROWS) {
             tr {
-                th scope="row" { (words::job(job.job_id)) }
-                td { (words::user(&job.user)) }
+                th scope="row" { (format::job(job.job_id)) }
+                td { (format::user(&job.user)) }
                 td.n { (job.idle_gpus) " of " (job.gpus) }
-                td.n { (words::span(job.idle_ms as i64)) }
+                td.n { (format::span(job.idle_ms as i64)) }
             }
         }
     };
     html! {
         p {
-            "Idle for " (words::span(report.for_ms as i64)) " or more: " (grouped(report.idle_gpus)) " of "
+            "Idle for " (format::span(report.for_ms as i64)) " or more: " (grouped(report.idle_gpus)) " of "
             (counted(report.held_gpus, "held GPU")) @if report.partial { " that you may see" } "."
             @if report.unmeasured_gpus > 0 { " No agent tells of " (grouped(report.unmeasured_gpus)) "." }
         }
@@ -160,10 +162,10 @@ fn of_idle(report: &v1::IdleReport) -> Markup {
 }
 
 fn of_service(report: &v1::ServiceReport) -> Markup {
-    let span = |ms: Option<u64>| ms.map_or("not known".to_owned(), |ms| words::span(ms as i64));
+    let span = |ms: Option<u64>| ms.map_or("not known".to_owned(), |ms| format::span(ms as i64));
     let percent = |ppm: u32| format!("{} %", f64::from(ppm / 100) / 100.0);
     let rows = html! {
-        @for tenant in report.tenants.iter().take(ROWS) {
+        @for tenant in report.tenants.iter().take(MAX_ROWS) {
             tr {
                 th scope="row" { (tenant.tenant) }
                 td.n { (grouped(tenant.started)) }
@@ -171,7 +173,7 @@ fn of_service(report: &v1::ServiceReport) -> Markup {
                 td.n { (span(tenant.p95_within_ms)) }
                 td { @if tenant.target_ppm == 0 { span.soft { "none" } } @else { (percent(tenant.target_ppm)) " within " (span(Some(tenant.within_ms))) } }
                 td { @if let Some(share) = tenant.share_ppm.filter(|_| tenant.target_ppm > 0) {
-                    (percent(share)) " " (words::badge(if share >= tenant.target_ppm { "OK" } else { "MISSED" }))
+                    (percent(share)) " " (format::badge(if share >= tenant.target_ppm { "OK" } else { "MISSED" }))
                 } }
             }
         }
@@ -187,7 +189,7 @@ fn of_tenants(tenants: &[v1::Tenant]) -> Markup {
     let sum =
         |gpus: &std::collections::HashMap<String, u32>| grouped(gpus.values().map(|count| u64::from(*count)).sum());
     let rows = html! {
-        @for tenant in tenants.iter().take(ROWS) {
+        @for tenant in tenants.iter().take(MAX_ROWS) {
             tr {
                 th scope="row" { a href=(query::address("/queue", [("tenant", &*tenant.name)])) { (tenant.name) } }
                 td.n { (sum(&tenant.used_gpus)) }

@@ -1,6 +1,6 @@
 //! Axes, series and labels that both kinds of report use.
 
-use web::look::plots::{Axis, Series};
+use web::theme::plots::{Axis, Series};
 
 /// Points along the time axis.
 const TIME_BUCKETS: usize = 180;

@@ -5,13 +5,14 @@
 
 use std::collections::HashMap;
 
-use proto::json::spelled;
+use crate::view::spelled;
 use proto::v1;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::values::{MAX_DURATION_MS, at_least, device_counts, on_or_off, parse_device, parse_price};
 use super::{Dependency, GpuCount, Gpus, Input, Items, Mount, Warning, defaults, json, mail};
+use crate::schema::request_conventions;
 
 // Headings in the help.
 const MACHINES: &str = "Machines and GPUs";
@@ -26,7 +27,7 @@ const GPU_IDS: [&str; 2] = ["uuid", "index"];
 #[derive(Clone, Debug, Default, clap::Args, Deserialize, JsonSchema)]
 #[group(skip)]
 #[serde(default, deny_unknown_fields)]
-#[schemars(rename = "Submission", extend("required" = ["command"]), transform = json::normalize)]
+#[schemars(rename = "Submission", extend("required" = ["command"]), transform = request_conventions)]
 #[schemars(
     description = "A job to submit. The names are those of Job, and what is left out has the default of ares submit"
 )]
@@ -82,7 +83,6 @@ pub struct JobRequest {
     /// [default: reserved is the machine's share beside GPUs, else 1GiB, and nothing is limited]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "SIZE", help_heading = MACHINES)]
     #[serde(rename = "mem_mib_per_rank")]
-    #[schemars(range(max = json::MAX_SAFE_INTEGER))]
     #[schemars(description = "Where a process needs more with all that it starts, the largest of them is killed")]
     pub mem: Input<u64>,
     /// Run the command on the first machine alone, as a batch script; the others are held for what it starts there
@@ -338,7 +338,7 @@ pub struct JobRequest {
     /// A data set that the job copies where a cluster lacks it, which counts as waiting: imagenet:150GiB; may be repeated
     #[arg(long, value_delimiter = ',', value_name = "NAME:SIZE", help_heading = CLUSTERS)]
     #[serde(rename = "data_mib", deserialize_with = "json::input_entries")]
-    #[schemars(with = "HashMap<String, json::SafeInteger>")]
+    #[schemars(with = "HashMap<String, u64>")]
     #[schemars(description = "Data sets that it copies where a cluster lacks them, which counts as waiting")]
     pub data: Vec<Input<(String, u64)>>,
     /// Take it back from a partner that is silent for so long, at least 30s; there it is ended before [default: never]

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use proto::json::spelled;
+use crate::view::spelled;
 use proto::v1;
 
 use super::{GpuCount, defaults, format_mount, format_price};

@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
-use super::json;
+use crate::schema::request_conventions;
 
 /// Ten years.
 pub(super) const MAX_DURATION_MS: u64 = 315_360_000_000;
@@ -16,13 +16,12 @@ pub(super) const MAX_DURATION_MS: u64 = 315_360_000_000;
 /// A job that another one waits for
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "Parent", extend("examples" = [{"job": 17, "kind": "afterok"}]), transform = json::normalize)]
+#[schemars(rename = "Parent", extend("examples" = [{"job": 17, "kind": "afterok"}]), transform = request_conventions)]
 pub struct Dependency {
     /// It has succeeded; has ended; has not succeeded; its task of the same index has succeeded; has started
     #[schemars(extend("enum" = Dependency::KINDS))]
     pub kind: String,
     /// Its id
-    #[schemars(range(max = json::MAX_SAFE_INTEGER))]
     pub job: u64,
     /// With after: how long after the start
     #[serde(default)]

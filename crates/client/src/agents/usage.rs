@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use api_model::view;
 use futures::{StreamExt, stream};
 use proto::v1::agent_logs_client::AgentLogsClient;
 use proto::{Client, v1};
@@ -73,7 +74,7 @@ impl NodeUsage {
     /// A stable format, as that of the job.
     pub fn json(&self) -> Value {
         let gpus = self.gpus.iter().map(|(slot, uuid)| (*slot, uuid.as_str()));
-        proto::json::job_usage(&self.node, gpus, self.told.as_ref().map_err(|why| *why))
+        view::to_json(view::NodeUsage::new(&self.node, gpus, self.told.as_ref().map_err(|why| *why)))
     }
 }
 

@@ -1,7 +1,7 @@
 //! When the newest attempt of a job started, and how long it has run.
 
-pub use proto::json::Clock;
-use proto::json::Ran;
+pub use api_model::view::Clock;
+use api_model::view::Ran;
 use proto::{Client, v1};
 
 pub async fn attempt_times(client: &Client, job: &v1::Job) -> Option<Ran> {

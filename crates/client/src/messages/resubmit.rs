@@ -7,7 +7,7 @@ use super::out_of_memory;
 use super::outcome::is_skipped_alone;
 use crate::job::environment::{VIRTUAL_ENV_ROOTS, is_activated};
 use crate::job::{default_name, flags};
-use crate::output::humanize::{labelled, numbered, quoted, signal_name, spelled};
+use crate::output::humanize::quoted;
 
 /// Leaves out the environment, times and dependencies. A job that ran out of memory gets more. `None` for a job that read
 /// input piped to `ares run`, or was typed to.

@@ -2,11 +2,10 @@
 
 use std::collections::HashMap;
 
-pub use proto::json::spelled;
-
 use crate::output;
 use crate::values::here;
 
+pub use api_model::view::spelled;
 /// Words quoted for a shell. Control characters are escaped, so that a terminal shows them and does not interpret them.
 pub fn quoted<'a>(words: impl IntoIterator<Item = &'a (impl AsRef<str> + ?Sized + 'a)>) -> String {
     let one = |word: &str| {

@@ -8,8 +8,8 @@ pub(crate) mod spreadsheet;
 use std::io::{IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+pub use api_model::view::time;
 use comfy_table::{ContentArrangement, Table, presets};
-pub use proto::json::time;
 use serde_json::Value;
 
 use crate::exit::{Failure, IO_ERROR};

@@ -102,7 +102,7 @@ fn more(job: &v1::Job) -> String {
 
 #[cfg(test)]
 mod tests {
-    use proto::json::Ran;
+    use api_model::view::Ran;
 
     use super::*;
 

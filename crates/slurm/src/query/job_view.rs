@@ -2,12 +2,12 @@
 
 use std::collections::HashMap;
 
+use api_model::view::{self, Ran};
 use client::array::{all_indexes, never_started, nth_of, unheld};
 use client::output::humanize::{numbered, parent};
 use client::partitions;
 use job_runtime::output_pattern::expand_pattern;
 use job_runtime::slurm_env::hostlist;
-use proto::json::{self, Ran};
 use proto::v1;
 
 use super::labels;
@@ -112,7 +112,7 @@ impl SlurmJob {
     }
 
     fn new(mut job: v1::Job, ran: Option<Ran>, now_ms: i64) -> Self {
-        let gpus = json::gpus(&job).unwrap_or_default();
+        let gpus = view::gpus(&job).unwrap_or_default();
         let mut spec = job.spec.take().unwrap_or_default();
         let (shape, mut body) = (spec.shape.take().unwrap_or_default(), spec.body.take().unwrap_or_default());
         let attached = body.attached.take().unwrap_or_default();
@@ -163,7 +163,7 @@ impl SlurmJob {
         let unix_ms =
             |clock_ms: u64| Some(self.ran?.started_unix_ms - i64::try_from(newest_ms.checked_sub(clock_ms)?).ok()?);
         let row = |(at, attempt): (usize, &v1::Attempt)| {
-            let run_ms = json::run_ms(attempt);
+            let run_ms = view::run_ms(attempt);
             let started = unix_ms(attempt.started_clock_ms).filter(|_| attempt.started_clock_ms > 0);
             let job = v1::Job {
                 attempt: attempt.attempt,

@@ -3,11 +3,11 @@
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 
+use api_model::view::Ran;
 use client::array::{intersection, read};
 use client::connect::calls::read_mode;
 use client::connect::run_time::Clock;
 use client::selectors::{BULK_PAGE_SIZE, JobQuery};
-use proto::json::Ran;
 use proto::{Client, reason, v1};
 
 use super::job_view::SlurmJob;

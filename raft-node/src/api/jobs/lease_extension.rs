@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use api_model::view;
 use proto::{error, v1};
 use statemachine::{Command, NodeId, Token};
 use tonic::Status;
@@ -38,7 +39,7 @@ impl Api {
         for tokens in tokens.chunks(MAX_LEASES_PER_COMMAND) {
             self.commit(None, author.actor(), Command::ExtendLeases { tokens: tokens.to_vec(), ttl_ms }).await?;
         }
-        let change = format!("{} extended to at least {}", tokens.len(), proto::json::spelled(ttl_ms));
+        let change = format!("{} extended to at least {}", tokens.len(), view::spelled(ttl_ms));
         author.log(&format!("leases: {change}"));
         self.record(author.actor(), "leases", change);
         // Deadlines move with the next heartbeat, and the operator may stop the replicas as soon as this returns.

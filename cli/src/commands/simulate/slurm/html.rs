@@ -1,9 +1,9 @@
 //! The comparison as one self-contained HTML page, which explains itself. It has no script and loads nothing.
 
 use trace_simulator::slurm::{ComparedJob, Comparison, Group, GroupBy};
-use web::look::STYLE;
-use web::look::grouped;
-use web::look::plots::{Axis, Series, escaped, lines, rounded_up};
+use web::theme::STYLE;
+use web::theme::grouped;
+use web::theme::plots::{Axis, Series, escaped, lines, rounded_up};
 
 use super::report::{ASSUMPTIONS, about, cells, change, describe, extremes, heads, totals, unit};
 use crate::commands::simulate::plots::{days, distribution, longest, means, percent, span};

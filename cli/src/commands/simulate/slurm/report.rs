@@ -6,7 +6,7 @@ use jiff::civil::DateTime;
 use jiff::tz::Offset;
 use serde_json::{Value, json};
 use trace_simulator::slurm::{Caveat, Change, Comparison, Group, GroupBy, Treatment, Usage, WaitStats};
-use web::look::grouped;
+use web::theme::grouped;
 
 use crate::commands::simulate::plots::span;
 

@@ -3,8 +3,9 @@
 
 use trace_simulator::schedule::{Metrics, Schedule};
 use trace_simulator::trace::Trace;
-use web::look::plots::{Axis, Series, bars, escaped, lines, rounded_up};
-use web::look::{STYLE, grouped};
+use web::theme::STYLE;
+use web::theme::grouped;
+use web::theme::plots::{Axis, Series, bars, escaped, lines, rounded_up};
 
 use super::experiment::{Experiment, Measurement};
 use crate::commands::simulate::plots::{days, distribution, longest, means, percent, span};

@@ -2,7 +2,7 @@
 
 use client::output;
 use serde_json::{Map, Value, json};
-use web::look::grouped;
+use web::theme::grouped;
 
 use super::experiment::{Experiment, Measurement, PolicyResult};
 

@@ -7,7 +7,8 @@ pub mod quorum;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use proto::{Client, Patience, Secret, json, names, reason, v1};
+use api_model::view;
+use proto::{Client, Patience, Secret, names, reason, v1};
 
 use crate::connect::calls::{STATUS_TIMEOUT, leader_status, status_of};
 use crate::connect::{address, client, client_with_token, runtime, servers, timeout};
@@ -138,7 +139,7 @@ fn level(global: &Global, to: u32) -> Outcome {
         Row {
             name: replica.replica_id.to_string(),
             cells: vec![replica.replica_id.to_string(), replica.api_addr.clone(), knows, reply.level.to_string()],
-            json: json::replica_level(replica, reply.level),
+            json: view::to_json(view::ReplicaLevel::new(replica, reply.level)),
         }
     });
     output::rows(global.output, &["REPLICA", "API", "KNOWS", "CLUSTER USES"], rows.collect());
@@ -361,7 +362,7 @@ fn status_row(
                     _ => String::new(),
                 },
             ],
-            json: json::status(address, status),
+            json: view::to_json(view::ReplicaStatus::new(address, status)),
         },
         Err(error) => {
             let (role, note) = match error {
@@ -397,7 +398,7 @@ fn print_members(members: &[v1::Member], format: output::Format) {
             // Only the leader knows it, and only for members that it has heard.
             if member.matched_index == 0 { String::new() } else { member.matched_index.to_string() },
         ],
-        json: json::member(member),
+        json: view::to_json(view::Member::new(member)),
     });
     output::rows(format, &["REPLICA", "KIND", "API", "RAFT", "MATCHED"], rows.collect());
 }

@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use api_model::view;
 use proto::v1;
 
 use crate::connect::calls::read_mode;
@@ -62,9 +63,11 @@ pub fn run(args: Args, global: Global) -> Outcome {
     }
     match global.output {
         Format::Json => output::json(&serde_json::Value::Array(
-            kvs.iter().map(|kv| proto::json::key_value(kv, args.keys_only)).collect(),
+            kvs.iter().map(|kv| view::to_json(view::KeyValue::new(kv, args.keys_only))).collect(),
         )),
-        Format::Jsonl => kvs.iter().for_each(|kv| println!("{}", proto::json::key_value(kv, args.keys_only))),
+        Format::Jsonl => {
+            kvs.iter().for_each(|kv| println!("{}", view::to_json(view::KeyValue::new(kv, args.keys_only))))
+        }
         Format::Name => kvs.iter().for_each(|kv| println!("{}", kv.key)),
         Format::Table if args.keys_only => kvs.iter().for_each(|kv| println!("{}", kv.key)),
         Format::Table => kvs.iter().for_each(|kv| println!("{}\n{}", kv.key, kv.value)),

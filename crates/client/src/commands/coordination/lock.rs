@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use api_model::view;
 use job_runtime::huge_pages;
 use proto::{Client, v1};
 use serde_json::json;
@@ -101,7 +102,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 let reply = client.validate(v1::ValidateRequest { name: name.clone(), token }).await?;
                 match global.output {
                     Format::Table | Format::Name => println!("{}", if reply.held { "held" } else { "not held" }),
-                    _ => output::json(&proto::json::validated(&reply)),
+                    _ => output::json(&view::to_json(view::LockStatus::new(&reply))),
                 }
                 Ok(if reply.held { ExitCode::SUCCESS } else { ExitCode::from(CONFLICT) })
             }

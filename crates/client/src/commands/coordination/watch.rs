@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use api_model::view;
 use proto::v1;
 use tokio_stream::StreamExt;
 
@@ -85,7 +86,7 @@ fn is_final(error: &proto::Error) -> bool {
 
 fn print(event: &v1::KeyEvent, keys_only: bool, format: Format) {
     match format {
-        Format::Json | Format::Jsonl => println!("{}", proto::json::key_event(event)),
+        Format::Json | Format::Jsonl => println!("{}", view::to_json(view::KeyEvent::new(event))),
         Format::Name => println!("{}", event.key),
         Format::Table => {
             let kind = if event.deleted { "DELETE" } else { "PUT" };

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use api_model::view;
 use evidence::{Counterexample, Counts, Judgement};
 use proto::v1::audit_client::AuditClient;
 use proto::{Client, Identity, reason, v1};
@@ -166,7 +167,11 @@ fn row((member, answer): &MemberResponse) -> Row {
                 &reply.digest,
                 note,
             ];
-            Row { cells: cells.map(str::to_owned).to_vec(), json: proto::json::verified(member, reply), name }
+            Row {
+                cells: cells.map(str::to_owned).to_vec(),
+                json: view::to_json(view::Verification::new(member, reply)),
+                name,
+            }
         }
         Err(error) => Row {
             cells: [&name, &member.api_addr, "", "", "", "", "", &error.to_string()].map(str::to_owned).to_vec(),

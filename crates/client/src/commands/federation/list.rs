@@ -3,12 +3,13 @@
 use std::process::ExitCode;
 
 use api_model::request::format_price;
+use api_model::view;
 use proto::v1;
 
 use crate::connect::{client, runtime};
 use crate::exit::Outcome;
 use crate::global::Global;
-use crate::output::{Format, Row, self};
+use crate::output::{self, Format, Row};
 
 const HEADS: [&str; 9] = ["NAME", "REGION", "STATE", "GPUS FREE/ALL", "RUNNING", "WAITING", "LENT", "GUESTS", "HEARD"];
 
@@ -61,7 +62,7 @@ fn row(known: &v1::KnownCluster) -> Row {
         known.guests.to_string(),
         heard,
     ];
-    Row { name: summary.name, cells, json: proto::json::known_cluster(known) }
+    Row { name: summary.name, cells, json: view::to_json(view::KnownCluster::new(known)) }
 }
 
 fn remarks(known: &v1::KnownCluster) -> Vec<String> {

@@ -10,11 +10,11 @@ use api_model::request::parse_price;
 use proto::{Client, Secret, reason, v1};
 use serde_json::json;
 
-use crate::connect::{address, client, client_with_token, reachable, runtime};
 use crate::connect::feature_level::needs_level;
+use crate::connect::{address, client, client_with_token, reachable, runtime};
 use crate::exit::{FAILURE, Failure, Outcome};
 use crate::global::Global;
-use crate::output::{Format, self};
+use crate::output::{self, Format};
 use invitation::Invitation;
 
 #[derive(Debug, clap::Args)]

@@ -3,23 +3,23 @@
 use std::process::ExitCode;
 
 use api_model::request::{Flags, format_mount};
+use api_model::view::{self, Ran, run_ms};
 use proto::v1;
-use proto::json::{Ran, run_ms};
 
-use crate::array;
 use crate::agents::output_location::{AGENT_TIMEOUT, locate_output};
-use crate::agents::usage::{NodeUsage, measure, self};
-use crate::connect::{client, run_time, runtime};
+use crate::agents::usage::{self, NodeUsage, measure};
+use crate::array;
 use crate::connect::calls::{known, read_mode};
+use crate::connect::{client, run_time, runtime};
 use crate::exit::{Failure, NOT_ALLOWED, NOT_FOUND, Outcome};
 use crate::global::Global;
-use crate::messages::{draining, failed_tasks, out_of_memory, partners, resubmit, unreachable_nodes};
 use crate::messages::attempts::placement;
 use crate::messages::outcome::why_ended;
 use crate::messages::pending_reason::reason;
 use crate::messages::resources::{describe_shape, each_rank};
-use crate::output::{Format, self};
+use crate::messages::{draining, failed_tasks, out_of_memory, partners, resubmit, unreachable_nodes};
 use crate::output::humanize::{labelled, moment, numbered, quoted, signal_name, span};
+use crate::output::{self, Format};
 use crate::selectors::OneJob;
 
 #[derive(Debug, clap::Args)]
@@ -83,7 +83,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     })?;
     match global.output {
         Format::Json | Format::Jsonl => {
-            let mut shown = proto::json::job_that_ran(&job, ran);
+            let mut shown = view::to_json(view::Job::with_run_time(&job, ran));
             shown["output"] = output.map_or(serde_json::Value::Null, |output| output.json());
             shown["usage"] = uses.iter().map(NodeUsage::json).collect();
             output::json(&shown);

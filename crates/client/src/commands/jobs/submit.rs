@@ -5,6 +5,7 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 
 use api_model::request::defaults::RETRIES;
+use api_model::view;
 use proto::{Client, v1};
 
 use crate::array;
@@ -159,7 +160,7 @@ impl Submission<'_> {
         let why = self.why(job_id, format, has_reader).await;
         match format {
             Format::Json | Format::Jsonl => {
-                let answer = proto::json::submitted(reply, &self.request_id, &body.cwd, why.as_ref());
+                let answer = view::to_json(view::Submitted::new(reply, &self.request_id, &body.cwd, why.as_ref()));
                 tell(job_id, &output::document(&answer))?;
             }
             _ => {
@@ -262,7 +263,7 @@ fn tell(job_id: u64, answer: &str) -> Result<(), Failure> {
 
 fn preview(why: &v1::Why, format: Format) -> ExitCode {
     match format {
-        Format::Json | Format::Jsonl => output::json(&proto::json::why(why)),
+        Format::Json | Format::Jsonl => output::json(&view::to_json(view::Why::new(why))),
         Format::Name => println!("{}", why.code),
         Format::Table => lines(why).iter().for_each(|line| println!("{line}")),
     }

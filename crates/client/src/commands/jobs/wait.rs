@@ -4,8 +4,9 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use api_model::view;
 use jiff::Timestamp;
-use proto::{Client, json, v1};
+use proto::{Client, v1};
 
 use crate::array::{all_indexes, label};
 use crate::connect::calls::tasks_that_ended;
@@ -149,9 +150,9 @@ async fn wait_for_all(follower: &Follower, jobs: &[JobRef], format: output::Form
         };
         let job = seen_until_ended(follower, job_id, false, see).await?;
         match format {
-            output::Format::Json => ended.push(json::job(&job)),
+            output::Format::Json => ended.push(view::to_json(view::Job::new(&job))),
             output::Format::Jsonl if is_read => {
-                is_read = output::while_read(format!("{}\n", json::job(&job)).as_bytes()).is_ok();
+                is_read = output::while_read(format!("{}\n", view::to_json(view::Job::new(&job))).as_bytes()).is_ok();
                 if !is_read {
                     eprintln!("Nothing reads this output any more. This command waits on, for its exit code.");
                 }

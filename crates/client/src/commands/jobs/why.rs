@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use api_model::view;
 use proto::v1;
 
 use crate::array::label;
@@ -48,9 +49,9 @@ pub fn run(args: OneJob, global: Global) -> Outcome {
     })?;
     match global.output {
         Format::Json | Format::Jsonl => {
-            let mut json = proto::json::why(&why);
+            let mut json = view::to_json(view::Why::new(&why));
             if why.has_partners {
-                let starts = starts.iter().map(|start| proto::json::start_elsewhere(start, why.now_unix_ms));
+                let starts = starts.iter().map(|start| view::to_json(view::RemoteStart::new(start, why.now_unix_ms)));
                 json["elsewhere"] = starts.collect();
             }
             output::json(&json)

@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use api_model::view;
 use proto::{Client, reason, v1};
 use scheduling::explain::why::gpus_back;
 use statemachine::nodes::fit::LIVES;
@@ -75,7 +76,11 @@ fn row(node: &v1::Node, format: Format) -> Row {
             reason.collect::<Vec<_>>().join("; "),
         ],
         // With thousands of machines it would take a third of the time of a table.
-        json: if matches!(format, Format::Json | Format::Jsonl) { proto::json::node(node) } else { Default::default() },
+        json: if matches!(format, Format::Json | Format::Jsonl) {
+            view::to_json(view::Node::new(node))
+        } else {
+            Default::default()
+        },
     }
 }
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use proto::json;
+use api_model::view;
 
 use crate::connect::calls::{named, no_node};
 use crate::connect::{client, runtime};
@@ -18,8 +18,8 @@ pub fn of_node(name: &str, global: &Global) -> Outcome {
     let node = nodes.into_iter().find(|node| node.name == name).ok_or_else(|| no_node(name))?;
     let links = node.links.clone().unwrap_or_default();
     if matches!(global.output, Format::Json | Format::Jsonl) {
-        let mut value = json::node(&node);
-        value["links"] = json::links(&links);
+        let mut value = view::to_json(view::Node::new(&node));
+        value["links"] = view::to_json(view::Links::new(&links));
         output::json(&value);
         return Ok(ExitCode::SUCCESS);
     }
@@ -50,7 +50,7 @@ pub fn of_node(name: &str, global: &Global) -> Outcome {
     }
     output::table(&["GPU", "TYPE", "MEMORY", "NUMA", "HEALTH", "HELD BY"], rows);
     let gpus = links.gpus as usize;
-    print_matrix(gpus, |a, b| json::link_word(&links, a, b));
+    print_matrix(gpus, |a, b| view::link_word(&links, a, b));
     println!(
         "NVLink {} a link{}, PCIe {}, between sockets {}",
         bandwidth(links.nvlink_mbps_per_link),

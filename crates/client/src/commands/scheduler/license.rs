@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use api_model::view;
 use proto::v1;
 use serde_json::json;
 
@@ -74,7 +75,7 @@ fn list(global: &Global) -> Outcome {
     let rows = reply.licenses.iter().map(|license| Row {
         name: license.name.clone(),
         cells: vec![license.name.clone(), license.count.to_string(), license.held.to_string()],
-        json: proto::json::license(license),
+        json: view::to_json(view::License::new(license)),
     });
     output::rows(global.output, &["LICENSE", "COUNT", "IN USE"], rows.collect());
     Ok(ExitCode::SUCCESS)

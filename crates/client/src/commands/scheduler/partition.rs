@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use api_model::view;
 use proto::v1;
 use serde_json::json;
 
@@ -126,7 +127,7 @@ fn list(global: &Global) -> Outcome {
             limit(partition.max_limit_ms),
             machines(partition),
         ],
-        json: proto::json::partition(partition),
+        json: view::to_json(view::Partition::new(partition)),
     });
     output::rows(global.output, &["PARTITION", "DEFAULT", "LIMIT", "LONGEST", "MACHINES"], rows.collect());
     if global.output == Format::Table && reply.partitions.is_empty() {

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use proto::json::{self, or_never};
+use api_model::view::{self, or_never};
 use proto::v1;
 
 use crate::connect::calls::read_mode;
@@ -141,7 +141,7 @@ fn show(global: &Global) -> Outcome {
     let request = v1::GetPolicyRequest { read: read_mode(false) };
     let policy = runtime()?.block_on(client(global)?.get_policy(request))?;
     match global.output {
-        Format::Json | Format::Jsonl => output::json(&json::policy(&policy)),
+        Format::Json | Format::Jsonl => output::json(&view::to_json(view::Policy::new(&policy))),
         Format::Name => println!("{}", policy.order),
         Format::Table => {
             println!("Order         {}", policy.order);

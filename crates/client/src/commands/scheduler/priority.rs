@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use api_model::view;
 use proto::v1;
 use serde_json::json;
 
@@ -103,7 +104,7 @@ fn list(global: &Global) -> Outcome {
             yes(priority.preemptible),
             if priority.tenants.is_empty() { "all".to_owned() } else { priority.tenants.join(",") },
         ],
-        json: proto::json::priority(priority),
+        json: view::to_json(view::Priority::new(priority)),
     });
     output::rows(global.output, &["PRIORITY", "VALUE", "PREEMPTS", "PREEMPTIBLE", "TENANTS"], rows.collect());
     Ok(ExitCode::SUCCESS)

@@ -3,7 +3,7 @@
 
 use std::process::ExitCode;
 
-use proto::json::{self, reservation_state};
+use api_model::view::{self, reservation_state};
 use proto::v1;
 use serde_json::json;
 
@@ -176,7 +176,7 @@ fn create(asked: Create, global: &Global) -> Outcome {
         eprintln!("{} of others there now; {then}.", counted(made.strangers, "attempt"));
     }
     match global.output {
-        Format::Json | Format::Jsonl => output::json(&json::reservation(&made)),
+        Format::Json | Format::Jsonl => output::json(&view::to_json(view::Reservation::new(&made))),
         Format::Name => println!("{name}"),
         Format::Table => {}
     }
@@ -202,7 +202,7 @@ fn list(global: &Global) -> Outcome {
             window.strangers.to_string(),
             window.reason.clone(),
         ],
-        json: json::reservation(window),
+        json: view::to_json(view::Reservation::new(window)),
     });
     let heads = ["RESERVATION", "STATE", "START", "END", "FOR", "NODES", "STRANGERS", "REASON"];
     output::rows(global.output, &heads, rows.collect());
@@ -216,7 +216,7 @@ fn show(name: &str, global: &Global) -> Outcome {
             .advise("ares reservation list has those that have not ended")
     })?;
     match global.output {
-        Format::Json | Format::Jsonl => output::json(&json::reservation(&window)),
+        Format::Json | Format::Jsonl => output::json(&view::to_json(view::Reservation::new(&window))),
         Format::Name => println!("{name}"),
         Format::Table => {
             let lines = [

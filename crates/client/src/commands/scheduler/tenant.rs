@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::process::ExitCode;
 
+use api_model::view;
 use proto::v1;
 use serde_json::json;
 
@@ -307,7 +308,7 @@ fn list(global: &Global) -> Outcome {
             tenant.running_jobs.to_string(),
             tenant.live_jobs.saturating_sub(tenant.running_jobs).to_string(),
         ],
-        json: proto::json::tenant(tenant),
+        json: view::to_json(view::Tenant::new(tenant)),
     });
     output::rows(global.output, &heads, rows.collect());
     Ok(ExitCode::SUCCESS)
@@ -321,7 +322,7 @@ fn show(name: &str, global: &Global) -> Outcome {
         );
     };
     match global.output {
-        Format::Json | Format::Jsonl => output::json(&proto::json::tenant(tenant)),
+        Format::Json | Format::Jsonl => output::json(&view::to_json(view::Tenant::new(tenant))),
         Format::Name => println!("{name}"),
         Format::Table => {
             let limit_of = |ms: u64| if ms == 0 { "none".to_owned() } else { age(ms) };
@@ -361,7 +362,7 @@ fn promised(tenant: &v1::Tenant) -> String {
     match tenant.start_within_ms {
         0 => "nothing".to_owned(),
         ms => {
-            format!("{} of its jobs start within {}", values::percent(tenant.start_share_ppm), proto::json::spelled(ms))
+            format!("{} of its jobs start within {}", values::percent(tenant.start_share_ppm), view::spelled(ms))
         }
     }
 }
@@ -417,7 +418,7 @@ pub fn share(_: ShareArgs, global: Global) -> Outcome {
             owed(tenant),
             uses(tenant),
         ],
-        json: proto::json::tenant(tenant),
+        json: view::to_json(view::Tenant::new(tenant)),
     });
     output::rows(global.output, &heads, rows.collect());
     if global.output == Format::Table {

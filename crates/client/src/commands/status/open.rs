@@ -6,7 +6,7 @@ use std::process::{ExitCode, Stdio};
 use proto::v1;
 use serde_json::json;
 use tokio::net::TcpListener;
-use web::dashboard::open::Window;
+use web::local::LocalDashboard;
 
 use crate::connect::{client, runtime, shown_user};
 use crate::exit::{FAILURE, Failure, Outcome};
@@ -50,7 +50,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         })?;
         // The pages tell of these.
         (client.on_silence, client.on_stranger) = (None, None);
-        let window = Window::new(listener.local_addr()?, client, user.clone(), job)?;
+        let window = LocalDashboard::new(listener.local_addr()?, client, user.clone(), job)?;
         match global.output {
             Format::Json | Format::Jsonl => output::json(&json!({ "link": window.link(), "user": user })),
             Format::Table | Format::Name => println!("{}", window.link()),

@@ -234,7 +234,7 @@ pub const COLUMNS: &[Column<Row>] = &[
 
 #[cfg(test)]
 mod tests {
-    use proto::json::Ran;
+    use api_model::view::Ran;
 
     use super::*;
     use crate::format::table::Table;

@@ -294,7 +294,7 @@ fn key(seen: &SlurmJob, letter: char) -> (i64, String) {
 
 #[cfg(test)]
 mod tests {
-    use proto::json::Ran;
+    use api_model::view::Ran;
     use proto::v1;
 
     use super::*;

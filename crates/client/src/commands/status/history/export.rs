@@ -5,7 +5,8 @@ use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use proto::{json, v1};
+use api_model::view;
+use proto::v1;
 use serde_json::json;
 use tokio_stream::StreamExt;
 
@@ -67,7 +68,7 @@ async fn write_events(client: &proto::Client, out: &mut impl Write, from: u64, t
         match stream.next().await {
             Some(Ok(reply)) => {
                 for event in reply.events.iter().filter(|_| reply.revision <= to) {
-                    writeln!(out, "{}", json::key_event(event))?;
+                    writeln!(out, "{}", view::to_json(view::KeyEvent::new(event)))?;
                     events += 1;
                 }
                 if reply.revision >= to {

@@ -1,6 +1,6 @@
 //! An ended job as a line: for people, programs and spreadsheets.
 
-use proto::json::{Ran, gpu_ms, gpus, time};
+use api_model::view::{Ran, gpu_ms, gpus, time};
 use proto::v1;
 use serde::Serialize;
 use serde_json::{Value, json};

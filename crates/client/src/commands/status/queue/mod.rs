@@ -5,9 +5,9 @@ mod live;
 
 use std::process::ExitCode;
 
+use api_model::view::{self, Ran, gpu_ms};
 use jiff::Timestamp;
 use proto::filter::PENDING;
-use proto::json::{Ran, gpu_ms};
 use proto::{Client, v1};
 
 use crate::array;
@@ -262,7 +262,7 @@ fn ends(job: &v1::Job, ran: Option<Ran>) -> String {
 
 /// The job's GPUs, or the range that it asks for until it has some.
 fn gpus(job: &v1::Job) -> String {
-    if let Some(gpus) = proto::json::gpus(job) {
+    if let Some(gpus) = view::gpus(job) {
         return gpus.to_string();
     }
     let shape = job.spec.as_ref().and_then(|spec| spec.shape.clone()).unwrap_or_default();
@@ -300,7 +300,7 @@ fn row(job: &v1::Job, ran: Option<Ran>, silent: &SilentNodes, long: bool) -> Row
         None if nodes.is_empty() => reason(job, now),
         None => nodes,
     });
-    Row { name: job.id.to_string(), cells, json: proto::json::job_that_ran(job, ran) }
+    Row { name: job.id.to_string(), cells, json: view::to_json(view::Job::with_run_time(job, ran)) }
 }
 
 #[cfg(test)]

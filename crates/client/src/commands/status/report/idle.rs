@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-use proto::{json, v1};
+use api_model::view;
+use proto::v1;
 
 use super::{PARTIAL, RenderedReport, sheet_of, texts};
 use crate::connect::{client, runtime};
@@ -35,8 +36,13 @@ pub fn run(args: Args, global: &Global) -> Outcome {
     };
     let report = runtime()?.block_on(client(global)?.get_idle(request))?;
     let rows: Vec<Row> = report.jobs.iter().map(row).collect();
-    RenderedReport { document: json::idle_report(&report), heads: texts(&HEADS), sheet: sheet_of(&KEYS, &rows), rows }
-        .print(global)?;
+    RenderedReport {
+        document: view::to_json(view::IdleReport::new(&report)),
+        heads: texts(&HEADS),
+        sheet: sheet_of(&KEYS, &rows),
+        rows,
+    }
+    .print(global)?;
     if global.asked == RequestedFormat::Table {
         eprintln!("{}", summary(&report));
     }
@@ -59,7 +65,7 @@ fn row(job: &v1::IdleJob) -> Row {
             output::age(i64::try_from(job.idle_ms).unwrap_or(i64::MAX)),
             job.nodes.join(","),
         ],
-        json: json::idle_job(job),
+        json: view::to_json(view::IdleJob::new(job)),
     }
 }
 
@@ -68,7 +74,7 @@ fn summary(report: &v1::IdleReport) -> String {
         return "No such job holds a GPU.".to_owned();
     }
     let lasting =
-        if report.for_ms == 0 { "at present".to_owned() } else { format!("for {}", json::spelled(report.for_ms)) };
+        if report.for_ms == 0 { "at present".to_owned() } else { format!("for {}", view::spelled(report.for_ms)) };
     let unknown = match report.unmeasured_gpus {
         0 => String::new(),
         count => format!("; no agent tells how busy {count} of the held ones are"),

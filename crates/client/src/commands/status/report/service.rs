@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use proto::json::{self, is_promise_kept, spelled};
+use api_model::view::{self, is_promise_kept, spelled};
 use proto::v1;
 
 use super::{Days, RenderedReport, from_to, sheet_of, texts};
@@ -59,7 +59,7 @@ pub fn run(args: Args, global: &Global) -> Outcome {
     })?;
     let rows: Vec<Row> = report.tenants.iter().map(row).collect();
     RenderedReport {
-        document: json::service_report(&report),
+        document: view::to_json(view::ServiceReport::new(&report)),
         heads: texts(&HEADS),
         sheet: sheet_of(&KEYS, &rows),
         rows,
@@ -95,6 +95,6 @@ fn row(service: &v1::TenantService) -> Row {
             judged(service.overdue.to_string()),
             or_none((service.target_ppm > 0).then(|| format!("{}{verdict}", percent(service.target_ppm)))),
         ],
-        json: json::tenant_service(service),
+        json: view::to_json(view::TenantService::new(service)),
     }
 }

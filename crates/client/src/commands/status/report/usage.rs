@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use proto::json::{self, usage_key, usage_name};
+use api_model::view::{self, usage_key, usage_name};
 use proto::v1;
 
 use super::{Days, PARTIAL, RenderedReport, from_to, texts};
@@ -84,13 +84,13 @@ fn printed(report: &v1::UsageReport) -> RenderedReport {
         Row {
             name: names(row).join(" "),
             cells: shown.chain(cells(&row.usage.unwrap_or_default())).collect(),
-            json: json::usage_row(row, &report.by),
+            json: view::to_json(view::Usage::new(row, &report.by)),
         }
     };
     let keys = report.by.iter().map(|by| usage_key(by)).chain(texts(&KEYS)).collect();
     let lines = report.rows.iter().map(|row| [names(row), figures(&row.usage.unwrap_or_default())].concat());
     RenderedReport {
-        document: json::usage_report(report),
+        document: view::to_json(view::UsageReport::new(report)),
         heads: report.by.iter().map(|by| by.replace('-', " ").to_ascii_uppercase()).chain(texts(&HEADS)).collect(),
         rows: report.rows.iter().map(row).collect(),
         sheet: std::iter::once(keys).chain(lines).collect(),

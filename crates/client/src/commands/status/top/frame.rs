@@ -1,7 +1,8 @@
 //! The lines of `ares top`. Cells of the map differ by their sign as by their colour.
 
+use api_model::view;
 use proto::v1;
-use web::dashboard::glance::{self, Mark, Tally, counted};
+use web::dashboard::summary::{self, Mark, Tally, counted};
 
 use crate::array::label;
 use crate::messages::pending_reason::reason;
@@ -50,7 +51,7 @@ impl<'a> Frame<'a> {
 
     /// The overview has at most `rows` lines, if these are enough for its head; the others have all.
     pub(super) fn lines(&self, shown: Pane, rows: usize) -> Vec<String> {
-        let sentence = wrapped(&glance::sentence(self.overview), if self.cuts { self.columns } else { usize::MAX });
+        let sentence = wrapped(&summary::sentence(self.overview), if self.cuts { self.columns } else { usize::MAX });
         let mut lines: Vec<String> = sentence.iter().map(|line| self.styled(BOLD, line)).collect();
         let left = |lines: &[String]| rows.saturating_sub(lines.len() + 1);
         let add = |lines: &mut Vec<String>, more: Vec<String>| {
@@ -103,10 +104,10 @@ impl<'a> Frame<'a> {
     }
 
     fn troubles(&self, most: usize) -> Vec<String> {
-        let troubled = glance::troubled(&self.overview.machines);
+        let troubled = summary::troubled(&self.overview.machines);
         let line = |machine: &&v1::MachineGlance| {
             let mark = Mark::of_machine(machine);
-            let told = format!("  {} is {}: {}", machine.name, mark.word(), glance::trouble(machine));
+            let told = format!("  {} is {}: {}", machine.name, mark.word(), summary::trouble(machine));
             format!("{}{}", self.cells(&[mark]), self.fitted(&told).strip_prefix(' ').unwrap_or_default())
         };
         let more = troubled.len().saturating_sub(most);
@@ -116,7 +117,7 @@ impl<'a> Frame<'a> {
 
     /// The finest map that has at most so many lines: of GPUs, of machines, or of racks.
     fn map(&self, rows: usize) -> Vec<String> {
-        let (machines, parts) = (&self.overview.machines, glance::parts(&self.overview.machines));
+        let (machines, parts) = (&self.overview.machines, summary::parts(&self.overview.machines));
         let fits = |lines: &Vec<String>| lines.len() <= rows;
         let of_gpus = || {
             let gpus = |machine: &v1::MachineGlance| match machine.gpus.is_empty() {
@@ -126,11 +127,11 @@ impl<'a> Frame<'a> {
             self.grid("a GPU", machines.iter().map(|machine| (&*machine.name, gpus(machine))).collect())
         };
         let of_machines = || {
-            let marks = |part: &glance::Part<'_>| part.machines.iter().map(Mark::of_machine).collect();
+            let marks = |part: &summary::Part<'_>| part.machines.iter().map(Mark::of_machine).collect();
             self.grid("a machine", parts.iter().map(|part| (&*part.name, marks(part))).collect())
         };
         let of_racks = || self.grid("a rack, by its worst machine", vec![("", parts.iter().map(mark_of).collect())]);
-        let finest = (machines.len() <= glance::IN_DETAIL).then(of_gpus).filter(fits);
+        let finest = (machines.len() <= summary::IN_DETAIL).then(of_gpus).filter(fits);
         finest.or_else(|| Some(of_machines()).filter(fits)).unwrap_or_else(of_racks)
     }
 
@@ -169,10 +170,10 @@ impl<'a> Frame<'a> {
                 cut(job.spec.as_ref().map_or("", |spec| &spec.name), MAX_NAME_CHARS),
                 cut(&job.user, MAX_NAME_CHARS),
                 job.state.clone(),
-                proto::json::gpus(job).map_or("?".to_owned(), |gpus| gpus.to_string()),
+                view::gpus(job).map_or("?".to_owned(), |gpus| gpus.to_string()),
                 match job.latest_start_unix_ms {
                     0 => (if job.reason_code.is_empty() { "-" } else { "?" }).to_owned(),
-                    start => glance::within(start, now),
+                    start => summary::within(start, now),
                 },
                 if job.reason.is_empty() { nodes.join(",") } else { reason(job, now) },
             ]
@@ -191,7 +192,7 @@ impl<'a> Frame<'a> {
     }
 }
 
-fn mark_of(part: &glance::Part<'_>) -> Mark {
+fn mark_of(part: &summary::Part<'_>) -> Mark {
     let tally = Tally::of_machines(part.machines);
     let marks: Vec<Mark> = tally.present().map(|(mark, _)| mark).collect();
     match marks[..] {

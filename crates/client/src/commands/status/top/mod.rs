@@ -10,7 +10,7 @@ use proto::{Client, v1};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
-use web::dashboard::glance::{self, Mark, Tally};
+use web::dashboard::summary::{self, Mark, Tally};
 
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, INTERRUPTED, Outcome};
@@ -48,7 +48,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         match (screen, global.output) {
             (Some(screen), _) => return live(client, overview, &screen).await,
             (None, Format::Json | Format::Jsonl) => output::json(&document(&overview)),
-            (None, Format::Name) => println!("{}", glance::sentence(&overview)),
+            (None, Format::Name) => println!("{}", summary::sentence(&overview)),
             (None, Format::Table) => {
                 let is_terminal = std::io::stdout().is_terminal();
                 let frame = Frame::new(&overview, if is_terminal { size().0 } else { PRINTED.0 }, is_terminal);
@@ -67,7 +67,7 @@ fn document(overview: &v1::Overview) -> serde_json::Value {
     let gpus = Tally::of_gpus(&overview.machines);
     let count = |jobs: &Option<v1::JobsGlance>| jobs.as_ref().map_or(0, |jobs| jobs.count);
     json!({
-        "sentence": glance::sentence(overview),
+        "sentence": summary::sentence(overview),
         "time": output::time(overview.now_unix_ms),
         "machines": overview.machines.len(),
         "gpus": {

@@ -1,0 +1,95 @@
+//! The `array` key of a job: an array's progress, or a task's position in its array.
+
+use proto::v1;
+use schemars::JsonSchema;
+use serde::Serialize;
+use serde_json::Value;
+
+use super::format::non_empty;
+
+// Exactly one field is set. An enum would turn the released schema, a single object, into `anyOf`.
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct Array {
+    #[serde(flatten)]
+    pub task: Option<ArrayTask>,
+    #[serde(flatten)]
+    pub progress: Option<ArrayProgress>,
+}
+
+impl Array {
+    pub fn new(job: &v1::Job) -> Option<Self> {
+        Some(match job.array_job_id {
+            0 => Self { task: None, progress: Some(ArrayProgress::new(job, job.array.as_ref()?)) },
+            _ => Self { task: Some(ArrayTask::new(job)), progress: None },
+        })
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct ArrayTask {
+    pub job: u64,
+    pub index: u32,
+    /// What a task is about: its value of items, with integers beyond 64 bits rounded, or its line as a string; null
+    /// without either.
+    pub item: Value,
+    /// Its value of items as exact JSON text; null without one.
+    pub item_json: Option<String>,
+}
+
+impl ArrayTask {
+    pub fn new(job: &v1::Job) -> Self {
+        let parsed = item_json(job).and_then(|text| serde_json::from_str(text).ok());
+        Self {
+            job: job.array_job_id,
+            index: job.array_index,
+            item: parsed.unwrap_or_else(|| non_empty(&job.item).into()),
+            item_json: item_json(job).map(str::to_owned),
+        }
+    }
+}
+
+/// The value of a list that a task is about, as its user wrote it.
+fn item_json(job: &v1::Job) -> Option<&str> {
+    let attached = job.spec.as_ref()?.body.as_ref()?.attached.as_ref()?;
+    (attached.json_items && !job.item.is_empty()).then_some(job.item.as_str())
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct ArrayProgress {
+    pub tasks: u32,
+    pub not_started: u32,
+    pub next_index: Option<u32>,
+    pub under_way: u32,
+    pub succeeded: u32,
+    pub failed: u32,
+    pub timed_out: u32,
+    pub cancelled: u32,
+    pub skipped: u32,
+    pub held: Vec<[u32; 2]>,
+    pub cancelled_before_start: Vec<[u32; 2]>,
+}
+
+impl ArrayProgress {
+    pub fn new(job: &v1::Job, progress: &v1::ArrayProgress) -> Self {
+        Self {
+            tasks: progress.tasks,
+            not_started: progress.left,
+            next_index: (progress.left > 0).then_some(progress.next_index),
+            under_way: progress.open,
+            succeeded: progress.succeeded,
+            failed: progress.failed,
+            timed_out: progress.timed_out,
+            cancelled: progress.cancelled,
+            skipped: progress.skipped,
+            held: index_ranges(&job.held_indexes),
+            cancelled_before_start: index_ranges(&job.cancelled_indexes),
+        }
+    }
+}
+
+pub fn index_ranges(ranges: &[v1::IndexRange]) -> Vec<[u32; 2]> {
+    ranges.iter().map(|range| [range.first, range.last]).collect()
+}

@@ -1,0 +1,153 @@
+//! A job's attempts, placement and result.
+
+use std::collections::HashMap;
+
+use proto::v1;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::format::{non_empty, non_zero, time, token};
+
+#[derive(Serialize, JsonSchema)]
+pub struct Attempt {
+    pub attempt: u32,
+    pub token: Option<String>,
+    pub verdict: String,
+    pub exit: Option<Exit>,
+    pub nodes: Vec<String>,
+    /// Cluster time: only its differences count.
+    pub granted_clock_ms: u64,
+    /// Cluster time: only its differences count.
+    pub started_clock_ms: u64,
+    /// Cluster time: only its differences count.
+    pub ended_clock_ms: u64,
+    pub text: Option<String>,
+    pub preemptor: Option<u64>,
+    pub lost_gpu_ms: u64,
+    pub cause: Option<String>,
+    pub peak_mem_mib: Option<u64>,
+    /// A rank in which a process was killed for lack of memory.
+    pub oom_killed_rank: Option<u32>,
+    pub cpu_ms: u64,
+    pub gpu_busy_pct: Option<u32>,
+    pub peak_gpu_mem_mib: Option<u64>,
+}
+
+impl Attempt {
+    pub fn new(attempt: &v1::Attempt) -> Self {
+        Self {
+            attempt: attempt.attempt,
+            token: token(attempt.token),
+            verdict: attempt.verdict.clone(),
+            exit: attempt.exit.as_ref().filter(|_| attempt.has_exit).map(Exit::new),
+            nodes: attempt.nodes.clone(),
+            granted_clock_ms: attempt.granted_clock_ms,
+            started_clock_ms: attempt.started_clock_ms,
+            ended_clock_ms: attempt.ended_clock_ms,
+            text: non_empty(&attempt.text),
+            preemptor: non_zero(attempt.preemptor_id),
+            lost_gpu_ms: attempt.lost_gpu_ms,
+            cause: non_empty(&attempt.cause),
+            peak_mem_mib: non_zero(attempt.peak_mem_mib),
+            oom_killed_rank: attempt.oom_killed_rank,
+            cpu_ms: attempt.cpu_ms,
+            gpu_busy_pct: attempt.gpu_busy_pct,
+            peak_gpu_mem_mib: non_zero(attempt.peak_gpu_mem_mib),
+        }
+    }
+}
+
+/// What one machine gives to a job; gpus are its slots there.
+#[derive(Serialize, JsonSchema)]
+pub struct Part {
+    pub node: String,
+    pub first_rank: u32,
+    pub ranks: u32,
+    pub gpus: Vec<u32>,
+    pub gpu_uuids: Vec<String>,
+    pub cores: u32,
+    pub mem_mib: u64,
+    pub devices: HashMap<String, Vec<u32>>,
+    pub state: String,
+}
+
+impl Part {
+    pub fn new(part: &v1::PlacedPart) -> Self {
+        Self {
+            node: part.node.clone(),
+            first_rank: part.first_rank,
+            ranks: part.ranks,
+            gpus: part.gpu_slots.clone(),
+            gpu_uuids: part.gpu_uuids.clone(),
+            cores: part.cores,
+            mem_mib: part.mem_mib,
+            devices: part.devices.iter().map(|(kind, devices)| (kind.clone(), devices.numbers.clone())).collect(),
+            state: part.state.clone(),
+        }
+    }
+}
+
+/// How the job ended.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "Result")]
+pub struct JobResult {
+    pub outcome: String,
+    pub token: Option<String>,
+    pub attempt: u32,
+    pub exit: Option<Exit>,
+    pub revision: u64,
+    pub time: String,
+    pub cause: Option<String>,
+    pub parent: Option<u64>,
+    pub cancelled_by: Option<String>,
+}
+
+impl JobResult {
+    pub fn new(result: &v1::Result) -> Self {
+        Self {
+            outcome: result.outcome.clone(),
+            token: token(result.token),
+            attempt: result.attempt,
+            exit: result.exit.as_ref().filter(|_| result.has_exit).map(Exit::new),
+            revision: result.revision,
+            time: time(result.unix_ms),
+            cause: non_empty(&result.cause),
+            parent: non_zero(result.parent_id),
+            cancelled_by: non_empty(&result.cancelled_by),
+        }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct Exit {
+    /// 0 also where a signal ended the process.
+    pub code: i32,
+    /// 0 = the process ended by itself.
+    pub signal: u32,
+}
+
+impl Exit {
+    pub fn new(exit: &v1::Exit) -> Self {
+        Self { code: exit.code, signal: exit.signal }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct Checkpoint {
+    pub path: String,
+    pub attempt: u32,
+    pub step: u64,
+    pub clock_ms: u64,
+}
+
+impl Checkpoint {
+    pub fn new(checkpoint: &v1::Checkpoint) -> Self {
+        Self {
+            path: checkpoint.path.clone(),
+            attempt: checkpoint.attempt,
+            step: checkpoint.step,
+            clock_ms: checkpoint.clock_ms,
+        }
+    }
+}

@@ -1,0 +1,431 @@
+//! A job.
+
+use std::collections::HashMap;
+
+use proto::v1;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::array::Array;
+use super::attempt::{Attempt, Checkpoint, JobResult, Part};
+use super::federation::{Loan, price};
+use super::format::{Timestamp, non_empty, non_zero, token};
+use super::run_time::{Ran, gpu_ms};
+
+pub const JOB_STATES: [&str; 11] = [
+    "PENDING",
+    "STARTING",
+    "RUNNING",
+    "RETRYING",
+    "PREEMPTED",
+    "LOST",
+    "SUCCEEDED",
+    "FAILED",
+    "CANCELLED",
+    "TIMED_OUT",
+    "SKIPPED",
+];
+
+/// A job, as `ares show JOB -o json` prints it, without where its output is.
+#[derive(Serialize, JsonSchema)]
+pub struct Job {
+    /// Its number; no other job has had it.
+    pub id: u64,
+    /// The name that it was given, or else that of the file that it runs.
+    pub name: String,
+    /// The progress of an array; for its tasks, the array and the index in it.
+    pub array: Option<Array>,
+    /// The user that submitted it.
+    pub user: String,
+    /// The tenant that it counts for.
+    pub tenant: String,
+    /// Always default: there is one queue.
+    pub queue: String,
+    /// Higher numbers go first.
+    pub priority: i32,
+    /// Among jobs of one priority lower numbers go first.
+    pub nice: i32,
+    /// The name of its priority; null if it has only a number.
+    pub priority_class: Option<String>,
+    /// SUCCEEDED and those behind it are final.
+    #[schemars(extend("enum" = JOB_STATES))]
+    pub state: String,
+    /// The verdict of its attempt while the processes end, such as CANCELLED.
+    pub ending: Option<String>,
+    /// Why it waits, in words.
+    pub reason: Option<String>,
+    /// The same as a stable code.
+    pub reason_code: Option<String>,
+    /// While it waits: its latest start if all others keep to their limits; null if that is not known.
+    pub latest_start: Option<Timestamp>,
+    /// The number of its newest attempt, from 1 on; 0 before the first.
+    pub attempt: u32,
+    /// The fencing token of the attempt that runs, as decimal text.
+    pub token: Option<String>,
+    /// How often it is tried again after failures of its own.
+    pub retries: Option<u32>,
+    /// How many of these are used.
+    pub retries_used: u32,
+    /// Attempts that were preempted for another job.
+    pub made_room: u32,
+    /// The newest checkpoint that an attempt recorded.
+    pub checkpoint: Option<Checkpoint>,
+    /// Longest run time of an attempt; 0 is no limit.
+    pub limit_ms: u64,
+    /// How long an attempt goes on without contact to the replicas.
+    pub lease_ttl_ms: u64,
+    /// From SIGTERM to SIGKILL.
+    pub kill_grace_ms: u64,
+    /// The signal that tells a preempted attempt to save its work; null is SIGTERM.
+    pub checkpoint_signal: Option<u32>,
+    /// The reservation on whose machines it runs.
+    pub reservation: Option<String>,
+    /// It starts no sooner.
+    pub begin: Option<Timestamp>,
+    /// It is cancelled if it can't end by then.
+    pub deadline: Option<Timestamp>,
+    /// The jobs that it waits for.
+    pub after: Vec<Dependency>,
+    /// The job that it runs again.
+    pub again_of: Option<u64>,
+    /// Other devices of each machine, and licenses of the cluster.
+    pub devices: HashMap<String, u32>,
+    /// Its labels, by which lists choose.
+    pub labels: HashMap<String, String>,
+    /// The program and its arguments.
+    pub command: Option<Vec<String>>,
+    /// The id of its submission.
+    pub request_id: Option<String>,
+    /// When the cluster accepted it.
+    pub submitted: Timestamp,
+    /// When it ended; null while it has not.
+    pub ended: Option<Timestamp>,
+    /// The machines of the attempt that runs; empty without one.
+    pub placement: Vec<Part>,
+    /// Why these GPUs were chosen, a line for each machine.
+    pub placement_why: Vec<String>,
+    /// How it ended; null while it has not.
+    pub result: Option<JobResult>,
+    /// Its attempts that are over, the oldest first; the last 20.
+    pub attempts: Vec<Attempt>,
+    /// The revision of its submission.
+    pub create_revision: u64,
+    /// The revision of its newest change.
+    pub mod_revision: u64,
+    /// Machines that it asks for; null leaves their number to the cluster.
+    pub nodes: Option<u32>,
+    /// Processes on each machine.
+    pub ranks_per_node: u32,
+    /// GPUs of each process; where nodes is null, ranks_per_node times this is its GPUs in all.
+    pub gpus_per_rank: u32,
+    /// For a range of GPUs: up to where gpus_per_rank is doubled.
+    pub most_gpus_per_rank: Option<u32>,
+    /// Acceptable types, the best first; empty is any.
+    pub gpu_types: Vec<String>,
+    /// Whether its machines may have GPUs of different types.
+    pub mix_types: bool,
+    /// Least bandwidth between its GPUs on a machine.
+    pub min_bandwidth_mbps: Option<u32>,
+    /// Cores of each process; null is a share by its GPUs, or 1.
+    pub cores_per_rank: Option<u32>,
+    /// Memory of each process; null is a share by its GPUs, or 1024.
+    pub mem_mib_per_rank: Option<u64>,
+    /// How close its machines are, such as rack:require.
+    pub topology: Option<String>,
+    /// Machines by their labels.
+    pub constraint: Option<String>,
+    /// Only these machines; empty is any.
+    pub nodelist: Vec<String>,
+    /// None of these machines.
+    pub exclude: Vec<String>,
+    /// The image of the container that it runs in.
+    pub image: Option<String>,
+    /// Paths of the machine that its container shows.
+    pub mounts: Vec<Mount>,
+    /// Where it starts in its container.
+    pub workdir: Option<String>,
+    /// Where it starts; null is a fresh directory.
+    pub directory: Option<String>,
+    /// The file that takes its output in place of the log.
+    pub stdout: Option<String>,
+    /// The file for its stderr alone.
+    pub stderr: Option<String>,
+    /// What CUDA_VISIBLE_DEVICES holds: uuid or index.
+    pub gpu_ids: &'static str,
+    /// Whether it finds RANK, WORLD_SIZE and their like.
+    pub rank_variables: bool,
+    /// Whether its command runs on its first machine alone.
+    pub once: bool,
+    /// slurm: its processes find the variables of Slurm.
+    pub compat: Option<&'static str>,
+    /// When mail is sent about it.
+    pub mail_types: Vec<String>,
+    /// Where that goes; null: to the name of its user.
+    pub mail_user: Option<String>,
+    /// Whether it has the terminal of its user.
+    pub terminal: bool,
+    /// A signal before the time limit.
+    pub warning: Option<Warning>,
+    /// Set if the caller may not see all of the job: the people who may.
+    pub details_for: Option<String>,
+    /// When its newest attempt started.
+    pub started: Option<Timestamp>,
+    /// How long its newest attempt ran.
+    pub run_ms: Option<i64>,
+    /// GPU time of all its attempts; null for an array, and where it is not known.
+    pub gpu_ms: Option<i64>,
+    /// It may run in any partner cluster.
+    pub anywhere: bool,
+    /// The clusters that it named.
+    pub clusters: Vec<String>,
+    /// The region that it named.
+    pub region: Option<String>,
+    /// The most that a partner may ask for a GPU hour.
+    pub max_price: Option<f64>,
+    /// Data sets that it copies where a cluster lacks them.
+    pub data_mib: HashMap<String, u64>,
+    /// It comes back from a partner that is silent for so long.
+    pub return_after_ms: Option<u64>,
+    /// The partner cluster that has it now, and its id there once that is known.
+    pub lent: Option<Loan>,
+    /// For a partner's job that runs here: its name there, such as munich/17.
+    pub home: Option<String>,
+}
+
+impl Job {
+    /// Has the run time only if the job has ended.
+    pub fn new(job: &v1::Job) -> Self {
+        Self::with_run_time(job, Ran::of_ended(job))
+    }
+
+    /// Attempts are timed by the cluster's clock, so the caller supplies the wall time of the latest one.
+    pub fn with_run_time(job: &v1::Job, ran: Option<Ran>) -> Self {
+        // The patterns are exhaustive, so that a new field cannot be forgotten here.
+        let v1::JobSpec {
+            name,
+            priority,
+            shape,
+            limit_ms,
+            lease_ttl_ms,
+            kill_grace_ms,
+            retry,
+            labels,
+            tenant,
+            queue,
+            body,
+            image,
+            hold: _,
+            begin_unix_ms,
+            deadline_unix_ms,
+            after,
+            priority_class,
+            checkpoint_signal,
+            reservation,
+            array: _,
+            nice,
+            devices,
+            abroad,
+        } = job.spec.clone().unwrap_or_default();
+        let (has_body, is_federated) = (body.is_some(), abroad.is_some());
+        let v1::Shape {
+            nodes,
+            ranks_per_node,
+            gpus_per_rank,
+            gpu_types,
+            cores_per_rank,
+            mem_mib_per_rank,
+            min_bandwidth_mbps,
+            mix_types,
+            topology,
+            constraint,
+            nodelist,
+            exclude,
+            most_gpus_per_rank,
+        } = shape.unwrap_or_default();
+        let v1::Body {
+            argv,
+            env: _,
+            cwd,
+            cwd_inode: _,
+            input: _,
+            gpu_indexes,
+            no_rank_variables,
+            attached,
+            mounts,
+            workdir,
+            container_env: _,
+            terminal,
+            warning,
+        } = body.unwrap_or_default();
+        let v1::Abroad { clusters, region, max_price, data, return_after_ms } = abroad.unwrap_or_default();
+        let attached = attached.unwrap_or_default();
+        Self {
+            id: job.id,
+            name,
+            array: Array::new(job),
+            user: job.user.clone(),
+            tenant,
+            queue,
+            priority,
+            nice,
+            priority_class: non_empty(&priority_class),
+            state: job.state.clone(),
+            ending: non_empty(&job.ending),
+            reason: non_empty(&job.reason),
+            reason_code: non_empty(&job.reason_code),
+            latest_start: Timestamp::optional(job.latest_start_unix_ms),
+            attempt: job.attempt,
+            token: token(job.token),
+            retries: retry.map(|retry| retry.max),
+            retries_used: job.retries_used,
+            made_room: job.made_room,
+            checkpoint: job.checkpoint.as_ref().map(Checkpoint::new),
+            limit_ms,
+            lease_ttl_ms,
+            kill_grace_ms,
+            checkpoint_signal: non_zero(checkpoint_signal),
+            reservation: non_empty(&reservation),
+            begin: Timestamp::optional(begin_unix_ms),
+            deadline: Timestamp::optional(deadline_unix_ms),
+            after: after.iter().map(Dependency::new).collect(),
+            again_of: non_zero(job.again_of),
+            devices,
+            labels,
+            command: has_body.then_some(argv),
+            request_id: non_empty(&job.request_id),
+            submitted: Timestamp::new(job.submitted_unix_ms),
+            ended: Timestamp::optional(job.ended_unix_ms),
+            placement: job.parts.iter().map(Part::new).collect(),
+            placement_why: job.placement_why.clone(),
+            result: job.result.as_ref().map(JobResult::new),
+            attempts: job.attempts.iter().map(Attempt::new).collect(),
+            create_revision: job.create_revision,
+            mod_revision: job.mod_revision,
+            nodes: non_zero(nodes),
+            ranks_per_node,
+            gpus_per_rank,
+            most_gpus_per_rank: non_zero(most_gpus_per_rank),
+            gpu_types,
+            mix_types,
+            min_bandwidth_mbps: non_zero(min_bandwidth_mbps),
+            cores_per_rank: non_zero(cores_per_rank),
+            mem_mib_per_rank: non_zero(mem_mib_per_rank),
+            topology: non_empty(&topology),
+            constraint: non_empty(&constraint),
+            nodelist,
+            exclude,
+            image: non_empty(&image),
+            mounts: mounts.iter().map(Mount::new).collect(),
+            workdir: non_empty(&workdir),
+            directory: non_empty(&cwd),
+            stdout: non_empty(&attached.stdout),
+            stderr: non_empty(&attached.stderr),
+            gpu_ids: if gpu_indexes { "index" } else { "uuid" },
+            rank_variables: !no_rank_variables,
+            once: attached.once,
+            compat: attached.slurm.then_some("slurm"),
+            mail_types: attached.mail_types.clone(),
+            mail_user: non_empty(&attached.mail_user),
+            terminal,
+            warning: warning.as_ref().filter(|warning| warning.signal > 0).map(Warning::new),
+            details_for: non_empty(&job.details_for),
+            started: ran.map(|ran| Timestamp::new(ran.started_unix_ms)),
+            run_ms: ran.map(|ran| ran.run_ms),
+            gpu_ms: gpu_ms(job, ran).filter(|_| job.array.is_none()),
+            anywhere: is_federated && clusters.is_empty() && region.is_empty(),
+            clusters,
+            region: non_empty(&region),
+            max_price: max_price.map(price),
+            data_mib: data,
+            return_after_ms: non_zero(return_after_ms),
+            lent: job.lent.as_ref().map(Loan::new),
+            home: non_empty(&job.home),
+        }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct Dependency {
+    pub kind: String,
+    pub job: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64")]
+    pub delay_ms: Option<u64>,
+}
+
+impl Dependency {
+    pub fn new(after: &v1::After) -> Self {
+        Self { kind: after.kind.clone(), job: after.job_id, delay_ms: non_zero(after.delay_ms) }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct Mount {
+    pub source: String,
+    pub target: String,
+    pub read_only: bool,
+}
+
+impl Mount {
+    pub fn new(mount: &v1::Mount) -> Self {
+        Self { source: mount.source.clone(), target: mount.target.clone(), read_only: mount.read_only }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct Warning {
+    pub signal: u32,
+    pub before_ms: u64,
+}
+
+impl Warning {
+    pub fn new(warning: &v1::Warning) -> Self {
+        Self { signal: warning.signal, before_ms: warning.before_ms }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::view::to_json;
+
+    #[test]
+    fn an_ended_job_tells_when_it_started() {
+        let attempt = v1::Attempt { token: 7, started_clock_ms: 5_000, ended_clock_ms: 9_000, ..Default::default() };
+        let result = v1::Result { token: 7, unix_ms: 100_000, ..Default::default() };
+        let mut job = v1::Job { attempts: vec![attempt], result: Some(result), ..Default::default() };
+        let ran = Some(Ran { started_unix_ms: 96_000, run_ms: 4_000 });
+        assert_eq!(Ran::of_ended(&job), ran);
+        // The job was cancelled while it waited for another attempt.
+        job.result = Some(v1::Result { unix_ms: 120_000, ..Default::default() });
+        assert_eq!(Ran::of_ended(&job), None, "an earlier release does not tell the end by the cluster's clock");
+        (job.ended_unix_ms, job.ended_clock_ms) = (120_000, 29_000);
+        assert_eq!(Ran::of_ended(&job), ran);
+    }
+
+    #[test]
+    fn gpu_time_counts_all_attempts() {
+        let attempt =
+            |ms: u64| v1::Attempt { started_clock_ms: 1_000, ended_clock_ms: 1_000 + ms, ..Default::default() };
+        let shape = v1::Shape { nodes: 2, ranks_per_node: 1, gpus_per_rank: 4, ..Default::default() };
+        let spec = v1::JobSpec { shape: Some(shape), ..Default::default() };
+        let attempts = vec![attempt(5_000), attempt(1_000)];
+        let mut job = v1::Job { spec: Some(spec), attempts, ..Default::default() };
+        let ran = Some(Ran { started_unix_ms: 0, run_ms: 500 });
+        assert_eq!(to_json(Job::with_run_time(&job, ran))["gpu_ms"], 48_000, "the last attempt has ended");
+        job.token = 7;
+        assert_eq!(to_json(Job::with_run_time(&job, ran))["gpu_ms"], 52_000);
+        if let Some(shape) = job.spec.as_mut().and_then(|spec| spec.shape.as_mut()) {
+            shape.most_gpus_per_rank = 8;
+        }
+        job.parts = vec![v1::PlacedPart { gpu_slots: vec![0, 1], ..Default::default() }];
+        assert_eq!(gpu_ms(&job, ran), None, "earlier attempts may have had more GPUs or fewer");
+        job.attempts.clear();
+        assert_eq!(gpu_ms(&job, ran), Some(1_000));
+        let array = v1::Job { array: Some(v1::ArrayProgress::default()), ..Default::default() };
+        assert_eq!(to_json(Job::with_run_time(&array, None))["gpu_ms"], serde_json::Value::Null);
+    }
+}

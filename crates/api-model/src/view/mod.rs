@@ -1,0 +1,39 @@
+//! The stable JSON form of messages: what `-o json` prints and the HTTP API returns.
+//!
+//! Keys are lower_snake, enums UPPER, times RFC 3339 in UTC, and tokens decimal strings. The doc comments of types that
+//! derive `JsonSchema` are published in the OpenAPI document.
+
+mod array;
+mod attempt;
+mod cluster;
+mod federation;
+mod format;
+#[cfg(test)]
+mod golden;
+mod job;
+mod keys;
+mod node;
+mod report;
+mod run_time;
+mod settings;
+mod usage;
+mod why;
+
+pub use array::*;
+pub use attempt::*;
+pub use cluster::*;
+pub use federation::*;
+pub use format::*;
+pub use job::*;
+pub use keys::*;
+pub use node::*;
+pub use report::*;
+pub use run_time::*;
+pub use settings::*;
+pub use usage::*;
+pub use why::*;
+
+/// Print views through this function: it sorts the keys, as all releases do.
+pub fn to_json(view: impl serde::Serialize) -> serde_json::Value {
+    serde_json::to_value(view).expect("a view has only string keys")
+}

@@ -1,0 +1,182 @@
+//! Nodes, their devices and their interconnect.
+
+use std::collections::HashMap;
+
+use proto::v1;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::format::{non_empty, non_zero, time, token};
+
+/// A machine, as `ares nodes -o json` prints it.
+#[derive(Serialize, JsonSchema)]
+pub struct Node {
+    pub id: u32,
+    pub name: String,
+    pub state: String,
+    pub reason: Option<String>,
+    pub address: String,
+    pub epoch: u64,
+    pub version: String,
+    pub simulated: bool,
+    pub kill: String,
+    pub enforced: HashMap<String, String>,
+    pub cores: u32,
+    pub cores_free: u32,
+    pub cores_by_numa: Vec<u32>,
+    pub mem_mib: u64,
+    pub mem_free_mib: u64,
+    pub heard_ms_ago: Option<u64>,
+    pub evict_in_ms: Option<u64>,
+    pub leases: u32,
+    pub windows: Vec<Window>,
+    pub labels: HashMap<String, String>,
+    pub gpus: Vec<Gpu>,
+    pub devices: HashMap<String, Devices>,
+}
+
+impl Node {
+    pub fn new(node: &v1::Node) -> Self {
+        Self {
+            id: node.id,
+            name: node.name.clone(),
+            state: node.state.clone(),
+            reason: non_empty(&node.reason),
+            address: node.address.clone(),
+            epoch: node.epoch,
+            version: node.version.clone(),
+            simulated: node.simulated,
+            kill: node.kill.clone(),
+            enforced: node.enforced.clone(),
+            cores: node.cores,
+            cores_free: node.cores_free,
+            cores_by_numa: node.cores_by_numa.clone(),
+            mem_mib: node.mem_mib,
+            mem_free_mib: node.mem_free_mib,
+            heard_ms_ago: node.heard_ms_ago,
+            evict_in_ms: node.evict_in_ms,
+            leases: node.leases,
+            windows: node.windows.iter().map(Window::new).collect(),
+            labels: node.labels.clone(),
+            gpus: node.gpus.iter().map(Gpu::new).collect(),
+            devices: node.devices.iter().map(|(kind, devices)| (kind.clone(), Devices::new(devices))).collect(),
+        }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct Gpu {
+    pub slot: u32,
+    pub uuid: String,
+    pub r#type: String,
+    pub mem_mib: u32,
+    pub numa: u32,
+    pub health: String,
+    pub reason: Option<String>,
+    pub token: Option<String>,
+    pub job: Option<u64>,
+}
+
+impl Gpu {
+    pub fn new(gpu: &v1::Gpu) -> Self {
+        Self {
+            slot: gpu.slot,
+            uuid: gpu.uuid.clone(),
+            r#type: gpu.r#type.clone(),
+            mem_mib: gpu.mem_mib,
+            numa: gpu.numa,
+            health: gpu.health.clone(),
+            reason: non_empty(&gpu.reason),
+            token: token(gpu.token),
+            job: non_zero(gpu.job_id),
+        }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct Devices {
+    pub count: u32,
+    pub free: u32,
+    pub linked: Vec<Vec<u32>>,
+}
+
+impl Devices {
+    pub fn new(devices: &v1::DeviceCount) -> Self {
+        Self {
+            count: devices.count,
+            free: devices.free,
+            linked: devices.linked.iter().map(|group| proto::devices::numbers(*group).collect()).collect(),
+        }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct Window {
+    pub reservation: String,
+    pub maintenance: bool,
+    pub start: String,
+    pub end: String,
+    pub begun: bool,
+}
+
+impl Window {
+    pub fn new(window: &v1::NodeWindow) -> Self {
+        Self {
+            reservation: window.reservation.clone(),
+            maintenance: window.maintenance,
+            start: time(window.start_unix_ms),
+            end: time(window.end_unix_ms),
+            begun: window.begun,
+        }
+    }
+}
+
+/// The links between a node's GPUs.
+#[derive(Serialize)]
+pub struct Links {
+    pub classes: Vec<Vec<String>>,
+    pub nvlink_mbps_per_link: u32,
+    pub nvswitch: bool,
+    pub pcie_mbps: u32,
+    pub inter_socket_mbps: u32,
+    pub nics: Vec<Nic>,
+}
+
+impl Links {
+    pub fn new(links: &v1::MachineLinks) -> Self {
+        let gpus = links.gpus as usize;
+        Self {
+            classes: (0..gpus).map(|a| (0..gpus).map(|b| link_word(links, a, b)).collect()).collect(),
+            nvlink_mbps_per_link: links.nvlink_mbps_per_link,
+            nvswitch: links.nvswitch,
+            pcie_mbps: links.pcie_mbps,
+            inter_socket_mbps: links.inter_socket_mbps,
+            nics: links.nics.iter().map(Nic::new).collect(),
+        }
+    }
+}
+
+#[derive(Serialize)]
+pub struct Nic {
+    pub name: String,
+    pub mbps: u32,
+}
+
+impl Nic {
+    pub fn new(nic: &v1::Nic) -> Self {
+        Self { name: nic.name.clone(), mbps: nic.mbps }
+    }
+}
+
+/// `NV4` for four NVLinks between two GPUs, otherwise the nearest that they have in common, such as `PHB`.
+pub fn link_word(links: &v1::MachineLinks, a: usize, b: usize) -> String {
+    let at = a * links.gpus as usize + b;
+    let pci = links.pci.get(at).and_then(|class| v1::PciClass::try_from(*class).ok()).unwrap_or_default();
+    match links.nvlinks.get(at) {
+        _ if a == b => "X".to_owned(),
+        Some(count) if *count > 0 => format!("NV{count}"),
+        _ => pci.as_str_name().trim_start_matches("PCI_CLASS_").to_owned(),
+    }
+}

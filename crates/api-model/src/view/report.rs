@@ -1,0 +1,213 @@
+//! The usage, idle and service reports.
+
+use proto::v1;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::format::{Timestamp, non_empty, non_zero};
+
+/// The key of a row for one of the words that a report is grouped by.
+pub fn usage_key(by: &str) -> String {
+    by.replace('-', "_")
+}
+
+/// What a row has for that word; empty if it has nothing.
+pub fn usage_name<'a>(row: &'a v1::UsageRow, by: &str) -> &'a str {
+    match by {
+        "day" => &row.period,
+        "month" => row.period.get(.."2026-11".len()).unwrap_or_default(),
+        "tenant" => &row.tenant,
+        "user" => &row.user,
+        _ => &row.gpu_type,
+    }
+}
+
+/// As `ares report usage -o json` prints it.
+#[derive(Serialize, JsonSchema)]
+pub struct UsageReport {
+    pub since: Timestamp,
+    pub until: Timestamp,
+    pub by: Vec<String>,
+    pub rows: Vec<Usage>,
+    pub total: Usage,
+    /// The caller may not see all people's use.
+    pub partial: bool,
+}
+
+impl UsageReport {
+    pub fn new(report: &v1::UsageReport) -> Self {
+        Self {
+            since: Timestamp::or_epoch(report.since_unix_ms),
+            until: Timestamp::or_epoch(report.until_unix_ms),
+            by: report.by.clone(),
+            rows: report.rows.iter().map(|row| Usage::new(row, &report.by)).collect(),
+            total: Usage::new(&v1::UsageRow { usage: report.total, ..Default::default() }, &[]),
+            partial: report.partial,
+        }
+    }
+}
+
+/// Times are sums over GPUs or cores. A row has the names by which its report is grouped.
+#[derive(Serialize, JsonSchema)]
+pub struct Usage {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub day: Option<Option<String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub month: Option<Option<String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<Option<String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub user: Option<Option<String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub gpu_type: Option<Option<String>>,
+    pub held_gpu_ms: u64,
+    /// Of ended attempts whose agents told how busy the GPUs were.
+    pub measured_gpu_ms: u64,
+    /// Of the measured time.
+    pub busy_gpu_ms: u64,
+    /// Since the last checkpoint of attempts that were preempted or lost.
+    pub lost_gpu_ms: u64,
+    pub core_ms: u64,
+    pub succeeded: u64,
+    pub failed: u64,
+    pub timed_out: u64,
+    pub cancelled: u64,
+}
+
+impl Usage {
+    pub fn new(row: &v1::UsageRow, by: &[String]) -> Self {
+        let usage = row.usage.unwrap_or_default();
+        let group = |key: &str| by.iter().find(|by| usage_key(by) == key).map(|by| non_empty(usage_name(row, by)));
+        Self {
+            day: group("day"),
+            month: group("month"),
+            tenant: group("tenant"),
+            user: group("user"),
+            gpu_type: group("gpu_type"),
+            held_gpu_ms: usage.held_gpu_ms,
+            measured_gpu_ms: usage.measured_gpu_ms,
+            busy_gpu_ms: usage.busy_gpu_ms,
+            lost_gpu_ms: usage.lost_gpu_ms,
+            core_ms: usage.core_ms,
+            succeeded: usage.succeeded,
+            failed: usage.failed,
+            timed_out: usage.timed_out,
+            cancelled: usage.cancelled,
+        }
+    }
+}
+
+/// As `ares report idle -o json` prints it.
+#[derive(Serialize, JsonSchema)]
+pub struct IdleReport {
+    pub for_ms: u64,
+    pub jobs: Vec<IdleJob>,
+    pub held_gpus: u64,
+    pub idle_gpus: u64,
+    pub unmeasured_gpus: u64,
+    /// The caller may not see all people's use.
+    pub partial: bool,
+}
+
+impl IdleReport {
+    pub fn new(report: &v1::IdleReport) -> Self {
+        Self {
+            for_ms: report.for_ms,
+            jobs: report.jobs.iter().map(IdleJob::new).collect(),
+            held_gpus: report.held_gpus,
+            idle_gpus: report.idle_gpus,
+            unmeasured_gpus: report.unmeasured_gpus,
+            partial: report.partial,
+        }
+    }
+}
+
+/// A running job with idle GPUs.
+#[derive(Serialize, JsonSchema)]
+pub struct IdleJob {
+    pub id: u64,
+    pub name: String,
+    pub user: String,
+    pub tenant: String,
+    pub gpu_type: String,
+    pub gpus: u32,
+    pub idle_gpus: u32,
+    pub idle_ms: u64,
+    pub nodes: Vec<String>,
+}
+
+impl IdleJob {
+    pub fn new(job: &v1::IdleJob) -> Self {
+        Self {
+            id: job.job_id,
+            name: job.name.clone(),
+            user: job.user.clone(),
+            tenant: job.tenant.clone(),
+            gpu_type: job.gpu_type.clone(),
+            gpus: job.gpus,
+            idle_gpus: job.idle_gpus,
+            idle_ms: job.idle_ms,
+            nodes: job.nodes.clone(),
+        }
+    }
+}
+
+/// As `ares report service -o json` prints it.
+#[derive(Serialize, JsonSchema)]
+pub struct ServiceReport {
+    pub since: Timestamp,
+    pub until: Timestamp,
+    pub tenants: Vec<TenantService>,
+}
+
+impl ServiceReport {
+    pub fn new(report: &v1::ServiceReport) -> Self {
+        Self {
+            since: Timestamp::or_epoch(report.since_unix_ms),
+            until: Timestamp::or_epoch(report.until_unix_ms),
+            tenants: report.tenants.iter().map(TenantService::new).collect(),
+        }
+    }
+}
+
+/// The waits of a tenant and of those below it; shares are in parts per million.
+#[derive(Serialize, JsonSchema)]
+pub struct TenantService {
+    pub tenant: String,
+    pub started: u64,
+    pub mean_wait_ms: Option<u64>,
+    pub median_within_ms: Option<u64>,
+    pub p95_within_ms: Option<u64>,
+    pub within_ms: Option<u64>,
+    pub target_ppm: Option<u32>,
+    pub in_time: Option<u64>,
+    pub late: Option<u64>,
+    pub overdue: Option<u64>,
+    pub share_ppm: Option<u32>,
+    pub kept: Option<bool>,
+}
+
+impl TenantService {
+    pub fn new(service: &v1::TenantService) -> Self {
+        let has_target = service.within_ms > 0;
+        Self {
+            tenant: service.tenant.clone(),
+            started: service.started,
+            mean_wait_ms: (service.started > 0).then_some(service.mean_wait_ms),
+            median_within_ms: service.median_within_ms,
+            p95_within_ms: service.p95_within_ms,
+            within_ms: non_zero(service.within_ms),
+            target_ppm: non_zero(service.target_ppm),
+            in_time: has_target.then_some(service.in_time),
+            late: has_target.then_some(service.late),
+            overdue: has_target.then_some(service.overdue),
+            share_ppm: service.share_ppm,
+            kept: is_promise_kept(service),
+        }
+    }
+}
+
+/// Whether the tenant got what it is promised; `None` without a promise, or without a job that counts.
+pub fn is_promise_kept(service: &v1::TenantService) -> Option<bool> {
+    service.share_ppm.filter(|_| service.target_ppm > 0).map(|share_ppm| share_ppm >= service.target_ppm)
+}

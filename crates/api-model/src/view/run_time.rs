@@ -1,0 +1,106 @@
+//! The run time and GPU time of a job.
+
+use proto::{Client, v1};
+
+/// When the newest attempt of a job started, and how long it has run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Ran {
+    pub started_unix_ms: i64,
+    pub run_ms: i64,
+}
+
+impl Ran {
+    /// For a job that has ended: the job itself has the times.
+    pub fn of_ended(job: &v1::Job) -> Option<Ran> {
+        let last = job.attempts.last().filter(|last| last.started_clock_ms > 0)?;
+        let (result, run_ms) = (job.result.as_ref()?, run_ms(last));
+        if result.token != last.token {
+            // The job ended later than its last attempt, while it waited for another one.
+            let ago_ms = i64::try_from(job.ended_clock_ms.checked_sub(last.started_clock_ms)?).ok()?;
+            return Some(Ran { started_unix_ms: job.ended_unix_ms - ago_ms, run_ms });
+        }
+        let ended = if result.unix_ms > 0 { result.unix_ms } else { job.ended_unix_ms };
+        (ended > 0).then(|| Ran { started_unix_ms: ended - run_ms, run_ms })
+    }
+}
+
+/// How long an attempt ran.
+pub fn run_ms(attempt: &v1::Attempt) -> i64 {
+    let run_ms = match attempt.started_clock_ms {
+        0 => 0,
+        started => attempt.ended_clock_ms.saturating_sub(started),
+    };
+    i64::try_from(run_ms).unwrap_or(i64::MAX)
+}
+
+/// The GPUs of each attempt. `None` for a job that takes as many as there is room for.
+fn gpus_of_each(job: &v1::Job) -> Option<u32> {
+    let shape = job.spec.as_ref().and_then(|spec| spec.shape.clone()).unwrap_or_default();
+    let is_fixed = shape.ranks_per_node * shape.most_gpus_per_rank == 0;
+    is_fixed.then(|| shape.nodes.max(1) * shape.ranks_per_node * shape.gpus_per_rank)
+}
+
+/// The GPUs that the job has or will get. `None` for one that takes as many as there is room for, and has none now.
+pub fn gpus(job: &v1::Job) -> Option<u32> {
+    let has: usize = job.parts.iter().map(|part| part.gpu_slots.len()).sum();
+    gpus_of_each(job).or_else(|| u32::try_from(has).ok().filter(|has| *has > 0))
+}
+
+/// GPU time of all attempts. `None` where that is not known: the record of an ended attempt lacks the number of its GPUs.
+pub fn gpu_ms(job: &v1::Job, ran: Option<Ran>) -> Option<i64> {
+    let now = match ran {
+        Some(ran) if job.token != 0 => ran.run_ms,
+        None if job.started_clock_ms > 0 => return None,
+        _ => 0,
+    };
+    let before = job.attempts.iter().map(run_ms).fold(0, i64::saturating_add);
+    let used = |ms: i64, gpus: Option<u32>| if ms == 0 { Some(0) } else { Some(ms.saturating_mul(gpus?.into())) };
+    Some(used(now, gpus(job))?.saturating_add(used(before, gpus_of_each(job))?))
+}
+
+/// Attempts are timed by the cluster's clock. This relates it to wall time.
+#[derive(Clone, Copy, Debug)]
+pub struct Clock {
+    cluster_ms: u64,
+    unix_ms: i64,
+}
+
+impl Clock {
+    /// `None` if the replica does not tell its time, as those of release 0.1.0.
+    pub async fn ask(client: &Client) -> Option<Self> {
+        Self::of(&client.status(v1::StatusRequest {}).await.ok()?)
+    }
+
+    /// The same from a replica's answer.
+    pub fn of(status: &v1::StatusReply) -> Option<Self> {
+        (status.now_unix_ms > 0).then_some(Self { cluster_ms: status.cluster_clock_ms, unix_ms: status.now_unix_ms })
+    }
+
+    /// For a job that has not ended.
+    pub fn ran(&self, job: &v1::Job) -> Option<Ran> {
+        let (started_ms, ended_after_ms) = match job.token {
+            0 => job.attempts.last().map(|last| (last.started_clock_ms, Some(run_ms(last))))?,
+            _ => (job.started_clock_ms, None),
+        };
+        let ago_ms = i64::try_from(self.cluster_ms.saturating_sub(started_ms)).ok()?;
+        let ran = Ran { started_unix_ms: self.unix_ms - ago_ms, run_ms: ended_after_ms.unwrap_or(ago_ms) };
+        (started_ms > 0).then_some(ran)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_running_attempt_and_one_that_another_will_follow_are_timed() {
+        let clock = Clock { cluster_ms: 100_000, unix_ms: 1_800_000_000_000 };
+        let attempt = v1::Attempt { started_clock_ms: 20_000, ended_clock_ms: 30_000, ..Default::default() };
+        let waits = v1::Job { attempts: vec![attempt], ..Default::default() };
+        let ran = |ago_ms: i64, run_ms| Some(Ran { started_unix_ms: clock.unix_ms - ago_ms, run_ms });
+        assert_eq!(clock.ran(&waits), ran(80_000, 10_000));
+        let runs = v1::Job { token: 7, started_clock_ms: 60_000, ..waits };
+        assert_eq!(clock.ran(&runs), ran(40_000, 40_000));
+        assert_eq!(clock.ran(&v1::Job { token: 7, ..Default::default() }), None, "its processes are starting");
+    }
+}

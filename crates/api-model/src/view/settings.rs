@@ -1,0 +1,227 @@
+//! What operators configure: tenants, priorities, partitions, licenses, the policy and reservations.
+
+use std::collections::HashMap;
+
+use proto::v1;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::format::{Timestamp, non_empty, non_zero, or_never, spelled};
+
+/// A tenant, as `ares tenant list -o json` prints it.
+#[derive(Serialize, JsonSchema)]
+pub struct Tenant {
+    pub name: String,
+    pub parent: Option<String>,
+    pub weight: u32,
+    pub guaranteed: HashMap<String, u32>,
+    pub limit_gpus: Option<u32>,
+    pub limit_by_type: HashMap<String, u32>,
+    pub limit_cores: Option<u32>,
+    pub limit_mem_mib: Option<u64>,
+    pub may_borrow: bool,
+    pub default_limit_ms: u64,
+    pub max_limit_ms: u64,
+    pub max_pending: u64,
+    pub max_pending_per_user: u64,
+    pub default_priority_class: Option<String>,
+    pub owners: Vec<String>,
+    pub members: Vec<String>,
+    pub start_within_ms: Option<u64>,
+    pub start_share_ppm: Option<u32>,
+    pub used_gpus: HashMap<String, u32>,
+    pub used_cores: u32,
+    pub used_mem_mib: u64,
+    pub live_jobs: u64,
+    pub running_jobs: u64,
+    pub usage_gpu_ms: u64,
+    pub usage_core_ms: u64,
+    pub fair_ppm: u32,
+    pub used_ppm: u32,
+    pub owed_gpu_ms: i64,
+}
+
+impl Tenant {
+    pub fn new(tenant: &v1::Tenant) -> Self {
+        Self {
+            name: tenant.name.clone(),
+            parent: non_empty(&tenant.parent),
+            weight: tenant.weight,
+            guaranteed: tenant.guaranteed.clone(),
+            limit_gpus: tenant.limit_gpus,
+            limit_by_type: tenant.limit_by_type.clone(),
+            limit_cores: tenant.limit_cores,
+            limit_mem_mib: tenant.limit_mem_mib,
+            may_borrow: tenant.may_borrow,
+            default_limit_ms: tenant.default_limit_ms,
+            max_limit_ms: tenant.max_limit_ms,
+            max_pending: tenant.max_pending,
+            max_pending_per_user: tenant.max_pending_per_user,
+            default_priority_class: non_empty(&tenant.default_priority_class),
+            owners: tenant.owners.clone(),
+            members: tenant.members.clone(),
+            start_within_ms: non_zero(tenant.start_within_ms),
+            start_share_ppm: non_zero(tenant.start_share_ppm),
+            used_gpus: tenant.used_gpus.clone(),
+            used_cores: tenant.used_cores,
+            used_mem_mib: tenant.used_mem_mib,
+            live_jobs: tenant.live_jobs,
+            running_jobs: tenant.running_jobs,
+            usage_gpu_ms: tenant.usage_gpu_ms,
+            usage_core_ms: tenant.usage_core_ms,
+            fair_ppm: tenant.fair_ppm,
+            used_ppm: tenant.used_ppm,
+            owed_gpu_ms: tenant.owed_gpu_ms,
+        }
+    }
+}
+
+/// A named priority, as `ares priority list -o json` prints it.
+#[derive(Serialize, JsonSchema)]
+pub struct Priority {
+    pub name: String,
+    pub value: i32,
+    pub tenants: Vec<String>,
+    pub preempts: bool,
+    pub preemptible: bool,
+}
+
+impl Priority {
+    pub fn new(priority: &v1::Priority) -> Self {
+        Self {
+            name: priority.name.clone(),
+            value: priority.value,
+            tenants: priority.tenants.clone(),
+            preempts: priority.preempts,
+            preemptible: priority.preemptible,
+        }
+    }
+}
+
+#[derive(Serialize)]
+pub struct Partition {
+    pub name: String,
+    pub constraint: String,
+    pub default_limit_ms: u64,
+    pub max_limit_ms: u64,
+    pub default: bool,
+    pub nodes: Vec<String>,
+}
+
+impl Partition {
+    pub fn new(partition: &v1::Partition) -> Self {
+        Self {
+            name: partition.name.clone(),
+            constraint: partition.constraint.clone(),
+            default_limit_ms: partition.default_limit_ms,
+            max_limit_ms: partition.max_limit_ms,
+            default: partition.is_default,
+            nodes: partition.nodes.clone(),
+        }
+    }
+}
+
+#[derive(Serialize)]
+pub struct License {
+    pub name: String,
+    pub count: u32,
+    pub held: u32,
+}
+
+impl License {
+    pub fn new(license: &v1::License) -> Self {
+        Self { name: license.name.clone(), count: license.count, held: license.held }
+    }
+}
+
+/// As `ares policy show -o json` prints it: each duration in ms, and as options take it.
+#[derive(Serialize, JsonSchema)]
+pub struct Policy {
+    pub order: String,
+    pub reservations: u32,
+    pub aged_after_ms: u64,
+    pub min_run_ms: u64,
+    pub preemptions: u32,
+    pub claim_ms: u64,
+    pub turn_gpu_ms: u64,
+    pub turn_run_ms: u64,
+    pub turn_wait_ms: u64,
+    pub lease_ms: u64,
+    pub aged_after: String,
+    pub min_run: String,
+    pub claim: String,
+    pub turn_gpu_time: String,
+    pub turn_run: String,
+    pub turn_wait: String,
+    pub lease: String,
+    pub default_priority_class: Option<String>,
+    pub max_priority: Option<i32>,
+    pub trace_collector: Option<String>,
+}
+
+impl Policy {
+    pub fn new(policy: &v1::Policy) -> Self {
+        Self {
+            order: policy.order.clone(),
+            reservations: policy.reservations,
+            aged_after_ms: policy.aged_after_ms,
+            min_run_ms: policy.min_run_ms,
+            preemptions: policy.preemptions,
+            claim_ms: policy.claim_ms,
+            turn_gpu_ms: policy.turn_gpu_ms,
+            turn_run_ms: policy.turn_run_ms,
+            turn_wait_ms: policy.turn_wait_ms,
+            lease_ms: policy.lease_ms,
+            aged_after: or_never(policy.aged_after_ms),
+            min_run: spelled(policy.min_run_ms),
+            claim: spelled(policy.claim_ms),
+            turn_gpu_time: spelled(policy.turn_gpu_ms),
+            turn_run: spelled(policy.turn_run_ms),
+            turn_wait: or_never(policy.turn_wait_ms),
+            lease: spelled(policy.lease_ms),
+            default_priority_class: non_empty(&policy.default_priority_class),
+            max_priority: policy.max_priority,
+            trace_collector: non_empty(&policy.trace_collector),
+        }
+    }
+}
+
+/// A reservation, as `ares reservation list -o json` prints it.
+#[derive(Serialize, JsonSchema)]
+pub struct Reservation {
+    pub name: String,
+    #[schemars(extend("enum" = ["AHEAD", "ACTIVE"]))]
+    pub state: &'static str,
+    pub maintenance: bool,
+    pub tenants: Vec<String>,
+    pub users: Vec<String>,
+    pub nodes: Vec<String>,
+    pub start: Timestamp,
+    pub end: Timestamp,
+    pub requeue: bool,
+    /// Attempts of other jobs on its machines.
+    pub strangers: u32,
+    pub reason: Option<String>,
+}
+
+impl Reservation {
+    pub fn new(reservation: &v1::Reservation) -> Self {
+        Self {
+            name: reservation.name.clone(),
+            state: reservation_state(reservation),
+            maintenance: reservation.maintenance,
+            tenants: reservation.tenants.clone(),
+            users: reservation.users.clone(),
+            nodes: reservation.nodes.clone(),
+            start: Timestamp::new(reservation.start_unix_ms),
+            end: Timestamp::new(reservation.end_unix_ms),
+            requeue: reservation.requeue,
+            strangers: reservation.strangers,
+            reason: non_empty(&reservation.reason),
+        }
+    }
+}
+
+pub fn reservation_state(window: &v1::Reservation) -> &'static str {
+    if window.begun { "ACTIVE" } else { "AHEAD" }
+}

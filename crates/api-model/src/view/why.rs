@@ -1,0 +1,123 @@
+//! Why a job waits, and the response to a submission.
+
+use std::collections::HashMap;
+
+use proto::v1;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::attempt::Part;
+use super::format::{Timestamp, non_empty, non_zero};
+
+/// Why a job waits, when it starts, and what would start it sooner: as `ares why JOB -o json` prints it.
+#[derive(Serialize, JsonSchema)]
+pub struct Why {
+    pub job: Option<u64>,
+    pub state: String,
+    pub code: Option<String>,
+    pub reason: Option<String>,
+    pub advice: Option<String>,
+    pub holders: Vec<Holder>,
+    pub soonest: Option<Timestamp>,
+    pub latest: Option<Timestamp>,
+    pub assumes: Vec<String>,
+    pub changes: Vec<Alternative>,
+    pub placement: Vec<Part>,
+    pub now: Option<Timestamp>,
+    pub revision: u64,
+}
+
+impl Why {
+    pub fn new(why: &v1::Why) -> Self {
+        Self {
+            job: non_zero(why.job_id),
+            state: why.state.clone(),
+            code: non_empty(&why.code),
+            reason: non_empty(&why.reason),
+            advice: non_empty(&why.advice),
+            holders: why.holders.iter().map(Holder::new).collect(),
+            soonest: Timestamp::optional(why.soonest_unix_ms),
+            latest: Timestamp::optional(why.latest_unix_ms),
+            assumes: why.assumes.clone(),
+            changes: why.changes.iter().map(Alternative::new).collect(),
+            placement: why.parts.iter().map(Part::new).collect(),
+            now: Timestamp::optional(why.now_unix_ms),
+            revision: why.revision,
+        }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct Holder {
+    pub job: u64,
+    pub name: String,
+    pub user: String,
+    pub node: Option<String>,
+    pub gpus: u32,
+    pub cores: u32,
+    pub mem_mib: u64,
+    pub devices: HashMap<String, u32>,
+    pub ends: Option<Timestamp>,
+    pub waits: bool,
+}
+
+impl Holder {
+    pub fn new(holder: &v1::Holder) -> Self {
+        Self {
+            job: holder.job_id,
+            name: holder.name.clone(),
+            user: holder.user.clone(),
+            node: non_empty(&holder.node),
+            gpus: holder.gpus,
+            cores: holder.cores,
+            mem_mib: holder.mem_mib,
+            devices: holder.devices.clone(),
+            ends: Timestamp::optional(holder.ends_unix_ms),
+            waits: holder.waits,
+        }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct Alternative {
+    pub ask: String,
+    pub now: bool,
+    pub latest: Option<Timestamp>,
+}
+
+impl Alternative {
+    pub fn new(change: &v1::Change) -> Self {
+        Self { ask: change.ask.clone(), now: change.now, latest: Timestamp::optional(change.latest_unix_ms) }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct Submitted {
+    pub id: u64,
+    /// The key was used before, for this job.
+    pub replayed: bool,
+    pub revision: u64,
+    pub request_id: String,
+    pub directory: Option<String>,
+    /// Why no machine of the cluster could run it; it waits for others.
+    pub hopeless: Option<String>,
+    /// With why=true.
+    pub why: Option<Why>,
+}
+
+impl Submitted {
+    /// `directory` is the job's working directory, empty for the default.
+    pub fn new(reply: &v1::SubmitJobReply, request_id: &[u8], directory: &str, why: Option<&v1::Why>) -> Self {
+        Self {
+            id: reply.job_id,
+            replayed: reply.replayed,
+            revision: reply.revision,
+            request_id: proto::request_text(request_id),
+            directory: non_empty(directory),
+            hopeless: non_empty(&reply.hopeless),
+            why: why.map(Why::new),
+        }
+    }
+}

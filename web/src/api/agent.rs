@@ -1,0 +1,178 @@
+//! Finds the agent that has what an attempt printed and left. The replica calls it with the caller's permit, so the rules
+//! are those of `ares logs`.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use proto::client::Transport;
+use proto::{Failure, abroad, reason, v1};
+use tonic::{Code, Status, Streaming};
+
+use crate::problem::Problem;
+use crate::rpc::RpcClient;
+use crate::state::Host;
+
+/// How long an agent may take to answer. It waits up to 10 s for an attempt that is about to start.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time between two tries to reach a replica or an agent.
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// How often a job is asked for while its stream ends without it.
+const MAX_WATCH_ATTEMPTS: usize = 8;
+
+/// The header that names the attempt of an answer.
+pub(crate) const ATTEMPT_HEADER: &str = "ares-attempt";
+
+/// The agent that has the output of one rank in one attempt.
+#[derive(Clone, Debug)]
+pub(crate) struct RankAgent {
+    pub(crate) attempt: u32,
+    pub(crate) token: u64,
+    pub(crate) node: String,
+    /// Its name, or what stands for the address of a partner's machine.
+    agent: String,
+    /// The attempt is not over.
+    pub(crate) is_live: bool,
+    pub(crate) permit: Option<v1::Permit>,
+}
+
+/// The job as it is now with a permit for its output, and its later changes.
+pub(crate) async fn watch_with_permit(rpc: &RpcClient, id: u64) -> Result<(v1::Job, Streaming<v1::Job>), Problem> {
+    let request = v1::WatchJobRequest { job_id: id, output: true };
+    for _ in 0..MAX_WATCH_ATTEMPTS {
+        let mut updates = rpc.read(|rpc| async move { rpc.jobs().watch_job(request).await }).await?;
+        match updates.message().await {
+            Ok(Some(job)) if job.array.is_some() => {
+                let what = format!("{id} is an array; ask for one of its tasks, of which job {} is the first", id + 1);
+                return Err(
+                    Problem::missing("id", what).with_advice("GET /v1/jobs/ID/tasks/INDEX tells the id of a task")
+                );
+            }
+            Ok(Some(job)) => return Ok((job, updates)),
+            Err(status) if status.code() == Code::PermissionDenied => return Err(status.into()),
+            // This replica has lost touch with its group just then.
+            Ok(None) | Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+        }
+    }
+    Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, reason::NO_QUORUM, "this replica is out of touch with its group"))
+}
+
+/// The numbers of the attempts that have output, ascending.
+pub(crate) fn attempts(job: &v1::Job) -> Vec<u32> {
+    let mut numbers: Vec<u32> = job.attempts.iter().map(|past| past.attempt).collect();
+    numbers.extend((job.token != 0).then_some(job.attempt));
+    numbers.dedup();
+    numbers
+}
+
+/// The refusal for a job without any attempt.
+pub(crate) fn not_started(job: &v1::Job) -> Problem {
+    let (what, advice) = match job.result {
+        Some(_) => ("ended before it started", "GET /v1/jobs/ID tells how it ended"),
+        None => ("has not started", "logs?follow=true waits for the start; GET /v1/jobs/ID/why tells why it waits"),
+    };
+    Problem::not_found(format!("job {} has no output: it {what}, and is {}", job.id, job.state)).with_advice(advice)
+}
+
+impl RankAgent {
+    /// Of the named attempt, or else of the newest.
+    pub(crate) fn find(job: &v1::Job, attempt: Option<u32>, rank: u32) -> Result<Self, Problem> {
+        let kept = attempts(job);
+        let (Some(first), Some(last)) = (kept.first(), kept.last()) else { return Err(not_started(job)) };
+        let attempt = attempt.unwrap_or(*last);
+        let is_live = job.token != 0 && job.attempt == attempt;
+        let (token, nodes): (u64, Vec<(&str, u32)>) = match job.attempts.iter().find(|past| past.attempt == attempt) {
+            _ if is_live => (job.token, job.parts.iter().map(|part| (part.node.as_str(), part.ranks)).collect()),
+            Some(past) => {
+                let shape = job.spec.as_ref().and_then(|spec| spec.shape.as_ref());
+                let each = shape.map_or(1, |shape| shape.ranks_per_node.max(1));
+                (past.token, past.nodes.iter().map(|node| (node.as_str(), each)).collect())
+            }
+            None => {
+                return Err(Problem::missing("attempt", format!("{attempt}; job {} has {first} to {last}", job.id)));
+            }
+        };
+        let mut ranks = 0;
+        for (nth, (node, its)) in nodes.into_iter().enumerate() {
+            ranks += its;
+            if rank < ranks {
+                let agent = if abroad::is_abroad(node) { abroad::address(job.id, nth) } else { node.to_owned() };
+                return Ok(Self { attempt, token, node: node.to_owned(), agent, is_live, permit: job.permit.clone() });
+            }
+        }
+        Err(Problem::missing("rank", format!("{rank}; job {} has 0 to {}", job.id, ranks.saturating_sub(1))))
+    }
+
+    pub(crate) fn agent(&self, host: &dyn Host) -> Result<Transport, Problem> {
+        // Without a permit an agent on this machine would go by the account of the replica.
+        if host.is_secure() && self.permit.is_none() {
+            let what = "this replica can't give a permit for the job's machines yet: ask another one";
+            return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, reason::STOPPING, what));
+        }
+        let unknown = || Problem::not_found(format!("node {} of this attempt is no longer known", self.node));
+        host.agent(&self.agent).ok_or_else(unknown)
+    }
+
+    /// What the agent answers. One whose disk hangs takes a call, and then says nothing.
+    pub(crate) async fn call<T>(&self, response: impl Future<Output = Result<T, Status>>) -> Result<T, Problem> {
+        let response = tokio::time::timeout(AGENT_TIMEOUT, response).await;
+        let response =
+            response.unwrap_or_else(|_| Err(Status::deadline_exceeded("it took the call, and says nothing")));
+        response.map_err(|status| self.refusal(status))
+    }
+
+    fn refusal(&self, status: Status) -> Problem {
+        let is_its_own = std::error::Error::source(&status).is_none();
+        let Failure { code, message, .. } = Failure::from(status);
+        let detail = format!("node {}: {message}", self.node);
+        match code {
+            Code::NotFound => {
+                Problem::not_found(detail).with_advice("GET /v1/jobs/ID/files lists what its machine still has")
+            }
+            Code::InvalidArgument => Problem::invalid_field("path", message),
+            // The file is there, or its name is impossible.
+            Code::Internal if is_its_own => Problem::new(StatusCode::CONFLICT, reason::CONFLICT, detail),
+            Code::Unimplemented => {
+                let what = format!("the agent of node {} is of an earlier release, and hands out no files", self.node);
+                Problem::new(StatusCode::CONFLICT, reason::LEVEL_TOO_OLD, what)
+            }
+            _ => {
+                let what = format!("the agent of node {} does not answer: {message}", self.node);
+                Problem::new(StatusCode::SERVICE_UNAVAILABLE, reason::NODE_NOT_READY, what)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rank_is_found_on_the_machine_of_its_attempt() {
+        let part = |node: &str| v1::PlacedPart { node: node.into(), ranks: 2, ..Default::default() };
+        let shape = v1::Shape { ranks_per_node: 2, ..Default::default() };
+        let job = v1::Job {
+            id: 7,
+            spec: Some(v1::JobSpec { shape: Some(shape), ..Default::default() }),
+            attempt: 2,
+            token: 20,
+            parts: vec![part("c"), part("d")],
+            attempts: vec![v1::Attempt {
+                attempt: 1,
+                token: 10,
+                nodes: vec!["a".into(), "b".into()],
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        let found = |attempt, rank| {
+            RankAgent::find(&job, attempt, rank)
+                .map(|it| (it.token, it.node, it.is_live))
+                .map_err(|problem| problem.detail)
+        };
+        assert_eq!(found(None, 1), Ok((20, "c".into(), true)));
+        assert_eq!(found(Some(1), 2), Ok((10, "b".into(), false)));
+        assert_eq!(found(None, 4), Err("rank: 4; job 7 has 0 to 3".into()));
+        assert_eq!(found(Some(3), 0), Err("attempt: 3; job 7 has 1 to 2".into()));
+    }
+}

@@ -1,0 +1,117 @@
+//! Nodes: list, show, drain and resume.
+
+use api_model::view::{self, non_empty};
+use axum::response::NoContent;
+use proto::v1;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::params::MAX_PAGE_SIZE;
+use crate::extract::{Context, JsonBody, Params, RawBody};
+use crate::problem::Problem;
+use crate::response::Json;
+use crate::rpc::call;
+
+/// Machines of a page, unless the request names another number: the largest take some kilobytes each.
+const DEFAULT_PAGE_SIZE: u32 = 500;
+
+/// As `ares node drain` says it.
+const DEFAULT_DRAIN_REASON: &str = "taken out by an operator";
+
+async fn fetch_page(cx: &Context, limit: u32, page: String) -> Result<v1::ListNodesReply, Problem> {
+    let request = v1::ListNodesRequest { limit, page, ..Default::default() };
+    cx.rpc.read(call!(cluster, list_nodes, request)).await
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(super) struct ListParams {
+    /// Most of them in the answer.
+    #[schemars(range(min = 1, max = MAX_PAGE_SIZE))]
+    limit: Option<u32>,
+    /// What next_page of the page before said.
+    #[schemars(length(max = 1_024))]
+    page: String,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Nodes {
+    nodes: Vec<view::Node>,
+    next_page: Option<String>,
+    revision: u64,
+}
+
+pub(super) async fn list(
+    cx: Context,
+    Params(ListParams { limit, page }): Params<ListParams>,
+) -> Result<Json<Nodes>, Problem> {
+    let reply = fetch_page(&cx, limit.unwrap_or(DEFAULT_PAGE_SIZE), page).await?;
+    let nodes = reply.nodes.iter().map(view::Node::new).collect();
+    Ok(Json(Nodes { nodes, next_page: non_empty(&reply.next_page), revision: reply.revision }))
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct NodePath {
+    name: String,
+}
+
+pub(super) async fn show(
+    cx: Context,
+    Params(NodePath { name }): Params<NodePath>,
+) -> Result<Json<view::Node>, Problem> {
+    let mut page = String::new();
+    loop {
+        let reply = fetch_page(&cx, DEFAULT_PAGE_SIZE, page).await?;
+        if let Some(node) = reply.nodes.iter().find(|node| node.name == name) {
+            return Ok(Json(view::Node::new(node)));
+        }
+        page = reply.next_page;
+        if page.is_empty() {
+            return Err(
+                Problem::not_found(format!("no node is named {name:?}")).with_advice("GET /v1/nodes lists them")
+            );
+        }
+    }
+}
+
+/// Why, and what becomes of running jobs; the body may be left out.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Drain {
+    #[schemars(length(min = 1))]
+    reason: Option<String>,
+    /// Then its jobs go back to the queue; by default they run on.
+    #[schemars(range(max = 2_678_400_000_u64))]
+    evict_in_ms: Option<u64>,
+}
+
+pub(super) async fn drain(
+    cx: Context,
+    Params(NodePath { name }): Params<NodePath>,
+    JsonBody(Drain { reason, evict_in_ms }, raw): JsonBody<Drain>,
+) -> Result<NoContent, Problem> {
+    let out_reason = reason.unwrap_or_else(|| DEFAULT_DRAIN_REASON.to_owned());
+    set_admin(&cx, v1::SetNodeAdminRequest { node: name, out_reason, evict_in_ms, ..Default::default() }, &raw).await
+}
+
+/// The body may be left out.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Resume {
+    /// Also ends the quarantine of its GPUs.
+    release_gpus: bool,
+}
+
+pub(super) async fn resume(
+    cx: Context,
+    Params(NodePath { name }): Params<NodePath>,
+    JsonBody(Resume { release_gpus }, raw): JsonBody<Resume>,
+) -> Result<NoContent, Problem> {
+    set_admin(&cx, v1::SetNodeAdminRequest { node: name, release_gpus, ..Default::default() }, &raw).await
+}
+
+async fn set_admin(cx: &Context, request: v1::SetNodeAdminRequest, raw: &RawBody) -> Result<NoContent, Problem> {
+    let request = v1::SetNodeAdminRequest { request_id: cx.request_id()?, ..request };
+    let done = cx.rpc.change(call!(cluster, set_node_admin, request)).await;
+    done.map(|_| NoContent).map_err(|problem| problem.with_fields_of(&raw.json))
+}

@@ -1,0 +1,74 @@
+//! The scheduling policy.
+
+use api_model::view;
+use proto::v1;
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+use crate::extract::{Context, JsonBody, Nullable};
+use crate::problem::Problem;
+use crate::response::Json;
+use crate::rpc::call;
+
+pub(super) async fn show(cx: Context) -> Result<Json<view::Policy>, Problem> {
+    let policy = cx.rpc.read(call!(tenants, get_policy, v1::GetPolicyRequest::default())).await?;
+    Ok(Json(view::Policy::new(&policy)))
+}
+
+/// What is left out stays as it is.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct PolicyChange {
+    #[schemars(extend("enum" = ["fair", "fifo"]))]
+    order: Option<String>,
+    /// Waiting jobs of each pool that get a planned start.
+    reservations: Option<u32>,
+    /// 0: never.
+    aged_after_ms: Option<u64>,
+    /// No attempt is preempted sooner.
+    min_run_ms: Option<u64>,
+    /// How often a job may be preempted.
+    preemptions: Option<u32>,
+    claim_ms: Option<u64>,
+    /// 0: no turns.
+    turn_gpu_ms: Option<u64>,
+    turn_run_ms: Option<u64>,
+    /// 0: never.
+    turn_wait_ms: Option<u64>,
+    /// 0: the default.
+    lease_ms: Option<u64>,
+    default_priority_class: Nullable<String>,
+    /// Of jobs without a class; null: any.
+    max_priority: Nullable<i32>,
+}
+
+pub(super) async fn set(
+    cx: Context,
+    JsonBody(change, raw): JsonBody<PolicyChange>,
+) -> Result<Json<view::Policy>, Problem> {
+    let newer = [
+        ("default_priority_class", change.default_priority_class.0.is_some()),
+        ("max_priority", change.max_priority.0.is_some()),
+        ("lease_ms", change.lease_ms.is_some()),
+    ];
+    let newer: Vec<_> = newer.into_iter().filter_map(|(field, is_set)| is_set.then_some(field)).collect();
+    cx.rpc.require_level_2(&newer).await?;
+    let request = v1::SetPolicyRequest {
+        request_id: cx.request_id()?,
+        order: change.order,
+        reservations: change.reservations,
+        aged_after_ms: change.aged_after_ms,
+        min_run_ms: change.min_run_ms,
+        preemptions: change.preemptions,
+        claim_ms: change.claim_ms,
+        turn_gpu_ms: change.turn_gpu_ms,
+        turn_run_ms: change.turn_run_ms,
+        turn_wait_ms: change.turn_wait_ms,
+        default_priority_class: change.default_priority_class.null_as_empty(),
+        max_priority: change.max_priority.0.map(|most| most.unwrap_or(i32::MAX)),
+        lease_ms: change.lease_ms,
+        trace_collector: None,
+    };
+    cx.rpc.change(call!(tenants, set_policy, request)).await.map_err(|problem| problem.with_fields_of(&raw.json))?;
+    show(cx).await
+}

@@ -1,0 +1,70 @@
+//! Priorities: list, set and delete.
+
+use api_model::view;
+use axum::response::NoContent;
+use proto::v1;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::resource::{NamePath, Resource};
+use crate::extract::{Context, Params};
+use crate::problem::Problem;
+use crate::response::Json;
+use crate::rpc::{RpcClient, call};
+
+/// What a name means.
+#[derive(Clone, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct PriorityChange {
+    /// Higher goes first.
+    value: i32,
+    /// Only these may use it; by default all.
+    #[serde(default)]
+    tenants: Vec<String>,
+    /// Its jobs may take the place of preemptible ones of a lower priority.
+    #[serde(default)]
+    preempts: bool,
+    #[serde(default)]
+    preemptible: bool,
+}
+
+impl Resource for view::Priority {
+    const SINGULAR: &str = "priority";
+    const PLURAL: &str = "priorities";
+    type Change = PriorityChange;
+
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    async fn list(rpc: &RpcClient) -> Result<Vec<Self>, Problem> {
+        let reply = rpc.read(call!(tenants, list_priorities, v1::ListPrioritiesRequest::default())).await?;
+        Ok(reply.priorities.iter().map(Self::new).collect())
+    }
+
+    async fn set(cx: &Context, name: String, change: PriorityChange, create: bool) -> Result<(), Problem> {
+        let priority = v1::Priority {
+            name,
+            value: change.value,
+            tenants: change.tenants,
+            preempts: change.preempts,
+            preemptible: change.preemptible,
+        };
+        let request = v1::SetPriorityRequest { request_id: cx.request_id()?, create, priority: Some(priority) };
+        cx.rpc.change(call!(tenants, set_priority, request)).await.map(drop)
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Priorities {
+    priorities: Vec<view::Priority>,
+}
+
+pub(super) async fn list(cx: Context) -> Result<Json<Priorities>, Problem> {
+    Ok(Json(Priorities { priorities: view::Priority::list(&cx.rpc).await? }))
+}
+
+pub(super) async fn delete(cx: Context, Params(NamePath { name }): Params<NamePath>) -> Result<NoContent, Problem> {
+    let request = v1::RemovePriorityRequest { request_id: cx.request_id()?, name };
+    cx.rpc.change(call!(tenants, remove_priority, request)).await.map(|_| NoContent)
+}

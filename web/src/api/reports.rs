@@ -1,0 +1,99 @@
+//! The reports of `ares report`.
+
+use api_model::view;
+use proto::v1;
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+use super::params::unix_ms;
+use crate::extract::{Context, Params};
+use crate::problem::Problem;
+use crate::response::Json;
+use crate::rpc::call;
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(super) struct UsageParams {
+    /// A row for each of these, comma-separated: day, month, tenant, user, gpu-type; tenant by default.
+    #[schemars(length(max = 64))]
+    by: String,
+    /// The first day of UTC: 2026-11, 2026-11-25, or a time on it; 30 days by default.
+    #[schemars(length(max = 64))]
+    since: Option<String>,
+    /// The end in the same forms, which is not part of the report; now by default.
+    #[schemars(length(max = 64))]
+    until: Option<String>,
+    /// Only this tenant and those below it.
+    #[schemars(length(max = 64))]
+    tenant: String,
+    /// Only this user.
+    #[schemars(length(max = 64))]
+    user: String,
+    /// Only GPUs of this type.
+    #[schemars(length(max = 64))]
+    gpu_type: String,
+}
+
+pub(super) async fn usage(
+    cx: Context,
+    Params(params): Params<UsageParams>,
+) -> Result<Json<view::UsageReport>, Problem> {
+    let since_unix_ms = unix_ms("since", params.since.as_deref())?;
+    let until_unix_ms = unix_ms("until", params.until.as_deref())?;
+    let UsageParams { by, tenant, user, gpu_type, .. } = params;
+    // An answer's keys may be asked for as they are written there.
+    let by = by.split(',').map(str::trim).filter(|word| !word.is_empty()).map(|word| word.replace('_', "-")).collect();
+    let request =
+        v1::GetUsageRequest { since_unix_ms, until_unix_ms, by, tenant, user, gpu_type, ..Default::default() };
+    Ok(Json(view::UsageReport::new(&cx.rpc.read(call!(reports, get_usage, request)).await?)))
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(super) struct IdleParams {
+    /// A GPU counts once it has been idle for so long; 10 min by default.
+    #[schemars(range(max = i64::MAX))]
+    for_ms: Option<u64>,
+    /// Only this tenant and those below it.
+    #[schemars(length(max = 64))]
+    tenant: String,
+    /// Only this user.
+    #[schemars(length(max = 64))]
+    user: String,
+}
+
+pub(super) async fn idle(
+    cx: Context,
+    Params(IdleParams { for_ms, tenant, user }): Params<IdleParams>,
+) -> Result<Json<view::IdleReport>, Problem> {
+    let request = v1::GetIdleRequest { for_ms, tenant, user };
+    Ok(Json(view::IdleReport::new(&cx.rpc.read(call!(reports, get_idle, request)).await?)))
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(super) struct ServiceParams {
+    /// The first day of UTC: 2026-11, 2026-11-25, or a time on it; 30 days by default.
+    #[schemars(length(max = 64))]
+    since: Option<String>,
+    /// The end in the same forms, which is not part of the report; now by default.
+    #[schemars(length(max = 64))]
+    until: Option<String>,
+    /// Only this tenant and those below it.
+    #[schemars(length(max = 64))]
+    tenant: String,
+    /// Judge all tenants by this time, one that a promise may name.
+    #[schemars(range(max = i64::MAX))]
+    within_ms: u64,
+}
+
+pub(super) async fn service(
+    cx: Context,
+    Params(params): Params<ServiceParams>,
+) -> Result<Json<view::ServiceReport>, Problem> {
+    let since_unix_ms = unix_ms("since", params.since.as_deref())?;
+    let until_unix_ms = unix_ms("until", params.until.as_deref())?;
+    let ServiceParams { tenant, within_ms, .. } = params;
+    let request = v1::GetServiceRequest { since_unix_ms, until_unix_ms, tenant, within_ms, ..Default::default() };
+    Ok(Json(view::ServiceReport::new(&cx.rpc.read(call!(reports, get_service, request)).await?)))
+}

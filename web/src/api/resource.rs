@@ -1,0 +1,65 @@
+//! GET and PUT of the resources that operators name: tenants, priorities and reservations.
+
+use proto::reason;
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::extract::{Context, JsonBody, Params};
+use crate::problem::Problem;
+use crate::response::{Created, Json};
+use crate::rpc::RpcClient;
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct NamePath {
+    /// 1 to 64 of `a-z 0-9 . _ -`.
+    #[schemars(length(min = 1, max = 64), pattern("^[a-z0-9._-]+$"))]
+    pub(super) name: String,
+}
+
+pub(super) trait Resource: Sized {
+    const SINGULAR: &str;
+    const PLURAL: &str;
+    /// The body of a PUT.
+    type Change: Clone;
+
+    fn name(&self) -> &str;
+
+    async fn list(rpc: &RpcClient) -> Result<Vec<Self>, Problem>;
+
+    async fn set(cx: &Context, name: String, change: Self::Change, create: bool) -> Result<(), Problem>;
+}
+
+async fn find<R: Resource>(rpc: &RpcClient, name: &str) -> Result<Option<R>, Problem> {
+    Ok(R::list(rpc).await?.into_iter().find(|resource| resource.name() == name))
+}
+
+async fn fetch<R: Resource>(rpc: &RpcClient, name: &str) -> Result<R, Problem> {
+    let detail = || format!("{}; there is no such {}: /v1/{} lists them", json!(name), R::SINGULAR, R::PLURAL);
+    find(rpc, name).await?.ok_or_else(|| Problem::missing("name", detail()))
+}
+
+pub(super) async fn show<R: Resource>(
+    cx: Context,
+    Params(NamePath { name }): Params<NamePath>,
+) -> Result<Json<R>, Problem> {
+    fetch(&cx.rpc, &name).await.map(Json)
+}
+
+pub(super) async fn put<R: Resource>(
+    cx: Context,
+    Params(NamePath { name }): Params<NamePath>,
+    JsonBody(change, raw): JsonBody<R::Change>,
+) -> Result<Created<R>, Problem> {
+    if !name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-".contains(&byte)) {
+        return Err(Problem::invalid_field("name", format!("{name:?}; it takes 1 to 64 of a-z 0-9 . _ -")));
+    }
+    let is_new = find::<R>(&cx.rpc, &name).await?.is_none();
+    let mut done = R::set(&cx, name.clone(), change.clone(), is_new).await;
+    if done.as_ref().is_err_and(|problem| problem.reason == reason::REQUEST_MISMATCH.name) {
+        // The first request with this key may have made it.
+        done = R::set(&cx, name.clone(), change, !is_new).await;
+    }
+    done.map_err(|problem| problem.with_fields_of(&raw.json))?;
+    Ok(Created { is_new, location: None, body: fetch(&cx.rpc, &name).await? })
+}

@@ -1,0 +1,165 @@
+//! Runs an ended job, or some tasks of an array, again as new jobs.
+
+use api_model::request::Dependency;
+use bytes::Bytes;
+use proto::named::id_of;
+use proto::{error, reason, v1};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::params::{JobPath, MAX_DURATION_MS};
+use super::submission::as_sent;
+use super::{jobs, tasks};
+use crate::extract::{Context, JsonBody, Params};
+use crate::problem::Problem;
+use crate::response::Created;
+use crate::rpc::{RpcClient, call};
+
+/// Most ranges of indexes in one array.
+const MAX_RANGES: usize = 64;
+
+/// Most arrays that one request makes.
+const MAX_ARRAYS: usize = 100;
+
+/// What runs again: by default all that has ended. The new jobs ask for the same, and have the same variables.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Resubmission {
+    /// Only what failed, timed out or was skipped.
+    failed: bool,
+    /// Only what was cancelled; with failed both.
+    cancelled: bool,
+    /// Of an array only the tasks in these ranges, such as `[[3, 3], [8, 9]]`.
+    #[schemars(length(min = 1))]
+    indexes: Vec<[u32; 2]>,
+    /// In place of the old job's.
+    #[schemars(range(max = MAX_DURATION_MS))]
+    limit_ms: Option<u64>,
+    /// In place of the old job's.
+    mem_mib_per_rank: Option<u64>,
+    /// Jobs to wait for; by default none.
+    after: Vec<Dependency>,
+    /// Without it what did not succeed finds its newest checkpoint in ARES_RESTORE_FROM.
+    afresh: bool,
+}
+
+impl Resubmission {
+    /// Whether what ended so is to run again.
+    fn selects(&self, outcome: &str) -> bool {
+        match outcome {
+            _ if !self.failed && !self.cancelled => true,
+            "SUCCEEDED" => false,
+            "CANCELLED" => self.cancelled,
+            _ => self.failed,
+        }
+    }
+
+    /// The job to name to the cluster, and for each new job its indexes.
+    async fn parts(&self, rpc: &RpcClient, job: &v1::Job) -> Result<(u64, Vec<Vec<v1::IndexRange>>), Problem> {
+        if let Some([first, last]) = self.indexes.iter().find(|[first, last]| first > last) {
+            return Err(Problem::invalid_field("indexes", format!("[{first}, {last}]; the first is at most the last")));
+        }
+        if job.array.is_some() {
+            return Ok((job.id, self.tasks(rpc, job.id).await?));
+        }
+        if !self.indexes.is_empty() {
+            return Err(Problem::invalid_field("indexes", format!("job {} is no array", job.id)));
+        }
+        let Some(result) = &job.result else {
+            let what = format!("job {} has not ended: it is {}", job.id, job.state);
+            return Err(error::refusal(reason::CONFLICT, what).into());
+        };
+        Ok(match job.array_job_id {
+            _ if !self.selects(&result.outcome) => (job.id, Vec::new()),
+            0 => (job.id, vec![Vec::new()]),
+            // A task that never started has no record of its own.
+            array => (array, vec![vec![v1::IndexRange { first: job.array_index, last: job.array_index }]]),
+        })
+    }
+
+    async fn tasks(&self, rpc: &RpcClient, array: u64) -> Result<Vec<Vec<v1::IndexRange>>, Problem> {
+        let outcomes = jobs::OUTCOMES.into_iter().filter(|outcome| self.selects(outcome)).map(str::to_owned).collect();
+        let ended = tasks::fetch_ended(rpc, array, outcomes).await?;
+        let chosen = if self.indexes.is_empty() {
+            ended.ranges
+        } else {
+            intersect(&ended.ranges, self.indexes.iter().copied().map(Into::into).collect())
+        };
+        if chosen.len() > MAX_RANGES * MAX_ARRAYS || ended.more {
+            let most = MAX_RANGES * MAX_ARRAYS;
+            let what = format!("these tasks lie in more than {most} ranges: name a part of them in indexes");
+            return Err(error::refusal(reason::TOO_LARGE, what).into());
+        }
+        Ok(chosen.chunks(MAX_RANGES).map(<[_]>::to_vec).collect())
+    }
+}
+
+/// What rising ranges have in common with named ones, which may be in any order and overlap.
+fn intersect(ranges: &[v1::IndexRange], mut named: Vec<(u32, u32)>) -> Vec<v1::IndexRange> {
+    named.sort_unstable();
+    named.dedup_by(|next, kept| {
+        let joins = next.0 <= kept.1.saturating_add(1);
+        if joins {
+            kept.1 = kept.1.max(next.1);
+        }
+        joins
+    });
+    let common = |(first, last): (u32, u32)| {
+        let met = ranges[ranges.partition_point(|range| range.last < first)..].iter();
+        met.take_while(move |range| range.first <= last)
+            .map(move |range| v1::IndexRange { first: range.first.max(first), last: range.last.min(last) })
+    };
+    named.into_iter().flat_map(common).collect()
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Resubmitted {
+    /// The new jobs: an array for each 64 ranges of indexes.
+    submitted: Vec<u64>,
+}
+
+pub(super) async fn resubmit(
+    cx: Context,
+    Params(JobPath { id }): Params<JobPath>,
+    JsonBody(options, raw): JsonBody<Resubmission>,
+) -> Result<Created<Resubmitted>, Problem> {
+    cx.rpc.require_level_2(&["resubmit"]).await?;
+    let (job_id, parts) = options.parts(&cx.rpc, &jobs::fetch(&cx.rpc, id).await?).await?;
+    let (first_id, mut submitted, mut is_new) = (cx.request_id()?, Vec::new(), false);
+    for (nth, ranges) in parts.into_iter().enumerate() {
+        // A repeated request has the same ids for its further arrays, too.
+        let further = id_of(&cx.user, &format!("{}/{nth}", proto::request_text(&first_id)));
+        let request = v1::ResubmitJobRequest {
+            request_id: if nth == 0 { first_id.clone() } else { Bytes::copy_from_slice(further.as_bytes()) },
+            job_id,
+            user: cx.user.clone(),
+            ranges,
+            limit_ms: options.limit_ms,
+            mem_mib_per_rank: options.mem_mib_per_rank,
+            after: options.after.iter().map(v1::After::from).collect(),
+            afresh: options.afresh,
+        };
+        let reply = cx.rpc.change(call!(jobs, resubmit_job, request)).await.map_err(|problem| {
+            let mut problem = as_sent(problem, &raw.json);
+            if !submitted.is_empty() {
+                problem.detail = format!("{}; the arrays {submitted:?} were submitted before that", problem.detail);
+            }
+            problem
+        })?;
+        submitted.push(reply.job_id);
+        is_new |= !reply.replayed;
+    }
+    Ok(Created { is_new, location: None, body: Resubmitted { submitted } })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn named_tasks_count_once_in_any_order() {
+        let ended = [(0, 3), (8, 8), (20, 29)].map(|(first, last)| v1::IndexRange { first, last });
+        let found = intersect(&ended, vec![(25, u32::MAX), (2, 9), (3, 4), (24, 24)]);
+        assert_eq!(found.iter().map(|it| (it.first, it.last)).collect::<Vec<_>>(), [(2, 3), (8, 8), (24, 29)]);
+    }
+}

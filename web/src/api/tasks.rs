@@ -1,0 +1,124 @@
+//! The tasks of an array, by index.
+
+use api_model::view;
+use axum::response::NoContent;
+use proto::v1;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::jobs;
+use super::params::{JobPath, MAX_JOB_ID};
+use crate::extract::{Context, JsonBody, Params};
+use crate::problem::Problem;
+use crate::response::Json;
+use crate::rpc::{RpcClient, call};
+
+/// The indexes of an array.
+async fn ranges(rpc: &RpcClient, id: u64) -> Result<Vec<v1::IndexRange>, Problem> {
+    let array = jobs::fetch(rpc, id).await?.spec.and_then(|spec| spec.array);
+    array.map(|array| array.ranges).ok_or_else(|| Problem::missing("id", format!("{id}; that job is no array")))
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(super) struct EndedParams {
+    #[schemars(range(max = MAX_JOB_ID))]
+    id: u64,
+    /// Only in this way.
+    #[schemars(extend("enum" = jobs::OUTCOMES))]
+    outcome: String,
+}
+
+/// Tasks of an array.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Tasks {
+    /// Ranges of indexes, with both ends.
+    indexes: Vec<[u32; 2]>,
+    /// There are further ranges than one answer holds.
+    more: bool,
+}
+
+pub(super) async fn ended(
+    cx: Context,
+    Params(EndedParams { id, outcome }): Params<EndedParams>,
+) -> Result<Json<Tasks>, Problem> {
+    ranges(&cx.rpc, id).await?;
+    let outcomes = if outcome.is_empty() { jobs::OUTCOMES.map(str::to_owned).to_vec() } else { vec![outcome] };
+    let reply = fetch_ended(&cx.rpc, id, outcomes).await?;
+    Ok(Json(Tasks { indexes: view::index_ranges(&reply.ranges), more: reply.more }))
+}
+
+pub(crate) async fn fetch_ended(
+    rpc: &RpcClient,
+    id: u64,
+    outcomes: Vec<String>,
+) -> Result<v1::ListTasksReply, Problem> {
+    let request = v1::ListTasksRequest { array_job_id: id, outcomes, ..Default::default() };
+    rpc.read(call!(jobs, list_tasks, request)).await
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct TaskPath {
+    #[schemars(range(max = MAX_JOB_ID))]
+    id: u64,
+    /// Its index.
+    index: u32,
+}
+
+pub(super) async fn show(
+    cx: Context,
+    Params(TaskPath { id, index }): Params<TaskPath>,
+) -> Result<Json<view::Job>, Problem> {
+    let ranges = ranges(&cx.rpc, id).await?;
+    let Some(offset) = task_offset(&ranges, index) else {
+        let valid: Vec<String> = ranges.iter().map(|range| format!("{} to {}", range.first, range.last)).collect();
+        return Err(Problem::missing("index", format!("{index}; array {id} has {}", valid.join(", "))));
+    };
+    Ok(Json(jobs::to_view(&cx.rpc, &jobs::fetch(&cx.rpc, id + 1 + offset).await?).await))
+}
+
+/// How many tasks come before the one with this index.
+pub(crate) fn task_offset(ranges: &[v1::IndexRange], index: u32) -> Option<u64> {
+    let at = ranges.iter().position(|range| (range.first..=range.last).contains(&index))?;
+    let before: u64 = ranges[..at].iter().map(|range| u64::from(range.last - range.first) + 1).sum();
+    Some(before + u64::from(index - ranges[at].first))
+}
+
+/// Tasks to cancel.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct SomeTasks {
+    /// Ranges of indexes with both ends, such as `[[3, 3], [50, 99]]`.
+    #[schemars(length(min = 1, max = 64))]
+    indexes: Vec<[u32; 2]>,
+}
+
+pub(super) async fn cancel(
+    cx: Context,
+    Params(JobPath { id }): Params<JobPath>,
+    JsonBody(SomeTasks { indexes }, _): JsonBody<SomeTasks>,
+) -> Result<NoContent, Problem> {
+    if let Some([first, last]) = indexes.iter().find(|[first, last]| first > last) {
+        return Err(Problem::invalid_field("indexes", format!("[{first}, {last}]; the first is at most the last")));
+    }
+    cx.rpc.require_level_2(&["cancel-tasks"]).await?;
+    let ranges = indexes.into_iter().map(|[first, last]| v1::IndexRange { first, last }).collect();
+    let (request_id, user) = (cx.request_id()?, cx.user.clone());
+    let request = v1::CancelTasksRequest { request_id, array_job_id: id, ranges, user };
+    cx.rpc.change(call!(jobs, cancel_tasks, request)).await?;
+    Ok(NoContent)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tasks_are_counted_through_the_ranges() {
+        let ranges = [(3, 5), (10, 10), (20, 29)].map(|(first, last)| v1::IndexRange { first, last });
+        assert_eq!(
+            [3, 5, 10, 21, 6].map(|index| task_offset(&ranges, index)),
+            [Some(0), Some(2), Some(3), Some(5), None]
+        );
+    }
+}

@@ -1,0 +1,115 @@
+//! Tenants: list, set and delete.
+
+use std::collections::HashMap;
+
+use api_model::view;
+use axum::response::NoContent;
+use proto::v1;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::params::MAX_DURATION_MS;
+use super::resource::{NamePath, Resource};
+use crate::extract::{Context, Nullable, Params};
+use crate::problem::Problem;
+use crate::response::Json;
+use crate::rpc::{RpcClient, call};
+
+/// What is left out stays as it is, and has its default in a new tenant.
+#[derive(Clone, Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct TenantChange {
+    /// null: at the top.
+    parent: Nullable<String>,
+    /// Its share among its siblings.
+    #[schemars(range(min = 1, max = 1_000_000))]
+    weight: Option<u32>,
+    /// GPUs by type.
+    guaranteed: Option<HashMap<String, u32>>,
+    /// Most GPUs by type.
+    limit_by_type: Option<HashMap<String, u32>>,
+    /// null: none.
+    #[schemars(range(max = u32::MAX))]
+    limit_gpus: Nullable<u64>,
+    #[schemars(range(max = u32::MAX))]
+    limit_cores: Nullable<u64>,
+    limit_mem_mib: Nullable<u64>,
+    may_borrow: Option<bool>,
+    /// Time limit of jobs that name none; 0: none.
+    #[schemars(range(max = MAX_DURATION_MS))]
+    default_limit_ms: Option<u64>,
+    /// 0: none.
+    #[schemars(range(max = MAX_DURATION_MS))]
+    max_limit_ms: Option<u64>,
+    /// Most waiting jobs; 0: no limit.
+    max_pending: Option<u64>,
+    max_pending_per_user: Option<u64>,
+    default_priority_class: Nullable<String>,
+    /// People who may change its jobs.
+    owners: Option<Vec<String>>,
+    /// People who may submit to it; empty: all.
+    members: Option<Vec<String>>,
+}
+
+impl Resource for view::Tenant {
+    const SINGULAR: &str = "tenant";
+    const PLURAL: &str = "tenants";
+    type Change = TenantChange;
+
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    async fn list(rpc: &RpcClient) -> Result<Vec<Self>, Problem> {
+        let reply = rpc.read(call!(tenants, list_tenants, v1::ListTenantsRequest::default())).await?;
+        Ok(reply.tenants.iter().map(Self::new).collect())
+    }
+
+    async fn set(cx: &Context, name: String, change: TenantChange, create: bool) -> Result<(), Problem> {
+        let newer = [
+            ("max_pending_per_user", change.max_pending_per_user.is_some()),
+            ("default_priority_class", change.default_priority_class.0.is_some()),
+            ("owners", change.owners.is_some()),
+            ("members", change.members.is_some()),
+        ];
+        let newer: Vec<_> = newer.into_iter().filter_map(|(field, is_set)| is_set.then_some(field)).collect();
+        cx.rpc.require_level_2(&newer).await?;
+        let request = v1::SetTenantRequest {
+            request_id: cx.request_id()?,
+            name,
+            create,
+            parent: change.parent.null_as_empty(),
+            weight: change.weight,
+            guaranteed: change.guaranteed.map(|counts| v1::TypeCounts { counts }),
+            limit_by_type: change.limit_by_type.map(|counts| v1::TypeCounts { counts }),
+            limit_gpus: change.limit_gpus.0.map(|value| v1::Bound { value }),
+            limit_cores: change.limit_cores.0.map(|value| v1::Bound { value }),
+            limit_mem_mib: change.limit_mem_mib.0.map(|value| v1::Bound { value }),
+            may_borrow: change.may_borrow,
+            default_limit_ms: change.default_limit_ms,
+            max_pending: change.max_pending,
+            max_limit_ms: change.max_limit_ms,
+            max_pending_per_user: change.max_pending_per_user,
+            default_priority_class: change.default_priority_class.null_as_empty(),
+            owners: change.owners.map(|names| v1::Names { names }),
+            members: change.members.map(|names| v1::Names { names }),
+            start_within_ms: None,
+            start_share_ppm: None,
+        };
+        cx.rpc.change(call!(tenants, set_tenant, request)).await.map(drop)
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Tenants {
+    tenants: Vec<view::Tenant>,
+}
+
+pub(super) async fn list(cx: Context) -> Result<Json<Tenants>, Problem> {
+    Ok(Json(Tenants { tenants: view::Tenant::list(&cx.rpc).await? }))
+}
+
+pub(super) async fn delete(cx: Context, Params(NamePath { name }): Params<NamePath>) -> Result<NoContent, Problem> {
+    let request = v1::RemoveTenantRequest { request_id: cx.request_id()?, name };
+    cx.rpc.change(call!(tenants, remove_tenant, request)).await.map(|_| NoContent)
+}

@@ -1,0 +1,174 @@
+//! How a browser tells the name of its user: by a cookie that stands for the header which programs send. In a secure
+//! cluster it holds a token, and travels over TLS alone. An open cluster believes a name.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::header::{AUTHORIZATION, COOKIE, ORIGIN, SET_COOKIE};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
+use http_body_util::{BodyExt, Limited};
+use maud::{Markup, html};
+use proto::reason;
+
+use super::format::sentence;
+use super::layout::{self, Page, Tab, View};
+use super::query::{Query, encoded};
+use super::request::PageRequest;
+use crate::guard::is_encrypted;
+use crate::problem::Problem;
+use crate::state::Host;
+use crate::validation::percent_decode;
+
+/// Browsers take a cookie with this prefix only over TLS, and only from the host itself.
+const TOKEN_COOKIE: &str = "__Host-ares";
+const USER_COOKIE: &str = "ares-user";
+pub(crate) const COOKIE_ATTRIBUTES: &str = "HttpOnly; SameSite=Strict; Path=/";
+const MAX_FORM_BYTES: usize = 2_048;
+const FORM_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(crate) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    let lines = headers.get_all(COOKIE).into_iter().filter_map(|line| std::str::from_utf8(line.as_bytes()).ok());
+    lines.flat_map(|line| line.split(';')).find_map(|cookie| cookie.trim().strip_prefix(name)?.strip_prefix('='))
+}
+
+/// Whether a cookie may count: a change must name its origin, which the guard has compared with the host.
+pub(crate) fn is_meant(parts: &Parts) -> bool {
+    [Method::GET, Method::HEAD].contains(&parts.method) || parts.headers.contains_key(ORIGIN)
+}
+
+/// Adds the header for which the request's cookie stands.
+pub(crate) fn apply_cookie(host: &dyn Host, parts: &mut Parts) {
+    let (header, value) = match host.is_secure() {
+        true => {
+            let token = cookie(&parts.headers, TOKEN_COOKIE).filter(|_| is_encrypted(parts));
+            (AUTHORIZATION.as_str(), token.map(|token| format!("Bearer {}", percent_decode(token))))
+        }
+        false => (proto::client::USER, cookie(&parts.headers, USER_COOKIE).map(percent_decode)),
+    };
+    let value = value.and_then(|value| HeaderValue::from_bytes(value.as_bytes()).ok());
+    if let Some(mut value) = value.filter(|_| is_meant(parts)) {
+        value.set_sensitive(true);
+        parts.headers.entry(header).or_insert(value);
+    }
+}
+
+/// Whether the refusal is for want of a login.
+pub(super) fn is_missing(problem: &Problem) -> bool {
+    [reason::LOGIN_NEEDED.name, reason::TLS_NEEDED.name].contains(&problem.reason.as_str())
+}
+
+/// In place of a page that the reader may not see, or after a login that failed.
+pub(super) fn ask(visit: &PageRequest<'_>, problem: &Problem) -> Response<Body> {
+    let has_tried = visit.parts.method == Method::POST || visit.parts.headers.contains_key(AUTHORIZATION);
+    let (next, why) = match visit.parts.method {
+        Method::POST => ("/", Some(&*problem.detail)),
+        _ => (visit.address(), has_tried.then_some(&*problem.detail)),
+    };
+    Page::of(&view(visit, next, why)).refusal(StatusCode::UNAUTHORIZED)
+}
+
+pub(super) fn page(visit: &PageRequest<'_>) -> Response<Body> {
+    Page::of(&view(visit, visit.query.get("next"), None)).answer(&visit.parts.headers)
+}
+
+fn view(visit: &PageRequest<'_>, next: &str, why: Option<&str>) -> View {
+    let form = |label: &str, field: Markup| {
+        html! {
+            form.fields method="post" action="/login" {
+                input type="hidden" name="next" value=(next);
+                label.grow { (label) (field) }
+                button.first { "Sign in" }
+            }
+        }
+    };
+    let main = html! {
+        section.card.narrow {
+            h1 { "Sign in" }
+            @if let Some(why) = why { p.alarm role="alert" { (sentence(why)) } }
+            @if !visit.host.is_secure() {
+                p { "This cluster is open: it believes the name that you give, as it believes that of " code { "ares" } "." }
+                (form("User name", html! { input name="user" required autocomplete="username"; }))
+            } @else {
+                p { "Type " code { "ares open" } " on your machine: it opens these pages with your login." }
+                @if is_encrypted(&visit.parts) {
+                    p { "Or paste a token of " code { "ares token create" } ". The browser keeps it until it is closed." }
+                    (form("Token", html! { input type="password" name="token" required autocomplete="off"; }))
+                } @else {
+                    p { "This connection is not encrypted, so no token may go over it. Write " code { "https://" } " in the address." }
+                }
+            }
+        }
+    };
+    View::still("Sign in", Tab::None, main)
+}
+
+pub(super) async fn sign_in(visit: &PageRequest<'_>, body: Body) -> Result<Response<Body>, Problem> {
+    let read = tokio::time::timeout(FORM_TIMEOUT, Limited::new(body, MAX_FORM_BYTES).collect()).await;
+    let Ok(Ok(read)) = read else {
+        return Err(Problem::bad_request(format!("the form did not arrive whole; it may have {MAX_FORM_BYTES} bytes")));
+    };
+    let form = Query::read(&String::from_utf8_lossy(&read.to_bytes()));
+    let refused = |what: &str| Problem::new(StatusCode::UNAUTHORIZED, reason::LOGIN_NEEDED, what);
+    let value = match visit.host.is_secure() {
+        true if !is_encrypted(&visit.parts) => return Err(refused("a token is taken over TLS alone")),
+        true => {
+            let token = form.get("token").trim();
+            let bearer = HeaderValue::from_str(&format!("Bearer {token}")).ok();
+            let shown: HeaderMap = bearer.map(|bearer| (AUTHORIZATION, bearer)).into_iter().collect();
+            let unknown = || refused("this is no token of this cluster, or it has ended or was revoked");
+            visit.host.name_of(None, &shown).map(|_| token).ok_or_else(unknown)?
+        }
+        false => Some(form.get("user").trim())
+            .filter(|name| !name.is_empty() && !name.contains(char::is_control))
+            .ok_or_else(|| refused("a name has at least one letter, and no control characters"))?,
+    };
+    Ok(with_cookie(visit, own_address(form.get("next")), &encoded(value)))
+}
+
+pub(super) fn sign_out(visit: &PageRequest<'_>) -> Response<Body> {
+    with_cookie(visit, "/", "; Max-Age=0")
+}
+
+/// Whether the request has a cookie that signing out takes away.
+pub(super) fn is_signed_in(visit: &PageRequest<'_>) -> bool {
+    cookie(&visit.parts.headers, if visit.host.is_secure() { TOKEN_COOKIE } else { USER_COOKIE }).is_some()
+}
+
+fn with_cookie(visit: &PageRequest<'_>, next: &str, value: &str) -> Response<Body> {
+    let line = match visit.host.is_secure() {
+        true => format!("{TOKEN_COOKIE}={value}; Secure; {COOKIE_ATTRIBUTES}"),
+        false => format!("{USER_COOKIE}={value}; {COOKIE_ATTRIBUTES}"),
+    };
+    let mut answer = layout::see_other(next);
+    answer.headers_mut().extend(HeaderValue::from_str(&line).ok().map(|line| (SET_COOKIE, line)));
+    answer
+}
+
+/// The address if it is one of this site; else that of the overview.
+fn own_address(address: &str) -> &str {
+    let is_plain = address.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\');
+    if is_plain && address.starts_with('/') && !address.starts_with("//") { address } else { "/" }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_login_leads_to_no_other_site() {
+        assert_eq!(own_address("/jobs/7?rank=1"), "/jobs/7?rank=1");
+        for other in ["", "//a.example", "/\\a.example", "/\t/a.example", "https://a.example", "javascript:1"] {
+            assert_eq!(own_address(other), "/", "{other:?}");
+        }
+    }
+
+    #[test]
+    fn a_cookie_is_found_by_its_whole_name() {
+        let mut headers = HeaderMap::new();
+        for line in ["ares-users=no; x-ares-user=no", "a=ü; ares-user=ann"] {
+            headers.append(COOKIE, HeaderValue::from_bytes(line.as_bytes()).expect("a value"));
+        }
+        assert_eq!((cookie(&headers, USER_COOKIE), cookie(&headers, TOKEN_COOKIE)), (Some("ann"), None));
+    }
+}

@@ -1,0 +1,36 @@
+//! A request for a page.
+
+use axum::http::header::IF_NONE_MATCH;
+use axum::http::request::Parts;
+use trust::PeerInfo;
+
+use super::query::Query;
+use crate::rpc::RpcClient;
+use crate::state::Host;
+
+pub(super) struct PageRequest<'a> {
+    pub(super) host: &'a dyn Host,
+    pub(super) rpc: RpcClient,
+    pub(super) parts: Parts,
+    pub(super) query: Query,
+}
+
+impl PageRequest<'_> {
+    /// The reader as proven, or else as stated.
+    pub(super) fn user(&self) -> Option<String> {
+        let headers = &self.parts.headers;
+        let stated = || headers.get(proto::client::USER).map(|name| String::from_utf8_lossy(name.as_bytes()).into());
+        let proven = self.host.name_of(self.parts.extensions.get::<PeerInfo>(), headers);
+        proven.or_else(|| stated().filter(|_| !self.host.is_secure())).filter(|name: &String| !name.is_empty())
+    }
+
+    /// The script asks again for a page that it has.
+    pub(super) fn is_refresh(&self) -> bool {
+        self.parts.headers.contains_key(IF_NONE_MATCH)
+    }
+
+    /// Path and query.
+    pub(super) fn address(&self) -> &str {
+        self.parts.uri.path_and_query().map_or("/", |address| address.as_str())
+    }
+}

@@ -1,0 +1,295 @@
+//! What the dashboard and `ares top` say of an overview: its sentence, the marks of the map, and what needs a person.
+
+use proto::v1::{self, GpuState};
+
+use crate::theme::grouped;
+
+/// The map shows each GPU of up to so many machines, and beyond that each machine.
+pub const IN_DETAIL: usize = 256;
+/// Most machines of a part of the map, and of one that is no rack.
+const MAX_RACK_NODES: usize = 64;
+const MAX_GROUP_NODES: usize = 32;
+/// With more racks than this, the parts are no racks.
+const MAX_RACKS: usize = 512;
+
+/// What a cell of the map shows, for a GPU or for a whole machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Mark {
+    Held,
+    /// A machine with held GPUs and others.
+    Partly,
+    Free,
+    SetAside,
+    Sick,
+    Out,
+    Silent,
+    Gone,
+}
+
+impl Mark {
+    pub const ALL: [Mark; 8] =
+        [Mark::Held, Mark::Partly, Mark::Free, Mark::SetAside, Mark::Sick, Mark::Out, Mark::Silent, Mark::Gone];
+
+    pub fn of_gpu(state: GpuState) -> Self {
+        match state {
+            GpuState::Held => Mark::Held,
+            GpuState::Free => Mark::Free,
+            GpuState::SetAside => Mark::SetAside,
+            GpuState::Sick => Mark::Sick,
+            GpuState::Out => Mark::Out,
+            GpuState::Silent => Mark::Silent,
+            GpuState::Gone => Mark::Gone,
+        }
+    }
+
+    /// Trouble goes first.
+    pub fn of_machine(machine: &v1::MachineGlance) -> Self {
+        let has = |state| machine.gpus().any(|its| its == state);
+        match machine.leases > 0 || has(GpuState::Held) {
+            _ if machine.silent => Mark::Silent,
+            _ if machine.out => Mark::Out,
+            _ if !machine.trouble.is_empty() => Mark::Sick,
+            true if has(GpuState::Free) || has(GpuState::SetAside) => Mark::Partly,
+            true => Mark::Held,
+            false if has(GpuState::SetAside) => Mark::SetAside,
+            false => Mark::Free,
+        }
+    }
+
+    pub fn word(self) -> &'static str {
+        match self {
+            Mark::Held => "held",
+            Mark::Partly => "partly held",
+            Mark::Free => "free",
+            Mark::SetAside => "set aside",
+            Mark::Sick => "sick",
+            Mark::Out => "out of service",
+            Mark::Silent => "silent",
+            Mark::Gone => "gone",
+        }
+    }
+}
+
+/// GPUs or machines by their marks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Tally([u64; Mark::ALL.len()]);
+
+impl Tally {
+    pub fn of_gpus(machines: &[v1::MachineGlance]) -> Self {
+        Self::of(machines.iter().flat_map(|machine| machine.gpus()).map(Mark::of_gpu))
+    }
+
+    pub fn of_machines(machines: &[v1::MachineGlance]) -> Self {
+        Self::of(machines.iter().map(Mark::of_machine))
+    }
+
+    fn of(marks: impl Iterator<Item = Mark>) -> Self {
+        let mut tally = Self::default();
+        marks.for_each(|mark| tally.0[mark as usize] += 1);
+        tally
+    }
+
+    pub fn count(&self, mark: Mark) -> u64 {
+        self.0[mark as usize]
+    }
+
+    /// Without those that are gone.
+    pub fn all(&self) -> u64 {
+        self.0.iter().sum::<u64>() - self.count(Mark::Gone)
+    }
+
+    /// The marks that occur.
+    pub fn present(&self) -> impl Iterator<Item = (Mark, u64)> {
+        Mark::ALL.into_iter().zip(self.0).filter(|(_, count)| *count > 0)
+    }
+}
+
+/// `1 machine`, `1,200 machines`.
+pub fn counted(count: u64, what: &str) -> String {
+    format!("{} {what}{}", grouped(count), if count == 1 { "" } else { "s" })
+}
+
+fn are(count: u64) -> &'static str {
+    if count == 1 { "is" } else { "are" }
+}
+
+/// The cluster in one sentence. Its numbers of GPUs add up to all of them.
+pub fn sentence(overview: &v1::Overview) -> String {
+    let machines = &overview.machines;
+    let silent = machines.iter().filter(|machine| machine.silent).count() as u64;
+    let silent = (silent > 0).then(|| format!("{} {} silent", counted(silent, "machine"), are(silent)));
+    let clauses: Vec<String> =
+        [Some(of_gpus(overview)), silent, Some(of_queue(overview))].into_iter().flatten().collect();
+    let before = if overview.cut_off { "This replica hears no leader. As it last knew: " } else { "" };
+    format!("{before}{}.", clauses.join("; "))
+}
+
+fn of_gpus(overview: &v1::Overview) -> String {
+    let (machines, gpus) = (&overview.machines, Tally::of_gpus(&overview.machines));
+    if machines.is_empty() {
+        return "No machine has joined".to_owned();
+    }
+    if gpus.all() == 0 {
+        let running = overview.running.as_ref().map_or(0, |running| running.count);
+        let (jobs, run) = (counted(running, "job"), if running == 1 { "runs" } else { "run" });
+        return format!("{jobs} {run} on {} without GPUs", counted(machines.len() as u64, "machine"));
+    }
+    let sick_on = machines.iter().filter(|machine| machine.gpus().any(|gpu| gpu == GpuState::Sick)).count();
+    let sick = match gpus.count(Mark::Sick) {
+        1 => "sick".to_owned(),
+        _ => format!("sick on {}", counted(sick_on as u64, "machine")),
+    };
+    let (held, free) = (gpus.count(Mark::Held), gpus.count(Mark::Free));
+    let mut told = format!("{} of {} {} held by jobs", grouped(held), counted(gpus.all(), "GPU"), are(held));
+    told += &format!(", {} {} free", if free == 0 { "none".to_owned() } else { grouped(free) }, are(free.max(1)));
+    for (count, what) in [
+        (gpus.count(Mark::SetAside), "set aside".to_owned()),
+        (gpus.count(Mark::Sick), sick),
+        (gpus.count(Mark::Out) + gpus.count(Mark::Silent), "out of service".to_owned()),
+    ] {
+        if count > 0 {
+            told += &format!(", {} {} {what}", grouped(count), are(count));
+        }
+    }
+    told
+}
+
+fn of_queue(overview: &v1::Overview) -> String {
+    let Some(waiting) = overview.waiting.as_ref().filter(|waiting| waiting.count > 0) else {
+        return "no job waits".to_owned();
+    };
+    let (wait, next) = if waiting.count == 1 { ("waits", "it") } else { ("wait", "the next") };
+    let start = waiting.first.iter().map(|job| job.latest_start_unix_ms).filter(|start| *start != 0).min();
+    let start = start.map(|start| format!(", {next} starts {}", within(start, overview.now_unix_ms)));
+    format!("{} {wait}{}", counted(waiting.count, "job"), start.unwrap_or_default())
+}
+
+/// `now`, `within 25 min`: rounded up, since the time is the latest one.
+pub fn within(unix_ms: i64, now: i64) -> String {
+    match unix_ms.saturating_sub(now) {
+        ..1_000 => "now".to_owned(),
+        ms => format!("within {}", minutes(ms.unsigned_abs().div_ceil(60_000))),
+    }
+}
+
+/// `25 min`, `2 h 5 min`; from two days on, rounded up, `3 d 4 h`.
+pub(super) fn minutes(minutes: u64) -> String {
+    let two = |large: u64, a: &str, small: u64, b: &str| match small {
+        0 => format!("{large} {a}"),
+        _ => format!("{large} {a} {small} {b}"),
+    };
+    match (minutes, minutes.div_ceil(60)) {
+        (..60, _) => format!("{minutes} min"),
+        (..2_880, _) => two(minutes / 60, "h", minutes % 60, "min"),
+        (_, hours) => two(hours / 24, "d", hours % 24, "h"),
+    }
+}
+
+/// Machines that stand together on the map.
+pub struct Part<'a> {
+    /// Of their rack, or of the first and the last one.
+    pub name: String,
+    pub machines: &'a [v1::MachineGlance],
+}
+
+/// The racks; large ones, and machines without one, in several parts.
+pub fn parts(machines: &[v1::MachineGlance]) -> Vec<Part<'_>> {
+    let racks = || machines.chunk_by(|one, next| one.rack == next.rack);
+    let run = |machines| Part { name: span_of(machines), machines };
+    if racks().count() > MAX_RACKS {
+        return machines.chunks(MAX_GROUP_NODES).map(run).collect();
+    }
+    let mut parts = Vec::new();
+    for rack in racks() {
+        match rack[0].rack.as_str() {
+            "" => parts.extend(rack.chunks(MAX_GROUP_NODES).map(run)),
+            name if rack.len() <= MAX_RACK_NODES => parts.push(Part { name: name.to_owned(), machines: rack }),
+            name => {
+                let numbered = (1..).zip(rack.chunks(MAX_RACK_NODES));
+                parts.extend(numbered.map(|(nth, machines)| Part { name: format!("{name}, part {nth}"), machines }));
+            }
+        }
+    }
+    parts
+}
+
+fn span_of(machines: &[v1::MachineGlance]) -> String {
+    match machines {
+        [first, .., last] => format!("{} to {}", first.name, last.name),
+        few => few.iter().map(|only| only.name.as_str()).collect(),
+    }
+}
+
+/// The machines that need a person: the silent ones, the sick ones, then those that are out of service.
+pub fn troubled(machines: &[v1::MachineGlance]) -> Vec<&v1::MachineGlance> {
+    let mut found: Vec<_> = machines.iter().filter(|machine| machine.silent || !machine.trouble.is_empty()).collect();
+    found.sort_by_key(|machine| (machine.out, !machine.silent));
+    found
+}
+
+/// What is wrong with a machine; empty if all is well.
+pub fn trouble(machine: &v1::MachineGlance) -> String {
+    let silence = match machine.leases {
+        0 => "its agent does not answer".to_owned(),
+        leases => format!("its agent does not answer, with {} there", counted(leases.into(), "job")),
+    };
+    let parts = [machine.silent.then_some(&*silence), Some(&*machine.trouble).filter(|text| !text.is_empty())];
+    parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use GpuState::{Free, Gone, Held, Out, SetAside, Sick, Silent};
+
+    use super::*;
+
+    pub(in super::super) fn machine(name: &str, gpus: &[GpuState]) -> v1::MachineGlance {
+        let (silent, out) = (gpus.contains(&Silent), gpus.contains(&Out));
+        let gpus = gpus.iter().map(|gpu| i32::from(*gpu)).collect();
+        v1::MachineGlance { name: name.to_owned(), gpus, silent, out, ..Default::default() }
+    }
+
+    fn said(machines: &[&[GpuState]], count: u64, starts_in_ms: &[i64]) -> String {
+        const NOW: i64 = 1_800_000_000_000;
+        let job = |ms: &i64| v1::Job { latest_start_unix_ms: if *ms < 0 { 0 } else { NOW + ms }, ..Default::default() };
+        let waiting = v1::JobsGlance { count, first: starts_in_ms.iter().map(job).collect(), ..Default::default() };
+        let machines = machines.iter().map(|gpus| machine("n", gpus)).collect();
+        sentence(&v1::Overview { now_unix_ms: NOW, machines, waiting: Some(waiting), ..Default::default() })
+    }
+
+    #[test]
+    fn the_sentence_counts_each_gpu_once_and_promises_no_earlier_start() {
+        assert_eq!(
+            said(
+                &[&[Held, Held, Sick, Gone], &[Free, Sick, SetAside], &[Out], &[Silent, Held]],
+                1_037,
+                &[-1, 7_200_000, 1_440_001]
+            ),
+            "3 of 9 GPUs are held by jobs, 1 is free, 1 is set aside, 2 are sick on 2 machines, 2 are out of service; \
+             1 machine is silent; 1,037 jobs wait, the next starts within 25 min."
+        );
+        assert_eq!(said(&[&[Held]], 1, &[0]), "1 of 1 GPU is held by jobs, none is free; 1 job waits, it starts now.");
+        assert_eq!(said(&[&[Free, Free]], 0, &[]), "0 of 2 GPUs are held by jobs, 2 are free; no job waits.");
+        assert_eq!(said(&[&[], &[]], 0, &[]), "0 jobs run on 2 machines without GPUs; no job waits.");
+        assert_eq!(said(&[], 2, &[-1, -1]), "No machine has joined; 2 jobs wait.");
+        let cut_off = sentence(&v1::Overview { cut_off: true, ..Default::default() });
+        assert!(cut_off.starts_with("This replica hears no leader."), "{cut_off}");
+        assert_eq!([125, 2_880, 2_881].map(minutes), ["2 h 5 min", "2 d", "2 d 1 h"]);
+    }
+
+    #[test]
+    fn parts_have_each_machine_once_and_are_few() {
+        for (in_rack, count, first) in
+            [(0, 313, "n0 to n31"), (40, 250, "r0"), (4, 313, "n0 to n31"), (100, 200, "r0, part 1")]
+        {
+            let racked = |nth: usize| v1::MachineGlance {
+                rack: nth.checked_div(in_rack).map(|rack| format!("r{rack}")).unwrap_or_default(),
+                ..machine(&format!("n{nth}"), &[])
+            };
+            let machines: Vec<_> = (0..10_000).map(racked).collect();
+            let parts = parts(&machines);
+            assert_eq!((parts.len(), parts[0].name.as_str()), (count, first));
+            assert!(parts.iter().flat_map(|part| part.machines).eq(&machines));
+        }
+    }
+}

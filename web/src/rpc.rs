@@ -1,0 +1,208 @@
+//! Calls to the replica's own services, in the name of the caller of an HTTP request.
+
+use std::convert::Infallible;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use axum::http::header::AUTHORIZATION;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
+use futures::future::BoxFuture;
+use proto::client::{CLUSTER, MAX_MESSAGE, PASS_ON, USER, classify};
+use proto::retry::{Action, Event, Retry};
+use proto::v1::cluster_client::ClusterClient;
+use proto::v1::jobs_client::JobsClient;
+use proto::v1::keyspace_client::KeyspaceClient;
+use proto::v1::metrics_client::MetricsClient;
+use proto::v1::reports_client::ReportsClient;
+use proto::v1::reservations_client::ReservationsClient;
+use proto::v1::tenants_client::TenantsClient;
+use proto::{Failure, Rpc, error, reason, v1};
+use tonic::body::Body;
+use tonic::{Code, Status};
+use tower::Service;
+use tower::util::BoxCloneSyncService;
+use trust::PeerInfo;
+
+use crate::problem::Problem;
+
+/// The replica's services, with all that stands in front of them.
+pub(crate) type GrpcService = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
+
+/// How long a request goes on while no leader answers: longer than an election.
+const CALL_TIMEOUT_MS: u64 = 10_000;
+/// How long one attempt may take.
+const ATTEMPT_TIMEOUT_MS: u64 = 5_000;
+
+/// A repeatable call for [`RpcClient::read`] and [`RpcClient::change`]: each attempt sends a copy of the request.
+macro_rules! call {
+    ($service:ident, $method:ident, $request:expr) => {
+        |rpc: $crate::rpc::RpcClient| {
+            let request = Clone::clone(&$request);
+            async move { rpc.$service().$method(request).await }
+        }
+    };
+}
+pub(crate) use call;
+
+/// A transport for the generated clients.
+#[derive(Clone)]
+pub(crate) struct RpcClient {
+    services: GrpcService,
+    /// What proves the caller, and whom it says to be.
+    met: Option<PeerInfo>,
+    headers: HeaderMap,
+    /// The leader is to answer reads, too.
+    forwards_reads: bool,
+}
+
+impl RpcClient {
+    pub(crate) fn new(services: GrpcService, met: Option<PeerInfo>, headers: &HeaderMap) -> Self {
+        let credentials = [AUTHORIZATION, HeaderName::from_static(USER), HeaderName::from_static(CLUSTER)]
+            .into_iter()
+            .filter_map(|name| {
+                let value = headers.get(&name)?.clone();
+                Some((name, value))
+            });
+        Self { services, met, headers: credentials.collect(), forwards_reads: false }
+    }
+
+    pub(crate) fn jobs(self) -> JobsClient<Self> {
+        JobsClient::new(self).max_decoding_message_size(MAX_MESSAGE)
+    }
+
+    pub(crate) fn cluster(self) -> ClusterClient<Self> {
+        ClusterClient::new(self).max_decoding_message_size(MAX_MESSAGE)
+    }
+
+    pub(crate) fn keyspace(self) -> KeyspaceClient<Self> {
+        KeyspaceClient::new(self).max_decoding_message_size(MAX_MESSAGE)
+    }
+
+    pub(crate) fn tenants(self) -> TenantsClient<Self> {
+        TenantsClient::new(self).max_decoding_message_size(MAX_MESSAGE)
+    }
+
+    pub(crate) fn reservations(self) -> ReservationsClient<Self> {
+        ReservationsClient::new(self).max_decoding_message_size(MAX_MESSAGE)
+    }
+
+    pub(crate) fn reports(self) -> ReportsClient<Self> {
+        ReportsClient::new(self).max_decoding_message_size(MAX_MESSAGE)
+    }
+
+    pub(crate) fn metrics(self) -> MetricsClient<Self> {
+        MetricsClient::new(self).max_decoding_message_size(MAX_MESSAGE)
+    }
+
+    pub(crate) async fn status(&self) -> Result<v1::StatusReply, Problem> {
+        self.read(call!(cluster, status, v1::StatusRequest {})).await
+    }
+
+    /// Refuses these fields below feature level 2: a leader of an earlier release would silently drop them.
+    pub(crate) async fn require_level_2(&self, fields: &[&str]) -> Result<(), Problem> {
+        if fields.is_empty() {
+            return Ok(());
+        }
+        let level = self.status().await?.level.max(1);
+        if level < 2 {
+            let what = format!("{} needs feature level 2, the cluster uses {level}", fields.join(", "));
+            return Err(error::refusal(reason::LEVEL_TOO_OLD, what).into());
+        }
+        Ok(())
+    }
+
+    /// The answer to a call that changes nothing. It is repeated while no leader answers.
+    pub(crate) async fn read<T, F, Fut>(&self, call: F) -> Result<T, Problem>
+    where
+        F: Fn(Self) -> Fut,
+        Fut: Future<Output = Result<tonic::Response<T>, Status>>,
+    {
+        self.retry(call).await.map_err(|(status, _)| status.into())
+    }
+
+    /// The same for a change. Its request id makes sure that it takes effect once.
+    pub(crate) async fn change<T, F, Fut>(&self, call: F) -> Result<T, Problem>
+    where
+        F: Fn(Self) -> Fut,
+        Fut: Future<Output = Result<tonic::Response<T>, Status>>,
+    {
+        let unknown = || {
+            let what = "it may have taken effect or not: the same request with the same Idempotency-Key tells";
+            error::refusal(reason::OUTCOME_UNKNOWN, what)
+        };
+        let answer = self.retry(call).await;
+        answer.map_err(|(status, may_count)| if may_count { unknown().into() } else { status.into() })
+    }
+
+    /// Also returns whether an earlier attempt may have taken effect, if none was answered.
+    async fn retry<T, F, Fut>(&self, call: F) -> Result<T, (Status, bool)>
+    where
+        F: Fn(Self) -> Fut,
+        Fut: Future<Output = Result<tonic::Response<T>, Status>>,
+    {
+        let (began, mut rpc) = (Instant::now(), self.clone());
+        // This replica finds the leader by itself, so there is one address to ask.
+        let mut retry = Retry::new(vec!["here".to_owned()], None, 0, CALL_TIMEOUT_MS, ATTEMPT_TIMEOUT_MS);
+        let (mut event, mut last, mut may_count) = (Event::Ready, Status::unavailable("no time was left"), false);
+        loop {
+            event = match retry.step(event, began.elapsed().as_millis() as u64) {
+                Action::GiveUp => return Err((without_leader(last), may_count)),
+                Action::Wait { ms } => {
+                    tokio::time::sleep(Duration::from_millis(ms)).await;
+                    Event::Ready
+                }
+                Action::Call { timeout_ms, .. } => {
+                    let answer = tokio::time::timeout(Duration::from_millis(timeout_ms), call(rpc.clone())).await;
+                    last = match answer {
+                        Ok(Ok(answer)) => return Ok(answer.into_inner()),
+                        Ok(Err(status)) => status,
+                        Err(_) => Status::new(Code::DeadlineExceeded, "the cluster did not answer in time"),
+                    };
+                    let failure = Failure::from(last.clone());
+                    // The leader may have what this replica lacks.
+                    rpc.forwards_reads |= failure.reason == reason::REVISION_NOT_LOCAL.name;
+                    match classify(&failure) {
+                        None | Some(Event::Stranger) => return Err((last, false)),
+                        Some(Event::NotLeader(_)) => Event::NotLeader(None),
+                        Some(next) => {
+                            may_count |= next == Event::Lost;
+                            next
+                        }
+                    }
+                }
+            };
+        }
+    }
+}
+
+/// The replicas answered, and named no leader that answers.
+fn without_leader(status: Status) -> Status {
+    let failure = Failure::from(status.clone());
+    match failure.reason == reason::NOT_LEADER.name {
+        true => error::refusal(reason::NO_QUORUM, "no leader was found"),
+        false => status,
+    }
+}
+
+impl Service<Request<Body>> for RpcClient {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.services.poll_ready(context)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        let is_for_leader = Rpc::at(request.uri().path()).is_some_and(|rpc| !rpc.is_read());
+        let headers = request.headers_mut();
+        headers.extend(self.headers.clone());
+        if is_for_leader || self.forwards_reads {
+            headers.insert(PASS_ON, HeaderValue::from_static("1"));
+        }
+        if let Some(met) = &self.met {
+            request.extensions_mut().insert(met.clone());
+        }
+        self.services.call(request)
+    }
+}
