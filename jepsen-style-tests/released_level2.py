@@ -31,6 +31,8 @@ from typing import Any
 TIMEOUT_SECONDS = 60
 POLL_INTERVAL_SECONDS = 0.2
 HTTP_METHODS = {"get", "put", "post", "delete", "options", "head", "patch", "trace"}
+# JSON Schema keywords, each with the function that picks the wider of two bounds.
+BOUNDS = {"minimum": min, "minLength": min, "minItems": min, "maximum": max, "maxLength": max, "maxItems": max}
 SIOCSIFFLAGS = 0x8914
 IFF_UP = 1
 # Job ids in the fixtures.
@@ -238,13 +240,71 @@ def check_http(cluster: Cluster, fixtures: Path) -> None:
                 raise CheckError(f"GET {path}: {key} is {sorted(current[key])}, expected {sorted(types)}")
 
 
-def check_openapi(cluster: Cluster, fixtures: Path) -> None:
-    def operations(document: str) -> set[str]:
-        paths = json.loads(document)["paths"]
-        return {f"{method.upper()} {path}" for path, item in paths.items() for method in item.keys() & HTTP_METHODS}
+def openapi_contract(document: Any) -> dict[str, Any]:
+    """Flattens what clients rely on to {location: value}. References are resolved, and descriptions are ignored."""
+    contract: dict[str, Any] = {}
 
-    missing = operations(read_fixture(fixtures / "openapi.json.xz")) - operations(cluster.http_get("/openapi.json"))
-    fail_on(f"OpenAPI: {operation} is missing" for operation in sorted(missing))
+    def resolve(node: Any) -> Any:
+        if "$ref" not in node:
+            return node
+        section, name = node["$ref"].split("/")[-2:]
+        return document["components"][section][name]
+
+    def add_schema(at: str, schema: Any, *, is_request: bool) -> None:
+        types: set[str] = set()
+        for variant in map(resolve, schema.get("anyOf", [schema])):
+            kind = variant.get("type", "string" if "enum" in variant else "any")
+            types.update([kind] if isinstance(kind, str) else kind)
+            for keyword in variant.keys() & ({"format", "pattern", *BOUNDS} if is_request else {"format"}):
+                contract[f"{at} {keyword}"] = variant[keyword]
+            contract.update({f"{at} value {value}": True for value in variant.get("enum", [])})
+            required = sorted(variant.get("required", []))
+            if is_request:
+                contract[f"{at} required"] = required
+            else:
+                contract.update({f"{at}.{name} always present": True for name in required})
+            children = {"[]": variant.get("items"), "*": variant.get("additionalProperties")}
+            for name, child in (children | variant.get("properties", {})).items():
+                if isinstance(child, dict):
+                    add_schema(f"{at}.{name}", child, is_request=is_request)
+        contract[f"{at} type"] = sorted(types)
+
+    for path, item in document["paths"].items():
+        for method in item.keys() & HTTP_METHODS:
+            at, operation = f"{method.upper()} {path}", item[method]
+            parameters = [resolve(parameter) for parameter in operation.get("parameters", [])]
+            body = operation.get("requestBody", {})
+            contract[at] = operation["operationId"]
+            contract[f"{at} required parameters"] = sorted(it["name"] for it in parameters if it.get("required"))
+            contract[f"{at} requires a body"] = body.get("required", False)
+            for parameter in parameters:
+                add_schema(f"{at} {parameter['in']} {parameter['name']}", parameter["schema"], is_request=True)
+            for label, message in {"body": body, **operation["responses"]}.items():
+                contract[f"{at} {label}"] = True
+                for name, part in (resolve(message).get("content", {}) | message.get("headers", {})).items():
+                    add_schema(f"{at} {label} {name}", part.get("schema", {}), is_request=label == "body")
+    for name, schema in document["components"]["schemas"].items():
+        add_schema(name, schema, is_request=False)
+        # Null may be allowed by the component or by its references. The operations cover both.
+        contract[f"{name} type"] = [kind for kind in contract[f"{name} type"] if kind != "null"]
+    return contract
+
+
+def openapi_breaks(released: Any, current: Any) -> Iterator[str]:
+    """Additions and wider request bounds are compatible. Any other difference is a break."""
+    contract = openapi_contract(current)
+    for at, old in sorted(openapi_contract(released).items()):
+        new, wider = contract.get(at), BOUNDS.get(at.split()[-1])
+        is_widened = wider is not None and new is not None and wider(old, new) == new
+        # Release 0.2.0 has no schema for downloads.
+        is_download = at.endswith("octet-stream type") and new == ["string"]
+        if new != old and not is_widened and not is_download:
+            yield f"OpenAPI: {at} is {'missing' if new is None else new}, expected {old}"
+
+
+def check_openapi(cluster: Cluster, fixtures: Path) -> None:
+    released = json.loads(read_fixture(fixtures / "openapi.json.xz"))
+    fail_on(openapi_breaks(released, json.loads(cluster.http_get("/openapi.json"))))
 
 
 def check_metrics(cluster: Cluster, fixtures: Path) -> None:
