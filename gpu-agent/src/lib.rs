@@ -3,6 +3,8 @@
 //! `discovery` reports the machine's hardware; it owns no lease and starts no process. `agent` joins the cluster, runs
 //! attempts and keeps their leases. `shim` is the small process behind each rank, which outlives the agent.
 //! What the agent shares with the commands that run inside jobs is in the `job-runtime` crate.
+//!
+//! The shim never imports the agent. What both use is in `ipc`, `job`, `preflight` and `sys`, which import neither.
 
 pub mod agent;
 pub mod clock;

@@ -20,18 +20,20 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use cluster::advertised_address::host_name;
-use containers::RuntimeChoice;
-pub use event_loop::run;
-use node::custom_devices::DeviceDeclaration;
 use proto::Secret;
 use trust::Ca;
 
 use crate::ipc::record::Containment;
+use crate::sys;
 use cluster::identity;
+use containers::RuntimeChoice;
 use health::{gpu_monitor, prolog_epilog, site_checks};
 use launch::{ports, shims};
+use node::custom_devices::DeviceDeclaration;
 use recovery::foreign_namespace;
+
+pub use cluster::advertised_address::host_name;
+pub use event_loop::run;
 
 /// How long the output of an ended attempt is kept.
 pub const DEFAULT_OUTPUT_TTL: Duration = Duration::from_secs(30 * 24 * 3_600);
@@ -130,7 +132,7 @@ impl Options {
             limit_memory: false,
             insecure: false,
             allowed_accounts: trust::AllowedAccounts::All,
-            shim: vec![crate::shim::SELF_EXE.into(), "shim".into()],
+            shim: vec![sys::SELF_EXE.into(), "shim".into()],
             containment: None,
             awake: false,
             hold: None,

@@ -2,11 +2,12 @@
 //! watching process with the rank's control groups (`pid`), and how the rank ended (`exit`, synced and written atomically).
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal, test_kill_process};
 use serde::de::DeserializeOwned;
@@ -312,6 +313,26 @@ pub struct ResourceUsage {
     pub oom_killed: bool,
 }
 
+/// Why a rank could not be started, and whether the job or the node is at fault.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failure {
+    pub node_fault: bool,
+    /// A new attempt would fail as well, such as for a missing command, directory or script.
+    pub in_vain: bool,
+    pub why: String,
+}
+
+impl Failure {
+    pub fn node_fault(why: String) -> Self {
+        Self { node_fault: true, in_vain: false, why }
+    }
+
+    /// A fault of the job that a new attempt would meet again.
+    pub(crate) fn in_vain(why: String) -> Self {
+        Self { node_fault: false, in_vain: true, why }
+    }
+}
+
 /// The end of one rank. Recorded only when none of its processes is left.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
@@ -531,7 +552,7 @@ impl ExitRecord {
         options.write(true).create(true).truncate(false).mode(0o600);
         let file = options.open(temp_path(&path))?;
         file.write_all_at(&bytes, 0)?;
-        crate::shim::stdio::output::sync_log(&dir.join(LOG));
+        sync_log(&dir.join(LOG));
         commit_temp(&path, &file, true)
     }
 
@@ -604,6 +625,29 @@ pub fn sync_dir(dir: &Path) -> io::Result<()> {
         ),
         _ => error,
     })
+}
+
+/// Flushes a regular file to its disk, if it has content and its file system supports that.
+pub(crate) fn sync(file: &File) -> io::Result<()> {
+    let meta = file.metadata()?;
+    if !meta.is_file() || meta.len() == 0 {
+        return Ok(());
+    }
+    match file.sync_data() {
+        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Ok(()),
+        synced => synced,
+    }
+}
+
+/// Makes a rank's log durable, or says in the log that this failed. The rank's result does not depend on it.
+fn sync_log(path: &Path) {
+    // The log may belong to the job's user, whose file lease must not block the shim.
+    let opened = OpenOptions::new().append(true).custom_flags(OFlags::NONBLOCK.bits() as i32).open(path);
+    if let Ok(mut log) = opened
+        && let Err(error) = sync(&log)
+    {
+        let _ = writeln!(log, "\n[ares: output may be missing: the disk did not store it: {error}]");
+    }
 }
 
 #[cfg(test)]

@@ -19,6 +19,15 @@ const ACTIVATED: [&str; 3] = ["VIRTUAL_ENV", "CONDA_PREFIX", "CONDA_DEFAULT_ENV"
 /// The user of a job that runs as its agent's.
 pub const UNNAMED_USER: &str = "the job's user";
 
+/// Directories of which an image has its own. A job that is submitted from one of them starts in the image's.
+const IMAGE_DIRS: [&str; 12] =
+    ["/", "/bin", "/boot", "/dev", "/etc", "/lib", "/lib64", "/proc", "/sbin", "/sys", "/usr", "/var"];
+
+/// Whether the container has the image's directory there, whatever the job's is.
+pub fn is_image_dir(dir: &Path) -> bool {
+    IMAGE_DIRS.iter().any(|known| dir == Path::new(known))
+}
+
 /// Enters the directory that the job was submitted from, if it exists here. Otherwise returns a line that says where
 /// the job starts.
 pub fn enter(spec: &Spec) -> Option<String> {

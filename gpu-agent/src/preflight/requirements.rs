@@ -11,8 +11,8 @@ use proto::v1;
 use rustix::fs::{Access, StatVfsMountFlags, access, fstatvfs};
 use serde::{Deserialize, Serialize};
 
+use crate::job::working_dir::is_image_dir;
 use crate::job::{attachments, environment, exec_diagnosis, working_dir};
-use crate::shim::isolation::container::is_image_dir;
 
 /// Something that a job needs and this machine lacks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -29,29 +29,9 @@ use super::isolation::container::{self, Container};
 use super::isolation::{cgroup_limits, containment, keyring, process_marker};
 use super::stdio::job_files::{self, Sinks};
 use super::stdio::{output, redirect};
-use crate::ipc::record::{Containment, Group, Spec};
+use crate::ipc::record::{Containment, Failure, Group, Spec};
 use crate::job::{exec_diagnosis, working_dir};
 use crate::sys::{core_dumps, credentials, descriptors, oom};
-
-/// Why a rank could not be started, and whether the job or the node is at fault.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failure {
-    pub node_fault: bool,
-    /// A new attempt would fail as well, such as for a missing command, directory or script.
-    pub in_vain: bool,
-    pub why: String,
-}
-
-impl Failure {
-    pub fn node_fault(why: String) -> Self {
-        Self { node_fault: true, in_vain: false, why }
-    }
-
-    /// A fault of the job that a new attempt would meet again.
-    fn in_vain(why: String) -> Self {
-        Self { node_fault: false, in_vain: true, why }
-    }
-}
 
 /// The step at which the child failed. What its container is to show counts as the directory.
 const STEP_RIGHTS: u8 = 1;

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
 
-use super::isolation::containment::descendants;
+use super::isolation::process_scan::descendants;
 use super::process_tree::{Process, ProcessTree};
 
 /// Milliseconds between two checks whether the work is saved.

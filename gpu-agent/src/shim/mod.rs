@@ -34,13 +34,9 @@ use crate::clock;
 use crate::discovery::cuda_selftest;
 use crate::ipc::record::{self, Containment};
 use crate::preflight::helper;
+use crate::sys::SELF_FD_DIR;
 use isolation::container::Container;
 use isolation::containment;
-
-/// The running program, by which an agent starts shims.
-pub const SELF_EXE: &str = "/proc/self/exe";
-/// Where it finds a copy of that in memory (`agent::launch::shim_binary`).
-pub const SELF_FD_DIR: &str = "/proc/self/fd";
 
 /// First argument of a probe: tests whether a containment works on this machine, and runs no rank.
 pub const PROBE_FLAG: &str = "--probe";

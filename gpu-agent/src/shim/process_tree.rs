@@ -11,9 +11,8 @@ use nix::sys::prctl::get_child_subreaper;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 
-use super::SELF_EXE;
-use super::isolation::containment::descendants;
-use crate::sys::kernel_text;
+use super::isolation::process_scan::descendants;
+use crate::sys::{SELF_EXE, kernel_text};
 
 const SHELLS: [&str; 12] =
     ["sh", "bash", "dash", "ash", "zsh", "ksh", "mksh", "yash", "fish", "busybox", "csh", "tcsh"];

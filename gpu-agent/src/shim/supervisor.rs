@@ -1,12 +1,11 @@
 //! Supervises one rank: starts its command, carries out the state machine's actions, and records the exit.
 
-use std::fs;
-use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
+use std::{fs, io};
 
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
@@ -15,21 +14,23 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::time::{Itimerspec, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime};
 
 use super::deadline_watchdog::{Alarm, Deadline};
-use super::exec::{self, ChildStdio, ExecResult, Failure, OutputPipes, Starting};
+use super::exec::{self, ChildStdio, ExecResult, OutputPipes, Starting};
 use super::graceful_stop::{self, GracefulStop};
 use super::isolation::container::Container;
-use super::isolation::{cgroup_limits, containment};
+use super::isolation::{cgroup_limits, containment, process_scan};
 use super::reap::{Reaped, has_children, reap};
 use super::state_machine::{ShimAction, ShimCore, ShimEvent};
 use super::stdio::output::{self, Log, Output};
 use super::stdio::redirect;
 use super::steps::session::Session;
-use super::steps::{self, Steps, terminal};
+use super::steps::{self, Steps, socket, terminal};
 use super::usage::accounting::UsageTracker;
 use crate::clock::{self, boot_ms, leap, wall_ms};
 use crate::ipc::control_page::{ControlPage, Phase};
 use crate::ipc::deadline_signal;
-use crate::ipc::record::{self, Cause, Containment, Exit, ExitRecord, Group, Outcome, Resource, Spec, UnsavedOutcome};
+use crate::ipc::record::{
+    self, Cause, Containment, Exit, ExitRecord, Failure, Group, Outcome, Resource, Spec, UnsavedOutcome,
+};
 use crate::sys::{file_size, oom};
 
 /// How long to wait for the last output of a rank that has ended.
@@ -211,7 +212,7 @@ impl Shim {
             Containment::PidNamespace { .. } => sender != 0,
             _ => {
                 self.rank == Some(Pid::from_raw(sender))
-                    || containment::descendants(Pid::this().as_raw()).contains(&sender)
+                    || process_scan::descendants(Pid::this().as_raw()).contains(&sender)
             }
         }
     }
@@ -327,7 +328,7 @@ impl Shim {
 
     fn start_on_terminal(&self, held: &[Group]) -> Result<(Starting, Session), Failure> {
         let open = || -> io::Result<(Session, OwnedFd)> {
-            let listener = steps::socket::open(&self.dir, &steps::socket_name(0))?;
+            let listener = steps::socket::open(&self.dir, &socket::socket_name(0))?;
             let (ours, theirs) = terminal::open(self.spec.user.as_ref())?;
             Ok((Session::from_terminal(listener, 0, ours)?, theirs))
         };

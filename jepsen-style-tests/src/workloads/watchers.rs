@@ -266,13 +266,13 @@ fn floor(refusal: &str) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn told(revision: u64, keys: &[&str]) -> RevisionBatch {
+    fn batch(revision: u64, keys: &[&str]) -> RevisionBatch {
         RevisionBatch { revision, keys: keys.iter().map(|key| ((*key).to_owned(), false)).collect() }
     }
 
     fn judged(watcher: Vec<RevisionBatch>) -> Vec<String> {
         let keys = BTreeMap::from([("/b".to_owned(), 3)]);
-        let truth = vec![told(2, &["/a"]), told(3, &["/a", "/b"]), told(5, &["/c"]), told(6, &["/a"])];
+        let truth = vec![batch(2, &["/a"]), batch(3, &["/a", "/b"]), batch(5, &["/c"]), batch(6, &["/a"])];
         let seen = |told| WatcherLog { told, streams: 1 };
         let seen = BTreeMap::from([("watcher-0".to_owned(), seen(watcher)), ("replica-0".to_owned(), seen(truth))]);
         let mut verdict = Verdict::default();
@@ -282,28 +282,36 @@ mod tests {
 
     #[test]
     fn a_watch_that_saw_everything_passes_also_where_the_replica_keeps_less() {
-        assert!(judged(vec![told(2, &["/a"]), told(3, &["/a", "/b"]), told(5, &["/c"]), told(6, &["/a"])]).is_empty());
-        assert!(judged(vec![told(1, &["/z"]), told(2, &["/a"]), told(3, &["/a", "/b"]), told(5, &["/c"])]).is_empty());
+        assert!(
+            judged(vec![batch(2, &["/a"]), batch(3, &["/a", "/b"]), batch(5, &["/c"]), batch(6, &["/a"])]).is_empty()
+        );
+        assert!(
+            judged(vec![batch(1, &["/z"]), batch(2, &["/a"]), batch(3, &["/a", "/b"]), batch(5, &["/c"])]).is_empty()
+        );
     }
 
     #[test]
     fn a_change_that_reads_show_and_no_watch_told_is_found() {
-        let found = judged(vec![told(2, &["/a"])]);
+        let found = judged(vec![batch(2, &["/a"])]);
         assert!(found.iter().any(|said| said.contains("not told that /b changed at revision 3")), "{found:?}");
     }
 
     #[test]
     fn a_gap_a_repeat_a_torn_revision_and_an_event_without_a_change_are_found() {
         assert!(
-            judged(vec![told(3, &["/a", "/b"]), told(5, &["/c"])])
+            judged(vec![batch(3, &["/a", "/b"]), batch(5, &["/c"])])
                 .iter()
                 .any(|said| said.contains("missed revision 2"))
         );
-        assert!(judged(vec![told(2, &["/a"]), told(5, &["/c"])]).iter().any(|said| said.contains("missed revision 3")));
         assert!(
-            judged(vec![told(2, &["/a"]), told(2, &["/a"])]).iter().any(|said| said.contains("revision 2 after 2"))
+            judged(vec![batch(2, &["/a"]), batch(5, &["/c"])]).iter().any(|said| said.contains("missed revision 3"))
         );
-        assert!(judged(vec![told(2, &["/a"]), told(3, &["/a"])]).iter().any(|said| said.contains("at revision 3")));
-        assert!(!judged(vec![told(2, &["/a"]), told(3, &["/a", "/b"]), told(4, &["/d"]), told(5, &["/c"])]).is_empty());
+        assert!(
+            judged(vec![batch(2, &["/a"]), batch(2, &["/a"])]).iter().any(|said| said.contains("revision 2 after 2"))
+        );
+        assert!(judged(vec![batch(2, &["/a"]), batch(3, &["/a"])]).iter().any(|said| said.contains("at revision 3")));
+        assert!(
+            !judged(vec![batch(2, &["/a"]), batch(3, &["/a", "/b"]), batch(4, &["/d"]), batch(5, &["/c"])]).is_empty()
+        );
     }
 }

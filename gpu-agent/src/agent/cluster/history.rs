@@ -7,36 +7,19 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use job_runtime::checkpoint_log::CheckpointLog;
 use proto::{Client, Error, v1};
-use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
 use super::checkpoint_relay::CheckpointRelay;
 use super::reports;
 use crate::agent::core::finished::Finished;
 use crate::agent::core::part::{Part, RankState};
-use crate::agent::data_dir::attempts::{AttemptRecord, Attempts};
+use crate::agent::data_dir::attempts::{AttemptRecord, Attempts, Grant};
 use crate::clock::{boot_ms, wall_ms};
 use crate::ipc::record::{ExitRecord, Outcome, is_damaged, is_gone};
 
 /// A page becomes one command of the Raft log, whose size is limited.
 const MAX_PAGE_PARTS: usize = 64;
 const MAX_PAGE_RANKS: u32 = 4_096;
-
-/// What a restored cluster needs, beyond the fence file's entry, to rebuild the attempt's lease.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Grant {
-    attempt: u32,
-    nodes: u32,
-    cores_by_numa: Vec<u32>,
-    mem_mib: u64,
-}
-
-impl Grant {
-    pub fn from_lease(lease: &v1::DesiredLease) -> Self {
-        let v1::DesiredLease { attempt, nodes, mem_mib, .. } = *lease;
-        Self { attempt, nodes, cores_by_numa: lease.cores_by_numa.clone(), mem_mib }
-    }
-}
 
 /// The core's parts at the time of a registration, by token.
 pub type Unsettled = BTreeMap<u64, Part>;

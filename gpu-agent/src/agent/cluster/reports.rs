@@ -7,6 +7,7 @@ use proto::v1::report_item::What;
 use proto::{Client, Error, v1};
 
 use super::checkpoint_relay::CheckpointRelay;
+use crate::agent::core::finished::{add_elapsed, age_exits, age_finished};
 use crate::clock::boot_ms;
 
 pub async fn report(
@@ -21,8 +22,8 @@ pub async fn report(
         let (mut request, passed) = (request.clone(), boot_ms().saturating_sub(made));
         for what in request.items.iter_mut().filter_map(|item| item.what.as_mut()) {
             match what {
-                What::Started(started) => add(&mut started.started_ago_ms, passed),
-                What::Exited(exited) => age(&mut exited.exits, passed),
+                What::Started(started) => add_elapsed(&mut started.started_ago_ms, passed),
+                What::Exited(exited) => age_exits(&mut exited.exits, passed),
                 _ => {}
             }
         }
@@ -41,26 +42,9 @@ pub async fn register(
     checkpoints.flush(client, ended.collect()).await?;
     let call = client.leader_call(|transport| {
         let (mut request, passed) = (request.clone(), boot_ms().saturating_sub(made));
-        request.running.iter_mut().for_each(|part| add(&mut part.started_ago_ms, passed));
+        request.running.iter_mut().for_each(|part| add_elapsed(&mut part.started_ago_ms, passed));
         request.finished.iter_mut().for_each(|part| age_finished(part, passed));
         async move { AgentsClient::new(transport).max_decoding_message_size(MAX_MESSAGE).register(request).await }
     });
     call.await
-}
-
-/// Makes its start and its exits older by `passed` ms.
-pub fn age_finished(part: &mut v1::FinishedPart, passed: u64) {
-    add(&mut part.started_ago_ms, passed);
-    age(&mut part.exits, passed);
-}
-
-fn age(exits: &mut [v1::RankExit], passed: u64) {
-    exits.iter_mut().for_each(|exit| add(&mut exit.ended_ago_ms, passed));
-}
-
-/// 0 = not known, and stays so.
-fn add(ago_ms: &mut u64, passed: u64) {
-    if *ago_ms > 0 {
-        *ago_ms += passed;
-    }
 }

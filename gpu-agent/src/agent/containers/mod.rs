@@ -19,13 +19,12 @@ use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::core::Event;
-use super::core::events::{Container, ContainerRoot};
+use super::core::part::{Container, ContainerRoot};
 use super::data_dir::attempts::Attempts;
 use super::node::privileges::probe;
 use crate::clock::wall_ms;
-use crate::ipc::record::Pid;
-use crate::shim::exec::Failure;
-use crate::shim::isolation::container::is_image_dir;
+use crate::ipc::record::{Failure, Pid};
+use crate::job::working_dir::is_image_dir;
 use crate::sys::disk_space::DiskSpace;
 use image_cache::{CacheLimits, ImageCache};
 use runtimes::{BindMount, ContainerRuntime, candidates};

@@ -1,6 +1,6 @@
 //! Classifies a failed image pull from the error text of the runtime or registry.
 
-use crate::shim::exec::Failure;
+use crate::ipc::record::Failure;
 
 /// What registries and programs say of an image that there is not, or not for this user.
 const JOB_ERRORS: [&str; 16] = [

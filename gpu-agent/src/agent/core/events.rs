@@ -1,14 +1,10 @@
 //! Inputs ([`Event`]) and outputs ([`Action`]) of the state machine.
 
-use std::collections::BTreeMap;
-
 use proto::v1;
 
-use super::part::{Part, RankState};
+use super::part::{Container, ContainerRoot, Part, RankState};
 use crate::agent::containers::RuntimeKind;
-use crate::ipc::record::Pid;
 use crate::preflight::requirements::UnmetRequirement;
-use crate::shim::exec::Failure;
 
 /// What a registration reports of this machine's attempts.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -20,24 +16,6 @@ pub struct AttemptListing {
     pub after_epoch: u64,
     /// Registrations that were overtaken since the last one that was accepted.
     pub overtaken: u32,
-}
-
-/// What an attempt's container has for its ranks.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ContainerRoot {
-    /// The process that holds its file system.
-    pub holder: Pid,
-    /// Variables of the image.
-    pub env: BTreeMap<String, String>,
-}
-
-/// How far the container of an attempt is.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Container {
-    /// Its image is not here yet.
-    Fetching,
-    Made(ContainerRoot),
-    Failed(Failure),
 }
 
 /// One attempt to start.

@@ -3,7 +3,6 @@
 use proto::v1;
 
 use super::part::Part;
-use crate::agent::cluster::reports;
 
 #[derive(Default)]
 pub struct Finished {
@@ -22,7 +21,24 @@ impl Finished {
     pub fn to_proto(&self, token: u64, now: u64) -> v1::FinishedPart {
         let (exits, consumed) = (self.exits.clone(), Some(self.consumed));
         let mut part = v1::FinishedPart { token, exits, consumed, started_ago_ms: self.started_ago_ms };
-        reports::age_finished(&mut part, now.saturating_sub(self.at));
+        age_finished(&mut part, now.saturating_sub(self.at));
         part
+    }
+}
+
+/// Makes its start and its exits older by `passed` ms.
+pub fn age_finished(part: &mut v1::FinishedPart, passed: u64) {
+    add_elapsed(&mut part.started_ago_ms, passed);
+    age_exits(&mut part.exits, passed);
+}
+
+pub fn age_exits(exits: &mut [v1::RankExit], passed: u64) {
+    exits.iter_mut().for_each(|exit| add_elapsed(&mut exit.ended_ago_ms, passed));
+}
+
+/// 0 = not known, and stays so.
+pub fn add_elapsed(ago_ms: &mut u64, passed: u64) {
+    if *ago_ms > 0 {
+        *ago_ms += passed;
     }
 }

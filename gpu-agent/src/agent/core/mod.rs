@@ -1,7 +1,6 @@
 //! The agent's state machine, as one pure function: `step(event, now) -> actions`. It uses no socket, file, process or
 //! clock; `now` is CLOCK_BOOTTIME in ms. The event loop turns actions into I/O, and I/O into events.
 
-mod backoff;
 pub mod events;
 pub mod finished;
 pub mod lease;
@@ -18,7 +17,6 @@ use proto::{reason, v1};
 use super::data_dir::fence::FenceEntry;
 use crate::discovery::telemetry::Load;
 use crate::ipc::record::Outcome;
-use backoff::{Backoff, INITIAL_RETRY_DELAY_MS};
 pub use events::{Action, AttemptListing, Event, Launch};
 use finished::Finished;
 use lease::LeaseTracker;
@@ -48,6 +46,26 @@ enum Registration {
     Due,
     Asked(AttemptListing),
     Done,
+}
+
+/// First wait before a failed report or fetch is repeated; doubles up to the maximum.
+const INITIAL_RETRY_DELAY_MS: u64 = 100;
+
+const MAX_RETRY_DELAY_MS: u64 = 2_000;
+
+#[derive(Clone, Copy, Debug)]
+struct Backoff {
+    at: u64,
+    wait: u64,
+}
+
+impl Backoff {
+    const NOW: Backoff = Backoff { at: 0, wait: INITIAL_RETRY_DELAY_MS };
+
+    fn failed(&mut self, now: u64) {
+        self.at = now + self.wait;
+        self.wait = (self.wait * 2).min(MAX_RETRY_DELAY_MS);
+    }
 }
 
 pub struct Core {

@@ -2,21 +2,37 @@
 //!
 //! Reports are derived from the state, not queued, so an unanswered report is found again.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use proto::v1;
 
-use super::events::{Container, ContainerRoot};
 use crate::discovery::telemetry::Load;
-use crate::ipc::record::{Cause, Exit, Outcome};
+use crate::ipc::record::{Cause, Exit, Failure, Outcome, Pid};
 use crate::preflight::requirements::UnmetRequirement;
-use crate::shim::exec::Failure;
 
 /// The cause of an end after a fault of one of the part's GPUs.
 const GPU_FAULT: &str = "GPU_FAULT";
 const HUNG: &str = "the job's directory or its command does not answer: look at the file system that it is on";
 /// Longest explanation of a failed launch, in characters.
 const MAX_FAILURE_CHARS: usize = 500;
+
+/// What an attempt's container has for its ranks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ContainerRoot {
+    /// The process that holds its file system.
+    pub holder: Pid,
+    /// Variables of the image.
+    pub env: BTreeMap<String, String>,
+}
+
+/// How far the container of an attempt is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Container {
+    /// Its image is not here yet.
+    Fetching,
+    Made(ContainerRoot),
+    Failed(Failure),
+}
 
 /// The state of one rank's process, from its shim and its records.
 #[derive(Clone, Debug, PartialEq, Eq)]

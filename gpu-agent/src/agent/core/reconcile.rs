@@ -95,7 +95,7 @@ fn gpu_in_use(lease: &DesiredLease, actual: &BTreeMap<u64, Part>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::core::events::{Container, ContainerRoot};
+    use crate::agent::core::part::{Container, ContainerRoot};
     use crate::ipc::record::{Outcome, Pid};
 
     fn lease(token: u64) -> DesiredLease {

@@ -5,12 +5,10 @@ mod random;
 use proto::v1::leader_message::What;
 use proto::v1::{self, report_item};
 
-use super::events::{Container, ContainerRoot};
-use super::part::{Part, RankState};
+use super::part::{Container, ContainerRoot, Part, RankState};
 use super::{Action, Core, Event, Launch};
 use crate::agent::data_dir::fence::FenceEntry;
-use crate::ipc::record::{Cause, Exit, Outcome, Pid, ResourceUsage};
-use crate::shim::exec::Failure;
+use crate::ipc::record::{Cause, Exit, Failure, Outcome, Pid, ResourceUsage};
 
 const CLUSTER: &str = "c0";
 

@@ -2,12 +2,11 @@
 //! if the job names none), in a secure cluster `pass`, `script/` with a script that came with the job, and one directory
 //! for each rank, shared with its shim.
 //! [`super::retention`] decides how long they stay; `attempts/removed` has a line for each one that was removed, and
-//! `attempts/cas` tells older jobs of the cluster's present CA. An attempt that left nothing becomes one file (`packed`).
+//! `attempts/cas` tells older jobs of the cluster's present CA. An attempt that left nothing becomes one packed file.
 //!
 //! Only the agent can change these directories, but for `work` and all below it: there a job may put links anywhere.
 
-mod packed;
-
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, chown, fchown};
@@ -22,9 +21,8 @@ use trust::Ca;
 
 use super::fence::FenceEntry;
 use super::retention::{EndedAttempt, RemovalReason};
-use crate::agent::cluster::history::Grant;
 use crate::agent::core::part::RankState;
-use crate::ipc::record::{self, Containment, ExitRecord, User, is_damaged, is_gone, write_atomically};
+use crate::ipc::record::{self, Containment, ExitRecord, PackedExits, User, is_damaged, is_gone, write_atomically};
 use crate::sys::credentials::Credentials;
 use crate::sys::dir_tree;
 
@@ -37,6 +35,22 @@ const REMOVED: &str = "removed";
 const MAX_REMOVAL_LOG_BYTES: usize = 1 << 20;
 /// Suffix of a rank's directory until its lock is held.
 const UNFINISHED: &str = ".new";
+
+/// What a restored cluster needs, beyond the fence file's entry, to rebuild the attempt's lease.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Grant {
+    pub attempt: u32,
+    pub nodes: u32,
+    pub cores_by_numa: Vec<u32>,
+    pub mem_mib: u64,
+}
+
+impl Grant {
+    pub fn from_lease(lease: &DesiredLease) -> Self {
+        let DesiredLease { attempt, nodes, mem_mib, .. } = *lease;
+        Self { attempt, nodes, cores_by_numa: lease.cores_by_numa.clone(), mem_mib }
+    }
+}
 
 /// What a restarted agent must know of an attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -350,6 +364,83 @@ fn make_dir(path: &Path, mode: u32) -> io::Result<()> {
     }
 }
 
+/// Entries of an attempt's directory that the packed file replaces, or that only a running attempt needs.
+const DISPOSABLE: [&str; 5] = [PART, PASS, SCRIPT, record::INIT, record::PLACE];
+
+/// `attempts/TOKEN.packed`, which replaces the directory of an attempt that left no output and no files.
+/// [`Attempts::read_record`] and [`ExitRecord::read`] fall back on it. It is durable before the directory is removed,
+/// so a crash leaves one of them, or both.
+#[derive(Serialize)]
+struct Packed {
+    #[serde(flatten)]
+    kept: AttemptRecord,
+    #[serde(flatten)]
+    exits: PackedExits,
+}
+
+impl Attempts {
+    pub fn is_packed(&self, token: u64) -> bool {
+        self.packed(token).exists()
+    }
+
+    fn packed(&self, token: u64) -> PathBuf {
+        self.dir(token).with_extension(record::PACKED)
+    }
+
+    /// Packs an attempt whose end the leader has acknowledged. Does nothing if anything would be lost.
+    pub fn pack(&self, token: u64) -> io::Result<()> {
+        if !self.dir(token).try_exists()? || self.may_run(token) || !self.left_nothing(token)? {
+            return Ok(());
+        }
+        let kept = self.read_record(token)?;
+        let mut exits = BTreeMap::new();
+        for rank in kept.live.first_rank..kept.live.first_rank + kept.live.ranks {
+            let Some(ended) = ExitRecord::read(&self.rank_dir(token, rank))? else { return Ok(()) };
+            exits.insert(rank.to_string(), ended);
+        }
+        // Makes room for the packed file on a full disk, and fails if the user has put a file there since the check.
+        fs::remove_dir(self.work(token)).or_else(|error| if is_gone(&error) { Ok(()) } else { Err(error) })?;
+        let packed = Packed { kept, exits: PackedExits { exits } };
+        let path = self.packed(token);
+        write_atomically(&path, &serde_json::to_vec(&packed)?, true)
+            .inspect_err(|_| drop(fs::remove_file(record::temp_path(&path))))?;
+        dir_tree::remove(&self.dir(token))
+    }
+
+    /// Unknown files count as something, such as the marker of a pending health check.
+    fn left_nothing(&self, token: u64) -> io::Result<bool> {
+        for entry in fs::read_dir(self.dir(token))? {
+            let entry = entry?;
+            let is_empty = match entry.file_name().to_str() {
+                Some(name) if DISPOSABLE.contains(&name) => true,
+                _ if !entry.file_type()?.is_dir() => false,
+                Some(name) if name.parse::<u32>().is_ok() => has_empty_log(&entry.path())?,
+                _ => fs::read_dir(entry.path())?.next().is_none(),
+            };
+            if !is_empty {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Attempts that hold the working directory of a process, such as that of a job that was submitted from there.
+    pub fn occupied(&self) -> io::Result<BTreeSet<u64>> {
+        let token = |process: fs::DirEntry| {
+            let cwd = fs::read_link(process.path().join("cwd")).ok()?;
+            cwd.strip_prefix(&self.root).ok()?.iter().next()?.to_str()?.parse::<u64>().ok()
+        };
+        Ok(fs::read_dir(record::PROC)?.flatten().filter_map(token).collect())
+    }
+}
+
+fn has_empty_log(rank_dir: &Path) -> io::Result<bool> {
+    match rank_dir.join(record::LOG).symlink_metadata() {
+        Err(error) if is_gone(&error) => Ok(true),
+        log => Ok(log?.len() == 0),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::thread;
@@ -359,6 +450,7 @@ mod tests {
 
     use super::*;
     use crate::ipc::control_page::ControlPage;
+    use crate::ipc::record::Outcome;
 
     #[test]
     fn no_file_that_is_written_in_place_equals_that_of_another_rank() {
@@ -452,5 +544,35 @@ mod tests {
             let _made = attempts.make_rank(1, rank, None).unwrap();
             assert!(reader.join().unwrap(), "rank {rank} seems to have ended");
         }
+    }
+
+    #[test]
+    fn only_an_attempt_that_left_nothing_is_packed() {
+        let dir = tempfile::tempdir().unwrap();
+        let attempts = Attempts::open(dir.path()).unwrap();
+        let lease = DesiredLease { job_id: 17, first_rank: 3, ranks: 1, ..Default::default() };
+        let ended = ExitRecord { outcome: Outcome::NeverStarted, wall_ms: 5, left: vec!["sleep".into()] };
+        for (token, file) in (1..).zip(["script/job.sh", "3/log", "work/model", "checkpoint/newest", "unknown"]) {
+            attempts.make(token, &AttemptRecord::new(&lease, 0, true, "boot", Containment::Weak), None).unwrap();
+            let (rank_dir, path) = (attempts.rank_dir(token, 3), attempts.dir(token).join(file));
+            fs::create_dir(&rank_dir).unwrap();
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(&path, "x").unwrap();
+            let kept = attempts.read_record(token).unwrap();
+            attempts.pack(token).unwrap();
+            assert!(!attempts.is_packed(token), "it has no exit record");
+            ended.write(&rank_dir).unwrap();
+            attempts.pack(token).unwrap();
+            assert_eq!((attempts.is_packed(token), path.exists()), (token == 1, token != 1), "{file}");
+            assert_eq!(attempts.read_record(token).unwrap(), kept);
+            assert_eq!(ExitRecord::read(&rank_dir).unwrap().as_ref(), Some(&ended));
+        }
+        // A crash left a part of the directory.
+        fs::create_dir_all(attempts.rank_dir(1, 3)).unwrap();
+        assert_eq!(attempts.tokens().unwrap(), [1, 2, 3, 4, 5]);
+        attempts.pack(1).unwrap();
+        assert_eq!((attempts.usage(1).inodes, attempts.retention_info(1).unwrap().ended_ms), (1, 5));
+        attempts.remove(1).unwrap();
+        assert_eq!(attempts.tokens().unwrap(), [2, 3, 4, 5]);
     }
 }

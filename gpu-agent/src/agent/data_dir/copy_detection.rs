@@ -8,57 +8,13 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
 
 use proto::hex;
 
 use super::attempts::Attempts;
+use super::file_id::FileId;
 use crate::agent::health::other_agents::attempt_of;
 use crate::ipc::record::Pid;
-
-/// Identity of a file: its inode, and its birth time where the file system records it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct FileId {
-    inode: u64,
-    born_ns: Option<u128>,
-}
-
-impl FileId {
-    fn from_file(file: &File) -> io::Result<Self> {
-        let facts = file.metadata()?;
-        let born = facts.created().ok().and_then(|born| born.duration_since(UNIX_EPOCH).ok());
-        Ok(Self { inode: facts.ino(), born_ns: born.map(|born| born.as_nanos()) })
-    }
-
-    fn parse<'a>(mut words: impl Iterator<Item = &'a str>) -> Option<Self> {
-        let inode = words.next()?.parse().ok()?;
-        Some(Self { inode, born_ns: words.next().and_then(|born| born.parse().ok()) })
-    }
-
-    fn text(self) -> String {
-        format!("{} {}", self.inode, self.born_ns.map_or_else(|| "-".to_owned(), |born| born.to_string()))
-    }
-
-    /// The birth time decides where it is known: an inode number can recur on another file system, and some file
-    /// systems assign new numbers.
-    fn is_copy_of(self, marked: FileId) -> bool {
-        match (self.born_ns, marked.born_ns) {
-            (Some(now), Some(then)) => now != then,
-            _ => self.inode != marked.inode,
-        }
-    }
-}
-
-/// What a file notes of itself, so that a copy of its content is told from it.
-pub fn own_mark(file: &File) -> io::Result<String> {
-    FileId::from_file(file).map(FileId::text)
-}
-
-/// Whether this file has the content of another one, whose [`own_mark`] is `noted`. One without a mark counts as the original.
-pub fn is_copy(file: &File, noted: &str) -> io::Result<bool> {
-    let now = FileId::from_file(file)?;
-    Ok(FileId::parse(noted.split_whitespace()).is_some_and(|marked| now.is_copy_of(marked)))
-}
 
 /// A lock file is shorter than this.
 const MAX_LOCK_FILE_BYTES: usize = 256;

@@ -17,7 +17,7 @@ use planted::{Bug, planted};
 use proto::v1::DesiredLease;
 use serde::{Deserialize, Serialize};
 
-use super::copy_detection;
+use super::file_id;
 use super::io_watchdog::is_out_of_space;
 use crate::ipc::record::{commit_temp, create_temp, sync_dir, temp_path};
 
@@ -162,7 +162,7 @@ impl Fence {
         }
         let (content, found) = match fs::read(&path) {
             Ok(bytes) => match decode(&bytes) {
-                Ok((content, noted)) if copy_detection::is_copy(&File::open(&path)?, &noted.file)? => {
+                Ok((content, noted)) if file_id::is_copy(&File::open(&path)?, &noted.file)? => {
                     tracing::warn!(
                         file = %path.display(),
                         "the fence file was put back from a copy: the leader is told that more may have run here"
@@ -234,7 +234,7 @@ impl Fence {
         let (path, next, syncs) = (self.path(), self.next.take(), !planted(Bug::FenceNotSynced));
         let write = || {
             let mut file = create_temp(&path)?;
-            let mark = copy_detection::own_mark(&file)?;
+            let mark = file_id::own_mark(&file)?;
             file.write_all(&encode(&self.content, &mark)?)?;
             if next != Some(mark) {
                 return commit_temp(&path, &file, syncs);
@@ -249,7 +249,7 @@ impl Fence {
     /// Does one of the two syncs of the next save ahead.
     pub fn prepare(&mut self) -> io::Result<()> {
         if self.next.is_none() && !planted(Bug::FenceNotSynced) {
-            let mark = copy_detection::own_mark(&create_temp(&self.path())?)?;
+            let mark = file_id::own_mark(&create_temp(&self.path())?)?;
             sync_dir(&self.dir)?;
             self.next = Some(mark);
         }

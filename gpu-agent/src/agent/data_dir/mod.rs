@@ -5,6 +5,7 @@ pub mod attempts;
 pub mod copy_detection;
 pub mod disk_gc;
 pub mod fence;
+mod file_id;
 pub mod io_watchdog;
 pub(super) mod owner_stamp;
 pub mod retention;

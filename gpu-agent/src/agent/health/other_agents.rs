@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 
 use crate::agent::data_dir::attempts::read_foreign_record;
 use crate::ipc::record::{PROC, uid_of};
-use crate::shim::{SELF_EXE, SELF_FD_DIR};
+use crate::sys::{SELF_EXE, SELF_FD_DIR};
 
 /// Time between two checks.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);

@@ -18,7 +18,7 @@ use rustix::process::test_kill_process;
 use super::warnings::format_duration;
 use crate::agent::launch::shims::{KillObstacle, Shims};
 use crate::shim::isolation::cgroups::ProcessCgroups;
-use crate::shim::isolation::containment::{Remains, children};
+use crate::shim::isolation::process_scan::{Remains, children};
 use crate::sys::kernel_text;
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(3);

@@ -22,12 +22,11 @@ use super::start_monitor::{SpawnedAttempt, StartMonitor, failure, in_background}
 use super::zygote_client::Zygote;
 use crate::agent::Error;
 use crate::agent::cluster::checkpoint_relay::CheckpointRelay;
-use crate::agent::cluster::history::Grant;
 use crate::agent::cluster::identity::{Joined, Membership};
 use crate::agent::containers::lock_in;
-use crate::agent::core::events::ContainerRoot;
+use crate::agent::core::part::ContainerRoot;
 use crate::agent::core::{Event, Launch};
-use crate::agent::data_dir::attempts::{AttemptRecord, Attempts};
+use crate::agent::data_dir::attempts::{AttemptRecord, Attempts, Grant};
 use crate::agent::data_dir::fence::{Fence, FenceEntry, FenceState, Refusal};
 use crate::agent::data_dir::io_watchdog::IoWatchdog;
 use crate::agent::health::dir_access::DirAccess;

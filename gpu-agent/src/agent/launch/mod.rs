@@ -5,6 +5,7 @@ pub mod control_writer;
 pub mod cpu_affinity;
 pub(super) mod launcher;
 pub mod ports;
+mod preflight_client;
 pub(super) mod preflight_policy;
 pub(super) mod rendezvous;
 pub(super) mod shim_binary;

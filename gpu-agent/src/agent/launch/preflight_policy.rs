@@ -14,11 +14,12 @@ use tokio::sync::mpsc::UnboundedSender;
 use tonic::Code;
 
 use super::accounts::Accounts;
+use super::preflight_client::HelperPool;
 use super::zygote_client::Zygote;
 use crate::agent::core::Event;
 use crate::ipc::record::User;
 use crate::preflight::fs_probe::{ProbeResult, run_probe};
-use crate::preflight::helper::{HelperPool, PreflightRequest};
+use crate::preflight::helper::PreflightRequest;
 use crate::preflight::mounts::Mounts;
 use crate::preflight::requirements::{UnmetRequirement, directory};
 

@@ -18,7 +18,8 @@ use trust::PeerInfo;
 use super::logs::{NodeService, has_ended, missing};
 use crate::ipc::control_page::{ControlPage, Phase};
 use crate::ipc::record;
-use crate::shim::steps::{SOCKET, socket, socket_name};
+use crate::shim::steps::SOCKET;
+use crate::shim::steps::socket::{self, socket_name};
 
 /// Messages buffered for a slow caller.
 const MAX_BUFFERED_MESSAGES: usize = 4;

@@ -28,21 +28,13 @@ use rustix::thread::{
 };
 
 use crate::ipc::record::{ContainerSpec, PROC, Pid, Spec, User};
-use crate::job::working_dir;
+use crate::job::working_dir::{self, is_image_dir};
 use crate::sys::credentials::as_user;
 
 /// Shown in every container: a rank reaches the same devices as without one, and its limits hold for them.
 pub const DEVICES: &str = "/dev";
-/// Directories of which an image has its own. A job that is submitted from one of them starts in the image's.
-const IMAGE_DIRS: [&str; 12] =
-    ["/", "/bin", "/boot", "/dev", "/etc", "/lib", "/lib64", "/proc", "/sbin", "/sys", "/usr", "/var"];
 /// Largest /etc/passwd of an image that is read.
 const MAX_PASSWD_BYTES: u64 = 16 << 20;
-
-/// Whether the container has the image's directory there, whatever the job's is.
-pub fn is_image_dir(dir: &Path) -> bool {
-    IMAGE_DIRS.iter().any(|known| dir == Path::new(known))
-}
 
 /// The namespaces by which a process enters a container.
 pub struct Container {

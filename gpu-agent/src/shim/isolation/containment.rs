@@ -15,6 +15,7 @@ use nix::unistd::{Pid, getegid, geteuid};
 
 use super::container::Container;
 use super::process_marker::kill_marked;
+use super::process_scan::{Remains, children, descendants, kill_each};
 use super::{cgroup_limits, cgroups};
 use crate::ipc::record::{self, Containment, is_gone};
 use crate::sys::{hidepid, kernel_text};
@@ -140,24 +141,6 @@ pub fn kill_all(containment: &Containment, group: Option<Pid>) -> Option<i32> {
     spared.filter(|_| !in_namespace)
 }
 
-/// Returns the first one that this process may not kill.
-pub(super) fn kill_each(pids: &[i32]) -> Option<i32> {
-    let mut spared = None;
-    for pid in pids {
-        if kill(Pid::from_raw(*pid), Signal::SIGKILL) == Err(Errno::EPERM) {
-            spared.get_or_insert(*pid);
-        }
-    }
-    spared
-}
-
-/// A shim's children. The main thread's list is complete, since a shim forks only from that thread, and orphans are added
-/// to it.
-pub fn children(proc: &Path, of: i32) -> Vec<i32> {
-    let text = fs::read_to_string(proc.join(format!("{of}/task/{of}/children"))).unwrap_or_default();
-    text.split_ascii_whitespace().filter_map(|pid| pid.parse().ok()).collect()
-}
-
 /// Removes the control group; call it after the last process is gone.
 pub fn remove_cgroup(containment: &Containment) {
     if let Containment::Cgroup(path) = containment {
@@ -173,20 +156,6 @@ fn is_empty_group(path: &Path) -> io::Result<bool> {
         Err(error) if is_gone(&error) => Ok(true),
         Err(error) => Err(error),
     }
-}
-
-/// All descendants of a process.
-pub fn descendants(of: i32) -> Vec<i32> {
-    let parents: Vec<(i32, i32)> =
-        processes(record::PROC).unwrap_or_default().into_iter().filter_map(|pid| Some((pid, parent(pid)?))).collect();
-    let mut found = vec![of];
-    let mut at = 0;
-    while at < found.len() {
-        let above = found[at];
-        found.extend(parents.iter().filter(|(_, parent)| *parent == above).map(|(pid, _)| *pid));
-        at += 1;
-    }
-    found.split_off(1)
 }
 
 /// A process that outlives its rank's command.
@@ -229,36 +198,6 @@ fn is_newborn(pid: i32) -> bool {
             record::stat_fields(&stat).skip(11).take(2).filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
         record::is_fork(&stat) && matches!(record::stat_fields(&stat).next(), Some("R" | "D")) && ticks < 2
     })
-}
-
-/// The numbers of all processes.
-pub fn processes(proc: &str) -> io::Result<Vec<i32>> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(proc)? {
-        found.extend(entry?.file_name().to_str().and_then(|name| name.parse::<i32>().ok()));
-    }
-    if found.is_empty() {
-        return Err(io::Error::other(format!("{proc} shows not even this process: it is not mounted")));
-    }
-    Ok(found)
-}
-
-fn parent(pid: i32) -> Option<i32> {
-    let stat = kernel_text::read(format!("/proc/{pid}/stat")).ok()?;
-    record::stat_fields(&stat).nth(1)?.parse().ok()
-}
-
-/// Why a rank does not count as dead yet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Remains {
-    /// This process was killed, and may take its time.
-    Killed(i32),
-    /// This process belongs to another user, as after `sudo`.
-    Spared(i32),
-    /// None was found, but /proc does not show all.
-    Hidden,
-    /// Processes without a known number are left, or the search failed.
-    Unknown,
 }
 
 /// Kills what is left of a rank whose shim is gone, and with it what is left of its attempt; `Ok` = the search could see
@@ -321,12 +260,6 @@ pub fn may_kill_in(base: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn without_proc_no_process_is_taken_for_gone() {
-        let empty = tempfile::tempdir().unwrap();
-        assert!(processes(empty.path().to_str().unwrap()).is_err());
-    }
 
     #[test]
     fn a_machine_that_makes_no_namespaces_names_the_setting() {

@@ -8,3 +8,4 @@ mod device_filter;
 pub(super) mod keyring;
 pub mod pid_range;
 pub(super) mod process_marker;
+pub mod process_scan;

@@ -8,7 +8,7 @@ use std::{fs, io};
 use job_runtime::variables::ATTEMPT_DIR;
 use rustix::process::{Resource, Rlimit, setrlimit};
 
-use super::containment::{Remains, kill_each, processes};
+use super::process_scan::{Remains, kill_each, processes};
 use crate::ipc::record::{self, has_ended, is_gone};
 use crate::sys::kernel_text;
 

@@ -8,7 +8,7 @@
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
@@ -126,29 +126,6 @@ pub(super) fn write_to(file: &mut File, data: &[u8]) -> (usize, Option<io::Error
         }
     }
     (written, None)
-}
-
-/// Flushes a regular file to its disk, if it has content and its file system supports that.
-pub(super) fn sync(file: &File) -> io::Result<()> {
-    let meta = file.metadata()?;
-    if !meta.is_file() || meta.len() == 0 {
-        return Ok(());
-    }
-    match file.sync_data() {
-        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Ok(()),
-        synced => synced,
-    }
-}
-
-/// Makes a rank's log durable, or says in the log that this failed. The rank's result does not depend on it.
-pub(crate) fn sync_log(path: &Path) {
-    // The log may belong to the job's user, whose file lease must not block the shim.
-    let opened = OpenOptions::new().append(true).custom_flags(OFlags::NONBLOCK.bits() as i32).open(path);
-    if let Ok(mut log) = opened
-        && let Err(error) = sync(&log)
-    {
-        let _ = writeln!(log, "\n[ares: output may be missing: the disk did not store it: {error}]");
-    }
 }
 
 pub struct Log {

@@ -21,7 +21,7 @@ use rustix::net::{
 };
 
 use super::output::{self, CHUNK_BYTES, Log};
-use crate::ipc::record::User;
+use crate::ipc::record::{self, User};
 use crate::sys::credentials::as_user;
 
 /// Longest name of a file that is told.
@@ -87,7 +87,7 @@ impl Target {
 
     /// Makes the output durable. Network file systems may report a failed write only now.
     fn sync(&self, user: Option<&User>, log: &mut Log) {
-        let synced = as_user(user, || output::sync(&self.file));
+        let synced = as_user(user, || record::sync(&self.file));
         if let Err(error) | Ok(Err(error)) = synced {
             log.take(format!("\n[ares: output may be missing from {}: {error}]\n", self.name).as_bytes());
         }

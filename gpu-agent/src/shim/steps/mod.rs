@@ -22,7 +22,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::deadline_watchdog::Deadline;
 use super::isolation::container::Container;
-use super::isolation::containment::descendants;
+use super::isolation::process_scan::descendants;
 use crate::ipc::record::Spec;
 
 /// Argument of a keeper, before the rank's directory.
@@ -31,11 +31,6 @@ pub const STEP_FLAG: &str = "--step";
 pub const SOCKET: &str = "steps";
 /// Most steps of a rank at a time.
 const MAX_STEPS: usize = 1_000;
-
-/// The socket of a step's callers. 0 = those of the rank's own terminal.
-pub fn socket_name(step: u32) -> String {
-    if step == 0 { "terminal".to_owned() } else { format!("step-{step}") }
-}
 
 /// The steps of one rank.
 pub struct Steps {

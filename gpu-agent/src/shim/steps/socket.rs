@@ -68,6 +68,11 @@ pub fn try_receive<T: Message + Default>(link: impl AsFd) -> io::Result<Option<T
     }
 }
 
+/// The socket of a step's callers. 0 = those of the rank's own terminal.
+pub fn socket_name(step: u32) -> String {
+    if step == 0 { "terminal".to_owned() } else { format!("step-{step}") }
+}
+
 #[cfg(test)]
 mod tests {
     use proto::v1::{FromStep, ToStep};

@@ -20,11 +20,12 @@ use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::pipe::{PipeFlags, pipe_with};
 
 use super::session::{FLUSH_TIMEOUT, POLL_INTERVAL, Session};
+use super::socket::{self, socket_name};
+use super::terminal;
 use super::termination::Termination;
-use super::{socket, socket_name, terminal};
-use crate::ipc::record::{Attachments, Containment, Exit, Spec, User};
+use crate::ipc::record::{Attachments, Containment, Exit, Failure, Spec, User};
 use crate::shim::bootstrap::{take_stdin, take_stdout};
-use crate::shim::exec::{self, ChildStdio, ExecResult, Failure, Starting};
+use crate::shim::exec::{self, ChildStdio, ExecResult, Starting};
 use crate::shim::isolation::container::Container;
 use crate::shim::isolation::containment;
 use crate::shim::reap::{Reaped, reap};

@@ -11,7 +11,7 @@ use nix::unistd::Pid;
 
 use crate::clock::boot_ms;
 use crate::ipc::record::{Group, Resource, ResourceUsage};
-use crate::shim::isolation::containment::descendants;
+use crate::shim::isolation::process_scan::descendants;
 use crate::sys::kernel_text;
 
 /// How fast a rank may fill its memory, in bytes a millisecond: decides how soon to look again.

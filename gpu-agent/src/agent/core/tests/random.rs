@@ -6,11 +6,9 @@ use proptest::prelude::*;
 use proto::v1;
 
 use super::{ack, body, desired_of, ended, lease, registered};
-use crate::agent::core::events::{Container, ContainerRoot};
-use crate::agent::core::part::RankState;
+use crate::agent::core::part::{Container, ContainerRoot, RankState};
 use crate::agent::core::{Action, Core, Event};
-use crate::ipc::record::Pid;
-use crate::shim::exec::Failure;
+use crate::ipc::record::{Failure, Pid};
 
 /// A world of one agent. The leader grants and ends leases, and acknowledges late or not at all; shims start, end and
 /// vanish; calls fail. Every third job has an image.

@@ -1,0 +1,138 @@
+//! Sends preflight requests to helper processes, and reuses the last helper for the same user.
+
+use std::ffi::OsString;
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::net;
+use std::process::Stdio;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::process::Command;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use super::zygote_client::Zygote;
+use crate::agent::containers::subprocess::clean_command;
+use crate::ipc::record::User;
+use crate::preflight::fs_probe::ProbeResult;
+use crate::preflight::helper::{PreflightRequest, PreflightResult, line_of};
+use crate::shim::PREFLIGHT_FLAG;
+use crate::shim::zygote::Request;
+
+/// Processes that look at a time.
+const MAX_HELPERS: usize = 64;
+
+/// The way to a process that looks. Each question and each answer is a line of JSON.
+type Connection = BufReader<UnixStream>;
+
+/// Makes the processes, and knows the one that has answered last.
+pub struct HelperPool {
+    forker: Zygote,
+    /// With the user whose rights it has.
+    last: Mutex<Option<(Option<User>, Connection)>>,
+}
+
+impl HelperPool {
+    pub fn new(forker: Zygote) -> Self {
+        Self { forker, last: Mutex::default() }
+    }
+
+    /// `patience`: how long the look may take.
+    pub async fn check(&self, question: &PreflightRequest, patience: Duration) -> ProbeResult<PreflightResult> {
+        static FREE: Semaphore = Semaphore::const_new(MAX_HELPERS);
+        let Ok(Ok(_permit)) = timeout(patience, FREE.acquire()).await else { return ProbeResult::Unasked };
+        match timeout(patience, self.answer(question, patience)).await {
+            Ok(Ok(found)) => ProbeResult::Found(found),
+            Ok(Err(error)) => {
+                tracing::debug!(%error, "what a job needs was not looked for");
+                ProbeResult::Unasked
+            }
+            Err(_) => ProbeResult::Silent,
+        }
+    }
+
+    /// A process that gives no answer ends by itself a little after `patience`.
+    async fn answer(&self, question: &PreflightRequest, patience: Duration) -> io::Result<PreflightResult> {
+        // The last one may have ended, or its user may have stopped it.
+        if let Ok(Some(found)) = timeout(patience / 10, self.answer_of_last(question)).await {
+            return Ok(found);
+        }
+        let (ours, theirs) = net::UnixStream::pair()?;
+        let seconds = u32::try_from(patience.as_secs() + 1).unwrap_or(u32::MAX);
+        let (asked, request) = (self.forker.clone(), Request::Look { question: question.clone(), seconds });
+        if !tokio::task::spawn_blocking(move || asked.submit(&request, &[theirs.as_fd()])).await? {
+            return answer_of_new_process(self.forker.shim(), question).await;
+        }
+        ours.set_nonblocking(true)?;
+        let ours = UnixStream::from_std(ours)?;
+        if timeout(patience / 10, ours.readable()).await.is_err() {
+            let forker = self.forker.clone();
+            tokio::task::spawn_blocking(move || forker.wake());
+        }
+        self.hear(BufReader::new(ours), question).await
+    }
+
+    async fn answer_of_last(&self, question: &PreflightRequest) -> Option<PreflightResult> {
+        let (_, mut link) = self.last().take_if(|(user, _)| *user == question.user)?;
+        link.write_all(&line_of(question).ok()?).await.ok()?;
+        self.hear(link, question).await.ok()
+    }
+
+    async fn hear(&self, mut link: Connection, question: &PreflightRequest) -> io::Result<PreflightResult> {
+        let mut said = String::new();
+        link.read_line(&mut said).await?;
+        let found = serde_json::from_str(&said)?;
+        *self.last() = Some((question.user.clone(), link));
+        Ok(found)
+    }
+
+    fn last(&self) -> MutexGuard<'_, Option<(Option<User>, Connection)>> {
+        self.last.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The process ends with this future.
+async fn answer_of_new_process(shim: &[OsString], question: &PreflightRequest) -> io::Result<PreflightResult> {
+    let mut command = Command::from(clean_command(&shim[0]));
+    command.args(&shim[1..]).arg(PREFLIGHT_FLAG).kill_on_drop(true);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+    let mut child = tokio::task::spawn_blocking(move || command.spawn()).await??;
+    if let Some(mut input) = child.stdin.take() {
+        input.write_all(&serde_json::to_vec(question)?).await?;
+    }
+    let said = child.wait_with_output().await?;
+    Ok(serde_json::from_slice(&said.stdout)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether the answer about `asked` comes from the last process, which has the agent's rights. No other process can be made.
+    async fn is_answered_by_last(asked: Option<User>, said: &str) -> bool {
+        let lookers = HelperPool::new(Zygote::new(&["/no/such/program".into()]));
+        let (ours, mut theirs) = UnixStream::pair().unwrap();
+        theirs.write_all(said.as_bytes()).await.unwrap();
+        *lookers.last() = Some((None, BufReader::new(ours)));
+        let question = PreflightRequest { user: asked, node: "n1".into(), attempts: "/".into(), body: Vec::new() };
+        let answer = lookers.check(&question, Duration::from_secs(10)).await;
+        assert!(!matches!(answer, ProbeResult::Silent), "no file system is to blame");
+        answer.found().is_some()
+    }
+
+    #[tokio::test]
+    async fn the_last_process_answers_for_its_own_user_alone() {
+        let other =
+            User { name: "ann".into(), uid: 7, gid: 7, groups: Vec::new(), home: "/".into(), shell: "/bin/sh".into() };
+        assert!(is_answered_by_last(None, "{\"Ok\":null}\n").await);
+        assert!(!is_answered_by_last(Some(other), "{\"Ok\":null}\n").await);
+    }
+
+    #[tokio::test]
+    async fn a_last_process_that_is_silent_is_passed_over() {
+        assert!(!is_answered_by_last(None, "").await);
+    }
+}

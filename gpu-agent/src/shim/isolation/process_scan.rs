@@ -1,0 +1,84 @@
+//! Lists processes through /proc, and kills them.
+
+use std::path::Path;
+use std::{fs, io};
+
+use nix::errno::Errno;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use crate::ipc::record;
+use crate::sys::kernel_text;
+
+/// Returns the first one that this process may not kill.
+pub(super) fn kill_each(pids: &[i32]) -> Option<i32> {
+    let mut spared = None;
+    for pid in pids {
+        if kill(Pid::from_raw(*pid), Signal::SIGKILL) == Err(Errno::EPERM) {
+            spared.get_or_insert(*pid);
+        }
+    }
+    spared
+}
+
+/// A shim's children. The main thread's list is complete, since a shim forks only from that thread, and orphans are added
+/// to it.
+pub fn children(proc: &Path, of: i32) -> Vec<i32> {
+    let text = fs::read_to_string(proc.join(format!("{of}/task/{of}/children"))).unwrap_or_default();
+    text.split_ascii_whitespace().filter_map(|pid| pid.parse().ok()).collect()
+}
+
+/// All descendants of a process.
+pub fn descendants(of: i32) -> Vec<i32> {
+    let parents: Vec<(i32, i32)> =
+        processes(record::PROC).unwrap_or_default().into_iter().filter_map(|pid| Some((pid, parent(pid)?))).collect();
+    let mut found = vec![of];
+    let mut at = 0;
+    while at < found.len() {
+        let above = found[at];
+        found.extend(parents.iter().filter(|(_, parent)| *parent == above).map(|(pid, _)| *pid));
+        at += 1;
+    }
+    found.split_off(1)
+}
+
+/// The numbers of all processes.
+pub fn processes(proc: &str) -> io::Result<Vec<i32>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(proc)? {
+        found.extend(entry?.file_name().to_str().and_then(|name| name.parse::<i32>().ok()));
+    }
+    if found.is_empty() {
+        return Err(io::Error::other(format!("{proc} shows not even this process: it is not mounted")));
+    }
+    Ok(found)
+}
+
+fn parent(pid: i32) -> Option<i32> {
+    let stat = kernel_text::read(format!("/proc/{pid}/stat")).ok()?;
+    record::stat_fields(&stat).nth(1)?.parse().ok()
+}
+
+/// Why a rank does not count as dead yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Remains {
+    /// This process was killed, and may take its time.
+    Killed(i32),
+    /// This process belongs to another user, as after `sudo`.
+    Spared(i32),
+    /// None was found, but /proc does not show all.
+    Hidden,
+    /// Processes without a known number are left, or the search failed.
+    Unknown,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn without_proc_no_process_is_taken_for_gone() {
+        let empty = tempfile::tempdir().unwrap();
+        assert!(processes(empty.path().to_str().unwrap()).is_err());
+    }
+}
