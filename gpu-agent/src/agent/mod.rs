@@ -99,7 +99,7 @@ pub struct Options {
     pub exclusive: bool,
     /// Directory of the site's own checks.
     pub checks: PathBuf,
-    /// Time between two looks at the condition of the GPUs.
+    /// Interval between polls of the GPUs' health.
     pub look_every: Duration,
     /// How long the driver has to free the memory of a job that ended.
     pub frees_within: Duration,
@@ -155,7 +155,7 @@ impl Options {
 /// Why the agent left.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ExitReason {
-    /// The agent was told to stop. Jobs go on under their shims.
+    /// A stop was requested. Jobs keep running under their shims.
     Stopped,
     /// Another agent registered this node later, or the cluster is of an older generation than this agent knows; jobs
     /// go on.

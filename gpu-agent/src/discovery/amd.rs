@@ -38,7 +38,7 @@ const XGMI: u64 = 11;
 const DIRECT_LINK_WEIGHT: u64 = 15;
 /// Its weight between partitions of one GPU.
 const PARTITION_LINK_WEIGHT: u64 = 13;
-/// What the kernel tells of each such link, in MB/s.
+/// The bandwidth that the kernel reports for each such link, in MB/s.
 const REPORTED_LINK_MBPS: u64 = 50_000;
 
 /// GPUs by the numbers of their PCI devices.
@@ -110,7 +110,7 @@ impl KfdGpu {
         self.links_to(other).filter(is_direct).map(count).sum::<u64>() as u32
     }
 
-    /// The generation, such as `gfx942`. Older kernels tell none: then the number of the PCI device.
+    /// The generation, such as `gfx942`; on older kernels, the PCI device ID.
     fn generation(&self) -> String {
         match self.is("gfx_target_version") {
             0 => format!("gfx-{:04x}", self.is("device_id")),
@@ -244,7 +244,7 @@ impl GpuBackend for AmdBackend {
         })
     }
 
-    /// How much each GPU is used. Of its condition the driver tells nothing that is judged here.
+    /// The load of each GPU. No health counters are evaluated.
     fn vitals(&self) -> Result<Vec<Reading>, BackendError> {
         let reading = |(slot, gpu): (u32, KfdGpu)| {
             let device = self.root.join("sys/bus/pci/devices").join(&gpu.bus);

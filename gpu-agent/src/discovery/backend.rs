@@ -35,7 +35,7 @@ pub enum Fault {
     Xid { code: u32, pid: Option<u32> },
     /// The GPU has vanished.
     Lost,
-    /// Its memory is bad, as its counters tell.
+    /// Its counters indicate bad memory.
     Memory,
 }
 
@@ -60,7 +60,7 @@ pub trait GpuBackend: Send + Sync {
     /// hang or crash. An error says why there was none.
     fn test(&self, gpus: &[String], shim: &[OsString]) -> Result<Vec<TestFailure>, String>;
 
-    /// Begins to hear the errors that the driver reports; they become health events.
+    /// Subscribes to driver errors, which become health events.
     fn listen(&self);
 
     /// Takes the health events since the last call, oldest first. Never blocks.

@@ -13,13 +13,13 @@ use super::xid::Remedy;
 /// How much a GPU is used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// The part of the last moments in which it was busy; `None` = not told.
+    /// Recent utilization in percent; `None` = not reported.
     pub busy_pct: Option<u32>,
-    /// Memory in use; 0 = not told.
+    /// Memory in use; 0 = not reported.
     pub used_mib: u64,
 }
 
-/// The condition of one GPU. What a driver does not tell counts as good.
+/// The health of one GPU. Values that the driver does not report count as healthy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Vitals {
     /// Memory errors that could not be corrected, since the driver was loaded or the GPU was reset.
@@ -39,7 +39,7 @@ pub struct Vitals {
     /// What the driver itself asks for.
     pub asks: Option<Remedy>,
     pub load: Load,
-    /// Of the whole GPU; `None` = not told.
+    /// Power draw of the whole GPU; `None` = not reported.
     pub power_mw: Option<u32>,
     pub celsius: Option<u32>,
 }
@@ -82,7 +82,7 @@ pub(super) fn read(nvml: &Nvml, device: &Device<'_>, nvlinks: u32, load: Load) -
     }
 }
 
-/// Reads how much a GPU or a slice is used. Of a slice the driver tells the memory alone.
+/// Reads the load of a GPU or a MIG slice. For a slice the driver reports only memory.
 pub(super) fn load(device: &Device<'_>) -> Load {
     let busy_pct = device.utilization_rates().ok().map(|rates| rates.gpu);
     Load { busy_pct, used_mib: device.memory_info().map_or(0, |memory| memory.used >> 20) }

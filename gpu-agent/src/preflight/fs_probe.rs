@@ -64,7 +64,7 @@ pub fn become_user(user: Option<&User>) -> rustix::io::Result<()> {
     set_thread_res_uid(uid, uid, uid)
 }
 
-/// The first directory on the way to this one, itself included, that this thread may not enter.
+/// The outermost ancestor of `dir`, or `dir` itself, that this thread may not enter.
 pub fn first_inaccessible_dir(dir: &Path) -> Option<&Path> {
     let mut way: Vec<&Path> = dir.ancestors().collect();
     way.reverse();

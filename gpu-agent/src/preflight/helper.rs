@@ -52,8 +52,7 @@ pub fn main() -> io::Result<()> {
 }
 
 impl PreflightRequest {
-    /// Answers this and the next questions about the same user, in a process of its own. The kernel ends that if a look takes so
-    /// many seconds.
+    /// Serves this request and later ones for the same user. SIGALRM kills the process if a check takes `seconds`.
     pub fn serve(&self, agent: &net::UnixStream, seconds: u32) -> io::Result<()> {
         // SAFETY: the default action runs no code of this program.
         unsafe { signal(Signal::SIGALRM, SigHandler::SigDfl) }?;

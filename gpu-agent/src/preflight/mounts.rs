@@ -54,7 +54,7 @@ impl Mounts {
         if let Ok(text) = text
             && let Err(error) = write_atomically(&self.path, &text, false)
         {
-            tracing::debug!(%error, "the mounts that jobs use were not noted");
+            tracing::debug!(%error, "failed to record the mounts that jobs use");
         }
     }
 

@@ -48,7 +48,7 @@ impl Deadline {
         if self.is_enforced() { 0 } else { self.0.control.deadline().max(self.0.told.load(Ordering::Acquire)) }
     }
 
-    /// Ask last before a process is made: a disk may have held up whatever came before, for any time.
+    /// Call it immediately before the fork: any earlier step may have blocked on a disk indefinitely.
     pub fn allows_start(&self) -> io::Result<()> {
         match boot_ms() < self.at() {
             true => Ok(()),

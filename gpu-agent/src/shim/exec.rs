@@ -58,7 +58,7 @@ pub struct ChildStdio {
     pub errors: Option<OwnedFd>,
     /// The output is a terminal, which becomes the command's own.
     pub is_terminal: bool,
-    /// The way to the shim for files of the user that take the output.
+    /// The socket that passes the user's output files to the shim.
     pub files: Option<OwnedFd>,
 }
 
@@ -78,7 +78,7 @@ fn node(what: &'static str) -> impl Fn(io::Error) -> Failure {
 pub struct OutputPipes {
     /// The rank's output for the log.
     pub log: OwnedFd,
-    /// The way by which files of the user come that take the output; `None` = none do.
+    /// The socket that receives the user's output files; `None` = there are none.
     pub files: Option<OwnedFd>,
 }
 
@@ -286,8 +286,8 @@ impl Child<'_> {
         })
     }
 
-    /// The short way: each directory that execvpe tries in vain costs half an exec. `found`: the first file of the command's name
-    /// in PATH. Returns only on failure.
+    /// Fast path: each directory that execvpe tries without success costs half an exec. `found`: the first match in
+    /// PATH. Returns only on failure.
     fn execute_found(&self, found: Option<PathBuf>, env: &[CString]) {
         let found = found.filter(|_| self.script.is_none());
         if let Some(Ok(path)) = found.map(|path| CString::new(path.into_os_string().into_vec())) {

@@ -129,7 +129,7 @@ pub fn warn(signal: Signal) -> bool {
     !warned.is_empty()
 }
 
-/// Tells these to end. All have the signal before the first one that was stopped goes on.
+/// Signals these processes to terminate. All get the signal before any stopped one is continued.
 fn end<'a>(all: impl Iterator<Item = &'a Process>, signal: Signal) {
     let mut told = Vec::new();
     for process in all {

@@ -487,8 +487,8 @@ impl Shim {
         }
     }
 
-    /// What the watch is told of the end of the rank's own process. Processes that it left behind are killed, unless one
-    /// may still pass on its output.
+    /// The event for the exit of the rank's main process. Leftover processes are killed, unless one may still be
+    /// forwarding output.
     fn end_of_rank(&mut self, exit: Exit) -> ShimEvent {
         let group = self.rank.take();
         if self.watch.is_in_grace() {

@@ -35,7 +35,8 @@ pub enum Request {
     /// The shim of a rank that is alone on its machine. With it come the rank's lock, a pipe that is closed once the agent need
     /// not wait any longer, and the rank's input if it has one.
     Shim { dir: PathBuf, gpus: String, spec: Box<Spec> },
-    /// With it comes a socket for the answer, and for further questions. The process ends if a look takes so many seconds.
+    /// A preflight check. It comes with a socket for the response and for further requests. The process is killed if a
+    /// check takes `seconds`.
     Look { question: PreflightRequest, seconds: u32 },
 }
 

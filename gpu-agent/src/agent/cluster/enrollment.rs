@@ -51,7 +51,7 @@ pub struct Enrollment {
 const REMOVAL_CHECK_TIMEOUTS: Patience = Patience { call: Duration::from_secs(5), attempt: Duration::from_secs(2) };
 
 impl Enrollment {
-    /// Whether the cluster has removed this machine. Without an answer the agent will be told.
+    /// Whether the cluster has removed this machine. If it does not respond, the agent finds out later.
     pub async fn is_revoked(&self, server: &str) -> bool {
         let identity = Identity::default().trusting(Some(self.tls.clone()));
         let client = Client::new(vec![server.to_owned()], identity).with_patience(REMOVAL_CHECK_TIMEOUTS);

@@ -247,7 +247,7 @@ impl Membership {
     /// Records the replicas for the agent's next start.
     pub fn save_replicas(&self, members: &Members) {
         if let Err(error) = write_atomically(&self.dir.join(REPLICAS), format!("{members}\n").as_bytes(), true) {
-            tracing::warn!(%error, "the addresses of the replicas were not kept");
+            tracing::warn!(%error, "failed to save the replica addresses");
         }
     }
 }

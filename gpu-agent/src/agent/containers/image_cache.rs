@@ -32,7 +32,7 @@ pub struct CacheLimits {
 }
 
 impl ImageCache {
-    /// `dir`: where their list is kept. Images of a list that can't be read stay for good.
+    /// `dir` holds the image list. If the list is unreadable, its images are never evicted.
     pub fn open(dir: &Path) -> Self {
         let file = dir.join(FILE);
         let known = fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
@@ -76,7 +76,7 @@ impl ImageCache {
     fn save(&self) {
         let text = serde_json::to_vec(&self.known).unwrap_or_default();
         if let Err(error) = write_atomically(&self.file, &text, false) {
-            tracing::warn!(%error, "the list of images can't be written: some may stay for good");
+            tracing::warn!(%error, "failed to write the image list; some images may never be evicted");
         }
     }
 }

@@ -32,17 +32,17 @@ pub use runtimes::{RuntimeContext, RuntimeKind};
 
 /// How long an image stays after its last use.
 pub const DEFAULT_IMAGE_TTL: Duration = Duration::from_secs(30 * 24 * 3_600);
-/// The label that tells the cluster of the program, by its word.
+/// The node label whose value names the container runtime.
 pub const LABEL: &str = "containers";
 /// In the agent's directory.
 const DIR: &str = "containers";
 /// Follows an attempt's token in the name of its lock's file.
 const LOCK: &str = ".lock";
-/// Time between two looks for a program.
+/// How often to search for a container runtime.
 const DETECT_INTERVAL: Duration = Duration::from_secs(60);
 /// Time until a program that did not work is tried again.
 const RUNTIME_RETRY_DELAY: Duration = Duration::from_secs(600);
-/// Time between two looks for what is left of earlier attempts.
+/// How often to clean up after earlier attempts.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How long an attempt waits for another one with the same image before it counts as fetching it.
 const PULL_REPORT_DELAY: Duration = Duration::from_secs(1);
@@ -108,7 +108,7 @@ struct State {
     held: BTreeMap<u64, String>,
     /// What keeps the holders of the containers that this agent made, by token.
     locks: BTreeMap<u64, File>,
-    /// One attempt at a time looks for an image and fetches it.
+    /// One lock per image, so that only one attempt at a time checks for it and pulls it.
     turns: BTreeMap<String, Arc<Mutex<()>>>,
 }
 
@@ -135,7 +135,7 @@ impl Containers {
         Self(Arc::new(Shared { setup, events, doubted, state, images, trial }))
     }
 
-    /// Makes the container of an attempt, and tells of it by events.
+    /// Creates an attempt's container, and reports progress as events.
     pub fn make(&self, token: u64, body: v1::JobBody) {
         let image = proto::image::full(&body.image);
         self.state().held.insert(token, image.clone());
@@ -165,7 +165,7 @@ impl Containers {
         }
     }
 
-    /// Finds a program that works and has the agent tell of it, ends what earlier agents left, and removes old images.
+    /// Detects and announces a working runtime, removes containers of earlier agents, and evicts old images.
     pub async fn watch(self) {
         if self.0.setup.programs == RuntimeChoice::None {
             return;
@@ -242,7 +242,7 @@ impl Containers {
                 }
             }
             if is_news {
-                tracing::warn!(program = kind.as_str(), why, "it is here, and runs no containers for jobs");
+                tracing::warn!(program = kind.as_str(), why, "the container runtime is installed but unusable");
             }
         }
         None
@@ -373,7 +373,7 @@ impl Containers {
             tracing::warn!(
                 program = program.kind().as_str(),
                 said,
-                "containers of earlier jobs can't be listed, and stay"
+                "failed to list the containers of earlier jobs; skipping cleanup"
             );
             Vec::new()
         });
@@ -403,7 +403,9 @@ impl Containers {
         let excess = self.images().to_evict(bounds, to_free, &in_use, wall_ms());
         for image in excess {
             match program.remove(&image) {
-                Err(said) if program.bytes(&image).is_some() => tracing::warn!(image, said, "an old image stays"),
+                Err(said) if program.bytes(&image).is_some() => {
+                    tracing::warn!(image, said, "failed to remove an old image")
+                }
                 _ => {
                     tracing::info!(image, "an old image was removed");
                     self.images().removed(&image);
@@ -422,7 +424,7 @@ impl Containers {
 
     fn end_with(&self, program: &dyn ContainerRuntime, token: u64) {
         if let Err(said) = self.release(program, token) {
-            tracing::warn!(token, said, "the container of an attempt that is over stays for now");
+            tracing::warn!(token, said, "failed to remove the container of an ended attempt");
         }
     }
 

@@ -72,7 +72,7 @@ fn program() -> Vec<u8> {
     file
 }
 
-/// The number of this kind of machine, and the instructions. Where the file can't be locked, the program waits for a signal for good.
+/// The ELF machine type and the instructions. If the file cannot be locked, the program pauses forever.
 fn code() -> (u16, Vec<u8>) {
     if cfg!(target_arch = "aarch64") {
         let steps: [&[u32]; 4] = [

@@ -11,7 +11,7 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use rustix::fs::{MemfdFlags, memfd_create};
 
-/// Wait between two looks at a call; doubles up to the maximum.
+/// Interval between polls of a subprocess; doubles up to the maximum.
 const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How much of an answer is read.

@@ -79,7 +79,7 @@ pub enum Event {
         token: u64,
         why: String,
     },
-    /// The state of an attempt that was left alone is known; `deadline`: that of its shims, 0 = none is alive.
+    /// An unresolved attempt is resolved. `deadline`: that of its shims, 0 = none is alive.
     Found {
         token: u64,
         part: Part,
@@ -89,9 +89,9 @@ pub enum Event {
     AccountFound,
     /// What jobs lacked is here now, or may be; or the last job that no PID namespace held is gone. The next registration says so.
     Regained,
-    /// Other machines reach this one at another address now, which the next registration tells.
+    /// The advertised address has changed. The next registration reports it.
     Moved,
-    /// The program by which this machine runs containers now, if it does. The next registration tells.
+    /// The available container runtime has changed. The next registration reports it.
     Equipped(Option<RuntimeKind>),
     /// One answer per item: the refusal, or empty = recorded.
     Reported(Vec<String>),
@@ -103,7 +103,7 @@ pub enum Event {
 }
 
 impl Event {
-    /// The attempt, if this is news of its ranks.
+    /// The attempt's token, if the event concerns its ranks.
     pub fn rank_event_token(&self) -> Option<u64> {
         match self {
             Self::Rank { token, .. } | Self::Launched { token, .. } => Some(*token),

@@ -6,7 +6,7 @@ use super::part::Part;
 
 #[derive(Default)]
 pub struct Finished {
-    /// As told at `at`.
+    /// Their ages are relative to `at`.
     pub exits: Vec<v1::RankExit>,
     pub consumed: v1::Consumption,
     pub started_ago_ms: u64,

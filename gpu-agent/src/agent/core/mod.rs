@@ -158,7 +158,7 @@ impl Core {
         }
     }
 
-    /// Marks an attempt found on disk that may have a live process: the leader must not hear that its GPUs are free.
+    /// Marks an attempt found on disk that may have a live process: its GPUs must not be reported as free.
     pub fn mark_unresolved(&mut self, token: u64, unread: Option<FenceEntry>) {
         self.left_alone.insert(token, unread);
     }
@@ -226,8 +226,8 @@ impl Core {
         parts.map(|(token, part)| (*token, part.gpus.as_slice()))
     }
 
-    /// Whether an attempt whose launch was held up is still to start, and its present deadline. Without a session nothing
-    /// has been said against it.
+    /// The current deadline of an attempt whose launch was delayed; `None` = it must not start any more. Without a
+    /// session it counts as still desired.
     pub fn delayed_launch_deadline(&self, token: u64) -> Option<u64> {
         let is_wanted = |set: &Vec<v1::DesiredLease>| set.iter().any(|it| it.token == token && it.stop.is_empty());
         self.desired.as_ref().is_none_or(is_wanted).then(|| self.keeper.deadline(token)).flatten()
@@ -255,7 +255,7 @@ impl Core {
         self.steps([event], now)
     }
 
-    /// Takes in all these events, and then looks once at what follows from them.
+    /// Applies all events, then computes the resulting actions once.
     pub fn steps(&mut self, events: impl IntoIterator<Item = Event>, now: u64) -> Vec<Action> {
         let mut actions = Vec::new();
         for event in events {
@@ -482,7 +482,7 @@ impl Core {
         }
     }
 
-    /// Takes in a lease that was extended, or whose records were lost: without a TTL no heartbeat would renew it.
+    /// Updates a lease that was extended, or whose records were lost: without a TTL no heartbeat would renew it.
     fn learn(&mut self, lease: &v1::DesiredLease) {
         let Some(part) = self.parts.get_mut(&lease.token).filter(|part| part.ttl_ms < lease.ttl_ms) else { return };
         part.ttl_ms = lease.ttl_ms;
@@ -722,7 +722,7 @@ impl Core {
         self.parts.iter().filter(|(token, _)| !self.undecided.contains(token))
     }
 
-    /// When the next report is due; `None` = one is under way, or there are no news.
+    /// When the next report is due; `None` = one is in flight, or there is nothing to report.
     fn report_at(&self) -> Option<u64> {
         if !self.reporting.is_empty() {
             return None;

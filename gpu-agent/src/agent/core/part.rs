@@ -41,7 +41,7 @@ pub enum RankState {
     Preparing,
     /// The shim is being started.
     Launching,
-    /// Ready at the barrier, or on the way to its command.
+    /// Waiting at the barrier, or about to execute its command.
     Waiting,
     /// The start has failed: the rank's directory or command did not answer in time. The rank is killed, but may live
     /// for as long as it hangs in the kernel.
@@ -60,8 +60,7 @@ impl RankState {
         )
     }
 
-    /// Takes in a newer state, which may arrive late: an ended rank never starts again, and a failed start stays
-    /// failed.
+    /// Applies a state update, which may arrive late: an ended rank never restarts, and a failed start stays failed.
     pub fn advance(&mut self, news: RankState) {
         match (&*self, news) {
             (known, _) if !known.is_alive() => {}
@@ -74,7 +73,7 @@ impl RankState {
         }
     }
 
-    /// Without the time of its end, which another boot's clock told.
+    /// Clears the exit time, which was measured by another boot's clock.
     pub fn undated(mut self) -> Self {
         if let RankState::Ended(Outcome::Exited { at, .. }) = &mut self {
             *at = 0;
@@ -82,7 +81,7 @@ impl RankState {
         self
     }
 
-    /// When it started, by its exit record; `None` = that does not tell.
+    /// The start time according to the exit record, if known.
     pub fn started_at(&self) -> Option<u64> {
         match self {
             RankState::Ended(Outcome::Exited { at: at @ 1.., used, .. }) => Some(at.saturating_sub(used.run_ms)),
@@ -99,7 +98,7 @@ impl RankState {
     }
 }
 
-/// How long the start of an array's task waits to be told with its end: one entry of the cluster's log then does for both.
+/// How long an array task's start report waits for the exit report, so that one Raft entry covers both.
 const START_REPORT_DELAY_MS: u64 = 10;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -203,7 +202,7 @@ impl Part {
         self.ranks.contains(&RankState::Preparing)
     }
 
-    /// Takes in how far its container is.
+    /// Applies an update of the container's state.
     pub fn update_container(&mut self, container: Container) {
         match container {
             _ if !self.is_preparing() => {}
@@ -249,7 +248,7 @@ impl Part {
         if has_failed { Some(false) } else { all.iter().all(Option::is_some).then_some(true) }
     }
 
-    /// Takes in a newer state of a rank.
+    /// Applies an update of a rank's state.
     pub fn update_rank(&mut self, local: usize, rank: RankState, now: u64) {
         let had_started = self.has_started();
         let started_at = rank.started_at().unwrap_or(now);
@@ -261,7 +260,7 @@ impl Part {
         }
     }
 
-    /// It runs since then, although its shim has not told this agent so.
+    /// Sets the start time, which the shim has not reported to this agent.
     pub fn date_start(&mut self, at: u64) {
         self.started_at = at;
     }
@@ -311,7 +310,7 @@ impl Part {
         local.iter().filter_map(exit).collect()
     }
 
-    /// Counts a look at one of its GPUs, if it runs.
+    /// Records a load sample of one of its GPUs, if the part is running.
     pub fn record_load(&mut self, load: Load) {
         if !self.is_alive() || !self.has_started() {
             return;
@@ -372,7 +371,7 @@ impl Part {
         says
     }
 
-    /// From when on its news are worth a report of their own; `None` = it has none.
+    /// When its pending updates justify a report of their own; `None` = there are none.
     pub fn due_at(&self) -> Option<u64> {
         match self.due()[..] {
             [] => None,
@@ -381,7 +380,7 @@ impl Part {
         }
     }
 
-    /// The leader recorded the report, or refused it for good.
+    /// The leader has recorded the report, or rejected it permanently.
     pub fn acknowledge(&mut self, say: &ReportKind) {
         match say {
             ReportKind::Fetching => self.told.fetching = true,

@@ -28,7 +28,7 @@ impl UnresolvedAttempts {
         self.attempts.insert(token, unread.map(|live| AssumedRunning { live, until: None }));
     }
 
-    /// Whether it was left alone.
+    /// Returns whether the attempt was unresolved.
     pub fn remove(&mut self, token: u64) -> bool {
         self.attempts.remove(&token).is_some()
     }
@@ -50,7 +50,7 @@ impl UnresolvedAttempts {
         })
     }
 
-    /// Ends the wait for those that have had their time; true = a registration must tell that.
+    /// Stops waiting for attempts that have timed out. Returns true if a registration must report that.
     pub fn give_up(&mut self, desired: &[v1::DesiredLease], now: u64) -> bool {
         let mut gave_up = false;
         for (token, listed) in &mut self.attempts {

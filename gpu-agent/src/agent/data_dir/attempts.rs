@@ -156,7 +156,7 @@ impl Attempts {
         Ok(path)
     }
 
-    /// Tells jobs which CA took the place of the one that their variables name.
+    /// Publishes the current CA to jobs whose variables name an earlier one.
     pub fn name_ca(&self, ca: Ca, former: &[String]) -> io::Result<()> {
         if former.is_empty() {
             return Ok(());

@@ -89,7 +89,7 @@ pub fn mark(lock: &File, dir: &Path, machine: &[u8; 16], place: u64) -> io::Resu
     match write() {
         // The place is another one after each boot: a full disk must not keep the agent from its jobs for that.
         Err(error) if known.starts_with(original.as_bytes()) => {
-            tracing::warn!(dir = %dir.display(), %error, "the place of this directory was not noted");
+            tracing::warn!(dir = %dir.display(), %error, "failed to record the location of the data directory");
             Ok(())
         }
         written => written,
@@ -128,7 +128,7 @@ fn move_to(from: &Path, to: &Path) -> io::Result<()> {
     }
 }
 
-/// Makes a directory anew, with all that is in it.
+/// Recreates a directory with all its contents.
 fn move_contents(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir(to)?;
     fs::set_permissions(to, fs::metadata(from)?.permissions())?;

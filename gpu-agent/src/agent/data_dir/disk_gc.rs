@@ -186,7 +186,7 @@ impl DiskGc {
                 self.to_pack.insert((old.ended_ms, token));
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => tracing::warn!(token, %error, "an attempt that is over can't be looked at, and stays"),
+            Err(error) => tracing::warn!(token, %error, "failed to inspect an ended attempt; keeping it"),
         }
     }
 
@@ -209,7 +209,7 @@ impl DiskGc {
             return;
         }
         if let Err(error) = exit_journals::remove_settled(&self.attempts, |token| self.old.contains_key(&token)) {
-            tracing::debug!(%error, "the exit journals of release 0.2.0 were not removed");
+            tracing::debug!(%error, "failed to remove the exit journals of release 0.2.0");
         }
         if steady_ms >= keep_ms.min(DAY_MS)
             && let Some(running) = self.running()
@@ -258,7 +258,7 @@ impl DiskGc {
             if !occupied.contains(&token) {
                 match self.attempts.pack(token) {
                     Err(error) if is_out_of_space(&error) => return,
-                    Err(error) => tracing::warn!(token, %error, "an attempt was not packed, and keeps its directory"),
+                    Err(error) => tracing::warn!(token, %error, "failed to pack an attempt; keeping its directory"),
                     Ok(()) => {}
                 }
             }
@@ -275,7 +275,7 @@ impl DiskGc {
     }
 
     fn space(&self) -> Option<DiskSpace> {
-        DiskSpace::at(&self.dir).inspect_err(|error| tracing::warn!(%error, "the agent's disk can't be looked at")).ok()
+        DiskSpace::at(&self.dir).inspect_err(|error| tracing::warn!(%error, "failed to check the agent's disk")).ok()
     }
 
     /// Finds the job that holds most of the disk, and tells its user or an operator how to free the space at once.
@@ -358,13 +358,13 @@ impl DiskGc {
         tracing::info!(attempts = tokens.len(), ?why, "removing old output");
         for &token in &tokens {
             if let Err(error) = self.attempts.remove(token) {
-                tracing::warn!(token, %error, "old output can't be removed, and stays");
+                tracing::warn!(token, %error, "failed to remove old output");
             }
             self.old.remove(&token);
         }
         // A full disk has room for the note only now.
         if let Err(error) = noted.or_else(|_| self.attempts.note_removed(&tokens, now, why)) {
-            tracing::warn!(%error, "why old output was removed can't be noted");
+            tracing::warn!(%error, "failed to record why old output was removed");
         }
     }
 }

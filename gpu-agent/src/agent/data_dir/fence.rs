@@ -65,7 +65,7 @@ pub struct FenceState {
     /// Highest token that each GPU has had.
     pub gpus: BTreeMap<String, u64>,
     pub live: BTreeMap<u64, FenceEntry>,
-    /// The file was found damaged, and the leader has not been told yet.
+    /// The file was found damaged, which has not been reported to the leader yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_gaps: bool,
 }
@@ -130,12 +130,12 @@ pub enum FenceStatus {
     Intact,
     /// No file, in a directory that never had an agent.
     Fresh,
-    /// Damaged, missing, put back from a copy, or older than the attempts here: unknown ones may have run, and the leader is
-    /// told so.
+    /// Damaged, missing, restored from a copy, or older than the attempts here. Unknown attempts may have run, which is
+    /// reported to the leader.
     Damaged,
 }
 
-/// Why a start is refused for good.
+/// Why a start is refused permanently.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     #[error("token {token} was started here before")]
@@ -202,7 +202,7 @@ impl Fence {
     pub fn save_if_room(&mut self) -> io::Result<()> {
         match self.save() {
             Err(error) if is_out_of_space(&error) => {
-                tracing::error!(dir = %self.dir.display(), %error, "the fence file is not written");
+                tracing::error!(dir = %self.dir.display(), %error, "failed to write the fence file");
                 Ok(())
             }
             other => other,
@@ -278,7 +278,7 @@ pub fn keep_spare(dir: &Path) {
     if !path.exists()
         && let Err(error) = fs::write(&path, vec![1; SPARE_BYTES])
     {
-        tracing::debug!(%error, "no spare room");
+        tracing::debug!(%error, "failed to reserve spare disk space");
         let _ = fs::remove_file(path);
     }
 }

@@ -38,7 +38,7 @@ impl FileId {
     }
 }
 
-/// What a file notes of itself, so that a copy of its content is told from it.
+/// The identity that a file stores in its own content, to distinguish it from a copy.
 pub fn own_mark(file: &File) -> io::Result<String> {
     FileId::from_file(file).map(FileId::text)
 }

@@ -16,7 +16,7 @@ use crate::ipc::record::Outcome;
 use crate::job::environment;
 use crate::preflight::requirements::UnmetRequirement;
 
-/// An attempt that was held up.
+/// An attempt whose launch had to wait.
 pub struct DelayedLaunch {
     /// (generation, index) of the desired set that asks for it.
     set: (u32, u64),
@@ -69,7 +69,7 @@ impl Agent {
         }
     }
 
-    /// The machine is ready for an attempt that was held up, or can't take it.
+    /// Continues a delayed launch, once the machine has accepted or refused it.
     pub(super) fn admitted(&self, held_up: DelayedLaunch) -> Result<Option<Event>, Error> {
         let DelayedLaunch { set, launch, refusal } = held_up;
         let (token, ranks) = (launch.lease.token, launch.lease.ranks as usize);

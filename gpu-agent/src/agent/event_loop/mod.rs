@@ -231,7 +231,7 @@ struct Agent {
 }
 
 impl Agent {
-    /// The events for the core's next step: this one, and after news of ranks those that wait already.
+    /// The events for the core's next step: this one, and after a rank event those that are already queued.
     fn gather(&mut self, mut next: Option<Event>) -> Result<Vec<Event>, Error> {
         let mut events = Vec::new();
         while let Some(event) = next {
@@ -398,7 +398,7 @@ impl Agent {
                 Ok(reply) => Event::Reported(reply.refusals),
                 Err(error) => {
                     if troubles.should_log(&format!("report: {error}")) {
-                        tracing::warn!(error = with_advice(&error), "a report was not answered");
+                        tracing::warn!(error = with_advice(&error), "failed to deliver a report");
                     }
                     Event::ReportFailed { stale_epoch: error.reason() == proto::reason::EPOCH_STALE.name }
                 }
@@ -414,7 +414,7 @@ impl Agent {
                 Ok(reply) => Event::Bodies(reply.bodies),
                 Err(error) => {
                     if troubles.should_log(&format!("bodies: {error}")) {
-                        tracing::warn!(error = with_advice(&error), "bodies of jobs were not fetched");
+                        tracing::warn!(error = with_advice(&error), "failed to fetch job bodies");
                     }
                     Event::BodiesFailed
                 }
@@ -434,7 +434,7 @@ impl Agent {
 }
 
 impl Drop for Agent {
-    /// The launcher and the caretaker each hold a sender to the other, so neither ends until one is told to.
+    /// The launcher and the disk GC each hold a sender to the other, so one must be stopped explicitly.
     fn drop(&mut self) {
         let (done, _) = blocking::channel();
         let _ = self.orders.send(LauncherRequest::Finish(done));

@@ -58,7 +58,7 @@ fn refused(error: &str) -> String {
 }
 
 impl Agent {
-    /// Takes in what is known of the GPUs since the last call: errors of the driver, their condition, and failed tests.
+    /// Collects driver errors, polled conditions and failed GPU tests since the last call.
     pub(super) fn take_health(&mut self) {
         self.take_faults();
         let passing = self.passing();
@@ -66,7 +66,8 @@ impl Agent {
         self.report_health();
     }
 
-    /// The same before the first registration, which itself tells of what may pass: told again after it, that could be outdated.
+    /// The same before the first registration. That carries the transient conditions itself; a later report of them
+    /// could be stale.
     pub(super) fn take_first_health(&mut self) {
         self.take_faults();
         let passing = self.passing();
@@ -186,7 +187,7 @@ impl Agent {
         self.home.is_gone().then(|| ("ADDRESS_GONE", self.home.lost_address_message().to_owned()))
     }
 
-    /// Remarks for operators on a machine that still takes work.
+    /// Warnings for operators about a machine that still takes jobs.
     pub(super) fn remark(&self) -> String {
         let leader = self.session.as_ref().and_then(|session| session.leader.as_ref());
         let hidden = leader.and_then(|leader| warnings::unreachable(&self.options, leader));
@@ -225,12 +226,12 @@ impl Agent {
                 Err(proto::Error::Refused {
                     reason, message, code: Code::NotFound | Code::InvalidArgument, ..
                 }) => {
-                    tracing::warn!(reason, message, "the state of GPUs was refused");
+                    tracing::warn!(reason, message, "the leader rejected a GPU health report");
                     Some(v1::ReportHealthReply::default())
                 }
                 Err(error) => {
                     if troubles.should_log(&format!("health: {error}")) {
-                        tracing::warn!(error = with_advice(&error), "the state of GPUs was not reported");
+                        tracing::warn!(error = with_advice(&error), "failed to report GPU health");
                     }
                     tokio::time::sleep(HEALTH_RETRY_DELAY).await;
                     None

@@ -10,7 +10,7 @@ use crate::ipc::record::User;
 use crate::preflight::fs_probe::{first_inaccessible_dir, run_probe};
 use crate::sys::credentials::as_user;
 
-/// Time between two looks: a script that hardens the machine may close a directory at any time.
+/// The check is periodic because a hardening script may change permissions at any time.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the file system has to answer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,7 +30,7 @@ impl DirAccess {
         Self { user: accounts.shared_user().cloned(), attempts: attempts.to_owned(), closed: Arc::default() }
     }
 
-    /// Why no job may start here; `None` = the way is open, as far as is known.
+    /// Why no job may start here; `None` = the last check found no problem.
     pub fn denial_reason(&self) -> Option<String> {
         self.closed.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -48,7 +48,7 @@ impl DirAccess {
         });
         let mut known = self.closed.lock().unwrap_or_else(PoisonError::into_inner);
         if known.is_some() && why.is_none() {
-            tracing::info!("jobs can get to their directories again");
+            tracing::info!("job directories are accessible again");
         }
         *known = why;
     }

@@ -13,13 +13,13 @@ use crate::discovery::telemetry::{Load, Reading, Vitals};
 use crate::discovery::xid::{self, Diagnosis, Remedy};
 use crate::discovery::{BackendError, Fault, GpuBackend, HealthEvent};
 
-/// Time between two looks.
+/// Default interval between GPU samples.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// Looks in a row that find a GPU slowed down before it counts, and that don't before it counts no more: it cools down as soon
-/// as its job has ended.
+/// Consecutive samples needed to enter and to leave the throttled state. Leaving takes longer, because a GPU cools down
+/// as soon as its job ends.
 const THROTTLED_SAMPLES: u32 = 6;
 const RECOVERY_SAMPLES: u32 = 60;
-/// Looks whose new memory errors were told already, by an error of the driver.
+/// Samples after a driver event in which new memory errors count as already reported.
 const XID_DEDUP_SAMPLES: u32 = 2;
 
 /// Clones share the state.
@@ -44,14 +44,14 @@ struct GpuCondition {
     calm: u32,
     is_slow: bool,
     told: u32,
-    /// The last look has read it.
+    /// The last poll returned a reading.
     is_read: bool,
-    /// The first and the last of the latest looks that all found it idle.
+    /// The first and last sample of the current idle period.
     idle: Option<(Instant, Instant)>,
 }
 
 impl GpuMonitor {
-    /// Looks again and again, for as long as the agent lives. `changed` is notified after each look.
+    /// Polls for the life of the agent, and notifies `changed` after each poll.
     pub async fn watch(self, backend: Arc<dyn GpuBackend>, every: Duration, changed: Arc<Notify>) {
         loop {
             tokio::time::sleep(every).await;
@@ -87,7 +87,7 @@ impl GpuMonitor {
         }
     }
 
-    /// The driver itself has just told of an error on this GPU.
+    /// Records that the driver has just reported an error on this GPU.
     pub fn record_driver_error(&self, gpu: &str) {
         if let Some(known) = self.lock().gpus.get_mut(gpu) {
             known.told = XID_DEDUP_SAMPLES;
@@ -104,7 +104,7 @@ impl GpuMonitor {
         std::mem::take(&mut self.lock().loads)
     }
 
-    /// What the last look has found on these GPUs, for the leader.
+    /// The latest load samples of these GPUs, for the leader.
     pub fn last_loads(&self, gpus: &[v1::GpuFacts]) -> Vec<v1::GpuLoad> {
         let state = self.lock();
         let told = |(slot, gpu): (u32, &v1::GpuFacts)| {
@@ -135,7 +135,7 @@ impl GpuMonitor {
 }
 
 impl GpuCondition {
-    /// Takes in the newest condition, and returns what is a fault now and was none before.
+    /// Records a sample, and returns the faults that are new in it.
     fn see(&mut self, now: Vitals) -> Vec<Diagnosis> {
         let mut faults = Vec::new();
         if now.memory_errors > self.vitals.memory_errors && self.told == 0 {

@@ -35,13 +35,13 @@ impl KnownGpus {
             Ok(gpus) => gpus,
             Err(error) => {
                 if !std::mem::replace(&mut self.failing, true) {
-                    tracing::warn!(error, "the GPUs can't be looked at; trying on");
+                    tracing::warn!(error, "failed to list the GPUs; retrying");
                 }
                 return Vec::new();
             }
         };
         if std::mem::take(&mut self.failing) {
-            tracing::info!("the GPUs can be looked at again");
+            tracing::info!("listing the GPUs works again");
         }
         let new: Vec<String> =
             gpus.into_iter().map(|gpu| gpu.uuid).filter(|uuid| self.known.insert(uuid.clone())).collect();

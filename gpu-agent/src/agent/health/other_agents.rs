@@ -122,7 +122,7 @@ pub fn alive_in(own: &Path, shim: &Path) -> BTreeMap<u64, Vec<String>> {
     all.filter_map(|shim| Some((token(&shim)?, shim.gpus.unwrap_or_default()))).collect()
 }
 
-/// A shim of this machine, as its command line tells it.
+/// A shim on this machine, parsed from its command line.
 struct Shim {
     pid: i32,
     /// The attempt's directory.

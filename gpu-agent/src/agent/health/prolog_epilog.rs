@@ -30,9 +30,9 @@ use crate::sys::kernel_text;
 pub const DEFAULT_GPU_RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Memory that a GPU may have in use beyond the least that was seen on it, in MiB.
 const MARGIN_MIB: u64 = 512;
-/// Time between two looks at GPUs that are not free yet, while a job may wait for them.
+/// Poll interval for GPUs that are not free yet, while a job may be waiting for them.
 const GPU_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Time between two looks at what keeps jobs away: GPUs on which something is left, and a check that failed.
+/// How often dirty GPUs and a failed site check are checked again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Ended attempts to remember.
 const MAX_ENDED_ATTEMPTS: usize = 1_000;
@@ -247,7 +247,7 @@ impl PrologEpilog {
         }
     }
 
-    /// What is left on these GPUs. A driver that does not answer is told of elsewhere.
+    /// What is left on these GPUs. An unresponsive driver is reported elsewhere.
     async fn left(&self, gpus: &[String]) -> BTreeMap<String, String> {
         let (backend, strangers) = (self.backend.clone(), self.lock().strangers.clone());
         let look = move || {
@@ -299,7 +299,7 @@ impl PrologEpilog {
         let _ = self.check(CheckPhase::Before, CheckContext::default()).await;
     }
 
-    /// Looks again at what keeps jobs away, for as long as the agent lives.
+    /// Rechecks dirty GPUs and failed site checks for the life of the agent.
     pub async fn watch(self) {
         self.take_stock().await;
         loop {

@@ -5,7 +5,8 @@ use proto::v1::GpuHealthFact;
 
 use super::facts::is_transient;
 
-/// How often troubles are told again, in ms: a new leader needs them for what an operator brings back into service.
+/// How often transient conditions are resent: a new leader needs them when an operator returns a GPU or node to
+/// service.
 const RESEND_INTERVAL_MS: u64 = 5_000;
 
 /// Why a machine can take no new work: a fixed word, and an explanation. `None` = it can.
@@ -42,7 +43,7 @@ impl HealthReports {
         }
     }
 
-    /// The faults that no leader is known to have heard of.
+    /// The faults that no leader has acknowledged.
     pub fn unreported_faults(&self) -> impl Iterator<Item = &GpuHealthFact> {
         self.under_way.iter().flatten().chain(&self.waiting).filter(|fact| !is_transient(fact))
     }

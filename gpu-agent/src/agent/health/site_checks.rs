@@ -30,7 +30,7 @@ pub const DIR: &str = "/etc/ares/check.d";
 /// For all programs around one job together. The cluster waits for a minute until a job has started.
 pub const CHECKS_TIMEOUT: Duration = Duration::from_secs(20);
 const EXIT_GPU_FAULT: i32 = 10;
-/// Bytes of the output in which the last line is looked for, and characters of it that are told.
+/// Bytes of output searched for the last line, and characters of that line that are reported.
 const MAX_TAIL_BYTES: usize = 4_096;
 const MAX_LINE_CHARS: usize = 160;
 const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
@@ -81,7 +81,7 @@ pub struct SiteChecks {
 }
 
 impl SiteChecks {
-    /// Looks into the directory first.
+    /// Scans the directory once.
     pub fn new(dir: &Path, node: &str) -> Self {
         let checks = Self { dir: dir.to_owned(), node: node.to_owned(), are_there: Arc::default() };
         checks.rescan();

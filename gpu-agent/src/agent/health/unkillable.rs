@@ -24,7 +24,7 @@ use crate::sys::kernel_text;
 const SCAN_INTERVAL: Duration = Duration::from_secs(3);
 /// A killed process that takes longer than this to end hangs. A process with much memory takes seconds.
 const KILL_TIMEOUT: Duration = Duration::from_secs(8);
-/// Number of jobs that a remark names.
+/// Number of jobs that a warning names.
 const MAX_JOBS_IN_WARNING: usize = 3;
 const SIGKILL: u64 = 1 << 8;
 /// Where a process waits that a control group (v1) holds frozen. In one of v2 it can be killed.
@@ -45,7 +45,7 @@ enum StuckReason {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Process {
     why: StuckReason,
-    /// Where the attempt's record has told it.
+    /// From the attempt's record, if available.
     job: Option<u64>,
     pid: i32,
     name: String,
@@ -62,7 +62,7 @@ pub struct UnkillableMonitor {
     found: Arc<Mutex<BTreeMap<u64, Process>>>,
     /// Attempts that were logged, with their jobs.
     said: Arc<Mutex<BTreeMap<u64, u64>>>,
-    /// /proc was missing at the last look.
+    /// /proc was missing at the last scan.
     is_blind: Arc<AtomicBool>,
 }
 
@@ -99,8 +99,7 @@ impl UnkillableMonitor {
         *lock(&self.found) = found;
     }
 
-    /// A remark for operators, as a clause without a full stop; each job is also logged once. `job_of`: an attempt's
-    /// job.
+    /// A warning for operators, as a clause without a full stop. Also logs each job once. `job_of`: an attempt's job.
     pub fn warning(&self, job_of: impl Fn(u64) -> Option<u64>) -> Option<String> {
         if self.is_blind.load(Ordering::Relaxed) {
             return Some(NO_PROC_WARNING.to_owned());
@@ -115,7 +114,7 @@ impl UnkillableMonitor {
         said.retain(|token, job| {
             let hangs = hang.contains_key(token);
             if !hangs {
-                tracing::info!(job, token, "the processes of this job that did not end are gone");
+                tracing::info!(job, token, "the unkillable processes of this job have exited");
             }
             hangs
         });

@@ -6,7 +6,7 @@ use proto::names;
 
 use crate::agent::Options;
 
-/// Clock difference that is worth a remark, in ms.
+/// A larger clock skew causes a warning.
 const MAX_CLOCK_SKEW_MS: u64 = 60_000;
 
 /// How far this machine's wall clock is from the cluster's. Leases do not depend on it, but certificates and file times
@@ -38,7 +38,7 @@ impl ClockSkew {
         self.said = told.is_some();
     }
 
-    /// The remark as a clause without a full stop.
+    /// The warning as a clause without a full stop.
     pub fn warning(&self) -> Option<String> {
         let off_ms = self.ahead_ms.unsigned_abs();
         let which = if self.ahead_ms > 0 { "ahead of" } else { "behind" };

@@ -19,11 +19,11 @@ use crate::ipc::record::User;
 
 /// First word of the reason; the leader knows it.
 pub const ACCOUNT: &str = "ACCOUNT";
-/// Time between two looks for accounts that were missing.
+/// How often missing accounts are looked up again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a refusal is told to operators.
+/// How long operators see a warning about a refusal.
 const WARNING_TTL: Duration = Duration::from_secs(24 * 3_600);
-/// Refused users that are remembered, and those that a remark names.
+/// How many refused users are remembered, and how many a warning names.
 const MAX_REFUSED_USERS: usize = 1_000;
 const MAX_USERS_IN_WARNING: usize = 3;
 
@@ -92,7 +92,7 @@ impl Accounts {
         judged
     }
 
-    /// The same for a job that does not start here, so that no refusal is told.
+    /// The same for a job that does not start here: a refusal causes no warning.
     pub fn find(&self, name: &str) -> Result<Option<User>, Refusal> {
         match &self.rule {
             Rule::Shared(user) => Ok(user.clone()),
@@ -108,7 +108,7 @@ impl Accounts {
         }
     }
 
-    /// A remark for operators, as a clause without a full stop.
+    /// A warning for operators, as a clause without a full stop.
     pub fn warning(&self) -> Option<String> {
         let refused = self.refused();
         let recent: Vec<&str> =
@@ -120,7 +120,7 @@ impl Accounts {
         (!told.is_empty()).then(|| format!("{ACCOUNT}: {told}"))
     }
 
-    /// Looks for accounts that were missing, and has the agent register anew when one is there.
+    /// Polls for missing accounts, and triggers a new registration when one appears.
     pub async fn watch(self, events: UnboundedSender<Event>) {
         let Rule::Submitters(judge) = self.rule.clone() else { return };
         loop {
@@ -185,8 +185,7 @@ impl AccountPolicy {
 
 type LookupResult = io::Result<Option<User>>;
 
-/// Looks an account up, with its groups; `None` = there is none of this name. It is an error if the directory of accounts
-/// does not answer in time.
+/// Looks up an account and its groups; `None` = no such account. Fails if the directory service times out.
 pub fn look_up(name: &str) -> LookupResult {
     static ASKED: AtomicUsize = AtomicUsize::new(0);
     in_time(&ASKED, LOOKUP_TIMEOUT, name.to_owned(), ask)

@@ -42,8 +42,8 @@ use crate::shim::isolation::container::DEVICES;
 use crate::sys::descriptors;
 use crate::sys::disk_space::DiskSpace;
 
-/// How long no order comes before the fence file drops the attempts that are over. Until then a killed agent leaves them as if
-/// their ends were not told, and its machine keeps its name for them.
+/// Idle time before ended attempts are pruned from the fence file. If the agent is killed before that, they appear
+/// unreported, and the machine keeps its name for them.
 const FENCE_PRUNE_DELAY: Duration = Duration::from_secs(1);
 
 pub enum LauncherRequest {
@@ -95,7 +95,7 @@ pub struct Setup {
     pub accounts: Accounts,
     /// Why no job may start on this machine; `None` = jobs may start.
     pub refusal: Option<String>,
-    /// The way to the attempts, which may be closed at any time.
+    /// Whether jobs can reach their directories, which may change at any time.
     pub access: DirAccess,
     pub forker: Zygote,
     pub containment: Containment,
@@ -167,7 +167,7 @@ impl Launcher {
                     self.fence.content.floor = self.fence.content.floor.max(floor);
                     let saved = self.save();
                     if let Err(error) = &saved {
-                        tracing::warn!(%error, "the fence file: old output stays");
+                        tracing::warn!(%error, "failed to write the fence file; skipping output cleanup");
                     }
                     let _ = done.send(saved.is_ok());
                     self.prepare_fence();
@@ -187,7 +187,7 @@ impl Launcher {
                 LauncherRequest::Unheard(faults) => {
                     let _under_way = self.files.begin("noting faults of GPUs", &self.fence.dir);
                     if let Err(error) = unreported_faults::write(&self.fence.dir, &self.setup.boot, faults) {
-                        tracing::warn!(%error, "a restarted agent would not know which faults of GPUs the leader has heard of");
+                        tracing::warn!(%error, "failed to persist the list of unreported GPU faults");
                     }
                 }
                 LauncherRequest::Move(host) => self.setup.host = host,
@@ -197,7 +197,7 @@ impl Launcher {
                 }
                 LauncherRequest::Finish(done) => {
                     if let Err(error) = self.save() {
-                        tracing::warn!(%error, "the fence file");
+                        tracing::warn!(%error, "failed to write the fence file");
                     }
                     let _ = done.send(());
                     return;
@@ -219,18 +219,18 @@ impl Launcher {
                 order => return order.ok(),
             }
             if let Err(error) = self.save() {
-                tracing::debug!(%error, "the fence file keeps attempts that are over");
+                tracing::debug!(%error, "failed to prune ended attempts from the fence file");
             }
             self.prepare_fence();
         }
         orders.recv().ok()
     }
 
-    /// Call it where no start waits. What is wrong with the disk is told at the next write.
+    /// Call it only when no start is waiting. Disk errors surface at the next write.
     fn prepare_fence(&mut self) {
         let _under_way = self.files.begin("writing the fence file", &self.fence.dir);
         if let Err(error) = self.fence.prepare() {
-            tracing::debug!(%error, "the next fence file was not made ahead");
+            tracing::debug!(%error, "failed to prepare the next fence file");
         }
     }
 
@@ -242,7 +242,7 @@ impl Launcher {
         saved
     }
 
-    /// What is wrong with an attempt or with the disk is told at the launch.
+    /// Errors of an attempt or of the disk surface at the launch.
     fn expect(&mut self, set: (u32, u64), leases: &[v1::DesiredLease]) {
         let before = self.fence.content.clone();
         let noted: Vec<u64> = leases.iter().filter(|lease| self.note(lease).is_ok()).map(|lease| lease.token).collect();

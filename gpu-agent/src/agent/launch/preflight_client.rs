@@ -25,7 +25,7 @@ use crate::shim::zygote::Request;
 /// Processes that look at a time.
 const MAX_HELPERS: usize = 64;
 
-/// The way to a process that looks. Each question and each answer is a line of JSON.
+/// A connection to a helper process. Each request and response is a line of JSON.
 type Connection = BufReader<UnixStream>;
 
 /// Makes the processes, and knows the one that has answered last.
@@ -47,7 +47,7 @@ impl HelperPool {
         match timeout(patience, self.answer(question, patience)).await {
             Ok(Ok(found)) => ProbeResult::Found(found),
             Ok(Err(error)) => {
-                tracing::debug!(%error, "what a job needs was not looked for");
+                tracing::debug!(%error, "failed to run a preflight check");
                 ProbeResult::Unasked
             }
             Err(_) => ProbeResult::Silent,

@@ -25,16 +25,17 @@ use crate::preflight::requirements::{UnmetRequirement, directory};
 
 /// How long a file system has to answer. One that is mounted on demand takes a moment.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time between two looks for what was missing.
+/// How often unmet requirements are checked again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Jobs are let come again after this time, in case that the agent can't see what has changed.
 const REFUSAL_TTL: Duration = Duration::from_secs(600);
-/// How long a thing that is missing is told to operators after the last job that needed it.
+/// How long operators see a warning about an unmet requirement after the last job that had it.
 const WARNING_TTL: Duration = Duration::from_secs(24 * 3_600);
-/// Things that are remembered, and those that a remark names.
+/// How many unmet requirements are remembered, and how many a warning names.
 const MAX_TRACKED: usize = 100;
 const MAX_ITEMS_IN_WARNING: usize = 3;
-/// For how long a look is kept for other attempts that need the same and were given before it: it costs as much as a short task.
+/// How long a result is cached for attempts with the same requirements that were assigned before the check. A check
+/// costs as much as a short task.
 const RESULT_CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// Clones share what was missing.
@@ -123,7 +124,7 @@ impl Preflight {
     }
 
     fn miss(&self, lack: UnmetRequirement, body: &v1::JobBody) -> UnmetRequirement {
-        tracing::warn!(lacks = %lack.what, "a job is given back: {}", lack.why);
+        tracing::warn!(lacks = %lack.what, "preflight check failed; returning the job to the queue: {}", lack.why);
         let mut missed = self.missed();
         if missed.len() >= MAX_TRACKED && !missed.contains_key(&lack.what) {
             missed.pop_first();
@@ -134,7 +135,7 @@ impl Preflight {
         lack
     }
 
-    /// A remark for operators, as a clause without a full stop.
+    /// A warning for operators, as a clause without a full stop.
     pub fn warning(&self) -> Option<String> {
         let missed = self.missed();
         let recent = missed.iter().filter(|(_, missed)| missed.at.elapsed() < WARNING_TTL);
@@ -154,7 +155,7 @@ impl Preflight {
         format!("the {kind} of jobs of {}, which its agent's log names", missed.body.user)
     }
 
-    /// Looks for what was missing, and has the agent register anew when it is there, so that jobs come again.
+    /// Rechecks unmet requirements. When one is met, triggers a new registration so that jobs are placed here again.
     pub async fn watch(self, events: UnboundedSender<Event>) {
         loop {
             tokio::time::sleep(RECHECK_INTERVAL).await;
@@ -167,7 +168,7 @@ impl Preflight {
                     None => None,
                 };
                 if lacks.is_none_or(|lack| lack.what != what) {
-                    tracing::info!(%what, "this is here now: jobs that need it may come");
+                    tracing::info!(%what, "a missing requirement is available now; accepting jobs that need it");
                     self.missed().remove(&what);
                     is_news = true;
                 } else if missed.tried.elapsed() >= REFUSAL_TTL {
@@ -190,13 +191,13 @@ impl Preflight {
         tokio::task::spawn_blocking(move || accounts.find(&name)).await.ok()?.ok()
     }
 
-    /// Looks with the rights of the job's user. An error is the first thing that is missing.
+    /// Checks as the job's user. The error is the first unmet requirement.
     async fn look(&self, user: Option<User>, body: &v1::JobBody, since: Instant) -> Result<(), UnmetRequirement> {
         let look = self.shared((user.clone(), v1::JobBody { job_id: 0, ..sought(body) }), since);
         look.found.get_or_init(|| self.look_anew(user, body)).await.clone()
     }
 
-    /// A look for the same that has begun since then, or else a new one.
+    /// Reuses an identical check that is recent enough, or starts a new one.
     fn shared(&self, asked: (Option<User>, v1::JobBody), since: Instant) -> Arc<CachedCheck> {
         let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
         recent.retain(|look| look.began.elapsed() < RESULT_CACHE_TTL);

@@ -14,7 +14,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long that one waits for the others before rank 0 gets its port. Agents of earlier releases don't come.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a machine that was not reached is told to operators.
+/// How long operators see a warning about an unreachable machine.
 const WARNING_TTL: Duration = Duration::from_secs(600);
 
 /// Waits until so many machines have come. The port is free afterwards.
@@ -37,7 +37,7 @@ pub async fn accept_peers(port: std::net::TcpListener, others: u32) {
     };
     match tokio::time::timeout(ACCEPT_TIMEOUT, all).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::debug!(%error, "the other machines of a gang were not awaited"),
+        Ok(Err(error)) => tracing::debug!(%error, "failed to wait for the other machines of a gang"),
         Err(_) => tracing::warn!("not all machines of a gang have reached this one: its ranks start all the same"),
     }
 }
@@ -96,7 +96,7 @@ impl UnreachablePeer {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = why.map(|why| (Instant::now(), why));
     }
 
-    /// A remark for operators, as a clause without a full stop.
+    /// A warning for operators, as a clause without a full stop.
     pub fn warning(&self) -> Option<String> {
         let last = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let (_, why) = last.filter(|(at, _)| at.elapsed() < WARNING_TTL)?;

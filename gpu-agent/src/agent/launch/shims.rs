@@ -161,7 +161,7 @@ impl Shims {
                     }
                 },
                 Ok(Err(error)) if shim.pid.is_alive() => {
-                    tracing::warn!(token = key.0, rank = key.1, %error, "waiting for a shim");
+                    tracing::warn!(token = key.0, rank = key.1, %error, "failed to wait for a shim");
                     tokio::time::sleep(RETRY_DELAY).await;
                     continue;
                 }
@@ -219,7 +219,7 @@ impl Shims {
     fn held(&self, key: Key, shim: &Shim) -> Option<RankState> {
         let UnsavedOutcome { outcome, errno } = UnsavedOutcome::from_control(&shim.control)?;
         let error = io::Error::from_raw_os_error(errno);
-        tracing::warn!(token = key.0, rank = key.1, %error, "how a rank ended is not on disk: its shim told it");
+        tracing::warn!(token = key.0, rank = key.1, %error, "the exit record is not on disk; using the outcome from the shim's control page");
         if !is_gone(&error) {
             // A missing directory may concern this attempt alone, so the agent's whole directory is not reported as
             // refusing writes.
@@ -236,7 +236,7 @@ impl Shims {
             if !hang {
                 self.pages.write(&shim.dir.clone(), move || shim.control.extend(deadline));
             } else if let Err(error) = deadline_signal::send(shim.pidfd.get_ref(), deadline) {
-                tracing::debug!(token, %error, "a deadline that comes with a signal");
+                tracing::debug!(token, %error, "failed to send a deadline by signal");
             }
         }
     }
@@ -304,7 +304,7 @@ impl Shims {
         self.for_attempt(token).iter().map(|(_, shim)| shim.control.deadline()).min()
     }
 
-    /// When the rank's command started; `None` = its shim does not tell, or has ended.
+    /// When the rank's command started; `None` = its shim does not report that, or has exited.
     pub fn started_at(&self, key: Key) -> Option<u64> {
         let shim = self.lock().get(&key).cloned()?;
         shim.control.started_at()

@@ -34,7 +34,7 @@ pub struct StartMonitor {
 }
 
 impl StartMonitor {
-    /// Tells once each rank runs, waits at the barrier, or has failed.
+    /// Reports to the core once each rank runs, waits at the barrier, or has failed.
     pub fn await_shims(&self, attempt: SpawnedAttempt, children: Vec<Result<Started, Fault>>) {
         let arrivals = self.clone();
         in_background(&self.runtime, move || {
@@ -84,7 +84,7 @@ fn attach(shims: &Shims, key: (u64, u32), dir: &Path, containment: &Containment)
             // On a busy machine it may still be on its way.
             Err(_) if began.elapsed() < RETRY_DELAY * 5 => std::thread::sleep(sweep_pause(began)),
             Err(error) => {
-                tracing::error!(token = key.0, rank = key.1, %error, "what a new shim does can't be looked at");
+                tracing::error!(token = key.0, rank = key.1, %error, "failed to read the state of a new shim");
                 std::thread::sleep(RETRY_DELAY);
             }
         }

@@ -65,7 +65,7 @@ impl Zygote {
         for _ in 0..2 {
             if state.running.is_none() && state.failed.is_none_or(|at| at.elapsed() > RESTART_DELAY) {
                 let started = self.start(&mut state.ending);
-                let started = started.inspect_err(|error| tracing::debug!(%error, "no forker: each shim starts anew"));
+                let started = started.inspect_err(|error| tracing::debug!(%error, "failed to start the zygote (--forker); starting each shim by exec"));
                 (state.failed, state.running) = (started.is_err().then(Instant::now), started.ok());
             }
             match state.running.as_ref().map(|running| send(&running.socket, &packet, files)) {

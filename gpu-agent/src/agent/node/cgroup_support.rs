@@ -149,7 +149,7 @@ fn works(of: Resource, base: &ParentCgroup, name: &str, cpus: &[u32]) -> bool {
     let works = held.and_then(|()| enter(&group.path));
     cgroups::remove(&group.path);
     if let Err(why) = &works {
-        tracing::debug!(why, group = %group.path.display(), "this control group can't hold jobs");
+        tracing::debug!(why, group = %group.path.display(), "this cgroup cannot enforce job limits");
     }
     works.is_ok()
 }

@@ -93,7 +93,7 @@ fn find_or_kept(name: &str, kept: &Path) -> Result<User, Error> {
                 && std::fs::read(kept).ok().as_ref() != Some(&text)
                 && let Err(error) = write_atomically(kept, &text, false)
             {
-                tracing::debug!(%error, path = %kept.display(), "the account of the jobs was not noted");
+                tracing::debug!(%error, path = %kept.display(), "failed to cache the job account");
             }
             return Ok(user);
         }

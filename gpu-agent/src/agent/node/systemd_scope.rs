@@ -71,7 +71,7 @@ fn open(scope: &Path, name: &str, slice: &str) -> Option<()> {
     let mut keeper = command.spawn().ok()?;
     let made = enters(&mut keeper, scope) && keep(scope, &keeper);
     if !made {
-        tracing::warn!("systemd made no scope for the groups of jobs: their memory is watched instead");
+        tracing::warn!("failed to create a systemd scope for job cgroups; enforcing memory limits by polling");
         let _ = keeper.kill();
     }
     // Reaps it, whenever it ends.

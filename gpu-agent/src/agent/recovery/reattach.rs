@@ -157,7 +157,7 @@ pub fn attach_all(
     Ok(sum)
 }
 
-/// Looks at an unclear attempt again and again until its state is known.
+/// Rechecks an unresolved attempt until its state is known.
 pub fn retry_until_resolved(
     site: ReattachContext,
     token: u64,
@@ -190,14 +190,14 @@ pub fn retry_until_resolved(
             .await;
             match looked {
                 Ok(Ok(Some((part, deadline)))) => {
-                    tracing::info!(token, "what became of an attempt that was left alone is known now");
+                    tracing::info!(token, "resolved the state of an attempt");
                     let _ = events.send(Event::Found { token, part, deadline });
                     return;
                 }
                 Ok(Ok(None)) => {}
                 Ok(Err(_)) if has_lease => wait = INITIAL_RETRY_DELAY,
-                Ok(Err(error)) => tracing::debug!(token, %error, "looking at an attempt again"),
-                Err(error) => tracing::warn!(token, %error, "looking at an attempt again"),
+                Ok(Err(error)) => tracing::debug!(token, %error, "failed to recheck an unresolved attempt"),
+                Err(error) => tracing::warn!(token, %error, "failed to recheck an unresolved attempt"),
             }
         }
     });
@@ -233,7 +233,7 @@ fn say_unread(token: u64, error: &io::Error) {
     }
 }
 
-/// `None` = a process of the attempt is alive and can't be killed: the leader must not hear that the attempt is dead.
+/// `None` = the attempt has a live, unkillable process, so it must not be reported as dead.
 fn part(site: &ReattachContext, token: u64, kept: &AttemptRecord) -> io::Result<Option<Part>> {
     let lease = DesiredLease {
         token,

@@ -17,22 +17,22 @@ use crate::clock::boot_ms;
 /// The account that can read all files here anyway.
 const ROOT: &str = "root";
 
-/// The cluster's time as the leader tells it, since this machine's own clock may be wrong. Clones share it.
+/// The cluster's time according to the leader, since the local clock may be wrong. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterTime {
-    /// Ahead of the boot clock, in ms; 0 = not told yet.
+    /// Offset from the boot clock, in ms; 0 = not known yet.
     ahead_ms: Arc<AtomicI64>,
 }
 
 impl ClusterTime {
-    /// `unix_ms`: 0 = the leader does not tell it.
+    /// `unix_ms`: 0 = the leader does not report its time.
     pub fn update(&self, unix_ms: i64) {
         if unix_ms > 0 {
             self.ahead_ms.store(unix_ms.saturating_sub_unsigned(boot_ms()), Ordering::Relaxed);
         }
     }
 
-    /// `None`: it was not told yet.
+    /// `None` until the leader has reported its time.
     pub fn now_ms(&self) -> Option<i64> {
         let ahead_ms = self.ahead_ms.load(Ordering::Relaxed);
         (ahead_ms != 0).then(|| ahead_ms.saturating_add_unsigned(boot_ms()))

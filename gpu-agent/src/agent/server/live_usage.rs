@@ -12,7 +12,7 @@ use crate::discovery::telemetry::Load;
 use crate::ipc::record::{ExitRecord, Outcome};
 use crate::shim::usage::sample::ProcessSnapshot;
 
-/// Looks at processes take at most this part of the time, however often callers ask.
+/// Process scans take at most 1/N of the time, however often clients ask.
 const DUTY_CYCLE_DIVISOR: u32 = 20;
 
 /// Clones share the state.
@@ -32,7 +32,7 @@ struct Gpu {
     peak_mib: u64,
 }
 
-/// The ranks of an attempt at the last look.
+/// The latest sample of an attempt's ranks.
 #[derive(Default)]
 struct Ranks {
     each: BTreeMap<u32, MeasuredRank>,
@@ -45,7 +45,7 @@ impl UsageMeter {
         Self { attempts, running: Arc::default(), ranks: Arc::default() }
     }
 
-    /// Takes in which attempts run on which GPUs, and the looks at GPUs since the last call.
+    /// Records which attempts run on which GPUs, and the GPU samples since the last call.
     pub fn observe<'a>(&self, parts: impl Iterator<Item = (u64, &'a [String])>, loads: &[(String, Load)]) {
         let mut running = lock(&self.running);
         let mut before = std::mem::take(&mut *running);
@@ -64,7 +64,7 @@ impl UsageMeter {
         }
     }
 
-    /// Looks at the processes of all attempts again and again, so that their peaks are known when a caller asks.
+    /// Samples the processes of all attempts periodically, to track their peaks.
     pub async fn watch(self) {
         let mut took = Duration::ZERO;
         loop {

@@ -64,7 +64,7 @@ impl AgentSteps for NodeService {
 }
 
 impl NodeService {
-    /// The way to the step's keeper, or to the shim that makes one.
+    /// Connects to the step's supervisor, or to the shim that starts one.
     fn reach(&self, call: &StepCall) -> Result<OwnedFd, Status> {
         let (dir, token) = (self.attempts.rank_dir(call.token, call.rank), call.token);
         let name = match &call.what {

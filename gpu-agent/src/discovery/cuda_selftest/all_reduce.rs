@@ -60,7 +60,7 @@ fn around(cuda: &Cuda<'_>, gpus: &[(&String, GpuContext)]) -> Result<(), (usize,
 }
 
 impl<'a> Member<'a> {
-    /// `None`: the driver can't compile the kernel, which tells nothing of the GPU.
+    /// `None`: the driver cannot compile the kernel, which is not a GPU fault.
     fn new(cuda: &'a Cuda<'a>, opened: &'a GpuContext, at: usize, size: usize) -> Result<Option<Self>, TestError> {
         cuda.enter(opened)?;
         let (mut module, mut kernel) = (null_mut(), null_mut());

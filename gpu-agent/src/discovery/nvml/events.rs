@@ -12,12 +12,12 @@ use nvml_wrapper::{Device, EventSet, Nvml};
 
 /// Longest wait in a call; the thread ends so long after its listener.
 const WAIT_TIMEOUT_MS: u32 = 1_000;
-/// Wait after the driver refused to tell of errors, as while a GPU is lost.
+/// Delay after the wait for events has failed, for example while a GPU is lost.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// The number for an error that the driver can't tell.
+/// The XID for an error that the driver cannot identify.
 const UNKNOWN_XID: u32 = 999;
 
-/// Told of each error: the UUID of the whole GPU, and the error's number.
+/// Called for each error, with the UUID of the whole GPU and the XID.
 type XidHandler<T> = fn(&T, &str, u32);
 
 /// Starts the thread. It ends with the listener, or at once if no GPU reports errors.
@@ -31,7 +31,7 @@ fn run<T>(listener: &Weak<T>, hear: XidHandler<T>) {
     while listener.strong_count() > 0 {
         let Err(error) = Nvml::init().and_then(|nvml| pass_on(&nvml, listener, hear)) else { return };
         if !std::mem::replace(&mut said, true) {
-            tracing::warn!(%error, "the NVIDIA driver tells of no errors now; asking again");
+            tracing::warn!(%error, "failed to wait for NVML events; retrying");
         }
         thread::sleep(RETRY_DELAY);
     }

@@ -47,7 +47,7 @@ pub struct NvmlBackend {
     heard: Arc<EventSink>,
 }
 
-/// What the driver told by itself or by an inventory, and the agent's bell.
+/// Health events from the driver and from inventories, and the notifier that wakes the agent.
 #[derive(Default)]
 struct EventSink {
     health: Mutex<Health>,
@@ -207,7 +207,7 @@ impl GpuBackend for NvmlBackend {
     fn listen(&self) {
         let has_driver = matches!(self.call("driver version", |nvml, _, _| nvml.sys_driver_version()), Ok(Ok(_)));
         if has_driver && let Err(error) = events::listen(&self.heard, EventSink::hear) {
-            tracing::warn!(%error, "errors of GPUs are not heard at once");
+            tracing::warn!(%error, "failed to subscribe to NVML events; GPU errors may be detected late");
         }
     }
 

@@ -87,7 +87,7 @@ pub fn answer(line: &str, sim: &SimBackend) -> String {
     };
     match sim.act(&verb) {
         Ok(()) => {
-            tracing::info!(?verb, "the simulated machine was told to fail");
+            tracing::info!(?verb, "the simulated machine received a control command");
             "ok".to_owned()
         }
         Err(error) => error.to_string(),

@@ -92,7 +92,7 @@ pub enum Verb {
     Weak { gpu: u32 },
     /// All of these are over, as after a reset of the GPU or of what is on it.
     Reset { gpu: u32 },
-    /// The driver does not answer, until it is told to.
+    /// Makes the driver hang, or respond again.
     Hang { on: bool },
 }
 

@@ -95,7 +95,7 @@ impl Container {
         Ok(self.user.is_some())
     }
 
-    /// Gives a program that is about to start the way in, as its standard error, and the rights for it.
+    /// Passes the container's handle to a child process as its standard error, with the privileges to enter it.
     pub fn lend(&self, to: &mut Command) -> io::Result<()> {
         to.stderr(self.files.try_clone()?);
         if self.user.is_some() {
@@ -105,7 +105,7 @@ impl Container {
         Ok(())
     }
 
-    /// The way in that this program was lent.
+    /// The container handle that this process has inherited.
     pub fn lent() -> io::Result<Self> {
         let files = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stderr(), 10)?;
         rustix::stdio::dup2_stderr(File::options().write(true).open("/dev/null")?)?;

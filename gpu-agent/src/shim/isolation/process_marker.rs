@@ -37,7 +37,7 @@ fn is_marked(limits: &str, mark: u64) -> bool {
     line.and_then(|line| line.split_ascii_whitespace().nth(1)?.parse().ok()) == Some(mark)
 }
 
-/// What a look at a listed process shows.
+/// The result of inspecting one listed process.
 #[derive(Debug, PartialEq, Eq)]
 enum ScanResult {
     Ours,

@@ -24,10 +24,10 @@ use super::output::{self, CHUNK_BYTES, Log};
 use crate::ipc::record::{self, User};
 use crate::sys::credentials::as_user;
 
-/// Longest name of a file that is told.
+/// Longest file name that is sent to the shim.
 const MAX_NAME_BYTES: usize = 4 << 10;
 
-/// The way by which files come to the shim: its own end, and that of the rank's process.
+/// The socket pair that passes files to the shim: the shim's end, then the rank's.
 pub fn socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?)
 }

@@ -48,8 +48,8 @@ impl Steps {
         self.listener.as_ref()
     }
 
-    /// Makes a keeper for each step that is asked for. `container`: the way into that of the rank; `late`: what the rank's
-    /// environment has beside its order.
+    /// Starts a supervisor for each requested step. `container`: the rank's; `late`: the rank's variables that are not
+    /// in its spec.
     pub fn accept_pending(
         &mut self,
         dir: &Path,

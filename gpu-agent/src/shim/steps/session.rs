@@ -33,7 +33,7 @@ const CHUNK_OVERHEAD_BYTES: usize = 128;
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How soon to look again for what comes without an event.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long the end of a job waits until callers have heard all.
+/// How long the end of a job waits until clients have received all output.
 pub const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What a command writes to.

@@ -38,8 +38,8 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(3_600);
 const REQUEST_TIMEOUT: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
 const GPU_POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
 
-/// The caller is the process's standard input, the rank's own order its standard output, and the way into the rank's
-/// container, if it has one, its standard error. `dir`: the rank's.
+/// Standard input is the client's socket, standard output the rank's spec, and standard error the handle of the rank's
+/// container, if any. `dir`: the rank's directory.
 pub fn main(dir: &Path) -> io::Result<()> {
     let _ = setsid();
     prctl::set_pdeathsig(Signal::SIGKILL)?;

@@ -12,7 +12,7 @@ use rustix::termios::{Winsize, tcgetsid, tcsetwinsize};
 
 use crate::ipc::record::User;
 
-/// Until a caller tells the size of its own.
+/// The size until a client sends its own.
 const DEFAULT_SIZE: TerminalSize = TerminalSize { rows: 24, columns: 80 };
 
 /// A new terminal: this process's end, and that of the command, whose user owns it.
@@ -29,7 +29,7 @@ pub fn open(user: Option<&User>) -> io::Result<(OwnedFd, OwnedFd)> {
     Ok((ours, theirs))
 }
 
-/// Programs on the terminal are told by a signal.
+/// Programs on the terminal get SIGWINCH.
 pub fn resize(terminal: &OwnedFd, size: TerminalSize) {
     let cells = |count: u32| u16::try_from(count).unwrap_or(u16::MAX);
     let size = Winsize { ws_row: cells(size.rows), ws_col: cells(size.columns), ws_xpixel: 0, ws_ypixel: 0 };

@@ -16,14 +16,14 @@ use crate::sys::kernel_text;
 
 /// How fast a rank may fill its memory, in bytes a millisecond: decides how soon to look again.
 const MAX_FILL_BYTES_PER_MS: u64 = 4 << 20;
-/// Shortest and longest time between two looks, in ms.
+/// Bounds of the sampling interval.
 const MIN_SAMPLE_INTERVAL_MS: u64 = 100;
 const MAX_SAMPLE_INTERVAL_MS: u64 = 10_000;
 /// The first look at a group, in ms. Further ones come after half the rank's age, so that a short one is seen at its work, too.
 const FIRST_SAMPLE_DELAY_MS: u64 = 250;
-/// A look takes at most this part of the time: the kernel goes through all memory of large processes.
+/// Sampling takes at most 1/N of the time, since the kernel walks all memory of large processes.
 const DUTY_CYCLE_DIVISOR: u64 = 20;
-/// In v1 the kernel tells the most memory that a group had, and not whether the limit was reached.
+/// cgroup v1 reports peak usage, but not whether the limit was hit.
 const LIMIT_MARGIN_BYTES: u64 = 1 << 20;
 
 pub struct UsageTracker {
