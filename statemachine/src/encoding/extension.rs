@@ -20,14 +20,14 @@
 
 use std::cell::RefCell;
 
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::de::DeserializeOwned;
 
 use super::{CodecError, put, take, take_all};
 
 /// The fields by number. Append-only: a number is never used for another field.
 pub const FIELDS: &[Field] = &[
-    Field { number: 1, of: "Terms", name: "nice", level: 2 },
+    Field { number: 1, of: "JobOptions", name: "nice", level: 2 },
     Field { number: 2, of: "Command::Restore", name: "within_ms", level: 2 },
     Field { number: 3, of: "NodeAdmin::Out", name: "back_ms", level: 2 },
     Field { number: 4, of: "Request", name: "ahead", level: 2 },
@@ -50,7 +50,7 @@ pub const FIELDS: &[Field] = &[
     Field { number: 21, of: "SetPolicy", name: "max_priority", level: 2 },
     Field { number: 22, of: "Planning", name: "lease_ms", level: 2 },
     Field { number: 23, of: "SetPolicy", name: "lease_ms", level: 2 },
-    Field { number: 24, of: "Rare", name: "changed", level: 2 },
+    Field { number: 24, of: "JobExtras", name: "changed", level: 2 },
     Field { number: 25, of: "Meta", name: "invitations", level: 2 },
     Field { number: 26, of: "Progress", name: "cancelled", level: 2 },
     Field { number: 27, of: "Progress", name: "stopping", level: 2 },
@@ -59,7 +59,7 @@ pub const FIELDS: &[Field] = &[
     Field { number: 30, of: "RankExit", name: "ended_ms", level: 2 },
     Field { number: 31, of: "Node", name: "lacks", level: 2 },
     Field { number: 32, of: "Selector", name: "account", level: 2 },
-    Field { number: 33, of: "Used", name: "refused", level: 2 },
+    Field { number: 33, of: "AttemptCounts", name: "refused", level: 2 },
     Field { number: 34, of: "Node", name: "key", level: 2 },
     Field { number: 35, of: "RegisterNode", name: "key", level: 2 },
     Field { number: 36, of: "RegisterNode", name: "has_join_token", level: 2 },
@@ -80,12 +80,12 @@ pub const FIELDS: &[Field] = &[
     Field { number: 51, of: "Event", name: "lives", level: 2 },
     Field { number: 52, of: "Node", name: "withheld", level: 2 },
     Field { number: 53, of: "Selector", name: "devices", level: 2 },
-    Field { number: 54, of: "Terms", name: "licenses", level: 2 },
+    Field { number: 54, of: "JobOptions", name: "licenses", level: 2 },
     Field { number: 55, of: "Node", name: "devices", level: 2 },
     Field { number: 56, of: "Alloc", name: "devices_free", level: 2 },
     Field { number: 57, of: "Orphan", name: "devices", level: 2 },
     Field { number: 58, of: "Part", name: "devices", level: 2 },
-    Field { number: 59, of: "PlacePart", name: "devices", level: 2 },
+    Field { number: 59, of: "PlacementPart", name: "devices", level: 2 },
     Field { number: 60, of: "RegisterNode", name: "devices", level: 2 },
     Field { number: 61, of: "RunningPart", name: "devices", level: 2 },
     Field { number: 62, of: "Meta", name: "licenses", level: 2 },
@@ -97,14 +97,14 @@ pub const FIELDS: &[Field] = &[
     Field { number: 68, of: "Body", name: "terminal", level: 2 },
     Field { number: 69, of: "Body", name: "warning", level: 2 },
     Field { number: 70, of: "UpdateJob", name: "order", level: 2 },
-    Field { number: 71, of: "Terms", name: "again_of", level: 2 },
+    Field { number: 71, of: "JobOptions", name: "again_of", level: 2 },
     Field { number: 72, of: "Bucket", name: "first_end_ms", level: 2 },
     Field { number: 73, of: "Selector", name: "things", level: 2 },
     Field { number: 74, of: "Meta", name: "partitions", level: 2 },
     Field { number: 75, of: "Policy", name: "promise", level: 2 },
     Field { number: 76, of: "SetTenant", name: "start_within_ms", level: 2 },
     Field { number: 77, of: "SetTenant", name: "start_share_ppm", level: 2 },
-    Field { number: 78, of: "Rare", name: "eligible_wall_ms", level: 2 },
+    Field { number: 78, of: "JobExtras", name: "eligible_wall_ms", level: 2 },
     Field { number: 79, of: "Planning", name: "trace_collector", level: 2 },
     Field { number: 80, of: "SetPolicy", name: "trace_collector", level: 2 },
     Field { number: 81, of: "Meta", name: "traced_rev", level: 2 },
@@ -115,14 +115,14 @@ pub const FIELDS: &[Field] = &[
     Field { number: 86, of: "Progress", name: "released", level: 2 },
     Field { number: 87, of: "Progress", name: "surplus", level: 2 },
     Field { number: 88, of: "UpdateJob", name: "array_limit", level: 2 },
-    Field { number: 89, of: "Rare", name: "delayed_wall_ms", level: 2 },
+    Field { number: 89, of: "JobExtras", name: "delayed_wall_ms", level: 2 },
     Field { number: 90, of: "UpdateJob", name: "needs", level: 2 },
-    Field { number: 91, of: "Attached", name: "mail", level: 2 },
-    Field { number: 92, of: "Rare", name: "mailed_begin", level: 2 },
+    Field { number: 91, of: "Attachments", name: "mail", level: 2 },
+    Field { number: 92, of: "JobExtras", name: "mailed_begin", level: 2 },
     Field { number: 93, of: "Meta", name: "federation", level: 2 },
-    Field { number: 94, of: "Terms", name: "abroad", level: 2 },
-    Field { number: 95, of: "Rare", name: "lending", level: 2 },
-    Field { number: 96, of: "Rare", name: "origin", level: 2 },
+    Field { number: 94, of: "JobOptions", name: "abroad", level: 2 },
+    Field { number: 95, of: "JobExtras", name: "lending", level: 2 },
+    Field { number: 96, of: "JobExtras", name: "origin", level: 2 },
     Field { number: 97, of: "Holds", name: "away", level: 2 },
     Field { number: 98, of: "Holds", name: "elsewhere", level: 2 },
     Field { number: 99, of: "Holds", name: "partners", level: 2 },
@@ -133,7 +133,7 @@ pub const FIELDS: &[Field] = &[
     Field { number: 104, of: "Progress", name: "suspects", level: 3 },
     Field { number: 105, of: "Node", name: "probation", level: 3 },
     Field { number: 106, of: "Meta", name: "reconciliation", level: 3 },
-    Field { number: 107, of: "Rare", name: "recovered", level: 3 },
+    Field { number: 107, of: "JobExtras", name: "recovered", level: 3 },
     Field { number: 108, of: "Meta", name: "partners_without_history", level: 3 },
 ];
 

@@ -70,14 +70,21 @@ impl<T> Versioned<T> {
 mod tests {
     use std::path::Path;
 
-    /// All that a record may import from the rest of the crate.
-    const BELOW: [&str; 3] = ["encoding", "id", "settings"];
+    /// All that a record may import from this crate.
+    const BELOW: [&str; 4] = ["encoding", "id", "record", "settings"];
 
     #[test]
     fn records_import_no_rules() {
-        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/record");
+        check_imports(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src/record"));
+    }
+
+    fn check_imports(dir: &Path) {
         for file in std::fs::read_dir(dir).expect("the sources") {
             let path = file.expect("a file").path();
+            if path.is_dir() {
+                check_imports(&path);
+                continue;
+            }
             let text = std::fs::read_to_string(&path).expect("a source");
             for import in text.lines().filter_map(|line| line.strip_prefix("use crate::")) {
                 let module = import.split("::").next().unwrap_or_default();
