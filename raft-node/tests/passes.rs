@@ -4,7 +4,7 @@ use proto::v1::agents_client::AgentsClient;
 use proto::v1::report_item::What;
 use proto::{Rpc, reason, v1};
 use raft_node::server::Running;
-use statemachine::command::invitation::Invite;
+use statemachine::command::Invite;
 use statemachine::record::Role;
 use statemachine::{Cmd, Command};
 use tokio::sync::mpsc;

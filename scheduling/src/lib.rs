@@ -14,8 +14,9 @@ pub mod queue;
 pub mod spillover;
 pub mod topology;
 
+pub use explain::queue_forecast::Forecast;
 pub use explain::reason::Reason;
-pub use explain::start_estimate::{Forecast, Start};
+pub use explain::start_estimate::Start;
 pub use explain::why::{Why, why};
 pub use explain::{Explainer, reason_for};
 pub use placement::allocations::ENDLESS_MS;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use scheduling::plan::Cache;
-use scheduling::topology::bandwidth_cache::BandwidthCache;
+use scheduling::topology::bandwidth::BandwidthCache;
 use statemachine::State;
 use statemachine::settings::{Planning, Settings};
 

@@ -23,7 +23,7 @@ mod spec;
 use std::sync::Arc;
 
 use proto::{Secret, error, v1};
-use scheduling::topology::bandwidth_cache::BandwidthCache;
+use scheduling::topology::bandwidth::BandwidthCache;
 use statemachine::command::Command;
 use statemachine::record::StoredReply;
 use statemachine::{Cmd, NodeId, Outcome, Reply, RequestId, State};

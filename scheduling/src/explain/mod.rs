@@ -3,6 +3,7 @@
 pub(crate) mod bottleneck;
 mod node_survey;
 mod protected_victims;
+pub mod queue_forecast;
 pub mod reason;
 pub(crate) mod requirements;
 pub mod start_estimate;
@@ -26,9 +27,10 @@ use crate::queue::fair_share::waiting_task;
 use crate::queue::licenses::lack_now;
 use crate::queue::quota::{PlannedUsage, never_with_any_type};
 use bottleneck::bottleneck;
+use queue_forecast::Forecast;
 use reason::Reason;
 use requirements::requirements_of;
-use start_estimate::{Forecast, Start};
+use start_estimate::Start;
 
 /// Why a task waits, from any replica's state; `None` if it does not wait.
 ///

@@ -8,9 +8,8 @@ use statemachine::record::Lease;
 use statemachine::tenants::quota::Amounts;
 use statemachine::{State, TaskKey, Token};
 
-use super::reason::span;
+use super::reason::{id_of, span};
 use super::start_estimate::{DEFAULT_BUDGET, ForecastContext, TaskForecast};
-use super::why::obstacles::id_of;
 use crate::plan::cache::Cache;
 use crate::plan::outcome::PlannedStart;
 

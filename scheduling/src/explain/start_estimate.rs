@@ -13,21 +13,17 @@ use statemachine::spec::Shape;
 use statemachine::tenants::quota::Amounts;
 use statemachine::{JobId, NodeId, State, TaskKey, TenantId, Token};
 
-use super::protected_victims::ProtectionExpiry;
 use super::reason::Reason;
 use crate::placement::allocations::{ENDLESS_MS, reported_end_ms};
 use crate::placement::gang_layout::ShapeArena;
 use crate::plan::cache::Cache;
 use crate::plan::cycle::{Cycle, Limits};
 use crate::plan::outcome::{Plan, PlannedStart};
-use crate::plan::recover_memory::{is_in_doubt, recall_after};
-use crate::queue::fair_share::{is_aged, waiting_task, walk};
+use crate::queue::fair_share::{is_aged, waiting_task};
 use crate::queue::tenant_queue::{Memory, standing};
 
 /// The outlook of one task goes up to its turn, then on to starts to come. Each step takes some hundred nanoseconds.
 pub(crate) const DEFAULT_BUDGET: StepBudget = StepBudget { turn: 1_000_000, starts: 200_000 };
-/// Most tasks of an outlook that are looked at alone.
-const MAX_SINGLE_FORECASTS: usize = 8;
 
 /// Most further tasks of an array for which starts are found. Behind a longer array none is told.
 const MAX_ARRAY_TASKS_ESTIMATED: u32 = 64;
@@ -41,19 +37,6 @@ pub enum Start {
     At(u64),
     /// Unknown: the task waits for jobs without a time limit, for something else than time, or behind too many tasks.
     Unknown,
-}
-
-/// The reasons and starts of all tasks that one cycle looked at.
-#[derive(Clone, Debug, Default)]
-pub struct Forecast {
-    /// Sorted by task.
-    waiting: Vec<(TaskKey, Arc<Reason>)>,
-    starts: BTreeMap<TaskKey, u64>,
-    placed: BTreeSet<TaskKey>,
-    /// What the cycle knew of the one before.
-    memory: Arc<Memory>,
-    /// The first tasks that may end jobs, if some that run are still safe from that.
-    patient: Vec<TaskKey>,
 }
 
 /// The outlook of one task.
@@ -98,107 +81,6 @@ pub(crate) struct StepBudget {
     pub turn: u64,
     /// To find the starts of the waiting tasks before it, and its own.
     pub starts: u64,
-}
-
-impl Forecast {
-    /// Estimates starts for so many steps. Later starts stay unknown.
-    pub fn new(state: &State, cache: &mut Cache, unheard: &BTreeSet<NodeId>, steps: u64) -> Self {
-        Self::after(state, cache, unheard, steps, None)
-    }
-
-    /// The same for the leader's next cycle, which has this memory of the last one; `None` = unknown.
-    pub fn after(
-        state: &State,
-        cache: &mut Cache,
-        unheard: &BTreeSet<NodeId>,
-        steps: u64,
-        last: Option<Arc<Memory>>,
-    ) -> Self {
-        let is_known = last.is_some();
-        let mut limits = Limits { memory: last.unwrap_or_default(), ..Limits::default() };
-        let shelf = ShapeArena::default();
-        let mut first = Cycle::new(state, cache, &shelf, &limits, unheard).run(&limits, None);
-        let mut memory = if is_known { limits.memory.clone() } else { first.plan.memory(state) };
-        let is_unsure = !is_known && (memory.matters(state) || is_in_doubt(&first.plan, state));
-        let (mut outlook, overtaken) = if is_unsure {
-            let plan = std::mem::take(&mut first.plan);
-            drop(first);
-            // The planner remembers for which jobs it keeps machines.
-            memory = recall_after(&plan, state, cache, unheard);
-            limits.memory = memory.clone();
-            Self::compute(Cycle::new(state, cache, &shelf, &limits, unheard).run(&limits, None), steps)
-        } else {
-            Self::compute(first, steps)
-        };
-        for task in overtaken.into_iter().take(if steps > 0 { MAX_SINGLE_FORECASTS } else { 0 }) {
-            let known = ForecastContext { unheard, memory: &memory };
-            match TaskForecast::at(state, cache, known, task, (DEFAULT_BUDGET, false)).start {
-                Some(start) => outlook.starts.insert(task, start.start_ms),
-                None => outlook.starts.remove(&task),
-            };
-        }
-        for task in std::mem::take(&mut outlook.patient).into_iter().filter(|_| steps > 0) {
-            let by_ms = outlook.starts.get(&task).copied().unwrap_or(ENDLESS_MS);
-            let reprieve =
-                ProtectionExpiry::find(state, cache, ForecastContext { unheard, memory: &memory }, task, by_ms);
-            outlook.starts.extend(reprieve.map(|reprieve| (task, reprieve.start.start_ms)));
-        }
-        outlook
-    }
-
-    /// The waiting jobs of this state, or of a slightly newer one, in the order in which they would start if each had room in its
-    /// turn. What the cycle knows counts: a job for which GPUs idle goes first.
-    pub fn queue(self: Arc<Self>, state: &State) -> impl Iterator<Item = JobId> + '_ {
-        let memory = self.memory.clone();
-        let starts = move |job| self.placed.range(TaskKey::only(job)..=TaskKey { job, index: u32::MAX }).count().max(1);
-        walk(state, memory, starts).map(|key| key.task.job)
-    }
-
-    /// Also returns the tasks for which no machines are kept while others behind them start or have some kept. Their
-    /// starts are told as `why` tells them, without those behind.
-    fn compute(mut cycle: Cycle<'_>, steps: u64) -> (Self, Vec<TaskKey>) {
-        let (starts, _) = cycle.estimate(steps, None);
-        let promises = cycle.plan.promises();
-        let overtaken = cycle.unkept.iter().filter(|(_, before)| *before < promises).map(|(task, _)| *task).collect();
-        let (state, memory) = (cycle.machines.state, cycle.memory.clone());
-        let Plan { places, mut reasons, preempts_from, .. } = cycle.plan;
-        let may_end = |task: &TaskKey| state.jobs.get(&task.job).is_some_and(|job| state.may_preempt(&job.value));
-        let waits = reasons.iter().filter(|(_, reason)| reason.ends_with_time()).map(|(task, _)| *task);
-        let patient = waits.filter(may_end).take(preempts_from.map_or(0, |_| MAX_SINGLE_FORECASTS)).collect();
-        reasons.sort_unstable_by_key(|(task, _)| *task);
-        let outlook = Self {
-            waiting: reasons,
-            starts: starts.into_iter().map(|(task, start)| (task, start.start_ms)).collect(),
-            placed: places.into_iter().map(|place| place.task).collect(),
-            memory,
-            patient,
-        };
-        (outlook, overtaken)
-    }
-
-    /// Why the task waits; `None` if it starts or the cycle did not reach it.
-    pub fn reason(&self, task: TaskKey) -> Option<&Arc<Reason>> {
-        let at = self.waiting.binary_search_by_key(&task, |(task, _)| *task).ok()?;
-        Some(&self.waiting[at].1)
-    }
-
-    /// How many tasks start.
-    pub fn placed(&self) -> usize {
-        self.placed.len()
-    }
-
-    /// Why the other tasks wait that the cycle looked at.
-    pub fn reasons(&self) -> impl Iterator<Item = &Arc<Reason>> {
-        self.waiting.iter().map(|(_, reason)| reason)
-    }
-
-    pub fn start(&self, task: TaskKey) -> Start {
-        match self.starts.get(&task) {
-            _ if self.placed.contains(&task) => Start::Now,
-            Some(start) => start_from_ms(*start),
-            None => Start::Unknown,
-        }
-    }
 }
 
 pub(crate) fn start_from_ms(start_ms: u64) -> Start {
@@ -284,7 +166,7 @@ pub(crate) fn may_meet(one: &Shape, other: &Shape) -> bool {
 impl<'a> Cycle<'a> {
     /// The start of each task that the cycle left waiting, in order, for so many more steps, and whether these did not
     /// last. For the start of one task only those that may be in its way are looked at.
-    fn estimate(&mut self, steps: u64, asked: Option<TaskKey>) -> (BTreeMap<TaskKey, PlannedStart>, bool) {
+    pub(super) fn estimate(&mut self, steps: u64, asked: Option<TaskKey>) -> (BTreeMap<TaskKey, PlannedStart>, bool) {
         let state = self.machines.state;
         self.licenses.give_back();
         let reasons = std::mem::take(&mut self.plan.reasons);

@@ -2,20 +2,14 @@
 //! while no other node in service could run the job. `statemachine::jobs::node_exclusion` decides which nodes these
 //! are.
 
-use std::collections::BTreeMap;
-
-use statemachine::jobs::node_exclusion::Exclusions;
 use statemachine::record::Job;
 use statemachine::spec::Shape;
 use statemachine::{JobId, NodeId, TenantId};
 
 use crate::explain::bottleneck::bottleneck;
 use crate::explain::reason::Reason;
-use crate::plan::cycle::{Cycle, ReservationScope};
+use crate::plan::cycle::Cycle;
 use crate::queue::quota::PlannedUsage;
-
-/// The shapes that a cycle has narrowed, by all that they depend on.
-pub(crate) type Narrowed<'a> = BTreeMap<(ReservationScope, TenantId, u64, &'a [Shape], Exclusions), &'a [Shape]>;
 
 impl<'a> Cycle<'a> {
     /// The shapes that are tried for a job, the largest first.

@@ -10,7 +10,7 @@ use crate::explain::reason::UnavailableNodes;
 use crate::placement::allocations::AllocationIndex;
 use crate::placement::gang_layout::LayoutCache;
 use crate::placement::node_groups::Fleet;
-use crate::topology::bandwidth_cache::BandwidthCache;
+use crate::topology::bandwidth::BandwidthCache;
 use crate::topology::gpu_selection::{GpuRequest, GpuSelection, Shortage};
 use crate::topology::gpu_selection_cache::GpuSelectionCache;
 use crate::topology::links::Mask;

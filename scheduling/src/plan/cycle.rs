@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use statemachine::jobs::node_exclusion::Exclusions;
 use statemachine::nodes::selector::Selector;
 use statemachine::spec::Shape;
 use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId, Token};
@@ -17,7 +18,6 @@ use crate::explain::reason::{ClosestNode, Reason, Requirements, UnavailableNodes
 use crate::placement::candidates::Candidates;
 use crate::placement::free_resources::Machines;
 use crate::placement::gang_layout::{CycleLayouts, ShapeArena};
-use crate::placement::node_exclusion::Narrowed;
 use crate::preemption::victims::PreemptibleLeases;
 use crate::queue::fair_share::{ArrayStarts, Position, waiting_task};
 use crate::queue::licenses::Licenses;
@@ -272,3 +272,6 @@ impl BriefReasons {
         Self { busy: Arc::new(busy), kept: Arc::new(kept) }
     }
 }
+
+/// The shapes that a cycle has narrowed, by all that they depend on.
+pub(crate) type Narrowed<'a> = BTreeMap<(ReservationScope, TenantId, u64, &'a [Shape], Exclusions), &'a [Shape]>;

@@ -8,6 +8,9 @@
 //!
 //! Floats are used only here, while a value is computed. Each is rounded to whole MB/s before any comparison.
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+
 use microlp::{ComparisonOp, OptimizationDirection, Problem};
 use statemachine::record::{Class, PciClass};
 
@@ -298,4 +301,24 @@ fn extend_cycle(n: usize, cycle: &mut Vec<usize>, rest: Mask, visit: &mut impl F
 /// The hops of a cycle, the one back to its start included.
 fn hops(cycle: &[usize]) -> impl Iterator<Item = (usize, usize)> {
     cycle.iter().enumerate().map(|(position, from)| (*from, cycle[(position + 1) % cycle.len()]))
+}
+
+/// Bandwidth tables by node class, shared by all clones: building one takes a linear program for each set of GPUs.
+#[derive(Clone, Debug, Default)]
+pub struct BandwidthCache(Arc<Mutex<BTreeMap<Class, Arc<BandwidthTable>>>>);
+
+impl BandwidthCache {
+    pub fn for_class(&self, class: &Class) -> Arc<BandwidthTable> {
+        let known = self.map().get(class).cloned();
+        known.unwrap_or_else(|| {
+            // Not under the lock: two callers that need the same table at once both make it.
+            let table = Arc::new(BandwidthTable::new(class));
+            self.map().insert(class.clone(), table.clone());
+            table
+        })
+    }
+
+    fn map(&self) -> MutexGuard<'_, BTreeMap<Class, Arc<BandwidthTable>>> {
+        self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    }
 }

@@ -6,8 +6,7 @@ use std::sync::Arc;
 use statemachine::record::Class;
 use statemachine::{ClassId, State};
 
-use super::bandwidth::BandwidthTable;
-use super::bandwidth_cache::BandwidthCache;
+use super::bandwidth::{BandwidthCache, BandwidthTable};
 use super::gpu_selection::{GpuRequest, GpuSelection, Shortage, choose};
 use super::links::Mask;
 

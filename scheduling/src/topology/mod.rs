@@ -1,7 +1,6 @@
 //! Topology-aware selection: of GPUs within a node by bandwidth, and of a gang's nodes by network domain.
 
 pub mod bandwidth;
-pub mod bandwidth_cache;
 pub mod describe;
 pub mod gpu_selection;
 pub(crate) mod gpu_selection_cache;

@@ -14,7 +14,7 @@ pub use wait_times::{DEFAULT_REPORT_DAYS, WaitStats};
 use crate::id::TenantId;
 use crate::record::{WAIT_BOUNDS_MS, WaitObjective};
 use crate::state::State;
-use crate::state::invariants::{Violation, must};
+use crate::state::violation::{Violation, must};
 
 /// All of a tenant's jobs, in parts per million.
 pub const WHOLE_PPM: u32 = 1_000_000;

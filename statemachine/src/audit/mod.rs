@@ -11,11 +11,9 @@ pub use draft::Draft;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::jobs::lease::clip;
 use crate::record::AuditPage;
 use crate::state::State;
-use crate::storage::snapshot::hex;
-use crate::text::utc;
+use crate::text::{clip, hex, utc};
 
 /// How long a record stays, in ms of cluster time.
 const RETENTION_MS: u64 = 400 * 24 * 3_600_000;

@@ -5,8 +5,9 @@
 //! sees facts.
 
 pub(crate) mod context;
-pub mod invitation;
 mod requirements;
+mod submit;
+pub mod txn;
 
 use std::collections::BTreeMap;
 
@@ -16,16 +17,15 @@ use crate::auth::rbac::CreateToken;
 use crate::encoding::extension::Extension;
 use crate::federation::Federate;
 use crate::id::*;
-use crate::keyspace::user_keys::{Txn, TxnReply};
 use crate::record::{
-    Body, Class, Consumption, DeviceLinks, Devices, GpuHealth, History, KillStrength, Partition, Role, StoredReply,
+    Class, Consumption, DeviceLinks, Devices, GpuHealth, History, KillStrength, Partition, Role, StoredReply,
     VerdictKind,
 };
 pub use crate::record::{PlacementPart, RankExit};
 use crate::settings::OrderBy;
-use crate::spec::{JobSpec, Retry};
-use invitation::{Accept, Invite};
 pub use requirements::{NewGpus, RequirementsUpdate};
+pub use submit::{SubmitJob, default_retry};
+use txn::{Txn, TxnReply};
 
 /// One entry of the replicated log: time and randomness from the leader, then commands of many clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -393,21 +393,6 @@ pub struct SetPriority {
     pub preemptible: bool,
 }
 
-/// A submission, with names as the client gave them; `apply` interns tenant, queue and GPU types.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SubmitJob {
-    pub tenant: String,
-    pub queue: String,
-    /// GPU types by slug; `apply` fills the spec's own `gpu_types`, which is empty here.
-    pub gpu_types: Vec<String>,
-    pub spec: JobSpec,
-    pub body: Body,
-    /// The job waits until it is released.
-    pub hold: bool,
-    /// A named priority, whose value replaces the spec's; empty = none.
-    pub priority_class: String,
-}
-
 /// Placements computed at one log index. `apply` checks each again, since the state may have changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
@@ -701,7 +686,23 @@ codes! {
     TenantDenied "TENANT_DENIED";
 }
 
-/// Retries of `ares submit` by default; `run`, `dev` and the Slurm commands use none.
-pub fn default_retry() -> Retry {
-    Retry { max: 3, initial_ms: 1_000, mult_milli: 2_000, max_ms: 300_000, on_exit: [].into() }
+impl From<Federate> for Command {
+    fn from(change: Federate) -> Self {
+        Self::Federate(Box::new(change))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Invite {
+    pub secret: [u8; 32],
+    pub replica: bool,
+    pub lasts_ms: u64,
+}
+
+/// A machine shows the secret of an invitation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Accept {
+    pub secret: [u8; 32],
+    pub replica: bool,
+    pub machine: [u8; 32],
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::{JobId, Token};
 use crate::record::{Hosting, Partner, PartnerEndpoints};
 use crate::state::State;
-use crate::state::invariants::{Violation, must};
+use crate::state::violation::{Violation, must};
 use loans::{Intake, Lend, Statement};
 
 /// How long an invitation holds.
@@ -84,12 +84,6 @@ pub enum Federate {
     },
     /// The time bound of these guests is about to pass.
     Lapse(Vec<JobId>),
-}
-
-impl From<Federate> for crate::command::Command {
-    fn from(change: Federate) -> Self {
-        Self::Federate(Box::new(change))
-    }
 }
 
 impl State {

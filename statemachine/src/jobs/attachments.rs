@@ -1,7 +1,7 @@
 //! Validates a job's attachments.
 
-use super::lease::clip;
 use crate::record::{Array, Attachments};
+use crate::text::clip;
 
 impl Attachments {
     /// What is wrong with it for a job with these tasks.

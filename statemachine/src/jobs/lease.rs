@@ -18,14 +18,13 @@ use crate::id::*;
 use crate::nodes::fit;
 use crate::record::*;
 use crate::state::State;
+use crate::text::clip;
 
 const MAX_AVOIDED_NODES: usize = 8;
 /// Attempts of a task that are remembered: all of a job that fails, is moved and makes room within reason.
 pub(crate) const MAX_ATTEMPT_ROWS: usize = 20;
 /// The same at feature level 1.
 const MAX_ATTEMPT_ROWS_LEVEL_1: usize = 4;
-/// Longest text taken from a command, in bytes; the rest is cut off.
-const MAX_TEXT_BYTES: usize = 512;
 
 /// A verdict to be given.
 #[derive(Clone, Debug)]
@@ -60,10 +59,6 @@ impl Ruling {
     pub(crate) fn with_exit(self, exit: Exit) -> Self {
         Self { exit: Some(exit), ..self }
     }
-}
-
-pub fn clip(text: &str) -> String {
-    text[..text.floor_char_boundary(MAX_TEXT_BYTES)].to_owned()
 }
 
 impl State {

@@ -3,12 +3,12 @@
 //! Each mail belongs to one event, so a job has at most one for its begin and one for its end, however often it is tried.
 //! An array has them as a whole.
 
-use super::lease::clip;
 use crate::event::Change;
 use crate::id::*;
 use crate::record::*;
 use crate::state::State;
-use crate::state::invariants::{Violation, must};
+use crate::state::violation::{Violation, must};
+use crate::text::clip;
 
 /// All addresses of a job together.
 const MAX_ADDRESS_BYTES: usize = 256;

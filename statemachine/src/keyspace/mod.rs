@@ -23,6 +23,7 @@
 
 mod key;
 mod key_range;
+mod kv;
 mod revisions;
 pub mod user_keys;
 mod value;
@@ -35,8 +36,9 @@ use bytes::Bytes;
 pub use key::Key;
 use key::{Collection, numbers_with_prefix};
 pub use key_range::KeyRange;
+pub use kv::Kv;
+use kv::{KeyRevisions, life_of};
 pub use revisions::KeyChange;
-use serde::{Deserialize, Serialize};
 
 use crate::auth::redaction::Reader;
 use crate::event::{Change, Event, QueuePosition};
@@ -44,28 +46,6 @@ use crate::id::*;
 use crate::jobs::view::task_view;
 use crate::record::*;
 use crate::state::{QueueKey, State, TimerKind};
-
-/// A key with its value and revisions.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Kv {
-    pub key: String,
-    /// JSON, unless a client wrote it.
-    pub value: Bytes,
-    pub create_rev: Revision,
-    pub mod_rev: Revision,
-    /// Changes since the key was created; 1 for a new one.
-    pub version: u32,
-    /// With this session a client's own key ends; 0 = with none.
-    pub session: SessionId,
-}
-
-impl Kv {
-    pub(crate) fn from_user_key(key: String, record: &Versioned<UserKey>) -> Self {
-        let (create_rev, mod_rev, version) = life_of(record);
-        let UserKey { value, session } = record.value.clone();
-        Self { key, value, create_rev, mod_rev, version, session }
-    }
-}
 
 /// A value as text, in which a sign stands for bytes that are none.
 pub fn text(value: Bytes) -> String {
@@ -429,15 +409,8 @@ impl<'a> Keyspace<'a> {
     }
 }
 
-/// Create revision, last revision, version.
-type KeyRevisions = (Revision, Revision, u32);
-
 fn once(rev: Revision) -> KeyRevisions {
     (rev, rev, 1)
-}
-
-fn life_of<T>(record: &Versioned<T>) -> KeyRevisions {
-    (record.create_rev, record.mod_rev, record.version)
 }
 
 impl State {

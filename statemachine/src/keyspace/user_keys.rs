@@ -2,12 +2,12 @@
 //! which etcd calls a lease: then it ends with it.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 
 use crate::command::context::Ctx;
+use crate::command::txn::{Compare, Operand, Relation};
 use crate::event::{Change, Event};
 use crate::id::{Revision, SessionId};
-use crate::keyspace::{KeyRange, Kv};
+use crate::keyspace::KeyRange;
 use crate::record::{UserKey, Versioned};
 use crate::state::{Index, State};
 
@@ -19,62 +19,6 @@ pub(crate) const MAX_KEYS: usize = 20_000;
 pub(crate) const MAX_TOTAL_BYTES: u64 = 128 << 20;
 /// Most bytes of earlier and present values in the events for watches.
 pub(crate) const MAX_WATCH_HISTORY_BYTES: u64 = 128 << 20;
-
-/// What a client does with these keys, all at once: `then` if all comparisons hold, and else `otherwise`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Txn {
-    pub compares: Vec<Compare>,
-    pub then: Vec<KeyOp>,
-    pub otherwise: Vec<KeyOp>,
-}
-
-/// Holds if each key of the span stands in this relation to the operand. If there is none, it is judged as one with zeros
-/// and without a value.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Compare {
-    pub span: KeyRange,
-    pub is: Relation,
-    pub to: Operand,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Relation {
-    Equal,
-    Greater,
-    Less,
-    NotEqual,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Operand {
-    Version(i64),
-    CreateRevision(i64),
-    ModRevision(i64),
-    Value(Bytes),
-    Session(i64),
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum KeyOp {
-    Get(KeyRange),
-    /// What is absent stays as it is.
-    Put {
-        key: String,
-        value: Option<Bytes>,
-        session: Option<SessionId>,
-    },
-    Delete(KeyRange),
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TxnReply {
-    /// Whether the comparisons held.
-    pub succeeded: bool,
-    /// Of the keys that were written, or else the newest one.
-    pub rev: Revision,
-    /// For each operation the keys of its span, as they were before it.
-    pub found: Vec<Vec<Kv>>,
-}
 
 impl Compare {
     pub(crate) fn holds(&self, state: &State) -> bool {

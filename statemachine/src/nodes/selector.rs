@@ -172,7 +172,7 @@ impl Selector {
             return Some(format!("shape.nodelist and shape.exclude have {names} names, the limit is {MAX_NODE_NAMES}"));
         }
         if let Some(both) = self.only.intersection(&self.without).next() {
-            return Some(format!("shape.nodelist and shape.exclude both name {:?}", crate::jobs::lease::clip(both)));
+            return Some(format!("shape.nodelist and shape.exclude both name {:?}", crate::text::clip(both)));
         }
         if !self.only.is_empty() && self.only.len() < usize::from(nodes) {
             let named = self.only.len();
@@ -184,7 +184,7 @@ impl Selector {
             return Some(format!("devices names {} types, the limit is {MAX_DEVICE_TYPES}", self.devices.len()));
         }
         if let Some((of, _)) = self.devices.iter().find(|(_, count)| **count == 0) {
-            return Some(format!("devices asks for 0 of {:?}, must be at least 1", crate::jobs::lease::clip(of)));
+            return Some(format!("devices asks for 0 of {:?}, must be at least 1", crate::text::clip(of)));
         }
         self.constraint.wrong().map(|what| format!("shape.constraint has {what}"))
     }

@@ -1,4 +1,4 @@
-//! The people of a secure cluster, and the tokens with which their programs call. Both tables are empty in an open one.
+//! The users, access tokens and invitations of a secure cluster. An open cluster has none.
 
 use serde::{Deserialize, Serialize};
 
@@ -47,4 +47,17 @@ pub struct AccessToken {
     pub role: Role,
     /// Cluster time from which on it is refused.
     pub ends_ms: u64,
+}
+
+/// A secret with which a machine joins. Invitations are few and short-lived, so they are stored in the meta record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Invitation {
+    /// SHA-256 of the secret.
+    pub secret: [u8; 32],
+    /// For a replica; otherwise for a machine that runs jobs.
+    pub replica: bool,
+    /// Cluster time from which on it is refused.
+    pub ends_ms: u64,
+    /// SHA-256 of the public key of the machine that used it.
+    pub machine: Option<[u8; 32]>,
 }

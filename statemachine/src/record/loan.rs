@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Consumption, EndCause, Exit, Job, JobSpec, TaskOutcome, VerdictKind};
+use super::{Consumption, EndCause, Exit, TaskOutcome, VerdictKind};
 use crate::id::*;
 
 /// The clusters that a job may run in, its own among them. The default is any.
@@ -218,31 +218,4 @@ pub struct End {
     pub cause: Option<EndCause>,
     pub at_ms: u64,
     pub why: String,
-}
-
-impl JobSpec {
-    /// `None`: the job stays in its own cluster.
-    pub fn abroad(&self) -> Option<&FederationPolicy> {
-        self.terms.as_ref()?.abroad.as_deref()
-    }
-}
-
-impl Job {
-    pub fn lending(&self) -> Option<&Lending> {
-        self.rare.as_ref()?.lending.as_deref()
-    }
-
-    pub(crate) fn lending_mut(&mut self) -> &mut Lending {
-        self.rare.get_or_insert_default().lending.get_or_insert_default()
-    }
-
-    /// The open one.
-    pub fn loan(&self) -> Option<&Loan> {
-        self.lending()?.loan.as_ref()
-    }
-
-    /// Set if the job is a partner's guest.
-    pub fn origin(&self) -> Option<&Origin> {
-        self.rare.as_ref()?.origin.as_deref()
-    }
 }

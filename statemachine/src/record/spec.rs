@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::nodes::selector::Selector;
 use super::nodes::topology::Topology;
-use super::{Array, Attachments, Counts, FederationPolicy, Job};
+use super::{Array, Attachments, Counts, FederationPolicy};
 use crate::encoding::extension::Extension;
 use crate::id::{GpuTypeId, JobId, Revision};
 
@@ -72,13 +72,6 @@ pub struct SpecChange {
     pub times: u32,
     /// The time limit before the change. An agent of an earlier release still ends a running attempt by it.
     pub former_limit_ms: u64,
-}
-
-impl Job {
-    /// The last change of the job's spec, if there was one.
-    pub fn changed(&self) -> Option<SpecChange> {
-        self.rare.as_ref()?.changed
-    }
 }
 
 /// The highest `nice`, and its opposite the lowest.
@@ -202,6 +195,11 @@ impl JobSpec {
     pub fn latest_start_wall_ms(&self) -> Option<i64> {
         let deadline_ms = self.deadline_wall_ms();
         (deadline_ms != 0).then(|| deadline_ms.saturating_sub_unsigned(self.limit_ms))
+    }
+
+    /// `None`: the job stays in its own cluster.
+    pub fn abroad(&self) -> Option<&FederationPolicy> {
+        self.terms.as_ref()?.abroad.as_deref()
     }
 }
 

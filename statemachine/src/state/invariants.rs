@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::violation::{Violation, must};
 use crate::audit::{AuditEntry, hash};
 use crate::id::*;
 use crate::jobs::preemption::mask_of;
@@ -11,18 +12,6 @@ use crate::nodes::fit::MAX_GPUS;
 use crate::nodes::selector::{LACKING, NO_ACCOUNT};
 use crate::record::*;
 use crate::state::{Awaited, State};
-
-/// A broken invariant: always a bug, never a client's fault.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{invariant} is broken: {detail}")]
-pub struct Violation {
-    pub invariant: &'static str,
-    pub detail: String,
-}
-
-pub(crate) fn must(holds: bool, invariant: &'static str, detail: impl FnOnce() -> String) -> Result<(), Violation> {
-    if holds { Ok(()) } else { Err(Violation { invariant, detail: detail() }) }
-}
 
 impl State {
     /// Checks the whole state; the cost grows with its size.

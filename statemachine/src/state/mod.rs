@@ -5,6 +5,7 @@ pub mod invariants;
 pub mod scheduling_class;
 #[allow(unsafe_code)]
 mod send_sync;
+pub(crate) mod violation;
 
 use std::sync::Arc;
 
@@ -17,7 +18,9 @@ use crate::record::event::Event;
 use crate::record::jobs::runtime_history::RuntimeHistory;
 use crate::record::*;
 use crate::spec::After;
+pub(crate) use scheduling_class::HOUR_MS;
 use scheduling_class::SchedulingClasses;
+pub use scheduling_class::{QueueKey, SchedulingClass, Waiter};
 
 /// Everything that the replicas agree on. A clone is O(1), so readers, the planner and snapshots each work on their
 /// own.
@@ -176,110 +179,6 @@ impl Awaited {
 
 /// Number of leases by tenant and user; a user without any has no entry.
 pub type Holders = OrdMap<(TenantId, UserId), u32>;
-
-/// Sorts by tenant, queue, priority descending, then submission.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct QueueKey {
-    pub tenant: TenantId,
-    pub queue: QueueId,
-    pub priority: std::cmp::Reverse<i32>,
-    pub seq: u64,
-    pub task: TaskKey,
-}
-
-impl QueueKey {
-    /// Sorts before every key of the tenant.
-    pub fn first_of(tenant: TenantId) -> Self {
-        let task = TaskKey { job: JobId(0), index: 0 };
-        Self { tenant, queue: QueueId(0), priority: std::cmp::Reverse(i32::MAX), seq: 0, task }
-    }
-}
-
-pub(crate) const HOUR_MS: u64 = 3_600_000;
-
-/// What makes waiting jobs alike to the planner: they differ in nothing but their turn.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct SchedulingClass {
-    pub tenant: TenantId,
-    pub queue: QueueId,
-    pub priority: std::cmp::Reverse<i32>,
-    pub user: UserId,
-    /// 0 = no limit.
-    pub limit_ms: u64,
-    pub nice: i16,
-    /// The requested begin time, which has passed; 0 = none.
-    pub begin_wall_ms: i64,
-    /// For jobs without a time limit that have had their turn: 1 + the hour of cluster time at submission plus run
-    /// time, so that time spent running does not count as waiting. 0 for all other jobs.
-    pub turn_hour: u64,
-}
-
-impl SchedulingClass {
-    /// `task` is absent while the task has never left its first PENDING.
-    pub fn new(job: &Job, task: Option<&Task>) -> Self {
-        let had = task.map(|task| task.had).filter(|had| had.turn && job.spec.limit_ms == 0);
-        Self {
-            tenant: job.tenant,
-            queue: job.queue,
-            priority: std::cmp::Reverse(job.spec.priority),
-            user: job.user,
-            limit_ms: job.spec.limit_ms,
-            nice: job.spec.nice(),
-            begin_wall_ms: job.spec.begin_wall_ms(),
-            turn_hour: had.map_or(0, |had| 1 + job.submitted_clock_ms.saturating_add(had.run_ms) / HOUR_MS),
-        }
-    }
-
-    /// Sorts before every kin of the tenant.
-    pub fn first_of(tenant: TenantId) -> Self {
-        let priority = std::cmp::Reverse(i32::MAX);
-        Self {
-            tenant,
-            queue: QueueId(0),
-            priority,
-            user: UserId(0),
-            limit_ms: 0,
-            nice: i16::MIN,
-            begin_wall_ms: i64::MIN,
-            turn_hour: 0,
-        }
-    }
-
-    /// Sorts before every kin of the same queue and priority.
-    pub fn level(self) -> Self {
-        Self { queue: self.queue, priority: self.priority, ..Self::first_of(self.tenant) }
-    }
-
-    /// The start of the next lower priority, or of the next queue; `None` after the last queue.
-    pub fn next_level(self) -> Option<Self> {
-        let first = Self::first_of(self.tenant);
-        match self.priority.0.checked_sub(1) {
-            Some(priority) => Some(Self { queue: self.queue, priority: std::cmp::Reverse(priority), ..first }),
-            None => Some(Self { queue: QueueId(self.queue.0.checked_add(1)?), ..first }),
-        }
-    }
-}
-
-/// A waiting task among its kin, in order of submission.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Waiter {
-    pub kin: SchedulingClass,
-    pub seq: u64,
-    pub job: JobId,
-}
-
-impl Waiter {
-    /// Sorts before every waiter of the kin.
-    pub fn first_of(kin: SchedulingClass) -> Self {
-        Self { kin, seq: 0, job: JobId(0) }
-    }
-
-    /// The key of the same task in `Index::queue`.
-    pub fn key(&self) -> QueueKey {
-        let SchedulingClass { tenant, queue, priority, .. } = self.kin;
-        QueueKey { tenant, queue, priority, seq: self.seq, task: TaskKey::only(self.job) }
-    }
-}
 
 impl Index {
     pub fn enqueue(&mut self, waiter: Waiter) {

@@ -11,20 +11,17 @@ use std::path::PathBuf;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::codec::{self, StoredKey, Tag};
-use super::history::HistoryKey;
-use super::image::Head;
+use commands::{commands, name, with_attached};
+use crate::*;
 use crate::command::*;
 use crate::jobs::runtime_estimate::{RuntimeHistory, RuntimesForLimit};
 use crate::record::*;
 use crate::settings::{OrderBy, Planning, Settings};
 use crate::spec::Warning;
-use crate::*;
-use commands::{commands, name, with_attached};
-use samples::{
-    CAUSES, EXIT, HEALTHS, OUTCOMES, alloc, attempt, body, class, container, job, lease, meta, node, progress, rare,
-    result, spec, task, user_key, versioned,
-};
+use samples::{CAUSES, EXIT, HEALTHS, OUTCOMES, alloc, attempt, body, class, container, job, lease, meta, node, progress, rare, result, spec, task, user_key, versioned};
+use super::codec::{StoredKey, Tag, self};
+use super::history_format::HistoryKey;
+use super::image::Head;
 
 mod accounting;
 mod commands;

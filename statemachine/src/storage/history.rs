@@ -1,9 +1,5 @@
 //! Finished jobs that left memory: how the image stores and finds their rows. `apply` decides which jobs are archived
 //! and when a bucket is dropped; `mend` restores damaged rows.
-//!
-//! A value holds the rows of up to 64 consecutive job ids from one cut: key = bucket u32, job id / 64 u64, log index of
-//! the cut u64, big-endian. So a cut only adds values, a job is found by one short scan (`State::ended_job` knows its
-//! bucket), and a dropped bucket is one range of keys.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -11,6 +7,7 @@ use std::sync::Arc;
 
 use super::codec::{self, StoredKey, Tag};
 use super::error::{Cause, DamagedHistory, ErrorContext, StorageError};
+use super::history_format::{GROUP_SIZE, HistoryKey, bucket_of, group_key, group_of};
 use super::image::StateImage;
 use super::pages::{RowReader, put_row};
 use super::sled_store::Batch;
@@ -18,29 +15,8 @@ use crate::id::JobId;
 use crate::record::{Body, Bucket, HistoryRow};
 use crate::state::State;
 
-/// Job ids that share a value.
-pub(super) const GROUP_SIZE: u64 = 64;
-
 /// Called with key and canonical bytes of each history row.
 pub(super) type EachHistoryRow<'a> = &'a mut dyn FnMut(HistoryKey, &[u8]) -> Result<(), StorageError>;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct HistoryKey {
-    pub bucket: u32,
-    pub job: JobId,
-}
-
-impl StoredKey for HistoryKey {
-    fn put(&self, out: &mut Vec<u8>) {
-        self.bucket.put(out);
-        self.job.put(out);
-    }
-
-    fn take(bytes: &[u8]) -> Option<Self> {
-        let (bucket, job) = bytes.split_at_checked(4)?;
-        Some(Self { bucket: u32::take(bucket)?, job: JobId::take(job)? })
-    }
-}
 
 /// A span of wall time, in ms, in which jobs ended; 0 = without this bound.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,37 +30,6 @@ impl Window {
     fn meets(self, hour: &Bucket) -> bool {
         (self.since_ms <= 0 || hour.newest_wall_ms >= self.since_ms)
             && (self.until_ms <= 0 || hour.first_end_ms < self.until_ms)
-    }
-}
-
-impl HistoryKey {
-    pub fn from_row(row: &HistoryRow) -> Self {
-        Self { bucket: row.bucket, job: row.id }
-    }
-}
-
-/// The hash and size of a row, which it adds to `Bucket::sum` and `Bucket::bytes`.
-pub fn hash_and_size(row: &HistoryRow) -> (u128, u64) {
-    let mut bytes = Vec::with_capacity(512);
-    codec::canonical(row, &mut bytes);
-    (codec::hash_row(Tag::History, &HistoryKey::from_row(row).bytes(), &bytes), bytes.len() as u64)
-}
-
-/// Adds archived rows to a batch.
-pub(super) fn put<'a>(rows: impl Iterator<Item = &'a Arc<HistoryRow>>, index: u64, batch: &mut Batch) {
-    let mut groups: BTreeMap<(u32, u64), Vec<u8>> = BTreeMap::new();
-    let mut bytes = Vec::with_capacity(512);
-    for row in rows {
-        bytes.clear();
-        codec::canonical(row.as_ref(), &mut bytes);
-        put_row(
-            groups.entry((row.bucket, row.id.0 / GROUP_SIZE)).or_default(),
-            &HistoryKey::from_row(row).bytes(),
-            &bytes,
-        );
-    }
-    for ((bucket, group), payload) in groups {
-        batch.put(Tag::History, &[group_key(bucket, group), index.to_be_bytes().to_vec()].concat(), &payload);
     }
 }
 
@@ -103,19 +48,6 @@ impl Group {
     fn new(number: u64) -> Self {
         Self { number, values: Vec::new(), rows: BTreeMap::new(), damage: None }
     }
-}
-
-pub(super) fn group_key(bucket: u32, group: u64) -> Vec<u8> {
-    [&bucket.to_be_bytes()[..], &group.to_be_bytes()].concat()
-}
-
-/// The bucket in the key of a value.
-pub(super) fn bucket_of(key: &[u8]) -> Option<u32> {
-    u32::take(key.get(..4)?)
-}
-
-fn group_of(key: &[u8]) -> Option<u64> {
-    u64::take(key.get(4..12)?)
 }
 
 impl StateImage {

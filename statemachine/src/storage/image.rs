@@ -164,7 +164,7 @@ impl StateImage {
             put_changed(&mut written.pages[number], tag, table, &mut batch).at(self.dir(), "encode a cut for")?;
         }
         let fresh = state.archived.iter().filter(|(job, _)| !written.archived.contains_key(*job)).map(|(_, row)| row);
-        super::history::put(fresh, state.meta.applied.index, &mut batch);
+        super::history_format::put(fresh, state.meta.applied.index, &mut batch);
         written.events.put(&state.events, &mut batch);
         let head = Head { digest: state.digest(), meta: state.meta.clone() };
         put_head(&head, &mut batch);
@@ -188,7 +188,7 @@ impl StateImage {
             self.put_all(&mut written.pages[number], tag, table)?;
         }
         let mut batch = Batch::default();
-        super::history::put(state.archived.values(), state.meta.applied.index, &mut batch);
+        super::history_format::put(state.archived.values(), state.meta.applied.index, &mut batch);
         written.events.put(&state.events, &mut batch);
         self.store.apply(batch)?;
         // The head comes last: an image without one is unfinished.
@@ -264,7 +264,7 @@ impl StateImage {
     fn delete_unknown_buckets(&self, state: &State) -> Result<(), StorageError> {
         let mut from = 0u32;
         while let Some(key) = self.store.first_key_from(Tag::History, &from.to_be_bytes())? {
-            let bucket = super::history::bucket_of(&key)
+            let bucket = super::history_format::bucket_of(&key)
                 .ok_or_else(|| StorageError::damaged(self.dir(), "read a history key of", format!("{key:02x?}")))?;
             if !state.buckets.contains(&bucket) {
                 self.store.remove_prefix(Tag::History, &bucket.to_be_bytes())?;

@@ -10,6 +10,7 @@ mod events;
 #[cfg(test)]
 mod golden;
 mod history;
+mod history_format;
 mod image;
 mod pages;
 mod recovery;
@@ -21,7 +22,8 @@ pub mod snapshot;
 
 pub use codec::CodecError;
 pub use error::{Cause, StorageError};
-pub use history::{HistoryKey, Window, hash_and_size};
+pub use history::Window;
+pub use history_format::{HistoryKey, hash_and_size};
 pub use image::{
     FLUSH_INTERVAL_MS, FLUSH_THRESHOLD_RECORDS, FlushBatch, MAX_UNFLUSHED_BYTES, MAX_UNFLUSHED_RECORDS, Persisted,
     StateImage,

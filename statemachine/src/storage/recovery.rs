@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use super::codec::CodecError;
 use super::error::{Cause, ErrorContext, StorageError};
-use super::history::HistoryKey;
+use super::history_format::HistoryKey;
 use super::image::StateImage;
 use super::sled_store;
 use super::snapshot::{self, Snapshot, SnapshotId};
@@ -220,7 +220,7 @@ fn put_history(image: &StateImage, snapshot: &Snapshot) -> Result<(), StorageErr
     let mut rows: Vec<(HistoryKey, Vec<u8>)> = Vec::new();
     let mut bytes = 0;
     snapshot.history(&mut |key, row| {
-        let group = |key: HistoryKey| (key.bucket, key.job.0 / super::history::GROUP_SIZE);
+        let group = |key: HistoryKey| (key.bucket, key.job.0 / super::history_format::GROUP_SIZE);
         // A group of ids is one value, so a batch ends between groups.
         if rows
             .last()

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use super::codec::{self, StoredKey, Tag};
 use super::error::StorageError;
-use super::history::{GROUP_SIZE, HistoryKey, group_key, hash_and_size};
+use super::history_format::{GROUP_SIZE, HistoryKey, group_key, hash_and_size};
 use super::image::StateImage;
 use super::pages::put_row;
 use super::recovery::snapshots_dir;

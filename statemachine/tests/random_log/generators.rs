@@ -2,9 +2,10 @@
 
 use bytes::Bytes;
 use statemachine::auth::rbac::CreateToken;
+use statemachine::command::txn::{Compare, KeyOp, Operand, Relation, Txn};
 use statemachine::command::*;
 use statemachine::keyspace::KeyRange;
-use statemachine::keyspace::user_keys::{Compare, KeyOp, Operand, Relation, Txn, USER_PREFIX};
+use statemachine::keyspace::user_keys::USER_PREFIX;
 use statemachine::nodes::selector::Selector;
 use statemachine::record::*;
 use statemachine::spec::{After, AfterKind, JobOptions};

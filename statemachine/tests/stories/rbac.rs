@@ -9,7 +9,6 @@ use statemachine::record::*;
 use statemachine::*;
 
 use statemachine::auth::rbac;
-use statemachine::command::invitation;
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -268,8 +267,8 @@ fn a_machine_that_vouches_for_its_accounts_comes_by_an_invitation_and_does_not_r
     world.run_as("carol", None, set(rbac::DEFAULT_ROLE_KEY, Role::None));
     let admitted = token("login1", rbac::ACCOUNTS, Role::User);
     assert_eq!(World::code(&world.run_as("ada", None, admitted.clone())), Some(Code::RoleNeeded));
-    let invite = Command::Invite(invitation::Invite { secret, replica: false, lasts_ms: HOUR_MS });
-    let accept = || Command::Accept(invitation::Accept { secret, replica: false, machine: key });
+    let invite = Command::Invite(Invite { secret, replica: false, lasts_ms: HOUR_MS });
+    let accept = || Command::Accept(Accept { secret, replica: false, machine: key });
     for (actor, command) in [("carol", invite), ("machine", accept()), ("machine", accept()), ("root", admitted)] {
         assert_eq!(World::code(&world.run_as(actor, None, command.clone())), None, "{command:?}");
     }

@@ -1,8 +1,9 @@
 //! Keys that clients write themselves.
 
 use bytes::Bytes;
+use statemachine::command::txn::{Compare, KeyOp, Operand, Relation, Txn, TxnReply};
 use statemachine::command::*;
-use statemachine::keyspace::user_keys::{Compare, KeyOp, Operand, Relation, Txn, TxnReply, USER_PREFIX};
+use statemachine::keyspace::user_keys::USER_PREFIX;
 use statemachine::keyspace::{KeyRange, Keyspace, Kv};
 use statemachine::settings::Settings;
 use statemachine::*;

@@ -12,7 +12,8 @@ use proto::etcdserverpb::{
 };
 use proto::{error, reason, v1};
 use statemachine::command::Command;
-use statemachine::keyspace::user_keys::{self, KeyOp, Operand, Relation, Txn, TxnReply, USER_PREFIX};
+use statemachine::command::txn::{self, KeyOp, Operand, Relation, Txn, TxnReply};
+use statemachine::keyspace::user_keys::USER_PREFIX;
 use statemachine::keyspace::{KeyRange, Kv};
 use statemachine::{Reply, Revision};
 use tonic::{Request, Response, Status};
@@ -182,7 +183,7 @@ fn operation(asked: &RequestOp) -> Result<KeyOp, Status> {
     }
 }
 
-fn compare(compare: &Compare) -> Result<user_keys::Compare, Status> {
+fn compare(compare: &Compare) -> Result<txn::Compare, Status> {
     let span = own(&compare.key, &compare.range_end)?;
     let is = match compare.result() {
         CompareResult::Equal => Relation::Equal,
@@ -208,7 +209,7 @@ fn compare(compare: &Compare) -> Result<user_keys::Compare, Status> {
         (CompareTarget::Value, Some(TargetUnion::Value(value))) => Operand::Value(value.clone()),
         (CompareTarget::Value, _) => Operand::Value(Bytes::new()),
     };
-    Ok(user_keys::Compare { span, is, to })
+    Ok(txn::Compare { span, is, to })
 }
 
 fn answer(asked: &RequestOp, found: Vec<Kv>, header: Option<ResponseHeader>) -> Result<ResponseOp, Status> {

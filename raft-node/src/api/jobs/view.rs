@@ -7,7 +7,7 @@ use proto::v1;
 use scheduling::Start;
 use scheduling::explain::Explainer;
 use scheduling::explain::reason::{PULLING, Reason};
-use scheduling::topology::bandwidth_cache::BandwidthCache;
+use scheduling::topology::bandwidth::BandwidthCache;
 use scheduling::topology::describe::{gbps, network_mbps, predict};
 use statemachine::auth::rbac::abbreviate_names;
 use statemachine::jobs::view::{ShownState, remote_machine_name};

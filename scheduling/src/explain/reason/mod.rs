@@ -4,13 +4,13 @@
 mod messages;
 
 pub(crate) use messages::describe_window;
-use statemachine::JobId;
 use statemachine::jobs::gang_layout::NearestLayouts;
 use statemachine::nodes::network_domain::Level;
 use statemachine::record::Holds;
 use statemachine::spec::AfterKind;
 use statemachine::tenants::quota::QuotaHit;
 pub use statemachine::text::span;
+use statemachine::{JobId, State};
 
 /// Why a task does not start. `code()` names it, `Display` gives one line with the numbers, `CODES` says what to do.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -520,4 +520,12 @@ impl Reason {
 /// The gang would exceed the limit even if nothing else ran.
 pub(crate) fn is_never(hit: &QuotaHit) -> bool {
     hit.asks > hit.limit
+}
+
+/// A task of an array also as `ares queue` shows it.
+pub(crate) fn id_of(state: &State, job: JobId) -> String {
+    match state.jobs.get(&job).and_then(|job| job.value.element()) {
+        Some(task) => format!("{job} ({}_{})", task.array, task.index),
+        None => job.to_string(),
+    }
 }

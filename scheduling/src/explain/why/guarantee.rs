@@ -13,10 +13,9 @@ use statemachine::tenants::borrowing::Borrowed;
 use statemachine::tenants::quota::Amounts;
 use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId, Token};
 
-use super::obstacles::id_of;
 use crate::backfill::guaranteed_demand::is_owed;
 use crate::explain::protected_victims::{ProtectionExpiry, without_timed_protection};
-use crate::explain::reason::{Reason, span};
+use crate::explain::reason::{Reason, id_of, span};
 use crate::explain::start_estimate::TaskForecast;
 use crate::placement::allocations;
 

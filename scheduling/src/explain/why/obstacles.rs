@@ -7,10 +7,10 @@ use statemachine::auth::rbac::abbreviate_names;
 use statemachine::jobs::preemption::{PreemptionRights, Protection};
 use statemachine::nodes::fit::{self, NoFit};
 use statemachine::record::{Alloc, Job, Node};
-use statemachine::{JobId, NodeId, State, Token};
+use statemachine::{JobId, NodeId, Token};
 
 use super::guarantee::PendingJob;
-use crate::explain::reason::Reason;
+use crate::explain::reason::{Reason, id_of};
 use crate::preemption::victims::asks;
 
 /// Most machines that are named.
@@ -84,13 +84,5 @@ impl PendingJob<'_> {
             leases.filter_map(|token| Some(id_of(self.state, self.state.leases.get(&token)?.value.task.job))).collect();
         let word = if ids.len() == 1 { "job" } else { "jobs" };
         (!ids.is_empty()).then(|| format!("{word} {}", abbreviate_names(ids.iter().map(String::as_str))))
-    }
-}
-
-/// A task of an array also as `ares queue` shows it.
-pub(crate) fn id_of(state: &State, job: JobId) -> String {
-    match state.jobs.get(&job).and_then(|job| job.value.element()) {
-        Some(task) => format!("{job} ({}_{})", task.array, task.index),
-        None => job.to_string(),
     }
 }

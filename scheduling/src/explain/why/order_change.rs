@@ -9,8 +9,7 @@ use statemachine::{JobId, NodeId, State, TaskKey};
 
 use super::Holder;
 use super::jobs_ahead::JobsAhead;
-use super::obstacles::id_of;
-use crate::explain::reason::span;
+use crate::explain::reason::{id_of, span};
 use crate::explain::start_estimate::{DEFAULT_BUDGET, ForecastContext, Start, TaskForecast};
 use crate::plan::cache::Cache;
 use crate::queue::fair_share::waiting_tenants;

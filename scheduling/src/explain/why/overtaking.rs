@@ -10,7 +10,7 @@ use statemachine::tenants::borrowing::Borrowed;
 use statemachine::{JobId, NodeId, Token};
 
 use super::guarantee::PendingJob;
-use super::obstacles::id_of;
+use crate::explain::reason::id_of;
 use crate::placement::allocations::{ENDLESS_MS, reported_end_ms};
 use crate::queue::fair_share::uses_less_now;
 use crate::queue::tenant_queue::has_fewer;

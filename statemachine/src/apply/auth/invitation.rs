@@ -4,8 +4,7 @@
 //! Refuses LIMIT, CONFLICT (a secret that another invitation has), INVITATION_REFUSED.
 
 use crate::command::context::DONE;
-use crate::command::invitation::{Accept, Invite};
-use crate::command::{Code, Rejection, Reply};
+use crate::command::{Accept, Code, Invite, Rejection, Reply};
 use crate::record::Invitation;
 use crate::state::State;
 

@@ -71,7 +71,7 @@ fn unknown(state: &State, name: &str) -> Rejection {
     let known: BTreeSet<&str> = of_machines.chain(state.meta.licenses.keys().map(String::as_str)).collect();
     let told: Vec<&str> = known.into_iter().take(MAX_LISTED_NAMES).collect();
     let known = if told.is_empty() { "none".to_owned() } else { told.join(", ") };
-    let name = crate::jobs::lease::clip(name);
+    let name = crate::text::clip(name);
     let detail = format!("{name:?} is neither a device of a machine nor a license; known: {known}");
     Rejection::new(Code::NotFound, detail)
 }

@@ -41,7 +41,7 @@ pub(crate) fn set(state: &mut State, set: &SetTenant) -> Result<Reply, Rejection
     let types = set.guaranteed.iter().flatten().chain(set.limit_by_type.iter().flatten());
     let types: Vec<&str> = types.map(|(name, _)| name.as_str()).collect();
     if let Some(bad) = types.iter().find(|name| !interning::is_slug(name)) {
-        return Err(invalid(format!("{:?} is no GPU type", crate::jobs::lease::clip(bad))));
+        return Err(invalid(format!("{:?} is no GPU type", crate::text::clip(bad))));
     }
     state.gpu_types_left(types.into_iter(), 0)?;
     check_place(state, known, parent)?;
@@ -208,7 +208,7 @@ fn check_name(what: &str, name: &str) -> Result<(), Rejection> {
     if interning::is_slug(name) {
         return Ok(());
     }
-    Err(invalid(format!("{what} {:?} must be 1 to 64 of a-z 0-9 . _ -", crate::jobs::lease::clip(name))))
+    Err(invalid(format!("{what} {:?} must be 1 to 64 of a-z 0-9 . _ -", crate::text::clip(name))))
 }
 
 /// The list that these names ask for: themselves; or, if each begins with + or -, the present ones with these added and
@@ -232,7 +232,7 @@ fn listed(
         match (sign, known) {
             ("+", None) => list.push(name.to_owned()),
             ("-", Some(at)) => drop(list.remove(at)),
-            ("-", None) => return Err(invalid(format!("{:?} is none of the {field}", crate::jobs::lease::clip(name)))),
+            ("-", None) => return Err(invalid(format!("{:?} is none of the {field}", crate::text::clip(name)))),
             _ => {}
         }
     }

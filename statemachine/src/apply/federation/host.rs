@@ -9,10 +9,11 @@ use crate::command::context::Ctx;
 use crate::command::{Reply, SubmitJob};
 use crate::federation::loans::{Intake, MAX_LOANS, Offer};
 use crate::id::*;
-use crate::jobs::lease::{Ruling, clip};
+use crate::jobs::lease::Ruling;
 use crate::jobs::transition::Trigger;
 use crate::record::*;
 use crate::state::State;
+use crate::text::clip;
 
 /// Results that are kept for one home, in case it is restored from a copy.
 const MAX_FILED_RESULTS: usize = 20_000;

@@ -5,10 +5,10 @@
 use crate::apply::interning::is_slug;
 use crate::command::{Code, Rejection, SubmitJob};
 use crate::federation::loans::MIN_RETURN_TIMEOUT_MS;
-use crate::jobs::lease::clip;
 use crate::record::FederationPolicy;
 use crate::spec::MAX_LIMIT_MS;
 use crate::state::State;
+use crate::text::clip;
 
 /// Data sets of one job.
 const MAX_DATA_SETS: usize = 16;

@@ -9,10 +9,11 @@ use crate::command::context::Ctx;
 use crate::event::Change;
 use crate::federation::loans::{Holdings, Lend, MAX_GUEST_ATTEMPTS, MAX_LOANS, MAX_OFFERS, Statement, TOKENS_PER_LOAN};
 use crate::id::*;
-use crate::jobs::lease::{MAX_ATTEMPT_ROWS, Ruling, clip};
+use crate::jobs::lease::{MAX_ATTEMPT_ROWS, Ruling};
 use crate::jobs::transition::Trigger;
 use crate::record::*;
 use crate::state::State;
+use crate::text::clip;
 
 pub(super) fn lend(state: &mut State, ctx: &mut Ctx<'_>, lends: &[Lend]) {
     for lend in lends.iter().take(MAX_OFFERS) {

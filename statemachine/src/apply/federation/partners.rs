@@ -12,9 +12,9 @@ use crate::command::context::{Ctx, DONE};
 use crate::command::{Code, Rejection, Reply, SetTenant};
 use crate::federation::{Federate, INVITATION_TTL_MS, MAX_ADDRESSES, MAX_PARTNERS};
 use crate::id::Token;
-use crate::jobs::lease::clip;
 use crate::record::{GuestKey, Hosting, Partner, PartnerEndpoints, PartnerInvitation};
 use crate::state::State;
+use crate::text::clip;
 
 const MAX_INVITATIONS: usize = 128;
 const MAX_ADDRESS_BYTES: usize = 300;

@@ -7,10 +7,11 @@
 //! Refuses INVALID_SPEC, NOT_FOUND, ALREADY_ENDED (all named tasks have ended), NOT_OWNER, CONFLICT while a restored
 //! cluster asks its partners, and LIMIT for too many ranges. A second cancel of tasks that still run is accepted and changes nothing.
 
-use super::{hold_tasks, ownership};
+use super::ownership;
 use crate::command::context::{Ctx, DONE};
 use crate::command::{Code, Rejection, Reply};
 use crate::id::*;
+use crate::jobs::array::pending::MAX_HELD_RANGES;
 use crate::jobs::array::ranges::{TaskNumberRange, between, common, has, joined, merged};
 use crate::jobs::view::ShownState;
 use crate::record::*;
@@ -48,7 +49,7 @@ pub(crate) fn apply(
     if open == Some(OpenTasks::Runs) {
         progress.stopping = joined(&progress.stopping, &begun);
     }
-    hold_tasks::check_ranges(id, &progress)?;
+    check_ranges(id, &progress)?;
     let kept = progress.cancelled.len().max(progress.stopping.len());
     if kept > MAX_CANCELLED_RANGES {
         let detail = format!(
@@ -193,6 +194,19 @@ impl State {
         });
         found
     }
+}
+
+/// Refuses a change after which the array would have to keep too many ranges.
+pub(super) fn check_ranges(id: JobId, progress: &Progress) -> Result<(), Rejection> {
+    let kept = progress.held_ranges();
+    if kept <= MAX_HELD_RANGES {
+        return Ok(());
+    }
+    let detail = format!(
+        "array {id} would have {kept} ranges of tasks that are or were held and have not started, the limit is \
+         {MAX_HELD_RANGES}: name neighbours of those, or the whole array"
+    );
+    Err(Rejection::new(Code::Limit, detail))
 }
 
 #[cfg(test)]

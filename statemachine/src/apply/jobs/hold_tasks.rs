@@ -10,9 +10,7 @@ use super::{cancel_tasks, ownership};
 use crate::command::context::{Ctx, DONE};
 use crate::command::{Code, Rejection, Reply};
 use crate::id::*;
-use crate::jobs::array::pending::MAX_HELD_RANGES;
 use crate::jobs::array::ranges::{common, without};
-use crate::record::*;
 use crate::state::State;
 
 pub(crate) fn apply(
@@ -40,7 +38,7 @@ pub(crate) fn apply(
         true => progress.hold(&tasks),
         false => progress.release(&tasks),
     }
-    check_ranges(id, &progress)?;
+    cancel_tasks::check_ranges(id, &progress)?;
     state.change_job(ctx, id, |state, _| {
         state.jobs.update(&id, |job| {
             job.value.holds.user &= !is_split;
@@ -48,17 +46,4 @@ pub(crate) fn apply(
         });
     });
     DONE
-}
-
-/// Refuses a change after which the array would have to keep too many ranges.
-pub(super) fn check_ranges(id: JobId, progress: &Progress) -> Result<(), Rejection> {
-    let kept = progress.held_ranges();
-    if kept <= MAX_HELD_RANGES {
-        return Ok(());
-    }
-    let detail = format!(
-        "array {id} would have {kept} ranges of tasks that are or were held and have not started, the limit is \
-         {MAX_HELD_RANGES}: name neighbours of those, or the whole array"
-    );
-    Err(Rejection::new(Code::Limit, detail))
 }

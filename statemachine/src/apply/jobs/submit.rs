@@ -136,7 +136,7 @@ fn check_machines(state: &State, shape: &Shape) -> Result<(), Rejection> {
     let names = selector.only.iter().map(|name| ("nodelist", name));
     let mut names = names.chain(selector.without.iter().map(|name| ("exclude", name)));
     names.find(|(_, name)| !state.index.node_by_name.contains_key(*name)).map_or(Ok(()), |(field, name)| {
-        let detail = format!("shape.{field} names {:?}, there is no such node", crate::jobs::lease::clip(name));
+        let detail = format!("shape.{field} names {:?}, there is no such node", crate::text::clip(name));
         Err(Rejection::new(Code::NotFound, detail))
     })
 }
@@ -336,12 +336,12 @@ fn check_gpu_types(wrong: &mut FieldErrors, spec: &JobSpec, gpu_types: &[String]
         if !interning::is_slug(name) {
             wrong.push(format!(
                 "gpu_types[{place}] is {:?}, must be 1 to {} of a-z 0-9 . _ -",
-                crate::jobs::lease::clip(name),
+                crate::text::clip(name),
                 interning::MAX_GPU_TYPE_BYTES
             ));
         }
         if gpu_types[..place].contains(name) {
-            wrong.push(format!("gpu_types names {:?} twice", crate::jobs::lease::clip(name)));
+            wrong.push(format!("gpu_types names {:?} twice", crate::text::clip(name)));
         }
     }
 }
@@ -423,7 +423,7 @@ fn check_labels(wrong: &mut FieldErrors, labels: &BTreeMap<String, String>, sett
     for (key, value) in labels {
         wrong.text("a label's key", key, settings.label_bytes);
         if value.len() > settings.label_bytes as usize {
-            let (key, limit) = (crate::jobs::lease::clip(key), settings.label_bytes);
+            let (key, limit) = (crate::text::clip(key), settings.label_bytes);
             wrong.push(format!("label {key:?} has a value of {} bytes, the limit is {limit}", value.len()));
         }
     }
@@ -470,7 +470,7 @@ fn check_body(wrong: &mut FieldErrors, body: &Body, settings: &Settings) {
         wrong.push("argv, env or cwd has a NUL byte, no process can take one".into());
     }
     if let Some(key) = body.env.keys().find(|key| key.is_empty() || key.contains('=')) {
-        let key = crate::jobs::lease::clip(key);
+        let key = crate::text::clip(key);
         wrong.push(format!("env has the name {key:?}, must be non-empty and without '='"));
     }
 }

@@ -59,7 +59,7 @@ pub(crate) fn acquire(state: &mut State, ctx: &mut Ctx<'_>, id: SessionId, name:
 pub(crate) fn unlock(state: &mut State, ctx: &mut Ctx<'_>, id: SessionId, name: &str) -> Result<Reply, Rejection> {
     let session = state.sessions.get(&id).ok_or_else(|| unknown_session(id))?;
     if !session.locks.iter().any(|held| held == name) {
-        let detail = format!("session {id} neither holds nor waits for lock {:?}", crate::jobs::lease::clip(name));
+        let detail = format!("session {id} neither holds nor waits for lock {:?}", crate::text::clip(name));
         return Err(Rejection::new(Code::LockNotHeld, detail));
     }
     state.sessions.update(&id, |session| session.locks.retain(|held| held != name));

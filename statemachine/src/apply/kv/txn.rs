@@ -8,9 +8,10 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use crate::command::context::{Ctx, unknown_session};
+use crate::command::txn::{KeyOp, Txn, TxnReply};
 use crate::command::{Code, Rejection, Reply};
 use crate::id::SessionId;
-use crate::keyspace::user_keys::{KeyOp, MAX_KEYS, MAX_TOTAL_BYTES, Txn, TxnReply, USER_PREFIX, size};
+use crate::keyspace::user_keys::{MAX_KEYS, MAX_TOTAL_BYTES, USER_PREFIX, size};
 use crate::keyspace::{KeyRange, Kv};
 use crate::record::UserKey;
 use crate::state::State;
@@ -57,7 +58,7 @@ fn check(state: &State, ops: &[KeyOp]) -> Result<(), Rejection> {
             KeyOp::Delete(_) => {}
             KeyOp::Put { key, value, session } => {
                 if is_deleted(key) || !written.insert(key) {
-                    let detail = format!("key {:?} would change twice at once", crate::jobs::lease::clip(key));
+                    let detail = format!("key {:?} would change twice at once", crate::text::clip(key));
                     return Err(Rejection::new(Code::InvalidSpec, detail));
                 }
                 check_put(state, key, value.as_ref(), *session)?;

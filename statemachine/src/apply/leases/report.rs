@@ -11,10 +11,11 @@ use planted::{Bug, planted};
 use crate::command::context::Ctx;
 use crate::command::*;
 use crate::id::*;
-use crate::jobs::lease::{Ruling, clip};
+use crate::jobs::lease::Ruling;
 use crate::jobs::retry::jitter;
 use crate::record::*;
 use crate::state::State;
+use crate::text::clip;
 
 /// Items of one command; bounds its work and its events.
 const MAX_ITEMS: usize = 4_096;

@@ -6,9 +6,10 @@
 use crate::command::context::{Ctx, DONE, unknown_node};
 use crate::command::{Code, NodeOut, Rejection, Reply};
 use crate::id::*;
-use crate::jobs::lease::{Ruling, clip};
+use crate::jobs::lease::Ruling;
 use crate::record::*;
 use crate::state::{State, Timer, TimerKind};
+use crate::text::clip;
 
 /// Longest time until jobs on a drained node are preempted: a month.
 const MAX_EVICTION_DELAY_MS: u64 = 31 * 24 * 3_600_000;

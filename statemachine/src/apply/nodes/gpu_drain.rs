@@ -9,10 +9,10 @@ use super::gpu_health::RELEASED;
 use crate::command::context::{Ctx, DONE, unknown_node};
 use crate::command::{Code, Rejection, Reply};
 use crate::id::*;
-use crate::jobs::lease::clip;
 use crate::nodes::fit::MAX_GPUS;
 use crate::record::*;
 use crate::state::State;
+use crate::text::clip;
 
 pub(crate) fn apply(
     state: &mut State,

@@ -5,9 +5,10 @@
 
 use crate::command::context::{Ctx, DONE};
 use crate::command::{Code, GpuHealthChange, Rejection, Reply};
-use crate::jobs::lease::{Ruling, clip};
+use crate::jobs::lease::Ruling;
 use crate::record::*;
 use crate::state::State;
+use crate::text::clip;
 
 /// The reason text of a GPU that an operator returned to service.
 pub const RELEASED: &str = "released by an operator";

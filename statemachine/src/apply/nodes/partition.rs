@@ -17,7 +17,7 @@ pub(crate) fn set(state: &mut State, name: &str, partition: Option<&Partition>) 
     let Some(partition) = partition else {
         return match partitions.remove(name) {
             Some(_) => DONE,
-            None => refuse(Code::NotFound, format!("there is no partition {:?}", crate::jobs::lease::clip(name))),
+            None => refuse(Code::NotFound, format!("there is no partition {:?}", crate::text::clip(name))),
         };
     };
     if !is_slug(name) {

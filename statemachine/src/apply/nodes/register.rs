@@ -371,7 +371,7 @@ impl Slots {
                 mem_mib: facts.mem_mib,
                 numa: facts.numa,
                 health: kept.as_ref().map_or(facts.health, |old| old.health),
-                reason: crate::jobs::lease::clip(kept.as_ref().map_or(&facts.reason, |old| &old.reason)),
+                reason: crate::text::clip(kept.as_ref().map_or(&facts.reason, |old| &old.reason)),
                 xid: kept.as_ref().map_or(0, |old| old.xid),
             },
         });

@@ -11,10 +11,11 @@ use crate::apply::interning;
 use crate::command::context::{Ctx, DONE};
 use crate::command::{Code, CreateReservation, Machines, Rejection, Reply};
 use crate::id::*;
-use crate::jobs::lease::{Ruling, clip};
+use crate::jobs::lease::Ruling;
 use crate::record::*;
 use crate::spec::JobSpec;
 use crate::state::State;
+use crate::text::clip;
 
 /// Reservations that have not ended.
 const MAX_RESERVATIONS: usize = 1_000;

@@ -20,7 +20,7 @@ use crate::id::*;
 use crate::jobs::lease::Ruling;
 use crate::record::*;
 use crate::state::State;
-use crate::state::invariants::{Violation, must};
+use crate::state::violation::{Violation, must};
 
 /// Nodes that joined after the backup can't be awaited by name. They get this long to report before results are committed.
 const MIN_DURATION_MS: u64 = 10_000;

@@ -4,7 +4,7 @@ use super::{MAX_GUEST_ATTEMPTS, TOKENS_PER_LOAN};
 use crate::id::*;
 use crate::record::Job;
 use crate::state::State;
-use crate::state::invariants::{Violation, must};
+use crate::state::violation::{Violation, must};
 
 impl State {
     /// The right to run is here or in one open loan, whose tokens no other attempt has.

@@ -3,9 +3,10 @@
 use planted::{Bug, planted};
 use serde::{Deserialize, Serialize};
 
+use super::outcome::TaskOutcome;
 use crate::encoding::extension::Extension;
 use crate::id::*;
-use crate::record::{Array, ArrayRole, Element, JobSpec, Lending, Origin, Progress, Recovered, SpecChange};
+use crate::record::{Array, ArrayRole, Element, JobSpec, Lending, Loan, Origin, Progress, Recovered, SpecChange};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
@@ -99,6 +100,29 @@ impl Job {
             _ => None,
         }
     }
+
+    pub fn lending(&self) -> Option<&Lending> {
+        self.rare.as_ref()?.lending.as_deref()
+    }
+
+    pub(crate) fn lending_mut(&mut self) -> &mut Lending {
+        self.rare.get_or_insert_default().lending.get_or_insert_default()
+    }
+
+    /// The open one.
+    pub fn loan(&self) -> Option<&Loan> {
+        self.lending()?.loan.as_ref()
+    }
+
+    /// Set if the job is a partner's guest.
+    pub fn origin(&self) -> Option<&Origin> {
+        self.rare.as_ref()?.origin.as_deref()
+    }
+
+    /// The last change of the job's spec, if there was one.
+    pub fn changed(&self) -> Option<SpecChange> {
+        self.rare.as_ref()?.changed
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -170,25 +194,4 @@ pub struct JobEnd {
     pub outcome: TaskOutcome,
     pub clock_ms: u64,
     pub wall_ms: i64,
-}
-
-/// How a task ended. The order matters: a job's outcome is the first of these that occurs among its tasks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum TaskOutcome {
-    Failed,
-    TimedOut,
-    Cancelled,
-    Skipped,
-    Succeeded,
-}
-
-impl TaskOutcome {
-    /// In the order of a job's outcome.
-    pub const ALL: [TaskOutcome; 5] = [
-        TaskOutcome::Failed,
-        TaskOutcome::TimedOut,
-        TaskOutcome::Cancelled,
-        TaskOutcome::Skipped,
-        TaskOutcome::Succeeded,
-    ];
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use super::outcome::VerdictKind;
 use crate::encoding::extension::Extension;
 use crate::id::*;
 use crate::record::{Amounts, Devices, Exit};
@@ -155,42 +156,6 @@ pub struct Verdict {
     /// Another attempt would end the same way, so there is none.
     #[serde(with = "Extension::<12>")]
     pub in_vain: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum VerdictKind {
-    Succeeded,
-    Failed,
-    TimedOut,
-    Cancelled,
-    Lost,
-    /// The launch failed by the job's fault: uses up a retry like a failure.
-    LaunchJob,
-    /// The launch failed by a node's fault, or not every part started in time: excused.
-    LaunchNode,
-    GpuFault,
-    Preempted,
-}
-
-impl VerdictKind {
-    /// A machine or one of its GPUs failed under the attempt.
-    pub fn is_of_machine(self) -> bool {
-        matches!(self, VerdictKind::Lost | VerdictKind::GpuFault)
-    }
-
-    pub fn name(self) -> &'static str {
-        match self {
-            VerdictKind::Succeeded => "SUCCEEDED",
-            VerdictKind::Failed => "FAILED",
-            VerdictKind::TimedOut => "TIMED_OUT",
-            VerdictKind::Cancelled => "CANCELLED",
-            VerdictKind::Lost => "LOST",
-            VerdictKind::LaunchJob => "LAUNCH_FAILED",
-            VerdictKind::LaunchNode => "LAUNCH_FAILED_BY_NODE",
-            VerdictKind::GpuFault => "GPU_FAULT",
-            VerdictKind::Preempted => "PREEMPTED",
-        }
-    }
 }
 
 /// A lease's share on one node.

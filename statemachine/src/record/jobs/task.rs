@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
+use super::outcome::{EndCause, Exit};
 use crate::encoding::extension::Extension;
 use crate::id::*;
 use crate::record::{Consumption, GuestLocation, TaskOutcome, VerdictKind, Versioned};
@@ -143,34 +144,4 @@ pub struct TaskResult {
     pub wall_ms: i64,
     /// What ended the task before it could start, unless a user did; or what made its last attempt fail.
     pub cause: Option<EndCause>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum EndCause {
-    /// The job could not meet its deadline any more.
-    Deadline,
-    /// This parent did not end as the job required.
-    Parent(JobId),
-    /// A rank needed more memory than the job asked for.
-    OutOfMemory,
-}
-
-/// How a process ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Exit {
-    /// 0 if a signal ended the process.
-    pub code: i32,
-    /// 0 = none.
-    pub signal: u8,
-}
-
-impl Exit {
-    pub fn ok(self) -> bool {
-        self.code == 0 && self.signal == 0
-    }
-
-    /// As a shell shows it: the exit code, or 128 + signal.
-    pub fn shell_code(self) -> u8 {
-        if self.signal > 0 { 128u8.saturating_add(self.signal) } else { (self.code & 0xff) as u8 }
-    }
 }

@@ -2,10 +2,10 @@
 
 use super::*;
 use crate::auth::rbac::CreateToken;
-use crate::command::invitation::{Accept, Invite};
+use crate::command::txn::{Compare, KeyOp, Operand, Relation, Txn};
+use crate::command::{Accept, Invite};
 use crate::federation::Federate;
 use crate::keyspace::KeyRange;
-use crate::keyspace::user_keys::{Compare, KeyOp, Operand, Relation, Txn};
 
 /// Names the samples of a command. A new command needs an arm here, and a sample below.
 pub(super) fn name(command: &Command) -> &'static str {

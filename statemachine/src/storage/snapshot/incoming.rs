@@ -7,8 +7,9 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use super::super::error::{ErrorContext, StorageError};
+use super::history_files::HistoryFiles;
 use super::manifest::{MANIFEST, Manifest, is_file_name, is_history};
-use super::{HistoryFiles, Snapshot, SnapshotId};
+use super::{Snapshot, SnapshotId};
 
 /// Largest manifest in bytes: ten years of history, with an entry for each hour, need 10 MiB.
 const MAX_MANIFEST_BYTES: usize = 16 << 20;

@@ -12,6 +12,7 @@ use super::super::blocks::FileDigest;
 use super::super::error::{ErrorContext, StorageError};
 use crate::record::LogPosition;
 use crate::state::State;
+use crate::text::hex;
 
 /// This file makes a directory a snapshot.
 pub const MANIFEST: &str = "MANIFEST";
@@ -110,8 +111,4 @@ pub(super) fn is_file_name(name: &str) -> bool {
 
 pub(super) fn is_history(name: &str) -> bool {
     name.starts_with("history-")
-}
-
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -26,18 +26,18 @@ use planted::{Bug, planted};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-pub(crate) use self::manifest::hex;
 use super::blocks;
 use super::codec::{self, CodecError, StoredKey, Tag};
 use super::error::{Cause, ErrorContext, StorageError};
-use super::history::{EachHistoryRow, HistoryKey};
+use super::history::EachHistoryRow;
+use super::history_format::HistoryKey;
 use super::rows;
 use super::sled_store::sync_dir;
 use crate::event::Event;
 use crate::id::Token;
 use crate::record::LogPosition;
 use crate::state::State;
-use history_files::HistoryFiles;
+use crate::text::hex;
 
 /// Snapshots kept; a newer one removes the oldest.
 pub const MAX_SNAPSHOTS: usize = 2;

@@ -7,13 +7,14 @@ use super::super::blocks::BlockWriter;
 use super::super::codec::{self, StoredKey, Tag};
 use super::super::error::{Cause, ErrorContext, StorageError};
 use super::super::events::EventKey;
-use super::super::history::HistoryKey;
 use super::super::image::StateImage;
 use super::super::rows;
+use super::history_files::HistoryFiles;
 use super::manifest::{FileEntry, Manifest};
-use super::{HistoryFiles, Snapshot, SnapshotId};
+use super::{Snapshot, SnapshotId};
 use crate::record::{Bucket, HistoryRow};
 use crate::state::State;
+use crate::storage::history_format::HistoryKey;
 
 /// Writes a snapshot of `state` (a clone of the applied one) below `snapshots` and removes all but the newest two. The
 /// history rows come from the image, which may be ahead of the state, but not behind it.

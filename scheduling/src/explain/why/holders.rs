@@ -1,0 +1,225 @@
+//! Finds the jobs that hold the resources for which a task waits.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use statemachine::command::TaskPlacement;
+use statemachine::nodes::fit;
+use statemachine::record::{Counts, Job, Lease, Part};
+use statemachine::spec::Shape;
+use statemachine::tenants::quota::{QuotaHit, Resource};
+use statemachine::{JobId, NodeId, State, TaskKey, Token};
+
+use crate::explain::reason::{ClosestNode, Reason, is_never};
+use crate::explain::start_estimate::TaskForecast;
+use crate::placement::allocations::{self, reported_end_ms};
+use crate::plan::outcome::PlannedStart;
+
+/// Most holders that are named, the largest first.
+pub(super) const MAX_LISTED_HOLDERS: usize = 16;
+
+/// A part of a job that has what the task waits for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Holder {
+    pub job: JobId,
+    pub node: NodeId,
+    pub gpus: u32,
+    pub cores: u32,
+    pub mem_mib: u64,
+    /// Other devices, and of the license that the task lacks.
+    pub devices: Counts,
+    /// Cluster time at which the job ends at the latest; `None` = it has no time limit, or is overdue.
+    pub ends_ms: Option<u64>,
+    /// The job does not run yet: machines are kept for it, or it starts now.
+    pub waits: bool,
+}
+
+/// The parts that must end before the task's start. If that is unknown, those on the machine that comes nearest, or
+/// those of the tenant whose limit binds.
+pub(super) fn holders(
+    (state, unheard): (&State, &BTreeSet<NodeId>),
+    (task, job): (TaskKey, &Job),
+    look: &TaskForecast,
+    reason: &Reason,
+) -> Vec<Holder> {
+    if look.placed.is_some() {
+        return Vec::new();
+    }
+    let mut holders: Vec<Holder> = match (reason, nearest(reason)) {
+        (Reason::Quota { hit, .. }, _) if is_never(hit) => Vec::new(),
+        (Reason::Quota { hit, .. }, _) => of_tenant((state, unheard), hit),
+        (Reason::LicensesBusy { name, .. }, _) => of_license((state, unheard), name),
+        (_, nearest) => {
+            let named = nearest.and_then(|best| state.index.node_by_name.get(&best.node)).copied();
+            let of_start: Vec<NodeId> = look.parts().iter().map(|part| part.node).collect();
+            let nodes = if of_start.is_empty() { named.into_iter().collect() } else { of_start };
+            let start_ms = look.start.as_ref().map_or(u64::MAX, |start| start.start_ms);
+            let shape = state.smallest_layout(&job.spec);
+            let running =
+                nodes.iter().flat_map(|node| on_node((state, unheard), *node, start_ms, (task, &shape, look)));
+            let mut found: Vec<Holder> = running.collect();
+            found.extend(look.before.iter().flat_map(starting).filter(|holder| nodes.contains(&holder.node)));
+            found.extend(ahead(state, look, reason, &nodes));
+            found
+        }
+    };
+    let first = match reason {
+        Reason::Reserved { job, .. } => Some(*job),
+        Reason::LicensesBusy { kept_for, .. } => *kept_for,
+        _ => None,
+    };
+    if let Some(job) = first {
+        holders.retain(|holder| holder.waits);
+        holders.push(Holder {
+            job,
+            node: NodeId(0),
+            gpus: 0,
+            cores: 0,
+            mem_mib: 0,
+            devices: Counts::new(),
+            ends_ms: None,
+            waits: true,
+        });
+    }
+    holders.sort_by_key(|holder| (Reverse(holder.gpus), holder.job, holder.node));
+    holders
+}
+
+fn nearest(reason: &Reason) -> Option<&ClosestNode> {
+    match reason {
+        Reason::GpusBusy { best, .. }
+        | Reason::DevicesBusy { best, .. }
+        | Reason::CoresBusy { best, .. }
+        | Reason::MemBusy { best, .. }
+        | Reason::Bandwidth { best, .. } => Some(best),
+        _ => None,
+    }
+}
+
+/// The parts on a machine that must end for the task, of those that end by `start_ms` or at an unknown time. Those of
+/// unknown ends are left out first, then the last to end. Where it is not GPUs, cores or memory that the task lacks, all
+/// are named.
+fn on_node(
+    (state, unheard): (&State, &BTreeSet<NodeId>),
+    id: NodeId,
+    start_ms: u64,
+    (task, shape, look): (TaskKey, &Shape, &TaskForecast),
+) -> Vec<Holder> {
+    let tokens = state.allocs.get(&id).map(|alloc| alloc.leases.as_slice()).unwrap_or_default();
+    let lease = |token: &Token| Some((*token, &state.leases.get(token)?.value));
+    let end_ms = |lease: &Lease| reported_end_ms(state, unheard, lease);
+    let by_then = |lease: &Lease| end_ms(lease).is_none_or(|end| end <= start_ms);
+    let mut ending: Vec<(Token, &Lease)> =
+        tokens.iter().filter_map(lease).filter(|(_, lease)| by_then(lease)).collect();
+    ending.sort_by_key(|(token, lease)| Reverse((end_ms(lease).unwrap_or(u64::MAX), *token)));
+    let first = look.before.iter().flat_map(|place| &place.parts).filter(|part| part.node == id);
+    let fits = |leaving: &[Token]| {
+        let (node, alloc) = (state.nodes.get(&id), state.free_after(id, leaving, task));
+        node.zip(alloc).is_some_and(|(node, mut alloc)| {
+            first.clone().for_each(|part| allocations::take(&mut alloc, part));
+            fit::room_for(&node.value, &alloc, shape).is_ok()
+        })
+    };
+    // Attempts that were decided count as gone there, so these stay in any case.
+    let is_decided = |lease: &Lease| lease.verdict.is_some();
+    let mut needed: Vec<Token> = ending.iter().map(|(token, _)| *token).collect();
+    if fits(&needed) && (!fits(&[]) || ending.iter().any(|(_, lease)| is_decided(lease))) {
+        for (token, _) in ending.iter().filter(|(_, lease)| !is_decided(lease)) {
+            let others: Vec<Token> = needed.iter().copied().filter(|other| other != token).collect();
+            if fits(&others) {
+                needed = others;
+            }
+        }
+    }
+    let needed = ending.into_iter().filter(|(token, _)| needed.contains(token));
+    needed.flat_map(|(_, lease)| of_lease((state, unheard), lease)).filter(|holder| holder.node == id).collect()
+}
+
+pub(super) fn of_lease((state, unheard): (&State, &BTreeSet<NodeId>), lease: &Lease) -> Vec<Holder> {
+    let ends_ms = reported_end_ms(state, unheard, lease);
+    let part = |part: &Part| Holder {
+        job: lease.task.job,
+        node: part.node,
+        gpus: part.gpus.count_ones(),
+        cores: fit::cores_of(&part.cores_by_numa),
+        mem_mib: part.mem_mib,
+        devices: part.devices.counts(),
+        ends_ms,
+        waits: false,
+    };
+    lease.parts.iter().map(part).collect()
+}
+
+/// The parts of a job that the plan starts before this one.
+fn starting(place: &TaskPlacement) -> impl Iterator<Item = Holder> + '_ {
+    place.parts.iter().map(|part| Holder {
+        job: place.task.job,
+        node: part.node,
+        gpus: part.gpu_order.len() as u32,
+        cores: fit::cores_of(&part.cores_by_numa),
+        mem_mib: part.mem_mib,
+        devices: part.devices.counts(),
+        ends_ms: None,
+        waits: true,
+    })
+}
+
+/// Of the jobs that wait and go first on these machines, the one that leaves them last.
+fn ahead(state: &State, look: &TaskForecast, reason: &Reason, nodes: &[NodeId]) -> Option<Holder> {
+    if !reason.ends_with_time() || matches!(reason, Reason::Reserved { .. }) {
+        return None;
+    }
+    let start_ms = look.start.as_ref().and_then(PlannedStart::known_start_ms).unwrap_or(u64::MAX);
+    let end_ms = |first: &PlannedStart| {
+        length_ms(state, first.task.job).map_or(u64::MAX, |length_ms| first.start_ms.saturating_add(length_ms))
+    };
+    let is_here = |first: &PlannedStart| first.parts.iter().any(|part| nodes.contains(&part.node));
+    let firsts = look.later.values().filter(|first| end_ms(first) <= start_ms && is_here(first));
+    let last = firsts.max_by_key(|first| (end_ms(first), Reverse(first.task)))?;
+    Some(Holder {
+        job: last.task.job,
+        node: NodeId(0),
+        gpus: last.parts.iter().map(|part| part.gpu_order.len() as u32).sum(),
+        cores: last.parts.iter().map(|part| fit::cores_of(&part.cores_by_numa)).sum(),
+        mem_mib: last.parts.iter().map(|part| part.mem_mib).sum(),
+        devices: Counts::new(),
+        ends_ms: None,
+        waits: true,
+    })
+}
+
+/// Of the running jobs the one that ends last, without those that will make room.
+pub(super) fn last_to_end(state: &State, look: &TaskForecast, holders: &[Holder]) -> Option<JobId> {
+    let victims = look.start.iter().flat_map(|start| &start.victims).filter_map(|token| state.leases.get(token));
+    let victims: BTreeSet<JobId> = victims.map(|lease| lease.value.task.job).collect();
+    let running = holders.iter().filter(|holder| !holder.waits && !victims.contains(&holder.job));
+    running.max_by_key(|holder| (holder.ends_ms.unwrap_or(u64::MAX), Reverse(holder.job))).map(|holder| holder.job)
+}
+
+/// How long a job holds its machines at most; `None` = it has no time limit.
+pub(super) fn length_ms(state: &State, job: JobId) -> Option<u64> {
+    state.jobs.get(&job)?.value.spec.length_ms()
+}
+
+fn of_tenant((state, unheard): (&State, &BTreeSet<NodeId>), hit: &QuotaHit) -> Vec<Holder> {
+    let belongs = |job: JobId| {
+        let tenant = state.jobs.get(&job).map(|job| job.value.tenant);
+        tenant.is_some_and(|tenant| state.tenant_chain(tenant).any(|(id, _)| id == hit.tenant))
+    };
+    let counts = |lease: &Lease| match hit.what {
+        Resource::Gpus => !lease.amounts.gpus.is_empty(),
+        Resource::GpusOf(gpu_type) => lease.amounts.of_type(gpu_type) > 0,
+        Resource::Cores | Resource::MemMib => true,
+    };
+    let leases = state.leases.iter().filter(|(_, lease)| counts(&lease.value) && belongs(lease.value.task.job));
+    leases.flat_map(|(_, lease)| of_lease((state, unheard), &lease.value)).collect()
+}
+
+/// The jobs that hold the license, each with how many.
+fn of_license((state, unheard): (&State, &BTreeSet<NodeId>), name: &str) -> Vec<Holder> {
+    let holder = |(token, count): (Token, u32)| {
+        let first = of_lease((state, unheard), &state.leases.get(&token)?.value).into_iter().next()?;
+        Some(Holder { devices: [(name.to_owned(), count)].into(), ..first })
+    };
+    state.license_holders(name).filter_map(holder).collect()
+}

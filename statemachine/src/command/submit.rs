@@ -1,0 +1,26 @@
+//! The payload of a job submission.
+
+use serde::{Deserialize, Serialize};
+
+use crate::record::Body;
+use crate::record::spec::{JobSpec, Retry};
+
+/// A submission, with names as the client gave them; `apply` interns tenant, queue and GPU types.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SubmitJob {
+    pub tenant: String,
+    pub queue: String,
+    /// GPU types by slug; `apply` fills the spec's own `gpu_types`, which is empty here.
+    pub gpu_types: Vec<String>,
+    pub spec: JobSpec,
+    pub body: Body,
+    /// The job waits until it is released.
+    pub hold: bool,
+    /// A named priority, whose value replaces the spec's; empty = none.
+    pub priority_class: String,
+}
+
+/// Retries of `ares submit` by default; `run`, `dev` and the Slurm commands use none.
+pub fn default_retry() -> Retry {
+    Retry { max: 3, initial_ms: 1_000, mult_milli: 2_000, max_ms: 300_000, on_exit: [].into() }
+}

@@ -1,0 +1,36 @@
+//! A key-value pair with its revisions.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::id::*;
+use crate::record::*;
+
+/// A key with its value and revisions.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Kv {
+    pub key: String,
+    /// JSON, unless a client wrote it.
+    pub value: Bytes,
+    pub create_rev: Revision,
+    pub mod_rev: Revision,
+    /// Changes since the key was created; 1 for a new one.
+    pub version: u32,
+    /// With this session a client's own key ends; 0 = with none.
+    pub session: SessionId,
+}
+
+impl Kv {
+    pub(crate) fn from_user_key(key: String, record: &Versioned<UserKey>) -> Self {
+        let (create_rev, mod_rev, version) = life_of(record);
+        let UserKey { value, session } = record.value.clone();
+        Self { key, value, create_rev, mod_rev, version, session }
+    }
+}
+
+/// Create revision, last revision, version.
+pub(super) type KeyRevisions = (Revision, Revision, u32);
+
+pub(super) fn life_of<T>(record: &Versioned<T>) -> KeyRevisions {
+    (record.create_rev, record.mod_rev, record.version)
+}
