@@ -2,6 +2,10 @@
 //!
 //! Functions over an immutable view of the state. No clock, no IO, no randomness; floats only while a bandwidth table
 //! is built. What is allowed at all (`fit`) is decided once, in `statemachine`, and imported here.
+//!
+//! A cycle takes pending jobs in the order of `queue`. For each, `placement` finds nodes and `topology` picks their
+//! GPUs. If the job does not fit, `preemption` looks for victims and `backfill` reserves a later start. `explain`
+//! reports why a job is pending, and `spillover` decides when it moves to a partner cluster.
 
 #![forbid(unsafe_code)]
 

@@ -24,7 +24,7 @@ const PARTNERS_TO_QUERY: usize = 2;
 const MAX_JOBS_PER_ROUND: usize = 4_096;
 /// Jobs that are offered at a time where no count of free GPUs tells how many fit.
 const DEFAULT_OFFER_BATCH: usize = 8;
-/// For the estimates of one outlook.
+/// For the estimates of one forecast.
 const MAX_ESTIMATE_STEPS: u64 = 400_000;
 
 /// A partner that is heard and takes guests, by its last summary.
@@ -66,7 +66,7 @@ pub struct SpilloverGroup {
     gains_within_ms: Option<u64>,
 }
 
-/// Where the first jobs of a party go.
+/// Where the first jobs of a group go.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SpilloverChoice {
     pub partner: String,
@@ -83,7 +83,7 @@ pub fn outlook(state: &State, cache: &mut Cache, unheard: &BTreeSet<NodeId>) -> 
     Forecast::new(state, cache, unheard, MAX_ESTIMATE_STEPS)
 }
 
-/// Without an outlook of this state only jobs leave that may not run here.
+/// Without a forecast of this state only jobs leave that may not run here.
 pub fn spillover_groups(
     state: &State,
     outlook: Option<&Forecast>,

@@ -89,8 +89,8 @@ impl RequestId {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct GpuUuid(pub [u8; 16]);
 
-/// By what a secure cluster knows a machine: a hash of the key behind its certificate, or of what a replica's certificate
-/// names.
+/// By what a secure cluster knows a machine: a hash of the key behind its certificate, or of what a replica's
+/// certificate names.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct MachineKey(pub [u8; 32]);
 

@@ -2,7 +2,8 @@
 //!
 //! The leader puts clients' commands into entries of the Raft log ([`command::Entry`]). Each replica applies them in
 //! log order with [`State::apply`] and so reaches the same [`State`]: `record` holds its records, `apply` has one file
-//! per command, `keyspace` shows it as etcd-like keys, and `storage` keeps it on disk.
+//! per command, `keyspace` shows it as etcd-like keys, and `storage` keeps it on disk. Rules that several commands or
+//! the planner share are in `jobs`, `nodes`, `tenants`, `auth` and `federation`.
 //!
 //! Only `storage` does I/O. Time and randomness come with each entry, never from the replica itself.
 

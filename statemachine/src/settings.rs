@@ -17,7 +17,7 @@ pub const UNLIMITED_LEASE_TTL_MS: u64 = 36_525 * 24 * 3_600_000;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Planning {
     pub order: OrderBy,
-    /// Waiting tasks per pool of GPUs that get a planned start, at most `RESERVATIONS`; 0 = none.
+    /// Waiting tasks per pool of GPUs that get a planned start, at most `MAX_PLANNED_STARTS`; 0 = none.
     pub reservations: u32,
     /// A task that was submitted this long ago goes before younger ones of its tenant; 0 = never.
     pub aged_after_ms: u64,

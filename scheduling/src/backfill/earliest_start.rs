@@ -1,5 +1,6 @@
 //! Finds the earliest start of a task that has no room now: the first time at which enough machines have room for the
-//! whole gang, by the time limits of running jobs, by what is kept for other tasks, and by what `owed` leaves to it.
+//! whole gang, by the time limits of running jobs, by what is kept for other tasks, and by what `guaranteed_demand`
+//! leaves to it.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +33,7 @@ pub(crate) struct FutureStart {
 /// runs.
 type StartQuery<'a> = (&'a Shape, Option<u64>, Option<u64>);
 
-/// Most reservations before which a gang is tried to fit: each may cost a look at every machine.
+/// Maximum number of reservations before which a gang is tried to fit: each may cost a look at every machine.
 const MAX_HORIZONS: usize = 4;
 
 /// What is found so far.
@@ -56,8 +57,8 @@ impl<'a> StartSearch<'a> {
         self.first_ms = self.first_ms.into_iter().chain(coming.start_ms(needed)).min();
     }
 
-    /// Whether the tenants that go first keep what they are due if the job has a part on this machine, where these parts
-    /// have ended. `now` and `then` are what is free there at present and then.
+    /// Whether the tenants that go first keep what they are due if the job has a part on this machine, where these
+    /// parts have ended. `now` and `then` are what is free there at present and then.
     fn leaves_enough(
         &mut self,
         shape: &Shape,
@@ -144,8 +145,8 @@ pub(crate) fn earliest(
     before.filter(is_known).or(start)
 }
 
-/// The earliest start at which a gang's machines stay free up to its horizon, and a single machine for as long as the job
-/// may run.
+/// The earliest start at which a gang's machines stay free up to its horizon, and a single machine for as long as the
+/// job may run.
 fn earliest_before(
     machines: &Machines<'_>,
     (cache, prospects): (&mut Cache, &mut GpuAvailability),
@@ -194,8 +195,8 @@ fn earliest_before(
 }
 
 /// Until when a machine must have room. The machines of a gang are free at different times, and it starts with the
-/// last: so each must stay free up to the horizon. Without one, and on a single machine, there must be room for as long as
-/// the job may run; it is checked again once the start is known.
+/// last: so each must stay free up to the horizon. Without one, and on a single machine, there must be room for as long
+/// as the job may run; it is checked again once the start is known.
 fn room_until((shape, length_ms, horizon_ms): StartQuery<'_>, at_ms: u64) -> u64 {
     let length_ms = length_ms.filter(|_| shape.nodes == 1 || horizon_ms.is_none());
     length_ms.map_or(horizon_ms.unwrap_or(u64::MAX), |length| at_ms.saturating_add(length))

@@ -24,8 +24,8 @@ struct AvailableNodes {
 }
 
 impl GpuAvailability {
-    /// The machines that can have the shape's GPUs, the earliest first, and of equals the oldest. `few`: the job may use no
-    /// others. Adds the cost to `steps`.
+    /// The machines that can have the shape's GPUs, the earliest first, and of equals the oldest. `few`: the job may
+    /// use no others. Adds the cost to `steps`.
     pub fn for_shape(
         &mut self,
         machines: &Machines<'_>,

@@ -1,9 +1,11 @@
-//! Room within a tenant's guarantee for its first job. At its guarantee a tenant gets each GPU back that it frees, and its small
-//! jobs would take these for ever: a larger one before them would never be within the guarantee, and behind other tenants no
-//! machines are kept for it. So the jobs behind it wait until it is within; it then ends jobs that borrow.
+//! Room within a tenant's guarantee for its first job. At its guarantee a tenant gets each GPU back that it frees, and
+//! its small jobs would take these for ever: a larger one before them would never be within the guarantee, and behind
+//! other tenants no machines are kept for it. So the jobs behind it wait until it is within; it then ends jobs that
+//! borrow.
 //!
-//! A first job that is within the guarantee stays so if its start rests on that: one later GPU would take its right to end others.
-//! So does a job while others make room for it: a later one would be the older attempt, and it would count as borrowing.
+//! A first job that is within the guarantee stays so if its start rests on that: one later GPU would take its right to
+//! end others. So does a job while others make room for it: a later one would be the older attempt, and it would count
+//! as borrowing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -99,7 +101,8 @@ impl HeadJob {
         Self { job, within_ms, start_ms: Some(within_ms), spare }
     }
 
-    /// For a job that is within it, if others are to end for its planned start, or if a machine has just failed under it.
+    /// For a job that is within it, if others are to end for its planned start, or if a machine has just failed under
+    /// it.
     pub(crate) fn staying(
         state: &State,
         (task, job, shape): (TaskKey, &Job, &Shape),
@@ -127,7 +130,8 @@ impl HeadJob {
         Some(Self { job: id, within_ms: back_ms, start_ms: None, spare: spare(state, (job, shape), coming, holds)? })
     }
 
-    /// For a job that is within it and ends others, now or in this plan. Placements are applied first, and must leave it that right.
+    /// For a job that is within it and ends others, now or in this plan. Placements are applied first, and must leave
+    /// it that right.
     pub(crate) fn clearing(
         state: &State,
         (id, job, shape): (JobId, &Job, &Shape),
@@ -137,8 +141,8 @@ impl HeadJob {
     }
 }
 
-/// The running jobs of its tenant that were submitted after this one and have a known end, with that, the first to end first.
-/// They fill a gap before its start.
+/// The running jobs of its tenant that were submitted after this one and have a known end, with that, the first to end
+/// first. They fill a gap before its start.
 fn fillers<'a>(state: &'a State, job: &Job) -> Vec<(u64, &'a Lease)> {
     let is_later = |other: &Job| other.tenant == job.tenant && other.seq > job.seq;
     let leases = state.leases.iter().map(|(_, lease)| &lease.value);
@@ -148,8 +152,8 @@ fn fillers<'a>(state: &'a State, job: &Job) -> Vec<(u64, &'a Lease)> {
     found
 }
 
-/// If only such jobs keep this one beyond its guarantee: when enough of them have ended, and the state in which its tenant uses
-/// that much less.
+/// If only such jobs keep this one beyond its guarantee: when enough of them have ended, and the state in which its
+/// tenant uses that much less.
 pub(crate) fn without_fillers(
     state: &State,
     (job, shape): (&Job, &Shape),
@@ -170,8 +174,8 @@ pub(crate) fn without_fillers(
     Some((within_ms, then))
 }
 
-/// What the job leaves of its tenant's guarantee, with what the plan gives that and without what is gone by then; `None` if it is
-/// not within.
+/// What the job leaves of its tenant's guarantee, with what the plan gives that and without what is gone by then;
+/// `None` if it is not within.
 fn spare(
     state: &State,
     (job, shape): (&Job, &Shape),
@@ -192,8 +196,9 @@ fn back_ms(state: &State, task: TaskKey) -> Option<u64> {
     Some(state.meta.clock_ms.saturating_add(left_ms))
 }
 
-/// When the job is within its tenant's guarantee, by the time limits of the tenant's running jobs, and the GPUs that it leaves of
-/// that then. `None` if it is already, if that is unknown, if the tenant borrows, or if no other tenant waits.
+/// When the job is within its tenant's guarantee, by the time limits of the tenant's running jobs, and the GPUs that it
+/// leaves of that then. `None` if it is already, if that is unknown, if the tenant borrows, or if no other tenant
+/// waits.
 pub(crate) fn within(state: &State, job: &Job, shape: &Shape, steps: &mut u64) -> Option<(u64, u32)> {
     let (tenant, gpus) = (state.tenants.get(&job.tenant)?, shape.gpus());
     let lacks = |(gpu_type, guaranteed): (&GpuTypeId, &u32)| {

@@ -4,8 +4,8 @@
 //! Waiting jobs that are soon over change nothing: a start that they delay by some minutes still comes. Were no machine
 //! kept for it, a job without a time limit could take one for ever.
 //!
-//! A tenant takes again no more GPUs than its waiting jobs ask for. Once GPUs idle for a job, it counts only if these would
-//! fill all that it uses of its guarantee: a single job that borrows must not take the machines that were kept.
+//! A tenant takes again no more GPUs than its waiting jobs ask for. Once GPUs idle for a job, it counts only if these
+//! would fill all that it uses of its guarantee: a single job that borrows must not take the machines that were kept.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ use crate::queue::quota::{has_guarantees, used};
 
 /// Waiting jobs count if they keep the GPUs that their tenant uses of its guarantee busy for longer than this, in ms.
 const MIN_DEMAND_DURATION_MS: u64 = 600_000;
-/// Most waiting jobs of a tenant that are added up. With more of them it has `UNBOUNDED_GPU_MS`.
+/// Maximum number of waiting jobs of a tenant that are added up. With more of them it has `UNBOUNDED_GPU_MS`.
 const MAX_JOBS_SCANNED: usize = 64;
 /// More GPU time in ms than `MAX_JOBS_SCANNED` jobs can take.
 const UNBOUNDED_GPU_MS: u128 = 1 << 110;
@@ -95,7 +95,8 @@ impl<'a> GuaranteedDemand<'a> {
         *sum = sum.saturating_add(wants);
     }
 
-    /// Takes out the tasks that the plan has started, made room for or kept machines for since: what these take is known.
+    /// Takes out the tasks that the plan has started, made room for or kept machines for since: what these take is
+    /// known.
     pub fn follow(&mut self, plan: &Plan) {
         let (places, preempts, starts) = self.read;
         let placed = plan.places[places..].iter().map(|place| place.task);
@@ -112,8 +113,8 @@ impl<'a> GuaranteedDemand<'a> {
         self.read = (plan.places.len(), plan.preempts.len(), plan.planned_starts.len());
     }
 
-    /// Those that a job of this tenant does not belong to, with what they use, if their waiting jobs last. `planned`: what
-    /// the plan adds to each tenant's use.
+    /// Those that a job of this tenant does not belong to, with what they use, if their waiting jobs last. `planned`:
+    /// what the plan adds to each tenant's use.
     pub fn others(
         &self,
         state: &State,

@@ -11,7 +11,8 @@ use crate::explain::reason::Reason;
 use crate::placement::allocations::{ENDLESS_MS, lease_end_ms, runs_indefinitely};
 use crate::queue::quota::{PlannedUsage, reason, used};
 
-/// Most tenants a cycle that keep room for a job which their limit holds back: each costs a search for its start.
+/// Maximum number of tenants a cycle that keep room for a job which their limit holds back: each costs a search for its
+/// start.
 const MAX_TENANTS_PER_CYCLE: usize = 16;
 
 #[derive(Default)]
@@ -44,8 +45,8 @@ impl QuotaHeadroom {
         self.tried.len() < MAX_TENANTS_PER_CYCLE && self.tried.insert(tenant)
     }
 
-    /// When a job that takes so much is within the limits of its tenant and of those above, by the ends of what runs. From
-    /// `ENDLESS_MS` on the time is unknown; `None` = too much runs on.
+    /// When a job that takes so much is within the limits of its tenant and of those above, by the ends of what runs.
+    /// From `ENDLESS_MS` on the time is unknown; `None` = too much runs on.
     pub fn within_ms(
         &mut self,
         state: &State,

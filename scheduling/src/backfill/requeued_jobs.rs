@@ -1,6 +1,7 @@
-//! Room for a task whose attempt ended by the fault of a machine. It is back in the queue only once its last rank has gone and
-//! its backoff is over. Meanwhile later jobs would take the GPUs that it has left, and it could wait for hours behind them. So
-//! these are kept until it is back; then the order decides. Its room within its tenant's guarantee is kept for longer.
+//! Room for a task whose attempt ended by the fault of a machine. It is back in the queue only once its last rank has
+//! gone and its backoff is over. Meanwhile later jobs would take the GPUs that it has left, and it could wait for hours
+//! behind them. So these are kept until it is back; then the order decides. Its room within its tenant's guarantee is
+//! kept for longer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +24,7 @@ const MAX_REQUEUE_DELAY_MS: u64 = 600_000;
 const MAX_BACKOFF_MS: u64 = 10_000;
 /// Waiting jobs of a tenant among which those are looked for that are back.
 const MAX_JOBS_SCANNED: usize = 16;
-/// Most timers that are looked at.
+/// Maximum number of timers that are looked at.
 const MAX_TIMERS_SCANNED: usize = 4_096;
 
 /// A task on its way back to the queue.
@@ -71,7 +72,8 @@ fn again(part: &Part) -> PlacementPart {
 }
 
 impl Cycle<'_> {
-    /// Keeps room within the guarantee for such tasks that are back, whichever job of their tenant is first in the order.
+    /// Keeps room within the guarantee for such tasks that are back, whichever job of their tenant is first in the
+    /// order.
     pub(crate) fn keep_for_returned(&mut self) {
         let state = self.machines.state;
         if self.machines.hasty || self.starts_per_pool == 0 {

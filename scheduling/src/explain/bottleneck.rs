@@ -14,7 +14,7 @@ use crate::placement::node_groups::{EquivalentNodes, Fleet};
 use crate::plan::cache::{Cache, FeasibleShapes};
 use crate::topology::gpu_selection_cache::GpuSelectionCache;
 
-/// Most domains, or machines, that a reason names.
+/// Maximum number of domains, or machines, that a reason names.
 const MAX_LISTED_NAMES: usize = 4;
 
 /// The first thing that a shape lacks on these machines; `Reason::Soon` if it lacks nothing.

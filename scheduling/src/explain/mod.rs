@@ -52,8 +52,8 @@ pub(crate) fn reason_with(
     Explainer::new(state, cache, unheard).reason_for(task).map(|reason| Reason::clone(&reason))
 }
 
-/// A clone of what `hopeless` reads. Entries that submit or start jobs change next to nothing of it, so they need not copy
-/// what they change, as they do after a clone of all.
+/// A clone of what `infeasibility` reads. Entries that submit or start jobs change next to nothing of it, so they need
+/// not copy what they change, as they do after a clone of all.
 pub fn feasibility_snapshot(state: &State) -> State {
     let Index { node_by_name, reservation_by_name, lacks, .. } = &state.index;
     let (node_by_name, reservation_by_name) = (node_by_name.clone(), reservation_by_name.clone());
@@ -95,7 +95,7 @@ pub struct Explainer<'a> {
     by_shape: BTreeMap<&'a Shape, Arc<Reason>>,
     /// The limit of a tenant that holds such jobs back on each machine.
     limits: BTreeMap<(TenantId, &'a Shape), Option<Arc<Reason>>>,
-    /// The outlook of a whole cycle, which knows the planner's own reasons.
+    /// The forecast of a whole cycle, which knows the planner's own reasons.
     outlook: Option<Arc<Forecast>>,
 }
 
@@ -112,7 +112,7 @@ impl<'a> Explainer<'a> {
         }
     }
 
-    /// Adds the outlook of this state, or of a slightly older one.
+    /// Adds the forecast of this state, or of a slightly older one.
     pub fn with(self, outlook: Arc<Forecast>) -> Self {
         Self { outlook: Some(outlook), ..self }
     }
@@ -141,7 +141,7 @@ impl<'a> Explainer<'a> {
         }
         let spec = &waiting_task(state, key)?.0.spec;
         if let Some(reason) = reservations::not_yet(state, spec) {
-            // The outlook knows if the machines of its reservation could never run it.
+            // The forecast knows if the machines of its reservation could never run it.
             let known = self.outlook.as_ref().and_then(|outlook| outlook.reason(key));
             let never = known.filter(|known| known.is_infeasible()).cloned();
             return Some(never.unwrap_or_else(|| Arc::new(reason)));
@@ -187,7 +187,7 @@ impl<'a> Explainer<'a> {
         Some(self.outlook.as_ref().and_then(|outlook| outlook.reason(key)).cloned().unwrap_or(reason))
     }
 
-    /// When the task starts, by the outlook.
+    /// When the task starts, by the forecast.
     pub fn start_of(&self, key: TaskKey) -> Start {
         self.outlook.as_ref().map_or(Start::Unknown, |outlook| outlook.start(key))
     }

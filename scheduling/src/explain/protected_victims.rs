@@ -13,9 +13,10 @@ use super::start_estimate::{DEFAULT_BUDGET, ForecastContext, TaskForecast};
 use crate::plan::cache::Cache;
 use crate::plan::outcome::PlannedStart;
 
-/// Most cycles that are planned for one task. With more times to try than these can tell apart, a later one is told.
+/// Maximum number of cycles that are planned for one task. With more times to try than these can tell apart, a later
+/// one is told.
 const MAX_TRIAL_CYCLES: usize = 6;
-/// Most jobs of which the answer tells when they make room.
+/// Maximum number of jobs of which the answer tells when they make room.
 const MAX_LISTED_JOBS: usize = 3;
 
 /// The first time at which running jobs end for a task, if all of them run until then.

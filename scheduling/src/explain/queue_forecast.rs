@@ -17,7 +17,7 @@ use crate::plan::recover_memory::{is_in_doubt, recall_after};
 use crate::queue::fair_share::walk;
 use crate::queue::tenant_queue::Memory;
 
-/// Most tasks of an outlook that are looked at alone.
+/// Maximum number of tasks of a forecast that are looked at alone.
 const MAX_SINGLE_FORECASTS: usize = 8;
 
 /// The reasons and starts of all tasks that one cycle looked at.
@@ -79,8 +79,8 @@ impl Forecast {
         outlook
     }
 
-    /// The waiting jobs of this state, or of a slightly newer one, in the order in which they would start if each had room in its
-    /// turn. What the cycle knows counts: a job for which GPUs idle goes first.
+    /// The waiting jobs of this state, or of a slightly newer one, in the order in which they would start if each had
+    /// room in its turn. What the cycle knows counts: a job for which GPUs idle goes first.
     pub fn queue(self: Arc<Self>, state: &State) -> impl Iterator<Item = JobId> + '_ {
         let memory = self.memory.clone();
         let starts = move |job| self.placed.range(TaskKey::only(job)..=TaskKey { job, index: u32::MAX }).count().max(1);

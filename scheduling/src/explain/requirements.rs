@@ -11,7 +11,7 @@ use statemachine::{GpuTypeId, State};
 
 use super::reason::Requirements;
 
-/// Most bytes of a selection in a reason.
+/// Maximum bytes of a selection in a reason.
 const MAX_SELECTOR_TEXT_BYTES: usize = 200;
 
 /// What a gang asks for, whichever machines it gets. `allowed` is `Fleet::allowed`.
@@ -41,7 +41,8 @@ pub(crate) fn removed_nodes(state: &State, selector: &Selector) -> Vec<String> {
     selector.only.iter().filter(|name| !is_there(name)).map(|name| name.to_string()).collect()
 }
 
-/// The selection without one of its options, for each option; then none at all. The job keeps its devices and its image.
+/// The selection without one of its options, for each option; then none at all. The job keeps its devices and its
+/// image.
 pub(crate) fn wider(shape: &Shape) -> Vec<(String, Option<Box<Selector>>)> {
     let Some(selector) = shape.machines.as_ref() else { return Vec::new() };
     let least = Selector {

@@ -22,10 +22,10 @@ use crate::plan::outcome::{Plan, PlannedStart};
 use crate::queue::fair_share::{is_aged, waiting_task};
 use crate::queue::tenant_queue::{Memory, standing};
 
-/// The outlook of one task goes up to its turn, then on to starts to come. Each step takes some hundred nanoseconds.
+/// The forecast of one task goes up to its turn, then on to starts to come. Each step takes some hundred nanoseconds.
 pub(crate) const DEFAULT_BUDGET: StepBudget = StepBudget { turn: 1_000_000, starts: 200_000 };
 
-/// Most further tasks of an array for which starts are found. Behind a longer array none is told.
+/// Maximum number of further tasks of an array for which starts are found. Behind a longer array none is told.
 const MAX_ARRAY_TASKS_ESTIMATED: u32 = 64;
 
 /// The latest start of a task.
@@ -39,7 +39,7 @@ pub enum Start {
     Unknown,
 }
 
-/// The outlook of one task.
+/// The forecast of one task.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TaskForecast {
     pub placed: Option<TaskPlacement>,
@@ -74,7 +74,7 @@ pub(crate) struct ForecastContext<'a> {
     pub memory: &'a Arc<Memory>,
 }
 
-/// Bounds of the outlook of one task, in steps.
+/// Bounds of the forecast of one task, in steps.
 #[derive(Clone, Copy)]
 pub(crate) struct StepBudget {
     /// To reach the task's turn in the order.

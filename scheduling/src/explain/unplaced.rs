@@ -27,19 +27,19 @@ use crate::queue::fair_share::is_within_guarantee;
 use crate::topology::network_domains::domain_for;
 
 impl<'a> Cycle<'a> {
-    /// The cache remembers between cycles that this shape has too few seats.
+    /// The cache remembers between cycles that this shape has too few candidates.
     pub(crate) fn is_remembered(&self, shape: &Shape) -> bool {
         self.machines.inside().is_none() && shape.required_level().is_none()
     }
 
-    /// The cost of a first look at a shape with too few seats, the same whether that was remembered or found. A gang
-    /// without a required domain then has fewer machines listed than it needs.
+    /// The cost of a first look at a shape with too few candidates, the same whether that was remembered or found. A
+    /// gang without a required domain then has fewer machines listed than it needs.
     pub(crate) fn few_looks(&self, shape: &Shape) -> u64 {
         self.cache.fleet.len() as u64 + u64::from(shape.nodes)
     }
 
-    /// Notes for the rest of the cycle that the shape has no room at this bar, and returns the reason. No machine has a
-    /// seat for it from `full_from` on.
+    /// Notes for the rest of the cycle that the shape has no room at this bar, and returns the reason. No machine is a
+    /// candidate for it from `full_from` on.
     pub(crate) fn mark_unplaceable(
         &mut self,
         asked: (&'a JobSpec, &'a Shape),
@@ -132,8 +132,8 @@ impl<'a> Cycle<'a> {
         self.plan.planned_starts.iter().filter(move |kept| kept.start_ms <= bar)
     }
 
-    /// Names the job or the reservation for which the machines are kept, and how short this one would have to be. `allowed` is
-    /// as in `Needs`.
+    /// Names the job or the reservation for which the machines are kept, and how short this one would have to be.
+    /// `allowed` is as in `Requirements`.
     fn kept_for_another(
         &mut self,
         (spec, shape): (&JobSpec, &'a Shape),
@@ -177,8 +177,8 @@ impl<'a> Cycle<'a> {
         })
     }
 
-    /// By which time a job of this shape must have ended to start now, if it has no room at this bar: the last of those from
-    /// which something is kept. `None` = any known end will do, or none.
+    /// By which time a job of this shape must have ended to start now, if it has no room at this bar: the last of those
+    /// from which something is kept. `None` = any known end will do, or none.
     fn ends_by(&mut self, shape: &'a Shape, bar: u64) -> Option<u64> {
         let times = self.machines.bars(bar.min(ENDLESS_MS - 1));
         // Before the first of them nothing is kept, and at each one less is left than before.
@@ -190,7 +190,8 @@ impl<'a> Cycle<'a> {
     }
 }
 
-/// The reason as this job is told it: no time limit is proposed if the job for which machines are kept may end this one.
+/// The reason as this job is told it: no time limit is proposed if the job for which machines are kept may end this
+/// one.
 pub(crate) fn reason_for_job(state: &State, job: &Job, reason: Arc<Reason>) -> Arc<Reason> {
     let (first, fits) = match &*reason {
         Reason::Reserved { job, fits_ms: Some(fits), .. } => (state.jobs.get(job), *fits),

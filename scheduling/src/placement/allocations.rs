@@ -25,8 +25,8 @@ const UNKILLABLE_TIMEOUT_MS: u64 = 30_000;
 pub(crate) enum End {
     /// At this cluster time at the latest.
     By(u64),
-    /// A lease with a time limit, or one that is ending in its grace. If it is overdue by more than `late_ms` its end is
-    /// unknown: the machine may not be able to kill its processes.
+    /// A lease with a time limit, or one that is ending in its grace. If it is overdue by more than `late_ms` its end
+    /// is unknown: the machine may not be able to kill its processes.
     Due { since_ms: u64, end_ms: u64, late_ms: u64 },
     /// A job without a time limit, and since when it holds its machine.
     Unknown { since_ms: u64 },
@@ -192,8 +192,8 @@ impl AllocationIndex {
     }
 }
 
-/// The end by the job's limit, counted in real time from the start of its ranks. Once the attempt is decided, the end of
-/// its grace.
+/// The end by the job's limit, counted in real time from the start of its ranks. Once the attempt is decided, the end
+/// of its grace.
 fn due(state: &State, lease: &Lease) -> End {
     let Some(job) = state.jobs.get(&lease.task.job) else { return End::By(0) };
     let spec = &job.value.spec;

@@ -3,7 +3,7 @@
 //! taken from the *bar* on: a time at which the task would still run.
 //!
 //! Machines that are alike offer the same. For a job on any one machine their groups are ranked. For other jobs the
-//! machines with room are listed, and `domains` chooses those of a gang.
+//! machines with room are listed, and `network_domains` chooses those of a gang.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -157,7 +157,7 @@ impl<'a> Candidates<'a> {
         Some(nodes)
     }
 
-    /// Types that may have seats.
+    /// Types that may have candidates.
     fn types(&self) -> Vec<Option<GpuTypeId>> {
         match &self.kind {
             Kind::Ranked(ranking) => ranking.by_type.keys().copied().collect(),
@@ -165,7 +165,7 @@ impl<'a> Candidates<'a> {
         }
     }
 
-    /// Seats of one type, and how near they are, as in `Domains::pick`.
+    /// Candidates of one type, and how near they are, as in `Domains::pick`.
     fn pick_type(
         &self,
         fleet: &Fleet,
@@ -188,7 +188,7 @@ impl<'a> Candidates<'a> {
         })
     }
 
-    /// The best seat of each machine, whatever its type. A single machine never mixes types.
+    /// The best candidate of each machine, whatever its type. A single machine never mixes types.
     fn pick_mixed(&self, avoid: &VecDeque<NodeId>) -> Option<Vec<(NodeId, Option<GpuTypeId>)>> {
         let Kind::Listed(listing) = &self.kind else { return None };
         let best = listing.of_node.iter().filter_map(|(node, offers)| {
@@ -200,8 +200,8 @@ impl<'a> Candidates<'a> {
         Some(picked.into_iter().map(|(seat, gpu_type)| (seat.node, gpu_type)).collect())
     }
 
-    /// Seats of a gang as near to each other as possible, without machines in `avoid`. If it needs some of these, and
-    /// for a single machine, the best seats.
+    /// Candidates of a gang as near to each other as possible, without machines in `avoid`. If it needs some of these,
+    /// and for a single machine, the best candidates.
     fn nearest<T: Copy>(
         &self,
         seats: impl Iterator<Item = (Candidate, T)> + Clone,
@@ -224,7 +224,7 @@ impl<'a> Candidates<'a> {
         picked.map(|picked| (NO_COMMON_DOMAIN, picked))
     }
 
-    /// Seats of the domain that needs the fewest machines in `avoid`, and has the fewest machines among equals.
+    /// Candidates of the domain that needs the fewest machines in `avoid`, and has the fewest machines among equals.
     fn first_inside<T: Copy>(
         &self,
         level: Level,
@@ -243,8 +243,8 @@ impl<'a> Candidates<'a> {
         picked.min_by_key(|(size, seats)| (avoided(seats), *size)).map(|(_, seats)| seats)
     }
 
-    /// The first seats, as many as the gang has machines. Those in `avoid` come last, beginning with the one that has been
-    /// there for longest.
+    /// The first candidates, as many as the gang has machines. Those in `avoid` come last, beginning with the one that
+    /// has been there for longest.
     fn first<T>(
         &self,
         seats: impl Iterator<Item = (Candidate, T)>,
@@ -280,8 +280,8 @@ impl RankedGroups {
         }
     }
 
-    /// The best seat outside `avoid`, else the best one there. Of equal seats the one in the rack with the fewest idle
-    /// machines.
+    /// The best candidate outside `avoid`, else the best one there. Of equal candidates the one in the rack with the
+    /// fewest idle machines.
     fn first(&self, fleet: &Fleet, gpu_type: &Option<GpuTypeId>, avoid: &VecDeque<NodeId>) -> Option<Candidate> {
         let ranked = self.by_type.get(gpu_type)?;
         let best = |may_be: &dyn Fn(&NodeId) -> bool| {
@@ -325,7 +325,7 @@ impl<'a> RankedNodes<'a> {
     }
 }
 
-/// Enough machines have seats for the shape, if nothing were kept for other tasks. The fleet must have followed the
+/// Enough machines are candidates for the shape, if nothing were kept for other tasks. The fleet must have followed the
 /// plan.
 pub(crate) fn has_enough(machines: &Machines<'_>, cache: &mut Cache, shape: &Shape) -> bool {
     let among = among(machines, &mut cache.fleet, shape);
@@ -344,7 +344,7 @@ pub(crate) fn has_enough(machines: &Machines<'_>, cache: &mut Cache, shape: &Sha
     })
 }
 
-/// The shape had too few seats, and no machine that has changed since offers one. The fleet must have followed the
+/// The shape had too few candidates, and no machine that has changed since offers one. The fleet must have followed the
 /// plan.
 pub(crate) fn is_still_unplaceable(machines: &Machines<'_>, cache: &mut Cache, shape: &Shape) -> bool {
     let Cache { choices, fleet, seatless, .. } = cache;
@@ -373,14 +373,14 @@ fn path_for<'a>(state: &'a State, shape: &Shape, node: NodeId) -> Option<Path<'a
     state.nodes.get(&node).map(|node| node.value.path())
 }
 
-/// How well the seats of a gang fit, less is better: free GPUs on the machines, then the lowest bandwidth.
+/// How well the candidates of a gang fit, less is better: free GPUs on the machines, then the lowest bandwidth.
 fn fit_of(seats: &[Candidate]) -> (u32, Reverse<u32>) {
     let free = seats.iter().map(|seat| seat.offer.gpus_free).sum();
     let slowest = seats.iter().map(|seat| seat.offer.gbps.0).min().unwrap_or(0);
     (free, Reverse(slowest))
 }
 
-/// What a machine with this face offers to the shape at this bar.
+/// What a machine with this signature offers to the shape at this bar.
 fn offers_of(
     machines: &Machines<'_>,
     choices: &mut GpuSelectionCache,
@@ -392,7 +392,7 @@ fn offers_of(
     beside.map_or_else(Vec::new, |beside| offers(machines.state, choices, &beside, shape))
 }
 
-/// What a machine with this face offers to the shape, if its job may use the machine.
+/// What a machine with this signature offers to the shape, if its job may use the machine.
 fn offers(state: &State, choices: &mut GpuSelectionCache, face: &NodeSignature, shape: &Shape) -> FitScores {
     let (cores, mem_mib) = face.total.request(shape);
     if !face.has_room() || face.cores_free < cores || face.mem_free_mib < mem_mib {
@@ -443,7 +443,7 @@ fn offers_on(
     offers(state, choices, &NodeSignature::with_free(state, node, alloc), shape)
 }
 
-/// The seats of a machine with so much free, by the type of the GPUs.
+/// The candidates of a machine with so much free, by the type of the GPUs.
 pub(crate) fn candidates_on(
     machines: &Machines<'_>,
     cache: &mut Cache,
@@ -454,7 +454,7 @@ pub(crate) fn candidates_on(
     offers.into_iter().map(|(gpu_type, offer)| (gpu_type, Candidate { offer, node: id })).collect()
 }
 
-/// A machine with so much free has a seat for the shape, with GPUs of this type if it needs some.
+/// A machine with so much free is a candidate for the shape, with GPUs of this type if it needs some.
 pub(crate) fn is_candidate(
     machines: &Machines<'_>,
     cache: &mut Cache,

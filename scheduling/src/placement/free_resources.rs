@@ -53,7 +53,7 @@ pub(crate) struct Machines<'a> {
     not_before_ms: u64,
     /// Parts that this plan frees by preemption; the state has no claims for them yet.
     made_room: Vec<PlacementPart>,
-    /// Faces of the machines where something is kept, until these lose more.
+    /// Signatures of the machines where something is kept, until these lose more.
     faces: RefCell<BTreeMap<NodeId, Signatures>>,
 }
 
@@ -216,7 +216,7 @@ impl<'a> Machines<'a> {
         Some((node, Cow::Owned(self.free_during(id, self.state.meta.clock_ms, u64::MAX, bar)?)))
     }
 
-    /// The face of a machine in service for a task that still runs at `bar`.
+    /// The signature of a machine in service for a task that still runs at `bar`.
     pub(crate) fn signature_beside(&self, id: NodeId, bar: u64) -> Option<Arc<NodeSignature>> {
         let asked = (bar, self.inside);
         let mut faces = self.faces.borrow_mut();
@@ -303,8 +303,8 @@ impl<'a> Machines<'a> {
         self.made_room.iter().filter(|part| part.node == id).for_each(|part| allocations::take(alloc, part));
     }
 
-    /// Keeps a part from now on, for a task that jobs make room for and that ends at `until_ms`. `is_new`: the state has no
-    /// claim for it yet.
+    /// Keeps a part from now on, for a task that jobs make room for and that ends at `until_ms`. `is_new`: the state
+    /// has no claim for it yet.
     pub(crate) fn keep_room(&mut self, part: &PlacementPart, until_ms: u64, is_new: bool) {
         self.keep(self.state.meta.clock_ms, until_ms, part.clone());
         if is_new {

@@ -12,11 +12,11 @@ use statemachine::spec::{JobSpec, Shape};
 use super::node_groups::Fleet;
 use crate::explain::reason::{Reason, Requirements, Shortfall};
 
-/// Most open shapes whose cuts are kept; at the limit all are dropped.
+/// Maximum number of open shapes whose layouts are kept; at the limit all are dropped.
 const MAX_CACHED_SHAPES: usize = 16_384;
 
-/// How open shapes are cut, by shape and by how often the GPUs may be doubled. This depends on the machines and on two
-/// limits. The cut of a job in a reservation depends on that too, and is not cached.
+/// How open shapes are split, by shape and by how often the GPUs may be doubled. This depends on the machines and on
+/// two limits. The layout of a job in a reservation depends on that too, and is not cached.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LayoutCache {
     /// `Fleet::facts`, parts per lease and ranks per lease when this was computed.
@@ -64,18 +64,18 @@ fn is_cut_by_machine(spec: &JobSpec) -> bool {
     !spec.reservation().is_empty() || spec.shape.topology.is_some_and(|topology| topology.required)
 }
 
-/// Owns the cut shapes for as long as a cycle lasts: a list that only grows.
+/// Owns the split shapes for as long as a cycle lasts: a list that only grows.
 #[derive(Default)]
 pub(crate) struct ShapeArena(OnceCell<Box<(Arc<[Shape]>, ShapeArena)>>);
 
-/// What decides the cut: the job's reservation, its open shape, and how often the GPUs may be doubled.
+/// What decides the layout: the job's reservation, its open shape, and how often the GPUs may be doubled.
 type LayoutKey<'a> = (&'a str, &'a Shape, u8);
 
 pub(crate) struct CycleLayouts<'a> {
     known: BTreeMap<LayoutKey<'a>, &'a [Shape]>,
-    /// Reasons of the jobs that can't be cut.
+    /// Reasons of the jobs that can't be split.
     reasons: BTreeMap<LayoutKey<'a>, Arc<Reason>>,
-    /// The end of the list, where the next cut goes.
+    /// The end of the list, where the next layout goes.
     shelf: &'a ShapeArena,
 }
 
@@ -84,8 +84,8 @@ impl<'a> CycleLayouts<'a> {
         Self { known: BTreeMap::new(), reasons: BTreeMap::new(), shelf }
     }
 
-    /// The shapes that are tried for a job, the largest first: its own, or each cut of an open one. Adds the cost to
-    /// `steps`, the same whether or not the cut was cached.
+    /// The shapes that are tried for a job, the largest first: its own, or each layout of an open one. Adds the cost to
+    /// `steps`, the same whether or not the layout was cached.
     pub(crate) fn sizes_of(
         &mut self,
         (state, cutting, fleet): (&State, &mut LayoutCache, &mut Fleet),
@@ -112,7 +112,7 @@ impl<'a> CycleLayouts<'a> {
         shapes
     }
 
-    /// Rewrites the reason for a cut shape in terms of what the job asked for.
+    /// Rewrites the reason for a split shape in terms of what the job asked for.
     pub(crate) fn reason_as_requested(&mut self, state: &State, spec: &'a JobSpec, reason: Arc<Reason>) -> Arc<Reason> {
         if !has_no_layout(spec, &reason) {
             return reason;
@@ -131,7 +131,7 @@ fn has_no_layout(spec: &JobSpec, reason: &Reason) -> bool {
     spec.shape.is_open() && matches!(reason, Reason::Never { lack: Shortfall::Gpus(_), .. })
 }
 
-/// The same reason; for a shape that can't be cut it names the GPU counts that could be.
+/// The same reason; for a shape that can't be split it names the GPU counts that could be.
 pub(crate) fn with_nearest_layouts(state: &State, spec: &JobSpec, reason: &Reason) -> Reason {
     match reason {
         Reason::Never { needs, .. } if has_no_layout(spec, reason) => Reason::Never {

@@ -1,6 +1,6 @@
-//! Keeps a job off the nodes on which it or its array failed, as if it named them in `--exclude`. An exclusion is ignored
-//! while no other node in service could run the job. `statemachine::jobs::node_exclusion` decides which nodes these
-//! are.
+//! Keeps a job off the nodes on which it or its array failed, as if it named them in `--exclude`. An exclusion is
+//! ignored while no other node in service could run the job. `statemachine::jobs::node_exclusion` decides which nodes
+//! these are.
 
 use statemachine::record::Job;
 use statemachine::spec::Shape;

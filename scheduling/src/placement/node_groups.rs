@@ -1,8 +1,9 @@
 //! Groups the machines that look alike to every request: the planner checks a shape once a group, not once a machine.
 //! The groups are kept from plan to plan, and only machines that changed are examined again.
 //!
-//! Names, labels, accounts and devices that are taken don't count: `chosen` finds the machines for jobs that select them
-//! by these. A machine where something is kept forms its own group, since that binds some tasks and not others.
+//! Names, labels, accounts and devices that are taken don't count: `node_filter` finds the machines for jobs that
+//! select them by these. A machine where something is kept forms its own group, since that binds some tasks and not
+//! others.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -21,12 +22,12 @@ use super::node_filter::{AllowedNodes, AttributeIndex, NodesByGroup};
 use super::node_signature::{NodeSignature, ServiceState, UniqueTag};
 use crate::topology::racks::Racks;
 
-/// Most selectors whose machines are cached; at the limit all are dropped.
+/// Maximum number of selectors whose machines are cached; at the limit all are dropped.
 const MAX_CACHED_SELECTORS: usize = 1_024;
-/// Most moves between groups that are remembered.
+/// Maximum number of moves between groups that are remembered.
 const MAX_TRACKED_MOVES: usize = 1_024;
 
-/// Machines with one face. While a plan is made there may be none.
+/// Machines with one signature. While a plan is made there may be none.
 #[derive(Clone, Debug)]
 pub(crate) struct Group {
     pub face: Arc<NodeSignature>,
@@ -98,7 +99,7 @@ pub(crate) struct Fleet {
     unheard: BTreeSet<NodeId>,
     leases_per_node: u32,
     clock_ms: u64,
-    /// The machines by the end of their probation, at which their faces change.
+    /// The machines by the end of their probation, at which their signatures change.
     probation_ends: BTreeSet<(u64, NodeId)>,
     groups: Vec<Group>,
     /// Numbers of groups that had no machine when the plan began, for reuse.
@@ -450,7 +451,7 @@ fn service_of(node: &Node, unheard: &BTreeSet<NodeId>, id: NodeId) -> ServiceSta
     }
 }
 
-/// The face by the state.
+/// The signature by the state.
 fn signature_of(state: &State, unheard: &BTreeSet<NodeId>, id: NodeId, node: &Node) -> NodeSignature {
     let nothing = Alloc::default();
     let alloc = state.allocs.get(&id).unwrap_or(&nothing);
@@ -458,7 +459,7 @@ fn signature_of(state: &State, unheard: &BTreeSet<NodeId>, id: NodeId, node: &No
     NodeSignature::new(state, node, alloc, service_of(node, unheard, id), is_full, None)
 }
 
-/// The face by what the plan has left there.
+/// The signature by what the plan has left there.
 fn planned_signature(machines: &Machines<'_>, id: NodeId) -> Option<NodeSignature> {
     let (node, alloc) = machines.node(id)?;
     let (parts, kept) = machines.changes_on(id);

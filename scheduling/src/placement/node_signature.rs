@@ -103,7 +103,7 @@ impl NodeSignature {
         }
     }
 
-    /// The face of a machine in service with this much free.
+    /// The signature of a machine in service with this much free.
     pub fn with_free(state: &State, node: &Node, alloc: &Alloc) -> Self {
         Self::new(state, node, alloc, ServiceState::In, false, None)
     }

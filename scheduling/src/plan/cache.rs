@@ -15,7 +15,7 @@ use crate::topology::gpu_selection::{GpuRequest, GpuSelection, Shortage};
 use crate::topology::gpu_selection_cache::GpuSelectionCache;
 use crate::topology::links::Mask;
 
-/// Most shapes kept in each map below; at the limit the map is emptied.
+/// Maximum number of shapes kept in each map below; at the limit the map is emptied.
 const MAX_CACHED_SHAPES: usize = 16_384;
 
 /// Everything here follows from the state: with an empty cache the plan is the same, but slower.

@@ -103,8 +103,8 @@ pub(crate) struct Cycle<'a> {
     pub prospects: GpuAvailability,
     /// Most planned starts of a pool.
     pub starts_per_pool: u32,
-    /// The examined task gets a planned start whatever others of its pool have got: it had one before, and jobs without a
-    /// time limit stand behind it for that alone. Without one they would take its machines.
+    /// The examined task gets a planned start whatever others of its pool have got: it had one before, and jobs without
+    /// a time limit stand behind it for that alone. Without one they would take its machines.
     pub is_sure: bool,
     /// By tenant and priority, whether jobs of a lower one wait there that have no time limit.
     pub above_endless: BTreeMap<(TenantId, i32), bool>,

@@ -1,23 +1,24 @@
 //! One planning cycle: which waiting tasks start now, and where. A pure function of the state, the silent machines and
 //! the limits. `apply` checks each placement again, and may refuse it.
 //!
-//! `order` gives the order of the tasks. The first task of each pool that has no room gets a *planned start* (EASY
-//! backfill, Lifka 1995): the earliest time at which machines have room for it, by the time limits of running jobs. The
-//! machines are kept for it from then on. Tasks behind it start if they end before that time or leave what is kept
-//! alone, so none delays it. Each cycle plans these starts anew. None is planned more than a day ahead, or behind jobs
-//! without a time limit, until the job has aged (`is_kept`). None counts on GPUs that other tenants go on to use within
-//! their guarantees (`owed`). A job without a time limit does not go before one of its tenant and priority that has a
-//! planned start (`line`): that start would be unknown from then on. Under a tenant's limit the same holds: what comes free
-//! is kept for the first job that the limit holds back (`allowance`), and so are licenses (`licenses`) and room within a
-//! guarantee (`guarantee_headroom`).
+//! `queue::fair_share` gives the order of the tasks. The first task of each pool that has no room gets a *planned
+//! start* (EASY backfill, Lifka 1995): the earliest time at which machines have room for it, by the time limits of
+//! running jobs. The machines are kept for it from then on. Tasks behind it start if they end before that time or leave
+//! what is kept alone, so none delays it. Each cycle plans these starts anew. None is planned more than a day ahead, or
+//! behind jobs without a time limit, until the job has aged (`is_kept`). None counts on GPUs that other tenants go on
+//! to use within their guarantees (`guaranteed_demand`). A job without a time limit does not go before one of its
+//! tenant and priority that has a planned start (`tenant_queue`): that start would be unknown from then on. Under a
+//! tenant's limit the same holds: what comes free is kept for the first job that the limit holds back
+//! (`quota_headroom`), and so are licenses (`licenses`) and room within a guarantee (`guarantee_headroom`).
 //!
 //! An operator's reservation keeps its machines for its own jobs (`reservations`). Other jobs start there only if they
 //! end before it begins, and a job that names it runs only there, in its time.
 //!
 //! A task without room may end running jobs (`victims`), whatever starts are planned. What they free is kept for this
-//! task, which starts as soon as all of it is free. If that is not enough yet, its planned start counts on them (`clearing`).
+//! task, which starts as soon as all of it is free. If that is not enough yet, its planned start counts on them
+//! (`preemption::deferred`).
 //!
-//! What a task has left whose machine failed is kept until it is back in the queue (`returning`).
+//! What a task has left whose machine failed is kept until it is back in the queue (`requeued_jobs`).
 
 pub(crate) mod cache;
 pub(crate) mod cycle;
@@ -59,14 +60,14 @@ pub use cycle::Limits;
 use cycle::{Cycle, PlacementKey, Pool, ReservationScope};
 pub use outcome::{Plan, PlannedStart};
 
-/// Further planned starts of a pool for jobs of a higher priority than some without a time limit that wait in their tenant.
-/// These would take the GPUs that such a job needs for ever.
+/// Further planned starts of a pool for jobs of a higher priority than some without a time limit that wait in their
+/// tenant. These would take the GPUs that such a job needs for ever.
 const MAX_STARTS_ABOVE_ENDLESS: u32 = 4;
 
 /// Machines are kept for starts within this time, in ms. For a later start they would idle too long.
 const BACKFILL_HORIZON_MS: u64 = 24 * 3_600_000;
 
-/// Most tasks for which one cycle ends running jobs. The next cycle sees the effect.
+/// Maximum number of tasks for which one cycle ends running jobs. The next cycle sees the effect.
 const MAX_PREEMPTORS_PER_CYCLE: usize = 16;
 
 /// Plans one cycle. The machines in `unheard` have been silent for too long and get nothing new.
@@ -235,7 +236,8 @@ impl<'a> Cycle<'a> {
         }
     }
 
-    /// Plans the start of a task without room. If it is its tenant's first and gets none, keeps room within the guarantee.
+    /// Plans the start of a task without room. If it is its tenant's first and gets none, keeps room within the
+    /// guarantee.
     fn keep_start_or_room(&mut self, task: TaskKey, job: &'a Job, shape: &'a Shape) {
         let (state, before) = (self.machines.state, self.plan.planned_starts.len());
         if self.may_plan_start(job, shape) {
@@ -447,8 +449,8 @@ impl<'a> Cycle<'a> {
         Some(Reason::Preempting { needs: requirements_of(state, shape, self.cache.fleet.allowed(shape)), victims })
     }
 
-    /// Until when the room that jobs make for this one is taken. Of urgent jobs no end is assumed, since others follow them;
-    /// one that has back what is guaranteed to its tenant starts and ends by its limit.
+    /// Until when the room that jobs make for this one is taken. Of urgent jobs no end is assumed, since others follow
+    /// them; one that has back what is guaranteed to its tenant starts and ends by its limit.
     fn room_until_ms(&self, job: &Job) -> u64 {
         let (state, (length_ms, _)) = (self.machines.state, self.machines.length_of(&job.spec));
         let is_guaranteed = state.tenant_chain(job.tenant).any(|(_, above)| !above.policy.guaranteed.is_empty());
@@ -533,8 +535,8 @@ impl<'a> Cycle<'a> {
         }
     }
 
-    /// The task's earliest start. Keeps the machines from then on: `is_planned` = only if `is_kept` agrees to it, else in
-    /// any case, for an estimate. The error is the start for which no machines are kept, if there is one.
+    /// The task's earliest start. Keeps the machines from then on: `is_planned` = only if `is_kept` agrees to it, else
+    /// in any case, for an estimate. The error is the start for which no machines are kept, if there is one.
     pub(crate) fn keep(
         &mut self,
         task: TaskKey,

@@ -11,13 +11,13 @@ use crate::placement::allocations::ENDLESS_MS;
 use crate::queue::fair_share::Position;
 use crate::queue::tenant_queue::Memory;
 
-/// Most placements of one `Plan` command, as `apply` accepts it.
+/// Maximum number of placements of one `Plan` command, as `apply` accepts it.
 pub(crate) const MAX_PLACEMENTS_PER_COMMAND: usize = 4_096;
 
-/// Most bytes of one `Plan` command: an entry of the log holds 128 KiB.
+/// Maximum bytes of one `Plan` command: an entry of the log holds 128 KiB.
 const MAX_BYTES_PER_COMMAND: usize = 120 << 10;
 
-/// Most machines of a planned start that the next cycle spares: each placement looks at all of them.
+/// Maximum number of machines of a planned start that the next cycle spares: each placement looks at all of them.
 const MAX_SPARED_NODES: usize = 64;
 
 /// The outcome of one cycle.

@@ -28,8 +28,8 @@ pub fn recall(state: &State, cache: &mut Cache, unheard: &BTreeSet<NodeId>) -> A
 
 /// The same from a plan that was made without any.
 ///
-/// Where that plan lets a job without a time limit begin, an older one may have had a planned start before. The leader then
-/// keeps it, so it is found by a plan in which jobs without a limit come last.
+/// Where that plan lets a job without a time limit begin, an older one may have had a planned start before. The leader
+/// then keeps it, so it is found by a plan in which jobs without a limit come last.
 pub(crate) fn recall_after(first: &Plan, state: &State, cache: &mut Cache, unheard: &BTreeSet<NodeId>) -> Arc<Memory> {
     let (memory, endless) = (first.memory(state), endless(first, state));
     if endless.is_empty() {

@@ -3,8 +3,8 @@
 //!
 //! A task on one machine that only its own tenant's limit holds back ends other jobs of that tenant.
 //!
-//! A guarantee first takes what other tenants have beyond theirs. Only if that is not enough does it end a job that borrows
-//! and leaves its tenant with less than is guaranteed.
+//! A guarantee first takes what other tenants have beyond theirs. Only if that is not enough does it end a job that
+//! borrows and leaves its tenant with less than is guaranteed.
 //!
 //! A task on one machine gets the set of victims that loses least on any machine: by branch and bound, for up to
 //! `MAX_VICTIM_SETS` sets a machine, then any set without a needless victim. A gang takes machines one by one, each
@@ -31,11 +31,11 @@ use crate::plan::cache::Cache;
 use crate::queue::quota::has_guarantees;
 use crate::topology::network_domains::{domain_for, rank_order_key};
 
-/// Most sets of victims that are tried on a machine.
+/// Maximum number of sets of victims that are tried on a machine.
 const MAX_VICTIM_SETS: u32 = 2_048;
-/// Most tries with other victims, if those found would together take a tenant below its guarantee.
+/// Maximum number of tries with other victims, if those found would together take a tenant below its guarantee.
 const MAX_TRIES: usize = 4;
-/// Most victims of one task; `apply` accepts a few more.
+/// Maximum number of victims of one task; `apply` accepts a few more.
 const MAX_VICTIMS: usize = 1_000;
 
 /// The work that is lost with a set of leases; less is better.

@@ -1,9 +1,9 @@
 //! The order in which waiting tasks are examined. `plan` decides whether they start.
 //!
 //! Between the children of one tenant: those within their guarantee go first, then one for whose first task GPUs idle,
-//! then those with the lowest dominant share by weight (DRF, Ghodsi 2011, in a tree), then those whose first task is the oldest. A tenant's own tasks count as
-//! one more child of weight 1. Inside a tenant: priority, `nice`, response ratio (`tenant_queue`). The policy `fifo`
-//! ignores tenants and ratios: priority, `nice`, place in the queue.
+//! then those with the lowest dominant share by weight (DRF, Ghodsi 2011, in a tree), then those whose first task is
+//! the oldest. A tenant's own tasks count as one more child of weight 1. Inside a tenant: priority, `nice`, response
+//! ratio (`tenant_queue`). The policy `fifo` ignores tenants and ratios: priority, `nice`, place in the queue.
 //!
 //! If a tenant's first task would exceed its guarantee, the first one that would not counts, and goes before it: it
 //! would otherwise end what borrowers have just started. It does not go before a task with a planned start, or one that
@@ -185,8 +185,8 @@ impl<'a> Order<'a> {
         self.lines.get(&tenant).is_some_and(TenantQueue::has_let_go)
     }
 
-    /// A task of this job starts, or room is made for a task of this array. If more tasks than these may begin, the array
-    /// joins the line again. `placed` must follow.
+    /// A task of this job starts, or room is made for a task of this array. If more tasks than these may begin, the
+    /// array joins the line again. `placed` must follow.
     pub(crate) fn started(&mut self, key: QueueKey, job: &'a Job, coming: ArrayStarts) {
         let id = key.task.job;
         let goes_on = job.array().is_some() && self.state.task_to_start(id, coming.all()).is_some();
@@ -427,10 +427,10 @@ pub(crate) fn walk<'a>(
     })
 }
 
-/// Most children of a tenant that are examined for one within its guarantee.
+/// Maximum number of children of a tenant that are examined for one within its guarantee.
 const MAX_CHILDREN_SCANNED: usize = 16;
 
-/// Most tasks of a tenant that count as aged at a time. Others follow when these have started.
+/// Maximum number of tasks of a tenant that count as aged at a time. Others follow when these have started.
 const MAX_AGED_TASKS: usize = 64;
 /// Most tasks of one priority that are examined for this, and most priorities, from the lowest.
 const MAX_AGED_SCANNED: usize = 4_096;

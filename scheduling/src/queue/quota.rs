@@ -73,7 +73,8 @@ impl PlannedUsage {
         self.hit_by_all(state, tenant, types.map(|gpu_type| (Some(*gpu_type), shape.gpus(), 0, 0)))
     }
 
-    /// The limit that the gang exceeds on each of the machines that have its GPUs, with the cores and memory that it gets there.
+    /// The limit that the gang exceeds on each of the machines that have its GPUs, with the cores and memory that it
+    /// gets there.
     pub fn hit_on_all_machines(&self, state: &State, tenant: TenantId, shape: &Shape) -> Option<Reason> {
         if shape.mix_types || !is_bounded(state, tenant) {
             return None;

@@ -3,7 +3,8 @@
 //! `default` goes by this ratio and by age alone.
 //!
 //! Users share: a user with many running jobs stands behind users with few. The next task of a running array stands
-//! behind the single jobs of users with fewer than four; with other arrays and users it takes turns by how much each user has.
+//! behind the single jobs of users with fewer than four; with other arrays and users it takes turns by how much each
+//! user has.
 //!
 //! While machines idle for a job with a planned start, no other job of its priority overtakes it: the machines would
 //! have idled in vain. A job without a time limit overtakes none that has a planned start: it may hold the machines for
@@ -12,8 +13,8 @@
 //! The ratio of a waiting job grows without bound, the faster the shorter the job. Aged jobs go before all others, the
 //! oldest first. A guess only decides the order; planned starts rest on time limits.
 //!
-//! The jobs of one user with one time limit are *kin*. They have the same guess, so the oldest is first, and a line
-//! compares one job of each kin.
+//! The jobs of one user with one time limit form a *scheduling class*. They have the same guess, so the oldest is
+//! first, and the queue compares one job of each class.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -26,7 +27,7 @@ use statemachine::{JobId, NodeId, State, TaskKey, TenantId, UserId};
 
 use super::quota::has_guarantees;
 
-/// Most kin, and most jobs of each, that `TenantQueue::first_that` looks at.
+/// Most classes, and most jobs of each, that `TenantQueue::first_that` looks at.
 const MAX_CLASSES_SCANNED: usize = 16;
 const MAX_JOBS_SCANNED: usize = 32;
 
@@ -41,7 +42,8 @@ const MIN_RUNTIME_ESTIMATE_MS: u64 = 10_000;
 pub struct Memory {
     /// The jobs with planned starts, and those for which room is kept within a guarantee.
     pub(crate) planned: BTreeSet<JobId>,
-    /// Those of them whose start is known or whose room is kept, without arrays: no job without a time limit should overtake them.
+    /// Those of them whose start is known or whose room is kept, without arrays: no job without a time limit should
+    /// overtake them.
     pub(crate) told: BTreeSet<Waiter>,
     /// Those for which GPUs idle: no job of the same priority should overtake them any more. Small jobs that may would
     /// keep a few GPUs of each machine busy, and the others idle in vain. Of a job that takes one GPU of each machine,
@@ -53,7 +55,8 @@ pub struct Memory {
     /// once, the user's next ones would else count as those of a user with few, and take the machines before the job is
     /// firm: one small job holds up a whole machine.
     pub(crate) holders: Holders,
-    /// All jobs without a time limit stand behind the others of their priority: to find out what they may have overtaken.
+    /// All jobs without a time limit stand behind the others of their priority: to find out what they may have
+    /// overtaken.
     pub(crate) endless_last: bool,
 }
 
@@ -137,7 +140,8 @@ impl Rank {
         }
     }
 
-    /// Beside a running array, the single jobs of a user with several running take turns with it as another array would.
+    /// Beside a running array, the single jobs of a user with several running take turns with it as another array
+    /// would.
     fn beside_array(self, running: u32) -> Self {
         match self.has > 0 {
             true => Self { sweep: running.saturating_add(1), ..self },
@@ -156,7 +160,7 @@ impl Rank {
     }
 }
 
-/// How far a tenant's line was walked: the level (queue and priority), and the last job that was passed of each kin
+/// How far a tenant's queue was walked: the level (queue and priority), and the last job that was passed of each class
 /// there.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct QueueCursor {
@@ -169,9 +173,9 @@ pub(crate) struct TenantQueue<'a> {
     state: &'a State,
     passed: QueueCursor,
     kin: Vec<ClassQueue<'a>>,
-    /// The first job of each kin at this level, in order, with the kin's place in `kin`.
+    /// The first job of each class at this level, in order, with the class's place in `kin`.
     heads: BTreeSet<(Rank, usize)>,
-    /// The kin that have a head, by user.
+    /// The classes that have a head, by user.
     of_users: BTreeSet<(UserId, usize)>,
     /// Tasks that this walk has started, by user.
     started: BTreeMap<UserId, u32>,
@@ -184,7 +188,7 @@ pub(crate) struct TenantQueue<'a> {
     has_array: bool,
 }
 
-/// Jobs of one kin.
+/// Jobs of one class.
 struct ClassQueue<'a> {
     alike: ClassRank,
     head: Waiter,
@@ -195,11 +199,11 @@ struct ClassQueue<'a> {
     behind: Option<Box<dyn Iterator<Item = Waiter> + 'a>>,
     rows: JobCursor<'a>,
     last: Option<(SchedulingClass, (u64, JobId))>,
-    /// An array that has just started a task and has another: it stands apart from its kin.
+    /// An array that has just started a task and has another: it stands apart from its class.
     again: bool,
 }
 
-/// What the ranks of all jobs of a kin have in common, for as long as a walk lasts.
+/// What the ranks of all jobs of a class have in common, for as long as a walk lasts.
 #[derive(Clone, Copy)]
 struct ClassRank {
     guess_ms: u64,
@@ -270,7 +274,7 @@ impl<'a> TenantQueue<'a> {
         self.heads.first().map(|(_, kin)| self.kin[*kin].head.key())
     }
 
-    /// The first waiting jobs that `fits` lets through, in order, as far as a look at some of each kin finds them.
+    /// The first waiting jobs that `fits` lets through, in order, as far as a look at some of each class finds them.
     pub fn first_that(&self, fits: &dyn Fn(&Job) -> bool, skip: &BTreeSet<QueueKey>) -> VecDeque<QueueKey> {
         let state = self.state;
         let here = self.heads.iter().map(|(_, kin)| &self.kin[*kin]);
@@ -302,7 +306,7 @@ impl<'a> TenantQueue<'a> {
         job
     }
 
-    /// This task leaves the line. Those that stood behind it for its planned start alone go to their places.
+    /// This task leaves the queue. Those that stood behind it for its planned start alone go to their places.
     fn let_go(&mut self, key: QueueKey) {
         let before = self.told.len();
         self.told.retain(|first| first.key() != key);
@@ -334,7 +338,7 @@ impl<'a> TenantQueue<'a> {
         }
     }
 
-    /// Ranks the head of a kin anew.
+    /// Ranks the head of a class anew.
     fn rank_again(&mut self, kin: usize) {
         let ClassQueue { head, rank: before, job, alike, again, .. } = self.kin[kin];
         let rank = self.rank(&head, job, alike, again);
@@ -345,14 +349,14 @@ impl<'a> TenantQueue<'a> {
         }
     }
 
-    /// Puts the head of a new kin in line.
+    /// Puts the head of a new class in line.
     fn join(&mut self, kin: ClassQueue<'a>) {
         self.heads.insert((kin.rank, self.kin.len()));
         self.of_users.insert((kin.head.kin.user, self.kin.len()));
         self.kin.push(kin);
     }
 
-    /// The user's kin that have a head.
+    /// The user's classes that have a head.
     fn classes_of(&self, user: UserId) -> Vec<usize> {
         self.of_users.range((user, 0)..=(user, usize::MAX)).map(|(_, kin)| *kin).collect()
     }
@@ -404,7 +408,7 @@ impl<'a> TenantQueue<'a> {
         self.follow(kin, skip);
     }
 
-    /// Moves on to the next job of the kin, and to the next level if this one is empty.
+    /// Moves on to the next job of the class, and to the next level if this one is empty.
     fn follow(&mut self, kin: usize, skip: &BTreeSet<QueueKey>) {
         let state = self.state;
         let of_kin = &mut self.kin[kin];
@@ -451,7 +455,7 @@ impl<'a> TenantQueue<'a> {
         }
     }
 
-    /// Finds the first job of each kin behind the last one passed.
+    /// Finds the first job of each class behind the last one passed.
     fn find_heads(&mut self, skip: &BTreeSet<QueueKey>) {
         let (state, level) = (self.state, self.passed.level);
         self.told = self.known_starts_here(skip);
@@ -497,13 +501,13 @@ impl<'a> TenantQueue<'a> {
     }
 }
 
-/// The first job of each kin of the tenant's lower priorities.
+/// The first job of each class of the tenant's lower priorities.
 fn classes_below(state: &State, level: SchedulingClass) -> impl Iterator<Item = Waiter> + '_ {
     let firsts = level.next_level().into_iter().flat_map(|below| state.index.kins.firsts(below));
     firsts.take_while(move |first| first.kin.tenant == level.tenant)
 }
 
-/// Jobs without a time limit wait in the job's tenant at a lower priority, as far as a look at some kin finds them.
+/// Jobs without a time limit wait in the job's tenant at a lower priority, as far as a look at some classes finds them.
 pub(crate) fn has_endless_below(state: &State, job: &Job) -> bool {
     let mut below = classes_below(state, SchedulingClass::new(job, None).level()).take(MAX_CLASSES_SCANNED);
     below.any(|first| first.kin.limit_ms == 0)

@@ -1,6 +1,6 @@
 //! Chooses the GPUs that a job gets on a machine: the set with the highest predicted bandwidth. Of equal sets it takes
-//! one that lies close together and leaves the best links to other jobs. `bandwidth` predicts, `seats` chooses the
-//! machine.
+//! one that lies close together and leaves the best links to other jobs. `bandwidth` predicts, `placement::candidates`
+//! chooses the machine.
 
 use std::cmp::Reverse;
 
@@ -10,10 +10,12 @@ use super::links::{Mask, bit, first, slots, with};
 /// Bandwidths are compared in whole GB/s: the model is no finer.
 const RESOLUTION_MBPS: u32 = 1_000;
 
-/// Most sets that are compared one by one where each bandwidth must be computed. Above this, one set is grown greedily.
+/// Maximum number of sets that are compared one by one where each bandwidth must be computed. Above this, one set is
+/// grown greedily.
 const MAX_COMPARED_SETS: u64 = 128;
 
-/// Most free GPUs whose remaining pairs are matched exactly. Above this, the best pair is taken repeatedly.
+/// Maximum number of free GPUs whose remaining pairs are matched exactly. Above this, the best pair is taken
+/// repeatedly.
 const MAX_MATCHED_GPUS: u32 = 8;
 
 /// What a job asks of one machine.

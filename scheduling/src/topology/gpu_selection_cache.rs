@@ -10,8 +10,8 @@ use super::bandwidth::{BandwidthCache, BandwidthTable};
 use super::gpu_selection::{GpuRequest, GpuSelection, Shortage, choose};
 use super::links::Mask;
 
-/// Most choices kept, about 100 bytes each. At the limit all are dropped: computing them again costs less than tracking
-/// their age.
+/// Maximum number of choices kept, about 100 bytes each. At the limit all are dropped: computing them again costs less
+/// than tracking their age.
 const MAX_CACHED_SELECTIONS: usize = 65_536;
 
 /// The best GPUs of machines, for each question asked so far.

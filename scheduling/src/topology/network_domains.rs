@@ -20,8 +20,8 @@ pub(crate) struct Candidate {
     pub node: NodeId,
 }
 
-/// How well a machine fits: linked devices beside the GPUs, the fewest free such devices, the fewest free GPUs, the highest
-/// bandwidth in GB/s among those, the fewest free cores.
+/// How well a machine fits: linked devices beside the GPUs, the fewest free such devices, the fewest free GPUs, the
+/// highest bandwidth in GB/s among those, the fewest free cores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct FitScore {
     pub splits_devices: bool,
@@ -49,7 +49,7 @@ pub(crate) fn rank_order_key(state: &State, id: NodeId) -> (Path<'_>, NodeId) {
     (state.nodes.get(&id).map_or(NO_DOMAIN, |node| node.value.path()), id)
 }
 
-/// The seats of one GPU type by domain, with the number in each domain.
+/// The candidates of one GPU type by domain, with the number in each domain.
 #[derive(Debug, Default)]
 pub(crate) struct Domains<'a> {
     seats: BTreeMap<Path<'a>, BTreeSet<Candidate>>,
@@ -88,8 +88,8 @@ impl<'a> Domains<'a> {
         }
     }
 
-    /// Picks so many seats, as near to each other as possible or as the job prefers. Also tells how near: 0 = in a
-    /// domain of the best level, `NO_COMMON_DOMAIN` = in no common domain. `None` if there are too few seats.
+    /// Picks so many candidates, as near to each other as possible or as the job prefers. Also tells how near: 0 = in a
+    /// domain of the best level, `NO_COMMON_DOMAIN` = in no common domain. `None` if there are too few candidates.
     pub(crate) fn pick(&self, needed: usize, wanted: Option<Topology>) -> Option<(usize, Vec<Candidate>)> {
         // A switch outside all racks is in no rack.
         let required = wanted.filter(|topology| topology.required).map(|topology| topology.level as usize);
@@ -110,7 +110,7 @@ impl<'a> Domains<'a> {
     }
 }
 
-/// The seats share no domain, in the answer of `Domains::pick`.
+/// The candidates share no domain, in the answer of `Domains::pick`.
 pub(crate) const NO_COMMON_DOMAIN: usize = Level::ALL.len();
 
 /// The levels at which the job accepts a domain, the best first.
@@ -121,15 +121,15 @@ fn levels(wanted: Option<Topology>) -> impl Iterator<Item = Level> {
     preferred.into_iter().chain(others)
 }
 
-/// The seats of the machines with one path.
+/// The candidates of the machines with one path.
 type Leaf<'a> = (Path<'a>, &'a BTreeSet<Candidate>);
 
 fn room_in(leaves: &[Leaf<'_>]) -> usize {
     leaves.iter().map(|(_, seats)| seats.len()).sum()
 }
 
-/// Picks `needed` of the seats from as few domains as possible, at this level and below: the largest domains whole,
-/// then the one that fits the rest best. There must be as many seats.
+/// Picks `needed` of the candidates from as few domains as possible, at this level and below: the largest domains
+/// whole, then the one that fits the rest best. There must be as many candidates.
 fn fill(leaves: &[Leaf<'_>], level: usize, needed: usize) -> Vec<Candidate> {
     if leaves.len() < 2 || level == Level::ALL.len() {
         return leaves.iter().flat_map(|(_, seats)| seats.iter().copied()).take(needed).collect();

@@ -1,5 +1,5 @@
 //! The policy `points`, the scoring of the first Ares, kept for comparison. It counts links by kind, and knows neither
-//! their speed nor the sockets. The default is `choose`.
+//! their speed nor the sockets. The default is `gpu_selection`.
 
 use super::gpu_selection::subsets;
 use super::links::{Links, Mask, slots};

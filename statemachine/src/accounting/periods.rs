@@ -1,7 +1,7 @@
 //! Tables of accounts by day, whose oldest days become months.
 //!
-//! What is kept depends on the number of days and months that have rows, not on a clock: a wall clock that leaps ahead by
-//! years drops nothing.
+//! What is kept depends on the number of days and months that have rows, not on a clock: a wall clock that leaps ahead
+//! by years drops nothing.
 
 use crate::collections::table::Table;
 use crate::record::{Account, Period, Sum};

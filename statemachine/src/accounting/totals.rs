@@ -1,5 +1,5 @@
-//! Counters by top tenant, for monitoring. They are few whatever the cluster has, and none ever falls: what was counted under
-//! one name is never moved to another.
+//! Counters by top tenant, for monitoring. They are few whatever the cluster has, and none ever falls: what was counted
+//! under one name is never moved to another.
 
 use std::collections::BTreeMap;
 

@@ -146,7 +146,8 @@ impl State {
         reader.is_none_or(|Reader { name, role }| role.min(self.role_of(name)) >= Role::Operator)
     }
 
-    /// Whether the reader may see what this user used in this tenant: its own use, and that of the tenants that it owns.
+    /// Whether the reader may see what this user used in this tenant: its own use, and that of the tenants that it
+    /// owns.
     pub fn shows_account(&self, reader: Option<Reader<'_>>, tenant: &str, user: &str) -> bool {
         let owns = |name: &str| {
             let id = self.index.tenant_by_name.get(tenant);
@@ -161,8 +162,8 @@ impl State {
         tenant == above || self.index.tenant_by_name.get(tenant).is_some_and(below)
     }
 
-    /// What was used on these days up to the state's time, by the accounts that `counts` takes; and the days that this is
-    /// of, which are more where only months are kept.
+    /// What was used on these days up to the state's time, by the accounts that `counts` takes; and the days that this
+    /// is of, which are more where only months are kept.
     pub fn usage(
         &self,
         days: Days,

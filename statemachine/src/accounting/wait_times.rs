@@ -1,7 +1,7 @@
 //! How long jobs wait for their first start, by day and tenant, and whether that meets the tenant's wait objective.
 //!
-//! A wait begins when nothing but the queue keeps the job back: at its submission, or when its last hold ends. It counts by
-//! wall clocks, so a time without a leader is part of it. An array counts once, with its first task.
+//! A wait begins when nothing but the queue keeps the job back: at its submission, or when its last hold ends. It
+//! counts by wall clocks, so a time without a leader is part of it. An array counts once, with its first task.
 
 use std::collections::BTreeMap;
 
@@ -117,8 +117,8 @@ impl State {
         self.count(tenant, |totals| totals.waits.add(&waits));
     }
 
-    /// How the present tenants that are `wanted` were served on these days; and the days that this is of. Jobs that still
-    /// wait count if the state's day is among them.
+    /// How the present tenants that are `wanted` were served on these days; and the days that this is of. Jobs that
+    /// still wait count if the state's day is among them.
     pub fn service(&self, days: Days, wanted: impl Fn(&Tenant) -> bool) -> (Days, BTreeMap<TenantId, WaitStats>) {
         let days = days.as_kept(&self.waits);
         let tenants = || self.tenants.iter().filter(|(_, tenant)| !tenant.removed);

@@ -1,7 +1,7 @@
 //! The audit log: who changed what. `apply` adds a record for each accepted command that `draft` names.
 //!
-//! A record is a line of JSON and holds the SHA-256 of the line before it. So a copy of one line, kept elsewhere, proves
-//! all lines before it. Lines are stored as they were written: no later release can render them differently.
+//! A record is a line of JSON and holds the SHA-256 of the line before it. So a copy of one line, kept elsewhere,
+//! proves all lines before it. Lines are stored as they were written: no later release can render them differently.
 
 mod draft;
 mod values;
@@ -17,7 +17,7 @@ use crate::text::{clip, hex, utc};
 
 /// How long a record stays, in ms of cluster time.
 const RETENTION_MS: u64 = 400 * 24 * 3_600_000;
-/// Most bytes of all records, which have about 250 each.
+/// Maximum bytes of all records, which have about 250 each.
 const MAX_LOG_BYTES: usize = 128 << 20;
 /// Bytes from which on a page is full.
 const PAGE_BYTES: usize = 32 << 10;

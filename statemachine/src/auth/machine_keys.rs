@@ -1,6 +1,6 @@
-//! Which machine speaks for which node in a secure cluster. A name belongs to the key that registered it, until an operator
-//! removes the node. An agent that shows the join token takes a name over: it could do anything as an admin, and a machine
-//! without a disk of its own comes with another key at each boot.
+//! Which machine speaks for which node in a secure cluster. A name belongs to the key that registered it, until an
+//! operator removes the node. An agent that shows the join token takes a name over: it could do anything as an admin,
+//! and a machine without a disk of its own comes with another key at each boot.
 
 pub use crate::command::ShutOut;
 use crate::command::{Code, RegisterNode, Rejection};

@@ -37,8 +37,8 @@ pub fn abbreviate_names<'a>(names: impl Iterator<Item = &'a str>) -> String {
 }
 
 impl State {
-    /// Whether a secure cluster has this state: the replica that founds one names its first admin, and its machines have
-    /// keys.
+    /// Whether a secure cluster has this state: the replica that founds one names its first admin, and its machines
+    /// have keys.
     pub fn is_secure(&self) -> bool {
         !self.people.is_empty() || !self.index.node_by_key.is_empty()
     }

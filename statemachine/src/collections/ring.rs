@@ -1,5 +1,5 @@
-//! A queue whose items lie side by side in blocks, which its clones share. An item needs no allocation of its own, and a change
-//! after a clone copies one block at most.
+//! A queue whose items lie side by side in blocks, which its clones share. An item needs no allocation of its own, and
+//! a change after a clone copies one block at most.
 
 use std::sync::Arc;
 
@@ -55,8 +55,8 @@ impl<T: Clone> Ring<T> {
         (at / BLOCK..).map_while(|number| self.block(number)).flatten().skip(at % BLOCK)
     }
 
-    /// The number of items that are old; all of them must come before the others. Searches from the end in growing steps, since
-    /// most readers have seen all but the last few.
+    /// The number of items that are old; all of them must come before the others. Searches from the end in growing
+    /// steps, since most readers have seen all but the last few.
     pub fn partition_point(&self, is_old: impl Fn(&T) -> bool) -> usize {
         let is_old = |at: usize| self.get(at).is_some_and(&is_old);
         let (mut high, mut step) = (self.len(), BLOCK);

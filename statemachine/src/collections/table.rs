@@ -1,5 +1,6 @@
 //! One table of the state: an ordered persistent map with O(1) clones. It keeps its rows as they were at the last
-//! digest and at the last cut of the image: what has changed since is found by comparing, off the path of entries. `storage` encodes its rows.
+//! digest and at the last flush of the image: what has changed since is found by comparing, off the path of entries.
+//! `storage` encodes its rows.
 
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
@@ -15,7 +16,7 @@ pub struct Table<K: Ord + Clone, V> {
     summed: Option<OrdMap<K, Shared<V>>>,
     /// Wrapping sum of these hashes, each of which is known.
     sum: u128,
-    /// The rows at the last cut of the image; `None` = the present ones.
+    /// The rows at the last flush of the image; `None` = the present ones.
     cut: Option<OrdMap<K, Shared<V>>>,
     /// Changes since then; a row that changes again at once counts once.
     uncut: usize,
@@ -179,7 +180,7 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
         }
     }
 
-    /// About how many rows have changed since the last cut; 0 only if none has.
+    /// About how many rows have changed since the last flush; 0 only if none has.
     pub(crate) fn unflushed_rows(&self) -> usize {
         self.uncut
     }

@@ -14,8 +14,8 @@ pub struct Txn {
     pub otherwise: Vec<KeyOp>,
 }
 
-/// Holds if each key of the span stands in this relation to the operand. If there is none, it is judged as one with zeros
-/// and without a value.
+/// Holds if each key of the span stands in this relation to the operand. If there is none, it is judged as one with
+/// zeros and without a value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compare {
     pub span: KeyRange,

@@ -1,5 +1,5 @@
-//! How values become bytes, and the only user of bincode. It has one fixed configuration and ordered maps only, so equal
-//! content gives equal bytes on every replica. `storage::codec` builds entries and stored values from it.
+//! How values become bytes, and the only user of bincode. It has one fixed configuration and ordered maps only, so
+//! equal content gives equal bytes on every replica. `storage::codec` builds entries and stored values from it.
 
 pub(crate) mod extension;
 

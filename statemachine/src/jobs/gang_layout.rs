@@ -2,8 +2,8 @@
 //! fewest nodes that could hold it. A job that accepts two, four or more times its GPUs has a layout for each size.
 //!
 //! All known machines count, busy or idle, in service or not: if one machine could hold the job, the job waits for it
-//! instead of being split. The planner cuts anew in each cycle, so a waiting job follows changes of the machines.
-//! `apply` accepts any cut into equal parts, as the choice among them is policy.
+//! instead of being split. The planner recomputes layouts in each cycle, so a waiting job follows changes of the
+//! machines. `apply` accepts any split into equal parts, as the choice among them is policy.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use crate::settings::Settings;
 use crate::spec::{JobSpec, Shape};
 use crate::state::State;
 
-/// For a number of GPUs that can't be cut: the nearest numbers that can.
+/// For a number of GPUs that can't be split: the nearest numbers that can.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NearestLayouts {
     pub fewer: Option<GangLayout>,
@@ -71,7 +71,7 @@ impl Shape {
         Some(Self { gpus_per_rank: u16::try_from(each).ok()?, ..self.clone() })
     }
 
-    /// Why an open shape can't be cut, whatever machines the cluster has within these limits.
+    /// Why an open shape can't be split, whatever machines the cluster has within these limits.
     pub(crate) fn layout_error(&self, settings: &Settings) -> Option<String> {
         if !self.is_open() {
             return None;
@@ -94,7 +94,7 @@ impl Shape {
 }
 
 impl JobSpec {
-    /// The shape of a placement with this number of parts and GPUs: the job's own, or for an open shape the cut that
+    /// The shape of a placement with this number of parts and GPUs: the job's own, or for an open shape the layout that
     /// fits.
     pub fn shape_of(&self, parts: usize, gpus: usize) -> Option<Cow<'_, Shape>> {
         if !self.shape.is_open() {
@@ -119,8 +119,8 @@ fn max_gang_nodes(shape: &Shape, settings: &Settings) -> u32 {
 }
 
 impl State {
-    /// An open shape in its smallest size, cut over the fewest present machines. If it can't be cut: as one machine,
-    /// which can never hold it. Any other shape is returned as it is.
+    /// An open shape in its smallest size, split over the fewest present machines. If it can't be split: as one
+    /// machine, which can never hold it. Any other shape is returned as it is.
     pub fn smallest_layout<'a>(&self, spec: &'a JobSpec) -> Cow<'a, Shape> {
         if !spec.shape.is_open() {
             return Cow::Borrowed(&spec.shape);
@@ -129,14 +129,14 @@ impl State {
         Cow::Owned(self.fewest_nodes(spec).and_then(|nodes| spec.shape.over(nodes)).unwrap_or_else(uncut))
     }
 
-    /// The cuts of an open shape in all its sizes, largest first; the last one is that of `smallest_layout`. Larger
-    /// sizes that can't be cut are left out.
+    /// The layouts of an open shape in all its sizes, largest first; the last one is that of `smallest_layout`. Larger
+    /// sizes that can't be split are left out.
     pub fn layouts(&self, spec: &JobSpec) -> Vec<Shape> {
         layouts_over(&self.groups(spec), spec)
     }
 
-    /// The same for a shape that requires no domain, over these machines: one of each kind with the same GPUs, and how many
-    /// of them the job may use.
+    /// The same for a shape that requires no domain, over these machines: one of each kind with the same GPUs, and how
+    /// many of them the job may use.
     pub fn layouts_over_kinds<'a>(&self, spec: &JobSpec, kinds: impl Iterator<Item = (&'a Node, u32)>) -> Vec<Shape> {
         let most = max_gang_nodes(&spec.shape, &self.meta.settings);
         let mut groups: BTreeMap<Option<GpuTypeId>, GpuCountHistogram> = BTreeMap::new();
@@ -149,13 +149,13 @@ impl State {
         layouts_over(&groups, spec)
     }
 
-    /// The fewest machines over which an open shape can be cut; `None` if it can't.
+    /// The fewest machines over which an open shape can be split; `None` if it can't.
     pub fn fewest_nodes(&self, spec: &JobSpec) -> Option<u32> {
         if self.fits_one_machine(spec) { Some(1) } else { fewest(&self.groups(spec), &spec.shape) }
     }
 
-    /// Whether a present machine can hold an open shape in its smallest size. Each submission asks this, so the search ends at the
-    /// first such machine, and does not begin if no class of machines has so many GPUs.
+    /// Whether a present machine can hold an open shape in its smallest size. Each submission asks this, so the search
+    /// ends at the first such machine, and does not begin if no class of machines has so many GPUs.
     pub(crate) fn fits_one_machine(&self, spec: &JobSpec) -> bool {
         let shape = &spec.shape;
         let holds = |gpus: usize| {
@@ -175,7 +175,7 @@ impl State {
         within.map(|(_, node)| &node.value).filter(|node| spec.shape.allows(node))
     }
 
-    /// For an open shape that can't be cut: the nearest sizes that can.
+    /// For an open shape that can't be split: the nearest sizes that can.
     pub fn nearest_layouts(&self, spec: &JobSpec) -> NearestLayouts {
         let groups = self.groups(spec);
         let nearest: Vec<NearestLayouts> =
@@ -205,7 +205,7 @@ impl State {
     }
 }
 
-/// The cuts of an open shape in all its sizes, largest first.
+/// The layouts of an open shape in all its sizes, largest first.
 fn layouts_over(groups: &[(u32, GpuCountHistogram)], spec: &JobSpec) -> Vec<Shape> {
     let cut = |size: &Shape| fewest(groups, size).and_then(|nodes| size.over(nodes));
     let larger = (1..=spec.doublings()).rev().filter_map(|times| spec.shape.doubled(times));
@@ -214,7 +214,7 @@ fn layouts_over(groups: &[(u32, GpuCountHistogram)], spec: &JobSpec) -> Vec<Shap
     cuts
 }
 
-/// The fewest machines of any one group over which the shape can be cut.
+/// The fewest machines of any one group over which the shape can be split.
 fn fewest(groups: &[(u32, GpuCountHistogram)], shape: &Shape) -> Option<u32> {
     groups.iter().filter_map(|(most, having)| having.fewest(shape, *most)).min()
 }
@@ -246,14 +246,14 @@ impl GpuCountHistogram {
         self.0.iter_mut().take(gpus.saturating_add(1)).for_each(|count| *count = count.saturating_add(machines));
     }
 
-    /// The GPUs per machine that the ranks can share evenly, from `most` down, each with the number of machines that have
-    /// them.
+    /// The GPUs per machine that the ranks can share evenly, from `most` down, each with the number of machines that
+    /// have them.
     fn parts(&self, shape: &Shape, most: u32) -> impl Iterator<Item = (u32, u32)> + use<'_> {
         let ranks = u32::from(shape.ranks_per_node.max(1));
         (1..=most.min(MAX_GPUS as u32) / ranks).rev().map(move |each| (each * ranks, self.0[(each * ranks) as usize]))
     }
 
-    /// The fewest machines, up to `most`, over which the shape can be cut in equal parts.
+    /// The fewest machines, up to `most`, over which the shape can be split in equal parts.
     fn fewest(&self, shape: &Shape, most: u32) -> Option<u32> {
         let gpus = shape.gpus();
         // Each part divides 0.
@@ -262,7 +262,7 @@ impl GpuCountHistogram {
         equal.find_map(|(part, machines)| Some(gpus / part).filter(|nodes| *nodes <= machines.min(most)))
     }
 
-    /// The nearest numbers of GPUs that can be cut, each on the fewest machines.
+    /// The nearest numbers of GPUs that can be split, each on the fewest machines.
     fn nearest(&self, shape: &Shape, most: u32) -> NearestLayouts {
         let gpus = shape.gpus();
         let fewer = self.parts(shape, u32::MAX).filter_map(|(gpus_each, machines)| {

@@ -1,8 +1,8 @@
 //! How a lease ends, in three steps: it is *decided* (its verdict), *drains* part by part, and is *closed* with
 //! the release of its last part. Closing it writes the task's next state and its only result.
 //!
-//! Ranks crash when they lose a peer, usually long before the peer's node is known to be lost. So FAILED stops the other
-//! ranks at once, but is provisional until the lease closes: a fault of a node or GPU replaces it.
+//! Ranks crash when they lose a peer, usually long before the peer's node is known to be lost. So FAILED stops the
+//! other ranks at once, but is provisional until the lease closes: a fault of a node or GPU replaces it.
 //!
 //! Callers must run these functions inside [`State::change_job`] of the lease's job.
 
@@ -174,8 +174,8 @@ impl State {
         );
     }
 
-    /// Releases a part at its agent's report. Ranks that a verdict stopped before their start have no exits, which is no
-    /// fault of the node.
+    /// Releases a part at its agent's report. Ranks that a verdict stopped before their start have no exits, which is
+    /// no fault of the node.
     pub(crate) fn release_reported(&mut self, ctx: &mut Ctx<'_>, token: Token, node: NodeId) {
         let Some(lease) = self.leases.get(&token).map(|lease| &lease.value) else { return };
         let is_unstarted =
@@ -221,8 +221,8 @@ impl State {
         }
     }
 
-    /// Frees what a part held that is released now. A machine may run hundreds of parts without GPUs: these are not counted anew
-    /// for each. Where nothing is free, though, the machine may have less than its parts hold.
+    /// Frees what a part held that is released now. A machine may run hundreds of parts without GPUs: these are not
+    /// counted anew for each. Where nothing is free, though, the machine may have less than its parts hold.
     fn give_back(&mut self, node: NodeId, token: Token) {
         let part = self.leases.get(&token).and_then(|lease| lease.value.parts.iter().find(|part| part.node == node));
         let is_plain = |(part, alloc): &(&Part, &Alloc)| {
@@ -464,8 +464,8 @@ impl State {
     }
 }
 
-/// Whether the attempt needed more memory than the job asked for, as the next one would. That one may do with less if it goes
-/// on from a checkpoint, and a job that lists the exits to be retried is taken at its word.
+/// Whether the attempt needed more memory than the job asked for, as the next one would. That one may do with less if
+/// it goes on from a checkpoint, and a job that lists the exits to be retried is taken at its word.
 fn is_short_of_memory(job: &Job, task: &Task, lease: &Lease, verdict: &Verdict) -> bool {
     let has_left = task.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.attempt == lease.attempt);
     let is_starved = verdict.kind == VerdictKind::Failed && lease.consumed.starved.is_some();

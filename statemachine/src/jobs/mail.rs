@@ -1,7 +1,7 @@
 //! Which events a job's user gets mail about, and to which addresses it may go. The leader sends it.
 //!
-//! Each mail belongs to one event, so a job has at most one for its begin and one for its end, however often it is tried.
-//! An array has them as a whole.
+//! Each mail belongs to one event, so a job has at most one for its begin and one for its end, however often it is
+//! tried. An array has them as a whole.
 
 use crate::event::Change;
 use crate::id::*;
@@ -35,8 +35,8 @@ impl MailType {
     }
 }
 
-/// Why a mail program must not get this text. Such programs read `-x` as an option, `|x` as a command, and `/x`, `./x` and
-/// `+x` as files.
+/// Why a mail program must not get this text. Such programs read `-x` as an option, `|x` as a command, and `/x`, `./x`
+/// and `+x` as files.
 pub fn address_error(addresses: &str) -> Option<String> {
     if addresses.len() > MAX_ADDRESS_BYTES {
         return Some(format!("has {} bytes, the limit is {MAX_ADDRESS_BYTES}", addresses.len()));

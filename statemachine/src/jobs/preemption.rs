@@ -5,7 +5,7 @@
 //!
 //! - A higher priority ends a lower one if the classes of both allow it, also to get under a limit of its own tenant.
 //! - A tenant within its guarantee ends jobs of tenants that borrow.
-//! - A job whose turn it is ends jobs that have had theirs (`turns`).
+//! - A job whose turn it is ends jobs that have had theirs (`time_slicing`).
 //!
 //! No tenant is taken below its guarantee, but from feature level 2 on another tenant's guarantee ends any job that
 //! borrows ([`Borrowed`]). Each attempt may run for a least time, and preemptions of one job are
@@ -27,7 +27,7 @@ use crate::tenants::quota::QuotaHit;
 
 /// How long after its grace, in ms, a lease with a verdict still counts as about to free its GPUs.
 const DRAIN_TIMEOUT_MS: u64 = 10_000;
-/// Most tasks of one array for which room is made at a time.
+/// Maximum number of tasks of one array for which room is made at a time.
 pub const MAX_ARRAY_CLAIMS: u32 = 64;
 /// Least run time, in ms, of a job that has used up its limit on preemptions; each further preemption adds as much. So
 /// above the limit preemption is delayed, but not ruled out.
@@ -520,8 +520,8 @@ impl State {
         self.claims.range(TaskKey::only(job)..=TaskKey { job, index: u32::MAX })
     }
 
-    /// The tasks whose claim a placement may use: its own, or any of the same array with these GPUs and devices. The next
-    /// task of an array takes whichever room is free first.
+    /// The tasks whose claim a placement may use: its own, or any of the same array with these GPUs and devices. The
+    /// next task of an array takes whichever room is free first.
     pub(crate) fn claimants(&self, place: &TaskPlacement) -> Vec<TaskKey> {
         if !self.has_many_claims(place.task.job) {
             return vec![place.task];

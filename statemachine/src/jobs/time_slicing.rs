@@ -78,8 +78,8 @@ impl State {
         self.run_ms(lease).min(since_ms)
     }
 
-    /// What an attempt that ended adds to its task's turn. One that gave its place has had the time for which it did, even
-    /// if its machine dates its end earlier.
+    /// What an attempt that ended adds to its task's turn. One that gave its place has had the time for which it did,
+    /// even if its machine dates its end earlier.
     pub(crate) fn booked_run_ms(&self, lease: &Lease) -> u64 {
         let verdict = lease.verdict.as_ref().filter(|verdict| verdict.for_turn);
         let held_ms =
@@ -87,8 +87,8 @@ impl State {
         self.clocked_run_ms(lease).max(held_ms.unwrap_or(0))
     }
 
-    /// Real time at which the attempt's last process ended, also if its agent was away and told it late; the present one
-    /// while a process may run.
+    /// Real time at which the attempt's last process ended, also if its agent was away and told it late; the present
+    /// one while a process may run.
     pub(crate) fn ended_ms(&self, lease: &Lease) -> u64 {
         let now_ms = self.meta.real_ms();
         if !lease.parts.iter().all(Part::all_exited) {

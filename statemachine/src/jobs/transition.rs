@@ -36,7 +36,7 @@ pub(crate) struct CloseFacts {
     pub requeue_loop: bool,
 }
 
-/// The counter of `Used` that an attempt is charged to.
+/// The counter of `AttemptCounts` that an attempt is charged to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AttemptCounter {
     Retry,

@@ -1,5 +1,5 @@
-//! The etcd-like keyspace: keys and JSON values, rendered from the records when they are read. Only clients' own keys are
-//! stored, and can be written.
+//! The etcd-like keyspace: keys and JSON values, rendered from the records when they are read. Only clients' own keys
+//! are stored, and can be written.
 //!
 //! | key | value | exists while |
 //! |---|---|---|
@@ -414,8 +414,8 @@ fn once(rev: Revision) -> KeyRevisions {
 }
 
 impl State {
-    /// Create revision and version of the keys that a change writes, as [`Keyspace::get`] then shows them; empty: they are
-    /// new.
+    /// Create revision and version of the keys that a change writes, as [`Keyspace::get`] then shows them; empty: they
+    /// are new.
     pub(crate) fn lives(&self, what: &Change) -> Vec<(Revision, u32)> {
         fn of<T>(record: &Versioned<T>) -> (Revision, u32) {
             (record.create_rev, record.version)

@@ -48,8 +48,8 @@ impl<'a> Keyspace<'a> {
         shown.collect()
     }
 
-    /// The keys of the span as of a revision, in the order of their bytes. Refused if the events no longer tell what one
-    /// of them was.
+    /// The keys of the span as of a revision, in the order of their bytes. Refused if the events no longer tell what
+    /// one of them was.
     pub fn as_of(&self, rev: Revision, span: &KeyRange) -> Result<impl Iterator<Item = Kv> + use<'a>, Compacted> {
         let mut former = self.former(rev, span)?.into_iter().peekable();
         let (now, mut names) = (*self, self.names(span).peekable());

@@ -1,23 +1,23 @@
-//! Keys that clients write themselves, below `/user/`, as etcd's `put`, `del` and `txn` do. A key can belong to a session,
-//! which etcd calls a lease: then it ends with it.
+//! Keys that clients write themselves, below `/user/`, as etcd's `put`, `del` and `txn` do. A key can belong to a
+//! session, which etcd calls a lease: then it ends with it.
 
 use bytes::Bytes;
 
 use crate::command::context::Ctx;
 use crate::command::txn::{Compare, Operand, Relation};
 use crate::event::{Change, Event};
-use crate::id::{Revision, SessionId};
+use crate::id::SessionId;
 use crate::keyspace::KeyRange;
 use crate::record::{UserKey, Versioned};
 use crate::state::{Index, State};
 
 /// The folder of these keys.
 pub const USER_PREFIX: &str = "/user/";
-/// Most keys. One command may end them all, and watchers get that in one message.
+/// Maximum number of keys. One command may end them all, and watchers get that in one message.
 pub(crate) const MAX_KEYS: usize = 20_000;
-/// Most bytes of all keys and their values.
+/// Maximum bytes of all keys and their values.
 pub(crate) const MAX_TOTAL_BYTES: u64 = 128 << 20;
-/// Most bytes of earlier and present values in the events for watches.
+/// Maximum bytes of earlier and present values in the events for watches.
 pub(crate) const MAX_WATCH_HISTORY_BYTES: u64 = 128 << 20;
 
 impl Compare {

@@ -25,8 +25,8 @@ fn token(token: Option<Token>) -> Value {
     token.map_or(Value::Null, |token| Value::String(token.to_string()))
 }
 
-/// The spec, with only the names of environment variables, as their values may be secrets. Without a body the reader may
-/// see neither that nor the labels.
+/// The spec, with only the names of environment variables, as their values may be secrets. Without a body the reader
+/// may see neither that nor the labels.
 pub(super) fn job(state: &State, id: JobId, job: &Job, body: Option<&Body>) -> String {
     let JobSpec { name, priority, shape, limit_ms, lease_ttl_ms, kill_grace_ms, retry, labels, terms } = &job.spec;
     let no_terms = JobOptions::default();

@@ -1,7 +1,7 @@
 //! Whether a part fits on a machine. The planner uses it to make a plan, and `apply` to check the plan again.
 //!
-//! Covers GPUs (type, health, free), other devices, cores by NUMA domain, and memory. The planner chooses among the GPUs
-//! that fit.
+//! Covers GPUs (type, health, free), other devices, cores by NUMA domain, and memory. The planner chooses among the
+//! GPUs that fit.
 
 use std::cmp::Reverse;
 
@@ -265,8 +265,9 @@ pub fn take_devices(node: &Node, free: &Devices, shape: &Shape) -> Option<Device
     asked.map(|(of, needs)| Some((of.clone(), closest(free.of_type(of), node.linked.of_type(of), *needs)?))).collect()
 }
 
-/// `count` of the free devices, out of as few groups as can be; a device without links is a group of its own. Of the groups
-/// that have enough, one stays whole if another can serve; then the one with the fewest free serves, then the lowest numbers.
+/// `count` of the free devices, out of as few groups as can be; a device without links is a group of its own. Of the
+/// groups that have enough, one stays whole if another can serve; then the one with the fewest free serves, then the
+/// lowest numbers.
 fn closest(free: u64, groups: &[u64], count: u32) -> Option<u64> {
     if groups.is_empty() || count == 0 {
         return lowest(free, count);

@@ -1,9 +1,9 @@
 //! What machines lack for jobs, and others have: the account of the job's user, the directory that it starts in, its
-//! environment or its program. The job then goes to another machine at once, and neither it nor the machine pays for that.
-//! It keeps away from machines that lack the same until their agents register anew, as they do once they find it.
+//! environment or its program. The job then goes to another machine at once, and neither it nor the machine pays for
+//! that. It keeps away from machines that lack the same until their agents register anew, as they do once they find it.
 //!
-//! In a secure cluster an agent runs each job as its user, and refuses a job whose user has no account there that may run
-//! jobs. The user's later jobs keep away, too, and so do later jobs that start in a directory that is missing.
+//! In a secure cluster an agent runs each job as its user, and refuses a job whose user has no account there that may
+//! run jobs. The user's later jobs keep away, too, and so do later jobs that start in a directory that is missing.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,8 @@ use crate::state::State;
 
 /// First word of the reason for which an agent refuses a job for its user's account.
 const ACCOUNT: &str = "ACCOUNT:";
-/// What is remembered of one machine. Jobs that need anything else are tried there again, each time after a longer wait.
+/// What is remembered of one machine. Jobs that need anything else are tried there again, each time after a longer
+/// wait.
 const MAX_MISSING_PER_NODE: usize = 1_000;
 /// The same of one job.
 const MAX_MISSING_PER_JOB: usize = 32;

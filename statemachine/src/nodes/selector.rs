@@ -13,9 +13,9 @@ use crate::spec::Shape;
 
 /// Longest constraint, in bytes.
 const MAX_CONSTRAINT_BYTES: usize = 1_024;
-/// Most terms of a constraint, in all its alternatives.
+/// Maximum number of terms of a constraint, in all its alternatives.
 const MAX_TERMS: usize = 16;
-/// Most machine names in both lists together.
+/// Maximum number of machine names in both lists together.
 const MAX_NODE_NAMES: usize = 128;
 /// Types of devices that a job may ask for, licenses included.
 const MAX_DEVICE_TYPES: usize = 16;

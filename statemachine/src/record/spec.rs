@@ -206,7 +206,7 @@ impl JobSpec {
 /// What the ranks of a gang need. All machines of a gang have the same number of ranks.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Shape {
-    /// Number of machines. 0 = open: as few as can hold the GPUs in equal parts (`cut`); only for jobs with GPUs.
+    /// Number of machines. 0 = open: as few as can hold the GPUs in equal parts (`gang_layout`); only for jobs with GPUs.
     pub nodes: u16,
     /// Processes on each machine, at least 1.
     pub ranks_per_node: u16,

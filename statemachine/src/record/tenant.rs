@@ -1,4 +1,4 @@
-//! Tenants, their queues and priorities. `account` has the rules.
+//! Tenants, their queues and priorities. `tenants::quota` has the rules.
 
 use std::collections::BTreeMap;
 

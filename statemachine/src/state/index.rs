@@ -166,7 +166,7 @@ impl State {
     fn tell_queue(&self, ctx: &mut Ctx<'_>, before: Option<&VisibleState>, after: &VisibleState) {
         let old = before.and_then(|shown| shown.standing.queue);
         let stays = match (old, after.standing.queue) {
-            // A new time limit or `nice` changes the job's kin, but not its key.
+            // A new time limit or `nice` changes the job's class, but not its key.
             (Some(old), Some(new)) if (old.kin.limit_ms, old.kin.nice) != (new.kin.limit_ms, new.kin.nice) => {
                 old.key() == new.key()
             }

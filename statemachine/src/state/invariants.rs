@@ -80,7 +80,8 @@ impl State {
         task.map_or(Ok(()), |task| self.check_task(id, &job.value, task))
     }
 
-    /// No job waits for itself, through however many others. Each circle has a job that waits for one that is not older.
+    /// No job waits for itself, through however many others. Each circle has a job that waits for one that is not
+    /// older.
     fn check_dependency_cycles(&self) -> Result<(), Violation> {
         for (id, _) in self.jobs.iter().filter(|(_, job)| job.value.changed().is_some()) {
             let mut seen = BTreeSet::new();

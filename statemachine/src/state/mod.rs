@@ -75,7 +75,7 @@ pub struct State {
     pub events: Ring<Event>,
     /// Bytes of clients' values in `events`.
     pub event_bytes: u64,
-    /// Jobs that left memory since the last cut of the image; readable here until the image holds them.
+    /// Jobs that left memory since the last flush of the image; readable here until the image holds them.
     pub archived: OrdMap<JobId, Arc<HistoryRow>>,
 }
 

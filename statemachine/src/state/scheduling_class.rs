@@ -8,20 +8,20 @@ use imbl::{OrdMap, OrdSet};
 use crate::id::*;
 use crate::record::*;
 
-/// No kin is empty. Cloning is O(1).
+/// No class is empty. Cloning is O(1).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SchedulingClasses(OrdMap<SchedulingClass, Members>);
 
 /// A waiter's `seq` and job.
 type MemberKey = (u64, JobId);
 
-/// So many of a kin's last tasks lie side by side.
+/// So many of a class's last tasks lie side by side.
 const TAIL_CAPACITY: usize = 32;
 
 /// In the order of their turns.
 #[derive(Clone, Debug, Eq)]
 struct Members {
-    /// Apart from the others: the planner asks for it most, and many kins have no second task.
+    /// Apart from the others: the planner asks for it most, and many classes have no second task.
     first: MemberKey,
     others: OrdSet<MemberKey>,
     /// These join the others together. When many users submit in turn, the processor has none of their trees at hand.
@@ -76,12 +76,12 @@ impl PartialEq for Members {
 }
 
 impl SchedulingClasses {
-    /// The first task of each kin from this one on.
+    /// The first task of each class from this one on.
     pub fn firsts(&self, from: SchedulingClass) -> impl Iterator<Item = Waiter> + '_ {
         self.0.range(from..).map(|(&kin, &Members { first: (seq, job), .. })| Waiter { kin, seq, job })
     }
 
-    /// The tasks of the same kin behind this one, which need not wait any more.
+    /// The tasks of the same class behind this one, which need not wait any more.
     pub fn behind(&self, Waiter { kin, seq, job }: Waiter) -> impl Iterator<Item = Waiter> + '_ {
         let members = self.0.get(&kin).into_iter();
         members.flat_map(move |members| members.behind((seq, job))).map(move |(seq, job)| Waiter { kin, seq, job })
@@ -161,7 +161,7 @@ impl SchedulingClass {
         }
     }
 
-    /// Sorts before every kin of the tenant.
+    /// Sorts before every class of the tenant.
     pub fn first_of(tenant: TenantId) -> Self {
         let priority = std::cmp::Reverse(i32::MAX);
         Self {
@@ -176,7 +176,7 @@ impl SchedulingClass {
         }
     }
 
-    /// Sorts before every kin of the same queue and priority.
+    /// Sorts before every class of the same queue and priority.
     pub fn level(self) -> Self {
         Self { queue: self.queue, priority: self.priority, ..Self::first_of(self.tenant) }
     }
@@ -191,7 +191,7 @@ impl SchedulingClass {
     }
 }
 
-/// A waiting task among its kin, in order of submission.
+/// A waiting task in its scheduling class, in order of submission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Waiter {
     pub kin: SchedulingClass,
@@ -200,7 +200,7 @@ pub struct Waiter {
 }
 
 impl Waiter {
-    /// Sorts before every waiter of the kin.
+    /// Sorts before every waiter of the class.
     pub fn first_of(kin: SchedulingClass) -> Self {
         Self { kin, seq: 0, job: JobId(0) }
     }
@@ -250,7 +250,7 @@ mod tests {
         let (mut kins, mut all) = (SchedulingClasses::default(), BTreeSet::new());
         for step in 0..5_000u64 {
             let [tenant, seq, adds, ..] = xxh3_64(&step.to_le_bytes()).to_le_bytes();
-            // Kins of up to 1, 4, 16 and 64 tasks.
+            // classes of up to 1, 4, 16 and 64 tasks.
             let (tenant, seq) = (tenant % 4, u64::from(seq % (1 << (tenant % 4 * 2))));
             let waiter =
                 Waiter { kin: SchedulingClass::first_of(TenantId(tenant.into())), seq: seq / 2, job: JobId(seq) };

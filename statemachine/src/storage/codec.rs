@@ -26,11 +26,12 @@ use crate::record::{Account, NameKey, Period};
 /// The schema that the first release can read.
 pub const SCHEMA: u16 = 1;
 
-/// Largest encoded entry, in bytes. The proposer packs at most 2 MiB; plans and registrations have lower bounds of their
-/// own.
+/// Largest encoded entry, in bytes. The proposer packs at most 2 MiB; plans and registrations have lower bounds of
+/// their own.
 pub const MAX_ENTRY_BYTES: usize = 4 << 20;
 
-/// Most commands of an entry, far above what the proposer packs. One of three bytes takes a hundred in memory.
+/// Maximum number of commands of an entry, far above what the proposer packs. One of three bytes takes a hundred in
+/// memory.
 const MAX_ENTRY_COMMANDS: u64 = 1 << 18;
 
 const ENTRY_HEAD: usize = 3;

@@ -59,8 +59,8 @@ pub struct DamagedHistory {
 }
 
 impl StorageError {
-    /// Whether the system is at fault (a full disk, a limit of the process, denied access, a server that does not answer),
-    /// which says nothing about the files.
+    /// Whether the system is at fault (a full disk, a limit of the process, denied access, a server that does not
+    /// answer), which says nothing about the files.
     pub fn is_system_error(&self) -> bool {
         let Cause::Io(error) = &self.cause else { return false };
         if error.to_string().contains(LOCKED) {
@@ -102,8 +102,8 @@ impl StorageError {
     }
 }
 
-/// sled's words for a store that is open. Only this process can have it open, left over from a replica that it ended, so
-/// another image is made.
+/// sled's words for a store that is open. Only this process can have it open, left over from a replica that it ended,
+/// so another image is made.
 pub(super) const LOCKED: &str = "could not acquire lock";
 
 /// What the system says of files that are damaged, missing or something else. Its other errors may pass.

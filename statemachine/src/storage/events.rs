@@ -1,5 +1,5 @@
 //! Stores the ring of recent events in the image, so that watches can continue after a restart of all replicas. Each
-//! cut adds the new events and removes the pages that the ring has passed, in the same batch as the records.
+//! flush adds the new events and removes the pages that the ring has passed, in the same batch as the records.
 //!
 //! A page holds consecutive events: key = revision u64 and sub u16 of the first one, big-endian; rows as in `pages`.
 
@@ -54,14 +54,14 @@ struct Page {
 }
 
 impl EventPages {
-    /// Makes the stored events equal to the ring of a cut.
+    /// Makes the stored events equal to the ring of a flush batch.
     pub fn put(&mut self, ring: &Ring<Event>, batch: &mut Batch) {
         self.drop_run_past(ring, batch);
         let newest = ring.back().map(EventKey::from_event);
         if newest <= self.last {
             return;
         }
-        // A small last page is written anew together with the new events, so that small cuts don't leave many small
+        // A small last page is written anew together with the new events, so that small flushes don't leave many small
         // pages.
         let reopened = self.pages.pop_back_if(|page| page.bytes < PAGE_BYTES / 2);
         if let Some(page) = &reopened {

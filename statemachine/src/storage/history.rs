@@ -1,5 +1,5 @@
 //! Finished jobs that left memory: how the image stores and finds their rows. `apply` decides which jobs are archived
-//! and when a bucket is dropped; `mend` restores damaged rows.
+//! and when a bucket is dropped; `repair` restores damaged rows.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -51,7 +51,7 @@ impl Group {
 }
 
 impl StateImage {
-    /// A job that left memory: from `state`, which must be this replica's current one, if no cut holds the row yet,
+    /// A job that left memory: from `state`, which must be this replica's current one, if no flush holds the row yet,
     /// else from disk. `None` if the job never left memory or its bucket was dropped.
     pub fn history(&self, state: &State, job: JobId) -> Result<Option<Arc<HistoryRow>>, StorageError> {
         if let Some(row) = state.archived.get(&job) {

@@ -1,8 +1,8 @@
 //! The keys and values under which the image stores finished jobs.
 //!
-//! A value holds the rows of up to 64 consecutive job ids from one cut: key = bucket u32, job id / 64 u64, log index of
-//! the cut u64, big-endian. So a cut only adds values, a job is found by one short scan (`State::ended_job` knows its
-//! bucket), and a dropped bucket is one range of keys.
+//! A value holds the rows of up to 64 consecutive job ids from one flush: key = bucket u32, job id / 64 u64, log index
+//! of the flush u64, big-endian. So a flush only adds values, a job is found by one short scan (`State::ended_job`
+//! knows its bucket), and a dropped bucket is one range of keys.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
-//! The image: a copy of the state on disk, at one log index. A cut is a clone of the state, taken in O(1) by the thread
-//! that applies entries; another thread encodes and writes it.
+//! The image: a copy of the state on disk, at one log index. A flush batch is a clone of the state, taken in O(1) by
+//! the thread that applies entries; another thread encodes and writes it.
 //!
 //! The image is only read at the start and for history; otherwise the state in memory counts. The caller must write a
-//! cut only once the local log is durable up to its index.
+//! flush batch only once the local log is durable up to its index.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -22,24 +22,24 @@ use crate::id::JobId;
 use crate::record::{HistoryRow, LogPosition, Meta};
 use crate::state::State;
 
-/// If more records than this have changed since the last cut, the caller refuses new commands (IMAGE_BEHIND) until a
-/// cut is written: the records, and the versions that they replaced, stay in memory until then.
+/// If more records than this have changed since the last flush, the caller refuses new commands (IMAGE_BEHIND) until a
+/// flush completes: the records, and the versions that they replaced, stay in memory until then.
 pub const MAX_UNFLUSHED_RECORDS: usize = 262_144;
-/// The same limit in bytes of entries applied since the last cut.
+/// The same limit in bytes of entries applied since the last flush.
 pub const MAX_UNFLUSHED_BYTES: usize = 256 << 20;
-/// A cut is due once about this many records have changed (syncs of the log wait while the disk takes a cut), ...
+/// A flush is due once about this many records have changed (syncs of the log wait while the disk handles a flush), ...
 pub const FLUSH_THRESHOLD_RECORDS: usize = 8_192;
-/// ... or once the oldest change is this old, in ms. Cuts don't overlap, so they grow with the load, and a record that
-/// changes twice between them is written once.
+/// ... or once the oldest change is this old, in ms. Flushes don't overlap, so they grow with the load, and a record
+/// that changes twice between them is written once.
 pub const FLUSH_INTERVAL_MS: u64 = 1_000;
 
-/// A state to be written, with the keys changed since the previous cut. Cloning is O(1).
+/// A state to be written, with the keys changed since the previous flush. Cloning is O(1).
 #[derive(Clone)]
 pub struct FlushBatch {
     state: State,
 }
 
-/// The result of a written cut, for the owner of the state.
+/// The result of a completed flush, for the owner of the state.
 #[derive(Clone, Debug)]
 pub struct Persisted {
     pub applied: LogPosition,
@@ -63,13 +63,13 @@ pub(crate) struct Head {
 }
 
 impl State {
-    /// Records changed since the last cut, including archived rows.
+    /// Records changed since the last flush, including archived rows.
     pub fn unflushed(&self) -> usize {
         rows::all(self).iter().map(|(_, table)| table.uncut()).sum::<usize>() + self.archived.len()
     }
 
-    /// Takes a cut in O(1); later changes belong to the next one. Archived rows stay readable in this state until
-    /// [`State::finish_flush`].
+    /// Takes a flush batch in O(1); later changes belong to the next one. Archived rows stay readable in this state
+    /// until [`State::finish_flush`].
     pub fn begin_flush(&mut self) -> FlushBatch {
         let state = self.clone();
         for (_, table) in rows::all_mut(self) {
@@ -78,13 +78,13 @@ impl State {
         FlushBatch { state }
     }
 
-    /// Takes back a cut that could not be written: its changes are part of the next one.
+    /// Takes back a batch that could not be written: its changes are part of the next one.
     pub fn abort_flush(&mut self, cut: &FlushBatch) {
         rows::unmark_cut(self, &cut.state);
     }
 
-    /// Takes over the hashes of a written cut, and drops the archived rows that it holds, as the image now serves them. Must be
-    /// called before the next cut. Neither the digest nor a command's answer depends on archived rows.
+    /// Takes over the hashes of a completed flush, and drops the archived rows that it holds, as the image now serves
+    /// them. Must be called before the next flush. Neither the digest nor a command's answer depends on archived rows.
     pub fn finish_flush(&mut self, persisted: &Persisted) {
         self.take_digest(&persisted.state);
         for job in persisted.state.archived.keys() {
@@ -119,7 +119,7 @@ pub(super) struct Written {
     /// In the order of `rows::TAGS`.
     pages: Vec<Pages>,
     events: EventPages,
-    /// Rows that the last cut archived. The next cut may still hold them, and must not store them twice.
+    /// Rows that the last flush archived. The next flush may still hold them, and must not store them twice.
     archived: OrdMap<JobId, Arc<HistoryRow>>,
     /// Buckets dropped from the state whose rows are still stored.
     dropped: BTreeSet<u32>,
@@ -151,8 +151,8 @@ impl StateImage {
         self.store.dir()
     }
 
-    /// Writes a cut and makes it durable, as a whole or not at all. After an error the image must not be written again.
-    /// If the disk was full ([`StorageError::is_full`]), the owner may take the cut back and continue with
+    /// Writes a flush batch and makes it durable, as a whole or not at all. After an error the image must not be
+    /// written again. If the disk was full ([`StorageError::is_full`]), the owner may abort the flush and continue with
     /// `storage::reopen`.
     pub fn write(&self, cut: FlushBatch) -> Result<Persisted, StorageError> {
         let mut state = cut.state;
@@ -174,7 +174,7 @@ impl StateImage {
         self.store.persist()?;
 
         written.archived = state.archived.clone();
-        // A bucket may also have come and gone since the last cut.
+        // A bucket may also have come and gone since the last flush.
         let buckets = state.buckets.changed_since_flush().copied().chain(state.archived.values().map(|row| row.bucket));
         written.dropped.extend(buckets.filter(|bucket| !state.buckets.contains(bucket)));
         self.delete_dropped(&mut written)?;
@@ -252,7 +252,7 @@ impl StateImage {
     }
 
     fn delete_dropped(&self, written: &mut Written) -> Result<(), StorageError> {
-        // A snapshot that is being written still reads these rows: the next cut deletes them.
+        // A snapshot that is being written still reads these rows: the next flush deletes them.
         let Ok(_alone) = self.history.try_write() else { return Ok(()) };
         for bucket in std::mem::take(&mut written.dropped) {
             self.store.remove_prefix(Tag::History, &bucket.to_be_bytes())?;

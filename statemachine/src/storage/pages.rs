@@ -1,5 +1,5 @@
 //! Pages: rows with neighbouring keys, stored as one value, since sled's cost is per key (about 15 us) and a job has
-//! many small records. This file has the format of a page and the directory of pages, and decides which pages a cut
+//! many small records. This file has the format of a page and the directory of pages, and decides which pages a flush
 //! must rewrite. Their contents always come from the state in memory, never from disk.
 //!
 //! The pages of a table partition its keys: a page holds the rows from its own bound up to the next page's. Its bound

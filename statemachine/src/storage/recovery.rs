@@ -88,7 +88,7 @@ pub fn open(dir: &Path, log: LogBounds) -> Result<Recovered, StorageError> {
     if let Some((state, image, id)) = from_snapshot(dir, log)? {
         return Ok(Recovered { state, image, source: Source::Snapshot(id) });
     }
-    // Without a head: unless the caller writes a cut, the next start takes the same path.
+    // Without a head: unless the caller flushes, the next start takes the same path.
     let image = StateImage::open(&dir.join(IMAGE))?;
     let source = if log.purged_index() == 0 { Source::Empty } else { Source::NeedsLeaderSnapshot };
     if source == Source::NeedsLeaderSnapshot {
@@ -98,8 +98,8 @@ pub fn open(dir: &Path, log: LogBounds) -> Result<Recovered, StorageError> {
     Ok(Recovered { state: State::default(), image, source })
 }
 
-/// Opens the image again after a cut failed because the disk was full; it holds the cut before that. All handles to the
-/// old one must be dropped.
+/// Opens the image again after a flush failed because the disk was full; it holds the flush before that. All handles to
+/// the old one must be dropped.
 pub fn reopen(dir: &Path) -> Result<StateImage, StorageError> {
     let image = StateImage::open(&dir.join(IMAGE))?;
     image.load()?;
@@ -179,8 +179,8 @@ fn load_image(path: &Path) -> Result<Option<(State, StateImage)>, StorageError> 
     Ok(Some((state, image)))
 }
 
-/// The image must not be ahead of the log: cuts are written only when the log is durable up to them, so the log has
-/// lost entries. The exception is an image made from the leader's snapshot, whose entries this log never had.
+/// The image must not be ahead of the log: flush batches are written only when the log is durable up to them, so the
+/// log has lost entries. The exception is an image made from the leader's snapshot, whose entries this log never had.
 fn refuse_ahead_of_log(dir: &Path, path: &Path, applied: LogPosition, log: LogBounds) -> Result<(), StorageError> {
     let last = log.last.or(log.purged).map_or(0, |position| position.index);
     if applied.index <= last || snapshot::list(&snapshots_dir(dir))?.contains(&SnapshotId(applied)) {

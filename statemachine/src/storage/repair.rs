@@ -67,7 +67,7 @@ impl StateImage {
     }
 
     /// Rewrites the damaged groups of a bucket, with `copies` for the unreadable rows, and makes them durable. Refused,
-    /// with nothing changed, if rows and copies together don't match the bucket in `state`. Blocks cuts meanwhile.
+    /// with nothing changed, if rows and copies together don't match the bucket in `state`. Blocks flushes meanwhile.
     pub fn repair_history(&self, state: &State, bucket: u32, copies: &Copies) -> Result<(), StorageError> {
         let Some(sums) = state.buckets.get(&bucket) else { return Ok(()) };
         let _no_cut = self.written.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
@@ -141,7 +141,8 @@ impl BucketRepair<'_> {
         }
     }
 
-    /// Stores a whole group as one value. Its key has log index 0, at which there is no cut, so no cut overwrites it.
+    /// Stores a whole group as one value. Its key has log index 0, at which there is no flush, so no flush overwrites
+    /// it.
     fn put(&mut self, number: u64, rows: &BTreeMap<HistoryKey, Vec<u8>>) {
         let mut payload = Vec::new();
         rows.iter().for_each(|(key, bytes)| put_row(&mut payload, &key.bytes(), bytes));

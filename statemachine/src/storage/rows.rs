@@ -15,7 +15,7 @@ pub(crate) type EachRow<'a> = &'a mut dyn FnMut(&[u8], &[u8]);
 
 /// A table without its types.
 pub(crate) trait Rows {
-    /// Encoded keys that changed since the last cut, in order.
+    /// Encoded keys that changed since the last flush, in order.
     fn uncut_keys(&self) -> Box<dyn Iterator<Item = Vec<u8>> + '_>;
     fn uncut(&self) -> usize;
     fn forget_uncut(&mut self);

@@ -1,8 +1,8 @@
 //! Which running jobs are within their tenant's guarantee, and which borrow.
 //!
-//! A tenant's leases count against its guarantee in the order in which they were granted. One that does not fit into the
-//! rest borrows, with all its GPUs, and leaves that rest to younger ones. So the leases that do not borrow never hold more
-//! than the guarantee, and a tenant within its guarantee has none that borrows.
+//! A tenant's leases count against its guarantee in the order in which they were granted. One that does not fit into
+//! the rest borrows, with all its GPUs, and leaves that rest to younger ones. So the leases that do not borrow never
+//! hold more than the guarantee, and a tenant within its guarantee has none that borrows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,7 +52,8 @@ impl Borrowed {
         self.covered.contains(&token)
     }
 
-    /// The name of the lowest tenant whose guarantee the lease is within, of those that a job of `rival` does not belong to.
+    /// The name of the lowest tenant whose guarantee the lease is within, of those that a job of `rival` does not
+    /// belong to.
     pub fn guarantor<'a>(&self, state: &'a State, token: Token, rival: TenantId) -> Option<&'a str> {
         let lease = &state.leases.get(&token).filter(|_| self.is_covered(token))?.value;
         let is_shared = |id: TenantId| state.tenant_chain(rival).any(|(above, _)| above == id);

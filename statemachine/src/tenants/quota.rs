@@ -223,8 +223,9 @@ impl State {
         });
     }
 
-    /// Takes a closed lease off the counts of its tenant and those above it, with the time that it was held for an agent
-    /// that was away. It was charged from `charged_from_ms` on, which is before its grant if that was corrected for clock skew.
+    /// Takes a closed lease off the counts of its tenant and those above it, with the time that it was held for an
+    /// agent that was away. It was charged from `charged_from_ms` on, which is before its grant if that was corrected
+    /// for clock skew.
     pub(crate) fn discharge(&mut self, tenant: TenantId, lease: &Lease, charged_from_ms: u64) {
         let (since_ms, step_ms) =
             (self.since_end_ms(lease), (self.meta.settings.usage_half_life_ms / DECAY_STEPS).max(1));

@@ -164,8 +164,8 @@ pub(crate) fn describe_window(name: &str, maintenance: bool, (starts_in_ms, ends
     format!("{what} {name}, which {begins}ends in {}", coming(ends_in_ms))
 }
 
-/// Why the machines that could run a job take none, with their numbers: "but it is silent", "1 of them out of service, 2
-/// silent".
+/// Why the machines that could run a job take none, with their numbers: "but it is silent", "1 of them out of service,
+/// 2 silent".
 fn describe_unavailable(able: u32, away: &[(u32, &str)]) -> String {
     let away: Vec<&(u32, &str)> = away.iter().filter(|(count, _)| *count > 0).collect();
     match away.as_slice() {

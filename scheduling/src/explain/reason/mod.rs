@@ -52,8 +52,8 @@ pub enum Reason {
         /// Machines that could run it as they are, were they in service.
         away: UnavailableNodes,
     },
-    /// The same of machines that lack a thing that the job needs. `kind`: a word for it. Its name may be for the job's owner
-    /// alone.
+    /// The same of machines that lack a thing that the job needs. `kind`: a word for it. Its name may be for the job's
+    /// owner alone.
     Lacking {
         needs: Requirements,
         kind: String,
@@ -119,8 +119,8 @@ pub enum Reason {
         more: u32,
         away: UnavailableNodes,
     },
-    /// What is free is kept for the planned start of `job`. With a time limit of `fits_ms` or less, this job would start
-    /// now.
+    /// What is free is kept for the planned start of `job`. With a time limit of `fits_ms` or less, this job would
+    /// start now.
     Reserved {
         needs: Requirements,
         job: JobId,
@@ -131,8 +131,8 @@ pub enum Reason {
         /// No machines are kept from it, but room within its tenant's guarantee.
         in_guarantee: bool,
     },
-    /// What is free is set aside by a reservation. With a time limit of `fits_ms` or less, the job would start now: it ends
-    /// before the reservation begins, and before machines are kept for another job.
+    /// What is free is set aside by a reservation. With a time limit of `fits_ms` or less, the job would start now: it
+    /// ends before the reservation begins, and before machines are kept for another job.
     SetAside {
         needs: Requirements,
         name: String,
@@ -372,7 +372,7 @@ pub enum Shortfall {
         domain: String,
         able: u32,
     },
-    /// Machines to hold so many GPUs in equal parts. Names the next counts that could be cut.
+    /// Machines to hold so many GPUs in equal parts. Names the next counts that could be split.
     Cut(NearestLayouts),
 }
 

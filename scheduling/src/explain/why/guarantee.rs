@@ -1,6 +1,6 @@
-//! What its tenant's guarantee does for a job that waits. A job within a guarantee always gets one line, whatever it waits for:
-//! that it is within, why no job ends for it, and what an operator can do. What may end is asked of `PreemptionRights`,
-//! as the planner and `apply` do.
+//! What its tenant's guarantee does for a job that waits. A job within a guarantee always gets one line, whatever it
+//! waits for: that it is within, why no job ends for it, and what an operator can do. What may end is asked of
+//! `PreemptionRights`, as the planner and `apply` do.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -19,7 +19,7 @@ use crate::explain::reason::{Reason, id_of, span};
 use crate::explain::start_estimate::TaskForecast;
 use crate::placement::allocations;
 
-/// Most machines that are named.
+/// Maximum number of machines that are named.
 const MAX_LISTED_NODES: usize = 3;
 
 /// A job that the planner has left waiting.
@@ -89,7 +89,8 @@ impl<'a> PendingJob<'a> {
             .then(|| format!("no job ends for it{yet}: {name} would use {asks} of {most} guaranteed {gpu_type}{later}"))
     }
 
-    /// The running jobs of its tenant that were submitted after it, the youngest first, that have so many GPUs together.
+    /// The running jobs of its tenant that were submitted after it, the youngest first, that have so many GPUs
+    /// together.
     fn later_in_guarantee(&self, gpu_type: GpuTypeId, gpus: u32) -> Option<String> {
         let is_later = |other: &Job| other.tenant == self.job.tenant && other.seq > self.job.seq;
         let (mut found, mut lacking) = (Vec::new(), gpus);
@@ -270,7 +271,8 @@ impl<'a> PendingJob<'a> {
         if fits(&leaving) {
             return Some(PreemptionEffect::Possible);
         }
-        // The first that is needed even if all behind it end. One that is safe for a time is named only if no other must end.
+        // The first that is needed even if all behind it end. One that is safe for a time is named only if no other
+        // must end.
         stay.sort_by_key(|(_, protection)| matches!(protection, Protection::LeastRun { .. }));
         let mut gone = here.clone();
         let needed = stay.into_iter().find(|(token, _)| {

@@ -15,7 +15,7 @@ use crate::explain::start_estimate::TaskForecast;
 use crate::placement::allocations::{self, reported_end_ms};
 use crate::plan::outcome::PlannedStart;
 
-/// Most holders that are named, the largest first.
+/// Maximum number of holders that are named, the largest first.
 pub(super) const MAX_LISTED_HOLDERS: usize = 16;
 
 /// A part of a job that has what the task waits for.
@@ -97,8 +97,8 @@ fn nearest(reason: &Reason) -> Option<&ClosestNode> {
 }
 
 /// The parts on a machine that must end for the task, of those that end by `start_ms` or at an unknown time. Those of
-/// unknown ends are left out first, then the last to end. Where it is not GPUs, cores or memory that the task lacks, all
-/// are named.
+/// unknown ends are left out first, then the last to end. Where it is not GPUs, cores or memory that the task lacks,
+/// all are named.
 fn on_node(
     (state, unheard): (&State, &BTreeSet<NodeId>),
     id: NodeId,

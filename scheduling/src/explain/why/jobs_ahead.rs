@@ -14,8 +14,8 @@ use crate::explain::start_estimate::{TaskForecast, is_wholly_before, may_meet};
 use crate::queue::fair_share::uses_less_now;
 use crate::queue::tenant_queue::{Memory, has_fewer, is_under_way, standing};
 
-/// Tells which other jobs could use the machines that a job waits for. Those of another reservation could not: each has its
-/// machines for itself while it lasts.
+/// Tells which other jobs could use the machines that a job waits for. Those of another reservation could not: each has
+/// its machines for itself while it lasts.
 struct CompetitorFilter<'a> {
     state: &'a State,
     spec: &'a JobSpec,
@@ -85,7 +85,8 @@ impl<'a> JobsAhead<'a> {
         waiting.into_iter().map(tasks).sum::<usize>() + self.starting.len()
     }
 
-    /// What the start takes for granted that was found for the task. `is_due`: machines are kept for it once its turn comes.
+    /// What the start takes for granted that was found for the task. `is_due`: machines are kept for it once its turn
+    /// comes.
     pub fn assumptions(&self, is_due: bool) -> String {
         let granted = "no machine goes, and no other job gets a place before it";
         match self.kept_for.filter(|_| is_due) {
@@ -115,8 +116,8 @@ impl<'a> JobsAhead<'a> {
         Some(format!("tenant {} goes first: {why}", tenant.name))
     }
 
-    /// Tells why a job that has had its turn still waits. Of the jobs that go before it an array is named, if there is one,
-    /// since all its tasks do.
+    /// Tells why a job that has had its turn still waits. Of the jobs that go before it an array is named, if there is
+    /// one, since all its tasks do.
     pub fn after_turn(&self, state: &State, (task, job): (TaskKey, &Job)) -> Option<String> {
         let (priority, nice, is_late) = standing(state, task.job, job);
         if !is_late {

@@ -17,11 +17,10 @@ use statemachine::command::TaskPlacement;
 use statemachine::nodes::fit;
 use statemachine::record::{Claim, Gpu, GpuHealth, Job, Node, NodeAdmin};
 use statemachine::spec::Shape;
-use statemachine::tenants::quota::QuotaHit;
 use statemachine::{JobId, NodeId, State, TaskKey};
 
 use super::protected_victims::ProtectionExpiry;
-use super::reason::{ClosestNode, Reason, span};
+use super::reason::{Reason, span};
 use super::start_estimate::{DEFAULT_BUDGET, ForecastContext, Start, TaskForecast};
 use crate::backfill::guaranteed_demand::GuaranteedDemand;
 use crate::backfill::{earliest_start, guarantee_headroom};
@@ -42,9 +41,9 @@ use reservation_delay::ReservationDelay;
 pub use suggestions::Suggestion;
 use suggestions::suggest;
 
-/// Most machines out of service that are told with their reason.
+/// Maximum number of machines out of service that are told with their reason.
 const MAX_LISTED_NODES: usize = 3;
-/// Most tenants that are named.
+/// Maximum number of tenants that are named.
 const MAX_LISTED_TENANTS: usize = 4;
 const DAY_MS: u64 = 24 * 3_600_000;
 
@@ -258,8 +257,8 @@ fn unknown_start_note(look: &TaskForecast) -> Option<String> {
     (look.placed.is_none() && look.start.is_none()).then(|| format!("no latest start can be told: {why}"))
 }
 
-/// Names the tenants whose jobs go before this one on what is guaranteed to them, if that is why no machines are kept for
-/// it: without these guarantees it would start sooner. The outlook is the one without them.
+/// Names the tenants whose jobs go before this one on what is guaranteed to them, if that is why no machines are kept
+/// for it: without these guarantees it would start sooner. The forecast is the one without them.
 fn outranked(
     state: &State,
     cache: &mut Cache,

@@ -1,5 +1,5 @@
-//! What stands between a waiting job and GPUs that its user can see: free ones on a machine that lacks something else, and those
-//! of jobs that it might end.
+//! What stands between a waiting job and GPUs that its user can see: free ones on a machine that lacks something else,
+//! and those of jobs that it might end.
 
 use std::collections::BTreeSet;
 
@@ -7,13 +7,13 @@ use statemachine::auth::rbac::abbreviate_names;
 use statemachine::jobs::preemption::{PreemptionRights, Protection};
 use statemachine::nodes::fit::{self, NoFit};
 use statemachine::record::{Alloc, Job, Node};
-use statemachine::{JobId, NodeId, Token};
+use statemachine::{NodeId, Token};
 
 use super::guarantee::PendingJob;
 use crate::explain::reason::{Reason, id_of};
 use crate::preemption::victims::asks;
 
-/// Most machines that are named.
+/// Maximum number of machines that are named.
 const MAX_LISTED_NODES: usize = 3;
 
 impl PendingJob<'_> {

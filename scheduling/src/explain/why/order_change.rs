@@ -14,8 +14,8 @@ use crate::explain::start_estimate::{DEFAULT_BUDGET, ForecastContext, Start, Tas
 use crate::plan::cache::Cache;
 use crate::queue::fair_share::waiting_tenants;
 
-/// Names the job of another tenant that may go before this one by then, or behind it, if that moves the start. `last`: the
-/// last to end of the jobs in `holders`.
+/// Names the job of another tenant that may go before this one by then, or behind it, if that moves the start. `last`:
+/// the last to end of the jobs in `holders`.
 pub(crate) fn order_change_note(
     state: &State,
     cache: &mut Cache,

@@ -15,7 +15,7 @@ use crate::placement::allocations::{ENDLESS_MS, reported_end_ms};
 use crate::queue::fair_share::uses_less_now;
 use crate::queue::tenant_queue::has_fewer;
 
-/// Most jobs that are named.
+/// Maximum number of jobs that are named.
 const MAX_LISTED_JOBS: usize = 3;
 
 impl PendingJob<'_> {
@@ -72,8 +72,8 @@ impl PendingJob<'_> {
         is_usable && !ends_sooner(&token) && !fits(&ends_sooner) && fits(&|token| ends_sooner(token) || is_later(token))
     }
 
-    /// Why the job of this lease could go first, as the end of a sentence. The planner keeps no record of that: but for what the jobs
-    /// asked for, it is concluded from the present state.
+    /// Why the job of this lease could go first, as the end of a sentence. The planner keeps no record of that: but for
+    /// what the jobs asked for, it is concluded from the present state.
     fn ground(&self, token: Token, first: &Job, borrowed: &Borrowed) -> String {
         let (state, job) = (self.state, self.job);
         let is_fair = state.meta.settings.planning.order == OrderBy::Fair;

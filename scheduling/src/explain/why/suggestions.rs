@@ -16,19 +16,20 @@ use crate::explain::start_estimate::{ForecastContext, Start, StepBudget, TaskFor
 use crate::plan::cache::Cache;
 use crate::plan::outcome::waiter_of;
 
-/// Most steps of the planner for one change, and for all together. Behind a very long queue not all changes are tried.
+/// Maximum number of steps of the planner for one change, and for all together. Behind a very long queue not all
+/// changes are tried.
 const MAX_STEPS_PER_SUGGESTION: StepBudget = StepBudget { turn: 200_000, starts: 50_000 };
 const MAX_TOTAL_STEPS: u64 = 300_000;
-/// Most changes that are told.
+/// Maximum number of changes that are told.
 const MAX_SUGGESTIONS: usize = 3;
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 /// How long a person takes to read an answer and to type what it proposes. A change that would not help by then is not
 /// told.
 const USER_REACTION_DELAY_MS: u64 = 30_000;
-/// Most tenants that are tried instead.
+/// Maximum number of tenants that are tried instead.
 const MAX_TENANTS_TRIED: usize = 8;
-/// Most machines out of service whose return is tried.
+/// Maximum number of machines out of service whose return is tried.
 const MAX_RESUMES_TRIED: usize = 8;
 
 /// What an operator types before the name of a machine that is out of service.
@@ -66,8 +67,8 @@ struct Alternative {
     state: State,
 }
 
-/// The changes that start the task now, or sooner than `latest`; those that cost a person least come first. With a time limit
-/// of `fits_ms` it would end before a reservation that it now steps over.
+/// The changes that start the task now, or sooner than `latest`; those that cost a person least come first. With a time
+/// limit of `fits_ms` it would end before a reservation that it now steps over.
 pub(crate) fn suggest(
     state: &State,
     cache: &mut Cache,
@@ -94,8 +95,8 @@ pub(crate) fn suggest(
                 *limit_ms = limit_ms.saturating_add(USER_REACTION_DELAY_MS);
             }
         });
-        // An equal part of what is left, so that the last ones are tried too. If too many tasks stand before this one to
-        // find their starts, only a start now can be found.
+        // An equal part of what is left, so that the last ones are tried too. If too many tasks stand before this one
+        // to find their starts, only a start now can be found.
         let part = (MAX_TOTAL_STEPS - steps) / (count - nth);
         let starts = if cut_short { 0 } else { part.min(MAX_STEPS_PER_SUGGESTION.starts) };
         let look = TaskForecast::at(
@@ -259,7 +260,8 @@ fn memory_left(state: &State, shape: &Shape, reason: &Reason) -> Option<u64> {
     (asked_mib > alloc.mem_free_mib && each > 0).then_some(each)
 }
 
-/// As many GPUs on more machines; then fewer machines; then fewer GPUs. `owed`: GPUs that the job's tenant may take back.
+/// As many GPUs on more machines; then fewer machines; then fewer GPUs. `owed`: GPUs that the job's tenant may take
+/// back.
 fn other_shapes(shape: &Shape, reason: &Reason, owed: u64) -> Vec<(SuggestionKind, Shape)> {
     let (gpus, mut shapes) = (shape.gpus_per_node(), Vec::new());
     if gpus == 0 {

@@ -9,7 +9,8 @@ use crate::record::Role;
 use crate::state::State;
 
 impl State {
-    /// Rejects what only an operator may do, or rewrites it to what it means for a user. Ownership is checked separately.
+    /// Rejects what only an operator may do, or rewrites it to what it means for a user. Ownership is checked
+    /// separately.
     pub fn restrict_to(&self, role: Role, cmd: &mut Cmd) -> Result<(), Rejection> {
         if role >= Role::Operator || !self.is_at_least(Role::Operator, &cmd.actor) {
             return Ok(());

@@ -8,7 +8,7 @@ use crate::command::{Accept, Code, Invite, Rejection, Reply};
 use crate::record::Invitation;
 use crate::state::State;
 
-/// Most invitations at a time.
+/// Maximum number of invitations at a time.
 const MAX_INVITATIONS: usize = 1_000;
 
 pub(crate) fn invite(state: &mut State, invite: &Invite) -> Result<Reply, Rejection> {

@@ -8,9 +8,9 @@ use crate::command::{Code, Rejection, Reply};
 use crate::record::{AccessToken, Person, Role};
 use crate::state::State;
 
-/// Most people with a role of their own.
+/// Maximum number of people with a role of their own.
 const MAX_PEOPLE: usize = 100_000;
-/// Most tokens, in all and of one person.
+/// Maximum number of tokens, in all and of one person.
 const MAX_TOKENS: usize = 10_000;
 const MAX_TOKENS_PER_USER: usize = 100;
 /// Longest name, in bytes.

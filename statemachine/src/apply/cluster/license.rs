@@ -1,7 +1,7 @@
 //! SetLicense: how many of a license the cluster has; and what a submission's `--device` names.
 //!
-//! SetLicense refuses INVALID_SPEC, LIMIT, CONFLICT (machines have devices of this name) and NOT_FOUND (there is no such
-//! license to forget). It changes no key. Running jobs keep what they hold.
+//! SetLicense refuses INVALID_SPEC, LIMIT, CONFLICT (machines have devices of this name) and NOT_FOUND (there is no
+//! such license to forget). It changes no key. Running jobs keep what they hold.
 
 use std::collections::BTreeSet;
 
@@ -45,7 +45,8 @@ fn is_device(state: &State, name: &str) -> bool {
     state.nodes.iter().any(|(_, node)| node.value.devices.count(name) > 0)
 }
 
-/// A submission names licenses and devices of machines alike: tells them apart, and refuses NOT_FOUND for any other name.
+/// A submission names licenses and devices of machines alike: tells them apart, and refuses NOT_FOUND for any other
+/// name.
 pub(crate) fn split_licenses_from_devices(state: &State, spec: &mut JobSpec) -> Result<(), Rejection> {
     let Some(machines) = spec.shape.machines.as_mut().filter(|machines| !machines.devices.is_empty()) else {
         return Ok(());

@@ -1,4 +1,5 @@
-//! Traced: the leader has sent the traces of all jobs that ended up to a revision, so the next leader goes on behind it.
+//! Traced: the leader has sent the traces of all jobs that ended up to a revision, so the next leader goes on behind
+//! it.
 //!
 //! Refuses FUTURE_REVISION. Changes no key.
 

@@ -38,7 +38,8 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result<R
     DONE
 }
 
-/// Cancels tasks of arrays that were cancelled as a whole or in part, at most `steps` of them. Returns the steps that are left.
+/// Cancels tasks of arrays that were cancelled as a whole or in part, at most `steps` of them. Returns the steps that
+/// are left.
 pub(crate) fn sweep(state: &mut State, salt: u64, steps: u32) -> u32 {
     let mut left = steps;
     if state.index.sweeping.is_empty() {

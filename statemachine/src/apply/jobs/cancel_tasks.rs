@@ -5,7 +5,8 @@
 //! and the array goes on with the task behind them.
 //!
 //! Refuses INVALID_SPEC, NOT_FOUND, ALREADY_ENDED (all named tasks have ended), NOT_OWNER, CONFLICT while a restored
-//! cluster asks its partners, and LIMIT for too many ranges. A second cancel of tasks that still run is accepted and changes nothing.
+//! cluster asks its partners, and LIMIT for too many ranges. A second cancel of tasks that still run is accepted and
+//! changes nothing.
 
 use super::ownership;
 use crate::command::context::{Ctx, DONE};
@@ -144,8 +145,8 @@ impl Progress {
 }
 
 impl Job {
-    /// For an array: the users of whom one cancelled a task that has no record of that. `alone`: the task was cancelled, and
-    /// not the whole array.
+    /// For an array: the users of whom one cancelled a task that has no record of that. `alone`: the task was
+    /// cancelled, and not the whole array.
     pub fn task_cancelled_by(&self, alone: bool) -> Vec<UserId> {
         match (self.stop(), self.array()) {
             (Some(stop), _) if !alone => vec![stop.by],

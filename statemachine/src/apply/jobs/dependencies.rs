@@ -1,11 +1,11 @@
-//! Dependencies: a job may wait for other jobs, its parents, to end or to start. A child can only name existing jobs, so
-//! a submission closes no circle. An update may name newer jobs, and is searched for one.
+//! Dependencies: a job may wait for other jobs, its parents, to end or to start. A child can only name existing jobs,
+//! so a submission closes no circle. An update may name newer jobs, and is searched for one.
 //!
-//! When a parent starts or ends, a chore tells its children, one per step. A child whose last parent ended as required may start.
-//! A child whose parent ended otherwise is SKIPPED, which is an end that its own children are told of.
+//! When a parent starts or ends, a chore tells its children, one per step. A child whose last parent ended as required
+//! may start. A child whose parent ended otherwise is SKIPPED, which is an end that its own children are told of.
 //!
-//! A delay behind a start becomes a begin time of the child. From level 2 on a parent may be the task of an array that has
-//! not begun.
+//! A delay behind a start becomes a begin time of the child. From level 2 on a parent may be the task of an array that
+//! has not begun.
 
 use std::collections::BTreeSet;
 
@@ -39,7 +39,7 @@ enum ParentStatus {
 pub(super) struct Parents {
     pub unmet: u64,
     pub failed: Option<JobId>,
-    /// Arrays whose tasks the new array's tasks wait for one by one; `peers` checks them.
+    /// Arrays whose tasks the new array's tasks wait for one by one; `array_dependencies` checks them.
     pub paced: u64,
     /// As in `JobExtras`.
     pub delayed_wall_ms: i64,
@@ -133,8 +133,8 @@ fn delay_end_ms(state: &State, after: &After) -> i64 {
     if end_ms > state.meta.wall_ms { end_ms } else { 0 }
 }
 
-/// When a parent started, or ended without a start. Where the state has no record of that, the earliest time by which it
-/// surely had: a delay may last longer, never less.
+/// When a parent started, or ended without a start. Where the state has no record of that, the earliest time by which
+/// it surely had: a delay may last longer, never less.
 fn started_wall_ms(state: &State, id: JobId) -> i64 {
     let now_ms = state.meta.wall_ms;
     let Some(job) = state.jobs.get(&id) else {

@@ -5,12 +5,13 @@
 //! tasks starts again. The task of an array that has not begun is held and released as by `hold_tasks`.
 //!
 //! Release ends the user's hold, the hold after too many excused attempts (their count starts anew), and the hold of a
-//! restore (the user thereby confirms that no old attempt runs). From level 2 on that one stays while there is another to end: the
-//! user may only repeat a release that the restore forgot. The hold for an orphan ends by itself. Of an array
-//! it also releases the tasks that were held before they began.
+//! restore (the user thereby confirms that no old attempt runs). From level 2 on that one stays while there is another
+//! to end: the user may only repeat a release that the restore forgot. The hold for an orphan ends by itself. Of an
+//! array it also releases the tasks that were held before they began.
 //!
-//! Requeue ends a running attempt as PREEMPTED and cuts a backoff short; a lent job is called back. It refuses ALREADY_DECIDED if the attempt has
-//! a verdict, and CONFLICT for an array. A pending retry may then use the node on which it failed.
+//! Requeue ends a running attempt as PREEMPTED and cuts a backoff short; a lent job is called back. It refuses
+//! ALREADY_DECIDED if the attempt has a verdict, and CONFLICT for an array. A pending retry may then use the node on
+//! which it failed.
 //!
 //! All refuse NOT_FOUND, ALREADY_ENDED, NOT_OWNER.
 

@@ -1,5 +1,5 @@
-//! HoldTasks: holds or releases tasks of an array that have not begun, named by ranges of indexes. The array goes on with
-//! the others. Named tasks that have begun are jobs with holds of their own, and stay as they are.
+//! HoldTasks: holds or releases tasks of an array that have not begun, named by ranges of indexes. The array goes on
+//! with the others. Named tasks that have begun are jobs with holds of their own, and stay as they are.
 //!
 //! To release some tasks of a held array turns its hold into one of all its other tasks that have not begun.
 //!

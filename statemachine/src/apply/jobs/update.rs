@@ -2,12 +2,12 @@
 //! attempt are told. For an array this applies to tasks that start later. An array can also get another limit on
 //! its open tasks; a lower one ends none of them. `update_requirements` has the rest: what a waiting job asks for.
 //!
-//! Starts of other jobs are planned by the limits of those that run. So in a secure cluster it takes an operator to give a
-//! running job more time, who may go beyond the tenant's longest limit.
+//! Starts of other jobs are planned by the limits of those that run. So in a secure cluster it takes an operator to
+//! give a running job more time, who may go beyond the tenant's longest limit.
 //!
 //! Refuses NOT_FOUND, CONFLICT (the task of an array that has not started, or a limit that the running attempt has
-//! passed), ALREADY_ENDED, NOT_OWNER, ROLE_NEEDED; INVALID_SPEC for a limit above the tenant's or the longest, and for other
-//! wrong fields; DEADLINE_TOO_SOON; PRIORITY_UNKNOWN, PRIORITY_DENIED.
+//! passed), ALREADY_ENDED, NOT_OWNER, ROLE_NEEDED; INVALID_SPEC for a limit above the tenant's or the longest, and for
+//! other wrong fields; DEADLINE_TOO_SOON; PRIORITY_UNKNOWN, PRIORITY_DENIED.
 
 use super::{ownership, submit, update_requirements};
 use crate::apply::calendar;

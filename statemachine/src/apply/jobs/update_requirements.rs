@@ -1,9 +1,9 @@
-//! The part of UpdateJob that changes what a waiting job needs: GPUs, cores, memory, machines and parents. The job keeps
-//! its id and its place. An array changes for the tasks that have not started.
+//! The part of UpdateJob that changes what a waiting job needs: GPUs, cores, memory, machines and parents. The job
+//! keeps its id and its place. An array changes for the tasks that have not started.
 //!
-//! Refuses what a submission of the changed job would be refused for; CONFLICT if the job runs, for other parents of a job
-//! that has started before, for a parent that has ended otherwise than required, and for a circle; LIMIT if too many jobs
-//! would have to be searched for a circle.
+//! Refuses what a submission of the changed job would be refused for; CONFLICT if the job runs, for other parents of a
+//! job that has started before, for a parent that has ended otherwise than required, and for a circle; LIMIT if too
+//! many jobs would have to be searched for a circle.
 
 use super::dependencies::{self, Parents};
 use super::submit;

@@ -22,8 +22,8 @@ const MAX_OPS: usize = 128;
 const MAX_KEY_BYTES: usize = 512;
 /// Largest value, in bytes.
 const MAX_VALUE_BYTES: usize = 3 << 19;
-/// Most keys that the reads of a transaction find, and most bytes of them: each replica collects them while it applies the
-/// entry.
+/// Most keys that the reads of a transaction find, and most bytes of them: each replica collects them while it applies
+/// the entry.
 const MAX_READ_KEYS: usize = 10_000;
 const MAX_READ_BYTES: u64 = 16 << 20;
 

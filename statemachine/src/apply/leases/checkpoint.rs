@@ -1,5 +1,6 @@
-//! Checkpoint: an attempt records where a later one can resume. It counts until the lease closes, which includes the time
-//! in which the attempt drains. From level 3 on, an agent may still relay one for a lost attempt until the next is granted.
+//! Checkpoint: an attempt records where a later one can resume. It counts until the lease closes, which includes the
+//! time in which the attempt drains. From level 3 on, an agent may still relay one for a lost attempt until the next is
+//! granted.
 //!
 //! Refuses TOKEN_STALE; INVALID_SPEC (the path). Changes no key.
 

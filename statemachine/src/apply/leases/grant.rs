@@ -1,9 +1,9 @@
 //! Plan: grants leases for the placements that still hold. Each placement is checked as a whole, against the state
 //! after the placements before it. A part that fails refuses its own placement and no other.
 //!
-//! Per placement: TASK_GONE, ATTEMPT_MOVED, NODE_NOT_READY, EPOCH_MOVED, GPU_TAKEN, GPU_UNHEALTHY, NO_FIT (also for lack
-//! of a license), LIMIT, CLAIMED (kept for another task), RESERVED (set aside in that time), QUOTA at any level of the
-//! tenants. Emits the lease, the fences of its job and GPUs, and the task's state.
+//! Per placement: TASK_GONE, ATTEMPT_MOVED, NODE_NOT_READY, EPOCH_MOVED, GPU_TAKEN, GPU_UNHEALTHY, NO_FIT (also for
+//! lack of a license), LIMIT, CLAIMED (kept for another task), RESERVED (set aside in that time), QUOTA at any level of
+//! the tenants. Emits the lease, the fences of its job and GPUs, and the task's state.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -163,7 +163,7 @@ pub(super) fn check_parts(
     })
 }
 
-/// The job's shape when cut into these parts.
+/// The job's shape when split into these parts.
 pub(super) fn shape_for_parts<'a>(spec: &'a JobSpec, parts: &[PlacementPart]) -> Result<Cow<'a, Shape>, Rejection> {
     let gpus = parts.iter().fold(0usize, |sum, part| sum.saturating_add(part.gpu_order.len()));
     spec.shape_of(parts.len(), gpus).ok_or_else(|| {

@@ -254,8 +254,8 @@ fn lacks(
     state.decide(ctx, token, Ruling::new(VerdictKind::LaunchNode, why).on(node))
 }
 
-/// Either of the two may be at fault, and each may be sound for jobs that need it alone. The next attempt avoids one of them
-/// by lot, so that later ones find machines that can meet.
+/// Either of the two may be at fault, and each may be sound for jobs that need it alone. The next attempt avoids one of
+/// them by lot, so that later ones find machines that can meet.
 fn unreached(state: &mut State, ctx: &Ctx<'_>, (token, node): (Token, NodeId), why: &str) -> Result<(), Rejection> {
     let lease = &state.leases.get(&token).ok_or_else(|| stale(token))?.value;
     let first = lease.parts.first().map_or(node, |part| part.node);

@@ -1,7 +1,7 @@
 //! SetPartition: a named selection of machines, or its end.
 //!
-//! SetPartition refuses INVALID_SPEC, LIMIT and NOT_FOUND (there is no such partition to remove). It changes no key, and no
-//! job: a job has the constraint and the limit with which it was submitted.
+//! SetPartition refuses INVALID_SPEC, LIMIT and NOT_FOUND (there is no such partition to remove). It changes no key,
+//! and no job: a job has the constraint and the limit with which it was submitted.
 
 use crate::apply::interning::is_slug;
 use crate::command::context::DONE;

@@ -411,8 +411,8 @@ fn intern_class(state: &mut State, class: Class) -> ClassId {
     id
 }
 
-/// Whether the machine takes work. If it was removed it waits for an operator, unless it has a certificate: its former one
-/// is refused, so it was invited again.
+/// Whether the machine takes work. If it was removed it waits for an operator, unless it has a certificate: its former
+/// one is refused, so it was invited again.
 fn admin_of(state: &State, register: &RegisterNode, old: Option<&Node>) -> NodeAdmin {
     let removed = NodeAdmin::Out { reason: REMOVED.to_owned(), evict_ms: None, back_ms: 0 };
     let admin = match old {
@@ -552,7 +552,8 @@ fn give_up_restored(state: &mut State, ctx: &mut Ctx<'_>, token: Token) {
 ///
 /// A part that is still Held may yet start, unless the fence file is new and can't tell whether it did. It moves to the
 /// new agent's epoch: if the old agent's silence counted, the part could be freed while the new agent starts it. One
-/// that an earlier registration left to silence stays so: its agent may have declined it in vain, and does so only once.
+/// that an earlier registration left to silence stays so: its agent may have declined it in vain, and does so only
+/// once.
 fn leave_to_silence(state: &mut State, ctx: &mut Ctx<'_>, token: Token, node: NodeId, fence_new: bool) {
     let Some(lease) = state.leases.get(&token) else { return };
     let Some(part) = lease.value.parts.iter().find(|part| part.node == node) else { return };

@@ -1,5 +1,6 @@
-//! What a machine takes along to another name, from feature level 2 on: a drain, its reservations, the GPUs that an operator took out, and, until it boots,
-//! the faults of its GPUs. It is a part of the registration, so that no job is placed in between.
+//! What a machine takes along to another name, from feature level 2 on: a drain, its reservations, the GPUs that an
+//! operator took out, and, until it boots, the faults of its GPUs. It is a part of the registration, so that no job is
+//! placed in between.
 
 use crate::apply::restore;
 use crate::command::RegisterNode;

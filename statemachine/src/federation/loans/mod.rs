@@ -33,7 +33,7 @@ pub const MAX_OFFERS: usize = 64;
 pub const LATE_START_TIMEOUT_MS: u64 = 10 * 60_000;
 /// After so many moves a job stays where it is.
 pub const MAX_MOVES: u16 = 3;
-/// The shortest `Abroad::return_after_ms`: its half is a lease.
+/// The shortest `FederationPolicy::return_after_ms`: its half is a lease.
 pub const MIN_RETURN_TIMEOUT_MS: u64 = 30_000;
 
 /// All loans that home has open with one partner. Others up to `upto` are over, unless home asks.

@@ -16,9 +16,9 @@ pub use crate::record::{Array, ArrayRole, DependencyProgress, Element, Progress}
 use crate::settings::Settings;
 use crate::state::State;
 
-/// Most tasks of one array.
+/// Maximum number of tasks of one array.
 pub const MAX_TASKS: u64 = 10_000_000;
-/// Most ranges of one array.
+/// Maximum number of ranges of one array.
 pub const MAX_RANGES: usize = 64;
 
 impl Progress {

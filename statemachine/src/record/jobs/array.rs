@@ -11,7 +11,7 @@ use crate::record::{EndCause, TaskOutcome};
 /// The tasks of an array, and how many of them may run at a time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Array {
-    /// Inclusive, ascending, without overlap, at most `array::RANGES`.
+    /// Inclusive, ascending, without overlap, at most `array::MAX_RANGES`.
     pub ranges: Vec<(u32, u32)>,
     /// Most tasks that may have started and not ended; 0 = `Settings::array_open`.
     pub throttle: u32,
@@ -96,7 +96,7 @@ pub struct Progress {
     /// Open tasks beyond the array's limit, which was lowered after they had begun.
     #[serde(with = "Extension::<87>")]
     pub surplus: u32,
-    /// Nodes on which tasks have failed since the last success there. `exclusion` has the rules.
+    /// Nodes on which tasks have failed since the last success there. `node_exclusion` has the rules.
     #[serde(with = "Extension::<104>")]
     pub suspects: BTreeMap<NodeId, Suspect>,
 }

@@ -59,8 +59,8 @@ impl FromIterator<(String, u64)> for Devices {
     }
 }
 
-/// Which devices of one machine are linked, by type: groups, each with a bit for each of its devices. A device is in one
-/// group at most. Devices of a type that is left out count as equal.
+/// Which devices of one machine are linked, by type: groups, each with a bit for each of its devices. A device is in
+/// one group at most. Devices of a type that is left out count as equal.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeviceLinks(BTreeMap<String, Vec<u64>>);
 

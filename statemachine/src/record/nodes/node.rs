@@ -34,8 +34,8 @@ pub struct Node {
     pub launch_fails: Vec<JobId>,
     pub labels: BTreeMap<String, String>,
     pub registered_clock_ms: u64,
-    /// For want of which the agent has refused jobs since it registered: accounts of users by their names, and things as
-    /// the agent calls them.
+    /// For want of which the agent has refused jobs since it registered: accounts of users by their names, and things
+    /// as the agent calls them.
     #[serde(with = "Extension::<31>")]
     pub lacks: BTreeSet<String>,
     /// The key of the machine that may speak for this node.

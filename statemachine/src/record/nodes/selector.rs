@@ -15,8 +15,8 @@ pub struct Selector {
     pub only: BTreeSet<String>,
     /// None of these machines.
     pub without: BTreeSet<String>,
-    /// No machine that lacks this account, the job's user's: `lacks` sets it once such a machine is known. Empty =
-    /// no condition.
+    /// No machine that lacks this account, the job's user's: `prerequisites` sets it once such a machine is known.
+    /// Empty = no condition.
     #[serde(with = "Extension::<32>")]
     pub account: String,
     /// Devices that each machine gives to the job, whose processes there share them. No machine that has fewer.
@@ -25,7 +25,7 @@ pub struct Selector {
     /// Only machines that run containers, for a job with an image.
     #[serde(with = "Extension::<63>")]
     pub containers: bool,
-    /// No machine that lacks one of these, as it or another one told: `lacks` adds them.
+    /// No machine that lacks one of these, as it or another one told: `prerequisites` adds them.
     #[serde(with = "Extension::<73>")]
     pub things: BTreeSet<String>,
 }

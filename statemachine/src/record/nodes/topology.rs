@@ -1,4 +1,4 @@
-//! How close together a job wants its machines. `domain` has the rules.
+//! How close together a job wants its machines. `network_domain` has the rules.
 
 use std::fmt;
 use std::str::FromStr;
