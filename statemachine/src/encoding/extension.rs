@@ -20,8 +20,8 @@
 
 use std::cell::RefCell;
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{CodecError, put, take, take_all};
 

@@ -11,17 +11,20 @@ use std::path::PathBuf;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use commands::{commands, name, with_attached};
-use crate::*;
+use super::codec::{self, StoredKey, Tag};
+use super::history_format::HistoryKey;
+use super::image::Head;
 use crate::command::*;
 use crate::jobs::runtime_estimate::{RuntimeHistory, RuntimesForLimit};
 use crate::record::*;
 use crate::settings::{OrderBy, Planning, Settings};
 use crate::spec::Warning;
-use samples::{CAUSES, EXIT, HEALTHS, OUTCOMES, alloc, attempt, body, class, container, job, lease, meta, node, progress, rare, result, spec, task, user_key, versioned};
-use super::codec::{StoredKey, Tag, self};
-use super::history_format::HistoryKey;
-use super::image::Head;
+use crate::*;
+use commands::{commands, name, with_attached};
+use samples::{
+    CAUSES, EXIT, HEALTHS, OUTCOMES, alloc, attempt, body, class, container, job, lease, meta, node, progress, rare,
+    result, spec, task, user_key, versioned,
+};
 
 mod accounting;
 mod commands;
