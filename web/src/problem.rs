@@ -106,7 +106,7 @@ impl Problem {
 pub(super) struct ProblemDetails {
     /// The HTTP status.
     status: u16,
-    /// A stable code: see docs/CLI.md#reasons.
+    /// A stable code: see docs/reference/cli.md#reasons.
     reason: String,
     /// What is wrong, with the value and the limit.
     detail: String,

@@ -22,7 +22,7 @@ pub(crate) fn document(operations: &[Operation]) -> Value {
         "info": {
             "title": "Ares",
             "version": "1",
-            "description": "What ares does over HTTP, on the port of each replica: docs/http.md.",
+            "description": "What ares does over HTTP, on the port of each replica: docs/reference/http.md.",
             "license": { "name": "Apache-2.0", "identifier": "Apache-2.0" },
         },
         "servers": [{ "url": "/" }],
