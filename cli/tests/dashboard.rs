@@ -1,5 +1,5 @@
 //! The dashboard without a browser, `ares top` and `ares open`: what they tell, to whom, and that users' text stays text.
-//! `web/browser/try` has the rest.
+//! `crates/web/browser/try` has the rest.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;

@@ -292,11 +292,12 @@ impl World {
             let (state, name) = (&self.sites[at].state, name_of(other));
             let is_unknown = state.meta.federation.asking.contains(&name) && !state.partners.contains(&name);
             let mut jobs = self.sites[other].state.jobs.iter().map(|(_, job)| &job.value);
-let has_guests = jobs.any(|job| job.ended.is_none() && job.origin().is_some_and(|it| it.home == id_of(at)));
-let is_partner = self.sites[other].state.partners.get(&name_of(at)).is_some_and(|it| !it.is_leaving);
+            let has_guests = jobs.any(|job| job.ended.is_none() && job.origin().is_some_and(|it| it.home == id_of(at)));
+            let is_partner = self.sites[other].state.partners.get(&name_of(at)).is_some_and(|it| !it.is_leaving);
             if is_unknown && (has_guests || is_partner) {
                 // The other cluster's admin first ends its guests and leaves, so that it declines delayed offers.
-                if is_partner && self.sites[other].leads(self.now_ms) { self.write_off(other, at);
+                if is_partner && self.sites[other].leads(self.now_ms) {
+                    self.write_off(other, at);
                     self.commit(other, Federate::Leave { name: name_of(at) }.into());
                 }
             } else if is_unknown || self.sites[other].is_dead && state.has_dealings(&name) {

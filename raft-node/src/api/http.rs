@@ -1,4 +1,4 @@
-//! What the HTTP API asks of its replica. The document in `web/` tells what it offers.
+//! What the HTTP API asks of its replica. The document in `crates/web/` tells what it offers.
 
 use proto::Client;
 use proto::client::{Identity, Transport};

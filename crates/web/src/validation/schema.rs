@@ -237,7 +237,7 @@ mod tests {
             ("machine", generator.subschema_for::<Node>()),
             ("tenant", generator.subschema_for::<Tenant>()),
         ] {
-            let path = format!("{}/../crates/api-model/tests/golden/{name}.json", env!("CARGO_MANIFEST_DIR"));
+            let path = format!("{}/../api-model/tests/golden/{name}.json", env!("CARGO_MANIFEST_DIR"));
             let golden: Value = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
             let told = errors(&golden, schema.as_value());
             // A golden document may lack the newest keys.

@@ -16,7 +16,7 @@ use statemachine::settings::Settings;
 use statemachine::spec::{Body, JobOptions, JobSpec, Shape};
 use statemachine::{Cmd, Command, Entry, GpuUuid, JobId, NodeId, Outcome, Reply, State, Token};
 
-#[path = "../../../statemachine/tests/world/shapes.rs"]
+#[path = "../../../../statemachine/tests/world/shapes.rs"]
 mod shapes;
 #[allow(unused_imports)] // Each test binary uses its part.
 pub use shapes::{any_nodes, gpus, on_nodes};
