@@ -7,3 +7,4 @@ pub(crate) mod guarantee_headroom;
 pub(crate) mod guaranteed_demand;
 pub(crate) mod quota_headroom;
 mod requeued_jobs;
+pub(crate) mod reserve;

@@ -32,40 +32,28 @@ use std::sync::Arc;
 use statemachine::command::{PlacementPart, TaskPlacement};
 use statemachine::jobs::preemption::MAX_ARRAY_CLAIMS;
 use statemachine::nodes::fit;
-use statemachine::nodes::selector::Selector;
 use statemachine::record::{Claim, Job, Task};
-use statemachine::settings::OrderBy;
 use statemachine::spec::{JobSpec, Shape};
 use statemachine::state::QueueKey;
-use statemachine::tenants::quota::{Amounts, QuotaHit};
-use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId, Token};
+use statemachine::tenants::quota::Amounts;
+use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, Token};
 
-use crate::backfill::earliest_start::{FutureStart, earliest};
-use crate::backfill::guarantee_headroom::{self, HeadJob, HeadroomCause};
-use crate::backfill::guaranteed_demand::{GuaranteedDemand, is_owed};
+use crate::backfill::guarantee_headroom::{HeadJob, HeadroomCause};
 use crate::explain::bottleneck::bottleneck;
-use crate::explain::reason::{Reason, is_never};
+use crate::explain::reason::Reason;
 use crate::explain::requirements::requirements_of;
 use crate::explain::unplaced::reason_for_job;
-use crate::placement::allocations::{ENDLESS_MS, lease_end_ms, runs_indefinitely};
+use crate::placement::allocations::lease_end_ms;
 use crate::placement::candidates::{Candidates, is_still_unplaceable};
 use crate::placement::gang_layout::ShapeArena;
 use crate::placement::reservations;
 use crate::preemption::victims::{self, EarlierDecisions, PreemptibleLeases};
 use crate::queue::fair_share::{Order, OrderContext, waiting_task};
 pub use crate::queue::tenant_queue::Memory;
-use crate::queue::tenant_queue::has_endless_below;
 pub use cache::Cache;
 pub use cycle::Limits;
-use cycle::{Cycle, PlacementKey, Pool, ReservationScope};
+use cycle::{Cycle, PlacementKey};
 pub use outcome::{Plan, PlannedStart};
-
-/// Further planned starts of a pool for jobs of a higher priority than some without a time limit that wait in their
-/// tenant. These would take the GPUs that such a job needs for ever.
-const MAX_STARTS_ABOVE_ENDLESS: u32 = 4;
-
-/// Machines are kept for starts within this time, in ms. For a later start they would idle too long.
-const BACKFILL_HORIZON_MS: u64 = 24 * 3_600_000;
 
 /// Maximum number of tasks for which one cycle ends running jobs. The next cycle sees the effect.
 const MAX_PREEMPTORS_PER_CYCLE: usize = 16;
@@ -234,55 +222,6 @@ impl<'a> Cycle<'a> {
                 None
             }
         }
-    }
-
-    /// Plans the start of a task without room. If it is its tenant's first and gets none, keeps room within the
-    /// guarantee.
-    fn keep_start_or_room(&mut self, task: TaskKey, job: &'a Job, shape: &'a Shape) {
-        let (state, before) = (self.machines.state, self.plan.planned_starts.len());
-        if self.may_plan_start(job, shape) {
-            self.plan_start(task, job, shape);
-        }
-        // No job passes one that asks for the least. The optimistic estimate lets all that runs end.
-        if shape.gpus() < 2 || self.machines.hasty || job.array().is_some() || !self.firsts.is_first(job.tenant) {
-            return;
-        }
-        let start = self.plan.planned_starts.get(before);
-        let may = start.is_none() && self.starts_per_pool > 0 && state.meta.settings.planning.order == OrderBy::Fair;
-        let within = may.then(|| guarantee_headroom::within(state, job, shape, &mut self.steps)).flatten();
-        let within = within.filter(|(at_ms, _)| *at_ms < state.meta.clock_ms.saturating_add(BACKFILL_HORIZON_MS));
-        let planned = self.planned.by_tenant();
-        let staying =
-            || HeadJob::staying(state, (task, job, shape), start, planned).filter(|_| self.starts_per_pool > 0);
-        // What this plan has started for the tenant may hold the spare GPUs.
-        let started: u32 = planned.get(&job.tenant).map_or(0, |takes| takes.gpus.values().sum());
-        let beyond = |(at_ms, spare): (u64, u32)| HeadJob::beyond(task.job, (at_ms, spare.saturating_sub(started)));
-        if let Some(first) = within.map(beyond).or_else(staying) {
-            self.keep_within(job.tenant, HeadroomCause::InOrder, first);
-        }
-    }
-
-    /// Keeps room within the tenant's guarantee.
-    pub(crate) fn keep_within(&mut self, tenant: TenantId, kept: HeadroomCause, first: HeadJob) {
-        self.plan.firsts.push(first.job);
-        self.firsts.keep(tenant, kept, first);
-    }
-
-    /// The job of its tenant that this one would keep from being within the guarantee.
-    pub(crate) fn first_before(&self, job: &Job, shape: &Shape) -> Option<HeadJob> {
-        let state = self.machines.state;
-        let job_of = |first: &HeadJob| state.jobs.get(&first.job).map(|first| &first.value);
-        // An urgent job does not wait for the grace of another one's victims.
-        let stands_before = |first: &HeadJob| {
-            !state.preempts_by_class(job) && job_of(first).is_some_and(|first| first.spec.priority >= job.spec.priority)
-        };
-        let is_kept_from = |first: &HeadJob| {
-            let is_itself = || job_of(first).is_some_and(|first| first.seq == job.seq);
-            shape.gpus() > first.spare && !is_itself() && self.machines.room_until(&job.spec) > first.within_ms
-        };
-        let before =
-            self.firsts.for_tenant(job.tenant).filter(|(kept, first)| kept.is_by_order() || stands_before(first));
-        before.map(|(_, first)| first).find(is_kept_from)
     }
 
     /// The task for which room is sought; `None` if it is being made already. For an array that is the first task for
@@ -462,158 +401,6 @@ impl<'a> Cycle<'a> {
     pub(crate) fn shape_of(&mut self, id: JobId, job: &'a Job) -> &'a Shape {
         self.sizes_of(id, job).last().unwrap_or(&job.spec.shape)
     }
-
-    /// Another start may be planned in the job's pool. What goes first by a guarantee takes no other tenant's start.
-    fn may_plan_start(&mut self, job: &Job, shape: &Shape) -> bool {
-        let tries = self.pools.entry(pool_of(self.machines.inside(), &job.spec.shape)).or_default();
-        let is_beside = tries.owed.is_some_and(|first| first != job.tenant);
-        let most = self.starts_per_pool.saturating_add(u32::from(is_beside));
-        let made = tries.made;
-        let may_be_more = self.starts_per_pool > 0 && made < most.saturating_add(MAX_STARTS_ABOVE_ENDLESS);
-        self.is_sure || tries.may_succeed(shape) && (made < most || may_be_more && self.is_above_endless(job))
-    }
-
-    /// Jobs of a lower priority and without a time limit wait in the job's tenant.
-    fn is_above_endless(&mut self, job: &Job) -> bool {
-        let state = self.machines.state;
-        let known = self.above_endless.entry((job.tenant, job.spec.priority));
-        *known.or_insert_with(|| has_endless_below(state, job))
-    }
-
-    /// Plans the task's start and keeps the machines, if `is_kept` agrees to it.
-    fn plan_start(&mut self, task: TaskKey, job: &Job, shape: &'a Shape) {
-        let made = self.keep(task, job, shape, true);
-        let state = self.machines.state;
-        let tries = self.pools.entry(pool_of(self.machines.inside(), &job.spec.shape)).or_default();
-        match made {
-            Ok(start) => {
-                tries.made += 1;
-                if tries.owed.is_none() && is_owed(state, (job.tenant, shape), self.planned.by_tenant()) {
-                    tries.owed = Some(job.tenant);
-                }
-                let takes = state.amounts_of(start.parts.iter().map(PlacementPart::takes));
-                let of_job = (job.tenant, &takes);
-                self.allowances.keep(state, of_job, start.start_ms, &self.planned, &mut self.steps);
-                self.plan.planned_starts.push(start);
-            }
-            Err(found_ms) => {
-                tries.failed += 1;
-                if found_ms.is_some_and(|found_ms| found_ms >= ENDLESS_MS) {
-                    tries.endless.push(shape);
-                }
-                self.unkept.push((task, self.plan.promises()));
-            }
-        }
-    }
-
-    /// Keeps room under its tenant's limit for a job that this holds back, from the time on at which it can start.
-    fn reserve_quota(&mut self, task: TaskKey, job: &Job, shape: &Shape, hit: &QuotaHit) {
-        // No job passes one that asks for the least. The optimistic estimate lets all that runs end.
-        if hit.asks < 2 || is_never(hit) || self.machines.hasty || !self.allowances.is_first(hit.tenant) {
-            return;
-        }
-        let state = self.machines.state;
-        let Some(start) = self.find_start((task.job, job), (shape, 0), true) else { return };
-        let takes = state.amounts_of(start.parts.iter().map(PlacementPart::takes));
-        let of_job = (job.tenant, &takes);
-        let within_ms = self.allowances.within_ms(state, of_job, &self.planned, &mut self.steps);
-        let Some(within_ms) = within_ms else { return };
-        let start = FutureStart { at_ms: start.at_ms.max(within_ms), ..start };
-        if is_kept(state, job, &start) {
-            self.allowances.keep(state, of_job, start.at_ms, &self.planned, &mut self.steps);
-        }
-    }
-
-    /// Keeps licenses for the first job that lacks them, from the time on at which enough are free.
-    fn keep_licenses(&mut self, task: TaskKey, job: &Job) {
-        if !job.spec.licenses().is_some_and(|licenses| self.licenses.is_first(licenses)) {
-            return;
-        }
-        let Some(at_ms) = self.licenses.free_from(&self.machines, &job.spec, &mut self.steps) else { return };
-        if is_kept(self.machines.state, job, &FutureStart { at_ms, parts: Vec::new() }) {
-            self.licenses.keep(&self.machines, (task.job, &job.spec), (at_ms, true));
-        }
-    }
-
-    /// The task's earliest start. Keeps the machines from then on: `is_planned` = only if `is_kept` agrees to it, else
-    /// in any case, for an estimate. The error is the start for which no machines are kept, if there is one.
-    pub(crate) fn keep(
-        &mut self,
-        task: TaskKey,
-        job: &Job,
-        shape: &Shape,
-        is_planned: bool,
-    ) -> Result<PlannedStart, Option<u64>> {
-        let state = self.machines.state;
-        let by_limits = self.find_start((task.job, job), (shape, 0), is_planned);
-        let by_ms = by_limits.as_ref().map_or(u64::MAX, |start| start.at_ms);
-        let sooner = is_planned.then(|| self.start_by_deferred_preemption((task, job), shape, by_ms)).flatten();
-        let Some((start, victims)) = sooner.or(by_limits.map(|start| (start, Vec::new()))) else { return Err(None) };
-        if is_planned && !is_kept(state, job, &start) {
-            return Err(Some(start.at_ms));
-        }
-        let (length_ms, _) = self.machines.length_of(&job.spec);
-        let until_ms = length_ms.map_or(u64::MAX, |length| start.at_ms.saturating_add(length));
-        for part in &start.parts {
-            self.machines.keep(start.at_ms, until_ms, part.clone());
-        }
-        self.licenses.keep(&self.machines, (task.job, &job.spec), (start.at_ms, false));
-        Ok(PlannedStart { task, start_ms: start.at_ms, parts: start.parts, victims })
-    }
-
-    /// The earliest time from `from_ms` on at which machines have room for the job, and these machines.
-    pub(crate) fn find_start(
-        &mut self,
-        (id, job): (JobId, &Job),
-        (shape, from_ms): (&Shape, u64),
-        is_planned: bool,
-    ) -> Option<FutureStart> {
-        let (state, spec) = (self.machines.state, &job.spec);
-        let from_ms = from_ms.max(self.licenses.free_from(&self.machines, spec, &mut self.steps)?);
-        let from_ms = self.first_before(job, shape).map_or(from_ms, |first| from_ms.max(first.within_ms));
-        self.machines.set_job(spec);
-        self.machines.set_earliest_start(from_ms);
-        let room_ms = self.machines.room_ms(spec);
-        let owed = self.owed.get_or_insert_with(|| GuaranteedDemand::new(state));
-        owed.follow(&self.plan);
-        // The optimistic estimate lets all that runs end.
-        let is_hasty = self.machines.hasty;
-        let is_promised = self.memory.is_promised(id);
-        let mut rivals =
-            owed.rivals(state, (job.tenant, shape), self.planned.by_tenant(), is_promised).filter(|_| !is_hasty);
-        if let Some(rivals) = rivals.as_mut().filter(|_| is_planned) {
-            // An estimate comes after the cycle, which has given them what is free.
-            self.cache.fleet.follow(&self.machines);
-            rivals.free = self.cache.fleet.free(&self.machines);
-        }
-        let known = (&mut *self.cache, &mut self.prospects);
-        earliest(&self.machines, known, (shape, room_ms), rivals.as_ref(), &mut self.steps)
-    }
-}
-
-/// Whether machines are kept for a start: if it is less than a day away. For an aged job also if it is later, or if it
-/// is behind jobs without a time limit that have run for less than a day: a job that has run for long will run for
-/// long.
-pub(crate) fn is_kept(state: &State, job: &Job, start: &FutureStart) -> bool {
-    let aged_after_ms = state.meta.settings.planning.aged_after_ms;
-    let now_ms = state.meta.clock_ms;
-    if aged_after_ms == 0 || state.in_line_ms(job) < aged_after_ms {
-        return start.at_ms < now_ms.saturating_add(BACKFILL_HORIZON_MS);
-    }
-    let is_old = |token: &Token| state.leases.get(token).is_some_and(|lease| runs_indefinitely(state, &lease.value));
-    let holds =
-        |part: &PlacementPart| state.allocs.get(&part.node).is_some_and(|alloc| alloc.leases.iter().any(is_old));
-    // A job that takes turns gets no planned start if its time is unknown: the machines would idle.
-    start.at_ms < ENDLESS_MS || !state.takes_turns(job) && !start.parts.iter().any(holds)
-}
-
-fn pool_of(inside: ReservationScope, shape: &Shape) -> Pool {
-    let mut types = shape.gpu_types.to_vec();
-    types.sort_unstable();
-    // An account that some machine lacks makes no pool of its own: each user of such a machine would have one.
-    let machines =
-        shape.machines.as_deref().map(Selector::user_specified).filter(|asked| *asked != Selector::default());
-    (inside, shape.gpus_per_node() == 0, types, machines)
 }
 
 fn next_attempt(task: Option<&Task>) -> u32 {
