@@ -366,3 +366,18 @@ fn fewer_sockets_go_before_shorter_distances() {
     let choice = choose(&table, first(5), GpuRequest { gpus: 3, several_nodes: false, min_mbps: 0 }).unwrap();
     assert_eq!(choice.set, one_socket);
 }
+
+#[test]
+fn half_of_a_large_switched_machine_is_chosen_without_comparing_all_sets() {
+    let is_diagonal = || (0..64 * 64).map(|cell| cell / 64 == cell % 64);
+    let class = Class {
+        gpus: 64,
+        nvlinks: is_diagonal().map(|same| if same { 0 } else { 18 }).collect(),
+        pci: is_diagonal().map(|same| if same { PciClass::Same } else { PciClass::Sys }).collect(),
+        nvswitch: true,
+        numa: (0..64).map(|gpu| gpu / 32).collect(),
+        ..sixteen()
+    };
+    let want = GpuRequest { gpus: 32, several_nodes: false, min_mbps: 0 };
+    assert_eq!(choose(&BandwidthTable::new(&class), first(64), want).unwrap().set, first(32));
+}

@@ -14,6 +14,9 @@ const RESOLUTION_MBPS: u32 = 1_000;
 /// grown greedily.
 const MAX_COMPARED_SETS: u64 = 128;
 
+/// The same where bandwidths are known without computing them. It covers all sets of 8 out of 16 GPUs.
+const MAX_CHEAP_SETS: u64 = 12_870;
+
 /// Maximum number of free GPUs whose remaining pairs are matched exactly. Above this, the best pair is taken
 /// repeatedly.
 const MAX_MATCHED_GPUS: u32 = 8;
@@ -73,15 +76,24 @@ pub fn best_mbps(table: &BandwidthTable, slots: Mask, gpus: u32) -> Option<u32> 
 /// The sets to compare, in PCI order.
 fn candidates(table: &BandwidthTable, free: Mask, want: GpuRequest) -> Vec<Mask> {
     if table.is_cheap(free) || choose_count(free.count_ones(), want.gpus) <= MAX_COMPARED_SETS {
-        return subsets(free, want.gpus);
+        return bounded_subsets(table, free, want);
     }
     // A set inside one switched island is never worse than one that leaves it.
     let inside: Vec<Mask> = whole_islands(table, free)
         .into_iter()
         .filter(|island| island.count_ones() >= want.gpus)
-        .flat_map(|island| subsets(island, want.gpus))
+        .flat_map(|island| bounded_subsets(table, island, want))
         .collect();
     if inside.is_empty() { vec![grow_greedily(table, free, want)] } else { inside }
+}
+
+/// All sets of the wanted size, or one that is grown greedily if there are too many.
+fn bounded_subsets(table: &BandwidthTable, free: Mask, want: GpuRequest) -> Vec<Mask> {
+    if choose_count(free.count_ones(), want.gpus) <= MAX_CHEAP_SETS {
+        subsets(free, want.gpus)
+    } else {
+        vec![grow_greedily(table, free, want)]
+    }
 }
 
 /// The free GPUs of each switched island.
@@ -135,7 +147,8 @@ fn worth_left(table: &BandwidthTable, rest: Mask, gpus: u32) -> u64 {
     let mut rest = rest;
     let mut worth = 0;
     while rest.count_ones() >= of && (of == 2 || table.is_cheap(rest)) {
-        let sets = subsets(rest, of).into_iter().map(|set| (set, table.mbps(set)));
+        let want = GpuRequest { gpus: of, several_nodes: false, min_mbps: 0 };
+        let sets = bounded_subsets(table, rest, want).into_iter().map(|set| (set, table.mbps(set)));
         let Some((set, mbps)) = sets.min_by_key(|(_, mbps)| Reverse(*mbps)) else { break };
         worth += u64::from(mbps / RESOLUTION_MBPS);
         rest &= !set;
