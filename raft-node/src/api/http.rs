@@ -6,7 +6,7 @@ use tonic::codegen::http::HeaderMap;
 use trust::PeerInfo;
 
 use super::Api;
-use crate::auth::rbac::PresentedCredentials;
+use crate::auth::authenticate::PresentedCredentials;
 
 impl web::Host for Api {
     fn address(&self) -> String {

@@ -33,7 +33,8 @@ use tonic::{Request, Response, Status};
 
 use super::security::users::ResponseStream;
 use super::{Api, requests, spec};
-use crate::auth::rbac::{Person, explain_rejection};
+use crate::auth::authenticate::Person;
+use crate::auth::rbac::explain_rejection;
 use crate::raft::state::submitted_jobs::SubmittedJob;
 use crate::replica::Applied;
 use filter::ListQuery;

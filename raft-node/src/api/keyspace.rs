@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status};
 use super::jobs::history::HistoryReadError;
 use super::security::users::ResponseStream;
 use super::{Api, requests};
-use crate::auth::rbac::Person;
+use crate::auth::authenticate::Person;
 
 /// Keys of one page: `MAX_PAGE_SIZE` by default and at most with values, `MAX_KEYS_ONLY_PAGE_SIZE` at most without.
 const MAX_PAGE_SIZE: usize = 1_000;

@@ -7,7 +7,7 @@ use statemachine::{RequestId, SessionId, Token};
 use tonic::{Request, Response, Status};
 
 use super::{Api, errors, requests};
-use crate::auth::rbac::Person;
+use crate::auth::authenticate::Person;
 
 /// Allowed session TTLs. A shorter session would not survive a change of leader; a longer one would hold a dead
 /// client's locks for more than a day.

@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status};
 use super::Api;
 use super::admin::cluster::hidden_nodes;
 use super::jobs::filter::ListQuery;
-use crate::auth::rbac::{AuthMethod, Person};
+use crate::auth::authenticate::{AuthMethod, Person};
 
 /// An overview is reused for `CACHE_TTL_FACTOR` times as long as it took, within these bounds.
 const CACHE_TTL_FACTOR: u32 = 50;

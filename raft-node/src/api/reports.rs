@@ -13,7 +13,7 @@ use tonic::{Request, Response, Status};
 
 use super::Api;
 use super::requests::split_caller;
-use crate::auth::rbac::Person;
+use crate::auth::authenticate::Person;
 use crate::leader::agents::gpu_utilization::{IDLE_THRESHOLD_MS, LoadSnapshot};
 use crate::runtime::blocking;
 

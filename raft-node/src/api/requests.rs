@@ -14,7 +14,7 @@ use statemachine::{JobId, MachineKey, NodeId, RequestId, State, Token, is_slice_
 use tonic::{Request, Status};
 
 use super::enum_names;
-use crate::auth::rbac::Person;
+use crate::auth::authenticate::Person;
 use crate::leader::liveness::HEARTBEAT_INTERVAL_MS;
 
 /// Longest display name of a user, in bytes.

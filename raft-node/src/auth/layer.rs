@@ -16,8 +16,9 @@ use tonic::codegen::http::{HeaderMap, Request, Response};
 use tower::{Layer, Service};
 use trust::{PeerInfo, Role, Via};
 
+use super::authenticate::{self, PresentedCredentials};
 use super::node_certificates::{self, CallingMachine};
-use super::rbac::{self, PresentedCredentials};
+use super::rbac;
 use crate::proposer::as_follower;
 use crate::raft::state::machine::{Applied, Shared};
 use crate::raft::transport::pool::REPLICA;
@@ -97,7 +98,7 @@ impl AuthLayer {
         if self.is_secure && !is_of_job && met.is_none_or(|met| met.via == Via::Exposed) {
             return Err(error::tls_needed());
         }
-        if self.is_secure && self.replica.is_some() && rbac::machine(met) != Some(Role::Replica) {
+        if self.is_secure && self.replica.is_some() && authenticate::machine(met) != Some(Role::Replica) {
             return Err(error::refusal(
                 reason::TLS_NEEDED,
                 "only replicas with a certificate of this cluster may call here",

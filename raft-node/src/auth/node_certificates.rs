@@ -8,7 +8,7 @@ use statemachine::{JobId, MachineKey, NodeId, State, Token};
 use tonic::{Request, Status};
 use trust::PeerInfo;
 
-use super::rbac::PresentedCredentials;
+use super::authenticate::PresentedCredentials;
 
 /// The machine behind an agent's call: the services find it in the request's extensions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use tonic::{Request, Status};
 use trust::{PeerInfo, Role, Via};
 
 use crate::api::{Api, Committed};
-use crate::auth::rbac::Person;
+use crate::auth::authenticate::Person;
 
 /// The actor in the replicated log where no name is known.
 const ACTOR: &str = "operator";

@@ -20,7 +20,7 @@ use trust::PeerInfo;
 
 use crate::api::Api;
 use crate::api::admin::change_log::Author;
-use crate::auth::rbac::PresentedCredentials;
+use crate::auth::authenticate::PresentedCredentials;
 
 /// Time between two records of the same caller and reason.
 const RECORD_INTERVAL: Duration = Duration::from_secs(60);

@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status};
 
 use super::{shown, signed, span, worded};
 use crate::api::{Api, requests};
-use crate::auth::rbac::Person;
+use crate::auth::authenticate::Person;
 
 /// Most bytes of keys and values in the answer to a read.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;

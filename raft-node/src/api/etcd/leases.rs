@@ -15,7 +15,7 @@ use super::{session, signed, worded};
 use crate::api::locks::TTL_MS;
 use crate::api::security::users::ResponseStream;
 use crate::api::{Api, errors, requests};
-use crate::auth::rbac::Person;
+use crate::auth::authenticate::Person;
 
 /// Answers that may wait for a slow client.
 const BUFFER: usize = 16;

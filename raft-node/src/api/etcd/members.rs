@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 
 use super::signed;
 use crate::api::Api;
-use crate::auth::rbac::PresentedCredentials;
+use crate::auth::authenticate::PresentedCredentials;
 
 /// The API's version: clients go by it.
 const VERSION: &str = "3.4.0";

@@ -23,7 +23,7 @@ use crate::api::jobs::history::HistoryReadError;
 use crate::api::keyspace::{PROGRESS_INTERVAL, with_history};
 use crate::api::security::users::ResponseStream;
 use crate::api::{Api, requests};
-use crate::auth::rbac::Person;
+use crate::auth::authenticate::Person;
 
 /// Messages that may wait for a slow client; the events themselves stay in the event ring.
 const BUFFER: usize = 16;

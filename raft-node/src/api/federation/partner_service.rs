@@ -10,7 +10,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::links::{BECAME_SECURE, PartnerLink, actor};
 use super::{check_alike, pair_key, sixteen, summary};
 use crate::api::Api;
-use crate::auth::rbac::{AuthMethod, Person};
+use crate::auth::authenticate::{AuthMethod, Person};
 
 /// The user for which a partner's job is estimated, if its jobs have no account here.
 pub(super) const GUEST: &str = "guest";

@@ -9,8 +9,8 @@ use statemachine::{Command, MachineKey, State, Token};
 use tonic::{Request, Status};
 
 use crate::api::{Api, errors, requests};
+use crate::auth::authenticate::{AuthMethod, Person};
 use crate::auth::node_certificates::{CallingMachine, has_old_agent};
-use crate::auth::rbac::{AuthMethod, Person};
 
 impl Api {
     pub(crate) async fn checkpoint(&self, request: Request<v1::RecordCheckpointRequest>) -> Result<(), Status> {

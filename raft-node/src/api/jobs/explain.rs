@@ -17,7 +17,7 @@ use tonic::Status;
 
 use super::view::{self, start_unix_ms, unix_ms};
 use crate::api::{Api, errors};
-use crate::auth::rbac::Person;
+use crate::auth::authenticate::Person;
 
 /// Steps for the estimates of one outlook, beyond those of its planning cycle. In a long queue only the front gets
 /// estimates.

@@ -8,7 +8,7 @@ use statemachine::storage::Window;
 use statemachine::{JobId, State};
 
 use crate::api::enum_names;
-use crate::auth::rbac::Person;
+use crate::auth::authenticate::Person;
 
 /// A list that a client asked for.
 pub(crate) struct ListQuery<'a> {

@@ -10,7 +10,8 @@ use tonic::Status;
 
 use super::feasibility::ask_alike;
 use crate::api::{Api, errors, requests, spec};
-use crate::auth::rbac::{Person, explain_rejection};
+use crate::auth::authenticate::Person;
+use crate::auth::rbac::explain_rejection;
 use crate::proposer::{ProposeError, ProposeResult};
 use crate::raft::state::submitted_jobs::SubmittedJob;
 

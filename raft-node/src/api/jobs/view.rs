@@ -15,7 +15,7 @@ use statemachine::record::*;
 use statemachine::{GpuTypeId, JobId, State, TaskKey, UserId};
 
 use crate::api::{enum_names, spec};
-use crate::auth::rbac::Person;
+use crate::auth::authenticate::Person;
 use crate::leader::agents::desired_set::gpu_uuids;
 
 pub fn user_name(state: &State, user: UserId) -> String {

@@ -14,7 +14,7 @@ use tonic::Status;
 use super::users::check_rights;
 use crate::api::Api;
 use crate::api::jobs::history::HistoryReadError;
-use crate::auth::rbac::Person;
+use crate::auth::authenticate::Person;
 
 /// How long a reader may go on with a job's output before the audit log tells of it again.
 const READ_AUDIT_INTERVAL: Duration = Duration::from_secs(3_600);

@@ -17,7 +17,8 @@ use tonic::{Request, Response, Status};
 use crate::api::admin::change_log::Author;
 use crate::api::requests::request_id;
 use crate::api::{Api, Committed, errors};
-use crate::auth::rbac::{AuthMethod, Person, explain_rejection};
+use crate::auth::authenticate::{AuthMethod, Person};
+use crate::auth::rbac::explain_rejection;
 
 /// Longest life of a token, in ms: ten years.
 pub(super) const MAX_TOKEN_TTL_MS: u64 = 3_650 * 24 * 3_600_000;

@@ -19,7 +19,7 @@ use tower::Service;
 use trust::{PeerInfo, Role, Via};
 
 use crate::api::Api;
-use crate::auth::rbac;
+use crate::auth::authenticate;
 
 /// How long a connection to the leader may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -64,7 +64,7 @@ impl<S> LeaderProxy<S> {
     /// Whether a client of a secure cluster needs this replica for the call: without TLS it can't reach a leader on
     /// another machine, and without a token that one does not know it.
     fn is_stuck_here(&self, request: &Request<Body>, met: Option<&PeerInfo>) -> bool {
-        let is_by_account = rbac::machine(met).is_none() && !request.headers().contains_key(AUTHORIZATION);
+        let is_by_account = authenticate::machine(met).is_none() && !request.headers().contains_key(AUTHORIZATION);
         self.api.replica.is_secure()
             && met.is_some_and(|met| met.via == Via::Plain || met.account.is_some() && is_by_account)
             && Rpc::at(request.uri().path()).is_some_and(|rpc| !rpc.is_read() && rpc != Rpc::InvitationsAccept)
@@ -100,7 +100,7 @@ where
         }
         if self.api.replica.tls().is_some() {
             // Without this header the leader would take the call for this replica's own.
-            request.headers_mut().insert(PROVEN, rbac::passed_on(met.as_ref()));
+            request.headers_mut().insert(PROVEN, authenticate::passed_on(met.as_ref()));
         }
         Either::Right(
             leader

@@ -1,0 +1,217 @@
+//! Checks access tokens, passes and local accounts, to find out who is calling a secure cluster.
+
+use proto::client::PROVEN;
+use proto::{Secret, error, reason};
+use scheduling::explain::reason::span;
+use statemachine::auth::rbac::{ACCOUNTS, ROOT};
+use statemachine::auth::redaction::Reader;
+use statemachine::record::Role;
+use statemachine::{JobId, MachineKey, State, Token};
+use tonic::Status;
+use tonic::codegen::http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
+use trust::{ACCOUNT_PASS_TTL_MS, AccessToken, Account, Holder, Pass, PeerInfo, Via};
+
+/// The person behind a call: the services find it in the request's extensions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Person {
+    pub name: String,
+    /// The lower one of the person's and the token's.
+    pub role: Role,
+    pub by: AuthMethod,
+}
+
+impl Person {
+    /// Whether the proof still holds, and the person still has a role.
+    pub(crate) fn is_known(&self, state: &State, now_ms: u64) -> bool {
+        let holds = match &self.by {
+            AuthMethod::Account | AuthMethod::Key => true,
+            AuthMethod::Job(_, attempt) => state.leases.contains(attempt),
+            // By the secret, since a new token can take the name of a revoked one.
+            AuthMethod::Login(_, secret) | AuthMethod::Token(_, secret) => {
+                state.token_of(secret).is_some_and(|(_, token)| token.ends_ms > now_ms)
+            }
+        };
+        holds && state.role_of(&self.name) > Role::None
+    }
+
+    pub(crate) fn reader(&self) -> Reader<'_> {
+        Reader { name: &self.name, role: self.role }
+    }
+}
+
+/// How the cluster knows a person.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AuthMethod {
+    Account,
+    /// An access token: its name, and the hash of its secret.
+    Token(String, [u8; 32]),
+    /// The pass of a job, for the attempt with this fencing token.
+    Job(JobId, Token),
+    /// The account on a machine where people log in, by the machine's name among the tokens and its key.
+    Login(String, [u8; 32]),
+    /// The join token, or a replica's certificate: both come with the CA's key.
+    Key,
+}
+
+impl std::fmt::Display for Person {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.by {
+            AuthMethod::Account => write!(f, "{} (by the account on a replica's machine)", self.name),
+            AuthMethod::Token(token, _) => write!(f, "{} (by the token {token:?})", self.name),
+            AuthMethod::Job(job, _) => write!(f, "{} (by the pass of job {job})", self.name),
+            AuthMethod::Login(machine, _) => write!(f, "{} (by the account on {machine})", self.name),
+            AuthMethod::Key => write!(f, "{} (by the cluster's join token or key)", self.name),
+        }
+    }
+}
+
+/// An admin whom people can ask.
+pub(super) fn an_admin(state: &State) -> &str {
+    Some(state.an_admin()).filter(|name| *name != ROOT).unwrap_or("root on a replica's machine")
+}
+
+/// What a call shows for its caller.
+#[derive(Debug, Default)]
+pub(crate) struct PresentedCredentials {
+    pub(crate) machine: Option<trust::Role>,
+    /// By what the cluster knows this machine.
+    pub(crate) key: Option<[u8; 32]>,
+    pub(crate) account: Option<Account>,
+    /// The text behind `Bearer`.
+    pub(crate) token: Option<Secret>,
+    /// The same if it is a pass, or why it is none.
+    pub(crate) pass: Option<Result<Pass, &'static str>>,
+    /// The cluster's own join token, or another text in its place.
+    pub(crate) join_token: Option<bool>,
+}
+
+impl PresentedCredentials {
+    /// Without the join token. A replica that passes on a call says what its client showed.
+    pub(crate) fn from_request(met: Option<&PeerInfo>, headers: &HeaderMap) -> Self {
+        let machine = machine(met);
+        let (machine, key, account) = match headers.get(PROVEN).filter(|_| machine == Some(trust::Role::Replica)) {
+            Some(passed_on) => read(passed_on),
+            None => (machine, met.and_then(|met| met.key), met.and_then(|met| met.account.clone())),
+        };
+        let token = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
+        let token = token.and_then(|value| value.split_once(' ')).filter(|(way, _)| way.eq_ignore_ascii_case("bearer"));
+        let shown = token.map(|(_, token)| Self::of_token(token.trim())).unwrap_or_default();
+        Self { machine, key, account, ..shown }
+    }
+
+    /// Nothing but a token.
+    pub(crate) fn of_token(token: &str) -> Self {
+        // Here, and not while the state waits: it takes a tenth of a millisecond.
+        Self { token: Some(token.into()), pass: Pass::read(token), ..Self::default() }
+    }
+
+    /// The person behind the call. A token goes before the account, so that a script can do with less than its owner's
+    /// rights. The join token is shown only by calls that mean it.
+    pub(crate) fn authenticate(&self, state: &State, now_ms: u64) -> Result<Person, Status> {
+        if self.join_token == Some(true) || self.machine == Some(trust::Role::Replica) {
+            return Ok(Person { name: ROOT.to_owned(), role: Role::Admin, by: AuthMethod::Key });
+        }
+        let login = |what: String| error::refusal(reason::LOGIN_NEEDED, what);
+        if let Some(pass) = &self.pass {
+            let person =
+                pass.as_ref().map_err(|why| (*why).to_owned()).and_then(|pass| authenticate_pass(pass, state, now_ms));
+            return person.map_err(login);
+        }
+        if let Some(text) = &self.token {
+            let token: AccessToken = text.expose().parse().map_err(login)?;
+            let found = state.token_of(&trust::hash(token.secret().as_bytes()));
+            let (name, known) =
+                found.ok_or_else(|| login("the token was revoked, or is another cluster's".to_owned()))?;
+            if known.ends_ms <= now_ms {
+                let (ago, user) = (span(now_ms - known.ends_ms), &known.user);
+                return Err(login(format!("the token {name:?} ended {ago} ago; it stood for {user}")));
+            }
+            let role = known.role.min(state.role_of(&known.user));
+            return Ok(Person { name: known.user.clone(), role, by: AuthMethod::Token(name.to_owned(), known.secret) });
+        }
+        let Some(Account { name, is_system }) = self.account.as_ref().filter(|_| self.machine.is_none()) else {
+            return Err(login("the call has no token; accounts count only on a replica's machine, and not over HTTP with --public-url".to_owned()));
+        };
+        if *is_system && !state.people.contains(&name.to_string()) {
+            let admin = an_admin(state);
+            let what =
+                format!("{name} is a system account, which has no role unless an admin, such as {admin}, gives it one");
+            return Err(login(what));
+        }
+        Ok(Person { name: name.to_string(), role: state.role_of(name), by: AuthMethod::Account })
+    }
+}
+
+/// The role that a machine's certificate proved.
+pub(crate) fn machine(met: Option<&PeerInfo>) -> Option<trust::Role> {
+    match met?.via {
+        Via::Tls(role) => role,
+        Via::Plain | Via::Exposed => None,
+    }
+}
+
+/// What a replica says of a client whose call it passes on. Tokens pass on by themselves.
+pub(crate) fn passed_on(met: Option<&PeerInfo>) -> HeaderValue {
+    if let Some(machine) = machine(met) {
+        let key = met.and_then(|met| met.key).map(|key| trust::hex(&key)).unwrap_or_default();
+        return HeaderValue::try_from(format!("{} {key}", machine.name())).expect("plain ASCII");
+    }
+    let account = met.and_then(|met| met.account.as_ref());
+    let said = account.and_then(|Account { name, is_system }| {
+        let kind = if *is_system { SYSTEM } else { ACCOUNT };
+        // Names of accounts may have letters beyond ASCII.
+        HeaderValue::from_bytes(format!("{kind}{name}").as_bytes()).ok()
+    });
+    said.unwrap_or(HeaderValue::from_static("none"))
+}
+
+const ACCOUNT: &str = "account ";
+const SYSTEM: &str = "system ";
+
+fn read(said: &HeaderValue) -> (Option<trust::Role>, Option<[u8; 32]>, Option<Account>) {
+    let said = std::str::from_utf8(said.as_bytes()).unwrap_or_default();
+    let (first, rest) = said.split_once(' ').unwrap_or((said, ""));
+    if let Some(machine) = trust::Role::ALL.into_iter().find(|role| first == role.name()) {
+        return (Some(machine), trust::from_hex(rest).and_then(|key| key.try_into().ok()), None);
+    }
+    let of = |kind: &str, is_system| Some(Account { name: said.strip_prefix(kind)?.into(), is_system });
+    (None, None, of(ACCOUNT, false).or_else(|| of(SYSTEM, true)))
+}
+
+/// The person behind a pass, or why there is none.
+///
+/// A node signs passes for the jobs that run on it, and a login machine for its accounts. A compromised machine can act
+/// for these users, but never as an operator or admin.
+fn authenticate_pass(pass: &Pass, state: &State, now_ms: u64) -> Result<Person, String> {
+    let (name, by) = match &pass.holder {
+        Holder::Attempt(token) => {
+            let found = job_of(state, MachineKey(pass.key), Token(*token));
+            let (job, user) = found.ok_or("the pass is of an attempt that is over, or runs on another machine")?;
+            (user, AuthMethod::Job(job, Token(*token)))
+        }
+        Holder::Account { name, ends_unix_ms } => {
+            let found = state.token_of(&pass.key).filter(|(_, machine)| machine.user == ACCOUNTS);
+            let (machine, known) =
+                found.ok_or("the machine that signed the pass was shut out, or is another cluster's")?;
+            let wall_ms = state.meta.wall_ms.saturating_add_unsigned(now_ms.saturating_sub(state.meta.clock_ms));
+            // The clock by which it was signed may have been ahead.
+            if known.ends_ms <= now_ms || !(1..=2 * ACCOUNT_PASS_TTL_MS).contains(&ends_unix_ms.saturating_sub(wall_ms))
+            {
+                return Err(format!("the pass of {name} on {machine} has ended"));
+            }
+            if name == ROOT {
+                return Err(format!("root on {machine} is none of the cluster's people"));
+            }
+            (name.as_str(), AuthMethod::Login(machine.to_owned(), pass.key))
+        }
+    };
+    Ok(Person { name: name.to_owned(), role: state.role_of(name).min(Role::User), by })
+}
+
+/// The job of an attempt that runs on this machine, and the job's user.
+fn job_of(state: &State, machine: MachineKey, attempt: Token) -> Option<(JobId, &str)> {
+    let alloc = state.allocs.get(state.index.node_by_key.get(&machine)?)?;
+    let lease = state.leases.get(&attempt).filter(|_| alloc.leases.contains(&attempt))?;
+    let job = lease.value.task.job;
+    Some((job, state.user_name(state.jobs.get(&job)?.value.user)))
+}
