@@ -59,13 +59,13 @@ pub(super) async fn view(visit: &PageRequest<'_>) -> Result<View, Problem> {
                     a href=(query.with("/usage", "by", its)) aria-current=[(its == by).then_some("true")] { (name) }
                 } }
             }
-            (told(&used, |used| of_rows(used, head)))
+            (render_report(&used, |used| of_rows(used, head)))
         }
         div.pair {
-            section.card { (told(&daily, |daily| of_days(daily, since_unix_ms, days))) }
-            section.card { div.head { h2 { "Held and idle now" } code { "ares report idle" } } (told(&idle, of_idle)) }
+            section.card { (render_report(&daily, |daily| of_days(daily, since_unix_ms, days))) }
+            section.card { div.head { h2 { "Held and idle now" } code { "ares report idle" } } (render_report(&idle, of_idle)) }
         }
-        section.card { div.head { h2 { "Waits" } code { "ares report service --since " (since) } } (told(&service, of_service)) }
+        section.card { div.head { h2 { "Waits" } code { "ares report service --since " (since) } } (render_report(&service, of_service)) }
         section.card { div.head { h2 { "Tenants now" } code { "ares share" } } (of_tenants(&tenants)) }
     };
     let command = format!("ares report usage --by {by} --since {since}");
@@ -73,7 +73,7 @@ pub(super) async fn view(visit: &PageRequest<'_>) -> Result<View, Problem> {
 }
 
 /// A report, or why there is none.
-fn told<T>(report: &Result<T, Problem>, write: impl FnOnce(&T) -> Markup) -> Markup {
+fn render_report<T>(report: &Result<T, Problem>, write: impl FnOnce(&T) -> Markup) -> Markup {
     report.as_ref().map_or_else(|problem| html! { p.soft { (format::sentence(&problem.detail)) } }, write)
 }
 

@@ -1,4 +1,4 @@
-//! Additions to openraft's elections and leadership checks.
+//! Additions to openraft's elections and leadership checks. The election timeouts are in `raft::settings`.
 
 pub mod copy_guard;
 pub mod quorum_check;

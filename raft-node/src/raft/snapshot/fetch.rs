@@ -3,7 +3,7 @@
 //! does not campaign and acknowledges nothing. Then it continues from its own vote and log, so it never vouches for
 //! less than before.
 //!
-//! `statemachine::storage` finds out which files were lost; `parts` transfers files.
+//! `statemachine::storage` finds out which files were lost; `transfer` transfers files.
 
 use std::collections::BTreeMap;
 use std::path::Path;

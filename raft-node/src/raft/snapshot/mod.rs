@@ -1,4 +1,4 @@
-//! Building, transferring and fetching snapshots.
+//! Building, transferring and fetching snapshots. `raft::state` installs them.
 
 pub mod build;
 pub mod fetch;
