@@ -136,7 +136,7 @@ mod tests {
         let here = std::env::current_dir().expect("a directory");
         let whole = |path: &str| super::whole(path.to_owned()).map_err(|failure| failure.message);
         assert_eq!(whole("Cargo.toml"), Ok(here.join("Cargo.toml").display().to_string()));
-        assert_eq!(whole("src/main"), Ok(here.join("src/main").display().to_string()), "files that begin so");
+        assert_eq!(whole("src/lib"), Ok(here.join("src/lib").display().to_string()), "files that begin so");
         for elsewhere in ["s3://runs/7", "step-7", "7"] {
             assert_eq!(whole(elsewhere).as_deref(), Ok(elsewhere));
         }

@@ -164,10 +164,11 @@ mod tests {
             ("-o json run -t 5m -e A=2 HERE/job.sh", "-o json run --gpus=2 --env=A=1 -t 5m -e A=2 -- job.sh"),
             ("submit --nodes 2 HERE/job.sh", "submit --gpus-per-node=2 --time-limit=10m --env=A=1 --nodes 2 -- job.sh"),
             ("submit --gpus 1 -- HERE/job.sh", "submit --gpus 1 -- HERE/job.sh"),
-            ("queue --name submit", "queue --name submit"),
         ] {
             assert_eq!(with(typed).as_deref(), Ok(wanted), "{typed}");
         }
+        let other_command = ["ares", "queue", "--name", "submit"].map(OsString::from);
+        assert_eq!(expand_args(other_command.to_vec()).ok().map(|args| args.words), Some(other_command.to_vec()));
         assert_eq!(line(&[("job.sh", script)], "submit HERE/job.sh").map(|(_, script)| script).as_deref(), Ok(script));
         let with_file = "#!/bin/bash\n#SBATCH -o %j.out -e %j.err -t 10 --signal=B:USR1@60\ntrue\n";
         let typed = line(&[("job.sh", with_file)], "run --pty HERE/job.sh").map(|(words, _)| words);
