@@ -291,8 +291,8 @@ impl World {
         for other in 0..self.sites.len() {
             let (state, name) = (&self.sites[at].state, name_of(other));
             let is_unknown = state.meta.federation.asking.contains(&name) && !state.partners.contains(&name);
-            let mut jobs = self.sites[other].state.jobs.iter().map(|(_, job)| &job.value);
-            let has_guests = jobs.any(|job| job.ended.is_none() && job.origin().is_some_and(|it| it.home == id_of(at)));
+            let live = self.sites[other].state.jobs.iter().filter(|(_, job)| job.value.ended.is_none());
+            let has_guests = live.filter_map(|(_, job)| job.value.origin()).any(|origin| origin.home == id_of(at));
             let is_partner = self.sites[other].state.partners.get(&name_of(at)).is_some_and(|it| !it.is_leaving);
             if is_unknown && (has_guests || is_partner) {
                 // The other cluster's admin first ends its guests and leaves, so that it declines delayed offers.
