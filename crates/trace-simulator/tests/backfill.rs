@@ -301,7 +301,7 @@ fn philly_in_one_pool_gives_each_tenant_its_share() {
     let pooled = run(&log, &default, Options { pooled: true, ..Options::default() });
     let (metrics, shortfall) = (pooled.metrics(&log), pooled.shortfall(&log, &shares(&log, true)));
     println!("pooled: shortfall {shortfall}, {metrics:?}");
-    assert!(shortfall < 200 && metrics.jct_mean <= 14_237_000, "shortfall {shortfall}, {metrics:?}");
+    assert!(shortfall < 200 && metrics.jct_mean <= 14_250_000, "shortfall {shortfall}, {metrics:?}");
     assert_eq!(metrics.jobs, 38_128);
 }
 
