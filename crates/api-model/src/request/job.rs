@@ -361,7 +361,7 @@ pub struct JobRequest {
     /// With array or items: most tasks that run at once; 0 is no limit
     #[arg(skip)]
     pub array_limit: u32,
-    /// The text of a script that each machine gets; command[0] is then its name
+    /// The text of a script that each machine gets; the first word of command is then its name
     #[arg(skip)]
     pub script: String,
     /// The values of a sweep.
