@@ -12,7 +12,7 @@ use planted::{Bug, planted};
 use tokio::sync::{Notify, oneshot, watch};
 
 use crate::raft::Raft;
-use crate::raft::settings::MAX_ELECTION_TIMEOUT_MS;
+use crate::raft::openraft_config::MAX_ELECTION_TIMEOUT_MS;
 use crate::raft::state::machine::Applied;
 use crate::raft::transport::pool::Pool;
 use crate::raft::types::Peer;

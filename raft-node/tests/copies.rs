@@ -8,7 +8,7 @@ use crate::support::stalls::retrying;
 use crate::support::{Group, SOON, session, until};
 use raft_node::data_dir::identity::IdentityError;
 use raft_node::data_dir::{IMAGE_DIR, LOG_DIR};
-use raft_node::raft::election::slow_disks::VOTE_TIMEOUT;
+use raft_node::raft::election_guards::slow_disks::VOTE_TIMEOUT;
 use raft_node::replica::{Mode, StartError};
 
 fn copy(from: &Path, to: &Path) {

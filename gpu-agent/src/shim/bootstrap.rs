@@ -9,7 +9,7 @@ use nix::unistd::{ForkResult, fork, getpid, setsid};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::time::Timespec;
 
-use super::isolation::container::Container;
+use super::isolation::enter_container::Container;
 use super::isolation::{cgroup_limits, containment, keyring, pid_range};
 use super::supervisor::Shim;
 use crate::clock::wall_ms;

@@ -25,7 +25,7 @@ use rustix::process::{chdir, ioctl_tiocsctty, umask};
 use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities};
 
 use super::deadline_watchdog::Deadline;
-use super::isolation::container::{self, Container};
+use super::isolation::enter_container::{self, Container};
 use super::isolation::{cgroup_limits, containment, keyring, process_marker};
 use super::stdio::job_files::{self, Sinks};
 use super::stdio::{output, redirect};
@@ -202,8 +202,8 @@ impl ExecError {
     }
 }
 
-impl From<container::EnterError> for ExecError {
-    fn from(container::EnterError { is_jobs, what, error }: container::EnterError) -> Self {
+impl From<enter_container::EnterError> for ExecError {
+    fn from(enter_container::EnterError { is_jobs, what, error }: enter_container::EnterError) -> Self {
         let step = if is_jobs { STEP_DIRECTORY } else { STEP_RIGHTS };
         Self { step, errno: Errno::from_raw(error.raw_os_error().unwrap_or(0)), why: format!("{what}: {error}") }
     }
@@ -239,7 +239,7 @@ impl Child<'_> {
             Some((container, inside)) => {
                 // They are files of the machine, which the container may not show.
                 let sinks = credentials::as_user(self.spec.user.as_ref(), open_sinks)
-                    .map_err(container::EnterError::of_machine)?;
+                    .map_err(enter_container::EnterError::of_machine)?;
                 let (start, told) = container.enter(self.spec, inside)?;
                 self.take_rights().map_err(ExecError::at(STEP_RIGHTS))?;
                 chdir(&start).map_err(|error| ExecError {
@@ -247,7 +247,7 @@ impl Child<'_> {
                     errno: errno(error),
                     why: format!("directory {} in image {}: {error}", start.display(), inside.image),
                 })?;
-                container::settle_home(&mut env, &self.spec.own_dir);
+                enter_container::settle_home(&mut env, &self.spec.own_dir);
                 (told, sinks)
             }
             None => {

@@ -35,8 +35,8 @@ use crate::discovery::cuda_selftest;
 use crate::ipc::record::{self, Containment};
 use crate::preflight::helper;
 use crate::sys::SELF_FD_DIR;
-use isolation::container::Container;
 use isolation::containment;
+use isolation::enter_container::Container;
 
 /// First argument of a probe: tests whether a containment works on this machine, and runs no rank.
 pub const PROBE_FLAG: &str = "--probe";

@@ -16,7 +16,7 @@ use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, fork, setsid};
 
 use super::bootstrap::{RankLaunch, node_fault, record as write_record, supervise, take_stdout, wait_until_ready};
-use super::isolation::container::Container;
+use super::isolation::enter_container::Container;
 use super::isolation::{containment, pid_range};
 use crate::ipc::record::{self, Spec};
 

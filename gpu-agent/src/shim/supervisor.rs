@@ -16,7 +16,7 @@ use rustix::time::{Itimerspec, TimerfdFlags, TimerfdTimerFlags, Timespec, timerf
 use super::deadline_watchdog::{Alarm, Deadline};
 use super::exec::{self, ChildStdio, ExecResult, OutputPipes, Starting};
 use super::graceful_stop::{self, GracefulStop};
-use super::isolation::container::Container;
+use super::isolation::enter_container::Container;
 use super::isolation::{cgroup_limits, containment, process_scan};
 use super::reap::{Reaped, has_children, reap};
 use super::state_machine::{ShimAction, ShimCore, ShimEvent};

@@ -1,5 +1,5 @@
 //! Detects whether a data directory is the original or a copy. The file `PLACE` records its own inode and creation time
-//! and is never rewritten, so in a copy the record does not match. `raft::election::copy_guard` restricts what a copy
+//! and is never rewritten, so in a copy the record does not match. `raft::election_guards::copy_guard` restricts what a copy
 //! may do.
 //!
 //! An older copy may also be laid over the existing files, which keep their inodes. But a restore sets back a file's

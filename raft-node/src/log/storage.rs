@@ -15,7 +15,7 @@ use openraft::{OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
 
 use super::{Done, EntryId, Log, LogError, LogReader, Record};
-use crate::raft::election::slow_disks::ElectionPacer;
+use crate::raft::election_guards::slow_disks::ElectionPacer;
 use crate::raft::types::{Entry, EntryPayload, LeaderId, LogId, Payload, TypeConfig, Vote};
 use crate::runtime::blocking;
 

@@ -11,7 +11,7 @@ use openraft::{ChangeMembers, Instant as _, RaftMetrics, ServerState};
 use tokio::sync::{Mutex, MutexGuard, watch};
 
 use super::Raft;
-use super::settings::SNAPSHOT_BYTES;
+use super::openraft_config::SNAPSHOT_BYTES;
 use super::state::machine::Shared;
 use super::transport::pool::Pool;
 use super::types::{Peer, TypeConfig};

@@ -1,9 +1,9 @@
 //! The openraft instance: its types, settings, network and state machine, and the tasks that keep a replica in its
 //! group.
 
-pub mod election;
+pub mod election_guards;
 pub mod maintenance;
-pub mod settings;
+pub mod openraft_config;
 pub mod snapshot;
 pub mod state;
 pub mod transport;

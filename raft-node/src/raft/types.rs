@@ -55,7 +55,7 @@ openraft::declare_raft_types!(
         R = ApplyReply,
         NodeId = u64,
         Node = Peer,
-        AsyncRuntime = super::election::slow_disks::Runtime,
+        AsyncRuntime = super::election_guards::slow_disks::Runtime,
 );
 
 /// Identifies a leader: its term and replica.

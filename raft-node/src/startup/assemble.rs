@@ -21,7 +21,7 @@ use crate::linearizable_read::Reads;
 use crate::log::Log;
 use crate::log::storage::LogStore;
 use crate::proposer::{Obstacles, Proposer};
-use crate::raft::election::copy_guard::{self, CopyGuard, Inquiry};
+use crate::raft::election_guards::copy_guard::{self, CopyGuard, Inquiry};
 use crate::raft::maintenance::{self, MembershipChanges};
 use crate::raft::state::adapter::StateMachine;
 use crate::raft::state::history_repair::{HistoryRepairer, RepairerSlot};
@@ -33,7 +33,7 @@ use crate::raft::transport::pool::{MAX_MESSAGE, Pool};
 use crate::raft::transport::service::PeerService;
 use crate::raft::transport::{client_port_probe, mtu_probe};
 use crate::raft::types::Peer;
-use crate::raft::{Raft, settings};
+use crate::raft::{Raft, openraft_config};
 use crate::replica::Inner;
 use crate::runtime::blocking;
 use crate::sockets::{self, TcpListener};
@@ -143,7 +143,7 @@ impl Core {
         if keys.is_none() && shared.with_state(State::is_secure) {
             return Err(ca_key::missing(&options.dir));
         }
-        let mut config = settings::config(&cluster, options.snapshot_entries)
+        let mut config = openraft_config::config(&cluster, options.snapshot_entries)
             .map_err(|err| internal("configure Raft")(err.to_string()))?;
         config.enable_elect = place != DirOrigin::Copy;
         let network = Network::new(pool.clone(), log.reader());
@@ -152,7 +152,7 @@ impl Core {
         let raft = Raft::new(identity.replica, Arc::new(config), network, store, machine)
             .await
             .map_err(|err| internal("start Raft")(err.to_string()))?;
-        settings::assert_safe(raft.config());
+        openraft_config::assert_safe(raft.config());
         Ok(Self { raft, log, shared, pool, place })
     }
 

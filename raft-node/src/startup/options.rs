@@ -8,7 +8,7 @@ use trust::{AllowedAccounts, Ca, Tls};
 
 use crate::data_dir::identity::IdentityError;
 use crate::log;
-use crate::raft::settings;
+use crate::raft::openraft_config;
 
 /// How to start.
 #[derive(Clone, Debug)]
@@ -53,7 +53,7 @@ impl Options {
             ca: None,
             allowed_accounts: AllowedAccounts::All,
             accept_copy: false,
-            snapshot_entries: settings::SNAPSHOT_ENTRIES,
+            snapshot_entries: openraft_config::SNAPSHOT_ENTRIES,
             log: log::Options::default(),
         }
     }

@@ -6,7 +6,7 @@ use client::connect::{client, runtime};
 use client::global::Global;
 
 use super::common::{COMMON, print_all};
-use super::squeue::fields::FIELDS;
+use super::squeue::field_values::FIELDS;
 use crate::error::SlurmError;
 use crate::format::columns::{by_letters, line as printed};
 use crate::options::getopt::Arity::{Nothing, Value};

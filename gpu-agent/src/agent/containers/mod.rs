@@ -4,7 +4,7 @@
 mod image_cache;
 mod pause;
 mod pull_errors;
-mod runtimes;
+mod runtime_commands;
 pub(crate) mod subprocess;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,8 +27,8 @@ use crate::ipc::record::{Failure, Pid};
 use crate::job::working_dir::is_image_dir;
 use crate::sys::disk_space::DiskSpace;
 use image_cache::{CacheLimits, ImageCache};
-use runtimes::{BindMount, ContainerRuntime, candidates};
-pub use runtimes::{RuntimeContext, RuntimeKind};
+use runtime_commands::{BindMount, ContainerRuntime, candidates};
+pub use runtime_commands::{RuntimeContext, RuntimeKind};
 
 /// How long an image stays after its last use.
 pub const DEFAULT_IMAGE_TTL: Duration = Duration::from_secs(30 * 24 * 3_600);

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use rustix::process::geteuid;
 
 use crate::ipc::record::{PROC, Pid, uid_of};
-use crate::shim::isolation::container::lock_shared;
+use crate::shim::isolation::enter_container::lock_shared;
 use crate::shim::isolation::process_scan::descendants;
 
 /// Where a container has the program. It is also the program's name among processes, before the container's.

@@ -38,7 +38,7 @@ use crate::agent::server::stdin::StdinPipes;
 use crate::ipc::control_page::ControlPage;
 use crate::ipc::record::{self, ContainerSpec, Containment, Mount, Spec, User, Warning};
 use crate::job::{ares_on_path, attachments, environment};
-use crate::shim::isolation::container::DEVICES;
+use crate::shim::isolation::enter_container::DEVICES;
 use crate::sys::descriptors;
 use crate::sys::disk_space::DiskSpace;
 

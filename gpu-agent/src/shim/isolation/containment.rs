@@ -13,7 +13,7 @@ use nix::sys::prctl;
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::{Pid, getegid, geteuid};
 
-use super::container::Container;
+use super::enter_container::Container;
 use super::process_marker::kill_marked;
 use super::process_scan::{Remains, children, descendants, kill_each};
 use super::{cgroup_limits, cgroups};

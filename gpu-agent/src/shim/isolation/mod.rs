@@ -2,9 +2,9 @@
 
 pub mod cgroup_limits;
 pub mod cgroups;
-pub mod container;
 pub mod containment;
 mod device_filter;
+pub mod enter_container;
 pub(super) mod keyring;
 pub mod pid_range;
 pub(super) mod process_marker;

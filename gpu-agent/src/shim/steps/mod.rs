@@ -21,7 +21,7 @@ use nix::unistd::Pid;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::deadline_watchdog::Deadline;
-use super::isolation::container::Container;
+use super::isolation::enter_container::Container;
 use super::isolation::process_scan::descendants;
 use crate::ipc::record::Spec;
 

@@ -26,8 +26,8 @@ use super::termination::Termination;
 use crate::ipc::record::{Attachments, Containment, Exit, Failure, Spec, User};
 use crate::shim::bootstrap::{take_stdin, take_stdout};
 use crate::shim::exec::{self, ChildStdio, ExecResult, Starting};
-use crate::shim::isolation::container::Container;
 use crate::shim::isolation::containment;
+use crate::shim::isolation::enter_container::Container;
 use crate::shim::reap::{Reaped, reap};
 use crate::shim::stdio::output;
 

@@ -401,7 +401,7 @@ impl Shared {
         }
         self.marks.send_modify(|marks| {
             marks.newest_snapshot = None;
-            marks.bytes_since_snapshot = crate::raft::settings::SNAPSHOT_BYTES;
+            marks.bytes_since_snapshot = crate::raft::openraft_config::SNAPSHOT_BYTES;
         });
         None
     }
@@ -494,7 +494,7 @@ impl Shared {
         }
         self.marks.send_if_modified(|marks| {
             marks.bytes_since_snapshot += bytes;
-            marks.bytes_since_snapshot >= crate::raft::settings::SNAPSHOT_BYTES
+            marks.bytes_since_snapshot >= crate::raft::openraft_config::SNAPSHOT_BYTES
         });
     }
 }

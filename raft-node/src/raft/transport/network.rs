@@ -24,8 +24,8 @@ use super::pool::{CONNECT_TIMEOUT, Client, Pool, READ_INDEX_TIMEOUT, SNAPSHOT_TI
 use super::wire::{self, AppendResponse, SnapshotHeader, Wire, WireError};
 use crate::log::LogReader;
 use crate::mutex::locked;
-use crate::raft::election::quorum_check::SentRequest;
-use crate::raft::election::slow_disks::VOTE_TIMEOUT;
+use crate::raft::election_guards::quorum_check::SentRequest;
+use crate::raft::election_guards::slow_disks::VOTE_TIMEOUT;
 use crate::raft::snapshot::transfer::snapshot_parts;
 use crate::raft::types::{Peer, Snapshot, SnapshotFiles, TypeConfig, Vote};
 

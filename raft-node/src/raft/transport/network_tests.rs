@@ -1,5 +1,5 @@
 use super::*;
-use crate::raft::election::quorum_check::QuorumCheck;
+use crate::raft::election_guards::quorum_check::QuorumCheck;
 use crate::raft::types::LeaderId;
 
 #[tokio::test]

@@ -31,8 +31,8 @@ use trust::Tls;
 use super::address_book::AddressBook;
 use super::wire;
 use crate::mutex::locked;
-use crate::raft::election::quorum_check::QuorumCheck;
-use crate::raft::election::slow_disks::ElectionPacer;
+use crate::raft::election_guards::quorum_check::QuorumCheck;
+use crate::raft::election_guards::slow_disks::ElectionPacer;
 use crate::raft::types::{Peer, StoredMembership};
 use crate::sockets;
 
@@ -45,7 +45,7 @@ pub const FROM: &str = "ares-from";
 pub const PROCESS: &str = "ares-process";
 pub const AT: &str = "ares-at";
 
-/// Largest message between replicas: an append of `settings::MAX_APPEND_ENTRIES` entries of 320 KiB, with room to
+/// Largest message between replicas: an append of `MAX_APPEND_ENTRIES` entries of 320 KiB, with room to
 /// spare.
 pub const MAX_MESSAGE: usize = 32 << 20;
 /// How long connecting may take. Loopback and a machine room need far less.

@@ -31,7 +31,7 @@ use crate::linearizable_read::Reads;
 use crate::log::storage::to_id;
 use crate::log::{LogError, LogReader};
 use crate::raft::Raft;
-use crate::raft::election::copy_guard::CopyGuard;
+use crate::raft::election_guards::copy_guard::CopyGuard;
 use crate::raft::snapshot::transfer::{MAX_HISTORY_JOBS, file_parts, is_whole, receive_files, written};
 use crate::raft::state::machine::Shared;
 use crate::raft::types::{LogId, Peer, SnapshotFiles, TypeConfig, Vote};

@@ -1,6 +1,6 @@
 //! `squeue`: the jobs that wait and run.
 
-pub mod fields;
+pub mod field_values;
 
 use std::cmp::Ordering;
 use std::process::ExitCode;
@@ -19,7 +19,7 @@ use crate::query::filters::{Filter, is_on, nodes, passes, users};
 use crate::query::job_view::{SlurmJob, Unit};
 use crate::query::lookup::{self, MIN_JOB_AGE_MS, SlurmJobQuery, SlurmJobRef};
 use crate::query::states::{self, State};
-use fields::{FIELDS, OF_BODY};
+use field_values::{FIELDS, OF_BODY};
 
 const SHORT: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";
 const LONG: &str = "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R";

@@ -12,7 +12,7 @@ use openraft::impls::TokioRuntime;
 use openraft::{AsyncRuntime, OptionalSend};
 
 use crate::mutex::locked;
-use crate::raft::settings::MIN_ELECTION_TIMEOUT_MS;
+use crate::raft::openraft_config::MIN_ELECTION_TIMEOUT_MS;
 
 /// How long a voter may take, and the longest pause between two elections.
 pub const VOTE_TIMEOUT: Duration = Duration::from_secs(8);

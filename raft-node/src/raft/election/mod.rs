@@ -1,5 +1,0 @@
-//! Additions to openraft's elections and leadership checks. The election timeouts are in `raft::settings`.
-
-pub mod copy_guard;
-pub mod quorum_check;
-pub mod slow_disks;
