@@ -12,6 +12,9 @@ use raft_node::raft::election_guards::slow_disks::VOTE_TIMEOUT;
 use raft_node::replica::{Mode, StartError};
 
 fn copy(from: &Path, to: &Path) {
+    // The log's thread can outlive a simulated kill. A copy made while it writes would be inconsistent.
+    let log = std::fs::File::open(from.join(LOG_DIR)).expect("the log's directory");
+    log.lock().and_then(|()| log.unlock()).expect("the log is closed");
     let copied = Command::new("cp").arg("-a").args([from, to]).status().expect("cp runs");
     assert!(copied.success());
 }
