@@ -107,11 +107,12 @@ impl StorageError {
 pub(super) const LOCKED: &str = "could not acquire lock";
 
 /// What the system says of files that are damaged, missing or something else. Its other errors may pass.
-const FILE_DAMAGE_ERRORS: [Errno; 10] = [
+const FILE_DAMAGE_ERRORS: &[Errno] = &[
     Errno::IO,
     Errno::NODATA,
     Errno::ILSEQ,
     Errno::BADMSG,
+    #[cfg(target_os = "linux")]
     Errno::UCLEAN,
     Errno::NOENT,
     Errno::NOTDIR,
@@ -167,7 +168,7 @@ mod tests {
             E::STALE,
         ];
         for (errno, is_own) in
-            own.map(|errno| (errno, true)).into_iter().chain(FILE_DAMAGE_ERRORS.map(|errno| (errno, false)))
+            own.map(|errno| (errno, true)).into_iter().chain(FILE_DAMAGE_ERRORS.iter().map(|errno| (*errno, false)))
         {
             let error = sled::Error::Io(io::Error::from_raw_os_error(errno.raw_os_error()));
             // sled keeps the first error of a store, and answers every later call with a copy.
