@@ -61,7 +61,7 @@ pub(super) fn resolve_paths(request: &mut JobRequest) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The whole path of a file for output: relative ones begin where the job does, else where the user stands.
+/// The absolute path of an output file. A relative path starts in the job's directory, or else the current one.
 fn output_path(option: &str, pattern: &str, cwd: &str) -> Result<String, Failure> {
     if pattern.is_empty() {
         return Ok(String::new());
