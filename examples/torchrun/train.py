@@ -1,0 +1,32 @@
+"""Fits a line with DistributedDataParallel. Each rank sees different data."""
+
+import os
+
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+
+def main() -> None:
+    device = f"cuda:{os.environ['LOCAL_RANK']}" if torch.cuda.is_available() else "cpu"
+    if device != "cpu":
+        torch.cuda.set_device(device)
+    dist.init_process_group("gloo" if device == "cpu" else "nccl")
+    torch.manual_seed(dist.get_rank())
+
+    model = DistributedDataParallel(torch.nn.Linear(1, 1).to(device))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for _ in range(100):
+        x = torch.randn(32, 1, device=device)
+        optimizer.zero_grad()
+        torch.nn.functional.mse_loss(model(x), 3 * x + 1).backward()
+        optimizer.step()
+
+    if dist.get_rank() == 0:
+        torch.save(model.module.state_dict(), "model.pt")
+        print(f"{dist.get_world_size()} ranks, slope {model.module.weight.item():.2f}")
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()
