@@ -1,4 +1,4 @@
-//! The pause process (the "holder"): a container's only process. It is a static program of a few bytes, so every image
+//! The pause process (the "holder"): a container's only process. It is a small static program, so every image
 //! can run it.
 //!
 //! It waits for the lock of a file, and ends once it has that. The agent that made the container shares the lock with the shims of
@@ -19,6 +19,8 @@ use crate::ipc::record::{PROC, Pid, uid_of};
 use crate::shim::isolation::enter_container::lock_shared;
 use crate::shim::isolation::process_scan::descendants;
 
+/// Compiled from `holder/main.rs`.
+const PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/holder"));
 /// Where a container has the program. It is also the program's name among processes, before the container's.
 pub const PROGRAM_PATH: &str = "/.ares-holder";
 /// Where a container has the file of the lock. It is the program's argument after the container's name.
@@ -32,12 +34,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Writes the program to `path`, unless it is there: it can't be changed while it runs.
 pub fn write(path: &Path) -> io::Result<()> {
-    let program = program();
-    if fs::read(path).is_ok_and(|known| known == program) {
+    if fs::read(path).is_ok_and(|known| known == PROGRAM) {
         return Ok(());
     }
     let fresh = path.with_extension("new");
-    fs::write(&fresh, program)?;
+    fs::write(&fresh, PROGRAM)?;
     fs::set_permissions(&fresh, Permissions::from_mode(0o755))?;
     fs::rename(fresh, path)
 }
@@ -46,58 +47,6 @@ pub fn write(path: &Path) -> io::Result<()> {
 pub fn create_lock(path: &Path) -> io::Result<File> {
     File::create(path)?.set_permissions(Permissions::from_mode(0o644))?;
     lock_shared(path)
-}
-
-/// An executable whose only segment is the file itself.
-fn program() -> Vec<u8> {
-    const BASE: u64 = 0x40_0000;
-    const HEADERS: u64 = 64 + 56;
-    let (machine, code) = code();
-    let size = HEADERS + code.len() as u64;
-    let mut file = b"\x7fELF\x02\x01\x01".to_vec();
-    file.resize(16, 0);
-    let short = |file: &mut Vec<u8>, values: &[u16]| values.iter().for_each(|value| file.extend(value.to_le_bytes()));
-    let word = |file: &mut Vec<u8>, values: &[u32]| values.iter().for_each(|value| file.extend(value.to_le_bytes()));
-    let long = |file: &mut Vec<u8>, values: &[u64]| values.iter().for_each(|value| file.extend(value.to_le_bytes()));
-    // An executable (2) for this machine, its first instruction, and where the segment is described.
-    short(&mut file, &[2, machine]);
-    word(&mut file, &[1]);
-    long(&mut file, &[BASE + HEADERS, 64, 0]);
-    word(&mut file, &[0]);
-    short(&mut file, &[64, 56, 1, 0, 0, 0]);
-    // The segment: loaded (1), to be read and executed (5), from the beginning of the file on.
-    word(&mut file, &[1, 5]);
-    long(&mut file, &[0, BASE, BASE, size, size, 0x1_0000]);
-    file.extend(code);
-    file
-}
-
-/// The ELF machine type and the instructions. If the file cannot be locked, the program pauses forever.
-fn code() -> (u16, Vec<u8>) {
-    if cfg!(target_arch = "aarch64") {
-        let steps: [&[u32]; 4] = [
-            // openat(AT_FDCWD, argv[2], O_RDONLY)
-            &[0x9280_0c60, 0xf940_0fe1, 0xd280_0002, 0xd280_0708, 0xd400_0001],
-            // flock(that, LOCK_EX)
-            &[0xd280_0041, 0xd280_0408, 0xd400_0001],
-            // If that gave 0: exit_group(0)
-            &[0xb500_0060, 0xd280_0bc8, 0xd400_0001],
-            // A loop of ppoll(0, 0, 0, 0, 0)
-            &[0xd280_0000, 0xd280_0001, 0xd280_0002, 0xd280_0003, 0xd280_0004, 0xd280_0928, 0xd400_0001, 0x17ff_fff9],
-        ];
-        return (183, steps.concat().into_iter().flat_map(u32::to_le_bytes).collect());
-    }
-    let steps: [&[u8]; 4] = [
-        // open(argv[2], O_RDONLY)
-        &[0x48, 0x8b, 0x7c, 0x24, 0x18, 0x31, 0xf6, 0xb8, 0x02, 0, 0, 0, 0x0f, 0x05],
-        // flock(that, LOCK_EX)
-        &[0x89, 0xc7, 0xbe, 0x02, 0, 0, 0, 0xb8, 0x49, 0, 0, 0, 0x0f, 0x05],
-        // If that gave 0: exit_group(0)
-        &[0x85, 0xc0, 0x75, 0x09, 0x31, 0xff, 0xb8, 0xe7, 0, 0, 0, 0x0f, 0x05],
-        // A loop of pause()
-        &[0xb8, 0x22, 0, 0, 0, 0x0f, 0x05, 0xeb, 0xf7],
-    ];
-    (62, steps.concat())
 }
 
 /// The holder of the named container: the process that the engine started, or a descendant if that is a supervisor.
@@ -131,10 +80,10 @@ fn identify(number: i32) -> Option<(Pid, String)> {
     let mut words = line.split(|byte| *byte == 0);
     words.next().filter(|first| *first == PROGRAM_PATH.as_bytes())?;
     let name = String::from_utf8_lossy(words.next()?).into_owned();
-    let (expected, mut executable) = (program(), Vec::new());
-    File::open(process.join("exe")).ok()?.take(expected.len() as u64 + 1).read_to_end(&mut executable).ok()?;
+    let mut executable = Vec::new();
+    File::open(process.join("exe")).ok()?.take(PROGRAM.len() as u64 + 1).read_to_end(&mut executable).ok()?;
     // Checked last: the PID may have been reused meanwhile.
-    (executable == expected && pid.is_alive()).then_some((pid, name))
+    (executable == PROGRAM && pid.is_alive()).then_some((pid, name))
 }
 
 /// The variables that the image sets.
