@@ -11,6 +11,7 @@ pub mod launch;
 pub mod node;
 mod recovery;
 pub mod server;
+pub mod shutdown;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -18,15 +19,17 @@ use std::io;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use proto::Secret;
+use tokio::sync::{Notify, watch};
 use trust::Ca;
 
 use crate::ipc::record::Containment;
 use crate::sys;
 use cluster::identity;
-use containers::RuntimeChoice;
+use containers::{EngineStatus, RuntimeChoice};
 use health::{gpu_monitor, prolog_epilog, site_checks};
 use launch::{ports, shims};
 use node::custom_devices::DeviceDeclaration;
@@ -107,6 +110,10 @@ pub struct Options {
     pub devices: Vec<DeviceDeclaration>,
     /// By which programs jobs may run in containers.
     pub containers: RuntimeChoice,
+    /// Receives the result of each probe of the container engines.
+    pub engine_status: watch::Sender<EngineStatus>,
+    /// Notify this when the node shuts down: the agent stops its jobs and exits.
+    pub shutdown: Arc<Notify>,
     /// How long an image that the agent fetched stays after its last use.
     pub keep_images: Duration,
     /// Bytes that such images may take together; `None` = as much as the disk has.
@@ -146,6 +153,8 @@ impl Options {
             frees_within: prolog_epilog::DEFAULT_GPU_RELEASE_TIMEOUT,
             devices: Vec::new(),
             containers: RuntimeChoice::None,
+            engine_status: watch::Sender::default(),
+            shutdown: Arc::default(),
             keep_images: containers::DEFAULT_IMAGE_TTL,
             image_space: None,
         }

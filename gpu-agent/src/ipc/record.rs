@@ -101,6 +101,9 @@ pub struct Spec {
     pub terminal: bool,
     #[serde(default)]
     pub warning: Warning,
+    /// Replaces SIGTERM when the node shuts down; 0 = none.
+    #[serde(default)]
+    pub checkpoint_signal: u8,
     #[serde(default)]
     pub attached: Attachments,
 }
@@ -469,13 +472,18 @@ impl Pid {
         if !self.is_alive() {
             return true;
         }
+        self.signal(Signal::KILL);
+        false
+    }
+
+    /// Sends a signal, unless the process has ended.
+    pub fn signal(&self, signal: Signal) {
         let number = rustix::process::Pid::from_raw(self.number);
         if let Some(Ok(pidfd)) = number.map(|number| pidfd_open(number, PidfdFlags::empty()))
             && self.is_alive()
         {
-            let _ = pidfd_send_signal(&pidfd, Signal::KILL);
+            let _ = pidfd_send_signal(&pidfd, signal);
         }
-        false
     }
 
     /// The record of a shim, with the cgroups that it will create.
@@ -697,6 +705,7 @@ mod tests {
             }),
             terminal: true,
             warning: Warning { signal: 12, before_ms: 9 },
+            checkpoint_signal: 10,
             attached: Attachments {
                 stdout: Some(Sink { path: "/out".into(), replaces: true }),
                 ..Attachments::default()

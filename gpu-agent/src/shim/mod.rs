@@ -22,7 +22,7 @@ mod supervisor;
 pub mod usage;
 pub mod zygote;
 
-use std::ffi::OsString;
+use std::ffi::{CStr, OsString};
 use std::io;
 use std::path::Path;
 
@@ -34,10 +34,11 @@ use crate::clock;
 use crate::discovery::cuda_selftest;
 use crate::ipc::record::{self, Containment};
 use crate::preflight::helper;
-use crate::sys::SELF_FD_DIR;
 use isolation::containment;
 use isolation::enter_container::Container;
 
+/// What `ps` and `top` show.
+pub const PROCESS_NAME: &CStr = c"ares-shim";
 /// First argument of a probe: tests whether a containment works on this machine, and runs no rank.
 pub const PROBE_FLAG: &str = "--probe";
 /// Only argument of a process that looks for what a job needs (`crate::preflight::helper`), and runs no rank.
@@ -49,10 +50,7 @@ pub const AWAKE_FLAG: &str = "--awake";
 /// waits at the barrier, or could not be started; DIR then holds the result. For a step ([`steps`]) it returns when that
 /// has ended. Must be called before any thread is made, since it forks.
 pub fn main(args: &[OsString]) -> i32 {
-    if std::env::args_os().next().is_some_and(|program| Path::new(&program).starts_with(SELF_FD_DIR)) {
-        // Agents of all releases know shims by the name that [`SELF_EXE`] gives them.
-        let _ = prctl::set_name(c"exe");
-    }
+    let _ = prctl::set_name(PROCESS_NAME);
     let args = match args {
         [flag, args @ ..] if flag == AWAKE_FLAG => {
             clock::count_time_awake();

@@ -85,6 +85,8 @@ pub struct ShimCore {
     exit: Option<Exit>,
     ended_at: u64,
     warning: Warning,
+    /// What the rank gets when the shim itself is told to end.
+    interrupt_signal: u8,
     /// The end of the time limit of which the rank was warned; 0 = of none.
     warned_of: u64,
 }
@@ -103,6 +105,7 @@ impl ShimCore {
             exit: None,
             ended_at: 0,
             warning: Warning::default(),
+            interrupt_signal: SIGTERM,
             warned_of: 0,
         }
     }
@@ -110,6 +113,11 @@ impl ShimCore {
     /// Warns the rank of its time limit, and again of one that takes its place.
     pub fn warn(self, warning: Warning) -> Self {
         Self { warning, ..self }
+    }
+
+    /// An interrupted job returns to the queue, so it gets the signal on which it saves its work; 0 = SIGTERM.
+    pub fn with_checkpoint_signal(self, signal: u8) -> Self {
+        Self { interrupt_signal: if signal == 0 { SIGTERM } else { signal }, ..self }
     }
 
     /// Changes the time limit, which counts from the start; 0 = none. It does not save a rank that was already told to
@@ -228,7 +236,7 @@ impl ShimCore {
             Stage::Running => {
                 self.blame(Cause::Interrupted);
                 self.stage = Stage::Ending { kill_at: now.saturating_add(self.grace_ms) };
-                vec![ShimAction::Signal(SIGTERM)]
+                vec![ShimAction::Signal(self.interrupt_signal)]
             }
             Stage::Draining { .. } if now < self.ended_at.saturating_add(SHUTDOWN_WINDOW_MS) => {
                 self.blame(Cause::Interrupted);

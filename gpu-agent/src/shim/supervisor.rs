@@ -119,7 +119,9 @@ impl Shim {
             deadline: Deadline::from_control(control.clone()),
             control,
             alarm: Alarm::new().ok(),
-            watch: ShimCore::new(spec.grace_ms, spec.limit_ms).warn(spec.warning),
+            watch: ShimCore::new(spec.grace_ms, spec.limit_ms)
+                .warn(spec.warning)
+                .with_checkpoint_signal(spec.checkpoint_signal),
             signals: SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?,
             timer: timerfd_create(clock::timer_clock(), TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?,
             dir: dir.to_owned(),

@@ -18,6 +18,7 @@ tests![
     a_script_that_came_along_runs_inside_and_its_output_goes_outside,
     an_image_that_there_is_not_is_told_from_a_fault_of_the_network,
     a_pull_is_told_and_ends_with_its_attempt,
+    a_failed_probe_is_retried_and_the_label_survives_a_restart,
     an_agent_ends_what_the_one_before_it_left,
     a_container_ends_with_its_last_rank_when_no_agent_comes_back,
     a_step_is_in_the_container_of_its_rank,
@@ -71,6 +72,30 @@ impl FakePodman {
     fn containers(&self) -> usize {
         fs::read_dir(self.path("containers")).map_or(0, Iterator::count)
     }
+}
+
+async fn a_failed_probe_is_retried_and_the_label_survives_a_restart() {
+    let Some(podman) = FakePodman::new("a_failed_probe_is_retried_and_the_label_survives_a_restart") else { return };
+    let (leader, mut node) = (Leader::start().await, podman.site());
+    fs::write(podman.path("broken"), "").unwrap();
+    node.start(&leader.addr);
+    leader.until("the reason", |state| state.remark.contains("podman: storage is not mounted").then_some(())).await;
+    fs::remove_file(podman.path("broken")).unwrap();
+    assert_eq!(labelled(&leader).await, "podman");
+    leader.until("no warning", |state| (!state.remark.contains("podman")).then_some(())).await;
+
+    node.kill_agent();
+    fs::write(podman.path("slow"), "").unwrap();
+    let before = leader.state().registrations.len();
+    node.start(&leader.addr);
+    assert_eq!(leader.registered(before + 1).await.machine.unwrap().labels["containers"], "podman");
+    let attempt = lease(1_561);
+    leader.set_body(body(attempt.job_id, "box", "cat /note"));
+    leader.change("n1", |leases| leases.push(attempt));
+    until_fetching(&leader, 1_561).await;
+    fs::remove_file(podman.path("slow")).unwrap();
+    leader.exits(1_561).await;
+    assert_eq!(node.log(1_561, 0), "of the image\n");
 }
 
 async fn ranks_run_in_the_container_that_a_program_made() {

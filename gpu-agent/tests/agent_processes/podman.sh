@@ -3,6 +3,8 @@
 # it knows is in the directory above its own.
 here=$(cd "$(dirname "$0")/.." && pwd)
 mkdir -p "$here/images" "$here/containers"
+while [ -e "$here/slow" ]; do sleep 0.02; done
+[ ! -e "$here/broken" ] || { echo "storage is not mounted" >&2; exit 125; }
 while [[ $1 == --* ]]; do shift; done
 last=${*: -1}
 image() { echo "$here/images/${1//\//+}"; }

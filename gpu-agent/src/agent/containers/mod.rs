@@ -5,7 +5,8 @@ mod image_cache;
 mod pause;
 mod pull_errors;
 mod runtime_commands;
-pub(crate) mod subprocess;
+mod status;
+pub mod subprocess;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -15,8 +16,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::{Duration, Instant};
 
 use proto::v1;
-use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedSender;
+use tokio::sync::{Notify, watch};
 
 use super::core::Event;
 use super::core::part::{Container, ContainerRoot};
@@ -29,6 +30,7 @@ use crate::sys::disk_space::DiskSpace;
 use image_cache::{CacheLimits, ImageCache};
 use runtime_commands::{BindMount, ContainerRuntime, candidates};
 pub use runtime_commands::{RuntimeContext, RuntimeKind};
+pub use status::EngineStatus;
 
 /// How long an image stays after its last use.
 pub const DEFAULT_IMAGE_TTL: Duration = Duration::from_secs(30 * 24 * 3_600);
@@ -40,8 +42,9 @@ const DIR: &str = "containers";
 const LOCK: &str = ".lock";
 /// How often to search for a container runtime.
 const DETECT_INTERVAL: Duration = Duration::from_secs(60);
-/// Time until a program that did not work is tried again.
-const RUNTIME_RETRY_DELAY: Duration = Duration::from_secs(600);
+/// The delay after a failed probe doubles up to the maximum.
+const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(5);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
 /// How often to clean up after earlier attempts.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How long an attempt waits for another one with the same image before it counts as fetching it.
@@ -72,6 +75,7 @@ impl RuntimeChoice {
 /// What the agent has for its containers.
 pub struct Setup {
     pub programs: RuntimeChoice,
+    pub status: watch::Sender<EngineStatus>,
     pub site: RuntimeContext,
     pub keep_images: Duration,
     /// Bytes; `None` = as much as the disk has.
@@ -101,8 +105,9 @@ struct Shared {
 struct State {
     program: Option<Arc<dyn ContainerRuntime>>,
     is_doubted: bool,
-    /// When programs were tried last, and which.
-    tried: Option<(Instant, Vec<RuntimeKind>)>,
+    /// The engine in the node's label. Until the first probe ends, it is the previous agent's.
+    advertised: Option<RuntimeKind>,
+    retry: Option<Retry>,
     tidied: Option<Instant>,
     /// Attempts that have a container or wait for one, with its image; empty = an earlier agent made it.
     held: BTreeMap<u64, String>,
@@ -110,6 +115,13 @@ struct State {
     locks: BTreeMap<u64, File>,
     /// One lock per image, so that only one attempt at a time checks for it and pulls it.
     turns: BTreeMap<String, Arc<Mutex<()>>>,
+}
+
+/// When to probe again, unless other engines are installed by then.
+struct Retry {
+    engines: Vec<RuntimeKind>,
+    at: Instant,
+    delay: Duration,
 }
 
 /// The directory for an agent's containers.
@@ -131,8 +143,24 @@ fn locks_in(dir: &Path) -> impl Iterator<Item = u64> {
 impl Containers {
     pub fn new(setup: Setup, events: UnboundedSender<Event>) -> Self {
         let images = Mutex::new(ImageCache::open(&setup.site.dir));
-        let (doubted, state, trial) = (Notify::new(), Mutex::default(), Mutex::new(()));
+        let previous = EngineStatus::load(&setup.site.dir).engine();
+        let advertised = previous.filter(|kind| setup.programs.allow(*kind, setup.site.is_root));
+        let state = Mutex::new(State { advertised, ..State::default() });
+        let (doubted, trial) = (Notify::new(), Mutex::new(()));
         Self(Arc::new(Shared { setup, events, doubted, state, images, trial }))
+    }
+
+    /// The engine for the node's label.
+    pub fn advertised(&self) -> Option<RuntimeKind> {
+        self.state().advertised
+    }
+
+    /// Why an installed engine does not work, for `ares nodes`.
+    pub fn warning(&self) -> Option<String> {
+        match &*self.0.setup.status.borrow() {
+            EngineStatus::Failed(why) => Some(format!("cannot run containers: {why}")),
+            _ => None,
+        }
     }
 
     /// Creates an attempt's container, and reports progress as events.
@@ -168,14 +196,16 @@ impl Containers {
     /// Detects and announces a working runtime, removes containers of earlier agents, and evicts old images.
     pub async fn watch(self) {
         if self.0.setup.programs == RuntimeChoice::None {
+            self.0.setup.status.send_replace(EngineStatus::Missing);
             return;
         }
         loop {
             let containers = self.clone();
             let _ = tokio::task::spawn_blocking(move || containers.look()).await;
+            let wait = self.state().retry.as_ref().map_or(DETECT_INTERVAL, |retry| retry.delay.min(DETECT_INTERVAL));
             tokio::select! {
                 () = self.0.doubted.notified() => self.state().is_doubted = true,
-                () = tokio::time::sleep(DETECT_INTERVAL) => {}
+                () = tokio::time::sleep(wait) => {}
             }
         }
     }
@@ -191,7 +221,6 @@ impl Containers {
         let mut state = self.state();
         let (known, is_doubted) = (state.program.clone(), std::mem::take(&mut state.is_doubted));
         drop(state);
-        let before = known.as_ref().map(|program| program.kind());
         let works = |program: &Arc<dyn ContainerRuntime>| !is_doubted || self.try_out(&**program).is_ok();
         let program = known.filter(works).or_else(|| self.find());
         if let Some(program) = &program {
@@ -199,6 +228,11 @@ impl Containers {
         }
         let kind = program.as_ref().map(|program| program.kind());
         self.state().program = program;
+        if let Some(kind) = kind {
+            self.state().retry = None;
+            self.set_status(EngineStatus::Working(kind));
+        }
+        let before = std::mem::replace(&mut self.state().advertised, kind);
         if kind != before {
             match kind {
                 Some(kind) => tracing::info!(program = kind.as_str(), "this machine runs containers"),
@@ -213,13 +247,12 @@ impl Containers {
         let may_be = |kind: &RuntimeKind| programs.allow(*kind, site.is_root);
         let here: Vec<RuntimeKind> =
             RuntimeKind::ALL.into_iter().filter(may_be).filter(|kind| kind.is_installed()).collect();
-        let tried = self.state().tried.replace((Instant::now(), here.clone()));
-        let is_news = tried.as_ref().is_none_or(|(_, kinds)| *kinds != here);
-        if let Some((at, _)) = tried.filter(|(at, _)| !is_news && at.elapsed() < RUNTIME_RETRY_DELAY) {
-            self.state().tried = Some((at, here));
+        let last =
+            self.state().retry.as_ref().filter(|retry| retry.engines == here).map(|retry| (retry.at, retry.delay));
+        if last.is_some_and(|(at, _)| Instant::now() < at) {
             return None;
         }
-        if is_news
+        if last.is_none()
             && site.is_root
             && RuntimeKind::Apptainer.is_installed()
             && here.iter().all(|kind| *kind == RuntimeKind::Apptainer)
@@ -229,23 +262,50 @@ impl Containers {
                  install podman unless all users are trusted with root"
             );
         }
-        if let Err(error) = site.make() {
-            tracing::warn!(dir = %site.dir.display(), %error, "this machine runs no containers");
-            return None;
-        }
-        for kind in here {
-            let mut why = String::new();
-            for program in candidates(kind, site) {
-                match self.try_out(&*program) {
-                    Ok(()) => return Some(program.into()),
-                    Err(said) => why = said,
+        match self.first_working(&here) {
+            Ok(program) => return Some(program),
+            Err(_) if here.is_empty() => self.set_status(EngineStatus::Missing),
+            Err(why) => {
+                if last.is_none() {
+                    tracing::warn!(why, "the container runtime is installed but unusable");
                 }
-            }
-            if is_news {
-                tracing::warn!(program = kind.as_str(), why, "the container runtime is installed but unusable");
+                self.set_status(EngineStatus::Failed(why));
             }
         }
+        let delay = last.map_or(INITIAL_RETRY_DELAY, |(_, delay)| (delay * 2).min(MAX_RETRY_DELAY));
+        self.state().retry = Some(Retry { engines: here, at: Instant::now() + delay, delay });
         None
+    }
+
+    /// Probes the engines in order. The error has each one's message, on a single line.
+    fn first_working(&self, engines: &[RuntimeKind]) -> Result<Arc<dyn ContainerRuntime>, String> {
+        let site = &self.0.setup.site;
+        site.make().map_err(|error| format!("{}: {error}", site.dir.display()))?;
+        let mut errors = BTreeMap::new();
+        for program in engines.iter().flat_map(|kind| candidates(*kind, site)) {
+            let Err(error) = self.try_out(&*program) else { return Ok(program.into()) };
+            // Later candidates are fallbacks, whose errors would hide the cause.
+            errors.entry(program.kind().as_str()).or_insert_with(|| error.replace('\n', " "));
+        }
+        Err(errors.iter().map(|(engine, error)| format!("{engine}: {error}")).collect::<Vec<_>>().join("; "))
+    }
+
+    fn set_status(&self, status: EngineStatus) {
+        if self.0.setup.status.send_replace(status.clone()) != status {
+            status.save(&self.0.setup.site.dir);
+        }
+    }
+
+    /// A job can arrive before the first probe ends, because the label survives a restart.
+    fn await_first_probe(&self, token: u64) {
+        let is_probing = || *self.0.setup.status.borrow() == EngineStatus::Unknown;
+        if is_probing() {
+            // Extends the attempt's start timeout.
+            self.tell(token, Container::Fetching);
+        }
+        while is_probing() && self.wants(token) {
+            std::thread::sleep(PULL_POLL_INTERVAL);
+        }
     }
 
     /// Makes a container, enters it as a rank would, and ends it.
@@ -292,6 +352,7 @@ impl Containers {
         if let Some(why) = proto::image::fault(&body.image) {
             return Err(Failure { node_fault: false, in_vain: true, why: format!("image: {why}") });
         }
+        self.await_first_probe(token);
         let program = self.state().program.clone();
         let program = program.ok_or_else(|| Failure::node_fault("this machine runs no containers".into()))?;
         self.fetch(&*program, token, image)?;

@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// An image without files, for a first try.
 const PROBE_IMAGE: &str = "localhost/ares-empty:latest";
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum RuntimeKind {
     Podman,
     Docker,

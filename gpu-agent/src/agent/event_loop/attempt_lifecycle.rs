@@ -76,6 +76,7 @@ impl Agent {
         let outcome = match (refusal, self.core.delayed_launch_deadline(token)) {
             (Some(Refusal::Lacks(lack)), _) => return Ok(Some(Event::Lacks { token, lack })),
             (Some(Refusal::Unready(why)), _) => Outcome::LaunchFailed { node_fault: true, in_vain: false, why },
+            (None, _) if self.shutdown.is_some() => Outcome::NeverStarted,
             (None, Some(deadline)) => return self.order(set, vec![Launch { deadline, ..launch }]).map(|()| None),
             // It was to end meanwhile.
             (None, None) => Outcome::NeverStarted,

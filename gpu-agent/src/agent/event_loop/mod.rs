@@ -48,6 +48,7 @@ use super::launch::zygote_client::Zygote;
 use super::node::privileges;
 use super::server::authorization::ClusterTime;
 use super::server::live_usage::UsageMeter;
+use super::shutdown::{self, Shutdown, Stage};
 use super::{Error, ExitReason, Options};
 use crate::clock::{self, boot_ms};
 use crate::discovery::GpuBackend;
@@ -77,11 +78,21 @@ async fn event_loop(options: Options, mut stop: BoxFuture<'_, ()>) -> Result<Exi
     let mut agent = Agent::start(options).await?;
     loop {
         let now = boot_ms();
+        if agent.advance_shutdown(now) {
+            agent.finish().await;
+            return Ok(ExitReason::Stopped);
+        }
         let wait = Duration::from_millis(agent.core.next_wake(now).saturating_sub(now));
+        let wait = if agent.shutdown.is_some() { wait.min(shutdown::POLL_INTERVAL) } else { wait };
         let event = tokio::select! {
             () = &mut stop => {
                 agent.finish().await;
                 return Ok(ExitReason::Stopped);
+            }
+            () = agent.options.shutdown.notified() => {
+                let grace_ms = agent.core.unsettled(now).values().map(|part| part.grace_ms).max().unwrap_or(0);
+                agent.shutdown = Some(Shutdown::new(grace_ms, boot_ms()));
+                Some(Event::Tick)
             }
             Some(event) = agent.inbox.events.recv() => Some(event),
             Some((number, told)) = agent.inbox.sessions.recv() => agent.heard(number, told),
@@ -226,6 +237,7 @@ struct Agent {
     access: DirAccess,
     unreached: UnreachablePeer,
     containers: Containers,
+    shutdown: Option<Shutdown>,
     /// Why no job may start here, as found at the agent's start.
     no_jobs: Option<privileges::JobsDisabled>,
 }
@@ -421,6 +433,21 @@ impl Agent {
             };
             let _ = events.send(event);
         });
+    }
+
+    /// Continues the node's shutdown, if there is one, and returns whether the agent can exit.
+    fn advance_shutdown(&mut self, now: u64) -> bool {
+        let Some(shutdown) = &mut self.shutdown else { return false };
+        let is_complete = match shutdown.stage {
+            Stage::Draining => self.health.is_acknowledged(),
+            Stage::Stopping => {
+                self.shims.terminate_all();
+                self.shims.pids().is_empty()
+            }
+            Stage::Reporting | Stage::Done => self.core.unsettled(now).is_empty(),
+        };
+        shutdown.advance(is_complete, now);
+        shutdown.stage == Stage::Done
     }
 
     async fn finish(&mut self) {

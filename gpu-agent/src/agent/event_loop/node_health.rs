@@ -157,6 +157,10 @@ impl Agent {
     }
 
     fn unfit(&mut self) -> UnfitReason {
+        if self.shutdown.is_some() {
+            // Released replicas ignore reasons that they do not know.
+            return Some((facts::CHECK_FAILED, "the node is shutting down".to_owned()));
+        }
         if let Some(no_jobs) = &self.no_jobs {
             return Some((no_jobs.word, no_jobs.why.clone()));
         }
@@ -195,7 +199,7 @@ impl Agent {
         let (lacks, unreached) = (self.needs.warning(), self.unreached.warning());
         let told =
             [undying, self.accounts.warning(), lacks, unreached, self.clock.warning(), self.driver.warning(), hidden];
-        told.into_iter().flatten().collect::<Vec<_>>().join("; ")
+        told.into_iter().flatten().chain(self.containers.warning()).collect::<Vec<_>>().join("; ")
     }
 
     /// Reports what has changed of the GPUs, and of whether the machine can take new work. Nothing goes out beside a registration: that

@@ -102,6 +102,7 @@ impl Agent {
         agent.load_unreported_faults(unreported_faults::read(&agent.identity.dir, &work.boot));
         agent.look_at_gpus().await;
         agent.access.check().await;
+        agent.label(agent.containers.advertised());
         agent.resume_epilogs(&work.attempts);
         agent.start_threads(work)?;
         tokio::spawn(systemd_settings::warn_about_settings(cpu_seconds));
@@ -223,6 +224,7 @@ impl Agent {
             access,
             unreached: UnreachablePeer::default(),
             containers,
+            shutdown: None,
             no_jobs,
             options,
             identity,
@@ -538,6 +540,7 @@ fn containers_of(
             is_root,
             has_gpus: !hardware.simulated && !hardware.gpus.is_empty(),
         },
+        status: options.engine_status.clone(),
         keep_images: options.keep_images,
         image_space: options.image_space,
         attempts: attempts.clone(),

@@ -13,4 +13,4 @@ pub(super) mod report_queue;
 pub mod site_checks;
 pub(super) mod unkillable;
 pub(super) mod unreported_faults;
-pub(super) mod warnings;
+pub mod warnings;

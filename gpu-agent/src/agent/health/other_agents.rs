@@ -19,6 +19,7 @@ use tokio::sync::Notify;
 
 use crate::agent::data_dir::attempts::read_foreign_record;
 use crate::ipc::record::{PROC, uid_of};
+use crate::shim::PROCESS_NAME;
 use crate::sys::{SELF_EXE, SELF_FD_DIR};
 
 /// Time between two checks.
@@ -130,14 +131,15 @@ struct Shim {
     gpus: Option<Vec<String>>,
 }
 
-/// `name`: that of the processes.
+/// `name`: the process name of older shims.
 fn shims(proc: &Path, own: &Path, name: &str) -> Vec<Shim> {
     let is_trusted =
         |uid: u32| uid == 0 || uid == geteuid().as_raw() || own.metadata().is_ok_and(|dir| dir.uid() == uid);
+    let is_shim_name = |comm: &str| comm == name || comm.as_bytes() == PROCESS_NAME.to_bytes();
     let shim = |process: fs::DirEntry| {
         let pid = process.file_name().to_str()?.parse().ok()?;
         // Reading the command line of a process that hangs in the kernel may hang as well, so only shims are read.
-        fs::read_to_string(process.path().join("comm")).ok().filter(|comm| comm.trim_end() == name)?;
+        fs::read_to_string(process.path().join("comm")).ok().filter(|comm| is_shim_name(comm.trim_end()))?;
         if !is_trusted(uid_of(&process.path())?) || !runs_ares(&process.path()) {
             return None;
         }
@@ -167,7 +169,7 @@ fn runs_ares(process: &Path) -> bool {
     }
 }
 
-/// The name of a shim's processes.
+/// The process name of shims up to release 0.2.0.
 fn name_of(shim: &Path) -> String {
     let shim = if shim.starts_with(SELF_FD_DIR) { Path::new(SELF_EXE) } else { shim };
     shim.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()

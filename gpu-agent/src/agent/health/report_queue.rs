@@ -63,6 +63,11 @@ impl HealthReports {
         Some(self.under_way.insert(std::mem::take(&mut self.waiting)).clone())
     }
 
+    /// Whether the leader has the current transient state.
+    pub fn is_acknowledged(&self) -> bool {
+        self.under_way.is_none() && self.told.as_ref().is_some_and(|told| told.1 == self.passing)
+    }
+
     /// Makes a repetition due at once, since another replica may lead now.
     pub fn resend_now(&mut self) {
         self.again = self.again.map(|_| 0);

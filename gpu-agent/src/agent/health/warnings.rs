@@ -7,7 +7,7 @@ use proto::names;
 use crate::agent::Options;
 
 /// A larger clock skew causes a warning.
-const MAX_CLOCK_SKEW_MS: u64 = 60_000;
+pub const MAX_CLOCK_SKEW_MS: u64 = 60_000;
 
 /// How far this machine's wall clock is from the cluster's. Leases do not depend on it, but certificates and file times
 /// do.

@@ -469,6 +469,7 @@ impl Launcher {
             inside: launch.root.as_ref().map(|root| self.inside(token, root, body)),
             terminal: attachments::has_terminal(body, rank),
             warning: Warning { signal: u8::try_from(signal).unwrap_or(0), before_ms },
+            checkpoint_signal: u8::try_from(launch.lease.checkpoint_signal).unwrap_or(0),
             attached: attachments::for_rank(lease, body, script, &setup.node_name, rank),
         };
         let owner = user.filter(|_| setup.accounts.isolates_users());

@@ -250,6 +250,13 @@ impl Shims {
         }
     }
 
+    /// Interrupts all ranks for a shutdown. Each shim passes on only the first signal.
+    pub fn terminate_all(&self) {
+        for shim in self.lock().values() {
+            let _ = pidfd_send_signal(shim.pidfd.get_ref(), Signal::TERM);
+        }
+    }
+
     /// Changes the time limit; 0 = none. A shim of an earlier release ignores it.
     pub fn limit(&self, token: u64, limit_ms: u64) {
         for (_, shim) in self.for_attempt(token) {

@@ -84,7 +84,7 @@ pub fn spawn(
 
 fn command(forker: &Zygote, input: Option<OwnedFd>) -> Command {
     let mut command = Command::new(&forker.shim()[0]);
-    command.args(&forker.shim()[1..]).stderr(Stdio::null());
+    command.arg0("ares").args(&forker.shim()[1..]).stderr(Stdio::null());
     command.stdout(input.map_or_else(Stdio::null, Stdio::from));
     command
 }

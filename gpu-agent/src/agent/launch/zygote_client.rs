@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
 use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -99,7 +100,13 @@ impl Zygote {
             set_socket_timeout(&socket, way, Some(REQUEST_TIMEOUT))?;
         }
         let mut command = Command::new(&self.shim[0]);
-        command.args(&self.shim[1..]).arg(ZYGOTE_FLAG).stdin(theirs).stdout(Stdio::null()).stderr(Stdio::null());
+        command
+            .arg0("ares")
+            .args(&self.shim[1..])
+            .arg(ZYGOTE_FLAG)
+            .stdin(theirs)
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
         // Otherwise the C library of each fork looks up the same functions anew. Jobs don't inherit it.
         let child = command.env("LD_BIND_NOW", "1").spawn()?;
         drop(command);

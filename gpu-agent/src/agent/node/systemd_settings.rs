@@ -17,16 +17,16 @@ const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_TASKS: u64 = 16_384;
 /// Where processes share memory. Containers have 64 MiB there, unless told otherwise.
 const SHM_DIR: &str = "/dev/shm";
-const MIN_SHM_BYTES: u64 = 1 << 30;
+pub const MIN_SHM_BYTES: u64 = 1 << 30;
 const RDMA: &str = "/sys/class/infiniband";
 
 /// A setting of a service that can harm the machine's jobs.
-struct Setting {
-    name: &'static str,
+pub struct Setting {
+    pub name: &'static str,
     is_bad: fn(&str) -> bool,
     /// What systemd then does.
-    harm: &'static str,
-    right: &'static str,
+    pub harm: &'static str,
+    pub right: &'static str,
 }
 
 static SETTINGS: [Setting; 6] = [
@@ -120,7 +120,7 @@ fn unit(groups: &str) -> Option<&str> {
 }
 
 /// The settings to change, from lines `NAME=VALUE`.
-fn bad(shown: &str) -> impl Iterator<Item = &'static Setting> {
+pub fn bad(shown: &str) -> impl Iterator<Item = &'static Setting> {
     SETTINGS.iter().filter(move |setting| {
         let value = shown.lines().find_map(|line| line.strip_prefix(setting.name)?.strip_prefix('='));
         value.is_some_and(|value| (setting.is_bad)(value.trim()))
