@@ -63,7 +63,9 @@ pub fn start(options: Options) -> BoxFuture<'static, Result<Running, ServerError
 }
 
 async fn start_services(mut options: Options) -> Result<Running, ServerError> {
-    let last = last_addresses(&options.dir)?.or_else(|| noted_addresses(&options.dir));
+    let last = last_addresses(&options.dir)?
+        .or_else(|| addresses::interrupted_first_start(&options.dir))
+        .or_else(|| noted_addresses(&options.dir));
     key_rotation::finish_interrupted(&options.dir).map_err(|error| ServerError::file(&options.dir, &error))?;
     let (api_last, peer_last) = last.as_ref().map(Addresses::both).unzip();
     let advertise = options.advertise.as_ref();
@@ -86,6 +88,9 @@ async fn start_services(mut options: Options) -> Result<Running, ServerError> {
         refuse_hidden(&peer_place, &peer_place.advertised(&peer_place.listen), through).await?;
     }
     let token = find_token(&options)?;
+    if options.mode != Mode::Resume {
+        addresses::begin_first_start(&options.dir, &api_place, &peer_place)?;
+    }
     let replica = start_replica(&options, &peer_place, &api_addr, &token).await?;
     let clients = Port { listens: listen_api, is_advertised: api_place.host.is_some() };
     let replicas = Port { listens: replica.peer_listens().to_owned(), is_advertised: peer_place.host.is_some() };
@@ -97,6 +102,7 @@ async fn start_services(mut options: Options) -> Result<Running, ServerError> {
         );
     }
     keep_files(&options.dir, &replica, (&clients, &replicas), &token)?;
+    addresses::finish_first_start(&options.dir);
 
     let mut tasks = JoinSet::new();
     tasks.spawn(follow_addresses(options.dir.clone(), replica.clone(), (clients, replicas), token.clone()));

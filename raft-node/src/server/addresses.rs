@@ -16,6 +16,8 @@ use crate::replica::Peer;
 
 pub(super) const DEFAULT_LISTEN: &str = "127.0.0.1:7401";
 pub(super) const DEFAULT_PEER_LISTEN: &str = "127.0.0.1:7400";
+/// The addresses of a first start that has not finished.
+const FIRST_START_FILE: &str = ".first-addresses.json";
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Addresses {
@@ -137,6 +139,25 @@ pub(super) fn last_addresses(dir: &Path) -> Result<Option<Addresses>, ServerErro
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(ServerError::file(&path, &error)),
     }
+}
+
+/// Saves the addresses before a new replica gets its identity, so that an interrupted first start resumes with them.
+pub(super) fn begin_first_start(dir: &Path, api: &ListenAddress, peer: &ListenAddress) -> Result<(), ServerError> {
+    // The start itself reports an unusable directory.
+    let Some(_lock) = DataDir::lock(dir).ok().filter(|home| home.check_empty().is_ok()) else { return Ok(()) };
+    let reached = Peer { api_addr: api.advertised(&api.listen), peer_addr: peer.advertised(&peer.listen) };
+    let addresses = Addresses::new(&reached, &api.listen, &peer.listen, Some(api.host.is_some()));
+    let bytes = serde_json::to_vec(&addresses).map_err(|error| ServerError::file(dir, &error))?;
+    write_private(&dir.join(FIRST_START_FILE), &bytes)
+}
+
+pub(super) fn interrupted_first_start(dir: &Path) -> Option<Addresses> {
+    let bytes = fs::read(dir.join(FIRST_START_FILE)).ok().filter(|_| dir.join(IDENTITY).exists())?;
+    serde_json::from_slice(&bytes).ok()
+}
+
+pub(super) fn finish_first_start(dir: &Path) {
+    let _ = fs::remove_file(dir.join(FIRST_START_FILE));
 }
 
 /// The addresses at which the group knew the replica of this directory. On loopback, where a new replica listens, no
