@@ -2,7 +2,7 @@
 
 pub use unavailable::{
     self as agent, self as backup, self as dev, self as gate, self as gpu_test, self as join, self as recover,
-    self as server, self as topology,
+    self as server, self as doctor, self as setup, self as stop_jobs, self as topology,
 };
 
 pub mod unavailable {

@@ -42,6 +42,7 @@ mod sacct;
 mod scripts;
 mod secure;
 mod service;
+mod setup;
 mod simulate;
 mod slow_disks;
 mod slurm;

@@ -22,7 +22,7 @@ const GROUPS: [(&str, &str); 6] = [
         "node gpu tenant priority license partition reservation policy people token invite audit \
          cluster backup clusters verify bench",
     ),
-    ("Daemon", "dev server agent gate join"),
+    ("Daemon", "setup doctor dev server agent gate join"),
     ("Other", "login config simulate slurm-links completion version help"),
 ];
 

@@ -27,10 +27,17 @@ use client::output::RequestedFormat;
 use client::selectors::OneJob;
 use client::submit::args::{DevArgs, RunArgs, SubmitArgs};
 
-use crate::daemon::{agent, backup, dev, gate, join, server};
+use crate::daemon::{agent, backup, dev, doctor, gate, join, server, setup, stop_jobs};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
+    /// Create a cluster on this machine or join one, and start its services
+    Setup(setup::Args),
+    /// Check this node, and print a fix for each problem
+    Doctor(doctor::Args),
+    /// Stop this node's jobs during a shutdown, for ares-jobs.service
+    #[command(hide = true)]
+    StopJobs(stop_jobs::Args),
     /// Run a scheduler replica
     Server(server::Args),
     /// Run the agent of a GPU machine
@@ -223,6 +230,9 @@ impl Command {
 
 pub fn run(command: Command, global: Global) -> Outcome {
     match command {
+        Command::Setup(args) => setup::run(args, global),
+        Command::Doctor(args) => doctor::run(args, global),
+        Command::StopJobs(args) => stop_jobs::run(args, global),
         Command::Server(args) => server::run(args, global),
         Command::Agent(args) => agent::run(args, global),
         Command::Dev(args) => dev::run(args, global),

@@ -21,9 +21,11 @@ use proto::Secret;
 use trust::AllowedAccounts;
 
 use super::lifecycle::{agent_failure, start_again};
-use super::service::{Reload, Systemd, rollback};
+use super::service::{Reload, Systemd, is_shutting_down, rollback};
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
+/// systemd forces a reboot after this long anyway.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -269,6 +271,7 @@ fn serve(args: Args, global: Global) -> Result<(ExitReason, Option<PathBuf>), Fa
         ..gpu_agent::Options::new(servers, args.dir)
     };
     let mut former = None;
+    let shutdown = options.shutdown.clone();
     let left = runtime.block_on(async {
         let mut reload = Reload::of_this_service(has_file)?;
         outlive_log_rotation(reload.is_some())?;
@@ -281,6 +284,12 @@ fn serve(args: Args, global: Global) -> Result<(ExitReason, Option<PathBuf>), Fa
                 _ = signals.next() => None,
                 former = changed(reload.as_mut(), &dir) => Some(former),
             };
+            if former.is_none() && tokio::task::spawn_blocking(is_shutting_down).await.unwrap_or(false) {
+                tracing::info!("the node is shutting down: stopping its jobs");
+                systemd.extend_stop("waiting for jobs to save their work", SHUTDOWN_TIMEOUT);
+                shutdown.notify_one();
+                signals.next().await;
+            }
         };
         systemd.watch(gpu_agent::run(options, stop), || {}).await.map_err(|error| agent_failure(error, &dir))
     })?;

@@ -14,6 +14,7 @@ use raft_node::backup::{self, Restore};
 use raft_node::replica::Peer;
 use serde_json::json;
 
+use super::backup_key;
 use super::lifecycle::CA_KEY;
 use super::new_group::{failure, in_dir, next_steps, print, report};
 
@@ -32,6 +33,9 @@ enum Verb {
         /// The cluster's join token, from a replica's DIR/env
         #[arg(long, env = "ARES_JOIN_TOKEN", hide_env_values = true, default_value = "", hide_default_value = true)]
         join_token: Secret,
+        /// Include the CA key, DIR/ca.key of a replica, which a secure cluster needs for a restore. Whoever has it controls the cluster
+        #[arg(long, value_name = "FILE")]
+        ca_key: Option<PathBuf>,
     },
     /// What a copy holds, once every checksum, the digest and all invariants are found right
     Inspect { path: PathBuf },
@@ -41,7 +45,7 @@ The old replicas must never run again. The new group keeps the cluster's id and 
 higher. Agents report what ran since the copy. Its other jobs start after all nodes have reported and one lease has passed.
 Agents register anew, and kill such attempts. Jobs that the copy does not know are lost: submit them again.
 
-A copy of a secure cluster has no key of its CA: the new replica starts once ca.key of an old one is in its directory.")]
+Unless it was saved with --ca-key, a secure cluster's new replica starts only once an old one's ca.key is in its directory.")]
     Restore {
         path: PathBuf,
         /// The new replica's directory: new or empty
@@ -66,7 +70,7 @@ A copy of a secure cluster has no key of its CA: the new replica starts once ca.
 pub fn run(args: Args, global: &Global) -> Outcome {
     file_size::raise();
     match args.verb {
-        Verb::Save { path, join_token } => save(&path, &join_token, global),
+        Verb::Save { path, join_token, ca_key } => save(&path, &join_token, ca_key.as_deref(), global),
         Verb::Inspect { path } => inspect(&path, global),
         Verb::Restore { path, dir, listen, peer_listen, generation, open } => {
             let peer = Peer { peer_addr: fixed(&peer_listen)?, api_addr: fixed(&listen)? };
@@ -88,15 +92,21 @@ fn fixed(listen: &str) -> Result<String, Failure> {
     }
 }
 
-fn save(path: &Path, join_token: &Secret, global: &Global) -> Outcome {
+fn save(path: &Path, join_token: &Secret, ca_key: Option<&Path>, global: &Global) -> Outcome {
     if join_token.is_empty() {
         return Err(Failure::no_join_token("a copy of the cluster"));
     }
     let client = client_with_token(global, join_token)?;
+    let ca_key = ca_key.map(|file| backup_key::read(file, global)).transpose()?;
     let saved = runtime()?.block_on(async {
         let parts = client.save_snapshot(v1::SaveSnapshotRequest {}).await?;
         backup::receive(path, join_token, parts).await.map_err(failure)
     })?;
+    match ca_key {
+        Some(key) => backup_key::add(path, &key)?,
+        None if client.is_encrypted() => eprintln!("{}", backup_key::NOT_INCLUDED),
+        None => {}
+    }
     match global.output {
         Format::Json | Format::Jsonl => {
             output::json(&json!({ "path": path, "id": saved.id.to_string(), "bytes": saved.size() }))
@@ -120,6 +130,7 @@ fn inspect(path: &Path, global: &Global) -> Outcome {
 
 fn restore(wanted: &Restore, global: &Global) -> Outcome {
     let restored = backup::restore(wanted).map_err(|error| in_dir(failure(error), wanted.dir))?;
+    backup_key::restore(wanted.backup, wanted.dir)?;
     print(&report(&restored, wanted.dir), global.output);
     if matches!(global.output, Format::Table) {
         next_steps(&restored, wanted.dir, &wanted.peer).iter().for_each(|line| println!("{line}"));

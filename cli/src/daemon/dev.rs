@@ -15,7 +15,7 @@ use client::process::signals::{Signals, tell_of_limits};
 use client::settings::Start;
 use client::submit::args::DevArgs;
 use client::values::spelled_mib;
-use gpu_agent::agent::containers::RuntimeChoice;
+use gpu_agent::agent::containers::{EngineStatus, RuntimeChoice};
 use proto::{Client, Identity, v1};
 use raft_node::server::{self, Access, Mode, Options, Running};
 use tokio::task::JoinHandle;
@@ -73,9 +73,19 @@ pub fn run(args: DevArgs, global: Global) -> Outcome {
         };
         let outcome = match spec {
             Some(spec) => {
-                let spec = if args.job.requests_gpus() { spec } else { dev.with_gpus(spec).await };
-                match dev.can_run(&spec).await {
-                    Ok(()) => submit_and_stream(&dev.client, spec, &global, (signals, View::default())).await,
+                let prepare = async {
+                    if args.job.has_image() {
+                        dev.wait_for_engine().await?;
+                    }
+                    let spec = if args.job.requests_gpus() { spec } else { dev.with_gpus(spec).await };
+                    dev.can_run(&spec).await.map(|()| spec)
+                };
+                let prepared = tokio::select! {
+                    prepared = prepare => prepared,
+                    code = signals.next() => Err(Failure::new(code, "interrupted before the job was submitted")),
+                };
+                match prepared {
+                    Ok(spec) => submit_and_stream(&dev.client, spec, &global, (signals, View::default())).await,
                     Err(failure) => Err(failure),
                 }
             }
@@ -157,6 +167,7 @@ fn too_much(shape: &v1::Shape, node: &v1::Node) -> Option<Failure> {
 struct Dev {
     running: Running,
     client: Client,
+    engine_status: tokio::sync::watch::Receiver<EngineStatus>,
     stop_agent: tokio::sync::oneshot::Sender<()>,
     agent: JoinHandle<Result<gpu_agent::ExitReason, gpu_agent::Error>>,
 }
@@ -201,12 +212,13 @@ impl Dev {
             containers: if args.is_daemon() || args.job.has_image() { RuntimeChoice::Any } else { RuntimeChoice::None },
             ..gpu_agent::Options::new(servers.clone(), dir.join("agent"))
         };
+        let engine_status = agent_options.engine_status.subscribe();
         let (stop_agent, stopped) = tokio::sync::oneshot::channel::<()>();
         let agent = tokio::spawn(gpu_agent::run(agent_options, async {
             let _ = stopped.await;
         }));
         let client = Client::new(servers, Identity::new(&running.replica.cluster().to_string(), "")?);
-        let mut dev = Self { running, client, stop_agent, agent };
+        let mut dev = Self { running, client, engine_status, stop_agent, agent };
         dev.until_ready().await?;
         Ok(dev)
     }
@@ -256,7 +268,20 @@ impl Dev {
         with
     }
 
-    /// What would become of the job. With an image it waits until the agent has tried the machine's programs for containers.
+    /// Waits for the agent's probe of the container engines, however long it takes.
+    async fn wait_for_engine(&self) -> Result<(), Failure> {
+        let mut status = self.engine_status.clone();
+        let failure = |why: &str| Failure::usage(format!("this machine runs no containers{why}"));
+        match status.wait_for(|status| *status != EngineStatus::Unknown).await.as_deref() {
+            Ok(EngineStatus::Working(_)) => Ok(()),
+            Ok(EngineStatus::Failed(why)) => {
+                Err(failure(&format!(": {why}")).advise("repair the engine, or leave --image out"))
+            }
+            _ => Err(failure("").advise("install podman, or leave --image out")),
+        }
+    }
+
+    /// What would become of the job. With an image it waits until the agent has registered its container engine.
     async fn preview(&self, spec: &v1::JobSpec) -> Result<v1::Why, proto::Error> {
         let deadline = tokio::time::Instant::now() + REGISTER_TIMEOUT;
         loop {
@@ -274,11 +299,6 @@ impl Dev {
         const NEVER: [&str; 3] = ["NEVER", "NO_SUCH_GPU_TYPE", "CONSTRAINT"];
         // The submission itself reports any other error.
         let Ok(why) = self.preview(spec).await else { return Ok(()) };
-        if why.code == NO_CONTAINERS {
-            return Err(
-                Failure::usage("this machine runs no containers").advise("install podman, or leave --image out")
-            );
-        }
         if !NEVER.contains(&why.code.as_str()) {
             return Ok(());
         }

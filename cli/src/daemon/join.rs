@@ -22,7 +22,7 @@ use raft_node::server::has_joined;
 use trust::{Invitation, Key, Role, Tls};
 
 use super::lifecycle::{INVITED, admitted, agent_failure, replica_failure};
-use super::service::Service;
+use super::service::{ConfigEdit, Service};
 use super::{file_advice, gate_files};
 use crate::Cli;
 
@@ -40,7 +40,8 @@ pub struct Args {
     /// /var/lib/ares, for a replica /var/lib/ares-replica, for a gate /var/lib/ares-gate]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Options of ares agent, ares server or ares gate, such as --name NAME or --run-as USER
+    /// Options of ares agent, ares server or ares gate, such as --name NAME or --run-as USER; without --dir they are
+    /// saved in the service's file
     #[arg(last = true, value_name = "OPTIONS")]
     options: Vec<OsString>,
 }
@@ -52,25 +53,19 @@ pub fn run(mut args: Args, _: Global) -> Outcome {
     next.env_remove("ARES_SERVER").env_remove("ARES_CLUSTER").env_remove("ARES_CA").env_remove("ARES_JOIN_TOKEN");
     match invitation.role {
         Some(Role::Agent) => {
-            let dir = args.dir.or_else(|| as_the_service(&Service::Agent.file(), &mut args.options));
-            let dir = dir.unwrap_or_else(|| "/var/lib/ares".into());
+            let file = Service::Agent.file();
+            let service_dir = args.dir.is_none().then(|| as_the_service(&file, &mut args.options)).flatten();
+            let dir = args.dir.or(service_dir.clone()).unwrap_or_else(|| "/var/lib/ares".into());
             check("agent", &dir, &args.options)?;
-            identity::refuse_replicas(&dir).map_err(|error| agent_failure(error.into(), &dir))?;
-            let kept = enrollment::load(&dir).map_err(|error| agent_failure(error, &dir))?;
-            let is_admitted = match kept.filter(|kept| kept.tls.ca() == invitation.ca) {
-                Some(kept) => !runtime()?.block_on(kept.is_revoked(&at)),
-                None => false,
-            };
-            if !is_admitted {
-                let asked = enrollment::enroll(&dir, vec![at], invitation.ca, invitation.secret(), key(&dir)?);
-                runtime()?.block_on(asked).map_err(|error| agent_failure(error, &dir))?;
-                admitted(&dir);
+            enroll_agent(&dir, &at, &invitation)?;
+            if service_dir.is_some() {
+                save_options(Service::Agent, &args.options);
             }
             next.args(["agent", "--dir"]).arg(dir).args(args.options);
         }
         Some(Role::Replica) => {
-            let dir = args.dir.or_else(|| data_dir(&Service::Server.file()));
-            let dir = dir.unwrap_or_else(|| "/var/lib/ares-replica".into());
+            let service_dir = data_dir(&Service::Server.file()).filter(|_| args.dir.is_none());
+            let dir = args.dir.or(service_dir.clone()).unwrap_or_else(|| "/var/lib/ares-replica".into());
             let own = names::outward(Ipv4Addr::UNSPECIFIED.into()).filter(|_| !is_loopback(&at));
             let own = own.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
             let is_given = |option: &str| {
@@ -85,6 +80,9 @@ pub fn run(mut args: Args, _: Global) -> Outcome {
             let join = ["--join", at.as_str()].map(OsString::from);
             check("server", &dir, &[&join[..], &options[..]].concat())?;
             let token = runtime()?.block_on(token(&dir, &at, &invitation))?;
+            if service_dir.is_some() {
+                save_options(Service::Server, &args.options);
+            }
             next.args(["server", "--dir"]).arg(dir);
             if let Some(token) = token {
                 next.env("ARES_CA", invitation.ca.to_string()).env("ARES_JOIN_TOKEN", token).args(join);
@@ -93,18 +91,45 @@ pub fn run(mut args: Args, _: Global) -> Outcome {
         }
         None => {
             let dir = args.dir.unwrap_or_else(|| gate_files::DIR.into());
-            let name = match read("gate", &dir, &args.options)?.command {
-                crate::commands::Command::Gate(gate) => gate.name(),
-                _ => String::new(),
-            };
-            let own = gate_files::known_key(&dir, invitation.ca)?.map_or_else(|| key(&dir), Ok)?;
-            runtime()?.block_on(gate_files::admit(&dir, &at, &invitation, name, &own))?;
-            admitted(&dir);
+            enroll_gate(&dir, &at, &invitation, &args.options)?;
             next.args(["gate", "--dir"]).arg(dir).args(args.options);
         }
     }
     let error = next.exec();
     Err(Failure::new(FAILURE, format!("ares does not start again: {error}")))
+}
+
+/// Gets the node's certificate, and returns whether it needed a new one.
+pub(super) fn enroll_agent(dir: &Path, at: &str, invitation: &Invitation) -> Result<bool, Failure> {
+    identity::refuse_replicas(dir).map_err(|error| agent_failure(error.into(), dir))?;
+    let kept = enrollment::load(dir).map_err(|error| agent_failure(error, dir))?;
+    if let Some(kept) = kept.filter(|kept| kept.tls.ca() == invitation.ca)
+        && !runtime()?.block_on(kept.is_revoked(at))
+    {
+        return Ok(false);
+    }
+    let request = enrollment::enroll(dir, vec![at.to_owned()], invitation.ca, invitation.secret(), key(dir)?);
+    runtime()?.block_on(request).map_err(|error| agent_failure(error, dir))?;
+    admitted(dir);
+    Ok(true)
+}
+
+pub(super) fn enroll_gate(dir: &Path, at: &str, invitation: &Invitation, options: &[OsString]) -> Result<(), Failure> {
+    let name = match read("gate", dir, options)?.command {
+        crate::commands::Command::Gate(gate) => gate.name(),
+        _ => String::new(),
+    };
+    let own = gate_files::known_key(dir, invitation.ca)?.map_or_else(|| key(dir), Ok)?;
+    runtime()?.block_on(gate_files::admit(dir, at, invitation, name, &own))?;
+    admitted(dir);
+    Ok(())
+}
+
+/// A failure is only a warning: the replica's account cannot write its own file.
+fn save_options(service: Service, options: &[OsString]) {
+    if let Err(failure) = ConfigEdit::prepare(service, &service.file(), options).and_then(ConfigEdit::commit) {
+        eprintln!("Add the options after -- to the service's file yourself: {}.", failure.message);
+    }
 }
 
 /// The directory that the file of the agent's service names. The agent then gets that file, so that it joins as the machine that the

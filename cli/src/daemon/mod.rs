@@ -3,8 +3,10 @@
 
 pub mod agent;
 pub mod backup;
+mod backup_key;
 pub mod config_check;
 pub mod dev;
+pub mod doctor;
 mod file_advice;
 pub mod gate;
 mod gate_files;
@@ -15,4 +17,6 @@ mod new_group;
 pub mod recover;
 pub mod server;
 pub mod service;
+pub mod setup;
+pub mod stop_jobs;
 pub mod topology;

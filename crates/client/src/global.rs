@@ -6,7 +6,7 @@ use crate::output;
 #[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Options of every command")]
 pub struct Global {
-    /// Replicas to ask, host:port, comma-separated; any one is enough [default: the replica of this machine's service, else 127.0.0.1:7401]
+    /// Replicas to ask, host:port, comma-separated; any one is enough [default: the replica of this machine's service, /etc/ares/client.toml, or 127.0.0.1:7401]
     #[arg(long, short = 's', env = "ARES_SERVER", value_delimiter = ',', global = true, value_name = "HOST:PORT")]
     #[arg(hide_env_values = true)]
     pub server: Vec<String>,

@@ -95,6 +95,15 @@ pub fn chosen(key: Key) -> Result<Option<String>, Failure> {
     }
 }
 
+/// Names the replicas for all users of this machine; `ares setup` writes it.
+pub const SYSTEM_FILE: &str = "/etc/ares/client.toml";
+
+/// The replicas in [`SYSTEM_FILE`], comma-separated.
+pub fn system_servers() -> Option<String> {
+    let settings = read(Path::new(SYSTEM_FILE)).inspect_err(|failure| eprintln!("ares: {}.", failure.message)).ok()?;
+    settings.get(Key::Server).map(str::to_owned)
+}
+
 /// The user's rule for jobs that name no directory, if there is one.
 pub fn start() -> Result<Option<Start>, Failure> {
     chosen(Key::Start)?.as_deref().map(parse_start).transpose()

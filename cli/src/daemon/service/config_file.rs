@@ -61,7 +61,12 @@ impl Service {
     /// Refuses a file with which the service would not start, as far as that shows without a start, and names all mistakes. Returns remarks
     /// on any other.
     pub fn validate(self, path: &Path) -> Result<Vec<String>, Vec<Failure>> {
-        let (file, mut mistakes) = File::scan(path, path, self).map_err(|failure| vec![failure])?;
+        self.validate_copy(path, path)
+    }
+
+    /// The same for a copy that is to replace the file at `path`.
+    pub(super) fn validate_copy(self, copy: &Path, path: &Path) -> Result<Vec<String>, Vec<Failure>> {
+        let (file, mut mistakes) = File::scan(copy, path, self).map_err(|failure| vec![failure])?;
         let mut remarks = file.warnings();
         let mut words: Vec<OsString> =
             ["ares", self.verb()].map(OsString::from).into_iter().chain(file.words()).collect();
@@ -74,7 +79,7 @@ impl Service {
     }
 
     /// The service's command, with the options of every command.
-    fn command(self) -> clap::Command {
+    pub(super) fn command(self) -> clap::Command {
         let mut all = Cli::command();
         all.build();
         all.find_subcommand(self.verb()).cloned().expect("each service is a command")
@@ -244,7 +249,7 @@ impl File {
 }
 
 /// The options that are keys.
-fn keys(command: &clap::Command) -> impl Iterator<Item = &Arg> {
+pub(super) fn keys(command: &clap::Command) -> impl Iterator<Item = &Arg> {
     command.get_arguments().filter(|option| option.get_long().is_some_and(|name| !NO_KEYS.contains(&name)))
 }
 

@@ -8,10 +8,21 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
+use gpu_agent::agent::containers::subprocess;
+
 /// How long a full socket may keep the service waiting.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// Words that may be lost before systemd starts the service anew.
 const BEATS: u32 = 3;
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Whether systemd runs this process, and is shutting the machine down. A restart of a service sends the same signal.
+pub fn is_shutting_down() -> bool {
+    let mut query = subprocess::clean_command("systemctl");
+    query.args(["show", "--value", "--property=SystemState"]).env_remove("NOTIFY_SOCKET");
+    std::env::var_os("INVOCATION_ID").is_some()
+        && subprocess::run(&mut query, QUERY_TIMEOUT, || true).is_ok_and(|state| state == "stopping")
+}
 
 pub struct Systemd {
     socket: Option<(UnixDatagram, SocketAddr)>,
@@ -39,6 +50,11 @@ impl Systemd {
     /// The service has started; `status` is what `systemctl status` shows.
     pub fn ready(&self, status: &str) {
         self.tell(&format!("READY=1\nSTATUS={}", status.replace('\n', " ")));
+    }
+
+    /// Asks for more time to stop than the unit's `TimeoutStopSec`.
+    pub fn extend_stop(&self, status: &str, timeout: Duration) {
+        self.tell(&format!("STATUS={status}\nEXTEND_TIMEOUT_USEC={}", timeout.as_micros()));
     }
 
     fn tell(&self, what: &str) {

@@ -29,9 +29,14 @@ pub fn service_file(command: &str) -> PathBuf {
 
 /// The data directory in a service's configuration file, if the user may read the file.
 pub fn data_dir(config: &Path) -> Option<PathBuf> {
+    setting(config, "dir").map(PathBuf::from)
+}
+
+/// A string in a service's configuration file, if the user may read the file.
+pub fn setting(config: &Path, key: &str) -> Option<String> {
     let text = crate::input::file::text(config).ok()?;
     let table: toml::Table = toml::from_str(&text).ok()?;
-    Some(table.get("dir")?.as_str()?.into())
+    Some(table.get(key).or_else(|| table.get(&key.replace('-', "_")))?.as_str()?.into())
 }
 
 #[cfg(test)]

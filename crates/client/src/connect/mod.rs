@@ -134,9 +134,12 @@ pub fn servers(global: &Global) -> Result<Vec<String>, Failure> {
             Some(kept) => named(&mut kept.split(',')),
             None => match gate::servers()? {
                 Some(servers) => named(&mut servers.split(',')),
-                None => vec![
-                    own_replica(&local_replica::service_file("server")).unwrap_or_else(|| default_server().to_owned()),
-                ],
+                None => named(
+                    &mut own_replica(&local_replica::service_file("server"))
+                        .or_else(settings::system_servers)
+                        .unwrap_or_else(|| default_server().to_owned())
+                        .split(','),
+                ),
             },
         };
     }

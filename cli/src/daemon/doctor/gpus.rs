@@ -1,0 +1,90 @@
+//! Checks of the GPU driver, the fabric manager and the device files.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+
+use client::output::humanize::{counted, quoted};
+use gpu_agent::discovery::{self, Inventory, Selection};
+
+use super::{Finding, Host};
+
+const NVIDIA: &str = "0x10de";
+const AMD: &str = "0x1002";
+/// Prefixes of PCI class codes. An NVSwitch is an "other bridge".
+const DISPLAY: &str = "0x03";
+const ACCELERATOR: &str = "0x12";
+const OTHER_BRIDGE: &str = "0x0680";
+
+/// What an agent would find.
+pub(super) fn inventory() -> Inventory {
+    let opened = discovery::open(&Selection::Real, "", 0).map_err(|error| error.to_string());
+    let found = opened.and_then(|opened| opened.backend.inventory().map_err(|error| error.to_string()));
+    found.unwrap_or_else(|error| Inventory { notes: vec![error], ..Inventory::default() })
+}
+
+fn count_pci(host: &Host, vendor: &str, class: &str) -> usize {
+    let matches = |device: &PathBuf| {
+        host.read(device.join("vendor")) == vendor && host.read(device.join("class")).starts_with(class)
+    };
+    host.list("sys/bus/pci/devices").into_iter().filter(matches).count()
+}
+
+pub(super) fn driver(host: &Host, inventory: &Inventory) -> Finding {
+    let (found, notes) = (inventory.gpus.len(), inventory.notes.join("; "));
+    let nvidia = count_pci(host, NVIDIA, DISPLAY);
+    if found < nvidia {
+        Finding::failed(
+            format!("{found} of {nvidia} NVIDIA GPUs are usable: {notes}"),
+            "install the NVIDIA driver, or reboot if it was upgraded; then check nvidia-smi and dmesg",
+        )
+    } else if found > 0 {
+        let version = inventory.driver.as_deref().unwrap_or("unknown");
+        Finding::ok(format!("{}, driver version {version}", counted(found as u32, "GPU")))
+    } else if count_pci(host, AMD, DISPLAY) + count_pci(host, AMD, ACCELERATOR) > 0 {
+        Finding::warning("an AMD GPU is not available for compute", "install the amdgpu driver, then check rocminfo")
+    } else {
+        Finding::skipped("no NVIDIA or AMD GPU")
+    }
+}
+
+pub(super) fn fabric_manager(host: &Host, inventory: &Inventory) -> Finding {
+    const FIX: &str =
+        "install nvidia-fabricmanager in the driver's version, then sudo systemctl enable --now nvidia-fabricmanager";
+    // The kernel truncates process names.
+    let is_running = || host.list("proc").iter().any(|process| host.read(process.join("comm")) == "nv-fabricmanage");
+    if inventory.joining {
+        Finding::failed("some GPUs have not registered with the NVLink fabric", FIX)
+    } else if is_running() {
+        Finding::ok("running")
+    } else if count_pci(host, NVIDIA, OTHER_BRIDGE) > 0 {
+        Finding::failed("the node has NVSwitches, but the fabric manager is not running", FIX)
+    } else {
+        Finding::skipped("no NVSwitch")
+    }
+}
+
+pub(super) fn device_permissions(host: &Host) -> Finding {
+    let exists = |path: &str| host.root.join(path).exists();
+    if exists("dev/nvidiactl") && !exists("dev/nvidia-uvm") {
+        return Finding::warning(
+            "CUDA needs /dev/nvidia-uvm, which is missing",
+            "run sudo nvidia-modprobe -u -c 0 at boot",
+        );
+    }
+    let mut devices = [host.list("dev"), host.list("dev/dri")].concat();
+    devices.retain(|path| {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let kind = name.trim_end_matches(|c: char| c.is_ascii_digit());
+        matches!(kind, "nvidia" | "nvidiactl" | "nvidia-uvm" | "kfd") || kind == "renderD" && exists("dev/kfd")
+    });
+    let restricted = devices.iter().filter(|path| path.metadata().is_ok_and(|file| file.mode() & 0o006 != 0o006));
+    let restricted: Vec<String> = restricted.map(|path| path.display().to_string()).collect();
+    match quoted(&restricted).as_str() {
+        _ if devices.is_empty() => Finding::skipped("no GPU device files"),
+        "" => Finding::ok("all users can open the GPUs"),
+        files => Finding::warning(
+            format!("not all users can open {files}"),
+            "add users to the files' group (sudo usermod -aG render,video USER), or set MODE=\"0666\" in a udev rule",
+        ),
+    }
+}

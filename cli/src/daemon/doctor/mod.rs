@@ -1,0 +1,142 @@
+//! `ares doctor`: checks this node and prints a fix for each problem. It changes nothing.
+
+mod cluster;
+mod gpus;
+mod system;
+#[cfg(test)]
+mod tests;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use client::connect::local_replica::{data_dir, setting};
+use client::exit::{FAILURE, Outcome};
+use client::global::Global;
+use client::output::{self, Format, visible};
+use gpu_agent::agent::containers::{self, EngineStatus, subprocess};
+use serde::Serialize;
+use serde_json::json;
+
+use super::service::Service;
+
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Run it with sudo to include the agent's files. The exit code is 1 if a check fails; warnings do not count. Attach the output \
+of -o json to a bug report: it has addresses and versions, but no secrets.")]
+pub struct Args {
+    /// The agent's directory [default: dir in /etc/ares/agent.toml]
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+}
+
+/// The result of one check.
+#[derive(Debug, Serialize)]
+struct Finding {
+    status: Status,
+    detail: String,
+    fix: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Status {
+    Ok,
+    Skipped,
+    Warning,
+    Failed,
+}
+
+impl Finding {
+    fn ok(detail: impl Into<String>) -> Self {
+        Self { status: Status::Ok, detail: detail.into(), fix: None }
+    }
+
+    fn skipped(detail: impl Into<String>) -> Self {
+        Self { status: Status::Skipped, ..Self::ok(detail) }
+    }
+
+    fn warning(detail: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self { status: Status::Warning, detail: detail.into(), fix: Some(fix.into()) }
+    }
+
+    fn failed(detail: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self { status: Status::Failed, ..Self::warning(detail, fix) }
+    }
+}
+
+/// The node's files and programs; tests substitute both.
+struct Host<'a> {
+    root: &'a Path,
+    /// Runs a command whose words are separated by spaces, and returns its output if it succeeds.
+    run: &'a dyn Fn(&str) -> Option<String>,
+}
+
+impl Host<'_> {
+    /// Empty if the file cannot be read.
+    fn read(&self, path: impl AsRef<Path>) -> String {
+        std::fs::read_to_string(self.root.join(path)).unwrap_or_default().trim().to_owned()
+    }
+
+    fn list(&self, dir: &str) -> Vec<PathBuf> {
+        self.root.join(dir).read_dir().into_iter().flatten().flatten().map(|entry| entry.path()).collect()
+    }
+
+    /// Runs one of systemd's tools, if systemd manages this node.
+    fn systemd(&self, command: &str) -> Option<String> {
+        self.root.join("run/systemd/system").exists().then(|| (self.run)(command))?
+    }
+}
+
+fn run_command(line: &str) -> Option<String> {
+    let mut words = line.split(' ');
+    subprocess::run(subprocess::clean_command(words.next()?).args(words), COMMAND_TIMEOUT, || true).ok()
+}
+
+pub fn run(args: Args, global: Global) -> Outcome {
+    let (host, config) = (Host { root: Path::new("/"), run: &run_command }, Service::Agent.file());
+    let is_off = args.dir.is_none() && setting(&config, "containers").is_some_and(|engine| engine == "off");
+    let dir = args.dir.or_else(|| data_dir(&config));
+    let engine = dir.as_deref().map(|dir| EngineStatus::load(&containers::dir_of(dir))).unwrap_or_default();
+    let (inventory, cluster) = (gpus::inventory(), cluster::probe(&global, dir.as_deref())?);
+    let findings = [
+        ("driver", gpus::driver(&host, &inventory)),
+        ("fabric-manager", gpus::fabric_manager(&host, &inventory)),
+        ("device-permissions", gpus::device_permissions(&host)),
+        ("cgroups", system::cgroups(&host)),
+        ("namespaces", system::namespaces(&host, system::probe_namespaces())),
+        ("remove-ipc", system::remove_ipc(&host)),
+        ("service", system::service(&host)),
+        ("limits", system::limits(&host)),
+        ("containers", if is_off { Finding::skipped("disabled in agent.toml") } else { system::containers(engine) }),
+        ("clock", system::clock(&host, cluster.clock_skew_ms)),
+        ("replicas", cluster.replicas),
+        ("nodes", cluster.nodes),
+    ];
+    match global.output {
+        Format::Json | Format::Jsonl => {
+            let os = host.read("etc/os-release");
+            output::json(&json!({
+                "version": env!("CARGO_PKG_VERSION"),
+                "os": os.lines().find_map(|line| Some(line.strip_prefix("PRETTY_NAME=")?.trim_matches('"'))),
+                "kernel": host.read("proc/sys/kernel/osrelease"),
+                "arch": std::env::consts::ARCH,
+                "inventory": inventory,
+                "checks": serde_json::Map::from_iter(findings.iter().map(|(name, found)| (name.to_string(), json!(found)))),
+            }));
+        }
+        Format::Name => {
+            findings.iter().filter(|(_, found)| found.fix.is_some()).for_each(|(name, _)| println!("{name}"))
+        }
+        Format::Table => {
+            for (name, Finding { status, detail, fix }) in &findings {
+                println!("{:<8} {name:<19} {}", format!("{status:?}").to_lowercase(), visible(detail));
+                fix.iter().for_each(|fix| println!("{:<28} Fix: {}", "", visible(fix)));
+            }
+        }
+    }
+    let has_failed = findings.iter().any(|(_, found)| found.status == Status::Failed);
+    Ok(if has_failed { ExitCode::from(FAILURE) } else { ExitCode::SUCCESS })
+}

@@ -1,0 +1,54 @@
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
+use gpu_agent::discovery::Inventory;
+
+use super::*;
+
+fn write(root: &Path, files: &[(&str, &str)]) {
+    for (path, text) in files {
+        fs::create_dir_all(root.join(path).parent().unwrap()).unwrap();
+        fs::write(root.join(path), text).unwrap();
+    }
+}
+
+#[track_caller]
+fn assert_fix(finding: Finding, expected: &str) {
+    assert!(finding.fix.as_ref().is_some_and(|fix| fix.contains(expected)), "{finding:?}");
+}
+
+#[test]
+fn an_hgx_node_needs_its_driver_fabric_manager_and_device_files() {
+    let (root, none) = (tempfile::tempdir().unwrap(), Inventory::default());
+    let host = Host { root: root.path(), run: &|_| None };
+    assert_eq!([gpus::driver(&host, &none).status, gpus::fabric_manager(&host, &none).status], [Status::Skipped; 2]);
+    let bus =
+        [("a/vendor", "0x10de\n"), ("a/class", "0x030200\n"), ("b/vendor", "0x10de\n"), ("b/class", "0x068000\n")];
+    write(&host.root.join("sys/bus/pci/devices"), &bus);
+    assert!(gpus::driver(&host, &none).detail.starts_with("0 of 1 NVIDIA"));
+    assert_fix(gpus::fabric_manager(&host, &none), "enable --now nvidia-fabricmanager");
+    write(host.root, &[("proc/7/comm", "nv-fabricmanage\n"), ("dev/nvidia0", "")]);
+    assert_eq!(gpus::fabric_manager(&host, &none).status, Status::Ok);
+    for (mode, status) in [(0o660, Status::Warning), (0o666, Status::Ok)] {
+        fs::set_permissions(host.root.join("dev/nvidia0"), fs::Permissions::from_mode(mode)).unwrap();
+        assert_eq!(gpus::device_permissions(&host).status, status);
+    }
+}
+
+#[test]
+fn harmful_system_settings_get_their_fixes() {
+    let root = tempfile::tempdir().unwrap();
+    let unit = "LoadState=loaded\nKillMode=control-group\nLimitNOFILE=524288\nLimitNOFILESoft=1024";
+    let run = |command: &str| Some(if command.starts_with("busctl") { "b true" } else { unit }.to_owned());
+    let host = Host { root: root.path(), run: &run };
+    write(host.root, &[("proc/self/limits", "Max open files  1024  524288  files")]);
+    assert_fix(system::limits(&host), "ulimit -n");
+    write(host.root, &[("run/systemd/system/unit", ""), ("sys/fs/cgroup/cgroup.controllers", "cpuset cpu io")]);
+    write(host.root, &[("proc/sys/user/max_user_namespaces", "0\n")]);
+    assert_fix(system::limits(&host), "LimitNOFILE=");
+    assert_fix(system::service(&host), "KillMode=process");
+    assert_fix(system::remove_ipc(&host), "RemoveIPC=no");
+    assert_fix(system::cgroups(&host), "cgroup_disable=memory");
+    assert_fix(system::namespaces(&host, Err("ENOSPC".into())), "sysctl user.max_user_namespaces=");
+    assert_fix(system::clock(&host, Some(61_000)), "set-ntp");
+}
