@@ -1,6 +1,7 @@
 //! The typed client: it finds the leader through any replica's address, follows leader changes, and repeats a call with
 //! the same request id until it is answered or its deadline passes. The caller makes the request and its id.
 
+mod agent_route;
 mod attempts;
 mod calls;
 mod identity;
@@ -15,10 +16,11 @@ use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Code, Response, Status};
 use trust::{AccessToken, Ca, Role, Tls};
 
+use agent_route::{AgentRouter, Route};
 use attempts::Attempts;
 pub use attempts::classify;
 use identity::ascii;
-pub use identity::{CA, CALLER, CLUSTER, Identity, JOIN_TOKEN, PASS_ON, PROVEN, Transport, USER};
+pub use identity::{CA, CALLER, CLUSTER, Identity, JOIN_TOKEN, PASS_ON, PROVEN, RELAY_TO, Transport, USER};
 
 use crate::error::Error;
 use crate::members::Members;
@@ -88,6 +90,8 @@ const LEADER_RETRY_DELAY: Duration = Duration::from_secs(300);
 struct ClientState {
     identity: Identity,
     channels: BTreeMap<(String, Role), Channel>,
+    /// By the address of the agent.
+    routes: BTreeMap<String, Route>,
     leader: Option<String>,
     /// A leader that other replicas name but that this client can't reach, and when that was noticed.
     unreached: Option<(String, Instant)>,
@@ -260,10 +264,12 @@ impl Client {
         self.transport_to(addr, Role::Replica, (false, None), !self.shared.servers.iter().any(|given| given == addr))
     }
 
-    /// The same for an agent's own port.
+    /// The same for an agent. Its calls go through a replica if the node is unreachable.
     pub fn transport_to_agent(&self, addr: &str) -> Result<Transport, Error> {
         let Some(machine) = crate::abroad::header(addr) else {
-            return self.transport_to(addr, Role::Agent, (false, None), true);
+            let router = AgentRouter { client: self.clone(), address: addr.to_owned(), is_exclusive: false };
+            let router = (!self.shared.servers.is_empty()).then(|| Box::new(router));
+            return Ok(Transport { router, ..self.transport_to(addr, Role::Agent, (false, None), true)? });
         };
         // A partner's machine, through one replica after the other.
         let (silent, mut servers) = (self.silent(), self.servers());
@@ -310,7 +316,7 @@ impl Client {
         {
             identity.cluster = identity.cluster.or(ascii("cluster id", &members.cluster)?);
         }
-        Ok(Transport { channel, identity })
+        Ok(Transport { channel, identity, router: None })
     }
 
     /// Whether the known cluster answers at another given address.

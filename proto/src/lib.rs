@@ -29,6 +29,7 @@ mod secret;
 pub mod server;
 mod sought;
 pub mod trace;
+pub mod tunnel;
 pub mod umask;
 pub mod wire;
 

@@ -148,8 +148,10 @@ impl Rpc {
             | Rpc::AgentLogsSendInput
             | Rpc::AgentLogsMeasure
             | Rpc::AgentFilesFetchFiles
+            | Rpc::AgentStepsForward
             | Rpc::AgentStepsTalk => (Owner, Nothing),
-            Rpc::AgentLogsIdentify | Rpc::AgentFilesLook => (Replica, Nothing),
+            Rpc::AgentLogsIdentify => (Viewer, Nothing),
+            Rpc::AgentFilesLook => (Replica, Nothing),
             Rpc::JobsRecordCheckpoint => (Attempt, Nothing),
 
             Rpc::ClusterConfirmDead
@@ -218,8 +220,7 @@ impl Rpc {
             // And the partners.
             Rpc::ClustersListClusters | Rpc::ClustersAskElsewhere | Rpc::ClustersListJobsElsewhere => false,
             Rpc::PartnersEstimate | Rpc::PartnersGlance | Rpc::PartnersReadGuestLog | Rpc::PartnersFetchGuestFiles => true,
-            // A replica has these for jobs that run in a partner.
-            Rpc::AgentLogsReadLog | Rpc::AgentFilesFetchFiles => true,
+            _ if self.takes_permit() => true,
             Rpc::ClusterStatus
             | Rpc::JobsPreviewJob
             | Rpc::JobsPermitSteps
@@ -234,6 +235,19 @@ impl Rpc {
             | Rpc::InvitationsRenew => true,
             _ => self.rule().caller == Caller::Viewer,
         }
+    }
+
+    /// Whether a permit authorises it. Agents serve these calls, and any replica relays them.
+    pub fn takes_permit(self) -> bool {
+        matches!(
+            self,
+            Rpc::AgentLogsReadLog
+                | Rpc::AgentLogsSendInput
+                | Rpc::AgentLogsMeasure
+                | Rpc::AgentFilesFetchFiles
+                | Rpc::AgentStepsTalk
+                | Rpc::AgentStepsForward
+        )
     }
 
     /// Whether etcd's clients make this call.

@@ -8,6 +8,9 @@ pub const DEVICES: &str = "CUDA_VISIBLE_DEVICES";
 
 /// Among the variables of a step: the GPUs that it takes if they are free, by their places in the rank's list, such as `2,3`.
 pub const PREFERRED: &str = "ARES_PREFERRED_GPUS";
+/// Among the variables of a step: processes that leave its process group outlive it, and end with the job. The shim
+/// removes the variable, so a step that sees it runs under an older shim.
+pub const KEEP_BACKGROUND: &str = "ARES_KEEP_BACKGROUND";
 
 /// The variables by which a command sees these GPUs alone.
 pub fn gpu_variables(gpus: &[String], are_amds: bool) -> Vec<(String, String)> {

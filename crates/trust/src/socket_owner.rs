@@ -1,6 +1,7 @@
 //! Which account of this machine opened a connection. The kernel names the owner of the socket at the other end.
 
 use std::fs;
+use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::OnceLock;
 
@@ -13,6 +14,9 @@ use crate::{Account, is_same_host};
 
 /// All TCP sockets, for where [`sock_diag`] gives no answer.
 const PROC_TCP_TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
+/// States in those tables.
+const ESTABLISHED: u8 = 1;
+const LISTEN: u8 = 10;
 /// Where a machine says from which uid on accounts are people's.
 const LOGIN_DEFS: &str = "/etc/login.defs";
 /// The uid of `nobody`, which stands for accounts that are unknown here.
@@ -38,6 +42,19 @@ pub async fn owner_of(stream: &TcpStream) -> Owner {
     let found = look_up(theirs, ours).await;
     // A caller that broke the connection off may have left its port to another account before the kernel was asked.
     if matches!(stream.take_error(), Ok(None)) { found } else { Owner::Closed }
+}
+
+/// Like [`owner_of`], but also finds a peer that has finished sending and still holds its socket.
+pub async fn owner_of_half_closed(stream: &TcpStream) -> Owner {
+    let owner = owner_of(stream).await;
+    let (Owner::Closed | Owner::Unknown, Ok(theirs), Ok(ours)) = (owner, stream.peer_addr(), stream.local_addr())
+    else {
+        return owner;
+    };
+    let scan = move || PROC_TCP_TABLES.into_iter().flat_map(entries).find(|it| it.is_held(plain(theirs), plain(ours)));
+    let found = tokio::task::spawn_blocking(scan).await.ok().flatten();
+    // After a reset the stream has no peer, and the entry may be that of a new connection.
+    found.filter(|_| stream.peer_addr().is_ok()).map_or(owner, |it| Owner::Uid(it.uid))
 }
 
 async fn look_up(theirs: SocketAddr, ours: SocketAddr) -> Owner {
@@ -90,13 +107,50 @@ fn plain(addr: SocketAddr) -> SocketAddr {
 /// The user id of the socket with these ends. Only an established connection that a process holds counts: for all
 /// others the kernel may write 0, which is root.
 fn owner(list: &str, local: SocketAddr, remote: SocketAddr) -> Option<u32> {
-    const ESTABLISHED: &str = "01";
-    list.lines().skip(1).find_map(|line| {
+    list.lines()
+        .filter_map(SocketEntry::parse)
+        .find(|it| it.state == ESTABLISHED && it.is_held(local, remote))
+        .map(|it| it.uid)
+}
+
+/// A row of the kernel's table of TCP sockets.
+#[derive(Debug, PartialEq, Eq)]
+pub struct SocketEntry {
+    pub local: SocketAddr,
+    remote: SocketAddr,
+    state: u8,
+    pub uid: u32,
+    /// 0 if no process holds it.
+    pub inode: u64,
+}
+
+impl SocketEntry {
+    fn parse(line: &str) -> Option<Self> {
         let words: Vec<&str> = line.split_whitespace().collect();
-        let [_, own, other, state, _, _, _, uid, _, inode, ..] = words[..] else { return None };
-        let is_held = state == ESTABLISHED && inode != "0";
-        (is_held && address(own) == Some(local) && address(other) == Some(remote)).then(|| uid.parse().ok())?
-    })
+        let [_, local, remote, state, _, _, _, uid, _, inode, ..] = words[..] else { return None };
+        Some(Self {
+            local: address(local)?,
+            remote: address(remote)?,
+            state: u8::from_str_radix(state, 16).ok()?,
+            uid: uid.parse().ok()?,
+            inode: inode.parse().ok()?,
+        })
+    }
+
+    fn is_held(&self, local: SocketAddr, remote: SocketAddr) -> bool {
+        self.inode != 0 && (self.local, self.remote) == (local, remote)
+    }
+}
+
+fn entries(table: &'static str) -> impl Iterator<Item = SocketEntry> {
+    let lines = fs::File::open(table).into_iter().flat_map(|file| BufReader::new(file).lines().map_while(Result::ok));
+    lines.filter_map(|line| SocketEntry::parse(&line))
+}
+
+/// The listening TCP sockets of this network namespace.
+pub fn listeners() -> Vec<SocketEntry> {
+    // The kernel lists them first.
+    PROC_TCP_TABLES.into_iter().flat_map(|table| entries(table).take_while(|it| it.state == LISTEN)).collect()
 }
 
 /// An address as the kernel writes it: words of 32 bits as this machine has them in memory, and the port.

@@ -9,6 +9,7 @@ use tonic::{Code, Status};
 use tower::Service;
 use trust::{AccessToken, Tls};
 
+use super::agent_route::AgentRouter;
 use crate::error::Error;
 use crate::reason;
 use crate::wire::{Channel, Received};
@@ -17,6 +18,8 @@ use crate::wire::{Channel, Received};
 pub const CLUSTER: &str = "ares-cluster";
 /// Metadata that asks a follower to forward the call to the leader, which the client can't reach.
 pub const PASS_ON: &str = "ares-pass-on";
+/// Metadata that asks a replica to relay the call to the agent with this address.
+pub const RELAY_TO: &str = "ares-relay-to";
 /// Metadata of a forwarded call: the address of its client.
 pub const CALLER: &str = "ares-caller";
 /// Metadata with the name of the user, for the replicas' logs. It is not authenticated.
@@ -34,6 +37,19 @@ pub const CA: &str = "ares-ca";
 pub struct Transport {
     pub(super) channel: Channel,
     pub(super) identity: Identity,
+    /// For calls to an agent.
+    pub(super) router: Option<Box<AgentRouter>>,
+}
+
+impl Transport {
+    /// Gives each call to an agent its own connection. Streams share a connection's flow control window, so one that
+    /// stalls would block the others.
+    pub fn exclusive(mut self) -> Self {
+        if let Some(router) = &mut self.router {
+            router.is_exclusive = true;
+        }
+        self
+    }
 }
 
 /// What the client says about itself in each call.
@@ -45,6 +61,7 @@ pub struct Identity {
     /// `Bearer`, and the person's access token.
     pub(super) token: Option<AsciiMetadataValue>,
     pub(super) passed_on: bool,
+    pub(super) relay_to: Option<AsciiMetadataValue>,
     /// The machine in a partner cluster that the call is for.
     pub(super) abroad: Option<AsciiMetadataValue>,
     /// In a secure cluster: how connections are encrypted, with the machine's certificate if it has one.
@@ -103,7 +120,11 @@ impl Service<Request<Body>> for Transport {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let Identity { cluster, join_token, user, token, passed_on, abroad, tls: _ } = &self.identity;
+        if let Some(router) = self.router.as_deref() {
+            let direct = Self { channel: self.channel.clone(), identity: self.identity.clone(), router: None };
+            return router.clone().call(direct, request);
+        }
+        let Identity { cluster, join_token, user, token, passed_on, relay_to, abroad, tls: _ } = &self.identity;
         let passed_on = passed_on.then(|| AsciiMetadataValue::from_static("1"));
         let said = [
             (CLUSTER, cluster),
@@ -112,6 +133,7 @@ impl Service<Request<Body>> for Transport {
             ("authorization", token),
             (crate::abroad::HEADER, abroad),
             (PASS_ON, &passed_on),
+            (RELAY_TO, relay_to),
         ];
         let mut metadata = MetadataMap::from_headers(std::mem::take(request.headers_mut()));
         for (name, value) in said {

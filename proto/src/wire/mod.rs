@@ -69,6 +69,12 @@ impl Channel {
         Self::with_keep_alive(addr, connect_timeout, KEEP_ALIVE_INTERVAL, tls)
     }
 
+    /// A channel to the same peer that shares no connection with this one.
+    pub(crate) fn separate(&self) -> Self {
+        let (endpoint, connect_timeout, tls) = (self.0.endpoint.clone(), self.0.connect_timeout, self.0.tls.clone());
+        Self(Arc::new(Shared { endpoint, connect_timeout, tls, channels: Mutex::default() }))
+    }
+
     fn with_keep_alive(
         addr: &str,
         connect_timeout: Duration,

@@ -20,6 +20,7 @@ use proto::etcdserverpb::watch_server::WatchServer;
 use proto::server::{self, Port};
 use proto::v1::agent_files_server::AgentFilesServer;
 use proto::v1::agent_logs_server::AgentLogsServer;
+use proto::v1::agent_steps_server::AgentStepsServer;
 use proto::v1::agents_server::AgentsServer;
 use proto::v1::audit_server::AuditServer;
 use proto::v1::cluster_server::ClusterServer;
@@ -112,6 +113,7 @@ pub fn serve(listener: TcpListener, api: Api, Access { accounts, site }: Access)
         .add_service(PartnersServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(AgentLogsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(AgentFilesServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
+        .add_service(AgentStepsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(KvServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(WatchServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(LeaseServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))

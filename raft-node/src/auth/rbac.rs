@@ -25,8 +25,8 @@ pub(crate) fn authorize(
         Caller::Anyone => return Ok(None),
         // `api::jobs::checkpoints` decides, since it depends on the attempt.
         Caller::Attempt => return Ok(shown.authenticate(state, now_ms).ok()),
-        // The output of a job in a partner cluster takes a permit, as at an agent.
-        _ if matches!(rpc, Rpc::AgentLogsReadLog | Rpc::AgentFilesFetchFiles) => return Ok(None),
+        // `api::nodes::relay` checks the permit, as an agent does.
+        _ if rpc.takes_permit() => return Ok(None),
         Caller::Machine | Caller::Invited | Caller::Replica => {
             let is_agent = shown.machine == Some(trust::Role::Agent) && rpc.rule().caller == Caller::Machine;
             let is_admitted = is_agent || shown.machine == Some(trust::Role::Replica);

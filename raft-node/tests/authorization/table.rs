@@ -70,8 +70,9 @@ pub fn of_rpc(rpc: Rpc) -> Access {
         | PeerKnownLevel | PeerFetchSnapshot | PeerFetchHistory | PeerIdentify | PeerMembership | PeerIntroduce
         | PeerTryLarge | PeerRenew => Access::Peers,
 
-        AgentLogsReadLog | AgentLogsIdentify | AgentLogsSendInput | AgentLogsMeasure | AgentFilesFetchFiles
-        | AgentFilesLook | AgentStepsTalk => Access::Permit,
+        AgentLogsIdentify => Access::AtLeast(Viewer),
+        AgentLogsReadLog | AgentLogsSendInput | AgentLogsMeasure | AgentFilesFetchFiles
+        | AgentFilesLook | AgentStepsTalk | AgentStepsForward => Access::Permit,
     }
 }
 

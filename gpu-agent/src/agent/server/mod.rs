@@ -1,7 +1,8 @@
-//! The agent's own gRPC server: job logs, standard input, artifacts, steps and live resource usage.
+//! The agent's own gRPC server: job logs, standard input, artifacts, steps, forwarded ports and live resource usage.
 
 mod artifacts;
 pub mod authorization;
+mod job_ports;
 pub mod live_usage;
 pub mod logs;
 mod pipe_readers;

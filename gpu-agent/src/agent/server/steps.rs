@@ -3,10 +3,12 @@
 use std::io;
 use std::os::fd::OwnedFd;
 
+use futures::StreamExt;
+use futures::stream::BoxStream;
 use proto::v1::agent_steps_server::AgentSteps;
 use proto::v1::step_call::What;
-use proto::v1::{FromStep, StepCall, ToStep};
-use proto::{Message, error, reason};
+use proto::v1::{ForwardChunk, FromStep, StepCall, ToStep};
+use proto::{Message, error, reason, tunnel};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
@@ -15,6 +17,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use trust::PeerInfo;
 
+use super::job_ports;
 use super::logs::{NodeService, has_ended, missing};
 use crate::ipc::control_page::{ControlPage, Phase};
 use crate::ipc::record;
@@ -27,6 +30,23 @@ const MAX_BUFFERED_MESSAGES: usize = 4;
 #[tonic::async_trait]
 impl AgentSteps for NodeService {
     type TalkStream = ReceiverStream<Result<FromStep, Status>>;
+    type ForwardStream = BoxStream<'static, Result<ForwardChunk, Status>>;
+
+    async fn forward(
+        &self,
+        request: Request<Streaming<ForwardChunk>>,
+    ) -> Result<Response<Self::ForwardStream>, Status> {
+        self.check_cluster(&request)?;
+        let mut incoming = request.into_inner();
+        let target = incoming.message().await?.and_then(|first| first.target).unwrap_or_default();
+        // A notebook's port gives as much access as a step.
+        self.readers.check_steps(target.permit.as_ref())?;
+        self.check_reader(target.token, target.permit.as_ref(), None)?;
+        let socket = job_ports::connect(&self.attempts, target.token, target.port).await?;
+        let (outgoing, chunks) = mpsc::channel(tunnel::MAX_BUFFERED_CHUNKS);
+        tokio::spawn(async move { tunnel::copy(socket, &mut incoming, outgoing).await });
+        Ok(Response::new(ReceiverStream::new(chunks).map(Ok).boxed()))
+    }
 
     async fn talk(&self, request: Request<Streaming<ToStep>>) -> Result<Response<Self::TalkStream>, Status> {
         self.check_cluster(&request)?;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use job_runtime::gpu_claims::{Claim, claim};
 use job_runtime::rocm;
-use job_runtime::steps::{DEVICES, PREFERRED, gpu_variables};
+use job_runtime::steps::{DEVICES, KEEP_BACKGROUND, PREFERRED, gpu_variables};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, killpg};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
@@ -101,7 +101,7 @@ fn claimed(dir: &Path, spec: &Spec, start: &StepStart, caller: &OwnedFd) -> io::
 /// The order for the step's command, made from that for the rank's.
 fn ordered(mut spec: Spec, start: &StepStart, claim: &Claim) -> Spec {
     spec.argv.clone_from(&start.argv);
-    let named = start.env.iter().filter(|(name, _)| *name != PREFERRED);
+    let named = start.env.iter().filter(|(name, _)| *name != PREFERRED && *name != KEEP_BACKGROUND);
     spec.env.extend(named.map(|(name, value)| (name.clone(), value.clone())));
     if !claim.gpus.is_empty() {
         spec.env.extend(gpu_variables(&claim.gpus, spec.has_amd_gpus));
@@ -124,6 +124,7 @@ struct Step {
     number: u32,
     session: Session,
     ends: ChildStdio,
+    keeps_background: bool,
 }
 
 impl Step {
@@ -146,15 +147,19 @@ impl Step {
             }
             None => pipes(listener, number, spec.user.as_ref())?,
         };
-        Ok(Some(Self { spec, claim, signals, number, session, ends }))
+        // Claimed GPUs are released with the step, so no process may stay on them.
+        let keeps_background = start.env.contains_key(KEEP_BACKGROUND) && start.gpus == 0;
+        Ok(Some(Self { spec, claim, signals, number, session, ends, keeps_background }))
     }
 
     fn run(self, dir: &Path, caller: OwnedFd, container: Option<&Container>) -> io::Result<()> {
-        let Self { spec, claim, signals, number, session, ends } = self;
+        let Self { spec, claim, signals, number, session, ends, keeps_background } = self;
         let mut session = session.with(caller);
         let mut ends_with_job = false;
         let end = match exec::start_on(ends, &spec, &spec.limits.groups, Vec::new(), container, None) {
-            Ok(starting) => Running::new(&spec, starting, &signals).watch(&mut session, &mut ends_with_job),
+            Ok(starting) => {
+                Running::new(&spec, starting, &signals, keeps_background).watch(&mut session, &mut ends_with_job)
+            }
             Err(Failure { why, .. }) => StepEnd { exit: None, failure: why },
         };
         drop(claim);
@@ -210,12 +215,23 @@ struct Running<'a> {
     failure: Option<String>,
     exit: Option<(Exit, Instant)>,
     ending: Option<Termination>,
+    /// The step ends with its command, and the shim adopts the remaining processes.
+    keeps_background: bool,
 }
 
 impl<'a> Running<'a> {
-    fn new(spec: &'a Spec, starting: Starting, signals: &'a SignalFd) -> Self {
+    fn new(spec: &'a Spec, starting: Starting, signals: &'a SignalFd, keeps_background: bool) -> Self {
         let command = starting.pid;
-        Self { spec, signals, command, starting: Some(starting), failure: None, exit: None, ending: None }
+        Self {
+            spec,
+            signals,
+            command,
+            starting: Some(starting),
+            failure: None,
+            exit: None,
+            ending: None,
+            keeps_background,
+        }
     }
 
     /// `ends_with_job`: the rank's shim has told it to end.
@@ -223,8 +239,9 @@ impl<'a> Running<'a> {
         loop {
             // Signals are read before the children's ends: one that comes in between wakes the next turn.
             *ends_with_job |= is_told_to_end(self.signals);
+            self.keeps_background &= !*ends_with_job;
             self.go_on(session, *ends_with_job);
-            if self.reap() {
+            if self.reap() || self.keeps_background && self.exit.is_some() {
                 break;
             }
             let mut others = vec![self.signals.as_fd()];
@@ -259,7 +276,9 @@ impl<'a> Running<'a> {
                 let _ = killpg(self.command, signal);
             }
         }
-        if is_to_end && self.ending.is_none() && self.exit.is_none() {
+        if is_to_end && self.keeps_background {
+            let _ = killpg(self.command, Signal::SIGKILL);
+        } else if is_to_end && self.ending.is_none() && self.exit.is_none() {
             self.ending = Some(Termination::begin(self.command, Duration::from_millis(self.spec.grace_ms)));
         }
         let is_late = self.ending.as_mut().is_some_and(Termination::advance);

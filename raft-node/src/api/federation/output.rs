@@ -9,7 +9,7 @@ use proto::v1::agent_logs_client::AgentLogsClient;
 use proto::{abroad, error, reason, v1};
 use statemachine::record::{Job, Phase, Task};
 use statemachine::{JobId, NodeId, State, TaskKey, Token};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Status, Streaming};
 
 use super::links::PartnerLink;
 use crate::api::Api;
@@ -17,10 +17,6 @@ use crate::api::jobs::history::HistoryReadError;
 
 fn missing(what: impl Into<String>) -> Status {
     error::refusal(reason::NOT_FOUND, what.into())
-}
-
-fn not_passed_on<T>() -> Result<T, Status> {
-    Err(Status::unimplemented("of a job in another cluster only the output and the files are passed on"))
 }
 
 /// A refusal of the partner or its agent keeps its code, which tells the client whether to wait.
@@ -70,6 +66,28 @@ impl Api {
         Ok((link, Some(machine), lease.0))
     }
 
+    pub(crate) async fn lent_log(
+        &self,
+        request: Request<v1::ReadLogRequest>,
+    ) -> Result<Streaming<v1::LogChunk>, Status> {
+        let message = request.get_ref();
+        let (link, machine, token) = self.lent(&request, message.token, message.permit.as_ref()).await?;
+        let read = Some(v1::ReadLogRequest { token, permit: None, ..request.into_inner() });
+        let stream = link.output_client().read_guest_log(v1::ReadGuestLogRequest { machine, read }).await;
+        stream.map_err(|error| passed_on(&link, error))
+    }
+
+    pub(crate) async fn lent_files(
+        &self,
+        request: Request<v1::FetchFilesRequest>,
+    ) -> Result<Streaming<v1::FilePiece>, Status> {
+        let message = request.get_ref();
+        let (link, machine, token) = self.lent(&request, message.token, message.permit.as_ref()).await?;
+        let fetch = Some(v1::FetchFilesRequest { token, permit: None, ..request.into_inner() });
+        let stream = link.output_client().fetch_guest_files(v1::FetchGuestFilesRequest { machine, fetch }).await;
+        stream.map_err(|error| passed_on(&link, error))
+    }
+
     /// The partner's side: the agent that has this attempt of a guest of the caller's, and a permit for it.
     async fn hosted(
         &self,
@@ -110,54 +128,4 @@ fn machine_of(state: &State, task: &Task, token: Token, nth: usize) -> Option<No
         return Some(state.leases.get(&token)?.value.parts.get(nth)?.node);
     }
     task.attempts.iter().find(|row| row.token == token)?.nodes.get(nth).copied()
-}
-
-#[tonic::async_trait]
-impl v1::agent_logs_server::AgentLogs for Api {
-    type ReadLogStream = Streaming<v1::LogChunk>;
-
-    async fn read_log(&self, request: Request<v1::ReadLogRequest>) -> Result<Response<Self::ReadLogStream>, Status> {
-        let asked = request.get_ref();
-        let (link, machine, token) = self.lent(&request, asked.token, asked.permit.as_ref()).await?;
-        let read = Some(v1::ReadLogRequest { token, permit: None, ..request.into_inner() });
-        let chunks = link.output_client().read_guest_log(v1::ReadGuestLogRequest { machine, read }).await;
-        chunks.map(Response::new).map_err(|error| passed_on(&link, error))
-    }
-
-    async fn identify(&self, _: Request<v1::IdentifyRequest>) -> Result<Response<v1::IdentifyReply>, Status> {
-        not_passed_on()
-    }
-
-    type SendInputStream = Streaming<v1::InputWanted>;
-
-    async fn send_input(
-        &self,
-        _: Request<Streaming<v1::InputPiece>>,
-    ) -> Result<Response<Self::SendInputStream>, Status> {
-        not_passed_on()
-    }
-
-    async fn measure(&self, _: Request<v1::MeasureRequest>) -> Result<Response<v1::MeasureReply>, Status> {
-        not_passed_on()
-    }
-}
-
-#[tonic::async_trait]
-impl v1::agent_files_server::AgentFiles for Api {
-    type FetchFilesStream = Streaming<v1::FilePiece>;
-
-    async fn fetch_files(
-        &self,
-        request: Request<v1::FetchFilesRequest>,
-    ) -> Result<Response<Self::FetchFilesStream>, Status> {
-        let asked = request.get_ref();
-        let (link, machine, token) = self.lent(&request, asked.token, asked.permit.as_ref()).await?;
-        let fetch = Some(v1::FetchFilesRequest { token, permit: None, ..request.into_inner() });
-        let pieces = link.output_client().fetch_guest_files(v1::FetchGuestFilesRequest { machine, fetch }).await;
-        pieces.map(Response::new).map_err(|error| passed_on(&link, error))
-    }
-
-    async fn look(&self, _: Request<v1::LookRequest>) -> Result<Response<v1::LookReply>, Status> {
-        not_passed_on()
-    }
 }

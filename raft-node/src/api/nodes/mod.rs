@@ -4,3 +4,4 @@ mod agents;
 pub mod health;
 pub(super) mod leader_view;
 mod reconcile;
+mod relay;

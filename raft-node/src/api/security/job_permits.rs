@@ -102,7 +102,7 @@ impl Api {
         self.permit_of(tokens.collect(), steps)
     }
 
-    /// Refuses what an agent would refuse, for the output of an attempt in a partner cluster.
+    /// Refuses what an agent would refuse, for a call that this replica relays.
     pub(crate) fn check_permit(&self, permit: Option<&v1::Permit>, token: u64) -> Result<(), Status> {
         if !self.replica.is_secure() {
             return Ok(());
