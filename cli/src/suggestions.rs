@@ -387,7 +387,7 @@ fn verb(theirs: &str) -> Option<&'static str> {
     Some(match theirs {
         "sbatch" | "qsub" | "bsub" => "submit SCRIPT, or submit -- COMMAND",
         "srun" => "run -- COMMAND",
-        "salloc" | "shell" | "ssh" => "run --pty -- bash",
+        "salloc" | "shell" => "run --pty -- bash",
         "squeue" | "qstat" | "bjobs" | "ps" | "jobs" | "list" => "queue",
         "status" => "queue, or ares cluster status",
         "sacct" => "history --me --since 1d",

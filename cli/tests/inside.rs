@@ -1,5 +1,7 @@
 //! Terminals of jobs, commands beside them, the output of all their processes, and the signal before a time limit.
 
+mod remote_access;
+
 use std::fs::File;
 use std::io::{Read, Write};
 use std::os::fd::OwnedFd;

@@ -14,7 +14,11 @@ pub const WIDTH: usize = 100;
 
 /// The sections of `ares --help`, and the commands in each.
 const GROUPS: [(&str, &str); 6] = [
-    ("Job", "submit run wait logs show why exec attach fetch cancel hold release requeue resubmit update"),
+    (
+        "Job",
+        "submit run wait logs show why exec attach forward ssh ssh-config fetch cancel hold release requeue \
+         resubmit update",
+    ),
     ("Cluster status", "queue top open nodes topology history share report"),
     ("Scripting", "checkpoint fence lock get watch"),
     (

@@ -16,7 +16,7 @@ use client::commands::coordination::{checkpoint, fence, get, lock, watch};
 use client::commands::diagnostics::{bench, verify};
 use client::commands::federation;
 use client::commands::jobs::{
-    attach, cancel, control, exec, fetch, logs, resubmit, run, show, submit, update, wait, why,
+    attach, cancel, control, exec, fetch, forward, logs, resubmit, run, show, ssh, submit, update, wait, why,
 };
 use client::commands::nodes::{node, topology};
 use client::commands::scheduler::{license, partition, policy, priority, reservation, tenant};
@@ -57,6 +57,18 @@ pub enum Command {
     Exec(exec::Args),
     /// Type to a job that has a terminal
     Attach(attach::Args),
+    /// Forward local ports to a job, such as a notebook's
+    #[command(after_help = forward::AFTER_HELP)]
+    Forward(forward::Args),
+    /// Log in to a running job with OpenSSH
+    #[command(after_help = ssh::AFTER_HELP)]
+    Ssh(ssh::Args),
+    /// Print the configuration that lets ssh, scp, rsync and editors reach jobs
+    #[command(after_help = ssh::config::AFTER_HELP)]
+    SshConfig(ssh::config::Args),
+    /// The ProxyCommand of ssh-config
+    #[command(hide = true)]
+    SshProxy(ssh::proxy::Args),
     /// List or copy files that a job left in its own directory
     #[command(after_help = fetch::AFTER_HELP)]
     Fetch(fetch::Args),
@@ -242,6 +254,10 @@ pub fn run(command: Command, global: Global) -> Outcome {
         Command::Logs(args) => logs::run(args, global),
         Command::Exec(args) => exec::run(args, global),
         Command::Attach(args) => attach::run(args, global),
+        Command::Forward(args) => forward::run(args, global),
+        Command::Ssh(args) => ssh::run(args, global),
+        Command::SshConfig(args) => ssh::config::run(args, global),
+        Command::SshProxy(args) => ssh::proxy::run(args, global),
         Command::Fetch(args) => fetch::run(args, global),
         Command::Cancel(args) => cancel::run(args, global),
         Command::Hold(args) => control::run(args, control::Verb::Hold, global),

@@ -2,6 +2,7 @@
 //! commands beside its own.
 
 pub(crate) mod files;
+pub mod forward;
 pub(crate) mod input;
 pub(crate) mod log_stream;
 pub(crate) mod logs;

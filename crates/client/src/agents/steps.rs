@@ -199,7 +199,7 @@ pub async fn run_session(
 }
 
 /// `None` in an open cluster.
-async fn permit(follower: &Follower, job_id: u64) -> Result<Option<v1::Permit>, Failure> {
+pub async fn permit(follower: &Follower, job_id: u64) -> Result<Option<v1::Permit>, Failure> {
     if !follower.client.is_encrypted() {
         return Ok(None);
     }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Command};
 use trust::AllowedAccounts;
 
+use crate::agents::forward::PortMapping;
 use crate::global::Global;
 use crate::job::JobArgs;
 
@@ -51,6 +52,9 @@ pub struct RunArgs {
     /// What all of its processes write, each line behind the number of its process [default: at a terminal; else the first one's output]
     #[arg(long, conflicts_with = "pty")]
     pub all_ranks: bool,
+    /// Forward a port on 127.0.0.1 to this port of the job, like ares forward; repeatable
+    #[arg(long, value_name = "[LOCAL:]PORT")]
+    pub forward: Vec<PortMapping>,
     #[command(flatten)]
     pub job: JobArgs,
 }

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use proto::{Client, v1};
 
+use crate::agents::forward::Forwards;
 use crate::agents::source::OutputSelector;
 use crate::agents::steps::{self, SessionEnd};
 use crate::agents::{files, input, logs};
@@ -47,7 +48,8 @@ pub fn run(mut args: RunArgs, global: Global) -> Outcome {
         args.job.resolve_with_cluster(&client, &mut spec).await?;
         let signals = if args.pty { Signals::with_terminal()? } else { Signals::listen()? };
         let view = View { quiet: args.quiet, all_ranks: args.all_ranks };
-        submit_and_stream(&client, spec, &global, (signals, view)).await
+        let forwards = Forwards::bind(&args.forward, None).await?;
+        submit_and_stream(&client, spec, &global, (signals, view), forwards).await
     })
 }
 
@@ -85,6 +87,7 @@ pub async fn submit_and_stream(
     mut spec: v1::JobSpec,
     global: &Global,
     (mut signals, view): (Signals, View),
+    forwards: Forwards,
 ) -> Outcome {
     if let Some(failure) = no_array(&spec) {
         return Err(failure.advise("ares submit takes the same options, and ares logs -f last then follows all tasks"));
@@ -132,8 +135,9 @@ pub async fn submit_and_stream(
         lint::local_program_hint(client, &spec).await.iter().for_each(|hint| eprintln!("{hint}"));
     }
     let follower = Follower::new(client, global).answered();
+    forwards.describe(job_id).filter(|_| !quiet).for_each(|line| eprintln!("{line}"));
     let following = async {
-        let following = follow(&follower, job_id, view, body.terminal);
+        let following = forwards.during(&follower, job_id, 0, follow(&follower, job_id, view, body.terminal));
         if has_input { input::pass_on(client, job_id, following).await } else { following.await }
     };
     tokio::pin!(following);
