@@ -3,6 +3,9 @@
 /// The variable that names an attempt's directory, which is unique among all agents of a machine; a token is not.
 pub const ATTEMPT_DIR: &str = "ARES_ATTEMPT_DIR";
 
+/// Defaults for torchrun in a job on several nodes.
+pub const TORCHRUN_VARIABLES: [&str; 4] = ["PET_NNODES", "PET_NODE_RANK", "PET_MASTER_ADDR", "PET_MASTER_PORT"];
+
 /// Always inherited from the agent.
 pub const NODE_VARIABLES: [&str; 5] = ["PATH", "LANG", "TZ", "LD_LIBRARY_PATH", "SSL_CERT_FILE"];
 

@@ -147,6 +147,9 @@ pub struct Attachments {
     /// What takes the rank's output in place of its log.
     pub stdout: Option<Sink>,
     pub stderr: Option<Sink>,
+    /// Whether the command gets defaults for torchrun, which depend on its scripts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub torchrun_defaults: bool,
 }
 
 /// A file of the user.

@@ -56,8 +56,9 @@ pub fn for_rank(
     node: &str,
     rank: u32,
 ) -> Attachments {
+    let torchrun_defaults = super::torchrun::applies(lease, body);
     let Some(attached) = body.attached.as_ref().filter(|_| !only_holds(body, rank)) else {
-        return Attachments::default();
+        return Attachments { torchrun_defaults, ..Attachments::default() };
     };
     // A partner's job may write into a directory of its home, where this cluster's id is that of another job.
     let job = if lease.home_job_id == 0 { lease.job_id } else { lease.home_job_id };
@@ -91,7 +92,7 @@ pub fn for_rank(
     };
     let stdout = sink(&attached.stdout);
     let stderr = if attached.stderr.is_empty() { stdout.clone() } else { sink(&attached.stderr) };
-    Attachments { script: script.unwrap_or_default(), stdout, stderr }
+    Attachments { script: script.unwrap_or_default(), stdout, stderr, torchrun_defaults }
 }
 
 /// A value that adds no directory to a path.

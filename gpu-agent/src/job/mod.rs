@@ -6,4 +6,5 @@ pub mod attachments;
 pub mod environment;
 pub mod exec_diagnosis;
 pub(crate) mod rocm;
+pub(crate) mod torchrun;
 pub mod working_dir;

@@ -262,6 +262,11 @@ impl Child<'_> {
                 let _ = rustix::io::write(rustix::stdio::stderr(), line.as_bytes());
             }
         }
+        if self.spec.attached.torchrun_defaults {
+            let stored = self.script.as_ref().map(|script| job_files::program(Some(script), &self.image.argv[0]));
+            let stored = stored.as_ref().and_then(|path| path.to_str().ok()).map(Path::new);
+            crate::job::torchrun::add_defaults(&mut env, &self.spec.argv, stored);
+        }
         let path = env.get("PATH").map_or("", String::as_str);
         let env: Vec<CString> =
             env.iter().filter_map(|(name, value)| CString::new([name, "=", value].concat()).ok()).collect();

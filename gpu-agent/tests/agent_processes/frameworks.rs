@@ -53,6 +53,14 @@ const LINES: &[Line] = &[
         says: &["rank 0 of 2, 0 here: 3", "rank 1 of 2, 0 here: 3"],
     },
     Line {
+        name: "torchrun on two nodes, with the defaults",
+        command: "torchrun ddp.py",
+        nodes: 2,
+        ranks: 1,
+        bare: false,
+        says: &["rank 0 of 2, 0 here: 3", "rank 1 of 2, 0 here: 3"],
+    },
+    Line {
         name: "Lightning, started by Ares",
         command: "python lit.py",
         nodes: 1,

@@ -58,7 +58,7 @@ impl Sinks {
     /// Opens them with the rights that the process has, and hands them over to the shim. The log says where the output goes; what
     /// can't be opened leaves it there.
     pub fn open(attached: &Attachments, way: &OwnedFd, node: &str) -> Self {
-        let Attachments { script: _, stdout, stderr } = attached;
+        let Attachments { stdout, stderr, .. } = attached;
         let is_one = stdout == stderr;
         let out = stdout.as_ref().and_then(|sink| opened(sink, way, if is_one { "output" } else { "stdout" }, node));
         let err = match is_one {
