@@ -65,7 +65,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     std::fs::write(Path::new(&out).join("descriptors.bin"), stripped.encode_to_vec())?;
     let generated = tonic_prost_build::configure().bytes(".ares.v1").bytes(".etcdserverpb").bytes(".mvccpb");
     // A call moves its request dozens of times, and a job has over a kilobyte.
-    let generated = generated.boxed(".ares.v1.SubmitJobRequest.job");
+    let generated = generated.boxed(".ares.v1.SubmitJobRequest.job").boxed(".ares.v1.ResubmitJobRequest.job");
     generated.codec_path("crate::codec::Codec").compile_fds(descriptors)?;
     Ok(())
 }

@@ -103,7 +103,7 @@ fn main() -> ExitCode {
             suggestions::plain_usage(error, &args).exit()
         }
     };
-    if let Err(failure) = cli.command.attach(given.script) {
+    if let Err(failure) = cli.command.attach(given.script, given.context) {
         return failure.report();
     }
     given.remarks.iter().for_each(|remark| eprintln!("{remark}"));

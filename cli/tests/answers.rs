@@ -303,7 +303,7 @@ fn work_that_is_left_behind(cluster: &Cluster) {
     let wanted = ["Cut off    sleep still ran when the job's command had ended, and was killed", "needs wait"];
     cluster.ares(&["show", &job]).ok().shows(&wanted).shows(&["  without  LR, which the job had"]);
     assert_eq!(cluster.json(&["show", &job])["output"]["left_running"], serde_json::json!(["sleep"]));
-    let hint = "The command leaves its last work in the background (&) and ends.";
+    let hint = "The command exits while a background command (&) is running";
     cluster.ares(&["submit", "--", "sh", "-c", "nohup sleep 600 >log 2>&1 &"]).ok().says(&[hint, "write wait"]);
     cluster.ares(&["submit", "-t", "", "--", "true"]).ok().says(&["-t has an empty value"]);
     cluster.ares(&["submit", "-t", "30:00", "--", "true"]).refused(2, &["no duration. Write 30m"]);

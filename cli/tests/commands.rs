@@ -30,6 +30,7 @@ mod outputs;
 mod ports;
 mod preemption;
 mod process_environment;
+mod project;
 mod racks;
 mod refusals;
 mod renewal;

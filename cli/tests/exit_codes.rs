@@ -41,7 +41,6 @@ fn own_codes_and_signals(cluster: &Cluster) {
     }
     assert_eq!(shell(cluster, &["--quiet"], "true").ok().err, "");
     let retried = shell(cluster, &["--retries", "1", "--retry-initial", "100ms"], "echo again; exit 5").code(5);
-    let retried = retried.says(&["It is tried again once if it fails; --retries 0 turns that off."]);
     assert_eq!(retried.out, "again\nagain\n", "both attempts are streamed: {retried:?}");
 }
 

@@ -131,7 +131,7 @@ fn slips_are_told_before_the_job_is_there(cluster: &Cluster) {
     fs::write(cluster.path("train.py"), "print()\n").expect("a file");
     cluster.ares(&["run", "--each-line", "train.py", "--", "true"]).refused(2, &["--each-line makes an array"]);
     cluster.ares(&["run", "--", "./train.py"]).refused(2, &["nothing was submitted", "chmod +x"]);
-    cluster.ares(&["submit", "--", "sh train.py"]).misused(&["nothing was submitted", "leave out the quotes"]);
+    cluster.ares(&["submit", "--", "sh train.py"]).misused(&["nothing was submitted", "Remove the quotes"]);
     cluster.ares(&["submit", "--hold", "--", "./train.py"]).ok().says(&["chmod +x"]);
 }
 

@@ -88,8 +88,7 @@ fn scripts(cluster: &Cluster, here: &Path) {
 fn scripts_from_elsewhere(cluster: &Cluster, here: &Path) {
     let ran = piped(cluster, &["run", "-", "x"], b"#!/bin/sh\n#ARES -J piped\necho got $1 $ARES_JOB_NAME; exit 4\n");
     assert_eq!(ran.code(4).out, "got x piped\n");
-    piped(cluster, &["submit", "-"], b"echo hello\n")
-        .refused(2, &["stdin has no first line that names its interpreter"]);
+    piped(cluster, &["submit", "-"], b"echo hello\n").refused(2, &["stdin does not start with an interpreter line"]);
     let text = "\u{feff}#!/bin/sh\r\necho from windows\r\n";
     let bytes: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     fs::write(here.join("dos.sh"), bytes).expect("a file");
@@ -100,9 +99,9 @@ fn lines_that_can_not_be_had(cluster: &Cluster, here: &Path) {
     write(here, "slurm.sh", "#!/bin/sh\n#SBATCH -c 2 --partition=gpu\n#SBATCH --exclusive\ntrue\n");
     let refused = in_dir(cluster, here, &["submit", "slurm.sh"], &[]).code(2);
     refused.says(&[
-        "ares: slurm.sh, line 2, column 14: --partition: sbatch alone knows partitions; ",
+        "ares: slurm.sh, line 2, column 14: --partition: only sbatch supports partitions; ",
         "; --exclusive: ",
-        "--leave-out partition,exclusive submits it without.\n",
+        "To submit anyway, add --leave-out partition,exclusive.\n",
         "  2 | #SBATCH -c 2 --partition=gpu\n    |              ^^^^^^^^^^^^^^^\n",
         "  3 | #SBATCH --exclusive\n    |         ^^^^^^^^^^^\n",
     ]);
@@ -119,7 +118,7 @@ fn job_files(cluster: &Cluster, here: &Path) {
     in_dir(cluster, here, &["run", "--file", "job.toml", "--", "true"], &[]).ok();
     write(here, "wrong.toml", "gpus = 1\ntime_limt = \"1h\"\n");
     in_dir(cluster, here, &["submit", "--file", "wrong.toml", "--", "true"], &[]).code(2).says(&[
-        "wrong.toml, line 2, column 1: there is no key \"time_limt\". Did you mean time-limit?\n",
+        "wrong.toml, line 2, column 1: unknown key \"time_limt\". Did you mean time-limit?\n",
         "  2 | time_limt = \"1h\"\n    | ^^^^^^^^^\n",
     ]);
     write(here, "empty.toml", "gpus = 1\n");
@@ -140,7 +139,7 @@ fn sweeps(cluster: &Cluster, here: &Path) {
     let lost = ["submit", "--dry-run", "--each-line", "params.txt", "--", "sh", "-c", "python3 -V"];
     in_dir(cluster, here, &lost, &[]).says(&["The command reads neither \"$@\" nor ARES_TASK_ITEM"]);
     let braces = in_dir(cluster, here, &["submit", "--dry-run", "--each-line", "params.txt", "--", "echo", "{}"], &[]);
-    assert!(braces.err.contains("leave it out") && !braces.err.contains("INDEX"), "{braces:?}");
+    assert!(braces.err.contains("Remove it") && !braces.err.contains("INDEX"), "{braces:?}");
 
     for (kib, has) in [(270, "has 270 KiB"), (600, "has 600 KiB"), (9_000, "has 9000 KiB")] {
         write(here, "long.txt", &format!("{}\n", "x".repeat(1_023)).repeat(kib));

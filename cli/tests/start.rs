@@ -35,11 +35,9 @@ pub fn in_dir(cluster: &Cluster, dir: &Path, args: &[&str], env: &[(&str, &str)]
 fn directories(cluster: &Cluster, here: &Path) {
     let text = here.display().to_string();
     let ran = |args: &[&str], env: &[(&str, &str)]| in_dir(cluster, here, args, env);
-    let named =
-        ran(&["run", "--", "cat", "note.txt"], &[]).ok().says(&[&format!("It starts in {text}; -D DIR starts")]);
+    let named = ran(&["run", "--", "cat", "note.txt"], &[]).ok().says(&[&format!("It starts in {text}.")]);
     assert_eq!(named.out, "from here\n");
-    let fresh =
-        ran(&["run", "--", "pwd"], &[]).ok().says(&["It starts in a fresh directory; -D . starts it in yours."]);
+    let fresh = ran(&["run", "--", "pwd"], &[]).ok().says(&["It starts in an empty directory; see ares init."]);
     assert_ne!(fresh.out.trim_end(), text);
     let whole = format!("{text}/note.txt");
     for command in [
@@ -54,10 +52,6 @@ fn directories(cluster: &Cluster, here: &Path) {
     assert_eq!(ran(&["run", "--", "pwd"], &[("ARES_START", "here")]).ok().out.trim_end(), text);
     assert_ne!(ran(&["run", "--", "cat", "note.txt"], &[("ARES_START", "fresh")]).code, 0);
     ran(&["run", "--", "pwd"], &[("ARES_START", "there")]).refused(2, &["\"there\" is no way to start a job"]);
-
-    let unread = ran(&["submit", "--hold", "--", "true", "open('note.txt')"], &[]).ok();
-    let unread = unread.says(&["It starts in a fresh directory, and note.txt is in yours: -D . starts it there."]);
-    cluster.ares(&["cancel", unread.out.trim_end()]).ok();
 
     let submitted = ran(&["submit", "-o", "json", "--", "cat", "note.txt"], &[]).json();
     assert_eq!(submitted["directory"], text.as_str());
@@ -136,10 +130,6 @@ fn request_ids(cluster: &Cluster) {
 }
 
 fn gpus_of_a_process(cluster: &Cluster) {
-    let hint = "One process gets 2 GPUs; if they lie on several machines, each has a process with its part.";
-    cluster.ares(&["run", "--gpus", "2", "--", "true"]).ok().says(&[hint, "docs/guide/distributed-training.md"]);
-    let launcher = cluster.ares(&["run", "--gpus", "2", "--", "sh", "-c", ":", "torchrun"]).ok();
-    assert!(!launcher.err.contains(hint), "{launcher:?}");
     let options = ["submit", "--gpus", "2", "--gpu-ids", "index", "--rank-variables", "off", "--", "true"];
     let shown = cluster.json(&["show", cluster.ares(&options).ok().out.trim_end()]);
     assert_eq!((&shown["gpu_ids"], &shown["rank_variables"]), (&"index".into(), &false.into()), "{shown}");
@@ -165,8 +155,8 @@ fn checkpoints(cluster: &Cluster) {
 fn scripts(cluster: &Cluster, here: &Path) {
     fs::write(here.join("job.sh"), "#!/bin/sh\n#SBATCH --gres=gpu:2 --time=10\ntrue\n").expect("a file");
     let submit = |args: &[&str]| in_dir(cluster, here, &[&["submit"], args].concat(), &[]);
-    let hint = "job.sh has #SBATCH lines, which are not read behind --. Without it they are: ares submit job.sh";
-    let held = submit(&["--hold", "--", "sh", "job.sh"]).ok().says(&[hint, "job.sh is read when the job starts"]);
+    let hint = "The #SBATCH lines in job.sh are ignored after --. To use them: ares submit --hold job.sh";
+    let held = submit(&["--hold", "--", "sh", "job.sh"]).ok().says(&[hint, "Edits to job.sh before the job starts"]);
     cluster.ares(&["cancel", held.out.trim_end()]).ok();
     let same = submit(&["--gpus", "2", "--time-limit", "10m", "--", "sh", "job.sh"]).ok();
     assert_eq!(same.err, "");
@@ -180,9 +170,8 @@ fn scripts(cluster: &Cluster, here: &Path) {
         cluster.ares(&["cancel", held.out.trim_end()]).ok();
         held
     };
-    held(&["python3", "lr.py"])
-        .says(&["lr.py reads LR, which you have set and the job has not: --export LR passes it on."]);
-    held(&["sh", "-c", "python3 lr.py"]).says(&["lr.py reads LR, ", "--export PYTHONPATH passes it on."]);
+    held(&["python3", "lr.py"]).says(&["lr.py reads LR, which is not exported to the job. Add --export LR."]);
+    held(&["sh", "-c", "python3 lr.py"]).says(&["lr.py reads LR, ", "--export PYTHONPATH."]);
     // The machines are this one, and have the program as well.
     assert_eq!(held(&["mytool"]).err, "");
     submit(&["--", "./jb.sh"]).refused(2, &["there is no ./jb.sh in ", "nothing was submitted"]);

@@ -58,7 +58,7 @@ fn is_one<T>(wanted: &[T], is_it: impl Fn(&T) -> bool) -> bool {
 }
 
 /// Whether a name is of this form, in which `*` stands for any text.
-fn is_like(name: &str, pattern: &str) -> bool {
+pub fn is_like(name: &str, pattern: &str) -> bool {
     let Some((first, rest)) = pattern.split_once('*') else { return name == pattern };
     let Some(mut left) = name.strip_prefix(first) else { return false };
     let (inner, last) = rest.rsplit_once('*').unwrap_or(("", rest));

@@ -6,8 +6,8 @@ use clap::CommandFactory;
 use client::exit::{Failure, Outcome};
 use client::submit::job_file::schema::schema;
 
-use super::help_topics::{ENVIRONMENT, EXIT_CODES};
 use crate::Cli;
+use super::help_topics::{ENVIRONMENT, EXIT_CODES};
 
 /// The maximum line width of help texts.
 pub const WIDTH: usize = 100;
@@ -16,7 +16,7 @@ pub const WIDTH: usize = 100;
 const GROUPS: [(&str, &str); 6] = [
     (
         "Job",
-        "submit run wait logs show why exec attach forward ssh ssh-config fetch cancel hold release requeue \
+        "init submit run wait logs show why exec attach forward ssh ssh-config fetch cancel hold release requeue \
          resubmit update",
     ),
     ("Cluster status", "queue top open nodes topology history share report"),

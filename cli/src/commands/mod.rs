@@ -11,18 +11,17 @@ mod man;
 mod simulate;
 mod version;
 
+use client::commands::federation;
 use client::commands::access::{audit, invite, login, token, users};
 use client::commands::coordination::{checkpoint, fence, get, lock, watch};
 use client::commands::diagnostics::{bench, verify};
-use client::commands::federation;
-use client::commands::jobs::{
-    attach, cancel, control, exec, fetch, forward, logs, resubmit, run, show, ssh, submit, update, wait, why,
-};
+use client::commands::jobs::{attach, cancel, control, exec, fetch, forward, init, logs, resubmit, run, show, ssh, submit, update, wait, why};
 use client::commands::nodes::{node, topology};
 use client::commands::scheduler::{license, partition, policy, priority, reservation, tenant};
 use client::commands::status::{history, open, queue, report, top};
 use client::exit::{Failure, Outcome};
 use client::global::Global;
+use client::job::FileContext;
 use client::output::RequestedFormat;
 use client::selectors::OneJob;
 use client::submit::args::{DevArgs, RunArgs, SubmitArgs};
@@ -44,6 +43,8 @@ pub enum Command {
     Agent(agent::Args),
     /// One replica and one agent in one command; with a command after --, run it and exit with its code
     Dev(DevArgs),
+    /// Create ares.toml, with the defaults for this project's jobs
+    Init(init::Args),
     /// Submit a job and print its id
     Submit(SubmitArgs),
     /// Submit a job, stream its output and exit with its code
@@ -211,13 +212,15 @@ impl Command {
     }
 
     /// Takes along the script that was read with the command line, empty for none, and reads the files of a sweep.
-    pub fn attach(&mut self, script: String) -> Result<(), Failure> {
-        match self {
-            Command::Submit(args) => args.job.attach(script),
-            Command::Run(args) => args.job.attach(script),
-            Command::Dev(args) => args.job.attach(script),
-            _ => Ok(()),
-        }
+    pub fn attach(&mut self, script: String, context: FileContext) -> Result<(), Failure> {
+        let job = match self {
+            Command::Submit(args) => &mut args.job,
+            Command::Run(args) => &mut args.job,
+            Command::Dev(args) => &mut args.job,
+            _ => return Ok(()),
+        };
+        job.context = context;
+        job.attach(script)
     }
 
     /// All mistakes in a service's options that show without a start, each with the name of its option.
@@ -248,6 +251,7 @@ pub fn run(command: Command, global: Global) -> Outcome {
         Command::Server(args) => server::run(args, global),
         Command::Agent(args) => agent::run(args, global),
         Command::Dev(args) => dev::run(args, global),
+        Command::Init(args) => init::run(args),
         Command::Submit(args) => submit::run(args, global),
         Command::Run(args) => run::run(args, global),
         Command::Wait(args) => wait::run(args, global),

@@ -27,7 +27,7 @@ pub fn ares(args: &[&str]) -> Command {
     restore_default_signals();
     let mut command = Command::new(env!("CARGO_BIN_EXE_ares"));
     for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("ARES_") {
+        if ["ARES_", "HF_", "WANDB_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
             command.env_remove(name);
         }
     }

@@ -426,9 +426,9 @@ mod tests {
             ("config = \"other\"\n", "there is no key \"config\""),
             ("listen = 10.0.0.5:7500\n", "FILE, line 1: "),
             ("listen = 10.0.0.5:7500\n", "with texts in plain quotes"),
-            ("\ninsecure = \"yes\"\n", "FILE, line 2: insecure is true or false, without quotes"),
-            ("listen = [\"a:1\", \"b:1\"]\n", "listen is one text, such as listen = \"...\""),
-            ("label = { rack = \"r1\" }\n", "label is a list of texts"),
+            ("\ninsecure = \"yes\"\n", "FILE, line 2: insecure must be true or false, without quotes"),
+            ("listen = [\"a:1\", \"b:1\"]\n", "listen must be a single value, such as listen = \"...\""),
+            ("label = { rack = \"r1\" }\n", "label must be a list of strings"),
             ("run-as = \"a\"\nrun_as = \"b\"\n", "line 2: \"run_as\" stands there twice"),
         ] {
             let told = refused(text, Service::Agent);

@@ -238,7 +238,11 @@ pub struct JobRequest {
     #[schemars(with = "HashMap<String, String>")]
     #[schemars(description = "Variables of its environment, which has none of the caller's")]
     pub env: Vec<Input<(String, String)>>,
-    /// What of your environment it gets: none, all, or names [default: an activated Python or conda environment]
+    /// Read variables from a file of NAME=VALUE lines; --env overrides them
+    #[arg(long, value_name = "FILE")]
+    #[serde(skip)]
+    pub env_file: Vec<String>,
+    /// Variables to copy from your environment: none, all, or names and patterns such as 'HF_*' [default: an activated Python or conda environment]
     #[arg(long, value_name = "none|all|NAMES")]
     #[serde(skip)]
     pub export: Option<String>,
@@ -272,6 +276,10 @@ pub struct JobRequest {
     #[arg(long, value_name = "FILE", help_heading = FILES)]
     #[serde(skip)]
     pub file: Option<String>,
+    /// Ignore the project's ares.toml
+    #[arg(long, help_heading = FILES)]
+    #[serde(skip)]
+    pub no_project: bool,
     /// #SBATCH options of the script that Ares lacks, and is to leave out, such as partition,exclusive
     #[arg(long, value_delimiter = ',', value_name = "NAME", help_heading = FILES)]
     #[serde(skip)]
@@ -447,6 +455,7 @@ impl JobRequest {
             retry_max,
             retry_on,
             env,
+            env_file: _,
             export: _,
             compat,
             chdir,
@@ -454,6 +463,7 @@ impl JobRequest {
             mail_type,
             mail_user,
             file: _,
+            no_project: _,
             leave_out: _,
             each_line: _,
             from_json: _,

@@ -25,6 +25,15 @@ impl Source {
             "-" | "/dev/stdin" => ("stdin", file::piped()?),
             _ => (name, file::text(Path::new(name))?),
         };
+        Self::new(name, text)
+    }
+
+    /// Like [`Self::read`], for an open file.
+    pub fn from_reader(name: &str, reader: impl std::io::Read) -> Result<Self, Failure> {
+        Self::new(name, file::read_text(name, reader)?)
+    }
+
+    fn new(name: &str, text: String) -> Result<Self, Failure> {
         if text.contains('\0') {
             return Err(Failure::usage(format!("{name} has NUL characters, and so is no text"))
                 .advise("save it as UTF-8; a program is started behind --, such as: -- ./program"));

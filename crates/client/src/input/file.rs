@@ -22,9 +22,14 @@ pub fn text(path: &Path) -> Result<String, Failure> {
 
 /// The text that is piped to this command.
 pub fn piped() -> Result<String, Failure> {
+    read_text("stdin", std::io::stdin().lock())
+}
+
+/// The text of an open file. `name` is used in errors.
+pub fn read_text(name: &str, reader: impl Read) -> Result<String, Failure> {
     let mut bytes = Vec::new();
-    std::io::stdin().lock().take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
-    valid("stdin", &bytes)
+    reader.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
+    valid(name, &bytes)
 }
 
 fn valid(name: &str, bytes: &[u8]) -> Result<String, Failure> {

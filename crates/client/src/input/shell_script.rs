@@ -131,16 +131,6 @@ fn words(script: &str) -> Vec<String> {
     words
 }
 
-/// All parts of a text that may name a file, whatever program reads the text. Of a path that begins with a variable it is
-/// the rest.
-pub fn parts(text: &str) -> impl Iterator<Item = &str> {
-    let pieces = text.split('$').enumerate().map(|(nth, piece)| match nth {
-        0 => piece,
-        _ => piece.trim_start_matches('{').trim_start_matches(is_part).trim_start_matches(['}', '/']),
-    });
-    pieces.flat_map(|piece| piece.split(|c: char| !c.is_alphanumeric() && !"_-./+@%~".contains(c)))
-}
-
 /// The programs that a script calls, without their directories: those in `$(...)` too, and none in a comment.
 pub fn programs(script: &str) -> Vec<String> {
     calls(script).into_iter().filter(|name| name != "&" && !name.starts_with('$')).collect()

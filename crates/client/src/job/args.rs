@@ -1,10 +1,16 @@
 //! Resolves the flags of a job request into the values that the cluster gets.
 
+use std::collections::HashMap;
+use std::path::PathBuf;
+
 use api_model::request::{Gpus, Input, JobRequest, Warning};
 use proto::{Client, v1};
 
 use super::flags::{parse_pairs, texts};
-use super::{container, default_name, dependencies, directory, environment, federation, files, mail};
+use super::{
+    container, default_name, dependencies, directory, env_file, environment, federation, files, mail, python_path,
+    sweep,
+};
 use crate::connect::calls::ahead_ms;
 use crate::exit::Failure;
 use crate::input::stdin::is_waiting;
@@ -23,6 +29,28 @@ pub struct JobArgs {
     /// The job is interactive.
     #[arg(skip)]
     pub has_terminal: bool,
+    #[arg(skip)]
+    pub context: FileContext,
+    /// Variables from the project and from `--env-file`.
+    #[arg(skip)]
+    file_env: HashMap<String, String>,
+}
+
+/// What the job's files contribute apart from flags.
+#[derive(Clone, Debug, Default)]
+pub struct FileContext {
+    pub project: Option<ProjectDefaults>,
+    pub start: Option<Start>,
+    /// Where the submitted script was read from.
+    pub script_path: Option<PathBuf>,
+}
+
+/// The environment that `ares.toml` defines, in the syntax of the corresponding flags.
+#[derive(Clone, Debug, Default)]
+pub struct ProjectDefaults {
+    pub export: String,
+    pub env_files: Vec<String>,
+    pub env: Vec<String>,
 }
 
 impl JobArgs {
@@ -53,11 +81,27 @@ impl JobArgs {
         !self.request.command.is_empty()
     }
 
-    /// Takes along the text of a script, empty for none, and what the files of a sweep say.
+    /// Takes along the text of a script, empty for none, and reads the files of a sweep and of variables.
     pub fn attach(&mut self, script: String) -> Result<(), Failure> {
         self.request.script = script;
         self.request.items = files::read_items(&self.request)?;
+        if let Some(project) = &self.context.project {
+            self.file_env = env_file::read(&project.env_files)?;
+            self.file_env.extend(environment::parse_env_flags(&project.env)?);
+        }
+        self.file_env.extend(env_file::read(&self.request.env_file)?);
         Ok(())
+    }
+
+    /// The warning about a sweep file that may not be read as intended.
+    pub fn sweep_warning(&self) -> Option<String> {
+        self.request.items.as_ref().and_then(sweep::format_warning)
+    }
+
+    /// The warning about well-known variables that the job lacks, unless the user chose what to export.
+    pub fn export_warning(&self, spec: &v1::JobSpec) -> Option<String> {
+        let is_chosen = self.context.project.is_some() || self.request.no_project || self.request.export.is_some();
+        environment::unexported_warning(&spec.body.as_ref().filter(|_| !is_chosen)?.env)
     }
 
     /// The warning about mail types that have no effect.
@@ -67,11 +111,17 @@ impl JobArgs {
 
     /// The spec for a cluster, which can't simulate a machine for the job.
     pub fn cluster_spec(&self, retries: u32) -> Result<v1::JobSpec, Failure> {
+        self.reject_simulated_gpus()?;
+        self.spec(retries, None)
+    }
+
+    /// Only `ares dev` takes `--gpus sim:NAME`.
+    pub fn reject_simulated_gpus(&self) -> Result<(), Failure> {
         if let Some(machine) = self.machine() {
             return Err(Failure::usage(format!("--gpus {machine:?} is no number of GPUs"))
                 .advise("a machine is simulated by `ares agent --gpus` and `ares dev --gpus`"));
         }
-        self.spec(retries, None)
+        Ok(())
     }
 
     /// The spec as release 0.1.0 sent it: jobs got no part of the user's environment or directory by default.
@@ -149,7 +199,7 @@ impl JobArgs {
         request.label = parse_pairs("--label", &request.label)?;
         (request.chdir, request.cwd_inode) = directory::resolve(&request.chdir, &request.command, self.start(start)?)?;
         files::resolve_paths(&mut request)?;
-        request.env = self.environment()?;
+        request.env = self.environment(&request.chdir)?;
         request.signal.parse_optional(|text| parse_warning(text, self.request.time_limit.text()).map(Some))?;
         container::resolve(&mut request)?;
         request.begin.parse(|text| unix_ms("--begin", text))?;
@@ -171,14 +221,25 @@ impl JobArgs {
 
     /// A script, a shell and a container start in the current directory, unless a setting says otherwise.
     fn start(&self, start: Option<Start>) -> Result<Option<Start>, Failure> {
+        let start = start.or(self.context.start.filter(|_| settings::Key::Start.variable_value().is_none()));
         let is_here = start.is_none() && (self.has_image() || self.has_terminal || !self.request.script.is_empty());
         Ok(if is_here { settings::start()?.or(Some(Start::Here)) } else { start })
     }
 
-    fn environment(&self) -> Result<Vec<Input<(String, String)>>, Failure> {
+    fn environment(&self, cwd: &str) -> Result<Vec<Input<(String, String)>>, Failure> {
+        let project = self.context.project.as_ref().map_or("", |project| &project.export);
         // A container has no use for an environment that was activated on this machine.
-        let mut env = environment::exported(self.request.export.as_deref().or(self.has_image().then_some("none")))?;
+        let mut env = environment::exported(self.request.export.as_deref(), project, self.has_image())?;
+        env.extend(self.file_env.clone());
         env.extend(environment::parse_env_flags(&texts(&self.request.env))?);
+        if let Some(script) = &self.context.script_path {
+            let starts_here = directory::current().is_ok_and(|here| here.as_os_str() == cwd);
+            if let Some(entry) = python_path::entry(script, &self.request.script, starts_here, false) {
+                let own = env.remove(python_path::VARIABLE).filter(|own| !own.is_empty());
+                let entries: Vec<String> = std::iter::once(entry).chain(own).collect();
+                env.insert(python_path::VARIABLE.to_owned(), entries.join(":"));
+            }
+        }
         Ok(env.into_iter().map(Input::Value).collect())
     }
 

@@ -60,7 +60,7 @@ fn parse_selectors(given: &[String]) -> Result<Vec<DependencySelector>, Failure>
         let kind = words.next().unwrap_or_default();
         if kind == "singleton" {
             let advice = "write afterany:last, or submit it with sbatch";
-            return Err(Failure::usage(format!("--after {text:?} can't be had")).advise(advice));
+            return Err(Failure::usage(format!("--after does not support {text:?}")).advise(advice));
         }
         let is_known = Dependency::KINDS.contains(&kind);
         let mut named = Vec::new();

@@ -9,6 +9,16 @@ use crate::exit::{FAILURE, Failure};
 use crate::input::shell_script;
 use crate::settings::{self, Start};
 
+/// Programs that read a file in the current directory without being given its name.
+const IMPLICIT_FILES: [(&str, &[&str]); 6] = [
+    ("make", &["Makefile", "makefile", "GNUmakefile"]),
+    ("just", &["justfile", "Justfile"]),
+    ("snakemake", &["Snakefile"]),
+    ("uv", &["pyproject.toml"]),
+    ("poetry", &["pyproject.toml"]),
+    ("pixi", &["pixi.toml", "pyproject.toml"]),
+];
+
 /// The directory in which a job starts, and its inode. With an inode, a machine on which the path is another directory
 /// may start the job in a fresh one; 0 = the user named the directory.
 pub fn resolve(named: &str, command: &[String], rule: Option<Start>) -> Result<(String, u64), Failure> {
@@ -74,7 +84,11 @@ fn refers_to_local_path(command: &[String], here: &Path) -> bool {
         0 => word.contains('/') && is_meant(word),
         _ => is_named(command, at),
     });
+    let mut programs: Vec<String> = scripts.iter().flat_map(|at| shell_script::programs(&command[*at])).collect();
+    programs.extend(command.first().and_then(|program| program.rsplit('/').next()).map(str::to_owned));
+    let called = IMPLICIT_FILES.iter().filter(|(name, _)| programs.iter().any(|program| program == name));
     named
+        || called.flat_map(|(_, files)| *files).any(|file| exists_in(file, here))
         || scripts.iter().any(|at| {
             let needed = shell_script::needed(&command[*at]);
             (0..needed.len()).any(|at| is_named(&needed, at))
@@ -101,32 +115,11 @@ fn is_below(path: &Path, here: &Path) -> bool {
         && (is_below(path, here) || real().unwrap_or_default())
 }
 
-/// For a job in a fresh directory: a file here that its command may mean in a way that is not understood, such as
-/// `python3 -c 'open("a.txt")'`.
-pub fn overlooked_file(body: &v1::Body) -> Option<String> {
-    // A rule of the user's own needs no remark.
-    if !body.cwd.is_empty() || settings::start().is_ok_and(|rule| rule.is_some()) {
-        return None;
-    }
-    find_local_file(&body.argv, &current().ok()?)
-}
-
-fn find_local_file(command: &[String], here: &Path) -> Option<String> {
-    let words = command.iter().enumerate().filter(|(at, word)| *at > 0 || word.contains('/'));
-    let mut parts = words.flat_map(|(_, word)| shell_script::parts(word));
-    // Without a dot or slash most are plain words.
-    parts.find(|part| part.contains(['.', '/']) && exists_in(part, here)).map(str::to_owned)
-}
-
-/// Where the job starts, and how to choose another directory.
+/// Where the job starts.
 pub fn describe(body: &v1::Body) -> String {
-    match (body.cwd.as_str(), body.cwd_inode) {
-        ("", _) => match overlooked_file(body) {
-            Some(name) => format!("It starts in a fresh directory, and {name} is in yours: -D . starts it there."),
-            None => "It starts in a fresh directory; -D . starts it in yours.".to_owned(),
-        },
-        (cwd, 0) => format!("It starts in {cwd}."),
-        (cwd, _) => format!("It starts in {cwd}; -D DIR starts it elsewhere."),
+    match body.cwd.as_str() {
+        "" => "It starts in an empty directory; see ares init.".to_owned(),
+        cwd => format!("It starts in {}.", crate::output::visible(cwd)),
     }
 }
 
@@ -164,13 +157,9 @@ mod tests {
         for anywhere in ["true", "date >train.py", "mkdir -p pkg", "cd /tmp && cat train.py", "exec sleep 60", "ls *"] {
             assert!(!script(anywhere), "{anywhere}");
         }
-        for (command, wanted) in [
-            (["python3", "-c", "open('train.py')"], Some("train.py")),
-            (["sh", "-c", "D=.; cat \"$D/pkg/sub/run.py\""], Some("pkg/sub/run.py")),
-            (["sh", "-c", "true; ls /; echo pkg .."], None),
-        ] {
-            assert_eq!(find_local_file(&command.map(str::to_owned), here).as_deref(), wanted, "{command:?}");
-        }
+        assert!(!script("make train"));
+        std::fs::write(here.join("Makefile"), "").unwrap();
+        assert!(script("make train") && !script("echo make") && !script("uv run train"));
         assert!(refers_to_local_path(&["python3".to_owned(), file.display().to_string()], here));
         assert!(!refers_to_local_path(&[program.display().to_string(), "-V".to_owned()], here), "it is installed");
         assert!(!refers_to_local_path(&["cat".to_owned(), file.display().to_string()], Path::new("/")));

@@ -3,6 +3,9 @@
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 
+use job_runtime::variables::TORCHRUN_VARIABLES;
+use proto::filter::is_like;
+
 use crate::exit::Failure;
 use crate::settings::{self, Key};
 use crate::values::pairs;
@@ -17,7 +20,7 @@ const CONDA_NAME: &str = "CONDA_DEFAULT_ENV";
 pub const HOST_VARIABLES: [&str; 12] =
     ["HOME", "USER", "LOGNAME", "SHELL", "PWD", "OLDPWD", "SHLVL", "_", "HOSTNAME", "TMPDIR", "TERM", "SSH_AUTH_SOCK"];
 
-/// The part of the user's environment that a job gets: `none`, `all`, or names beside the activated environment.
+/// The part of the user's environment that a job gets: `none`, `all`, or names and patterns plus the activated environment.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Export {
     all: bool,
@@ -45,13 +48,16 @@ impl Export {
     /// The exported variables. A named variable that is not set is left out, or refused if `strict`.
     fn select(&self, own: &BTreeMap<String, String>, strict: bool) -> Result<HashMap<String, String>, Failure> {
         let mut env = HashMap::new();
-        if self.all {
-            let travels = |name: &str| !HOST_VARIABLES.contains(&name) && !name.starts_with("ARES_");
-            env.extend(own.iter().filter(|(name, _)| travels(name)).map(|(name, value)| (name.clone(), value.clone())));
-        } else if self.activated {
+        // Defaults for torchrun belong to the job that this command runs in.
+        let is_outer = |name: &str| own.contains_key("ARES_JOB_ID") && TORCHRUN_VARIABLES.contains(&name);
+        let is_portable = |name: &str| !HOST_VARIABLES.contains(&name) && !name.starts_with("ARES_") && !is_outer(name);
+        let matches = |name: &str| self.all || self.names.iter().any(|pattern| is_like(name, pattern));
+        let selected = own.iter().filter(|(name, _)| is_portable(name) && matches(name));
+        env.extend(selected.map(|(name, value)| (name.clone(), value.clone())));
+        if self.activated && !self.all {
             env.extend(activated(own));
         }
-        for name in &self.names {
+        for name in self.names.iter().filter(|name| !name.contains('*')) {
             match own.get(name) {
                 Some(value) => drop(env.insert(name.clone(), value.clone())),
                 None if strict => {
@@ -70,12 +76,34 @@ pub fn is_activated(name: &str) -> bool {
     VIRTUAL_ENV_ROOTS.contains(&name) || [PATH_PREPEND, CONDA_NAME].contains(&name)
 }
 
-/// The variables that a job gets by `--export`, else by the user's settings.
-pub fn exported(option: Option<&str>) -> Result<HashMap<String, String>, Failure> {
-    let text = option.map_or_else(|| settings::chosen(Key::Export), |text| Ok(Some(text.to_owned())))?;
+/// The variables that a job gets by `--export`, else by the user's settings unless it `is_isolated` from this machine's
+/// files. The project's list is added, except after `--export none`.
+pub fn exported(option: Option<&str>, project: &str, is_isolated: bool) -> Result<HashMap<String, String>, Failure> {
     let own =
         std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    Export::parse(&text.unwrap_or_default())?.select(&own.collect(), option.is_some())
+    let own = own.collect();
+    let list = match option {
+        Some(list) => {
+            let export = Export::parse(list)?;
+            let env = export.select(&own, true)?;
+            if !export.activated {
+                return Ok(env);
+            }
+            list.to_owned()
+        }
+        None if is_isolated || !Export::parse(project)?.activated => "none".to_owned(),
+        None => settings::chosen(Key::Export)?.unwrap_or_default(),
+    };
+    Export::parse(&format!("{list},{project}"))?.select(&own, false)
+}
+
+/// Libraries read these variables, so no check of the job's scripts finds them missing.
+pub(super) fn unexported_warning(env: &HashMap<String, String>) -> Option<String> {
+    let is_missing = |name: &&str| !env.contains_key(*name) && std::env::var_os(name).is_some_and(|it| !it.is_empty());
+    let names: Vec<&str> = ["HF_HOME", "HF_TOKEN", "WANDB_API_KEY"].into_iter().filter(is_missing).collect();
+    (!names.is_empty()).then(|| {
+        format!("The job will not get your {}. Run ares init, or add --export {}.", names.join(", "), names.join(","))
+    })
 }
 
 /// The variables of `--env`: NAME=VALUE, or NAME alone for the user's own.
@@ -149,6 +177,7 @@ mod tests {
     fn all_is_all_but_what_is_of_this_machine() {
         let mine = own(&[("HOME", "/h"), ("ARES_JOIN_TOKEN", "t"), ("A", "1"), ("PATH", "/x")]);
         assert_eq!(exported("all", &mine), own(&[("A", "1"), ("PATH", "/x")]));
+        assert_eq!(exported("A*,H*,UNSET_*", &mine), own(&[("A", "1")]));
         assert!(Export::parse("A=1").is_err());
         let gone = Export::parse("GONE").unwrap_or_else(|_| unreachable!());
         assert!(gone.select(&mine, true).is_err() && gone.select(&mine, false).is_ok_and(|env| env.is_empty()));

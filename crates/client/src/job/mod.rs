@@ -6,16 +6,18 @@ mod container;
 pub mod default_name;
 pub mod dependencies;
 pub mod directory;
+pub mod env_file;
 pub mod environment;
 mod federation;
 mod files;
 pub mod flags;
 pub mod mail;
+mod python_path;
 pub mod request_id;
 pub mod submission;
 pub mod sweep;
 
-pub use args::JobArgs;
+pub use args::{FileContext, JobArgs, ProjectDefaults};
 
 /// Reads options that describe a job, and the command behind `--`, from words without a program's name.
 pub fn parse<'a>(words: impl IntoIterator<Item = &'a str>) -> Result<JobArgs, clap::Error> {

@@ -1,5 +1,7 @@
 //! Files of sweeps: a task for each line, or for each element of a JSON list.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use api_model::request::{Items, item_line};
 use job_runtime::sweep_item::{Item, words};
 use proto::{Message, v1};
@@ -29,6 +31,24 @@ pub fn parse_lines(source: &Source) -> Result<Items, Failure> {
         begin += line.len();
     }
     collect_items(source, items, false)
+}
+
+/// The warning about a table given as lines, or about `false` in JSON objects, which yields no argument.
+pub(super) fn format_warning(items: &Items) -> Option<String> {
+    if !items.are_json {
+        let is_table = [".csv", ".tsv"].iter().any(|extension| items.name.to_lowercase().ends_with(extension));
+        let warning = "--each-line does not parse CSV: every line becomes a task, including a header. \
+            Use --from-json for named parameters.";
+        return is_table.then(|| warning.to_owned());
+    }
+    let objects = items.text.lines().filter_map(|line| serde_json::from_str::<BTreeMap<String, &RawValue>>(line).ok());
+    let omitted = objects.flatten().filter(|(_, value)| value.get() == "false");
+    let flags: BTreeSet<String> = omitted.map(|(name, _)| format!("--{}", crate::output::visible(&name))).collect();
+    let example = flags.first()?.clone();
+    Some(format!(
+        "--from-json omits {} where the value is false. To pass {example}=false, write \"false\" in quotes.",
+        Vec::from_iter(flags).join(", ")
+    ))
 }
 
 /// The hint about lines that look like comments, and are tasks as all others.

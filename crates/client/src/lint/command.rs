@@ -13,6 +13,7 @@ use super::{ignored_directives, missing_variables, script_startup, slurm_usage, 
 use crate::exit::Failure;
 use crate::input::shell_script;
 use crate::output::humanize::quoted;
+use crate::submit::command_line::Line;
 
 /// Programs whose first argument is a script.
 const INTERPRETERS: [&str; 7] = ["python", "bash", "sh", "zsh", "perl", "ruby", "node"];
@@ -51,7 +52,7 @@ pub fn check_program(body: &v1::Body, place: &SubmitContext, starts_now: bool) -
         }
         false => None,
     };
-    why.map_or(Ok(()), |why| Err(Failure::usage("the command can't start, so nothing was submitted").advise(why)))
+    why.map_or(Ok(()), |why| Err(Failure::usage("the command cannot start, so nothing was submitted").advise(why)))
 }
 
 /// Warnings about the command; an error if it can't work on any machine.
@@ -66,11 +67,11 @@ pub fn lint_command(body: &v1::Body, place: &SubmitContext) -> Result<Vec<String
     let is_missing = |word: &str| Path::new(word).is_relative() && !here.join(word).exists();
     if is_fresh && program.contains('/') && !program.contains(' ') && is_missing(program) {
         return Err(Failure::usage(format!("there is no {program} in {}: nothing was submitted", here.display()))
-            .advise("write its name as it is here, or its whole path on the machines"));
+            .advise("check the name, or give its absolute path on the nodes"));
     }
     let mut told: Vec<String> = of_program(body, program, place).into_iter().collect();
     let interprets = interprets(program);
-    told.extend(idle_shell_hint(body));
+    told.extend(idle_shell_hint(body, place.options));
     if let Some(script) = body.argv.get(1).filter(|word| interprets && !word.starts_with('-') && word.contains('.'))
         && is_missing(script)
         && (is_fresh || body.cwd_inode != 0)
@@ -80,16 +81,13 @@ pub fn lint_command(body: &v1::Body, place: &SubmitContext) -> Result<Vec<String
     let started = if interprets { body.argv[1..].iter().find(|word| !word.starts_with('-')) } else { Some(program) };
     if let Some(notebook) = started.filter(|word| word.ends_with(".ipynb")) {
         told.push(format!(
-            "{notebook} is a notebook, which no interpreter reads: jupyter nbconvert --to notebook --execute --inplace {} runs it.",
+            "{notebook} is a notebook, not a script. Run it with: jupyter nbconvert --to notebook --execute --inplace {}",
             quoted([notebook])
         ));
     }
-    told.extend(
-        body.argv
-            .iter()
-            .take(2)
-            .filter_map(|word| ignored_directives::directives_hint(word, &here.join(word), place.options)),
-    );
+    for (at, word) in body.argv.iter().enumerate().take(2) {
+        told.extend(ignored_directives::directives_hint(&body.argv[at..], &here.join(word), place.options));
+    }
     if program.contains('/') {
         told.extend(script_startup::unexecutable(program, here));
     }
@@ -107,11 +105,20 @@ pub fn lint_command(body: &v1::Body, place: &SubmitContext) -> Result<Vec<String
 }
 
 /// The hint about a shell, or another interpreter, that has nothing to run.
-pub fn idle_shell_hint(body: &v1::Body) -> Option<String> {
+pub fn idle_shell_hint(body: &v1::Body, options: &[String]) -> Option<String> {
     let program = body.argv.first().filter(|_| reads_its_program(body) && !body.input && !body.terminal)?;
+    let line = Line::read(options);
+    let mut words: Vec<String> = line.as_ref().map(|line| options[1..line.verb].to_vec()).unwrap_or_default();
+    words.push("run".to_owned());
+    let given = line.as_ref().map(|line| line.parsed_options(options)).unwrap_or_default();
+    let is_kept = |name: &str| !["dry-run", "request-id", "stdout", "stderr", "all-ranks"].contains(&name);
+    for option in given.iter().filter(|option| is_kept(option.name())) {
+        words.extend(std::iter::once(format!("--{}", option.name())).chain(option.value.clone()));
+    }
     Some(format!(
-        "A job gets no terminal unless it is asked for, and {program} nothing to read: ares run --pty -- {program} has one, ares run -- \
-         {program} runs what is piped to it."
+        "{program} has no terminal or input, so it will exit at once. To use it interactively: ares {} --pty -- {}",
+        quoted(&words),
+        quoted(&body.argv)
     ))
 }
 
@@ -190,7 +197,11 @@ fn joined(options: &[String]) -> Option<String> {
         let (first, rest) = names.split_first().filter(|(_, rest)| !rest.is_empty())?;
         let are = if rest.len() == 1 { "is" } else { "are" };
         let each: Vec<String> = names.iter().map(|name| format!("-e {name}=...")).collect();
-        Some(format!("{} {are} part of {first}'s value: {} sets each.", rest.join(", "), each.join(" ")))
+        Some(format!(
+            "{} {are} part of {first}'s value. To set separate variables, use {}",
+            rest.join(", "),
+            each.join(" ")
+        ))
     })
 }
 
@@ -202,9 +213,9 @@ fn emptied(options: &[String]) -> Option<String> {
     let is_long = |name: &&str| name.starts_with("--") && is_option(name);
     let within = options.iter().filter_map(|word| word.strip_suffix('=')).filter(is_long);
     let names: Vec<&str> = behind.chain(within).collect();
-    let (has, does) = if names.len() == 1 { ("has", "does") } else { ("have", "do") };
+    let (has, is) = if names.len() == 1 { ("has", "is") } else { ("have", "are") };
     (!names.is_empty()).then(|| {
-        format!("{} {has} an empty value, as of a variable that is not set, and {does} nothing.", names.join(", "))
+        format!("{} {has} an empty value and {is} ignored. Check for an unset shell variable.", names.join(", "))
     })
 }
 
@@ -222,11 +233,11 @@ fn overridden(options: &[String], no_rank_variables: bool, is_array: bool) -> Op
     let is_ours = |name: &&str| is_of_ranks(name) || RESERVED_VARIABLES.contains(name) || is_of_tasks(name);
     let ours: Vec<&str> = named.into_iter().filter(is_ours).collect();
     let more = match ours.first()? {
-        first if *first == "CUDA_VISIBLE_DEVICES" => " --gpus N asks for GPUs.",
-        first if is_of_ranks(first) => " --rank-variables off leaves RANK and its like to the job.",
+        first if *first == "CUDA_VISIBLE_DEVICES" => " Use --gpus N to request GPUs.",
+        first if is_of_ranks(first) => " Use --rank-variables off to set it yourself.",
         _ => "",
     };
-    Some(format!("Ares sets {} itself for each process: the value of --env has no effect.{more}", ours.join(", ")))
+    Some(format!("Ares sets {} itself for each process, so your --env value is ignored.{more}", ours.join(", ")))
 }
 
 /// What is wrong with the command's first word as a program.
@@ -234,15 +245,15 @@ fn of_program(body: &v1::Body, program: &str, place: &SubmitContext) -> Option<S
     let here = place.here;
     let rest = || quoted(&body.argv[1..]);
     if program == "--" {
-        return Some("-- is written twice, and the second one is taken for a program: leave one out.".to_owned());
+        return Some("-- appears twice, so the second one is treated as the program. Remove one.".to_owned());
     }
     if program.contains(' ') && !here.join(program).exists() {
-        let shell = if rest().is_empty() { format!(", or write sh -c {}", quoted([program])) } else { String::new() };
-        return Some(format!("{program:?} is one word, and so the name of a program: leave out the quotes{shell}"));
+        let shell = if rest().is_empty() { format!(", or use sh -c {}", quoted([program])) } else { String::new() };
+        return Some(format!("{program:?} is treated as a single program name. Remove the quotes{shell}"));
     }
     if program == "conda" && body.argv.get(1).is_some_and(|word| word == "activate") {
         return Some(
-            "conda activate works in a shell alone: activate the environment here, and the job gets it; or write conda run -n NAME COMMAND."
+            "conda activate only works in a shell. Activate the environment before you submit, or use conda run -n NAME COMMAND."
                 .to_owned(),
         );
     }
@@ -250,20 +261,25 @@ fn of_program(body: &v1::Body, program: &str, place: &SubmitContext) -> Option<S
         return None;
     }
     if let Some((name, _)) = program.split_once('=').filter(|(name, _)| !name.is_empty()) {
-        return Some(format!("{program} is taken for a program: --env {} before -- sets {name}.", quoted([program])));
+        return Some(format!(
+            "{program} is treated as a program. To set {name}, put --env {} before --.",
+            quoted([program])
+        ));
     }
     match (program, body.argv.len()) {
-        ("cd", 2) => return Some(format!("cd is no program: -D {} before -- starts the job there.", rest())),
+        ("cd", 2) => {
+            return Some(format!("cd only works in a shell. To start the job there, put -D {} before --.", rest()));
+        }
         _ if is_shell_builtin(program) => {
             // Some shells named sh lack `source`, and `module` exists only in a login shell.
             let shell = if program == "module" { "bash -lc" } else { "bash -c" };
-            return Some(format!("{program} works in a shell alone: write {shell} '{program} ... && COMMAND'."));
+            return Some(format!("{program} only works in a shell. Use {shell} '{program} ... && COMMAND'."));
         }
         _ => {}
     }
     (found(program, place.path).is_none() && here.join(program).is_file()).then(|| {
         let line = script_startup::command_of(program, here).unwrap_or_else(|| format!("./{program}"));
-        format!("{program} is looked for in PATH alone: write {line} for the one in this directory. The job is submitted as it is, since the machines may have one in their PATH.")
+        format!("{program} will be looked up in the node's PATH. To run the file in this directory, use {line}")
     })
 }
 
@@ -284,7 +300,7 @@ pub fn local_program_hint(body: &v1::Body, path: &OsStr) -> Option<String> {
         || comes_along.flat_map(std::env::split_paths).any(|path| path == dir);
     (!is_known).then(|| {
         format!(
-            "{program} is {} here. If the machines don't find it, write that whole path, or --export PATH.",
+            "{program} is {} here. If the nodes cannot find it, use that absolute path or add --export PATH.",
             found.display()
         )
     })
@@ -350,38 +366,35 @@ mod tests {
             Err(failure) => failure.message,
         };
         for (line, wanted) in [
-            ("'python3 train.py'", "leave out the quotes, or write sh -c 'python3 train.py'"),
-            ("'python3 train.py' --lr 1", "\"python3 train.py\" is one word"),
-            ("job.sh", "write sh job.sh for the one in this directory"),
-            ("bash dos.sh", "The lines of dos.sh end as on Windows"),
-            (
-                "./fold.py",
-                "There is no right to execute ./fold.py: chmod +x ./fold.py gives it, or write python3 ./fold.py.",
-            ),
+            ("'python3 train.py'", "Remove the quotes, or use sh -c 'python3 train.py'"),
+            ("'python3 train.py' --lr 1", "\"python3 train.py\" is treated as a single program name"),
+            ("job.sh", "To run the file in this directory, use sh job.sh"),
+            ("bash dos.sh", "dos.sh has Windows line endings"),
+            ("./fold.py", "./fold.py is not executable. Run chmod +x ./fold.py, or use python3 ./fold.py."),
             ("python3 eval.ipynb", "eval.ipynb is a notebook"),
-            ("sh -c 'ls $DATA'", "The command reads DATA, which you have set and the job has not: --export DATA"),
-            ("python3 lr.py", "lr.py reads DATA, which you have set and the job has not: --export DATA"),
-            ("sh -c 'python3 lr.py $ARES_TASK_INDEX'", "lr.py reads DATA, which you have set"),
-            ("sh -c 'SEED=1 python3 lr.py'", "lr.py reads DATA, which you have set"),
-            ("conda activate t", "activate the environment here, and the job gets it"),
-            ("sh -c 'nohup python3 train.py &'", "The command leaves its last work in the background"),
-            ("./job.sh", "./job.sh has #SBATCH lines, which are not read behind --."),
-            ("./dos.sh", "The first line of ./dos.sh ends as on Windows"),
+            ("sh -c 'ls $DATA'", "The command reads DATA, which is not exported to the job. Add --export DATA"),
+            ("python3 lr.py", "lr.py reads DATA, which is not exported to the job. Add --export DATA"),
+            ("sh -c 'python3 lr.py $ARES_TASK_INDEX'", "lr.py reads DATA, which is not exported"),
+            ("sh -c 'SEED=1 python3 lr.py'", "lr.py reads DATA, which is not exported"),
+            ("conda activate t", "Activate the environment before you submit"),
+            ("sh -c 'nohup python3 train.py &'", "The command exits while a background command"),
+            ("./job.sh", "The #SBATCH lines in ./job.sh are ignored after --."),
+            ("./dos.sh", "./dos.sh has Windows line endings"),
             ("./jb.sh", "there is no ./jb.sh in /"),
             ("python3 trian.py", "There is no trian.py in this directory."),
-            ("bash", "A job gets no terminal"),
-            ("python3 -", "A job gets no terminal"),
+            ("bash", "has no terminal or input"),
+            ("python3 -", "has no terminal or input"),
             ("cd src", "-D src before --"),
-            ("source venv/bin/activate", "source works in a shell alone: write bash -c 'source ..."),
-            ("module load cuda", "write bash -lc 'module ..."),
+            ("source venv/bin/activate", "source only works in a shell. Use bash -c 'source ..."),
+            ("module load cuda", "Use bash -lc 'module ..."),
             (
                 "python3 fold.py",
-                "fold.py reads variables of Slurm, which only --compat slurm gives to a job: SLURM_ARRAY_TASK_ID is",
+                "fold.py reads Slurm variables that are not set. Add --compat slurm, or replace them: SLURM_ARRAY_TASK_ID is",
             ),
-            ("sh -c 'echo $SLURM_JOB_ID'", "The command reads variables of Slurm"),
-            ("python3 train.py '$SLURM_ARRAY_TASK_ID'", "write sh -c 'python3 train.py $ARES_TASK_INDEX'"),
-            ("X=1 python3 train.py", "--env 'X=1' before -- sets X"),
-            ("-- python3 train.py", "-- is written twice"),
+            ("sh -c 'echo $SLURM_JOB_ID'", "The command reads Slurm variables"),
+            ("python3 train.py '$SLURM_ARRAY_TASK_ID'", "use sh -c 'python3 train.py $ARES_TASK_INDEX'"),
+            ("X=1 python3 train.py", "To set X, put --env 'X=1' before --"),
+            ("-- python3 train.py", "-- appears twice"),
             ("sh -c 'srun true'", "The job calls srun"),
         ] {
             assert!(told(line).contains(wanted), "{line}: {}", told(line));
@@ -403,19 +416,20 @@ mod tests {
         let attached = Some(v1::Attached { script: "true\n".into(), ..Default::default() });
         let sent = v1::Body { attached, ..body("job.sh '$SLURM_PROCID'") };
         let of_sent = super::lint_command(&sent, &place).unwrap_or_default().join(" ");
-        assert!(of_sent.ends_with("$SLURM_PROCID stays as it is: write it into the script."), "{of_sent}");
+        assert!(
+            of_sent.ends_with("$SLURM_PROCID will not be expanded in an argument: use it inside the script."),
+            "{of_sent}"
+        );
         let warning = Some(v1::Warning { signal: 10, before_ms: 6_000 });
         let late = v1::Body { warning, ..body("sh -c 'trap save USR1; python3 train.py'") };
         let of_late = super::lint_command(&late, &place).unwrap_or_default().join(" ");
-        assert!(of_late.starts_with("The command has a trap for USR1, which"), "{of_late}");
+        assert!(of_late.starts_with("The command traps USR1, but"), "{of_late}");
         let away = local_program_hint(&body("mytool"), place.path).unwrap_or_default();
-        assert!(
-            away.ends_with(
-                "/tools/mytool here. If the machines don't find it, write that whole path, or --export PATH."
-            )
-        );
+        assert!(away.ends_with(
+            "/tools/mytool here. If the nodes cannot find it, use that absolute path or add --export PATH."
+        ));
         for (line, wanted) in [
-            ("submit --env A=1,B=2", "B is part of A's value: -e A=... -e B=... sets each."),
+            ("submit --env A=1,B=2", "B is part of A's value. To set separate variables, use -e A=... -e B=..."),
             ("submit --env=A=1,B=,C=3", "B, C are part of A's value"),
             ("submit -e A=1,2 -e B=x=1,y=2 -l A=1,B=2", ""),
         ] {

@@ -22,15 +22,15 @@ pub fn with_dashes(first: &str, args: &[OsString]) -> String {
 
 /// The answer to a word between the options and `--`, such as `ares run LR=1 -- ...`.
 pub fn stray(word: &str, args: &[OsString]) -> Failure {
-    let failure = Failure::usage(format!("{word:?} stands before --, where only options go"));
+    let failure = Failure::usage(format!("unexpected {word:?} before --, where only options are allowed"));
     let words = typed(args);
     match words.iter().position(|typed| typed == word).filter(|_| is_variable(word)) {
         Some(at) => {
             let (options, behind) = with_variables(&words, at);
             let line = quoted(options.iter().chain(behind));
-            failure.advise(format!("-e sets a variable of the job: ares {line}"))
+            failure.advise(format!("use -e to set a variable: ares {line}"))
         }
-        None => failure.advise("a value with spaces needs quotes, and --name (-J) names the job"),
+        None => failure.advise("quote values that contain spaces, and use --name (-J) to name the job"),
     }
 }
 
@@ -111,6 +111,6 @@ mod tests {
         let told = stray("LR=1", &args("ares run LR=1 --gpus 1 -- python3 x")).advice;
         let line = told.split_once(": ").map_or("", |(_, line)| line);
         assert_eq!(shlex::split(line), shlex::split("ares run -e LR=1 --gpus 1 -- python3 x"), "{told}");
-        assert!(stray("job", &args("ares run --name my job -- x")).advice.starts_with("a value with spaces"));
+        assert!(stray("job", &args("ares run --name my job -- x")).advice.starts_with("quote values"));
     }
 }

@@ -9,7 +9,8 @@ use crate::submit::command_line::Line;
 use crate::submit::directives::{Directive, goes_before, has_some, parse_directives};
 
 /// `options`: the command line up to the job's command. If it says all that the lines ask for, there is nothing to tell.
-pub fn directives_hint(script: &str, path: &Path, options: &[String]) -> Option<String> {
+pub fn directives_hint(command: &[String], path: &Path, options: &[String]) -> Option<String> {
+    let script = command.first()?;
     // The lines stand before the first command, so the beginning of the file is enough.
     let source = Source { name: script.to_owned(), text: beginning(path, 8_192)? };
     let mark = has_some(&source.text)?;
@@ -20,9 +21,8 @@ pub fn directives_hint(script: &str, path: &Path, options: &[String]) -> Option<
     if parse_directives(&source, &names, &[]).is_ok_and(|found| found.wishes.iter().all(is_said)) {
         return None;
     }
-    let verb = line.as_ref().map_or("submit", |line| options[line.verb].as_str());
-    let shown = quoted([script]);
-    Some(format!("{script} has {mark} lines, which are not read behind --. Without it they are: ares {verb} {shown}"))
+    let prefix = line.as_ref().map_or_else(|| "submit".to_owned(), |line| quoted(&options[1..line.next]));
+    Some(format!("The {mark} lines in {script} are ignored after --. To use them: ares {prefix} {}", quoted(command)))
 }
 
 /// The beginning of a regular file. A pipe is not opened, since that would wait for its writer.
@@ -43,12 +43,12 @@ mod tests {
         let path = dir.path().join("job.sh");
         let told = |lines: &str, typed: &str| {
             std::fs::write(&path, format!("#!/bin/sh\n{lines}\ntrue\n")).unwrap();
-            directives_hint("./job.sh", &path, &shlex::split(typed).unwrap()).unwrap_or_default()
+            directives_hint(&["./job.sh".to_owned()], &path, &shlex::split(typed).unwrap()).unwrap_or_default()
         };
-        let hint = "./job.sh has #SBATCH lines, which are not read behind --. Without it they are: ares run ./job.sh";
+        let hint = "The #SBATCH lines in ./job.sh are ignored after --. To use them: ares run --gpus 2 ./job.sh";
         assert_eq!(told("#SBATCH --gres=gpu:2 -t 10", "ares run --gpus 2"), hint);
         assert!(told("#SBATCH --partition=x", "ares submit").ends_with("ares submit ./job.sh"));
-        assert!(told("#ARES --gpus 2", "").contains("has #ARES lines"));
+        assert!(told("#ARES --gpus 2", "").contains("The #ARES lines"));
         for (lines, typed) in [
             ("#SBATCH --gres=gpu:2 -t 10", "ares run -t 5m --gpus 1"),
             ("#SBATCH --requeue", "ares submit"),

@@ -23,10 +23,10 @@ pub fn missing_variables_hint(
             && !RANK_VARIABLES.contains(name)
     };
     let lacking: Vec<&str> = read.into_iter().filter(is_lacking).collect();
-    let them = if lacking.len() == 1 { "it" } else { "them" };
+    let is = if lacking.len() == 1 { "is" } else { "are" };
     (!lacking.is_empty()).then(|| {
         format!(
-            "{name} reads {}, which you have set and the job has not: --export {} passes {them} on.",
+            "{name} reads {}, which {is} not exported to the job. Add --export {}.",
             lacking.join(", "),
             lacking.join(",")
         )
@@ -37,11 +37,8 @@ pub fn missing_variables_hint(
 pub fn modules(programs: &[String], own: &BTreeSet<String>, env: &HashMap<String, String>) -> Option<String> {
     const NAME: &str = "PYTHONPATH";
     let is_python = programs.iter().any(|program| program.starts_with("python") || program.ends_with(".py"));
-    (is_python && own.contains(NAME) && !env.contains_key(NAME)).then(|| {
-        format!(
-            "Python looks for modules in {NAME}, which you have set and the job has not: --export {NAME} passes it on."
-        )
-    })
+    (is_python && own.contains(NAME) && !env.contains_key(NAME))
+        .then(|| format!("Your {NAME} is not exported to the job. Add --export {NAME}."))
 }
 
 /// The variables that a program may lack which this shell's script starts: all that the script can't have set.
@@ -121,16 +118,16 @@ mod tests {
         let own = ["DATA", "SCRATCH", "RANK", "SEED"].map(str::to_owned).into();
         let env = [("SEED".to_owned(), "1".to_owned())].into();
         for (text, is_of_a_shell, wanted) in [
-            ("cp $DATA/x \"${SCRATCH}\" # $X", true, "--export DATA,SCRATCH passes them on."),
-            ("python3 a.py --data=$DATA --seed $SEED $RANK $OTHER $1", true, "--export DATA passes it on."),
-            ("os.environ['DATA'], os.getenv(\"SCRATCH\")", false, "--export DATA,SCRATCH passes them on."),
+            ("cp $DATA/x \"${SCRATCH}\" # $X", true, "--export DATA,SCRATCH."),
+            ("python3 a.py --data=$DATA --seed $SEED $RANK $OTHER $1", true, "--export DATA."),
+            ("os.environ['DATA'], os.getenv(\"SCRATCH\")", false, "--export DATA,SCRATCH."),
             ("DATA=/x\nfor SCRATCH in a b; do ls $DATA $SCRATCH; done", true, ""),
             ("ls \\$SCRATCH $DATAS # $DATA", true, ""),
-            ("DATA=${DATA:-/data}\nls $DATA", true, "--export DATA passes it on."),
+            ("DATA=${DATA:-/data}\nls $DATA", true, "--export DATA."),
             ("DATA=/x\nls ${DATA:-/data}", true, ""),
-            ("source venv/bin/activate\nls $DATA .", true, "--export DATA passes it on."),
-            ("ls $DATA\nset -a; . ./job.env\nls $SCRATCH", true, "--export DATA passes it on."),
-            ("os.environ['DATA'] = '1'; os.environ.get('SCRATCH', 'x')", false, "--export SCRATCH passes it on."),
+            ("source venv/bin/activate\nls $DATA .", true, "--export DATA."),
+            ("ls $DATA\nset -a; . ./job.env\nls $SCRATCH", true, "--export DATA."),
+            ("os.environ['DATA'] = '1'; os.environ.get('SCRATCH', 'x')", false, "--export SCRATCH."),
             ("os.environ['DATA'] = '1'; os.environ['SEED']", false, ""),
         ] {
             let told = missing_variables_hint("job.sh", text, is_of_a_shell, &own, &env).unwrap_or_default();
@@ -154,7 +151,7 @@ mod tests {
             modules(&[program.to_owned()], &own, &env).unwrap_or_default()
         };
         for program in ["python3", "train.py"] {
-            assert!(told(program, &[]).ends_with("--export PYTHONPATH passes it on."), "{program}");
+            assert!(told(program, &[]).ends_with("--export PYTHONPATH."), "{program}");
         }
         assert_eq!((told("bash", &[]).as_str(), told("python3", &["PYTHONPATH"]).as_str()), ("", ""));
     }

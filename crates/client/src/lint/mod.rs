@@ -27,10 +27,12 @@ const OF_THE_SESSION: [&str; 7] =
 /// Warnings about the command before it is submitted; an error if it fails on every machine.
 pub fn check_command(spec: &v1::JobSpec) -> Result<Vec<String>, Failure> {
     spec.body.iter().filter(|_| spec.array.is_some()).try_for_each(slurm_usage::check_index)?;
-    let Some(body) = of_machines(spec) else { return Ok(spec.body.as_ref().map(in_an_image).unwrap_or_default()) };
     let mut options: Vec<String> = std::env::args().take_while(|word| word != "--").collect();
     // What stands behind a script is its own.
     options.truncate(Line::read(&options).map_or(options.len(), |line| line.next));
+    let Some(body) = of_machines(spec) else {
+        return Ok(spec.body.as_ref().map(|body| in_an_image(body, &options)).unwrap_or_default());
+    };
     let path = std::env::var_os("PATH").unwrap_or_default();
     let Some(here) = begins_in(body) else { return Ok(Vec::new()) };
     // Slurm's variables have hints of their own.
@@ -59,7 +61,7 @@ fn of_machines(spec: &v1::JobSpec) -> Option<&v1::Body> {
 }
 
 /// What is told of a command whatever files are around it.
-fn in_an_image(body: &v1::Body) -> Vec<String> {
+fn in_an_image(body: &v1::Body, options: &[String]) -> Vec<String> {
     let file = body.argv.first().map(String::as_str).zip(command::attached_script(body));
     let of_items = sweep_items::sweep_hint(body, file, &|_| None);
     match file {
@@ -71,7 +73,7 @@ fn in_an_image(body: &v1::Body) -> Vec<String> {
             told.extend(unexpanded_variables::beside_script(&body.argv));
             told
         }
-        None => command::idle_shell_hint(body).into_iter().chain(of_items).collect(),
+        None => command::idle_shell_hint(body, options).into_iter().chain(of_items).collect(),
     }
 }
 
@@ -99,8 +101,6 @@ fn begins_in(body: &v1::Body) -> Option<PathBuf> {
 
 /// For a job that starts later: a note that its script is read only then.
 pub fn deferred_script_hint(body: &v1::Body) -> Option<String> {
-    let script = command::script(body, &begins_in(body)?)?;
-    Some(format!(
-        "{script} is read when the job starts: what is changed in it until then holds. To keep this version, submit a copy of it."
-    ))
+    let script = command::script(body, &begins_in(body)?).filter(|_| command::attached_script(body).is_none())?;
+    Some(format!("Edits to {script} before the job starts will be used."))
 }

@@ -26,18 +26,17 @@ pub fn unexecutable(program: &str, here: &Path) -> Option<String> {
     let line = first_line(&path)?;
     if has_crlf(&line) {
         return Some(format!(
-            "The first line of {program} ends as on Windows, and its interpreter is not found so: sed -i 's/\\r$//' {word} mends it."
+            "{program} has Windows line endings, so its interpreter will not be found. Run sed -i 's/\\r$//' {word} to fix it."
         ));
     }
     if line.starts_with(BYTE_ORDER_MARK) {
         return Some(format!(
-            "{program} begins with a byte order mark, as on Windows, and its interpreter is not found so: sed -i '1s/^\\xEF\\xBB\\xBF//' {word} \
-             mends it."
+            "{program} starts with a byte order mark, so its interpreter will not be found. Run sed -i '1s/^\\xEF\\xBB\\xBF//' {word} \
+             to fix it."
         ));
     }
-    let by_interpreter = command_of(program, here).map(|line| format!(", or write {line}")).unwrap_or_default();
-    (!is_executable(&path))
-        .then(|| format!("There is no right to execute {program}: chmod +x {word} gives it{by_interpreter}."))
+    let by_interpreter = command_of(program, here).map(|line| format!(", or use {line}")).unwrap_or_default();
+    (!is_executable(&path)).then(|| format!("{program} is not executable. Run chmod +x {word}{by_interpreter}."))
 }
 
 pub fn is_executable(path: &Path) -> bool {
@@ -79,27 +78,25 @@ pub fn of_shell(name: &str, text: &str, argv: &[String], env: &HashMap<String, S
     // The kernel stumbles over the first line of a program before a shell does.
     if text.contains("\r\n") && argv.first().is_none_or(|program| program != name) {
         told.push(format!(
-            "The lines of {name} end as on Windows, and a shell takes that for a part of their last words: sed -i 's/\\r$//' {} mends it.",
+            "{name} has Windows line endings, which the shell misreads. Run sed -i 's/\\r$//' {} to fix it.",
             quoted([name])
         ));
     }
     if shell_script::ends_before_its_work(text) {
         told.push(format!(
-            "{name} leaves its last work in the background (&) and ends. The job ends with it, and kills that work: leave the & out, or write \
-             wait as the last line."
+            "{name} exits while a background command (&) is running, which ends the job and kills that command. Remove the &, or add wait as the last line."
         ));
     }
     let is_set_up = SET_UP.iter().any(|word| text.contains(word)) || reads_profile(name, text, argv);
     let calls = shell_script::programs(text);
     if !is_set_up && !env.contains_key(MODULE) && calls.iter().any(|call| call == "module") {
         told.push(format!(
-            "{name} calls module, which a login shell alone knows: bash -l SCRIPT starts one, as does #!/bin/bash -l in its first line, and bash -lc one for a command in quotes."
+            "{name} calls module, which needs a login shell. Use #!/bin/bash -l, bash -l SCRIPT or bash -lc 'COMMAND'."
         ));
     }
     if !is_set_up && calls.iter().any(|call| call == "conda") && text.contains("conda activate") {
         told.push(format!(
-            "{name} calls conda activate, which fails in a shell that conda has not set up. Leave it out, and activate the environment before \
-             you submit: the job gets it."
+            "{name} calls conda activate, which fails because conda is not initialized in the job's shell. Remove it, and activate the environment before you submit."
         ));
     }
     told
@@ -110,8 +107,7 @@ pub fn late_trap(name: &str, text: &str, warning: Option<v1::Warning>) -> Option
     let signal = signal_name(warning?.signal)?;
     shell_script::traps_late(text, signal).then(|| {
         format!(
-            "{name} has a trap for {signal}, which its shell runs only once the program in the foreground has ended. For one that runs at once, \
-             write COMMAND & wait $! || wait $!"
+            "{name} traps {signal}, but the shell delays the trap until the foreground command exits. To run it at once, use COMMAND & wait $! || wait $!"
         )
     })
 }
@@ -139,7 +135,7 @@ mod tests {
         assert_eq!(command_of("missing.sh", here), None);
         assert_eq!(unexecutable("./a.sh", here), None);
         let told = unexecutable("./b.sh", here).unwrap();
-        assert!(told.ends_with("chmod +x ./b.sh gives it, or write sh ./b.sh."), "{told}");
+        assert!(told.ends_with("chmod +x ./b.sh, or use sh ./b.sh."), "{told}");
         std::fs::write(here.join("h.sh"), "\u{feff}#!/bin/sh\n").unwrap();
         assert!(unexecutable("./h.sh", here).is_some_and(|told| told.contains("byte order mark")));
     }
@@ -148,8 +144,8 @@ mod tests {
     fn what_a_shell_of_a_job_lacks_is_told() {
         let argv = |line: &str| shlex::split(line).unwrap();
         for (line, text, wanted) in [
-            ("bash job.sh", "cd data\r\npython3 x.py\r\n", "sed -i 's/\\r$//' job.sh mends it"),
-            ("./job.sh", "nohup python3 x.py &\n", "write wait as the last line"),
+            ("bash job.sh", "cd data\r\npython3 x.py\r\n", "sed -i 's/\\r$//' job.sh to fix it"),
+            ("./job.sh", "nohup python3 x.py &\n", "add wait as the last line"),
             ("./job.sh", "#!/bin/bash\nmodule load cuda\n", "bash -l SCRIPT"),
             ("./job.sh", "#!/bin/bash\nconda activate t\npython3 x.py\n", "activate the environment before you submit"),
         ] {
@@ -167,7 +163,7 @@ mod tests {
         }
         let trap = "trap save USR1\npython3 x.py\n";
         let told = |signal: u32| late_trap("job.sh", trap, Some(v1::Warning { signal, before_ms: 6_000 }));
-        assert!(told(10).is_some_and(|told| told.ends_with("write COMMAND & wait $! || wait $!")));
+        assert!(told(10).is_some_and(|told| told.ends_with("use COMMAND & wait $! || wait $!")));
         assert_eq!((told(12), late_trap("job.sh", trap, None)), (None, None));
         let exported = [(MODULE.to_owned(), "() { :; }".to_owned())].into();
         assert!(of_shell("job.sh", "module load cuda\n", &argv("bash job.sh"), &exported).is_empty());

@@ -31,25 +31,22 @@ const VARIABLES: [(&str, &str); 16] = [
 ];
 /// Slurm's variables without a counterpart among variables, and what to use instead.
 const OTHERWISE: [(&str, &str); 5] = [
-    ("SLURM_SUBMIT_DIR", "the directory in which -D . starts the job"),
-    ("SLURM_RESTART_COUNT", "ARES_ATTEMPT less 1"),
-    ("SLURM_CPUS_PER_TASK", "the number that --cores names"),
-    ("SLURM_JOB_NODELIST", "not needed: MASTER_ADDR is the first machine"),
-    ("SLURM_NODELIST", "not needed: MASTER_ADDR is the first machine"),
+    ("SLURM_SUBMIT_DIR", "the working directory with --chdir"),
+    ("SLURM_RESTART_COUNT", "ARES_ATTEMPT minus 1"),
+    ("SLURM_CPUS_PER_TASK", "the value of --cores"),
+    ("SLURM_JOB_NODELIST", "not needed (MASTER_ADDR is the first node)"),
+    ("SLURM_NODELIST", "not needed (MASTER_ADDR is the first node)"),
 ];
 /// Slurm's programs, and what to do instead.
 const PROGRAMS: [(&str, &str); 8] = [
-    (
-        "srun",
-        "leave it out, since Ares starts each process itself; --ranks-per-node N starts several on a machine. Or submit it with sbatch, which ares slurm-links makes",
-    ),
-    ("sbatch", "write ares submit -- COMMAND"),
-    ("salloc", "write ares run -- COMMAND"),
-    ("scontrol", "ares show JOB tells about a job, and MASTER_ADDR is the address of its first machine"),
-    ("squeue", "write ares queue"),
-    ("scancel", "write ares cancel JOB"),
-    ("sacct", "write ares history"),
-    ("sinfo", "write ares nodes"),
+    ("srun", "remove it and use --ranks-per-node N, or submit the job with sbatch (see ares slurm-links)"),
+    ("sbatch", "use ares submit -- COMMAND"),
+    ("salloc", "use ares run -- COMMAND"),
+    ("scontrol", "use ares show JOB, or MASTER_ADDR for the address of the first node"),
+    ("squeue", "use ares queue"),
+    ("scancel", "use ares cancel JOB"),
+    ("sacct", "use ares history"),
+    ("sinfo", "use ares nodes"),
 ];
 
 /// The hints about a job's command; `file`: the name and text of its script, if that is a file here.
@@ -77,11 +74,11 @@ pub fn slurm_hints_with_links(
     let programs = PROGRAMS.iter().filter(|(theirs, _)| called.iter().any(|program| program == theirs));
     let programs = programs.filter_map(|(theirs, instead)| {
         let Some(dir) = link_dir(theirs) else {
-            return Some(format!("The job calls {theirs}, which is Slurm's: {instead}."));
+            return Some(format!("The job calls {theirs}, a Slurm command: {instead}."));
         };
         let has_it = body.env.get("PATH").is_some_and(|path| std::env::split_paths(path).any(|known| known == dir));
         (!has_it).then(|| {
-            format!("The job calls {theirs}, and gets the machine's PATH, not yours with {}: add --export PATH, or submit it with sbatch.", dir.display())
+            format!("The job calls {theirs}, but its PATH will not include {}: add --export PATH, or submit it with sbatch.", dir.display())
         })
     });
     of_file.into_iter().chain(of_command).chain(programs).collect()
@@ -98,7 +95,7 @@ pub fn check_index(body: &v1::Body) -> Result<(), Failure> {
     }
     let name = body.argv.first().map_or("the script", String::as_str);
     Err(Failure::usage(format!("{name} reads {INDEX}, which would be empty in each task: nothing was submitted"))
-        .advise("--compat slurm sets it, as sbatch does; or write ARES_TASK_INDEX in its place"))
+        .advise("add --compat slurm, or use ARES_TASK_INDEX instead"))
 }
 
 /// The variable of Ares that has the value of this one of Slurm.
@@ -148,10 +145,13 @@ fn variables(script: &str, text: &str, body: &v1::Body, told: &HashSet<&str>) ->
     }
     if !without.is_empty() {
         let (names, have) = (without.join(", "), if without.len() == 1 { "has" } else { "have" });
-        replaced.push(format!("{names} {have} no counterpart"));
+        replaced.push(format!("{names} {have} no equivalent"));
     }
     (!replaced.is_empty()).then(|| {
-        format!("{script} reads variables of Slurm, which only --compat slurm gives to a job: {}.", replaced.join(", "))
+        format!(
+            "{script} reads Slurm variables that are not set. Add --compat slurm, or replace them: {}.",
+            replaced.join(", ")
+        )
     })
 }
 
@@ -188,12 +188,12 @@ mod tests {
     #[test]
     fn variables_that_a_job_lacks_are_told() {
         for (script, wanted) in [
-            ("train --fold $SLURM_ARRAY_TASK_ID", "gives to a job: SLURM_ARRAY_TASK_ID is ARES_TASK_INDEX."),
+            ("train --fold $SLURM_ARRAY_TASK_ID", "replace them: SLURM_ARRAY_TASK_ID is ARES_TASK_INDEX."),
             ("os.environ['SLURM_PROCID'], 'SLURM_NNODES'", "SLURM_NNODES is ARES_NODES, SLURM_PROCID is RANK."),
             ("${SLURM_ARRAY_TASK_ID:-$ARES_TASK_INDEX} $SLURM_JOB_ID", ""),
             ("# $SLURM_PROCID\nls # in $SLURM_SUBMIT_DIR", ""),
-            ("cd $SLURM_SUBMIT_DIR", "SLURM_SUBMIT_DIR is the directory in which -D . starts the job."),
-            ("cp a \"$SLURM_TMPDIR\"; $SLURM_X", "to a job: SLURM_TMPDIR, SLURM_X have no counterpart."),
+            ("cd $SLURM_SUBMIT_DIR", "SLURM_SUBMIT_DIR is the working directory with --chdir."),
+            ("cp a \"$SLURM_TMPDIR\"; $SLURM_X", "replace them: SLURM_TMPDIR, SLURM_X have no equivalent."),
             ("SLURM_TMPDIR=/tmp; cp a $SLURM_TMPDIR ${SLURM_X:-1}\nunset SLURM_Y", ""),
             ("env | grep SLURM_", ""),
         ] {
@@ -202,7 +202,7 @@ mod tests {
         }
         let command = "python3 x.py --seed '$SLURM_ARRAY_TASK_ID' --out '$SLURM_TMPDIR'";
         let told = hints(command, Some(("x.py", "os.environ['SLURM_PROCID']")));
-        let of_command = "which only --compat slurm gives to a job: SLURM_TMPDIR has no counterpart.";
+        let of_command = "replace them: SLURM_TMPDIR has no equivalent.";
         assert!(told.starts_with("x.py reads") && told.ends_with(of_command) && !told.contains("TASK_ID"), "{told}");
         let attached = Some(v1::Attached { slurm: true, ..Default::default() });
         let body = v1::Body { argv: vec!["srun".into()], attached, ..Default::default() };
@@ -216,17 +216,17 @@ mod tests {
             let body = v1::Body { argv: vec!["srun".into()], env, ..Default::default() };
             slurm_hints_with_links(&body, None, &|_| Some("/h/slurm".into())).join(" ")
         };
-        assert!(told("/bin").contains("not yours with /h/slurm: add --export PATH"));
+        assert!(told("/bin").contains("will not include /h/slurm: add --export PATH"));
         assert_eq!(told("/h/slurm:/bin"), "");
     }
 
     #[test]
     fn programs_of_slurm_are_told_with_what_replaces_them() {
         for (line, file, wanted) in [
-            ("srun python3 x.py", Some(("x.py", "")), "The job calls srun, which is Slurm's: leave it out"),
-            ("sh -c 'cd x && scancel 5'", None, "scancel, which is Slurm's: write ares cancel JOB."),
-            ("./job.sh", Some(("./job.sh", "#!/bin/bash -l\nsqueue --me")), "write ares queue."),
-            ("bash job", Some(("job", "sbatch next.sh")), "write ares submit -- COMMAND."),
+            ("srun python3 x.py", Some(("x.py", "")), "The job calls srun, a Slurm command: remove it"),
+            ("sh -c 'cd x && scancel 5'", None, "scancel, a Slurm command: use ares cancel JOB."),
+            ("./job.sh", Some(("./job.sh", "#!/bin/bash -l\nsqueue --me")), "use ares queue."),
+            ("bash job", Some(("job", "sbatch next.sh")), "use ares submit -- COMMAND."),
             ("sh -c 'echo srun # sbatch'", None, ""),
             ("./job.sh", Some(("./job.sh", "#!/bin/sh\n# srun python3 x.py\npython3 x.py")), ""),
             ("python3 x.py", Some(("x.py", "srun = 1")), ""),

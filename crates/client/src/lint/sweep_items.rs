@@ -18,11 +18,9 @@ pub fn sweep_hint(
     text_of: &dyn Fn(&str) -> Option<String>,
 ) -> Option<String> {
     let attached = body.attached.as_ref().filter(|_| has_some(body))?;
-    let words = if attached.json_items { "the words of its element" } else { "the words of its line" };
+    let words = if attached.json_items { "its JSON item" } else { "its line" };
     if plain(&body.argv).any(|word| word.contains("{}") && !word.contains([' ', '\n', '('])) {
-        return Some(format!(
-            "{{}} stays as it is in each task: leave it out, a task gets {words} behind its command."
-        ));
+        return Some(format!("{{}} is not a placeholder. Remove it: each task gets {words} as extra arguments."));
     }
     let typed = shell_script::scripts(&body.argv).next();
     let (name, text) = match typed {
@@ -37,17 +35,16 @@ pub fn sweep_hint(
     }
     if expands(&text, "@*#123456789") || loops(&text) {
         return lacks_name.then(|| {
-            format!("The first of {words} becomes the shell's $0 in each task, and is lost: write one more word, such as sh, behind the quotes.")
+            format!("Each task loses its first argument, which becomes the shell's $0. Add a dummy argument, such as sh, after the quoted script.")
         });
     }
     let knows = |text: &str| ["ARES_TASK_", "ARRAY_TASK_ID"].iter().any(|name| text.contains(name));
     if knows(&text) || shell_script::needed(&text).iter().filter_map(|word| text_of(word)).any(|text| knows(&text)) {
         return None;
     }
-    let end = if lacks_name { ", and one more word, such as sh, behind the quotes" } else { "" };
+    let end = if lacks_name { ", and add a dummy argument, such as sh, after the quoted script" } else { "" };
     Some(format!(
-        "{name} reads neither \"$@\" nor ARES_TASK_ITEM, so a task does not use {words}, and all may do the same work: write \"$@\" \
-         behind the program that takes them{end}."
+        "{name} reads neither \"$@\" nor ARES_TASK_ITEM, so all tasks may do the same work. Pass \"$@\" to your program{end}."
     ))
 }
 
@@ -72,9 +69,9 @@ mod tests {
         let text_of = |name: &str| (name == "item.py").then(|| "os.environ['ARES_TASK_ITEM']".to_owned());
         for (line, script, wanted) in [
             ("bash -c 'source env && python train.py'", "", "The command reads neither \"$@\" nor ARES_TASK_ITEM"),
-            ("sh -c 'python3 train.py \"$@\"'", "", "The first of the words of its line becomes the shell's $0"),
+            ("sh -c 'python3 train.py \"$@\"'", "", "Each task loses its first argument"),
             ("job.sh", "#!/bin/sh\n# $1 is the rate\ncd $(dirname $0)\npython3 train.py", "job.sh reads neither"),
-            ("python3 train.py {}", "", "{} stays as it is in each task: leave it out"),
+            ("python3 train.py {}", "", "{} is not a placeholder. Remove it"),
             ("sh -c 'python3 train.py \"$@\"' sh", "", ""),
             ("sh -c 'python3 train.py $0 $1'", "", ""),
             ("sh -c 'python3 train.py $ARES_TASK_ITEM'", "", ""),

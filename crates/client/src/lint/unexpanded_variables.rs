@@ -23,34 +23,32 @@ pub fn unexpanded_variables_hint(argv: &[String], is_array: bool) -> Option<Stri
     // A word with spaces or brackets is a program's text, not a placeholder.
     if plain(argv).any(|word| word.contains("{}") && !word.contains([' ', '\n', '('])) {
         let words: Vec<String> = argv.iter().map(|word| word.replace("{}", INDEX)).collect();
-        return Some(format!("{{}} stays as it is in each task; for the task's index {}", line(&words)));
+        return Some(format!("{{}} is not a placeholder. For the task index, {}", line(&words)));
     }
     // The user's own shell has expanded a variable that is not set there.
     let is_empty = |word: &str| word.is_empty() || word.starts_with('-') && word.ends_with('=');
     plain(argv).any(is_empty).then(|| {
         let filled = |word: &String| if is_empty(word) { format!("{word}{INDEX}") } else { word.clone() };
         let words: Vec<String> = argv.iter().map(filled).collect();
-        format!("The command has an empty value in each task; for the task's index {}", line(&words))
+        format!("The command has an empty argument. For the task index, {}", line(&words))
     })
 }
 
 /// The hint about the words behind a script.
 pub fn beside_script(argv: &[String]) -> Option<String> {
-    stays(argv).map(|what| format!("{what}: write it into the script."))
+    stays(argv).map(|what| format!("{what}: use it inside the script."))
 }
 
 fn stays(argv: &[String]) -> Option<String> {
     let name = plain(argv).find_map(variable)?;
-    Some(format!("No shell reads this command, so ${name} stays as it is"))
+    Some(format!("${name} will not be expanded in an argument"))
 }
 
 /// The hint about the same in the options before the command, such as `--env 'SEED=$ARES_TASK_INDEX'`.
 pub fn in_options(options: &[String]) -> Option<String> {
     let name = options.iter().find_map(|word| variable(word))?;
     let known = ares_variable(name).unwrap_or(name);
-    Some(format!(
-        "No shell reads the options, so ${name} stays as it is there. In the job's command sh -c '... ${known}' has its value."
-    ))
+    Some(format!("${name} will not be expanded in an option. Use it in the command instead: sh -c '... ${known}'"))
 }
 
 /// The hint about an array whose program, with this name and text, does not read its task's index, and whose command
@@ -62,7 +60,7 @@ pub fn unused_index_hint(argv: &[String], name: &str, text: &str) -> Option<Stri
     }
     let words = [argv, &[INDEX.to_owned()]].concat();
     Some(format!(
-        "{name} does not read ARES_TASK_INDEX, and may do the same work in each task; to pass the index on {}",
+        "{name} does not read ARES_TASK_INDEX, so all tasks may do the same work. To pass the index, {}",
         line(&words)
     ))
 }
@@ -70,7 +68,7 @@ pub fn unused_index_hint(argv: &[String], name: &str, text: &str) -> Option<Stri
 /// The command whose shell expands the job's variables.
 fn line(words: &[String]) -> String {
     let script: Vec<String> = words.iter().map(|word| live(&translated(word))).collect();
-    format!("write sh -c {}", quoted([&script.join(" ")]))
+    format!("use sh -c {}", quoted([&script.join(" ")]))
 }
 
 /// The first variable of a job that a word names, by its own name or by Slurm's.
@@ -118,25 +116,22 @@ mod tests {
         for (line, wanted) in [
             (
                 "python3 train.py --seed '$ARES_TASK_INDEX'",
-                "No shell reads this command, so $ARES_TASK_INDEX stays as it is: \
-                 write sh -c 'python3 train.py --seed $ARES_TASK_INDEX'",
+                "$ARES_TASK_INDEX will not be expanded in an argument: \
+                 use sh -c 'python3 train.py --seed $ARES_TASK_INDEX'",
             ),
-            ("x '--out=a b/${RANK}.txt'", "write sh -c 'x \"--out=a b/${RANK}.txt\"'"),
-            ("sh -c 'echo $1' x '$RANK'", "so $RANK stays as it is: write it into the script."),
+            ("x '--out=a b/${RANK}.txt'", "use sh -c 'x \"--out=a b/${RANK}.txt\"'"),
+            ("sh -c 'echo $1' x '$RANK'", "$RANK will not be expanded in an argument: use it inside the script."),
             (
                 "x --seed '$SLURM_ARRAY_TASK_ID' 'a b/${SLURM_PROCID}.txt'",
-                "so $SLURM_ARRAY_TASK_ID stays as it is: write sh -c 'x --seed $ARES_TASK_INDEX \"a b/${RANK}.txt\"'",
+                "$SLURM_ARRAY_TASK_ID will not be expanded in an argument: use sh -c 'x --seed $ARES_TASK_INDEX \"a b/${RANK}.txt\"'",
             ),
         ] {
             assert!(told(line, false).ends_with(wanted), "{line}: {}", told(line, false));
         }
         for (line, wanted) in [
-            (
-                "x --seed {}",
-                "{} stays as it is in each task; for the task's index write sh -c 'x --seed $ARES_TASK_INDEX'",
-            ),
-            ("x --seed=", "an empty value in each task; for the task's index write sh -c 'x --seed=$ARES_TASK_INDEX'"),
-            ("x --seed ''", "write sh -c 'x --seed $ARES_TASK_INDEX'"),
+            ("x --seed {}", "{} is not a placeholder. For the task index, use sh -c 'x --seed $ARES_TASK_INDEX'"),
+            ("x --seed=", "an empty argument. For the task index, use sh -c 'x --seed=$ARES_TASK_INDEX'"),
+            ("x --seed ''", "use sh -c 'x --seed $ARES_TASK_INDEX'"),
         ] {
             assert!(told(line, true).ends_with(wanted), "{line}: {}", told(line, true));
             assert_eq!(told(line, false), "", "{line}");
@@ -157,8 +152,11 @@ mod tests {
     fn a_variable_in_an_option_is_told_as_well() {
         let told = |line: &str| super::in_options(&shlex::split(line).unwrap_or_default()).unwrap_or_default();
         for (line, wanted) in [
-            ("ares submit --array 0-9 -e 'SEED=$ARES_TASK_INDEX'", "sh -c '... $ARES_TASK_INDEX' has its value."),
-            ("ares submit --name='fold-$SLURM_ARRAY_TASK_ID'", "so $SLURM_ARRAY_TASK_ID stays as it is there."),
+            ("ares submit --array 0-9 -e 'SEED=$ARES_TASK_INDEX'", "sh -c '... $ARES_TASK_INDEX'"),
+            (
+                "ares submit --name='fold-$SLURM_ARRAY_TASK_ID'",
+                "$SLURM_ARRAY_TASK_ID will not be expanded in an option.",
+            ),
         ] {
             assert!(told(line).contains(wanted), "{line}: {}", told(line));
         }
@@ -171,7 +169,7 @@ mod tests {
             super::unused_index_hint(&shlex::split(line).unwrap_or_default(), "x.py", text).unwrap_or_default()
         };
         let told = alike("python3 x.py --seed", "import sys");
-        assert!(told.ends_with("write sh -c 'python3 x.py --seed $ARES_TASK_INDEX'"), "{told}");
+        assert!(told.ends_with("use sh -c 'python3 x.py --seed $ARES_TASK_INDEX'"), "{told}");
         for (line, text) in [
             ("python3 x.py", "os.environ['ARES_TASK_INDEX']"),
             ("python3 x.py", "os.environ['SLURM_ARRAY_TASK_ID']"),

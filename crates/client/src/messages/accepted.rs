@@ -5,11 +5,20 @@ use proto::v1;
 use super::pending_reason::plain;
 use crate::output::humanize::spelled;
 
-/// How often a failed job is tried again.
-pub fn retried(spec: &v1::JobSpec) -> Option<String> {
-    let most = spec.retry.as_ref().map(|retry| retry.max).filter(|most| *most > 0)?;
-    let times = if most == 1 { "once".to_owned() } else { format!("up to {most} times") };
-    Some(format!("It is tried again {times} if it fails; --retries 0 turns that off."))
+/// Whether the job has to wait.
+pub fn is_blocked(why: &v1::Why) -> bool {
+    !why.code.is_empty() && why.parts.is_empty() && why.code != "SOON"
+}
+
+/// One line on a job that was just submitted, with the command to run next.
+pub fn status(job_id: u64, why: Option<&v1::Why>) -> String {
+    match why.filter(|why| is_blocked(why)) {
+        Some(why) => {
+            let reason = crate::output::visible(&super::why::reason(why));
+            format!("Pending: {}. For details: ares why {job_id}", reason.trim_end_matches('.'))
+        }
+        None => format!("Follow its output: ares logs -f {job_id}"),
+    }
 }
 
 /// The warning for a job that was accepted, and that no machine of the cluster can run. `stop`: what ends its wait.
@@ -40,13 +49,6 @@ pub fn unlimited(spec: &v1::JobSpec) -> Option<&'static str> {
         .then_some("--signal comes before the time limit, and this job has none: --time-limit gives it one.")
 }
 
-/// Whether a command starts its processes by a launcher such as torchrun.
-fn launches<'a>(mut words: impl Iterator<Item = &'a str>) -> bool {
-    const LAUNCHERS: [&str; 8] =
-        ["torchrun", "accelerate", "deepspeed", "mpirun", "mpiexec", "ray", "vllm", "horovodrun"];
-    words.any(|word| LAUNCHERS.iter().any(|name| word.rsplit(['/', '.']).any(|part| part == *name)))
-}
-
 /// The hint for a job of several processes on a machine, of which each would start several more.
 pub fn launched_twice(spec: &v1::JobSpec) -> Option<String> {
     const LAUNCHERS: [&str; 6] =
@@ -67,29 +69,6 @@ pub fn launched_twice(spec: &v1::JobSpec) -> Option<String> {
             "{launcher} starts processes itself, and --ranks-per-node starts it {ranks} times on each machine: leave one of the two out."
         )
     })
-}
-
-/// The hint for a process with several GPUs whose command is not known to start a process for each of them.
-pub fn many_gpus(spec: &v1::JobSpec) -> Option<String> {
-    let (shape, body) = (spec.shape.as_ref()?, spec.body.as_ref()?);
-    let gpus = shape.gpus_per_rank.max(shape.most_gpus_per_rank);
-    let script = body.attached.as_ref().map_or("", |attached| &attached.script);
-    let words = body.argv.iter().map(String::as_str).chain(script.split_whitespace());
-    if gpus < 2 || body.no_rank_variables || launches(words) {
-        return None;
-    }
-    // If the cluster chooses the machines, there is a process on each, with that machine's part of the GPUs.
-    let to = if shape.most_gpus_per_rank > 0 { "up to " } else { "" };
-    let gets = match shape.nodes {
-        0 => format!(
-            "One process gets {to}{gpus} GPUs; if they lie on several machines, each has a process with its part"
-        ),
-        _ => format!("One process gets {to}{gpus} GPUs"),
-    };
-    Some(format!(
-        "{gets}. --ranks-per-node starts several, and docs/guide/distributed-training.md has the line for torchrun, Lightning, \
-         DeepSpeed and others."
-    ))
 }
 
 #[cfg(test)]

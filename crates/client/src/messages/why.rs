@@ -41,7 +41,7 @@ fn advice(why: &v1::Why) -> String {
     }
 }
 
-fn reason(why: &v1::Why) -> String {
+pub(super) fn reason(why: &v1::Why) -> String {
     match (why.code.as_str(), why.soonest_unix_ms) {
         ("BEGIN_TIME", begin) if begin > why.now_unix_ms => format!("begins at {}", to_come(begin, why.now_unix_ms)),
         _ => plain(&why.reason),

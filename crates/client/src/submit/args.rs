@@ -17,15 +17,15 @@ ares submit [OPTIONS] SCRIPT [ARGS]...
 EXAMPLES:
   ares submit --gpus 2 -- python3 train.py
   ares submit --gpus 2 job.sh data/                            # its #ARES and #SBATCH lines are options; - reads it from stdin
-  ares submit --each-line params.txt -- python3 train.py       # a task for each line, with its words as arguments
+  ares submit --each-line params.txt -- python3 train.py       # one task per line, passed as arguments
   ares submit --nodes 2 --gpus-per-node 2 --ranks-per-node 2 -- python3 train.py
   ares submit --gpus 8 --dry-run -- python3 train.py           # when would it start?
-  ares submit --request-id nightly-2026-11-25 -- ./nightly.sh  # again: the same job")]
+  ares submit --request-id nightly-2026-11-25 -- ./nightly.sh  # safe to repeat")]
 pub struct SubmitArgs {
-    /// Name this submission: the same id again answers with the same job. A UUID, or any text of 1 to 200 bytes
+    /// Name this submission, so that repeating it returns the same job: a UUID, or 1 to 200 bytes of text
     #[arg(long, value_name = "ID")]
     pub request_id: Option<String>,
-    /// Submit nothing: say when and where it would start, or why it would wait
+    /// Submit nothing: show when and where it would start, or why it would wait
     #[arg(long)]
     pub dry_run: bool,
     #[command(flatten)]
@@ -40,16 +40,16 @@ ares run [OPTIONS] SCRIPT [ARGS]...
 EXAMPLES:
   ares run --gpus 1 -- python3 train.py  # prints its output; Ctrl-C cancels it
   ares run --gpus 1 -- bash <job.sh      # runs a script that only this machine has
-  ares run --gpus 1 --pty -- bash        # a shell on a machine with a GPU")]
+  ares run --gpus 1 --pty -- bash        # a shell on a node with a GPU")]
 pub struct RunArgs {
-    /// The job's output alone: of Ares only what goes wrong
+    /// Print only the job's output, warnings and errors
     #[arg(long, short = 'q')]
     pub quiet: bool,
-    /// Give its first process this terminal, as a shell needs it: Ctrl-C goes there, Ctrl-] three times leaves it running, and the job
+    /// Connect this terminal to rank 0, as for a shell. Ctrl-C goes to the job, Ctrl-] three times detaches, and the job
     /// ends if the terminal closes
     #[arg(long, conflicts_with_all = ["stdout", "stderr"])]
     pub pty: bool,
-    /// What all of its processes write, each line behind the number of its process [default: at a terminal; else the first one's output]
+    /// Print the output of all ranks, each line prefixed with its rank [default: on a terminal; otherwise only rank 0]
     #[arg(long, conflicts_with = "pty")]
     pub all_ranks: bool,
     /// Forward a port on 127.0.0.1 to this port of the job, like ares forward; repeatable
@@ -64,7 +64,7 @@ pub struct RunArgs {
 EXAMPLES:
   ares dev -- python3 train.py                  # runs one job here, on all GPUs, and exits with its code
   ares dev --gpus sim:hgx-h100 --gpus 2 -- env  # the same on two GPUs of a simulated machine
-  ares dev --gpus sim:hgx-h100 --dir ./dev      # stays; in another shell: . ./dev/replica/env; ares nodes")]
+  ares dev --gpus sim:hgx-h100 --dir ./dev      # keeps running; in another shell: . ./dev/replica/env; ares nodes")]
 pub struct DevArgs {
     /// Keep everything here [default: a temporary directory that is removed]
     #[arg(long, value_name = "DIR")]
@@ -75,7 +75,7 @@ pub struct DevArgs {
     /// Run jobs as this user (when root)
     #[arg(long, value_name = "USER")]
     pub run_as: Option<String>,
-    /// Who may connect, and so run commands as you: own (you, root and the user of --run-as); those and more, such as ann,bob; or all
+    /// Accounts that may connect and run commands as you: own (you, root and the --run-as user), additional names such as ann,bob, or all
     #[arg(long, value_name = "ACCOUNTS", default_value = "own")]
     pub allow_accounts: AllowedAccounts,
     #[command(flatten)]

@@ -38,6 +38,8 @@ impl ParsedOption<'_> {
 pub fn parse_options<'a>(command: &'a Command, words: &[String]) -> (Vec<ParsedOption<'a>>, usize) {
     let (mut said, mut at) = (Vec::new(), 0);
     while let Some((mut options, takes_next)) = words.get(at).and_then(|word| of_word(command, word, at)) {
+        let is_optional = options.last().is_some_and(|last| has_optional_value(last.option));
+        let takes_next = takes_next && !(is_optional && words.get(at + 1).is_none_or(|next| next.starts_with('-')));
         if takes_next {
             let (Some(last), Some(value)) = (options.last_mut(), words.get(at + 1)) else { break };
             last.value = Some(value.clone());
@@ -46,6 +48,10 @@ pub fn parse_options<'a>(command: &'a Command, words: &[String]) -> (Vec<ParsedO
         at += 1 + usize::from(takes_next);
     }
     (said, at)
+}
+
+fn has_optional_value(option: &Arg) -> bool {
+    option.get_num_args().is_some_and(|count| count.min_values() == 0)
 }
 
 /// The options in this word, and whether the value of the last one is the next word. `None`: it is no known option.
@@ -130,7 +136,7 @@ pub fn typed(option: &Arg, name: &str, value: &DeValue<'_>) -> Result<Vec<String
         return match value {
             DeValue::Boolean(true) => Ok(vec![format!("--{name}")]),
             DeValue::Boolean(false) => Ok(Vec::new()),
-            _ => Err(format!("{name} is true or false, without quotes")),
+            _ => Err(format!("{name} must be true or false, without quotes")),
         };
     }
     let takes_many = matches!(option.get_action(), ArgAction::Append);
@@ -138,8 +144,8 @@ pub fn typed(option: &Arg, name: &str, value: &DeValue<'_>) -> Result<Vec<String
         DeValue::String(text) => Ok(format!("--{name}={text}")),
         DeValue::Integer(number) => Ok(format!("--{name}={number}")),
         DeValue::Float(number) => Ok(format!("--{name}={number}")),
-        _ if takes_many => Err(format!("{name} is a list of texts, such as {name} = [\"...\", \"...\"]")),
-        _ => Err(format!("{name} is one text, such as {name} = \"...\"")),
+        _ if takes_many => Err(format!("{name} must be a list of strings, such as {name} = [\"...\", \"...\"]")),
+        _ => Err(format!("{name} must be a single value, such as {name} = \"...\"")),
     };
     match value {
         DeValue::Array(values) if takes_many => values.iter().map(|value| typed(value.get_ref())).collect(),

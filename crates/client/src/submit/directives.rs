@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 
+use api_model::request::Gpus;
 use clap::Arg;
 use job_runtime::sweep_item::{Word, words};
 
@@ -18,7 +19,7 @@ const SLURM: &str = "#SBATCH";
 /// Options of which each one counts, wherever it stands.
 pub const ADDED: [&str; 3] = ["env", "label", "container-env"];
 /// Options of which each one counts in the file that says them last.
-const REPEATED: [&str; 2] = ["device", "mount"];
+const REPEATED: [&str; 3] = ["device", "mount", "env-file"];
 
 /// An option of Ares that a file asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,6 +30,27 @@ pub struct Directive {
     pub words: Vec<String>,
     /// Where it stands in the text.
     pub at: Range<usize>,
+}
+
+impl Directive {
+    pub fn values(&self) -> impl Iterator<Item = String> {
+        self.words.iter().filter_map(|word| Some(word.split_once('=')?.1.to_owned()))
+    }
+
+    /// Whether it makes an option of lower precedence pointless, although the parser accepts both together.
+    fn supersedes(&self, other: &str) -> bool {
+        match (self.option.as_str(), other) {
+            ("gpus", "gpu-type") => self.values().any(|value| matches!(value.parse(), Ok(Gpus::Types(..)))),
+            ("chdir", "upload") | ("upload", "chdir") => self.words.iter().any(|word| !word.ends_with('=')),
+            _ => false,
+        }
+    }
+}
+
+impl From<&ParsedOption<'_>> for Directive {
+    fn from(option: &ParsedOption) -> Self {
+        Self { option: option.name().to_owned(), words: vec![option.word()], at: 0..0 }
+    }
 }
 
 /// What the lines of a script ask for.
@@ -55,7 +77,7 @@ pub fn has_some(text: &str) -> Option<&'static str> {
     [SLURM, ARES].into_iter().find(is_marked)
 }
 
-/// Refuses what can't be had. `said`: the options of the command line, and `left_out`: those of Slurm that it leaves out,
+/// Rejects unsupported options. `said`: the options of the command line, and `left_out`: those of Slurm that it leaves out,
 /// both by their long names without dashes.
 pub fn parse_directives(source: &Source, said: &[String], left_out: &[String]) -> Result<ScriptDirectives, Failure> {
     let lines = Lines::of(source)?;
@@ -63,19 +85,20 @@ pub fn parse_directives(source: &Source, said: &[String], left_out: &[String]) -
     let mut found = ScriptDirectives::default();
     if let Some(late) = lines.late {
         let line = 1 + source.text[..late.start].matches('\n').count();
-        found.remarks.push(format!("{}: line {line} stands behind the first command, and is not read.", source.name));
+        found
+            .remarks
+            .push(format!("{}: line {line} is ignored because it comes after the first command.", source.name));
     }
     let theirs = slurm_options::options(lines.slurm).map_err(|word| {
         source
-            .error_at(&word.at, format!("{:?} belongs to no option", word.text))
-            .advise("write NAME=VALUE without blanks")
+            .error_at(&word.at, format!("unexpected argument {:?}", word.text))
+            .advise("write NAME=VALUE without spaces")
     })?;
     let said: Vec<String> = said.iter().cloned().chain(ours.iter().map(|wish| wish.option.clone())).collect();
     let tasks = slurm_options::tasks(&theirs);
     if tasks > 1 && !said.iter().any(|name| name == "ranks-per-node") {
         found.remarks.push(format!(
-            "{0} runs once on each machine, with the cores, memory and GPUs of its {tasks} tasks there: --ranks-per-node {tasks} runs it so \
-             often.",
+            "{0} runs once per node, with the resources of all {tasks} tasks. To run it once per task, add --ranks-per-node {tasks}.",
             source.name
         ));
     }
@@ -89,7 +112,7 @@ pub fn parse_directives(source: &Source, said: &[String], left_out: &[String]) -
             }
             // A script with #ARES lines was made for Ares, too: what only Slurm has is for Slurm.
             Translation::Lacking(_) if !ours.is_empty() => {
-                found.remarks.push(format!("{}: {} is left out.", source.name, theirs.name));
+                found.remarks.push(format!("{}: {} is ignored.", source.name, theirs.name));
             }
             Translation::Lacking(near) => lacking.push((theirs, near)),
         }
@@ -120,7 +143,7 @@ fn refusal(source: &Source, lacking: &[(SlurmOption, &str)]) -> Failure {
     let others = lacking[1..].iter().map(|(theirs, _)| source.error_at(&theirs.at, "").excerpt);
     failure.excerpt =
         std::iter::once(std::mem::take(&mut failure.excerpt)).chain(others).collect::<Vec<_>>().join("\n");
-    failure.advise(format!("--leave-out {} submits it without", names.join(",")))
+    failure.advise(format!("to submit anyway, add --leave-out {}", names.join(",")))
 }
 
 impl Lines {
@@ -190,16 +213,16 @@ fn unread(source: &Source, definitions: &clap::Command, word: &Word) -> Failure 
         |option: &Arg| option.get_long() == Some(name) || option.get_short().map(String::from).as_deref() == Some(name);
     if !word.text.starts_with('-') {
         return source
-            .error_at(&word.at, format!("{:?} belongs to no option", word.text))
-            .advise("quotes keep words together");
+            .error_at(&word.at, format!("unexpected argument {:?}", word.text))
+            .advise("quote values that contain spaces");
     }
     if definitions.get_arguments().any(is_known) {
-        return source.error_at(&word.at, format!("{} lacks its value", word.text));
+        return source.error_at(&word.at, format!("{} needs a value", word.text));
     }
-    let failure = source.error_at(&word.at, format!("there is no option {}", word.text));
+    let failure = source.error_at(&word.at, format!("unknown option {}", word.text));
     match nearest(definitions.get_arguments(), name) {
         Some(near) => failure.advise(format!("did you mean --{near}?")),
-        None => failure.advise("the options that describe a job may stand there: ares help submit"),
+        None => failure.advise("see ares help submit for the job options"),
     }
 }
 
@@ -207,7 +230,8 @@ fn unread(source: &Source, definitions: &clap::Command, word: &Word) -> Failure 
 pub fn goes_before(line: &Line, said: &[ParsedOption], wish: &Directive) -> bool {
     let option = line.command.get_arguments().find(|option| option.get_long() == Some(wish.option.as_str()));
     let is_over = |one: &ParsedOption| option.is_some_and(|option| overrides(&line.command, one.option, option));
-    !ADDED.contains(&wish.option.as_str()) && said.iter().any(is_over)
+    let supersedes = |one: &ParsedOption| Directive::from(one).supersedes(&wish.option);
+    !ADDED.contains(&wish.option.as_str()) && said.iter().any(|one| is_over(one) || supersedes(one))
 }
 
 /// What counts of several files, the last of which go first, in the order of a command line.
@@ -222,7 +246,7 @@ pub fn merged(files: Vec<Vec<Directive>>) -> Vec<Directive> {
             let is_repeated = REPEATED.contains(&wish.option.as_str());
             let is_again = |other: &Directive| other.option == wish.option && !is_repeated;
             let goes_before = |other: &Directive| match (option(&other.option), option(&wish.option)) {
-                (Some(said), Some(option)) => overrides(&definitions, said, option),
+                (Some(said), Some(option)) => overrides(&definitions, said, option) || other.supersedes(&wish.option),
                 _ => false,
             };
             if is_added || !counting.iter().any(is_again) && !before.iter().any(goes_before) {
@@ -245,7 +269,11 @@ mod tests {
     fn words(lines: &str) -> Result<String, String> {
         let found = parse_directives(&source(lines), &[], &["exclusive".to_owned()]);
         let found = found.map_err(|failure| format!("{}. {}\n{}", failure.message, failure.advice, failure.excerpt))?;
-        assert!(found.remarks[0].ends_with("stands behind the first command, and is not read."), "{:?}", found.remarks);
+        assert!(
+            found.remarks[0].ends_with("is ignored because it comes after the first command."),
+            "{:?}",
+            found.remarks
+        );
         Ok(found.wishes.into_iter().flat_map(|wish| wish.words).collect::<Vec<_>>().join(" "))
     }
 
@@ -271,18 +299,17 @@ mod tests {
     }
 
     #[test]
-    fn what_can_not_be_had_is_named_with_its_place() {
+    fn errors_name_their_line_and_column() {
         for (lines, wanted) in [
             (
                 "#SBATCH -N 1 -p gpu\n#SBATCH --tmp=5G",
-                "job.sh, line 2, column 14: --partition: sbatch alone knows partitions; --gpu-type, --constraint and \
-                 --nodelist choose machines; --tmp: no room on disks is set aside. --leave-out partition,tmp submits it without\n  \
+                "job.sh, line 2, column 14: --partition: only sbatch supports partitions; select nodes with --gpu-type, --constraint or --nodelist; --tmp: disk space cannot be reserved. to submit anyway, add --leave-out partition,tmp\n  \
                  2 | #SBATCH -N 1 -p gpu\n    |              ^^^^^^\n  3 | #SBATCH --tmp=5G\n    |         ^^^^^^^^",
             ),
-            ("#ARES --gpu 2", "line 2, column 7: there is no option --gpu. did you mean --gpus"),
-            ("#ARES --gpus", "line 2, column 7: --gpus lacks its value."),
-            ("#ARES -J a b", "line 2, column 12: \"b\" belongs to no option"),
-            ("#SBATCH -H 5", "line 2, column 12: \"5\" belongs to no option"),
+            ("#ARES --gpu 2", "line 2, column 7: unknown option --gpu. did you mean --gpus"),
+            ("#ARES --gpus", "line 2, column 7: --gpus needs a value."),
+            ("#ARES -J a b", "line 2, column 12: unexpected argument \"b\""),
+            ("#SBATCH -H 5", "line 2, column 12: unexpected argument \"5\""),
             ("#SBATCH -J 'a", "line 2, column 12: this quote is not closed"),
         ] {
             let told = words(lines).expect_err(lines);

@@ -88,22 +88,22 @@ const QUIET: [(&str, &str); 29] = [
 ];
 /// Options that ask for what there is not, and what comes closest.
 const LACKING: [(&str, &str, &str); 11] = [
-    ("--partition", "-p", "sbatch alone knows partitions; --gpu-type, --constraint and --nodelist choose machines"),
-    ("--exclusive", "", "a job has a machine to itself only by all of its GPUs, as with --gpus-per-node 8"),
-    ("--clusters", "-M", "--server names another cluster"),
-    ("--switches", "", "--topology rack:prefer keeps its machines together"),
-    ("--tmp", "", "no room on disks is set aside"),
-    ("--input", "-i", "write <FILE behind the command that reads it"),
-    ("--get-user-env", "", "the first line #!/bin/bash -l reads your profile"),
-    ("--wait", "-W", "ares run waits for the job"),
-    ("--test-only", "", "ares submit --dry-run says when it would start"),
-    ("--container-mount-home", "", "--mount ~ shows your home directory"),
-    ("--container-remap-root", "", "the job has your own account in the container, too"),
+    ("--partition", "-p", "only sbatch supports partitions; select nodes with --gpu-type, --constraint or --nodelist"),
+    ("--exclusive", "", "request all of a node's GPUs instead, as with --gpus-per-node 8"),
+    ("--clusters", "-M", "use --server to select another cluster"),
+    ("--switches", "", "use --topology rack:prefer to keep the nodes close together"),
+    ("--tmp", "", "disk space cannot be reserved"),
+    ("--input", "-i", "redirect the command's input with <FILE"),
+    ("--get-user-env", "", "start the script with #!/bin/bash -l to load your profile"),
+    ("--wait", "-W", "use ares run to wait for the job"),
+    ("--test-only", "", "use ares submit --dry-run"),
+    ("--container-mount-home", "", "use --mount ~ to mount your home directory"),
+    ("--container-remap-root", "", "containers always run under your own account"),
 ];
 /// Generic resources that are no devices.
 const SHARES: [&str; 3] = ["mps", "shard", "tmpdisk"];
-const NO_SHARES: &str = "no part of a GPU, and no room on disks, is set aside";
-const UNKNOWN: &str = "Ares has nothing like it";
+const NO_SHARES: &str = "GPU fractions and disk space cannot be reserved";
+const UNKNOWN: &str = "Ares has no equivalent";
 /// Options behind which no value stands.
 const FLAGS: [&str; 16] = [
     "--hold",

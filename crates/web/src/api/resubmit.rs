@@ -138,6 +138,7 @@ pub(super) async fn resubmit(
             mem_mib_per_rank: options.mem_mib_per_rank,
             after: options.after.iter().map(v1::After::from).collect(),
             afresh: options.afresh,
+            job: None,
         };
         let reply = cx.rpc.change(call!(jobs, resubmit_job, request)).await.map_err(|problem| {
             let mut problem = as_sent(problem, &raw.json);

@@ -64,7 +64,7 @@ pub(crate) fn variables(state: &State, job: &Job, body: &Body) -> HashMap<String
     env
 }
 
-fn renew(env: &mut HashMap<String, String>, spec: &JobSpec, types: &[&str]) {
+pub(super) fn renew(env: &mut HashMap<String, String>, spec: &JobSpec, types: &[&str]) {
     let shape = &spec.shape;
     let number = |name: &str| env.get(name).and_then(|value| value.parse::<u64>().ok());
     let (nodes, ranks) = (u64::from(shape.nodes.max(1)), u64::from(shape.ranks_per_node));

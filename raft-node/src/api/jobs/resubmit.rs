@@ -3,6 +3,7 @@
 
 mod checkpoints;
 
+use std::collections::HashMap;
 use std::future::ready;
 
 use proto::restore::{self, Checkpoints};
@@ -51,7 +52,9 @@ impl Api {
         }
         let inherited = body.env.remove(restore::VARIABLE).map(|list| restore::read(&list)).unwrap_or_default();
         let mut submit = submission(spec::shown(&state, &job, Some(&body)), &job, (id, body), request, level)?;
-        if request.afresh {
+        let new_body = request.job.as_ref().and_then(|job| job.body.as_ref());
+        let names_checkpoint = new_body.is_some_and(|body| body.env.contains_key("ARES_RESTORE_FROM"));
+        if request.afresh || names_checkpoint {
             return Ok((submit, Checkpoints::new()));
         }
         let indexes = submit.spec.array().map(|array| array.ranges.clone()).unwrap_or_default();
@@ -99,7 +102,15 @@ fn submission(
 ) -> Result<SubmitJob, Status> {
     // The times and parents were for the first run.
     (wanted.hold, wanted.begin_unix_ms, wanted.deadline_unix_ms) = (false, 0, 0);
-    wanted.after.clone_from(&request.after);
+    wanted.after.clear();
+    // Clients are shown only the names of variables.
+    let shown = wanted.body.get_or_insert_default();
+    shown.env.clear();
+    shown.container_env.clear();
+    if let Some(changed) = request.job.as_deref() {
+        wanted = v1::JobSpec { array: wanted.array, ..changed.clone() };
+    }
+    wanted.after.extend_from_slice(&request.after);
     if !wanted.priority_class.is_empty() {
         wanted.priority = 0;
     }
@@ -128,9 +139,15 @@ fn submission(
         array.ranges.clone_from(&request.ranges);
     }
     let mut submit = spec::submit(wanted, level)?;
-    // Clients are shown the names of variables alone.
-    submit.body.env = body.env;
-    submit.body.container.env = body.container.env;
+    let mut env: HashMap<_, _> = body.env.into_iter().collect();
+    if request.job.is_some() && body.attached.is_some_and(|attached| attached.slurm) {
+        let types: Vec<&str> = submit.gpu_types.iter().map(String::as_str).collect();
+        super::resource_update::renew(&mut env, &submit.spec, &types);
+    }
+    submit.body.env = env.into_iter().chain(submit.body.env).collect();
+    if !submit.body.container.image.is_empty() {
+        submit.body.container.env = body.container.env.into_iter().chain(submit.body.container.env).collect();
+    }
     submit.spec.terms.get_or_insert_default().again_of = again_of;
     Ok(submit)
 }

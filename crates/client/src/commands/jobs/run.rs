@@ -18,7 +18,7 @@ use crate::input::stdin::{is_piped, is_waiting};
 use crate::job::directory;
 use crate::job::submission::{adapt_to_level, explain_refusal};
 use crate::lint;
-use crate::messages::accepted::{infeasible_warning, launched_twice, many_gpus, retried, unlimited};
+use crate::messages::accepted::{infeasible_warning, launched_twice, unlimited};
 use crate::messages::attempts::could_not_start;
 use crate::messages::out_of_memory;
 use crate::messages::outcome::{failed_rank, report_job_end};
@@ -37,6 +37,7 @@ pub struct View {
 pub fn run(mut args: RunArgs, global: Global) -> Outcome {
     args.job.has_terminal = args.pty;
     let mut spec = args.job.cluster_spec(0)?;
+    args.job.export_warning(&spec).iter().for_each(|warning| eprintln!("{warning}"));
     if args.pty {
         terminal::demand()?;
         let body = spec.body.get_or_insert_default();
@@ -105,22 +106,19 @@ pub async fn submit_and_stream(
     unlimited(&spec).iter().for_each(|slip| eprintln!("{slip}"));
     launched_twice(&spec).iter().for_each(|slip| eprintln!("{slip}"));
     let quiet = view.quiet;
-    let (many, retried) = (many_gpus(&spec), retried(&spec).map(|retried| format!(" {retried}")).unwrap_or_default());
     let limit = limited(spec.limit_ms).map(|limit| format!(", with a time limit of {limit}")).unwrap_or_default();
     let request = v1::SubmitJobRequest::new(spec.clone(), user());
     let reply = signals.outlast(client.submit_job(request)).await?.map_err(explain_refusal)?;
     let job_id = reply.job_id;
     if !quiet {
-        eprintln!("Job {job_id} submitted{limit}. {told}{retried}");
-        many.iter().for_each(|hint| eprintln!("{hint}"));
-    }
-    if !quiet && body.terminal {
-        eprintln!("It ends if this terminal closes; Ctrl-] three times leaves it running.");
-    } else if !quiet && !signals.has_terminal() && io::stderr().is_terminal() {
-        eprintln!("Ctrl-C cancels it. If this terminal closes, it goes on until ares cancel {job_id}.");
-        if stays && io::stdin().is_terminal() {
-            eprintln!("What you type does not reach it: for input() or a debugger use ares run --pty.");
-        }
+        let keys = if body.terminal {
+            " It ends if this terminal closes; Ctrl-] three times leaves it running."
+        } else if !signals.has_terminal() && io::stderr().is_terminal() {
+            " Ctrl-C cancels it; closing the terminal does not."
+        } else {
+            ""
+        };
+        eprintln!("Job {job_id} submitted{limit}. {told}{keys}");
     }
     infeasible_warning(&reply, &spec, "Ctrl-C").iter().for_each(|warning| eprintln!("{warning}"));
     crate::job::mail::no_program_warning(&reply, &spec).iter().for_each(|warning| eprintln!("{warning}"));

@@ -17,7 +17,7 @@ use crate::input::stdin::is_waiting;
 use crate::job::submission::{adapt_to_level, explain_refusal};
 use crate::job::{JobArgs, directory, request_id, sweep};
 use crate::lint::{self, command};
-use crate::messages::accepted::{infeasible_warning, launched_twice, many_gpus, retried, unlimited};
+use crate::messages::accepted::{infeasible_warning, is_blocked, launched_twice, status, unlimited};
 use crate::messages::outcome;
 use crate::messages::why::lines;
 use crate::output::humanize::limited;
@@ -35,6 +35,8 @@ pub fn run(args: SubmitArgs, global: Global) -> Outcome {
         let mut submission = Submission { client: &client, job: &args.job, request_id, is_named: false, user, spec };
         submission.adjust(named.filter(|_| !args.dry_run)).await?;
         warn(&submission.spec)?;
+        let warnings = args.job.sweep_warning().into_iter().chain(args.job.export_warning(&submission.spec));
+        warnings.for_each(|warning| eprintln!("{warning}"));
         if args.dry_run {
             let why = client.preview_job(submission.request()).await.map_err(explain_refusal)?;
             return Ok(preview(&why, global.output));
@@ -173,14 +175,15 @@ impl Submission<'_> {
                     self.client.get_job(request).await.iter().for_each(outcome::report_job_end);
                     return Ok(ExitCode::SUCCESS);
                 }
-                self.tell_limit(has_reader);
-                explain(job_id, &self.spec, &body, why.as_ref(), has_reader);
+                if !reply.replayed {
+                    self.print_summary(&body, why.as_ref(), has_reader);
+                }
+                if has_reader && reply.hopeless.is_empty() {
+                    eprintln!("{}", status(job_id, why.as_ref()));
+                }
             }
         }
-        // With the answer to why it waits, a user at a terminal has the same reason already.
-        let is_told =
-            format == Format::Table && has_reader && why.as_ref().is_some_and(|why| why.reason == reply.hopeless);
-        let warning = infeasible_warning(reply, &self.spec, &format!("ares cancel {job_id}")).filter(|_| !is_told);
+        let warning = infeasible_warning(reply, &self.spec, &format!("ares cancel {job_id}"));
         warning.iter().for_each(|warning| eprintln!("{warning}"));
         self.job.mail_warning().iter().for_each(|unsent| eprintln!("{unsent}"));
         crate::job::mail::no_program_warning(reply, &self.spec).iter().for_each(|warning| eprintln!("{warning}"));
@@ -207,11 +210,17 @@ impl Submission<'_> {
         self.client.why_job(v1::WhyJobRequest { job_id, read: read_mode(false) }).await.ok()
     }
 
-    fn tell_limit(&self, has_reader: bool) {
-        let is_plain = self.job.has_unitless_limit();
-        if let Some(limit) = limited(self.spec.limit_ms).filter(|_| is_plain || has_reader) {
-            let unit = if is_plain { "; a plain number is seconds, 90m is 90 minutes" } else { "" };
-            eprintln!("Its time limit is {limit}{unit}.");
+    /// Prints at most one line, on how the job will run. Without a terminal it has only likely surprises.
+    fn print_summary(&self, body: &v1::Body, why: Option<&v1::Why>, is_terminal: bool) {
+        let mut sentences = Vec::new();
+        sentences.extend(is_terminal.then(|| directory::describe(body)));
+        if let Some(limit) = limited(self.spec.limit_ms).filter(|_| self.job.has_unitless_limit()) {
+            sentences.push(format!("Its time limit is {limit}; a plain number is seconds, 90m is 90 minutes."));
+        }
+        let starts_later = self.spec.hold || self.spec.begin_unix_ms > 0 || !self.spec.after.is_empty();
+        sentences.extend(lint::deferred_script_hint(body).filter(|_| starts_later || why.is_some_and(is_blocked)));
+        if !sentences.is_empty() {
+            eprintln!("{}", sentences.join(" "));
         }
     }
 }
@@ -232,28 +241,6 @@ fn warn(spec: &v1::JobSpec) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prints where the job starts and where its output is, and why it waits. `has_reader`: a person reads that.
-fn explain(job_id: u64, spec: &v1::JobSpec, body: &v1::Body, why: Option<&v1::Why>, has_reader: bool) {
-    if has_reader {
-        let first = spec.array.as_ref().and_then(|array| array.ranges.first());
-        let task = first.map(|range| format!("_{}", range.first)).unwrap_or_default();
-        eprintln!("{}", directory::describe(body));
-        eprintln!(
-            "ares logs {job_id}{task} prints its output, which stays where it ran, by default for 30 days after its end."
-        );
-        many_gpus(spec).into_iter().chain(retried(spec)).for_each(|hint| eprintln!("{hint}"));
-    } else if directory::overlooked_file(body).is_some() {
-        eprintln!("{}", directory::describe(body));
-    }
-    let starts_later = spec.hold || spec.begin_unix_ms > 0 || !spec.after.is_empty();
-    let waits = why.is_some_and(|why| !why.code.is_empty() && why.parts.is_empty() && why.code != "SOON");
-    if let Some(later) = lint::deferred_script_hint(body).filter(|_| starts_later || waits) {
-        eprintln!("{later}");
-    }
-    let told = why.filter(|why| has_reader && !why.code.is_empty()).map(lines);
-    told.iter().flatten().for_each(|line| eprintln!("{line}"));
-}
-
 /// Prints the answer. The job is accepted by then, so its id is told even where stdout takes nothing.
 fn tell(job_id: u64, answer: &str) -> Result<(), Failure> {
     output::while_read(format!("{answer}\n").as_bytes()).map_err(|error| {
@@ -261,7 +248,7 @@ fn tell(job_id: u64, answer: &str) -> Result<(), Failure> {
     })
 }
 
-fn preview(why: &v1::Why, format: Format) -> ExitCode {
+pub(super) fn preview(why: &v1::Why, format: Format) -> ExitCode {
     match format {
         Format::Json | Format::Jsonl => output::json(&view::to_json(view::Why::new(why))),
         Format::Name => println!("{}", why.code),

@@ -1,11 +1,11 @@
-//! What files say of a job, on the command lines of `submit`, `run` and `dev`: a script that travels with it, and a job
-//! file. Their options are put before those that the user typed, unless those go before them. So one parser judges all,
-//! and no option can be forgotten.
+//! Expands the command lines of `submit`, `run` and `dev` with the options of `ares.toml`, a job file and a script, in
+//! rising precedence. They become flags before the user's own, so that one parser validates them all.
 
 mod command;
 #[cfg(test)]
 mod fuzz_tests;
 mod parse;
+pub mod project;
 pub mod schema;
 
 use std::ffi::OsString;
@@ -16,7 +16,9 @@ use super::command_line::Line;
 use super::directives::{Directive, ScriptDirectives, goes_before, merged, parse_directives};
 use crate::exit::{Failure, in_one_line};
 use crate::input::excerpt::Source;
-use crate::job;
+use crate::job::environment::Export;
+use crate::job::{self, FileContext};
+use crate::output::humanize::quoted;
 use crate::settings::Start;
 use command::Command;
 use parse::JobFile;
@@ -27,6 +29,7 @@ pub struct ExpandedArgs {
     pub words: Vec<OsString>,
     /// The text of the script that travels with the job; empty = none.
     pub script: String,
+    pub context: FileContext,
     /// What the user should know about the lines of a script.
     pub remarks: Vec<String>,
     /// What each file says.
@@ -51,31 +54,48 @@ fn with_files(words: &[String], line: &Line) -> Result<Option<ExpandedArgs>, Fai
         named.collect::<Vec<_>>()
     };
     let file = values("file").last().map(|path| JobFile::read(path)).transpose()?;
-    let verb = words[line.verb].as_str();
-    let command = match Command::typed(verb, &words[line.next..])? {
+    let names: Vec<String> = said.iter().map(|one| one.name().to_owned()).collect();
+    let has = |wanted: &str| names.iter().any(|name| name == wanted);
+    let is_dev = words[line.verb] == "dev";
+    let is_daemon = is_dev && file.is_none() && line.next == words.len();
+    let mut warnings = Vec::new();
+    let mut project = if has("no-project") || has("help") || is_daemon { None } else { project::find(&mut warnings)? };
+    let mut context = FileContext::default();
+    if let Some(project) = &mut project {
+        for export in project.wishes.iter().filter(|wish| wish.option == "export") {
+            Export::parse(&export.values().collect::<String>())
+                .map_err(|failure| at(&project.source, export, failure))?;
+        }
+        context.project = Some(project::take_defaults(project));
+        // `dev` runs on this machine, which has the files.
+        project.wishes.retain(|wish| !is_dev || wish.option != "upload");
+    }
+    let files: Vec<JobFile> = project.into_iter().chain(file).collect();
+    let prefix = quoted(&words[1..line.next]);
+    let mut command = match Command::typed(&prefix, &words[line.next..])? {
         Some(command) => command,
-        None if file.is_none() => return Ok(None),
+        None if files.is_empty() && warnings.is_empty() => return Ok(None),
         None => Command { words: words[line.next..].to_vec(), ..Command::default() },
     };
-    let (file, command) = match file {
-        Some(file) => {
-            let command = if command.is_given() { command } else { Command::of_file(verb, &file)? };
-            (Some((file.source, file.wishes)), command)
+    for file in files.iter().rev() {
+        context.start = context.start.or(file.start);
+        if !command.is_given() {
+            command = Command::of_file(&prefix, file)?;
         }
-        None => (None, command),
-    };
-    let names: Vec<String> = said.iter().map(|one| one.name().to_owned()).collect();
+    }
+    context.script_path = command.path;
     let left_out: Vec<String> =
         values("leave-out").iter().flat_map(|names| names.split(',')).map(str::to_owned).collect();
     let ScriptDirectives { wishes, mut remarks } = match &command.script {
         Some(script) => parse_directives(script, &names, &left_out)?,
         None => ScriptDirectives::default(),
     };
-    if names.iter().any(|name| name == "quiet") {
+    if has("quiet") {
         remarks.clear();
     }
     let script = command.script.clone().map(|script| (script, wishes));
-    let files: Vec<(Source, Vec<Directive>)> = file.into_iter().chain(script).collect();
+    let files: Vec<(Source, Vec<Directive>)> =
+        files.into_iter().map(|file| (file.source, file.wishes)).chain(script).collect();
     for (source, wishes) in &files {
         wishes.iter().try_for_each(|wish| judge(source, wish))?;
     }
@@ -83,6 +103,13 @@ fn with_files(words: &[String], line: &Line) -> Result<Option<ExpandedArgs>, Fai
     let title =
         command.title.filter(|_| !names.iter().chain(wishes.iter().map(|wish| &wish.option)).any(|it| it == "name"));
     let counting = wishes.iter().filter(|wish| !goes_before(line, &said, wish)).flat_map(|wish| &wish.words);
+    let requests_gpus = counting.clone().any(|word| word.starts_with("--gpus")) || has("gpus") || has("gpus-per-node");
+    let with_gpus = files.iter().find(|(_, wishes)| wishes.iter().any(|wish| wish.option == "gpus"));
+    if let Some((source, _)) = with_gpus.filter(|_| !requests_gpus) {
+        warnings
+            .push(format!("--nodes overrides gpus in {}, so the job gets no GPUs. Add --gpus-per-node.", source.name));
+    }
+    remarks.extend(warnings);
     let completed = words[..=line.verb]
         .iter()
         .cloned()
@@ -92,17 +119,23 @@ fn with_files(words: &[String], line: &Line) -> Result<Option<ExpandedArgs>, Fai
         .chain(command.words);
     let words = completed.map(OsString::from).collect();
     let script = command.script.map(|script| script.text).unwrap_or_default();
-    Ok(Some(ExpandedArgs { words, script, remarks, files }))
+    Ok(Some(ExpandedArgs { words, script, context, remarks, files }))
 }
 
 /// Judges an option by itself, so that its refusal can name the place.
 fn judge(source: &Source, wish: &Directive) -> Result<(), Failure> {
-    let words = wish.words.iter().map(String::as_str).chain(["--", "true"]);
+    let required = ["max-price", "data", "return-after"].contains(&wish.option.as_str()).then_some("--anywhere");
+    let words = wish.words.iter().map(String::as_str).chain(required).chain(["--", "true"]);
     let judged = match job::parse(words) {
         Ok(job) => job.spec(0, Some(Start::Fresh)).map(drop),
         Err(error) => Err(Failure::usage(in_one_line(&error))),
     };
-    judged.map_err(|failure| source.error_at(&wish.at, failure.message).advise(failure.advice))
+    judged.map_err(|failure| at(source, wish, failure))
+}
+
+/// Adds the place of an option to its error.
+fn at(source: &Source, wish: &Directive, failure: Failure) -> Failure {
+    source.error_at(&wish.at, failure.message).advise(failure.advice)
 }
 
 impl ExpandedArgs {
@@ -182,8 +215,9 @@ mod tests {
     #[test]
     fn a_file_that_is_no_script_is_told_with_the_same_command() {
         for verb in ["submit", "run"] {
-            let told = line(&[("a.py", "print()\n")], &format!("{verb} HERE/a.py")).expect_err("no first line");
-            assert!(told.contains(&format!("or: ares {verb} -- python3 HERE/a.py")), "{told}");
+            let told =
+                line(&[("a.py", "print()\n")], &format!("{verb} --gpus 2 HERE/a.py x")).expect_err("no first line");
+            assert!(told.contains(&format!("or: ares {verb} --gpus 2 -- python3 HERE/a.py x")), "{told}");
         }
     }
 
@@ -210,13 +244,13 @@ mod tests {
     fn mistakes_are_told_with_their_place() {
         for (name, text, wanted) in [
             ("a.sh", "#!/bin/sh\n#ARES --mem lots\n", "HERE/a.sh, line 2, column 7: --mem \"lots\" is no memory size"),
-            ("a.sh", "#!/bin/sh\n#SBATCH -d singleton\n", "line 2, column 9: --after \"singleton\" can't be had"),
+            ("a.sh", "#!/bin/sh\n#SBATCH -d singleton\n", "line 2, column 9: --after does not support \"singleton\""),
             ("a.sh", "#!/bin/sh\n#ARES --nodes 0\n", "line 2, column 7: invalid value '0' for '--nodes <N>'"),
             ("a.sh", "#!/bin/sh\n#ARES --gpus 2 --nodes 2\n", "line 2, column "),
-            ("a.sh", "true\n", "HERE/a.sh has no first line that names its interpreter, such as #!/bin/bash"),
-            ("a.toml", "gpu = 2\n", "HERE/a.toml, line 1, column 1: there is no key \"gpu\". did you mean gpus?"),
+            ("a.sh", "true\n", "HERE/a.sh does not start with an interpreter line, such as #!/bin/bash"),
+            ("a.toml", "gpu = 2\n", "HERE/a.toml, line 1, column 1: unknown key \"gpu\". did you mean gpus?"),
             ("a.toml", "\ngpus = 2x\n", "HERE/a.toml, line 2, column "),
-            ("a.toml", "nodes = [1]\n", "line 1, column 1: nodes is one text"),
+            ("a.toml", "nodes = [1]\n", "line 1, column 1: nodes must be a single value"),
             ("a.toml", "time-limit = \"soon\"\n", "line 1, column 1: --time-limit \"soon\" is no duration"),
         ] {
             let typed = if name == "a.sh" { "submit HERE/a.sh" } else { "submit --file HERE/a.toml -- true" };

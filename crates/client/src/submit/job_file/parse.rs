@@ -6,11 +6,12 @@ use toml::de::{DeTable, DeValue};
 use crate::exit::Failure;
 use crate::input::excerpt::Source;
 use crate::job::definitions;
+use crate::settings::{Start, parse_start};
 use crate::submit::command_line::{nearest, typed};
 use crate::submit::directives::{ADDED, Directive};
 
 /// Options that are about files of the command line.
-const NO_KEYS: [&str; 3] = ["file", "leave-out", "help"];
+const NO_KEYS: [&str; 4] = ["file", "no-project", "leave-out", "help"];
 
 #[derive(Debug, Default)]
 pub struct JobFile {
@@ -19,11 +20,15 @@ pub struct JobFile {
     /// The words of the command, or a script with its arguments.
     pub command: Vec<String>,
     pub script: Vec<String>,
+    pub start: Option<Start>,
 }
 
 impl JobFile {
     pub fn read(path: &str) -> Result<Self, Failure> {
-        let source = Source::read(path)?;
+        Self::parse(Source::read(path)?)
+    }
+
+    pub fn parse(source: Source) -> Result<Self, Failure> {
         let mut file = Self::default();
         file.fill(&source)?;
         Ok(Self { source, ..file })
@@ -33,7 +38,7 @@ impl JobFile {
         let table = DeTable::parse(&source.text).map_err(|error| {
             source
                 .error_at(&error.span().unwrap_or(0..1), error.message())
-                .advise("write KEY = VALUE, with texts in plain quotes, such as time-limit = \"2h\"")
+                .advise("write KEY = VALUE, with strings in straight quotes, such as time-limit = \"2h\"")
         })?;
         let definitions = definitions();
         let mut entries: Vec<_> = table.get_ref().iter().collect();
@@ -49,17 +54,27 @@ impl JobFile {
             match name.as_str() {
                 "command" => self.command = words(&name, value.get_ref()).map_err(wrong)?,
                 "script" => self.script = words(&name, value.get_ref()).map_err(wrong)?,
+                "start" => {
+                    let start = text(value.get_ref()).and_then(|text| parse_start(&text).ok());
+                    self.start = Some(start.ok_or_else(|| wrong("start must be \"here\" or \"fresh\"".to_owned()))?);
+                }
                 _ => {
                     let Some(option) = keys(&definitions).find(|option| option.get_long() == Some(name.as_str()))
                     else {
-                        let failure = source.error_at(&key.span(), format!("there is no key {:?}", key.get_ref()));
+                        let failure = source.error_at(&key.span(), format!("unknown key {:?}", key.get_ref()));
                         return Err(match nearest(keys(&definitions), &name) {
                             Some(near) => failure.advise(format!("did you mean {near}?")),
-                            None => failure.advise("each option that describes a job is a key: ares help submit"),
+                            None => failure.advise("the keys are the job options of ares help submit"),
                         });
                     };
                     let words = match value.get_ref() {
                         DeValue::Table(table) if ADDED.contains(&name.as_str()) => pairs(&name, table),
+                        list @ DeValue::Array(_) if name == "export" => {
+                            words(&name, list).map(|names| vec![format!("--export={}", names.join(","))])
+                        }
+                        DeValue::Boolean(is_on) if name == "upload" => {
+                            Ok(is_on.then(|| "--upload=.".to_owned()).into_iter().collect())
+                        }
                         value => typed(option, &name, value),
                     };
                     self.wishes.push(Directive { option: name.clone(), words: words.map_err(wrong)?, at: at.clone() });
@@ -80,7 +95,7 @@ fn pairs(name: &str, table: &DeTable<'_>) -> Result<Vec<String>, String> {
     let mut words = Vec::new();
     for (key, value) in table.iter() {
         let (key, value) = (key.get_ref(), text(value.get_ref()));
-        let value = value.ok_or_else(|| format!("{name}.{key} is one text, such as {key} = \"...\""))?;
+        let value = value.ok_or_else(|| format!("{name}.{key} must be a single value, such as {key} = \"...\""))?;
         words.push(format!("--{name}={key}={value}"));
     }
     Ok(words)
@@ -92,7 +107,7 @@ fn words(name: &str, value: &DeValue<'_>) -> Result<Vec<String>, String> {
         DeValue::Array(values) => values.iter().map(|value| text(value.get_ref())).collect::<Option<Vec<_>>>(),
         value => text(value).map(|word| vec![word]),
     };
-    words.ok_or_else(|| format!("{name} is a list of words, such as {name} = [\"a\", \"b\"]"))
+    words.ok_or_else(|| format!("{name} must be a list of strings, such as {name} = [\"a\", \"b\"]"))
 }
 
 fn text(value: &DeValue<'_>) -> Option<String> {

@@ -14,17 +14,19 @@ pub fn schema() -> Value {
     let mut properties: Map<String, Value> = shown.filter_map(property).collect();
     let words = json!({ "type": ["string", "array"], "items": { "type": ["string", "number"] } });
     for (name, what) in [
-        ("command", "The command and its arguments, in place of the words behind --"),
-        ("script", "A script that travels with the job, and its arguments"),
+        ("command", "The command and its arguments, unless one follows --"),
+        ("script", "A script to store with the job, and its arguments"),
     ] {
         let mut command = words.clone();
         command["description"] = what.into();
         properties.insert(name.to_owned(), command);
     }
+    let start = "Where a job without chdir starts: in the current directory, or in an empty one";
+    properties.insert("start".to_owned(), json!({ "enum": ["here", "fresh"], "description": start }));
     json!({
         "$schema": "http://json-schema.org/draft-07/schema#",
         "title": "A job of Ares",
-        "description": "What ares submit --file reads. Names may have _ in place of -.",
+        "description": "The format of ares.toml and of ares submit --file. Keys may use _ instead of -.",
         "type": "object",
         "additionalProperties": false,
         "properties": properties,
@@ -39,6 +41,8 @@ fn property(option: &Arg) -> Value {
         action if !action.takes_values() => json!({ "type": "boolean" }),
         _ if !values.is_empty() => json!({ "enum": values }),
         _ if ADDED.contains(&name) => json!({ "type": ["string", "array", "object"], "items": { "type": "string" } }),
+        _ if name == "export" => json!({ "type": ["string", "number", "array"], "items": { "type": "string" } }),
+        _ if name == "upload" => json!({ "type": ["boolean", "string"] }),
         ArgAction::Append => json!({ "type": ["string", "number", "array"], "items": { "type": text } }),
         _ => json!({ "type": text }),
     };

@@ -2,6 +2,7 @@
 //! id, which names the old one.
 
 mod order;
+mod overrides;
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -16,6 +17,7 @@ use crate::connect::{client, runtime, user};
 use crate::exit::{CONFLICT, Failure, Outcome};
 use crate::global::Global;
 use crate::job::submission::explain_refusal;
+use crate::messages::accepted::infeasible_warning;
 use crate::messages::failed_tasks::{FailureKind, later};
 use crate::output::humanize::counted;
 use crate::output::{self, Format};
@@ -23,13 +25,15 @@ use crate::process::interrupt_message::InterruptMessage;
 use crate::selectors::{JobSelector, ResolvedJobs, Target, Tasks};
 use crate::values::{size_mib, with_unit_ms};
 use order::{Parent, ResubmittedJob};
+use overrides::Overrides;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The new job asks for the same and has the same variables. What did not succeed goes on from its newest checkpoint, if it recorded one. Jobs that are run again together wait for each other as the old ones did, and for no other job.
+The job options of ares submit override those of the old job, and a command after -- replaces its command. Everything else is kept, including its variables. A job that did not succeed resumes from its latest checkpoint. Only dependencies between jobs that are resubmitted together are kept.
 
 EXAMPLES:
   ares resubmit 16 --time-limit 8h          # job 16 with more time, from its checkpoint
+  ares resubmit 16 --gpus 8 -e BS=4         # with more GPUs and one variable changed
   ares resubmit --failed 17                 # of array 17 the tasks that failed
   ares resubmit --failed 17 --mem 64GiB     # the same with more memory for each process
   ares resubmit 17_3 17_8-9                 # tasks 3, 8 and 9 of array 17
@@ -53,6 +57,14 @@ pub struct Args {
     /// Start from the beginning, not from the checkpoint that the old job recorded
     #[arg(long)]
     afresh: bool,
+    /// Submit nothing: show when and where each job would start
+    #[arg(long)]
+    dry_run: bool,
+    /// Name this request, so that repeating it returns the same jobs
+    #[arg(long, value_name = "ID")]
+    request_id: Option<String>,
+    #[command(flatten)]
+    overrides: Overrides,
 }
 
 /// A job that has ended, and of an array the tasks to run again.
@@ -76,27 +88,55 @@ impl ResolvedSelector {
 }
 
 /// What the new jobs have in place of the old ones' values.
-#[derive(Clone, Copy, Default)]
-struct Changes {
+#[derive(Clone, Copy)]
+struct Changes<'a> {
+    overrides: &'a Overrides,
+    request_id: Option<&'a str>,
     limit_ms: Option<u64>,
     mem_mib_per_rank: Option<u64>,
     afresh: bool,
 }
 
-pub fn run(args: Args, global: Global) -> Outcome {
+impl Changes<'_> {
+    /// The specification of the job that reruns `job_id`.
+    async fn spec(&self, client: &Client, job_id: u64) -> Result<v1::JobSpec, Failure> {
+        let job = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await?;
+        let mut old = job.spec.unwrap_or_default();
+        old.limit_ms = self.limit_ms.unwrap_or(old.limit_ms);
+        if let Some(mem_mib) = self.mem_mib_per_rank {
+            old.shape.get_or_insert_default().mem_mib_per_rank = mem_mib;
+        }
+        self.overrides.apply(client, old).await
+    }
+}
+
+pub fn run(mut args: Args, global: Global) -> Outcome {
+    // In `ares resubmit -- 17` the words are jobs, not a command.
+    if args.jobs.is_empty() {
+        let words = std::mem::take(&mut args.overrides.command);
+        args.jobs = words.iter().map(|word| word.parse()).collect::<Result<_, _>>().unwrap_or_default();
+    }
+    args.overrides.prepare()?;
+    let (overrides, request_id) = (&args.overrides, args.request_id.as_deref());
+    request_id.map(|text| crate::job::request_id::parse(text, &user())).transpose()?;
     let limit_ms = args.time_limit.as_deref().map(|text| match text {
         "none" => Ok(0),
         text => with_unit_ms("--time-limit", text),
     });
     let mem_mib_per_rank = args.mem.as_deref().map(|text| size_mib("--mem", text)).transpose()?;
-    let changes = Changes { limit_ms: limit_ms.transpose()?, mem_mib_per_rank, afresh: args.afresh };
+    let changes =
+        Changes { overrides, request_id, limit_ms: limit_ms.transpose()?, mem_mib_per_rank, afresh: args.afresh };
     let asked = [(args.failed, FailureKind::Failed), (args.cancelled, FailureKind::Cancelled)];
     let outcomes: Vec<&str> =
         asked.into_iter().filter(|(is_asked, _)| *is_asked).flat_map(|(_, ended)| ended.outcomes()).copied().collect();
     let client = client(&global)?;
     runtime()?.block_on(async {
         let found = ResolvedJobs::named(&client, &args.jobs, true).await?;
-        needs_level(&client, &[(true, "ares resubmit", 2)]).await?;
+        needs_level(
+            &client,
+            &[(true, "ares resubmit", 2), (!overrides.is_empty(), "changing job options on resubmit", 3)],
+        )
+        .await?;
         found.left_out().iter().for_each(|others| eprintln!("{others}"));
         let (mut olds, mut code) = (Vec::new(), ExitCode::SUCCESS);
         let mut note = |failure: Failure| {
@@ -123,6 +163,13 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 );
             }
             add(&mut olds, old);
+        }
+        if args.dry_run {
+            for old in &olds {
+                let request = v1::SubmitJobRequest::new(changes.spec(&client, old.id).await?, user());
+                super::submit::preview(&client.preview_job(request).await.map_err(explain_refusal)?, global.output);
+            }
+            return Ok(code);
         }
         let (mut left, mut news) = (Vec::new(), Vec::new());
         for old in &olds {
@@ -288,17 +335,21 @@ async fn submit(
     client: &Client,
     old: &OriginalJob,
     after: &[v1::After],
-    changes: Changes,
+    changes: Changes<'_>,
     format: Format,
 ) -> Result<Vec<ResubmittedJob>, Failure> {
-    let (job_id, Changes { limit_ms, mem_mib_per_rank, afresh }) = (old.id, changes);
+    let (job_id, Changes { limit_ms, mem_mib_per_rank, afresh, overrides, request_id }) = (old.id, changes);
+    let job = if overrides.is_empty() { None } else { Some(Box::new(changes.spec(client, job_id).await?)) };
     let mut parts: Vec<&[v1::IndexRange]> = old.tasks.chunks(MAX_RANGES).collect();
     if parts.is_empty() {
         parts.push(&[]);
     }
     let mut new = Vec::new();
-    for ranges in parts {
-        let (request_id, user) = (proto::request_id(), user());
+    for (part, ranges) in parts.into_iter().enumerate() {
+        let user = user();
+        let request_id = request_id.map_or_else(proto::request_id, |text| {
+            proto::named::id_of(&user, &format!("{text}/{job_id}/{part}")).as_bytes().to_vec().into()
+        });
         let request = v1::ResubmitJobRequest {
             request_id,
             job_id,
@@ -308,6 +359,7 @@ async fn submit(
             mem_mib_per_rank,
             after: after.to_vec(),
             afresh,
+            job: job.clone(),
         };
         let _words = InterruptMessage::install(&format!(
             "ares: interrupted; job {job_id} may have been submitted again. ares queue --me lists yours."
@@ -316,6 +368,10 @@ async fn submit(
         // At once, so that no id is lost if a later call fails.
         eprintln!("{}", resubmitted_message(reply.job_id, job_id, ranges));
         goes_on(&reply, !ranges.is_empty()).iter().for_each(|told| eprintln!("{told}"));
+        if let Some(spec) = &job {
+            let warning = infeasible_warning(&reply, spec, &format!("ares cancel {}", reply.job_id));
+            warning.iter().for_each(|warning| eprintln!("{warning}"));
+        }
         if !after.is_empty() {
             eprintln!("It keeps its order, with --after {}.", order::format_dependencies(after));
         }

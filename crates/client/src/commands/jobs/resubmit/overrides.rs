@@ -1,0 +1,148 @@
+//! The options of `submit` on the command line of `resubmit`. The old job is turned back into flags, which the new ones
+//! override as they do a script's, so both commands share one parser.
+
+use api_model::request::{Flags, defaults::RETRIES};
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Command};
+use proto::{Client, v1};
+
+use crate::exit::{CONFLICT, Failure, in_one_line};
+use crate::job::{self, JobArgs, flags};
+use crate::settings::Start;
+use crate::submit::command_line::parse_options;
+use crate::submit::directives::{Directive, merged};
+
+/// `resubmit` defines these itself, since older clusters support them too.
+const OWN_OPTIONS: [&str; 2] = ["time-limit", "mem"];
+/// Options that would redefine the tasks, or that only concern files.
+const UNSUPPORTED: [&str; 5] = ["array", "each-line", "from-json", "file", "leave-out"];
+
+#[derive(Debug, Default)]
+pub struct Overrides {
+    options: Vec<Directive>,
+    /// Replaces the old command unless empty.
+    pub command: Vec<String>,
+}
+
+fn arguments() -> Vec<Arg> {
+    let all = <JobArgs as clap::Args>::augment_args(Command::new("job"));
+    all.get_arguments().filter(|arg| arg.get_long().is_none_or(|name| !OWN_OPTIONS.contains(&name))).cloned().collect()
+}
+
+impl clap::Args for Overrides {
+    fn augment_args(command: Command) -> Command {
+        // Their help states defaults that do not apply here.
+        command.args(arguments().into_iter().map(|arg| arg.hide(true)))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl clap::FromArgMatches for Overrides {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let mut overrides = Self::default();
+        overrides.update_from_arg_matches(matches)?;
+        Ok(overrides)
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        for arg in arguments() {
+            let id = arg.get_id().as_str();
+            if matches.value_source(id) != Some(ValueSource::CommandLine) {
+                continue;
+            }
+            let values = matches.get_raw(id).into_iter().flatten().map(|value| value.to_string_lossy().into_owned());
+            match arg.get_long() {
+                None => self.command = values.collect(),
+                Some(name) if arg.get_action().takes_values() => {
+                    self.options.push(directive(name, values.map(|value| format!("--{name}={value}")).collect()));
+                }
+                Some(name) => self.options.push(directive(name, vec![format!("--{name}")])),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn directive(name: &str, words: Vec<String>) -> Directive {
+    Directive { option: name.to_owned(), words, at: 0..0 }
+}
+
+impl Overrides {
+    pub fn is_empty(&self) -> bool {
+        self.options.is_empty() && self.command.is_empty()
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.options.iter().any(|directive| directive.option == name)
+    }
+
+    /// Rejects unsupported options, and reads `--env-file`, which may be a pipe, once for all jobs.
+    pub fn prepare(&mut self) -> Result<(), Failure> {
+        if let Some(name) = UNSUPPORTED.into_iter().find(|name| self.has(name)) {
+            return Err(Failure::usage(format!("resubmit does not support --{name}"))
+                .advise("use ares submit, or select tasks by ID, such as 17_3-5"));
+        }
+        let files = self.options.iter().filter(|directive| directive.option == "env-file");
+        let env = job::env_file::read(&files.flat_map(Directive::values).collect::<Vec<_>>())?;
+        if !env.is_empty() {
+            let words = env.iter().map(|(name, value)| format!("--env={name}={value}")).collect();
+            self.options.insert(0, directive("env", words));
+        }
+        Ok(())
+    }
+
+    /// The old job with the overrides. Its environment has only the new variables: the cluster adds the old ones.
+    pub async fn apply(&self, client: &Client, old: v1::JobSpec) -> Result<v1::JobSpec, Failure> {
+        let job = self.parse(&old)?;
+        let mut spec = job.spec(RETRIES, Some(Start::Fresh))?;
+        self.restore(old, &mut spec);
+        job.resolve_with_cluster(client, &mut spec).await?;
+        Ok(spec)
+    }
+
+    fn parse(&self, old: &v1::JobSpec) -> Result<JobArgs, Failure> {
+        let body = old.body.as_ref().ok_or_else(|| Failure::new(CONFLICT, "only its owner can resubmit a job"))?;
+        let has_total = old.shape.as_ref().is_some_and(|shape| shape.nodes == 0);
+        if has_total && self.has("nodes") && !self.has("gpus-per-node") {
+            return Err(Failure::usage("--nodes replaces the job's --gpus").advise("add --gpus-per-node"));
+        }
+        let definitions = job::definitions();
+        let (kept, _) = parse_options(&definitions, &flags::to_words(Flags::from_spec(old.clone())));
+        let kept = kept.iter().map(Directive::from).collect();
+        let (exports, options): (Vec<_>, Vec<_>) =
+            merged(vec![kept, self.options.clone()]).into_iter().partition(|directive| directive.option == "export");
+        // The job keeps its Python environment, whichever one is active now.
+        let export = format!("--export=none,{}", exports.iter().flat_map(Directive::values).collect::<String>());
+        let words = options.iter().flat_map(|directive| &directive.words).map(String::as_str);
+        let command = if self.command.is_empty() { &body.argv } else { &self.command };
+        let job = job::parse(words.chain([export.as_str(), "--"]).chain(command.iter().map(String::as_str)))
+            .map_err(|error| Failure::usage(in_one_line(&error)))?;
+        job.reject_simulated_gpus()?;
+        Ok(job)
+    }
+
+    /// Copies what flags cannot express.
+    fn restore(&self, old: v1::JobSpec, spec: &mut v1::JobSpec) {
+        let (old_body, body) = (old.body.unwrap_or_default(), spec.body.get_or_insert_default());
+        if !self.has("chdir") && body.cwd == old_body.cwd {
+            body.cwd_inode = old_body.cwd_inode;
+        }
+        let v1::Attached { script, items, json_items, known_as, .. } = old_body.attached.unwrap_or_default();
+        let attached = v1::Attached {
+            script: if self.command.is_empty() { script } else { String::new() },
+            known_as: if self.has("name") { String::new() } else { known_as },
+            items,
+            json_items,
+            ..body.attached.take().unwrap_or_default()
+        };
+        // A batch script for one node could not use GPUs on others.
+        if attached.once && self.has("gpus") && old.shape.is_some_and(|shape| shape.nodes == 1) {
+            spec.shape.get_or_insert_default().nodes = 1;
+        }
+        body.attached = (attached != v1::Attached::default()).then_some(attached);
+        spec.queue = old.queue;
+    }
+}

@@ -1,0 +1,144 @@
+//! Parses the dotenv files of `--env-file`. Errors never quote the file, since it may hold secrets.
+
+use std::collections::HashMap;
+
+use crate::exit::{Failure, USAGE};
+use crate::input::excerpt::Source;
+
+/// Reads the files in order. Later values override earlier ones.
+pub fn read(paths: &[String]) -> Result<HashMap<String, String>, Failure> {
+    let mut env = HashMap::new();
+    for path in paths {
+        let source = Source::read(path).map_err(|failure| match failure.code {
+            USAGE => Failure::usage(format!("{path} is not valid UTF-8 text")).advise("save it as UTF-8"),
+            _ => failure,
+        })?;
+        parse(&source, &mut env)?;
+    }
+    Ok(env)
+}
+
+fn parse(source: &Source, env: &mut HashMap<String, String>) -> Result<(), Failure> {
+    let mut rest = source.text.as_str();
+    loop {
+        // Concatenated files have a byte order mark each.
+        rest = rest.trim_start_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
+        if rest.is_empty() {
+            return Ok(());
+        }
+        rest = parse_entry(rest, env).map_err(|cause| {
+            let line = 1 + source.text[..source.text.len() - rest.len()].matches('\n').count();
+            Failure::usage(format!("{}, line {line}: {cause}", source.name))
+        })?;
+    }
+}
+
+/// Parses one assignment or comment, and returns the text after it.
+fn parse_entry<'a>(text: &'a str, env: &mut HashMap<String, String>) -> Result<&'a str, &'static str> {
+    let (line, rest) = split_line(text);
+    if line.starts_with('#') {
+        return Ok(rest);
+    }
+    let (left, _) = line.split_once('=').ok_or("expected NAME=VALUE")?;
+    let name = left.strip_prefix("export ").or_else(|| left.strip_prefix("export\t")).unwrap_or(left).trim();
+    if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c)) {
+        return Err("invalid variable name; expected NAME=VALUE");
+    }
+    let right = &text[left.len() + 1..];
+    let start = right.trim_start_matches(|c: char| c.is_whitespace() && c != '\n');
+    let (value, rest) = match start.chars().next() {
+        Some('“' | '‘' | '„') => return Err("use straight quotes instead of typographic ones"),
+        Some(quote @ ('"' | '\'')) => {
+            let (value, after) = parse_value(&start[1..], Some(quote), env)?;
+            let (tail, rest) = split_line(after);
+            if !tail.trim().is_empty() && !tail.trim().starts_with('#') {
+                return Err("unexpected text after the closing quote");
+            }
+            (value, rest)
+        }
+        _ => {
+            let (value, _) = split_line(right);
+            let end = [" #", "\t#"].into_iter().filter_map(|comment| value.find(comment)).min();
+            (parse_value(value[..end.unwrap_or(value.len())].trim(), None, env)?.0, rest)
+        }
+    };
+    env.insert(name.to_owned(), value);
+    Ok(rest)
+}
+
+/// Returns the value up to the closing quote, or else the end, and the text after it.
+fn parse_value<'a>(
+    text: &'a str,
+    quote: Option<char>,
+    env: &HashMap<String, String>,
+) -> Result<(String, &'a str), &'static str> {
+    let (mut value, mut chars) = (String::new(), text.chars());
+    while let Some(c) = chars.next() {
+        match c {
+            _ if Some(c) == quote => return Ok((value, chars.as_str())),
+            '\\' if quote == Some('"') => match chars.next() {
+                Some('n') => value.push('\n'),
+                Some(escaped @ ('"' | '\\' | '$')) => value.push(escaped),
+                other => value.extend(std::iter::once(c).chain(other)),
+            },
+            '$' if quote != Some('\'') && chars.as_str().starts_with('{') => {
+                const UNSET: &str = "${...} must name a variable that is set; use single quotes for literal text";
+                let (name, rest) = chars.as_str()[1..].split_once('}').ok_or(UNSET)?;
+                value.push_str(&env.get(name).cloned().or_else(|| std::env::var(name).ok()).ok_or(UNSET)?);
+                chars = rest.chars();
+            }
+            _ => value.push(c),
+        }
+    }
+    if quote.is_some() { Err("missing closing quote") } else { Ok((value, "")) }
+}
+
+fn split_line(text: &str) -> (&str, &str) {
+    text.split_once('\n').unwrap_or((text, ""))
+}
+
+#[cfg(test)]
+mod tests {
+    use trace_simulator::rng::Rng;
+
+    use super::*;
+
+    fn value(text: &str) -> Result<String, String> {
+        let mut env = HashMap::new();
+        parse(&Source { name: ".env".into(), text: text.into() }, &mut env).map_err(|failure| failure.message)?;
+        Ok(env.remove("A").unwrap_or_default())
+    }
+
+    #[test]
+    fn dotenv_syntax_is_accepted() {
+        for (text, expected) in [
+            ("# note\n\nexport A = a b # note", "a b"),
+            ("A=1\nA=x#y=$z\\n", "x#y=$z\\n"),
+            ("A= # note\nB=1", ""),
+            ("A='${B}\n\\n' # note", "${B}\n\\n"),
+            ("B=/d\nA=\"${B}/\\\"\\n\"", "/d/\"\n"),
+        ] {
+            assert_eq!(value(text).as_deref(), Ok(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn errors_name_the_line_but_no_secret() {
+        for line in ["secret", "A: secret=", "A='secret", "A='x'secret", "A=${secret}", "A=“secret”"] {
+            let message = value(&format!("B=1\n{line}")).expect_err(line);
+            assert!(message.starts_with(".env, line 2: ") && !message.contains("secret"), "{message}");
+        }
+    }
+
+    #[test]
+    fn random_values_round_trip_and_random_files_do_not_panic() {
+        const PIECES: [&str; 13] = ["A", "A=", " ", "#", "'", "\"", "\\", "${", "}", "\n", "ü", "\u{a0}", "export "];
+        for seed in 0..2_000 {
+            let mut rng = Rng::new(seed);
+            let text: String = (0..rng.below(12)).map(|_| PIECES[rng.below(PIECES.len())]).collect();
+            assert!(value(&text).err().is_none_or(|message| message.starts_with(".env, line ")), "seed {seed}");
+            let escaped = text.replace('\\', "\\\\").replace('"', "\\\"").replace('$', "\\$");
+            assert_eq!(value(&format!("A=\"{escaped}\"\n")), Ok(text), "seed {seed}");
+        }
+    }
+}
