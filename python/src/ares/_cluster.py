@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from . import _options, _settings, _umask
+from . import _options, _project, _settings, _umask
 from ._errors import Refused, warn_if_hopeless
 from ._job import Job, once, pages
 from ._options import Options
@@ -35,6 +35,7 @@ class Cluster:
     ca        the fingerprint of a secure cluster's CA, or the file of its certificate. A token names it by itself
     user      whom an open cluster takes you for; by default your account, and within a job its owner
     patience  seconds for which a request goes from replica to replica before it raises `Unreachable`
+    project   whether jobs take their defaults from the nearest ares.toml
     """
 
     def __init__(
@@ -45,14 +46,20 @@ class Cluster:
         ca: str | os.PathLike[str] | None = None,
         user: str | None = None,
         patience: float = 60.0,
+        project: bool = True,
     ) -> None:
         self._transport = Transport(_settings.find(servers, token, ca, user), patience)
+        self._find_project = _project.find if project else _project.Project
+
+    def _with_defaults(self, options: Mapping[str, Any]) -> dict[str, Any]:
+        project = self._find_project()
+        return project.export(project.apply(options))
 
     def submit(
         self, command: Sequence[str | os.PathLike[str]], *, key: str | None = None, **options: Unpack[Options]
     ) -> Job:
         """Submits a command, which no shell reads. The same `key` again returns the same job, for a day."""
-        submission = _submission(command, options)
+        submission = _submission(command, self._with_defaults(options))
         # Replicas up to 0.2 would refuse a repetition with another umask or none. Their agents ignore it anyway.
         is_old = key is not None and self.request("GET", "/version")["version"].startswith("0.2.")
         try:
@@ -67,7 +74,7 @@ class Cluster:
 
     def preview(self, command: Sequence[str | os.PathLike[str]], **options: Unpack[Options]) -> dict[str, Any]:
         """When and where the job would start, as `Job.why` tells it. Nothing is submitted."""
-        why: dict[str, Any] = self.request("POST", "/v1/preview", _submission(command, options))
+        why: dict[str, Any] = self.request("POST", "/v1/preview", _submission(command, self._with_defaults(options)))
         return why
 
     def job(self, id: int) -> Job:

@@ -99,10 +99,13 @@ class Executor(concurrent.futures.Executor):
         if taken := [name for name in RESERVED if name in options]:
             raise ValueError(f"an Executor sets {taken[0]} by itself; Cluster.submit takes it")
         self.cluster = cluster or Cluster()
-        self._fields = {"retries": 0, **_options.fields(options)}
+        project = self.cluster._find_project()
+        project.defaults.pop("rank_variables", None)
+        self._fields = {"retries": 0, **_options.fields(project.apply(options))}
         # Without the variables of this interpreter: another environment of the same program takes over its results.
         self._setting = _keys.setting({**self._fields, "python": python})
-        if python is None and "image" not in options:
+        self._fields = project.export(self._fields)
+        if python is None and "image" not in self._fields:
             self._fields["env"] = {**_calls.environment(), **self._fields.get("env", {})}
         self._python = python or f"python{_calls.VERSION}"
         self._key = None if key is None else _keys.checked(key)

@@ -23,13 +23,13 @@ NUMBER = r"\d+(?:\.\d+)?"
 
 
 class Options(Fields, total=False):
-    """What a job can ask for. What is left out has the default of `ares submit`.
+    """What a job can ask for. Defaults come from ares.toml, or else are those of `ares submit`.
 
         gpus=2            GPUs in all; gpu_types=["h100", "a100"] names acceptable types, the best first
         cores=8           for each process
         mem="16GiB"       for each process, which fails if it needs more
         time_limit="30m"  or "1h30m", seconds, or a timedelta
-        env={"A": "b"}    its variables: it gets none of yours
+        env={"A": "b"}    its variables: of yours it gets only those that ares.toml exports
         directory="/d"    where it starts, on its machine; by default in a fresh directory
         after=[job]       once these have succeeded; or [{"job": job, "kind": "afterany"}]
         name, tenant, priority_class, retries, image, labels, hold

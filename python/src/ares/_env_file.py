@@ -1,0 +1,47 @@
+"""Parses dotenv files like `ares submit --env-file`. Errors never quote the file, since it may hold secrets."""
+
+from __future__ import annotations
+
+import os
+import re
+
+ENTRY = re.compile(
+    r"""(?:export[ \t]+)? (?P<name>[A-Za-z0-9_.-]+) [^\S\n]* = [^\S\n]*
+    (?: '(?P<single>[^']*)' [^\S\n]* (?:\#.*)?
+      | "(?P<double>(?:[^"\\]|\\[\s\S])*)" [^\S\n]* (?:\#.*)?
+      | (?![^\S\n]|['"\u201c\u2018\u201e]) (?P<bare>.*?) (?:(?<=[ \t])\#.*)?
+    )$""",
+    re.VERBOSE | re.MULTILINE,
+)
+SKIPPED = re.compile(r"(?:[\s\ufeff]|#.*)*")
+REFERENCE = r"\$\{([^}]*\})?"
+
+
+def parse(text: str, env: dict[str, str]) -> None:
+    """Adds the file's variables to `env`."""
+    at = 0
+
+    def error(cause: str) -> ValueError:
+        line = 1 + text.count("\n", 0, at)
+        return ValueError(f"line {line}: {cause}")
+
+    def expand(match: re.Match[str]) -> str:
+        if match[0].startswith("\\"):
+            return match[0][1].replace("n", "\n")
+        name = (match[1] or "")[:-1]
+        value = env.get(name, os.environ.get(name))
+        if value is None:
+            raise error("${...} must name a variable that is set; use single quotes for literal text")
+        return value
+
+    while (skipped := SKIPPED.match(text, at)) and (at := skipped.end()) < len(text):
+        entry = ENTRY.match(text, at)
+        if not entry:
+            raise error("expected NAME=VALUE, with any quotes straight and closed")
+        if entry["single"] is not None:
+            env[entry["name"]] = entry["single"]
+        elif entry["double"] is not None:
+            env[entry["name"]] = re.sub(rf'{REFERENCE}|\\[n"\\$]', expand, entry["double"])
+        else:
+            env[entry["name"]] = re.sub(REFERENCE, expand, entry["bare"].strip())
+        at = entry.end()

@@ -1,0 +1,143 @@
+"""Reads a project's defaults from the nearest `ares.toml`, as `ares submit` does."""
+
+from __future__ import annotations
+
+import codecs
+import os
+import re
+import stat
+import sys
+import warnings
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from . import _env_file, _job_file, _options
+
+if sys.version_info >= (3, 11):
+    import tomllib
+else:
+    import tomli as tomllib
+
+FILE_NAME = "ares.toml"
+# No pattern exports these: they would be wrong on a node.
+HOST_VARIABLES = re.compile("ARES_.*|HOME|USER|LOGNAME|SHELL|PWD|OLDPWD|SHLVL|_|HOSTNAME|TMPDIR|TERM|SSH_AUTH_SOCK")
+TORCHRUN_VARIABLES = ("PET_NNODES", "PET_NODE_RANK", "PET_MASTER_ADDR", "PET_MASTER_PORT")
+# An option on one side overrides the defaults on the other.
+ALTERNATIVES = (
+    ({"gpus"}, {"nodes", "gpus_per_node", "gpus_per_rank"}),
+    ({"gpus_per_node"}, {"gpus_per_rank"}),
+    ({"priority"}, {"priority_class"}),
+    ({"anywhere"}, {"clusters", "region"}),
+    ({"directory"}, {"upload"}),
+)
+
+
+@dataclass
+class Project:
+    defaults: dict[str, Any] = field(default_factory=dict)
+    starts_here: bool = False
+    # The caller's variables that `export` selects.
+    exported: dict[str, str] = field(default_factory=dict)
+
+    def apply(self, options: Mapping[str, Any]) -> dict[str, Any]:
+        """The options on top of the defaults, without the exported variables. `None` removes a default."""
+        overridden = {name for short, (name, _) in _options.SHORT.items() if short in options}
+        given = {name for name, value in options.items() if value is not None}
+        for left, right in ALTERNATIVES:
+            overridden |= (right if given & left else set()) | (left if given & right else set())
+        merged = {name: value for name, value in self.defaults.items() if name not in overridden} | dict(options)
+        if self.defaults.get("gpus") and not merged.keys() & {"gpus", "gpus_per_node", "gpus_per_rank"}:
+            warnings.warn(f"nodes overrides gpus in {FILE_NAME}: set gpus_per_node to get GPUs", stacklevel=3)
+        for name in {"env", "labels", "container_env"} & given & self.defaults.keys():
+            merged[name] = {**self.defaults[name], **options[name]}
+        if self.starts_here and not merged.get("upload"):
+            merged.setdefault("directory", _current_directory())
+        for name in {"stdout", "stderr"} & self.defaults.keys() - options.keys():
+            merged[name] = _job_file.path(merged[name], Path(merged.get("directory") or "."))
+        return merged
+
+    def export(self, options: dict[str, Any]) -> dict[str, Any]:
+        """Adds the exported variables."""
+        return {**options, "env": {**self.exported, **(options.get("env") or {})}} if self.exported else options
+
+
+def find() -> Project:
+    """The project of the current directory, which is empty without a file that only this user controls."""
+    try:
+        here = _current_directory()
+    except FileNotFoundError:
+        return Project()
+    path = next((it / FILE_NAME for it in (here, *here.parents) if os.path.isfile(it / FILE_NAME)), None)
+    if path is None:
+        return Project()
+    if path.lstat().st_uid == os.geteuid():
+        # Check the open file as well: the path may be a link, or have been replaced.
+        with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+            status = os.fstat(file.fileno())
+            if status.st_uid == os.geteuid() and not status.st_mode & stat.S_IWOTH:
+                try:
+                    return _parse(_decode(file.read()), path.parent)
+                except ValueError as error:
+                    raise ValueError(f"{path}: {error}") from None
+    warnings.warn(f"ignoring {path}: it must be owned by you and not be world-writable", stacklevel=4)
+    return Project()
+
+
+def _current_directory() -> Path:
+    """Prefers the shell's name for it, since the nodes may know shared storage only by that link."""
+    real, named = Path.cwd(), Path(os.environ.get("PWD", ""))
+    return named if named.is_absolute() and named.resolve() == real else real
+
+
+def _decode(data: bytes) -> str:
+    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    return re.sub(r"\r\n?", "\n", data.decode("utf-16" if is_utf16 else "utf-8-sig"))
+
+
+def _parse(text: str, root: Path) -> Project:
+    project = Project()
+    env: dict[str, str] = {}
+    # Floats stay as written, as on the command line: 1e-4 in a variable does not become 0.0001.
+    for key, value in tomllib.loads(text, parse_float=lambda number: number.replace("_", "")).items():
+        try:
+            match key.replace("-", "_"):
+                case "command" | "script":
+                    # The caller always gives a command.
+                    pass
+                case "start":
+                    if value not in ("here", "fresh"):
+                        raise ValueError('expected "here" or "fresh"')
+                    project.starts_here = (os.environ.get("ARES_START") or value) == "here"
+                case "export":
+                    project.exported = _exported(_job_file.names(value))
+                case "env_file":
+                    for name in _job_file.texts(value):
+                        _read_env_file(_job_file.path(name, root), env)
+                case name:
+                    project.defaults |= _job_file.translate(name, value, root)
+        except ValueError as error:
+            raise ValueError(f"{key}: {error}") from None
+    if env:
+        project.defaults["env"] = env | project.defaults.get("env", {})
+    return project
+
+
+def _read_env_file(path: str, env: dict[str, str]) -> None:
+    try:
+        _env_file.parse(_decode(Path(path).read_bytes()), env)
+    except ValueError as error:
+        raise ValueError(f"{path}, {error}") from None
+
+
+def _exported(names: list[str]) -> dict[str, str]:
+    if any("=" in name for name in names):
+        raise ValueError("expected names or patterns; use env to set a value")
+    pattern = "|".join(".*" if it.lower() == "all" else re.escape(it).replace(r"\*", ".*") for it in names)
+    outer = TORCHRUN_VARIABLES if "ARES_JOB_ID" in os.environ else ()
+    return {
+        name: value
+        for name, value in os.environ.items()
+        if name in names or (re.fullmatch(pattern, name) and not HOST_VARIABLES.fullmatch(name) and name not in outer)
+    }
