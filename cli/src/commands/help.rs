@@ -6,8 +6,8 @@ use clap::CommandFactory;
 use client::exit::{Failure, Outcome};
 use client::submit::job_file::schema::schema;
 
-use crate::Cli;
 use super::help_topics::{ENVIRONMENT, EXIT_CODES};
+use crate::Cli;
 
 /// The maximum line width of help texts.
 pub const WIDTH: usize = 100;

@@ -11,11 +11,13 @@ mod man;
 mod simulate;
 mod version;
 
-use client::commands::federation;
 use client::commands::access::{audit, invite, login, token, users};
 use client::commands::coordination::{checkpoint, fence, get, lock, watch};
 use client::commands::diagnostics::{bench, verify};
-use client::commands::jobs::{attach, cancel, control, exec, fetch, forward, init, logs, resubmit, run, show, ssh, submit, update, wait, why};
+use client::commands::federation;
+use client::commands::jobs::{
+    attach, cancel, control, exec, fetch, forward, init, logs, resubmit, run, show, ssh, submit, update, wait, why,
+};
 use client::commands::nodes::{node, topology};
 use client::commands::scheduler::{license, partition, policy, priority, reservation, tenant};
 use client::commands::status::{history, open, queue, report, top};

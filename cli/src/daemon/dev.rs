@@ -4,12 +4,12 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use client::output;
 use client::commands::jobs::run::{View, no_array, submit_and_stream};
 use client::connect::user;
 use client::exit::{FAILURE, Failure, Outcome, UNAVAILABLE};
 use client::global::Global;
 use client::messages::pending_reason::plain;
+use client::output;
 use client::output::humanize::counted;
 use client::process::signals::{Signals, tell_of_limits};
 use client::settings::Start;
@@ -17,7 +17,7 @@ use client::submit::args::DevArgs;
 use client::values::spelled_mib;
 use gpu_agent::agent::containers::{EngineStatus, RuntimeChoice};
 use proto::{Client, Identity, v1};
-use raft_node::server::{Access, Mode, Options, Running, self};
+use raft_node::server::{self, Access, Mode, Options, Running};
 use tokio::task::JoinHandle;
 
 use super::lifecycle::{agent_code, replica_failure};

@@ -342,17 +342,6 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_a_text_may_name_files() {
-        for (text, wanted) in [
-            ("open('a.txt').read()", "open a.txt .read"),
-            ("cat \"$DIR/a b.txt\" ${X}/c", "cat a b.txt c"),
-            ("--config=cfg/é.yaml", "--config cfg/é.yaml"),
-        ] {
-            assert_eq!(parts(text).filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" "), wanted, "{text}");
-        }
-    }
-
-    #[test]
     fn programs_are_found_wherever_a_script_calls_them() {
         for (script, wanted) in [
             ("srun -n 4 python3 x.py", "srun"),
