@@ -6,7 +6,7 @@ use proto::{reason, umask, v1};
 use statemachine::apply::{MAX_GANG_NODES, MAX_GPU_TYPES, MAX_RANKS_PER_NODE, MAX_RETRIES, MAX_SIGNAL};
 use statemachine::command::{SubmitJob, default_retry};
 use statemachine::nodes::network_domain::Topology;
-use statemachine::nodes::selector::Selector;
+use statemachine::nodes::selector::{GpuMemory, Selector};
 use statemachine::record::{Array, Counts, FederationPolicy, Job};
 use statemachine::settings::LEVEL_1_LEASE_TTL_MS;
 use statemachine::spec::{
@@ -124,6 +124,11 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
     }
     if spec.shape.gpus_per_rank == 0 && !gpu_types.is_empty() {
         fields.refuse("shape.gpu_types", "set without GPUs; ask for at least one GPU");
+    }
+    if shape.min_gpu_mem_mib > 0 && level < 3 {
+        fields.refuse("shape.min_gpu_mem_mib", "needs feature level 3: see ares cluster level");
+    } else if shape.min_gpu_mem_mib > 0 && spec.shape.gpus_per_rank == 0 {
+        fields.refuse("shape.min_gpu_mem_mib", "set without GPUs; ask for at least one GPU");
     }
     let attached = attachments::from_proto(attached, &mut fields);
     fields.done(SubmitJob {
@@ -315,6 +320,7 @@ fn machines(
         without: shape.exclude.iter().cloned().collect(),
         devices: devices.iter().map(|(of, count)| (of.to_ascii_lowercase(), *count)).collect(),
         containers: has_image,
+        gpu_memory: GpuMemory { min_mib: shape.min_gpu_mem_mib, ..GpuMemory::default() },
         ..Selector::default()
     };
     (!selector.is_empty()).then(|| Box::new(selector))
@@ -352,7 +358,7 @@ fn non_empty(text: String, default: &str) -> String {
 
 /// The job's fields on the wire.
 pub(super) fn shown(state: &State, job: &Job, body: Option<&Body>) -> v1::JobSpec {
-    let gpu_types = job.spec.shape.gpu_types.iter().map(|id| state.gpu_type_name(*id).to_owned()).collect();
+    let gpu_types = state.requested_gpu_types(&job.spec.shape);
     v1::JobSpec {
         tenant: state.tenants.get(&job.tenant).map(|tenant| tenant.name.clone()).unwrap_or_default(),
         queue: state.queues.get(&job.queue).map(|queue| queue.name.clone()).unwrap_or_default(),
@@ -389,6 +395,7 @@ fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>) -> v1::Jo
             constraint: shape.machines.as_ref().map(|it| it.constraint.to_string()).unwrap_or_default(),
             nodelist: shape.machines.iter().flat_map(|it| it.only.iter().cloned()).collect(),
             most_gpus_per_rank: most_gpus_per_rank(spec),
+            min_gpu_mem_mib: shape.min_gpu_mem_mib(),
             exclude: shape.machines.iter().flat_map(|it| it.without.iter().cloned()).collect(),
         }),
         limit_ms: spec.limit_ms,

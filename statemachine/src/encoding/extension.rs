@@ -135,6 +135,8 @@ pub const FIELDS: &[Field] = &[
     Field { number: 106, of: "Meta", name: "reconciliation", level: 3 },
     Field { number: 107, of: "JobExtras", name: "recovered", level: 3 },
     Field { number: 108, of: "Meta", name: "partners_without_history", level: 3 },
+    Field { number: 109, of: "Selector", name: "gpu_memory", level: 3 },
+    Field { number: 110, of: "JobExtras", name: "gpu_faults_ms", level: 3 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

@@ -297,7 +297,8 @@ impl State {
             self.count_attempt(tenant, recorded, verdict.kind);
             self.discharge(tenant, lease, recorded.taken_ms());
         }
-        let Some(facts) = self.close_facts(ctx, lease, &verdict) else { return };
+        let breaks_gpus = self.count_gpu_fault(ctx, lease, verdict.kind);
+        let Some(facts) = self.close_facts(ctx, lease, &verdict, breaks_gpus) else { return };
         let Some(phase) = self.tasks.get(&lease.task).map(|task| &task.value.phase) else { return };
         let Some(next) = transition::next(phase, Trigger::Close { verdict: verdict.kind, facts }) else { return };
         let outcome = if let Phase::Ended { outcome } = next.phase { Some(outcome) } else { None };
@@ -332,7 +333,7 @@ impl State {
         }
     }
 
-    fn close_facts(&self, ctx: &Ctx<'_>, lease: &Lease, verdict: &Verdict) -> Option<CloseFacts> {
+    fn close_facts(&self, ctx: &Ctx<'_>, lease: &Lease, verdict: &Verdict, breaks_gpus: bool) -> Option<CloseFacts> {
         let job = &self.jobs.get(&lease.task.job)?.value;
         let task = &self.tasks.get(&lease.task)?.value;
         let (spec, settings) = (&job.spec.retry, &self.meta.settings);
@@ -351,7 +352,8 @@ impl State {
             (None, 0) => 0,
             (None, nth) => retry::backoff_ms(spec, nth, ctx.salt, lease.task, lease.attempt),
         };
-        let excused_out = task.excused_in_row.saturating_add(1) >= settings.excused_in_row
+        let excused_out = breaks_gpus
+            || task.excused_in_row.saturating_add(1) >= settings.excused_in_row
             || task.used.excused().saturating_add(1) >= settings.excused_in_sum;
         let is_excused = verdict.kind.is_of_machine() || verdict.kind == VerdictKind::LaunchNode;
         // In place of a hold, which no user here would end, a guest goes back.

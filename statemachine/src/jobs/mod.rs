@@ -4,6 +4,7 @@ pub mod array;
 mod attachments;
 mod clock_skew;
 pub mod gang_layout;
+mod gpu_faults;
 pub(crate) mod lease;
 pub mod mail;
 pub mod node_exclusion;

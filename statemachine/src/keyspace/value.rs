@@ -46,7 +46,7 @@ pub(super) fn job(state: &State, id: JobId, job: &Job, body: Option<&Body>) -> S
     } = terms.as_deref().unwrap_or(&no_terms);
     // Only an open shape can be doubled.
     let doublings = job.spec.doublings();
-    let types: Vec<&str> = shape.gpu_types.iter().map(|kind| state.gpu_type_name(*kind)).collect();
+    let types = state.requested_gpu_types(shape);
     object(json!({
         "job_id": id.0,
         "name": name,
@@ -117,11 +117,15 @@ fn machines(shape: &Shape) -> Value {
     let asked =
         shape.machines.as_ref().map(|selector| Selector { devices: Counts::new(), ..selector.user_specified() });
     asked.filter(|selector| !selector.is_empty()).map_or(Value::Null, |selector| {
-        json!({
-            "constraint": selector.constraint.to_string(),
+        let mut value = json!({
+        "constraint": selector.constraint.to_string(),
             "nodelist": selector.only,
             "exclude": selector.without,
-        })
+        });
+        if selector.gpu_memory.min_mib > 0 {
+            value["min_gpu_mem_mib"] = selector.gpu_memory.min_mib.into();
+        }
+        value
     })
 }
 

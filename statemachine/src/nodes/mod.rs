@@ -1,6 +1,7 @@
 //! Which nodes and resources a job may use. `apply` enforces these rules and the planner follows them.
 
 pub mod fit;
+pub mod gpu_memory;
 pub mod license;
 pub mod network_domain;
 pub(crate) mod prerequisites;

@@ -8,7 +8,7 @@ use std::str::FromStr;
 
 use crate::record::Node;
 use crate::record::nodes::selector::Term;
-pub use crate::record::nodes::selector::{Constraint, Selector};
+pub use crate::record::nodes::selector::{Constraint, GpuMemory, Selector};
 use crate::spec::Shape;
 
 /// Longest constraint, in bytes.
@@ -156,6 +156,9 @@ impl Selector {
         if self.devices.iter().any(|(of, needs)| node.devices.count(of) < *needs) {
             return Some("it has too few of the devices that the job needs");
         }
+        if !self.gpu_memory.allows(node) {
+            return Some("its GPUs do not have the requested memory");
+        }
         if self.containers && !node.runs_containers() {
             return Some("it runs no containers, and the job has an image");
         }
@@ -216,6 +219,9 @@ impl fmt::Display for Selector {
         let devices = self.devices.iter().map(|(of, count)| ("--device", format!("{of}:{count}")));
         let given = options.into_iter().filter(|(_, value)| !value.is_empty()).chain(devices);
         let mut told: Vec<String> = given.map(|(option, value)| format!("{option} {value}")).collect();
+        let GpuMemory { min_mib, sizes } = &self.gpu_memory;
+        told.extend((*min_mib > 0).then(|| format!("--min-gpu-mem {min_mib}MiB")));
+        told.extend(sizes.values().flatten().map(|gb| format!("--gpu-type *-{gb}gb")));
         told.extend(self.containers.then(|| "--image".to_owned()));
         f.write_str(&told.join(" "))
     }
@@ -253,6 +259,7 @@ mod tests {
             devices: [("fpga".to_owned(), 2), ("tpu".to_owned(), 1)].into(),
             containers: true,
             things: ["program train".into()].into(),
+            gpu_memory: GpuMemory::default(),
         };
         let told = "--constraint rack=r1|ssd --nodelist a,b --exclude c --device fpga:2 --device tpu:1 --image";
         assert_eq!(selector.to_string(), told);

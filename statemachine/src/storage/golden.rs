@@ -129,6 +129,12 @@ fn records_are_encoded_as_they_were() {
     let suspects = [(NodeId(4), Suspect { failures: 300, exclusions: 2, until_ms: 70_000 })].into();
     let failing = Progress { suspects, ..progress() };
     golden.record("job.suspects", &versioned(Job { rare: Some(rare(ArrayRole::Whole(failing))), ..job() }));
+    let extras = JobExtras { gpu_faults_ms: vec![1_000, 70_000], ..JobExtras::default() };
+    golden.record("job.gpu_faults", &versioned(Job { rare: Some(extras.into()), ..job() }));
+    let mut sized = job();
+    sized.spec.shape.machines.get_or_insert_default().gpu_memory.min_mib = 71_680;
+    sized.spec.shape.set_gpu_types(&[(GpuTypeId(1), Some(80)), (GpuTypeId(300), None)]);
+    golden.record("job.gpu_memory", &versioned(sized));
     let late = TaskResult { cause: Some(EndCause::Deadline), ..result(TaskOutcome::Cancelled) };
     golden.record("task.late", &versioned(Task { result: Some(late), ..task(Phase::Pending) }));
     let mut refused = task(Phase::Pending);

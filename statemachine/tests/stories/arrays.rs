@@ -399,3 +399,37 @@ fn each_task_finds_what_it_is_about_by_its_index() {
         assert!(no.code == Code::InvalidSpec && no.detail.contains(wanted), "{}", no.detail);
     }
 }
+
+#[test]
+fn successive_gpu_faults_hold_a_job_or_its_array() {
+    for (submit, concurrent) in [(one_gpu(), 1), (array(&[(0, 99)], 0), 3)] {
+        let mut world = World::new();
+        let (node, epoch) = world.register(machine("n1", 1, 4));
+        let id = world.submit(submit);
+        // The first fault is too old to count.
+        for (is_held, pause_ms) in [(false, 86_400_000), (false, 60_000), (false, 60_000), (true, 60_000)] {
+            let tokens: Vec<Token> = (0..concurrent).map(|_| start(&mut world, id, node).1).collect();
+            world.wait(1_000);
+            for slot in 0..4 {
+                let (health, reason) = (GpuHealth::Ok, String::new());
+                world.run(Command::GpuHealth(GpuHealthChange {
+                    node,
+                    epoch,
+                    slot,
+                    health,
+                    xid: 8,
+                    reason,
+                    end_lease: true,
+                }));
+            }
+            for token in tokens {
+                world.report(node, token, PartReport::Released).unwrap();
+            }
+            assert_eq!(world.state.jobs.get(&id).unwrap().value.holds.launch, is_held);
+            world.wait(pause_ms);
+        }
+        assert!(world.place(id, &[node]).is_err());
+        world.run(Command::Release { job: id });
+        start(&mut world, id, node);
+    }
+}

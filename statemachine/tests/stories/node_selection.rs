@@ -146,3 +146,32 @@ fn classes_that_no_machine_has_any_more_are_forgotten() {
     }
     assert_eq!(world.state.classes.len(), 2);
 }
+
+#[test]
+fn gpu_memory_selects_nodes() {
+    let mut world = World::new();
+    let models = [[("a100", 40_442); 2], [("a100", 81_051); 2], [("h100", 81_079), ("t4", 14_912)]];
+    for (nth, gpus) in (1..).zip(models) {
+        let mut node = machine(&format!("n{nth}"), nth, 2);
+        for (gpu, (name, mib)) in node.gpus.iter_mut().zip(gpus) {
+            (gpu.gpu_type, gpu.mem_mib) = (name.into(), mib);
+        }
+        world.register(node);
+    }
+    for (types, min_mib, allowed) in [
+        ("", 71_680, [false, true, false]),
+        ("h100 a100", 71_680, [false, true, true]),
+        ("a100-40gb t4-16gb", 0, [true, false, true]),
+        ("a100-80gb t4", 0, [false, true, true]),
+        ("a100-40gb a100-80gb h100-94gb", 0, [true, true, false]),
+    ] {
+        let mut submit = SubmitJob { gpu_types: types.split_whitespace().map(str::to_owned).collect(), ..one_gpu() };
+        submit.spec.shape.machines.get_or_insert_default().gpu_memory.min_mib = min_mib;
+        submit.spec.shape.machines.take_if(|selector| selector.is_empty());
+        let id = world.submit(submit);
+        let shape = &world.state.jobs.get(&id).unwrap().value.spec.shape;
+        let found: Vec<bool> = world.state.nodes.iter().map(|(_, node)| shape.allows(&node.value)).collect();
+        assert_eq!(found, allowed, "{types}");
+        assert_eq!(world.state.requested_gpu_types(shape).join(" "), types);
+    }
+}

@@ -64,11 +64,16 @@ pub struct JobRequest {
     #[schemars(range(max = 1_024))]
     #[schemars(description = "Processes on each machine; by default 1")]
     pub ranks_per_node: u32,
-    /// Acceptable GPU types in order of preference, such as h100,a100
+    /// Acceptable GPU types in order of preference, such as h100,a100 or a100-80gb
     #[arg(long, value_delimiter = ',', value_name = "TYPE", help_heading = MACHINES)]
     #[serde(rename = "gpu_types")]
     #[schemars(length(max = 4))]
     pub gpu_type: Vec<String>,
+    /// Usable memory that each GPU must have, such as 70G
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "SIZE", help_heading = MACHINES)]
+    #[serde(rename = "min_gpu_mem_mib")]
+    #[schemars(description = "Usable memory that each GPU must have")]
+    pub min_gpu_mem: Input<u64>,
     /// Let the machines of a gang have GPUs of different types
     #[arg(long, help_heading = MACHINES)]
     pub mix_types: bool,
@@ -422,6 +427,7 @@ impl JobRequest {
             gpus_per_node,
             ranks_per_node,
             gpu_type,
+            min_gpu_mem,
             mix_types,
             cores,
             mem,
@@ -505,6 +511,7 @@ impl JobRequest {
             mix_types,
             cores_per_rank: cores,
             mem_mib_per_rank: mem.value(),
+            min_gpu_mem_mib: min_gpu_mem.value(),
             min_bandwidth_mbps: min_bandwidth.value(),
             topology,
             constraint,

@@ -59,6 +59,7 @@ impl Flags {
             gpus_per_rank,
             most_gpus_per_rank,
             gpu_types,
+            min_gpu_mem_mib,
             mix_types,
             cores_per_rank,
             mem_mib_per_rank,
@@ -110,6 +111,7 @@ impl Flags {
         flags.text_if(nodes > 0 && gpus.least > 0, "--gpus-per-node", gpus.least);
         flags.text_if(ranks > 1, "--ranks-per-node", ranks);
         flags.text("--gpu-type", gpu_types.join(","));
+        flags.push_if(min_gpu_mem_mib > 0, "--min-gpu-mem", FlagValue::Mib(min_gpu_mem_mib));
         flags.text_if(cores_per_rank > 0, "--cores", cores_per_rank);
         flags.push_if(mem_mib_per_rank > 0, "--mem", FlagValue::Mib(mem_mib_per_rank));
         flags.text_if(min_bandwidth_mbps > 0, "--min-bandwidth", format!("{min_bandwidth_mbps}MB/s"));
@@ -222,6 +224,7 @@ pub fn level_requirements(spec: &v1::JobSpec) -> Vec<LevelRequirement> {
         (2, "--once", "once", attached.once),
         (2, "--compat", "compat", attached.slurm),
         (2, "--mail-type", "mail_types", !attached.mail_types.is_empty()),
+        (3, "--min-gpu-mem", "min_gpu_mem_mib", spec.shape.as_ref().is_some_and(|shape| shape.min_gpu_mem_mib > 0)),
     ]
     .into_iter()
     .filter_map(|(level, flag, key, is_set)| is_set.then_some(LevelRequirement { level, flag, key }))
@@ -242,6 +245,7 @@ pub const FIELD_FLAGS: &[(&str, &str)] = &[
     ("shape.gpus_per_rank", "--gpus"),
     ("shape.most_gpus_per_rank", "--gpus"),
     ("shape.gpu_types", "--gpu-type"),
+    ("shape.min_gpu_mem_mib", "--min-gpu-mem"),
     ("shape.cores_per_rank", "--cores"),
     ("mem_mib_per_rank", "--mem"),
     ("min_bandwidth_mbps", "--min-bandwidth"),

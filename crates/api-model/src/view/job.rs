@@ -122,6 +122,8 @@ pub struct Job {
     pub most_gpus_per_rank: Option<u32>,
     /// Acceptable types, the best first; empty is any.
     pub gpu_types: Vec<String>,
+    /// Usable memory that each GPU must have.
+    pub min_gpu_mem_mib: Option<u64>,
     /// Whether its machines may have GPUs of different types.
     pub mix_types: bool,
     /// Least bandwidth between its GPUs on a machine.
@@ -241,6 +243,7 @@ impl Job {
             nodelist,
             exclude,
             most_gpus_per_rank,
+            min_gpu_mem_mib,
         } = shape.unwrap_or_default();
         let v1::Body {
             argv,
@@ -305,6 +308,7 @@ impl Job {
             ranks_per_node,
             gpus_per_rank,
             most_gpus_per_rank: non_zero(most_gpus_per_rank),
+            min_gpu_mem_mib: non_zero(min_gpu_mem_mib),
             gpu_types,
             mix_types,
             min_bandwidth_mbps: non_zero(min_bandwidth_mbps),

@@ -23,6 +23,7 @@ pub fn spec() -> v1::JobSpec {
             nodelist: vec!["n1".into(), "n2".into()],
             exclude: vec!["n3".into()],
             most_gpus_per_rank: 8,
+            min_gpu_mem_mib: 71_680,
         }),
         limit_ms: 3_600_000,
         lease_ttl_ms: 40_000,

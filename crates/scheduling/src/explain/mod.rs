@@ -195,7 +195,7 @@ impl<'a> Explainer<'a> {
 
 /// Why an array holds this task back: a person's hold, another array, or its own limit.
 fn of_array(state: &State, job: &Job) -> Option<Reason> {
-    if let Some(holds) = state.array_of(job).map(|array| array.holds).filter(|holds| holds.user) {
+    if let Some(holds) = state.array_of(job).map(|array| array.holds).filter(|holds| holds.user || holds.launch) {
         return Some(Reason::Held { holds, ends_in_ms: None });
     }
     let (array, progress) = job.array()?;

@@ -4,10 +4,10 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use statemachine::NodeId;
 use statemachine::collections::table::Table;
 use statemachine::nodes::selector::Selector;
 use statemachine::record::{Counts, Node, Versioned};
+use statemachine::{GpuTypeId, NodeId};
 
 /// Machines by the number of their group.
 pub(crate) type NodesByGroup = BTreeMap<usize, Vec<NodeId>>;
@@ -36,8 +36,9 @@ impl AllowedNodes {
     }
 }
 
-/// What selectors ask of a machine beside its name: its labels, the accounts and things that it lacks, and its devices.
-type NodeAttributes = (BTreeMap<String, String>, BTreeSet<String>, Counts);
+/// What selectors ask of a machine beside its name: its labels, the accounts and things that it lacks, its devices and
+/// its GPU sizes.
+type NodeAttributes = (BTreeMap<String, String>, BTreeSet<String>, Counts, BTreeSet<(GpuTypeId, u32)>);
 
 /// All machines by what selectors ask of them.
 #[derive(Clone, Debug, Default)]
@@ -107,5 +108,5 @@ impl AttributeIndex {
 }
 
 fn marks_of(node: &Node) -> NodeAttributes {
-    (node.labels.clone(), node.lacks.clone(), node.devices.counts())
+    (node.labels.clone(), node.lacks.clone(), node.devices.counts(), node.gpu_sizes())
 }

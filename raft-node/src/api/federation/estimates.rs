@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 
 use futures::future::join_all;
 use proto::v1;
+use statemachine::nodes::gpu_memory::split_size;
 use statemachine::record::{Job, Phase};
 use statemachine::{JobId, State, Token};
 use tonic::Status;
@@ -93,7 +94,7 @@ impl Api {
             ]));
         }
         let Some(needs) = needs(&state, id) else { return Ok(reply(Vec::new())) };
-        let types = needs.shape.as_ref().map_or(&[][..], |shape| &shape.gpu_types);
+        let types = &Vec::from_iter(job.spec.shape.gpu_types.iter().map(|id| state.gpu_type_name(*id).to_owned()));
         let bar = |link: &PartnerLink| link.lending_obstacle(abroad?, u64::from(job.spec.shape.gpus()), types);
         let mut links = self.tried_links().await?;
         links.retain(|link| abroad.is_none_or(|abroad| abroad.names(&link.name)));
@@ -133,7 +134,9 @@ impl Api {
         let image = if needs_container { GUEST.to_owned() } else { String::new() };
         let job = stand_in(v1::JobSpec { shape, limit_ms, devices, image, ..Default::default() });
         let submit = spec::submit(job, self.replica.level())?;
-        let wanted = |stock: &v1::GpuStock| submit.gpu_types.is_empty() || submit.gpu_types.contains(&stock.gpu_type);
+        let types: Vec<&str> =
+            submit.gpu_types.iter().map(|name| split_size(name).map_or(&**name, |(base, _)| base)).collect();
+        let wanted = |stock: &v1::GpuStock| types.is_empty() || types.contains(&stock.gpu_type.as_str());
         let free_gpus = self.stock(&state).into_iter().filter(wanted).map(|stock| stock.free).sum();
         let (user, submit, no_guests) = match link.partner.hosting(&link.name) {
             Ok(hosting) => (hosting.account.clone(), hosting.submission(submit), String::new()),

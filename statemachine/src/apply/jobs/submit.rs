@@ -68,7 +68,7 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>
     // An array's tasks get the ids after its own.
     let tasks = spec.array().map_or(0, |array| u64::from(array.tasks()));
     state.meta.next_job = id.0.saturating_add(1).saturating_add(tasks);
-    spec.shape.gpu_types = submit.gpu_types.iter().map(|name| state.intern_gpu_type(name)).collect();
+    state.resolve_gpu_types(&mut spec.shape, &submit.gpu_types);
     spec.shape.nodes = nodes_for_good(state, &spec);
     if state.is_lacked(ctx.actor) {
         require_account(&mut spec.shape, ctx.actor);

@@ -102,13 +102,14 @@ fn reshape(state: &State, id: JobId, needs: &RequirementsUpdate, spec: &mut JobS
         shape.machines.get_or_insert_default().constraint = constraint.clone();
         shape.machines.take_if(|machines| machines.is_empty());
     }
-    let former = std::mem::take(&mut shape.gpu_types);
+    let former = state.requested_gpu_types(shape);
+    shape.set_gpu_types(&[]);
     match &needs.gpu_types {
         Some(types) if gpus == 0 && !types.is_empty() => {
             wrong("shape.gpu_types is set, and the job has no GPUs".into())
         }
         Some(types) => Ok(types.clone()),
-        None => Ok(former.iter().filter(|_| gpus > 0).map(|id| state.gpu_type_name(*id).to_owned()).collect()),
+        None => Ok(if gpus > 0 { former } else { Vec::new() }),
     }
 }
 
@@ -116,7 +117,7 @@ impl ValidatedUpdate {
     /// Fills in what a submission gets when it is stored.
     pub(super) fn complete(&self, state: &mut State, spec: &mut JobSpec) {
         let Some(names) = &self.gpu_types else { return };
-        spec.shape.gpu_types = names.iter().map(|name| state.intern_gpu_type(name)).collect();
+        state.resolve_gpu_types(&mut spec.shape, names);
         spec.shape.nodes = submit::nodes_for_good(state, spec);
     }
 

@@ -31,7 +31,7 @@ impl State {
 
     /// Its array may keep a job from starting.
     pub(crate) fn is_kept_back(&self, job: &Job) -> bool {
-        self.is_stopped(job) || self.array_of(job).is_some_and(|array| array.holds.user)
+        self.is_stopped(job) || self.array_of(job).is_some_and(|array| array.holds.user || array.holds.launch)
     }
 
     /// `None`: there is no such partner.
@@ -97,8 +97,8 @@ impl State {
     /// The job as a partner gets it: without what has a meaning only here.
     fn as_guest(&self, id: JobId, job: &Job) -> SubmitJob {
         let mut spec = job.spec.clone();
-        let gpu_types = spec.shape.gpu_types.iter().map(|id| self.gpu_type_name(*id).to_owned()).collect();
-        spec.shape.gpu_types = [].into();
+        let gpu_types = self.requested_gpu_types(&spec.shape);
+        spec.shape.set_gpu_types(&[]);
         let mut machines = spec.shape.machines.take().unwrap_or_default();
         (machines.without, machines.account, machines.things) = Default::default();
         machines.devices.extend(spec.licenses().cloned().unwrap_or_default());

@@ -104,7 +104,9 @@ impl State {
 
     /// The job must not start. A user's hold on an array also holds its tasks that started before.
     pub fn is_barred(&self, job: &Job) -> bool {
-        self.is_stopped(job) || job.holds.any() || self.array_of(job).is_some_and(|array| array.holds.user)
+        self.is_stopped(job)
+            || job.holds.any()
+            || self.array_of(job).is_some_and(|array| array.holds.user || array.holds.launch)
     }
 
     /// The task of a job that starts next, as plans name it: for an array `{array, index}`, since the task is no job

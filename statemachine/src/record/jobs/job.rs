@@ -55,6 +55,9 @@ pub struct JobExtras {
     pub origin: Option<Box<Origin>>,
     #[serde(with = "Extension::<107>")]
     pub recovered: Option<Box<Recovered>>,
+    /// Cluster times of the latest successive GPU faults under this job, or under the tasks of this array.
+    #[serde(with = "Extension::<110>")]
+    pub gpu_faults_ms: Vec<u64>,
 }
 
 impl Job {

@@ -1,10 +1,11 @@
 //! Which machines a job may use. `selector` reads and checks it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::extension::Extension;
+use crate::id::GpuTypeId;
 use crate::record::Counts;
 
 /// A machine must pass all conditions.
@@ -28,6 +29,17 @@ pub struct Selector {
     /// No machine that lacks one of these, as it or another one told: `prerequisites` adds them.
     #[serde(with = "Extension::<73>")]
     pub things: BTreeSet<String>,
+    #[serde(with = "Extension::<109>")]
+    pub gpu_memory: GpuMemory,
+}
+
+/// The memory that a job needs on each GPU. `gpu_memory` has the rules.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct GpuMemory {
+    /// 0 = no minimum.
+    pub min_mib: u64,
+    /// The job's GPU types, each with its accepted nominal sizes in GB (empty = any). Filled by `apply`.
+    pub sizes: BTreeMap<GpuTypeId, BTreeSet<u16>>,
 }
 
 /// Alternatives. In each, all terms must hold; empty = any labels.

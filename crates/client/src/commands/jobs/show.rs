@@ -267,6 +267,7 @@ fn print_machines(shape: &v1::Shape) {
         cores_per_rank: _,
         mem_mib_per_rank: _,
         min_bandwidth_mbps,
+        min_gpu_mem_mib,
         mix_types,
         topology,
         constraint,
@@ -275,6 +276,9 @@ fn print_machines(shape: &v1::Shape) {
     } = shape;
     line("Shape", &describe_shape(shape));
     line("GPU types", if *mix_types { "may differ between its nodes" } else { "" });
+    if *min_gpu_mem_mib > 0 {
+        line("GPU memory", &format!("at least {min_gpu_mem_mib} MiB each"));
+    }
     if *min_bandwidth_mbps > 0 {
         line("Bandwidth", &format!("at least {} among the GPUs of a node", output::bandwidth(*min_bandwidth_mbps)));
     }

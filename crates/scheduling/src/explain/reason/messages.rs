@@ -185,7 +185,7 @@ fn held(holds: Holds) -> &'static str {
     } else if holds.user {
         "on hold until it is released"
     } else if holds.launch {
-        "on hold: 20 attempts in a row failed by no fault of the job; see its attempts, then release it"
+        "on hold: 20 attempts in a row failed by no fault of the job, or 3 in a day by GPU faults; see its attempts, then release it"
     } else if holds.partners {
         "on hold: the cluster was restored from a backup, and a partner has not yet said whether it has the job"
     } else if holds.restore {

@@ -215,7 +215,7 @@ pub const CODES: &[(&str, &str, &str)] = &[
     ("NEVER", "the machines could not run it, were they all idle", "ask for less, or join larger machines"),
     (
         "CONSTRAINT",
-        "too few of the machines that its --constraint, --nodelist, --exclude and --device leave could run it",
+        "too few of the machines that its --constraint, --nodelist, --exclude, --min-gpu-mem and --device leave could run it",
         "leave one of them out, or give a machine the label: ares agent --label",
     ),
     (
@@ -273,8 +273,8 @@ pub const CODES: &[(&str, &str, &str)] = &[
     ),
     (
         "HELD",
-        "a person's word, 20 excused attempts in a row, a restore, or a machine that still runs an attempt without a lease",
-        "ares release lets it start, if a person's word or 20 excused attempts hold it; the other two end by themselves",
+        "a person's word, 20 excused attempts in a row, 3 GPU faults in a day, a restore, or a machine that still runs an attempt without a lease",
+        "ares release lets it start, if a person's word or failed attempts hold it; the other two end by themselves",
     ),
     ("QUOTA", "its tenant, or one above it, uses all that it may", "wait, ask for less, or have the limit raised"),
     ("LICENSES_BUSY", "too few of a license are free, or these go to a job before it", "wait, or ask for fewer"),

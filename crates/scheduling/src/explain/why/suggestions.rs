@@ -154,7 +154,9 @@ fn alternatives(
         with(SuggestionKind::Limit, format!("--time-limit {typed}"), &move |spec| spec.limit_ms = limit_ms);
     }
     for (gpu_type, name) in other_types(state, shape) {
-        with(SuggestionKind::Type, format!("--gpu-type {name}"), &move |spec| spec.shape.gpu_types = [gpu_type].into());
+        with(SuggestionKind::Type, format!("--gpu-type {name}"), &move |spec| {
+            spec.shape.set_gpu_types(&[(gpu_type, None)])
+        });
     }
     if shape.nodes > 1 && !shape.mix_types && shape.gpus_per_node() > 0 {
         with(SuggestionKind::Type, "--mix-types".to_owned(), &|spec| spec.shape.mix_types = true);
