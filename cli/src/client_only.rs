@@ -1,8 +1,8 @@
 //! Replaces `daemon` in a build without the feature `daemons`: its commands fail with an explanation.
 
 pub use unavailable::{
-    self as agent, self as backup, self as dev, self as gate, self as gpu_test, self as join, self as recover,
-    self as server, self as doctor, self as setup, self as stop_jobs, self as topology,
+    self as agent, self as backup, self as dev, self as gate, self as gpu_reset, self as gpu_test, self as join,
+    self as recover, self as server, self as doctor, self as setup, self as stop_jobs, self as topology,
 };
 
 pub mod unavailable {

@@ -36,7 +36,7 @@ fn a_job_leaves_a_sick_gpu_without_losing_a_retry() {
     let shown = cluster.json(&["show", &job]);
     let first = &shown["attempts"][0];
     assert_eq!((&shown["retries_used"], &first["verdict"]), (&0.into(), &"GPU_FAULT".into()), "{shown}");
-    let told = "XID 48: double-bit memory error; reset it: nvidia-smi -r -i GPU-";
+    let told = "XID 48: double-bit memory error; reset it: ares gpu reset GPU-";
     cluster.ares(&["show", &job]).ok().shows(&[told]);
     let place = format!("gpus:{slot}");
     cluster.ares(&["nodes", "gpus"]).ok().shows(&["7/8", &format!("GPU {slot} QUARANTINED: {told}")]);

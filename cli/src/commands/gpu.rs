@@ -1,10 +1,10 @@
-//! `ares gpu`: the client's subcommands, and the test of local GPUs.
+//! `ares gpu`: the client's subcommands, and the test and reset of local GPUs.
 
 use client::commands::nodes::gpu;
 use client::exit::Outcome;
 use client::global::Global;
 
-use crate::daemon::gpu_test;
+use crate::daemon::{gpu_reset, gpu_test};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -18,11 +18,14 @@ enum Verb {
     Client(gpu::Verb),
     /// Test the GPUs of this machine, and show what the driver tells of them; no cluster is needed
     Test(gpu_test::Args),
+    /// Drain GPUs of this node, reset and test them, and return them to service; run it as root
+    Reset(gpu_reset::Args),
 }
 
 pub fn run(args: Args, global: Global) -> Outcome {
     match args.verb {
         Verb::Client(verb) => gpu::run(verb, global),
         Verb::Test(args) => gpu_test::run(args, &global),
+        Verb::Reset(args) => gpu_reset::run(args, &global),
     }
 }

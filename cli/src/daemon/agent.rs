@@ -210,7 +210,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         ExitReason::Stopped if former.is_none() => Ok(ExitCode::SUCCESS),
         ExitReason::Superseded(reason) => Err(Failure::new(CONFLICT, format!("this agent was superseded: {reason}"))
             .advise("its jobs go on; another agent with this directory's identity has taken over")),
-        ExitReason::Stopped | ExitReason::Renamed | ExitReason::Readmitted => {
+        ExitReason::Stopped | ExitReason::Renamed | ExitReason::Readmitted | ExitReason::GpusChanged => {
             Err(start_again(std::env::args_os().skip(1), &rollback::restart_variables(former.as_deref())))
         }
     }

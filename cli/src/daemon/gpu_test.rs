@@ -35,9 +35,15 @@ pub fn run(args: Args, global: &Global) -> Outcome {
     }
     let is_meant = |gpu: &Gpu| args.slots.is_empty() || args.slots.contains(&gpu.slot);
     let gpus: Vec<Gpu> = inventory.gpus.into_iter().filter(is_meant).collect();
-    let (rows, is_sound) = judge(backend.as_ref(), &gpus).map_err(unread)?;
+    let passed = report(backend.as_ref(), &gpus, global).map_err(unread)?;
+    Ok(if passed { ExitCode::SUCCESS } else { ExitCode::from(FAILURE) })
+}
+
+/// Tests the GPUs, prints the results, and returns whether all passed.
+pub(super) fn report(backend: &dyn GpuBackend, gpus: &[Gpu], global: &Global) -> Result<bool, BackendError> {
+    let (rows, passed) = judge(backend, gpus)?;
     output::rows(global.output, &["GPU", "TYPE", "NVLINKS", "MEMORY ERRORS", "MEMORY IN USE", "HEALTH"], rows);
-    Ok(if is_sound { ExitCode::SUCCESS } else { ExitCode::from(FAILURE) })
+    Ok(passed)
 }
 
 /// A row for each GPU, and whether all are sound.

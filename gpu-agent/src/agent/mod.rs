@@ -173,6 +173,8 @@ pub enum ExitReason {
     Renamed,
     /// The machine has another certificate: started again, the agent uses it.
     Readmitted,
+    /// GPUs were added or reset: started again, the agent registers them.
+    GpusChanged,
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -1,5 +1,6 @@
 //! The interface of GPU backends.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::sync::Arc;
 
@@ -62,6 +63,16 @@ pub trait GpuBackend: Send + Sync {
 
     /// Subscribes to driver errors, which become health events.
     fn listen(&self);
+
+    /// The UUID of the whole GPU for each GPU or slice that an inventory has seen. Empty if they cannot be reset.
+    fn boards(&self) -> BTreeMap<String, String> {
+        BTreeMap::new()
+    }
+
+    /// Closes the driver for good, because it refuses to reset a GPU that any process has open.
+    fn close(&self) -> Result<(), BackendError> {
+        Ok(())
+    }
 
     /// Takes the health events since the last call, oldest first. Never blocks.
     fn drain_health(&self) -> Vec<HealthEvent>;

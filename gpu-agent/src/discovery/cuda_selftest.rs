@@ -30,6 +30,7 @@ const MAX_RING_BYTES: usize = 64 << 20;
 const PATTERNS: [u32; 2] = [0x5555_5555, 0xaaaa_aaaa];
 /// CUDA's answer if the memory is taken: the GPU is in use, and not sick.
 const OUT_OF_MEMORY: c_int = 2;
+const PEER_ACCESS_ALREADY_ENABLED: c_int = 704;
 
 type Device = c_int;
 type Context = *mut c_void;
@@ -178,6 +179,8 @@ struct Cuda<'a> {
     fill: Symbol<'a, unsafe extern "C" fn(Address, c_uint, usize) -> c_int>,
     read: Symbol<'a, unsafe extern "C" fn(*mut c_void, Address, usize) -> c_int>,
     pass: Symbol<'a, unsafe extern "C" fn(Address, Context, Address, Context, usize) -> c_int>,
+    can_access_peer: Symbol<'a, unsafe extern "C" fn(*mut c_int, Device, Device) -> c_int>,
+    enable_peer: Symbol<'a, unsafe extern "C" fn(Context, c_uint) -> c_int>,
     wait: Symbol<'a, unsafe extern "C" fn() -> c_int>,
     load: Symbol<'a, unsafe extern "C" fn(*mut Handle, *const c_void) -> c_int>,
     kernel: Symbol<'a, unsafe extern "C" fn(*mut Handle, Handle, *const c_char) -> c_int>,
@@ -201,6 +204,8 @@ impl<'a> Cuda<'a> {
                 fill: library.get(b"cuMemsetD32_v2\0")?,
                 read: library.get(b"cuMemcpyDtoH_v2\0")?,
                 pass: library.get(b"cuMemcpyPeer\0")?,
+                can_access_peer: library.get(b"cuDeviceCanAccessPeer\0")?,
+                enable_peer: library.get(b"cuCtxEnablePeerAccess\0")?,
                 wait: library.get(b"cuCtxSynchronize\0")?,
                 load: library.get(b"cuModuleLoadData\0")?,
                 kernel: library.get(b"cuModuleGetFunction\0")?,
@@ -267,9 +272,28 @@ impl<'a> Cuda<'a> {
         })
     }
 
+    /// Lets `gpu` address the memory of `peer`, if the hardware can. Without that, CUDA stages copies in host memory
+    /// and never uses NVLink.
+    fn enable_peer_access(&self, gpu: &GpuContext, peer: &GpuContext) -> Result<(), TestError> {
+        let mut is_possible = 0;
+        // SAFETY: the call writes one number.
+        self.tried(unsafe { (self.can_access_peer)(&mut is_possible, gpu.device, peer.device) })?;
+        if is_possible == 0 {
+            return Ok(());
+        }
+        self.enter(gpu)?;
+        // SAFETY: both contexts live until the process ends.
+        match unsafe { (self.enable_peer)(peer.context, 0) } {
+            PEER_ACCESS_ALREADY_ENABLED => Ok(()),
+            status => self.tried(status),
+        }
+    }
+
     /// Sends data from one GPU to the other.
     fn try_way(&self, from: &GpuContext, to: &GpuContext) -> Result<(), TestError> {
         let [sent, old] = PATTERNS;
+        self.enable_peer_access(from, to)?;
+        self.enable_peer_access(to, from)?;
         self.enter(from)?;
         let bytes = self.room()?.min(MAX_RING_BYTES);
         let source = self.allocate(bytes)?;
@@ -357,6 +381,7 @@ mod tests {
         let link = "GPU-0: data from GPU-3 did not come whole: 1 of 262144 words were read back changed";
         let sum = "GPU-2: an all-reduce went wrong on it: 1 of 65536 words were read back changed";
         assert_eq!(with_stand_in(4, &["BAD_LINK=0"]), [link]);
+        assert_eq!(with_stand_in(4, &["BAD_LINK=0", "NO_PEERS=1"]), [""; 0], "copies go through host memory");
         assert_eq!(with_stand_in(4, &["BAD_SUM=2"]), [sum]);
         assert_eq!(with_stand_in(4, &["BAD_MEMORY=1", "BAD_SUM=2"]), [memory, sum]);
     }

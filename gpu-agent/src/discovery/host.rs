@@ -101,7 +101,18 @@ fn allowed(root: &Path) -> Option<CpuList> {
     CpuList::parse(line).ok().filter(|cpus| !cpus.is_empty())
 }
 
-fn memory_mib(root: &Path) -> Result<u64, BackendError> {
+/// The memory of the NUMA nodes that have CPUs. /proc/meminfo also counts GPUs that are NUMA nodes.
+pub(super) fn cpu_memory_mib(root: &Path) -> Option<u64> {
+    let total_kib = |path: PathBuf| {
+        let text = text(&path.join("meminfo")).ok()?;
+        text.split_once("MemTotal:")?.1.split_whitespace().next()?.parse::<u64>().ok()
+    };
+    let nodes = node_directories(root).into_iter().map(|(_, path)| path);
+    let with_cpus = nodes.filter(|path| list(&path.join("cpulist")).is_ok_and(|cpus| !cpus.is_empty()));
+    with_cpus.map(total_kib).sum::<Option<u64>>().map(|kib| kib / 1_024).filter(|mib| *mib > 0)
+}
+
+pub(super) fn memory_mib(root: &Path) -> Result<u64, BackendError> {
     let path = root.join("proc/meminfo");
     let text = text(&path)?;
     let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));

@@ -37,6 +37,14 @@ pub fn has_vendor(root: &Path, vendor: &str) -> bool {
     devices.iter().any(|device| read(&device.join("vendor")).as_deref() == Some(vendor))
 }
 
+/// Whether the node has an NVSwitch: NVIDIA's "other bridge".
+pub(super) fn has_nvswitch(root: &Path) -> bool {
+    entries(&root.join("sys/bus/pci/devices")).iter().any(|device| {
+        read(&device.join("vendor")).as_deref() == Some(super::nvml::NVIDIA)
+            && read(&device.join("class")).is_some_and(|class| class.starts_with("0x0680"))
+    })
+}
+
 /// The device at a bus address, if it exists.
 pub fn device(root: &Path, bus_id: &str) -> Option<Device> {
     device_at(root, &root.join("sys/bus/pci/devices").join(bus_id))

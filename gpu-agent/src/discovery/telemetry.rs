@@ -2,13 +2,18 @@
 
 use nvml_wrapper::bitmasks::device::ThrottleReasons;
 use nvml_wrapper::enum_wrappers::device::{EccCounter, MemoryError, TemperatureSensor};
-use nvml_wrapper::enums::device::SampleValue;
+use nvml_wrapper::enums::device::{SampleValue, UsedGpuMemory};
 use nvml_wrapper::error::{nvml_sym, nvml_try};
+use nvml_wrapper::struct_wrappers::device::ProcessInfo;
 use nvml_wrapper::structs::device::FieldId;
 use nvml_wrapper::sys_exports::field_id::NVML_FI_DEV_GET_GPU_RECOVERY_ACTION;
 use nvml_wrapper::{Device, Nvml};
 
-use super::xid::Remedy;
+use super::xid::{Recovery, Remedy};
+
+/// A process with a graphics context is a desktop program, unless it also computes with more memory than this, as a
+/// simulator that renders does.
+const MAX_DESKTOP_BYTES: u64 = 2 << 30;
 
 /// How much a GPU is used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,7 +39,9 @@ pub struct Vitals {
     pub power_brake: bool,
     /// NVLinks that work.
     pub nvlinks: u32,
-    /// It has left the machine's NVLink fabric.
+    /// NVLinks that it should have, judging by the node's other GPUs; 0 = unknown.
+    pub expected_nvlinks: u32,
+    /// It is not part of the node's NVLink fabric.
     pub off_fabric: bool,
     /// What the driver itself asks for.
     pub asks: Option<Remedy>,
@@ -56,9 +63,10 @@ pub struct Reading {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Occupancy {
     pub gpu_uuid: String,
-    /// Memory in use beside the driver's reserve; `None` = it says nothing of jobs, since a display is on the GPU, too.
+    /// Memory in use beside the driver's reserve; `None` = it says nothing of jobs, since a desktop or the
+    /// kernel also uses it.
     pub used_mib: Option<u64>,
-    /// Processes that compute on it, as numbered in the driver's PID namespace.
+    /// Compute processes other than desktop programs, as numbered in the driver's PID namespace.
     pub pids: Vec<u32>,
 }
 
@@ -74,8 +82,9 @@ pub(super) fn read(nvml: &Nvml, device: &Device<'_>, nvlinks: u32, load: Load) -
         too_hot: slowed.contains(ThrottleReasons::HW_THERMAL_SLOWDOWN),
         power_brake: slowed.contains(ThrottleReasons::HW_POWER_BRAKE_SLOWDOWN),
         nvlinks,
+        expected_nvlinks: 0,
         off_fabric: false,
-        asks: recovery(device).and_then(step_of),
+        asks: recovery(device).and_then(Recovery::remedy),
         load,
         power_mw: device.power_usage().ok(),
         celsius: device.temperature(TemperatureSensor::Gpu).ok(),
@@ -99,44 +108,34 @@ fn remapped(nvml: &Nvml, device: &Device<'_>) -> (bool, bool) {
     told.map_or_else(|_| retired(), |()| (pending != 0, failed != 0))
 }
 
-/// The driver's number for what would bring the GPU back (`nvmlDeviceGpuRecoveryAction_t`); newer drivers tell it.
-fn recovery(device: &Device<'_>) -> Option<u64> {
+/// `None` = the driver does not report a recovery action.
+pub(super) fn recovery(device: &Device<'_>) -> Option<Recovery> {
     let values = device.field_values_for(&[FieldId(NVML_FI_DEV_GET_GPU_RECOVERY_ACTION)]).ok()?;
-    match values.into_iter().next()?.ok()?.value.ok()? {
+    let code = match values.into_iter().next()?.ok()?.value.ok()? {
         SampleValue::U32(action) => Some(action.into()),
         SampleValue::U64(action) => Some(action),
         SampleValue::I64(action) => u64::try_from(action).ok(),
         SampleValue::F64(_) => None,
-    }
+    };
+    code.map(Recovery::from_code)
 }
 
-fn step_of(action: u64) -> Option<Remedy> {
-    match action {
-        0 => None,
-        // Some of these want the jobs on linked GPUs to end first: an operator sees that by the refusal.
-        1 | 3 | 4 => Some(Remedy::Reset),
-        // 2, and what later drivers may ask for.
-        _ => Some(Remedy::Reboot),
-    }
+/// Whether the kernel manages the GPU's memory as a NUMA node (GH200, GB200). It then keeps pages there after a job.
+pub(super) fn is_numa_node(board: &Device<'_>) -> bool {
+    board.numa_node_id().is_ok_and(|node| node != u32::MAX)
 }
 
 /// Reads what is on a GPU or a slice. `board`: the whole GPU.
 pub(super) fn occupancy(gpu_uuid: String, device: &Device<'_>, board: &Device<'_>) -> Occupancy {
-    let shows = board.is_display_active().unwrap_or(false);
-    let used_mib = device.memory_info().ok().filter(|_| !shows).map(|memory| memory.used >> 20);
-    let processes = device.running_compute_processes().unwrap_or_default();
-    Occupancy { gpu_uuid, used_mib, pids: processes.into_iter().map(|process| process.pid).collect() }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_a_later_driver_asks_for_is_not_passed_over() {
-        assert_eq!(
-            [0, 1, 2, 4, 7].map(step_of),
-            [None, Some(Remedy::Reset), Some(Remedy::Reboot), Some(Remedy::Reset), Some(Remedy::Reboot)]
-        );
-    }
+    let graphics = device.running_graphics_processes().unwrap_or_default();
+    let is_shared = !graphics.is_empty() || board.is_display_active().unwrap_or(false) || is_numa_node(board);
+    let used_mib = device.memory_info().ok().filter(|_| !is_shared).map(|memory| memory.used >> 20);
+    let is_desktop = |process: &ProcessInfo| {
+        let is_large = matches!(process.used_gpu_memory, UsedGpuMemory::Used(bytes) if bytes > MAX_DESKTOP_BYTES);
+        !is_large && graphics.iter().any(|other| other.pid == process.pid)
+    };
+    let mut compute = device.running_compute_processes().unwrap_or_default();
+    compute.extend(device.mps_running_compute_processes().unwrap_or_default());
+    let pids = compute.iter().filter(|process| !is_desktop(process)).map(|process| process.pid).collect();
+    Occupancy { gpu_uuid, used_mib, pids }
 }

@@ -87,9 +87,53 @@ pub enum Remedy {
     Reset,
     Reboot,
     Repair,
+    RecoverImex,
+}
+
+/// The driver's recovery action for a GPU (`nvmlDeviceGpuRecoveryAction_t`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Recovery {
+    NotNeeded,
+    /// Work that is unaffected may finish first.
+    AfterDrain(Remedy),
+    Immediate(Remedy),
+}
+
+impl Recovery {
+    pub fn from_code(code: u64) -> Self {
+        match code {
+            0 => Self::NotNeeded,
+            1 => Self::Immediate(Remedy::Reset),
+            2 => Self::Immediate(Remedy::Reboot),
+            3 | 4 => Self::AfterDrain(Remedy::Reset),
+            5 => Self::AfterDrain(Remedy::RecoverImex),
+            _ => Self::AfterDrain(Remedy::Reboot),
+        }
+    }
+
+    pub fn remedy(self) -> Option<Remedy> {
+        match self {
+            Self::NotNeeded => None,
+            Self::AfterDrain(remedy) | Self::Immediate(remedy) => Some(remedy),
+        }
+    }
 }
 
 impl Diagnosis {
+    /// Resolves [`Action::AskDriver`]. If the driver reports no recovery action (`None`), the error counts as fatal.
+    pub fn with_recovery(self, recovery: Option<Recovery>) -> Self {
+        let actions = match recovery {
+            _ if !self.actions.contains(Action::AskDriver) => self.actions,
+            // The health poll keeps new jobs away for as long as the driver requests a drain.
+            Some(Recovery::NotNeeded | Recovery::AfterDrain(_)) => Actions::NONE,
+            Some(Recovery::Immediate(Remedy::Reboot)) => GONE,
+            Some(Recovery::Immediate(_)) | None => {
+                Actions::from_slice(&[Action::RequeueAll, Action::DrainGpu, Action::ResetGpu])
+            }
+        };
+        Self { actions, ..self }
+    }
+
     /// The step that may cure the GPU; `None` = it needs none.
     pub fn remedy(self) -> Option<Remedy> {
         let names = |actions: &[Action]| actions.iter().any(|action| self.actions.contains(*action));
@@ -106,9 +150,8 @@ impl Remedy {
     /// As a clause. `gpu`: its UUID.
     pub fn instruction(self, gpu: &str) -> String {
         match self {
-            // The driver resets whole GPUs alone.
-            Remedy::Reset if gpu.starts_with("MIG-") => "reset its whole GPU: nvidia-smi -r".to_owned(),
-            Remedy::Reset => format!("reset it: nvidia-smi -r -i {gpu}"),
+            Remedy::Reset => format!("reset it: ares gpu reset {gpu}"),
+            Remedy::RecoverImex => "recover its IMEX domain: check nvidia-imex".to_owned(),
             Remedy::Reboot => "reboot the machine".to_owned(),
             Remedy::Repair => {
                 "look at its seat, power and cooling; if they are fine, have it replaced (RMA)".to_owned()
@@ -123,6 +166,13 @@ pub const MEMORY: Diagnosis = Diagnosis {
     actions: Actions(1 << Action::Requeue as u16 | 1 << Action::DrainGpu as u16 | 1 << Action::ResetGpu as u16),
 };
 
+/// The same as seen from a MIG slice. The counter covers the whole GPU, so only an XID can name the affected job.
+pub const SHARED_MEMORY: Diagnosis =
+    Diagnosis { actions: Actions(1 << Action::DrainGpu as u16 | 1 << Action::ResetGpu as u16), ..MEMORY };
+
+/// The XID that follows another one if that changed the recovery action.
+pub const RECOVERY_CHANGED: u32 = 154;
+
 /// The driver found a bad part of the memory, and no spare one to take its place.
 pub const REMAP_FAILED: Diagnosis = Diagnosis {
     meaning: "no spare memory is left for a bad part",
@@ -134,8 +184,7 @@ pub const LOST: Diagnosis = Diagnosis { meaning: "GPU lost", actions: GONE };
 
 /// The GPU was cut into slices, or its slices were joined again: the old device is gone, but the rest of the machine is
 /// healthy.
-pub const MIG_RECONFIGURED: Diagnosis =
-    Diagnosis { meaning: "the GPU was cut anew: restart the agent to register its parts", actions: ENDED };
+pub const MIG_RECONFIGURED: Diagnosis = Diagnosis { meaning: "the MIG layout of the GPU changed", actions: ENDED };
 
 /// The driver does not list the GPU, for example because it was given to a virtual machine.
 pub const REMOVED: Diagnosis = Diagnosis { meaning: "the driver does not list this GPU any more", actions: ENDED };
@@ -165,16 +214,20 @@ pub fn diagnose(xid: u32) -> Diagnosis {
         92 => ("high rate of corrected memory errors", &[DrainGpuWhenIdle]),
         94 => ("contained memory error", &[Requeue, ResetGpuWhenIdle]),
         95 => ("uncontained memory error", &[RequeueAll, DrainGpu, ResetGpu]),
-        74 | 144..=150 | 155 => ("NVLink error", &[RequeueAll, DrainGpu, ResetGpu]),
+        // The severity depends on a subcode, which NVML events do not carry.
+        144..=150 => ("NVLink error", &[AskDriver]),
+        159 => ("chip-to-chip link error", &[AskDriver]),
+        74 | 155 => ("NVLink error", &[RequeueAll, DrainGpu, ResetGpu]),
         119 | 120 => ("GPU system processor does not answer", &[Requeue, DrainGpu, ResetGpu]),
         79 => return Diagnosis { meaning: "GPU fell off the bus", actions: GONE },
         54 => ("auxiliary power not connected", &[DrainGpu, Human]),
         121 => ("chip-to-chip link error corrected", &[]),
-        151 | 159 | 167 | 168 => ("key, interconnect, PCIe or memory fault", &[DrainGpu, Human]),
+        151 => ("key rotation error", &[DrainGpu, Action::RebootNode]),
+        167 | 168 => ("PCIe or memory fault", &[DrainGpu, Human]),
         78 | 142 | 162..=166 | 169 | 170 => ("note of a virtual GPU or a newer unit", &[]),
-        154 => ("recovery action changed", &[AskDriver]),
+        RECOVERY_CHANGED => ("recovery action changed", &[]),
         156 | 160 => ("resource or channel retired", &[ResetGpuWhenIdle]),
-        157 | 161 => ("resource or channel retirement failed", &[DrainGpu, Human]),
+        157 | 161 => ("resource or channel retirement failed", &[]),
         _ => ("unknown", &[]),
     };
     Diagnosis { meaning, actions: Actions::from_slice(actions) }
@@ -182,7 +235,7 @@ pub fn diagnose(xid: u32) -> Diagnosis {
 
 #[cfg(test)]
 mod tests {
-    use super::{Action, Actions, MEMORY, REMAP_FAILED, Remedy, diagnose};
+    use super::{Action, Actions, MEMORY, REMAP_FAILED, Recovery, Remedy, diagnose};
 
     #[test]
     fn a_gpu_off_the_bus_waits_for_a_reboot() {
@@ -199,8 +252,19 @@ mod tests {
             [Some(Remedy::Reset), Some(Remedy::Reset), Some(Remedy::Reboot), Some(Remedy::Repair), None]
         );
         assert_eq!((MEMORY.remedy(), REMAP_FAILED.remedy()), (Some(Remedy::Reset), Some(Remedy::Repair)));
-        assert_eq!(Remedy::Reset.instruction("GPU-1"), "reset it: nvidia-smi -r -i GPU-1");
-        assert!(!Remedy::Reset.instruction("MIG-1").contains("MIG-1"));
+        assert_eq!(Remedy::Reset.instruction("GPU-1"), "reset it: ares gpu reset GPU-1");
+    }
+
+    #[test]
+    fn the_recovery_action_decides_whether_an_nvlink_error_is_fatal() {
+        let remedy = |xid, code: Option<u64>| diagnose(xid).with_recovery(code.map(Recovery::from_code)).remedy();
+        let (reset, reboot) = (Some(Remedy::Reset), Some(Remedy::Reboot));
+        assert_eq!(
+            [Some(0), Some(1), Some(2), Some(4), None].map(|code| remedy(145, code)),
+            [None, reset, reboot, None, reset]
+        );
+        assert_eq!([48, 157, 161].map(|xid| remedy(xid, Some(0))), [reset, None, None]);
+        assert_eq!(Recovery::from_code(7).remedy(), reboot, "an action of a later driver");
     }
 
     #[test]

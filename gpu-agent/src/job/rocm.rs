@@ -1,15 +1,38 @@
 //! AMD's GPUs in a job: the variables by which ROCm finds them, and the device files.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use job_runtime::rocm::visibility_variables;
+use nix::unistd::{Gid, Group};
+use rustix::fs::{Access, AtFlags, CWD, accessat};
+use rustix::io::Errno;
 
-use crate::ipc::record::DeniedDevices;
+use crate::ipc::record::{DeniedDevices, User};
+use crate::sys::credentials::as_user;
 
 /// Major number of /dev/dri.
 const DRM_MAJOR: u32 = 226;
 /// The name of /dev/kfd in /proc/devices.
 pub const KFD: &str = "kfd";
+pub const KFD_PATH: &str = "/dev/kfd";
+
+/// Why the job's account (`None` = the agent's) cannot open this device. ROCm would find no GPU, and many programs would
+/// then run on the CPU.
+pub fn access_error(device: &Path, user: Option<&User>) -> Option<String> {
+    let access = as_user(user, || accessat(CWD, device, Access::READ_OK | Access::WRITE_OK, AtFlags::EACCESS));
+    if access.ok()? != Err(Errno::ACCESS) {
+        return None;
+    }
+    let gid = device.metadata().ok()?.gid();
+    let group = Group::from_gid(Gid::from_raw(gid)).ok().flatten().map_or_else(|| gid.to_string(), |group| group.name);
+    let account = user.map_or("the agent's account", |user| &user.name);
+    Some(format!(
+        "{account} cannot open {}, which AMD GPUs need: add the account to the group {group}",
+        device.display()
+    ))
+}
 
 /// `seen`: UUIDs of the GPUs that a rank sees, in its order; `names`: what ROCR calls each.
 pub fn variables(names: &BTreeMap<String, String>, seen: &[String]) -> [(&'static str, String); 3] {
@@ -25,7 +48,28 @@ pub fn denied_devices(kfd: Option<u32>, all: Vec<u32>, own: Vec<u32>) -> Vec<Den
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
+
+    #[test]
+    fn an_account_without_access_to_the_device_is_named() {
+        let device = tempfile::NamedTempFile::new_in("/tmp").unwrap();
+        let user = User {
+            name: "ann".into(),
+            uid: 65_534,
+            gid: 65_534,
+            groups: Vec::new(),
+            home: "/".into(),
+            shell: "/".into(),
+        };
+        let error = |mode| {
+            device.as_file().set_permissions(PermissionsExt::from_mode(mode)).unwrap();
+            access_error(device.path(), Some(&user))
+        };
+        assert_eq!(error(0o666), None);
+        assert!(error(0o060).is_some_and(|error| error.starts_with("ann cannot open") && error.contains("group")));
+    }
 
     #[test]
     fn a_job_opens_the_files_of_its_own_gpus_alone() {

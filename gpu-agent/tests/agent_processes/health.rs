@@ -61,7 +61,7 @@ async fn a_job_is_not_to_blame_for_its_gpus_bad_memory() {
     // A fault of the program.
     say(&site, r#"{"do":"xid","gpu":3,"code":31}"#);
     let fact = wait_for_health(&leader, 2, "QUARANTINED").await;
-    assert!(fact.end_lease && fact.reason.ends_with(&format!("nvidia-smi -r -i {}", gpus[2].uuid)), "{fact:?}");
+    assert!(fact.end_lease && fact.reason.ends_with(&format!("ares gpu reset {}", gpus[2].uuid)), "{fact:?}");
     std::fs::write(go, "").unwrap();
     assert_eq!(leader.exits(701).await[0].cause, "GPU_FAULT");
     assert_eq!(leader.exits(702).await[0].cause, "OWN");

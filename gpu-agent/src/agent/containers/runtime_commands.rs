@@ -12,6 +12,7 @@ use nix::unistd::{getegid, geteuid, setsid};
 
 use super::pause;
 use super::subprocess::{anonymous_file, clean_command, kill_group, read, run};
+use crate::agent::node::hardware::Vendor;
 use crate::ipc::record::Pid;
 
 /// How long a program may take to answer, to start a container (it may have to unpack the image first), and to fetch an image.
@@ -66,7 +67,7 @@ pub struct RuntimeContext {
     pub id: String,
     pub is_root: bool,
     /// Containers get what programs need for the machine's GPUs.
-    pub has_gpus: bool,
+    pub gpus: Option<Vendor>,
 }
 
 impl RuntimeContext {
@@ -151,7 +152,7 @@ impl Engine {
 
     /// The options that only one of the two has, or needs.
     fn own_options(&self) -> Vec<&'static str> {
-        let RuntimeContext { is_root, has_gpus, .. } = self.site;
+        let RuntimeContext { is_root, gpus, .. } = self.site;
         let mut options = match (self.is_docker, is_root) {
             (true, _) => vec!["--userns=host"],
             // The holder must not need more than what this process may have.
@@ -161,8 +162,11 @@ impl Engine {
         if !self.is_docker {
             options.extend(["--http-proxy=false", "--image-volume=ignore"]);
         }
-        if has_gpus {
-            options.push(if self.is_docker { "--gpus=all" } else { "--device=nvidia.com/gpu=all" });
+        match gpus {
+            Some(Vendor::Nvidia) if self.is_docker => options.push("--gpus=all"),
+            Some(Vendor::Nvidia) => options.push("--device=nvidia.com/gpu=all"),
+            Some(Vendor::Amd) => options.extend(["--device=/dev/kfd", "--device=/dev/dri"]),
+            None => {}
         }
         options
     }
@@ -326,9 +330,10 @@ impl ContainerRuntime for Apptainer {
             let known = shown.iter().filter(|(source, _)| source.exists());
             command.args(known.map(|(source, at)| bind(source, at, "")));
         }
-        if self.site.has_gpus {
-            command.arg("--nv");
-        }
+        command.args(self.site.gpus.map(|vendor| match vendor {
+            Vendor::Nvidia => "--nv",
+            Vendor::Amd => "--rocm",
+        }));
         command.arg(self.file(image)).args([pause::PROGRAM_PATH, name, pause::LOCK_PATH]);
         detach(command, name)
     }
@@ -387,7 +392,7 @@ mod tests {
 
     #[test]
     fn an_image_of_apptainer_is_a_file_of_its_own() {
-        let site = RuntimeContext { dir: "/d".into(), id: "x".into(), is_root: true, has_gpus: false };
+        let site = RuntimeContext { dir: "/d".into(), id: "x".into(), is_root: true, gpus: None };
         let apptainer = Apptainer { site };
         let file = |image: &str| apptainer.file(image).display().to_string();
         assert_eq!(file("docker.io/library/debian:12"), "/d/docker.io+library+debian:12.sif");
@@ -397,11 +402,14 @@ mod tests {
     #[test]
     fn each_program_gets_the_options_that_it_knows() {
         let options = |is_docker, is_root| {
-            let site = RuntimeContext { dir: "/d".into(), id: "x".into(), is_root, has_gpus: true };
+            let site = RuntimeContext { dir: "/d".into(), id: "x".into(), is_root, gpus: Some(Vendor::Nvidia) };
             Engine { is_docker, options: &[], site }.own_options().join(" ")
         };
         assert_eq!(options(true, true), "--userns=host --gpus=all");
         assert!(options(false, false).starts_with("--userns=keep-id --http-proxy=false"));
         assert!(options(false, true).ends_with("--device=nvidia.com/gpu=all"));
+        let site = RuntimeContext { dir: "/d".into(), id: "x".into(), is_root: true, gpus: Some(Vendor::Amd) };
+        let amd = Engine { is_docker: true, options: &[], site }.own_options();
+        assert_eq!(amd, ["--userns=host", "--device=/dev/kfd", "--device=/dev/dri"]);
     }
 }

@@ -112,7 +112,11 @@ impl Agent {
     pub(super) fn resume_epilogs(&self, attempts: &Attempts) {
         for token in attempts.tokens().unwrap_or_default() {
             let over = match self.core.part(token) {
-                Some(part) if part.is_alive() || !part.has_run() => None,
+                Some(part) if part.is_alive() => {
+                    self.turnover.adopt(token, &part.gpus);
+                    None
+                }
+                Some(part) if !part.has_run() => None,
                 Some(part) => Some((part.job_id, part.gpus.clone())),
                 None if !self.turnover.is_unchecked(token) => None,
                 None => attempts.read_record(token).ok().map(|kept| (kept.live.job_id, kept.live.gpus)),

@@ -117,6 +117,12 @@ async fn event_loop(options: Options, mut stop: BoxFuture<'_, ()>) -> Result<Exi
                 agent.finish().await;
                 return Ok(ExitReason::Readmitted);
             }
+            // The agent of `ares dev` shares its process, and cannot restart.
+            () = agent.gpus_changed.notified(), if !agent.options.awake => {
+                tracing::info!("the GPUs have changed: restarting to register them; jobs keep running");
+                agent.finish().await;
+                return Ok(ExitReason::GpusChanged);
+            }
             () = tokio::time::sleep(wait) => Some(Event::Tick),
         };
         let events = agent.gather(event)?;
@@ -212,6 +218,7 @@ struct Agent {
     /// GPU UUIDs in CUDA's order.
     in_order: Arc<Mutex<Vec<String>>>,
     gpu_signal: Arc<Notify>,
+    gpus_changed: Arc<Notify>,
     disk: DiskStatus,
     files: IoWatchdog,
     neighbours: OtherAgents,

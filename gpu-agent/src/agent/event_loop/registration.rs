@@ -1,5 +1,6 @@
 //! Builds the registration request, and handles its rejection.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use proto::{reason, v1};
@@ -13,6 +14,18 @@ use crate::agent::{Error, ExitReason};
 
 /// A registration with more labels is refused.
 const MAX_LABELS: usize = 32;
+
+/// The operator's labels, and the NVLink domain: as `nvlink` for constraints, and as the innermost topology level.
+pub(super) fn labels(configured: &BTreeMap<String, String>, nvlink_domain: Option<&str>) -> BTreeMap<String, String> {
+    let mut labels = configured.clone();
+    for key in ["switch", "nvlink"] {
+        // One place stays free for the container label.
+        if let Some(domain) = nvlink_domain.filter(|_| labels.len() + 1 < MAX_LABELS) {
+            labels.entry(key.to_owned()).or_insert_with(|| domain.to_owned());
+        }
+    }
+    labels
+}
 
 impl Agent {
     pub(super) fn register(&self, listing: AttemptListing) {

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use trust::{Key, Tls};
 
-use super::{Agent, channels};
+use super::{Agent, channels, registration};
 use crate::agent::cluster::advertised_address::{AdvertisedAddress, advertised_host, host_name};
 use crate::agent::cluster::cert_renewal::CertRenewal;
 use crate::agent::cluster::checkpoint_relay::CheckpointRelay;
@@ -39,7 +39,7 @@ use crate::agent::health::prolog_epilog::PrologEpilog;
 use crate::agent::health::report_queue::HealthReports;
 use crate::agent::health::unkillable::UnkillableMonitor;
 use crate::agent::health::warnings::ClockSkew;
-use crate::agent::health::{gpu_rescan, unreported_faults};
+use crate::agent::health::{gpu_rescan, gpu_reset, unreported_faults};
 use crate::agent::launch::accounts::Accounts;
 use crate::agent::launch::control_writer::ControlWriter;
 use crate::agent::launch::cpu_affinity::CpuAllocator;
@@ -53,7 +53,7 @@ use crate::agent::launch::start_monitor::StartMonitor;
 use crate::agent::launch::zygote_client::Zygote;
 use crate::agent::node::cgroup_support::{CgroupSupport, base_v2};
 use crate::agent::node::custom_devices::Devices;
-use crate::agent::node::hardware::{self, Hardware};
+use crate::agent::node::hardware::{self, Hardware, Vendor};
 use crate::agent::node::{privileges, systemd_settings};
 use crate::agent::recovery::reattach::{ReattachContext, attach_all, repair_fence, retry_until_resolved};
 use crate::agent::recovery::{exit_journals, foreign_namespace};
@@ -98,6 +98,7 @@ impl Agent {
         let is_busy = !directory.fence.content.live.is_empty();
         let machine = NodeSetup::look(&options, &directory.identity, is_busy).await?;
         let namespace = machine.namespace();
+        let hardware = machine.hardware.clone();
         let (mut agent, work) = Self::assemble(options, files, lane, directory, machine).await?;
         agent.load_unreported_faults(unreported_faults::read(&agent.identity.dir, &work.boot));
         agent.look_at_gpus().await;
@@ -107,7 +108,7 @@ impl Agent {
         agent.start_threads(work)?;
         tokio::spawn(systemd_settings::warn_about_settings(cpu_seconds));
         let _ = agent.senders.events.send(Event::Tick);
-        agent.looks = agent.watches(namespace);
+        agent.looks = agent.watches(namespace, hardware);
         Ok(agent)
     }
 
@@ -200,6 +201,7 @@ impl Agent {
             cluster,
             in_order: Arc::new(Mutex::new(environment::cuda_order(&hardware.gpus, hardware.simulated))),
             gpu_signal: backend.health_signal(),
+            gpus_changed: Arc::default(),
             backend,
             disk: DiskStatus::for_dir(&identity.dir),
             files,
@@ -330,16 +332,17 @@ impl Agent {
     }
 
     /// Starts the tasks that look after this machine. `namespace`: the kind that holds ranks together, if one does.
-    fn watches(&self, namespace: Option<&'static str>) -> Vec<JoinHandle<()>> {
+    fn watches(&self, namespace: Option<&'static str>, hardware: Hardware) -> Vec<JoinHandle<()>> {
         if namespace.is_some() && !crate::shim::isolation::pid_range::is_supported() {
             tracing::warn!(
                 "this kernel has no ns_last_pid: all jobs get the same PIDs, so their temporary files can collide; --containment cgroup avoids that"
             );
         }
-        let registered: Vec<String> = self.facts.gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
+        let registered = gpu_rescan::Registered::new(&hardware.gpus, &hardware.links, hardware.nvlink_domain);
+        let gpus = self.facts.gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
         let lane = &self.lane.handle;
         let mut watches = vec![
-            tokio::spawn(gpu_rescan::watch(self.backend.clone(), registered.into_iter(), gpu_rescan::RESCAN_INTERVAL)),
+            tokio::spawn(gpu_rescan::watch(self.backend.clone(), registered, self.gpus_changed.clone())),
             tokio::spawn(self.driver.clone().watch(self.gpu_signal.clone())),
             tokio::spawn(self.conditions.clone().watch(
                 self.backend.clone(),
@@ -347,7 +350,7 @@ impl Agent {
                 self.gpu_signal.clone(),
             )),
             tokio::spawn(self.checkpoints.clone().run(self.client.clone())),
-            lane.spawn(self.turnover.clone().watch()),
+            lane.spawn(self.turnover.clone().watch(gpus)),
             lane.spawn(self.undying.clone().watch(self.shims.clone())),
             lane.spawn(self.accounts.clone().watch(self.senders.events.clone())),
             lane.spawn(self.needs.clone().watch(self.senders.events.clone())),
@@ -355,6 +358,10 @@ impl Agent {
             lane.spawn(self.meter.clone().watch()),
             lane.spawn(self.containers.clone().watch()),
         ];
+        if hardware.vendor == Some(Vendor::Nvidia) && !self.options.awake {
+            let (dir, node) = (self.identity.dir.clone(), self.facts.name.clone());
+            watches.push(lane.spawn(gpu_reset::serve(dir, node, self.backend.clone(), self.gpus_changed.clone())));
+        }
         if let Some(kind) = namespace {
             watches.push(tokio::spawn(self.namespaces.clone().watch(self.options.shim.clone(), kind)));
         }
@@ -507,7 +514,7 @@ impl NodeSetup {
             mem_mib: hardware.mem_mib,
             simulated: hardware.simulated,
             kill: self.containment.as_str().to_owned(),
-            labels: options.labels.clone().into_iter().collect(),
+            labels: registration::labels(&options.labels, hardware.nvlink_domain.as_deref()).into_iter().collect(),
             enforced: self.enforced.mechanisms().collect(),
             devices: self.devices.facts(),
             linked_devices: self.devices.linked(),
@@ -538,7 +545,7 @@ fn containers_of(
             dir: containers::dir_of(&identity.dir),
             id: hex::encode(&identity.machine),
             is_root,
-            has_gpus: !hardware.simulated && !hardware.gpus.is_empty(),
+            gpus: hardware.vendor.filter(|_| !hardware.gpus.is_empty()),
         },
         status: options.engine_status.clone(),
         keep_images: options.keep_images,

@@ -176,7 +176,7 @@ mod tests {
     fn a_double_bit_error_quarantines_the_gpu_and_requeues_its_job() {
         let fact = xid_of(48).unwrap();
         assert_eq!((fact.health.as_str(), fact.end_lease, fact.xid), ("QUARANTINED", true, 48));
-        assert_eq!(fact.reason, "XID 48: double-bit memory error; reset it: nvidia-smi -r -i GPU-b");
+        assert_eq!(fact.reason, "XID 48: double-bit memory error; reset it: ares gpu reset GPU-b");
         let fact = of(Fault::Memory, xid::REMAP_FAILED).unwrap();
         assert_eq!((fact.health.as_str(), fact.end_lease), ("QUARANTINED", false));
         assert!(fact.reason.ends_with("have it replaced (RMA)"), "{}", fact.reason);

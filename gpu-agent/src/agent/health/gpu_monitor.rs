@@ -77,7 +77,7 @@ impl GpuMonitor {
             let known = gpus.entry(gpu_uuid.clone()).or_default();
             known.is_read = true;
             known.idle = (vitals.load.busy_pct == Some(0)).then(|| (known.idle.map_or(now, |(first, _)| first), now));
-            let found = known.see(vitals);
+            let found = known.see(vitals, gpu_uuid.starts_with("MIG-"));
             faults.extend(found.into_iter().map(|judgement| HealthEvent {
                 gpu_uuid: gpu_uuid.clone(),
                 slot,
@@ -136,10 +136,10 @@ impl GpuMonitor {
 
 impl GpuCondition {
     /// Records a sample, and returns the faults that are new in it.
-    fn see(&mut self, now: Vitals) -> Vec<Diagnosis> {
+    fn see(&mut self, now: Vitals, is_slice: bool) -> Vec<Diagnosis> {
         let mut faults = Vec::new();
         if now.memory_errors > self.vitals.memory_errors && self.told == 0 {
-            faults.push(xid::MEMORY);
+            faults.push(if is_slice { xid::SHARED_MEMORY } else { xid::MEMORY });
         }
         if now.remap_failed && !self.vitals.remap_failed {
             faults.push(xid::REMAP_FAILED);
@@ -150,7 +150,7 @@ impl GpuCondition {
             false => (0, self.calm.saturating_add(1)),
         };
         self.is_slow = self.slow >= THROTTLED_SAMPLES || self.is_slow && self.calm < RECOVERY_SAMPLES;
-        self.most_nvlinks = self.most_nvlinks.max(now.nvlinks);
+        self.most_nvlinks = self.most_nvlinks.max(now.nvlinks).max(now.expected_nvlinks);
         self.vitals = now;
         faults
     }
@@ -160,7 +160,7 @@ impl GpuCondition {
         let down = self.most_nvlinks.saturating_sub(now.nvlinks);
         if now.off_fabric {
             let then = "look at nvidia-fabricmanager, which joins it to the others";
-            return Some(format!("{NO_FABRIC}: it has left the NVLink fabric; {then}"));
+            return Some(format!("{NO_FABRIC}: it is not in the NVLink fabric; {then}"));
         }
         if let Some(step) = now.asks {
             return Some(format!("{DRIVER_ASKS}: the driver wants it to be brought back; {}", step.instruction(gpu)));

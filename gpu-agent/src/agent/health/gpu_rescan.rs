@@ -1,145 +1,79 @@
-//! Checks the machine's GPUs again while the agent runs. The backend itself reports a vanished GPU as a health event. A
-//! new GPU is only logged; it is registered when the agent starts again.
+//! Rescans the node's GPUs while the agent runs. The backend itself reports a vanished GPU as a health event. For new
+//! hardware, such as after a late driver load, the agent restarts and registers again; its jobs keep running.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::discovery::GpuBackend;
-use crate::discovery::machine::Gpu;
+use proto::v1;
+use tokio::sync::Notify;
 
-/// Time between two checks.
-pub const RESCAN_INTERVAL: Duration = Duration::from_secs(60);
+use crate::discovery::{self, GpuBackend, Survey};
 
-/// Runs until the task is aborted. `known`: UUIDs of the registered GPUs.
-pub async fn watch(backend: Arc<dyn GpuBackend>, known: impl Iterator<Item = String>, every: Duration) {
-    let mut seen = KnownGpus { known: known.collect(), failing: false };
-    loop {
-        tokio::time::sleep(every).await;
-        let looking = Arc::clone(&backend);
-        let look = tokio::task::spawn_blocking(move || looking.inventory()).await;
-        let Ok(look) = look else { return };
-        seen.judge(look.map(|inventory| inventory.gpus).map_err(|error| error.to_string()));
+/// The interval doubles from the first to the second: drivers and fabrics mostly come up soon after a boot.
+const FIRST_INTERVAL: Duration = Duration::from_secs(2);
+const RESCAN_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The hardware that the agent found at its start.
+#[derive(Clone)]
+pub struct Registered {
+    gpus: Vec<String>,
+    nvlinks: u32,
+    nvlink_domain: Option<String>,
+}
+
+impl Registered {
+    pub fn new(gpus: &[v1::GpuFacts], links: &v1::MachineLinks, nvlink_domain: Option<String>) -> Self {
+        Self {
+            gpus: gpus.iter().map(|gpu| gpu.uuid.clone()).collect(),
+            nvlinks: links.nvlinks.iter().sum(),
+            nvlink_domain,
+        }
+    }
+
+    /// Losses do not count: they are faults, which a new registration would hide.
+    fn is_outdated(&self, Survey { inventory, topology, .. }: &Survey) -> bool {
+        inventory.gpus.iter().any(|gpu| !self.gpus.contains(&gpu.uuid))
+            || topology.nvlinks.iter().flatten().sum::<u32>() > self.nvlinks
+            || inventory.nvlink_domain.is_some() && inventory.nvlink_domain != self.nvlink_domain
     }
 }
 
-struct KnownGpus {
-    known: BTreeSet<String>,
-    failing: bool,
-}
-
-impl KnownGpus {
-    /// Logs each change once, and returns the new GPUs.
-    fn judge(&mut self, look: Result<Vec<Gpu>, String>) -> Vec<String> {
-        let gpus = match look {
-            Ok(gpus) => gpus,
-            Err(error) => {
-                if !std::mem::replace(&mut self.failing, true) {
-                    tracing::warn!(error, "failed to list the GPUs; retrying");
-                }
-                return Vec::new();
-            }
-        };
-        if std::mem::take(&mut self.failing) {
-            tracing::info!("listing the GPUs works again");
+/// Runs until the task is aborted, and notifies `restart` of new hardware.
+pub async fn watch(backend: Arc<dyn GpuBackend>, registered: Registered, restart: Arc<Notify>) {
+    let (mut interval, mut was_failing) = (FIRST_INTERVAL, false);
+    loop {
+        tokio::time::sleep(interval).await;
+        interval = RESCAN_INTERVAL.min(interval * 2);
+        let backend = Arc::clone(&backend);
+        let Ok(survey) = tokio::task::spawn_blocking(move || discovery::survey(backend.as_ref())).await else { return };
+        match &survey {
+            // An agent that starts while GPUs join their fabric waits for them.
+            Ok(survey) if !survey.inventory.joining && registered.is_outdated(survey) => restart.notify_one(),
+            Err(error) if !was_failing => tracing::warn!(%error, "failed to list the GPUs; retrying"),
+            _ => {}
         }
-        let new: Vec<String> =
-            gpus.into_iter().map(|gpu| gpu.uuid).filter(|uuid| self.known.insert(uuid.clone())).collect();
-        for gpu in &new {
-            tracing::warn!(gpu, "a GPU is new here: restart the agent to register it; jobs go on meanwhile");
-        }
-        new
+        was_failing = survey.is_err();
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::ffi::OsString;
-    use std::sync::atomic::{AtomicUsize, Ordering};
-
-    use tokio::sync::Notify;
-
-    use crate::discovery::machine::{Host, Inventory};
-    use crate::discovery::telemetry::{Occupancy, Reading};
-    use crate::discovery::{BackendError, HealthEvent, Selection, TestFailure, Topology, open};
-
-    fn machine() -> Arc<dyn GpuBackend> {
-        open(&Selection::parse(Some("sim:rtx4090x8"), None).unwrap(), "n1", 7).unwrap().backend
-    }
+    use crate::discovery::sim::Verb;
+    use crate::discovery::{Model, SimBackend};
 
     #[test]
-    fn a_new_gpu_and_a_failing_look_are_told_once() {
-        let gpus = machine().inventory().unwrap().gpus;
-        let known = gpus[1..].iter().map(|gpu| gpu.uuid.clone()).collect();
-        let mut seen = KnownGpus { known, failing: false };
-        assert_eq!(seen.judge(Ok(gpus.clone())), [gpus[0].uuid.clone()]);
-        assert!(seen.judge(Err("no answer in 30 s".into())).is_empty() && seen.failing);
-        assert!(
-            seen.judge(Ok(gpus[2..].to_vec())).is_empty() && !seen.failing,
-            "a missing one is the backend's to tell"
-        );
-        assert!(seen.judge(Ok(gpus)).is_empty());
-    }
-
-    /// Counts the calls of `inventory` on a simulated machine.
-    struct Counting(Arc<dyn GpuBackend>, AtomicUsize);
-
-    impl GpuBackend for Counting {
-        fn inventory(&self) -> Result<Inventory, BackendError> {
-            self.1.fetch_add(1, Ordering::Relaxed);
-            self.0.inventory()
-        }
-
-        fn topology(&self) -> Result<Topology, BackendError> {
-            self.0.topology()
-        }
-
-        fn vitals(&self) -> Result<Vec<Reading>, BackendError> {
-            self.0.vitals()
-        }
-
-        fn occupancy(&self) -> Result<Vec<Occupancy>, BackendError> {
-            self.0.occupancy()
-        }
-
-        fn test(&self, gpus: &[String], shim: &[OsString]) -> Result<Vec<TestFailure>, String> {
-            self.0.test(gpus, shim)
-        }
-
-        fn listen(&self) {
-            self.0.listen();
-        }
-
-        fn drain_health(&self) -> Vec<HealthEvent> {
-            self.0.drain_health()
-        }
-
-        fn health_signal(&self) -> Arc<Notify> {
-            self.0.health_signal()
-        }
-
-        fn host(&self) -> Result<Host, BackendError> {
-            self.0.host()
-        }
-
-        fn source(&self) -> String {
-            self.0.source()
-        }
-
-        fn is_simulated(&self) -> bool {
-            true
-        }
-    }
-
-    #[tokio::test]
-    async fn it_looks_again_and_again() {
-        let backend = Arc::new(Counting(machine(), AtomicUsize::new(0)));
-        let watching = tokio::spawn(watch(backend.clone(), std::iter::empty(), Duration::from_millis(1)));
-        while backend.1.load(Ordering::Relaxed) < 3 {
-            assert!(!watching.is_finished());
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-        watching.abort();
+    fn only_gains_outdate_a_registration() {
+        let sim = SimBackend::new(Model::named("hgx-h100").unwrap(), "n1", 7);
+        let mut survey = discovery::survey(&sim).unwrap();
+        let gpus = survey.inventory.gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
+        let complete = Registered { gpus, nvlinks: 8 * 7 * 18, nvlink_domain: None };
+        assert!(!complete.is_outdated(&survey));
+        assert!(Registered { gpus: Vec::new(), ..complete.clone() }.is_outdated(&survey));
+        assert!(Registered { nvlinks: 0, ..complete.clone() }.is_outdated(&survey));
+        survey.inventory.nvlink_domain = Some("a.1".into());
+        assert!(complete.is_outdated(&survey));
+        sim.act(&Verb::Lost { gpu: 1 }).unwrap();
+        assert!(!complete.is_outdated(&discovery::survey(&sim).unwrap()));
     }
 }

@@ -6,6 +6,8 @@ pub mod facts;
 mod failure_streak;
 pub mod gpu_monitor;
 pub mod gpu_rescan;
+pub mod gpu_reset;
+mod gpu_users;
 pub mod other_agents;
 pub(super) mod pid_namespaces;
 pub(super) mod prolog_epilog;

@@ -16,15 +16,15 @@ use proto::v1::DesiredLease;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
-use super::facts::DIRTY;
+use super::facts::{DIRTY, IN_USE};
 use super::failure_streak::FailureStreak;
+use super::gpu_users;
 use super::site_checks::{self, CheckContext, CheckPhase, Failure, SiteChecks};
 use crate::agent::Options;
 use crate::agent::data_dir::attempts::Attempts;
 use crate::discovery::telemetry::Occupancy;
 use crate::discovery::xid::Remedy;
 use crate::discovery::{GpuBackend, TestFailure};
-use crate::sys::kernel_text;
 
 /// How long the driver has to free the memory of a job that ended.
 pub const DEFAULT_GPU_RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -58,8 +58,10 @@ struct State {
     streak: FailureStreak,
     /// What was on the GPUs at this agent's start is known.
     has_stock: bool,
-    /// Processes that were on the GPUs when this agent started, such as a monitor's.
-    strangers: BTreeSet<u32>,
+    /// The GPUs of admitted attempts that have not ended, by token.
+    leased: BTreeMap<u64, Vec<String>>,
+    /// GPUs that are in use outside Ares, with the reason to report.
+    outside: BTreeMap<String, String>,
     /// The least memory in use that was seen on each GPU, in MiB.
     least_mib: BTreeMap<String, u64>,
     /// GPUs on which something is left, and what.
@@ -115,7 +117,21 @@ impl PrologEpilog {
     pub fn begins(&self, token: u64, user: &str, gpus: &[String]) -> bool {
         let mut state = self.lock();
         state.users.insert(token, user.to_owned());
-        self.checks.has_programs(CheckPhase::Before) || state.is_busy(gpus) || state.left_on(gpus).is_some()
+        // A process may have taken a real GPU since the last poll.
+        let needs_sample = !gpus.is_empty() && !self.is_shared && !self.backend.is_simulated();
+        let waits = needs_sample
+            || self.checks.has_programs(CheckPhase::Before)
+            || state.is_busy(gpus)
+            || state.left_on(gpus).is_some();
+        if !waits {
+            state.leased.insert(token, gpus.to_vec());
+        }
+        waits
+    }
+
+    /// Notes a running attempt that an earlier agent started.
+    pub fn adopt(&self, token: u64, gpus: &[String]) {
+        self.lock().leased.insert(token, gpus.to_vec());
     }
 
     /// Drops what is known of attempts that are settled, also of those that never ran.
@@ -123,6 +139,7 @@ impl PrologEpilog {
         let mut state = self.lock();
         for token in tokens {
             state.users.remove(token);
+            state.leased.remove(token);
         }
     }
 
@@ -131,8 +148,16 @@ impl PrologEpilog {
         while self.lock().is_busy(&lease.gpu_uuids) {
             tokio::time::sleep(GPU_POLL_INTERVAL / 10).await;
         }
+        self.find_outside_use(&lease.gpu_uuids).await;
         if let Some(left) = self.lock().left_on(&lease.gpu_uuids) {
             return Err(left);
+        }
+        // It may have been cancelled and forgotten meanwhile.
+        {
+            let mut state = self.lock();
+            if state.users.contains_key(&lease.token) {
+                state.leased.insert(lease.token, lease.gpu_uuids.clone());
+            }
         }
         let about =
             CheckContext { job_id: lease.job_id, user: user.to_owned(), gpus: lease.gpu_uuids.clone(), input: None };
@@ -143,6 +168,7 @@ impl PrologEpilog {
     pub fn start_epilog(&self, over: FinishedAttempt, idle: impl FnOnce() -> Vec<String>, lane: &Handle) {
         let mut state = self.lock();
         let user = state.users.remove(&over.token);
+        state.leased.remove(&over.token);
         if !state.ended.insert(over.token) {
             return;
         }
@@ -249,22 +275,49 @@ impl PrologEpilog {
 
     /// What is left on these GPUs. An unresponsive driver is reported elsewhere.
     async fn left(&self, gpus: &[String]) -> BTreeMap<String, String> {
-        let (backend, strangers) = (self.backend.clone(), self.lock().strangers.clone());
-        let look = move || {
-            let is_new = |pid: &&u32| !strangers.contains(*pid);
-            let named = |on: Occupancy| (on.pids.iter().filter(is_new).find_map(|pid| program(*pid)), on);
-            backend.occupancy().map(|all| all.into_iter().map(named).collect::<Vec<_>>())
-        };
-        let Ok(Ok(all)) = tokio::task::spawn_blocking(look).await else { return BTreeMap::new() };
+        let all = self.sample(gpus.to_vec()).await;
         let mut state = self.lock();
         let judged = all.into_iter().filter_map(|(program, on)| {
             let left = state.judge(&on, program)?;
             Some((on.gpu_uuid, left))
         });
-        judged.filter(|(gpu, _)| gpus.contains(gpu)).collect()
+        judged.collect()
     }
 
-    /// Notes what is on the GPUs before the first job.
+    /// What is on these GPUs, each with one of its processes. Empty if the driver does not respond.
+    async fn sample(&self, gpus: Vec<String>) -> Vec<(Option<String>, Occupancy)> {
+        let backend = self.backend.clone();
+        let read = move || {
+            let wanted = backend.occupancy().unwrap_or_default().into_iter().filter(|on| gpus.contains(&on.gpu_uuid));
+            wanted.map(|on| (on.pids.iter().copied().find_map(gpu_users::describe), on)).collect()
+        };
+        tokio::task::spawn_blocking(read).await.unwrap_or_default()
+    }
+
+    /// Updates which of these GPUs have a process although no attempt or check is using them.
+    async fn find_outside_use(&self, gpus: &[String]) {
+        let free: Vec<String> = gpus.iter().filter(|gpu| self.lock().is_free(gpu)).cloned().collect();
+        if self.is_shared || free.is_empty() {
+            return;
+        }
+        let sample = self.sample(free).await;
+        let mut state = self.lock();
+        let before = state.outside.clone();
+        for (process, Occupancy { gpu_uuid, .. }) in sample {
+            // An attempt may have started during the sample.
+            match process.filter(|_| state.is_free(&gpu_uuid)) {
+                Some(process) => {
+                    state.outside.insert(gpu_uuid, format!("{IN_USE}: process {process} uses it outside Ares"))
+                }
+                None => state.outside.remove(&gpu_uuid),
+            };
+        }
+        if state.outside != before {
+            self.changed.notify_one();
+        }
+    }
+
+    /// Notes the memory in use before the first job.
     async fn take_stock(&self) {
         let backend = self.backend.clone();
         let all = tokio::task::spawn_blocking(move || backend.occupancy()).await;
@@ -273,7 +326,6 @@ impl PrologEpilog {
         let Ok(Ok(all)) = all else { return };
         for on in all {
             state.judge(&on, None);
-            state.strangers.extend(on.pids);
         }
     }
 
@@ -299,10 +351,11 @@ impl PrologEpilog {
         let _ = self.check(CheckPhase::Before, CheckContext::default()).await;
     }
 
-    /// Rechecks dirty GPUs and failed site checks for the life of the agent.
-    pub async fn watch(self) {
+    /// Rechecks these GPUs and failed site checks for the life of the agent.
+    pub async fn watch(self, gpus: Vec<String>) {
         self.take_stock().await;
         loop {
+            self.find_outside_use(&gpus).await;
             tokio::time::sleep(RECHECK_INTERVAL).await;
             let dirty: Vec<String> = self.lock().dirty.keys().cloned().collect();
             if !dirty.is_empty() {
@@ -339,7 +392,7 @@ impl PrologEpilog {
 
     /// Why this GPU gets no new job.
     pub fn unavailable_reason(&self, gpu: &str) -> Option<String> {
-        self.lock().dirty.get(gpu).cloned()
+        self.lock().left_on(&[gpu.to_owned()])
     }
 
     /// Why the machine gets no new job.
@@ -370,7 +423,12 @@ impl State {
     }
 
     fn left_on(&self, gpus: &[String]) -> Option<String> {
-        gpus.iter().find_map(|gpu| self.dirty.get(gpu).cloned())
+        gpus.iter().find_map(|gpu| self.dirty.get(gpu).or_else(|| self.outside.get(gpu)).cloned())
+    }
+
+    fn is_free(&self, gpu: &str) -> bool {
+        let is_leased = self.leased.values().flatten().any(|leased| leased == gpu);
+        !is_leased && !self.dirty.contains_key(gpu) && !self.is_busy(&[gpu.to_owned()])
     }
 
     /// What is left on a GPU without a job, with the word for it. `program`: a process on it.
@@ -384,19 +442,6 @@ impl State {
         let left_mib = used_mib - *least_mib;
         let reset = Remedy::Reset.instruction(&on.gpu_uuid);
         (left_mib > MARGIN_MIB).then(|| format!("{DIRTY}: {left_mib} MiB of its memory are left of a job; {reset}"))
-    }
-}
-
-/// First letters of the driver's own programs, such as the server of MPS, and of its monitor.
-const DRIVER_PROCESS_PREFIXES: [&str; 3] = ["nvidia-", "nv-hostengine", "dcgm"];
-
-/// A process as people look for it; `None` = it is one of the driver's own.
-fn program(pid: u32) -> Option<String> {
-    let name = kernel_text::read(format!("/proc/{pid}/comm")).unwrap_or_default();
-    match name.trim_end() {
-        "" => Some(pid.to_string()),
-        name if DRIVER_PROCESS_PREFIXES.iter().any(|own| name.starts_with(own)) => None,
-        name => Some(format!("{pid} ({name})")),
     }
 }
 
@@ -476,6 +521,22 @@ mod tests {
         assert_eq!(turnover.run_prolog(&site.lease(5, 4), "ann").await, Ok(()));
     }
 
+    #[tokio::test]
+    async fn a_process_is_outside_use_only_on_a_gpu_without_an_attempt() {
+        let site = Site::new();
+        site.turnover.begins(1, "ann", &site.gpus[..1]);
+        site.turnover.adopt(2, &site.gpus[1..2]);
+        for gpu in 0..3 {
+            site.sim.act(&Verb::Dirty { gpu, mib: 900, pid: Some(std::process::id()) }).unwrap();
+        }
+        let refusal = site.turnover.run_prolog(&site.lease(3, 2), "ann").await.unwrap_err();
+        assert!(refusal.starts_with(IN_USE) && refusal.contains(" of user "), "{refusal}");
+        site.turnover.find_outside_use(&site.gpus).await;
+        assert_eq!([0, 1, 2].map(|gpu| site.turnover.unavailable_reason(&site.gpus[gpu])), [None, None, Some(refusal)]);
+        site.sim.act(&Verb::Reset { gpu: 2 }).unwrap();
+        assert_eq!(site.turnover.run_prolog(&site.lease(4, 2), "ann").await, Ok(()));
+    }
+
     #[test]
     fn memory_and_processes_of_no_job_are_told() {
         let mut state = State::default();
@@ -489,8 +550,8 @@ mod tests {
         assert_eq!(left(Some(400), None), "");
         assert!(left(Some(3), Some("12 (sh)")).contains("process 12 (sh)"));
         assert_eq!(left(None, None), "", "a display is on it");
-        assert!(program(std::process::id()).is_some_and(|told| told.contains(" (")));
-        assert_eq!(program(u32::MAX), Some(u32::MAX.to_string()), "of another PID namespace");
+        assert!(gpu_users::describe(std::process::id()).is_some_and(|told| told.contains(" (")));
+        assert_eq!(gpu_users::describe(u32::MAX), Some(u32::MAX.to_string()), "of another PID namespace");
     }
 
     #[tokio::test]

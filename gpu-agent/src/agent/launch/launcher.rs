@@ -37,7 +37,7 @@ use crate::agent::recovery::foreign_namespace;
 use crate::agent::server::stdin::StdinPipes;
 use crate::ipc::control_page::ControlPage;
 use crate::ipc::record::{self, ContainerSpec, Containment, Mount, Spec, User, Warning};
-use crate::job::{ares_on_path, attachments, environment};
+use crate::job::{ares_on_path, attachments, environment, rocm};
 use crate::shim::isolation::enter_container::DEVICES;
 use crate::sys::descriptors;
 use crate::sys::disk_space::DiskSpace;
@@ -319,10 +319,15 @@ impl Launcher {
         if let Some(why) = self.setup.devices.missing(&launch.lease) {
             return Err(Fault { node: true, why });
         }
-        self.setup.accounts.user_for_job(&launch.body.user).map_err(|refusal| match refusal {
+        let user = self.setup.accounts.user_for_job(&launch.body.user).map_err(|refusal| match refusal {
             NoAccount::Account(why) => Fault { node: true, why: format!("{ACCOUNT}: {why}") },
             NoAccount::Unknown(why) => Fault { node: true, why },
-        })
+        })?;
+        let needs_kfd = !self.setup.rocr.is_empty() && !launch.lease.gpu_uuids.is_empty();
+        if needs_kfd && let Some(why) = rocm::access_error(rocm::KFD_PATH.as_ref(), user.as_ref()) {
+            return Err(Fault { node: false, why });
+        }
+        Ok(user)
     }
 
     fn start(&mut self, launch: &Launch, user: Option<&User>) -> Result<(), Fault> {

@@ -38,6 +38,15 @@ pub struct Hardware {
     pub files: BTreeMap<String, GpuFiles>,
     /// For AMD's GPUs: what ROCR_VISIBLE_DEVICES calls them, by UUID.
     pub rocr: BTreeMap<String, String>,
+    /// Whose driver is loaded; `None` without one, and on a simulated node.
+    pub vendor: Option<Vendor>,
+    pub nvlink_domain: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Vendor {
+    Nvidia,
+    Amd,
 }
 
 /// The device files by which processes reach a GPU.
@@ -124,8 +133,14 @@ impl Hardware {
         let cpus = |text: &str| CpuList::parse(text).map(|list| list.ids().collect()).unwrap_or_default();
         let files = |gpu: &Gpu| Some((gpu.uuid.clone(), GpuFiles { minor: gpu.minor?, caps: gpu.caps.clone()? }));
         let of_amd = facts.inventory.gpus.iter().filter(|gpu| !gpu.rocr.is_empty());
+        let vendor = match of_amd.clone().next() {
+            Some(_) => Some(Vendor::Amd),
+            None => facts.inventory.driver.as_ref().map(|_| Vendor::Nvidia),
+        };
         Self {
             gpus: gpus.collect(),
+            vendor,
+            nvlink_domain: facts.inventory.nvlink_domain.clone(),
             links: links(&facts.topology),
             cores_by_numa: facts.host.numa.iter().map(|numa| numa.cores).collect(),
             mem_mib: facts.host.memory_mib,

@@ -1,14 +1,19 @@
 //! Listens for the driver's XID events in its own thread, because the wait would block all other driver calls.
 
-use std::collections::BTreeSet;
-use std::sync::{Arc, Weak};
-use std::thread;
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::{OsStr, OsString};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
 
 use nvml_wrapper::bitmasks::event::EventTypes;
-use nvml_wrapper::enums::event::XidError;
-use nvml_wrapper::error::NvmlError;
+use nvml_wrapper::error::{NvmlError, nvml_sym, nvml_try};
 use nvml_wrapper::{Device, EventSet, Nvml};
+
+use super::{EventSink, Instance, init};
+use crate::discovery::telemetry;
+use crate::discovery::xid::{self, Action};
 
 /// Longest wait in a call; the thread ends so long after its listener.
 const WAIT_TIMEOUT_MS: u32 = 1_000;
@@ -16,20 +21,18 @@ const WAIT_TIMEOUT_MS: u32 = 1_000;
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The XID for an error that the driver cannot identify.
 const UNKNOWN_XID: u32 = 999;
+/// For how long after an XID a change of the recovery action is attributed to it.
+const RECOVERY_WINDOW: Duration = Duration::from_secs(60);
 
-/// Called for each error, with the UUID of the whole GPU and the XID.
-type XidHandler<T> = fn(&T, &str, u32);
-
-/// Starts the thread. It ends with the listener, or at once if no GPU reports errors.
-pub(super) fn listen<T: Send + Sync + 'static>(listener: &Arc<T>, hear: XidHandler<T>) -> std::io::Result<()> {
-    let listener = Arc::downgrade(listener);
-    thread::Builder::new().name("nvml events".to_owned()).spawn(move || run(&listener, hear)).map(drop)
+/// Starts the thread. It ends when the sink is closed, or at once if no GPU reports errors.
+pub(super) fn listen(library: OsString, sink: Arc<EventSink>) -> std::io::Result<JoinHandle<()>> {
+    thread::Builder::new().name("nvml events".to_owned()).spawn(move || run(&library, &sink))
 }
 
-fn run<T>(listener: &Weak<T>, hear: XidHandler<T>) {
+fn run(library: &OsStr, sink: &EventSink) {
     let mut said = false;
-    while listener.strong_count() > 0 {
-        let Err(error) = Nvml::init().and_then(|nvml| pass_on(&nvml, listener, hear)) else { return };
+    while !sink.is_closed.load(Ordering::Relaxed) {
+        let Err(error) = init(library).and_then(|nvml| forward(&nvml, sink)) else { return };
         if !std::mem::replace(&mut said, true) {
             tracing::warn!(%error, "failed to wait for NVML events; retrying");
         }
@@ -37,30 +40,46 @@ fn run<T>(listener: &Weak<T>, hear: XidHandler<T>) {
     }
 }
 
-fn pass_on<T>(nvml: &Nvml, listener: &Weak<T>, hear: XidHandler<T>) -> Result<(), NvmlError> {
+fn forward(nvml: &Nvml, sink: &EventSink) -> Result<(), NvmlError> {
     let (events, boards) = subscribe(nvml)?;
-    if boards.is_empty() {
-        return Ok(());
-    }
-    while listener.strong_count() > 0 {
-        let event = match events.wait(WAIT_TIMEOUT_MS) {
-            Ok(event) => event,
+    // By board: the last XID that the recovery action showed to be harmless.
+    let mut tolerated: BTreeMap<&str, (u32, Instant)> = BTreeMap::new();
+    while !boards.is_empty() && !sink.is_closed.load(Ordering::Relaxed) {
+        let (device, code, instance) = match wait(nvml, &events) {
             Err(NvmlError::Timeout) => continue,
-            Err(error) => return Err(error),
+            event => event?,
         };
-        let code = match event.event_data {
-            Some(XidError::Value(code)) => u32::try_from(code).unwrap_or(UNKNOWN_XID),
-            Some(XidError::Unknown) => UNKNOWN_XID,
-            None => continue,
+        // A GPU that fell off the bus may not report its UUID any more.
+        let Some((_, board)) = boards.iter().find(|(known, _)| *known == place(&device)) else { continue };
+        let code = match tolerated.get(board.as_str()) {
+            Some((cause, at)) if code == xid::RECOVERY_CHANGED && at.elapsed() < RECOVERY_WINDOW => *cause,
+            _ => code,
         };
-        // A GPU that fell off the bus may not tell its UUID any more.
-        let place = place(&event.device);
-        let board = boards.iter().find(|(known, _)| *known == place).map(|(_, board)| board);
-        if let Some((board, listener)) = board.zip(listener.upgrade()) {
-            hear(&listener, board, code);
+        let mut diagnosis = xid::diagnose(code);
+        if diagnosis.actions.contains(Action::AskDriver) {
+            diagnosis = diagnosis.with_recovery(telemetry::recovery(&device));
+            if diagnosis.actions.is_empty() {
+                tolerated.insert(board, (code, Instant::now()));
+            }
         }
+        sink.health().record_xid(board, instance, code, diagnosis);
+        sink.signal.notify_one();
     }
     Ok(())
+}
+
+/// The next XID. Calls the library directly, because the wrapper's event lacks the MIG instance.
+fn wait<'a>(nvml: &'a Nvml, events: &EventSet<'_>) -> Result<(Device<'a>, u32, Instance), NvmlError> {
+    let wait = nvml_sym(nvml.lib().nvmlEventSetWait_v2.as_ref())?;
+    // SAFETY: the event is a plain struct that may be zeroed, and outlives the call. The set belongs to this `Nvml`, and
+    // so does the device that the call returns.
+    let (event, device) = unsafe {
+        let mut event = std::mem::zeroed();
+        nvml_try(wait(events.handle(), &mut event, WAIT_TIMEOUT_MS))?;
+        (event, Device::new(event.device, nvml))
+    };
+    let instance = Instance { gpu: event.gpuInstanceId, compute: event.computeInstanceId };
+    Ok((device, u32::try_from(event.eventData).unwrap_or(UNKNOWN_XID), instance))
 }
 
 type Subscribed<'a> = (EventSet<'a>, Vec<(usize, String)>);

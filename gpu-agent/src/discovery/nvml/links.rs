@@ -129,9 +129,9 @@ pub(super) fn link_ends(nvml: &Nvml, device: &Device<'_>, root: &Path) -> Vec<Li
         let link = device.link_wrapper_for(number);
         match link.is_active() {
             Ok(true) => {}
-            Ok(false) => continue,
-            // Past the last link, or the GPU has no NVLink.
-            Err(_) => break,
+            // Past the last link.
+            Err(NvmlError::InvalidArg) => break,
+            Ok(false) | Err(_) => continue,
         }
         let remote = link.remote_pci_info().ok().and_then(|info| pci::bus_id(&info.bus_id));
         let switch = is_switch(nvml, device, number).unwrap_or(false)
@@ -143,6 +143,15 @@ pub(super) fn link_ends(nvml: &Nvml, device: &Device<'_>, root: &Path) -> Vec<Li
         }
     }
     ends
+}
+
+/// How many links a GPU of this model should have, given the name and links of each GPU in the node; 0 = unknown.
+///
+/// GPUs on a switch or an HGX baseboard are wired alike. Elsewhere an inactive link may just lack a bridge.
+pub(super) fn expected(name: &str, gpus: &[(String, Vec<LinkEnd>)]) -> u32 {
+    let is_hgx = ["SXM4", "HBM3"].iter().any(|form| name.contains(form));
+    let peers = gpus.iter().filter(|(other, ends)| other == name && (is_hgx || ends.contains(&LinkEnd::Switch)));
+    peers.map(|(_, ends)| ends.len() as u32).max().unwrap_or(0)
 }
 
 /// Whether the remote end is a switch. It asks the library directly, since the wrapper's `remote_device_type` loses the

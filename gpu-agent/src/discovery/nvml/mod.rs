@@ -6,14 +6,18 @@
 //! the driver. `links` tells how the GPUs are connected.
 
 mod events;
+mod fabric;
 mod links;
 mod mig_caps;
 pub(super) mod slots;
 
-use std::collections::BTreeSet;
-use std::ffi::OsString;
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use nvml_wrapper::error::{NvmlError, nvml_sym, nvml_try};
@@ -25,6 +29,7 @@ use super::machine::{Gpu, Host, Inventory, Topology};
 use super::telemetry::{self, Occupancy, Reading, Vitals};
 use super::watchdog::Watchdog;
 use super::{cuda_selftest, hardware_specs, host, pci, xid};
+use fabric::Fabric;
 use slots::{SlotReading, SlotState, Slots};
 
 /// A driver call that takes longer than this hangs.
@@ -36,9 +41,7 @@ pub(super) const NVIDIA: &str = "0x10de";
 /// The driver's number for "MIG is on" (`NVML_DEVICE_MIG_ENABLE`).
 const MIG_ON: u32 = 1;
 
-/// The driver's numbers for a GPU that has not joined its NVLink fabric (`NVML_GPU_FABRIC_STATE_...`).
-const FABRIC_NOT_STARTED: u32 = 1;
-const FABRIC_IN_PROGRESS: u32 = 2;
+const LIBRARY: &str = "libnvidia-ml.so.1";
 
 /// The GPUs of this machine.
 pub struct NvmlBackend {
@@ -52,6 +55,7 @@ pub struct NvmlBackend {
 struct EventSink {
     health: Mutex<Health>,
     signal: Arc<Notify>,
+    is_closed: AtomicBool,
 }
 
 /// Events that wait to be drained; beyond this, a storm of errors tells nothing new.
@@ -64,6 +68,8 @@ pub(super) struct Health {
     pub events: Vec<HealthEvent>,
     /// As of the newest inventory.
     slots: Slots,
+    /// MIG slices by UUID.
+    instances: BTreeMap<String, Instance>,
 }
 
 impl Health {
@@ -83,16 +89,36 @@ impl Health {
         self.events.len() > before
     }
 
-    /// An error on a whole GPU concerns each of its slices.
-    fn hear(&mut self, board: &str, code: u32) {
+    /// Queues an event for each device on the board that the error affects.
+    fn record_xid(&mut self, board: &str, source: Instance, code: u32, judgement: xid::Diagnosis) {
+        let is_affected = |(_, uuid): &(u32, &str)| {
+            judgement.actions.contains(xid::Action::RequeueAll)
+                || self.instances.get(*uuid).is_none_or(|slice| source.includes(*slice))
+        };
         let of = |(slot, uuid): (u32, &str)| HealthEvent {
             gpu_uuid: uuid.to_owned(),
             slot,
             what: Fault::Xid { code, pid: None },
-            judgement: xid::diagnose(code),
+            judgement,
         };
         let room = MAX_EVENTS.saturating_sub(self.events.len());
-        self.events.extend(self.slots.on_board(board).take(room).map(of));
+        self.events.extend(self.slots.on_board(board).filter(is_affected).take(room).map(of));
+    }
+}
+
+/// The IDs of a MIG GPU instance and of a compute instance in it.
+#[derive(Clone, Copy)]
+struct Instance {
+    gpu: u32,
+    compute: u32,
+}
+
+impl Instance {
+    /// The ID in an event that the driver cannot attribute to one instance.
+    const ANY: u32 = u32::MAX;
+
+    fn includes(self, slice: Self) -> bool {
+        [Self::ANY, slice.gpu].contains(&self.gpu) && [Self::ANY, slice.compute].contains(&self.compute)
     }
 }
 
@@ -101,16 +127,13 @@ impl EventSink {
         // No panic can leave the state half changed, so a poisoned lock is safe to use.
         self.health.lock().unwrap_or_else(PoisonError::into_inner)
     }
-
-    fn hear(&self, board: &str, code: u32) {
-        self.health().hear(board, code);
-        self.signal.notify_one();
-    }
 }
 
 /// State that the driver thread owns.
 struct Driver {
     nvml: Result<Nvml, String>,
+    library: OsString,
+    listener: Option<JoinHandle<()>>,
     root: PathBuf,
     slots: Slots,
 }
@@ -118,12 +141,29 @@ struct Driver {
 impl NvmlBackend {
     /// Loads the library on a thread of its own. `root`: the directory that holds /sys and /proc.
     pub fn open(root: &Path) -> NvmlBackend {
-        let owned = root.to_owned();
-        let make =
-            move || Driver { nvml: Nvml::init().map_err(|e| absent(&e, &owned)), root: owned, slots: Slots::default() };
+        Self::with_library(root, LIBRARY.as_ref())
+    }
+
+    /// The same with another build of the library.
+    pub fn with_library(root: &Path, library: &OsStr) -> NvmlBackend {
+        let (owned, library) = (root.to_owned(), library.to_owned());
+        let make = move || {
+            let nvml = init(&library).map_err(|error| absent(&error, &owned));
+            Driver { nvml, library, listener: None, root: owned, slots: Slots::default() }
+        };
         let driver =
             Watchdog::start("nvml", CALL_TIMEOUT, make).map_err(|e| format!("the driver thread did not start: {e}"));
         NvmlBackend { driver, root: root.to_owned(), heard: Arc::default() }
+    }
+
+    /// Changes the state of the driver thread, if there is one.
+    fn update(
+        &self,
+        name: &'static str,
+        f: impl FnOnce(&mut Driver, Arc<EventSink>) + Send + 'static,
+    ) -> Result<(), BackendError> {
+        let sink = Arc::clone(&self.heard);
+        self.driver.as_ref().map_or(Ok(()), |driver| driver.call(name, move |driver| f(driver, sink)))
     }
 
     /// Runs a call on the driver thread; `Ok(Err(reason))` = there is no driver.
@@ -147,6 +187,16 @@ impl NvmlBackend {
     }
 }
 
+impl Drop for NvmlBackend {
+    fn drop(&mut self) {
+        self.heard.is_closed.store(true, Ordering::Relaxed);
+    }
+}
+
+fn init(library: &OsStr) -> Result<Nvml, NvmlError> {
+    Nvml::builder().lib_path(library).init()
+}
+
 /// How the note begins of a driver that is there and does not work.
 pub const NOT_STARTED: &str = "the NVIDIA driver did not start";
 
@@ -161,14 +211,21 @@ fn absent(error: &NvmlError, root: &Path) -> String {
 
 impl GpuBackend for NvmlBackend {
     fn inventory(&self) -> Result<Inventory, BackendError> {
+        // The driver may have been installed or loaded since the last call.
+        self.update("initialization", |driver, sink| {
+            if driver.nvml.is_err() && !sink.is_closed.load(Ordering::Relaxed) {
+                driver.nvml = init(&driver.library).map_err(|error| absent(&error, &driver.root));
+            }
+        })?;
         let read = self.call("inventory", |nvml, root, slots| Ok((inventory(nvml, root, slots)?, slots.clone())))?;
-        let (inventory, slots) = match read {
+        let ((inventory, instances), slots) = match read {
             Ok(read) => read,
             Err(reason) => return Ok(Inventory { notes: vec![reason], ..Inventory::default() }),
         };
         let mut health = self.heard.health();
         let has_news = health.note(&slots, &inventory.gpus);
         health.slots = slots;
+        health.instances.extend(instances);
         drop(health);
         if has_news {
             self.heard.signal.notify_one();
@@ -205,10 +262,31 @@ impl GpuBackend for NvmlBackend {
     }
 
     fn listen(&self) {
-        let has_driver = matches!(self.call("driver version", |nvml, _, _| nvml.sys_driver_version()), Ok(Ok(_)));
-        if has_driver && let Err(error) = events::listen(&self.heard, EventSink::hear) {
+        let started = self.update("events", |driver, sink| {
+            if driver.nvml.is_ok() {
+                driver.listener = events::listen(driver.library.clone(), sink)
+                    .inspect_err(|error| tracing::warn!(%error, "failed to start the thread for NVML events"))
+                    .ok();
+            }
+        });
+        if let Err(error) = started {
             tracing::warn!(%error, "failed to subscribe to NVML events; GPU errors may be detected late");
         }
+    }
+
+    fn boards(&self) -> BTreeMap<String, String> {
+        self.heard.health().slots.boards()
+    }
+
+    fn close(&self) -> Result<(), BackendError> {
+        self.update("shutdown", |driver, sink| {
+            sink.is_closed.store(true, Ordering::Relaxed);
+            // NVML counts its initializations, and the listener holds one.
+            if let Some(listener) = driver.listener.take() {
+                let _ = listener.join();
+            }
+            driver.nvml = Err("the driver is closed for a GPU reset".to_owned());
+        })
     }
 
     /// The errors that the driver reported, and the GPUs that an inventory found missing.
@@ -221,7 +299,16 @@ impl GpuBackend for NvmlBackend {
     }
 
     fn host(&self) -> Result<Host, BackendError> {
-        host::read(&self.root)
+        let mut host = host::read(&self.root)?;
+        let has_gpu_nodes = self.call("NUMA nodes", |nvml, _, slots| {
+            Ok(devices(nvml, slots, &mut Vec::new())?.iter().any(|gpu| telemetry::is_numa_node(gpu.board())))
+        })?;
+        if has_gpu_nodes == Ok(true)
+            && let Some(mib) = host::cpu_memory_mib(&self.root)
+        {
+            host.memory_mib = host.memory_mib.min(mib);
+        }
+        Ok(host)
     }
 
     fn source(&self) -> String {
@@ -240,6 +327,7 @@ struct SlottedDevice<'a> {
     device: Device<'a>,
     /// The whole GPU, if this is a slice.
     whole: Option<Device<'a>>,
+    fabric: Fabric,
 }
 
 impl<'a> SlottedDevice<'a> {
@@ -277,10 +365,10 @@ fn devices<'a>(
     for index in 0..nvml.device_count()? {
         let named = nvml.device_by_index(index).and_then(|device| {
             let slices = if is_cut(&device) { Some(slices(&device)?) } else { None };
-            let (board, state) = (device.uuid()?, fabric_state(nvml, &device)?);
-            Ok((board, device, slices, state))
+            let (board, fabric) = (device.uuid()?, fabric::read(nvml, &device)?);
+            Ok((board, device, slices, fabric))
         });
-        let (board, device, slices, state) = match named {
+        let (board, device, slices, fabric) = match named {
             Ok(named) => named,
             Err(error) => {
                 slots.mark_unresponsive(
@@ -291,25 +379,30 @@ fn devices<'a>(
                 continue;
             }
         };
-        if let Some(why) = state.and_then(joins_no_fabric) {
+        if let Fabric::Pending(why) = fabric {
             slots.mark_responsive(index, &board, SlotReading::Joining);
             notes.push(format!("{board}: {why}"));
             continue;
         }
         slots.mark_responsive(index, &board, SlotReading::There);
         match slices {
-            None => found.push((board.clone(), board, device, None)),
+            None => found.push((board.clone(), board, device, None, fabric)),
             Some(slices) if slices.is_empty() => notes.push(format!("{board}: MIG is on, and it has no instances")),
             Some(slices) => {
-                found.extend(slices.into_iter().map(|(uuid, slice, whole)| (uuid, board.clone(), slice, Some(whole))));
+                found.extend(
+                    slices
+                        .into_iter()
+                        .map(|(uuid, slice, whole)| (uuid, board.clone(), slice, Some(whole), fabric.clone())),
+                );
             }
         }
     }
-    let in_slot = |(uuid, board, device, whole): (String, String, Device<'a>, _)| SlottedDevice {
+    let in_slot = |(uuid, board, device, whole, fabric): (String, String, Device<'a>, _, _)| SlottedDevice {
         slot: slots.assign(&uuid, &board),
         uuid,
         device,
         whole,
+        fabric,
     };
     let mut found: Vec<SlottedDevice<'a>> = found.into_iter().map(in_slot).collect();
     found.sort_by_key(|found| found.slot);
@@ -337,51 +430,40 @@ fn slices<'a>(device: &Device<'a>) -> Result<Vec<(String, Device<'a>, Device<'a>
     Ok(slices)
 }
 
-/// The driver's number for the state of a GPU's NVLink fabric; `None` = the driver or the GPU has no fabric state.
-fn fabric_state(nvml: &Nvml, device: &Device<'_>) -> Result<Option<u32>, NvmlError> {
-    let Ok(ask) = nvml_sym(nvml.lib().nvmlDeviceGetGpuFabricInfo.as_ref()) else { return Ok(None) };
-    // SAFETY: a plain struct of numbers, of which each may be 0.
-    let mut info = unsafe { std::mem::zeroed() };
-    // SAFETY: the handle is of a live device of this `Nvml`, and `info` outlives the call, which writes one such struct.
-    match unsafe { nvml_try(ask(device.handle(), &mut info)) } {
-        Ok(()) => Ok(Some(u32::from(info.state))),
-        Err(error @ NvmlError::GpuLost) => Err(error),
-        Err(_) => Ok(None),
-    }
-}
-
-/// Why a GPU can't work yet: CUDA does not start on it before the fabric manager has joined it to the other GPUs.
-fn joins_no_fabric(state: u32) -> Option<&'static str> {
-    match state {
-        FABRIC_NOT_STARTED => Some(
-            "it waits for the NVLink fabric, which nothing sets up: start nvidia-fabricmanager, then this agent again",
-        ),
-        FABRIC_IN_PROGRESS => Some("the NVLink fabric is being set up: restart the agent when that is done"),
-        _ => None,
-    }
-}
-
-fn inventory(nvml: &Nvml, root: &Path, slots: &mut Slots) -> Result<Inventory, NvmlError> {
+/// Also returns the instance of each MIG slice, by UUID.
+fn inventory(
+    nvml: &Nvml,
+    root: &Path,
+    slots: &mut Slots,
+) -> Result<(Inventory, BTreeMap<String, Instance>), NvmlError> {
     let mut notes = Vec::new();
     let driver = noted(nvml.sys_driver_version(), "driver version", &mut notes);
-    let mut gpus = Vec::new();
+    let (mut gpus, mut instances, mut domains) = (Vec::new(), BTreeMap::new(), BTreeSet::new());
     for found in devices(nvml, slots, &mut notes)? {
         let (device, board, uuid) = (&found.device, found.board(), &found.uuid);
         let field = |what: &str| format!("{uuid}, {what}");
         let name = noted(found.name(), &field("name"), &mut notes).unwrap_or_default();
-        let memory = noted(device.memory_info(), &field("memory"), &mut notes);
+        let memory = noted(memory_mib(device, root), &field("memory"), &mut notes);
         let capability = noted(board.cuda_compute_capability(), &field("compute capability"), &mut notes);
         let bus_id =
             noted(board.pci_info(), &field("PCI address"), &mut notes).and_then(|info| pci::bus_id(&info.bus_id));
         let numa_node = bus_id.as_deref().and_then(|bus| pci::device(root, bus)).and_then(|device| device.numa_node);
+        let minor = noted(board.minor_number(), &field("minor number"), &mut notes);
+        let instance = found.is_slice().then(|| instance_of(nvml, device)).flatten();
+        let caps =
+            minor.zip(instance).and_then(|(minor, ids)| mig_caps::slice_minors(root, minor, ids.gpu, ids.compute));
+        instances.extend(instance.map(|instance| (uuid.clone(), instance)));
+        if let Fabric::Registered { domain: Some(domain) } = &found.fabric {
+            domains.insert(domain.clone());
+        }
         gpus.push(Gpu {
             slot: found.slot,
             gpu_type: hardware_specs::type_slug(&name),
             name,
-            memory_mib: memory.map_or(0, |memory| memory.total.saturating_sub(memory.reserved) >> 20),
+            memory_mib: memory.unwrap_or(0),
             compute_capability: capability.map_or_else(String::new, |c| format!("{}.{}", c.major, c.minor)),
-            minor: noted(board.minor_number(), &field("minor number"), &mut notes),
-            caps: if found.is_slice() { capabilities(nvml, root, &found) } else { Some(Vec::new()) },
+            minor,
+            caps: if found.is_slice() { caps } else { Some(Vec::new()) },
             rocr: String::new(),
             bus_id: bus_id.unwrap_or_default(),
             numa_node,
@@ -391,20 +473,30 @@ fn inventory(nvml: &Nvml, root: &Path, slots: &mut Slots) -> Result<Inventory, N
     if gpus.is_empty() && notes.is_empty() {
         notes.push("the NVIDIA driver finds no GPU".to_owned());
     }
-    Ok(Inventory { driver, gpus, notes, joining: slots.is_joining() })
+    // A node whose GPUs are in different partitions belongs to none.
+    let nvlink_domain = domains.pop_first().filter(|_| domains.is_empty());
+    Ok((Inventory { driver, gpus, notes, joining: slots.is_joining(), nvlink_domain }, instances))
 }
 
-/// Minor numbers of a slice's files in /dev/nvidia-caps.
-fn capabilities(nvml: &Nvml, root: &Path, slice: &SlottedDevice<'_>) -> Option<Vec<u32>> {
-    let (mut instance, mut compute) = (0, 0);
-    let of_instance = nvml_sym(nvml.lib().nvmlDeviceGetGpuInstanceId.as_ref()).ok()?;
+fn instance_of(nvml: &Nvml, slice: &Device<'_>) -> Option<Instance> {
+    let (mut gpu, mut compute) = (0, 0);
+    let of_gpu = nvml_sym(nvml.lib().nvmlDeviceGetGpuInstanceId.as_ref()).ok()?;
     let of_compute = nvml_sym(nvml.lib().nvmlDeviceGetComputeInstanceId.as_ref()).ok()?;
     // SAFETY: the handle is of a live device of this `Nvml`, and each call writes one number, which outlives it.
     unsafe {
-        nvml_try(of_instance(slice.device.handle(), &mut instance)).ok()?;
-        nvml_try(of_compute(slice.device.handle(), &mut compute)).ok()?;
+        nvml_try(of_gpu(slice.handle(), &mut gpu)).ok()?;
+        nvml_try(of_compute(slice.handle(), &mut compute)).ok()?;
     }
-    mig_caps::slice_minors(root, slice.board().minor_number().ok()?, instance, compute)
+    Some(Instance { gpu, compute })
+}
+
+/// The memory that a job can use.
+fn memory_mib(device: &Device<'_>, root: &Path) -> Result<u64, NvmlError> {
+    match device.memory_info() {
+        // An integrated GPU (GB10) uses the host's memory.
+        Err(error @ NvmlError::NotSupported) => host::memory_mib(root).map_err(|_| error),
+        memory => memory.map(|memory| memory.total.saturating_sub(memory.reserved) >> 20),
+    }
 }
 
 fn noted<T>(result: Result<T, NvmlError>, what: &str, notes: &mut Vec<String>) -> Option<T> {
@@ -414,9 +506,22 @@ fn noted<T>(result: Result<T, NvmlError>, what: &str, notes: &mut Vec<String>) -
 /// The condition of all GPUs, also of those that left their fabric since the agent found them.
 fn readings(nvml: &Nvml, root: &Path, slots: &mut Slots) -> Result<Vec<Reading>, NvmlError> {
     let found = devices(nvml, slots, &mut Vec::new())?;
-    let there = found.iter().map(|gpu| {
-        let nvlinks = if gpu.is_slice() { 0 } else { links::link_ends(nvml, &gpu.device, root).len() as u32 };
-        let vitals = telemetry::read(nvml, gpu.board(), nvlinks, telemetry::load(&gpu.device));
+    let ends =
+        |gpu: &SlottedDevice<'_>| if gpu.is_slice() { Vec::new() } else { links::link_ends(nvml, &gpu.device, root) };
+    let linked: Vec<_> = found.iter().map(|gpu| (gpu.name().unwrap_or_default(), ends(gpu))).collect();
+    let has_switch = LazyCell::new(|| pci::has_nvswitch(root));
+    let has_manager = LazyCell::new(|| fabric::is_manager_running(root));
+    let there = found.iter().zip(&linked).map(|(gpu, (name, ends))| {
+        let off_fabric = match gpu.fabric {
+            Fabric::Failed => true,
+            // HGX boards before Hopper need the fabric manager too, but report no fabric state.
+            Fabric::Unreported if !gpu.is_slice() && name.contains("SXM") && *has_switch => {
+                !has_manager.unwrap_or(!ends.is_empty())
+            }
+            _ => false,
+        };
+        let vitals = telemetry::read(nvml, gpu.board(), ends.len() as u32, telemetry::load(&gpu.device));
+        let vitals = Vitals { off_fabric, expected_nvlinks: links::expected(name, &linked), ..vitals };
         Reading { gpu_uuid: gpu.uuid.clone(), slot: gpu.slot, vitals }
     });
     let away = slots.joining().map(|(slot, uuid)| {
@@ -431,12 +536,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gpu_is_offered_once_its_fabric_is_complete_or_it_has_none() {
-        let offered: Vec<u32> = (0..4).filter(|state| joins_no_fabric(*state).is_none()).collect();
-        assert_eq!(offered, [0, 3], "not supported, completed");
-    }
-
-    #[test]
     fn an_error_on_a_gpu_that_is_cut_is_told_of_each_slice() {
         let mut slots = Slots::default();
         for (uuid, board) in [("GPU-a", "GPU-a"), ("MIG-1", "GPU-b"), ("MIG-2", "GPU-b")] {
@@ -444,8 +543,14 @@ mod tests {
         }
         let heard = EventSink::default();
         heard.health().slots = slots;
-        heard.hear("GPU-b", 48);
-        heard.hear("GPU-c", 48);
+        for board in ["GPU-b", "GPU-c"] {
+            heard.health().record_xid(
+                board,
+                Instance { gpu: Instance::ANY, compute: Instance::ANY },
+                48,
+                xid::diagnose(48),
+            );
+        }
         let told: Vec<(u32, String)> =
             heard.health().events.drain(..).map(|event| (event.slot, event.gpu_uuid)).collect();
         assert_eq!(told, [(1, "MIG-1".to_owned()), (2, "MIG-2".to_owned())]);

@@ -76,6 +76,11 @@ impl Slots {
         known.map(|(slot, known)| (slot, known.uuid.as_str()))
     }
 
+    /// The board of each device, both by UUID.
+    pub fn boards(&self) -> BTreeMap<String, String> {
+        self.known.iter().map(|known| (known.uuid.clone(), known.board.clone())).collect()
+    }
+
     /// Slot and UUID of each device whose board has left its fabric.
     pub fn joining(&self) -> impl Iterator<Item = (u32, &str)> {
         let joins = move |board: &String| self.read.get(board) == Some(&SlotReading::Joining);

@@ -179,7 +179,11 @@ impl SimBackend {
             return Err(VerbError::AlreadyLost { gpu: slot });
         }
         let (what, judgement) = match verb {
-            Verb::Xid { code, pid, .. } => (Fault::Xid { code: *code, pid: *pid }, xid::diagnose(*code)),
+            Verb::Xid { code, pid, .. } => {
+                let requested = state.sick.get(&(slot as usize)).and_then(|faults| faults.vitals.asks);
+                let recovery = requested.map_or(xid::Recovery::NotNeeded, xid::Recovery::Immediate);
+                (Fault::Xid { code: *code, pid: *pid }, xid::diagnose(*code).with_recovery(Some(recovery)))
+            }
             Verb::Lost { .. } => (Fault::Lost, xid::LOST),
             Verb::Reset { .. } => {
                 state.sick.remove(&(slot as usize));

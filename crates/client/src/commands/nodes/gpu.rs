@@ -68,7 +68,8 @@ pub fn named(node: &v1::Node, gpu: &v1::Gpu) -> String {
     format!("{}:{}", node.name, gpu.slot)
 }
 
-fn find<'a>(nodes: &'a [v1::Node], word: &str) -> Result<(&'a v1::Node, &'a v1::Gpu), Failure> {
+/// The GPU that `NODE:SLOT` or a UUID prefix names.
+pub fn find<'a>(nodes: &'a [v1::Node], word: &str) -> Result<(&'a v1::Node, &'a v1::Gpu), Failure> {
     let is_uuid = word.starts_with("GPU-") || word.starts_with("MIG-");
     let is_meant = |node: &v1::Node, gpu: &v1::Gpu| named(node, gpu) == word || is_uuid && gpu.uuid.starts_with(word);
     let all = nodes.iter().flat_map(|node| node.gpus.iter().map(move |gpu| (node, gpu)));
