@@ -26,6 +26,7 @@ mod mail;
 mod many;
 mod monitoring;
 mod needs;
+mod nvml;
 mod outputs;
 mod ports;
 mod preemption;
