@@ -334,7 +334,6 @@ fn sentence(theirs: &str) -> Option<&'static str> {
         }
         "--parsable" => "leave it out: ares submit prints the job's id alone on stdout",
         "--requeue" => "a job whose machine is lost starts again by itself; --retries N is for one that fails",
-        "--no-requeue" => "--retries 0 keeps a job that fails from starting again",
         _ => return None,
     })
 }
@@ -532,7 +531,6 @@ mod tests {
             ("submit --container-image x -- true", "Did you mean --image?"),
             ("submit --wait -- true", "ares run waits for the job"),
             ("submit --requeue -- true", "--retries N is for one that fails"),
-            ("submit --no-requeue -- true", "--retries 0 keeps"),
             ("submit --parsable -- true", "ares submit prints the job's id alone"),
             ("submit --mem-per-gpu 8G -- true", "--mem is for each process"),
             ("submit -p gpu -- true", "--priority is a number, not \"gpu\" Ares has no partitions"),

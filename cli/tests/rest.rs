@@ -121,7 +121,7 @@ fn operators_set_what_the_commands_show() {
 
     for (request, body, wanted) in [
         ("PUT /v1/tenants/lab", json!({ "weight": 0 }), "weight: 0; at least 1"),
-        ("PUT /v1/tenants/Lab", json!({}), "name: \"Lab\"; it takes 1 to 64 of a-z"),
+        ("PUT /v1/tenants/lab!", json!({}), "name: \"lab!\"; it takes 1 to 64 of a-z"),
         ("PUT /v1/policy", json!({ "reservations": 65 }), "reservations: is 65, the limit is 64"),
         ("PUT /v1/reservations/old", json!({ "start": "2001-01-01T00:00:00Z", "duration_ms": 5_000 }), "start: "),
     ] {

@@ -143,7 +143,7 @@ FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     **_same(text, "name", "gpu_ids", "topology", "constraint", "priority_class", "tenant", "reservation"),
     **_same(text, "mail_user", "stdout", "stderr", "workdir", "region", "begin", "deadline"),
     **_same(_integer, "nodes", "gpus_per_node", "ranks_per_node", "priority", "nice", "retries"),
-    **_same(_boolean, "mix_types", "hold", "anywhere"),
+    **_same(_boolean, "mix_types", "hold", "anywhere", "no_requeue"),
     **_same(names, "nodelist", "exclude"),
     **_same(_ms, "kill_grace", "retry_initial", "retry_max", "return_after", suffix="_ms"),
     "checkpoint_signal": ("checkpoint_signal", _signal),

@@ -136,6 +136,7 @@ impl v1::jobs_server::Jobs for Api {
             priority_class,
             nice,
             array_limit,
+            name,
             needs,
         } = request;
         let needs = needs.map(resource_update::read).transpose()?;
@@ -143,7 +144,7 @@ impl v1::jobs_server::Jobs for Api {
         let nice = spec::new_nice(nice)?;
         let (id, user) = self.owner(person.clone(), &request_id, JobId(job_id), &user)?;
         let order = NewOrder { priority, class: priority_class, nice };
-        let update = UpdateJob { job: JobId(job_id), limit_ms, order, array_limit, needs };
+        let update = UpdateJob { job: JobId(job_id), limit_ms, order, array_limit, needs, name };
         let cmd = Cmd { request: Some(id), actor: user, body: Command::UpdateJob(update) };
         self.committed(self.replica.propose(self.restricted(person.as_ref(), cmd)?).await)?;
         let changed = has_needs

@@ -49,6 +49,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
         reservation,
         array,
         nice,
+        no_requeue,
         devices,
         abroad,
     } = job;
@@ -98,6 +99,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
         }),
         doublings: doublings(&shape, &mut fields),
         nice: self::nice(nice, &mut fields),
+        no_requeue,
         // Named among the devices until the job is stored.
         licenses: Counts::new(),
         // Of jobs that are submitted by their old ones.
@@ -449,6 +451,7 @@ fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>) -> v1::Jo
         image: body.map(|body| body.container.image.clone()).unwrap_or_default(),
         checkpoint_signal: u32::from(spec.checkpoint_signal()),
         nice: i32::from(spec.nice()),
+        no_requeue: spec.no_requeue(),
         reservation: spec.reservation().to_owned(),
         array: spec.array().map(|array| v1::Array { ranges: ranges(&array.ranges), throttle: array.throttle }),
         devices: shape

@@ -28,6 +28,15 @@ pub(super) fn is_slug(name: &str) -> bool {
         && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-'))
 }
 
+/// The rule that the name of a tenant, priority class, partition or reservation breaks, if any. From level 3 on, sites
+/// can keep the names that they had in Slurm.
+pub(super) fn broken_name_rule(state: &State, name: &str) -> Option<&'static str> {
+    if state.meta.level < 3 {
+        return (!is_slug(name)).then_some("1 to 64 of a-z 0-9 . _ -");
+    }
+    (!is_slug(&name.to_ascii_lowercase().replace('@', "-"))).then_some("1 to 64 of a-z A-Z 0-9 . _ - @")
+}
+
 impl State {
     /// The id of a user name; a new name gets a new id. Ids are never reused.
     pub(crate) fn intern_user(&mut self, name: &str) -> UserId {

@@ -177,6 +177,7 @@ fn updated(state: &State, update: &UpdateJob) -> Option<String> {
         class.as_ref().map(|class| format!("priority class \"{class}\"")),
         nice.map(|nice| format!("nice {} -> {nice}", before.nice())),
         update.array_limit.zip(before.array()).map(|(most, array)| format!("array limit {} -> {most}", array.throttle)),
+        update.name.as_ref().map(|name| format!("name {:?} -> {:?}", before.name, crate::text::clip(name))),
         update.needs.as_ref().map(|needs| needs.audit_text()).filter(|told| !told.is_empty()),
     ];
     let told: Vec<String> = changes.into_iter().flatten().collect();

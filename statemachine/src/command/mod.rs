@@ -313,6 +313,8 @@ pub struct UpdateJob {
     pub array_limit: Option<u32>,
     #[serde(with = "Extension::<90>")]
     pub needs: Option<Box<RequirementsUpdate>>,
+    #[serde(with = "Extension::<112>")]
+    pub name: Option<String>,
 }
 
 /// Another place among the jobs that wait; absent fields keep their values.

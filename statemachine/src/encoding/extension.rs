@@ -137,6 +137,8 @@ pub const FIELDS: &[Field] = &[
     Field { number: 108, of: "Meta", name: "partners_without_history", level: 3 },
     Field { number: 109, of: "Selector", name: "gpu_memory", level: 3 },
     Field { number: 110, of: "JobExtras", name: "gpu_faults_ms", level: 3 },
+    Field { number: 111, of: "JobOptions", name: "no_requeue", level: 3 },
+    Field { number: 112, of: "UpdateJob", name: "name", level: 3 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

@@ -368,6 +368,7 @@ impl State {
             not_before_ms: self.meta.clock_ms.saturating_add(wait_ms),
             refused: self.is_refused(job, verdict),
             requeue_loop: requeue.is_some(),
+            no_requeue: job.spec.no_requeue() && !verdict.text.starts_with(REQUEUED_BY),
         })
     }
 

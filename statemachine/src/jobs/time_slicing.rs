@@ -26,6 +26,7 @@ impl State {
             && planning.order == OrderBy::Fair
             && job.spec.shape.gpus() > 0
             && self.is_preemptible(job)
+            && !job.spec.no_requeue()
     }
 
     /// The job takes turns and has not had its own, so it may end attempts of others.

@@ -34,6 +34,8 @@ pub(crate) struct CloseFacts {
     pub refused: bool,
     /// The job keeps being requeued right after its start.
     pub requeue_loop: bool,
+    /// The job must not restart after an interruption, and no user has requeued it.
+    pub no_requeue: bool,
 }
 
 /// The counter of `AttemptCounts` that an attempt is charged to.
@@ -77,6 +79,10 @@ pub(crate) fn next(from: &Phase, by: Trigger) -> Option<Next> {
                     end(Failed, None)
                 }
                 (_, CloseFacts { stop: true, .. }) => end(Cancelled, None),
+                (
+                    VerdictKind::Preempted | VerdictKind::Lost | VerdictKind::GpuFault,
+                    CloseFacts { no_requeue: true, .. },
+                ) => end(Failed, None),
                 (VerdictKind::Failed | VerdictKind::LaunchJob, _) => to(again, Some(AttemptCounter::Retry)),
                 (VerdictKind::Preempted, CloseFacts { requeue_loop: true, .. }) => {
                     to(again, Some(AttemptCounter::Preempted))
@@ -114,6 +120,7 @@ mod tests {
         not_before_ms: 7,
         refused: false,
         requeue_loop: false,
+        no_requeue: false,
     };
     const AGAIN: Phase = Phase::Retrying { not_before_ms: 7 };
 

@@ -40,6 +40,7 @@ pub(super) fn job(state: &State, id: JobId, job: &Job, body: Option<&Body>) -> S
         array,
         doublings: _,
         nice,
+        no_requeue: _,
         licenses,
         again_of,
         abroad,

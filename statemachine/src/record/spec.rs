@@ -62,6 +62,9 @@ pub struct JobOptions {
     /// The clusters that the job may run in; `None` = its own alone.
     #[serde(with = "Extension::<94>")]
     pub abroad: Option<Box<FederationPolicy>>,
+    /// The job fails instead of restarting after a preemption, a lost node or a GPU fault.
+    #[serde(with = "Extension::<111>")]
+    pub no_requeue: bool,
 }
 
 /// The last change of a job's spec.
@@ -118,6 +121,10 @@ impl AfterKind {
 }
 
 impl JobSpec {
+    pub fn no_requeue(&self) -> bool {
+        self.terms.as_ref().is_some_and(|terms| terms.no_requeue)
+    }
+
     pub fn begin_wall_ms(&self) -> i64 {
         self.terms.as_ref().map_or(0, |terms| terms.begin_wall_ms)
     }

@@ -330,3 +330,16 @@ fn a_tenants_own_jobs_make_room_under_its_limit_and_what_they_leave_is_kept() {
     assert_eq!(world.place(late, &[empty]).map_err(|no| no.code), Err(Code::Quota), "it is kept for the urgent one");
     assert!(world.place(urgent, &[node]).is_ok());
 }
+
+#[test]
+fn a_preempted_job_fails_if_it_must_not_be_requeued() {
+    let (mut world, node) = site();
+    let mut once = job_in_class("low", 4);
+    once.spec.terms.get_or_insert_default().no_requeue = true;
+    let (victim, token) = start(&mut world, node, once);
+    let urgent = world.submit(job_in_class("high", 2));
+    world.wait(9_500);
+    assert!(matches!(world.preempt(urgent, &[token], &[node]), Outcome::Done(_)));
+    drain(&mut world, node, token);
+    assert_eq!(world.shown(victim), "FAILED");
+}

@@ -214,6 +214,9 @@ pub struct JobRequest {
     #[schemars(range(max = 1_000))]
     #[schemars(description = format!("After failures of its own; by default {}", defaults::RETRIES))]
     pub retries: Option<u32>,
+    /// Fail instead of restarting after a preemption, a lost node or a GPU fault
+    #[arg(long, help_heading = TIME)]
+    pub no_requeue: bool,
     /// Wait before the first retry
     #[arg(long, default_value = spelled(defaults::RETRY_INITIAL_MS), value_name = "TIME", help_heading = TIME)]
     #[serde(rename = "retry_initial_ms")]
@@ -442,6 +445,7 @@ impl JobRequest {
             exclude,
             priority,
             nice,
+            no_requeue,
             priority_class,
             tenant,
             reservation,
@@ -576,6 +580,7 @@ impl JobRequest {
             priority,
             priority_class,
             nice,
+            no_requeue,
             shape: Some(shape),
             devices: device_counts(devices),
             limit_ms: time_limit.value(),

@@ -50,6 +50,7 @@ impl Flags {
             reservation,
             array,
             nice,
+            no_requeue,
             devices,
             abroad,
         } = spec;
@@ -151,6 +152,7 @@ impl Flags {
         flags.text_if(slurm, "--compat", "slurm");
         flags.0.extend(abroad.map(Self::from_federation).unwrap_or_default().0);
         flags.push_if(mix_types, "--mix-types", FlagValue::Switch);
+        flags.push_if(no_requeue, "--no-requeue", FlagValue::Switch);
         flags.push_if(once, "--once", FlagValue::Switch);
         flags
     }
@@ -206,6 +208,7 @@ pub fn level_requirements(spec: &v1::JobSpec) -> Vec<LevelRequirement> {
     let v1::Abroad { clusters, region, .. } = spec.abroad.as_ref().unwrap_or(&empty.2);
     let federated = "a job in another cluster";
     [
+        (3, "--no-requeue", "no_requeue", spec.no_requeue),
         (2, "--nice", "nice", spec.nice != 0),
         (2, "--after after:ID", "after", spec.after.iter().any(|after| after.kind == "after")),
         (2, "--device", "devices", !spec.devices.is_empty()),
@@ -240,6 +243,7 @@ pub const FIELD_FLAGS: &[(&str, &str)] = &[
     ("warning.signal", "--signal"),
     ("devices", "--device"),
     ("nice", "--nice"),
+    ("no_requeue", "--no-requeue"),
     ("shape.nodes", "--nodes"),
     ("shape.ranks_per_node", "--ranks-per-node"),
     ("shape.gpus_per_rank", "--gpus"),

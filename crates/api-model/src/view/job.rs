@@ -45,6 +45,8 @@ pub struct Job {
     pub priority: i32,
     /// Among jobs of one priority lower numbers go first.
     pub nice: i32,
+    /// It fails instead of restarting after a preemption, a lost node or a GPU fault.
+    pub no_requeue: bool,
     /// The name of its priority; null if it has only a number.
     pub priority_class: Option<String>,
     /// SUCCEEDED and those behind it are final.
@@ -225,6 +227,7 @@ impl Job {
             reservation,
             array: _,
             nice,
+            no_requeue,
             devices,
             abroad,
         } = job.spec.clone().unwrap_or_default();
@@ -271,6 +274,7 @@ impl Job {
             queue,
             priority,
             nice,
+            no_requeue,
             priority_class: non_empty(&priority_class),
             state: job.state.clone(),
             ending: non_empty(&job.ending),

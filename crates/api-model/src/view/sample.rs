@@ -69,6 +69,7 @@ pub fn spec() -> v1::JobSpec {
         reservation: "spring".into(),
         array: Some(v1::Array { ranges: vec![v1::IndexRange { first: 2, last: 11 }], throttle: 3 }),
         nice: -300,
+        no_requeue: true,
         devices: HashMap::from([("fpga".into(), 2)]),
         abroad: Some(v1::Abroad {
             clusters: vec!["berlin".into()],

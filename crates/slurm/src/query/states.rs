@@ -17,8 +17,8 @@ pub enum State {
     NodeFail,
     Deadline,
     OutOfMemory,
-    /// Of an earlier attempt, as the next one.
     Preempted,
+    /// Only of an earlier attempt.
     Requeued,
 }
 
@@ -78,7 +78,7 @@ const INFEASIBLE: [&str; 5] = ["NO_NODES", "NO_SUCH_GPU_TYPE", "NEVER", "CONSTRA
 impl State {
     pub fn from_job(job: &v1::Job) -> Self {
         let cause = job.result.as_ref().map_or("", |result| result.cause.as_str());
-        let was_lost = || job.attempts.last().is_some_and(|last| last.verdict == "LOST");
+        let verdict = job.attempts.last().map_or("", |last| last.verdict.as_str());
         match job.state.as_str() {
             _ if job.result.is_none() && !job.ending.is_empty() => Self::Completing,
             "PENDING" | "RETRYING" | "PREEMPTED" | "LOST" => Self::Pending,
@@ -89,7 +89,8 @@ impl State {
             "CANCELLED" | "SKIPPED" if cause == "DEADLINE" => Self::Deadline,
             "CANCELLED" | "SKIPPED" => Self::Cancelled,
             _ if cause == "OUT_OF_MEMORY" => Self::OutOfMemory,
-            _ if was_lost() => Self::NodeFail,
+            _ if ["LOST", "GPU_FAULT"].contains(&verdict) => Self::NodeFail,
+            _ if verdict == "PREEMPTED" => Self::Preempted,
             _ => Self::Failed,
         }
     }

@@ -15,8 +15,8 @@ use crate::problem::Problem;
 use crate::response::Json;
 use crate::rpc::call;
 
-/// What changes; the rest stays. A job that runs takes only limit_ms, priority, priority_class, nice and
-/// array_limit.
+/// What changes; the rest stays. A job that runs takes only limit_ms, priority, priority_class, nice,
+/// array_limit and, from feature level 3 on, labels.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Update {

@@ -26,7 +26,7 @@ const MAX_MEMBERS: usize = 1_024;
 const DEFAULT_OBJECTIVE_PPM: u32 = 950_000;
 
 pub(crate) fn set(state: &mut State, set: &SetTenant) -> Result<Reply, Rejection> {
-    check_name("tenant", &set.name)?;
+    check_name(state, "tenant", &set.name)?;
     let known = state.index.tenant_by_name.get(&set.name).copied();
     match (known, set.create) {
         (Some(_), true) => return Err(conflict(format!("tenant {:?} exists already", set.name))),
@@ -92,7 +92,7 @@ pub(crate) fn remove(state: &mut State, name: &str) -> Result<Reply, Rejection> 
 }
 
 pub(crate) fn set_priority(state: &mut State, set: &SetPriority) -> Result<Reply, Rejection> {
-    check_name("priority", &set.name)?;
+    check_name(state, "priority", &set.name)?;
     let known = state.priorities.contains(&set.name);
     if known && set.create {
         return Err(conflict(format!("priority {:?} exists already", set.name)));
@@ -204,11 +204,9 @@ fn invalid(detail: String) -> Rejection {
     Rejection::new(Code::InvalidSpec, detail)
 }
 
-fn check_name(what: &str, name: &str) -> Result<(), Rejection> {
-    if interning::is_slug(name) {
-        return Ok(());
-    }
-    Err(invalid(format!("{what} {:?} must be 1 to 64 of a-z 0-9 . _ -", crate::text::clip(name))))
+fn check_name(state: &State, what: &str, name: &str) -> Result<(), Rejection> {
+    let Some(rule) = interning::broken_name_rule(state, name) else { return Ok(()) };
+    Err(invalid(format!("{what} {:?} must be {rule}", crate::text::clip(name))))
 }
 
 /// The list that these names ask for: themselves; or, if each begins with + or -, the present ones with these added and

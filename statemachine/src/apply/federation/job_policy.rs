@@ -46,6 +46,7 @@ fn wrong(abroad: &FederationPolicy, submit: &SubmitJob) -> Option<String> {
     let local = [
         (names_machines, "shape.nodelist"),
         (!submit.spec.reservation().is_empty(), "a reservation"),
+        (submit.spec.no_requeue(), "no_requeue"),
         (submit.body.terminal, "a terminal"),
         (submit.body.input, "piped input"),
     ];

@@ -321,6 +321,12 @@ pub(super) fn check_options(state: &State, spec: &JobSpec) -> Result<(), Rejecti
     wrong.done()
 }
 
+pub(super) fn check_name(state: &State, name: &str) -> Result<(), Rejection> {
+    let mut wrong = FieldErrors::default();
+    wrong.text("name", name, state.meta.settings.name_bytes);
+    wrong.done()
+}
+
 pub(super) fn time_limit_error(limit_ms: u64) -> Option<String> {
     (limit_ms > MAX_LIMIT_MS).then(|| format!("limit_ms is {limit_ms}, the limit is {MAX_LIMIT_MS}; 0 is no limit"))
 }

@@ -1,4 +1,4 @@
-//! UpdateJob: changes the time limit of a job that has not ended, or its place in the queue. The machines of a running
+//! UpdateJob: changes the name, time limit or queue position of a job that has not ended. The nodes of a running
 //! attempt are told. For an array this applies to tasks that start later. An array can also get another limit on
 //! its open tasks; a lower one ends none of them. `update_requirements` has the rest: what a waiting job asks for.
 //!
@@ -38,6 +38,10 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) ->
         update.needs.as_ref().map(|new| update_requirements::validate(state, (id, job), new, &mut spec)).transpose()?;
     let judged = judged.unwrap_or_default();
     reorder(state, job.tenant, &update.order, &mut spec)?;
+    if let Some(name) = &update.name {
+        submit::check_name(state, name)?;
+        spec.name = name.as_str().into();
+    }
     if let Some(most) = update.array_limit {
         let Some(array) = spec.terms.as_mut().and_then(|terms| terms.array.as_mut()) else {
             return Err(Rejection::new(Code::InvalidSpec, format!("array_limit is {most}, and job {id} is no array")));

@@ -31,10 +31,12 @@ pub(super) fn validate(
 ) -> Result<ValidatedUpdate, Rejection> {
     let conflict = |detail: String| Err(Rejection::new(Code::Conflict, detail));
     let task = state.tasks.get(&TaskKey::only(id)).map(|task| &task.value);
-    if matches!(task.map(|task| &task.phase), Some(Phase::Leased { .. })) {
+    let only_labels = state.meta.level >= 3
+        && *needs == (RequirementsUpdate { labels: needs.labels.clone(), ..RequirementsUpdate::default() });
+    if !only_labels && matches!(task.map(|task| &task.phase), Some(Phase::Leased { .. })) {
         return conflict(format!("job {id} runs: what a job needs can change only while it waits"));
     }
-    if job.array().is_some_and(|(array, progress)| progress.left(array) == 0) {
+    if !only_labels && job.array().is_some_and(|(array, progress)| progress.left(array) == 0) {
         return conflict(format!("all tasks of array {id} have started"));
     }
     for (key, value) in &needs.labels {

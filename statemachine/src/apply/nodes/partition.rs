@@ -3,7 +3,7 @@
 //! SetPartition refuses INVALID_SPEC, LIMIT and NOT_FOUND (there is no such partition to remove). It changes no key,
 //! and no job: a job has the constraint and the limit with which it was submitted.
 
-use crate::apply::interning::is_slug;
+use crate::apply::interning::broken_name_rule;
 use crate::command::context::DONE;
 use crate::command::{Code, Rejection, Reply};
 use crate::record::Partition;
@@ -12,6 +12,7 @@ use crate::state::State;
 const MAX_PARTITIONS: usize = 64;
 
 pub(crate) fn set(state: &mut State, name: &str, partition: Option<&Partition>) -> Result<Reply, Rejection> {
+    let broken_rule = broken_name_rule(state, name);
     let partitions = &mut state.meta.partitions;
     let refuse = |code, detail: String| Err(Rejection::new(code, detail));
     let Some(partition) = partition else {
@@ -20,8 +21,8 @@ pub(crate) fn set(state: &mut State, name: &str, partition: Option<&Partition>) 
             None => refuse(Code::NotFound, format!("there is no partition {:?}", crate::text::clip(name))),
         };
     };
-    if !is_slug(name) {
-        return refuse(Code::InvalidSpec, "a partition's name must be 1 to 64 of a-z 0-9 . _ -".into());
+    if let Some(rule) = broken_rule {
+        return refuse(Code::InvalidSpec, format!("a partition's name must be {rule}"));
     }
     if partition.max_limit_ms > 0 && partition.default_limit_ms > partition.max_limit_ms {
         return refuse(Code::InvalidSpec, "default_limit_ms is above max_limit_ms".into());

@@ -129,8 +129,8 @@ pub(crate) fn check_submission(state: &State, user: &str, tenant: TenantId, spec
 
 fn check_fields(state: &State, create: &CreateReservation) -> Result<(), Rejection> {
     let mut wrong = Vec::new();
-    if !interning::is_slug(&create.name) {
-        wrong.push(format!("name is {:?}, must be 1 to 64 of a-z 0-9 . _ -", clip(&create.name)));
+    if let Some(rule) = interning::broken_name_rule(state, &create.name) {
+        wrong.push(format!("name is {:?}, must be {rule}", clip(&create.name)));
     }
     if !(MIN_DURATION_MS..=MAX_DURATION_MS).contains(&create.duration_ms) {
         wrong.push(format!("duration_ms is {}, must be {MIN_DURATION_MS} to {MAX_DURATION_MS}", create.duration_ms));

@@ -16,10 +16,18 @@ pub(super) fn records(golden: &mut Golden) {
     delayed.spec.terms.get_or_insert_default().after = vec![After { kind, job: JobId(300) }];
     delayed.rare.get_or_insert_default().delayed_wall_ms = 1_800_000_600_000;
     golden.record("job.after_start", &versioned(delayed));
+    let mut once = job();
+    once.spec.terms.get_or_insert_default().no_requeue = true;
+    golden.record("job.no_requeue", &versioned(once));
     let mut begun = job();
     begun.rare.get_or_insert_default().mailed_begin = Some(Token(300));
     golden.record("job.mailed_begin", &versioned(begun));
     golden.record("bucket.first_end_ms", &Bucket { rows: 1, first_end_ms: 1_800_000_000_000, ..Bucket::default() });
+}
+
+pub(super) fn rename() -> Vec<Cmd> {
+    let body = Command::UpdateJob(UpdateJob { job: JobId(1), name: Some("renamed".into()), ..UpdateJob::default() });
+    vec![Cmd { request: None, actor: "ann".into(), body }]
 }
 
 /// Another place in the queue.

@@ -186,6 +186,7 @@ fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
         reservation,
         array: _,
         nice,
+        no_requeue,
         devices,
         abroad,
     } = spec;
@@ -209,6 +210,7 @@ fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
     line("Each rank", &each_rank(&shape));
     let limit = if limit_ms > 0 { output::age(limit_ms as i64) } else { "none".to_owned() };
     line("Limit", &limit);
+    line("Requeue", if no_requeue { "only on request" } else { "" });
     if let Some((signal, before_ms)) = body.warning.and_then(|it| Some((signal_name(it.signal)?, it.before_ms))) {
         line("  before it", &format!("{signal}, {}", span(i64::try_from(before_ms).unwrap_or(i64::MAX))));
     }

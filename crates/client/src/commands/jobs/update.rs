@@ -213,8 +213,18 @@ async fn update(client: &Client, job: JobRef, to: &NewValues<'_>) -> Result<u64,
     let Changes { time_limit: _, priority, priority_class, nice, array_limit } = to.asked;
     let (priority, priority_class, nice, array_limit) = (*priority, priority_class.clone(), *nice, *array_limit);
     let needs = to.new.clone();
-    let mut request =
-        v1::UpdateJobRequest { request_id, job_id, user, limit_ms, priority, priority_class, nice, array_limit, needs };
+    let mut request = v1::UpdateJobRequest {
+        request_id,
+        job_id,
+        user,
+        limit_ms,
+        priority,
+        priority_class,
+        nice,
+        array_limit,
+        needs,
+        name: None,
+    };
     to.needs.bound(client, &mut request).await?;
     let reply = client.update_job(request).await.map_err(|error| refusal(job, job_id, error))?;
     if !reply.hopeless.is_empty() {

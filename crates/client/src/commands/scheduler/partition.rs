@@ -39,7 +39,7 @@ enum Verb {
 
 #[derive(Debug, clap::Args)]
 struct SetArgs {
-    /// The name: 1 to 64 of a-z 0-9 . _ -
+    /// The name: 1 to 64 of a-z A-Z 0-9 . _ - @
     partition: String,
     /// Its machines by their labels, as for a job: ares submit --constraint [default: all]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "EXPR")]

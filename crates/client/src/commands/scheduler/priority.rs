@@ -38,7 +38,7 @@ enum Verb {
 
 #[derive(Debug, clap::Args)]
 struct Set {
-    /// The name: 1 to 64 of a-z 0-9 . _ -
+    /// The name: 1 to 64 of a-z A-Z 0-9 . _ - @
     priority: String,
     /// Higher goes first; jobs without a priority have 0
     #[arg(long, allow_negative_numbers = true, value_name = "N")]

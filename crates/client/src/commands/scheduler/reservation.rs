@@ -49,7 +49,7 @@ EXAMPLES:
 
 #[derive(Debug, clap::Args)]
 struct Create {
-    /// The name: 1 to 64 of a-z 0-9 . _ -
+    /// The name: 1 to 64 of a-z A-Z 0-9 . _ - @
     reservation: String,
     /// No job starts there
     #[arg(long, conflicts_with_all = ["tenants", "users"])]

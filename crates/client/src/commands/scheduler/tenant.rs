@@ -46,7 +46,7 @@ enum Verb {
 
 #[derive(Debug, clap::Args)]
 struct Set {
-    /// Its name: 1 to 64 of a-z 0-9 . _ -
+    /// Its name: 1 to 64 of a-z A-Z 0-9 . _ - @
     tenant: String,
     /// The tenant above it; "" for a top one
     #[arg(long, value_name = "TENANT")]

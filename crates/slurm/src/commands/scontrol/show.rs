@@ -58,7 +58,7 @@ pub fn job(seen: &SlurmJob, details: bool) -> Record {
             ("Dependency", or(&seen.dependency(), NULL)),
         ],
         vec![
-            ("Requeue", "1".to_owned()),
+            ("Requeue", u8::from(!seen.spec.no_requeue).to_string()),
             ("Restarts", seen.job.attempt.saturating_sub(1).to_string()),
             ("BatchFlag", "1".to_owned()),
             ("Reboot", "0".to_owned()),
