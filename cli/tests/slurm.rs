@@ -1,5 +1,7 @@
 //! The binary under the names of Slurm's programs.
 
+mod migration;
+
 use std::fs;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -15,7 +17,10 @@ pub struct Site {
 
 impl Site {
     pub fn new() -> Self {
-        let cluster = Cluster::with_machines();
+        Self::on(Cluster::with_machines())
+    }
+
+    fn on(cluster: Cluster) -> Self {
         let here = cluster.path("project");
         fs::create_dir(&here).expect("a directory");
         let here = here.canonicalize().expect("it is there");

@@ -14,4 +14,5 @@ pub mod script;
 pub mod slurm_env;
 pub mod steps;
 pub mod sweep_item;
+pub mod task_setup;
 pub mod variables;

@@ -267,6 +267,7 @@ impl Child<'_> {
             let stored = stored.as_ref().and_then(|path| path.to_str().ok()).map(Path::new);
             crate::job::torchrun::add_defaults(&mut env, &self.spec.argv, stored);
         }
+        super::steps::task_setup::apply(&mut env, self.spec.has_amd_gpus);
         let path = env.get("PATH").map_or("", String::as_str);
         let env: Vec<CString> =
             env.iter().filter_map(|(name, value)| CString::new([name, "=", value].concat()).ok()).collect();

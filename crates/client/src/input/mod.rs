@@ -2,5 +2,5 @@
 
 pub mod excerpt;
 pub mod file;
-pub(crate) mod shell_script;
+pub mod shell_script;
 pub(crate) mod stdin;

@@ -108,6 +108,33 @@ pub fn needed(script: &str) -> Vec<String> {
     needed
 }
 
+/// The arguments of each call of `program`, up to the first operator. A variable that the script sets to options is
+/// expanded; whatever else is only known at run time contains a `$`.
+pub fn arguments_of(script: &str, program: &str) -> Vec<Vec<String>> {
+    let words = words(&script.replace("\\\n", ""));
+    let is_operator = |word: &str| [";", "&", "|", "(", "$(", ")", "<", ">"].contains(&word);
+    let is_call = |at: &usize| {
+        let before = words[..*at].iter().rfind(|word| !is_variable(word) && !BEFORE.contains(&word.as_str()));
+        words[*at].rsplit('/').next() == Some(program) && before.is_none_or(|word| is_operator(word))
+    };
+    let arguments = |at: usize| {
+        let expand = |word: &String| {
+            let (_, name, _) = named(word.strip_prefix('$')?);
+            let value = words[..at].iter().rev().find_map(|word| word.strip_prefix(name)?.strip_prefix('='))?;
+            shlex::split(value).filter(|_| value.trim_start().starts_with('-'))
+        };
+        let given = words[at + 1..].iter().take_while(|word| !is_operator(word));
+        let is_cut = words.get(at + 1 + given.clone().count()).is_some_and(|next| next == "$(");
+        let mut arguments: Vec<String> =
+            given.flat_map(|word| expand(word).unwrap_or_else(|| vec![word.clone()])).collect();
+        if is_cut && let Some(last) = arguments.last_mut() {
+            last.push('$');
+        }
+        arguments
+    };
+    (0..words.len()).filter(is_call).map(arguments).collect()
+}
+
 /// The words and operators of a script, and of the scripts in it: those behind `sh -c` and `eval`.
 fn words(script: &str) -> Vec<String> {
     let text = apart(&START.iter().fold(script.to_owned(), |text, name| text.replace(name, ".")));

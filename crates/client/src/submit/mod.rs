@@ -5,3 +5,4 @@ pub mod command_line;
 pub mod directives;
 pub mod job_file;
 pub mod slurm_options;
+pub mod slurm_site;

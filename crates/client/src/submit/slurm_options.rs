@@ -232,6 +232,9 @@ pub fn translated(options: Vec<SlurmOption>, said: &[String]) -> Vec<(SlurmOptio
                 Translation::Same(vec![format!("--device={device}")])
             };
         }
+        if name == "--constraint" && theirs.value.contains(['(', '[']) {
+            return Translation::Lacking("only sbatch expands brackets; write (a|b)&c as a&c|b&c");
+        }
         match SAME.iter().find(|(long, ..)| *long == name) {
             Some((.., ours)) => Translation::Same(translate(name, ours, &theirs.value, &asked)),
             None if QUIET.iter().any(|(long, _)| *long == name) => Translation::Same(Vec::new()),
@@ -297,19 +300,18 @@ fn effective(options: Vec<SlurmOption>) -> Vec<SlurmOption> {
 /// machines, and cores and memory per process.
 fn translate(theirs: &str, ours: &str, value: &str, asked: &RequestContext) -> Vec<String> {
     let one = |value: &str| vec![format!("{ours}={value}")];
-    let on_each = |all: u32| if all.is_multiple_of(asked.nodes) { all / asked.nodes } else { all };
     let number = || value.parse::<u32>().unwrap_or(1);
     let cores = |all: u32| vec![format!("--cores={}", (all / asked.ranks).max(1))];
     match theirs {
         "--gpus" | "--gpus-per-node" | "--gpus-per-task" => {
             let (kind, count) = gpus(value);
             let count = match theirs {
-                "--gpus" => on_each(count),
+                "--gpus" => count.div_ceil(asked.nodes),
                 "--gpus-per-task" => count.saturating_mul(asked.tasks),
                 _ => count,
             };
             let option = if asked.names_nodes { "--gpus-per-node" } else { "--gpus" };
-            let kind = kind.map(|kind| format!("--gpu-type={kind}"));
+            let kind = kind.map(|kind| format!("--gpu-type={}", kind.to_ascii_lowercase()));
             std::iter::once(format!("{option}={count}")).chain(kind).collect()
         }
         // Beside GPUs a job gets their share of the cores.
@@ -395,7 +397,7 @@ pub fn exported(value: &str) -> Vec<String> {
 }
 
 /// Time limits that are none.
-pub const NO_LIMIT: [&str; 3] = ["0", "UNLIMITED", "INFINITE"];
+pub const NO_LIMIT: [&str; 4] = ["0", "-1", "UNLIMITED", "INFINITE"];
 
 #[cfg(test)]
 mod tests {

@@ -28,6 +28,7 @@ use job_runtime::slurm_env::CLUSTER;
 use crate::error::SlurmError;
 use crate::options::getopt::{Line, Program};
 use crate::options::help::help;
+use crate::options::spellings;
 use common::VERSION;
 
 pub use links::{Args, run};
@@ -69,7 +70,7 @@ pub fn main(args: &[OsString]) -> Option<ExitCode> {
 }
 
 fn start(program: &Program, run: Run, words: Vec<String>) -> Result<ExitCode, SlurmError> {
-    let line = program.read(words)?;
+    let line = if program.runs_a_command { spellings::parse(program, words)? } else { program.read(words)? };
     if line.has("version") {
         println!("{VERSION}");
         return Ok(ExitCode::SUCCESS);

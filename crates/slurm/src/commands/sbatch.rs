@@ -1,5 +1,6 @@
 //! `sbatch`: submits a batch script, which runs on the first machine of its job.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -8,6 +9,7 @@ use client::connect::{client, runtime, user};
 use client::exit::of_job;
 use client::global::Global;
 use client::input::excerpt::Source;
+use client::input::shell_script::arguments_of;
 use client::output::while_read;
 use client::partitions::MAIN;
 use client::process::interrupt_message::InterruptMessage;
@@ -15,12 +17,15 @@ use client::submit::directives::sbatch_words;
 use proto::{Client, v1};
 
 use super::common::COMMON;
+use super::srun;
 use crate::error::SlurmError;
 use crate::format::times::moment;
 use crate::options::getopt::Arity::{Nothing, Perhaps, Value};
 use crate::options::getopt::Support::{But, Idle, No, Yes};
 use crate::options::getopt::{Line, Opt, Program, opt};
+use crate::options::spellings;
 use crate::options::submit_options::{ALIASES, SHARED};
+use crate::query::states::INFEASIBLE;
 use crate::submit::request::{self, described, refused};
 
 const OPTIONS: &[Opt] = &[
@@ -34,12 +39,12 @@ const OPTIONS: &[Opt] = &[
     opt("ignore-pbs", '\0', Nothing, Idle),
     opt("input", 'i', Value, But("/dev/null alone: write <FILE behind the command that reads it")),
     opt("kill-on-invalid-dep", '\0', Value, Idle),
-    opt("no-requeue", '\0', Nothing, But("a job whose machine was lost starts again all the same")),
+    opt("no-requeue", '\0', Nothing, But("scontrol requeue still works")),
     opt("open-mode", '\0', Value, Yes),
     opt("output", 'o', Value, Yes),
     opt("parsable", '\0', Nothing, Yes),
-    opt("propagate", '\0', Perhaps, Idle),
-    opt("requeue", '\0', Nothing, Idle),
+    opt("propagate", '\0', Perhaps, But("the default is NONE")),
+    opt("requeue", '\0', Nothing, Yes),
     opt("test-only", '\0', Nothing, Yes),
     opt("uid", '\0', Value, No("jobs run as their user")),
     opt("wait", 'W', Nothing, Yes),
@@ -64,11 +69,13 @@ pub static PROGRAM: Program = Program {
         ("SBATCH_GPUS", "gpus"),
         ("SBATCH_GPUS_PER_NODE", "gpus-per-node"),
         ("SBATCH_GPUS_PER_TASK", "gpus-per-task"),
+        ("SBATCH_GPU_BIND", "gpu-bind"),
         ("SBATCH_GRES", "gres"),
         ("SBATCH_JOB_NAME", "job-name"),
         ("SBATCH_MEM_PER_CPU", "mem-per-cpu"),
         ("SBATCH_MEM_PER_GPU", "mem-per-gpu"),
         ("SBATCH_MEM_PER_NODE", "mem"),
+        ("SBATCH_NO_REQUEUE", "no-requeue"),
         ("SBATCH_OPEN_MODE", "open-mode"),
         ("SBATCH_OUTPUT", "output"),
         ("SBATCH_PARTITION", "partition"),
@@ -77,19 +84,23 @@ pub static PROGRAM: Program = Program {
         ("SBATCH_SIGNAL", "signal"),
         ("SBATCH_TIMELIMIT", "time"),
         ("SBATCH_WAIT", "wait"),
+        ("SBATCH_WARN_ON_PREEMPT", "warn-on-preempt"),
     ],
     runs_a_command: true,
 };
 
 pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let script = script(&line)?;
-    let lines = PROGRAM.read(sbatch_words(&script)?)?;
+    let lines = spellings::parse(&PROGRAM, sbatch_words(&script)?)?;
     if let Some(stray) = lines.operands.first() {
         return Err(SlurmError::new(format!("Invalid directive found in batch script: {stray}")));
     }
     let line = line.over(lines);
     if line.value("input").is_some_and(|file| file != "/dev/null") {
         return Err(SlurmError::new("--input can't be had: write <FILE behind the command that reads it"));
+    }
+    for refusal in srun_refusals(&script.text) {
+        eprintln!("sbatch: warning: a step of this script will fail: {refusal}");
     }
     let client = client(global)?.staying();
     runtime()?.block_on(async {
@@ -145,6 +156,21 @@ fn script(line: &Line) -> Result<Source, SlurmError> {
     Ok(script)
 }
 
+/// The errors that the script's srun calls will report, as far as their options are literal.
+fn srun_refusals(script: &str) -> BTreeSet<String> {
+    let refusal = |mut words: Vec<String>| {
+        let is_unknown =
+            |word: &String| word.starts_with('-') && word.split('=').next().is_some_and(|name| name.contains('$'));
+        words.truncate(words.iter().position(is_unknown).unwrap_or(words.len()));
+        let checked = spellings::parse(&srun::PROGRAM, words).and_then(|mut line| {
+            line.said.retain(|option| !option.value.as_ref().is_some_and(|value| value.contains('$')));
+            srun::validate(&line)
+        });
+        Some(checked.err()?.lines("srun").lines().next()?.replace(char::is_control, " "))
+    };
+    arguments_of(script, "srun").into_iter().filter_map(refusal).collect()
+}
+
 /// The name of a job whose user names none.
 fn name(script: &Source) -> String {
     let file = Path::new(&script.name).file_name().and_then(|name| name.to_str()).unwrap_or("sbatch");
@@ -154,25 +180,38 @@ fn name(script: &Source) -> String {
 /// What runs, and where its output goes.
 fn program(line: &Line, script: Source) -> request::Program {
     let output = if line.has("array") { "slurm-%A_%a.out" } else { "slurm-%j.out" };
-    let mut words = vec![format!("--stdout={}", line.value("output").unwrap_or(output))];
-    words.extend(line.value("error").map(|file| format!("--stderr={file}")));
+    // Slurm's values for the batch step, and for the index of a job that is not an array.
+    let index = if line.has("array") { "%a" } else { "4294967294" };
+    let pattern = |text: &str| {
+        text.split("%%").map(|part| part.replace("%s", "batch").replace("%a", index)).collect::<Vec<_>>().join("%%")
+    };
+    let mut words = vec![format!("--stdout={}", pattern(line.value("output").unwrap_or(output)))];
+    words.extend(line.value("error").map(|file| format!("--stderr={}", pattern(file))));
     let appends = line.value("open-mode").is_some_and(|mode| mode.starts_with('a'));
     words.extend(appends.then(|| "--open-mode=append".to_owned()));
     let arguments = line.operands.iter().skip(1).cloned();
-    let command = std::iter::once(name(&script)).chain(arguments).collect();
+    // Scripts find their own directory through `scontrol show job`.
+    let path = line.operands.first().and_then(|file| std::path::absolute(file).ok());
+    let command = std::iter::once(path.map_or_else(|| name(&script), |path| path.display().to_string()))
+        .chain(arguments)
+        .collect();
     request::Program { command, script: script.text, words }
 }
 
 /// When the job would start.
 async fn preview(client: &Client, request: v1::SubmitJobRequest) -> Result<ExitCode, SlurmError> {
     let partition = request.job.as_ref().and_then(|job| job.labels.get(client::partitions::LABEL).cloned());
+    let begin_ms = request.job.as_ref().map_or(0, |job| job.begin_unix_ms);
     let why = client.preview_job(request).await.map_err(refused)?;
     let partition = partition.unwrap_or_else(|| MAIN.to_owned());
     let cpus: u32 = why.parts.iter().map(|part| part.cores).sum();
     let nodes = job_runtime::slurm_env::hostlist(why.parts.iter().map(|part| part.node.as_str()));
     let starts = match (why.parts.is_empty(), why.latest_unix_ms) {
         (false, _) => moment(why.now_unix_ms, "now"),
-        (true, 0) => return Err(SlurmError::new(format!("allocation failure: {}", why.reason))),
+        (true, 0) if INFEASIBLE.contains(&why.code.as_str()) => {
+            return Err(SlurmError::new(format!("allocation failure: {}", why.reason)));
+        }
+        (true, 0) => moment(why.soonest_unix_ms.max(begin_ms), "Unknown"),
         (true, latest) => moment(latest, ""),
     };
     let place = if nodes.is_empty() { String::new() } else { format!(" using {cpus} processors on nodes {nodes}") };
@@ -201,7 +240,7 @@ mod tests {
             Ok(["-c", "2", "--time=5"].map(str::to_owned).to_vec())
         );
         let program = program(&line, script);
-        assert_eq!(program.command, ["job.sh", "-n", "2"]);
+        assert_eq!(program.command, [path.as_str(), "-n", "2"]);
         assert_eq!(program.words, ["--stdout=slurm-%j.out"]);
         let wrapped = super::script(&read(&["--wrap=echo a"])).expect("a script");
         assert!(wrapped.name == "wrap" && wrapped.text.ends_with("\n\necho a\n"));
@@ -213,6 +252,53 @@ mod tests {
         ] {
             let fault = super::script(&line).expect_err(wanted);
             assert!(fault.lines("sbatch").contains(wanted), "{wanted}");
+        }
+    }
+
+    #[test]
+    fn only_literal_srun_options_cause_a_warning() {
+        for (script, warnings) in [
+            ("srun -n $N \\\n  --multi-prog x", 1),
+            ("ARGS=\" --wait=60 --frob\"\nA=1 time srun $ARGS x", 1),
+            ("ip=$(srun --gpu-bind=bad x); srun a : b", 2),
+            ("# srun --frob\necho srun --frob; srun python --frob; srun $CMD --frob", 0),
+            ("srun -n $(nproc) x; srun --nodes=$((N - 1)) x; srun -w \"$(hostname)\" x; srun --$OPTION x", 0),
+        ] {
+            assert_eq!(srun_refusals(script).len(), warnings, "{script}");
+        }
+    }
+
+    #[test]
+    fn random_srun_lines_yield_printable_warnings() {
+        let pieces = [
+            ";srun ",
+            " --gpu-bind=",
+            "map_gpu:",
+            "mask_gpu:",
+            "single:",
+            " -N",
+            " -G",
+            " --",
+            "0",
+            "4294967295",
+            "*",
+            ",",
+            "-",
+            ":",
+            "$",
+            "(",
+            "'",
+            "é",
+            "\x1b",
+        ];
+        let mut seed = 1u64;
+        let mut piece = |_| {
+            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            pieces[(seed >> 33) as usize % pieces.len()]
+        };
+        for _ in 0..3_000 {
+            let script = format!("srun {}", (0..6).map(&mut piece).collect::<String>());
+            assert!(srun_refusals(&script).iter().all(|text| !text.contains(char::is_control)), "{script:?}");
         }
     }
 

@@ -23,10 +23,13 @@ use crate::options::getopt::Arity::{Nothing, Perhaps, Value};
 use crate::options::getopt::Support::{But, Idle, No, Yes};
 use crate::options::getopt::{Line, Opt, ParsedOption, Program, opt};
 use crate::options::submit_options::{ALIASES, SHARED};
+use crate::options::values::{GpuOptions, node_counts, propagated_limits};
 use crate::query::lookup;
 use crate::query::states::State;
 use crate::steps::allocation::{HOLDS, Holder, granted, until};
 use crate::steps::claims::Claims;
+use crate::steps::gpu_binding::GpuBinding;
+use crate::steps::inheritance::inherit;
 use crate::steps::layout::{AllocatedNode, Gpus, LayoutRequest};
 use crate::steps::tasks::{Sink, Step};
 use crate::submit::request;
@@ -37,6 +40,7 @@ const SHARED_DIR: &str = "a job's machines read the program from a directory tha
 const NO_SCRIPTS: &str = "the batch script can run it before and after srun";
 
 const OPTIONS: &[Opt] = &[
+    opt("accel-bind", '\0', Value, Idle),
     opt("async", '\0', Nothing, No(BESIDE)),
     opt("bcast", '\0', Perhaps, No(SHARED_DIR)),
     opt("bcast-exclude", '\0', Value, No(SHARED_DIR)),
@@ -68,7 +72,7 @@ const OPTIONS: &[Opt] = &[
     opt("parsable", '\0', Nothing, No(BESIDE)),
     opt("preserve-env", 'E', Nothing, Idle),
     opt("prolog", '\0', Value, No(NO_SCRIPTS)),
-    opt("propagate", '\0', Perhaps, Idle),
+    opt("propagate", '\0', Perhaps, But("the default is NONE outside a job; tasks on srun's node always inherit")),
     opt("pty", '\0', Perhaps, Yes),
     opt("quit-on-interrupt", '\0', Nothing, Idle),
     opt("relative", 'r', Value, Yes),
@@ -97,11 +101,14 @@ pub static PROGRAM: Program = Program {
         ("SLURM_CONSTRAINT", "constraint"),
         ("SLURM_EXPORT_ENV", "export"),
         ("SLURM_GPUS_PER_TASK", "gpus-per-task"),
+        ("SLURM_GPU_BIND", "gpu-bind"),
         ("SLURM_KILL_BAD_EXIT", "kill-on-bad-exit"),
         ("SLURM_LABELIO", "label"),
         ("SLURM_NTASKS", "ntasks"),
+        ("SLURM_NTASKS_PER_GPU", "ntasks-per-gpu"),
         ("SLURM_NTASKS_PER_NODE", "ntasks-per-node"),
         ("SLURM_OPEN_MODE", "open-mode"),
+        ("SLURM_OVERLAP", "overlap"),
         ("SLURM_PARTITION", "partition"),
         ("SLURM_QOS", "qos"),
         ("SLURM_RESERVATION", "reservation"),
@@ -112,16 +119,17 @@ pub static PROGRAM: Program = Program {
 };
 
 /// Options of a step, beside those that only a job has.
-const OF_STEP: [&str; 12] = [
+const OF_STEP: &[&str] = &[
     "chdir",
     "cpus-per-task",
     "error",
     "export",
+    "gpu-bind",
     "gpus-per-task",
     "input",
     "kill-on-bad-exit",
     "label",
-    "nodes",
+    "ntasks-per-gpu",
     "open-mode",
     "output",
     "wait",
@@ -131,7 +139,8 @@ const OF_TASKS: [&str; 4] = ["error", "input", "label", "output"];
 /// Variables that a task has even with `--export=NONE`.
 const BASE: [&str; 7] = ["HOME", "LOGNAME", "PATH", "SHELL", "TMPDIR", "USER", "LANG"];
 /// Variables that `--pty` leaves as the job has them, so that srun in its shell still starts all tasks.
-const OF_JOB: [&str; 4] = ["SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NNODES", "SLURM_TASKS_PER_NODE"];
+const OF_JOB: [&str; 7] =
+    ["ARES_NODES", "ARES_GPUS", "NODE_RANK", "SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NNODES", "SLURM_TASKS_PER_NODE"];
 /// Between two looks for room.
 const PLACEMENT_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -148,7 +157,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
             "--mpi={mpi} can't be had: mpirun within the job starts tasks that need PMI"
         )));
     }
-    request::check_distribution(&line)?;
+    validate(&line)?;
     let named = line.value("jobid").map(str::to_owned).or_else(|| variable("SLURM_JOB_ID"));
     let named = match named.map_or_else(job_of_ares, |named| Ok(Some(named)))? {
         Some(named) => named,
@@ -161,17 +170,31 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         let why = "a step runs in the image of its job, which sbatch --container-image names";
         return Err(SlurmError::new(format!("--{} can't be had within a job: {why}", other.name)));
     }
-    let places = if is_inside && variable("ARES_NODES").as_deref() == Some("1") {
-        vec![here()]
-    } else {
-        places(job_id, is_inside, global)?
-    };
+    let own_node = variable("ARES_NODE").filter(|_| is_inside);
+    let is_local =
+        is_inside && variable("SLURM_JOB_NUM_NODES").or_else(|| variable("ARES_NODES")).as_deref() == Some("1");
+    let job = if is_local { None } else { Some(running_job(job_id, global)?) };
+    let places = job.as_ref().map_or_else(|| vec![here()], |job| places_of(job, own_node.as_deref()));
     if line.has("pty") {
         return Err(on_terminal(&line, job_id, &places)?);
     }
-    let step = step(&line, wanted(&line)?, job_id, &places)?;
+    let mut step = step(&line, wanted(&line, places.len())?, job_id, &places)?;
+    if let Some(job) = &job {
+        inherit(&mut step, &line, job, own_node.as_deref())?;
+    }
     step.pass_signals_on()?;
     Ok(ExitCode::from(step.run()?))
+}
+
+/// The checks that need no job. sbatch also applies them to the srun calls in a script.
+pub fn validate(line: &Line) -> Result<(), SlurmError> {
+    if line.operands.iter().any(|word| word == ":") {
+        return Err(SlurmError::new("heterogeneous steps (:) are not supported: start each part with its own srun"));
+    }
+    request::check_distribution(line)?;
+    GpuBinding::from_line(line)?;
+    line.value("propagate").map(propagated_limits).transpose()?;
+    wanted(line, 1).map(drop)
 }
 
 /// The job that srun is called in, if that was submitted without Slurm's variables. A job of its own would run beside the
@@ -196,17 +219,15 @@ fn here() -> AllocatedNode {
 
 /// The GPUs of the job on this machine.
 fn gpus() -> Vec<String> {
-    let listed = [VISIBLE_DEVICES, "CUDA_VISIBLE_DEVICES"].into_iter().find_map(variable).unwrap_or_default();
+    // The script may have changed CUDA_VISIBLE_DEVICES.
+    let devices = if variable("SLURM_JOB_START_TIME").is_some() { "SLURM_JOB_GPUS" } else { "CUDA_VISIBLE_DEVICES" };
+    let listed = [VISIBLE_DEVICES, devices].into_iter().find_map(variable).unwrap_or_default();
     listed.split(',').filter(|gpu| !gpu.is_empty()).map(str::to_owned).collect()
 }
 
-fn places(job_id: u64, is_inside: bool, global: &Global) -> Result<Vec<AllocatedNode>, SlurmError> {
-    let client = client(global)?;
-    let job = runtime()?.block_on(lookup::job(&client, job_id))?;
-    let job = job.filter(|job| !job.parts.is_empty());
-    let job =
-        job.ok_or_else(|| SlurmError::new(format!("Unable to confirm allocation for job {job_id}: it does not run")))?;
-    Ok(places_of(&job, variable("ARES_NODE").filter(|_| is_inside).as_deref()))
+fn running_job(job_id: u64, global: &Global) -> Result<v1::Job, SlurmError> {
+    let job = runtime()?.block_on(lookup::job(&client(global)?, job_id))?.filter(|job| !job.parts.is_empty());
+    job.ok_or_else(|| SlurmError::new(format!("Unable to confirm allocation for job {job_id}: it does not run")))
 }
 
 /// `own`: the machine of the job that srun runs on.
@@ -243,6 +264,10 @@ fn step(line: &Line, wanted: LayoutRequest, job_id: u64, places: &[AllocatedNode
         env: environment(line),
         dir: line.value("chdir").map_or_else(std::env::current_dir, std::path::absolute)?,
         gpus: wanted.gpus,
+        binding: GpuBinding::from_line(line)?,
+        overlaps: wanted.overlaps,
+        remote_setup: Vec::new(),
+        keeps_node_rank: true,
         parts,
         stdin: sink("input").unwrap_or(Sink::OfTask(0)),
         stdout: sink("output").unwrap_or_default(),
@@ -260,23 +285,23 @@ fn typed(line: &Line) -> &[ParsedOption] {
     line.said.get(line.inherited..).unwrap_or_default()
 }
 
-fn wanted(line: &Line) -> Result<LayoutRequest, SlurmError> {
+fn wanted(line: &Line, job_nodes: usize) -> Result<LayoutRequest, SlurmError> {
     let list = |name: &str| {
         let named = line.value(name).unwrap_or_default();
         machines(named, 100_000).ok_or_else(|| SlurmError::new(format!("'{named}' invalid entry for --{name}")))
     };
     let is_typed = |name: &str| typed(line).iter().any(|said| said.name == name);
-    let count = |name: &str| line.value(name).and_then(|value| value.rsplit([':', '=']).next()?.parse::<u32>().ok());
-    let nodes: Option<u32> = line.value("nodes").and_then(|nodes| nodes.split(['-', ',']).next()?.parse().ok());
-    let gres = line.value("gres").unwrap_or_default().split(',').find(|one| one.contains("gpu"));
-    let of_gres = |gres: &str| gres.rsplit(':').next().and_then(|count| count.parse().ok()).unwrap_or(1);
-    let of_node = count("gpus-per-node").or(gres.map(of_gres));
-    let gpus = match (count("gpus"), of_node, count("gpus-per-task")) {
-        (Some(all), ..) => Gpus::OfNode(all.div_ceil(nodes.unwrap_or(1).max(1))),
+    let options = GpuOptions::parse(line)?;
+    let gpus = match (options.total, options.per_node, options.per_task) {
+        (None, None, _) if line.value("gres") == Some("none") => Gpus::Hidden,
+        (Some(0), ..) | (None, Some(0), _) | (None, None, Some(0)) => Gpus::Hidden,
+        (Some(total), ..) => Gpus::Total(total),
         (_, Some(all), _) => Gpus::OfNode(all),
         (.., Some(each)) => Gpus::OfTask(each),
         _ => Gpus::Any,
     };
+    let counts = node_counts(line)?;
+    let nodes = counts.iter().rfind(|count| **count as usize <= job_nodes).or(counts.first()).copied();
     // The job's own number of tasks does not count for a step that names another one for each machine.
     let tasks = line.number("ntasks")?.filter(|_| is_typed("ntasks") || !is_typed("ntasks-per-node"));
     let on_node = line.number("ntasks-per-node")?.filter(|_| is_typed("ntasks-per-node") || !is_typed("ntasks"));
@@ -311,7 +336,7 @@ fn environment(line: &Line) -> BTreeMap<String, String> {
 
 /// Puts this terminal at one command of the job. Returns only a failure.
 fn on_terminal(line: &Line, job_id: u64, places: &[AllocatedNode]) -> Result<SlurmError, SlurmError> {
-    let mut named = wanted(line)?.named;
+    let mut named = wanted(line, places.len())?.named;
     if named.is_empty() {
         named.extend(places.iter().filter(|place| place.is_here).map(|place| place.name.clone()));
     }
@@ -396,8 +421,9 @@ async fn run_within(
         submitted.map(|(name, value)| (name.clone(), value.clone())).collect();
     submitted.insert("SLURM_JOB_NAME".to_owned(), spec.name.clone());
     let line = of_step(line, &submitted);
-    let mut step = step(&line, wanted(&line)?, job_id, &places_of(&job, None))?;
+    let mut step = step(&line, wanted(&line, job.parts.len())?, job_id, &places_of(&job, None))?;
     step.env.extend(submitted);
+    inherit(&mut step, &line, &job, None)?;
     let (tell, ended) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || tell.send(step.run()));
     let code = ended.await.map_err(|_| SlurmError::new("the tasks were lost sight of"))??;
@@ -414,9 +440,7 @@ async fn run_within(
 fn of_step(line: &Line, submitted: &BTreeMap<String, String>) -> Line {
     let mut said = line.said[..line.inherited].to_vec();
     said.extend(typed(line).iter().filter(|said| OF_STEP.contains(&said.name)).cloned());
-    for (name, variable) in [("ntasks", "SLURM_NTASKS"), ("ntasks-per-node", "SLURM_NTASKS_PER_NODE")] {
-        said.extend(submitted.get(variable).map(|count| ParsedOption { name, value: Some(count.clone()) }));
-    }
+    said.extend(submitted.get("SLURM_NTASKS").map(|count| ParsedOption { name: "ntasks", value: Some(count.clone()) }));
     Line { said, ..line.clone() }
 }
 
@@ -430,7 +454,13 @@ fn by_run(line: &Line, global: &Global) -> Result<ExitCode, SlurmError> {
     }
     let client = client(global)?;
     let mut options = runtime()?.block_on(request::options(&client, line, job_name(line)))?;
-    options.retain(|option| option != "--rank-variables=off");
+    if !line.has("pty") {
+        options.retain(|option| option != "--rank-variables=off");
+    } else if !options.iter().any(|option| option == "--once") {
+        // The shell is a step of one task, but frameworks must not take it for a rank. Later options win.
+        let step = ["STEP_ID=0", "STEPID=0", "STEP_NUM_NODES=1", "STEP_NUM_TASKS=1", "NTASKS=1", "NPROCS=1"];
+        options.splice(..0, step.map(|variable| format!("--env=SLURM_{variable}")));
+    }
     let mut command = Command::new(std::env::current_exe()?);
     // It starts where its user stands.
     command.args(["run", "--quiet"]).args(line.has("pty").then_some("--pty")).env("ARES_START", "here");
@@ -456,10 +486,10 @@ mod tests {
             ),
             ("--ntasks-per-node=2 -c4 x", LayoutRequest { on_node: Some(2), cpus: 4, ..any.clone() }),
             ("--gres=gpu:a100:2 --overlap x", LayoutRequest { gpus: Gpus::OfNode(2), overlaps: true, ..any.clone() }),
-            ("-N 2 --gpus=8 x", LayoutRequest { nodes: Some(2), gpus: Gpus::OfNode(4), ..any.clone() }),
+            ("-N 2 --gpus=8 x", LayoutRequest { nodes: Some(2), gpus: Gpus::Total(8), ..any.clone() }),
             ("-n 4 --gpus-per-task 1 x", LayoutRequest { tasks: Some(4), gpus: Gpus::OfTask(1), ..any.clone() }),
         ] {
-            assert_eq!(wanted(&read(words)), Ok(told), "{words}");
+            assert_eq!(wanted(&read(words), 4), Ok(told), "{words}");
         }
     }
 

@@ -64,6 +64,15 @@ impl Line {
         self.value(name).map(read).transpose()
     }
 
+    /// Replaces an option's value, or adds the option.
+    pub fn set(&mut self, name: &'static str, value: impl ToString) {
+        let value = Some(value.to_string());
+        match self.said.iter_mut().rfind(|said| said.name == name) {
+            Some(said) => said.value = value,
+            None => self.said.push(ParsedOption { name, value }),
+        }
+    }
+
     /// Adds what goes before it.
     pub fn behind(mut self, mut earlier: Self) -> Self {
         earlier.said.append(&mut self.said);
@@ -93,7 +102,16 @@ impl Program {
 
     /// Reads the words behind the program's name. Options that can't be had are refused by name.
     pub fn read(&self, words: impl IntoIterator<Item = String>) -> Result<Line, SlurmError> {
-        let line = self.parsed(words)?;
+        self.read_ignoring(words, &[])
+    }
+
+    /// The same without the long options in `ignored`. Those that end with `=` require a value.
+    pub fn read_ignoring(
+        &self,
+        words: impl IntoIterator<Item = String>,
+        ignored: &[String],
+    ) -> Result<Line, SlurmError> {
+        let line = self.parsed(words, ignored)?;
         for said in &line.said {
             let option = self.all().find(|option| option.long == said.name);
             if let Some(Support::No(near)) = option.map(|option| option.here) {
@@ -103,7 +121,7 @@ impl Program {
         Ok(line)
     }
 
-    fn parsed(&self, words: impl IntoIterator<Item = String>) -> Result<Line, SlurmError> {
+    fn parsed(&self, words: impl IntoIterator<Item = String>, ignored: &[String]) -> Result<Line, SlurmError> {
         let mut line = Line::default();
         let mut words = words.into_iter();
         while let Some(word) = words.next() {
@@ -116,6 +134,12 @@ impl Program {
                     Some((name, value)) => (name, Some(value.to_owned())),
                     None => (long, None),
                 };
+                if let Some(option) = ignored.iter().find(|option| option.trim_matches(['-', '=']) == typed) {
+                    if option.ends_with('=') && value.is_none() {
+                        words.next();
+                    }
+                    continue;
+                }
                 let option = self.by_long(typed)?;
                 let value = match (option.takes, value) {
                     (Arity::Nothing, Some(_)) => {

@@ -1,6 +1,9 @@
 //! Parses the command lines of Slurm's commands.
 
+pub mod constraint;
 pub mod getopt;
 pub mod help;
 mod precedence;
+pub mod spellings;
 pub mod submit_options;
+pub mod values;

@@ -48,9 +48,9 @@ pub const SHARED: &[Opt] = &[
     ),
     opt("extra", '\0', Value, Idle),
     opt("extra-node-info", 'B', Value, Idle),
-    opt("gpu-bind", '\0', Value, Idle),
+    opt("gpu-bind", '\0', Value, But("closest shows all GPUs of the step; maps and masks count within the step")),
     opt("gpu-freq", '\0', Value, No("machines choose the speed of their GPUs")),
-    opt("gpus", 'G', Value, Yes),
+    opt("gpus", 'G', Value, But("a job's total is rounded up to the same number on each node")),
     opt("gpus-per-node", '\0', Value, Yes),
     opt("gpus-per-socket", '\0', Value, No("--gpus-per-node")),
     opt("gpus-per-task", '\0', Value, Yes),
@@ -83,7 +83,7 @@ pub const SHARED: &[Opt] = &[
     opt("no-kill", 'k', Perhaps, Idle),
     opt("nodefile", 'F', Value, No("--nodelist")),
     opt("nodelist", 'w', Value, But("the job runs on these machines alone; without --nodes on all of them")),
-    opt("nodes", 'N', Value, But("of a range the least")),
+    opt("nodes", 'N', Value, But("a range gets as many nodes as are free at submission, or else the fewest that fit")),
     opt("ntasks", 'n', Value, Yes),
     opt("ntasks-per-core", '\0', Value, Idle),
     opt("ntasks-per-gpu", '\0', Value, Yes),
@@ -115,18 +115,26 @@ pub const SHARED: &[Opt] = &[
     opt("threads-per-core", '\0', Value, Idle),
     opt("time", 't', Value, Yes),
     opt("time-min", '\0', Value, Idle),
-    opt("tmp", '\0', Value, No("no room on disks is set aside")),
-    opt("tres-bind", '\0', Value, Idle),
-    opt("tres-per-task", '\0', Value, No("--cpus-per-task and --gpus-per-task")),
-    opt("use-min-nodes", '\0', Nothing, Idle),
+    opt("tmp", '\0', Value, But("disk space is neither checked nor reserved")),
+    opt("tres-bind", '\0', Value, But("only gres/gpu")),
+    opt("tres-per-task", '\0', Value, But("only cpu and gres/gpu")),
+    opt("use-min-nodes", '\0', Nothing, Yes),
+    opt("warn-on-preempt", '\0', Perhaps, But("Ares only: sends --signal at a preemption too; =no overrides the site")),
     opt("wckey", '\0', Value, Idle),
 ];
 
 /// Their other names.
-pub const ALIASES: &[(&str, &str)] = &[("tasks-per-node", "ntasks-per-node"), ("cluster", "clusters")];
+pub const ALIASES: &[(&str, &str)] = &[
+    ("tasks-per-node", "ntasks-per-node"),
+    ("cluster", "clusters"),
+    ("workdir", "chdir"),
+    ("share", "oversubscribe"),
+    ("cpu_bind", "cpu-bind"),
+    ("mem_bind", "mem-bind"),
+];
 
 /// Those that `request` reads by itself, since they have no counterpart.
-pub const OWN: [&str; 21] = [
+pub const OWN: &[&str] = &[
     "begin",
     "clusters",
     "comment",
@@ -137,6 +145,7 @@ pub const OWN: [&str; 21] = [
     "export",
     "get-user-env",
     "gid",
+    "gpu-bind",
     "input",
     "no-requeue",
     "ntasks-per-gpu",
@@ -146,7 +155,12 @@ pub const OWN: [&str; 21] = [
     "qos",
     "switches",
     "test-only",
+    "tmp",
+    "tres-bind",
+    "tres-per-task",
+    "use-min-nodes",
     "wait",
+    "warn-on-preempt",
     "wrap",
 ];
 

@@ -12,17 +12,29 @@ fn part(nth: usize) -> String {
     if nth == 1 { "comment".to_owned() } else { format!("comment-{nth}") }
 }
 
-/// The options of Ares for them. A long comment, as snakemake makes of a rule's wildcards, takes several labels.
-pub fn options(comment: Option<&str>, tasks: Option<u32>) -> Vec<String> {
-    let mut words = Vec::new();
-    let mut rest = comment.unwrap_or_default();
+/// A long comment, as snakemake makes of a rule's wildcards, takes several labels.
+fn comment_labels(mut rest: &str) -> Vec<(String, String)> {
+    let mut labels = Vec::new();
     while !rest.is_empty() {
         let (first, more) = rest.split_at(rest.floor_char_boundary(MAX_LABEL_BYTES));
-        words.push(format!("--label={}={first}", part(words.len() + 1)));
+        labels.push((part(labels.len() + 1), first.to_owned()));
         rest = more;
     }
+    labels
+}
+
+/// The `--label` options of a job.
+pub fn options(comment: Option<&str>, tasks: Option<u32>) -> Vec<String> {
+    let labels = comment_labels(comment.unwrap_or_default());
+    let mut words: Vec<String> = labels.iter().map(|(name, value)| format!("--label={name}={value}")).collect();
     words.extend(tasks.filter(|tasks| *tasks > 1).map(|tasks| format!("--label={TASKS}={tasks}")));
     words
+}
+
+/// The label changes that replace a job's comment. An empty value removes a label.
+pub fn replace_comment(current: &HashMap<String, String>, comment: &str) -> HashMap<String, String> {
+    let stale = (1..).map(part).take_while(|name| current.contains_key(name));
+    stale.map(|name| (name, String::new())).chain(comment_labels(comment)).collect()
 }
 
 pub fn comment(labels: &HashMap<String, String>) -> String {

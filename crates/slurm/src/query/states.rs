@@ -73,7 +73,7 @@ const REASONS: [(&str, &str); 16] = [
     ("ACCOUNT", "BadConstraints"),
 ];
 /// Those of jobs that no machine could run.
-const INFEASIBLE: [&str; 5] = ["NO_NODES", "NO_SUCH_GPU_TYPE", "NEVER", "CONSTRAINT", "NO_CONTAINERS"];
+pub const INFEASIBLE: [&str; 5] = ["NO_NODES", "NO_SUCH_GPU_TYPE", "NEVER", "CONSTRAINT", "NO_CONTAINERS"];
 
 impl State {
     pub fn from_job(job: &v1::Job) -> Self {

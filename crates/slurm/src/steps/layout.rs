@@ -25,9 +25,13 @@ pub enum Gpus {
     /// It sees all that the job has, as do others.
     #[default]
     Any,
+    /// It sees none.
+    Hidden,
     OfTask(u32),
     /// All tasks there share them.
     OfNode(u32),
+    /// Spread over the nodes of the step.
+    Total(u32),
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -70,7 +74,7 @@ impl LayoutRequest {
             return Err(SlurmError::new(format!("Requested nodes are not in the job: {other}")));
         }
         let all = able.len() as u32;
-        let by_tasks = self.tasks.map(|tasks| self.on_node.map_or(tasks.min(all), |each| tasks.div_ceil(each.max(1))));
+        let by_tasks = self.tasks.map(|tasks| tasks.div_ceil(self.on_node.unwrap_or(1).max(1)).min(all));
         let nodes = self.nodes.or(by_tasks).unwrap_or(all);
         if nodes == 0 || nodes > all {
             let what = "Requested node configuration is not available";
@@ -81,23 +85,27 @@ impl LayoutRequest {
         let tasks = self.tasks.unwrap_or(nodes.saturating_mul(self.on_node.unwrap_or(1)));
         // With fewer tasks some machines would have none.
         let nodes = nodes.min(tasks.max(1));
-        let counts = match self.on_node {
-            Some(each) => (0..nodes).map(|nth| tasks.saturating_sub(each.saturating_mul(nth)).min(each)).collect(),
-            None => spread(tasks, nodes),
-        };
-        Ok((able, counts))
+        Ok((able, spread(tasks, nodes)))
     }
 
     /// The step's machines. `None`: too much is in use, by other steps.
     pub fn place(&self, places: &[AllocatedNode], claims: &Claims) -> Result<Option<Vec<NodeTasks>>, SlurmError> {
         let (able, counts) = self.shape(places)?;
+        let total = if let Gpus::Total(total) = self.gpus { total } else { 0 };
+        let shares = spread(total, counts.len() as u32);
+        if total > 0 && shares.contains(&0) {
+            return Err(SlurmError::new(format!(
+                "Unable to create step: --gpus must be at least its number of nodes, {}",
+                shares.len()
+            )));
+        }
         let mut counts = counts.into_iter().peekable();
         let mut parts = Vec::new();
         let mut left = able.len();
         for place in able {
             let Some(tasks) = counts.peek().copied() else { break };
             left -= 1;
-            if let Some((gpus, claims)) = self.claim(&place, tasks, claims)? {
+            if let Some((gpus, claims)) = self.claim(&place, tasks, shares[parts.len()], claims)? {
                 counts.next();
                 parts.push(NodeTasks { place, tasks, gpus, _claims: claims });
             } else if left < counts.len() {
@@ -108,11 +116,17 @@ impl LayoutRequest {
     }
 
     /// The GPUs of the tasks there, and what holds them and their cores. `None`: too few are free.
-    fn claim(&self, place: &AllocatedNode, tasks: u32, claims: &Claims) -> Result<Option<Held>, SlurmError> {
+    /// `share`: the node's part of [`Gpus::Total`].
+    fn claim(
+        &self,
+        place: &AllocatedNode,
+        tasks: u32,
+        share: u32,
+        claims: &Claims,
+    ) -> Result<Option<Held>, SlurmError> {
         let gpus = match self.gpus {
-            // The agent of another machine gives a GPU to one task alone, so tasks that share some see all.
-            Gpus::OfNode(_) if !place.is_here && tasks > 1 => 0,
-            Gpus::Any => 0,
+            Gpus::Total(_) => share,
+            Gpus::Any | Gpus::Hidden => 0,
             Gpus::OfTask(each) => each.saturating_mul(tasks),
             Gpus::OfNode(all) => all,
         };
@@ -160,7 +174,7 @@ mod tests {
             (LayoutRequest { tasks: Some(1), ..any.clone() }, "n0:1"),
             (LayoutRequest { tasks: Some(5), ..any.clone() }, "n0:2 n1:2 n2:1"),
             (LayoutRequest { on_node: Some(2), ..any.clone() }, "n0:2 n1:2 n2:2"),
-            (LayoutRequest { on_node: Some(4), tasks: Some(6), ..any.clone() }, "n0:4 n1:2"),
+            (LayoutRequest { on_node: Some(4), tasks: Some(6), ..any.clone() }, "n0:3 n1:3"),
             (LayoutRequest { nodes: Some(1), tasks: Some(1), named: vec!["n2".into()], ..any.clone() }, "n2:1"),
             (LayoutRequest { nodes: Some(2), without: vec!["n0".into()], ..any.clone() }, "n1:1 n2:1"),
             (LayoutRequest { nodes: Some(1), skipped: 1, ..any.clone() }, "n1:1"),

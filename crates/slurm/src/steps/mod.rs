@@ -2,6 +2,8 @@
 
 pub mod allocation;
 pub mod claims;
+pub mod gpu_binding;
+pub mod inheritance;
 pub mod layout;
 pub mod signal;
 pub mod tasks;

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions, create_dir_all};
 use std::io::{self, Read, Write};
+use std::os::fd::AsFd;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::PathBuf;
 use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
-use std::sync::mpsc;
+use std::sync::{Mutex, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -16,9 +17,11 @@ use job_runtime::output_pattern::expand_pattern;
 use job_runtime::rocm::VISIBLE_DEVICES;
 use job_runtime::slurm_env::{compress_counts, hostlist};
 use job_runtime::steps::{PREFERRED, gpu_variables};
+use job_runtime::task_setup::SHARED_GPUS;
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::Pid;
 
+use super::gpu_binding::GpuBinding;
 use super::layout::{Gpus, NodeTasks};
 use super::signal::send;
 use crate::error::SlurmError;
@@ -74,6 +77,13 @@ pub struct Step {
     pub env: BTreeMap<String, String>,
     pub dir: PathBuf,
     pub gpus: Gpus,
+    pub binding: GpuBinding,
+    /// It shares its GPUs with other steps.
+    pub overlaps: bool,
+    /// Variables of [`job_runtime::task_setup`] for tasks on other nodes.
+    pub remote_setup: Vec<(&'static str, String)>,
+    /// The user has set NODE_RANK.
+    pub keeps_node_rank: bool,
     pub parts: Vec<NodeTasks>,
     pub stdin: Sink,
     pub stdout: Sink,
@@ -225,20 +235,22 @@ impl Step {
         // SAFETY: between fork and exec it only makes two system calls.
         unsafe { command.pre_exec(prepare) };
         command.stdin(self.input(task)?);
-        let is_own = |sink: &Sink| self.labelled && *sink == Sink::Own;
-        let stderr = self.stderr.as_ref().unwrap_or(&self.stdout);
-        command.stdout(if is_own(&self.stdout) { Stdio::piped() } else { self.sink(&self.stdout, task, tasks)? });
-        command.stderr(match (&self.stderr, stderr) {
-            _ if is_own(stderr) => Stdio::piped(),
-            // The file of stdout, which that has replaced.
-            (None, Sink::File(pattern)) => Stdio::from(self.file(pattern, task, &[], true)?),
-            _ => self.sink(stderr, task, tasks)?,
-        });
+        self.warn_if_unbound(task);
+        let stdout = self.sink(&self.stdout, task, tasks, io::stdout())?;
+        let stderr = match (&self.stderr, &self.stdout) {
+            (None, Sink::File(_)) => stdout.try_clone()?,
+            (sink, stdout) => self.sink(sink.as_ref().unwrap_or(stdout), task, tasks, io::stderr())?,
+        };
+        if self.labelled {
+            command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        } else {
+            command.stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
+        }
         let mut child = command.spawn()?;
         let width = tasks.len().saturating_sub(1).to_string().len();
         let label = format!("{:>width$}: ", task.rank);
-        let stdout = child.stdout.take().map(|from| pass_on(from, label.clone(), io::stdout()));
-        let stderr = child.stderr.take().map(|from| pass_on(from, label, io::stderr()));
+        let stdout = child.stdout.take().map(|from| pass_on(from, label.clone(), stdout));
+        let stderr = child.stderr.take().map(|from| pass_on(from, label, stderr));
         Ok((child, stdout.into_iter().chain(stderr).collect()))
     }
 
@@ -258,34 +270,52 @@ impl Step {
 
     fn there(&self, task: &Task<'_>) -> io::Result<Command> {
         let mut command = exec_command(self.job_id, task.part.place.rank)?;
-        let gpus = self.gpus_of(task);
+        let gpus = self.task_gpus(task.part, task.local);
         let places = task.part.place.gpus.iter().enumerate().filter(|(_, gpu)| gpus.contains(gpu));
         let places: Vec<String> = places.map(|(place, _)| place.to_string()).collect();
-        command.args(["--gpus", &gpus.len().to_string(), "--chdir"]).arg(&self.dir);
-        if !places.is_empty() {
-            command.args(["--env", &format!("{PREFERRED}={}", places.join(","))]);
+        command.arg("--chdir").arg(&self.dir);
+        // The agent lets only one task claim a GPU.
+        let is_shared = || {
+            (0..task.part.tasks).any(|other| {
+                other != task.local && self.task_gpus(task.part, other).iter().any(|gpu| gpus.contains(gpu))
+            })
+        };
+        if task.part.gpus.is_empty() || self.overlaps || is_shared() {
+            command.arg(format!("--env={SHARED_GPUS}={}", places.join(",")));
+        } else {
+            command.args([format!("--gpus={}", gpus.len()), format!("--env={PREFERRED}={}", places.join(","))]);
         }
+        command.args(self.remote_setup.iter().map(|(name, value)| format!("--env={name}={value}")));
         let own: BTreeMap<String, String> = self.variables(task).into_iter().collect();
-        for name in self.env.keys().chain(own.keys()).filter(|name| travels(name)) {
+        for name in self.env.keys().filter(|name| travels(name)).chain(own.keys()) {
             command.args(["--env", name]);
         }
         command.envs(&self.env).envs(&own).env(STANDS_IN, "1").arg("--").args(&self.command);
         Ok(command)
     }
 
-    /// Empty = all of the job there.
-    fn gpus_of(&self, task: &Task<'_>) -> Vec<String> {
-        let all = task.part.gpus.iter().cloned();
-        match self.gpus {
-            Gpus::OfTask(each) => all.skip((task.local * each) as usize).take(each as usize).collect(),
-            _ => all.collect(),
+    /// The step's GPUs on a node.
+    fn node_gpus<'a>(&self, part: &'a NodeTasks) -> &'a [String] {
+        if self.gpus == Gpus::Any { &part.place.gpus } else { &part.gpus }
+    }
+
+    /// As in Slurm, a node's only task is not bound, and a task whose binding names no GPU gets the first.
+    fn task_gpus(&self, part: &NodeTasks, local: u32) -> Vec<String> {
+        let all = self.node_gpus(part);
+        let bound = if part.tasks == 1 { all.to_vec() } else { self.binding.select(all, local as usize) };
+        if bound.is_empty() { all.iter().take(1).cloned().collect() } else { bound }
+    }
+
+    fn warn_if_unbound(&self, task: &Task<'_>) {
+        let all = self.node_gpus(task.part);
+        if task.part.tasks > 1 && !all.is_empty() && self.binding.select(all, task.local as usize).is_empty() {
+            eprintln!("srun: warning: task {} is bound to none of the step's GPUs, and uses the first", task.rank);
         }
     }
 
-    /// The variables by which a task on this machine sees its GPUs alone.
+    /// The variables by which a task on this node sees only its GPUs, whatever the script has set.
     fn visible(&self, task: &Task<'_>) -> Vec<(String, String)> {
-        let own = self.gpus_of(task);
-        if own.is_empty() { Vec::new() } else { gpu_variables(&own, self.env.contains_key(VISIBLE_DEVICES)) }
+        gpu_variables(&self.task_gpus(task.part, task.local), self.env.contains_key(VISIBLE_DEVICES))
     }
 
     /// The variables of the first task.
@@ -300,7 +330,12 @@ impl Step {
         let number = self.number.to_string();
         let first = task.rank - task.local;
         let beside: Vec<String> = (first..first + task.part.tasks).map(|rank| rank.to_string()).collect();
+        let node_rank = self.env.get("NODE_RANK").filter(|_| self.keeps_node_rank).cloned();
+        let gpus = |part| self.node_gpus(part).len();
         let values = [
+            ("NODE_RANK", node_rank.unwrap_or_else(|| task.node.to_string())),
+            ("ARES_NODES", self.parts.len().to_string()),
+            ("ARES_GPUS", self.parts.iter().map(gpus).sum::<usize>().to_string()),
             ("SLURM_JOB_ID", self.job_id.to_string()),
             ("SLURM_JOBID", self.job_id.to_string()),
             ("SLURM_STEP_ID", number.clone()),
@@ -320,8 +355,9 @@ impl Step {
             ("SLURM_STEP_NUM_TASKS", all.to_string()),
             ("SLURM_STEP_TASKS_PER_NODE", compress_counts(&counts)),
         ];
-        let launcher = self.env.get("MASTER_ADDR").map(|address| ("SLURM_LAUNCH_NODE_IPADDR", address.clone()));
-        values.into_iter().chain(launcher).map(|(name, value)| (name.to_owned(), value)).collect()
+        let launcher = std::env::var("MASTER_ADDR").ok().map(|address| ("SLURM_LAUNCH_NODE_IPADDR", address));
+        let on_node = (!task.part.place.gpus.is_empty()).then(|| ("SLURM_GPUS_ON_NODE", gpus(task.part).to_string()));
+        values.into_iter().chain(launcher).chain(on_node).map(|(name, value)| (name.to_owned(), value)).collect()
     }
 
     /// What is typed or piped here goes to one task, or to all.
@@ -334,12 +370,12 @@ impl Step {
         })
     }
 
-    fn sink(&self, sink: &Sink, task: &Task<'_>, tasks: &[Task<'_>]) -> Result<Stdio, SlurmError> {
+    /// `own`: the same stream of srun.
+    fn sink(&self, sink: &Sink, task: &Task<'_>, tasks: &[Task<'_>], own: impl AsFd) -> Result<File, SlurmError> {
         Ok(match sink {
-            Sink::Own => Stdio::inherit(),
-            Sink::OfTask(rank) if *rank == task.rank => Stdio::inherit(),
-            Sink::OfTask(_) | Sink::Nowhere => Stdio::null(),
-            Sink::File(pattern) => Stdio::from(self.file(pattern, task, tasks, self.appends)?),
+            Sink::File(pattern) => self.file(pattern, task, tasks, self.appends)?,
+            _ if [Sink::Own, Sink::OfTask(task.rank)].contains(sink) => own.as_fd().try_clone_to_owned()?.into(),
+            _ => OpenOptions::new().write(true).open("/dev/null")?,
         })
     }
 
@@ -380,7 +416,7 @@ impl Step {
 }
 
 /// Whether a variable follows a task to another machine.
-fn travels(name: &str) -> bool {
+pub fn travels(name: &str) -> bool {
     !name.starts_with("ARES_") && !OF_MACHINE.contains(&name)
 }
 
@@ -396,12 +432,15 @@ fn hand_out(mut from: impl Read, mut tasks: Vec<ChildStdin>) {
 /// Passes lines on with a label before each. A progress bar, which returns to the beginning of its line, does not wait for
 /// the line's end.
 fn pass_on(mut from: impl Read + Send + 'static, label: String, mut to: impl Write + Send + 'static) -> JoinHandle<()> {
+    /// Long writes to a pipe are not atomic.
+    static WRITING: Mutex<()> = Mutex::new(());
     thread::spawn(move || {
         let (mut buffer, mut begun) = (vec![0; 64 << 10], Vec::new());
         loop {
             let count = from.read(&mut buffer).unwrap_or(0);
             begun.extend_from_slice(&buffer[..count]);
             let text = labelled(&mut begun, &label, count == 0);
+            let _turn = WRITING.lock();
             if to.write_all(&text).and_then(|()| to.flush()).is_err() || count == 0 {
                 break;
             }
@@ -445,6 +484,10 @@ mod tests {
             env: env.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
             dir: dir.to_owned(),
             gpus: Gpus::OfTask(1),
+            binding: GpuBinding::PerTask(1),
+            overlaps: false,
+            remote_setup: Vec::new(),
+            keeps_node_rank: false,
             parts,
             stdin: Sink::Nowhere,
             stdout: Sink::File("out.%t".into()),

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use proto::v1;
 
 /// Changes the options of Ares so that the job fills machines of the most common size among those that could run it.
-pub fn take_all(words: &mut Vec<String>, machines: &[&v1::Node]) {
+/// Returns false if the job needs nodes of several sizes, and so cannot fill them all.
+pub fn take_all(words: &mut Vec<String>, machines: &[&v1::Node]) -> bool {
     let value = |option: &str| words.iter().rev().find_map(|word| word.strip_prefix(option));
     let number = |option: &str| value(option).and_then(|value| value.parse::<u32>().ok());
     let lists = |option: &str, name: &str| value(option).map(|list| list.split(',').any(|one| one == name));
@@ -24,14 +25,28 @@ pub fn take_all(words: &mut Vec<String>, machines: &[&v1::Node]) {
     let able: Vec<&v1::Node> = machines.iter().copied().filter(is_able).collect();
     let mut sizes: BTreeMap<(u32, usize), u32> = BTreeMap::new();
     able.iter().for_each(|node| *sizes.entry((node.cores, node.gpus.len())).or_default() += 1);
-    let common = sizes.into_iter().max_by_key(|((cores, gpus), count)| (*count, Reverse(*gpus), *cores));
-    // Without such a machine the cluster says what the job lacks.
-    let Some(((cores, all_gpus), _)) = common else { return };
+    let nodes = number("--nodes=").unwrap_or(1);
+    let at_least = |(cores, all_gpus): (u32, usize)| {
+        able.iter().filter(|node| node.cores >= cores && (gpus.is_some() || node.gpus.len() >= all_gpus)).count()
+    };
+    let common = sizes
+        .iter()
+        .filter(|(_, count)| **count >= nodes)
+        .max_by_key(|((cores, gpus), count)| (**count, Reverse(*gpus), *cores));
+    // Otherwise the largest share that enough nodes can provide.
+    let shares = sizes.keys().flat_map(|(cores, _)| sizes.keys().map(|(_, gpus)| (*cores, *gpus)));
+    let size = common.map(|(size, _)| *size).or_else(|| shares.filter(|size| at_least(*size) >= nodes as usize).max());
+    // With too few nodes of any size, the cluster reports what the job lacks.
+    let Some((cores, all_gpus)) = size.or(sizes.keys().next().copied()) else { return true };
     words.retain(|word| !word.starts_with("--cores="));
     words.push(format!("--cores={}", cores.max(1)));
     words.extend((gpus.is_none() && all_gpus > 0).then(|| format!("--gpus-per-node={all_gpus}")));
+    if common.is_none() {
+        return sizes.len() == 1;
+    }
     // On a larger one there would be room beside the job.
     words.extend(able.iter().filter(|node| node.cores > cores).map(|node| format!("--exclude={}", node.name)));
+    true
 }
 
 /// Whether the machine's labels are as `ssd&rack!=r1|big` says.
@@ -64,6 +79,7 @@ mod tests {
             ("--gpus-per-node=4 --cores=8", "--gpus-per-node=4 --cores=96"),
             ("--nodelist=c", "--nodelist=c --cores=96 --gpus-per-node=8"),
             ("--constraint=rack!=a&rack!=b", "--constraint=rack!=a&rack!=b --cores=96 --gpus-per-node=8"),
+            ("--nodes=3", "--nodes=3 --cores=16"),
             ("--cores=32", "--cores=96 --gpus-per-node=8"),
             ("--gpus=1 --gpu-type=a100", "--gpus=1 --gpu-type=a100"),
         ] {

@@ -1,4 +1,6 @@
 //! Translates the options of sbatch, salloc and srun into a job.
 
+mod environment;
 mod exclusive;
 pub mod request;
+mod size;

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use client::array::{MAX_RANGES, read};
 use client::connect::calls::read_mode;
-use client::connect::shown_user;
+use client::connect::feature_level::level;
+use client::connect::{shown_user, user};
 use client::exit::{Failure, in_one_line};
 use client::job::submission::{self, adapt_to_level};
 use client::job::{self, directory};
@@ -13,19 +14,23 @@ use client::partitions;
 use client::settings::Start;
 use client::submit::directives::{merged, translated_directive};
 use client::submit::slurm_options::{self, SlurmOption, Translation, in_their_words, translated};
+use client::submit::slurm_site::SiteSettings;
 use client::values::{optional_ms, size_mib};
-use job_runtime::variables::RANK_VARIABLES;
+use job_runtime::task_setup::LIMITS;
 use proto::{Client, v1};
-use trace_simulator::slurm::machines;
 
-use super::exclusive;
+use super::size::Size;
+use super::{environment, exclusive};
 use crate::error::SlurmError;
 use crate::format::times;
-use crate::options::getopt::{Line, ParsedOption, Support};
+use crate::options::constraint;
+use crate::options::getopt::{Line, Support};
 use crate::options::submit_options::{OWN, SHARED};
+use crate::options::values::{GpuOptions, node_counts, propagated_limits};
 use crate::query::job_view::{DEFAULT, NORMAL};
 use crate::query::lookup::{self, SlurmJobQuery};
 use crate::query::{labels, nodes};
+use crate::steps::gpu_binding::GpuBinding;
 
 /// What runs in the job.
 pub struct Program {
@@ -36,101 +41,83 @@ pub struct Program {
     pub words: Vec<String>,
 }
 
-/// The tasks of a job, by the options that are about them.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Tasks {
-    nodes: Option<u32>,
-    all: Option<u32>,
-    on_node: Option<u32>,
-    cpus: u32,
-    gpus: u32,
-}
-
-impl Tasks {
-    fn of(line: &Line) -> Result<Self, SlurmError> {
-        let count =
-            |name: &str| line.value(name).map(|value| value.rsplit(':').next().unwrap_or(value).parse().unwrap_or(1));
-        let nodes = line.value("nodes").map(|value| value.split(['-', ',']).next().unwrap_or(value).parse::<u32>());
-        let nodes = nodes.transpose().map_err(|_| SlurmError::new("Invalid numeric value for --nodes."))?;
-        let on_node = line.number("ntasks-per-node")?;
-        let in_all = nodes.zip(on_node).map(|(nodes, each): (u32, u32)| nodes.saturating_mul(each));
-        Ok(Self {
-            nodes,
-            all: line.number("ntasks")?.or(in_all).or(on_node.filter(|_| nodes.is_none())),
-            on_node,
-            cpus: line.number("cpus-per-task")?.unwrap_or(1).max(1),
-            gpus: count("gpus-per-task").unwrap_or(0),
-        })
-    }
-
-    /// The fewest machines that hold the tasks, if all are as large as the largest one.
-    fn machines(&self, machines: &[&v1::Node]) -> u32 {
-        let largest = |of: fn(&v1::Node) -> u32| machines.iter().map(|node| of(node)).max();
-        let Some(cores) = largest(|node| node.cores) else { return 1 };
-        let gpus = largest(|node| node.gpus.len() as u32).unwrap_or(0);
-        let by_gpus = gpus.checked_div(self.gpus).unwrap_or(u32::MAX);
-        let on_node = self.on_node.unwrap_or((cores / self.cpus).min(by_gpus)).max(1);
-        self.all.unwrap_or(1).div_ceil(on_node).max(1)
-    }
-}
-
-/// The line with the numbers of tasks, GPUs and machines that follow from other options.
-fn spelled_out(line: &Line) -> Result<Line, SlurmError> {
-    let gpus = |value: &str| slurm_options::gpus(value).1;
-    let mut more: Vec<(&'static str, u32)> = Vec::new();
-    if let Some(each) = line.number("ntasks-per-gpu")? {
-        let gres = line.list("gres").into_iter().rfind(|one| one.split([':', '/']).any(|word| word == "gpu"));
-        let of_node =
-            line.value("gpus-per-node").or(gres.as_deref().map(|gres| gres.trim_start_matches("gres/"))).map(gpus);
-        more.push(match (line.value("gpus").map(gpus), of_node, line.number("ntasks")?) {
-            (Some(all), ..) => ("ntasks", each.saturating_mul(all)),
-            (_, Some(of_node), _) => ("ntasks-per-node", each.saturating_mul(of_node)),
-            (.., Some(tasks)) => ("gpus", tasks.div_ceil(each.max(1))),
-            _ => return Err(SlurmError::new("--ntasks-per-gpu needs --ntasks, or a number of GPUs")),
-        });
-    }
-    let named = line.value("nodelist").and_then(|list| machines(list, 4_096)).map_or(0, |names| names.len() as u32);
-    if named > 1 {
-        more.push(("nodes", named.min(line.number("ntasks")?.unwrap_or(named))));
-    }
-    // What the line says itself comes later, and counts.
-    let said = more.into_iter().map(|(name, count)| ParsedOption { name, value: Some(count.to_string()) }).collect();
-    Ok(line.clone().behind(Line { said, ..Line::default() }))
-}
-
 /// The options of Ares for a job. `name`: that of one whose user names none.
 pub async fn options(client: &Client, line: &Line, name: &str) -> Result<Vec<String>, SlurmError> {
-    let line = &spelled_out(line)?;
-    let tasks = Tasks::of(line)?;
     let is_alone = line.has("exclusive");
-    let is_told = tasks.nodes.is_some() || line.has("gpus");
-    let is_wide = !is_told && tasks.all.is_some_and(|all| all > 1);
-    let partitions = partitions::all(client, is_alone || is_wide).await?;
+    let needs_nodes = is_alone || Size::depends_on_cluster(line)?;
+    let partitions = partitions::all(client, needs_nodes).await?;
     // Of several the last option counts, which may be a list.
     let named = line.value("partition").unwrap_or_default().split(',').map(str::trim);
     let named: Vec<String> = named.filter(|name| !name.is_empty()).map(str::to_owned).collect();
     let chosen = partitions::chosen(&partitions, &named)?;
-    let machines = if is_alone || is_wide { nodes::all(client).await? } else { Vec::new() };
+    let machines = if needs_nodes { nodes::all(client).await? } else { Vec::new() };
     let is_there = |node: &&v1::Node| chosen.iter().any(|partition| partitions::has(partition, &node.name));
     let machines: Vec<&v1::Node> = machines.iter().filter(is_there).collect();
-    let mut theirs = theirs(line);
-    if !is_told {
-        let nodes = if is_wide { tasks.machines(&machines) } else { 1 };
-        theirs.push(said("nodes", &nodes.to_string()));
+    let size = Size::derive(line, &machines)?;
+    let mut explicit = size.apply(line)?;
+    if let Some(text) = line.value("constraint") {
+        explicit.set("constraint", constraint::expand(text, size.nodes == Some(1) || line.value("gpus") == Some("1"))?);
     }
-    let mut words = own(client, line, name).await?;
-    words.extend(translation(theirs)?);
-    if is_alone {
-        exclusive::take_all(&mut words, &machines);
+    match_case(client, &mut explicit).await?;
+    if let Some((total, nodes)) = GpuOptions::parse(line)?.total.zip(size.nodes)
+        && !total.is_multiple_of(nodes)
+    {
+        let held = u64::from(total).next_multiple_of(nodes.into());
+        eprintln!("ares: warning: --gpus={total} is rounded up to {held}, the same number on each of {nodes} nodes");
     }
+    let site = SiteSettings::load()?;
+    let mut words = environment::site_options(&site);
+    words.extend(own(client, &explicit, name).await?);
+    words.extend(translation(theirs(&explicit))?);
+    if is_alone && !exclusive::take_all(&mut words, &machines) {
+        eprintln!(
+            "ares: warning: --exclusive: too few nodes have the same size, so other jobs can use the rest of the larger ones"
+        );
+    }
+    words.extend(preemption_options(line, &site)?);
     after_namesakes(client, &mut words).await?;
-    words.extend(labels::options(line.value("comment"), tasks.all));
+    words.extend(labels::options(line.value("comment"), size.tasks));
     // Where the cluster chooses the number of machines, there may be several.
     words.extend((!words.iter().any(|word| word == "--nodes=1")).then(|| "--once".to_owned()));
     within(&mut words, &chosen)?;
     warn_in_time(&mut words)?;
-    words.extend(variables(line, &tasks, &words).into_iter().map(|(name, value)| format!("--env={name}={value}")));
+    words.extend(variables(line, size.tasks, &words).into_iter().map(|(name, value)| format!("--env={name}={value}")));
     Ok(words)
+}
+
+/// Slurm ignores the case of accounts and QOS, and lists them in lower case. An exact match wins.
+async fn match_case(client: &Client, line: &mut Line) -> Result<(), SlurmError> {
+    for option in ["account", "qos"] {
+        let Some(name) = line.value(option).filter(|name| name.contains(char::is_uppercase)) else { continue };
+        let read = read_mode(true);
+        let exists = if option == "qos" {
+            client
+                .list_priorities(v1::ListPrioritiesRequest { read })
+                .await?
+                .priorities
+                .iter()
+                .any(|class| class.name == name)
+        } else {
+            client.list_tenants(v1::ListTenantsRequest { read }).await?.tenants.iter().any(|tenant| tenant.name == name)
+        };
+        if !exists {
+            line.set(option, name.to_lowercase());
+        }
+    }
+    Ok(())
+}
+
+/// The signal and the grace period of a preempted job.
+fn preemption_options(line: &Line, site: &SiteSettings) -> Result<Vec<String>, SlurmError> {
+    let warns = match line.value("warn-on-preempt") {
+        None => site.warn_on_preempt,
+        Some("" | "yes" | "1") => true,
+        Some("no" | "0") => false,
+        Some(other) => return Err(SlurmError::new(format!("--warn-on-preempt takes yes or no, not {other:?}"))),
+    };
+    let signal = line.value("signal").filter(|_| warns).and_then(|value| value.split('@').next()?.rsplit(':').next());
+    let grace = site.kill_grace.iter().map(|grace| format!("--kill-grace={grace}"));
+    Ok(grace.chain(signal.map(|signal| format!("--checkpoint-signal={signal}"))).collect())
 }
 
 /// Takes an option out of the words; empty if it is not there.
@@ -187,33 +174,44 @@ fn within(words: &mut Vec<String>, chosen: &[&v1::Partition]) -> Result<(), Slur
     Ok(())
 }
 
-/// Describes the job to the cluster.
+/// Describes the job to the cluster. For a range of nodes, it finds the largest size that could start now.
 pub async fn described(client: &Client, line: &Line, name: &str, program: Program) -> Result<v1::JobSpec, SlurmError> {
+    let mut spec = smallest_spec(client, line, name, &program).await?;
+    if line.has("use-min-nodes") || line.has("gpus") {
+        return Ok(spec);
+    }
+    let smallest = spec.shape.as_ref().map_or(1, |shape| shape.nodes);
+    let counts = node_counts(line)?;
+    let mut larger = &counts[counts.partition_point(|count| *count <= smallest)..];
+    while let Some(count) = larger.get(larger.len() / 2) {
+        let mut line = line.clone();
+        line.set("nodes", count);
+        let middle = larger.len() / 2;
+        if let Ok(candidate) = smallest_spec(client, &line, name, &program).await
+            && let Ok(preview) = client.preview_job(v1::SubmitJobRequest::new(candidate.clone(), user())).await
+            && !preview.parts.is_empty()
+        {
+            (spec, larger) = (candidate, &larger[middle + 1..]);
+        } else {
+            larger = &larger[..middle];
+        }
+    }
+    Ok(spec)
+}
+
+async fn smallest_spec(client: &Client, line: &Line, name: &str, program: &Program) -> Result<v1::JobSpec, SlurmError> {
     let options = options(client, line, name).await?;
     let words = options.iter().chain(&program.words).map(String::as_str).chain(["--"]);
     let read = job::parse(words.chain(program.command.iter().map(String::as_str)));
     let mut job = read.map_err(|error| in_theirs(Failure::usage(in_one_line(&error))))?;
-    job.attach(program.script)?;
+    job.attach(program.script.clone())?;
     job.mail_warning().iter().for_each(|unsent| eprintln!("{unsent}"));
     let mut spec = job.spec(0, Some(Start::Here)).map_err(in_theirs)?;
     job.resolve_with_cluster(client, &mut spec).await?;
-    forget_outer(&mut spec, &options);
+    let is_in_job = std::env::var_os("ARES_JOB_ID").is_some();
+    environment::keep_submitters(&mut spec.body.get_or_insert_default().env, &options, is_in_job);
     adapt_to_level(client, &mut spec).await?;
     Ok(spec)
-}
-
-/// Leaves out what comes from a job in which this one is submitted.
-fn forget_outer(spec: &mut v1::JobSpec, options: &[String]) {
-    let is_set = |name: &str| {
-        options.iter().any(|word| {
-            word.strip_prefix("--env=").and_then(|set| set.strip_prefix(name)).is_some_and(|rest| rest.starts_with('='))
-        })
-    };
-    let is_outer = |name: &str| {
-        let is_theirs = ["SLURM_", "SLURMD_"].iter().any(|begin| name.starts_with(begin));
-        (is_theirs || RANK_VARIABLES.contains(&name)) && !is_set(name)
-    };
-    spec.body.get_or_insert_default().env.retain(|name, _| !is_outer(name));
 }
 
 /// The refusal of a submission.
@@ -279,6 +277,16 @@ async fn own(client: &Client, line: &Line, name: &str) -> Result<Vec<String>, Sl
     if line.value("switches").is_some_and(|count| count.split('@').next() == Some("1")) {
         words.push("--topology=switch:prefer".to_owned());
     }
+    if let Some(names) = line.value("propagate") {
+        words.push(format!("--env={LIMITS}={}", propagated_limits(names)?));
+    }
+    if line.said.iter().rfind(|option| option.name.ends_with("requeue")).is_some_and(|last| last.name == "no-requeue") {
+        match level(client).await? {
+            3.. => words.push("--no-requeue".to_owned()),
+            _ => eprintln!("ares: warning: --no-requeue is ignored below feature level 3"),
+        }
+    }
+    GpuBinding::from_line(line)?;
     check_distribution(line)?;
     Ok(words)
 }
@@ -315,7 +323,7 @@ fn point(text: &str) -> Result<String, SlurmError> {
 }
 
 /// The variables that only the submission knows. `words`: the options of Ares.
-fn variables(line: &Line, tasks: &Tasks, words: &[String]) -> Vec<(String, String)> {
+fn variables(line: &Line, tasks: Option<u32>, words: &[String]) -> Vec<(String, String)> {
     let ours = |option: &str, none: &str| {
         let value = words.iter().rev().find_map(|word| word.strip_prefix(option)).unwrap_or(none);
         Some(value.to_owned())
@@ -326,13 +334,17 @@ fn variables(line: &Line, tasks: &Tasks, words: &[String]) -> Vec<(String, Strin
     let here = directory::current().map(|here| here.display().to_string()).ok();
     let partition = format!("--label={}=", partitions::LABEL);
     let set = [
-        ("SLURM_NTASKS", number(tasks.all)),
-        ("SLURM_NPROCS", number(tasks.all)),
-        ("SLURM_NTASKS_PER_NODE", number(tasks.on_node)),
+        ("SLURM_NTASKS", number(tasks)),
+        ("SLURM_NPROCS", number(tasks)),
+        ("SLURM_NTASKS_PER_NODE", given("ntasks-per-node")),
         ("SLURM_CPUS_PER_TASK", given("cpus-per-task")),
         ("SLURM_GPUS", given("gpus")),
         ("SLURM_GPUS_PER_NODE", given("gpus-per-node")),
         ("SLURM_GPUS_PER_TASK", given("gpus-per-task")),
+        ("SLURM_GPU_BIND", given("gpu-bind")),
+        ("SLURM_NTASKS_PER_GPU", given("ntasks-per-gpu")),
+        ("SLURM_CPUS_PER_GPU", given("cpus-per-gpu")),
+        ("SLURM_MEM_PER_GPU", mib("mem-per-gpu")),
         ("SLURM_MEM_PER_NODE", mib("mem")),
         ("SLURM_MEM_PER_CPU", mib("mem-per-cpu")),
         ("SLURM_SUBMIT_DIR", here),
@@ -361,39 +373,11 @@ mod tests {
     use std::collections::HashMap;
 
     use super::*;
+    use crate::options::getopt::ParsedOption;
 
     fn line(options: &[(&'static str, &str)]) -> Line {
         let said = |one: &(&'static str, &str)| ParsedOption { name: one.0, value: Some(one.1.to_owned()) };
         Line { said: options.iter().map(said).collect(), ..Line::default() }
-    }
-
-    fn tasks(options: &[(&'static str, &str)]) -> Tasks {
-        spelled_out(&line(options)).and_then(|line| Tasks::of(&line)).expect("numbers")
-    }
-
-    #[test]
-    fn tasks_are_counted_as_slurm_does() {
-        let all = |options| tasks(options).all;
-        assert_eq!(all(&[("nodes", "2-4"), ("ntasks-per-node", "8")]), Some(16));
-        assert_eq!(all(&[("ntasks", "3"), ("ntasks-per-node", "8")]), Some(3));
-        assert_eq!(all(&[("ntasks-per-gpu", "2"), ("gpus", "a100:4")]), Some(8));
-        assert_eq!(all(&[("ntasks-per-gpu", "1"), ("gres", "gpu:a100:4"), ("nodes", "2")]), Some(8));
-        assert_eq!(all(&[("nodelist", "n[1-3]"), ("ntasks-per-node", "2")]), Some(6));
-        assert_eq!(all(&[("nodes", "1"), ("nodelist", "n[1-3]"), ("ntasks-per-node", "2")]), Some(2));
-        assert_eq!(all(&[("cpus-per-task", "4")]), None);
-        assert!(Tasks::of(&line(&[("ntasks", "x")])).is_err());
-    }
-
-    #[test]
-    fn a_job_gets_the_machines_that_its_tasks_need() {
-        let node = |name: &str, cores| v1::Node { name: name.into(), cores, ..Default::default() };
-        let nodes = [node("a", 16), node("b", 16), node("c", 32)];
-        let nodes: Vec<&v1::Node> = nodes.iter().collect();
-        let machines = |options| tasks(options).machines(&nodes);
-        assert_eq!(machines(&[("ntasks", "128")]), 4);
-        assert_eq!(machines(&[("ntasks", "8"), ("cpus-per-task", "16")]), 4);
-        assert_eq!(machines(&[("ntasks", "8"), ("ntasks-per-node", "2")]), 4);
-        assert_eq!(tasks(&[("ntasks", "8")]).machines(&[]), 1, "no machine is there yet");
     }
 
     #[test]
@@ -420,23 +404,12 @@ mod tests {
     fn a_batch_script_finds_what_it_was_submitted_with() {
         let options = [("nodes", "2"), ("cpus-per-task", "4"), ("array", "1-9:4")];
         let words = ["--tenant=lab", "--label=partition=gpu"].map(str::to_owned);
-        let set: HashMap<String, String> = variables(&line(&options), &tasks(&options), &words).into_iter().collect();
+        let set: HashMap<String, String> = variables(&line(&options), None, &words).into_iter().collect();
         let has = |name: &str| set.get(name).map(String::as_str);
         assert_eq!([has("SLURM_NTASKS"), has("SLURM_CPUS_PER_TASK")], [None, Some("4")]);
         assert_eq!([has("SLURM_ARRAY_TASK_MAX"), has("SLURM_ARRAY_TASK_STEP")], [Some("9"), Some("4")]);
         assert_eq!([has("SLURM_JOB_PARTITION"), has("SLURM_JOB_ACCOUNT")], [Some("gpu"), Some("lab")]);
         assert_eq!(has("SLURM_JOB_QOS"), Some("normal"));
-    }
-
-    #[test]
-    fn nothing_of_an_outer_job_comes_along() {
-        let env = ["SLURM_JOB_ID", "SLURM_NTASKS", "RANK", "LR"].map(|name| (name.to_owned(), "1".to_owned()));
-        let body = Some(v1::Body { env: env.into(), ..Default::default() });
-        let mut spec = v1::JobSpec { body, ..Default::default() };
-        forget_outer(&mut spec, &["--env=SLURM_NTASKS=1".to_owned()]);
-        let mut left: Vec<String> = spec.body.unwrap_or_default().env.into_keys().collect();
-        left.sort_unstable();
-        assert_eq!(left, ["LR", "SLURM_NTASKS"]);
     }
 
     #[test]

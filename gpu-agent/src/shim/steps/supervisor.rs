@@ -101,6 +101,7 @@ fn claimed(dir: &Path, spec: &Spec, start: &StepStart, caller: &OwnedFd) -> io::
 /// The order for the step's command, made from that for the rank's.
 fn ordered(mut spec: Spec, start: &StepStart, claim: &Claim) -> Spec {
     spec.argv.clone_from(&start.argv);
+    super::task_setup::drop_replaced(&mut spec.env, start);
     let named = start.env.iter().filter(|(name, _)| *name != PREFERRED && *name != KEEP_BACKGROUND);
     spec.env.extend(named.map(|(name, value)| (name.clone(), value.clone())));
     if !claim.gpus.is_empty() {

@@ -5,6 +5,7 @@ mod show;
 use std::process::ExitCode;
 
 use client::array::all_indexes;
+use client::connect::feature_level::needs_level;
 use client::connect::{client, runtime, user};
 use client::exit::Failure;
 use client::global::Global;
@@ -18,11 +19,12 @@ use trace_simulator::slurm::machines;
 use super::common::{COMMON, VERSION, print_all};
 use crate::error::SlurmError;
 use crate::format::times::limit_ms;
+use crate::options::constraint;
 use crate::options::getopt::Arity::{Nothing, Value};
 use crate::options::getopt::Support::{But, Idle, Yes};
 use crate::options::getopt::{Line, Opt, Program, opt};
 use crate::query::lookup::{self, SlurmJobQuery, SlurmJobRef};
-use crate::query::nodes;
+use crate::query::{labels, nodes};
 use show::Record;
 
 const OPTIONS: &[Opt] = &[
@@ -44,8 +46,8 @@ pub static PROGRAM: Program = Program {
     operands: " COMMAND",
     about: "\
 show job|node|partition [NAME], show config, show hostnames|hostlist [LIST], requeue|requeuehold|hold|release JOB,
-update JobId=JOB TimeLimit=TIME|Priority=N|Nice=N|QOS=NAME|ArrayTaskThrottle=N, and of a job that waits
-Gres=gpu:N|NumCPUs=N|MinCPUsNode=N|MinMemoryNode=MB|Partition=NAME|Features=EXPR|Dependency=LIST,
+update JobId=JOB JobName=NAME|Comment=TEXT|TimeLimit=TIME|Priority=N|Nice=N|QOS=NAME|ArrayTaskThrottle=N,
+and of a job that waits Gres=gpu:N|NumCPUs=N|MinCPUsNode=N|MinMemoryNode=MB|Partition=NAME|Features=EXPR|Dependency=LIST,
 write batch_script JOB [FILE], ping and version.",
     options: &[OPTIONS, COMMON],
     aliases: &[("cluster", "clusters")],
@@ -218,7 +220,7 @@ fn steer(how: TaskAction, words: &[&str], global: &Global) -> Result<(), SlurmEr
 /// `JobId=17 TimeLimit=+30`.
 fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
     let (mut jobs, mut limit, mut wanted) = ("", None, v1::UpdateJobRequest { user: user(), ..Default::default() });
-    let (mut needs, mut cpus) = (Needs::default(), None);
+    let (mut needs, mut cpus, mut comment) = (Needs::default(), None, None);
     let mut words = words.iter().copied();
     while let Some(word) = words.next() {
         // `update job 17` is `update job=17`.
@@ -234,6 +236,8 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
                     value.parse().map_err(|_| SlurmError::new(format!("Invalid ArrayTaskThrottle value: {value}")));
                 wanted.array_limit = Some(most?);
             }
+            "jobname" | "name" => wanted.name = Some(value.to_owned()),
+            "comment" => comment = Some(value),
             "priority" => wanted.priority = Some(number()?),
             "nice" => wanted.nice = Some(number()?),
             "qos" => wanted.priority_class = Some(value.to_owned()),
@@ -248,7 +252,7 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
             }
             "minmemorynode" => needs.mem = Some(value.to_owned()),
             "partition" => needs.partition = value.split(',').map(str::to_owned).collect(),
-            "features" => needs.constraint = Some(value.to_owned()),
+            "features" => needs.constraint = Some(constraint::expand(value, false)?),
             "dependency" if ["", "0"].contains(&value) => needs.after = vec!["none".to_owned()],
             "dependency" => needs.after = value.split(',').map(str::to_owned).collect(),
             "nodename" => return Err(SlurmError::new("update NodeName: ares node drain and ares node resume do that")),
@@ -259,6 +263,7 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
     }
     let client = client(global)?;
     runtime()?.block_on(async {
+        needs_level(&client, &[(wanted.name.is_some(), "JobName", 3)]).await?;
         wanted.needs = needs.read(&client).await?;
         for job_id in ids(&client, jobs, None).await? {
             let mut request = v1::UpdateJobRequest { request_id: proto::request_id(), job_id, ..wanted.clone() };
@@ -269,6 +274,10 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
             if cpus.is_some() || needs.mem.is_some() {
                 let shape = lookup::job(&client, job_id).await?.and_then(|job| job.spec?.shape).unwrap_or_default();
                 share(request.needs.get_or_insert_default(), cpus, &shape);
+            }
+            if let Some(comment) = comment {
+                let now = lookup::job(&client, job_id).await?.and_then(|job| job.spec).unwrap_or_default();
+                request.needs.get_or_insert_default().labels.extend(labels::replace_comment(&now.labels, comment));
             }
             needs.bound(&client, &mut request).await?;
             let hopeless = client.update_job(request).await.map_err(crate::submit::request::refused)?.hopeless;

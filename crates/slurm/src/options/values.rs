@@ -1,0 +1,69 @@
+//! Option values that jobs and steps share.
+
+use client::submit::slurm_options::gpus;
+use job_runtime::task_setup::RESOURCES;
+use rustix::process::getrlimit;
+
+use super::getopt::Line;
+use crate::error::SlurmError;
+
+/// The acceptable node counts of `--nodes` in ascending order: `2`, `2-4`, `2,4,8` or `2-8:2`. Empty without it.
+pub fn node_counts(line: &Line) -> Result<Vec<u32>, SlurmError> {
+    let Some(text) = line.value("nodes") else { return Ok(Vec::new()) };
+    let number = |text: &str| text.trim().parse::<u16>().ok().filter(|number| *number > 0);
+    let range = |text: &str| {
+        let (range, step) = text.split_once(':').unwrap_or((text, "1"));
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        let (first, last, step) = (number(first)?, number(last)?, number(step)?);
+        (first <= last).then(|| (first..=last).step_by(step.into()).map(u32::from))
+    };
+    let ranges: Option<Vec<_>> = text.split(',').map(range).collect();
+    let ranges = ranges.ok_or_else(|| SlurmError::new("Invalid numeric value for --nodes."))?;
+    let mut counts: Vec<u32> = ranges.into_iter().flatten().collect();
+    counts.sort_unstable();
+    Ok(counts)
+}
+
+/// The GPU options of a command line.
+#[derive(Clone, Copy, Debug)]
+pub struct GpuOptions<'a> {
+    pub total: Option<u32>,
+    pub per_node: Option<u32>,
+    pub per_task: Option<u32>,
+    pub model: Option<&'a str>,
+}
+
+impl<'a> GpuOptions<'a> {
+    pub fn parse(line: &'a Line) -> Result<Self, SlurmError> {
+        let gres = line.value("gres").unwrap_or_default().rsplit(',').find_map(|resource| {
+            match resource.trim_start_matches("gres").trim_start_matches([':', '/']) {
+                "gpu" => Some("1"),
+                resource => resource.strip_prefix("gpu:"),
+            }
+        });
+        let values = [line.value("gpus"), line.value("gpus-per-node").or(gres), line.value("gpus-per-task")];
+        if let Some(list) = values.iter().flatten().find(|value| value.contains(',')) {
+            return Err(SlurmError::new(format!("a job cannot request several GPU types: {list}")));
+        }
+        let model = values.iter().flatten().find_map(|value| gpus(value).0);
+        let [total, per_node, per_task] = values.map(|value| value.map(|value| gpus(value).1));
+        Ok(Self { total, per_node, per_task, model })
+    }
+}
+
+/// This process's soft limits that `--propagate` names, in the format of [`job_runtime::task_setup::LIMITS`].
+pub fn propagated_limits(names: &str) -> Result<String, SlurmError> {
+    let mut limits = Vec::new();
+    // Linux does not enforce RSS.
+    for name in names.to_ascii_uppercase().split(',').filter(|name| !["NONE", "RSS"].contains(name)) {
+        let before = limits.len();
+        for (known, resource) in RESOURCES.iter().filter(|(known, _)| ["", "ALL", known].contains(&name)) {
+            let soft = getrlimit(*resource).current.map_or_else(|| "unlimited".to_owned(), |soft| soft.to_string());
+            limits.push(format!("{known}={soft}"));
+        }
+        if limits.len() == before {
+            return Err(SlurmError::new(format!("--propagate: {name:?} is not a resource limit")));
+        }
+    }
+    Ok(limits.join(","))
+}

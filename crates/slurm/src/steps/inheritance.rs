@@ -1,0 +1,53 @@
+//! What a step inherits from srun beyond its variables, so that its tasks start alike on every node.
+
+use client::submit::slurm_site::SiteSettings;
+use job_runtime::task_setup::{LIMITS, TMPDIR, UNSET};
+use proto::v1;
+
+use super::tasks::{Step, travels};
+use crate::error::SlurmError;
+use crate::options::getopt::Line;
+use crate::options::values::propagated_limits;
+
+/// Completes a step that can have tasks on other nodes. `own_node`: where srun runs, if inside the job.
+pub fn inherit(step: &mut Step, line: &Line, job: &v1::Job, own_node: Option<&str>) -> Result<(), SlurmError> {
+    let body = job.spec.as_ref().and_then(|spec| spec.body.clone()).unwrap_or_default();
+    // A login node's limits and TMPDIR are not meant for jobs.
+    if let Some(names) = line.value("propagate").or(own_node.map(|_| "ALL")) {
+        step.remote_setup.push((LIMITS, propagated_limits(names)?));
+    }
+    step.remote_setup.extend(own_node.and(step.env.get("TMPDIR")).map(|dir| (TMPDIR, dir.clone())));
+
+    // `--jobid` from elsewhere joins a job whose variables its caller never had.
+    if own_node.is_some() || !line.has("jobid") {
+        let site = SiteSettings::load()?;
+        let is_from_job = |name: &str| own_node.is_none() && (name.starts_with("SLURM") || site.env.contains_key(name));
+        let is_unset = |name: &&str| travels(name) && !step.env.contains_key(*name) && !is_from_job(name);
+        let unset: Vec<&str> = body.env.keys().map(String::as_str).filter(is_unset).collect();
+        step.remote_setup.push((UNSET, unset.join(",")));
+    }
+
+    let own_rank = job.parts.iter().position(|part| Some(part.node.as_str()) == own_node);
+    step.keeps_node_rank = step.env.get("NODE_RANK").is_some_and(|rank| rank.parse().ok() != own_rank);
+    // A script may choose the very address that Ares did, and then start one step on each node.
+    if !body.attached.is_some_and(|attached| attached.script.contains("MASTER_ADDR=")) {
+        move_rendezvous(step, job);
+    }
+    Ok(())
+}
+
+/// Points the default rendezvous address at the step's first node.
+fn move_rendezvous(step: &mut Step, job: &v1::Job) {
+    let host = |part: &v1::PlacedPart| part.address.rsplit_once(':').map(|(host, _)| host.to_owned());
+    let first =
+        step.parts.first().and_then(|first| job.parts.iter().skip(1).find(|part| part.node == first.place.name));
+    let (Some(old), Some(new)) = (job.parts.first().and_then(host), first.and_then(host)) else { return };
+    if step.env.get("MASTER_ADDR").is_none_or(|address| address == old.trim_matches(['[', ']'])) {
+        step.env.insert("MASTER_ADDR".to_owned(), new.trim_matches(['[', ']']).to_owned());
+    }
+    if let Some(address) = step.env.get_mut("JAX_COORDINATOR_ADDRESS")
+        && let Some(port) = address.strip_prefix(&format!("{old}:"))
+    {
+        *address = format!("{new}:{port}");
+    }
+}
