@@ -2,7 +2,7 @@
 
 pub(crate) mod access_token;
 pub mod calls;
-pub(crate) mod feature_level;
+pub mod feature_level;
 pub mod follow;
 pub mod gate;
 pub mod local_replica;
