@@ -1,0 +1,95 @@
+"""The shell commands that run on both Slurm and Ares."""
+
+import random
+import shlex
+
+# Jobs with two nodes, and four tasks and four GPUs on each, in different spellings.
+JOBS = [
+    "-N2 --ntasks-per-node=4 --gres=gpu:4",
+    "-N2 --tasks-per-node 4 --gpus-per-node=h100:4 -c2",
+    "-n8 --ntasks-per-node=4 --gpus-per-task=1",
+    "-N2 --gpus-per-node=4 --gpus-per-task=1",
+    "-N2 --gpus-per-node=4 --ntasks-per-gpu=1",
+    "-N2 --ntasks-per-node=4 --gres=gpu:h100:4 --gpu-bind=single:2",
+]
+LAYOUTS = ["", "-n1", "-n2", "-n4", "-n5", "-N1 -n2", "-N1 -n3 -r1", "-N1-2 -n4", "-n4 --ntasks-per-node=2"]
+GPUS = ["", "", "", "--gres=gpu:2", "--gres=gpu:4", "--gpus-per-task=1", "--gpus=4", "--gpus-per-node=4"]
+BINDINGS = ["closest", "single:1", "single:2", "per_task:1", "map_gpu:1,0", "mask_gpu:0x3,0x2"]
+EXTRAS = ["", "", "-l", "--overlap", "--exact", "--cpu_bind=none", "--export=ALL,A=1", "-K1"]
+SIZES = [
+    "-N2-4",
+    "-N2-4 --use-min-nodes",
+    "-N1-4 -n2",
+    "-N1-4 -G16",
+    "-N2-3 --ntasks-per-node=2",
+    "-N4 -n2",
+    "-N4 -G2",
+    "-G4 --ntasks-per-gpu=2",
+    "-G4 --gpus-per-task=2",
+    "-G8 --gpus-per-node=4",
+    "-G16",
+    "-n4 --ntasks-per-gpu=2",
+    "-n3 -c60",
+    "-N2 -n6 --ntasks-per-node=4",
+    "-N1 -n6 --ntasks-per-node=4",
+    "-n2 --gres=gpu",
+    "-N2 --exclusive",
+    "-w n[2-3]",
+    "-N1 --mem=1gb --tmp=1M -t 1-0",
+]
+
+
+def batch(options: str, script: str) -> str:
+    return f"sbatch -Q -W -o out -e /dev/null {options} --wrap {shlex.quote(script)}"
+
+
+def show(*names: str) -> str:
+    return 'sh -c "echo ' + " ".join(f"{name}=\\${name}" for name in names) + '"'
+
+
+BOTH_STREAMS = 'sh -c "echo out; echo err >&2"'
+LIMITS = 'bash -c "umask; ulimit -s; ulimit -n; ulimit -c"'
+BEHAVIOURS = [
+    batch("-N2", f"umask 007; ulimit -Ss 4000; ulimit -Sn 900; ulimit -Sc 0; srun {LIMITS}"),
+    "ulimit -Sn 800; " + batch("--propagate=NOFILE", "ulimit -n"),
+    "A=1 B=2 " + batch("-N2", f"unset A; export C=3; srun {show('A', 'B', 'C')}"),
+    "A=1 B=2 " + batch("-N2", f"srun --export=PATH,B,C=3 {show('A', 'B', 'C')}"),
+    "RANK=64 NODE_RANK=7 MASTER_PORT=23456 " + batch("-N2", f"srun {show('RANK', 'NODE_RANK', 'MASTER_PORT')}"),
+    "MASTER_PORT=1 " + batch("-N2", f"export MASTER_ADDR=x MASTER_PORT=2; srun {show('MASTER_ADDR', 'MASTER_PORT')}"),
+    batch("-N2", 'TMPDIR=$PWD srun sh -c "touch \\$TMPDIR/made\\$SLURM_PROCID"'),
+    batch("-N2 --gres=gpu:2", "CUDA_VISIBLE_DEVICES=1 srun probe; srun --gres=none probe"),
+    batch("-N2 --ntasks-per-node=2 --gres=gpu:2", "srun --gpu-bind=map_gpu:1,0 probe; srun -G3 probe"),
+    batch("-N2", f"srun -l -o both {BOTH_STREAMS}; srun -l -o o%2t -e e%n.%s {BOTH_STREAMS}"),
+    batch("-N2", f"srun -o same -e same {BOTH_STREAMS}; srun -o none -e only {BOTH_STREAMS}"),
+    batch("-N2", f"srun -l -o 1 {BOTH_STREAMS}; echo old >kept; srun --open-mode=append -o kept echo new"),
+    "echo old >same; " + batch("-o same -e same", BOTH_STREAMS),
+    batch("-J name -o %x.%a.%s.%%", "echo out"),
+    batch("-o none -e err", BOTH_STREAMS),
+    batch("-a 1-3:2 -o %3a", show("SLURM_ARRAY_TASK_ID", "SLURM_ARRAY_TASK_STEP", "SLURM_ARRAY_TASK_COUNT")),
+    batch("-N2", 'srun sh -c "exit \\$((SLURM_PROCID + 3))"'),
+    batch("-N2", 'srun sh -c "kill -9 \\$\\$"; echo $?; srun --gpu-bind=bad true || echo refused'),
+]
+
+# Each key is a row of the table of differences in docs/reference/slurm.md.
+DIFFERENCES = {
+    "Uneven sizes": [batch("-N4 --gpus=6", "srun probe"), batch("-N3 -n7", "srun probe")],
+    "`--exclusive`": [batch("--exclusive --gres=gpu:2", "probe")],
+    "`--nodelist`": [batch("-N2 --ntasks-per-node=2", "srun -w $SLURMD_NODENAME probe")],
+    "Step size": [batch("-N2 --ntasks-per-node=2", "srun --ntasks-per-node=1 probe"), batch("-n1", "srun -n2 probe")],
+    "`--gpu-bind`": [batch("-n2 --gpus-per-task=1", "srun --gpu-bind=none probe")],
+    "Limits": ["ulimit -Sn 800; " + batch("", "ulimit -n")],
+    "`--export=NONE`": [batch("--export=PATH", f"A=1 srun {show('A')}")],
+    "Exit codes": [batch("", "srun no-such-program")],
+}
+
+
+def generate(seed: int, count: int) -> list[str]:
+    """The fixed cases, and `count` random combinations of job and step options."""
+    choose = random.Random(seed).choice
+    cases = BEHAVIOURS + [batch(size, "probe; srun probe") for size in SIZES]
+    for _ in range(count):
+        job, binding = choose(JOBS), choose(["", f"--gpu-bind={choose(BINDINGS)}"])
+        step = f"srun {choose(LAYOUTS)} {choose(GPUS)} {binding} {choose(EXTRAS)} probe"
+        forms = [batch(job, step), batch(job, step), f"salloc {job} {step}", f"srun {job} {binding} probe"]
+        cases.append(" ".join(choose(forms).split()))
+    return list(dict.fromkeys(cases)) + [case for rows in DIFFERENCES.values() for case in rows]
