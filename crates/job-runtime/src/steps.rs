@@ -18,6 +18,9 @@ pub fn gpu_variables(gpus: &[String], are_amds: bool) -> Vec<(String, String)> {
     variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
+/// In an attempt's work directory: unpacked images and other files that the agent removes when the attempt ends.
+pub const SCRATCH_DIR: &str = ".ares-steps";
+
 /// How long a caller has to come back. Then its step is ended.
 pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 

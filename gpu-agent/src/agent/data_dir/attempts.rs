@@ -302,6 +302,14 @@ impl Attempts {
         })
     }
 
+    /// Removes what the steps of an ended attempt have unpacked.
+    pub fn remove_step_scratch(&self, token: u64) -> io::Result<()> {
+        let work = self.work(token);
+        // A job with the agent's own user can replace the directory with a link.
+        let is_dir = work.symlink_metadata().is_ok_and(|metadata| metadata.is_dir());
+        if is_dir { dir_tree::remove(&work.join(job_runtime::steps::SCRATCH_DIR)) } else { Ok(()) }
+    }
+
     /// Removes the attempt's directory, including what the job left in directories without write permission.
     pub fn remove(&self, token: u64) -> io::Result<()> {
         // The work directory goes first, so that nothing of the job comes to lie beside the records.

@@ -180,6 +180,9 @@ impl DiskGc {
 
     /// Registers an ended attempt for removal. An attempt that was never started has no directory.
     fn learn(&mut self, token: u64) {
+        if let Err(error) = self.attempts.remove_step_scratch(token) {
+            tracing::warn!(token, %error, "failed to remove the containers of an attempt's steps");
+        }
         match self.attempts.retention_info(token) {
             Ok(old) => {
                 self.old.insert(token, old);
