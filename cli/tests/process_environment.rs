@@ -34,7 +34,7 @@ fn start_agent(cluster: &mut Cluster, script: &str, flags: &[&str]) {
     cluster.until("the agent is ready", |cluster| cluster.json(&["nodes"])[0]["state"] == "READY");
 }
 
-fn succeeds(script: &str) -> bool {
+pub fn succeeds(script: &str) -> bool {
     Command::new("sh").args(["-c", script]).output().is_ok_and(|output| output.status.success())
 }
 

@@ -1,5 +1,8 @@
 //! Tasks of `srun` on several machines: their output, their signals and their end.
 
+mod containers;
+mod mpi;
+
 use rustix::process::Signal;
 
 use crate::cluster::{Running, run};

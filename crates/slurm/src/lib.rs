@@ -6,10 +6,13 @@
 extern crate client;
 
 mod commands;
+mod container;
 mod error;
 mod format;
+mod mpi;
 mod options;
 mod query;
+mod stepd;
 mod steps;
 mod submit;
 

@@ -29,6 +29,7 @@ use crate::error::SlurmError;
 use crate::options::getopt::{Line, Program};
 use crate::options::help::help;
 use crate::options::spellings;
+use crate::stepd;
 use common::VERSION;
 
 pub use links::{Args, run};
@@ -61,6 +62,9 @@ struct Environment {
 /// Runs the program by whose name this one was called, if Slurm has one of that name.
 pub fn main(args: &[OsString]) -> Option<ExitCode> {
     let name = args.first()?.to_str()?.rsplit('/').next()?;
+    if args.get(1).is_some_and(|word| word == stepd::SUBCOMMAND) && ALL.iter().all(|(it, _)| it.name != name) {
+        return Some(stepd::main(&args[2..]));
+    }
     let (program, run) = ALL.iter().find(|(program, _)| program.name == name)?;
     let words = args[1..].iter().map(|word| word.to_string_lossy().into_owned()).collect();
     Some(start(program, *run, words).unwrap_or_else(|fault| {

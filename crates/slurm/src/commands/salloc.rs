@@ -63,6 +63,9 @@ const OF_PROCESS: [&str; 5] =
     ["SLURMD_NODENAME", "SLURM_NODEID", "SLURM_PROCID", "SLURM_LOCALID", "SLURM_CPUS_ON_NODE"];
 
 pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
+    if !crate::container::suits_agent(&line) {
+        return Err(SlurmError::new("this container needs a step: pass its options to srun inside the allocation"));
+    }
     let client = client(global)?;
     let shell = || vec![std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".to_owned())];
     let command = if line.operands.is_empty() { shell() } else { line.operands.clone() };

@@ -90,7 +90,7 @@ pub static PROGRAM: Program = Program {
 };
 
 pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
-    let script = script(&line)?;
+    let mut script = script(&line)?;
     let lines = spellings::parse(&PROGRAM, sbatch_words(&script)?)?;
     if let Some(stray) = lines.operands.first() {
         return Err(SlurmError::new(format!("Invalid directive found in batch script: {stray}")));
@@ -102,6 +102,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     for refusal in srun_refusals(&script.text) {
         eprintln!("sbatch: warning: a step of this script will fail: {refusal}");
     }
+    let line = crate::container::standalone::wrap_script(line, &mut script.text)?;
     let client = client(global)?.staying();
     runtime()?.block_on(async {
         let failed = |fault: SlurmError| fault.with_context("Batch job submission failed");

@@ -17,8 +17,10 @@ use proto::v1;
 use trace_simulator::slurm::machines;
 
 use super::common::COMMON;
+use crate::container::standalone::{without_options, wrap_command};
 use crate::error::SlurmError;
 use crate::format::times::limit_ms;
+use crate::mpi::{self, Mpi};
 use crate::options::getopt::Arity::{Nothing, Perhaps, Value};
 use crate::options::getopt::Support::{But, Idle, No, Yes};
 use crate::options::getopt::{Line, Opt, ParsedOption, Program, opt};
@@ -33,6 +35,7 @@ use crate::steps::inheritance::inherit;
 use crate::steps::layout::{AllocatedNode, Gpus, LayoutRequest};
 use crate::steps::tasks::{Sink, Step};
 use crate::submit::request;
+use crate::{container, stepd};
 
 const ONE_COMMAND: &str = "all tasks run one command, which finds its task in $SLURM_PROCID";
 const BESIDE: &str = "srun COMMAND & runs a step beside the script";
@@ -62,7 +65,7 @@ const OPTIONS: &[Opt] = &[
     opt("kill-on-bad-exit", 'K', Perhaps, Yes),
     opt("label", 'l', Nothing, Yes),
     opt("mem", '\0', Value, But("within a job a step has no memory of its own: all share the job's")),
-    opt("mpi", '\0', Value, But("none alone: mpirun within the job starts tasks that need PMI")),
+    opt("mpi", '\0', Value, But("none, pmi2 or pmix; MPI_Comm_spawn is not supported")),
     opt("msg-timeout", '\0', Value, Idle),
     opt("multi-prog", '\0', Nothing, No(ONE_COMMAND)),
     opt("no-allocate", 'Z', Nothing, No("all tasks belong to a job")),
@@ -104,6 +107,7 @@ pub static PROGRAM: Program = Program {
         ("SLURM_GPU_BIND", "gpu-bind"),
         ("SLURM_KILL_BAD_EXIT", "kill-on-bad-exit"),
         ("SLURM_LABELIO", "label"),
+        ("SLURM_MPI_TYPE", "mpi"),
         ("SLURM_NTASKS", "ntasks"),
         ("SLURM_NTASKS_PER_GPU", "ntasks-per-gpu"),
         ("SLURM_NTASKS_PER_NODE", "ntasks-per-node"),
@@ -149,41 +153,38 @@ fn variable(name: &str) -> Option<String> {
 }
 
 pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
+    if line.value("mpi") == Some("list") && line.operands.is_empty() {
+        println!("{}", mpi::TYPES);
+        return Ok(ExitCode::SUCCESS);
+    }
     if line.operands.is_empty() {
         return Err(SlurmError::new("No command given to execute."));
     }
-    if let Some(mpi) = line.value("mpi").filter(|mpi| !["none", "list", "openmpi"].contains(mpi)) {
-        return Err(SlurmError::new(format!(
-            "--mpi={mpi} can't be had: mpirun within the job starts tasks that need PMI"
-        )));
-    }
     validate(&line)?;
+    container::warn_if_ignored("srun", &line);
     let named = line.value("jobid").map(str::to_owned).or_else(|| variable("SLURM_JOB_ID"));
     let named = match named.map_or_else(job_of_ares, |named| Ok(Some(named)))? {
         Some(named) => named,
-        None if line.has("pty") || line.has("container-image") => return by_run(&line, global),
+        None if is_image_job(&line) => return by_run(&line, global),
+        None if line.has("pty") => return by_run(&wrap_command(&line)?, global),
         None => return runtime()?.block_on(alone(&line, global)),
     };
     let job_id = named.parse().map_err(|_| SlurmError::new(format!("Invalid job id: {named}")))?;
     let is_inside = variable("ARES_JOB_ID").is_some_and(|own| own == named);
-    if let Some(other) = typed(&line).iter().find(|said| said.name.starts_with("container-") && !line.has("pty")) {
-        let why = "a step runs in the image of its job, which sbatch --container-image names";
-        return Err(SlurmError::new(format!("--{} can't be had within a job: {why}", other.name)));
-    }
     let own_node = variable("ARES_NODE").filter(|_| is_inside);
     let is_local =
         is_inside && variable("SLURM_JOB_NUM_NODES").or_else(|| variable("ARES_NODES")).as_deref() == Some("1");
     let job = if is_local { None } else { Some(running_job(job_id, global)?) };
     let places = job.as_ref().map_or_else(|| vec![here()], |job| places_of(job, own_node.as_deref()));
     if line.has("pty") {
-        return Err(on_terminal(&line, job_id, &places)?);
+        return Err(on_terminal(&wrap_command(&line)?, job_id, &places)?);
     }
     let mut step = step(&line, wanted(&line, places.len())?, job_id, &places)?;
     if let Some(job) = &job {
         inherit(&mut step, &line, job, own_node.as_deref())?;
     }
     step.pass_signals_on()?;
-    Ok(ExitCode::from(step.run()?))
+    Ok(ExitCode::from(stepd::run_step(step, &line)?))
 }
 
 /// The checks that need no job. sbatch also applies them to the srun calls in a script.
@@ -192,6 +193,8 @@ pub fn validate(line: &Line) -> Result<(), SlurmError> {
         return Err(SlurmError::new("heterogeneous steps (:) are not supported: start each part with its own srun"));
     }
     request::check_distribution(line)?;
+    Mpi::parse(line)?;
+    container::Options::parse(line)?;
     GpuBinding::from_line(line)?;
     line.value("propagate").map(propagated_limits).transpose()?;
     wanted(line, 1).map(drop)
@@ -261,6 +264,7 @@ fn step(line: &Line, wanted: LayoutRequest, job_id: u64, places: &[AllocatedNode
         job_id,
         number,
         command: line.operands.clone(),
+        wrappers: Vec::new(),
         env: environment(line),
         dir: line.value("chdir").map_or_else(std::env::current_dir, std::path::absolute)?,
         gpus: wanted.gpus,
@@ -368,7 +372,7 @@ async fn alone(line: &Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let client = client(global)?;
     let failed = |fault: SlurmError| fault.with_context("Unable to allocate resources");
     let holder = request::Program { command: line.operands.clone(), script: HOLDS.to_owned(), words: Vec::new() };
-    let spec = request::described(&client, line, job_name(line), holder).await.map_err(failed)?;
+    let spec = request::described(&client, &without_options(line), job_name(line), holder).await.map_err(failed)?;
     let mut signals = Signals::unless_nohup()?;
     let request = v1::SubmitJobRequest::new(spec.clone(), user());
     let reply = signals.outlast(client.submit_job(request)).await?.map_err(|error| failed(request::refused(error)))?;
@@ -425,7 +429,7 @@ async fn run_within(
     step.env.extend(submitted);
     inherit(&mut step, &line, &job, None)?;
     let (tell, ended) = tokio::sync::oneshot::channel();
-    std::thread::spawn(move || tell.send(step.run()));
+    std::thread::spawn(move || tell.send(stepd::run_step(step, &line)));
     let code = ended.await.map_err(|_| SlurmError::new("the tasks were lost sight of"))??;
     holder.end(code);
     let job = until(follower, job_id, |now| now.token != job.token).await?;
@@ -440,18 +444,22 @@ async fn run_within(
 fn of_step(line: &Line, submitted: &BTreeMap<String, String>) -> Line {
     let mut said = line.said[..line.inherited].to_vec();
     said.extend(typed(line).iter().filter(|said| OF_STEP.contains(&said.name)).cloned());
+    said.extend(typed(line).iter().filter(|said| said.name == "mpi" || container::is_option(said.name)).cloned());
     said.extend(submitted.get("SLURM_NTASKS").map(|count| ParsedOption { name: "ntasks", value: Some(count.clone()) }));
     Line { said, ..line.clone() }
 }
 
+/// Whether the line describes a single task in an image that the agent's container engine can provide.
+fn is_image_job(line: &Line) -> bool {
+    let is_one = |name: &str| line.value(name).is_none_or(|count| count == "1");
+    let needs_step = |name: &str| OF_TASKS.contains(&name) || name == "mpi" && Mpi::parse(line) != Ok(None);
+    let is_plain = !typed(line).iter().any(|said| needs_step(said.name));
+    let is_single = line.has("pty") || is_plain && ["nodes", "ntasks", "ntasks-per-node"].into_iter().all(is_one);
+    is_single && line.has("container-image") && container::suits_agent(line)
+}
+
 /// Runs one task that has this terminal or an image as the only process of a job, by `ares run`.
 fn by_run(line: &Line, global: &Global) -> Result<ExitCode, SlurmError> {
-    let is_one = |name: &str| line.value(name).is_none_or(|count| count == "1");
-    let is_plain = !typed(line).iter().any(|said| OF_TASKS.contains(&said.name));
-    if !(line.has("pty") || is_plain && ["nodes", "ntasks", "ntasks-per-node"].into_iter().all(is_one)) {
-        let instead = "ares run --image IMAGE --all-ranks --ranks-per-node N starts them";
-        return Err(SlurmError::new(format!("--container-image can't be had for several tasks: {instead}")));
-    }
     let client = client(global)?;
     let mut options = runtime()?.block_on(request::options(&client, line, job_name(line)))?;
     if !line.has("pty") {

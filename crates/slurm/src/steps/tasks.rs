@@ -73,6 +73,8 @@ pub struct Step {
     pub job_id: u64,
     pub number: u32,
     pub command: Vec<String>,
+    /// For each node, the words before the command. Empty if the step has no daemons.
+    pub wrappers: Vec<Vec<String>>,
     /// The tasks' variables, beside those of each one.
     pub env: BTreeMap<String, String>,
     pub dir: PathBuf,
@@ -220,6 +222,17 @@ impl Step {
         of_part.zip(0..).map(|((node, part, local), rank)| Task { part, node, rank, local }).collect()
     }
 
+    /// The ranks of the tasks on each node.
+    pub fn ranks_by_node(&self) -> Vec<Vec<u32>> {
+        let mut ranks = vec![Vec::new(); self.parts.len()];
+        self.tasks().iter().for_each(|task| ranks[task.node].push(task.rank));
+        ranks
+    }
+
+    fn argv(&self, task: &Task<'_>) -> Vec<&String> {
+        self.wrappers.get(task.node).into_iter().flatten().chain(&self.command).collect()
+    }
+
     fn start(&self, task: &Task<'_>, tasks: &[Task<'_>]) -> Result<Running, SlurmError> {
         let mut command = match task.part.place.is_here {
             true => self.here(task),
@@ -255,8 +268,9 @@ impl Step {
     }
 
     fn here(&self, task: &Task<'_>) -> Command {
-        let mut command = huge_pages::command(&self.command[0]);
-        command.args(&self.command[1..]).env_clear().envs(&self.env).envs(self.variables(task)).current_dir(&self.dir);
+        let argv = self.argv(task);
+        let mut command = huge_pages::command(argv[0]);
+        command.args(&argv[1..]).env_clear().envs(&self.env).envs(self.variables(task)).current_dir(&self.dir);
         command.envs(self.visible(task));
         // The shell's name for the same directory may lead through links.
         if !self.env.get("PWD").is_some_and(|named| std::fs::canonicalize(named).is_ok_and(|dir| dir == self.dir)) {
@@ -290,7 +304,7 @@ impl Step {
         for name in self.env.keys().filter(|name| travels(name)).chain(own.keys()) {
             command.args(["--env", name]);
         }
-        command.envs(&self.env).envs(&own).env(STANDS_IN, "1").arg("--").args(&self.command);
+        command.envs(&self.env).envs(&own).env(STANDS_IN, "1").arg("--").args(self.argv(task));
         Ok(command)
     }
 
@@ -480,6 +494,7 @@ mod tests {
         Step {
             job_id: 17,
             number: 3,
+            wrappers: Vec::new(),
             command: ["sh", "-c", script].map(str::to_owned).to_vec(),
             env: env.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
             dir: dir.to_owned(),

@@ -1,0 +1,154 @@
+//! Turns an image into a directory, with unsquashfs or skopeo, and a directory back into an image.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, BufReader};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use serde::Deserialize;
+use tempfile::TempDir;
+
+use super::options::{Image, Options};
+use super::{image_config, layers};
+use crate::stepd::{context, end_with_parent, scratch_dir};
+
+const ROOT: &str = "rootfs";
+
+/// The unpacked files of a container.
+pub enum Rootfs {
+    /// Kept until the attempt ends.
+    Named(PathBuf),
+    Temporary(TempDir),
+}
+
+impl Rootfs {
+    pub fn prepare(options: &Options) -> io::Result<Self> {
+        if let Some(file) = &options.save {
+            // Fails before the step has done work that it could not save.
+            temporary_file_beside(file)?;
+        }
+        let unpack = |dir: &Path| match &options.image {
+            Some(Image::Squashfs(file)) => unsquash(file, &dir.join(ROOT)),
+            Some(Image::Registry(name)) => pull(name, &dir.join(ROOT)).map_err(context(format!("cannot pull {name}"))),
+            None => Err(io::Error::other("the job has no container of this name here; --container-image creates it")),
+        };
+        if let Some(name) = &options.name {
+            return create_once(&format!("container-{name}"), unpack).map(Self::Named);
+        }
+        let dir = tempfile::tempdir_in(scratch_dir()?)?;
+        unpack(dir.path())?;
+        Ok(Self::Temporary(dir))
+    }
+
+    pub fn path(&self) -> PathBuf {
+        match self {
+            Self::Named(dir) => dir.join(ROOT),
+            Self::Temporary(dir) => dir.path().join(ROOT),
+        }
+    }
+
+    /// Replaces `file` only with a complete image.
+    pub fn save(&self, file: &Path) -> io::Result<()> {
+        let new = temporary_file_beside(file)?;
+        make_accessible(&self.path())?;
+        let mut command = Command::new("mksquashfs");
+        command.arg(self.path()).arg(new.path()).args(["-noappend", "-all-root", "-exit-on-error", "-mem", "256M"]);
+        run(command.args(["-processors", &processors()]), &[0])?;
+        new.as_file().sync_all()?;
+        new.persist(file).map(drop).map_err(context(format!("cannot save the container as {file:?}")))
+    }
+}
+
+impl Drop for Rootfs {
+    fn drop(&mut self) {
+        if matches!(self, Self::Temporary(_)) && fs::remove_dir_all(self.path()).is_err() {
+            // `TempDir` then tries again.
+            let _ = make_accessible(&self.path());
+        }
+    }
+}
+
+/// Images have directories that their owner cannot write, and files that it cannot read.
+fn make_accessible(root: &Path) -> io::Result<()> {
+    run(Command::new("chmod").args(["-R", "u+rwX"]).arg(root), &[0])
+}
+
+fn temporary_file_beside(file: &Path) -> io::Result<tempfile::NamedTempFile> {
+    let dir = std::path::absolute(file)?.with_file_name("");
+    let created = match file.is_dir() {
+        true => Err(io::ErrorKind::IsADirectory.into()),
+        false => tempfile::Builder::new().permissions(Permissions::from_mode(0o666)).tempfile_in(dir),
+    };
+    created.map_err(context(format!("cannot save the container as {file:?}")))
+}
+
+/// Returns a scratch directory that the first of the job's steps to ask has filled.
+fn create_once(name: &str, fill: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<PathBuf> {
+    let scratch = scratch_dir()?;
+    let (dir, lock) = (scratch.join(name), File::create(scratch.join(format!("lock-{name}")))?);
+    lock.lock()?;
+    if !dir.exists() {
+        let new = tempfile::tempdir_in(&scratch)?;
+        fill(new.path())?;
+        fs::rename(new.keep(), &dir)?;
+    }
+    Ok(dir)
+}
+
+fn processors() -> String {
+    std::thread::available_parallelism().map_or(1, usize::from).to_string()
+}
+
+fn unsquash(file: &Path, root: &Path) -> io::Result<()> {
+    /// Such as device files, which only root can create.
+    const NON_FATAL_ERRORS: i32 = 2;
+    File::open(file).map_err(context(format!("cannot open the image {file:?}")))?;
+    let mut command = Command::new("unsquashfs");
+    // Its buffers, in MiB, count against the job's memory.
+    command.args(["-no-xattrs", "-da", "64", "-fr", "64", "-processors", &processors(), "-dest"]).arg(root);
+    run(command.arg(std::path::absolute(file)?), &[0, NON_FATAL_ERRORS])
+        .map_err(context(format!("cannot unpack {file:?}")))
+}
+
+#[derive(Deserialize)]
+struct Manifest {
+    config: Blob,
+    layers: Vec<Blob>,
+}
+
+#[derive(Deserialize)]
+struct Blob {
+    digest: String,
+}
+
+fn pull(name: &str, root: &Path) -> io::Result<()> {
+    let dir = create_once(&format!("image-{}", name.replace('/', "+")), |dir| {
+        let mut command = Command::new("skopeo");
+        command.args(["copy", "--quiet", "--retry-times=3", "--dest-decompress", &format!("docker://{name}")]);
+        // Without a login session, skopeo would fail on a credentials directory that belongs to root.
+        if !std::env::var_os("XDG_RUNTIME_DIR").is_some_and(|dir| fs::read_dir(dir).is_ok()) {
+            command.env("XDG_RUNTIME_DIR", scratch_dir()?);
+        }
+        run(command.arg(format!("dir:{}", dir.display())), &[0])
+    })?;
+    let path = |blob: &Blob| dir.join(blob.digest.rsplit([':', '/']).next().unwrap_or_default());
+    let manifest: Manifest = serde_json::from_slice(&fs::read(dir.join("manifest.json"))?)?;
+    fs::create_dir(root)?;
+    for layer in &manifest.layers {
+        layers::apply(BufReader::new(File::open(path(layer))?), root)?;
+    }
+    layers::apply(io::Cursor::new(image_config::as_layer(&fs::read(path(&manifest.config))?)?), root)
+}
+
+/// Runs a tool, which must exit with one of these codes.
+pub fn run(command: &mut Command, success: &[i32]) -> io::Result<()> {
+    let tool = command.get_program().display().to_string();
+    let output = end_with_parent(command).stdin(Stdio::null()).stdout(Stdio::null()).output();
+    let output = output.map_err(context(format!("cannot run {tool}, which the node needs for this container")))?;
+    if output.status.code().is_some_and(|code| success.contains(&code)) {
+        return Ok(());
+    }
+    let message = String::from_utf8_lossy(&output.stderr).trim().replace(char::is_control, " ");
+    Err(io::Error::other(format!("{tool} failed ({}): {message}", output.status)))
+}

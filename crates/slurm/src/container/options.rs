@@ -1,0 +1,169 @@
+//! The `--container-*` options.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use crate::error::SlurmError;
+use crate::options::getopt::Line;
+
+/// An older node refuses an option that it does not know.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Options {
+    /// `None`: the named container must exist.
+    pub image: Option<Image>,
+    pub name: Option<String>,
+    pub mounts: Vec<Mount>,
+    pub workdir: Option<PathBuf>,
+    /// Variables of the job that override the image's.
+    pub keep_env: Vec<String>,
+    pub save: Option<PathBuf>,
+    pub mount_home: bool,
+    pub remap_root: bool,
+    pub entrypoint: bool,
+    pub read_only: bool,
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Image {
+    Squashfs(PathBuf),
+    /// `[HOST/]PATH[:TAG][@DIGEST]`.
+    Registry(String),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mount {
+    pub source: PathBuf,
+    pub target: PathBuf,
+    pub read_only: bool,
+}
+
+pub fn is_option(name: &str) -> bool {
+    name.trim_start_matches("no-").starts_with("container-")
+}
+
+/// Whether the options fit a job's `--image`, which the agent's container engine provides.
+pub fn suits_agent(line: &Line) -> bool {
+    let others = ["entrypoint", "mount-home", "name", "readonly", "remap-root", "save"];
+    !line.value("container-image").is_some_and(is_file)
+        && !others.iter().any(|name| line.has(&format!("container-{name}")))
+}
+
+fn names_container(line: &Line) -> bool {
+    line.has("container-image") || line.has("container-name")
+}
+
+pub fn warn_if_ignored(program: &str, line: &Line) {
+    for option in line.said.iter().filter(|option| option.name.starts_with("container-") && !names_container(line)) {
+        eprintln!("{program}: warning: ignoring --{} without --container-image or --container-name", option.name);
+    }
+}
+
+fn is_file(image: &str) -> bool {
+    image.starts_with(['/', '.']) || [".sqsh", ".sqfs", ".squashfs"].iter().any(|suffix| image.ends_with(suffix))
+}
+
+fn invalid(option: &str, value: &str, expected: &str) -> SlurmError {
+    SlurmError::new(format!("Invalid --container-{option} {value:?}: expected {expected}"))
+}
+
+impl Options {
+    /// Returns `None` if the line names no container.
+    pub fn parse(line: &Line) -> Result<Option<Self>, SlurmError> {
+        if !names_container(line) {
+            return Ok(None);
+        }
+        let last_is =
+            |on: &str, off: &str| line.said.iter().map(|it| it.name).rfind(|it| [on, off].contains(it)) == Some(on);
+        let flag = |name: &str| last_is(name, &format!("no-{name}"));
+        let path = |name: &str| match line.value(&format!("container-{name}")) {
+            Some("") => Err(invalid(name, "", "a path")),
+            value => Ok(value.map(PathBuf::from)),
+        };
+        let name = line.value("container-name");
+        if let Some(name) = name.filter(|name| name.is_empty() || name.contains(['/', ':'])) {
+            return Err(invalid("name", name, "a name without / or :"));
+        }
+        Ok(Some(Self {
+            image: line.value("container-image").map(Image::parse).transpose()?,
+            name: name.map(str::to_owned),
+            mounts: line.list("container-mounts").iter().map(|text| Mount::parse(text)).collect::<Result<_, _>>()?,
+            workdir: path("workdir")?,
+            keep_env: line.list("container-env"),
+            save: path("save")?,
+            mount_home: flag("container-mount-home"),
+            remap_root: flag("container-remap-root"),
+            entrypoint: flag("container-entrypoint"),
+            read_only: last_is("container-readonly", "container-writable"),
+        }))
+    }
+}
+
+impl Image {
+    fn parse(text: &str) -> Result<Self, SlurmError> {
+        if is_file(text) {
+            return Ok(Self::Squashfs(text.into()));
+        }
+        let name = text.strip_prefix("docker://").unwrap_or(text);
+        // In USER@REGISTRY#IMAGE the user is redundant: the credentials file has one login per registry.
+        let name = name.split_once('@').map(|(_, rest)| rest).filter(|rest| rest.contains('#')).unwrap_or(name);
+        let name = name.replacen('#', "/", 1);
+        let is_valid = name.split('/').all(|part| part.starts_with(|first: char| first.is_ascii_alphanumeric()))
+            && name.chars().all(|letter| letter.is_ascii_alphanumeric() || "._-/:@".contains(letter));
+        is_valid
+            .then_some(Self::Registry(name))
+            .ok_or_else(|| invalid("image", text, "[REGISTRY#]IMAGE[:TAG] or a .sqsh file"))
+    }
+}
+
+impl Mount {
+    fn parse(text: &str) -> Result<Self, SlurmError> {
+        /// All but `ro` describe what every mount does.
+        const FLAGS: [&str; 8] = ["ro", "rw", "rbind", "private", "rprivate", "slave", "rslave", "x-create=auto"];
+        let mut parts = text.splitn(3, ':');
+        let source = parts.next().unwrap_or_default();
+        let target = parts.next().unwrap_or(source);
+        let flags: Vec<&str> = parts.flat_map(|flags| flags.split('+')).collect();
+        if source.is_empty()
+            || !target.starts_with('/')
+            || target.split('/').all(|part| ["", ".", ".."].contains(&part))
+        {
+            return Err(invalid("mounts", text, "SRC[:DST[:FLAGS]], where DST is an absolute path below /"));
+        }
+        if !flags.iter().all(|flag| FLAGS.contains(flag)) {
+            return Err(invalid("mounts", text, &format!("flags among {}", FLAGS.join(", "))));
+        }
+        Ok(Self { source: source.into(), target: target.into(), read_only: flags.contains(&"ro") })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn images_have_the_spellings_of_pyxis() {
+        for text in ["nvcr.io#nvidia/nemo:24", "nvcr.io/nvidia/nemo:24", "docker://$oauthtoken@nvcr.io#nvidia/nemo:24"]
+        {
+            assert_eq!(Image::parse(text), Ok(Image::Registry("nvcr.io/nvidia/nemo:24".into())));
+        }
+        assert_eq!(Image::parse("r.io#a@sha256:0"), Ok(Image::Registry("r.io/a@sha256:0".into())));
+        for text in ["/images/nemo", "./a#b", "nvidia+nemo.sqsh"] {
+            assert_eq!(Image::parse(text), Ok(Image::Squashfs(text.into())));
+        }
+        assert!(["", "--help", "dockerd://a", "a b"].iter().all(|text| Image::parse(text).is_err()));
+    }
+
+    #[test]
+    fn random_values_are_refused_or_well_formed() {
+        for text in crate::stepd::random_texts(&["/a", ":", ":/b", ":ro", "+rw", "#", "@", "-", "é", "c"]) {
+            if let Ok(mount) = Mount::parse(&text) {
+                assert!(mount.target.is_absolute() && mount.read_only == text.contains(":ro"), "{text}");
+            }
+            if let Ok(Image::Registry(name)) = Image::parse(&text) {
+                assert!(name.is_ascii() && !name.contains('#') && !name.starts_with('-'), "{text}");
+            }
+        }
+    }
+}

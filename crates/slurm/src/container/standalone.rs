@@ -1,0 +1,73 @@
+//! A container for a single process, without a step daemon: a batch script, or the command of `srun --pty`.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::ExitCode;
+
+use nix::sys::signal::{SigSet, Signal};
+
+use super::{Container, Options, is_option, suits_agent, warn_if_ignored};
+use crate::error::SlurmError;
+use crate::options::getopt::Line;
+use crate::stepd::{EXEC_ON_NODE, context, scratch_dir};
+
+/// The line for a job that the agent starts outside any container.
+pub fn without_options(line: &Line) -> Line {
+    let inherited = line.said.iter().take(line.inherited).filter(|option| !is_option(option.name)).count();
+    let said = line.said.iter().filter(|option| !is_option(option.name)).cloned().collect();
+    Line { said, inherited, ..line.clone() }
+}
+
+/// One line of shell that runs `"$0" "$@"` in the line's container, if it names one.
+fn launcher(line: &Line, role: &str) -> Result<Option<String>, SlurmError> {
+    let Some(options) = Options::parse(line)? else { return Ok(None) };
+    let options = serde_json::to_string(&options).map_err(io::Error::from)?.replace('\'', r"'\''");
+    Ok(Some(format!(r#"{EXEC_ON_NODE} {role} '{options}' "$0" "$@""#)))
+}
+
+/// Moves the container options into the line's command.
+pub fn wrap_command(line: &Line) -> Result<Line, SlurmError> {
+    let shell = launcher(line, "command")?.map(|script| ["/bin/sh".to_owned(), "-c".to_owned(), script]);
+    Ok(Line { operands: shell.into_iter().flatten().chain(line.operands.clone()).collect(), ..without_options(line) })
+}
+
+/// Moves the container options into two lines at the top of a batch script, unless the agent provides the container.
+pub fn wrap_script(line: Line, script: &mut String) -> Result<Line, SlurmError> {
+    if suits_agent(&line) {
+        return Ok(line);
+    }
+    warn_if_ignored("sbatch", &line);
+    if let Some(launcher) = launcher(&line, "script")? {
+        script.insert_str(0, &format!("#!/bin/sh\n{launcher}\n"));
+    }
+    Ok(without_options(&line))
+}
+
+/// Runs the original of a script from [`wrap_script`].
+pub fn run_script(options: &OsStr, words: &[OsString]) -> io::Result<ExitCode> {
+    let (wrapped, args) = words.split_first().ok_or(io::ErrorKind::InvalidInput)?;
+    let script = scratch_dir()?.join("slurm_script");
+    fs::write(&script, fs::read_to_string(wrapped)?.splitn(3, '\n').nth(2).unwrap_or_default())?;
+    fs::set_permissions(&script, Permissions::from_mode(0o700))?;
+    run_command(options, &[&[script.into_os_string()], args].concat())
+}
+
+pub fn run_command(options: &OsStr, words: &[OsString]) -> io::Result<ExitCode> {
+    let (program, args) = words.split_first().ok_or(io::ErrorKind::InvalidInput)?;
+    let options: Options = serde_json::from_slice(options.as_encoded_bytes())?;
+    let container = Container::start(&options)?;
+    let mut command = container.entry.command(program)?;
+    let failed = context(format!("cannot execute {program:?} in the container"));
+    if options.save.is_none() {
+        return Err(failed(command.args(args).exec()));
+    }
+    let mut child = command.args(args).spawn().map_err(failed)?;
+    // These are meant for the command.
+    SigSet::from_iter([Signal::SIGINT, Signal::SIGQUIT, Signal::SIGUSR1, Signal::SIGUSR2]).thread_block()?;
+    let status = child.wait()?;
+    container.save()?;
+    Ok(ExitCode::from(status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1) as u8))
+}
