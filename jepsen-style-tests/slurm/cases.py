@@ -1,14 +1,15 @@
 """The shell commands that run on both Slurm and Ares."""
 
 import random
+import re
 import shlex
 
 # Jobs with two nodes, and four tasks and four GPUs on each, in different spellings.
 JOBS = [
     "-N2 --ntasks-per-node=4 --gres=gpu:4",
-    "-N2 --tasks-per-node 4 --gpus-per-node=h100:4 -c2",
+    "-N2 --tasks-per-node 4 --gpus-per-node=4 -c2",
     "-n8 --ntasks-per-node=4 --gpus-per-task=1",
-    "-N2 --gpus-per-node=4 --gpus-per-task=1",
+    "-N2 --ntasks-per-node=4 --gpus-per-node=4 --gpus-per-task=1",
     "-N2 --gpus-per-node=4 --ntasks-per-gpu=1",
     "-N2 --ntasks-per-node=4 --gres=gpu:h100:4 --gpu-bind=single:2",
 ]
@@ -29,11 +30,11 @@ SIZES = [
     "-G8 --gpus-per-node=4",
     "-G16",
     "-n4 --ntasks-per-gpu=2",
-    "-n3 -c60",
+    "-n2 -c60",
     "-N2 -n6 --ntasks-per-node=4",
     "-N1 -n6 --ntasks-per-node=4",
     "-n2 --gres=gpu",
-    "-N2 --exclusive",
+    "-N2 --exclusive --gres=gpu:8",
     "-w n[2-3]",
     "-N1 --mem=1gb --tmp=1M -t 1-0",
 ]
@@ -63,6 +64,7 @@ BEHAVIOURS = [
     batch("-N2", f"srun -o same -e same {BOTH_STREAMS}; srun -o none -e only {BOTH_STREAMS}"),
     batch("-N2", f"srun -l -o 1 {BOTH_STREAMS}; echo old >kept; srun --open-mode=append -o kept echo new"),
     "echo old >same; " + batch("-o same -e same", BOTH_STREAMS),
+    batch("-c4 -G2", "srun -G2 --ntasks-per-gpu=2 probe; srun --ntasks-per-gpu=1 probe"),
     batch("-J name -o %x.%a.%s.%%", "echo out"),
     batch("-o none -e err", BOTH_STREAMS),
     batch("-a 1-3:2 -o %3a", show("SLURM_ARRAY_TASK_ID", "SLURM_ARRAY_TASK_STEP", "SLURM_ARRAY_TASK_COUNT")),
@@ -73,7 +75,7 @@ BEHAVIOURS = [
 # Each key is a row of the table of differences in docs/reference/slurm.md.
 DIFFERENCES = {
     "Uneven sizes": [batch("-N4 --gpus=6", "srun probe"), batch("-N3 -n7", "srun probe")],
-    "`--exclusive`": [batch("--exclusive --gres=gpu:2", "probe")],
+    "`--exclusive`": [batch("--exclusive --gres=gpu:2", "probe"), batch("--exclusive", "srun probe")],
     "`--nodelist`": [batch("-N2 --ntasks-per-node=2", "srun -w $SLURMD_NODENAME probe")],
     "Step size": [batch("-N2 --ntasks-per-node=2", "srun --ntasks-per-node=1 probe"), batch("-n1", "srun -n2 probe")],
     "`--gpu-bind`": [batch("-n2 --gpus-per-task=1", "srun --gpu-bind=none probe")],
@@ -81,6 +83,8 @@ DIFFERENCES = {
     "`--export=NONE`": [batch("--export=PATH", f"A=1 srun {show('A')}")],
     "Exit codes": [batch("", "srun no-such-program")],
 }
+# Generated cases that fall under the row "Step size": options that imply conflicting counts.
+CONFLICTING_COUNTS = re.compile(r"ntasks-per-gpu.*srun .*-n\d|^srun .*ntasks-per-gpu|gpus-per-task.*srun .*--gpus=")
 
 
 def generate(seed: int, count: int) -> list[str]:

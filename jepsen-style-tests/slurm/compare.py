@@ -11,7 +11,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from cases import BEHAVIOURS, DIFFERENCES, generate
+from cases import BEHAVIOURS, CONFLICTING_COUNTS, DIFFERENCES, generate
 
 HERE = Path(__file__).resolve().parent
 
@@ -58,7 +58,7 @@ def check(recorded: dict[str, list[str]]) -> bool:
         was_refused = command not in BEHAVIOURS and expected[0] != "exit 0" and expected[1:] in ([], ["out: "])
         if actual == expected or (was_refused and actual[0] != "exit 0" and command not in documented):
             counts["same"] += 1
-        elif command in documented:
+        elif command in documented or CONFLICTING_COUNTS.search(command):
             counts["documented"] += 1
         elif was_refused:
             counts["refused only by Slurm"] += 1

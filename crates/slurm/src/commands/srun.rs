@@ -307,12 +307,15 @@ fn wanted(line: &Line, job_nodes: usize) -> Result<LayoutRequest, SlurmError> {
     let counts = node_counts(line)?;
     let nodes = counts.iter().rfind(|count| **count as usize <= job_nodes).or(counts.first()).copied();
     // The job's own number of tasks does not count for a step that names another one for each machine.
-    let tasks = line.number("ntasks")?.filter(|_| is_typed("ntasks") || !is_typed("ntasks-per-node"));
+    let tasks = line
+        .number("ntasks")?
+        .filter(|_| is_typed("ntasks") || !is_typed("ntasks-per-node") && !line.has("ntasks-per-gpu"));
     let on_node = line.number("ntasks-per-node")?.filter(|_| is_typed("ntasks-per-node") || !is_typed("ntasks"));
     Ok(LayoutRequest {
         nodes,
         tasks,
         on_node,
+        per_gpu: line.number("ntasks-per-gpu")?,
         cpus: line.number("cpus-per-task")?.unwrap_or(1),
         gpus,
         named: list("nodelist")?,

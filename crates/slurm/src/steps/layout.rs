@@ -39,6 +39,8 @@ pub struct LayoutRequest {
     pub nodes: Option<u32>,
     pub tasks: Option<u32>,
     pub on_node: Option<u32>,
+    /// Tasks for each GPU, unless their number is given.
+    pub per_gpu: Option<u32>,
     pub cpus: u32,
     pub gpus: Gpus,
     /// Only these machines; empty = all.
@@ -82,7 +84,14 @@ impl LayoutRequest {
                 "Unable to create step: {what}: the job has {all} such machines, not {nodes}"
             )));
         }
-        let tasks = self.tasks.unwrap_or(nodes.saturating_mul(self.on_node.unwrap_or(1)));
+        let gpus = match self.gpus {
+            Gpus::Total(total) => total,
+            Gpus::OfNode(each) => each.saturating_mul(nodes),
+            _ => able.iter().take(nodes as usize).map(|place| place.gpus.len() as u32).sum(),
+        };
+        let by_gpus =
+            self.per_gpu.map(|each| each.saturating_mul(gpus)).filter(|tasks| *tasks > 0 && self.on_node.is_none());
+        let tasks = self.tasks.or(by_gpus).unwrap_or(nodes.saturating_mul(self.on_node.unwrap_or(1)));
         // With fewer tasks some machines would have none.
         let nodes = nodes.min(tasks.max(1));
         Ok((able, spread(tasks, nodes)))
