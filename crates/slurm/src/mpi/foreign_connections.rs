@@ -6,7 +6,7 @@ use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
 use std::os::fd::FromRawFd;
 use std::sync::Mutex;
 use std::time::Duration;
-use std::{fs, thread};
+use std::{fs, io, thread};
 
 use nix::libc;
 use nix::unistd::geteuid;
@@ -37,6 +37,8 @@ pub fn close() {
             && (0..TABLE_READS).find_map(|_| owner(peer, local)) != Some(geteuid().as_raw())
         {
             let _ = socket.shutdown(Shutdown::Both);
+            // Requests that have already arrived would remain readable.
+            let _ = io::copy(&mut &socket, &mut io::sink());
         }
     }
 }
