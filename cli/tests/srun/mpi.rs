@@ -9,9 +9,10 @@ use crate::cluster::{run, skipped};
 use crate::process_environment::succeeds;
 use crate::slurm::{Site, read};
 
-/// Both nodes are one host, on which their shared memory files would have the same names.
-const OVER_LOOPBACK: &str = "export OMPI_MCA_pml=ob1 OMPI_MCA_btl=self,tcp OMPI_MCA_btl_tcp_if_include=lo \
-                             OMPI_MCA_mpi_yield_when_idle=1 UCX_TLS=self,tcp UCX_NET_DEVICES=lo";
+/// Both nodes are one host, on which Open MPI's shared memory files would have the same names. MPICH 4.0 sometimes
+/// hangs in `MPI_Finalize` over UCX's TCP transport, under its own launcher too.
+const TRANSPORTS: &str = "export OMPI_MCA_pml=ob1 OMPI_MCA_btl=self,tcp OMPI_MCA_btl_tcp_if_include=lo \
+                          OMPI_MCA_mpi_yield_when_idle=1 UCX_TLS=self,sm";
 
 #[test]
 fn mpi_programs_form_one_world() {
@@ -20,6 +21,7 @@ fn mpi_programs_form_one_world() {
     site.run(&["srun", "--mpi=cray", "true"]).code(1).says(&["none, pmi2 or pmix"]);
     let output = batch(&site, "ARES_PMIX_LIBRARY=/absent srun --mpi=pmix echo ran");
     assert_eq!(["ran\n", "running without PMIx"].map(|text| output.matches(text).count()), [4, 1], "{output}");
+    pmi2_exchange(&site);
     if compile(&site, "mpich") {
         all_reduce(&site, "SLURM_MPI_TYPE=pmi2 srun", "./mpich");
         failures_end_the_step(&site, "pmi2", "./mpich");
@@ -38,6 +40,16 @@ fn mpi_programs_form_one_world() {
     }
 }
 
+/// Debian's MPICH speaks PMI-1.
+fn pmi2_exchange(site: &Site) {
+    if !succeeds("echo '#include <slurm/pmi2.h>' | cc -E -") {
+        return skipped("PMI-2: needs Slurm's libpmi2 and its header");
+    }
+    fs::write(site.here.join("pmi2.c"), include_str!("pmi2.c")).expect("a file");
+    shell(site, "cc -o pmi2 pmi2.c -lpmi2");
+    assert_eq!(batch(site, "srun --mpi=pmi2 ./pmi2 | sort"), "0 c 2 k1\n1 d;;3 k1\n2 a;0 k3\n3 b=1 k3\n");
+}
+
 fn compile(site: &Site, library: &str) -> bool {
     if !succeeds(&format!("echo '#include <mpi.h>' | mpicc.{library} -E -")) {
         skipped(&format!("srun --mpi: needs mpicc.{library} and its headers"));
@@ -48,13 +60,13 @@ fn compile(site: &Site, library: &str) -> bool {
 }
 
 fn all_reduce(site: &Site, srun: &str, program: &str) {
-    let output = batch(site, &format!("{OVER_LOOPBACK}\n{srun} --ntasks-per-node=2 {program}"));
+    let output = batch(site, &format!("{TRANSPORTS}\n{srun} --ntasks-per-node=2 {program}"));
     assert_eq!(output.matches("sum 10 local 2").count(), 4, "{output}");
 }
 
 fn failures_end_the_step(site: &Site, mpi: &str, program: &str) {
     let script = format!(
-        "{OVER_LOOPBACK}\nsrun --ntasks-per-node=1 --mpi={mpi} {program} abort || echo code $?\n\
+        "{TRANSPORTS}\nsrun --ntasks-per-node=1 --mpi={mpi} {program} abort || echo code $?\n\
          srun --ntasks-per-node=1 --mpi={mpi} sh -c '[ $SLURM_PROCID = 1 ] || {program}' || echo code $?"
     );
     let output = batch(site, &script);
