@@ -38,7 +38,7 @@ pub fn batch(site: &Site, script: &str) -> String {
 /// Creates the directory `image`, and from it `image.sqsh`.
 pub fn build_image(site: &Site) {
     let script = r#"mkdir -p image/etc
-        cp --parents -L /bin/sh /bin/id $(ldd /bin/sh /bin/id | grep -o '/[^ ]* ' | sort -u) image
+        cp --parents -L /bin/sh /bin/id /bin/sleep $(ldd /bin/sh /bin/id /bin/sleep | grep -o '/[^ ]* ' | sort -u) image
         printf 'A=image\nB="image"\n' >image/etc/environment
         echo 'cd "/workspace" && exec "$@"' >image/etc/rc
         ln -s /absent image/etc/resolv.conf
@@ -56,6 +56,7 @@ fn steps_run_in_containers() {
     variables_and_mounts(&site);
     named_and_saved_containers(&site);
     image_from_a_registry(&site);
+    cancelled_tasks_keep_their_container(&site);
 }
 
 fn variables_and_mounts(site: &Site) {
@@ -75,15 +76,29 @@ fn variables_and_mounts(site: &Site) {
 
 fn named_and_saved_containers(site: &Site) {
     let script = r#"echo $ARES_ATTEMPT_DIR/work/.ares-steps >scratch
-        srun --container-image=./image.sqsh --container-name=a sh -c 'echo "echo kept \$PWD \$1" >/etc/new'
+        srun --container-image=./image.sqsh --container-name=a --container-mounts=.:/first \
+            sh -c 'echo "echo kept \$PWD \$1" >/etc/new'
         test -d "$(cat scratch)"
         HOME=$PWD srun --container-name=a --container-remap-root --container-mount-home --container-workdir=/root \
-            --container-save=saved.sqsh sh -c '[ -f job.sh ] && sh /etc/new $(id -u)'"#;
+            --container-save=saved.sqsh sh -c '[ -f job.sh ] && [ -f /first/job.sh ] && sh /etc/new $(id -u)'"#;
     assert_eq!(batch(site, script), "kept /root 0\n".repeat(4));
     site.cluster.until("the container is removed", |_| !Path::new(read(&site.here, "scratch").trim()).exists());
     site.script("inside.sh", "#SBATCH --container-image=saved.sqsh --container-readonly\n[ ! -w /etc ] && . /etc/new");
     site.batch(&["--wait", "-o", "inside", "inside.sh", "it's"]);
     assert_eq!(read(&site.here, "inside"), "kept /workspace it's\n");
+}
+
+fn cancelled_tasks_keep_their_container(site: &Site) {
+    site.script(
+        "save.sh",
+        "trap 'sleep 1; . /etc/environment; echo saved $B; exit' TERM\necho ready\nsleep 600 & wait",
+    );
+    let srun = "--wrap=srun --mpi=pmi2 --container-image=./image.sqsh --container-mounts=.:/workspace sh save.sh";
+    let job = site.batch(&["-N2", "-o", "cancelled", srun]);
+    site.until_written("cancelled", "ready", 2);
+    site.out(&["scancel", &job]);
+    site.until_written("cancelled", "saved image", 2);
+    site.cluster.until_state(&job, "CANCELLED");
 }
 
 fn image_from_a_registry(site: &Site) {

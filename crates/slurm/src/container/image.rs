@@ -9,11 +9,12 @@ use std::process::{Command, Stdio};
 use serde::Deserialize;
 use tempfile::TempDir;
 
-use super::options::{Image, Options};
+use super::options::{Image, Mount, Options};
 use super::{image_config, layers};
 use crate::stepd::{context, end_with_parent, scratch_dir};
 
 const ROOT: &str = "rootfs";
+const MOUNTS: &str = "mounts.json";
 
 /// The unpacked files of a container.
 pub enum Rootfs {
@@ -46,6 +47,21 @@ impl Rootfs {
             Self::Named(dir) => dir.join(ROOT),
             Self::Temporary(dir) => dir.path().join(ROOT),
         }
+    }
+
+    /// A step that joins a named container without mounts of its own gets those of the last step.
+    pub fn mounts(&self, given: &[Mount]) -> io::Result<Vec<Mount>> {
+        match fs::read(self.path().with_file_name(MOUNTS)) {
+            Ok(last) if given.is_empty() => Ok(serde_json::from_slice(&last)?),
+            _ => given.iter().map(|it| Ok(Mount { source: std::path::absolute(&it.source)?, ..it.clone() })).collect(),
+        }
+    }
+
+    pub fn remember_mounts(&self, mounts: &[Mount]) -> io::Result<()> {
+        let Self::Named(dir) = self else { return Ok(()) };
+        let new = tempfile::NamedTempFile::new_in(dir)?;
+        fs::write(&new, serde_json::to_vec(mounts)?)?;
+        Ok(new.persist(dir.join(MOUNTS)).map(drop)?)
     }
 
     /// Replaces `file` only with a complete image.

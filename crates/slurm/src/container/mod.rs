@@ -59,6 +59,7 @@ pub struct Entry {
 impl Container {
     pub fn start(options: &Options) -> io::Result<Self> {
         let rootfs = Rootfs::prepare(options)?;
+        let options = &Options { mounts: rootfs.mounts(&options.mounts)?, ..options.clone() };
         // A child creates the namespaces, because this process still needs the node's files.
         let mut command = Command::new("/proc/self/exe");
         command.arg0("ares").args([SUBCOMMAND, "mount"]);
@@ -73,6 +74,7 @@ impl Container {
             namespaces.push(namespace);
         }
         child.wait()?;
+        rootfs.remember_mounts(&options.mounts)?;
         Ok(Self { entry, _namespaces: namespaces, rootfs, save_to: options.save.clone() })
     }
 

@@ -8,7 +8,7 @@ use crate::error::SlurmError;
 use crate::options::getopt::Line;
 
 /// An older node refuses an option that it does not know.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Options {
     /// `None`: the named container must exist.
@@ -25,7 +25,7 @@ pub struct Options {
     pub read_only: bool,
 }
 
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Image {
     Squashfs(PathBuf),
     /// `[HOST/]PATH[:TAG][@DIGEST]`.
