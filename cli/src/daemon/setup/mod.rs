@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use client::connect::address;
 use client::connect::local_replica::data_dir;
-use client::exit::{FAILURE, Failure, NOT_ALLOWED, Outcome, TIMED_OUT};
+use client::exit::{CONFLICT, FAILURE, Failure, NOT_ALLOWED, Outcome, TIMED_OUT};
 use client::global::Global;
 use client::output::humanize::quoted;
 use client::output::{self, Format};
@@ -87,6 +87,13 @@ pub fn run(args: Args, global: Global) -> Outcome {
         None if replica.exists() => Some(Role::Replica),
         None if has_joined(&agent_dir)? => Some(Role::Agent),
         None if gate_files::file(Path::new(gate_files::DIR)).exists() => None,
+        None if Path::new(SYSTEM_FILE).exists() => {
+            return Err(Failure::new(
+                CONFLICT,
+                format!("{SYSTEM_FILE} names a cluster, but this machine has no data of it"),
+            )
+            .advise("mount its disk, or join with an invitation; to create a new cluster, delete that file"));
+        }
         None => Some(Role::Replica),
     };
     let has_replica_options = [&args.listen, &args.peer_listen, &args.admin].iter().any(|option| option.is_some());

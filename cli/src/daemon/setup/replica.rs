@@ -84,7 +84,7 @@ impl Replica {
     /// Runs the first start outside the service. With `bootstrap` in its file, the service would create a second
     /// cluster if its disk were ever not mounted.
     fn initialize(&self, command: &mut Command) -> Result<(), Failure> {
-        let mut child = command.env("ARES_LOG", "off").stdout(Stdio::null()).spawn()?;
+        let mut child = command.env("ARES_LOG", "off,audit=off").stdout(Stdio::null()).spawn()?;
         let started = wait_for("the replica to start", || match child.try_wait()? {
             Some(_) => {
                 Err(Failure::new(FAILURE, "the replica did not start").advise("fix that, and repeat the command"))
