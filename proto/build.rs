@@ -27,6 +27,7 @@ const FILES: &[&str] = &[
     "people",
     "clusters",
     "loans",
+    "uploads",
 ];
 /// The part of etcd's protocol that replicas speak, with the names and numbers that its clients use.
 const ETCD: [&str; 2] = ["etcd/kv.proto", "etcd/rpc.proto"];

@@ -54,4 +54,5 @@ mod start;
 mod steering;
 mod survivor;
 mod topology;
+mod uploads;
 mod usage;

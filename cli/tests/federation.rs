@@ -139,6 +139,7 @@ fn a_job_runs_in_a_partner_and_is_followed_at_home() {
     assert_eq!((&guest["user"], &guest["tenant"]), (&json!("guest"), &json!("guests")));
 
     munich.ares(&["run", "--cluster", "berlin", "--", "sh", "-c", "echo there; exit 3"]).code(3).shows(&["there"]);
+    munich.ares(&["run", "--cluster", "berlin", "--upload", "fetched", "--", "cat", "answer"]).ok().shows(&["42"]);
     let again = ["run", "--cluster", "berlin", "--retries", "2", "--", "sh", "-c", "echo try $ARES_ATTEMPT; exit 1"];
     assert_eq!(munich.ares(&again).code(1).out, "try 1\ntry 2\ntry 3\n");
     for (options, why) in [

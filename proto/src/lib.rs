@@ -31,6 +31,7 @@ mod sought;
 pub mod trace;
 pub mod tunnel;
 pub mod umask;
+pub mod upload;
 pub mod wire;
 
 /// The encoded `FileDescriptorSet` of all services, for gRPC reflection.

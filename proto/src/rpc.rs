@@ -113,8 +113,11 @@ impl Rpc {
             | Rpc::EtcdMaintenanceAlarm
             | Rpc::EtcdAuthAuthenticate => (Anyone, Nothing),
 
+            Rpc::PartnersDownloadLentUpload => (Anyone, Nothing),
+
             Rpc::JobsSubmitJob
             | Rpc::JobsSubmitJobs
+            | Rpc::UploadsPut
             // Of the caller's own jobs alone.
             | Rpc::JobsResubmitJob
             | Rpc::JobsPreviewJob
@@ -178,7 +181,7 @@ impl Rpc {
             Rpc::ClustersSetCluster | Rpc::ClustersLeaveCluster => (Admin, Nothing),
             Rpc::ClustersInviteCluster | Rpc::ClustersJoinCluster | Rpc::ClustersHostCluster | Rpc::ClustersWriteOffCluster => (Admin, Token),
             // A snapshot holds the environments of all jobs.
-            Rpc::AuditSaveSnapshot => (Admin, Token),
+            Rpc::AuditSaveSnapshot | Rpc::UploadsExport => (Admin, Token),
             Rpc::ClusterAddReplica => (Invited, Token),
             Rpc::InvitationsInvite | Rpc::InvitationsRenew => (Admin, Token),
             Rpc::AuditNote => (Replica, Token),
@@ -189,6 +192,7 @@ impl Rpc {
             | Rpc::AgentsReportHistory
             | Rpc::AgentsReportHealth
             | Rpc::AgentsFetchBodies
+            | Rpc::UploadsDownload
             | Rpc::AgentsSeek => (Machine, Token),
 
             Rpc::PeerAppend
@@ -201,6 +205,9 @@ impl Rpc {
             | Rpc::PeerKnownLevel
             | Rpc::PeerFetchSnapshot
             | Rpc::PeerFetchHistory
+            | Rpc::PeerReadUpload
+            | Rpc::PeerStoreUpload
+            | Rpc::PeerListUploads
             | Rpc::PeerIdentify
             | Rpc::PeerMembership
             | Rpc::PeerIntroduce
@@ -217,6 +224,7 @@ impl Rpc {
             Rpc::ClusterListNodes | Rpc::ClusterListUnheard | Rpc::ReportsGetIdle => false,
             // And the keep-alives of leases.
             Rpc::EtcdLeaseLeaseTimeToLive => false,
+            Rpc::UploadsDownload | Rpc::UploadsExport | Rpc::PartnersDownloadLentUpload => true,
             // And the partners.
             Rpc::ClustersListClusters | Rpc::ClustersAskElsewhere | Rpc::ClustersListJobsElsewhere => false,
             Rpc::PartnersEstimate | Rpc::PartnersGlance | Rpc::PartnersReadGuestLog | Rpc::PartnersFetchGuestFiles => true,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt, TryStreamExt};
-use proto::{Secret, v1};
+use proto::{Client, Secret, v1};
 use serde::Serialize;
 use statemachine::record::LogPosition;
 use statemachine::storage::{self, RestoreOptions, Snapshot, StorageError};
@@ -24,8 +24,8 @@ use crate::raft::snapshot::transfer;
 use crate::raft::state::verification_mark::MarkedState;
 use crate::raft::transport::{service, wire};
 use crate::replica::{Peer, Replica};
-use crate::server;
 use crate::wall_clock::wall_ms;
+use crate::{server, uploads};
 
 pub use crate::auth::ca_key::is_awaited as awaits_key;
 
@@ -81,6 +81,7 @@ pub enum BackupError {
 /// alone, or not at all. `join_token` is saved in it, so that agents can join a restored cluster with the token that
 /// they have.
 pub async fn receive(
+    client: &Client,
     path: &Path,
     join_token: &Secret,
     parts: Streaming<v1::SnapshotPart>,
@@ -94,16 +95,20 @@ pub async fn receive(
     let mut ca = None;
     let parts = parts.inspect_ok(|part| ca = part.ca.parse().ok());
     let received = transfer::receive_files(&aside, parts).await.map_err(BackupError::Broken);
-    let moved = received.and_then(|files| {
+    let moved = async {
+        let files = received?;
         // The copy holds the jobs' environments.
         close_to_others(files.dir())?;
+        let state = Snapshot::kept_at(files.dir())?.load()?;
+        uploads::backup::save(client, &state, files.dir()).await.map_err(BackupError::Broken)?;
         server::keep_old_token(files.dir(), join_token)?;
         ca_key::note_copied(files.dir(), ca).map_err(io_error("note the CA in", path))?;
         std::fs::rename(files.dir(), path).map_err(io_error("rename to", path))?;
         let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         std::fs::File::open(parent).and_then(|dir| dir.sync_all()).map_err(io_error("sync", parent))?;
         Ok(Snapshot::kept_at(path)?)
-    });
+    }
+    .await;
     // An error here would hide the first one.
     let _ = std::fs::remove_dir_all(&aside);
     moved
@@ -135,6 +140,9 @@ pub struct BackupInfo {
     pub leases: usize,
     pub nodes: usize,
     pub tenants: usize,
+    pub uploads: usize,
+    /// Uploads that its state lists, but whose archive it lacks.
+    pub missing_uploads: usize,
     pub level: u16,
     /// In hex.
     pub digest: String,
@@ -145,6 +153,8 @@ pub struct BackupInfo {
 pub fn inspect(path: &Path) -> Result<BackupInfo, BackupError> {
     let (backup, state) = verified(path)?;
     let live_jobs = state.jobs.iter().filter(|(_, job)| job.value.ended.is_none()).count();
+    let (uploads, missing_uploads) =
+        uploads::backup::verify(&state, path).map_err(io_error("verify its uploads", path))?;
     Ok(BackupInfo {
         cluster_id: ClusterId(state.meta.cluster).to_string(),
         generation: state.generation(),
@@ -159,6 +169,8 @@ pub fn inspect(path: &Path) -> Result<BackupInfo, BackupError> {
         leases: state.leases.len(),
         nodes: state.nodes.len(),
         tenants: state.tenants.len(),
+        uploads,
+        missing_uploads,
         level: state.meta.level,
         bytes: backup.size(),
         digest: backup.manifest.digest,
@@ -234,6 +246,7 @@ pub fn restore(wanted: &Restore) -> Result<Restored, BackupError> {
     let is_opened = wanted.opens && old.is_secure();
     drop(old);
     let state = storage::restore_backup(wanted.dir, &backup, &renewal)?.map_err(BackupError::Refused)?;
+    uploads::backup::restore(&state, wanted.backup, wanted.dir).map_err(io_error("restore the uploads", wanted.dir))?;
     begin_log(&wanted.dir.join(LOG_DIR), position)?;
     server::note_addresses(wanted.dir, &wanted.peer, &peer)?;
     let keeps_token = server::hand_down_token(wanted.backup, wanted.dir)?;

@@ -36,6 +36,7 @@ pub mod simulated;
 #[cfg(not(feature = "simulated"))]
 mod sockets;
 mod startup;
+mod uploads;
 mod wall_clock;
 pub use api::requests::is_node_name;
 pub use data_dir::copy_detection::does_not_last;

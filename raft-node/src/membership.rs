@@ -226,6 +226,9 @@ impl Replica {
         match self.inner.changes.make(change, retain).await {
             Ok(()) => Ok(self.members()),
             Err(ChangeError::Late) => Err(MemberError::Unknown),
+            Err(ChangeError::Uploads(count)) => Err(MemberError::Refused(format!(
+                "a majority of the new voters has yet to copy {count} of the uploads: try again later, or see their logs"
+            ))),
             Err(ChangeError::Raft(RaftError::APIError(err))) => Err(match err {
                 ClientWriteError::ForwardToLeader(to) => MemberError::NotLeader(to.leader_id.zip(to.leader_node)),
                 ClientWriteError::LogEntryDiscarded(_) => MemberError::Unknown,

@@ -20,6 +20,7 @@ use crate::runtime::blocking;
 use crate::server;
 use crate::startup::options::{Mode, Options, StartError, group_client};
 use crate::startup::recovery::{self, LocalRecovery};
+use crate::uploads::store;
 
 /// How long another member of the old group has to answer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -86,6 +87,8 @@ pub fn recover<'a>(dir: &'a Path, new: &'a Path, opens: bool) -> BoxFuture<'a, R
             fs::create_dir_all(&its).map_err(io)?;
             backup::close_to_others(&its)?;
             let copy = snapshot::write(&its, state, &image).map_err(BackupError::from)?;
+            let uploads = std::path::absolute(from.join(store::DIR)).map_err(io)?;
+            std::os::unix::fs::symlink(uploads, copy.dir().join(store::DIR)).map_err(io)?;
             let wanted = Restore { backup: copy.dir(), dir: &to, peer: at, generation: None, opens };
             let restored = Restored { keeps_token: true, ..backup::restore(&wanted)? };
             server::inherit(&from, &to).map_err(BackupError::from)?;

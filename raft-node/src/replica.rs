@@ -25,6 +25,7 @@ use crate::raft::state::machine::Shared;
 use crate::raft::transport::peer_discovery::PeerDiscovery;
 use crate::raft::transport::pool::Pool;
 use crate::runtime::on_own_thread;
+use crate::uploads::Uploads;
 use crate::wall_clock;
 
 pub use crate::raft::state::machine::{Applied, Digest};
@@ -56,6 +57,7 @@ pub(crate) struct Inner {
     pub(crate) changes: MembershipChanges,
     pub(crate) acquaintance: PeerDiscovery,
     pub(crate) mender: HistoryRepairer,
+    pub(crate) uploads: Uploads,
     pub(crate) leadership: watch::Receiver<Option<Leadership>>,
     pub(crate) disk_full: watch::Receiver<bool>,
     /// The parts that end with the replica; `None` once it has ended.

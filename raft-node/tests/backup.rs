@@ -42,7 +42,7 @@ async fn save(replica: &Replica, path: &Path) -> Result<(), BackupError> {
     let identity = proto::Identity::new("", "secret").expect("plain text");
     let client = proto::Client::new(vec![addr.to_string()], identity);
     let parts = client.save_snapshot(v1::SaveSnapshotRequest {}).await.expect("the copy begins");
-    let received = backup::receive(path, &"secret".into(), parts).await;
+    let received = backup::receive(&client, path, &"secret".into(), parts).await;
     serving.abort();
     received.map(drop)
 }

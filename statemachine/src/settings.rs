@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::extension::Extension;
+use crate::record::UploadLimits;
 
 /// Default lease of jobs below feature level 2, in ms; servers put it into the submission.
 pub const LEVEL_1_LEASE_TTL_MS: u64 = 300_000;
@@ -46,6 +47,8 @@ pub struct Planning {
     /// The URL to which the leader sends the trace of each job that ends; empty = none.
     #[serde(with = "Extension::<79>")]
     pub trace_collector: String,
+    #[serde(with = "Extension::<117>")]
+    pub uploads: UploadLimits,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -90,6 +93,7 @@ impl Default for Planning {
             max_priority: None,
             lease_ms: 0,
             trace_collector: String::new(),
+            uploads: UploadLimits::default(),
         }
     }
 }

@@ -100,7 +100,7 @@ fn save(path: &Path, join_token: &Secret, ca_key: Option<&Path>, global: &Global
     let ca_key = ca_key.map(|file| backup_key::read(file, global)).transpose()?;
     let saved = runtime()?.block_on(async {
         let parts = client.save_snapshot(v1::SaveSnapshotRequest {}).await?;
-        backup::receive(path, join_token, parts).await.map_err(failure)
+        backup::receive(&client, path, join_token, parts).await.map_err(failure)
     })?;
     match ca_key {
         Some(key) => backup_key::add(path, &key)?,

@@ -77,7 +77,8 @@ pub fn run(args: DevArgs, global: Global) -> Outcome {
                     if args.job.has_image() {
                         dev.wait_for_engine().await?;
                     }
-                    let spec = if args.job.requests_gpus() { spec } else { dev.with_gpus(spec).await };
+                    let mut spec = if args.job.requests_gpus() { spec } else { dev.with_gpus(spec).await };
+                    args.job.send_upload(&dev.client, &mut spec).await?;
                     dev.can_run(&spec).await.map(|()| spec)
                 };
                 let prepared = tokio::select! {

@@ -45,4 +45,5 @@ pub mod requirements;
 pub mod selectors;
 pub mod settings;
 pub mod submit;
+pub mod upload;
 pub mod values;

@@ -16,6 +16,7 @@ use proto::v1::metrics_client::MetricsClient;
 use proto::v1::reports_client::ReportsClient;
 use proto::v1::reservations_client::ReservationsClient;
 use proto::v1::tenants_client::TenantsClient;
+use proto::v1::uploads_client::UploadsClient;
 use proto::{Failure, Rpc, error, reason, v1};
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -90,6 +91,10 @@ impl RpcClient {
         ReportsClient::new(self).max_decoding_message_size(MAX_MESSAGE)
     }
 
+    pub(crate) fn uploads(self) -> UploadsClient<Self> {
+        UploadsClient::new(self)
+    }
+
     pub(crate) fn metrics(self) -> MetricsClient<Self> {
         MetricsClient::new(self).max_decoding_message_size(MAX_MESSAGE)
     }
@@ -100,12 +105,16 @@ impl RpcClient {
 
     /// Refuses these fields below feature level 2: a leader of an earlier release would silently drop them.
     pub(crate) async fn require_level_2(&self, fields: &[&str]) -> Result<(), Problem> {
+        self.require_level(2, fields).await
+    }
+
+    pub(crate) async fn require_level(&self, needed: u32, fields: &[&str]) -> Result<(), Problem> {
         if fields.is_empty() {
             return Ok(());
         }
         let level = self.status().await?.level.max(1);
-        if level < 2 {
-            let what = format!("{} needs feature level 2, the cluster uses {level}", fields.join(", "));
+        if level < needed {
+            let what = format!("{} needs feature level {needed}, the cluster uses {level}", fields.join(", "));
             return Err(error::refusal(reason::LEVEL_TOO_OLD, what).into());
         }
         Ok(())

@@ -12,6 +12,7 @@ pub mod node;
 mod recovery;
 pub mod server;
 pub mod shutdown;
+mod uploads;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

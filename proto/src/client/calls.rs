@@ -159,4 +159,8 @@ calls! {
     AnyReplica streaming fetch_guest_files(v1::FetchGuestFilesRequest) -> Streaming<v1::FilePiece> = PartnersFetchGuestFiles;
     AnyReplica unary estimate(v1::EstimateRequest) -> v1::StartElsewhere = PartnersEstimate;
     AnyReplica unary glance(v1::GlanceRequest) -> v1::ListJobsReply = PartnersGlance;
+    AnyReplica streaming download_lent_upload(v1::DownloadLentUploadRequest) -> Streaming<v1::UploadChunk> = PartnersDownloadLentUpload;
+    Leader unary put_upload(v1::PutUploadRequest) -> v1::PutUploadReply = UploadsPut;
+    AnyReplica streaming download_upload(v1::DownloadUploadRequest) -> Streaming<v1::UploadChunk> = UploadsDownload;
+    AnyReplica streaming export_upload(v1::UploadArchive) -> Streaming<v1::UploadChunk> = UploadsExport;
 }

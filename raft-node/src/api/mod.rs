@@ -19,6 +19,7 @@ pub mod requests;
 pub mod security;
 pub(crate) mod server;
 mod spec;
+mod uploads;
 
 use std::sync::Arc;
 

@@ -36,6 +36,7 @@ use proto::v1::people_server::PeopleServer;
 use proto::v1::reports_server::ReportsServer;
 use proto::v1::reservations_server::ReservationsServer;
 use proto::v1::tenants_server::TenantsServer;
+use proto::v1::uploads_server::UploadsServer;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tonic::service::Routes;
@@ -100,6 +101,7 @@ pub fn serve(listener: TcpListener, api: Api, Access { accounts, site }: Access)
         .add_service(JobsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(OverviewsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(KeyspaceServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
+        .add_service(UploadsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(LocksServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(MetricsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(ClusterServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))

@@ -17,6 +17,7 @@ use tonic::Status;
 
 use super::jobs::attachments;
 use super::requests::FieldErrors;
+use super::uploads;
 
 /// Time from SIGTERM to SIGKILL for a job that sets none, in ms.
 const DEFAULT_KILL_GRACE_MS: u64 = 5_000;
@@ -71,6 +72,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
         terminal,
         warning,
         attached,
+        upload,
         // Read by `container`.
         mounts: _,
         workdir: _,
@@ -107,7 +109,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
         abroad: abroad.map(read_abroad),
     };
     let name = if name.is_empty() { default_name(&argv) } else { name };
-    let spec = JobSpec {
+    let mut spec = JobSpec {
         name: name.into(),
         priority,
         shape: read_shape(&shape, &devices, !container.image.is_empty(), &mut fields),
@@ -133,6 +135,10 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
         fields.refuse("shape.min_gpu_mem_mib", "set without GPUs; ask for at least one GPU");
     }
     let attached = attachments::from_proto(attached, &mut fields);
+    let upload = upload.map(|upload| uploads::from_proto(upload, &cwd, level, &mut fields));
+    if upload.is_some() {
+        spec.shape.machines.get_or_insert_default().uploads = true;
+    }
     fields.done(SubmitJob {
         tenant: non_empty(tenant, "default"),
         queue: non_empty(queue, "default"),
@@ -150,6 +156,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
             terminal,
             warning: Warning { signal, before_ms: warning.before_ms },
             attached,
+            upload,
         },
         hold,
         priority_class,
@@ -434,6 +441,7 @@ fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>) -> v1::Jo
             terminal: body.terminal,
             warning: warning(body),
             attached: body.attached.as_deref().map(attachments::to_proto),
+            upload: body.upload.as_deref().map(uploads::to_proto),
         }),
         hold: false,
         priority_class: spec.terms.as_ref().map(|terms| terms.class.clone()).unwrap_or_default(),

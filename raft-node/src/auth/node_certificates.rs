@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use proto::{error, reason, v1};
-use statemachine::record::Node;
 use statemachine::{JobId, MachineKey, NodeId, State, Token};
 use tonic::{Request, Status};
 use trust::PeerInfo;
@@ -80,9 +79,4 @@ impl CallingMachine {
 /// Whether the machine at the other end of the connection was removed from the cluster.
 pub(crate) fn was_removed(met: Option<&PeerInfo>, state: &State) -> bool {
     met.and_then(|met| met.key).is_some_and(|key| state.removed_machines.contains(&MachineKey(key)))
-}
-
-/// Whether the node's agent is older than 0.3.0.
-pub(crate) fn has_old_agent(node: &Node) -> bool {
-    ["0.1.0", "0.2.0"].contains(&node.version.as_str())
 }

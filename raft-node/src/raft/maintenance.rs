@@ -19,6 +19,7 @@ use crate::data_dir::identity::{DataDir, Identity, Stage};
 use crate::data_dir::members_file;
 use crate::log::LogReader;
 use crate::runtime::blocking;
+use crate::uploads::Uploads;
 
 /// Time between tries while another change is being committed.
 const CHANGE_RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -88,6 +89,7 @@ pub async fn outlive_emptied(raft: Raft, shared: Arc<Shared>, mut emptied: watch
 pub struct MembershipChanges {
     raft: Raft,
     pool: Pool,
+    uploads: Uploads,
     turn: Arc<Mutex<()>>,
 }
 
@@ -95,12 +97,14 @@ pub struct MembershipChanges {
 #[derive(Debug)]
 pub enum ChangeError {
     Late,
+    /// So many uploads would not be on a majority of the new voters.
+    Uploads(usize),
     Raft(RaftError<TypeConfig, ClientWriteError<TypeConfig>>),
 }
 
 impl MembershipChanges {
-    pub fn new(raft: Raft, pool: Pool) -> Self {
-        Self { raft, pool, turn: Arc::default() }
+    pub fn new(raft: Raft, pool: Pool, uploads: Uploads) -> Self {
+        Self { raft, pool, uploads, turn: Arc::default() }
     }
 
     /// Takes the turn without a change, so that the membership stays as it is.
@@ -112,6 +116,9 @@ impl MembershipChanges {
     pub async fn make(&self, change: ChangeMembers<u64, Peer>, retain: bool) -> Result<(), ChangeError> {
         let made = async {
             let _turn = self.turn.lock().await;
+            // Simulations have no uploads.
+            #[cfg(not(feature = "simulated"))]
+            self.check_uploads(&change).await?;
             loop {
                 match self.raft.change_membership(change.clone(), retain).await {
                     // A change that an earlier leader began is still being committed.
@@ -123,6 +130,27 @@ impl MembershipChanges {
             }
         };
         tokio::time::timeout(CHANGE_TIMEOUT, made).await.unwrap_or(Err(ChangeError::Late))
+    }
+
+    /// Refuses new voters of whom no majority holds each upload. Otherwise, replacing the replicas one by one could lose it.
+    async fn check_uploads(&self, change: &ChangeMembers<u64, Peer>) -> Result<(), ChangeError> {
+        const CATCH_UP_TIME: Duration = Duration::from_millis(1_500);
+        let config = self.raft.metrics().borrow_watched().membership_config.clone();
+        let current = config.membership().get_joint_config().last().cloned().unwrap_or_default();
+        let voters = match change {
+            ChangeMembers::AddVoterIds(ids) if !ids.is_empty() => &current | ids,
+            ChangeMembers::RemoveVoters(ids) => &current - ids,
+            _ => return Ok(()),
+        };
+        // No upload is confirmed during the turn, so replicas that lag only a little catch up.
+        let deadline = tokio::time::Instant::now() + CATCH_UP_TIME;
+        loop {
+            match self.uploads.underreplicated(&voters).await {
+                0 => return Ok(()),
+                count if tokio::time::Instant::now() > deadline => return Err(ChangeError::Uploads(count)),
+                _ => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        }
     }
 
     /// While this replica leads: completes changes that an earlier leader left half done, promotes learners that have

@@ -37,6 +37,7 @@ use crate::raft::{Raft, openraft_config};
 use crate::replica::Inner;
 use crate::runtime::blocking;
 use crate::sockets::{self, TcpListener};
+use crate::uploads::Uploads;
 use crate::wall_clock::PeerClocks;
 
 /// What a replica is built from.
@@ -77,7 +78,10 @@ pub(crate) async fn assemble(
     let mender = HistoryRepairer::new(core.shared.clone(), core.pool.clone(), core.raft.metrics());
     mender_of.set(mender.clone());
     core.start_upkeep(&given, &disk_full);
-    let changes = MembershipChanges::new(core.raft.clone(), core.pool.clone());
+    let uploads = Uploads::new(&given.options.dir, core.raft.clone(), core.pool.clone(), core.shared.clone());
+    #[cfg(not(feature = "simulated"))]
+    tokio::spawn(uploads.clone().keep_in_sync());
+    let changes = MembershipChanges::new(core.raft.clone(), core.pool.clone(), uploads.clone());
     tokio::spawn(changes.clone().look_after_members());
     let image_writer = Writer::start(core.shared.clone(), core.log.durable_index())
         .map_err(|err| internal("start the image's thread")(err.to_string()))?;
@@ -92,6 +96,7 @@ pub(crate) async fn assemble(
         log: core.log.reader(),
         acquaintance: acquaintance.clone(),
         renewal: renewal.clone(),
+        uploads: uploads.clone(),
     };
     let stop_server = start_server(service, &given, listener);
     if given.identity.stage == Stage::Founding {
@@ -113,6 +118,7 @@ pub(crate) async fn assemble(
         changes,
         acquaintance,
         mender,
+        uploads,
         leadership,
         disk_full,
         parts: Mutex::default(),

@@ -151,6 +151,7 @@ async fn every_route_is_authorized_by_the_credential() {
         let (access, body) = table::of_route(method, path);
         let job_id = if path.ends_with("/resubmit") { site.ended_job().await } else { site.job_id };
         let path = path.replace("{id}", &job_id.to_string()).replace("{name}", "alice").replace("{index}", "0");
+        let path = path.replace("{digest}", &"0".repeat(64));
         let request = format!("{} {}", method.to_uppercase(), path.replace("{path}", "file"));
         for credential in site.credentials.iter().filter(|it| !matches!(it.kind, Kind::Agent | Kind::Replica)) {
             let Credential { kind, name, role, header, .. } = credential;

@@ -30,6 +30,7 @@ pub fn of_rpc(rpc: Rpc) -> Access {
     match rpc {
         ClusterStatus | InvitationsAccept | InvitationsAcceptLogin | PartnersMeet | PartnersTell | PartnersDepart
         | PartnersSettle | PartnersReadGuestLog | PartnersFetchGuestFiles | PartnersEstimate | PartnersGlance
+        | PartnersDownloadLentUpload
         | EtcdClusterMemberList | EtcdMaintenanceAlarm | EtcdMaintenanceStatus | EtcdAuthAuthenticate => Access::Public,
 
         JobsGetJob | JobsListJobs | JobsListTasks | JobsWhyJob | KeyspaceGet | KeyspaceWatch | LocksValidate
@@ -40,7 +41,7 @@ pub fn of_rpc(rpc: Rpc) -> Access {
         | EtcdKVRange | EtcdWatchWatch | EtcdLeaseLeaseTimeToLive => Access::AtLeast(Viewer),
 
         JobsSubmitJob | JobsSubmitJobs | JobsPreviewJob | LocksOpenSession | EtcdKVPut | EtcdKVDeleteRange | EtcdKVTxn
-        | EtcdLeaseLeaseGrant => Access::AtLeast(User),
+        | EtcdLeaseLeaseGrant | UploadsPut => Access::AtLeast(User),
 
         // WatchJob: with a permit for the output.
         JobsCancelJob | JobsCancelTasks | JobsHoldJob | JobsReleaseJob | JobsHoldTasks | JobsReleaseTasks
@@ -60,15 +61,15 @@ pub fn of_rpc(rpc: Rpc) -> Access {
         PeopleCreateToken | PeopleRevokeToken
         | PeopleSetPerson | ClusterRemoveReplica | InvitationsInvite | InvitationsRenew | AuditSaveSnapshot
         | ClustersSetCluster | ClustersInviteCluster | ClustersJoinCluster | ClustersLeaveCluster | ClustersHostCluster
-        | ClustersWriteOffCluster => Access::AtLeast(Admin),
+        | ClustersWriteOffCluster | UploadsExport => Access::AtLeast(Admin),
 
-        AgentsRegister | AgentsSession | AgentsFetchBodies => Access::Agents,
+        AgentsRegister | AgentsSession | AgentsFetchBodies | UploadsDownload => Access::Agents,
         AgentsReport | AgentsReportHealth | AgentsReportHistory | AgentsSeek => Access::OwnAgent,
         ClusterAddReplica | AuditNote => Access::Replicas,
 
         PeerAppend | PeerVote | PeerPreVote | PeerSnapshot | PeerMissingFiles | PeerTransferLeader | PeerReadIndex
         | PeerKnownLevel | PeerFetchSnapshot | PeerFetchHistory | PeerIdentify | PeerMembership | PeerIntroduce
-        | PeerTryLarge | PeerRenew => Access::Peers,
+        | PeerTryLarge | PeerRenew | PeerReadUpload | PeerStoreUpload | PeerListUploads => Access::Peers,
 
         AgentLogsIdentify => Access::AtLeast(Viewer),
         AgentLogsReadLog | AgentLogsSendInput | AgentLogsMeasure | AgentFilesFetchFiles
@@ -94,6 +95,7 @@ pub fn of_route(method: &str, path: &str) -> (Access, &'static str) {
         ("post", ["nodes", _, "drain"]) => (operator, r#"{"reason": "a fan"}"#),
         ("post", ["nodes", _, "resume"]) | ("delete", ["tenants" | "priorities" | "reservations", _]) => (operator, ""),
         ("put", ["tenants", _] | ["policy"]) => (operator, "{}"),
+        ("put", ["uploads", _]) => (Access::AtLeast(User), ""),
         ("put", ["priorities", _]) => (operator, r#"{"value": 5}"#),
         ("put", ["reservations", _]) => (operator, r#"{"nodes": ["alice"], "duration_ms": 3600000}"#),
         _ => panic!("{method} {path} has no row"),

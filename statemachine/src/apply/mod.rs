@@ -15,6 +15,7 @@ mod leases;
 pub(crate) mod nodes;
 pub(crate) mod restore;
 mod timers;
+mod uploads;
 
 pub use interning::MAX_GANG_NODES;
 pub use jobs::submit::{MAX_GPU_TYPES, MAX_RANKS_PER_NODE, MAX_RETRIES, MAX_SIGNAL};
@@ -38,7 +39,7 @@ use crate::storage::codec::DecodedEntry;
 use auth::{invitation, revoke_machine, roles_and_tokens};
 use cluster::{feature_level, history_retention, license, policy, tenant, trace_cursor};
 use federation::partners;
-use jobs::{cancel, cancel_tasks, dependencies, hold, hold_tasks, submit, update};
+use jobs::{cancel, cancel_tasks, dependencies, hold, hold_tasks, update};
 use kv::{compact, lock, session, txn};
 use leases::{checkpoint, confirm_dead, expire, extend, grant, preempt, report, timeout};
 use nodes::{drain, gpu_drain, gpu_health, partition, register, remove, reservation};
@@ -101,6 +102,7 @@ impl State {
             entry.cmds.into_iter().zip(digests).map(|(cmd, digest)| self.run(cmd, digest, entry.salt)).collect();
         timers::run_chores(self, entry.salt);
         interning::forget_unused(self, before_ms);
+        uploads::expire(self, before_ms);
         #[cfg(debug_assertions)]
         self.check_now_and_then();
         Ok(outcomes)
@@ -161,7 +163,9 @@ impl State {
 
     fn dispatch(&mut self, ctx: &mut Ctx<'_>, command: Command) -> Result<Reply, Rejection> {
         match command {
-            Command::SubmitJob(submit) => submit::apply(self, ctx, submit),
+            Command::SubmitJob(submit) => uploads::submit_and_pin(self, ctx, submit),
+            Command::ReserveUpload { digest, size } => uploads::reserve(self, ctx.actor, digest, size),
+            Command::ConfirmUpload { digest, serial } => uploads::confirm(self, ctx.actor, &digest, serial),
             Command::Cancel { job } => cancel::apply(self, ctx, job),
             Command::Plan(plan) => grant::apply(self, ctx, &plan),
             Command::RegisterNode(register) => register::apply(self, ctx, &register),

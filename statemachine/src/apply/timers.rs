@@ -4,7 +4,7 @@
 use super::cluster::history_retention;
 use super::jobs::{array_dependencies, cancel, dependencies};
 use super::nodes::drain;
-use super::{calendar, deduplication, restore};
+use super::{calendar, deduplication, restore, uploads};
 use crate::command::context::Ctx;
 use crate::id::*;
 use crate::jobs::array::ranges::count;
@@ -77,6 +77,7 @@ fn archive(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) {
         let Some(outcome) = job.value.ended.as_ref().map(|end| end.outcome) else { return };
         let is_in_array = state.meta.level >= 2 && job.value.element().is_some();
         let body = state.body(id).filter(|_| !is_in_array).cloned().unwrap_or_default();
+        uploads::unpin(state, id);
         state.jobs.remove(&id);
         let task = state.tasks.remove(&TaskKey::only(id)).map(|task| (*task).clone());
         // Tasks of an array have no body of their own.

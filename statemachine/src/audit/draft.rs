@@ -129,6 +129,8 @@ impl Draft {
             | Command::Preempt(_)
             | Command::Checkpoint { .. }
             | Command::ExtendLeases { .. }
+            | Command::ReserveUpload { .. }
+            | Command::ConfirmUpload { .. }
             | Command::History(_)
             | Command::Txn(_)
             | Command::Traced { .. }

@@ -104,6 +104,7 @@ fn policy(planning: &Planning) -> Values {
         max_priority,
         lease_ms,
         trace_collector,
+        uploads,
     } = planning;
     vec![
         ("order", order.name().to_owned()),
@@ -122,6 +123,10 @@ fn policy(planning: &Planning) -> Values {
             if *lease_ms == crate::settings::UNLIMITED_LEASE_TTL_MS { "unlimited".to_owned() } else { span(*lease_ms) },
         ),
         ("trace-collector", text(trace_collector)),
+        ("upload-size", format!("{}MiB", uploads.max_mib)),
+        ("upload-files", uploads.max_files.to_string()),
+        ("upload-quota", format!("{}MiB", uploads.quota_mib)),
+        ("upload-keep", span(uploads.keep_ms)),
     ]
 }
 

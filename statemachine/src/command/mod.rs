@@ -19,7 +19,7 @@ use crate::federation::Federate;
 use crate::id::*;
 use crate::record::{
     Class, Consumption, DeviceLinks, Devices, GpuHealth, History, KillStrength, Partition, Role, StoredReply,
-    VerdictKind,
+    UploadLimits, VerdictKind,
 };
 pub use crate::record::{PlacementPart, RankExit};
 use crate::settings::OrderBy;
@@ -214,6 +214,16 @@ pub enum Command {
         tokens: Vec<Token>,
         ttl_ms: u64,
     },
+    /// Reserves quota for an archive of the actor's.
+    ReserveUpload {
+        digest: String,
+        size: u64,
+    },
+    /// A majority of the replicas has synced the actor's archive. Repeating it restarts the retention.
+    ConfirmUpload {
+        digest: String,
+        serial: u64,
+    },
 }
 
 impl Command {
@@ -224,6 +234,7 @@ impl Command {
             Command::Invite(_) | Command::Accept(_) => 2,
             Command::SetPerson { .. } | Command::CreateToken(_) | Command::RevokeToken { .. } => 2,
             Command::History(_) | Command::ExtendLeases { .. } => 3,
+            Command::ReserveUpload { .. } | Command::ConfirmUpload { .. } => 3,
             Command::ShutOut(_) => 2,
             Command::Note { .. } | Command::Txn(_) | Command::GpuAdmin { .. } | Command::SetLicense { .. } => 2,
             Command::SetPartition { .. } | Command::Traced { .. } => 2,
@@ -298,6 +309,9 @@ pub struct SetPolicy {
     /// Empty = none.
     #[serde(with = "Extension::<80>")]
     pub trace_collector: Option<String>,
+    /// A limit of 0 stays unchanged.
+    #[serde(with = "Extension::<113>")]
+    pub uploads: Option<UploadLimits>,
 }
 
 /// Changes a submitted job's spec; absent fields keep their values.

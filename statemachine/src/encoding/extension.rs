@@ -139,6 +139,11 @@ pub const FIELDS: &[Field] = &[
     Field { number: 110, of: "JobExtras", name: "gpu_faults_ms", level: 3 },
     Field { number: 111, of: "JobOptions", name: "no_requeue", level: 3 },
     Field { number: 112, of: "UpdateJob", name: "name", level: 3 },
+    Field { number: 113, of: "SetPolicy", name: "uploads", level: 3 },
+    Field { number: 114, of: "Body", name: "upload", level: 3 },
+    Field { number: 115, of: "Selector", name: "uploads", level: 3 },
+    Field { number: 116, of: "Meta", name: "next_upload", level: 3 },
+    Field { number: 117, of: "Planning", name: "uploads", level: 3 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

@@ -139,7 +139,7 @@ impl Selector {
 
     /// What the job's user wrote about machines.
     pub fn user_specified(&self) -> Self {
-        Self { account: String::new(), things: BTreeSet::new(), containers: false, ..self.clone() }
+        Self { account: String::new(), things: BTreeSet::new(), containers: false, uploads: false, ..self.clone() }
     }
 
     /// The condition that keeps a machine out. A fixed text, because the planner asks this for each machine.
@@ -161,6 +161,9 @@ impl Selector {
         }
         if self.containers && !node.runs_containers() {
             return Some("it runs no containers, and the job has an image");
+        }
+        if self.uploads && node.has_old_agent() {
+            return Some("its agent is too old for a job with an upload");
         }
         if node.lacks.contains(&self.account) {
             return Some(NO_ACCOUNT);
@@ -194,6 +197,11 @@ impl Selector {
 }
 
 impl Node {
+    /// Whether its agent is older than 0.3.0.
+    pub fn has_old_agent(&self) -> bool {
+        ["0.1.0", "0.2.0"].contains(&self.version.as_str())
+    }
+
     /// The machine has a program for containers that works.
     pub fn runs_containers(&self) -> bool {
         self.labels.contains_key(CONTAINERS)
@@ -223,6 +231,7 @@ impl fmt::Display for Selector {
         told.extend((*min_mib > 0).then(|| format!("--min-gpu-mem {min_mib}MiB")));
         told.extend(sizes.values().flatten().map(|gb| format!("--gpu-type *-{gb}gb")));
         told.extend(self.containers.then(|| "--image".to_owned()));
+        told.extend(self.uploads.then(|| "--upload (agent 0.3.0 or later)".to_owned()));
         f.write_str(&told.join(" "))
     }
 }
@@ -258,6 +267,7 @@ mod tests {
             account: "ann".into(),
             devices: [("fpga".to_owned(), 2), ("tpu".to_owned(), 1)].into(),
             containers: true,
+            uploads: false,
             things: ["program train".into()].into(),
             gpu_memory: GpuMemory::default(),
         };

@@ -86,6 +86,9 @@ pub struct Meta {
     /// Partners that may have run jobs since the backup and can't say which: they were restored too, or written off.
     #[serde(with = "Extension::<108>")]
     pub partners_without_history: BTreeSet<String>,
+    /// Serial number of the next upload.
+    #[serde(with = "Extension::<116>")]
+    pub next_upload: u64,
 }
 
 impl Meta {

@@ -16,6 +16,7 @@ mod reconciliation;
 mod session;
 pub mod spec;
 mod tenant;
+mod upload;
 
 pub use accounting::*;
 pub use audit::*;
@@ -39,6 +40,7 @@ use serde::{Deserialize, Serialize};
 pub use session::*;
 pub use spec::{Body, JobSpec, SpecChange};
 pub use tenant::*;
+pub use upload::*;
 
 use crate::id::Revision;
 

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::nodes::selector::Selector;
 use super::nodes::topology::Topology;
-use super::{Array, Attachments, Counts, FederationPolicy};
+use super::{Array, Attachments, Counts, FederationPolicy, Upload};
 use crate::encoding::extension::Extension;
 use crate::id::{GpuTypeId, JobId, Revision};
 
@@ -316,6 +316,8 @@ pub struct Body {
     pub terminal: bool,
     #[serde(with = "Extension::<69>")]
     pub warning: Warning,
+    #[serde(with = "Extension::<114>")]
+    pub upload: Option<Box<Upload>>,
 }
 
 /// A signal before the time limit, for the processes of each rank that catch it.
@@ -334,6 +336,7 @@ impl Body {
             + self.argv.iter().map(String::len).sum::<usize>()
             + bytes_of(&self.env)
             + self.container.size()
+            + self.upload.as_ref().map_or(0, |it| it.digest.len() + it.directory.len() + it.git_commit.len())
             + self.attached.as_ref().map_or(0, |attached| attached.size())
     }
 }

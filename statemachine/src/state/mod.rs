@@ -68,6 +68,8 @@ pub struct State {
     pub partners: Table<String, Partner>,
     /// The jobs that they have lent to this one.
     pub guests: Table<GuestKey, Guest>,
+    /// By [`StoredUpload::key`].
+    pub uploads: Table<String, StoredUpload>,
     /// Last token granted for each GPU, for `/fencing/gpu/`.
     pub gpu_tokens: Table<GpuUuid, Versioned<Token>>,
     pub index: Index,

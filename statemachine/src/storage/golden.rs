@@ -33,6 +33,7 @@ mod events;
 mod federation;
 mod samples;
 mod updates;
+mod uploads;
 
 struct Golden {
     path: PathBuf,
@@ -302,6 +303,7 @@ fn records_are_encoded_as_they_were() {
     federation::records(&mut golden);
     updates::records(&mut golden);
     accounting::records(&mut golden);
+    uploads::records(&mut golden);
     golden.check();
 }
 

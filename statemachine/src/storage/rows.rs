@@ -146,4 +146,5 @@ tables! {
     Totals totals;
     Partner partners;
     Guest guests;
+    Upload uploads;
 }

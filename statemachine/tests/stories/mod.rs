@@ -33,4 +33,5 @@ mod tenants;
 mod time_slicing;
 mod timing;
 mod update_requirements;
+mod uploads;
 mod user_keys;

@@ -280,6 +280,11 @@ pub struct JobRequest {
     #[arg(long, default_value = "", hide_default_value = true, value_name = "ADDRESS")]
     #[schemars(description = "Addresses with commas between them; without it the name of the user")]
     pub mail_user: String,
+    /// Run in a snapshot of DIR, without what .gitignore and .aresignore exclude [default DIR: the current directory]
+    #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = ".", help_heading = FILES)]
+    #[schemars(length(min = 64, max = 64))]
+    #[schemars(description = "Digest of an archive from PUT /v1/uploads/{digest}; each attempt runs in its own copy")]
+    pub upload: Option<String>,
     /// File with options of the job, such as gpus = 2, for what neither the command line nor its script says
     #[arg(long, value_name = "FILE", help_heading = FILES)]
     #[serde(skip)]
@@ -334,7 +339,7 @@ pub struct JobRequest {
     #[schemars(with = "HashMap<String, String>")]
     #[schemars(description = "Variables that go before those of the image, which go before env")]
     pub container_env: Vec<Input<(String, String)>>,
-    /// Run in a partner cluster if it starts there much sooner. Its command and variables go there; its files don't
+    /// Run in a partner cluster if it starts there much sooner. Its command, variables and upload go there; other files don't
     #[arg(long, conflicts_with_all = ["cluster", "region"], help_heading = CLUSTERS)]
     pub anywhere: bool,
     /// Run in one of these clusters: ares clusters. This one only if it is named
@@ -380,6 +385,13 @@ pub struct JobRequest {
     /// The text of a script that each machine gets; the first word of command is then its name
     #[arg(skip)]
     pub script: String,
+    /// With upload: the relative path in which it starts; by default the top
+    #[arg(skip)]
+    pub upload_directory: String,
+    /// With upload: the commit that it was made from, for display
+    #[arg(skip)]
+    #[schemars(length(max = 128))]
+    pub git_commit: String,
     /// The values of a sweep.
     #[arg(skip)]
     #[schemars(with = "Vec<serde_json::Value>", length(min = 1))]
@@ -472,6 +484,9 @@ impl JobRequest {
             label,
             mail_type,
             mail_user,
+            upload,
+            upload_directory,
+            git_commit,
             file: _,
             no_project: _,
             leave_out: _,
@@ -556,6 +571,11 @@ impl JobRequest {
             workdir,
             container_env: container_env.into_iter().map(Input::value).collect(),
             attached: (attached != v1::Attached::default()).then_some(attached),
+            upload: upload.filter(|digest| !digest.is_empty()).map(|digest| v1::Upload {
+                digest,
+                directory: upload_directory,
+                git_commit,
+            }),
         };
 
         let retry = v1::Retry {

@@ -81,6 +81,7 @@ impl Flags {
             mounts,
             workdir,
             container_env: _,
+            upload,
             terminal: _,
             warning,
             attached,
@@ -144,6 +145,11 @@ impl Flags {
         flags.text("--image", image);
         mounts.iter().for_each(|mount| flags.text("--mount", format_mount(mount)));
         flags.text("--workdir", workdir);
+        if let Some(upload) = upload {
+            // From the directory in which the job started.
+            let up = "../".repeat(std::path::Path::new(&upload.directory).iter().count());
+            flags.text("--upload", if up.is_empty() { ".".to_owned() } else { up });
+        }
         flags.text("--stdout", stdout);
         flags.text("--stderr", stderr);
         flags.text_if(appends, "--open-mode", "append");
@@ -215,6 +221,7 @@ pub fn level_requirements(spec: &v1::JobSpec) -> Vec<LevelRequirement> {
         (2, "--gpu-ids", "gpu_ids", body.gpu_indexes),
         (2, "--rank-variables", "rank_variables", body.no_rank_variables),
         (2, "--image", "image", !spec.image.is_empty()),
+        (3, "--upload", "upload", body.upload.is_some()),
         (2, federated, "anywhere", spec.abroad.is_some() && clusters.is_empty() && region.is_empty()),
         (2, federated, "clusters", !clusters.is_empty()),
         (2, federated, "region", !region.is_empty()),

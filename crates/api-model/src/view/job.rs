@@ -148,6 +148,12 @@ pub struct Job {
     pub mounts: Vec<Mount>,
     /// Where it starts in its container.
     pub workdir: Option<String>,
+    /// Digest of the snapshot that it runs in.
+    pub upload: Option<String>,
+    /// Where it starts within the snapshot; null is the top.
+    pub upload_directory: Option<String>,
+    /// Of the snapshot. It ends in -dirty if tracked files had changed.
+    pub git_commit: Option<String>,
     /// Where it starts; null is a fresh directory.
     pub directory: Option<String>,
     /// The file that takes its output in place of the log.
@@ -260,6 +266,7 @@ impl Job {
             mounts,
             workdir,
             container_env: _,
+            upload,
             terminal,
             warning,
         } = body.unwrap_or_default();
@@ -325,6 +332,9 @@ impl Job {
             image: non_empty(&image),
             mounts: mounts.iter().map(Mount::new).collect(),
             workdir: non_empty(&workdir),
+            upload_directory: upload.as_ref().and_then(|upload| non_empty(&upload.directory)),
+            git_commit: upload.as_ref().and_then(|upload| non_empty(&upload.git_commit)),
+            upload: upload.map(|upload| upload.digest),
             directory: non_empty(&cwd),
             stdout: non_empty(&attached.stdout),
             stderr: non_empty(&attached.stderr),

@@ -55,6 +55,7 @@ pub fn spec() -> v1::JobSpec {
             }),
             mounts: vec![v1::Mount { source: "/data".into(), target: "/d".into(), read_only: true }],
             workdir: "/opt".into(),
+            upload: Some(v1::Upload { digest: "ab".repeat(32), directory: "src".into(), git_commit: "c0ffee".into() }),
             container_env: HashMap::from([("PATH".into(), "/opt/bin".into())]),
             terminal: true,
             warning: Some(v1::Warning { signal: 12, before_ms: 600_000 }),

@@ -157,6 +157,14 @@ pub struct Policy {
     pub default_priority_class: Option<String>,
     pub max_priority: Option<i32>,
     pub trace_collector: Option<String>,
+    /// Of one upload, uncompressed.
+    pub upload_size_mib: Option<u64>,
+    /// Of one upload.
+    pub upload_files: Option<u64>,
+    /// Of one user's uploads, compressed.
+    pub upload_quota_mib: Option<u64>,
+    /// How long an unused upload is kept.
+    pub upload_keep_ms: Option<u64>,
 }
 
 impl Policy {
@@ -182,6 +190,10 @@ impl Policy {
             default_priority_class: non_empty(&policy.default_priority_class),
             max_priority: policy.max_priority,
             trace_collector: non_empty(&policy.trace_collector),
+            upload_size_mib: policy.uploads.map(|limits| limits.max_mib),
+            upload_files: policy.uploads.map(|limits| limits.max_files),
+            upload_quota_mib: policy.uploads.map(|limits| limits.quota_mib),
+            upload_keep_ms: policy.uploads.map(|limits| limits.keep_ms),
         }
     }
 }

@@ -29,6 +29,9 @@ pub struct JobArgs {
     /// The job is interactive.
     #[arg(skip)]
     pub has_terminal: bool,
+    /// Its upload is checked, but not sent.
+    #[arg(skip)]
+    pub is_dry_run: bool,
     #[arg(skip)]
     pub context: FileContext,
     /// Variables from the project and from `--env-file`.
@@ -147,7 +150,20 @@ impl JobArgs {
         if let Some(parents) = dependencies::resolve_ids(client, &texts(&self.request.after)).await? {
             spec.after = parents;
         }
-        Ok(())
+        self.send_upload(client, spec).await
+    }
+
+    fn upload_dir(&self) -> Option<&str> {
+        self.request.upload.as_deref().filter(|dir| !dir.is_empty())
+    }
+
+    /// Sends the directory of `--upload`, if any, and names its snapshot in the spec.
+    pub async fn send_upload(&self, client: &Client, spec: &mut v1::JobSpec) -> Result<(), Failure> {
+        match self.upload_dir() {
+            Some(dir) if self.is_dry_run => crate::upload::preview(client, dir, spec).await,
+            Some(dir) => crate::upload::send(client, dir, spec).await,
+            None => Ok(()),
+        }
     }
 
     /// `spec` as these options made it at the time of `first`: `now+1h`, `23:30`, `last` and spans of ids meant something else
@@ -222,6 +238,9 @@ impl JobArgs {
 
     /// A script, a shell and a container start in the current directory, unless a setting says otherwise.
     fn start(&self, start: Option<Start>) -> Result<Option<Start>, Failure> {
+        if self.upload_dir().is_some() {
+            return Ok(Some(Start::Fresh));
+        }
         let start = start.or(self.context.start.filter(|_| settings::Key::Start.variable_value().is_none()));
         let is_here = start.is_none() && (self.has_image() || self.has_terminal || !self.request.script.is_empty());
         Ok(if is_here { settings::start()?.or(Some(Start::Here)) } else { start })
@@ -229,8 +248,9 @@ impl JobArgs {
 
     fn environment(&self, cwd: &str) -> Result<Vec<Input<(String, String)>>, Failure> {
         let project = self.context.project.as_ref().map_or("", |project| &project.export);
-        // A container has no use for an environment that was activated on this machine.
-        let mut env = environment::exported(self.request.export.as_deref(), project, self.has_image())?;
+        // A container or an upload has no use for an environment that was activated on this machine.
+        let is_portable = self.has_image() || self.upload_dir().is_some();
+        let mut env = environment::exported(self.request.export.as_deref(), project, is_portable)?;
         env.extend(self.file_env.clone());
         env.extend(environment::parse_env_flags(&texts(&self.request.env))?);
         if let Some(script) = &self.context.script_path {

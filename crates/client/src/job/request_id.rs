@@ -84,6 +84,7 @@ pub async fn describe_conflict(client: &Client, id: &[u8], wanted: &v1::JobSpec)
     let differs = match () {
         () if !job.details_for.is_empty() => format!("it is {}'s", job.user),
         () if theirs.argv != ours.argv => format!("its command is {}", quoted(&theirs.argv)),
+        () if theirs.upload != ours.upload => "its upload had other files or another commit".to_owned(),
         () if theirs.cwd != ours.cwd => {
             format!("it starts in {}, this one in {}", place(&theirs.cwd), place(&ours.cwd))
         }

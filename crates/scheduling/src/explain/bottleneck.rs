@@ -29,7 +29,11 @@ pub(crate) fn bottleneck(machines: &Machines<'_>, cache: &mut Cache, shape: &Sha
     cache.fleet.follow(machines);
     let (chosen, allowed) = (cache.fleet.chosen_by(shape), cache.fleet.allowed(shape));
     let own = shape.machines.as_ref().filter(|selector| !selector.account.is_empty() || !selector.things.is_empty());
-    let own = own.map(|selector| Selector { containers: selector.containers, ..selector.user_specified() });
+    let own = own.map(|selector| Selector {
+        containers: selector.containers,
+        uploads: selector.uploads,
+        ..selector.user_specified()
+    });
     let own = own.filter(|own| !own.is_empty()).map(|own| cache.fleet.chosen(&own));
     let Cache { choices, fleet, able, .. } = cache;
     let fleet = &*fleet;

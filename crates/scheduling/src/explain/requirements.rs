@@ -49,6 +49,7 @@ pub(crate) fn wider(shape: &Shape) -> Vec<(String, Option<Box<Selector>>)> {
         account: selector.account.clone(),
         devices: selector.devices.clone(),
         containers: selector.containers,
+        uploads: selector.uploads,
         things: selector.things.clone(),
         ..Selector::default()
     };

@@ -160,8 +160,8 @@ impl Fleet {
         let is_named_anew = |id: &NodeId| match (self.nodes.get(id), state.nodes.get(id)) {
             (Some(before), Some(now)) => {
                 let (before, now) = (&before.value, &now.value);
-                (&before.name, &before.labels, &before.lacks, &before.devices, before.gpu_sizes())
-                    != (&now.name, &now.labels, &now.lacks, &now.devices, now.gpu_sizes())
+                (&before.name, &before.labels, &before.lacks, &before.devices, &before.version, before.gpu_sizes())
+                    != (&now.name, &now.labels, &now.lacks, &now.devices, &now.version, now.gpu_sizes())
             }
             _ => true,
         };

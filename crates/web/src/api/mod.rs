@@ -23,6 +23,7 @@ mod system;
 pub(crate) mod tasks;
 mod tenants;
 mod update;
+mod uploads;
 mod usage;
 
 use api_model::view;
@@ -47,6 +48,9 @@ fn job_operations() -> Vec<Operation> {
             .summary("Submits a job")
             .idempotent()
             .status(200, "The key was used before: the same job"),
+        Operation::new(Method::PUT, "/v1/uploads/{digest}", "putUpload", uploads::put)
+            .summary("Stores a gzip-compressed tar archive, which the caller's jobs can then name as their upload")
+            .with_user(),
         Operation::new(Method::POST, "/v1/preview", "previewJob", jobs::preview)
             .summary("When and where a job would start, without submitting it")
             .with_user(),

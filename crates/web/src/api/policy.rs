@@ -40,6 +40,18 @@ pub(super) struct PolicyChange {
     default_priority_class: Nullable<String>,
     /// Of jobs without a class; null: any.
     max_priority: Nullable<i32>,
+    /// Of one upload, uncompressed.
+    #[schemars(range(min = 1))]
+    upload_size_mib: Option<u64>,
+    /// Of one upload.
+    #[schemars(range(min = 1))]
+    upload_files: Option<u64>,
+    /// Of one user's uploads, compressed.
+    #[schemars(range(min = 1))]
+    upload_quota_mib: Option<u64>,
+    /// How long an unused upload is kept.
+    #[schemars(range(min = 1))]
+    upload_keep_ms: Option<u64>,
 }
 
 pub(super) async fn set(
@@ -53,6 +65,16 @@ pub(super) async fn set(
     ];
     let newer: Vec<_> = newer.into_iter().filter_map(|(field, is_set)| is_set.then_some(field)).collect();
     cx.rpc.require_level_2(&newer).await?;
+    let uploads = v1::UploadLimits {
+        max_mib: change.upload_size_mib.unwrap_or(0),
+        max_files: change.upload_files.unwrap_or(0),
+        quota_mib: change.upload_quota_mib.unwrap_or(0),
+        keep_ms: change.upload_keep_ms.unwrap_or(0),
+    };
+    let uploads = (uploads != v1::UploadLimits::default()).then_some(uploads);
+    if uploads.is_some() {
+        cx.rpc.require_level(3, &["an upload limit"]).await?;
+    }
     let request = v1::SetPolicyRequest {
         request_id: cx.request_id()?,
         order: change.order,
@@ -68,6 +90,7 @@ pub(super) async fn set(
         max_priority: change.max_priority.0.map(|most| most.unwrap_or(i32::MAX)),
         lease_ms: change.lease_ms,
         trace_collector: None,
+        uploads,
     };
     cx.rpc.change(call!(tenants, set_policy, request)).await.map_err(|problem| problem.with_fields_of(&raw.json))?;
     show(cx).await

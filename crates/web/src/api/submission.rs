@@ -65,6 +65,9 @@ fn check_level(mut fields: Vec<LevelRequirement>, level: u32) -> Result<(), Prob
 fn validate(request: &JobRequest) -> Result<(), Problem> {
     check_gpus(request)?;
     check_array(request)?;
+    if request.upload.is_none() && !(request.upload_directory.is_empty() && request.git_commit.is_empty()) {
+        return Err(Problem::invalid_field("upload", "missing; upload_directory and git_commit need it"));
+    }
     let directory = &request.chdir;
     if !directory.is_empty() && !directory.starts_with('/') {
         return Err(Problem::invalid_field("directory", format!("{directory:?}; it takes a path that begins with /")));

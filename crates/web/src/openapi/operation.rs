@@ -161,6 +161,15 @@ impl<T: JsonSchema> Describe for Created<T> {
     }
 }
 
+impl Describe for axum::body::Body {
+    fn describe(mut operation: Operation) -> Operation {
+        operation.rules.is_body_binary = true;
+        operation.spec["requestBody"]["content"]["application/octet-stream"]["schema"] =
+            json!({ "type": "string", "format": "binary" });
+        operation
+    }
+}
+
 impl Describe for NoContent {
     fn describe(operation: Operation) -> Operation {
         operation.status(204, "Done")

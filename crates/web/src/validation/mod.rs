@@ -33,6 +33,8 @@ pub(crate) struct Rules {
     pub(crate) parameters: Vec<Value>,
     pub(crate) body: Option<Value>,
     pub(crate) is_body_optional: bool,
+    /// The handler reads the body as a stream of bytes.
+    pub(crate) is_body_binary: bool,
 }
 
 /// The middleware of each route.
@@ -45,6 +47,9 @@ pub(crate) async fn validate(
     let path = path_parameters(rules.path, parts.uri.path())?;
     parts.extensions.insert(RawParams(parameters(rules, &path, parts.uri.query().unwrap_or_default())?));
     check_headers(rules, &parts.headers)?;
+    if rules.is_body_binary {
+        return Ok(next.run(Request::from_parts(parts, incoming)).await);
+    }
     if let Some(body) = body(rules, &parts.headers, incoming).await? {
         parts.extensions.insert(body);
     }

@@ -124,7 +124,7 @@ pub enum Action {
         tokens: Vec<u64>,
     },
     Fetch(Vec<u64>),
-    /// Make the container of this attempt, which starts once that is there.
+    /// Unpack the upload of this attempt and make its container. It starts once they are there.
     Contain {
         token: u64,
         body: Box<v1::JobBody>,

@@ -658,7 +658,7 @@ impl Core {
     fn launch(&mut self, lease: &v1::DesiredLease, open: bool, now: u64, actions: &mut Vec<Action>) -> Option<Launch> {
         let (token, body) = (lease.token, self.bodies.get(&lease.job_id)?.clone());
         let known = self.parts.get(&token);
-        if known.is_none() && !body.image.is_empty() {
+        if known.is_none() && (!body.image.is_empty() || body.upload.is_some()) {
             self.parts.insert(token, Part::new(lease, RankState::Preparing));
             actions.push(Action::Contain { token, body: Box::new(body) });
             return None;

@@ -28,16 +28,18 @@ pub struct ContainerRoot {
 /// How far the container of an attempt is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Container {
-    /// Its image is not here yet.
+    /// Its upload or its image is not here yet.
     Fetching,
     Made(ContainerRoot),
+    /// Its upload is unpacked, and it has no image.
+    Unneeded,
     Failed(Failure),
 }
 
 /// The state of one rank's process, from its shim and its records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RankState {
-    /// Its container is being made.
+    /// Its upload is being unpacked, or its container made.
     Preparing,
     /// The shim is being started.
     Launching,
@@ -145,6 +147,8 @@ pub struct Part {
     pub is_excused: bool,
     /// Of its container, once that is made.
     pub root: Option<ContainerRoot>,
+    /// Its upload and its container are ready.
+    pub is_prepared: bool,
     /// Why it can't reach the machine of rank 0.
     pub apart: Option<String>,
     /// What this machine lacks for it; may be empty.
@@ -183,6 +187,7 @@ impl Part {
             stopping: false,
             is_excused: false,
             root: None,
+            is_prepared: false,
             apart: None,
             lacks: None,
             fetches: false,
@@ -207,7 +212,8 @@ impl Part {
         match container {
             _ if !self.is_preparing() => {}
             Container::Fetching => self.fetches = true,
-            Container::Made(root) => self.root = Some(root),
+            Container::Made(root) => (self.root, self.is_prepared) = (Some(root), true),
+            Container::Unneeded => self.is_prepared = true,
             Container::Failed(Failure { node_fault, in_vain, why }) => {
                 self.ranks.fill(RankState::Ended(Outcome::LaunchFailed { node_fault, in_vain, why }));
             }

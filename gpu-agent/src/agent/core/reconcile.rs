@@ -43,7 +43,7 @@ pub fn reconcile(desired: &[DesiredLease], actual: &BTreeMap<u64, Part>, ended: 
                 stop(&mut steps, token, part, (signal_of(lease), lease.kill_grace_ms));
             }
             Some(part) if part.is_preparing() => {
-                steps.extend(part.root.as_ref().map(|_| Step::Launch { token, open: is_open(lease) }));
+                steps.extend(part.is_prepared.then(|| Step::Launch { token, open: is_open(lease) }));
             }
             Some(part) if part.ranks.contains(&RankState::Vanished) || part.failure().is_some() => {
                 stop(&mut steps, token, part, (SIGTERM, part.grace_ms));

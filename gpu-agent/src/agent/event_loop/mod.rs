@@ -49,6 +49,7 @@ use super::node::privileges;
 use super::server::authorization::ClusterTime;
 use super::server::live_usage::UsageMeter;
 use super::shutdown::{self, Shutdown, Stage};
+use super::uploads::Uploads;
 use super::{Error, ExitReason, Options};
 use crate::clock::{self, boot_ms};
 use crate::discovery::GpuBackend;
@@ -245,6 +246,7 @@ struct Agent {
     unreached: UnreachablePeer,
     containers: Containers,
     shutdown: Option<Shutdown>,
+    uploads: Arc<Uploads>,
     /// Why no job may start here, as found at the agent's start.
     no_jobs: Option<privileges::JobsDisabled>,
 }
@@ -368,7 +370,7 @@ impl Agent {
                 }
             }
             Action::Fetch(job_ids) => self.fetch(job_ids),
-            Action::Contain { token, body } => self.containers.make(token, *body),
+            Action::Contain { token, body } => self.uploads.prepare(token, *body, self.containers.clone()),
             Action::Launch { set, launches } => self.launch(set, launches),
             Action::Extend { token, deadline } => self.shims.extend(token, deadline),
             Action::Open { token, nodes, master_addr, master_port, master_waits } => {
@@ -384,6 +386,7 @@ impl Agent {
                     let _ = self.senders.events.send(Event::Regained);
                 }
                 self.turnover.forget(&tokens);
+                self.uploads.forget(&tokens);
                 self.containers.forget(&tokens);
                 let _ = self.orders.send(LauncherRequest::Forget(tokens));
             }

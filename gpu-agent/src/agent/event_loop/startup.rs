@@ -61,6 +61,7 @@ use crate::agent::server::authorization::{Authorizer, ClusterTime};
 use crate::agent::server::live_usage::UsageMeter;
 use crate::agent::server::logs::{self, NodeService};
 use crate::agent::server::stdin::{CLAIM_TIMEOUT, StdinPipes};
+use crate::agent::uploads::Uploads;
 use crate::agent::{Error, Options};
 use crate::discovery::GpuBackend;
 use crate::ipc::record::Containment;
@@ -156,6 +157,14 @@ impl Agent {
             containers_of(&options, &identity, &attempts, &hardware, namespace),
             senders.events.clone(),
         );
+        let uploads = Uploads::new(
+            &identity.dir,
+            client.clone(),
+            attempts.clone(),
+            accounts.clone(),
+            senders.events.clone(),
+            lane.handle.clone(),
+        );
         let checkpoints = CheckpointRelay::new(attempts.clone(), lane.handle.clone());
         for token in fence.content.live.keys() {
             if let Err(error) = checkpoints.track(*token) {
@@ -227,6 +236,7 @@ impl Agent {
             unreached: UnreachablePeer::default(),
             containers,
             shutdown: None,
+            uploads,
             no_jobs,
             options,
             identity,
@@ -357,6 +367,7 @@ impl Agent {
             lane.spawn(self.access.clone().watch()),
             lane.spawn(self.meter.clone().watch()),
             lane.spawn(self.containers.clone().watch()),
+            lane.spawn(self.uploads.clone().watch()),
         ];
         if hardware.vendor == Some(Vendor::Nvidia) && !self.options.awake {
             let (dir, node) = (self.identity.dir.clone(), self.facts.name.clone());

@@ -35,6 +35,7 @@ use crate::agent::node::cgroup_support::CgroupSupport;
 use crate::agent::node::custom_devices::Devices;
 use crate::agent::recovery::foreign_namespace;
 use crate::agent::server::stdin::StdinPipes;
+use crate::agent::uploads;
 use crate::ipc::control_page::ControlPage;
 use crate::ipc::record::{self, ContainerSpec, Containment, Mount, Spec, User, Warning};
 use crate::job::{ares_on_path, attachments, environment, rocm};
@@ -351,6 +352,9 @@ impl Launcher {
         let input = reads.then(|| self.inputs.make(token)).transpose().map_err(Fault::node("pipe of the input"))?;
         let under_way = self.files.begin("making an attempt's directory", &self.attempts.dir(token));
         self.attempts.make(token, &kept, user).map_err(Fault::node("attempt's directory"))?;
+        if launch.body.upload.is_some() {
+            uploads::install(&self.attempts, token).map_err(Fault::node("upload"))?;
+        }
         if let Some(script) = attachments::script(&launch.body) {
             self.attempts.make_script(token, script, user).map_err(Fault::node("file of its script"))?;
         }
@@ -449,13 +453,16 @@ impl Launcher {
             image: launch.root.as_ref().map(|root| &root.env),
         };
         let known_port = if launch.open { port } else { 0 };
-        let own_cwd = body.cwd.is_empty();
+        // A subdirectory of an upload is a user's path, which must be entered with the user's rights.
+        let cwd = uploads::subdirectory(body)
+            .map_or_else(|| PathBuf::from(&body.cwd), |dir| self.attempts.work(token).join(dir));
+        let own_cwd = cwd.as_os_str().is_empty();
         let v1::Warning { signal, before_ms } = body.warning.unwrap_or_default();
         let script = attachments::script(body).map(|(name, _)| self.attempts.script(token, name));
         let spec = Spec {
             argv: attachments::command(body, script.as_deref(), rank),
             env: environment::for_rank(&machine, lease, body, local, known_port),
-            cwd: if own_cwd { self.attempts.work(token) } else { PathBuf::from(&body.cwd) },
+            cwd: if own_cwd { self.attempts.work(token) } else { cwd },
             own_cwd,
             user: user.cloned(),
             cpus,
@@ -464,7 +471,7 @@ impl Launcher {
             containment,
             files: descriptors::original_limit(),
             output_limit,
-            cwd_inode: if own_cwd { 0 } else { body.cwd_inode },
+            cwd_inode: if body.cwd.is_empty() { 0 } else { body.cwd_inode },
             own_dir: self.attempts.work(token),
             node: setup.node_name.clone(),
             tells: local == 0,

@@ -23,6 +23,7 @@ use trust::{PeerInfo, Role, Via};
 
 use super::logs::{NodeService, missing};
 use crate::agent::data_dir::attempts::Attempts;
+use crate::agent::uploads::manifest::Manifest;
 use crate::sys::credentials::{Credentials, as_user};
 use crate::sys::dir_tree::names;
 
@@ -83,7 +84,7 @@ fn serve(attempts: &Attempts, request: &FetchFilesRequest, pieces: &Pieces) -> R
     let path = path.strip_prefix(&work).unwrap_or(path);
     let path: PathBuf = path.components().filter(|part| *part != Component::CurDir).collect();
     let below = match WorkDir::open(&work) {
-        Ok(below) => below,
+        Ok(below) => WorkDir { uploaded: Manifest::read(attempts, token), ..below },
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
         Err(_) if attempts.is_packed(token) => {
             return if path.as_os_str().is_empty() { Ok(()) } else { Err(not_found(&path)) };
@@ -114,6 +115,7 @@ fn not_found(path: &Path) -> Status {
 /// An attempt's work directory. No file outside it can be opened through this.
 struct WorkDir {
     root: File,
+    uploaded: Manifest,
 }
 
 /// What a name in the work directory stands for.
@@ -128,12 +130,14 @@ enum Entry {
     Link,
     /// A pipe, a socket or a device.
     Special,
+    /// An unchanged file of the job's upload.
+    Uploaded,
 }
 
 impl WorkDir {
     fn open(dir: &Path) -> io::Result<Self> {
         let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::PATH | OFlags::CLOEXEC;
-        Ok(Self { root: openat(CWD, dir, flags, Mode::empty())?.into() })
+        Ok(Self { root: openat(CWD, dir, flags, Mode::empty())?.into(), uploaded: Manifest::default() })
     }
 
     /// Follows links.
@@ -144,6 +148,9 @@ impl WorkDir {
     /// Follows no link to a directory, which could form a loop.
     fn child(&self, path: &Path, list: bool) -> io::Result<Entry> {
         let meta = self.file(path, OFlags::PATH | OFlags::NOFOLLOW)?.metadata()?;
+        if self.uploaded.is_unchanged(path, &meta) {
+            return Ok(Entry::Uploaded);
+        }
         if !meta.is_symlink() {
             return self.read(path, meta, list);
         }
@@ -221,7 +228,7 @@ fn send(below: &WorkDir, requested: PathBuf, list: bool, pieces: &Pieces) -> Res
                 let _ = pieces.blocking_send(Ok(FilePiece { left_out, ..Default::default() }));
             }
             Ok(Entry::Special) if is_requested => return Err(invalid("is no regular file")),
-            Ok(Entry::Special) => {}
+            Ok(Entry::Special | Entry::Uploaded) => {}
             Err(error) => match Errno::from_io_error(&error) {
                 Some(Errno::XDEV) if is_requested => return Err(invalid("is outside the attempt's own directory")),
                 Some(Errno::NOENT | Errno::NOTDIR) if is_requested => return Err(not_found(&path)),

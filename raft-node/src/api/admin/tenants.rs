@@ -14,6 +14,7 @@ use super::change_log::Author;
 use crate::api::Api;
 use crate::api::jobs::view;
 use crate::api::requests::{FieldErrors, request_id};
+use crate::api::uploads;
 use crate::leader::traces;
 
 #[tonic::async_trait]
@@ -109,6 +110,7 @@ impl v1::tenants_server::Tenants for Api {
             max_priority: request.max_priority.map(|most| Some(most).filter(|most| *most < i32::MAX)),
             lease_ms: request.lease_ms,
             trace_collector: request.trace_collector.as_deref().map(collector).transpose()?,
+            uploads: request.uploads.map(uploads::limits_from_proto),
         };
         self.commit_operator_change(&author, id, Command::SetPolicy(set)).await?;
         Ok(Response::new(v1::SetPolicyReply {}))
@@ -131,6 +133,7 @@ impl v1::tenants_server::Tenants for Api {
             default_priority_class: planning.default_class,
             max_priority: planning.max_priority,
             trace_collector: planning.trace_collector,
+            uploads: (self.replica.level() >= 3).then(|| uploads::limits_to_proto(planning.uploads)),
             lease_ms,
         }))
     }

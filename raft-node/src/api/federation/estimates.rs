@@ -33,13 +33,24 @@ pub(super) fn needs(state: &State, id: JobId) -> Option<v1::EstimateRequest> {
     let v1::JobSpec { shape, limit_ms, devices, .. } = spec::shown(state, job, None);
     let shape = v1::Shape { exclude: Vec::new(), ..shape? };
     let needs_container = job.spec.shape.machines.as_ref().is_some_and(|machines| machines.containers);
+    let needs_upload = job.spec.shape.machines.as_ref().is_some_and(|machines| machines.uploads);
     let is_local = !shape.nodelist.is_empty() || !job.spec.reservation().is_empty() || job.origin().is_some();
-    let needs = v1::EstimateRequest { shape: Some(shape), limit_ms, devices, needs_container, ..Default::default() };
+    let needs = v1::EstimateRequest {
+        shape: Some(shape),
+        limit_ms,
+        devices,
+        needs_container,
+        needs_upload,
+        ..Default::default()
+    };
     (waits && !is_local).then_some(needs)
 }
 
 pub(super) async fn request_estimate(link: PartnerLink, needs: v1::EstimateRequest) -> v1::StartElsewhere {
     let estimate = async {
+        if needs.needs_upload && !link.runs_uploads() {
+            return Err("a job with an upload needs feature level 3 there".to_owned());
+        }
         let _turn = link.asking.lock().await;
         let request = v1::EstimateRequest { proof: link.proof.clone(), ..needs };
         link.client.estimate(request).await.map_err(|error| error.to_string())
@@ -125,7 +136,7 @@ impl Api {
         link: &PartnerLink,
         request: v1::EstimateRequest,
     ) -> Result<v1::StartElsewhere, Status> {
-        let v1::EstimateRequest { shape, limit_ms, devices, needs_container, loan, proof: _ } = request;
+        let v1::EstimateRequest { shape, limit_ms, devices, needs_container, needs_upload, loan, proof: _ } = request;
         let state = self.state_now();
         if loan != 0 {
             let guest = state.guest(link.partner.cluster, Token(loan)).map(|(_, guest)| guest.job).unwrap_or_default();
@@ -133,7 +144,10 @@ impl Api {
         }
         let image = if needs_container { GUEST.to_owned() } else { String::new() };
         let job = stand_in(v1::JobSpec { shape, limit_ms, devices, image, ..Default::default() });
-        let submit = spec::submit(job, self.replica.level())?;
+        let mut submit = spec::submit(job, self.replica.level())?;
+        if needs_upload {
+            submit.spec.shape.machines.get_or_insert_default().uploads = true;
+        }
         let types: Vec<&str> =
             submit.gpu_types.iter().map(|name| split_size(name).map_or(&**name, |(base, _)| base)).collect();
         let wanted = |stock: &v1::GpuStock| types.is_empty() || types.contains(&stock.gpu_type.as_str());

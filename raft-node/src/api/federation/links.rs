@@ -110,6 +110,11 @@ impl PartnerLink {
         self.news().is_silent(Instant::now())
     }
 
+    /// An older partner would silently run a job without its upload.
+    pub fn runs_uploads(&self) -> bool {
+        self.news().heard.as_ref().is_some_and(|(summary, _)| summary.runs_uploads)
+    }
+
     pub fn output_client(&self) -> Client {
         self.client.with_patience(OUTPUT_TIMEOUT)
     }

@@ -10,6 +10,7 @@ mod output;
 mod partner_service;
 mod settlement;
 mod summary;
+mod uploads;
 mod user_service;
 mod wire;
 

@@ -20,7 +20,7 @@ fn missing(what: impl Into<String>) -> Status {
 }
 
 /// A refusal of the partner or its agent keeps its code, which tells the client whether to wait.
-fn passed_on(link: &PartnerLink, error: proto::Error) -> Status {
+pub(super) fn passed_on(link: &PartnerLink, error: proto::Error) -> Status {
     match error {
         proto::Error::Refused { code, message, .. } => Status::new(code, message),
         other => Status::unavailable(format!("cluster {}: {other}", link.name)),

@@ -11,6 +11,7 @@ use super::links::{BECAME_SECURE, PartnerLink, actor};
 use super::{check_alike, pair_key, sixteen, summary};
 use crate::api::Api;
 use crate::auth::authenticate::{AuthMethod, Person};
+use crate::uploads::store::Chunks;
 
 /// The user for which a partner's job is estimated, if its jobs have no account here.
 pub(super) const GUEST: &str = "guest";
@@ -97,6 +98,15 @@ impl v1::partners_server::Partners for Api {
         request: Request<v1::FetchGuestFilesRequest>,
     ) -> Result<Response<Self::FetchGuestFilesStream>, Status> {
         self.guest_files(request.into_inner()).await.map(Response::new)
+    }
+
+    type DownloadLentUploadStream = Chunks;
+
+    async fn download_lent_upload(
+        &self,
+        request: Request<v1::DownloadLentUploadRequest>,
+    ) -> Result<Response<Chunks>, Status> {
+        self.lent_upload(request.into_inner()).await.map(Response::new)
     }
 
     async fn estimate(&self, request: Request<v1::EstimateRequest>) -> Result<Response<v1::StartElsewhere>, Status> {

@@ -10,7 +10,7 @@ use tonic::{Request, Status};
 
 use crate::api::{Api, errors, requests};
 use crate::auth::authenticate::{AuthMethod, Person};
-use crate::auth::node_certificates::{CallingMachine, has_old_agent};
+use crate::auth::node_certificates::CallingMachine;
 
 impl Api {
     pub(crate) async fn checkpoint(&self, request: Request<v1::RecordCheckpointRequest>) -> Result<(), Status> {
@@ -64,6 +64,6 @@ impl Caller {
         // On a replica's machine a job shows its account, which --run-as may have chosen.
         let may_be_job =
             self.person.as_ref().is_none_or(|person| matches!(person.by, AuthMethod::Account | AuthMethod::Login(..)));
-        may_be_job && has_old_agent(node)
+        may_be_job && node.has_old_agent()
     }
 }

@@ -10,7 +10,6 @@ use tonic::Status;
 
 use crate::api::Api;
 use crate::api::admin::change_log::Author;
-use crate::auth::node_certificates::has_old_agent;
 use crate::leader::LeaderContext;
 use crate::leader::liveness::HEARTBEAT_INTERVAL_MS;
 
@@ -27,7 +26,7 @@ impl Api {
         }
         let unheard = context.silent_nodes(&state);
         let ignores =
-            |id: &NodeId| unheard.contains(id) || state.nodes.get(id).is_none_or(|it| has_old_agent(&it.value));
+            |id: &NodeId| unheard.contains(id) || state.nodes.get(id).is_none_or(|it| it.value.has_old_agent());
         let (mut tokens, mut skipped) = (Vec::new(), BTreeSet::new());
         for (token, lease) in state.leases.iter().filter(|(_, lease)| state.is_extendable(&lease.value)) {
             let mut ignoring = lease.value.parts.iter().map(|part| part.node).filter(ignores).peekable();

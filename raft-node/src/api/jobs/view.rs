@@ -99,7 +99,13 @@ pub fn home(origin: &Origin) -> String {
 /// "pulling debian:12 on n1", while machines fetch the image of the attempt's job. `image`: empty if the reader may not know it.
 pub fn pulling(state: &State, lease: &Lease, image: &str) -> Option<String> {
     let nodes = abbreviate_names(lease.fetch.nodes.iter().map(|node| state.node_name(*node)));
-    let image = if image.is_empty() { "its image" } else { image };
+    let has_upload = state.body(lease.task.job).is_some_and(|body| body.upload.is_some());
+    let image = match (image, has_upload) {
+        ("", true) => "its upload".to_owned(),
+        ("", false) => "its image".to_owned(),
+        (image, true) => format!("its upload and {image}"),
+        (image, false) => image.to_owned(),
+    };
     (!nodes.is_empty()).then(|| format!("pulling {image} on {nodes}"))
 }
 

@@ -225,6 +225,7 @@ fn body_of(state: &State, id: JobId) -> Option<v1::JobBody> {
         terminal: body.terminal,
         warning: spec::warning(body),
         attached: attachments::of_job(job, body),
+        upload: crate::api::uploads::for_agent(state, job, body),
         name: job.spec.name.to_string(),
     })
 }

@@ -16,8 +16,8 @@ use proto::client::JOIN_TOKEN;
 use proto::v1::peer_client::PeerClient;
 use proto::v1::{
     FetchHistoryRequest, FetchSnapshotRequest, HistoryRow, IdentifyReplicaReply, IdentifyReplicaRequest, Introduction,
-    IntroductionReply, KeyStage, KeysHeld, KeysOrder, KnownLevelReply, KnownLevelRequest, MembershipRequest,
-    ReadIndexRequest, SnapshotPart, TryLargeRequest,
+    IntroductionReply, KeyStage, KeysHeld, KeysOrder, KnownLevelReply, KnownLevelRequest, ListUploadsRequest,
+    MembershipRequest, ReadIndexRequest, SnapshotPart, TryLargeRequest, UploadArchive, UploadChunk,
 };
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
@@ -56,6 +56,8 @@ const TLS_CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
 pub(super) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a peer may take until it sends the first rows of history.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a peer may take to list its uploads, or to start sending one.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a read index may take: the leader asks a quorum for it.
 pub(super) const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a replica may take to identify itself.
@@ -311,6 +313,27 @@ impl Pool {
         let mut client = self.client(from, &peer.peer_addr, TrafficClass::Snapshot)?;
         let request = FetchSnapshotRequest { at_least };
         Ok(with_timeout(SNAPSHOT_TIMEOUT, client.fetch_snapshot(request)).await?.into_inner())
+    }
+
+    pub async fn read_upload(
+        &self,
+        from: u64,
+        peer: &Peer,
+        archive: UploadArchive,
+    ) -> Result<Streaming<UploadChunk>, Status> {
+        let mut client = self.client(from, &peer.peer_addr, TrafficClass::Snapshot)?;
+        Ok(with_timeout(UPLOAD_TIMEOUT, client.read_upload(archive)).await?.into_inner())
+    }
+
+    /// Returns once the peer has synced the archive. The caller sets the timeout.
+    pub async fn store_upload(&self, at: u64, peer: &Peer, archive: UploadArchive) -> Result<(), Status> {
+        self.client(at, &peer.peer_addr, TrafficClass::Snapshot)?.store_upload(archive).await.map(drop)
+    }
+
+    pub async fn list_uploads(&self, of: u64, peer: &Peer) -> Result<BTreeSet<u64>, Status> {
+        let mut client = self.client(of, &peer.peer_addr, TrafficClass::Snapshot)?;
+        let reply = with_timeout(UPLOAD_TIMEOUT, client.list_uploads(ListUploadsRequest {})).await?;
+        Ok(reply.into_inner().serials.into_iter().collect())
     }
 
     /// Asks a peer for its history rows of these jobs.

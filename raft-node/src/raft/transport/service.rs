@@ -13,8 +13,9 @@ use proto::client::JOIN_TOKEN;
 use proto::v1::snapshot_part::What;
 use proto::v1::{
     FetchHistoryRequest, FetchSnapshotRequest, HistoryRow, IdentifyReplicaReply, IdentifyReplicaRequest, Introduction,
-    IntroductionReply, KeysHeld, KeysOrder, KnownLevelReply, KnownLevelRequest, MembershipRequest, MissingFilesReply,
-    MissingFilesRequest, PeerBytes, ReadIndexReply, ReadIndexRequest, SnapshotPart, TryLargeReply, TryLargeRequest,
+    IntroductionReply, KeysHeld, KeysOrder, KnownLevelReply, KnownLevelRequest, ListUploadsReply, ListUploadsRequest,
+    MembershipRequest, MissingFilesReply, MissingFilesRequest, PeerBytes, ReadIndexReply, ReadIndexRequest,
+    SnapshotPart, StoreUploadReply, TryLargeReply, TryLargeRequest, UploadArchive,
 };
 use statemachine::storage::{self, StateImage};
 use statemachine::{JobId, LEVEL, State};
@@ -36,6 +37,8 @@ use crate::raft::snapshot::transfer::{MAX_HISTORY_JOBS, file_parts, is_whole, re
 use crate::raft::state::machine::Shared;
 use crate::raft::types::{LogId, Peer, SnapshotFiles, TypeConfig, Vote};
 use crate::runtime::blocking;
+use crate::uploads::Uploads;
+use crate::uploads::store::{Chunks, Store};
 use crate::wall_clock::wall_ms;
 
 /// Rows of history that may wait for the network.
@@ -57,6 +60,7 @@ pub struct PeerService {
     pub log: LogReader,
     pub acquaintance: PeerDiscovery,
     pub renewal: Arc<KeyRotation>,
+    pub uploads: Uploads,
 }
 
 impl PeerService {
@@ -243,6 +247,26 @@ impl proto::v1::peer_server::Peer for PeerService {
     ) -> Result<Response<Self::FetchSnapshotStream>, Status> {
         let files = snapshot_of(&self.raft, &self.shared, request.into_inner().at_least).await?;
         Ok(Response::new(file_parts(files).map(Ok).boxed()))
+    }
+
+    type ReadUploadStream = Chunks;
+
+    async fn read_upload(&self, request: Request<UploadArchive>) -> Result<Response<Chunks>, Status> {
+        // A wrong digest would make an intact archive look damaged.
+        self.check(&request)?;
+        self.uploads.store.stream(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn store_upload(&self, request: Request<UploadArchive>) -> Result<Response<StoreUploadReply>, Status> {
+        self.check_leader(&request)?;
+        self.uploads.ensure(request.into_inner()).await?;
+        Ok(Response::new(StoreUploadReply {}))
+    }
+
+    async fn list_uploads(&self, _: Request<ListUploadsRequest>) -> Result<Response<ListUploadsReply>, Status> {
+        Ok(Response::new(ListUploadsReply {
+            serials: self.uploads.store.run(Store::list).await?.into_iter().collect(),
+        }))
     }
 
     type FetchHistoryStream = BoxStream<'static, Result<HistoryRow, Status>>;

@@ -43,6 +43,7 @@ pub(crate) fn set(state: &mut State, set: &SetPolicy) -> Result<Reply, Rejection
         max_priority: set.max_priority.unwrap_or(now.max_priority),
         lease_ms: set.lease_ms.unwrap_or(now.lease_ms),
         trace_collector: set.trace_collector.clone().unwrap_or_else(|| now.trace_collector.clone()),
+        uploads: set.uploads.map_or(now.uploads, |change| now.uploads.updated(change)),
     };
     if let Some(class) =
         set.default_class.as_ref().filter(|class| !class.is_empty() && !state.priorities.contains(class))
@@ -64,7 +65,7 @@ pub(crate) fn set(state: &mut State, set: &SetPolicy) -> Result<Reply, Rejection
 impl Planning {
     /// What is out of bounds, with the bounds.
     pub(crate) fn validation_errors(&self, level: u16) -> Vec<String> {
-        let mut wrong = Vec::new();
+        let mut wrong = self.uploads.validation_errors();
         if self.trace_collector.len() > MAX_URL_BYTES {
             wrong.push(format!(
                 "the URL of trace_collector has {} bytes, the limit is {MAX_URL_BYTES}",

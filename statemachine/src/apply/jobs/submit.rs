@@ -106,7 +106,10 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>
     job.delay(parents.delayed_wall_ms);
     state.count_submitted(tenant);
     ctx.emit(Change::JobSubmitted { job: id });
-    let body = submit.body;
+    let mut body = submit.body;
+    if let Some(upload) = &mut body.upload {
+        upload.limits = state.meta.settings.planning.uploads;
+    }
     let bytes = u64::try_from(body.size()).unwrap_or(u64::MAX);
     state.change_job(ctx, id, |state, ctx| {
         state.jobs.insert(id, Versioned::new(ctx.rev, job));

@@ -31,6 +31,9 @@ pub struct Selector {
     pub things: BTreeSet<String>,
     #[serde(with = "Extension::<109>")]
     pub gpu_memory: GpuMemory,
+    /// Only nodes whose agent can unpack an upload.
+    #[serde(with = "Extension::<115>")]
+    pub uploads: bool,
 }
 
 /// The memory that a job needs on each GPU. `gpu_memory` has the rules.

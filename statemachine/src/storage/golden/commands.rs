@@ -61,6 +61,8 @@ pub(super) fn name(command: &Command) -> &'static str {
         Command::Federate(_) => "federate",
         Command::History(_) => "history",
         Command::ExtendLeases { .. } => "extend_leases",
+        Command::ReserveUpload { .. } => "reserve_upload",
+        Command::ConfirmUpload { .. } => "confirm_upload",
     }
 }
 
@@ -279,6 +281,8 @@ pub(super) fn commands() -> Vec<Command> {
         Command::Federate(Box::new(Federate::Leave { name: "berlin".into() })),
         Command::History(History { node: NodeId(4), epoch: 300, parts: vec![past_part()], is_last: true }),
         Command::ExtendLeases { tokens: vec![Token(7), Token(300)], ttl_ms: 70_000 },
+        Command::ReserveUpload { digest: "ab".repeat(32), size: 70_000 },
+        Command::ConfirmUpload { digest: "ab".repeat(32), serial: 300 },
     ]
 }
 

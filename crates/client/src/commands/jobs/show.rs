@@ -194,6 +194,11 @@ fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
     line("Command", &quoted(&body.argv));
     print_attached(job, body.attached);
     line("Directory", &body.cwd);
+    if let Some(upload) = &body.upload {
+        line("Upload", &upload.digest);
+        line("  commit", &upload.git_commit);
+        line("  starts in", &upload.directory);
+    }
     line("Image", &image);
     line("  shows", &body.mounts.iter().map(format_mount).collect::<Vec<_>>().join(", "));
     line("  begins in", &body.workdir);

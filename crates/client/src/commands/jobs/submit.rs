@@ -25,7 +25,8 @@ use crate::output::{self, Format};
 use crate::process::interrupt_message::InterruptMessage;
 use crate::submit::args::SubmitArgs;
 
-pub fn run(args: SubmitArgs, global: Global) -> Outcome {
+pub fn run(mut args: SubmitArgs, global: Global) -> Outcome {
+    args.job.is_dry_run = args.dry_run;
     let user = user();
     let named = args.request_id.as_deref().map(|text| request_id::parse(text, &user)).transpose()?;
     let spec = args.job.cluster_spec(RETRIES)?;

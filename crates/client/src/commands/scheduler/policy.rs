@@ -13,7 +13,7 @@ use crate::exit::{Failure, Outcome};
 use crate::global::Global;
 use crate::output::humanize::spelled;
 use crate::output::{self, Format};
-use crate::values::{duration_ms, duration_or_none_ms};
+use crate::values::{duration_ms, duration_or_none_ms, size_mib};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -74,6 +74,18 @@ struct Set {
     /// A collector of OpenTelemetry that gets the trace of each job that ends, such as http://collector:4318; "" for none
     #[arg(long, value_name = "URL")]
     trace_collector: Option<String>,
+    /// Largest upload before compression, such as 256MiB
+    #[arg(long, value_name = "SIZE")]
+    upload_size: Option<String>,
+    /// Most files in an upload
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    upload_files: Option<u64>,
+    /// Space for each user's compressed uploads on each replica, such as 4GiB
+    #[arg(long, value_name = "SIZE")]
+    upload_quota: Option<String>,
+    /// How long an upload is kept after its last job, for ares resubmit; at least 1h
+    #[arg(long, value_name = "TIME")]
+    upload_keep: Option<String>,
 }
 
 pub fn run(args: Args, global: Global) -> Outcome {
@@ -87,6 +99,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 (request.lease_ms.is_some(), "--lease", 2),
                 (request.lease_ms == Some(proto::lease::UNLIMITED_MS), "--lease unlimited", 3),
                 (request.trace_collector.is_some(), "--trace-collector", 2),
+                (request.uploads.is_some(), "an upload limit", 3),
             ];
             runtime()?.block_on(async {
                 needs_level(&client, &newer).await?;
@@ -112,6 +125,13 @@ fn request(set: Set) -> Result<v1::SetPolicyRequest, Failure> {
             Failure::usage(format!("--max-priority {text:?} is no priority")).advise("write a whole number, or any")
         }),
     });
+    let sized = |name, text: Option<&str>| text.map_or(Ok(0), |text| size_mib(name, text));
+    let uploads = v1::UploadLimits {
+        max_mib: sized("--upload-size", set.upload_size.as_deref())?,
+        max_files: set.upload_files.unwrap_or(0),
+        quota_mib: sized("--upload-quota", set.upload_quota.as_deref())?,
+        keep_ms: timed("--upload-keep", set.upload_keep.as_deref())?.unwrap_or(0),
+    };
     let request = v1::SetPolicyRequest {
         request_id: Default::default(),
         order: set.order,
@@ -127,11 +147,12 @@ fn request(set: Set) -> Result<v1::SetPolicyRequest, Failure> {
         max_priority: max_priority.transpose()?,
         lease_ms: set.lease.as_deref().map(|text| crate::values::lease_ms("--lease", text)).transpose()?,
         trace_collector: set.trace_collector.map(|url| if url == "none" { String::new() } else { url }),
+        uploads: (uploads != v1::UploadLimits::default()).then_some(uploads),
     };
     if request == v1::SetPolicyRequest::default() {
         return Err(Failure::usage("nothing to change").advise(
             "name --order, --reservations, --aged-after, --min-run, --preemptions, --claim, --turn-gpu-time, --turn-run, --turn-wait, \
-             --default-priority-class, --max-priority, --lease or --trace-collector",
+             --default-priority-class, --max-priority, --lease, --trace-collector or an --upload-* limit",
         ));
     }
     Ok(v1::SetPolicyRequest { request_id: proto::request_id(), ..request })
@@ -169,6 +190,10 @@ fn show(global: &Global) -> Outcome {
                 None => println!("              any number without a class"),
             }
             println!("Lease         {} where a job names none", spelled(policy.lease_ms));
+            if let Some(v1::UploadLimits { max_mib, max_files, quota_mib, keep_ms }) = policy.uploads {
+                println!("Uploads       up to {max_mib} MiB and {max_files} files each, and {quota_mib} MiB per user");
+                println!("              kept for {} after their last job", spelled(keep_ms));
+            }
             if !policy.trace_collector.is_empty() {
                 println!("Traces        go to {}", policy.trace_collector);
             }

@@ -1,0 +1,147 @@
+//! Selects the files of an upload and checks them against the limits, without reading them.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs::{self, FileType};
+use std::path::{Path, PathBuf};
+
+use ignore::{DirEntry, WalkBuilder};
+use proto::v1::UploadLimits;
+
+use super::unreadable;
+use crate::exit::Failure;
+use crate::output::humanize::counted;
+use crate::output::visible;
+
+const ALWAYS_EXCLUDED: [&str; 2] = [".git", "__pycache__"];
+/// A directory that contains one of these is a virtual environment.
+const ENVIRONMENT_MARKERS: [&str; 2] = ["pyvenv.cfg", "conda-meta"];
+const MAX_NAMES_SHOWN: usize = 4;
+
+pub struct Listing {
+    pub root: PathBuf,
+    /// By relative path.
+    pub entries: BTreeMap<PathBuf, Entry>,
+}
+
+pub struct Entry {
+    pub kind: FileType,
+    pub size: u64,
+}
+
+fn is_included(entry: &DirEntry) -> bool {
+    let is_environment = || ENVIRONMENT_MARKERS.iter().any(|name| entry.path().join(name).exists());
+    !ALWAYS_EXCLUDED.iter().any(|name| entry.file_name() == *name)
+        && entry
+            .file_type()
+            .is_some_and(|kind| kind.is_file() || kind.is_symlink() || kind.is_dir() && !is_environment())
+}
+
+impl Listing {
+    pub fn new(root: PathBuf, limits: UploadLimits) -> Result<Self, Failure> {
+        // Ignore files above the directory count only within its repository.
+        let is_in_git = root.ancestors().any(|dir| dir.join(".git").exists());
+        let mut walk = WalkBuilder::new(&root);
+        walk.hidden(false).ignore(false).require_git(is_in_git).parents(is_in_git);
+        walk.add_custom_ignore_filename(".aresignore").filter_entry(is_included);
+        let mut listing = Self { root, entries: BTreeMap::new() };
+        for entry in walk.build() {
+            let entry = entry.map_err(unreadable)?;
+            // A pattern that is skipped could let a secret through.
+            if let Some(error) = entry.error() {
+                return Err(Failure::usage(format!("cannot use the ignore file {error}")));
+            }
+            if entry.depth() == 0 {
+                continue;
+            }
+            let meta = entry.metadata().map_err(unreadable)?;
+            let path = entry.path().strip_prefix(&listing.root).map_err(unreadable)?.to_owned();
+            listing
+                .entries
+                .insert(path, Entry { kind: meta.file_type(), size: if meta.is_file() { meta.len() } else { 0 } });
+            if listing.entries.len() as u64 > limits.max_files {
+                let what = format!("the upload exceeds the limit of {} files", limits.max_files);
+                return Err(Failure::usage(what).advise(listing.advice(
+                    "--upload-files",
+                    |_| 1,
+                    |count| counted(count as u32, "file"),
+                )));
+            }
+        }
+        if listing.bytes() > limits.max_mib << 20 {
+            let what = format!("the upload has {}, the limit is {} MiB", size(listing.bytes()), limits.max_mib);
+            return Err(Failure::usage(what).advise(listing.size_advice("--upload-size")));
+        }
+        Ok(listing)
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.entries.values().map(|entry| entry.size).sum()
+    }
+
+    /// `12 files (3.4 MiB), without .git, data`.
+    pub fn summary(&self) -> String {
+        let files = self.entries.values().filter(|entry| !entry.kind.is_dir()).count();
+        let mut text = format!("{} ({})", counted(files as u32, "file"), size(self.bytes()));
+        let excluded = self.excluded();
+        for (nth, path) in excluded.iter().take(MAX_NAMES_SHOWN).enumerate() {
+            text += if nth == 0 { ", without " } else { ", " };
+            text += &name(path.as_os_str());
+        }
+        if excluded.len() > MAX_NAMES_SHOWN {
+            text += &format!(" and {} more", excluded.len() - MAX_NAMES_SHOWN);
+        }
+        text
+    }
+
+    /// Those nearest the top come first.
+    fn excluded(&self) -> Vec<PathBuf> {
+        let dirs = self.entries.iter().filter(|(_, entry)| entry.kind.is_dir()).map(|(path, _)| path.as_path());
+        let mut excluded = Vec::new();
+        for dir in dirs.chain([Path::new("")]) {
+            let children = fs::read_dir(self.root.join(dir)).into_iter().flatten().flatten();
+            excluded.extend(
+                children.map(|child| dir.join(child.file_name())).filter(|path| !self.entries.contains_key(path)),
+            );
+        }
+        excluded.sort_by_cached_key(|path| (path.iter().count(), path.clone()));
+        excluded
+    }
+
+    /// `flag` raises the limit that was exceeded.
+    pub fn size_advice(&self, flag: &str) -> String {
+        self.advice(flag, |entry| entry.size, size)
+    }
+
+    fn advice(&self, flag: &str, weight: fn(&Entry) -> u64, format: fn(u64) -> String) -> String {
+        // For each entry at the top: its total, and the deepest path that has all of that.
+        let mut totals = BTreeMap::<Option<&OsStr>, (u64, &Path)>::new();
+        for (path, entry) in self.entries.iter().filter(|(_, entry)| weight(entry) > 0) {
+            let (total, common) = totals.entry(path.iter().next()).or_insert((0, path));
+            *total += weight(entry);
+            *common = common.ancestors().find(|dir| path.starts_with(dir)).unwrap_or(path);
+        }
+        let mut totals: Vec<_> = totals.into_values().collect();
+        totals.sort_by_key(|(total, _)| Reverse(*total));
+        let largest = totals
+            .iter()
+            .take(MAX_NAMES_SHOWN)
+            .map(|(total, path)| format!("{} ({})", name(path.as_os_str()), format(*total)));
+        let largest = largest.collect::<Vec<_>>().join(", ");
+        format!(
+            "the largest entries are {largest}: exclude some in .aresignore, or ask an operator for ares policy set {flag}"
+        )
+    }
+}
+
+fn name(path: &OsStr) -> String {
+    visible(&path.to_string_lossy()).replace('\n', "\\n")
+}
+
+fn size(bytes: u64) -> String {
+    match [(30, "GiB"), (20, "MiB"), (10, "KiB")].into_iter().find(|(shift, _)| bytes >> shift > 0) {
+        Some((shift, unit)) => format!("{:.1} {unit}", bytes as f64 / (1u64 << shift) as f64),
+        None => format!("{bytes} B"),
+    }
+}

@@ -1,0 +1,91 @@
+//! `--upload`: takes a snapshot of a directory and sends it to the replicas.
+
+mod archive;
+mod listing;
+mod named_files;
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use proto::upload::SendError;
+use proto::{Client, reason, v1};
+
+use crate::connect::feature_level::needs_level;
+use crate::connect::user;
+use crate::exit::{FAILURE, Failure};
+use crate::job::directory;
+use crate::output::progress::{Progress, bar};
+use listing::Listing;
+
+/// Returns once the snapshot of `dir` is durable, and names it in the spec.
+pub async fn send(client: &Client, dir: impl AsRef<Path>, spec: &mut v1::JobSpec) -> Result<(), Failure> {
+    let (listing, directory) = prepare(client, dir.as_ref(), spec).await?;
+    // In another thread, so that the connections keep answering pings.
+    let pack = move || archive::pack(&listing).map(|packed| (packed, git_commit(&listing.root), listing));
+    let ((archive, digest), git_commit, listing) =
+        tokio::task::spawn_blocking(pack).await.map_err(std::io::Error::from)??;
+    let (mut progress, size) = (Progress::new(), archive.metadata()?.len());
+    let show = |received: u64| progress.now_and_then(|| bar(received >> 10, size >> 10, "KiB uploaded"));
+    let has_sent =
+        proto::upload::send(client, &user(), &digest, &archive, show).await.map_err(|error| match error {
+            SendError::Cluster(error) if error.reason() == reason::LIMIT.name => {
+                Failure::from(error).advise(listing.size_advice("--upload-quota"))
+            }
+            SendError::Cluster(error) => error.into(),
+            SendError::Archive(error) => error.into(),
+        })?;
+    drop(progress);
+    eprintln!("{} {}.", if has_sent { "Uploaded" } else { "Already uploaded:" }, listing.summary());
+    spec.body.get_or_insert_default().upload =
+        Some(v1::Upload { digest, directory, git_commit: git_commit.unwrap_or_default() });
+    Ok(())
+}
+
+/// For a dry run: makes the same checks, and takes the upload out of the spec.
+pub async fn preview(client: &Client, dir: impl AsRef<Path>, spec: &mut v1::JobSpec) -> Result<(), Failure> {
+    let (listing, _) = prepare(client, dir.as_ref(), spec).await?;
+    eprintln!("Would upload {}.", listing.summary());
+    spec.body.get_or_insert_default().upload = None;
+    Ok(())
+}
+
+/// Also returns where the job starts within the snapshot, which replaces the spec's working directory.
+async fn prepare(client: &Client, dir: &Path, spec: &mut v1::JobSpec) -> Result<(Listing, String), Failure> {
+    let root = dir.canonicalize().ok().filter(|root| root.is_dir()).ok_or_else(|| {
+        Failure::usage(format!("--upload {dir:?} is not a directory")).advise("--upload . sends the current one")
+    })?;
+    needs_level(client, &[(true, "--upload", 3)]).await?;
+    let limits = client.get_policy(v1::GetPolicyRequest::default()).await?.uploads.unwrap_or_default();
+    let listing =
+        tokio::task::spawn_blocking(move || Listing::new(root, limits)).await.map_err(std::io::Error::from)??;
+    let body = spec.body.get_or_insert_default();
+    let start = start_directory(&listing, &std::mem::take(&mut body.cwd))?;
+    body.cwd_inode = 0;
+    if body.workdir.is_empty() {
+        named_files::check(&listing, &start, body)?;
+    }
+    let directory = start.to_str().ok_or_else(|| Failure::usage(format!("the name of {start:?} is not UTF-8")))?;
+    Ok((listing, directory.to_owned()))
+}
+
+/// The place of `--chdir` in the snapshot, or that of the current directory, or else the top.
+fn start_directory(listing: &Listing, chdir: &str) -> Result<PathBuf, Failure> {
+    let start = if chdir.is_empty() { directory::current()? } else { chdir.into() };
+    match start.canonicalize().unwrap_or_default().strip_prefix(&listing.root) {
+        Ok(path) if path.as_os_str().is_empty() || listing.entries.contains_key(path) => Ok(path.to_owned()),
+        Err(_) if chdir.is_empty() => Ok(PathBuf::new()),
+        _ => Err(Failure::usage(format!("the job would start in {start:?}, which is not part of the upload"))
+            .advise("name an uploaded directory with --chdir")),
+    }
+}
+
+fn git_commit(root: &Path) -> Option<String> {
+    let mut git = Command::new("git");
+    git.args(["describe", "--always", "--dirty", "--abbrev=64", "--exclude=*"]).current_dir(root).stdin(Stdio::null());
+    let output = git.output().ok().filter(|output| output.status.success())?;
+    Some(String::from_utf8(output.stdout).ok()?.trim().to_owned())
+}
+
+fn unreadable(error: impl std::fmt::Display) -> Failure {
+    Failure::new(FAILURE, format!("cannot upload {error}")).advise("correct that, or exclude it in .aresignore")
+}

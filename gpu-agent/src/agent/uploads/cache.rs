@@ -1,0 +1,146 @@
+//! The archives that this node has downloaded. Each is verified whenever it is opened, so none needs to be synced.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, Seek};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::{Duration, Instant, SystemTime};
+
+use proto::upload::next_chunk;
+use proto::{Client, Error, hex, v1};
+use sha2::{Digest, Sha256};
+use tokio::io::AsyncWriteExt;
+use tokio::task::spawn_blocking;
+use tonic::Code;
+
+use super::node_fault;
+use crate::ipc::record::Failure;
+use crate::sys::disk_space::DiskSpace;
+
+/// In the agent's directory.
+const DIR: &str = "uploads";
+const MAX_CACHE_BYTES: u64 = 4 << 30;
+const CACHE_TTL: Duration = Duration::from_secs(24 * 3_600);
+/// An archive is not evicted sooner after its last use.
+const MIN_CACHE_TTL: Duration = Duration::from_secs(120);
+/// How long failed downloads are retried.
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(900);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+pub struct Cache {
+    dir: PathBuf,
+    client: Client,
+    /// A lock for each archive that is being opened.
+    locks: Mutex<BTreeMap<PathBuf, Weak<tokio::sync::Mutex<()>>>>,
+}
+
+impl Cache {
+    pub fn new(agent_dir: &Path, client: Client) -> Self {
+        Self { dir: agent_dir.join(DIR), client, locks: Mutex::default() }
+    }
+
+    /// Downloads the archive unless it is here.
+    pub async fn open(
+        &self,
+        job_id: u64,
+        upload: &v1::JobUpload,
+        is_wanted: impl Fn() -> bool,
+    ) -> Result<File, Failure> {
+        let digest = upload.upload.clone().unwrap_or_default().digest;
+        let path = self.dir.join(hex::encode(&Sha256::digest(format!("{digest} {}", upload.owner))));
+        let deadline = Instant::now() + DOWNLOAD_TIMEOUT;
+        let _guard = self.lock(&path).lock_owned().await;
+        let open = || {
+            let (path, digest) = (path.clone(), digest.clone());
+            async move { spawn_blocking(move || open_verified(&path, &digest)).await? }
+        };
+        if let Ok(file) = open().await {
+            return Ok(file);
+        }
+        self.evict().await;
+        // Replicas refuse larger archives, but those of a partner have limits of their own.
+        let max_bytes = upload.limits.map_or(0, |limits| (limits.max_mib << 21) + (limits.max_files << 10));
+        loop {
+            let failure = match self.download(job_id, &path, max_bytes).await {
+                Ok(()) => return open().await.map_err(|error| download_failure(error, false)),
+                Err(failure) => failure,
+            };
+            if failure.node_fault || failure.in_vain || !is_wanted() || Instant::now() > deadline {
+                return Err(failure);
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    fn lock(&self, path: &Path) -> Arc<tokio::sync::Mutex<()>> {
+        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+        locks.retain(|_, lock| lock.strong_count() > 0);
+        let lock = locks.get(path).and_then(Weak::upgrade).unwrap_or_default();
+        locks.insert(path.to_owned(), Arc::downgrade(&lock));
+        lock
+    }
+
+    async fn download(&self, job_id: u64, path: &Path, max_bytes: u64) -> Result<(), Failure> {
+        let mut chunks =
+            self.client.download_upload(v1::DownloadUploadRequest { job_id }).await.map_err(|error| {
+                download_failure(&error, matches!(error, Error::Refused { code: Code::DataLoss, .. }))
+            })?;
+        tokio::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir).await.map_err(node_fault)?;
+        let (mut file, mut bytes) = (tokio::fs::File::create(path).await.map_err(node_fault)?, 0);
+        while let Some(data) =
+            next_chunk(&mut chunks).await.map_err(|status| download_failure(status.message(), false))?
+        {
+            bytes += data.len() as u64;
+            if bytes > max_bytes {
+                return Err(download_failure("it exceeds the size limit", true));
+            }
+            file.write_all(&data).await.map_err(node_fault)?;
+            file.flush().await.map_err(node_fault)?;
+        }
+        tracing::info!(job_id, bytes, "downloaded an upload");
+        Ok(())
+    }
+
+    /// Removes the least recently used archives, and all idle ones if the disk is short of space.
+    pub async fn evict(&self) {
+        let dir = self.dir.clone();
+        let evict = move || {
+            let describe = |entry: fs::DirEntry| {
+                let meta = entry.metadata().ok()?;
+                Some((meta.modified().ok()?.elapsed().unwrap_or_default(), meta.len(), entry.path()))
+            };
+            let mut archives: Vec<_> =
+                fs::read_dir(&dir).into_iter().flatten().flatten().filter_map(describe).collect();
+            archives.sort();
+            let is_short = DiskSpace::at(&dir).is_ok_and(|space| space.to_free().is_some());
+            let mut total = 0;
+            for (age, bytes, path) in archives {
+                total += bytes;
+                if age > if is_short || total > MAX_CACHE_BYTES { MIN_CACHE_TTL } else { CACHE_TTL } {
+                    let _ = fs::remove_file(path);
+                }
+            }
+        };
+        let _ = spawn_blocking(evict).await;
+    }
+}
+
+fn download_failure(error: impl std::fmt::Display, in_vain: bool) -> Failure {
+    Failure { node_fault: false, in_vain, why: format!("cannot download the upload: {error}") }
+}
+
+fn open_verified(path: &Path, digest: &str) -> io::Result<File> {
+    let (mut reader, mut hash) = (BufReader::with_capacity(1 << 16, File::open(path)?), Sha256::new());
+    while !reader.fill_buf()?.is_empty() {
+        hash.update(reader.buffer());
+        reader.consume(reader.buffer().len());
+    }
+    if hex::encode(&hash.finalize()) != digest {
+        return Err(io::Error::other("it does not match its digest"));
+    }
+    let mut file = reader.into_inner();
+    file.set_modified(SystemTime::now())?;
+    file.rewind()?;
+    Ok(file)
+}
