@@ -115,14 +115,17 @@ def test_a_result_of_100_mb_comes_whole(pool: Executor) -> None:
     assert (len(data), hashlib.sha256(data).hexdigest()) == (100_000_000, digest)
 
 
-def test_large_arguments_take_several_arrays_or_are_refused(pool: Executor) -> None:
+def test_large_arguments_take_several_arrays_or_an_upload(pool: Executor) -> None:
     parts = [random.randbytes(120_000) for _ in range(3)]
     assert list(pool.map(bytes, parts, timeout=SOON)) == parts
     whole = b"".join(parts)
-    with pytest.raises(TooLarge, match=r"the arguments of task 1 have 360\d+ bytes .* a job holds \d+"):
-        pool.map(len, [b"", whole])
-    with pytest.raises(TooLarge, match="the function, with the variables that it uses"):
-        pool.submit(lambda: len(whole))
+    assert list(pool.map(bytes, [b"", whole], timeout=SOON)) == [b"", whole]
+    with Executor(pool.cluster, directory="/usr") as elsewhere:
+        assert elsewhere.submit(lambda: (whole, os.getcwd())).result(SOON) == (whole, "/usr")
+    pool.cluster.request("PUT", "/v1/policy", {"upload_size_mib": 1})
+    with Executor(pool.cluster) as limited, pytest.raises(TooLarge, match="an upload has room for 1048576"):
+        limited.map(len, [b"", whole * 3])
+    pool.cluster.request("PUT", "/v1/policy", {"upload_size_mib": 256})
     until("nothing was submitted", lambda: not list(pool.cluster.jobs()))
 
 

@@ -14,47 +14,61 @@ import site
 import sys
 import zlib
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from types import FunctionType, ModuleType
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 import cloudpickle
 
 from . import _runner
-from ._errors import RemoteTraceback, TaskError, TooLarge
+from ._errors import RemoteTraceback, TaskError
 
 Call = tuple[Sequence[object], Mapping[str, object]]
 
 # The most that a job's command, variables and script may have together.
 JOB_BYTES = 256 << 10
+# Arguments that share an upload. Each of their tasks unpacks all of them.
+BATCH_BYTES = 8 << 20
 VERSION = "{}.{}".format(*sys.version_info)
 
 
-def scripts(
-    function: Callable[..., object], tasks: Sequence[Sequence[Call]], python: str, room: int
-) -> list[tuple[str, int]]:
-    """As few scripts of at most `room` bytes as hold the tasks, each with the number of its tasks."""
+class Batch(NamedTuple):
+    """The tasks of one job."""
+
+    script: str
+    tasks: int
+    # For its upload, if the calls do not fit into the script.
+    calls: bytes = b""
+
+
+def batches(
+    function: Callable[..., object], tasks: Sequence[Sequence[Call]], python: str, room: int, fields: Mapping[str, Any]
+) -> list[Batch]:
+    """As few jobs as hold the tasks, with scripts of at most `room` bytes."""
     head = f"#!/usr/bin/env {python}\n{_source(_runner)}\n"
     # Four bytes become five characters.
     most = (room - len(head.encode()) - 64) * 4 // 5
-    shared = (_source(cloudpickle.cloudpickle), _paths(), cloudpickle.dumps(function))
+    shared = (_source(cloudpickle.cloudpickle), _paths(fields.get("upload")), cloudpickle.dumps(function))
     pickled = [cloudpickle.dumps(calls) for calls in tasks]
 
-    def refusal(what: str, size: int) -> TooLarge:
-        return TooLarge(
-            f"{what} {size} bytes as a pickle, and a job holds {most} packed ones: "
-            "let the function read large data from a file or a server"
-        )
+    def inline(part: list[bytes]) -> list[Batch]:
+        if packed := _packed(pickle.dumps((*shared, part)), most):
+            return [Batch(f"{head}main({VERSION!r}, {base64.b85encode(packed).decode()!r})\n", len(part))]
+        if len(part) == 1:
+            raise OverflowError
+        return inline(part[: len(part) // 2]) + inline(part[len(part) // 2 :])
 
-    def split(first: int, end: int) -> list[tuple[str, int]]:
-        if packed := _packed(pickle.dumps((*shared, pickled[first:end])), most):
-            return [(f"{head}main({VERSION!r}, {base64.b85encode(packed).decode()!r})\n", end - first)]
-        if end - first > 1:
-            return split(first, (first + end) // 2) + split((first + end) // 2, end)
-        if not _packed(pickle.dumps((*shared, [])), most):
-            raise refusal("the function, with the variables that it uses, has", len(shared[2]))
-        raise refusal(f"the arguments of task {first} have", len(pickled[first]))
+    def uploaded(part: list[bytes]) -> list[Batch]:
+        if len(part) > 1 and sum(map(len, part)) > BATCH_BYTES:
+            return uploaded(part[: len(part) // 2]) + uploaded(part[len(part) // 2 :])
+        # A job with an upload starts in it, so the runner changes to the directory itself.
+        directory = "." if "upload" in fields else fields.get("directory", ".")
+        return [Batch(f"{head}main({VERSION!r}, None, {directory!r})\n", len(part), pickle.dumps((*shared, part)))]
 
-    return split(0, len(pickled)) if pickled else []
+    try:
+        return inline(pickled) if pickled else []
+    except OverflowError:
+        return uploaded(pickled)
 
 
 def _packed(data: bytes, most: int) -> bytes | None:
@@ -78,11 +92,16 @@ def _source(module: ModuleType) -> str:
     return ast.unparse(tree)
 
 
-def _paths() -> list[str]:
+def _paths(upload: str | None) -> list[str]:
     """Where this program finds the user's own modules: machines that share the disk find them there, too."""
     installed = tuple(os.path.join(root, "lib") for root in (sys.prefix, sys.base_prefix))
     paths = (os.path.abspath(path) for path in sys.path)
-    return [path for path in paths if not path.startswith(installed) and path not in site.getsitepackages()]
+    own = [path for path in paths if not path.startswith(installed) and path not in site.getsitepackages()]
+    if upload is None:
+        return own
+    # Relative paths are within the snapshot.
+    root, real = Path(upload).resolve(), [Path(path).resolve() for path in own]
+    return [*(str(path.relative_to(root) if path.is_relative_to(root) else path) for path in real), "."]
 
 
 def environment() -> dict[str, str]:

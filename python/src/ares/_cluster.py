@@ -13,6 +13,7 @@ from ._errors import Refused, warn_if_hopeless
 from ._job import Job, once, pages
 from ._options import Options
 from ._transport import Messages, Request, Transport
+from ._upload import Snapshot, without_upload
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -60,6 +61,8 @@ class Cluster:
     ) -> Job:
         """Submits a command, which no shell reads. The same `key` again returns the same job, for a day."""
         submission = _submission(command, self._with_defaults(options))
+        if "upload" in submission:
+            submission = Snapshot(self._transport, submission).send(submission)
         # Replicas up to 0.2 would refuse a repetition with another umask or none. Their agents ignore it anyway.
         is_old = key is not None and self.request("GET", "/version")["version"].startswith("0.2.")
         try:
@@ -74,7 +77,10 @@ class Cluster:
 
     def preview(self, command: Sequence[str | os.PathLike[str]], **options: Unpack[Options]) -> dict[str, Any]:
         """When and where the job would start, as `Job.why` tells it. Nothing is submitted."""
-        why: dict[str, Any] = self.request("POST", "/v1/preview", _submission(command, self._with_defaults(options)))
+        submission = _submission(command, self._with_defaults(options))
+        if "upload" in submission:
+            submission = without_upload(submission)
+        why: dict[str, Any] = self.request("POST", "/v1/preview", submission)
         return why
 
     def job(self, id: int) -> Job:

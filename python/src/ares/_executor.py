@@ -15,13 +15,15 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from . import _calls, _keys, _options, _umask
-from ._calls import Call
+from ._calls import Batch, Call
 from ._cluster import Cluster
 from ._ends import Ends
-from ._errors import AresError, Refused, Unreachable, warn_if_hopeless
+from ._errors import AresError, Refused, TooLarge, Unreachable, warn_if_hopeless
 from ._job import Job
 from ._options import Options
+from ._runner import CALLS
 from ._transport import AGENT_SILENT, Request, new_key
+from ._upload import Snapshot
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -75,6 +77,8 @@ class Executor(concurrent.futures.Executor):
     The function and its arguments travel in the job, and the result comes from the job's machine: no shared disk is
     needed. That machine needs the same minor version of Python, and the modules that the function imports. `python`
     names its interpreter there; by default it is this one where the machine has it, or else `python3.N` of its PATH.
+
+    With `upload="."`, tasks run in a snapshot of that directory as of the first call, and import modules from it.
 
     A task that raises is not tried again, unless `retries` says so. One whose machine is lost starts anew.
 
@@ -231,10 +235,14 @@ class Executor(concurrent.futures.Executor):
                 self._take_over(earlier.kept(calls), futures, fn, is_chunk)
             # All are packed first: if one is too large, none is submitted.
             gaps = _keys.gaps(len(tasks), futures)
-            packed = [(gap.start, _calls.scripts(fn, tasks[gap.start : gap.stop], self._python, room)) for gap in gaps]
-            for first, scripts in packed:
-                for script, count in scripts:
-                    job = {**fields, "script": script, **({"array": [[0, count - 1]]} if is_array else {})}
+            packed = [
+                (it.start, _calls.batches(fn, tasks[it.start : it.stop], self._python, room, fields)) for it in gaps
+            ]
+            self._check_size(max((len(batch.calls) for _, batches in packed for batch in batches), default=0))
+            for first, batches in packed:
+                for batch in batches:
+                    count = batch.tasks
+                    job = {**self._job(fields, batch), **({"array": [[0, count - 1]]} if is_array else {})}
                     if named is not None:
                         job["labels"] = {**fields.get("labels", {}), **_keys.labels(named, calls, first)}
                     with self._ends.submitting() as expect:
@@ -263,6 +271,26 @@ class Executor(concurrent.futures.Executor):
         finally:
             self._count(-1)
         return [futures[place] for place in range(len(tasks))]
+
+    @functools.cached_property
+    def _snapshot(self) -> Snapshot:
+        return Snapshot(self.cluster._transport, self._fields)
+
+    def _check_size(self, size: int) -> None:
+        if size and size > self._snapshot.room:
+            raise TooLarge(
+                f"the function and its arguments have {size} bytes as a pickle, and an upload has room for "
+                f"{self._snapshot.room}: let the function read large data from a file or a server"
+            )
+
+    def _job(self, fields: dict[str, Any], batch: Batch) -> dict[str, Any]:
+        """The submission of a batch, after sending its upload if it has one."""
+        job = {**fields, "script": batch.script}
+        if batch.calls and "image" in job and "directory" in job and "upload" not in job:
+            job["mounts"] = [*job.get("mounts", []), {"source": job["directory"], "target": job["directory"]}]
+        if batch.calls or "upload" in job:
+            return self._snapshot.send(job, {CALLS: batch.calls} if batch.calls else {})
+        return job
 
     def _take_back(self, submission: Request) -> None:
         """Cancels the job of a submission that Ctrl-C has cut off. A repetition tells its id."""

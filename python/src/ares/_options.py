@@ -31,6 +31,7 @@ class Options(Fields, total=False):
         time_limit="30m"  or "1h30m", seconds, or a timedelta
         env={"A": "b"}    its variables: of yours it gets only those that ares.toml exports
         directory="/d"    where it starts, on its machine; by default in a fresh directory
+        upload="."        runs in a snapshot of this directory, without what .gitignore and .aresignore exclude
         after=[job]       once these have succeeded; or [{"job": job, "kind": "afterany"}]
         name, tenant, priority_class, retries, image, labels, hold
         begin, deadline   a datetime; without a zone it is local time
@@ -48,6 +49,7 @@ class Options(Fields, total=False):
     directory: str | os.PathLike[str]
     stdout: str | os.PathLike[str]
     stderr: str | os.PathLike[str]
+    upload: str | os.PathLike[str]
 
 
 class Changes(TypedDict, total=False):
@@ -98,7 +100,7 @@ def fields(options: Mapping[str, Any]) -> dict[str, Any]:
     if "after" in found:
         is_list = isinstance(found["after"], Iterable) and not isinstance(found["after"], Mapping | str)
         found["after"] = [_parent(it) for it in (found["after"] if is_list else [found["after"]])]
-    for name in ("directory", "stdout", "stderr"):
+    for name in ("directory", "stdout", "stderr", "upload"):
         if name in found:
             found[name] = os.path.abspath(found[name])
     return {name: _plain(value) for name, value in found.items()}

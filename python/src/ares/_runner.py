@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import importlib
+import io
 import os
 import pickle
 import sys
@@ -17,18 +18,25 @@ from typing import Any
 
 # It has two pickles: None or the traceback of an exception, and then the results or that exception.
 RESULT = "ares-result.pickle"
+# In the upload, if the calls do not fit into the script.
+CALLS = ".ares-calls.pickle"
 
 
-def main(version: str, packed: str) -> None:
+def main(version: str, packed: str | None, directory: str = ".") -> None:
     own = "{}.{}".format(*sys.version_info)
     if own != version:
         sys.exit(f"the function comes from Python {version}, and {sys.executable} is {own}: name another with python=")
-    pickler_source, paths, function, tasks = pickle.loads(zlib.decompress(base64.b85decode(packed)))
-    sys.path.extend(path for path in paths if path not in sys.path)
-    pickler = _pickler(pickler_source)
     work = os.path.join(os.environ["ARES_ATTEMPT_DIR"], "work")
     # A container shows that directory only as the one in which it starts.
-    path = os.path.join(work if os.path.isdir(work) else os.getcwd(), RESULT)
+    work = work if os.path.isdir(work) else os.getcwd()
+    with io.BytesIO(zlib.decompress(base64.b85decode(packed))) if packed else open(f"{work}/{CALLS}", "rb") as file:
+        pickler_source, paths, function, tasks = pickle.load(file)
+    if directory != ".":
+        os.chdir(directory)
+    # The snapshot goes before an editable installation of the same project.
+    sys.path[:0] = [os.path.normpath(os.path.join(work, path)) for path in paths if not os.path.isabs(path)]
+    sys.path.extend(path for path in paths if os.path.isabs(path) and path not in sys.path)
+    pickler, path = _pickler(pickler_source), os.path.join(work, RESULT)
     is_first = os.environ.get("RANK", "0") == "0"
     try:
         call = pickle.loads(function)

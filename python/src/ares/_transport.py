@@ -121,7 +121,9 @@ class Transport:
                 raise ValueError(f"key={request.key!r}: it takes a printable text of 1 to 200 bytes")
             headers["Idempotency-Key"] = request.key or new_key()
         body = None
-        if request.body is not None:
+        if isinstance(request.body, bytes):
+            headers["Content-Type"], body = "application/octet-stream", request.body
+        elif request.body is not None:
             headers["Content-Type"] = "application/json"
             # Tasks get their items as they are written here. Half a surrogate pair becomes an escape, which is refused.
             text = json.dumps(request.body, allow_nan=False, ensure_ascii=False, separators=(",", ":"))

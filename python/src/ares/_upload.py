@@ -1,0 +1,137 @@
+"""Takes a snapshot of a directory, and sends it to the replicas."""
+
+from __future__ import annotations
+
+import collections
+import functools
+import gzip
+import hashlib
+import itertools
+import os
+import tarfile
+import tempfile
+import threading
+import weakref
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from . import _ignore
+from ._errors import AresError, TooLarge
+from ._transport import Request, Transport
+
+CHUNK_BYTES = 1_000_000
+CHUNK_TIMEOUT_S = 60.0
+
+
+class Snapshot:
+    """The directory that a submission's `upload` names, as of now. Without that field it is empty."""
+
+    def __init__(self, transport: Transport, submission: Mapping[str, Any]) -> None:
+        policy = transport.json(Request("GET", "/v1/policy"))
+        if not policy.get("upload_size_mib"):
+            if "upload" not in submission:
+                raise TooLarge("the call does not fit into a job, and an upload needs feature level 3")
+            raise AresError("an upload needs feature level 3: see ares cluster level")
+        self._transport, self._lock = transport, threading.Lock()
+        self._fields: dict[str, str] = {}
+        # Bytes that can still be added.
+        self.room: int = policy["upload_size_mib"] << 20
+        self.root = Path(submission.get("upload", "")).resolve()
+        paths = self._select(submission, policy["upload_files"]) if "upload" in submission else []
+        self._archive = tempfile.TemporaryFile()  # noqa: SIM115
+        weakref.finalize(self, self._archive.close)
+        with gzip.GzipFile("", "wb", 1, self._archive, mtime=0) as packed, tarfile.TarFile(None, "w", packed) as tar:
+            for path in paths:
+                _append(tar, path, path.relative_to(self.root).as_posix())
+        self._size = self._archive.tell()
+
+    def _select(self, submission: Mapping[str, Any], max_files: int) -> list[Path]:
+        if not self.root.is_dir():
+            raise ValueError(f"upload={submission['upload']!r} is not a directory")
+        paths = list(itertools.islice(_ignore.walk(self.root), max_files + 1))
+        sizes = {path: 0 if path.is_symlink() or path.is_dir() else path.stat().st_size for path in paths}
+        self._check_limit(dict.fromkeys(paths, 1), max_files, "files")
+        self._check_limit(sizes, self.room, "bytes")
+        self.room -= sum(sizes.values())
+
+        start = Path(submission.get("directory", "")).resolve()
+        if "upload_directory" in submission or not ("directory" in submission or start.is_relative_to(self.root)):
+            start = self.root / submission.get("upload_directory", "")
+        if start != self.root and start not in sizes:
+            raise ValueError(f"the job would start in {start}, which is not part of the upload")
+        for word in submission.get("command", [])["script" in submission :]:
+            name = str(word).rpartition("=")[2]
+            path = Path(os.path.normpath(start / name))
+            is_included = path in sizes or any(it in sizes and it.is_symlink() for it in path.parents)
+            if not os.path.isabs(name) and os.path.isfile(path) and not is_included:
+                raise ValueError(f"the command names {name!r}, which is not in the upload")
+        commit = _ignore.git(self.root, "describe", "--always", "--dirty", "--abbrev=64", "--exclude=*")
+        self._fields = {"upload_directory": "/".join(start.relative_to(self.root).parts), "git_commit": commit}
+        return paths
+
+    def _check_limit(self, weights: Mapping[Path, int], limit: int, unit: str) -> None:
+        if sum(weights.values()) > limit:
+            totals: collections.Counter[str] = collections.Counter()
+            for path, weight in weights.items():
+                totals[path.relative_to(self.root).parts[0]] += weight
+            largest = ", ".join(f"{name!r} ({total})" for name, total in totals.most_common(4))
+            raise TooLarge(f"the upload exceeds {limit} {unit}; exclude some of {largest} in .aresignore")
+
+    def send(self, submission: Mapping[str, Any], extra: Mapping[str, bytes] | None = None) -> dict[str, Any]:
+        """Makes it durable together with the extra files, and returns the submission that names it."""
+        # Both tar and gzip allow concatenation.
+        prefix = b"".join(_member(name, data) for name, data in (extra or {}).items())
+        size, offset, data = len(prefix) + self._size, 0, b""
+        digest = self._hash(prefix) if prefix else self._digest
+        while True:
+            query = {"size": size, "offset": offset}
+            reply = self._transport.json(
+                Request("PUT", f"/v1/uploads/{digest}", query, data, answers_s=CHUNK_TIMEOUT_S)
+            )
+            if reply["durable"]:
+                return {**self._fields, **without_upload(submission), "upload": digest}
+            offset = reply["received"]
+            data = prefix[offset : offset + CHUNK_BYTES] or self._read(offset - len(prefix))
+
+    @functools.cached_property
+    def _digest(self) -> str:
+        return self._hash(b"")
+
+    def _hash(self, prefix: bytes) -> str:
+        digest = hashlib.sha256(prefix)
+        for offset in range(0, self._size, CHUNK_BYTES):
+            digest.update(self._read(offset))
+        return digest.hexdigest()
+
+    def _read(self, offset: int) -> bytes:
+        with self._lock:
+            self._archive.seek(offset)
+            return self._archive.read(CHUNK_BYTES)
+
+
+def without_upload(submission: Mapping[str, Any]) -> dict[str, Any]:
+    """Without the paths that exist only on this machine."""
+    return {name: it for name, it in submission.items() if name not in ("upload", "upload_directory", "directory")}
+
+
+def _append(tar: tarfile.TarFile, path: Path, name: str) -> None:
+    """Leaves out times and owners, so that the same content has the same digest."""
+    info = tarfile.TarInfo(name)
+    if path.is_symlink():
+        info.type, info.linkname = tarfile.SYMTYPE, os.readlink(path)
+        tar.addfile(info)
+    elif path.is_dir():
+        info.type, info.mode = tarfile.DIRTYPE, 0o755
+        tar.addfile(info)
+    else:
+        with path.open("rb") as file:
+            stat = os.fstat(file.fileno())
+            info.size, info.mode = stat.st_size, 0o755 if stat.st_mode & 0o100 else 0o644
+            tar.addfile(info, file)
+
+
+def _member(name: str, data: bytes) -> bytes:
+    info = tarfile.TarInfo(name)
+    info.size = len(data)
+    return gzip.compress(b"".join([info.tobuf(), data, bytes(-len(data) % tarfile.BLOCKSIZE)]), 1, mtime=0)

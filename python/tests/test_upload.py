@@ -1,0 +1,71 @@
+from __future__ import annotations
+
+import hashlib
+import importlib
+import itertools
+import random
+import shutil
+from pathlib import Path
+
+import pytest
+from clusters import SOON
+
+from ares import Cluster, Executor, Refused, _ignore
+
+
+def test_jobs_and_tasks_run_in_a_snapshot(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / ".gitignore").write_bytes(b"\xef\xbb\xbfsecret\r\n")
+    (tmp_path / "secret").touch()
+    (tmp_path / "weights").write_bytes(random.randbytes(1_500_000))
+    (tmp_path / "uploaded.py").write_text("def size(data): return len(data) + len(open('weights', 'rb').read())")
+    with pytest.raises(ValueError, match="names 'secret', which is not in the upload"):
+        cluster.submit(["cat", "secret"], upload=tmp_path)
+    command = ["sh", "-c", "test -s weights && ! test -e secret"]
+    job = cluster.submit(command, upload=tmp_path, key="snapshot")
+    (tmp_path / "weights").touch()
+    assert cluster.submit(command, upload=tmp_path, key="snapshot").id == job.id
+    job.wait(SOON)
+    assert job.show()["state"] == "SUCCEEDED"
+
+    monkeypatch.syspath_prepend(tmp_path)
+    size = importlib.import_module("uploaded").size
+    with Executor(cluster, upload=tmp_path) as pool:
+        small = pool.submit(size, b"1")
+        (tmp_path / "uploaded.py").unlink()
+        large = pool.submit(size, random.randbytes(320_000))
+        assert (small.result(SOON), large.result(SOON)) == (1_500_001, 1_820_000)
+
+
+def test_an_archive_must_match_its_digest_and_belong_to_the_user(cluster: Cluster) -> None:
+    data = random.randbytes(1_100_000)
+    digest = hashlib.sha256(data).hexdigest()
+    with pytest.raises(Refused, match="does not match"):
+        cluster.request("PUT", f"/v1/uploads/{digest}", data[::-1])
+    with pytest.raises(Refused, match="has no upload"):
+        cluster.request("POST", "/v1/preview", {"command": ["true"], "upload": digest})
+    assert cluster.request("PUT", f"/v1/uploads/{digest}", data) == {"received": len(data), "durable": True}
+    cluster.request("POST", "/v1/preview", {"command": ["true"], "upload": digest})
+    other = Cluster([f"{host}:{port}" for host, port in cluster._transport._settings.servers], user="other")
+    assert other.request("PUT", f"/v1/uploads/{digest}", b"", query={"size": len(data)})["received"] == 0
+    with pytest.raises(Refused, match="other has no upload"):
+        other.request("POST", "/v1/jobs", {"command": ["true"], "upload": digest})
+
+
+@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
+def test_random_patterns_exclude_what_git_excludes(tmp_path: Path) -> None:
+    for parts in itertools.product(["", "a", "b"], ["", "a", "b"], ["ab", "c", "c.x"]):
+        tmp_path.joinpath(*parts[:2]).mkdir(parents=True, exist_ok=True)
+        tmp_path.joinpath(*parts).touch()
+    _ignore.git(tmp_path, "init")
+    rng, names = random.Random(1), ["a", "b", "c", "*", "**", "?", "*.x", "a*", "[ab]", "[!a]", "[a-c]b", r"\c"]
+
+    def pattern() -> str:
+        path = "/".join(rng.choices(names, k=rng.randint(1, 3)))
+        return rng.choice(["", "", "/", "!", "!/", "#"]) + path + rng.choice(["", "", "/", " "])
+
+    for _ in range(150):
+        texts = {name: "\n".join(pattern() for _ in range(3)) for name in (".gitignore", "a/.gitignore")}
+        for name, text in texts.items():
+            (tmp_path / name).write_text(text)
+        selected = {str(path.relative_to(tmp_path)) for path in _ignore.walk(tmp_path) if path.is_file()}
+        assert selected == set(_ignore.git(tmp_path, "ls-files", "--others", "--exclude-standard").split()), texts
