@@ -24,6 +24,7 @@ use crate::verdict::Verdict;
 use crate::workloads::jobs::{self, Accepted, JobWorkload, READERS, SUBMITTERS};
 use crate::workloads::locks::{self, Lockers};
 use crate::workloads::submissions::Ack;
+use crate::workloads::uploads::Uploader;
 use crate::workloads::watchers::{self, Watchers};
 
 /// Where the clients of locks leave their files, and the first number of their processes.
@@ -90,9 +91,11 @@ async fn try_run(plan: &Plan, verdict: &mut Verdict) -> Result<(), String> {
     let watchers = Watchers::start(&replicas, &on);
     let lockers = Lockers::start(&[cluster.client()], &plan.out.join(LOCKS), &history, LOCKERS_FROM, &on)?;
     let work = JobWorkload::start(&cluster, &sink, history.clone(), plan.seed);
+    let uploader = Uploader::start(cluster.client(), plan.seed, &on);
     let effects = strike_in_turns(plan, &mut cluster, &history).await;
     lockers.finish().await;
     let jobs = work.finish().await;
+    uploader.finish(&cluster, verdict).await;
     sink.keep(&cluster.fences_left)?;
     let ended = judge(&cluster, &sink, &jobs, verdict).await;
     watchers.finish(&cluster, &plan.out, verdict).await;

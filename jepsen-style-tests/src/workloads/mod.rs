@@ -3,4 +3,5 @@
 pub mod jobs;
 pub mod locks;
 pub mod submissions;
+pub mod uploads;
 pub mod watchers;
