@@ -31,7 +31,7 @@ use commands::{Command, help};
 /// A self-contained, Raft-replicated scheduler for GPU clusters.
 #[derive(Debug, Parser)]
 #[command(name = "ares", bin_name = "ares", version, disable_help_subcommand = true, max_term_width = help::WIDTH)]
-#[command(after_help = "ares help exit-codes, environment or a COMMAND says more.")]
+#[command(after_help = "See also `ares help COMMAND`, `ares help exit-codes` and `ares help environment`.")]
 struct Cli {
     #[command(flatten)]
     global: Global,

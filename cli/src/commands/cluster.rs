@@ -7,6 +7,10 @@ use client::global::Global;
 use crate::daemon::{backup, recover};
 
 #[derive(Debug, clap::Args)]
+#[command(after_help = "\
+EXAMPLES:
+  ares cluster status
+  ares cluster transfer  # make another replica the leader")]
 pub struct Args {
     #[command(subcommand)]
     verb: Verb,
@@ -16,9 +20,9 @@ pub struct Args {
 enum Verb {
     #[command(flatten)]
     Client(cluster::Verb),
-    /// Copies of the whole cluster: take one, look at it, go on from it
+    /// Save, inspect or restore a backup of the cluster
     Snapshot(backup::Args),
-    /// Go on from one replica when the majority of the group is lost for good
+    /// Rebuild the cluster from one replica after a majority of replicas is permanently lost
     Recover(recover::Args),
 }
 

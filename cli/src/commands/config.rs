@@ -14,31 +14,32 @@ use serde_json::json;
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
 #[command(after_help = "\
-Variables (ARES_START, ARES_EXPORT, ARES_SERVER, ARES_CA) go before these settings, options before both.
-The cluster's settings are those of ares policy, ares tenant and ares priority.
+Environment variables (ARES_START, ARES_EXPORT, ARES_SERVER, ARES_CA) override
+these settings, and command-line options override both. For cluster-wide
+settings, see `ares policy`, `ares tenant` and `ares priority`.
 
 EXAMPLES:
-  ares config                         shows all, and where each comes from
-  ares config start here              jobs start in the directory you are in, unless --chdir names another
-  ares config export WANDB_PROJECT    jobs get this variable of yours, too
-  ares config server \"\"               takes a setting back
-  ares config check                   judges /etc/ares/server.toml and agent.toml")]
+  ares config                       # show all settings and where they come from
+  ares config start here            # start jobs in the current directory by default
+  ares config export WANDB_PROJECT  # also pass this variable to jobs
+  ares config server \"\"             # unset a setting
+  ares config check                 # validate /etc/ares/server.toml and agent.toml")]
 pub struct Args {
     #[command(subcommand)]
     verb: Option<Verb>,
-    /// What to show or set
+    /// Setting to show or change
     #[arg(value_name = "KEY")]
     key: Option<Key>,
-    /// What it is from now on; "" takes it back
+    /// New value; "" unsets it
     #[arg(value_name = "VALUE")]
     value: Option<String>,
 }
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// Whether a service would start with its file: /etc/ares/server.toml or agent.toml, or the file that you name
+    /// Validate a service's configuration file (by default /etc/ares/server.toml and agent.toml)
     Check {
-        /// The file of a service; its name says of which, such as my-agent.toml
+        /// File to validate; its name must indicate the service, such as my-agent.toml
         #[arg(value_name = "FILE")]
         file: Option<PathBuf>,
     },

@@ -16,7 +16,7 @@ pub struct Args {
 enum Verb {
     #[command(flatten)]
     Client(gpu::Verb),
-    /// Test the GPUs of this machine, and show what the driver tells of them; no cluster is needed
+    /// Test this host's GPUs and show what the driver reports; needs no cluster
     Test(gpu_test::Args),
     /// Drain GPUs of this node, reset and test them, and return them to service; run it as root
     Reset(gpu_reset::Args),

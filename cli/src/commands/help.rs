@@ -32,7 +32,7 @@ const GROUPS: [(&str, &str); 6] = [
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// exit-codes, environment, job-schema (of job files, for editors), or a command
+    /// A command, or one of: exit-codes, environment, job-schema (JSON Schema of job files, for editors)
     #[arg(value_name = "TOPIC")]
     topic: Vec<String>,
 }

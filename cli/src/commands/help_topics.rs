@@ -1,94 +1,104 @@
-//! What belongs to no single command: `ares help` shows it, and the manual has it, too.
+//! Help topics that belong to no single command. `ares help` prints them, and the manual includes them.
 
-/// The topics of `ares help` beside the commands, and what each is about.
+/// The name and summary of each topic.
 pub const TOPICS: [(&str, &str); 3] = [
-    ("exit-codes", "What every exit code means"),
-    ("environment", "Every variable that ares reads or sets"),
-    ("job-schema", "The schema of job files, for editors"),
+    ("exit-codes", "Exit codes and their meanings"),
+    ("environment", "Environment variables that ares reads or sets"),
+    ("job-schema", "JSON Schema of job files, for editors"),
 ];
 
 /// What every exit code means.
 pub const EXIT_CODES: &str = "\
 Exit codes of ares:
 
-  0    done
+  0    success
   1    failure
-  2    usage: a bad flag, value or request; nothing was changed
+  2    usage error: invalid flag, value or request; nothing was changed
   3    not found: no such job, node, key, session or file
-  4    not allowed: a login, a role, the join token, or the owner of a job
-  5    conflict: with what is there (another cluster, an ended job, a lost quorum, a compacted revision)
-  6    unavailable: no replica answers, or there is no quorum, or the cluster is over a bound
-  7    timed out: no answer in time; the call may have taken effect
-  74   done, but the output can't be written, as on a full disk
-  130  interrupted by Ctrl-C; run and dev -- cancel their job first
-  143  ended by SIGTERM, in the same way
+  4    permission denied: requires a login, a role, the join token or ownership of the job
+  5    conflict with the current state: wrong cluster, finished job, lost quorum, compacted revision
+  6    unavailable: no replica responds, there is no quorum, or a cluster limit is exceeded
+  7    timed out; the request may still have taken effect
+  74   succeeded, but the output could not be written (for example, the disk is full)
+  130  interrupted by Ctrl-C; `run` and `dev -- COMMAND` cancel their job first
+  143  terminated by SIGTERM, which is handled like Ctrl-C
 
-run, wait, attach and dev -- exit as the job did:
+`run`, `wait`, `attach` and `dev -- COMMAND` return the job's result:
 
-  0 to 255  the job's own code; of wait the first one that is not 0
-  128 + N   a signal N ended the job, and neither its time limit nor ares cancel did
-  124       its time limit ended it, and it left no code of its own but 0
-  130       it was cancelled, and left no code of its own but 0
-  75        the infrastructure lost it for good
-  74        it succeeded, but its output or its input was cut off
-  1         it could not be launched
+  0 to 255  the job's exit code; for `wait`, the first non-zero one
+  128 + N   killed by signal N, other than through its time limit or `ares cancel`
+  124       reached its time limit, with no non-zero exit code of its own
+  130       cancelled, with no non-zero exit code of its own
+  75        permanently lost through an infrastructure failure
+  74        succeeded, but its output or input was truncated
+  1         could not be launched
 
-exec and lock run exit as their command did, with 128 + N for a signal N; lock validate exits with 5 when the token is not the holder's.
+`exec` and `lock run` return their command's exit code, or 128 + N if signal N killed it.
+`lock validate` exits with 5 if the token does not belong to the lock's holder.
 ";
 
 /// Every variable that ares reads or sets.
 pub const ENVIRONMENT: &str = "\
-Variables that ares reads; a flag goes before them:
+Variables that ares reads (the flag on the right overrides the variable):
 
-  ARES_SERVER      replicas to ask, host:port, comma-separated      --server
-  ARES_START       here or fresh: where jobs start that name no directory
-  ARES_EXPORT      what of your environment jobs get                --export
-  ARES_CLUSTER     talk to no other cluster than this one           --cluster-id
+  ARES_SERVER      replica addresses, host:port, comma-separated    --server
+  ARES_START       default working directory for jobs: here or fresh
+  ARES_EXPORT      environment variables to pass to jobs            --export
+  ARES_CLUSTER     connect only to the cluster with this ID         --cluster-id
   ARES_JOIN_TOKEN  the cluster's join token, for server and agent   --join-token
-  ARES_CA          the CA of a secure cluster: talk over TLS, and only with its machines
-  ARES_TOKEN       your access token for a secure cluster, empty for none; ARES_TOKEN_FILE names a file that holds it
-  ARES_GATE        socket of this machine's ares gate, where it is not /run/ares/gate
-  ARES_TIMEOUT     seconds that a call may take                     --timeout
-  ARES_OUTPUT      table, json, jsonl or name                       --output
-  ARES_LOG         tracing filter; LOG_LEVEL where it is unset      --log
-  WORKER_ID        name of an agent's machine                       --name
-  ARES_MOCK_GPU    true: a mock of 4 x V100 in place of real GPUs
-  NO_COLOR         no colour in logs
-  USER, LOGNAME    the name that a job shows as its user's, in an open cluster
-  TZ               the zone of times such as 08:30, where it is not the machine's
-  NOTIFY_SOCKET    and WATCHDOG_USEC, JOURNAL_STREAM: as systemd sets them for a service
+  ARES_CA          CA of a secure cluster: use TLS and trust only that cluster's hosts
+  ARES_TOKEN       your access token for a secure cluster; empty for none
+  ARES_TOKEN_FILE  file that contains the access token
+  ARES_GATE        socket of this host's `ares gate` (default: /run/ares/gate)
+  ARES_TIMEOUT     request timeout in seconds                       --timeout
+  ARES_OUTPUT      output format: table, json, jsonl or name        --output
+  ARES_LOG         log filter; falls back to LOG_LEVEL              --log
+  WORKER_ID        an agent's node name                             --name
+  ARES_MOCK_GPU    if true, simulate 4 x V100 instead of using real GPUs
+  NO_COLOR         disable colour in logs
+  USER, LOGNAME    username recorded on your jobs in an open cluster
+  TZ               time zone for times such as 08:30 (default: the host's)
+  NOTIFY_SOCKET, WATCHDOG_USEC, JOURNAL_STREAM
+                   set by systemd for a service
 
-DIR/env of a replica holds ARES_SERVER, ARES_CLUSTER, ARES_JOIN_TOKEN and ARES_CA, to be sourced by a shell. ares config keeps
-your server, ca, start and export for good: ARES_SERVER, ARES_CA, ARES_START and ARES_EXPORT go before it.
+Source a replica's DIR/env to set ARES_SERVER, ARES_CLUSTER, ARES_JOIN_TOKEN and ARES_CA.
+`ares config` saves the settings server, ca, start and export; ARES_SERVER, ARES_CA, ARES_START and
+ARES_EXPORT override them.
 
-Variables that a job finds:
+Variables set in a job:
 
   RANK, WORLD_SIZE, LOCAL_RANK, LOCAL_WORLD_SIZE, NODE_RANK, MASTER_ADDR, MASTER_PORT
-                        as torchrun sets them
-  CUDA_VISIBLE_DEVICES  GPUs by UUID: where each rank has one, all of the machine's ranks, and the LOCAL_RANK-th is its
-                        own, as under torchrun; else, or with --env ARES_GPU_BIND=rank, its own alone, from device 0 on
-                        (ARES_GPU_BIND=all: always all). CUDA_DEVICE_ORDER is PCI_BUS_ID
+                        same as under torchrun
+  CUDA_VISIBLE_DEVICES  GPU UUIDs. With one GPU per rank, lists all the job's GPUs on the node, and
+                        LOCAL_RANK indexes the rank's own, as under torchrun. Otherwise, or with
+                        --env ARES_GPU_BIND=rank, lists only the rank's GPUs, starting at device 0.
+                        ARES_GPU_BIND=all always lists all. CUDA_DEVICE_ORDER is PCI_BUS_ID
   ROCR_VISIBLE_DEVICES, HIP_VISIBLE_DEVICES
-                        with AMD's GPUs: those that the process sees, and their numbers among these, from 0 on.
-                        CUDA_VISIBLE_DEVICES holds the latter, too
-  the site's own        which devices of the machine the job has by --device, in variables that the site named
+                        on AMD nodes: the GPUs visible to the process, and their zero-based indexes
+                        in that list. CUDA_VISIBLE_DEVICES also contains these indexes
+  (site-defined names)  the devices allocated with --device
   ARES_ARRAY_JOB_ID, ARES_TASK_INDEX
-                        of a task of an array: the array, and which task of it this is
-  ARES_TASK_ITEM        of a task of a sweep: its line of --each-line, or its element of --from-json
+                        in an array task: the array's ID and the task's index
+  ARES_TASK_ITEM        in a sweep task: its line from --each-line or element from --from-json
   ARES_JOB_ID, ARES_ATTEMPT, ARES_FENCING_TOKEN
-                        which job and attempt this is, and the token to pass along with each write
+                        job ID, attempt number, and the fencing token to send with each write
   ARES_LEASE, ARES_HOME_JOB
-                        the attempt's lease in the cluster that runs it; in a partner cluster, the job at its home: munich/17
+                        the attempt's lease in the cluster running it and, in a partner cluster,
+                        the job's ID in its home cluster, such as munich/17
   ARES_NODE, ARES_NODES, ARES_GPUS, ARES_LIMIT_MS, ARES_KILL_GRACE_MS
-                        the machine, how many machines and GPUs the attempt has, and its bounds (0: none)
-  ARES_RESTORE_FROM     the newest checkpoint of an earlier attempt, or of the job that was resubmitted: ares checkpoint done
-  SLURM_JOB_ID and others of Slurm
-                        with --compat slurm, and in jobs of sbatch, srun and salloc
+                        node name, and the attempt's node count, GPU count, time limit and grace
+                        period (0 for none)
+  ARES_RESTORE_FROM     latest checkpoint that an earlier attempt, or the job being resubmitted,
+                        recorded with `ares checkpoint done`
+  SLURM_JOB_ID and other Slurm variables
+                        set with --compat slurm, and in jobs from sbatch, srun and salloc
   ARES_SERVER, ARES_CLUSTER, ARES_CA
-                        where the machine's agent finds the cluster, unless the job has its own
-  USER, LOGNAME, HOME   of the account that runs the job
-  PWD, TMPDIR           where it starts, and where temporary files go
+                        the agent's connection settings, unless the job sets its own
+  USER, LOGNAME, HOME   name and home directory of the account that runs the job
+  PWD, TMPDIR           working directory and directory for temporary files
   ARES_OWNER, ARES_INITIAL_USER
-                        the job's owner, as whom ares calls an open cluster while USER has its initial value
-  ARES_TOKEN_FILE       in a secure cluster: the job's pass, with which ares calls as the job's user while it runs
+                        the job's owner and the initial value of USER; in an open cluster, ares
+                        acts as the owner as long as USER is unchanged
+  ARES_TOKEN_FILE       in a secure cluster: a credential that lets ares act as the job's user
+                        while the job runs
 ";

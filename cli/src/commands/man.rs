@@ -14,7 +14,7 @@ use crate::Cli;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Where the pages are written
+    /// Directory to write the man pages to
     #[arg(value_name = "DIR")]
     dir: PathBuf,
 }

@@ -41,24 +41,24 @@ pub enum Command {
     StopJobs(stop_jobs::Args),
     /// Run a scheduler replica
     Server(server::Args),
-    /// Run the agent of a GPU machine
+    /// Run the agent, which executes jobs on a node
     Agent(agent::Args),
-    /// One replica and one agent in one command; with a command after --, run it and exit with its code
+    /// Start a local one-node cluster, or run a single command on one
     Dev(DevArgs),
     /// Create ares.toml, with the defaults for this project's jobs
     Init(init::Args),
-    /// Submit a job and print its id
+    /// Submit a job and print its ID
     Submit(SubmitArgs),
-    /// Submit a job, stream its output and exit with its code
+    /// Submit a job, stream its output and return its exit code
     Run(RunArgs),
-    /// Wait until jobs have ended; exit with the job's code
+    /// Wait for jobs to finish and return their exit code
     Wait(wait::Args),
     /// Print a job's output
     Logs(logs::Args),
-    /// Run a command within a running job, such as a shell
+    /// Run a command, such as a shell, inside a running job
     #[command(after_help = exec::AFTER_HELP)]
     Exec(exec::Args),
-    /// Type to a job that has a terminal
+    /// Attach your terminal to an interactive job
     Attach(attach::Args),
     /// Forward local ports to a job, such as a notebook's
     #[command(after_help = forward::AFTER_HELP)]
@@ -72,112 +72,112 @@ pub enum Command {
     /// The ProxyCommand of ssh-config
     #[command(hide = true)]
     SshProxy(ssh::proxy::Args),
-    /// List or copy files that a job left in its own directory
+    /// List or download files from a job's private working directory
     #[command(after_help = fetch::AFTER_HELP)]
     Fetch(fetch::Args),
     /// Cancel jobs
     #[command(after_help = control::AFTER_HELP)]
     Cancel(cancel::Args),
-    /// Keep jobs from starting
+    /// Prevent jobs from starting until they are released
     Hold(control::Args),
-    /// Let held jobs start
+    /// Allow held jobs to start
     Release(control::Args),
-    /// Send jobs back to their place in the queue; a running attempt is ended
+    /// Stop running jobs and return them to their place in the queue
     Requeue(control::Args),
-    /// Run jobs again that have ended, or of an array what failed, under new ids
+    /// Submit finished jobs, or an array's failed tasks, again as new jobs
     Resubmit(resubmit::Args),
-    /// Give jobs that wait or run another time limit, or other priorities
+    /// Change the time limit, priority or resources of submitted jobs
     Update(update::Args),
-    /// Everything about a job
+    /// Show the details of a job
     Show(show::Args),
-    /// Why a job waits, when it starts, and what would start it sooner
+    /// Explain why a job is pending, when it will start and how to start it sooner
     #[command(after_help = why::AFTER_HELP)]
     Why(OneJob),
-    /// Jobs that wait and run, in the order in which the planner looks at them
+    /// List pending and running jobs in scheduling order
     Queue(queue::Args),
-    /// The cluster at a glance: a sentence, the map of its GPUs and the queue, drawn anew until you press q
+    /// Show a live overview of the cluster, its GPUs and the queue
     Top(top::Args),
-    /// Show the dashboard in this machine's browser, with your login
+    /// Open the dashboard in your browser, logged in as you
     Open(open::Args),
-    /// Tenants: groups of users, with their shares, guarantees and limits
+    /// Manage tenants: groups of users with shares, guarantees and limits
     Tenant(tenant::Args),
-    /// Named priorities, and which tenants may use them
+    /// Manage priority classes and which tenants may use them
     Priority(priority::Args),
-    /// Licenses of the whole cluster: what only so many jobs may use at a time
+    /// Manage licenses: cluster-wide resources with a limited count
     License(license::Args),
-    /// Names for selections of machines, which sbatch and sinfo know as partitions
+    /// Manage partitions: named sets of nodes for sbatch and sinfo
     Partition(partition::Args),
-    /// Machines set aside for a window of time: a maintenance, or some people's jobs
+    /// Reserve nodes for maintenance or for specific users
     Reservation(reservation::Args),
-    /// The order in which jobs are looked at, and what is protected
+    /// Show or change the scheduling and preemption policy
     Policy(policy::Args),
-    /// What each tenant has used, and what it is owed
+    /// Show each tenant's usage and fair share
     Share(tenant::ShareArgs),
-    /// GPU hours by day, tenant, user and type; GPUs that are held and idle; how soon jobs start
+    /// Report GPU usage, idle GPUs and wait times
     Report(report::Args),
-    /// The GPU machines
+    /// List nodes
     Nodes(node::ListArgs),
-    /// Operate one machine: drain, resume, confirm dead
+    /// Manage a node: check its health, drain, resume or remove it
     Node(node::Args),
-    /// One GPU: take it out of service and back, or test those of this machine
+    /// Quarantine, release or test GPUs
     Gpu(gpu::Args),
-    /// A machine's GPUs and links: of a node, of this host, or of an nvidia-smi matrix
+    /// Show a node's GPUs and how they are connected
     Topology(topology::Args),
-    /// Read the keyspace
+    /// Read keys from the cluster's key-value store
     Get(get::Args),
-    /// Follow the keyspace
+    /// Watch keys in the cluster's key-value store for changes
     Watch(watch::Args),
-    /// Jobs that have ended, and what they used; with export the cluster's events in a file
+    /// List finished jobs and their usage, or export the cluster's events
     History(history::Args),
-    /// Judge the running cluster on every replica, or an exported history
+    /// Check the consistency of all replicas, or of an exported history
     Verify(verify::Args),
-    /// Who changed what in the cluster, and whether a copy of that log is still true
+    /// Show the audit log, or verify a saved copy of it
     Audit(audit::Args),
-    /// Named locks with fencing tokens
+    /// Acquire and release distributed locks with fencing tokens
     Lock(lock::Args),
-    /// Files and steps that refuse an older attempt, by its fencing token
+    /// Protect files and script steps from stale attempts of a job
     Fence(fence::Args),
-    /// In a job: its next attempt can go on from here
+    /// Record a checkpoint for the current job's next attempt to resume from
     Checkpoint(checkpoint::Args),
-    /// The Raft group
+    /// Manage the cluster's replicas (the Raft group)
     Cluster(cluster::Args),
-    /// Save, inspect or restore a backup; the same as ares cluster snapshot
+    /// Save, inspect or restore a backup (same as `ares cluster snapshot`)
     Backup(backup::Args),
-    /// This cluster and its partners: their free GPUs, and how another one joins
+    /// Manage partner clusters and list their free GPUs
     Clusters(federation::Args),
-    /// Let one more machine join a secure cluster: prints the command for it
+    /// Print a command that adds one host to a secure cluster
     Invite(invite::Args),
-    /// Join a secure cluster with this machine, by an invitation
+    /// Add this host to a secure cluster using an invitation
     Join(join::Args),
-    /// Get a token for a secure cluster by ssh, and use it from then on
+    /// Log in to a secure cluster over SSH and save the access token
     Login(login::Args),
-    /// On a machine where people log in: let them call a secure cluster without a token
+    /// Authenticate a login node's users to a secure cluster, so that they need no token
     Gate(gate::Args),
-    /// Tokens with which programs call a secure cluster for a person
+    /// Manage access tokens for a secure cluster
     Token(token::Args),
-    /// The users of a secure cluster and their roles
+    /// Manage the users of a secure cluster and their roles
     #[command(visible_alias = "user")]
     People(users::Args),
-    /// Your own settings: where jobs start, what of your environment they get, which replicas to ask; and a check of a service's file
+    /// Show or change your settings, or validate a service's configuration file
     Config(config::Args),
-    /// Job traces under named policies, in virtual time: no cluster is needed
+    /// Replay a job trace under different scheduling policies; needs no cluster
     Simulate(simulate::Args),
-    /// Measure the cluster
+    /// Benchmark the cluster
     Bench(bench::Args),
-    /// Give ares the names of Slurm's programs, such as sbatch and squeue, in a directory of links
+    /// Create links that run ares as sbatch, squeue and other Slurm commands
     SlurmLinks(slurm::LinksArgs),
-    /// Have your shell complete the words of ares: commands, options, jobs, machines and tenants
+    /// Generate shell completion for commands, options, jobs, nodes and tenants
     #[command(alias = "completions")]
     Completion(completion::Args),
-    /// What may stand at the end of a command line, for the scripts of `completion`
+    /// Print completion candidates; used by the `completion` scripts
     #[command(hide = true)]
     Complete(completion::CompleteArgs),
-    /// The manual's pages, for packages
+    /// Generate man pages for packaging
     #[command(hide = true)]
     Man(man::Args),
-    /// This binary's version, and the replica's
+    /// Print the version of this binary and, optionally, of a replica
     Version(version::Args),
-    /// Exit codes, environment, or a command's options
+    /// Show help for a command or topic
     Help(help::Args),
 }
 

@@ -11,7 +11,7 @@ use serde_json::json;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Ask a replica for its version too
+    /// Also print a replica's version
     #[arg(long)]
     replica: bool,
 }

@@ -30,16 +30,19 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 GPUS:
-  Real NVIDIA and AMD GPUs are found by themselves. --gpus sim:NAME simulates a machine: hgx-h100, dgx1-v100,
-  a100-bridged, rtx4090x8; --gpus sim:./matrix.txt reads an nvidia-smi topo -m matrix. ARES_MOCK_GPU=true is 4 x V100.")]
+  NVIDIA and AMD GPUs are detected automatically. To simulate GPUs instead:
+  --gpus sim:NAME          hgx-h100, dgx1-v100, a100-bridged or rtx4090x8
+  --gpus sim:./matrix.txt  saved output of `nvidia-smi topo -m`
+  ARES_MOCK_GPU=true       4 x V100")]
 pub struct Args {
-    /// Where the agent keeps its identity, fence file and the output of jobs
+    /// Data directory for the agent's identity, fence file and job output
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// A file with these options as keys; options and variables go before it [default: /etc/ares/agent.toml, unless --dir is given]
+    /// Configuration file with these options as keys; flags and environment variables override it
+    /// [default: /etc/ares/agent.toml, unless --dir is given]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Name of this machine [default: the host name]
+    /// Node name [default: the hostname]
     #[arg(long, env = "WORKER_ID")]
     name: Option<String>,
     /// Simulate GPUs: sim:NAME or sim:FILE
@@ -48,61 +51,65 @@ pub struct Args {
     /// The cluster's join token
     #[arg(long, env = "ARES_JOIN_TOKEN", hide_env_values = true, default_value = "")]
     join_token: Secret,
-    /// Address of the log service; port 0 picks a free one [default: 127.0.0.1:0; in a secure cluster with replicas on
-    /// other machines 0.0.0.0:0]
+    /// Address to serve job logs on; port 0 picks a free port [default: 127.0.0.1:0, or 0.0.0.0:0 in a secure cluster
+    /// with replicas on other hosts]
     #[arg(long, value_name = "HOST:PORT")]
     listen: Option<String>,
-    /// Host under which clients and other machines reach this one [default: the host of --listen]
+    /// Hostname or address that clients and other nodes use to reach this node [default: the host of --listen]
     #[arg(long, value_name = "HOST")]
     advertise: Option<String>,
-    /// Labels of the machine, NAME=VALUE; `block`, `rack` and `switch` say where it stands in the network, and gangs are kept together
-    /// by them
+    /// Add a node label. The labels `block`, `rack` and `switch` give the node's place in the network and are used to
+    /// keep multi-node jobs close together
     #[arg(long = "label", value_name = "NAME=VALUE")]
     labels: Vec<String>,
-    /// Devices beside GPUs, such as type=fpga,file=/dev/xdma0,variable=FPGAS: jobs ask for them with --device fpga:1, and find the
-    /// numbers of theirs in the variable. With count=2 or more, an n in curly braces stands for each one's number in the file's name.
-    /// linked=0-1,linked=2+4 names groups of linked ones, of which jobs get theirs. In the file of settings each is a table, `[[device]]`
+    /// Declare a non-GPU device, such as type=fpga,file=/dev/xdma0,variable=FPGAS. Jobs request it with --device fpga:1
+    /// and get their device numbers in that variable. With count=2 or more, an n in curly braces in the file name is
+    /// replaced by the device number. linked=0-1,linked=2+4 defines groups of interconnected devices to allocate from.
+    /// In the configuration file, use one `[[device]]` table per declaration
     #[arg(long = "device", value_name = "type=TYPE,...")]
     devices: Vec<DeviceDeclaration>,
-    /// Run all jobs as this user (the agent must be root) [default: in a secure cluster each job runs as its own user]
+    /// Run all jobs as this user; requires root [default: in a secure cluster, the job's owner]
     #[arg(long, value_name = "USER")]
     run_as: Option<String>,
-    /// Let jobs run as root: in an open cluster all, if the agent is root and no --run-as is given; in a secure one those of root
+    /// Allow jobs to run as root. In a secure cluster this applies to root's own jobs; in an open cluster, to all jobs
+    /// if the agent runs as root without --run-as
     #[arg(long)]
     allow_root_jobs: bool,
-    /// Hold jobs without --mem to the memory that is reserved for them, too: their GPUs' share of the machine, else 1GiB a process
+    /// Limit jobs without --mem to their reserved memory: a share of the node proportional to their GPUs, or 1GiB per
+    /// process without GPUs
     #[arg(long)]
     limit_memory: bool,
-    /// How long the output and the directory of an attempt stay after its end, a day at least. Where the disk gets short they go
-    /// earlier, the oldest first, but never on the day after their job's end
+    /// How long to keep a finished attempt's output and directory, at least 1d. If disk space runs low, the oldest are
+    /// deleted early, but never within a day of the job's end
     #[arg(long, default_value = "30d", value_name = "TIME")]
     keep_output: String,
-    /// Output of one process that is kept whole, such as 10GiB, or all; beyond it the beginning and the end are kept [default: a tenth of
-    /// the disk, and no job gets more than half of what is free]
+    /// Maximum output to keep per process, such as 10GiB, or `all`; beyond it, only the beginning and end are kept
+    /// [default: 10% of the disk, and at most half of the free space per job]
     #[arg(long, value_name = "SIZE")]
     output_limit: Option<String>,
-    /// What holds the processes of a job together [default: the first of these that is permitted here]. With cgroup and weak
-    /// nothing ends a job when its agent dies together with the shim: the jobs of a silent machine then wait for its reboot, or for
-    /// `ares node confirm-dead`
+    /// How to contain a job's processes. With cgroup or weak, nothing stops a job if both the agent and the job's
+    /// supervisor (shim) die, so jobs on an unresponsive node restart only after it reboots or after
+    /// `ares node confirm-dead` [default: the first kind that this host permits]
     #[arg(long, value_name = "KIND", value_parser = ["pidns", "cgroup", "weak"])]
     containment: Option<String>,
-    /// The site's own checks: the programs in before.d and after.d there run before and after each job
+    /// Directory of site checks; programs in its before.d and after.d run before and after each job
     #[arg(long, value_name = "DIR", default_value = site_checks::DIR)]
     check_dir: PathBuf,
-    /// The program that runs jobs with an image in containers; auto tries podman, docker and apptainer, in this order
+    /// Container runtime for jobs with --image; auto tries podman, then docker, then apptainer
     #[arg(long, value_name = "PROGRAM", default_value = "auto", value_parser = ["auto", "podman", "docker", "apptainer", "off"])]
     containers: String,
-    /// How long an image that was pulled for a job stays after its last use
+    /// How long to keep an image pulled for a job after its last use
     #[arg(long, default_value = "30d", value_name = "TIME")]
     keep_images: String,
-    /// Room for such images, such as 500GiB; beyond it those go that no job has used for longest [default: what is free, but for
-    /// a tenth of the disk]
+    /// Disk space for pulled images, such as 500GiB; beyond it, the least recently used are deleted [default: the free
+    /// space minus 10% of the disk]
     #[arg(long, value_name = "SIZE")]
     image_space: Option<String>,
-    /// Listen beyond loopback without TLS
+    /// Allow listening on non-loopback addresses without TLS
     #[arg(long)]
     insecure: bool,
-    /// Who may connect: all; own (this account, root and that of --run-as, on this machine); or those and more, such as ann,bob
+    /// Accounts that may connect: `all`, `own` (this account, root and the --run-as user, on this host), or a list to
+    /// allow in addition to `own`, such as ann,bob
     #[arg(long, value_name = "ACCOUNTS", default_value = "all")]
     allow_accounts: AllowedAccounts,
 }

@@ -19,6 +19,11 @@ use super::lifecycle::CA_KEY;
 use super::new_group::{failure, in_dir, next_steps, print, report};
 
 #[derive(Debug, clap::Args)]
+#[command(after_help = "\
+EXAMPLES:
+  ares backup save ./backup
+  ares backup inspect ./backup
+  ares backup restore ./backup --dir ./restored")]
 pub struct Args {
     #[command(subcommand)]
     verb: Verb,
@@ -26,9 +31,9 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// Take a copy of the running cluster: all that was acknowledged before
+    /// Back up the running cluster, including every change acknowledged so far
     Save {
-        /// A directory that does not exist yet; whole or not there at all. It holds the environments of jobs: guard it
+        /// Directory to create, atomically; must not exist. Keep it private: it contains jobs' environment variables
         path: PathBuf,
         /// The cluster's join token, from a replica's DIR/env
         #[arg(long, env = "ARES_JOIN_TOKEN", hide_env_values = true, default_value = "", hide_default_value = true)]
@@ -37,31 +42,38 @@ enum Verb {
         #[arg(long, value_name = "FILE")]
         ca_key: Option<PathBuf>,
     },
-    /// What a copy holds, once every checksum, the digest and all invariants are found right
-    Inspect { path: PathBuf },
-    /// Make of a copy the first replica of a new group, without a running cluster
+    /// Verify a backup's checksums, digest and invariants, and summarize its contents
+    Inspect {
+        /// Backup directory
+        path: PathBuf,
+    },
+    /// Restore a backup as the first replica of a new Raft group; needs no running cluster
     #[command(after_help = "\
-The old replicas must never run again. The new group keeps the cluster's id and is a new generation of it, whose tokens are all
-higher. Agents report what ran since the copy. Its other jobs start after all nodes have reported and one lease has passed.
-Agents register anew, and kill such attempts. Jobs that the copy does not know are lost: submit them again.
+Never start the old replicas again. The restored cluster keeps its ID but starts
+a new generation, with higher fencing tokens.
+
+Agents register again and report what has run since the backup. The backup's
+other jobs start once all nodes have reported and one lease period has passed.
+Jobs that are not in the backup are killed and must be submitted again.
 
 Unless it was saved with --ca-key, a secure cluster's new replica starts only once an old one's ca.key is in its directory.")]
     Restore {
+        /// Backup directory
         path: PathBuf,
-        /// The new replica's directory: new or empty
+        /// Data directory for the new replica; must be empty or not exist
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
-        /// Where it will listen for clients and agents
+        /// Address to listen on for clients and agents
         #[arg(long, default_value = "127.0.0.1:7401", value_name = "HOST:PORT")]
         listen: String,
-        /// Where it will listen for other replicas
+        /// Address to listen on for other replicas
         #[arg(long, default_value = "127.0.0.1:7400", value_name = "HOST:PORT")]
         peer_listen: String,
-        /// Above the copy's generation [default: minutes since 2026-01-01]
+        /// New generation number; must be higher than the backup's [default: minutes since 2026-01-01]
         #[arg(long, value_name = "N")]
         generation: Option<u32>,
-        /// Of a secure cluster whose ca.key is lost everywhere: go on without, as an open cluster. It believes each user's name,
-        /// encrypts nothing, and forgets roles and tokens; each agent has to be started anew
+        /// Turn a secure cluster into an open one, if every copy of ca.key is lost. An open cluster has no user
+        /// authentication or encryption. Roles and tokens are dropped, and every agent must be restarted
         #[arg(long)]
         open: bool,
     },

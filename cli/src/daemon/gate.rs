@@ -37,16 +37,17 @@ const NO_PERSON: &str = "nobody";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-ares invite --login prints the command for the first start. From then on users of this machine type ares commands, and are known \
-by their account, with a user's rights at most. ares token revoke NAME ends that.")]
+For the first start, use the command printed by `ares invite --login`. Users on
+this host are then identified by their local account, with at most the user
+role. To revoke the gate's access, run `ares token revoke NAME`.")]
 pub struct Args {
-    /// This machine's own directory
+    /// Data directory on this host
     #[arg(long, value_name = "DIR", default_value = DIR)]
     dir: PathBuf,
-    /// Where users' commands find it; at another place they need ARES_GATE
+    /// Socket to listen on; if you change it, users must set ARES_GATE
     #[arg(long, value_name = "PATH", default_value = SOCKET)]
     socket: PathBuf,
-    /// For ares join: what the cluster calls this machine [default: the host's name]
+    /// Name to register this host under, with `ares join` [default: the hostname]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
 }

@@ -13,10 +13,10 @@ use serde_json::json;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Their numbers [default: all]. The test takes up to 256 MiB of each for some seconds
+    /// Indexes of the GPUs to test; the test uses up to 256 MiB on each for a few seconds [default: all]
     #[arg(value_name = "SLOT")]
     slots: Vec<u32>,
-    /// A simulated machine: sim:NAME or sim:FILE
+    /// Test simulated GPUs: sim:NAME or sim:FILE
     #[arg(long, value_name = "sim:NAME")]
     gpus: Option<String>,
 }

@@ -28,19 +28,21 @@ use crate::Cli;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Copy the whole command from ares invite. Later starts need no invitation: ares agent, ares server or ares gate with --dir DIR.")]
+Copy the full command printed by `ares invite`. The invitation is needed only
+once; afterwards, run `ares agent`, `ares server` or `ares gate` with --dir DIR.")]
 pub struct Args {
-    /// A replica of the cluster
+    /// Address of any replica
     #[arg(value_name = "HOST:PORT")]
     at: String,
-    /// What ares invite printed
+    /// Invitation printed by `ares invite`
     #[arg(value_name = "INVITATION")]
     invitation: Secret,
-    /// This machine's own directory [default: the one in the service's file in /etc/ares, whose other settings an agent then takes, too; else
-    /// /var/lib/ares, for a replica /var/lib/ares-replica, for a gate /var/lib/ares-gate]
+    /// Data directory on this host [default: from the service's configuration file in /etc/ares, in which case an agent
+    /// also uses that file's other settings; otherwise /var/lib/ares for an agent, /var/lib/ares-replica for a replica,
+    /// /var/lib/ares-gate for a gate]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Options of ares agent, ares server or ares gate, such as --name NAME or --run-as USER; without --dir they are
+    /// Options to pass to `ares agent`, `ares server` or `ares gate`, such as --name NAME or --run-as USER; without --dir they are
     /// saved in the service's file
     #[arg(last = true, value_name = "OPTIONS")]
     options: Vec<OsString>,

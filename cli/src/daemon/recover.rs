@@ -17,19 +17,24 @@ use super::{file_advice, new_group};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Only for a group whose majority will never run again: as long as it may, start its replicas. What the lost replicas had acknowledged and the
-survivor had not received yet is lost. Of several survivors take the one with the highest APPLIED in ares cluster status. The new group keeps
-the cluster's id, its addresses and its join token, and is a new generation of it, as after ares cluster snapshot restore. The survivor's
-directory stays as it is, and does not start any more.")]
+Use this only if a majority of the replicas can never run again; otherwise,
+restart them. Acknowledged changes that had not reached the survivor are lost.
+If several replicas survive, choose the one with the highest APPLIED in
+`ares cluster status`.
+
+The recovered cluster keeps its ID, addresses and join token, and starts a new
+generation, as after `ares backup restore`. The survivor's directory is kept,
+but a replica can no longer start from it.")]
 pub struct Args {
-    /// The directory of the stopped replica that is left
+    /// Data directory of the surviving replica, which must be stopped
     #[arg(long, value_name = "DIR")]
     from_survivor: PathBuf,
-    /// The new replica's directory: new or empty [default: that of the survivor with -recovered behind it]
+    /// Data directory for the new replica; must be empty or not exist [default: the survivor's, with the suffix
+    /// -recovered]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Of a secure cluster whose ca.key is lost everywhere: go on without, as an open cluster. It believes each user's name,
-    /// encrypts nothing, and forgets roles and tokens; each agent has to be started anew
+    /// Turn a secure cluster into an open one, if every copy of ca.key is lost. An open cluster has no user
+    /// authentication or encryption. Roles and tokens are dropped, and every agent must be restarted
     #[arg(long)]
     open: bool,
 }

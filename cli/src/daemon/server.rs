@@ -24,68 +24,78 @@ use super::service::{Reload, Systemd};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The first replica of a cluster is started once with --bootstrap, others with --join and the address of any replica; after
-that the directory says where a replica belongs, and neither flag is needed. DIR/env holds what clients and agents need.")]
+Start the first replica with --bootstrap, and the others with --join and the
+address of any replica. Both flags are needed only on the first start.
+Connection settings for clients and agents are written to DIR/env.
+
+EXAMPLES:
+  ares server --dir ./replica --bootstrap  # create a cluster on this host
+  ares server --dir ./replica              # restart the replica later")]
 pub struct Args {
-    /// Where this replica keeps its log, image and identity
+    /// Data directory for the replica's log, state and identity
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// A file with these options as keys; options and variables go before it [default: /etc/ares/server.toml, unless --dir is given]
+    /// Configuration file with these options as keys; flags and environment variables override it
+    /// [default: /etc/ares/server.toml, unless --dir is given]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Found a new cluster, a secure one if it listens beyond loopback; refused when the directory belongs to one
+    /// Create a new cluster, which is secure if it listens on a non-loopback address; fails if the directory already
+    /// belongs to a cluster
     #[arg(long, conflicts_with = "join")]
     bootstrap: bool,
-    /// Join the cluster of these replicas, host:port
+    /// Join an existing cluster through these replicas
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
     join: Vec<String>,
     /// The cluster's join token, from the first replica's DIR/env
     #[arg(long, env = "ARES_JOIN_TOKEN", hide_env_values = true)]
     join_token: Option<Secret>,
-    /// Address for clients and agents; port 0 picks a free one [default: the last one, at first 127.0.0.1:7401]
+    /// Address to listen on for clients and agents; port 0 picks a free port [default: the last value used, initially
+    /// 127.0.0.1:7401]
     #[arg(long, value_name = "HOST:PORT")]
     listen: Option<String>,
-    /// Address for the other replicas [default: the last one, at first 127.0.0.1:7400]
+    /// Address to listen on for other replicas [default: the last value used, initially 127.0.0.1:7400]
     #[arg(long, value_name = "HOST:PORT")]
     peer_listen: Option<String>,
-    /// Host under which others reach this replica [default: the host of --listen]
+    /// Hostname or address that others use to reach this replica [default: the host of --listen]
     #[arg(long, value_name = "HOST")]
     advertise: Option<String>,
-    /// Found a secure cluster also on loopback: it knows its users, machines talk over TLS, and ares invite adds more of them
+    /// Create a secure cluster even on loopback: users are authenticated, hosts use TLS, and new hosts join with
+    /// `ares invite`
     #[arg(long, requires = "bootstrap", conflicts_with = "insecure")]
     secure: bool,
-    /// Listen beyond loopback without TLS, in an open cluster
+    /// Allow listening on non-loopback addresses without TLS, as an open (unauthenticated) cluster
     #[arg(long)]
     insecure: bool,
-    /// Who may connect: all; own (this account and root, on this machine); or those and more, such as ann,bob. Give it to each replica
-    /// and agent [default: the last value, at first all]
+    /// Accounts that may connect: `all`, `own` (this account and root, on this host), or a list to allow in addition to
+    /// `own`, such as ann,bob. Set it on every replica and agent [default: the last value used, initially all]
     #[arg(long, value_name = "ACCOUNTS")]
     allow_accounts: Option<AllowedAccounts>,
-    /// URL of a reverse proxy in front of this replica. In a secure cluster, HTTP requests then need a token also from this machine
+    /// URL of a reverse proxy in front of this replica. In a secure cluster, even local HTTP requests then need a token
     #[arg(long, value_name = "URL")]
     public_url: Option<PublicUrl>,
-    /// Your own certificate chain (PEM) for HTTPS under its DNS names, in a secure cluster; reloaded when it changes
+    /// Certificate chain (PEM) to serve over HTTPS for the DNS names it covers, in a secure cluster; reloaded when it
+    /// changes
     #[arg(long, value_name = "FILE", requires = "tls_key")]
     tls_cert: Option<PathBuf>,
-    /// The private key of --tls-cert (PEM)
+    /// Private key (PEM) for --tls-cert
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
-    /// Start from a directory that was copied, or put back from a copy, without waiting for every other replica: what was acknowledged
+    /// Start from a copied or restored data directory without waiting for all other replicas; changes acknowledged
     /// since the copy was made may be lost
     #[arg(long)]
     accept_copy: bool,
-    /// Sends the mail that jobs ask for while this replica leads, as PROGRAM -s SUBJECT ADDRESS, such as /usr/bin/mail; give it
-    /// to each replica [default: none]
+    /// Program that sends job notification email, such as /usr/bin/mail. The leader runs it as PROGRAM -s SUBJECT
+    /// ADDRESS; set it on every replica [default: none]
     #[arg(long, value_name = "PROGRAM")]
     mail_program: Option<PathBuf>,
-    /// Powers off a silent node, so that its jobs restart elsewhere at once. Called as PROGRAM NODE, it must exit with 0 only when the
-    /// node is off; give it to each replica [default: none]
+    /// Program that powers off an unresponsive node, so that its jobs can restart elsewhere immediately. Run as PROGRAM
+    /// NODE, it must exit with 0 only once the node is off; set it on every replica [default: none]
     #[arg(long, value_name = "PROGRAM")]
     fence_program: Option<PathBuf>,
-    /// Silence after which a node with jobs is fenced, at least 10s [default: 45s]
+    /// Power off a node with jobs once it has been unresponsive for this long, at least 10s [default: 45s]
     #[arg(long, value_name = "TIME", requires = "fence_program")]
     fence_after: Option<String>,
-    /// Make a snapshot after so many entries of log: lets tests purge a short log
+    /// Take a snapshot every N log entries, so that tests can purge a short log
     #[arg(long, hide = true, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     snapshot_entries: Option<u64>,
 }

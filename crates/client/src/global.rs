@@ -4,21 +4,23 @@ use crate::output;
 
 /// Options that every command understands.
 #[derive(Debug, Clone, clap::Args)]
-#[command(next_help_heading = "Options of every command")]
+#[command(next_help_heading = "Global options")]
 pub struct Global {
-    /// Replicas to ask, host:port, comma-separated; any one is enough [default: the replica of this machine's service, /etc/ares/client.toml, or 127.0.0.1:7401]
+    /// Replica addresses, comma-separated; one is enough [default: this host's replica service, /etc/ares/client.toml, or 127.0.0.1:7401]
     #[arg(long, short = 's', env = "ARES_SERVER", value_delimiter = ',', global = true, value_name = "HOST:PORT")]
     #[arg(hide_env_values = true)]
     pub server: Vec<String>,
-    /// Refuse to talk to another cluster than this one (32 hex digits)
+    /// Connect only to the cluster with this ID (32 hex digits)
     #[arg(long, env = "ARES_CLUSTER", global = true, value_name = "ID", default_value = "")]
     #[arg(hide_env_values = true, hide_default_value = true)]
     pub cluster_id: String,
-    /// How long a call may take with all its retries; run, wait and logs -f have no end once they were answered [default: 15]
+    /// Request timeout, including retries; `run`, `wait` and `logs -f` do not time out after the first response
+    /// [default: 15]
     #[arg(long, env = "ARES_TIMEOUT", global = true, value_name = "SECONDS")]
     #[arg(hide_env_values = true, allow_negative_numbers = true, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub timeout: Option<u64>,
-    /// table for people, json, jsonl (a document a line), or name (ids and keys alone); simulate also html, history and report also csv
+    /// Output format: table, json, jsonl (one document per line) or name (IDs and keys only); also html for `simulate`,
+    /// and csv for `history` and `report`
     #[arg(
         long = "output",
         short = 'o',
@@ -33,7 +35,7 @@ pub struct Global {
     /// `asked`, if it is none of those that only one command has.
     #[arg(skip)]
     pub output: output::Format,
-    /// What to log to stderr: a tracing filter, such as info or raft_node=debug
+    /// Filter for log messages on stderr, such as info or raft_node=debug
     #[arg(long, env = "ARES_LOG", global = true, value_name = "FILTER", default_value = "")]
     #[arg(hide_env_values = true, hide_default_value = true)]
     pub log: String,

@@ -10,35 +10,35 @@ use crate::partitions;
 use crate::values::size_mib;
 
 /// The group of these options in the help.
-const WAITING: &str = "While it waits";
+const WAITING: &str = "Pending jobs only";
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Needs {
-    /// GPUs of the job, on as few machines as hold them: 8, 8..32, or with types such as h100:8
+    /// Total number of GPUs, on as few nodes as possible: a count (8), a range (8..32), or a type and count (h100:8)
     #[arg(long, value_name = "N", conflicts_with = "gpus_per_node", help_heading = WAITING)]
     pub gpus: Option<Gpus>,
-    /// GPUs on each of the machines that it has asked for
+    /// Number of GPUs per requested node
     #[arg(long, value_name = "N", help_heading = WAITING)]
     pub gpus_per_node: Option<u32>,
-    /// Processes on each machine; they share its GPUs evenly
+    /// Number of processes (ranks) per node; the node's GPUs are split evenly among them
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), help_heading = WAITING)]
     pub ranks_per_node: Option<u32>,
-    /// Acceptable GPU types in order of preference, or any
+    /// Acceptable GPU types in order of preference, or `any`
     #[arg(long, value_delimiter = ',', value_name = "TYPE", help_heading = WAITING)]
     pub gpu_type: Vec<String>,
-    /// Cores of each process; 0 is the default
+    /// CPU cores per process; 0 restores the default
     #[arg(long, short = 'c', value_name = "N", help_heading = WAITING)]
     pub cores: Option<u32>,
-    /// Memory of each process, such as 16GiB, or none for the default
+    /// Memory per process, such as 16GiB; `none` restores the default
     #[arg(long, value_name = "SIZE", help_heading = WAITING)]
     pub mem: Option<String>,
-    /// The partitions whose machines and time limits it gets: ares partition list
+    /// Use the nodes and time limits of these partitions (see `ares partition list`)
     #[arg(long, value_delimiter = ',', value_name = "NAME", help_heading = WAITING)]
     pub partition: Vec<String>,
-    /// Machines by their labels, within its partition; '' for any
+    /// Select nodes by label, within the job's partition; '' allows any
     #[arg(long, value_name = "EXPR", help_heading = WAITING)]
     pub constraint: Option<String>,
-    /// All jobs that it waits for, as ares submit takes them, or none
+    /// Replace the job's dependencies, written as in `ares submit --after`; `none` clears them
     #[arg(long, value_delimiter = ',', value_name = "KIND:ID", help_heading = WAITING)]
     pub after: Vec<String>,
 }

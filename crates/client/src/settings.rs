@@ -29,13 +29,13 @@ pub enum Start {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Key {
-    /// Where jobs start that name no --chdir: here or fresh
+    /// Working directory for jobs without --chdir: `here` (the current one) or `fresh` (a new one)
     Start,
-    /// What of your environment jobs get: as --export
+    /// Environment variables to pass to jobs, as with --export
     Export,
-    /// Replicas to ask: as --server
+    /// Replica addresses, as with --server
     Server,
-    /// The CA of a secure cluster: as ARES_CA in DIR/env of a replica
+    /// CA of a secure cluster: the value of ARES_CA in a replica's DIR/env
     Ca,
 }
 

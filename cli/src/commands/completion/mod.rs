@@ -16,14 +16,14 @@ use candidates::Candidates;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-EXAMPLES:
-  source <(ares completion bash)                                       # for this shell; in ~/.bashrc for all
-  ares completion zsh >~/.zfunc/_ares                                  # where fpath names ~/.zfunc
-  ares completion fish >~/.config/fish/completions/ares.fish
+The Ares package installs completion for all three shells.
 
-The package of Ares brings all three along.")]
+EXAMPLES:
+  source <(ares completion bash)       # this shell only; add to ~/.bashrc to keep it
+  ares completion zsh >~/.zfunc/_ares  # ~/.zfunc must be in your fpath
+  ares completion fish >~/.config/fish/completions/ares.fish")]
 pub struct Args {
-    /// The shell that reads the script
+    /// Shell to generate the completion script for
     #[arg(value_name = "SHELL")]
     shell: Shell,
 }
@@ -49,7 +49,7 @@ pub fn run(args: Args) -> Outcome {
 
 #[derive(Debug, clap::Args)]
 pub struct CompleteArgs {
-    /// The words behind `ares` up to the cursor; the last one is being typed, and may be empty
+    /// Arguments after `ares`, up to the cursor; the last is the one being completed and may be empty
     #[arg(last = true, value_name = "WORDS")]
     words: Vec<OsString>,
 }

@@ -7,44 +7,47 @@ use trace_simulator::policy::Policy;
 #[derive(Debug, clap::Args)]
 #[command(after_help = after_help())]
 pub struct Args {
-    /// Jobs: id, submit_s, duration_s, gpus and, where known, gpu_milli, cpus, mem_mib, tenant, requested_s, gpu_type
+    /// Job trace with the columns id, submit_s, duration_s, gpus and optionally gpu_milli, cpus, mem_mib, tenant,
+    /// requested_s, gpu_type
     #[arg(long, value_name = "FILE", required_unless_present = "sacct")]
     pub(super) jobs: Option<PathBuf>,
-    /// Machines: name, gpus and, where known, gpu_type, cpus, mem_mib
+    /// Node list with the columns name, gpus and optionally gpu_type, cpus, mem_mib
     #[arg(long, value_name = "FILE", required_unless_present = "sacct")]
     pub(super) nodes: Option<PathBuf>,
-    /// What sacct -a -P prints of a Slurm cluster: shows what happened there beside what Ares would have done
+    /// Output of `sacct -a -P`; compares what Slurm did with what Ares would have done
     #[arg(long, value_name = "FILE")]
     #[arg(conflicts_with_all = ["jobs", "nodes", "policies", "seed", "saturate", "pooled", "window", "jitter"])]
     pub(super) sacct: Option<PathBuf>,
-    /// With --sacct: what scontrol show node -o prints; else the machines are those on which jobs ran
+    /// Output of `scontrol show node -o`, for --sacct; without it, only nodes that ran jobs are simulated
     #[arg(long, requires = "sacct", value_name = "FILE")]
     pub(super) scontrol_nodes: Option<PathBuf>,
-    /// A policy; several are printed side by side [default: default]
+    /// Policy to simulate; repeat to compare several [default: default]
     #[arg(long = "policy", value_name = "NAME", value_parser = policy)]
     pub(super) policies: Vec<Policy>,
-    /// For all that is drawn
+    /// Random seed
     #[arg(long, default_value_t = 0, value_name = "N")]
     pub(super) seed: u64,
-    /// Write the results also as a page that stands alone
+    /// Also write the results as a self-contained HTML page
     #[arg(long, value_name = "FILE")]
     pub(super) html: Option<PathBuf>,
-    /// Write each job's wait as id,wait_s; with several policies wait_s:POLICY, with --sacct both waits
+    /// Write each job's wait time as id,wait_s. Several policies get a wait_s:POLICY column each; --sacct gives both
+    /// the actual and the simulated wait
     #[arg(long, value_name = "FILE", conflicts_with = "saturate")]
     pub(super) waits: Option<PathBuf>,
-    /// Fill the cluster with jobs drawn from the list until their demand is so many times its GPUs; nothing ends
+    /// Fill the cluster with jobs sampled from the trace until they request this multiple of its GPUs; jobs never
+    /// finish
     #[arg(long, value_name = "TIMES", value_parser = times)]
     pub(super) saturate: Option<u64>,
-    /// With --saturate: the machines in the order of the list, not in one drawn by the seed
+    /// With --saturate, keep the nodes in file order instead of shuffling them
     #[arg(long, requires = "saturate")]
     pub(super) listed_order: bool,
-    /// All machines serve all jobs, also where tenants are named as types of machines
+    /// Let any job use any node, even if its tenant is named after a node type
     #[arg(long, conflicts_with = "saturate")]
     pub(super) pooled: bool,
-    /// Only jobs submitted from the first second on and before the second one
+    /// Only simulate jobs submitted in this range of seconds, excluding UNTIL
     #[arg(long, value_name = "FROM..UNTIL", value_parser = window, conflicts_with = "saturate")]
     pub(super) window: Option<(u64, u64)>,
-    /// Move each submission by 0 to so many seconds, drawn by the seed
+    /// Delay each submission by a random time of up to this many seconds
     #[arg(long, default_value_t = 0, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(..=86_400))]
     #[arg(conflicts_with = "saturate")]
     pub(super) jitter: u64,
@@ -53,8 +56,9 @@ pub struct Args {
 fn after_help() -> String {
     let policies = Policy::ALL.iter().map(|policy| format!("  {:<15} {}", policy.name, policy.about));
     format!(
-        "Policies:\n{}\n\nFiles are tables with a head line, as programs and spreadsheets save them as text, plain or gzip; an \
-         empty field is unknown. A tenant whose name is a type of machines has these for itself. docs/reference/simulator.md explains the figures.",
+        "Policies:\n{}\n\nInput files are text tables, such as CSV, with a header row, and may be gzipped. An \
+         empty field means unknown. A tenant named after a node type has exclusive use of those nodes. The metrics are \
+         explained in docs/reference/simulator.md.",
         policies.collect::<Vec<_>>().join("\n")
     )
 }

@@ -5,7 +5,6 @@
 
 use std::collections::HashMap;
 
-use crate::view::spelled;
 use proto::v1;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -13,13 +12,14 @@ use serde::Deserialize;
 use super::values::{MAX_DURATION_MS, at_least, device_counts, on_or_off, parse_device, parse_price};
 use super::{Dependency, GpuCount, Gpus, Input, Items, Mount, Warning, defaults, json, mail};
 use crate::schema::request_conventions;
+use crate::view::spelled;
 
 // Headings in the help.
-const MACHINES: &str = "Machines and GPUs";
+const MACHINES: &str = "Nodes and GPUs";
 const TIME: &str = "Time and retries";
 const FILES: &str = "Files";
 const CONTAINER: &str = "Containers";
-const CLUSTERS: &str = "Other clusters";
+const CLUSTERS: &str = "Partner clusters";
 
 const GPU_IDS: [&str; 2] = ["uuid", "index"];
 
@@ -32,13 +32,13 @@ const GPU_IDS: [&str; 2] = ["uuid", "index"];
     description = "A job to submit. The names are those of Job, and what is left out has the default of ares submit"
 )]
 pub struct JobRequest {
-    /// Name of the job [default: the command's]
+    /// Job name [default: derived from the command]
     #[arg(long, short = 'J', default_value = "", hide_default_value = true)]
     #[schemars(length(max = 128))]
     #[schemars(description = "By default the file that the command names")]
     pub name: String,
-    /// GPUs of a job, on as few machines as hold them in equal parts: 8, 8..32 (as many as there is room for), or by types
-    /// such as 'h100:8|a100:8'
+    /// Total number of GPUs, split evenly over as few nodes as possible: a count (8), a range (8..32, as many as are
+    /// available), or alternatives by type ('h100:8|a100:8')
     #[arg(long, conflicts_with_all = ["gpus_per_node", "nodes"], value_name = "N", allow_negative_numbers = true)]
     #[arg(help_heading = MACHINES)]
     #[serde(deserialize_with = "json::gpus")]
@@ -46,19 +46,19 @@ pub struct JobRequest {
     #[schemars(description = "GPUs in all, on as few machines as hold them in equal parts; in place of nodes, \
         gpus_per_node and gpus_per_rank")]
     pub gpus: Vec<Gpus>,
-    /// Machines of a gang
+    /// Number of nodes
     #[arg(long, short = 'N', default_value_t = 1, value_name = "N", value_parser = at_least(1))]
     #[arg(help_heading = MACHINES, allow_negative_numbers = true)]
     #[schemars(range(max = 4_096))]
     #[schemars(description = "Machines; 0 leaves their number to the cluster")]
     pub nodes: u32,
-    /// GPUs on each machine
+    /// Number of GPUs per node
     #[arg(long, default_value_t = 0, value_name = "N", value_parser = at_least(0))]
     #[arg(help_heading = MACHINES, allow_negative_numbers = true)]
     #[schemars(range(max = 112))]
     #[schemars(description = "GPUs on each machine, which its processes share evenly")]
     pub gpus_per_node: u32,
-    /// Processes on each machine; they share its GPUs evenly
+    /// Number of processes (ranks) per node; the node's GPUs are split evenly among them
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = at_least(1))]
     #[arg(help_heading = MACHINES, allow_negative_numbers = true)]
     #[schemars(range(max = 1_024))]
@@ -74,136 +74,142 @@ pub struct JobRequest {
     #[serde(rename = "min_gpu_mem_mib")]
     #[schemars(description = "Usable memory that each GPU must have")]
     pub min_gpu_mem: Input<u64>,
-    /// Let the machines of a gang have GPUs of different types
+    /// Allow the job's nodes to have different GPU types
     #[arg(long, help_heading = MACHINES)]
     pub mix_types: bool,
-    /// Cores of each process, where its machine can bind it to them [default: the machine's share beside GPUs, else 1]
+    /// CPU cores per process, pinned if the node supports it [default: proportional to its GPUs, or 1 without GPUs]
     #[arg(long, short = 'c', default_value_t = 0, hide_default_value = true, value_name = "N", value_parser = at_least(0))]
     #[arg(help_heading = MACHINES, allow_negative_numbers = true)]
     #[serde(rename = "cores_per_rank")]
     #[schemars(range(max = 4_096))]
     #[schemars(description = "Cores of each process; by default a share by its GPUs, or 1")]
     pub cores: u32,
-    /// Memory of each process with all that it starts, such as 512MiB or 16GiB: reserved for it; beyond that the largest of them is killed
-    /// [default: reserved is the machine's share beside GPUs, else 1GiB, and nothing is limited]
+    /// Memory to reserve per process, including its children, such as 512MiB or 16GiB; if they exceed it, the largest
+    /// is killed [default: no limit; reserves a share proportional to its GPUs, or 1GiB without GPUs]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "SIZE", help_heading = MACHINES)]
     #[serde(rename = "mem_mib_per_rank")]
     #[schemars(description = "Where a process needs more with all that it starts, the largest of them is killed")]
     pub mem: Input<u64>,
-    /// Run the command on the first machine alone, as a batch script; the others are held for what it starts there
+    /// Run the command only on the first node, like a batch script; the other nodes stay allocated for the steps it
+    /// launches
     #[arg(long, help_heading = MACHINES)]
     #[serde(skip)]
     pub once: bool,
-    /// How CUDA_VISIBLE_DEVICES names GPUs: uuid, or index for programs that can't read UUIDs
+    /// How CUDA_VISIBLE_DEVICES identifies GPUs; use `index` for programs that do not support UUIDs
     #[arg(long, default_value = "uuid", value_name = "uuid|index", value_parser = GPU_IDS, help_heading = MACHINES)]
     #[arg(hide_possible_values = true)]
     #[schemars(extend("enum" = GPU_IDS))]
     #[schemars(description = "What CUDA_VISIBLE_DEVICES holds; by default uuid")]
     pub gpu_ids: String,
-    /// off: without RANK, LOCAL_RANK, WORLD_SIZE and their like, for a framework that starts its own processes
+    /// Set RANK, LOCAL_RANK, WORLD_SIZE and related variables; use `off` for frameworks that launch their own processes
     #[arg(long, default_value = "on", value_name = "on|off", value_parser = on_or_off(), help_heading = MACHINES)]
     #[arg(hide_possible_values = true)]
     #[schemars(description = "Whether it finds RANK, WORLD_SIZE and their like; by default true")]
     pub rank_variables: Option<bool>,
-    /// Least predicted bandwidth among the GPUs of a machine, such as 100GB/s
+    /// Minimum predicted bandwidth between the job's GPUs on a node, such as 100GB/s
     #[arg(long, default_value = "", hide_default_value = true, value_name = "RATE", help_heading = MACHINES)]
     #[serde(rename = "min_bandwidth_mbps")]
     #[schemars(description = "Least bandwidth between its GPUs on a machine")]
     pub min_bandwidth: Input<u32>,
-    /// Other devices on each machine, or licenses of the cluster for the whole job, such as fpga:2; may be repeated
+    /// Request non-GPU devices (per node) or licenses (per job), such as fpga:2; may be repeated
     #[arg(long = "device", value_delimiter = ',', value_name = "TYPE:N", value_parser = parse_device, help_heading = MACHINES)]
     #[serde(deserialize_with = "json::entries")]
     #[schemars(with = "HashMap<String, u32>")]
     #[schemars(description = "Other devices of each machine, and licenses of the cluster")]
     pub devices: Vec<(String, u32)>,
-    /// Machines of a gang in one block, rack or switch: rack:require (or it waits), rack:prefer (where one has room)
+    /// Keep the job within one block, rack or switch: rack:require (wait for one) or rack:prefer (if possible)
     #[arg(long, default_value = "", hide_default_value = true, value_name = "LEVEL:HOW", help_heading = MACHINES)]
     pub topology: String,
-    /// Machines by their labels: KEY=VALUE, KEY!=VALUE or KEY, joined by &, alternatives by |, such as 'ssd&rack!=r1'
+    /// Select nodes by label: KEY=VALUE, KEY!=VALUE or KEY, combined with & (and) or | (or), such as 'ssd&rack!=r1'
     #[arg(long, default_value = "", hide_default_value = true, value_name = "EXPR", help_heading = MACHINES)]
     pub constraint: String,
-    /// Only these machines: as many of them as it needs, and no other
+    /// Choose only from these nodes; the job need not use all of them
     #[arg(long, value_delimiter = ',', value_name = "NODE", help_heading = MACHINES)]
     #[schemars(length(max = 128))]
     pub nodelist: Vec<String>,
-    /// None of these machines
+    /// Do not use these nodes
     #[arg(long, value_delimiter = ',', value_name = "NODE", help_heading = MACHINES)]
     #[schemars(length(max = 128))]
     #[schemars(description = "None of these machines; at most 128 names with nodelist")]
     pub exclude: Vec<String>,
-    /// Higher goes first
+    /// Job priority; higher values are scheduled first
     #[arg(long, short = 'p', default_value_t = 0, allow_negative_numbers = true, value_name = "N")]
     pub priority: i32,
-    /// Among jobs of its priority less goes first, from -10000 to 10000
+    /// Order among jobs of equal priority, from -10000 to 10000; lower values are scheduled first
     #[arg(long, default_value_t = 0, allow_negative_numbers = true, value_name = "N")]
     #[schemars(range(min = -10_000, max = 10_000))]
     pub nice: i32,
-    /// A named priority, in place of a number: ares priority list
+    /// Priority class to use instead of --priority (see `ares priority list`)
     #[arg(long, default_value = "", hide_default_value = true, value_name = "NAME", conflicts_with = "priority")]
     #[schemars(description = "One of /v1/priorities, in place of priority")]
     pub priority_class: String,
-    /// The tenant whose share and limits it counts for: ares tenant list [default: default]
+    /// Tenant whose share and limits the job counts against (see `ares tenant list`) [default: default]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TENANT")]
     #[schemars(description = "The tenant that it counts for; by default the tenant default")]
     pub tenant: String,
-    /// Run on the machines of this reservation, in its time: ares reservation list
+    /// Run on this reservation's nodes, during its time window (see `ares reservation list`)
     #[arg(long, default_value = "", hide_default_value = true, value_name = "NAME", help_heading = TIME)]
     #[schemars(description = "Runs on the machines of this one of /v1/reservations, in its time")]
     pub reservation: String,
-    /// A task for each index, which it finds in ARES_TASK_INDEX: 0-99 is 100 tasks; 1,4,7-9, 0-15:4, or 0-999%50 for 50 at a time
+    /// Submit a job array with one task per index, passed in ARES_TASK_INDEX: 0-99 (100 tasks), 1,4,7-9, 0-15:4 (every
+    /// fourth) or 0-999%50 (50 at a time)
     #[arg(long, value_name = "INDEXES")]
     #[schemars(length(min = 1, max = 64))]
     #[schemars(description = "A task for each index in these ranges, such as [[0, 99]]")]
     pub array: Option<Input<Vec<[u32; 2]>>>,
-    /// Wait until `ares release` lets it start
+    /// Hold the job until you run `ares release`
     #[arg(long, short = 'H', help_heading = TIME)]
     #[schemars(description = "Waits until it is released")]
     pub hold: bool,
-    /// Start no sooner, such as now+1h, 08:30 or 2026-11-25T08:30
+    /// Earliest start time, such as now+1h, 08:30 or 2026-11-25T08:30
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TIME", help_heading = TIME)]
     #[serde(deserialize_with = "json::unix_ms")]
     #[schemars(with = "String", extend("format" = "date-time"))]
     #[schemars(description = "Starts no sooner")]
     pub begin: Input<i64>,
-    /// Cancel it when it can't start by then any more; with --time-limit: start and end
+    /// Cancel the job once it can no longer start by this time or, with --time-limit, finish by it
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TIME", help_heading = TIME)]
     #[serde(deserialize_with = "json::unix_ms")]
     #[schemars(with = "String", extend("format" = "date-time"))]
     #[schemars(description = "Is cancelled if it can't end by then")]
     pub deadline: Input<i64>,
-    /// Start after jobs have ended: afterok:ID, afterany:ID, afternotok:ID or aftercorr:ID; after:ID+MINUTES counts from its start. Several with commas; 17_5 is a task, last your newest job
+    /// Wait for other jobs, comma-separated: afterok:ID (succeeded), afterany:ID (finished), afternotok:ID (did not
+    /// succeed), aftercorr:ID (matching array task succeeded) or after:ID+MINUTES (time since it started). ID can be an
+    /// array task (17_5) or `last` (your latest job)
     #[arg(long, value_delimiter = ',', value_name = "KIND:ID", help_heading = TIME)]
     #[schemars(length(max = 64))]
     #[schemars(description = "Jobs that must end before it starts; with the kind after, start")]
     pub after: Vec<Input<Dependency>>,
-    /// Longest run time of one attempt, such as 90s, 30m, 2h or 1-12:00:00 (days before the dash) [default: none]
+    /// Maximum run time per attempt, such as 90s, 30m, 2h or 1-12:00:00 (1 day, 12 hours) [default: none]
     #[arg(long, short = 't', default_value = "", hide_default_value = true, value_name = "TIME", help_heading = TIME)]
     #[serde(rename = "limit_ms")]
     #[schemars(range(max = MAX_DURATION_MS))]
     #[schemars(description = "Longest run time of an attempt; 0 is the tenant's default")]
     pub time_limit: Input<u64>,
-    /// How long an attempt outlives its agent's contact to the cluster: 10s to 24h, or unlimited [default: the site's: ares policy show]
+    /// How long the job keeps running if its node loses contact with the cluster: 10s to 24h, or `unlimited`
+    /// [default: see `ares policy show`]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TIME", help_heading = TIME)]
     #[serde(rename = "lease_ttl_ms")]
     #[schemars(range(min = 10_000, max = proto::lease::UNLIMITED_MS))]
     #[schemars(description = "How long an attempt goes on without contact to the replicas: up to 86400000, or the \
         maximum for no expiry; by default as /v1/policy says")]
     pub lease_ttl: Input<u64>,
-    #[arg(help = format!("From SIGTERM to SIGKILL, to save work in; at most a quarter of the lease \
-        [default: {}, or that quarter if it is less]", spelled(defaults::KILL_GRACE_MS)))]
+    #[arg(help = format!("Time between SIGTERM and SIGKILL for the job to save its work, at most a quarter of the lease \
+        [default: {}, capped at that maximum]", spelled(defaults::KILL_GRACE_MS)))]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TIME", help_heading = TIME)]
     #[serde(rename = "kill_grace_ms")]
     #[schemars(range(max = 21_600_000))]
     #[schemars(description = format!("From SIGTERM to SIGKILL, at most a quarter of the lease; \
         by default {}, or that quarter", defaults::KILL_GRACE_MS))]
     pub kill_grace: Input<u64>,
-    /// Tells an attempt that goes back to the queue to save its work, such as USR1 [default: TERM]
+    /// Signal that asks the job to save its work when it is preempted or requeued, such as USR1 [default: TERM]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "SIGNAL", help_heading = TIME)]
     #[schemars(range(max = 31))]
     #[schemars(description = "The signal that tells a preempted attempt to save its work, neither 9 nor 19; by \
         default SIGTERM")]
     pub checkpoint_signal: Input<u32>,
-    /// This signal so long before the time limit, such as USR1@10m, to the job's processes that catch it [default time: 1m]
+    /// Send SIGNAL this long before the time limit, such as USR1@10m, to the job's processes that handle it [default
+    /// time: 1m]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "SIGNAL@TIME", help_heading = TIME)]
     #[serde(rename = "warning")]
     #[schemars(with = "Warning")]
@@ -217,30 +223,30 @@ pub struct JobRequest {
     /// Fail instead of restarting after a preemption, a lost node or a GPU fault
     #[arg(long, help_heading = TIME)]
     pub no_requeue: bool,
-    /// Wait before the first retry
+    /// Delay before the first retry
     #[arg(long, default_value = spelled(defaults::RETRY_INITIAL_MS), value_name = "TIME", help_heading = TIME)]
     #[serde(rename = "retry_initial_ms")]
     #[schemars(range(max = 604_800_000))]
     #[schemars(description = format!("The pause before the first retry, which then doubles; \
         by default {}", defaults::RETRY_INITIAL_MS))]
     pub retry_initial: Input<u64>,
-    /// Factor from one wait to the next
+    /// Factor by which the delay grows with each retry
     #[arg(long, default_value_t = defaults::RETRY_MULTIPLIER, value_name = "X", help_heading = TIME)]
     #[arg(allow_negative_numbers = true)]
     #[serde(skip)]
     pub retry_multiplier: f64,
-    /// Longest wait before a retry
+    /// Maximum delay before a retry
     #[arg(long, default_value = spelled(defaults::RETRY_MAX_MS), value_name = "TIME", help_heading = TIME)]
     #[serde(rename = "retry_max_ms")]
     #[schemars(range(max = 604_800_000))]
     #[schemars(description = format!("The longest such pause; by default {}", defaults::RETRY_MAX_MS))]
     pub retry_max: Input<u64>,
-    /// Exit codes that are retried [default: every failure]
+    /// Retry only on these exit codes [default: every failure]
     #[arg(long, value_delimiter = ',', value_name = "CODE", value_parser = at_least(0), help_heading = TIME)]
     #[arg(allow_negative_numbers = true)]
     #[schemars(length(max = 255), inner(range(min = 1, max = 255)))]
     pub retry_on: Vec<u32>,
-    /// Environment of the job, NAME=VALUE; NAME alone copies yours
+    /// Set an environment variable; NAME without a value passes on your current value
     #[arg(long, short = 'e', value_name = "NAME=VALUE")]
     #[serde(deserialize_with = "json::input_entries")]
     #[schemars(with = "HashMap<String, String>")]
@@ -254,29 +260,30 @@ pub struct JobRequest {
     #[arg(long, value_name = "none|all|NAMES")]
     #[serde(skip)]
     pub export: Option<String>,
-    /// slurm: its processes find the variables of Slurm, too, such as SLURM_JOB_ID and SLURM_PROCID
+    /// Also set Slurm's environment variables, such as SLURM_JOB_ID and SLURM_PROCID
     #[arg(long, value_name = "slurm", value_parser = ["slurm"], hide_possible_values = true)]
     #[serde(skip)]
     pub compat: Option<String>,
-    /// Working directory, from where you stand [default: the one you are in if the command names something there, for --pty and for dev;
-    /// else a fresh one on the machine]
+    /// Working directory, absolute or relative to the current one [default: the current directory if the command refers
+    /// to a path in it, with --pty, or with `ares dev`; otherwise a new directory on the node]
     #[arg(long, short = 'D', default_value = "", hide_default_value = true, value_name = "DIR")]
     #[serde(rename = "directory")]
     #[schemars(description = "Where it starts, from / on, which must be on its machines; by default a fresh \
         directory")]
     pub chdir: String,
-    /// Labels, NAME=VALUE
+    /// Add a label to the job
     #[arg(long, short = 'l', value_name = "NAME=VALUE")]
     #[serde(rename = "labels", deserialize_with = "json::input_entries")]
     #[schemars(with = "HashMap<String, String>")]
     #[schemars(description = "At most 32; a key and a value have up to 128 bytes each")]
     pub label: Vec<Input<(String, String)>>,
-    /// Send mail at BEGIN, END, FAIL or TIME_LIMIT, with commas; or ALL, or NONE. An array has one for all its tasks
+    /// Events to send email for, comma-separated: BEGIN, END, FAIL, TIME_LIMIT, ALL or NONE. An array sends one message
+    /// for all its tasks
     #[arg(long, value_delimiter = ',', value_name = "TYPE", value_parser = mail::parse_type)]
     #[serde(rename = "mail_types")]
     #[schemars(description = "When mail is sent, if the site has a mail program: BEGIN, END, FAIL, TIME_LIMIT")]
     pub mail_type: Vec<String>,
-    /// Where that mail goes; several addresses with commas [default: your user name]
+    /// Email recipients, comma-separated [default: your username]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "ADDRESS")]
     #[schemars(description = "Addresses with commas between them; without it the name of the user")]
     pub mail_user: String,
@@ -285,7 +292,7 @@ pub struct JobRequest {
     #[schemars(length(min = 64, max = 64))]
     #[schemars(description = "Digest of an archive from PUT /v1/uploads/{digest}; each attempt runs in its own copy")]
     pub upload: Option<String>,
-    /// File with options of the job, such as gpus = 2, for what neither the command line nor its script says
+    /// Read job options, such as gpus = 2, from a file; the command line and script directives override it
     #[arg(long, value_name = "FILE", help_heading = FILES)]
     #[serde(skip)]
     pub file: Option<String>,
@@ -293,82 +300,86 @@ pub struct JobRequest {
     #[arg(long, help_heading = FILES)]
     #[serde(skip)]
     pub no_project: bool,
-    /// #SBATCH options of the script that Ares lacks, and is to leave out, such as partition,exclusive
+    /// Unsupported #SBATCH options to ignore in the script, such as partition,exclusive
     #[arg(long, value_delimiter = ',', value_name = "NAME", help_heading = FILES)]
     #[serde(skip)]
     pub leave_out: Vec<String>,
-    /// A task for each line of this file, which has the line in ARES_TASK_ITEM, and its words behind those of the command
+    /// Run one task per line of this file; the line is appended to the command as arguments and passed in
+    /// ARES_TASK_ITEM
     #[arg(long, value_name = "FILE", help_heading = FILES)]
     #[serde(skip)]
     pub each_line: Option<String>,
-    /// The same for each element of a JSON list; {"lr": 0.1} is --lr=0.1 there
+    /// Like --each-line, with one task per element of a JSON array; {"lr": 0.1} becomes --lr=0.1
     #[arg(long, value_name = "FILE", help_heading = FILES, conflicts_with = "each_line")]
     #[serde(skip)]
     pub from_json: Option<String>,
-    /// File for what the job prints, such as logs/%x-%j.out [default: ares logs has it]
+    /// Write the job's output to this file, such as logs/%x-%j.out [default: keep it for `ares logs`]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "FILE", help_heading = FILES)]
     #[schemars(description = "A file that takes its output in place of the log, from / on; %j is its id")]
     pub stdout: String,
-    /// File for its stderr alone [default: as --stdout]
+    /// Write the job's stderr to a separate file [default: same as --stdout]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "FILE", help_heading = FILES)]
     #[schemars(description = "The same for its stderr alone; by default as stdout")]
     pub stderr: String,
-    /// append: the first attempt adds to these files, too, and does not replace them
+    /// Whether the first attempt overwrites the output files (the default) or appends to them; later attempts always
+    /// append
     #[arg(long, default_value = "truncate", value_name = "truncate|append", value_parser = ["truncate", "append"])]
     #[arg(hide_possible_values = true, hide_default_value = true, help_heading = FILES)]
     #[serde(skip)]
     pub open_mode: String,
-    /// Run it in a container of this image, such as debian:12 or nvcr.io/nvidia/pytorch:24.07-py3. The container shows the
-    /// directory in which you are, and the command starts there
+    /// Run the job in this container image, such as debian:12 or nvcr.io/nvidia/pytorch:24.07-py3. The current
+    /// directory is mounted and used as the working directory
     #[arg(long, default_value = "", hide_default_value = true, value_name = "IMAGE", help_heading = CONTAINER)]
     #[schemars(description = "The image of a container that it runs in")]
     pub image: String,
-    /// Show a file or directory of the machine in it, at the same place or at DST; with ro nothing can be written there
+    /// Mount a file or directory from the node in the container, at the same path or at DST; `ro` makes it read-only
     #[arg(long, value_name = "SRC[:DST[:ro]]", help_heading = CONTAINER)]
     #[serde(rename = "mounts")]
     #[schemars(length(max = 64))]
     #[schemars(description = "Paths of the machine that its container shows")]
     pub mount: Vec<Input<Mount>>,
-    /// Where in the container the command starts
+    /// Working directory inside the container
     #[arg(long, default_value = "", hide_default_value = true, value_name = "DIR", help_heading = CONTAINER)]
     #[schemars(description = "Where it starts in its container; by default as directory")]
     pub workdir: String,
-    /// Variables that go before those of the image, while those of --env go behind them
+    /// Set an environment variable, overriding the image's value (which --env does not)
     #[arg(long, value_name = "NAME=VALUE", help_heading = CONTAINER)]
     #[serde(deserialize_with = "json::input_entries")]
     #[schemars(with = "HashMap<String, String>")]
     #[schemars(description = "Variables that go before those of the image, which go before env")]
     pub container_env: Vec<Input<(String, String)>>,
-    /// Run in a partner cluster if it starts there much sooner. Its command, variables and upload go there; other files don't
+    /// Run in a partner cluster if the job would start much sooner; sends its command, environment and upload
     #[arg(long, conflicts_with_all = ["cluster", "region"], help_heading = CLUSTERS)]
     pub anywhere: bool,
-    /// Run in one of these clusters: ares clusters. This one only if it is named
+    /// Run in one of these clusters (see `ares clusters`); the local cluster is used only if listed
     #[arg(long, value_delimiter = ',', value_name = "NAME", help_heading = CLUSTERS)]
     #[serde(rename = "clusters")]
     #[schemars(description = "It runs in one of these clusters; in this one only if it is named")]
     pub cluster: Vec<String>,
-    /// Run in a cluster of this region
+    /// Run in a cluster in this region
     #[arg(long, value_name = "REGION", help_heading = CLUSTERS)]
     pub region: Option<String>,
-    /// Only in partners that ask at most this for a GPU hour, such as 2.50
+    /// Only use partner clusters that charge at most this per GPU hour, such as 2.50
     #[arg(long, value_name = "PRICE", value_parser = parse_price, help_heading = CLUSTERS)]
     #[serde(deserialize_with = "json::price")]
     #[schemars(with = "f64", range(min = 0, max = 40_000_000))]
     #[schemars(description = "The most that a partner may ask for a GPU hour")]
     pub max_price: Option<u32>,
-    /// A data set that the job copies where a cluster lacks it, which counts as waiting: imagenet:150GiB; may be repeated
+    /// Dataset that the job copies if a cluster lacks it, such as imagenet:150GiB; the copy time counts as waiting time
+    /// when choosing a cluster. May be repeated
     #[arg(long, value_delimiter = ',', value_name = "NAME:SIZE", help_heading = CLUSTERS)]
     #[serde(rename = "data_mib", deserialize_with = "json::input_entries")]
     #[schemars(with = "HashMap<String, u64>")]
     #[schemars(description = "Data sets that it copies where a cluster lacks them, which counts as waiting")]
     pub data: Vec<Input<(String, u64)>>,
-    /// Take it back from a partner that is silent for so long, at least 30s; there it is ended before [default: never]
+    /// Take the job back if the partner cluster is unreachable for this long, at least 30s; the partner stops it first
+    /// [default: never]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TIME", help_heading = CLUSTERS)]
     #[serde(rename = "return_after_ms")]
     #[schemars(range(max = MAX_DURATION_MS))]
     #[schemars(description = "It comes back from a partner that is silent for so long, at least 30000; 0 = never")]
     pub return_after: Input<u64>,
-    /// The command and its arguments
+    /// Command to run, and its arguments
     #[arg(last = true, value_name = "COMMAND")]
     #[schemars(length(min = 1, max = 4_096))]
     #[schemars(description = "The program and its arguments; no shell reads them")]

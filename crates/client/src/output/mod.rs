@@ -28,7 +28,7 @@ pub enum RequestedFormat {
     Json,
     Jsonl,
     Name,
-    /// A page of plots
+    /// An HTML page with charts
     Html,
     /// Comma-separated values, for spreadsheets
     Csv,

@@ -14,19 +14,19 @@ use crate::exit::Failure;
 /// Options that choose among jobs.
 #[derive(Clone, Debug, Default, PartialEq, clap::Args)]
 pub struct Common {
-    /// The jobs of these users alone; * stands for any text
+    /// Filter by user; * is a wildcard
     #[arg(long, short = 'u', value_name = "USER", value_delimiter = ',')]
     user: Vec<String>,
-    /// In these states alone, such as running, pending or failed
+    /// Filter by state, such as running, pending or failed
     #[arg(long, short = 't', value_name = "STATE", value_delimiter = ',')]
     state: Vec<State>,
-    /// Of these names alone; * stands for any text
+    /// Filter by job name; * is a wildcard
     #[arg(long, short = 'n', value_name = "NAME", value_delimiter = ',')]
     name: Vec<String>,
-    /// Of these tenants alone
+    /// Filter by tenant
     #[arg(long, short = 'A', value_name = "TENANT", value_delimiter = ',')]
     tenant: Vec<String>,
-    /// On these machines alone
+    /// Filter by node
     #[arg(long, short = 'w', visible_alias = "nodelist", value_name = "NODE", value_delimiter = ',')]
     node: Vec<String>,
 }
@@ -52,10 +52,11 @@ impl Common {
 /// The jobs of a list. What is said of their time is for each command to say.
 #[derive(Clone, Debug, Default, PartialEq, clap::Args)]
 pub struct Selection {
-    /// These jobs alone: 17 with the tasks of an array, 17_5, 17_50-99, 40-60, or last for your newest
+    /// Show only these jobs: a job or whole array (17), array tasks (17_5 or 17_50-99), a range of jobs (40-60), or
+    /// `last` for your latest job
     #[arg(value_name = "JOB")]
     words: Vec<JobSelector>,
-    /// Your own jobs alone
+    /// Show only your own jobs
     #[arg(long, visible_alias = "mine", conflicts_with = "user")]
     me: bool,
     #[command(flatten)]

@@ -112,10 +112,10 @@ impl JobRef {
 /// A question about one job.
 #[derive(Debug, clap::Args)]
 pub struct OneJob {
-    /// Id of a job, or last for your newest
+    /// Job ID, or `last` for your latest job
     #[arg(value_name = "JOB")]
     pub job: JobRef,
-    /// From the asked replica's memory, without a read index
+    /// Read from the contacted replica without checking with the leader; results may be out of date
     #[arg(long)]
     pub stale: bool,
 }

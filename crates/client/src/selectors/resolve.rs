@@ -22,11 +22,11 @@ const MAX_SPAN_LOOKUPS: u64 = 10_000;
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Jobs {
-    /// 17; of array 17 also 17_5, 17_50-99 and 17_1,5,7-9; your jobs 40-60; last for your newest. Each is tried; the exit code is
-    /// the first failure's
+    /// Job IDs (17), array tasks (17_5, 17_50-99 or 17_1,5,7-9), a range of your jobs (40-60), or `last` for your
+    /// latest job. All are processed; the first failure determines the exit code
     #[arg(value_name = "JOB")]
     words: Vec<JobSelector>,
-    /// All of yours that wait or run, or those among the named
+    /// Select all your pending and running jobs or, if jobs are listed, only yours among them
     #[arg(long, visible_alias = "mine", conflicts_with = "user")]
     me: bool,
     #[command(flatten)]

@@ -14,18 +14,21 @@ use crate::job::JobArgs;
 ares submit [OPTIONS] SCRIPT [ARGS]...
        ares submit [OPTIONS] -- COMMAND...")]
 #[command(after_help = "\
+Options are also read from #ARES and #SBATCH lines in SCRIPT. If SCRIPT is -, it
+is read from stdin.
+
 EXAMPLES:
   ares submit --gpus 2 -- python3 train.py
-  ares submit --gpus 2 job.sh data/                            # its #ARES and #SBATCH lines are options; - reads it from stdin
-  ares submit --each-line params.txt -- python3 train.py       # one task per line, passed as arguments
+  ares submit --gpus 2 job.sh data/                            # submit a script with an argument
+  ares submit --each-line params.txt -- python3 train.py       # one task per line of arguments
   ares submit --nodes 2 --gpus-per-node 2 --ranks-per-node 2 -- python3 train.py
-  ares submit --gpus 8 --dry-run -- python3 train.py           # when would it start?
-  ares submit --request-id nightly-2026-11-25 -- ./nightly.sh  # safe to repeat")]
+  ares submit --gpus 8 --dry-run -- python3 train.py           # estimate the start time
+  ares submit --request-id nightly-2026-11-25 -- ./nightly.sh  # safe to repeat: creates one job")]
 pub struct SubmitArgs {
-    /// Name this submission, so that repeating it returns the same job: a UUID, or 1 to 200 bytes of text
+    /// Idempotency key: submitting again with the same ID returns the same job. A UUID, or any text of 1 to 200 bytes
     #[arg(long, value_name = "ID")]
     pub request_id: Option<String>,
-    /// Submit nothing: show when and where it would start, or why it would wait
+    /// Show when and where the job would start, or why it would wait, without submitting it
     #[arg(long)]
     pub dry_run: bool,
     #[command(flatten)]
@@ -38,18 +41,19 @@ ares run [OPTIONS] SCRIPT [ARGS]...
        ares run [OPTIONS] -- COMMAND...")]
 #[command(after_help = "\
 EXAMPLES:
-  ares run --gpus 1 -- python3 train.py  # prints its output; Ctrl-C cancels it
-  ares run --gpus 1 -- bash <job.sh      # runs a script that only this machine has
-  ares run --gpus 1 --pty -- bash        # a shell on a node with a GPU")]
+  ares run --gpus 1 -- python3 train.py  # stream the output; Ctrl-C cancels the job
+  ares run --gpus 1 -- bash <job.sh      # run a script that exists only on this host
+  ares run --gpus 1 --pty -- bash        # open a shell on a node with a GPU")]
 pub struct RunArgs {
-    /// Print only the job's output, warnings and errors
+    /// Print only the job's output and errors, with no status messages
     #[arg(long, short = 'q')]
     pub quiet: bool,
-    /// Connect this terminal to rank 0, as for a shell. Ctrl-C goes to the job, Ctrl-] three times detaches, and the job
-    /// ends if the terminal closes
+    /// Connect this terminal to the job's first process, as needed for a shell. Ctrl-C goes to the job; press
+    /// Ctrl-] three times to detach. Closing the terminal ends the job
     #[arg(long, conflicts_with_all = ["stdout", "stderr"])]
     pub pty: bool,
-    /// Print the output of all ranks, each line prefixed with its rank [default: on a terminal; otherwise only rank 0]
+    /// Show the output of all ranks, prefixing each line with its rank [default: all ranks on a terminal, otherwise
+    /// only the first]
     #[arg(long, conflicts_with = "pty")]
     pub all_ranks: bool,
     /// Forward a port on 127.0.0.1 to this port of the job, like ares forward; repeatable
@@ -61,21 +65,26 @@ pub struct RunArgs {
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
+Starts one replica and one agent. Given a command after --, runs it as a job and
+returns its exit code. Otherwise the cluster keeps running; to use it from
+another shell, run `. DIR/replica/env`.
+
 EXAMPLES:
-  ares dev -- python3 train.py                  # runs one job here, on all GPUs, and exits with its code
-  ares dev --gpus sim:hgx-h100 --gpus 2 -- env  # the same on two GPUs of a simulated machine
-  ares dev --gpus sim:hgx-h100 --dir ./dev      # keeps running; in another shell: . ./dev/replica/env; ares nodes")]
+  ares dev -- python3 train.py                  # run one job here, on all GPUs
+  ares dev --gpus sim:hgx-h100 --gpus 2 -- env  # run one job on two simulated GPUs
+  ares dev --gpus sim:hgx-h100 --dir ./dev      # keep a simulated cluster running")]
 pub struct DevArgs {
-    /// Keep everything here [default: a temporary directory that is removed]
+    /// Data directory [default: a temporary directory, removed on exit]
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// Address for clients; port 0 picks a free one
+    /// Address to listen on for clients; port 0 picks a free port
     #[arg(long, default_value = "127.0.0.1:0", value_name = "HOST:PORT")]
     pub listen: String,
-    /// Run jobs as this user (when root)
+    /// Run jobs as this user; requires root
     #[arg(long, value_name = "USER")]
     pub run_as: Option<String>,
-    /// Accounts that may connect and run commands as you: own (you, root and the --run-as user), additional names such as ann,bob, or all
+    /// Accounts that may connect, and therefore run commands as you: `own` (you, root and the --run-as user), a list to
+    /// allow in addition to `own`, such as ann,bob, or `all`
     #[arg(long, value_name = "ACCOUNTS", default_value = "own")]
     pub allow_accounts: AllowedAccounts,
     #[command(flatten)]

@@ -20,17 +20,21 @@ use crate::values::since_ms;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Each record holds the SHA-256 of the one before. So a copy outside the cluster proves what stands in it, even to the admins:
-  ares audit --since 400d -o jsonl > copy            # or the logs of the replicas, which have the same lines
-  ares audit --verify copy")]
+Each record contains the SHA-256 hash of the previous one, so a copy kept
+outside the cluster reveals tampering, even by admins. The replicas' logs
+contain the same records and can also serve as the copy.
+
+EXAMPLES:
+  ares audit --since 400d -o jsonl > audit.jsonl  # save a copy
+  ares audit --verify audit.jsonl                 # verify it later")]
 pub struct Args {
-    /// Only records from this time on: 7d for the last seven days, 2026-11-25, or 08:30
+    /// Show records since this time, such as 7d (seven days ago), 2026-11-25 or 08:30
     #[arg(long, value_name = "TIME", default_value = "7d")]
     since: String,
-    /// Only what this user did
+    /// Show only this user's actions
     #[arg(long, short = 'u', value_name = "USER")]
     user: Option<String>,
-    /// Compare a copy of the records with itself and with the cluster
+    /// Check that a saved copy of the log is intact and matches the cluster's
     #[arg(long, value_name = "FILE", conflicts_with_all = ["since", "user"])]
     verify: Option<PathBuf>,
 }

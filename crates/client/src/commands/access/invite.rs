@@ -14,16 +14,17 @@ use crate::output::{self, Format};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The invitation holds for an hour, and for one machine. It takes an admin, or the cluster's join token, which --dir DIR finds on \
-a replica's machine.")]
+An invitation is valid for one hour and one host. Creating one requires the
+admin role or the cluster's join token; on a replica's host, --dir DIR reads the
+token for you.")]
 pub struct Args {
-    /// Invite a replica; otherwise a machine that runs jobs
+    /// Invite a replica instead of a compute node
     #[arg(long)]
     replica: bool,
-    /// Invite a machine where people log in: it vouches for its accounts, as users at most
+    /// Invite a login node, which authenticates its local accounts with at most the user role
     #[arg(long, conflicts_with = "replica")]
     login: bool,
-    /// A replica's directory
+    /// Read the join token from this replica data directory
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     /// The cluster's join token, from a replica's DIR/env

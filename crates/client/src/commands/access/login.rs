@@ -14,14 +14,17 @@ use crate::values::duration_ms;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-ssh runs ares token create on HOST, a machine with a replica. --server names that replica's address if it does not listen on \
-port 7401. The token is kept in your own directory, and used from then on for this cluster. The certificate of the cluster's CA is \
-written beside it, to ca.pem, for other programs such as etcdctl.")]
+Runs `ares token create` on HOST over SSH. If the replica there does not listen
+on port 7401, give its address with --server.
+
+The token is saved in your configuration directory and used for this cluster
+from then on. The cluster's CA certificate is saved next to it as ca.pem, for
+other programs such as etcdctl.")]
 pub struct Args {
-    /// As for ssh
+    /// SSH destination: a host that runs a replica
     #[arg(value_name = "USER@HOST")]
     to: String,
-    /// How long the token holds
+    /// How long the token is valid
     #[arg(long, default_value = "90d", value_name = "DURATION")]
     expires: String,
 }

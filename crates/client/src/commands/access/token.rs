@@ -15,8 +15,12 @@ use crate::values::duration_ms;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Programs find their token in ARES_TOKEN, or in the file that ARES_TOKEN_FILE names. A token gives at most the role that its person \
-has at the time of the call.")]
+Pass a token to a program in ARES_TOKEN, or in a file named by ARES_TOKEN_FILE.
+A token never grants more than its user's current role.
+
+EXAMPLES:
+  ares token create --name grafana --role viewer --expires 90d
+  ares token revoke grafana")]
 pub struct Args {
     #[command(subcommand)]
     verb: Verb,
@@ -24,26 +28,26 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// Make a token and print it: the only time that it is shown
+    /// Create a token and print it; it cannot be shown again
     Create {
-        /// viewer, user, operator or admin [default: the person's own]
+        /// Role to grant: viewer, user, operator or admin [default: the user's own role]
         #[arg(long, default_value = "", hide_default_value = true)]
         role: String,
-        /// How long it holds, such as 12h or 90d
+        /// How long the token is valid, such as 12h or 90d
         #[arg(long, value_name = "DURATION")]
         expires: String,
-        /// What to call it [default: made from the person's name]
+        /// Token name [default: derived from the username]
         #[arg(long, default_value = "", hide_default_value = true)]
         name: String,
-        /// Whom it stands for; for others than yourself it takes an admin
+        /// User that the token authenticates as; only admins can name another user
         #[arg(long, default_value = "", hide_default_value = true)]
         user: String,
     },
-    /// Your tokens; for admins those of all people
+    /// List your tokens; admins see everyone's
     List,
-    /// End a token at once
+    /// Revoke a token immediately
     Revoke {
-        /// Its name, as ares token list shows it
+        /// Token name, as shown by `ares token list`
         name: String,
     },
 }

@@ -13,7 +13,12 @@ use crate::output::{self, Format, Row};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Each role may do all that the ones before it may: none, viewer, user, operator, admin. Without a verb, ares people lists them.")]
+The roles are none, viewer, user, operator and admin; each includes the
+permissions of those before it. The default subcommand is `list`.
+
+EXAMPLES:
+  ares user set ann operator
+  ares user set --newcomers viewer  # set the default role")]
 pub struct Args {
     #[command(subcommand)]
     verb: Option<Verb>,
@@ -21,17 +26,17 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// The people with a role of their own, the role of all others, and as whom the cluster knows you
+    /// List assigned roles, the default role and your own identity
     List,
-    /// Give a person a role
+    /// Assign a role to a user
     Set {
-        /// The person's account name; with --newcomers the role itself
+        /// Username or, with --newcomers, the role
         #[arg(value_name = "NAME")]
         name: String,
-        /// none, viewer, user, operator or admin
+        /// Role to assign: none, viewer, user, operator or admin
         #[arg(value_name = "ROLE", required_unless_present = "newcomers")]
         role: Option<String>,
-        /// The role of all people that have none of their own, in place of a person's
+        /// Set the default role, for users who have not been assigned one
         #[arg(long, conflicts_with = "role")]
         newcomers: bool,
     },

@@ -15,10 +15,10 @@ use crate::output::{self, Row};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// A replica's directory on this machine
+    /// Data directory of a replica on this host
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// Only tell how far the replicas are, and what is next
+    /// Show each replica's progress and the next step without changing anything
     #[arg(long)]
     status: bool,
 }

@@ -18,70 +18,70 @@ use crate::output::{self, Row};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Each replica: role, term, indexes, disk
+    /// Show each replica's role, term, log indexes and disk usage
     Status {
-        /// For monitoring: exit with 6 if nothing can be submitted, with 1 if a replica is missing or its disk is full
+        /// For monitoring: exit with 6 if jobs cannot be submitted, or 1 if a replica is missing or its disk is full
         #[arg(long)]
         check: bool,
-        /// With --check: how many replicas should vote [default: 3]
+        /// Number of voting replicas that --check expects [default: 3]
         #[arg(long, value_name = "N", requires = "check")]
         replicas: Option<usize>,
     },
-    /// The replicas of the group, as the leader knows them
+    /// List the replicas, as seen by the leader
     #[command(alias = "list")]
     Members,
-    /// Make a replica a learner; it becomes a voter once it has caught up
+    /// Add a replica as a learner; it becomes a voter once it has caught up
     Add {
-        /// The new replica's id, as its server printed it
+        /// ID of the new replica, as printed by `ares server`
         id: u64,
-        /// Its Raft address
+        /// The replica's address for other replicas (Raft)
         #[arg(long, value_name = "HOST:PORT")]
         peer: String,
-        /// Its address for clients and agents
+        /// The replica's address for clients and agents
         #[arg(long, value_name = "HOST:PORT")]
         api: String,
         /// The cluster's join token, from a replica's DIR/env
         #[arg(long, env = "ARES_JOIN_TOKEN", hide_env_values = true, default_value = "", hide_default_value = true)]
         join_token: Secret,
     },
-    /// Make a learner a voter
+    /// Promote a learner to a voter
     Promote {
-        /// Its id or one of its addresses, as ares cluster members shows them
+        /// Replica ID or address, as shown by `ares cluster members`
         #[arg(value_name = "REPLICA")]
         id: String,
     },
-    /// Remove a replica; refused when the rest would have no quorum
+    /// Remove a replica, unless that would leave the others without a quorum
     #[command(alias = "delete")]
     Remove {
-        /// Its id or one of its addresses, as ares cluster members shows them
+        /// Replica ID or address, as shown by `ares cluster members`
         #[arg(value_name = "REPLICA")]
         id: String,
     },
-    /// Which feature level the cluster uses and each replica's program knows; with N: raise it, after an upgrade of all replicas
+    /// Show the cluster's feature level and what each replica supports, or raise it after upgrading all replicas
     Level {
-        /// There is no way back to programs that know less
+        /// New feature level; afterwards you cannot downgrade to a release that does not support it
         #[arg(value_name = "N")]
         to: Option<u32>,
     },
-    /// Make this open cluster a secure one while it runs. Typed again at any time, the command goes on where it stopped
+    /// Convert a running open cluster to a secure one; run it again at any time to resume
     Secure {
         #[command(flatten)]
         args: ca_rotation::Args,
-        /// Take the last step: from then on plaintext from other machines is refused
+        /// Complete the conversion: reject unencrypted connections from other hosts
         #[arg(long)]
         finish: bool,
     },
-    /// Give a secure cluster another CA and join token, and refuse the old ones. Typed again after a break, it goes on
+    /// Replace a secure cluster's CA and join token and revoke the old ones; run it again to resume if interrupted
     Rotate(ca_rotation::Args),
-    /// Before maintenance of the replicas: let the running jobs survive a longer outage
+    /// Extend the leases of running jobs so that they survive a longer outage, such as replica maintenance
     ExtendLeases {
-        /// Their lease until they end: up to 24h, or unlimited
+        /// Lease duration for the rest of their run: up to 24h, or `unlimited`
         #[arg(value_name = "TIME")]
         time: String,
     },
-    /// Hand leadership over, to a replica or to any that is up to date
+    /// Transfer leadership to the given replica, or to any that is up to date
     Transfer {
-        /// Its id or one of its addresses, as ares cluster members shows them
+        /// Replica ID or address, as shown by `ares cluster members`
         #[arg(value_name = "REPLICA")]
         id: Option<String>,
     },

@@ -20,8 +20,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Inside a job, the checkpoint is recorded on the node and relayed to the cluster, so the command also works during an outage. \
-The next attempt finds PATH in ARES_RESTORE_FROM. An attempt that is over is refused with exit code 5.")]
+Inside a job, the checkpoint is recorded on the node and relayed to the cluster,
+so the command also works during an outage. The next attempt gets PATH in
+ARES_RESTORE_FROM. Exits with 5 if the attempt has already ended.
+
+EXAMPLES:
+  ares checkpoint done /shared/run7/step-1000.pt --step 1000")]
 pub struct Args {
     #[command(subcommand)]
     verb: Verb,
@@ -29,18 +33,18 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// A checkpoint is complete, and safe where it is
+    /// Record that a checkpoint is complete and safely stored
     Done {
-        /// What the next attempt shall go on from: a file or directory that is there, or an address such as s3://runs/7
+        /// Checkpoint to resume from: an existing file or directory, or a URL such as s3://runs/7
         #[arg(value_name = "PATH")]
         path: String,
-        /// The job's own count of what it has done
+        /// The job's progress counter, such as the training step
         #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "N")]
         step: u64,
-        /// Wait for the cluster to replicate the checkpoint, through an outage of any length
+        /// Wait until the cluster has replicated the record, however long an outage lasts
         #[arg(long)]
         wait: bool,
-        /// The token of this attempt
+        /// Fencing token of this attempt
         #[arg(long, env = "ARES_FENCING_TOKEN", hide_env_values = true, value_name = "N")]
         #[arg(value_parser = clap::value_parser!(u64).range(1..))]
         token: u64,

@@ -22,11 +22,15 @@ const NEW: &str = "ARES_PUBLISH_PATH";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The token is ARES_FENCING_TOKEN, which every attempt of a job has; a later attempt's is higher. The highest one that a \
-PATH has seen stands in .NAME.fence beside it (of a mount point: in .fence within it), synced to disk. An older token is refused with exit code 5, and nothing \
-is changed. All attempts must see the same PATH, on a file system that shares flock(2) between its machines (local \
-disks, NFS, Lustre with -o flock); where it does not, only attempts on one machine exclude each other. One PATH belongs \
-to one job, or to jobs of one cluster that take turns.")]
+Each attempt of a job has a fencing token in ARES_FENCING_TOKEN, and later
+attempts have higher tokens. The highest token used on PATH is synced to disk in
+.NAME.fence next to it (for a mount point, in .fence inside it). A command with
+a lower token changes nothing and exits with 5.
+
+All attempts must see the same PATH, on a file system where flock(2) works
+across its nodes (local disks, NFS, Lustre with -o flock). Otherwise, only
+attempts on the same node exclude each other. Use each PATH for one job, or for
+jobs in one cluster that run one after another.")]
 pub struct Args {
     #[command(subcommand)]
     verb: Verb,
@@ -34,46 +38,47 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// Run one step of a script that no older attempt may begin, and none may overlap
+    /// Run a command with exclusive access to PATH, unless a newer attempt has used it
     Run {
         #[command(flatten)]
         fence: Fence,
-        /// The command and its arguments; it takes this process' place
+        /// Command to run, and its arguments; it replaces this process
         #[arg(last = true, required = true, value_name = "COMMAND")]
         command: Vec<String>,
     },
-    /// Let a command make the new PATH at $ARES_PUBLISH_PATH, then put it in place whole, unless a later attempt came
+    /// Run a command that writes to $ARES_PUBLISH_PATH, then atomically move the result to PATH, unless a newer attempt
+    /// has used it
     Publish {
         #[command(flatten)]
         fence: Fence,
-        /// Put this file or directory (of the same file system) in place, instead of what a command makes
+        /// Publish this file or directory instead of running a command; must be on the same file system
         #[arg(long, value_name = "PATH", conflicts_with = "command")]
         from: Option<PathBuf>,
-        /// The command and its arguments
+        /// Command to run, and its arguments
         #[arg(last = true, required_unless_present = "from", value_name = "COMMAND")]
         command: Vec<String>,
     },
-    /// Has a later attempt come? Exit code 5 when it has; changes nothing
+    /// Exit with 5 if a newer attempt has used PATH; changes nothing
     Check {
         #[command(flatten)]
         fence: Fence,
     },
-    /// The highest token that PATH has seen
+    /// Print the highest token recorded for PATH
     Show {
-        /// The file or directory
+        /// Protected file or directory
         path: PathBuf,
     },
 }
 
 #[derive(Debug, clap::Args)]
 struct Fence {
-    /// The file or directory; it need not exist, its parent must
+    /// File or directory to protect; only its parent must exist
     path: PathBuf,
-    /// The token of this attempt
+    /// Fencing token of this attempt
     #[arg(long, env = "ARES_FENCING_TOKEN", hide_env_values = true, value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     token: u64,
-    /// Give up when another step holds PATH for longer than this [default: wait]
+    /// Maximum time to wait while another command holds PATH [default: no limit]
     #[arg(long, value_name = "TIME")]
     wait: Option<String>,
 }

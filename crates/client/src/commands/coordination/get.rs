@@ -17,18 +17,18 @@ KEYS:
   /jobs/ID /state/ID /queue/pending/TENANT/PRIORITY/SEQ/ID /leases/TOKEN /fencing/job/ID /fencing/gpu/UUID
   /topology/NODE /locks/NAME /results/ID /retry/ID /user/...")]
 pub struct Args {
-    /// A key, such as /state/1
+    /// Key to read, such as /state/1
     key: String,
-    /// All keys that begin with KEY
+    /// Match all keys that start with KEY
     #[arg(long)]
     prefix: bool,
-    /// Without the values
+    /// Print keys without their values
     #[arg(long)]
     keys_only: bool,
-    /// At most so many keys
+    /// Maximum number of keys to print
     #[arg(long, default_value_t = 1_000_000, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
-    /// From the asked replica's memory, without a read index
+    /// Read from the contacted replica without checking with the leader; results may be out of date
     #[arg(long)]
     stale: bool,
 }

@@ -17,9 +17,11 @@ use crate::values::duration_ms;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-A lock is a hint that ends with its session: a holder that is frozen or cut off loses it after the TTL and may not know.
-The token is the exclusion: pass it with each write and let the storage refuse a lower one. For files, \
-`ares fence run PATH --token $ARES_LOCK_TOKEN -- COMMAND` does that.")]
+Locks are advisory and expire with their session: a holder that hangs or is
+disconnected loses the lock after the TTL, possibly without noticing. For mutual
+exclusion, send the fencing token with every write and have the storage reject
+lower tokens. For files, use
+`ares fence run PATH --token $ARES_LOCK_TOKEN -- COMMAND`.")]
 pub struct Args {
     #[command(subcommand)]
     verb: Verb,
@@ -27,48 +29,48 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// Hold the lock while a command runs; it finds the token in ARES_LOCK_TOKEN
+    /// Hold a lock while running a command, which gets the fencing token in ARES_LOCK_TOKEN
     Run {
-        /// The lock, 1 to 256 bytes
+        /// Lock name, 1 to 256 bytes
         name: String,
-        /// The session's life without contact
+        /// How long the session lasts without being renewed
         #[arg(long, default_value = "15s", value_name = "TIME")]
         ttl: String,
-        /// Give up waiting for the lock after this time
+        /// Maximum time to wait for the lock
         #[arg(long, value_name = "TIME")]
         wait: Option<String>,
-        /// The command and its arguments
+        /// Command to run, and its arguments
         #[arg(last = true, required = true, value_name = "COMMAND")]
         command: Vec<String>,
     },
-    /// Open a session and acquire; prints session and token. Keep it alive with `keep-alive`
+    /// Acquire a lock in a new session and print the session ID and token; renew it with `keep-alive`
     Acquire {
-        /// The lock, 1 to 256 bytes
+        /// Lock name, 1 to 256 bytes
         name: String,
-        /// The session's life without contact
+        /// How long the session lasts without being renewed
         #[arg(long, default_value = "60s", value_name = "TIME")]
         ttl: String,
-        /// Give up waiting for the lock after this time
+        /// Maximum time to wait for the lock
         #[arg(long, value_name = "TIME")]
         wait: Option<String>,
     },
-    /// Extend a session
+    /// Renew a session
     KeepAlive {
-        /// As acquire printed it
+        /// Session ID printed by `ares lock acquire`
         session: u64,
     },
-    /// Is this token the holder's? Exit code 5 when it is not
+    /// Check that a token belongs to the lock's current holder; exit with 5 if not
     Validate {
-        /// The lock
+        /// Lock name
         name: String,
-        /// The token to judge
+        /// Fencing token to check
         token: u64,
     },
     /// Release a lock and end its session
     Release {
-        /// The lock
+        /// Lock name
         name: String,
-        /// As acquire printed it
+        /// Session ID printed by `ares lock acquire`
         session: u64,
     },
 }

@@ -14,18 +14,18 @@ use crate::output::Format;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// A key, such as /state/1: ares help get lists them
+    /// Key to watch, such as /state/1 (see `ares help get`)
     key: String,
-    /// All keys that begin with KEY
+    /// Match all keys that start with KEY
     #[arg(long)]
     prefix: bool,
-    /// Without the values
+    /// Print keys without their values
     #[arg(long)]
     keys_only: bool,
-    /// Begin with this revision; refused when it was compacted [default: from now on]
+    /// Start at this revision; fails if it has been compacted [default: new changes only]
     #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "REVISION")]
     from: u64,
-    /// Stop after so many changes
+    /// Exit after this many changes
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
 }

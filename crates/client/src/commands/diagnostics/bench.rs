@@ -26,38 +26,41 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// Submissions per second: each with a fresh request id, one call outstanding per client, for a GPU type that no
-    /// machine has. The jobs stay in the queue until ares bench clean
+    /// Measure submissions per second. Each client sends one request at a time, with a new request ID, for a GPU type
+    /// that no node has. The jobs stay queued until `ares bench clean`
     Submit {
-        /// All replicas: load goes to the leader, each is checked afterwards [default: --server]
+        /// Addresses of all replicas; the leader takes the load, and all are checked afterwards [default: --server]
         #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
         servers: Vec<String>,
+        /// Number of concurrent clients
         #[arg(long, default_value_t = 64)]
         clients: usize,
+        /// How long to run, in seconds
         #[arg(long, default_value_t = 10)]
         seconds: u64,
-        /// Bytes of each job's command
+        /// Size of each job's command, in bytes
         #[arg(long, default_value_t = 300)]
         bytes: usize,
-        /// Jobs of one call; more than one go by SubmitJobs
+        /// Jobs per request; more than 1 uses the SubmitJobs RPC
         #[arg(long, default_value_t = 1, value_name = "JOBS", value_parser = clap::value_parser!(u16).range(1..=1000))]
         batch: u16,
-        /// End sooner, once about so many jobs are accepted
+        /// Stop early once about this many jobs have been accepted
         #[arg(long)]
         jobs: Option<usize>,
-        /// Jobs left waiting at most: each client cancels the oldest of its share before it submits one more
+        /// Maximum number of pending jobs; at the limit, each client cancels its oldest job before submitting another
         #[arg(long, value_name = "JOBS")]
         live: Option<usize>,
-        /// Leave the jobs' check on every replica out
+        /// Skip checking the jobs on every replica
         #[arg(long)]
         no_check: bool,
     },
-    /// From the submission of a job to its RUNNING, one job after the other, on an idle cluster
+    /// Measure the time from submission to RUNNING, one job at a time, on an idle cluster
     Start {
+        /// Number of jobs to start
         #[arg(long, default_value_t = 50)]
         jobs: usize,
     },
-    /// Cancel the jobs that ares bench submit has left in the queue
+    /// Cancel the jobs left in the queue by `ares bench submit`
     Clean,
 }
 

@@ -22,11 +22,13 @@ use crate::output::{self, Format, Row};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Without --history the running cluster is judged: every replica keeps its state as it is at one entry of the log, checks all
-invariants on it and computes its digest from every record anew; then the digests are compared. It passes when every member
-answered, nothing is broken and all digests are the same.")]
+Without --history, checks the running cluster. Each replica takes its state at
+the same log entry, checks all invariants and recomputes its digest from every
+record. The check passes if all replicas respond, all invariants hold and the
+digests match.")]
 pub struct Args {
-    /// Judge a file of ares history export, or what ares watch / --prefix -o jsonl printed, instead of a running cluster
+    /// Check a file instead of the running cluster: the output of `ares history export` or
+    /// `ares watch / --prefix -o jsonl`
     #[arg(long, value_name = "FILE")]
     history: Option<PathBuf>,
 }

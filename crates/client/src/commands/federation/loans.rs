@@ -12,30 +12,30 @@ use crate::selectors::spans;
 
 #[derive(Debug, clap::Args)]
 pub struct Host {
-    /// The partner's name
+    /// Name of the partner cluster
     partner: String,
-    /// The user that its jobs run as; in a secure cluster the machines need this account
+    /// User to run the partner's jobs as; in a secure cluster, the account must exist on the nodes
     #[arg(long, value_name = "USER", required_unless_present = "stop", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     account: Option<String>,
-    /// The tenant that they count for; it is created if there is none of this name
+    /// Tenant that the partner's jobs count against; created if it does not exist
     #[arg(long, default_value = "guests")]
     tenant: String,
-    /// Take no new job of it; those that are here go on
+    /// Stop accepting the partner's jobs; those already accepted continue
     #[arg(long, conflicts_with_all = ["account", "tenant"])]
     stop: bool,
-    /// This cluster's join token, from a replica's DIR/env; admins of a secure cluster need none
+    /// This cluster's join token, from a replica's DIR/env; not needed by admins of a secure cluster
     #[arg(long, env = "ARES_JOIN_TOKEN", hide_env_values = true, default_value = "", hide_default_value = true)]
     join_token: proto::Secret,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct WriteOff {
-    /// The partner's name
+    /// Name of the partner cluster
     partner: String,
-    /// Also if it still answers
+    /// Proceed even if the partner is still reachable
     #[arg(long)]
     force: bool,
-    /// This cluster's join token, from a replica's DIR/env; admins of a secure cluster need none
+    /// This cluster's join token, from a replica's DIR/env; not needed by admins of a secure cluster
     #[arg(long, env = "ARES_JOIN_TOKEN", hide_env_values = true, default_value = "", hide_default_value = true)]
     join_token: proto::Secret,
 }

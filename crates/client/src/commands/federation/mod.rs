@@ -19,13 +19,14 @@ use invitation::Invitation;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Partners see each other's free GPUs and queues, and run the jobs that are submitted with --anywhere, --cluster or --region \
-once an admin lets them. The replicas of one cluster are in ares cluster.
+Partner clusters see each other's free GPUs and queues. Once an admin allows it,
+they also run each other's jobs submitted with --anywhere, --cluster or
+--region. To manage the replicas of one cluster, see `ares cluster`.
 
 EXAMPLES:
-  ares clusters invite --name munich          # prints a line: type it in the other cluster, with --name berlin
-  ares clusters host munich --account guest   # in berlin: munich's jobs may run here
-  ares clusters                               # both, with their free GPUs")]
+  ares clusters invite --name munich         # prints a command to run in berlin (--name berlin)
+  ares clusters host munich --account guest  # in berlin: accept jobs from munich
+  ares clusters                              # list both clusters and their free GPUs")]
 pub struct Args {
     #[command(subcommand)]
     verb: Option<Verb>,
@@ -33,40 +34,40 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// This cluster and its partners, as without a word
+    /// List this cluster and its partners (the default)
     List,
-    /// Give this cluster its name, region, prices or data sets
+    /// Set this cluster's name, region, prices or datasets
     Set(Set),
-    /// Print the line with which one other cluster joins, within an hour
+    /// Print a command that lets one other cluster become a partner; valid for an hour
     Invite(Admin),
-    /// Become a partner of the cluster that has printed this line
+    /// Accept another cluster's invitation to become its partner
     Join {
-        /// Replicas of that cluster, with commas between them
+        /// Replica addresses of the inviting cluster, comma-separated
         #[arg(value_name = "HOST:PORT")]
         addresses: String,
-        /// The word that begins with ares-c-
+        /// The invitation, which starts with ares-c-
         invitation: Secret,
         #[command(flatten)]
         admin: Admin,
     },
-    /// Let a partner's jobs run here
+    /// Allow a partner's jobs to run in this cluster
     Host(loans::Host),
-    /// A partner is gone for ever: the jobs that it had wait here again. If it still runs one, that job runs twice
+    /// Declare a partner permanently lost and requeue the jobs sent to it; any that it is still running will run twice
     WriteOff(loans::WriteOff),
-    /// End the partnership with a cluster once no job is lent either way; on both sides if it answers
+    /// End a partnership once neither cluster has the other's jobs; ends it on both sides if the partner is reachable
     #[command(alias = "remove")]
     Leave {
-        /// Its name
+        /// Name of the partner cluster
         partner: String,
     },
 }
 
 #[derive(Debug, clap::Args)]
 struct Own {
-    /// This cluster's name: 1 to 64 of a-z 0-9 . _ -; it stays while there are partners
+    /// This cluster's name, 1 to 64 characters (a-z 0-9 . _ -); cannot be changed while it has partners
     #[arg(long)]
     name: Option<String>,
-    /// This cluster's region, such as eu; empty for none
+    /// This cluster's region, such as eu; "" clears it
     #[arg(long)]
     region: Option<String>,
 }
@@ -75,10 +76,10 @@ struct Own {
 struct Set {
     #[command(flatten)]
     own: Own,
-    /// What a GPU hour costs partners, such as h100=2.10; may be repeated, and replaces all prices. Empty for none
+    /// Price per GPU hour for partners, such as h100=2.10; may be repeated. Replaces all prices; "" clears them
     #[arg(long, value_name = "TYPE=PRICE")]
     price: Option<Vec<String>>,
-    /// The data sets that the machines have, with commas; replaces the list. Empty for none
+    /// Datasets available on the nodes, comma-separated. Replaces the list; "" clears it
     #[arg(long, value_delimiter = ',', value_name = "NAME")]
     data: Option<Vec<String>>,
 }
@@ -87,7 +88,7 @@ struct Set {
 struct Admin {
     #[command(flatten)]
     own: Own,
-    /// This cluster's join token, from a replica's DIR/env; admins of a secure cluster need none
+    /// This cluster's join token, from a replica's DIR/env; not needed by admins of a secure cluster
     #[arg(long, env = "ARES_JOIN_TOKEN", hide_env_values = true, default_value = "", hide_default_value = true)]
     join_token: Secret,
 }

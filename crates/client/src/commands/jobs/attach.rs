@@ -16,17 +16,25 @@ use crate::process::signals::Signals;
 use crate::process::terminal::{self, Console};
 use crate::selectors::JobRef;
 
-/// For a job of `ares run --pty`, and for commands of `ares exec --pty` within any job. What was written last is shown again. The
-/// terminal goes to the newest caller; Ctrl-] three times gives it back, and the command goes on, as it does if this terminal closes.
+/// Arguments of `ares attach`.
 #[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Works with jobs started by `ares run --pty` and commands started by
+`ares exec --pty`. Attaching replays recent output and takes the terminal over
+from any other client. Press Ctrl-] three times to detach. The command keeps
+running if you detach or close this terminal.
+
+EXAMPLES:
+  ares attach 17
+  ares attach 17 --step 2  # reattach to a command started by ares exec")]
 pub struct Args {
-    /// Id of a job that runs, or last for your newest
+    /// ID of a running job, or `last` for your latest job
     #[arg(value_name = "JOB")]
     job: JobRef,
-    /// A command of `ares exec`, by the number that it told when it was left [default: the job's own]
+    /// Attach to an `ares exec` command, by the step number printed when you detached [default: the job's main command]
     #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "N")]
     step: u32,
-    /// The process of a gang beside which that command runs
+    /// Rank (process number) that the command runs alongside
     #[arg(long, short = 'r', default_value_t = 0, value_name = "N")]
     rank: u32,
 }

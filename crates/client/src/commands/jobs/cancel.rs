@@ -18,7 +18,7 @@ use crate::selectors::{Jobs, Target, each_page};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Do not cancel: send this signal, such as USR1, to the processes of the jobs that catch it
+    /// Instead of cancelling, send this signal, such as USR1, to the job processes that handle it
     #[arg(long, value_name = "SIGNAL")]
     signal: Option<String>,
     #[command(flatten)]

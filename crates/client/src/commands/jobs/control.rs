@@ -24,15 +24,16 @@ pub struct Args {
 
 /// Shown below the help of `ares cancel`.
 pub const AFTER_HELP: &str = "\
-The options are those of ares queue, which lists the same jobs first. They mean your own jobs unless --user says whose.
+The filters are the same as for `ares queue`, which you can use to preview the
+selection. They match only your own jobs unless you pass --user.
 
 EXAMPLES:
   ares cancel 17 18
-  ares cancel 17_50-99              # some tasks of array 17
-  ares cancel 40-60                 # of the jobs 40 to 60 yours
-  ares cancel --signal USR1 17      # only a signal: the job goes on
-  ares cancel --me                  # all your jobs
-  ares cancel -t pending -n 'eval*' # yours of these names that wait";
+  ares cancel 17_50-99               # cancel tasks 50 to 99 of array 17
+  ares cancel 40-60                  # cancel your jobs with IDs from 40 to 60
+  ares cancel --signal USR1 17       # send a signal without cancelling
+  ares cancel --me                   # cancel all your jobs
+  ares cancel -t pending -n 'eval*'  # cancel your pending jobs with matching names";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb {

@@ -16,37 +16,40 @@ use crate::process::signals::Signals;
 use crate::process::terminal::{self, Console};
 use crate::selectors::JobRef;
 
-/// It runs beside the job's own process, with its user, variables, directory, limits and GPUs, gets what is typed or piped here, and ends
-/// with this command or the job at the latest. The exit code is its own.
+/// Arguments of `ares exec`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Id of a job that runs, or last for your newest
+    /// ID of a running job, or `last` for your latest job
     #[arg(value_name = "JOB")]
     job: JobRef,
-    /// Beside this process of a gang
+    /// Run alongside this rank (process number) of the job
     #[arg(long, short = 'r', default_value_t = 0, value_name = "N")]
     rank: u32,
-    /// Give it this terminal, as a shell needs it; Ctrl-] three times leaves it running
+    /// Allocate a terminal, as needed for a shell; press Ctrl-] three times to detach
     #[arg(long)]
     pty: bool,
-    /// So many of that process's GPUs, which no other command gets meanwhile that asks for some [default: it sees all]
+    /// Use this many of the rank's GPUs, not shared with other commands that request GPUs [default: all are visible]
     #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "N")]
     gpus: u32,
-    /// Its variables, NAME=VALUE, beside those of the job; NAME alone copies yours
+    /// Set an environment variable in addition to the job's; NAME without a value passes on your current value
     #[arg(long, short = 'e', value_name = "NAME=VALUE")]
     env: Vec<String>,
-    /// Where it starts, as a whole path on the job's machine or in its container [default: where the job did]
+    /// Working directory, as an absolute path on the node or in the container [default: same as the job]
     #[arg(long, short = 'D', default_value = "", hide_default_value = true, value_name = "DIR")]
     chdir: String,
-    /// The command and its arguments
+    /// Command to run, and its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
 
 pub const AFTER_HELP: &str = "\
+The command runs alongside the job's process, with the same user, environment,
+directory, limits and GPUs. It reads your stdin and is stopped when `ares exec`
+or the job ends. Returns the command's exit code.
+
 EXAMPLES:
-  ares exec 17 -- nvidia-smi           # looks at the GPUs of job 17
-  ares exec 17 --pty -- bash           # a shell in it
+  ares exec 17 -- nvidia-smi  # inspect the GPUs of job 17
+  ares exec 17 --pty -- bash  # open a shell inside the job
   ares exec 17 --gpus 1 -- python3 eval.py";
 
 pub fn run(args: Args, global: Global) -> Outcome {

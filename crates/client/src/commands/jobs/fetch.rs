@@ -27,36 +27,39 @@ use crate::selectors::JobRef;
 /// The bits of a mode that copies keep: never setuid, setgid or sticky, whatever the agent sends.
 const PERMISSIONS: u32 = 0o777;
 
-/// A job that names no directory starts in a fresh one of its attempt, on the machine where it runs. What it leaves there stays for 30
-/// days after its end (ares agent --keep-output), and less only where that machine's disk is short.
+/// Arguments of `ares fetch`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Id of a job that runs or ended
+    /// ID of a running or finished job
     #[arg(value_name = "JOB")]
     job: JobRef,
-    /// Files to copy, and directories with all that they hold; "." is everything [default: list what is there]
+    /// Files or directories to download, recursively; "." downloads everything [default: list the files]
     #[arg(value_name = "PATH")]
     paths: Vec<PathBuf>,
-    /// Where the copies go [default: the current directory]
+    /// Destination directory [default: the current directory]
     #[arg(long, value_name = "DIR", requires = "paths")]
     to: Option<PathBuf>,
-    /// Replace files that are there
+    /// Overwrite existing files
     #[arg(long, requires = "paths")]
     force: bool,
-    /// From the machine of this process of a gang
+    /// Fetch from the node of this rank (process number)
     #[arg(long, short = 'r', default_value_t = 0, value_name = "N")]
     rank: u32,
-    /// What this attempt left [default: the newest]
+    /// Fetch from this attempt [default: the latest]
     #[arg(long, value_name = "N")]
     attempt: Option<u32>,
 }
 
 pub const AFTER_HELP: &str = "\
+If a job has no working directory, each attempt starts in a new one on its node.
+Files there are kept for 30 days after it ends (`ares agent --keep-output`), or
+less if the node runs low on disk space.
+
 EXAMPLES:
-  ares fetch 17                        # what job 17 left in its directory
-  ares fetch 17 model.pt               # copies model.pt here
-  ares fetch 17 checkpoints --to /tmp  # copies the directory to /tmp/checkpoints
-  ares fetch 17_5 .                    # copies everything that task 5 of array 17 left";
+  ares fetch 17                        # list the files of job 17
+  ares fetch 17 model.pt               # download model.pt to the current directory
+  ares fetch 17 checkpoints --to /tmp  # download a directory to /tmp/checkpoints
+  ares fetch 17_5 .                    # download all files of task 5 of array 17";
 
 pub fn run(args: Args, global: Global) -> Outcome {
     let follower = Follower::new(&client(&global)?, &global);

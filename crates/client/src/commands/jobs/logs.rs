@@ -21,30 +21,30 @@ use crate::selectors::{JobRef, JobSelector};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 EXAMPLES:
-  ares logs -f 17         # follows the output of job 17 until it ends
-  ares logs -n 20 17_5    # the last 20 lines of task 5 of array 17
-  ares logs -n 1 17       # the last line of each task of array 17
-  ares logs --rank 3 17   # what process 3 printed")]
+  ares logs -f 17        # stream the output of job 17 until it finishes
+  ares logs -n 20 17_5   # show the last 20 lines of task 5 of array 17
+  ares logs -n 1 17      # show the last line of each task of array 17
+  ares logs --rank 3 17  # show the output of rank 3")]
 pub struct Args {
-    /// Id of a job that runs or ended; of an array, or 17_0-3 for some of its tasks, each line has its task before it
+    /// ID of a running or finished job. For an array or a range of tasks (17_0-3), each line is prefixed with its task
     #[arg(value_name = "JOB")]
     job: JobSelector,
-    /// Stay until the job has ended
+    /// Stream the output until the job finishes
     #[arg(long, short = 'f')]
     follow: bool,
-    /// Which process of a gang
+    /// Show the output of this rank (process number)
     #[arg(long, short = 'r', default_value_t = 0, value_name = "N")]
     rank: u32,
-    /// What all processes wrote, each line behind the number of its process
+    /// Show the output of all ranks, prefixing each line with its rank
     #[arg(long, conflicts_with = "rank")]
     all_ranks: bool,
-    /// Output of this attempt [default: the newest]
+    /// Show the output of this attempt [default: the latest]
     #[arg(long, value_name = "N")]
     attempt: Option<u32>,
-    /// Only the last so many lines
+    /// Show only the last N lines
     #[arg(long, short = 'n', value_name = "N", conflicts_with = "tail")]
     lines: Option<u32>,
-    /// Only the last so many bytes; -n counts lines
+    /// Show only this many bytes from the end; use -n for lines
     #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "BYTES")]
     tail: u64,
 }

@@ -23,13 +23,18 @@ use crate::output::{self, Format};
 use crate::selectors::OneJob;
 
 #[derive(Debug, clap::Args)]
+#[command(after_help = "\
+EXAMPLES:
+  ares show 17
+  ares show last -o json  # print your latest job as JSON
+  ares show 17 --script   # print the submitted script")]
 pub struct Args {
     #[command(flatten)]
     job: OneJob,
-    /// Print the script that came with the job, and nothing else
+    /// Print only the script submitted with the job
     #[arg(long)]
     script: bool,
-    /// Print what the tasks of a sweep are about, and nothing else
+    /// Print only the items of a sweep (from --each-line or --from-json)
     #[arg(long, conflicts_with = "script")]
     items: bool,
 }

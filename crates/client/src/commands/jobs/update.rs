@@ -42,15 +42,16 @@ const CHANGES: [&str; 14] = [
 #[command(mut_arg("state", |state| state.short(None)))]
 #[command(group = clap::ArgGroup::new("change").required(true).multiple(true).args(CHANGES))]
 #[command(after_help = "\
-In a secure cluster it takes an operator to give a job more time that runs: other jobs were told when it ends.
+In a secure cluster, only operators can extend a running job's time limit,
+because other jobs are planned around it.
 
 EXAMPLES:
   ares update 17 --time-limit 4h
-  ares update 17 --time-limit +30m           # half an hour more
-  ares update 17 --gpus 4 --mem 64G          # it keeps its place in the queue
-  ares update 17 --after none
-  ares update 17 --array-limit 8             # as --array 0-99%8
-  ares update --name 'eval*' --priority 5    # your jobs of these names")]
+  ares update 17 --time-limit +30m         # add half an hour
+  ares update 17 --gpus 4 --mem 64G        # the job keeps its place in the queue
+  ares update 17 --after none              # remove its dependencies
+  ares update 17 --array-limit 8           # run at most 8 tasks at once
+  ares update --name 'eval*' --priority 5  # update your jobs with matching names")]
 pub struct Args {
     #[command(flatten)]
     jobs: Jobs,
@@ -62,20 +63,22 @@ pub struct Args {
 
 #[derive(Debug, clap::Args)]
 struct Changes {
-    /// Longest run time of one attempt, counted from its start, such as 90s, 30m or 4h, or none; +30m adds to the present limit. Of an
-    /// array it holds for tasks that start from then on. An agent of release 0.1.0 still ends a running attempt at the former limit; the job then starts anew
+    /// Maximum run time per attempt, measured from its start, such as 90s, 30m or 4h, or `none`; +30m extends the
+    /// current limit. For an array, applies to tasks that have not started. Agents of release 0.1.0 still stop a
+    /// running attempt at the old limit, and the job then restarts
     #[arg(long, short = 't', value_name = "TIME")]
     time_limit: Option<String>,
-    /// Higher goes first
+    /// Job priority; higher values are scheduled first
     #[arg(long, short = 'p', allow_negative_numbers = true, value_name = "N")]
     priority: Option<i32>,
-    /// A named priority, in place of a number: ares priority list
+    /// Priority class to use instead of --priority (see `ares priority list`)
     #[arg(long, value_name = "NAME", conflicts_with = "priority")]
     priority_class: Option<String>,
-    /// Among jobs of its priority less goes first, from -10000 to 10000
+    /// Order among jobs of equal priority, from -10000 to 10000; lower values are scheduled first
     #[arg(long, allow_negative_numbers = true, value_name = "N")]
     nice: Option<i32>,
-    /// Most tasks of an array at a time, as behind the % of --array, or none. A lower limit ends no task
+    /// Maximum number of array tasks running at once (like % in --array), or `none`; lowering it does not stop running
+    /// tasks
     #[arg(long, value_name = "N", value_parser = array_limit)]
     array_limit: Option<u32>,
 }

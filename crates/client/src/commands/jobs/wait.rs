@@ -26,15 +26,16 @@ use crate::values::duration_ms;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The exit code is that of the first job in the list that did not succeed. At a terminal a line shows how far they are.
+Returns the exit code of the first listed job that did not succeed. On a
+terminal, shows progress while waiting.
 
 EXAMPLES:
-  ares wait 17 && ares fetch 17 model.pt   # once job 17 has succeeded
-  ares wait --me                           # until all have ended that you have now")]
+  ares wait 17 && ares fetch 17 model.pt  # download a file once job 17 succeeds
+  ares wait --me                          # wait for all your current jobs")]
 pub struct Args {
     #[command(flatten)]
     jobs: Jobs,
-    /// Give up after this time, such as 10m; the jobs go on
+    /// Stop waiting after this long, such as 10m; the jobs are not affected
     #[arg(long, value_name = "TIME")]
     patience: Option<String>,
 }

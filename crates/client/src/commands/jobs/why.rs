@@ -20,8 +20,14 @@ use crate::selectors::OneJob;
 
 /// Shown below the command's help; the arguments are those of `ares show`.
 pub const AFTER_HELP: &str = "\
-Any replica answers, with the planner's own code. The interval of the start goes from \"all that runs ends now\" to \"it uses
-its whole time limit\"; each change was planned with. docs/reference/cli.md lists the codes.";
+The start time is a range: the earliest assumes that all running jobs finish
+now, the latest that they use their full time limits. Any replica can answer,
+using the scheduler's own logic, and each suggested change is checked the same
+way. Reason codes are listed in docs/reference/cli.md.
+
+EXAMPLES:
+  ares why 17
+  ares why last  # explain your latest job";
 
 pub fn run(args: OneJob, global: Global) -> Outcome {
     let client = client(&global)?;

@@ -13,17 +13,17 @@ use crate::output::{self, Format};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Give it no new job until ares gpu release; what runs on it runs on, and the machine's other GPUs take jobs
+    /// Stop scheduling jobs on a GPU until `ares gpu release`; running jobs and the node's other GPUs are not affected
     Quarantine {
-        /// Its machine and number, such as n01:3, or its UUID or the beginning of that: ares node health NODE lists them
+        /// GPU as NODE:INDEX (such as n01:3), UUID or UUID prefix (see `ares node health NODE`)
         gpu: String,
-        /// Shown to users who ask why
+        /// Reason to show to users
         #[arg(long, default_value = "taken out by an operator", value_parser = clap::builder::NonEmptyStringValueParser::new())]
         reason: String,
     },
-    /// It is sound: jobs get it again, after a quarantine or a fault
+    /// Return a GPU to service after a quarantine or fault
     Release {
-        /// Its machine and number, such as n01:3, or its UUID or the beginning of that
+        /// GPU as NODE:INDEX (such as n01:3), UUID or UUID prefix
         gpu: String,
     },
 }

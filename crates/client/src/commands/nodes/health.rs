@@ -15,7 +15,7 @@ use crate::output::{self, Row};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// This machine with all its GPUs [default: the machines and GPUs that are not well]
+    /// Show this node and all its GPUs [default: only unhealthy nodes and GPUs]
     #[arg(value_name = "NODE")]
     node: Option<String>,
 }

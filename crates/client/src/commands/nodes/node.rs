@@ -18,10 +18,10 @@ use crate::values::duration_or_none_ms;
 
 #[derive(Debug, clap::Args)]
 pub struct ListArgs {
-    /// These machines alone
+    /// Show only these nodes
     #[arg(value_name = "NODE")]
     nodes: Vec<String>,
-    /// From the asked replica's memory, without a read index
+    /// Read from the contacted replica without checking with the leader; results may be out of date
     #[arg(long)]
     stale: bool,
 }
@@ -143,6 +143,12 @@ fn window(window: &v1::NodeWindow) -> String {
 }
 
 #[derive(Debug, clap::Args)]
+#[command(after_help = "\
+EXAMPLES:
+  ares node health                        # list unhealthy nodes and GPUs
+  ares node drain n01 --reason 'new fan'  # let running jobs finish, but start no more
+  ares node drain n01 --evict-after 30m   # requeue jobs still running in 30 minutes
+  ares node resume n01")]
 pub struct Args {
     #[command(subcommand)]
     verb: Verbs,
@@ -150,7 +156,7 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verbs {
-    /// What is wrong with the machines and their GPUs, and what an operator does about it
+    /// Show node and GPU problems and how to fix them
     Health(super::health::Args),
     #[command(flatten)]
     Change(Verb),
@@ -158,42 +164,45 @@ enum Verbs {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// Give it nothing new until ares node resume; running work goes on, unless a time is named
+    /// Stop scheduling jobs on a node until `ares node resume`; running jobs continue unless --evict-after is given
     #[command(visible_alias = "out")]
     Drain {
-        /// Its name: ares nodes lists them
+        /// Node name (see `ares nodes`)
         node: String,
-        /// Send what still runs there back to the queue after this time, such as 30m; 0 = at once
+        /// Requeue jobs still running on the node after this long, such as 30m; 0 requeues them immediately
         #[arg(long, alias = "deadline", value_name = "TIME")]
         evict_after: Option<String>,
-        /// Shown to users who ask why
+        /// Reason to show to users
         #[arg(long, default_value = "taken out by an operator", value_parser = clap::builder::NonEmptyStringValueParser::new())]
         reason: String,
     },
-    /// Back into scheduling after a drain
+    /// Return a drained node to service
     #[command(visible_alias = "ready")]
     Resume {
-        /// Its name
+        /// Node name
         node: String,
-        /// Its GPUs that drain or are quarantined after a fault, too: they were repaired, reset or found to be sound, without a reboot
+        /// Also release GPUs that are draining or quarantined after a fault; use this if they were repaired, reset or
+        /// found healthy without a reboot
         #[arg(long)]
         gpus: bool,
     },
-    /// Out of all lists and reservations, for a machine that is gone for good; if its agent comes back, it is shown again, in a secure cluster only
-    /// with a new invitation
+    /// Remove a retired node from all lists and reservations. It reappears if its agent reconnects, which in a secure
+    /// cluster requires a new invitation
     #[command(alias = "delete")]
     Remove {
-        /// Its name
+        /// Node name
         node: String,
-        /// Also if its agent answers or jobs run there: a secure cluster refuses the machine at once. For one that was stolen or broken into
+        /// Remove a stolen or compromised node even if it is online or running jobs; a secure cluster revokes its
+        /// access immediately
         #[arg(long)]
         shut_out: bool,
     },
-    /// Your word that no process of a silent machine is alive: what ran there is lost, and its jobs start elsewhere. If it is wrong they run twice
+    /// Confirm that nothing is running on an unresponsive node, so that its attempts are marked lost and restart
+    /// elsewhere. If you are wrong, those jobs run twice
     ConfirmDead {
-        /// Its name
+        /// Node name
         node: String,
-        /// Only this lease
+        /// Confirm only the lease with this fencing token
         #[arg(long)]
         token: Option<u64>,
     },

@@ -78,32 +78,37 @@ pub fn print_matrix(gpus: usize, class: impl Fn(usize, usize) -> String) {
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Without arguments: this machine, as an agent here would see it (ARES_MOCK_GPU=true: the mock of 4 x V100).")]
+Without arguments, shows this host as an agent would see it. With
+ARES_MOCK_GPU=true, shows a simulated 4 x V100 node.
+
+EXAMPLES:
+  ares topology n01
+  ares topology --gpus sim:dgx1-v100 --pick 4  # show which 4 GPUs a job would get")]
 pub struct Args {
-    /// A node of the cluster
+    /// Cluster node to show
     #[arg(conflicts_with_all = ["file", "gpus"])]
     pub node: Option<String>,
-    /// A saved `nvidia-smi topo -m` matrix; no cluster is needed
+    /// Read saved `nvidia-smi topo -m` output; needs no cluster
     #[arg(long, value_name = "MATRIX", conflicts_with = "gpus")]
     pub file: Option<PathBuf>,
-    /// A simulated machine: sim:NAME or sim:FILE; no cluster is needed
+    /// Show a simulated node, sim:NAME or sim:FILE; needs no cluster
     #[arg(long, value_name = "sim:NAME")]
     pub gpus: Option<String>,
-    /// Choose so many GPUs of the machine as a job would get them, and say why
+    /// Show which GPUs a job requesting K of them would get, and why
     #[arg(long, value_name = "K", conflicts_with = "node", value_parser = clap::value_parser!(u32).range(1..=128))]
     pub pick: Option<u32>,
-    /// The GPUs to choose from, by index [default: all]
+    /// Indexes of the GPUs that --pick may choose from [default: all]
     #[arg(long, value_name = "0,1,..", value_delimiter = ',', requires = "pick")]
     pub free: Option<Vec<u8>>,
-    /// What makes a choice good
+    /// How --pick ranks the candidates
     #[arg(long, value_enum, default_value = "bandwidth", requires = "pick")]
     pub policy: Policy,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Policy {
-    /// The highest predicted bandwidth, then nearness, then what is left for others
+    /// Highest predicted bandwidth, then proximity, then what remains for other jobs
     Bandwidth,
-    /// +50 a pair with NVLink, -30 a pair over PCIe, +10 a pair of consecutive indices
+    /// Points per pair of GPUs: +50 for NVLink, -30 for PCIe, +10 for consecutive indexes
     Points,
 }

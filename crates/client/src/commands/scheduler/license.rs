@@ -22,15 +22,15 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// Say how many of a license there are. Jobs ask for them with --device NAME:N; running ones keep theirs
+    /// Create a license or change its count. Jobs request it with --device NAME:N; running jobs keep theirs
     #[command(aliases = ["create", "add"])]
     Set {
-        /// The name: 1 to 64 of a-z 0-9 . _ -
+        /// License name, 1 to 64 characters (a-z 0-9 . _ -)
         license: String,
-        /// How many may be in use at a time; 0 forgets the license
+        /// Number that can be in use at once; 0 removes the license
         count: u32,
     },
-    /// The licenses, and how many are in use
+    /// List licenses and how many are in use
     List,
 }
 

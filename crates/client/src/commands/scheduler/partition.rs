@@ -17,6 +17,10 @@ use crate::output::{self, Format, Row};
 use crate::values::duration_or_none_ms;
 
 #[derive(Debug, clap::Args)]
+#[command(after_help = "\
+EXAMPLES:
+  ares partition set short --constraint rack=r1 --max-limit 1h
+  ares partition list")]
 pub struct Args {
     #[command(subcommand)]
     verb: Verb,
@@ -24,33 +28,33 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// Give machines a name for sbatch --partition. Options that are left out have their defaults
+    /// Create or replace a partition for `sbatch --partition`; omitted options are reset to their defaults
     #[command(aliases = ["create", "add"])]
     Set(SetArgs),
-    /// The partitions and their machines
+    /// List partitions and their nodes
     List,
-    /// Take the name away. Jobs keep the machines and limits with which they were submitted
+    /// Remove a partition; existing jobs keep the nodes and limits they were submitted with
     #[command(aliases = ["delete", "rm"])]
     Remove {
-        /// The partition's name
+        /// Partition name
         partition: String,
     },
 }
 
 #[derive(Debug, clap::Args)]
 struct SetArgs {
-    /// The name: 1 to 64 of a-z A-Z 0-9 . _ - @
+    /// Partition name, 1 to 64 characters (a-z A-Z 0-9 . _ - @)
     partition: String,
-    /// Its machines by their labels, as for a job: ares submit --constraint [default: all]
+    /// Select the partition's nodes by label, as in `ares submit --constraint` [default: all]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "EXPR")]
     constraint: String,
-    /// Time limit of jobs that name none, such as 1h [default: none]
+    /// Time limit for jobs that do not set one, such as 1h [default: none]
     #[arg(long, value_name = "TIME")]
     default_limit: Option<String>,
-    /// Longest time limit of its jobs [default: any]
+    /// Maximum time limit for jobs in the partition [default: no maximum]
     #[arg(long, value_name = "TIME")]
     max_limit: Option<String>,
-    /// For jobs that name no partition; no other one is the default then
+    /// Make this the default partition, replacing any previous default
     #[arg(long)]
     default: bool,
 }

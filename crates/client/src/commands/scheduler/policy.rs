@@ -16,6 +16,10 @@ use crate::output::{self, Format};
 use crate::values::{duration_ms, duration_or_none_ms, size_mib};
 
 #[derive(Debug, clap::Args)]
+#[command(after_help = "\
+EXAMPLES:
+  ares policy show
+  ares policy set --min-run 10m  # never preempt an attempt in its first 10 minutes")]
 pub struct Args {
     #[command(subcommand)]
     verb: Verb,
@@ -23,55 +27,57 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// The policy that is in force
+    /// Show the current policy
     #[command(alias = "list")]
     Show,
-    /// Change what is named; it holds from the planner's next cycle on
+    /// Change the given settings, effective from the next scheduling cycle
     Set(Box<Set>),
 }
 
 #[derive(Debug, clap::Args)]
 struct Set {
-    /// fair: tenants by guarantee and share, inside one jobs by priority, --nice, then waiting time over expected run time; fifo: all
-    /// jobs by priority, --nice, then submission
+    /// Queue order. `fair` orders tenants by guarantee and share, and each tenant's jobs by priority, --nice, then wait
+    /// time relative to expected run time. `fifo` orders all jobs by priority, --nice, then submission time
     #[arg(long, value_name = "fair|fifo")]
     order: Option<String>,
-    /// Of the first jobs that find no room, so many of each pool of GPUs get a start that no job behind them delays
+    /// Number of blocked jobs at the front of each GPU pool's queue that get a planned start, which later jobs cannot
+    /// delay
     #[arg(long, value_name = "N")]
     reservations: Option<u32>,
-    /// A job that was submitted so long ago goes before younger ones of its tenant (fifo: of all), such as 7d, or never
+    /// Move jobs this old ahead of their tenant's newer jobs (with fifo, all newer jobs), such as 7d, or `never`
     #[arg(long, value_name = "TIME")]
     aged_after: Option<String>,
-    /// An attempt makes room for no other job before it has run so long, such as 10m, or 0
+    /// Minimum run time before an attempt can be preempted, such as 10m, or 0
     #[arg(long, value_name = "TIME")]
     min_run: Option<String>,
-    /// How often a job may have to make room for another one; 0 = no job makes room
+    /// Number of preemptions after which a job is temporarily protected from more; 0 disables preemption
     #[arg(long, value_name = "N")]
     preemptions: Option<u32>,
-    /// How long what was taken for a job is kept for it, beyond the grace of the jobs that ended
+    /// How long resources freed by preemption are held for the preempting job, beyond the preempted jobs' grace period
     #[arg(long, value_name = "TIME")]
     claim: Option<String>,
-    /// GPU time after which a preemptible job without a time limit has had its turn, such as 200m (of one GPU), or 0: no turns
+    /// Time slice for preemptible jobs without a time limit, in GPU time, such as 200m (200 minutes on one GPU); 0
+    /// disables time slicing
     #[arg(long, value_name = "TIME")]
     turn_gpu_time: Option<String>,
-    /// An attempt gives its place to another one's turn no sooner than after so long, and so long again for each time before
+    /// Minimum run time before time slicing preempts an attempt; grows by this amount each time the job yields
     #[arg(long, value_name = "TIME")]
     turn_run: Option<String>,
-    /// A job that takes turns and has waited so long, all of it together, goes first and gives its place to none: such as 64h, or never
+    /// Total wait after which a time-sliced job goes first and no longer yields, such as 64h, or `never`
     #[arg(long, value_name = "TIME")]
     turn_wait: Option<String>,
-    /// The named priority of jobs that name none, so that they make room and take turns as it says; "" for none
+    /// Priority class for jobs that do not set one, which determines their preemption and time slicing; "" for none
     #[arg(long, value_name = "NAME")]
     default_priority_class: Option<String>,
-    /// The highest --priority that a job may have without a named priority, or any. In an open cluster a guard against
-    /// slips alone, since all users may change it
+    /// Highest --priority allowed without a priority class, or `any`. In an open cluster this only prevents mistakes,
+    /// since any user can change it
     #[arg(long, allow_negative_numbers = true, value_name = "N")]
     max_priority: Option<String>,
-    /// Lease of jobs that name none: so long they outlive a control plane that is away, and so much later they start anew when their
-    /// machine is gone without a word; 2m to 24h, or unlimited
+    /// Default lease: how long jobs keep running while the replicas are unreachable, and also how long they wait to
+    /// restart when their node stops responding; 2m to 24h, or `unlimited`
     #[arg(long, value_name = "TIME")]
     lease: Option<String>,
-    /// A collector of OpenTelemetry that gets the trace of each job that ends, such as http://collector:4318; "" for none
+    /// OpenTelemetry collector that receives a trace of each finished job, such as `http://collector:4318`; "" for none
     #[arg(long, value_name = "URL")]
     trace_collector: Option<String>,
     /// Largest upload before compression, such as 256MiB

@@ -14,6 +14,11 @@ use crate::global::Global;
 use crate::output::{self, Format, Row};
 
 #[derive(Debug, clap::Args)]
+#[command(after_help = "\
+EXAMPLES:
+  ares priority create urgent --value 100 --preempts
+  ares priority create spot --value -10 --preemptible
+  ares submit --priority-class spot --gpus 1 -- python3 train.py")]
 pub struct Args {
     #[command(subcommand)]
     verb: Verb,
@@ -21,35 +26,35 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// Name a priority
+    /// Create a priority class
     #[command(alias = "add")]
     Create(Set),
-    /// Say anew what a name means, as a whole
+    /// Replace all settings of a priority class
     Set(Set),
-    /// The named priorities, highest first
+    /// List priority classes, highest first
     List,
-    /// Forget a name; jobs keep their priority
+    /// Remove a priority class; existing jobs keep their priority
     #[command(alias = "delete")]
     Remove {
-        /// The name
+        /// Priority class name
         priority: String,
     },
 }
 
 #[derive(Debug, clap::Args)]
 struct Set {
-    /// The name: 1 to 64 of a-z A-Z 0-9 . _ - @
+    /// Priority class name, 1 to 64 characters (a-z A-Z 0-9 . _ - @)
     priority: String,
-    /// Higher goes first; jobs without a priority have 0
+    /// Priority value; higher values are scheduled first, and jobs without a priority have 0
     #[arg(long, allow_negative_numbers = true, value_name = "N")]
     value: i32,
-    /// Only these tenants, and those below them, may use it [default: all]
+    /// Restrict the class to these tenants and their subtenants [default: all]
     #[arg(long, value_delimiter = ',', value_name = "TENANT")]
     tenants: Vec<String>,
-    /// Its jobs may take the place of preemptible ones of a lower priority
+    /// Allow jobs in this class to preempt lower-priority preemptible jobs
     #[arg(long)]
     preempts: bool,
-    /// Its jobs may lose their place to a higher priority that preempts
+    /// Allow jobs in this class to be preempted by a higher class that has --preempts
     #[arg(long)]
     preemptible: bool,
 }

@@ -24,67 +24,67 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// Set machines aside: nothing that may run into the window starts there but jobs of `submit --reservation`
+    /// Reserve nodes for a time window; jobs that could overlap it start there only if submitted with --reservation
     #[command(after_help = "\
 EXAMPLES:
-  ares reservation create spring --maintenance --nodes n01,n02 --start 2026-12-01T08:00 --duration 4h
-  ares reservation create demo --count 2 --gpu-type h100 --tenants vision --start now+1h --duration 30m
+  ares reservation create fans --maintenance --nodes n01,n02 --start now+2d --duration 4h
+  ares reservation create demo --count 2 --gpu-type h100 --tenants lab --start now+1h --duration 30m
   ares submit --reservation demo --nodes 2 --gpus-per-node 8 -- python3 train.py")]
     #[command(alias = "add")]
     Create(Box<Create>),
-    /// Windows that have not ended, by their starts
+    /// List current and future reservations by start time
     List,
-    /// One of them
+    /// Show the details of a reservation
     Show {
-        /// The name
+        /// Reservation name
         reservation: String,
     },
-    /// End it now: its machines take any job again, and what runs there runs on
+    /// End a reservation now, opening its nodes to all jobs; running jobs continue
     #[command(alias = "remove")]
     Delete {
-        /// The name
+        /// Reservation name
         reservation: String,
     },
 }
 
 #[derive(Debug, clap::Args)]
 struct Create {
-    /// The name: 1 to 64 of a-z A-Z 0-9 . _ - @
+    /// Reservation name, 1 to 64 characters (a-z A-Z 0-9 . _ - @)
     reservation: String,
-    /// No job starts there
+    /// Reserve the nodes for maintenance: no job can start on them
     #[arg(long, conflicts_with_all = ["tenants", "users"])]
     maintenance: bool,
-    /// Jobs of these tenants, and those below them, may use it [default: all]
+    /// Allow these tenants and their subtenants to use the reservation [default: all]
     #[arg(long, value_delimiter = ',', value_name = "TENANT")]
     tenants: Vec<String>,
-    /// Jobs of these users may use it, whichever their tenant
+    /// Allow these users to use the reservation, regardless of tenant
     #[arg(long, value_delimiter = ',', value_name = "USER")]
     users: Vec<String>,
-    /// These machines
+    /// Reserve these nodes
     #[arg(long, value_delimiter = ',', value_name = "NODE", conflicts_with_all = ["all", "count", "gpu_type", "label"])]
     nodes: Vec<String>,
-    /// All machines that there are now
+    /// Reserve all nodes currently in the cluster
     #[arg(long, conflicts_with_all = ["count", "gpu_type", "label"])]
     all: bool,
-    /// So many machines, those first on which nothing runs into the window [default: all that match]
+    /// Reserve this many nodes, preferring those that will be free by the start [default: all that match]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     count: Option<u32>,
-    /// Machines with GPUs of this type
+    /// Select nodes with this GPU type
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TYPE")]
     gpu_type: String,
-    /// Machines with these labels, NAME=VALUE
+    /// Select nodes with these labels
     #[arg(long, short = 'l', value_name = "NAME=VALUE")]
     label: Vec<String>,
-    /// When it begins, such as now+1h, 08:30 or 2026-11-25T08:30
+    /// Start time, such as now+1h, 08:30 or 2026-11-25T08:30
     #[arg(long, default_value = "now", value_name = "TIME")]
     start: String,
-    /// How long it lasts, such as 90m or 2d
+    /// Duration, such as 90m or 2d
     #[arg(long, value_name = "TIME")]
     duration: String,
-    /// What still runs there when it begins goes back to the queue [default: it runs on]
+    /// Requeue jobs still running on the nodes when the reservation starts [default: let them run]
     #[arg(long)]
     requeue: bool,
-    /// Shown to users who ask
+    /// Reason to show to users
     #[arg(long, default_value = "", hide_default_value = true)]
     reason: String,
 }

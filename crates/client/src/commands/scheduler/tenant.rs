@@ -17,6 +17,11 @@ use crate::output::{self, Format, Row};
 use crate::values::{self, duration_ms, share_ppm, size_mib};
 
 #[derive(Debug, clap::Args)]
+#[command(after_help = "\
+EXAMPLES:
+  ares tenant create vision --weight 2 --guarantee h100:8
+  ares tenant set vision --limit-gpus 32
+  ares tenant list")]
 pub struct Args {
     #[command(subcommand)]
     verb: Verb,
@@ -24,80 +29,82 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// Make a tenant
+    /// Create a tenant
     #[command(alias = "add")]
     Create(Set),
-    /// Change what is named, leave the rest
+    /// Change the given settings of a tenant, keeping the others
     Set(Set),
-    /// Everything about a tenant
+    /// Show the details of a tenant
     Show {
-        /// Its name
+        /// Tenant name
         tenant: String,
     },
-    /// The tree of tenants, with what they use and may use
+    /// List tenants as a tree, with their usage and limits
     List,
-    /// Take away a tenant without jobs and without tenants below it
+    /// Remove a tenant that has no jobs or subtenants
     #[command(alias = "delete")]
     Remove {
-        /// Its name
+        /// Tenant name
         tenant: String,
     },
 }
 
 #[derive(Debug, clap::Args)]
 struct Set {
-    /// Its name: 1 to 64 of a-z A-Z 0-9 . _ - @
+    /// Tenant name, 1 to 64 characters (a-z A-Z 0-9 . _ - @)
     tenant: String,
-    /// The tenant above it; "" for a top one
+    /// Parent tenant; "" for a top-level tenant
     #[arg(long, value_name = "TENANT")]
     parent: Option<String>,
-    /// Share among the tenants of one parent [default: 1]
+    /// Fair-share weight, relative to tenants with the same parent [default: 1]
     #[arg(long, value_name = "N")]
     weight: Option<u32>,
-    /// GPUs that no other tenant keeps it from, by type, such as h100:8,a100:4; "" for none
+    /// GPUs guaranteed to the tenant, by type, such as h100:8,a100:4; "" for none
     #[arg(long, value_name = "TYPE:N")]
     guarantee: Option<String>,
-    /// Never more GPUs of a type than this; "" for no limit
+    /// Maximum GPUs in use, by type; "" for no limit
     #[arg(long, value_name = "TYPE:N")]
     limit_types: Option<String>,
-    /// Never more GPUs of all types than this, or none
+    /// Maximum GPUs in use across all types, or `none`
     #[arg(long, value_name = "N")]
     limit_gpus: Option<String>,
-    /// Never more cores than this, or none
+    /// Maximum CPU cores in use, or `none`
     #[arg(long, value_name = "N")]
     limit_cores: Option<String>,
-    /// Never more memory than this, such as 4TiB, or none
+    /// Maximum memory in use, such as 4TiB, or `none`
     #[arg(long, value_name = "SIZE")]
     limit_mem: Option<String>,
-    /// May use more than its guarantee while no other tenant needs it [default: true]
+    /// Allow the tenant to exceed its guarantee while no other tenant needs the GPUs [default: true]
     #[arg(long, value_name = "true|false")]
     may_borrow: Option<bool>,
-    /// Time limit of jobs that name none, or none
+    /// Time limit for jobs that do not set one, or `none`
     #[arg(long, value_name = "TIME")]
     default_limit: Option<String>,
-    /// Longest time limit of its jobs and of those of tenants below it, or none; jobs without one get it
+    /// Maximum time limit for jobs of the tenant and its subtenants, or `none`; also applied to jobs without a limit
     #[arg(long, value_name = "TIME")]
     max_limit: Option<String>,
-    /// Jobs that may wait; 0 = no limit
+    /// Maximum number of pending jobs; 0 for no limit
     #[arg(long, value_name = "N")]
     max_pending: Option<u64>,
-    /// Jobs of each of its users that may wait; 0 = no limit [default: 100000]
+    /// Maximum number of pending jobs per user; 0 for no limit [default: 100000]
     #[arg(long, value_name = "N")]
     max_pending_per_user: Option<u64>,
-    /// The named priority of jobs that name none; "" for that of its parent, or of ares policy
+    /// Priority class for jobs that do not set one; "" inherits it from the parent or from `ares policy`
     #[arg(long, value_name = "NAME")]
     default_priority_class: Option<String>,
-    /// People who may change its jobs and those of tenants below it, in a secure cluster; +NAME adds one, -NAME removes one, "" is for none
+    /// Users who can manage the jobs of the tenant and its subtenants, in a secure cluster; +NAME adds one, -NAME
+    /// removes one, "" clears the list
     #[arg(long, value_name = "NAMES", allow_hyphen_values = true)]
     owners: Option<String>,
-    /// People who may submit to it and to tenants below it, in a secure cluster; +NAME adds one, -NAME removes one, "" is for all users
+    /// Users who can submit to the tenant and its subtenants, in a secure cluster; +NAME adds one, -NAME removes one,
+    /// "" allows everyone
     #[arg(long, value_name = "NAMES", allow_hyphen_values = true)]
     members: Option<String>,
-    /// Promise that its jobs start within this time, or none: 10s 30s 1m 2m 5m 10m 15m 30m 1h 2h 4h 8h 12h 1d 2d 3d 7d. ares report
-    /// service tells whether they do
+    /// Target wait time for the tenant's jobs: one of 10s 30s 1m 2m 5m 10m 15m 30m 1h 2h 4h 8h 12h 1d 2d 3d 7d, or
+    /// `none`. `ares report service` shows whether it is met
     #[arg(long, value_name = "TIME")]
     start_within: Option<String>,
-    /// The share of its jobs that is promised such a start [default: 95]
+    /// Percentage of jobs that should meet the --start-within target [default: 95]
     #[arg(long, alias = "share", value_name = "PERCENT")]
     start_share: Option<String>,
 }

@@ -17,20 +17,21 @@ use crate::selectors::JobRef;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The pages are served on this machine's loopback until you press Ctrl-C. The link lets one browser in, once. It is opened \
-with the program that BROWSER names, or with xdg-open.
+Serves the dashboard on this host's loopback address until you press Ctrl-C. The
+link works only once, in one browser. It is opened with $BROWSER, or with
+xdg-open if that is not set.
 
 EXAMPLES:
-  ares open last                                                      # your newest job
-  ssh -tL 7400:127.0.0.1:7400 HOST ares open --port 7400 --no-browser   # from a machine without ares")]
+  ares open last                                                       # open your latest job
+  ssh -tL 7400:127.0.0.1:7400 HOST ares open --port 7400 --no-browser  # from a host without ares")]
 pub struct Args {
-    /// Begin with this job
+    /// Open this job's page
     #[arg(value_name = "JOB")]
     job: Option<JobRef>,
-    /// Port on 127.0.0.1 [default: a free one]
+    /// Port to listen on at 127.0.0.1 [default: any free port]
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     port: u16,
-    /// Only print the link
+    /// Print the link without opening a browser
     #[arg(long)]
     no_browser: bool,
 }

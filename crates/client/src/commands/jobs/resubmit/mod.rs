@@ -32,29 +32,30 @@ use overrides::Overrides;
 The job options of ares submit override those of the old job, and a command after -- replaces its command. Everything else is kept, including its variables. A job that did not succeed resumes from its latest checkpoint. Only dependencies between jobs that are resubmitted together are kept.
 
 EXAMPLES:
-  ares resubmit 16 --time-limit 8h          # job 16 with more time, from its checkpoint
-  ares resubmit 16 --gpus 8 -e BS=4         # with more GPUs and one variable changed
-  ares resubmit --failed 17                 # of array 17 the tasks that failed
-  ares resubmit --failed 17 --mem 64GiB     # the same with more memory for each process
-  ares resubmit 17_3 17_8-9                 # tasks 3, 8 and 9 of array 17
+  ares resubmit 16 --time-limit 8h       # resume job 16 with more time
+  ares resubmit 16 --gpus 8 -e BS=4      # with more GPUs and one variable changed
+  ares resubmit --failed 17              # rerun the failed tasks of array 17
+  ares resubmit --failed 17 --mem 64GiB  # the same, with more memory per process
+  ares resubmit 17_3 17_8-9              # rerun tasks 3, 8 and 9 of array 17
   ares resubmit --failed $(ares history --me --since 1d -t failed -o name)")]
 pub struct Args {
-    /// 17; of array 17 also 17_5, 17_50-99 and 17_1,5,7-9; your jobs 40-60; last for your newest
+    /// Job IDs (17), array tasks (17_5, 17_50-99 or 17_1,5,7-9), a range of your jobs (40-60), or `last` for your
+    /// latest job
     #[arg(value_name = "JOB")]
     jobs: Vec<JobSelector>,
-    /// Only what did not succeed, without what was cancelled
+    /// Resubmit only unsuccessful jobs and tasks, excluding cancelled ones
     #[arg(long)]
     failed: bool,
-    /// Only what was cancelled; with --failed both
+    /// Resubmit only cancelled jobs and tasks; combine with --failed for both
     #[arg(long)]
     cancelled: bool,
-    /// Another time limit, such as 90m or 4h, or none
+    /// New time limit, such as 90m or 4h, or `none`
     #[arg(long, short = 't', value_name = "TIME")]
     time_limit: Option<String>,
-    /// Other memory for each process, such as 16GiB
+    /// New amount of memory per process, such as 16GiB
     #[arg(long, value_name = "SIZE")]
     mem: Option<String>,
-    /// Start from the beginning, not from the checkpoint that the old job recorded
+    /// Start from scratch, ignoring the original job's checkpoint
     #[arg(long)]
     afresh: bool,
     /// Submit nothing: show when and where each job would start

@@ -27,19 +27,19 @@ const DEFAULT_LIMIT: u32 = 1_000;
 pub struct HistoryQuery {
     #[command(flatten)]
     jobs: Selection,
-    /// None that ended before: 7d for the last seven days, 2026-11-25, or 08:30
+    /// Show jobs that finished since this time, such as 7d (seven days ago), 2026-11-25 or 08:30
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
-    /// None that ended then or later
+    /// Show jobs that finished before this time
     #[arg(long, value_name = "TIME")]
     until: Option<String>,
-    /// In place of the jobs how many there were and what they used, by user, tenant or name
+    /// Show job counts and total usage grouped by `user`, `tenant` or `name`, instead of individual jobs
     #[arg(long, value_enum, hide_possible_values = true, value_name = "WHAT")]
     by: Option<GroupBy>,
-    /// At most so many jobs [default: 1000 in a table, else all]
+    /// Maximum number of jobs to show [default: 1000 in a table, otherwise all]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     limit: Option<u32>,
-    /// From the asked replica's memory, without a read index
+    /// Read from the contacted replica without checking with the leader; results may be out of date
     #[arg(long)]
     stale: bool,
 }

@@ -11,13 +11,14 @@ use crate::global::Global;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Jobs count by their end. The cluster knows them for 90 days; a file that this command writes each month knows them for good.
+Jobs are selected by the time they finished. The cluster keeps them for 90 days;
+for a permanent record, save this command's output every month.
 
 EXAMPLES:
-  ares history --me --since 7d                                   # what you ran in seven days
+  ares history --me --since 7d                                  # your jobs of the last week
   ares history --since 1d --state failed --name 'eval*'
-  ares history --since 2026-11-01 --until 2026-12-01 --by user   # the jobs of a month, added up
-  ares history --since 2026-11-01 --until 2026-12-01 -o csv      # the same month for a spreadsheet")]
+  ares history --since 2026-11-01 --until 2026-12-01 --by user  # monthly totals per user
+  ares history --since 2026-11-01 --until 2026-12-01 -o csv     # export for a spreadsheet")]
 pub struct Args {
     #[command(subcommand)]
     verb: Option<Verb>,
@@ -27,11 +28,11 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// Write the events of the keyspace up to now into a file, for ares verify --history
+    /// Export the key-value store's events so far to a file, for `ares verify --history`
     Export {
-        /// Must not exist yet; whole or not there at all
+        /// File to create, atomically; must not exist
         file: PathBuf,
-        /// Begin with this revision; refused when it was compacted
+        /// Start at this revision; fails if it has been compacted
         #[arg(long, default_value_t = 1, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(1..))]
         from: u64,
     },

@@ -30,38 +30,39 @@ use crate::values::since_ms;
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("node", |node| node.short(None)))]
 #[command(after_help = "\
-START is the latest start of a job that waits, if what runs and what goes before it uses its whole time limit; ? where that \
-can't be told. ares why JOB says more. RAN is how long the newest attempt has run.
+START is the latest time a pending job is expected to start, assuming that
+running jobs and those ahead of it use their full time limits; ? means unknown.
+See `ares why JOB` for details. RAN is the run time of the latest attempt.
 
 EXAMPLES:
-  ares queue --me                  # your jobs that wait and run
-  ares queue -w -u ann             # ann's, drawn anew until you press Ctrl-C
-  ares queue --me --since 7d -l    # what you ran in seven days; ares history has more of that")]
+  ares queue --me                # list your pending and running jobs
+  ares queue -w -u ann           # watch ann's jobs until you press Ctrl-C
+  ares queue --me --since 7d -l  # include the last week's jobs (see also: ares history)")]
 pub struct Args {
     #[command(flatten)]
     jobs: Selection,
-    /// Ended jobs too, the newest first
+    /// Include finished jobs, newest first
     #[arg(long, short = 'a')]
     all: bool,
-    /// Ended jobs too, but none that ended before: 7d for the last seven days, 2026-11-25, or 08:30
+    /// Include jobs that finished since this time, such as 7d (seven days ago), 2026-11-25 or 08:30
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
-    /// More columns: tenant, GPU hours, and when each job was submitted, started and ended, or ends at the latest
+    /// Show more columns: tenant, GPU hours, and the submit, start and end (or latest possible end) times
     #[arg(long, short = 'l')]
     long: bool,
-    /// At most so many jobs
+    /// Maximum number of jobs to show
     #[arg(long, default_value_t = 1_000, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
-    /// On a terminal: the list is drawn anew until you press Ctrl-C
+    /// Refresh the list until you press Ctrl-C; needs a terminal
     #[arg(long)]
     watch: bool,
-    /// The same as --watch; with machines behind it, as --node
+    /// Short for --watch or, if followed by node names, for --node
     #[arg(short = 'w', value_name = "NODE")]
     watch_or_node: Option<Option<String>>,
-    /// The jobs of partner clusters too, as NAME/JOB
+    /// Include jobs in partner clusters, shown as NAME/JOB
     #[arg(long, conflicts_with_all = ["all", "since", "watch", "stale"])]
     clusters: bool,
-    /// From the asked replica's memory, without a read index
+    /// Read from the contacted replica without checking with the leader; results may be out of date
     #[arg(long)]
     stale: bool,
 }

@@ -14,13 +14,13 @@ use crate::values::duration_or_none_ms;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// A GPU counts once it has been busy less than 1 % of the time for so long; 0 = at present
+    /// Count a GPU as idle once its utilization has been below 1% for this long; 0 shows those idle right now
     #[arg(long = "for", default_value = "10m", value_name = "TIME")]
     lasting: String,
-    /// Only this tenant and those below it
+    /// Show only this tenant and its subtenants
     #[arg(long, value_name = "TENANT")]
     tenant: Option<String>,
-    /// Only this user
+    /// Show only this user
     #[arg(long, short = 'u', value_name = "USER")]
     user: Option<String>,
 }

@@ -16,11 +16,11 @@ use crate::values::{since_ms, until_ms};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 EXAMPLES:
-  ares report usage                                        # GPU hours of 30 days, by tenant
+  ares report usage           # GPU hours by tenant for the last 30 days
   ares report usage --month 2026-11 --by tenant,user -o csv
   ares report usage --since 7d --by day,gpu-type --tenant vision
-  ares report idle --for 30m                               # jobs that hold GPUs and don't use them
-  ares report service                                      # how soon jobs start, and what was promised")]
+  ares report idle --for 30m  # jobs whose GPUs have been idle for 30 minutes
+  ares report service         # wait times compared with their targets")]
 pub struct Args {
     #[command(subcommand)]
     verb: Verb,
@@ -28,11 +28,11 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// GPU hours that were held, busy and lost, by day, tenant, user or GPU type
+    /// Show allocated, busy and lost GPU hours by day, tenant, user or GPU type
     Usage(usage::Args),
-    /// Running jobs that hold GPUs and don't use them
+    /// List running jobs whose GPUs are idle
     Idle(idle::Args),
-    /// How long each tenant's jobs waited for their start, and whether that is what it is promised
+    /// Show how long each tenant's jobs waited to start, compared with its target
     Service(service::Args),
 }
 
@@ -47,13 +47,13 @@ pub fn run(args: Args, global: Global) -> Outcome {
 /// The days of a report.
 #[derive(Debug, clap::Args)]
 struct Days {
-    /// From this day of UTC on, such as 2026-11-01, or 7d for so long ago [default: 30 days]
+    /// First day to include (UTC), such as 2026-11-01 or 7d (seven days ago) [default: the last 30 days]
     #[arg(long, value_name = "DAY")]
     since: Option<String>,
-    /// Up to the beginning of this day of UTC [default: now]
+    /// End the report before this day (UTC) [default: now]
     #[arg(long, value_name = "DAY")]
     until: Option<String>,
-    /// One month of UTC, such as 2026-11
+    /// Report on one month (UTC), such as 2026-11
     #[arg(long, value_name = "MONTH", conflicts_with_all = ["since", "until"])]
     month: Option<String>,
 }

@@ -18,10 +18,11 @@ use crate::values::{duration_ms, percent};
 pub struct Args {
     #[command(flatten)]
     days: Days,
-    /// Only this tenant and those below it
+    /// Show only this tenant and its subtenants
     #[arg(long, value_name = "TENANT")]
     tenant: Option<String>,
-    /// Count the jobs that started within this time, whatever their tenant is promised; as for ares tenant set --start-within
+    /// Count jobs that started within this time instead of the tenant's target; takes the same values as
+    /// `ares tenant set --start-within`
     #[arg(long, value_name = "TIME")]
     within: Option<String>,
 }

@@ -15,22 +15,22 @@ use crate::output::{RequestedFormat, Row};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// A row for each of these, comma-separated
+    /// Fields to group by, comma-separated
     #[arg(long, value_delimiter = ',', default_value = "tenant", value_name = "WHAT")]
     #[arg(value_parser = ["day", "month", "tenant", "user", "gpu-type"])]
     by: Vec<String>,
     #[command(flatten)]
     days: Days,
-    /// Only this tenant and those below it
+    /// Show only this tenant and its subtenants
     #[arg(long, value_name = "TENANT")]
     tenant: Option<String>,
-    /// Only this user
+    /// Show only this user
     #[arg(long, short = 'u', value_name = "USER")]
     user: Option<String>,
-    /// Only yours
+    /// Show only your own usage
     #[arg(long, visible_alias = "mine", conflicts_with = "user")]
     me: bool,
-    /// Only GPUs of this type
+    /// Show only this GPU type
     #[arg(long, value_name = "TYPE")]
     gpu_type: Option<String>,
 }

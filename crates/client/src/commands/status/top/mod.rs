@@ -29,13 +29,14 @@ const KEYS: &str = "o overview  m map  j jobs  arrows scroll  q quit";
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 KEYS:
-  o, m, j               the overview, the whole map, the jobs
+  o, m, j               show the overview, the full GPU map or the jobs
   arrows, PgUp, PgDn    scroll
   q                     quit
 
-A cell of the map is a GPU. Where these don't fit it is a machine, or a rack. ares open shows the same in a browser.")]
+Each cell in the map is a GPU or, if there are too many to fit, a node or a
+rack. `ares open` shows the same information in a browser.")]
 pub struct Args {
-    /// Print one frame, as into a file or a pipe
+    /// Print the view once and exit, as when output goes to a file or pipe
     #[arg(long)]
     once: bool,
 }
