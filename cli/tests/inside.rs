@@ -63,7 +63,7 @@ impl Terminal {
         Self { ares, keys, shown, theirs, before }
     }
 
-    fn text(&self) -> String {
+    pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.shown.lock().unwrap()).into_owned()
     }
 

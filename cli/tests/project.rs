@@ -5,6 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use crate::cluster::{Cluster, skipped};
+use crate::inside::Terminal;
 use crate::start::in_dir;
 
 #[test]
@@ -17,6 +18,7 @@ fn a_project_states_its_defaults_once() {
     sweeps_warn_about_lost_input(&cluster, &root);
     resubmit_takes_options(&cluster, &root);
     defaults_apply_below_the_project(&cluster, &root);
+    uploads_last_until_replaced(&cluster, &root);
     unsafe_project_files_are_ignored(&cluster, &root);
 }
 
@@ -95,6 +97,27 @@ fn defaults_apply_below_the_project(cluster: &Cluster, root: &Path) {
     for line in [format!("show {id}"), format!("show {id} -o json"), format!("get /jobs/{id}"), "audit".to_owned()] {
         let shown = cluster.ares(&words(&line)).ok();
         assert!(!shown.out.is_empty() && !shown.out.contains("hf_secret"), "{shown:?}");
+    }
+}
+
+fn uploads_last_until_replaced(cluster: &Cluster, root: &Path) {
+    let output = |line: &str| {
+        let id = in_dir(cluster, root, &words(line), &[]).ok().out.trim_end().to_owned();
+        cluster.ares(&["wait", &id]).ok();
+        cluster.ares(&["logs", &id]).ok().out
+    };
+    write(root, "ares.toml", "upload = true\n");
+    assert_eq!(output("submit src/main.py"), "42\n");
+    write(root, "src/util.py", "VALUE = 430\n");
+    assert_eq!(output("resubmit last --gpus 1"), "42\n");
+    assert_eq!(output("resubmit last --upload"), "430\n");
+
+    for upload in ["--upload=.", "--upload="] {
+        let mut submit = cluster.command(&words(&format!("submit {upload} -H --gpus 2 -t 1h -- python3 src/main.py")));
+        submit.current_dir(root);
+        let terminal = Terminal::start(submit);
+        terminal.shows("For details: ares why ");
+        assert_eq!(terminal.text().trim_end().lines().count(), 3, "{}", terminal.text());
     }
 }
 

@@ -47,6 +47,9 @@ class Project:
         given = {name for name, value in options.items() if value is not None}
         for left, right in ALTERNATIVES:
             overridden |= (right if given & left else set()) | (left if given & right else set())
+        # A relative directory is one within the upload.
+        if "directory" in given and not os.path.isabs(options["directory"]):
+            overridden.discard("upload")
         merged = {name: value for name, value in self.defaults.items() if name not in overridden} | dict(options)
         if self.defaults.get("gpus") and not merged.keys() & {"gpus", "gpus_per_node", "gpus_per_rank"}:
             warnings.warn(f"nodes overrides gpus in {FILE_NAME}: set gpus_per_node to get GPUs", stacklevel=3)

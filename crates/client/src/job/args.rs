@@ -255,7 +255,9 @@ impl JobArgs {
         env.extend(environment::parse_env_flags(&texts(&self.request.env))?);
         if let Some(script) = &self.context.script_path {
             let starts_here = directory::current().is_ok_and(|here| here.as_os_str() == cwd);
-            if let Some(entry) = python_path::entry(script, &self.request.script, starts_here, false) {
+            if let Some(entry) =
+                python_path::entry(script, &self.request.script, starts_here, self.upload_dir().is_some())
+            {
                 let own = env.remove(python_path::VARIABLE).filter(|own| !own.is_empty());
                 let entries: Vec<String> = std::iter::once(entry).chain(own).collect();
                 env.insert(python_path::VARIABLE.to_owned(), entries.join(":"));

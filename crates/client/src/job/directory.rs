@@ -118,6 +118,7 @@ fn is_below(path: &Path, here: &Path) -> bool {
 /// Where the job starts.
 pub fn describe(body: &v1::Body) -> String {
     match body.cwd.as_str() {
+        _ if body.upload.is_some() => "It starts in the uploaded copy.".to_owned(),
         "" => "It starts in an empty directory; see ares init.".to_owned(),
         cwd => format!("It starts in {}.", crate::output::visible(cwd)),
     }

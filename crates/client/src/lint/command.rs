@@ -63,7 +63,7 @@ pub fn lint_command(body: &v1::Body, place: &SubmitContext) -> Result<Vec<String
         return Ok(told.into_iter().chain(unexpanded_variables::beside_script(&body.argv)).collect());
     }
     let here = place.here;
-    let is_fresh = body.cwd.is_empty();
+    let is_fresh = body.cwd.is_empty() && body.upload.is_none();
     let is_missing = |word: &str| Path::new(word).is_relative() && !here.join(word).exists();
     if is_fresh && program.contains('/') && !program.contains(' ') && is_missing(program) {
         return Err(Failure::usage(format!("there is no {program} in {}: nothing was submitted", here.display()))

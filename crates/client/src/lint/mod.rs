@@ -101,6 +101,7 @@ fn begins_in(body: &v1::Body) -> Option<PathBuf> {
 
 /// For a job that starts later: a note that its script is read only then.
 pub fn deferred_script_hint(body: &v1::Body) -> Option<String> {
-    let script = command::script(body, &begins_in(body)?).filter(|_| command::attached_script(body).is_none())?;
+    let script = command::script(body, &begins_in(body)?)
+        .filter(|_| command::attached_script(body).is_none() && body.upload.is_none())?;
     Some(format!("Edits to {script} before the job starts will be used."))
 }

@@ -41,7 +41,9 @@ impl Directive {
     fn supersedes(&self, other: &str) -> bool {
         match (self.option.as_str(), other) {
             ("gpus", "gpu-type") => self.values().any(|value| matches!(value.parse(), Ok(Gpus::Types(..)))),
-            ("chdir", "upload") | ("upload", "chdir") => self.words.iter().any(|word| !word.ends_with('=')),
+            // A relative directory is one within the upload.
+            ("chdir", "upload") => self.values().any(|dir| dir.starts_with('/')),
+            ("upload", "chdir") => self.words.iter().any(|word| !word.ends_with('=')),
             _ => false,
         }
     }

@@ -34,8 +34,8 @@ pub fn run(mut args: SubmitArgs, global: Global) -> Outcome {
     runtime()?.block_on(async {
         let request_id = proto::request_id().to_vec();
         let mut submission = Submission { client: &client, job: &args.job, request_id, is_named: false, user, spec };
-        submission.adjust(named.filter(|_| !args.dry_run)).await?;
         warn(&submission.spec)?;
+        submission.adjust(named.filter(|_| !args.dry_run)).await?;
         let warnings = args.job.sweep_warning().into_iter().chain(args.job.export_warning(&submission.spec));
         warnings.for_each(|warning| eprintln!("{warning}"));
         if args.dry_run {
@@ -214,7 +214,7 @@ impl Submission<'_> {
     /// Prints at most one line, on how the job will run. Without a terminal it has only likely surprises.
     fn print_summary(&self, body: &v1::Body, why: Option<&v1::Why>, is_terminal: bool) {
         let mut sentences = Vec::new();
-        sentences.extend(is_terminal.then(|| directory::describe(body)));
+        sentences.extend((is_terminal && body.upload.is_none()).then(|| directory::describe(body)));
         if let Some(limit) = limited(self.spec.limit_ms).filter(|_| self.job.has_unitless_limit()) {
             sentences.push(format!("Its time limit is {limit}; a plain number is seconds, 90m is 90 minutes."));
         }

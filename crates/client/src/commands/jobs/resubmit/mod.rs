@@ -100,14 +100,14 @@ struct Changes<'a> {
 
 impl Changes<'_> {
     /// The specification of the job that reruns `job_id`.
-    async fn spec(&self, client: &Client, job_id: u64) -> Result<v1::JobSpec, Failure> {
+    async fn spec(&self, client: &Client, job_id: u64, is_dry_run: bool) -> Result<v1::JobSpec, Failure> {
         let job = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await?;
         let mut old = job.spec.unwrap_or_default();
         old.limit_ms = self.limit_ms.unwrap_or(old.limit_ms);
         if let Some(mem_mib) = self.mem_mib_per_rank {
             old.shape.get_or_insert_default().mem_mib_per_rank = mem_mib;
         }
-        self.overrides.apply(client, old).await
+        self.overrides.apply(client, old, is_dry_run).await
     }
 }
 
@@ -167,7 +167,7 @@ pub fn run(mut args: Args, global: Global) -> Outcome {
         }
         if args.dry_run {
             for old in &olds {
-                let request = v1::SubmitJobRequest::new(changes.spec(&client, old.id).await?, user());
+                let request = v1::SubmitJobRequest::new(changes.spec(&client, old.id, true).await?, user());
                 super::submit::preview(&client.preview_job(request).await.map_err(explain_refusal)?, global.output);
             }
             return Ok(code);
@@ -340,7 +340,7 @@ async fn submit(
     format: Format,
 ) -> Result<Vec<ResubmittedJob>, Failure> {
     let (job_id, Changes { limit_ms, mem_mib_per_rank, afresh, overrides, request_id }) = (old.id, changes);
-    let job = if overrides.is_empty() { None } else { Some(Box::new(changes.spec(client, job_id).await?)) };
+    let job = if overrides.is_empty() { None } else { Some(Box::new(changes.spec(client, job_id, false).await?)) };
     let mut parts: Vec<&[v1::IndexRange]> = old.tasks.chunks(MAX_RANGES).collect();
     if parts.is_empty() {
         parts.push(&[]);
