@@ -184,7 +184,7 @@ fn gpus_of_a_late_driver_are_registered_and_can_be_reset() {
         command.env("PATH", format!("{}:/usr/bin:/bin", node.root().display()));
         command
     };
-    run(reset("n2:0")).code(3).says(&["name a GPU of this node"]);
+    run(reset("n2:0")).code(3).says(&["Name a GPU of this node"]);
     node.compile("libcuda", "-DBAD_MEMORY=0");
     let draining = Running::start(reset("0"));
     await_nodes(&cluster, "drained for ares gpu reset");
