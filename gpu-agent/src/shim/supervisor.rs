@@ -366,7 +366,7 @@ impl Shim {
         if let (Some(rank), Ok(signal)) = (self.rank, Signal::try_from(i32::from(number))) {
             let grace_ms = self.watch.next_wake().map_or(0, |killed_at| killed_at.saturating_sub(boot_ms()));
             self.saving = GracefulStop::begin(rank, signal, Duration::from_millis(grace_ms));
-            self.steps.stop();
+            self.steps.stop(signal != Signal::SIGTERM);
         }
     }
 

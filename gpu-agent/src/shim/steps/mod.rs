@@ -33,6 +33,9 @@ pub const SOCKET: &str = "steps";
 /// Most steps of a rank at a time.
 const MAX_STEPS: usize = 1_000;
 
+/// Precedes the SIGTERM for a step's supervisor if the rank is stopped with its checkpoint signal.
+const USE_CHECKPOINT_SIGNAL: Signal = Signal::SIGUSR1;
+
 /// The steps of one rank.
 pub struct Steps {
     /// `None` = this file system has no sockets.
@@ -81,8 +84,11 @@ impl Steps {
     }
 
     /// Tells the steps to end, as the rank is told.
-    pub fn stop(&self) {
+    pub fn stop(&self, with_checkpoint_signal: bool) {
         for keeper in &self.keepers {
+            if with_checkpoint_signal {
+                let _ = kill(Pid::from_raw(*keeper), USE_CHECKPOINT_SIGNAL);
+            }
             let _ = kill(Pid::from_raw(*keeper), Signal::SIGTERM);
         }
     }

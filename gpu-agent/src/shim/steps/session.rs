@@ -372,7 +372,7 @@ impl Session {
             if self.is_abandoned() && !was_left {
                 was_left = true;
                 self.take(b"\r\n[ares: the terminal of this job was closed, and the job ends with it]\r\n", false);
-                ending = self.leader().map(|leader| Termination::begin(leader, grace));
+                ending = self.leader().map(|leader| Termination::begin(leader, Signal::SIGTERM, grace));
             }
             if ending.as_mut().is_some_and(Termination::advance) {
                 ending = None;

@@ -136,6 +136,7 @@ impl Step {
         let mut mask = SigSet::empty();
         mask.add(Signal::SIGCHLD);
         mask.add(Signal::SIGTERM);
+        mask.add(super::USE_CHECKPOINT_SIGNAL);
         mask.thread_block()?;
         let signals = SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
         let (number, listener) = listen(dir)?;
@@ -171,7 +172,7 @@ impl Step {
             && (!ends_with_job || ended.elapsed() < FLUSH_TIMEOUT)
         {
             session.poll_once(&[signals.as_fd()], if ends_with_job { POLL_INTERVAL } else { IDLE_POLL_INTERVAL });
-            ends_with_job |= is_told_to_end(&signals);
+            ends_with_job |= received(&signals).contains(Signal::SIGTERM);
         }
         fs::remove_file(dir.join(socket_name(number)))
     }
@@ -197,13 +198,10 @@ fn pipes(listener: OwnedFd, step: u32, user: Option<&User>) -> io::Result<(Sessi
     Ok((Session::from_pipes(listener, step, [output, errors], to_input), ends))
 }
 
-/// Whether the rank's shim has told this process to end its step. Other signals only wake it.
-fn is_told_to_end(signals: &SignalFd) -> bool {
-    let mut is_told = false;
-    while let Ok(Some(signal)) = signals.read_signal() {
-        is_told |= signal.ssi_signo == Signal::SIGTERM as u32;
-    }
-    is_told
+/// Takes the pending signals. With SIGTERM, the rank's shim ends the step.
+fn received(signals: &SignalFd) -> SigSet {
+    let pending = std::iter::from_fn(|| signals.read_signal().ok().flatten());
+    pending.filter_map(|info| Signal::try_from(info.ssi_signo as i32).ok()).collect()
 }
 
 /// A step's command, until none of its processes is left.
@@ -216,6 +214,7 @@ struct Running<'a> {
     failure: Option<String>,
     exit: Option<(Exit, Instant)>,
     ending: Option<Termination>,
+    stop_signal: Signal,
     /// The step ends with its command, and the shim adopts the remaining processes.
     keeps_background: bool,
 }
@@ -231,6 +230,7 @@ impl<'a> Running<'a> {
             failure: None,
             exit: None,
             ending: None,
+            stop_signal: Signal::SIGTERM,
             keeps_background,
         }
     }
@@ -239,7 +239,14 @@ impl<'a> Running<'a> {
     fn watch(mut self, session: &mut Session, ends_with_job: &mut bool) -> StepEnd {
         loop {
             // Signals are read before the children's ends: one that comes in between wakes the next turn.
-            *ends_with_job |= is_told_to_end(self.signals);
+            let signals = received(self.signals);
+            // The tasks of srun do the job's work, so they must save it. Other steps do not expect that signal.
+            if signals.contains(super::USE_CHECKPOINT_SIGNAL)
+                && self.spec.env.iter().any(|(name, _)| name == "SLURM_GTIDS")
+            {
+                self.stop_signal = Signal::try_from(i32::from(self.spec.checkpoint_signal)).unwrap_or(Signal::SIGTERM);
+            }
+            *ends_with_job |= signals.contains(Signal::SIGTERM);
             self.keeps_background &= !*ends_with_job;
             self.go_on(session, *ends_with_job);
             if self.reap() || self.keeps_background && self.exit.is_some() {
@@ -280,7 +287,8 @@ impl<'a> Running<'a> {
         if is_to_end && self.keeps_background {
             let _ = killpg(self.command, Signal::SIGKILL);
         } else if is_to_end && self.ending.is_none() && self.exit.is_none() {
-            self.ending = Some(Termination::begin(self.command, Duration::from_millis(self.spec.grace_ms)));
+            self.ending =
+                Some(Termination::begin(self.command, self.stop_signal, Duration::from_millis(self.spec.grace_ms)));
         }
         let is_late = self.ending.as_mut().is_some_and(Termination::advance);
         let is_over =

@@ -15,8 +15,8 @@ pub struct Termination {
 
 impl Termination {
     /// `group`: the command's process group.
-    pub fn begin(group: Pid, grace: Duration) -> Self {
-        Self { saving: GracefulStop::begin(group, Signal::SIGTERM, grace), kill_at: Instant::now() + grace }
+    pub fn begin(group: Pid, signal: Signal, grace: Duration) -> Self {
+        Self { saving: GracefulStop::begin(group, signal, grace), kill_at: Instant::now() + grace }
     }
 
     /// How soon to go on.

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use proto::v1::StepStart;
 use proto::v1::step_call::What;
+use tokio::signal::unix::{SignalKind, signal};
 
 use crate::agents::signal::STANDS_IN;
 use crate::agents::steps::{conclude, run_session, running};
@@ -71,6 +72,13 @@ pub fn run(args: Args, global: Global) -> Outcome {
         let attempt = (job_id, source.token);
         let mut console = Console::new(pty, Some(Signals::unless_nohup()?));
         console.stands_in = std::env::var_os(STANDS_IN).is_some();
+        if console.stands_in {
+            // The task gets a checkpoint signal on its own node. With these handlers, which stay installed, this node waits
+            // until the task has saved its work.
+            for kind in [SignalKind::user_defined1(), SignalKind::user_defined2()] {
+                drop(signal(kind)?);
+            }
+        }
         let over = run_session(&follower, source, rank, What::Start(start), &mut console).await?;
         if console.stands_in {
             // srun tells how its tasks have ended.
