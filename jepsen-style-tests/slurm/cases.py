@@ -30,7 +30,7 @@ SIZES = [
     "-G8 --gpus-per-node=4",
     "-G16",
     "-n4 --ntasks-per-gpu=2",
-    "-n2 -c60",
+    "-n2 -c200",
     "-N2 -n6 --ntasks-per-node=4",
     "-N1 -n6 --ntasks-per-node=4",
     "-n2 --gres=gpu",
@@ -84,7 +84,10 @@ DIFFERENCES = {
     "Exit codes": [batch("", "srun no-such-program")],
 }
 # Generated cases that fall under the row "Step size": options that imply conflicting counts.
-CONFLICTING_COUNTS = re.compile(r"ntasks-per-gpu.*srun .*-n\d|^srun .*ntasks-per-gpu|gpus-per-task.*srun .*--gpus=")
+CONFLICTING_COUNTS = re.compile(
+    r"ntasks-per-gpu.*srun .*-n\d|^srun .*ntasks-per-gpu|gpus-per-task.*srun .*--gpus="
+    r"|gpus-per-node.*srun .*gpus-per-task"
+)
 
 
 def generate(seed: int, count: int) -> list[str]:

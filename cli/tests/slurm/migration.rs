@@ -87,4 +87,14 @@ fn preemption(site: &Site) {
     site.cluster.until_state(&job, "FAILED");
     assert_eq!(site.recorded(&job, "State"), "PREEMPTED");
     site.until_written("preempted", "saved", 2);
+
+    site.script(
+        "task.sh",
+        "trap 'scontrol requeue $SLURM_JOB_ID; echo requeue $?; exit' USR1\necho ready\nsleep 600 & wait",
+    );
+    site.batch(&["--requeue", "-o", "requeued", "job.sh"]);
+    site.until_written("requeued", "ready", 2);
+    site.batch(&["-W", "-q", "urgent", "-w", "gpus", "--exclusive", "--wrap=true"]);
+    site.until_written("requeued", "requeue 0", 2);
+    site.until_written("requeued", "ready", 4);
 }

@@ -1,11 +1,13 @@
 //! Finds a job's variables in the plain words of its command. No shell expands them there, so each task of an array
 //! would get the same words.
 
+use job_runtime::task_setup::OVERRIDE_PREFIX;
 use job_runtime::variables::{RANK_VARIABLES, RESERVED_VARIABLES};
 
 use super::slurm_usage::ares_variable;
 use crate::input::shell_script::{self, named, plain};
 use crate::output::humanize::quoted;
+use crate::submit::slurm_site::INHERITED;
 
 const INDEX: &str = "$ARES_TASK_INDEX";
 
@@ -46,7 +48,10 @@ fn stays(argv: &[String]) -> Option<String> {
 
 /// The hint about the same in the options before the command, such as `--env 'SEED=$ARES_TASK_INDEX'`.
 pub fn in_options(options: &[String]) -> Option<String> {
-    let name = options.iter().find_map(|word| variable(word))?;
+    let name = options
+        .iter()
+        .filter(|word| !word.contains(OVERRIDE_PREFIX) && !word.contains(INHERITED))
+        .find_map(|word| variable(word))?;
     let known = ares_variable(name).unwrap_or(name);
     Some(format!("${name} will not be expanded in an option. Use it in the command instead: sh -c '... ${known}'"))
 }

@@ -100,7 +100,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         return Err(SlurmError::new("--input can't be had: write <FILE behind the command that reads it"));
     }
     for refusal in srun_refusals(&script.text) {
-        eprintln!("sbatch: warning: a step of this script will fail: {refusal}");
+        eprintln!("sbatch: warning: a step of this script will fail if reached: {refusal}");
     }
     let line = crate::container::standalone::wrap_script(line, &mut script.text)?;
     let client = client(global)?.staying();

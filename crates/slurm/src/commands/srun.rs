@@ -11,6 +11,7 @@ use client::connect::follow::Follower;
 use client::connect::{client, runtime, user};
 use client::global::Global;
 use client::process::signals::Signals;
+use client::submit::slurm_options;
 use job_runtime::huge_pages;
 use job_runtime::rocm::VISIBLE_DEVICES;
 use proto::v1;
@@ -34,6 +35,7 @@ use crate::steps::gpu_binding::GpuBinding;
 use crate::steps::inheritance::inherit;
 use crate::steps::layout::{AllocatedNode, Gpus, LayoutRequest};
 use crate::steps::tasks::{Sink, Step};
+use crate::submit::environment::rendezvous_options;
 use crate::submit::request;
 use crate::{container, stepd};
 
@@ -301,7 +303,10 @@ fn wanted(line: &Line, job_nodes: usize) -> Result<LayoutRequest, SlurmError> {
         (Some(0), ..) | (None, Some(0), _) | (None, None, Some(0)) => Gpus::Hidden,
         (Some(total), ..) => Gpus::Total(total),
         (_, Some(all), _) => Gpus::OfNode(all),
-        (.., Some(each)) => Gpus::OfTask(each),
+        (.., Some(each)) => match variable("SLURM_GPUS_PER_NODE").filter(|_| !is_typed("gpus-per-task")) {
+            Some(of_job) => Gpus::OfNode(slurm_options::gpus(&of_job).1),
+            None => Gpus::OfTask(each),
+        },
         _ => Gpus::Any,
     };
     let counts = node_counts(line)?;
@@ -465,6 +470,9 @@ fn is_image_job(line: &Line) -> bool {
 fn by_run(line: &Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let client = client(global)?;
     let mut options = runtime()?.block_on(request::options(&client, line, job_name(line)))?;
+    if options.iter().any(|option| option == "--export=all") {
+        options.extend(rendezvous_options());
+    }
     if !line.has("pty") {
         options.retain(|option| option != "--rank-variables=off");
     } else if !options.iter().any(|option| option == "--once") {

@@ -251,7 +251,7 @@ impl Step {
         self.warn_if_unbound(task);
         let stdout = self.sink(&self.stdout, task, tasks, io::stdout())?;
         let stderr = match (&self.stderr, &self.stdout) {
-            (None, Sink::File(_)) => stdout.try_clone()?,
+            (None, Sink::File(_) | Sink::OfTask(_)) => stdout.try_clone()?,
             (sink, stdout) => self.sink(sink.as_ref().unwrap_or(stdout), task, tasks, io::stderr())?,
         };
         if self.labelled {

@@ -22,6 +22,13 @@ pub fn site_options(site: &SiteSettings) -> Vec<String> {
     site.env.iter().map(option).chain(settings).collect()
 }
 
+/// The `--env` options that keep the submitter's rendezvous variables in a job that `ares run` submits.
+pub fn rendezvous_options() -> impl Iterator<Item = String> {
+    RENDEZVOUS
+        .into_iter()
+        .filter_map(|name| Some(format!("--env={OVERRIDE_PREFIX}{name}={}", std::env::var(name).ok()?)))
+}
+
 /// Drops the variables that describe an enclosing job, and protects the submitter's own from being replaced.
 pub fn keep_submitters(env: &mut HashMap<String, String>, options: &[String], is_in_job: bool) {
     let is_explicit = |name: &str| {

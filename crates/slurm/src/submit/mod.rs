@@ -1,6 +1,6 @@
 //! Translates the options of sbatch, salloc and srun into a job.
 
-mod environment;
+pub mod environment;
 mod exclusive;
 pub mod request;
 mod size;

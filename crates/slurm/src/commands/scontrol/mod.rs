@@ -210,11 +210,23 @@ fn steer(how: TaskAction, words: &[&str], global: &Global) -> Result<(), SlurmEr
                     let instead = format!("ares resubmit {} runs what has ended again", words.join(" "));
                     return Err(SlurmError::new(format!("Job has already finished: {instead}")));
                 }
+                // Lightning and submitit requeue their job when a preemption, which does so anyway, signals them.
+                Err(error)
+                    if error.reason() == proto::reason::ALREADY_DECIDED.name
+                        && is_requeuing(&client, job_id).await? =>
+                {
+                    continue;
+                }
                 steered => steered.map_err(|error| SlurmError::from(error).with_context(&format!("job {job_id}")))?,
             };
         }
         Ok(())
     })
+}
+
+async fn is_requeuing(client: &Client, job_id: u64) -> Result<bool, SlurmError> {
+    let job = lookup::job(client, job_id).await?.unwrap_or_default();
+    Ok((job.ending == "PREEMPTED" || job.state == "PREEMPTED") && job.spec.is_some_and(|spec| !spec.no_requeue))
 }
 
 /// `JobId=17 TimeLimit=+30`.
