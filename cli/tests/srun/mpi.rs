@@ -9,10 +9,9 @@ use crate::cluster::{run, skipped};
 use crate::process_environment::succeeds;
 use crate::slurm::{Site, read};
 
-/// Both nodes are one host, on which Open MPI's shared memory files would have the same names. MPICH 4.0 sometimes
-/// hangs in `MPI_Finalize` over UCX's TCP transport, under its own launcher too.
+/// Both nodes are one host, which would mislead the shared memory transports.
 const TRANSPORTS: &str = "export OMPI_MCA_pml=ob1 OMPI_MCA_btl=self,tcp OMPI_MCA_btl_tcp_if_include=lo \
-                          OMPI_MCA_mpi_yield_when_idle=1 UCX_TLS=self,sm";
+                          OMPI_MCA_mpi_yield_when_idle=1 UCX_TLS=self,tcp UCX_NET_DEVICES=lo";
 
 #[test]
 fn mpi_programs_form_one_world() {
@@ -23,7 +22,11 @@ fn mpi_programs_form_one_world() {
     assert_eq!(["ran\n", "running without PMIx"].map(|text| output.matches(text).count()), [4, 1], "{output}");
     pmi2_exchange(&site);
     if compile(&site, "mpich") {
-        all_reduce(&site, "SLURM_MPI_TYPE=pmi2 srun", "./mpich");
+        let srun = format!("--wrap={TRANSPORTS}; SLURM_MPI_TYPE=pmi2 srun ./mpich");
+        let job = site.batch(&["-N2", "--ntasks-per-node=2", "-o", "sums", &srun]);
+        site.until_written("sums", "sum 10 local 2", 4);
+        // Over TCP, MPICH 4.0 sometimes hangs in MPI_Finalize, under its own launcher too.
+        site.out(&["scancel", &job]);
         failures_end_the_step(&site, "pmi2", "./mpich");
     }
     if compile(&site, "openmpi") {
