@@ -2,6 +2,7 @@
 //! namespace. Nothing here is privileged, so a container has no right that its job lacks.
 
 mod image;
+#[cfg_attr(not(target_os = "linux"), allow(dead_code))]
 mod image_config;
 mod layers;
 #[cfg(target_os = "linux")]
