@@ -545,6 +545,9 @@ mod tests {
         if let (Some(open), Some(fixed)) = (&mut open.shape, &mut fixed.shape) {
             (open.nodes, fixed.most_gpus_per_rank) = (0, 0);
         }
+        // An upload excludes a working directory.
+        open.body.get_or_insert_default().upload = None;
+        fixed.body.get_or_insert_default().cwd.clear();
         for asked in [open, fixed] {
             let mut wanted = asked.clone();
             // Values of the environment are for agents alone.
