@@ -2,17 +2,20 @@
 
 use std::collections::HashSet;
 use std::ffi::OsStr;
-use std::fs::{self, Metadata};
-use std::io;
+use std::fs::{self, File, Metadata};
+use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
+
+use rustix::fs::OFlags;
 
 use crate::agent::data_dir::attempts::Attempts;
 use crate::sys::credentials::as_user;
 
 /// In the attempt's directory.
 pub const FILE: &str = "upload-manifest";
+const MAX_BYTES: u64 = 128 << 20;
 
 /// A fingerprint, a space, the relative path and a NUL.
 pub fn entry(path: &Path, meta: &Metadata) -> Vec<u8> {
@@ -26,7 +29,11 @@ pub struct Manifest(HashSet<Vec<u8>>);
 impl Manifest {
     /// Empty if the attempt has none.
     pub fn read(attempts: &Attempts, token: u64) -> Self {
-        let bytes = fs::read(attempts.dir(token).join(FILE)).unwrap_or_default();
+        // A job with the agent's own account can put a link or a pipe in its place.
+        let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits() as i32;
+        let file = File::options().read(true).custom_flags(flags).open(attempts.dir(token).join(FILE));
+        let mut bytes = Vec::new();
+        let _ = file.and_then(|file| file.take(MAX_BYTES).read_to_end(&mut bytes));
         Self(bytes.split_inclusive(|byte| *byte == 0).map(<[u8]>::to_vec).collect())
     }
 
