@@ -51,7 +51,7 @@ fn next(message: &str) -> Option<String> {
 /// Replaces fields in ms by their options, and their values by readable durations.
 pub fn with_options(message: &str) -> String {
     // A name that ends with another name stands before it, since they are replaced in turn.
-    const OPTIONS: [(&str, &str); 18] = [
+    const OPTIONS: [(&str, &str); 19] = [
         ("start_within_ms", "--start-within"),
         ("start_share_ppm", "--start-share"),
         ("default_limit_ms", "--default-limit"),
@@ -63,6 +63,7 @@ pub fn with_options(message: &str) -> String {
         ("turn_run_ms", "--turn-run"),
         ("turn_wait_ms", "--turn-wait"),
         ("lease_ms", "--lease"),
+        ("upload_keep_ms", "--upload-keep"),
         ("retry.initial_ms", "--retry-initial"),
         ("retry.max_ms", "--retry-max"),
         ("lease_ttl_ms", "--lease-ttl"),
