@@ -304,7 +304,7 @@ fn work_that_is_left_behind(cluster: &Cluster) {
     cluster.ares(&["show", &job]).ok().shows(&wanted).shows(&["  without  LR, which the job had"]);
     assert_eq!(cluster.json(&["show", &job])["output"]["left_running"], serde_json::json!(["sleep"]));
     let hint = "The command exits while a background command (&) is running";
-    cluster.ares(&["submit", "--", "sh", "-c", "nohup sleep 600 >log 2>&1 &"]).ok().says(&[hint, "write wait"]);
+    cluster.ares(&["submit", "--", "sh", "-c", "nohup sleep 600 >log 2>&1 &"]).ok().says(&[hint, "add wait"]);
     cluster.ares(&["submit", "-t", "", "--", "true"]).ok().says(&["-t has an empty value"]);
     cluster.ares(&["submit", "-t", "30:00", "--", "true"]).refused(2, &["no duration. Write 30m"]);
 }

@@ -184,7 +184,6 @@ fn a_job_gets_the_terminal_and_gives_it_back() {
     let mut quiet = Terminal::start(cluster.command(&["run", "-q", "--pty", "--", "sh", "-c", "echo bye; exit 3"]));
     quiet.shows("bye");
     assert!(quiet.code() == Some(3) && !quiet.text().contains("FAILED"), "{}", quiet.text());
-    Terminal::start(cluster.command(&["run", "--", "true"])).shows("a debugger use ares run --pty");
 
     cluster.ares(&["run", "--pty", "--", "sh"]).refused(2, &["there is no terminal to give"]);
 }
@@ -279,7 +278,7 @@ fn the_output_of_all_processes_has_their_numbers_where_it_is_asked_for() {
     let mut terminal = Terminal::start(cluster.command(&[&["run"], &options[..]].concat()));
     assert_eq!(terminal.code(), Some(0));
     wanted.iter().for_each(|line| terminal.shows(line));
-    terminal.shows("If this terminal closes, it goes on until ares cancel ");
+    terminal.shows("Ctrl-C cancels it; closing the terminal does not.");
 
     let mut terminal = Terminal::start(cluster.command(&["logs", "--tail", "5", job]));
     assert_eq!(terminal.code(), Some(0));

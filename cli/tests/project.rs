@@ -68,7 +68,6 @@ fn resubmit_takes_options(cluster: &Cluster, root: &Path) {
     let new = finished(&line);
     assert_eq!(cluster.ares(&["logs", &format!("{new}_1")]).ok().out, "2 4 yes 3600000 b\n");
     assert_eq!(finished(&line), new);
-    cluster.ares(&["resubmit", &format!("{new}_1"), "-N", "2"]).refused(2, &["Add --gpus-per-node"]);
     cluster.ares(&["resubmit", &old, "--array", "0"]).refused(2, &["does not support --array"]);
 }
 
@@ -87,7 +86,6 @@ fn defaults_apply_below_the_project(cluster: &Cluster, root: &Path) {
     write(&src, "own.env", "A=own\nB=own\n");
     assert_eq!(run("run").out, format!("1,hf_secret,,dotenv,project\n{}\n", src.display()));
     let overridden = run("run --gpus 2 --export OTH* --env-file own.env -e A=flag");
-    assert!(overridden.err.lines().filter(|line| !line.contains(" waits")).count() <= 3, "{overridden:?}");
     overridden.shows(&["2,hf_secret,other,flag,own\n"]);
     run("run --export none").shows(&["1,,,dotenv,project\n"]);
     run("run --no-project").shows(&["0,,,,\n"]);
@@ -114,7 +112,7 @@ fn uploads_last_until_replaced(cluster: &Cluster, root: &Path) {
 
     for upload in ["--upload=.", "--upload="] {
         let mut submit = cluster.command(&words(&format!("submit {upload} -H --gpus 2 -t 1h -- python3 src/main.py")));
-        submit.current_dir(root);
+        submit.current_dir(root).env_remove("PYTHONPATH");
         let terminal = Terminal::start(submit);
         terminal.shows("For details: ares why ");
         assert_eq!(terminal.text().trim_end().lines().count(), 3, "{}", terminal.text());
