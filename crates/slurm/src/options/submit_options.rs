@@ -139,11 +139,17 @@ pub const ALIASES: &[(&str, &str)] = &[
     ("mem_bind", "mem-bind"),
 ];
 
-/// Those that `request` reads by itself, since they have no counterpart.
+/// Those that `request` or `container` reads by itself, since they have no counterpart.
 pub const OWN: &[&str] = &[
     "begin",
     "clusters",
     "comment",
+    "container-entrypoint",
+    "container-mount-home",
+    "container-name",
+    "container-readonly",
+    "container-remap-root",
+    "container-save",
     "deadline",
     "distribution",
     "error",
