@@ -54,7 +54,7 @@ fn pmi2_exchange(site: &Site) {
 }
 
 fn compile(site: &Site, library: &str) -> bool {
-    if !succeeds(&format!("echo '#include <mpi.h>' | mpicc.{library} -E -")) {
+    if !succeeds(&format!("mpicc.{library} -E -include mpi.h -xc /dev/null")) {
         skipped(&format!("srun --mpi: needs mpicc.{library} and its headers"));
         return false;
     }
