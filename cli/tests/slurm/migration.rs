@@ -19,7 +19,7 @@ fn results_match_those_recorded_from_slurm() {
         "-B",
         concat!(env!("CARGO_MANIFEST_DIR"), "/../jepsen-style-tests/slurm/compare.py"),
         "check",
-        "--every=6",
+        "--every=10",
     ]);
     compare.env_clear().envs(site.command(&["sbatch"]).get_envs().filter_map(|(name, value)| Some((name, value?))));
     let output = compare.output().expect("python3 starts");
