@@ -21,6 +21,8 @@ use crate::api::Api;
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Reply<T> = Result<Response<T>, Status>;
+/// A permit, and the token of the attempt that it must cover.
+type Credentials<'a> = (Option<&'a v1::Permit>, u64);
 
 impl Api {
     /// A new connection to the agent that the request names, opened on first use.
@@ -42,7 +44,7 @@ impl Api {
     async fn relay_stream<T: Default + Send + 'static>(
         &self,
         mut request: Request<Streaming<T>>,
-        credentials: fn(&T) -> Option<(Option<&v1::Permit>, u64)>,
+        credentials: fn(&T) -> Option<Credentials<'_>>,
     ) -> Result<(Transport, impl Stream<Item = T> + Send + use<T>), Status> {
         let first = tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, request.get_mut().message()).await;
         let first = first.map_err(|_| Status::deadline_exceeded("the request has no message"))??.unwrap_or_default();
