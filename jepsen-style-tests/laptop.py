@@ -115,6 +115,7 @@ def install(tools: Path, ares: Path) -> None:
         HEAD.run(f"mkdir /run/{name}; mount --bind -o ro {shlex.quote(str(path))} /run/{name}")
     os.environ.clear()
     os.environ.update(PATH="/run/bin:/run/tools/bin:/run/openssh/sbin:/usr/sbin:/usr/bin:/sbin:/bin", HOME="/home")
+    os.environ.update(ARES_LOG="error,audit=off", ARES_TIMEOUT=str(TIMEOUT))
     os.chdir("/")
     HEAD.run(f"""(grep -v ^alice: /etc/passwd; echo alice:x:{UID}:{UID}::/home/alice:/bin/bash) >/run/passwd
         mount --bind /run/passwd /etc/passwd; mount -t tmpfs none /home
@@ -126,7 +127,7 @@ def start_cluster() -> "list[subprocess.Popen[bytes]]":
     replicas = []
     for number, server in enumerate(SERVERS):
         role = f"--join {SERVERS[0]}" if number else "--bootstrap --secure"
-        flags = f"--dir /home/r{number} --listen {server} --peer-listen 10.77.0.1:0 --log error"
+        flags = f"--dir /home/r{number} --listen {server} --peer-listen 10.77.0.1:0"
         replicas.append(HEAD.start(f"ares server {role} {flags}"))
         env = Path(f"/home/r{number}/env")
         until("the replica starts", env.exists)
@@ -134,7 +135,7 @@ def start_cluster() -> "list[subprocess.Popen[bytes]]":
             os.environ[name] = HEAD.run(f". {env}; echo ${name}")
     for number in (1, 2):
         flags = f"--name n{number} --dir /home/agent --listen 10.77.{number}.2:7402 --gpus sim:dgx1-v100"
-        add_host(f"n{number}", number).start(f"ares agent {flags} --containers off --log error")
+        add_host(f"n{number}", number).start(f"ares agent {flags} --containers off")
     until("the nodes are ready", lambda: HEAD.run("ares nodes").count("READY") == 2)
     members = "ares cluster members -o json"
     until("all replicas vote", lambda: sum(it["voter"] for it in json.loads(HEAD.run(members))) == 3)
@@ -149,7 +150,8 @@ def add_laptop() -> Shell:
     host.run("install -d -o alice /home/alice/fit")
     token = HEAD.run("ares token create --user alice --expires 1d")
     account = ["setpriv", f"--reuid={UID}", f"--regid={UID}", "--clear-groups", "env", "-i", "-C", "/home/alice/fit"]
-    return Shell(*host.prefix, *account, f"PATH={os.environ['PATH']}", "HOME=/home/alice", f"ARES_TOKEN={token}")
+    inherited = [f"{name}={os.environ[name]}" for name in ("PATH", "ARES_TIMEOUT")]
+    return Shell(*host.prefix, *account, *inherited, "HOME=/home/alice", f"ARES_TOKEN={token}")
 
 
 def story(laptop: Shell, replicas: "list[subprocess.Popen[bytes]]") -> None:
@@ -188,7 +190,7 @@ def story(laptop: Shell, replicas: "list[subprocess.Popen[bytes]]") -> None:
             replica.wait()
             laptop.run(request)
             until("Jupyter responds", lambda: laptop.succeeds(f"{JUPYTER}/api/status"))
-            HEAD.start(f"ares server --dir /home/r{number} --log error")
+            HEAD.start(f"ares server --dir /home/r{number}")
             ready = f"http://{SERVERS[number]}/readyz"
             HEAD.run(f"curl -fs --retry {TIMEOUT} --retry-delay 1 --retry-all-errors {ready}")
     with step("follow the job to the other node"):
@@ -217,7 +219,7 @@ def main() -> None:
         return
     missing = [name for name in ("ip", "curl", "rsync", "ssh", "sshd", "setpriv") if not shutil.which(name)]
     unshare = "unshare --mount --net --pid --kill-child --mount-proc"
-    if missing or not HEAD.succeeds(f"{unshare} ip link add a type veth"):
+    if missing or not HEAD.succeeds(f"{unshare} ip link add type veth"):
         print(f"SKIPPED: the laptop test needs {', '.join(missing) or 'root and network namespaces'}.")
         return
     with tempfile.TemporaryDirectory() as temporary:
