@@ -48,8 +48,9 @@ pub(super) fn needs(state: &State, id: JobId) -> Option<v1::EstimateRequest> {
 
 pub(super) async fn request_estimate(link: PartnerLink, needs: v1::EstimateRequest) -> v1::StartElsewhere {
     let estimate = async {
-        if needs.needs_upload && !link.runs_uploads() {
-            return Err("a job with an upload needs feature level 3 there".to_owned());
+        let needs_gpu_memory = needs.shape.as_ref().is_some_and(|shape| shape.min_gpu_mem_mib > 0);
+        if (needs.needs_upload || needs_gpu_memory) && !link.has_level_3() {
+            return Err("a job with --upload or --min-gpu-mem needs feature level 3 there".to_owned());
         }
         let _turn = link.asking.lock().await;
         let request = v1::EstimateRequest { proof: link.proof.clone(), ..needs };

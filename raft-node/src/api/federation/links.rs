@@ -110,8 +110,8 @@ impl PartnerLink {
         self.news().is_silent(Instant::now())
     }
 
-    /// An older partner would silently run a job without its upload.
-    pub fn runs_uploads(&self) -> bool {
+    /// An older partner would silently ignore a job's newer fields. Uploads came with that feature level.
+    pub fn has_level_3(&self) -> bool {
         self.news().heard.as_ref().is_some_and(|(summary, _)| summary.runs_uploads)
     }
 
