@@ -35,7 +35,7 @@ pub fn sweep_hint(
     }
     if expands(&text, "@*#123456789") || loops(&text) {
         return lacks_name.then(|| {
-            format!("Each task loses its first argument, which becomes the shell's $0. Add a dummy argument, such as sh, after the quoted script.")
+            "Each task loses its first argument, which becomes the shell's $0. Add a dummy argument, such as sh, after the quoted script.".to_owned()
         });
     }
     let knows = |text: &str| ["ARES_TASK_", "ARRAY_TASK_ID"].iter().any(|name| text.contains(name));

@@ -143,7 +143,7 @@ fn pull(name: &str, root: &Path) -> io::Result<()> {
         let mut command = Command::new("skopeo");
         command.args(["copy", "--quiet", "--retry-times=3", "--dest-decompress", &format!("docker://{name}")]);
         // Without a login session, skopeo would fail on a credentials directory that belongs to root.
-        if !std::env::var_os("XDG_RUNTIME_DIR").is_some_and(|dir| fs::read_dir(dir).is_ok()) {
+        if std::env::var_os("XDG_RUNTIME_DIR").is_none_or(|dir| fs::read_dir(dir).is_err()) {
             command.env("XDG_RUNTIME_DIR", scratch_dir()?);
         }
         run(command.arg(format!("dir:{}", dir.display())), &[0])
