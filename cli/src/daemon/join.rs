@@ -145,7 +145,7 @@ fn as_the_service(file: &Path, options: &mut Vec<OsString>) -> Option<PathBuf> {
 
 /// A mistake in the options of the command that this process is to become must use up no invitation, and leave nothing in
 /// the directory.
-fn check(verb: &str, dir: &Path, options: &[OsString]) -> Result<(), Failure> {
+pub(super) fn check(verb: &str, dir: &Path, options: &[OsString]) -> Result<(), Failure> {
     let cli = read(verb, dir, options)?;
     cli.command.validate(&cli.global).into_iter().next().map_or(Ok(()), Err)
 }

@@ -3,11 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
-use client::connect::{client, runtime};
+use client::connect::{client, servers, timeout, tls, users_ca};
 use client::exit::Failure;
 use client::global::Global;
+use gpu_agent::agent::cluster::enrollment;
 use gpu_agent::clock::wall_ms;
-use proto::v1;
+use proto::{Client, Identity, v1};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
@@ -26,24 +27,43 @@ pub(super) struct Report {
     pub clock_skew_ms: Option<u64>,
 }
 
-pub(super) fn probe(global: &Global, agent_dir: Option<&Path>) -> Result<Report, Failure> {
-    let (mut global, mut nodes) = (global.clone(), Finding::skipped("no replica responded"));
-    if global.server.is_empty() {
-        global.server = agent_dir.and_then(|dir| agent_servers(dir).ok()).unwrap_or_default();
+pub(super) async fn probe(global: &Global, agent_dir: Option<&Path>) -> Report {
+    try_probe(global.clone(), agent_dir).await.unwrap_or_else(|failure| Report {
+        replicas: Finding::failed(failure.message, REPLICA_FIX),
+        nodes: Finding::skipped("no replica responded"),
+        clock_skew_ms: None,
+    })
+}
+
+async fn try_probe(mut global: Global, agent_dir: Option<&Path>) -> Result<Report, Failure> {
+    let mut ca = users_ca()?;
+    if let Some(dir) = agent_dir.filter(|_| global.server.is_empty()) {
+        global.server = agent_servers(dir).unwrap_or_default();
+        ca = enrollment::load(dir).ok().flatten().map(|enrollment| enrollment.tls.ca()).or(ca);
     }
-    let mut clock_skew_ms = None;
-    let replicas = runtime()?.block_on(async {
-        let client = client(&global)?;
-        let status = client.status(v1::StatusRequest {}).await?;
-        clock_skew_ms = (status.now_unix_ms > 0).then(|| wall_ms().abs_diff(status.now_unix_ms.unsigned_abs()));
-        nodes = match client.list_nodes(v1::ListNodesRequest::default()).await {
-            Ok(listed) => connect_all(listed.nodes.into_iter().map(|node| node.address).collect(), NODE_FIX).await,
-            Err(error) => Finding::skipped(format!("cannot list them: {error}")),
-        };
-        Ok(connect_all(client.members(), REPLICA_FIX).await)
-    });
-    let replicas = replicas.unwrap_or_else(|failure: Failure| Finding::failed(failure.message, REPLICA_FIX));
-    Ok(Report { replicas, nodes, clock_skew_ms })
+    // Root on a node has no login, and a replica's status needs none.
+    let mut replicas = servers(&global)?;
+    let mut anonymous = Client::new(replicas.clone(), Identity::default().trusting(tls(ca)?));
+    anonymous.patience.call = timeout(&global);
+    let clock_skew_ms = match anonymous.status(v1::StatusRequest {}).await {
+        Ok(status) => {
+            replicas = status.members.into_iter().map(|member| member.api_addr).collect();
+            (status.now_unix_ms > 0).then(|| wall_ms().abs_diff(status.now_unix_ms.unsigned_abs()))
+        }
+        // A refusal also shows that the replica is reachable.
+        Err(proto::Error::Refused { .. }) => None,
+        Err(error) => return Err(error.into()),
+    };
+    let nodes = match node_addresses(&global).await {
+        Ok(addresses) => connect_all(addresses, NODE_FIX).await,
+        Err(failure) => Finding::skipped(format!("cannot list them: {}", failure.message)),
+    };
+    Ok(Report { replicas: connect_all(replicas, REPLICA_FIX).await, nodes, clock_skew_ms })
+}
+
+async fn node_addresses(global: &Global) -> Result<Vec<String>, Failure> {
+    let listed = client(global)?.list_nodes(v1::ListNodesRequest::default()).await?;
+    Ok(listed.nodes.into_iter().map(|node| node.address).collect())
 }
 
 async fn connect_all(addresses: Vec<String>, fix: &str) -> Finding {

@@ -11,6 +11,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use client::connect::local_replica::{data_dir, setting};
+use client::connect::runtime;
 use client::exit::{FAILURE, Outcome};
 use client::global::Global;
 use client::output::{self, Format, visible};
@@ -100,7 +101,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let is_off = args.dir.is_none() && setting(&config, "containers").is_some_and(|engine| engine == "off");
     let dir = args.dir.or_else(|| data_dir(&config));
     let engine = dir.as_deref().map(|dir| EngineStatus::load(&containers::dir_of(dir))).unwrap_or_default();
-    let (inventory, cluster) = (gpus::inventory(), cluster::probe(&global, dir.as_deref())?);
+    let (inventory, cluster) = (gpus::inventory(), runtime()?.block_on(cluster::probe(&global, dir.as_deref())));
     let findings = [
         ("driver", gpus::driver(&host, &inventory)),
         ("fabric-manager", gpus::fabric_manager(&host, &inventory)),

@@ -15,6 +15,7 @@ use toml::de::DeTable;
 
 use super::Service;
 use super::config_file::keys;
+use crate::daemon::join::check;
 
 /// A validated change. Dropping it leaves the file as it was.
 pub struct ConfigEdit {
@@ -30,6 +31,8 @@ impl ConfigEdit {
         for (key, value) in settings(service, options)? {
             text = with_key(&text, &key, &value).map_err(|why| Failure::usage(format!("{}: {why}", path.display())))?;
         }
+        // Reports an invalid option by itself, not as a line that the file does not have.
+        check(service.verb(), Path::new("/"), options)?;
         let path = path.canonicalize()?;
         let replacement = (text != before).then(|| write_beside(&path, &text)).transpose();
         let replacement = replacement.map_err(|error| cannot_write(&path, &error))?;

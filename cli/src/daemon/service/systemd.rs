@@ -14,7 +14,7 @@ use gpu_agent::agent::containers::subprocess;
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// Words that may be lost before systemd starts the service anew.
 const BEATS: u32 = 3;
-const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Whether systemd runs this process, and is shutting the machine down. A restart of a service sends the same signal.
 pub fn is_shutting_down() -> bool {
