@@ -109,6 +109,10 @@ fn uploads_last_until_replaced(cluster: &Cluster, root: &Path) {
     write(root, "src/util.py", "VALUE = 430\n");
     assert_eq!(output("resubmit last --gpus 1"), "42\n");
     assert_eq!(output("resubmit last --upload"), "430\n");
+    for verb in ["submit", "resubmit last"] {
+        let line = format!("{verb} --dry-run --upload -- cat ../ares.toml");
+        in_dir(cluster, &root.join("src"), &words(&line), &[]).ok().says(&["Would upload"]);
+    }
 
     for upload in ["--upload=.", "--upload="] {
         let mut submit = cluster.command(&words(&format!("submit {upload} -H --gpus 2 -t 1h -- python3 src/main.py")));

@@ -18,7 +18,7 @@ fn upload(cluster: &Cluster, verb: &str, rest: &[&str]) -> Ran {
 fn each_attempt_gets_its_own_copy_of_the_snapshot() {
     let mut cluster = Cluster::start();
     cluster.agent("n1", &[]);
-    write(&cluster, "src/job.sh", "echo changed >>notes; ls .. >made; [ $ARES_ATTEMPT = 2 ]");
+    write(&cluster, "src/job.sh", "echo changed >>notes; ls .. >made; touch ../made; [ $ARES_ATTEMPT = 2 ]");
     write(&cluster, ".gitignore", "\u{feff}*.bin\r\n");
     write(&cluster, ".aresignore", "!kept.bin\n");
     for name in ["src/notes", "kept.bin", "ignored.bin", "env/pyvenv.cfg", ".git/config"] {
@@ -35,11 +35,14 @@ fn each_attempt_gets_its_own_copy_of_the_snapshot() {
     let digest = cluster.json(&["show", &task])["upload"].as_str().unwrap().to_owned();
     cluster.ares(&["show", array]).ok().shows(&[&digest]);
 
+    cluster.ares(&["fetch", &task, "made", "src/made", "--force"]).refused(2, &["would both be copied"]);
+    assert!(!cluster.path("made").exists());
+    cluster.ares(&["fetch", &task, "made", "src/notes"]).ok();
     cluster.ares(&["fetch", &task, ".", "--to", "results"]).ok();
     let read = |name: &str| fs::read_to_string(cluster.path(name)).unwrap();
     assert_eq!([read("results/src/notes"), read("results/src/made")], ["original\nchanged\n", "kept.bin\nsrc\n"]);
     assert!(!cluster.path("results/src/job.sh").exists());
-    let again = cluster.ares(&["resubmit", &task]).ok();
+    let again = cluster.ares(&["resubmit", &task]).ok().says(&["reuses the old snapshot"]);
     cluster.ares(&["wait", again.out.trim()]).ok();
     assert_eq!(read("n1.log").matches("downloaded an upload").count(), 1);
 }
@@ -55,6 +58,24 @@ fn refusals_name_the_files_at_fault() {
     upload(&cluster, "submit", &["--", "python3", "typo.py"]).refused(2, &["typo.py", "not in the upload"]);
     upload(&cluster, "submit", &["-D", "/usr", "--", "true"]).refused(2, &["not part of the upload"]);
     upload(&cluster, "submit", &["--dry-run", "--", "true"]).ok().says(&["Would upload 2 files"]);
+    cluster.ares(&["run", "--upload", "python3", "a.py"]).refused(2, &["ares run --upload -- python3 a.py"]);
+
+    let preview = |rest: &[&str]| upload(&cluster, "submit", &[&["--dry-run"], rest].concat());
+    preview(&["--", "true", "--out", "local.yaml", "--log-file=local.yaml"]).ok();
+    write(&cluster, ".gitignore", "local.yaml\nruns/");
+    for name in [".env", ".env.local", "vars", "runs/a", "runs/b", "../outside"] {
+        write(&cluster, name, "A=1");
+    }
+    let with_variables = ["--env-file", "project/vars", "--", "true"];
+    preview(&with_variables).ok().says(&["without .env, .env.local, local.yaml, runs, vars."]);
+    preview(&["--", "cat", "runs/a"]).refused(2, &["`!/runs/`, `/runs/*`, `!/runs/a`"]);
+    write(&cluster, ".aresignore", "!/runs/\n/runs/*\n!/runs/a\n!/.env");
+    preview(&["--", "cat", "runs/a"]).ok().says(&["without .env.local, local.yaml, runs/b."]);
+    std::os::unix::fs::symlink("..", cluster.path("project/link")).unwrap();
+    preview(&["--", "cat", "link/outside"]).refused(2, &["leads outside the upload"]);
+    write(&cluster, "vars", "A=${NOT_SET}");
+    preview(&with_variables).refused(2, &["${NOT_SET}"]);
+
     cluster.ares(&["policy", "set", "--upload-size", "1MiB"]).ok();
     upload(&cluster, "submit", &["--", "true"]).refused(2, &["the limit is 1 MiB", "data/large (2.0 MiB)"]);
     cluster.ares(&["policy", "set", "--upload-files", "2"]).ok();

@@ -123,7 +123,7 @@ def test_large_arguments_take_several_arrays_or_an_upload(pool: Executor) -> Non
     with Executor(pool.cluster, directory="/usr") as elsewhere:
         assert elsewhere.submit(lambda: (whole, os.getcwd())).result(SOON) == (whole, "/usr")
     pool.cluster.request("PUT", "/v1/policy", {"upload_size_mib": 1})
-    with Executor(pool.cluster) as limited, pytest.raises(TooLarge, match="an upload has room for 1048576"):
+    with Executor(pool.cluster) as limited, pytest.raises(TooLarge, match=r"an upload has room for 1\.0 MiB"):
         limited.map(len, [b"", whole * 3])
     pool.cluster.request("PUT", "/v1/policy", {"upload_size_mib": 256})
     until("nothing was submitted", lambda: not list(pool.cluster.jobs()))

@@ -65,6 +65,8 @@ def test_env_files() -> None:
     assert env == {"A": "a b", "B": "x#y", "C": "", "D": "${A}\n", "E": "x#y/z"}
     with pytest.raises(ValueError, match=r"^line 2: (?!.*secret)"):
         _env_file.parse("A=1\nB= 'secret", env)
+    with pytest.raises(ValueError, match="NOT_SET"):
+        _env_file.parse("A=${NOT_SET}", env)
     for seed in range(2000):
         pieces = ["A", "A=", " ", "#", "'", '"', "\\", "${", "}", "\n", "n"]
         text = "".join(random.Random(seed).choices(pieces, k=seed % 12))

@@ -18,9 +18,13 @@ def test_jobs_and_tasks_run_in_a_snapshot(cluster: Cluster, tmp_path: Path, monk
     (tmp_path / "secret").touch()
     (tmp_path / "weights").write_bytes(random.randbytes(1_500_000))
     (tmp_path / "uploaded.py").write_text("def size(data): return len(data) + len(open('weights', 'rb').read())")
-    with pytest.raises(ValueError, match="names 'secret', which is not in the upload"):
+    with pytest.raises(ValueError, match="names 'secret', which is not in the upload.*`!/secret`"):
         cluster.submit(["cat", "secret"], upload=tmp_path)
-    command = ["sh", "-c", "test -s weights && ! test -e secret"]
+    (tmp_path / ".aresignore").write_text("!.env.kept")
+    (tmp_path / ".env").touch()
+    (tmp_path / ".env.kept").touch()
+    assert {it.name for it in _ignore.walk(tmp_path, [tmp_path / "weights"])}.isdisjoint({".env", "weights"})
+    command = ["sh", "-c", "test -s weights && test -e .env.kept && ! test -e secret", "--out", "secret"]
     job = cluster.submit(command, upload=tmp_path, key="snapshot")
     (tmp_path / "weights").touch()
     assert cluster.submit(command, upload=tmp_path, key="snapshot").id == job.id

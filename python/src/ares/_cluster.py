@@ -60,9 +60,10 @@ class Cluster:
         self, command: Sequence[str | os.PathLike[str]], *, key: str | None = None, **options: Unpack[Options]
     ) -> Job:
         """Submits a command, which no shell reads. The same `key` again returns the same job, for a day."""
-        submission = _submission(command, self._with_defaults(options))
+        project = self._find_project()
+        submission = _submission(command, project.export(project.apply(options)))
         if "upload" in submission:
-            submission = Snapshot(self._transport, submission).send(submission)
+            submission = Snapshot(self._transport, submission, project.env_files).send(submission)
         # Replicas up to 0.2 would refuse a repetition with another umask or none. Their agents ignore it anyway.
         is_old = key is not None and self.request("GET", "/version")["version"].startswith("0.2.")
         try:

@@ -31,7 +31,8 @@ def parse(text: str, env: dict[str, str]) -> None:
         name = (match[1] or "")[:-1]
         value = env.get(name, os.environ.get(name))
         if value is None:
-            raise error("${...} must name a variable that is set; use single quotes for literal text")
+            shown = name if re.fullmatch(r"\w+", name, re.ASCII) else "..."
+            raise error(f"${{{shown}}} must name a variable that is set; use single quotes for literal text")
         return value
 
     while (skipped := SKIPPED.match(text, at)) and (at := skipped.end()) < len(text):

@@ -104,6 +104,7 @@ class Executor(concurrent.futures.Executor):
             raise ValueError(f"an Executor sets {taken[0]} by itself; Cluster.submit takes it")
         self.cluster = cluster or Cluster()
         project = self.cluster._find_project()
+        self._env_files = project.env_files
         project.defaults.pop("rank_variables", None)
         self._fields = {"retries": 0, **_options.fields(project.apply(options))}
         # Without the variables of this interpreter: another environment of the same program takes over its results.
@@ -274,13 +275,14 @@ class Executor(concurrent.futures.Executor):
 
     @functools.cached_property
     def _snapshot(self) -> Snapshot:
-        return Snapshot(self.cluster._transport, self._fields)
+        return Snapshot(self.cluster._transport, self._fields, self._env_files)
 
     def _check_size(self, size: int) -> None:
         if size and size > self._snapshot.room:
             raise TooLarge(
-                f"the function and its arguments have {size} bytes as a pickle, and an upload has room for "
-                f"{self._snapshot.room}: let the function read large data from a file or a server"
+                f"the function and its arguments have {size / 2**20:.1f} MiB as a pickle, and an upload "
+                f"has room for {self._snapshot.room / 2**20:.1f} MiB: "
+                "let the function read large data from a file or a server"
             )
 
     def _job(self, fields: dict[str, Any], batch: Batch) -> dict[str, Any]:

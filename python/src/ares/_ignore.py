@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 ALWAYS_EXCLUDED = (".git", "__pycache__")
@@ -25,7 +25,7 @@ def git(directory: Path, *arguments: str) -> str:
     return os.fsdecode(done.stdout).strip()
 
 
-def walk(root: Path) -> Iterator[Path]:
+def walk(root: Path, env_files: Sequence[Path] = ()) -> Iterator[Path]:
     """Files, links and directories, in a fixed order."""
     top = next((it for it in (root, *root.parents) if (it / ".git").exists()), root)
     config = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
@@ -34,10 +34,10 @@ def walk(root: Path) -> Iterator[Path]:
     of_ares: list[Rule] = []
     for parent in reversed([it for it in root.parents if it.is_relative_to(top)]):
         of_git, of_ares = of_git + _rules(parent, ".gitignore"), of_ares + _rules(parent, ".aresignore")
-    return _walk(root, of_git, of_ares)
+    return _walk(root, of_git, of_ares, env_files)
 
 
-def _walk(directory: Path, of_git: list[Rule], of_ares: list[Rule]) -> Iterator[Path]:
+def _walk(directory: Path, of_git: list[Rule], of_ares: list[Rule], env_files: Sequence[Path]) -> Iterator[Path]:
     of_git, of_ares = of_git + _rules(directory, ".gitignore"), of_ares + _rules(directory, ".aresignore")
     rules = (of_git + of_ares)[::-1]
     for path in sorted(directory.iterdir()):
@@ -45,11 +45,14 @@ def _walk(directory: Path, of_git: list[Rule], of_ares: list[Rule]) -> Iterator[
         name = path.as_posix() + "/" * is_dir
         if path.name in ALWAYS_EXCLUDED or next((excludes for it, excludes in rules if it.fullmatch(name)), False):
             continue
+        is_secret = (path.name == ".env" or path.name.startswith(".env.") or path in env_files) and path.is_file()
+        if is_secret and not any(it.fullmatch(name) for it, excludes in of_ares if not excludes):
+            continue
         if path.is_symlink() or path.is_file():
             yield path
         elif is_dir and not any((path / marker).exists() for marker in ENVIRONMENT_MARKERS):
             yield path
-            yield from _walk(path, of_git, of_ares)
+            yield from _walk(path, of_git, of_ares, env_files)
 
 
 def _rules(directory: Path, name: str) -> list[Rule]:

@@ -40,6 +40,7 @@ class Project:
     starts_here: bool = False
     # The caller's variables that `export` selects.
     exported: dict[str, str] = field(default_factory=dict)
+    env_files: list[Path] = field(default_factory=list)
 
     def apply(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """The options on top of the defaults, without the exported variables. `None` removes a default."""
@@ -118,6 +119,7 @@ def _parse(text: str, root: Path) -> Project:
                 case "env_file":
                     for name in _job_file.texts(value):
                         _read_env_file(_job_file.path(name, root), env)
+                        project.env_files.append(Path(_job_file.path(name, root)).resolve())
                 case name:
                     project.defaults |= _job_file.translate(name, value, root)
         except ValueError as error:

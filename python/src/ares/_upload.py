@@ -12,11 +12,11 @@ import tarfile
 import tempfile
 import threading
 import weakref
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from . import _ignore
+from . import _ignore, _named_files
 from ._errors import AresError, TooLarge
 from ._transport import Request, Transport
 
@@ -27,7 +27,7 @@ CHUNK_TIMEOUT_S = 60.0
 class Snapshot:
     """The directory that a submission's `upload` names, as of now. Without that field it is empty."""
 
-    def __init__(self, transport: Transport, submission: Mapping[str, Any]) -> None:
+    def __init__(self, transport: Transport, submission: Mapping[str, Any], env_files: Sequence[Path]) -> None:
         policy = transport.json(Request("GET", "/v1/policy"))
         if not policy.get("upload_size_mib"):
             if "upload" not in submission:
@@ -38,7 +38,7 @@ class Snapshot:
         # Bytes that can still be added.
         self.room: int = policy["upload_size_mib"] << 20
         self.root = Path(submission.get("upload", "")).resolve()
-        paths = self._select(submission, policy["upload_files"]) if "upload" in submission else []
+        paths = self._select(submission, env_files, policy["upload_files"]) if "upload" in submission else []
         self._archive = tempfile.TemporaryFile()  # noqa: SIM115
         weakref.finalize(self, self._archive.close)
         with gzip.GzipFile("", "wb", 1, self._archive, mtime=0) as packed, tarfile.TarFile(None, "w", packed) as tar:
@@ -46,13 +46,13 @@ class Snapshot:
                 _append(tar, path, path.relative_to(self.root).as_posix())
         self._size = self._archive.tell()
 
-    def _select(self, submission: Mapping[str, Any], max_files: int) -> list[Path]:
+    def _select(self, submission: Mapping[str, Any], env_files: Sequence[Path], max_files: int) -> list[Path]:
         if not self.root.is_dir():
             raise ValueError(f"upload={submission['upload']!r} is not a directory")
-        paths = list(itertools.islice(_ignore.walk(self.root), max_files + 1))
+        paths = list(itertools.islice(_ignore.walk(self.root, env_files), max_files + 1))
         sizes = {path: 0 if path.is_symlink() or path.is_dir() else path.stat().st_size for path in paths}
-        self._check_limit(dict.fromkeys(paths, 1), max_files, "files")
-        self._check_limit(sizes, self.room, "bytes")
+        self._check_limit(dict.fromkeys(paths, 1), max_files, lambda count: f"{count} files")
+        self._check_limit(sizes, self.room, lambda size: f"{size / 2**20:.1f} MiB")
         self.room -= sum(sizes.values())
 
         start = Path(submission.get("directory", "")).resolve()
@@ -60,23 +60,18 @@ class Snapshot:
             start = self.root / submission.get("upload_directory", "")
         if start != self.root and start not in sizes:
             raise ValueError(f"the job would start in {start}, which is not part of the upload")
-        for word in submission.get("command", [])["script" in submission :]:
-            name = str(word).rpartition("=")[2]
-            path = Path(os.path.normpath(start / name))
-            is_included = path in sizes or any(it in sizes and it.is_symlink() for it in path.parents)
-            if not os.path.isabs(name) and os.path.isfile(path) and not is_included:
-                raise ValueError(f"the command names {name!r}, which is not in the upload")
+        _named_files.check(self.root, sizes, start, map(str, submission.get("command", [])["script" in submission :]))
         commit = _ignore.git(self.root, "describe", "--always", "--dirty", "--abbrev=64", "--exclude=*")
         self._fields = {"upload_directory": "/".join(start.relative_to(self.root).parts), "git_commit": commit}
         return paths
 
-    def _check_limit(self, weights: Mapping[Path, int], limit: int, unit: str) -> None:
+    def _check_limit(self, weights: Mapping[Path, int], limit: int, show: Callable[[int], str]) -> None:
         if sum(weights.values()) > limit:
             totals: collections.Counter[str] = collections.Counter()
             for path, weight in weights.items():
                 totals[path.relative_to(self.root).parts[0]] += weight
-            largest = ", ".join(f"{name!r} ({total})" for name, total in totals.most_common(4))
-            raise TooLarge(f"the upload exceeds {limit} {unit}; exclude some of {largest} in .aresignore")
+            largest = ", ".join(f"{name!r} ({show(total)})" for name, total in totals.most_common(4))
+            raise TooLarge(f"the upload exceeds {show(limit)}; exclude some of {largest} in .aresignore")
 
     def send(self, submission: Mapping[str, Any], extra: Mapping[str, bytes] | None = None) -> dict[str, Any]:
         """Makes it durable together with the extra files, and returns the submission that names it."""

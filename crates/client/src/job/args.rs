@@ -159,9 +159,12 @@ impl JobArgs {
 
     /// Sends the directory of `--upload`, if any, and names its snapshot in the spec.
     pub async fn send_upload(&self, client: &Client, spec: &mut v1::JobSpec) -> Result<(), Failure> {
+        let of_project = self.context.project.iter().flat_map(|project| &project.env_files);
+        let env_files: Vec<PathBuf> =
+            of_project.chain(&self.request.env_file).flat_map(std::fs::canonicalize).collect();
         match self.upload_dir() {
-            Some(dir) if self.is_dry_run => crate::upload::preview(client, dir, spec).await,
-            Some(dir) => crate::upload::send(client, dir, spec).await,
+            Some(dir) if self.is_dry_run => crate::upload::preview(client, dir, env_files, spec).await,
+            Some(dir) => crate::upload::send(client, dir, env_files, spec).await,
             None => Ok(()),
         }
     }

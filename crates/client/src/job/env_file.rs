@@ -1,4 +1,4 @@
-//! Parses the dotenv files of `--env-file`. Errors never quote the file, since it may hold secrets.
+//! Parses the dotenv files of `--env-file`. Errors quote only variable names, since values may be secrets.
 
 use std::collections::HashMap;
 
@@ -34,7 +34,7 @@ fn parse(source: &Source, env: &mut HashMap<String, String>) -> Result<(), Failu
 }
 
 /// Parses one assignment or comment, and returns the text after it.
-fn parse_entry<'a>(text: &'a str, env: &mut HashMap<String, String>) -> Result<&'a str, &'static str> {
+fn parse_entry<'a>(text: &'a str, env: &mut HashMap<String, String>) -> Result<&'a str, String> {
     let (line, rest) = split_line(text);
     if line.starts_with('#') {
         return Ok(rest);
@@ -42,17 +42,17 @@ fn parse_entry<'a>(text: &'a str, env: &mut HashMap<String, String>) -> Result<&
     let (left, _) = line.split_once('=').ok_or("expected NAME=VALUE")?;
     let name = left.strip_prefix("export ").or_else(|| left.strip_prefix("export\t")).unwrap_or(left).trim();
     if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c)) {
-        return Err("invalid variable name; expected NAME=VALUE");
+        return Err("invalid variable name; expected NAME=VALUE".into());
     }
     let right = &text[left.len() + 1..];
     let start = right.trim_start_matches(|c: char| c.is_whitespace() && c != '\n');
     let (value, rest) = match start.chars().next() {
-        Some('“' | '‘' | '„') => return Err("use straight quotes instead of typographic ones"),
+        Some('“' | '‘' | '„') => return Err("use straight quotes instead of typographic ones".into()),
         Some(quote @ ('"' | '\'')) => {
             let (value, after) = parse_value(&start[1..], Some(quote), env)?;
             let (tail, rest) = split_line(after);
             if !tail.trim().is_empty() && !tail.trim().starts_with('#') {
-                return Err("unexpected text after the closing quote");
+                return Err("unexpected text after the closing quote".into());
             }
             (value, rest)
         }
@@ -71,7 +71,7 @@ fn parse_value<'a>(
     text: &'a str,
     quote: Option<char>,
     env: &HashMap<String, String>,
-) -> Result<(String, &'a str), &'static str> {
+) -> Result<(String, &'a str), String> {
     let (mut value, mut chars) = (String::new(), text.chars());
     while let Some(c) = chars.next() {
         match c {
@@ -82,15 +82,21 @@ fn parse_value<'a>(
                 other => value.extend(std::iter::once(c).chain(other)),
             },
             '$' if quote != Some('\'') && chars.as_str().starts_with('{') => {
-                const UNSET: &str = "${...} must name a variable that is set; use single quotes for literal text";
-                let (name, rest) = chars.as_str()[1..].split_once('}').ok_or(UNSET)?;
-                value.push_str(&env.get(name).cloned().or_else(|| std::env::var(name).ok()).ok_or(UNSET)?);
+                let (name, rest) = chars.as_str()[1..].split_once('}').ok_or_else(|| unset(""))?;
+                value
+                    .push_str(&env.get(name).cloned().or_else(|| std::env::var(name).ok()).ok_or_else(|| unset(name))?);
                 chars = rest.chars();
             }
             _ => value.push(c),
         }
     }
-    if quote.is_some() { Err("missing closing quote") } else { Ok((value, "")) }
+    if quote.is_some() { Err("missing closing quote".into()) } else { Ok((value, "")) }
+}
+
+fn unset(name: &str) -> String {
+    let is_name = !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    let name = if is_name { name } else { "..." };
+    format!("${{{name}}} must name a variable that is set; use single quotes for literal text")
 }
 
 fn split_line(text: &str) -> (&str, &str) {
@@ -124,7 +130,7 @@ mod tests {
 
     #[test]
     fn errors_name_the_line_but_no_secret() {
-        for line in ["secret", "A: secret=", "A='secret", "A='x'secret", "A=${secret}", "A=“secret”"] {
+        for line in ["secret", "A: secret=", "A='secret", "A='x'secret", "A=${X:-secret}", "A=“secret”"] {
             let message = value(&format!("B=1\n{line}")).expect_err(line);
             assert!(message.starts_with(".env, line 2: ") && !message.contains("secret"), "{message}");
         }

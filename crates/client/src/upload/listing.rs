@@ -6,6 +6,7 @@ use std::ffi::OsStr;
 use std::fs::{self, FileType};
 use std::path::{Path, PathBuf};
 
+use ignore::gitignore::Gitignore;
 use ignore::{DirEntry, WalkBuilder};
 use proto::v1::UploadLimits;
 
@@ -17,7 +18,7 @@ use crate::output::visible;
 const ALWAYS_EXCLUDED: [&str; 2] = [".git", "__pycache__"];
 /// A directory that contains one of these is a virtual environment.
 const ENVIRONMENT_MARKERS: [&str; 2] = ["pyvenv.cfg", "conda-meta"];
-const MAX_NAMES_SHOWN: usize = 4;
+pub const MAX_NAMES_SHOWN: usize = 4;
 
 pub struct Listing {
     pub root: PathBuf,
@@ -30,18 +31,33 @@ pub struct Entry {
     pub size: u64,
 }
 
+/// Whether no line in `.aresignore` can include it.
+pub fn is_always_excluded(path: &Path, is_dir: bool) -> bool {
+    ALWAYS_EXCLUDED.iter().any(|name| path.ends_with(name))
+        || is_dir && ENVIRONMENT_MARKERS.iter().any(|name| path.join(name).exists())
+}
+
 fn is_included(entry: &DirEntry) -> bool {
-    let is_environment = || ENVIRONMENT_MARKERS.iter().any(|name| entry.path().join(name).exists());
-    !ALWAYS_EXCLUDED.iter().any(|name| entry.file_name() == *name)
-        && entry
-            .file_type()
-            .is_some_and(|kind| kind.is_file() || kind.is_symlink() || kind.is_dir() && !is_environment())
+    entry.file_type().is_some_and(|kind| {
+        (kind.is_file() || kind.is_symlink() || kind.is_dir()) && !is_always_excluded(entry.path(), kind.is_dir())
+    })
+}
+
+/// Whether it is a file of variables that no `.aresignore` up to `top` includes.
+fn is_secret(path: &Path, env_files: &[PathBuf], top: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let mut dirs = path.ancestors().skip(1).take_while(|dir| dir.starts_with(top));
+    (name == ".env" || name.starts_with(".env.") || env_files.iter().any(|file| file == path))
+        && path.is_file()
+        && !dirs.any(|dir| Gitignore::new(dir.join(".aresignore")).0.matched(path, false).is_whitelist())
 }
 
 impl Listing {
-    pub fn new(root: PathBuf, limits: UploadLimits) -> Result<Self, Failure> {
+    /// `root` and `env_files` are canonical paths.
+    pub fn new(root: PathBuf, env_files: &[PathBuf], limits: UploadLimits) -> Result<Self, Failure> {
         // Ignore files above the directory count only within its repository.
-        let is_in_git = root.ancestors().any(|dir| dir.join(".git").exists());
+        let repository = root.ancestors().find(|dir| dir.join(".git").exists());
+        let (is_in_git, top) = (repository.is_some(), repository.unwrap_or(&root).to_owned());
         let mut walk = WalkBuilder::new(&root);
         walk.hidden(false).ignore(false).require_git(is_in_git).parents(is_in_git);
         walk.add_custom_ignore_filename(".aresignore").filter_entry(is_included);
@@ -52,7 +68,7 @@ impl Listing {
             if let Some(error) = entry.error() {
                 return Err(Failure::usage(format!("cannot use the ignore file {error}")));
             }
-            if entry.depth() == 0 {
+            if entry.depth() == 0 || is_secret(entry.path(), env_files, &top) {
                 continue;
             }
             let meta = entry.metadata().map_err(unreadable)?;
@@ -81,16 +97,16 @@ impl Listing {
     }
 
     /// `12 files (3.4 MiB), without .git, data`.
-    pub fn summary(&self) -> String {
+    pub fn summary(&self, max_names: usize) -> String {
         let files = self.entries.values().filter(|entry| !entry.kind.is_dir()).count();
         let mut text = format!("{} ({})", counted(files as u32, "file"), size(self.bytes()));
         let excluded = self.excluded();
-        for (nth, path) in excluded.iter().take(MAX_NAMES_SHOWN).enumerate() {
+        for (nth, path) in excluded.iter().take(max_names).enumerate() {
             text += if nth == 0 { ", without " } else { ", " };
             text += &name(path.as_os_str());
         }
-        if excluded.len() > MAX_NAMES_SHOWN {
-            text += &format!(" and {} more", excluded.len() - MAX_NAMES_SHOWN);
+        if excluded.len() > max_names {
+            text += &format!(" and {} more", excluded.len() - max_names);
         }
         text
     }

@@ -15,11 +15,18 @@ use crate::connect::user;
 use crate::exit::{FAILURE, Failure};
 use crate::job::directory;
 use crate::output::progress::{Progress, bar};
-use listing::Listing;
+use listing::{Listing, MAX_NAMES_SHOWN};
+
+const MAX_NAMES_IN_PREVIEW: usize = 50;
 
 /// Returns once the snapshot of `dir` is durable, and names it in the spec.
-pub async fn send(client: &Client, dir: impl AsRef<Path>, spec: &mut v1::JobSpec) -> Result<(), Failure> {
-    let (listing, directory) = prepare(client, dir.as_ref(), spec).await?;
+pub async fn send(
+    client: &Client,
+    dir: impl AsRef<Path>,
+    env_files: Vec<PathBuf>,
+    spec: &mut v1::JobSpec,
+) -> Result<(), Failure> {
+    let (listing, directory) = prepare(client, dir.as_ref(), env_files, spec).await?;
     // In another thread, so that the connections keep answering pings.
     let pack = move || archive::pack(&listing).map(|packed| (packed, git_commit(&listing.root), listing));
     let ((archive, digest), git_commit, listing) =
@@ -35,29 +42,40 @@ pub async fn send(client: &Client, dir: impl AsRef<Path>, spec: &mut v1::JobSpec
             SendError::Archive(error) => error.into(),
         })?;
     drop(progress);
-    eprintln!("{} {}.", if has_sent { "Uploaded" } else { "Already uploaded:" }, listing.summary());
+    eprintln!("{} {}.", if has_sent { "Uploaded" } else { "Already uploaded:" }, listing.summary(MAX_NAMES_SHOWN));
     spec.body.get_or_insert_default().upload =
         Some(v1::Upload { digest, directory, git_commit: git_commit.unwrap_or_default() });
     Ok(())
 }
 
 /// For a dry run: makes the same checks, and takes the upload out of the spec.
-pub async fn preview(client: &Client, dir: impl AsRef<Path>, spec: &mut v1::JobSpec) -> Result<(), Failure> {
-    let (listing, _) = prepare(client, dir.as_ref(), spec).await?;
-    eprintln!("Would upload {}.", listing.summary());
+pub async fn preview(
+    client: &Client,
+    dir: impl AsRef<Path>,
+    env_files: Vec<PathBuf>,
+    spec: &mut v1::JobSpec,
+) -> Result<(), Failure> {
+    let (listing, _) = prepare(client, dir.as_ref(), env_files, spec).await?;
+    eprintln!("Would upload {}.", listing.summary(MAX_NAMES_IN_PREVIEW));
     spec.body.get_or_insert_default().upload = None;
     Ok(())
 }
 
 /// Also returns where the job starts within the snapshot, which replaces the spec's working directory.
-async fn prepare(client: &Client, dir: &Path, spec: &mut v1::JobSpec) -> Result<(Listing, String), Failure> {
+async fn prepare(
+    client: &Client,
+    dir: &Path,
+    env_files: Vec<PathBuf>,
+    spec: &mut v1::JobSpec,
+) -> Result<(Listing, String), Failure> {
     let root = dir.canonicalize().ok().filter(|root| root.is_dir()).ok_or_else(|| {
         Failure::usage(format!("--upload {dir:?} is not a directory")).advise("--upload . sends the current one")
     })?;
     needs_level(client, &[(true, "--upload", 3)]).await?;
     let limits = client.get_policy(v1::GetPolicyRequest::default()).await?.uploads.unwrap_or_default();
-    let listing =
-        tokio::task::spawn_blocking(move || Listing::new(root, limits)).await.map_err(std::io::Error::from)??;
+    let listing = tokio::task::spawn_blocking(move || Listing::new(root, &env_files, limits))
+        .await
+        .map_err(std::io::Error::from)??;
     let body = spec.body.get_or_insert_default();
     let start = start_directory(&listing, &std::mem::take(&mut body.cwd))?;
     body.cwd_inode = 0;

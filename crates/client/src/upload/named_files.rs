@@ -4,11 +4,14 @@ use std::path::{Component, Path, PathBuf};
 
 use proto::v1;
 
-use super::listing::Listing;
+use super::listing::{Listing, is_always_excluded};
 use crate::exit::Failure;
 use crate::input::shell_script;
+use crate::output::visible;
 
 const INTERPRETERS: [&str; 5] = ["python", "python3", "torchrun", "bash", "sh"];
+const OUTPUT_WORDS: [&str; 6] = ["out", "outfile", "output", "save", "log", "logfile"];
+const COPY_ADVICE: &str = "copy the file to an uploaded directory, or use its absolute path on the nodes";
 
 /// `start`: the job's working directory within the snapshot.
 pub fn check(listing: &Listing, start: &Path, body: &v1::Body) -> Result<(), Failure> {
@@ -21,6 +24,7 @@ pub fn check(listing: &Listing, start: &Path, body: &v1::Body) -> Result<(), Fai
     let skipped = usize::from(has_script || body.argv.first().is_some_and(|program| !program.contains('/')));
     let mut words: Vec<String> = body.argv.iter().skip(skipped).cloned().collect();
     words.extend(shell_script::scripts(&body.argv).flat_map(|at| shell_script::needed(&body.argv[at])));
+    let words = without_outputs(&words);
     let modules = words.windows(2).filter(|pair| pair[0] == "-m").map(|pair| pair[1].replace('.', "/") + ".py");
     let values = words.iter().filter_map(|word| Some(word.split_once('=')?.1.to_owned()));
     for word in words.iter().cloned().chain(values).chain(modules).filter(|word| here.join(word).is_file()) {
@@ -30,14 +34,28 @@ pub fn check(listing: &Listing, start: &Path, body: &v1::Body) -> Result<(), Fai
                 let what = format!("the command names {word:?}, and not its copy in the upload");
                 return Err(Failure::usage(what).advise("use a relative path"));
             }
-        } else if !resolves(listing, &start.join(&word)) {
-            let advice = "include it with a line !PATH in .aresignore; if it is an earlier result, move it away";
+        } else if let Some(advice) = advice_if_missing(listing, &start.join(&word)) {
+            let advice = format!("{advice}; if it is an output, move the local file away");
             return Err(
                 Failure::usage(format!("the command names {word:?}, which is not in the upload")).advise(advice)
             );
         }
     }
     Ok(())
+}
+
+/// Drops the values of options such as `--out`: a local file of that name is an earlier result.
+fn without_outputs(words: &[String]) -> Vec<String> {
+    let is_output = |option: &str| {
+        let has = |names: &[&str]| option.split(['-', '_', '.']).any(|part| names.contains(&part));
+        option == "-o" || has(&OUTPUT_WORDS) && !has(&["config", "from"])
+    };
+    let is_value = |at: usize| match words[at].split_once('=') {
+        Some((option, _)) => is_output(option),
+        None if words[at].starts_with('-') => false,
+        None => words[..at].last().is_some_and(|last| last.starts_with('-') && !last.contains('=') && is_output(last)),
+    };
+    (0..words.len()).filter(|at| !is_value(*at)).map(|at| words[at].clone()).collect()
 }
 
 /// The relative path that must exist for the command to start. Other words may name its outputs.
@@ -52,24 +70,46 @@ fn entry_point(argv: &[String]) -> Option<&str> {
     Path::new(file).is_relative().then_some(file)
 }
 
-/// Whether a path that exists here also does in the snapshot. An absolute link may lead to shared storage.
-fn resolves(listing: &Listing, path: &Path) -> bool {
+/// What to do if the snapshot lacks a path that exists here. An absolute link may lead to shared storage.
+fn advice_if_missing(listing: &Listing, path: &Path) -> Option<String> {
     let (mut at, mut rest) = (PathBuf::new(), path.components());
     while let Some(part) = rest.next() {
         match part {
             Component::Normal(name) => {
                 let next = at.join(name);
-                let Some(entry) = listing.entries.get(&next) else { return false };
+                let Some(entry) = listing.entries.get(&next) else {
+                    return Some(inclusion_advice(listing, &next.join(rest.as_path())));
+                };
                 if entry.kind.is_symlink() {
-                    let target = listing.root.join(next).read_link();
-                    return target.is_ok_and(|target| resolves(listing, &at.join(target).join(rest.as_path())));
+                    let target = listing.root.join(next).read_link().ok()?;
+                    return advice_if_missing(listing, &at.join(target).join(rest.as_path()));
                 }
                 at = next;
             }
-            Component::ParentDir if !at.pop() => return false,
-            Component::RootDir => return true,
+            Component::ParentDir if !at.pop() => {
+                return Some(format!("the path leads outside the upload: {COPY_ADVICE}"));
+            }
+            Component::RootDir => return None,
             _ => {}
         }
     }
-    true
+    None
+}
+
+/// An ignored directory must be included before a file in it can be.
+fn inclusion_advice(listing: &Listing, path: &Path) -> String {
+    let (mut at, mut lines) = (PathBuf::new(), Vec::new());
+    for part in path {
+        at.push(part);
+        if listing.entries.contains_key(&at) {
+            continue;
+        }
+        let local = listing.root.join(&at);
+        if part == ".." || local.is_symlink() || is_always_excluded(&local, local.is_dir()) {
+            return COPY_ADVICE.to_owned();
+        }
+        let name = visible(&at.to_string_lossy()).replace('[', "\\[").replace('{', "\\{").replace('}', "\\}");
+        lines.push(if local.is_dir() { format!("`!/{name}/`, `/{name}/*`") } else { format!("`!/{name}`") });
+    }
+    format!("append to the upload's .aresignore, one per line: {}", lines.join(", "))
 }

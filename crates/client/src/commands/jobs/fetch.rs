@@ -1,5 +1,6 @@
 //! `ares fetch`: copies files that a job left in its attempt's own directory, directly from the agent that has them.
 
+use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::fs::{DirBuilder, Permissions};
 use std::io::{self, Write};
@@ -82,9 +83,16 @@ pub fn run(args: Args, global: Global) -> Outcome {
             return list(&follower.client, job_id, &source, &global).await;
         }
         let to = args.to.unwrap_or_else(|| PathBuf::from("."));
-        for path in &args.paths {
-            let path: PathBuf = path.components().filter(|part| *part != Component::CurDir).collect();
-            if copy(&follower.client, &source, &path, &to, args.force).await? == 0 {
+        let paths: Vec<PathBuf> = args
+            .paths
+            .iter()
+            .map(|path| path.components().filter(|part| *part != Component::CurDir).collect())
+            .collect();
+        if paths.len() > 1 {
+            check_collisions(&follower.client, &source, &paths, &to).await?;
+        }
+        for path in &paths {
+            if copy(&follower.client, &source, path, &to, args.force).await? == 0 {
                 eprintln!("There are no files in {}.", Path::new(".").join(path).display());
             }
         }
@@ -144,6 +152,24 @@ fn without(links: &[String]) -> Option<String> {
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
     (!links.is_empty())
         .then(|| format!("Left out, as links to a directory or to a place outside the job's own: {names}{more}."))
+}
+
+/// Refuses different files with the same destination. Errors in listing them are left for the copy to report.
+async fn check_collisions(client: &Client, source: &Source, paths: &[PathBuf], to: &Path) -> Result<(), Failure> {
+    let mut origins = HashMap::<PathBuf, PathBuf>::new();
+    for path in paths {
+        let Ok(mut pieces) = open(client, source, path, true).await else { break };
+        while let Ok(Some(piece)) = pieces.message().await {
+            let Some(file) = piece.file else { continue };
+            let name = PathBuf::from(OsStr::from_bytes(&file.path));
+            let target = place(to, path.parent().unwrap_or(Path::new("")), &name)?;
+            if let Some(other) = origins.insert(target.clone(), name.clone()).filter(|other| *other != name) {
+                return Err(Failure::usage(format!("{other:?} and {name:?} would both be copied to {target:?}"))
+                    .advise("fetch them separately, each with its own --to DIR"));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Copies a file or directory; returns the number of files.

@@ -9,6 +9,7 @@ pub mod project;
 pub mod schema;
 
 use std::ffi::OsString;
+use std::path::Path;
 
 use clap::error::{ContextKind, ContextValue};
 
@@ -18,6 +19,7 @@ use crate::exit::{Failure, in_one_line};
 use crate::input::excerpt::Source;
 use crate::job::environment::Export;
 use crate::job::{self, FileContext};
+use crate::lint::corrections;
 use crate::output::humanize::quoted;
 use crate::settings::Start;
 use command::Command;
@@ -60,6 +62,14 @@ fn with_files(words: &[String], line: &Line) -> Result<Option<ExpandedArgs>, Fai
     let is_daemon = is_dev && file.is_none() && line.next == words.len();
     let mut warnings = Vec::new();
     let mut project = if has("no-project") || has("help") || is_daemon { None } else { project::find(&mut warnings)? };
+    let mut options = words[line.verb + 1..line.next].to_vec();
+    for upload in said.iter().filter(|one| one.name() == "upload" && !has("help")) {
+        if upload.value.is_some() {
+            check_upload_value(words, line.verb + 1 + upload.at)?;
+        } else if let Some(dir) = project.as_ref().and_then(project::upload_dir) {
+            options[upload.at] = format!("--upload={dir}");
+        }
+    }
     let mut context = FileContext::default();
     if let Some(project) = &mut project {
         for export in project.wishes.iter().filter(|wish| wish.option == "export") {
@@ -115,11 +125,24 @@ fn with_files(words: &[String], line: &Line) -> Result<Option<ExpandedArgs>, Fai
         .cloned()
         .chain(title.map(|title| format!("--name={title}")))
         .chain(counting.cloned())
-        .chain(words[line.verb + 1..line.next].iter().cloned())
+        .chain(options)
         .chain(command.words);
     let words = completed.map(OsString::from).collect();
     let script = command.script.map(|script| script.text).unwrap_or_default();
     Ok(Some(ExpandedArgs { words, script, context, remarks, files }))
+}
+
+/// In `--upload python3 train.py`, the option at `at` takes the program for its directory.
+fn check_upload_value(words: &[String], at: usize) -> Result<(), Failure> {
+    let rest = &words[at + 1..];
+    let is_ambiguous = words[at] == "--upload" && !rest.iter().any(|word| word == "--");
+    let Some(value) = rest.first().filter(|value| is_ambiguous && !value.is_empty() && !Path::new(value).is_dir())
+    else {
+        return Ok(());
+    };
+    let (prefix, command) = (quoted(&words[1..=at]), corrections::command(rest, &corrections::here()));
+    Err(Failure::usage(format!("--upload {value:?} is not a directory"))
+        .advise(format!("if it starts the command, write: ares {prefix} -- {command}")))
 }
 
 /// Judges an option by itself, so that its refusal can name the place.

@@ -35,6 +35,19 @@ pub(super) fn find(warnings: &mut Vec<String>) -> Result<Option<JobFile>, Failur
     }
 }
 
+/// The directory that the project uploads, which is also that of a bare `--upload`.
+pub(super) fn upload_dir(project: &JobFile) -> Option<String> {
+    project.wishes.iter().filter(|directive| directive.option == "upload").flat_map(Directive::values).next()
+}
+
+/// The directory that the nearest project uploads, and its files of variables.
+pub fn upload_defaults() -> Result<(Option<String>, Vec<String>), Failure> {
+    let mut warnings = Vec::new();
+    let project = find(&mut warnings)?;
+    warnings.iter().for_each(|warning| eprintln!("{warning}"));
+    Ok(project.map(|mut project| (upload_dir(&project), take_defaults(&mut project).env_files)).unwrap_or_default())
+}
+
 fn open_if_trusted(path: &Path) -> std::io::Result<Option<File>> {
     let uid = nix::unistd::geteuid().as_raw();
     if path.symlink_metadata()?.uid() != uid {

@@ -381,7 +381,15 @@ async fn submit(
         }
         new.push(ResubmittedJob { of: job_id, id: reply.job_id, tasks: ranges.to_vec() });
     }
+    if !overrides.has("upload") && has_upload(client, job_id).await {
+        eprintln!("It reuses the old snapshot of your files; --upload takes a new one.");
+    }
     Ok(new)
+}
+
+async fn has_upload(client: &Client, job_id: u64) -> bool {
+    let job = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await;
+    job.ok().and_then(|job| job.spec?.body?.upload).is_some()
 }
 
 fn resubmitted_message(new: u64, old: u64, tasks: &[v1::IndexRange]) -> String {

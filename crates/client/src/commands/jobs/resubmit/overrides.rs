@@ -7,19 +7,24 @@ use clap::{Arg, ArgMatches, Command};
 use proto::{Client, v1};
 
 use crate::exit::{CONFLICT, Failure, in_one_line};
-use crate::job::{self, JobArgs, flags};
+use crate::job::{self, JobArgs, ProjectDefaults, flags};
 use crate::settings::Start;
 use crate::submit::command_line::parse_options;
 use crate::submit::directives::{Directive, merged};
+use crate::submit::job_file::project;
 
 /// `resubmit` defines these itself, since older clusters support them too.
 const OWN_OPTIONS: [&str; 2] = ["time-limit", "mem"];
 /// Options that would redefine the tasks, or that only concern files.
 const UNSUPPORTED: [&str; 5] = ["array", "each-line", "from-json", "file", "leave-out"];
+/// The value of a bare `--upload` until the project is read. No argument can contain it.
+const DEFAULT_UPLOAD: &str = "\0";
 
 #[derive(Debug, Default)]
 pub struct Overrides {
     options: Vec<Directive>,
+    /// Left out of a new upload.
+    project_env_files: Vec<String>,
     /// Replaces the old command unless empty.
     pub command: Vec<String>,
 }
@@ -31,8 +36,10 @@ fn arguments() -> Vec<Arg> {
 
 impl clap::Args for Overrides {
     fn augment_args(command: Command) -> Command {
+        let mark =
+            |arg: Arg| if arg.get_long() == Some("upload") { arg.default_missing_value(DEFAULT_UPLOAD) } else { arg };
         // Their help states defaults that do not apply here.
-        command.args(arguments().into_iter().map(|arg| arg.hide(true)))
+        command.args(arguments().into_iter().map(|arg| mark(arg).hide(true)))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -75,7 +82,7 @@ impl Overrides {
         self.options.is_empty() && self.command.is_empty()
     }
 
-    fn has(&self, name: &str) -> bool {
+    pub fn has(&self, name: &str) -> bool {
         self.options.iter().any(|directive| directive.option == name)
     }
 
@@ -84,6 +91,12 @@ impl Overrides {
         if let Some(name) = UNSUPPORTED.into_iter().find(|name| self.has(name)) {
             return Err(Failure::usage(format!("resubmit does not support --{name}"))
                 .advise("use ares submit, or select tasks by ID, such as 17_3-5"));
+        }
+        let reads_project = self.has("upload") && !self.has("no-project");
+        let (dir, env_files) = if reads_project { project::upload_defaults()? } else { (None, Vec::new()) };
+        self.project_env_files = env_files;
+        for word in self.options.iter_mut().flat_map(|directive| &mut directive.words) {
+            *word = word.replace(DEFAULT_UPLOAD, dir.as_deref().unwrap_or("."));
         }
         let files = self.options.iter().filter(|directive| directive.option == "env-file");
         let env = job::env_file::read(&files.flat_map(Directive::values).collect::<Vec<_>>())?;
@@ -104,6 +117,7 @@ impl Overrides {
         }
         let mut job = self.parse(&old)?;
         job.is_dry_run = is_dry_run;
+        job.context.project = Some(ProjectDefaults { env_files: self.project_env_files.clone(), ..Default::default() });
         let mut spec = job.spec(RETRIES, Some(Start::Fresh))?;
         self.restore(old, &mut spec);
         job.resolve_with_cluster(client, &mut spec).await?;
