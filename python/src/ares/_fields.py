@@ -20,6 +20,7 @@ class Fields(TypedDict, total=False):
     devices: Mapping[str, int]
     env: Mapping[str, str]
     exclude: Sequence[str]
+    git_commit: str
     gpu_ids: str
     gpu_types: Sequence[str]
     gpus: int
@@ -37,10 +38,12 @@ class Fields(TypedDict, total=False):
     max_price: float
     mem_mib_per_rank: int
     min_bandwidth_mbps: int
+    min_gpu_mem_mib: int
     mix_types: bool
     mounts: Sequence[Mapping[str, bool | str]]
     name: str
     nice: int
+    no_requeue: bool
     nodelist: Sequence[str]
     nodes: int
     priority: int
@@ -57,5 +60,6 @@ class Fields(TypedDict, total=False):
     script: str
     tenant: str
     topology: str
+    upload_directory: str
     warning: Mapping[str, int]
     workdir: str
