@@ -71,6 +71,11 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
                 let mail = Mail { types: MailType::ALL.into(), to: String::new() };
                 submit.body.attached = Some(Box::new(Attachments { mail, ..Attachments::default() }));
             }
+            submit.body.upload = state
+                .uploads
+                .get(&StoredUpload::key("ada", &(kind % 3).to_string()))
+                .filter(|stored| stored.is_durable)
+                .map(|stored| Box::new(Upload { digest: stored.digest.clone(), ..Upload::default() }));
             if kind % 16 == 9 && submit.spec.shape.gpus_per_rank > 0 {
                 // One that no machine ever has, or had.
                 submit.gpu_types = vec!["h100".into(), format!("typo-{terms}")];
@@ -314,6 +319,13 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
         Op::Partition { name, remove } => {
             let partition = Partition { is_default: *name > 0, ..Partition::default() };
             Command::SetPartition { name: format!("p{name}"), partition: (!remove).then_some(partition) }
+        }
+        Op::Upload { digest } => {
+            let digest = digest.to_string();
+            match state.uploads.get(&StoredUpload::key("ada", &digest)) {
+                Some(upload) => Command::ConfirmUpload { digest, serial: upload.serial },
+                None => Command::ReserveUpload { digest, size: 1 },
+            }
         }
         Op::Remove { node } => Command::RemoveNode { node: pick(&nodes, *node)? },
         Op::Keys { name, what, session } => Command::Txn(some_txn(*name, *what, *session)),

@@ -118,6 +118,10 @@ pub enum Op {
     License {
         count: u8,
     },
+    /// Reserves an upload, or confirms it if it is reserved.
+    Upload {
+        digest: u8,
+    },
     Partition {
         name: u8,
         remove: bool,
@@ -187,6 +191,7 @@ pub fn ops() -> impl Strategy<Value = Vec<Op>> {
         1 => (0..4u8).prop_map(|node| Op::Remove { node }),
         1 => (0..24u8).prop_map(|days| Op::Age { days }),
         2 => (any::<u8>(), any::<u8>(), 0..6u8).prop_map(|(name, what, session)| Op::Keys { name, what, session }),
+        5 => (0..2u8).prop_map(|digest| Op::Upload { digest }),
         12 => Just(Op::Cut),
     ];
     proptest::collection::vec(op, 1..160)
