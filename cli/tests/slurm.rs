@@ -141,7 +141,7 @@ fn partitions_bound_jobs() {
     site.run(&["sbatch", "-p", "none", "--wrap", "true"]).code(1).says(&["invalid partition specified: none"]);
     site.run(&["sbatch", "--bbf=x", "--wrap", "true"])
         .code(1)
-        .says(&["--bbf can't be had: there are no burst buffers"]);
+        .says(&["--bbf is not supported: there are no burst buffers"]);
     site.cluster.ares(&["partition", "remove", "short"]).ok();
     assert_eq!(site.out(&["sinfo", "-h", "-o", "%P"]), "main*");
 }

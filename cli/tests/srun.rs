@@ -32,7 +32,20 @@ fn srun_and_salloc_make_jobs_of_their_own() {
     the_job_ends_with_srun(&site);
     allocation(&site);
     steps_of_an_allocation(&site);
+    steps_inherit_cpus_per_task(&site);
     within_other_jobs(&site);
+}
+
+fn steps_inherit_cpus_per_task(site: &Site) {
+    site.script("meet.sh", "echo $SLURMD_NODENAME >>met\nuntil [ $(wc -l <met) = 2 ]; do sleep 0.1; done");
+    site.batch(&[
+        "--wait",
+        "-N2",
+        "-n2",
+        "-c2",
+        "--wrap=for i in 1 2; do srun --exact -N1 -n1 sh meet.sh & done; wait",
+    ]);
+    assert_eq!(sorted(&read(&site.here, "met")), ["cores", "gpus"]);
 }
 
 fn signals(site: &Site) {

@@ -71,6 +71,7 @@ fn variables_and_mounts(site: &Site) {
     let output = batch(site, script);
     assert_eq!(["job image job /workspace\n", "failed\n"].map(|text| output.matches(text).count()), [4, 2], "{output}");
     assert!(output.contains("cannot open the image") && output.contains("cannot mount \"/absent\""), "{output}");
+    assert!(output.lines().all(|line| line.matches("srun: error").count() <= 1), "{output}");
     assert!(site.here.join("task3").exists() && !site.here.join("no").exists());
 }
 
@@ -86,6 +87,10 @@ fn named_and_saved_containers(site: &Site) {
     site.script("inside.sh", "#SBATCH --container-image=saved.sqsh --container-readonly\n[ ! -w /etc ] && . /etc/new");
     site.batch(&["--wait", "-o", "inside", "inside.sh", "it's"]);
     assert_eq!(read(&site.here, "inside"), "kept /workspace it's\n");
+    fs::write(site.here.join("bash.sh"), "#!/bin/bash -e\ntrue\n").expect("a file");
+    site.run(&["sbatch", "--wait", "--container-image=saved.sqsh", "-o", "bash", "bash.sh"]).code(1);
+    let output = read(&site.here, "bash");
+    assert!(output.contains("interpreter \"/bin/bash\""), "{output}");
 }
 
 fn cancelled_tasks_keep_their_container(site: &Site) {

@@ -5,6 +5,16 @@
 #[macro_use]
 extern crate client;
 
+/// Writes each line in one call, because srun shares standard error with its daemons and tasks.
+macro_rules! eprintln {
+    ($($arg:tt)*) => {{
+        ::client::output::clear();
+        let mut line = std::fmt::format(format_args!($($arg)*));
+        line.push('\n');
+        let _ = std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes());
+    }};
+}
+
 mod commands;
 mod container;
 mod error;

@@ -97,7 +97,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let (verb, entity) = (word(0), word(1));
     if !begins(verb, "show") && !begins(verb, "list") {
         let why = "sacctmgr only shows; ares tenant, ares priority and ares people change";
-        return Err(SlurmError::new(format!("{verb:?} can't be had: {why}")));
+        return Err(SlurmError::new(format!("{verb:?} is not supported: {why}")));
     }
     let words = Words(line.operands.get(2..).unwrap_or_default());
     let is_long = line.has("associations") || words.format().is_some();

@@ -97,7 +97,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     }
     let line = line.over(lines);
     if line.value("input").is_some_and(|file| file != "/dev/null") {
-        return Err(SlurmError::new("--input can't be had: write <FILE behind the command that reads it"));
+        return Err(SlurmError::new("--input is not supported: write <FILE behind the command that reads it"));
     }
     for refusal in srun_refusals(&script.text) {
         eprintln!("sbatch: warning: a step of this script will fail if reached: {refusal}");

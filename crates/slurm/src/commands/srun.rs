@@ -321,7 +321,7 @@ fn wanted(line: &Line, job_nodes: usize) -> Result<LayoutRequest, SlurmError> {
         tasks,
         on_node,
         per_gpu: line.number("ntasks-per-gpu")?,
-        cpus: line.number("cpus-per-task")?.unwrap_or(1),
+        cpus: line.number("cpus-per-task")?.or_else(|| variable("SLURM_CPUS_PER_TASK")?.parse().ok()).unwrap_or(1),
         gpus,
         named: list("nodelist")?,
         without: list("exclude")?,

@@ -50,17 +50,25 @@ pub fn wrap_script(line: Line, script: &mut String) -> Result<Line, SlurmError> 
 pub fn run_script(options: &OsStr, words: &[OsString]) -> io::Result<ExitCode> {
     let (wrapped, args) = words.split_first().ok_or(io::ErrorKind::InvalidInput)?;
     let script = scratch_dir()?.join("slurm_script");
-    fs::write(&script, fs::read_to_string(wrapped)?.splitn(3, '\n').nth(2).unwrap_or_default())?;
+    let text = fs::read_to_string(wrapped)?;
+    let text = text.splitn(3, '\n').nth(2).unwrap_or_default();
+    fs::write(&script, text)?;
     fs::set_permissions(&script, Permissions::from_mode(0o700))?;
-    run_command(options, &[&[script.into_os_string()], args].concat())
+    let interpreter = text.trim_start_matches("#!").split_whitespace().next().unwrap_or_default();
+    run(options, script.as_os_str(), args, &format!("the script's interpreter {interpreter:?}"))
 }
 
 pub fn run_command(options: &OsStr, words: &[OsString]) -> io::Result<ExitCode> {
     let (program, args) = words.split_first().ok_or(io::ErrorKind::InvalidInput)?;
+    run(options, program, args, &format!("{program:?}"))
+}
+
+/// `name`: what an error calls the program.
+fn run(options: &OsStr, program: &OsStr, args: &[OsString], name: &str) -> io::Result<ExitCode> {
     let options: Options = serde_json::from_slice(options.as_encoded_bytes())?;
     let container = Container::start(&options)?;
     let mut command = container.entry.command(program)?;
-    let failed = context(format!("cannot execute {program:?} in the container"));
+    let failed = context(format!("cannot execute {name} in the container"));
     if options.save.is_none() {
         return Err(failed(command.args(args).exec()));
     }

@@ -100,7 +100,7 @@ impl Program {
         Line { said: self.variables.iter().filter_map(one).collect(), ..Line::default() }
     }
 
-    /// Reads the words behind the program's name. Options that can't be had are refused by name.
+    /// Reads the words behind the program's name. Unsupported options are refused by name.
     pub fn read(&self, words: impl IntoIterator<Item = String>) -> Result<Line, SlurmError> {
         self.read_ignoring(words, &[])
     }
@@ -115,7 +115,7 @@ impl Program {
         for said in &line.said {
             let option = self.all().find(|option| option.long == said.name);
             if let Some(Support::No(near)) = option.map(|option| option.here) {
-                return Err(SlurmError::new(format!("--{} can't be had: {near}", said.name)));
+                return Err(SlurmError::new(format!("--{} is not supported: {near}", said.name)));
             }
         }
         Ok(line)
@@ -319,7 +319,7 @@ mod tests {
         ] {
             assert_eq!(read(words, false), Err(format!("{wanted}{MORE}")), "{words}");
         }
-        assert_eq!(read("--node x", false), Err("sx: error: --node can't be had: it is a test".to_owned()));
+        assert_eq!(read("--node x", false), Err("sx: error: --node is not supported: it is a test".to_owned()));
     }
 
     #[test]

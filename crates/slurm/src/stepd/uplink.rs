@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
+use std::mem::ManuallyDrop;
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{LockResult, Mutex, PoisonError};
@@ -12,7 +13,8 @@ use super::protocol::{self, Message};
 type Callback = Box<dyn FnOnce(i32, Vec<u8>) + Send>;
 
 pub struct Uplink {
-    output: Mutex<File>,
+    /// Open until the process exits. Once it closes, srun ends the daemon, which may have an error left to print.
+    output: ManuallyDrop<Mutex<File>>,
     next_id: AtomicU32,
     pending: Mutex<BTreeMap<u32, Callback>>,
     initialized: Mutex<BTreeSet<u32>>,
@@ -25,7 +27,7 @@ pub fn unpoisoned<T>(result: LockResult<T>) -> T {
 impl Uplink {
     /// Takes over standard output. What libraries and child processes print goes to standard error instead.
     pub fn from_stdout() -> io::Result<Self> {
-        let output = Mutex::new(io::stdout().as_fd().try_clone_to_owned()?.into());
+        let output = ManuallyDrop::new(Mutex::new(io::stdout().as_fd().try_clone_to_owned()?.into()));
         rustix::stdio::dup2_stdout(io::stderr())?;
         Ok(Self { output, next_id: AtomicU32::new(0), pending: Mutex::default(), initialized: Mutex::default() })
     }

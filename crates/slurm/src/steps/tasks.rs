@@ -276,9 +276,8 @@ impl Step {
         if !self.env.get("PWD").is_some_and(|named| std::fs::canonicalize(named).is_ok_and(|dir| dir == self.dir)) {
             command.env("PWD", &self.dir);
         }
-        let own = task.part.gpus.join(",");
-        let gpus = if own.is_empty() { task.part.place.gpus.join(",") } else { own };
-        command.envs((!gpus.is_empty()).then_some(("SLURM_STEP_GPUS", gpus)));
+        let gpus = self.node_gpus(task.part).join(",");
+        command.env_remove("SLURM_STEP_GPUS").envs((!gpus.is_empty()).then_some(("SLURM_STEP_GPUS", gpus)));
         command
     }
 
@@ -524,6 +523,15 @@ mod tests {
         assert_eq!(step.run(), Ok(1), "the highest code");
         let told = |rank| std::fs::read_to_string(dir.path().join(format!("out.{rank}"))).unwrap_or_default();
         assert_eq!([told(0), told(1)], ["0/2 3 2 GPU-a\n", "1/2 3 2 GPU-b\n"]);
+
+        step.command[2] = "echo ${SLURM_STEP_GPUS-unset}".to_owned();
+        step.env.insert("SLURM_STEP_GPUS".to_owned(), "inherited".to_owned());
+        step.parts[0].place.gpus = std::mem::take(&mut step.parts[0].gpus);
+        for (gpus, expected) in [(Gpus::Any, "GPU-a,GPU-b\n"), (Gpus::Hidden, "unset\n")] {
+            step.gpus = gpus;
+            assert_eq!(step.run(), Ok(0));
+            assert_eq!(told(0), expected);
+        }
     }
 
     #[test]

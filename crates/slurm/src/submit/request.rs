@@ -248,7 +248,9 @@ fn translation(options: Vec<SlurmOption>) -> Result<Vec<String>, SlurmError> {
             Translation::Same(words) => {
                 wishes.extend(words.into_iter().map(|word| translated_directive(word, &theirs)))
             }
-            Translation::Lacking(near) => return Err(SlurmError::new(format!("{} can't be had: {near}", theirs.name))),
+            Translation::Lacking(near) => {
+                return Err(SlurmError::new(format!("{} is not supported: {near}", theirs.name)));
+            }
         }
     }
     Ok(merged(vec![wishes]).into_iter().flat_map(|wish| wish.words).collect())
@@ -293,7 +295,7 @@ async fn own(client: &Client, line: &Line, name: &str) -> Result<Vec<String>, Sl
 
 pub fn check_distribution(line: &Line) -> Result<(), SlurmError> {
     match line.value("distribution").filter(|how| !how.starts_with(['*', 'b'])) {
-        Some(how) => Err(SlurmError::new(format!("--distribution={how} can't be had: tasks are in blocks"))),
+        Some(how) => Err(SlurmError::new(format!("--distribution={how} is not supported: tasks are in blocks"))),
         None => Ok(()),
     }
 }

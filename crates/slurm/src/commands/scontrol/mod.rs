@@ -269,7 +269,7 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
             "dependency" => needs.after = value.split(',').map(str::to_owned).collect(),
             "nodename" => return Err(SlurmError::new("update NodeName: ares node drain and ares node resume do that")),
             _ => {
-                return Err(SlurmError::new(format!("update {name} can't be had: scontrol --help lists what can")));
+                return Err(SlurmError::new(format!("update {name} is not supported: scontrol --help lists what is")));
             }
         }
     }
@@ -313,7 +313,7 @@ fn set_gpus(needs: &mut Needs, text: &str) -> Result<(), SlurmError> {
         _ => None,
     };
     let (kind, count) =
-        read.ok_or_else(|| SlurmError::new(format!("Gres={text} can't be had: gpu:N and gpu:TYPE:N can")))?;
+        read.ok_or_else(|| SlurmError::new(format!("Gres={text} is not supported: use gpu:N or gpu:TYPE:N")))?;
     (needs.gpu_type, needs.gpus_per_node) = (vec![kind.to_owned()], Some(count));
     Ok(())
 }
