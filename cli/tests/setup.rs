@@ -75,6 +75,9 @@ fn doctor_reports_unreachable_nodes_and_replicas() {
         ["replicas", "nodes"].map(|check| report["checks"][check]["status"].clone())
     };
     assert_eq!(statuses(&cluster), ["ok", "ok"]);
+    cluster.ares(&["doctor", "--dir", &path(&cluster, "missing")]).code(2).says(&["not an accessible directory"]);
+    cluster.ares(&["gpu", "reset", "0", "--dir", &dir]).code(1).says(&["GPUs cannot be reset"]);
+    cluster.ares(&["submit", "--gpus=1", "--min-gpu-mem=141", "--", "true"]).code(2).says(&["needs a unit"]);
     cluster.kill_agent("n1");
     assert_eq!(statuses(&cluster), ["ok", "warning"]);
     cluster.kill_replica(0);
@@ -94,4 +97,13 @@ fn a_backup_includes_the_ca_key_on_request() {
     assert_eq!(cluster.path("full/ca.key").metadata().unwrap().permissions().mode() & 0o077, 0);
     run(ares(&["backup", "restore", &full, "--dir", &restored])).ok();
     assert_eq!(fs::read(cluster.path("restored/ca.key")).unwrap(), fs::read(key).unwrap());
+
+    assert_eq!(cluster.json(&["backup", "inspect", &plain])["has_ca_key"], false);
+    assert_eq!(cluster.json(&["backup", "inspect", &full])["has_ca_key"], true);
+    for invalid in [b"x\n".to_vec(), fs::read(wrong).unwrap()] {
+        fs::write(cluster.path("full/ca.key"), invalid).unwrap();
+        run(ares(&["backup", "inspect", &full])).code(1).says(&["full/ca.key"]);
+        run(ares(&["backup", "restore", &full, "--dir", &path(&cluster, "refused")])).code(1).says(&["full/ca.key"]);
+        assert!(!cluster.path("refused").exists());
+    }
 }

@@ -134,6 +134,7 @@ fn inspect(path: &Path, global: &Global) -> Outcome {
     let mut report = json!(facts);
     if let Some(map) = report.as_object_mut() {
         map.remove("wall_ms");
+        map.insert("has_ca_key".to_owned(), json!(backup_key::load(path)?.is_some()));
         map.insert("time".to_owned(), json!(output::time(facts.wall_ms)));
     }
     print(&report, global.output);
@@ -141,8 +142,11 @@ fn inspect(path: &Path, global: &Global) -> Outcome {
 }
 
 fn restore(wanted: &Restore, global: &Global) -> Outcome {
+    let key = if wanted.opens { None } else { backup_key::load(wanted.backup)? };
     let restored = backup::restore(wanted).map_err(|error| in_dir(failure(error), wanted.dir))?;
-    backup_key::restore(wanted.backup, wanted.dir)?;
+    if let Some(key) = key.filter(|_| backup::awaits_key(wanted.dir)) {
+        backup_key::add(wanted.dir, &key)?;
+    }
     print(&report(&restored, wanted.dir), global.output);
     if matches!(global.output, Format::Table) {
         next_steps(&restored, wanted.dir, &wanted.peer).iter().for_each(|line| println!("{line}"));

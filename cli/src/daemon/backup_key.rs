@@ -9,10 +9,12 @@ use client::exit::{FAILURE, Failure};
 use client::global::Global;
 use gpu_agent::ipc::record::write_atomically;
 use proto::{Client, Identity, v1};
-use raft_node::backup::awaits_key;
 use trust::{Authority, Key};
 
 use super::lifecycle::CA_KEY;
+
+/// The file in which a backup names its CA.
+const CA_FINGERPRINT: &str = "copied-ca";
 
 pub const NOT_INCLUDED: &str = "Restoring this secure cluster also needs ca.key, which is not in the backup. Keep a copy of \
     a replica's DIR/ca.key, or include it with --ca-key DIR/ca.key.";
@@ -34,8 +36,20 @@ pub fn add(dir: &Path, key: &[u8]) -> Result<(), Failure> {
     write_atomically(&path, key, true).map_err(|error| Failure::new(FAILURE, format!("{}: {error}", path.display())))
 }
 
-/// Gives a restored replica the backup's key, unless it already has one.
-pub fn restore(backup: &Path, dir: &Path) -> Result<(), Failure> {
-    let key = backup.join(CA_KEY);
-    if awaits_key(dir) && key.exists() { add(dir, &fs::read(key)?) } else { Ok(()) }
+/// The backup's key, if it has one, checked against the CA that the backup names.
+pub fn load(backup: &Path) -> Result<Option<Vec<u8>>, Failure> {
+    let path = backup.join(CA_KEY);
+    if !path.exists() {
+        return Ok(None);
+    }
+    let invalid = |error: &dyn Display| {
+        Failure::new(FAILURE, format!("{}: {error}", path.display()))
+            .advise("replace it with a replica's DIR/ca.key, or move it out of the backup")
+    };
+    let bytes = fs::read(&path).map_err(|error| invalid(&error))?;
+    let authority = Key::from_bytes(&bytes).and_then(Authority::from_key).map_err(|error| invalid(&error))?;
+    if fs::read_to_string(backup.join(CA_FINGERPRINT)).is_ok_and(|ca| ca.trim() != authority.ca().to_string()) {
+        return Err(invalid(&"it is not the key of this backup's CA"));
+    }
+    Ok(Some(bytes))
 }

@@ -40,6 +40,12 @@ pub struct Args {
 
 pub fn run(args: Args, global: &Global) -> Outcome {
     let (_, agent) = Connection::open(&args.dir).map_err(|error| {
+        if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) {
+            return Failure::new(FAILURE, format!("no agent with NVIDIA GPUs is running in {}", args.dir.display()))
+                .advise(
+                    "simulated GPUs cannot be reset; for real ones, start the agent or name its directory with --dir",
+                );
+        }
         Failure::new(FAILURE, format!("cannot reach an agent with NVIDIA GPUs in {}: {error}", args.dir.display()))
             .advise("run this as root on the GPU's node; --dir names the agent's directory")
     })?;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use client::connect::{client, servers, timeout, tls, users_ca};
 use client::exit::Failure;
 use client::global::Global;
+use client::settings::SYSTEM_FILE;
 use gpu_agent::agent::cluster::enrollment;
 use gpu_agent::clock::wall_ms;
 use proto::{Client, Identity, v1};
@@ -19,6 +20,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CONNECTIONS: usize = 256;
 const REPLICA_FIX: &str =
     "start ares-replica there and open its port in the firewall, or name another one with --server";
+const SETUP_FIX: &str = "run sudo ares setup; if a cluster exists, start ares-replica or name a replica with --server";
 const NODE_FIX: &str = "start ares-agent there; behind a firewall, set a port with listen in agent.toml and open it";
 
 pub(super) struct Report {
@@ -28,8 +30,11 @@ pub(super) struct Report {
 }
 
 pub(super) async fn probe(global: &Global, agent_dir: Option<&Path>) -> Report {
+    let knows_cluster = !global.server.is_empty()
+        || Path::new(SYSTEM_FILE).exists()
+        || agent_dir.is_some_and(|dir| !agent_servers(dir).unwrap_or_default().is_empty());
     try_probe(global.clone(), agent_dir).await.unwrap_or_else(|failure| Report {
-        replicas: Finding::failed(failure.message, REPLICA_FIX),
+        replicas: Finding::failed(failure.message, if knows_cluster { REPLICA_FIX } else { SETUP_FIX }),
         nodes: Finding::skipped("no replica responded"),
         clock_skew_ms: None,
     })

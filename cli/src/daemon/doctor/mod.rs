@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use client::connect::local_replica::{data_dir, setting};
 use client::connect::runtime;
-use client::exit::{FAILURE, Outcome};
+use client::exit::{FAILURE, Failure, Outcome};
 use client::global::Global;
 use client::output::{self, Format, visible};
 use gpu_agent::agent::containers::{self, EngineStatus, subprocess};
@@ -97,6 +97,9 @@ fn run_command(line: &str) -> Option<String> {
 }
 
 pub fn run(args: Args, global: Global) -> Outcome {
+    if let Some(dir) = args.dir.as_ref().filter(|dir| !dir.is_dir()) {
+        return Err(Failure::usage(format!("--dir {} is not an accessible directory", dir.display())));
+    }
     let (host, config) = (Host { root: Path::new("/"), run: &run_command }, Service::Agent.file());
     let is_off = args.dir.is_none() && setting(&config, "containers").is_some_and(|engine| engine == "off");
     let dir = args.dir.or_else(|| data_dir(&config));

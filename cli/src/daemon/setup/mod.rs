@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use client::connect::address;
 use client::connect::local_replica::data_dir;
+use client::connect::{address, is_loopback};
 use client::exit::{CONFLICT, FAILURE, Failure, NOT_ALLOWED, Outcome, TIMED_OUT};
 use client::global::Global;
 use client::output::humanize::quoted;
@@ -30,7 +30,7 @@ use super::lifecycle::agent_failure;
 use super::service::{ConfigEdit, Service};
 use super::{gate_files, join};
 use process::{account, ares, capture, enable};
-use replica::Replica;
+use replica::{ADDRESS_MANUAL, DEFAULT_PEER_PORT, Replica, port};
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -105,6 +105,14 @@ pub fn run(args: Args, global: Global) -> Outcome {
     match role {
         Some(Role::Replica) => {
             node = set_up_replica(&args, &replica, invited, &agent_dir)?;
+            let advertised = replica.address()?;
+            if is_loopback(&advertised) {
+                eprintln!(
+                    "Warning: other nodes cannot reach this replica at {advertised}. Before you add one, run sudo ares \
+                     setup --listen 0.0.0.0:{} --peer-listen 0.0.0.0:{DEFAULT_PEER_PORT}; see {ADDRESS_MANUAL}.",
+                    port(&advertised)
+                );
+            }
             for _ in 0..args.invitations.unwrap_or(1) {
                 let (at, invitation) = replica.invite()?;
                 commands.push(format!("sudo ares setup {}", quoted([&at, &invitation.expose()])));
@@ -177,8 +185,10 @@ fn agent_config(args: &Args) -> Result<ConfigEdit, Failure> {
 fn set_up_agent(dir: &Path, config: ConfigEdit, invited: Option<Invited>) -> Result<String, Failure> {
     let is_new = invited.map_or(Ok(false), |(at, invitation)| join::enroll_agent(dir, &at, &invitation))?;
     enable("ares-agent", config.commit()? || is_new)?;
-    let name = wait_for("the agent to register", || Ok(Membership::at(dir).name()))
-        .map_err(|failure| failure.advise("see journalctl -u ares-agent"))?;
+    eprintln!("Waiting for the agent to register. If this takes long, see journalctl -u ares-agent.");
+    let name = wait_for("the agent to register", || Ok(Membership::at(dir).name())).map_err(|failure| {
+        failure.advise("see journalctl -u ares-agent; if the name is taken, repeat with -- --name NAME")
+    })?;
     eprintln!("This machine is node {name}.");
     Ok(name)
 }

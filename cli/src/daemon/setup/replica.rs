@@ -18,7 +18,12 @@ use crate::daemon::service::{ConfigEdit, Service};
 /// As in `ares-replica.service`.
 const SERVICE_ACCOUNT: &str = "ares";
 const DEFAULT_LISTEN: &str = "0.0.0.0:7401";
-const DEFAULT_PEER_PORT: u16 = 7400;
+pub const DEFAULT_PEER_PORT: u16 = 7400;
+pub const ADDRESS_MANUAL: &str = "docs/reference/setup.md#changing-an-address";
+
+pub fn port(address: &str) -> &str {
+    address.rsplit_once(':').map_or("", |(_, port)| port)
+}
 
 pub struct Replica {
     pub dir: PathBuf,
@@ -36,6 +41,7 @@ impl Replica {
 
     pub fn start(&self, args: &Args, invited: Option<&Invited>) -> Result<(), Failure> {
         self.check_cluster(invited)?;
+        self.check_port(args)?;
         let (file, addresses) = (Service::Server.file(), self.addresses(args));
         let config = ConfigEdit::prepare(Service::Server, &file, &addresses)?;
         let mut command = ares(Some(&account(SERVICE_ACCOUNT)?))?;
@@ -68,6 +74,17 @@ impl Replica {
         }
     }
 
+    /// Refuses to move the replica to a port that its agents do not know.
+    fn check_port(&self, args: &Args) -> Result<(), Failure> {
+        let Some(listen) = args.listen.as_deref().filter(|_| self.is_initialized()) else { return Ok(()) };
+        let current = self.address()?;
+        if port(listen) == port(&current) {
+            return Ok(());
+        }
+        Err(Failure::new(CONFLICT, format!("--listen {listen} would disconnect the agents that use {current}"))
+            .advise(format!("keep port {}, or follow {ADDRESS_MANUAL}", port(&current))))
+    }
+
     /// The address options: those given, and for a new replica the file's or the defaults.
     fn addresses(&self, args: &Args) -> Vec<OsString> {
         let (mut listen, mut peer) = (args.listen.clone(), args.peer_listen.clone());
@@ -96,6 +113,11 @@ impl Replica {
         }
         child.wait()?;
         started
+    }
+
+    /// The address that this replica advertises.
+    pub fn address(&self) -> Result<String, Failure> {
+        Ok(self.servers()?.split(',').next().unwrap_or_default().to_owned())
     }
 
     /// This replica's address, followed by the others'.

@@ -210,7 +210,13 @@ impl JobArgs {
         request.lease_ttl.parse_optional(|text| lease_ms("--lease-ttl", text))?;
         request.kill_grace.parse_optional(|text| duration_ms("--kill-grace", text))?;
         request.mem.parse_optional(|text| size_mib("--mem", text))?;
-        request.min_gpu_mem.parse_optional(|text| size_mib("--min-gpu-mem", text))?;
+        request.min_gpu_mem.parse_optional(|text| {
+            let mib = size_mib("--min-gpu-mem", text)?;
+            match text.ends_with(char::is_alphabetic) {
+                true => Ok(mib),
+                false => Err(Failure::usage(format!("--min-gpu-mem {text:?} needs a unit")).advise("for example, 70G")),
+            }
+        })?;
         request.min_bandwidth.parse_optional(rate_mbps)?;
         request.time_limit.parse_optional(|text| duration_ms("--time-limit", text))?;
         request.checkpoint_signal.parse_optional(|text| parse_signal("--checkpoint-signal", text))?;
