@@ -18,7 +18,7 @@ def test_jobs_and_tasks_run_in_a_snapshot(cluster: Cluster, tmp_path: Path, monk
     (tmp_path / "secret").touch()
     (tmp_path / "weights").write_bytes(random.randbytes(1_500_000))
     (tmp_path / "uploaded.py").write_text("def size(data): return len(data) + len(open('weights', 'rb').read())")
-    with pytest.raises(ValueError, match="names 'secret', which is not in the upload.*`!/secret`"):
+    with pytest.raises(ValueError, match=r"names 'secret', which is not in the upload.*`!/secret`"):
         cluster.submit(["cat", "secret"], upload=tmp_path)
     (tmp_path / ".aresignore").write_text("!.env.kept")
     (tmp_path / ".env").touch()
