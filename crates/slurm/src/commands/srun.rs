@@ -54,7 +54,7 @@ const OPTIONS: &[Opt] = &[
     opt("disable-status", 'X', Nothing, Idle),
     opt("epilog", '\0', Value, No(NO_SCRIPTS)),
     opt("error", 'e', Value, Yes),
-    opt("exact", '\0', Nothing, Idle),
+    opt("exact", '\0', Nothing, Yes),
     opt("exclusive", '\0', Perhaps, But("in a job that is the default: a step has its cores for itself")),
     opt("export", '\0', Value, Yes),
     opt("external-launcher", '\0', Perhaps, Idle),
@@ -321,13 +321,18 @@ fn wanted(line: &Line, job_nodes: usize) -> Result<LayoutRequest, SlurmError> {
         tasks,
         on_node,
         per_gpu: line.number("ntasks-per-gpu")?,
-        cpus: line.number("cpus-per-task")?.or_else(|| variable("SLURM_CPUS_PER_TASK")?.parse().ok()).unwrap_or(1),
+        cpus: line.number("cpus-per-task")?.or_else(|| inherited_cpus(line)).unwrap_or(1),
         gpus,
         named: list("nodelist")?,
         without: list("exclude")?,
         skipped: line.number("relative")?.unwrap_or(0) as usize,
         overlaps: line.has("overlap"),
     })
+}
+
+/// The job's cores per task. Only on request, since plain steps that ran side by side in 0.2.0 must not block each other.
+fn inherited_cpus<T: std::str::FromStr>(line: &Line) -> Option<T> {
+    variable("SLURM_CPUS_PER_TASK").filter(|_| line.has("exact") || line.has("exclusive"))?.parse().ok()
 }
 
 /// What the tasks get of srun's environment.
