@@ -276,7 +276,7 @@ fn one_partition_at_most_is_the_default() {
     assert_eq!(defaults, ["b"]);
     assert_eq!(World::code(&world.run(set("b", None))), None);
     assert_eq!(World::code(&world.run(set("b", None))), Some(Code::NotFound));
-    assert_eq!(World::code(&world.run(set("A", default()))), Some(Code::InvalidSpec));
+    assert_eq!(World::code(&world.run(set("a b", default()))), Some(Code::InvalidSpec));
     let upside_down = Partition { default_limit_ms: 2, max_limit_ms: 1, ..Partition::default() };
     assert_eq!(World::code(&world.run(set("c", Some(upside_down)))), Some(Code::InvalidSpec));
 }
