@@ -161,7 +161,7 @@ FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "max_price": ("max_price", lambda value: float(text(value))),
     "mem": ("mem_mib_per_rank", _mib),
     "min_bandwidth": ("min_bandwidth_mbps", _mbps),
-    "min_gpu_mem": ("min_gpu_mem_mib", _mib),
+    "min_gpu_mem": ("min_gpu_mem_mib", _options._mib),
     "output": ("stdout", text),
     "rank_variables": ("rank_variables", lambda value: bool(_match("(on)|off", value, "on or off")[1])),
     "retry_on": ("retry_on", lambda value: [_integer(it) for it in names(value)]),
