@@ -226,6 +226,7 @@ fn a_job_is_updated_and_refusals_name_what_was_sent() {
     for (name, field) in fields.iter().filter(|(name, field)| field["type"] == "integer" && is_alone(name)) {
         for bound in ["minimum", "maximum"] {
             let mut job = json!({ "command": ["a"], "lease_ttl_ms": 86_400_000, "retry_max_ms": 604_800_000, "retry_initial_ms": 1 });
+            job["gpus"] = u8::from(name == "min_gpu_mem_mib").into();
             job[name] = field[bound].clone();
             post(&cluster, "/v1/preview", job, 200);
         }
