@@ -31,6 +31,8 @@ from typing import Any
 TIMEOUT_SECONDS = 60
 POLL_INTERVAL_SECONDS = 0.2
 HTTP_METHODS = {"get", "put", "post", "delete", "options", "head", "patch", "trace"}
+# Released request patterns, each with a successor that accepts all the same strings.
+WIDER_PATTERNS = [("^[a-z0-9._-]+$", "^[a-zA-Z0-9._@-]+$")]
 # JSON Schema keywords, each with the function that picks the wider of two bounds.
 BOUNDS = {"minimum": min, "minLength": min, "minItems": min, "maximum": max, "maxLength": max, "maxItems": max}
 SIOCSIFFLAGS = 0x8914
@@ -295,7 +297,7 @@ def openapi_breaks(released: Any, current: Any) -> Iterator[str]:
     contract = openapi_contract(current)
     for at, old in sorted(openapi_contract(released).items()):
         new, wider = contract.get(at), BOUNDS.get(at.split()[-1])
-        is_widened = wider is not None and new is not None and wider(old, new) == new
+        is_widened = (old, new) in WIDER_PATTERNS or (wider is not None and new is not None and wider(old, new) == new)
         # Release 0.2.0 has no schema for downloads.
         is_download = at.endswith("octet-stream type") and new == ["string"]
         if new != old and not is_widened and not is_download:
