@@ -78,6 +78,7 @@ DIFFERENCES = {
     "`--exclusive`": [batch("--exclusive --gres=gpu:2", "probe"), batch("--exclusive", "srun probe")],
     "`--nodelist`": [batch("-N2 --ntasks-per-node=2", "srun -w $SLURMD_NODENAME probe")],
     "Step size": [batch("-N2 --ntasks-per-node=2", "srun --ntasks-per-node=1 probe"), batch("-n1", "srun -n2 probe")],
+    "`srun --gpus`": [batch("-N2 --ntasks-per-node=4 --gres=gpu:4", "srun -n2 --gpus=4 probe")],
     "`--gpu-bind`": [batch("-n2 --gpus-per-task=1", "srun --gpu-bind=none probe")],
     "Limits": ["ulimit -Sn 800; " + batch("", "ulimit -n")],
     "`--export=NONE`": [batch("--export=PATH", f"A=1 srun {show('A')}")],
