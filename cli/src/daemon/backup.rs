@@ -38,7 +38,7 @@ enum Verb {
         /// The cluster's join token, from a replica's DIR/env
         #[arg(long, env = "ARES_JOIN_TOKEN", hide_env_values = true, default_value = "", hide_default_value = true)]
         join_token: Secret,
-        /// Include the CA key, DIR/ca.key of a replica, which a secure cluster needs for a restore. Whoever has it controls the cluster
+        /// Include the CA key (DIR/ca.key on a replica), needed to restore a secure cluster. It grants full admin access
         #[arg(long, value_name = "FILE")]
         ca_key: Option<PathBuf>,
     },
