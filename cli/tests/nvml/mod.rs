@@ -197,7 +197,17 @@ fn gpus_of_a_late_driver_are_registered_and_can_be_reset() {
     cluster.until_state(&bystander, "RUNNING");
     node.compile("libcuda", "-DBAD_MEMORY=-1");
     run(reset(&uuid)).ok();
+    await_nodes(&cluster, "3/4");
+
+    // The agent keeps serving its jobs while the driver hangs after a reset.
+    node.set("nvidia-smi", "#!/bin/sh\ntouch \"$LD_LIBRARY_PATH/hang\"\nexit 1\n");
+    fs::set_permissions(node.root().join("nvidia-smi"), PermissionsExt::from_mode(0o755)).unwrap();
+    run(reset(&uuid)).code(1).says(&["nvidia-smi failed"]);
+    cluster.until("the driver hangs", |_| node.root().join("hanging").exists());
+    cluster.ares(&["exec", &bystander, "--", "true"]).ok();
+    fs::remove_file(node.root().join("hang")).unwrap();
+
     finish();
     cluster.ares(&["wait", &bystander]).ok();
-    await_nodes(&cluster, "4/4");
+    await_nodes(&cluster, "3/4");
 }

@@ -74,6 +74,11 @@ pub trait GpuBackend: Send + Sync {
         Ok(())
     }
 
+    /// Fails if opening the driver and listing its GPUs hangs. A closed driver stays closed.
+    fn probe(&self) -> Result<(), BackendError> {
+        Ok(())
+    }
+
     /// Takes the health events since the last call, oldest first. Never blocks.
     fn drain_health(&self) -> Vec<HealthEvent>;
 

@@ -2,13 +2,14 @@
 //!
 //! The agent greets with a [`Greeting`], as a line of JSON. If the client then sends a byte, the agent closes the driver
 //! and responds with the result. When that client disconnects or dies, the agent restarts, since a reset can change
-//! device numbers and MIG slices. Jobs keep running.
+//! device numbers and MIG slices. Jobs keep running: the restart waits until the driver responds.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -20,6 +21,7 @@ use crate::discovery::GpuBackend;
 
 /// In the agent's directory.
 const SOCKET: &str = "gpu.sock";
+const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Serialize, Deserialize)]
 pub struct Greeting {
@@ -55,9 +57,18 @@ impl Connection {
 
 /// Serves clients until one has finished a reset, then notifies `restart`.
 pub(crate) async fn serve(dir: PathBuf, node: String, backend: Arc<dyn GpuBackend>, restart: Arc<Notify>) {
-    match await_reset(&dir.join(SOCKET), &node, backend).await {
-        Ok(()) => restart.notify_one(),
-        Err(error) => tracing::warn!(%error, "cannot listen on {SOCKET}: ares gpu reset is unavailable"),
+    if let Err(error) = await_reset(&dir.join(SOCKET), &node, backend.clone()).await {
+        return tracing::warn!(%error, "cannot listen on {SOCKET}: ares gpu reset is unavailable");
+    }
+    // A new agent could not start while the driver hangs, and the node's jobs would lose their leases.
+    loop {
+        let backend = backend.clone();
+        match tokio::task::spawn_blocking(move || backend.probe()).await {
+            Ok(Ok(())) => return restart.notify_one(),
+            Ok(Err(error)) => tracing::warn!(%error, "postponing the restart after the GPU reset"),
+            Err(_) => return,
+        }
+        tokio::time::sleep(PROBE_INTERVAL).await;
     }
 }
 
@@ -77,8 +88,6 @@ async fn await_reset(path: &Path, node: &str, backend: Arc<dyn GpuBackend>) -> i
     tracing::info!("closing the GPU driver for a reset");
     let closed = tokio::task::spawn_blocking(move || backend.close().map_err(|error| error.to_string())).await?;
     let _ = send(&mut stream, &closed).await;
-    // A new agent could not start while the driver hangs, and the node's jobs would lose their leases.
-    closed.map_err(io::Error::other)?;
     let _ = stream.read_u8().await;
     Ok(())
 }

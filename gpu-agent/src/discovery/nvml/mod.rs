@@ -289,6 +289,12 @@ impl GpuBackend for NvmlBackend {
         })
     }
 
+    fn probe(&self) -> Result<(), BackendError> {
+        self.update("probe", |driver, _| {
+            let _ = init(&driver.library).and_then(|nvml| inventory(&nvml, &driver.root, &mut Slots::default()));
+        })
+    }
+
     /// The errors that the driver reported, and the GPUs that an inventory found missing.
     fn drain_health(&self) -> Vec<HealthEvent> {
         std::mem::take(&mut self.heard.health().events)
