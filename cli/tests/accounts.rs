@@ -124,7 +124,7 @@ fn within(dir: &Path) {
     for command in ["logs", "fetch"] {
         typed(bob, &[command, job])
             .code(4)
-            .says(&["alice's, and you are bob", "its output takes alice or an operator"]);
+            .says(&["alice's, and you are bob", "its output requires alice or an operator"]);
     }
     calls_through_the_gate(dir, &mut cluster, Path::new(&socket), job);
 }
@@ -144,16 +144,18 @@ fn calls_through_the_gate(dir: &Path, cluster: &mut Cluster, socket: &Path, job:
     assert_eq!(cluster.json(&["show", submitted.trim_end()])["user"], "alice");
     assert_eq!(typed(alice, &["logs", job]).ok().out, "secret\n");
     typed(alice, &["policy", "set", "--order", "fifo"])
-        .refused(4, &["you are alice (by the account on login1), a user", "this takes an operator"]);
-    typed(("root", 0), &["queue"]).refused(4, &["root is no person's account"]);
+        .refused(4, &["you are alice (by the account on login1), a user", "this requires an operator"]);
+    typed(("root", 0), &["queue"]).refused(4, &["root is a system account"]);
     cluster.ares(&["token", "revoke", "login1"]).ok();
-    typed(alice, &["queue"]).refused(4, &["the machine that signed the pass was shut out"]);
+    typed(alice, &["queue"]).refused(4, &["the node that signed the credential was revoked"]);
 
     let (own, at) = (cluster.path("login1"), socket.display().to_string());
     let log = || fs::read_to_string(own.with_extension("log")).expect("its log");
     let before = log();
     cluster.kill_agent("login1");
     cluster.machine("login1", ares(&["gate", "--dir", &own.display().to_string(), "--socket", &at]));
-    cluster.until("a gate that starts anew tells it, too", |_| log().contains("the cluster refuses all users"));
-    assert!(before.contains("get passes here") && !log()[before.len()..].contains("get passes here"));
+    cluster.until("a gate that starts anew tells it, too", |_| log().contains("the cluster rejects all users"));
+    assert!(
+        before.contains("authenticating local users") && !log()[before.len()..].contains("authenticating local users")
+    );
 }

@@ -183,7 +183,7 @@ fn a_secure_cluster_shows_its_pages_to_its_people() {
     ask(here, &format!("GET /jobs/{own}"), &[&cookie], "").is(200).tells(&["her-secret"]);
     let seen = ask(here, &format!("GET /jobs/{other}"), &[&cookie], "").is(200).tells(&["Command and output are for"]);
     assert!(!seen.page.contains("his-secret"));
-    ask(here, "GET /cluster", &[&cookie], "").is(200).tells(&["this takes an operator"]);
+    ask(here, "GET /cluster", &[&cookie], "").is(200).tells(&["this requires an operator"]);
     let origin = format!("Origin: http://{here}");
     ask(here, &format!("POST /v1/jobs/{own}/cancel"), &[&cookie], "").is(401);
     ask(here, &format!("POST /jobs/{other}/cancel"), &[&cookie, &origin], "").is(403);

@@ -40,7 +40,7 @@ fn partners_see_each_other_and_work_on_alone() {
     join(&berlin, &line, "berlin").ok().says(&["munich and this cluster are partners"]);
     assert_eq!((&partner(&berlin)["name"], &partner(&berlin)["state"]), (&json!("munich"), &json!("OK")));
     assert_eq!(partner(&munich)["gpus"][0]["free"], 8);
-    join(&Cluster::start(), &line, "tokyo").refused(4, &["was used", "ares clusters invite"]);
+    join(&Cluster::start(), &line, "tokyo").refused(4, &["was already used", "ares clusters invite"]);
     join(&Cluster::start(), &invite(&munich, "munich"), "berlin").refused(5, &["another partner", "another --name"]);
     berlin.ares(&["clusters", "set", "--name", "bonn"]).refused(5, &["leave them first"]);
 
@@ -78,7 +78,7 @@ fn secure_partners_follow_each_others_replicas() {
     let secure = || Cluster::founded(&["--bootstrap", "--secure"]);
     let (mut munich, berlin) = (secure(), secure());
     let line = invite(&munich, "munich");
-    join(&Cluster::start(), &line, "open").refused(5, &["partners must be alike"]);
+    join(&Cluster::start(), &line, "open").refused(5, &["partners must use the same mode"]);
     let mut misled = line.clone();
     misled[2] = line[2].replace(&munich.ca, &berlin.ca);
     join(&berlin, &misled, "berlin").refused(5, &["the other cluster"]);

@@ -161,11 +161,11 @@ fn a_machine_whose_check_fails_sends_its_jobs_elsewhere() {
     assert_eq!(shown["retries_used"], 0, "{shown}");
 
     cluster.ares(&["node", "drain", "a"]).ok();
-    cluster.ares(&["node", "resume", "a"]).ok().says(&["It can take no work yet", why]);
+    cluster.ares(&["node", "resume", "a"]).ok().says(&["It cannot accept jobs yet", why]);
     assert!(is("OUT", why, &cluster));
 
     write_check(&check, "exit 0");
-    cluster.until("it comes back by itself", |cluster| is("READY", "", cluster));
+    cluster.until("the node comes back by itself", |cluster| is("READY", "", cluster));
 }
 
 #[test]

@@ -166,7 +166,7 @@ fn a_job_gets_the_terminal_and_gives_it_back() {
     other.types("exit\n");
     assert_eq!(other.code(), Some(0), "{}", other.text());
     cluster.until_state(&job, "SUCCEEDED");
-    cluster.ares(&["resubmit", &job]).refused(5, &["had a terminal: ares run --pty starts it again"]);
+    cluster.ares(&["resubmit", &job]).refused(5, &["had a terminal: start it again with ares run --pty"]);
 
     let mut terminal = shell();
     terminal.answers();
@@ -201,7 +201,7 @@ fn commands_run_beside_a_job() {
     exec(&[], "kill -9 $$").code(137);
     let gpus = |options: &[&str]| exec(options, "echo $CUDA_VISIBLE_DEVICES").ok().out.trim().split(',').count();
     assert_eq!((gpus(&[]), gpus(&["--gpus", "1"])), (2, 1));
-    exec(&["--gpus", "3"], "true").refused(1, &["3 GPUs are asked for, and this process of the job has 2"]);
+    exec(&["--gpus", "3"], "true").refused(1, &["3 GPUs were requested, but this rank has 2"]);
     exec(&["--chdir", "src"], "true").refused(2, &["is no whole path"]);
     cluster.ares(&["exec", &job, "--", "no-such-program"]).refused(1, &["not found"]);
     cluster.ares(&["exec", &job, "--rank", "1", "--", "true"]).refused(3, &["there is no rank 1"]);

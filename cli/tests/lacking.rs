@@ -84,7 +84,7 @@ fn a_machine_says_that_its_proc_is_gone() {
     cluster.machine("n1", with(apart, &agent));
     cluster.until("it is ready", |cluster| cluster.json(&["nodes"])[0]["state"] == "READY");
     let is_told =
-        |cluster: &Cluster| cluster.ares(&["nodes"]).out.contains("/proc is not mounted, so jobs may not end");
+        |cluster: &Cluster| cluster.ares(&["nodes"]).out.contains("/proc is not mounted, so jobs may fail to end");
     fs::write(hide, "").expect("written");
     cluster.until("the machine tells it", is_told);
     assert!(fs::read_to_string(dir.with_extension("log")).expect("a log").contains("mount -t proc proc /proc"));

@@ -93,9 +93,9 @@ fn fields_that_the_cluster_refuses(cluster: &Cluster) {
     let refused = |options: &[&str], wanted: &[&str]| {
         cluster.ares(&[&["submit"], options, &["--", "true"]].concat()).refused(2, wanted);
     };
-    refused(&["--image", "dir:/root"], &["\"dir:/root\" may mean a file", "Correct --image."]);
+    refused(&["--image", "dir:/root"], &["\"dir:/root\" looks like a file", "Correct --image."]);
     refused(&["--mount", "/data"], &["set without a container", "Correct --mount."]);
-    refused(&["--image", "debian", "--workdir", "opt"], &["\"opt\" is no whole path", "Correct --workdir."]);
+    refused(&["--image", "debian", "--workdir", "opt"], &["\"opt\" is not an absolute path", "Correct --workdir."]);
     refused(&["--retries", "5000"], &["5000 is above the limit of 1000", "Correct --retries."]);
     refused(&["--retry-on", "900"], &["900 is above the limit of 255", "Correct --retry-on."]);
     refused(&["--lease-ttl", "1s"], &["--lease-ttl is 1 s, must be 10 s to 24 h", "Correct --lease-ttl."]);
@@ -250,15 +250,15 @@ fn directories(cluster: &Cluster) {
     second.kill_replica(0);
     let mut command = ares(&["server"]);
     command.arg("--dir").arg(second.path("r0")).args(&bootstrap);
-    run(command).refused(5, &["a group is founded once", "without --bootstrap"]);
+    run(command).refused(5, &["Start it without --bootstrap", "without --bootstrap"]);
     let mut command = ares(&["server", "--join", &cluster.servers[0], "--join-token", &cluster.token]);
     command.arg("--dir").arg(second.path("r0")).args(ports);
-    run(command).refused(5, &[&second.id, "give another directory"]);
+    run(command).refused(5, &[&second.id, "use another directory"]);
 
-    server("new", &["--bootstrap", "--listen", &cluster.servers[0]]).refused(1, &["another process has the port"]);
+    server("new", &["--bootstrap", "--listen", &cluster.servers[0]]).refused(1, &["another process is using the port"]);
     let mut command = ares(&["server", "--listen", "0.0.0.0:0"]);
     command.arg("--dir").arg(second.path("r0"));
-    run(command).refused(1, &["beyond loopback", "--insecure", "ares cluster secure"]);
+    run(command).refused(1, &["not a loopback address", "--insecure", "ares cluster secure"]);
     server("new", &["--bootstrap", "--listen", "nonsense"]).refused(2, &["\"nonsense\" is no address"]);
 }
 

@@ -19,7 +19,7 @@ fn a_replica_that_the_group_does_not_reach_says_so() {
     // Nothing listens there.
     command.args(PORTS).args(["--advertise", "127.0.0.9", "--dir"]).arg(cluster.path("hidden"));
     cluster.machine("hidden", command);
-    until_logged(&cluster, "hidden", "has not reached this replica");
+    until_logged(&cluster, "hidden", "cannot join until the group connects to it");
 }
 
 /// One replica is a cluster, and its loss is that of all jobs.
@@ -105,7 +105,7 @@ fn a_limit_on_the_size_of_files_is_named_and_speaks_against_no_image() {
         command.args(["-c", &script, env!("CARGO_BIN_EXE_ares")]).arg(cluster.path("r0"));
         command
     };
-    let advice = ["write no larger file", "File too large", "ulimit -f unlimited", "LimitFSIZE=infinity"];
+    let advice = ["file size limit", "File too large", "ulimit -f unlimited", "LimitFSIZE=infinity"];
     run(limited("ulimit -f 2000")).refused(1, &advice);
     assert!(!cluster.path("r0").join("image.damaged").exists(), "it is whole");
     // It raises limits that it may raise, also that on CPU time.

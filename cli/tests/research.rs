@@ -143,5 +143,5 @@ fn dev_tells_what_the_machine_lacks_and_what_it_has() {
     assert!(!refused.err.contains("GPU"), "{refused:?}");
     let advised = refused.err.split_once("Write ").and_then(|(_, rest)| rest.split_once(" instead"));
     dev(&advised.expect("options").0.split(' ').collect::<Vec<_>>()).ok();
-    dev(&["--array", "0-2"]).refused(2, &["ares dev without a command keeps a cluster"]);
+    dev(&["--array", "0-2"]).refused(2, &["ares dev without a command to start a local cluster"]);
 }

@@ -23,7 +23,7 @@ fn machines_join_a_secure_cluster_by_invitation() {
     let ["sudo", "ares", "join", at, invitation] = words[..] else { panic!("{line}") };
     let dir = cluster.path("gpus").display().to_string();
     for (wrong, told) in [
-        (["--dir", "/elsewhere"], "--dir stands before the --"),
+        (["--dir", "/elsewhere"], "--dir must come before the --"),
         (["--runas", "ann"], "unexpected argument '--runas'"),
         (["--label", "rack"], "--label \"rack\" has no value"),
         (["--listen", "here"], "\"here\" is no address"),
@@ -39,13 +39,13 @@ fn machines_join_a_secure_cluster_by_invitation() {
     join(invitation).refused(4, &["another machine has used the invitation", "ares invite"]);
     let unknown = format!("{}{}", &invitation[..invitation.len() - 32], "0".repeat(32));
     join(&unknown).refused(4, &["not this cluster's"]);
-    join("ares-m-1").refused(2, &["no invitation"]);
+    join("ares-m-1").refused(2, &["invalid invitation"]);
     let mut uninvited = ares(&["agent", "--server", at, "--dir", &second]);
     uninvited.env("ARES_CA", &cluster.ca);
-    run(uninvited).refused(4, &["has not joined the cluster, and shows neither an invitation", "ares invite"]);
+    run(uninvited).refused(4, &["has not joined the cluster, and sent neither an invitation", "ares invite"]);
     let peer = cluster.json(&["cluster", "members"])[0]["peer"].as_str().expect("an address").to_owned();
     run(ares(&["join", &peer, invitation, "--dir", &second]))
-        .refused(5, &["this port is for replicas alone", "use 127."]);
+        .refused(5, &["this port is only for replicas", "use 127."]);
 
     // Later starts need the directory alone.
     cluster.kill_agent("gpus");
@@ -116,7 +116,7 @@ fn a_lost_machine_is_shut_out_until_it_is_invited_again() {
     let job = cluster.submit(&["--gpus", "1"], "exec sleep 600");
     cluster.until_state(&job, "RUNNING");
     let dead = ["node", "confirm-dead", "gpus"];
-    cluster.ares(&dead).refused(5, &["the agent of gpus was heard ", "if the machine is off, try again in "]);
+    cluster.ares(&dead).refused(5, &["the agent of gpus was heard ", "if the node is off, try again in "]);
     cluster.ares(&["node", "remove", "gpus", "--shut-out"]).ok().says(&["gpus is refused from now on"]);
     cluster.ares(&dead).ok().says(&["no living process by your word"]);
     cluster.until("the job may start elsewhere", |cluster| cluster.json(&["show", &job])["state"] != "RUNNING");
@@ -177,7 +177,7 @@ fn a_replica_joins_by_invitation() {
     // A start that fails uses no invitation up: the same line may be typed again.
     let taken = ["--listen", &cluster.servers[0], "--peer-listen", "127.0.0.1:0"];
     run(ares(&[&["join", at, invitation, "--dir", &dir, "--"], &taken[..]].concat()))
-        .refused(1, &["another process has the port"]);
+        .refused(1, &["another process is using the port"]);
     run(ares(&["join", at, invitation, "--dir", &elsewhere])).refused(4, &["another machine has used the invitation"]);
     cluster.machine("second", ares(&[&["join", at, invitation, "--dir", &dir, "--"], &options[..]].concat()));
     cluster.until("both replicas vote", |cluster| {
@@ -243,15 +243,15 @@ fn a_copy_of_a_secure_cluster_goes_on_with_its_key_or_by_an_explicit_word() {
 
     let dir = cluster.path("restored").display().to_string();
     let next = format!("cp OLD_DIR/ca.key '{dir}/ca.key'");
-    restore(&dir, &[]).ok().shows(&[&next, "New jobs have ids from ", "revoked or shut out since"]);
+    restore(&dir, &[]).ok().shows(&[&next, "New job IDs start at ", "revoked after that time"]);
     let start = ["server", "--dir", &dir];
-    run(ares(&start)).refused(1, &["goes on from a secure cluster", &next, "--open"]);
+    run(ares(&start)).refused(1, &["was restored from a secure cluster", &next, "--open"]);
     // Whatever else is lost, its state tells.
     std::fs::remove_file(cluster.path("restored").join("ca.key")).expect("it was there");
     run(ares(&start)).refused(1, &["ca.key", "copy this file from another replica", "--open"]);
     let (key, note) = (cluster.path("restored/ca.key"), cluster.path("restored/copied-ca"));
     std::fs::write(&key, trust::Key::generate().expect("a key").to_bytes()).expect("written");
-    let (right, rotated) = (format!("env has ARES_CA={}", cluster.ca), format!("delete {}", note.display()));
+    let (right, rotated) = (format!("env file has ARES_CA={}", cluster.ca), format!("delete {}", note.display()));
     run(ares(&start)).refused(1, &["restored/ca.key: it is the key of CA ", &right, &rotated]);
     std::fs::copy(cluster.path("r0").join("ca.key"), &key).expect("copied");
     cluster.machine("restored", ares(&start));
@@ -316,9 +316,10 @@ fn people_have_the_rights_of_their_role() {
     by(&alice, &cluster, &["queue", "--me", "-o", "name"]).ok().shows(&[&job]);
     by(&bob, &cluster, &["cancel", &job]).refused(4, &["alice's", "you are bob (by the token \"bob\")", "an operator"]);
     by(&bob, &cluster, &["policy", "set", "--order", "fifo"])
-        .refused(4, &["you are bob (by the token \"bob\"), a user", "this takes an operator", "ares people set"]);
-    by(&bob, &cluster, &["token", "create", "--expires", "1h"]).refused(4, &["a token changes no tokens"]);
-    by(&bob, &cluster, &["invite"]).refused(4, &["you are bob", "this takes an admin"]);
+        .refused(4, &["you are bob (by the token \"bob\"), a user", "this requires an operator", "ares user set"]);
+    by(&bob, &cluster, &["token", "create", "--expires", "1h"])
+        .refused(4, &["only an admin's token can manage tokens"]);
+    by(&bob, &cluster, &["invite"]).refused(4, &["you are bob", "this requires an admin"]);
     let invited = cluster.ares(&["invite", "-o", "name"]).ok().out;
     assert!(invited.starts_with("ares-m-"), "the founder's account is an admin: {invited}");
     by(&oscar, &cluster, &["cancel", &job]).ok();
@@ -352,12 +353,12 @@ fn a_job_calls_as_its_user_until_it_has_ended() {
     let submitted = printed(|line| line.parse::<u64>().is_ok());
     assert_eq!(cluster.json(&["show", submitted])["user"], account());
     // The founder is an admin elsewhere.
-    let refused = ["(by the pass of job ", "a user; this takes an admin, as you are outside of your jobs"];
+    let refused = ["(by the pass of job ", "a user; this requires an admin, which you are outside of your jobs"];
     assert!(refused.iter().all(|text| ran.out.contains(text)), "{ran:?}");
     let pass = printed(|line| line.starts_with("ares-p-"));
     cluster.until("its pass is worth nothing", |cluster| {
         let late = by(pass, cluster, &["queue"]);
-        late.code == 4 && late.err.contains("the pass is of an attempt that is over")
+        late.code == 4 && late.err.contains("belongs to an attempt that has ended")
     });
 }
 
@@ -372,11 +373,11 @@ fn owners_of_a_tenant_change_the_jobs_in_it() {
         ran.out.trim_end().to_owned()
     };
     let (hers, other) = (submit("vision"), submit("default"));
-    by(&bob, &cluster, &["cancel", &hers]).refused(4, &["it takes alice, carol, dave or an operator"]);
-    by(&carol, &cluster, &["cancel", &other]).refused(4, &["it takes alice or an operator"]);
+    by(&bob, &cluster, &["cancel", &hers]).refused(4, &["it requires alice, carol, dave or an operator"]);
+    by(&carol, &cluster, &["cancel", &other]).refused(4, &["it requires alice or an operator"]);
     by(&carol, &cluster, &["cancel", &hers]).ok();
     cluster.until_state(&hers, "CANCELLED");
-    by(&carol, &cluster, &["tenant", "set", "vision", "--owners", "bob"]).refused(4, &["this takes an operator"]);
+    by(&carol, &cluster, &["tenant", "set", "vision", "--owners", "bob"]).refused(4, &["this requires an operator"]);
     cluster.ares(&["tenant", "set", "vision", "--owners", ""]).ok();
     assert_eq!(cluster.json(&["tenant", "show", "vision"])["owners"], serde_json::json!([]));
 }
@@ -408,7 +409,7 @@ fn a_jobs_output_is_for_its_owner_the_owners_of_its_tenant_and_operators() {
         by(reader, &cluster, &["fetch", job]).ok().shows(&["model"]);
     }
     for (you, reader) in [("you are bob", &bob), ("you are victor", &victor)] {
-        let told = ["alice's", you, "its output takes alice, carol or an operator [NOT_OWNER]"];
+        let told = ["alice's", you, "its output requires alice, carol or an operator [NOT_OWNER]"];
         by(reader, &cluster, &["logs", job]).refused(4, &told);
         by(reader, &cluster, &["logs", "-f", job]).refused(4, &told);
         by(reader, &cluster, &["fetch", job, "model"]).refused(4, &told);
@@ -428,7 +429,7 @@ fn a_jobs_output_is_for_its_owner_the_owners_of_its_tenant_and_operators() {
         cluster.until("others are not", |_| tells(&bob, "not known, as it is told to the job's user"));
     }
     for other in [&bob, &carol, &oscar] {
-        by(other, &cluster, &exec).refused(4, &["to run commands in it takes alice or an admin [NOT_OWNER]"]);
+        by(other, &cluster, &exec).refused(4, &["only alice or an admin can run commands in it [NOT_OWNER]"]);
     }
 }
 

@@ -175,7 +175,7 @@ fn an_agent_takes_over_its_changed_file_while_a_job_runs() {
     let (_taken, at) = taken.expect("a port");
     write("r3", &format!("listen = \"{at}\"\r\n"));
     hang_up();
-    cluster.until("it goes on as before", |_| says("goes on with what it said before: correct it, and reload it"));
+    cluster.until("it goes on as before", |_| says("is using its previous configuration: correct the file and reload"));
     let registrations = || fs::read_to_string(&log).unwrap_or_default().matches("\"registered\"").count();
     cluster.until("the machine is back", |_| registrations() == 2);
     assert_eq!((rack(&cluster), main()), ("r1".into(), before.clone()));

@@ -61,7 +61,7 @@ fn signals(site: &Site) {
     site.cluster.until_state(&job, "CANCELLED");
     let text = read(&site.here, "signals");
     assert_eq!(["usr1", "saved", "error"].map(|word| text.matches(word).count()), [4, 2, 0], "{text}");
-    assert!(text.ends_with("[ares: the job was told to end; ares show says why]\n"), "{text}");
+    assert!(text.ends_with("[ares: the job was asked to stop; see ares show for the reason]\n"), "{text}");
 }
 
 fn a_step_ends_alone(site: &Site) {

@@ -38,7 +38,7 @@ fn jobs_and_machines_do_as_they_are_told() {
 
 /// A machine that is gone for good is listed no more.
 fn removal(cluster: &mut Cluster) {
-    cluster.ares(&["node", "remove", "cores"]).refused(5, &["the agent of cores answers: stop it first"]);
+    cluster.ares(&["node", "remove", "cores"]).refused(5, &["the agent of cores is running: stop it first"]);
     cluster.kill_agent("cores");
     cluster.until("its stream has ended", |cluster| {
         cluster.ares(&["node", "remove", "cores"]).code(5).err.contains("s ago, and may come back: try again in")

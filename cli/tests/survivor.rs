@@ -45,7 +45,7 @@ fn the_last_replica_goes_on_with_its_jobs_and_machines() {
         run(command)
     };
     recover("r1").refused(5, &["in use", "Stop the replica"]);
-    recover("r7").refused(5, &["no replica's directory"]);
+    recover("r7").refused(5, &["not a replica's directory"]);
     cluster.kill_replica(0);
     cluster.kill_replica(2);
     cluster.kill_replica(1);
@@ -83,7 +83,7 @@ fn machines_come_back_to_a_restored_cluster_by_its_old_token() {
         std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port").to_string();
     let mut restore = ares(&["cluster", "snapshot", "restore", "--listen", &cluster.servers[0]]);
     restore.args(["--peer-listen", &peer]).arg(&copy).arg("--dir").arg(&new);
-    run(restore).ok().shows(&["come back by themselves"]);
+    run(restore).ok().shows(&["reconnect automatically"]);
     let _server = Server::start(&new, &[]);
     cluster.until("the machine came back", ready);
 

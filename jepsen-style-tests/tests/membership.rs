@@ -111,7 +111,7 @@ fn a_group_is_founded_once_and_another_groups_directory_is_refused() {
         assert!(code != 0 && error.contains("in use"), "while it runs: {error}");
         assert_eq!(cluster.stop_replica(0).expect("it ends"), 0);
         let (code, error) = server(&dir, &["--bootstrap"]);
-        assert!(code == 5 && error.contains("a group is founded once"), "{error}");
+        assert!(code == 5 && error.contains("Start it without --bootstrap"), "{error}");
 
         // It would answer for one group with the other's data.
         let token = std::fs::read_to_string(other.replica_dir(0).join("join-token")).expect("it has one");
@@ -139,7 +139,7 @@ fn a_directory_without_its_identity_or_without_its_log_is_refused() {
         std::fs::rename(dir.join("log"), dir.join("log-aside")).expect("moved");
         let (code, error) = cluster.restart_and_end(0).expect("it ends");
         assert!(
-            code == 1 && error.contains("holds no entry") && error.contains("join again"),
+            code == 1 && error.contains("is empty, though the replica was a member") && error.contains("join again"),
             "never silently empty: {error}"
         );
         let _ = std::fs::remove_dir_all(dir.join("log"));

@@ -386,7 +386,7 @@ fn connect_lazy(addr: &str, tls: Option<(Tls, Role)>) -> Result<Channel, Error> 
     Channel::lazy(addr, Duration::from_millis(1_000), tls).map_err(|_| Error::Refused {
         reason: reason::INVALID_ARGUMENT.name.to_owned(),
         code: Code::InvalidArgument,
-        message: format!("{addr:?} is no address: write host:port"),
+        message: format!("{addr:?} is not an address: use host:port"),
         retry_after: None,
     })
 }

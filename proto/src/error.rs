@@ -22,7 +22,7 @@ pub fn refusal(reason: Reason, message: impl Into<String>) -> Status {
 pub fn not_leader(leader: Option<&str>) -> Status {
     let message = match leader {
         Some(addr) => format!("this replica is not the leader; the leader is {addr}"),
-        None => "this replica is not the leader, and knows of none right now".to_owned(),
+        None => "this replica is not the leader, and no leader is known".to_owned(),
     };
     let metadata = leader.map(|addr| (LEADER.to_owned(), addr.to_owned())).into_iter().collect();
     Status::with_error_details(reason::NOT_LEADER.code, message, details(reason::NOT_LEADER, metadata))
@@ -137,7 +137,7 @@ impl Failure {
 fn describe(status: &Status) -> String {
     let mut text = status.message().to_owned();
     if text.is_empty() && status.code() == Code::Unimplemented {
-        text = "the replica runs an earlier program, which does not know this call: upgrade it first".to_owned();
+        text = "the replica's version does not support this request: upgrade it first".to_owned();
     }
     if let Some(code) = text.strip_prefix(NO_GRPC).filter(|code| code.starts_with('4')) {
         text = format!("{BY_PROXY} {code}");

@@ -15,9 +15,12 @@ pub fn fault(image: &str) -> Option<String> {
         return Some(format!("{} bytes, the limit is {MAX_NAME_BYTES}", image.len()));
     }
     let looks_like_path = image.contains(":/") && !image.contains("://");
-    let what =
-        if looks_like_path { "may mean a file, and images come from registries" } else { "is no name of an image" };
-    (!is_reference(&full(image))).then(|| format!("{image:?} {what}; write such as docker.io/library/debian:12"))
+    let what = if looks_like_path {
+        "looks like a file, but images must come from a registry"
+    } else {
+        "is not a valid image name"
+    };
+    (!is_reference(&full(image))).then(|| format!("{image:?} {what}; use a name such as docker.io/library/debian:12"))
 }
 
 fn is_reference(full: &str) -> bool {

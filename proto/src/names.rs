@@ -194,12 +194,12 @@ pub fn not_bound(addr: SocketAddr, error: io::Error) -> io::Error {
     let port = addr.port();
     let told: &str = match error.kind() {
         io::ErrorKind::AddrInUse if is_held_by_connections(port) => &format!(
-            "no process listens on the port, but an outgoing connection has it, or had it within the last minute: start again \
-             after that. The sysctl setting net.ipv4.ip_local_reserved_ports keeps connections off port {port}"
+            "no process listens on the port, but an outgoing connection has used it within the last minute: try \
+             again later. To prevent this, set the sysctl net.ipv4.ip_local_reserved_ports to include port {port}"
         ),
-        io::ErrorKind::AddrInUse => "another process has the port; port 0 takes a free one",
+        io::ErrorKind::AddrInUse => "another process is using the port; port 0 picks a free one",
         io::ErrorKind::AddrNotAvailable => {
-            "this machine does not have this address: name one that it has, or 0.0.0.0 for all of them"
+            "this machine does not have this address: use one of its addresses, or 0.0.0.0 for all of them"
         }
         _ => return error,
     };
@@ -306,13 +306,13 @@ mod tests {
         // Reserved for documentation: no machine has it.
         let refusal = |addr: SocketAddr| not_bound(addr, std::net::TcpListener::bind(addr).unwrap_err());
         let error = refusal("192.0.2.1:0".parse().unwrap());
-        assert!(error.to_string().starts_with("this machine does not have this address: name one"), "{error}");
+        assert!(error.to_string().starts_with("this machine does not have this address: use one"), "{error}");
         let taken = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let error = refusal(taken.local_addr().unwrap());
         assert!(error.to_string().contains("port 0"), "{error}");
         let outgoing = TcpStream::connect(taken.local_addr().unwrap()).await.unwrap();
         let error = refusal(outgoing.local_addr().unwrap());
-        assert!(error.to_string().contains("an outgoing connection has it"), "{error}");
+        assert!(error.to_string().contains("an outgoing connection has used it"), "{error}");
     }
 
     #[tokio::test]

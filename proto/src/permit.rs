@@ -29,7 +29,7 @@ impl Permit {
     /// For how long it still opens the output of this attempt, or why it does not. `now_unix_ms`: the cluster's time.
     pub fn left(&self, token: u64, now_unix_ms: i64, ca: Ca) -> Result<Duration, &'static str> {
         if !is_signed(Role::Replica, ca, &message(&self.terms), &self.signature, &self.certificates) {
-            return Err("the permit is not of a replica of this cluster");
+            return Err("the permit was not issued by a replica of this cluster");
         }
         let terms = PermitTerms::decode(&self.terms[..]).map_err(|_| "the permit can't be read")?;
         if !terms.tokens.contains(&token) {
@@ -38,7 +38,7 @@ impl Permit {
         let left_ms = terms.given_unix_ms.saturating_add(PERMIT_TTL_MS).saturating_sub(now_unix_ms);
         // The replica's clock may be ahead. One that was set back since prolongs no permit for long.
         if !(1..=2 * PERMIT_TTL_MS).contains(&left_ms) {
-            return Err("the permit has ended");
+            return Err("the permit has expired");
         }
         Ok(Duration::from_millis(left_ms.unsigned_abs()))
     }
@@ -70,7 +70,7 @@ mod tests {
         assert_eq!((left_s(7, NOW), left_s(9, NOW + 599_000), left_s(7, NOW - 30_000)), (Ok(600), Ok(1), Ok(630)));
         assert_eq!(left_s(8, NOW), Err("the permit is for another job"));
         for now_ms in [NOW + PERMIT_TTL_MS, NOW + 10 * PERMIT_TTL_MS, NOW - 10 * PERMIT_TTL_MS, 0] {
-            assert_eq!(left_s(7, now_ms), Err("the permit has ended"), "{now_ms}");
+            assert_eq!(left_s(7, now_ms), Err("the permit has expired"), "{now_ms}");
         }
     }
 
@@ -91,7 +91,7 @@ mod tests {
         for forged in forged {
             for token in [7, 8] {
                 let refused = forged.left(token, NOW, authority.ca()).unwrap_err();
-                assert_eq!(refused, "the permit is not of a replica of this cluster", "{forged:?}");
+                assert_eq!(refused, "the permit was not issued by a replica of this cluster", "{forged:?}");
             }
         }
     }

@@ -51,11 +51,11 @@ impl Replica {
 
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    #[error("{} exists already: name a path where nothing is", .0.display())]
+    #[error("{} exists already: choose a new path", .0.display())]
     Exists(PathBuf),
     #[error("{}: cannot {doing}: {source}", path.display())]
     Io { doing: &'static str, path: PathBuf, source: std::io::Error },
-    #[error("the copy did not arrive whole: {}", .0.message())]
+    #[error("the backup arrived incomplete: {}", .0.message())]
     Broken(Status),
     #[error(transparent)]
     Storage(#[from] StorageError),
@@ -63,10 +63,11 @@ pub enum BackupError {
     InUse { dir: PathBuf, cluster: ClusterId, replica: u64 },
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    #[error("the backup breaks {0}: it is not restored")]
+    #[error("the backup violates {0} and was not restored")]
     Invalid(statemachine::Violation),
     #[error(
-        "this machine's clock is decades ahead, and the new generation is taken from it: set the clock, or name one with --generation"
+        "this machine's clock is decades ahead, and the new generation is derived from it: correct the clock, or \
+         pass --generation"
     )]
     Clock,
     #[error("{}", .0.detail)]
@@ -273,8 +274,8 @@ pub fn restore(wanted: &Restore) -> Result<Restored, BackupError> {
 fn generation_after(old: &State, wall_ms: i64) -> Result<u32, BackupError> {
     if wall_ms < old.meta.wall_ms {
         tracing::warn!(
-            "this machine's clock is earlier than the copy's last entry. If the copy was restored before, the new tokens may be lower than \
-             those: then set the clock and restore it again, or name a higher --generation"
+            "this machine's clock is earlier than the backup's last entry. If this backup was restored before, \
+             fencing tokens may go backwards: correct the clock and restore again, or pass a higher --generation"
         );
     }
     let minutes = u32::try_from((wall_ms.saturating_sub(EPOCH_MS) / 60_000).max(0)).unwrap_or(u32::MAX);

@@ -32,7 +32,7 @@ pub struct SupportedLevel {
 /// Why the level was not raised.
 #[derive(Debug, thiserror::Error)]
 pub enum LevelError {
-    #[error("this replica does not lead")]
+    #[error("this replica is not the leader")]
     NotLeader,
     #[error("{0}")]
     TooOld(String),
@@ -72,7 +72,7 @@ impl Replica {
         let level = self.level();
         match self.pool().program(id, peer).await {
             Ok(PeerVersion { level: knows, .. }) if knows < level => Err(LevelError::TooOld(format!(
-                "the group uses feature level {level}, the program of replica {id} knows {knows}: install a newer one"
+                "the group uses feature level {level}, but replica {id} supports only {knows}: upgrade it"
             ))),
             _ => Ok(()),
         }
@@ -82,8 +82,7 @@ impl Replica {
     /// the group's changes nothing.
     pub async fn raise_level(&self, level: u16) -> Result<(), LevelError> {
         if level > LEVEL {
-            let what =
-                format!("level {level} is asked for, the leader's program knows {LEVEL}: install a newer one first");
+            let what = format!("level {level} was requested, but the leader supports only {LEVEL}: upgrade it first");
             return Err(LevelError::TooOld(what));
         }
         if !self.is_leader() {
@@ -97,8 +96,8 @@ impl Replica {
         }
         if let Some(SupportedLevel { id, peer, .. }) = known.iter().find(|replica| replica.other_token) {
             return Err(LevelError::Member(MemberError::Refused(format!(
-                "replica {id} at {} has another join token than the leader, and from level 2 on replicas show it to each other: copy \
-                 DIR/join-token of the leader to it, and start it again",
+                "replica {id} at {} has a different join token from the leader, and level 2 requires the same: \
+                 copy the leader's DIR/join-token to it, and restart it",
                 peer.api_addr
             ))));
         }
@@ -108,7 +107,7 @@ impl Replica {
             let body = Command::Member { replica, level: knows };
             self.proposer().propose_at(Cmd { request: None, actor: "operator".to_owned(), body }, level).await?;
         }
-        tracing::info!(level, "the group uses a higher feature level: programs that know less stop");
+        tracing::info!(level, "raised the feature level; replicas that do not support it will stop");
         Ok(())
     }
 }
@@ -121,9 +120,7 @@ impl Replica {
             .await
             .map(|found| found.is_ok());
         if leads != Ok(true) {
-            tracing::warn!(
-                "no leader was found in time: ares cluster level {LEVEL} lets this group use all that its program knows"
-            );
+            tracing::warn!("no leader was found in time: run ares cluster level {LEVEL} to enable all features");
             return;
         }
         if let Err(error) = self.raise_level(LEVEL).await {
@@ -136,13 +133,10 @@ fn too_old(replica: &SupportedLevel, level: u16) -> Option<String> {
     let SupportedLevel { id, peer, level: knows, .. } = replica;
     match knows {
         Some(knows) if *knows >= level => None,
-        Some(knows) => Some(format!(
-            "the program of replica {id} at {} knows level {knows}: install a newer one there first",
-            peer.api_addr
-        )),
+        Some(knows) => Some(format!("replica {id} at {} supports only level {knows}: upgrade it first", peer.api_addr)),
         None => Some(format!(
-            "replica {id} at {} does not answer, so it is not known what its program knows: start it, or take it out with ares cluster \
-             remove {id}",
+            "replica {id} at {} is not responding, so its version is unknown: start it, or remove it with ares \
+             cluster remove {id}",
             peer.api_addr
         )),
     }

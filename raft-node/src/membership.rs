@@ -56,11 +56,11 @@ pub struct Metrics {
 /// Why the membership did not change. After [`MemberError::Unknown`] it may have changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MemberError {
-    #[error("this replica does not lead")]
+    #[error("this replica is not the leader")]
     NotLeader(Option<(u64, Peer)>),
     #[error("{0}")]
     Refused(String),
-    #[error("the outcome is unknown: look at the members")]
+    #[error("the outcome is unknown: check ares cluster members")]
     Unknown,
     #[error("this replica stops")]
     Stopped,
@@ -104,7 +104,7 @@ impl Replica {
     /// caught up.
     pub async fn add_learner(&self, id: u64, peer: Peer) -> Result<Vec<Member>, MemberError> {
         if id == 0 {
-            return Err(MemberError::Refused("replica id 0 is no id".to_owned()));
+            return Err(MemberError::Refused("replica id 0 is invalid".to_owned()));
         }
         // Also on a replica that does not lead: the group may need the moved replica to elect a leader.
         let met = self.inner.acquaintance.meet_elsewhere(id, &peer).await;
@@ -123,8 +123,9 @@ impl Replica {
                 // would count as a voter forever.
                 if let Some(lost) = self.members().iter().find(|member| member.peer.peer_addr == peer.peer_addr) {
                     return Err(MemberError::Refused(format!(
-                        "replica {} is a member at {}, and its directory is not the one that joins now. If its disk is only not mounted, \
-                         mount it and start it from there; if its directory is lost, take it out first: ares cluster remove {}",
+                        "replica {} is a member at {}, but with a different directory. If its disk is not \
+                         mounted, mount it and start it from there; if its directory is lost, remove it first: \
+                         ares cluster remove {}",
                         lost.id, peer.peer_addr, lost.id
                     )));
                 }
@@ -138,7 +139,7 @@ impl Replica {
     pub async fn promote(&self, id: u64) -> Result<Vec<Member>, MemberError> {
         let (known, voter) = self.leading(|metrics| (peer_of(metrics, id).is_some(), is_voter(metrics, id)))?;
         if !known {
-            return Err(MemberError::Refused(format!("replica {id} is no member: let it join first")));
+            return Err(MemberError::Refused(format!("replica {id} is not a member: let it join first")));
         }
         if voter {
             return Ok(self.members());
@@ -280,7 +281,7 @@ fn loses_quorum(metrics: &RaftMetrics<TypeConfig>, id: u64) -> Option<String> {
     let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
     let rest: BTreeSet<u64> = voters.iter().copied().filter(|voter| *voter != id).collect();
     if rest.is_empty() {
-        return Some(format!("replica {id} is the only voter: without it there is no group"));
+        return Some(format!("replica {id} is the only voter and cannot be removed"));
     }
     for (set, what) in [(&rest, "the rest"), (&voters, "the group")] {
         let alive = set.iter().filter(|voter| maintenance::is_alive(metrics, **voter)).count();

@@ -47,18 +47,19 @@ pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Why a command has no outcome. Only after [`ProposeError::Unknown`] may it have taken effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    #[error("this replica does not lead{}", .0.as_ref().map(|(id, peer)| format!("; the leader is replica {id} at {}", peer.api_addr)).unwrap_or_default())]
+    #[error("this replica is not the leader{}", .0.as_ref().map(|(id, peer)| format!("; the leader is replica {id} at {}", peer.api_addr)).unwrap_or_default())]
     NotLeader(Option<(u64, Peer)>),
-    #[error("{MAX_QUEUED_COMMANDS} commands wait already; come again in {retry_ms} ms")]
+    #[error("{MAX_QUEUED_COMMANDS} commands are already queued; retry in {retry_ms} ms")]
     Busy { retry_ms: u64 },
-    #[error("the image is too far behind the log: the disk is slower than the load; come again in {retry_ms} ms")]
+    #[error("the database is too far behind the log: the disk cannot keep up; retry in {retry_ms} ms")]
     ImageBehind { retry_ms: u64 },
     #[error("the leader's disk is full")]
     DiskFull,
     #[error("the command has {bytes} bytes, the limit is {limit}")]
     TooLarge { bytes: usize, limit: usize },
     #[error(
-        "{what} needs feature level {needs}, the cluster uses {level}. Once all replicas run a program that knows it, ares cluster level {needs} lets it in"
+        "{what} needs feature level {needs}, the cluster uses {level}. Upgrade all replicas, then run ares \
+         cluster level {needs}"
     )]
     LevelTooOld { what: &'static str, needs: u16, level: u16 },
     #[error("the outcome is unknown: repeat the command with the same request id")]
@@ -172,7 +173,7 @@ impl Proposer {
             }
         };
         if tokio::time::timeout(within, drained).await.is_err() {
-            tracing::warn!("commands under way did not end in time: their callers will repeat them");
+            tracing::warn!("commands in flight timed out; their clients will retry");
         }
     }
 
@@ -444,7 +445,7 @@ async fn write(
     };
     // With fewer answers than commands, a caller would get another one's outcome.
     if reply.outcomes.len() != wanted {
-        tracing::error!(wanted, got = reply.outcomes.len(), "apply did not answer each command");
+        tracing::error!(wanted, got = reply.outcomes.len(), "apply did not return a result for every command");
         return Err(ProposeError::Unknown);
     }
     Ok(reply)

@@ -33,9 +33,9 @@ pub enum SurvivorError {
     Start(#[from] StartError),
     #[error(transparent)]
     Backup(#[from] BackupError),
-    #[error("replica {replica} of the old group runs at {addr}, and would go on beside the new one")]
+    #[error("replica {replica} of the old group runs at {addr}, and would keep running alongside the new group")]
     Alive { replica: u64, addr: String },
-    #[error("{} does not say where this replica was reached", .0.display())]
+    #[error("{} does not contain this replica's address", .0.display())]
     NoAddress(PathBuf),
     #[error("{what}: {source}")]
     Io { what: String, source: std::io::Error },

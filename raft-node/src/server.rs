@@ -194,7 +194,7 @@ impl Running {
                 reason = failed.wait_for(Option::is_some) => (ExitReason::Stopped, reason.ok().and_then(|reason| reason.clone())),
                 _ = has_keys.wait_for(|has_keys| *has_keys) => (ExitReason::ForKeys, None),
             };
-            tracing::info!("stopping: leadership is handed over, calls are drained");
+            tracing::info!("stopping: transferring leadership and draining requests");
             let is_asked = tokio::select! {
                 () = self.stop() => false,
                 _ = terminate.recv() => true,
@@ -236,11 +236,11 @@ async fn bind(addr: &str, options: &Options) -> Result<(TcpListener, String), Se
         if !options.insecure {
             return Err(refused(unencrypted(matches!(options.mode, Mode::Join(_)))));
         }
-        tracing::warn!(%socket, "clients and agents talk in the clear on an address beyond loopback");
+        tracing::warn!(%socket, "client and agent traffic is unencrypted on a non-loopback address");
     }
     let listener = proto::server::listen(socket).await.map_err(|error| match error.kind() {
         std::io::ErrorKind::AddrNotAvailable => {
-            refused("this machine does not have it: name one that it has with --listen and --peer-listen".to_owned())
+            refused("this machine does not have it: use one of its addresses for --listen and --peer-listen".to_owned())
         }
         _ => refused(names::not_bound(socket, error).to_string()),
     })?;

@@ -101,7 +101,8 @@ impl PeerClocks {
         } else {
             let (off_s, which) = (correction.abs() / 1_000, if correction > 0 { "behind" } else { "ahead of" });
             tracing::error!(
-                "this machine's clock is {off_s} s {which} the group's: set it, and let NTP keep it. Until then this leader writes the group's time"
+                "this machine's clock is {off_s} s {which} the group's: correct it and enable NTP. Until then \
+                 this leader uses the group's time"
             );
         }
     }

@@ -214,7 +214,7 @@ async fn a_cloned_machine_does_not_take_the_place_of_one_that_answers() {
     let clone = MachineFacts { address: "127.0.0.2:1".into(), boot_id: vec![2; 16].into(), ..machine() };
     session.out.send(agent.beat(1)).await.expect("sent");
     session.acknowledged(1).await;
-    let refused = Failure::from(agent.after(clone.clone(), epoch).await.expect_err("two agents have one name"));
+    let refused = Failure::from(agent.after(clone.clone(), epoch).await.expect_err("two agents have the same name"));
     assert_eq!(refused.reason, reason::IDENTITY_CONFLICT.name, "{refused:?}");
     let told = nodes(&running).await[0].reason.clone();
     assert!(told.contains(&address) && told.contains("127.0.0.2:1"), "{told}");

@@ -73,7 +73,7 @@ async fn raise(group: [&Running; 2]) -> Result<(), String> {
     loop {
         for running in group.iter().filter(|running| running.replica.is_leader()) {
             match running.replica.raise_level(2).await.map_err(|error| error.to_string()) {
-                Err(what) if !what.contains("another join token") && began.elapsed() < SOON => {}
+                Err(what) if !what.contains("a different join token") && began.elapsed() < SOON => {}
                 raised => return raised,
             }
         }
@@ -268,7 +268,7 @@ async fn permits_for_a_jobs_output_are_given_to_its_owner_and_operators() {
         let refused = watch(client, true).await.expect_err("it is alice's");
         assert_eq!(refused.reason(), reason::NOT_OWNER.name);
         let told = refused.to_string();
-        let ends = "its output takes alice or an operator";
+        let ends = "its output requires alice or an operator";
         assert!(told.contains("is alice's") && told.contains(you) && told.ends_with(ends), "{told}");
     }
     let permit = async |client: &proto::Client| client.permit_steps(v1::PermitStepsRequest { job_id }).await;
@@ -278,7 +278,7 @@ async fn permits_for_a_jobs_output_are_given_to_its_owner_and_operators() {
     }
     for client in [&bob, &oscar] {
         let refused = permit(client).await.expect_err("steps can do all that alice can").to_string();
-        assert!(refused.ends_with("to run commands in it takes alice or an admin"), "{refused}");
+        assert!(refused.ends_with("only alice or an admin can run commands in it"), "{refused}");
     }
     let read = watch(&alice, true).await.expect("permitted").expect("a permit");
     assert!(!read.opens_steps(), "one for the output alone");
@@ -465,7 +465,7 @@ async fn a_replica_with_another_token_holds_up_level_2_and_is_refused_behind_it(
     fs::write(two.join("join-token"), "another").expect("written");
     let second = start(&two, Mode::Resume, None).await;
     let refusal = raise([&first, &second]).await.expect_err("one would shut the other out");
-    assert!(refusal.contains("another join token") && !refusal.contains(&token), "{refusal}");
+    assert!(refusal.contains("a different join token") && !refusal.contains(&token), "{refusal}");
     second.stop().await;
 
     // Lost, the token is still in `env`, which clients are given.

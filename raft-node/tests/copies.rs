@@ -180,7 +180,7 @@ async fn what_is_committed_is_never_removed_whatever_the_others_say() {
     let reason =
         tokio::time::timeout(SOON, failed.wait_for(Option::is_some)).await.expect("it stops").expect("it runs");
     let reason = reason.clone().expect("there is one");
-    assert!(reason.contains("are committed here") && reason.contains("it lacks what"), "{reason}");
+    assert!(reason.contains("are committed here") && reason.contains("lost acknowledged writes"), "{reason}");
     assert_eq!(sessions(&group, whole), ALL as usize);
     group.stop_all().await;
 }
@@ -353,7 +353,7 @@ async fn nothing_is_written_where_the_disk_of_the_log_is_missing() {
     std::fs::rename(&log, &disk).expect("taken away");
     std::fs::create_dir(&log).expect("an empty place");
     let refused = group.start(mine, Mode::Resume).await.expect_err("refused").to_string();
-    assert!(refused.contains("If the log has a disk of its own, mount it"), "{refused}");
+    assert!(refused.contains("If the log is on a separate disk, mount it"), "{refused}");
     assert_eq!(std::fs::read_dir(&log).expect("there").count(), 0);
     std::fs::remove_dir(&log).expect("empty");
     std::fs::rename(&disk, &log).expect("mounted");

@@ -46,7 +46,7 @@ async fn a_hostile_page_is_refused_and_changes_nothing() {
     for page in hostile {
         let refused = list(&api, page).await.expect_err(page);
         assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
-        assert!(refused.message().contains("is no page") && refused.message().len() < 1_000, "{refused}");
+        assert!(refused.message().contains("is not a valid page") && refused.message().len() < 1_000, "{refused}");
     }
     // At the edges of the numbers a page is empty, not a fault.
     for page in ["leased-18446744073709551615", "ended-0", "archived-0-0", "archived-4294967295-18446744073709551615"] {

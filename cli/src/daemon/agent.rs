@@ -157,7 +157,7 @@ impl Args {
         let keep_output = Duration::from_millis(duration_ms("--keep-output", &self.keep_output)?);
         match keep_output < DAY {
             true => Err(Failure::usage(format!("--keep-output {} is less than a day", self.keep_output))
-                .advise("write such as 7d; where the disk gets short, output goes earlier by itself")),
+                .advise("use a value such as 7d; output is removed earlier if the disk fills up")),
             false => Ok(keep_output),
         }
     }
@@ -185,8 +185,8 @@ impl Args {
         };
         let name = self.name.as_deref().filter(|name| !raft_node::is_node_name(name));
         let name = name.map(|name| {
-            Failure::usage(format!("--name {name:?} is no name of a machine"))
-                .advise("write 1 to 128 bytes without spaces and slashes, or leave it out for the host's name")
+            Failure::usage(format!("--name {name:?} is not a valid node name"))
+                .advise("use 1 to 128 bytes without spaces or slashes, or omit it to use the hostname")
         });
         let gpus = self.gpus.as_deref().and_then(|gpus| discovery::check(gpus).err());
         let user = self.run_as.as_deref().and_then(|user| privileges::check_user(user, &self.dir).err());
@@ -216,7 +216,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     match left {
         ExitReason::Stopped if former.is_none() => Ok(ExitCode::SUCCESS),
         ExitReason::Superseded(reason) => Err(Failure::new(CONFLICT, format!("this agent was superseded: {reason}"))
-            .advise("its jobs go on; another agent with this directory's identity has taken over")),
+            .advise("its jobs keep running; another agent with this directory's identity has taken over")),
         ExitReason::Stopped | ExitReason::Renamed | ExitReason::Readmitted | ExitReason::GpusChanged => {
             Err(start_again(std::env::args_os().skip(1), &rollback::restart_variables(former.as_deref())))
         }
@@ -251,7 +251,8 @@ fn serve(args: Args, global: Global) -> Result<(ExitReason, Option<PathBuf>), Fa
         if is_far { "0.0.0.0:0" } else { "127.0.0.1:0" }.to_owned()
     });
     let listen = runtime.block_on(proto::names::to_listen(&listen, true)).map_err(|error| {
-        Failure::usage(format!("--listen {listen:?}: {error}")).advise("write such as 127.0.0.1:0 or gpu1:7402")
+        Failure::usage(format!("--listen {listen:?}: {error}"))
+            .advise("use an address such as 127.0.0.1:0 or gpu1:7402")
     })?;
     let options = gpu_agent::Options {
         name: args.name,
@@ -310,20 +311,20 @@ async fn changed(reload: Option<&mut Reload>, dir: &Path) -> PathBuf {
         let keys = reload.needed().await;
         if keys.iter().any(|key| key == "dir") {
             tracing::error!(
-                "nothing is changed, since {} names another dir, and an agent's jobs stay with its own: stop the agent first, once no job runs here",
+                "reload rejected: {} changes dir. To change it, wait until the node's jobs have ended and stop \
+                 the agent",
                 reload.path()
             );
             continue;
         }
         match reload.keep_former(dir).await {
             Ok(former) => {
-                tracing::info!(file = %reload.path(), ?keys, "this agent starts again with what its file says now; its jobs run on");
+                tracing::info!(file = %reload.path(), ?keys, "restarting the agent with the new configuration; jobs keep running");
                 return former;
             }
-            Err(error) => tracing::error!(
-                "nothing is changed, since the present settings can't be kept in {}: {error}",
-                dir.display()
-            ),
+            Err(error) => {
+                tracing::error!("reload rejected: cannot save the current settings in {}: {error}", dir.display())
+            }
         }
     }
 }

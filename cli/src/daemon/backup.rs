@@ -87,8 +87,8 @@ pub fn run(args: Args, global: &Global) -> Outcome {
         Verb::Restore { path, dir, listen, peer_listen, generation, open } => {
             let peer = Peer { peer_addr: fixed(&peer_listen)?, api_addr: fixed(&listen)? };
             if open && dir.join(CA_KEY).exists() {
-                let what = format!("{} is there, so the cluster stays secure", dir.join(CA_KEY).display());
-                return Err(Failure::usage(what).advise("leave --open out, or remove the file"));
+                let what = format!("{} exists, so the cluster stays secure", dir.join(CA_KEY).display());
+                return Err(Failure::usage(what).advise("omit --open, or remove the file"));
             }
             restore(&Restore { backup: &path, dir: &dir, peer, generation, opens: open }, global)
         }
@@ -99,14 +99,15 @@ pub fn run(args: Args, global: &Global) -> Outcome {
 fn fixed(listen: &str) -> Result<String, Failure> {
     let listen = address(listen)?;
     match listen.ends_with(":0") {
-        true => Err(Failure::usage(format!("{listen:?} names no port")).advise("name the port that others will find")),
+        true => Err(Failure::usage(format!("{listen:?} names no port"))
+            .advise("specify the port that clients and agents will connect to")),
         false => Ok(listen),
     }
 }
 
 fn save(path: &Path, join_token: &Secret, ca_key: Option<&Path>, global: &Global) -> Outcome {
     if join_token.is_empty() {
-        return Err(Failure::no_join_token("a copy of the cluster"));
+        return Err(Failure::no_join_token("a backup of the cluster"));
     }
     let client = client_with_token(global, join_token)?;
     let ca_key = ca_key.map(|file| backup_key::read(file, global)).transpose()?;

@@ -33,8 +33,8 @@ pub fn run(args: DevArgs, global: Global) -> Outcome {
     let spec = if args.job.has_command() { Some(args.job.spec(0, Some(Start::Here))?) } else { None };
     if let Some(failure) = spec.as_ref().and_then(no_array) {
         return Err(failure.advise(
-            "ares dev without a command keeps a cluster on this machine, and tells how another shell reaches it: ares submit there \
-             takes the same options",
+            "run ares dev without a command to start a local cluster, then use ares submit with the same options \
+             from another shell",
         ));
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
@@ -58,7 +58,7 @@ pub fn run(args: DevArgs, global: Global) -> Outcome {
         let dev = tokio::select! {
             dev = &mut starting => dev?,
             code = signals.next() => {
-                eprintln!("Stopping; once more leaves at once.");
+                eprintln!("Stopping; press Ctrl-C again to exit immediately.");
                 let stopping = async {
                     if let Ok(dev) = starting.await {
                         dev.stop().await;
@@ -159,12 +159,12 @@ fn too_much(shape: &v1::Shape, node: &v1::Node) -> Option<Failure> {
     }
     let all = |at: usize, between: &str| lacks.iter().map(|lack| lack[at].as_str()).collect::<Vec<_>>().join(between);
     let simulated = match gpus > has_gpus && shape.nodes <= 1 {
-        true => ". Or have a machine simulated: ares dev --gpus sim:hgx-h100 --gpus 1 -- COMMAND",
+        true => ". Or simulate GPUs: ares dev --gpus sim:hgx-h100 --gpus 1 -- COMMAND",
         false => "",
     };
     (!lacks.is_empty()).then(|| {
         Failure::usage(format!("the job asks for {}, and ares dev has {} here", all(0, " and "), all(1, " and ")))
-            .advise(format!("write {} instead; the command line goes before a script's lines{simulated}", all(2, " ")))
+            .advise(format!("use {} instead; command-line options override the script's{simulated}", all(2, " ")))
     })
 }
 
@@ -201,7 +201,7 @@ impl Dev {
         let running = server::start(options).await.map_err(|error| replica_failure(error, &replica_dir))?;
         let root = rustix::process::getuid().is_root();
         if root && args.run_as.is_none() {
-            eprintln!("You are root: this cluster of one lets jobs run as root.");
+            eprintln!("You are root: this local cluster runs jobs as root.");
         }
         let servers = vec![running.api_addr.clone()];
         let agent_options = gpu_agent::Options {
@@ -262,20 +262,20 @@ impl Dev {
         let why = self.preview(&with).await.unwrap_or_default();
         if why.parts.is_empty() && why.code != "SOON" {
             if self.can_run(&spec).await.is_ok() {
-                eprintln!("The job gets no GPU: --gpus N gives it some.");
+                eprintln!("The job gets no GPU: request GPUs with --gpus N.");
             }
             return spec;
         }
         let gpus = with.shape.as_ref().map_or(0, |shape| shape.gpus_per_rank * shape.ranks_per_node.max(1));
         let all = if gpus == 1 { "the free GPU".to_owned() } else { format!("the {gpus} free GPUs") };
-        eprintln!("The job gets {all} of this machine: --gpus N gives it so many, --gpus 0 none.");
+        eprintln!("The job gets {all} of this machine; use --gpus N for fewer, or --gpus 0 for none.");
         with
     }
 
     /// Waits for the agent's probe of the container engines, however long it takes.
     async fn wait_for_engine(&self) -> Result<(), Failure> {
         let mut status = self.engine_status.clone();
-        let failure = |why: &str| Failure::usage(format!("this machine runs no containers{why}"));
+        let failure = |why: &str| Failure::usage(format!("this machine cannot run containers{why}"));
         match status.wait_for(|status| *status != EngineStatus::Unknown).await.as_deref() {
             Ok(EngineStatus::Working(_)) => Ok(()),
             Ok(EngineStatus::Failed(why)) => {
@@ -338,7 +338,8 @@ impl Dev {
         if running > 0 {
             let (jobs, run) = if running == 1 { ("job", "runs") } else { ("jobs", "run") };
             eprintln!(
-                "{running} {jobs} {run} on until the lease is over, in some minutes: ares dev --dir {} takes the cluster up again before that.",
+                "{running} {jobs} {run} on until the lease expires in a few minutes. To resume the cluster \
+                 before then, run ares dev --dir {}.",
                 dir.display()
             );
         }

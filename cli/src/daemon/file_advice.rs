@@ -14,7 +14,7 @@ use rustix::process::geteuid;
 const MAX_DEPTH: usize = 6;
 
 /// The advice for a file that reached the largest size that the program may write.
-pub const TOO_LARGE: &str = "raise the limit on the size of files: ulimit -f unlimited in the shell that starts it, or LimitFSIZE=infinity in the \
+pub const TOO_LARGE: &str = "raise the file size limit: run ulimit -f unlimited before starting it, or set LimitFSIZE=infinity in the \
      [Service] section of its unit";
 
 pub fn is_too_large(error: &str) -> bool {
@@ -41,7 +41,7 @@ fn loose_link(dir: &Path, error: &str) -> Option<String> {
     let link = dir.ancestors().map(Path::to_owned).chain(inside).find(|path| is_loose(path) && is_named(path))?;
     let target = fs::read_link(&link).ok()?;
     Some(format!(
-        "{} is a link to {}, which is missing: if that is on a disk of its own, mount it, and start this again",
+        "{} is a link to {}, which is missing: if that is on a separate disk, mount it and try again",
         link.display(),
         target.display()
     ))
@@ -58,7 +58,7 @@ fn unlock(dir: &Path) -> Option<String> {
             }
         };
     Some(format!(
-        "{0} has an attribute that forbids changes, as hardening scripts set it: lsattr -d {0} shows a or i. Take it off: sudo chattr {of}",
+        "{0} is immutable or append-only (lsattr -d {0} shows i or a). Remove the attribute: sudo chattr {of}",
         path.display()
     ))
 }
@@ -76,9 +76,7 @@ fn advice_to(own: u32, dir: &Path, error: &str) -> Option<String> {
     }
     if matches!(fs::symlink_metadata(dir), Err(error) if error.kind() == ErrorKind::NotFound) {
         let dir = dir.display();
-        return Some(format!(
-            "make the directory first, for the user that runs this: sudo install -d -m 700 -o {own} {dir}"
-        ));
+        return Some(format!("create the directory first, owned by this user: sudo install -d -m 700 -o {own} {dir}"));
     }
     let (path, owner) = foreign(dir, own, MAX_DEPTH)?;
     let owner = if owner == 0 { "root".to_owned() } else { format!("the user with id {owner}") };
@@ -89,7 +87,7 @@ fn advice_to(own: u32, dir: &Path, error: &str) -> Option<String> {
         ));
     }
     Some(format!(
-        "{} belongs to {owner}, as after a start by that user; this one runs with id {own}. Give the directory back: sudo chown -R {own} {}",
+        "{} belongs to {owner}, but this process runs with uid {own}. Change the owner: sudo chown -R {own} {}",
         path.display(),
         dir.display()
     ))

@@ -63,14 +63,14 @@ pub fn run(args: Args, _: Global) -> Outcome {
     let not_joined = || {
         let what = format!("this machine has not joined a cluster: there is no {}", file(&dir).display());
         Failure::new(FAILURE, what)
-            .advise("type ares invite --login on a replica's machine, and here the command that it prints")
+            .advise("run ares invite --login on a replica's host, then run the command that it prints here")
     };
     let kept = Kept::read(&dir)?.ok_or_else(not_joined)?;
     let (ca, key) = kept.key(&dir)?;
     let (servers, identity) = (kept.servers.clone(), Identity::default().trusting(tls(Some(ca))?));
     let keep = Box::new(move |members: &Members| {
         if let Err(error) = kept.save_servers(&members.servers, &dir) {
-            tracing::warn!(%error, "the cluster's replicas were not noted for the next start");
+            tracing::warn!(%error, "failed to save the replica addresses");
         }
     });
     let client = Client::following(servers, identity.clone(), None, keep).with_patience(CALL_TIMEOUTS);
@@ -96,7 +96,7 @@ fn listen(socket: &Path) -> io::Result<UnixListener> {
         fs::set_permissions(dir, Permissions::from_mode(0o755))?;
     }
     if std::os::unix::net::UnixStream::connect(socket).is_ok() {
-        let what = "another gate answers there; it takes over a new invitation when it starts again: systemctl restart ares-gate";
+        let what = "another gate is listening there; restart it to use the new invitation: systemctl restart ares-gate";
         return Err(io::Error::new(ErrorKind::AddrInUse, what));
     }
     if fs::symlink_metadata(socket).is_ok_and(|found| found.file_type().is_socket()) {
@@ -175,7 +175,7 @@ impl Gate {
             match listener.accept().await {
                 Ok((caller, _)) => drop(tokio::spawn(self.clone().answer(caller))),
                 Err(error) => {
-                    tracing::warn!(%error, "a connection was not taken");
+                    tracing::warn!(%error, "failed to accept a connection");
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
             }
@@ -199,15 +199,15 @@ impl Gate {
         )
         .await;
         let account = looked.ok().and_then(Result::ok).flatten();
-        let account = account.ok_or_else(|| format!("this machine does not tell which account has the uid {uid}"))?;
+        let account = account.ok_or_else(|| format!("cannot find the account with uid {uid} on this host"))?;
         if uid == 0 || account.is_system {
             let name = &account.name;
-            return Err(format!("{name} is no person's account, and this machine vouches for people alone"));
+            return Err(format!("{name} is a system account; this login node authenticates only regular users"));
         }
         if self.time.now_ms().is_none() {
             self.hear().await.map_err(|error| error.to_string())?;
         }
-        let now_ms = self.time.now_ms().ok_or("the cluster does not tell its time")?;
+        let now_ms = self.time.now_ms().ok_or("cannot read the cluster's time")?;
         self.sign(&account.name, now_ms).map(|pass| pass.expose())
     }
 
@@ -222,12 +222,12 @@ fn tell(socket: &Path, standing: PassStatus, error: Option<proto::Error>) {
     let error = error.map(|error| error.to_string()).unwrap_or_default();
     match standing {
         PassStatus::Believed => {
-            tracing::info!(socket = %socket.display(), "the accounts of this machine get passes here");
+            tracing::info!(socket = %socket.display(), "authenticating local users");
         }
         PassStatus::Refused => tracing::error!(
             %error,
-            "the cluster refuses all users of this machine: type ares invite --login on a replica's machine, and here the \
-             command that it prints"
+            "the cluster rejects all users of this host: run ares invite --login on a replica's host, then run \
+             the command that it prints here"
         ),
         PassStatus::Unknown => tracing::warn!(%error, "no replica answers"),
     }

@@ -56,7 +56,7 @@ fn judge(backend: &dyn GpuBackend, gpus: &[Gpu]) -> Result<(Vec<Row>, bool), Bac
     let tested = backend.test(&uuids, &["/proc/self/exe", "shim"].map(OsString::from));
     let failed = tested.as_deref().unwrap_or_default();
     if let Err(why) = &tested {
-        eprintln!("The memory and the ways between the GPUs were not tested: {why}.");
+        eprintln!("GPU memory and links were not tested: {why}.");
     }
     let health = |uuid: &String| {
         let failed = failed.iter().find(|(gpu, _)| gpu == uuid).map(|(_, why)| why.clone());

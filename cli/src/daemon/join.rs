@@ -98,7 +98,7 @@ pub fn run(mut args: Args, _: Global) -> Outcome {
         }
     }
     let error = next.exec();
-    Err(Failure::new(FAILURE, format!("ares does not start again: {error}")))
+    Err(Failure::new(FAILURE, format!("failed to restart ares: {error}")))
 }
 
 /// Gets the node's certificate, and returns whether it needed a new one.
@@ -161,8 +161,8 @@ fn read(verb: &str, dir: &Path, options: &[OsString]) -> Result<Cli, Failure> {
         error.exit();
     }
     let advice = match options.iter().any(|option| option.to_string_lossy().starts_with("--dir")) {
-        true => "--dir stands before the --".to_owned(),
-        false => format!("ares help {verb} lists the options that may stand there"),
+        true => "--dir must come before the --".to_owned(),
+        false => format!("ares help {verb} lists the options allowed there"),
     };
     Err(Failure::usage(format!("behind --: {}", in_one_line(&error))).advise(advice))
 }

@@ -53,12 +53,13 @@ pub fn ca_key(dir: &Path) -> String {
     let typed = |path: &Path| quoted([&*path.to_string_lossy()]);
     match awaits_key(dir) {
         true => format!(
-            "copy the key of the cluster's CA from the directory of any old replica (cp OLD_DIR/{CA_KEY} {}); only if it is lost everywhere, restore \
-             anew with --open, which goes on as an open cluster",
+            "copy the CA key from any old replica's directory (cp OLD_DIR/{CA_KEY} {}); if all copies are lost, \
+             restore again with --open to get an open cluster",
             typed(&dir.join(CA_KEY))
         ),
         false => format!(
-            "if no replica has it any more, ares cluster recover --from-survivor {} --open goes on as an open cluster",
+            "if no replica has it any more, ares cluster recover --from-survivor {} --open recovers it as an \
+             open cluster",
             typed(dir)
         ),
     }
@@ -97,7 +98,7 @@ fn program() -> PathBuf {
     match upgraded {
         Some(new) if runs(&new) => new,
         Some(new) => {
-            eprintln!("{} is missing or does not run: this program starts again in its place.", new.display());
+            eprintln!("{} is missing or cannot be executed; restarting the running binary instead.", new.display());
             "/proc/self/exe".into()
         }
         None => program,
@@ -116,7 +117,7 @@ pub fn start_again(args: impl IntoIterator<Item = OsString>, variables: &[(&str,
     // A new agent records the limit for its ranks, and goes on holding what this one was given.
     descriptors::restore();
     let error = Command::new(program()).args(args).envs(variables.iter().copied()).exec();
-    Failure::new(FAILURE, format!("ares does not start again: {error}")).advise("type the same command again")
+    Failure::new(FAILURE, format!("failed to restart ares: {error}")).advise("run the same command again")
 }
 
 #[cfg(test)]

@@ -46,29 +46,30 @@ pub fn next_steps(restored: &Restored, dir: &Path, peer: &Peer) -> Vec<String> {
     lines.push(start(dir, peer, is_secure));
     lines.push(match restored.is_opened {
         true => format!(
-            "The cluster is open now, and its agents don't come back by themselves: on each machine delete certificate.json in the agent's \
-             directory, and start the agent with --server {}, --insecure and the join token from DIR/env.",
+            "The cluster is open now, and agents will not reconnect automatically: on each node, delete \
+             certificate.json in the agent's directory, and start the agent with --server {}, --insecure and the \
+             join token from DIR/env.",
             restored.peer.api_addr
         ),
         false => agents(&restored.peer.api_addr, restored.keeps_token),
     });
     if !is_secure && !restored.is_opened {
         lines.push(
-            "If the cluster became secure after this copy was made, no agent comes back before certificate.json is deleted in its directory, \
-             and it is started again with --server, --insecure and the join token from DIR/env."
+            "If the cluster became secure after this backup was made, delete certificate.json in each agent's \
+             directory, and restart the agent with --server, --insecure and the join token from DIR/env."
                 .to_owned(),
         );
     }
-    lines.push(format!("Other replicas join it, each with an empty directory: {}.", join_hint(is_secure)));
+    lines.push(format!("Add more replicas, each with an empty directory: {}.", join_hint(is_secure)));
     if is_secure {
         lines.push(
-            "It has the join token, the access tokens and the machines of that time, also those that were revoked or shut out since. If there \
-             are any, type ares cluster rotate once it runs."
+            "Tokens and nodes that were revoked after that time are valid again. If there are any, run ares \
+             cluster rotate once the cluster is up."
                 .to_owned(),
         );
     }
     lines.push(format!(
-        "New jobs have ids from {} on, since the old cluster may have given out lower ones that this one does not know.",
+        "New job IDs start at {}, because the old cluster may have assigned lower ones.",
         restored.next_job
     ));
     lines
@@ -84,18 +85,17 @@ fn start(dir: &Path, peer: &Peer, is_secure: bool) -> String {
 /// How agents of the old cluster reach the new one.
 fn agents(addr: &str, keeps_token: bool) -> String {
     if keeps_token {
-        return format!(
-            "Agents that know {addr} come back by themselves; start each other one again with --server {addr}."
-        );
+        return format!("Agents that know {addr} reconnect automatically; restart the others with --server {addr}.");
     }
     format!(
-        "This copy has no join token. Start the replica with --join-token and the old one, and agents that know {addr} come back by \
-         themselves; without it a new one is drawn, in DIR/env, and each agent must be started again with that."
+        "This backup has no join token. If you pass the old one with --join-token, agents that know {addr} \
+         reconnect automatically. Otherwise a new token is written to DIR/env, and each agent must be restarted \
+         with it."
     )
 }
 
 /// Advice for files that this user may not read, or a directory that it may not write to.
-pub const DENIED: &str = "another user owns it: type the command as that user, with sudo -u USER";
+pub const DENIED: &str = "another user owns it: run the command as that user, with sudo -u USER";
 
 pub fn is_denied(message: &str) -> bool {
     message.contains("ermission denied")
@@ -123,8 +123,8 @@ pub fn failure(error: BackupError) -> Failure {
         _ if is_denied(&message) => DENIED,
         _ if file_advice::is_too_large(&message) => file_advice::TOO_LARGE,
         BackupError::Storage(error) if error.is_system_error() => "",
-        BackupError::Storage(_) | BackupError::Invalid(_) => "use another copy; this one is left as it is",
-        BackupError::Broken(_) => "save again, maybe from another replica; nothing was left at the path",
+        BackupError::Storage(_) | BackupError::Invalid(_) => "use another backup; this one was not modified",
+        BackupError::Broken(_) => "try again, perhaps from another replica; no file was written",
         _ => "",
     };
     Failure::new(code, message).advise(advice)

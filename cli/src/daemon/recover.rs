@@ -95,9 +95,7 @@ fn failure(error: SurvivorError) -> Failure {
         }
         SurvivorError::Identity(IdentityError::InUse(_)) => (CONFLICT, "stop the replica that runs there first"),
         SurvivorError::Identity(_) => (CONFLICT, ""),
-        SurvivorError::Start(StartError::StateLost { .. }) => {
-            (FAILURE, "ares cluster snapshot restore goes on from a copy")
-        }
+        SurvivorError::Start(StartError::StateLost { .. }) => (FAILURE, "ares backup restore recovers from a backup"),
         _ => (FAILURE, ""),
     };
     Failure::new(code, message).advise(advice)

@@ -197,7 +197,8 @@ pub fn run(args: Args, global: Global) -> Outcome {
         if let Some(bytes) = largest_file {
             tracing::warn!(
                 bytes,
-                "the system lets this replica write no larger file, and its image grows with the cluster: it stops then. To prevent that, {}",
+                "a file size limit is set, and this replica will stop when its database reaches it. To prevent \
+                 that, {}",
                 file_advice::TOO_LARGE
             );
         }
@@ -210,7 +211,8 @@ pub fn run(args: Args, global: Global) -> Outcome {
             tracing::warn!(
                 dir = %dir.display(),
                 why,
-                "what this replica acknowledges is lost with its directory: use one on a disk of the machine; in a container, a volume"
+                "this replica's directory is not persistent, so acknowledged writes can be lost: use a local \
+                 disk, or a volume in a container"
             );
         }
         output::greet(&running.greeting());
@@ -230,7 +232,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
 async fn tell_of_changes(mut reload: Reload) {
     loop {
         let keys = reload.needed().await;
-        tracing::warn!(file = %reload.path(), ?keys, "these keys take effect when this replica starts again: restart one after the other");
+        tracing::warn!(file = %reload.path(), ?keys, "these keys take effect after a restart: restart the replicas one at a time");
     }
 }
 

@@ -20,7 +20,8 @@ pub fn in_time<T: Send + 'static>(
     name: String,
     ask: fn(&str) -> io::Result<T>,
 ) -> io::Result<T> {
-    let silent = || io::Error::new(io::ErrorKind::TimedOut, "this machine's directory of accounts does not answer");
+    let silent =
+        || io::Error::new(io::ErrorKind::TimedOut, "the account lookup service on this host is not responding");
     if asked.fetch_add(1, Ordering::Relaxed) >= MAX_PENDING_LOOKUPS {
         asked.fetch_sub(1, Ordering::Relaxed);
         return Err(silent());

@@ -27,7 +27,8 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("token {token} is older than {highest}, which {} has seen: a later attempt has it now; nothing was changed", target.display())]
+    #[error("token {token} is older than {highest}, which {} has seen: a later attempt owns it now; nothing was \
+         changed", target.display())]
     Stale { target: PathBuf, token: u64, highest: u64 },
     #[error("the fence record {} was locked by another step for {waited:?}", record.display())]
     Locked { record: PathBuf, waited: Duration },
@@ -64,7 +65,7 @@ pub struct TargetLock {
 impl Target {
     pub fn at(path: &Path) -> Result<Self, Error> {
         let bad = |what| Error::BadTarget { path: path.to_owned(), what };
-        let name = path.file_name().ok_or_else(|| bad("names no file or directory of its own"))?;
+        let name = path.file_name().ok_or_else(|| bad("does not end in a file or directory name"))?;
         let name = name.to_str().ok_or_else(|| bad("its name is not UTF-8"))?.to_owned();
         let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let parent = parent.canonicalize().map_err(at(parent))?;
@@ -152,10 +153,7 @@ impl Target {
     pub fn check_replaceable(&self) -> Result<(), Error> {
         let path = self.path();
         if is_mount_point(&path) {
-            return Err(Error::BadTarget {
-                path,
-                what: "it is a mount point, and only what lies within one can be replaced",
-            });
+            return Err(Error::BadTarget { path, what: "it is a mount point; only paths inside it can be replaced" });
         }
         Ok(())
     }

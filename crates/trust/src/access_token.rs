@@ -56,7 +56,7 @@ impl FromStr for AccessToken {
 
     /// The error does not repeat the text, which may be a secret.
     fn from_str(text: &str) -> Result<Self, String> {
-        let (text, wrong) = (text.trim(), || "this is no access token: it begins with ares-t-".to_owned());
+        let (text, wrong) = (text.trim(), || "invalid access token: it must begin with ares-t-".to_owned());
         if let Some(pass) = text.strip_prefix(PASS_PREFIX) {
             let (ca, body) = pass.split_at_checked(HALF).ok_or_else(wrong)?;
             return Ok(Self::from_pass(ca.parse::<Ca>().map_err(|_| wrong())?, body.to_owned()));

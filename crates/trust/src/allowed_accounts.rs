@@ -48,7 +48,7 @@ impl FromStr for AllowedAccounts {
         if text.trim() == "all" {
             return Ok(Self::All);
         }
-        let unknown = |name| format!("there is no account {name:?}; write own, all, or names or uids such as ann,1007");
+        let unknown = |name| format!("there is no account {name:?}; use own, all, or names or uids such as ann,1007");
         let names = text.split(',').map(str::trim).filter(|name| *name != "own");
         names.map(|name| uid_of(name).ok_or_else(|| unknown(name))).collect::<Result<_, _>>().map(Self::Local)
     }

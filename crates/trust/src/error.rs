@@ -4,7 +4,7 @@ use std::fmt;
 
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    #[error("it is no P-256 key")]
+    #[error("it is not a P-256 key")]
     Key,
     #[error("{0}")]
     Other(String),

@@ -71,7 +71,7 @@ impl FromStr for Invitation {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || "this is no invitation: copy the whole line that ares invite printed".to_owned();
+        let wrong = || "invalid invitation: copy the whole line that ares invite printed".to_owned();
         let marked = ROLES.into_iter().find_map(|role| Some((role, text.trim().strip_prefix(mark(role))?)));
         let (role, both) = marked.ok_or_else(wrong)?;
         let (ca, secret) = halves(both).ok_or_else(wrong)?;

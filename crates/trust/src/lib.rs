@@ -88,7 +88,7 @@ impl FromStr for Ca {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let bytes = from_hex(text).and_then(|bytes| bytes.try_into().ok());
-        bytes.map(Self).ok_or_else(|| format!("{text:?} is no fingerprint of a cluster's CA: 32 hex digits"))
+        bytes.map(Self).ok_or_else(|| format!("{text:?} is not a CA fingerprint: expected 32 hex digits"))
     }
 }
 

@@ -188,10 +188,11 @@ pub enum Error {
     #[error("{}", exposed(*listen, *has_joined))]
     Exposed { listen: SocketAddr, has_joined: bool },
     #[error(
-        "this directory is a copy of another machine's: in a secure cluster each machine needs an invitation of its own: ares invite"
+        "this directory is a copy of another node's: in a secure cluster each node needs its own invitation: \
+         ares invite"
     )]
     Uninvited,
-    #[error("this directory is used by {0}: each machine needs a --dir of its own")]
+    #[error("this directory is used by {0}: each node needs its own --dir")]
     Shared(String),
     #[error("{0}")]
     Unseen(foreign_namespace::InvisibleJobs),
@@ -216,12 +217,13 @@ impl Error {
 fn exposed(listen: SocketAddr, has_joined: bool) -> String {
     let lost = match has_joined {
         true => {
-            ". If this machine joined a secure cluster, certificate.json in its directory is lost: bring it back, or type ares invite on a \
-             replica's machine, and what that prints on this one"
+            ". If this node joined a secure cluster, its certificate.json is missing: restore it, or run ares \
+             invite on a replica's host and run the command that it prints here"
         }
         false => "",
     };
     format!(
-        "--listen {listen}: every user who reaches it could read the jobs' output, and run commands in them; pass --insecure if that is meant{lost}"
+        "--listen {listen}: every user who reaches it could read the jobs' output, and run commands in them; \
+         pass --insecure to allow this{lost}"
     )
 }

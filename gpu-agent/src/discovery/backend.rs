@@ -14,7 +14,7 @@ use super::xid;
 /// Why a backend could not answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BackendError {
-    #[error("the GPU driver has not answered for {seconds} s (asked for: {call})")]
+    #[error("the GPU driver has not responded for {seconds} s (call: {call})")]
     Unresponsive { call: &'static str, seconds: u64 },
     #[error("{call}: {reason}")]
     Call { call: &'static str, reason: String },

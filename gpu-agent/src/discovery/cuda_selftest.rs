@@ -72,14 +72,14 @@ pub fn test_in_subprocess(gpus: &[String], shim: &[OsString]) -> Result<Vec<Test
     let Some(ended) = ended else {
         // It may hang in the kernel, so nothing waits for its end.
         let _ = child.kill();
-        return Ok(all(&gpus, &format!("a test of it did not end within {} s", TEST_TIMEOUT.as_secs())));
+        return Ok(all(&gpus, &format!("its test timed out after {} s", TEST_TIMEOUT.as_secs())));
     };
     let mut text = String::new();
     child.stdout.take().map(|mut out| out.read_to_string(&mut text)).transpose().map_err(|error| error.to_string())?;
     match ended.code() {
         Some(0) => Ok(text.lines().filter_map(failed).collect()),
         Some(_) => Err(text.trim().to_owned()),
-        None => Ok(all(&gpus, &format!("a test of it crashed ({ended})"))),
+        None => Ok(all(&gpus, &format!("its test crashed ({ended})"))),
     }
 }
 
@@ -116,7 +116,7 @@ fn test(library: &OsStr, gpus: &[String]) -> Result<Vec<TestFailure>, String> {
     let library = unsafe { Library::new(library) }.map_err(|error| format!("no CUDA driver library: {error}"))?;
     // It has threads of its own by now, so it stays until the process ends.
     let library: &'static Library = Box::leak(Box::new(library));
-    let cuda = Cuda::load(library).map_err(|error| format!("an old CUDA driver library: {error}"))?;
+    let cuda = Cuda::load(library).map_err(|error| format!("the CUDA driver library is too old: {error}"))?;
     // SAFETY: each call below gets what its signature asks for, and addresses that outlive it.
     if let Err(why) = cuda.done(unsafe { (cuda.init)(0) }) {
         return Ok(all(gpus, &format!("CUDA does not start: {why}")));
@@ -138,7 +138,7 @@ fn test(library: &OsStr, gpus: &[String]) -> Result<Vec<TestFailure>, String> {
     for (at, (gpu, to)) in sound.iter().enumerate().filter(|_| sound.len() > 1) {
         let (other, from) = &sound[(at + sound.len() - 1) % sound.len()];
         if let Err(TestError::Fault(why)) = cuda.try_way(from, to) {
-            faults.push(((*gpu).clone(), format!("data from {other} did not come whole: {why}")));
+            faults.push(((*gpu).clone(), format!("data from {other} arrived corrupted: {why}")));
         }
     }
     if sound.len() > 1 && faults.len() == without_ways {
@@ -321,7 +321,9 @@ impl Buffer<'_> {
         self.cuda.tried(unsafe { (self.cuda.read)(words.as_mut_ptr().cast(), self.at, words.len() * 4) })?;
         match words.iter().filter(|word| **word != pattern).count() {
             0 => Ok(()),
-            wrong => Err(TestError::Fault(format!("{wrong} of {} words were read back changed", words.len()))),
+            wrong => {
+                Err(TestError::Fault(format!("{wrong} of {} words were read back with wrong values", words.len())))
+            }
         }
     }
 }
@@ -377,9 +379,9 @@ mod tests {
 
     #[test]
     fn a_fault_is_told_of_its_own_gpu_alone() {
-        let memory = "GPU-1: 1 of 262144 words were read back changed";
-        let link = "GPU-0: data from GPU-3 did not come whole: 1 of 262144 words were read back changed";
-        let sum = "GPU-2: an all-reduce went wrong on it: 1 of 65536 words were read back changed";
+        let memory = "GPU-1: 1 of 262144 words were read back with wrong values";
+        let link = "GPU-0: data from GPU-3 arrived corrupted: 1 of 262144 words were read back with wrong values";
+        let sum = "GPU-2: an all-reduce failed on it: 1 of 65536 words were read back with wrong values";
         assert_eq!(with_stand_in(4, &["BAD_LINK=0"]), [link]);
         assert_eq!(with_stand_in(4, &["BAD_LINK=0", "NO_PEERS=1"]), [""; 0], "copies go through host memory");
         assert_eq!(with_stand_in(4, &["BAD_SUM=2"]), [sum]);

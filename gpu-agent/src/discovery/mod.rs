@@ -59,7 +59,10 @@ pub fn survey(backend: &dyn GpuBackend) -> Result<Survey, BackendError> {
             });
         }
     }
-    Err(BackendError::Call { call: "topology", reason: "GPUs came and went during three readings".to_owned() })
+    Err(BackendError::Call {
+        call: "topology",
+        reason: "the list of GPUs changed during each of three scans".to_owned(),
+    })
 }
 
 /// Refuses a value of `--gpus` that names no machine.

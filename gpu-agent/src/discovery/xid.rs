@@ -154,7 +154,7 @@ impl Remedy {
             Remedy::RecoverImex => "recover its IMEX domain: check nvidia-imex".to_owned(),
             Remedy::Reboot => "reboot the machine".to_owned(),
             Remedy::Repair => {
-                "look at its seat, power and cooling; if they are fine, have it replaced (RMA)".to_owned()
+                "check its seating, power and cooling; if they are fine, have it replaced (RMA)".to_owned()
             }
         }
     }
@@ -175,7 +175,7 @@ pub const RECOVERY_CHANGED: u32 = 154;
 
 /// The driver found a bad part of the memory, and no spare one to take its place.
 pub const REMAP_FAILED: Diagnosis = Diagnosis {
-    meaning: "no spare memory is left for a bad part",
+    meaning: "no spare rows are left to remap faulty memory",
     actions: Actions(1 << Action::DrainGpu as u16 | 1 << Action::Human as u16),
 };
 
@@ -206,7 +206,9 @@ pub fn diagnose(xid: u32) -> Diagnosis {
         8 | 39..=41 | 60 | 68 | 70..=72 | 75..=77 | 82..=86 | 88 | 89 | 96..=105 | 126..=135 | 139 => {
             ("copy, video or engine error", &[Requeue])
         }
-        14 | 37 | 38 | 44 | 66 | 67 | 93 | 106..=108 | 137 | 141 | 152 | 153 => ("note of driver or firmware", &[]),
+        14 | 37 | 38 | 44 | 66 | 67 | 93 | 106..=108 | 137 | 141 | 152 | 153 => {
+            ("informational driver or firmware event", &[])
+        }
         46 | 62 | 110 | 136 | 140 | 143 | 158 => ("GPU or its firmware halted", &[Requeue, DrainGpu, ResetGpu]),
         48 => ("double-bit memory error", &[Requeue, DrainGpu, ResetGpu]),
         63 => ("memory row remap or page retirement recorded", &[ResetGpuWhenIdle]),
@@ -218,13 +220,13 @@ pub fn diagnose(xid: u32) -> Diagnosis {
         144..=150 => ("NVLink error", &[AskDriver]),
         159 => ("chip-to-chip link error", &[AskDriver]),
         74 | 155 => ("NVLink error", &[RequeueAll, DrainGpu, ResetGpu]),
-        119 | 120 => ("GPU system processor does not answer", &[Requeue, DrainGpu, ResetGpu]),
+        119 | 120 => ("GPU system processor (GSP) is not responding", &[Requeue, DrainGpu, ResetGpu]),
         79 => return Diagnosis { meaning: "GPU fell off the bus", actions: GONE },
         54 => ("auxiliary power not connected", &[DrainGpu, Human]),
         121 => ("chip-to-chip link error corrected", &[]),
         151 => ("key rotation error", &[DrainGpu, Action::RebootNode]),
         167 | 168 => ("PCIe or memory fault", &[DrainGpu, Human]),
-        78 | 142 | 162..=166 | 169 | 170 => ("note of a virtual GPU or a newer unit", &[]),
+        78 | 142 | 162..=166 | 169 | 170 => ("informational event from a vGPU or newer hardware", &[]),
         RECOVERY_CHANGED => ("recovery action changed", &[]),
         156 | 160 => ("resource or channel retired", &[ResetGpuWhenIdle]),
         157 | 161 => ("resource or channel retirement failed", &[]),

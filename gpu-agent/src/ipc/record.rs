@@ -657,7 +657,7 @@ fn sync_log(path: &Path) {
     if let Ok(mut log) = opened
         && let Err(error) = sync(&log)
     {
-        let _ = writeln!(log, "\n[ares: output may be missing: the disk did not store it: {error}]");
+        let _ = writeln!(log, "\n[ares: output may be missing: writing it to disk failed: {error}]");
     }
 }
 

@@ -244,7 +244,7 @@ pub fn fault(body: &v1::JobBody) -> Option<String> {
     let bad =
         |(name, value): &(&String, &String)| name.is_empty() || name.contains(['=', '\0']) || value.contains('\0');
     let names = body.env.iter().find(bad);
-    names.map(|(name, _)| format!("env: {name:?} is no name for a variable, or its value holds a NUL character"))
+    names.map(|(name, _)| format!("env: {name:?} is not a valid variable name, or its value contains a NUL character"))
 }
 
 #[cfg(test)]

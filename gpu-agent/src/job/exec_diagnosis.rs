@@ -25,20 +25,20 @@ pub fn explain(argv: &[String], errno: Errno, node: &str) -> Option<String> {
     let line = first_line(&path);
     let interpreter = line.as_deref().and_then(interpreter);
     if line.as_deref().is_some_and(has_crlf) {
-        return refused(format!("its first line ends in a Windows line end; sed -i 's/\\r$//' {shown} mends it"));
+        return refused(format!("its first line has a Windows line ending; fix it with sed -i 's/\\r$//' {shown}"));
     }
     match (errno, interpreter) {
         (Errno::ENOENT, Some(named)) if !named.exists() => {
-            refused(format!("its first line names {}, which is not on {node}", named.display()))
+            refused(format!("its interpreter {} is not on {node}", named.display()))
         }
         (Errno::ENOENT, None) => {
             refused(format!("it was built for another system: its program loader is not on {node}"))
         }
         (Errno::EACCES, _) if access(&path, Access::EXEC_OK).is_err() => refused(format!(
-            "there is no right to execute it; chmod +x {shown} gives it, or its interpreter is named before it, such as python3 {shown}"
+            "it is not executable; run chmod +x {shown}, or name its interpreter, such as python3 {shown}"
         )),
         (Errno::EACCES, _) if statvfs(&path).is_ok_and(|at| at.f_flag.contains(StatVfsMountFlags::NOEXEC)) => {
-            refused(format!("{node} executes nothing on its file system (it is mounted with noexec)"))
+            refused(format!("its file system is mounted with noexec on {node}"))
         }
         _ => None,
     }
@@ -94,12 +94,10 @@ pub fn started_by_env(line: &[u8]) -> Option<String> {
 
 fn missing(program: &str, node: &str) -> Option<String> {
     if is_shell_builtin(program) {
-        return Some(format!(
-            "{program} is a word of the shell, not a program: bash -c '{program} ... && COMMAND' runs both"
-        ));
+        return Some(format!("{program} is a shell builtin, not a program: use bash -c '{program} ... && COMMAND'"));
     }
     if sets_variable(program) {
-        return Some(format!("{program} sets a variable, which only a shell does: write env {program} COMMAND"));
+        return Some(format!("{program} is a variable assignment, which needs a shell: use env {program} COMMAND"));
     }
     let place = match program.contains('/') {
         true if program.starts_with('/') => String::new(),

@@ -35,7 +35,7 @@ pub fn enter(spec: &Spec) -> Option<String> {
     let entered = open(&spec.cwd, spec.cwd_inode, (user, &spec.node))
         .and_then(|dir| fchdir(&dir).map_err(|error| closed(&spec.cwd, (user, &spec.node), &error.into())));
     let why = entered.err()?;
-    Some(format!("ares: started in {}, since {why}; -D chooses\n", spec.own_dir.display()))
+    Some(format!("ares: started in {}, since {why}; use -D to choose the directory\n", spec.own_dir.display()))
 }
 
 /// The job's directory, with this process's rights. The error says why it is not here, in a clause without a full stop.

@@ -82,7 +82,12 @@ impl PreflightRequest {
         let body = v1::JobBody::decode(&*self.body).map_err(io::Error::other)?;
         let whose = (self.user.as_ref().map_or(working_dir::UNNAMED_USER, |user| &user.name), &*self.node);
         if let Some(closed) = first_inaccessible_dir(&self.attempts) {
-            let why = format!("{} can't enter {} on {}, above its own directory", whose.0, closed.display(), self.node);
+            let why = format!(
+                "{} can't enter {} on {}, a parent of the job's directory",
+                whose.0,
+                closed.display(),
+                self.node
+            );
             return Ok(Err(UnmetRequirement { what: format!("directory {}", self.attempts.display()), why }));
         }
         Ok(match first_unmet(&body, whose, &bin_dir(&self.attempts)) {

@@ -52,7 +52,7 @@ impl Deadline {
     pub fn allows_start(&self) -> io::Result<()> {
         match boot_ms() < self.at() {
             true => Ok(()),
-            false => Err(io::Error::other("its start hung until its lease was over")),
+            false => Err(io::Error::other("its startup hung until its lease expired")),
         }
     }
 

@@ -91,9 +91,9 @@ pub fn start(
     container: Option<&Container>,
     deadline: &Deadline,
 ) -> Result<(Starting, OutputPipes), Failure> {
-    let (log, output) = output::pipe(spec.user.as_ref()).map_err(node("pipe of the output"))?;
+    let (log, output) = output::pipe(spec.user.as_ref()).map_err(node("creating the output pipe"))?;
     let has_files = spec.attached.stdout.is_some() || spec.attached.stderr.is_some();
-    let way = has_files.then(redirect::socket_pair).transpose().map_err(node("way of the files for its output"))?;
+    let way = has_files.then(redirect::socket_pair).transpose().map_err(node("passing its output files"))?;
     let (ours, theirs) = way.unzip();
     let ends = ChildStdio { input, output, errors: None, is_terminal: false, files: theirs };
     let starting = start_on(ends, spec, held, late, container, Some(deadline))?;
@@ -114,10 +114,10 @@ pub fn start_on(
     let image = Program::from_spec(spec, late)?;
     if let (Some(input), Some(user)) = (&ends.input, &spec.user) {
         // The job may open the pipe by name (`/dev/stdin`), which needs its user's rights.
-        fchown(input, Some(user.uid), Some(user.gid)).map_err(node("pipe of the input"))?;
+        fchown(input, Some(user.uid), Some(user.gid)).map_err(node("creating the stdin pipe"))?;
     }
     let cgroup = open_cgroup(&spec.containment).map_err(node("cgroup"))?;
-    let script = job_files::open(&spec.attached).map_err(node("file of its script"))?;
+    let script = job_files::open(&spec.attached).map_err(node("writing the job script"))?;
     let (answer, told) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK).map_err(|e| node("pipe")(e.into()))?;
     let (cpus, groups) = (cpu_set(&spec.cpus), groups(spec));
     let limits = cgroup_limits::files_to_enter(held);

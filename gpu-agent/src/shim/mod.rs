@@ -66,7 +66,7 @@ pub fn main(args: &[OsString]) -> i32 {
         [flag, dir] if flag == steps::STEP_FLAG => steps::supervisor::main(Path::new(dir)),
         [flag, ranks @ ..] if flag == shared_namespace::SHARED_NAMESPACE_FLAG => shared_namespace::launch(ranks),
         [dir] | [dir, _] => bootstrap::launch(Path::new(dir)),
-        _ => Err(io::Error::other("shim takes the directory of one rank; it is run by the agent, not by people")),
+        _ => Err(io::Error::other("shim is an internal command of the agent; it takes the directory of one rank")),
     };
     match outcome {
         Ok(()) => 0,

@@ -43,7 +43,7 @@ const MAX_LEFTOVER_NAMES: usize = 8;
 const OUTPUT_THREAD_DELAY_MS: u64 = 100;
 
 fn of_log(error: io::Error) -> Failure {
-    Failure::node_fault(format!("the log of its output: {error}"))
+    Failure::node_fault(format!("cannot open its output log: {error}"))
 }
 
 /// NAME=VALUE lines that the agent wrote when it opened the barrier.
@@ -243,7 +243,7 @@ impl Shim {
         let held = cgroup_limits::set_up(limits, &self.spec.cpus);
         if limits.must_close && held.iter().all(|group| group.of != Resource::Devices) {
             return self.fail(Failure::node_fault(
-                "the GPUs of other jobs can't be closed to it here, and it knows its own by their numbers alone".into(),
+                "cannot hide other jobs' GPUs on this node, and the job selects its own by index".into(),
             ));
         }
         let gauge = UsageTracker::new(limits.mem_mib, &held);
@@ -269,7 +269,7 @@ impl Shim {
         self.starting = Some(starting);
         if let Err(error) = self.deadline.enforce(self.spec.containment.clone()) {
             containment::kill_all(&self.spec.containment, self.rank);
-            return self.fail(Failure::node_fault(format!("a thread for its deadline: {error}")));
+            return self.fail(Failure::node_fault(format!("cannot start its deadline thread: {error}")));
         }
         match writer {
             Writer::Pipes(OutputPipes { log: reader, files: None }) => {
@@ -374,7 +374,7 @@ impl Shim {
         let Ok(signal) = Signal::try_from(i32::from(number)) else { return };
         if !graceful_stop::warn(signal) {
             self.note(&format!(
-                "\n[ares: the time limit comes near, and no process here catches {signal}: none was sent]\n"
+                "\n[ares: the time limit is near; {signal} was not sent because no process handles it]\n"
             ));
         }
     }
@@ -404,7 +404,7 @@ impl Shim {
             let cut_short = match &outcome {
                 Outcome::Exited { cause: Cause::TimeLimit, .. } => "[ares: the job was ended at its time limit]\n",
                 Outcome::Exited { cause: Cause::Stopped, .. } => {
-                    "[ares: the job was told to end; ares show says why]\n"
+                    "[ares: the job was asked to stop; see ares show for the reason]\n"
                 }
                 _ => "",
             };

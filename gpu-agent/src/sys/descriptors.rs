@@ -42,7 +42,7 @@ pub fn raise() {
     let limit = getrlimit(Resource::Nofile);
     ORIGINAL_LIMIT.get_or_init(|| limit.current.unwrap_or(0));
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
-        tracing::warn!(%error, limit = limit.current, "the limit of open files can't be raised");
+        tracing::warn!(%error, limit = limit.current, "failed to raise the open file limit");
     }
 }
 

@@ -34,7 +34,7 @@ impl Shortage {
     pub fn description(self) -> &'static str {
         match self {
             Shortage::Room => "is full",
-            Shortage::Inodes => "is out of inodes, which df -i shows",
+            Shortage::Inodes => "is out of inodes (see df -i)",
         }
     }
 }

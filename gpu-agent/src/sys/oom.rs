@@ -50,16 +50,15 @@ pub fn node_oom_message(killed: u64) -> Option<String> {
     let what = if killed == 1 { "a process".to_owned() } else { format!("{killed} processes") };
     (killed > 0).then(|| {
         format!(
-            "\n[ares: memory ran out on this machine while the job ran, and the kernel killed {what}: journalctl -k says which]\n"
+            "\n[ares: the node ran out of memory while the job ran, and the kernel killed {what}: see journalctl \
+             -k]\n"
         )
     })
 }
 
 /// The same of a process that needed more than its own limit, with what it started.
 pub fn limit_exceeded_message(mem_mib: u64) -> String {
-    format!(
-        "\n[ares: this process and what it started needed more memory than the {mem_mib} MiB of --mem: the one that used most of it was killed]\n"
-    )
+    format!("\n[ares: this rank needed more memory than the {mem_mib} MiB of --mem: its largest process was killed]\n")
 }
 
 #[cfg(test)]

@@ -70,7 +70,10 @@ async fn output_goes_to_files_of_the_user() {
     leader.grant("gpu1", lease(613), &[]);
     leader.exits(613).await;
     let log = site.log(613, 0);
-    assert!(log.starts_with("ares: its stdout stays here, since /proc/none/x can't be written on gpu1: "), "{log}");
+    assert!(
+        log.starts_with("ares: its stdout stays in this log, since /proc/none/x can't be written on gpu1: "),
+        "{log}"
+    );
     assert!(log.ends_with(&format!("\nares: its stderr is in {home}/err\nout\n")), "{log}");
     assert_eq!(std::fs::read_to_string(format!("{home}/err")).unwrap(), "err\n");
 }

@@ -27,13 +27,13 @@ async fn a_command_that_can_not_start_says_what_to_change() {
         std::fs::set_permissions(home.path().join(name), std::fs::Permissions::from_mode(mode)).unwrap();
     }
     let cases: [(&[&str], &[&str]); 10] = [
-        (&["./dos.sh"], &["first line ends in a Windows line end", "sed -i"]),
-        (&["./dos.py"], &["first line ends in a Windows line end"]),
+        (&["./dos.sh"], &["first line has a Windows line ending", "sed -i"]),
+        (&["./dos.py"], &["first line has a Windows line ending"]),
         (&["./gone.py"], &["/opt/venv/bin/python", "gpu1"]),
-        (&["./plain.sh"], &["no right to execute", "chmod +x ./plain.sh"]),
+        (&["./plain.sh"], &["is not executable", "chmod +x ./plain.sh"]),
         (&["./"], &["directory"]),
-        (&["cd", "data"], &["cd", "of the shell", "sh -c"]),
-        (&["source", "env.sh"], &["source", "of the shell", "bash -c"]),
+        (&["cd", "data"], &["cd", "shell builtin", "sh -c"]),
+        (&["source", "env.sh"], &["source", "shell builtin", "bash -c"]),
         (&["X=1", "./train"], &["X=1", "env X=1"]),
         (&["no-such-command"], &["no-such-command", "not found"]),
         (&["./no-such-script"], &["./no-such-script", "not found"]),

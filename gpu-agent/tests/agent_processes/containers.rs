@@ -165,7 +165,7 @@ async fn a_script_that_came_along_runs_inside_and_its_output_goes_outside() {
 
     run(917, format!("#!{}\n", shell.display()));
     let failure = leader.failure(917).await;
-    assert!(failure.in_vain && failure.why.contains("which is not on image r.example/any"), "{failure:?}");
+    assert!(failure.in_vain && failure.why.contains("is not on image r.example/any"), "{failure:?}");
 }
 
 async fn an_image_that_there_is_not_is_told_from_a_fault_of_the_network() {
@@ -176,7 +176,7 @@ async fn an_image_that_there_is_not_is_told_from_a_fault_of_the_network() {
     labelled(&leader).await;
     let no_source = v1::Mount { source: "/no/such/place".into(), target: "/data".into(), read_only: false };
     for (wrong, told) in [
-        (body(930, "sif:/no/such.sif", "true"), "may mean a file"),
+        (body(930, "sif:/no/such.sif", "true"), "looks like a file"),
         (body(903, "r.example/missing:1", "true"), "image r.example/missing:1 can't be pulled"),
         (
             v1::JobBody { workdir: "/no/such/dir".into(), ..body(904, "r.example/any", "true") },

@@ -17,7 +17,7 @@ use crate::tests;
 tests![a_start_that_is_held_up_goes_on_only_within_its_lease, a_step_that_is_held_up_does_not_start_after_the_lease,];
 
 const TTL_MS: u64 = 4_000;
-const TOO_LATE: &str = "its start hung until its lease was over";
+const TOO_LATE: &str = "its startup hung until its lease expired";
 
 fn short(token: u64) -> DesiredLease {
     DesiredLease { ttl_ms: TTL_MS, kill_grace_ms: 200, ..lease(token) }
@@ -96,5 +96,5 @@ async fn a_step_that_is_held_up_does_not_start_after_the_lease() {
         drop(variables.answer());
     };
     let (end, ()) = tokio::join!(step, disk);
-    assert_eq!(end.failure, format!("no step can be started: {TOO_LATE}"));
+    assert_eq!(end.failure, format!("cannot start the step: {TOO_LATE}"));
 }

@@ -158,7 +158,7 @@ async fn a_directory_that_does_not_answer_is_the_jobs_fault() {
     leader.set_body(dead.body(304));
     leader.grant("n1", lease(304), &[]);
     let failed = leader.failure(304).await;
-    assert!(!failed.node_fault && failed.why.contains("does not answer"), "{failed:?}");
+    assert!(!failed.node_fault && failed.why.contains("command hangs"), "{failed:?}");
     leader.until("Released", |state| said(state, 304).find(|what| matches!(what, What::Released(_))).cloned()).await;
 }
 

@@ -182,7 +182,7 @@ async fn a_machine_that_fails_three_users_finds_its_weak_gpu() {
         leader.exits(token).await;
     }
     let fact = wait_for_health(&leader, 5, "QUARANTINED").await;
-    assert!(fact.reason.starts_with("its memory changes") && !fact.end_lease, "{fact:?}");
+    assert!(fact.reason.starts_with("its memory corrupts") && !fact.end_lease, "{fact:?}");
     leader.grant("n1", on(&gpus[0], 741), &["true"]);
     assert_eq!(leader.exits(741).await[0].exit.as_ref().unwrap().code, 0);
 }

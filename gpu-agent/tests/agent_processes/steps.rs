@@ -158,7 +158,7 @@ async fn a_step_that_can_not_start_says_why() {
     let missing = StepStart { argv: vec!["no-such-command".into()], ..Default::default() };
     assert!(failure(missing).await.contains("\"no-such-command\" not found"));
     assert!(failure(StepStart { cwd: "/no/such".into(), ..shell("true") }).await.contains("/no/such"));
-    assert!(failure(StepStart { gpus: 1, ..shell("true") }).await.contains("this process of the job has 0"));
+    assert!(failure(StepStart { gpus: 1, ..shell("true") }).await.contains("this rank has 0"));
     let call = |token, what| StepCall { token, what: Some(what), ..Default::default() };
     for (call, code) in [
         (call(899, What::Start(shell("true"))), Code::NotFound),
@@ -299,8 +299,7 @@ async fn a_job_is_warned_of_its_time_limit_if_it_listens() {
     site.start(&leader.addr);
     leader.registered(1).await;
     let listens = "trap 'echo saved; exit 0' USR1; while :; do sleep 0.05; done";
-    for (token, script, wanted) in [(810, listens, "saved\n"), (811, AWAIT_RELEASE, "no process here catches SIGUSR1")]
-    {
+    for (token, script, wanted) in [(810, listens, "saved\n"), (811, AWAIT_RELEASE, "SIGUSR1 was not sent")] {
         let argv = ["sh", "-c", script].map(str::to_owned).to_vec();
         let warning = Some(Warning { signal: 10, before_ms: 58_000 });
         leader.set_body(JobBody { job_id: token, argv, warning, ..Default::default() });

@@ -297,7 +297,7 @@ fn waited(time: Duration) -> String {
 pub(super) fn give_up(last: Option<Error>, sent: bool, servers: &[String]) -> Error {
     let tried = servers.join(", ");
     match last {
-        None => Error::Unreachable(format!("no time was left to ask {tried}")),
+        None => Error::Unreachable(format!("timed out before contacting {tried}")),
         Some(Error::Unreachable(text) | Error::Unknown(text)) if sent => {
             Error::Unknown(format!("{text} (asked {tried})"))
         }

@@ -104,7 +104,7 @@ pub(super) fn ascii(what: &str, text: &str) -> Result<Option<AsciiMetadataValue>
     let value = MetadataValue::try_from(text).map_err(|_| Error::Refused {
         reason: reason::INVALID_ARGUMENT.name.to_owned(),
         code: Code::InvalidArgument,
-        message: format!("the {what} holds characters that are not plain ASCII"),
+        message: format!("the {what} contains characters that are not plain ASCII"),
         retry_after: None,
     })?;
     Ok(Some(value))

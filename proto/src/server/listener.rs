@@ -119,8 +119,8 @@ fn log_refusal(logged: &mut Option<Instant>, stream: &TcpStream, most: usize) {
         tracing::error!(
             from,
             most,
-            "connections are refused: as many as the limit of open files allows are open. Raise it (LimitNOFILE of a systemd unit), or look for \
-             the client that opens them"
+            "connections are refused: the open file limit is reached. Raise it (LimitNOFILE in a systemd unit), \
+             or find the client that opens them"
         );
     }
 }

@@ -37,8 +37,10 @@ impl v1::audit_server::Audit for Api {
     ) -> Result<Response<v1::VerifyStateReply>, Status> {
         let id = requests::request_id(&request.into_inner().request_id)?;
         let marked = self.replica.marked(id, MARK_TIMEOUT).await.ok_or_else(|| {
-            let what =
-                format!("this replica did not come to the mark in {} s, or came too long ago", MARK_TIMEOUT.as_secs());
+            let what = format!(
+                "this replica did not reach the verification point within {} s, or passed it too long ago",
+                MARK_TIMEOUT.as_secs()
+            );
             error::refusal(reason::NO_QUORUM, what)
         })?;
         let (replica, one) = (self.replica.id(), self.judging.clone().lock_owned().await);

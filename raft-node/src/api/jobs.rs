@@ -383,7 +383,7 @@ impl Api {
 
     /// This replica's image, which holds the history.
     pub(super) fn image(&self) -> Result<Arc<StateImage>, Status> {
-        let reason = "this replica is taking a snapshot of the leader's in: ask another one";
+        let reason = "this replica is installing a snapshot from the leader: try another one";
         self.replica.image().ok_or_else(|| error::refusal(reason::STOPPING, reason))
     }
 }

@@ -133,5 +133,5 @@ fn session_actor(session: u64) -> String {
 }
 
 fn unexpected(reply: StoredReply) -> Status {
-    Status::internal(format!("the state machine answered {reply:?}"))
+    Status::internal(format!("unexpected response from the state machine: {reply:?}"))
 }

@@ -159,7 +159,7 @@ impl Committed {
     fn stored(&self) -> Result<StoredReply, Status> {
         match &self.reply {
             Reply::Stored(reply) => Ok(*reply),
-            other => Err(Status::internal(format!("the state machine answered {other:?}"))),
+            other => Err(Status::internal(format!("unexpected response from the state machine: {other:?}"))),
         }
     }
 }

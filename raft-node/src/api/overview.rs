@@ -71,7 +71,7 @@ impl v1::overviews_server::Overviews for Api {
 }
 
 fn not_made(error: tokio::task::JoinError) -> Status {
-    Status::internal(format!("the overview was not made: {error}"))
+    Status::internal(format!("failed to build the overview: {error}"))
 }
 
 impl Api {
@@ -178,7 +178,7 @@ fn machine(state: &State, id: NodeId, node: &Node, silent: bool) -> v1::MachineG
         format!("GPU {slot} is {}{why}", gpu.health.name())
     });
     let unsound: Vec<String> = unsound.collect();
-    let more = (unsound.len() > 1).then(|| format!("{} of its GPUs are not sound", unsound.len()));
+    let more = (unsound.len() > 1).then(|| format!("{} of its GPUs are unhealthy", unsound.len()));
     v1::MachineGlance {
         id: id.0,
         name: node.name.clone(),

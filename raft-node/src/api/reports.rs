@@ -55,7 +55,7 @@ async fn made<T: Send + 'static>(
 ) -> Result<Response<T>, Status> {
     blocking(report)
         .await
-        .map_err(|error| Status::internal(format!("the report was not made: {error}")))?
+        .map_err(|error| Status::internal(format!("failed to build the report: {error}")))?
         .map(Response::new)
 }
 
@@ -66,7 +66,7 @@ fn wrong(field: &str, what: String) -> Status {
 /// The days of a request to the accounts.
 fn days(state: &State, since_ms: i64, until_ms: i64) -> Result<Days, Status> {
     if state.meta.level < 2 {
-        let what = format!("accounts are kept from feature level 2 on, the cluster uses {}", state.meta.level);
+        let what = format!("accounting needs feature level 2, the cluster uses {}", state.meta.level);
         return Err(error::refusal(reason::LEVEL_TOO_OLD, what));
     }
     let until_ms = if until_ms == 0 { state.meta.wall_ms.saturating_add(1) } else { until_ms };
@@ -86,7 +86,7 @@ fn grouping(words: &[String]) -> Result<Grouping, Status> {
             "tenant" => &mut by.tenant,
             "user" => &mut by.user,
             "gpu-type" => &mut by.gpu_type,
-            _ => return Err(wrong("by", format!("{word:?}; it takes day, month, tenant, user and gpu-type"))),
+            _ => return Err(wrong("by", format!("{word:?}; expected day, month, tenant, user or gpu-type"))),
         };
         if std::mem::replace(is_wanted, true) {
             return Err(wrong("by", format!("{word} is named twice")));
@@ -133,7 +133,7 @@ fn usage(state: &State, reader: Option<Reader<'_>>, asked: v1::GetUsageRequest) 
     }
     if sums.len() > MAX_ROWS {
         let what =
-            format!("it gives {} rows, at most {MAX_ROWS} are possible: ask for fewer days, or one tenant", sums.len());
+            format!("the report has {} rows, the limit is {MAX_ROWS}: ask for fewer days, or one tenant", sums.len());
         return Err(wrong("by", what));
     }
     let mut total = ResourceTime::default();
@@ -217,7 +217,7 @@ fn service(state: &State, asked: &v1::GetServiceRequest) -> Result<v1::ServiceRe
     check_tenant(state, &asked.tenant)?;
     if asked.within_ms != 0 && !WAIT_BOUNDS_MS.contains(&asked.within_ms) {
         let bounds = WAIT_BOUNDS_MS.map(span).join(", ");
-        return Err(wrong("within", format!("{}; it takes one of {bounds}", span(asked.within_ms))));
+        return Err(wrong("within", format!("{}; expected one of {bounds}", span(asked.within_ms))));
     }
     let is_asked = |tenant: &Tenant| asked.tenant.is_empty() || state.is_within_tenant(&tenant.name, &asked.tenant);
     let (days, served) = state.service(days, is_asked);

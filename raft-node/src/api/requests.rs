@@ -192,11 +192,11 @@ pub fn register_reply(state: &State, node: NodeId, epoch: u64) -> v1::RegisterRe
 
 fn gpu_facts(gpu: &v1::GpuFacts, fields: &mut FieldErrors) -> GpuFacts {
     let uuid = enum_names::parse_gpu_uuid(&gpu.uuid).unwrap_or_else(|| {
-        fields.refuse("machine.gpus.uuid", format!("{:?}; GPU- or MIG- and 32 hex digits", gpu.uuid));
+        fields.refuse("machine.gpus.uuid", format!("{:?}; expected GPU- or MIG- and 32 hex digits", gpu.uuid));
         Default::default()
     });
     if gpu.uuid.starts_with("MIG-") != is_slice_name(&gpu.r#type.to_ascii_lowercase()) {
-        let wanted = "the type of a slice, MIG-, and of no other GPU ends with its profile, as a100-1g.5gb";
+        let wanted = "the type must end with a profile, such as a100-1g.5gb, if and only if the GPU is a MIG slice";
         fields.refuse("machine.gpus.type", format!("{:?} of {}; {wanted}", gpu.r#type, gpu.uuid));
     }
     GpuFacts {
@@ -273,7 +273,7 @@ fn running(part: &v1::RunningPart, present: ArrivalContext, fields: &mut FieldEr
     let gpus = part.gpu_uuids.iter().filter_map(|text| {
         let uuid = enum_names::parse_gpu_uuid(text);
         if uuid.is_none() {
-            fields.refuse("running.gpu_uuids", format!("{text:?}; GPU- or MIG- and 32 hex digits"));
+            fields.refuse("running.gpu_uuids", format!("{text:?}; expected GPU- or MIG- and 32 hex digits"));
         }
         uuid
     });

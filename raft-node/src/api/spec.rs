@@ -202,11 +202,11 @@ fn container(image: String, body: &v1::Body, fields: &mut FieldErrors) -> Contai
     let workdir = Some(("body.workdir", &body.workdir)).filter(|(_, workdir)| !workdir.is_empty());
     for (field, path) in paths.chain(workdir) {
         if !path.starts_with('/') || path.contains('\0') || path.split('/').any(|part| part == "..") {
-            fields.refuse(field, format!("{path:?} is no whole path from / on"));
+            fields.refuse(field, format!("{path:?} is not an absolute path"));
         }
     }
     if let Some(mount) = body.mounts.iter().find(|mount| mount.target.trim_matches('/').is_empty()) {
-        fields.refuse("body.mounts", format!("{:?} can't take the place of the image's own /", mount.source));
+        fields.refuse("body.mounts", format!("{:?} cannot replace the image's root directory", mount.source));
     }
     let mount = |mount: &v1::Mount| Mount {
         source: mount.source.clone(),
@@ -268,7 +268,7 @@ pub(super) fn after(parent: &v1::After, fields: &mut FieldErrors) -> Option<Afte
     if kind.is_none() {
         fields.refuse("after", format!("{:?}; afterok, afterany, afternotok, aftercorr or after", parent.kind));
     } else if parent.delay_ms > 0 && kind != Some(started) {
-        fields.refuse("after", format!("{} with a delay; only the kind after takes one", parent.kind));
+        fields.refuse("after", format!("{} with a delay; only the type after supports one", parent.kind));
     }
     kind.map(|kind| After { kind, job: JobId(parent.job_id) })
 }
@@ -282,10 +282,10 @@ fn doublings(shape: &v1::Shape, fields: &mut FieldErrors) -> u8 {
     let reached = (0u8..16).find(|times| u64::from(least) << times == u64::from(most));
     let what = match reached {
         Some(_) if shape.nodes != 0 => {
-            format!("{most} beside shape.nodes {}; leave the nodes open, or it out", shape.nodes)
+            format!("{most} cannot be combined with shape.nodes {}; omit one of them", shape.nodes)
         }
         Some(times) if least > 0 => return times,
-        _ => format!("{most} is not shape.gpus_per_rank, {least}, doubled some times over"),
+        _ => format!("{most} is not shape.gpus_per_rank ({least}) times a power of two"),
     };
     fields.refuse("shape.most_gpus_per_rank", what);
     0
@@ -338,7 +338,7 @@ fn machines(
 fn check_environment(field: &str, env: &HashMap<String, String>, fields: &mut FieldErrors) {
     for (key, value) in env {
         if key.is_empty() || key.contains(['=', '\0']) || value.contains('\0') {
-            fields.refuse(field, format!("{key:?} is no variable name, or its value holds a NUL byte"));
+            fields.refuse(field, format!("{key:?} is not a valid variable name, or its value contains a NUL byte"));
         } else if key == umask::VARIABLE && umask::parse(value).is_none() {
             fields.refuse(field, format!("{key} must be an octal number from 0 to 0777"));
         }

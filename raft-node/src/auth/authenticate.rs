@@ -124,13 +124,17 @@ impl PresentedCredentials {
                 found.ok_or_else(|| login("the token was revoked, or is another cluster's".to_owned()))?;
             if known.ends_ms <= now_ms {
                 let (ago, user) = (span(now_ms - known.ends_ms), &known.user);
-                return Err(login(format!("the token {name:?} ended {ago} ago; it stood for {user}")));
+                return Err(login(format!("the token {name:?} expired {ago} ago; it belonged to {user}")));
             }
             let role = known.role.min(state.role_of(&known.user));
             return Ok(Person { name: known.user.clone(), role, by: AuthMethod::Token(name.to_owned(), known.secret) });
         }
         let Some(Account { name, is_system }) = self.account.as_ref().filter(|_| self.machine.is_none()) else {
-            return Err(login("the call has no token; accounts count only on a replica's machine, and not over HTTP with --public-url".to_owned()));
+            return Err(login(
+                "the request has no token; local accounts are accepted only on a replica's host, and not over \
+                 HTTP with --public-url"
+                    .to_owned(),
+            ));
         };
         if *is_system && !state.people.contains(&name.to_string()) {
             let admin = an_admin(state);
@@ -186,21 +190,22 @@ fn authenticate_pass(pass: &Pass, state: &State, now_ms: u64) -> Result<Person, 
     let (name, by) = match &pass.holder {
         Holder::Attempt(token) => {
             let found = job_of(state, MachineKey(pass.key), Token(*token));
-            let (job, user) = found.ok_or("the pass is of an attempt that is over, or runs on another machine")?;
+            let (job, user) =
+                found.ok_or("the job credential belongs to an attempt that has ended or runs on another node")?;
             (user, AuthMethod::Job(job, Token(*token)))
         }
         Holder::Account { name, ends_unix_ms } => {
             let found = state.token_of(&pass.key).filter(|(_, machine)| machine.user == ACCOUNTS);
             let (machine, known) =
-                found.ok_or("the machine that signed the pass was shut out, or is another cluster's")?;
+                found.ok_or("the node that signed the credential was revoked, or belongs to another cluster")?;
             let wall_ms = state.meta.wall_ms.saturating_add_unsigned(now_ms.saturating_sub(state.meta.clock_ms));
             // The clock by which it was signed may have been ahead.
             if known.ends_ms <= now_ms || !(1..=2 * ACCOUNT_PASS_TTL_MS).contains(&ends_unix_ms.saturating_sub(wall_ms))
             {
-                return Err(format!("the pass of {name} on {machine} has ended"));
+                return Err(format!("the credential of {name} on {machine} has expired"));
             }
             if name == ROOT {
-                return Err(format!("root on {machine} is none of the cluster's people"));
+                return Err(format!("root on {machine} is not a user of this cluster"));
             }
             (name.as_str(), AuthMethod::Login(machine.to_owned(), pass.key))
         }

@@ -93,9 +93,9 @@ fn check_copied(dir: &Path, keys: &Keys) -> Result<(), StartError> {
     let (Some(wanted), found, note) = (copied(dir), keys.tls.ca(), dir.join(COPIED)) else { return Ok(()) };
     if found != wanted {
         let what = format!(
-            "it is the key of CA {found}, and this replica goes on from a copy of a cluster with CA {wanted}. Copy {FILE} from the directory \
-             of an old replica, whose file env has ARES_CA={wanted}. Only if that cluster got this key by ares cluster rotate after the copy, \
-             delete {}",
+            "it is the key of CA {found}, but this replica was restored from a cluster with CA {wanted}. Copy \
+             {FILE} from an old replica whose env file has ARES_CA={wanted}. Only if ares cluster rotate created \
+             this key after the backup, delete {}",
             note.display()
         );
         return Err(StartError::Key { path: dir.join(FILE), what });
@@ -108,10 +108,10 @@ fn check_copied(dir: &Path, keys: &Keys) -> Result<(), StartError> {
 /// The error of a replica of a secure cluster without the key.
 pub(crate) fn missing(dir: &Path) -> StartError {
     let what = match is_awaited(dir) {
-        true => "it is empty: this replica goes on from a secure cluster, of which no copy has the key of the CA",
+        true => "it is empty: this replica was restored from a secure cluster's backup without the CA key",
         false => {
-            "the key of the cluster's CA is missing: copy this file from another replica, or start this one with --join and the address of \
-             one that runs"
+            "the key of the cluster's CA is missing: copy this file from another replica, or start this one with \
+             --join and the address of a running replica"
         }
     };
     StartError::Key { path: dir.join(FILE), what: what.to_owned() }

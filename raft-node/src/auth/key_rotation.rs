@@ -68,7 +68,7 @@ fn remove(path: &Path) -> io::Result<()> {
 }
 
 fn failed(error: &dyn Display) -> Status {
-    Status::internal(format!("this replica keeps its keys: {error}"))
+    Status::internal(format!("failed to change this replica's keys: {error}"))
 }
 
 /// The keys that this replica uses, and its way to others.
@@ -104,7 +104,7 @@ impl KeyRotation {
 
     /// Follows an order, if it is one, and says which keys the replica uses until it starts again.
     pub(crate) async fn take(&self, order: &KeysOrder) -> Result<KeysHeld, Status> {
-        let leaves = || Status::unavailable("this replica is about to start again with other keys");
+        let leaves = || Status::unavailable("this replica is about to restart with new keys");
         let _turn = self.turn.try_lock().map_err(|_| leaves())?;
         if *self.is_due.borrow() {
             return Err(leaves());
@@ -112,11 +112,11 @@ impl KeyRotation {
         let wanted = order.stage();
         if wanted != KeyStage::Unknown && wanted != self.stage {
             if self.is_due.receiver_count() == 0 {
-                let what = "this replica is part of another program, such as ares dev, and can't start again by itself";
+                let what = "this replica is part of another program, such as ares dev, and cannot restart itself";
                 return Err(Status::failed_precondition(what));
             }
             self.change(wanted, order).await?;
-            tracing::info!(from = ?self.stage, to = ?wanted, "this replica has other keys, and starts again with them");
+            tracing::info!(from = ?self.stage, to = ?wanted, "restarting with new keys");
             self.is_due.send_replace(true);
         }
         let ca = self.tls.as_ref().map(|tls| tls.ca().to_string()).unwrap_or_default();
@@ -139,7 +139,7 @@ impl KeyRotation {
             }
             (KeyStage::Renewed, KeyStage::Secure) => Box::new(|dir: &Path| remove(&dir.join(FORMER))),
             (present, _) => {
-                return Err(Status::failed_precondition(format!("no way leads from {present:?} to {wanted:?}")));
+                return Err(Status::failed_precondition(format!("cannot change from {present:?} to {wanted:?}")));
             }
         };
         let dir = self.dir.clone();

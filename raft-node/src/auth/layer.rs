@@ -101,11 +101,12 @@ impl AuthLayer {
         if self.is_secure && self.replica.is_some() && authenticate::machine(met) != Some(Role::Replica) {
             return Err(error::refusal(
                 reason::TLS_NEEDED,
-                "only replicas with a certificate of this cluster may call here",
+                "only replicas with a certificate of this cluster may use this port",
             ));
         }
         // Newer clients rely on this answer when they try a call that this program does not know.
-        let rpc = rpc.ok_or_else(|| Status::unimplemented(format!("this replica knows no call {path}")))?;
+        let rpc =
+            rpc.ok_or_else(|| Status::unimplemented(format!("this replica does not support the method {path}")))?;
         self.check_meant(headers)?;
         // By its introduction a removed replica learns what happened.
         if let Some(shared) = self.shared.as_ref().filter(|_| self.is_secure && rpc != Rpc::PeerIntroduce)
@@ -147,7 +148,7 @@ impl AuthLayer {
     fn check_port(&self, headers: &HeaderMap) -> Result<(), Status> {
         match &self.replica {
             Some((_, clients)) if !headers.contains_key(REPLICA) => {
-                let what = format!("this port is for replicas alone; clients and agents use {clients}");
+                let what = format!("this port is only for replicas; clients and agents use {clients}");
                 Err(Status::failed_precondition(what))
             }
             _ => Ok(()),
@@ -162,7 +163,7 @@ impl AuthLayer {
             return match said(CLUSTER) {
                 Some(theirs) if *theirs != *self.cluster => Err(error::refusal(
                     reason::CLUSTER_MISMATCH,
-                    format!("this replica belongs to cluster {}, the call to {theirs}", self.cluster),
+                    format!("this replica belongs to cluster {}, but the request is for {theirs}", self.cluster),
                 )),
                 _ => Ok(()),
             };
@@ -214,7 +215,7 @@ where
                 // A follower does not wait: it carries out no command.
                 let Ok(leads) = tokio::time::timeout(CATCH_UP_TIMEOUT, replica.proposer().ensure_leadership()).await
                 else {
-                    let what = "this replica was elected, and does not lead yet";
+                    let what = "this replica was elected, but is not ready to lead yet";
                     return Ok(error::refusal(reason::NOT_LEADER, what).into_http());
                 };
                 match auth.admit(&mut request) {

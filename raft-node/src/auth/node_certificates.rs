@@ -37,7 +37,7 @@ impl CallingMachine {
         }
         if was_removed(met, state) {
             // Of a client, which finds another one.
-            return Err(error::refusal(reason::STOPPING, "the replica that passes this call on was removed"));
+            return Err(error::refusal(reason::STOPPING, "the replica that forwarded this request was removed"));
         }
         // Below level 2 no name belongs to a key.
         let key = shown.key.filter(|_| state.meta.level >= 2).map_or(MachineKey::NONE, MachineKey);

@@ -51,7 +51,7 @@ pub(crate) fn authorize(
         true => person.by.more().to_owned(),
         false => format!("and {} can make you one", an_admin(state)),
     };
-    Err(error::refusal(reason::ROLE_NEEDED, format!("you are {person}, {is}; this takes {}, {way}", one(needed))))
+    Err(error::refusal(reason::ROLE_NEEDED, format!("you are {person}, {is}; this requires {}, {way}", one(needed))))
 }
 
 fn join_token(shown: &PresentedCredentials) -> Result<(), Status> {
@@ -67,9 +67,9 @@ impl AuthMethod {
     /// Where persons have all of their rights that call with fewer.
     fn more(&self) -> &'static str {
         match self {
-            AuthMethod::Job(..) => "as you are outside of your jobs",
-            AuthMethod::Login(..) => "as you are with a token, which ares login gets",
-            AuthMethod::Account | AuthMethod::Token(..) | AuthMethod::Key => "as you are without this token",
+            AuthMethod::Job(..) => "which you are outside of your jobs",
+            AuthMethod::Login(..) => "which you are with a token from ares login",
+            AuthMethod::Account | AuthMethod::Token(..) | AuthMethod::Key => "which you are without this token",
         }
     }
 }
@@ -125,7 +125,7 @@ impl Replica {
                 refused => {
                     tracing::warn!(
                         ?refused,
-                        "{name} is no admin yet: as root, type ares people set {name} admin on this machine"
+                        "{name} is not an admin yet: as root, run ares user set {name} admin on this host"
                     );
                     return;
                 }
@@ -219,12 +219,12 @@ mod tests {
         let late = authorize(Rpc::JobsGetJob, &by_token(), &state, 3 * HOUR_MS).expect_err("it ended");
         assert!(late.message().contains("\"grafana\" ended"), "{late}");
         let said = |rpc| authorize(rpc, &by_token(), &state, 2).expect_err("a viewer's").message().to_owned();
-        let alice = "you are alice (by the token \"grafana\"), a viewer; this takes";
+        let alice = "you are alice (by the token \"grafana\"), a viewer; this requires";
         assert_eq!(
             said(Rpc::ClusterSetNodeAdmin),
             format!("{alice} an operator, and root on a replica's machine can make you one")
         );
-        assert_eq!(said(Rpc::JobsSubmitJob), format!("{alice} a user, as you are without this token"));
+        assert_eq!(said(Rpc::JobsSubmitJob), format!("{alice} a user, which you are without this token"));
     }
 
     #[test]

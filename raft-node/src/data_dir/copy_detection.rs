@@ -81,8 +81,8 @@ pub fn does_not_last(dir: &Path) -> Option<&'static str> {
     const TMPFS: u32 = 0x0102_1994;
     const OVERLAY: u32 = 0x794c_7630;
     match u32::try_from(rustix::fs::statfs(dir).ok()?.f_type) {
-        Ok(TMPFS) => Some("it is in memory (tmpfs), and a reboot takes it"),
-        Ok(OVERLAY) => Some("it is in a container's own layer (overlayfs), and goes with the container"),
+        Ok(TMPFS) => Some("it is in memory (tmpfs), and is lost at a reboot"),
+        Ok(OVERLAY) => Some("it is in a container's writable layer (overlayfs), and is deleted with the container"),
         _ => None,
     }
 }
@@ -242,7 +242,7 @@ pub fn detect_at_startup(dir: &Path) -> io::Result<DirOrigin> {
         if found == DirOrigin::Own
             && let Err(error) = mark_original(dir)
         {
-            tracing::warn!(dir = %dir.display(), %error, "where the directory lies was not noted");
+            tracing::warn!(dir = %dir.display(), %error, "failed to record the location of the data directory");
         }
         fs::remove_file(&rest)?;
         File::open(dir)?.sync_all()?;

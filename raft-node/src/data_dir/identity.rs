@@ -45,7 +45,7 @@ impl std::str::FromStr for ClusterId {
     /// Reads 32 hex digits.
     fn from_str(text: &str) -> Result<Self, String> {
         let id = proto::hex::decode_id(text).map(Self);
-        id.ok_or_else(|| format!("{text:?} is no cluster id: 32 hex digits"))
+        id.ok_or_else(|| format!("{text:?} is not a cluster ID: expected 32 hex digits"))
     }
 }
 
@@ -94,42 +94,45 @@ pub enum IdentityError {
     #[error("{} is in use by another process", .0.display())]
     InUse(PathBuf),
     #[error(
-        "{} holds files, but no {IDENTITY}: it is not known whose they are. Give another directory; or, if it was a replica's and the \
-         file was lost, remove that replica from the group and let it join again with an empty directory, as a new member",
+        "{} contains files, but no {IDENTITY}. Use another directory. If a replica has lost this file, remove it \
+         from the group and let it join again with an empty directory, as a new member",
         .0.display()
     )]
     Missing(PathBuf),
     #[error(
-        "{} is missing or damaged, and the log's directory has a copy of it: put it back with cp {} {}, and start the replica again",
+        "{} is missing or damaged, but the log directory has a copy: restore it with cp {} {}, and start the \
+         replica again",
         path.display(), copy.display(), path.display()
     )]
     Lost { path: PathBuf, copy: PathBuf },
     #[error(
-        "{} is that of replica {found}, and the log beside it is that of replica {own}: one of them was copied, or mounted, from another \
-         replica's directory, and both together could vote for what was never acknowledged. If it is the file, put its own back with cp {} {}; if \
-         it is the log, put its own in place",
+        "{} belongs to replica {found}, but the log belongs to replica {own}: one of them was copied or mounted \
+         from another replica, so voting is unsafe. If it is the file, restore it with cp {} {}; otherwise \
+         restore the right log",
         path.display(), copy.display(), path.display()
     )]
     Mixed { path: PathBuf, found: u64, copy: PathBuf, own: u64 },
-    #[error("{} can't be read: {what}. Restore it from a copy, or remove this replica from the group and let it join again with an empty directory", path.display())]
+    #[error("{} can't be read: {what}. Restore it from a backup, or remove this replica from the group and let it \
+         join again with an empty directory", path.display())]
     Damaged { path: PathBuf, what: String },
-    #[error("{} has format {found}, this program knows {FORMAT}: start it with the newer program that wrote it", path.display())]
+    #[error("{} has format {found}, but this version supports {FORMAT}: use the newer version that wrote it", path.display())]
     Format { path: PathBuf, found: u32 },
-    #[error("{} belongs to cluster {found}, the group is cluster {wanted}: give another directory, or join its own cluster", path.display())]
+    #[error("{} belongs to cluster {found}, the group is cluster {wanted}: use another directory, or join its own \
+         cluster", path.display())]
     Foreign { path: PathBuf, found: ClusterId, wanted: ClusterId },
     #[error(
-        "{} belongs to replica {replica} of cluster {cluster} already: a group is founded once. Start it without --bootstrap; or, for another \
-         group, give another directory",
+        "{} belongs to replica {replica} of cluster {cluster} already. Start it without --bootstrap, or use \
+         another directory for a new cluster",
         path.display()
     )]
     Founded { path: PathBuf, cluster: ClusterId, replica: u64 },
-    #[error("{} is the directory of a machine's agent, with its file {AGENTS}: give the replica another one", .0.display())]
+    #[error("{} is an agent's directory (it contains {AGENTS}): give the replica another one", .0.display())]
     Agents(PathBuf),
-    #[error("{} is not empty, it has {found:?}: give a new or an empty directory", path.display())]
+    #[error("{} is not empty, it has {found:?}: use a new or empty directory", path.display())]
     NotEmpty { path: PathBuf, found: String },
     #[error(
-        "{} is no replica's directory: start the first replica of a group with --bootstrap, others with --join. If a replica ran here \
-         before, its disk is not mounted, or another one is: mount it, and start the replica as before",
+        "{} is not a replica's directory: start the first replica of a group with --bootstrap, others with \
+         --join. If a replica ran here before, its disk is not mounted: mount it, and start the replica as before",
         .0.display()
     )]
     NoReplica(PathBuf),
@@ -247,7 +250,7 @@ impl DataDir {
         }
         let path = self.copy();
         if let Err(error) = fs::read(self.dir.join(IDENTITY)).and_then(|bytes| write_private(&path, &bytes)) {
-            tracing::warn!(path = %path.display(), %error, "whose log this is was not noted");
+            tracing::warn!(path = %path.display(), %error, "failed to record the log's owner");
         }
     }
 
@@ -265,13 +268,13 @@ impl DataDir {
     /// Whether the directory is the replica's own or a copy. A directory without a note of its place, or an accepted
     /// copy, is noted as the replica's own. Files with another name become its own in any case.
     pub(crate) fn origin(&self, accepts_copy: bool) -> Result<DirOrigin, IdentityError> {
-        let found = copy_detection::detect_at_startup(&self.dir).map_err(io_error("look where it lies", &self.dir))?;
+        let found = copy_detection::detect_at_startup(&self.dir).map_err(io_error("locate", &self.dir))?;
         let linked = hard_links::find(&self.dir);
         for path in &linked {
-            hard_links::make_own(path).map_err(io_error("make a copy of its own of the hard link", path))?;
+            hard_links::make_own(path).map_err(io_error("unshare the hard link", path))?;
         }
         if !linked.is_empty() {
-            tracing::info!(files = linked.len(), "hard links in this replica's directory are files of its own now");
+            tracing::info!(files = linked.len(), "replaced hard links in this replica's directory with copies");
         }
         if found == DirOrigin::Copy {
             // Tools that copy files don't sync them.
@@ -288,7 +291,7 @@ impl DataDir {
         if (found != DirOrigin::Own || !linked.is_empty())
             && let Err(error) = copy_detection::mark_original(&self.dir)
         {
-            tracing::warn!(dir = %self.dir.display(), %error, "where the directory lies was not noted");
+            tracing::warn!(dir = %self.dir.display(), %error, "failed to record the location of the data directory");
         }
         Ok(DirOrigin::Own)
     }
@@ -296,7 +299,7 @@ impl DataDir {
     /// Notes the state of the log's files at an orderly end, after the last write.
     pub(crate) fn record_clean_shutdown(&self) {
         if let Err(error) = copy_detection::record_clean_shutdown(&self.dir) {
-            tracing::warn!(dir = %self.dir.display(), %error, "how the log was left is not noted");
+            tracing::warn!(dir = %self.dir.display(), %error, "failed to record the log's state at shutdown");
         }
     }
 
@@ -371,7 +374,8 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<Identity, IdentityError> {
     }
     let cluster = stored.cluster.parse().map_err(damaged)?;
     let replica = stored.replica.parse().ok().filter(|id| *id != 0);
-    let replica = replica.ok_or_else(|| damaged(format!("replica id {:?} is no positive number", stored.replica)))?;
+    let replica =
+        replica.ok_or_else(|| damaged(format!("replica id {:?} is not a positive number", stored.replica)))?;
     Ok(Identity { cluster, replica, stage: stored.stage })
 }
 

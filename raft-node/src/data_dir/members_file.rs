@@ -41,7 +41,7 @@ pub fn load_members(home: &DataDir) -> BTreeMap<u64, Peer> {
     };
     let parsed = read.and_then(|bytes| serde_json::from_slice::<Vec<Stored>>(&bytes).map_err(|err| err.to_string()));
     let stored = parsed.unwrap_or_else(|what| {
-        tracing::warn!(path = %path.display(), what, "the other members are not known");
+        tracing::warn!(path = %path.display(), what, "failed to read the saved member list");
         Vec::new()
     });
     let member = |stored: Stored| {

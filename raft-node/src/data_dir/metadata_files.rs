@@ -75,11 +75,11 @@ pub(crate) async fn keep(dir: PathBuf) {
             Ok(names) => tracing::error!(
                 dir = %dir.display(),
                 ?names,
-                "another program deleted files of this replica. They are written again; without them it could not start any more. Keep whatever \
-                 clears old files (cron, tmpfiles.d, a disk cleaner) off its directory, on all replicas"
+                "another program deleted files of this replica; rewriting them. Exclude every replica's \
+                 directory from cleanup tools (cron, tmpfiles.d)"
             ),
             Err(error) => {
-                tracing::warn!(dir = %dir.display(), %error, "it is not known whether files of this replica were deleted")
+                tracing::warn!(dir = %dir.display(), %error, "failed to check for deleted replica files")
             }
         }
         tokio::time::sleep(pause).await;

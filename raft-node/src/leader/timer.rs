@@ -82,7 +82,7 @@ async fn propose(context: &LeaderContext, commands: Vec<Command>) {
                     what,
                     code = rejection.code.name(),
                     detail = rejection.detail,
-                    "a due command was refused"
+                    "a timer command was rejected"
                 )
             }
             Ok(_) => {}

@@ -37,13 +37,13 @@ impl DurableOffsetFile {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "the note of what was durable cannot be read");
+                tracing::warn!(path = %path.display(), %error, "cannot read the log's durable offset");
                 return None;
             }
         };
         let known = decode(&bytes);
         if known.is_none() {
-            tracing::warn!(path = %path.display(), "the note of what was durable is not whole");
+            tracing::warn!(path = %path.display(), "the log's durable offset is corrupt");
         }
         known
     }
@@ -59,7 +59,7 @@ impl DurableOffsetFile {
     pub(super) fn record(&self, known: DurableOffset) {
         let written = self.file.as_ref().map_or(Ok(()), |file| file.write_all_at(&encode(known), 0));
         if let Err(error) = written {
-            tracing::warn!(path = %self.path.display(), %error, "the note of what is durable cannot be written");
+            tracing::warn!(path = %self.path.display(), %error, "cannot write the log's durable offset");
         }
     }
 }

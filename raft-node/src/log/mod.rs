@@ -135,23 +135,24 @@ pub enum LogError {
     )]
     VoteLost { path: PathBuf, what: String },
 
-    #[error("{path} has format {found}, this program knows {known}. Start it with the newer program that wrote it")]
+    #[error("{path} has format {found}, but this version supports {known}. Use the newer version that wrote it")]
     Format { path: PathBuf, found: u32, known: u32 },
 
     #[error("{path} is in use by another process")]
     InUse { path: PathBuf },
 
     #[error(
-        "entries up to {committed} are committed here, and the history of the group's present leader has another entry {other}: it lacks what \
-         was acknowledged. The other replicas lost what a majority had: a disk was put back to an older copy, or exchanged. Nothing was removed \
-         here. Keep this replica's directory, for it has what the group lacks; then remove the replica from the group, and let it join again \
-         with an empty directory, as a new member"
+        "entries up to {committed} are committed here, but the current leader has a different entry {other}: the \
+         other replicas have lost acknowledged writes, because a disk was restored or replaced. Nothing was \
+         removed here. Keep this replica's directory, which has the lost writes; then remove the replica from \
+         the group, and let it join again with an empty directory, as a new member"
     )]
     Contradicted { committed: u64, other: u64 },
 
     #[error(
-        "another directory lies at {path} than the one that this replica writes: a file system was mounted over it or taken away, or it was \
-         renamed. The replica's own files are whole: put them back at this path, and start the replica again; do not remove it from the group"
+        "{path} is no longer the directory that this replica opened: it was renamed, unmounted or mounted over. \
+         The replica's files are intact: put them back at this path, and start the replica again; do not remove \
+         it from the group"
     )]
     Exchanged { path: PathBuf },
 
@@ -161,7 +162,7 @@ pub enum LogError {
     )]
     Deleted { path: PathBuf },
 
-    #[error("entry {got} does not follow on entry {expected}: the log may have no hole")]
+    #[error("entry {got} does not follow entry {expected}: the log must have no gaps")]
     Hole { expected: u64, got: u64 },
 
     #[error("entry {index} was purged; the log begins at {first}")]
@@ -170,7 +171,7 @@ pub enum LogError {
     #[error("entry {index} has {bytes} bytes, the limit is {limit}")]
     TooLarge { index: u64, bytes: usize, limit: usize },
 
-    #[error("no space left for {path}, and the log was told to stop waiting for it")]
+    #[error("no space left for {path}, and the log is shutting down")]
     Full { path: PathBuf },
 
     #[error("the log stopped: {0}")]

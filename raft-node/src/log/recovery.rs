@@ -121,7 +121,7 @@ fn replay(dir: &Path, numbers: &[u32], vote: Option<Vote>, options: &Options) ->
                 return Err(LogError::damaged(
                     &file.path,
                     0,
-                    "the only segment has no valid head, though the log was in use",
+                    "the only segment has no valid header, though the log was in use",
                 ));
             }
             plan.unborn = Some(file.path);
@@ -169,9 +169,9 @@ fn is_unborn(file: &SegmentFile, bytes: &[u8]) -> Result<bool, LogError> {
         return Ok(false);
     }
     if frame::synced_beyond(bytes, file.number, 0, 0) {
-        return Err(LogError::damaged(&file.path, 0, "its head is not valid, but synced frames lie behind it"));
+        return Err(LogError::damaged(&file.path, 0, "its header is not valid, but synced frames follow it"));
     }
-    tracing::warn!(path = %file.path.display(), "a segment whose creation never finished is removed; it was empty");
+    tracing::warn!(path = %file.path.display(), "removing an empty, partly created segment");
     Ok(true)
 }
 
@@ -215,12 +215,12 @@ fn judge_bad_frame(file: &SegmentFile, bytes: &[u8], at: u64, newest: bool) -> R
         return Err(LogError::damaged(
             &file.path,
             at,
-            "a frame is not valid, and frames behind it show that it was synced",
+            "a frame is not valid, and later frames show that it was synced",
         ));
     }
     tracing::warn!(
         path = %file.path.display(), offset = at, bytes = bytes.len() as u64 - at,
-        "the log ends in a frame that is not valid, as after a power cut: it is cut off unless that part was acknowledged"
+        "the log ends in an invalid frame, as after a power cut; truncating it unless it was acknowledged"
     );
     Ok(())
 }
@@ -229,7 +229,7 @@ fn judge_bad_frame(file: &SegmentFile, bytes: &[u8], at: u64, newest: bool) -> R
 fn apply(view: &mut View, found: &Frame<'_>, place: FramePosition, bytes: &Bytes) -> Result<(), String> {
     let at_head = place.offset as usize == frame::FILE_HEADER;
     if at_head != (found.kind == Kind::Base) {
-        return Err(format!("a {:?} frame may not lie here", found.kind));
+        return Err(format!("unexpected {:?} frame", found.kind));
     }
     match found.kind {
         Kind::Base => apply_base(view, found)?,
@@ -256,7 +256,7 @@ fn apply(view: &mut View, found: &Frame<'_>, place: FramePosition, bytes: &Bytes
 
 /// The first segment's base frame says where the log begins; the others must agree with the segments before them.
 fn apply_base(view: &mut View, found: &Frame<'_>) -> Result<(), String> {
-    let base = Base::decode(found.data).ok_or("its base frame is not understood")?;
+    let base = Base::decode(found.data).ok_or("its base frame cannot be decoded")?;
     if view.segments.len() == 1 {
         view.begin(found.optional_id(), base.first, base.last);
         view.settle(view.live().end, view.truncations());
@@ -264,7 +264,7 @@ fn apply_base(view: &mut View, found: &Frame<'_>) -> Result<(), String> {
     }
     let state = view.state();
     if (state.purged, state.last) != (found.optional_id(), base.last) {
-        return Err(format!("the segments before it end at {:?}, it goes on from {:?}", state.last, base.last));
+        return Err(format!("the previous segments end at {:?}, but it starts at {:?}", state.last, base.last));
     }
     Ok(())
 }
@@ -296,7 +296,7 @@ fn commit(
             let SegmentFile { path, file, number } = &*last.file;
             let noted = if known.segment == *number { known.offset } else { 0 };
             last.rewrite(&read, noted.max(last.recorded))
-                .map_err(LogError::io("write again what was read of", path))?;
+                .map_err(LogError::io("rewrite the recovered data of", path))?;
             if cut {
                 file.set_len(last.len).map_err(LogError::io("cut", path))?;
             }

@@ -465,7 +465,7 @@ impl Writer {
     fn wait_for_space(&mut self) -> Result<(), LogError> {
         self.shared.disk_full(true);
         if self.reserve.give_up() | self.spare.give_up() {
-            tracing::warn!(path = %self.dir.path.display(), "the disk is full; the log's reserve is given up to finish its work");
+            tracing::warn!(path = %self.dir.path.display(), "the disk is full; releasing the log's reserved space to finish pending writes");
             self.next_reserve_try = Instant::now() + DISK_FULL_RETRY_DELAY;
             return Ok(());
         }
@@ -502,7 +502,7 @@ impl Writer {
         }
         let written = self.try_write().map_err(LogError::io("write", &self.current.file.path));
         if let Err(error) = written.and_then(|()| self.sync()) {
-            tracing::warn!(%error, "the log's last mark was not written");
+            tracing::warn!(%error, "failed to write the log's final marker");
         }
     }
 

@@ -171,14 +171,14 @@ impl MembershipChanges {
             };
             if !moved.is_empty() {
                 match self.make(ChangeMembers::SetNodes(moved.clone()), true).await {
-                    Ok(()) => tracing::info!(?moved, "the membership has the new addresses"),
+                    Ok(()) => tracing::info!(?moved, "updated the member addresses"),
                     Err(err) => tracing::debug!(?moved, ?err, "new addresses could not be noted yet"),
                 }
                 continue;
             }
             let Some(voters) = voters else { continue };
             match self.make(ChangeMembers::AddVoterIds(voters.clone()), false).await {
-                Ok(()) => tracing::info!(?voters, "the membership is settled with these as voters too"),
+                Ok(()) => tracing::info!(?voters, "completed the membership change with these additional voters"),
                 Err(err) => tracing::debug!(?voters, ?err, "the membership could not be settled yet"),
             }
         }
@@ -255,7 +255,7 @@ pub async fn step_down_when_full(raft: Raft, full: watch::Receiver<bool>) {
     let tell = |to| {
         tracing::error!(
             to,
-            "the disk is full: leadership is handed over; free space, and this replica goes on by itself"
+            "the disk is full: transferring leadership. Free some space, and this replica resumes automatically"
         );
     };
     step_down_while(raft, full, async |_| true, tell).await;
@@ -320,8 +320,8 @@ pub async fn step_down_when_stuck(raft: Raft, mut durable: watch::Receiver<Optio
             tracing::error!(
                 seconds = stuck.as_secs(),
                 to,
-                "the disk with this replica's directory does not answer: nothing that is written becomes durable. Look at the disk, and whether \
-                 its file system is frozen; a leader makes way meanwhile"
+                "this replica's disk is not responding, so writes cannot be synced and it cannot lead. Check the \
+                 disk, and whether its file system is frozen"
             );
             if let Some(to) = to
                 && raft.trigger().transfer_leader(to).await.is_err()
@@ -381,8 +381,8 @@ pub async fn note_membership(
     let written = blocking(move || home.write(&Identity { stage: Stage::Member, ..identity })).await;
     match written {
         Ok(Ok(())) => {}
-        Ok(Err(err)) => tracing::error!(%err, "the identity could not be brought up to date"),
-        Err(err) => tracing::error!(%err, "the identity could not be brought up to date"),
+        Ok(Err(err)) => tracing::error!(%err, "failed to update the identity file"),
+        Err(err) => tracing::error!(%err, "failed to update the identity file"),
     }
 }
 
@@ -400,7 +400,7 @@ pub async fn note_members(raft: Raft, home: Arc<DataDir>) {
         let (home, members) = (home.clone(), noted.clone());
         let written = blocking(move || members_file::save_members(&home, &members)).await;
         if let Err(what) = written.map_err(|err| err.to_string()).and_then(|done| done.map_err(|err| err.to_string())) {
-            tracing::warn!(what, "the members of the group were not noted");
+            tracing::warn!(what, "failed to save the member list");
         }
     }
 }
@@ -413,7 +413,7 @@ fn members_of(metrics: &RaftMetrics<TypeConfig>) -> BTreeMap<u64, Peer> {
 pub async fn stop_when_failed(raft: Raft, shared: Arc<Shared>) {
     let mut failed = shared.failed();
     if failed.wait_for(|failed| failed.is_some()).await.is_ok() && raft.shutdown().await.is_err() {
-        tracing::warn!("Raft's core did not end in order");
+        tracing::warn!("the Raft core did not shut down cleanly");
     }
 }
 
@@ -436,6 +436,6 @@ pub async fn report_death(raft: Raft, shared: Arc<Shared>) {
         Ok(Err(openraft::errors::Fatal::Stopped) | Ok(())) => {}
         Ok(Err(fatal)) => shared.fail(fatal.to_string()),
         // openraft gives no reason after a panic.
-        Err(_) => shared.fail("Raft's core ended by a fault of its own: the log above says where".to_owned()),
+        Err(_) => shared.fail("the Raft core failed: see the log above".to_owned()),
     }
 }

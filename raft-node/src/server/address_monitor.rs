@@ -70,7 +70,7 @@ pub async fn follow(replica: &Replica, clients: &Port, replicas: &Port, keep: im
             tracing::warn!(
                 from = told.api_addr,
                 to = now.api_addr,
-                "this machine has another address: the other replicas are told"
+                "this host's address has changed: notifying the other replicas"
             );
             replica.move_to(now);
             keep();
@@ -82,8 +82,8 @@ pub async fn follow(replica: &Replica, clients: &Port, replicas: &Port, keep: im
         if said.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             tracing::error!(
                 %address,
-                "this replica listens at an address that its machine no longer has: other replicas, clients and agents don't reach it. Give \
-                 the machine the address again, or start the replica with an address that the machine has: --listen and --peer-listen"
+                "this replica is unreachable: it listens at an address that its machine no longer has. Restore \
+                 the address, or restart the replica with a new --listen and --peer-listen"
             );
             said = Some(Instant::now());
         }

@@ -115,8 +115,8 @@ pub(super) async fn refuse_hidden(place: &ListenAddress, reached: &str, through:
     if !is_hidden || !proto::names::is_elsewhere(through.first().map_or("", String::as_str)).await {
         return Ok(());
     }
-    let what = "no other machine reaches it, and the cluster is on another one: name an address of this machine with --listen and \
-                --peer-listen";
+    let what = "the cluster is on another host, which cannot reach it: use a routable address for --listen and \
+         --peer-listen";
     Err(ServerError::Listen { addr: reached.to_owned(), what: what.to_owned() })
 }
 
@@ -132,7 +132,7 @@ pub(super) fn last_addresses(dir: &Path) -> Result<Option<Addresses>, ServerErro
         Ok(bytes) => {
             let read = serde_json::from_slice(&bytes);
             if let Err(error) = &read {
-                tracing::warn!(path = %path.display(), %error, "this file is damaged, and written anew");
+                tracing::warn!(path = %path.display(), %error, "this file is damaged; rewriting it");
             }
             Ok(read.ok())
         }

@@ -69,7 +69,7 @@ pub(super) fn find_token(options: &Options) -> Result<Secret, ServerError> {
     let named = named.filter(|_| options.mode != Mode::Bootstrap);
     match (read_token(&options.dir, TOKEN_FILE)?, named) {
         (Some(kept), Some(named)) if kept.is_empty() => {
-            tracing::warn!("the file join-token was emptied, as by a full disk: its token is taken from env");
+            tracing::warn!("the file join-token is empty, perhaps after a full disk: using the token in the env file");
             return Ok(named.into());
         }
         (Some(kept), _) => {
@@ -86,8 +86,8 @@ pub(super) fn find_token(options: &Options) -> Result<Secret, ServerError> {
     if let Some(given) = options.join_token.clone().filter(|given| !given.is_empty()) {
         if read_token(&options.dir, OLD_TOKEN_FILE)?.is_some_and(|old| old.expose() != given.expose()) {
             tracing::warn!(
-                "--join-token or ARES_JOIN_TOKEN replaces the join token of the copy, so agents that have the old one are refused: \
-                 to undo that, copy DIR/old-join-token to DIR/join-token, and start this again"
+                "--join-token or ARES_JOIN_TOKEN replaces the backup's join token, so agents that have the old \
+                 one are refused: to undo that, copy DIR/old-join-token to DIR/join-token and restart"
             );
         }
         return Ok(given);
@@ -161,7 +161,7 @@ fn env_servers(env: &str) -> impl Iterator<Item = &str> {
 pub(super) async fn follow_addresses(dir: PathBuf, replica: Replica, (clients, replicas): (Port, Port), token: Secret) {
     let keep = || {
         if let Err(error) = keep_files(&dir, &replica, (&clients, &replicas), &token) {
-            tracing::warn!(%error, "the new address was not noted for the next start");
+            tracing::warn!(%error, "failed to save the new address");
         }
     };
     address_monitor::follow(&replica, &clients, &replicas, keep).await;
@@ -180,7 +180,7 @@ pub(super) async fn follow_members(dir: PathBuf, replica: Replica, token: Secret
         match write_private(&dir.join(ENV_FILE), env(&replica, &token, &members.servers).as_bytes()) {
             Ok(()) => written = Some(members),
             Err(error) => {
-                tracing::warn!(%error, "the file for clients and agents is not up to date");
+                tracing::warn!(%error, "failed to update the env file for clients and agents");
                 tokio::time::sleep(WRITE_RETRY_DELAY).await;
             }
         }

@@ -97,7 +97,7 @@ impl ServerError {
                 known.map(|known| known.advice).unwrap_or_default()
             }
             ServerError::Start(StartError::Join { .. }) => {
-                "look whether the replica behind --join is up, and whether a firewall closes its port"
+                "check that the replica given to --join is up, and that no firewall blocks its port"
             }
             _ => "",
         }

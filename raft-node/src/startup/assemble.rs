@@ -230,7 +230,7 @@ impl Core {
 async fn look_where_it_lies(options: &Options, home: &Arc<DataDir>) -> Result<DirOrigin, StartError> {
     let (home, accepted) = (home.clone(), options.accept_copy);
     let found = blocking(move || home.origin(accepted)).await;
-    Ok(found.map_err(|err| internal("look where the directory lies")(err.to_string()))??)
+    Ok(found.map_err(|err| internal("locate the directory")(err.to_string()))??)
 }
 
 /// Serves the other replicas until the sender is used or dropped.

@@ -139,7 +139,7 @@ async fn listen(options: &mut Options) -> Result<(TcpListener, Peer), StartError
         if !options.insecure {
             return Err(refused(unencrypted(matches!(options.mode, Mode::Join { .. }))));
         }
-        tracing::warn!(%addr, "replicas talk in the clear on an address that is not loopback's");
+        tracing::warn!(%addr, "traffic between replicas is unencrypted on a non-loopback address");
     }
     let listener = TcpListener::bind(addr).await.map_err(|err| refused(names::not_bound(addr, err).to_string()))?;
     let bound = listener.local_addr().map_err(|err| refused(err.to_string()))?;
@@ -183,7 +183,7 @@ async fn whose(options: &Options) -> Result<(DataDir, Identity, Option<Keys>), S
                 Ok(_) => {}
                 // All replicas may be starting at once, so a member continues without the group's answer.
                 Err(err) if identity.stage == Stage::Member => {
-                    tracing::warn!(%err, "this member starts without the group's answer")
+                    tracing::warn!(%err, "no response from the group; starting anyway")
                 }
                 Err(err) => return Err(err),
             }

@@ -82,16 +82,17 @@ pub enum StartError {
     #[error("peer address {addr}: {what}")]
     Listen { addr: String, what: String },
     #[error(
-        "the log of replica {replica} in {} holds no entry, though the replica was a member. If the log has a disk of its own, mount it, and start \
-         the replica again. If it is gone for good, so is what the replica acknowledged, and it could vote for one that lacks it too: keep \
-         the directory for inspection, remove the replica from the group, and let it join again with an empty directory, as a new member",
+        "the log of replica {replica} in {} is empty, though the replica was a member. If the log is on a \
+         separate disk, mount it, and start the replica again. If it is lost, the replica cannot vote safely: \
+         keep the directory for inspection, remove the replica from the group, and let it join again with an \
+         empty directory, as a new member",
         dir.display()
     )]
     LogLost { dir: PathBuf, replica: u64 },
     #[error(
-        "neither the image nor a snapshot in {} is usable, and the log no longer begins at its first entry: it begins behind entry \
-         {purged}. No other replica of the group is known that could give its state. If there is one, start with --join and its address; \
-         else restore the directory from a backup. Nothing was changed",
+        "neither the database nor a snapshot in {} is usable, and the log was compacted up to entry {purged}. No \
+         other replica is known. If there is one, start with --join and its address; otherwise restore the \
+         directory from a backup. Nothing was changed",
         dir.display()
     )]
     StateLost { dir: PathBuf, purged: u64 },
@@ -128,16 +129,17 @@ pub(crate) fn internal(doing: &'static str) -> impl FnOnce(String) -> StartError
 /// The error of a replica that must stop because another process has its id.
 pub(crate) fn duplicate_replica(id: u64, there: &str, here: &str) -> String {
     format!(
-        "replica {id} runs at {there} already, and this process at {here} has the same id: one of the two directories is a copy of the other. \
-         To go on here, stop the process there first; for a cluster of its own, restore a snapshot: ares cluster snapshot restore"
+        "replica {id} runs at {there} already, and this process at {here} has the same id: one of the two \
+         directories is a copy of the other. To run it here, stop the other process first; to create a separate \
+         cluster, use ares backup restore"
     )
 }
 
 /// The error of a removed replica.
 pub(crate) fn removed(id: u64) -> String {
     format!(
-        "replica {id} was removed from its group, and its id is never used again: to bring this machine back, join with an empty directory, \
-         if the cluster is secure by a new invitation (ares invite --replica)"
+        "replica {id} was removed from its group, and IDs are never reused: join again with an empty directory. \
+         A secure cluster needs a new invitation (ares invite --replica)"
     )
 }
 
@@ -156,8 +158,8 @@ pub(crate) fn group_client(
 /// Why a replica without a key does not listen beyond loopback.
 pub(crate) fn unencrypted(joins: bool) -> String {
     let way = match joins {
-        true => "a secure cluster takes a replica by ares invite --replica",
-        false => "or start it on loopback, and type ares cluster secure first",
+        true => "to add a replica to a secure cluster, use ares invite --replica",
+        false => "or start it on loopback, and run ares cluster secure first",
     };
-    format!("it is beyond loopback, and nothing on it is encrypted: pass --insecure to allow it; {way}")
+    format!("it is not a loopback address, and its traffic would be unencrypted: pass --insecure to allow it; {way}")
 }

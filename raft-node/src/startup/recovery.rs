@@ -152,14 +152,14 @@ async fn drop_conflicting_tail(log: &Log, decided: EntryId) -> Result<(), LogErr
         tracing::warn!(
             ?decided,
             ?last,
-            "the log ends before the state, in a leader's term that the group left behind: it begins anew behind it"
+            "the log is behind the state and ends in an outdated term; restarting it after the state's last entry"
         );
         return durable(|done| log.purge(decided, done)).await;
     }
     if mine.is_none_or(|mine| mine == decided) {
         return Ok(());
     }
-    tracing::warn!(?decided, ?mine, last = ?reader.state().last, "the end of the log is another leader's: it is removed");
+    tracing::warn!(?decided, ?mine, last = ?reader.state().last, "truncating log entries from an outdated leader");
     let before = decided.index.checked_sub(1).map(|index| reader.id_at(index)).transpose()?.flatten();
     durable(|done| log.truncate_after(before, done)).await
 }
@@ -198,7 +198,7 @@ async fn others_of(options: &Options, home: &DataDir, identity: Identity) -> BTr
                     .into_iter()
                     .map(|member| (member.replica_id, Peer { peer_addr: member.peer_addr, api_addr: member.api_addr })),
             ),
-            Err(err) => tracing::warn!(%err, "the group's members are not known from there"),
+            Err(err) => tracing::warn!(%err, "failed to read the membership from there"),
         }
     }
     others.remove(&identity.replica);

@@ -216,7 +216,7 @@ fn a_segment_of_another_history_is_refused() {
     std::fs::copy(foreign, &own).expect("copy");
     let error = refused(dir.path(), &quiet());
     assert_names(&error, &own, 16, 1);
-    assert!(error.to_string().contains("the segments before it end at"), "{error}");
+    assert!(error.to_string().contains("the previous segments end at"), "{error}");
 }
 
 #[test]

@@ -53,8 +53,8 @@ impl Service {
     pub fn of_file(path: &Path) -> Result<Self, Failure> {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         Self::ALL.into_iter().find(|service| name.contains(service.verb())).ok_or_else(|| {
-            Failure::usage(format!("{} may be for ares server or for ares agent", path.display()))
-                .advise("have the word server or agent in its name")
+            Failure::usage(format!("cannot tell whether {} configures ares server or ares agent", path.display()))
+                .advise("include server or agent in the file name")
         })
     }
 
@@ -71,7 +71,7 @@ impl Service {
         let mut words: Vec<OsString> =
             ["ares", self.verb()].map(OsString::from).into_iter().chain(file.words()).collect();
         if !file.has(DIR) {
-            remarks.push(format!("it names no {DIR}, so the command of the service must"));
+            remarks.push(format!("it does not set {DIR}, so the service's command line must"));
             words.extend([format!("--{DIR}").into(), "/".into()]);
         }
         mistakes.extend(file.parse(words).err().into_iter().flatten());
@@ -119,7 +119,7 @@ impl File {
         let wrong = |line: usize, what: &str| Failure::usage(format!("{}, line {line}: {what}", path.display()));
         let table = DeTable::parse(&text).map_err(|error| {
             wrong(error.span().map_or(1, line_of), error.message())
-                .advise("write KEY = VALUE, with texts in plain quotes, such as listen = \"10.0.0.5:7401\"")
+                .advise("use KEY = VALUE, with strings in straight quotes, such as listen = \"10.0.0.5:7401\"")
         })?;
         let command = service.command();
         let mut entries: Vec<_> = table.get_ref().iter().collect();
@@ -228,17 +228,14 @@ impl File {
     pub fn warnings(&self) -> Vec<String> {
         let over = self.over.iter().map(|(key, line)| {
             format!(
-                "line {line}: {key} was for the first start. Take it out: if this replica's disk is missing one day, the replica would begin \
-                 anew in an empty directory"
+                "line {line}: {key} is only for the first start. Remove it: if the disk ever failed to mount, \
+                 the replica would start over in an empty directory"
             )
         });
         let mut remarks: Vec<String> = over.collect();
         let mode = std::fs::metadata(&self.path).map_or(0, |found| found.permissions().mode());
         if self.has(SECRET) && mode & 0o004 != 0 {
-            remarks.push(format!(
-                "every account of this machine can read {SECRET} in it: chmod o= {}",
-                self.path.display()
-            ));
+            remarks.push(format!("all local users can read {SECRET} in it: chmod o= {}", self.path.display()));
         }
         remarks
     }
@@ -257,7 +254,7 @@ pub(super) fn keys(command: &clap::Command) -> impl Iterator<Item = &Arg> {
 fn meant(command: &clap::Command, wrong: &str) -> String {
     match nearest(keys(command), wrong) {
         Some(near) => format!("did you mean {near}?"),
-        None => format!("each option of ares {0} is a key: ares help {0}", command.get_name()),
+        None => format!("valid keys are the options of ares {0}: see ares help {0}", command.get_name()),
     }
 }
 
@@ -290,10 +287,10 @@ fn declared(table: &DeTable<'_>) -> Result<String, String> {
                 DeValue::Array(group) if key == "linked" => {
                     let number = |value: &DeValue<'_>| value.as_integer().map(ToString::to_string);
                     let numbers: Option<Vec<String>> = group.iter().map(|value| number(value.get_ref())).collect();
-                    let wrong = || format!("{key} of a {DEVICE} has lists of numbers, such as [[0, 1], [2, 3]]");
+                    let wrong = || format!("{key} of a {DEVICE} must be lists of numbers, such as [[0, 1], [2, 3]]");
                     format!("{key}={}", numbers.ok_or_else(wrong)?.join("+"))
                 }
-                _ => return Err(format!("{key} of a {DEVICE} is a text without a comma, or a number")),
+                _ => return Err(format!("{key} of a {DEVICE} must be a number or a string without commas")),
             });
         }
     }
@@ -425,7 +422,7 @@ mod tests {
             ("zzz = 1\n", "ares help agent"),
             ("config = \"other\"\n", "there is no key \"config\""),
             ("listen = 10.0.0.5:7500\n", "FILE, line 1: "),
-            ("listen = 10.0.0.5:7500\n", "with texts in plain quotes"),
+            ("listen = 10.0.0.5:7500\n", "with strings in straight quotes"),
             ("\ninsecure = \"yes\"\n", "FILE, line 2: insecure must be true or false, without quotes"),
             ("listen = [\"a:1\", \"b:1\"]\n", "listen must be a single value, such as listen = \"...\""),
             ("label = { rack = \"r1\" }\n", "label must be a list of strings"),
@@ -459,9 +456,12 @@ mod tests {
         assert_eq!(words, wanted.map(OsString::from));
         assert!(Cli::try_parse_from(["ares", "agent"].map(OsString::from).into_iter().chain(words)).is_ok());
         for (text, wanted) in [
-            ("[[device]]\ntype = \"a,b\"\n", "FILE, line 1: type of a device is a text without a comma, or a number"),
+            (
+                "[[device]]\ntype = \"a,b\"\n",
+                "FILE, line 1: type of a device must be a number or a string without commas",
+            ),
             ("[[device]]\ntype = true\n", "type of a device is a text"),
-            ("[[device]]\ntype = \"a\"\nlinked = [[0, true]]\n", "linked of a device has lists of numbers"),
+            ("[[device]]\ntype = \"a\"\nlinked = [[0, true]]\n", "linked of a device must be lists of numbers"),
         ] {
             let told = refused(text, Service::Agent);
             assert!(told.contains(wanted), "{text:?}: {told}");
@@ -512,7 +512,7 @@ mod tests {
         assert!(judge("server.toml", "listen = \"127.0.0.1:1\"\n").is_ok_and(|remarks| remarks[0].contains("no dir")));
         assert!(told(judge("server.toml", "listen = \"nowhere\"\n")).contains("\"nowhere\" is no address"));
         assert!(told(judge("server.toml", "secure = true\n")).contains("server.toml"), "it needs bootstrap");
-        assert!(told(judge("other.toml", "")).contains("ares server or for ares agent"));
+        assert!(told(judge("other.toml", "")).contains("ares server or ares agent"));
 
         // No machine has this address.
         let text = "lisen = \"a:1\"\ndir = \"/d\"\nrun-as = \"no-such-user\"\ngpus = \"sim:nope\"\nname = \"a b\"\n\
@@ -522,7 +522,7 @@ mod tests {
             "agent.toml, line 1: there is no key \"lisen\"",
             "agent.toml, line 3: --run-as no-such-user: no such user on this machine",
             "agent.toml, line 4: --gpus sim:nope: no such machine model",
-            "agent.toml, line 5: --name \"a b\" is no name of a machine",
+            "agent.toml, line 5: --name \"a b\" is not a valid node name",
             "agent.toml, line 6: --listen \"192.0.2.1:7500\": this machine does not have this address",
             "agent.toml, line 7: invalid value 'chroot'",
             "agent.toml, line 8: --keep-output 7h is less than a day",

@@ -39,7 +39,8 @@ impl Reload {
         }
         if rollback::fallback_copy().is_some() {
             tracing::error!(
-                "this service does not run with what {} says, and goes on with what it said before: correct it, and reload it",
+                "the service failed to start with {} and is using its previous configuration: correct the file \
+                 and reload",
                 before.path().display()
             );
         }
@@ -57,7 +58,7 @@ impl Reload {
                 Ok(keys) => return keys,
                 Err(mistakes) => {
                     for Failure { message, advice, .. } in mistakes {
-                        tracing::error!("nothing is changed, since the file is wrong: {message}. {advice}");
+                        tracing::error!("reload rejected, invalid configuration: {message}. {advice}");
                     }
                 }
             }
@@ -85,7 +86,7 @@ fn read(words: &[OsString], before: &File) -> Result<Vec<String>, Vec<Failure>> 
     let mut keys = before.differences(&file);
     logging::set_filter(&cli.global.log);
     let path = file.path().display();
-    tracing::info!(file = %path, log = cli.global.log, ?keys, "read again; the keys are those that changed since the start");
+    tracing::info!(file = %path, log = cli.global.log, ?keys, "configuration reloaded; these keys have changed since startup");
     keys.retain(|key| key != LOG);
     Ok(keys)
 }

@@ -33,7 +33,8 @@ pub fn go_back(failure: Failure, after: Duration) -> Failure {
     let Some(former) = former else { return failure };
     failure.report();
     eprintln!(
-        "The agent does not run with what its file says now, and goes on with what it said before. Correct the file, and reload it."
+        "The agent failed to start with the new configuration and is using the previous one. Correct the file \
+         and reload."
     );
     start_again(std::env::args_os().skip(1), &[(FORMER, Path::new("")), (KEPT, Path::new(&former))])
 }

@@ -43,7 +43,8 @@ impl Systemd {
 
     /// A service whose systemd can't be reached runs all the same.
     fn at(address: &OsStr, watches: Option<Duration>) -> Self {
-        let socket = connect(address).inspect_err(|error| tracing::warn!(%error, ?address, "systemd is told nothing"));
+        let socket = connect(address)
+            .inspect_err(|error| tracing::warn!(%error, ?address, "systemd notifications are disabled"));
         Self { socket: socket.ok(), watches: watches.filter(|watches| !watches.is_zero()) }
     }
 
@@ -60,7 +61,7 @@ impl Systemd {
     fn tell(&self, what: &str) {
         let Some((socket, address)) = &self.socket else { return };
         if let Err(error) = socket.send_to_addr(what.as_bytes(), address) {
-            tracing::warn!(%error, "systemd was not told: {what}");
+            tracing::warn!(%error, "failed to notify systemd: {what}");
         }
     }
 

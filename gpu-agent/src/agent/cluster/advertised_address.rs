@@ -57,12 +57,12 @@ impl AdvertisedAddress {
     pub fn lost_address_message(&self) -> &'static str {
         match self.is_everywhere {
             true => {
-                "it has lost the address under which its agent is reached: the agent takes a new one by itself, once there is one and no job \
-                 runs here that was started with the old one, or when it is started again"
+                "it has lost its advertised address. The agent switches to a new one once the jobs that use the \
+                 old one have ended, or when it is restarted"
             }
             false => {
-                "it has lost the address on which its agent listens: start that agent again with --listen and the new one; with 0.0.0.0 and \
-                 its port it follows by itself from then on"
+                "it has lost its listen address: restart the agent with --listen and the new address, or use \
+                 0.0.0.0 to follow address changes automatically"
             }
         }
     }
@@ -128,6 +128,6 @@ mod tests {
         let fixed = options("192.0.2.1:7500", None);
         let mut home = AdvertisedAddress::new(&fixed, NOWHERE);
         assert_eq!(home.moved(&fixed), None);
-        assert!(home.lost_address_message().contains("--listen and the new one"));
+        assert!(home.lost_address_message().contains("--listen and the new address"));
     }
 }

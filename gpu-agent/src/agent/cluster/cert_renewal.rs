@@ -79,7 +79,7 @@ impl CertRenewal {
                 Err(error) => {
                     let told =
                         if let Error::Refused(refusal) = &error { with_advice(refusal) } else { error.to_string() };
-                    tracing::warn!(error = told, "this machine does not have the cluster's next certificate yet");
+                    tracing::warn!(error = told, "failed to get a certificate from the cluster's new CA; retrying");
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
@@ -92,7 +92,7 @@ impl CertRenewal {
         if !has_it {
             enrollment::renew(&self.dir, servers, wanted, self.join_token.expose()).await?;
             self.locked().ca = Some(wanted);
-            tracing::info!(ca = %wanted, "this machine has a certificate of the cluster's CA");
+            tracing::info!(ca = %wanted, "received a certificate from the cluster's CA");
         }
         if use_it { enrollment::use_next(&self.dir) } else { Ok(()) }
     }

@@ -76,7 +76,8 @@ fn read(dir: &Path, file: &str) -> Result<Option<Stored>, Error> {
     let failed = |error| Error::io(path.display().to_string())(error);
     match fs::read(&path) {
         Ok(text) => serde_json::from_slice(&text).map(Some).map_err(|error| {
-            let advice = "bring it back from a copy; or delete it, type ares invite on a replica's machine, and what that prints on this one";
+            let advice = "restore it from a backup; or delete it, run ares invite on a replica's host, and run the \
+                 command that it prints here";
             failed(io::Error::other(format!("it is damaged ({error}): {advice}")))
         }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

@@ -26,25 +26,30 @@ pub enum Error {
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },
     #[error(
-        "another agent uses {0}, or a backup has locked it: give this agent a directory of its own with --dir, or start it again later"
+        "another agent uses {0}, or a backup has locked it: choose another directory with --dir, or try again \
+         later"
     )]
     InUse(PathBuf),
-    #[error("{path} can't be locked: {source}. An agent's directory needs a file system with locks, best a local one")]
+    #[error(
+        "cannot lock {path}: {source}. The agent's directory needs a file system that supports locks, preferably \
+         a local one"
+    )]
     NoLock { path: PathBuf, source: io::Error },
-    #[error("{path} holds {text:?}, which is no machine id: restore the file, or start with a new directory")]
+    #[error("{path} contains {text:?}, which is not a machine ID: restore the file, or start with a new directory")]
     BadMachine { path: PathBuf, text: String },
     #[error(
-        "{dir} belongs to an agent of cluster {known}, not of {asked}: give this cluster's agent another directory, or name a replica of the \
-         directory's own cluster"
+        "{dir} belongs to an agent of cluster {known}, not of {asked}: use another directory, or connect to the \
+         original cluster"
     )]
     OtherCluster { dir: PathBuf, known: String, asked: String },
     #[error(
-        "{0} is the directory of a replica, with its file {REPLICA_IDENTITY_FILE}: give the agent another one with --dir"
+        "{0} is the directory of a replica (it contains {REPLICA_IDENTITY_FILE}): give the agent another one \
+         with --dir"
     )]
     Replicas(PathBuf),
     #[error(
-        "{0} shows this agent processes alone, and it needs the rest: put ProcSubset=all into the [Service] section of its service, or mount {0} \
-         without subset=pid"
+        "{0} exposes only processes, but the agent needs all of it: set ProcSubset=all in the [Service] section \
+         of its unit, or mount {0} without subset=pid"
     )]
     OnlyProcesses(PathBuf),
 }
@@ -124,15 +129,16 @@ impl Identity {
         if is_put_back {
             tracing::warn!(
                 dir = %dir.display(),
-                "this directory was put back from a copy where it was: this agent goes on as the one before, and the leader is told that more \
-                 may have run here"
+                "this directory was restored from a backup: keeping the agent's identity, and reporting to the \
+                 leader that its records may be incomplete"
             );
         } else if is_copy {
             // If the copied attempts run at all, they run under the original agent.
             let aside = copy_detection::set_aside(&dir, &[LOCK, CLUSTER, REPLICAS, GENERATION]).map_err(at(&dir))?;
             tracing::warn!(
                 dir = %dir.display(), moved_to = %aside.display(),
-                "this directory is a copy of another agent's: this machine gets an id of its own, and what the copy held is moved aside"
+                "this directory is a copy of another agent's: generating a new machine ID and moving the copied \
+                 data aside"
             );
             left = Some(aside);
             note = LockStamp::default();
@@ -259,14 +265,13 @@ pub fn name_of(known: Option<String>, given: Option<&str>, host: &str, is_busy: 
     let wanted = given.unwrap_or(host);
     match known {
         Some(known) if known != wanted && given.is_none() => {
-            let note =
-                format!("the host is called {wanted}; the cluster knows this machine as {known}, and it stays so");
+            let note = format!("the hostname is {wanted}, but this node keeps its registered name {known}");
             (known, Some(note))
         }
         Some(known) if known != wanted && is_busy => {
             let note = format!(
-                "the cluster knows this machine as {known}, and jobs run here or have ended unheard: it is called {wanted} once its agent is started \
-                 again without any"
+                "this node keeps the name {known} because it has running or unreported jobs: restart the agent \
+                 when it is idle to rename it to {wanted}"
             );
             (known, Some(note))
         }
@@ -291,7 +296,7 @@ fn machine_of(path: &Path, noted: Option<[u8; 16]>) -> Result<([u8; 16], bool), 
         (_, None, None) => random().map_err(failed)?,
     };
     if noted.is_some() {
-        tracing::warn!(file = %path.display(), "this file was lost, or is another machine's: it is written again");
+        tracing::warn!(file = %path.display(), "this file was missing or belonged to another node; rewriting it");
     }
     write_atomically(path, hex::encode(&machine).as_bytes(), true).map_err(failed)?;
     Ok((machine, noted.is_none()))

@@ -145,8 +145,7 @@ async fn hold(
     loop {
         match stream.message().await {
             Ok(Some(v1::LeaderMessage { what })) => {
-                let what =
-                    what.map(|what| mirror.whole(what).ok_or("changes of its leases were missed")).transpose()?;
+                let what = what.map(|what| mirror.whole(what).ok_or("lease updates were missed")).transpose()?;
                 let _ = told.send((number, SessionEvent::Message(v1::LeaderMessage { what }))).await;
             }
             Ok(None) => return Err("the leader closed it".into()),
@@ -161,26 +160,27 @@ pub fn with_advice(error: &proto::Error) -> String {
     let text = error.to_string();
     if text.contains(PLAINTEXT) {
         return format!(
-            "{text}: this machine joined a secure cluster. If that was restored without its ca.key, bring the key back; if it is to be open, \
-             delete certificate.json in this agent's directory, and start the agent again with --server, --insecure and the join token"
+            "{text}: this node joined a secure cluster. If the cluster was restored without its ca.key, restore \
+             the key. If it is meant to be open, delete certificate.json in the agent's directory, and restart \
+             the agent with --server, --insecure and the join token"
         );
     }
     if text.contains(proto::error::tls_needed().message()) {
-        return "this cluster is secure, and this agent does not know its CA: add the machine by the line that ares invite prints, or start the \
-                agent with ARES_CA and ARES_JOIN_TOKEN, which stand in DIR/env of a replica"
+        return "this cluster is secure, and this agent does not know its CA: add the node with the command that \
+             ares invite prints, or start the agent with ARES_CA and ARES_JOIN_TOKEN from a replica's DIR/env"
             .to_owned();
     }
     if text.contains("the cluster has a new CA") {
         return format!(
-            "{text}. If the cluster was restored, give its replica the ca.key that the old ones had last, and start it again. If this \
-             machine's certificate.json is an old one, put the newest back; or, once its jobs have ended, type ares node remove with its name, \
-             and add it by the line that ares invite prints"
+            "{text}. If the cluster was restored, give its replica the latest ca.key and restart it. If this \
+             node's certificate.json is outdated, restore the newest one; or, once its jobs have ended, remove \
+             the node with ares node remove and add it again with ares invite"
         );
     }
     if error.reason() != reason::JOIN_TOKEN_REFUSED.name {
         return text;
     }
-    format!("{text}: start this agent again with the right ARES_JOIN_TOKEN, which stands in DIR/env of a replica")
+    format!("{text}: restart this agent with the ARES_JOIN_TOKEN from a replica's DIR/env")
 }
 
 /// The cluster of the replicas at these addresses, if none of them belongs to the known one.

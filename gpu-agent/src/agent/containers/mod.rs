@@ -177,7 +177,10 @@ impl Containers {
             }
         });
         if let Err(error) = started {
-            self.tell(token, Container::Failed(Failure::node_fault(format!("a thread for its container: {error}"))));
+            self.tell(
+                token,
+                Container::Failed(Failure::node_fault(format!("failed to start a thread for its container: {error}"))),
+            );
         }
     }
 
@@ -235,8 +238,8 @@ impl Containers {
         let before = std::mem::replace(&mut self.state().advertised, kind);
         if kind != before {
             match kind {
-                Some(kind) => tracing::info!(program = kind.as_str(), "this machine runs containers"),
-                None => tracing::warn!("this machine runs no containers any more"),
+                Some(kind) => tracing::info!(program = kind.as_str(), "containers are available on this node"),
+                None => tracing::warn!("containers are no longer available on this node"),
             }
             let _ = self.0.events.send(Event::Equipped(kind));
         }
@@ -354,7 +357,7 @@ impl Containers {
         }
         self.await_first_probe(token);
         let program = self.state().program.clone();
-        let program = program.ok_or_else(|| Failure::node_fault("this machine runs no containers".into()))?;
+        let program = program.ok_or_else(|| Failure::node_fault("this node cannot run containers".into()))?;
         self.fetch(&*program, token, image)?;
         let held = self.hold(&*program, token, image, &self.shown(body)).and_then(root);
         held.map_err(|said| {
@@ -363,7 +366,7 @@ impl Containers {
             if is_machines {
                 self.0.doubted.notify_one();
             }
-            let why = format!("{} makes no container of image {image}: {said}", program.kind().as_str());
+            let why = format!("{} failed to create a container from image {image}: {said}", program.kind().as_str());
             Failure { node_fault: is_machines, in_vain: false, why }
         })
     }
@@ -384,7 +387,7 @@ impl Containers {
         let Some(bytes) = program.bytes(image) else {
             self.images().removed(image);
             // The engine may take a name that is not in its store for something else.
-            return fetched.and_then(|()| Err(pull_errors::classify(image, "it is not in the store after its pull")));
+            return fetched.and_then(|()| Err(pull_errors::classify(image, "the image is missing after the pull")));
         };
         self.images().fetched(image, bytes, wall_ms());
         fetched
@@ -417,7 +420,7 @@ impl Containers {
             let failure = pull_errors::classify(image, &said);
             let is_over = failure.node_fault || failure.in_vain || !is_wanted();
             let Some(wait_s) = waits.next().filter(|_| !is_over) else { return Err(failure) };
-            tracing::warn!(image, wait_s, "{}; it is fetched again", failure.why);
+            tracing::warn!(image, wait_s, "{}; retrying the pull", failure.why);
             std::thread::sleep(Duration::from_secs(wait_s));
         }
     }

@@ -232,7 +232,7 @@ impl ContainerRuntime for Engine {
         ]);
         run(&mut command, START_TIMEOUT, always)?;
         let answer = ask(self.call().args(["container", "inspect", "--format={{.State.Pid}}", name]))?;
-        let started = answer.parse::<i32>().ok().filter(|pid| *pid > 0).ok_or("its process ended at once")?;
+        let started = answer.parse::<i32>().ok().filter(|pid| *pid > 0).ok_or("its process exited immediately")?;
         pause::wait_for_start(started, name)
             .ok_or_else(|| format!("its process {started} is not a holder with the agent's uid on this machine"))
     }

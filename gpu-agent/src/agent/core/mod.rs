@@ -407,7 +407,10 @@ impl Core {
         if reply.incarnation < self.seen.0 {
             self.over = true;
             let known = self.seen.0;
-            let text = format!("the cluster's generation {} is older than {known}, known here", reply.incarnation);
+            let text = format!(
+                "the cluster's generation {} is older than {known}, which this agent has seen",
+                reply.incarnation
+            );
             actions.push(Action::Leave(text));
             return;
         }

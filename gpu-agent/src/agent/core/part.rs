@@ -12,7 +12,7 @@ use crate::preflight::requirements::UnmetRequirement;
 
 /// The cause of an end after a fault of one of the part's GPUs.
 const GPU_FAULT: &str = "GPU_FAULT";
-const HUNG: &str = "the job's directory or its command does not answer: look at the file system that it is on";
+const HUNG: &str = "access to the job's directory or command hangs: check its file system";
 /// Longest explanation of a failed launch, in characters.
 const MAX_FAILURE_CHARS: usize = 500;
 

@@ -358,7 +358,7 @@ pub fn ended(rank_dir: &Path) -> io::Result<Option<RankState>> {
     match ExitRecord::read(rank_dir) {
         Ok(ended) => Ok(ended.map(|ended| RankState::Ended(ended.outcome))),
         Err(error) if is_damaged(&error) && !is_lock_held(rank_dir) => {
-            tracing::error!(dir = %rank_dir.display(), %error, "the exit record is damaged: how this rank ended is lost");
+            tracing::error!(dir = %rank_dir.display(), %error, "the exit record is damaged: this rank's exit status is lost");
             Ok(Some(RankState::Vanished))
         }
         Err(error) => Err(error),

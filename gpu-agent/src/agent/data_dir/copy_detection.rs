@@ -159,9 +159,9 @@ pub fn running_jobs_warning(aside: &Path, boot: &str, name: &str) -> Option<Stri
     let (jobs, shims) = (jobs.join(", "), shims.join(" "));
     (!jobs.is_empty()).then(|| {
         format!(
-            "jobs ran while this directory was moved, and still run where no agent reaches them ({jobs}): each ends with its lease, and then \
-             starts again. To have that at once, type on this machine: kill {shims}; then, once these processes are gone: ares node \
-             confirm-dead {name}"
+            "this directory was moved while jobs ran, and no agent can reach them now ({jobs}). Each is retried \
+             when its lease expires. To retry them now, run on this node: kill {shims}; then, once these \
+             processes are gone: ares node confirm-dead {name}"
         )
     })
 }

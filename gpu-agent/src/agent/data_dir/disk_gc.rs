@@ -105,13 +105,13 @@ fn describe_largest_user(
     let of_user = if user.is_empty() { String::new() } else { format!(" of user {user}") };
     let told = format!("{} free; {} are {what} of job {job}{of_user}", size(free), size(bytes));
     match stays_ms {
-        None => format!("{told}, which runs: ares cancel {job} ends it"),
+        None => format!("{told}, which is running: ares cancel {job} stops it"),
         // A truncated path could name another directory, and the user is told to remove it.
         Some(at) if path.as_os_str().len() + of_user.len() > MAX_PATH_BYTES => {
-            format!("{told}, which has ended, and stay until {}", format_minute(at))
+            format!("{told}, which has ended; they are kept until {}", format_minute(at))
         }
         Some(at) => format!(
-            "{told}, which has ended, and stay until {}. To free them now, type on that machine: {remove} {}",
+            "{told}, which has ended; they are kept until {}. To delete them now, run on that node: {remove} {}",
             format_minute(at),
             path.display()
         ),
@@ -232,10 +232,10 @@ impl DiskGc {
             match lacks {
                 Some(lack) if lacks != before => {
                     let DiskSpace { free, free_files, .. } = space;
-                    tracing::error!(dir = %self.dir.display(), free, free_files, "the disk {}: no new work is taken", lack.description());
+                    tracing::error!(dir = %self.dir.display(), free, free_files, "the disk {}: not accepting new jobs", lack.description());
                 }
                 None if before.is_some() => {
-                    tracing::info!(dir = %self.dir.display(), free = space.free, "there is room on the disk again");
+                    tracing::info!(dir = %self.dir.display(), free = space.free, "the disk has free space again");
                 }
                 _ => {}
             }
@@ -383,13 +383,13 @@ mod tests {
         };
         assert_eq!(
             told("/d/attempts/9", 0, Some(0)),
-            "1 MiB free; 138 MiB are output of job 17 of user ann, which has ended, and stay until 1970-01-01 at 00:00 UTC. To free them now, type \
-             on that machine: rm /d/attempts/9/*/log"
+            "1 MiB free; 138 MiB are output of job 17 of user ann, which has ended; they are kept until \
+             1970-01-01 at 00:00 UTC. To delete them now, run on that node: rm /d/attempts/9/*/log"
         );
         assert!(told("/d/attempts/9", 100 << 20, Some(0)).ends_with("rm -r /d/attempts/9/work"));
         assert!(
             told("/d/attempts/9", 0, None)
-                .ends_with("output of job 17 of user ann, which runs: ares cancel 17 ends it")
+                .ends_with("output of job 17 of user ann, which is running: ares cancel 17 stops it")
         );
         assert!(!told(&"/d".repeat(100), 0, Some(0)).contains("rm"), "half a path is another one");
     }

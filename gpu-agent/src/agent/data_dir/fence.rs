@@ -165,7 +165,8 @@ impl Fence {
                 Ok((content, noted)) if file_id::is_copy(&File::open(&path)?, &noted.file)? => {
                     tracing::warn!(
                         file = %path.display(),
-                        "the fence file was put back from a copy: the leader is told that more may have run here"
+                        "the fence file was restored from a backup: reporting to the leader that it may be \
+                         incomplete"
                     );
                     (content, FenceStatus::Damaged)
                 }
@@ -176,7 +177,7 @@ impl Fence {
                     fs::rename(&path, &aside)?;
                     tracing::error!(
                         file = %path.display(), kept_as = %aside.display(), what,
-                        "the fence file is damaged: the leader is told that attempts may run here unknown"
+                        "the fence file is damaged: reporting to the leader that unknown attempts may be running"
                     );
                     (FenceState::default(), FenceStatus::Damaged)
                 }
@@ -185,7 +186,7 @@ impl Fence {
                 (FenceState::default(), FenceStatus::Fresh)
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                tracing::error!(file = %path.display(), "the fence file is gone: the leader is told");
+                tracing::error!(file = %path.display(), "the fence file is missing: reporting this to the leader");
                 (FenceState::default(), FenceStatus::Damaged)
             }
             Err(error) => return Err(error),

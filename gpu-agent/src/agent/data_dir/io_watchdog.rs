@@ -82,9 +82,10 @@ impl IoWatchdog {
         match (&refuses, &state.refuses) {
             (Some(error), None) => tracing::error!(
                 error,
-                "the agent's directory can't be written. Running jobs go on, and their ends are told; none is started until it can"
+                "the agent's directory is not writable. Running jobs continue and their results are reported, \
+                 but no new job starts"
             ),
-            (None, Some(_)) => tracing::info!("the agent's directory can be written again"),
+            (None, Some(_)) => tracing::info!("the agent's directory is writable again"),
             _ => return,
         }
         state.refuses = refuses;
@@ -105,8 +106,8 @@ impl IoWatchdog {
                 operation.said = true;
                 tracing::error!(
                     path = %operation.path.display(),
-                    "{} hangs: the file system of the agent's directory does not answer. Running jobs go on; none is started, and no \
-                     end is told, until it does",
+                    "{} hangs: the file system of the agent's directory is not responding. Running jobs \
+                     continue, but no job starts and no result is reported",
                     operation.what
                 );
             }
@@ -117,7 +118,7 @@ impl IoWatchdog {
             return;
         }
         if hangs.is_none() {
-            tracing::info!("the file system of the agent's directory answers again");
+            tracing::info!("the file system of the agent's directory is responding again");
         }
         state.hangs = hangs;
         if let Some(told) = &state.told {

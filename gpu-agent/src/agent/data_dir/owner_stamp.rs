@@ -63,7 +63,7 @@ pub async fn find_other_owner(dir: &Path, boot: &str) -> Option<OwnerStamp> {
         return None;
     }
     tracing::info!(
-        "{found} wrote this directory just now: looking for {} s whether it still does",
+        "{found} wrote to this directory recently: waiting {} s to check whether it is still in use",
         OBSERVATION_PERIOD.as_secs()
     );
     let began = Instant::now();

@@ -51,10 +51,10 @@ fn why(
 fn refused(error: &str) -> String {
     // What even root may not do.
     let locked = match error.contains("Operation not permitted") {
-        true => ", as where a hardening script ran (lsattr -R shows an a or i there; chattr -R -a -i takes it off)",
+        true => "; it may be immutable (check with lsattr -R, clear with chattr -R -a -i)",
         false => "",
     };
-    format!("the directory of this machine's agent can't be written: {error}{locked}")
+    format!("the agent's directory on this node is not writable: {error}{locked}")
 }
 
 impl Agent {
@@ -149,7 +149,7 @@ impl Agent {
         let Some(ip) = self.core.may_change_address().then(|| self.home.moved(&self.options)).flatten() else { return };
         let (host, port) =
             (ip.to_string(), self.facts.address.rsplit_once(':').and_then(|(_, port)| port.parse().ok()));
-        tracing::warn!(from = self.facts.host, to = host, "this machine has another address: the cluster is told");
+        tracing::warn!(from = self.facts.host, to = host, "this node's address has changed: notifying the cluster");
         self.facts.address = environment::join(&host, port.unwrap_or_default());
         self.facts.host.clone_from(&host);
         let _ = self.orders.send(LauncherRequest::Move(host));
@@ -165,13 +165,16 @@ impl Agent {
             return Some((no_jobs.word, no_jobs.why.clone()));
         }
         if let Some(why) = self.access.denial_reason() {
-            return Some((facts::DIR_CLOSED, format!("{why}; it comes back by itself then")));
+            return Some((facts::DIR_CLOSED, format!("{why}; the node then comes back by itself")));
         }
         if let Some(what) = self.files.hung_operation() {
-            return Some((facts::DISK_HANGS, format!("{what}; it comes back by itself once that answers")));
+            return Some((facts::DISK_HANGS, format!("{what}; the node comes back by itself once it responds")));
         }
         if let Some(error) = self.files.write_error() {
-            return Some((facts::READ_ONLY, format!("{}; it comes back by itself once it can", refused(&error))));
+            return Some((
+                facts::READ_ONLY,
+                format!("{}; the node comes back by itself once it is writable", refused(&error)),
+            ));
         }
         if let Some(lack) = self.disk.shortage() {
             let then = match (lack, self.disk.holder()) {
@@ -183,7 +186,7 @@ impl Agent {
             return Some((facts::DISK_FULL, format!("{disk} {}, and jobs start once {then}", lack.description())));
         }
         if let Some(why) = self.namespaces.refused() {
-            return Some(("NO_NAMESPACES", format!("{why}; the machine comes back by itself once that is mended")));
+            return Some(("NO_NAMESPACES", format!("{why}; the node comes back by itself once that is fixed")));
         }
         if let Some(why) = self.turnover.refusal() {
             return Some((facts::CHECK_FAILED, why));
@@ -215,7 +218,7 @@ impl Agent {
         }
         let unfit = self.unfit();
         if let Some((word, why)) = unfit.as_ref().filter(|_| unfit != self.health.passing.unfit) {
-            tracing::error!(word, "this machine gets no new work: {why}");
+            tracing::error!(word, "this node is not accepting new jobs: {why}");
         }
         self.health.passing.unfit = unfit;
         let Some(facts) = self.core.serves().then(|| self.health.next(epoch, boot_ms())).flatten() else { return };

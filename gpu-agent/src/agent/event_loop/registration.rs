@@ -94,7 +94,8 @@ impl Agent {
         }
         if self.options.labels.len() >= MAX_LABELS {
             tracing::warn!(
-                "the machine has {MAX_LABELS} labels of its own, the most there can be: it gets no jobs with an image"
+                "the node already has the maximum of {MAX_LABELS} labels, so it cannot advertise containers and \
+                 gets no jobs with an image"
             );
             return;
         }
@@ -119,14 +120,14 @@ impl Agent {
         if self.core.has_processes() {
             if self.troubles.should_log("another machine has the name") {
                 tracing::warn!(
-                    "another machine has the name {known} by now: this one is called {other} once its jobs have ended, with their leases \
-                     at the latest"
+                    "another node now has the name {known}: this one is renamed to {other} once its jobs have \
+                     ended or their leases have expired"
                 );
             }
             return Ok(None);
         }
         self.identity.membership.forget_name()?;
-        tracing::warn!("another machine has the name {known} by now: this one is called {other} from here on");
+        tracing::warn!("another node now has the name {known}: renaming this one to {other}");
         Ok(Some(ExitReason::Renamed))
     }
 }
@@ -139,11 +140,12 @@ fn older_generation_message(
     name: &str,
     certificate: Option<&Path>,
 ) -> String {
-    let copy = certificate.map(|dir| format!(" but for a copy of {}", dir.join(enrollment::FILE).display()));
+    let copy = certificate.map(|dir| format!(" except for a copy of {}", dir.join(enrollment::FILE).display()));
     format!(
-        "the replica at {leader} belongs to this cluster as it was before it was restored (generation {theirs}, this machine follows {ours}): stop \
-         it, and start this agent with --server and an address of the restored cluster. If that one was restored for practice only, stop it \
-         instead, and go back with a new directory: --server {leader} --name {name} --dir NEW, where NEW is empty{}",
+        "the replica at {leader} belongs to this cluster as it was before it was restored (generation {theirs}, \
+         this node follows {ours}): stop it, and point --server at the restored cluster. If the restore was only \
+         a drill, stop the restored cluster instead, and rejoin with --server {leader} --name {name} --dir NEW, \
+         where NEW is empty{}",
         copy.unwrap_or_default()
     )
 }
@@ -156,8 +158,8 @@ mod tests {
     fn both_ways_out_of_a_practised_restore_are_told() {
         let told = |certificate| older_generation_message("r1:7401", (0, 7), "n1", certificate);
         let open = told(None);
-        assert!(open.contains("an address of the restored cluster") && open.contains("for practice only"), "{open}");
+        assert!(open.contains("at the restored cluster") && open.contains("only a drill"), "{open}");
         assert!(open.ends_with("--server r1:7401 --name n1 --dir NEW, where NEW is empty"), "{open}");
-        assert!(told(Some(Path::new("/d"))).ends_with("is empty but for a copy of /d/certificate.json"));
+        assert!(told(Some(Path::new("/d"))).ends_with("is empty except for a copy of /d/certificate.json"));
     }
 }

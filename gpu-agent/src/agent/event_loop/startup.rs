@@ -84,8 +84,8 @@ impl Agent {
         if let Err(error) = Alarm::new() {
             tracing::warn!(
                 %error,
-                "the kernel gives this agent no timers: if it dies while a shim is stopped, that job may run beyond its lease. Raise \
-                 ulimit -i (LimitSIGPENDING in a unit), and allow timer_create"
+                "cannot create kernel timers: if the agent dies while a job's supervisor is stopped, the job may \
+                 outlive its lease. Raise ulimit -i (LimitSIGPENDING in a unit), and allow timer_create"
             );
         }
         descriptors::raise();
@@ -130,7 +130,7 @@ impl Agent {
         let forker = Zygote::new(&options.shim);
         let needs = Preflight::new(named, &identity.dir, attempts.root(), machine.accounts.clone(), forker.clone());
         if let Err(error) = ares_on_path::link(&ares_on_path::bin_dir(attempts.root())) {
-            tracing::warn!(%error, "no link to this program was made: jobs find ares only if their PATH has it");
+            tracing::warn!(%error, "failed to link the ares binary: jobs find ares only if it is on their PATH");
         }
         let access = DirAccess::new(attempts.root(), &machine.accounts);
         let meter = UsageMeter::new(attempts.clone());
@@ -459,7 +459,7 @@ impl DataDir {
         if let Some(Enrollment { tls, former, .. }) = &admission
             && let Err(error) = attempts.name_ca(tls.ca(), former)
         {
-            tracing::warn!(%error, "ares in jobs that began before the cluster's CA changed does not find the new one");
+            tracing::warn!(%error, "failed to publish the new CA to running jobs; their ares commands may fail");
         }
         if let Some(jobs) =
             foreign_namespace::jobs(&attempts, &fence.content.live, &boot, foreign_namespace::LOCK_RELEASE_TIMEOUT)
@@ -652,12 +652,12 @@ fn say_containment(containment: &Containment) {
     match containment {
         Containment::PidNamespace { .. } => {}
         Containment::Cgroup(_) => tracing::warn!(
-            "ranks are held together by control groups, not by PID namespaces (the node says `cgroup`): when an agent and a shim \
-             die together, nothing ends the rank before the agent is back"
+            "jobs are contained by cgroups, not PID namespaces (containment `cgroup`): if the agent and a job's \
+             supervisor both die, the job runs until the agent restarts"
         ),
         Containment::Weak => tracing::warn!(
-            "ranks are held together neither by PID namespaces nor by control groups (the node says `weak`): when an agent and a \
-             shim die together, processes may be left behind"
+            "jobs are contained by neither PID namespaces nor cgroups (containment `weak`): if the agent and a \
+             job's supervisor both die, processes may be left behind"
         ),
     }
 }

@@ -44,7 +44,7 @@ impl DirAccess {
         let Some(barred) = run_probe(PROBE_TIMEOUT, look).await.found() else { return };
         let why = barred.map(|dir| {
             let dir = dir.display();
-            format!("{name}, as whom jobs run, can't enter {dir}, above their directories: chmod o+x {dir} opens it")
+            format!("jobs run as {name}, who cannot enter {dir}, a parent of their directories: run chmod o+x {dir}")
         });
         let mut known = self.closed.lock().unwrap_or_else(PoisonError::into_inner);
         if known.is_some() && why.is_none() {

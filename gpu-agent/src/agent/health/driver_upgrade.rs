@@ -39,7 +39,7 @@ impl DriverMonitor {
     /// Why the machine has no GPUs although it has a driver, as a clause without a full stop.
     pub fn warning(&self) -> Option<String> {
         let why = self.refused.as_ref()?;
-        Some(format!("it has no GPUs, since {why} (after an upgrade of the driver or the kernel: reboot it)"))
+        Some(format!("it has no GPUs, since {why} (reboot it if the driver or kernel was upgraded)"))
     }
 
     /// Why no program can begin to use a GPU; `None` = nothing is known against it.
@@ -71,7 +71,8 @@ fn upgraded(root: &Path) -> Option<String> {
     let installed = library.file_name()?.to_str()?.strip_prefix(LIBRARY).filter(|version| version.contains('.'))?;
     (installed != loaded).then(|| {
         format!(
-            "the NVIDIA driver was upgraded to {installed} while {loaded} runs, so no new program can use a GPU: reboot this machine"
+            "the NVIDIA driver was upgraded to {installed} while {loaded} is loaded, so no new program can use a \
+             GPU: reboot this machine"
         )
     })
 }

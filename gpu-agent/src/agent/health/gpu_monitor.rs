@@ -125,7 +125,7 @@ impl GpuMonitor {
     pub fn unavailable_reason(&self, gpu: &str) -> Option<String> {
         let state = self.lock();
         let hangs =
-            state.hangs.as_ref().map(|hangs| format!("{DRIVER_HANGS}: {hangs}; if that lasts, reboot the machine"));
+            state.hangs.as_ref().map(|hangs| format!("{DRIVER_HANGS}: {hangs}; if this persists, reboot the node"));
         hangs.or_else(|| state.gpus.get(gpu)?.why(gpu))
     }
 
@@ -159,23 +159,21 @@ impl GpuCondition {
         let (now, reset) = (&self.vitals, Remedy::Reset.instruction(gpu));
         let down = self.most_nvlinks.saturating_sub(now.nvlinks);
         if now.off_fabric {
-            let then = "look at nvidia-fabricmanager, which joins it to the others";
+            let then = "check nvidia-fabricmanager";
             return Some(format!("{NO_FABRIC}: it is not in the NVLink fabric; {then}"));
         }
         if let Some(step) = now.asks {
-            return Some(format!("{DRIVER_ASKS}: the driver wants it to be brought back; {}", step.instruction(gpu)));
+            return Some(format!("{DRIVER_ASKS}: the driver requests a recovery action; {}", step.instruction(gpu)));
         }
         if down > 0 {
             return Some(format!("{NVLINK_DOWN}: {down} of its {} NVLinks are down; {reset}", self.most_nvlinks));
         }
         if now.remap_pending {
-            return Some(format!(
-                "{REMAP_PENDING}: spare memory takes the place of a bad part at its next reset; {reset}"
-            ));
+            return Some(format!("{REMAP_PENDING}: faulty memory will be remapped at the next reset; {reset}"));
         }
         let why = if now.power_brake { "the power supply of the machine" } else { "heat" };
         self.is_slow
-            .then(|| format!("{SLOWED}: {why} halves its speed, or worse; look at the machine's fans and power"))
+            .then(|| format!("{SLOWED}: {why} throttles it to half speed or less; check the node's cooling and power"))
     }
 }
 

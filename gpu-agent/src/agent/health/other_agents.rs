@@ -98,8 +98,8 @@ impl ForeignAttempt {
     fn words(&self) -> String {
         let shims: Vec<String> = self.shims.iter().map(i32::to_string).collect();
         format!(
-            "a job of another agent still uses it (in {}). If that agent is gone for good, the job ends with its lease, or \
-             at once with: kill {}",
+            "a job of another agent still uses it (in {}). If that agent is gone, wait for the job's lease to \
+             expire, or run: kill {}",
             self.dir.display(),
             shims.join(" ")
         )

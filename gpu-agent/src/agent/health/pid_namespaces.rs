@@ -45,7 +45,7 @@ impl NamespaceMonitor {
         let refused = tried.err();
         let mut known = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
         if known.is_some() && refused.is_none() {
-            tracing::info!("this machine makes PID namespaces again");
+            tracing::info!("PID namespaces are available again");
         }
         known.clone_from(&refused);
         refused.is_some()

@@ -243,7 +243,7 @@ impl PrologEpilog {
         let (checks, gpus) = (self.checks.clone(), about.gpus.clone());
         let ran = tokio::task::spawn_blocking(move || checks.run(when, &about)).await;
         let Ok(Err(failure)) = ran else { return Ok(()) };
-        tracing::error!(check = %failure.program.display(), "a check of this machine failed: {}", failure.why);
+        tracing::error!(check = %failure.program.display(), "a node health check failed: {}", failure.why);
         let why = failure.why.clone();
         let mut state = self.lock();
         if failure.is_of_gpus {
@@ -265,7 +265,7 @@ impl PrologEpilog {
                 return;
             }
             if began.elapsed() >= self.grace {
-                tracing::error!(?left, "something is left on GPUs whose job has ended: they take no job");
+                tracing::error!(?left, "GPUs are still in use after their job ended; marking them unavailable");
                 self.lock().dirty.extend(left);
                 return;
             }
@@ -331,9 +331,7 @@ impl PrologEpilog {
 
     /// Tests the machine itself, and the GPUs that no job uses.
     async fn test(&self, idle: Vec<String>) {
-        tracing::warn!(
-            "jobs of several users failed here one after the other: this machine is tested before it takes the next one"
-        );
+        tracing::warn!("jobs of several users failed in a row: testing this node before it accepts more");
         let (backend, shim) = (self.backend.clone(), self.shim.clone());
         let tested = tokio::task::spawn_blocking(move || {
             // It tells of GPUs that are gone.
@@ -382,7 +380,7 @@ impl PrologEpilog {
         if known.is_some() && state.failure.as_ref() == known {
             state.failure = failure;
             if state.failure.is_none() {
-                tracing::info!("the check of this machine that failed passes again");
+                tracing::info!("the failed node health check passes again");
                 let notes = std::mem::take(&mut state.failed_after);
                 drop(state);
                 notes.into_iter().for_each(|note| _ = fs::remove_file(note));
@@ -400,7 +398,7 @@ impl PrologEpilog {
         let state = self.lock();
         let why = &state.failure.as_ref()?.why;
         Some(format!(
-            "{why}; it runs again every {} s, and the machine comes back by itself once it passes",
+            "{why}; it is repeated every {} s, and the node comes back by itself once it passes",
             RECHECK_INTERVAL.as_secs()
         ))
     }
@@ -434,14 +432,15 @@ impl State {
     /// What is left on a GPU without a job, with the word for it. `program`: a process on it.
     fn judge(&mut self, on: &Occupancy, program: Option<String>) -> Option<String> {
         if let Some(program) = program {
-            return Some(format!("{DIRTY}: process {program} uses it, which is of no job: end that process"));
+            return Some(format!("{DIRTY}: process {program} uses it and belongs to no job: stop that process"));
         }
         let used_mib = on.used_mib?;
         let least_mib = self.least_mib.entry(on.gpu_uuid.clone()).or_insert(used_mib);
         *least_mib = used_mib.min(*least_mib);
         let left_mib = used_mib - *least_mib;
         let reset = Remedy::Reset.instruction(&on.gpu_uuid);
-        (left_mib > MARGIN_MIB).then(|| format!("{DIRTY}: {left_mib} MiB of its memory are left of a job; {reset}"))
+        (left_mib > MARGIN_MIB)
+            .then(|| format!("{DIRTY}: {left_mib} MiB of its memory are still allocated after a job; {reset}"))
     }
 }
 

@@ -142,7 +142,7 @@ impl SiteChecks {
         let (ended, line) =
             self.outcome(when, program, about, deadline).map_err(|error| failure(&error.to_string(), false))?;
         let Some(ended) = ended else {
-            return Err(failure(&format!("it did not end within {} s", CHECKS_TIMEOUT.as_secs()), false));
+            return Err(failure(&format!("it timed out after {} s", CHECKS_TIMEOUT.as_secs()), false));
         };
         let is_of_gpus = ended.code() == Some(EXIT_GPU_FAULT) && !about.gpus.is_empty();
         match ended.success() {
@@ -306,7 +306,7 @@ mod tests {
         wait_until("the check has started a child", || {
             let soon = Instant::now() + Duration::from_millis(500);
             let failure = checks.run_one(CheckPhase::After, &program, &CheckContext::default(), soon).unwrap_err();
-            assert!(failure.why.contains("did not end within"), "{failure:?}");
+            assert!(failure.why.contains("timed out after"), "{failure:?}");
             fs::metadata(&pid).is_ok_and(|file| file.len() > 0)
         });
         let left = format!("/proc/{}/cmdline", fs::read_to_string(pid).unwrap().trim());

@@ -31,7 +31,7 @@ const SIGKILL: u64 = 1 << 8;
 const REFRIGERATOR: &str = "__refrigerator";
 /// Without /proc no process is taken for gone.
 const NO_PROC_WARNING: &str =
-    "/proc is not mounted, so jobs may not end, and keep their GPUs: as root, mount -t proc proc /proc";
+    "/proc is not mounted, so jobs may fail to end and release their GPUs: as root, mount -t proc proc /proc";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum StuckReason {
@@ -121,14 +121,12 @@ impl UnkillableMonitor {
         for (token, (job, process)) in &hang {
             if said.insert(*token, *job).is_none() {
                 let advice = match (&process.why, &process.thaws) {
-                    (StuckReason::Hangs, None) => {
-                        ": look at the file systems that the job uses, and at the kernel's log"
-                    }
+                    (StuckReason::Hangs, None) => ": check the job's file systems and the kernel log",
                     _ => "",
                 };
                 tracing::error!(
                     token,
-                    "{}. Its GPUs stay taken until that ends, or this machine is rebooted{advice}",
+                    "{}. Its GPUs stay allocated until it exits or the node is rebooted{advice}",
                     sentence(*job, process)
                 );
             }
@@ -136,7 +134,7 @@ impl UnkillableMonitor {
         let mut told: Vec<String> =
             hang.values().take(MAX_JOBS_IN_WARNING).map(|(job, process)| sentence(*job, process)).collect();
         if let Some(more) = hang.len().checked_sub(MAX_JOBS_IN_WARNING).filter(|more| *more > 0) {
-            told.push(format!("so do {more} more jobs"));
+            told.push(format!("{more} more jobs are affected"));
         }
         (!told.is_empty()).then(|| told.join("; "))
     }
@@ -146,8 +144,8 @@ fn sentence(job: u64, process: &Process) -> String {
     let Process { why, pid, name, place, thaws, since, .. } = process;
     if *why == StuckReason::Hidden {
         return format!(
-            "job {job} can't end: its shim died, and /proc hides processes from the agent. It ends what is left once it sees all: sudo \
-             mount -o remount,hidepid=0 /proc"
+            "job {job} can't end: its shim died, and /proc hides its processes from the agent. Make them \
+             visible: sudo mount -o remount,hidepid=0 /proc"
         );
     }
     if *why == StuckReason::Spared {
@@ -200,7 +198,7 @@ fn undying(proc: &Path, pid: i32) -> Option<Process> {
     }?;
     let place = fs::read_to_string(hanging.join("wchan")).ok().filter(|place| !place.is_empty() && place != "0");
     let place = match field(&status, "TracerPid").filter(|tracer| *tracer != "0") {
-        Some(tracer) => Some(format!("the hands of its debugger, process {tracer}, which must end or go on")),
+        Some(tracer) => Some(format!("a stop by its debugger, process {tracer}, which must exit or continue")),
         None => place,
     };
     let thaws = if place.as_deref() == Some(REFRIGERATOR) { freezer(&hanging) } else { None };

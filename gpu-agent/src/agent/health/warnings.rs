@@ -31,7 +31,7 @@ impl ClockSkew {
         self.ahead_ms = if last_ms.unsigned_abs() < now_ms.unsigned_abs() { last_ms } else { now_ms };
         let told = self.warning();
         match &told {
-            Some(off) if !self.said => tracing::warn!("{off}: set it, and let NTP keep it. Jobs go on"),
+            Some(off) if !self.said => tracing::warn!("{off}: correct it and enable NTP. Jobs keep running"),
             None if self.said => tracing::info!("this machine's clock agrees with the cluster's again"),
             _ => {}
         }
@@ -53,8 +53,8 @@ pub fn unreachable(options: &Options, replica: &str) -> Option<String> {
     let insecure = if options.ca.is_some() { "" } else { " --insecure" };
     (is_hidden && !names::is_loopback(replica)).then(|| {
         format!(
-            "its agent listens on loopback alone, so other machines can't read the output of its jobs, and jobs on several machines fail: \
-             start it with --listen ADDRESS:PORT{insecure}"
+            "its agent listens only on loopback, so other hosts cannot reach it and multi-node jobs fail: start \
+             it with --listen ADDRESS:PORT{insecure}"
         )
     })
 }

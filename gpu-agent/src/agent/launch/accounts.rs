@@ -143,7 +143,7 @@ impl Accounts {
         let come: Vec<String> = names.into_iter().filter(|name| judge.judge(name, &look_up).is_ok()).collect();
         let mut refused = self.refused();
         for name in &come {
-            tracing::info!(user = %name, "this user has an account here now: its jobs may run");
+            tracing::info!(user = %name, "this user now has an account on this node; accepting their jobs");
             refused.remove(name);
         }
         !come.is_empty()
@@ -171,7 +171,7 @@ impl AccountPolicy {
         let found = look_up(name)
             .map_err(|error| Refusal::Unknown(format!("the account {name} can't be looked up on {node}: {error}")))?;
         match found {
-            None => refused(format!("there is no account {name} on {node}: make one there")),
+            None => refused(format!("there is no account {name} on {node}: create one there")),
             Some(user) if user.uid == 0 && !self.root_jobs => refused(format!(
                 "{name} is root on {node}: start its agent with --allow-root-jobs, or use another account"
             )),
@@ -280,7 +280,7 @@ mod tests {
         let judge = judge(None, false);
         let known = Accounts { rule: Rule::Submitters(judge.clone()), refused: Arc::default() };
         assert!(matches!(known.user_for_job("no-such-user"), Err(Refusal::Account(_))));
-        assert_eq!(known.warning().unwrap(), "ACCOUNT: there is no account no-such-user on gpu1: make one there");
+        assert_eq!(known.warning().unwrap(), "ACCOUNT: there is no account no-such-user on gpu1: create one there");
         assert!(!known.has_come(&judge, |_| Ok(None)));
         assert!(known.has_come(&judge, |_| accounts("ann")));
         assert_eq!(known.warning(), None);

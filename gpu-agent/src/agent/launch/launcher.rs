@@ -186,7 +186,7 @@ impl Launcher {
                     self.membership.save_replicas(&members);
                 }
                 LauncherRequest::Unheard(faults) => {
-                    let _under_way = self.files.begin("noting faults of GPUs", &self.fence.dir);
+                    let _under_way = self.files.begin("recording GPU faults", &self.fence.dir);
                     if let Err(error) = unreported_faults::write(&self.fence.dir, &self.setup.boot, faults) {
                         tracing::warn!(%error, "failed to persist the list of unreported GPU faults");
                     }
@@ -349,14 +349,15 @@ impl Launcher {
         // The pipe must exist before the directory: a client that finds a directory without a pipe concludes that the
         // attempt reads no input.
         let reads = launch.body.input && lease.first_rank == 0;
-        let input = reads.then(|| self.inputs.make(token)).transpose().map_err(Fault::node("pipe of the input"))?;
+        let input =
+            reads.then(|| self.inputs.make(token)).transpose().map_err(Fault::node("creating the stdin pipe"))?;
         let under_way = self.files.begin("making an attempt's directory", &self.attempts.dir(token));
         self.attempts.make(token, &kept, user).map_err(Fault::node("attempt's directory"))?;
         if launch.body.upload.is_some() {
             uploads::install(&self.attempts, token).map_err(Fault::node("upload"))?;
         }
         if let Some(script) = attachments::script(&launch.body) {
-            self.attempts.make_script(token, script, user).map_err(Fault::node("file of its script"))?;
+            self.attempts.make_script(token, script, user).map_err(Fault::node("writing the job script"))?;
         }
         self.checkpoints.track(token).map_err(Fault::node("checkpoint log"))?;
         let pass = self.pass(token, user)?;

@@ -109,7 +109,7 @@ impl Preflight {
             // The leader is of an earlier release.
             Err(proto::Error::Refused { code: Code::Unimplemented, .. }) => None,
             Err(error) => {
-                let why = format!("{}, and the leader does not say whether others have it: {error}", lack.why);
+                let why = format!("{}, and checking other nodes failed: {error}", lack.why);
                 Some(UnmetRequirement { what: String::new(), why })
             }
         }
@@ -152,7 +152,7 @@ impl Preflight {
             return missed.why.clone();
         }
         let kind = what.split(' ').next().unwrap_or_default();
-        format!("the {kind} of jobs of {}, which its agent's log names", missed.body.user)
+        format!("the {kind} of jobs of {} (see the agent's log)", missed.body.user)
     }
 
     /// Rechecks unmet requirements. When one is met, triggers a new registration so that jobs are placed here again.
@@ -224,7 +224,7 @@ impl Preflight {
             ProbeResult::Unasked => Ok(()),
             ProbeResult::Silent if body.cwd.is_empty() => Ok(()),
             ProbeResult::Silent => {
-                let why = format!("the file system of {} on {} does not answer", body.cwd, self.node);
+                let why = format!("the file system of {} on {} is not responding", body.cwd, self.node);
                 Err(UnmetRequirement { what: directory(body), why })
             }
         }

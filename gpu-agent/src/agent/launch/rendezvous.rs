@@ -38,7 +38,9 @@ pub async fn accept_peers(port: std::net::TcpListener, others: u32) {
     match tokio::time::timeout(ACCEPT_TIMEOUT, all).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!(%error, "failed to wait for the other machines of a gang"),
-        Err(_) => tracing::warn!("not all machines of a gang have reached this one: its ranks start all the same"),
+        Err(_) => {
+            tracing::warn!("some nodes of a multi-node job have not connected to this one; starting its ranks anyway")
+        }
     }
 }
 
@@ -59,7 +61,7 @@ pub async fn connect_to_master(master: &str, waits: bool) -> Result<(), String> 
     match failure.filter(|_| is_over) {
         Some(error) if keeps_apart(&error) => Err(format!("at {master}: {error}")),
         Some(error) => {
-            tracing::warn!(%error, "whether {master} can be reached is not known: the ranks start all the same");
+            tracing::warn!(%error, "cannot verify that {master} is reachable; starting the ranks anyway");
             Ok(())
         }
         None if is_over => Err(format!("at {master}: no answer within {} s", CONNECT_TIMEOUT.as_secs())),
@@ -100,7 +102,7 @@ impl UnreachablePeer {
     pub fn warning(&self) -> Option<String> {
         let last = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let (_, why) = last.filter(|(at, _)| at.elapsed() < WARNING_TTL)?;
-        Some(format!("it could not reach another machine of a job {why}; look at the firewalls of both"))
+        Some(format!("it could not reach another node of a job {why}; check the firewalls of both"))
     }
 }
 

@@ -27,14 +27,16 @@ pub fn use_memory_copy(shim: &mut [OsString]) {
     }
     let copy = COPY.get_or_init(|| match tried_copy(shim) {
         Ok(copy) => {
-            tracing::info!("this program is on no local file system: the shims of jobs start from a copy in memory");
+            tracing::info!(
+                "the ares binary is not on a local file system: job supervisors start from a copy in memory"
+            );
             Some(copy)
         }
         Err(why) => {
             tracing::warn!(
                 why,
-                "this program is on no local file system, and can't be run from memory. If its file server hangs, a job may run \
-                 here beyond its lease, beside its next attempt: install ares on a local disk"
+                "the ares binary is not on a local file system and cannot run from memory. If its file server \
+                 hangs, a job may outlive its lease and overlap its next attempt: install ares on a local disk"
             );
             None
         }

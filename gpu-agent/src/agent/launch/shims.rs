@@ -118,7 +118,7 @@ impl Shims {
             tracing::warn!(
                 token = key.0,
                 rank = key.1,
-                "this rank runs under another user than its agent, and can't be signalled: it ends by itself, or with its lease"
+                "cannot signal this rank, which runs as another user: it runs until it exits or its lease expires"
             );
         }
         let rank = if control.phase() == Phase::Started { RankState::Started } else { RankState::Waiting };
@@ -276,7 +276,7 @@ impl Shims {
                 if let Err(error) = record::write_atomically(&shim.dir.join(record::GO), text.as_bytes(), false) {
                     // Without this file the rank would not find its gang, so it stays at the barrier; the start timeout
                     // then names this machine.
-                    tracing::error!(token, rank = key.1, %error, "the barrier can't be opened");
+                    tracing::error!(token, rank = key.1, %error, "failed to release the start barrier");
                     return;
                 }
                 shim.control.open_barrier();

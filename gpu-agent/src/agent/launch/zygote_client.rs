@@ -72,7 +72,7 @@ impl Zygote {
             match state.running.as_ref().map(|running| send(&running.socket, &packet, files)) {
                 Some(Ok(())) => return true,
                 Some(Err(Errno::PIPE | Errno::CONNRESET)) => {
-                    tracing::warn!("the process that starts shims (--forker) was killed: a new one takes its place");
+                    tracing::warn!("the process that starts job supervisors (--forker) was killed; restarting it");
                     state.retire();
                 }
                 _ => break,

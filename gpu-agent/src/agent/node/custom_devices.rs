@@ -82,11 +82,11 @@ impl FromStr for DeviceDeclaration {
                 }
                 "file" if value.starts_with('/') => declared.files.push(value.to_owned()),
                 "file" => return Err(format!("file is {value:?}, must begin with /")),
-                "variable" if value.contains('=') => return Err(format!("{value:?} is no name of a variable")),
+                "variable" if value.contains('=') => return Err(format!("{value:?} is not a valid variable name")),
                 "variable" => value.clone_into(&mut declared.variable),
                 "value" => value.clone_into(&mut declared.value),
                 "linked" => declared.linked.push(group(value)?),
-                _ => return Err(format!("{key:?} is none of type, count, file, variable, value and linked")),
+                _ => return Err(format!("unknown key {key:?}; expected type, count, file, variable, value or linked")),
             }
         }
         let is_known = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
@@ -180,7 +180,7 @@ impl Devices {
         lease.devices.iter().find_map(|(of, bits)| {
             let is_there = |number: u32| self.0.iter().any(|device| device.of == *of && device.number == number);
             let number = numbers(*bits).find(|number| !is_there(*number))?;
-            Some(format!("{of} {number} is not there any more"))
+            Some(format!("{of} {number} has disappeared"))
         })
     }
 
@@ -239,7 +239,7 @@ mod tests {
         assert_eq!(variables(&devices, &[("fpga", 0b1010)]), ["FPGAS=1,last:3"]);
         assert_eq!(variables(&devices, &[]), ["FPGAS="]);
         assert_eq!(devices.missing(&lease(&[("fpga", 0b1011), ("capture", 1)])), None);
-        assert_eq!(devices.missing(&lease(&[("fpga", 0b100)])).as_deref(), Some("fpga 2 is not there any more"));
+        assert_eq!(devices.missing(&lease(&[("fpga", 0b100)])).as_deref(), Some("fpga 2 has disappeared"));
         assert!(devices.denied_files(&lease(&[])).is_empty(), "plain files are no devices");
     }
 
@@ -294,7 +294,7 @@ mod tests {
             ("count=2", "type is \"\", must be 1 to 64 of a-z 0-9 . _ -"),
             ("type=fpga,count=0", "count is \"0\", must be 1 to 64"),
             ("type=fpga,file=xdma", "file is \"xdma\", must begin with /"),
-            ("type=fpga,path=/dev/x", "\"path\" is none of type, count, file, variable, value and linked"),
+            ("type=fpga,path=/dev/x", "unknown key \"path\"; expected type, count, file, variable, value or linked"),
         ] {
             assert_eq!(text.parse::<DeviceDeclaration>(), Err(why.to_owned()));
         }

@@ -95,7 +95,7 @@ fn survey_once_joined(backend: &dyn GpuBackend, since_boot_ms: impl Fn() -> u64)
             return Ok(facts);
         }
         if !std::mem::replace(&mut said, true) {
-            tracing::warn!(notes = ?facts.inventory.notes, "the agent waits for the NVLink fabric of this machine");
+            tracing::warn!(notes = ?facts.inventory.notes, "waiting for the NVLink fabric");
         }
         std::thread::sleep(FABRIC_POLL_INTERVAL);
     }
@@ -113,7 +113,7 @@ fn take_commands(dir: &Path, sim: Arc<SimBackend>) -> std::io::Result<()> {
     let listener = discovery::sim::control::bind(dir)?;
     tokio::spawn(async move {
         if let Err(error) = discovery::sim::control::serve(listener, sim).await {
-            tracing::warn!(%error, "the simulated machine takes no more commands");
+            tracing::warn!(%error, "the control socket of the simulated GPUs failed");
         }
     });
     Ok(())

@@ -28,8 +28,8 @@ pub struct JobsDisabled {
 fn check_kernel() -> Result<(), Error> {
     match pidfd_open(getpid(), PidfdFlags::empty()) {
         Err(error @ (Errno::NOSYS | Errno::PERM)) => Err(Error::Rights(format!(
-            "no job can be watched on this machine (pidfd_open: {error}): an agent needs Linux 5.3 or later and, in a container, a \
-             seccomp profile that allows this call"
+            "cannot monitor jobs on this node (pidfd_open: {error}): an agent needs Linux 5.3 or later and, in a \
+             container, a seccomp profile that allows this call"
         ))),
         _ => Ok(()),
     }
@@ -49,7 +49,8 @@ pub fn job_accounts(options: &Options, node: &str) -> Result<(Accounts, Option<J
             let user = find_or_kept(name, &options.dir.join(ACCOUNT))?;
             if !root && Uid::from_raw(user.uid) != geteuid() {
                 return Err(Error::Rights(format!(
-                    "--run-as {name}: only an agent that is root can take another user's rights: start it with sudo, or leave --run-as out"
+                    "--run-as {name}: only root can run jobs as another user: start the agent with sudo, or omit \
+                     --run-as"
                 )));
             }
             root.then_some(user)
@@ -69,8 +70,8 @@ pub fn job_accounts(options: &Options, node: &str) -> Result<(Accounts, Option<J
 }
 
 fn unable_to_kill() -> Option<JobsDisabled> {
-    let why = "its agent could start jobs of another user and not end them: add CAP_KILL to its capabilities (of a systemd unit: \
-               CapabilityBoundingSet) and start it again";
+    let why = "its agent could not stop other users' jobs: add CAP_KILL to its capabilities (CapabilityBoundingSet in \
+         a systemd unit) and restart it";
     let may_kill = kernel_text::read("/proc/self/status").is_ok_and(|status| may_kill(&status));
     (!may_kill).then(|| JobsDisabled { word: "CAP_KILL", why: why.to_owned() })
 }
@@ -102,7 +103,7 @@ fn find_or_kept(name: &str, kept: &Path) -> Result<User, Error> {
     let Some(user) = noted(name, kept) else { return Err(error) };
     tracing::warn!(
         uid = user.uid,
-        "{error}: it is taken as it was at the last start. If the account is gone for good, choose another --run-as"
+        "{error}: using the account as saved at the last start. If it was deleted, choose another --run-as"
     );
     Ok(user)
 }
@@ -122,7 +123,7 @@ pub fn check_user(name: &str, dir: &Path) -> Result<(), Error> {
 fn find(name: &str) -> Result<User, Error> {
     let found = look_up(name).map_err(|error| Error::Rights(format!("--run-as {name}: {error}")))?;
     found.ok_or_else(|| {
-        let make = format!("name another one, or make it: sudo useradd --create-home {name}");
+        let make = format!("choose another one, or create it: sudo useradd --create-home {name}");
         Error::Rights(format!("--run-as {name}: no such user on this machine: {make}"))
     })
 }
@@ -151,10 +152,10 @@ pub fn containment(options: &Options, base: Option<&Path>, name: &str) -> Result
     };
     match options.hold {
         Some(ContainmentChoice::PidNamespace) => {
-            namespace().ok_or_else(|| missing("--containment pidns: this agent may not make PID namespaces"))
+            namespace().ok_or_else(|| missing("--containment pidns: this agent cannot create PID namespaces"))
         }
         Some(ContainmentChoice::Cgroup) => {
-            group().ok_or_else(|| missing("--containment cgroup: this agent may not make control groups (v2)"))
+            group().ok_or_else(|| missing("--containment cgroup: this agent cannot create cgroups (v2)"))
         }
         Some(ContainmentChoice::Weak) => Ok(Containment::Weak),
         None => Ok(namespace().or_else(group).unwrap_or(Containment::Weak)),
@@ -169,7 +170,7 @@ fn null_device(path: &Path) -> Result<(), String> {
     let path = path.display();
     is_device
         .then_some(())
-        .ok_or_else(|| format!("{path} is missing or no device: as root, rm -f {path}; mknod -m 666 {path} c 1 3"))
+        .ok_or_else(|| format!("{path} is missing or not a device: as root, rm -f {path}; mknod -m 666 {path} c 1 3"))
 }
 
 /// The shim's probe argument for this kind of namespace.
@@ -191,7 +192,7 @@ pub fn probe(shim: &[OsString], kind: &str, holder: Option<Pid>) -> Result<(), S
         return Ok(());
     }
     let said = String::from_utf8_lossy(&output.stderr);
-    let last = said.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("its shim did not say why");
+    let last = said.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("its supervisor reported no cause");
     Err(last.strip_prefix("ares shim: ").unwrap_or(last).to_owned())
 }
 

@@ -51,19 +51,19 @@ static SETTINGS: [Setting; 6] = [
     Setting {
         name: "PrivateTmp",
         is_bad: |value| value == "yes",
-        harm: "deletes what this machine's jobs have in /tmp whenever it restarts this service",
+        harm: "deletes the jobs' files in /tmp whenever it restarts this service",
         right: "no",
     },
     Setting {
         name: "TasksMax",
         is_bad: |value| value.parse::<u64>().is_ok_and(|tasks| tasks < MIN_TASKS),
-        harm: "lets all jobs of this machine together have only a few thousand processes and threads",
+        harm: "limits all jobs on this node to a few thousand processes and threads in total",
         right: "infinity",
     },
     Setting {
         name: "Delegate",
         is_bad: |value| value == "no",
-        harm: "may undo the limits of this machine's jobs whenever it reads its units anew",
+        harm: "may reset the jobs' resource limits at every daemon-reload",
         right: "yes",
     },
 ];

@@ -55,7 +55,8 @@ impl fmt::Display for InvisibleJobs {
         };
         write!(
             to,
-            "jobs of this directory run {apart}, where the agent can't look after them ({}): start it {there}, or wait for their end",
+            "jobs of this directory run {apart}, where the agent cannot manage them ({}): start it {there}, or \
+             wait until they finish",
             ids.join(", ")
         )
     }

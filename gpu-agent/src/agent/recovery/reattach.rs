@@ -75,8 +75,9 @@ pub fn repair_fence(
             newest,
             unknown = unknown.len(),
             lost = lost.len(),
-            "this agent's files are older than attempts here, as if they were put back from a copy. What runs and has its directory goes on, \
-             what lost it is ended; the leader is told that more may run here"
+            "the agent's files are older than its attempts, and may have been restored from a backup. Running \
+             attempts continue if their directory exists and are killed otherwise; reporting to the leader that \
+             the records may be incomplete"
         );
     }
     fence.content.has_gaps = true;
@@ -165,11 +166,7 @@ pub fn retry_until_resolved(
     events: UnboundedSender<Event>,
 ) {
     let mut wait = INITIAL_RETRY_DELAY;
-    tracing::warn!(
-        token,
-        "an attempt's processes can't be killed, or its records can't be read: left alone, and looked at again until it is \
-         known what became of it"
-    );
+    tracing::warn!(token, "cannot kill an attempt's processes or read its records; retrying until its state is known");
     tokio::spawn(async move {
         while !events.is_closed() {
             tokio::time::sleep(wait).await;
@@ -226,10 +223,11 @@ fn say_unread(token: u64, error: &io::Error) {
     if is_gone(error) {
         tracing::warn!(
             token,
-            "the records of an attempt were deleted: does a program that removes old files clean this agent's directory?"
+            "the records of an attempt were deleted: exclude the agent's directory from cleanup tools such as \
+             systemd-tmpfiles"
         );
     } else {
-        tracing::warn!(token, %error, "an attempt's records can't be read: unless they can within its lease, it is lost");
+        tracing::warn!(token, %error, "cannot read an attempt's records; it is lost unless they become readable before its lease expires");
     }
 }
 
@@ -260,7 +258,7 @@ fn part(site: &ReattachContext, token: u64, kept: &AttemptRecord) -> io::Result<
         };
         let gone = state != RankState::Vanished || kept.boot != site.boot || sweep(site, token, &dir, &containment);
         if !gone {
-            tracing::error!(token, rank, "processes of an attempt whose shim is gone can't be killed");
+            tracing::error!(token, rank, "cannot kill the processes of an attempt whose supervisor has died");
             return Ok(None);
         }
         part.ranks[local as usize] = state;

@@ -68,7 +68,7 @@ impl AgentFiles for NodeService {
         self.check_cluster(&request)?;
         let via = request.extensions().get::<PeerInfo>().map(|met| met.via);
         if self.readers.tls.is_some() && via != Some(Via::Tls(Some(Role::Replica))) {
-            return Err(error::refusal(reason::ROLE_NEEDED, "only replicas ask what this machine has"));
+            return Err(error::refusal(reason::ROLE_NEEDED, "only replicas may query this node's prerequisites"));
         }
         let body = request.into_inner().body.unwrap_or_default();
         Ok(Response::new(LookReply { has_all: self.needs.meets_requirements(&body).await }))
@@ -227,7 +227,7 @@ fn send(below: &WorkDir, requested: PathBuf, list: bool, pieces: &Pieces) -> Res
                 let left_out = Bytes::copy_from_slice(path.as_os_str().as_bytes());
                 let _ = pieces.blocking_send(Ok(FilePiece { left_out, ..Default::default() }));
             }
-            Ok(Entry::Special) if is_requested => return Err(invalid("is no regular file")),
+            Ok(Entry::Special) if is_requested => return Err(invalid("is not a regular file")),
             Ok(Entry::Special | Entry::Uploaded) => {}
             Err(error) => match Errno::from_io_error(&error) {
                 Some(Errno::XDEV) if is_requested => return Err(invalid("is outside the attempt's own directory")),
@@ -278,7 +278,7 @@ fn send_file(header: LeftFile, file: Option<File>, pieces: &Pieces) -> io::Resul
         let mut data = Vec::new();
         (&file).take(left.min(MAX_CHUNK_BYTES as u64)).read_to_end(&mut data)?;
         if data.is_empty() {
-            return Err(io::Error::other("it became shorter while it was read: try again"));
+            return Err(io::Error::other("it was truncated while being read: try again"));
         }
         left -= data.len() as u64;
         send(FilePiece { data: data.into(), ..Default::default() })?;

@@ -61,7 +61,7 @@ impl Authorizer {
             let now_ms = self.time.now_ms().ok_or_else(unheard)?;
             let refused = |why: &str| error::refusal(reason::NOT_OWNER, why);
             if trust::signer(&permit.certificates).is_some_and(|replica| tls.is_revoked(&replica)) {
-                return Err(refused("the permit is of a replica that was removed from the cluster"));
+                return Err(refused("the permit was issued by a replica that was removed from the cluster"));
             }
             return permit.left(token, now_ms, tls.ca()).map_err(refused);
         }
@@ -71,13 +71,13 @@ impl Authorizer {
             return Ok(Duration::MAX);
         }
         let caller = account.map_or_else(
-            || "the call shows no permit".to_owned(),
+            || "the request has no permit".to_owned(),
             |account| format!("you are {account} (by the account on its machine)"),
         );
         let user = if user.is_empty() { "its user" } else { &user };
         let what = format!(
-            "the job is {user}'s, and {caller}: its output takes {user}, or with a newer ares an owner of its tenant \
-             or an operator"
+            "the job is {user}'s, and {caller}: only {user} can read its output, or, with a newer ares, a tenant \
+             owner or an operator"
         );
         Err(error::refusal(reason::NOT_OWNER, what))
     }
@@ -87,7 +87,7 @@ impl Authorizer {
         if self.tls.is_none() || permit.is_some_and(v1::Permit::opens_steps) {
             return Ok(());
         }
-        Err(error::refusal(reason::NOT_OWNER, "the call shows no permit for steps: ares exec gets one"))
+        Err(error::refusal(reason::NOT_OWNER, "the request has no permit to run commands in the job: use ares exec"))
     }
 }
 

@@ -90,7 +90,7 @@ fn admit(tls: Option<Tls>) -> impl Fn(Request<()>) -> Result<Request<()>, Status
         let met = met.ok_or_else(error::tls_needed)?;
         let is_shut_out = |key| tls.as_ref().is_some_and(|tls| tls.is_revoked(key));
         if met.via == Via::Tls(Some(Role::Agent)) || met.key.as_ref().is_some_and(is_shut_out) {
-            let what = "the agent of a machine answers people and replicas, and this caller is neither";
+            let what = "the agent accepts requests only from users and replicas";
             return Err(error::refusal(reason::ROLE_NEEDED, what));
         }
         Ok(request)
@@ -189,7 +189,7 @@ impl NodeService {
         if ours.is_empty() || theirs.is_empty() || ours == theirs {
             return Ok(());
         }
-        let text = format!("this agent belongs to cluster {ours}, the call names {theirs}");
+        let text = format!("this agent belongs to cluster {ours}, but the request is for {theirs}");
         Err(error::refusal(reason::CLUSTER_MISMATCH, text))
     }
 
@@ -219,8 +219,8 @@ pub fn missing(attempts: &Attempts, token: u64) -> Status {
 /// The message for output that was removed.
 fn removed(at_ms: u64, why: RemovalReason) -> String {
     let why = match why {
-        RemovalReason::Age => "it was older than this machine keeps output (ares agent --keep-output)",
-        RemovalReason::Disk => "the machine's disk was short of room, and it was the oldest",
+        RemovalReason::Age => "it exceeded the node's retention period (ares agent --keep-output)",
+        RemovalReason::Disk => "the node was low on disk space, and it was the oldest",
     };
     format!("the output was removed on {}: {why}", format_minute(at_ms))
 }

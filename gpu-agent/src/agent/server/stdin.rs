@@ -89,13 +89,13 @@ impl StdinPipes {
         let (writer, inode) = match all.insert(token, Pipe::Taken) {
             Some(Pipe::Free { writer, inode }) => (writer, inode),
             Some(Pipe::Taken) => {
-                return refused(format!("the attempt with token {token} has its input of another client"));
+                return refused(format!("the attempt with token {token} already reads its input from another client"));
             }
             Some(Pipe::Closed) => {
                 all.insert(token, Pipe::Closed);
                 let waited = self.client_comes.as_secs();
                 return refused(format!(
-                    "the attempt with token {token} reads no input: none came in its first {waited} s"
+                    "the attempt with token {token} reads no input: none arrived in its first {waited} s"
                 ));
             }
             None => {
@@ -104,7 +104,8 @@ impl StdinPipes {
                     return None;
                 }
                 return refused(format!(
-                    "the attempt with token {token} reads no input: it was submitted without, or its machine's agent has started anew since"
+                    "the attempt with token {token} reads no input: it was submitted without stdin, or its agent \
+                     has restarted"
                 ));
             }
         };
@@ -257,7 +258,7 @@ mod tests {
         closing.await.unwrap();
         let mut text = String::new();
         std::fs::File::from(reader).read_to_string(&mut text).unwrap();
-        assert!(text.is_empty() && refused(8).contains("none came"));
+        assert!(text.is_empty() && refused(8).contains("none arrived"));
 
         let _reader = inputs.make(9).unwrap();
         inputs.forget(9);

@@ -90,7 +90,7 @@ impl NodeService {
         let name = match &call.what {
             Some(What::Start(_)) => SOCKET.to_owned(),
             Some(What::Step(step)) => socket_name(*step),
-            None => return Err(error::refusal(reason::INVALID_ARGUMENT, "the call names no step and starts none")),
+            None => return Err(error::refusal(reason::INVALID_ARGUMENT, "the request must name a step or start one")),
         };
         let refused = match socket::connect_to(&dir, &name) {
             Ok(step) => return Ok(step),
@@ -106,12 +106,12 @@ impl NodeService {
             }
             (io::ErrorKind::NotFound, Some(What::Step(_))) => {
                 let what =
-                    format!("process {} of the job has no terminal: ares exec --pty opens one beside it", call.rank);
+                    format!("process {} of the job has no terminal: use ares exec --pty to open a new one", call.rank);
                 error::refusal(reason::CONFLICT, what)
             }
             (io::ErrorKind::NotFound, _) => {
-                let what = "nothing can be started beside this process: it began under an earlier release of the agent, or the file \
-                            system of the agent's directory has no sockets";
+                let what = "cannot run commands in this job: it was started by an older agent, or the agent's directory \
+                     does not support sockets";
                 error::refusal(reason::CONFLICT, what)
             }
             _ => Status::unavailable(format!("attempt {token}: {refused}")),
@@ -147,6 +147,7 @@ async fn down(step: &AsyncFd<OwnedFd>, told: &mpsc::Sender<Result<FromStep, Stat
             return;
         }
     }
-    let _ =
-        told.send(Err(error::refusal(reason::NOT_FOUND, "the job's attempt has ended, and the step with it"))).await;
+    let _ = told
+        .send(Err(error::refusal(reason::NOT_FOUND, "the step was stopped because the job's attempt has ended")))
+        .await;
 }

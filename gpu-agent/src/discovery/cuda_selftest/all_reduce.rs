@@ -25,7 +25,7 @@ struct Member<'a> {
 /// Returns the first GPU on which it goes wrong. It is left out if a GPU's memory is taken, or the driver compiles no kernel.
 pub(super) fn run(cuda: &Cuda<'_>, gpus: &[(&String, GpuContext)]) -> Option<TestFailure> {
     let (at, TestError::Fault(why)) = around(cuda, gpus).err()? else { return None };
-    Some((gpus[at].0.clone(), format!("an all-reduce went wrong on it: {why}")))
+    Some((gpus[at].0.clone(), format!("an all-reduce failed on it: {why}")))
 }
 
 /// What all words of a GPU's chunk are at first.

@@ -157,14 +157,16 @@ fn separate(line: &Line, words: Vec<Word>, labels: &[String]) -> Result<Vec<Stri
         let names = match parts.as_slice() {
             [one] if one.len() > 1 => one.clone(),
             [_, _, ..] => {
-                return Err(line
-                    .refuse(word.start, format!("{:?} can be cut into device names in more than one way", word.text)));
+                return Err(line.refuse(
+                    word.start,
+                    format!("{:?} can be split into device names in more than one way", word.text),
+                ));
             }
             _ => vec![word.text.clone()],
         };
         for name in names {
             if devices.contains(&name) {
-                return Err(line.refuse(word.start, format!("the column {name} stands twice in the header")));
+                return Err(line.refuse(word.start, format!("the column {name} appears twice in the header")));
             }
             devices.push(name);
         }

@@ -15,7 +15,7 @@ pub(super) fn read(lines: &[Line], header: &Header) -> Result<Names, MatrixError
     for line in &lines[title + 1..] {
         let Some((column, device)) = entry(line, header)? else { continue };
         if names.iter().any(|(known, _)| *known == column) {
-            return Err(line.refuse(0, format!("{column} stands twice in the NIC legend")));
+            return Err(line.refuse(0, format!("{column} appears twice in the NIC legend")));
         }
         // Names are keys of the facts, so they must be unique.
         let taken =

@@ -34,7 +34,7 @@ pub(super) fn read<'a>(lines: &'a [Line], header: &Header) -> Result<(Vec<Row<'a
             }
         };
         if rows.iter().any(|row| row.device == device) {
-            return Err(line.refuse(0, format!("the row {} stands twice", header.devices[device])));
+            return Err(line.refuse(0, format!("the row {} appears twice", header.devices[device])));
         }
         rows.push(row(line, device, header)?);
     }

@@ -38,7 +38,9 @@ pub(super) fn read(nvml: &Nvml, device: &Device<'_>) -> Result<Fabric, NvmlError
     let cluster = Uuid::from_bytes(info.clusterUuid);
     Ok(match info.state {
         NOT_STARTED => Fabric::Pending("it waits for the NVLink fabric: start nvidia-fabricmanager"),
-        IN_PROGRESS => Fabric::Pending("the NVLink fabric is being set up: check nvidia-fabricmanager if that lasts"),
+        IN_PROGRESS => {
+            Fabric::Pending("the NVLink fabric is being set up: check nvidia-fabricmanager if this persists")
+        }
         COMPLETED if nvml_try(info.status).is_err() => Fabric::Failed,
         // A single HGX board reports the nil UUID.
         COMPLETED => Fabric::Registered { domain: (!cluster.is_nil()).then(|| format!("{cluster}.{}", info.cliqueId)) },

@@ -59,9 +59,7 @@ pub(super) fn model(name: &str, shown: &str, facts: &Facts, comments: &str) -> R
 fn known_classes(facts: &Facts) -> Result<Vec<Vec<Class>>, String> {
     let row = |(a, row): (usize, &Vec<Option<Class>>)| {
         let class = |(b, class): (usize, &Option<Class>)| {
-            class.ok_or_else(|| {
-                format!("the matrix lacks the rows of GPU {a} and GPU {b}: nothing says how they are joined")
-            })
+            class.ok_or_else(|| format!("the matrix lacks the rows of GPU {a} and GPU {b}, so their link is unknown"))
         };
         row.iter().enumerate().map(class).collect::<Result<Vec<_>, _>>()
     };

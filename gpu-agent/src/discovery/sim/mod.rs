@@ -111,7 +111,7 @@ pub enum VerbError {
     NoSuchGpu { gpu: u32, slots: usize },
     #[error("gpu: {gpu} is already lost")]
     AlreadyLost { gpu: u32 },
-    #[error("{MAX_EVENTS} health events wait to be read; try again")]
+    #[error("{MAX_EVENTS} health events are already queued; try again")]
     Full,
 }
 
@@ -317,7 +317,7 @@ impl GpuBackend for SimBackend {
 
     fn test(&self, gpus: &[String], _shim: &[OsString]) -> Result<Vec<TestFailure>, String> {
         let is_weak = |slot: &usize| self.sick(*slot).is_weak && gpus.contains(&self.gpus[*slot].uuid);
-        let failed = |slot: usize| (self.gpus[slot].uuid.clone(), "its memory changes what is written".to_owned());
+        let failed = |slot: usize| (self.gpus[slot].uuid.clone(), "its memory corrupts data".to_owned());
         Ok(self.present().into_iter().filter(is_weak).map(failed).collect())
     }
 

@@ -425,7 +425,7 @@ fn slice_of(profile: &str) -> Result<Slice, String> {
 fn nic_of(table: &NicTable, count: usize) -> Result<Nic, String> {
     let classes = class_row(&table.classes, count, "[[nic]] classes")?;
     if classes.contains(&PcieClass::Own) {
-        return Err(format!("[[nic]] classes: {} is no GPU, found X", table.name));
+        return Err(format!("[[nic]] classes: {} is not a GPU, found X", table.name));
     }
     Ok(Nic { name: table.name.clone(), mbps: table.mbps, bond: None, classes })
 }

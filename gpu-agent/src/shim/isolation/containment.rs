@@ -82,7 +82,7 @@ fn no_namespace(errno: Errno, setting: impl Fn(&str) -> Option<u64>) -> io::Erro
         }
         None => errno.desc().to_owned(),
     };
-    io::Error::other(format!("this machine makes no PID namespaces for jobs: {why}"))
+    io::Error::other(format!("this node cannot create PID namespaces for jobs: {why}"))
 }
 
 /// Runs in the watching process before the rank starts: makes it the parent of orphaned descendants, and mounts a /proc

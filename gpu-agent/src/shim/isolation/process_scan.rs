@@ -49,7 +49,7 @@ pub fn processes(proc: &str) -> io::Result<Vec<i32>> {
         found.extend(entry?.file_name().to_str().and_then(|name| name.parse::<i32>().ok()));
     }
     if found.is_empty() {
-        return Err(io::Error::other(format!("{proc} shows not even this process: it is not mounted")));
+        return Err(io::Error::other(format!("{proc} does not list this process: it is not mounted")));
     }
     Ok(found)
 }

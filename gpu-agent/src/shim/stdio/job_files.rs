@@ -85,7 +85,7 @@ fn opened(sink: &Sink, way: &OwnedFd, what: &str, node: &str) -> Option<OwnedFd>
     let (pipe, told) = match create(sink).and_then(|file| hand_over(way, &file, &sink.path)) {
         Ok(pipe) => (Some(pipe), format!("ares: its {what} is in {shown}\n")),
         Err(error) => {
-            (None, format!("ares: its {what} stays here, since {shown} can't be written on {node}: {error}\n"))
+            (None, format!("ares: its {what} stays in this log, since {shown} can't be written on {node}: {error}\n"))
         }
     };
     let _ = rustix::io::write(rustix::stdio::stderr(), told.as_bytes());

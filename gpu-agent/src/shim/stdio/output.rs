@@ -31,7 +31,7 @@ const MIN_PUNCH_BYTES: u64 = 64 << 10;
 
 const NO_ROOM: &str = "the disk of this machine was full";
 const LIMIT: &str = "the log had reached its limit";
-const FILE_SIZE: &str = "this machine's agent may write no larger file (ulimit -f, or LimitFSIZE of its service)";
+const FILE_SIZE: &str = "the agent's file size limit was reached (ulimit -f, or LimitFSIZE of its service)";
 /// Room for the last line of a log below the largest file.
 const LAST_LINE_BYTES: u64 = 4 << 10;
 

@@ -97,7 +97,7 @@ impl Target {
         let (written, refused) = if self.is_closed { (0, None) } else { self.write(data, user) };
         if let Some(error) = refused {
             self.is_closed = true;
-            let told = format!("\n[ares: output goes on here, since {} takes no more: {error}]\n", self.name);
+            let told = format!("\n[ares: output continues here, since writing to {} failed: {error}]\n", self.name);
             log.take(told.as_bytes());
         }
         if written < data.len() {
@@ -165,7 +165,7 @@ mod tests {
         copy(&ours, &ends, Log::open(&log, 0).unwrap(), &notes, None);
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "one\n");
         let log = std::fs::read_to_string(&log).unwrap();
-        assert!(log.starts_with("\n[ares: output goes on here, since /dev/full takes no more: "), "{log}");
+        assert!(log.starts_with("\n[ares: output continues here, since writing to /dev/full failed: "), "{log}");
         assert!(log.ends_with("]\none\n"), "{log}");
     }
 }

@@ -65,14 +65,14 @@ impl Steps {
         while let Some(caller) = self.listener.as_ref().and_then(socket::accept_next) {
             let kept = match self.keepers.len() < MAX_STEPS {
                 true => caller.try_clone().and_then(|caller| keep(dir, spec, (container, late()), caller, deadline)),
-                false => Err(io::Error::other(format!("{MAX_STEPS} steps run beside this process, which is the most"))),
+                false => Err(io::Error::other(format!("this rank already runs the maximum of {MAX_STEPS} steps"))),
             };
             match kept {
                 Ok(keeper) => {
                     self.keepers.insert(keeper);
                 }
                 Err(error) => {
-                    let _ = supervisor::refuse(&caller, format!("no step can be started: {error}"));
+                    let _ = supervisor::refuse(&caller, format!("cannot start the step: {error}"));
                 }
             }
         }

@@ -77,10 +77,7 @@ fn claimed(dir: &Path, spec: &Spec, start: &StepStart, caller: &OwnedFd) -> io::
     let all: Vec<&str> = all.into_iter().map(|(_, device)| device).collect();
     let count = start.gpus as usize;
     if count > all.len() {
-        return Err(io::Error::other(format!(
-            "{count} GPUs are asked for, and this process of the job has {}",
-            all.len()
-        )));
+        return Err(io::Error::other(format!("{count} GPUs were requested, but this rank has {}", all.len())));
     }
     let mut is_told = false;
     loop {

@@ -157,7 +157,10 @@ impl v1::cluster_server::Cluster for Api {
         let after = match page.as_str() {
             "" => Bound::Unbounded,
             page => Bound::Excluded(NodeId(page.parse().map_err(|_| {
-                error::refusal(reason::INVALID_ARGUMENT, format!("page is {page:?}, no next_page of a reply"))
+                error::refusal(
+                    reason::INVALID_ARGUMENT,
+                    format!("page is {page:?}, which is not a next_page value from a response"),
+                )
             })?)),
         };
         let silent = self.silent_nodes(&state);
@@ -255,7 +258,7 @@ impl v1::cluster_server::Cluster for Api {
         let out = (!out_reason.is_empty()).then_some(NodeOut { reason: out_reason, evict_in_ms });
         let releases = request.release_gpus && out.is_none();
         if let Some(why) = still_unfit(&self.replica.state(), node).filter(|_| out.is_none()) {
-            let what = format!("{} can take no work yet, and comes back by itself once it can: {why}", request.node);
+            let what = format!("{} cannot accept jobs yet, and comes back by itself once it can: {why}", request.node);
             return Err(error::refusal(reason::CONFLICT, what));
         }
         let unfit = self.hidden(node, health::behind_resume).filter(|_| out.is_none());
@@ -265,7 +268,7 @@ impl v1::cluster_server::Cluster for Api {
             let trouble = self.hidden(node, |state, last| health::behind_release(state, last, slot.into()));
             let sound = Cmd { request: None, actor: author.actor(), body: Command::GpuHealth(sound) };
             self.commit_before(sound, trouble).await?;
-            author.log(&format!("node {}: GPU {slot} is sound again", request.node));
+            author.log(&format!("node {}: GPU {slot} is healthy again", request.node));
         }
         Ok(Response::new(v1::SetNodeAdminReply {}))
     }
@@ -278,7 +281,7 @@ impl v1::cluster_server::Cluster for Api {
         let id = requests::request_id(&request.request_id)?;
         let node = self.node_by_name(&request.node)?;
         let gpu = enum_names::parse_gpu_uuid(&request.gpu_uuid).ok_or_else(|| {
-            let what = format!("{:?}; GPU- or MIG- and 32 hex digits", request.gpu_uuid);
+            let what = format!("{:?}; expected GPU- or MIG- and 32 hex digits", request.gpu_uuid);
             error::invalid_fields(&[("gpu_uuid".to_owned(), what)])
         })?;
         let out = Some(request.out_reason).filter(|reason| !reason.is_empty());
@@ -332,8 +335,9 @@ impl Api {
         let (context, state) = (self.context().ok()?, self.replica.state());
         state.allocs.get(&id).filter(|alloc| !alloc.leases.is_empty())?;
         let (heard_s, left_s) = silent_in(&context, id);
-        let what =
-            format!("the agent of {name} was heard {heard_s} s ago: if the machine is off, try again in {left_s} s");
+        let what = format!(
+            "the agent of {name} sent a heartbeat {heard_s} s ago: if the node is off, try again in {left_s} s"
+        );
         Some(error::refusal(reason::NOT_STUCK, what))
     }
 
@@ -370,14 +374,17 @@ impl Api {
         let runs = state.allocs.get(&id).is_some_and(|alloc| !alloc.leases.is_empty() || !alloc.orphans.is_empty());
         let what = match context.silent_nodes(&state).contains(&id) {
             false if context.links.is_connected(id) && self.replica.is_secure() => format!(
-                "the agent of {name} answers: stop it first; or, if the machine is lost, ares node remove {name} --shut-out"
+                "the agent of {name} is running: stop it first; or, if the node is lost, ares node remove {name} \
+                 --shut-out"
             ),
-            false if context.links.is_connected(id) => format!("the agent of {name} answers: stop it first"),
+            false if context.links.is_connected(id) => format!("the agent of {name} is running: stop it first"),
             false => {
                 let (heard_s, left_s) = silent_in(&context, id);
                 format!("the agent of {name} answered {heard_s} s ago, and may come back: try again in {left_s} s")
             }
-            true if runs => format!("jobs of {name} may still run: ares node confirm-dead {name} says that they don't"),
+            true if runs => format!(
+                "jobs of {name} may still run: if you are sure that they don't, run ares node confirm-dead {name}"
+            ),
             true => return Ok(()),
         };
         Err(error::refusal(reason::CONFLICT, what))
@@ -457,7 +464,7 @@ fn device(node: &Node, alloc: &Alloc, of: &str) -> v1::DeviceCount {
 }
 
 fn silence(conflict: &str) -> String {
-    let silence = "not heard for three heartbeats";
+    let silence = "missed three heartbeats";
     if conflict.is_empty() { silence.to_owned() } else { format!("{silence}; {conflict}") }
 }
 

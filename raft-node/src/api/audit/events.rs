@@ -28,7 +28,7 @@ impl Api {
         let (api, told) = (self.clone(), format!("{note:?}"));
         drop(tokio::spawn(async move {
             if let Err(error) = api.deliver_note(note).await {
-                tracing::warn!(%error, told, "the audit log lacks a record");
+                tracing::warn!(%error, told, "failed to write an audit record");
             }
         }));
     }

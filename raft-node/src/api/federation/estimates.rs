@@ -122,7 +122,7 @@ impl Api {
         }
         let is_gone = |name: &&String| **name != state.meta.federation.name && !state.partners.contains(name);
         starts.extend(abroad.iter().flat_map(|abroad| &abroad.clusters).filter(is_gone).map(|name| {
-            let trouble = "it is no partner any more: join it again, or cancel the job".to_owned();
+            let trouble = "it is no longer a partner: join it again, or cancel the job".to_owned();
             v1::StartElsewhere { cluster: name.clone(), trouble, ..Default::default() }
         }));
         starts.sort_by_key(|start| {

@@ -250,7 +250,7 @@ impl Api {
         let mut news = link.news();
         match (news.trouble.is_empty(), trouble.is_empty()) {
             (true, false) => tracing::warn!(partner = %link.name, ?trouble, "a call to a partner cluster failed"),
-            (false, true) => tracing::info!(partner = %link.name, "a partner cluster answers again"),
+            (false, true) => tracing::info!(partner = %link.name, "a partner cluster is responding again"),
             _ => {}
         }
         (news.called, news.trouble) = (Some(Instant::now()), trouble);

@@ -36,6 +36,6 @@ fn check_alike(own: &str, theirs: &str) -> Result<(), Status> {
     }
     Err(error::refusal(
         reason::CONFLICT,
-        "one of the two clusters is secure and the other open; partners must be alike",
+        "one of the two clusters is secure and the other open; partners must use the same mode",
     ))
 }

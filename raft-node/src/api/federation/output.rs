@@ -49,7 +49,7 @@ impl Api {
         permit: Option<&v1::Permit>,
     ) -> Result<(PartnerLink, Option<v1::GuestMachine>, u64), Status> {
         let named = request.metadata().get(abroad::HEADER).and_then(|named| abroad::read(named.to_str().ok()?));
-        let (job_id, nth) = named.ok_or_else(|| missing("this is a replica, and no machine's agent"))?;
+        let (job_id, nth) = named.ok_or_else(|| missing("this is a replica, not an agent"))?;
         self.check_permit(permit, token)?;
         let state = self.read(v1::ReadMode::Linearizable as i32).await?;
         let (job, task) = self.with_task(&state, JobId(job_id)).await?;
@@ -60,8 +60,8 @@ impl Api {
         let past = task.iter().flat_map(|task| &task.attempts).filter(|row| row.token.0 == token);
         let past = past.filter_map(|row| row.stay.as_ref()).map(|stay| (&stay.cluster, stay.guest, stay.lease)).next();
         let (cluster, guest, lease) =
-            live.or(past).ok_or_else(|| missing("the job had no such attempt in a partner"))?;
-        let link = self.link(cluster).ok_or_else(|| missing(format!("{cluster} is no partner any more")))?;
+            live.or(past).ok_or_else(|| missing("the job had no such attempt in a partner cluster"))?;
+        let link = self.link(cluster).ok_or_else(|| missing(format!("{cluster} is no longer a partner")))?;
         let machine = v1::GuestMachine { proof: link.proof.clone(), guest_id: guest.0, job_id, nth };
         Ok((link, Some(machine), lease.0))
     }

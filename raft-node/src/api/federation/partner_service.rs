@@ -29,7 +29,7 @@ impl Api {
         self.read(v1::ReadMode::Linearizable as i32).await?;
         let link = self.link_to(cluster);
         let link = link.filter(|link| Secret::from(trust::hex(&link.partner.key.0)).is(proof.key.as_bytes()));
-        let unknown = "it does not know this cluster: it has left, or was restored from a copy of before the join";
+        let unknown = "it does not know this cluster: it has left, or was restored from a backup made before the join";
         let link = link.ok_or_else(|| error::refusal(reason::NOT_FOUND, unknown))?;
         check_alike(&self.own_ca(), &link.partner.place.ca)
             .map_err(|_| error::refusal(reason::CONFLICT, BECAME_SECURE))?;
@@ -49,7 +49,7 @@ impl v1::partners_server::Partners for Api {
         // A stranger's call leaves nothing in the log.
         let state = self.read(v1::ReadMode::Linearizable as i32).await?;
         if !state.meta.federation.invitations.iter().any(|invitation| invitation.secret == secret) {
-            let what = "the invitation has ended, was used, or is not this cluster's";
+            let what = "the invitation has expired, was already used, or is for another cluster";
             return Err(error::refusal(reason::INVITATION_REFUSED, what));
         }
         let partner = Partner::new(cluster, key, Vec::new(), place);

@@ -67,8 +67,7 @@ impl Api {
             }
         }
         let state = self.state_now();
-        let older =
-            "it has heard a later life of this cluster, which was restored from a copy: this one must be stopped";
+        let older = "it has seen a newer generation of this cluster, restored from a backup: this one must be stopped";
         let statement = state.statement(&link.name, &ledger).ok_or_else(|| error::refusal(reason::CONFLICT, older))?;
         let (leader, now_ms) = ((state.meta.federation.life, context.leadership.term), context.now_ms());
         if let Some(answer) = answers.filter(|answer| answer.leader == leader) {
@@ -89,7 +88,7 @@ impl Api {
             spillover::admit(&state, &mut cache, &unheard, &name, &mut intake);
             (intake, cache)
         });
-        (intake, *kept) = planned.await.map_err(|_| Status::internal("the planner panicked; the log says where"))?;
+        (intake, *kept) = planned.await.map_err(|_| Status::internal("the planner panicked; see the log"))?;
         Ok(intake)
     }
 }

@@ -44,7 +44,7 @@ impl v1::clusters_server::Clusters for Api {
             _ => {
                 return Err(error::refusal(
                     reason::INVALID_ARGUMENT,
-                    "a call sets name and region, or prices and data",
+                    "a request can set name and region, or prices and data, but not both",
                 ));
             }
         };
@@ -132,7 +132,7 @@ impl v1::clusters_server::Clusters for Api {
         let guests = state.guests_of(home.cluster, false).chain(state.guests_of(home.cluster, true));
         let found = guests.filter(|(_, guest)| guest.home_job.0 == job_id).map(|(_, guest)| guest.job.0).max();
         let unknown =
-            || missing(format!("{cluster}/{job_id} is no guest of this cluster: ask {cluster} for its job {job_id}"));
+            || missing(format!("{cluster}/{job_id} was not lent to this cluster: ask {cluster} for its job {job_id}"));
         Ok(Response::new(v1::FindGuestReply { job_id: found.filter(|id| *id != 0).ok_or_else(unknown)? }))
     }
 
@@ -175,7 +175,7 @@ impl Api {
             Some((name, known)) if known.key == key => return Ok(name.clone()),
             Some((name, _)) => return conflict(format!("this cluster has that partner already, as {name}")),
             None if cluster == state.meta.cluster => {
-                return conflict("this cluster has made the invitation itself".into());
+                return conflict("this cluster cannot accept its own invitation".into());
             }
             None if state.meta.federation.name.is_empty() => return conflict("this cluster has no name yet".into()),
             None => check_alike(&self.own_ca(), &request.ca)?,

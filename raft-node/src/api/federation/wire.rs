@@ -87,7 +87,7 @@ pub(super) fn read_ledger(ledger: v1::Ledger, level: u16) -> Result<(Ledger, Opt
         return Err(wrong("ledger: it has too many loans or offers, or they are not in order"));
     }
     let open = |open: v1::OpenLoan| {
-        let wish = numbered(&WISHES, open.wish, "ledger: a wish is not known")?;
+        let wish = numbered(&WISHES, open.wish, "ledger: unknown desired state")?;
         let seen = open.seen.map(read_stamp).transpose()?;
         Ok(LedgerEntry { loan: Token(open.loan), to_life: Token(open.to_life), wish, seen })
     };

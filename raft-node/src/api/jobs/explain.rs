@@ -101,7 +101,7 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce(&mut CacheState) -> T + Send + 'static,
 ) -> Result<T, Status> {
     let done = tokio::task::spawn_blocking(move || work(&mut kept)).await;
-    done.map_err(|_| Status::internal("the planner panicked; the log of this replica says where"))
+    done.map_err(|_| Status::internal("the planner panicked; see this replica's log"))
 }
 
 /// A copy of the state with the submission applied, and the job's id there.
@@ -112,7 +112,7 @@ fn submitted(mut state: State, actor: String, submit: SubmitJob) -> Result<(Stat
     match outcomes.ok().and_then(|mut outcomes| outcomes.pop()) {
         Some(Outcome::Done(Reply::Stored(StoredReply::Job(job)))) => Ok((state, job)),
         Some(Outcome::Rejected(rejection)) => Err(errors::rejected(&rejection)),
-        other => Err(Status::internal(format!("a submission was answered with {other:?}"))),
+        other => Err(Status::internal(format!("unexpected response to a submission: {other:?}"))),
     }
 }
 
@@ -150,8 +150,8 @@ fn exclusions(state: &State, reader: Option<&Person>, id: JobId, waits: bool) ->
     let of_retry = state.exclusions(id, job).of_retry.map(|node| {
         let name = state.node_name(node);
         format!(
-            "its last attempt failed on {name}: it waits for another machine if one can run it. After the backoff, \
-             ares requeue {id} lifts that"
+            "its last attempt failed on {name}: it waits for another node if one can run it. After the backoff, \
+             ares requeue {id} allows that node again"
         )
     });
     of_array.chain(of_retry).collect()
@@ -177,7 +177,7 @@ fn beside_held(state: &State, id: JobId) -> Option<String> {
     let (array, progress) = state.jobs.get(&id)?.value.array()?;
     let held = progress.left(array).saturating_sub(progress.unheld(array));
     (held > 0 && !progress.has_only_held(array)).then(|| {
-        format!("this is of the tasks that are not held; the array has {held} on hold: ares show {id} names them")
+        format!("this applies to the tasks that are not held; the array has {held} on hold: ares show {id} lists them")
     })
 }
 
@@ -204,10 +204,10 @@ fn to_proto(state: &State, reader: Option<&Person>, why: Why, about: v1::Why) ->
         let has_guarantees = state.tenants.iter().any(|(_, tenant)| !tenant.policy.guaranteed.is_empty());
         let chosen = match last.preemptor {
             Some(_) if has_guarantees => {
-                "; Ares first ends jobs without which their tenants still have their guarantees, even old ones, and of these the \
-                 ones that lose the least work"
+                "; Ares first preempts jobs that run above their tenant's guarantee, starting with those that \
+                 lose the least work"
             }
-            Some(_) => "; Ares ends the jobs that lose the least work",
+            Some(_) => "; Ares preempts the jobs that lose the least work",
             None => "",
         };
         format!("attempt {} was ended: {}{chosen}", last.attempt, last.text)
@@ -252,7 +252,7 @@ fn failed_launch(state: &State, last: &AttemptRow) -> Option<String> {
 /// What to do after a launch that failed. Of a gang's machines one may have been at fault, and the next attempt avoids it.
 fn advice_after(last: &AttemptRow) -> &'static str {
     if last.verdict == VerdictKind::LaunchNode && last.nodes.len() > 1 {
-        "wait: the next attempt does without one of these machines if it can"
+        "wait: the next attempt avoids one of these nodes if it can"
     } else {
         "waiting won't help until that is fixed"
     }

@@ -46,8 +46,8 @@ impl Api {
             };
             tracing::warn!(%error, "damaged history");
             if let Err(why) = self.replica.mend_history(bucket).await {
-                tracing::error!(%error, %why, "damaged history stays as it is");
-                return Err(unreadable(&format!("{error}. It can't be made whole now: {why}")));
+                tracing::error!(%error, %why, "failed to repair damaged job history");
+                return Err(unreadable(&format!("{error}. It cannot be repaired now: {why}")));
             }
             mended = Some(bucket);
         }

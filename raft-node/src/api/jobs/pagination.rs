@@ -341,7 +341,7 @@ impl Cursor {
             // A long text would not fit in the answer's header, and the caller would see a broken call.
             let (shown, more) = page.split_at(page.floor_char_boundary(MAX_QUOTED_TOKEN_BYTES));
             let more = if more.is_empty() { "" } else { " and more" };
-            let what = format!("{shown:?}{more} is no page; pass what next_page said");
+            let what = format!("{shown:?}{more} is not a valid page; pass the value of next_page");
             error::invalid_fields(&[("page".to_owned(), what)])
         };
         if page.is_empty() {

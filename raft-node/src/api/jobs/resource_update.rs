@@ -42,12 +42,12 @@ fn gpus(needs: &v1::NewNeeds, fields: &mut FieldErrors) -> Option<NewGpus> {
         return needs.gpus_per_node.map(|count| NewGpus::OnEach(fields.narrow(FIELD, count, MAX_RANK_GPUS)));
     };
     if needs.gpus_per_node.is_some() {
-        fields.refuse("gpus_per_node", "set beside gpus; name one of them");
+        fields.refuse("gpus_per_node", "cannot be combined with gpus");
     }
     let most = if needs.most_gpus == 0 { least } else { needs.most_gpus };
     let doublings = (0u8..16).find(|times| u64::from(least) << times == u64::from(most));
     if doublings.is_none() {
-        fields.refuse("most_gpus", format!("{most} is not gpus, {least}, doubled some times over"));
+        fields.refuse("most_gpus", format!("{most} is not gpus ({least}) times a power of two"));
     }
     Some(NewGpus::InAll { count: fields.narrow(FIELD, least, u16::MAX.into()), doublings: doublings.unwrap_or(0) })
 }

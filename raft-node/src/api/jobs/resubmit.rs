@@ -30,7 +30,7 @@ impl Api {
         self.context()?;
         let level = self.replica.level();
         if level < 2 {
-            let what = format!("jobs are submitted again from feature level 2 on, the cluster uses {level}");
+            let what = format!("resubmit needs feature level 2, the cluster uses {level}");
             return Err(error::refusal(reason::LEVEL_TOO_OLD, what));
         }
         let (state, id) = (self.state_now(), JobId(request.job_id));
@@ -39,15 +39,15 @@ impl Api {
         let owner = state.user_name(job.user);
         if owner != user {
             let what =
-                format!("job {id} is {owner}'s: its variables, which may be secrets, are not for jobs of {user}");
+                format!("job {id} is {owner}'s: {user} cannot reuse its environment variables, which may be secrets");
             return Err(error::refusal(reason::NOT_OWNER, what));
         }
         if body.input {
-            let what = format!("job {id} read what was piped to its command: run that again");
+            let what = format!("job {id} read piped input: run the original pipeline again");
             return Err(error::refusal(reason::CONFLICT, what));
         }
         if body.terminal {
-            let what = format!("job {id} had a terminal: ares run --pty starts it again");
+            let what = format!("job {id} had a terminal: start it again with ares run --pty");
             return Err(error::refusal(reason::CONFLICT, what));
         }
         let inherited = body.env.remove(restore::VARIABLE).map(|list| restore::read(&list)).unwrap_or_default();
@@ -86,7 +86,7 @@ impl Api {
         let wanted: Vec<TaskOutcome> = TaskOutcome::ALL.into_iter().filter(is_wanted).collect();
         // An array may have millions of tasks.
         let found = tokio::task::spawn_blocking(move || state.tasks_that_ended(id, &job, &wanted)).await;
-        let found = found.map_err(|_| Status::internal("the search for tasks ended too early"))?;
+        let found = found.map_err(|_| Status::internal("the search for tasks was interrupted"))?;
         let ranges = spec::ranges(&found[..found.len().min(MAX_RANGES)]);
         Ok(v1::ListTasksReply { ranges, more: found.len() > MAX_RANGES })
     }
@@ -127,7 +127,7 @@ fn submission(
         let Some(array) = &mut wanted.array else {
             return Err(error::refusal(
                 reason::CONFLICT,
-                format!("job {id} is no array: it has no tasks to choose from"),
+                format!("job {id} is not an array: it has no tasks to choose from"),
             ));
         };
         let is_part =

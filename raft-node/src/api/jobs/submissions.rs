@@ -123,7 +123,7 @@ impl Api {
                 sends_mail: self.board.mailer.is_some(),
                 ..Default::default()
             }),
-            other => Err(Status::internal(format!("a submission was answered with {other:?}"))),
+            other => Err(Status::internal(format!("unexpected response to a submission: {other:?}"))),
         }
     }
 }

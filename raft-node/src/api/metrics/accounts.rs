@@ -45,19 +45,19 @@ fn add_unused(totals: &mut BTreeMap<String, Totals>, state: &State) {
 fn jobs(page: &mut Page, totals: &BTreeMap<String, Totals>) {
     use Kind::Counter;
     let submitted = totals.iter().map(|(tenant, its)| ([tenant.clone()], its.submitted as f64));
-    page.labeled(
-        Counter,
-        "ares_jobs_submitted_total",
-        "Jobs that were submitted; an array is one.",
-        ["tenant"],
-        submitted,
-    );
+    page.labeled(Counter, "ares_jobs_submitted_total", "Submitted jobs; an array counts once.", ["tenant"], submitted);
     let ended = totals.iter().flat_map(|(tenant, its)| {
         let word = |outcome: TaskOutcome| ShownState::from(outcome).name().to_ascii_lowercase();
         let counts = TaskOutcome::ALL.into_iter().zip(its.ended);
         counts.map(move |(outcome, count)| ([tenant.clone(), word(outcome)], count as f64))
     });
-    page.labeled(Counter, "ares_jobs_ended_total", "Jobs that ended; an array is one.", ["tenant", "outcome"], ended);
+    page.labeled(
+        Counter,
+        "ares_jobs_ended_total",
+        "Finished jobs; an array counts once.",
+        ["tenant", "outcome"],
+        ended,
+    );
     let attempts = totals.iter().flat_map(|(tenant, its)| {
         let count = |verdict| its.attempts.get(&verdict).copied().unwrap_or(0) as f64;
         VERDICTS.map(|verdict| ([tenant.clone(), verdict.name().to_ascii_lowercase()], count(verdict)))
@@ -65,7 +65,7 @@ fn jobs(page: &mut Page, totals: &BTreeMap<String, Totals>) {
     page.labeled(Counter, "ares_attempts_ended_total", "Attempts that ended.", ["tenant", "verdict"], attempts);
     let waits =
         totals.iter().map(|(tenant, its)| (tenant.as_str(), &its.waits.started[..], seconds(its.waits.started_ms)));
-    let help = "Waits of jobs for their first start, without holds.";
+    let help = "Wait time until a job's first start, excluding holds.";
     page.histograms("ares_job_wait_seconds", help, "tenant", &WAIT_BOUNDS_MS.map(seconds), waits);
 }
 
@@ -76,10 +76,10 @@ fn gpu_times(page: &mut Page, totals: &BTreeMap<String, Totals>) {
         });
         page.labeled(Kind::Counter, name, help, ["tenant", "type"], values);
     };
-    tell("ares_gpu_held_seconds_total", "Time for which jobs held GPUs.", |spent| spent.held_ms);
-    let help = "GPU time of ended attempts whose agents told how busy the GPUs were.";
+    tell("ares_gpu_held_seconds_total", "GPU time allocated to jobs.", |spent| spent.held_ms);
+    let help = "GPU time of finished attempts that have utilization data.";
     tell("ares_gpu_measured_seconds_total", help, |spent| spent.measured_ms);
-    tell("ares_gpu_busy_seconds_total", "Of the measured GPU time, that in which a kernel ran.", |spent| spent.busy_ms);
+    tell("ares_gpu_busy_seconds_total", "Measured GPU time during which a kernel ran.", |spent| spent.busy_ms);
     let help = "GPU time since the last checkpoint of attempts that were preempted or lost.";
     tell("ares_gpu_lost_seconds_total", help, |spent| spent.lost_ms);
 }
@@ -93,8 +93,14 @@ fn service_levels(page: &mut Page, state: &State) {
     let levels = served.clone().map(|(tenant, service)| {
         ratio(tenant, service.share_ppm(tenant.policy.promise.within_ms).unwrap_or(WHOLE_PPM))
     });
-    let help = "Share of a tenant's jobs of 30 days that started within the time that it is promised.";
+    let help = "Fraction of a tenant's jobs in the last 30 days that started within its target wait time.";
     page.labeled(Kind::Gauge, "ares_service_level_ratio", help, ["tenant"], levels);
     let targets = served.map(|(tenant, _)| ratio(tenant, tenant.policy.promise.share_ppm));
-    page.labeled(Kind::Gauge, "ares_service_target_ratio", "The share that a tenant is promised.", ["tenant"], targets);
+    page.labeled(
+        Kind::Gauge,
+        "ares_service_target_ratio",
+        "Fraction of a tenant's jobs that should start within its target wait time.",
+        ["tenant"],
+        targets,
+    );
 }

@@ -27,23 +27,23 @@ pub(super) fn write_metrics(page: &mut Page, state: &State, unheard: &BTreeSet<N
     page.labeled(
         Gauge,
         "ares_nodes",
-        "Machines: ready, out of service, or silent.",
+        "Nodes by state: ready, out of service or unresponsive.",
         ["state"],
         nodes.into_iter().map(word),
     );
     let gpus = gpus
         .into_iter()
         .map(|((of, word), count)| ([state.gpu_type_name(of).to_owned(), word.to_owned()], count as f64));
-    let help = "GPUs: held by a job, free, set aside by a reservation, sick, or on a machine that is out or silent.";
+    let help = "GPUs by state: allocated, free, reserved, unhealthy or on an unavailable node.";
     page.labeled(Gauge, "ares_gpus", help, ["type", "state"], gpus);
-    page.labeled(Gauge, "ares_jobs", "Jobs that have machines.", ["state"], attempts(state).into_iter().map(word));
-    let help = "Time since the submission of the oldest job that waits for machines.";
+    page.labeled(Gauge, "ares_jobs", "Running jobs.", ["state"], attempts(state).into_iter().map(word));
+    let help = "Age of the oldest job that is waiting for resources.";
     page.scalar(Gauge, "ares_oldest_pending_seconds", help, oldest_s(state));
-    page.scalar(Gauge, "ares_leases", "Attempts that hold machines.", state.leases.len() as f64);
+    page.scalar(Gauge, "ares_leases", "Attempts that hold resources.", state.leases.len() as f64);
     page.labeled(
         Gauge,
         "ares_tenant_gpus",
-        "GPUs of a top tenant and those below it.",
+        "GPUs of a top-level tenant and its descendants.",
         ["tenant", "kind"],
         tenants(state),
     );
@@ -52,7 +52,7 @@ pub(super) fn write_metrics(page: &mut Page, state: &State, unheard: &BTreeSet<N
 /// `outlook`: of this state, or of a slightly older one.
 pub(super) fn tell_reasons(page: &mut Page, state: &State, outlook: &Forecast) {
     let counts = reasons(state, outlook).into_iter().map(|(code, count)| ([code.to_owned()], count as f64));
-    let help = "Jobs that wait, by the code of the reason; an array counts once.";
+    let help = "Pending jobs by reason code; an array counts once.";
     page.labeled(Kind::Gauge, "ares_pending_jobs", help, ["reason"], counts);
 }
 

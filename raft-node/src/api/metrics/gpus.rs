@@ -41,8 +41,10 @@ pub(super) fn write_metrics(page: &mut Page, state: &State, heard: &LoadSnapshot
         let values = sums.iter().map(|(of, sums)| ([state.gpu_type_name(*of).to_owned()], value(sums)));
         page.labeled(Kind::Gauge, name, help, ["type"], values);
     };
-    tell("ares_gpus_measured", "GPUs whose agents tell how busy they are.", |sums| sums.measured as f64);
-    tell("ares_gpus_busy", "The sum of how busy these are, each from 0 to 1.", |sums| sums.busy_pct as f64 / 100.0);
+    tell("ares_gpus_measured", "GPUs that report utilization.", |sums| sums.measured as f64);
+    tell("ares_gpus_busy", "Sum of the reported GPU utilizations, each from 0 to 1.", |sums| {
+        sums.busy_pct as f64 / 100.0
+    });
     let help = "GPUs that a job holds and that have been busy less than 1 % of the time for 10 minutes.";
     tell("ares_gpus_held_idle", help, |sums| sums.held_idle as f64);
 }
@@ -59,13 +61,13 @@ type GpuMetric = (&'static str, &'static str, fn(&GpuSample<'_>) -> Option<f64>)
 
 const GPU_METRICS: [GpuMetric; 7] = [
     ("ares_gpu_held", "1 while a job holds the GPU.", |seen| Some(u8::from(seen.is_held).into())),
-    ("ares_gpu_healthy", "1 unless the GPU is sick.", |seen| Some(u8::from(seen.gpu.health == GpuHealth::Ok).into())),
-    ("ares_gpu_busy_ratio", "Part of the last moments in which a kernel ran.", |seen| {
+    ("ares_gpu_healthy", "1 if the GPU is healthy.", |seen| Some(u8::from(seen.gpu.health == GpuHealth::Ok).into())),
+    ("ares_gpu_busy_ratio", "Recent GPU utilization, from 0 to 1.", |seen| {
         Some(f64::from(seen.load?.busy_pct?.min(100)) / 100.0)
     }),
     ("ares_gpu_memory_bytes", "Memory of the GPU.", |seen| Some(f64::from(seen.gpu.mem_mib) * MIB)),
     ("ares_gpu_memory_used_bytes", "Memory in use.", |seen| Some(seen.load?.used_mib as f64 * MIB)),
-    ("ares_gpu_power_watts", "Power that the GPU draws; of a slice, the whole GPU.", |seen| {
+    ("ares_gpu_power_watts", "Power draw; for a MIG slice, that of the whole GPU.", |seen| {
         Some(f64::from(seen.load?.power_mw?) / 1_000.0)
     }),
     ("ares_gpu_temperature_celsius", "Temperature of the GPU.", |seen| Some(seen.load?.celsius?.into())),

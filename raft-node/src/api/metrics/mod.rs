@@ -85,15 +85,10 @@ impl Api {
                 u64::from(metrics.leader.is_some()),
             ),
             (Gauge, "ares_raft_term", "Raft's term.", metrics.term),
-            (Gauge, "ares_raft_last_index", "The newest entry of the replica's log.", metrics.last_log_index),
-            (
-                Gauge,
-                "ares_raft_committed_index",
-                "The newest entry that the replica knows to last.",
-                metrics.committed_index,
-            ),
-            (Gauge, "ares_raft_applied_index", "The newest entry in the replica's state.", metrics.applied_index),
-            (Gauge, "ares_image_index", "The newest entry in the image on disk.", metrics.image_index),
+            (Gauge, "ares_raft_last_index", "Index of the last log entry.", metrics.last_log_index),
+            (Gauge, "ares_raft_committed_index", "Index of the last committed log entry.", metrics.committed_index),
+            (Gauge, "ares_raft_applied_index", "Index of the last applied log entry.", metrics.applied_index),
+            (Gauge, "ares_image_index", "Index of the last log entry flushed to the database.", metrics.image_index),
             (Gauge, "ares_disk_full", "1 while the disk is too full for the log.", u64::from(metrics.disk_full)),
             (
                 Gauge,
@@ -104,13 +99,13 @@ impl Api {
             (
                 Counter,
                 "ares_submissions_total",
-                "Jobs that this replica accepted while it led; an array is one.",
+                "Jobs that this replica accepted as leader; an array counts once.",
                 submitted,
             ),
             (
                 Counter,
                 "ares_slow_disk_refusals_total",
-                "Changes that were refused as the image was too far behind the log.",
+                "Writes rejected because the database lagged too far behind the log.",
                 self.replica.proposer().refused_behind(),
             ),
         ] {
@@ -118,7 +113,7 @@ impl Api {
         }
         page.duration_histogram(
             "ares_plan_seconds",
-            "Cycles of the planner while this replica led.",
+            "Planner cycles that this replica ran as leader.",
             &self.board.plans,
         );
     }
@@ -147,7 +142,7 @@ impl Api {
             gpus::write_metrics(&mut page, &state, &heard);
             page.text()
         });
-        let text = told.await.map_err(|error| Status::internal(format!("the figures were not made: {error}")))?;
+        let text = told.await.map_err(|error| Status::internal(format!("failed to collect metrics: {error}")))?;
         *made = Some(CachedMetrics { text: text.clone(), term, at: Instant::now(), took: began.elapsed() });
         Ok(text)
     }
@@ -158,7 +153,7 @@ impl Api {
         let state = self.replica.state();
         let heard = context.loads.snapshot(&context.silent_nodes(&state));
         let told = blocking(move || gpus::per_gpu_metrics(&state, &heard, page)).await;
-        told.map_err(|error| Status::internal(format!("the figures were not made: {error}")))
+        told.map_err(|error| Status::internal(format!("failed to collect metrics: {error}")))
     }
 
     /// The other replicas, as the leader sees them.

@@ -78,7 +78,7 @@ impl v1::agents_server::Agents for Api {
                 Err(error::retry_later(reason::BUSY, no.detail, duplicate_agents::RETRY_DELAY))
             }
             Outcome::Rejected(no) => Err(errors::rejected(&no)),
-            other => Err(Status::internal(format!("a registration was answered with {other:?}"))),
+            other => Err(Status::internal(format!("unexpected response to a registration: {other:?}"))),
         }
     }
 
@@ -116,7 +116,7 @@ impl v1::agents_server::Agents for Api {
                 .collect(),
             // The whole report is refused, for example for its epoch: each item gets the same answer.
             Outcome::Rejected(no) => vec![no.code.name().to_owned(); items],
-            other => return Err(Status::internal(format!("a report was answered with {other:?}"))),
+            other => return Err(Status::internal(format!("unexpected response to a report: {other:?}"))),
         };
         Ok(Response::new(v1::ReportReply { refusals }))
     }

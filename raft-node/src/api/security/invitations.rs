@@ -18,7 +18,7 @@ use crate::api::requests::request_id;
 const INVITATION_TTL_MS: u64 = 3_600_000;
 
 fn open() -> Status {
-    error::refusal(reason::CONFLICT, "this cluster is open: it has no CA, and takes machines by the join token")
+    error::refusal(reason::CONFLICT, "this cluster is open: it has no CA, and nodes join with the join token")
 }
 
 impl Api {
@@ -42,7 +42,7 @@ impl Api {
     /// Uses an invitation for the machine with this key, unless it shows the join token.
     async fn use_invitation(&self, secret: &str, role: Option<Role>, machine: [u8; 32]) -> Result<(), Status> {
         if secret.is_empty() {
-            let what = "this machine has not joined the cluster, and shows neither an invitation nor the join token";
+            let what = "this machine has not joined the cluster, and sent neither an invitation nor the join token";
             return Err(error::refusal(reason::INVITATION_REFUSED, what));
         }
         if self.join_token.is(secret.as_bytes()) {
@@ -105,7 +105,7 @@ impl v1::invitations_server::Invitations for Api {
         self.authority()?;
         let (author, request) = (Author::from_request(&request), request.into_inner());
         let v1::AcceptLoginRequest { secret, public_key, name } = request;
-        let wrong = || error::refusal(reason::INVALID_ARGUMENT, "public_key: it is no P-256 key");
+        let wrong = || error::refusal(reason::INVALID_ARGUMENT, "public_key: it is not a P-256 key");
         let machine = trust::key_of_machine(&public_key).ok_or_else(wrong)?;
         // A repeated call finds what it has done.
         if self.replica.with_state(|state| state.token_of(&machine).is_none()) {

@@ -87,7 +87,7 @@ impl Api {
         let is_own = person.name == user;
         if role < Role::User || !is_own && role < Role::Admin {
             let what =
-                format!("job {id} is {user}'s, and you are {person}: to run commands in it takes {user} or an admin");
+                format!("job {id} is {user}'s, and you are {person}: only {user} or an admin can run commands in it");
             return Err(error::refusal(reason::NOT_OWNER, what));
         }
         if !is_own {
@@ -108,7 +108,8 @@ impl Api {
             return Ok(());
         }
         let authority = self.authority()?;
-        let left = permit.ok_or("the call has no permit").and_then(|it| it.left(token, self.told_ms(), authority.ca()));
+        let left =
+            permit.ok_or("the request has no permit").and_then(|it| it.left(token, self.told_ms(), authority.ca()));
         left.map(drop).map_err(Status::permission_denied)
     }
 

@@ -69,10 +69,10 @@ pub fn next<'a>(holders: &'a [KeyHolder], leader: u64, wanted: &RenewRequest) ->
 /// What an order changes, for the replica and for the audit log.
 fn changes(holder: &KeyHolder, stage: KeyStage) -> (&'static str, &'static str) {
     match stage {
-        KeyStage::Both => ("takes TLS as well as plaintext", "a CA was made: the cluster becomes secure"),
+        KeyStage::Both => ("accepts both TLS and plaintext", "a CA was made: the cluster becomes secure"),
         KeyStage::Renewed => ("has another CA and join token", "a new CA and join token"),
         _ if holder.stage() == KeyStage::Renewed => ("drops the former CA", "the former CA counts no more"),
-        _ => ("takes plaintext from its own machine alone", "the cluster is secure, with a new join token"),
+        _ => ("accepts plaintext only from its own host", "the cluster is secure, with a new join token"),
     }
 }
 
@@ -93,8 +93,8 @@ impl Api {
         let (author, wanted) = (Author::from_request(&request), request.into_inner());
         let context = self.context()?;
         if self.replica.level() < 2 {
-            let what = "the cluster uses feature level 1, as release 0.1.0 does: once all of its replicas are upgraded, \
-                        type ares cluster level 2";
+            let what = "the cluster uses feature level 1 (release 0.1.0): once all replicas are upgraded, run ares \
+                 cluster level 2";
             return Err(error::refusal(reason::LEVEL_TOO_OLD, what));
         }
         // No replica comes or goes meanwhile, and no other call takes a step.
@@ -121,10 +121,10 @@ impl Api {
         let held = self.order(&member, KeysOrder::default()).await;
         let obstacle = match &held {
             Err(status) if status.code() == Code::Unimplemented => {
-                Some(format!("the program of replica {id} at {at} is too old: install this release there first"))
+                Some(format!("replica {id} at {at} is too old: install this release there first"))
             }
             Err(_) => Some(format!(
-                "replica {id} at {at} does not answer: start it, or take it out with ares cluster remove {id}"
+                "replica {id} at {at} is not responding: start it, or remove it with ares cluster remove {id}"
             )),
             Ok(_) if lacks > MAX_LAG_ENTRIES => {
                 Some(format!("replica {id} at {at} has not caught up with the others yet"))
@@ -153,7 +153,7 @@ impl Api {
     ) -> (RenewProgress, String, Vec<String>) {
         let (to, stage, from) = match step {
             Step::Done => {
-                return (RenewProgress::Done, "all replicas use the cluster's present keys".to_owned(), Vec::new());
+                return (RenewProgress::Done, "all replicas use the cluster's current keys".to_owned(), Vec::new());
             }
             Step::Ready => {
                 let ca = self.replica.tls().map(|tls| tls.ca().to_string()).unwrap_or_default();
@@ -181,7 +181,7 @@ impl Api {
             }
         }
         let (of_replica, of_cluster) = changes(to, stage);
-        let told = format!("replica {} at {} starts again, and {of_replica}", to.replica_id, to.api_addr);
+        let told = format!("replica {} at {} restarts, and {of_replica}", to.replica_id, to.api_addr);
         let Some(member) = members.iter().find(|member| member.id == to.replica_id).filter(|_| wanted.act) else {
             return (RenewProgress::Moves, format!("next, {told}"), Vec::new());
         };
@@ -194,7 +194,7 @@ impl Api {
             self.order(member, order).await
         };
         if let Err(status) = obeys.await {
-            let told = format!("replica {} at {} goes on as it is: {}", to.replica_id, to.api_addr, status.message());
+            let told = format!("replica {} at {} is unchanged: {}", to.replica_id, to.api_addr, status.message());
             return (RenewProgress::Waits, told, Vec::new());
         }
         author.log(&told);
@@ -238,8 +238,8 @@ impl Api {
 
 fn told_lacking(machines: &[String]) -> String {
     format!(
-        "machines without a certificate: {}. Their agents get one by themselves. Start those that are silent, upgrade earlier releases, or take \
-         a machine off the lists with ares node remove",
+        "machines without a certificate: {}. Running agents get one automatically. Start or upgrade these \
+         agents, or remove the nodes with ares node remove",
         abbreviate_names(machines.iter().map(String::as_str))
     )
 }

@@ -27,7 +27,8 @@ const REAUTHORIZE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The person behind a call, as the layer in front of the services proved it.
 fn person<T>(request: &Request<T>) -> Result<Person, Status> {
-    let open = || error::refusal(reason::CONFLICT, "this cluster is open: it believes each name, and has no roles");
+    let open =
+        || error::refusal(reason::CONFLICT, "this cluster is open: it does not authenticate users, and has no roles");
     request.extensions().get::<Person>().cloned().ok_or_else(open)
 }
 
@@ -35,8 +36,8 @@ fn person<T>(request: &Request<T>) -> Result<Person, Status> {
 fn check_tokens_maker(person: &Person) -> Result<(), Status> {
     if !matches!(person.by, AuthMethod::Account | AuthMethod::Key) && person.role < Role::Admin {
         let what = format!(
-            "you are {person}: a token changes no tokens, unless it is an admin's; on a replica's machine your account \
-             does, with ARES_TOKEN= before the command"
+            "you are {person}: only an admin's token can manage tokens. To use your local account instead, run \
+             the command on a replica's host with ARES_TOKEN= before it"
         );
         return Err(error::refusal(reason::ROLE_NEEDED, what));
     }
@@ -46,7 +47,7 @@ fn check_tokens_maker(person: &Person) -> Result<(), Status> {
 fn role(name: &str) -> Result<Role, Status> {
     let unknown = || {
         let all = Role::ALL.map(Role::name).join(", ");
-        invalid_fields(&[("role".to_owned(), format!("{name:?} is none of {all}"))])
+        invalid_fields(&[("role".to_owned(), format!("{name:?} is not one of {all}"))])
     };
     Role::parse(name).ok_or_else(unknown)
 }
@@ -78,7 +79,7 @@ pub(super) fn check_rights(
     }
     let viewer = if is_viewer { ", with a viewer's rights alone" } else { "" };
     let (owner, told) = (state.user_name(user), abbreviate_names(able()));
-    let text = format!("job {job} is {owner}'s, and you are {person}{viewer}: {what} takes {told} or an operator");
+    let text = format!("job {job} is {owner}'s, and you are {person}{viewer}: {what} requires {told} or an operator");
     Err(error::refusal(reason::NOT_OWNER, text))
 }
 
@@ -149,8 +150,10 @@ impl Api {
             }
             Some(found) if found.owner != person.name => {
                 let owner = &found.owner;
-                let what =
-                    format!("session {session} is {owner}'s, and you are {person}: it takes {owner} or an operator");
+                let what = format!(
+                    "session {session} is {owner}'s, and you are {person}: this requires {owner} or an \
+                         operator"
+                );
                 Err(error::refusal(reason::NOT_OWNER, what))
             }
             _ => Ok(()),
@@ -213,10 +216,10 @@ impl v1::people_server::People for Api {
         let wrong = |field: &str, what: &str| invalid_fields(&[(field.to_owned(), what.to_owned())]);
         let secret: [u8; 32] = secret_hash.as_ref().try_into().map_err(|_| wrong("secret_hash", "it has 32 bytes"))?;
         if !(1..=MAX_TOKEN_TTL_MS).contains(&lasts_ms) {
-            return Err(wrong("lasts_ms", "above zero, and at most ten years"));
+            return Err(wrong("lasts_ms", "must be above zero and at most ten years"));
         }
         if user == ACCOUNTS {
-            return Err(wrong("user", "a machine gets this by ares invite --login"));
+            return Err(wrong("user", "use ares invite --login to create this for a login node"));
         }
         let user = if user.is_empty() { person.name.clone() } else { user };
         let name = if name.is_empty() { format!("{user}-{}", &proto::hex::encode(&secret)[..8]) } else { name };

@@ -38,7 +38,7 @@ impl QuorumMonitor {
             }
             let is_in_touch = heard.elapsed() < QUORUM_TIMEOUT;
             if self.0.send_replace(is_in_touch) && !is_in_touch {
-                tracing::warn!("no leader with a majority answers: watchers are sent to other replicas");
+                tracing::warn!("no leader has a quorum: redirecting watchers to other replicas");
             }
         }
     }
@@ -49,7 +49,7 @@ impl QuorumMonitor {
         if known.wait_for(|is_in_touch| !is_in_touch).await.is_err() {
             std::future::pending::<()>().await;
         }
-        error::refusal(reason::NO_QUORUM, "this replica has lost touch with its group: another one may go on")
+        error::refusal(reason::NO_QUORUM, "this replica has lost contact with its group: try another one")
     }
 }
 

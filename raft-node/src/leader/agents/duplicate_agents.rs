@@ -133,11 +133,11 @@ impl DuplicateAgents {
         let mut map = self.map();
         map.retain(|_, rival| rival.tried.elapsed() < LOG_INTERVAL);
         match map.get(&node.name).filter(|rival| rival.tried.elapsed() < CONFLICT_TTL) {
-            Some(DuplicateAgent { address, waits_there: true, .. }) => format!(
-                "{LIVES}: an agent with another directory, at {address}, waits there for the end of this one's jobs"
-            ),
+            Some(DuplicateAgent { address, waits_there: true, .. }) => {
+                format!("{LIVES}: an agent with another directory, at {address}, is waiting for this one's jobs to end")
+            }
             Some(DuplicateAgent { address, .. }) if *address != node.address => {
-                format!("two agents have this name: this one at {}, refused is the one at {address}", node.address)
+                format!("two agents have this name: this one at {}, and a rejected one at {address}", node.address)
             }
             _ => String::new(),
         }
@@ -193,16 +193,16 @@ pub async fn admit(
                     name,
                     older = theirs,
                     newer = ours,
-                    "two agents have one name: the newer one is refused"
+                    "two agents have the same name; rejecting the newer one"
                 );
             }
-            let text = format!("name {name:?} is that of the agent at {theirs}, which answers; this one is at {ours}");
+            let text = format!("name {name:?} is in use by the running agent at {theirs}; this one is at {ours}");
             let trade = told_to_trade(state, newer).unwrap_or_default();
             Err(error::refusal(reason::IDENTITY_CONFLICT, text + &trade))
         }
         RegistrationDecision::Waits => {
             if context.rivals.note(older, newer, true) {
-                let what = "an agent waits for an older one's end";
+                let what = "an agent is waiting for its predecessor's leases to expire";
                 tracing::info!(name, older = theirs, newer = ours, ?found, left_ms, "{what}");
             }
             Err(error::retry_later(reason::BUSY, told_to_wait(older, ours, leases, left_ms), RETRY_DELAY))
@@ -223,8 +223,8 @@ fn told_to_trade(state: &State, newer: &RegisterNode) -> Option<String> {
 /// What an agent hears that must wait. The time is no promise, since a new leader gives each lease its whole time again.
 fn told_to_wait(older: &Node, ours: &str, leases: usize, left_ms: u64) -> String {
     format!(
-        "name {:?} is that of the agent at {}, which is silent; {leases} lease(s) of it may still be alive: this agent, at {ours}, takes its \
-         place once they are over, in {} s if no other replica begins to lead before",
+        "name {:?} belongs to the unresponsive agent at {}, which may still hold {leases} lease(s). This agent, \
+         at {ours}, replaces it when they expire, in {} s unless the leader changes",
         older.name,
         older.address,
         left_ms.div_ceil(1_000)
@@ -252,7 +252,7 @@ fn check_gpus(state: &State, newer: &RegisterNode, unheard: impl Fn() -> BTreeSe
     let others: BTreeSet<NodeId> = owners.filter(is_other).copied().collect();
     let silent = if others.is_empty() { BTreeSet::new() } else { unheard() };
     let Some(owner) = others.difference(&silent).next() else { return Ok(()) };
-    let text = format!("{} has a GPU that this machine names, too, and its agent answers", state.node_name(*owner));
+    let text = format!("{} has registered one of this node's GPUs, and its agent is running", state.node_name(*owner));
     Err(error::retry_later(reason::BUSY, text, RETRY_DELAY))
 }
 
@@ -406,7 +406,7 @@ mod tests {
         let (id, _) = world.register(first.clone());
         let older = world.state.nodes.get(&id).unwrap().value.clone();
         let told = told_to_wait(&older, "10.0.0.1:9", 1, 15_001);
-        assert!(told.contains("in 16 s if no other replica begins to lead before"), "{told}");
+        assert!(told.contains("in 16 s unless the leader changes"), "{told}");
 
         let rivals = DuplicateAgents::default();
         assert_eq!(rivals.conflict_message(&older), "");

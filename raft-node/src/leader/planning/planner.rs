@@ -79,7 +79,7 @@ pub(crate) async fn run(context: Arc<LeaderContext>, kept: PlannerCache, times: 
         .await;
         let took = began.elapsed();
         let Ok((plan, kept, nothing_more, memory)) = planned else {
-            tracing::error!("the planner panicked; it begins anew with an empty cache");
+            tracing::error!("the planner panicked; restarting it with an empty cache");
             (cache, waits) = (Cache::default(), false);
             cycles.failed();
             tokio::time::sleep(IDLE_INTERVAL).await;
@@ -173,7 +173,7 @@ async fn propose(context: &LeaderContext, plans: Vec<statemachine::command::Plan
                 }
                 placed += answers.iter().filter(|answer| answer.is_ok()).count();
             }
-            Ok((other, _)) => tracing::warn!(?other, "an unexpected answer to a plan"),
+            Ok((other, _)) => tracing::warn!(?other, "unexpected response to a plan"),
             Err(error) => tracing::debug!(%error, "a plan was not committed"),
         }
     }

@@ -38,18 +38,20 @@ const PATH: &str = "/v1/traces";
 
 /// The URL to which traces go, of a collector as an operator names it; or what is wrong with that.
 pub fn url_of(named: &str) -> Result<String, String> {
-    let wrong = |what: &str| Err(format!("{named:?} {what}; write such as http://collector:4318"));
+    let wrong = |what: &str| Err(format!("{named:?} {what}; use a URL such as http://collector:4318"));
     let whole = if named.contains("://") { named.to_owned() } else { format!("http://{named}") };
     let Ok(uri) = whole.parse::<Uri>() else { return wrong("is no URL") };
     let Some(place) = uri.authority().filter(|place| !place.host().is_empty()) else { return wrong("names no host") };
     if place.as_str().contains('@') {
-        return Err("it has a password, and all people can read the policy; a collector of your own can add one".into());
+        return Err(
+            "it has a password, and all users can read the policy; let a local collector add the credentials".into()
+        );
     }
     if uri.scheme_str() != Some("http") {
-        return wrong("is no plain HTTP: a collector of your own can pass traces on by TLS or gRPC");
+        return wrong("is not plain HTTP: use a local collector to forward traces over TLS or gRPC");
     }
     if place.port_u16().is_none() && place.as_str() != place.host() {
-        return wrong("has no port up to 65535");
+        return wrong("has an invalid port");
     }
     let path = uri.path_and_query().map(|path| path.as_str()).filter(|path| *path != "/").unwrap_or(PATH);
     Ok(format!("http://{place}{path}"))
@@ -65,13 +67,13 @@ pub(super) async fn run(context: Arc<LeaderContext>) {
         match send_due(&context, &http).await {
             Ok(has_more) => {
                 if trouble.take().is_some() {
-                    tracing::info!("the collector takes traces again");
+                    tracing::info!("the collector accepts traces again");
                 }
                 pause = if has_more { Duration::ZERO } else { EXPORT_INTERVAL };
             }
             Err(error) => {
                 if trouble.as_ref() != Some(&error) {
-                    tracing::warn!(%error, "traces wait for their collector");
+                    tracing::warn!(%error, "failed to export traces; retrying");
                 }
                 (pause, trouble) = ((pause * 2).clamp(EXPORT_INTERVAL, MAX_EXPORT_BACKOFF), Some(error));
             }
@@ -99,7 +101,7 @@ async fn send_due(context: &LeaderContext, http: &Http) -> Result<bool, String> 
         post(http, &url, text.map_err(|error| error.to_string())?).await?;
     }
     if marked < floor {
-        tracing::warn!(from = %marked, to = %floor, "jobs that ended between these revisions have no trace: the events are gone");
+        tracing::warn!(from = %marked, to = %floor, "jobs that ended between these revisions have no trace: their events were compacted");
     }
     let cmd = Cmd { request: None, actor: ACTOR.to_owned(), body: Command::Traced { rev } };
     context.replica.propose_in(cmd, context.leadership.term).await.map_err(|error| error.to_string())?;
@@ -156,7 +158,7 @@ async fn post(http: &Http, url: &str, text: String) -> Result<(), String> {
     match answer.status() {
         status if status.is_success() => Ok(()),
         status @ (StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE) => {
-            tracing::warn!(url, %status, "the collector refused a batch of traces, which is left out");
+            tracing::warn!(url, %status, "the collector rejected a batch of traces; dropping it");
             Ok(())
         }
         status => Err(format!("{url} answered {status}")),

@@ -45,7 +45,7 @@ impl Writer {
                 // Tried again at the next look.
                 Err(error) if is_full(&error) => return Ok(()),
                 Err(error) => {
-                    return Err(LogError::io("write again what another program deleted,", &segment.file.path)(error));
+                    return Err(LogError::io("recreate the deleted file", &segment.file.path)(error));
                 }
             };
             self.shared.view().segments.insert(again.number, again.clone());
@@ -65,8 +65,8 @@ impl Writer {
         if !names.is_empty() {
             tracing::error!(
                 ?names,
-                "another program deleted or replaced files of this replica's log. They are written again; without them it could not start any more. \
-                 Keep whatever clears old files (cron, tmpfiles.d, a disk cleaner) off its directory, on all replicas"
+                "another program deleted or replaced files of this replica's log; rewriting them. Exclude every \
+                 replica's directory from cleanup tools (cron, tmpfiles.d)"
             );
         }
         Ok(())
@@ -86,8 +86,8 @@ impl Writer {
         if self.shared.say_emptied(lost) {
             tracing::error!(
                 file = %self.closed[newest].file.path.display(), ?lost,
-                "another program emptied files of this replica's log. A snapshot takes their place within seconds; until then this replica could \
-                 not start again. Keep log rotation (logrotate with copytruncate) off its directory, on all replicas"
+                "another program emptied files of this replica's log. A snapshot replaces them within seconds; \
+                 do not restart the replica until then. Exclude every replica's directory from logrotate"
             );
         }
         if lost <= self.disk.purged.map(|id| id.index) {

@@ -170,8 +170,9 @@ pub async fn resolve(caution: CopyGuard, raft: Raft, mut inquiry: Inquiry, home:
             if others.is_empty() {
                 tracing::warn!(
                     dir,
-                    "this directory is a copy, and no other replica can tell what it lacks: jobs that were acknowledged since it was made are \
-                     lost, and their ids are given again. If the original is newer, stop this replica and go back to that"
+                    "this directory is a copy, and no other replica can bring it up to date: jobs acknowledged \
+                     since it was made are lost, and their IDs will be reused. If the original is newer, stop \
+                     this replica and use the original"
                 );
             }
             if inquiry.own_last() >= inquiry.newest() {
@@ -182,11 +183,11 @@ pub async fn resolve(caution: CopyGuard, raft: Raft, mut inquiry: Inquiry, home:
             tracing::warn!(
                 dir,
                 ?silent,
-                "this directory was copied, put back from a copy, or touched while the replica was down (by chown -R, cp -al or a \
-                 backup), or it is in memory or on an overlay, which the last reboot may have set back: what the replica acknowledged \
-                 since may be missing in it. Until every other member has answered it gives no vote, and follows only a leader that has \
-                 a majority without it. Start the silent ones; if they are gone for good, start this one with --accept-copy: what only they \
-                 and the lost directory had is lost then"
+                "this directory may lack acknowledged writes: it was copied, restored or modified while the \
+                 replica was down (by chown -R, cp -al or a backup), or it is on tmpfs or an overlay. Until all \
+                 other members respond, this replica does not vote, and follows only a leader that has a \
+                 majority without it. Start the other members. If they are permanently lost, start this one with \
+                 --accept-copy, which gives up the missing writes"
             );
             due = Instant::now() + LOG_INTERVAL;
         }
@@ -194,7 +195,7 @@ pub async fn resolve(caution: CopyGuard, raft: Raft, mut inquiry: Inquiry, home:
     }
     let settled = blocking(move || copy_detection::mark_original(home.dir())).await;
     if let Err(error) = settled.map_err(std::io::Error::other).flatten() {
-        tracing::warn!(dir, %error, "it could not be noted that this copy has caught up: the next start asks again");
+        tracing::warn!(dir, %error, "failed to record that this copied directory has caught up; the check repeats at the next start");
     }
     caution.now(CopyState::Sure);
     raft.runtime_config().elect(true);

@@ -42,9 +42,9 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
                 Err(error) => error,
             };
             let Some(bucket) = error.damaged_bucket() else { return Err(io::Error::other(error)) };
-            tracing::warn!(%error, "a snapshot waits for damaged history");
+            tracing::warn!(%error, "a snapshot is waiting for the repair of damaged history");
             if let Err(why) = self.mender.repair(bucket).await {
-                tracing::error!(%error, %why, "no snapshot is made, and the log is not shortened, until this history is whole");
+                tracing::error!(%error, %why, "snapshots and log compaction are paused until this history is repaired");
                 tokio::time::sleep(REPAIR_RETRY_DELAY).await;
             }
         }

@@ -53,7 +53,7 @@ async fn wait_for_files(lost: &LostState<'_>, pool: &Pool) -> SnapshotFiles {
         for (id, peer) in &lost.others {
             match fetch(pool, *id, peer, lost.purged.index, &snapshots).await {
                 Ok(files) => {
-                    tracing::info!(from = id, snapshot = %files.id, "the lost state is replaced by another replica's");
+                    tracing::info!(from = id, snapshot = %files.id, "restoring the lost state from another replica");
                     return files;
                 }
                 Err(status) => tracing::debug!(from = id, addr = peer.peer_addr, %status, "no snapshot"),
@@ -63,7 +63,7 @@ async fn wait_for_files(lost: &LostState<'_>, pool: &Pool) -> SnapshotFiles {
             let others: Vec<&str> = lost.others.values().map(|peer| peer.peer_addr.as_str()).collect();
             tracing::error!(
                 dir = %lost.dir.display(), purged = lost.purged.index, ?others,
-                "image and snapshots are damaged or missing: this replica takes no part until another one gives it a snapshot"
+                "the database and snapshots are damaged or missing: waiting for a snapshot from another replica"
             );
             said = Some(Instant::now());
         }

@@ -53,7 +53,7 @@ pub(crate) async fn is_whole(files: Snapshot) -> bool {
         if error.is_system_error() {
             tracing::error!(%error, "a snapshot can't be read, and is not sent");
         } else if files.dir().exists() {
-            tracing::error!(%error, "a damaged snapshot is not sent; a new one is made");
+            tracing::error!(%error, "the snapshot is damaged; creating a new one to send");
             if let Err(error) = files.dir().parent().map_or(Ok(()), storage::snapshot::remove_damaged) {
                 tracing::error!(%error, "it could not be removed");
             }
@@ -134,14 +134,14 @@ pub async fn receive_files(
     let mut is_complete = false;
     while let Some(SnapshotPart { what, .. }) = parts.next().await.transpose()? {
         let Some(What::Chunk(chunk)) = what else {
-            return Err(Status::invalid_argument("a snapshot has one header"));
+            return Err(Status::invalid_argument("the snapshot has more than one header"));
         };
         is_complete |= chunk.name == MANIFEST;
         let write = move || incoming.write(&chunk.name, chunk.offset, &chunk.data).map(|()| incoming);
         incoming = written(blocking(write).await)?;
     }
     if !is_complete {
-        return Err(Status::aborted("it broke off: the sender's copy is damaged, or could not be read to its end"));
+        return Err(Status::aborted("the transfer was cut short: the sender's snapshot is damaged or unreadable"));
     }
     written(blocking(move || incoming.finish()).await)
 }

@@ -28,7 +28,7 @@ pub enum RepairError {
     Storage(#[from] StorageError),
     #[error("a snapshot is being installed")]
     Installing,
-    #[error("{missing} rows are in no snapshot kept here, and no other replica gave them{}", .last.as_ref().map(|last| format!(" ({last})")).unwrap_or_default())]
+    #[error("{missing} rows were found in neither a local snapshot nor another replica{}", .last.as_ref().map(|last| format!(" ({last})")).unwrap_or_default())]
     NoCopy { missing: usize, last: Option<String> },
     #[error("{0}")]
     Internal(String),
@@ -108,7 +108,7 @@ impl Inner {
         }
         let rows = copies.len();
         blocking(move || damage.image.repair_history(&damage.state, bucket, &copies)).await?;
-        tracing::warn!(bucket, rows, "damaged history of finished jobs was made whole from copies");
+        tracing::warn!(bucket, rows, "repaired damaged job history");
         Ok(())
     }
 

@@ -86,14 +86,14 @@ fn run(shared: &Shared, durable: watch::Receiver<Option<u64>>, room: u64) {
         let mut waits = !has_room(shared.dir(), if waited { 2 * room } else { room });
         if waits {
             if !waited {
-                tracing::warn!(dir = %shared.dir().display(), "less than {room} bytes are free: the image waits for more");
+                tracing::warn!(dir = %shared.dir().display(), "less than {room} bytes are free: database writes are paused");
             }
         } else {
             let written = if stale { shared.reopen_image() } else { Ok(()) }.and_then(|()| write_cut(shared, &durable));
             match written {
                 Ok(()) => stale = false,
                 Err(full) if full.is_full() => {
-                    tracing::error!(%full, "the disk is full: the image waits for space, and is opened again then");
+                    tracing::error!(%full, "the disk is full: the database is reopened once there is space");
                     (stale, waits) = (true, true);
                 }
                 Err(error) => {

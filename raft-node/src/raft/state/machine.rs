@@ -281,7 +281,7 @@ impl Shared {
         }
         let image = storage::reopen(&self.dir)?;
         *self.image_slot() = Some(Arc::new(image));
-        tracing::info!(dir = %self.dir.display(), "the image is open again");
+        tracing::info!(dir = %self.dir.display(), "reopened the database");
         Ok(())
     }
 
@@ -292,7 +292,7 @@ impl Shared {
             match work() {
                 Err(full) if full.is_full() && !self.bell.is_stopping() => {
                     if !std::mem::replace(&mut is_told, true) {
-                        tracing::error!(%full, "the disk is full: it is tried again until there is room");
+                        tracing::error!(%full, "the disk is full: retrying until there is space");
                     }
                     std::thread::sleep(DISK_FULL_RETRY_DELAY);
                 }
@@ -380,13 +380,13 @@ impl Shared {
                     return Ok(());
                 }
                 Err(_) if self.bell.is_stopping() && began.elapsed() > READER_DRAIN_TIMEOUT => {
-                    let cause = Cause::Damaged("it is still read, and the replica ends".to_owned());
+                    let cause = Cause::Damaged("it still has readers, and the replica is shutting down".to_owned());
                     return Err(StorageError { file: self.dir.clone(), operation: "close the image of", cause });
                 }
                 Err(shared) => image = shared,
             }
             if said.elapsed() >= LOG_INTERVAL {
-                tracing::warn!(dir = %self.dir.display(), "a snapshot can't be installed while the old image is still read");
+                tracing::warn!(dir = %self.dir.display(), "cannot install a snapshot while the old database has readers");
                 said = Instant::now();
             }
             std::thread::sleep(Duration::from_millis(5));
@@ -424,7 +424,7 @@ impl Shared {
     fn whole_state(&self) -> Result<State, StorageError> {
         let live = self.live();
         if live.half_applied {
-            let cause = Cause::Damaged("an entry was applied by half".to_owned());
+            let cause = Cause::Damaged("an entry was only partly applied".to_owned());
             return Err(StorageError { file: self.dir.clone(), operation: "write a snapshot in", cause });
         }
         Ok(live.state.clone())
@@ -434,8 +434,8 @@ impl Shared {
     pub(super) fn apply(&self, entry: &Entry) -> io::Result<ApplyReply> {
         std::panic::catch_unwind(AssertUnwindSafe(|| self.apply_one(entry))).unwrap_or_else(|_| {
             let what = format!(
-                "entry {} can't be applied: this binary has a fault there, and its log above says where. What is on disk is whole. Start a newer \
-                 binary on this replica",
+                "entry {} can't be applied because of a bug: see the log above. The data on disk is intact. \
+                 Start a newer binary on this replica",
                 entry.log_id
             );
             Err(io::Error::other(what))

@@ -55,8 +55,8 @@ pub async fn step_down(raft: Raft, pool: Pool, shut: watch::Receiver<bool>) {
         tracing::error!(
             addr = pool.own().api_addr,
             to,
-            "no other replica can open a connection to this leader's port for clients, so leadership is handed over. Look at the firewall \
-             and at the table of connections (conntrack) of this machine"
+            "no other replica can connect to this leader's client port; transferring leadership. Check this \
+             host's firewall and conntrack table"
         );
     };
     step_down_while(raft, shut, is_open, tell).await;

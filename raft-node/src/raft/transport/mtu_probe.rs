@@ -88,14 +88,14 @@ pub async fn give_way(raft: Raft, pool: Pool) {
         if let Some(next) = successor(&voters, pool.me(), &all) {
             tracing::error!(
                 reached = ?all[&pool.me()], better = next,
-                "large messages of this leader get lost on their way to the other replicas, small ones arrive: it makes way for another leader. \
-                 Look at the MTU of the links, and whether ICMP is filtered"
+                "large messages from this leader do not reach the other replicas, but small ones do; stepping \
+                 down. Check the MTU of the links, and whether ICMP is filtered"
             );
             pool.be_silent(true);
             let mut metrics = raft.metrics();
             let resigned = metrics.wait_until(|metrics| metrics.state != ServerState::Leader);
             if tokio::time::timeout(STEP_DOWN_TIMEOUT, resigned).await.is_err() {
-                tracing::warn!("no other replica was elected: this leader stays");
+                tracing::warn!("no other replica was elected; remaining the leader");
             }
             pool.be_silent(false);
         }

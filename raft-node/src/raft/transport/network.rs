@@ -123,7 +123,7 @@ async fn while_it_moves<T>(
         match tokio::time::timeout(due.saturating_duration_since(Instant::now()), &mut call).await {
             Ok(answer) => return answer,
             Err(_) if *sent.borrow() + limit > due => {}
-            Err(_) => return Err(Status::deadline_exceeded(format!("nothing moved for {} s", limit.as_secs()))),
+            Err(_) => return Err(Status::deadline_exceeded(format!("no progress for {} s", limit.as_secs()))),
         }
     }
 }
@@ -212,7 +212,7 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
             let mut input = input;
             let first = input.next().await;
             if self.pool.silent.load(Ordering::Relaxed) {
-                return Err(RPCError::Unreachable(Unreachable::from_string("this leader makes way for another one")));
+                return Err(RPCError::Unreachable(Unreachable::from_string("this leader is stepping down")));
             }
             let log = (self.lane == TrafficClass::Log).then(|| self.log.clone());
             let silent = self.pool.silent.clone();
@@ -389,9 +389,7 @@ async fn next_answer(
             Ok(answer) => return answer,
             Err(_) if due.is_some() => {
                 let bytes = locked(outstanding).bytes;
-                return Err(Status::deadline_exceeded(format!(
-                    "an append was not answered, {bytes} bytes are on the way"
-                )));
+                return Err(Status::deadline_exceeded(format!("an append timed out with {bytes} bytes in flight")));
             }
             Err(_) => {}
         }

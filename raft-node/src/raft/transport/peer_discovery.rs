@@ -340,8 +340,9 @@ impl PeerDiscovery {
 fn tell_unreached(address: &str) {
     tracing::warn!(
         address,
-        "the group has not reached this replica yet, which joins only then. If its start with --join failed, repeat that. The other replicas \
-         must be able to connect to this address: open its port in the firewalls, or name another host with --advertise"
+        "this replica cannot join until the group connects to it. If --join failed, repeat it. The other \
+         replicas must be able to reach this address: open its port in the firewalls, or set another host with \
+         --advertise"
     );
 }
 
@@ -350,13 +351,14 @@ fn tell_lonely(members: &BTreeMap<u64, Peer>, refused: bool) {
     if refused {
         tracing::error!(
             ?places,
-            "the other replicas refuse this one, because its join token is not theirs: copy DIR/join-token of one of them into this one's \
-             directory, and start it again"
+            "the other replicas reject this one's join token: copy DIR/join-token from one of them into this \
+             directory, and restart the replica"
         );
     } else {
         tracing::warn!(
             ?places,
-            "no other replica answers where it was last. If they have new addresses, start each with --join and the new address of one"
+            "no other replica responds at its last known address. If they have moved, start each with --join and \
+             the new address of one"
         );
     }
 }
@@ -406,7 +408,7 @@ pub async fn take_part(acquaintance: PeerDiscovery, home: Arc<DataDir>, shared: 
             let noted = blocking(move || note_removed(&home, at)).await;
             let noted = noted.map_err(|err| err.to_string()).and_then(|noted| noted.map_err(|err| err.to_string()));
             if let Err(what) = noted {
-                tracing::error!(what, "that this replica was removed could not be noted");
+                tracing::error!(what, "failed to record that this replica was removed");
             }
             tokio::time::sleep(REMOVAL_EXIT_DELAY).await;
             shared.fail(removed(pool.me()));

@@ -144,7 +144,7 @@ impl proto::v1::peer_server::Peer for PeerService {
         let mut parts = request.into_inner();
         let header = match parts.message().await?.and_then(|part| part.what) {
             Some(What::Header(bytes)) => decoded::<SnapshotHeader>(bytes)?,
-            _ => return Err(Status::invalid_argument("a snapshot begins with its header")),
+            _ => return Err(Status::invalid_argument("a snapshot must begin with its header")),
         };
         if let Err(error) = agrees(&self.log, &header.vote, header.meta.last_log_id) {
             self.shared.fail(error.to_string());
@@ -155,7 +155,7 @@ impl proto::v1::peer_server::Peer for PeerService {
             tracing::warn!(
                 leader = header.vote.leader_id.node_id,
                 what = status.message(),
-                "the leader's snapshot did not arrive; it sends another"
+                "failed to receive the leader's snapshot; the leader will retry"
             );
         })?;
         let snapshot = openraft::Snapshot { meta: header.meta, snapshot: files };
@@ -277,7 +277,7 @@ impl proto::v1::peer_server::Peer for PeerService {
     ) -> Result<Response<Self::FetchHistoryStream>, Status> {
         let jobs = request.into_inner().jobs;
         if jobs.len() > MAX_HISTORY_JOBS {
-            let what = format!("{} jobs are asked for, at most {MAX_HISTORY_JOBS} at once", jobs.len());
+            let what = format!("{} jobs were requested, the limit is {MAX_HISTORY_JOBS}", jobs.len());
             return Err(Status::invalid_argument(what));
         }
         let image = self.shared.image().ok_or_else(|| stopped("a snapshot is being installed"))?;
@@ -334,7 +334,7 @@ pub async fn snapshot_of(raft: &Raft, shared: &Shared, at_least: u64) -> Result<
             }
         }
     };
-    let late = || Status::unavailable("no snapshot was made in time");
+    let late = || Status::unavailable("timed out creating a snapshot");
     tokio::time::timeout(SNAPSHOT_BUILD_TIMEOUT, made).await.unwrap_or_else(|_| Err(late()))?;
     newest().ok_or_else(late)
 }
@@ -367,7 +367,7 @@ fn readable_appends(
         match wire::open(bytes) {
             Ok(request) => Some((request, input)),
             Err(err) => {
-                tracing::error!(%err, "an append can't be read");
+                tracing::error!(%err, "cannot decode an append request");
                 None
             }
         }

@@ -32,11 +32,9 @@ pub enum WireError {
     Format(u8),
     #[error("{what} has the unknown tag {tag}")]
     Tag { what: &'static str, tag: u8 },
-    #[error(
-        "its checksum is wrong: something on the way changes what TCP takes for right, such as a faulty network card"
-    )]
+    #[error("its checksum is wrong: data was corrupted in transit, perhaps by a faulty network card")]
     Changed,
-    #[error("an address is no UTF-8")]
+    #[error("an address is not valid UTF-8")]
     Text,
     #[error("membership: {0}")]
     Membership(String),

@@ -488,7 +488,7 @@ mod tests {
             assert!(told(health, "XID 63: a row").contains("ares node resume n7 --gpus"), "{health}");
         }
         assert!(told("GONE", "GPU lost").starts_with("a reboot brings a lost GPU back"));
-        assert_eq!(told("DRAIN_WHEN_IDLE", "DISK_FULL: the disk is full"), "", "it comes back by itself");
+        assert_eq!(told("DRAIN_WHEN_IDLE", "DISK_FULL: the disk is full"), "", "the node comes back by itself");
         assert!(still_out(&node("SILENT", Vec::new())).is_some_and(|text| text.contains("agent is silent")));
     }
 }

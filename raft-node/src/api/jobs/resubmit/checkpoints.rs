@@ -35,7 +35,7 @@ impl Api {
             async move {
                 // An array may have millions of tasks.
                 let found = tokio::task::spawn_blocking(move || both.1.left(&both.0, &image)).await;
-                found.unwrap_or_else(|_| Err(Status::internal("the search for checkpoints ended too early").into()))
+                found.unwrap_or_else(|_| Err(Status::internal("the search for checkpoints was interrupted").into()))
             }
         })
         .await
@@ -54,7 +54,7 @@ pub fn encode_list(checkpoints: &Checkpoints) -> Result<String, Status> {
 }
 
 fn too_many(what: &str) -> Status {
-    error::refusal(reason::TOO_LARGE, format!("{what}: name a part of them, or run them afresh"))
+    error::refusal(reason::TOO_LARGE, format!("{what}: select fewer tasks, or run them without their checkpoints"))
 }
 
 impl OriginalJob {
@@ -72,7 +72,7 @@ impl OriginalJob {
             }
             read += 1;
             if read > MAX_TASKS {
-                let what = format!("checkpoints are looked for in at most {MAX_TASKS} tasks that did not succeed");
+                let what = format!("at most {MAX_TASKS} unsuccessful tasks can be searched for checkpoints");
                 return Err(too_many(&what).into());
             }
             let path = |task: &Task| task.checkpoint.as_ref().map(|checkpoint| checkpoint.path.clone());
@@ -111,7 +111,8 @@ mod tests {
         let of = |tasks: u32| (0..tasks).map(|index| (index, "/c".repeat(50))).collect::<Checkpoints>();
         assert_eq!(restore::read(&encode_list(&of(1_000)).expect("it fits")), of(1_000));
         assert!(
-            encode_list(&of(2_000)).is_err_and(|no| no.message().contains("name a part of them, or run them afresh"))
+            encode_list(&of(2_000))
+                .is_err_and(|no| no.message().contains("select fewer tasks, or run them without their checkpoints"))
         );
     }
 }
