@@ -452,7 +452,7 @@ fn members_submit_to_a_tenant_and_others_see_little_of_its_jobs() {
     people("+bob").ok().says(&["owners: carol; members: alice, dave, bob", "no account bob: check"]);
     by(&bob, &cluster, &submit).ok();
     people("-bob").ok().says(&["members: alice, dave)"]);
-    people("-bob").refused(2, &["\"bob\" is none of the members"]);
+    people("-bob").refused(2, &["\"bob\" is not one of the members"]);
     by(&bob, &cluster, &submit).refused(4, &wanted);
     people("").ok().says(&["members: all users"]);
     by(&bob, &cluster, &submit).ok();

@@ -123,7 +123,7 @@ def test_a_job_waits_for_jobs_and_their_ids(cluster: Cluster) -> None:
     assert job.show()["after"] == [{"job": first.id, "kind": "afterok"}, {"job": second.id, "kind": "afterany"}]
     job.update(after=[second.id])
     assert job.show()["after"] == _options.fields({"after": second})["after"] == [{"job": second.id, "kind": "afterok"}]
-    with pytest.raises(TypeError, match="it takes a Job, its id"):
+    with pytest.raises(TypeError, match="expected a Job, its id"):
         _options.fields({"after": "afterok:17"})
     assert all(it.cancel() for it in (job, first, second))
 
@@ -134,7 +134,7 @@ def test_options_are_read_as_people_write_them() -> None:
     assert datetime.fromisoformat(read.pop("begin")) == begin
     assert read == {"limit_ms": 3_600_000, "mem_mib_per_rank": 1536, "array": [[0, 9]]}
     for name, value in [("time_limit", "30"), ("time_limit", "1:30"), ("mem", 16), ("array", range(0))]:
-        with pytest.raises(ValueError, match=f"^{name}=.*it takes"):
+        with pytest.raises(ValueError, match=f"^{name}=.*expected"):
             _options.fields({name: value})
 
 
@@ -145,7 +145,7 @@ def test_a_dead_address_is_passed_over_or_named(site: Site) -> None:
         assert [it["name"] for it in Cluster([dead, *site.servers], patience=SOON).nodes()] == ["gpus"]
         with pytest.raises(Unreachable, match=f"{dead}: .*refused.*key='python-"):
             Cluster(dead, patience=0.1).submit(["true"])
-    with pytest.raises(AresError, match="write host:port"):
+    with pytest.raises(AresError, match="use host:port"):
         Cluster("a b")
 
 

@@ -202,7 +202,7 @@ def test_a_number_of_workers_is_refused_with_what_there_is() -> None:
         like_a_pool(4)
     with pytest.raises(TypeError, match="array_limit="):
         like_a_pool(max_workers=4)
-    with pytest.raises(TypeError, match="it takes a Cluster"):
+    with pytest.raises(TypeError, match="expected a Cluster"):
         like_a_pool("a:7401")
 
 

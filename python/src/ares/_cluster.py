@@ -130,7 +130,7 @@ class Cluster:
         `Refused` with the reason COMPACTED. `jobs`: only the keys of the jobs with these ids.
         """
         if jobs is not None and (not jobs or jobs.step != 1):
-            raise ValueError(f"jobs={jobs!r}: it takes ids that follow each other, at least one")
+            raise ValueError(f"jobs={jobs!r}: expected one or more consecutive ids")
         query = {"prefix": prefix, "jobs": f"{jobs[0]}-{jobs[-1]}" if jobs else None}
         changes = self._changes(query, self.revision() if after is None else after)
         return (Event(data["revision"], it["key"], it["value"]) for _, data in changes for it in data["events"])
@@ -153,5 +153,5 @@ class Cluster:
 
 def _submission(command: Sequence[str | os.PathLike[str]], options: Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(command, str):
-        raise TypeError(f'command={command!r}: it takes a list of words; for a shell write ["sh", "-c", TEXT]')
+        raise TypeError(f'command={command!r}: expected a list of words; for a shell write ["sh", "-c", TEXT]')
     return _options.fields({**options, "command": command})

@@ -97,11 +97,11 @@ class Executor(concurrent.futures.Executor):
         **options: Unpack[Options],
     ) -> None:
         if isinstance(cluster, int) or "max_workers" in options:
-            raise TypeError("an Executor has no workers to count: array_limit=4 runs at most 4 tasks of a map at once")
+            raise TypeError("an Executor has no fixed number of workers: array_limit=4 runs at most 4 tasks of a map at once")
         if cluster is not None and not isinstance(cluster, Cluster):
-            raise TypeError(f'cluster={cluster!r}: it takes a Cluster, such as Cluster("a:7401")')
+            raise TypeError(f'cluster={cluster!r}: expected a Cluster, such as Cluster("a:7401")')
         if taken := [name for name in RESERVED if name in options]:
-            raise ValueError(f"an Executor sets {taken[0]} by itself; Cluster.submit takes it")
+            raise ValueError(f"an Executor sets {taken[0]} itself; use Cluster.submit to set it")
         self.cluster = cluster or Cluster()
         project = self.cluster._find_project()
         self._env_files = project.env_files

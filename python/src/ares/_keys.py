@@ -47,7 +47,7 @@ INCIDENTAL = frozenset(
 
 def checked(key: object) -> str:
     if not (isinstance(key, str) and key.strip() and key.isprintable() and len(key.encode()) <= KEY_BYTES):
-        raise ValueError(f"key={key!r}: it takes a printable text of 1 to {KEY_BYTES} bytes")
+        raise ValueError(f"key={key!r}: expected printable text of 1 to {KEY_BYTES} bytes")
     return key
 
 

@@ -90,7 +90,7 @@ def fields(options: Mapping[str, Any]) -> dict[str, Any]:
     found = {name: value for name, value in options.items() if value is not None}
     if isinstance(indexes := found.get("array"), range):
         if not indexes:
-            raise ValueError(f"array={indexes!r}: it takes at least one index")
+            raise ValueError(f"array={indexes!r}: expected at least one index")
         found["array"] = [(indexes[0], indexes[-1])] if indexes.step == 1 else [(it, it) for it in sorted(indexes)]
     for name, (field, read) in SHORT.items():
         if name in found:
@@ -110,7 +110,7 @@ def _parent(parent: Any) -> dict[str, Any]:
     found = dict(parent) if isinstance(parent, Mapping) else {"job": parent, "kind": "afterok"}
     id = getattr(found.get("job"), "id", found.get("job"))
     if not isinstance(id, int):
-        raise TypeError(f'after has {parent!r}: it takes a Job, its id, or such as {{"job": 17, "kind": "afterany"}}')
+        raise TypeError(f'after has {parent!r}: expected a Job, its id, or such as {{"job": 17, "kind": "afterany"}}')
     return {**found, "job": id}
 
 
@@ -134,14 +134,14 @@ def _ms(duration: str | float | timedelta) -> int:
         return math.ceil(duration * 1000)
     part = rf"\s*({NUMBER})\s*(ms|[dhms])\s*"
     if not re.fullmatch(f"(?:{part})+", duration):
-        raise ValueError(f"time_limit={duration!r}: it takes a duration with units, such as 90s, 30m, 1h30m or 2d")
+        raise ValueError(f"time_limit={duration!r}: expected a duration with units, such as 90s, 30m, 1h30m or 2d")
     return math.ceil(sum(float(number) * DURATIONS_MS[unit] for number, unit in re.findall(part, duration)))
 
 
 def _mib(size: object) -> int:
     found = re.fullmatch(rf"\s*({NUMBER})\s*([mgt])(?:i?b)?\s*", str(size).lower())
     if not found:
-        raise ValueError(f"mem={size!r}: it takes a size with a unit, such as 500MiB or 16GiB")
+        raise ValueError(f"mem={size!r}: expected a size with a unit, such as 500MiB or 16GiB")
     return math.ceil(float(found[1]) * SIZES_MIB[found[2]])
 
 

@@ -49,10 +49,10 @@ def find(
     if first := proof():
         of_token = _fingerprint(first)
         if isinstance(trusted, str) and trusted != of_token:
-            raise AresError(f"the access token is of the cluster with the CA {of_token}, and ARES_CA is {trusted}")
+            raise AresError(f"the access token is for the cluster with the CA {of_token}, and ARES_CA is {trusted}")
         trusted = trusted or of_token
     if trusted is None and "https://" in str(named):
-        raise AresError("https:// takes a token or a CA: type ares login, or set ARES_TOKEN")
+        raise AresError("https:// requires a token or a CA: run ares login, or set ARES_TOKEN")
     # Without TLS no token is sent, also if one appears later.
     shown = proof if trusted else lambda: None
     cluster_id = "" if servers else os.environ.get("ARES_CLUSTER", "")
@@ -72,7 +72,7 @@ def _account() -> str:
 def _address(text: str) -> tuple[str, int]:
     found = re.fullmatch(r"(?:https?://)?(?:\[([^]]+)\]|([^:/\s]+))(?::(\d{1,5}))?/?", text.strip())
     if not found or int(found[3] or PORT) > 65_535:
-        raise AresError(f"{text!r} is no address of a replica: write host:port")
+        raise AresError(f"{text!r} is not a replica address: use host:port")
     return found[1] or found[2], int(found[3] or PORT)
 
 
@@ -80,7 +80,7 @@ def _fingerprint(token: str) -> str:
     found = TOKEN.fullmatch(token)
     if not found:
         # The text may be a secret.
-        raise AresError("this is no access token: one begins with ares-t-, and ares token create makes it")
+        raise AresError("invalid access token: expected ares-t-...; see ares token create")
     return found[1]
 
 

@@ -109,8 +109,8 @@ class Transport:
             if is_hopeless or (tries >= len(servers) and time.monotonic() + wait_s > until) or stop.wait(wait_s):
                 told = "; ".join(f"{servers[it][0]}:{servers[it][1]}: {error}" for it, error in sorted(errors.items()))
                 key = headers.get("Idempotency-Key")
-                again = f". If it took effect, repeating it with key={key.decode()!r} tells" if key else ""
-                failure = Unreachable(f"no replica took {request.method} {request.path} ({told}){again}")
+                again = f". Retry with key={key.decode()!r} to find out whether it took effect" if key else ""
+                failure = Unreachable(f"no replica accepted {request.method} {request.path} ({told}){again}")
                 failure.is_lasting = is_hopeless
                 raise failure from errors[at]
 
@@ -118,7 +118,7 @@ class Transport:
         headers = {**request.headers, "Ares-User": self._settings.user, "Ares-Cluster": self._settings.cluster_id}
         if request.method != "GET":
             if request.key is not None and not (request.key.strip() and request.key.isprintable()):
-                raise ValueError(f"key={request.key!r}: it takes a printable text of 1 to 200 bytes")
+                raise ValueError(f"key={request.key!r}: expected printable text of 1 to 200 bytes")
             headers["Idempotency-Key"] = request.key or new_key()
         body = None
         if isinstance(request.body, bytes):

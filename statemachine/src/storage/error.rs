@@ -40,7 +40,7 @@ pub enum Cause {
     #[error("written at level {found}, this binary knows levels up to {known}: install a newer one")]
     NewerLevel { found: u16, known: u16 },
     /// This image is being closed because a snapshot replaces it.
-    #[error("it is being closed, for a snapshot of another replica takes its place: try again")]
+    #[error("it is being replaced by another replica's snapshot: try again")]
     Replaced,
     /// The image no longer holds all history of the given state: take a new clone and try again.
     #[error("history of the hour {bucket} changed under the snapshot: take a new one")]

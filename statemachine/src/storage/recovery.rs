@@ -93,7 +93,7 @@ pub fn open(dir: &Path, log: LogBounds) -> Result<Recovered, StorageError> {
     let source = if log.purged_index() == 0 { Source::Empty } else { Source::NeedsLeaderSnapshot };
     if source == Source::NeedsLeaderSnapshot {
         let index = log.purged_index();
-        tracing::error!(dir = %dir.display(), purged = index, "neither image nor snapshot reaches the log's beginning");
+        tracing::error!(dir = %dir.display(), purged = index, "neither the database nor a snapshot reaches the start of the log");
     }
     Ok(Recovered { state: State::default(), image, source })
 }
@@ -251,7 +251,7 @@ fn set_unfinished_aside(path: &Path) -> Result<(), StorageError> {
     if path.with_file_name(DAMAGED).exists() {
         return remove_dir(path);
     }
-    move_aside(path, &"it holds no whole cut")
+    move_aside(path, &"it holds no complete state")
 }
 
 fn remove_dir(path: &Path) -> Result<(), StorageError> {

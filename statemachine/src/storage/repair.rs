@@ -45,7 +45,7 @@ pub fn copies_in_snapshots(dir: &Path, bucket: u32, jobs: &BTreeSet<JobId>) -> R
         });
         match read {
             Ok(()) => copies.append(&mut found),
-            Err(error) => tracing::warn!(%error, snapshot = %id, "its history is no source for damaged rows"),
+            Err(error) => tracing::warn!(%error, snapshot = %id, "cannot use its history to repair damaged rows"),
         }
     }
     Ok(copies)

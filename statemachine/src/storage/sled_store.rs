@@ -69,7 +69,7 @@ impl<T> Drop for Handle<T> {
     fn drop(&mut self) {
         let inner = self.0.take();
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| drop(inner))) {
-            tracing::warn!(what = panic_text(&*panic), "the image was not closed in order");
+            tracing::warn!(what = panic_text(&*panic), "the database was not closed cleanly");
         }
     }
 }
@@ -455,7 +455,7 @@ fn forget_what_was_read(dir: &Path) -> Result<(), StorageError> {
     for path in data_files(dir)? {
         let file = File::open(&path).at(&path, "open")?;
         if let Err(error) = file.sync_data() {
-            tracing::warn!(path = %path.display(), %error, "not all of the image reached the disk: it goes on from what did");
+            tracing::warn!(path = %path.display(), %error, "the last database flush was incomplete; resuming from the previous one");
         }
         #[cfg(target_os = "linux")]
         rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)

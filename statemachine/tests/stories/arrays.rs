@@ -205,7 +205,7 @@ fn a_held_array_starts_no_task_and_none_again() {
     world.run(Command::Release { job: id });
     assert!(world.place(first, &[node]).is_ok() && world.place(id, &[node]).is_ok());
     let Outcome::Rejected(no) = world.run(Command::Requeue { job: id }) else { panic!("an array") };
-    assert_eq!(no.detail, "job 1 is an array: requeue those of its tasks that run");
+    assert_eq!(no.detail, "job 1 is an array: requeue its running tasks instead");
 }
 
 #[test]

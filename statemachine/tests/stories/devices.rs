@@ -171,6 +171,9 @@ fn a_name_is_of_a_device_or_of_a_license() {
     let mut world = World::new();
     world.register(with_fpgas("n1", 1, 0b1));
     let named = |name: &str| Command::SetLicense { name: name.into(), count: 1 };
-    assert_eq!(refused(&mut world, named("fpga")), (Code::Conflict, "\"fpga\" is a device of machines".into()));
+    assert_eq!(
+        refused(&mut world, named("fpga")),
+        (Code::Conflict, "\"fpga\" is already the name of a device type".into())
+    );
     assert_eq!(refused(&mut world, named("Solver")).0, Code::InvalidSpec);
 }

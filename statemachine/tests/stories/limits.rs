@@ -114,7 +114,7 @@ fn jobs_that_name_no_class_have_the_sites_and_keep_their_own_number() {
         assert!(world.state.is_preemptible(job));
     }
     let (code, detail) = answer(world.run(Command::RemovePriority { name: "normal".into() })).unwrap_err();
-    assert_eq!((code, detail.as_str()), (Code::Conflict, "priority \"normal\" is the one of jobs that name none"));
+    assert_eq!((code, detail.as_str()), (Code::Conflict, "priority \"normal\" is the cluster's default"));
     policy(&mut world, site("")).unwrap();
     answer(world.run(Command::RemovePriority { name: "normal".into() })).unwrap();
     submit(&mut world, "ada", one_gpu()).unwrap();
@@ -140,7 +140,7 @@ fn a_tenants_own_default_class_goes_before_the_clusters() {
     }
     let (code, detail) = answer(world.run(Command::RemovePriority { name: "ops".into() })).unwrap_err();
     assert_eq!(code, Code::Conflict);
-    assert_eq!(detail, "priority \"ops\" is the one of jobs of tenant \"ops\" that name none");
+    assert_eq!(detail, "priority \"ops\" is the default of tenant \"ops\"");
 }
 
 #[test]

@@ -226,7 +226,7 @@ fn what_is_wrong_is_told_with_field_value_and_limit() {
         "name is \"No!\"",
         "duration_ms is 999, must be 1000 to",
         "would be over",
-        "maintenance lets no jobs in",
+        "maintenance reservation admits no jobs",
         "must have 1 to 256",
         "machines are named",
     ] {

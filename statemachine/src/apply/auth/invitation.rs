@@ -31,7 +31,7 @@ pub(crate) fn accept(state: &mut State, accept: &Accept) -> Result<Reply, Reject
     let now_ms = state.meta.clock_ms;
     let found = state.meta.invitations.iter_mut().find(|invitation| invitation.secret == accept.secret);
     let Some(invitation) = found.filter(|invitation| invitation.ends_ms > now_ms) else {
-        return refused("the invitation has ended, or it or the join token is not this cluster's");
+        return refused("the invitation has expired, or it or the join token is not this cluster's");
     };
     if invitation.replica != accept.replica {
         return refused(if accept.replica {

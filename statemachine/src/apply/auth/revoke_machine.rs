@@ -24,7 +24,7 @@ fn node(state: &mut State, ctx: &mut Ctx<'_>, id: NodeId) -> Result<Reply, Rejec
     let node = &state.nodes.get(&id).ok_or_else(|| unknown_node(id))?.value;
     let (name, key) = (node.name.clone(), node.key);
     if key == MachineKey::NONE {
-        let detail = format!("{name} has shown no certificate that could be refused: stop its agent, then remove it");
+        let detail = format!("{name} has no certificate to revoke: stop its agent, then remove it");
         return Err(Rejection::new(Code::Conflict, detail));
     }
     state.check_removals()?;

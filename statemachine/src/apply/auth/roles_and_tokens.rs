@@ -21,7 +21,7 @@ const EXPIRED_TOKEN_RETENTION_MS: u64 = 30 * 24 * 3_600_000;
 pub(crate) fn set(state: &mut State, ctx: &Ctx<'_>, name: &str, role: Role) -> Result<Reply, Rejection> {
     // The first one is the cluster's founder, whom the founding replica names.
     if !state.people.is_empty() && !state.is_at_least(Role::Admin, ctx.actor) {
-        let detail = format!("{} is no admin: only admins, such as {}, give roles", ctx.actor, state.an_admin());
+        let detail = format!("{} is not an admin: only admins, such as {}, grant roles", ctx.actor, state.an_admin());
         return Err(Rejection::new(Code::RoleNeeded, detail));
     }
     check_name("name", name, true)?;
@@ -30,7 +30,7 @@ pub(crate) fn set(state: &mut State, ctx: &Ctx<'_>, name: &str, role: Role) -> R
         return Err(Rejection::new(Code::InvalidSpec, detail));
     }
     if state.people.len() >= MAX_PEOPLE && !state.people.contains(&name.to_owned()) {
-        return Err(Rejection::new(Code::Limit, format!("{MAX_PEOPLE} people have roles, which is the limit")));
+        return Err(Rejection::new(Code::Limit, format!("{MAX_PEOPLE} users have roles, which is the limit")));
     }
     state.people.insert(name.to_owned(), Person { role });
     DONE
@@ -42,7 +42,7 @@ pub(crate) fn create_token(state: &mut State, ctx: &Ctx<'_>, create: &CreateToke
     check_name("user", user, false)?;
     if ctx.actor != user && !state.is_at_least(Role::Admin, ctx.actor) {
         let admin = state.an_admin();
-        let detail = format!("{} is no admin: only admins, such as {admin}, make tokens for others", ctx.actor);
+        let detail = format!("{} is not an admin: only admins, such as {admin}, create tokens for others", ctx.actor);
         return Err(Rejection::new(Code::RoleNeeded, detail));
     }
     let own = if user == ACCOUNTS { Role::User } else { state.role_of(user) };
@@ -51,7 +51,7 @@ pub(crate) fn create_token(state: &mut State, ctx: &Ctx<'_>, create: &CreateToke
         return Err(Rejection::new(Code::RoleNeeded, detail));
     }
     if state.access.contains(name) || state.index.access.contains_key(secret) {
-        let detail = format!("there is a token {name:?}: revoke it, or choose another --name");
+        let detail = format!("a token named {name:?} exists: revoke it, or choose another --name");
         return Err(Rejection::new(Code::Conflict, detail));
     }
     let now_ms = state.meta.clock_ms;

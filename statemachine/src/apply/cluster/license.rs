@@ -26,7 +26,7 @@ pub(crate) fn set(state: &mut State, name: &str, count: u32) -> Result<Reply, Re
         return refuse(Code::NotFound, format!("there is no license {name:?}"));
     }
     if !is_known && is_device(state, name) {
-        return refuse(Code::Conflict, format!("{name:?} is a device of machines"));
+        return refuse(Code::Conflict, format!("{name:?} is already the name of a device type"));
     }
     if !is_known && state.meta.licenses.len() >= MAX_LICENSES {
         return refuse(Code::Limit, format!("there are {MAX_LICENSES} licenses, the limit"));

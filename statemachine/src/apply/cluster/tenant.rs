@@ -56,7 +56,7 @@ pub(crate) fn set(state: &mut State, set: &SetTenant) -> Result<Reply, Rejection
     let members = listed("members", &present.members, set.members.as_deref(), MAX_MEMBERS)?;
     let is_emptied = |names: &Vec<String>| !names.is_empty() && members.as_ref().is_some_and(Vec::is_empty);
     if set.members.as_ref().is_some_and(is_emptied) {
-        let detail = "no member would be left, and all users could submit: an empty list says that this is meant";
+        let detail = "no member would be left, so all users could submit: pass an empty list if you mean that";
         return Err(conflict(detail.into()));
     }
     check_room(state, known)?;
@@ -75,7 +75,7 @@ pub(crate) fn set(state: &mut State, set: &SetTenant) -> Result<Reply, Rejection
 pub(crate) fn remove(state: &mut State, name: &str) -> Result<Reply, Rejection> {
     let id = find(state, name)?;
     if id == TenantId(0) {
-        return Err(conflict(format!("tenant {name:?} is the one of jobs that name none")));
+        return Err(conflict(format!("tenant {name:?} is the default tenant")));
     }
     let children = state.tenants.iter().filter(|(_, tenant)| !tenant.removed && tenant.parent == Some(id)).count();
     let jobs = state.tenants.get(&id).map_or(0, |tenant| tenant.live_jobs);
@@ -116,11 +116,11 @@ pub(crate) fn set_priority(state: &mut State, set: &SetPriority) -> Result<Reply
 pub(crate) fn remove_priority(state: &mut State, name: &str) -> Result<Reply, Rejection> {
     let of_tenant = state.tenants.iter().find(|(_, tenant)| !tenant.removed && tenant.policy.default_class == name);
     if let Some((_, tenant)) = of_tenant.filter(|_| !name.is_empty()) {
-        let detail = format!("priority {name:?} is the one of jobs of tenant {:?} that name none", tenant.name);
+        let detail = format!("priority {name:?} is the default of tenant {:?}", tenant.name);
         return Err(conflict(detail));
     }
     if !name.is_empty() && state.meta.settings.planning.default_class == name {
-        return Err(conflict(format!("priority {name:?} is the one of jobs that name none")));
+        return Err(conflict(format!("priority {name:?} is the cluster's default")));
     }
     if state.priorities.remove(&name.to_owned()).is_none() {
         return Err(unknown_priority(name));
@@ -230,7 +230,7 @@ fn listed(
         match (sign, known) {
             ("+", None) => list.push(name.to_owned()),
             ("-", Some(at)) => drop(list.remove(at)),
-            ("-", None) => return Err(invalid(format!("{:?} is none of the {field}", crate::text::clip(name)))),
+            ("-", None) => return Err(invalid(format!("{:?} is not one of the {field}", crate::text::clip(name)))),
             _ => {}
         }
     }
@@ -249,12 +249,12 @@ fn check_place(state: &State, known: Option<TenantId>, parent: Option<TenantId>)
         return check_depth(above.len() + 1);
     };
     if above.contains(&id) {
-        return Err(conflict("parent stands below the tenant itself".into()));
+        return Err(conflict("parent is a descendant of the tenant itself".into()));
     }
     let moved = state.tenants.get(&id).is_some_and(|tenant| tenant.parent != parent);
     let uses = state.tenants.get(&id).is_some_and(|tenant| tenant.used != Default::default());
     if moved && uses {
-        let detail = "the tenant has running jobs: it moves once they have ended";
+        let detail = "the tenant has running jobs: move it once they have ended";
         return Err(Rejection::new(Code::NotEmpty, detail));
     }
     check_depth(above.len() + height(state, id))

@@ -111,7 +111,7 @@ fn set_hosting(state: &mut State, name: &String, hosting: Option<&Hosting>) -> R
     id_of(state, name)?;
     if let Some(Hosting { account, tenant }) = hosting {
         if state.partners.get(name).is_some_and(|partner| partner.is_leaving) {
-            return refuse(Code::Conflict, format!("the partnership with {name} is ending: join it anew after that"));
+            return refuse(Code::Conflict, format!("the partnership with {name} is ending: join it again afterwards"));
         }
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
         if !(1..=64).contains(&account.len()) || !account.chars().all(is_plain) || account == "root" {

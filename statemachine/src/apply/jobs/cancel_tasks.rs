@@ -31,7 +31,7 @@ pub(crate) fn apply(
 ) -> Result<Reply, Rejection> {
     let job = ownership::live_job(state, ctx, id)?;
     let Some((array, progress)) = job.array() else {
-        return Err(Rejection::new(Code::InvalidSpec, format!("array_job_id is {id}, which is no array")));
+        return Err(Rejection::new(Code::InvalidSpec, format!("array_job_id is {id}, which is not an array")));
     };
     let named = numbers(id, array, ranges)?;
     let begun = between(&named, 0, progress.begun);

@@ -66,7 +66,7 @@ pub(crate) fn requeue(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result
         return ownership::live_job(state, ctx, array).and(DONE);
     }
     if ownership::live_job(state, ctx, id)?.array().is_some() {
-        let detail = format!("job {id} is an array: requeue those of its tasks that run");
+        let detail = format!("job {id} is an array: requeue its running tasks instead");
         return Err(Rejection::new(Code::Conflict, detail));
     }
     if state.jobs.get(&id).is_some_and(|job| job.value.holds.away) {

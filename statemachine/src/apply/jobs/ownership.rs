@@ -26,7 +26,8 @@ pub(crate) fn live_job<'a>(state: &'a State, ctx: &Ctx<'_>, id: JobId) -> Result
                 return Err(ended(outcome));
             }
             if let Some((array, index)) = state.unbegun_task(id) {
-                let detail = format!("task {index} of array {array} has not started: the array alone can be changed");
+                let detail =
+                    format!("task {index} of array {array} has not started: only the whole array can be changed");
                 return Err(Rejection::new(Code::Conflict, detail));
             }
             let unknown = || Rejection::new(Code::NotFound, format!("there is no job {id}"));

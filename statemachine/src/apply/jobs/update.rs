@@ -44,7 +44,10 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) ->
     }
     if let Some(most) = update.array_limit {
         let Some(array) = spec.terms.as_mut().and_then(|terms| terms.array.as_mut()) else {
-            return Err(Rejection::new(Code::InvalidSpec, format!("array_limit is {most}, and job {id} is no array")));
+            return Err(Rejection::new(
+                Code::InvalidSpec,
+                format!("array_limit is {most}, but job {id} is not an array"),
+            ));
         };
         array.throttle = most;
     }
@@ -106,7 +109,8 @@ pub(crate) fn another_limit(
     };
     let is_longer = present_ms > 0 && (limit_ms == 0 || limit_ms > present_ms);
     if is_longer && !by_operator && !state.people.is_empty() {
-        let detail = format!("job {id} runs, and other jobs were told when it ends: more time takes an operator");
+        let detail =
+            format!("job {id} is running, and other jobs are planned around its end: only an operator can extend it");
         return Err(Rejection::new(Code::RoleNeeded, detail));
     }
     let ran_ms = state.run_ms(lease);

@@ -34,7 +34,7 @@ pub(super) fn validate(
     let only_labels = state.meta.level >= 3
         && *needs == (RequirementsUpdate { labels: needs.labels.clone(), ..RequirementsUpdate::default() });
     if !only_labels && matches!(task.map(|task| &task.phase), Some(Phase::Leased { .. })) {
-        return conflict(format!("job {id} runs: what a job needs can change only while it waits"));
+        return conflict(format!("job {id} is running: its resources can change only while it waits"));
     }
     if !only_labels && job.array().is_some_and(|(array, progress)| progress.left(array) == 0) {
         return conflict(format!("all tasks of array {id} have started"));
@@ -84,7 +84,7 @@ fn reshape(state: &State, id: JobId, needs: &RequirementsUpdate, spec: &mut JobS
         Some(NewGpus::InAll { count: 0, .. } | NewGpus::OnEach(0)) => (nodes.max(1), 0, 0),
         Some(NewGpus::InAll { count, doublings }) => (u16::from(is_for_one), count.into(), doublings),
         Some(NewGpus::OnEach(_)) if nodes == 0 => {
-            return wrong(format!("job {id} leaves the number of its machines open: name its GPUs in all"));
+            return wrong(format!("job {id} has no fixed node count: specify its total GPUs"));
         }
         Some(NewGpus::OnEach(count)) => (nodes, count.into(), 0),
     };

@@ -28,7 +28,7 @@ pub(crate) fn apply(
     let (gone, left): (Vec<Orphan>, Vec<Orphan>) = alloc.orphans.iter().cloned().partition(named);
     let was_awaited = token.is_none() && state.stop_awaiting(node);
     if stuck.is_empty() && gone.is_empty() && !was_awaited {
-        let detail = format!("node {} has no such part that is stuck", state.node_name(node));
+        let detail = format!("node {} has no such stuck attempt", state.node_name(node));
         return Err(Rejection::new(Code::NotStuck, detail));
     }
     for (token, job) in stuck {

@@ -29,7 +29,8 @@ pub(crate) fn apply(
     }
     if state.meta.level >= 2 && node.admin.is_shut_out() {
         let detail = format!(
-            "{} was shut out, and its certificate opens nothing any more: type ares invite on a replica's machine, and there the command that it prints",
+            "{} was shut out, and its certificate is revoked: run ares invite on a replica's host, then run the \
+             command that it prints on the node",
             node.name
         );
         return Err(Rejection::new(Code::Conflict, detail));

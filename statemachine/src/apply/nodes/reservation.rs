@@ -148,7 +148,7 @@ fn check_fields(state: &State, create: &CreateReservation) -> Result<(), Rejecti
         wrong.push(format!("tenants and users name {whom}, the limit is {MAX_ALLOWED_NAMES}"));
     }
     if create.maintenance && whom > 0 {
-        wrong.push("a maintenance lets no jobs in: tenants and users must be empty".into());
+        wrong.push("a maintenance reservation admits no jobs: tenants and users must be empty".into());
     }
     let fits = |user: &&String| user.is_empty() || user.len() > MAX_USER_BYTES as usize;
     if let Some(user) = create.users.iter().find(fits) {

@@ -45,7 +45,7 @@ impl Incoming {
     /// Writes a piece of a file at its offset. Pieces may come in any order; a name with a path in it is refused.
     pub fn write(&mut self, name: &str, offset: u64, bytes: &[u8]) -> Result<(), StorageError> {
         if !is_file_name(name) {
-            return Err(StorageError::damaged(&self.dir, "receive into", format!("{name:?} is no name of a file")));
+            return Err(StorageError::damaged(&self.dir, "receive into", format!("{name:?} is not a valid file name")));
         }
         let path = self.dir.join(name);
         if !self.open.contains_key(name) {

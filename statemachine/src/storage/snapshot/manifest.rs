@@ -75,7 +75,7 @@ impl Manifest {
             return Err(damaged(&format!("format {} is unknown to this binary (it knows {FORMAT})", manifest.format)));
         }
         match manifest.files.iter().find(|file| !is_file_name(&file.name)) {
-            Some(file) => Err(damaged(&format!("{:?} is no name of a snapshot's file", file.name))),
+            Some(file) => Err(damaged(&format!("{:?} is not a valid snapshot file name", file.name))),
             None => Ok(manifest),
         }
     }

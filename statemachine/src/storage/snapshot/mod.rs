@@ -155,7 +155,7 @@ impl Snapshot {
         let path = self.dir.join("live");
         let digest = state.digest();
         if !has_meta || state.meta.applied != self.id.0 {
-            return Err(StorageError::damaged(&path, "load", "it is not of the position in its manifest"));
+            return Err(StorageError::damaged(&path, "load", "its log position does not match its manifest"));
         }
         if digest != check || format!("{digest:032x}") != self.manifest.digest {
             let what = format!("the digest of its records is {digest:032x}, should be {}", self.manifest.digest);
