@@ -11,7 +11,8 @@ use client::lint::corrections;
 use client::output::humanize::quoted;
 use client::selectors::{JobRef, none_named};
 
-const TERMINAL: &str = "ares run --pty -- bash starts a job with a terminal, and ares exec --pty JOB -- bash opens one within a job that runs";
+const TERMINAL: &str =
+    "use ares run --pty -- bash for a new interactive job, or ares exec --pty JOB -- bash for a shell in a running job";
 /// How other schedulers let a job be named.
 const JOB: [&str; 4] = ["-j", "--job", "--jobs", "--jobid"];
 const STREAMS: [&str; 6] = ["--stderr", "--err", "--error", "-e", "--stdout", "--out"];
@@ -20,11 +21,11 @@ const NO_TIMES: &str = "the output has the job's own lines alone, without times:
 const CHOOSING: [&str; 6] = ["--failed", "--state", "--name", "--me", "--user", "--label"];
 const ONE_JOB: &str =
     "ares logs takes an id: ares history --name NAME lists jobs, and ares wait ARRAY names the tasks that failed";
-const APART: &str = "stdout and stderr are one output; submit --stderr FILE gives stderr a file of its own";
-const NO_PARTITIONS: &str = "Ares has no partitions outside sbatch: --constraint or --gpu-type chooses machines";
-const MEMORY: &str = "--mem is for each process; without it a job gets its GPUs' share of the machine's memory";
-const GIVES_UP: &str = "it is how many seconds a call to the cluster may take: --patience 10m gives up waiting";
-const LIMITS: &str = "it is how many seconds a call to the cluster may take: --time-limit 10m ends the job";
+const APART: &str = "stdout and stderr are merged; use submit --stderr FILE to separate them";
+const NO_PARTITIONS: &str = "partitions apply only to sbatch: select nodes with --constraint or --gpu-type";
+const MEMORY: &str = "--mem is per process; by default a job gets memory in proportion to its GPUs";
+const GIVES_UP: &str = "it sets the timeout of each request in seconds; use --patience 10m to limit the wait";
+const LIMITS: &str = "it sets the timeout of each request in seconds; use --time-limit 10m to limit the job";
 
 /// One sentence of advice, for cases in which clap's most similar name would be a wrong guess.
 pub fn suggest(error: &clap::Error, args: &[OsString]) -> Option<Failure> {
@@ -43,28 +44,34 @@ pub fn suggest(error: &clap::Error, args: &[OsString]) -> Option<Failure> {
         ErrorKind::InvalidValue if of_a_job && named(ContextKind::InvalidArg).starts_with("--output") => {
             let format = named(ContextKind::InvalidValue);
             let advice =
-                "the output of a job is kept by itself: ares logs JOB prints it; --stdout FILE writes it to a file";
-            Some(Failure::usage(format!("--output (-o) is table, json, jsonl or name, not {format:?}")).advise(advice))
+                "job output is saved automatically: read it with ares logs JOB, or redirect it with --stdout FILE";
+            Some(
+                Failure::usage(format!("--output (-o) must be table, json, jsonl or name, not {format:?}"))
+                    .advise(advice),
+            )
         }
         // `scontrol update job=17 TimeLimit=240`
         ErrorKind::ValueValidation if is_verb(args, "update") && named(ContextKind::InvalidValue).contains('=') => {
             let words: Vec<&str> = args.iter().filter_map(|arg| arg.to_str()).collect();
             let job = job_in(&words).map_or("JOB".to_owned(), |job| job.to_string());
-            let what = format!("{:?} is no job's id", named(ContextKind::InvalidValue));
-            Some(Failure::usage(what).advise(format!("write such as ares update {job} --time-limit 4h")))
+            let what = format!("{:?} is not a job id", named(ContextKind::InvalidValue));
+            Some(Failure::usage(what).advise(format!("for example, ares update {job} --time-limit 4h")))
         }
         ErrorKind::ValueValidation => {
             no_number(error, named(ContextKind::InvalidArg), named(ContextKind::InvalidValue), args)
         }
         ErrorKind::InvalidValue if named(ContextKind::InvalidArg).starts_with("--output") && queues(args) => {
             let format = named(ContextKind::InvalidValue);
-            Some(Failure::usage(format!("--output (-o) is table, json, jsonl or name, not {format:?}")).advise(FIELDS))
+            Some(
+                Failure::usage(format!("--output (-o) must be table, json, jsonl or name, not {format:?}"))
+                    .advise(FIELDS),
+            )
         }
         ErrorKind::MissingRequiredArgument if lacks(error, "<JOB>") => Some(none_named()),
         ErrorKind::MissingRequiredArgument if args.iter().any(|arg| arg == "checkpoint" || arg == "fence") => {
             lacks(error, "--token").then(|| {
                 Failure::usage("this works only inside a job, which has ARES_FENCING_TOKEN")
-                    .advise("elsewhere --token names the token of the job's attempt: ares show JOB tells it")
+                    .advise("outside a job, pass the attempt's token with --token; ares show JOB prints it")
             })
         }
         ErrorKind::ArgumentConflict if of_a_job => machines(args),
@@ -74,9 +81,9 @@ pub fn suggest(error: &clap::Error, args: &[OsString]) -> Option<Failure> {
 
 /// Advice for an unknown option, and for a word where an option or the command of a job should be.
 fn of_option(theirs: &str, args: &[OsString], of_a_job: bool) -> Option<Failure> {
-    const CHANGES: &str = "ares update --help lists what can be changed of a submitted job: this job goes on as it is, and ares \
-                           submit takes another one with other options";
-    const NO_USERS: &str = "a tenant has no list of users: each job names its tenant with submit --tenant";
+    const CHANGES: &str =
+        "the job is unchanged. See ares update --help for what can be changed, or submit a new job with ares submit";
+    const NO_USERS: &str = "each job selects its tenant with submit --tenant";
     if let Some(failure) = named_by_kind(theirs, args) {
         return Some(failure);
     }
@@ -116,7 +123,7 @@ fn of_option(theirs: &str, args: &[OsString], of_a_job: bool) -> Option<Failure>
     }
     // The most likely mistake: `ares run python3 train.py`.
     let line = corrections::with_dashes(theirs, args);
-    Some(Failure::usage(format!("the command of a job goes behind --: {line}")))
+    Some(Failure::usage(format!("the job's command goes after --: {line}")))
 }
 
 /// Advice for an unknown command.
@@ -168,7 +175,7 @@ fn long_dash(theirs: &str, args: &[OsString]) -> Option<Failure> {
     let words = corrections::typed(args);
     let at = words.iter().position(|word| word == theirs).filter(|at| at + 1 < words.len());
     let command = |at: usize| corrections::command(&words[at + 1..], &corrections::here());
-    let line = at.map(|at| format!(" Write: ares {} -- {}", quoted(&words[..at]), command(at)));
+    let line = at.map(|at| format!(" Try: ares {} -- {}", quoted(&words[..at]), command(at)));
     Some(failure.advise(format!("did you mean --?{}", line.unwrap_or_default())))
 }
 
@@ -187,7 +194,7 @@ fn named_by_kind(theirs: &str, args: &[OsString]) -> Option<Failure> {
     let words: Vec<&str> = args.iter().skip(1).filter_map(|arg| arg.to_str()).collect();
     match words.as_slice() {
         ["show", "node" | "nodes", name, ..] if *name == theirs && !name.starts_with('-') => {
-            Some(Failure::usage("ares nodes lists all machines").advise(format!("did you mean ares topology {name}?")))
+            Some(Failure::usage("ares nodes lists all nodes").advise(format!("did you mean ares topology {name}?")))
         }
         [
             verb @ ("show" | "why" | "logs" | "attach" | "fetch" | "wait" | "cancel" | "hold" | "release" | "requeue"
@@ -195,7 +202,7 @@ fn named_by_kind(theirs: &str, args: &[OsString]) -> Option<Failure> {
             rest @ ..,
         ] if JOB.contains(&theirs) || rest.first() == Some(&"job") => {
             let job = job_in(rest)?;
-            Some(Failure::usage("a job is named by its id alone").advise(format!("did you mean ares {verb} {job}?")))
+            Some(Failure::usage("specify a job by its id only").advise(format!("did you mean ares {verb} {job}?")))
         }
         _ => None,
     }
@@ -209,13 +216,13 @@ fn no_number(error: &clap::Error, option: &str, value: &str, args: &[OsString]) 
         None => source.is::<ParseFloatError>(),
     };
     let name = option.split(' ').next().unwrap_or_default();
-    let failure = Failure::usage(format!("{name} is a number, not {value:?}"));
+    let failure = Failure::usage(format!("{name} must be a number, not {value:?}"));
     is_word.then(|| match name {
         "--priority" => failure.advise(NO_PARTITIONS),
         "--timeout" if is_verb(args, "wait") => failure.advise(GIVES_UP),
         "--timeout" if ["submit", "run"].iter().any(|verb| is_verb(args, verb)) => failure.advise(LIMITS),
         "--rank" => {
-            failure.advise("--rank 0 is the first process, and ares logs --all-ranks JOB prints what all wrote")
+            failure.advise("--rank 0 is the first process; ares logs --all-ranks JOB prints the output of all ranks")
         }
         _ => failure,
     })
@@ -234,17 +241,16 @@ fn steering(theirs: &str, args: &[OsString]) -> Option<String> {
     Some(format!("did you mean ares {verb} {ours}?"))
 }
 
-const FIELDS: &str =
-    "ares queue -o json has all that is known of each job, for a program such as jq; --long has more columns";
+const FIELDS: &str = "use --long for more columns, or ares queue -o json with a tool such as jq for all fields";
 
 /// Advice for options of `squeue` without a counterpart.
 fn listing(theirs: &str) -> Option<&'static str> {
     Some(match theirs {
         "-i" | "--iterate" | "-f" | "--follow" => "did you mean --watch (-w)?",
-        "--start" => "the column START has the latest start, and ares why JOB says more",
-        "-S" | "--starttime" | "-E" | "--endtime" => "--since 7d lists what ended in the last seven days, too",
+        "--start" => "the START column shows the latest expected start; see ares why JOB for details",
+        "-S" | "--starttime" | "-E" | "--endtime" => "use --since 7d to include jobs that ended in the last seven days",
         "--format" | "--Format" | "-O" | "--noheader" | "--sort" => FIELDS,
-        "-p" | "--partition" => "Ares has no partitions outside squeue: --tenant and --node choose among the jobs",
+        "-p" | "--partition" => "partitions apply only to squeue: filter jobs with --tenant or --node",
         _ => return None,
     })
 }
@@ -256,17 +262,19 @@ fn of_machines(theirs: &str, args: &[OsString]) -> Option<String> {
             let number = |arg: &OsString| arg.to_str()?.rsplit('=').next()?.parse::<u32>().ok();
             let gpus = args.iter().find_map(number).unwrap_or(1);
             format!(
-                "GPUS FREE tells it for each machine, and ares submit --gpus {gpus} --dry-run -- true whether a job would \
-                 get them now"
+                "see the GPUS FREE column, or check whether a job would start now with ares submit --gpus {gpus} \
+                 --dry-run -- true"
             )
         }
         "-i" | "--iterate" | "--watch" | "-f" | "--follow" => {
-            "to see the list again and again type watch -n 5 ares nodes".to_owned()
+            "to refresh the list periodically, run watch -n 5 ares nodes".to_owned()
         }
-        "-n" | "--nodes" | "--node" | "-w" | "--nodelist" | "--name" => "ares nodes n1 n2 lists these alone".to_owned(),
-        "-a" | "--all" | "-l" | "--long" | "-N" | "--Node" => "ares nodes alone lists all that there are".to_owned(),
+        "-n" | "--nodes" | "--node" | "-w" | "--nodelist" | "--name" => {
+            "ares nodes n1 n2 lists only those nodes".to_owned()
+        }
+        "-a" | "--all" | "-l" | "--long" | "-N" | "--Node" => "ares nodes lists all nodes by default".to_owned(),
         "-t" | "--state" | "--states" | "--type" | "--gpu-type" | "--label" | "--format" | "--sort" | "--noheader" => {
-            "ares nodes -o json has all that is known of each machine, for a program such as jq".to_owned()
+            "use ares nodes -o json with a tool such as jq for all fields".to_owned()
         }
         _ => return None,
     })
@@ -324,16 +332,16 @@ fn option(theirs: &str) -> Option<&'static str> {
 fn sentence(theirs: &str) -> Option<&'static str> {
     Some(match theirs {
         "--pty" | "--interactive" | "--tty" | "-i" | "-it" => TERMINAL,
-        "--wrap" => "write the command behind --, such as: ares submit -- sh -c 'python3 a.py && python3 b.py'",
-        "--dry-run" => "ares submit --dry-run says when and where it would start",
-        "--exclusive" => "ask for all GPUs of a machine, such as --gpus 8: the cores and memory beside them come along",
+        "--wrap" => "put the command after --, such as: ares submit -- sh -c 'python3 a.py && python3 b.py'",
+        "--dry-run" => "ares submit --dry-run shows when and where it would start",
+        "--exclusive" => "request all GPUs of a node, such as --gpus 8; its cores and memory are included",
         "--partition" => NO_PARTITIONS,
         "--mem-per-gpu" | "--mem-per-cpu" => MEMORY,
         "--wait" | "-W" => {
             "ares run waits for the job and exits with its code; ares wait JOB does so for a submitted one"
         }
-        "--parsable" => "leave it out: ares submit prints the job's id alone on stdout",
-        "--requeue" => "a job whose machine is lost starts again by itself; --retries N is for one that fails",
+        "--parsable" => "omit it: ares submit prints only the job id on stdout",
+        "--requeue" => "a job restarts automatically if its node is lost; use --retries N to retry after a failure",
         _ => return None,
     })
 }
@@ -342,7 +350,7 @@ fn sentence(theirs: &str) -> Option<&'static str> {
 fn missing(theirs: &str) -> Option<&'static str> {
     Some(match theirs {
         "rerun" | "retry" | "restart" => {
-            "ares requeue JOB starts a running job anew, ares resubmit JOB one that has ended"
+            "use ares requeue JOB to restart a running job, or ares resubmit JOB for a finished one"
         }
         _ => return None,
     })
@@ -352,16 +360,14 @@ fn missing(theirs: &str) -> Option<&'static str> {
 fn nested(above: &str, theirs: &str) -> Option<&'static str> {
     Some(match (above, theirs) {
         ("node", "list" | "ls" | "show" | "get" | "status" | "describe" | "info") => {
-            "ares nodes lists all, ares nodes NAME one, and ares topology NAME its GPUs with their jobs"
+            "use ares nodes for all nodes, ares nodes NAME for one, or ares topology NAME for its GPUs and their jobs"
         }
         ("node", "undrain" | "undo" | "enable" | "in" | "up") => "did you mean ares node resume?",
-        ("node", "add" | "create" | "join") => "a machine joins when its agent starts: ares help agent",
-        ("node", "rename") => {
-            "its agent gives a machine another name when it starts with --name, while no job runs there"
-        }
+        ("node", "add" | "create" | "join") => "a node joins when its agent starts: ares help agent",
+        ("node", "rename") => "to rename a node, restart its agent with --name while no job runs there",
         ("tenant", "update" | "modify" | "edit" | "change") => "did you mean ares tenant set?",
         ("priority", "update" | "modify" | "edit" | "change") => "did you mean ares priority set?",
-        ("license", "remove" | "delete") => "ares license set NAME 0 forgets it",
+        ("license", "remove" | "delete") => "ares license set NAME 0 deletes a license",
         _ => return None,
     })
 }
@@ -391,7 +397,7 @@ fn verb(theirs: &str) -> Option<&'static str> {
         "status" => "queue, or ares cluster status",
         "sacct" => "history --me --since 1d",
         "modify" => "update JOB --time-limit 4h",
-        "sinfo" | "machines" | "hosts" | "gpus" | "free" => "nodes",
+        "sinfo" | "nodes" | "hosts" | "gpus" | "free" => "nodes",
         "info" => "show JOB, or ares nodes",
         "dashboard" | "ui" | "web" => "open",
         "stats" => "share, or ares show JOB",
@@ -401,7 +407,7 @@ fn verb(theirs: &str) -> Option<&'static str> {
         "sprio" => "why JOB, or ares queue",
         "sacctmgr" => "tenant",
         "cat" | "log" | "output" => "logs JOB",
-        "suspend" | "pause" => "hold, which lets go on what runs",
+        "suspend" | "pause" => "hold, which does not stop a running job",
         "resume" => "release, or ares node resume",
         "drain" => "node drain",
         "scontrol" => "show JOB, or ares node",
@@ -431,9 +437,9 @@ fn on_each_machine(theirs: &str, args: &[OsString]) -> Option<String> {
         ("--gres", Some(gpus)) => format!("did you mean --gpus-per-node {gpus}?"),
         ("--gres", None) => "did you mean --gpus-per-node?".to_owned(),
         ("--ntasks" | "-n", Some(all)) if all.is_multiple_of(nodes) => {
-            format!("did you mean --ranks-per-node {}? That makes {all} on {nodes} machines", all / nodes)
+            format!("did you mean --ranks-per-node {}? That makes {all} on {nodes} nodes", all / nodes)
         }
-        ("--ntasks" | "-n", _) => format!("--ranks-per-node N starts N processes on each of the {nodes} machines"),
+        ("--ntasks" | "-n", _) => format!("--ranks-per-node N starts N processes on each of the {nodes} nodes"),
         _ => return None,
     })
 }
@@ -443,10 +449,15 @@ fn machines(args: &[OsString]) -> Option<Failure> {
     let (gpus, nodes) = (number_of(&["--gpus"], args)?, number_of(&["--nodes", "-N"], args)?);
     let whole = gpus.checked_rem(nodes)? == 0;
     let advice = match whole {
-        true => format!("write --nodes {nodes} --gpus-per-node {}", gpus / nodes),
-        false => format!("write --nodes {nodes} --gpus-per-node N; {gpus} are no equal parts on {nodes}"),
+        true => format!("use --nodes {nodes} --gpus-per-node {}", gpus / nodes),
+        false => {
+            format!("use --nodes {nodes} --gpus-per-node N; {gpus} GPUs cannot be split evenly across {nodes} nodes")
+        }
     };
-    Some(Failure::usage("--gpus chooses the machines itself, and can't be used with --nodes").advise(advice))
+    Some(
+        Failure::usage("--gpus chooses the number of nodes automatically, and cannot be used with --nodes")
+            .advise(advice),
+    )
 }
 
 #[cfg(test)]
@@ -458,57 +469,57 @@ mod tests {
     #[test]
     fn habits_of_other_schedulers_get_one_sentence() {
         for (line, wanted) in [
-            ("run --pty bash", "goes behind --: ares run --pty -- bash"),
-            ("submit -it -- bash", "ares run --pty -- bash starts a job with a terminal"),
+            ("run --pty bash", "goes after --: ares run --pty -- bash"),
+            ("submit -it -- bash", "Use ares run --pty -- bash for a new interactive job"),
             ("exec -it 17 -- bash", "Did you mean --pty?"),
-            ("exec 17 nvidia-smi", "goes behind --: ares exec 17 -- nvidia-smi"),
+            ("exec 17 nvidia-smi", "goes after --: ares exec 17 -- nvidia-smi"),
             ("attach --job 17", "Did you mean ares attach 17?"),
-            ("submit --wrap x", "Write the command behind --"),
+            ("submit --wrap x", "Put the command after --"),
             ("submit -n 4 -- x", "--ranks-per-node"),
-            ("run -N 2 -n 4 -- x", "Did you mean --ranks-per-node 2? That makes 4 on 2 machines"),
-            ("run -N2 --ntasks=3 -- x", "N processes on each of the 2 machines"),
+            ("run -N 2 -n 4 -- x", "Did you mean --ranks-per-node 2? That makes 4 on 2 nodes"),
+            ("run -N2 --ntasks=3 -- x", "N processes on each of the 2 nodes"),
             ("run -N 2 --gres=gpu:2 -- x", "Did you mean --gpus-per-node 2?"),
-            ("submit -o x.out -- x", "ares logs JOB prints it"),
-            ("submit --gpus=8 --nodes 2 -- x", "Write --nodes 2 --gpus-per-node 4"),
-            ("submit --gpus 9 -N 2 -- x", "no equal parts on 2"),
-            ("run --gpus 1 python3 train.py", "goes behind --: ares run --gpus 1 -- python3 train.py"),
+            ("submit -o x.out -- x", "read it with ares logs JOB"),
+            ("submit --gpus=8 --nodes 2 -- x", "Use --nodes 2 --gpus-per-node 4"),
+            ("submit --gpus 9 -N 2 -- x", "cannot be split evenly across 2"),
+            ("run --gpus 1 python3 train.py", "goes after --: ares run --gpus 1 -- python3 train.py"),
             ("submit train.py", "ares submit -- train.py"),
             ("cancel --all", "Did you mean ares cancel --me?"),
             ("kill 3", "ares cancel 3?"),
             ("tail 17_5", "ares logs -f 17_5?"),
             ("scancel", "ares cancel JOB?"),
-            ("show", "that stands for it is empty ares queue --me --all lists yours"),
-            ("logs -f", "no job is named"),
-            ("queue -o %i", "ares queue -o json has all that is known"),
+            ("show", "check for an empty shell variable or $(...) ares queue --me --all lists yours"),
+            ("logs -f", "no job was specified"),
+            ("queue -o %i", "Use --long for more columns, or ares queue -o json with"),
             ("queue -i 5", "Did you mean --watch (-w)?"),
-            ("queue --start", "column START has the latest start"),
+            ("queue --start", "column shows the latest expected start"),
             ("submit --error x -- true", "Did you mean --stderr?"),
             ("sbatch job.sh", "ares submit SCRIPT, or submit -- COMMAND?"),
-            ("submit --gpus 1 \u{2014} python3 x", "Did you mean --? Write: ares submit --gpus 1 -- python3 x"),
+            ("submit --gpus 1 \u{2014} python3 x", "Did you mean --? Try: ares submit --gpus 1 -- python3 x"),
             ("submit \u{2014}gpus 1 -- x", "Did you mean --gpus?"),
             ("submit \u{2013}t 5m -- x", "Did you mean -t?"),
             ("cancel \u{2014}all", "Did you mean --all?"),
             ("queue -j 5", "Did you mean ares queue 5?"),
             ("queue --job=17_5", "Did you mean ares queue 17_5?"),
-            ("show job 17", "a job is named by its id alone Did you mean ares show 17?"),
+            ("show job 17", "specify a job by its id only Did you mean ares show 17?"),
             ("logs -f --jobid=17_5", "Did you mean ares logs 17_5?"),
             ("cancel -j 5", "Did you mean ares cancel 5?"),
             ("show node n1", "Did you mean ares topology n1?"),
-            ("nodes --free 8", "ares submit --gpus 8 --dry-run -- true whether a job would get them now"),
-            ("nodes --state=idle", "ares nodes -o json has all that is known of each machine"),
-            ("nodes -w n1", "ares nodes n1 n2 lists these alone"),
+            ("nodes --free 8", "whether a job would start now with ares submit --gpus 8 --dry-run -- true"),
+            ("nodes --state=idle", "Use ares nodes -o json with"),
+            ("nodes -w n1", "ares nodes n1 n2 lists only those nodes"),
             ("queue --json", "Did you mean -o json?"),
             ("logs --since 1h 3", "-n LINES prints the last ones"),
             ("run LR=1 -- x", "-e to set a variable: ares run -e "),
             ("submit --name my job -- x", "Quote values that contain spaces"),
-            ("run 'python3 train.py'", "goes behind --: ares run -- python3 train.py"),
-            ("run 'cd src && make'", "goes behind --: ares run -- sh -c 'cd src && make'"),
+            ("run 'python3 train.py'", "goes after --: ares run -- python3 train.py"),
+            ("run 'cd src && make'", "goes after --: ares run -- sh -c 'cd src && make'"),
             ("logs --stderr 3", "submit --stderr FILE"),
-            ("update 17 TimeLimit=240", "Write such as ares update 17 --time-limit 4h"),
+            ("update 17 TimeLimit=240", "For example, ares update 17 --time-limit 4h"),
             ("update TimeLimit=+30 JobId=5", "ares update 5 --time-limit 4h"),
             ("scontrol show job 17", "ares show 17, or ares node?"),
             ("scontrol update job=17 TimeLimit=240", "ares update 17 --time-limit 4h?"),
-            ("update 280 --retries 4", "ares update --help lists what can be changed"),
+            ("update 280 --retries 4", "The job is unchanged. See ares update --help for what can be changed"),
             ("update 313 --time 1m", "there is no option --time Did you mean --time-limit (-t)?"),
             ("update 313 --limit=+1h", "Did you mean --time-limit (-t)?"),
             ("modify 280", "Did you mean ares update 280 --time-limit 4h?"),
@@ -516,8 +527,8 @@ mod tests {
             ("info 3", "ares show 3, or ares nodes?"),
             ("dashboard", "ares open?"),
             ("stats", "ares share, or ares show JOB?"),
-            ("run --dry-run -- true", "ares submit --dry-run says when"),
-            ("submit --exclusive -- true", "Ask for all GPUs of a machine, such as --gpus 8"),
+            ("run --dry-run -- true", "ares submit --dry-run shows when"),
+            ("submit --exclusive -- true", "Request all GPUs of a node, such as --gpus 8"),
             ("submit --gpu 2 -- true", "Did you mean --gpus?"),
             ("submit -gpus 2 -- true", "Did you mean --gpus?"),
             ("submit -w n1 -- true", "Did you mean --nodelist?"),
@@ -530,25 +541,25 @@ mod tests {
             ("submit --cwd /x -- true", "Did you mean --chdir (-D)?"),
             ("submit --container-image x -- true", "Did you mean --image?"),
             ("submit --wait -- true", "ares run waits for the job"),
-            ("submit --requeue -- true", "--retries N is for one that fails"),
-            ("submit --parsable -- true", "ares submit prints the job's id alone"),
-            ("submit --mem-per-gpu 8G -- true", "--mem is for each process"),
-            ("submit -p gpu -- true", "--priority is a number, not \"gpu\" Ares has no partitions"),
-            ("logs -r all 3", "--rank is a number, not \"all\" --rank 0 is the first process"),
-            ("queue --limit many", "--limit is a number, not \"many\""),
-            ("wait 5 --timeout 10m", "--timeout is a number, not \"10m\" It is how many seconds a call"),
-            ("run --timeout 10m -- x", "--time-limit 10m ends the job"),
+            ("submit --requeue -- true", "--retries N to retry after a failure"),
+            ("submit --parsable -- true", "ares submit prints only the job id"),
+            ("submit --mem-per-gpu 8G -- true", "--mem is per process"),
+            ("submit -p gpu -- true", "--priority must be a number, not \"gpu\" Partitions apply only to"),
+            ("logs -r all 3", "--rank must be a number, not \"all\" --rank 0 is the first process"),
+            ("queue --limit many", "--limit must be a number, not \"many\""),
+            ("wait 5 --timeout 10m", "--timeout must be a number, not \"10m\" It sets the timeout of each request"),
+            ("run --timeout 10m -- x", "--time-limit 10m to limit the job"),
             ("checkpoint done x", "this works only inside a job"),
             ("delete 5", "ares cancel 5?"),
             ("stop 5", "ares cancel 5?"),
             ("rm 5", "ares cancel 5?"),
             ("sreport", "ares report usage?"),
             ("seff 5", "ares show 5?"),
-            ("rerun 5", "ares resubmit JOB one that has ended"),
+            ("rerun 5", "ares resubmit JOB for a finished one"),
             ("job list", "ares queue, or ares queue --all?"),
             ("job cat 5 stdout", "ares logs 5?"),
             ("task list 5", "ares queue --all?"),
-            ("node list", "there is no command \"node list\" ares nodes lists all"),
+            ("node list", "there is no command \"node list\" Use ares nodes for all"),
             ("node undrain n7", "ares node resume?"),
             ("node rename n7 n8", "--name"),
             ("tenant update lab --weight 2", "Did you mean ares tenant set?"),

@@ -22,7 +22,7 @@ fn what_is_asked_for_is_done_or_refused() {
     launches_that_fail(&cluster);
     ranks_that_fail(&cluster);
     pages_of_machines(&cluster);
-    let refused = ["--retry-multiplier 500 is not from 1 to 100"];
+    let refused = ["--retry-multiplier 500 must be from 1 to 100"];
     cluster.ares(&["submit", "--retry-multiplier", "500", "--", "true"]).refused(2, &refused);
 }
 
@@ -43,12 +43,12 @@ fn times_while_nothing_happens(cluster: &Cluster) {
     assert!(after.1 - before.1 >= 2_900 && after.2 - before.2 >= 5_800, "it runs on: {before:?}, {after:?}");
 
     cluster.ares(&["node", "drain", "gpus", "--evict-after", "20m"]).ok();
-    cluster.ares(&["nodes"]).ok().shows(&["draining: 1 job left, sent back to the queue at "]);
+    cluster.ares(&["nodes"]).ok().shows(&["draining: 1 job left, to be requeued at "]);
     for command in ["show", "why"] {
-        let wanted = ["gpus is being emptied: this job goes back to the queue at ", "(in 19 min "];
+        let wanted = ["gpus is draining: this job will be requeued at ", "(in 19 min "];
         cluster.ares(&[command, &job]).ok().shows(&wanted);
     }
-    let dropped = ["running work goes on, and is no longer sent back to the queue at "];
+    let dropped = ["running jobs continue, and will no longer be requeued at "];
     cluster.ares(&["node", "drain", "gpus"]).ok().says(&dropped);
     cluster.ares(&["node", "resume", "gpus"]).ok();
     cluster.ares(&["cancel", &job]).ok();
@@ -146,22 +146,22 @@ fn directories(cluster: &Cluster) {
     let linked = cluster.path("link/no/such").display().to_string();
     pwd("link", Some("link"), "no/such").refused(2, &[&format!("there is no directory {linked}")]);
     assert_eq!(pwd("data", Some("elsewhere"), ".").ok().out.trim_end(), real, "the shell's name is an old one");
-    pwd(".", None, "no/such").refused(2, &["--chdir \"no/such\": there is no directory", "from / on"]);
+    pwd(".", None, "no/such").refused(2, &["--chdir \"no/such\": there is no directory", "absolute path"]);
 }
 
 fn arrays(cluster: &Cluster) {
-    cluster.ares(&["submit", "--array", "", "--", "true"]).refused(2, &["--array \"\": it names no index", "0-99"]);
+    cluster.ares(&["submit", "--array", "", "--", "true"]).refused(2, &["--array \"\": it contains no index", "0-99"]);
     let array = cluster.submit(&["--array", "3-5", "--gpus", "1"], "exec sleep 600");
     cluster.until_state(&format!("{array}_5"), "RUNNING");
     assert_eq!(cluster.ares(&["queue"]).ok().err, "", "no job is left out");
     // ares queue -o name lists a task by an id of its own.
     let task = (array.parse::<u64>().expect("a number") + 2).to_string();
-    let named = format!("{task} is task 4 of array {array}. Name its tasks {array}_3.");
+    let named = format!("{task} is task 4 of array {array}. Refer to its tasks as {array}_3.");
     cluster.ares(&["cancel", &format!("{task}_3")]).refused(2, &[&named]);
     let told = format!("Job {task} (task 4 of array {array}) is being cancelled.");
     cluster.ares(&["cancel", &task]).ok().says(&[&told]);
     let one = cluster.ares(&["submit", "--array", "200", "--hold", "--", "true"]).ok();
-    let one = one.says(&["--array 200 is one task, with index 200: --array 0-199 is 200 tasks."]);
+    let one = one.says(&["--array 200 creates a single task with index 200. Use --array 0-199 for 200 tasks."]);
     cluster.ares(&["cancel", one.out.trim_end()]).ok();
     cluster.ares(&["cancel", &array]).ok();
     let held = cluster.submit(&["--hold"], "true");
@@ -179,7 +179,9 @@ fn some_tasks(cluster: &Cluster) {
     cluster.ares(&["show", &of("5")]).ok().shows(&[&why]);
     cluster.ares(&["wait", &of("5")]).code(130).says(&[&why]);
     cluster.ares(&["cancel", &of("5")]).refused(5, &["ALREADY_ENDED"]);
-    cluster.ares(&["cancel", &of("4-6")]).refused(5, &["all of these tasks", &format!("ares show {array} says how")]);
+    cluster
+        .ares(&["cancel", &of("4-6")])
+        .refused(5, &["all of these tasks", &format!("ares show {array} for details")]);
     cluster.ares(&["cancel", &of("20-30")]).refused(3, &["has no task 20-30", "Its indexes are 0-9"]);
     assert_eq!(cluster.json(&["cancel", &of("2-3")])["cancelled_tasks"][0], of("2-3"));
     cluster.ares(&["release", &array]).ok();
@@ -191,8 +193,8 @@ fn some_tasks(cluster: &Cluster) {
     // More ranges than one request takes, and than an array can leave out.
     let wide = cluster.submit(&["--array", "0-199", "--hold"], "true");
     let cancel = |tasks: &str| cluster.ares(&["cancel", &format!("{wide}_{tasks}")]);
-    let block = format!("Cancel whole blocks, such as {wide}_0-198");
-    cancel("0-199:2").refused(5, &["these make 100: nothing was cancelled", &block]);
+    let block = format!("Cancel contiguous ranges, such as {wide}_0-198");
+    cancel("0-199:2").refused(5, &["this would make 100: nothing was cancelled", &block]);
     cancel("0-127:2").ok();
     cancel("1-129:2").ok();
     cluster.ares(&["queue"]).ok().shows(&[&format!("{wide}_[128,130-199]")]);
@@ -236,7 +238,7 @@ fn cancelled_while_they_wait(cluster: &Cluster) {
 }
 
 fn zones_that_are_not_known(cluster: &Cluster) {
-    let wanted = ["TZ=Mars/Olympus names no time zone that is known here", "TZ=Europe/Berlin"];
+    let wanted = ["TZ=Mars/Olympus is not a known time zone", "TZ=Europe/Berlin"];
     for begin in ["08:30", "2030-01-15T08:30"] {
         in_zone(cluster, "Mars/Olympus", &["submit", "--begin", begin, "--", "true"]).refused(2, &wanted);
     }
@@ -254,16 +256,16 @@ fn words(cluster: &Cluster) {
     let time = cluster.ares(&["submit", "--time", "10m", "--", "true"]);
     time.misused(&["there is no option --time. Did you mean --time-limit (-t)?"]);
     cluster.ares(&["sinfo"]).misused(&["there is no command \"sinfo\". Did you mean ares nodes?"]);
-    cluster.ares(&["run", "true"]).refused(2, &["the command of a job goes behind --: ares run -- true"]);
+    cluster.ares(&["run", "true"]).refused(2, &["the job's command goes after --: ares run -- true"]);
     let label = ["submit", "--constraint", "gpu=h100", "--dry-run", "--", "true"];
-    cluster.ares(&label).ok().shows(&["no machine satisfies --constraint gpu=h100", "--gpu-type"]);
+    cluster.ares(&label).ok().shows(&["no node satisfies --constraint gpu=h100", "--gpu-type"]);
     let plain = cluster.ares(&["submit", "-t", "90", "--", "true"]).ok();
     assert_eq!(cluster.json(&["show", plain.out.trim_end()])["limit_ms"], 90_000);
     let ended = plain.says(&["Its time limit is 90 s; a plain number is seconds"]).out.trim_end().to_owned();
     cluster.ares(&["run", "-t", "1h", "--", "true"]).ok().says(&[" submitted, with a time limit of 1 h."]);
 
     cluster.ares(&["wait", &ended]).ok();
-    cluster.ares(&["cancel", &ended]).refused(5, &[&format!("ares show {ended} says how it ended")]);
+    cluster.ares(&["cancel", &ended]).refused(5, &[&format!("ares show {ended} for its result")]);
     cluster.ares(&["requeue", &ended]).refused(5, &[&format!("ares resubmit {ended} runs it again")]);
     let array = cluster.submit(&["--array", "0-3", "--hold"], "true");
     cluster.ares(&["why", &format!("{array}_2")]).ok().shows(&[&format!("Job {array} waits: HELD.")]);
@@ -276,7 +278,7 @@ fn words(cluster: &Cluster) {
     let script = "[ $ARES_TASK_INDEX = 0 ] && exit 3; exec sleep 600";
     let goes_on = cluster.submit(&["--array", "0-1", "--retries", "0"], script);
     cluster.until_state(&format!("{goes_on}_0"), "FAILED");
-    let again = ["Run again  task 0: ares resubmit --failed ", "  so far   the array goes on"];
+    let again = ["Run again  task 0: ares resubmit --failed ", "  so far   the array is still running"];
     cluster.ares(&["show", &goes_on]).ok().shows(&again);
     cluster.ares(&["cancel", &goes_on]).ok();
     let half = cluster.submit(&["--array", "0-7", "--hold", "--retries", "0"], "[ $ARES_TASK_INDEX != 2 ]");
@@ -300,13 +302,16 @@ fn work_that_is_left_behind(cluster: &Cluster) {
     let script = "sleep 600 & until [ \"$(cat /proc/$!/comm)\" = sleep ]; do :; done; echo started";
     let job = cluster.ares(&["submit", "-e", "LR=0.1", "--", "sh", "-c", script]).ok().out.trim_end().to_owned();
     cluster.ares(&["wait", &job]).ok();
-    let wanted = ["Cut off    sleep still ran when the job's command had ended, and was killed", "needs wait"];
+    let wanted = [
+        "Killed     sleep was still running when the job's command exited, and got killed",
+        "End the script with wait",
+    ];
     cluster.ares(&["show", &job]).ok().shows(&wanted).shows(&["  without  LR, which the job had"]);
     assert_eq!(cluster.json(&["show", &job])["output"]["left_running"], serde_json::json!(["sleep"]));
     let hint = "The command exits while a background command (&) is running";
     cluster.ares(&["submit", "--", "sh", "-c", "nohup sleep 600 >log 2>&1 &"]).ok().says(&[hint, "add wait"]);
     cluster.ares(&["submit", "-t", "", "--", "true"]).ok().says(&["-t has an empty value"]);
-    cluster.ares(&["submit", "-t", "30:00", "--", "true"]).refused(2, &["no duration. Write 30m"]);
+    cluster.ares(&["submit", "-t", "30:00", "--", "true"]).refused(2, &["not a valid duration. Use 30m"]);
 }
 
 /// Waiting does not help, and the answer says so.
@@ -335,7 +340,7 @@ fn launches_that_fail(cluster: &Cluster) {
 fn ranks_that_fail(cluster: &Cluster) {
     let script = "[ $RANK = 0 ] && exec sleep 600; echo out of memory; exit 3";
     let ran = cluster.ares(&["run", "--ranks-per-node", "2", "--", "sh", "-c", script]).code(3);
-    ran.says(&["The last lines of rank 1 on ", "  out of memory\n", " -r 1 shows all that it wrote."]);
+    ran.says(&["The last lines of rank 1 on ", "  out of memory\n", " -r 1 shows its full output."]);
 }
 
 /// A client of old asks for all machines at once; a new one gets them page by page.
@@ -386,7 +391,7 @@ fn every_replica_knows_of_a_dead_machine() {
     cluster.ares(&["queue"]).ok().shows(&["gpus (silent)"]);
     for command in ["show", "why"] {
         let wanted =
-            ["gpus has not been heard for ", "whether the job still runs there is not known", "confirm-dead gpus"];
+            ["gpus has not responded for ", "the job may or may not still be running there", "confirm-dead gpus"];
         cluster.ares(&[command, &runs]).ok().shows(&wanted);
     }
     let job = cluster.submit(&["--gpus", "1"], "true");
@@ -399,10 +404,10 @@ fn every_replica_knows_of_a_dead_machine() {
     }
     // Two of three are enough, and the words tell what is missing.
     cluster.kill_replica(2);
-    let wanted = ["1 of 3 voting replicas does not answer", "stops if one more goes"];
+    let wanted = ["1 of 3 voting replicas does not respond", "stops if one more fails"];
     cluster.ares(&["cluster", "status"]).ok().says(&wanted);
     let left = cluster.ares(&["cluster", "remove", &cluster.servers[2]]).ok();
-    left.says(&["Two voting replicas are left: the cluster stops when either goes."]);
+    left.says(&["Two voting replicas are left: the cluster stops if either fails."]);
     let status = cluster.ares(&["cluster", "status"]).ok().shows(&["NO MEMBER"]);
     assert!(!status.out.contains("DOWN") && status.err.is_empty(), "{status:?}");
 }

@@ -28,18 +28,18 @@ fn changes_and_refusals_are_told_and_a_copy_proves_them() {
     });
     let of_bob = cluster.json(&["audit", "--user", "bob", "--since", "1h"]);
     assert_eq!((of_bob.as_array().map(Vec::len), &of_bob[0]["subject"]), (Some(1), &"call CancelJob".into()));
-    cluster.ares(&["audit", "--since", "soon"]).misused(&["--since \"soon\" is no time"]);
+    cluster.ares(&["audit", "--since", "soon"]).misused(&["--since \"soon\" is not a valid time"]);
 
     let copy = cluster.ares(&["audit", "-o", "jsonl"]).ok().out;
     let verify = |name: &str, text: &str| {
         fs::write(cluster.path(name), text).expect("written");
         cluster.ares(&["audit", "--verify", name])
     };
-    verify("copy", &copy).ok().shows(&["PASS: ", "are those of the cluster"]);
+    verify("copy", &copy).ok().shows(&["PASS: ", "match the cluster's"]);
     verify("changed", &copy.replace("-> fifo", "-> lifo")).refused(1, &["was changed"]);
-    verify("empty", "").refused(1, &["has no record of the audit log", "ares audit -o jsonl"]);
+    verify("empty", "").refused(1, &["contains no audit records", "ares audit -o jsonl"]);
     let newest = copy.lines().last().expect("a record");
-    verify("other", &newest.replace("\"user\":\"", "\"user\":\"x")).refused(1, &["of the cluster is another one"]);
+    verify("other", &newest.replace("\"user\":\"", "\"user\":\"x")).refused(1, &["differs in the cluster"]);
     for replica in ["r0.log", "r1.log"] {
         cluster.ares(&["audit", "--verify", replica]).ok().shows(&["PASS: "]);
     }

@@ -22,7 +22,7 @@ fn a_job_with_an_image_waits_for_a_machine_that_runs_containers_and_for_the_imag
     let options = ["--image", "r.example/late:1", "--mount", "/usr:/of/machine:ro", "--container-env", "LR=0.1"];
     let job = cluster.submit(&options, "cat /note; echo $LR; ls /of/machine | grep -x bin");
     let why = |cluster: &Cluster| cluster.json(&["why", &job]);
-    cluster.until("no machine runs containers", |cluster| why(cluster)["code"] == "NO_CONTAINERS");
+    cluster.until("needs a container runtime", |cluster| why(cluster)["code"] == "NO_CONTAINERS");
 
     let programs = cluster.path("stand/bin");
     fs::create_dir_all(&programs).expect("a directory");

@@ -25,7 +25,7 @@ fn gpus_beyond_a_machine_are_cut_over_several() {
     cluster.until_state(&twelve, "RUNNING");
     let shown = cluster.json(&["show", &twelve]);
     assert_eq!((gpus_of(&shown["placement"]), &shown["nodes"]), (vec![6, 6], &Value::Null), "{shown}");
-    cluster.ares(&["show", &twelve]).ok().shows(&["Shape", "12 GPUs on as few nodes as hold them x 1 rank"]);
+    cluster.ares(&["show", &twelve]).ok().shows(&["Shape", "12 GPUs on as few nodes as possible x 1 rank"]);
     cluster.until("the last rank has spoken", |cluster| {
         cluster.ares(&["logs", &twelve, "--rank", "1"]).out.contains("1 of 2 on 2 nodes")
     });
@@ -41,7 +41,7 @@ fn gpus_beyond_a_machine_are_cut_over_several() {
     let elastic = cluster.submit(&["--gpus", "4..32"], print);
     cluster.ares(&["wait", &elastic]).ok();
     cluster.ares(&["logs", &elastic]).ok().shows(&["16 GPUs, 2 ranks on 2 nodes"]);
-    cluster.ares(&["show", &elastic]).ok().shows(&["Shape", "4 to 32 GPUs on as few nodes as hold them x 1 rank"]);
+    cluster.ares(&["show", &elastic]).ok().shows(&["Shape", "4 to 32 GPUs on as few nodes as possible x 1 rank"]);
     let half = cluster.submit(&["--nodes", "2", "--gpus-per-node", "3"], "sleep 300");
     cluster.until_state(&half, "RUNNING");
     let elastic = cluster.submit(&["--gpus", "4..32"], &format!("{print}; sleep 300"));
@@ -55,8 +55,8 @@ fn gpus_beyond_a_machine_are_cut_over_several() {
 
     let thirteen = cluster.submit(&["--gpus", "13"], "true");
     let why = cluster.json(&["why", &thirteen]);
-    let wanted =
-        "needs 13 GPUs in equal parts; no machines could ever hold it so, 12 as 2 x 6 or 14 as 2 x 7 would fit";
+    let wanted = "needs 13 GPUs split evenly across nodes; no set of nodes fits such a split, 12 as 2 x 6 or 14 as 2 x 7 \
+         would fit";
     assert_eq!((&why["code"], &why["reason"]), (&"NEVER".into(), &wanted.into()), "{why}");
     assert_eq!((&why["changes"][0]["ask"], &why["changes"][0]["now"]), (&"--gpus 12".into(), &json!(true)), "{why}");
     cluster.ares(&["cancel", &thirteen]).ok();

@@ -142,7 +142,7 @@ fn as_many_jobs_run_as_there_are_licenses() {
     cluster.ares(&["show", &second]).ok().shows(&["fpga:1, solver:1"]);
 
     cluster.ares(&["license", "set", "fpga", "1"]).refused(5, &["\"fpga\" is already the name of a device type"]);
-    cluster.ares(&["license", "set", "solver", "0"]).ok().says(&["is forgotten"]);
+    cluster.ares(&["license", "set", "solver", "0"]).ok().says(&["is deleted"]);
     cluster.ares(&["license", "set", "solver", "0"]).refused(3, &["no license \"solver\"", "ares license list"]);
     cluster.ares(&["submit", "--device", "solver", "--", "true"]).refused(3, &["neither a device"]);
     assert_eq!(cluster.json(&["show", &first])["state"], "RUNNING");

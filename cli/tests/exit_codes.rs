@@ -33,11 +33,11 @@ fn own_codes_and_signals(cluster: &Cluster) {
     assert_eq!(ran.out, "out\nerr\n");
     shell(cluster, &[], "exit 7").code(7).says(&["FAILED", "exit code 7"]);
     shell(cluster, &[], "exit 255").code(255);
-    shell(cluster, &[], "kill -KILL $$").code(137).says(&["signal 9", "--mem reserves more for the job."]);
-    shell(cluster, &[], "sh -c 'kill -KILL $$'; exit $?").code(137).says(&["--mem reserves more for the job."]);
+    shell(cluster, &[], "kill -KILL $$").code(137).says(&["signal 9", "reserve more memory with --mem."]);
+    shell(cluster, &[], "sh -c 'kill -KILL $$'; exit $?").code(137).says(&["reserve more memory with --mem."]);
     shell(cluster, &[], "kill -TERM $$").code(143);
     for script in ["kill -XCPU $$", "sh -c 'kill -XCPU $$'; exit $?"] {
-        shell(cluster, &[], script).code(152).says(&["used all the CPU time that it may: by ulimit -t"]);
+        shell(cluster, &[], script).code(152).says(&["exceeded its CPU time limit, set by ulimit -t"]);
     }
     assert_eq!(shell(cluster, &["--quiet"], "true").ok().err, "");
     let retried = shell(cluster, &["--retries", "1", "--retry-initial", "100ms"], "echo again; exit 5").code(5);
@@ -47,7 +47,7 @@ fn own_codes_and_signals(cluster: &Cluster) {
 fn limits(cluster: &Cluster) {
     shell(cluster, &["--time-limit", "500ms"], "exec sleep 60").code(124).says(&["TIMED_OUT", "time limit"]);
     let deaf = "trap '' TERM; while :; do sleep 0.05; done";
-    let killed = ["signal 9", "It was killed 300 ms after SIGTERM", "--kill-grace gives it longer"];
+    let killed = ["signal 9", "It was killed 300 ms after SIGTERM", "Allow more time with --kill-grace"];
     shell(cluster, &["--time-limit", "300ms", "--kill-grace", "300ms"], deaf).code(124).says(&killed);
     let polite = "trap 'exit 0' TERM; sleep 60 & wait";
     shell(cluster, &["--time-limit", "500ms"], polite).code(124).says(&["TIMED_OUT"]);
@@ -63,7 +63,7 @@ fn limits(cluster: &Cluster) {
     let recovers = cluster.submit(&["--mem", "64MiB"], &format!("{much} || echo smaller"));
     let killed = "a process of rank 0 was killed for lack of memory";
     cluster.ares(&["wait", &recovers]).ok().says(&["SUCCEEDED", killed, "--mem 128MiB gives it more"]);
-    cluster.ares(&["show", &recovers]).ok().shows(&[" MiB of memory in a rank, all that --mem allows, ", killed]);
+    cluster.ares(&["show", &recovers]).ok().shows(&[" MiB of memory in a rank, which is the --mem limit, ", killed]);
     cluster.ares(&["why", &recovers]).ok().shows(&["SUCCEEDED", killed]);
     cluster.ares(&["history", "--state", "succeeded"]).ok().shows(&[killed]);
     assert_eq!(cluster.json(&["show", &recovers])["attempts"][0]["oom_killed_rank"], 0);
@@ -81,7 +81,7 @@ fn waiting(cluster: &Cluster) {
     cluster.ares(&["wait", &good]).ok();
     cluster.ares(&["wait", &good, &bad, &other]).code(3).says(&["SUCCEEDED", "exit code 3", "exit code 4"]);
     let long = cluster.submit(&[], "exec sleep 60");
-    let late = format!("not ended within 300 ms: job {long}. ares queue says where");
+    let late = format!("timed out after 300 ms waiting for job {long}. Check their state with ares queue");
     cluster.ares(&["wait", &long, "--patience", "300ms"]).refused(7, &[&late]);
     cluster.until_state(&long, "RUNNING");
     cluster.ares(&["cancel", &long]).ok();
@@ -95,7 +95,7 @@ fn waiting(cluster: &Cluster) {
     let mut child = command.stderr(Stdio::piped()).spawn().expect("starts");
     let mut told = BufReader::new(child.stderr.take().expect("piped")).lines().map(|line| line.expect("text"));
     assert_eq!(told.next(), Some(format!("Job {held} waits: on hold until it is released.")));
-    assert!(told.next().is_some_and(|line| line.ends_with("--patience 1s gives up then.")));
+    assert!(told.next().is_some_and(|line| line.ends_with("--patience 1s to limit the wait.")));
     cluster.ares(&["cancel", &held]).ok();
     assert_eq!(child.wait().expect("it ends").code(), Some(130));
 }
@@ -156,13 +156,13 @@ fn full_disk(cluster: &Cluster) {
         let told = full(&["-o", format, "submit", "--hold", "--", "true"]);
         let id = told
             .strip_prefix("ares: Job ")
-            .and_then(|rest| rest.split_once(" was submitted; its id can't be written: "));
+            .and_then(|rest| rest.split_once(" was submitted, but its id could not be printed: "));
         let (id, why) = id.unwrap_or_else(|| panic!("{format}: {told}"));
         assert!(why.starts_with("No space left on device"), "{told}");
         cluster.ares(&["cancel", id]).ok();
     }
     for args in [&["queue"] as &[&str], &["-o", "json", "queue"], &["version"], &["help", "exit-codes"]] {
-        assert!(full(args).starts_with("ares: the output can't be written: No space left on device"), "{args:?}");
+        assert!(full(args).starts_with("ares: cannot write the output: No space left on device"), "{args:?}");
     }
 }
 
@@ -196,8 +196,8 @@ fn endless_output_without_a_reader(cluster: &Cluster) {
     assert_eq!(first, "more\n");
     let job = cluster.ares(&["queue", "-o", "name", "-n", "endless"]).ok().out.trim_end().to_owned();
     let mut told = BufReader::new(child.stderr.take().expect("piped")).lines().map(|line| line.expect("text"));
-    let wanted = format!("Ctrl-C or ares cancel {job} ends both.");
-    assert!(told.any(|line| line.starts_with("Nothing reads this output any more.") && line.ends_with(&wanted)));
+    let wanted = format!("Ctrl-C or ares cancel {job}.");
+    assert!(told.any(|line| line.starts_with("The output pipe was closed.") && line.ends_with(&wanted)));
     cluster.ares(&["cancel", &job]).ok();
     let rest: Vec<String> = told.collect();
     assert_eq!(child.wait().expect("it ends").code(), Some(130), "{rest:?}");
@@ -213,7 +213,8 @@ fn silent_agent(cluster: &mut Cluster) {
     let mut child = command.spawn().expect("starts");
     let mut out = BufReader::new(child.stdout.take().expect("piped"));
     let stderr = || std::fs::read_to_string(&errors).expect("its messages");
-    let notices = || stderr().matches("The agent of gpus does not answer; its output follows when it is back.").count();
+    let notices =
+        || stderr().matches("The agent of gpus is not responding; output will resume when it returns.").count();
     for outage in ["1", "2"] {
         let mut line = String::new();
         out.read_line(&mut line).expect("a line");
@@ -249,7 +250,7 @@ fn dev_runs_one_job_and_leaves_nothing() {
     dev(&["--", "sh", "-c", "kill -9 $$"]).code(137);
     dev(&["--gpus", "sim:nothing", "--", "true"]).refused_by_agent();
     dev(&["--gpus", "100", "--", "true"]).code(2).says(&["the job asks for 100 GPUs", "--gpus sim:hgx-h100"]);
-    dev(&["run"]).misused(&["goes behind --"]);
+    dev(&["run"]).misused(&["goes after --"]);
     // A program that uses select(2) breaks above its user's own limit.
     let binary = env!("CARGO_BIN_EXE_ares");
     let mut limited = Command::new("sh");

@@ -61,13 +61,13 @@ fn partners_see_each_other_and_work_on_alone() {
     munich.until("berlin is silent", |munich| partner(munich)["state"] == "SILENT");
     munich.ares(&["clusters"]).ok().shows(&["?/8"]).says(&["ares clusters leave berlin"]);
     munich.ares(&["why", &waits]).ok().shows(&["berlin: it is silent"]);
-    munich.ares(&["queue", "--clusters"]).ok().shows(&["RUNNING"]).says(&["jobs of berlin are missing"]);
+    munich.ares(&["queue", "--clusters"]).ok().shows(&["RUNNING"]).says(&["Cannot list the jobs of berlin"]);
     munich.ares(&["cancel", &runs]).ok();
     munich.until_state(&waits, "SUCCEEDED");
     berlin.restart_replica(0);
     munich.until("berlin is heard again", |munich| partner(munich)["state"] == "OK");
 
-    munich.ares(&["clusters", "leave", "berlin"]).ok().says(&["partners no more"]);
+    munich.ares(&["clusters", "leave", "berlin"]).ok().says(&["no longer partners"]);
     assert_eq!((partner(&munich), partner(&berlin)), (Value::Null, Value::Null));
     munich.ares(&["clusters", "leave", "berlin"]).refused(3, &["no partner"]);
     berlin.ares(&["audit"]).ok().shows(&["partner munich", "removed"]);
@@ -161,8 +161,8 @@ fn a_job_runs_in_a_partner_and_is_followed_at_home() {
     munich.until("it waits in berlin", |munich| munich.json(&["show", &behind])["lent"]["id"].is_u64());
     munich.ares(&["why", &behind]).ok().shows(&["LENT", "berlin: it waits (GPUS_BUSY)"]);
     munich.ares(&["update", &behind, "--time-limit", "1h"]).refused(5, &["is lent to berlin"]);
-    admin(&munich, &["write-off", "berlin"]).refused(5, &["was heard", "--force"]);
-    munich.ares(&["clusters", "leave", "berlin"]).ok().says(&["ends with the last"]);
+    admin(&munich, &["write-off", "berlin"]).refused(5, &["responded", "--force"]);
+    munich.ares(&["clusters", "leave", "berlin"]).ok().says(&["will end once the jobs already lent have finished"]);
     admin(&munich, &["host", "berlin", "--account", "guest"]).refused(5, &["is ending"]);
     munich.ares(&["cancel", &long]).ok();
     munich.until_state(&long, "CANCELLED");
@@ -197,7 +197,7 @@ fn jobs_leave_a_full_cluster_and_come_back_from_one_that_is_gone() {
     berlin.kill_replica(0);
     munich.ares(&["cancel", &fits]).ok();
     munich.ares(&["clusters", "write-off", "berlin", "--force"]).says(&["join token"]);
-    admin(&munich, &["write-off", "berlin", "--force"]).ok().says(&[&format!("Back from it: job {away}")]);
+    admin(&munich, &["write-off", "berlin", "--force"]).ok().says(&[&format!("Recalled: job {away}")]);
     munich.until("it runs at home", |munich| munich.json(&["show", &away])["placement"][0]["node"] == "gpus");
     let token = |job: &Value| job["token"].as_str().and_then(|token| token.parse::<u64>().ok());
     assert!(token(&munich.json(&["show", &away])) > token(&lent), "the older attempt is fenced");

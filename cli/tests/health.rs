@@ -42,7 +42,7 @@ fn a_job_leaves_a_sick_gpu_without_losing_a_retry() {
     cluster.ares(&["nodes", "gpus"]).ok().shows(&["7/8", &format!("GPU {slot} QUARANTINED: {told}")]);
     cluster.ares(&["node", "health"]).ok().shows(&["QUARANTINED", told]);
     assert!(cluster.ares(&["-o", "name", "node", "health"]).ok().out.lines().any(|line| line == place));
-    cluster.ares(&["gpu", "release", &place]).ok().says(&["takes jobs again"]);
+    cluster.ares(&["gpu", "release", &place]).ok().says(&["is back in service"]);
     cluster.ares(&["nodes", "gpus"]).ok().shows(&["8/8"]);
 }
 
@@ -76,7 +76,7 @@ fn a_machine_takes_its_drain_its_sick_gpus_and_its_output_along_to_another_name(
 fn an_operator_takes_one_gpu_out_and_puts_it_back() {
     let cluster = Cluster::with_machines();
     let out = ["gpu", "quarantine", "gpus:5", "--reason", "odd results"];
-    cluster.ares(&out).ok().says(&["GPU gpus:5 gets no new job"]);
+    cluster.ares(&out).ok().says(&["GPU gpus:5 accepts no new jobs"]);
     let back = "odd results; ares gpu release gpus:5 brings it back";
     cluster.ares(&["node", "health", "gpus"]).ok().shows(&[back]);
     let job = cluster.submit(&["--gpus", "8"], "true");
@@ -88,7 +88,7 @@ fn an_operator_takes_one_gpu_out_and_puts_it_back() {
     say(&cluster, r#"{"do":"xid","gpu":5,"code":79}"#);
     let both = "odd results; meanwhile XID 79";
     cluster.until("a fault shows beside it", |cluster| cluster.ares(&["node", "health"]).out.contains(both));
-    cluster.ares(&["gpu", "release", "gpus:5"]).ok().says(&["takes jobs again"]);
+    cluster.ares(&["gpu", "release", "gpus:5"]).ok().says(&["is back in service"]);
     cluster.ares(&["wait", &job]).ok();
     cluster.ares(&["gpu", "release", "gpus:9"]).refused(3, &["there is no GPU \"gpus:9\""]);
 }
@@ -110,7 +110,7 @@ fn a_gpu_that_is_released_shows_the_trouble_that_it_still_has() {
 
     let job = cluster.submit(&["--nodes", "1", "--gpus-per-node", "5"], "true");
     for gpu in ["gpus:0", "gpus:2"] {
-        cluster.ares(&["gpu", "release", gpu]).ok().says(&["still gets no job: DRAIN_WHEN_IDLE: NO_FABRIC"]);
+        cluster.ares(&["gpu", "release", gpu]).ok().says(&["is still out of service: DRAIN_WHEN_IDLE: NO_FABRIC"]);
     }
     cluster.ares(&["node", "resume", "gpus", "--gpus"]).ok().says(&["4 of its 8 GPUs stay out of service"]);
     assert_eq!(cluster.json(&["show", &job])["attempt"], 0, "it never had a fifth GPU");

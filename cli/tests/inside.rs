@@ -155,7 +155,7 @@ fn a_job_gets_the_terminal_and_gives_it_back() {
     terminal.answers();
     terminal.types("\u{1d}\u{1d}\u{1d}");
     let job = terminal.job();
-    terminal.shows(&format!("ares attach {job} comes back to it"));
+    terminal.shows(&format!("Reattach with ares attach {job}."));
     assert_eq!(terminal.code(), Some(0));
     let attach = || Terminal::start(cluster.command(&["attach", &job]));
     let mut terminal = attach();
@@ -185,7 +185,7 @@ fn a_job_gets_the_terminal_and_gives_it_back() {
     quiet.shows("bye");
     assert!(quiet.code() == Some(3) && !quiet.text().contains("FAILED"), "{}", quiet.text());
 
-    cluster.ares(&["run", "--pty", "--", "sh"]).refused(2, &["there is no terminal to give"]);
+    cluster.ares(&["run", "--pty", "--", "sh"]).refused(2, &["a terminal is required"]);
 }
 
 #[test]
@@ -202,7 +202,7 @@ fn commands_run_beside_a_job() {
     let gpus = |options: &[&str]| exec(options, "echo $CUDA_VISIBLE_DEVICES").ok().out.trim().split(',').count();
     assert_eq!((gpus(&[]), gpus(&["--gpus", "1"])), (2, 1));
     exec(&["--gpus", "3"], "true").refused(1, &["3 GPUs were requested, but this rank has 2"]);
-    exec(&["--chdir", "src"], "true").refused(2, &["is no whole path"]);
+    exec(&["--chdir", "src"], "true").refused(2, &["is not an absolute path"]);
     cluster.ares(&["exec", &job, "--", "no-such-program"]).refused(1, &["not found"]);
     cluster.ares(&["exec", &job, "--rank", "1", "--", "true"]).refused(3, &["there is no rank 1"]);
 
@@ -226,7 +226,7 @@ fn commands_run_beside_a_job() {
     let mut terminal = Terminal::start(cluster.command(&["exec", &job, "--pty", "--", "sh"]));
     terminal.answers();
     terminal.types("\u{1d}\u{1d}\u{1d}");
-    terminal.shows(&format!("ares attach {job} --step 1 comes back to it"));
+    terminal.shows(&format!("Reattach with ares attach {job} --step 1."));
     assert_eq!(terminal.code(), Some(0));
     let mut terminal = Terminal::start(cluster.command(&["attach", &job, "--step", "1"]));
     terminal.answers();
@@ -237,7 +237,7 @@ fn commands_run_beside_a_job() {
     terminal.answers();
     cluster.ares(&["cancel", &job]).ok();
     cluster.until_state(&job, "CANCELLED");
-    terminal.shows(&format!("Job {job} has ended, and this command with it: cancelled by "));
+    terminal.shows(&format!("Job {job} has ended, which stopped this command: cancelled by "));
     assert_eq!(terminal.code(), Some(129));
     exec(&[], "true").refused(5, &["has ended"]);
 }
@@ -255,7 +255,7 @@ fn a_step_that_is_killed_with_its_job_or_comes_too_late_is_told_why() {
     cluster.ares(&["cancel", &job]).ok();
     let late = exec(&ignores(&begun));
     for step in [killed, late] {
-        step.ended().refused(1, &[&format!("Job {job} "), "and this command with it: cancelled by "]);
+        step.ended().refused(1, &[&format!("Job {job} "), "which stopped this command: cancelled by "]);
     }
 }
 
@@ -299,7 +299,7 @@ fn progress_is_shown(cluster: &Cluster) {
         terminal.shows("[############............] 2 of 4 tasks have ended");
     }
     cluster.ares(&["release", &array]).ok();
-    watches.shows("No job waits or runs");
+    watches.shows("No jobs are pending or running");
     watches.types("\x03");
     assert_eq!((waits.code(), watches.code()), (Some(130), Some(130)));
 }
@@ -318,8 +318,11 @@ fn a_job_gets_a_signal_before_its_time_limit() {
     let slurms = submit("B:USR1@120").ok().out;
     let shown = cluster.json(&["show", slurms.trim()]);
     assert_eq!(shown["warning"], serde_json::json!({ "signal": 10, "before_ms": 120_000 }), "{shown}");
-    submit("USR1@10m").refused(2, &["the whole time limit is 5m"]);
-    submit("LOUD@1m").refused(2, &["\"LOUD\" is no signal"]);
+    submit("USR1@10m").refused(2, &["the time limit is only 5m"]);
+    submit("LOUD@1m").refused(2, &["\"LOUD\" is not a valid signal"]);
     submit("KILL@1m").refused(2, &["--signal is 9"]);
-    cluster.ares(&["submit", "--signal", "USR1", "--", "true"]).ok().says(&["this job has none: --time-limit"]);
+    cluster
+        .ares(&["submit", "--signal", "USR1", "--", "true"])
+        .ok()
+        .says(&["this job has none. Set one with --time-limit"]);
 }

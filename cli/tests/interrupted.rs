@@ -47,7 +47,7 @@ fn a_run_is_left_at_once_while_its_cluster_is_silent() {
         let interrupt = || kill_process(Pid::from_child(&run), Signal::TERM).expect("it runs");
         interrupt();
         if is_sent {
-            assert!(lines.any(|line| line.contains("once more leaves at once")));
+            assert!(lines.any(|line| line.contains("Press Ctrl-C again to exit without waiting")));
             interrupt();
         }
         assert_eq!(lines.collect::<String>().contains("may have been submitted"), is_sent);

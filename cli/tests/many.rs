@@ -26,8 +26,8 @@ fn chosen_and_cancelled(cluster: &Cluster) {
         command.env("USER", "ann");
         run(command)
     };
-    cluster.ares(&["cancel"]).refused(2, &["no job is named"]);
-    cluster.ares(&["show", "last"]).refused(3, &["you have no job that the cluster knows"]);
+    cluster.ares(&["cancel"]).refused(2, &["no job was specified"]);
+    cluster.ares(&["show", "last"]).refused(3, &["you have no jobs in this cluster"]);
     let (first, second, eval) = (held(cluster, "train"), held(cluster, "train"), held(cluster, "eval-1"));
     let theirs = by_ann(&["submit", "--hold", "--", "true"]).ok().out.trim_end().to_owned();
     let last = held(cluster, "train");
@@ -39,17 +39,18 @@ fn chosen_and_cancelled(cluster: &Cluster) {
     let told = [&format!("Cancelling 1 job of {USER}: {eval}.") as &str, "1 job is being cancelled."];
     cluster.ares(&["cancel", "--name", "eval*"]).ok().says(&told);
     let before = format!("Cancelling 3 jobs of {USER}: {first}-{second}, {last}.");
-    let told = [&before as &str, "Left out: 1 job of ann. --user says whose", "3 jobs are being cancelled."];
+    let told =
+        [&before as &str, "Skipped 1 job of ann. Use --user to select other users'", "3 jobs are being cancelled."];
     let cancelled = cluster.ares(&["cancel", &format!("{first}-{last}"), "-o", "json"]).ok().says(&told).json();
     assert_eq!(cancelled["cancelled"].as_array().map(Vec::len), Some(3), "{cancelled}");
     assert_eq!(listed(&[]), format!("{theirs}\n"));
-    cluster.ares(&["cancel", "--me"]).ok().says(&["No such job waits or runs."]);
-    cluster.ares(&["cancel", "--state", "pending"]).ok().says(&["Without --user only yours are meant."]);
+    cluster.ares(&["cancel", "--me"]).ok().says(&["No pending or running jobs match."]);
+    cluster.ares(&["cancel", "--state", "pending"]).ok().says(&["Without --user, only your own jobs are selected."]);
     cluster.ares(&["cancel", &theirs]).code(4).says(&[&format!("job {theirs} is ann's, not {USER}'s")]);
     cluster.ares(&["cancel", "--user", "ann"]).code(4).says(&["Cancelling 1 job of ann", "NOT_OWNER"]);
     by_ann(&["cancel", "--me", "--state", "pending"]).ok();
     // In a pipe the list comes once.
-    cluster.ares(&["queue", "-w"]).ok().says(&["No job waits or runs"]);
+    cluster.ares(&["queue", "-w"]).ok().says(&["No jobs are pending or running"]);
 }
 
 /// An array is not meant when some of its tasks are.
@@ -87,7 +88,7 @@ fn held_beside_others(cluster: &Cluster) {
     assert_eq!(cluster.json(&["hold", &of("[1-3]")])["held_tasks"][0], of("1-3"));
     cluster.ares(&["update", &array, "--array-limit", "2"]).ok().says(&["runs at most 2 tasks at a time now."]);
     under_way(2);
-    cluster.ares(&["update", &array, "--array-limit", "1"]).ok().says(&["the 2 that have started go on"]);
+    cluster.ares(&["update", &array, "--array-limit", "1"]).ok().says(&["the 2 already started will continue"]);
     cluster.ares(&["queue"]).ok().shows(&[&of("[1-3,5-9%1]"), &of("4 "), "held: 1-3; the others: 2 of its tasks"]);
     cluster.ares(&["show", &array]).ok().shows(&["Held       1-3"]);
     cluster.ares(&["why", &array]).ok().shows(&["ARRAY_LIMIT", "has 3 on hold"]);
@@ -98,7 +99,7 @@ fn held_beside_others(cluster: &Cluster) {
     cluster
         .ares(&["update", &of("0"), "--array-limit", "3"])
         .refused(2, &[&format!("ares update {array} --array-limit")]);
-    cluster.ares(&["update", &array, "--array-limit", "0"]).misused(&["none lifts the limit"]);
+    cluster.ares(&["update", &array, "--array-limit", "0"]).misused(&["none to remove the limit"]);
     cluster.ares(&["cancel", &array]).ok();
     cluster.ares(&["wait", &array]).code(130);
 }
@@ -114,10 +115,10 @@ fn run_again(cluster: &Cluster) {
     again.says(&[&format!("Array {new} runs tasks 1,4-5 of array {sweep} again.")]);
     cluster.ares(&["wait", &new]).says(&["3 tasks: 3 failed"]);
     assert_eq!(cluster.json(&["show", &format!("{new}_4")])["result"]["exit"]["code"], 7);
-    cluster.ares(&["show", &new]).ok().shows(&[&format!("Again of   {sweep}")]);
-    cluster.ares(&["show", &sweep]).ok().shows(&[&format!("Again as   {new} (FAILED)")]);
-    let before = format!("were run again before, as {new} (FAILED)");
-    cluster.ares(&["resubmit", "--cancelled", &sweep]).ok().says(&["None of these was cancelled", &before]);
+    cluster.ares(&["show", &new]).ok().shows(&[&format!("Rerun of   {sweep}")]);
+    cluster.ares(&["show", &sweep]).ok().shows(&[&format!("Rerun as   {new} (FAILED)")]);
+    let before = format!("were already resubmitted as {new} (FAILED)");
+    cluster.ares(&["resubmit", "--cancelled", &sweep]).ok().says(&["None of these jobs was cancelled", &before]);
     let two = cluster.json(&["resubmit", &format!("{sweep}_1"), &format!("{sweep}_4"), "-t", "2h"]);
     let two = two["submitted"][0].to_string();
     let shown = cluster.json(&["show", &two]);
@@ -138,7 +139,7 @@ fn beside_its_tasks(cluster: &Cluster, sweep: &str) {
     let (by_id, by_index) = (cluster.json(&["show", &format!("{sweep}_4")])["id"].to_string(), format!("{sweep}_4"));
     for words in [[sweep, by_id.as_str()], [by_index.as_str(), sweep]] {
         let again = cluster.ares(&[&["resubmit"][..], &words[..]].concat()).ok();
-        let again = again.says(&["only these are meant", &format!("runs task 4 of array {sweep} again")]);
+        let again = again.says(&["only those tasks are resubmitted", &format!("runs task 4 of array {sweep} again")]);
         cluster.ares(&["wait", again.out.trim_end()]).says(&["1 task: 1 failed"]);
     }
     let whole = cluster.ares(&["resubmit", sweep]).ok().says(&["with 5 tasks that succeeded", "runs tasks 0-7"]);
@@ -161,16 +162,16 @@ fn from_checkpoints(cluster: &Cluster) {
     };
     let from = |job: &str| cluster.ares(&["logs", job]).ok().out;
     let first = ended(cluster.submit(&["--retries", "0"], &script));
-    let second = again(&[&first], &["goes on from its checkpoint, with step-0 in ARES_RESTORE_FROM; --afresh"]);
+    let second = again(&[&first], &["resumes from its checkpoint, with step-0 in ARES_RESTORE_FROM; --afresh"]);
     let third = again(&[&second], &["step-0"]);
     let afresh = again(&["--afresh", &third], &[]);
     assert_eq!([from(&second), from(&third), from(&afresh)], ["from step-0\n", "from step-0\n", "from nothing\n"]);
 
     let sweep = ended(cluster.submit(&["--retries", "0", "--array", "2-3,7"], &script));
-    let all = again(&[&sweep], &["2 tasks go on from their checkpoints, such as task 2 with step-2"]);
+    let all = again(&[&sweep], &["2 tasks resume from their checkpoints, such as task 2 with step-2"]);
     let tasks = [2, 3, 7].map(|index| from(&format!("{all}_{index}")));
     assert_eq!(tasks, ["from step-2\n", "from nothing\n", "from step-7\n"]);
-    again(&[&format!("{all}_7")], &["Task 7 goes on from its checkpoint, with step-7"]);
+    again(&[&format!("{all}_7")], &["Task 7 resumes from its checkpoint, with step-7"]);
 
     let late = cluster.submit(&["--retries", "0", "-t", "1s"], "sleep 600");
     let next = format!("ares resubmit {late} --time-limit 2s runs it again with more time.");
@@ -195,18 +196,20 @@ fn waited_for(cluster: &Cluster) {
     let (good, bad) = (cluster.submit(&[], "true"), cluster.submit(&["--retries", "0"], "exit 3"));
     let told = [format!("Waiting for 2 jobs of {USER}: {good}-{bad}."), format!("Job {bad} FAILED")];
     cluster.ares(&["wait", &format!("{good}-{bad}")]).code(3).says(&[&told[0], &told[1]]);
-    cluster.ares(&["wait", "--me"]).ok().says(&["No such job waits or runs."]);
+    cluster.ares(&["wait", "--me"]).ok().says(&["No pending or running jobs match."]);
     let array = cluster.ares(&["submit", "--array", "3-5", "--", "no-such-command"]).ok().out.trim_end().to_owned();
     let first = format!("The first task that failed is {array}_3: ");
     cluster.ares(&["wait", &array]).says(&[&first, "\"no-such-command\" not found"]);
     cluster.ares(&["show", &array]).ok().shows(&[&format!("Not run    {array}_3: "), "\"no-such-command\" not found"]);
     cluster.ares(&["why", &array]).ok().shows(&[&format!("Not run    {array}_3: ")]);
-    cluster.ares(&["exec", &array, "--", "true"]).refused(3, &[&format!("Name one of its tasks, such as {array}_3")]);
+    cluster
+        .ares(&["exec", &array, "--", "true"])
+        .refused(3, &[&format!("Specify one of its tasks, such as {array}_3")]);
 
     let behind = ["submit", "--array", "3-5", "--after", &format!("aftercorr:{array}"), "--", "true"];
     let behind = cluster.ares(&behind).ok().out.trim_end().to_owned();
     cluster.ares(&["wait", &behind]).says(&[&format!("tasks 3-5: ares resubmit --failed {array} {behind}\n")]);
-    let skipped = ["did not end as --after aftercorr needs", "the new one waits for nothing"];
+    let skipped = ["did not satisfy the --after aftercorr dependency", "the new job has no dependencies"];
     cluster.ares(&["show", &format!("{behind}_4")]).ok().shows(&skipped);
 }
 
@@ -215,8 +218,8 @@ fn what_has_ended(cluster: &Cluster) {
     proceed();
     cluster.ares(&["wait", &job]).code(4);
     let history = |args: &[&str]| cluster.ares(&[&["history", "--since", "1h"], args].concat());
-    history(&["--name", "a,b"]).ok().says(&["No such job has ended."]);
-    history(&["-n", "3"]).ok().says(&["No such job has ended.", "--limit 3 shows so many."]);
+    history(&["--name", "a,b"]).ok().says(&["No finished jobs match."]);
+    history(&["-n", "3"]).ok().says(&["No finished jobs match.", "--limit 3 to limit the number of jobs."]);
     history(&["-t", "failed", "--name", "a*"]).ok().shows(&["GPU HOURS", "FAILED", "gpus: rank 0 exited with 4"]);
     assert_eq!(history(&["-o", "name", "--limit", "1"]).ok().out, format!("{job}\n"), "the newest comes first");
     let listed = history(&["-o", "json", &job]).json();
@@ -226,10 +229,10 @@ fn what_has_ended(cluster: &Cluster) {
     let table = history(&["-o", "csv"]).ok().out;
     assert!(table.starts_with("id,array_job,array_index,name,user,") && table.contains(",\"a,b\","), "{table}");
     assert_eq!(table.lines().count() - 1, history(&["-o", "jsonl"]).ok().out.lines().count());
-    history(&["--by", "user"]).ok().shows(&["JOBS", USER, "ann"]).says(&["Together: "]);
+    history(&["--by", "user"]).ok().shows(&["JOBS", USER, "ann"]).says(&["Total: "]);
     assert_eq!(history(&["--until", "1h", "-o", "json"]).json(), serde_json::json!([]));
     history(&["-t", "running"]).refused(2, &["a job that is RUNNING has not ended"]);
-    cluster.ares(&["queue", "-o", "csv"]).refused(2, &["only ares history and ares report have -o csv"]);
+    cluster.ares(&["queue", "-o", "csv"]).refused(2, &["only ares history and ares report support -o csv"]);
 
     let file = cluster.path("events").display().to_string();
     history(&["export", &file]).refused(2, &["ares history export writes all events"]);

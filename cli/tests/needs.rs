@@ -20,7 +20,7 @@ fn gpus_and_parents(site: &Site) {
     let job = cluster.submit(&["--gpus", "8"], "echo $CUDA_VISIBLE_DEVICES | tr , '\\n' | wc -l");
     let child = cluster.submit(&["--after", &format!("afterok:{job}")], "true");
     cluster.ares(&["update", &job, "--after", &format!("afterany:{child}")]).refused(5, &["in a circle"]);
-    cluster.ares(&["update", &child, "--after", "none"]).ok().says(&["waits for no other job now"]);
+    cluster.ares(&["update", &child, "--after", "none"]).ok().says(&["no longer has dependencies"]);
     cluster.until_state(&child, "SUCCEEDED");
     cluster.ares(&["update", &job, "--gpu-type", "h100"]).ok().says(&["8 GPUs of type h100"]);
     cluster.ares(&["update", &job, "--cores", "5000"]).refused(2, &["--cores"]);

@@ -47,7 +47,7 @@ fn fetch_keeps_modes_and_terminals_get_no_control_characters() {
     let (to, escaped) = (cluster.path("fetched"), r"a\u001b[1m\u009bb");
     let copy = ["fetch", &job, "out", "--to", to.to_str().expect("UTF-8")];
     shows(&copy, escaped, 0);
-    shows(&copy, r"a\u{1b}[1m\u{9b}b is there already", 5);
+    shows(&copy, r"a\u{1b}[1m\u{9b}b already exists", 5);
     shows(&["fetch", &job, "-o", "name"], escaped, 0);
     shows(&["fetch", &job, "-o", "json"], escaped, 0);
     shows(&["get", &format!("/jobs/{job}")], escaped, 0);
@@ -93,7 +93,7 @@ fn placed_with_reasons(cluster: &Cluster) -> String {
         "Limit      2h00m",
         "Placement  gpus: rank 0, GPUs ",
         "because",
-        "40 GB/s predicted; no pair of this machine is better",
+        "40 GB/s predicted; the best pair on this node",
     ]);
     assert!(shown.err.is_empty());
     shown.shows(&["Started    2", "s so far"]);
@@ -113,8 +113,8 @@ fn queue_reasons(cluster: &Cluster) {
     let queue = cluster.ares(&["queue"]).ok().shows(&[
         "JOB  NAME",
         "NODES / REASON",
-        "needs 64 GPUs in equal parts; no machines could ever hold it so, 8 on one machine would fit",
-        "needs 8 GPUs on one machine; best has 6 free on gpus",
+        "needs 64 GPUs split evenly across nodes; no set of nodes fits such a split, 8 on one node would fit",
+        "needs 8 GPUs on one node; best has 6 free on gpus",
     ]);
     assert!(queue.err.is_empty());
     let json = cluster.json(&["queue"]);
@@ -123,7 +123,7 @@ fn queue_reasons(cluster: &Cluster) {
     assert!(waiting.clone().count() == 2 && waiting.clone().all(|job| job["reason"].is_string()), "{json}");
     let lines = cluster.ares(&["queue", "-o", "jsonl", "--limit", "2"]).ok().out;
     assert!(lines.lines().count() == 2 && lines.lines().all(|line| serde_json::from_str::<Value>(line).is_ok()));
-    cluster.ares(&["queue", "--limit", "1"]).ok().says(&["The list ends after 1 job: --limit 10 shows more."]);
+    cluster.ares(&["queue", "--limit", "1"]).ok().says(&["Showing the first 1 job; use --limit 10 for more."]);
     let cancelled = cluster.json(&["cancel", &never, &later]);
     assert_eq!(cancelled["cancelled"].as_array().map(Vec::len), Some(2));
     assert!(!cluster.ares(&["queue"]).ok().out.contains("64"), "an ended job is shown with --all alone");
@@ -135,13 +135,14 @@ fn hopeless_jobs(cluster: &Cluster) {
     let warned = |options: &[&str], why: &str| {
         let ran = cluster.ares(&[&["submit"], options, &["--", "true"]].concat()).ok();
         let job = ran.out.trim_end().to_owned();
-        ran.says(&[&format!("WARNING: job {job} can't run now: "), why, &format!("ares why {job} says more")])
-            .says(&[&format!("ares cancel {job} ends the wait; with --deadline now+10m a job ends by itself")]);
+        ran.says(&[&format!("WARNING: job {job} cannot run now: "), why, &format!("see ares why {job}.")]).says(&[
+            &format!("ares cancel {job} ends the wait; submit with --deadline now+10m to give up automatically"),
+        ]);
         cluster.ares(&["cancel", &job]).ok();
     };
     warned(&["--gpus", "1", "--gpu-type", "h200"], "needs h200 GPUs; the cluster has ");
-    warned(&["--gpus", "9"], "needs 9 GPUs in equal parts");
-    warned(&["--mem", "9000G"], "no machine could ever run it");
+    warned(&["--gpus", "9"], "needs 9 GPUs split evenly across nodes");
+    warned(&["--mem", "9000G"], "no node is large enough");
     warned(&["--hold", "--gpus", "1", "--constraint", "rack=r9"], "rack=r9");
     let busy = cluster.ares(&["submit", "--gpus", "8", "--", "true"]).ok();
     assert!(busy.err.is_empty(), "it waits for others: {busy:?}");
@@ -155,7 +156,7 @@ fn hopeless_jobs(cluster: &Cluster) {
         job.is_some()
     });
     cluster.ares(&["cancel", &job.unwrap_or_default().to_string()]).ok();
-    runs.ended().code(130).says(&["WARNING: job ", "needs 9 GPUs in equal parts", "Ctrl-C ends the wait"]);
+    runs.ended().code(130).says(&["WARNING: job ", "needs 9 GPUs split evenly across nodes", "Ctrl-C ends the wait"]);
 }
 
 /// Two of eight GPUs are taken for two hours.
@@ -163,8 +164,8 @@ fn why_and_when(cluster: &Cluster) {
     let whole = cluster.submit(&["--gpus", "8", "--time-limit", "1h"], "true");
     let said = [
         &format!("Job {whole} waits: GPUS_BUSY."),
-        "Reason     needs 8 GPUs on one machine; best has 6 free on gpus",
-        "Do         wait, or ask for fewer",
+        "Reason     needs 8 GPUs on one node; best has 6 free on gpus",
+        "Do         wait, or request fewer",
         "Held by    job 1 (pair, ",
         "2 GPUs on gpus; ends by ",
         "Start      between now and ",
@@ -193,8 +194,8 @@ fn why_and_when(cluster: &Cluster) {
     let reply = cluster.json(&["submit", "--gpus", "1", "--", "true"]);
     assert_eq!(reply["why"]["code"], "RESERVED", "{reply}");
     cluster.ares(&["cancel", &whole, &reply["id"].to_string()]).ok();
-    cluster.ares(&["why", &whole]).ok().shows(&["does not wait: it is CANCELLED"]);
-    cluster.ares(&["why", "1"]).ok().shows(&["Job 1 does not wait: it is RUNNING."]);
+    cluster.ares(&["why", &whole]).ok().shows(&["is not pending: it is CANCELLED"]);
+    cluster.ares(&["why", "1"]).ok().shows(&["Job 1 is not pending: it is RUNNING."]);
     cluster.ares(&["why", "999"]).refused(3, &["there is no job 999"]);
 }
 
@@ -228,12 +229,12 @@ fn chosen_jobs(cluster: &Cluster) {
     for options in [&["-t", "failed", "-n", "fails"] as &[&str], &["--since", "1h", "-n", "fails"]] {
         assert_eq!(ids(options), format!("{failed}\n"), "{options:?}");
     }
-    cluster.ares(&["queue", "-t", "busy"]).misused(&["\"busy\" is no state of a job: write pending"]);
-    cluster.ares(&["queue", "--since", "soon"]).refused(2, &["--since \"soon\" is no time. Write such as 7d"]);
-    let none = "No such job waits or runs; --all lists ended ones too.";
+    cluster.ares(&["queue", "-t", "busy"]).misused(&["\"busy\" is not a job state: use pending"]);
+    cluster.ares(&["queue", "--since", "soon"]).refused(2, &["--since \"soon\" is not a valid time. For example, 7d"]);
+    let none = "No pending or running jobs match; use --all to include finished jobs.";
     cluster.ares(&["queue", "-n", "fails"]).ok().says(&[none]);
     let all = cluster.ares(&["queue", "--all", "--long"]).ok();
-    all.shows(&["GPU HOURS", "STARTED", "  by 2", "rank 0 exited with 3"]).says(&["Together: ", " GPU hours."]);
+    all.shows(&["GPU HOURS", "STARTED", "  by 2", "rank 0 exited with 3"]).says(&["Total: ", " GPU hours."]);
     let runs = cluster.json(&["queue", "-w", "gpus"]);
     assert!(runs[0]["started"].is_string() && runs[0]["run_ms"].is_u64(), "{runs}");
 }
@@ -260,10 +261,10 @@ fn logs_of_ranks_and_attempts(cluster: &Cluster) {
     cluster.ares(&["wait", &otherwise]).code(2).says(&[&earlier]);
     cluster.ares(&["logs", &otherwise]).ok().says(&["This is attempt 2 of 2. ", &earlier]);
     let ended = [
-        &format!("Job {job} does not wait: it is FAILED."),
+        &format!("Job {job} is not pending: it is FAILED."),
         "Ended      FAILED (attempt 2, ",
         "exit code 3",
-        &format!("ares logs {job} prints it"),
+        &format!("ares logs {job} prints all of it"),
     ];
     cluster.ares(&["why", &job]).ok().shows(&ended);
     let lines = cluster.submit(&[], "seq 30000");
@@ -272,7 +273,7 @@ fn logs_of_ranks_and_attempts(cluster: &Cluster) {
     assert_eq!(cluster.ares(&["logs", &lines, "-f", "-n", "29999"]).ok().out.lines().next(), Some("2"));
     assert_eq!(cluster.ares(&["logs", &lines, "-n", "40000"]).ok().out.lines().count(), 30_000);
     assert_eq!(cluster.ares(&["logs", &lines, "-n", "0"]).ok().out, "", "as tail does");
-    cluster.ares(&["logs", &job, "--attempt", "7"]).refused(3, &["attempt 7 of job", "is not kept"]);
+    cluster.ares(&["logs", &job, "--attempt", "7"]).refused(3, &["attempt 7 of job", "there is no record of attempt"]);
     cluster.ares(&["show", &job]).ok().shows(&[
         "Command    sh -c 'echo attempt $ARES_ATTEMPT; exit 3'",
         "Each rank  1 core, 1024 MiB",
@@ -358,8 +359,11 @@ fn machines(cluster: &Cluster) {
         "78/80" => "/80",
         word => word,
     }));
-    let back = "ares node resume cores brings it back";
-    cluster.ares(&["node", "out", "cores", "--reason", "new disk"]).ok().says(&["Node cores gets nothing new", back]);
+    let back = "ares node resume cores returns it to service";
+    cluster
+        .ares(&["node", "out", "cores", "--reason", "new disk"])
+        .ok()
+        .says(&["Node cores accepts no new jobs", back]);
     cluster.ares(&["nodes", "cores"]).ok().shows(&["OUT", "new disk", back]);
     assert_eq!(cluster.json(&["node", "ready", "cores"])["node"], "cores");
     let nodes = cluster.json(&["nodes"]);

@@ -110,7 +110,7 @@ fn a_victim_saves_its_work_goes_on_from_there_and_tells_what_happened() {
         "{text}"
     );
     cluster.ares(&["show", &low]).ok().shows(&[
-        "Made room  1 time",
+        "Preempted  1 time",
         "Checkpoint s3://ckpt/1 by attempt 1, step 7",
         text,
     ]);
@@ -141,10 +141,10 @@ fn a_tenant_takes_its_guarantee_back_and_no_other_job_is_ended() {
     let text = shown["attempts"][0]["text"].as_str().unwrap_or_default().to_owned();
     assert!(text.contains("tenant \"lab\" takes what is guaranteed to it"), "{text}");
     cluster.ares(&["why", &borrowers[waits]]).ok().shows(&[&format!("attempt 1 was ended: {text}")]);
-    cluster
-        .ares(&["policy", "set", "--preemptions", "0", "--min-run", "10m", "--claim", "30s"])
-        .ok()
-        .shows(&["Makes room    0 times a job, after 10m of an attempt", "Room is kept  30s beyond the grace"]);
+    cluster.ares(&["policy", "set", "--preemptions", "0", "--min-run", "10m", "--claim", "30s"]).ok().shows(&[
+        "Preemption    at most 0 times per job, after an attempt has run 10m",
+        "Claim         freed resources are held for 30s after the grace period",
+    ]);
     cluster
         .ares(&["policy", "set", "--claim", "2h"])
         .refused(2, &["--claim is 2 h, must be 1 s to 1 h", "Correct --claim."]);
@@ -159,5 +159,7 @@ fn a_tenant_takes_its_guarantee_back_and_no_other_job_is_ended() {
     assert_eq!((&shown["min_bandwidth_mbps"], &shown["mix_types"]), (&20_000.into(), &true.into()), "{shown}");
     assert_eq!(shown["checkpoint_signal"], 10, "{shown}");
     cluster.ares(&["submit", "--checkpoint-signal", "KILL", "--", "true"]).refused(2, &["--checkpoint-signal is 9"]);
-    cluster.ares(&["submit", "--checkpoint-signal", "LOUD", "--", "true"]).refused(2, &["\"LOUD\" is no signal"]);
+    cluster
+        .ares(&["submit", "--checkpoint-signal", "LOUD", "--", "true"])
+        .refused(2, &["\"LOUD\" is not a valid signal"]);
 }

@@ -36,7 +36,7 @@ fn a_gang_is_kept_in_a_rack_and_its_ranks_go_along() {
     let why = cluster.json(&["why", &apart]);
     assert_eq!(why["code"], "GPUS_BUSY", "{why}");
     let reason = why["reason"].as_str().expect("a text");
-    assert!(reason.starts_with("needs 2 machines with 4 GPUs each in one rack; 1 machine has the GPUs free"), "{why}");
+    assert!(reason.starts_with("needs 2 nodes with 4 GPUs each in one rack; 1 node has the GPUs free"), "{why}");
     cluster.ares(&["show", &apart]).ok().shows(&["Topology", "rack:require"]);
     for job in [&single, &pair] {
         cluster.ares(&["cancel", job]).ok();
@@ -92,8 +92,8 @@ fn a_job_is_on_machines_of_its_own_choice() {
     assert_eq!((&shown["exclude"], &shown["nodelist"]), (&serde_json::json!(["v", "w"]), &serde_json::json!([])));
     cluster.ares(&["show", &waits]).ok().shows(&["Constraint", "rack=r7&ssd", "Not on", "v, w"]);
     let why = cluster.json(&["why", &waits]);
-    let wanted = "needs one machine among 0 of 2 machines by --constraint rack=r7&ssd --exclude v,w; \
-                  0 of these could run it, 2 of the others";
+    let wanted = "needs one node among 0 of 2 nodes by --constraint rack=r7&ssd --exclude v,w; 0 of these could run \
+         it, and 2 of the excluded nodes";
     assert_eq!(why["reason"], wanted, "{why}");
     assert_eq!(why["changes"][0]["ask"], "no --constraint rack=r7&ssd --exclude v,w", "{why}");
     // A machine with the labels comes: it starts there.

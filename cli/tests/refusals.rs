@@ -32,13 +32,13 @@ fn unreachable(cluster: &Cluster) {
 
 fn wrong_addresses_and_clusters(cluster: &Cluster) {
     for address in ["nonsense", "127.0.0.1", "http://127.0.0.1:7401", "a b:1", "127.0.0.1:99999"] {
-        cluster.ares(&["-s", address, "queue"]).refused(2, &[address, "is no address. Write host:port"]);
+        cluster.ares(&["-s", address, "queue"]).refused(2, &[address, "is not a valid address. Use host:port"]);
     }
     let other = "0".repeat(32);
     cluster
         .ares(&["--cluster-id", &other, "queue"])
         .refused(5, &["CLUSTER_MISMATCH", &other, &cluster.id, "ARES_CLUSTER"]);
-    cluster.ares(&["--cluster-id", "zz", "queue"]).refused(2, &["\"zz\" is no cluster id", "32 hex digits"]);
+    cluster.ares(&["--cluster-id", "zz", "queue"]).refused(2, &["\"zz\" is not a cluster id", "32 hex digits"]);
     cluster.ares(&["--cluster-id", &cluster.id, "queue"]).ok();
 }
 
@@ -56,18 +56,18 @@ fn bad_values(cluster: &Cluster) {
     let refused = |options: &[&str], wanted: &[&str]| {
         cluster.ares(&[&["submit"], options, &["--", "true"]].concat()).refused(2, wanted);
     };
-    refused(&["--time-limit", "soon"], &["--time-limit \"soon\" is no duration", "30m"]);
-    refused(&["--time-limit", "0"], &["--time-limit \"0\" is not above zero"]);
-    refused(&["--mem", "lots"], &["--mem \"lots\" is no memory size", "16GiB"]);
-    refused(&["--min-bandwidth", "fast"], &["--min-bandwidth \"fast\" is no rate", "100GB/s"]);
+    refused(&["--time-limit", "soon"], &["--time-limit \"soon\" is not a valid duration", "30m"]);
+    refused(&["--time-limit", "0"], &["--time-limit \"0\" must be greater than zero"]);
+    refused(&["--mem", "lots"], &["--mem \"lots\" is not a valid memory size", "16GiB"]);
+    refused(&["--min-bandwidth", "fast"], &["--min-bandwidth \"fast\" is not a valid bandwidth", "100GB/s"]);
     refused(&["--env", "NO_SUCH_VARIABLE"], &["NO_SUCH_VARIABLE=VALUE"]);
-    refused(&["--env", "=x"], &["--env \"=x\" has no name; write NAME=VALUE"]);
-    refused(&["--label", "x"], &["--label \"x\" has no value; write NAME=VALUE"]);
+    refused(&["--env", "=x"], &["--env \"=x\" has no name; use NAME=VALUE"]);
+    refused(&["--label", "x"], &["--label \"x\" has no value; use NAME=VALUE"]);
     refused(&["--gpus", "3", "--ranks-per-node", "2"], &["3 GPUs", "evenly by 2 processes", "multiple"]);
-    refused(&["--retry-multiplier", "0"], &["--retry-multiplier 0 is not from 1 to 100"]);
-    refused(&["--gpus", "h100:2", "--gpu-type", "a100"], &["both name GPU types", "Leave --gpu-type out"]);
-    refused(&["--gpus", "sim:hgx-h100"], &["no number of GPUs", "ares agent --gpus"]);
-    refused(&["--request-id", ""], &["--request-id has 0 bytes; 1 to 200"]);
+    refused(&["--retry-multiplier", "0"], &["--retry-multiplier 0 must be from 1 to 100"]);
+    refused(&["--gpus", "h100:2", "--gpu-type", "a100"], &["both specify GPU types", "Omit --gpu-type"]);
+    refused(&["--gpus", "sim:hgx-h100"], &["not a number of GPUs", "ares agent --gpus"]);
+    refused(&["--request-id", ""], &["--request-id has 0 bytes; expected 1 to 200"]);
 
     let misused = |options: &[&str], wanted: &[&str]| {
         cluster.ares(&[&["submit"], options, &["--", "true"]].concat()).misused(wanted);
@@ -82,7 +82,7 @@ fn bad_values(cluster: &Cluster) {
     misused(&["--nodes", "0"], &["'0' for '--nodes <N>'", "1.."]);
     misused(&["--timeout", "0"], &["'0' for '--timeout <SECONDS>'", "1.."]);
     cluster.ares(&["submit"]).refused(2, &["no command is given", "-- python3 train.py"]);
-    cluster.ares(&["run", "python3", "train.py"]).misused(&["goes behind --"]);
+    cluster.ares(&["run", "python3", "train.py"]).misused(&["goes after --"]);
     cluster.ares(&["get", "/", "--prefix", "--limit", "0"]).misused(&["'0' for '--limit <N>'"]);
     cluster.ares(&["watch", "/", "--prefix", "--count", "0"]).misused(&["'0' for '--count <N>'"]);
     cluster.ares(&["node", "out", "cores", "--reason", ""]).misused(&["--reason"]);
@@ -119,9 +119,7 @@ fn fields_that_the_cluster_refuses(cluster: &Cluster) {
     refused(&["--name", &"x".repeat(300)], &["name has 300 bytes, must have 1 to 128"]);
     refused(&["--deadline", "now+5s", "-t", "1h"], &[" is too soon: with a time limit of 1 h the job ends at "]);
     let many = [&["submit", "--", "true"] as &[&str], &["x"; 5_000]].concat();
-    cluster
-        .ares(&many)
-        .refused(2, &["the command has 5001 words, at most 4096 are possible", "a file that lists them"]);
+    cluster.ares(&many).refused(2, &["the command has 5001 arguments, the limit is 4096", "a file that lists them"]);
     // All that is wrong comes at once.
     refused(&["--retries", "5000", "--retry-on", "900"], &["Correct --retries, --retry-on."]);
 }
@@ -136,7 +134,7 @@ fn too_large_a_request(cluster: &Cluster) {
 
 fn used_request_ids(cluster: &Cluster) {
     let first = cluster.ares(&["submit", "--request-id", "nightly", "--", "true"]).ok();
-    let again = cluster.ares(&["submit", "--request-id", "nightly", "--", "true"]).ok().says(&["the same job"]);
+    let again = cluster.ares(&["submit", "--request-id", "nightly", "--", "true"]).ok().says(&["the existing job"]);
     assert_eq!(first.out, again.out);
     let other = ["submit", "--request-id", "nightly", "--", "false"];
     let holder = format!("Job {} has this request id, and its command is true", first.out.trim_end());
@@ -151,7 +149,7 @@ fn used_request_ids(cluster: &Cluster) {
     // Both options mean something else the second time.
     let later = ["submit", "--request-id", "later", "--begin", "now+1h", "--after", "afterany:last", "--", "true"];
     let first = cluster.ares(&later).ok();
-    assert_eq!(cluster.ares(&later).ok().says(&["the same job"]).out, first.out);
+    assert_eq!(cluster.ares(&later).ok().says(&["the existing job"]).out, first.out);
     cluster.ares(&["cancel", first.out.trim_end()]).ok();
 }
 
@@ -195,9 +193,9 @@ fn members(cluster: &Cluster) {
     let only = cluster.ares(&["-o", "name", "cluster", "members"]).ok().out;
     cluster.ares(&["cluster", "remove", only.trim()]).refused(5, &["the only voter", "MEMBERSHIP_REFUSED"]);
     cluster.ares(&["cluster", "remove", "127.0.0.1"]).refused(5, &["the only voter"]);
-    cluster.ares(&["cluster", "remove", "5"]).refused(5, &["replica 5 is no member", "ares cluster members"]);
+    cluster.ares(&["cluster", "remove", "5"]).refused(5, &["replica 5 is not a member", "ares cluster members"]);
     cluster.ares(&["cluster", "transfer"]).refused(5, &["no other voter is alive"]);
-    cluster.ares(&["cluster", "transfer", "127.0.0.1:1"]).refused(5, &["replica 127.0.0.1:1 is no member"]);
+    cluster.ares(&["cluster", "transfer", "127.0.0.1:1"]).refused(5, &["replica 127.0.0.1:1 is not a member"]);
     cluster.ares(&["cluster", "transfer", &cluster.servers[0]]).ok();
     let add = ["cluster", "add", "5", "--peer", "127.0.0.1:1", "--api", "127.0.0.1:1"];
     cluster.ares(&add).refused(4, &["no join token was sent", "JOIN_TOKEN_REFUSED", "DIR/env"]);
@@ -213,11 +211,11 @@ fn joins(cluster: &Cluster) {
             command
         })
     };
-    join(&["--join", &server]).refused(4, &["takes the cluster's join token", "DIR/env"]);
+    join(&["--join", &server]).refused(4, &["requires the cluster's join token", "DIR/env"]);
     join(&["--join", &server, "--join-token", "wrong"])
         .refused(4, &["the join token is not this cluster's", "DIR/env"]);
     join(&["--join", "127.0.0.1:1", "--join-token", "x"]).refused(6, &["127.0.0.1:1", "--join is up"]);
-    join(&["--join", "somewhere", "--join-token", "x"]).refused(2, &["\"somewhere\" is no address"]);
+    join(&["--join", "somewhere", "--join-token", "x"]).refused(2, &["\"somewhere\" is not a valid address"]);
 
     let agent = |rest: &[&str]| cluster.ares(&[&["agent", "--dir", "machine", "--allow-root-jobs"], rest].concat());
     agent(&[]).refused(4, &["no join token was sent", "DIR/env"]);
@@ -259,7 +257,7 @@ fn directories(cluster: &Cluster) {
     let mut command = ares(&["server", "--listen", "0.0.0.0:0"]);
     command.arg("--dir").arg(second.path("r0"));
     run(command).refused(1, &["not a loopback address", "--insecure", "ares cluster secure"]);
-    server("new", &["--bootstrap", "--listen", "nonsense"]).refused(2, &["\"nonsense\" is no address"]);
+    server("new", &["--bootstrap", "--listen", "nonsense"]).refused(2, &["\"nonsense\" is not a valid address"]);
 }
 
 /// Two replicas, one of them gone: nothing is decided, and everything says so.
@@ -275,7 +273,7 @@ fn without_a_quorum_every_call_says_so() {
     let mut submitted = ask(&["submit", "--", "true"]);
     for _ in 0..5 {
         if submitted.code == 7 {
-            submitted.says(&["takes effect once"]);
+            submitted.says(&["a duplicate"]);
             submitted = ask(&["submit", "--", "true"]);
         }
     }
@@ -285,7 +283,7 @@ fn without_a_quorum_every_call_says_so() {
     ask(&["queue", "--stale"]).ok();
     let status = ask(&["cluster", "status"]).ok().shows(&["DOWN"]);
     assert_eq!(status.out.contains("LEADER"), status.out.contains("has no quorum"), "{status:?}");
-    status.says(&["NO QUORUM: 1 of 2 voting replicas does not answer", "start them again"]);
+    status.says(&["NO QUORUM: 1 of 2 voting replicas does not respond", "restart them"]);
     ask(&["cluster", "status", "--check"]).code(6);
     // Whichever of the two led: the one that is left keeps its group.
     let dead = members.as_array().expect("a list").iter().find(|member| member["api"] == cluster.servers[1].as_str());

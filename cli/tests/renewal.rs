@@ -118,7 +118,7 @@ fn a_secure_cluster_gets_another_ca_and_join_token() {
     let dir = cluster.path("r0").display().to_string();
     run(cluster.command(&["cluster", "rotate", "--dir", &dir, "--timeout", "30"]))
         .ok()
-        .says(&["ares login again", "Save a new copy"]);
+        .says(&["ares login again", "Take a new backup"]);
     cluster.ares(&["nodes", "--timeout", "3"]).refused(6, &["not of cluster CA", "ares login"]);
 
     // The agent's service may name the CA and the join token of before.
@@ -141,8 +141,9 @@ fn a_silent_machine_holds_up_the_way_to_a_secure_cluster() {
     cluster.until("it is silent", |cluster| cluster.json(&["nodes"])[0]["state"] == "SILENT");
     let dir = cluster.path("r0").display().to_string();
     let refused = run(cluster.command(&["cluster", "secure", "--dir", &dir, "--timeout", "8"])).code(5);
-    refused.says(&["gpus (silent)", "ares node remove", "type the same command again"]);
+    refused.says(&["gpus (silent)", "ares node remove", "run the same command again"]);
     let elsewhere = cluster.path("elsewhere").display().to_string();
-    run(cluster.command(&["cluster", "secure", "--dir", &elsewhere])).refused(1, &["the directory of a replica"]);
+    run(cluster.command(&["cluster", "secure", "--dir", &elsewhere]))
+        .refused(1, &["must be a local replica's directory"]);
     run(cluster.command(&["cluster", "rotate", "--dir", &dir])).refused(5, &["this cluster is open"]);
 }

@@ -157,7 +157,7 @@ fn a_known_load_stands_in_the_report_of_each_replica_also_after_restarts_and_a_r
     cluster
         .ares(&["report", "usage", "--month", "2020-02"])
         .ok()
-        .says(&["From 2020-02-01 to 2020-02-29 (UTC) no such job"]);
+        .says(&["From 2020-02-01 to 2020-02-29 (UTC) no matching job"]);
     cluster.ares(&["report", "usage", "--tenant", "lap"]).refused(3, &["\"lap\" does not exist"]);
     cluster
         .ares(&["tenant", "set", "lab", "--start-within", "7m"])

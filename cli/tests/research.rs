@@ -45,7 +45,7 @@ fn a_job_that_runs_is_told_as_it_is_and_gets_signals(site: &Site) {
     site.out(&["scancel", "-s", "USR1", &job]);
     site.until_written("notes", "saved", 2);
     cluster.ares(&["cancel", "--signal", "USR2", &job]).refused(5, &["catches USR2, so it was not sent"]);
-    cluster.ares(&["cancel", "--signal", "KILL", &job]).refused(2, &["without --signal"]);
+    cluster.ares(&["cancel", "--signal", "KILL", &job]).refused(2, &["omit --signal"]);
     cluster.ares(&["update", &job, "-t", "90"]).refused(2, &["Write 90m for minutes"]);
     assert_eq!(read(&site.here, "notes"), "up\nsaved\nsaved\n");
 
@@ -56,7 +56,7 @@ fn a_job_that_runs_is_told_as_it_is_and_gets_signals(site: &Site) {
     assert!(rows.len() == 2 && rows[0] == rows[1] && rows[0].contains("mem="), "{rows:?}");
     cluster.ares(&["cancel", &job]).ok();
     cluster.until_state(&job, "CANCELLED");
-    cluster.ares(&["cancel", "--signal", "USR1", &job]).refused(5, &["does not run"]);
+    cluster.ares(&["cancel", "--signal", "USR1", &job]).refused(5, &["is not running"]);
 }
 
 fn the_tasks_of_a_sweep_are_read_together(cluster: &Cluster) {
@@ -77,7 +77,7 @@ fn the_tasks_of_a_sweep_are_read_together(cluster: &Cluster) {
     let slow = cluster.submit(&["--array", "0-5%1"], "echo up; exec sleep 600");
     cluster
         .until("the first task has written", |cluster| cluster.ares(&["logs", &slow]).out == format!("{slow}_0: up\n"));
-    cluster.ares(&["logs", &slow]).ok().says(&[&format!("no output: {slow}_1-5; ares logs -f {slow} waits")]);
+    cluster.ares(&["logs", &slow]).ok().says(&[&format!("no output: {slow}_1-5; use ares logs -f {slow} to wait")]);
     cluster.ares(&["logs", &format!("{slow}_4-5")]).refused(3, &["have not started"]);
     let rest = format!("{slow}_[1-5%1]");
     let queue = cluster.ares(&["queue"]).ok().out;
@@ -96,11 +96,11 @@ fn a_chain_is_run_again_in_its_order(cluster: &Cluster) {
     cluster.ares(&["show", &second]).ok().shows(&[&format!("--after afterok:{first}, which the job had")]);
     let both = cluster.ares(&["resubmit", &second, &first]).ok();
     let new: Vec<&str> = both.out.lines().collect();
-    assert!(both.err.contains(&format!("with --after afterok:{}.", new[0])), "{both:?}");
+    assert!(both.err.contains(&format!("dependencies: --after afterok:{}.", new[0])), "{both:?}");
     cluster.until_state(new[1], "SKIPPED");
-    let alone = cluster.ares(&["resubmit", &second]).ok().says(&["It waits for nothing, though job"]);
+    let alone = cluster.ares(&["resubmit", &second]).ok().says(&["It has no dependencies, although job"]);
     cluster.ares(&["wait", alone.out.trim_end()]).ok();
-    cluster.ares(&["wait", &first]).code(1).says(&[&format!("ares logs -n 20 {first} shows how its output ends.")]);
+    cluster.ares(&["wait", &first]).code(1).says(&[&format!("ares logs -n 20 {first} shows its last output.")]);
 }
 
 fn a_failure_leads_to_its_output(cluster: &Cluster) {
@@ -110,26 +110,26 @@ fn a_failure_leads_to_its_output(cluster: &Cluster) {
     let all = cluster.ares(&["submit", "--array", "0-1", "--", "no-such-program"]).ok().out;
     cluster.ares(&["logs", "-f", all.trim_end()]).says(&["_0: ", "_1: ", "could not start on"]);
     let scattered = cluster.submit(&["--array", "0-16:2", "--retries", "0"], "false");
-    cluster.ares(&["wait", &scattered]).code(1).says(&["how the output of the first failed tasks ends"]);
+    cluster.ares(&["wait", &scattered]).code(1).says(&["the last output of the first failed tasks"]);
 
     let gang = cluster.submit(&["--ranks-per-node", "2", "--retries", "0"], "[ $RANK = 0 ] && exec sleep 600; exit 3");
     cluster.ares(&["wait", &gang]).code(3);
-    cluster.ares(&["logs", &gang]).ok().says(&[&format!("rank 1 failed: ares logs {gang} -r 1")]);
+    cluster.ares(&["logs", &gang]).ok().says(&[&format!("rank 1 failed. See its output with ares logs {gang} -r 1")]);
     assert_eq!(cluster.ares(&["logs", &gang, "-r", "1"]).ok().err, "");
     cluster.ares(&["why", &gang]).ok().shows(&[&format!("ares logs {gang} -r 1 --lines 20")]);
     for option in ["--failed", "--name"] {
         cluster.ares(&["logs", option, &gang]).code(2).says(&["ares history --name", "ares wait ARRAY"]);
     }
     let with = |file: &str| cluster.ares(&["run", "--stderr", file, "--", "sh", "-c", "echo out; echo err >&2"]).ok();
-    assert_eq!(with("/dev/stderr").says(&["changes nothing"]).out, "out\nerr\n");
+    assert_eq!(with("/dev/stderr").says(&["has no effect"]).out, "out\nerr\n");
     assert_eq!(with("errors").says(&["its stderr is in "]).out, "out\n");
 }
 
 fn slips_are_told_before_the_job_is_there(cluster: &Cluster) {
     let twice = ["submit", "--dry-run", "--gpus", "2", "--ranks-per-node", "2", "--", "torchrun", "ddp.py"];
-    cluster.ares(&twice).ok().says(&["--ranks-per-node starts it 2 times"]);
+    cluster.ares(&twice).ok().says(&["--ranks-per-node runs it 2 times"]);
     fs::write(cluster.path("train.py"), "print()\n").expect("a file");
-    cluster.ares(&["run", "--each-line", "train.py", "--", "true"]).refused(2, &["--each-line makes an array"]);
+    cluster.ares(&["run", "--each-line", "train.py", "--", "true"]).refused(2, &["--each-line creates a job array"]);
     cluster.ares(&["run", "--", "./train.py"]).refused(2, &["nothing was submitted", "chmod +x"]);
     cluster.ares(&["submit", "--", "sh train.py"]).misused(&["nothing was submitted", "Remove the quotes"]);
     cluster.ares(&["submit", "--hold", "--", "./train.py"]).ok().says(&["chmod +x"]);

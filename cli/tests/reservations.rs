@@ -21,7 +21,11 @@ fn machines_are_set_aside_for_a_window_of_time() {
 fn maintenance(cluster: &Cluster) {
     let create = ["reservation", "create", "spring", "--maintenance", "--nodes", "gpus", "--start", "now+5m"];
     let made = cluster.ares(&[&create[..], &["--duration", "3s", "--reason", "new fans"]].concat()).ok();
-    made.says(&["Reservation spring sets aside gpus from", "From now on others start", "jobs without a limit don't"]);
+    made.says(&[
+        "Reservation spring sets aside gpus from",
+        "Other jobs now start on these nodes",
+        "only if they have a time limit",
+    ]);
     let window = cluster.json(&["reservation", "show", "spring"]);
     assert_eq!((&window["state"], &window["maintenance"]), (&"AHEAD".into(), &true.into()));
     let end = time(&window["end"]);
@@ -97,17 +101,17 @@ fn requeue(cluster: &Cluster) {
 
 fn refusals(cluster: &Cluster) {
     let create = |more: &[&str]| cluster.ares(&[&["reservation", "create"], more].concat());
-    create(&["x", "--maintenance", "--duration", "1h"]).refused(2, &["no machines are named", "--nodes"]);
+    create(&["x", "--maintenance", "--duration", "1h"]).refused(2, &["no nodes were specified", "--nodes"]);
     create(&["x", "--nodes", "gpus", "--duration", "soon"]).refused(2, &["--duration \"soon\""]);
     create(&["x", "--nodes", "nobody", "--duration", "1h"]).refused(3, &["no node \"nobody\""]);
     create(&["X!", "--nodes", "gpus", "--duration", "1h"]).refused(2, &["name is \"X!\""]);
     create(&["x", "--count", "3", "--duration", "1h"])
-        .refused(5, &["NO_FIT", "2 machines match, the reservation needs 3", "Ask for fewer"]);
-    create(&["x", "--all", "--start", "2020-01-01T08:00:00Z", "--duration", "1h"]).refused(2, &["is over already"]);
+        .refused(5, &["NO_FIT", "2 machines match, the reservation needs 3", "Request fewer"]);
+    create(&["x", "--all", "--start", "2020-01-01T08:00:00Z", "--duration", "1h"]).refused(2, &["ends in the past"]);
     create(&["x", "--nodes", "gpus", "--start", "now+1h", "--duration", "1h"]).ok();
     create(&["y", "--all", "--start", "now+90m", "--duration", "1h"]).refused(
         5,
-        &["CONFLICT", "set aside by \"x\" from 20", "Z, which overlaps 20", "Choose another time or other machines"],
+        &["CONFLICT", "set aside by \"x\" from 20", "Z, which overlaps 20", "Choose another time or other nodes; see"],
     );
     cluster.ares(&["submit", "--reservation", "y", "--", "true"]).refused(3, &["RESERVATION_UNKNOWN"]);
     cluster.ares(&["reservation", "delete", "y"]).refused(3, &["RESERVATION_UNKNOWN"]);
@@ -126,7 +130,7 @@ fn the_removal_of_a_machine_names_its_reservations() {
         let create = ["reservation", "create", name, "--maintenance", "--nodes", nodes, "--start", start];
         cluster.ares(&[&create[..], &["--duration", "1h"]].concat()).ok();
     }
-    let told = ["Reservation both loses it", "has 1 machine left", "Reservation its is deleted"];
+    let told = ["removed from reservation both", "which leaves 1 node", "Reservation its is deleted"];
     cluster.kill_agent("n1");
     let mut removed = None;
     cluster.until("it has been silent for long enough", |cluster| {

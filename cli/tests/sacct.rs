@@ -82,13 +82,13 @@ fn slurm_and_ares_stand_side_by_side() {
     is("/sizes/0/name", "1 GPU".into());
     assert_eq!(doubts(&found), [("still_waiting", 2), ("never_started", 1), ("kept_back", 1)]);
     site.simulate(&[]).ok().shows(&[
-        "2026-11-03 to 2026-11-03. Jobs: 7. Machines on which jobs ran: 1. GPUs: 8. CPUs: 32.",
-        "GPU hours that idled while jobs waited",
+        "2026-11-03 to 2026-11-03. Jobs: 7. Nodes on which jobs ran: 1. GPUs: 8. CPUs: 32.",
+        "idle GPU hours while jobs waited",
         "3.7 h",
         "gains",
         "1 QOSMaxJobsPerUserLimit",
         "2 jobs still waited when the log was made",
-        "If jobs wait less, people submit other ones.",
+        "In practice, shorter waits change what they submit.",
     ]);
     assert_eq!(site.simulate(&["-o", "name"]).ok().out, "cy\nann\nbob\n");
 }
@@ -153,7 +153,7 @@ fn what_is_missing_is_named_with_the_command_to_type() {
         };
         Site::of(LOG.lines().map(kept).collect::<String>())
     };
-    let command = "Type on the Slurm cluster: sacct -a -D -X -P -S 2";
+    let command = "Run on the Slurm cluster: sacct -a -D -X -P -S 2";
     let page = include_str!("../../docs/guide/slurm.md");
     assert!(page.contains(&sacct_command("2026-11-01", "2026-12-01")), "docs/guide/slurm.md has another command");
     for column in ["User", "Start", "Timelimit", "AllocTRES", "NodeList"] {

@@ -73,7 +73,7 @@ fn scripts(cluster: &Cluster, here: &Path) {
     assert_eq!((&shown["limit_ms"], &shown["gpus_per_rank"]), (&600_000.into(), &2.into()), "{shown}");
     assert_eq!(cluster.ares(&["show", &job, "--script"]).ok().out, script);
     let again = format!("ares show {job} --script | ares submit --name slurms --gpus-per-node 2 ");
-    cluster.ares(&["show", &job]).ok().shows(&["came with the job", &again, " - 'a b'\n"]);
+    cluster.ares(&["show", &job]).ok().shows(&["stored with the job", &again, " - 'a b'\n"]);
 
     write(here, "job.sh", script);
     let other = submitted(cluster, here, &["-J", "mine", "--gpus", "1", "-t", "1-12:00:00", "job.sh", "-x"]);
@@ -108,7 +108,7 @@ fn lines_that_can_not_be_had(cluster: &Cluster, here: &Path) {
     let job = submitted(cluster, here, &["--leave-out", "partition,exclusive", "slurm.sh"]);
     assert_eq!(cluster.json(&["show", &job])["cores_per_rank"], 2);
     let useless = in_dir(cluster, here, &["submit", "--leave-out", "partition", "--", "true"], &[]);
-    useless.refused(2, &["--leave-out is for the #SBATCH lines of a script", "ares submit job.sh"]);
+    useless.refused(2, &["--leave-out applies only to the #SBATCH lines of a script", "ares submit job.sh"]);
 }
 
 fn job_files(cluster: &Cluster, here: &Path) {
@@ -144,7 +144,7 @@ fn sweeps(cluster: &Cluster, here: &Path) {
     for (kib, has) in [(270, "has 270 KiB"), (600, "has 600 KiB"), (9_000, "has 9000 KiB")] {
         write(here, "long.txt", &format!("{}\n", "x".repeat(1_023)).repeat(kib));
         let long = in_dir(cluster, here, &["submit", "--each-line", "long.txt", "--", "echo"], &[]);
-        long.code(2).says(&[has, "it may have 256 KiB", "Split the file"]);
+        long.code(2).says(&[has, "the limit is 256 KiB", "Split the file"]);
     }
 
     write(here, "params.json", "[{\"lr\": 1e-4, \"amp\": true}, \"a b\"]");
@@ -155,7 +155,8 @@ fn sweeps(cluster: &Cluster, here: &Path) {
     assert_eq!(logs.out, "{\"lr\": 1e-4, \"amp\": true} --amp --lr=1e-4\n");
     assert_eq!(cluster.json(&["show", &part])["array"]["tasks"], 1);
     let beyond = ["submit", "--from-json", "params.json", "--array", "0-2", "--", "true"];
-    in_dir(cluster, here, &beyond, &[]).refused(2, &["--array names index 2, and the last of params.json is 1"]);
+    in_dir(cluster, here, &beyond, &[])
+        .refused(2, &["--array includes index 2, but the last index of params.json is 1"]);
 }
 
 fn outputs(cluster: &Cluster, here: &Path) {
@@ -169,9 +170,9 @@ fn outputs(cluster: &Cluster, here: &Path) {
     assert_eq!([logs(&["-n1", &job]).out, logs(&["--tail=3", &job]).out], ["err\n", "rr\n"]);
     let named = format!("ares: its output is in {} on ", path.display());
     fs::File::open(&path).and_then(|file| file.set_modified(std::time::UNIX_EPOCH)).expect("its time");
-    cluster.ares(&["logs", &job]).refused(3, &[&named, "older than the job's start"]);
+    cluster.ares(&["logs", &job]).refused(3, &[&named, "path predates the job"]);
     fs::remove_file(&path).expect("it is there");
-    cluster.ares(&["logs", "-f", &job]).refused(3, &[&named, "can't be read here: No such file"]);
+    cluster.ares(&["logs", "-f", &job]).refused(3, &[&named, "cannot be read here: No such file"]);
     let array = submitted(cluster, here, &["--array", "0-1", "--stdout", "task-%a", "--", "echo", "out"]);
     cluster.ares(&["wait", &array]).ok();
     fs::remove_file(here.join("task-0")).expect("it is there");
@@ -187,7 +188,7 @@ fn outputs(cluster: &Cluster, here: &Path) {
     cluster.ares(&["wait", &gang]).ok();
     logs(&["--all-ranks", &gang]).shows(&["0: rank 0\n", "1: rank 1\n"]);
     let unknown = in_dir(cluster, here, &["submit", "--stdout", "%q", "--", "true"], &[]);
-    unknown.refused(2, &["--stdout \"%q\": %q stands for nothing", "%j"]);
+    unknown.refused(2, &["--stdout \"%q\": %q is not a known placeholder", "%j"]);
 }
 
 /// A job is named after its script, and its processes find the name that they always had.

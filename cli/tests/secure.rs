@@ -26,7 +26,7 @@ fn machines_join_a_secure_cluster_by_invitation() {
         (["--dir", "/elsewhere"], "--dir must come before the --"),
         (["--runas", "ann"], "unexpected argument '--runas'"),
         (["--label", "rack"], "--label \"rack\" has no value"),
-        (["--listen", "here"], "\"here\" is no address"),
+        (["--listen", "here"], "\"here\" is not a valid address"),
     ] {
         run(ares(&[&["join", at, invitation, "--dir", &dir, "--"], &wrong[..]].concat())).refused(2, &[told]);
     }
@@ -117,8 +117,8 @@ fn a_lost_machine_is_shut_out_until_it_is_invited_again() {
     cluster.until_state(&job, "RUNNING");
     let dead = ["node", "confirm-dead", "gpus"];
     cluster.ares(&dead).refused(5, &["the agent of gpus was heard ", "if the node is off, try again in "]);
-    cluster.ares(&["node", "remove", "gpus", "--shut-out"]).ok().says(&["gpus is refused from now on"]);
-    cluster.ares(&dead).ok().says(&["no living process by your word"]);
+    cluster.ares(&["node", "remove", "gpus", "--shut-out"]).ok().says(&["gpus is barred from the cluster"]);
+    cluster.ares(&dead).ok().says(&["is confirmed dead"]);
     cluster.until("the job may start elsewhere", |cluster| cluster.json(&["show", &job])["state"] != "RUNNING");
     cluster.ares(&["cancel", &job]).ok();
     cluster.ares(&["node", "resume", "gpus"]).refused(5, &["gpus was shut out", "ares invite"]);
@@ -257,9 +257,8 @@ fn a_copy_of_a_secure_cluster_goes_on_with_its_key_or_by_an_explicit_word() {
     cluster.machine("restored", ares(&start));
     cluster.until("its machine came back", is_ready);
     assert!(!note.exists(), "it may get another CA");
-    let stays =
-        ["is released, but stays on hold: ", "; the hold ends in ", &format!("another ares release {job} ends")];
-    assert!(!cluster.ares(&["release", &job]).ok().says(&stays).err.contains("runs twice"));
+    let stays = ["is released, but stays on hold: ", "; the hold ends in ", &format!("run ares release {job} again")];
+    assert!(!cluster.ares(&["release", &job]).ok().says(&stays).err.contains("may run twice"));
     cluster.kill_agent("restored");
 
     let dir = cluster.path("opened").display().to_string();
@@ -423,10 +422,10 @@ fn a_jobs_output_is_for_its_owner_the_owners_of_its_tenant_and_operators() {
     let exec = ["exec", job, "--", "echo", "inside"];
     assert_eq!(by(&alice, &cluster, &exec).ok().out, "inside\n");
     let tells = |reader: &str, told: &str| by(reader, &cluster, &["show", job]).ok().out.contains(told);
-    cluster.until("she is told what it uses", |_| tells(&alice, " MiB of memory (at most "));
+    cluster.until("she is told what it uses", |_| tells(&alice, " MiB of memory (peak "));
     // Where the tests run as root, the machine tells root.
     if account() != "root" {
-        cluster.until("others are not", |_| tells(&bob, "not known, as it is told to the job's user"));
+        cluster.until("others are not", |_| tells(&bob, "unknown, because it is visible to the job's owner only"));
     }
     for other in [&bob, &carol, &oscar] {
         by(other, &cluster, &exec).refused(4, &["only alice or an admin can run commands in it [NOT_OWNER]"]);
@@ -444,7 +443,8 @@ fn members_submit_to_a_tenant_and_others_see_little_of_its_jobs() {
     by(&bob, &cluster, &submit).refused(4, &wanted);
     let job = by(&alice, &cluster, &submit).ok().out.trim_end().to_owned();
     by(&carol, &cluster, &["show", &job]).ok().shows(&["echo hush", "topic=hush"]);
-    let told = by(&bob, &cluster, &["show", &job]).ok().shows(&["Hidden", "alice, carol and operators see them"]);
+    let told =
+        by(&bob, &cluster, &["show", &job]).ok().shows(&["Hidden", "visible only to alice, carol and operators"]);
     assert!(!told.out.contains("hush"), "{told:?}");
     let told = by(&bob, &cluster, &["show", &job, "-o", "json"]).json();
     assert!(told["user"] == "alice" && told["command"].is_null(), "{told}");
@@ -474,7 +474,7 @@ fn a_login_by_ssh_is_kept_and_used() {
         command.env("XDG_CONFIG_HOME", &home).env("PATH", &path);
         run(command)
     };
-    let login = || typed(&["login", "alice@head", "--server", &cluster.servers[0]]).ok().says(&["You are "]);
+    let login = || typed(&["login", "alice@head", "--server", &cluster.servers[0]]).ok().says(&["Logged in as "]);
     login();
     let kept = std::path::Path::new(&home).join("ares/login");
     assert_eq!(std::fs::metadata(&kept).expect("kept").permissions().mode() & 0o777, 0o600);

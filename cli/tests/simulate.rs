@@ -83,7 +83,7 @@ fn a_pool_of_tenants_tells_what_they_lacked() {
     lists.simulate(&["--pooled"]).ok().shows(&["SHORTFALL", "0.00 %"]);
     let apart = lists.simulate(&["-o", "json"]).json();
     assert_eq!((&apart["never_started"], apart.get("shortfall_pct")), (&1.into(), None));
-    lists.simulate(&[]).ok().says(&["1 jobs fit on no machine of the list"]);
+    lists.simulate(&[]).ok().says(&["1 jobs fit on no listed node"]);
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn the_page_stands_alone() {
     assert!(!page.contains("<script") && !page.contains("http"), "nothing from elsewhere");
     let filled = lists.simulate(&["--saturate", "1", "-o", "html"]).ok().out;
     assert_eq!(filled.matches("<svg").count(), 2);
-    run(ares(&["queue", "-o", "html"])).refused(2, &["only ares simulate has -o html"]);
+    run(ares(&["queue", "-o", "html"])).refused(2, &["only ares simulate supports -o html"]);
 }
 
 #[test]
@@ -138,10 +138,10 @@ fn wrong_input_is_named_with_file_line_and_column() {
 
     let lists = Lists::of(JOBS, NODES);
     simulate(Path::new("/nowhere/jobs.csv"), &lists.path("nodes.csv"), &[])
-        .refused(3, &["/nowhere/jobs.csv can't be read"]);
+        .refused(3, &["cannot read /nowhere/jobs.csv"]);
     fs::write(lists.path("jobs.csv"), b"id,submit_s\n\xff\xfe").expect("written");
     lists.simulate(&[]).refused(2, &["jobs.csv, line 2", "not UTF-8"]);
-    lists.simulate(&["--policy", "best"]).misused(&["no policy has this name; there are default, ratio, easy"]);
+    lists.simulate(&["--policy", "best"]).misused(&["unknown policy; choose from default, ratio, easy"]);
     lists.simulate(&["--saturate", "1.333"]).misused(&["such as 1.3"]);
 }
 
@@ -195,7 +195,7 @@ fn a_table_that_may_mean_two_things_is_refused() {
     refused("id,submit_s,duration_s,GPUs,Gpus\na,0,5,1,2\n", &["line 1, column gpus", "twice; rename"]);
     let lists = Lists::of(JOBS, NODES);
     fs::write(lists.path("jobs.csv"), b"PK\x03\x04 and more").expect("written");
-    lists.simulate(&[]).refused(2, &["jobs.csv is a workbook", "Save its sheet as CSV"]);
+    lists.simulate(&[]).refused(2, &["jobs.csv is a spreadsheet workbook", "Save the sheet as CSV"]);
 }
 
 /// The published waits through the command, packed as they come.

@@ -146,7 +146,7 @@ fn logs_of_batch_jobs(site: &Site) {
     site.script("go", "");
     terminal.shows("one\r\ntwo\r\n");
     assert_eq!(terminal.code(), Some(0));
-    let told = ["its script exited with 1", "or names its file if that can't be read here"];
+    let told = ["its script exited with 1", "or the file's path if it cannot be read here"];
     ares(&["wait", &job]).code(1).says(&told);
     ares(&["why", &job]).ok().shows(&told);
 

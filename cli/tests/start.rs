@@ -51,7 +51,7 @@ fn directories(cluster: &Cluster, here: &Path) {
     }
     assert_eq!(ran(&["run", "--", "pwd"], &[("ARES_START", "here")]).ok().out.trim_end(), text);
     assert_ne!(ran(&["run", "--", "cat", "note.txt"], &[("ARES_START", "fresh")]).code, 0);
-    ran(&["run", "--", "pwd"], &[("ARES_START", "there")]).refused(2, &["\"there\" is no way to start a job"]);
+    ran(&["run", "--", "pwd"], &[("ARES_START", "there")]).refused(2, &["\"there\" is not a valid start mode"]);
 
     let submitted = ran(&["submit", "-o", "json", "--", "cat", "note.txt"], &[]).json();
     assert_eq!(submitted["directory"], text.as_str());
@@ -71,9 +71,11 @@ fn settings(cluster: &Cluster, here: &Path) {
     ran(&["config"], &[]).ok().shows(&["start   here", "config.toml", "export  -", "ARES_SERVER"]);
     assert_eq!(ran(&["run", "--", "pwd"], &[]).ok().out.trim_end(), here.display().to_string());
     assert_ne!(ran(&["run", "--", "pwd"], &[("ARES_START", "fresh")]).ok().out.trim_end(), here.display().to_string());
-    ran(&["config", "start", "fresh"], &[("ARES_START", "here")]).ok().says(&["ARES_START=here goes before it."]);
-    ran(&["config", "start", "there"], &[]).refused(2, &["Write here or fresh"]);
-    ran(&["config", "server", "nowhere"], &[]).refused(2, &["\"nowhere\" is no address"]);
+    ran(&["config", "start", "fresh"], &[("ARES_START", "here")])
+        .ok()
+        .says(&["ARES_START=here overrides this setting."]);
+    ran(&["config", "start", "there"], &[]).refused(2, &["Use here or fresh"]);
+    ran(&["config", "server", "nowhere"], &[]).refused(2, &["\"nowhere\" is not a valid address"]);
     ran(&["config", "server", &cluster.servers[0]], &[]).ok();
     // Without the variable the setting is what is asked.
     let mut command = ares(&["nodes", "-o", "name"]);
@@ -95,8 +97,7 @@ fn environments(cluster: &Cluster) {
     };
     let plain = get(&[]);
     assert!(plain.contains(&format!("VIRTUAL_ENV={venv}\n")) && !plain.contains("SECRET"), "{plain}");
-    let again =
-        ["Again      ares submit ", "  activate first the environment of the job (VIRTUAL_ENV), or it runs without"];
+    let again = ["Again      ares submit ", "  activate the job's environment (VIRTUAL_ENV) first, or use"];
     let job = in_dir(cluster, &cluster.path("."), &["submit", "--", "env"], &env).ok().out.trim_end().to_owned();
     cluster.ares(&["wait", &job]).ok();
     cluster.ares(&["show", &job]).ok().shows(&again);
@@ -106,7 +107,7 @@ fn environments(cluster: &Cluster) {
     let all = get(&["--export=ALL", "-e", "PROJECT=q"]);
     assert!(all.contains("SECRET=s3\n") && all.contains("PROJECT=q\n"), "{all}");
     cluster.ares(&["submit", "--export", "GONE", "--", "true"]).refused(2, &["your environment has no such variable"]);
-    cluster.ares(&["submit", "--export", "A=1", "--", "true"]).refused(2, &["--env A=1 sets a variable of the job"]);
+    cluster.ares(&["submit", "--export", "A=1", "--", "true"]).refused(2, &["To set a variable, use --env A=1"]);
 }
 
 /// `nightly` of two users is two jobs. What release 0.1.0 submitted under a text is found again.
@@ -141,14 +142,14 @@ fn checkpoints(cluster: &Cluster) {
     let job = |script: &str| cluster.ares(&["run", "--", "sh", "-c", script]);
     let saved = job(&format!("pwd; : >ck.pt; '{ares}' checkpoint done ck.pt")).ok();
     let dir = saved.out.lines().next().expect("a line").to_owned();
-    saved.shows(&[&format!("{dir}/ck.pt lies in the directory of this attempt"), "shared storage"]);
+    saved.shows(&[&format!("{dir}/ck.pt is in this attempt's own directory"), "shared storage"]);
     let shared = cluster.path("ck.pt");
     std::fs::write(&shared, "").expect("a file");
     let quiet = job(&format!("'{ares}' checkpoint done --wait '{}'", shared.display())).ok();
     assert_eq!(quiet.out, "");
     job(&format!("'{ares}' checkpoint done missing.pt"))
         .code(3)
-        .shows(&["there is no file /", "/missing.pt: no checkpoint"]);
+        .shows(&["ares: /", "/missing.pt does not exist: no checkpoint"]);
 }
 
 /// Behind `--` a script is read when its job starts, and what it asks for is not read at all.
@@ -207,11 +208,12 @@ fn input_reaches_the_job_that_reads_it() {
     assert_eq!(piped(cluster, &["run", "--", "wc", "-c"], &large).ok().out.trim(), "51000");
     piped(cluster, &["submit", "--", "wc"], b"exit 4")
         .ok()
-        .says(&["does not get what is piped", "ares run passes input on"]);
-    let pointless = ["reads its script from its input, and a submitted job gets none", "ares run passes on"];
+        .says(&["Piped input is not forwarded", "ares run for that"]);
+    let pointless =
+        ["reads its script from standard input, which a submitted job does not have", "Use ares run, which forwards"];
     piped(cluster, &["submit", "--", "sh"], b"exit 4").refused(2, &pointless);
     piped(cluster, &["submit"], b"exit 4")
-        .refused(2, &["no command is given. ares run -- bash runs the script that is piped to it"]);
+        .refused(2, &["no command is given. Use ares run -- bash for a piped script, or put the command after"]);
 
     // What the job leaves is still there for the shell.
     let list = cluster.path("list");
@@ -249,7 +251,7 @@ fn a_run_whose_input_ends_with_its_agent_does_not_exit_with_0() {
         cluster.until("the job has read a line", |_| fs::read(&got).is_ok_and(|got| got == b"one\n"));
         end(&mut cluster, "cores");
         cluster.agent("cores", &[]);
-        running.ended().code(74).shows(&["one"]).says(&["ends early, after 4 bytes", "SUCCEEDED"]);
+        running.ended().code(74).shows(&["one"]).says(&["was truncated after 4 bytes", "SUCCEEDED"]);
     }
 }
 

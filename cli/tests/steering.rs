@@ -79,16 +79,16 @@ fn tenants(cluster: &Cluster) {
         .says(&["Tenant lab is created"]);
     cluster.ares(&["tenant", "create", "vision", "--parent", "lab", "--default-limit", "2h"]).ok();
     cluster.ares(&["tenant", "create", "vision"]).refused(5, &["CONFLICT", "exists already", "ares tenant set vision"]);
-    cluster.ares(&["tenant", "set", "vision"]).ok().says(&["stays as it is", "ares help tenant set"]);
+    cluster.ares(&["tenant", "set", "vision"]).ok().says(&["is unchanged", "ares help tenant set"]);
     cluster.ares(&["tenant", "set", "nobody", "--weight", "2"]).refused(3, &["TENANT_UNKNOWN", "lab"]);
     cluster.ares(&["tenant", "set", "lab", "--guarantee", "h100"]).refused(2, &["h100:8,a100:4"]);
 
     let much = cluster.ares(&["tenant", "set", "lab", "--guarantee", "v100:20"]).ok();
-    much.says(&["guaranteed more GPUs than there are: 20 v100, of which the cluster has 8"]);
+    much.says(&["guaranteed more GPUs than exist: 20 v100, of which the cluster has 8"]);
     cluster.ares(&["tenant", "set", "lab", "--guarantee", ""]).ok();
 
     let mistyped = cluster.ares(&["tenant", "set", "lab", "--limit-types", "v10:2"]).ok();
-    mistyped.says(&["No machine has GPUs of type v10"]);
+    mistyped.says(&["No node has GPUs of type v10"]);
     cluster.ares(&["tenant", "set", "lab", "--limit-types", ""]).ok();
     cluster.ares(&["tenant", "set", "lab", "--max-limit", "3h"]).ok();
     cluster.ares(&["tenant", "show", "lab"]).ok().shows(&["none, at most 3h00m"]);
@@ -111,7 +111,7 @@ fn tenants(cluster: &Cluster) {
     let shares = cluster.json(&["share"]);
     let lab = shares.as_array().and_then(|all| all.iter().find(|tenant| tenant["name"] == "lab")).expect("lab");
     assert!(lab["usage_gpu_ms"].as_u64() > Some(0) && lab["fair_ppm"] == 750_000, "{lab}");
-    cluster.ares(&["share"]).ok().shows(&["75.0 %"]).says(&["half after 7d00h"]);
+    cluster.ares(&["share"]).ok().shows(&["75.0 %"]).says(&["half-life of 7d00h"]);
     cluster.ares(&["tenant", "remove", "vision"]).ok();
     cluster.ares(&["submit", "--tenant", "vision", "--", "true"]).refused(3, &["TENANT_UNKNOWN"]);
 }
@@ -135,7 +135,7 @@ fn policy(cluster: &Cluster) {
         "Lease         15m",
     ]);
     let set = ["policy", "set", "--order", "fifo", "--reservations", "2", "--aged-after", "never"];
-    cluster.ares(&set).ok().says(&["The policy is changed."]).shows(&["fifo", "2 of each pool", "never"]);
+    cluster.ares(&set).ok().says(&["The policy is changed."]).shows(&["fifo", "2 per GPU pool", "never"]);
     let json = cluster.json(&["policy", "show"]);
     assert_eq!((&json["order"], &json["aged_after_ms"]), (&"fifo".into(), &0.into()));
     cluster.ares(&["policy", "set"]).refused(2, &["nothing to change", "--aged-after"]);
@@ -147,7 +147,7 @@ fn policy(cluster: &Cluster) {
 /// What operators keep users within.
 fn bounds(cluster: &Cluster) {
     cluster.ares(&["tenant", "create", "small", "--max-pending-per-user", "1"]).ok();
-    cluster.ares(&["tenant", "show", "small"]).ok().shows(&["no limit; 1 of each user"]);
+    cluster.ares(&["tenant", "show", "small"]).ok().shows(&["no limit; 1 per user"]);
     let first = cluster.submit(&["--tenant", "small", "--hold"], "true");
     let wanted = ["QUOTA_PENDING", "has 1 jobs that wait in tenant \"small\"", "is 1", "--max-pending-per-user N"];
     cluster.ares(&["submit", "--tenant", "small", "--", "true"]).refused(6, &wanted);
@@ -156,7 +156,7 @@ fn bounds(cluster: &Cluster) {
     cluster.ares(&["policy", "set", "--default-priority-class", "normal"]).refused(3, &["PRIORITY_UNKNOWN"]);
     cluster.ares(&["priority", "create", "normal", "--value", "5", "--preemptible"]).ok();
     let set = ["policy", "set", "--default-priority-class", "normal", "--max-priority", "10", "--lease", "1h"];
-    cluster.ares(&set).ok().shows(&["normal where a job names none", "at most 10 without a class", "Lease         1h"]);
+    cluster.ares(&set).ok().shows(&["normal by default", "at most 10 without a class", "Lease         1h"]);
     let job = cluster.submit(&["--hold"], "true");
     let shown = cluster.json(&["show", &job]);
     assert_eq!((&shown["priority"], &shown["priority_class"]), (&5.into(), &"normal".into()));
@@ -166,7 +166,7 @@ fn bounds(cluster: &Cluster) {
     cluster.ares(&["priority", "remove", "normal"]).refused(5, &["CONFLICT"]);
     cluster.ares(&["policy", "set", "--lease", "1m"]).refused(2, &["--lease is 60 s, must be 2 min to 24 h"]);
     let back = ["policy", "set", "--default-priority-class", "", "--max-priority", "any", "--lease", "15m"];
-    cluster.ares(&back).ok().shows(&["no class where a job names none", "any number without a class"]);
+    cluster.ares(&back).ok().shows(&["no class by default", "any number without a class"]);
 }
 
 /// It reaches the job's processes while they run.
@@ -182,9 +182,9 @@ fn another_limit(cluster: &Cluster) {
     cluster
         .ares(&["update", &job, "-t", "100000000000000000000"])
         .refused(2, &["--time-limit", "longer than ten years"]);
-    cluster.ares(&["update", &job, "--retries", "2"]).refused(2, &["lists what can be changed"]);
+    cluster.ares(&["update", &job, "--retries", "2"]).refused(2, &["for what can be changed"]);
     let passed =
-        ["--time-limit is 1 ms, the job has run for ", "It counts from the start of the attempt: -t +30m adds"];
+        ["--time-limit is 1 ms, the job has run for ", "The limit counts from the start of the attempt; use -t +30m"];
     cluster.ares(&["update", &job, "-t", "1ms"]).refused(5, &passed);
     let meant = "there is no option --time. Did you mean --time-limit (-t)?";
     cluster.ares(&["update", &job, "--time", "1m"]).misused(&[meant]);
@@ -232,11 +232,11 @@ fn times(cluster: &Cluster) {
         late = cluster.ares(&["submit", "--gpus", "64", "--deadline", "now+1s", "--", "true"]).out.trim().to_owned();
         !late.is_empty()
     });
-    cluster.ares(&["wait", &late]).code(130).says(&["CANCELLED: it could not keep its deadline any more"]);
+    cluster.ares(&["wait", &late]).code(130).says(&["CANCELLED: it could no longer meet its deadline"]);
     let submit = |options: &[&str]| cluster.ares(&[&["submit"], options, &["--", "true"]].concat());
     submit(&["--deadline", "now+1h", "--time-limit", "2h"])
         .refused(2, &["DEADLINE_TOO_SOON", "with a time limit of 2 h the job ends at", "--deadline"]);
-    submit(&["--begin", "soon"]).refused(2, &["--begin \"soon\" is no time", "now+1h"]);
+    submit(&["--begin", "soon"]).refused(2, &["--begin \"soon\" is not a valid time", "now+1h"]);
 }
 
 fn parents(cluster: &Cluster) {
@@ -250,11 +250,11 @@ fn parents(cluster: &Cluster) {
     cluster
         .ares(&["wait", &never])
         .code(1)
-        .says(&[&format!("SKIPPED: job {parent} did not end as --after afterok needs")]);
+        .says(&[&format!("SKIPPED: job {parent} did not satisfy the --after afterok dependency")]);
     assert_eq!(cluster.json(&["show", &never])["result"]["parent"].to_string(), parent);
-    cluster.ares(&["why", &never]).ok().shows(&[&format!("ares why {parent} tells how that job ended")]);
+    cluster.ares(&["why", &never]).ok().shows(&[&format!("ares why {parent} shows how that job ended")]);
     let late = ["submit", "--after", &format!("afterok:{parent}"), "--", "true"];
-    cluster.ares(&late).ok().says(&[&format!("SKIPPED: job {parent} did not end as --after afterok needs")]);
+    cluster.ares(&late).ok().says(&[&format!("SKIPPED: job {parent} did not satisfy the --after afterok dependency")]);
     cluster.ares(&["submit", "--after", "afterok:999", "--", "true"]).refused(3, &["DEPENDENCY_UNKNOWN", "job 999"]);
     cluster.ares(&["submit", "--after", "999", "--", "true"]).refused(2, &["--after \"999\"", "afterok:999"]);
 }
@@ -274,7 +274,7 @@ fn holds(cluster: &Cluster) {
     cluster.ares(&["requeue", &running]).ok();
     cluster.until_state(&running, "PENDING");
     let later = cluster.submit(&["--hold", "--begin", "now+3h"], "true");
-    cluster.ares(&["release", &later]).ok().says(&[&format!("Job {later} may start from "), "(in "]);
+    cluster.ares(&["release", &later]).ok().says(&[&format!("Job {later} may start at "), "(in "]);
     cluster.ares(&["cancel", &later]).ok();
     assert_eq!(cluster.json(&["get", &format!("/state/{running}")])[0]["value"]["holds"][0], "USER");
     cluster.ares(&["cancel", &running]).ok();
@@ -307,7 +307,7 @@ fn drain(cluster: &Cluster) {
     let text = shown["attempts"][0]["text"].as_str().unwrap_or_default().to_owned();
     assert!(text.contains("gpus is out of service: new fans"), "{shown}");
     assert!(shown["reason"].as_str().is_some_and(|reason| reason.contains("out of service")), "{shown}");
-    cluster.ares(&["node", "resume", "gpus"]).ok().says(&["takes work again"]);
+    cluster.ares(&["node", "resume", "gpus"]).ok().says(&["accepts jobs again"]);
     cluster.until_state(&job, "RUNNING");
     cluster.ares(&["cancel", &job]).ok();
 }

@@ -73,7 +73,7 @@ fn a_job_tells_what_it_uses_and_what_it_has_used() {
 
     cluster.until("the other one runs", |cluster| usage(cluster, &other)["ranks"][0]["rank"] == 0);
     cluster.kill_agent("gpus");
-    cluster.ares(&["show", &other]).ok().shows(&["Uses       on gpus: not known, as its agent did not answer"]);
+    cluster.ares(&["show", &other]).ok().shows(&["Uses       on gpus: unknown, because its agent did not respond"]);
     let error = get(&cluster, &format!("/v1/jobs/{other}/usage"))["usage"][0]["error"].to_string();
     assert!(error.contains("not answer") && !error.contains("output"), "{error}");
     let array = cluster.submit(&["--hold", "--array", "0-1"], "true");

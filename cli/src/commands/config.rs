@@ -55,7 +55,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
             settings::set(key, &value)?;
             let now = settings::chosen(key)?.unwrap_or_default();
             if now != value {
-                eprintln!("{}={now} goes before it.", key.variable());
+                eprintln!("{}={now} overrides this setting.", key.variable());
             }
         }
         (Some(key), None) => show(&global, &[key])?,

@@ -343,7 +343,8 @@ impl Running {
         let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default());
         let mut texts = self.readers.into_iter().map(|reader| reader.join().expect("it was read"));
         let (out, err) = (texts.next().expect("stdout"), texts.next().expect("stderr"));
-        let (slow_notices, err) = err.split_inclusive('\n').partition(|line| line.contains("has not answered for 2 s"));
+        let (slow_notices, err) =
+            err.split_inclusive('\n').partition(|line| line.contains("has not responded for 2 s"));
         Ran { args: self.args, code, out, err, slow_notices }
     }
 }

@@ -14,7 +14,7 @@ pub fn parse(text: &str) -> Result<v1::Array, Failure> {
                         -- sh -c 'python3 train.py $((ARES_TASK_INDEX * 2))'";
     read(text, MAX_RANGES).map_err(|what| {
         let is_long = what.starts_with("it has more than ");
-        let advice = if is_long { MANY } else { "write such as 0-99, 1,4,7-9, 0-15:4 or 0-999%50" };
+        let advice = if is_long { MANY } else { "for example, 0-99, 1,4,7-9, 0-15:4 or 0-999%50" };
         Failure::usage(format!("--array {text:?}: {what}")).advise(advice)
     })
 }
@@ -22,16 +22,17 @@ pub fn parse(text: &str) -> Result<v1::Array, Failure> {
 /// Reads `0-99`, `1,4,7-9`, `0-15:4` (each fourth), with `%N` for at most N at a time. An error says what is wrong.
 /// `most`: ranges.
 pub fn read(text: &str, most: usize) -> Result<v1::Array, String> {
-    let number = |text: &str| text.parse::<u32>().map_err(|_| format!("{text:?} is no index of 0 to {}", u32::MAX));
+    let number =
+        |text: &str| text.parse::<u32>().map_err(|_| format!("{text:?} is not an index from 0 to {}", u32::MAX));
     let (list, throttle) = match text.split_once('%') {
         None => (text, 0),
         Some((list, limit)) => match limit.parse() {
             Ok(limit) if limit > 0 => (list, limit),
-            _ => return Err(format!("the limit {limit:?} is no number from 1 on")),
+            _ => return Err(format!("the limit {limit:?} is not a positive integer")),
         },
     };
     if list.trim().is_empty() {
-        return Err("it names no index".to_owned());
+        return Err("it contains no index".to_owned());
     }
     let mut ranges = Vec::new();
     for item in list.split(',') {
@@ -39,7 +40,7 @@ pub fn read(text: &str, most: usize) -> Result<v1::Array, String> {
             None => (item, 1),
             Some((span, step)) => match step.parse::<u32>() {
                 Ok(step) if step > 0 => (span, step),
-                _ => return Err(format!("the step {step:?} is no number from 1 on")),
+                _ => return Err(format!("the step {step:?} is not a positive integer")),
             },
         };
         let (first, last) = span.split_once('-').unwrap_or((span, span));
@@ -57,11 +58,11 @@ pub fn read(text: &str, most: usize) -> Result<v1::Array, String> {
     }
     ranges.sort_unstable_by_key(|range| range.first);
     if let Some(pair) = ranges.windows(2).find(|pair| pair[1].first <= pair[0].last) {
-        return Err(format!("index {} is named twice", pair[1].first));
+        return Err(format!("index {} appears twice", pair[1].first));
     }
     join(&mut ranges);
     if ranges.len() > most {
-        return Err(format!("it has more than {most} ranges, the limit"));
+        return Err(format!("it has more than the maximum of {most} ranges"));
     }
     Ok(v1::Array { ranges, throttle })
 }
@@ -134,8 +135,12 @@ pub fn indexes(ranges: &[v1::IndexRange]) -> String {
 /// The hint about `--array 200`, which is one task.
 pub fn single_task_hint(array: &v1::Array) -> Option<String> {
     let [v1::IndexRange { first, last }] = array.ranges.as_slice() else { return None };
-    (first == last && *first > 1)
-        .then(|| format!("--array {first} is one task, with index {first}: --array 0-{} is {first} tasks.", first - 1))
+    (first == last && *first > 1).then(|| {
+        format!(
+            "--array {first} creates a single task with index {first}. Use --array 0-{} for {first} tasks.",
+            first - 1
+        )
+    })
 }
 
 /// `task 1 of array 328`, if the job is one.
@@ -234,16 +239,16 @@ mod tests {
     #[test]
     fn what_can_not_be_read_is_told_with_what_is_wrong() {
         for (text, what) in [
-            ("", "it names no index"),
-            ("%5", "it names no index"),
-            ("1,", "\"\" is no index of 0 to 4294967295"),
-            ("a-3", "\"a\" is no index of 0 to 4294967295"),
+            ("", "it contains no index"),
+            ("%5", "it contains no index"),
+            ("1,", "\"\" is not an index from 0 to 4294967295"),
+            ("a-3", "\"a\" is not an index from 0 to 4294967295"),
             ("5-3", "5-3 ends before it begins"),
-            ("1,1", "index 1 is named twice"),
-            ("0-5,5-9", "index 5 is named twice"),
-            ("0-9%0", "the limit \"0\" is no number from 1 on"),
-            ("0-9:0", "the step \"0\" is no number from 1 on"),
-            ("0-999:2", "it has more than 64 ranges, the limit"),
+            ("1,1", "index 1 appears twice"),
+            ("0-5,5-9", "index 5 appears twice"),
+            ("0-9%0", "the limit \"0\" is not a positive integer"),
+            ("0-9:0", "the step \"0\" is not a positive integer"),
+            ("0-999:2", "it has more than the maximum of 64 ranges"),
         ] {
             assert_eq!(parsed_ranges(text), Err(format!("--array {text:?}: {what}")));
         }
@@ -252,7 +257,7 @@ mod tests {
     #[test]
     fn one_index_is_no_number_of_tasks() {
         let told = |text: &str| parse(text).ok().and_then(|array| single_task_hint(&array)).unwrap_or_default();
-        assert_eq!(told("200"), "--array 200 is one task, with index 200: --array 0-199 is 200 tasks.");
+        assert_eq!(told("200"), "--array 200 creates a single task with index 200. Use --array 0-199 for 200 tasks.");
         assert!(told("200%10").ends_with("--array 0-199 is 200 tasks."));
         assert_eq!(["0", "1", "0-199", "3,5"].map(told), [""; 4]);
         assert!(parse("0-999:2").is_err_and(|failure| failure.advice.contains("$((ARES_TASK_INDEX * 2))")));

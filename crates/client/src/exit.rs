@@ -69,8 +69,8 @@ impl Failure {
 
     /// The cluster's join token is missing; `what` needs it.
     pub fn no_join_token(what: &str) -> Self {
-        let advice = "source DIR/env of a replica, or set ARES_JOIN_TOKEN to the token that stands in it";
-        Self::new(NOT_ALLOWED, format!("{what} takes the cluster's join token"))
+        let advice = "source a replica's DIR/env, or set ARES_JOIN_TOKEN to the token in that file";
+        Self::new(NOT_ALLOWED, format!("{what} requires the cluster's join token"))
             .advise(through_sudo("ARES_JOIN_TOKEN", advice))
     }
 
@@ -121,18 +121,18 @@ pub fn sentence(text: &str) -> String {
 }
 
 /// The advice when no replica answers.
-const LOOK_FOR_CLUSTER: &str = "ares config server HOST:PORT keeps your cluster's address, which its operator knows; --server and ARES_SERVER \
-     go before it. If the address is right, the cluster is down";
+const LOOK_FOR_CLUSTER: &str = "set your cluster's address with ares config server HOST:PORT (--server and \
+     ARES_SERVER override it); its operator can give you the address. If the address is right, the cluster is down";
 
 /// The advice about replicas that are not what this user's settings say.
 fn unlike(told: &str) -> &'static str {
     if told.contains(PLAINTEXT) {
-        "if this cluster is meant to be open, unset ARES_CA, and take the setting back: ares config ca \"\""
+        "if this cluster is meant to be open, unset ARES_CA and clear the setting with ares config ca \"\""
     } else if told.contains("cluster CA") {
-        "ares login NAME@HOST finds a new CA, where HOST runs a replica; ARES_CA and ares config ca take it from DIR/env of a replica. \
-         If the address leads to another cluster, --server names yours"
+        "if the CA has changed, run ares login NAME@HOST, where HOST runs a replica, or set ARES_CA or ares config \
+         ca from a replica's DIR/env. If this is the wrong cluster, correct --server"
     } else {
-        "--server takes the address of a replica for clients, such as HOST:7401"
+        "--server must be a replica's client address, such as HOST:7401"
     }
 }
 
@@ -145,8 +145,9 @@ impl From<Error> for Failure {
                 Failure::new(UNAVAILABLE, format!("no replica can be trusted: {text}")).advise(advice)
             }
             Error::Unreachable(text) => Failure::no_replica(format!("no replica answered: {text}")),
-            Error::Unknown(text) => Failure::new(TIMED_OUT, format!("no answer in time: {text}")).advise(
-                "the call may have taken effect: look (ares queue, ares nodes, ares cluster status) before you repeat it",
+            Error::Unknown(text) => Failure::new(TIMED_OUT, format!("the request timed out: {text}")).advise(
+                "the request may have taken effect: check (ares queue, ares nodes, ares cluster status) before you \
+                 repeat it",
             ),
             Error::Refused { reason: word, code, message, .. } => {
                 let exit = match code {

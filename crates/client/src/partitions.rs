@@ -98,7 +98,7 @@ pub fn moved(
     let own = needs.constraint.clone().or_else(|| own_part(former.as_ref()?, whole));
     let Some(own) = own.or_else(|| (label.is_none() || whole.is_empty()).then(|| whole.to_owned())) else {
         let what = format!("the job's partition has changed since it got the constraint {whole:?}");
-        return Err(Failure::usage(format!("{what}: name its own constraint too, or an empty one")));
+        return Err(Failure::usage(format!("{what}: also specify the job's own constraint, which may be empty")));
     };
     if named.is_empty() {
         needs.constraint = Some(within(&former.unwrap_or_default(), &own));

@@ -51,10 +51,10 @@ impl Needs {
             Some(Gpus::Count(count)) => (Some(*count), &self.gpu_type),
             Some(Gpus::Types(types, count)) if self.gpu_type.is_empty() => (Some(*count), types),
             Some(Gpus::Types(..)) => {
-                return Err(Failure::usage("--gpus and --gpu-type both name GPU types").advise("leave --gpu-type out"));
+                return Err(Failure::usage("--gpus and --gpu-type both specify GPU types").advise("omit --gpu-type"));
             }
             Some(Gpus::Machine(machine)) => {
-                return Err(Failure::usage(format!("--gpus {machine:?} is no number of GPUs")));
+                return Err(Failure::usage(format!("--gpus {machine:?} is not a number of GPUs")));
             }
         };
         let names = if *types == ["any"] { Vec::new() } else { types.clone() };
@@ -94,6 +94,6 @@ impl Needs {
         let spec = job.map_err(|error| known(error, job_id))?.spec.unwrap_or_default();
         let all = partitions::all(client, false).await?;
         partitions::moved(&all, &spec, &self.partition, request)
-            .map_err(|failure| failure.advise("ares partition list has their machines and time limits"))
+            .map_err(|failure| failure.advise("ares partition list shows the nodes and time limits of each partition"))
     }
 }

@@ -113,8 +113,8 @@ pub fn parse_start(text: &str) -> Result<Start, Failure> {
     match text {
         "here" => Ok(Start::Here),
         "fresh" => Ok(Start::Fresh),
-        _ => Err(Failure::usage(format!("{text:?} is no way to start a job (ARES_START, ares config start)"))
-            .advise("write here or fresh")),
+        _ => Err(Failure::usage(format!("{text:?} is not a valid start mode (ARES_START, ares config start)"))
+            .advise("use here or fresh")),
     }
 }
 
@@ -127,8 +127,8 @@ fn told_if_empty(path: &Path) -> Option<String> {
     let is_empty = fs::metadata(path).is_ok_and(|found| found.is_file() && found.len() == 0);
     is_empty.then(|| {
         format!(
-            "{} is empty, as a full disk or quota may leave it. ares config server HOST:PORT names your cluster again; without settings, delete \
-             that file",
+            "{} is empty, possibly because of a full disk or quota. Set your cluster again with ares config server \
+             HOST:PORT, or delete the file",
             path.display()
         )
     })
@@ -143,7 +143,7 @@ pub fn path() -> Option<PathBuf> {
 fn read(path: &Path) -> Result<Settings, Failure> {
     parse(&text_of(path)?).map_err(|error| {
         let what = error.lines().last().unwrap_or_default().to_owned();
-        Failure::usage(format!("{} can't be read: {what}", path.display())).advise("correct that file, or remove it")
+        Failure::usage(format!("cannot read {}: {what}", path.display())).advise("correct that file, or remove it")
     })
 }
 
@@ -155,22 +155,22 @@ fn text_of(path: &Path) -> Result<String, Failure> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(text),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        Err(error) => Err(Failure::new(FAILURE, format!("{} can't be read: {error}", path.display()))),
+        Err(error) => Err(Failure::new(FAILURE, format!("cannot read {}: {error}", path.display()))),
     }
 }
 
 /// Sets a key in the user's file; an empty value removes it.
 pub fn set(key: Key, value: &str) -> Result<(), Failure> {
     let path = path().ok_or_else(|| {
-        Failure::new(FAILURE, "there is no directory for your settings").advise("set HOME or XDG_CONFIG_HOME")
+        Failure::new(FAILURE, "cannot find a directory to store your settings").advise("set HOME or XDG_CONFIG_HOME")
     })?;
     read(&path)?;
     let text = with(&text_of(&path)?, key, value);
     let kept = parse(&text).ok().filter(|kept| kept.get(key).unwrap_or_default() == value);
     if kept.is_none() {
-        return Err(Failure::usage(format!("{:?} can't be kept in {}", value, path.display())));
+        return Err(Failure::usage(format!("cannot store {:?} in {}", value, path.display())));
     }
-    let failed = |error: io::Error| Failure::new(FAILURE, format!("{} can't be written: {error}", path.display()));
+    let failed = |error: io::Error| Failure::new(FAILURE, format!("cannot write {}: {error}", path.display()));
     path.parent().map_or(Ok(()), fs::create_dir_all).map_err(failed)?;
     if text.is_empty() {
         // An empty file would look like one that lost its content.
@@ -228,6 +228,6 @@ mod tests {
         assert_eq!(read(&path).unwrap(), Settings::default());
         fs::write(&path, "start = here\n").unwrap();
         let failure = read(&path).unwrap_err();
-        assert!(failure.message.starts_with(&format!("{} can't be read: ", path.display())), "{}", failure.message);
+        assert!(failure.message.starts_with(&format!("cannot read {}: ", path.display())), "{}", failure.message);
     }
 }

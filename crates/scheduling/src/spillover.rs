@@ -158,7 +158,7 @@ impl CandidatePartner {
     pub fn unmet_condition(&self, abroad: &FederationPolicy, gpu_types: Option<&[String]>) -> Option<String> {
         let price = self.price(gpu_types);
         match abroad.max_price {
-            _ if !abroad.names(&self.name) => Some("the job's --cluster does not name it".to_owned()),
+            _ if !abroad.names(&self.name) => Some("the job's --cluster does not include it".to_owned()),
             _ if !abroad.allows(&self.name, &self.region) => Some(format!("it is not in region {}", abroad.region)),
             Some(most) if price > most => {
                 Some(format!("its price of {}.{:02} is above the job's --max-price", price / 100, price % 100))
@@ -245,7 +245,7 @@ pub fn admit(state: &State, cache: &mut Cache, unheard: &BTreeSet<NodeId>, name:
         let is_late = |ms: u64| is_in_the_way || !starts_by(&after, id, clock_ms.saturating_add(ms));
         offer.declined = match infeasibility(&with, cache, job) {
             Some(reason) => Some(reason.to_string()),
-            None => offer.within_ms.is_some_and(is_late).then(|| "it can't start the job in time".to_owned()),
+            None => offer.within_ms.is_some_and(is_late).then(|| "it cannot start the job in time".to_owned()),
         };
     }
 }

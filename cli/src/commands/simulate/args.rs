@@ -65,12 +65,12 @@ fn after_help() -> String {
 
 fn policy(name: &str) -> Result<Policy, String> {
     let names = || Policy::ALL.map(|policy| policy.name).join(", ");
-    Policy::by_name(name).ok_or_else(|| format!("no policy has this name; there are {}", names()))
+    Policy::by_name(name).ok_or_else(|| format!("unknown policy; choose from {}", names()))
 }
 
 /// Percent from a multiple such as 1.3.
 fn times(text: &str) -> Result<u64, String> {
-    let wanted = "it is not a number from 0.01 to 10 with at most two decimals, such as 1.3";
+    let wanted = "expected a number from 0.01 to 10 with at most two decimals, such as 1.3";
     let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
     let digits = |text: &str| (1..=2).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit());
     let number = |text: &str| digits(text).then(|| text.parse::<u64>().ok()).flatten();
@@ -81,7 +81,9 @@ fn times(text: &str) -> Result<u64, String> {
 
 fn window(text: &str) -> Result<(u64, u64), String> {
     let bounds = text.split_once("..").and_then(|(from, until)| from.parse().ok().zip(until.parse().ok()));
-    bounds.filter(|(from, until)| from < until).ok_or_else(|| "it is not two seconds such as 0..86400".to_owned())
+    bounds
+        .filter(|(from, until)| from < until)
+        .ok_or_else(|| "expected a range in seconds, such as 0..86400".to_owned())
 }
 
 #[cfg(test)]

@@ -18,5 +18,5 @@ pub(super) fn write_file(path: &Path, text: &str) -> Result<(), Failure> {
 }
 
 fn unwritten(path: &Path, error: &dyn std::fmt::Display) -> Failure {
-    Failure::new(client::exit::FAILURE, format!("{} can't be written: {error}", path.display()))
+    Failure::new(client::exit::FAILURE, format!("cannot write {}: {error}", path.display()))
 }

@@ -16,6 +16,6 @@ pub fn run(args: Args, global: Global) -> Outcome {
     match (&args.jobs, &args.nodes, &args.sacct) {
         (_, _, Some(log)) => slurm::run(log, &args, &global),
         (Some(jobs), Some(nodes), None) => trace::run(jobs, nodes, &args, &global),
-        _ => Err(Failure::usage("no list of jobs and machines is named").advise("write --jobs and --nodes")),
+        _ => Err(Failure::usage("no job list or node list was given").advise("use --jobs and --nodes")),
     }
 }

@@ -510,7 +510,7 @@ mod tests {
         };
         assert!(judge("my-agent.toml", "dir = \"/d\"\n").is_ok_and(|remarks| remarks.is_empty()));
         assert!(judge("server.toml", "listen = \"127.0.0.1:1\"\n").is_ok_and(|remarks| remarks[0].contains("no dir")));
-        assert!(told(judge("server.toml", "listen = \"nowhere\"\n")).contains("\"nowhere\" is no address"));
+        assert!(told(judge("server.toml", "listen = \"nowhere\"\n")).contains("\"nowhere\" is not a valid address"));
         assert!(told(judge("server.toml", "secure = true\n")).contains("server.toml"), "it needs bootstrap");
         assert!(told(judge("other.toml", "")).contains("ares server or ares agent"));
 
@@ -526,7 +526,7 @@ mod tests {
             "agent.toml, line 6: --listen \"192.0.2.1:7500\": this machine does not have this address",
             "agent.toml, line 7: invalid value 'chroot'",
             "agent.toml, line 8: --keep-output 7h is less than a day",
-            "agent.toml, line 9: --server: \"h1\" is no address",
+            "agent.toml, line 9: --server: \"h1\" is not a valid address",
         ] {
             assert_eq!(all.matches(wanted).count(), 1, "{wanted}: {all}");
         }

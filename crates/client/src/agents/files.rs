@@ -39,11 +39,10 @@ pub async fn open(
 /// Why the agent hands out no files.
 pub fn refused(source: &Source, status: Status) -> Failure {
     match status.code() {
-        Code::Unimplemented => Failure::new(
-            UNAVAILABLE,
-            format!("the agent of node {} can't hand out files: it is of an older release", source.node),
-        )
-        .advise("install the newer release on that machine, and start its agent again; its jobs go on"),
+        Code::Unimplemented => {
+            Failure::new(UNAVAILABLE, format!("the agent of node {} is too old to serve files", source.node))
+                .advise("upgrade and restart the agent on that node; its jobs keep running")
+        }
         Code::NotFound => Failure::new(NOT_FOUND, format!("node {}: {}", source.node, status.message())),
         Code::InvalidArgument | Code::Internal => {
             Failure::new(FAILURE, format!("node {}: {}", source.node, status.message()))

@@ -198,7 +198,7 @@ impl Drop for SendTask {
 async fn send(client: &Client, job_id: u64, place: &InputTarget, input: &Mutex<Input>) {
     let mut input = input.lock().await;
     if input.lost {
-        eprintln!("Job {job_id} starts again, and its input can't be read a second time: cancelling it.");
+        eprintln!("Cancelling job {job_id}: it is restarting, and its input cannot be replayed.");
         let cancelled = cancel(client, job_id, user()).await;
         if let Err(failure) = cancelled {
             failure.report();
@@ -210,7 +210,7 @@ async fn send(client: &Client, job_id: u64, place: &InputTarget, input: &Mutex<I
     loop {
         let Err(status) = attempt(client, &place, &mut input, &mut sent).await else { return };
         if let Some(sent) = sent {
-            eprintln!("The input of job {job_id} ends early, after {sent} bytes: {}.", status.message());
+            eprintln!("The input of job {job_id} was truncated after {sent} bytes: {}.", status.message());
             input.is_cut.store(true, Ordering::Release);
             return;
         }
@@ -229,7 +229,7 @@ async fn send(client: &Client, job_id: u64, place: &InputTarget, input: &Mutex<I
                     tokio::time::sleep(Duration::from_millis(200)).await;
                 }
                 let why = match code {
-                    Code::Unimplemented => "its agent passes none on: it is of an earlier release",
+                    Code::Unimplemented => "its agent is too old to forward input",
                     _ => status.message(),
                 };
                 eprintln!("Job {job_id} gets no input on {}: {why}.", place.node);
@@ -249,7 +249,7 @@ async fn attempt(
     let transport =
         client.transport_to_agent(&place.address).map_err(|error| tonic::Status::unavailable(error.to_string()))?;
     let (pieces, stream) = mpsc::channel(2);
-    let gone = |_| tonic::Status::unavailable("the connection was cut");
+    let gone = |_| tonic::Status::unavailable("the connection was lost");
     let permit = place.permit.clone();
     let first = v1::InputPiece { token: place.token, gives_back: true, permit, ..Default::default() };
     pieces.send(first).await.map_err(gone)?;
@@ -273,7 +273,7 @@ async fn attempt(
                 None => break Err(tonic::Status::unavailable("its agent has stopped")),
             },
             data = input.after(sent.unwrap_or(0)), if is_asked => data.unwrap_or_else(|error| {
-                eprintln!("Standard input can't be read: {error}. The job's input ends here.");
+                eprintln!("Cannot read standard input: {error}. Closing the job's input.");
                 Vec::new()
             }),
         };

@@ -101,7 +101,7 @@ pub async fn copy(
                     Some(text) => eprintln!("{}.", sentence(&text)),
                     None => {
                         let why = gone(&source, failure).message;
-                        eprintln!("The rest of this attempt's output can't be read: {why}.");
+                        eprintln!("Cannot read the rest of this attempt's output: {why}.");
                     }
                 }
                 return Ok(true);
@@ -111,7 +111,7 @@ pub async fn copy(
                 }
             } else if !said {
                 said = true;
-                eprintln!("The agent of {} does not answer; its output follows when it is back.", source.node);
+                eprintln!("The agent of {} is not responding; output will resume when it returns.", source.node);
             }
             // A restarted agent may listen at another address.
             if let Some(now) =
@@ -146,7 +146,7 @@ fn absent(job_id: u64, source: &Source, status: Option<tonic::Status>) -> Failur
         return gone(source, status);
     }
     Failure::new(NOT_FOUND, format!("job {job_id} has no output yet: it is starting on {}", source.node))
-        .advise(format!("ares logs -f {job_id} waits for it"))
+        .advise(format!("use ares logs -f {job_id} to wait for output"))
 }
 
 /// The offset at which the last lines begin: reads a growing part of the end until it holds them.
@@ -203,12 +203,10 @@ pub enum CopyProgress {
 /// The message of `ares run` when its output has no reader any more.
 fn unread(job_id: u64, error: &io::Error) -> String {
     let what = match error.kind() {
-        io::ErrorKind::BrokenPipe => "Nothing reads this output any more".to_owned(),
-        _ => format!("The output can't be written: {error}. ares logs {job_id} prints all of it"),
+        io::ErrorKind::BrokenPipe => "The output pipe was closed".to_owned(),
+        _ => format!("Cannot write the output: {error}. Read it with ares logs {job_id}"),
     };
-    format!(
-        "{what}. Job {job_id} goes on, and this command waits for its end: Ctrl-C or ares cancel {job_id} ends both."
-    )
+    format!("{what}. Still waiting for job {job_id} to finish; stop it with Ctrl-C or ares cancel {job_id}.")
 }
 
 /// Prints one stream.
@@ -263,9 +261,9 @@ mod tests {
     #[test]
     fn a_job_without_a_reader_can_still_be_ended() {
         let told = unread(17, &io::ErrorKind::BrokenPipe.into());
-        assert!(told.starts_with("Nothing reads this output any more. Job 17 goes on"), "{told}");
+        assert!(told.starts_with("The output pipe was closed. Still waiting for job 17"), "{told}");
         let full = unread(17, &io::ErrorKind::StorageFull.into());
-        assert!(full.contains("ares logs 17 prints all of it. "), "{full}");
-        assert!([told, full].iter().all(|told| told.ends_with("Ctrl-C or ares cancel 17 ends both.")));
+        assert!(full.contains("Read it with ares logs 17. "), "{full}");
+        assert!([told, full].iter().all(|told| told.ends_with("Ctrl-C or ares cancel 17.")));
     }
 }

@@ -109,10 +109,11 @@ pub async fn each_attempt(
                 attempt.iter().filter(|_| !is_followed).for_each(|attempt| eprintln!("{attempt}"));
             } else if !which.follow && last_token == 0 {
                 let (what, then) = match ended {
-                    true => (NOT_STARTED[0], format!("ares show {job_id} says why")),
-                    false => {
-                        (NOT_STARTED[1], format!("ares logs -f {job_id} waits for it, ares why {job_id} says why"))
-                    }
+                    true => (NOT_STARTED[0], format!("see ares show {job_id} for the reason")),
+                    false => (
+                        NOT_STARTED[1],
+                        format!("wait for output with ares logs -f {job_id}, or see ares why {job_id}"),
+                    ),
                 };
                 return Err(Failure::new(
                     NOT_FOUND,

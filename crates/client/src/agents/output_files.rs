@@ -152,16 +152,16 @@ pub async fn copy_with_file(
     match tail.pass() {
         Ok(_) if !is_new => {}
         Ok(changed_ms) if ended && changed_ms > job.ended_unix_ms + MAX_LAG_MS => {
-            notes.push(format!("{path} was written after the job's end: it may have the output of another one."));
+            notes.push(format!("{path} was modified after the job ended, and may contain another job's output."));
         }
         Ok(_) if job.attempts.len() + usize::from(job.token != 0) > 1 => {
-            notes.push(format!("{path} has the output of each attempt that wrote there."));
+            notes.push(format!("{path} contains the output of every attempt that wrote to it."));
         }
         Ok(_) => {}
         Err(why) => {
             let what = if count(files) == 2 { "stdout" } else { "output" };
             if printed.unread.borrow_mut().insert(path.clone()) {
-                let told = format!("{task}its {what} is in {path} on {node}, and can't be read here: {why}.");
+                let told = format!("{task}its {what} is in {path} on {node}, and cannot be read here: {why}.");
                 eprintln!("ares: {}", visible(&told));
             }
         }
@@ -199,13 +199,13 @@ impl Tail<'_> {
     /// for changes.
     fn pass(&mut self) -> io::Result<i64> {
         if !std::fs::metadata(self.path)?.is_file() {
-            return Err(io::Error::other("it is no regular file"));
+            return Err(io::Error::other("it is not a regular file"));
         }
         let mut file = File::options().read(true).custom_flags(nix::libc::O_NONBLOCK).open(self.path)?;
         let facts = file.metadata()?;
         let changed_ms = facts.mtime().saturating_mul(1_000).saturating_add(facts.mtime_nsec() / 1_000_000);
         if changed_ms < self.earliest_ms {
-            return Err(io::Error::other("the file of that name is older than the job's start"));
+            return Err(io::Error::other("the local file at that path predates the job"));
         }
         let mut printed = self.printed.offsets.borrow_mut();
         let mut offset = match (printed.get(self.path), self.which.lines, self.which.tail_bytes) {

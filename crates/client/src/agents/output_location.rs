@@ -46,7 +46,8 @@ impl OutputLocation {
         let was = if self.left_running.len() == 1 { "was" } else { "were" };
         (succeeded && !self.left_running.is_empty()).then(|| {
             format!(
-                "{} still ran when the job's command had ended, and {was} killed. A script that starts work with & needs wait as its last line",
+                "{} {was} still running when the job's command exited, and got killed. End the script with wait if \
+                 it starts background processes with &",
                 self.left_running.join(", ")
             )
         })
@@ -60,8 +61,8 @@ impl fmt::Display for OutputLocation {
             write!(f, " in {directory}")?;
         }
         match (self.until_unix_ms, self.keep_ms) {
-            (Some(until), _) => write!(f, ", until {} unless the disk gets short", moment(until)),
-            (None, Some(keep_ms)) => write!(f, ", for {} after its end", output::age(keep_ms)),
+            (Some(until), _) => write!(f, ", until {} unless disk space runs low", moment(until)),
+            (None, Some(keep_ms)) => write!(f, ", for {} after the job ends", output::age(keep_ms)),
             (None, None) => Ok(()),
         }
     }

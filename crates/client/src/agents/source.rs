@@ -63,14 +63,14 @@ pub fn check_rank(job: &v1::Job, rank: u32) -> Result<(), Failure> {
     if let Some(array) = job.spec.as_ref().and_then(|spec| spec.array.as_ref()) {
         let first = array.ranges.first().map(|range| range.first).unwrap_or_default();
         return Err(Failure::new(NOT_FOUND, format!("job {} is an array, which has no process of its own", job.id))
-            .advise(format!("name one of its tasks, such as {}_{first}", job.id)));
+            .advise(format!("specify one of its tasks, such as {}_{first}", job.id)));
     }
     let ranks = ranks(job);
     if rank < ranks {
         return Ok(());
     }
     Err(Failure::new(NOT_FOUND, format!("job {} has {ranks} rank(s), there is no rank {rank}", job.id))
-        .advise(format!("name one of 0 to {}", ranks - 1)))
+        .advise(format!("specify a rank from 0 to {}", ranks - 1)))
 }
 
 /// How many processes the job has.
@@ -112,8 +112,8 @@ pub async fn source(follower: &Follower, job: &v1::Job, which: OutputSelector) -
     let Some(past) = past else {
         return match which.attempt {
             Some(number) if number != job.attempt => {
-                Err(Failure::new(NOT_FOUND, format!("attempt {number} of job {} is not kept", job.id))
-                    .advise(format!("ares show {} lists those that are", job.id)))
+                Err(Failure::new(NOT_FOUND, format!("there is no record of attempt {number} of job {}", job.id))
+                    .advise(format!("ares show {} lists the recorded attempts", job.id)))
             }
             _ => Ok(None),
         };
@@ -127,8 +127,11 @@ pub async fn source(follower: &Follower, job: &v1::Job, which: OutputSelector) -
     let list = async |client: Client| client.list_nodes(named([node])).await;
     let nodes = follower.call(job.id, list).await?.nodes;
     let machine = find_node(nodes, node).ok_or_else(|| {
-        Failure::new(NOT_FOUND, format!("node {node}, which has the output of job {}, is no longer known", job.id))
-            .advise("the output can be read again once the agent of that machine has joined again")
+        Failure::new(
+            NOT_FOUND,
+            format!("node {node}, which has the output of job {}, is no longer in the cluster", job.id),
+        )
+        .advise("the output will be available once that node rejoins")
     })?;
     Ok(Some(of(past.token, &machine.name, machine.address)))
 }
@@ -153,23 +156,25 @@ pub async fn in_time<T>(
     answer: impl Future<Output = Result<T, tonic::Status>>,
 ) -> Result<T, tonic::Status> {
     let answer = tokio::time::timeout(agent_timeout(client), answer).await;
-    answer.unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("the agent took the call and did not answer")))
+    answer.unwrap_or_else(|_| {
+        Err(tonic::Status::deadline_exceeded("the agent accepted the connection but did not respond"))
+    })
 }
 
 pub fn gone(source: &Source, status: Option<tonic::Status>) -> Failure {
     let detail = status.as_ref().map(tonic::Status::message).unwrap_or_default();
     match status.as_ref().map(tonic::Status::code) {
         Some(Code::NotFound) => Failure::new(NOT_FOUND, format!("node {} has no such output: {detail}", source.node))
-            .advise("what is left of the job: ares show"),
+            .advise("see ares show for the job's remaining details"),
         Some(Code::PermissionDenied) => Failure::new(NOT_ALLOWED, format!("node {}: {detail}", source.node)),
         _ if proto::abroad::is_abroad(&source.node) => {
-            Failure::new(UNAVAILABLE, format!("node {} can't be reached: {detail}", source.node))
-                .advise("look at its cluster with ares clusters; the output stays on that machine")
+            Failure::new(UNAVAILABLE, format!("cannot reach node {}: {detail}", source.node))
+                .advise("check its cluster with ares clusters; the output remains on that node")
         }
         _ => Failure::new(
             UNAVAILABLE,
-            format!("the agent of node {} ({}) does not answer: {detail}", source.node, source.address),
+            format!("the agent of node {} ({}) is not responding: {detail}", source.node, source.address),
         )
-        .advise("look at it with ares nodes; the output is in its directory"),
+        .advise("check the node with ares nodes; the output is in its agent's directory"),
     }
 }

@@ -61,11 +61,11 @@ impl SessionEnd {
             SessionEnd::Left { step, code } => {
                 let step = if step == 0 { String::new() } else { format!(" --step {step}") };
                 let rank = if rank == 0 { String::new() } else { format!(" --rank {rank}") };
-                eprintln!("It goes on: ares attach {job_id}{step}{rank} comes back to it.");
+                eprintln!("It is still running. Reattach with ares attach {job_id}{step}{rank}.");
                 code
             }
             SessionEnd::Replaced => {
-                return Err(Failure::new(CONFLICT, "another ares attach has taken this terminal's place"));
+                return Err(Failure::new(CONFLICT, "another ares attach has taken over this terminal"));
             }
             SessionEnd::Stopped(code) => code,
             SessionEnd::Gone { why, .. } => return Err(Failure::new(FAILURE, why)),
@@ -124,16 +124,16 @@ pub async fn running(follower: &Follower, job_id: u64, rank: u32) -> Result<Sour
     let job = current(follower, job_id).await?;
     check_rank(&job, rank)?;
     if let Some(v1::Lent { cluster, .. }) = &job.lent {
-        let what = format!("job {job_id} is lent to {cluster}, where no command of this cluster reaches it");
-        return Err(Failure::new(CONFLICT, what).advise(format!("ares logs -f {job_id} prints what it writes")));
+        let what = format!("job {job_id} is lent to {cluster}, and commands cannot be run in it from this cluster");
+        return Err(Failure::new(CONFLICT, what).advise(format!("follow its output with ares logs -f {job_id}")));
     }
     let has_begun = job.token != 0 && job.reason_code != PULLING;
     let found =
         if has_begun { source(follower, &job, OutputSelector { rank, ..Default::default() }).await? } else { None };
     found.ok_or_else(|| {
         let (what, advice) = match job.result.is_some() {
-            true => ("has ended", format!("ares logs {job_id} prints what it wrote")),
-            false => ("does not run yet", format!("ares why {job_id} says when it starts")),
+            true => ("has ended", format!("read its output with ares logs {job_id}")),
+            false => ("is not running yet", format!("see ares why {job_id} for its expected start")),
         };
         Failure::new(CONFLICT, format!("job {job_id} {what}")).advise(advice)
     })
@@ -155,7 +155,7 @@ pub async fn on_terminal(
                 copy(follower, job_id, source, which, job.result.is_some()).await?;
             }
             SessionEnd::Gone { why, .. } => {
-                eprintln!("The last output may be missing here: {why}. ares logs {job_id} has all.")
+                eprintln!("The output may be incomplete: {why}. Read all of it with ares logs {job_id}.")
             }
             over => {
                 left = Some(over);
@@ -339,13 +339,12 @@ impl StepSession<'_> {
     fn refused(&self, status: &Status) -> Failure {
         let node = &self.source.node;
         match status.code() {
-            Code::Unimplemented => Failure::new(
-                UNAVAILABLE,
-                format!("the agent of node {node} runs no commands beside jobs: it is of an earlier release"),
-            )
-            .advise("install the newer release on that machine, and start its agent again; its jobs go on"),
+            Code::Unimplemented => {
+                Failure::new(UNAVAILABLE, format!("the agent of node {node} is too old to run commands inside jobs"))
+                    .advise("upgrade and restart the agent on that node; its jobs keep running")
+            }
             _ if is_cut(status) => Failure::new(UNAVAILABLE, format!("node {node}: {}", status.message()))
-                .advise(format!("ares nodes {node} tells whether it answers")),
+                .advise(format!("check the node with ares nodes {node}")),
             _ => proto::Error::from(proto::Failure::from(status.clone())).into(),
         }
     }
@@ -356,7 +355,7 @@ impl StepSession<'_> {
         console: &mut Console,
         (to, mut from): StepStream,
     ) -> Result<Option<SessionEnd>, Status> {
-        let cut = || Status::unavailable("the connection was cut");
+        let cut = || Status::unavailable("the connection was lost");
         self.is_open = false;
         self.input.send_again();
         loop {
@@ -403,7 +402,7 @@ impl StepSession<'_> {
             console.begin()?;
         }
         if heard.waits {
-            console.notify("Other commands within the job have its GPUs: waiting for them.");
+            console.notify("Waiting for GPUs that other commands in the job are using.");
         }
         self.input.forget(heard.taken);
         // After a cut some come twice.

@@ -19,8 +19,9 @@ const MAX_CONCURRENT: usize = 128;
 const MAX_LISTED_GPUS: usize = 16;
 /// From this age on a look at a GPU is told with its age.
 const STALE_THRESHOLD_MS: u64 = 30_000;
-const SILENT: &str = "its agent did not answer in time";
-const NO_LOAD: &str = "no load was seen: the agent looks every 10 s, and simulated GPUs have none unless one is set";
+const SILENT: &str = "its agent did not respond in time";
+const NO_LOAD: &str =
+    "no utilisation samples yet: the agent samples every 10 s, and simulated GPUs report none by default";
 
 /// One machine of a running job.
 pub struct NodeUsage {
@@ -40,7 +41,9 @@ pub async fn measure(client: &Client, job: &v1::Job, patience: Duration) -> Vec<
     let until = Instant::now() + patience;
     let permit = &match &job.permit {
         Some(permit) => Ok(Some(permit.clone())),
-        None => timeout_at(until, own_permit(client, job)).await.map_err(|_| "no replica gave a permit in time"),
+        None => {
+            timeout_at(until, own_permit(client, job)).await.map_err(|_| "no replica authorised the request in time")
+        }
     };
     let of_part = async |part: &v1::PlacedPart| {
         let asked = async {
@@ -57,8 +60,8 @@ pub async fn measure(client: &Client, job: &v1::Job, patience: Duration) -> Vec<
 
 fn why_not(code: Code) -> &'static str {
     match code {
-        Code::PermissionDenied => "it is told to the job's user",
-        Code::Unimplemented => "its agent is of an older release",
+        Code::PermissionDenied => "it is visible to the job's owner only",
+        Code::Unimplemented => "its agent is too old",
         Code::NotFound => "the job has not started there",
         _ => SILENT,
     }
@@ -84,7 +87,7 @@ pub fn lines(all: &[NodeUsage]) -> Vec<(String, String)> {
     let mut lines = Vec::new();
     for machine in all {
         let uses =
-            machine.told.as_ref().map_or_else(|why| format!("not known, as {why}"), |told| of_ranks(&told.ranks));
+            machine.told.as_ref().map_or_else(|why| format!("unknown, because {why}"), |told| of_ranks(&told.ranks));
         lines.push(("Uses".to_owned(), format!("on {}: {uses}", machine.node)));
         let Some(told) = machine.told.as_ref().ok().filter(|_| !machine.gpus.is_empty()) else { continue };
         if told.gpus.is_empty() {
@@ -93,7 +96,7 @@ pub fn lines(all: &[NodeUsage]) -> Vec<(String, String)> {
             let line = |(slot, _, seen): (u32, &str, Option<&v1::MeasuredGpu>)| {
                 (
                     format!("  GPU {slot}"),
-                    seen.map_or("not seen".to_owned(), |seen| of_gpus(std::slice::from_ref(seen))),
+                    seen.map_or("not measured".to_owned(), |seen| of_gpus(std::slice::from_ref(seen))),
                 )
             };
             lines.extend(machine.each_gpu().map(line));
@@ -109,7 +112,7 @@ fn of_ranks(ranks: &[v1::MeasuredRank]) -> String {
     let Some(peak) = ranks.iter().map(|rank| rank.peak_mem_mib).max() else { return "no process yet".to_owned() };
     let now: u64 = ranks.iter().map(|rank| rank.mem_mib).sum();
     let cpu = span(i64::try_from(ranks.iter().map(|rank| rank.cpu_ms).sum::<u64>()).unwrap_or(i64::MAX));
-    format!("{now} MiB of memory (at most {peak} MiB in a rank so far), {cpu} of CPU time")
+    format!("{now} MiB of memory (peak {peak} MiB per rank), {cpu} of CPU time")
 }
 
 /// `busy 40 % (38 % on average), 30000 MiB of memory (at most 31000 MiB)`; of several GPUs `busy 3 to 40 %`.
@@ -122,9 +125,9 @@ fn of_gpus(gpus: &[v1::MeasuredGpu]) -> String {
     let busy = busy.map(|(now, mean)| format!("busy {now} % ({mean} % on average)"));
     let most = |of: fn(&v1::MeasuredGpu) -> u64| gpus.iter().map(of).max().unwrap_or(0);
     let peak = most(|gpu| gpu.peak_mem_mib);
-    let memory = range(|gpu| Some(gpu.mem_mib)).map(|now| format!("{now} MiB of memory (at most {peak} MiB)"));
+    let memory = range(|gpu| Some(gpu.mem_mib)).map(|now| format!("{now} MiB of memory (peak {peak} MiB)"));
     let age = Some(most(|gpu| gpu.seen_ms_ago)).filter(|ms| *ms >= STALE_THRESHOLD_MS);
-    let age = age.map(|ms| format!("seen {} ago", span(i64::try_from(ms).unwrap_or(i64::MAX))));
+    let age = age.map(|ms| format!("sampled {} ago", span(i64::try_from(ms).unwrap_or(i64::MAX))));
     [busy, memory, age].into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
@@ -159,17 +162,17 @@ mod tests {
     #[test]
     fn what_was_not_seen_is_never_told_as_zero() {
         let told = [
-            "Uses on n1: 60 MiB of memory (at most 40 MiB in a rank so far), 2 s of CPU time",
-            "  GPU 0 busy 0 % (5 % on average), 100 MiB of memory (at most 200 MiB)",
-            "  GPU 1 not seen",
+            "Uses on n1: 60 MiB of memory (peak 40 MiB per rank), 2 s of CPU time",
+            "  GPU 0 busy 0 % (5 % on average), 100 MiB of memory (peak 200 MiB)",
+            "  GPU 1 not measured",
         ];
         assert_eq!(text(&[machine(2, 1)]), told);
         let unseen = &text(&[machine(2, 0)])[1];
-        assert!(unseen.starts_with("  GPUs no load was seen") && unseen.contains("simulated"), "{unseen}");
+        assert!(unseen.starts_with("  GPUs no utilisation samples yet") && unseen.contains("simulated"), "{unseen}");
         assert_eq!(machine(2, 1).json()["gpus"][1]["busy_pct"], Value::Null);
         let silent = NodeUsage { told: Err(SILENT), ..machine(2, 2) };
         assert_eq!((&silent.json()["error"], &silent.json()["ranks"]), (&json!(SILENT), &json!([])));
-        assert_eq!(text(&[silent]), ["Uses on n1: not known, as its agent did not answer in time"]);
+        assert_eq!(text(&[silent]), ["Uses on n1: unknown, because its agent did not respond in time"]);
     }
 
     #[test]

@@ -30,7 +30,7 @@ pub fn token(servers: &[String], ca: Option<Ca>) -> Result<Option<AccessToken>, 
     if let Some(token) = given()?.filter(|token| !token.is_pass() || ca == Some(current_ca(token.ca))) {
         return match ca.filter(|ca| *ca != current_ca(token.ca)) {
             None => Ok(Some(token)),
-            Some(_) => Err(Failure::usage("the access token is another cluster's than ARES_CA names")
+            Some(_) => Err(Failure::usage("the access token belongs to a different cluster than ARES_CA")
                 .advise("unset ARES_CA, or set ARES_TOKEN to a token of that cluster")),
         };
     }
@@ -49,7 +49,7 @@ fn vouched(servers: &[String], ca: Option<Ca>) -> Result<Option<AccessToken>, Fa
         return Ok(Some(token));
     }
     match gate::refusal(said, servers) {
-        Some(why) => Err(Failure::new(NOT_ALLOWED, why).advise("other accounts take a token: ares token create")),
+        Some(why) => Err(Failure::new(NOT_ALLOWED, why).advise("other accounts need a token from ares token create")),
         None => Ok(None),
     }
 }
@@ -100,7 +100,7 @@ pub fn keep_ca(pem: &str) -> Result<PathBuf, Failure> {
 
 fn write(name: &str, text: &str) -> Result<PathBuf, Failure> {
     let path = path(name).ok_or_else(|| {
-        Failure::new(FAILURE, "there is no directory for your token").advise("set HOME or XDG_CONFIG_HOME")
+        Failure::new(FAILURE, "cannot find a directory to store your token").advise("set HOME or XDG_CONFIG_HOME")
     })?;
     let fresh = path.with_extension(format!("{}.new", std::process::id()));
     let write = || {
@@ -109,7 +109,7 @@ fn write(name: &str, text: &str) -> Result<PathBuf, Failure> {
         file.write_all(text.as_bytes())?;
         fs::rename(&fresh, &path)
     };
-    write().map_err(|error| Failure::new(FAILURE, format!("{} can't be written: {error}", path.display())))?;
+    write().map_err(|error| Failure::new(FAILURE, format!("cannot write {}: {error}", path.display())))?;
     Ok(path)
 }
 
@@ -118,7 +118,7 @@ fn path(name: &str) -> Option<PathBuf> {
 }
 
 fn unread(path: &Path, error: &io::Error) -> Failure {
-    Failure::new(FAILURE, format!("{} can't be read: {error}", path.display()))
+    Failure::new(FAILURE, format!("cannot read {}: {error}", path.display()))
 }
 
 #[cfg(test)]

@@ -22,9 +22,8 @@ pub fn check_level(level: u32, newer: &[GatedOption]) -> Result<(), Failure> {
     let too_new = newer.iter().find(|(is_given, _, needed)| *is_given && *needed > level);
     let Some((_, option, needed)) = too_new else { return Ok(()) };
     let what = format!("{option} needs feature level {needed}, the cluster uses {level}");
-    Err(Failure::new(CONFLICT, what).advise(format!(
-        "leave it out; or have all replicas upgraded, and then the level raised with ares cluster level {needed}"
-    )))
+    Err(Failure::new(CONFLICT, what)
+        .advise(format!("omit it, or ask an admin to upgrade all replicas and run ares cluster level {needed}")))
 }
 
 #[cfg(test)]

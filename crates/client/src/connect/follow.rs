@@ -50,7 +50,7 @@ impl Follower {
             answer = &mut calling => answer,
             () = tokio::time::sleep(NOTICE_DELAY) => {
                 if self.answered.get() {
-                    eprintln!("The cluster does not answer; job {job_id} goes on meanwhile. Waiting for the cluster.");
+                    eprintln!("The cluster is not responding; job {job_id} continues meanwhile. Waiting for the cluster.");
                 }
                 calling.await
             }

@@ -67,8 +67,8 @@ pub fn cached_response() -> Option<&'static str> {
 pub fn servers() -> Result<Option<&'static str>, Failure> {
     match answer() {
         Ok(said) => Ok(said.as_deref().and_then(|said| said.split_once(' ')).map(|(servers, _)| servers)),
-        Err(why) => Err(Failure::new(UNAVAILABLE, format!("ares gate does not answer on this machine: {why}"))
-            .advise("its service must run, as root; with --server and a token of ares login you need no gate")),
+        Err(why) => Err(Failure::new(UNAVAILABLE, format!("ares gate is not responding on this machine: {why}"))
+            .advise("start its service as root, or connect directly with --server and a token from ares login")),
     }
 }
 
@@ -85,8 +85,8 @@ fn without(failure: Failure, why: &str) -> Failure {
     if ![LOGIN_NEEDED.name, TLS_NEEDED.name].contains(&failure.reason.as_str()) {
         return failure;
     }
-    let gate = format!("ares gate, which knows users of this machine, does not answer: {why}");
-    let advice = format!("{gate}. Have its service started, or do without: {}", failure.advice);
+    let gate = format!("ares gate, which authenticates local users, is not responding: {why}");
+    let advice = format!("{gate}. Ask an admin to start its service, or connect without it: {}", failure.advice);
     failure.advise(advice)
 }
 
@@ -113,8 +113,8 @@ mod tests {
             without(proto::Error::from(refused).into(), "/run/ares/gate: refused").advice
         };
         let advice = told(LOGIN_NEEDED);
-        assert!(advice.starts_with("ares gate, which knows users of this machine, does not answer: /run/ares/gate"));
-        assert!(advice.contains("or do without: ares login USER@HOST"), "{advice}");
+        assert!(advice.starts_with("ares gate, which authenticates local users, is not responding: /run/ares/gate"));
+        assert!(advice.contains("or connect without it: ares login USER@HOST"), "{advice}");
         assert!(!told(proto::reason::ROLE_NEEDED).contains("gate"));
     }
 

@@ -15,8 +15,8 @@ pub fn read(dir: &Path, name: &str) -> Result<String, Failure> {
 /// Why a replica's file can't be read, and what to type.
 fn unread(path: &Path, error: &io::Error) -> Failure {
     let advice = match error.kind() {
-        ErrorKind::PermissionDenied => "it is the replica's own: type the command with sudo, or as the replica's user",
-        ErrorKind::NotFound => "--dir is the directory of a replica on this machine, as its ares server --dir names it",
+        ErrorKind::PermissionDenied => "it belongs to the replica: run the command with sudo, or as the replica's user",
+        ErrorKind::NotFound => "--dir must be a local replica's directory, as passed to ares server --dir",
         _ => "",
     };
     Failure::new(FAILURE, format!("{}: {error}", path.display())).advise(advice)
@@ -47,6 +47,6 @@ mod tests {
     fn a_directory_that_is_not_read_is_told_with_what_to_type() {
         let told = |kind: ErrorKind| unread(Path::new("/r1/env"), &kind.into()).advice;
         assert!(told(ErrorKind::PermissionDenied).contains("with sudo"));
-        assert!(told(ErrorKind::NotFound).starts_with("--dir is the directory of a replica"));
+        assert!(told(ErrorKind::NotFound).starts_with("--dir must be a local replica's directory"));
     }
 }

@@ -57,7 +57,7 @@ pub fn daemons_ca() -> Result<Option<Ca>, Failure> {
 
 pub fn parse_ca(whose: &str, text: &str) -> Result<Ca, Failure> {
     text.parse().map_err(|error: String| {
-        Failure::usage(format!("{whose}: {error}")).advise("take what stands behind ARES_CA= in DIR/env of a replica")
+        Failure::usage(format!("{whose}: {error}")).advise("use the value of ARES_CA in a replica's DIR/env")
     })
 }
 
@@ -114,13 +114,14 @@ fn silent(address: &str, left: Duration) {
         left @ ..86_400 => format!(" for {} s", left.max(1)),
         _ => String::new(),
     };
-    eprintln!("{address} has not answered for 2 s; asking on{left}. --server or ARES_SERVER names other replicas.");
+    eprintln!(
+        "{address} has not responded for 2 s; still trying{left}. Use --server or ARES_SERVER to choose other \
+         replicas."
+    );
 }
 
 fn stranger(address: &str) {
-    eprintln!(
-        "{address} belongs to another cluster than the replicas beside it: it is left out. See ares cluster status."
-    );
+    eprintln!("Ignoring {address}: it belongs to another cluster than the other replicas. See ares cluster status.");
 }
 
 pub fn servers(global: &Global) -> Result<Vec<String>, Failure> {
@@ -156,7 +157,9 @@ fn own_replica(file: &Path) -> Option<String> {
 /// The default, with a warning if the user's settings may have named another one.
 fn default_server() -> &'static str {
     static WARN_ONCE: Once = Once::new();
-    WARN_ONCE.call_once(|| settings::emptied().iter().for_each(|told| eprintln!("{DEFAULT_SERVER} is asked: {told}.")));
+    WARN_ONCE.call_once(|| {
+        settings::emptied().iter().for_each(|told| eprintln!("Using the default server {DEFAULT_SERVER}: {told}."))
+    });
     DEFAULT_SERVER
 }
 
@@ -174,7 +177,7 @@ pub fn to_listen(text: &str) -> Result<(), Failure> {
 pub fn can_listen(option: &str, text: &str) -> Result<(), Failure> {
     to_listen(text).map_err(|failure| failure.about(option))?;
     let bind = || {
-        let found = text.to_socket_addrs()?.next().ok_or_else(|| io::Error::other("it names no address"))?;
+        let found = text.to_socket_addrs()?.next().ok_or_else(|| io::Error::other("it contains no address"))?;
         let any_port = std::net::SocketAddr::new(found.ip(), 0);
         TcpListener::bind(any_port).map_err(|error| names::not_bound(any_port, error))
     };
@@ -185,13 +188,16 @@ pub fn can_listen(option: &str, text: &str) -> Result<(), Failure> {
 pub fn address(text: &str) -> Result<String, Failure> {
     if let Some((host, port)) = without_brackets(text) {
         return Err(Failure::usage(format!("{text:?} has an IPv6 address without brackets"))
-            .advise(format!("write [{host}]:{port}")));
+            .advise(format!("use [{host}]:{port}")));
     }
     let plain =
         |host: &str| !host.is_empty() && host.chars().all(|c| c.is_ascii_graphic() && !"/@?#\"<>\\^`{|}".contains(c));
     match text.rsplit_once(':') {
         Some((host, port)) if plain(host) && port.parse::<u16>().is_ok() => Ok(text.to_owned()),
-        _ => Err(Failure::usage(format!("{text:?} is no address")).advise("write host:port, such as 127.0.0.1:7401")),
+        _ => {
+            Err(Failure::usage(format!("{text:?} is not a valid address"))
+                .advise("use host:port, such as 127.0.0.1:7401"))
+        }
     }
 }
 
@@ -207,8 +213,8 @@ pub fn cluster_id(global: &Global) -> Result<&str, Failure> {
     if id.is_empty() || (id.len() == 32 && id.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))) {
         return Ok(id);
     }
-    Err(Failure::usage(format!("--cluster-id {id:?} is no cluster id: it has 32 hex digits"))
-        .advise("take it from ares cluster status -o json or a replica's DIR/env, or leave it out"))
+    Err(Failure::usage(format!("--cluster-id {id:?} is not a cluster id: expected 32 hex digits"))
+        .advise("copy it from ares cluster status -o json or a replica's DIR/env, or omit it"))
 }
 
 /// The answer of one replica, without retries at others.
@@ -269,7 +275,7 @@ mod tests {
         for bad in ["", "host", ":7401", "host:", "host:99999", "http://host:7401", "a b:1", "host:x"] {
             assert!(address(bad).is_err_and(|failure| failure.code == crate::exit::USAGE), "{bad}");
         }
-        assert!(address("fd99::13:7501").is_err_and(|failure| failure.advice == "write [fd99::13]:7501"));
+        assert!(address("fd99::13:7501").is_err_and(|failure| failure.advice == "use [fd99::13]:7501"));
         assert!(to_listen("fd99::13:7501").is_ok() && to_listen("host").is_err());
     }
 }

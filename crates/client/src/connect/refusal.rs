@@ -6,7 +6,7 @@ use crate::output::humanize::span;
 use crate::output::time;
 use crate::values::here;
 
-const OTHER_WINDOW: &str = "choose another time or other machines: ares reservation list has what is set aside";
+const OTHER_WINDOW: &str = "choose another time or other nodes; see ares reservation list";
 
 /// The refusal of an operator's setting.
 pub fn by_options(error: proto::Error) -> Failure {
@@ -38,13 +38,15 @@ fn overlap(message: &str) -> Option<String> {
 /// What to type after refusals whose reason has only general advice.
 fn next(message: &str) -> Option<String> {
     if message.contains(" machines match, the reservation needs ") {
-        return Some("ask for fewer, or for others: ares nodes -o json has their GPU types and labels".to_owned());
+        return Some(
+            "request fewer or different nodes; ares nodes -o json lists their GPU types and labels".to_owned(),
+        );
     }
     let (kind, name) = message.strip_suffix("\" exists already")?.split_once(" \"")?;
     Some(match kind {
-        "reservation" => format!("choose another name, or end it first: ares reservation delete {name}"),
-        "priority" => format!("ares priority set {name} --value N says anew what it means"),
-        _ => format!("ares {kind} set {name} changes it"),
+        "reservation" => format!("choose another name, or run ares reservation delete {name} first"),
+        "priority" => format!("change it with ares priority set {name} --value N"),
+        _ => format!("change it with ares {kind} set {name}"),
     })
 }
 
@@ -90,7 +92,7 @@ pub fn with_options(message: &str) -> String {
         .strip_prefix("argv has ")
         .and_then(|rest| rest.split_once(" entries, the limit is "))
     {
-        Some((has, most)) => format!("the command has {has} words, at most {most} are possible"),
+        Some((has, most)) => format!("the command has {has} arguments, the limit is {most}"),
         None => by_option(clause),
     };
     deadline(message).unwrap_or_else(|| message.split("; ").map(words).collect::<Vec<_>>().join("; "))
@@ -134,7 +136,7 @@ mod tests {
     #[test]
     fn a_name_that_exists_is_told_with_the_command_that_changes_it() {
         let (_, advice) = message_and_advice(reason::CONFLICT, "tenant \"vision\" exists already");
-        assert_eq!(advice, "ares tenant set vision changes it");
+        assert_eq!(advice, "change it with ares tenant set vision");
         let (_, advice) = message_and_advice(reason::CONFLICT, "reservation \"spring\" exists already");
         assert!(advice.ends_with("ares reservation delete spring"), "{advice}");
     }
@@ -176,7 +178,7 @@ mod tests {
     #[test]
     fn what_the_cluster_calls_by_its_fields_is_told_in_words() {
         let said = "argv has 5002 entries, the limit is 4096; retry.max is 3";
-        assert_eq!(with_options(said), "the command has 5002 words, at most 4096 are possible; retry.max is 3");
+        assert_eq!(with_options(said), "the command has 5002 arguments, the limit is 4096; retry.max is 3");
         let at = |text: &str| here().unwrap_or(jiff::tz::TimeZone::UTC).to_timestamp(text.parse().unwrap()).unwrap();
         let (deadline, start) = (at("2026-11-25T13:53:44"), at("2026-11-25T13:53:39"));
         let said = |limit: u32| {

@@ -30,7 +30,7 @@ pub fn save(servers: &[String], members: &Members) {
     let (done, kept) = mpsc::channel();
     std::thread::spawn(move || {
         if let Err(error) = write(&dir, &servers, &members) {
-            tracing::debug!(%error, dir = %dir.display(), "the addresses of the replicas were not kept");
+            tracing::debug!(%error, dir = %dir.display(), "failed to cache the replica addresses");
         }
         let _ = done.send(());
     });

@@ -35,8 +35,8 @@ impl Source {
 
     fn new(name: &str, text: String) -> Result<Self, Failure> {
         if text.contains('\0') {
-            return Err(Failure::usage(format!("{name} has NUL characters, and so is no text"))
-                .advise("save it as UTF-8; a program is started behind --, such as: -- ./program"));
+            return Err(Failure::usage(format!("{name} is not a text file: it contains NUL characters"))
+                .advise("save it as UTF-8; to run a binary, put it after --, such as: -- ./program"));
         }
         Ok(Self { name: name.to_owned(), text: with_line_feeds(text) })
     }

@@ -54,7 +54,7 @@ pub fn printed(path: &Path) -> Result<String, Failure> {
 fn bytes(path: &Path) -> Result<Vec<u8>, Failure> {
     let unread = |error: std::io::Error| {
         let code = if error.kind() == std::io::ErrorKind::NotFound { NOT_FOUND } else { FAILURE };
-        Failure::new(code, format!("{} can't be read: {error}", path.display()))
+        Failure::new(code, format!("cannot read {}: {error}", path.display()))
     };
     let mut bytes = Vec::new();
     File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)).map_err(unread)?;
@@ -64,12 +64,12 @@ fn bytes(path: &Path) -> Result<Vec<u8>, Failure> {
         bytes = unpacked;
     }
     if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(Failure::usage(format!("{} has more than {} GiB", path.display(), MAX_FILE_BYTES >> 30))
-            .advise("choose a shorter time, or fewer columns"));
+        return Err(Failure::usage(format!("{} is larger than {} GiB", path.display(), MAX_FILE_BYTES >> 30))
+            .advise("export a shorter period or fewer columns"));
     }
     if WORKBOOKS.iter().any(|begin| bytes.starts_with(begin)) {
-        return Err(Failure::usage(format!("{} is a workbook, not a table of text", path.display()))
-            .advise("save its sheet as CSV and name that file"));
+        return Err(Failure::usage(format!("{} is a spreadsheet workbook, not a text table", path.display()))
+            .advise("save the sheet as CSV and use that file"));
     }
     Ok(bytes)
 }

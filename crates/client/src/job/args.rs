@@ -121,8 +121,8 @@ impl JobArgs {
     /// Only `ares dev` takes `--gpus sim:NAME`.
     pub fn reject_simulated_gpus(&self) -> Result<(), Failure> {
         if let Some(machine) = self.machine() {
-            return Err(Failure::usage(format!("--gpus {machine:?} is no number of GPUs"))
-                .advise("a machine is simulated by `ares agent --gpus` and `ares dev --gpus`"));
+            return Err(Failure::usage(format!("--gpus {machine:?} is not a number of GPUs"))
+                .advise("to simulate a node, use `ares agent --gpus` or `ares dev --gpus`"));
         }
         Ok(())
     }
@@ -277,7 +277,7 @@ impl JobArgs {
 
     fn check_types(&self) -> Result<(), Failure> {
         if self.request.total_gpus().is_some_and(|(_, types)| !types.is_empty()) && !self.request.gpu_type.is_empty() {
-            return Err(Failure::usage("--gpus and --gpu-type both name GPU types").advise("leave --gpu-type out"));
+            return Err(Failure::usage("--gpus and --gpu-type both specify GPU types").advise("omit --gpu-type"));
         }
         Ok(())
     }
@@ -285,16 +285,14 @@ impl JobArgs {
     fn check_command(&self) -> Result<(), Failure> {
         let Some(program) = self.request.command.first() else {
             let advice = match is_waiting() {
-                true => {
-                    "ares run -- bash runs the script that is piped to it; others are named behind --, such as: -- bash job.sh"
-                }
-                false => "write it behind --, such as: -- python3 train.py",
+                true => "use ares run -- bash for a piped script, or put the command after --, such as: -- bash job.sh",
+                false => "put it after --, such as: -- python3 train.py",
             };
             let advice = files::missing_command(&self.request).unwrap_or_else(|| advice.to_owned());
             return Err(Failure::usage("no command is given").advise(advice));
         };
         if program.is_empty() {
-            let advice = "a variable in it may be empty; write it behind --, such as: -- python3 train.py";
+            let advice = "check for an empty shell variable; put the command after --, such as: -- python3 train.py";
             return Err(Failure::usage("the command is empty").advise(advice));
         }
         Ok(())
@@ -305,12 +303,12 @@ impl JobArgs {
         let gpus = self.request.total_gpus().map_or(gpus_per_node, |(count, _)| count.least);
         if !gpus.is_multiple_of(ranks) {
             return Err(Failure::usage(format!(
-                "{gpus} GPUs on a machine can't be shared evenly by {ranks} processes (--ranks-per-node)"
+                "{gpus} GPUs on a node cannot be shared evenly by {ranks} processes (--ranks-per-node)"
             ))
             .advise("make one a multiple of the other"));
         }
         if !(1.0..=100.0).contains(&retry_multiplier) {
-            return Err(Failure::usage(format!("--retry-multiplier {retry_multiplier} is not from 1 to 100")));
+            return Err(Failure::usage(format!("--retry-multiplier {retry_multiplier} must be from 1 to 100")));
         }
         Ok(())
     }
@@ -324,14 +322,15 @@ fn parse_warning(text: &str, time_limit: &str) -> Result<Warning, Failure> {
     let name = name.strip_prefix("B:").unwrap_or(name);
     let warning = Warning { signal: parse_signal(OPTION, name)?, before_ms: duration_ms(OPTION, before)? };
     if (1..=warning.before_ms).contains(&optional_ms("--time-limit", time_limit)?) {
-        let what = format!("--signal {text}: the whole time limit is {time_limit}");
-        return Err(Failure::usage(what).advise("write a shorter time behind @"));
+        let what = format!("--signal {text}: the time limit is only {time_limit}");
+        return Err(Failure::usage(what).advise("use a shorter time after @"));
     }
     Ok(warning)
 }
 
 /// `USR1`, `SIGUSR1` or `10`.
 fn parse_signal(option: &str, text: &str) -> Result<u32, Failure> {
-    signal_number(text)
-        .ok_or_else(|| Failure::usage(format!("{option} {text:?} is no signal")).advise("write such as USR1 or TERM"))
+    signal_number(text).ok_or_else(|| {
+        Failure::usage(format!("{option} {text:?} is not a valid signal")).advise("for example, USR1 or TERM")
+    })
 }

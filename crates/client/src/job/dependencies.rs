@@ -59,7 +59,7 @@ fn parse_selectors(given: &[String]) -> Result<Vec<DependencySelector>, Failure>
         let mut words = text.split(':');
         let kind = words.next().unwrap_or_default();
         if kind == "singleton" {
-            let advice = "write afterany:last, or submit it with sbatch";
+            let advice = "use afterany:last, or submit it with sbatch";
             return Err(Failure::usage(format!("--after does not support {text:?}")).advise(advice));
         }
         let is_known = Dependency::KINDS.contains(&kind);
@@ -81,13 +81,15 @@ fn parse_selectors(given: &[String]) -> Result<Vec<DependencySelector>, Failure>
                 let is_job = text.split(':').all(|word| word.parse::<JobSelector>().is_ok());
                 let advice = match is_job {
                     true => {
-                        format!("write afterok:{text} to start after it has succeeded, afterany:{text} however it ends")
+                        format!(
+                            "use afterok:{text} to start after it succeeds, or afterany:{text} to start after it \
+                             ends with any result"
+                        )
                     }
-                    false => "write such as afterok:12, afterany:12:13, afternotok:12_5, aftercorr:12 or after:12+5"
+                    false => "for example, afterok:12, afterany:12:13, afternotok:12_5, aftercorr:12 or after:12+5"
                         .to_owned(),
                 };
-                let what =
-                    if is_job { "does not say how the job must end" } else { "names no job and how it must end" };
+                let what = if is_job { "has no dependency type" } else { "is not TYPE:JOB" };
                 return Err(Failure::usage(format!("--after {text:?} {what}")).advise(advice));
             }
         }
@@ -98,7 +100,7 @@ fn parse_selectors(given: &[String]) -> Result<Vec<DependencySelector>, Failure>
 /// A plain number is minutes, as in Slurm.
 fn parse_delay_ms(text: &str, kind: &str, delay: &str) -> Result<u64, Failure> {
     if kind != "after" {
-        let advice = "only after:ID+MINUTES has one, which counts from the start of that job";
+        let advice = "only after:ID+MINUTES takes a delay, counted from the start of that job";
         return Err(Failure::usage(format!("--after {text:?}: {kind} takes no delay")).advise(advice));
     }
     match delay.parse::<u64>() {
@@ -136,9 +138,9 @@ mod tests {
             assert!(parse(&[text.into()]).is_err(), "{text}");
         }
         for (text, wanted) in [
-            ("1851", "write afterok:1851 "),
-            ("17_5:18", "write afterok:17_5:18 "),
-            ("", "write such as"),
+            ("1851", "use afterok:1851 "),
+            ("17_5:18", "use afterok:17_5:18 "),
+            ("", "for example,"),
             ("afterok:3+5", "only after:ID+MINUTES"),
         ] {
             assert!(parse(&[text.into()]).is_err_and(|failure| failure.advice.starts_with(wanted)), "{text}");

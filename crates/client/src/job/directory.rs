@@ -44,7 +44,7 @@ fn resolve_chdir(named: &str) -> Result<String, Failure> {
     let path: PathBuf = current()?.join(named).components().collect();
     let Some(path) = path.to_str().filter(|path| Path::new(path).is_dir()) else {
         return Err(Failure::usage(format!("--chdir {named:?}: there is no directory {} here", path.display()))
-            .advise("write its whole path, from / on, if only the GPU machines have it"));
+            .advise("use an absolute path if it exists only on the nodes"));
     };
     Ok(path.to_owned())
 }
@@ -53,7 +53,7 @@ fn resolve_chdir(named: &str) -> Result<String, Failure> {
 /// the link.
 pub fn current() -> Result<PathBuf, Failure> {
     let real = std::env::current_dir()
-        .map_err(|error| Failure::new(FAILURE, format!("the directory you stand in can't be found: {error}")))?;
+        .map_err(|error| Failure::new(FAILURE, format!("cannot determine the current directory: {error}")))?;
     let shell = std::env::var_os("PWD").map(PathBuf::from).filter(|path| path.is_absolute());
     Ok(shell.filter(|path| path.canonicalize().is_ok_and(|path| path == real)).unwrap_or(real))
 }

@@ -36,8 +36,8 @@ impl Export {
                 "none" => export.activated = false,
                 "all" => export.all = true,
                 _ if word.contains('=') => {
-                    return Err(Failure::usage(format!("--export {word:?} is no variable's name"))
-                        .advise(format!("--env {word} sets a variable of the job")));
+                    return Err(Failure::usage(format!("--export {word:?} is not a variable name"))
+                        .advise(format!("to set a variable, use --env {word}")));
                 }
                 _ => export.names.push(word.to_owned()),
             }
@@ -62,7 +62,7 @@ impl Export {
                 Some(value) => drop(env.insert(name.clone(), value.clone())),
                 None if strict => {
                     return Err(Failure::usage(format!("--export {name}: your environment has no such variable"))
-                        .advise(format!("leave it out, or write --env {name}=VALUE")));
+                        .advise(format!("omit it, or use --env {name}=VALUE")));
                 }
                 None => {}
             }
@@ -113,8 +113,10 @@ pub fn parse_env_flags(env: &[String]) -> Result<HashMap<String, String>, Failur
             let failure = Failure::usage(format!("--env {name}: your environment has no such variable"));
             match name.contains(['.', '/']) {
                 // In other schedulers -e names the file for stderr.
-                true => failure.advise("submit --stderr names a file for a job's stderr; else ares logs JOB prints it"),
-                false => failure.advise(format!("write --env {name}=VALUE")),
+                true => failure.advise(
+                    "to send a job's stderr to a file, use submit --stderr; by default ares logs JOB prints it",
+                ),
+                false => failure.advise(format!("use --env {name}=VALUE")),
             }
         })
     })

@@ -15,11 +15,11 @@ pub(super) fn resolve(request: &mut JobRequest) -> Result<(), Failure> {
     request.data.iter_mut().try_for_each(|data| data.parse(parse_data_set))?;
     let return_after_ms = optional_ms("--return-after", request.return_after.text())?;
     if request.region.as_deref() == Some("") {
-        return Err(Failure::usage("--region is empty").advise("name one, or write --anywhere"));
+        return Err(Failure::usage("--region is empty").advise("specify a region, or use --anywhere"));
     }
     if (1..MIN_RETURN_AFTER_MS).contains(&return_after_ms) {
         let what = format!("--return-after {} is too short", request.return_after.text());
-        return Err(Failure::usage(what).advise(format!("write {} or more", spelled(MIN_RETURN_AFTER_MS))));
+        return Err(Failure::usage(what).advise(format!("use {} or more", spelled(MIN_RETURN_AFTER_MS))));
     }
     request.return_after = Input::Value(return_after_ms);
     let has_conditions = request.max_price.is_some() || !request.data.is_empty() || return_after_ms > 0;
@@ -37,7 +37,7 @@ fn normalize(name: &str) -> String {
 }
 
 fn parse_data_set(text: &str) -> Result<(String, u64), Failure> {
-    let invalid = || Failure::usage(format!("--data {text:?} has no size")).advise("write such as imagenet:150GiB");
+    let invalid = || Failure::usage(format!("--data {text:?} has no size")).advise("for example, imagenet:150GiB");
     let (name, size) = text.rsplit_once(':').ok_or_else(invalid)?;
     Ok((normalize(name), size_mib("--data", size)?))
 }

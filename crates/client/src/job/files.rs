@@ -23,7 +23,7 @@ pub(super) fn read_items(request: &JobRequest) -> Result<Option<Items>, Failure>
 /// Advice for a job file without a command.
 pub(super) fn missing_command(request: &JobRequest) -> Option<String> {
     request.file.as_ref().map(|file| {
-        format!("name it behind --, or in {file}: command = [\"python3\", \"train.py\"], or script = \"job.sh\"")
+        format!("put it after --, or in {file}: command = [\"python3\", \"train.py\"], or script = \"job.sh\"")
     })
 }
 
@@ -42,10 +42,11 @@ fn parse_array(text: &str, items: Option<&Items>) -> Result<v1::Array, Failure> 
     let last = items.count - 1;
     let array = array::parse(&if text.starts_with('%') { format!("0-{last}{text}") } else { text.to_owned() })?;
     match array.ranges.iter().map(|range| range.last).find(|index| *index > last) {
-        Some(index) => {
-            Err(Failure::usage(format!("--array names index {index}, and the last of {} is {last}", items.name))
-                .advise("the first one has index 0; leave --array out for all"))
-        }
+        Some(index) => Err(Failure::usage(format!(
+            "--array includes index {index}, but the last index of {} is {last}",
+            items.name
+        ))
+        .advise("indexes start at 0; omit --array to run all items")),
         None => Ok(array),
     }
 }
@@ -53,8 +54,8 @@ fn parse_array(text: &str, items: Option<&Items>) -> Result<v1::Array, Failure> 
 /// Checks `--leave-out`, and makes the output paths absolute. The working directory must be resolved first.
 pub(super) fn resolve_paths(request: &mut JobRequest) -> Result<(), Failure> {
     if !request.leave_out.is_empty() && request.script.is_empty() {
-        return Err(Failure::usage("--leave-out is for the #SBATCH lines of a script")
-            .advise("ares submit job.sh reads them; behind -- they are not read"));
+        return Err(Failure::usage("--leave-out applies only to the #SBATCH lines of a script")
+            .advise("use ares submit job.sh; directives are not read from a script after --"));
     }
     request.stdout = output_path("--stdout", &request.stdout, &request.chdir)?;
     request.stderr = output_path("--stderr", &request.stderr, &request.chdir)?;
@@ -68,9 +69,9 @@ fn output_path(option: &str, pattern: &str, cwd: &str) -> Result<String, Failure
     }
     let known = |letter| PATTERN_LETTERS.contains(letter).then(String::new);
     expand_pattern(pattern, known).map_err(|what| {
-        Failure::usage(format!("{option} {pattern:?}: {what} stands for nothing")).advise(
-            "there are %j (job), %A and %a (array and index), %N and %n (machine and its number), %t (rank), %x (name) and %u (user); \
-             %% is a %",
+        Failure::usage(format!("{option} {pattern:?}: {what} is not a known placeholder")).advise(
+            "use %j (job), %A and %a (array and index), %N and %n (node and its number), %t (rank), %x (name), %u \
+             (user), or %% for a literal %",
         )
     })?;
     // No shell reads a file's lines.
@@ -96,7 +97,7 @@ mod tests {
         {
             assert_eq!(resolve(pattern).as_deref(), Ok(wanted), "{pattern}");
         }
-        assert_eq!(resolve("%q"), Err("--stdout \"%q\": %q stands for nothing".to_owned()));
+        assert_eq!(resolve("%q"), Err("--stdout \"%q\": %q is not a known placeholder".to_owned()));
     }
 
     #[test]
@@ -112,7 +113,7 @@ mod tests {
         assert_eq!(ranges(None), Ok((vec![(0, 2)], 0)));
         assert_eq!(ranges(Some("%2")), Ok((vec![(0, 2)], 2)));
         assert_eq!(ranges(Some("1")), Ok((vec![(1, 1)], 0)));
-        assert_eq!(ranges(Some("1-3")), Err("--array names index 3, and the last of p.txt is 2".to_owned()));
+        assert_eq!(ranges(Some("1-3")), Err("--array includes index 3, but the last index of p.txt is 2".to_owned()));
         assert!(JobRequest::default().into_spec().array.is_none());
     }
 }

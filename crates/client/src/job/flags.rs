@@ -17,7 +17,7 @@ type Pair = Input<(String, String)>;
 
 /// Parses a repeated `NAME=VALUE`.
 pub(super) fn parse_pairs(flag: &str, values: &[Pair]) -> Result<Vec<Pair>, Failure> {
-    let bare = |name: &str| Err(Failure::usage(format!("{flag} {name:?} has no value; write NAME=VALUE")));
+    let bare = |name: &str| Err(Failure::usage(format!("{flag} {name:?} has no value; use NAME=VALUE")));
     Ok(pairs(flag, &texts(values), bare)?.into_iter().map(Input::Value).collect())
 }
 

@@ -21,8 +21,8 @@ pub enum RequestId {
 
 pub fn parse(text: &str, user: &str) -> Result<RequestId, Failure> {
     if text.is_empty() || text.len() > NAME_BYTES {
-        return Err(Failure::usage(format!("--request-id has {} bytes; 1 to {NAME_BYTES}", text.len()))
-            .advise("write a name such as nightly-2026-11-25, or a UUID"));
+        return Err(Failure::usage(format!("--request-id has {} bytes; expected 1 to {NAME_BYTES}", text.len()))
+            .advise("use a name such as nightly-2026-11-25, or a UUID"));
     }
     if let Ok(id) = Uuid::parse_str(text) {
         return Ok(RequestId::Uuid(id));
@@ -82,7 +82,7 @@ pub async fn describe_conflict(client: &Client, id: &[u8], wanted: &v1::JobSpec)
     let (theirs, ours) = (job.spec?.body.unwrap_or_default(), wanted.body.clone().unwrap_or_default());
     let place = |cwd: &str| if cwd.is_empty() { "a fresh directory".to_owned() } else { cwd.to_owned() };
     let differs = match () {
-        () if !job.details_for.is_empty() => format!("it is {}'s", job.user),
+        () if !job.details_for.is_empty() => format!("it belongs to {}", job.user),
         () if theirs.argv != ours.argv => format!("its command is {}", quoted(&theirs.argv)),
         () if theirs.upload != ours.upload => "its upload had other files or another commit".to_owned(),
         () if theirs.cwd != ours.cwd => {

@@ -40,7 +40,7 @@ pub async fn adapt_to_level(client: &Client, spec: &mut v1::JobSpec) -> Result<(
 }
 
 const UNKNOWN_DEVICE_ADVICE: &str =
-    "correct --device: ares nodes has the devices of machines, ares license list the licenses; --gpus asks for GPUs";
+    "check --device against ares nodes (devices) and ares license list (licenses); request GPUs with --gpus";
 
 /// The message with options in place of the wire's names, such as `shape.nodes`. A plain name may be a word of the text.
 fn with_flag_names(message: &str) -> String {
@@ -66,13 +66,14 @@ pub fn explain_refusal(error: proto::Error) -> Failure {
     let flags: Vec<&str> = FIELD_FLAGS.iter().filter(|(field, _)| named(field)).map(|(_, flag)| *flag).collect();
     match flags.as_slice() {
         flags if failure.reason == proto::reason::NOT_IMPLEMENTED_YET.name => {
-            failure.advise(format!("leave {} out", flags.join(", ")))
+            failure.advise(format!("omit {}", flags.join(", ")))
         }
         [] if message.contains("argv has ") => {
-            failure.advise("name the directory in place of its files, or a file that lists them")
+            failure.advise("pass the directory instead of its files, or a file that lists them")
         }
-        [] if message.contains("env and cwd hold ") => failure
-            .advise("name a file in place of a long text; a long script stays where it is: ares submit -- ./job.sh"),
+        [] if message.contains("env and cwd hold ") => {
+            failure.advise("pass long text in a file; run a long script by its path: ares submit -- ./job.sh")
+        }
         [] => failure,
         flags => failure.advise(format!("correct {}", flags.join(", "))),
     }

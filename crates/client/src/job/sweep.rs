@@ -24,7 +24,7 @@ pub fn parse_lines(source: &Source) -> Result<Items, Failure> {
         if let Err(quote) = words(item) {
             let at = begin + (line.len() - rest.len()) + quote;
             return Err(source.error_at(&(at..at + 1), "this quote is not closed").advise(
-                "a line is split into words as by a shell: write \\' for an apostrophe, or give whole texts in a list to --from-json",
+                "lines are split as in a shell: use \\' for an apostrophe, or pass a list of strings to --from-json",
             ));
         }
         items.extend(Some(item).filter(|item| !item.is_empty()));
@@ -57,7 +57,7 @@ pub fn comment_hint(body: &v1::Body) -> Option<String> {
     let count = attached.items.lines().filter(|item| item.starts_with('#')).count();
     (count > 0).then(|| {
         let lines = counted(u32::try_from(count).unwrap_or(u32::MAX), "line");
-        format!("--each-line makes a task of each line, also of {lines} with # in front: leave out comments.")
+        format!("--each-line turns every line into a task, including {lines} starting with #. Remove any comments.")
     })
 }
 
@@ -69,8 +69,10 @@ pub fn size_failure(body: &v1::Body, refusal: &Failure) -> Option<Failure> {
     let is_size = refusal.reason == proto::reason::TOO_LARGE.name
         || ["env and cwd hold ", "message length too large"].iter().any(|message| refusal.message.contains(message));
     (is_size && 2 * bytes > body.encoded_len()).then(|| {
-        let message =
-            format!("the sweep has {} KiB; with its command it may have {MAX_BODY_KIB} KiB", bytes.div_ceil(1_024));
+        let message = format!(
+            "the sweep has {} KiB; the limit is {MAX_BODY_KIB} KiB, including the command",
+            bytes.div_ceil(1_024)
+        );
         let look_up = "split the file, or let each task look its line up: \
             ares submit --array 1-N -- sh -c 'train $(sed -n \"${ARES_TASK_INDEX}p\" FILE)'";
         let failure = Failure { reason: refusal.reason.clone(), ..Failure::usage(message) };
@@ -89,8 +91,8 @@ pub fn parse_json(source: &Source) -> Result<Items, Failure> {
     let list = match values.as_slice() {
         [one] if one.get().starts_with('[') => Some(serde_json::from_str::<Vec<&RawValue>>(one.get()).map_err(wrong)?),
         [_] => {
-            return Err(Failure::usage(format!("{} has one value, not a list of them", source.name))
-                .advise("write [ before it and ] behind it"));
+            return Err(Failure::usage(format!("{} contains a single value, not a list", source.name))
+                .advise("enclose it in [ and ]"));
         }
         _ => None,
     };
@@ -102,11 +104,13 @@ fn collect_items(source: &Source, items: Vec<&str>, are_json: bool) -> Result<It
     let has_nul = |item: &&str| Item::read(item, are_json).words.iter().any(|word| word.contains('\0'));
     if let Some(index) = items.iter().position(has_nul) {
         let name = &source.name;
-        return Err(Failure::usage(format!("task {index} of {name} has a NUL character, which no process can take")));
+        return Err(Failure::usage(format!(
+            "task {index} of {name} has a NUL character, which cannot be passed to a process"
+        )));
     }
     match u32::try_from(items.len()) {
         Ok(count) if count > 0 => Ok(Items { name: source.name.clone(), text: items.join("\n"), count, are_json }),
-        Ok(_) => Err(Failure::usage(format!("{} is empty, and so names no task", source.name))),
+        Ok(_) => Err(Failure::usage(format!("{} is empty: there are no tasks to submit", source.name))),
         Err(_) => Err(Failure::usage(format!("{} has too many lines", source.name))),
     }
 }
@@ -131,7 +135,7 @@ mod tests {
             Err("p, line 2, column 5: this quote is not closed".to_owned())
         );
         assert_eq!(outcome(parse_lines(&source("a\n\u{feff}b\n"))), Ok(("a\nb".to_owned(), 2)));
-        assert_eq!(outcome(parse_lines(&source("\n"))), Err("p is empty, and so names no task".to_owned()));
+        assert_eq!(outcome(parse_lines(&source("\n"))), Err("p is empty: there are no tasks to submit".to_owned()));
     }
 
     #[test]
@@ -140,7 +144,7 @@ mod tests {
             let attached = Some(v1::Attached { items: items.into(), json_items, ..Default::default() });
             comment_hint(&v1::Body { attached, ..Default::default() })
         };
-        assert!(message("# rates\n--lr 1", false).is_some_and(|message| message.contains("1 line with # in front")));
+        assert!(message("# rates\n--lr 1", false).is_some_and(|message| message.contains("1 line starting with #")));
         assert_eq!([message("--lr 1 # x", false), message("#", true)], [None, None]);
     }
 
@@ -152,7 +156,7 @@ mod tests {
         ] {
             assert_eq!(outcome(parse_json(&source(text))), Ok((items.to_owned(), count)), "{text}");
         }
-        assert_eq!(outcome(parse_json(&source("{\"a\": 1}"))), Err("p has one value, not a list of them".to_owned()));
+        assert_eq!(outcome(parse_json(&source("{\"a\": 1}"))), Err("p contains a single value, not a list".to_owned()));
         let nul = outcome(parse_json(&source("[\"a\", [\"b\\u0000\"]]"))).expect_err("no process takes it");
         assert!(nul.starts_with("task 1 of p has a NUL"), "{nul}");
         let wrong = outcome(parse_json(&source("[1,\n 2 3]"))).expect_err("no comma");

@@ -29,7 +29,7 @@ pub fn infeasible_warning(reply: &v1::SubmitJobReply, spec: &v1::JobSpec, stop: 
     // A deadline is that of the job's end if it has a time limit.
     let deadline = match spec.deadline_unix_ms {
         0 => format!(
-            "; with --deadline now+{} a job ends by itself if it can't start within {}",
+            "; submit with --deadline now+{} to give up automatically if a job cannot start within {}",
             spelled(SUGGESTED_DEADLINE_MS.saturating_add(spec.limit_ms)),
             spelled(SUGGESTED_DEADLINE_MS)
         ),
@@ -37,7 +37,8 @@ pub fn infeasible_warning(reply: &v1::SubmitJobReply, spec: &v1::JobSpec, stop: 
     };
     (!why.is_empty()).then(|| {
         format!(
-            "WARNING: job {id} can't run now: {why}. It waits until that changes; ares why {id} says more. {stop} ends the wait{deadline}."
+            "WARNING: job {id} cannot run now: {why}. It waits until that changes; see ares why {id}. {stop} ends \
+             the wait{deadline}."
         )
     })
 }
@@ -46,7 +47,7 @@ pub fn infeasible_warning(reply: &v1::SubmitJobReply, spec: &v1::JobSpec, stop: 
 pub fn unlimited(spec: &v1::JobSpec) -> Option<&'static str> {
     let is_warned = spec.body.as_ref().is_some_and(|body| body.warning.is_some());
     (is_warned && spec.limit_ms == 0)
-        .then_some("--signal comes before the time limit, and this job has none: --time-limit gives it one.")
+        .then_some("--signal is sent before the time limit, but this job has none. Set one with --time-limit.")
 }
 
 /// The hint for a job of several processes on a machine, of which each would start several more.
@@ -66,7 +67,8 @@ pub fn launched_twice(spec: &v1::JobSpec) -> Option<String> {
     let launcher = words[(0..words.len()).find(is_launcher)?];
     (ranks > 1 && !attached.once).then(|| {
         format!(
-            "{launcher} starts processes itself, and --ranks-per-node starts it {ranks} times on each machine: leave one of the two out."
+            "{launcher} starts its own processes, and --ranks-per-node runs it {ranks} times on each node: use only \
+             one of the two."
         )
     })
 }
@@ -81,9 +83,14 @@ mod tests {
             v1::SubmitJobReply { job_id: 17, hopeless: "no machine is large enough".into(), ..Default::default() };
         let spec = |limit_ms, deadline_unix_ms| v1::JobSpec { limit_ms, deadline_unix_ms, ..Default::default() };
         for (limit_ms, deadline, wanted) in [
-            (0, 0, "Ctrl-C ends the wait; with --deadline now+10m a job ends by itself if it can't start within 10m."),
-            (3_600_000, 0, "with --deadline now+1h10m a job ends by itself if it can't start within 10m."),
-            (0, 1, "ares why 17 says more. Ctrl-C ends the wait."),
+            (
+                0,
+                0,
+                "Ctrl-C ends the wait; submit with --deadline now+10m to give up automatically if a job cannot \
+                 start within 10m.",
+            ),
+            (3_600_000, 0, "with --deadline now+1h10m to give up automatically if a job cannot start within 10m."),
+            (0, 1, "see ares why 17. Ctrl-C ends the wait."),
         ] {
             let told = infeasible_warning(&reply, &spec(limit_ms, deadline), "Ctrl-C").unwrap_or_default();
             assert!(told.ends_with(wanted), "{told}");

@@ -43,11 +43,11 @@ pub fn starts_again(job: &v1::Job, over: &v1::Attempt) -> Option<String> {
     let why = match (over.preemptor_id, over.text.trim_end_matches('.')) {
         (0, "") => format!(": {}", over.verdict),
         (0, text) => format!(": {text}"),
-        (other, _) => format!(" to make room for job {other}"),
+        (other, _) => format!(" when job {other} preempted it"),
     };
     let from = match &job.checkpoint {
         Some(checkpoint) => format!("starts again, with {} in ARES_RESTORE_FROM", checkpoint.path),
-        None => "starts again from its command".to_owned(),
+        None => "starts again from the beginning".to_owned(),
     };
     Some(format!("Attempt {} ended{why}; the job {from}.", over.attempt))
 }
@@ -56,7 +56,8 @@ pub fn starts_again(job: &v1::Job, over: &v1::Attempt) -> Option<String> {
 pub fn ended_within(job: &v1::Job, token: u64) -> Option<String> {
     let name = label(job);
     if job.token == token {
-        return (!job.ending.is_empty()).then(|| format!("Job {name} ends, and this command with it: {}.", job.ending));
+        return (!job.ending.is_empty())
+            .then(|| format!("Job {name} is ending, which stopped this command: {}.", job.ending));
     }
     let over = job.attempts.iter().find(|attempt| attempt.token == token)?;
     let why = match over.text.trim_end_matches('.') {
@@ -64,7 +65,7 @@ pub fn ended_within(job: &v1::Job, token: u64) -> Option<String> {
         text => text,
     };
     let what = if job.result.is_some() { "Job" } else { "This attempt of job" };
-    Some(format!("{what} {name} has ended, and this command with it: {why}."))
+    Some(format!("{what} {name} has ended, which stopped this command: {why}."))
 }
 
 /// The first attempt that failed in another way than the newest one ended, and how to read its output, which may show
@@ -116,7 +117,7 @@ mod tests {
         let made_room = over("PREEMPTED", "made room for job 2084, of priority 100 over 0", 2084);
         assert_eq!(
             starts_again(&job, &made_room).as_deref(),
-            Some("Attempt 1 ended to make room for job 2084; the job starts again from its command.")
+            Some("Attempt 1 ended when job 2084 preempted it; the job starts again from the beginning.")
         );
         job.checkpoint = Some(v1::Checkpoint { path: "/s/ck".into(), ..Default::default() });
         assert_eq!(
@@ -135,9 +136,9 @@ mod tests {
             ended_within(&job, 7).unwrap_or_default()
         };
         let ended = told(0, "", Some(v1::Result::default()));
-        assert_eq!(ended, "Job 54 has ended, and this command with it: cancelled by ann.");
+        assert_eq!(ended, "Job 54 has ended, which stopped this command: cancelled by ann.");
         assert!(told(8, "", None).starts_with("This attempt of job 54 has ended, "));
-        assert_eq!(told(7, "CANCELLED", None), "Job 54 ends, and this command with it: CANCELLED.");
+        assert_eq!(told(7, "CANCELLED", None), "Job 54 is ending, which stopped this command: CANCELLED.");
         assert_eq!(told(7, "", None), "", "it goes on");
     }
 }

@@ -16,7 +16,7 @@ fn leaves(job: &v1::Job, nodes: &[v1::Node], now: i64) -> Option<String> {
     let emptied = nodes.iter().filter(is_its).filter_map(|node| Some((node.evict_in_ms?, &node.name)));
     let (in_ms, node) = emptied.min()?;
     let at = to_come(now.saturating_add_unsigned(in_ms), now);
-    Some(format!("{node} is being emptied: this job goes back to the queue at {at}"))
+    Some(format!("{node} is draining: this job will be requeued at {at}"))
 }
 
 #[cfg(test)]
@@ -33,6 +33,6 @@ mod tests {
         };
         assert_eq!(told(&["n1"]), None);
         let text = told(&["n1", "n2", "n3"]).unwrap_or_default();
-        assert!(text.starts_with("n3 is being emptied") && text.ends_with("(in 60 s)"), "{text}");
+        assert!(text.starts_with("n3 is draining") && text.ends_with("(in 60 s)"), "{text}");
     }
 }

@@ -37,7 +37,7 @@ pub fn ending(job: &v1::Job) -> Option<(String, Vec<String>)> {
     let end = format!("{} ({cause}attempt {}, token {token}{exit}){why}", result.outcome, result.attempt);
     let mut more = Vec::new();
     if let Some(rank) = failed_rank(job).filter(|_| result.outcome != "SUCCEEDED") {
-        more.push(format!("ares logs {} -r {rank} shows all that it wrote{}.", job.id, caveat(job)));
+        more.push(format!("ares logs {} -r {rank} shows its full output{}.", job.id, caveat(job)));
     }
     more.extend(cut_short(job, result));
     more.extend(out_of_memory::warning(job).or_else(|| killed(result)));
@@ -83,12 +83,12 @@ pub fn place_and_cause(job: &v1::Job, result: &v1::Result) -> String {
 pub fn why_ended(job: &v1::Job, result: &v1::Result) -> Option<String> {
     match result.cause.as_str() {
         "" if result.outcome == "CANCELLED" => cancelled(job, result),
-        "DEADLINE" => Some("it could not keep its deadline any more".to_owned()),
+        "DEADLINE" => Some("it could no longer meet its deadline".to_owned()),
         "PARENT" => {
             let after = job.spec.iter().flat_map(|spec| &spec.after).find(|after| after.job_id == result.parent_id);
             let kind = after.map(|after| after.kind.as_str()).or(is_skipped_alone(job).then_some("aftercorr"));
             let wish = kind.map_or_else(|| "it".to_owned(), |kind| format!("--after {kind}"));
-            Some(format!("job {} did not end as {wish} needs", result.parent_id))
+            Some(format!("job {} did not satisfy the {wish} dependency", result.parent_id))
         }
         _ => None,
     }
@@ -127,11 +127,12 @@ fn killed(result: &v1::Result) -> Option<String> {
     let signal = if exit.signal == 0 { exit.code - 128 } else { exit.signal as i32 };
     let hint = match signal {
         9 => {
-            "Ares did not send that signal 9. Linux does when a machine has no memory left: --mem reserves more for the job."
+            "Ares did not send that signal 9. It may have come from the Linux out-of-memory killer: reserve more \
+             memory with --mem."
         }
         24 => {
-            "Linux sends signal 24 to a process that has used all the CPU time that it may: by ulimit -t in the job, or by the limit with \
-             which the machine's agent was started, as the agent's log says."
+            "Signal 24 means that the process exceeded its CPU time limit, set by ulimit -t in the job or inherited \
+             from the node's agent (see the agent's log)."
         }
         _ => return None,
     };
@@ -144,7 +145,9 @@ fn cut_short(job: &v1::Job, result: &v1::Result) -> Option<String> {
     let grace = job.spec.as_ref().map_or(0, |spec| spec.kill_grace_ms);
     (result.outcome == "TIMED_OUT" && was_killed && grace > 0).then(|| {
         let grace = span(i64::try_from(grace).unwrap_or(i64::MAX));
-        format!("It was killed {grace} after SIGTERM, perhaps while it saved its work: --kill-grace gives it longer.")
+        format!(
+            "It was killed {grace} after SIGTERM, possibly while saving its work. Allow more time with --kill-grace."
+        )
     })
 }
 

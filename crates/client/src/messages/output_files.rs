@@ -11,8 +11,8 @@ pub fn file_patterns(job: &v1::Job) -> Option<&v1::Attached> {
 /// What follows a hint that `ares logs` prints the job's output, so that it holds for files, too.
 pub fn caveat(job: &v1::Job) -> String {
     let Some(files) = file_patterns(job) else { return String::new() };
-    let out = (!files.stdout.is_empty()).then_some(", or names its file if that can't be read here");
-    let err = (count(files) == 2 || files.stdout.is_empty()).then_some("; stderr is in a file that it names");
+    let out = (!files.stdout.is_empty()).then_some(", or the file's path if it cannot be read here");
+    let err = (count(files) == 2 || files.stdout.is_empty()).then_some("; it also shows the path of the stderr file");
     out.into_iter().chain(err).collect()
 }
 

@@ -34,7 +34,7 @@ pub fn lines(asked: &v1::AskElsewhereReply, now_unix_ms: i64) -> Vec<String> {
             _ if asked.may_leave && !start.no_guests.is_empty() => start.no_guests.clone(),
             Some(0) => format!("{verb} start{s} now"),
             Some(ms) => format!("{verb} start{s} by {}", to_come(now_unix_ms.saturating_add_unsigned(ms), now_unix_ms)),
-            None => format!("{verb} wait{s} ({}), and its start can't be told", start.code),
+            None => format!("{verb} wait{s} ({}), with no estimated start", start.code),
         };
         let reason =
             if asked.is_lent && !start.reason.is_empty() { format!("; {}", start.reason) } else { String::new() };
@@ -43,9 +43,10 @@ pub fn lines(asked: &v1::AskElsewhereReply, now_unix_ms: i64) -> Vec<String> {
     let would_take = |start: &v1::StartElsewhere| start.latest_ms.is_some() && start.no_guests.is_empty();
     let rule = match asked.may_leave {
         true => {
-            "it goes where it starts 10 min and a quarter of its wait sooner; with no start known here, where it starts now"
+            "it moves if that saves 10 min and a quarter of its wait; with no estimate here, it moves only to start \
+             immediately"
         }
-        false => "a job that is submitted with --anywhere goes there if that is much sooner",
+        false => "a job submitted with --anywhere moves there if it would start much sooner",
     };
     let rule = (!asked.is_lent && asked.starts.iter().any(would_take)).then(|| row("", rule));
     asked.starts.iter().map(line).chain(rule).collect()
@@ -65,17 +66,17 @@ pub async fn staleness_warning(client: &Client, job: &v1::Job) -> Option<String>
     let Some(heard_ms) = silent_partners(client).await.remove(name) else {
         return is_unsure.then(|| {
             format!(
-                "{name} was restored from a copy. Unless the job runs on there, it comes back or is cancelled once the longest \
-                 lease of the lent jobs has passed since then, 15 min by default"
+                "{name} was restored from a backup. Unless the job is still running there, it is returned or \
+                 cancelled once the longest lease of the lent jobs expires, by default 15 min after the restore"
             )
         });
     };
     let since = heard_ms.map(|ms| format!(" for {}", span(ms as i64))).unwrap_or_default();
     let then = match job.spec.as_ref().and_then(|spec| spec.abroad.as_ref()).map_or(0, |it| it.return_after_ms) {
-        0 => format!("If it is gone for ever: ares clusters write-off {name}"),
-        ms => format!("The job comes back after {} of that", span(ms as i64)),
+        0 => format!("If it is permanently gone, run ares clusters write-off {name}"),
+        ms => format!("The job is recalled after {} without contact", span(ms as i64)),
     };
-    Some(format!("{name} was not heard{since}, and the job may have gone on there. {then}"))
+    Some(format!("{name} has not responded{since}, so the job's state may be out of date. {then}"))
 }
 
 /// Silent machines, and for how many ms, if the answering replica knows.

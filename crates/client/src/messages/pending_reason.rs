@@ -12,7 +12,7 @@ pub fn reason(job: &v1::Job, now: i64) -> String {
         ("BEGIN_TIME", _) if begin > now => format!("begins at {}", to_come(begin, now)),
         ("BACKOFF", Some(last)) => match could_not_start(last) {
             Some(text) if last.verdict == "LAUNCH_FAILED_BY_NODE" && last.nodes.len() > 1 => {
-                format!("{text}. The next attempt does without one of these machines if it can")
+                format!("{text}. The next attempt avoids one of these nodes if possible")
             }
             Some(text) => format!("{text}. Waiting won't help until that is fixed"),
             None => job.reason.clone(),
@@ -38,7 +38,8 @@ pub fn plain(reason: &str) -> String {
     let Some((_, constraint)) = constraint else { return reason.to_owned() };
     let constraint = constraint.split("; ").next().unwrap_or_default();
     format!(
-        "no machine satisfies --constraint {constraint}, which asks for labels: ares nodes -o json lists them. A type of GPU is asked for with --gpu-type"
+        "no node satisfies --constraint {constraint}. Constraints match node labels (see ares nodes -o json); to \
+         request a GPU type, use --gpu-type"
     )
 }
 
@@ -60,6 +61,6 @@ mod tests {
             "attempt 10 could not start on gpu1: jobs would run as root there. Waiting won't help until that is fixed";
         assert_eq!(reason(&job, 0), wanted);
         job.attempts[0].nodes.push("gpu2".into());
-        assert!(reason(&job, 0).ends_with("there. The next attempt does without one of these machines if it can"));
+        assert!(reason(&job, 0).ends_with("there. The next attempt avoids one of these nodes if possible"));
     }
 }

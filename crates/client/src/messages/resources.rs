@@ -17,7 +17,7 @@ pub fn describe_shape(shape: &v1::Shape) -> String {
             0 => counted(least, "GPU"),
             most => format!("{least} to {most} GPUs"),
         };
-        return format!("{gpus}{types} on as few nodes as hold them x {ranks}");
+        return format!("{gpus}{types} on as few nodes as possible x {ranks}");
     }
     format!("{} x {ranks} x {}{types}", counted(shape.nodes, "node"), counted(shape.gpus_per_rank, "GPU"))
 }
@@ -26,7 +26,7 @@ pub fn describe_shape(shape: &v1::Shape) -> String {
 pub fn each_rank(shape: &v1::Shape) -> String {
     let has_gpus = shape.gpus_per_rank > 0;
     let cores = match shape.cores_per_rank {
-        0 if has_gpus => "the cores beside its GPUs".to_owned(),
+        0 if has_gpus => "the cores local to its GPUs".to_owned(),
         cores => counted(cores.max(1), "core"),
     };
     let mem = match shape.mem_mib_per_rank {

@@ -69,12 +69,12 @@ pub fn without(job: &v1::Job) -> Option<String> {
 /// The jobs that the job waited for: the line lacks them.
 pub fn parents(job: &v1::Job) -> Option<String> {
     if is_skipped_alone(job) {
-        return Some("--after aftercorr, which its array had: the new one waits for nothing".to_owned());
+        return Some("--after aftercorr, which its array had: the new job has no dependencies".to_owned());
     }
     let after = &job.spec.as_ref()?.after;
     let typed: Vec<String> = after.iter().map(crate::output::humanize::parent).collect();
     (!typed.is_empty())
-        .then(|| format!("--after {}, which the job had: the new one waits for nothing", typed.join(",")))
+        .then(|| format!("--after {}, which the job had: the new job has no dependencies", typed.join(",")))
 }
 
 /// What to do before the line is typed, if the job had an activated environment: the line takes the one that is active there.
@@ -82,9 +82,7 @@ pub fn environment(job: &v1::Job) -> Option<String> {
     let env = &job.spec.as_ref()?.body.as_ref()?.env;
     let name = VIRTUAL_ENV_ROOTS.into_iter().find(|name| env.contains_key(*name))?;
     let id = job.id;
-    Some(format!(
-        "first the environment of the job ({name}), or it runs without; ares resubmit {id} runs it again with that"
-    ))
+    Some(format!("the job's environment ({name}) first, or use ares resubmit {id}, which keeps it"))
 }
 
 #[cfg(test)]
@@ -143,9 +141,7 @@ mod tests {
         let body = v1::Body { env, ..Default::default() };
         let had = v1::Job { spec: Some(v1::JobSpec { body: Some(body), ..Default::default() }), ..Default::default() };
         assert!(without(&had).is_some_and(|told| told.starts_with("LR, which the job had")));
-        assert!(
-            environment(&had).is_some_and(|told| told.starts_with("first the environment of the job (VIRTUAL_ENV), "))
-        );
+        assert!(environment(&had).is_some_and(|told| told.starts_with("the job's environment (VIRTUAL_ENV) first, ")));
         assert_eq!((without(&task), environment(&task)), (None, None));
         let leased = v1::Job { spec: Some(spec("submit --lease-ttl 10m --kill-grace 30s -- x")), ..Default::default() };
         assert_eq!(super::line(&leased, 600_000).as_deref(), Some("ares submit -- x"), "the site's own lease");

@@ -30,7 +30,7 @@ pub async fn lines(client: &Client, job: &v1::Job) -> Vec<(&'static str, String)
     let nodes = machines_of(client, std::slice::from_ref(job)).await;
     let is_its = |node: &&v1::Node| job.parts.iter().any(|part| part.node == node.name);
     let remarks = nodes.iter().filter(is_its).filter(|node| !node.remark.is_empty());
-    let remarks = remarks.map(|node| ("Machine", format!("{}: {}", node.name, node.remark)));
+    let remarks = remarks.map(|node| ("Node", format!("{}: {}", node.name, node.remark)));
     silence_warnings(job, &silent(&nodes)).into_iter().map(|told| ("Silent", told)).chain(remarks).collect()
 }
 
@@ -50,8 +50,8 @@ fn silence_warnings(job: &v1::Job, silent: &SilentNodes) -> Vec<String> {
         let since =
             silent.get(&part.node)?.map(|ms| format!(" for at least {}", span(i64::try_from(ms).unwrap_or(i64::MAX))));
         Some(format!(
-            "{} has not been heard{}: whether the job still runs there is not known. If that machine is dead, ares node confirm-dead {} lets \
-             the job start elsewhere at once.",
+            "{} has not responded{}: the job may or may not still be running there. If that node is dead, run ares \
+             node confirm-dead {} to let the job start elsewhere now.",
             part.node,
             since.unwrap_or_default(),
             part.node

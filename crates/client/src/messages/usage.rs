@@ -27,7 +27,7 @@ impl Sum {
     pub fn summary(&self, more: bool) -> String {
         let least = if self.is_least { "at least " } else { "" };
         let of = if more { format!(" of the {}", counted(self.jobs, "listed job")) } else { String::new() };
-        format!("Together: {least}{} GPU hours{of}.", hours(Some(self.gpu_ms)))
+        format!("Total: {least}{} GPU hours{of}.", hours(Some(self.gpu_ms)))
     }
 }
 
@@ -39,9 +39,9 @@ mod tests {
     fn a_sum_tells_what_it_lacks() {
         let mut sum = Sum::default();
         [Some(14_400_000), None, Some(1_800_000)].into_iter().for_each(|ms| sum.add(ms));
-        assert_eq!(sum.summary(false), "Together: at least 4.5 GPU hours.");
+        assert_eq!(sum.summary(false), "Total: at least 4.5 GPU hours.");
         let sum = Sum { is_least: false, jobs: 2, ..sum };
-        assert_eq!(sum.summary(true), "Together: 4.5 GPU hours of the 2 listed jobs.");
+        assert_eq!(sum.summary(true), "Total: 4.5 GPU hours of the 2 listed jobs.");
         assert_eq!([None, Some(0)].map(hours), ["?", "0.0"]);
     }
 }

@@ -11,12 +11,12 @@ use crate::output::humanize::{counted, numbered, to_come};
 pub fn lines(why: &v1::Why) -> Vec<String> {
     let job = if why.job_id == 0 { "It".to_owned() } else { format!("Job {}", why.job_id) };
     if why.code.is_empty() && matches!(why.state.as_str(), "LOST" | "PREEMPTED") {
-        let until = "its next attempt can start once the processes of this one are known to be gone";
-        return vec![format!("{job} is {}: {until}. If that takes long, ares nodes says what to do.", why.state)];
+        let until = "its next attempt can start once this attempt's processes are confirmed stopped";
+        return vec![format!("{job} is {}: {until}. If that takes long, check ares nodes.", why.state)];
     }
     if why.code.is_empty() {
         let notes = why.assumes.iter().map(|note| row("Note", note));
-        return [format!("{job} does not wait: it is {}.", why.state)].into_iter().chain(notes).collect();
+        return [format!("{job} is not pending: it is {}.", why.state)].into_iter().chain(notes).collect();
     }
     if !why.parts.is_empty() {
         let starts = if why.job_id == 0 { "would start" } else { "starts" };
@@ -72,9 +72,7 @@ fn held_by(holder: &v1::Holder, code: &str, now: i64) -> String {
     }
     let end = match (holder.waits, holder.ends_unix_ms) {
         (true, _) => "goes first".to_owned(),
-        (false, 0) if holder.overdue => {
-            "should have ended, and when it does can't be told: ares nodes may say why".to_owned()
-        }
+        (false, 0) if holder.overdue => "overdue, with no known end; check ares nodes".to_owned(),
         (false, 0) => "no time limit".to_owned(),
         (false, end) => format!("ends by {}", at(end, now)),
     };
@@ -90,8 +88,8 @@ fn held_by(holder: &v1::Holder, code: &str, now: i64) -> String {
 /// `between now and 14:10 (in 10 min)`.
 fn start(why: &v1::Why) -> String {
     match (why.soonest_unix_ms, why.latest_unix_ms) {
-        (0, 0) => "can't be told".to_owned(),
-        (soonest, 0) => format!("{} at the soonest; the latest can't be told", at(soonest, why.now_unix_ms)),
+        (0, 0) => "unknown".to_owned(),
+        (soonest, 0) => format!("{} at the earliest; the latest start is unknown", at(soonest, why.now_unix_ms)),
         (soonest, latest) if soonest == 0 || soonest >= latest => format!("by {}", at(latest, why.now_unix_ms)),
         (soonest, latest) => format!("between {} and {}", at(soonest, why.now_unix_ms), at(latest, why.now_unix_ms)),
     }

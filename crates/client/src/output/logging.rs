@@ -30,7 +30,7 @@ static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 /// Changes what a daemon logs.
 pub fn set_filter(filter: &str) {
     if let Some(Err(error)) = FILTER.get().map(|chosen| chosen.reload(parsed(filter, true))) {
-        eprintln!("ares: the log filter stays as it is: {error}");
+        eprintln!("ares: cannot change the log filter: {error}");
     }
 }
 
@@ -43,7 +43,7 @@ fn parsed(filter: &str, daemon: bool) -> Targets {
         (filter, _, _) => filter,
     };
     let targets = wanted.parse().unwrap_or_else(|error| {
-        eprintln!("ares: the log filter {wanted:?} is not understood ({error}); logging at info.");
+        eprintln!("ares: invalid log filter {wanted:?} ({error}); logging at info.");
         Targets::new().with_default(LevelFilter::INFO)
     });
     // A copy of the audit log outside the cluster is made of these lines.
@@ -77,7 +77,7 @@ pub fn start(filter: &str, daemon: bool) -> FlushGuard {
         filtered.with(lines.json().flatten_event(true)).try_init()
     };
     if let Err(error) = done {
-        eprintln!("ares: no logging: {error}");
+        eprintln!("ares: cannot set up logging: {error}");
     }
     written
 }
@@ -148,7 +148,7 @@ impl Lines {
         let missing = left_out.clone();
         let started = std::thread::Builder::new().name("log".to_owned()).spawn(move || write(&lines, &missing, out));
         if let Err(error) = started {
-            eprintln!("ares: no logging: {error}");
+            eprintln!("ares: cannot set up logging: {error}");
         }
         (Self { waiting: waiting.clone(), left_out }, FlushGuard(Some(waiting)))
     }
@@ -182,10 +182,7 @@ fn write(lines: &Receiver<Item>, left_out: &AtomicU64, mut out: impl Write) {
         }
         let missing = left_out.swap(0, Ordering::Relaxed);
         if missing > 0 {
-            let _ = writeln!(
-                out,
-                "ares: {missing} lines of this log are left out: what reads it did not take them for a while"
-            );
+            let _ = writeln!(out, "ares: {missing} log lines were dropped because the log's reader was too slow");
         }
     }
 }

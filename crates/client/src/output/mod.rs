@@ -35,7 +35,7 @@ pub enum RequestedFormat {
 }
 
 /// The formats that every command supports.
-const FORMATS: &str = "write table, json, jsonl or name";
+const FORMATS: &str = "use table, json, jsonl or name";
 
 impl RequestedFormat {
     /// `None` for those that only one command has.
@@ -52,9 +52,9 @@ impl RequestedFormat {
     /// The refusal of a command that does not have this format.
     pub fn refused(self) -> Failure {
         let only = if self == RequestedFormat::Csv {
-            "only ares history and ares report have -o csv"
+            "only ares history and ares report support -o csv"
         } else {
-            "only ares simulate has -o html"
+            "only ares simulate supports -o html"
         };
         Failure::usage(only).advise(FORMATS)
     }
@@ -192,7 +192,7 @@ pub fn write_error_code(error: &std::io::Error) -> u8 {
     if error.kind() == std::io::ErrorKind::BrokenPipe {
         return 0;
     }
-    eprintln!("ares: the output can't be written: {error}.");
+    eprintln!("ares: cannot write the output: {error}.");
     IO_ERROR
 }
 
@@ -220,7 +220,7 @@ pub fn clear() {
 /// The first lines of a program that serves others, and so goes on if they can't be written.
 pub fn greet(lines: &str) {
     if let Err(error) = while_read(format!("{lines}\n").as_bytes()) {
-        tracing::warn!(%error, lines, "these lines can't be written to stdout");
+        tracing::warn!(%error, lines, "cannot write these lines to stdout");
     }
 }
 

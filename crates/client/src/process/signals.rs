@@ -64,7 +64,10 @@ impl Signals {
         // One act can send two signals: `timeout` does, and so does a terminal that closes.
         let second = async {
             tokio::time::sleep(SUBMIT_GRACE_PERIOD).await;
-            eprintln!("Interrupted: waiting for the cluster's answer, to cancel the job; once more leaves at once.");
+            eprintln!(
+                "Interrupted: waiting for the cluster to respond so that the job can be cancelled. Press Ctrl-C \
+                 again to exit without waiting."
+            );
             loop {
                 match self.next().await {
                     HUNG_UP => {}
@@ -116,7 +119,7 @@ pub fn outlive_log_rotation(reloads: bool) -> io::Result<()> {
         let mut asked = signal(kind)?;
         tokio::spawn(async move {
             while asked.recv().await.is_some() {
-                tracing::info!(signal = kind.as_raw_value(), "nothing is read or opened anew: the log goes to stderr");
+                tracing::info!(signal = kind.as_raw_value(), "nothing to reload or reopen: the log goes to stderr");
             }
         });
     }
@@ -127,8 +130,8 @@ pub fn outlive_log_rotation(reloads: bool) -> io::Result<()> {
 /// why, and a last line tells why the kernel kills a program that has used up its CPU time, a second later. Must be called
 /// within a runtime.
 pub fn tell_of_limits() -> io::Result<()> {
-    let sizes = "a file has reached the largest size that this program may write: raise ulimit -f, or LimitFSIZE";
-    let times = "this program has used all the CPU time that it may, and is killed now: raise ulimit -t, or LimitCPU";
+    let sizes = "file size limit exceeded: raise ulimit -f, or LimitFSIZE";
+    let times = "CPU time limit exceeded, terminating: raise ulimit -t, or LimitCPU";
     tell_at(rustix::process::Signal::XFSZ, sizes)?;
     tell_at(rustix::process::Signal::XCPU, times)
 }

@@ -48,8 +48,8 @@ pub fn demand() -> Result<(), Failure> {
     if io::stdin().is_terminal() {
         return Ok(());
     }
-    Err(Failure::usage("there is no terminal to give: standard input is a file or a pipe")
-        .advise("without --pty a command gets what is piped to this one"))
+    Err(Failure::usage("a terminal is required, but standard input is a file or a pipe")
+        .advise("omit --pty to forward piped input to the command"))
 }
 
 /// Adds the terminal's kind, which programs need to draw on it.

@@ -58,7 +58,7 @@ impl Refusals {
             let reported = failure.report();
             code = if code == ExitCode::SUCCESS { reported } else { code };
             if more > 0 {
-                eprintln!("ares: the same holds for {}.", counted(more, "more job"));
+                eprintln!("ares: the same applies to {}.", counted(more, "more job"));
             }
         }
         code

@@ -78,7 +78,7 @@ impl FromStr for State {
         let found = STATES.iter().find(|(name, theirs)| *name == word || theirs.contains(&word.as_str()));
         found
             .map(|(name, _)| State(name))
-            .ok_or_else(|| format!("{text:?} is no state of a job: write {}", states().collect::<Vec<_>>().join(", ")))
+            .ok_or_else(|| format!("{text:?} is not a job state: use {}", states().collect::<Vec<_>>().join(", ")))
     }
 }
 
@@ -141,7 +141,7 @@ impl JobQuery {
     /// The hint for a list without jobs whose user took `-n 3` for how many.
     pub fn count_as_name(&self) -> Option<String> {
         let count = self.filter.names.iter().find_map(|name| name.parse::<u32>().ok().filter(|count| *count > 0))?;
-        Some(format!("-n {count} stands for jobs with that name: --limit {count} shows so many."))
+        Some(format!("-n {count} filters by job name; use --limit {count} to limit the number of jobs."))
     }
 
     pub fn has(&self, job: &v1::Job) -> bool {
@@ -242,7 +242,7 @@ mod tests {
         assert!(chosen("-n 3").count_as_name().is_some_and(|told| told.contains("--limit 3 ")));
         assert_eq!([chosen("-n a3"), chosen("3")].map(|chosen| chosen.count_as_name()), [None, None]);
         assert!("all".parse::<State>().is_err_and(|told| told.starts_with("--all lists")));
-        assert!("busy".parse::<State>().is_err_and(|told| told.contains("write pending, starting, running")));
+        assert!("busy".parse::<State>().is_err_and(|told| told.contains("use pending, starting, running")));
         assert_eq!(ended().join(" "), "SUCCEEDED FAILED CANCELLED TIMED_OUT SKIPPED");
     }
 

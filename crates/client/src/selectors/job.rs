@@ -39,8 +39,8 @@ impl FromStr for JobRef {
         };
         let job = || {
             format!(
-                "{text:?} is no job's id, such as 17, or 17_5 for task 5 of array 17, or last for your newest job: ares queue --all lists \
-                 ids and names"
+                "{text:?} is not a job id. Use an id such as 17, 17_5 for task 5 of array 17, or last for your \
+                 newest job; ares queue --all lists ids and names"
             )
         };
         let id = if id == LAST { None } else { Some(id.parse().map_err(|_| job())?) };
@@ -137,11 +137,11 @@ fn no_array(job: &v1::Job, name: &str) -> Failure {
     match task(job) {
         Some(task) => {
             let indexes = name.split_once('_').map_or("INDEX", |(_, indexes)| indexes);
-            Failure::usage(format!("{id} is {task}")).advise(format!("name its tasks {}_{indexes}", job.array_job_id))
+            Failure::usage(format!("{id} is {task}"))
+                .advise(format!("refer to its tasks as {}_{indexes}", job.array_job_id))
         }
-        None => {
-            Failure::usage(format!("{name}: job {id} is no array")).advise(format!("name it by its id alone: {id}"))
-        }
+        None => Failure::usage(format!("{name}: job {id} is not an array"))
+            .advise(format!("use its id without an index: {id}")),
     }
 }
 
@@ -156,9 +156,9 @@ mod tests {
             format!("{}. {}", failure.message, failure.advice)
         };
         let task = v1::Job { id: 329, array_job_id: 328, array_index: 1, ..Default::default() };
-        assert_eq!(told(task, "329_50-99"), "329 is task 1 of array 328. name its tasks 328_50-99");
+        assert_eq!(told(task, "329_50-99"), "329 is task 1 of array 328. refer to its tasks as 328_50-99");
         let other = v1::Job { id: 17, ..Default::default() };
-        assert_eq!(told(other, "17_3"), "17_3: job 17 is no array. name it by its id alone: 17");
+        assert_eq!(told(other, "17_3"), "17_3: job 17 is not an array. use its id without an index: 17");
     }
 
     #[test]

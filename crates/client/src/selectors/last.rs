@@ -8,7 +8,7 @@ use crate::connect::shown_user;
 use crate::exit::{Failure, NOT_FOUND};
 
 pub async fn newest(client: &Client) -> Result<u64, Failure> {
-    needs_level(client, &[(true, "last in place of a job's id", 2)]).await?;
+    needs_level(client, &[(true, "using last as a job id", 2)]).await?;
     let users = vec![shown_user(client).await?];
     let filter = v1::JobFilter { users, whole: true, ..Default::default() };
     let request = v1::ListJobsRequest { ended: true, limit: 1, brief: true, ..Default::default() };
@@ -33,6 +33,6 @@ pub async fn newest(client: &Client) -> Result<u64, Failure> {
         }
     }
     let none =
-        || Failure::new(NOT_FOUND, "you have no job that the cluster knows").advise("ares queue --all lists all");
+        || Failure::new(NOT_FOUND, "you have no jobs in this cluster").advise("ares queue --all lists everyone's jobs");
     found.map(|job| job.id).ok_or_else(none)
 }

@@ -93,7 +93,7 @@ impl ResolvedJobs {
         let users: Vec<String> = self.others.keys().cloned().collect();
         let jobs = self.others.values().sum();
         (jobs > 0).then(|| {
-            format!("Left out: {} of {}. --user says whose jobs are meant.", counted(jobs, "job"), spans(&users))
+            format!("Skipped {} of {}. Use --user to select other users' jobs.", counted(jobs, "job"), spans(&users))
         })
     }
 
@@ -124,8 +124,8 @@ impl Jobs {
     /// What to say if there are no such jobs.
     pub fn none_found(&self) -> &'static str {
         match self.me || self.by.is_empty() || self.by.names_users() {
-            true => "No such job waits or runs.",
-            false => "No such job waits or runs. Without --user only yours are meant.",
+            true => "No pending or running jobs match.",
+            false => "No pending or running jobs match. Without --user, only your own jobs are selected.",
         }
     }
 
@@ -206,7 +206,7 @@ async fn span(client: &Client, (first, last): (u64, u64), ended: bool) -> Result
     }
     if last - first >= MAX_SPAN_LOOKUPS {
         return Err(Failure::usage(format!("{first}-{last} has more than {MAX_SPAN_LOOKUPS} ids"))
-            .advise("name fewer at a time"));
+            .advise("use a smaller range"));
     }
     let mut next = first;
     while next <= last {
@@ -232,7 +232,7 @@ async fn span(client: &Client, (first, last): (u64, u64), ended: bool) -> Result
 
 /// The refusal of a command that names no job, as when a variable is empty.
 pub fn none_named() -> Failure {
-    Failure::usage("no job is named, or the variable or $(...) that stands for it is empty")
+    Failure::usage("no job was specified; check for an empty shell variable or $(...)")
         .advise("ares queue --me --all lists yours with their ids")
 }
 
@@ -312,6 +312,6 @@ mod tests {
         found.choose(sweep().into_iter().map(whole).collect());
         found.others = [("bob".to_owned(), 3)].into();
         assert_eq!(found.summary().as_deref(), Some("4 jobs of ann: 17_[5-9], 17_3, 17_4, 40"));
-        assert!(found.left_out().is_some_and(|told| told.starts_with("Left out: 3 jobs of bob.")));
+        assert!(found.left_out().is_some_and(|told| told.starts_with("Skipped 3 jobs of bob.")));
     }
 }

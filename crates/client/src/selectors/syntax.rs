@@ -138,9 +138,9 @@ mod tests {
         assert!(read("17_1-200:2").is_ok_and(|tasks| tasks.ends_with(",197,199")), "more than one request takes");
         assert_eq!(read("17_9-3"), Err("9-3 ends before it begins".to_owned()));
         assert_eq!(read("60-40"), Err("60-40 ends before it begins".to_owned()));
-        assert_eq!(read("17_[1,3,...]"), Err("\"...\" is no index of 0 to 4294967295".to_owned()));
+        assert_eq!(read("17_[1,3,...]"), Err("\"...\" is not an index from 0 to 4294967295".to_owned()));
         for text in ["x_1-3", "40-", "-5", "40-x", "train-7"] {
-            assert!(read(text).is_err_and(|wrong| wrong.contains("is no job's id")), "{text}");
+            assert!(read(text).is_err_and(|wrong| wrong.contains("is not a job id")), "{text}");
         }
     }
 

@@ -48,12 +48,12 @@ impl TaskAction {
 
 /// What to type where a command can't be had for `some` tasks of an array that have not started.
 pub fn instead(verb: &str, array: JobRef, some: &dyn fmt::Display) -> String {
-    let all = format!("ares {verb} {array} does it for all of its tasks that have not started");
+    let all = format!("use ares {verb} {array} for all of its tasks that have not started");
     match verb {
         "update" => format!(
-            "{all}; for these alone: ares cancel {some}, then ares resubmit {some}, and update the job that this prints"
+            "{all}; for only these tasks, run ares cancel {some}, then ares resubmit {some}, and update the new job"
         ),
-        _ => format!("{all}; for some of them it takes feature level 2"),
+        _ => format!("{all}; selecting only some of them requires feature level 2"),
     }
 }
 
@@ -140,9 +140,13 @@ impl Tasks {
         }
         let ranges = if waiting.len() <= MAX_RANGES { waiting.clone() } else { self.ranges.clone() };
         if ranges.len() > MAX_RANGES && how != TaskAction::Requeue {
-            let what =
-                format!("these are {} ranges of tasks that have not started, the limit is {MAX_RANGES}", waiting.len());
-            return Err(Failure::new(CONFLICT, what).advise(format!("name whole blocks, such as {}_50-99", self.array)));
+            let what = format!(
+                "the selection has {} ranges of tasks that have not started, the limit is {MAX_RANGES}",
+                waiting.len()
+            );
+            return Err(
+                Failure::new(CONFLICT, what).advise(format!("use contiguous ranges, such as {}_50-99", self.array))
+            );
         }
         let (request_id, array_job_id) = (proto::request_id(), self.array.number());
         let request = v1::SteerTasksRequest { request_id, array_job_id, ranges, user: user() };
@@ -197,13 +201,14 @@ impl Tasks {
             (Some(first), Some(last)) if gaps.len() > MAX_RANGES => Err(Failure::new(
                 CONFLICT,
                 format!(
-                    "array {} can leave out {MAX_RANGES} ranges of tasks that have not started, and these make {}: nothing was cancelled",
+                    "array {} can skip at most {MAX_RANGES} ranges of tasks that have not started, and this would \
+                     make {}: nothing was cancelled",
                     self.array,
                     gaps.len()
                 ),
             )
             .advise(format!(
-                "cancel whole blocks, such as {}_{}-{}, and submit what shall run of them as an array of its own",
+                "cancel contiguous ranges, such as {}_{}-{}, and submit the tasks that you still need as a new array",
                 self.array, first.first, last.last
             ))),
             _ => Ok(gaps),
@@ -217,7 +222,7 @@ impl Tasks {
         client.cancel_tasks(request).await.map(drop).map_err(|error| {
             let has_ended = error.reason() == reason::ALREADY_ENDED.name;
             let failure = Failure::from(error);
-            if has_ended { failure.advise(format!("ares show {} says how", self.array)) } else { failure }
+            if has_ended { failure.advise(format!("see ares show {} for details", self.array)) } else { failure }
         })
     }
 
@@ -261,7 +266,7 @@ mod tests {
         assert_eq!(jobs("0-2", "5-9", ""), Ok("17_0 17_1 17_2".to_owned()));
         assert_eq!(jobs("3-9", "5-9", "4"), Ok("17 17_3".to_owned()), "a cancelled one has ended");
         let apart = jobs("6-7", "5-9", "").expect_err("the others would be held, too");
-        assert!(apart.starts_with("tasks 6-7 of array 17 have not started. ares hold 17 does it for all"), "{apart}");
+        assert!(apart.starts_with("tasks 6-7 of array 17 have not started. use ares hold 17 for all"), "{apart}");
     }
 
     #[test]
@@ -275,7 +280,7 @@ mod tests {
         assert_eq!(gaps("1-199:2", &ranges("0-199:2")), Ok(ranges("0-199")), "they lie between the others");
         let many = gaps("1-200:2", &[]).expect_err("100 ranges");
         assert!(
-            many.contains("these make 100: nothing was cancelled. cancel whole blocks, such as 17_1-199, "),
+            many.contains("this would make 100: nothing was cancelled. cancel contiguous ranges, such as 17_1-199, "),
             "{many}"
         );
     }

@@ -458,8 +458,8 @@ mod tests {
 
     #[test]
     fn a_refusal_names_the_options_that_were_typed() {
-        let told = "--time-limit \"x\" is no duration: correct --tenant, --mem";
-        assert_eq!(in_their_words(told), "--time \"x\" is no duration: correct --account, --mem");
+        let told = "--time-limit \"x\" is not a valid duration: correct --tenant, --mem";
+        assert_eq!(in_their_words(told), "--time \"x\" is not a valid duration: correct --account, --mem");
     }
 
     #[test]

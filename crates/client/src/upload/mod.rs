@@ -69,7 +69,8 @@ async fn prepare(
     spec: &mut v1::JobSpec,
 ) -> Result<(Listing, String), Failure> {
     let root = dir.canonicalize().ok().filter(|root| root.is_dir()).ok_or_else(|| {
-        Failure::usage(format!("--upload {dir:?} is not a directory")).advise("--upload . sends the current one")
+        Failure::usage(format!("--upload {dir:?} is not a directory"))
+            .advise("use --upload . for the current directory")
     })?;
     needs_level(client, &[(true, "--upload", 3)]).await?;
     let limits = client.get_policy(v1::GetPolicyRequest::default()).await?.uploads.unwrap_or_default();
@@ -93,7 +94,7 @@ fn start_directory(listing: &Listing, chdir: &str) -> Result<PathBuf, Failure> {
         Ok(path) if path.as_os_str().is_empty() || listing.entries.contains_key(path) => Ok(path.to_owned()),
         Err(_) if chdir.is_empty() => Ok(PathBuf::new()),
         _ => Err(Failure::usage(format!("the job would start in {start:?}, which is not part of the upload"))
-            .advise("name an uploaded directory with --chdir")),
+            .advise("choose an uploaded directory with --chdir")),
     }
 }
 

@@ -18,7 +18,7 @@ pub fn check(listing: &Listing, start: &Path, body: &v1::Body) -> Result<(), Fai
     let here = listing.root.join(start);
     let has_script = body.attached.as_ref().is_some_and(|attached| !attached.script.is_empty());
     if let Some(file) = entry_point(&body.argv).filter(|file| !has_script && !here.join(file).exists()) {
-        return Err(Failure::usage(format!("the command names {file:?}, which is not in the upload of {here:?}")));
+        return Err(Failure::usage(format!("the command refers to {file:?}, which is not in the upload of {here:?}")));
     }
     // An attached script travels by itself, and a program without a slash is looked up in PATH.
     let skipped = usize::from(has_script || body.argv.first().is_some_and(|program| !program.contains('/')));
@@ -31,13 +31,13 @@ pub fn check(listing: &Listing, start: &Path, body: &v1::Body) -> Result<(), Fai
         if Path::new(&word).is_absolute() {
             let real = here.join(&word).canonicalize()?;
             if real.strip_prefix(&listing.root).is_ok_and(|path| listing.entries.contains_key(path)) {
-                let what = format!("the command names {word:?}, and not its copy in the upload");
+                let what = format!("the command refers to {word:?} instead of its copy in the upload");
                 return Err(Failure::usage(what).advise("use a relative path"));
             }
         } else if let Some(advice) = advice_if_missing(listing, &start.join(&word)) {
             let advice = format!("{advice}; if it is an output, move the local file away");
             return Err(
-                Failure::usage(format!("the command names {word:?}, which is not in the upload")).advise(advice)
+                Failure::usage(format!("the command refers to {word:?}, which is not in the upload")).advise(advice)
             );
         }
     }

@@ -7,7 +7,7 @@ use crate::exit::Failure;
 /// A duration such as `90s`, `30m`, `2h30m`, `7d`, `2w`, `1-12:00:00`, or a plain number of seconds.
 pub fn duration_ms(option: &str, text: &str) -> Result<u64, Failure> {
     match duration_or_none_ms(option, text)? {
-        0 => Err(Failure::usage(format!("{option} {text:?} is not above zero"))),
+        0 => Err(Failure::usage(format!("{option} {text:?} must be greater than zero"))),
         ms => Ok(ms),
     }
 }
@@ -18,7 +18,7 @@ pub fn with_unit_ms(option: &str, text: &str) -> Result<u64, Failure> {
     let ms = duration_ms(option, text)?;
     if text.trim().parse::<f64>().is_ok() {
         return Err(Failure::usage(format!("{option} {text} has no unit: nothing was changed"))
-            .advise(format!("write {text}m for minutes, or {text}s for seconds")));
+            .advise(format!("use {text}m for minutes, or {text}s for seconds")));
     }
     Ok(ms)
 }
@@ -30,7 +30,7 @@ pub fn duration_or_none_ms(option: &str, text: &str) -> Result<u64, Failure> {
     let too_long = || {
         let (start, end) = (text.chars().take(12).collect::<String>(), if text.len() > 12 { "..." } else { "" });
         Failure::usage(format!("{option} {start}{end} is longer than ten years"))
-            .advise("write such as 90s, 30m, 2h30m, 7d or 2w")
+            .advise("for example, 90s, 30m, 2h30m, 7d or 2w")
     };
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     if digits.len() > 15 && digits.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -40,14 +40,14 @@ pub fn duration_or_none_ms(option: &str, text: &str) -> Result<u64, Failure> {
         Ok(seconds) => SignedDuration::from_secs(i64::try_from(seconds).unwrap_or(i64::MAX)),
         Err(_) => text.parse().ok().or_else(|| with_days(text)).or_else(|| behind_days(text)).ok_or_else(|| {
             let slurms = of_slurm(text).filter(|ours| text.contains([':', '-']) && !ours.starts_with('0'));
-            let advice = slurms.map_or("write such as 90s, 30m or 2h30m".to_owned(), |ours| format!("write {ours}"));
-            Failure::usage(format!("{option} {text:?} is no duration")).advise(advice)
+            let advice = slurms.map_or("for example, 90s, 30m or 2h30m".to_owned(), |ours| format!("use {ours}"));
+            Failure::usage(format!("{option} {text:?} is not a valid duration")).advise(advice)
         })?,
     };
     if duration > MAX_DURATION {
         return Err(too_long());
     }
-    u64::try_from(duration.as_millis()).map_err(|_| Failure::usage(format!("{option} {text:?} is below zero")))
+    u64::try_from(duration.as_millis()).map_err(|_| Failure::usage(format!("{option} {text:?} is negative")))
 }
 
 /// `2w`, `7d`, `1w1d12h`: weeks, and days of 24 hours, which the parser of durations doesn't accept.
@@ -93,7 +93,7 @@ pub fn lease_ms(option: &str, text: &str) -> Result<u64, Failure> {
     if text.eq_ignore_ascii_case(proto::lease::UNLIMITED) {
         Ok(proto::lease::UNLIMITED_MS)
     } else {
-        duration_ms(option, text).map_err(|failure| failure.advise("write a duration such as 15m, or unlimited"))
+        duration_ms(option, text).map_err(|failure| failure.advise("use a duration such as 15m, or unlimited"))
     }
 }
 
@@ -128,7 +128,7 @@ mod tests {
         for text in ["", "soon", "-5s", "0", "-1d", "d", "1dd", "w", "1d1w", "1w1w", "99999999999999w"] {
             assert!(duration_ms("--x", text).is_err(), "{text}");
         }
-        for (slurms, ours) in [("30:00", "write 30m"), ("0:00", "write such as 90s, 30m or 2h30m")] {
+        for (slurms, ours) in [("30:00", "use 30m"), ("0:00", "for example, 90s, 30m or 2h30m")] {
             assert!(duration_ms("--x", slurms).is_err_and(|failure| failure.advice == ours), "{slurms}");
         }
     }

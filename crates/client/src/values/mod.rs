@@ -24,7 +24,7 @@ pub fn pairs(
     for item in given {
         let (name, value) = item.split_once('=').map_or((item.as_str(), None), |(name, value)| (name, Some(value)));
         if name.is_empty() {
-            return Err(Failure::usage(format!("{option} {item:?} has no name; write NAME=VALUE")));
+            return Err(Failure::usage(format!("{option} {item:?} has no name; use NAME=VALUE")));
         }
         map.insert(name.to_owned(), value.map_or_else(|| bare(item), |value| Ok(value.to_owned()))?);
     }

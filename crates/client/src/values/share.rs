@@ -11,7 +11,7 @@ pub fn share_ppm(option: &str, text: &str) -> Result<u32, Failure> {
     let ppm =
         percent.filter(|percent| (1.0..=100.0).contains(percent)).map(|percent| (percent * PPM_OF_PERCENT).round());
     ppm.map(|ppm| ppm as u32).ok_or_else(|| {
-        Failure::usage(format!("{option} {text:?} is no percentage from 1 to 100")).advise("write such as 95 or 99.9")
+        Failure::usage(format!("{option} {text:?} is not a percentage from 1 to 100")).advise("for example, 95 or 99.9")
     })
 }
 

@@ -16,10 +16,10 @@ pub fn size_mib(option: &str, text: &str) -> Result<u64, Failure> {
     value.filter(|mib| *mib > 0).ok_or_else(|| {
         // Slurm's form for all memory of the machine.
         let advice = match (option, value) {
-            ("--mem", Some(0)) => "leave it out: a job with GPUs gets their share of the machine's memory",
-            _ => "write such as 512MiB or 16GiB",
+            ("--mem", Some(0)) => "omit it to get a share of the node's memory in proportion to the job's GPUs",
+            _ => "for example, 512MiB or 16GiB",
         };
-        Failure::usage(format!("{option} {text:?} is no memory size")).advise(advice)
+        Failure::usage(format!("{option} {text:?} is not a valid memory size")).advise(advice)
     })
 }
 
@@ -45,7 +45,10 @@ pub fn rate_mbps(text: &str) -> Result<u32, Failure> {
     };
     match digits.trim().parse::<f64>() {
         Ok(number) if number > 0.0 && number * factor <= f64::from(u32::MAX) => Ok((number * factor).round() as u32),
-        _ => Err(Failure::usage(format!("--min-bandwidth {text:?} is no rate")).advise("write such as 100GB/s")),
+        _ => {
+            Err(Failure::usage(format!("--min-bandwidth {text:?} is not a valid bandwidth"))
+                .advise("for example, 100GB/s"))
+        }
     }
 }
 
@@ -61,7 +64,7 @@ mod tests {
         assert!(["1.5.5G", ".G", "1.-5G", "-1.5G", "1,5G"].iter().all(|text| size_mib("--mem", text).is_err()));
         assert_eq!([16_384, 200].map(spelled_mib), ["16GiB", "200MiB"]);
         assert!(size_mib("--mem", "lots").is_err());
-        assert!(size_mib("--mem", "0").is_err_and(|failure| failure.advice.starts_with("leave it out")));
+        assert!(size_mib("--mem", "0").is_err_and(|failure| failure.advice.starts_with("omit it")));
         assert!(size_mib("--mem", "99999999999999999T").is_err());
     }
 }

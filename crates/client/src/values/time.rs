@@ -27,8 +27,8 @@ enum Side {
 impl Side {
     fn advice(self) -> &'static str {
         match self {
-            Side::Ahead => "write such as now+1h, 08:30, 2026-11-25T08:30 or 2026-11-25T07:30:00Z",
-            Side::Behind => "write such as 7d, 12h, 2026-11-25 or 08:30",
+            Side::Ahead => "for example, now+1h, 08:30, 2026-11-25T08:30 or 2026-11-25T07:30:00Z",
+            Side::Behind => "for example, 7d, 12h, 2026-11-25 or 08:30",
         }
     }
 }
@@ -38,8 +38,8 @@ impl Side {
 pub fn here() -> Result<TimeZone, Failure> {
     const LOCALTIME: &str = "/etc/localtime";
     let unknown = |what: String| {
-        Failure::usage(format!("{what} names no time zone that is known here"))
-            .advise("write such as TZ=Europe/Berlin, or the time with its distance from UTC: 2026-11-25T08:30+01:00")
+        Failure::usage(format!("{what} is not a known time zone"))
+            .advise("use a zone such as TZ=Europe/Berlin, or a time with a UTC offset: 2026-11-25T08:30+01:00")
     };
     match (TimeZone::try_system(), std::env::var_os("TZ")) {
         (Ok(zone), _) => Ok(zone),
@@ -72,15 +72,15 @@ fn at(
     let named = match text.parse::<Timestamp>() {
         Ok(instant) => Some(instant),
         // A time with its own zone, which the parser for date and time would ignore.
-        Err(_) if text.contains('[') => {
-            Some(text.parse::<ZonedDateTime>().map_err(|error| wrong(format!("is no time: {error}")))?.timestamp())
-        }
+        Err(_) if text.contains('[') => Some(
+            text.parse::<ZonedDateTime>().map_err(|error| wrong(format!("is not a valid time: {error}")))?.timestamp(),
+        ),
         Err(_) => {
             let zone = zone()?;
             local(text, &zone).or_else(|| clock(text, now, side, &zone)).or_else(|| day(text, now, &zone))
         }
     };
-    named.map(Timestamp::as_millisecond).ok_or_else(|| wrong("is no time".to_owned()))
+    named.map(Timestamp::as_millisecond).ok_or_else(|| wrong("is not a valid time".to_owned()))
 }
 
 /// A date and time in this zone.
@@ -120,7 +120,7 @@ fn since(text: &str, now: i64, zone: impl FnOnce() -> Result<TimeZone, Failure>)
     const OPTION: &str = "--since";
     let at = past(OPTION, text, now, zone)?;
     if at > now {
-        return Err(Failure::usage(format!("{OPTION} {text:?} is still to come")).advise(Side::Behind.advice()));
+        return Err(Failure::usage(format!("{OPTION} {text:?} is in the future")).advise(Side::Behind.advice()));
     }
     Ok(at)
 }
@@ -193,7 +193,7 @@ mod tests {
             assert_eq!(read(text).map_err(|failure| failure.message), Ok(wanted.as_millisecond()), "{text}");
         }
         for text in ["2026-12-24", "2026-12-23T23:00", "2026-12-23T10:00:00Z", "now+1h", "2027-03-01"] {
-            assert!(read(text).is_err_and(|failure| failure.message.ends_with("is still to come")), "{text}");
+            assert!(read(text).is_err_and(|failure| failure.message.ends_with("is in the future")), "{text}");
         }
         let tomorrow = past("--until", "2026-12-24", now.as_millisecond(), || Ok(zone.clone()));
         assert!(tomorrow.is_ok_and(|at| at > now.as_millisecond()), "a span may end later");

@@ -211,7 +211,7 @@ impl BottleneckQuery<'_> {
             Step::Gpus => format!("{} GPUs: {node} has {has}, it needs {}", needs.types.join(" or "), needs.gpus),
             Step::Cores => format!("cores: {node} has {has}, it needs {}", needs.cores),
             Step::Memory => format!("memory: {node} has {has} MiB, it needs {} MiB", needs.mem_mib),
-            Step::Links => format!("the GPUs of {node} are linked too slowly"),
+            Step::Links => format!("the links between the GPUs of {node} are too slow"),
             Step::Devices | Step::Leases | Step::Together | Step::Allowed | Step::Fits => String::new(),
         }
     }

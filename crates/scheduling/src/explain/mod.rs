@@ -214,8 +214,8 @@ fn of_array(state: &State, job: &Job) -> Option<Reason> {
 fn lent(state: &State, job: &Job, loan: &Loan) -> Reason {
     let Loan { cluster, guest, .. } = loan;
     let text = match (state.wish(job, loan), loan.seen) {
-        (Wish::Cancel, _) => format!("cancelled; it ends once {cluster} has said that no process of it is left"),
-        (Wish::Return | Wish::Requeue, _) => format!("called back from {cluster}, which has not let it go yet"),
+        (Wish::Cancel, _) => format!("cancelled; it ends once {cluster} confirms that its processes have exited"),
+        (Wish::Return | Wish::Requeue, _) => format!("recalled from {cluster}, which has not released it yet"),
         (Wish::Keep, None) => format!("offered to {cluster}, which has not answered yet"),
         (Wish::Keep, Some(_)) => format!("lent to {cluster}, where it waits as job {guest}"),
     };
@@ -228,7 +228,7 @@ fn elsewhere(job: &Job) -> Reason {
     let which = if names.is_empty() { format!("a cluster in region {}", abroad.region) } else { names };
     let remark = job.lending().map(|lending| lending.remark.as_str()).filter(|remark| !remark.is_empty());
     let remark = remark.map(|remark| format!("; {remark}")).unwrap_or_default();
-    Reason::Elsewhere { text: format!("waits for {which} to take it{remark}") }
+    Reason::Elsewhere { text: format!("waits for {which} to accept it{remark}") }
 }
 
 /// The hold that applies first: a person's or a fault's, then other jobs, then the begin time.

@@ -75,12 +75,16 @@ impl ProtectionExpiry {
         let told = |(lease, until_ms): (&Lease, u64)| {
             let made = match state.tasks.get(&lease.task).map_or(0, |task| task.value.displaced) {
                 0 => String::new(),
-                1 => "has made room once and ".to_owned(),
-                made => format!("has made room {made} times and "),
+                1 => "was preempted once and ".to_owned(),
+                made => format!("was preempted {made} times and "),
             };
             let least_ms = until_ms.saturating_sub(lease.started_ms.unwrap_or(lease.granted_ms));
-            let safe = format!("it {made}is safe until its attempt has run {}", span(least_ms));
-            format!("job {} makes room for it in {}: {safe}", id_of(state, lease.task.job), span(self.in_ms(state)))
+            let safe = format!("it {made}is protected until its attempt has run {}", span(least_ms));
+            format!(
+                "job {} will be preempted for it in {}: {safe}",
+                id_of(state, lease.task.job),
+                span(self.in_ms(state))
+            )
         };
         self.safe(state).take(MAX_LISTED_JOBS).map(told).collect()
     }

@@ -164,7 +164,7 @@ fn passed(state: &State, hit: &QuotaHit) -> String {
     };
     let used = state.tenants.get(&hit.tenant).map_or(hit.used, uses);
     let text = state.quota_text(&QuotaHit { used, ..hit.clone() });
-    if used == hit.used { text } else { format!("{text} beside jobs that go first") }
+    if used == hit.used { text } else { format!("{text} on top of the jobs ahead of it") }
 }
 
 /// `tenant "a" may never use more than 4 GPUs, and this job needs 6: it can't start`.
@@ -180,5 +180,5 @@ fn never(state: &State, hit: &QuotaHit) -> String {
     };
     let may =
         if *limit == 0 { format!("may use no {unit}") } else { format!("may never use more than {limit} {unit}") };
-    format!("tenant {name:?} {may}, and this job needs {asks}: it can't start")
+    format!("tenant {name:?} {may}, and this job needs {asks}: it cannot start")
 }

@@ -60,7 +60,7 @@ pub fn predict(table: &BandwidthTable, set: Mask) -> Prediction {
     let text = match (mbps, worst) {
         (Some(mbps), Some(worst)) => describe(table, set, mbps, worst),
         _ if set == 0 => "no GPUs".to_owned(),
-        _ => format!("{}: alone, no traffic between GPUs", gpu_list(set)),
+        _ => format!("{}: a single GPU, no traffic between GPUs", gpu_list(set)),
     };
     Prediction { mbps, worst, numa_domains, text }
 }
@@ -74,10 +74,10 @@ fn describe(table: &BandwidthTable, set: Mask, mbps: u32, worst: LinkKind) -> St
     };
     let best = best_mbps(table, table.links().all(), gpus).unwrap_or(mbps);
     let compared = match gpus {
-        _ if gpus as usize == table.links().gpus() => "the whole machine".to_owned(),
-        2 if best / 1_000 <= mbps / 1_000 => "no pair of this machine is better".to_owned(),
-        _ if best / 1_000 <= mbps / 1_000 => format!("no {gpus} GPUs of this machine are better"),
-        _ => format!("the best {gpus} of this machine reach {}", gbps(best)),
+        _ if gpus as usize == table.links().gpus() => "the whole node".to_owned(),
+        2 if best / 1_000 <= mbps / 1_000 => "the best pair on this node".to_owned(),
+        _ if best / 1_000 <= mbps / 1_000 => format!("the best {gpus} GPUs on this node"),
+        _ => format!("the best {gpus} on this node reach {}", gbps(best)),
     };
     format!("{}: {form}, {} predicted; {compared}", gpu_list(set), gbps(mbps))
 }

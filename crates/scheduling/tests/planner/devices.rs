@@ -33,7 +33,7 @@ fn a_job_waits_for_a_device_and_is_told_which_job_has_it() {
     let second = submit(&mut site, wants("fpga", 1), 0, HOUR_MS);
     assert!(placed(&site).is_empty());
     let told = why(&site.state, &mut Cache::default(), TaskKey::only(second), &site.unheard).expect("it waits");
-    let reason = "needs 1 fpga on one machine among 1 of 2 machines; best has 0 fpga free on n2";
+    let reason = "needs 1 fpga on one node among 1 of 2 nodes; best has 0 fpga free on n2";
     assert_eq!((told.reason.code(), told.reason.to_string().as_str()), ("DEVICES_BUSY", reason));
     let holders: Vec<(JobId, &Counts)> = told.holders.iter().map(|holder| (holder.job, &holder.devices)).collect();
     assert_eq!(holders, [(first, &Counts::from([("fpga".to_owned(), 2)]))]);
@@ -78,7 +78,7 @@ fn a_license_is_kept_for_the_first_job_that_lacks_it() {
     let short = submit(&mut site, wants("solver", 1), 0, HOUR_MS / 2);
     assert_eq!(placed(&site), [short]);
     assert_eq!(site.reason(large).to_string(), "needs 3 of license solver; 1 of 3 are free");
-    let kept = format!("needs 1 of license solver; 1 of 3 are free, and kept for job {large}");
+    let kept = format!("needs 1 of license solver; 1 of 3 are free, but reserved for job {large}");
     assert_eq!(site.reason(long).to_string(), kept);
     let told = why(&site.state, &mut Cache::default(), TaskKey::only(large), &site.unheard).expect("it waits");
     assert_eq!(told.holders[0].devices, Counts::from([("solver".to_owned(), 2)]));
@@ -93,7 +93,7 @@ fn a_job_that_asks_for_more_than_there_is_never_starts() {
     site.join_having("n1", cpu_only(), &[("fpga", 0b11)]);
     site.command(Command::SetLicense { name: "solver".into(), count: 3 });
     for (shape, reason) in [
-        (wants("fpga", 3), "needs 3 fpga on one machine; 0 machines have as many"),
+        (wants("fpga", 3), "needs 3 fpga on one node; 0 nodes have that many"),
         (wants("solver", 4), "needs 4 of license solver; the cluster has 3"),
     ] {
         let job = submit(&mut site, shape, 0, 0);

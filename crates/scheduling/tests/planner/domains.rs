@@ -325,7 +325,7 @@ fn who_requires_a_rack_waits_for_one_and_is_told_how_far_each_is() {
     let job = site.submit_limited("default", gang(3, in_one(Level::Rack)), 0, &[], 60_000);
     let reason = site.reason(job);
     assert_eq!(reason.code(), "TOPOLOGY");
-    assert_eq!(reason.to_string(), "needs 3 machines with 8 GPUs each in one rack; r1 has 2, r0 has 1 now");
+    assert_eq!(reason.to_string(), "needs 3 nodes with 8 GPUs each in one rack; r1 has 2, r0 has 1 now");
     let why = why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard).unwrap();
     let asks: Vec<(&str, Start)> = why.changes.iter().map(|change| (&*change.ask, change.start)).collect();
     assert_eq!(asks[0], ("--topology rack:prefer", Start::Now));
@@ -337,19 +337,20 @@ fn who_requires_a_rack_waits_for_one_and_is_told_how_far_each_is() {
     let reason = site.reason(job);
     assert_eq!(
         reason.to_string(),
-        "needs 3 machines with 8 GPUs each in one rack; 3 of r0 could run it, 1 of them out of service"
+        "needs 3 nodes with 8 GPUs each in one rack; 3 of r0 could run it, 1 of them out of service"
     );
     let large = site.submit(gang(4, in_one(Level::Rack)), 0, &[]);
     let never = site.reason(large);
     assert_eq!(never.code(), "NEVER");
     assert_eq!(
         never.to_string(),
-        "needs 4 machines with 8 GPUs each in one rack; the largest, r0, has 3, in service or not"
+        "needs 4 nodes with 8 GPUs each in one rack; the largest, r0, has 3, including any out of service"
     );
     let blocks = site.submit(gang(2, in_one(Level::Block)), 0, &[]);
     assert_eq!(
         site.reason(blocks).to_string(),
-        "needs 2 machines with 8 GPUs each in one block; no such machine names its block: ares agent --label block=NAME"
+        "needs 2 nodes with 8 GPUs each in one block; no suitable node has a block label: set one with ares agent \
+         --label block=NAME"
     );
 }
 

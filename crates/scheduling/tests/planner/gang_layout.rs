@@ -55,7 +55,7 @@ fn a_job_waits_for_the_fewest_machines_and_keeps_them() {
     site.submit_limited("default", on_nodes(2).gpus(1), 0, &["h100"], 60_000);
     assert_eq!(site.start().len(), 1);
     let job = site.submit(any_nodes().gpus(16), 0, &[]);
-    let wanted = "needs 2 machines with 8 GPUs each; best has 7 free on a";
+    let wanted = "needs 2 nodes with 8 GPUs each; best has 7 free on a";
     assert_eq!(site.reason(job).to_string(), wanted);
     let plan = site.plan();
     let kept: Vec<usize> = plan.planned_starts[0].parts.iter().map(|part| part.gpu_order.len()).collect();
@@ -71,7 +71,7 @@ fn a_job_that_waits_follows_the_machines() {
     let job = site.submit(any_nodes().gpus(8), 0, &[]);
     assert_eq!(site.reason(job).code(), "NO_NODES");
     site.join("v", mock_v100());
-    let wanted = "needs 8 GPUs in equal parts; no machines could ever hold it so, 4 on one machine would fit";
+    let wanted = "needs 8 GPUs split evenly across nodes; no set of nodes fits such a split, 4 on one node would fit";
     assert_eq!(site.reason(job).to_string(), wanted);
     assert_eq!(site.plan().reasons[0].1.to_string(), wanted);
     site.join("w", mock_v100());
@@ -86,13 +86,13 @@ fn what_cannot_be_cut_is_told_what_could_be() {
     join(&mut site, &["a", "b"], hgx("h100"));
     let job = site.submit(any_nodes().gpus(13), 0, &[]);
     let why = why(&site.state, &mut Cache::default(), TaskKey::only(job), &BTreeSet::new()).expect("it waits");
-    let wanted =
-        "needs 13 GPUs in equal parts; no machines could ever hold it so, 12 as 2 x 6 or 14 as 2 x 7 would fit";
+    let wanted = "needs 13 GPUs split evenly across nodes; no set of nodes fits such a split, 12 as 2 x 6 or 14 as 2 x 7 \
+         would fit";
     assert_eq!((why.reason.code(), why.reason.to_string().as_str()), ("NEVER", wanted));
     assert_eq!(why.changes[0].ask, "--gpus 12");
     // The same on one machine, as it was asked for.
     let whole = site.submit(gpus(13), 0, &[]);
-    assert!(site.reason(whole).to_string().starts_with("needs 13 GPUs on one machine; no machine could ever run it"));
+    assert!(site.reason(whole).to_string().starts_with("needs 13 GPUs on one node; no node is large enough"));
     let more = site.submit(any_nodes().gpus(20), 0, &[]);
     assert!(site.reason(more).to_string().ends_with("16 as 2 x 8 would fit"));
 }
@@ -136,7 +136,7 @@ fn an_elastic_job_waits_for_the_least_that_it_takes() {
     site.submit_limited("default", on_nodes(2).gpus(1), 0, &[], 60_000);
     assert_eq!(site.start().len(), 1);
     let job = site.submit_elastic("default", any_nodes().gpus(8), 1, 0);
-    assert_eq!(site.reason(job).to_string(), "needs 8 GPUs on one machine; best has 7 free on a");
+    assert_eq!(site.reason(job).to_string(), "needs 8 GPUs on one node; best has 7 free on a");
     let plan = site.plan();
     let kept: Vec<usize> = plan.planned_starts[0].parts.iter().map(|part| part.gpu_order.len()).collect();
     assert_eq!((plan.planned_starts[0].task, kept), (TaskKey::only(job), vec![8]));
@@ -144,8 +144,8 @@ fn an_elastic_job_waits_for_the_least_that_it_takes() {
     let small = site.submit_elastic("default", any_nodes().gpus(2), 2, 30_000);
     assert_eq!(parts(&site, small), named(&["a"], 4));
     let none = site.submit_elastic("default", any_nodes().gpus(13), 1, 0);
-    let wanted =
-        "needs 13 GPUs in equal parts; no machines could ever hold it so, 12 as 2 x 6 or 14 as 2 x 7 would fit";
+    let wanted = "needs 13 GPUs split evenly across nodes; no set of nodes fits such a split, 12 as 2 x 6 or 14 as 2 x 7 \
+         would fit";
     assert_eq!(site.reason(none).to_string(), wanted);
 }
 

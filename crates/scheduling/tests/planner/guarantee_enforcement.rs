@@ -112,9 +112,9 @@ fn a_guaranteed_job_on_each_machine_is_named() {
     let loops: Vec<JobId> = (1..=6).map(|n| groups.submit("nlp", on(&format!("n{n}"), gpus(1)), 0)).collect();
     (0..6).for_each(|_| _ = groups.submit("vision", gpus(7), 0));
     let waits = groups.submit("speech", gpus(8), 5);
-    let within = "speech is within its guarantee (it uses 0 of 16 h100), but no machine can be cleared for it";
+    let within = "speech is within its guarantee (it uses 0 of 16 h100), but no node can be freed for it";
     groups.tells(waits, &format!("{within}: job {} on n1 is within the guarantee of nlp;", loops[0]));
-    groups.tells(waits, "3 more can't be cleared either; an operator can");
+    groups.tells(waits, "3 more cannot be freed either; an operator can");
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn a_planned_start_counts_on_the_jobs_that_will_make_room() {
     assert!(matches!(why.latest, Start::At(at_ms) if at_ms < now_ms + 2 * MINUTE), "{why:#?}");
     assert_eq!(why.latest, groups.outlook().start(TaskKey::only(gang)));
     assert_eq!(why.holders.iter().map(|holder| holder.job).collect::<Vec<_>>(), [short]);
-    groups.tells(gang, &format!("job {borrower} will make room for it"));
+    groups.tells(gang, &format!("job {borrower} will be preempted"));
 
     let filler = groups.submit("vision", gpus(1), 50);
     assert!(!groups.runs(filler));
@@ -165,9 +165,9 @@ fn a_later_job_does_not_take_the_room_within_the_guarantee_that_such_a_start_nee
     let notebook = groups.site.submit_limited("speech", gpus(1), 0, &["h100"], 0);
     groups.settle();
     assert!(!groups.runs(notebook));
-    groups.tells(notebook, &format!("job {gang} needs room within the guarantee"));
+    groups.tells(notebook, &format!("job {gang} needs part of the guarantee"));
     let reason = groups.why(notebook).reason.to_string();
-    assert!(reason.contains(&format!("what is left of its tenant's guarantee is kept for job {gang}")), "{reason}");
+    assert!(reason.contains(&format!("the rest of its tenant's guarantee is reserved for job {gang}")), "{reason}");
     groups.site.finish(groups.lease(short).unwrap());
     groups.settle();
     assert!(groups.runs(gang) && groups.runs(notebook));
@@ -216,7 +216,7 @@ fn nor_while_room_is_made_since_the_gang_would_then_borrow() {
     for _ in 0..3 {
         assert_eq!(groups.cycle().places, []);
     }
-    groups.tells(notebook, &format!("job {gang} needs room within the guarantee"));
+    groups.tells(notebook, &format!("job {gang} needs part of the guarantee"));
     groups.site.drain(groups.lease(borrower).unwrap());
     groups.settle();
     assert!(groups.runs(gang) && groups.lease(gang) < groups.lease(notebook));
@@ -234,10 +234,10 @@ fn nor_behind_a_short_job_of_its_tenant_in_the_gap() {
     let short = groups.submit("speech", gpus(1), 2);
     assert!(groups.runs(short) && matches!(told, Start::At(_)));
     assert_eq!(groups.why(gang).latest, told);
-    groups.tells(gang, &format!("job {borrower} will make room for it"));
+    groups.tells(gang, &format!("job {borrower} will be preempted"));
     groups.tells(
         gang,
-        &format!("17 of 16 guaranteed h100; it would be within that without job {short}, submitted later"),
+        &format!("17 of 16 guaranteed h100; it would be within the guarantee without job {short}, submitted later"),
     );
     groups.site.join("late", MachineModel { gpu_type: "h100", ..mock_v100() });
     let notebook = groups.site.submit_limited("speech", gpus(1), 0, &["h100"], 0);
@@ -331,7 +331,7 @@ fn a_later_job_that_moved_the_start_is_named_beside_one_that_will_make_room() {
     groups.settle();
     groups.site.state.meta.settings.planning.preemptions = 3;
     assert!(groups.runs(later));
-    groups.tells(gang, &format!("job {borrower} will make room for it"));
+    groups.tells(gang, &format!("job {borrower} will be preempted"));
     groups.tells(gang, &format!("job {later}, submitted later, went first"));
 }
 
@@ -343,7 +343,7 @@ fn if_that_takes_too_long_it_is_told_of_the_job_that_took_its_room() {
     assert!(groups.runs(notebook));
     groups.tells(
         gang,
-        &format!("17 of 16 guaranteed h100; it would be within that without job {notebook}, submitted later"),
+        &format!("17 of 16 guaranteed h100; it would be within the guarantee without job {notebook}, submitted later"),
     );
 }
 
@@ -384,7 +384,7 @@ fn a_job_has_what_its_tenants_first_one_leaves_of_the_guarantee_and_is_told_of_t
     let first = groups.submit("nlp", gpus(8), 0);
     groups.submit("speech", gpus(2), 0);
     let notebook = groups.submit("nlp", gpus(1), 0);
-    groups.tells(notebook, &format!("(it uses 7 of 8 h100), but that room is kept for job {first}"));
+    groups.tells(notebook, &format!("(it uses 7 of 8 h100), but those resources are reserved for job {first}"));
 }
 
 #[test]
@@ -393,8 +393,8 @@ fn a_job_of_one_core_that_keeps_a_gang_from_a_machine_is_named() {
     let small = groups.submit("speech", on("n2", on_nodes(1).gpus(0)), 0);
     groups.submit("nlp", whole(2), 60);
     let gang = groups.submit("speech", whole(2), 60);
-    groups.tells(gang, "n2 has the GPUs free, but only");
-    groups.tells(gang, &format!("cores that it needs there, beside job {small}"));
+    groups.tells(gang, "n2 has enough free GPUs, but only");
+    groups.tells(gang, &format!("cores that the job needs, because of job {small}"));
 }
 
 #[test]
@@ -416,7 +416,7 @@ fn an_urgent_job_is_told_whose_guarantees_keep_the_preemptible_jobs() {
     ["nlp", "speech"].into_iter().for_each(|tenant| _ = groups.site.submit_of("low", tenant, gpus(8)));
     groups.submit("vision", gpus(8), 60);
     let urgent = groups.site.submit_of("high", "vision", gpus(8));
-    groups.tells(urgent, "its priority ends no job: that would take nlp, speech below what is guaranteed");
+    groups.tells(urgent, "it cannot preempt: that would take nlp, speech below the guarantee");
 }
 
 #[test]
@@ -425,7 +425,10 @@ fn below_level_2_it_does_not_and_that_is_told() {
     groups.site.state.meta.level = 1;
     let gang = groups.submit("vision", whole(6), 0);
     let notebook = groups.submit("speech", gpus(1), 0);
-    groups.tells(notebook, &format!("job {gang} on n1 borrows, but its end would take vision below its guarantee"));
+    groups.tells(
+        notebook,
+        &format!("job {gang} on n1 is borrowing, but preempting it would take vision below its guarantee"),
+    );
 }
 
 #[test]
@@ -505,8 +508,9 @@ fn borrowers_that_have_made_room_too_often_are_told_with_the_time() {
     }
     for shape in [gpus(1), whole(2)] {
         let waits = groups.submit("speech", shape, 0);
-        groups.tells(waits, "speech is within its guarantee (it uses 0 of 16 h100), but the jobs that must end for it");
-        groups.tells(waits, "it has made room 3 times and is safe until its attempt has run 1 h");
+        groups
+            .tells(waits, "speech is within its guarantee (it uses 0 of 16 h100), but the jobs that it would preempt");
+        groups.tells(waits, "it was preempted 3 times and is protected until its attempt has run 1 h");
         let told = groups.why(waits);
         assert!(told.holders.iter().all(|holder| borrowers.contains(&holder.job)), "{:?}", told.holders);
         assert!(told.latest <= Start::At(groups.site.state.meta.clock_ms + 61 * MINUTE), "{:?}", told.latest);
@@ -523,7 +527,7 @@ fn a_gang_keeps_its_reasons_while_room_is_made_for_another_job() {
     let gang = groups.submit("nlp", whole(6), 5);
     groups.site.submit_limited("speech", gpus(8), 0, &[], 60 * MINUTE);
     assert_eq!(groups.cycle().preempts.len(), 1);
-    groups.tells(gang, "are guaranteed the GPUs that it would need: vision");
+    groups.tells(gang, "the GPUs that it needs are guaranteed to tenants with pending jobs: vision");
 }
 
 #[test]
@@ -596,8 +600,8 @@ proptest! {
             prop_assert_eq!(lines.len(), usize::from(is_within), "job {}: {:?}", job, told);
             for line in lines {
                 prop_assert!(!line.contains("preemption is off") || preemptions == 0, "{}", line);
-                prop_assert!(!line.contains("needs no further job"), "nothing is ending: {}", line);
-                let is_vague = line.contains("can't be cleared together") || line.contains("borrows, but");
+                prop_assert!(!line.contains("no more preemption is needed"), "nothing is ending: {}", line);
+                let is_vague = line.contains("nodes cannot all be freed at once") || line.contains("is borrowing, but");
                 prop_assert!(!is_vague || level == 0, "{}", line);
                 for (token, lease) in state.leases.iter() {
                     let named = format!("job {} on ", lease.value.task.job);

@@ -55,8 +55,8 @@ fn who_would_delay_the_first_that_waits_does_not_start() {
         assert_eq!(reason.code(), "RESERVED");
         assert!(
             reason.to_string().starts_with(&format!(
-                "needs 1 GPU on one machine; what is free is kept for job {gang}, which starts in 10 min 10 s at the latest; \
-             with a time limit of 9 min 59 s or less it would start now"
+                "needs 1 GPU on one node; the free capacity is reserved for job {gang}, which starts in 10 min 10 s \
+                 at the latest; with a time limit of 9 min 59 s or less it would start now"
             )),
             "{reason}"
         );

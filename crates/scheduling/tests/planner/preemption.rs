@@ -68,7 +68,7 @@ fn who_lost_least_since_its_checkpoint_makes_room_and_the_urgent_job_starts_ther
     assert_eq!(plan.preempts[0].victims, vec![old_token]);
     let reason = site.reason(urgent);
     assert!(matches!(reason, Reason::Preempting { victims: 1, .. }), "{reason}");
-    assert_eq!(reason.to_string(), "needs 2 GPUs on one machine; 1 job ends to make room for it");
+    assert_eq!(reason.to_string(), "needs 2 GPUs on one node; 1 job is being preempted for it");
     assert!(turn(&mut site).preempts.is_empty(), "room is made once");
     site.drain(old_token);
     // The victim stands before the urgent job in the queue's seq, and gets only what is left over.

@@ -167,7 +167,7 @@ fn the_time_limit_that_is_told_fits_before_the_next_job_and_the_reservation() {
         assert!(text.ends_with("; with a time limit of 119 s or less it would start now"), "{text}");
         assert!(answer.changes.iter().any(|change| change.ask == "--time-limit 1m" && change.start == Start::Now));
         // The job's start is behind the reservation, which its reason does not always tell.
-        let is_told = answer.assumes.iter().any(|line| line.starts_with("it steps over reservation show"));
+        let is_told = answer.assumes.iter().any(|line| line.starts_with("it starts after reservation show"));
         assert_eq!(is_told, code == "RESERVED", "{:?}", answer.assumes);
     }
 }
@@ -184,7 +184,7 @@ fn a_reservation_that_moves_a_start_is_told_with_the_time_limit_that_fits_before
     assert!(starts_in(&site, job).is_some_and(|at| at > 35 * MINUTE));
     let answer = ask(&site, job);
     assert_eq!(answer.reason.code(), "GPUS_BUSY");
-    let told = "it steps over reservation demo, which begins in 6 min and ends in 36 min";
+    let told = "it starts after reservation demo, which begins in 6 min and ends in 36 min";
     assert!(answer.assumes.iter().any(|line| line == told), "{:?}", answer.assumes);
     let shorter = answer.changes.iter().find(|change| change.ask == "--time-limit 1m").expect("it ends before");
     let by_ms = site.state.meta.clock_ms + before;
@@ -223,7 +223,7 @@ fn a_job_in_a_reservation_is_not_blamed_for_a_wait_for_another_machine() {
     assert!(told.iter().all(|line| !line.contains("first")), "{told:?}");
     site.submit_on("n1", gpus(4), MINUTE);
     let told = site.why_notes(job);
-    assert!(told.iter().any(|line| line.starts_with("1 job stands before it")), "{told:?}");
+    assert!(told.iter().any(|line| line.starts_with("1 job is ahead of it")), "{told:?}");
     assert!(told.iter().any(|line| line.starts_with("tenant default goes first")), "{told:?}");
 }
 
@@ -235,10 +235,9 @@ fn a_job_that_its_reservation_could_never_hold_is_told_before_that_begins() {
     let parts = site.submit_inside("demo", any_nodes().gpus(8), MINUTE);
     let whole = site.submit_inside("demo", gpus(8), MINUTE);
     let fits = site.submit_inside("demo", gpus(4), MINUTE);
-    let in_parts = "needs 8 GPUs in equal parts in reservation demo; no machines could ever hold it so, \
-                    4 on one machine would fit";
-    let on_one =
-        "needs 8 GPUs on one machine in reservation demo; no machine could ever run it; the largest, n2, has 4";
+    let in_parts = "needs 8 GPUs split evenly across nodes in reservation demo; no set of nodes fits such a split, 4 \
+         on one node would fit";
+    let on_one = "needs 8 GPUs on one node in reservation demo; no node is large enough; the largest, n2, has 4";
     for (job, wanted) in [(parts, in_parts), (whole, on_one)] {
         let record = &site.state.jobs.get(&job).expect("submitted").value;
         let at_submission = infeasibility(&site.state, &mut Cache::default(), record).expect("it can't run");

@@ -32,7 +32,8 @@ fn a_notebook_without_a_limit_and_a_gang_idle_no_machine() {
     let gang = site.submit(on_nodes(2).gpus(8), 0, &[]);
     let small = site.submit(gpus(1), 0, &[]);
     assert!(starts(&site, small) && !starts(&site, gang));
-    let nothing = "no machines are kept for it, since jobs without a time limit must end first; once it has waited for 7 days they are";
+    let nothing = "no nodes are reserved for it, since jobs without a time limit must end first; that changes once \
+         it has waited for 7 days";
     assert!(site.why_notes(gang).iter().any(|line| line == nothing), "{:?}", site.why_notes(gang));
     // Nor once it has aged: what has run for a week without a limit will run on.
     site.wait_ms(7 * DAY_MS);
@@ -83,8 +84,8 @@ fn no_notebook_of_a_lower_priority_takes_what_an_urgent_job_can_have_at_a_known_
     let urgent = site.submit_limited("default", gpus(4), 100, &[], HOUR_MS);
     let kept = |site: &Site| site.plan().planned_starts.iter().map(|start| start.task.job).collect::<Vec<_>>();
     assert_eq!(kept(&site), [first], "no job is in its way");
-    let granted = "no machine goes, and no other job gets a place before it";
-    let line = format!("{granted}: machines are kept for job {first}, not yet for it");
+    let granted = "no node fails, and no other job moves ahead of it";
+    let line = format!("{granted}: nodes are reserved for job {first}, but not yet for this job");
     assert!(site.why_notes(urgent).contains(&line), "{:?}", site.why_notes(urgent));
     let notebook = site.submit(gpus(1), 0, &[]);
     assert_eq!((kept(&site), site.plan().places.len()), (vec![first, urgent], 0));
@@ -114,7 +115,7 @@ fn small_jobs_of_a_tenant_at_its_limit_leave_room_for_its_large_one() {
     site.finish(running[0]);
     let long = site.submit_limited("lab", gpus(1), 0, &[], HOUR_MS);
     assert!(site.plan().places.is_empty(), "{long} would run on when the others have ended");
-    let text = "tenant \"lab\" uses 7 of its 8 GPUs, 1 more would pass the limit beside jobs that go first";
+    let text = "tenant \"lab\" uses 7 of its 8 GPUs, 1 more would pass the limit on top of the jobs ahead of it";
     assert_eq!(site.reason(long).to_string(), text);
     let short = site.submit_limited("lab", gpus(1), 0, &[], HOUR_MS / 3);
     assert!(starts(&site, short) && !starts(&site, long));
@@ -229,7 +230,7 @@ fn who_made_room_often_makes_it_after_longer_runs() {
             ran_ms += 600_000;
             assert!(ran_ms < DAY_MS, "it never makes room");
         };
-        assert_eq!(told.iter().any(|line| line.contains("has made room")), ran_ms > 0, "{told:?}");
+        assert_eq!(told.iter().any(|line| line.contains("was preempted")), ran_ms > 0, "{told:?}");
         least_ms.push(ran_ms / 3_600_000);
         assert!(matches!(site.command(Command::Preempt(made)), Outcome::Done(_)));
         site.drain(token);
@@ -415,8 +416,11 @@ fn no_machine_idles_for_a_gang_that_would_need_the_silent_one() {
     site.finish(running[0]);
     assert_eq!(site.plan().places.len(), 1);
     let told = site.why_notes(gang);
-    assert!(told.iter().any(|line| line.contains("are guaranteed the GPUs that it would need")), "{told:?}");
-    assert!(told.iter().any(|line| line == "n5 is silent"), "{told:?}");
+    assert!(
+        told.iter().any(|line| line.contains("the GPUs that it needs are guaranteed to tenants with pending jobs")),
+        "{told:?}"
+    );
+    assert!(told.iter().any(|line| line == "n5 is not responding"), "{told:?}");
 }
 
 /// Two groups always use what is guaranteed to them, so a gang of the third never finds four machines.
@@ -447,7 +451,7 @@ fn no_machine_idles_for_a_gang_that_guarantees_keep_out() {
 }
 
 const OUTRANKED: &str =
-    "no machines are kept for it, since tenants that have jobs waiting are guaranteed the GPUs that it would need";
+    "no nodes are reserved for it, since the GPUs that it needs are guaranteed to tenants with pending jobs";
 
 /// Full machines: one tenant's notebook without a limit has so many GPUs, and a sweep the others, of which so many are
 /// guaranteed to its tenant. Then a job of a third tenant comes, which wants so many.

@@ -102,7 +102,7 @@ fn a_job_that_was_passed_is_told_by_which_and_why() {
     site.wait_ms(5 * MINUTE);
     assert_eq!(kept(&next(&site, &memory)), [shorter]);
     let lines = why_with_memory(&site, long, &memory).assumes;
-    let why = "it has waited longer for the time that it is likely to take";
+    let why = "shorter jobs move up faster";
     assert!(lines.contains(&format!("job {shorter}, submitted later, goes first: {why}")), "{lines:?}");
     let lines = why_with_memory(&site, short, &memory).assumes;
     assert!(lines.contains(&format!("job {shorter}, submitted later, goes first: its user has fewer jobs running")));
@@ -121,15 +121,14 @@ fn a_job_that_took_a_start_by_its_tenants_turn_is_named_once_it_runs() {
     assert!(next(&site, &memory).places.is_empty());
     let lines = why_with_memory(&site, notebook, &memory).assumes;
     assert!(
-        lines.iter().any(|line| line
-            == "tenant default goes first: GPUs have begun to idle for its job, and machines stay kept for it"),
+        lines.iter().any(|line| line == "tenant default goes first: idle GPUs are already reserved for its job"),
         "{lines:?}"
     );
     let plan = next(&site, &Arc::default());
     assert!(site.placed(&plan, notebook).is_some());
     site.grant(&plan);
     let answer = why_with_memory(&site, whole, &plan.memory(&site.state));
-    let line = format!("job {notebook}, submitted later, went first, probably since tenants take turns");
+    let line = format!("job {notebook}, submitted later, went first, probably since fair share favoured its tenant");
     assert_eq!(answer.latest, Start::Unknown);
     assert!(answer.assumes.contains(&line), "{:?}", answer.assumes);
 }
@@ -156,11 +155,12 @@ fn a_job_is_told_whose_turn_it_may_be_once_its_machines_are_free() {
     assert_eq!(kept(&site.plan()), [gang]);
     let told = site.why_notes(gang);
     let line = format!(
-        "once job {runs} has ended it may be the turn of tenant robots: then job {single} goes first, and this one starts in 6 min"
+        "once job {runs} has ended, fair share may favour tenant robots: then job {single} goes first, and this one \
+         starts in 6 min"
     );
     assert!(told.iter().any(|told| told.starts_with(&line)), "{told:?}");
     let told = site.why_notes(single);
-    let line = format!("once job {runs} has ended it may be its own tenant's turn: then it goes before job {gang}");
+    let line = format!("once job {runs} has ended, fair share may move this job ahead of job {gang}");
     assert!(told.contains(&line), "{told:?}");
     site.finish(token);
     let placed: Vec<JobId> = site.plan().places.iter().map(|place| place.task.job).collect();
@@ -185,7 +185,7 @@ fn a_short_job_that_moved_a_start_is_named_once_it_runs() {
     assert!(site.placed(&plan, quick).is_some());
     site.grant(&plan);
     let answer = why_with_memory(&site, whole, &plan.memory(&site.state));
-    let why = "it asks for less, and found room that was not kept for this job";
+    let why = "it is smaller, and used resources that were not reserved for this job";
     let line = format!("job {quick}, submitted later, went first, probably since {why}");
     assert!(answer.latest > before && answer.latest != Start::Unknown);
     assert!(answer.assumes.contains(&line), "{:?}", answer.assumes);

@@ -23,16 +23,16 @@ fn best_pair_on_the_mock_v100_machine_is_0_1() {
     let table = BandwidthTable::new(&mock_v100().class);
     assert_eq!(
         predict(&table, mask(&[0, 1])).text,
-        "GPUs 0,1: NV2 pair, 40 GB/s predicted; no pair of this machine is better"
+        "GPUs 0,1: NV2 pair, 40 GB/s predicted; the best pair on this node"
     );
     assert_eq!(
         predict(&table, mask(&[1, 2])).text,
-        "GPUs 1,2: SYS pair, 10 GB/s predicted; the best 2 of this machine reach 40 GB/s"
+        "GPUs 1,2: SYS pair, 10 GB/s predicted; the best 2 on this node reach 40 GB/s"
     );
-    assert_eq!(predict(&table, mask(&[3])).text, "GPU 3: alone, no traffic between GPUs");
+    assert_eq!(predict(&table, mask(&[3])).text, "GPU 3: a single GPU, no traffic between GPUs");
     assert_eq!(
         predict(&table, mask(&[0, 1, 2, 3])).text,
-        "GPUs 0,1,2,3: ring with SYS as its worst link, 10 GB/s predicted; the whole machine"
+        "GPUs 0,1,2,3: ring with SYS as its worst link, 10 GB/s predicted; the whole node"
     );
 }
 
@@ -62,7 +62,7 @@ fn gang_of_two_nodes_takes_one_gpu_type() {
     let mixed = site.submit(on_nodes(3).gpus(1), 0, &[]);
     assert_eq!(
         site.reason(mixed).to_string(),
-        "needs 3 machines with 1 GPU each; the cluster has 2 such, in service or not"
+        "needs 3 nodes with 1 GPU each; the cluster has 2 of that kind, including any out of service"
     );
     assert_eq!(site.reason(mixed).code(), "NEVER");
 }
@@ -101,7 +101,7 @@ fn a_gang_starts_whole_or_not_at_all() {
     assert_eq!(plan.reasons[0].0, TaskKey::only(gang));
     assert_eq!(
         plan.reasons[0].1.to_string(),
-        "needs 2 machines with 2 GPUs each; 1 machine has the GPUs free, best of the others has 1 free on n01"
+        "needs 2 nodes with 2 GPUs each; 1 node has the GPUs free, best of the others has 1 free on n01"
     );
 }
 
@@ -115,7 +115,7 @@ fn larger_job_first_by_priority() {
     assert!(site.placed(&plan, large).is_some());
     assert!(site.placed(&plan, small).is_none());
     assert_eq!(plan.reasons.len(), 1);
-    assert_eq!(plan.reasons[0].1.to_string(), "needs 1 GPU on one machine; best has 0 free on n01");
+    assert_eq!(plan.reasons[0].1.to_string(), "needs 1 GPU on one node; best has 0 free on n01");
 }
 
 #[test]
@@ -221,7 +221,7 @@ fn a_silent_node_gets_nothing_new() {
     let job = site.submit(gpus(1), 0, &[]);
     site.unheard.insert(silent);
     assert!(site.plan().places.is_empty());
-    assert_eq!(site.reason(job).to_string(), "needs 1 GPU on one machine; 1 could run it, but it is silent");
+    assert_eq!(site.reason(job).to_string(), "needs 1 GPU on one node; 1 could run it, but it is silent");
 }
 
 #[test]
@@ -237,7 +237,7 @@ fn a_node_out_of_service_and_a_sick_gpu_get_nothing_new() {
     assert_eq!(site.placed(&plan, pair), Some(vec![("n02".into(), vec![2, 3])]));
     assert_eq!(
         site.reason(four).to_string(),
-        "needs 4 GPUs on one machine; 2 could run it, 1 of them out of service, 1 short of healthy GPUs"
+        "needs 4 GPUs on one node; 2 could run it, 1 of them out of service, 1 short of healthy GPUs"
     );
     assert_eq!(site.reason(four).code(), "NODES_OUT");
 }
@@ -250,7 +250,7 @@ fn least_bandwidth_is_a_hard_filter() {
     let never = site.submit(fast.clone(), 0, &[]);
     assert_eq!(
         site.reason(never).to_string(),
-        "needs 2 GPUs on one machine; no machine links them fast enough, the best, n01, reaches 40 GB/s"
+        "needs 2 GPUs on one node; no node has fast enough GPU links; the best, n01, reaches 40 GB/s"
     );
     let mut bridged = pairs(4, 12, 20_000);
     bridged.pcie_mbps = 24_000;
@@ -278,7 +278,7 @@ fn the_bandwidth_reason_names_the_best_free_set() {
     assert!(site.plan().places.is_empty());
     assert_eq!(
         site.reason(job).to_string(),
-        "needs 2 GPUs on one machine at 30 GB/s or more; best has 10 GB/s among the free GPUs of n01"
+        "needs 2 GPUs on one node at 30 GB/s or more; best has 10 GB/s among the free GPUs of n01"
     );
     assert_eq!(site.reason(job).code(), "BANDWIDTH");
 }
@@ -287,9 +287,9 @@ fn the_bandwidth_reason_names_the_best_free_set() {
 fn reasons_name_what_is_short() {
     let mut site = Site::default();
     let early = site.submit(gpus(1), 0, &[]);
-    assert_eq!(site.reason(early).to_string(), "no machine has joined the cluster");
+    assert_eq!(site.reason(early).to_string(), "no node has joined the cluster");
     site.join("c1", cpu_only());
-    assert_eq!(site.reason(early).to_string(), "needs GPUs; no machine has any");
+    assert_eq!(site.reason(early).to_string(), "needs GPUs; no node has any");
     assert_eq!(site.reason(early).code(), "NO_SUCH_GPU_TYPE");
     site.join("n01", mock_v100());
     assert_eq!(site.reason(early), Reason::Soon);
@@ -299,12 +299,12 @@ fn reasons_name_what_is_short() {
     let huge = site.submit(on_nodes(1).ranks(4).gpus(4), 0, &["v100"]);
     assert_eq!(
         site.reason(huge).to_string(),
-        "needs 16 v100 on one machine; no machine could ever run it; the largest, n01, has 4"
+        "needs 16 v100 on one node; no node is large enough; the largest, n01, has 4"
     );
     let cores = site.submit(Shape { cores_per_rank: 64, ..gpus(0) }, 0, &[]);
     assert_eq!(
         site.reason(cores).to_string(),
-        "needs 64 cores on one machine; no machine could ever run it; the largest, n01, has 32"
+        "needs 64 cores on one node; no node is large enough; the largest, n01, has 32"
     );
 
     site.submit(Shape { cores_per_rank: 30, ..gpus(1) }, 9, &[]);
@@ -430,7 +430,7 @@ fn slices_go_to_who_names_them() {
     assert_eq!(site.placed(&plan, two).map(|parts| parts[0].1.len()), Some(2));
     assert_eq!(
         site.reason(any).to_string(),
-        "needs whole GPUs; the cluster has slices, a100-1g.5gb: --gpu-type takes one"
+        "needs whole GPUs; the cluster has only MIG slices (a100-1g.5gb): request one with --gpu-type"
     );
     site.join("n02", mock_v100());
     let plan = site.plan();

@@ -66,7 +66,7 @@ fn a_busy_machine_is_told_with_its_holders_and_their_ends() {
     site.start();
     let job = submit(&mut site, gpus(4), 10 * MINUTE);
     let why = ask(&site, job);
-    assert_eq!(why.reason.to_string(), "needs 4 GPUs on one machine; best has 2 free on n01");
+    assert_eq!(why.reason.to_string(), "needs 4 GPUs on one node; best has 2 free on n01");
     let holders: Vec<_> =
         why.holders.iter().map(|holder| (holder.job, holder.gpus, holder.ends_ms.is_some())).collect();
     assert_eq!(holders, [(short, 2, true)], "job {long} need not end first");
@@ -91,7 +91,7 @@ fn the_interval_counts_those_before_it_in_the_order() {
         assert!(within(why.soonest, soonest) && within(why.latest, latest), "job {job}: {why:?}");
     }
     let why = ask(&site, second);
-    assert!(why.assumes.iter().any(|text| text.starts_with("1 job stands before it")), "{:?}", why.assumes);
+    assert!(why.assumes.iter().any(|text| text.starts_with("1 job is ahead of it")), "{:?}", why.assumes);
     let outlook = Forecast::new(&site.state, &mut Cache::default(), &site.unheard, 10_000);
     assert_eq!(outlook.start(TaskKey::only(second)), why.latest, "ares queue says the same");
 }
@@ -109,7 +109,7 @@ fn all_tasks_of_an_array_that_goes_first_count() {
         let why = ask(&site, job);
         let latest = wait(&site, why.latest).expect("all have limits");
         assert!(latest.abs_diff(4 * (10 * MINUTE + GRACE)) <= 10, "{order:?}: {latest} ms");
-        assert!(why.assumes.iter().any(|text| text.starts_with("3 jobs stand before it")), "{:?}", why.assumes);
+        assert!(why.assumes.iter().any(|text| text.starts_with("3 jobs are ahead of it")), "{:?}", why.assumes);
         let outlook = Forecast::new(&site.state, &mut Cache::default(), &site.unheard, 10_000);
         assert_eq!(outlook.start(TaskKey::only(job)), why.latest, "ares queue says the same");
     }
@@ -163,10 +163,10 @@ fn machines_whose_gpus_are_out_are_told_with_what_brings_them_back() {
     let job = submit(&mut site, gpus(4), 0);
     let why = ask(&site, job);
     let wanted =
-        "needs 4 GPUs on one machine; best has 2 free on n01; 2 GPUs are unhealthy; 1 machine has too few healthy GPUs";
+        "needs 4 GPUs on one node; best has 2 free on n01; 2 GPUs are unhealthy; 1 node has too few healthy GPUs";
     assert_eq!(why.reason.to_string(), wanted);
-    let told = "n01 has too few healthy GPUs: GPUs 1, 3 QUARANTINED: fell off the bus; a reboot brings such GPUs back, or \
-                ares node resume n01 --gpus once they are sound";
+    let told = "n01 has too few healthy GPUs: GPUs 1, 3 QUARANTINED: fell off the bus; reboot the node, or run ares \
+         node resume n01 --gpus once the GPUs are repaired";
     assert!(why.assumes.iter().any(|text| text == told), "{:?}", why.assumes);
     // The same if no other machine could run it.
     let all = submit(&mut site, on_nodes(2).gpus(4), 0);
@@ -239,7 +239,7 @@ fn a_job_for_which_others_end_starts_after_their_grace_and_a_silent_machine_is_t
     assert_eq!(starts_in(&site), None);
     let why = ask(&site, urgent);
     assert_eq!(why.holders.iter().map(|holder| (holder.job, holder.ends_ms)).collect::<Vec<_>>(), [(low, None)]);
-    assert!(why.assumes.iter().any(|text| text.starts_with("n01 is silent")), "{:?}", why.assumes);
+    assert!(why.assumes.iter().any(|text| text.starts_with("n01 is not responding")), "{:?}", why.assumes);
 }
 
 /// What a job is told that had its turn on the only machine, and made room for the next one.
@@ -264,14 +264,14 @@ fn told_after_a_turn(next: impl FnOnce(&mut Site) -> JobId) -> (JobId, Vec<Strin
 #[test]
 fn after_its_turn_a_job_is_told_what_goes_first() {
     let (sweep, told) = told_after_a_turn(|site| site.submit_array_by("ann", "low", gpus(8), 50, 0));
-    let first = format!("jobs that have not go first: job {sweep} with its 49 tasks");
-    let then = "once it has waited for 2 d 16 h in all it goes first";
-    assert!(told.contains(&format!("it has had its turn, so {first}; {then}")), "{told:?}");
+    let first = format!("jobs that have not used theirs go first: job {sweep} with its 49 tasks");
+    let then = "it goes first after a total wait of 2 d 16 h";
+    assert!(told.contains(&format!("it has used its time slice, so {first}; {then}")), "{told:?}");
     let (_, told) = told_after_a_turn(|site| site.submit_of("low", "default", gpus(8)));
-    assert!(told.contains(&format!("it has had its turn, so no job gives up its place for it; {then}")), "{told:?}");
+    assert!(told.contains(&format!("it has used its time slice, so no job is preempted for it; {then}")), "{told:?}");
 }
 
-const USES_LESS: &str = "for its weight it uses less now, which counts more than past use";
+const USES_LESS: &str = "its current usage is lower relative to its weight, which counts more than past usage";
 
 /// `ares share` says that b is owed some GPU time, and a is not.
 #[test]
@@ -327,7 +327,7 @@ fn an_urgent_job_is_told_that_no_job_may_end_for_it() {
     let urgent = site.submit_of("high", "default", gpus(8));
     let told = site.why_notes(urgent);
     assert!(
-        told.iter().any(|text| text == "no job ends for it, since none that runs has a priority with --preemptible"),
+        told.iter().any(|text| text == "it cannot preempt: no running job has a --preemptible priority class"),
         "{told:?}"
     );
 }
@@ -538,7 +538,7 @@ fn a_job_without_gpus_is_told_why_jobs_with_gpus_are_in_its_way() {
     let job = submit(&mut site, gpus(0), 0);
     let why = ask(&site, job);
     assert_eq!((why.reason.code(), why.holders[0].job, why.holders[0].cores), ("CORES_BUSY", whole, 96));
-    assert!(why.reason.advice().contains("jobs with GPUs hold all cores beside them"));
+    assert!(why.reason.advice().contains("by default, a GPU job holds all cores local to its GPUs"));
 }
 
 #[test]
@@ -570,9 +570,9 @@ fn more_than_a_tenant_may_ever_use_never_starts() {
     site.tenant(limit(4));
     let job = site.submit_for("misc", gpus(6), 0, &[]);
     let why = ask(&site, job);
-    let wanted = "tenant \"misc\" may never use more than 4 GPUs, and this job needs 6: it can't start";
+    let wanted = "tenant \"misc\" may never use more than 4 GPUs, and this job needs 6: it cannot start";
     assert_eq!((why.reason.code(), why.reason.to_string().as_str()), ("QUOTA", wanted));
-    assert_eq!(why.reason.advice(), "ask for no more than that, or have the limit raised");
+    assert_eq!(why.reason.advice(), "reduce the request to the limit, or ask an operator to raise the limit");
     assert_eq!(asks(&why), [("--gpus 4", true), ("ares tenant set misc --limit-gpus 6", true)]);
     // What the tenant uses now is not in the way.
     site.submit_for("misc", gpus(1), 5, &[]);
@@ -601,7 +601,7 @@ fn more_than_a_tenant_may_use_of_each_type_never_starts_also_while_gpus_are_busy
         infeasibility(&feasibility_snapshot(&site.state), &mut Cache::default(), record)
             .map(|reason| reason.to_string())
     };
-    let wanted = "tenant \"infra\" may never use more than 4 h100 GPUs, and this job needs 5: it can't start";
+    let wanted = "tenant \"infra\" may never use more than 4 h100 GPUs, and this job needs 5: it cannot start";
     assert_eq!((ask(&site, job).reason.to_string().as_str(), warning(&site).as_deref()), (wanted, Some(wanted)));
     site.join("n02", hgx("a100"));
     assert_eq!(warning(&site), None, "it may have these");
@@ -634,7 +634,7 @@ fn a_machine_that_was_removed_is_told_as_gone() {
     let job = site.submit_on("n02", gpus(2), 0);
     site.command(statemachine::Command::RemoveNode { node: gone });
     let why = ask(&site, job);
-    assert_eq!((why.reason.code(), why.reason.to_string()), ("CONSTRAINT", "there is no machine n02 any more".into()));
+    assert_eq!((why.reason.code(), why.reason.to_string()), ("CONSTRAINT", "node n02 no longer exists".into()));
 }
 
 #[test]

@@ -18,7 +18,10 @@ fn a_guarantee_that_the_job_would_exceed_is_told() {
     }
     let gang = site.submit_for("v", on_nodes(2).gpus(8), 0, &[]);
     let told = site.why_notes(gang);
-    assert!(told.iter().any(|line| line == "no job ends for it: v would use 17 of 16 guaranteed h100"), "{told:?}");
+    assert!(
+        told.iter().any(|line| line == "no job is preempted for it: v would use 17 of 16 guaranteed h100"),
+        "{told:?}"
+    );
 }
 
 #[test]
@@ -39,9 +42,9 @@ fn a_job_that_need_not_make_room_yet_is_told() {
     let waits = site.submit_limited("v", gpus(8), 0, &[], 5 * MINUTE);
     let is_told = |site: &Site, least: &str| {
         let (job, safe) =
-            (format!("job {notebook} makes room for it in "), format!("until its attempt has run {least}"));
+            (format!("job {notebook} will be preempted for it in "), format!("until its attempt has run {least}"));
         let told = site.why_notes(waits);
-        let safe = format!("it has made room once and is safe {safe}");
+        let safe = format!("it was preempted once and is protected {safe}");
         assert!(told.iter().any(|line| line.starts_with(&job) && line.ends_with(&safe)), "{told:?}");
     };
     is_told(&site, "1 h");
@@ -58,7 +61,7 @@ fn no_time_limit_is_proposed_where_the_other_job_may_end_this_one() {
     site.start();
     let urgent = site.submit_of_limited("high", gpus(8), MINUTE);
     let [low, plain] = ["low", ""].map(|class| site.submit_of(class, "default", gpus(2)));
-    let in_vain = |job| format!("a time limit does not help, since job {job} may end this one");
+    let in_vain = |job| format!("a time limit does not help, since job {job} may preempt this one");
     assert!(site.reason(low).to_string().ends_with(&in_vain(urgent)), "{}", site.reason(low));
     assert!(site.reason(plain).to_string().ends_with("it would start now"), "{}", site.reason(plain));
 
@@ -98,7 +101,11 @@ fn the_jobs_that_it_would_wait_for_without_guarantees_are_named() {
     site.submit_limited("v", gpus(1), 0, &[], 60 * MINUTE);
     let gang = site.submit_limited("b", on_nodes(2).gpus(8), 0, &[], MINUTE);
     let told = why(&site.state, &mut Cache::default(), TaskKey::only(gang), &site.unheard).expect("it waits");
-    assert!(told.assumes[0].ends_with("are guaranteed the GPUs that it would need: v"), "{:?}", told.assumes);
+    assert!(
+        told.assumes[0].ends_with("the GPUs that it needs are guaranteed to tenants with pending jobs: v"),
+        "{:?}",
+        told.assumes
+    );
     assert!(told.assumes.iter().all(|line| !line.contains("have no time limit")), "{:?}", told.assumes);
     assert!(told.holders.iter().all(|holder| holder.ends_ms.is_some()), "{:?}", told.holders);
     assert_eq!((told.holders.len(), told.holders[0].job), (9, half_an_hour));

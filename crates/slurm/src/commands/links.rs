@@ -34,8 +34,8 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 // A link to ares may be that of an earlier version.
                 let old = fs::read_link(&link).ok();
                 if old.as_ref().and_then(|old| old.file_name()) != program.file_name() {
-                    return Err(Failure::new(CONFLICT, format!("{} is there already", link.display()))
-                        .advise("name another directory, or delete it if it is in the way"));
+                    return Err(Failure::new(CONFLICT, format!("{} already exists", link.display()))
+                        .advise("choose another directory, or delete the existing file"));
                 }
                 fs::remove_file(&link)?;
                 symlink(&program, &link)?;

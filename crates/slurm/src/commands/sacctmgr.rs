@@ -30,7 +30,7 @@ const OPTIONS: &[Opt] = &[
 pub static PROGRAM: Program = Program {
     name: "sacctmgr",
     operands: " show account|association|cluster|qos|user [NAME=VALUE]... [format=COLUMNS]",
-    about: "Tenants as accounts, and priority classes as QOS; ares tenant and ares priority change them.",
+    about: "Shows tenants as accounts and priority classes as QOS; change them with ares tenant and ares priority.",
     options: &[OPTIONS, COMMON],
     aliases: &[],
     variables: &[],
@@ -96,7 +96,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let word = |at: usize| line.operands.get(at).map(String::as_str).unwrap_or_default();
     let (verb, entity) = (word(0), word(1));
     if !begins(verb, "show") && !begins(verb, "list") {
-        let why = "sacctmgr only shows; ares tenant, ares priority and ares people change";
+        let why = "sacctmgr is read-only; make changes with ares tenant, ares priority and ares user";
         return Err(SlurmError::new(format!("{verb:?} is not supported: {why}")));
     }
     let words = Words(line.operands.get(2..).unwrap_or_default());
@@ -144,7 +144,7 @@ async fn rows(
         }
         _ => {
             return Err(SlurmError::new(format!(
-                "there is no list of {entity:?}; sacctmgr --help names those that there are"
+                "cannot list {entity:?}; see sacctmgr --help for the supported entities"
             )));
         }
     })

@@ -24,18 +24,18 @@ use crate::submit::request::{self, described, refused};
 
 const OPTIONS: &[Opt] = &[
     opt("bell", '\0', Nothing, Idle),
-    opt("immediate", 'I', Perhaps, No("Ctrl-C ends the wait")),
+    opt("immediate", 'I', Perhaps, No("press Ctrl-C to stop waiting")),
     opt("kill-command", 'K', Perhaps, Idle),
     opt("no-bell", '\0', Nothing, Idle),
     opt("no-shell", '\0', Nothing, Yes),
     opt("wait-all-nodes", '\0', Value, Idle),
-    opt("x11", '\0', Perhaps, No("ssh -X leads to a machine's screen")),
+    opt("x11", '\0', Perhaps, No("use ssh -X for X11 forwarding")),
 ];
 
 pub static PROGRAM: Program = Program {
     name: "salloc",
     operands: " [COMMAND]",
-    about: "Holds machines while a command runs here: a shell, unless one is named.",
+    about: "Allocates nodes while a local command runs, by default a shell.",
     options: &[OPTIONS, SHARED, COMMON],
     aliases: ALIASES,
     variables: &[

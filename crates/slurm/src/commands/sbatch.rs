@@ -30,14 +30,19 @@ use crate::submit::request::{self, described, refused};
 
 const OPTIONS: &[Opt] = &[
     opt("array", 'a', Value, Yes),
-    opt("batch", '\0', Value, No("the script runs on the first machine of its job")),
+    opt("batch", '\0', Value, No("the script runs on the first node of its job")),
     opt("error", 'e', Value, Yes),
     opt("export", '\0', Value, Yes),
-    opt("export-file", '\0', Value, No("--export names variables")),
-    opt("get-user-env", '\0', Perhaps, But("the script has the machine's own; #!/bin/bash -l reads a profile")),
-    opt("gid", '\0', Value, No("jobs run as their user")),
+    opt("export-file", '\0', Value, No("pass variables with --export")),
+    opt(
+        "get-user-env",
+        '\0',
+        Perhaps,
+        But("the script gets the node's environment; use #!/bin/bash -l to load a profile"),
+    ),
+    opt("gid", '\0', Value, No("jobs run as the submitting user")),
     opt("ignore-pbs", '\0', Nothing, Idle),
-    opt("input", 'i', Value, But("/dev/null alone: write <FILE behind the command that reads it")),
+    opt("input", 'i', Value, But("only /dev/null; redirect input with <FILE in the script")),
     opt("kill-on-invalid-dep", '\0', Value, Idle),
     opt("no-requeue", '\0', Nothing, But("scontrol requeue still works")),
     opt("open-mode", '\0', Value, Yes),
@@ -46,7 +51,7 @@ const OPTIONS: &[Opt] = &[
     opt("propagate", '\0', Perhaps, But("the default is NONE")),
     opt("requeue", '\0', Nothing, Yes),
     opt("test-only", '\0', Nothing, Yes),
-    opt("uid", '\0', Value, No("jobs run as their user")),
+    opt("uid", '\0', Value, No("jobs run as the submitting user")),
     opt("wait", 'W', Nothing, Yes),
     opt("wait-all-nodes", '\0', Value, Idle),
     opt("wrap", '\0', Value, Yes),
@@ -97,7 +102,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     }
     let line = line.over(lines);
     if line.value("input").is_some_and(|file| file != "/dev/null") {
-        return Err(SlurmError::new("--input is not supported: write <FILE behind the command that reads it"));
+        return Err(SlurmError::new("--input is not supported: redirect input with <FILE in the script"));
     }
     for refusal in srun_refusals(&script.text) {
         eprintln!("sbatch: warning: a step of this script will fail if reached: {refusal}");
@@ -124,7 +129,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         while_read(told.as_bytes())?;
         drop(words);
         if !reply.hopeless.is_empty() {
-            eprintln!("sbatch: job {} waits for other machines: {}", reply.job_id, reply.hopeless);
+            eprintln!("sbatch: job {} cannot run on the current nodes and will wait: {}", reply.job_id, reply.hopeless);
         }
         client::job::mail::no_program_warning(&reply, &spec).iter().for_each(|warning| eprintln!("sbatch: {warning}"));
         if !is_waited_for {

@@ -24,10 +24,10 @@ use crate::steps::signal::send;
 
 const OPTIONS: &[Opt] = &[
     opt("account", 'A', Value, Yes),
-    opt("admin-comment", '\0', Value, No("ares audit has the user that cancelled a job")),
+    opt("admin-comment", '\0', Value, No("ares audit shows who cancelled a job")),
     opt("batch", 'b', Nothing, Yes),
-    opt("clusters", 'M', Value, But("ares is the only one")),
-    opt("cron", 'c', Nothing, No("there are no jobs of cron")),
+    opt("clusters", 'M', Value, But("ares is the only cluster")),
+    opt("cron", 'c', Nothing, No("there are no cron jobs")),
     opt("ctld", '\0', Nothing, Idle),
     opt("full", 'f', Nothing, Yes),
     opt("hurry", 'H', Nothing, Idle),
@@ -43,13 +43,13 @@ const OPTIONS: &[Opt] = &[
     opt("signal", 's', Value, Yes),
     opt("state", 't', Value, Yes),
     opt("user", 'u', Value, Yes),
-    opt("wckey", '\0', Value, No("jobs have none")),
+    opt("wckey", '\0', Value, No("jobs do not have this attribute")),
 ];
 
 pub static PROGRAM: Program = Program {
     name: "scancel",
     operands: " [JOB]...",
-    about: "Ends jobs, or sends a signal to what srun started in them.",
+    about: "Cancels jobs, or sends a signal to their srun steps.",
     options: &[OPTIONS, COMMON],
     aliases: &[("cluster", "clusters"), ("jobname", "name")],
     variables: &[
@@ -132,9 +132,9 @@ async fn send_all(client: &Client, jobs: &[SlurmJob], signal: &str, whom: Signal
         if sent == Ok(0) && !matches!(whom, SignalTarget::Step(_)) {
             let why = match (job.parts.is_empty(), whom) {
                 (false, SignalTarget::Steps) => {
-                    "srun runs nothing in it; --batch sends it to the script, --full to all processes"
+                    "it has no running srun step; use --batch to signal the script, or --full for all processes"
                 }
-                _ => "it does not run",
+                _ => "it is not running",
             };
             eprintln!("scancel: no process of job {} got the signal: {why}", seen.id());
         }

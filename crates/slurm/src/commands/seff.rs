@@ -18,7 +18,7 @@ use crate::query::lookup::{self, SlurmJobRef};
 pub static PROGRAM: Program = Program {
     name: "seff",
     operands: " JOB",
-    about: "How much of its cores, memory and GPUs the last attempt of a job has used.",
+    about: "Shows the CPU, memory and GPU efficiency of a job's last attempt.",
     options: &[COMMON],
     aliases: &[],
     variables: &[],
@@ -28,7 +28,7 @@ pub static PROGRAM: Program = Program {
 pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let named = SlurmJobRef::read_all(&line.operands.join(",")).unwrap_or_default();
     if named.is_empty() {
-        return Err(SlurmError::new("name a job: seff 17"));
+        return Err(SlurmError::new("specify a job, for example: seff 17"));
     }
     let client = client(global)?;
     let mut seen = runtime()?.block_on(lookup::named(&client, &named, true))?;
@@ -67,7 +67,8 @@ fn efficiency_report(seen: &SlurmJob) -> String {
         format!("Job ID: {}\n{id}Cluster: {CLUSTER}\nUser: {}\nState: {}", seen.job.id, seen.job.user, state.name());
     if !seen.state().has_ended() {
         return format!(
-            "{head}\nWARNING: Efficiency statistics can only be obtained after the job has ended.\nsstat {} tells what it uses while it runs.\n",
+            "{head}\nWARNING: Efficiency statistics can only be obtained after the job has ended.\nsstat {} shows \
+             its usage while it runs.\n",
             seen.id()
         );
     }

@@ -17,10 +17,11 @@ use crate::query::job_view::SlurmJob;
 use crate::query::lookup::{self, SlurmJobQuery, SlurmJobRef};
 use crate::query::states::State;
 
-const NO_FACTORS: &str = "no factors are added up: ares policy show has the rules, ares why JOB the place of a job";
+const NO_FACTORS: &str =
+    "priority is not a sum of factors; see ares policy show for the rules, and ares why JOB for a job's position";
 
 const OPTIONS: &[Opt] = &[
-    opt("clusters", 'M', Value, But("ares is the only one")),
+    opt("clusters", 'M', Value, But("ares is the only cluster")),
     opt("federation", '\0', Nothing, Idle),
     opt("format", 'o', Value, No(NO_FACTORS)),
     opt("jobs", 'j', Value, Yes),
@@ -30,7 +31,7 @@ const OPTIONS: &[Opt] = &[
     opt("norm", 'n', Nothing, No(NO_FACTORS)),
     opt("partition", 'p', Value, Yes),
     opt("sibling", '\0', Nothing, Idle),
-    opt("sort", 'S', Value, No("the order is that of the queue")),
+    opt("sort", 'S', Value, No("jobs are listed in queue order")),
     opt("user", 'u', Value, Yes),
     opt("weights", 'w', Nothing, No(NO_FACTORS)),
 ];
@@ -38,7 +39,7 @@ const OPTIONS: &[Opt] = &[
 pub static PROGRAM: Program = Program {
     name: "sprio",
     operands: "",
-    about: "The priorities of jobs that wait, in the order of the queue.",
+    about: "Lists the priorities of pending jobs in queue order.",
     options: &[OPTIONS, COMMON],
     aliases: &[("cluster", "clusters"), ("users", "user")],
     variables: &[],

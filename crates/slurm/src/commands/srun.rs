@@ -39,9 +39,9 @@ use crate::submit::environment::rendezvous_options;
 use crate::submit::request;
 use crate::{container, stepd};
 
-const ONE_COMMAND: &str = "all tasks run one command, which finds its task in $SLURM_PROCID";
-const BESIDE: &str = "srun COMMAND & runs a step beside the script";
-const SHARED_DIR: &str = "a job's machines read the program from a directory that they share";
+const ONE_COMMAND: &str = "all tasks run the same command; branch on $SLURM_PROCID";
+const BESIDE: &str = "use srun COMMAND & to run a step in the background";
+const SHARED_DIR: &str = "put the program in a directory that the job's nodes share";
 const NO_SCRIPTS: &str = "the batch script can run it before and after srun";
 
 const OPTIONS: &[Opt] = &[
@@ -55,18 +55,18 @@ const OPTIONS: &[Opt] = &[
     opt("epilog", '\0', Value, No(NO_SCRIPTS)),
     opt("error", 'e', Value, Yes),
     opt("exact", '\0', Nothing, Yes),
-    opt("exclusive", '\0', Perhaps, But("in a job that is the default: a step has its cores for itself")),
+    opt("exclusive", '\0', Perhaps, But("the default inside a job: steps do not share cores")),
     opt("export", '\0', Value, Yes),
     opt("external-launcher", '\0', Perhaps, Idle),
-    opt("het-group", '\0', Value, No("jobs have one kind of part")),
+    opt("het-group", '\0', Value, No("there are no heterogeneous jobs")),
     opt("ignore-signals", '\0', Value, No("trap '' SIGNAL before srun")),
-    opt("immediate", 'I', Perhaps, No("Ctrl-C ends the wait")),
-    opt("input", 'i', Value, But("without it the first task alone gets the input")),
+    opt("immediate", 'I', Perhaps, No("press Ctrl-C to stop waiting")),
+    opt("input", 'i', Value, But("by default only the first task receives input")),
     opt("interactive", '\0', Nothing, Idle),
     opt("jobid", '\0', Value, Yes),
     opt("kill-on-bad-exit", 'K', Perhaps, Yes),
     opt("label", 'l', Nothing, Yes),
-    opt("mem", '\0', Value, But("within a job a step has no memory of its own: all share the job's")),
+    opt("mem", '\0', Value, But("steps share the job's memory and have no separate limit")),
     opt("mpi", '\0', Value, But("none, pmi2 or pmix; MPI_Comm_spawn is not supported")),
     opt("msg-timeout", '\0', Value, Idle),
     opt("multi-prog", '\0', Nothing, No(ONE_COMMAND)),
@@ -85,20 +85,20 @@ const OPTIONS: &[Opt] = &[
     opt("slurmd-debug", '\0', Value, Idle),
     opt("task-epilog", '\0', Value, No(NO_SCRIPTS)),
     opt("task-prolog", '\0', Value, No(NO_SCRIPTS)),
-    opt("test-only", '\0', Nothing, No("sbatch --test-only says when a job would start")),
+    opt("test-only", '\0', Nothing, No("sbatch --test-only shows when a job would start")),
     opt("threads", 'T', Value, Idle),
     opt("treewidth", '\0', Value, Idle),
     opt("unbuffered", 'u', Nothing, Idle),
     opt("wait", 'W', Value, Yes),
-    opt("wait-for-children", '\0', Nothing, No("a task ends with its first process: end that with wait")),
+    opt("wait-for-children", '\0', Nothing, No("a task ends when its main process exits; end the script with wait")),
     opt("whole", '\0', Nothing, Idle),
-    opt("x11", '\0', Perhaps, No("ssh -X leads to a machine's screen")),
+    opt("x11", '\0', Perhaps, No("use ssh -X for X11 forwarding")),
 ];
 
 pub static PROGRAM: Program = Program {
     name: "srun",
     operands: " COMMAND",
-    about: "Runs tasks: within a job a step of it, else in a job of their own.",
+    about: "Runs tasks as a step of the current job, or as a new job.",
     options: &[OPTIONS, SHARED, COMMON],
     aliases: ALIASES,
     variables: &[
@@ -208,8 +208,8 @@ fn job_of_ares() -> Result<Option<String>, SlurmError> {
     let Some(job_id) = variable("ARES_JOB_ID") else { return Ok(None) };
     if ["ARES_NODES", "WORLD_SIZE"].into_iter().filter_map(variable).any(|count| count != "1") {
         return Err(SlurmError::new(format!(
-            "job {job_id} runs its command several times, and each would start all tasks: leave srun out, or submit the \
-             script with sbatch"
+            "job {job_id} runs its command several times, and each would start all tasks: remove srun, or submit \
+             the script with sbatch"
         )));
     }
     Ok(Some(job_id))
@@ -232,7 +232,7 @@ fn gpus() -> Vec<String> {
 
 fn running_job(job_id: u64, global: &Global) -> Result<v1::Job, SlurmError> {
     let job = runtime()?.block_on(lookup::job(&client(global)?, job_id))?.filter(|job| !job.parts.is_empty());
-    job.ok_or_else(|| SlurmError::new(format!("Unable to confirm allocation for job {job_id}: it does not run")))
+    job.ok_or_else(|| SlurmError::new(format!("Unable to confirm allocation for job {job_id}: it is not running")))
 }
 
 /// `own`: the machine of the job that srun runs on.
@@ -392,7 +392,7 @@ async fn alone(line: &Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let (job_id, follower) = (reply.job_id, Follower::new(&client, global).answered());
     client::job::mail::no_program_warning(&reply, &spec).iter().for_each(|warning| eprintln!("srun: {warning}"));
     if !reply.hopeless.is_empty() {
-        eprintln!("srun: job {job_id} waits for other machines: {}", reply.hopeless);
+        eprintln!("srun: job {job_id} cannot run on the current nodes and will wait: {}", reply.hopeless);
     }
     let mut running = std::pin::pin!(run_within(line, &spec, &follower, job_id));
     let code = tokio::select! {
@@ -443,11 +443,11 @@ async fn run_within(
     inherit(&mut step, &line, &job, None)?;
     let (tell, ended) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || tell.send(stepd::run_step(step, &line)));
-    let code = ended.await.map_err(|_| SlurmError::new("the tasks were lost sight of"))??;
+    let code = ended.await.map_err(|_| SlurmError::new("lost track of the step's tasks"))??;
     holder.end(code);
     let job = until(follower, job_id, |now| now.token != job.token).await?;
     if !matches!(State::from_job(&job), State::Completed | State::Failed) {
-        let how = if job.result.is_some() { State::from_job(&job).name() } else { "its machines were taken from it" };
+        let how = if job.result.is_some() { State::from_job(&job).name() } else { "its allocation was revoked" };
         eprintln!("srun: error: job {job_id} has ended: {how}");
     }
     Ok((code, job.result.is_some()))

@@ -17,21 +17,21 @@ use crate::options::getopt::{Line, Opt, Program, opt};
 const OPTIONS: &[Opt] = &[
     opt("accounts", 'A', Value, Yes),
     opt("all", 'a', Nothing, Idle),
-    opt("clusters", 'M', Value, But("ares is the only one")),
+    opt("clusters", 'M', Value, But("ares is the only cluster")),
     opt("format", 'o', Value, Yes),
     opt("long", 'l', Nothing, Idle),
     opt("noheader", 'n', Nothing, Yes),
     opt("parsable", 'p', Nothing, Yes),
     opt("parsable2", 'P', Nothing, Yes),
     opt("partition", 'm', Nothing, Idle),
-    opt("users", 'u', Value, But("shares are those of accounts: each user has the same")),
+    opt("users", 'u', Value, But("shares belong to accounts, and are equal among their users")),
     opt("Users", 'U', Nothing, But("the accounts that you may use")),
 ];
 
 pub static PROGRAM: Program = Program {
     name: "sshare",
     operands: "",
-    about: "The share of each account, and what it has used; ares share says more.",
+    about: "Shows each account's share and usage; see ares share for details.",
     options: &[OPTIONS, COMMON],
     aliases: &[],
     variables: &[],

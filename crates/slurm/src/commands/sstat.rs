@@ -37,7 +37,7 @@ const OPTIONS: &[Opt] = &[
 pub static PROGRAM: Program = Program {
     name: "sstat",
     operands: " [JOB]",
-    about: "The memory, CPU time and GPUs that running jobs use.",
+    about: "Shows the memory, CPU time and GPU usage of running jobs.",
     options: &[OPTIONS, COMMON],
     aliases: &[("fields", "format")],
     variables: &[],
@@ -123,7 +123,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let jobs = [line.list("jobs"), line.operands.clone()].concat().join(",");
     let jobs = SlurmJobRef::read_all(&jobs).map_err(|text| SlurmError::new(format!("Invalid job id: {text}")))?;
     if jobs.is_empty() {
-        return Err(SlurmError::new("name a job: sstat -j 17"));
+        return Err(SlurmError::new("specify a job, for example: sstat -j 17"));
     }
     let (table, unit) =
         (Table::new(line.value("format").unwrap_or(NORMAL), COLUMNS, &line)?, Unit::from_options(&line)?);
@@ -139,7 +139,9 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
                         row.ranks.extend(told.ranks.into_iter().map(|rank| (machine.node.clone(), rank)));
                         row.gpus.extend(told.gpus);
                     }
-                    Err(why) => faults.push(format!("job {} is not counted on {}, as {why}", row.id, machine.node)),
+                    Err(why) => {
+                        faults.push(format!("no usage data for job {} on {}, because {why}", row.id, machine.node))
+                    }
                 }
             }
             rows.extend(Some(row).filter(|row| !row.ranks.is_empty()));
@@ -149,9 +151,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     print_all(&table.lines(&rows));
     match (faults.is_empty(), rows.is_empty()) {
         (false, _) => Err(SlurmError::new(faults.join("; "))),
-        (true, true) => {
-            Err(SlurmError::new("no steps running for such a job: sacct and seff tell of jobs that have ended"))
-        }
+        (true, true) => Err(SlurmError::new("no steps running for this job; use sacct or seff for finished jobs")),
         (true, false) => Ok(ExitCode::SUCCESS),
     }
 }

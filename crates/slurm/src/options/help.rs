@@ -19,10 +19,10 @@ pub fn help(program: &Program) -> String {
     text.push_str(&section("As in Slurm:", &as_there));
     text.push_str(&remarks("With a difference:", of(|here| matches!(here, Support::But(_)))));
     let idle = of(|here| here == Support::Idle).map(typed).collect::<Vec<_>>();
-    text.push_str(&section("Accepted without effect, since nothing depends on them here:", &idle));
+    text.push_str(&section("Accepted without effect:", &idle));
     text.push_str(&remarks("Refused:", of(|here| matches!(here, Support::No(_)))));
     let variables = program.variables.iter().map(|(name, option)| format!("{name}=--{option}")).collect::<Vec<_>>();
-    text.push_str(&section("Variables that say an option:", &variables));
+    text.push_str(&section("Environment variables that set options:", &variables));
     text
 }
 
@@ -81,9 +81,9 @@ mod tests {
             "Usage: sx [OPTIONS] JOB\nDoes it.",
             "As in Slurm:\n  -a --all, --array",
             "With a difference:\n  -W --wait                  it waits",
-            "Accepted without effect, since nothing depends on them here:\n  --hint",
+            "Accepted without effect:\n  --hint",
             "Refused:\n  --bb                       there are none",
-            "Variables that say an option:\n  SX_WAIT=--wait\n",
+            "Environment variables that set options:\n  SX_WAIT=--wait\n",
         ];
         assert_eq!(help(&program), wanted.join("\n\n"));
     }

@@ -5,9 +5,9 @@ use super::getopt::Support::{But, Idle, No, Yes};
 use super::getopt::{Opt, opt};
 
 const NO_BUFFERS: &str = "there are no burst buffers";
-const TOGETHER: &str = "--switches=1 keeps its machines together";
-const NO_IMAGE: &str = "--container-image names an image";
-const OWN_CORES: &str = "all cores of a job are its own: --cpus-per-task";
+const TOGETHER: &str = "--switches=1 keeps its nodes together";
+const NO_IMAGE: &str = "specify an image with --container-image";
+const OWN_CORES: &str = "a job can use all of its cores; set their number with --cpus-per-task";
 
 /// Those that all three have.
 pub const SHARED: &[Opt] = &[
@@ -18,10 +18,10 @@ pub const SHARED: &[Opt] = &[
     opt("begin", 'b', Value, Yes),
     opt("chdir", 'D', Value, Yes),
     opt("cluster-constraint", '\0', Value, Idle),
-    opt("clusters", 'M', Value, But("ares is the only one")),
+    opt("clusters", 'M', Value, But("ares is the only cluster")),
     opt("comment", '\0', Value, Yes),
     opt("consolidate-segments", '\0', Nothing, No(TOGETHER)),
-    opt("constraint", 'C', Value, But("names labels of machines, such as ssd or 'rack=r1|rack=r2'")),
+    opt("constraint", 'C', Value, But("matches node labels, such as ssd or 'rack=r1|rack=r2'")),
     opt("container", '\0', Value, No(NO_IMAGE)),
     opt("container-entrypoint", '\0', Nothing, But("it runs for each task")),
     opt("container-env", '\0', Value, Yes),
@@ -38,24 +38,24 @@ pub const SHARED: &[Opt] = &[
     opt("contiguous", '\0', Nothing, Idle),
     opt("core-spec", 'S', Value, No(OWN_CORES)),
     opt("cores-per-socket", '\0', Value, Idle),
-    opt("cpu-freq", '\0', Value, No("machines choose the speed of their cores")),
+    opt("cpu-freq", '\0', Value, No("jobs cannot set the CPU frequency")),
     opt("cpus-per-gpu", '\0', Value, Yes),
     opt("cpus-per-task", 'c', Value, Yes),
     opt("deadline", '\0', Value, Yes),
     opt("delay-boot", '\0', Value, Idle),
     opt("dependency", 'd', Value, But("after, afterok, afterany, afternotok, aftercorr, singleton; all must hold")),
-    opt("distribution", 'm', Value, But("tasks are in blocks")),
+    opt("distribution", 'm', Value, But("tasks use block distribution")),
     opt("exclude", 'x', Value, Yes),
     opt(
         "exclusive",
         '\0',
         Perhaps,
-        But("machines of the most common size that fits: all cores, and all GPUs if none are named"),
+        But("nodes of the most common size that fits: all cores, and all GPUs unless a number is requested"),
     ),
     opt("extra", '\0', Value, Idle),
     opt("extra-node-info", 'B', Value, Idle),
     opt("gpu-bind", '\0', Value, But("closest shows all GPUs of the step; maps and masks count within the step")),
-    opt("gpu-freq", '\0', Value, No("machines choose the speed of their GPUs")),
+    opt("gpu-freq", '\0', Value, No("jobs cannot set the GPU frequency")),
     opt("gpus", 'G', Value, But("a job's total is rounded up to the same number on each node")),
     opt("gpus-per-node", '\0', Value, Yes),
     opt("gpus-per-socket", '\0', Value, No("--gpus-per-node")),
@@ -79,7 +79,7 @@ pub const SHARED: &[Opt] = &[
     opt("mem-bind", '\0', Value, Idle),
     opt("mem-per-cpu", '\0', Value, Yes),
     opt("mem-per-gpu", '\0', Value, Yes),
-    opt("mem-update", '\0', Value, No("a job keeps the memory that it has asked for")),
+    opt("mem-update", '\0', Value, No("a job keeps the memory that it requested")),
     opt("mincpus", '\0', Value, No("--cpus-per-task")),
     opt("network", '\0', Value, Idle),
     opt("nice", '\0', Perhaps, Yes),
@@ -88,7 +88,7 @@ pub const SHARED: &[Opt] = &[
     opt("no-container-remap-root", '\0', Nothing, Idle),
     opt("no-kill", 'k', Perhaps, Idle),
     opt("nodefile", 'F', Value, No("--nodelist")),
-    opt("nodelist", 'w', Value, But("the job runs on these machines alone; without --nodes on all of them")),
+    opt("nodelist", 'w', Value, But("the job runs only on these nodes; without --nodes, on all of them")),
     opt("nodes", 'N', Value, But("a range gets as many nodes as are free at submission, or else the fewest that fit")),
     opt("ntasks", 'n', Value, Yes),
     opt("ntasks-per-core", '\0', Value, Idle),
@@ -103,20 +103,20 @@ pub const SHARED: &[Opt] = &[
     opt("prefer", '\0', Value, Idle),
     opt("priority", '\0', Value, Yes),
     opt("profile", '\0', Value, Idle),
-    opt("qos", 'q', Value, But("a priority class; normal is none")),
+    opt("qos", 'q', Value, But("a priority class; normal means no class")),
     opt("quiet", 'Q', Nothing, Yes),
-    opt("reboot", '\0', Nothing, No("machines are not booted for a job")),
+    opt("reboot", '\0', Nothing, No("nodes are not rebooted for a job")),
     opt("reservation", '\0', Value, Yes),
     opt("resources", '\0', Value, No("--licenses")),
     opt("resv-ports", '\0', Perhaps, Idle),
     opt("runtime", '\0', Value, No(NO_IMAGE)),
     opt("segment", '\0', Value, No(TOGETHER)),
-    opt("signal", '\0', Value, But("also the script's shell gets it, if it catches it")),
+    opt("signal", '\0', Value, But("the script's shell also receives the signal if it traps it")),
     opt("sockets-per-node", '\0', Value, Idle),
     opt("spread-job", '\0', Nothing, Idle),
     opt("spread-segments", '\0', Nothing, No(TOGETHER)),
     opt("stepmgr", '\0', Nothing, Idle),
-    opt("switches", '\0', Value, But("1 keeps the machines at one switch if there is room")),
+    opt("switches", '\0', Value, But("1 places all nodes under one switch if possible")),
     opt("thread-spec", '\0', Value, No(OWN_CORES)),
     opt("threads-per-core", '\0', Value, Idle),
     opt("time", 't', Value, Yes),

@@ -81,7 +81,7 @@ impl LayoutRequest {
         if nodes == 0 || nodes > all {
             let what = "Requested node configuration is not available";
             return Err(SlurmError::new(format!(
-                "Unable to create step: {what}: the job has {all} such machines, not {nodes}"
+                "Unable to create step: {what}: the job has {all} matching nodes, not {nodes}"
             )));
         }
         let gpus = match self.gpus {
@@ -142,7 +142,7 @@ impl LayoutRequest {
         let Some(first) = place.gpus.get(..gpus as usize) else {
             let (has, node) = (place.gpus.len(), &place.name);
             return Err(SlurmError::new(format!(
-                "Unable to create step: it asks for {gpus} GPUs, and the job has {has} on {node}"
+                "Unable to create step: it requests {gpus} GPUs, but the job has {has} on {node}"
             )));
         };
         if self.overlaps {
@@ -192,7 +192,7 @@ mod tests {
         }
         assert!(
             rendered_layout(&LayoutRequest { nodes: Some(4), ..any.clone() })
-                .is_err_and(|told| told.contains("has 3 such machines"))
+                .is_err_and(|told| told.contains("has 3 matching nodes"))
         );
         assert!(
             rendered_layout(&LayoutRequest { named: vec!["x".into()], ..any })

@@ -424,7 +424,7 @@ impl Step {
             })
         };
         expand_pattern(pattern, value)
-            .map_err(|what| SlurmError::new(format!("{what} in {pattern} stands for nothing")))
+            .map_err(|what| SlurmError::new(format!("{what} in {pattern} is not a known placeholder")))
     }
 }
 

@@ -295,7 +295,9 @@ async fn own(client: &Client, line: &Line, name: &str) -> Result<Vec<String>, Sl
 
 pub fn check_distribution(line: &Line) -> Result<(), SlurmError> {
     match line.value("distribution").filter(|how| !how.starts_with(['*', 'b'])) {
-        Some(how) => Err(SlurmError::new(format!("--distribution={how} is not supported: tasks are in blocks"))),
+        Some(how) => {
+            Err(SlurmError::new(format!("--distribution={how} is not supported: tasks use block distribution")))
+        }
         None => Ok(()),
     }
 }

@@ -31,18 +31,18 @@ pub(super) fn page(found: &Comparison) -> String {
     let parts = [
         format!("<div class=\"cards\">{}</div>", totals(found).iter().map(card).collect::<String>()),
         format!("<main>{}{}{}</main>", waits(found), in_use(found), waiting(found)),
-        groups(found, "By size of the job", "SIZE", GroupBy::Size),
+        groups(found, "By job size", "SIZE", GroupBy::Size),
         users(found),
         groups(found, "By account", "ACCOUNT", GroupBy::Account),
         groups(found, "By partition", "PARTITION", GroupBy::Partition),
-        format!("<h2>What a log does not tell</h2>{}", list(&caveats)),
+        format!("<h2>Assumptions of the simulation</h2>{}", list(&caveats)),
     ];
     format!(
-        "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\
-         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\"><title>Slurm and Ares</title>\
-         <style>{STYLE}{EXTRA_STYLE}</style></head><body><header><h1>What Ares would have done with these jobs</h1>\
-         <p>{}.</p></header>{}<footer>Made by ares simulate --sacct: the jobs of the log were played again on the same \
-         machines, by the rules of Ares.</footer></body></html>\n",
+        "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\"><meta name=\"viewport\" \
+         content=\"width=device-width, initial-scale=1\"><title>Slurm and \
+         Ares</title><style>{STYLE}{EXTRA_STYLE}</style></head><body><header><h1>What Ares would have done with \
+         these jobs</h1><p>{}.</p></header>{}<footer>Made by ares simulate --sacct: the jobs of the log were \
+         replayed on the same nodes, by the rules of Ares.</footer></body></html>\n",
         escaped(&about(found)),
         parts.concat()
     )
@@ -97,7 +97,7 @@ fn waits(found: &Comparison) -> String {
     };
     let series = SCHEDULES.map(of);
     let x = Axis { label: "wait".to_owned(), from: 1.0, to: longest(&series), log: true, write: span };
-    lines("How long jobs waited", "part of the jobs that waited at most so long", &x, &percent(), &series)
+    lines("How long jobs waited", "share of jobs that waited at most this long", &x, &percent(), &series)
 }
 
 fn in_use(found: &Comparison) -> String {
@@ -108,13 +108,7 @@ fn in_use(found: &Comparison) -> String {
     };
     let unit = unit(found);
     let y = Axis { label: format!("% of the {unit}s"), ..percent() };
-    lines(
-        &format!("{unit}s in use"),
-        "mean over equal parts of the time",
-        &since_the_first_day(found),
-        &y,
-        &SCHEDULES.map(of),
-    )
+    lines(&format!("{unit}s in use"), "mean per time interval", &since_the_first_day(found), &y, &SCHEDULES.map(of))
 }
 
 fn waiting(found: &Comparison) -> String {
@@ -125,11 +119,11 @@ fn waiting(found: &Comparison) -> String {
     let most = series.iter().flat_map(|series| &series.points).map(|(_, count)| *count).fold(1.0, f64::max);
     let write = |value: f64| grouped(value as u64);
     let y = Axis { label: "jobs".to_owned(), from: 0.0, to: rounded_up(most), log: false, write };
-    lines("Jobs waiting", "mean over equal parts of the time", &since_the_first_day(found), &y, &series)
+    lines("Jobs waiting", "mean per time interval", &since_the_first_day(found), &y, &series)
 }
 
 fn since_the_first_day(found: &Comparison) -> Axis {
-    Axis { label: "days since the log begins".to_owned(), ..days((found.from_s, found.until_s)) }
+    Axis { label: "days since the start of the log".to_owned(), ..days((found.from_s, found.until_s)) }
 }
 
 /// What `times` are worth together at each moment that is compared.

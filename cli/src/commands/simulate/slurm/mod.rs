@@ -47,8 +47,8 @@ fn read(path: &Path) -> Result<(String, String), Failure> {
 
 fn refused(error: InputError) -> Failure {
     let advice = match error.remedy {
-        Remedy::Log => format!("type on the Slurm cluster: {}", command()),
-        Remedy::Nodes => "type on the Slurm cluster: scontrol show node -o > nodes.txt".to_owned(),
+        Remedy::Log => format!("run on the Slurm cluster: {}", command()),
+        Remedy::Nodes => "run on the Slurm cluster: scontrol show node -o > nodes.txt".to_owned(),
     };
     Failure::usage(error.what).advise(advice)
 }

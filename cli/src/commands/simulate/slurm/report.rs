@@ -15,10 +15,10 @@ const MAX_USERS: usize = 10;
 
 /// What the comparison takes for granted, whatever the log says.
 pub(super) const ASSUMPTIONS: [&str; 4] = [
-    "People submit the same jobs at the same time. If jobs wait less, people submit other ones.",
-    "Jobs run as long as they did, and each on as many machines.",
-    "All jobs have one tenant and one priority: no share, guarantee, limit or QOS of the site goes before another.",
-    "No machine fails or is drained, and none is set aside.",
+    "Users submit the same jobs at the same times. In practice, shorter waits change what they submit.",
+    "Each job keeps its recorded run time and node count.",
+    "All jobs have the same tenant and priority: the site's shares, guarantees, limits and QOS are ignored.",
+    "No node fails, is drained or is reserved.",
 ];
 
 pub(super) fn document(found: &Comparison) -> Value {
@@ -95,7 +95,7 @@ pub(super) fn unit(found: &Comparison) -> &'static str {
 /// What is compared.
 pub(super) fn about(found: &Comparison) -> String {
     let (from, until) = (clock(found.from_s).date(), clock(found.until_s - 1).date());
-    let machines = if found.is_listed { "Machines" } else { "Machines on which jobs ran" };
+    let machines = if found.is_listed { "Nodes" } else { "Nodes on which jobs ran" };
     let [jobs, count, gpus, cpus] = [found.jobs.len() as u64, found.machines, found.gpus, found.cpus].map(grouped);
     format!("{from} to {until}. Jobs: {jobs}. {machines}: {count}. GPUs: {gpus}. CPUs: {cpus}")
 }
@@ -135,7 +135,7 @@ pub(super) fn totals(found: &Comparison) -> Vec<[String; 3]> {
         rows.extend(waits.map(row));
     }
     rows.push([format!("{unit}s in use"), percent(&slurm), percent(&ares)]);
-    rows.push([format!("{unit} hours that idled while jobs waited"), idle(&slurm), idle(&ares)]);
+    rows.push([format!("idle {unit} hours while jobs waited"), idle(&slurm), idle(&ares)]);
     rows
 }
 
@@ -184,9 +184,9 @@ pub(super) fn tables(found: &Comparison) {
         table(&heads(found, "USER").into_iter().chain(more).collect::<Vec<_>>(), shown.iter().map(row));
     }
     if others > 0 {
-        println!("\n{} other users gain or lose less, or nothing; -o json has all.", grouped(others as u64));
+        println!("\n{} other users gain or lose less, or nothing; -o json lists them all.", grouped(others as u64));
     }
-    println!("\nWhat a log does not tell:");
+    println!("\nAssumptions of the simulation:");
     for (caveat, jobs) in found.caveats.all() {
         println!("  {} {}.", grouped(jobs), describe(found, caveat));
     }

@@ -14,7 +14,7 @@ pub(super) fn page(experiment: &Experiment) -> String {
     let trace = &experiment.trace;
     let gpus: u64 = trace.machines.iter().map(|machine| u64::from(machine.gpus)).sum();
     let (machines, jobs) = (grouped(trace.machines.len() as u64), grouped(trace.jobs.len() as u64));
-    let about = format!("Jobs: {jobs}. Machines: {machines}, GPUs: {}. Seed: {}.", grouped(gpus), experiment.seed);
+    let about = format!("Jobs: {jobs}. Nodes: {machines}, GPUs: {}. Seed: {}.", grouped(gpus), experiment.seed);
     let runs: Vec<(&str, &Schedule, &Metrics)> = experiment
         .results
         .iter()
@@ -90,7 +90,7 @@ fn waits(trace: &Trace, runs: &[(&str, &Schedule, &Metrics)]) -> String {
     };
     let series = runs.iter().map(|(name, schedule, _)| distribution(name, of(schedule))).collect::<Vec<_>>();
     let x = Axis { label: "wait".to_owned(), from: 1.0, to: longest(&series), log: true, write: span };
-    lines("How long jobs waited", "part of the jobs that waited at most so long", &x, &percent(), &series)
+    lines("How long jobs waited", "share of jobs that waited at most this long", &x, &percent(), &series)
 }
 
 fn slowdowns(trace: &Trace, runs: &[(&str, &Schedule, &Metrics)]) -> String {
@@ -103,7 +103,7 @@ fn slowdowns(trace: &Trace, runs: &[(&str, &Schedule, &Metrics)]) -> String {
     let series = runs.iter().map(|(name, schedule, _)| distribution(name, of(schedule))).collect::<Vec<_>>();
     let write = |value: f64| grouped(value as u64);
     let x = Axis { label: "bounded slowdown".to_owned(), from: 1.0, to: longest(&series), log: true, write };
-    lines("How much longer than alone", "part of the jobs slowed down at most so much", &x, &percent(), &series)
+    lines("Slowdown caused by waiting", "share of jobs with at most this slowdown", &x, &percent(), &series)
 }
 
 /// The first and last second of all runs.
@@ -126,7 +126,7 @@ fn allocation(trace: &Trace, runs: &[(&str, &Schedule, &Metrics)], gpus: u64) ->
     let series: Vec<Series> =
         runs.iter().map(|(name, schedule, _)| Series { name: (*name).to_owned(), points: of(schedule) }).collect();
     let y = Axis { label: "% of the GPUs".to_owned(), ..percent() };
-    lines("GPUs in use", "mean over equal parts of the time", &days(bounds), &y, &series)
+    lines("GPUs in use", "mean per time interval", &days(bounds), &y, &series)
 }
 
 fn waiting(trace: &Trace, runs: &[(&str, &Schedule, &Metrics)]) -> String {
@@ -141,7 +141,7 @@ fn waiting(trace: &Trace, runs: &[(&str, &Schedule, &Metrics)]) -> String {
     let most = series.iter().flat_map(|series| &series.points).map(|(_, count)| *count).fold(1.0, f64::max);
     let write = |value: f64| grouped(value as u64);
     let y = Axis { label: "jobs".to_owned(), from: 0.0, to: rounded_up(most), log: false, write };
-    lines("Jobs not yet started", "mean over equal parts of the time", &days(bounds), &y, &series)
+    lines("Jobs not yet started", "mean per time interval", &days(bounds), &y, &series)
 }
 
 /// (policy, [(arrived percent, allocated percent)]).
@@ -175,7 +175,7 @@ fn filled(experiment: &Experiment) -> String {
     let write = |value: f64| format!("{value:.0}");
     let x = Axis { label: "GPU demand that arrived, % of the cluster".to_owned(), from: 0.0, to, log: false, write };
     let y = Axis { label: "% of the GPUs allocated".to_owned(), ..percent() };
-    lines("Filling the cluster", "nothing ends; what does not fit is dropped", &x, &y, &series)
+    lines("Filling the cluster", "jobs never end; those that do not fit are dropped", &x, &y, &series)
 }
 
 fn left_idle(experiment: &Experiment) -> String {
@@ -190,5 +190,5 @@ fn left_idle(experiment: &Experiment) -> String {
     let to = longest(&series).max(NEAR + 1.0);
     let x = Axis { label: "GPU demand that arrived, % of the cluster".to_owned(), from: NEAR, to, log: false, write };
     let y = Axis { label: "% of the GPUs idle".to_owned(), from: 0.0, to: rounded_up(most), log: false, write };
-    lines("What stays idle", "the same, near the end: lower is better", &x, &y, &series)
+    lines("GPUs left idle", "the same, near the end: lower is better", &x, &y, &series)
 }

@@ -34,7 +34,7 @@ pub(super) fn run(jobs: &Path, nodes: &Path, args: &Args, global: &Global) -> Ou
     }
     if trace.jobs.is_empty() {
         return Err(Failure::usage(format!("{} has no job to run", jobs.display()))
-            .advise("write a job a line, or a wider --window"));
+            .advise("list one job per line, or use a wider --window"));
     }
     let policies = if args.policies.is_empty() { vec![Policy::ALL[0]] } else { args.policies.clone() };
     let results = policies.iter().map(|policy| run_policy(&trace, policy, args)).collect::<Result<_, _>>()?;

@@ -98,7 +98,7 @@ pub(super) fn table(experiment: &Experiment) {
         _ => None,
     });
     if let Some(jobs) = left_out {
-        eprintln!("ares: {jobs} jobs fit on no machine of the list even when it is empty; they are in no figure.");
+        eprintln!("ares: {jobs} jobs fit on no listed node even when it is empty, and are excluded from the results.");
     }
 }
 

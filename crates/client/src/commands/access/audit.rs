@@ -88,8 +88,8 @@ async fn fetch(client: &Client, mut wanted: v1::ListRecordsRequest, last: u64) -
 fn verify(file: &Path, global: &Global) -> Outcome {
     let copy = records_in(file)?;
     let Some((first, last)) = copy.ends() else {
-        return Err(Failure::new(FAILURE, format!("{} has no record of the audit log", file.display()))
-            .advise("ares audit -o jsonl prints them, and the logs of replicas have them"));
+        return Err(Failure::new(FAILURE, format!("{} contains no audit records", file.display()))
+            .advise("export them with ares audit -o jsonl, or use a replica's log"));
     };
     let wanted = v1::ListRecordsRequest { after: first - 1, ..Default::default() };
     let theirs = runtime()?.block_on(fetch(&client(global)?, wanted, last))?;
@@ -99,9 +99,9 @@ fn verify(file: &Path, global: &Global) -> Outcome {
     match global.output {
         Format::Table => {
             let some = |count: u64, what: &str| if count == 0 { String::new() } else { format!("; {count} {what}") };
-            let missing = some(missing, "between them are not in the copy");
-            let gone = some(gone, "are so old that the cluster has them no more");
-            println!("PASS: {records} records from {first} to {last} are those of the cluster{missing}{gone}");
+            let missing = some(missing, "in that range are missing from the file");
+            let gone = some(gone, "have expired from the cluster");
+            println!("PASS: {records} records from {first} to {last} match the cluster's{missing}{gone}");
         }
         Format::Name => println!("{last}"),
         Format::Json | Format::Jsonl => output::json(&json!({
@@ -129,8 +129,8 @@ fn records_in(file: &Path) -> Result<Records, Failure> {
 }
 
 /// Advice where copy and cluster differ.
-const CHANGED: &str = "if the cluster was restored from a copy of itself, its log goes on from there with other records; else one \
-     of the two was changed: keep both, and compare them with the logs of all replicas";
+const CHANGED: &str = "this is expected if the cluster was restored from a backup. Otherwise the file or the \
+     cluster's log was altered: keep both, and compare them with the logs of all replicas";
 
 /// Lines of the audit log by their numbers.
 #[derive(Debug, Default)]
@@ -173,7 +173,7 @@ impl Records {
     fn add(&mut self, line: &str) -> Result<(), String> {
         let Some((number, record)) = Record::read(line) else { return Ok(()) };
         if self.0.get(&number).is_some_and(|known| *known != record) {
-            return Err(format!("record {number} stands there twice, and not with the same words"));
+            return Err(format!("record {number} appears twice with different contents"));
         }
         self.0.insert(number, record);
         Ok(())
@@ -189,7 +189,7 @@ impl Records {
         let broken = self.0.iter().find(|(number, record)| next(number).is_some_and(|it| it.before != record.hash()));
         match broken {
             Some((number, _)) => {
-                Err(format!("record {number} or the one after it was changed: its hash is another one"))
+                Err(format!("record {number} or the one after it was changed: the hash does not match"))
             }
             None => Ok(self),
         }
@@ -203,12 +203,12 @@ impl Records {
             match (theirs.0.get(number), oldest) {
                 (Some(same), _) if same == record => {}
                 (Some(other), _) => {
-                    return Err(format!("record {number} of the cluster is another one: {}", other.line));
+                    return Err(format!("record {number} differs in the cluster: {}", other.line));
                 }
                 (None, Some((oldest, next))) if number < oldest => {
                     if number + 1 == *oldest && next.before != record.hash() {
                         return Err(format!(
-                            "record {oldest} of the cluster does not follow record {number} of the copy"
+                            "record {oldest} of the cluster does not follow record {number} of the file"
                         ));
                     }
                     gone += 1;
@@ -248,9 +248,9 @@ mod tests {
         changed[5] = changed[5].replace("bob", "eve");
         assert!(read(&changed).is_err_and(|what| what.starts_with("record 6 or the one after it was changed")));
         let alone = read(&changed[5..6]).expect("nothing to compare it with");
-        assert!(alone.compare(&cluster).is_err_and(|what| what.starts_with("record 6 of the cluster is another one")));
+        assert!(alone.compare(&cluster).is_err_and(|what| what.starts_with("record 6 differs in the cluster")));
         let old = read(&[all[2].replace("bob", "eve")]).expect("one").compare(&cluster);
-        assert_eq!(old, Err("record 4 of the cluster does not follow record 3 of the copy".to_owned()));
+        assert_eq!(old, Err("record 4 of the cluster does not follow record 3 of the file".to_owned()));
         let cut = read(&all[..5]).expect("a log that lost its end");
         assert_eq!(read(&all).expect("whole").compare(&cut), Err("the cluster has no record 6".to_owned()));
     }
@@ -264,6 +264,6 @@ mod tests {
         let lines: Vec<String> = all.iter().map(logged).chain(all.iter().map(of_system)).chain(other).collect();
         assert_eq!(read(&lines).expect("whole").0, read(&all).expect("whole").0);
         let twice = [all[0].clone(), all[0].replace("bob", "eve")];
-        assert!(read(&twice).is_err_and(|what| what.starts_with("record 1 stands there twice")));
+        assert!(read(&twice).is_err_and(|what| what.starts_with("record 1 appears twice")));
     }
 }

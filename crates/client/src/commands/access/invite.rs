@@ -80,14 +80,12 @@ pub fn run(args: Args, mut global: Global) -> Outcome {
 fn next(role: Option<Role>) -> &'static str {
     match role {
         Some(Role::Replica) => {
-            "Type this on the new replica's machine within an hour, with sudo -u USER for a service that runs as USER."
+            "Run this on the new replica's host within an hour. Use sudo -u USER if the service should run as USER."
         }
-        None => {
-            "Type this within an hour on the machine where people log in. They type ares commands there from then on."
-        }
+        None => "Run this on the login node within an hour. Users can then run ares commands there.",
         Some(Role::Agent) => {
-            "Type this on the new machine within an hour. Each job runs there as the user that submitted it; with -- --run-as USER behind \
-             the command all run as USER."
+            "Run this on the new node within an hour. Each job runs there as the user that submitted it; append -- \
+             --run-as USER to run all jobs as USER."
         }
     }
 }

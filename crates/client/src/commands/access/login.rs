@@ -50,23 +50,24 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let line = shlex::try_join(words).map_err(|error| Failure::usage(error.to_string()))?;
     // What ssh and the far ares say goes to the user's terminal, but for the token.
     let ran = Command::new("ssh").args(["--", &args.to, &line]).stderr(Stdio::inherit()).output();
-    let ran = ran.map_err(|error| Failure::new(FAILURE, format!("ssh did not start: {error}")))?;
+    let ran = ran.map_err(|error| Failure::new(FAILURE, format!("cannot run ssh: {error}")))?;
     let to = &args.to;
     if !ran.status.success() {
-        return Err(Failure::new(NOT_ALLOWED, format!("{to} made no token"))
-            .advise("see above what ssh or the far ares said; HOST must run a replica of a secure cluster, with ares in its PATH"));
+        return Err(Failure::new(NOT_ALLOWED, format!("{to} did not issue a token"))
+            .advise("see the error above; HOST must run a replica of a secure cluster and have ares in its PATH"));
     }
     let answer: Value = serde_json::from_slice(&ran.stdout).unwrap_or_default();
     let token = answer["token"].as_str().and_then(|token| token.parse::<AccessToken>().ok());
     let servers: Vec<String> = serde_json::from_value(answer["servers"].clone()).unwrap_or_default();
     let Some(token) = token.filter(|_| !servers.is_empty()) else {
-        return Err(Failure::new(FAILURE, format!("{to} answered without a token")).advise("upgrade ares there"));
+        return Err(Failure::new(FAILURE, format!("the response from {to} contains no token"))
+            .advise("upgrade ares on that host"));
     };
     let path = access_token::save_token(&servers, &token)?;
     let ca = answer["ca_certificate"].as_str().map(access_token::keep_ca).transpose()?;
     settings::set(Key::Server, &servers.join(","))?;
     let (user, ends) = (answer["user"].as_str().unwrap_or_default(), answer["ends"].as_str().unwrap_or_default());
-    eprintln!("You are {user} in the cluster of {} until {ends}.", servers.join(","));
+    eprintln!("Logged in as {user} to the cluster at {} until {ends}.", servers.join(","));
     match global.output {
         Format::Json | Format::Jsonl => {
             output::json(&json!({ "user": user, "ends": ends, "servers": servers, "file": path, "ca_file": ca }))

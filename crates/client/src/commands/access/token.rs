@@ -96,7 +96,10 @@ fn create(request: v1::CreateTokenRequest, global: &Global) -> Outcome {
     }
     if global.output == Format::Table {
         let ends = output::time(made.ends_unix_ms);
-        eprintln!("Token {} stands for {} as {} until {ends}. It is not shown again.", made.name, made.user, made.role);
+        eprintln!(
+            "Token {} authenticates {} with the role {} until {ends}. It will not be shown again.",
+            made.name, made.user, made.role
+        );
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -71,7 +71,8 @@ fn set(global: &Global, name: String, role: String) -> Outcome {
 fn list(global: &Global) -> Outcome {
     let client = client(global)?;
     let reply = runtime()?.block_on(client.list_people(v1::ListPeopleRequest { read: read_mode(false) }))?;
-    let you = reply.you.ok_or_else(|| Failure::new(crate::exit::FAILURE, "the replica did not say who you are"))?;
+    let you =
+        reply.you.ok_or_else(|| Failure::new(crate::exit::FAILURE, "the replica did not report your identity"))?;
     let rows = reply.people.iter().map(|person| Row {
         name: person.name.clone(),
         cells: vec![person.name.clone(), person.role.clone()],
@@ -79,9 +80,9 @@ fn list(global: &Global) -> Outcome {
     });
     output::rows(global.output, &["NAME", "ROLE"], rows.collect());
     if global.output == Format::Table {
-        eprintln!("The role of all others is {}. You are {}, with the role {}.", reply.newcomers, you.name, you.role);
+        eprintln!("The default role is {}. You are {}, with the role {}.", reply.newcomers, you.name, you.role);
         if reply.people.iter().any(|person| person.name == you.name && person.role != you.role) {
-            eprintln!("The pass or token with which you call gives no more; one of ares login has your whole role.");
+            eprintln!("Your current credential limits your role. Run ares login to use your full role.");
         }
     }
     Ok(ExitCode::SUCCESS)

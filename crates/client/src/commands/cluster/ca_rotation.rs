@@ -42,13 +42,14 @@ pub fn secure(args: Args, finish: bool, global: &Global) -> Outcome {
     let dir = args.dir.display();
     match go(&args.dir, &wanted, global)? {
         RenewProgress::Done => eprintln!(
-            "The cluster is secure. Users on other machines type ares login NAME@HOST now, where HOST runs a replica; root gives roles there: \
-             ares people set NAME ROLE. New machines join by ares invite. Save a new copy of the cluster: earlier ones are of an open \
-             cluster, which its agents don't join any more."
+            "The cluster is secure. Remote users must now run ares login NAME@HOST, where HOST runs a replica. \
+             Assign roles there as root with ares user set NAME ROLE, and add nodes with ares invite. Take a new \
+             backup: earlier ones restore an open cluster, which the agents now refuse to join."
         ),
         _ => eprintln!(
-            "All replicas and machines are ready, and nothing has changed for users yet. The last step refuses plaintext from other machines, \
-             and users there need ares login: ares cluster secure --dir {dir} --finish"
+            "All replicas and nodes are ready, and nothing has changed for users yet. The last step refuses remote \
+             plaintext connections, so remote users will need ares login. To continue, run: ares cluster secure \
+             --dir {dir} --finish"
         ),
     }
     Ok(ExitCode::SUCCESS)
@@ -68,9 +69,9 @@ pub fn rotate(args: Args, global: &Global) -> Outcome {
     let replaces = cas.next().unwrap_or_default();
     go(&args.dir, &RenewRequest { replaces, act: true, ..look }, global)?;
     eprintln!(
-        "The old CA, join token and access tokens open nothing any more. Users type ares login again, programs need new tokens (ares token \
-         create), and machines where people log in new invitations (ares invite --login). Save a new copy of the cluster: earlier \
-         ones would bring the old tokens back."
+        "The old CA, join token and access tokens are no longer valid. Users must run ares login again, programs \
+         need new tokens (ares token create), and login nodes need new invitations (ares invite --login). Take a \
+         new backup: restoring an earlier one would make the old tokens valid again."
     );
     Ok(ExitCode::SUCCESS)
 }
@@ -89,7 +90,7 @@ fn go(dir: &Path, wanted: &RenewRequest, global: &Global) -> Result<RenewProgres
                     (reply.told, None)
                 }
                 RenewProgress::Waits => {
-                    let advice = "then type the same command again: it goes on from there";
+                    let advice = "then run the same command again to resume";
                     (reply.told.clone(), Some(Failure::new(CONFLICT, reply.told).advise(advice)))
                 }
             },

@@ -130,9 +130,10 @@ fn level(global: &Global, to: u32) -> Outcome {
     let client = client(global)?;
     let reply = runtime()?.block_on(client.level(v1::LevelRequest { level: to }))?;
     if to > 0 && to < reply.level {
-        let what = format!("the cluster uses level {}: a level is never lowered", reply.level);
-        return Err(Failure::new(CONFLICT, what)
-            .advise("to go back to an earlier program, restore a copy made before the raise"));
+        let what = format!("the cluster uses level {}, and the feature level cannot be lowered", reply.level);
+        return Err(
+            Failure::new(CONFLICT, what).advise("to downgrade, restore a backup taken before the level was raised")
+        );
     }
     let rows = reply.replicas.iter().map(|replica| {
         let knows = replica.known_level.map_or("DOWN".to_owned(), |level| level.to_string());
@@ -144,13 +145,13 @@ fn level(global: &Global, to: u32) -> Outcome {
     });
     output::rows(global.output, &["REPLICA", "API", "KNOWS", "CLUSTER USES"], rows.collect());
     if to > 0 {
-        eprintln!("The cluster uses level {}. Earlier programs can't take part any more.", reply.level);
+        eprintln!("The cluster uses level {}. Replicas that do not support it can no longer join.", reply.level);
     }
     let newest = reply.replicas.iter().map(|replica| replica.known_level).min().flatten();
     if let Some(newest) = newest.filter(|newest| *newest > reply.level) {
         eprintln!(
-            "Every replica knows level {newest}: ares cluster level {newest} lets the cluster use it. After that no replica can go back to an \
-             earlier program; until then each can."
+            "Every replica supports level {newest}. Enable it with ares cluster level {newest}; after that, \
+             replicas cannot be downgraded."
         );
     }
     Ok(ExitCode::SUCCESS)
@@ -175,10 +176,10 @@ fn named(members: &[v1::Member], id: &str) -> Result<u64, Failure> {
         |member: &&v1::Member| [&member.api_addr, &member.peer_addr].iter().any(|at| names::host(at) == host);
     match members.iter().filter(is_there).collect::<Vec<_>>()[..] {
         [member] => Ok(member.replica_id),
-        [] => Err(Failure::new(CONFLICT, format!("replica {id} is no member"))
+        [] => Err(Failure::new(CONFLICT, format!("replica {id} is not a member"))
             .advise("ares cluster members lists ids and addresses")),
         _ => Err(Failure::new(CONFLICT, format!("several replicas are at {id}"))
-            .advise("name one by its id or its address with the port: ares cluster members lists them")),
+            .advise("specify its id or HOST:PORT; see ares cluster members")),
     }
 }
 
@@ -196,7 +197,7 @@ fn transfer(global: &Global, replica_id: u64) -> Result<Vec<v1::Member>, Failure
         let Some(now) = leader_status(&client).await.ok().filter(|now| !now.leader_addr.is_empty()) else {
             return Ok(members);
         };
-        eprintln!("The replica at {} leads.", now.leader_addr);
+        eprintln!("The replica at {} is the leader.", now.leader_addr);
         Ok(now.members)
     })
 }
@@ -357,7 +358,7 @@ fn status_row(
                     _ if is_from_before(status, found) => {
                         "belongs to the group before the recovery: stop it and delete its directory".to_owned()
                     }
-                    _ if status.disk_full => "DISK FULL: free space there, and it goes on by itself".to_owned(),
+                    _ if status.disk_full => "DISK FULL: it resumes automatically once you free some space".to_owned(),
                     _ if status.role == "LEADER" && !quorum::is_at_work(found) => "has no quorum".to_owned(),
                     _ => String::new(),
                 },
@@ -367,7 +368,7 @@ fn status_row(
         Err(error) => {
             let (role, note) = match error {
                 _ if !is_member => {
-                    ("NO MEMBER", "no replica of the group has this address: leave it out of --server".to_owned())
+                    ("NO MEMBER", "no replica of the cluster has this address: remove it from --server".to_owned())
                 }
                 _ if is_refused(error) => ("REFUSES", error.to_string()),
                 proto::Error::Unreachable(why) => ("DOWN", why.clone()),
@@ -423,7 +424,7 @@ mod tests {
             assert_eq!(named(&members, id).map_err(|failure| failure.message), Ok(meant), "{id}");
         }
         assert!(named(&members, "gpu3").is_err_and(|failure| failure.message == "several replicas are at gpu3"));
-        assert!(named(&members, "5").is_err_and(|failure| failure.message == "replica 5 is no member"));
+        assert!(named(&members, "5").is_err_and(|failure| failure.message == "replica 5 is not a member"));
     }
 
     #[test]

@@ -2,8 +2,8 @@
 
 use proto::v1;
 
-const NO_LEADER: &str = "Nothing can be submitted or changed until one does: that takes seconds. If it lasts, the logs of those that answer say what \
-                         they wait for.";
+const NO_LEADER: &str = "Nothing can be submitted or changed until a leader is elected, which normally takes \
+     seconds. If this persists, check the logs of the reachable replicas.";
 
 /// A leader that heard a majority this recently may still have one: a read tells ([`has_leader_by_hearsay`]).
 const QUORUM_TIMEOUT_MS: u64 = 3_000;
@@ -89,40 +89,41 @@ pub fn warning(found: &StatusReplies, is_secure: bool) -> Option<String> {
     let (all, needed, up, down) = (voters.all(), voters.needed(), voters.up, &voters.down);
     let leads = replies(found).any(|reply| reply.role == "LEADER");
     if down.is_empty() {
-        return (!leads).then(|| format!("All voting replicas answer, and none of them leads. {NO_LEADER}"));
+        return (!leads).then(|| format!("All voting replicas respond, but there is no leader. {NO_LEADER}"));
     }
     let missing =
-        format!("{} of {all} voting replicas {} not answer: {}", down.len(), does(down.len()), down.join(", "));
+        format!("{} of {all} voting replicas {} not respond: {}", down.len(), does(down.len()), down.join(", "));
     if let Some(leader) = follows_one_unseen(found) {
         return Some(format!(
-            "{missing}. But a majority follows {leader}: the cluster works, and your calls are passed on to its leader. So it looks from behind a \
-             load balancer, a tunnel or a firewall."
+            "{missing}. However, a majority follows {leader}: the cluster works, and your requests are forwarded to \
+             the leader. This is normal behind a load balancer, tunnel or firewall."
         ));
     }
     if up >= needed && !leads {
         return Some(match replies(found).find(|reply| reply.leader_id != 0) {
             Some(reply) => format!(
-                "{missing}. The leader is one of them, at {}: the others pass calls on to it if they reach it. If commands fail, look at its log, \
-                 and at the firewall between.",
+                "{missing}. That includes the leader, at {}; the others forward requests to it if they can reach \
+                 it. If commands fail, check its log and the firewall.",
                 reply.leader_addr
             ),
-            None => format!("{missing}, and none of the others leads. {NO_LEADER}"),
+            None => format!("{missing}, and none of the others is the leader. {NO_LEADER}"),
         });
     }
     let again = format!(
-        "start it again, or replace it: ares cluster remove {}, then {}",
+        "restart it, or replace it: ares cluster remove {}, then {}",
         down.first().map(String::as_str).unwrap_or_default(),
         join_hint(is_secure)
     );
     let lease = if newest(found).is_some_and(|reply| reply.level >= 2) { 15 } else { 5 };
     Some(match up.checked_sub(needed) {
         None => format!(
-            "NO QUORUM: {missing}. Nothing can be submitted or changed until {needed} answer: start them again. Jobs run on only until their \
-             leases end, {lease} min after the loss unless the site or the job said otherwise. If the disks of so many are lost for good, \
-             ares cluster recover --help makes a new cluster of a replica that is left."
+            "NO QUORUM: {missing}. Nothing can be submitted or changed until {needed} respond: restart them. Jobs \
+             keep running only until their leases expire, by default {lease} min after quorum was lost. If their \
+             disks are permanently lost, see ares cluster recover --help to rebuild the cluster from a surviving \
+             replica."
         ),
-        Some(0) => format!("{missing}. The cluster works, but stops if one more goes: {again}."),
-        Some(_) => format!("{missing}. The cluster works on: {again}."),
+        Some(0) => format!("{missing}. The cluster works, but stops if one more fails: {again}."),
+        Some(_) => format!("{missing}. The cluster still works: {again}."),
     })
 }
 
@@ -134,7 +135,8 @@ pub fn absent_learners(found: &StatusReplies) -> Vec<String> {
     let told = |member: &v1::Member| {
         let address = &member.api_addr;
         format!(
-            "{address} joined, has no vote yet and does not answer: start it again, or remove it: ares cluster remove {address}"
+            "{address} joined, is not yet a voter and does not respond: restart it, or remove it with ares cluster \
+             remove {address}"
         )
     };
     absent.map(told).collect()
@@ -159,8 +161,8 @@ pub fn foreign_cluster_warnings(found: &StatusReplies, is_secure: bool) -> Vec<S
         found.iter().filter(|(_, reply)| reply.as_ref().is_ok_and(|reply| reply.cluster_id != newest.cluster_id));
     let told = |address: &str| {
         format!(
-            "{address} belongs to another cluster, which knows none of these jobs: a replica was started there with --bootstrap. To bring it back, \
-             stop it, and let one join in its place: {}.",
+            "{address} belongs to another cluster, because it was started with --bootstrap. Stop it, and add a new \
+             replica in its place: {}.",
             join_hint(is_secure)
         )
     };
@@ -171,16 +173,16 @@ pub fn foreign_cluster_warnings(found: &StatusReplies, is_secure: bool) -> Vec<S
 pub fn fewer_than(wanted: usize, found: &StatusReplies, is_secure: bool) -> Option<String> {
     let all = voters(found)?.all();
     let members = newest(found).map(|newest| newest.members.as_slice()).unwrap_or_default();
-    let more = || format!("{all} replicas vote, and {wanted} should: {}.", join_hint(is_secure));
+    let more = || format!("The cluster has {all} of {wanted} expected voting replicas: {}.", join_hint(is_secure));
     let told = || of_few(members, is_secure).unwrap_or_else(more);
-    (all < wanted).then(|| format!("{} If no more are meant to vote, say so: --replicas {all}.", told()))
+    (all < wanted).then(|| format!("{} If this is intended, set --replicas {all}.", told()))
 }
 
 /// The warning for a group with only one or two voters left.
 pub fn of_few(members: &[v1::Member], is_secure: bool) -> Option<String> {
     let what = match members.iter().filter(|member| member.voter).count() {
-        1 => "One voting replica is left: with its disk all jobs and results would be lost. Let two more join",
-        2 => "Two voting replicas are left: the cluster stops when either goes. Let a third one join",
+        1 => "One voting replica is left: if its disk fails, all jobs and results are lost. Add two more",
+        2 => "Two voting replicas are left: the cluster stops if either fails. Add a third",
         _ => return None,
     };
     Some(format!("{what}: {}.", join_hint(is_secure)))
@@ -228,8 +230,8 @@ mod tests {
         let few = |up: &[bool], wanted| fewer_than(wanted, &group(up), false).unwrap_or_default();
         assert_eq!([few(&[true; 3], 3), few(&[true, false, true], 3), few(&[true], 1)], ["", "", ""]);
         assert!(few(&[true; 2], 3).starts_with("Two voting replicas are left"));
-        assert!(few(&[true], 3).ends_with("say so: --replicas 1."));
-        assert!(few(&[true; 4], 5).starts_with("4 replicas vote, and 5 should: ares server --join"));
+        assert!(few(&[true], 3).ends_with("set --replicas 1."));
+        assert!(few(&[true; 4], 5).starts_with("The cluster has 4 of 5 expected voting replicas: ares server --join"));
     }
 
     #[test]
@@ -240,7 +242,7 @@ mod tests {
             reply.members[2].voter = false;
         }
         assert_eq!(warning(&found, false), None, "all that vote are there");
-        assert!(!is_whole(&found) && absent_learners(&found)[0].starts_with("r2:1 joined, has no vote yet"));
+        assert!(!is_whole(&found) && absent_learners(&found)[0].starts_with("r2:1 joined, is not yet"));
     }
 
     #[test]
@@ -249,14 +251,14 @@ mod tests {
         assert_eq!((told(&[true]), told(&[true, true, true])), (String::new(), String::new()));
         assert!(
             told(&[true, false, true])
-                .starts_with("1 of 3 voting replicas does not answer: r1:1. The cluster works, but stops")
+                .starts_with("1 of 3 voting replicas does not respond: r1:1. The cluster works, but stops")
         );
         assert!(
-            told(&[false, true, false]).starts_with("NO QUORUM: 2 of 3 voting replicas do not answer: r0:1, r2:1.")
+            told(&[false, true, false]).starts_with("NO QUORUM: 2 of 3 voting replicas do not respond: r0:1, r2:1.")
         );
-        assert!(told(&[false, false, true]).contains("Jobs run on only until their leases end"));
+        assert!(told(&[false, false, true]).contains("Jobs keep running only until their leases expire"));
         assert!(told(&[false, false, true]).contains("ares cluster recover --help"));
-        assert!(told(&[true, true, true, true, false]).contains("works on"));
+        assert!(told(&[true, true, true, true, false]).contains("still works"));
         assert!(
             told(&[true, true, false]).contains("or replace it: ares cluster remove r2:1, then ares server --join")
                 && warning(&group(&[true, true, false]), true)
@@ -269,7 +271,7 @@ mod tests {
             reply.members[2].api_addr = "r1:1".to_owned();
         }
         let told = warning(&taken, false).unwrap_or_default();
-        assert!(told.contains("does not answer: 2.") && told.contains("ares cluster remove 2,"), "{told}");
+        assert!(told.contains("does not respond: 2.") && told.contains("ares cluster remove 2,"), "{told}");
 
         let mut behind_a_balancer = group(&[false, true, false]);
         for reply in behind_a_balancer.iter_mut().filter_map(|(_, reply)| reply.as_mut().ok()) {
@@ -293,10 +295,11 @@ mod tests {
             }
             warning(&found, false).unwrap_or_default()
         };
-        assert!(without(&[true, true, true], 0).starts_with("All voting replicas answer, and none of them leads."));
+        assert!(without(&[true, true, true], 0).starts_with("All voting replicas respond, but there is no leader."));
         assert!(
-            without(&[false, true, true], 0).contains("r0:1, and none of the others leads. Nothing can be submitted")
+            without(&[false, true, true], 0)
+                .contains("r0:1, and none of the others is the leader. Nothing can be submitted")
         );
-        assert!(without(&[false, true, true], 9).contains("The leader is one of them, at r0:1"));
+        assert!(without(&[false, true, true], 9).contains("That includes the leader, at r0:1"));
     }
 }

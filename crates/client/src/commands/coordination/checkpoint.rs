@@ -77,8 +77,8 @@ pub fn run(args: Args, global: Global) -> Outcome {
     }
     if is_own {
         eprintln!(
-            "ares: {path} lies in the directory of this attempt. The next attempt has another directory, and on another machine this file is \
-             not there: save checkpoints on shared storage, or start the job in yours with -D."
+            "ares: {path} is in this attempt's own directory. The next attempt gets a new directory and may run on \
+             another node: save checkpoints on shared storage, or set the working directory with -D."
         );
     }
     Ok(ExitCode::SUCCESS)
@@ -113,8 +113,8 @@ fn whole(path: String) -> Result<String, Failure> {
     if path.contains(':') || !path.contains(['/', '.']) {
         return Ok(path);
     }
-    Err(Failure::new(NOT_FOUND, format!("there is no file {}: no checkpoint is recorded", absolute.display()))
-        .advise("name the file that was saved; what lies elsewhere by its address, such as s3://runs/7"))
+    Err(Failure::new(NOT_FOUND, format!("{} does not exist: no checkpoint was recorded", absolute.display()))
+        .advise("give the path of the saved file, or a URL such as s3://runs/7"))
 }
 
 /// A checkpoint may consist of several files that start with its name: `model-7.index`, `model-7.data-0`.
@@ -145,7 +145,10 @@ mod tests {
             assert_eq!(whole(elsewhere).as_deref(), Ok(elsewhere));
         }
         for missing in ["ck.pt", "runs/7", "/no/such/ck"] {
-            assert!(whole(missing).is_err_and(|said| said.starts_with("there is no file /")), "{missing}");
+            assert!(
+                whole(missing).is_err_and(|said| said.starts_with('/') && said.contains("does not exist")),
+                "{missing}"
+            );
         }
     }
 }

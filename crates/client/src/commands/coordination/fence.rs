@@ -117,7 +117,7 @@ fn step(fence: &Fence, command: &[String]) -> Outcome {
 
 fn publish(fence: &Fence, new: &Path) -> Outcome {
     if new.symlink_metadata().is_err() {
-        return Err(Failure::new(NOT_FOUND, format!("{} is not there to publish", new.display())));
+        return Err(Failure::new(NOT_FOUND, format!("cannot publish {}: it does not exist", new.display())));
     }
     fence.target()?.check_replaceable()?;
     fence.admit()?.publish(new)?;
@@ -149,8 +149,8 @@ fn make(fence: &Fence, new: &Path, command: &[String]) -> Result<u8, Failure> {
     use std::os::unix::process::ExitStatusExt;
     let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default());
     if code == 0 && new.symlink_metadata().is_err() {
-        return Err(Failure::new(FAILURE, format!("the command made nothing at ${NEW}: {}", new.display()))
-            .advise("let it write a file or a directory of that name"));
+        return Err(Failure::new(FAILURE, format!("the command created nothing at ${NEW}: {}", new.display()))
+            .advise("the command must write a file or directory at that path"));
     }
     Ok((code & 0xff) as u8)
 }
@@ -182,14 +182,14 @@ fn of_another_user(error: &Error, own: u32) -> Option<String> {
     let is_record = meta.is_file() && path.to_string_lossy().ends_with(".fence");
     let of_record = match is_record {
         true => {
-            ", or have the owner let both write to this file (chmod). Don't delete it: older attempts could then write again"
+            ", or make this file writable for both (chmod). Do not delete it: older attempts could then write again"
         }
         false => "",
     };
     (meta.uid() != own).then(|| {
         format!(
-            "it belongs to the user with id {}, and this attempt runs with id {own}: give the job's account the same id on all \
-             machines{of_record}",
+            "it is owned by UID {}, but this attempt runs as UID {own}: give the job's account the same UID on all \
+             nodes{of_record}",
             meta.uid()
         )
     })
@@ -201,14 +201,14 @@ impl From<Error> for Failure {
             return Failure::new(FAILURE, error.to_string()).advise(advice);
         }
         let (code, advice) = match &error {
-            Error::Stale { .. } => (CONFLICT, "end this attempt: what it would write is out of date"),
+            Error::Stale { .. } => (CONFLICT, "stop this attempt: a newer one has replaced it"),
             Error::Locked { .. } => {
-                (TIMED_OUT, "another attempt's step is still at work there; wait longer, or without limit")
+                (TIMED_OUT, "another attempt is still writing there; wait longer, or without a timeout")
             }
             Error::Damaged { .. } => (CONFLICT, ""),
-            Error::BadTarget { .. } => (crate::exit::USAGE, "name the file or directory that the attempts share"),
+            Error::BadTarget { .. } => (crate::exit::USAGE, "specify the file or directory that the attempts share"),
             Error::Io { source, .. } if source.kind() == std::io::ErrorKind::StorageFull => {
-                (FAILURE, "make room there")
+                (FAILURE, "free some disk space there")
             }
             Error::Io { .. } => (FAILURE, "its directory must exist, and be writable for this user"),
         };
@@ -231,7 +231,7 @@ mod tests {
         drop(target.admit(5, None).expect("admitted"));
         assert_eq!(of_another_user(&denied, owner), None);
         let told = of_another_user(&denied, owner + 1).expect("advice");
-        assert!(told.contains(&format!("id {owner}, and this attempt runs with id {}", owner + 1)), "{told}");
-        assert!(told.contains("Don't delete it"), "{told}");
+        assert!(told.contains(&format!("UID {owner}, but this attempt runs as UID {}", owner + 1)), "{told}");
+        assert!(told.contains("Do not delete it"), "{told}");
     }
 }

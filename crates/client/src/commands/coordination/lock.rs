@@ -170,7 +170,7 @@ async fn stand_in_line(client: &Client, session_id: u64, name: &str) -> Result<u
 async fn end_session(client: &Client, session_id: u64) {
     let request = v1::EndSessionRequest { request_id: proto::request_id(), session_id };
     if let Err(error) = client.end_session(request).await {
-        tracing::warn!(%error, session_id, "the session could not be ended");
+        tracing::warn!(%error, session_id, "failed to close the session");
     }
 }
 
@@ -224,7 +224,7 @@ async fn hold_and_run(client: &Client, name: &str, ttl_ms: u64, wait_ms: Option<
             code = signals.next() => pass_on(&child, code),
             failure = &mut keeping => {
                 child.kill().await?;
-                return Err(failure.advise("the command was killed, since the lock can no longer be assumed held"));
+                return Err(failure.advise("the command was killed because the lock may have been lost"));
             }
         }
     };

@@ -73,7 +73,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
 /// If no replica answers, adds the option that continues later without a gap.
 fn resumable(failure: Failure, from: u64) -> Failure {
     if failure.code == UNAVAILABLE && from > 0 {
-        let advice = format!("{}; --from {from} goes on without a gap", failure.advice);
+        let advice = format!("{}; use --from {from} to resume without missing events", failure.advice);
         return failure.advise(advice);
     }
     failure

@@ -73,8 +73,7 @@ const USER: &str = "bench";
 const NO_SUCH_GPU: &str = "bench-none";
 /// The name of the jobs.
 const NAME: &str = "bench";
-const LEFT: &str =
-    "The jobs of this load stay in the queue, and slow the starts of others: ares bench clean cancels them.";
+const LEFT: &str = "The benchmark's jobs remain queued and slow down scheduling. Cancel them with ares bench clean.";
 
 pub fn run(args: Args, global: Global) -> Outcome {
     match args.verb {
@@ -124,11 +123,11 @@ fn submit(global: &Global, named: &[String], demand: LoadParameters, no_check: b
         false => named.iter().map(|server| address(server)).collect::<Result<_, _>>()?,
     };
     if demand.clients == 0 || demand.seconds == 0 {
-        return Err(Failure::usage("--clients and --seconds are at least 1"));
+        return Err(Failure::usage("--clients and --seconds must be at least 1"));
     }
     if demand.share == Some(0) {
         return Err(Failure::usage(format!(
-            "--live is at least --clients, {}: each client has a job of its own",
+            "--live must be at least --clients ({}): each client needs its own job",
             demand.clients
         )));
     }
@@ -162,7 +161,7 @@ fn submit(global: &Global, named: &[String], demand: LoadParameters, no_check: b
                     Vec::from_iter(checked.unread.iter().map(|(server, why)| format!("{server} ({})", why.message)));
                 let failure =
                     Failure::new(first.code, format!("the jobs could not be checked on {}", servers.join(", ")));
-                Err(failure.advise("ares cluster status shows which replicas answer"))
+                Err(failure.advise("check the replicas with ares cluster status"))
             }
         }
     })
@@ -187,7 +186,10 @@ fn clean(global: &Global) -> Outcome {
         match global.output {
             Format::Json | Format::Jsonl => output::json(&json!({ "cancelled": done.len() })),
             _ => {
-                eprintln!("Cancelled {} of ares bench.", counted(u32::try_from(done.len()).unwrap_or(u32::MAX), "job"))
+                eprintln!(
+                    "Cancelled {} submitted by ares bench.",
+                    counted(u32::try_from(done.len()).unwrap_or(u32::MAX), "job")
+                )
             }
         }
         Ok(code)
@@ -359,7 +361,7 @@ async fn call(client: &Client, request: &v1::SubmitJobsRequest) -> Vec<Result<u6
     let read = |answer: v1::SubmitAnswer| match answer.what {
         Some(What::Accepted(reply)) => Ok(reply.job_id),
         Some(What::Refused(refusal)) => Err(refusal.message),
-        None => Err("an empty answer".to_owned()),
+        None => Err("an empty response".to_owned()),
     };
     let answers = match &request.jobs[..] {
         [one] => client.submit_job(one).await.map(|reply| vec![Ok(reply.job_id)]),

@@ -66,10 +66,10 @@ fn verdict(answers: &[MemberResponse]) -> Result<String, Failure> {
     let judged: Vec<_> = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()).collect();
     let wrong = |what: String| Err(Failure::new(FAILURE, what).advise(KEEP_EVIDENCE));
     if let Some(reply) = judged.iter().find(|reply| !reply.broken.is_empty()) {
-        return wrong(format!("replica {} breaks {}: {}", reply.replica_id, reply.broken, reply.detail));
+        return wrong(format!("replica {} violates {}: {}", reply.replica_id, reply.broken, reply.detail));
     }
     if let Some(reply) = judged.iter().find(|reply| reply.digest != reply.running_digest) {
-        return wrong(format!("replica {}'s running digest is not that of its records", reply.replica_id));
+        return wrong(format!("replica {}'s running digest does not match its records", reply.replica_id));
     }
     if let Some(other) =
         judged.iter().find(|reply| (reply.index, &reply.digest) != (judged[0].index, &judged[0].digest))
@@ -81,18 +81,18 @@ fn verdict(answers: &[MemberResponse]) -> Result<String, Failure> {
     }
     if judged.is_empty() || judged.len() < answers.len() {
         let what = format!(
-            "{} of {} replicas did not answer: nothing is said about them",
+            "{} of {} replicas did not respond and were not verified",
             answers.len() - judged.len(),
             answers.len()
         );
-        return Err(Failure::new(UNAVAILABLE, what).advise("ares cluster status tells which, and what to do"));
+        return Err(Failure::new(UNAVAILABLE, what).advise("see ares cluster status for details"));
     }
     let (replicas, index) = (judged.len(), judged[0].index);
     Ok(format!("PASS: all invariants hold on {replicas} replicas at entry {index}, and their digests are the same"))
 }
 
 const KEEP_EVIDENCE: &str =
-    "keep the replicas' directories, and report it with ares history export: this must not happen";
+    "this is a bug: keep the replicas' directories, and report it with the output of ares history export";
 
 /// Marks a point of the log, and asks every member to check its state there.
 async fn ask_all(client: &Client, has_token: bool) -> Result<Vec<MemberResponse>, Failure> {
@@ -216,10 +216,13 @@ fn print_pass(counts: &Counts, format: Format) {
                 counts.gpus
             );
             if !counts.from_the_beginning {
-                println!("The history does not begin with the cluster: what came before is not judged.");
+                println!("The history is incomplete: events before its start were not checked.");
             }
             if counts.handed_on > 0 {
-                println!("{} GPUs went on while the rest of their gang was open: not judged.", counts.handed_on);
+                println!(
+                    "Not checked: {} GPUs were reassigned while the rest of their job still held its lease.",
+                    counts.handed_on
+                );
             }
         }
     }

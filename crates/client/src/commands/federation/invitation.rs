@@ -25,7 +25,7 @@ impl Invitation {
             [2 * PART, 3 * PART].contains(&digits.len()) && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
         };
         let Some(digits) = text.strip_prefix(MARK).filter(is_whole) else {
-            let what = format!("this is no invitation of a cluster: one has {MARK} and 64 or 96 hex digits");
+            let what = format!("invalid cluster invitation: expected {MARK} and 64 or 96 hex digits");
             return Err(Failure::usage(what).advise("copy the whole line that ares clusters invite prints"));
         };
         let ((cluster_id, secret), ca) = (digits[..2 * PART].split_at(PART), &digits[2 * PART..]);

@@ -21,14 +21,12 @@ pub fn run(global: &Global) -> Outcome {
         clusters.iter().flat_map(remarks).for_each(|remark| eprintln!("{}", output::visible(&remark)));
         for name in asking {
             eprintln!(
-                "This cluster was restored, and jobs that may leave wait until {name} has said which it has. If it runs none and \
-                 can't tell: ares clusters write-off {name}"
+                "This cluster was restored. Jobs that may run elsewhere are held until {name} reports which of them \
+                 it has. If it is unreachable and runs none, run ares clusters write-off {name}"
             );
         }
         if clusters.len() == 1 {
-            eprintln!(
-                "This cluster has no partner: ares clusters invite prints the line with which another one joins."
-            );
+            eprintln!("This cluster has no partner. Add one with ares clusters invite.");
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -72,14 +70,14 @@ fn remarks(known: &v1::KnownCluster) -> Vec<String> {
     let told = [
         (
             !trouble.is_empty() && !is_heard,
-            format!("{name}: {trouble}. If it is gone for good: ares clusters {end} {name}"),
+            format!("{name}: {trouble}. If it is permanently gone, run ares clusters {end} {name}"),
         ),
-        (!trouble.is_empty() && is_heard, format!("The last call to {name} failed: {trouble}")),
-        (known.is_leaving, format!("The partnership with {name} ends when no job is lent either way.")),
-        (is_heard && !takes_guests && !known.is_leaving, format!("{name} takes no jobs of this cluster.")),
+        (!trouble.is_empty() && is_heard, format!("The last request to {name} failed: {trouble}")),
+        (known.is_leaving, format!("The partnership with {name} ends once neither cluster hosts a job of the other.")),
+        (is_heard && !takes_guests && !known.is_leaving, format!("{name} does not accept jobs from this cluster.")),
         (
             !known.account.is_empty(),
-            format!("Jobs of {name} run here as {}, in tenant {}.", known.account, known.tenant),
+            format!("Jobs from {name} run here as {}, in tenant {}.", known.account, known.tenant),
         ),
         (!data.is_empty(), format!("{name} has the data sets {}.", data.join(", "))),
     ];

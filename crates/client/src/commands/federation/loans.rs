@@ -44,9 +44,10 @@ pub fn host(args: Host, global: &Global) -> Result<String, Failure> {
     let client = client_with_token(global, &args.join_token)?;
     let (name, account, tenant) = (args.partner, args.account.unwrap_or_default(), args.tenant);
     let told = match args.stop {
-        true => format!("No new job of {name} runs here; those that are here go on."),
+        true => format!("New jobs from {name} are no longer accepted; existing ones continue."),
         false => format!(
-            "Jobs of {name} may run here, as {account} and in tenant {tenant}: ares tenant set {tenant} limits them."
+            "Jobs from {name} may run here, as {account} and in tenant {tenant}. Set limits with ares tenant set \
+             {tenant}."
         ),
     };
     let request = v1::HostClusterRequest { request_id: proto::request_id(), name, account, tenant };
@@ -66,21 +67,22 @@ pub fn write_off(WriteOff { partner: name, force, join_token }: WriteOff, global
         if !force && clusters.iter().find(is_named).is_some_and(|known| known.state == "OK") {
             return Err(Failure::new(
                 crate::exit::CONFLICT,
-                format!("{name} was heard within the last 15 s, and may run the jobs"),
+                format!("{name} responded within the last 15 s, and may still be running the jobs"),
             )
-            .advise("ares requeue calls a job back safely; --force writes the cluster off all the same"));
+            .advise("recall jobs safely with ares requeue, or use --force to write the cluster off anyway"));
         }
         let request = v1::WriteOffClusterRequest { request_id: proto::request_id(), name: name.clone() };
         client.write_off_cluster(request).await.map_err(refused)
     })?;
     let jobs: Vec<String> = reply.job_ids.iter().map(u64::to_string).collect();
     let jobs = if jobs.is_empty() {
-        "It had no job of this cluster".to_owned()
+        "It had no jobs from this cluster".to_owned()
     } else {
-        format!("Back from it: job {}", spans(&jobs))
+        format!("Recalled: job {}", spans(&jobs))
     };
     let guests = u32::try_from(reply.guests).ok().filter(|guests| *guests > 0);
-    let guests = guests.map(|guests| format!(" Ended here: {} of it.", counted(guests, "job"))).unwrap_or_default();
+    let guests =
+        guests.map(|guests| format!(" Stopped {} that it had sent here.", counted(guests, "job"))).unwrap_or_default();
     eprintln!("{name} is written off. {jobs}.{guests} ares clusters leave {name} ends the partnership.");
     Ok(name)
 }

@@ -115,13 +115,15 @@ fn set_all(Set { own, price, data }: Set, global: &Global) -> Result<String, Fai
     let named = |all: Vec<String>| all.into_iter().filter(|it| !it.is_empty()).map(|it| it.trim().to_ascii_lowercase());
     let priced = |text: String| {
         let price = text.split_once('=').and_then(|(of, price)| Some((of.to_owned(), parse_price(price).ok()?)));
-        price.ok_or_else(|| Failure::usage(format!("--price {text:?} is no price")).advise("write such as h100=2.10"))
+        price.ok_or_else(|| {
+            Failure::usage(format!("--price {text:?} is not a valid price")).advise("for example, h100=2.10")
+        })
     };
     let prices = price.map(|all| named(all).map(priced).collect()).transpose()?.map(|by_type| v1::Prices { by_type });
     let data = data.map(|all| v1::DataSets { names: named(all).collect() });
     let advertises = prices.is_some() || data.is_some();
     if own.name.is_none() && own.region.is_none() && !advertises {
-        return Err(Failure::usage("nothing is to be set").advise("add --name NAME, --region, --price or --data"));
+        return Err(Failure::usage("nothing to change").advise("add --name NAME, --region, --price or --data"));
     }
     let client = client(global)?;
     let name = runtime()?.block_on(async {
@@ -135,7 +137,7 @@ fn set_all(Set { own, price, data }: Set, global: &Global) -> Result<String, Fai
         let request = v1::SetClusterRequest { request_id: proto::request_id(), prices, data, ..Default::default() };
         client.set_cluster(request).await.map(|reply| reply.name).map_err(refused)
     })?;
-    eprintln!("It is set: ares clusters shows it.");
+    eprintln!("Settings updated; see ares clusters.");
     Ok(name)
 }
 
@@ -183,8 +185,8 @@ fn invite(admin: Admin, global: &Global) -> Outcome {
         Format::Table => {
             println!("ares clusters join {servers} {invitation}");
             eprintln!(
-                "An admin of the other cluster types this within an hour, with --name NAME if that one has no name yet. \
-                 Each cluster then sees the other's queue, without commands and environments."
+                "An admin of the other cluster must run this within an hour, adding --name NAME if that cluster has \
+                 no name yet. Each cluster can then see the other's queue, except commands and environments."
             );
         }
     }
@@ -207,7 +209,8 @@ fn join(addresses: &str, invitation: &Secret, admin: Admin, global: &Global) -> 
         joined.map_err(refused)
     })?;
     eprintln!(
-        "{name} and this cluster are partners: ares clusters shows both. Its jobs run here after: ares clusters host {name} --account USER"
+        "{name} and this cluster are partners; see ares clusters. To accept its jobs, run ares clusters host {name} \
+         --account USER"
     );
     Ok(name)
 }
@@ -224,15 +227,16 @@ fn leave(name: String, global: &Global) -> Result<String, Failure> {
     let request = v1::LeaveClusterRequest { request_id: proto::request_id(), name: name.clone() };
     match runtime()?.block_on(client(global)?.leave_cluster(request)).map_err(refused)? {
         v1::LeaveClusterReply { waits: true, .. } => eprintln!(
-            "Jobs are lent between {name} and this cluster: no new one is, and the partnership ends with the last. If {name} is \
-             gone for ever: ares clusters write-off {name}"
+            "The partnership with {name} will end once the jobs already lent have finished; no more will be lent. \
+             If {name} is permanently gone, run ares clusters write-off {name}"
         ),
-        v1::LeaveClusterReply { told: true, .. } => eprintln!("{name} and this cluster are partners no more."),
+        v1::LeaveClusterReply { told: true, .. } => eprintln!("{name} and this cluster are no longer partners."),
         _ => eprintln!(
-            "{name} is no partner any more, but could not be told. If it still lists this cluster, its admin types ares clusters leave."
+            "{name} is no longer a partner, but could not be notified. If it still lists this cluster, its admin \
+             should run ares clusters leave."
         ),
     }
-    eprintln!("Without the partnership, ares logs and ares fetch don't reach the jobs that ran in {name}.");
+    eprintln!("Jobs that ran in {name} are no longer accessible to ares logs and ares fetch.");
     Ok(name)
 }
 
@@ -240,10 +244,13 @@ fn refused(error: proto::Error) -> Failure {
     let says = |words: &str| error.to_string().contains(words);
     let is_theirs = says("the other cluster: ");
     let advice = match error.reason() {
-        _ if says("has no name") || says("both clusters have the name") => "give it one of its own with --name NAME",
-        _ if says("must be alike") => "make the open one secure first: ares cluster secure",
+        _ if says("has no name") || says("both clusters have the name") => {
+            "give this cluster a unique name with --name NAME"
+        }
+        _ if says("must be alike") => "run ares cluster secure on the open cluster first",
         _ if says("another partner") && is_theirs => {
-            "choose another --name; if that partner is gone, the other cluster's admin ends it: ares clusters leave NAME"
+            "choose another --name; if that partner is gone, the other cluster's admin can remove it with ares \
+             clusters leave NAME"
         }
         _ if says("partner already") && is_theirs => {
             "end that partnership in the other cluster first: ares clusters leave NAME"
@@ -252,12 +259,14 @@ fn refused(error: proto::Error) -> Failure {
             "end that partnership first: ares clusters leave NAME"
         }
         _ if is_theirs && (says("no replica answered") || says("the call to")) || says("for replicas alone") => {
-            "the addresses must be those for clients of the cluster that printed the line, and this cluster's replicas must reach them"
+            "use the client addresses of the inviting cluster, and check that this cluster's replicas can reach them"
         }
-        _ if says("invitation itself") => "type the line in the other cluster",
-        name if name == reason::INVITATION_REFUSED.name => "make a new one in the other cluster: ares clusters invite",
+        _ if says("invitation itself") => "run this command in the other cluster",
+        name if name == reason::INVITATION_REFUSED.name => {
+            "create a new invitation in the other cluster with ares clusters invite"
+        }
         name if name == reason::NOT_FOUND.name || name == reason::CONFLICT.name => {
-            "look at the partners: ares clusters"
+            "list the partners with ares clusters"
         }
         _ => return error.into(),
     };

@@ -41,7 +41,7 @@ pub struct Args {
 
 pub fn run(args: Args, global: Global) -> Outcome {
     let Args { job, step, rank } = args;
-    terminal::demand().map_err(|refusal| refusal.advise("ares logs -f JOB prints what a job writes"))?;
+    terminal::demand().map_err(|refusal| refusal.advise("follow a job's output with ares logs -f JOB"))?;
     let follower = Follower::new(&client(&global)?, &global);
     runtime()?.block_on(async {
         let job_id = job.resolve(&follower.client).await?;
@@ -74,7 +74,7 @@ async fn ended(follower: &Follower, job_id: u64, token: u64) -> Result<v1::Job, 
 
 fn report_end(job: &v1::Job) -> ExitCode {
     if job.result.is_none() {
-        eprintln!("This attempt has ended, and job {id} starts again: ares attach {id} follows it there.", id = job.id);
+        eprintln!("This attempt has ended, and job {id} will restart. Reattach with ares attach {id}.", id = job.id);
         return ExitCode::SUCCESS;
     }
     report_job_end(job);

@@ -29,8 +29,8 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let Some(text) = &args.signal else { return control::run(control::Args { jobs: args.jobs }, Verb::Cancel, global) };
     let signal = signal_number(text).and_then(|number| Some((number, signal_name(number)?)));
     let signal = signal.filter(|(_, name)| !["KILL", "STOP"].contains(name)).ok_or_else(|| {
-        Failure::usage(format!("--signal {text:?} is no signal that a process can catch"))
-            .advise("write such as USR1; without --signal the jobs are ended")
+        Failure::usage(format!("--signal {text:?} is not a signal that a process can catch"))
+            .advise("for example, USR1; omit --signal to cancel the jobs")
     })?;
     let client = client(&global)?;
     runtime()?.block_on(async {
@@ -88,8 +88,8 @@ async fn running(client: &Client, target: Target) -> Result<Vec<v1::Job>, Failur
     }
     jobs.retain(|job| job.state == "RUNNING");
     if jobs.is_empty() {
-        return Err(Failure::new(CONFLICT, format!("job {name} does not run, and gets no signal"))
-            .advise(format!("ares why {job_id} says why")));
+        return Err(Failure::new(CONFLICT, format!("cannot signal job {name}: it is not running"))
+            .advise(format!("see ares why {job_id} for the reason")));
     }
     Ok(jobs)
 }
@@ -106,7 +106,7 @@ fn send(job: &v1::Job, (number, signal): (u32, &str), global: &Global) -> Result
     }
     if processes == 0 {
         return Err(Failure::new(CONFLICT, format!("no process of job {name} catches {signal}, so it was not sent"))
-            .advise(format!("it would only end the job, as ares cancel {name} does")));
+            .advise(format!("the signal would terminate the job; to do that, use ares cancel {name}")));
     }
     let processes = if processes == 1 { "1 process".to_owned() } else { format!("{processes} processes") };
     eprintln!("Sent {signal} to {processes} of job {name}.");

@@ -126,7 +126,7 @@ impl Verb {
     fn refused(self, job: JobRef, failure: Failure) -> Failure {
         if failure.reason == proto::reason::ALREADY_ENDED.name {
             return failure.advise(match self {
-                Verb::Cancel => format!("ares show {job} says how it ended"),
+                Verb::Cancel => format!("see ares show {job} for its result"),
                 _ => format!("ares resubmit {job} runs it again"),
             });
         }
@@ -134,7 +134,7 @@ impl Verb {
             return Failure { message: failure.message.replacen("the job", &format!("job {job}"), 1), ..failure };
         }
         match job.array().filter(|_| failure.reason == proto::reason::CONFLICT.name) {
-            Some(array) => failure.advise(format!("ares {} {array} does it for all tasks of the array", self.name())),
+            Some(array) => failure.advise(format!("use ares {} {array} to apply this to the whole array", self.name())),
             None => failure,
         }
     }
@@ -143,7 +143,7 @@ impl Verb {
     fn tell(self, job: &str, waits: Option<String>) {
         let what = match (self, waits) {
             (Verb::Cancel, _) => "is being cancelled".to_owned(),
-            (Verb::Hold, _) => "does not start until it is released; what runs goes on".to_owned(),
+            (Verb::Hold, _) => "does not start until it is released; anything already running continues".to_owned(),
             (Verb::Release, Some(waits)) => waits,
             (Verb::Release, None) => "may start".to_owned(),
             (Verb::Requeue, _) => "goes back to its place in the queue".to_owned(),
@@ -238,7 +238,7 @@ impl Work<'_> {
             }
         }
         for (array, more) in told.into_iter().filter(|(_, more)| *more > 0) {
-            eprintln!("ares: the same holds for {} more of array {array}.", counted(more, "task"));
+            eprintln!("ares: the same applies to {} more of array {array}.", counted(more, "task"));
         }
     }
 
@@ -300,8 +300,8 @@ const RESTORED: &str = "restored from a backup";
 fn warn_after_restore(job: JobRef, reason: &str) {
     if reason.contains(RESTORED) {
         eprintln!(
-            "Job {job} may still run on a machine that has not come back since the restore: then it runs twice. By itself it starts once that is \
-             ruled out."
+            "Job {job} may run twice: it could still be running on a node that has not reconnected since the \
+             restore. Left on hold, it would start automatically once that is ruled out."
         );
     }
 }
@@ -316,8 +316,8 @@ fn begins(job: &v1::Job, now: i64) -> Option<String> {
 fn ends_already(job: JobRef, ending: &str, failure: Failure) -> Failure {
     let (what, then) = match ending {
         "CANCELLED" => ("is being cancelled", format!("once it has ended, ares resubmit {job} runs it again")),
-        "PREEMPTED" | "LOST" => ("is on its way back to the queue", format!("ares show {job} says where it is")),
-        _ => ("is ending", format!("ares show {job} says how")),
+        "PREEMPTED" | "LOST" => ("is being requeued", format!("see ares show {job} for its state")),
+        _ => ("is ending", format!("see ares show {job} for details")),
     };
     Failure { message: format!("job {job} {what}"), ..failure }.advise(then)
 }
@@ -325,11 +325,13 @@ fn ends_already(job: JobRef, ending: &str, failure: Failure) -> Failure {
 /// What is told of a job that can't start yet though it was just released; `before` and `after`: the job around that.
 fn still_waits(job: JobRef, before: &v1::Job, after: &v1::Job) -> Option<String> {
     if after.reason.contains(RESTORED) {
-        let then = format!("If nothing of the old cluster runs, another ares release {job} ends that hold at once");
+        let then = format!(
+            "If nothing from before the restore is still running, run ares release {job} again to end that hold now"
+        );
         return Some(format!("is released, but stays {}. {then}", after.reason));
     }
     warn_after_restore(job, &before.reason);
-    begins(before, jiff::Timestamp::now().as_millisecond()).map(|begins| format!("may start from {begins} on"))
+    begins(before, jiff::Timestamp::now().as_millisecond()).map(|begins| format!("may start at {begins} or later"))
 }
 
 /// Returns the job's id, and for a release what [`still_waits`] tells.
@@ -393,7 +395,7 @@ mod tests {
         let job: JobRef = "17_5".parse().expect("a task");
         for (ending, wanted) in [
             ("CANCELLED", "job 17_5 is being cancelled"),
-            ("PREEMPTED", "job 17_5 is on its way back to the queue"),
+            ("PREEMPTED", "job 17_5 is being requeued"),
             ("TIMED_OUT", "job 17_5 is ending"),
         ] {
             assert_eq!(ends_already(job, ending, Failure::new(crate::exit::CONFLICT, "lease 7")).message, wanted);

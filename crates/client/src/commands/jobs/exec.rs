@@ -56,7 +56,9 @@ EXAMPLES:
 pub fn run(args: Args, global: Global) -> Outcome {
     let Args { job, rank, pty, gpus, env, chdir, command } = args;
     if !chdir.is_empty() && Path::new(&chdir).is_relative() {
-        return Err(Failure::usage(format!("--chdir {chdir:?} is no whole path")).advise("begin it with /"));
+        return Err(
+            Failure::usage(format!("--chdir {chdir:?} is not an absolute path")).advise("start the path with /")
+        );
     }
     let mut env = environment::parse_env_flags(&env)?;
     proto::umask::export(&mut env);

@@ -77,7 +77,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 NOT_FOUND,
                 format!("job {job_id} left no files: it has not started, and is {}", job.state),
             )
-            .advise(format!("ares why {job_id} says why")));
+            .advise(format!("see ares why {job_id} for the reason")));
         };
         if args.paths.is_empty() {
             return list(&follower.client, job_id, &source, &global).await;
@@ -107,7 +107,8 @@ fn of_array(job_id: u64, array: &v1::Array, paths: &[PathBuf]) -> Failure {
     let first = array.ranges.first().map_or(0, |range| range.first);
     let paths: String = paths.iter().map(|path| format!(" {}", quoted([&path.display().to_string()]))).collect();
     let what = format!("job {job_id} is an array: each of its tasks has files of its own");
-    Failure::new(NOT_FOUND, what).advise(format!("write ares fetch {job_id}_{first}{paths} for those of task {first}"))
+    Failure::new(NOT_FOUND, what)
+        .advise(format!("use ares fetch {job_id}_{first}{paths} for the files of task {first}"))
 }
 
 async fn list(client: &Client, job_id: u64, source: &Source, global: &Global) -> Outcome {
@@ -151,7 +152,7 @@ fn without(links: &[String]) -> Option<String> {
     let more = links.len().saturating_sub(MAX_SHOWN);
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
     (!links.is_empty())
-        .then(|| format!("Left out, as links to a directory or to a place outside the job's own: {names}{more}."))
+        .then(|| format!("Skipped symlinks that point to a directory or outside the job's directory: {names}{more}."))
 }
 
 /// Refuses different files with the same destination. Errors in listing them are left for the copy to report.
@@ -198,9 +199,10 @@ async fn copy(client: &Client, source: &Source, path: &Path, to: &Path, force: b
     }
     without(&left_out).iter().for_each(|told| eprintln!("{told}"));
     match coming {
-        Some(file) => {
-            Err(Failure::new(UNAVAILABLE, format!("{} did not come whole, and is not kept", file.path.display())))
-        }
+        Some(file) => Err(Failure::new(
+            UNAVAILABLE,
+            format!("the download of {} was incomplete and has been discarded", file.path.display()),
+        )),
         None => Ok(copied),
     }
 }
@@ -263,21 +265,18 @@ fn create_directories(dir: &Path, to: &Path, modes: &[u32]) -> io::Result<()> {
 fn place(to: &Path, above: &Path, name: &Path) -> Result<PathBuf, Failure> {
     let name = name.strip_prefix(above).unwrap_or(name);
     if name.as_os_str().is_empty() || !name.components().all(|part| matches!(part, Component::Normal(_))) {
-        return Err(Failure::new(
-            FAILURE,
-            format!("the agent names a file {}, which is no place here", name.display()),
-        ));
+        return Err(Failure::new(FAILURE, format!("the agent sent an invalid file path: {}", name.display())));
     }
     Ok(to.join(name))
 }
 
 fn exists(path: &Path) -> Failure {
-    Failure::new(CONFLICT, format!("{} is there already", path.display()))
-        .advise("--force replaces it, --to DIR copies to another directory")
+    Failure::new(CONFLICT, format!("{} already exists", path.display()))
+        .advise("use --force to overwrite it, or --to DIR to choose another directory")
 }
 
 fn unwritten(path: &Path, error: &io::Error) -> Failure {
-    Failure::new(FAILURE, format!("{} can't be written: {error}", path.display()))
+    Failure::new(FAILURE, format!("cannot write {}: {error}", path.display()))
 }
 
 #[cfg(test)]
@@ -343,19 +342,19 @@ mod tests {
         assert_eq!(fetch(&source, "none").await.unwrap_err().code, NOT_FOUND);
         assert_eq!(fetch(&source, "half").await.unwrap_err().code, UNAVAILABLE);
         assert_eq!(fs::read_dir(to.path()).unwrap().count(), 1, "nothing is left of half a file");
-        assert!(fetch(&older, "a").await.unwrap_err().advice.contains("newer release"));
+        assert!(fetch(&older, "a").await.unwrap_err().advice.contains("upgrade and restart the agent"));
     }
 
     #[test]
     fn links_that_are_left_out_are_named_and_an_array_has_tasks() {
         let piece = v1::FilePiece { left_out: "data".into(), ..Default::default() };
         let told = without(&link(&piece).into_iter().collect::<Vec<_>>()).unwrap();
-        assert!(told.ends_with("the job's own: data."), "{told}");
+        assert!(told.ends_with("the job's directory: data."), "{told}");
         assert!(without(&vec!["x".to_owned(); 12]).unwrap().ends_with("x and 2 more."));
         assert_eq!((without(&[]), link(&v1::FilePiece::default())), (None, None));
         let array = v1::Array { ranges: vec![v1::IndexRange { first: 3, last: 9 }], throttle: 0 };
         let advice = of_array(17, &array, &["a b".into()]).advice;
-        assert_eq!(advice, "write ares fetch 17_3 'a b' for those of task 3");
+        assert_eq!(advice, "use ares fetch 17_3 'a b' for the files of task 3");
     }
 
     #[test]

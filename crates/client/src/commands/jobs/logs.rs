@@ -80,8 +80,8 @@ async fn print(follower: &Follower, word: JobSelector, which: OutputSelector) ->
             return of_tasks(follower, &fetch_job(follower, some.array.number()).await?, &ranges, which).await;
         }
         JobSelector::Span(first, last) => {
-            return Err(Failure::usage(format!("{first}-{last} are several jobs"))
-                .advise(format!("name one, or tasks of an array: 17_{first}-{last} for those of array 17")));
+            return Err(Failure::usage(format!("{first}-{last} is a range of jobs"))
+                .advise(format!("specify one job, or tasks of one array, such as 17_{first}-{last}")));
         }
     };
     let mut job = fetch_job(follower, named.resolve(client).await?).await?;
@@ -96,7 +96,7 @@ async fn print(follower: &Follower, word: JobSelector, which: OutputSelector) ->
     let is_newest = job.token == 0 && which.attempt.is_none();
     if let Some(rank) = failed_rank(&job).filter(|rank| is_newest && !which.all_ranks && *rank != which.rank) {
         eprintln!(
-            "This is rank {}, and rank {rank} failed: ares logs {named} -r {rank} shows what it wrote.",
+            "Showing rank {}, but rank {rank} failed. See its output with ares logs {named} -r {rank}.",
             which.rank
         );
     }
@@ -148,8 +148,8 @@ async fn of_tasks(follower: &Follower, array: &v1::Job, named: &[v1::IndexRange]
     let id = array.id;
     let what = format!("tasks that have not started have no output: {id}_{}", indexes(&silent));
     let advice = match array.result.is_some() || which.follow {
-        true => format!("ares show {id} says why"),
-        false => format!("ares logs -f {id} waits for them"),
+        true => format!("see ares show {id} for the reason"),
+        false => format!("use ares logs -f {id} to wait for them"),
     };
     if !is_printed && code.is_none() {
         return Err(Failure::new(NOT_FOUND, what).advise(advice));

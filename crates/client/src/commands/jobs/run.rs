@@ -64,7 +64,7 @@ pub fn no_array(spec: &v1::JobSpec) -> Option<Failure> {
     };
     spec.array
         .is_some()
-        .then(|| Failure::usage(format!("{option} makes an array of jobs, and this command runs one job")))
+        .then(|| Failure::usage(format!("{option} creates a job array, but this command runs a single job")))
 }
 
 /// `--stderr /dev/stderr` names the job's own, on its machine, and so changes nothing.
@@ -76,8 +76,8 @@ fn one_output(spec: &mut v1::JobSpec) -> Option<&'static str> {
     }
     attached.stdout.clear();
     (std::mem::take(&mut attached.stderr) == "/dev/stderr").then_some(
-        "--stderr /dev/stderr changes nothing: a job's stdout and stderr are one output, which is printed to stdout. --stderr FILE \
-         keeps them apart.",
+        "--stderr /dev/stderr has no effect: a job's stderr is merged into its stdout. Use --stderr FILE to \
+         separate them.",
     )
 }
 
@@ -91,7 +91,7 @@ pub async fn submit_and_stream(
     forwards: Forwards,
 ) -> Outcome {
     if let Some(failure) = no_array(&spec) {
-        return Err(failure.advise("ares submit takes the same options, and ares logs -f last then follows all tasks"));
+        return Err(failure.advise("use ares submit with the same options, then ares logs -f last to follow all tasks"));
     }
     one_output(&mut spec).iter().for_each(|slip| eprintln!("{slip}"));
     let stays = spec.abroad.is_none();
@@ -112,7 +112,7 @@ pub async fn submit_and_stream(
     let job_id = reply.job_id;
     if !quiet {
         let keys = if body.terminal {
-            " It ends if this terminal closes; Ctrl-] three times leaves it running."
+            " It ends if this terminal closes; press Ctrl-] three times to detach."
         } else if !signals.has_terminal() && io::stderr().is_terminal() {
             " Ctrl-C cancels it; closing the terminal does not."
         } else {
@@ -127,7 +127,7 @@ pub async fn submit_and_stream(
             true => "the cluster's feature level is too low, see ares cluster level",
             false => "it may run in another cluster",
         };
-        eprintln!("Job {job_id} does not get what is piped to this command: {why}.");
+        eprintln!("Piped input is not forwarded to job {job_id}: {why}.");
     }
     if !quiet {
         lint::local_program_hint(client, &spec).await.iter().for_each(|hint| eprintln!("{hint}"));
@@ -144,7 +144,7 @@ pub async fn submit_and_stream(
         code = signals.next() => code,
     };
     terminal::give_back();
-    eprintln!("Interrupted: cancelling job {job_id}; once more leaves at once.");
+    eprintln!("Interrupted: cancelling job {job_id}. Press Ctrl-C again to exit without waiting.");
     cancel(client, job_id, user()).await?;
     tokio::select! {
         ended = following => {

@@ -73,15 +73,15 @@ pub fn run(args: Args, global: Global) -> Outcome {
             more.extend(unreachable_nodes::lines(&client, &job).await);
             more.extend(partners::staleness_warning(&client, &job).await.map(|told| ("Partner", told)));
             more.extend(failed_tasks::first_unstarted(&client, &job).await.map(|told| ("Not run", told)));
-            more.extend(failed_tasks::later(&client, &job).await.map(|later| ("Again as", later)));
+            more.extend(failed_tasks::later(&client, &job).await.map(|later| ("Rerun as", later)));
             let tasks = failed_tasks::lines(&client, &job).await;
             let has_tasks = !tasks.is_empty();
             more.extend(tasks.into_iter().map(|(ended, tasks)| (ended.head(), tasks)));
             if has_tasks && job.result.is_none() {
-                more.push(("  so far", "the array goes on: tasks that end from now on are not among these".to_owned()));
+                more.push(("  so far", "the array is still running: tasks that end later are not included".to_owned()));
             }
             more.extend(output.iter().map(|output| ("Output", output.to_string())));
-            more.extend(output.iter().filter_map(|output| output.cut_off(&job)).map(|told| ("Cut off", told)));
+            more.extend(output.iter().filter_map(|output| output.cut_off(&job)).map(|told| ("Killed", told)));
             more.extend(draining::drain_notice(&client, &job).await.map(|told| ("Draining", told)));
         }
         Ok::<_, Failure>((job, ran, output, uses, more))
@@ -130,8 +130,8 @@ impl Part {
         let is_hidden = !job.details_for.is_empty();
         match text.is_empty() {
             true if is_hidden => Err(Failure::new(NOT_ALLOWED, hidden(job))),
-            true => Err(Failure::new(NOT_FOUND, format!("job {} came without {what}", job.id))
-                .advise(format!("ares show {} tells its command", job.id))),
+            true => Err(Failure::new(NOT_FOUND, format!("job {} was submitted without {what}", job.id))
+                .advise(format!("see ares show {} for its command", job.id))),
             false => Ok(text),
         }
     }
@@ -226,7 +226,7 @@ fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
     }
     line("Grace", &format!("{} from SIGTERM to SIGKILL", span(kill_grace_ms as i64)));
     if let Some(signal) = signal_name(checkpoint_signal) {
-        line("Signal", &format!("{signal} tells an attempt that goes back to the queue to save its work"));
+        line("Signal", &format!("{signal} is sent before a requeue, so that the job can save its work"));
     }
     line("Retries", &format!("{}, {} used", retry.map_or(0, |retry| retry.max), job.retries_used));
     line("Reserved", &reservation);
@@ -234,7 +234,7 @@ fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
     line("Deadline", &moment(deadline_unix_ms));
     let after: Vec<String> = after.iter().map(crate::output::humanize::parent).collect();
     line("After", &after.join(", "));
-    line("Again of", &if job.again_of == 0 { String::new() } else { job.again_of.to_string() });
+    line("Rerun of", &if job.again_of == 0 { String::new() } else { job.again_of.to_string() });
 }
 
 /// What came with the command, and where the output goes.
@@ -252,11 +252,11 @@ fn print_attached(job: &v1::Job, attached: Option<v1::Attached>) {
         mail_types,
         mail_user,
     } = attached.unwrap_or_default();
-    line("Runs", if once { "once, on its first machine; the others are for its steps" } else { "" });
+    line("Runs", if once { "once, on its first node; the other nodes are for its steps" } else { "" });
     let item = items.lines().nth(job.array_index as usize).filter(|_| job.array_job_id != 0);
     line("Item", item.unwrap_or_default());
     if !script.is_empty() {
-        line("Script", &format!("came with the job: ares show {} --script prints it", job.id));
+        line("Script", &format!("stored with the job; print it with ares show {} --script", job.id));
     }
     line("Stdout", &stdout);
     line("Stderr", &stderr);
@@ -326,7 +326,7 @@ fn print_attempts(job: &v1::Job) {
         line("Checkpoint", &format!("{} by attempt {}{step}", checkpoint.path, checkpoint.attempt));
     }
     if job.made_room > 0 {
-        line("Made room", &format!("{} {}", job.made_room, if job.made_room == 1 { "time" } else { "times" }));
+        line("Preempted", &format!("{} {}", job.made_room, if job.made_room == 1 { "time" } else { "times" }));
     }
     let shape = job.spec.as_ref().and_then(|spec| spec.shape.as_ref());
     let limit_mib = shape.map_or(0, |shape| shape.mem_mib_per_rank);
@@ -344,7 +344,9 @@ fn print_attempts(job: &v1::Job) {
 fn hidden(job: &v1::Job) -> String {
     match job.details_for.as_str() {
         "" => String::new(),
-        people => format!("command, directory, variables, labels and error messages: {people} and operators see them"),
+        people => format!(
+            "command, directory, variables, labels and error messages are visible only to {people} and operators"
+        ),
     }
 }
 
@@ -386,7 +388,8 @@ fn used(attempt: &v1::Attempt, limit_mib: u64) -> String {
     let cpu = span(i64::try_from(attempt.cpu_ms).unwrap_or(i64::MAX));
     let memory = |mib: u64, of: &str| (mib > 0).then(|| format!("at most {mib} MiB of memory {of}"));
     let is_all = limit_mib > 0 && attempt.peak_mem_mib >= limit_mib;
-    let of_ranks = memory(attempt.peak_mem_mib, if is_all { "in a rank, all that --mem allows" } else { "in a rank" });
+    let of_ranks =
+        memory(attempt.peak_mem_mib, if is_all { "in a rank, which is the --mem limit" } else { "in a rank" });
     let of_ranks = of_ranks.map(|memory| format!("{memory}, {cpu} of CPU time"));
     let busy = attempt.gpu_busy_pct.map(|busy| format!("GPUs busy {busy} % of the time"));
     let of_gpus: Vec<String> = busy.into_iter().chain(memory(attempt.peak_gpu_mem_mib, "on a GPU")).collect();

@@ -129,9 +129,9 @@ impl Submission<'_> {
     /// What to do if it is not known whether the cluster has the job.
     fn again(&self) -> String {
         match self.is_named {
-            true => "repeat the same command: it takes effect once".to_owned(),
+            true => "repeat the same command; it will not create a duplicate".to_owned(),
             false => {
-                format!("repeat it with --request-id {}: it takes effect once", proto::request_text(&self.request_id))
+                format!("repeat it with --request-id {} to avoid a duplicate", proto::request_text(&self.request_id))
             }
         }
     }
@@ -151,7 +151,7 @@ impl Submission<'_> {
             false => None,
         };
         match holder {
-            Some(holder) => failure.advise(format!("{holder}: if this is to be a second job, use a new request id")),
+            Some(holder) => failure.advise(format!("{holder}: to submit a second job, use a new request id")),
             None => failure,
         }
     }
@@ -168,7 +168,7 @@ impl Submission<'_> {
             }
             _ => {
                 if reply.replayed {
-                    eprintln!("This request id was submitted before: the same job.");
+                    eprintln!("This request id was submitted before; returning the existing job.");
                 }
                 tell(job_id, &job_id.to_string())?;
                 if why.as_ref().is_some_and(|why| why.state == "SKIPPED") {
@@ -189,7 +189,7 @@ impl Submission<'_> {
         self.job.mail_warning().iter().for_each(|unsent| eprintln!("{unsent}"));
         crate::job::mail::no_program_warning(reply, &self.spec).iter().for_each(|warning| eprintln!("{warning}"));
         if is_waiting() {
-            eprintln!("Job {job_id} does not get what is piped to this command: ares run passes input on.");
+            eprintln!("Piped input is not forwarded to job {job_id}; use ares run for that.");
         }
         lint::local_program_hint(self.client, &self.spec).await.iter().for_each(|hint| eprintln!("{hint}"));
         Ok(ExitCode::SUCCESS)
@@ -231,10 +231,10 @@ fn warn(spec: &v1::JobSpec) -> Result<(), Failure> {
     let body = spec.body.clone().unwrap_or_default();
     if command::reads_its_program(&body) && is_waiting() {
         return Err(Failure::usage(format!(
-            "{} reads its script from its input, and a submitted job gets none",
+            "{} reads its script from standard input, which a submitted job does not have",
             body.argv[0]
         ))
-        .advise("ares run passes on what is piped to it; or write the script to a file and name that"));
+        .advise("use ares run, which forwards piped input, or save the script to a file and submit that"));
     }
     let slips = lint::check_command(spec)?.into_iter().chain(spec.array.as_ref().and_then(array::single_task_hint));
     let slips = slips.chain(sweep::comment_hint(&body)).chain(launched_twice(spec));
@@ -245,7 +245,7 @@ fn warn(spec: &v1::JobSpec) -> Result<(), Failure> {
 /// Prints the answer. The job is accepted by then, so its id is told even where stdout takes nothing.
 fn tell(job_id: u64, answer: &str) -> Result<(), Failure> {
     output::while_read(format!("{answer}\n").as_bytes()).map_err(|error| {
-        Failure::new(IO_ERROR, format!("Job {job_id} was submitted; its id can't be written: {error}"))
+        Failure::new(IO_ERROR, format!("Job {job_id} was submitted, but its id could not be printed: {error}"))
     })
 }
 

@@ -87,9 +87,9 @@ struct Changes {
 fn array_limit(text: &str) -> Result<u32, &'static str> {
     match text.trim_start_matches('%').parse() {
         _ if text == "none" => Ok(0),
-        Ok(0) => Err("none lifts the limit, and ares hold starts no more tasks"),
+        Ok(0) => Err("use none to remove the limit, or ares hold to stop starting tasks"),
         Ok(most) => Ok(most),
-        Err(_) => Err("it is a number of tasks, or none"),
+        Err(_) => Err("expected a number of tasks, or none"),
     }
 }
 
@@ -114,11 +114,10 @@ impl Limit {
     fn of(self, name: JobRef, present_ms: u64) -> Result<u64, Failure> {
         match self {
             Limit::To(limit_ms) => Ok(limit_ms),
-            Limit::More(more_ms) if present_ms == 0 => Err(Failure::new(
-                CONFLICT,
-                format!("job {name} has no time limit to which {} could be added", spelled(more_ms)),
-            )
-            .advise("it may run on without one; -t 4h gives it one")),
+            Limit::More(more_ms) if present_ms == 0 => {
+                Err(Failure::new(CONFLICT, format!("job {name} has no time limit to extend by {}", spelled(more_ms)))
+                    .advise("to set a limit, use for example -t 4h"))
+            }
             Limit::More(more_ms) => Ok(present_ms.saturating_add(more_ms)),
         }
     }
@@ -199,8 +198,8 @@ async fn jobs(client: &Client, target: Target) -> Result<Vec<JobRef>, Failure> {
 /// Returns the job's id.
 async fn update(client: &Client, job: JobRef, to: &NewValues<'_>) -> Result<u64, Failure> {
     if let Some(array) = job.array().filter(|_| to.asked.array_limit.is_some()) {
-        let advice = format!("ares update {array} --array-limit changes it");
-        return Err(Failure::usage(format!("{job} is a task, and the limit is its array's")).advise(advice));
+        let advice = format!("use ares update {array} --array-limit");
+        return Err(Failure::usage(format!("{job} is a task, but the limit applies to the whole array")).advise(advice));
     }
     let job_id = job.resolve(client).await?;
     let present_ms = match to.limit {
@@ -231,7 +230,7 @@ async fn update(client: &Client, job: JobRef, to: &NewValues<'_>) -> Result<u64,
     to.needs.bound(client, &mut request).await?;
     let reply = client.update_job(request).await.map_err(|error| refusal(job, job_id, error))?;
     if !reply.hopeless.is_empty() {
-        eprintln!("WARNING: job {job} can't run now: {}. It waits until that changes.", reply.hopeless);
+        eprintln!("WARNING: job {job} cannot run now: {}. It waits until that changes.", reply.hopeless);
     }
     Ok(job_id)
 }
@@ -261,26 +260,26 @@ fn asks(name: JobRef, spec: &v1::JobSpec, new: &v1::NewNeeds, partitions: &[Stri
     let is_reshaped = v1::NewNeeds { constraint: None, parents: None, ..new.clone() } != v1::NewNeeds::default();
     let after: Vec<String> = spec.after.iter().map(crate::output::humanize::parent).collect();
     let lines = [
-        is_reshaped.then(|| format!("asks for {} now; for each rank {}", describe_shape(&shape), each_rank(&shape))),
+        is_reshaped.then(|| format!("now requests {}; per rank: {}", describe_shape(&shape), each_rank(&shape))),
         (!partitions.is_empty()).then(|| format!("is in partition {} now", partitions.join(","))),
         new.constraint.as_ref().map(|_| match shape.constraint.as_str() {
             "" => "has no constraint now".to_owned(),
             constraint => format!("has the constraint {constraint} now"),
         }),
         new.parents.as_ref().map(|_| match after.is_empty() {
-            true => "waits for no other job now".to_owned(),
+            true => "no longer has dependencies".to_owned(),
             false => format!("starts after {} now", after.join(", ")),
         }),
     ];
-    let kind = if spec.array.is_some() { "What has not started of array" } else { "Job" };
+    let kind = if spec.array.is_some() { "Each pending task of array" } else { "Job" };
     lines.into_iter().flatten().map(|line| format!("{kind} {name} {line}.")).collect()
 }
 
 /// `open`: the array's tasks that have started and not ended.
 fn at_a_time(name: JobRef, most: u32, open: u32) -> String {
-    let more = if open > most { format!("; the {open} that have started go on") } else { String::new() };
+    let more = if open > most { format!("; the {open} already started will continue") } else { String::new() };
     match most {
-        0 => format!("Array {name} has no limit of its own now."),
+        0 => format!("Array {name} no longer limits how many tasks run at a time."),
         _ => format!("Array {name} runs at most {} at a time now{more}.", counted(most, "task")),
     }
 }
@@ -292,7 +291,7 @@ fn place(name: JobRef, spec: &v1::JobSpec) -> String {
 }
 
 fn refusal(job: JobRef, job_id: u64, error: proto::Error) -> Failure {
-    const FROM_START: &str = "it counts from the start of the attempt: -t +30m adds half an hour to the present limit";
+    const FROM_START: &str = "the limit counts from the start of the attempt; use -t +30m to extend it by 30 minutes";
     match &error {
         _ if error.reason() == proto::reason::NOT_FOUND.name => known(error, job_id),
         // The job has run for longer.
@@ -303,7 +302,7 @@ fn refusal(job: JobRef, job_id: u64, error: proto::Error) -> Failure {
             Failure { message, ..Failure::from(error) }.advise(FROM_START)
         }
         proto::Error::Refused { message, .. } if message.ends_with("only while it waits") => explain_refusal(error)
-            .advise(format!("ares hold {job} and ares requeue {job} end its attempt, and let it wait")),
+            .advise(format!("run ares hold {job} and ares requeue {job} first, to stop it and keep it pending")),
         _ => match job.array().filter(|_| error.reason() == proto::reason::CONFLICT.name) {
             Some(array) => explain_refusal(error).advise(instead("update", array, &job)),
             None => explain_refusal(error),
@@ -317,7 +316,7 @@ fn time_limit_message(name: JobRef, job: &v1::Job, ran_ms: Option<i64>) -> Strin
     let limit = limited(limit_ms);
     if job.array.is_some() {
         let limit = limit.map_or_else(|| "no time limit".to_owned(), |limit| format!("a time limit of {limit}"));
-        return format!("Tasks of array {name} that start from now on have {limit}; those that run keep theirs.");
+        return format!("Tasks of array {name} that start from now on have {limit}; running tasks are unchanged.");
     }
     let Some(limit) = limit else { return format!("Job {name} has no time limit now.") };
     let left_ms = ran_ms.map(|ran_ms| i64::try_from(limit_ms).unwrap_or(i64::MAX).saturating_sub(ran_ms));
@@ -336,7 +335,7 @@ mod tests {
             Limit::parse(text).and_then(|limit| limit.of(name, present_ms)).map_err(|failure| failure.message)
         };
         assert_eq!((of("+30m", 3_600_000), of("30m", 3_600_000), of("none", 1)), (Ok(5_400_000), Ok(1_800_000), Ok(0)));
-        assert_eq!(of("+30m", 0), Err("job 7 has no time limit to which 30m could be added".to_owned()));
+        assert_eq!(of("+30m", 0), Err("job 7 has no time limit to extend by 30m".to_owned()));
         assert!(of("+", 1).is_err() && of("+soon", 1).is_err() && of("-30m", 1).is_err());
     }
 
@@ -350,7 +349,7 @@ mod tests {
         };
         let failure = refusal("17_5".parse().expect("a task"), 23, error);
         assert_eq!(failure.message, "--time-limit is 4 s, the job has run for 2 h");
-        assert!(failure.code == CONFLICT && failure.advice.contains("-t +30m adds"), "{}", failure.advice);
+        assert!(failure.code == CONFLICT && failure.advice.contains("-t +30m to extend"), "{}", failure.advice);
     }
 
     #[test]

@@ -85,7 +85,9 @@ fn typed_timeout(global: &Global) -> Option<u64> {
 async fn remind(seconds: Option<u64>) -> Outcome {
     if let Some(seconds) = seconds {
         tokio::time::sleep(Duration::from_secs(seconds)).await;
-        eprintln!("--timeout is for each call to the cluster, and this waits on: --patience {seconds}s gives up then.");
+        eprintln!(
+            "--timeout applies to each request, not to the whole wait. Use --patience {seconds}s to limit the wait."
+        );
     }
     std::future::pending().await
 }
@@ -101,8 +103,11 @@ fn tell_wait(job: &v1::Job, last: &mut String) {
 
 fn late(jobs: &[JobRef], ms: u64) -> Failure {
     let jobs = spans(&jobs.iter().map(JobRef::to_string).collect::<Vec<_>>());
-    Failure::new(TIMED_OUT, format!("not ended within {}: job {jobs}", span(i64::try_from(ms).unwrap_or(i64::MAX))))
-        .advise("ares queue says where they are")
+    Failure::new(
+        TIMED_OUT,
+        format!("timed out after {} waiting for job {jobs}", span(i64::try_from(ms).unwrap_or(i64::MAX))),
+    )
+    .advise("check their state with ares queue")
 }
 
 /// What a person sees while the job changes that is waited for.
@@ -126,16 +131,12 @@ async fn output_of(client: &Client, job: &v1::Job) -> Option<String> {
         }
         let which = if tasks.len() > MAX_LISTED_RANGES { "the first failed tasks" } else { "failed tasks" };
         let tasks = all_indexes(&tasks[..tasks.len().min(MAX_LISTED_RANGES)]);
-        return Some(format!(
-            "ares logs -n 20 {}_{tasks} shows how the output of {which} ends{}.",
-            job.id,
-            caveat(job)
-        ));
+        return Some(format!("ares logs -n 20 {}_{tasks} shows the last output of {which}{}.", job.id, caveat(job)));
     }
     let has_failed = FAILED.contains(&job.result.as_ref()?.outcome.as_str());
     // Another rank than the first is named with the job's end.
     (has_failed && could_not_start(job.attempts.last()?).is_none() && failed_rank(job).is_none())
-        .then(|| format!("ares logs -n 20 {} shows how its output ends{}.", label(job), caveat(job)))
+        .then(|| format!("ares logs -n 20 {} shows its last output{}.", label(job), caveat(job)))
 }
 
 async fn wait_for_all(follower: &Follower, jobs: &[JobRef], format: output::Format) -> Outcome {
@@ -155,7 +156,7 @@ async fn wait_for_all(follower: &Follower, jobs: &[JobRef], format: output::Form
             output::Format::Jsonl if is_read => {
                 is_read = output::while_read(format!("{}\n", view::to_json(view::Job::new(&job))).as_bytes()).is_ok();
                 if !is_read {
-                    eprintln!("Nothing reads this output any more. This command waits on, for its exit code.");
+                    eprintln!("The output pipe was closed. Still waiting, in order to return the exit code.");
                 }
             }
             output::Format::Jsonl => {}

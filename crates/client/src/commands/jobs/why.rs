@@ -79,10 +79,12 @@ fn ended(job: &v1::Job) -> Vec<String> {
     let logs = failed_rank(job).map_or(format!("ares logs {name}"), |rank| format!("ares logs {name} -r {rank}"));
     let parent = job.result.as_ref().filter(|result| result.cause == "PARENT").map(|result| result.parent_id);
     lines.push(match (has_output, parent) {
-        (_, Some(parent)) => row("More", &format!("ares why {parent} tells how that job ended")),
-        (true, None) => row("Output", &format!("{logs} prints it, {logs} --lines 20 its end{}", caveat(job))),
-        (false, None) if job.attempts.is_empty() => row("More", &format!("ares show {name} has all about it")),
-        (false, None) => row("More", &format!("ares show {name} has its attempts")),
+        (_, Some(parent)) => row("More", &format!("ares why {parent} shows how that job ended")),
+        (true, None) => {
+            row("Output", &format!("{logs} prints all of it, {logs} --lines 20 the last lines{}", caveat(job)))
+        }
+        (false, None) if job.attempts.is_empty() => row("More", &format!("see ares show {name} for details")),
+        (false, None) => row("More", &format!("ares show {name} lists its attempts")),
     });
     lines
 }

@@ -51,9 +51,9 @@ fn change(word: &str, out_reason: String, global: &Global) -> Outcome {
         Ok::<_, Failure>((named(node, gpu), state))
     })?;
     match (is_out, state.health.as_str()) {
-        (true, _) => eprintln!("GPU {name} gets no new job. ares gpu release {name} brings it back."),
-        (false, "OK" | "") => eprintln!("GPU {name} takes jobs again."),
-        (false, health) => eprintln!("GPU {name} still gets no job: {health}: {}", state.reason),
+        (true, _) => eprintln!("GPU {name} accepts no new jobs. Return it to service with ares gpu release {name}."),
+        (false, "OK" | "") => eprintln!("GPU {name} is back in service."),
+        (false, health) => eprintln!("GPU {name} is still out of service: {health}: {}", state.reason),
     }
     match global.output {
         Format::Json | Format::Jsonl => output::json(&json!({ "gpu": name })),
@@ -77,11 +77,11 @@ pub fn find<'a>(nodes: &'a [v1::Node], word: &str) -> Result<(&'a v1::Node, &'a 
     match found[..] {
         [one] => Ok(one),
         [] => Err(Failure::new(NOT_FOUND, format!("there is no GPU {word:?}"))
-            .advise("write its machine and number, such as n01:3; ares node health NODE lists them")),
+            .advise("use NODE:INDEX, such as n01:3; ares node health NODE lists the GPUs")),
         _ => {
             let names: Vec<String> = found.iter().map(|(node, gpu)| named(node, gpu)).collect();
-            Err(Failure::usage(format!("{word:?} may be each of these GPUs: {}", names.join(", ")))
-                .advise("write the one that you mean"))
+            Err(Failure::usage(format!("{word:?} matches several GPUs: {}", names.join(", ")))
+                .advise("specify one of them"))
         }
     }
 }

@@ -32,7 +32,7 @@ pub fn run(args: &Args, global: &Global) -> Outcome {
     };
     if rows.is_empty() {
         let gpus = nodes.iter().map(|node| node.gpus.len() as u32).sum();
-        eprintln!("{} and {} are well.", counted(nodes.len() as u32, "machine"), counted(gpus, "GPU"));
+        eprintln!("{} and {} are healthy.", counted(nodes.len() as u32, "node"), counted(gpus, "GPU"));
     }
     output::rows(global.output, &["NODE", "GPU", "HEALTH", "JOB", "REASON"], rows);
     Ok(ExitCode::SUCCESS)

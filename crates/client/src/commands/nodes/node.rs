@@ -89,7 +89,7 @@ fn open_devices(node: &v1::Node) -> Option<String> {
     let is_open = node.enforced.get("devices").is_some_and(|means| means == "open");
     let has_gpus = !node.simulated && !node.gpus.is_empty();
     let what = if has_gpus { Some("GPUs") } else { (!node.devices.is_empty()).then_some("devices") };
-    what.filter(|_| is_open).map(|what| format!("devices: open (a job can use the {what} of others)"))
+    what.filter(|_| is_open).map(|what| format!("devices: open (a job can use the {what} of other jobs)"))
 }
 
 /// Its devices beside GPUs: `fpga: 1/2 free, tpu: 4/4 free`.
@@ -107,16 +107,16 @@ fn left_behind(node: &v1::Node) -> Option<String> {
     let name = &node.name;
     Some(match node.reason.contains(LIVES) {
         true => {
-            format!("ares node confirm-dead {name} lets its {jobs} start again once no process of them is left there")
+            format!("once no job process is left there, run ares node confirm-dead {name} to let its {jobs} restart")
         }
-        false => format!("if the machine is dead, ares node confirm-dead {name} lets its {jobs} start elsewhere"),
+        false => format!("if the node is dead, ares node confirm-dead {name} lets its {jobs} start elsewhere"),
     })
 }
 
 /// How many jobs are left on a machine that is out of service, and when they go back to the queue.
 fn draining(node: &v1::Node) -> Option<String> {
     let left = Some(node.leases).filter(|left| *left > 0 && node.state == "OUT")?;
-    let then = node.evict_in_ms.map(|in_ms| format!(", sent back to the queue at {}", coming(in_ms)));
+    let then = node.evict_in_ms.map(|in_ms| format!(", to be requeued at {}", coming(in_ms)));
     Some(format!("draining: {} left{}", counted(left, "job"), then.unwrap_or_default()))
 }
 
@@ -125,7 +125,7 @@ fn way_back(node: &v1::Node) -> Option<String> {
     const TOLD: [&str; 4] = ["by itself", "ares node resume", "ares invite", "since the restore"];
     let is_told =
         statemachine::nodes::fit::is_unfit(&node.reason) || TOLD.iter().any(|words| node.reason.contains(words));
-    (node.state == "OUT" && !is_told).then(|| format!("ares node resume {} brings it back", node.name))
+    (node.state == "OUT" && !is_told).then(|| format!("ares node resume {} returns it to service", node.name))
 }
 
 /// `21:41 (in 20 min)`
@@ -215,8 +215,8 @@ fn not_stuck(error: proto::Error, node: &str) -> Failure {
         return failure.advise("");
     }
     match failure.reason == reason::NOT_STUCK.name {
-        true => Failure { message: format!("no job waits for your word about {node}"), ..failure }
-            .advise("its agent is heard, or nothing of the cluster runs there: ares nodes shows its state"),
+        true => Failure { message: format!("no job is waiting for confirmation that {node} is dead"), ..failure }
+            .advise("its agent is responding, or it has no jobs; check with ares nodes"),
         false => failure,
     }
 }
@@ -225,14 +225,15 @@ fn not_stuck(error: proto::Error, node: &str) -> Failure {
 fn still_out(node: &v1::Node) -> Option<String> {
     if node.state == "SILENT" {
         return Some(
-            "Its agent is silent: nothing starts there until it is heard again. Look at the agent's log.".to_owned(),
+            "Its agent is not responding: no job starts there until it reconnects. Check the agent's log.".to_owned(),
         );
     }
     if node.state == "OUT" {
-        return Some(format!("It can take no work yet: {}.", node.reason));
+        return Some(format!("It cannot accept jobs yet: {}.", node.reason));
     }
     let (sick, count) = (sickness(node), node.gpus.iter().filter(|gpu| gpu.health != "OK").count());
-    let all = if count == node.gpus.len() { "no job that needs a GPU starts there" } else { "jobs get the others" };
+    let all =
+        if count == node.gpus.len() { "no job that needs a GPU starts there" } else { "the others are available" };
     (count > 0).then(|| {
         let stay = if count == 1 { "stays" } else { "stay" };
         let then = remedy(node).map_or_else(String::new, |then| format!(" {}.", sentence(&then)));
@@ -250,8 +251,7 @@ fn remedy(node: &v1::Node) -> Option<String> {
         return Some(gpus_back(&node.name));
     }
     let is_gone = node.gpus.iter().any(|gpu| gpu.health == "GONE");
-    is_gone
-        .then(|| "a reboot brings a lost GPU back; if it was taken out or cut anew, start the agent again".to_owned())
+    is_gone.then(|| "reboot to recover a lost GPU; if it was removed or repartitioned, restart the agent".to_owned())
 }
 
 /// The faults of the machine's GPUs that are out of service; GPUs with the same fault share an entry.
@@ -324,17 +324,16 @@ async fn drain(
     };
     client.set_node_admin(admin).await.map_err(by_options)?;
     let what = match (evict_in_ms, dropped) {
-        (None, None) => "gets nothing new; running work goes on".to_owned(),
-        (None, Some(in_ms)) => format!(
-            "gets nothing new; running work goes on, and is no longer sent back to the queue at {}",
-            coming(in_ms)
-        ),
-        (Some(0), _) => "gets nothing new; running work goes back to the queue".to_owned(),
+        (None, None) => "accepts no new jobs; running jobs continue".to_owned(),
+        (None, Some(in_ms)) => {
+            format!("accepts no new jobs; running jobs continue, and will no longer be requeued at {}", coming(in_ms))
+        }
+        (Some(0), _) => "accepts no new jobs; running jobs are being requeued".to_owned(),
         (Some(in_ms), _) => {
-            format!("gets nothing new; what still runs there at {} goes back to the queue", coming(in_ms))
+            format!("accepts no new jobs; jobs still running at {} will be requeued", coming(in_ms))
         }
     };
-    let also = Some(format!("ares node resume {node} brings it back."));
+    let also = Some(format!("ares node resume {node} returns it to service."));
     Ok(NodeChange { node, what, also })
 }
 
@@ -343,7 +342,7 @@ async fn resume(client: &Client, node: String, release_gpus: bool) -> Result<Nod
     let admin = v1::SetNodeAdminRequest { request_id, node: node.clone(), release_gpus, ..Default::default() };
     client.set_node_admin(admin).await?;
     let also = found(client, &node).await.as_ref().and_then(still_out);
-    let what = if also.is_some() { "is back in scheduling" } else { "takes work again" }.to_owned();
+    let what = if also.is_some() { "is resumed" } else { "accepts jobs again" }.to_owned();
     Ok(NodeChange { node, what, also })
 }
 
@@ -362,11 +361,11 @@ async fn remove(client: &Client, node: String, shut_out: bool) -> Result<NodeCha
     let mut also = left_reservations(client, &node, before).await;
     also.extend(shut_out.then(|| {
         format!(
-            "Its jobs start elsewhere once their leases are over, if its KILL is pidns; ares node confirm-dead {node}, your word that it is off, ends \
-             them at once."
+            "Its jobs restart elsewhere when their leases expire, if its KILL mode is pidns. If you are sure that \
+             it is off, run ares node confirm-dead {node} to end the leases now."
         )
     }));
-    let what = if shut_out { "is refused from now on" } else { "is shown no more" }.to_owned();
+    let what = if shut_out { "is barred from the cluster" } else { "is no longer listed" }.to_owned();
     Ok(NodeChange { node, what, also: (!also.is_empty()).then(|| also.join("\n")) })
 }
 
@@ -386,10 +385,10 @@ async fn left_reservations(client: &Client, node: &str, before: Option<Vec<v1::R
     let told = |v1::Reservation { name, .. }| match now.iter().find(|now| now.name == name) {
         Some(now) if has_it(now) => None,
         Some(now) => {
-            let left = counted(u32::try_from(now.nodes.len()).unwrap_or(u32::MAX), "machine");
-            Some(format!("Reservation {name} loses it, also if it joins again, and has {left} left."))
+            let left = counted(u32::try_from(now.nodes.len()).unwrap_or(u32::MAX), "node");
+            Some(format!("It is removed from reservation {name}, even if it rejoins, which leaves {left}."))
         }
-        None => Some(format!("Reservation {name} is deleted, since it had no other machine.")),
+        None => Some(format!("Reservation {name} is deleted, since it had no other node.")),
     };
     had.into_iter().filter_map(told).collect()
 }
@@ -398,7 +397,7 @@ async fn confirm_dead(client: &Client, node: String, token: Option<u64>) -> Resu
     let (request_id, token) = (proto::request_id(), token.unwrap_or_default());
     let request = v1::ConfirmDeadRequest { request_id, node: node.clone(), token };
     client.confirm_dead(request).await.map_err(|error| not_stuck(error, &node))?;
-    let what = "has no living process by your word: what ran there is lost, and its jobs may start elsewhere";
+    let what = "is confirmed dead: its attempts are marked lost, and its jobs may start elsewhere";
     Ok(NodeChange { node, what: what.to_owned(), also: None })
 }
 
@@ -432,7 +431,10 @@ mod tests {
         let told = behind("SILENT", &format!("not heard; {LIVES}: an agent waits there"), 1).unwrap_or_default();
         assert!(told.contains("confirm-dead n7") && !told.contains("dead,"), "{told}");
         let back = |state: &str, reason: &str| way_back(&out_of_service(state, reason, 0));
-        assert_eq!(back("OUT", "new fans; its agent is silent").as_deref(), Some("ares node resume n7 brings it back"));
+        assert_eq!(
+            back("OUT", "new fans; its agent is silent").as_deref(),
+            Some("ares node resume n7 returns it to service")
+        );
         let shut_out = "shut out by an operator; ares invite lets it join again";
         for reason in
             ["DISK_FULL: no room", statemachine::REMOVED, shut_out, "jobs 1 failed; it is tried again by itself"]
@@ -440,7 +442,7 @@ mod tests {
             assert_eq!((back("OUT", reason), back("READY", "")), (None, None), "{reason}");
         }
         let told = node("OUT", 1, Some(1_200_000)).unwrap_or_default();
-        assert!(told.starts_with("draining: 1 job left, sent back to the queue at ") && told.ends_with("(in 20 min)"));
+        assert!(told.starts_with("draining: 1 job left, to be requeued at ") && told.ends_with("(in 20 min)"));
     }
 
     #[test]
@@ -471,15 +473,13 @@ mod tests {
         assert_eq!(still_out(&node("READY", vec![gpu(0, "OK")])), None);
         assert_eq!(still_out(&node("READY", Vec::new())), None);
         let one = still_out(&node("READY", vec![gpu(0, "OK"), gpu(1, "QUARANTINED")])).unwrap_or_default();
-        assert!(
-            one.starts_with(
-                "1 of its 2 GPUs stays out of service, and jobs get the others: GPU 1 QUARANTINED: XID 79."
-            )
-        );
+        assert!(one.starts_with(
+            "1 of its 2 GPUs stays out of service, and the others are available: GPU 1 QUARANTINED: XID 79."
+        ));
         let all = still_out(&node("READY", vec![gpu(0, "QUARANTINED"), gpu(1, "QUARANTINED")])).unwrap_or_default();
         assert!(all.contains("2 of its 2 GPUs stay out of service, and no job that needs a GPU starts there"), "{all}");
         assert!(all.contains("GPUs 0, 1 QUARANTINED: XID 79."), "{all}");
-        assert!(all.ends_with("once they are sound."), "{all}");
+        assert!(all.ends_with("once the GPUs are repaired."), "{all}");
         let told = |health: &str, reason: &str| {
             let gpus = vec![v1::Gpu { health: health.into(), reason: reason.into(), ..Default::default() }];
             remedy(&v1::Node { name: "n7".into(), gpus, ..Default::default() }).unwrap_or_default()
@@ -487,8 +487,8 @@ mod tests {
         for health in ["QUARANTINED", "DRAIN_WHEN_IDLE"] {
             assert!(told(health, "XID 63: a row").contains("ares node resume n7 --gpus"), "{health}");
         }
-        assert!(told("GONE", "GPU lost").starts_with("a reboot brings a lost GPU back"));
+        assert!(told("GONE", "GPU lost").starts_with("reboot to recover a lost GPU"));
         assert_eq!(told("DRAIN_WHEN_IDLE", "DISK_FULL: the disk is full"), "", "the node comes back by itself");
-        assert!(still_out(&node("SILENT", Vec::new())).is_some_and(|text| text.contains("agent is silent")));
+        assert!(still_out(&node("SILENT", Vec::new())).is_some_and(|text| text.contains("agent is not responding")));
     }
 }

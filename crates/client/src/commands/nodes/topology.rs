@@ -52,7 +52,7 @@ pub fn of_node(name: &str, global: &Global) -> Outcome {
     let gpus = links.gpus as usize;
     print_matrix(gpus, |a, b| view::link_word(&links, a, b));
     println!(
-        "NVLink {} a link{}, PCIe {}, between sockets {}",
+        "NVLink {} per link{}, PCIe {}, between sockets {}",
         bandwidth(links.nvlink_mbps_per_link),
         if links.nvswitch { " (switched)" } else { "" },
         bandwidth(links.pcie_mbps),

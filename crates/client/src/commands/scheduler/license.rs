@@ -50,7 +50,7 @@ fn set(name: String, count: u32, global: &Global) -> Outcome {
         Ok::<_, Failure>(())
     })?;
     match count {
-        0 => eprintln!("License {name} is forgotten."),
+        0 => eprintln!("License {name} is deleted."),
         _ => eprintln!("License {name}: at most {count} in use at a time."),
     }
     match global.output {
@@ -64,7 +64,7 @@ fn set(name: String, count: u32, global: &Global) -> Outcome {
 fn refused(error: proto::Error) -> Failure {
     let failure = by_options(error);
     match failure.code {
-        NOT_FOUND => failure.advise("look it up: ares license list"),
+        NOT_FOUND => failure.advise("see ares license list"),
         _ => failure,
     }
 }

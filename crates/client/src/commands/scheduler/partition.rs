@@ -81,7 +81,7 @@ fn set(args: SetArgs, global: &Global) -> Outcome {
         nodes: Vec::new(),
     };
     change(partition, false, global)?;
-    report_change(&args.partition, "is set: ares partition list shows its machines", global)
+    report_change(&args.partition, "is set: ares partition list shows its nodes", global)
 }
 
 fn change(partition: v1::Partition, remove: bool, global: &Global) -> Result<(), Failure> {
@@ -98,7 +98,7 @@ fn change(partition: v1::Partition, remove: bool, global: &Global) -> Result<(),
 fn refused(error: proto::Error) -> Failure {
     let failure = by_options(error);
     match failure.code {
-        NOT_FOUND => failure.advise("look it up: ares partition list"),
+        NOT_FOUND => failure.advise("see ares partition list"),
         _ => failure,
     }
 }
@@ -120,7 +120,7 @@ fn list(global: &Global) -> Outcome {
     let machines = |partition: &v1::Partition| {
         let count = u32::try_from(partition.nodes.len()).unwrap_or(u32::MAX);
         let which = if partition.constraint.is_empty() { "all" } else { partition.constraint.as_str() };
-        format!("{}: {which}", counted(count, "machine"))
+        format!("{}: {which}", counted(count, "node"))
     };
     let rows = reply.partitions.iter().map(|partition| Row {
         name: partition.name.clone(),
@@ -135,7 +135,7 @@ fn list(global: &Global) -> Outcome {
     });
     output::rows(global.output, &["PARTITION", "DEFAULT", "LIMIT", "LONGEST", "MACHINES"], rows.collect());
     if global.output == Format::Table && reply.partitions.is_empty() {
-        eprintln!("There is none: sbatch and sinfo show all machines as the partition main.");
+        eprintln!("No partitions are defined: sbatch and sinfo show all nodes as the partition main.");
     }
     Ok(ExitCode::SUCCESS)
 }

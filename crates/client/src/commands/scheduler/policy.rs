@@ -128,7 +128,7 @@ fn request(set: Set) -> Result<v1::SetPolicyRequest, Failure> {
     let max_priority = set.max_priority.as_deref().map(|text| match text {
         "any" => Ok(i32::MAX),
         text => text.parse().map_err(|_| {
-            Failure::usage(format!("--max-priority {text:?} is no priority")).advise("write a whole number, or any")
+            Failure::usage(format!("--max-priority {text:?} is not a valid priority")).advise("use an integer, or any")
         }),
     });
     let sized = |name, text: Option<&str>| text.map_or(Ok(0), |text| size_mib(name, text));
@@ -157,8 +157,9 @@ fn request(set: Set) -> Result<v1::SetPolicyRequest, Failure> {
     };
     if request == v1::SetPolicyRequest::default() {
         return Err(Failure::usage("nothing to change").advise(
-            "name --order, --reservations, --aged-after, --min-run, --preemptions, --claim, --turn-gpu-time, --turn-run, --turn-wait, \
-             --default-priority-class, --max-priority, --lease, --trace-collector or an --upload-* limit",
+            "specify --order, --reservations, --aged-after, --min-run, --preemptions, --claim, --turn-gpu-time, \
+             --turn-run, --turn-wait, --default-priority-class, --max-priority, --lease, --trace-collector or an \
+             --upload-* limit",
         ));
     }
     Ok(v1::SetPolicyRequest { request_id: proto::request_id(), ..request })
@@ -172,30 +173,31 @@ fn show(global: &Global) -> Outcome {
         Format::Name => println!("{}", policy.order),
         Format::Table => {
             println!("Order         {}", policy.order);
-            println!("Reservations  {} of each pool of GPUs", policy.reservations);
+            println!("Reservations  {} per GPU pool", policy.reservations);
             println!("Aged after    {}", or_never(policy.aged_after_ms));
             println!(
-                "Makes room    {} times a job, after {} of an attempt",
+                "Preemption    at most {} times per job, after an attempt has run {}",
                 policy.preemptions,
                 spelled(policy.min_run_ms)
             );
-            println!("Room is kept  {} beyond the grace", spelled(policy.claim_ms));
+            println!("Claim         freed resources are held for {} after the grace period", spelled(policy.claim_ms));
             match policy.turn_gpu_ms {
-                0 => println!("Turns         none"),
+                0 => println!("Time slices   none"),
                 ms => println!(
-                    "Turns         {} of GPU time, {} of an attempt; first after {} of waiting; among jobs of a --preemptible priority",
+                    "Time slices   {} of GPU time, {} per attempt; goes first after waiting {}; for jobs of a \
+                     --preemptible priority",
                     spelled(ms),
                     spelled(policy.turn_run_ms),
                     or_never(policy.turn_wait_ms)
                 ),
             }
             let class = policy.default_priority_class.as_str();
-            println!("Priority      {} where a job names none", if class.is_empty() { "no class" } else { class });
+            println!("Priority      {} by default", if class.is_empty() { "no class" } else { class });
             match policy.max_priority {
                 Some(most) => println!("              at most {most} without a class"),
                 None => println!("              any number without a class"),
             }
-            println!("Lease         {} where a job names none", spelled(policy.lease_ms));
+            println!("Lease         {} by default", spelled(policy.lease_ms));
             if let Some(v1::UploadLimits { max_mib, max_files, quota_mib, keep_ms }) = policy.uploads {
                 println!("Uploads       up to {max_mib} MiB and {max_files} files each, and {quota_mib} MiB per user");
                 println!("              kept for {} after their last job", spelled(keep_ms));
@@ -230,6 +232,6 @@ mod tests {
             let request = asked(&format!("set --min-run {none} --turn-gpu-time {none}")).expect("both may be none");
             assert_eq!((request.min_run_ms, request.turn_gpu_ms), (Some(0), Some(0)), "{none}");
         }
-        assert_eq!(asked("set --claim 0s").err().as_deref(), Some("--claim \"0s\" is not above zero"));
+        assert_eq!(asked("set --claim 0s").err().as_deref(), Some("--claim \"0s\" must be greater than zero"));
     }
 }

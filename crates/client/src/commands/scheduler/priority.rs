@@ -67,7 +67,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         Verb::Remove { priority } => {
             let request = v1::RemovePriorityRequest { request_id: proto::request_id(), name: priority.clone() };
             runtime()?.block_on(client(&global)?.remove_priority(request))?;
-            done(&global, &priority, "is forgotten")
+            done(&global, &priority, "is deleted")
         }
     }
 }

@@ -97,7 +97,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         Verb::Delete { reservation } => {
             let request = v1::DeleteReservationRequest { request_id: proto::request_id(), name: reservation.clone() };
             runtime()?.block_on(client(&global)?.delete_reservation(request))?;
-            eprintln!("Reservation {reservation} is deleted; its machines take any job again.");
+            eprintln!("Reservation {reservation} is deleted; its nodes are available to all jobs again.");
             match global.output {
                 Format::Json | Format::Jsonl => output::json(&json!({ "name": reservation })),
                 Format::Name => println!("{reservation}"),
@@ -115,24 +115,24 @@ fn create(asked: Create, global: &Global) -> Outcome {
     let chosen = asked.count.is_some() || !asked.gpu_type.is_empty() || !asked.label.is_empty();
     if asked.nodes.is_empty() && !asked.all && !chosen {
         return Err(
-            Failure::usage("no machines are named").advise("write --nodes, --count, --gpu-type, --label or --all")
+            Failure::usage("no nodes were specified").advise("use --nodes, --count, --gpu-type, --label or --all")
         );
     }
     // 0 makes the cluster use its own clock for "now".
     let start_unix_ms = if asked.start == "now" { 0 } else { unix_ms("--start", &asked.start)? };
     if start_unix_ms > jiff::Timestamp::now().as_millisecond() + YEAR_MS {
         return Err(Failure::usage(format!("--start {} is more than a year ahead", asked.start))
-            .advise("name a time within a year from now"));
+            .advise("specify a time within a year from now"));
     }
     let duration_ms = duration_ms("--duration", &asked.duration)?;
     if start_unix_ms > 0
         && start_unix_ms.saturating_add_unsigned(duration_ms) <= jiff::Timestamp::now().as_millisecond()
     {
         return Err(Failure::usage(format!(
-            "--start {} with --duration {} is over already",
+            "--start {} with --duration {} ends in the past",
             asked.start, asked.duration
         ))
-        .advise("name a later --start, such as now, 08:30 or now+1h"));
+        .advise("use a later --start, such as now, 08:30 or now+1h"));
     }
     let mut request = v1::CreateReservationRequest {
         request_id: proto::request_id(),
@@ -143,7 +143,7 @@ fn create(asked: Create, global: &Global) -> Outcome {
         nodes: asked.nodes,
         gpu_type: asked.gpu_type,
         labels: pairs("--label", &asked.label, |name| {
-            Err(Failure::usage(format!("--label {name:?} has no value; write NAME=VALUE")))
+            Err(Failure::usage(format!("--label {name:?} has no value; use NAME=VALUE")))
         })?,
         count: asked.count.unwrap_or(0),
         start_unix_ms,
@@ -168,12 +168,13 @@ fn create(asked: Create, global: &Global) -> Outcome {
     );
     if !made.begun {
         eprintln!(
-            "From now on others start there only if their time limits end before that; jobs without a limit don't."
+            "Other jobs now start on these nodes only if they have a time limit that ends before the reservation."
         );
     }
     if made.strangers > 0 {
-        let then = if made.requeue { "what is left when it begins goes back to the queue" } else { "they run on" };
-        eprintln!("{} of others there now; {then}.", counted(made.strangers, "attempt"));
+        let then =
+            if made.requeue { "any still running when it begins will be requeued" } else { "they will keep running" };
+        eprintln!("{} there now outside the reservation; {then}.", counted(made.strangers, "attempt"));
     }
     match global.output {
         Format::Json | Format::Jsonl => output::json(&view::to_json(view::Reservation::new(&made))),
@@ -213,7 +214,7 @@ fn show(name: &str, global: &Global) -> Outcome {
     let found = all(global)?.into_iter().find(|window| window.name == name);
     let window = found.ok_or_else(|| {
         Failure::new(exit::NOT_FOUND, format!("there is no reservation {name:?}"))
-            .advise("ares reservation list has those that have not ended")
+            .advise("ares reservation list shows current and future reservations")
     })?;
     match global.output {
         Format::Json | Format::Jsonl => output::json(&view::to_json(view::Reservation::new(&window))),
@@ -228,7 +229,7 @@ fn show(name: &str, global: &Global) -> Outcome {
                 ("Nodes", window.nodes.join(",")),
                 (
                     "At start",
-                    if window.requeue { "what runs goes back to the queue" } else { "what runs runs on" }.to_owned(),
+                    if window.requeue { "running jobs are requeued" } else { "running jobs continue" }.to_owned(),
                 ),
                 ("Strangers", window.strangers.to_string()),
                 ("Reason", window.reason.clone()),

@@ -118,7 +118,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         Verb::Remove { tenant } => {
             let request = v1::RemoveTenantRequest { request_id: proto::request_id(), name: tenant.clone() };
             runtime()?.block_on(client(&global)?.remove_tenant(request))?;
-            done(&global, &tenant, "is gone")
+            done(&global, &tenant, "is deleted")
         }
     }
 }
@@ -140,7 +140,7 @@ fn change(set: Set, create: bool, global: &Global) -> Outcome {
         v1::SetTenantRequest { request_id: request.request_id.clone(), name: name.clone(), ..Default::default() };
     let done_what = match (create, request == empty) {
         (true, _) => "is created",
-        (false, true) => "stays as it is: ares help tenant set lists what can be set",
+        (false, true) => "is unchanged; see ares help tenant set for the options",
         (false, false) => "is changed",
     };
     let client = client(global)?;
@@ -200,8 +200,7 @@ fn of_no_machine(mut types: Vec<String>, nodes: &[v1::Node]) -> Option<String> {
     types.retain(|name| !has(name));
     types.sort();
     types.dedup();
-    (!types.is_empty())
-        .then(|| format!("No machine has GPUs of type {}: ares nodes lists the types.", types.join(", ")))
+    (!types.is_empty()).then(|| format!("No node has GPUs of type {}: ares nodes lists the types.", types.join(", ")))
 }
 
 /// GPU types of which more is guaranteed than the cluster has, so that not all guarantees can be kept at once.
@@ -222,7 +221,7 @@ fn more_than_there_is(tenants: &[v1::Tenant], nodes: &[v1::Node]) -> Option<Stri
     let over: Vec<String> = over.collect();
     (!over.is_empty()).then(|| {
         format!(
-            "Tenants are now guaranteed more GPUs than there are: {}. Not all of that can be kept at once.",
+            "Tenants are now guaranteed more GPUs than exist: {}. The guarantees cannot all be met at once.",
             over.join("; ")
         )
     })
@@ -277,7 +276,7 @@ fn bound(text: &str, read: impl Fn(&str) -> Result<u64, Failure>) -> Result<v1::
 
 fn number(option: &str, text: &str) -> Result<u64, Failure> {
     text.parse()
-        .map_err(|_| Failure::usage(format!("{option} {text:?} is no number")).advise("write a number, or none"))
+        .map_err(|_| Failure::usage(format!("{option} {text:?} is not a number")).advise("use a number, or none"))
 }
 
 /// `h100:8,a100:4`.
@@ -290,8 +289,7 @@ fn counts(option: &str, text: &str) -> Result<HashMap<String, u32>, Failure> {
     pairs
         .map(|pair| {
             one(pair).ok_or_else(|| {
-                Failure::usage(format!("{option} {pair:?} names no type and number"))
-                    .advise("write such as h100:8,a100:4")
+                Failure::usage(format!("{option} {pair:?} is not TYPE:COUNT")).advise("for example, h100:8,a100:4")
             })
         })
         .collect()
@@ -324,9 +322,7 @@ fn list(global: &Global) -> Outcome {
 fn show(name: &str, global: &Global) -> Outcome {
     let all = tenants(global)?;
     let Some(tenant) = all.tenants.iter().find(|tenant| tenant.name == name) else {
-        return Err(
-            Failure::new(NOT_FOUND, format!("there is no tenant {name:?}")).advise("ares tenant list lists them")
-        );
+        return Err(Failure::new(NOT_FOUND, format!("there is no tenant {name:?}")).advise("see ares tenant list"));
     };
     match global.output {
         Format::Json | Format::Jsonl => output::json(&view::to_json(view::Tenant::new(tenant))),
@@ -335,9 +331,9 @@ fn show(name: &str, global: &Global) -> Outcome {
             let limit_of = |ms: u64| if ms == 0 { "none".to_owned() } else { age(ms) };
             let limit = format!("{}, at most {}", limit_of(tenant.default_limit_ms), limit_of(tenant.max_limit_ms));
             let most = |jobs: u64| if jobs == 0 { "no limit".to_owned() } else { jobs.to_string() };
-            let pending = format!("{}; {} of each user", most(tenant.max_pending), most(tenant.max_pending_per_user));
+            let pending = format!("{}; {} per user", most(tenant.max_pending), most(tenant.max_pending_per_user));
             let class = match tenant.default_priority_class.as_str() {
-                "" => "as its parent, or ares policy, says",
+                "" => "inherited from its parent or ares policy",
                 class => class,
             };
             let parent = if tenant.parent.is_empty() { "none" } else { &tenant.parent };
@@ -429,8 +425,11 @@ pub fn share(_: ShareArgs, global: Global) -> Outcome {
     });
     output::rows(global.output, &heads, rows.collect());
     if global.output == Format::Table {
-        eprintln!("Usage counts half after {}; shares are among the tenants of one parent.", age(reply.half_life_ms));
-        eprintln!("For the next job, what a tenant uses now counts far more than what it is owed.");
+        eprintln!(
+            "Usage decays with a half-life of {}; shares are relative to sibling tenants.",
+            age(reply.half_life_ms)
+        );
+        eprintln!("When the next job is chosen, a tenant's current usage counts far more than its past usage.");
     }
     Ok(ExitCode::SUCCESS)
 }

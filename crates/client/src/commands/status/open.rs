@@ -47,7 +47,8 @@ pub fn run(args: Args, global: Global) -> Outcome {
         };
         let (user, mut signals) = (shown_user(&client).await?, Signals::listen()?);
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await.map_err(|error| {
-            Failure::new(FAILURE, format!("127.0.0.1:{}: {error}", args.port)).advise("name another --port, or none")
+            Failure::new(FAILURE, format!("127.0.0.1:{}: {error}", args.port))
+                .advise("choose another --port, or omit it")
         })?;
         // The pages tell of these.
         (client.on_silence, client.on_stranger) = (None, None);
@@ -56,7 +57,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
             Format::Json | Format::Jsonl => output::json(&json!({ "link": window.link(), "user": user })),
             Format::Table | Format::Name => println!("{}", window.link()),
         }
-        eprintln!("This link lets one browser in as {}. Ctrl-C ends it.", output::visible(&user));
+        eprintln!("This link signs one browser in as {}. Press Ctrl-C to stop.", output::visible(&user));
         if !args.no_browser {
             browse(&window.link());
         }
@@ -76,6 +77,6 @@ fn browse(link: &str) {
     // In a group of its own, so that Ctrl-C leaves it open.
     browser.arg(link).process_group(0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     if let Err(error) = browser.spawn() {
-        eprintln!("{} does not start ({error}): open the link yourself.", program.display());
+        eprintln!("Cannot run {} ({error}): open the link manually.", program.display());
     }
 }

@@ -266,7 +266,11 @@ mod tests {
     #[test]
     fn mistakes_are_told_with_their_place() {
         for (name, text, wanted) in [
-            ("a.sh", "#!/bin/sh\n#ARES --mem lots\n", "HERE/a.sh, line 2, column 7: --mem \"lots\" is no memory size"),
+            (
+                "a.sh",
+                "#!/bin/sh\n#ARES --mem lots\n",
+                "HERE/a.sh, line 2, column 7: --mem \"lots\" is not a valid memory size",
+            ),
             ("a.sh", "#!/bin/sh\n#SBATCH -d singleton\n", "line 2, column 9: --after does not support \"singleton\""),
             ("a.sh", "#!/bin/sh\n#ARES --nodes 0\n", "line 2, column 7: invalid value '0' for '--nodes <N>'"),
             ("a.sh", "#!/bin/sh\n#ARES --gpus 2 --nodes 2\n", "line 2, column "),
@@ -274,7 +278,7 @@ mod tests {
             ("a.toml", "gpu = 2\n", "HERE/a.toml, line 1, column 1: unknown key \"gpu\". did you mean gpus?"),
             ("a.toml", "\ngpus = 2x\n", "HERE/a.toml, line 2, column "),
             ("a.toml", "nodes = [1]\n", "line 1, column 1: nodes must be a single value"),
-            ("a.toml", "time-limit = \"soon\"\n", "line 1, column 1: --time-limit \"soon\" is no duration"),
+            ("a.toml", "time-limit = \"soon\"\n", "line 1, column 1: --time-limit \"soon\" is not a valid duration"),
         ] {
             let typed = if name == "a.sh" { "submit HERE/a.sh" } else { "submit --file HERE/a.toml -- true" };
             let told = line(&[(name, text)], typed).expect_err(text);

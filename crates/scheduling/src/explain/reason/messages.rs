@@ -11,31 +11,35 @@ use crate::topology::describe::gbps;
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Reason::NoNodes => f.write_str("no machine has joined the cluster"),
+            Reason::NoNodes => f.write_str("no node has joined the cluster"),
             Reason::NoSuchGpuType { wanted, present } => no_such_type(f, wanted, present),
             Reason::Never { needs, lack } => never(f, needs, lack),
             Reason::Constraint { needs, text, able, others, gone, short } if gone.is_empty() => {
-                write!(f, "needs {needs} by {text}; {able} of these could run it, {others} of the others")?;
+                write!(f, "needs {needs} by {text}; {able} of these could run it, and {others} of the excluded nodes")?;
                 if short.is_empty() { Ok(()) } else { write!(f, "; {short}") }
             }
             Reason::Constraint { needs, text, gone, .. } => {
                 if needs.allowed.is_none_or(|(allowed, _)| allowed > 0) {
                     write!(f, "needs {needs} by {text}; ")?;
                 }
-                write!(f, "there is no machine {} any more", gone.join(" or "))
+                write!(f, "node {} no longer exists", gone.join(" or "))
             }
             Reason::Containers { needs: Requirements { allowed: Some((0, _)), .. }, .. } => {
-                f.write_str("no machine runs containers, and it has an image")
+                f.write_str("needs a container runtime for its image; no node has one")
             }
             Reason::Containers { needs, able, others } => {
-                write!(f, "needs {needs} that run containers; {able} of these could run it, {others} of the others")
+                write!(
+                    f,
+                    "needs {needs} that run containers; {able} of these could run it, and {others} of the excluded \
+                     nodes"
+                )
             }
             Reason::Account { needs, user, nodes, more, away } => {
                 write!(f, "needs {needs}; {user} has no account that may run jobs on {}", named(nodes, *more))?;
                 write_away(f, *away)
             }
             Reason::Lacking { needs, kind, nodes, more, away } => {
-                write!(f, "needs {needs}; its {kind} is not on {}", named(nodes, *more))?;
+                write!(f, "needs {needs}; its {kind} is missing on {}", named(nodes, *more))?;
                 write_away(f, *away)
             }
             Reason::NodesOut { needs, able, out, silent, sick, domain } => {
@@ -67,7 +71,7 @@ impl fmt::Display for Reason {
                 write_away(f, *away)
             }
             Reason::LeasesFull { needs, limit } => {
-                write!(f, "needs {needs}; the machines with room hold {limit} leases, the limit of a machine")
+                write!(f, "needs {needs}; the nodes with free resources are at their limit of {limit} leases")
             }
             Reason::Bandwidth { needs, ready, best, wanted_mbps } => {
                 write!(
@@ -83,35 +87,35 @@ impl fmt::Display for Reason {
                 write!(
                     f,
                     "needs {needs}; {} now",
-                    if rooms.is_empty() { "none has any".into() } else { rooms.join(", ") }
+                    if rooms.is_empty() { "no suitable node is free".into() } else { rooms.join(", ") }
                 )?;
                 if *more > 0 {
-                    write!(f, ", {more} more not as many")?;
+                    write!(f, ", and {more} more have as many or fewer")?;
                 }
                 write_away(f, *away)
             }
             Reason::Reserved { needs, job, starts_in_ms, fits_ms, may_end, in_guarantee } => {
-                let kept = if *in_guarantee { "what is left of its tenant's guarantee" } else { "what is free" };
-                write!(f, "needs {needs}; {kept} is kept for job {job}, ")?;
+                let kept = if *in_guarantee { "the rest of its tenant's guarantee" } else { "the free capacity" };
+                write!(f, "needs {needs}; {kept} is reserved for job {job}, ")?;
                 match starts_in_ms {
                     Some(ms) => write!(f, "which starts in {} at the latest", coming(*ms))?,
-                    None => f.write_str("which waits for a machine, or for jobs without a time limit")?,
+                    None => f.write_str("which waits for a node, or for jobs without a time limit")?,
                 }
                 if *may_end {
-                    write!(f, "; a time limit does not help, since job {job} may end this one")?;
+                    write!(f, "; a time limit does not help, since job {job} may preempt this one")?;
                 }
                 write_fits(f, *fits_ms)
             }
             Reason::SetAside { needs, name, maintenance, starts_in_ms, ends_in_ms, fits_ms } => {
                 let window = describe_window(name, *maintenance, (*starts_in_ms, *ends_in_ms));
-                write!(f, "needs {needs}; what is free is kept for {window}")?;
+                write!(f, "needs {needs}; the free capacity is held for {window}")?;
                 write_fits(f, *fits_ms)
             }
             Reason::ReservationAhead { name, in_ms } => write!(f, "reservation {name} begins in {}", coming(*in_ms)),
             Reason::ReservationGone { name } => write!(f, "reservation {name} has ended or was deleted"),
-            Reason::Preempting { needs, victims: 0 } => write!(f, "needs {needs}; that room is kept for it"),
+            Reason::Preempting { needs, victims: 0 } => write!(f, "needs {needs}; these resources are reserved for it"),
             Reason::Preempting { needs, victims } => {
-                write!(f, "needs {needs}; {victims} {} to make room for it", plural(*victims, "job ends", "jobs end"))
+                write!(f, "needs {needs}; {victims} {} being preempted for it", plural(*victims, "job is", "jobs are"))
             }
             Reason::Reconciling { nodes } => {
                 write!(
@@ -129,7 +133,7 @@ impl fmt::Display for Reason {
             }
             Reason::LicensesBusy { name, needs, free, all, kept_for } => {
                 write!(f, "needs {needs} of license {name}; {free} of {all} are free")?;
-                kept_for.map_or(Ok(()), |job| write!(f, ", and kept for job {job}"))
+                kept_for.map_or(Ok(()), |job| write!(f, ", but reserved for job {job}"))
             }
             Reason::Dependency { first: (kind, job), parents } => {
                 match kind.delay_ms() {
@@ -144,9 +148,9 @@ impl fmt::Display for Reason {
                 write!(f, "attempt {attempt} may start in {}", coming(*in_ms))
             }
             Reason::ArrayLimit { open, limit } => {
-                write!(f, "{open} of its tasks have started and not ended, at most {limit} may at a time")
+                write!(f, "{open} of its tasks are active, and the array's limit is {limit}")
             }
-            Reason::Soon => f.write_str("fits; its turn comes next"),
+            Reason::Soon => f.write_str("fits; it is about to be scheduled"),
         }
     }
 }
@@ -174,32 +178,38 @@ fn describe_unavailable(able: u32, away: &[(u32, &str)]) -> String {
             let others: String = others.iter().map(|(count, what)| format!(", {count} {what}")).collect();
             format!("{count} of them {what}{others}")
         }
-        [] => "but not now".to_owned(),
+        [] => "but none is available now".to_owned(),
     }
 }
 
 /// Holds that a person can end come first.
 fn held(holds: Holds) -> &'static str {
     if holds.user && holds.restore {
-        "on hold until it is released, and then while a machine may still run an attempt that the restored cluster does not know"
+        "on hold until it is released and no node can still be running an attempt from before the restore"
     } else if holds.user {
         "on hold until it is released"
     } else if holds.launch {
-        "on hold: 20 attempts in a row failed by no fault of the job, or 3 in a day by GPU faults; see its attempts, then release it"
+        "on hold after 20 consecutive failures that the job did not cause, or 3 GPU faults in a day; check its \
+         attempts, then release it"
     } else if holds.partners {
-        "on hold: the cluster was restored from a backup, and a partner has not yet said whether it has the job"
+        "on hold: the cluster was restored from a backup, and a partner has not yet reported whether it has the job"
     } else if holds.restore {
-        "on hold: the cluster was restored from a backup, and a machine may still run an attempt that it does not know"
+        "on hold: the cluster was restored from a backup, and a node may still be running an attempt that the \
+         backup does not record"
     } else {
-        "on hold: a machine still runs an earlier attempt of it without a lease, and is ending it"
+        "on hold: a node is still stopping an earlier attempt that has no lease"
     }
 }
 
 fn no_such_type(f: &mut fmt::Formatter<'_>, wanted: &[String], present: &[String]) -> fmt::Result {
     match (wanted, present) {
-        (_, []) => f.write_str("needs GPUs; no machine has any"),
+        (_, []) => f.write_str("needs GPUs; no node has any"),
         ([], present) => {
-            write!(f, "needs whole GPUs; the cluster has slices, {}: --gpu-type takes one", present.join(", "))
+            write!(
+                f,
+                "needs whole GPUs; the cluster has only MIG slices ({}): request one with --gpu-type",
+                present.join(", ")
+            )
         }
         (wanted, present) => {
             write!(f, "needs {} GPUs; the cluster has {}", wanted.join(" or "), present.join(", "))
@@ -208,7 +218,7 @@ fn no_such_type(f: &mut fmt::Formatter<'_>, wanted: &[String], present: &[String
 }
 
 fn never(f: &mut fmt::Formatter<'_>, needs: &Requirements, lack: &Shortfall) -> fmt::Result {
-    let largest = "no machine could ever run it; the largest,";
+    let largest = "no node is large enough; the largest,";
     match lack {
         Shortfall::Gpus(best) => write!(f, "needs {needs}; {largest} {}, has {}", best.node, best.has),
         Shortfall::Cores(best) => {
@@ -220,7 +230,7 @@ fn never(f: &mut fmt::Formatter<'_>, needs: &Requirements, lack: &Shortfall) -> 
         Shortfall::Bandwidth(best) => {
             write!(
                 f,
-                "needs {needs}; no machine links them fast enough, the best, {}, reaches {}",
+                "needs {needs}; no node has fast enough GPU links; the best, {}, reaches {}",
                 best.node,
                 speed(best)
             )
@@ -228,18 +238,21 @@ fn never(f: &mut fmt::Formatter<'_>, needs: &Requirements, lack: &Shortfall) -> 
         Shortfall::Domain { domain, able } => {
             let level = needs.within.map_or("", Level::name);
             match domain.as_str() {
-                "" => write!(f, "needs {needs}; no such machine names its {level}: ares agent --label {level}=NAME"),
-                domain => write!(f, "needs {needs}; the largest, {domain}, has {able}, in service or not"),
+                "" => write!(
+                    f,
+                    "needs {needs}; no suitable node has a {level} label: set one with ares agent --label {level}=NAME"
+                ),
+                domain => write!(f, "needs {needs}; the largest, {domain}, has {able}, including any out of service"),
             }
         }
-        Shortfall::Cut(nearest) => write!(f, "needs {needs}; no machines could ever hold it so, {nearest}"),
+        Shortfall::Cut(nearest) => write!(f, "needs {needs}; no set of nodes fits such a split, {nearest}"),
         Shortfall::Devices { of, count, able } => {
             let needs = needs.and(&format!("{count} {of}"));
-            write!(f, "needs {needs}; {able} {} as many", plural(*able, "machine has", "machines have"))
+            write!(f, "needs {needs}; {able} {} that many", plural(*able, "node has", "nodes have"))
         }
         Shortfall::Machines { able } => {
-            let has = if needs.inside.is_empty() { "the cluster has" } else { "there are" };
-            write!(f, "needs {needs}; {has} {able} such, in service or not")
+            let has = if needs.inside.is_empty() { "the cluster has" } else { "the reservation has" };
+            write!(f, "needs {needs}; {has} {able} of that kind, including any out of service")
         }
     }
 }
@@ -264,15 +277,15 @@ impl Requirements {
             _ => format!("{gpus} and {more}"),
         };
         let mut text = match (self.machines, each.as_str()) {
-            (0, _) if more.is_empty() => format!("{gpus} in equal parts"),
-            (0, _) => format!("{gpus} in equal parts, with {more} on each machine"),
-            (1, "") => "one machine".to_owned(),
-            (1, each) => format!("{each} on one machine"),
-            (machines, "") => format!("{machines} machines"),
-            (machines, each) => format!("{machines} machines with {each} each"),
+            (0, _) if more.is_empty() => format!("{gpus} split evenly across nodes"),
+            (0, _) => format!("{gpus} split evenly across nodes, with {more} on each node"),
+            (1, "") => "one node".to_owned(),
+            (1, each) => format!("{each} on one node"),
+            (machines, "") => format!("{machines} nodes"),
+            (machines, each) => format!("{machines} nodes with {each} each"),
         };
         text.extend(self.within.map(|level| format!(" in one {}", level.name())));
-        text.extend(self.allowed.map(|(allowed, all)| format!(" among {allowed} of {all} machines")));
+        text.extend(self.allowed.map(|(allowed, all)| format!(" among {allowed} of {all} nodes")));
         if !self.inside.is_empty() {
             text.push_str(" in reservation ");
             text.push_str(&self.inside);
@@ -295,7 +308,7 @@ fn ready_now(needs: &Requirements, ready: u32, what: &str) -> String {
     if needs.machines == 1 || ready == 0 {
         String::new()
     } else {
-        format!("{ready} {} {what} free, ", plural(ready, "machine has", "machines have"))
+        format!("{ready} {} {what} free, ", plural(ready, "node has", "nodes have"))
     }
 }
 
@@ -305,12 +318,12 @@ fn best_of(ready: u32) -> &'static str {
 
 fn write_away(f: &mut fmt::Formatter<'_>, UnavailableNodes { out, sick }: UnavailableNodes) -> fmt::Result {
     if out > 0 {
-        write!(f, "; {out} {} out or silent", plural(out, "machine", "machines"))?;
+        write!(f, "; {out} {} out of service or silent", plural(out, "node", "nodes"))?;
     }
     if sick == 0 {
         Ok(())
     } else {
-        write!(f, "; {sick} {} too few healthy GPUs", plural(sick, "machine has", "machines have"))
+        write!(f, "; {sick} {} too few healthy GPUs", plural(sick, "node has", "nodes have"))
     }
 }
 

@@ -206,102 +206,115 @@ pub enum Reason {
 
 /// Every code, what it means, and what a person can do.
 pub const CODES: &[(&str, &str, &str)] = &[
-    ("NO_NODES", "no machine has joined the cluster", "join one: ares agent"),
+    ("NO_NODES", "no node has joined the cluster", "add a node with ares agent"),
     (
         "NO_SUCH_GPU_TYPE",
-        "no machine has GPUs of an accepted type",
-        "accept another --gpu-type, or join such a machine",
+        "no node has GPUs of a requested type",
+        "request another --gpu-type, or add a node that has this one",
     ),
-    ("NEVER", "the machines could not run it, were they all idle", "ask for less, or join larger machines"),
+    ("NEVER", "the job would not fit even if all nodes were idle", "request fewer resources, or add larger nodes"),
     (
         "CONSTRAINT",
-        "too few of the machines that its --constraint, --nodelist, --exclude, --min-gpu-mem and --device leave could run it",
-        "leave one of them out, or give a machine the label: ares agent --label",
+        "too few nodes that could run it match its --constraint, --nodelist, --exclude, --min-gpu-mem and --device",
+        "remove one of these options, or label a node with ares agent --label",
     ),
     (
         "NO_CONTAINERS",
-        "too few of the machines that run containers, as its --image needs, could run it",
-        "install podman on machines that could: their agents find it within a minute",
+        "too few nodes that could run it have the container runtime that --image needs",
+        "install podman on suitable nodes; their agents detect it within a minute",
     ),
     (
         "ACCOUNT",
-        "machines that could run it have no account of its user that may run jobs",
-        "have the account made there; ares nodes says what is missing",
+        "its user has no usable account on the nodes that could run it",
+        "ask an administrator to create the account; ares nodes shows what is missing",
     ),
     (
         "LACKING",
-        "machines that could run it lack the directory that it starts in, its environment or its program",
-        "bring it there, such as by mounting its file system: the machine's agent finds it within seconds",
+        "its working directory, environment or program is missing on the nodes that could run it",
+        "make the path available there, for example by mounting its file system; the agent detects it within seconds",
     ),
-    ("NODES_OUT", "enough machines could run it, but too few are in service", "resume or repair them: ares nodes"),
-    ("GPUS_BUSY", "too few machines have the GPUs free", "wait, or ask for fewer"),
-    ("DEVICES_BUSY", "machines with the GPUs free lack the devices that its --device names", "wait, or ask for fewer"),
-    ("CORES_BUSY", "machines with the GPUs free lack cores", "wait, or ask for fewer --cores"),
-    ("MEM_BUSY", "machines with the GPUs and cores free lack memory", "wait, or ask for less --mem"),
-    ("LEASES_FULL", "the machines with room hold as many leases as a machine may", "wait"),
-    ("BANDWIDTH", "the GPUs that are free are linked too slowly", "wait, or ask for a lower --min-bandwidth"),
+    (
+        "NODES_OUT",
+        "enough nodes could run it, but too few are in service",
+        "resume or repair the nodes; see ares nodes",
+    ),
+    ("GPUS_BUSY", "too few nodes have enough free GPUs", "wait, or request fewer"),
+    ("DEVICES_BUSY", "nodes with enough free GPUs lack the devices requested with --device", "wait, or request fewer"),
+    ("CORES_BUSY", "nodes with enough free GPUs have too few free cores", "wait, or request fewer --cores"),
+    ("MEM_BUSY", "nodes with enough free GPUs and cores have too little free memory", "wait, or request less --mem"),
+    ("LEASES_FULL", "the nodes with free resources have reached their lease limit", "wait"),
+    ("BANDWIDTH", "the links between the free GPUs are too slow", "wait, or request a lower --min-bandwidth"),
     (
         "TOPOLOGY",
-        "enough machines have room, but not in one block, rack or switch, as it requires",
-        "wait, or prefer the level: --topology LEVEL:prefer",
+        "enough nodes are free, but not within one block, rack or switch as requested",
+        "wait, or relax the requirement with --topology LEVEL:prefer",
     ),
     (
         "RESERVED",
-        "what is free is kept for a job before it in the order, and it would not end in time",
-        "wait, or give it a --time-limit that ends before that job starts",
+        "the free capacity is reserved for a job ahead in the queue, and this job would not finish in time",
+        "wait, or set a --time-limit that ends before that job starts",
     ),
     (
         "MAINTENANCE",
-        "what is free is kept for a maintenance, and it would not end before that begins",
-        "wait, or give it a --time-limit that ends before",
+        "the job would not finish before maintenance begins on the free nodes",
+        "wait, or set a --time-limit that ends before the maintenance",
     ),
     (
         "SET_ASIDE",
-        "what is free is kept for a reservation of others, and it would not end before that begins",
-        "wait, or give it a --time-limit that ends before; ares reservation list shows whose it is",
+        "the job would not finish before someone else's reservation begins on the free nodes",
+        "wait, or set a --time-limit that ends before the reservation; see ares reservation list",
     ),
-    ("RESERVATION_AHEAD", "the reservation that it runs in has not begun", "wait"),
+    ("RESERVATION_AHEAD", "its reservation has not begun", "wait"),
     (
         "RESERVATION_GONE",
-        "the reservation that it was to run in has ended or was deleted",
-        "ares cancel and submit it without --reservation, or have one of that name made anew",
+        "its reservation has ended or was deleted",
+        "cancel it and submit it without --reservation, or ask an operator to recreate the reservation",
     ),
     (
         "PREEMPTING",
-        "jobs end to make room for it; what they held is kept for it",
-        "nothing: it starts once they are gone",
+        "other jobs are being preempted, and their resources are reserved for it",
+        "nothing: it starts once the preempted jobs have stopped",
     ),
     (
         "HELD",
-        "a person's word, 20 excused attempts in a row, 3 GPU faults in a day, a restore, or a machine that still runs an attempt without a lease",
-        "ares release lets it start, if a person's word or failed attempts hold it; the other two end by themselves",
+        "held by a user, or after 20 consecutive failures that it did not cause, 3 GPU faults in a day or a \
+         restore, or while an attempt without a lease is still running",
+        "run ares release if a user or failed attempts caused the hold; other holds end automatically",
     ),
-    ("QUOTA", "its tenant, or one above it, uses all that it may", "wait, ask for less, or have the limit raised"),
-    ("LICENSES_BUSY", "too few of a license are free, or these go to a job before it", "wait, or ask for fewer"),
+    (
+        "QUOTA",
+        "its tenant or a parent tenant has reached a limit",
+        "wait, request fewer resources, or ask an operator to raise the limit",
+    ),
+    (
+        "LICENSES_BUSY",
+        "too few licenses are free, or they are reserved for a job ahead in the queue",
+        "wait, or request fewer",
+    ),
     (
         "DEPENDENCY",
-        "jobs that it was told to wait for have not ended, or not started",
-        "wait, or ask why they do: ares why",
+        "the jobs that it depends on have not yet ended or started",
+        "wait, or check the dependency with ares why",
     ),
-    ("BEGIN_TIME", "it was told to start later", "wait"),
-    ("BACKOFF", "it failed, and the wait before its next attempt is not over", "wait, or ares requeue"),
+    ("BEGIN_TIME", "its requested start time has not been reached", "wait"),
+    ("BACKOFF", "it failed, and its retry delay has not passed", "wait, or retry now with ares requeue"),
     (
         "ARRAY_LIMIT",
-        "as many tasks of the array have started and not ended as its %LIMIT allows",
+        "the array has as many active tasks as its %LIMIT allows",
         "wait, or raise the limit: ares update JOB --array-limit N",
     ),
     (
         "ELSEWHERE",
-        "its --cluster or --region leaves this cluster out, and no partner has taken it",
-        "wait; ares why tells what each partner says, ares clusters which ones are heard",
+        "its --cluster or --region excludes this cluster, and no partner has accepted it",
+        "wait; ares why shows each partner's response, and ares clusters shows which are reachable",
     ),
     (
         "LENT",
-        "it is lent to a partner cluster, and has no attempt there now",
-        "wait, or call it back: ares requeue. If that cluster is gone for ever: ares clusters write-off",
+        "it is lent to a partner cluster, and is not running there now",
+        "wait, or recall it with ares requeue. If that cluster is permanently gone, run ares clusters write-off",
     ),
-    ("SOON", "it fits; the planner starts it, or one before it in the order, next", "nothing"),
-    (PULLING, "it has its machines, and they pull its image; the time limit does not count yet", "wait"),
+    ("SOON", "it fits; the scheduler is about to start it or a job ahead of it", "nothing"),
+    (PULLING, "its nodes are pulling its image, which does not count towards the time limit", "wait"),
 ];
 
 /// The code of a job that has its machines, and starts once they have its image.
@@ -422,9 +435,10 @@ impl Reason {
     /// What a person can do about it.
     pub fn advice(&self) -> &'static str {
         match self {
-            Reason::Held { holds, .. } if holds.user || holds.launch => return "ares release lets it start",
+            Reason::Held { holds, .. } if holds.user || holds.launch => return "run ares release to let it start",
             Reason::Held { holds, .. } if holds.partners => {
-                return "wait for the partners that ares clusters names; for one that is gone: ares clusters write-off";
+                return "wait for the partners listed by ares clusters; if one is permanently gone, run ares clusters \
+                     write-off";
             }
             Reason::Held { holds, ends_in_ms: None } if holds.restore && !holds.orphan => {
                 return "its lease never expires: run ares release once every node that joined after the backup is back or off";
@@ -432,19 +446,25 @@ impl Reason {
             Reason::Reconciling { .. } => {
                 return "start their agents; for a node that is dead, run ares node confirm-dead NODE";
             }
-            Reason::Held { .. } => return "wait: it starts by itself once no machine can still run it",
-            Reason::Quota { hit, .. } if is_never(hit) => return "ask for no more than that, or have the limit raised",
-            Reason::LicensesBusy { needs, all, .. } if needs > all => return "ask for no more than that",
+            Reason::Held { .. } => return "wait: it starts automatically once no node can still be running it",
+            Reason::Quota { hit, .. } if is_never(hit) => {
+                return "reduce the request to the limit, or ask an operator to raise the limit";
+            }
+            Reason::LicensesBusy { needs, all, .. } if needs > all => {
+                return "reduce the request to what the cluster has";
+            }
             Reason::Reserved { may_end: true, .. } => return "wait",
             Reason::Constraint { gone, .. } if !gone.is_empty() => {
-                return "submit it again with machines that are there: ares nodes";
+                return "submit it again with nodes that exist; see ares nodes";
             }
-            Reason::Constraint { short, .. } if !short.is_empty() => return "ask for less, or choose other machines",
+            Reason::Constraint { short, .. } if !short.is_empty() => {
+                return "request fewer resources, or choose other nodes";
+            }
             Reason::CoresBusy { needs, .. } if needs.gpus == 0 => {
-                return "wait, or ask for fewer --cores; jobs with GPUs hold all cores beside them, unless their --cores says less";
+                return "wait, or request fewer --cores; by default, a GPU job holds all cores local to its GPUs";
             }
             Reason::MemBusy { needs, .. } if needs.gpus == 0 => {
-                return "wait, or ask for less --mem; jobs with GPUs hold their share of the memory, unless their --mem says less";
+                return "wait, or request less --mem; by default, a GPU job holds memory in proportion to its GPUs";
             }
             _ => {}
         }

@@ -81,12 +81,14 @@ impl<'a> PendingJob<'a> {
         let others_run = state.leases.iter().any(|(_, lease)| is_others(lease.value.task.job));
         let asks = tenant.used.of_type(gpu_type).saturating_add(self.shape.gpus());
         let later = self.later_in_guarantee(gpu_type, asks.saturating_sub(most));
-        let later =
-            later.map_or_else(String::new, |jobs| format!("; it would be within that without {jobs}, submitted later"));
+        let later = later.map_or_else(String::new, |jobs| {
+            format!("; it would be within the guarantee without {jobs}, submitted later")
+        });
         let (name, gpu_type) = (&tenant.name, state.gpu_type_name(gpu_type));
         let yet = if self.look.start.as_ref().is_some_and(|start| !start.victims.is_empty()) { " yet" } else { "" };
-        others_run
-            .then(|| format!("no job ends for it{yet}: {name} would use {asks} of {most} guaranteed {gpu_type}{later}"))
+        others_run.then(|| {
+            format!("no job is preempted for it{yet}: {name} would use {asks} of {most} guaranteed {gpu_type}{later}")
+        })
     }
 
     /// The running jobs of its tenant that were submitted after it, the youngest first, that have so many GPUs
@@ -112,26 +114,31 @@ impl<'a> PendingJob<'a> {
         let state = self.state;
         if let Some(reprieve) = reprieve {
             return format!(
-                "the jobs that must end for it are safe for another {}; an operator can shorten that: ares policy set --preemptions, --min-run",
+                "the jobs that it would preempt are protected for another {}; an operator can shorten that: ares \
+                 policy set --preemptions, --min-run",
                 span(reprieve.in_ms(state))
             );
         }
         let mut coming = state.kept_for_others(self.task);
         self.look.coming.iter().for_each(|(id, more)| coming.entry(*id).or_default().add(more));
         match reason {
-            Reason::Quota { .. } => "a limit holds all the same; an operator can raise it: ares tenant set".to_owned(),
-            Reason::LicensesBusy { .. } => "no job ends for a license".to_owned(),
+            Reason::Quota { .. } => {
+                "a tenant limit still applies; an operator can raise it: ares tenant set".to_owned()
+            }
+            Reason::LicensesBusy { .. } => "jobs are not preempted for licenses".to_owned(),
             Reason::ReservationAhead { .. } => "it waits for its reservation".to_owned(),
-            Reason::SetAside { name, .. } => format!("reservation {name} goes before any guarantee"),
-            _ if self.look.reason.is_none() => "so many jobs stand before it that its turn has not come".to_owned(),
-            _ if !reason.ends_with_time() => "the end of other jobs would not start it".to_owned(),
+            Reason::SetAside { name, .. } => format!("reservation {name} takes precedence over guarantees"),
+            _ if self.look.reason.is_none() => "too many jobs are ahead of it in the queue".to_owned(),
+            _ if !reason.ends_with_time() => "preempting other jobs would not let it start".to_owned(),
             _ if !is_owed(state, (self.job.tenant, self.shape), &coming) => {
-                "its jobs that go first take what is left of that".to_owned()
+                "its jobs ahead in the queue take the rest of the guarantee".to_owned()
             }
             Reason::Reserved { job, in_guarantee: false, .. } => {
-                format!("what is free is kept for job {job}, which goes first")
+                format!("the free capacity is reserved for job {job}, which goes first")
             }
-            _ if let Some(first) = self.look.behind => format!("that room is kept for job {first}, which goes first"),
+            _ if let Some(first) = self.look.behind => {
+                format!("those resources are reserved for job {first}, which goes first")
+            }
             _ if state.meta.settings.planning.preemptions == 0 => {
                 "preemption is off; an operator can turn it on: ares policy set --preemptions 3".to_owned()
             }
@@ -148,26 +155,30 @@ impl<'a> PendingJob<'a> {
             free + machines.iter().filter(|(_, clearing)| matches!(clearing, PreemptionEffect::Possible)).count();
         if cleared >= needed {
             return match self.shape.required_level() {
-                Some(level) => format!("no {} has enough machines that can be cleared for it", level.name()),
-                None if free >= needed => "it needs no further job to end: it waits for those that are ending, and for jobs that go first".to_owned(),
+                Some(level) => format!("no {} has enough nodes that preemption can free", level.name()),
+                None if free >= needed => {
+                    "no more preemption is needed: it waits for jobs that are stopping or ahead in the queue".to_owned()
+                }
                 // Jobs that borrow can always end together, so one that does not is in the way.
                 None if reach == Reach::Any && self.state.meta.level >= 2 => self.by_machines(Reach::Borrowed),
-                None => "its machines can't be cleared together: other tenants would lose more than they borrow, or room is made for other jobs first".to_owned(),
+                None => "its nodes cannot all be freed at once: other tenants would lose more than they borrow, or \
+                     other jobs preempt first"
+                    .to_owned(),
             };
         }
         let borrowed = Borrowed::without(self.state, &BTreeSet::new());
         let closed = || machines.iter().filter_map(|(node, clearing)| self.closed(node, clearing, &borrowed));
         let mut told: Vec<String> = closed().take(MAX_LISTED_NODES).collect();
         match (machines.len() - cleared).saturating_sub(MAX_LISTED_NODES) {
-            _ if told.is_empty() => told.push("too few in service have the GPUs of its guarantee".to_owned()),
+            _ if told.is_empty() => told.push("too few nodes in service have the guaranteed GPU type".to_owned()),
             0 => {}
-            more => told.push(format!("{more} more can't be cleared either")),
+            more => told.push(format!("{more} more cannot be freed either")),
         }
         let stays = machines.iter().any(|(_, clearing)| matches!(clearing, PreemptionEffect::Stays(..)));
-        told.extend(stays.then(|| "an operator can send such a job back to the queue: ares requeue".to_owned()));
+        told.extend(stays.then(|| "an operator can preempt such a job with ares requeue".to_owned()));
         match cleared {
-            0 => format!("no machine can be cleared for it: {}", told.join("; ")),
-            _ => format!("only {cleared} of its {needed} machines can be cleared: {}", told.join("; ")),
+            0 => format!("no node can be freed for it: {}", told.join("; ")),
+            _ => format!("only {cleared} of its {needed} nodes can be freed: {}", told.join("; ")),
         }
     }
 
@@ -177,7 +188,7 @@ impl<'a> PendingJob<'a> {
         let (token, protection) = match clearing {
             PreemptionEffect::Free | PreemptionEffect::Possible => return None,
             PreemptionEffect::Taken(job) => return Some(format!("{name} goes to job {job} first")),
-            PreemptionEffect::SetAside => return Some(format!("a reservation keeps it from {name}")),
+            PreemptionEffect::SetAside => return Some(format!("a reservation blocks {name}")),
             PreemptionEffect::Stays(token, protection) => (*token, *protection),
         };
         let id = state.leases.get(&token)?.value.task.job;
@@ -185,15 +196,15 @@ impl<'a> PendingJob<'a> {
         let why = match protection {
             Protection::Guarantee => match borrowed.guarantor(state, token, self.job.tenant) {
                 Some(tenant) => format!("is within the guarantee of {tenant}"),
-                None => format!("borrows, but its end would take {tenant} below its guarantee"),
+                None => format!("is borrowing, but preempting it would take {tenant} below its guarantee"),
             },
-            Protection::NoGround => format!("is of {tenant}, and so under the same guarantee"),
-            Protection::MadeRoomForIt => "is one that this job has made room for".to_owned(),
-            Protection::Budget(made) => format!("has made room {made} times, the limit"),
+            Protection::NoGround => format!("belongs to {tenant}, which shares the same guarantee"),
+            Protection::MadeRoomForIt => "preempted this job earlier".to_owned(),
+            Protection::Budget(made) => format!("has reached the limit of {made} preemptions"),
             Protection::LeastRun { until_ms } => {
-                format!("is safe for another {}", span(until_ms.saturating_sub(state.meta.clock_ms)))
+                format!("is protected for another {}", span(until_ms.saturating_sub(state.meta.clock_ms)))
             }
-            Protection::Decided(_) | Protection::Gone => "should have ended, and has not gone yet".to_owned(),
+            Protection::Decided(_) | Protection::Gone => "should have ended, but has not exited yet".to_owned(),
         };
         Some(format!("job {} on {name} {why}", id_of(state, id)))
     }

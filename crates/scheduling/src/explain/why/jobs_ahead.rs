@@ -88,9 +88,9 @@ impl<'a> JobsAhead<'a> {
     /// What the start takes for granted that was found for the task. `is_due`: machines are kept for it once its turn
     /// comes.
     pub fn assumptions(&self, is_due: bool) -> String {
-        let granted = "no machine goes, and no other job gets a place before it";
+        let granted = "no node fails, and no other job moves ahead of it";
         match self.kept_for.filter(|_| is_due) {
-            Some(first) => format!("{granted}: machines are kept for job {first}, not yet for it"),
+            Some(first) => format!("{granted}: nodes are reserved for job {first}, but not yet for this job"),
             None => granted.to_owned(),
         }
     }
@@ -107,11 +107,11 @@ impl<'a> JobsAhead<'a> {
         let rival = state.tenant_chain(job.tenant).take_while(|(id, _)| !of_first.contains(id)).last();
         let why = match rival {
             _ if is_within(state, first) && !is_within(state, job) => "it uses less than it is guaranteed",
-            _ if memory.is_promised(id) => "GPUs have begun to idle for its job, and machines stay kept for it",
+            _ if memory.is_promised(id) => "idle GPUs are already reserved for its job",
             Some((_, rival)) if uses_less_now(state, tenant, rival) => {
-                "for its weight it uses less now, which counts more than past use"
+                "its current usage is lower relative to its weight, which counts more than past usage"
             }
-            _ => "it has used no more for its weight",
+            _ => "its past usage is no higher relative to its weight",
         };
         Some(format!("tenant {} goes first: {why}", tenant.name))
     }
@@ -129,16 +129,16 @@ impl<'a> JobsAhead<'a> {
         let young: Vec<(JobId, &Job)> = self.waiting.iter().copied().filter(is_young).collect();
         let others = match young.iter().find(|(_, first)| first.array().is_some()).or(young.first()) {
             Some((id, first)) => match first.array().map_or(0, |(array, progress)| progress.unheld(array)) {
-                0 | 1 => format!("jobs that have not go first: job {id}"),
-                left => format!("jobs that have not go first: job {id} with its {left} tasks"),
+                0 | 1 => format!("jobs that have not used theirs go first: job {id}"),
+                left => format!("jobs that have not used theirs go first: job {id} with its {left} tasks"),
             },
-            None => "no job gives up its place for it".to_owned(),
+            None => "no job is preempted for it".to_owned(),
         };
         let then = match state.meta.settings.planning.turn_wait_ms {
             0 => String::new(),
-            wait_ms => format!("; once it has waited for {} in all it goes first", span(wait_ms)),
+            wait_ms => format!("; it goes first after a total wait of {}", span(wait_ms)),
         };
-        Some(format!("it has had its turn, so {others}{then}"))
+        Some(format!("it has used its time slice, so {others}{then}"))
     }
 
     /// Names the first job of the tenant that goes before this one although it was submitted later, and why it does: a
@@ -150,17 +150,17 @@ impl<'a> JobsAhead<'a> {
             () if first.spec.priority > job.spec.priority => "its priority is higher",
             () if first.spec.nice() < job.spec.nice() => "its --nice is lower",
             () if is_late || state.meta.settings.planning.order == OrderBy::Fifo => return None,
-            () if memory.is_firm(id) => "GPUs have begun to idle for it, and machines stay kept for it",
+            () if memory.is_firm(id) => "idle GPUs are already reserved for it",
             () if is_within(state, first) && !is_within(state, job) => "it is within a guarantee",
             () if job.spec.limit_ms == 0 && memory.has_known_start(id) => {
                 "its start is planned, and this job has no time limit"
             }
             () if is_under_way(job) => {
-                let why = "an array that has begun takes turns with other jobs";
-                return Some(format!("job {id}, submitted later, goes first whenever it has room: {why}"));
+                let why = "a running array takes turns with other jobs";
+                return Some(format!("job {id}, submitted later, goes first whenever it fits: {why}"));
             }
             () if has_fewer(state, first, job) => "its user has fewer jobs running",
-            () => "it has waited longer for the time that it is likely to take",
+            () => "shorter jobs move up faster",
         };
         Some(format!("job {id}, submitted later, goes first: {why}"))
     }

@@ -147,11 +147,11 @@ pub fn why_after(
     }
     if is_aged(state, task) && latest != Start::Now {
         let days = state.meta.settings.planning.aged_after_ms / DAY_MS;
-        assumes.push(format!("it has waited for {days} days or more: only older jobs of its tenant go before it"));
+        assumes.push(format!("it has waited for {days} days or more: within its tenant, only older jobs go first"));
     }
     if let Some(more) = holders.len().checked_sub(MAX_LISTED_HOLDERS).filter(|more| *more > 0) {
-        let have = if more == 1 { "job has" } else { "jobs have" };
-        assumes.push(format!("{more} more {have} what it waits for, beside the {MAX_LISTED_HOLDERS} that are named"));
+        let have = if more == 1 { "job holds" } else { "jobs hold" };
+        assumes.push(format!("{more} more {have} resources that it needs, besides the {MAX_LISTED_HOLDERS} listed"));
     }
     let untold = || (ends_with_time && !is_outranked).then(|| unknown_start_note(&look)).flatten();
     assumes.extend(behind(state, &look, &holders).or_else(untold));
@@ -167,7 +167,7 @@ pub fn why_after(
         assumes.extend(turn);
         assumes.extend(waiting.ends_none().filter(|_| holders.iter().any(|holder| !holder.waits)));
         assumes.extend(waiting.ends_then());
-        let room = "needs room within the guarantee: the tenant's jobs behind it start only if they leave it that";
+        let room = "needs part of the guarantee: the tenant's later jobs start only if they leave enough for it";
         assumes.extend(look.behind.map(|first| format!("job {first} {room}")));
         assumes.extend(waiting.short_of_more(&reason));
     }
@@ -213,16 +213,13 @@ fn assumptions(
     if look.placed.is_some() || look.start.is_none() {
         return assumes;
     }
-    assumes.push("soonest: all that runs ends now; latest: it uses its whole time limit".to_owned());
+    assumes.push("earliest: all running jobs end now; latest: they use their full time limits".to_owned());
     match earlier.count(state, (task, job)) {
         0 => {}
-        1 => {
-            assumes.push("1 job stands before it; if that starts, it uses a tenth to all of its time limit".to_owned())
-        }
+        1 => assumes.push("1 job is ahead of it; if that starts, it uses 10% to 100% of its time limit".to_owned()),
         count => {
-            assumes.push(format!(
-                "{count} jobs stand before it; those that start use a tenth to all of their time limits"
-            ));
+            assumes
+                .push(format!("{count} jobs are ahead of it; those that start use 10% to 100% of their time limits"));
         }
     }
     let endless = holders.iter().filter(|holder| holder.ends_ms.is_none() && !holder.waits);
@@ -230,7 +227,7 @@ fn assumptions(
     if endless > 0 && look.start.as_ref().is_some_and(|start| start.known_start_ms().is_none()) {
         let have = if endless == 1 { "has" } else { "have" };
         assumes.push(format!(
-            "no latest start can be told: {endless} of its holders {have} no time limit, or should have ended"
+            "the latest start is unknown: {endless} of the blocking jobs {have} no time limit, or should have ended"
         ));
     }
     assumes
@@ -245,16 +242,16 @@ fn behind(state: &State, look: &TaskForecast, holders: &[Holder]) -> Option<Stri
         1 => "1 GPU, ".to_owned(),
         gpus => format!("{gpus} GPUs, "),
     };
-    Some(format!("behind job {first} ({gpus}no time limit), which goes first: no latest start can be told"))
+    Some(format!("behind job {first} ({gpus}no time limit), which goes first: the latest start is unknown"))
 }
 
 /// Why no start was found, where no single job or tenant is the cause.
 fn unknown_start_note(look: &TaskForecast) -> Option<String> {
     let why = match look.cut_short || look.reason.is_none() {
-        true => "too many jobs wait before it",
-        false => "what it needs goes to other jobs or a reservation first, with no known end",
+        true => "too many jobs are ahead of it",
+        false => "other jobs or a reservation get the resources first, with no known end",
     };
-    (look.placed.is_none() && look.start.is_none()).then(|| format!("no latest start can be told: {why}"))
+    (look.placed.is_none() && look.start.is_none()).then(|| format!("the latest start is unknown: {why}"))
 }
 
 /// Names the tenants whose jobs go before this one on what is guaranteed to them, if that is why no machines are kept
@@ -286,7 +283,8 @@ fn outranked(
     let within = guarantee_headroom::within(state, job, &state.smallest_layout(&job.spec), &mut 0);
     if let Some((within_ms, _)) = within.filter(|_| known.memory.planned.contains(&task.job)) {
         let told = format!(
-            "its tenant's jobs behind it wait until it is within the guarantee, in {} at the latest; jobs that borrow then make room",
+            "its tenant's later jobs wait until it fits within the guarantee, in {} at the latest; borrowing jobs \
+             are then preempted",
             span(within_ms.saturating_sub(state.meta.clock_ms))
         );
         return Some((told, alone));
@@ -296,8 +294,8 @@ fn outranked(
     if others.len() > MAX_LISTED_TENANTS {
         names.push("...");
     }
-    let why = "tenants that have jobs waiting are guaranteed the GPUs that it would need";
-    Some((format!("no machines are kept for it, since {why}: {}", names.join(", ")), alone))
+    let why = "the GPUs that it needs are guaranteed to tenants with pending jobs";
+    Some((format!("no nodes are reserved for it, since {why}: {}", names.join(", ")), alone))
 }
 
 /// Machines are kept for the start that was found.
@@ -320,8 +318,9 @@ fn unkept(state: &State, (task, job): (JobId, &Job), look: &TaskForecast) -> Opt
     };
     let days = state.meta.settings.planning.aged_after_ms / DAY_MS;
     let aged = is_aged(state, TaskKey::only(task));
-    let then = if days > 0 && !aged { format!("; once it has waited for {days} days they are") } else { String::new() };
-    Some(format!("no machines are kept for it, since {why}{then}"))
+    let then =
+        if days > 0 && !aged { format!("; that changes once it has waited for {days} days") } else { String::new() };
+    Some(format!("no nodes are reserved for it, since {why}{then}"))
 }
 
 /// Names the machines that run containers, for a job with an image.
@@ -329,7 +328,7 @@ fn with_containers(state: &State, job: &Job) -> Option<String> {
     job.spec.shape.machines.as_ref().filter(|selector| selector.containers)?;
     let able = state.nodes.iter().filter(|(_, node)| node.value.runs_containers());
     let names = abbreviate_names(able.map(|(_, node)| node.value.name.as_str()));
-    (!names.is_empty()).then(|| format!("only machines that run containers can take it: {names}"))
+    (!names.is_empty()).then(|| format!("only nodes with a container runtime can run it: {names}"))
 }
 
 /// Why machines take no job: those whose return would start this one sooner, and the first others that could run it.
@@ -354,7 +353,7 @@ fn out_of_service(
         let node = &state.nodes.get(&id)?.value;
         match &node.admin {
             NodeAdmin::Out { reason, .. } => Some(format!("{} is out of service: {reason}", node.name)),
-            NodeAdmin::Ready if unheard.contains(&id) => Some(format!("{} is silent", node.name)),
+            NodeAdmin::Ready if unheard.contains(&id) => Some(format!("{} is not responding", node.name)),
             NodeAdmin::Ready => sick(node, &shape),
         }
     });
@@ -383,12 +382,12 @@ fn sick(node: &Node, shape: &Shape) -> Option<String> {
 
 /// What brings GPUs with a fault back into service.
 pub fn gpus_back(node: &str) -> String {
-    format!("a reboot brings such GPUs back, or ares node resume {node} --gpus once they are sound")
+    format!("reboot the node, or run ares node resume {node} --gpus once the GPUs are repaired")
 }
 
 /// Names a silent machine on which room was made for the job.
 fn silent(state: &State, unheard: &BTreeSet<NodeId>, claim: &Claim) -> Option<String> {
     let node = claim.parts.iter().map(|part| part.node).find(|node| unheard.contains(node))?;
     let name = &state.nodes.get(&node)?.value.name;
-    Some(format!("{name} is silent: unless it comes back soon, room is made on another machine"))
+    Some(format!("{name} is not responding: unless it returns soon, jobs on another node will be preempted"))
 }

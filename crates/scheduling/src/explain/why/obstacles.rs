@@ -34,7 +34,10 @@ impl PendingJob<'_> {
                 _ => return None,
             };
             let holders = self.jobs_of(alloc.leases.iter().copied())?;
-            Some(format!("{} has the GPUs free, but only {lack} that it needs there, beside {holders}", node.name))
+            Some(format!(
+                "{} has enough free GPUs, but only {lack} that the job needs, because of {holders}",
+                node.name
+            ))
         };
         let machines = state.nodes.iter().filter_map(|(id, node)| Some((*id, &node.value, state.allocs.get(id)?)));
         machines.filter_map(short).take(MAX_LISTED_NODES).collect()
@@ -44,7 +47,8 @@ impl PendingJob<'_> {
     pub fn ends_then(&self) -> Option<String> {
         let victims = self.jobs_of(self.look.start.as_ref()?.victims.iter().copied())?;
         Some(format!(
-            "{victims} will make room for it once the other jobs in its way have ended; if others then lose less work, these will"
+            "{victims} will be preempted once the other blocking jobs have ended, unless preempting others then \
+             loses less work"
         ))
     }
 
@@ -59,7 +63,7 @@ impl PendingJob<'_> {
         });
         let running: Vec<(Token, &Job)> = running.collect();
         if running.is_empty() {
-            return Some("no job ends for it, since none that runs has a priority with --preemptible".to_owned());
+            return Some("it cannot preempt: no running job has a --preemptible priority class".to_owned());
         }
         let rights = PreemptionRights::new(state, self.task, &asks(self.shape, None), &self.look.coming)?;
         let mut tenants = BTreeSet::new();
@@ -70,9 +74,9 @@ impl PendingJob<'_> {
             tenants.insert(state.tenants.get(&other.tenant)?.name.as_str());
         }
         Some(match tenants.is_empty() {
-            true => "its priority ends no job: no preemptible one that runs has a lower one".to_owned(),
+            true => "it cannot preempt: no running preemptible job has a lower priority".to_owned(),
             false => format!(
-                "its priority ends no job: that would take {} below what is guaranteed",
+                "it cannot preempt: that would take {} below the guarantee",
                 abbreviate_names(tenants.into_iter())
             ),
         })

@@ -32,9 +32,7 @@ pub(crate) fn order_change_note(
     let by_then = JobsAhead::new(&then, (task, job), &other);
     if other.start() < look.start() {
         let (passed, _) = earlier.only_here(&by_then, job)?;
-        return Some(format!(
-            "once job {last} has ended it may be its own tenant's turn: then it goes before job {passed}"
-        ));
+        return Some(format!("once job {last} has ended, fair share may move this job ahead of job {passed}"));
     }
     if other.start() == look.start() {
         return None;
@@ -45,10 +43,10 @@ pub(crate) fn order_change_note(
         Start::At(at_ms) => {
             format!("this one starts in {} at the latest", span(at_ms.saturating_sub(state.meta.clock_ms)))
         }
-        _ => "no latest start can be told for this one".to_owned(),
+        _ => "the latest start of this one is unknown".to_owned(),
     };
     Some(format!(
-        "once job {last} has ended it may be the turn of tenant {tenant}: then job {id} goes first, and {starts}"
+        "once job {last} has ended, fair share may favour tenant {tenant}: then job {id} goes first, and {starts}"
     ))
 }
 

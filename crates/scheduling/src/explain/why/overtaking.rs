@@ -46,7 +46,8 @@ impl PendingJob<'_> {
         let named = found.iter().take(MAX_LISTED_JOBS).map(|(_, id, token, first)| {
             format!("job {}, submitted later, went first{}", id_of(state, *id), self.ground(*token, first, &borrowed))
         });
-        let more = (found.len() > MAX_LISTED_JOBS).then(|| format!("so did {} more", found.len() - MAX_LISTED_JOBS));
+        let more =
+            (found.len() > MAX_LISTED_JOBS).then(|| format!("{} more also went first", found.len() - MAX_LISTED_JOBS));
         named.chain(more).collect()
     }
 
@@ -78,7 +79,7 @@ impl PendingJob<'_> {
         let (state, job) = (self.state, self.job);
         let is_fair = state.meta.settings.planning.order == OrderBy::Fair;
         if let Some(kept_for) = self.look.behind.filter(|_| first.tenant != job.tenant) {
-            return format!(": only jobs of this one's tenant wait behind job {kept_for}");
+            return format!(": only this tenant's jobs wait behind job {kept_for}");
         }
         let guarantor = borrowed.guarantor(state, token, job.tenant).filter(|_| is_fair);
         if let Some(tenant) = guarantor {
@@ -87,14 +88,14 @@ impl PendingJob<'_> {
         let tenants = state.tenants.get(&first.tenant).zip(state.tenants.get(&job.tenant));
         let is_smaller = first.spec.shape.gpus() < self.shape.gpus();
         let why = match tenants.filter(|_| is_fair && first.tenant != job.tenant) {
-            Some((theirs, own)) if uses_less_now(state, theirs, own) => "tenants take turns",
+            Some((theirs, own)) if uses_less_now(state, theirs, own) => "fair share favoured its tenant",
             None if first.spec.priority > job.spec.priority => return ": its priority is higher".to_owned(),
             None if first.spec.nice() < job.spec.nice() => return ": its --nice is lower".to_owned(),
-            _ if is_smaller => "it asks for less, and found room that was not kept for this job",
-            Some(_) => "its tenant had the turn then, or it found room when this job could not start",
+            _ if is_smaller => "it is smaller, and used resources that were not reserved for this job",
+            Some(_) => "fair share favoured its tenant then, or it fitted when this job could not start",
             None if is_fair && has_fewer(state, first, job) => "its user has fewer jobs running",
-            None if is_fair => "it had waited longer for its likely run time, or its user had fewer jobs running then",
-            None => "it found room that was not kept for this job",
+            None if is_fair => "shorter jobs move up faster, or its user had fewer jobs running then",
+            None => "it used resources that were not reserved for this job",
         };
         format!(", probably since {why}")
     }

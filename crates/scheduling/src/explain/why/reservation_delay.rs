@@ -64,6 +64,6 @@ impl fmt::Display for ReservationDelay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Window { record, from_ms, until_ms } = self.window;
         let in_ms = (from_ms.saturating_sub(self.now_ms), until_ms.saturating_sub(self.now_ms));
-        write!(f, "it steps over {}", describe_window(&record.name, record.is_maintenance(), in_ms))
+        write!(f, "it starts after {}", describe_window(&record.name, record.is_maintenance(), in_ms))
     }
 }

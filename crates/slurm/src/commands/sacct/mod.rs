@@ -26,8 +26,8 @@ const BRIEF: &str = "jobid,state,exitcode";
 const LONG: &str =
     "jobid,jobidraw,jobname,partition,maxrss,ntasks,alloccpus,elapsed,state,exitcode,totalcpu,reqmem,alloctres";
 const AS_JSON: &str = "ares queue --all -o json";
-const NO_CHOICE: &str = "no job is chosen by it; --format has a column to choose by";
-const HERE: &str = "the cluster has its jobs itself, and no other record of them";
+const NO_CHOICE: &str = "print the column with --format and filter on that instead";
+const HERE: &str = "job records are stored only in the cluster itself";
 
 const OPTIONS: &[Opt] = &[
     opt("accounts", 'A', Value, Yes),
@@ -38,14 +38,14 @@ const OPTIONS: &[Opt] = &[
     opt("associations", 'x', Value, No(NO_CHOICE)),
     opt("batch-script", 'B', Nothing, Yes),
     opt("brief", 'b', Nothing, Yes),
-    opt("clusters", 'M', Value, But("ares is the only one")),
+    opt("clusters", 'M', Value, But("ares is the only cluster")),
     opt("completion", 'c', Nothing, No(HERE)),
     opt("constraints", 'C', Value, No(NO_CHOICE)),
     opt("delimiter", '\0', Value, Yes),
     opt("duplicates", 'D', Nothing, Yes),
     opt("endtime", 'E', Value, Yes),
-    opt("env-vars", '\0', Nothing, No("a job's environment is for its machines alone")),
-    opt("expand-patterns", '\0', Nothing, But("the names of files are always filled in")),
+    opt("env-vars", '\0', Nothing, No("a job's environment is visible only to its nodes")),
+    opt("expand-patterns", '\0', Nothing, But("file name patterns are always expanded")),
     opt("federation", '\0', Nothing, Idle),
     opt("file", 'f', Value, No(HERE)),
     opt("flags", 'F', Value, No(NO_CHOICE)),
@@ -87,7 +87,7 @@ const OPTIONS: &[Opt] = &[
 pub static PROGRAM: Program = Program {
     name: "sacct",
     operands: "",
-    about: "The jobs of a time, also those that have ended: without --starttime those of today.",
+    about: "Lists the jobs of a period, including finished ones; without --starttime, today's.",
     options: &[OPTIONS, COMMON],
     aliases: &[("cluster", "clusters"), ("fields", "format"), ("help-fields", "helpformat")],
     variables: &[("SACCT_FORMAT", "format")],

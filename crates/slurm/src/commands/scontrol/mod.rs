@@ -29,7 +29,7 @@ use show::Record;
 
 const OPTIONS: &[Opt] = &[
     opt("all", 'a', Nothing, Idle),
-    opt("clusters", 'M', Value, But("ares is the only one")),
+    opt("clusters", 'M', Value, But("ares is the only cluster")),
     opt("details", 'd', Nothing, Yes),
     opt("federation", 'F', Nothing, Idle),
     opt("future", '\0', Nothing, Idle),
@@ -81,7 +81,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
             write_script(&rest[1..], global)?;
         }
         "" => return Err(SlurmError::new("a command is missing: scontrol --help lists them")),
-        other => return Err(SlurmError::new(format!("invalid keyword: {other}; scontrol --help lists what there is"))),
+        other => return Err(SlurmError::new(format!("invalid keyword: {other}; see scontrol --help"))),
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -176,7 +176,7 @@ async fn ids(client: &Client, list: &str, how: Option<TaskAction>) -> Result<Vec
     let wrong = |word: &str| SlurmError::new(format!("Invalid job id specified: {word}"));
     let (all, mut ids) = (SlurmJobRef::read_all(list).map_err(|word| wrong(&word))?, Vec::new());
     if all.is_empty() {
-        return Err(SlurmError::new("a job's id is missing"));
+        return Err(SlurmError::new("a job id is required"));
     }
     for SlurmJobRef { id, indexes, .. } in all {
         let word = if indexes.is_empty() { id.to_string() } else { format!("{id}_{}", all_indexes(&indexes)) };
@@ -207,7 +207,7 @@ fn steer(how: TaskAction, words: &[&str], global: &Global) -> Result<(), SlurmEr
             };
             match steered {
                 Err(error) if error.reason() == proto::reason::ALREADY_ENDED.name => {
-                    let instead = format!("ares resubmit {} runs what has ended again", words.join(" "));
+                    let instead = format!("use ares resubmit {} to run it again", words.join(" "));
                     return Err(SlurmError::new(format!("Job has already finished: {instead}")));
                 }
                 // Lightning and submitit requeue their job when a preemption, which does so anyway, signals them.
@@ -267,9 +267,13 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
             "features" => needs.constraint = Some(constraint::expand(value, false)?),
             "dependency" if ["", "0"].contains(&value) => needs.after = vec!["none".to_owned()],
             "dependency" => needs.after = value.split(',').map(str::to_owned).collect(),
-            "nodename" => return Err(SlurmError::new("update NodeName: ares node drain and ares node resume do that")),
+            "nodename" => {
+                return Err(SlurmError::new(
+                    "update NodeName is not supported: use ares node drain or ares node resume",
+                ));
+            }
             _ => {
-                return Err(SlurmError::new(format!("update {name} is not supported: scontrol --help lists what is")));
+                return Err(SlurmError::new(format!("update {name} is not supported: see scontrol --help")));
             }
         }
     }
@@ -294,7 +298,7 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
             needs.bound(&client, &mut request).await?;
             let hopeless = client.update_job(request).await.map_err(crate::submit::request::refused)?.hopeless;
             if !hopeless.is_empty() {
-                eprintln!("scontrol: job {job_id} waits for other machines: {hopeless}");
+                eprintln!("scontrol: job {job_id} cannot run on the current nodes and will wait: {hopeless}");
             }
         }
         Ok(())
@@ -340,12 +344,12 @@ fn write_script(words: &[&str], global: &Global) -> Result<(), SlurmError> {
     let client = client(global)?;
     let (job_id, script) = runtime()?.block_on(async {
         let named = SlurmJobRef::read_all(words.first().copied().unwrap_or_default()).unwrap_or_default();
-        let job_id = named.first().ok_or_else(|| SlurmError::new("a job's id is missing"))?.id;
+        let job_id = named.first().ok_or_else(|| SlurmError::new("a job id is required"))?.id;
         let body = lookup::job(&client, job_id).await?.and_then(|job| job.spec?.body).unwrap_or_default();
         Ok::<_, SlurmError>((job_id, body.attached.unwrap_or_default().script))
     })?;
     if script.is_empty() {
-        return Err(SlurmError::new(format!("job {job_id} came without a script")));
+        return Err(SlurmError::new(format!("job {job_id} was submitted without a script")));
     }
     match words.get(1) {
         Some(&"-") => print!("{script}"),

@@ -24,7 +24,7 @@ const AS_JSON: &str = "ares nodes -o json";
 
 const OPTIONS: &[Opt] = &[
     opt("all", 'a', Nothing, Idle),
-    opt("clusters", 'M', Value, But("ares is the only one")),
+    opt("clusters", 'M', Value, But("ares is the only cluster")),
     opt("dead", 'd', Nothing, Yes),
     opt("exact", 'e', Nothing, Yes),
     opt("federation", '\0', Nothing, Idle),
@@ -44,7 +44,7 @@ const OPTIONS: &[Opt] = &[
     opt("partition", 'p', Value, Yes),
     opt("reservation", 'T', Nothing, No("ares reservation list")),
     opt("responding", 'r', Nothing, Yes),
-    opt("sort", 'S', Value, No("rows are in the order of partitions and states")),
+    opt("sort", 'S', Value, No("rows are sorted by partition and state")),
     opt("states", 't', Value, Yes),
     opt("summarize", 's', Nothing, Yes),
     opt("yaml", '\0', Perhaps, No(AS_JSON)),
@@ -53,7 +53,7 @@ const OPTIONS: &[Opt] = &[
 pub static PROGRAM: Program = Program {
     name: "sinfo",
     operands: "",
-    about: "The partitions and their machines.",
+    about: "Lists partitions and their nodes.",
     options: &[OPTIONS, COMMON],
     aliases: &[("cluster", "clusters"), ("nodes", "nodelist")],
     variables: &[("SINFO_PARTITION", "partition")],

@@ -24,7 +24,7 @@ use field_values::{FIELDS, OF_BODY};
 const SHORT: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";
 const LONG: &str = "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R";
 const STARTS: &str = "%.18i %.9P %.8j %.8u %.2t %.19S %.6D %20Y %R";
-const NO_STEPS: &str = "steps are not listed; ares show JOB has the attempts of a job";
+const NO_STEPS: &str = "steps are not listed; ares show JOB lists a job's attempts";
 const AS_JSON: &str = "ares queue -o json";
 
 const OPTIONS: &[Opt] = &[
@@ -32,8 +32,8 @@ const OPTIONS: &[Opt] = &[
     opt("all", 'a', Nothing, Idle),
     opt("array", 'r', Nothing, Yes),
     opt("array-unique", '\0', Nothing, Yes),
-    opt("clusters", 'M', Value, But("ares is the only one")),
-    opt("expand-patterns", '\0', Nothing, But("the names of files are always filled in")),
+    opt("clusters", 'M', Value, But("ares is the only cluster")),
+    opt("expand-patterns", '\0', Nothing, But("file name patterns are always expanded")),
     opt("federation", '\0', Nothing, Idle),
     opt("format", 'o', Value, Yes),
     opt("Format", 'O', Value, Yes),
@@ -55,8 +55,8 @@ const OPTIONS: &[Opt] = &[
     opt("priority", 'P', Nothing, Idle),
     opt("qos", 'q', Value, Yes),
     opt("reservation", 'R', Value, Yes),
-    opt("running-over", '\0', Value, No("ares queue --long has the run times")),
-    opt("running-under", '\0', Value, No("ares queue --long has the run times")),
+    opt("running-over", '\0', Value, No("ares queue --long shows run times")),
+    opt("running-under", '\0', Value, No("ares queue --long shows run times")),
     opt("sibling", '\0', Nothing, Idle),
     opt("sort", 'S', Value, Yes),
     opt("start", '\0', Nothing, But("the latest start, if all other jobs keep to their time limits")),
@@ -69,7 +69,7 @@ const OPTIONS: &[Opt] = &[
 pub static PROGRAM: Program = Program {
     name: "squeue",
     operands: "",
-    about: "The jobs that wait and run.",
+    about: "Lists pending and running jobs.",
     options: &[OPTIONS, COMMON],
     aliases: &[
         ("accounts", "account"),

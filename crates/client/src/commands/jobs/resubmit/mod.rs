@@ -155,12 +155,12 @@ pub fn run(mut args: Args, global: Global) -> Outcome {
             let (id, tasks) = (old.id, counted(succeeded, "task"));
             if succeeded > 0 && in_part.contains(&id) {
                 // Lists of jobs have an array beside its tasks.
-                eprintln!("Array {id} is named beside tasks of its own: only these are meant, not the whole array.");
+                eprintln!("Both array {id} and some of its tasks were given: only those tasks are resubmitted.");
                 continue;
             }
             if succeeded > 0 {
                 eprintln!(
-                    "Array {id} is run again whole, with {tasks} that succeeded: --failed takes only what did not."
+                    "Resubmitting all of array {id}, including {tasks} that succeeded. Use --failed to skip those."
                 );
             }
             add(&mut olds, old);
@@ -200,7 +200,7 @@ pub fn run(mut args: Args, global: Global) -> Outcome {
                 (false, true) => "was cancelled",
                 (false, false) => "has ended",
             };
-            eprintln!("None of these {what}: nothing is run again.");
+            eprintln!("None of these jobs {what}: nothing to resubmit.");
         }
         if matches!(global.output, Format::Json | Format::Jsonl) {
             output::json(&json!({ "submitted": done }));
@@ -242,10 +242,10 @@ async fn old(
     let found = client.get_job(request).await.map_err(|error| known(error, job_id))?;
     if let Some(progress) = found.array {
         if found.result.is_none() {
-            eprintln!("Array {job} goes on: tasks that end from now on are not among these.");
+            eprintln!("Array {job} is still running: tasks that end later are not included.");
         }
         if let Some(later) = later(client, &found).await {
-            eprintln!("Tasks of array {job} were run again before, as {later}.");
+            eprintln!("Tasks of array {job} were already resubmitted as {later}.");
         }
         let old = unless_empty(job_id, tasks_that_ended(client, job_id, &or_all(outcomes)).await?);
         let succeeded = if outcomes.is_empty() { progress.succeeded } else { 0 };
@@ -254,7 +254,7 @@ async fn old(
     in_part.extend(Some(found.array_job_id).filter(|array| *array != 0));
     let Some(result) = &found.result else {
         return Err(Failure::new(CONFLICT, format!("job {job} has not ended: it is {}", found.state))
-            .advise(format!("ares requeue {job} sends it back to the queue, ares submit starts another one")));
+            .advise(format!("restart it with ares requeue {job}, or start another job with ares submit")));
     };
     let is_meant = outcomes.is_empty() || outcomes.contains(&result.outcome.as_str());
     let ranges = vec![v1::IndexRange { first: found.array_index, last: found.array_index }];
@@ -277,7 +277,7 @@ async fn tasks(
     let found = intersection(&named.of_array(client).await?, &ended);
     if found.is_empty() && outcomes.is_empty() {
         return Err(
-            Failure::new(CONFLICT, format!("{named} has not ended")).advise(format!("ares show {id} says more"))
+            Failure::new(CONFLICT, format!("{named} has not ended")).advise(format!("see ares show {id} for details"))
         );
     }
     Ok(unless_empty(id, found).map(ResolvedSelector::alone))
@@ -308,9 +308,9 @@ fn waits(
             let (id, parent) = (old.id, parent.after.job_id);
             return Err(Failure::new(
                 CONFLICT,
-                format!("job {id} is not run again: job {parent}, which it waited for, was not"),
+                format!("job {id} was not resubmitted, because its dependency, job {parent}, was not"),
             )
-            .advise(format!("ares resubmit {id} runs it at once")));
+            .advise(format!("use ares resubmit {id} to run it without the dependency")));
         }
         after.extend(new);
     }
@@ -322,9 +322,10 @@ fn tell_of_others(old: &OriginalJob, parents: &[Parent], olds: &[OriginalJob]) {
     let others = parents.iter().filter(|parent| !olds.iter().any(|old| parent.is(old)));
     let others: Vec<v1::After> = others.map(|parent| parent.after.clone()).collect();
     if !others.is_empty() {
-        let what = if others.len() == parents.len() { "waits for nothing" } else { "waits for no other job" };
+        let what = if others.len() == parents.len() { "has no dependencies" } else { "has no other dependencies" };
         eprintln!(
-            "It {what}, though job {} had --after {}: only jobs that one ares resubmit runs again keep their order.",
+            "It {what}, although job {} had --after {}: dependencies are kept only between jobs that are \
+             resubmitted together.",
             old.id,
             order::format_dependencies(&others)
         );
@@ -363,7 +364,7 @@ async fn submit(
             job: job.clone(),
         };
         let _words = InterruptMessage::install(&format!(
-            "ares: interrupted; job {job_id} may have been submitted again. ares queue --me lists yours."
+            "ares: interrupted; job {job_id} may have been resubmitted. Check with ares queue --me."
         ));
         let reply = client.resubmit_job(request).await.map_err(explain_refusal)?;
         // At once, so that no id is lost if a later call fails.
@@ -374,7 +375,7 @@ async fn submit(
             warning.iter().for_each(|warning| eprintln!("{warning}"));
         }
         if !after.is_empty() {
-            eprintln!("It keeps its order, with --after {}.", order::format_dependencies(after));
+            eprintln!("It keeps its dependencies: --after {}.", order::format_dependencies(after));
         }
         if !matches!(format, Format::Json | Format::Jsonl) {
             println!("{}", reply.job_id);
@@ -405,9 +406,9 @@ fn goes_on(reply: &v1::SubmitJobReply, is_array: bool) -> Option<String> {
     let (index, path) = reply.checkpoints.iter().min()?;
     let path = output::visible(path);
     let what = match reply.checkpoints.len() {
-        _ if !is_array => format!("It goes on from its checkpoint, with {path}"),
-        1 => format!("Task {index} goes on from its checkpoint, with {path}"),
-        count => format!("{count} tasks go on from their checkpoints, such as task {index} with {path}"),
+        _ if !is_array => format!("It resumes from its checkpoint, with {path}"),
+        1 => format!("Task {index} resumes from its checkpoint, with {path}"),
+        count => format!("{count} tasks resume from their checkpoints, such as task {index} with {path}"),
     };
     Some(format!("{what} in ARES_RESTORE_FROM; --afresh starts from the beginning."))
 }

@@ -21,7 +21,8 @@ pub struct Args {
 }
 
 pub fn run(Args { host }: Args, global: Global) -> Outcome {
-    let invalid = || Failure::usage(format!("host {host:?} names no job")).advise("write JOB.ares or JOB.RANK.ares");
+    let invalid =
+        || Failure::usage(format!("host {host:?} does not identify a job")).advise("use JOB.ares or JOB.RANK.ares");
     let (job, rank) = match host.split('.').collect::<Vec<_>>()[..] {
         [job, _] => (job, 0),
         [job, rank, _] => (job, rank.parse().map_err(|_| invalid())?),

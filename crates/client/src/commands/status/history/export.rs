@@ -16,7 +16,9 @@ use crate::global::Global;
 
 pub fn run(file: &Path, from: u64, global: &Global) -> Outcome {
     if file.exists() {
-        return Err(Failure::new(USAGE, format!("{} exists already", file.display())).advise("name another file"));
+        return Err(
+            Failure::new(USAGE, format!("{} already exists", file.display())).advise("choose another file name")
+        );
     }
     let client = client(global)?;
     let events = runtime()?.block_on(export(&client, file, from))?;

@@ -118,7 +118,7 @@ fn only_ended(chosen: &mut JobQuery) -> Result<(), Failure> {
     let states = &mut chosen.filter.states;
     if let Some(state) = states.iter().find(|state| !ended.contains(state)) {
         return Err(Failure::usage(format!("a job that is {state} has not ended"))
-            .advise("ares queue lists those that wait and run"));
+            .advise("ares queue lists pending and running jobs"));
     }
     if states.is_empty() {
         *states = ended;
@@ -180,13 +180,13 @@ impl ListPrinter {
         }
         if self.asked == RequestedFormat::Table {
             match self.all.jobs {
-                0 => eprintln!("No such job has ended."),
+                0 => eprintln!("No finished jobs match."),
                 _ => eprintln!("{}", self.all.summary(more)),
             }
         }
         if more {
             let (shown, next) = (counted(self.all.jobs, "job"), self.all.jobs.saturating_mul(10));
-            eprintln!("The list ends after {shown}: --limit {next} shows more.");
+            eprintln!("Showing the first {shown}; use --limit {next} for more.");
         }
         Ok(())
     }

@@ -42,8 +42,8 @@ pub fn run(args: Args, global: Global) -> Outcome {
     match args.verb {
         None => list::run(&args.list, &global),
         Some(Verb::Export { .. }) if args.list != list::HistoryQuery::default() => {
-            Err(Failure::usage("ares history export writes all events, and chooses among no jobs")
-                .advise("write ares history export FILE, or leave export out"))
+            Err(Failure::usage("ares history export writes all events, and does not accept job filters")
+                .advise("use ares history export FILE without filters, or omit export"))
         }
         Some(Verb::Export { file, from }) => export::run(&file, from, &global),
     }

@@ -12,9 +12,8 @@ use crate::output::{self, Format, Row};
 
 pub(super) async fn show(client: &Client, list: &QueueQuery) -> Outcome {
     if list.ended {
-        return Err(
-            Failure::usage("--clusters lists jobs that wait or run").advise("ask each cluster for those that ended")
-        );
+        return Err(Failure::usage("--clusters lists only pending and running jobs")
+            .advise("query each cluster separately for finished jobs"));
     }
     let clusters = client.list_clusters(v1::ListClustersRequest {}).await?.clusters;
     let answers = join_all(clusters.iter().map(|known| ask(client, list, known))).await;
@@ -28,11 +27,11 @@ pub(super) async fn show(client: &Client, list: &QueueQuery) -> Outcome {
                 let more = format!("{name} has more jobs: --limit {} shows more.", list.limit.saturating_mul(10));
                 remarks.extend(shown.more.then_some(more));
             }
-            Err(what) => remarks.push(format!("The jobs of {name} are missing: {what}.")),
+            Err(what) => remarks.push(format!("Cannot list the jobs of {name}: {what}.")),
         }
     }
     if rows.is_empty() && remarks.is_empty() && list.format == Format::Table {
-        remarks.push("No such job waits or runs.".to_owned());
+        remarks.push("No pending or running jobs match.".to_owned());
     }
     output::rows(list.format, list.heads(), rows);
     remarks.iter().for_each(|remark| eprintln!("{}", output::visible(remark)));
@@ -55,7 +54,7 @@ async fn ask(client: &Client, list: &QueueQuery, known: &v1::KnownCluster) -> Re
     };
     let shown = match known.state.as_str() {
         "HERE" => list.ask(client).await,
-        "SILENT" => return Err("it is silent".to_owned()),
+        "SILENT" => return Err("it is not responding".to_owned()),
         _ => list.jobs(page).await.map(|(jobs, more)| QueueSnapshot {
             jobs,
             more,

@@ -36,7 +36,7 @@ pub(super) async fn show(client: &Client, list: QueueQuery, mut shown: QueueSnap
             code = signals.next() => return Ok(ExitCode::from(code)),
             answer = next => match answer {
                 Ok(newer) => shown = newer,
-                Err(error) => trouble = Some(format!("This is the last answer: {}.", Failure::from(error).message)),
+                Err(error) => trouble = Some(format!("Showing the last data received: {}.", Failure::from(error).message)),
             }
         }
     }
@@ -46,7 +46,7 @@ fn lines(list: &QueueQuery, shown: &QueueSnapshot, trouble: Option<String>) -> V
     let now = Timestamp::now().as_millisecond();
     let arrays = shown.jobs.iter().filter(|job| job.array.is_some() && job.result.is_none()).take(MAX_ARRAYS);
     let rows = shown.rows(list).into_iter().map(|row| row.cells);
-    let mut lines = vec![format!("{}; Ctrl-C ends this view", moment(now))];
+    let mut lines = vec![format!("{}; press Ctrl-C to quit", moment(now))];
     lines.extend(trouble);
     lines.extend(arrays.map(|array| status_line::line(array, now)));
     lines.extend(shown.remarks(list));

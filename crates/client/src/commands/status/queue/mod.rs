@@ -189,10 +189,10 @@ impl QueueQuery {
     /// The remark if there is no job.
     fn none(&self) -> &'static str {
         match (self.chosen.takes_all(), self.ended) {
-            (true, true) => "There is no job.",
-            (true, false) => "No job waits or runs; --all lists ended ones too.",
-            (false, true) => "There is no such job.",
-            (false, false) => "No such job waits or runs; --all lists ended ones too.",
+            (true, true) => "There are no jobs.",
+            (true, false) => "No jobs are pending or running; use --all to include finished jobs.",
+            (false, true) => "No jobs match.",
+            (false, false) => "No pending or running jobs match; use --all to include finished jobs.",
         }
     }
 }
@@ -230,7 +230,7 @@ impl QueueSnapshot {
         }
         if self.more {
             let (shown, next) = (counted(list.limit, "job"), list.limit.saturating_mul(10));
-            remarks.push(format!("The list ends after {shown}: --limit {next} shows more."));
+            remarks.push(format!("Showing the first {shown}; use --limit {next} for more."));
         }
         remarks
     }

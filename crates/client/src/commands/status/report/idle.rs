@@ -71,13 +71,13 @@ fn row(job: &v1::IdleJob) -> Row {
 
 fn summary(report: &v1::IdleReport) -> String {
     if report.held_gpus == 0 {
-        return "No such job holds a GPU.".to_owned();
+        return "No matching job holds a GPU.".to_owned();
     }
     let lasting =
         if report.for_ms == 0 { "at present".to_owned() } else { format!("for {}", view::spelled(report.for_ms)) };
     let unknown = match report.unmeasured_gpus {
         0 => String::new(),
-        count => format!("; no agent tells how busy {count} of the held ones are"),
+        count => format!("; utilisation is unknown for {count} of them"),
     };
     format!("Idle {lasting}: {} of {} held GPUs{unknown}.", report.idle_gpus, report.held_gpus)
 }

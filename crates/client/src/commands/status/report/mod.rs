@@ -66,7 +66,8 @@ impl Days {
         if let Some(month) = &self.month {
             let first = midnight_ms(month).filter(|_| month.len() == "2026-11".len());
             let next = first.and_then(|first| midnight_ms(day(first + 31 * DAY_MS).get(.."2026-11".len())?));
-            let wrong = || Failure::usage(format!("--month {month:?} is no month")).advise("write such as 2026-11");
+            let wrong =
+                || Failure::usage(format!("--month {month:?} is not a valid month")).advise("for example, 2026-11");
             return first.zip(next).map(|(first, next)| (first.max(1), next.max(1))).ok_or_else(wrong);
         }
         let now = Timestamp::now().as_millisecond();
@@ -128,7 +129,7 @@ fn texts(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
 }
 
-const PARTIAL: &str = "This is your own use, and that of the tenants that you own. Operators see all.";
+const PARTIAL: &str = "Showing your own usage and that of tenants you own. Operators see all usage.";
 
 #[cfg(test)]
 mod tests {
@@ -142,6 +143,6 @@ mod tests {
         };
         assert_eq!(told("2024-02"), "From 2024-02-01 to 2024-02-29 (UTC)");
         assert_eq!(told("2026-12"), "From 2026-12-01 to 2026-12-31 (UTC)");
-        assert_eq!(told("2026-12-05"), "--month \"2026-12-05\" is no month");
+        assert_eq!(told("2026-12-05"), "--month \"2026-12-05\" is not a valid month");
     }
 }

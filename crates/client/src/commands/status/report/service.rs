@@ -68,9 +68,15 @@ pub fn run(args: Args, global: &Global) -> Outcome {
     .print(global)?;
     if global.asked == RequestedFormat::Table {
         let is_judged = report.tenants.iter().any(|service| service.within_ms > 0);
-        let hint =
-            if is_judged { "" } else { " Nothing is promised: ares tenant set TENANT --start-within 15m does that." };
-        eprintln!("{}, each tenant with those below it.{hint}", from_to(report.since_unix_ms, report.until_unix_ms));
+        let hint = if is_judged {
+            ""
+        } else {
+            " No start-time target is set; set one with ares tenant set TENANT --start-within 15m."
+        };
+        eprintln!(
+            "{}; each tenant includes its subtenants.{hint}",
+            from_to(report.since_unix_ms, report.until_unix_ms)
+        );
     }
     Ok(ExitCode::SUCCESS)
 }

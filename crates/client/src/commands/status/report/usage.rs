@@ -128,7 +128,7 @@ fn figures(usage: &v1::Usage) -> Vec<String> {
 fn summary(report: &v1::UsageReport) -> String {
     let (days, total) = (from_to(report.since_unix_ms, report.until_unix_ms), report.total.unwrap_or_default());
     if report.rows.is_empty() {
-        return format!("{days} no such job ran.");
+        return format!("{days} no matching job ran.");
     }
     let busy = busy(&total).map(|busy| format!("; {:.2} were measured, and {busy} busy", hours(total.measured_gpu_ms)));
     let (held, lost) = (hours(total.held_gpu_ms), hours(total.lost_gpu_ms));

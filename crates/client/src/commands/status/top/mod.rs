@@ -97,7 +97,7 @@ async fn ask_on(mut client: Client, known: watch::Sender<LatestOverview>) {
         known.send_modify(|known| match answer {
             Ok(same) if same.stamp == known.0.stamp => known.1 = None,
             Ok(newer) => *known = (newer, None),
-            Err(error) => known.1 = Some(format!("This is the last answer: {}.", Failure::from(error).message)),
+            Err(error) => known.1 = Some(format!("Showing the last data received: {}.", Failure::from(error).message)),
         });
     }
 }
