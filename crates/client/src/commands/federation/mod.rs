@@ -247,7 +247,7 @@ fn refused(error: proto::Error) -> Failure {
         _ if says("has no name") || says("both clusters have the name") => {
             "give this cluster a unique name with --name NAME"
         }
-        _ if says("must be alike") => "run ares cluster secure on the open cluster first",
+        _ if says("secure and the other open") => "run ares cluster secure on the open cluster first",
         _ if says("another partner") && is_theirs => {
             "choose another --name; if that partner is gone, the other cluster's admin can remove it with ares \
              clusters leave NAME"
@@ -258,10 +258,12 @@ fn refused(error: proto::Error) -> Failure {
         _ if says("partner already") || says("another partner") => {
             "end that partnership first: ares clusters leave NAME"
         }
-        _ if is_theirs && (says("no replica answered") || says("the call to")) || says("for replicas alone") => {
+        _ if is_theirs && (says("no replica answered") || says("replica belongs to cluster"))
+            || says("clients and agents use") =>
+        {
             "use the client addresses of the inviting cluster, and check that this cluster's replicas can reach them"
         }
-        _ if says("invitation itself") => "run this command in the other cluster",
+        _ if says("invitation itself") || says("its own invitation") => "run this command in the other cluster",
         name if name == reason::INVITATION_REFUSED.name => {
             "create a new invitation in the other cluster with ares clusters invite"
         }
