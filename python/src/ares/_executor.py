@@ -97,7 +97,7 @@ class Executor(concurrent.futures.Executor):
         **options: Unpack[Options],
     ) -> None:
         if isinstance(cluster, int) or "max_workers" in options:
-            raise TypeError("an Executor has no fixed number of workers: array_limit=4 runs at most 4 tasks of a map at once")
+            raise TypeError("an Executor has no worker count: array_limit=4 runs at most 4 tasks of a map at once")
         if cluster is not None and not isinstance(cluster, Cluster):
             raise TypeError(f'cluster={cluster!r}: expected a Cluster, such as Cluster("a:7401")')
         if taken := [name for name in RESERVED if name in options]:

@@ -139,7 +139,7 @@ fn what_can_not_be_cancelled_is_refused() {
     let refused = |code, text: &str| Err((code, text.to_owned()));
     assert_eq!(
         cancel(&mut world, plain, &[(0, 0)]),
-        refused(Code::InvalidSpec, "array_job_id is 1, which is no array")
+        refused(Code::InvalidSpec, "array_job_id is 1, which is not an array")
     );
     assert_eq!(cancel(&mut world, id, &[(0, 1), (10, 19)]), refused(Code::NotFound, "array 2 has no task 10-19"));
     let some = Command::CancelTasks { array: id, ranges: vec![(5, 25)] };

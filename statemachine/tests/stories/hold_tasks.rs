@@ -144,6 +144,6 @@ fn a_lower_limit_ends_no_task_and_a_higher_one_starts_more() {
     assert_eq!((limit(&mut world, id, 4), room(&world)), (Ok(()), 3));
     assert_eq!((limit(&mut world, id, 0), room(&world)), (Ok(()), 6));
     let task = tasks[3].0;
-    let refused = format!("array_limit is 1, and job {task} is no array");
+    let refused = format!("array_limit is 1, but job {task} is not an array");
     assert_eq!(limit(&mut world, task, 1), Err((Code::InvalidSpec, refused)));
 }

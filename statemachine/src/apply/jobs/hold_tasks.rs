@@ -22,7 +22,7 @@ pub(crate) fn apply(
 ) -> Result<Reply, Rejection> {
     let job = ownership::live_job(state, ctx, id)?;
     let Some((array, before)) = job.array() else {
-        return Err(Rejection::new(Code::InvalidSpec, format!("array_job_id is {id}, which is no array")));
+        return Err(Rejection::new(Code::InvalidSpec, format!("array_job_id is {id}, which is not an array")));
     };
     let (named, left) = (cancel_tasks::numbers(id, array, ranges)?, before.unbegun(array));
     let tasks = common(&left, &named);
