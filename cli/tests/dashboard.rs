@@ -81,19 +81,24 @@ fn pages_and_top_tell_the_cluster_and_forms_steer_jobs() {
     let waits = cluster.submit(&["--gpus", "4", "--name", HOSTILE, "--label", &label], HOSTILE);
 
     let sentence = || cluster.json(&["top"])["sentence"].as_str().expect("a sentence").to_owned();
-    cluster.until("the overview has the job", |_| sentence().contains("1 job waits, it starts within"));
+    cluster.until("the overview has the job", |_| sentence().contains("1 job is waiting, it starts within"));
     let (told, sick) = (sentence(), cluster.json(&["top"])["gpus"]["sick"].as_u64().expect("a count"));
     let begin = format!("6 of 8 GPUs are held by jobs, {} ", 2 - sick);
     assert!(told.starts_with(&begin), "{told}");
-    cluster.ares(&["top", "--once"]).ok().shows(&[&begin, "gpus is sick: GPU 7", "A cell is a GPU", "needs 4 GPUs"]);
-    get("/").is(200).tells(&[&begin, "gpus is sick: GPU 7", "needs 4 GPUs", "ares top"]);
+    cluster.ares(&["top", "--once"]).ok().shows(&[
+        &begin,
+        "gpus is unhealthy: GPU 7",
+        "Each cell is a GPU",
+        "needs 4 GPUs",
+    ]);
+    get("/").is(200).tells(&[&begin, "gpus is unhealthy: GPU 7", "needs 4 GPUs", "ares top"]);
     assert!(get("/metrics").page.contains("\nares_raft_quorum_silent_seconds 0\n"), "one replica is its own majority");
     let (running, waiting) = (format!("/jobs/{runs}"), format!("/jobs/{waits}"));
-    get(&running).is(200).tells(&["It has run for", " on gpus."]);
-    get(&waiting).is(200).tells(&["It waits: needs 4 GPUs", &format!("job {runs} ("), "Sign in to steer it"]);
+    get(&running).is(200).tells(&["Running for", " on gpus."]);
+    get(&waiting).is(200).tells(&["Waiting: needs 4 GPUs", &format!("job {runs} ("), "Sign in to manage this job"]);
     get("/machines/gpus").is(200).tells(&[&format!("job {runs} of {USER}"), "NV2", "quarantined"]);
     get("/machines/cores").is(200).tells(&["0 jobs"]);
-    get("/map?by=user").is(200).tells(&["2 machines with 8 GPUs", USER]);
+    get("/map?by=user").is(200).tells(&["2 nodes with 8 GPUs", USER]);
     get("/usage").is(200).tells(&["GPU hours in 30 days", "0 of 6 held GPUs", "default"]);
     let typed = "%3Cimg+src%3Dx%3E%22%27";
     let (chosen, lost) = (format!("/queue?name={typed}"), format!("/map?at={typed}"));
@@ -112,8 +117,8 @@ fn pages_and_top_tell_the_cluster_and_forms_steer_jobs() {
     assert_eq!(get(&format!("/find?q={sweep}_11")).header("location"), task);
     get(&task).is(200).tells(&[&format!("Job {sweep}_11 sh "), "It failed", "Output"]);
     get(&format!("/jobs/{sweep}_6")).is(404).tells(&["has no task 6."]);
-    get(&format!("/jobs/{runs}_0")).is(404).tells(&["is no array."]);
-    get("/jobs/last").is(404).tells(&["is no id of a job", "To the overview"]);
+    get(&format!("/jobs/{runs}_0")).is(404).tells(&["is not an array."]);
+    get("/jobs/last").is(404).tells(&["is not a job ID", "Back to the overview"]);
     cluster.until("a page that has not changed is not sent again", |_| {
         ask(at, "GET /map", &[&format!("If-None-Match: {}", get("/map").header("etag"))], "").status == 304
     });
@@ -179,9 +184,9 @@ fn a_secure_cluster_shows_its_pages_to_its_people() {
     assert!(!cookie.contains(&alice) && !link.contains(&alice));
     ask(here, &format!("GET /{entrance}"), &[], "").is(401);
     ask(here, "GET /", &[&cookie, "Host: other.example"], "").is(403);
-    ask(here, "GET /", &[&cookie], "").is(200).tells(&["No machine has joined; 2 jobs wait."]);
+    ask(here, "GET /", &[&cookie], "").is(200).tells(&["No nodes have joined; 2 jobs are waiting."]);
     ask(here, &format!("GET /jobs/{own}"), &[&cookie], "").is(200).tells(&["her-secret"]);
-    let seen = ask(here, &format!("GET /jobs/{other}"), &[&cookie], "").is(200).tells(&["Command and output are for"]);
+    let seen = ask(here, &format!("GET /jobs/{other}"), &[&cookie], "").is(200).tells(&["output are visible only to"]);
     assert!(!seen.page.contains("his-secret"));
     ask(here, "GET /cluster", &[&cookie], "").is(200).tells(&["this requires an operator"]);
     let origin = format!("Origin: http://{here}");
@@ -201,7 +206,7 @@ fn a_secure_cluster_shows_its_pages_to_its_people() {
         Answer::of(&String::from_utf8_lossy(&curl.output().expect("it ends").stdout))
     };
     let origin = format!("Origin: https://{at}");
-    curl("/login", &["-H", &origin, "-d", "token=wrong"]).is(401).tells(&["This is no token of this cluster"]);
+    curl("/login", &["-H", &origin, "-d", "token=wrong"]).is(401).tells(&["The token is invalid"]);
     let signed_in = curl("/login", &["-H", &origin, "-d", &format!("token={alice}")]).is(303);
     assert!(signed_in.header("set-cookie").contains("; Secure;"));
     let cookie = signed_in.cookie();

@@ -243,7 +243,7 @@ fn a_job_is_updated_and_refusals_name_what_was_sent() {
         ("/v1/jobs", json!({ "command": ["a", "x".repeat(300_000)] }), 400, "command", "the limit is 262144"),
         ("/v1/jobs", json!({ "command": ["a"], "items": ["x".repeat(300_000)] }), 400, "items", "the limit is 262144"),
         ("/v1/jobs", json!({ "command": ["a"], "labels": { "a": "x".repeat(200) } }), 400, "labels", "200 bytes"),
-        ("/v1/jobs", json!({ "command": ["a"], "array_limit": 2 }), 400, "array_limit", "without array"),
+        ("/v1/jobs", json!({ "command": ["a"], "array_limit": 2 }), 400, "array_limit", "requires array"),
         (
             "/v1/jobs",
             json!({ "command": ["a"], "deadline": "2020-01-01T00:00:00Z" }),

@@ -45,12 +45,12 @@ fn output_files_and_tasks_come_through_a_replica() {
     for (asked, status, wanted) in [
         ("logs?rank=1", 404, "rank: 1; job 1 has 0 to 0"),
         ("logs?attempt=3&follow=true", 404, "attempt: 3; job 1 has 1 to 2"),
-        ("logs?tail=1g", 400, "tail: \"1g\"; it takes bytes"),
+        ("logs?tail=1g", 400, "tail: \"1g\"; expected a positive"),
         ("files/d", 400, "path: \"d\" is a directory"),
         ("files/d/e", 400, "path: \"d/e\" is a directory"),
         ("files/out", 400, "path: out is outside"),
         ("files/..%2Fpart", 400, "path: ../part is outside"),
-        ("tasks", 404, "id: 1; that job is no array"),
+        ("tasks", 404, "id: 1; that job is not an array"),
     ] {
         let told = refused(&cluster, &format!("GET {job}/{asked}"), &Value::Null, status);
         assert!(told.starts_with(wanted), "{asked}: {told}");
@@ -72,7 +72,7 @@ fn output_files_and_tasks_come_through_a_replica() {
         assert_eq!(ask(&cluster, &format!("GET /v1/jobs/{}/logs", task["id"]), "", 200), wanted);
     }
     let whole = refused(&cluster, &format!("GET {array}/logs"), &Value::Null, 404);
-    assert!(whole.contains(&format!("job {} is the first", id + 1)), "{whole}");
+    assert!(whole.contains(&format!("start at job {}", id + 1)), "{whole}");
     let again = sent(&cluster, &format!("POST {array}/resubmit"), &json!({ "indexes": [[1, 1]] }), 201);
     for task in [format!("{id}_1"), format!("{}_1", again["submitted"][0])] {
         let shown = cluster.json(&["show", &task]);
@@ -83,7 +83,7 @@ fn output_files_and_tasks_come_through_a_replica() {
     assert_eq!(listed["jobs"].as_array().map(Vec::len), Some(2), "{listed:#}");
 
     cluster.kill_agent("cores");
-    assert!(ask(&cluster, &format!("GET {job}/logs"), "", 503).contains("the agent of node cores"));
+    assert!(ask(&cluster, &format!("GET {job}/logs"), "", 503).contains("the agent on node cores"));
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn operators_set_what_the_commands_show() {
 
     for (request, body, wanted) in [
         ("PUT /v1/tenants/lab", json!({ "weight": 0 }), "weight: 0; at least 1"),
-        ("PUT /v1/tenants/lab!", json!({}), "name: \"lab!\"; it takes 1 to 64 of a-z"),
+        ("PUT /v1/tenants/lab!", json!({}), "name: \"lab!\"; expected 1 to 64 characters"),
         ("PUT /v1/policy", json!({ "reservations": 65 }), "reservations: is 65, the limit is 64"),
         ("PUT /v1/reservations/old", json!({ "start": "2001-01-01T00:00:00Z", "duration_ms": 5_000 }), "start: "),
     ] {

@@ -161,8 +161,8 @@ async fn a_wrong_request_is_told_its_field_value_and_limit() {
     let at = running.api_addr.as_str();
     for (job, status, field, what) in [
         (json!({}), 400, "command", "missing"),
-        (json!({ "command": ["true"], "gpuz": 8 }), 400, "gpuz", "no such field"),
-        (json!({ "command": ["true"], "gpus": "8" }), 400, "gpus", "\"8\"; it takes a value of type integer"),
+        (json!({ "command": ["true"], "gpuz": 8 }), 400, "gpuz", "unknown field"),
+        (json!({ "command": ["true"], "gpus": "8" }), 400, "gpus", "\"8\"; expected a value of type integer"),
         (json!({ "command": ["true"], "nodes": 5_000 }), 400, "nodes", "5000; at most 4096"),
         (json!({ "command": ["true"], "nice": 20_000 }), 400, "nice", "20000; at most 10000"),
         (

@@ -100,11 +100,11 @@ test("a small cluster", async (t) => {
 
   await t.test("a page keeps itself fresh, and the reader's place", async () => {
     await page.goto(at);
-    await tells(page, "#sentence", /; 10 jobs wait, the next starts within/);
+    await tells(page, "#sentence", /; 10 jobs are waiting, the next starts within/);
     await tabTo(page, "The map as a table");
     await page.keyboard.press("Enter");
     const held = await cluster.ares("submit", "--hold", "--", "true");
-    await tells(page, "#sentence", /; 11 jobs wait/);
+    await tells(page, "#sentence", /; 11 jobs are waiting/);
     assert.equal(await text(page, "details[open] > summary:focus"), "The map as a table");
     await cluster.ares("cancel", held);
   });
@@ -145,7 +145,7 @@ test("a small cluster", async (t) => {
     assert.equal(await page.evaluate(() => document.cookie), "");
     await page.keyboard.type(`/${waits}`);
     await enter(page);
-    assert.match(await text(page, "#verdict"), /^It waits: needs 4 .* It starts within \d+ min\.$/);
+    assert.match(await text(page, "#verdict"), /^Waiting: needs 4 .* It starts within \d+ min\.$/);
     await tabTo(page, "Hold");
     await enter(page);
     assert.equal((await cluster.json("why", waits)).code, "HELD");
@@ -162,7 +162,7 @@ test("a small cluster", async (t) => {
     await page.bringToFront();
     await page.goto(at);
     cluster.children[0].kill("SIGKILL");
-    await tells(page, "#trouble", /^This is the state of .* The replica does not answer\.$/);
+    await tells(page, "#trouble", /^Last updated at .* The replica is not responding\.$/);
   });
 });
 
@@ -181,10 +181,10 @@ test("ten thousand machines", async (t) => {
       const metrics = await (await fetch(`${at}/metrics`)).text();
       const counts = (/** @type {string} */ state) => [...metrics.matchAll(new RegExp(`^ares_gpus.*state="${state}"} (\\d+)`, "gm"))];
       const [held, free] = ["held", "free"].map((state) => counts(state).reduce((sum, [, count]) => sum + +count, 0).toLocaleString("en"));
-      const begin = `${held} of 80,000 GPUs are held by jobs, ${free} are free, 40 are sick on 40 machines, 8 are out of service`;
-      return (await text(page, "#sentence")).startsWith(`${begin}; 1 machine is silent; 300 jobs wait, the next starts within`);
+      const begin = `${held} of 80,000 GPUs are held by jobs, ${free} are free, 40 are unhealthy on 40 nodes, 8 are out of service`;
+      return (await text(page, "#sentence")).startsWith(`${begin}; 1 node is unreachable; 300 jobs are waiting, the next starts within`);
     });
-    assert.match(await text(page, "#attention"), /gpu-09999 is silent.*gpu-00005 is sick: GPU 3 is QUARANTINED: Xid 48/);
+    assert.match(await text(page, "#attention"), /gpu-09999 is unreachable.*gpu-00005 is unhealthy: GPU 3 is QUARANTINED: Xid 48/);
     assert.match(await text(page, ".jobs tbody tr"), /within .*needs /);
     assert.ok((await page.$$eval("*", (all) => all.length)) < 8_000, "the page stays small");
   });

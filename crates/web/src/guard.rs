@@ -27,10 +27,7 @@ pub(crate) fn admit(host: &dyn Host, site: &Site, parts: &mut Parts) -> Result<(
     }
     check_site(host, site, parts)?;
     if is_grpc(&parts.headers) && !may_change(host, parts) {
-        return Err(error::refusal(
-            reason::HTTP_REFUSED,
-            "this cluster is open: gRPC from other machines needs HTTP/2",
-        ));
+        return Err(error::refusal(reason::HTTP_REFUSED, "this cluster is open: gRPC from other hosts needs HTTP/2"));
     }
     if let Some(url) = &site.public_url {
         // The socket may be the proxy's, whose account says nothing about the client.
@@ -66,7 +63,7 @@ pub(crate) fn check_site(host: &dyn Host, site: &Site, parts: &Parts) -> Result<
     let (name, names) = (host_of(target), names(host));
     if !is_address(name) && !names.iter().any(|own| own.eq_ignore_ascii_case(name)) && !site.has_host(name) {
         let what = format!(
-            "Host: {target:?}; this replica is {}, or an address; ares server --public-url adds a name",
+            "Host: {target:?}; expected {} or an IP address; add a name with ares server --public-url",
             names.join(", ")
         );
         return Err(error::refusal(reason::HTTP_REFUSED, what));
@@ -78,7 +75,7 @@ pub(crate) fn check_site(host: &dyn Host, site: &Site, parts: &Parts) -> Result<
     match parts.headers.get(ORIGIN) {
         Some(origin) if !origin.to_str().is_ok_and(is_own) => Err(error::refusal(
             reason::HTTP_REFUSED,
-            format!("Origin: {origin:?}; pages of other sites may not call {target}"),
+            format!("Origin: {origin:?}; cross-origin requests to {target} are not allowed"),
         )),
         _ => Ok(()),
     }
@@ -113,7 +110,7 @@ pub(crate) fn check_change(host: &dyn Host, parts: &Parts) -> Result<(), Problem
     if [Method::GET, Method::HEAD].contains(&parts.method) || may_change(host, parts) {
         return Ok(());
     }
-    Err(refused("this cluster is open: over HTTP, other machines than the replica's own may only read".to_owned()))
+    Err(refused("this cluster is open: over HTTP, other hosts may only read".to_owned()))
 }
 
 pub(crate) fn may_change(host: &dyn Host, parts: &Parts) -> bool {

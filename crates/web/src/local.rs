@@ -148,12 +148,12 @@ impl LocalDashboard {
         if !has_code || self.is_used.swap(true, Ordering::Relaxed) {
             let main = html! {
                 h1 { "Sign in" }
-                p.lead { "The link of " code { "ares open" } " lets one browser in, once. Type the command again for a new link." }
+                p.lead { "A link from " code { "ares open" } " works only once. Run the command again for a new link." }
             };
             return Page::of(&View::still("Sign in", Tab::None, main)).refusal(StatusCode::UNAUTHORIZED);
         }
         // No redirection: after a link on another site's page the browser would follow it without the cookie.
-        let main = html! { h1 { "Signed in" } p { a href=(self.first) { "Go on" } } };
+        let main = html! { h1 { "Signed in" } p { a href=(self.first) { "Continue" } } };
         let mut answer = Page::of(&View::still("Signed in", Tab::None, main)).answer(&HeaderMap::new());
         let cookie = format!("{}={}; {COOKIE_ATTRIBUTES}", self.cookie_name(), self.session.expose());
         for (name, value) in [(SET_COOKIE, cookie), (REFRESH, format!("0; url={}", self.first))] {

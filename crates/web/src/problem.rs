@@ -59,14 +59,14 @@ impl Problem {
     }
 
     pub(crate) fn no_route(path: &str) -> Self {
-        Self::not_found(format!("there is no {path}")).with_advice("/docs lists what there is")
+        Self::not_found(format!("there is no {path}")).with_advice("/docs lists the endpoints")
     }
 
     /// A field names what is not there.
     pub(crate) fn missing(field: &str, what: impl Into<String>) -> Self {
         let reason = reason::NOT_FOUND.name.to_owned();
         Self { status: StatusCode::NOT_FOUND, reason, ..Self::invalid_field(field, what) }
-            .with_advice("correct the field it names")
+            .with_advice("correct the invalid field")
     }
 
     pub(crate) fn with_advice(self, advice: &'static str) -> Self {
@@ -112,9 +112,9 @@ pub(super) struct ProblemDetails {
     detail: String,
     /// What to do.
     advice: Option<&'static str>,
-    /// The fields that are wrong.
+    /// The invalid fields.
     fields: Vec<InvalidField>,
-    /// After this time the same request may succeed.
+    /// Retrying after this delay may succeed.
     retry_after_ms: Option<u64>,
 }
 
@@ -127,25 +127,26 @@ pub(super) struct InvalidField {
 
 /// Replaces the reasons' own advice, which is written for the command line.
 const HTTP_ADVICE: [(Reason, &str); 13] = [
-    (reason::NOT_FOUND, "GET /v1/jobs?ended=true lists the jobs, and /v1/nodes the machines"),
-    (reason::ALREADY_ENDED, "GET /v1/jobs/ID tells how it ended; POST /v1/jobs/ID/resubmit runs it again"),
-    (reason::CONFLICT, "GET what it names, then ask for what goes with that"),
-    (reason::NOT_OWNER, "let its owner or an operator do it; in an open cluster the header Ares-User names the user"),
-    (reason::OUTCOME_UNKNOWN, "repeat the request with the same Idempotency-Key: it takes effect once"),
-    (reason::BUSY, "wait as long as Retry-After says, and repeat the request with the same Idempotency-Key"),
-    (reason::IMAGE_BEHIND, "the disk is slower than the load: wait as long as Retry-After says"),
-    (reason::REQUEST_MISMATCH, "use a new Idempotency-Key for another request"),
-    (reason::TENANT_UNKNOWN, "name one of GET /v1/tenants; PUT /v1/tenants/NAME makes one"),
-    (reason::PRIORITY_UNKNOWN, "name one of GET /v1/priorities"),
-    (reason::RESERVATION_UNKNOWN, "name one of GET /v1/reservations"),
-    (reason::DEPENDENCY_UNKNOWN, "name jobs that exist: GET /v1/jobs?ended=true lists them"),
-    (reason::DEADLINE_TOO_SOON, "name a later deadline, an earlier begin or reservation, or a shorter limit_ms"),
+    (reason::NOT_FOUND, "GET /v1/jobs?ended=true lists jobs, and GET /v1/nodes lists nodes"),
+    (reason::ALREADY_ENDED, "GET /v1/jobs/ID shows how it ended; POST /v1/jobs/ID/resubmit runs it again"),
+    (reason::CONFLICT, "GET the resource's current state, then adjust the request"),
+    (reason::NOT_OWNER, "ask its owner or an operator; in an open cluster, the Ares-User header sets the user"),
+    (reason::OUTCOME_UNKNOWN, "retry with the same Idempotency-Key; the request takes effect only once"),
+    (reason::BUSY, "wait for the Retry-After delay, then retry with the same Idempotency-Key"),
+    (reason::IMAGE_BEHIND, "the disk cannot keep up: wait for the Retry-After delay"),
+    (reason::REQUEST_MISMATCH, "use a new Idempotency-Key for each distinct request"),
+    (reason::TENANT_UNKNOWN, "choose a tenant from GET /v1/tenants, or create one with PUT /v1/tenants/NAME"),
+    (reason::PRIORITY_UNKNOWN, "choose a class from GET /v1/priorities"),
+    (reason::RESERVATION_UNKNOWN, "choose a reservation from GET /v1/reservations"),
+    (reason::DEPENDENCY_UNKNOWN, "refer to existing jobs: GET /v1/jobs?ended=true lists them"),
+    (reason::DEADLINE_TOO_SOON, "use a later deadline, an earlier begin or reservation, or a shorter limit_ms"),
 ];
 
 fn default_advice(problem: &Problem) -> Option<&'static str> {
     if problem.status == StatusCode::METHOD_NOT_ALLOWED {
         return Some(
-            "use a method that the header Allow names; POST /v1/jobs/ID/cancel ends a job, and POST /v1/jobs/ID/update changes one",
+            "use a method from the Allow header; POST /v1/jobs/ID/cancel cancels a job, and POST /v1/jobs/ID/update \
+             changes one",
         );
     }
     let own = HTTP_ADVICE.iter().find(|(reason, _)| reason.name == problem.reason).map(|(_, advice)| *advice);
@@ -181,7 +182,7 @@ impl From<Status> for Problem {
         let violations = status.get_details_bad_request().map(|wrong| wrong.field_violations).unwrap_or_default();
         let Failure { code, reason, message, retry_after, .. } = Failure::from(status);
         let detail = match reason == reason::REQUEST_MISMATCH.name {
-            true => "this Idempotency-Key was used before, for another request".to_owned(),
+            true => "this Idempotency-Key was already used for a different request".to_owned(),
             false => message,
         };
         Self {

@@ -80,7 +80,7 @@ fn router(operations: &'static [Operation]) -> Router {
     for (path, methods) in methods {
         let allowed = methods.join(", ");
         let refuse = move |method: Method, uri: Uri| async move {
-            let detail = format!("{method} {}: it takes {allowed}", uri.path());
+            let detail = format!("{method} {}: expected {allowed}", uri.path());
             path_parameters(path, uri.path()).err().unwrap_or_else(|| Problem::method_not_allowed(detail, &allowed))
         };
         router = router.route(path, any(refuse));

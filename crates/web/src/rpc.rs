@@ -136,7 +136,7 @@ impl RpcClient {
         Fut: Future<Output = Result<tonic::Response<T>, Status>>,
     {
         let unknown = || {
-            let what = "it may have taken effect or not: the same request with the same Idempotency-Key tells";
+            let what = "the outcome is unknown: retry with the same Idempotency-Key to find out";
             error::refusal(reason::OUTCOME_UNKNOWN, what)
         };
         let answer = self.retry(call).await;
@@ -152,7 +152,7 @@ impl RpcClient {
         let (began, mut rpc) = (Instant::now(), self.clone());
         // This replica finds the leader by itself, so there is one address to ask.
         let mut retry = Retry::new(vec!["here".to_owned()], None, 0, CALL_TIMEOUT_MS, ATTEMPT_TIMEOUT_MS);
-        let (mut event, mut last, mut may_count) = (Event::Ready, Status::unavailable("no time was left"), false);
+        let (mut event, mut last, mut may_count) = (Event::Ready, Status::unavailable("the request timed out"), false);
         loop {
             event = match retry.step(event, began.elapsed().as_millis() as u64) {
                 Action::GiveUp => return Err((without_leader(last), may_count)),
@@ -165,7 +165,7 @@ impl RpcClient {
                     last = match answer {
                         Ok(Ok(answer)) => return Ok(answer.into_inner()),
                         Ok(Err(status)) => status,
-                        Err(_) => Status::new(Code::DeadlineExceeded, "the cluster did not answer in time"),
+                        Err(_) => Status::new(Code::DeadlineExceeded, "the cluster did not respond in time"),
                     };
                     let failure = Failure::from(last.clone());
                     // The leader may have what this replica lacks.

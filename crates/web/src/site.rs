@@ -55,7 +55,7 @@ impl FromStr for PublicUrl {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Self::parse(text).ok_or("write an http or https URL without a path, such as https://ares.example.org")
+        Self::parse(text).ok_or("expected an http or https URL without a path, such as https://ares.example.org")
     }
 }
 

@@ -46,7 +46,7 @@ impl AppState {
     /// Counts a long-lived request until the permit is dropped.
     pub(crate) fn stream_permit(&self) -> Result<OwnedSemaphorePermit, Problem> {
         self.streams.clone().try_acquire_owned().map_err(|_| {
-            let what = "as many requests wait for news here as this replica takes: ask another one";
+            let what = "this replica has too many open streams and waiting requests: try another replica";
             proto::error::retry_later(reason::BUSY, what, Duration::from_millis(sse::RETRY_MS)).into()
         })
     }

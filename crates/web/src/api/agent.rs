@@ -42,10 +42,8 @@ pub(crate) async fn watch_with_permit(rpc: &RpcClient, id: u64) -> Result<(v1::J
         let mut updates = rpc.read(|rpc| async move { rpc.jobs().watch_job(request).await }).await?;
         match updates.message().await {
             Ok(Some(job)) if job.array.is_some() => {
-                let what = format!("{id} is an array; ask for one of its tasks, of which job {} is the first", id + 1);
-                return Err(
-                    Problem::missing("id", what).with_advice("GET /v1/jobs/ID/tasks/INDEX tells the id of a task")
-                );
+                let what = format!("job {id} is an array; request one of its tasks, which start at job {}", id + 1);
+                return Err(Problem::missing("id", what).with_advice("GET /v1/jobs/ID/tasks/INDEX returns a task's ID"));
             }
             Ok(Some(job)) => return Ok((job, updates)),
             Err(status) if status.code() == Code::PermissionDenied => return Err(status.into()),
@@ -53,7 +51,11 @@ pub(crate) async fn watch_with_permit(rpc: &RpcClient, id: u64) -> Result<(v1::J
             Ok(None) | Err(_) => tokio::time::sleep(RETRY_DELAY).await,
         }
     }
-    Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, reason::NO_QUORUM, "this replica is out of touch with its group"))
+    Err(Problem::new(
+        StatusCode::SERVICE_UNAVAILABLE,
+        reason::NO_QUORUM,
+        "this replica cannot reach the rest of the cluster",
+    ))
 }
 
 /// The numbers of the attempts that have output, ascending.
@@ -67,8 +69,10 @@ pub(crate) fn attempts(job: &v1::Job) -> Vec<u32> {
 /// The refusal for a job without any attempt.
 pub(crate) fn not_started(job: &v1::Job) -> Problem {
     let (what, advice) = match job.result {
-        Some(_) => ("ended before it started", "GET /v1/jobs/ID tells how it ended"),
-        None => ("has not started", "logs?follow=true waits for the start; GET /v1/jobs/ID/why tells why it waits"),
+        Some(_) => ("ended before it started", "GET /v1/jobs/ID shows how it ended"),
+        None => {
+            ("has not started", "logs?follow=true waits for the job to start; GET /v1/jobs/ID/why explains the wait")
+        }
     };
     Problem::not_found(format!("job {} has no output: it {what}, and is {}", job.id, job.state)).with_advice(advice)
 }
@@ -105,18 +109,18 @@ impl RankAgent {
     pub(crate) fn agent(&self, host: &dyn Host) -> Result<Transport, Problem> {
         // Without a permit an agent on this machine would go by the account of the replica.
         if host.is_secure() && self.permit.is_none() {
-            let what = "this replica can't give a permit for the job's machines yet: ask another one";
+            let what = "this replica cannot issue a permit for the job's nodes yet: try another replica";
             return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, reason::STOPPING, what));
         }
-        let unknown = || Problem::not_found(format!("node {} of this attempt is no longer known", self.node));
+        let unknown =
+            || Problem::not_found(format!("node {}, which ran this attempt, is no longer registered", self.node));
         host.agent(&self.agent).ok_or_else(unknown)
     }
 
     /// What the agent answers. One whose disk hangs takes a call, and then says nothing.
     pub(crate) async fn call<T>(&self, response: impl Future<Output = Result<T, Status>>) -> Result<T, Problem> {
         let response = tokio::time::timeout(AGENT_TIMEOUT, response).await;
-        let response =
-            response.unwrap_or_else(|_| Err(Status::deadline_exceeded("it took the call, and says nothing")));
+        let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("the request timed out")));
         response.map_err(|status| self.refusal(status))
     }
 
@@ -126,17 +130,17 @@ impl RankAgent {
         let detail = format!("node {}: {message}", self.node);
         match code {
             Code::NotFound => {
-                Problem::not_found(detail).with_advice("GET /v1/jobs/ID/files lists what its machine still has")
+                Problem::not_found(detail).with_advice("GET /v1/jobs/ID/files lists the files that remain on the node")
             }
             Code::InvalidArgument => Problem::invalid_field("path", message),
             // The file is there, or its name is impossible.
             Code::Internal if is_its_own => Problem::new(StatusCode::CONFLICT, reason::CONFLICT, detail),
             Code::Unimplemented => {
-                let what = format!("the agent of node {} is of an earlier release, and hands out no files", self.node);
+                let what = format!("the agent on node {} is too old to support this request", self.node);
                 Problem::new(StatusCode::CONFLICT, reason::LEVEL_TOO_OLD, what)
             }
             _ => {
-                let what = format!("the agent of node {} does not answer: {message}", self.node);
+                let what = format!("the agent on node {} is not responding: {message}", self.node);
                 Problem::new(StatusCode::SERVICE_UNAVAILABLE, reason::NODE_NOT_READY, what)
             }
         }

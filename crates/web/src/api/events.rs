@@ -23,18 +23,18 @@ use crate::{response, sse};
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(super) struct WatchParams {
-    /// Only keys that begin so, such as /results/.
+    /// Only keys with this prefix, such as /results/.
     #[schemars(pattern("^(/|$)"))]
     prefix: String,
-    /// Only the jobs with these ids, such as 17,20-29,1000-. In a list the id of an array also finds its tasks. For
-    /// events name theirs too: 17-1017 for array 17 with 1000.
+    /// Only jobs with these IDs, such as 17,20-29,1000-. In a listing, an array's ID also matches its tasks. For
+    /// events, include the task IDs: 17-1017 for array 17 with 1000 tasks.
     #[schemars(length(max = 16_384), pattern(JOB_IDS_PATTERN))]
     jobs: Option<String>,
-    /// The first revision to tell, where 0 is as 1; by default what changes from now on.
+    /// The first revision to send; 0 is treated as 1. By default, only new changes are sent.
     from: Option<u64>,
 }
 
-/// The data of an event: all changes of one revision.
+/// An event's data: all changes in one revision.
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Change {
     revision: u64,
@@ -51,17 +51,18 @@ pub(super) async fn watch(
         job_ids::check_prefix(&prefix)?;
     }
     let permit = cx.state.stream_permit()?;
-    let seen =
-        match cx.headers.get(sse::LAST_EVENT_ID).filter(|last| !last.is_empty()) {
-            Some(last) => last.to_str().ok().and_then(|last| last.parse::<u64>().ok()).ok_or_else(|| {
-                Problem::invalid_field("Last-Event-ID", format!("{last:?}; it takes the id of an event"))
-            })?,
-            None => match from {
-                Some(from) => from.saturating_sub(1),
-                // Told at once: a reader that is cut off before the first change knows where to go on.
-                None => newest(&cx.rpc).await?,
-            },
-        };
+    let seen = match cx.headers.get(sse::LAST_EVENT_ID).filter(|last| !last.is_empty()) {
+        Some(last) => last
+            .to_str()
+            .ok()
+            .and_then(|last| last.parse::<u64>().ok())
+            .ok_or_else(|| Problem::invalid_field("Last-Event-ID", format!("{last:?}; expected an event ID")))?,
+        None => match from {
+            Some(from) => from.saturating_sub(1),
+            // Told at once: a reader that is cut off before the first change knows where to go on.
+            None => newest(&cx.rpc).await?,
+        },
+    };
     let request =
         v1::WatchRequest { key: prefix, prefix: true, from_revision: seen.saturating_add(1), keys_only: false };
     let changes = cx.rpc.read(call!(keyspace, watch, request)).await?;

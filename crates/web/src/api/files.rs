@@ -26,19 +26,22 @@ use crate::response::{self, Json};
 pub(super) struct FileParams {
     #[schemars(range(max = MAX_JOB_ID))]
     id: u64,
-    /// As the list has it; its slashes may stay.
+    /// The path from the file listing. Slashes need no escaping.
     #[schemars(length(min = 1, max = 4_096))]
     path: String,
-    /// The process; by default 0.
+    /// The rank. Defaults to 0.
     rank: u32,
-    /// By default the newest.
+    /// Defaults to the latest attempt.
     #[schemars(range(min = 1))]
     attempt: Option<u32>,
 }
 
 async fn open(cx: &Context, params: &FileParams, list: bool) -> Result<(RankAgent, Streaming<v1::FilePiece>), Problem> {
     if params.path.contains('\0') {
-        return Err(Problem::invalid_field("path", format!("{:?}; no name has the character 0", params.path)));
+        return Err(Problem::invalid_field(
+            "path",
+            format!("{:?}; a file name cannot contain a NUL byte", params.path),
+        ));
     }
     let (job, _) = agent::watch_with_permit(&cx.rpc, params.id).await?;
     let source = RankAgent::find(&job, params.attempt, params.rank)?;
@@ -54,23 +57,23 @@ async fn open(cx: &Context, params: &FileParams, list: bool) -> Result<(RankAgen
 pub(super) struct ListParams {
     #[schemars(range(max = MAX_JOB_ID))]
     id: u64,
-    /// The process; by default 0.
+    /// The rank. Defaults to 0.
     rank: u32,
-    /// By default the newest.
+    /// Defaults to the latest attempt.
     #[schemars(range(min = 1))]
     attempt: Option<u32>,
-    /// Only those below this directory.
+    /// Only files under this directory.
     #[schemars(length(max = 4_096))]
     path: String,
-    /// Most of them in the answer.
+    /// Maximum number of results.
     #[schemars(range(min = 1, max = MAX_PAGE_SIZE))]
     limit: Option<u32>,
-    /// What next_page of the page before said.
+    /// The next_page value from the previous response.
     #[schemars(length(max = 1_024))]
     page: String,
 }
 
-/// Files of one attempt on one machine.
+/// An attempt's files on one node.
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Files {
     attempt: u32,
@@ -92,7 +95,7 @@ pub(super) struct File {
 pub(super) async fn list(cx: Context, Params(params): Params<ListParams>) -> Result<Json<Files>, Problem> {
     let ListParams { id, rank, attempt, path, limit, page } = params;
     let _permit = cx.state.stream_permit()?;
-    let wrong = |_| Problem::invalid_field("page", format!("{page:?}; it takes the next_page of an answer"));
+    let wrong = |_| Problem::invalid_field("page", format!("{page:?}; expected the next_page value of a response"));
     let before: usize = if page.is_empty() { 0 } else { page.parse().map_err(wrong)? };
     let (source, mut pieces) = open(&cx, &FileParams { id, path, rank, attempt }, true).await?;
     let (mut files, mut seen, mut next_page) = (Vec::new(), 0, None);
@@ -125,8 +128,7 @@ pub(super) async fn fetch(cx: Context, Params(params): Params<FileParams>) -> Re
     };
     let first = source.call(pieces.message()).await?;
     let Some(file) = first.and_then(|piece| piece.file).filter(is_named) else {
-        let what =
-            format!("{:?} is a directory; it takes a file: /v1/jobs/{}/files lists them", params.path, params.id);
+        let what = format!("{:?} is a directory; /v1/jobs/{}/files lists the files", params.path, params.id);
         return Err(Problem::invalid_field("path", what));
     };
     let attempt = source.attempt;

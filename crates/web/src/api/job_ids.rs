@@ -14,7 +14,7 @@ pub(crate) fn parse(text: &str) -> Result<Vec<IdRange>, Problem> {
         (first <= last).then_some(IdRange { first, last })
     };
     let wrong = |part| {
-        Problem::invalid_field("jobs", format!("{part:?}; it takes ids and rising ranges, such as 17,20-29,1000-"))
+        Problem::invalid_field("jobs", format!("{part:?}; expected IDs and ascending ranges, such as 17,20-29,1000-"))
     };
     text.split(',').map(|part| range(part).ok_or_else(|| wrong(part))).collect()
 }
@@ -26,7 +26,7 @@ pub(crate) fn check_prefix(prefix: &str) -> Result<(), Problem> {
     }
     Err(Problem::invalid_field(
         "prefix",
-        format!("{prefix:?} beside jobs, whose keys are below {}", JOB_KEY_PREFIXES.join(", ")),
+        format!("{prefix:?} cannot be combined with jobs, whose keys are under {}", JOB_KEY_PREFIXES.join(", ")),
     ))
 }
 

@@ -29,45 +29,44 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(super) struct ListParams {
-    /// Ended jobs, too.
+    /// Include finished jobs.
     ended: bool,
-    /// Most of them in the answer.
+    /// Maximum number of results.
     #[schemars(range(min = 1, max = MAX_PAGE_SIZE))]
     limit: u32,
-    /// What next_page of the page before said.
+    /// The next_page value from the previous response.
     #[schemars(length(max = 1_024))]
     page: String,
-    /// newest, the default: by falling ids, then older history. A walk through the pages has each job that fits from
-    /// its first request to its last. It has none twice, but for an ended job that goes to history meanwhile. queue:
-    /// jobs that run, then those that wait in their turn, then ended ones. A walk can miss a job that changes its place
-    /// meanwhile, or have it twice.
+    /// newest (default): by descending ID, then older history. Paging returns every job that matches throughout, and
+    /// repeats one only if it is archived in the meantime. queue: running jobs, then waiting jobs in queue order, then
+    /// finished jobs. Paging can miss or repeat a job that moves in the meantime.
     #[schemars(extend("enum" = ["newest", "queue"]))]
     order: String,
-    /// Only this user's.
+    /// Only this user's jobs.
     user: Option<String>,
-    /// Only this tenant's own.
+    /// Only this tenant's jobs, excluding its subtenants.
     tenant: Option<String>,
-    /// Only of this name; * stands for any text.
+    /// Only jobs with this name; * is a wildcard.
     name: Option<String>,
-    /// Only the jobs with these ids, such as 17,20-29,1000-. In a list the id of an array also finds its tasks. For
-    /// events name theirs too: 17-1017 for array 17 with 1000.
+    /// Only jobs with these IDs, such as 17,20-29,1000-. In a listing, an array's ID also matches its tasks. For
+    /// events, include the task IDs: 17-1017 for array 17 with 1000 tasks.
     #[schemars(length(max = 16_384), pattern(JOB_IDS_PATTERN))]
     jobs: Option<String>,
-    /// Only in one of these states, also if they have ended. Repeat the parameter, or put commas between them.
+    /// Only jobs in these states, including finished ones. Repeat the parameter or separate states with commas.
     #[schemars(extend("items" = { "enum": view::JOB_STATES }))]
     state: Vec<String>,
-    /// Only with this label: KEY=VALUE, where * stands for any text, or KEY. Repeat it for jobs that have several.
+    /// Only jobs with this label: KEY, or KEY=VALUE with * as a wildcard. Repeat it to require several labels.
     label: Vec<String>,
-    /// Only jobs that ended from this time on, or from this day or month of UTC (2026-11-25, 2026-11), and those that
-    /// have not ended if state names theirs.
+    /// Only jobs that ended at or after this time, UTC day or month (2026-11-25, 2026-11). Unfinished jobs are included
+    /// if state selects them.
     #[schemars(length(max = 64))]
     since: Option<String>,
-    /// The same, before this time.
+    /// Only jobs that ended before this time, in the same formats.
     #[schemars(length(max = 64))]
     until: Option<String>,
-    /// Only the caller's.
+    /// Only the caller's jobs.
     mine: bool,
-    /// Arrays without their tasks.
+    /// List arrays without their tasks.
     whole: bool,
 }
 
@@ -75,7 +74,7 @@ impl ListParams {
     fn filter(&self, caller: &str) -> Result<v1::JobFilter, Problem> {
         let (since, until) = (unix_ms("since", self.since.as_deref())?, unix_ms("until", self.until.as_deref())?);
         if let (true, Some(user)) = (self.mine, &self.user) {
-            return Err(Problem::invalid_field("user", format!("{user:?} beside mine; name either")));
+            return Err(Problem::invalid_field("user", format!("{user:?} cannot be combined with mine")));
         }
         let caller = if caller.is_empty() { "anonymous" } else { caller };
         let is_of_ended = self.state.is_empty() && (since > 0 || until > 0);
@@ -95,14 +94,14 @@ impl ListParams {
     }
 }
 
-/// Jobs that run, then those that wait in the order in which they start, then ended ones.
+/// A page of jobs in the requested order.
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Jobs {
     jobs: Vec<view::Job>,
-    /// The page parameter of the next page; null after the last one.
+    /// Pass this as page to get the next page; null on the last page.
     next_page: Option<String>,
     revision: u64,
-    /// Jobs of the whole cluster that have not ended.
+    /// Number of unfinished jobs in the whole cluster.
     live: u64,
 }
 
@@ -150,7 +149,7 @@ pub(super) async fn to_view(rpc: &RpcClient, job: &v1::Job) -> view::Job {
 pub(super) struct ShowParams {
     #[schemars(range(max = MAX_JOB_ID))]
     id: u64,
-    /// Answers when the job has ended, or after this time.
+    /// Wait up to this long for the job to end before responding.
     #[schemars(range(max = 600_000))]
     wait_ms: u64,
 }
@@ -205,7 +204,7 @@ async fn explain(rpc: &RpcClient, id: u64) -> Result<v1::Why, Problem> {
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(super) struct SubmitParams {
-    /// Tell at once why it waits.
+    /// Also explain why the job is waiting.
     why: bool,
 }
 

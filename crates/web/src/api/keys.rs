@@ -15,22 +15,20 @@ use crate::rpc::call;
 pub(crate) fn check_prefix(prefix: &str) -> Result<(), Problem> {
     match prefix.is_empty() || prefix.starts_with('/') {
         true => Ok(()),
-        false => {
-            Err(Problem::invalid_field("prefix", format!("{prefix:?}; each key begins with /, as /results/17 does")))
-        }
+        false => Err(Problem::invalid_field("prefix", format!("{prefix:?}; keys start with /, as in /results/17"))),
     }
 }
 
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(super) struct ListParams {
-    /// Only keys that begin so, such as /state/.
+    /// Only keys with this prefix, such as /state/.
     #[schemars(pattern("^(/|$)"))]
     prefix: String,
-    /// Most of them in the answer.
+    /// Maximum number of results.
     #[schemars(range(min = 1, max = MAX_PAGE_SIZE))]
     limit: u32,
-    /// What next_page of the page before said.
+    /// The next_page value from the previous response.
     #[schemars(length(max = 1_024))]
     page: String,
 }
@@ -38,7 +36,7 @@ pub(super) struct ListParams {
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Keys {
     keys: Vec<view::KeyValue>,
-    /// The page parameter of the next page; null after the last one.
+    /// Pass this as page to get the next page; null on the last page.
     next_page: Option<String>,
     revision: u64,
 }

@@ -33,26 +33,26 @@ const OFFSET_HEADER: &str = "ares-offset";
 pub(super) struct LogParams {
     #[schemars(range(max = MAX_JOB_ID))]
     id: u64,
-    /// The process; by default 0.
+    /// The rank. Defaults to 0.
     rank: u32,
-    /// By default the newest.
+    /// Defaults to the latest attempt.
     #[schemars(range(min = 1))]
     attempt: Option<u32>,
-    /// Waits for the start, and goes on until the job has ended, or the named attempt.
+    /// Wait for the job to start, then stream until it or the given attempt ends.
     follow: bool,
-    /// Only so many of the last bytes, such as 500 or 64k.
+    /// Only this many bytes from the end, such as 500 or 64k.
     #[schemars(pattern("^[1-9][0-9]{0,11}[kKmM]?$"))]
     tail: Option<String>,
     /// The first byte to send.
     offset: u64,
 }
 
-/// The data of an event of output.
+/// An output event's data.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Printed")]
 pub(super) struct LogEvent {
     attempt: u32,
-    /// Bytes that are no UTF-8 are U+FFFD here.
+    /// Invalid UTF-8 is replaced with U+FFFD.
     text: String,
 }
 
@@ -79,7 +79,7 @@ struct LogReader {
 pub(super) async fn read(cx: Context, Params(params): Params<LogParams>) -> Result<Response, Problem> {
     let mut tail_bytes = params.tail.as_deref().map(parse_size).transpose()?.unwrap_or(0);
     if tail_bytes > 0 && params.offset > 0 {
-        return Err(Problem::invalid_field("tail", format!("{tail_bytes} beside offset; name either")));
+        return Err(Problem::invalid_field("tail", format!("{tail_bytes} cannot be combined with offset")));
     }
     let (mut attempt, mut offset) = (params.attempt, params.offset);
     if let Some((its, behind)) = last_seen(&cx)? {
@@ -122,7 +122,7 @@ fn parse_size(text: &str) -> Result<u64, Problem> {
         units.into_iter().find_map(|(letter, unit)| Some((text.strip_suffix(letter)?, unit))).unwrap_or((text, 1));
     let bytes = number.parse::<u64>().ok().and_then(|number| number.checked_mul(unit)).filter(|bytes| *bytes > 0);
     bytes.ok_or_else(|| {
-        Problem::invalid_field("tail", format!("{text:?}; it takes bytes from 1 on, such as 500, 64k or 2m"))
+        Problem::invalid_field("tail", format!("{text:?}; expected a positive byte count, such as 500, 64k or 2m"))
     })
 }
 
@@ -133,8 +133,7 @@ fn last_seen(cx: &Context) -> Result<Option<(u32, u64)>, Problem> {
         let (attempt, offset) = last.to_str().ok()?.split_once('-')?;
         Some((attempt.parse().ok()?, offset.parse::<u64>().ok().filter(|offset| *offset < 1 << 53)?))
     };
-    let wrong =
-        || Problem::invalid_field("Last-Event-ID", format!("{last:?}; it takes the id of an event, such as 1-4096"));
+    let wrong = || Problem::invalid_field("Last-Event-ID", format!("{last:?}; expected an event ID, such as 1-4096"));
     read().map(Some).ok_or_else(wrong)
 }
 

@@ -42,49 +42,49 @@ fn job_operations() -> Vec<Operation> {
     let act = |action| move |cx, params| jobs::act(cx, params, action);
     vec![
         Operation::new(Method::GET, "/v1/jobs", "listJobs", jobs::list)
-            .summary("Jobs in pages. A page of chosen jobs may hold fewer than limit")
+            .summary("List jobs. A filtered page may be shorter than limit")
             .with_user(),
         Operation::new(Method::POST, "/v1/jobs", "submitJob", jobs::submit)
-            .summary("Submits a job")
+            .summary("Submit a job")
             .idempotent()
-            .status(200, "The key was used before: the same job"),
+            .status(200, "The job already submitted with this idempotency key"),
         Operation::new(Method::PUT, "/v1/uploads/{digest}", "putUpload", uploads::put)
-            .summary("Stores a gzip-compressed tar archive, which the caller's jobs can then name as their upload")
+            .summary("Upload a gzip-compressed tar archive for the caller's jobs to use")
             .with_user(),
         Operation::new(Method::POST, "/v1/preview", "previewJob", jobs::preview)
-            .summary("When and where a job would start, without submitting it")
+            .summary("Predict when and where a job would start, without submitting it")
             .with_user(),
         Operation::new(Method::GET, "/v1/jobs/{id}", "showJob", jobs::show)
-            .summary("A job, at once or when it has ended"),
+            .summary("Get a job, optionally waiting for it to end"),
         Operation::new(Method::GET, "/v1/jobs/{id}/why", "whyJob", jobs::why)
-            .summary("Why a job waits, and when it starts"),
+            .summary("Explain why a job is waiting and when it will start"),
         Operation::new(Method::POST, "/v1/jobs/{id}/cancel", "cancelJob", act(JobAction::Cancel))
-            .summary("Ends a job")
+            .summary("Cancel a job")
             .idempotent(),
         Operation::new(Method::POST, "/v1/jobs/{id}/hold", "holdJob", act(JobAction::Hold))
-            .summary("Keeps a job from starting")
+            .summary("Hold a job so that it does not start")
             .idempotent(),
         Operation::new(Method::POST, "/v1/jobs/{id}/release", "releaseJob", act(JobAction::Release))
-            .summary("Ends a hold")
+            .summary("Release a held job")
             .idempotent(),
         Operation::new(Method::POST, "/v1/jobs/{id}/requeue", "requeueJob", act(JobAction::Requeue))
-            .summary("Puts a job back into the queue")
+            .summary("Requeue a job")
             .idempotent(),
         Operation::new(Method::POST, "/v1/jobs/{id}/update", "updateJob", update::update)
-            .summary("Changes the time limit or priority of a job, or what a waiting one needs")
+            .summary("Update a job's time limit or priority, or a waiting job's resources")
             .idempotent(),
         Operation::new(Method::POST, "/v1/jobs/{id}/resubmit", "resubmitJob", resubmit::resubmit)
-            .summary("Runs a job of your own again that has ended, or tasks of an array, as new jobs")
+            .summary("Resubmit one of your finished jobs, or array tasks, as new jobs")
             .idempotent()
             .optional_body()
-            .status(200, "Nothing new: nothing ended in that way, or the key was used before"),
+            .status(200, "No new jobs: nothing matched, or the idempotency key was already used"),
         Operation::new(Method::GET, "/v1/jobs/{id}/tasks", "endedTasks", tasks::ended)
-            .summary("Which tasks of an array have ended"),
+            .summary("List an array's finished tasks"),
         Operation::new(Method::GET, "/v1/jobs/{id}/tasks/{index}", "showTask", tasks::show)
-            .summary("The task of an array with this index")
-            .description("A task is a job: the n-th task of array A, from 0, has the id A + 1 + n."),
+            .summary("Get an array task by index")
+            .description("Each task is a job: task n of array A, counting from 0, has the ID A + 1 + n."),
         Operation::new(Method::POST, "/v1/jobs/{id}/cancel-tasks", "cancelTasks", tasks::cancel)
-            .summary("Ends some tasks of an array, started or not")
+            .summary("Cancel array tasks, whether or not they have started")
             .idempotent(),
     ]
 }
@@ -92,28 +92,28 @@ fn job_operations() -> Vec<Operation> {
 fn output_operations() -> Vec<Operation> {
     vec![
         Operation::new(Method::GET, "/v1/jobs/{id}/logs", "readLogs", logs::read)
-            .summary("What a process of the job printed")
+            .summary("Read a rank's output")
             .description(
-                "With Accept: text/event-stream each event has a Printed as data; \
-                 the last one is named end, or refused with a Problem.",
+                "With Accept: text/event-stream, each event's data is a Printed. The last event is named end, or \
+                 refused with a Problem as its data.",
             )
             .header(
                 "Last-Event-ID",
                 json!({ "type": "string", "pattern": "^([0-9]{1,9}-[0-9]{1,15})?$" }),
-                "Goes on behind this event, at any replica",
+                "Resume after this event, on any replica",
             )
-            .status(200, "The output. An answer that breaks off is not whole")
+            .status(200, "The output. It is incomplete if the response is interrupted")
             .response_header("Ares-Attempt", "Without follow: the attempt")
             .response_header("Ares-Offset", "Without follow: the offset of the first byte")
             .produces("text/plain")
             .events::<logs::LogEvent>(),
         Operation::new(Method::GET, "/v1/jobs/{id}/usage", "jobUsage", usage::show)
-            .summary("What the job uses now on each of its machines; none unless it runs"),
+            .summary("Get a running job's current resource usage on each node"),
         Operation::new(Method::GET, "/v1/jobs/{id}/files", "listFiles", files::list)
-            .summary("The files that the job left in its fresh directory"),
+            .summary("List the files in a job's default working directory"),
         Operation::new(Method::GET, "/v1/jobs/{id}/files/{*path}", "fetchFile", files::fetch)
-            .summary("One of these files")
-            .status(200, "Its bytes")
+            .summary("Download one of a job's files")
+            .status(200, "The file's contents")
             .response_header("Ares-Attempt", "The attempt")
             .produces("application/octet-stream"),
     ]
@@ -121,50 +121,48 @@ fn output_operations() -> Vec<Operation> {
 
 fn admin_operations() -> Vec<Operation> {
     vec![
-        Operation::new(Method::GET, "/v1/nodes", "listNodes", nodes::list).summary("Machines in pages"),
-        Operation::new(Method::GET, "/v1/nodes/{name}", "showNode", nodes::show).summary("One machine"),
+        Operation::new(Method::GET, "/v1/nodes", "listNodes", nodes::list).summary("List nodes"),
+        Operation::new(Method::GET, "/v1/nodes/{name}", "showNode", nodes::show).summary("Get a node"),
         Operation::new(Method::POST, "/v1/nodes/{name}/drain", "drainNode", nodes::drain)
-            .summary("Takes a machine out of scheduling")
+            .summary("Stop scheduling jobs on a node")
             .idempotent()
             .optional_body(),
         Operation::new(Method::POST, "/v1/nodes/{name}/resume", "resumeNode", nodes::resume)
-            .summary("Puts a machine back into scheduling")
+            .summary("Resume scheduling jobs on a node")
             .idempotent()
             .optional_body(),
-        Operation::new(Method::GET, "/v1/tenants", "listTenants", tenants::list)
-            .summary("All tenants, parents before their children"),
+        Operation::new(Method::GET, "/v1/tenants", "listTenants", tenants::list).summary("List tenants, parents first"),
         Operation::new(Method::GET, "/v1/tenants/{name}", "showTenant", resource::show::<view::Tenant>)
-            .summary("One tenant"),
+            .summary("Get a tenant"),
         Operation::new(Method::PUT, "/v1/tenants/{name}", "putTenant", resource::put::<view::Tenant>)
-            .summary("Makes a tenant, or changes the fields that are given")
+            .summary("Create a tenant, or update the given fields")
             .idempotent(),
         Operation::new(Method::DELETE, "/v1/tenants/{name}", "deleteTenant", tenants::delete)
-            .summary("Removes a tenant that has no jobs and no tenants below it")
+            .summary("Delete a tenant that has no jobs or subtenants")
             .idempotent(),
         Operation::new(Method::GET, "/v1/priorities", "listPriorities", priorities::list)
-            .summary("The named priorities, highest first"),
+            .summary("List priority classes, highest first"),
         Operation::new(Method::GET, "/v1/priorities/{name}", "showPriority", resource::show::<view::Priority>)
-            .summary("One named priority"),
+            .summary("Get a priority class"),
         Operation::new(Method::PUT, "/v1/priorities/{name}", "putPriority", resource::put::<view::Priority>)
-            .summary("Says what the name means, as a whole")
+            .summary("Create or replace a priority class")
             .idempotent(),
         Operation::new(Method::DELETE, "/v1/priorities/{name}", "deletePriority", priorities::delete)
-            .summary("Forgets the name; jobs keep their priority")
+            .summary("Delete a priority class; its jobs keep their priority")
             .idempotent(),
         Operation::new(Method::GET, "/v1/reservations", "listReservations", reservations::list)
-            .summary("Machines that are set aside, by start"),
+            .summary("List reservations by start time"),
         Operation::new(Method::GET, "/v1/reservations/{name}", "showReservation", resource::show::<view::Reservation>)
-            .summary("One reservation"),
+            .summary("Get a reservation"),
         Operation::new(Method::PUT, "/v1/reservations/{name}", "putReservation", resource::put::<view::Reservation>)
-            .summary("Sets machines aside. To change a reservation, delete it first")
+            .summary("Reserve nodes. To change a reservation, delete it first")
             .idempotent(),
         Operation::new(Method::DELETE, "/v1/reservations/{name}", "deleteReservation", reservations::delete)
-            .summary("Ends a reservation; its jobs run on")
+            .summary("Delete a reservation; its jobs keep running")
             .idempotent(),
-        Operation::new(Method::GET, "/v1/policy", "showPolicy", policy::show)
-            .summary("The order of waiting jobs, and what protects running ones"),
+        Operation::new(Method::GET, "/v1/policy", "showPolicy", policy::show).summary("Get the scheduling policy"),
         Operation::new(Method::PUT, "/v1/policy", "setPolicy", policy::set)
-            .summary("Changes the fields of the policy that are given")
+            .summary("Update the given fields of the scheduling policy")
             .idempotent(),
     ]
 }
@@ -172,37 +170,37 @@ fn admin_operations() -> Vec<Operation> {
 fn monitoring_operations() -> Vec<Operation> {
     vec![
         Operation::new(Method::GET, "/v1/keys", "listKeys", keys::list)
-            .summary("The cluster's state as keys, as ares get --prefix prints them"),
+            .summary("List the cluster's state as keys, like ares get --prefix"),
         Operation::new(Method::GET, "/v1/events", "watchKeys", events::watch)
-            .summary("Changes of these keys as server-sent events, each with its revision as id and a Change as data")
-            .header("Last-Event-ID", json!({ "type": "string" }), "Goes on behind this revision, at any replica")
+            .summary("Stream key changes as server-sent events, each with its revision as id and a Change as data")
+            .header("Last-Event-ID", json!({ "type": "string" }), "Resume after this revision, on any replica")
             .events::<events::Change>(),
         Operation::new(Method::GET, "/v1/report/usage", "reportUsage", reports::usage)
-            .summary("GPU time that was held, busy and lost, as ares report usage prints it"),
+            .summary("Report held, busy and lost GPU time, like ares report usage"),
         Operation::new(Method::GET, "/v1/report/idle", "reportIdle", reports::idle)
-            .summary("Running jobs that hold GPUs and don't use them"),
+            .summary("List running jobs with idle GPUs"),
         Operation::new(Method::GET, "/v1/report/service", "reportService", reports::service)
-            .summary("How long each tenant's jobs waited for their first start"),
+            .summary("Report how long each tenant's jobs waited to start"),
         Operation::new(Method::GET, "/v1/cluster", "showCluster", system::cluster)
-            .summary("The replica that answers, and its group"),
-        Operation::new(Method::GET, "/version", "showVersion", system::version).summary("The release of this replica"),
+            .summary("Get the status of this replica and its cluster"),
+        Operation::new(Method::GET, "/version", "showVersion", system::version).summary("Get this replica's version"),
         Operation::new(Method::GET, "/metrics", "scrape", system::metrics)
-            .summary("Figures for Prometheus, in its text format 0.0.4")
+            .summary("Get metrics in Prometheus text format 0.0.4")
             .produces("text/plain"),
         Operation::new(Method::GET, "/metrics/gpus", "scrapeGpus", system::gpu_metrics)
-            .summary("Figures of each GPU for Prometheus; empty but at the leader")
+            .summary("Get per-GPU Prometheus metrics; empty except on the leader")
             .produces("text/plain"),
         Operation::new(Method::GET, "/livez", "isLive", system::live)
-            .summary("Whether the replica answers")
+            .summary("Check that the replica is responding")
             .produces("text/plain"),
         Operation::new(Method::GET, "/readyz", "isReady", system::ready)
-            .summary("Whether the replica is in touch with a leader")
+            .summary("Check that the replica can reach a leader")
             .produces("text/plain"),
         Operation::new(Method::GET, "/openapi.json", "describe", system::openapi)
-            .summary("This document")
+            .summary("Get this OpenAPI document")
             .produces("application/json"),
         Operation::new(Method::GET, "/docs", "readManual", system::docs)
-            .summary("This document as a page")
+            .summary("Get this document as HTML")
             .produces("text/html"),
     ]
 }

@@ -26,10 +26,10 @@ async fn fetch_page(cx: &Context, limit: u32, page: String) -> Result<v1::ListNo
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(super) struct ListParams {
-    /// Most of them in the answer.
+    /// Maximum number of results.
     #[schemars(range(min = 1, max = MAX_PAGE_SIZE))]
     limit: Option<u32>,
-    /// What next_page of the page before said.
+    /// The next_page value from the previous response.
     #[schemars(length(max = 1_024))]
     page: String,
 }
@@ -74,13 +74,13 @@ pub(super) async fn show(
     }
 }
 
-/// Why, and what becomes of running jobs; the body may be left out.
+/// The reason, and what happens to running jobs. The body is optional.
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Drain {
     #[schemars(length(min = 1))]
     reason: Option<String>,
-    /// Then its jobs go back to the queue; by default they run on.
+    /// Requeue the node's jobs after this time. By default they keep running.
     #[schemars(range(max = 2_678_400_000_u64))]
     evict_in_ms: Option<u64>,
 }
@@ -94,11 +94,11 @@ pub(super) async fn drain(
     set_admin(&cx, v1::SetNodeAdminRequest { node: name, out_reason, evict_in_ms, ..Default::default() }, &raw).await
 }
 
-/// The body may be left out.
+/// The body is optional.
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Resume {
-    /// Also ends the quarantine of its GPUs.
+    /// Also release the node's GPUs from quarantine.
     release_gpus: bool,
 }
 

@@ -26,7 +26,7 @@ pub(crate) fn unix_ms(field: &str, text: Option<&str>) -> Result<i64, Problem> {
     // In a query the + before a zone is read as a space, unless it is escaped.
     let with_plus = || text.rsplit_once(' ').and_then(|(time, zone)| exact(&format!("{time}+{zone}")));
     let ms = days::midnight_ms(text).or_else(|| exact(text)).or_else(with_plus);
-    let what = || format!("{text:?}; it takes such as 2026-11, 2026-11-25 or 2026-11-25T08:30:00Z");
+    let what = || format!("{text:?}; expected a time such as 2026-11, 2026-11-25 or 2026-11-25T08:30:00Z");
     ms.map(|ms| ms.max(1)).ok_or_else(|| Problem::invalid_field(field, what()))
 }
 

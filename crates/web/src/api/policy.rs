@@ -15,38 +15,38 @@ pub(super) async fn show(cx: Context) -> Result<Json<view::Policy>, Problem> {
     Ok(Json(view::Policy::new(&policy)))
 }
 
-/// What is left out stays as it is.
+/// Omitted fields are unchanged.
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct PolicyChange {
     #[schemars(extend("enum" = ["fair", "fifo"]))]
     order: Option<String>,
-    /// Waiting jobs of each pool that get a planned start.
+    /// Number of waiting jobs per pool that get a planned start.
     reservations: Option<u32>,
-    /// 0: never.
+    /// 0 means never.
     aged_after_ms: Option<u64>,
-    /// No attempt is preempted sooner.
+    /// Minimum run time before an attempt can be preempted.
     min_run_ms: Option<u64>,
-    /// How often a job may be preempted.
+    /// Maximum number of times a job can be preempted.
     preemptions: Option<u32>,
     claim_ms: Option<u64>,
-    /// 0: no turns.
+    /// 0 disables time slicing.
     turn_gpu_ms: Option<u64>,
     turn_run_ms: Option<u64>,
-    /// 0: never.
+    /// 0 means never.
     turn_wait_ms: Option<u64>,
-    /// 0: the default.
+    /// 0 selects the default.
     lease_ms: Option<u64>,
     default_priority_class: Nullable<String>,
-    /// Of jobs without a class; null: any.
+    /// Applies to jobs without a priority class; null means no limit.
     max_priority: Nullable<i32>,
-    /// Of one upload, uncompressed.
+    /// Limit per upload, uncompressed.
     #[schemars(range(min = 1))]
     upload_size_mib: Option<u64>,
-    /// Of one upload.
+    /// Limit per upload.
     #[schemars(range(min = 1))]
     upload_files: Option<u64>,
-    /// Of one user's uploads, compressed.
+    /// Limit on each user's uploads, compressed.
     #[schemars(range(min = 1))]
     upload_quota_mib: Option<u64>,
     /// How long an unused upload is kept.

@@ -12,16 +12,16 @@ use crate::problem::Problem;
 use crate::response::Json;
 use crate::rpc::{RpcClient, call};
 
-/// What a name means.
+/// The definition of a priority class.
 #[derive(Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct PriorityChange {
-    /// Higher goes first.
+    /// Higher priorities start first.
     value: i32,
-    /// Only these may use it; by default all.
+    /// Restricts who may use the class. Unrestricted by default.
     #[serde(default)]
     tenants: Vec<String>,
-    /// Its jobs may take the place of preemptible ones of a lower priority.
+    /// Its jobs may preempt preemptible jobs of lower priority.
     #[serde(default)]
     preempts: bool,
     #[serde(default)]

@@ -14,16 +14,16 @@ use crate::rpc::call;
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(super) struct UsageParams {
-    /// A row for each of these, comma-separated: day, month, tenant, user, gpu-type; tenant by default.
+    /// Comma-separated fields to group by: day, month, tenant, user, gpu-type. Defaults to tenant.
     #[schemars(length(max = 64))]
     by: String,
-    /// The first day of UTC: 2026-11, 2026-11-25, or a time on it; 30 days by default.
+    /// The first UTC day: 2026-11, 2026-11-25 or a time on that day. Defaults to the last 30 days.
     #[schemars(length(max = 64))]
     since: Option<String>,
-    /// The end in the same forms, which is not part of the report; now by default.
+    /// The exclusive end, in the same formats. Defaults to now.
     #[schemars(length(max = 64))]
     until: Option<String>,
-    /// Only this tenant and those below it.
+    /// Only this tenant and its subtenants.
     #[schemars(length(max = 64))]
     tenant: String,
     /// Only this user.
@@ -51,10 +51,10 @@ pub(super) async fn usage(
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(super) struct IdleParams {
-    /// A GPU counts once it has been idle for so long; 10 min by default.
+    /// Minimum time that a GPU has been idle. Defaults to 10 minutes.
     #[schemars(range(max = i64::MAX))]
     for_ms: Option<u64>,
-    /// Only this tenant and those below it.
+    /// Only this tenant and its subtenants.
     #[schemars(length(max = 64))]
     tenant: String,
     /// Only this user.
@@ -73,16 +73,16 @@ pub(super) async fn idle(
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(super) struct ServiceParams {
-    /// The first day of UTC: 2026-11, 2026-11-25, or a time on it; 30 days by default.
+    /// The first UTC day: 2026-11, 2026-11-25 or a time on that day. Defaults to the last 30 days.
     #[schemars(length(max = 64))]
     since: Option<String>,
-    /// The end in the same forms, which is not part of the report; now by default.
+    /// The exclusive end, in the same formats. Defaults to now.
     #[schemars(length(max = 64))]
     until: Option<String>,
-    /// Only this tenant and those below it.
+    /// Only this tenant and its subtenants.
     #[schemars(length(max = 64))]
     tenant: String,
-    /// Judge all tenants by this time, one that a promise may name.
+    /// Measure all tenants against this wait time, which must be valid for a promise.
     #[schemars(range(max = i64::MAX))]
     within_ms: u64,
 }

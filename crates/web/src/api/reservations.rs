@@ -14,19 +14,19 @@ use crate::problem::Problem;
 use crate::response::Json;
 use crate::rpc::{RpcClient, call};
 
-/// Its machines are named in nodes, or chosen by gpu_type, labels and count.
+/// List the nodes in nodes, or select them with gpu_type, labels and count.
 #[derive(Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NewReservation {
-    /// By default now.
+    /// Defaults to now.
     #[schemars(extend("format" = "date-time"))]
     start: Option<String>,
     #[schemars(range(min = 1, max = 31_622_400_000_u64))]
     duration_ms: u64,
-    /// No job may use the machines.
+    /// No job may use the nodes.
     #[serde(default)]
     maintenance: bool,
-    /// With users: for whom it is; by default for all.
+    /// Together with users, who may use the reservation. Defaults to everyone.
     #[serde(default)]
     tenants: Vec<String>,
     #[serde(default)]
@@ -37,10 +37,10 @@ pub(super) struct NewReservation {
     gpu_type: String,
     #[serde(default)]
     labels: HashMap<String, String>,
-    /// 0: all that match.
+    /// 0 selects all matching nodes.
     #[serde(default)]
     count: u32,
-    /// Jobs that run there at its start go back to the queue.
+    /// Requeue jobs still running on the nodes when the reservation starts.
     #[serde(default)]
     requeue: bool,
     #[serde(default)]

@@ -12,7 +12,7 @@ use crate::rpc::RpcClient;
 
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct NamePath {
-    /// 1 to 64 of `a-z A-Z 0-9 . _ - @`.
+    /// 1 to 64 characters from `a-z A-Z 0-9 . _ - @`.
     #[schemars(length(min = 1, max = 64), pattern("^[a-zA-Z0-9._@-]+$"))]
     pub(super) name: String,
 }
@@ -52,7 +52,10 @@ pub(super) async fn put<R: Resource>(
     JsonBody(change, raw): JsonBody<R::Change>,
 ) -> Result<Created<R>, Problem> {
     if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte)) {
-        return Err(Problem::invalid_field("name", format!("{name:?}; it takes 1 to 64 of a-z A-Z 0-9 . _ - @")));
+        return Err(Problem::invalid_field(
+            "name",
+            format!("{name:?}; expected 1 to 64 characters from a-z A-Z 0-9 . _ - @"),
+        ));
     }
     let is_new = find::<R>(&cx.rpc, &name).await?.is_none();
     let mut done = R::set(&cx, name.clone(), change.clone(), is_new).await;

@@ -21,25 +21,25 @@ const MAX_RANGES: usize = 64;
 /// Most arrays that one request makes.
 const MAX_ARRAYS: usize = 100;
 
-/// What runs again: by default all that has ended. The new jobs ask for the same, and have the same variables.
+/// What to resubmit; by default, everything that has ended. The new jobs keep the same resources and environment.
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Resubmission {
-    /// Only what failed, timed out or was skipped.
+    /// Only jobs that failed, timed out or were skipped.
     failed: bool,
-    /// Only what was cancelled; with failed both.
+    /// Only cancelled jobs. Combine with failed to select both.
     cancelled: bool,
-    /// Of an array only the tasks in these ranges, such as `[[3, 3], [8, 9]]`.
+    /// Only array tasks in these ranges, such as `[[3, 3], [8, 9]]`.
     #[schemars(length(min = 1))]
     indexes: Vec<[u32; 2]>,
-    /// In place of the old job's.
+    /// Overrides the original job's value.
     #[schemars(range(max = MAX_DURATION_MS))]
     limit_ms: Option<u64>,
-    /// In place of the old job's.
+    /// Overrides the original job's value.
     mem_mib_per_rank: Option<u64>,
-    /// Jobs to wait for; by default none.
+    /// Jobs to wait for. Defaults to none.
     after: Vec<Dependency>,
-    /// Without it what did not succeed finds its newest checkpoint in ARES_RESTORE_FROM.
+    /// Ignore checkpoints. Otherwise unsuccessful jobs get their latest checkpoint in ARES_RESTORE_FROM.
     afresh: bool,
 }
 
@@ -57,13 +57,16 @@ impl Resubmission {
     /// The job to name to the cluster, and for each new job its indexes.
     async fn parts(&self, rpc: &RpcClient, job: &v1::Job) -> Result<(u64, Vec<Vec<v1::IndexRange>>), Problem> {
         if let Some([first, last]) = self.indexes.iter().find(|[first, last]| first > last) {
-            return Err(Problem::invalid_field("indexes", format!("[{first}, {last}]; the first is at most the last")));
+            return Err(Problem::invalid_field(
+                "indexes",
+                format!("[{first}, {last}]; the first index must not exceed the last"),
+            ));
         }
         if job.array.is_some() {
             return Ok((job.id, self.tasks(rpc, job.id).await?));
         }
         if !self.indexes.is_empty() {
-            return Err(Problem::invalid_field("indexes", format!("job {} is no array", job.id)));
+            return Err(Problem::invalid_field("indexes", format!("job {} is not an array", job.id)));
         }
         let Some(result) = &job.result else {
             let what = format!("job {} has not ended: it is {}", job.id, job.state);
@@ -87,7 +90,7 @@ impl Resubmission {
         };
         if chosen.len() > MAX_RANGES * MAX_ARRAYS || ended.more {
             let most = MAX_RANGES * MAX_ARRAYS;
-            let what = format!("these tasks lie in more than {most} ranges: name a part of them in indexes");
+            let what = format!("these tasks span more than {most} ranges: select fewer with indexes");
             return Err(error::refusal(reason::TOO_LARGE, what).into());
         }
         Ok(chosen.chunks(MAX_RANGES).map(<[_]>::to_vec).collect())
@@ -114,7 +117,7 @@ fn intersect(ranges: &[v1::IndexRange], mut named: Vec<(u32, u32)>) -> Vec<v1::I
 
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Resubmitted {
-    /// The new jobs: an array for each 64 ranges of indexes.
+    /// The new jobs: one array per 64 index ranges.
     submitted: Vec<u64>,
 }
 
@@ -143,7 +146,7 @@ pub(super) async fn resubmit(
         let reply = cx.rpc.change(call!(jobs, resubmit_job, request)).await.map_err(|problem| {
             let mut problem = as_sent(problem, &raw.json);
             if !submitted.is_empty() {
-                problem.detail = format!("{}; the arrays {submitted:?} were submitted before that", problem.detail);
+                problem.detail = format!("{}; arrays {submitted:?} were already submitted", problem.detail);
             }
             problem
         })?;

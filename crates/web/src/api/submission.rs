@@ -66,11 +66,11 @@ fn validate(request: &JobRequest) -> Result<(), Problem> {
     check_gpus(request)?;
     check_array(request)?;
     if request.upload.is_none() && !(request.upload_directory.is_empty() && request.git_commit.is_empty()) {
-        return Err(Problem::invalid_field("upload", "missing; upload_directory and git_commit need it"));
+        return Err(Problem::invalid_field("upload", "required with upload_directory or git_commit"));
     }
     let directory = &request.chdir;
     if !directory.is_empty() && !directory.starts_with('/') {
-        return Err(Problem::invalid_field("directory", format!("{directory:?}; it takes a path that begins with /")));
+        return Err(Problem::invalid_field("directory", format!("{directory:?}; expected an absolute path")));
     }
     check_federation(request)
 }
@@ -82,11 +82,11 @@ fn check_gpus(request: &JobRequest) -> Result<(), Problem> {
         gpus => ("gpus", gpus, "nodes, gpus_per_node or gpus_per_rank", nodes > 0 || gpus_per_node > 0),
     };
     if gpus > 0 && (has_others || gpus_per_rank > 0) {
-        return Err(Problem::invalid_field(field, format!("{gpus} beside {others}; name either")));
+        return Err(Problem::invalid_field(field, format!("{gpus} cannot be combined with {others}")));
     }
     let ranks = request.ranks_per_node.max(1);
     if !gpus.is_multiple_of(ranks) {
-        return Err(Problem::invalid_field(field, format!("{gpus}; a multiple of ranks_per_node, {ranks}")));
+        return Err(Problem::invalid_field(field, format!("{gpus}; expected a multiple of ranks_per_node, {ranks}")));
     }
     Ok(())
 }
@@ -97,20 +97,20 @@ fn check_array(request: &JobRequest) -> Result<(), Problem> {
         _ => None,
     };
     match (request.items.as_ref().and_then(Items::last_index), highest) {
-        (Some(last), Some(index)) if index > last => {
-            Err(Problem::invalid_field("array", format!("it names index {index}; the last of items is {last}")))
-        }
-        (None, None) if request.array_limit > 0 => Err(Problem::invalid_field(
-            "array_limit",
-            format!("{} without array or items; name one", request.array_limit),
+        (Some(last), Some(index)) if index > last => Err(Problem::invalid_field(
+            "array",
+            format!("index {index} is out of range; the last index of items is {last}"),
         )),
+        (None, None) if request.array_limit > 0 => {
+            Err(Problem::invalid_field("array_limit", format!("{} requires array or items", request.array_limit)))
+        }
         _ => Ok(()),
     }
 }
 
 fn check_federation(request: &JobRequest) -> Result<(), Problem> {
     if request.anywhere && request.names_clusters() {
-        return Err(Problem::invalid_field("anywhere", "true beside clusters or region; name either"));
+        return Err(Problem::invalid_field("anywhere", "cannot be combined with clusters or region"));
     }
     let conditions = [
         ("max_price", request.max_price.is_some()),
@@ -118,7 +118,7 @@ fn check_federation(request: &JobRequest) -> Result<(), Problem> {
         ("return_after_ms", request.return_after != Input::Value(0)),
     ];
     match conditions.into_iter().find(|(_, is_set)| *is_set && !request.is_federated()) {
-        Some((field, _)) => Err(Problem::invalid_field(field, "set without anywhere, clusters or region; name one")),
+        Some((field, _)) => Err(Problem::invalid_field(field, "requires anywhere, clusters or region")),
         None => Ok(()),
     }
 }

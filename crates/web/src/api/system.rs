@@ -25,7 +25,7 @@ pub(super) struct Version {
     version: String,
     /// The feature level of the cluster.
     level: u32,
-    /// The highest one that this replica knows.
+    /// The highest feature level that this replica supports.
     known_level: u32,
 }
 
@@ -40,7 +40,7 @@ pub(super) async fn live() -> Result<Response, Problem> {
 
 pub(super) async fn ready(cx: Context) -> Result<Response, Problem> {
     if !cx.rpc.status().await?.is_ready() {
-        let what = "this replica is in touch with no leader that has a majority";
+        let what = "this replica cannot reach a leader that has a quorum";
         return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, reason::NO_QUORUM, what));
     }
     live().await

@@ -16,7 +16,7 @@ use crate::rpc::{RpcClient, call};
 /// The indexes of an array.
 async fn ranges(rpc: &RpcClient, id: u64) -> Result<Vec<v1::IndexRange>, Problem> {
     let array = jobs::fetch(rpc, id).await?.spec.and_then(|spec| spec.array);
-    array.map(|array| array.ranges).ok_or_else(|| Problem::missing("id", format!("{id}; that job is no array")))
+    array.map(|array| array.ranges).ok_or_else(|| Problem::missing("id", format!("{id}; that job is not an array")))
 }
 
 #[derive(Default, Deserialize, JsonSchema)]
@@ -24,7 +24,7 @@ async fn ranges(rpc: &RpcClient, id: u64) -> Result<Vec<v1::IndexRange>, Problem
 pub(super) struct EndedParams {
     #[schemars(range(max = MAX_JOB_ID))]
     id: u64,
-    /// Only in this way.
+    /// Only tasks with this outcome.
     #[schemars(extend("enum" = jobs::OUTCOMES))]
     outcome: String,
 }
@@ -32,9 +32,9 @@ pub(super) struct EndedParams {
 /// Tasks of an array.
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Tasks {
-    /// Ranges of indexes, with both ends.
+    /// Inclusive index ranges.
     indexes: Vec<[u32; 2]>,
-    /// There are further ranges than one answer holds.
+    /// More ranges exist than fit in one response.
     more: bool,
 }
 
@@ -61,7 +61,7 @@ pub(crate) async fn fetch_ended(
 pub(super) struct TaskPath {
     #[schemars(range(max = MAX_JOB_ID))]
     id: u64,
-    /// Its index.
+    /// The task's index.
     index: u32,
 }
 
@@ -88,7 +88,7 @@ pub(crate) fn task_offset(ranges: &[v1::IndexRange], index: u32) -> Option<u64> 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct SomeTasks {
-    /// Ranges of indexes with both ends, such as `[[3, 3], [50, 99]]`.
+    /// Inclusive index ranges, such as `[[3, 3], [50, 99]]`.
     #[schemars(length(min = 1, max = 64))]
     indexes: Vec<[u32; 2]>,
 }
@@ -99,7 +99,10 @@ pub(super) async fn cancel(
     JsonBody(SomeTasks { indexes }, _): JsonBody<SomeTasks>,
 ) -> Result<NoContent, Problem> {
     if let Some([first, last]) = indexes.iter().find(|[first, last]| first > last) {
-        return Err(Problem::invalid_field("indexes", format!("[{first}, {last}]; the first is at most the last")));
+        return Err(Problem::invalid_field(
+            "indexes",
+            format!("[{first}, {last}]; the first index must not exceed the last"),
+        ));
     }
     cx.rpc.require_level_2(&["cancel-tasks"]).await?;
     let ranges = indexes.into_iter().map(|[first, last]| v1::IndexRange { first, last }).collect();

@@ -15,39 +15,39 @@ use crate::problem::Problem;
 use crate::response::Json;
 use crate::rpc::{RpcClient, call};
 
-/// What is left out stays as it is, and has its default in a new tenant.
+/// Omitted fields are unchanged, or take their defaults in a new tenant.
 #[derive(Clone, Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct TenantChange {
-    /// null: at the top.
+    /// null makes it a top-level tenant.
     parent: Nullable<String>,
-    /// Its share among its siblings.
+    /// Its share relative to its siblings.
     #[schemars(range(min = 1, max = 1_000_000))]
     weight: Option<u32>,
     /// GPUs by type.
     guaranteed: Option<HashMap<String, u32>>,
-    /// Most GPUs by type.
+    /// Maximum GPUs by type.
     limit_by_type: Option<HashMap<String, u32>>,
-    /// null: none.
+    /// null means none.
     #[schemars(range(max = u32::MAX))]
     limit_gpus: Nullable<u64>,
     #[schemars(range(max = u32::MAX))]
     limit_cores: Nullable<u64>,
     limit_mem_mib: Nullable<u64>,
     may_borrow: Option<bool>,
-    /// Time limit of jobs that name none; 0: none.
+    /// Default time limit for jobs; 0 means none.
     #[schemars(range(max = MAX_DURATION_MS))]
     default_limit_ms: Option<u64>,
-    /// 0: none.
+    /// 0 means none.
     #[schemars(range(max = MAX_DURATION_MS))]
     max_limit_ms: Option<u64>,
-    /// Most waiting jobs; 0: no limit.
+    /// Maximum number of waiting jobs; 0 means no limit.
     max_pending: Option<u64>,
     max_pending_per_user: Option<u64>,
     default_priority_class: Nullable<String>,
-    /// People who may change its jobs.
+    /// Users who may manage its jobs.
     owners: Option<Vec<String>>,
-    /// People who may submit to it; empty: all.
+    /// Users who may submit to it; empty allows everyone.
     members: Option<Vec<String>>,
 }
 

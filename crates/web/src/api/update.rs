@@ -15,41 +15,41 @@ use crate::problem::Problem;
 use crate::response::Json;
 use crate::rpc::call;
 
-/// What changes; the rest stays. A job that runs takes only limit_ms, priority, priority_class, nice,
-/// array_limit and, from feature level 3 on, labels.
+/// Omitted fields are unchanged. A running job accepts only limit_ms, priority, priority_class, nice, array_limit and,
+/// from feature level 3, labels.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Update {
-    /// From the start of an attempt; 0 is the default.
+    /// Measured from the start of each attempt; 0 selects the default.
     #[schemars(range(max = MAX_DURATION_MS))]
     limit_ms: Option<u64>,
     priority: Option<i32>,
-    /// In place of priority.
+    /// Alternative to priority.
     priority_class: Option<String>,
     #[schemars(range(min = -10_000, max = 10_000))]
     nice: Option<i32>,
-    /// 0 is no limit; a lower one ends no task.
+    /// 0 means no limit. Lowering it does not stop running tasks.
     array_limit: Option<u32>,
-    /// In all, on as few machines as hold them.
+    /// Total GPUs, placed on as few nodes as possible.
     gpus: Option<u32>,
-    /// gpus doubled some times over: as many as there is room for.
+    /// Upper bound for a job that takes as many GPUs as fit: gpus times a power of two.
     most_gpus: u32,
-    /// In place of gpus: on each machine that it has asked for.
+    /// Alternative to gpus: GPUs on each requested node.
     gpus_per_node: Option<u32>,
     #[schemars(range(min = 1, max = 1_024))]
     ranks_per_node: Option<u32>,
-    /// Empty is any type.
+    /// Empty allows any type.
     gpu_types: Option<Vec<String>>,
-    /// 0 is the default.
+    /// 0 selects the default.
     #[schemars(range(max = 4_096))]
     cores_per_rank: Option<u32>,
-    /// 0 is the default.
+    /// 0 selects the default.
     mem_mib_per_rank: Option<u64>,
-    /// All of it, also the part that a partition gave it; empty is any machine.
+    /// Replaces the whole value, including what a partition added; empty allows any node.
     constraint: Option<String>,
     /// Labels to set; an empty value removes one.
     labels: HashMap<String, String>,
-    /// All jobs that it waits for; only before its first start.
+    /// Replaces the job's dependencies. Allowed only before it first starts.
     after: Option<Vec<Dependency>>,
 }
 
@@ -57,10 +57,13 @@ impl Update {
     /// The changes, without the job and its user.
     fn into_request(self) -> Result<v1::UpdateJobRequest, Problem> {
         if let (Some(priority), Some(_)) = (self.priority, &self.priority_class) {
-            return Err(Problem::invalid_field("priority", format!("{priority} beside priority_class; name either")));
+            return Err(Problem::invalid_field(
+                "priority",
+                format!("{priority} cannot be combined with priority_class"),
+            ));
         }
         if self.most_gpus > 0 && self.gpus.is_none() {
-            return Err(Problem::invalid_field("most_gpus", format!("{} without gpus; name both", self.most_gpus)));
+            return Err(Problem::invalid_field("most_gpus", format!("{} requires gpus", self.most_gpus)));
         }
         let needs = v1::NewNeeds {
             gpus: self.gpus,
@@ -86,7 +89,7 @@ impl Update {
         if request == v1::UpdateJobRequest::default() {
             return Err(Problem::invalid_field(
                 "body",
-                "it names nothing to change, such as limit_ms, priority or gpus",
+                "nothing to change; set a field such as limit_ms, priority or gpus",
             ));
         }
         Ok(request)
@@ -96,7 +99,7 @@ impl Update {
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Updated {
     id: u64,
-    /// Why no machine of the cluster could run it with its new needs.
+    /// Why no node in the cluster can run the updated job.
     hopeless: Option<String>,
 }
 

@@ -24,19 +24,19 @@ pub(super) struct PutParams {
     /// SHA-256 of the whole archive, in lowercase hex.
     #[schemars(length(min = 64, max = 64))]
     digest: String,
-    /// Bytes of the whole archive, if the body is only a part of it or empty.
+    /// Size of the whole archive in bytes, if the body is partial or empty.
     #[schemars(range(min = 1))]
     size: Option<u64>,
-    /// With size: where the body begins.
+    /// The body's offset in the archive. Requires size.
     offset: u64,
 }
 
-/// How much of an archive the cluster has.
+/// The progress of an upload.
 #[derive(Serialize, JsonSchema)]
 pub(super) struct UploadProgress {
     /// The offset of the next part. It can decrease after an election.
     received: u64,
-    /// A majority of the replicas has all of it. Always true for a request without size.
+    /// A majority of replicas has the whole archive. Always true for a request without size.
     durable: bool,
 }
 
@@ -59,7 +59,7 @@ pub(super) async fn put(
             match tokio::time::timeout(READ_TIMEOUT, frames.next()).await {
                 Ok(Some(Ok(frame))) => buffer.extend_from_slice(&frame),
                 Ok(None) => break,
-                _ => return Err(Problem::bad_request("the body did not arrive completely".to_owned())),
+                _ => return Err(Problem::bad_request("the request body is incomplete".to_owned())),
             }
         }
         request.offset += request.data.len() as u64;

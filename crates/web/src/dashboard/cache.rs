@@ -65,7 +65,11 @@ impl PageCache {
         }
         let began = Instant::now();
         if !self.take_turn(began) {
-            return Err(Problem::new(StatusCode::TOO_MANY_REQUESTS, reason::BUSY, "other pages have their turn"));
+            return Err(Problem::new(
+                StatusCode::TOO_MANY_REQUESTS,
+                reason::BUSY,
+                "the replica is busy refreshing other pages",
+            ));
         }
         let view = make.await;
         // A stranger, or a replica without a leader, keeps no reader waiting.

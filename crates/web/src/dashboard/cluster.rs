@@ -35,18 +35,18 @@ pub(super) async fn view(visit: &PageRequest<'_>) -> Result<View, Problem> {
     let main = html! {
         h1 { "Cluster" }
         p.lead.alarm[status.leader_id == 0 || status.disk_full] {
-            @if status.leader_id == 0 { "This replica knows of no leader. " } @else { (status.leader_addr) " leads. " }
-            "The group has " (counted(voters, "voter")) ", of which it can do without " (voters.saturating_sub(1) / 2) "."
-            @if status.disk_full { " The disk of this replica is full." }
+            @if status.leader_id == 0 { "This replica cannot reach a leader. " } @else { (status.leader_addr) " is the leader. " }
+            "The cluster has " (counted(voters, "voter")) " and can tolerate the loss of " (voters.saturating_sub(1) / 2) "."
+            @if status.disk_full { " This replica's disk is full." }
         }
         div.pair {
             section.card { h2 { "Replicas" } (members(&status)) }
-            section.card { h2 { "The replica that answers" } (described(visit, &status)) }
+            section.card { h2 { "This replica" } (described(visit, &status)) }
         }
         section.card {
-            div.head { h2 { "Changes and refusals" } code { "ares audit" } }
+            div.head { h2 { "Recent audit records" } code { "ares audit" } }
             @match &records {
-                Ok(reply) if reply.records.is_empty() => p.soft { "The audit log has no record." },
+                Ok(reply) if reply.records.is_empty() => p.soft { "The audit log is empty." },
                 Ok(reply) => (audit(&reply.records)),
                 Err(problem) => p.soft { (format::sentence(&problem.detail)) },
             }
@@ -70,7 +70,7 @@ fn members(status: &v1::StatusReply) -> Markup {
                 td.n {
                     @if member.replica_id == status.leader_id { "0" }
                     @else if status.role == "LEADER" { (grouped(status.last_log_index.saturating_sub(member.matched_index))) }
-                    @else { span.soft { "the leader knows" } }
+                    @else { span.soft { "shown on the leader" } }
                 }
             }
         }
@@ -87,8 +87,8 @@ fn described(visit: &PageRequest<'_>, status: &v1::StatusReply) -> Markup {
             "Log",
             html! { "term " (status.term) ", " (grouped(status.applied_index)) " of " (grouped(status.last_log_index)) " entries applied" },
         ),
-        ("Cluster id", html! { code { (status.cluster_id) } }),
-        ("Security", html! { @if visit.host.is_secure() { "secure" } @else { "open: it believes each user's name" } }),
+        ("Cluster ID", html! { code { (status.cluster_id) } }),
+        ("Security", html! { @if visit.host.is_secure() { "secure" } @else { "open: user names are not verified" } }),
         (
             "You",
             html! {
@@ -114,5 +114,5 @@ fn audit(records: &[String]) -> Markup {
             }
         }
     };
-    table("The audit log", &["Time", "User", "Subject", "Change"], rows)
+    table("Audit log", &["Time", "User", "Subject", "Change"], rows)
 }

@@ -37,7 +37,7 @@ pub(super) fn parse_action(verb: &str) -> Option<JobAction> {
 
 pub(super) async fn act(visit: &PageRequest<'_>, id: u64, how: JobAction) -> Result<Response<Body>, Problem> {
     guard::check_change(visit.host, &visit.parts)?;
-    let unknown = || Problem::new(StatusCode::UNAUTHORIZED, proto::reason::LOGIN_NEEDED, "a change needs a user");
+    let unknown = || Problem::new(StatusCode::UNAUTHORIZED, proto::reason::LOGIN_NEEDED, "sign in to change a job");
     let user = visit.user().ok_or_else(unknown)?;
     how.apply(&visit.rpc, v1::SteerJobRequest { request_id: proto::request_id(), job_id: id, user }).await?;
     Ok(layout::see_other(&query::of_job(id)))
@@ -57,7 +57,7 @@ pub(super) fn name(job: &v1::Job) -> &str {
 
 pub(super) async fn of_task(visit: &PageRequest<'_>, array: u64, index: u32) -> Result<View, Problem> {
     let indexes = jobs::fetch(&visit.rpc, array).await?.spec.and_then(|spec| spec.array);
-    let indexes = indexes.ok_or_else(|| Problem::not_found(format!("job {array} is no array")))?;
+    let indexes = indexes.ok_or_else(|| Problem::not_found(format!("job {array} is not an array")))?;
     let place = task_offset(&indexes.ranges, index);
     let place = place.ok_or_else(|| Problem::not_found(format!("array {array} has no task {index}")))?;
     view(visit, array + 1 + place).await
@@ -68,7 +68,7 @@ async fn failures(visit: &PageRequest<'_>, job: &v1::Job) -> Result<Markup, Prob
     let Some(tasks) = &job.array else { return Ok(html! {}) };
     let mut cards = Vec::new();
     for (outcome, title, count) in
-        [("FAILED", "Tasks that failed", tasks.failed), ("TIMED_OUT", "Tasks that timed out", tasks.timed_out)]
+        [("FAILED", "Failed tasks", tasks.failed), ("TIMED_OUT", "Timed-out tasks", tasks.timed_out)]
     {
         if count == 0 {
             continue;
@@ -122,9 +122,9 @@ pub(super) async fn view(visit: &PageRequest<'_>, job_id: u64) -> Result<View, P
         p.lead id="verdict" { (verdict(&job, why.as_ref(), ran)) }
         @if let Some(why) = &why { (reasons(why)) }
         (failures)
-        section.card { h2 { "The job" } (described(&job, ran)) }
-        @if !job.parts.is_empty() { section.card { h2 { "Machines" } (placement(&job)) } }
-        @if !job.attempts.is_empty() { section.card { h2 { "Attempts that have ended" } (attempts(&job)) } }
+        section.card { h2 { "Details" } (described(&job, ran)) }
+        @if !job.parts.is_empty() { section.card { h2 { "Nodes" } (placement(&job)) } }
+        @if !job.attempts.is_empty() { section.card { h2 { "Finished attempts" } (attempts(&job)) } }
         @if job.attempt > 0 && job.array.is_none() && job.details_for.is_empty() { (output(visit, &job)) }
     };
     let command = format!("ares {} {}", if why.is_some() { "why" } else { "show" }, job.id);
@@ -141,17 +141,17 @@ fn verdict(job: &v1::Job, why: Option<&v1::Why>, ran: Option<Ran>) -> Markup {
         @if let Some(result) = &job.result {
             @if ["CANCELLED", "SKIPPED"].contains(&&*job.state) { "It was " } @else { "It " } (state) (after) (cause(job, result)) "."
         } @else if let Some(why) = why {
-            "It waits: " (why.reason.trim_end_matches('.')) ". "
+            "Waiting: " (why.reason.trim_end_matches('.')) ". "
             @if why.latest_unix_ms != 0 { "It starts " (within(why.latest_unix_ms, why.now_unix_ms)) "." }
-            @else { "Its start can't be told." }
+            @else { "Its start time is unknown." }
         } @else if !job.ending.is_empty() {
-            "It is being ended on " (on) ": " (job.ending.to_lowercase().replace('_', " ")) "."
+            "Stopping on " (on) ": " (job.ending.to_lowercase().replace('_', " ")) "."
         } @else if let Some(ran) = ran.filter(|_| job.state == "RUNNING" && !job.parts.is_empty()) {
-            "It has run for " (span(ran.run_ms)) " on " (on) "."
+            "Running for " (span(ran.run_ms)) " on " (on) "."
         } @else if !job.parts.is_empty() {
             "It is " (state) " on " (on) "."
         } @else if !job.reason.is_empty() {
-            "It waits: " (job.reason.trim_end_matches('.')) "."
+            "Waiting: " (job.reason.trim_end_matches('.')) "."
         } @else {
             "It is " (state) "."
         }
@@ -161,8 +161,8 @@ fn verdict(job: &v1::Job, why: Option<&v1::Why>, ran: Option<Ran>) -> Markup {
 fn cause(job: &v1::Job, result: &v1::Result) -> Markup {
     let text = job.attempts.last().map_or("", |last| last.text.trim_end_matches('.'));
     html! {
-        @if result.cause == "PARENT" { ": " (format::job(result.parent_id)) " did not end as it needs" }
-        @else if result.cause == "DEADLINE" { ": it could not keep its deadline" }
+        @if result.cause == "PARENT" { ": " (format::job(result.parent_id)) " did not end in the required state" }
+        @else if result.cause == "DEADLINE" { ": it could not meet its deadline" }
         @else if !result.cancelled_by.is_empty() { " by " bdi { (result.cancelled_by) } }
         @else if result.outcome != "SUCCEEDED" && !text.is_empty() { ": " bdi { (text) } }
     }
@@ -170,10 +170,10 @@ fn cause(job: &v1::Job, result: &v1::Result) -> Markup {
 
 fn actions(visit: &PageRequest<'_>, job: &v1::Job) -> Markup {
     if !guard::may_change(visit.host, &visit.parts) {
-        return html! { p.soft { code { "ares open " (job.id) } " shows this page with its buttons." } };
+        return html! { p.soft { code { "ares open " (job.id) } " opens this page with the job controls." } };
     }
     if visit.user().is_none() {
-        return html! { a.button href=(query::address("/login", [("next", visit.address())])) { "Sign in to steer it" } };
+        return html! { a.button href=(query::address("/login", [("next", visit.address())])) { "Sign in to manage this job" } };
     }
     let form = |verb: &str, text: &str| {
         html! { form method="post" action={ (query::of_job(job.id)) "/" (verb) } { button { (text) } } }
@@ -204,7 +204,7 @@ fn reasons(why: &v1::Why) -> Markup {
             @if holder.gpus > 0 { ", " (counted(holder.gpus.into(), "GPU")) }
             @if !holder.node.is_empty() { " on " (format::machine(&holder.node)) }
             @if holder.waits { "; goes first" }
-            @else if holder.overdue { "; should have ended" }
+            @else if holder.overdue { "; overdue" }
             @else if holder.ends_unix_ms == 0 { "; no time limit" }
             @else { "; ends " (within(holder.ends_unix_ms, now)) }
         }
@@ -214,13 +214,13 @@ fn reasons(why: &v1::Why) -> Markup {
     };
     html! {
         section.card {
-            h2 { "Why it waits " span.soft { (why.code) } }
+            h2 { "Why it is waiting " span.soft { (why.code) } }
             (facts([
                 ("What to do", html! { (why.advice) }),
                 ("Latest start", moment(why.latest_unix_ms, false)),
-                ("That assumes", list(why.assumes.iter().map(|assumed| html! { (assumed) }).collect())),
-                ("In its way", list(why.holders.iter().map(holder).collect())),
-                ("Sooner with", list(why.changes.iter().map(change).collect())),
+                ("Assuming", list(why.assumes.iter().map(|assumed| html! { (assumed) }).collect())),
+                ("Blocked by", list(why.holders.iter().map(holder).collect())),
+                ("To start sooner", list(why.changes.iter().map(change).collect())),
             ]))
         }
     }
@@ -241,12 +241,12 @@ fn described(job: &v1::Job, ran: Option<Ran>) -> Markup {
         ("Image", code(&spec.image)),
         (
             "Private",
-            html! { @if !job.details_for.is_empty() { "Command and output are for " (job.details_for) ", and for operators." } },
+            html! { @if !job.details_for.is_empty() { "The command and output are visible only to " (job.details_for) ", and to operators." } },
         ),
         (
             "GPUs",
             html! {
-                @if let Some(gpus) = view::gpus(job) { (gpus) } @else { "as many as there is room for" }
+                @if let Some(gpus) = view::gpus(job) { (gpus) } @else { "as many as fit" }
                 @if !shape.gpu_types.is_empty() { " of " (shape.gpu_types.join(" or ")) }
             },
         ),
@@ -268,7 +268,7 @@ fn described(job: &v1::Job, ran: Option<Ran>) -> Markup {
 fn progress(tasks: &v1::ArrayProgress) -> String {
     let counts = [
         (tasks.left, "not started"),
-        (tasks.open, "under way"),
+        (tasks.open, "in progress"),
         (tasks.succeeded, "succeeded"),
         (tasks.failed, "failed"),
         (tasks.timed_out, "timed out"),
@@ -292,14 +292,14 @@ fn placement(job: &v1::Job) -> Markup {
         }
     };
     html! {
-        (table("Machines", &["Machine", "Ranks", "GPUs", "#Cores", "#Memory"], rows))
-        @if job.parts.len() > MAX_LISTED_NODES { p.soft { "And " (counted((job.parts.len() - MAX_LISTED_NODES) as u64, "more machine")) "." } }
+        (table("Nodes", &["Node", "Ranks", "GPUs", "#Cores", "#Memory"], rows))
+        @if job.parts.len() > MAX_LISTED_NODES { p.soft { "And " (counted((job.parts.len() - MAX_LISTED_NODES) as u64, "more node")) "." } }
         @if let Some(why) = job.placement_why.first() { p.soft { (why) } }
     }
 }
 
 fn attempts(job: &v1::Job) -> Markup {
-    let known = |mib: u64| if mib == 0 { "not known".to_owned() } else { format::memory(mib) };
+    let known = |mib: u64| if mib == 0 { "unknown".to_owned() } else { format::memory(mib) };
     let rows = html! {
         @for attempt in &job.attempts {
             tr {
@@ -307,14 +307,14 @@ fn attempts(job: &v1::Job) -> Markup {
                 td { (format::badge(&attempt.verdict)) }
                 td { (format::machines(attempt.nodes.iter())) }
                 td.n { (span(run_ms(attempt))) }
-                td { @if let Some(busy) = attempt.gpu_busy_pct { (map::share(busy.into(), 100)) } @else { "not known" } }
+                td { @if let Some(busy) = attempt.gpu_busy_pct { (map::share(busy.into(), 100)) } @else { "unknown" } }
                 td.n { (known(attempt.peak_gpu_mem_mib)) }
                 td.n { (known(attempt.peak_mem_mib)) }
                 td.text { (attempt.text) @if attempt.preemptor_id != 0 { " (for " (format::job(attempt.preemptor_id)) ")" } }
             }
         }
     };
-    table("Attempts", &["Attempt", "End", "Machines", "#Ran", "GPUs busy", "#GPU memory", "#Memory", "Why"], rows)
+    table("Attempts", &["Attempt", "End", "Nodes", "#Ran", "GPU load", "#GPU memory", "#Memory", "Why"], rows)
 }
 
 fn output(visit: &PageRequest<'_>, job: &v1::Job) -> Markup {
@@ -331,10 +331,10 @@ fn output(visit: &PageRequest<'_>, job: &v1::Job) -> Markup {
                     button { "Show" }
                 }
             }
-            pre id="log" role="group" aria-label="The end of the output" tabindex="0"
+            pre id="log" role="group" aria-label="Latest output" tabindex="0"
                 data-source={ (whole) "&tail=" (LOG_TAIL_BYTES) "&follow=true" } {}
             p.soft {
-                a href=(whole) { "All of it as text" } ", or "
+                a href=(whole) { "Full output as text" } ", or "
                 code { "ares logs " (job.id) " --rank " (rank) " --attempt " (attempt) }
             }
         }

@@ -131,7 +131,7 @@ fn framed(view: &View, etag: &str) -> Markup {
             }
             body {
                 header {
-                    a.skip href="#main" { "Skip to the content" }
+                    a.skip href="#main" { "Skip to content" }
                     span.brand { img src=(Asset::Icon.address()) alt="" width="22" height="22"; "Ares" }
                     nav aria-label="Pages" {
                         @for (tab, name, address) in TABS {
@@ -139,7 +139,7 @@ fn framed(view: &View, etag: &str) -> Markup {
                         }
                     }
                     form role="search" action="/find" {
-                        input id="find" type="search" name="q" placeholder="Job id or machine" aria-label="Job id or machine";
+                        input id="find" type="search" name="q" placeholder="Job ID or node" aria-label="Job ID or node";
                     }
                     p id="trouble" role="status" {}
                 }

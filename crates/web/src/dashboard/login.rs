@@ -87,15 +87,15 @@ fn view(visit: &PageRequest<'_>, next: &str, why: Option<&str>) -> View {
             h1 { "Sign in" }
             @if let Some(why) = why { p.alarm role="alert" { (sentence(why)) } }
             @if !visit.host.is_secure() {
-                p { "This cluster is open: it believes the name that you give, as it believes that of " code { "ares" } "." }
+                p { "This cluster is open: it does not verify user names, either here or in " code { "ares" } "." }
                 (form("User name", html! { input name="user" required autocomplete="username"; }))
             } @else {
-                p { "Type " code { "ares open" } " on your machine: it opens these pages with your login." }
+                p { "Run " code { "ares open" } " on your computer to open the dashboard with your credentials." }
                 @if is_encrypted(&visit.parts) {
-                    p { "Or paste a token of " code { "ares token create" } ". The browser keeps it until it is closed." }
+                    p { "Or paste a token from " code { "ares token create" } ". You stay signed in until you close the browser." }
                     (form("Token", html! { input type="password" name="token" required autocomplete="off"; }))
                 } @else {
-                    p { "This connection is not encrypted, so no token may go over it. Write " code { "https://" } " in the address." }
+                    p { "Tokens cannot be sent over an unencrypted connection. Use " code { "https://" } " in the address." }
                 }
             }
         }
@@ -106,22 +106,22 @@ fn view(visit: &PageRequest<'_>, next: &str, why: Option<&str>) -> View {
 pub(super) async fn sign_in(visit: &PageRequest<'_>, body: Body) -> Result<Response<Body>, Problem> {
     let read = tokio::time::timeout(FORM_TIMEOUT, Limited::new(body, MAX_FORM_BYTES).collect()).await;
     let Ok(Ok(read)) = read else {
-        return Err(Problem::bad_request(format!("the form did not arrive whole; it may have {MAX_FORM_BYTES} bytes")));
+        return Err(Problem::bad_request(format!("the form is incomplete or larger than {MAX_FORM_BYTES} bytes")));
     };
     let form = Query::read(&String::from_utf8_lossy(&read.to_bytes()));
     let refused = |what: &str| Problem::new(StatusCode::UNAUTHORIZED, reason::LOGIN_NEEDED, what);
     let value = match visit.host.is_secure() {
-        true if !is_encrypted(&visit.parts) => return Err(refused("a token is taken over TLS alone")),
+        true if !is_encrypted(&visit.parts) => return Err(refused("tokens are accepted only over TLS")),
         true => {
             let token = form.get("token").trim();
             let bearer = HeaderValue::from_str(&format!("Bearer {token}")).ok();
             let shown: HeaderMap = bearer.map(|bearer| (AUTHORIZATION, bearer)).into_iter().collect();
-            let unknown = || refused("this is no token of this cluster, or it has ended or was revoked");
+            let unknown = || refused("the token is invalid, expired or revoked");
             visit.host.name_of(None, &shown).map(|_| token).ok_or_else(unknown)?
         }
         false => Some(form.get("user").trim())
             .filter(|name| !name.is_empty() && !name.contains(char::is_control))
-            .ok_or_else(|| refused("a name has at least one letter, and no control characters"))?,
+            .ok_or_else(|| refused("a user name cannot be empty or contain control characters"))?,
     };
     Ok(with_cookie(visit, own_address(form.get("next")), &encoded(value)))
 }

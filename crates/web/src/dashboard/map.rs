@@ -36,6 +36,9 @@ pub(super) fn class(mark: Mark) -> &'static str {
         Mark::Partly => "partly",
         Mark::SetAside => "aside",
         Mark::Out => "out",
+        Mark::Sick => "sick",
+        Mark::Silent => "silent",
+        Mark::Gone => "gone",
         other => other.word(),
     }
 }
@@ -45,7 +48,7 @@ pub(super) fn view(overview: &v1::Overview, query: &Query) -> Result<View, Probl
     let parts = summary::parts(&overview.machines);
     let chosen = parts.iter().find(|part| part.machines.iter().any(|machine| machine.name == at));
     if chosen.is_none() && !at.is_empty() {
-        return Err(Problem::not_found(format!("no machine is named {at:?}")));
+        return Err(Problem::not_found(format!("no node is named {at:?}")));
     }
     let machines = chosen.map_or(&overview.machines[..], |part| part.machines);
     let (gpus, in_detail) = (Tally::of_gpus(machines), machines.len() <= IN_DETAIL);
@@ -54,8 +57,8 @@ pub(super) fn view(overview: &v1::Overview, query: &Query) -> Result<View, Probl
             div {
                 h1 { "Map" @if let Some(part) = chosen { " of " bdi { (part.name) } } }
                 p.soft {
-                    (counted(machines.len() as u64, "machine")) " with " (counted(gpus.all(), "GPU")) ". "
-                    @if chosen.is_some() { a href="/map" { "All machines" } }
+                    (counted(machines.len() as u64, "node")) " with " (counted(gpus.all(), "GPU")) ". "
+                    @if chosen.is_some() { a href="/map" { "All nodes" } }
                     @else if !in_detail { "Choose a rack to see its GPUs." }
                 }
             }
@@ -66,7 +69,7 @@ pub(super) fn view(overview: &v1::Overview, query: &Query) -> Result<View, Probl
                 }
             }
         }
-        section.card aria-label="Machines" { (picture(overview, machines, by_user)) }
+        section.card aria-label="Nodes" { (picture(overview, machines, by_user)) }
         @if !overview.users.is_empty() { section.card { h2 { "GPUs by user" } (users(overview)) } }
     };
     Ok(View { title: "Map".into(), tab: Tab::Map, command: "ares nodes".into(), unix_ms: overview.now_unix_ms, main })
@@ -77,11 +80,11 @@ pub(super) fn picture(overview: &v1::Overview, machines: &[v1::MachineGlance], b
     let parts = summary::parts(machines);
     html! {
         @if machines.is_empty() {
-            p.soft { "No machine has joined. " code { "ares agent" } " joins one." }
+            p.soft { "No nodes have joined. Run " code { "ares agent" } " to add one." }
         } @else if machines.len() <= IN_DETAIL {
             div.racks aria-hidden="true" { @for part in &parts { (rack(overview, part, by_user)) } }
             p.legend {
-                "A cell is a GPU: "
+                "Each cell is a GPU: "
                 @if by_user {
                     @for (nth, user) in overview.users.iter().take(LETTERS.len()).enumerate() {
                         span { (lettered(nth)) bdi { (user.name) } }
@@ -92,7 +95,7 @@ pub(super) fn picture(overview: &v1::Overview, machines: &[v1::MachineGlance], b
                     span { (cell(mark)) (mark.word()) }
                 }
             }
-            (beneath("The map", &["Machine", "Rack", "State", "#Held", "#Free", "#Sick", "Jobs"], html! {
+            (beneath("The map", &["Node", "Rack", "State", "#Held", "#Free", "#Unhealthy", "Jobs"], html! {
                 @for machine in machines { (row_of_machine(overview, machine)) }
             }))
         } @else {
@@ -105,7 +108,7 @@ pub(super) fn picture(overview: &v1::Overview, machines: &[v1::MachineGlance], b
             } }
             div.tiles aria-hidden="true" { @for part in &parts { (tile(part)) } }
             p.legend {
-                "A cell is a machine: "
+                "Each cell is a node: "
                 @for (mark, count) in Tally::of_machines(machines).present() {
                     span {
                         svg viewBox="0 0 10 10" aria-hidden="true" { (filled(mark, "M0 0h10v10H0z")) }
@@ -113,7 +116,7 @@ pub(super) fn picture(overview: &v1::Overview, machines: &[v1::MachineGlance], b
                     }
                 }
             }
-            (beneath("The map", &["Rack", "#Machines", "#GPUs held", "#Free", "#Sick", "#Machines in trouble"], html! {
+            (beneath("The map", &["Rack", "#Nodes", "#GPUs held", "#Free", "#Unhealthy", "#Nodes with problems"], html! {
                 @for part in &parts { (row_of_part(part)) }
             }))
         }
@@ -252,7 +255,7 @@ fn users(overview: &v1::Overview) -> Markup {
         }
     };
     html! {
-        (table("GPUs by user", &["User", "#GPUs", "Of the cluster"], rows))
+        (table("GPUs by user", &["User", "#GPUs", "Share of the cluster"], rows))
         @if overview.users.len() > MAX_LISTED_USERS { p.soft { "And " (counted((overview.users.len() - MAX_LISTED_USERS) as u64, "more user")) "." } }
     }
 }

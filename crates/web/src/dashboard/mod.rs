@@ -116,7 +116,9 @@ async fn answer(
     body: Body,
 ) -> Result<Response<Body>, Problem> {
     if visit.parts.method == Method::POST && !visit.parts.headers.contains_key(ORIGIN) {
-        return Err(guard::refused("a form must come from a page of this replica; programs call /v1".to_owned()));
+        return Err(guard::refused(
+            "forms must be submitted from this replica's pages; programs should use /v1".to_owned(),
+        ));
     }
     let page = match route {
         Route::Asset(asset) => return Ok(asset.answer()),
@@ -140,7 +142,7 @@ async fn answer(
         Route::Job(id) => own(cache.in_turn(visit, job::view(visit, id)).await?),
         Route::Task(array, index) => own(cache.in_turn(visit, job::of_task(visit, array, index)).await?),
         Route::NoJob(typed) => {
-            return Err(Problem::not_found(format!("{typed:?} is no id of a job, such as 17, or 17_5 for a task")));
+            return Err(Problem::not_found(format!("{typed:?} is not a job ID such as 17, or 17_5 for an array task")));
         }
         Route::Usage => own(cache.in_turn(visit, usage::view(visit)).await?),
         Route::Cluster => own(cache.in_turn(visit, cluster::view(visit)).await?),
@@ -164,7 +166,7 @@ fn found(typed: &str) -> String {
 }
 
 pub(crate) fn refusal(problem: &Problem) -> Response<Body> {
-    let title = if problem.status == StatusCode::NOT_FOUND { "Not found" } else { "That did not work" };
+    let title = if problem.status == StatusCode::NOT_FOUND { "Not found" } else { "Request failed" };
     let advice = proto::reason::find(&problem.reason).map(|reason| reason.advice);
     let main = html! {
         h1 { (title) }
@@ -172,7 +174,7 @@ pub(crate) fn refusal(problem: &Problem) -> Response<Body> {
         @if let Some(advice) = advice.filter(|_| problem.status != StatusCode::NOT_FOUND) {
             p.soft { (problem.reason) ": " (advice) "." }
         }
-        p { a href="/" { "To the overview" } }
+        p { a href="/" { "Back to the overview" } }
     };
     Page::of(&View::still(title, Tab::None, main)).refusal(problem.status)
 }

@@ -20,7 +20,7 @@ const CENTRE: f64 = 150.0;
 const RADIUS: f64 = 120.0;
 
 pub(super) async fn view(visit: &PageRequest<'_>, overview: &v1::Overview, name: &str) -> Result<View, Problem> {
-    let missing = || Problem::not_found(format!("no machine is named {name:?}"));
+    let missing = || Problem::not_found(format!("no node is named {name:?}"));
     let machine = overview.machines.iter().find(|machine| machine.name == name).ok_or_else(missing)?;
     // Pages of machines go by their ids.
     let page = machine.id.checked_sub(1).map(|before| before.to_string()).unwrap_or_default();
@@ -31,13 +31,13 @@ pub(super) async fn view(visit: &PageRequest<'_>, overview: &v1::Overview, name:
     let trouble = if node.reason.is_empty() { summary::trouble(machine) } else { node.reason.clone() };
     let main = html! {
         div.head {
-            h1 { span.soft { "Machine" } " " bdi { (name) } " " (format::badge(&node.state)) }
-            a href=(query::address("/map", [("at", name)])) { "On the map" }
+            h1 { span.soft { "Node" } " " bdi { (name) } " " (format::badge(&node.state)) }
+            a href=(query::address("/map", [("at", name)])) { "Show on the map" }
         }
         @if !trouble.is_empty() { p.lead.alarm { (format::sentence(&trouble)) } }
         div.pair {
-            section.card { h2 { "The machine" } (described(node)) }
-            @if let Some(links) = links { section.card { h2 { "Links between its GPUs" } (linked(machine, links)) } }
+            section.card { h2 { "Details" } (described(node)) }
+            @if let Some(links) = links { section.card { h2 { "GPU links" } (linked(machine, links)) } }
         }
         @if !node.gpus.is_empty() { section.card { h2 { "GPUs" } (gpus(overview, machine, node)) } }
     };
@@ -62,7 +62,7 @@ fn described(node: &v1::Node) -> Markup {
         ("Devices", sorted(node.devices.iter().map(device).collect())),
         ("Labels", sorted(node.labels.iter().map(|(name, value)| format!("{name}={value}")).collect())),
         (
-            "Set aside",
+            "Reservations",
             html! { @for window in &node.windows {
                 div { bdi { (window.reservation) } ": " (format::moment(window.start_unix_ms, false)) " to " (format::moment(window.end_unix_ms, false)) }
             } },
@@ -119,8 +119,8 @@ fn linked(machine: &v1::MachineGlance, links: &v1::MachineLinks) -> Markup {
     };
     let about = match links.nvswitch {
         true => "All GPUs are linked through a switch.",
-        false if lines.is_empty() => "No NVLink: the GPUs talk over PCIe.",
-        false => "A line is NVLink; a thicker one has more links.",
+        false if lines.is_empty() => "No NVLink: the GPUs communicate over PCIe.",
+        false => "Lines are NVLink connections; thicker lines have more links.",
     };
     let heads: Vec<String> = ["GPU".to_owned()].into_iter().chain((0..gpus).map(|slot| slot.to_string())).collect();
     let heads: Vec<&str> = heads.iter().map(String::as_str).collect();

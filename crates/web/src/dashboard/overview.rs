@@ -30,12 +30,12 @@ pub(super) fn view(overview: &v1::Overview) -> View {
         @if gpus.all() > 0 { (shares(&gpus)) }
         (attention(overview))
         section.card.small {
-            div.head { h2 { "Machines" } a href="/map" { "To the map" } }
+            div.head { h2 { "Nodes" } a href="/map" { "View map" } }
             (map::picture(overview, &overview.machines, false))
         }
         @if let Some(waiting) = waiting {
             section.card {
-                div.head { h2 { "Next in the queue" } a href="/queue" { "To the queue" } }
+                div.head { h2 { "Next in the queue" } a href="/queue" { "View queue" } }
                 (queue::jobs("Next in the queue", waiting.first.iter().take(MAX_QUEUED_JOBS), overview.now_unix_ms))
             }
         }
@@ -80,21 +80,21 @@ fn attention(overview: &v1::Overview) -> Markup {
             h2 { "Needs attention" }
             ul.marked {
                 @if overview.cut_off {
-                    li { (map::cell(Mark::Silent)) span { "This replica hears no leader: look at " a href="/cluster" { "the replicas" } "." } }
+                    li { (map::cell(Mark::Silent)) span { "This replica cannot reach a leader. Check " a href="/cluster" { "the replicas" } "." } }
                 }
                 @for machine in first { (item(machine)) }
                 @if overview.hopeless > 0 {
                     li { (map::cell(Mark::Gone)) span {
-                        (counted(overview.hopeless, "job")) " could not run even on idle machines: "
-                        a href="/queue" { "the queue" } " tells why."
+                        (counted(overview.hopeless, "job")) " cannot run even on an empty cluster: "
+                        a href="/queue" { "the queue" } " shows why."
                     } }
                 }
             }
             @if !rest.is_empty() {
                 details {
-                    summary { (counted(rest.len() as u64, "more machine")) }
+                    summary { (counted(rest.len() as u64, "more node")) }
                     ul.marked { @for machine in rest.iter().take(MAX_LISTED_NODES) { (item(machine)) } }
-                    p.soft { code { "ares node health" } " tells of all, and what to do." }
+                    p.soft { code { "ares node health" } " lists every problem and its remedy." }
                 }
             }
         }
@@ -124,12 +124,12 @@ fn trend(overview: &v1::Overview, gpus: u64) -> Markup {
     };
     html! {
         section.card {
-            h2 { "Lately" }
+            h2 { "Recent activity" }
             div.plots {
                 (plot("GPUs held by jobs", |point| point.held_gpus, gpus))
-                (plot("Jobs that wait", |point| point.waiting_jobs, 0))
+                (plot("Waiting jobs", |point| point.waiting_jobs, 0))
             }
-            (beneath("The plots", &["Time", "#GPUs held", "#Jobs that wait"], html! {
+            (beneath("The plots", &["Time", "#GPUs held", "#Waiting jobs"], html! {
                 @for point in thinned(&overview.trend, MAX_ROWS) {
                     tr {
                         td { (format::moment(point.unix_ms, false)) }

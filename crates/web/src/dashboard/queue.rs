@@ -22,8 +22,7 @@ const MAX_CALLS_PER_PAGE: usize = 8;
 /// Of jobs that have not ended.
 const LIVE_STATES: [&str; 6] = ["PENDING", "STARTING", "RUNNING", "RETRYING", "PREEMPTED", "LOST"];
 /// The fields of the form, which are the options of `ares queue`.
-const FILTER_FIELDS: [(&str, &str); 4] =
-    [("user", "User"), ("tenant", "Tenant"), ("name", "Name"), ("node", "Machine")];
+const FILTER_FIELDS: [(&str, &str); 4] = [("user", "User"), ("tenant", "Tenant"), ("name", "Name"), ("node", "Node")];
 
 pub(super) fn view(overview: &v1::Overview) -> View {
     let section = |title: &str, none: &str, list: Option<&v1::JobsGlance>| {
@@ -42,8 +41,8 @@ pub(super) fn view(overview: &v1::Overview) -> View {
     };
     let main = html! {
         (head(&Query::default()))
-        (section("Waiting", "No job waits.", overview.waiting.as_ref()))
-        (section("Running", "No job runs.", overview.running.as_ref()))
+        (section("Waiting", "No jobs are waiting.", overview.waiting.as_ref()))
+        (section("Running", "No jobs are running.", overview.running.as_ref()))
     };
     View { title: "Queue".into(), tab: Tab::Queue, command: "ares queue".into(), unix_ms: overview.now_unix_ms, main }
 }
@@ -93,10 +92,10 @@ pub(super) async fn chosen(visit: &PageRequest<'_>) -> Result<View, Problem> {
     let main = html! {
         (head(query))
         section.card aria-label="Jobs" {
-            @if !reply.jobs.is_empty() { (jobs("The chosen jobs", reply.jobs.iter(), now)) }
-            @else if !reply.next_page.is_empty() { p.soft { "No such job was found so far." } }
-            @else if ended { p.soft { "There is no such job." } }
-            @else { p.soft { "No such job waits or runs. " a href=(query.with("/queue", "all", "true")) { "Ended ones too" } } }
+            @if !reply.jobs.is_empty() { (jobs("Matching jobs", reply.jobs.iter(), now)) }
+            @else if !reply.next_page.is_empty() { p.soft { "No matching jobs found so far." } }
+            @else if ended { p.soft { "No jobs match." } }
+            @else { p.soft { "No waiting or running jobs match. " a href=(query.with("/queue", "all", "true")) { "Include finished jobs" } } }
             (further(query, &reply.next_page))
         }
     };
@@ -105,7 +104,7 @@ pub(super) async fn chosen(visit: &PageRequest<'_>) -> Result<View, Problem> {
 }
 
 fn further(query: &Query, page: &str) -> Markup {
-    html! { @if !page.is_empty() { p { a href=(query.with("/queue", "page", page)) { "Further jobs" } } } }
+    html! { @if !page.is_empty() { p { a href=(query.with("/queue", "page", page)) { "Next page" } } } }
 }
 
 fn head(query: &Query) -> Markup {
@@ -129,7 +128,7 @@ fn head(query: &Query) -> Markup {
                     }
                 }
             }
-            label.check { input type="checkbox" name="all" value="true" checked[!query.get("all").is_empty()]; "Ended too" }
+            label.check { input type="checkbox" name="all" value="true" checked[!query.get("all").is_empty()]; "Include finished" }
             button { "Show" }
         }
     }
@@ -147,13 +146,13 @@ pub(super) fn jobs<'a>(label: &str, jobs: impl Iterator<Item = &'a v1::Job>, now
                 td.n data-unit="GPUs" { (view::gpus(job).map_or("?".to_owned(), |gpus| gpus.to_string())) }
                 td data-unit="Starts" {
                     @if job.latest_start_unix_ms != 0 { (summary::within(job.latest_start_unix_ms, now)) }
-                    @else if !job.reason_code.is_empty() { span.soft { "not known" } }
+                    @else if !job.reason_code.is_empty() { span.soft { "unknown" } }
                 }
                 td.text { (place_or_reason(job)) }
             }
         }
     };
-    html! { div.jobs { (table(label, &["Job", "User", "State", "#GPUs", "Starts", "Reason, or machines"], rows)) } }
+    html! { div.jobs { (table(label, &["Job", "User", "State", "#GPUs", "Starts", "Reason or nodes"], rows)) } }
 }
 
 fn place_or_reason(job: &v1::Job) -> Markup {

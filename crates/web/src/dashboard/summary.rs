@@ -61,11 +61,11 @@ impl Mark {
             Mark::Held => "held",
             Mark::Partly => "partly held",
             Mark::Free => "free",
-            Mark::SetAside => "set aside",
-            Mark::Sick => "sick",
+            Mark::SetAside => "reserved",
+            Mark::Sick => "unhealthy",
             Mark::Out => "out of service",
-            Mark::Silent => "silent",
-            Mark::Gone => "gone",
+            Mark::Silent => "unreachable",
+            Mark::Gone => "missing",
         }
     }
 }
@@ -117,33 +117,33 @@ fn are(count: u64) -> &'static str {
 pub fn sentence(overview: &v1::Overview) -> String {
     let machines = &overview.machines;
     let silent = machines.iter().filter(|machine| machine.silent).count() as u64;
-    let silent = (silent > 0).then(|| format!("{} {} silent", counted(silent, "machine"), are(silent)));
+    let silent = (silent > 0).then(|| format!("{} {} unreachable", counted(silent, "node"), are(silent)));
     let clauses: Vec<String> =
         [Some(of_gpus(overview)), silent, Some(of_queue(overview))].into_iter().flatten().collect();
-    let before = if overview.cut_off { "This replica hears no leader. As it last knew: " } else { "" };
+    let before = if overview.cut_off { "This replica cannot reach a leader. Last known state: " } else { "" };
     format!("{before}{}.", clauses.join("; "))
 }
 
 fn of_gpus(overview: &v1::Overview) -> String {
     let (machines, gpus) = (&overview.machines, Tally::of_gpus(&overview.machines));
     if machines.is_empty() {
-        return "No machine has joined".to_owned();
+        return "No nodes have joined".to_owned();
     }
     if gpus.all() == 0 {
         let running = overview.running.as_ref().map_or(0, |running| running.count);
-        let (jobs, run) = (counted(running, "job"), if running == 1 { "runs" } else { "run" });
-        return format!("{jobs} {run} on {} without GPUs", counted(machines.len() as u64, "machine"));
+        let (jobs, run) = (counted(running, "job"), if running == 1 { "is running" } else { "are running" });
+        return format!("{jobs} {run} on {} without GPUs", counted(machines.len() as u64, "node"));
     }
     let sick_on = machines.iter().filter(|machine| machine.gpus().any(|gpu| gpu == GpuState::Sick)).count();
     let sick = match gpus.count(Mark::Sick) {
-        1 => "sick".to_owned(),
-        _ => format!("sick on {}", counted(sick_on as u64, "machine")),
+        1 => "unhealthy".to_owned(),
+        _ => format!("unhealthy on {}", counted(sick_on as u64, "node")),
     };
     let (held, free) = (gpus.count(Mark::Held), gpus.count(Mark::Free));
     let mut told = format!("{} of {} {} held by jobs", grouped(held), counted(gpus.all(), "GPU"), are(held));
     told += &format!(", {} {} free", if free == 0 { "none".to_owned() } else { grouped(free) }, are(free.max(1)));
     for (count, what) in [
-        (gpus.count(Mark::SetAside), "set aside".to_owned()),
+        (gpus.count(Mark::SetAside), "reserved".to_owned()),
         (gpus.count(Mark::Sick), sick),
         (gpus.count(Mark::Out) + gpus.count(Mark::Silent), "out of service".to_owned()),
     ] {
@@ -156,9 +156,9 @@ fn of_gpus(overview: &v1::Overview) -> String {
 
 fn of_queue(overview: &v1::Overview) -> String {
     let Some(waiting) = overview.waiting.as_ref().filter(|waiting| waiting.count > 0) else {
-        return "no job waits".to_owned();
+        return "no jobs are waiting".to_owned();
     };
-    let (wait, next) = if waiting.count == 1 { ("waits", "it") } else { ("wait", "the next") };
+    let (wait, next) = if waiting.count == 1 { ("is waiting", "it") } else { ("are waiting", "the next") };
     let start = waiting.first.iter().map(|job| job.latest_start_unix_ms).filter(|start| *start != 0).min();
     let start = start.map(|start| format!(", {next} starts {}", within(start, overview.now_unix_ms)));
     format!("{} {wait}{}", counted(waiting.count, "job"), start.unwrap_or_default())
@@ -230,8 +230,8 @@ pub fn troubled(machines: &[v1::MachineGlance]) -> Vec<&v1::MachineGlance> {
 /// What is wrong with a machine; empty if all is well.
 pub fn trouble(machine: &v1::MachineGlance) -> String {
     let silence = match machine.leases {
-        0 => "its agent does not answer".to_owned(),
-        leases => format!("its agent does not answer, with {} there", counted(leases.into(), "job")),
+        0 => "its agent is not responding".to_owned(),
+        leases => format!("its agent is not responding, which affects {}", counted(leases.into(), "job")),
     };
     let parts = [machine.silent.then_some(&*silence), Some(&*machine.trouble).filter(|text| !text.is_empty())];
     parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
@@ -265,15 +265,18 @@ pub(super) mod tests {
                 1_037,
                 &[-1, 7_200_000, 1_440_001]
             ),
-            "3 of 9 GPUs are held by jobs, 1 is free, 1 is set aside, 2 are sick on 2 machines, 2 are out of service; \
-             1 machine is silent; 1,037 jobs wait, the next starts within 25 min."
+            "3 of 9 GPUs are held by jobs, 1 is free, 1 is reserved, 2 are unhealthy on 2 nodes, 2 are out of service; \
+             1 node is unreachable; 1,037 jobs are waiting, the next starts within 25 min."
         );
-        assert_eq!(said(&[&[Held]], 1, &[0]), "1 of 1 GPU is held by jobs, none is free; 1 job waits, it starts now.");
-        assert_eq!(said(&[&[Free, Free]], 0, &[]), "0 of 2 GPUs are held by jobs, 2 are free; no job waits.");
-        assert_eq!(said(&[&[], &[]], 0, &[]), "0 jobs run on 2 machines without GPUs; no job waits.");
-        assert_eq!(said(&[], 2, &[-1, -1]), "No machine has joined; 2 jobs wait.");
+        assert_eq!(
+            said(&[&[Held]], 1, &[0]),
+            "1 of 1 GPU is held by jobs, none is free; 1 job is waiting, it starts now."
+        );
+        assert_eq!(said(&[&[Free, Free]], 0, &[]), "0 of 2 GPUs are held by jobs, 2 are free; no jobs are waiting.");
+        assert_eq!(said(&[&[], &[]], 0, &[]), "0 jobs are running on 2 nodes without GPUs; no jobs are waiting.");
+        assert_eq!(said(&[], 2, &[-1, -1]), "No nodes have joined; 2 jobs are waiting.");
         let cut_off = sentence(&v1::Overview { cut_off: true, ..Default::default() });
-        assert!(cut_off.starts_with("This replica hears no leader."), "{cut_off}");
+        assert!(cut_off.starts_with("This replica cannot reach a leader."), "{cut_off}");
         assert_eq!([125, 2_880, 2_881].map(minutes), ["2 h 5 min", "2 d", "2 d 1 h"]);
     }
 

@@ -22,7 +22,7 @@ pub(crate) fn document(operations: &[Operation]) -> Value {
         "info": {
             "title": "Ares",
             "version": "1",
-            "description": "What ares does over HTTP, on the port of each replica: docs/reference/http.md.",
+            "description": "The Ares HTTP API, served on each replica's port. See docs/reference/http.md.",
             "license": { "name": "Apache-2.0", "identifier": "Apache-2.0" },
         },
         "servers": [{ "url": "/" }],
@@ -35,7 +35,7 @@ pub(crate) fn document(operations: &[Operation]) -> Value {
                 "token": {
                     "type": "http",
                     "scheme": "bearer",
-                    "description": "In a secure cluster, unless an account of the replica's own machine calls",
+                    "description": "Required in a secure cluster, except for local accounts on the replica's host",
                 },
             },
         },

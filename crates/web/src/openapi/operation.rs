@@ -55,13 +55,14 @@ impl Operation {
 
     /// Accepts `Ares-User`.
     pub(crate) fn with_user(self) -> Self {
-        let description = "The user, whom an open cluster believes; a secure one knows the caller by its proof";
+        let description =
+            "The user name, which an open cluster trusts. A secure cluster uses the caller's credentials instead";
         self.header("Ares-User", json!({ "type": "string", "maxLength": 64 }), description)
     }
 
     /// Accepts `Idempotency-Key` and `Ares-User`.
     pub(crate) fn idempotent(self) -> Self {
-        let description = "The same key again has the same effect once, for a day, at any replica";
+        let description = "Requests with the same key take effect only once within a day, on any replica";
         let schema = json!({ "type": "string", "minLength": 1, "maxLength": proto::named::NAME_BYTES });
         self.header("Idempotency-Key", schema, description).with_user()
     }
@@ -157,7 +158,7 @@ impl<T: JsonSchema> Describe for Json<T> {
 
 impl<T: JsonSchema> Describe for Created<T> {
     fn describe(operation: Operation) -> Operation {
-        Json::<T>::describe(operation).status(200, "It was there before").status(201, "It is new")
+        Json::<T>::describe(operation).status(200, "Already existed").status(201, "Created")
     }
 }
 

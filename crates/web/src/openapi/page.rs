@@ -26,7 +26,7 @@ fn render(document: &'static Value) -> String {
         format!("<h3 id=\"{name}\">{name}</h3>\n<p>{}</p>\n{}", escaped(&schema["description"]), fields(schema))
     });
     TEMPLATE
-        .replace("<!-- overview -->", &table(&["request", "what it does"], operations.iter().map(line).collect()))
+        .replace("<!-- overview -->", &table(&["request", "summary"], operations.iter().map(line).collect()))
         .replace(
             "<!-- requests -->",
             &operations.iter().map(|(name, it)| request(document, name, it)).collect::<String>(),
@@ -129,10 +129,10 @@ fn kind(schema: &'static Value) -> String {
         ("string", ..) if schema["format"] == "date-time" => "time".to_owned(),
         ("array", ..) => format!("list of {}", kind(&schema["items"])),
         ("object", ..) if schema["additionalProperties"].is_object() => {
-            format!("names, each with {}", kind(&schema["additionalProperties"]))
+            format!("map of {}", kind(&schema["additionalProperties"]))
         }
         ("integer", Some(least), Some(most)) => format!("integer, {least} to {most}"),
-        ("integer", Some(least), None) => format!("integer from {least} on"),
+        ("integer", Some(least), None) => format!("integer, at least {least}"),
         _ => name.to_owned(),
     };
     let types = items(&schema["type"]).chain([&schema["type"]]).filter_map(Value::as_str).map(one);

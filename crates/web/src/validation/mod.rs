@@ -81,7 +81,7 @@ fn parameters(rules: &Rules, path: &[(String, String)], query: &str) -> Result<V
             let names: Vec<&str> =
                 known.iter().filter(|it| it["in"] == "query").filter_map(|it| it["name"].as_str()).collect();
             let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-            errors.push((name, format!("there is no such parameter here; there is {names}")));
+            errors.push((name, format!("unknown parameter; expected {names}")));
             continue;
         };
         let value = typed(&parameter["schema"], text);
@@ -93,7 +93,7 @@ fn parameters(rules: &Rules, path: &[(String, String)], query: &str) -> Result<V
         }
         schema::check(&value, &parameter["schema"], &name, &mut errors);
         if found.insert(name.clone(), value).is_some() {
-            errors.push((name, "it is given twice".to_owned()));
+            errors.push((name, "given twice".to_owned()));
         }
     }
     if errors.is_empty() { Ok(Value::Object(found)) } else { Err(Problem::invalid_fields(errors)) }
@@ -148,7 +148,7 @@ async fn body(rules: &Rules, headers: &HeaderMap, body: Body) -> Result<Option<R
     })?;
     let read = read.map_err(|error| match error.is::<LengthLimitError>() {
         true => too_large(&format!("more than {MAX_BODY_BYTES} bytes")),
-        false => Problem::bad_request(format!("the body broke off: {error}")),
+        false => Problem::bad_request(format!("the body was interrupted: {error}")),
     })?;
     let bytes = read.to_bytes();
     let (mut value, text) = parsed(&bytes).map_err(|what| Problem::invalid_field("body", what))?;
@@ -165,15 +165,15 @@ async fn body(rules: &Rules, headers: &HeaderMap, body: Body) -> Result<Option<R
 fn parsed(bytes: &[u8]) -> Result<(Value, &str), String> {
     let text = std::str::from_utf8(bytes).map_err(|error| {
         let at = error.valid_up_to();
-        format!("byte {at} is {:#04x}; it takes JSON in UTF-8", bytes[at])
+        format!("byte {at} is {:#04x}; expected JSON in UTF-8", bytes[at])
     })?;
     // Editors and shells of Windows begin a text with this mark.
     match text.trim_start_matches('\u{feff}').trim_end() {
-        "" => Err("it is empty; it takes a JSON object".to_owned()),
-        text if text.contains('\0') => Err("it has the byte 0, as UTF-16 does; it takes JSON in UTF-8".to_owned()),
-        text => {
-            serde_json::from_str(text).map(|value| (value, text)).map_err(|error| format!("it is no JSON: {error}"))
+        "" => Err("empty; expected a JSON object".to_owned()),
+        text if text.contains('\0') => {
+            Err("contains a NUL byte, which suggests UTF-16; expected JSON in UTF-8".to_owned())
         }
+        text => serde_json::from_str(text).map(|value| (value, text)).map_err(|error| format!("invalid JSON: {error}")),
     }
 }
 
@@ -187,7 +187,7 @@ fn check_content_type(headers: &HeaderMap) -> Result<(), Problem> {
     let header = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let (kind, encoding) = (header(CONTENT_TYPE), header(CONTENT_ENCODING));
     let refused = |name: &str, has: &str, wanted: &str| {
-        let wrong = Problem::invalid_field(name, format!("{has:?}; it takes {wanted}"));
+        let wrong = Problem::invalid_field(name, format!("{has:?}; expected {wanted}"));
         Err(Problem { status: StatusCode::UNSUPPORTED_MEDIA_TYPE, ..wrong })
     };
     if !kind.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case(JSON) {
@@ -221,10 +221,10 @@ mod tests {
         assert_eq!(parameters(&rules("showJob"), &path, "").expect("it fits"), json!({ "id": 17 }));
         for (query, field, part) in [
             ("limit=5000", "limit", "5000; at most 1000"),
-            ("limit=many", "limit", "\"many\"; it takes a value of type integer"),
+            ("limit=many", "limit", "\"many\"; expected a value of type integer"),
             ("ended=1", "ended", "true or false"),
             ("state=DONE", "state[0]", "PENDING, STARTING"),
-            ("colour=red", "colour", "there is ended, limit, page, order"),
+            ("colour=red", "colour", "expected ended, limit, page, order"),
             ("limit=1&limit=2", "limit", "twice"),
         ] {
             let problem = parameters(list, &[], query).expect_err(query);
@@ -236,7 +236,7 @@ mod tests {
     #[test]
     fn another_encoding_is_named() {
         assert_eq!(parsed(b"\xef\xbb\xbf{}\r\n"), Ok((json!({}), "{}")));
-        for (bytes, part) in [(&b"\"\xe4\""[..], "byte 1 is 0xe4"), (b"{\0}\0", "UTF-16"), (b" \n", "it is empty")] {
+        for (bytes, part) in [(&b"\"\xe4\""[..], "byte 1 is 0xe4"), (b"{\0}\0", "UTF-16"), (b" \n", "empty")] {
             assert!(parsed(bytes).is_err_and(|what| what.contains(part)), "{part}");
         }
     }

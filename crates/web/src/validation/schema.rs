@@ -20,18 +20,18 @@ pub(crate) fn check(value: &Value, schema: &Value, field: &str, errors: &mut Vec
             errors.is_empty()
         };
         if !some.iter().any(fits) {
-            refuse(field, format!("{} is of no possible form", excerpt(value)), errors);
+            refuse(field, format!("{} matches none of the allowed forms", excerpt(value)), errors);
         }
         return;
     }
     let types = types(schema);
     if !types.is_empty() && !types.iter().any(|kind| is_of(value, kind)) {
         let wanted = match schema["examples"].get(0) {
-            Some(example) => format!("such as {example}"),
+            Some(example) => format!("a value such as {example}"),
             None if types == ["boolean"] => "true or false".to_owned(),
             None => format!("a value of type {}", types.join(" or ")),
         };
-        return refuse(field, format!("{}; it takes {wanted}", excerpt(value)), errors);
+        return refuse(field, format!("{}; expected {wanted}", excerpt(value)), errors);
     }
     if schema["enum"].as_array().is_some_and(|words| !words.contains(value)) {
         return refuse(field, format!("{}{}", excerpt(value), choice(schema)), errors);
@@ -42,7 +42,7 @@ pub(crate) fn check(value: &Value, schema: &Value, field: &str, errors: &mut Vec
             let length = text.chars().count() as f64;
             bounds(value, Some(length), " characters", ["minLength", "maxLength"], schema, field, errors);
             if schema["format"] == "date-time" && text.parse::<jiff::Timestamp>().is_err() {
-                refuse(field, format!("{}; it takes a time such as 2026-11-25T08:30:00Z", excerpt(value)), errors);
+                refuse(field, format!("{}; expected a time such as 2026-11-25T08:30:00Z", excerpt(value)), errors);
             }
         }
         Value::Array(items) => {
@@ -59,14 +59,14 @@ pub(crate) fn check(value: &Value, schema: &Value, field: &str, errors: &mut Vec
 /// The end of an error, with the words that the schema takes; empty if it takes any.
 fn choice(schema: &Value) -> String {
     let Some(words) = schema["enum"].as_array() else { return String::new() };
-    format!("; it takes one of {}", words.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(", "))
+    format!("; expected one of {}", words.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(", "))
 }
 
 fn object(value: &Value, schema: &Value, field: &str, errors: &mut Vec<FieldError>) {
     let name = |key: &str| if field.is_empty() { key.to_owned() } else { format!("{field}.{key}") };
     for key in schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str) {
         if value.get(key).is_none() {
-            refuse(&name(key), format!("it is missing{}", choice(&schema["properties"][key])), errors);
+            refuse(&name(key), format!("missing{}", choice(&schema["properties"][key])), errors);
         }
     }
     let (known, others) = (&schema["properties"], &schema["additionalProperties"]);
@@ -79,7 +79,7 @@ fn object(value: &Value, schema: &Value, field: &str, errors: &mut Vec<FieldErro
             None => {
                 let names: Vec<&str> = known.as_object().into_iter().flatten().map(|(name, _)| name.as_str()).collect();
                 let key: String = key.chars().take(MAX_EXCERPT_CHARS).collect();
-                refuse(&name(&key), format!("there is no such field; {}", suggestion(&key, &names)), errors);
+                refuse(&name(&key), format!("unknown field; {}", suggestion(&key, &names)), errors);
             }
         }
     }
@@ -90,8 +90,8 @@ fn suggestion(wrong: &str, names: &[&str]) -> String {
     let alike = names.iter().map(|name| (strsim::jaro_winkler(wrong, name), name));
     match alike.filter(|(likeness, _)| *likeness > 0.85).max_by(|a, b| a.0.total_cmp(&b.0)) {
         Some((_, name)) => format!("did you mean {name}?"),
-        None if names.len() > MAX_LISTED_FIELDS => "/docs lists them".to_owned(),
-        None => format!("there is {}", names.join(", ")),
+        None if names.len() > MAX_LISTED_FIELDS => "/docs lists the fields".to_owned(),
+        None => format!("expected {}", names.join(", ")),
     }
 }
 
@@ -201,19 +201,19 @@ mod tests {
         let told = errors(&wrong, &submission());
         for (field, part) in [
             ("command", "0 items; at least 1"),
-            ("nodes", "\"two\"; it takes a value of type integer"),
+            ("nodes", "\"two\"; expected a value of type integer"),
             ("retries", "-1; at least 0"),
-            ("begin", "\"tomorrow\"; it takes a time"),
+            ("begin", "\"tomorrow\"; expected a time"),
             ("after[0].kind", "afterok, afterany"),
-            ("after[1]", r#"17; it takes such as {"job":17,"kind":"afterok"}"#),
-            ("after[2].kind", "it is missing; it takes one of afterok, afterany"),
-            ("hold", "it takes true or false"),
-            ("gpuz", "no such field; did you mean gpus?"),
+            ("after[1]", r#"17; expected a value such as {"job":17,"kind":"afterok"}"#),
+            ("after[2].kind", "missing; expected one of afterok, afterany"),
+            ("hold", "expected true or false"),
+            ("gpuz", "unknown field; did you mean gpus?"),
         ] {
             assert!(told.iter().any(|(its, what)| its == field && what.contains(part)), "{field}: {told:?}");
         }
         assert_eq!(told.len(), 9, "{told:?}");
-        assert_eq!(errors(&json!({}), &submission()), [("command".to_owned(), "it is missing".to_owned())]);
+        assert_eq!(errors(&json!({}), &submission()), [("command".to_owned(), "missing".to_owned())]);
         assert_eq!(errors(&json!([1]), &submission()).len(), 1);
         let long = json!({ "command": "x".repeat(100_000) });
         assert!(errors(&long, &submission())[0].1.len() < 200);
@@ -241,7 +241,7 @@ mod tests {
             let golden: Value = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
             let told = errors(&golden, schema.as_value());
             // A golden document may lack the newest keys.
-            let wrong: Vec<_> = told.iter().filter(|(_, what)| !what.starts_with("it is missing")).collect();
+            let wrong: Vec<_> = told.iter().filter(|(_, what)| !what.starts_with("missing")).collect();
             assert!(wrong.is_empty(), "{name}: {wrong:?}");
         }
     }

@@ -79,7 +79,7 @@ async function refresh(main) {
   if (answer.status === 429) return false;
   const page = new DOMParser().parseFromString(await answer.text(), "text/html");
   const fresh = page.getElementById("main");
-  if (answer.status === 401) throw new Error("Your login has ended: load the page again.");
+  if (answer.status === 401) throw new Error("Your session has expired. Reload the page.");
   if (!answer.ok || !fresh) throw new Error(page.querySelector(".lead")?.textContent ?? answer.statusText);
   localise(fresh);
   morph(main, fresh);
@@ -102,11 +102,11 @@ async function keepFresh(main) {
     let why = "";
     try {
       if (await refresh(main)) asOf.textContent = written((last = new Date()), true);
-      else if (Date.now() - last.getTime() > OLD) why = "The replica is busy with other pages: load this one again.";
+      else if (Date.now() - last.getTime() > OLD) why = "The replica is busy. Reload the page.";
     } catch (error) {
-      why = error instanceof Error && error.name === "Error" ? error.message : "The replica does not answer.";
+      why = error instanceof Error && error.name === "Error" ? error.message : "The replica is not responding.";
     }
-    const told = why && `This is the state of ${written(last, true)}. ${why}`;
+    const told = why && `Last updated at ${written(last, true)}. ${why}`;
     if (trouble.textContent !== told) trouble.textContent = told;
   }
 }
@@ -137,7 +137,7 @@ async function read(own) {
   try {
     const answer = await fetch(source, { signal: stop.signal });
     if (!answer.ok || !answer.body) {
-      log.textContent = `The output can't be read: ${(await answer.json()).detail}.`;
+      log.textContent = `Cannot read the output: ${(await answer.json()).detail}.`;
       throw new Error();
     }
     const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
@@ -147,7 +147,7 @@ async function read(own) {
       log.textContent = plain(text);
       if (atEnd) log.scrollTop = log.scrollHeight;
     }
-    if (!text) log.textContent = "It wrote nothing.";
+    if (!text) log.textContent = "No output.";
   } catch {
     await sleep(5 * PACE);
     if (followed === own) followed = undefined;

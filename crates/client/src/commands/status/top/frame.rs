@@ -111,7 +111,7 @@ impl<'a> Frame<'a> {
             format!("{}{}", self.cells(&[mark]), self.fitted(&told).strip_prefix(' ').unwrap_or_default())
         };
         let more = troubled.len().saturating_sub(most);
-        let more = (more > 0).then(|| format!("  and {}: ares node health", counted(more as u64, "more machine")));
+        let more = (more > 0).then(|| format!("  and {}: ares node health", counted(more as u64, "more node")));
         troubled.iter().take(most).map(line).chain(more).collect()
     }
 
@@ -128,9 +128,9 @@ impl<'a> Frame<'a> {
         };
         let of_machines = || {
             let marks = |part: &summary::Part<'_>| part.machines.iter().map(Mark::of_machine).collect();
-            self.grid("a machine", parts.iter().map(|part| (&*part.name, marks(part))).collect())
+            self.grid("a node", parts.iter().map(|part| (&*part.name, marks(part))).collect())
         };
-        let of_racks = || self.grid("a rack, by its worst machine", vec![("", parts.iter().map(mark_of).collect())]);
+        let of_racks = || self.grid("a rack, shown as its worst node", vec![("", parts.iter().map(mark_of).collect())]);
         let finest = (machines.len() <= summary::IN_DETAIL).then(of_gpus).filter(fits);
         finest.or_else(|| Some(of_machines()).filter(fits)).unwrap_or_else(of_racks)
     }
@@ -154,7 +154,7 @@ impl<'a> Frame<'a> {
         let legend =
             Mark::ALL.into_iter().filter(occurs).map(|mark| format!("{} {}", self.cells(&[mark]), mark.word()));
         let legend =
-            format!("{} {}", self.styled(DIM, &format!("A cell is {cell}:")), legend.collect::<Vec<_>>().join("  "));
+            format!("{} {}", self.styled(DIM, &format!("Each cell is {cell}:")), legend.collect::<Vec<_>>().join("  "));
         entries.chunks(across.max(1)).map(|row| row.join("  ").trim_end().to_owned()).chain([legend]).collect()
     }
 
@@ -227,12 +227,12 @@ mod tests {
 
     #[test]
     fn a_frame_fits_the_terminal_which_obeys_no_user() {
-        for (machines, cell) in [(3, "a GPU"), (200, "a machine"), (10_000, "a rack")] {
+        for (machines, cell) in [(3, "a GPU"), (200, "a node"), (10_000, "a rack")] {
             let overview = overview(machines);
             let frame = Frame::new(&overview, 100, false);
             let lines = frame.lines(Pane::Overview, 30);
             let text = lines.join("\n");
-            assert!(lines.len() <= 30 && text.contains(&format!("A cell is {cell}")), "{text}");
+            assert!(lines.len() <= 30 && text.contains(&format!("Each cell is {cell}")), "{text}");
             assert!(text.ends_with("more jobs: ares queue"), "{text}");
             for line in [Pane::Overview, Pane::Map, Pane::Jobs].into_iter().flat_map(|shown| frame.lines(shown, 30)) {
                 assert!(line.chars().count() <= 100 && !line.contains(char::is_control), "{line:?}");
