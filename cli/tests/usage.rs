@@ -75,8 +75,8 @@ fn a_job_tells_what_it_uses_and_what_it_has_used() {
     cluster.kill_agent("gpus");
     cluster.ares(&["show", &other]).ok().shows(&["Uses       on gpus: unknown, because its agent did not respond"]);
     let error = get(&cluster, &format!("/v1/jobs/{other}/usage"))["usage"][0]["error"].to_string();
-    assert!(error.contains("not answer") && !error.contains("output"), "{error}");
+    assert!(error.contains("not respond") && !error.contains("output"), "{error}");
     let array = cluster.submit(&["--hold", "--array", "0-1"], "true");
     let refusal = ask(&cluster, &format!("GET /v1/jobs/{array}/usage"), "", 404);
-    assert!(refusal.contains("ask for one of its tasks") && !refusal.contains("output"), "{refusal}");
+    assert!(refusal.contains("request one of its tasks") && !refusal.contains("output"), "{refusal}");
 }

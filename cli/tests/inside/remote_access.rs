@@ -208,13 +208,13 @@ async fn check_refusals(cluster: &Cluster, job_id: u64, port: u32) {
     let with_output_permit = once(v1::ForwardChunk { target, ..Default::default() });
     let refusals = [
         logs.read_log(to(agent, v1::ReadLogRequest { token, ..Default::default() })).await.err(),
-        logs.measure(to(agent, v1::MeasureRequest { token, permit: None })).await.err(),
+        logs.measure(to(agent, v1::MeasureRequest { token, permit: None, ..Default::default() })).await.err(),
         logs.send_input(to(agent, once(v1::InputPiece { token, ..Default::default() }))).await.err(),
         files.fetch_files(to(agent, v1::FetchFilesRequest { token, ..Default::default() })).await.err(),
         AgentStepsClient::new(replica).forward(to(agent, with_output_permit)).await.err(),
     ];
     assert_eq!(refusals.map(|status| status.map(|it| it.code())), [Some(Code::PermissionDenied); 5]);
-    let request = v1::MeasureRequest { token, permit };
+    let request = v1::MeasureRequest { token, permit, ..Default::default() };
     logs.measure(to(agent, request.clone())).await.unwrap();
     let refusal = logs.measure(to(&format!("127.0.0.1:{port}"), request)).await.unwrap_err();
     assert!(refusal.message().contains("no node"), "{refusal}");

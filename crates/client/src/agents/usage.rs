@@ -47,7 +47,7 @@ pub async fn measure(client: &Client, job: &v1::Job, patience: Duration) -> Vec<
     };
     let of_part = async |part: &v1::PlacedPart| {
         let asked = async {
-            let request = v1::MeasureRequest { token: job.token, permit: permit.clone()? };
+            let request = v1::MeasureRequest { token: job.token, permit: permit.clone()?, ..Default::default() };
             let transport = client.transport_to_agent(&part.address).map_err(|_| SILENT)?;
             let reply = AgentLogsClient::new(transport).measure(request).await;
             reply.map(tonic::Response::into_inner).map_err(|status| why_not(status.code()))
@@ -147,7 +147,11 @@ mod tests {
             seen_ms_ago: 0,
         };
         let rank = |rank| v1::MeasuredRank { rank, mem_mib: 30, peak_mem_mib: 40, cpu_ms: 1_000 };
-        let told = v1::MeasureReply { ranks: vec![rank(0), rank(1)], gpus: (0..seen).map(gpu).collect() };
+        let told = v1::MeasureReply {
+            ranks: vec![rank(0), rank(1)],
+            gpus: (0..seen).map(gpu).collect(),
+            ..Default::default()
+        };
         NodeUsage {
             node: "n1".into(),
             gpus: (0..gpus).map(|slot| (slot, format!("GPU-{slot}"))).collect(),

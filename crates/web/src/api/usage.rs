@@ -20,7 +20,7 @@ const MAX_CONCURRENT_CALLS: usize = 128;
 /// For all agents together.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a running job uses, as `ares show -o json` has it.
+/// A running job's resource usage, as in `ares show -o json`.
 #[derive(Serialize, JsonSchema)]
 pub(super) struct JobUsage {
     usage: Vec<view::NodeUsage>,
@@ -38,7 +38,7 @@ pub(super) async fn show(cx: Context, Params(JobPath { id }): Params<JobPath>) -
 async fn measure(cx: &Context, job: &v1::Job, part: &v1::PlacedPart, deadline: Instant) -> view::NodeUsage {
     let ask = async {
         let source = RankAgent::find(job, None, part.first_rank)?;
-        let request = v1::MeasureRequest { token: source.token, permit: source.permit.clone() };
+        let request = v1::MeasureRequest { token: source.token, permit: source.permit.clone(), ..Default::default() };
         let mut agent = AgentLogsClient::new(source.agent(&*cx.state.host)?);
         source.call(agent.measure(request)).await
     };
@@ -46,7 +46,7 @@ async fn measure(cx: &Context, job: &v1::Job, part: &v1::PlacedPart, deadline: I
     let reply = match &reply {
         Ok(Ok(reply)) => Ok(reply.get_ref()),
         Ok(Err(problem)) => Err(problem.detail.as_str()),
-        Err(_) => Err("its agent did not answer in time"),
+        Err(_) => Err("its agent did not respond in time"),
     };
     let gpus = part.gpu_slots.iter().copied().zip(part.gpu_uuids.iter().map(String::as_str));
     view::NodeUsage::new(&part.node, gpus, reply)

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use trust::Ca;
 
 use super::fence::FenceEntry;
+use super::gpu_history::History;
 use super::retention::{EndedAttempt, RemovalReason};
 use crate::agent::core::part::RankState;
 use crate::ipc::record::{self, Containment, ExitRecord, PackedExits, User, is_damaged, is_gone, write_atomically};
@@ -31,6 +32,7 @@ const PART: &str = "part";
 const WORK: &str = "work";
 const PASS: &str = "pass";
 const SCRIPT: &str = "script";
+const GPU_HISTORY: &str = "gpu-history";
 const REMOVED: &str = "removed";
 const MAX_REMOVAL_LOG_BYTES: usize = 1 << 20;
 /// Suffix of a rank's directory until its lock is held.
@@ -193,6 +195,22 @@ impl Attempts {
             read => read,
         };
         Ok(serde_json::from_slice(&bytes?)?)
+    }
+
+    /// `None` if nothing was recorded, or if the file was damaged by a power cut.
+    pub(super) fn read_gpu_history(&self, token: u64) -> io::Result<Option<History>> {
+        match fs::read(self.dir(token).join(GPU_HISTORY)) {
+            Ok(bytes) => Ok(serde_json::from_slice(&bytes).ok()),
+            Err(error) if !is_gone(&error) => Err(error),
+            Err(_) if !self.is_packed(token) => Ok(None),
+            Err(_) => Ok(serde_json::from_slice::<PackedHistory>(&fs::read(self.packed(token))?)?.gpu_history),
+        }
+    }
+
+    pub(super) fn write_gpu_history(&self, token: u64, history: &History) -> io::Result<()> {
+        let path = self.dir(token).join(GPU_HISTORY);
+        write_atomically(&path, &serde_json::to_vec(history)?, false)
+            .inspect_err(|_| drop(fs::remove_file(record::temp_path(&path))))
     }
 
     /// Whether the attempt has a directory or is packed.
@@ -373,7 +391,7 @@ fn make_dir(path: &Path, mode: u32) -> io::Result<()> {
 }
 
 /// Entries of an attempt's directory that the packed file replaces, or that only a running attempt needs.
-const DISPOSABLE: [&str; 5] = [PART, PASS, SCRIPT, record::INIT, record::PLACE];
+const DISPOSABLE: [&str; 6] = [PART, PASS, SCRIPT, GPU_HISTORY, record::INIT, record::PLACE];
 
 /// `attempts/TOKEN.packed`, which replaces the directory of an attempt that left no output and no files.
 /// [`Attempts::read_record`] and [`ExitRecord::read`] fall back on it. It is durable before the directory is removed,
@@ -384,6 +402,14 @@ struct Packed {
     kept: AttemptRecord,
     #[serde(flatten)]
     exits: PackedExits,
+    #[serde(flatten)]
+    history: PackedHistory,
+}
+
+#[derive(Serialize, Deserialize)]
+struct PackedHistory {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    gpu_history: Option<History>,
 }
 
 impl Attempts {
@@ -408,7 +434,8 @@ impl Attempts {
         }
         // Makes room for the packed file on a full disk, and fails if the user has put a file there since the check.
         fs::remove_dir(self.work(token)).or_else(|error| if is_gone(&error) { Ok(()) } else { Err(error) })?;
-        let packed = Packed { kept, exits: PackedExits { exits } };
+        let history = PackedHistory { gpu_history: self.read_gpu_history(token)? };
+        let packed = Packed { kept, exits: PackedExits { exits }, history };
         let path = self.packed(token);
         write_atomically(&path, &serde_json::to_vec(&packed)?, true)
             .inspect_err(|_| drop(fs::remove_file(record::temp_path(&path))))?;

@@ -6,6 +6,7 @@ pub mod copy_detection;
 pub mod disk_gc;
 pub mod fence;
 mod file_id;
+pub mod gpu_history;
 pub mod io_watchdog;
 pub(super) mod owner_stamp;
 pub mod retention;

@@ -78,6 +78,7 @@ impl Agent {
         let loads = self.conditions.take_loads();
         loads.iter().for_each(|(gpu, load)| self.core.record_load(gpu, *load));
         self.meter.observe(self.core.running_attempts(), &loads);
+        self.meter.history.record(self.core.running_attempts(), &self.facts.gpus, &loads);
         let heard = self.backend.drain_health();
         heard
             .iter()

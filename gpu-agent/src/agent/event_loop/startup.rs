@@ -366,6 +366,7 @@ impl Agent {
             lane.spawn(self.needs.clone().watch(self.senders.events.clone())),
             lane.spawn(self.access.clone().watch()),
             lane.spawn(self.meter.clone().watch()),
+            lane.spawn(self.meter.history.clone().run()),
             lane.spawn(self.containers.clone().watch()),
             lane.spawn(self.uploads.clone().watch()),
         ];

@@ -1,4 +1,4 @@
-//! Live resource usage of running attempts. Nothing is stored.
+//! Live resource usage of running attempts.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use proto::v1::{MeasureReply, MeasuredGpu, MeasuredRank};
 
 use crate::agent::data_dir::attempts::Attempts;
+use crate::agent::data_dir::gpu_history::GpuRecorder;
 use crate::agent::health::gpu_monitor::POLL_INTERVAL;
 use crate::discovery::telemetry::Load;
 use crate::ipc::record::{ExitRecord, Outcome};
@@ -18,6 +19,7 @@ const DUTY_CYCLE_DIVISOR: u32 = 20;
 /// Clones share the state.
 #[derive(Clone)]
 pub struct UsageMeter {
+    pub history: GpuRecorder,
     attempts: Attempts,
     /// The attempts that run, by token, with their GPUs that were seen, by UUID. Never held while a file is read.
     running: Arc<Mutex<BTreeMap<u64, BTreeMap<String, Gpu>>>>,
@@ -42,7 +44,7 @@ struct Ranks {
 
 impl UsageMeter {
     pub fn new(attempts: Attempts) -> Self {
-        Self { attempts, running: Arc::default(), ranks: Arc::default() }
+        Self { history: GpuRecorder::new(attempts.clone()), attempts, running: Arc::default(), ranks: Arc::default() }
     }
 
     /// Records which attempts run on which GPUs, and the GPU samples since the last call.
@@ -126,7 +128,7 @@ impl UsageMeter {
             seen_ms_ago: gpu.at.elapsed().as_millis() as u64,
         };
         let gpus = lock(&self.running).get(&token).into_iter().flatten().map(told).collect();
-        MeasureReply { ranks, gpus }
+        MeasureReply { ranks, gpus, history: None }
     }
 }
 
