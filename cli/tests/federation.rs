@@ -155,7 +155,7 @@ fn a_job_runs_in_a_partner_and_is_followed_at_home() {
 
     let long = munich.submit(&["--cluster", "berlin", "--gpus", "8"], "sleep 600");
     munich.until_state(&long, "RUNNING");
-    munich.ares(&["show", &long]).ok().shows(&["to berlin since", "berlin/gpus: rank 0, GPUs"]);
+    munich.ares(&["show", &long]).ok().shows(&["to berlin since", "berlin/gpus: rank 0, 8 GPUs (#"]);
     munich.ares(&["exec", &long, "--", "true"]).refused(5, &["is lent to berlin"]);
     let behind = munich.submit(&["--cluster", "berlin", "--gpus", "8"], "true");
     munich.until("it waits in berlin", |munich| munich.json(&["show", &behind])["lent"]["id"].is_u64());

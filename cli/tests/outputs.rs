@@ -91,7 +91,7 @@ fn placed_with_reasons(cluster: &Cluster) -> String {
         "Shape      1 node x 1 rank x 2 GPUs",
         "Labels     team=vision",
         "Limit      2h00m",
-        "Placement  gpus: rank 0, GPUs ",
+        "Placement  gpus: rank 0, 2 GPUs (#",
         "because",
         "40 GB/s predicted; the best pair on this node",
     ]);
@@ -185,7 +185,7 @@ fn why_and_when(cluster: &Cluster) {
     let kept = cluster.ares(&["submit", "--gpus", "1", "--dry-run", "--", "true"]).ok();
     kept.shows(&["It waits: RESERVED.", &format!("job {whole} (sh, "), "goes first", "Sooner     --time-limit "]);
     let short = ["submit", "--gpus", "1", "--time-limit", "30m", "--dry-run", "--", "true"];
-    cluster.ares(&short).ok().shows(&["It would start now.", "Placement  gpus: rank 0, GPUs "]);
+    cluster.ares(&short).ok().shows(&["It would start now.", "Placement  gpus: rank 0, 1 GPU (#"]);
     let refused = ["submit", "--tenant", "nobody", "--dry-run", "--", "true"];
     cluster.ares(&refused).refused(3, &["TENANT_UNKNOWN"]);
     let ids =

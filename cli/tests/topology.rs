@@ -174,7 +174,7 @@ fn the_mock_has_two_linked_pairs() {
     let all = mock(&["dev", "--", "sh", "-c", "echo $CUDA_VISIBLE_DEVICES"]).ok();
     assert_eq!(all.says(&["the 4 free GPUs of this machine", "--gpus 0 for none"]).out.trim().split(',').count(), 4);
     assert_eq!(mock(&["dev", "--gpus", "0", "--", "sh", "-c", "echo $CUDA_VISIBLE_DEVICES"]).ok().out.trim(), "");
-    let ran = mock(&["dev", "--gpus", "2", "--", "env"]).ok().says(&["GPUs 0,1"]);
+    let ran = mock(&["dev", "--gpus", "2", "--", "env"]).ok().says(&["2 GPUs (#0, #1)"]);
     let two = ran.out.lines().find_map(|line| line.strip_prefix("CUDA_VISIBLE_DEVICES=")).expect("it is set");
     let (two, four): (Vec<&str>, _) = (two.split(',').collect(), visible("4"));
     assert!(two.len() == 2 && four.len() == 4 && two.iter().all(|gpu| gpu.starts_with("GPU-")), "{two:?} {four:?}");

@@ -5,19 +5,20 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use proto::v1::{self, GpuState};
+use proto::v1::{GpuState, self};
 use scheduling::Forecast;
+use statemachine::{NodeId, State, UserId};
 use statemachine::record::{GpuHealth, Node, NodeAdmin, PartState, Role};
 use statemachine::state::TimerKind;
-use statemachine::{NodeId, State, UserId};
 use tokio::sync::Mutex;
 use tokio::time::MissedTickBehavior;
 use tonic::{Request, Response, Status};
 
+use crate::auth::authenticate::{AuthMethod, Person};
 use super::Api;
 use super::admin::cluster::hidden_nodes;
 use super::jobs::filter::ListQuery;
-use crate::auth::authenticate::{AuthMethod, Person};
+use super::nodes::idle_gpus;
 
 /// An overview is reused for `CACHE_TTL_FACTOR` times as long as it took, within these bounds.
 const CACHE_TTL_FACTOR: u32 = 50;
@@ -110,10 +111,16 @@ impl Api {
         let list = ListQuery { state, reader: Some(&stranger), filter: Default::default(), ended: false, brief: true };
         let [running, waiting] = self.heads(&list, MAX_LISTED_JOBS, outlook);
         let now = point(state);
-        let (machines, users) = machines(state, &self.silent_nodes(state));
+        let (mut machines, users) = machines(state, &self.silent_nodes(state));
+        let idle = self.idle_parts(state);
+        idle_gpus::mark(&mut machines, &idle);
+        let idle = idle_gpus::jobs(state, &idle);
         v1::Overview {
             stamp: proto::request_id(),
             now_unix_ms: now.unix_ms,
+            cluster_clock_ms: state.meta.real_ms(),
+            idle_count: idle.len() as u64,
+            idle: idle.into_iter().take(MAX_LISTED_JOBS).collect(),
             cut_off: !self.is_in_touch(),
             machines,
             users,
@@ -179,8 +186,11 @@ fn machine(state: &State, id: NodeId, node: &Node, silent: bool) -> v1::MachineG
     });
     let unsound: Vec<String> = unsound.collect();
     let more = (unsound.len() > 1).then(|| format!("{} of its GPUs are unhealthy", unsound.len()));
+    let last_change = node.gpus.windows(2).rposition(|pair| pair[0].gpu_type != pair[1].gpu_type);
+    let typed = node.gpus.iter().take(last_change.map_or(1, |slot| slot + 2));
     v1::MachineGlance {
         id: id.0,
+        gpu_types: typed.map(|gpu| state.gpu_type_name(gpu.gpu_type).to_owned()).collect(),
         name: node.name.clone(),
         rack: node.labels.get("rack").cloned().unwrap_or_default(),
         silent,

@@ -93,3 +93,9 @@ impl ArrayProgress {
 pub fn index_ranges(ranges: &[v1::IndexRange]) -> Vec<[u32; 2]> {
     ranges.iter().map(|range| [range.first, range.last]).collect()
 }
+
+/// The state to show in a list. A running array's row stands for its waiting tasks, as the others have their own rows.
+pub fn listed_state(job: &v1::Job) -> &str {
+    let has_waiting_tasks = job.array.as_ref().is_some_and(|tasks| tasks.left > 0);
+    if has_waiting_tasks && job.state == "RUNNING" && job.ending.is_empty() { "PENDING" } else { &job.state }
+}

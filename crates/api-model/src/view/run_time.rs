@@ -76,6 +76,12 @@ impl Clock {
         (status.now_unix_ms > 0).then_some(Self { cluster_ms: status.cluster_clock_ms, unix_ms: status.now_unix_ms })
     }
 
+    /// The clock at which an overview was made.
+    pub fn of_overview(overview: &v1::Overview) -> Option<Self> {
+        let (cluster_ms, unix_ms) = (overview.cluster_clock_ms, overview.now_unix_ms);
+        (cluster_ms > 0).then_some(Self { cluster_ms, unix_ms })
+    }
+
     /// For a job that has not ended.
     pub fn ran(&self, job: &v1::Job) -> Option<Ran> {
         let (started_ms, ended_after_ms) = match job.token {

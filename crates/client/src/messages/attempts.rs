@@ -1,19 +1,19 @@
 //! Where an attempt of a job runs, and how it ended.
 
+use api_model::view;
 use proto::v1;
 
 use crate::array::label;
 use crate::output::humanize::counted;
 
-/// `n1: ranks 0-1, GPUs 0,1, fpga 0, 4 cores, 8192 MiB`.
+/// `n1: ranks 0-1, 2 GPUs (#0, #1), fpga 0, 4 cores, 8192 MiB`.
 pub fn placement(part: &v1::PlacedPart) -> String {
     let ranks = match part.ranks {
         1 => format!("rank {}", part.first_rank),
         n => format!("ranks {}-{}", part.first_rank, part.first_rank + n - 1),
     };
     let listed = |numbers: &[u32]| numbers.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
-    let gpus = listed(&part.gpu_slots);
-    let gpus = if gpus.is_empty() { String::new() } else { format!(", GPUs {gpus}") };
+    let gpus = view::placed_gpus(part).map(|gpus| format!(", {gpus}")).unwrap_or_default();
     if proto::abroad::is_abroad(&part.node) {
         return format!("{}: {ranks}{gpus}", part.node);
     }

@@ -3,7 +3,7 @@
 //! A handler's argument and result types define what it accepts and returns. Their doc comments are published in the
 //! OpenAPI document.
 
-mod agent;
+pub(crate) mod agent;
 mod events;
 mod files;
 mod job_ids;

@@ -10,7 +10,7 @@ use super::format::{self, moment, span};
 use super::layout::{self, Tab, View, facts, table};
 use super::request::PageRequest;
 use super::summary::{counted, within};
-use super::{map, query};
+use super::{gpu_plots, map, query};
 use crate::api::jobs::{self, JobAction};
 use crate::api::tasks::task_offset;
 use crate::guard;
@@ -114,6 +114,7 @@ pub(super) async fn view(visit: &PageRequest<'_>, job_id: u64) -> Result<View, P
         _ => Ran::of_ended(&job),
     };
     let failures = failures(visit, &job).await?;
+    let activity = activity(visit, &job).await;
     let main = html! {
         div.head {
             h1 { span.soft { "Job " (label(&job)) } " " bdi { (name(&job)) } " " (format::badge(&job.state)) }
@@ -122,14 +123,28 @@ pub(super) async fn view(visit: &PageRequest<'_>, job_id: u64) -> Result<View, P
         p.lead id="verdict" { (verdict(&job, why.as_ref(), ran)) }
         @if let Some(why) = &why { (reasons(why)) }
         (failures)
+        (activity)
         section.card { h2 { "Details" } (described(&job, ran)) }
         @if !job.parts.is_empty() { section.card { h2 { "Nodes" } (placement(&job)) } }
         @if !job.attempts.is_empty() { section.card { h2 { "Finished attempts" } (attempts(&job)) } }
-        @if job.attempt > 0 && job.array.is_none() && job.details_for.is_empty() { (output(visit, &job)) }
     };
     let command = format!("ares {} {}", if why.is_some() { "why" } else { "show" }, job.id);
     let title = format!("Job {} {}", label(&job), name(&job));
     Ok(View { title, tab: Tab::Queue, command, unix_ms: status.now_unix_ms, main })
+}
+
+/// What the agents know about a job that has started, for users who may read its output.
+async fn activity(visit: &PageRequest<'_>, job: &v1::Job) -> Markup {
+    if job.attempt == 0 || job.array.is_some() || !job.details_for.is_empty() {
+        return html! {};
+    }
+    let chosen = |field: &str| visit.query.get(field).parse::<u32>().ok();
+    let (attempt, rank) = (chosen("attempt").unwrap_or(job.attempt), chosen("rank").unwrap_or(0));
+    let plots = if view::gpus(job) == Some(0) { None } else { gpu_plots::card(visit, job.id, attempt, rank).await };
+    html! {
+        @if let Some(plots) = plots { (plots) }
+        (output(job, attempt, rank))
+    }
 }
 
 /// What a person wants to know first.
@@ -140,6 +155,9 @@ fn verdict(job: &v1::Job, why: Option<&v1::Why>, ran: Option<Ran>) -> Markup {
     html! {
         @if let Some(result) = &job.result {
             @if ["CANCELLED", "SKIPPED"].contains(&&*job.state) { "It was " } @else { "It " } (state) (after) (cause(job, result)) "."
+        } @else if let Some(tasks) = job.array.as_ref().filter(|tasks| tasks.open > 0) {
+            (counted(tasks.tasks.into(), "task")) ": " (progress(tasks)) "."
+            @if let Some(why) = why { " The next task is waiting: " (why.reason.trim_end_matches('.')) "." }
         } @else if let Some(why) = why {
             "Waiting: " (why.reason.trim_end_matches('.')) ". "
             @if why.latest_unix_ms != 0 { "It starts " (within(why.latest_unix_ms, why.now_unix_ms)) "." }
@@ -267,7 +285,7 @@ fn described(job: &v1::Job, ran: Option<Ran>) -> Markup {
 
 fn progress(tasks: &v1::ArrayProgress) -> String {
     let counts = [
-        (tasks.left, "not started"),
+        (tasks.left, "waiting"),
         (tasks.open, "in progress"),
         (tasks.succeeded, "succeeded"),
         (tasks.failed, "failed"),
@@ -285,7 +303,7 @@ fn placement(job: &v1::Job) -> Markup {
             tr {
                 th scope="row" { (format::machine(&part.node)) }
                 td { (part.first_rank) @if part.ranks > 1 { " to " (part.first_rank + part.ranks - 1) } }
-                td { (part.gpu_slots.iter().map(u32::to_string).collect::<Vec<_>>().join(", ")) }
+                td { (view::placed_gpus(part).as_deref().unwrap_or("none")) }
                 td.n { (part.cores) }
                 td.n { (format::memory(part.mem_mib)) }
             }
@@ -303,7 +321,7 @@ fn attempts(job: &v1::Job) -> Markup {
     let rows = html! {
         @for attempt in &job.attempts {
             tr {
-                th scope="row" { (attempt.attempt) }
+                th scope="row" { a href={ (query::of_job(job.id)) "?attempt=" (attempt.attempt) } { (attempt.attempt) } }
                 td { (format::badge(&attempt.verdict)) }
                 td { (format::machines(attempt.nodes.iter())) }
                 td.n { (span(run_ms(attempt))) }
@@ -314,12 +332,10 @@ fn attempts(job: &v1::Job) -> Markup {
             }
         }
     };
-    table("Attempts", &["Attempt", "End", "Nodes", "#Ran", "GPU load", "#GPU memory", "#Memory", "Why"], rows)
+    table("Attempts", &["Attempt", "Result", "Nodes", "#Ran", "GPU load", "#GPU memory", "#Memory", "Reason"], rows)
 }
 
-fn output(visit: &PageRequest<'_>, job: &v1::Job) -> Markup {
-    let chosen = |field: &str| visit.query.get(field).parse::<u32>().ok();
-    let (rank, attempt) = (chosen("rank").unwrap_or(0), chosen("attempt").unwrap_or(job.attempt));
+fn output(job: &v1::Job, attempt: u32, rank: u32) -> Markup {
     let whole = format!("/v1/jobs/{}/logs?rank={rank}&attempt={attempt}", job.id);
     html! {
         section.card id="output" {

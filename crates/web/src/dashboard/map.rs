@@ -1,5 +1,6 @@
 //! The machines by rack: a cell for each GPU, or in a large cluster for each machine. Cells differ by shape as by colour.
 
+use std::collections::BTreeSet;
 use std::fmt::Write;
 
 use maud::{Markup, PreEscaped, html};
@@ -21,7 +22,8 @@ const NODES_PER_ROW: usize = 8;
 const CELL_SIZE: usize = 10;
 
 /// What fills the machines of a tile, by the class of their mark.
-const PATTERNS: [(Mark, &str); 7] = [
+const PATTERNS: [(Mark, &str); 8] = [
+    (Mark::Idle, r#"<path d="M1.5 1h2.6v8H1.5zM5.9 1h2.6v8H5.9z"/>"#),
     (Mark::Held, r#"<rect x="1" y="1" width="8" height="8" rx="2"/>"#),
     (Mark::Partly, r#"<rect class="ring" x="1.5" y="1.5" width="7" height="7" rx="1.6"/><path d="M1.5 5h7v3.5h-7z"/>"#),
     (Mark::Free, r#"<rect class="ring" x="1.5" y="1.5" width="7" height="7" rx="1.6"/>"#),
@@ -33,6 +35,7 @@ const PATTERNS: [(Mark, &str); 7] = [
 
 pub(super) fn class(mark: Mark) -> &'static str {
     match mark {
+        Mark::Idle => "idle",
         Mark::Partly => "partly",
         Mark::SetAside => "aside",
         Mark::Out => "out",
@@ -70,6 +73,7 @@ pub(super) fn view(overview: &v1::Overview, query: &Query) -> Result<View, Probl
             }
         }
         section.card aria-label="Nodes" { (picture(overview, machines, by_user)) }
+        @if gpus.all() > 0 { section.card { h2 { "GPUs by type" } (types(machines)) } }
         @if !overview.users.is_empty() { section.card { h2 { "GPUs by user" } (users(overview)) } }
     };
     Ok(View { title: "Map".into(), tab: Tab::Map, command: "ares nodes".into(), unix_ms: overview.now_unix_ms, main })
@@ -91,11 +95,11 @@ pub(super) fn picture(overview: &v1::Overview, machines: &[v1::MachineGlance], b
                     }
                     @if overview.users.len() > LETTERS.len() { span { (lettered(LETTERS.len())) "other users" } }
                 }
-                @for (mark, _) in Tally::of_gpus(machines).present().filter(|(mark, _)| !by_user || *mark != Mark::Held) {
+                @for (mark, _) in Tally::of_gpus(machines).present().filter(|(mark, _)| !by_user || !mark.is_held()) {
                     span { (cell(mark)) (mark.word()) }
                 }
             }
-            (beneath("The map", &["Node", "Rack", "State", "#Held", "#Free", "#Unhealthy", "Jobs"], html! {
+            (beneath("The map", &["Node", "Rack", "GPU type", "State", "#Held", "#Idle", "#Free", "#Unhealthy", "Jobs"], html! {
                 @for machine in machines { (row_of_machine(overview, machine)) }
             }))
         } @else {
@@ -116,7 +120,7 @@ pub(super) fn picture(overview: &v1::Overview, machines: &[v1::MachineGlance], b
                     }
                 }
             }
-            (beneath("The map", &["Rack", "#Nodes", "#GPUs held", "#Free", "#Unhealthy", "#Nodes with problems"], html! {
+            (beneath("The map", &["Rack", "GPU type", "#Nodes", "#GPUs held", "#Idle", "#Free", "#Unhealthy", "#Nodes with problems"], html! {
                 @for part in &parts { (row_of_part(part)) }
             }))
         }
@@ -149,25 +153,29 @@ pub(super) fn holder<'a>(
 fn rack(overview: &v1::Overview, part: &Part<'_>, by_user: bool) -> Markup {
     let gpu = |machine: &v1::MachineGlance, slot: usize, mark: Mark| match holder(overview, machine, slot) {
         Some((job, user, name)) => {
-            let (class, letter) = if by_user { letter(user) } else { ("cell held".to_owned(), ' ') };
+            let (class, letter) = if by_user { letter(user) } else { (format!("cell {}", class(mark)), ' ') };
             html! {
                 a class=(class) href=(query::of_job(job)) tabindex="-1" data-job=(job) data-letter=[by_user.then_some(letter)]
-                    title={ "GPU " (slot) ": job " (job) " of " (name) } {}
+                    title={ "GPU #" (slot) ", " (summary::gpu_type(machine, slot)) ", " (mark.word()) ": job " (job) " of " (name) } {}
             }
         }
-        None => html! { span class={ "cell " (class(mark)) } title={ "GPU " (slot) ": " (mark.word()) } {} },
+        None => {
+            html! { span class={ "cell " (class(mark)) } title={ "GPU #" (slot) ", " (summary::gpu_type(machine, slot)) ": " (mark.word()) } {} }
+        }
     };
     html! {
         div.rack {
             @if !part.machines[0].rack.is_empty() { b { (part.name) } }
             div.machines { @for machine in part.machines {
                 div.machine {
-                    a.name href=(query::of_machine(&machine.name)) tabindex="-1" { (machine.name) }
+                    a.name href=(query::of_machine(&machine.name)) tabindex="-1" {
+                        span { (machine.name) } " " small { (type_names(std::slice::from_ref(machine))) }
+                    }
                     span.gpus {
-                        @for (slot, state) in machine.gpus().enumerate() { (gpu(machine, slot, Mark::of_gpu(state))) }
+                        @for (slot, mark) in Mark::of_gpus(machine).enumerate() { (gpu(machine, slot, mark)) }
                         @if machine.gpus.is_empty() { small { "no GPUs" } }
                         @let mark = Mark::of_machine(machine);
-                        @if mark >= Mark::Sick && !machine.gpus().any(|gpu| Mark::of_gpu(gpu) >= Mark::Sick) {
+                        @if mark >= Mark::Sick && !Mark::of_gpus(machine).any(|gpu| gpu >= Mark::Sick) {
                             small { (mark.word()) }
                         }
                     }
@@ -205,14 +213,30 @@ fn tile(part: &Part<'_>) -> Markup {
                     @if !outline.is_empty() { (filled(mark, outline)) }
                 }
             }
-            span { (part.name) }
+            span { (part.name) br; (type_names(part.machines)) }
         }
     }
 }
 
-fn counts(machines: &[v1::MachineGlance]) -> Markup {
-    let gpus = Tally::of_gpus(machines);
-    html! { @for mark in [Mark::Held, Mark::Free, Mark::Sick] { td.n { (gpus.count(mark)) } } }
+fn counts(gpus: &Tally) -> Markup {
+    html! {
+        td.n { (grouped(gpus.held())) }
+        @for mark in [Mark::Idle, Mark::Free, Mark::Sick] { td.n { (grouped(gpus.count(mark))) } }
+    }
+}
+
+fn type_names(machines: &[v1::MachineGlance]) -> String {
+    let names: BTreeSet<&str> = machines.iter().flat_map(|machine| &machine.gpu_types).map(String::as_str).collect();
+    Vec::from_iter(names).join(", ")
+}
+
+fn types(machines: &[v1::MachineGlance]) -> Markup {
+    let rows = html! {
+        @for (name, gpus) in Tally::by_gpu_type(machines) {
+            tr { th scope="row" { (name) } td.n { (grouped(gpus.all())) } (counts(&gpus)) }
+        }
+    };
+    table("GPUs by type", &["Type", "#GPUs", "#Held", "#Held but idle", "#Free", "#Unhealthy"], rows)
 }
 
 fn row_of_machine(overview: &v1::Overview, machine: &v1::MachineGlance) -> Markup {
@@ -223,8 +247,9 @@ fn row_of_machine(overview: &v1::Overview, machine: &v1::MachineGlance) -> Marku
         tr {
             th scope="row" { (format::machine(&machine.name)) }
             td { (machine.rack) }
+            td { (type_names(std::slice::from_ref(machine))) }
             td { (Mark::of_machine(machine).word()) }
-            (counts(std::slice::from_ref(machine)))
+            (counts(&Tally::of_gpus(std::slice::from_ref(machine))))
             td.text { @for (nth, (job, _, user)) in jobs.into_iter().enumerate() {
                 @if nth > 0 { ", " } (format::job(job)) " of " bdi { (user) }
             } }
@@ -236,8 +261,9 @@ fn row_of_part(part: &Part<'_>) -> Markup {
     html! {
         tr {
             th scope="row" { a href=(address(part)) { (part.name) } }
+            td { (type_names(part.machines)) }
             td.n { (part.machines.len()) }
-            (counts(part.machines))
+            (counts(&Tally::of_gpus(part.machines)))
             td.n { (summary::troubled(part.machines).len()) }
         }
     }

@@ -2,9 +2,11 @@
 //! Like all routes they are made of calls in the reader's name.
 
 mod assets;
+mod attention;
 pub(crate) mod cache;
 mod cluster;
 mod format;
+mod gpu_plots;
 mod job;
 pub(crate) mod layout;
 pub(crate) mod login;

@@ -72,7 +72,7 @@ fn described(node: &v1::Node) -> Markup {
 }
 
 fn mark(machine: &v1::MachineGlance, slot: usize) -> Mark {
-    machine.gpus().nth(slot).map_or(Mark::Gone, Mark::of_gpu)
+    Mark::of_gpus(machine).nth(slot).unwrap_or(Mark::Gone)
 }
 
 fn gpus(overview: &v1::Overview, machine: &v1::MachineGlance, node: &v1::Node) -> Markup {

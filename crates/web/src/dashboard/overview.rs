@@ -4,14 +4,11 @@ use maud::{Markup, PreEscaped, html};
 use proto::v1;
 
 use super::layout::{Tab, View, beneath};
-use super::summary::{self, Mark, Tally, counted};
-use super::{format, map, queue};
+use super::summary::{self, Mark, Tally};
+use super::{attention, format, map, queue};
 use crate::theme::grouped;
 use crate::theme::plots::{Axis, Series, lines, rounded_up};
 
-/// Machines in trouble that stand open, and those that are listed at all.
-const MAX_EXPANDED_NODES: usize = 4;
-const MAX_LISTED_NODES: usize = 100;
 /// Jobs of the queue's head.
 const MAX_QUEUED_JOBS: usize = 6;
 /// Most points of a plot, and most rows of its table.
@@ -28,7 +25,7 @@ pub(super) fn view(overview: &v1::Overview) -> View {
             }
         }
         @if gpus.all() > 0 { (shares(&gpus)) }
-        (attention(overview))
+        (attention::card(overview))
         section.card.small {
             div.head { h2 { "Nodes" } a href="/map" { "View map" } }
             (map::picture(overview, &overview.machines, false))
@@ -36,7 +33,7 @@ pub(super) fn view(overview: &v1::Overview) -> View {
         @if let Some(waiting) = waiting {
             section.card {
                 div.head { h2 { "Next in the queue" } a href="/queue" { "View queue" } }
-                (queue::jobs("Next in the queue", waiting.first.iter().take(MAX_QUEUED_JOBS), overview.now_unix_ms))
+                (queue::jobs("Next in the queue", waiting.first.iter().take(MAX_QUEUED_JOBS), overview.now_unix_ms, None))
             }
         }
         (trend(overview, gpus.all()))
@@ -61,42 +58,6 @@ fn shares(gpus: &Tally) -> Markup {
                 rect class=(map::class(mark)) x=(percent(before)) width=(percent(count)) height="100%" {}
             } }
             p.legend { @for (mark, count) in shown() { span { (map::cell(mark)) (grouped(count)) " " (mark.word()) } } }
-        }
-    }
-}
-
-fn attention(overview: &v1::Overview) -> Markup {
-    let troubled = summary::troubled(&overview.machines);
-    if troubled.is_empty() && overview.hopeless == 0 && !overview.cut_off {
-        return html! {};
-    }
-    let item = |machine: &v1::MachineGlance| {
-        let mark = Mark::of_machine(machine);
-        html! { li { (map::cell(mark)) span { (format::machine(&machine.name)) " is " (mark.word()) ": " bdi { (summary::trouble(machine)) } } } }
-    };
-    let (first, rest) = troubled.split_at(troubled.len().min(MAX_EXPANDED_NODES));
-    html! {
-        section.card id="attention" {
-            h2 { "Needs attention" }
-            ul.marked {
-                @if overview.cut_off {
-                    li { (map::cell(Mark::Silent)) span { "This replica cannot reach a leader. Check " a href="/cluster" { "the replicas" } "." } }
-                }
-                @for machine in first { (item(machine)) }
-                @if overview.hopeless > 0 {
-                    li { (map::cell(Mark::Gone)) span {
-                        (counted(overview.hopeless, "job")) " cannot run even on an empty cluster: "
-                        a href="/queue" { "the queue" } " shows why."
-                    } }
-                }
-            }
-            @if !rest.is_empty() {
-                details {
-                    summary { (counted(rest.len() as u64, "more node")) }
-                    ul.marked { @for machine in rest.iter().take(MAX_LISTED_NODES) { (item(machine)) } }
-                    p.soft { code { "ares node health" } " lists every problem and its remedy." }
-                }
-            }
         }
     }
 }

@@ -47,6 +47,10 @@ pub(crate) fn of_job(id: u64) -> String {
     format!("/jobs/{id}")
 }
 
+pub(crate) fn of_rank(id: u64, attempt: u32, rank: u32) -> String {
+    format!("/jobs/{id}?attempt={attempt}&rank={rank}")
+}
+
 pub(crate) fn of_task(array: u64, index: u32) -> String {
     format!("/jobs/{array}_{index}")
 }

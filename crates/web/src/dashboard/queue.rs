@@ -1,6 +1,6 @@
 //! The jobs that wait, each with its reason and latest start, and those that run; or the jobs that the reader chose.
 
-use api_model::view;
+use api_model::view::{self, Clock, Ran};
 use axum::body::Body;
 use axum::http::Response;
 use maud::{Markup, html};
@@ -31,7 +31,7 @@ pub(super) fn view(overview: &v1::Overview) -> View {
             section.card {
                 h2 { (title) @if let Some(list) = list { " " span.soft { (grouped(list.count)) } } }
                 @if let Some(list) = list {
-                    (jobs(title, list.first.iter(), overview.now_unix_ms))
+                    (jobs(title, list.first.iter(), overview.now_unix_ms, Clock::of_overview(overview)))
                     (further(&Query::default(), &list.next_page))
                 } @else {
                     p.soft { (none) }
@@ -75,7 +75,9 @@ pub(super) async fn chosen(visit: &PageRequest<'_>) -> Result<View, Problem> {
         let request =
             &v1::ListJobsRequest { read, ended, limit, page: reply.next_page, filter, brief: true, by_id: false };
         let more = visit.rpc.read(|rpc: RpcClient| async move { rpc.jobs().list_jobs(request.clone()).await }).await?;
-        reply.jobs.extend(more.jobs);
+        // The filter also matches a running array, whose row stands for tasks that are waiting.
+        let is_shown = |job: &v1::Job| query.get("state") != "RUNNING" || view::listed_state(job) == job.state;
+        reply.jobs.extend(more.jobs.into_iter().filter(is_shown));
         reply.next_page = more.next_page;
         if reply.jobs.len() >= PAGE_SIZE as usize || reply.next_page.is_empty() {
             break;
@@ -88,11 +90,13 @@ pub(super) async fn chosen(visit: &PageRequest<'_>) -> Result<View, Problem> {
         command.extend([format!("--{field}"), query.get(field).to_owned()]);
     }
     command.extend(with_ended.then(|| "--all".to_owned()));
+    let status = |rpc: RpcClient| async move { rpc.cluster().status(v1::StatusRequest {}).await };
+    let status = visit.rpc.read(status).await?;
     let now = format::now();
     let main = html! {
         (head(query))
         section.card aria-label="Jobs" {
-            @if !reply.jobs.is_empty() { (jobs("Matching jobs", reply.jobs.iter(), now)) }
+            @if !reply.jobs.is_empty() { (jobs("Matching jobs", reply.jobs.iter(), now, Clock::of(&status))) }
             @else if !reply.next_page.is_empty() { p.soft { "No matching jobs found so far." } }
             @else if ended { p.soft { "No jobs match." } }
             @else { p.soft { "No waiting or running jobs match. " a href=(query.with("/queue", "all", "true")) { "Include finished jobs" } } }
@@ -134,25 +138,36 @@ fn head(query: &Query) -> Markup {
     }
 }
 
-pub(super) fn jobs<'a>(label: &str, jobs: impl Iterator<Item = &'a v1::Job>, now: i64) -> Markup {
+pub(super) fn jobs<'a>(label: &str, jobs: impl Iterator<Item = &'a v1::Job>, now: i64, clock: Option<Clock>) -> Markup {
     let rows = html! {
         @for job in jobs {
             tr {
                 th.job scope="row" {
                     a href=(query::of_job(job.id)) { span.soft { (job::label(job)) } " " bdi { (job::name(job)) } }
+                    @if let Some(tasks) = job.array.as_ref().filter(|tasks| tasks.left > 0) {
+                        div.soft { (summary::counted(tasks.left.into(), "task")) " waiting" }
+                    }
                 }
                 td { (format::user(&job.user)) }
-                td { (format::badge(&job.state)) }
+                td { (format::badge(view::listed_state(job))) }
                 td.n data-unit="GPUs" { (view::gpus(job).map_or("?".to_owned(), |gpus| gpus.to_string())) }
-                td data-unit="Starts" {
-                    @if job.latest_start_unix_ms != 0 { (summary::within(job.latest_start_unix_ms, now)) }
-                    @else if !job.reason_code.is_empty() { span.soft { "unknown" } }
-                }
+                td { (time(job, now, clock)) }
                 td.text { (place_or_reason(job)) }
             }
         }
     };
-    html! { div.jobs { (table(label, &["Job", "User", "State", "#GPUs", "Starts", "Reason or nodes"], rows)) } }
+    html! { div.jobs { (table(label, &["Job", "User", "State", "#GPUs", "Time", "Reason or nodes"], rows)) } }
+}
+
+/// The elapsed time of a job that has started, or else its latest start.
+fn time(job: &v1::Job, now: i64, clock: Option<Clock>) -> Markup {
+    let running = clock.filter(|_| job.token != 0).and_then(|clock| clock.ran(job));
+    html! {
+        @if let Some(ran) = running { (format::span(ran.run_ms)) span.soft { " elapsed" } }
+        @else if let Some(ran) = Ran::of_ended(job) { span.soft { "ran " } (format::span(ran.run_ms)) }
+        @else if job.latest_start_unix_ms != 0 { span.soft { "starts " } (summary::within(job.latest_start_unix_ms, now)) }
+        @else if !job.reason_code.is_empty() { span.soft { "start unknown" } }
+    }
 }
 
 fn place_or_reason(job: &v1::Job) -> Markup {

@@ -1,5 +1,7 @@
 //! What the dashboard and `ares top` say of an overview: its sentence, the marks of the map, and what needs a person.
 
+use std::collections::BTreeMap;
+
 use proto::v1::{self, GpuState};
 
 use crate::theme::grouped;
@@ -16,6 +18,10 @@ const MAX_RACKS: usize = 512;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mark {
     Held,
+    /// A GPU that is divided into shares.
+    Shared,
+    /// A held GPU that does no work, or a node with one.
+    Idle,
     /// A machine with held GPUs and others.
     Partly,
     Free,
@@ -27,11 +33,23 @@ pub enum Mark {
 }
 
 impl Mark {
-    pub const ALL: [Mark; 8] =
-        [Mark::Held, Mark::Partly, Mark::Free, Mark::SetAside, Mark::Sick, Mark::Out, Mark::Silent, Mark::Gone];
+    pub const ALL: [Mark; 10] = [
+        Mark::Held,
+        Mark::Shared,
+        Mark::Idle,
+        Mark::Partly,
+        Mark::Free,
+        Mark::SetAside,
+        Mark::Sick,
+        Mark::Out,
+        Mark::Silent,
+        Mark::Gone,
+    ];
 
-    pub fn of_gpu(state: GpuState) -> Self {
-        match state {
+    /// By slot.
+    pub fn of_gpus(machine: &v1::MachineGlance) -> impl Iterator<Item = Self> {
+        (0..).zip(machine.gpus()).map(|(slot, state)| match state {
+            GpuState::Held if machine.idle_slots.contains(&slot) => Mark::Idle,
             GpuState::Held => Mark::Held,
             GpuState::Free => Mark::Free,
             GpuState::SetAside => Mark::SetAside,
@@ -39,7 +57,11 @@ impl Mark {
             GpuState::Out => Mark::Out,
             GpuState::Silent => Mark::Silent,
             GpuState::Gone => Mark::Gone,
-        }
+        })
+    }
+
+    pub fn is_held(self) -> bool {
+        matches!(self, Mark::Held | Mark::Shared | Mark::Idle)
     }
 
     /// Trouble goes first.
@@ -49,6 +71,7 @@ impl Mark {
             _ if machine.silent => Mark::Silent,
             _ if machine.out => Mark::Out,
             _ if !machine.trouble.is_empty() => Mark::Sick,
+            _ if !machine.idle_slots.is_empty() => Mark::Idle,
             true if has(GpuState::Free) || has(GpuState::SetAside) => Mark::Partly,
             true => Mark::Held,
             false if has(GpuState::SetAside) => Mark::SetAside,
@@ -59,6 +82,8 @@ impl Mark {
     pub fn word(self) -> &'static str {
         match self {
             Mark::Held => "held",
+            Mark::Shared => "shared",
+            Mark::Idle => "held but idle",
             Mark::Partly => "partly held",
             Mark::Free => "free",
             Mark::SetAside => "reserved",
@@ -76,11 +101,21 @@ pub struct Tally([u64; Mark::ALL.len()]);
 
 impl Tally {
     pub fn of_gpus(machines: &[v1::MachineGlance]) -> Self {
-        Self::of(machines.iter().flat_map(|machine| machine.gpus()).map(Mark::of_gpu))
+        Self::of(machines.iter().flat_map(Mark::of_gpus))
     }
 
     pub fn of_machines(machines: &[v1::MachineGlance]) -> Self {
         Self::of(machines.iter().map(Mark::of_machine))
+    }
+
+    pub(super) fn by_gpu_type(machines: &[v1::MachineGlance]) -> BTreeMap<&str, Self> {
+        let mut types: BTreeMap<&str, Self> = BTreeMap::new();
+        for machine in machines {
+            for (slot, mark) in Mark::of_gpus(machine).enumerate() {
+                types.entry(gpu_type(machine, slot)).or_default().0[mark as usize] += 1;
+            }
+        }
+        types
     }
 
     fn of(marks: impl Iterator<Item = Mark>) -> Self {
@@ -91,6 +126,11 @@ impl Tally {
 
     pub fn count(&self, mark: Mark) -> u64 {
         self.0[mark as usize]
+    }
+
+    /// Including shared and idle GPUs.
+    pub fn held(&self) -> u64 {
+        self.present().filter(|(mark, _)| mark.is_held()).map(|(_, count)| count).sum()
     }
 
     /// Without those that are gone.
@@ -104,7 +144,11 @@ impl Tally {
     }
 }
 
-/// `1 machine`, `1,200 machines`.
+pub(super) fn gpu_type(machine: &v1::MachineGlance, slot: usize) -> &str {
+    machine.gpu_types.get(slot).or(machine.gpu_types.last()).map_or("", String::as_str)
+}
+
+/// `1 node`, `1,200 nodes`.
 pub fn counted(count: u64, what: &str) -> String {
     format!("{} {what}{}", grouped(count), if count == 1 { "" } else { "s" })
 }
@@ -139,7 +183,7 @@ fn of_gpus(overview: &v1::Overview) -> String {
         1 => "unhealthy".to_owned(),
         _ => format!("unhealthy on {}", counted(sick_on as u64, "node")),
     };
-    let (held, free) = (gpus.count(Mark::Held), gpus.count(Mark::Free));
+    let (held, free) = (gpus.held(), gpus.count(Mark::Free));
     let mut told = format!("{} of {} {} held by jobs", grouped(held), counted(gpus.all(), "GPU"), are(held));
     told += &format!(", {} {} free", if free == 0 { "none".to_owned() } else { grouped(free) }, are(free.max(1)));
     for (count, what) in [

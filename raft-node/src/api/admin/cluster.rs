@@ -192,6 +192,7 @@ impl v1::cluster_server::Cluster for Api {
         let context = self.context()?;
         let node_ids = context.silent_nodes(&self.replica.state()).into_iter().map(|node| node.0).collect();
         Ok(Response::new(v1::ListUnheardReply {
+            idle: self.idle_parts(&self.state_now()),
             node_ids,
             kept: context.planner_memory().map(|memory| planned_starts::to_proto(&memory)),
         }))

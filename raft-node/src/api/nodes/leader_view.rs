@@ -1,5 +1,5 @@
-//! Silent nodes and planned starts, which only the leader knows. Followers fetch and cache them, so that their
-//! responses neither count on dead nodes nor contradict the leader's plan.
+//! Silent nodes, idle GPUs and planned starts, which only the leader knows. Followers fetch and cache them, so that
+//! their responses neither count on dead nodes nor contradict the leader's plan.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -12,6 +12,7 @@ use proto::{Identity, v1};
 use scheduling::plan::Memory;
 use statemachine::{NodeId, State};
 
+use super::idle_gpus;
 use crate::api::Api;
 use crate::api::admin::cluster::{hidden_nodes, removed_nodes};
 use crate::api::jobs::planned_starts;
@@ -37,6 +38,7 @@ pub struct LeaderView {
 struct CachedView {
     asked: Option<Instant>,
     heard: Option<Instant>,
+    idle: Vec<v1::IdlePart>,
     unheard: BTreeSet<NodeId>,
     kept: Option<v1::KeptStarts>,
 }
@@ -77,8 +79,9 @@ impl Api {
         let mut known = self.silence.known();
         known.asked = Some(Instant::now());
         if let Ok(Ok(reply)) = answer {
-            let v1::ListUnheardReply { node_ids, kept } = reply.into_inner();
+            let v1::ListUnheardReply { node_ids, kept, idle } = reply.into_inner();
             known.heard = known.asked;
+            known.idle = idle;
             known.unheard = node_ids.into_iter().map(NodeId).collect();
             known.kept = kept;
         }
@@ -103,6 +106,15 @@ impl Api {
         }
         let known = self.silence.known();
         if known.holds() { known.unheard.clone() } else { removed_nodes(state) }
+    }
+
+    /// The held GPUs that the leader finds idle.
+    pub(crate) fn idle_parts(&self, state: &State) -> Vec<v1::IdlePart> {
+        if let Some(context) = self.board.context() {
+            return idle_gpus::find(state, &context.loads.snapshot(&context.silent_nodes(state)));
+        }
+        let known = self.silence.known();
+        if known.holds() { known.idle.clone() } else { Vec::new() }
     }
 
     /// Whether this replica is a leader that a majority answers, or has lately heard from a leader.

@@ -2,6 +2,7 @@
 
 mod agents;
 pub mod health;
+pub(super) mod idle_gpus;
 pub(super) mod leader_view;
 mod reconcile;
 mod relay;

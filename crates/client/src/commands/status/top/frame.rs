@@ -90,7 +90,8 @@ impl<'a> Frame<'a> {
         let run = |run: &[Mark]| {
             let (colour, sign, ascii) = match run[0] {
                 Mark::Held => ("34", "■", "#"),
-                Mark::Partly => ("36", "◧", "+"),
+                Mark::Idle => ("33", "▨", "z"),
+                Mark::Partly | Mark::Shared => ("36", "◧", "+"),
                 Mark::Free => ("32", "□", "."),
                 Mark::SetAside => ("35", "◆", "r"),
                 Mark::Sick => ("1;31", "×", "X"),
@@ -122,7 +123,7 @@ impl<'a> Frame<'a> {
         let of_gpus = || {
             let gpus = |machine: &v1::MachineGlance| match machine.gpus.is_empty() {
                 true => vec![Mark::of_machine(machine)],
-                false => machine.gpus().map(Mark::of_gpu).collect(),
+                false => Mark::of_gpus(machine).collect(),
             };
             self.grid("a GPU", machines.iter().map(|machine| (&*machine.name, gpus(machine))).collect())
         };
@@ -169,7 +170,7 @@ impl<'a> Frame<'a> {
                 cut(&label(job), MAX_NAME_CHARS),
                 cut(job.spec.as_ref().map_or("", |spec| &spec.name), MAX_NAME_CHARS),
                 cut(&job.user, MAX_NAME_CHARS),
-                job.state.clone(),
+                view::listed_state(job).to_owned(),
                 view::gpus(job).map_or("?".to_owned(), |gpus| gpus.to_string()),
                 match job.latest_start_unix_ms {
                     0 => (if job.reason_code.is_empty() { "-" } else { "?" }).to_owned(),

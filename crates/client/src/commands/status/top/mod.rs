@@ -72,7 +72,7 @@ fn document(overview: &v1::Overview) -> serde_json::Value {
         "time": output::time(overview.now_unix_ms),
         "machines": overview.machines.len(),
         "gpus": {
-            "held": gpus.count(Mark::Held),
+            "held": gpus.held(),
             "free": gpus.count(Mark::Free),
             "set_aside": gpus.count(Mark::SetAside),
             "sick": gpus.count(Mark::Sick),
