@@ -94,11 +94,12 @@ fn pages_and_top_tell_the_cluster_and_forms_steer_jobs() {
     get("/").is(200).tells(&[&begin, "gpus is unhealthy: GPU 7", "needs 4 GPUs", "ares top"]);
     assert!(get("/metrics").page.contains("\nares_raft_quorum_silent_seconds 0\n"), "one replica is its own majority");
     let (running, waiting) = (format!("/jobs/{runs}"), format!("/jobs/{waits}"));
-    get(&running).is(200).tells(&["Running for", " on gpus."]);
+    get(&running).is(200).tells(&["Running for", " on gpus.", "6 GPUs (#", "GPU usage"]);
+    get("/queue").is(200).tells(&[" elapsed", "starts within"]);
     get(&waiting).is(200).tells(&["Waiting: needs 4 GPUs", &format!("job {runs} ("), "Sign in to manage this job"]);
     get("/machines/gpus").is(200).tells(&[&format!("job {runs} of {USER}"), "NV2", "quarantined"]);
     get("/machines/cores").is(200).tells(&["0 jobs"]);
-    get("/map?by=user").is(200).tells(&["2 nodes with 8 GPUs", USER]);
+    get("/map?by=user").is(200).tells(&["2 nodes with 8 GPUs", "gpus v100", USER]);
     get("/usage").is(200).tells(&["GPU hours in 30 days", "0 of 6 held GPUs", "default"]);
     let typed = "%3Cimg+src%3Dx%3E%22%27";
     let (chosen, lost) = (format!("/queue?name={typed}"), format!("/map?at={typed}"));

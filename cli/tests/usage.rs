@@ -52,6 +52,8 @@ fn a_job_tells_what_it_uses_and_what_it_has_used() {
         now["gpus"][0]["mem_mib"] == 3_072
             && now["ranks"][0]["mem_mib"].as_u64().is_some_and(|mib| (50..100).contains(&mib))
     });
+    let plotted = |cluster: &Cluster| ask(cluster, &format!("GET /jobs/{job}"), "", 200).contains("<b>3 GiB of ");
+    cluster.until("its page plots the memory", plotted);
     let rank = &now["ranks"][0];
     assert!(rank["peak_mem_mib"].as_u64() >= Some(150) && rank["cpu_ms"].as_u64() >= Some(250), "{now}");
     assert_eq!((&now["gpus"][1]["busy_pct"], &now["gpus"][1]["mem_mib"]), (&json!(40), &json!(0)), "{now}");
@@ -71,6 +73,7 @@ fn a_job_tells_what_it_uses_and_what_it_has_used() {
     slurm(&cluster, &["seff", &job]).ok().shows(&["GPU Efficiency: 40.00%", "GPU Memory Utilized: 3.00 GB"]);
     slurm(&cluster, &["sacct", "-nP", "-j", &job, "-o", "TRESUsageInAve"]).ok().shows(&["gres/gpuutil=40"]);
 
+    cluster.until("the plot outlives the job", plotted);
     cluster.until("the other one runs", |cluster| usage(cluster, &other)["ranks"][0]["rank"] == 0);
     cluster.kill_agent("gpus");
     cluster.ares(&["show", &other]).ok().shows(&["Uses       on gpus: unknown, because its agent did not respond"]);

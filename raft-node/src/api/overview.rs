@@ -128,6 +128,7 @@ impl Api {
             waiting: Some(glance(now.waiting_jobs, waiting)),
             hopeless: outlook.reasons().filter(|reason| reason.is_infeasible()).count() as u64,
             trend: self.overviews.trend().iter().copied().chain([now]).collect(),
+            ..Default::default()
         }
     }
 }
@@ -223,7 +224,11 @@ fn note_holders(state: &State, machines: &mut [v1::MachineGlance]) -> Vec<v1::Us
     held.sort_by_key(|(_, gpus)| Reverse(gpus.len()));
     let glance = |(index, (user, gpus)): (u32, (UserId, Vec<(usize, usize)>))| {
         gpus.iter().for_each(|(at, slot)| machines[*at].users[*slot] = index);
-        v1::UserGlance { name: state.user_name(user).to_owned(), gpus: gpus.len() as u64 }
+        v1::UserGlance {
+            name: state.user_name(user).to_owned(),
+            gpus: gpus.len() as u64,
+            gpus_milli: gpus.len() as u64 * 1_000,
+        }
     };
     (0..).zip(held).map(glance).collect()
 }

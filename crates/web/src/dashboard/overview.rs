@@ -127,7 +127,7 @@ mod tests {
         v1::Overview {
             now_unix_ms: 1_800_000_000_000,
             machines: (0..machines).map(machine).collect(),
-            users: vec![v1::UserGlance { name: HOSTILE.into(), gpus: 1 }],
+            users: vec![v1::UserGlance { name: HOSTILE.into(), gpus: 1, gpus_milli: 1_000 }],
             waiting: Some(v1::JobsGlance { count: 1, first: vec![job], next_page: HOSTILE.into() }),
             trend: (0..1_441).map(point).collect(),
             ..Default::default()
