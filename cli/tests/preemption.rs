@@ -163,3 +163,31 @@ fn a_tenant_takes_its_guarantee_back_and_no_other_job_is_ended() {
         .ares(&["submit", "--checkpoint-signal", "LOUD", "--", "true"])
         .refused(2, &["\"LOUD\" is not a valid signal"]);
 }
+
+#[test]
+fn idle_gpus_are_reclaimed_after_a_warning_in_the_output() {
+    let mut cluster = Cluster::start();
+    cluster.agent("gpus", &["--gpus", "sim:dgx1-v100"]);
+    cluster.until("the node is ready", |cluster| cluster.json(&["nodes"])[0]["state"] == "READY");
+    cluster.ares(&["policy", "set", "--idle-window", "1s"]).refused(2, &["--idle-window"]);
+    cluster.ares(&["policy", "set", "--idle", "warn", "--idle-window", "10s", "--idle-grace", "10s"]).ok();
+    cluster.ares(&["tenant", "set", "default", "--idle", "preempt"]).ok();
+    cluster.ares(&["tenant", "show", "default"]).ok().shows(&["warn after 10s below 1%, preempt 10s later"]);
+    let file = cluster.path("idle.out");
+    let idle = crate::reports::start(&cluster, &["--gpus", "4", "--stdout", &file.display().to_string()], 0);
+    let busy = crate::reports::start(&cluster, &["--gpus", "4"], 60);
+
+    let warning = "GPUs were less than 1% busy for 10 s";
+    cluster.until("the output file has the warning", |_| {
+        std::fs::read_to_string(&file).is_ok_and(|text| text.contains(warning))
+    });
+    for command in ["why", "show"] {
+        cluster.until("the warning is shown", |cluster| cluster.ares(&[command, &idle]).out.contains(warning));
+    }
+    let waiting = cluster.submit(&["--gpus", "2"], "true");
+    cluster.until_state(&waiting, "SUCCEEDED");
+    cluster.ares(&["why", &idle]).ok().shows(&["HELD", &format!("for job {waiting} because its GPUs were idle")]);
+    assert_eq!(cluster.json(&["show", &busy])["state"], "RUNNING");
+    cluster.ares(&["release", &idle]).ok();
+    cluster.until_state(&idle, "RUNNING");
+}

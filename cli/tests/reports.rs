@@ -62,7 +62,7 @@ fn of_gpus(cluster: &Cluster) -> String {
 }
 
 /// Starts a job that runs until the file `over` is there, and has its GPUs be so busy.
-fn start(cluster: &Cluster, options: &[&str], busy: u32) -> String {
+pub fn start(cluster: &Cluster, options: &[&str], busy: u32) -> String {
     let held = |cluster: &Cluster| {
         let slot = |line: &str| line.strip_suffix(" 1")?.split_once(",gpu=\"")?.1.split('"').next()?.parse().ok();
         of_gpus(cluster).lines().filter(|line| line.starts_with("ares_gpu_held{")).filter_map(slot).collect()

@@ -189,7 +189,11 @@ impl Agent {
             Action::Open { token, .. } => self.start(token),
             Action::Stop { token, signal, .. } => self.end(token, Exit { code: 0, signal }, Cause::Stopped),
             // These machines have no program for containers, and the leader ends what overruns its limit.
-            Action::Contain { .. } | Action::Limit { .. } | Action::Forget(_) | Action::Leave(_) => {}
+            Action::Contain { .. }
+            | Action::Notice { .. }
+            | Action::Limit { .. }
+            | Action::Forget(_)
+            | Action::Leave(_) => {}
         }
     }
 

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::extension::Extension;
-use crate::record::UploadLimits;
+use crate::record::{IdlePolicy, UploadLimits};
 
 /// Default lease of jobs below feature level 2, in ms; servers put it into the submission.
 pub const LEVEL_1_LEASE_TTL_MS: u64 = 300_000;
@@ -35,6 +35,8 @@ pub struct Planning {
     pub turn_run_ms: u64,
     /// A job that takes turns and has waited this long in all goes first, and no other job's turn ends it; 0 = never.
     pub turn_wait_ms: u64,
+    #[serde(with = "Extension::<118>")]
+    pub idle: IdlePolicy,
     /// Priority class of jobs that name none; empty = no class.
     #[serde(with = "Extension::<18>")]
     pub default_class: String,
@@ -89,6 +91,7 @@ impl Default for Planning {
             turn_gpu_ms: 12_000_000,
             turn_run_ms: 1_800_000,
             turn_wait_ms: 64 * 3_600_000,
+            idle: IdlePolicy::default(),
             default_class: String::new(),
             max_priority: None,
             lease_ms: 0,

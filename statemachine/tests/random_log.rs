@@ -4,6 +4,7 @@
 
 mod accounting;
 mod generators;
+mod idle;
 mod op;
 mod replies;
 
@@ -292,6 +293,7 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
                 }
             }
         }
+        Op::Idle { what, pick } => idle::command(world, *what, *pick)?,
         Op::Checkpoint { pick: nth, twist } => {
             let token = if *twist == 0 { Token(u64::from(*nth)) } else { pick(&tokens, *nth)? };
             Command::Checkpoint { token, path: "c".repeat(usize::from(*twist) * 5), step: 1 }
@@ -352,6 +354,7 @@ fn play(ops: &[Op]) -> (World, Vec<List>) {
         let set = SetPriority { name: name.into(), create: true, value, tenants: vec![], preempts, preemptible: true };
         world.run(Command::SetPriority(set));
     }
+    world.run(idle::set_policy(IdleMode::Preempt));
     let (mut told, mut cmds, mut lists) = (ReplyLog::default(), Vec::new(), Vec::new());
     for op in ops.iter().chain([&Op::Cut]) {
         match op {
@@ -360,6 +363,20 @@ fn play(ops: &[Op]) -> (World, Vec<List>) {
                 world.clock_ms += u64::from(*days) * DAY_MS;
                 let buckets = world.state.buckets.iter().map(|(bucket, _)| Command::Retain { bucket: *bucket });
                 cmds.extend(buckets.map(|body| Cmd { request: None, actor: "leader".into(), body }));
+            }
+            Op::Idle { what: what @ 12.., pick } => {
+                // Chance alone rarely lines up a start, a window, a warning and a grace period.
+                for step in 0..3 {
+                    let bodies = if step == 0 {
+                        idle::start_all(&world)
+                    } else {
+                        Vec::from_iter(idle::command(&world, *what, *pick))
+                    };
+                    world.entry(
+                        bodies.into_iter().map(|body| Cmd { request: None, actor: "leader".into(), body }).collect(),
+                    );
+                    world.clock_ms += u64::from(*what) * 700;
+                }
             }
             Op::Cut => {
                 let cmds: Vec<Cmd> = std::mem::take(&mut cmds);
@@ -523,6 +540,7 @@ fn random_logs_reach_what_matters() {
     let (mut preempted, mut checkpoints, mut inside, mut sent_away) = (0, 0, 0, 0);
     let (mut together, mut chosen, mut torn, mut grown, mut cancelled, mut held) = (0, 0, 0, 0, 0, 0);
     let (mut forgotten, mut acts) = ([0; 3], 0);
+    let mut reclaimed = 0;
     let mut missing: Vec<String> = Vec::new();
     // Some of these come once in a few hundred logs, and each new kind of operation changes all that are drawn.
     for played in 0..4_000 {
@@ -549,6 +567,7 @@ fn random_logs_reach_what_matters() {
         for entry in &world.log {
             for (cmd, outcome) in entry.cmds.iter().zip(again.apply(entry).expect("a known level")) {
                 preempted += usize::from(matches!((&cmd.body, &outcome), (Command::Preempt(_), Outcome::Done(_))));
+                reclaimed += usize::from(matches!((&cmd.body, &outcome), (Command::ReclaimIdle(_), Outcome::Done(_))));
                 held += usize::from(matches!((&cmd.body, &outcome), (Command::HoldTasks { .. }, Outcome::Done(_))));
                 cancelled +=
                     usize::from(matches!((&cmd.body, &outcome), (Command::CancelTasks { .. }, Outcome::Done(_))));
@@ -597,6 +616,7 @@ fn random_logs_reach_what_matters() {
             ("a forgotten tenant", forgotten[1]),
             ("a forgotten machine", forgotten[2]),
             ("a hold of some tasks of an array", held),
+            ("an idle reclaim", reclaimed),
             ("room made", preempted),
             ("four checkpoints", checkpoints / 4),
             ("a hundred audit records", usize::from(acts > 100)),

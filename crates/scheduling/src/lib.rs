@@ -5,12 +5,14 @@
 //!
 //! A cycle takes pending jobs in the order of `queue`. For each, `placement` finds nodes and `topology` picks their
 //! GPUs. If the job does not fit, `preemption` looks for victims and `backfill` reserves a later start. `explain`
-//! reports why a job is pending, and `spillover` decides when it moves to a partner cluster.
+//! reports why a job is pending, and `spillover` decides when it moves to a partner cluster. `idle` reclaims GPUs
+//! that running jobs do not use.
 
 #![forbid(unsafe_code)]
 
 mod backfill;
 pub mod explain;
+pub mod idle;
 mod placement;
 pub mod plan;
 mod preemption;

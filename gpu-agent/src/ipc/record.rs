@@ -30,6 +30,8 @@ pub const PLACE: &str = "place";
 /// In a rank's directory: its shim died, and a search that could see all processes found none of it.
 pub const SWEPT: &str = "swept";
 pub const GO: &str = "go";
+/// In a rank's directory: the leader's current message for its output.
+pub const NOTICE: &str = "notice";
 pub const EXIT: &str = "exit";
 pub const LOG: &str = "log";
 /// Extension of the file that replaces the directory of an attempt that left no output and no files.

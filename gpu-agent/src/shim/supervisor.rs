@@ -88,6 +88,10 @@ pub(super) struct Shim {
     early: Option<DeferredOutput>,
     /// What copies to files of the user.
     files: Option<(Output, Sender<String>)>,
+    /// Takes lines for the rank's terminal, if it has one.
+    terminal: Option<Sender<String>>,
+    /// The leader's last message.
+    notice: String,
     /// Set from a stop signal until the processes that save their work have ended.
     saving: Option<GracefulStop>,
     /// Names of processes that were alive when the rank's own process ended.
@@ -134,6 +138,8 @@ impl Shim {
             output: None,
             early: None,
             files: None,
+            terminal: None,
+            notice: String::new(),
             saving: None,
             left: Vec::new(),
             killed_before: None,
@@ -199,6 +205,9 @@ impl Shim {
         while let Ok(Some(info)) = self.signals.read_signal() {
             self.deadline.extend(deadline_signal::deadline(&info).unwrap_or(0));
             let signal = info.ssi_signo as i32;
+            if signal == Signal::SIGUSR1 as i32 && self.takes_steps() && self.control.stop().is_none() {
+                self.print_new_notice();
+            }
             let is_wake = signal == Signal::SIGCHLD as i32 || signal == Signal::SIGUSR1 as i32;
             if !is_wake && !self.is_of_job(info.ssi_pid as i32) {
                 self.step(ShimEvent::Signalled)?;
@@ -304,7 +313,11 @@ impl Shim {
             Writer::Pipes(OutputPipes { log: reader, files }) => {
                 self.copy_to_files(files).and_then(|()| Output::start(reader, log))
             }
-            Writer::Terminal(session) => Output::run(log, move |ends, log| session.serve(ends, log, grace)),
+            Writer::Terminal(session) => {
+                let (sender, notices) = channel();
+                self.terminal = Some(sender);
+                Output::run(log, move |ends, log| session.serve(ends, log, grace, &notices))
+            }
         };
         match output {
             Ok(output) => self.output = Some(output),
@@ -453,6 +466,17 @@ impl Shim {
         }
         self.gauge = None;
         (outcome, last_line)
+    }
+
+    fn print_new_notice(&mut self) {
+        let Ok(text) = fs::read_to_string(self.dir.join(record::NOTICE)) else { return };
+        if text != self.notice && !text.is_empty() {
+            match &self.terminal {
+                Some(terminal) => drop(terminal.send(format!("\r\n[ares: {text}]\r\n"))),
+                None => self.note(&format!("\n[ares: {text}]\n")),
+            }
+        }
+        self.notice = text;
     }
 
     /// Adds a line of Ares to the log, and to the user's file for errors.

@@ -5,6 +5,7 @@ pub mod agents;
 mod external_program;
 pub mod fencing;
 pub mod histogram;
+mod idle;
 pub mod liveness;
 pub mod mail;
 pub mod planning;
@@ -242,6 +243,7 @@ async fn serve(
     board.put(Some(context.clone()));
     loops.spawn(heartbeats::run(context.clone()));
     loops.spawn(timer::run(context.clone()));
+    loops.spawn(idle::run(context.clone(), board.mailer.clone()));
     loops.spawn(streams::run(context.clone()));
     loops.spawn(traces::run(context.clone()));
     loops.spawn(planner::run(context.clone(), kept.clone(), board.plans.clone()));

@@ -41,7 +41,7 @@ use cluster::{feature_level, history_retention, license, policy, tenant, trace_c
 use federation::partners;
 use jobs::{cancel, cancel_tasks, dependencies, hold, hold_tasks, update};
 use kv::{compact, lock, session, txn};
-use leases::{checkpoint, confirm_dead, expire, extend, grant, preempt, report, timeout};
+use leases::{checkpoint, confirm_dead, expire, extend, grant, idle, preempt, report, timeout};
 use nodes::{drain, gpu_drain, gpu_health, partition, register, remove, reservation};
 use restore::reconcile;
 
@@ -192,7 +192,9 @@ impl State {
             Command::RemovePriority { name } => tenant::remove_priority(self, &name),
             Command::Restore { generation, within_ms } => restore::apply(self, ctx, generation, within_ms),
             Command::SetPolicy(set) => policy::set(self, &set),
-            Command::Preempt(preempt) => preempt::apply(self, ctx, &preempt),
+            Command::Preempt(preempt) => preempt::apply(self, ctx, &preempt, preempt::check_rights),
+            Command::ReclaimIdle(preempt) => preempt::apply(self, ctx, &preempt, idle::check_rights),
+            Command::WarnIdle { tokens, is_idle } => idle::warn(self, ctx, &tokens, is_idle),
             Command::Checkpoint { token, path, step } => checkpoint::apply(self, ctx, token, &path, step),
             Command::CreateReservation(create) => reservation::create(self, ctx, &create),
             Command::EndReservation { name } => reservation::end(self, &name),

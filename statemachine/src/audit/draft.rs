@@ -127,6 +127,8 @@ impl Draft {
             | Command::Tick
             | Command::NodeAdmin { .. }
             | Command::Preempt(_)
+            | Command::ReclaimIdle(_)
+            | Command::WarnIdle { .. }
             | Command::Checkpoint { .. }
             | Command::ExtendLeases { .. }
             | Command::ReserveUpload { .. }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use crate::id::GpuTypeId;
-use crate::record::{Ceiling, Policy, Priority, Reservation, ReservationPurpose, Tenant};
+use crate::record::{Ceiling, IdlePolicy, Policy, Priority, Reservation, ReservationPurpose, Tenant};
 use crate::settings::Planning;
 use crate::state::State;
 use crate::text::{span, utc};
@@ -89,6 +89,18 @@ fn text(value: &str) -> String {
     or_none((!value.is_empty()).then_some(value))
 }
 
+fn idle_policy(policy: &IdlePolicy) -> String {
+    let IdlePolicy { mode, window_ms, grace_ms, threshold_pct, exempt_classes } = policy;
+    let fields = [
+        mode.map(|mode| mode.name().to_owned()),
+        window_ms.map(|ms| format!("window {}", span(ms))),
+        grace_ms.map(|ms| format!("grace {}", span(ms))),
+        threshold_pct.map(|pct| format!("threshold {pct}%")),
+        exempt_classes.as_ref().map(|classes| format!("exempt {}", text(&classes.join(",")))),
+    ];
+    text(&fields.into_iter().flatten().collect::<Vec<_>>().join(" "))
+}
+
 fn policy(planning: &Planning) -> Values {
     let Planning {
         order,
@@ -100,6 +112,7 @@ fn policy(planning: &Planning) -> Values {
         turn_gpu_ms,
         turn_run_ms,
         turn_wait_ms,
+        idle,
         default_class,
         max_priority,
         lease_ms,
@@ -115,6 +128,7 @@ fn policy(planning: &Planning) -> Values {
         ("claim", span(*claim_ms)),
         ("turn-gpu-time", span(*turn_gpu_ms)),
         ("turn-run", span(*turn_run_ms)),
+        ("idle", idle_policy(idle)),
         ("turn-wait", span(*turn_wait_ms)),
         ("default-priority-class", text(default_class)),
         ("max-priority", or_none(*max_priority)),
@@ -143,6 +157,7 @@ fn tenant(state: &State, tenant: &Tenant) -> Values {
         default_limit_ms,
         max_limit_ms,
         max_pending,
+        idle,
         max_pending_per_user,
         default_class,
         owners,
@@ -161,6 +176,7 @@ fn tenant(state: &State, tenant: &Tenant) -> Values {
         ("may-borrow", may_borrow.to_string()),
         ("default-limit", span(*default_limit_ms)),
         ("max-limit", span(*max_limit_ms)),
+        ("idle", idle_policy(idle)),
         ("max-pending", max_pending.to_string()),
         ("max-pending-per-user", or_none(*max_pending_per_user)),
         ("default-priority-class", text(default_class)),

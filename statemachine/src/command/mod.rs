@@ -18,8 +18,8 @@ use crate::encoding::extension::Extension;
 use crate::federation::Federate;
 use crate::id::*;
 use crate::record::{
-    Class, Consumption, DeviceLinks, Devices, GpuHealth, History, KillStrength, Partition, Role, StoredReply,
-    UploadLimits, VerdictKind,
+    Class, Consumption, DeviceLinks, Devices, GpuHealth, History, IdlePolicyChange, KillStrength, Partition, Role,
+    StoredReply, UploadLimits, VerdictKind,
 };
 pub use crate::record::{PlacementPart, RankExit};
 use crate::settings::OrderBy;
@@ -224,6 +224,13 @@ pub enum Command {
         digest: String,
         serial: u64,
     },
+    /// Gives running attempts an idle warning, or withdraws it.
+    WarnIdle {
+        tokens: Vec<Token>,
+        is_idle: bool,
+    },
+    /// Preempts attempts whose idle warning is overdue, and holds their jobs.
+    ReclaimIdle(Preempt),
 }
 
 impl Command {
@@ -233,6 +240,7 @@ impl Command {
             Command::RemoveNode { .. } | Command::UpdateJob(_) | Command::CancelTasks { .. } => 2,
             Command::Invite(_) | Command::Accept(_) => 2,
             Command::SetPerson { .. } | Command::CreateToken(_) | Command::RevokeToken { .. } => 2,
+            Command::WarnIdle { .. } | Command::ReclaimIdle(_) => 3,
             Command::History(_) | Command::ExtendLeases { .. } => 3,
             Command::ReserveUpload { .. } | Command::ConfirmUpload { .. } => 3,
             Command::ShutOut(_) => 2,
@@ -298,6 +306,8 @@ pub struct SetPolicy {
     pub turn_run_ms: Option<u64>,
     /// 0 = never.
     pub turn_wait_ms: Option<u64>,
+    #[serde(with = "Extension::<119>")]
+    pub idle: Option<Box<IdlePolicyChange>>,
     /// Empty = none.
     #[serde(with = "Extension::<19>")]
     pub default_class: Option<String>,
@@ -378,6 +388,8 @@ pub struct SetTenant {
     pub max_limit_ms: Option<u64>,
     /// 0 = no limit.
     pub max_pending: Option<u64>,
+    #[serde(with = "Extension::<121>")]
+    pub idle: Option<Box<IdlePolicyChange>>,
     /// 0 = no limit.
     #[serde(with = "Extension::<15>")]
     pub max_pending_per_user: Option<u64>,

@@ -144,6 +144,11 @@ pub const FIELDS: &[Field] = &[
     Field { number: 115, of: "Selector", name: "uploads", level: 3 },
     Field { number: 116, of: "Meta", name: "next_upload", level: 3 },
     Field { number: 117, of: "Planning", name: "uploads", level: 3 },
+    Field { number: 118, of: "Planning", name: "idle", level: 3 },
+    Field { number: 119, of: "SetPolicy", name: "idle", level: 3 },
+    Field { number: 120, of: "Policy", name: "idle", level: 3 },
+    Field { number: 121, of: "SetTenant", name: "idle", level: 3 },
+    Field { number: 122, of: "Lease", name: "idle_warning", level: 3 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

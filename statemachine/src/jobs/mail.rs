@@ -65,6 +65,12 @@ impl State {
         self.bodies.get(&id)?.attached.as_ref().map(|attached| &attached.mail)
     }
 
+    /// The addresses of a job that requests any mail. The tasks of an array have none.
+    pub fn mail_recipients(&self, id: JobId) -> Option<&str> {
+        let mail = self.mail_of(id).filter(|mail| !mail.types.is_empty())?;
+        Some(if mail.to.is_empty() { self.user_name(self.jobs.get(&id)?.value.user) } else { &mail.to })
+    }
+
     fn wants_begin(&self, id: JobId) -> bool {
         self.mail_of(id).is_some_and(|mail| mail.types.contains(&MailType::Begin))
     }
@@ -90,7 +96,7 @@ impl State {
             Some(result) => mail.types.iter().any(|wanted| wanted.is_about(result)),
             None => mailed_begin(job) == begin,
         };
-        let to = if mail.to.is_empty() { self.user_name(job.user) } else { mail.to.as_str() };
+        let to = self.mail_recipients(id)?;
         is_due.then_some(DueMail { id, job, to, result })
     }
 

@@ -5,6 +5,7 @@ mod attachments;
 mod clock_skew;
 pub mod gang_layout;
 mod gpu_faults;
+pub mod idle;
 pub(crate) mod lease;
 pub mod mail;
 pub mod node_exclusion;

@@ -84,6 +84,8 @@ pub enum Ground {
     Reclaim,
     /// The lease's job has had its turn.
     Turn,
+    /// The lease's GPUs are idle; `jobs::idle` has the rules.
+    Idle,
 }
 
 /// Which leases of tenants with a guarantee a task takes that has a guarantee itself. `apply` accepts `Any`.
@@ -463,7 +465,7 @@ impl State {
     }
 
     /// The lease has a verdict and its grace is about to end, so its resources can be counted on.
-    fn is_draining(&self, lease: &Lease) -> bool {
+    pub(crate) fn is_draining(&self, lease: &Lease) -> bool {
         let grace_ms = self.jobs.get(&lease.task.job).map_or(0, |job| job.value.spec.kill_grace_ms);
         let by_ms = |verdict: &Verdict| verdict.clock_ms.saturating_add(grace_ms).saturating_add(DRAIN_TIMEOUT_MS);
         let in_time = lease.verdict.as_ref().is_some_and(|verdict| self.meta.clock_ms <= by_ms(verdict));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::WaitObjective;
+use super::{IdlePolicy, WaitObjective};
 use crate::encoding::extension::Extension;
 use crate::id::*;
 
@@ -46,6 +46,8 @@ pub struct Policy {
     pub max_limit_ms: u64,
     /// Waiting jobs; 0 = no limit.
     pub max_pending: u64,
+    #[serde(with = "Extension::<120>")]
+    pub idle: IdlePolicy,
     /// Waiting jobs of one user; 0 = no limit, absent = `quota::DEFAULT_MAX_PENDING_PER_USER`.
     #[serde(with = "Extension::<14>")]
     pub max_pending_per_user: Option<u64>,
@@ -73,6 +75,7 @@ impl Default for Policy {
             default_limit_ms: 0,
             max_limit_ms: 0,
             max_pending: 0,
+            idle: IdlePolicy::default(),
             max_pending_per_user: None,
             default_class: String::new(),
             owners: Vec::new(),

@@ -29,8 +29,8 @@ struct IndexEntries {
     bound: Option<JobId>,
 }
 
-/// The last field is the TTL.
-type ShownLease = (Token, LeasePhase, Option<VerdictKind>, Option<Master>, u64);
+/// The last fields are the TTL and whether it has an idle warning.
+type ShownLease = (Token, LeasePhase, Option<VerdictKind>, Option<Master>, u64, bool);
 
 /// What the keyspace shows of a job, and what else a change must be compared by.
 #[derive(PartialEq, Eq)]
@@ -145,7 +145,14 @@ impl State {
         let lease = task.and_then(|task| match task.phase {
             Phase::Leased { token } => self.leases.get(&token).map(|lease| {
                 let lease = &lease.value;
-                (token, lease.phase, lease.verdict.as_ref().map(|verdict| verdict.kind), lease.master, lease.ttl_ms)
+                (
+                    token,
+                    lease.phase,
+                    lease.verdict.as_ref().map(|verdict| verdict.kind),
+                    lease.master,
+                    lease.ttl_ms,
+                    lease.idle_warning.is_some(),
+                )
             }),
             _ => None,
         });

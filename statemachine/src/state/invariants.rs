@@ -169,6 +169,7 @@ impl State {
     fn check_lease(&self, token: Token, lease: &Lease) -> Result<(), Violation> {
         let task = self.tasks.get(&lease.task).map(|task| &task.value);
         let named = task.is_some_and(|task| task.phase == Phase::Leased { token });
+        self.check_idle(token, lease)?;
         must(named, "lease_iff_running", || format!("lease {token} is not its task's"))?;
         must(token <= self.meta.token, "token_grows", || format!("lease {token} is above the counter"))?;
         let spec = self.jobs.get(&lease.task.job).map(|job| &job.value.spec);

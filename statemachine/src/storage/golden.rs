@@ -31,6 +31,7 @@ mod commands;
 mod devices;
 mod events;
 mod federation;
+mod idle;
 mod samples;
 mod updates;
 mod uploads;
@@ -304,6 +305,7 @@ fn records_are_encoded_as_they_were() {
     updates::records(&mut golden);
     accounting::records(&mut golden);
     uploads::records(&mut golden);
+    idle::records(&mut golden);
     golden.check();
 }
 

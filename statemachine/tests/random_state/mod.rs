@@ -304,6 +304,7 @@ fn lease(random: &mut Random, job: JobId, node: NodeId) -> Lease {
         paused_ms: 0,
         told_start_ms: 0,
         consumed: Consumption::default(),
+        idle_warning: None,
         fetch: ImagePull::default(),
     }
 }

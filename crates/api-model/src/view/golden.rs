@@ -135,6 +135,7 @@ fn job() -> v1::Job {
             since_unix_ms: 1_800_000_000_000,
             is_unsure: false,
         }),
+        idle_warning: "the job's GPUs were less than 1% busy for 30 min".into(),
         loan_remark: "berlin gave it back".into(),
         home: "tokyo/9".into(),
     }
@@ -226,6 +227,13 @@ fn a_tenant_is_printed_as_before() {
         used_ppm: 500_000,
         owed_gpu_ms: -3_600_000,
         max_limit_ms: 7_200_000,
+        idle: Some(v1::IdlePolicy {
+            mode: "preempt".into(),
+            window_ms: 1_800_000,
+            grace_ms: 600_000,
+            threshold_pct: 1,
+            exempt_classes: vec!["service".into()],
+        }),
         max_pending_per_user: 100,
         default_priority_class: "normal".into(),
         owners: vec!["carol".into()],

@@ -58,6 +58,8 @@ pub struct Job {
     pub reason: Option<String>,
     /// The same as a stable code.
     pub reason_code: Option<String>,
+    /// The warning that its GPUs are idle.
+    pub idle_warning: Option<String>,
     /// While it waits: its latest start if all others keep to their limits; null if that is not known.
     pub latest_start: Option<Timestamp>,
     /// The number of its newest attempt, from 1 on; 0 before the first.
@@ -287,6 +289,7 @@ impl Job {
             ending: non_empty(&job.ending),
             reason: non_empty(&job.reason),
             reason_code: non_empty(&job.reason_code),
+            idle_warning: non_empty(&job.idle_warning),
             latest_start: Timestamp::optional(job.latest_start_unix_ms),
             attempt: job.attempt,
             token: token(job.token),

@@ -23,6 +23,7 @@ pub struct Tenant {
     pub default_limit_ms: u64,
     pub max_limit_ms: u64,
     pub max_pending: u64,
+    pub idle: Option<IdlePolicy>,
     pub max_pending_per_user: u64,
     pub default_priority_class: Option<String>,
     pub owners: Vec<String>,
@@ -56,6 +57,7 @@ impl Tenant {
             default_limit_ms: tenant.default_limit_ms,
             max_limit_ms: tenant.max_limit_ms,
             max_pending: tenant.max_pending,
+            idle: tenant.idle.as_ref().map(IdlePolicy::new),
             max_pending_per_user: tenant.max_pending_per_user,
             default_priority_class: non_empty(&tenant.default_priority_class),
             owners: tenant.owners.clone(),
@@ -153,6 +155,7 @@ pub struct Policy {
     pub turn_gpu_time: String,
     pub turn_run: String,
     pub turn_wait: String,
+    pub idle: Option<IdlePolicy>,
     pub lease: String,
     pub default_priority_class: Option<String>,
     pub max_priority: Option<i32>,
@@ -186,6 +189,7 @@ impl Policy {
             turn_gpu_time: spelled(policy.turn_gpu_ms),
             turn_run: spelled(policy.turn_run_ms),
             turn_wait: or_never(policy.turn_wait_ms),
+            idle: policy.idle.as_ref().map(IdlePolicy::new),
             lease: spelled(policy.lease_ms),
             default_priority_class: non_empty(&policy.default_priority_class),
             max_priority: policy.max_priority,
@@ -195,6 +199,24 @@ impl Policy {
             upload_quota_mib: policy.uploads.map(|limits| limits.quota_mib),
             upload_keep_ms: policy.uploads.map(|limits| limits.keep_ms),
         }
+    }
+}
+
+/// What happens to jobs with idle GPUs, including inherited settings.
+#[derive(Serialize, JsonSchema)]
+pub struct IdlePolicy {
+    #[schemars(extend("enum" = ["off", "dry-run", "warn", "preempt"]))]
+    pub mode: String,
+    pub window_ms: u64,
+    pub grace_ms: u64,
+    pub threshold_pct: u32,
+    pub exempt_classes: Vec<String>,
+}
+
+impl IdlePolicy {
+    fn new(policy: &v1::IdlePolicy) -> Self {
+        let v1::IdlePolicy { mode, window_ms, grace_ms, threshold_pct, exempt_classes } = policy.clone();
+        Self { mode, window_ms, grace_ms, threshold_pct, exempt_classes }
     }
 }
 

@@ -53,13 +53,15 @@ fn next(message: &str) -> Option<String> {
 /// Replaces fields in ms by their options, and their values by readable durations.
 pub fn with_options(message: &str) -> String {
     // A name that ends with another name stands before it, since they are replaced in turn.
-    const OPTIONS: [(&str, &str); 19] = [
+    const OPTIONS: &[(&str, &str)] = &[
         ("start_within_ms", "--start-within"),
         ("start_share_ppm", "--start-share"),
         ("default_limit_ms", "--default-limit"),
         ("max_limit_ms", "--max-limit"),
         ("aged_after_ms", "--aged-after"),
         ("min_run_ms", "--min-run"),
+        ("idle_window_ms", "--idle-window"),
+        ("idle_grace_ms", "--idle-grace"),
         ("claim_ms", "--claim"),
         ("turn_gpu_ms", "--turn-gpu-time"),
         ("turn_run_ms", "--turn-run"),

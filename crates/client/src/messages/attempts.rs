@@ -40,6 +40,14 @@ pub fn starts_again(job: &v1::Job, over: &v1::Attempt) -> Option<String> {
     if over.verdict.starts_with("LAUNCH_FAILED") {
         return None;
     }
+    if over.text.starts_with(scheduling::idle::RECLAIMED) {
+        return Some(format!(
+            "Attempt {} was preempted for job {} because its GPUs were idle; ares release {} restarts the job.",
+            over.attempt,
+            over.preemptor_id,
+            label(job)
+        ));
+    }
     let why = match (over.preemptor_id, over.text.trim_end_matches('.')) {
         (0, "") => format!(": {}", over.verdict),
         (0, text) => format!(": {text}"),

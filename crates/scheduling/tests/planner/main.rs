@@ -7,6 +7,7 @@ mod domains;
 mod failures;
 mod gang_layout;
 mod guarantee_enforcement;
+mod idle;
 mod node_selection;
 mod order;
 mod planned_starts;

@@ -37,6 +37,7 @@ pub(super) struct PolicyChange {
     turn_wait_ms: Option<u64>,
     /// 0 selects the default.
     lease_ms: Option<u64>,
+    idle: Option<IdlePolicyChange>,
     default_priority_class: Nullable<String>,
     /// Applies to jobs without a priority class; null means no limit.
     max_priority: Nullable<i32>,
@@ -54,10 +55,40 @@ pub(super) struct PolicyChange {
     upload_keep_ms: Option<u64>,
 }
 
+/// What happens to jobs with idle GPUs. Omitted fields are unchanged.
+#[derive(Clone, Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct IdlePolicyChange {
+    /// `inherit` clears all idle settings first.
+    #[schemars(extend("enum" = ["off", "dry-run", "warn", "preempt", "inherit"]))]
+    mode: Option<String>,
+    /// A job is warned once its busiest GPU averages less than the threshold over this time.
+    #[schemars(range(min = 10_000, max = 604_800_000))]
+    window_ms: Option<u64>,
+    /// The time from the warning until the job can be preempted.
+    #[schemars(range(min = 10_000, max = 604_800_000))]
+    grace_ms: Option<u64>,
+    #[schemars(range(min = 1, max = 50))]
+    threshold_pct: Option<u32>,
+    /// Names of priority classes.
+    exempt_classes: Option<Vec<String>>,
+}
+
+impl IdlePolicyChange {
+    pub fn into_proto(self) -> v1::IdlePolicyChange {
+        let Self { mode, window_ms, grace_ms, threshold_pct, exempt_classes } = self;
+        let exempt_classes = exempt_classes.map(|names| v1::Names { names });
+        v1::IdlePolicyChange { mode, window_ms, grace_ms, threshold_pct, exempt_classes }
+    }
+}
+
 pub(super) async fn set(
     cx: Context,
     JsonBody(change, raw): JsonBody<PolicyChange>,
 ) -> Result<Json<view::Policy>, Problem> {
+    if change.idle.is_some() {
+        cx.rpc.require_level(3, &["idle"]).await?;
+    }
     let newer = [
         ("default_priority_class", change.default_priority_class.0.is_some()),
         ("max_priority", change.max_priority.0.is_some()),
@@ -86,6 +117,7 @@ pub(super) async fn set(
         turn_gpu_ms: change.turn_gpu_ms,
         turn_run_ms: change.turn_run_ms,
         turn_wait_ms: change.turn_wait_ms,
+        idle: change.idle.map(IdlePolicyChange::into_proto),
         default_priority_class: change.default_priority_class.null_as_empty(),
         max_priority: change.max_priority.0.map(|most| most.unwrap_or(i32::MAX)),
         lease_ms: change.lease_ms,

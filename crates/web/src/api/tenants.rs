@@ -9,6 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::params::MAX_DURATION_MS;
+use super::policy::IdlePolicyChange;
 use super::resource::{NamePath, Resource};
 use crate::extract::{Context, Nullable, Params};
 use crate::problem::Problem;
@@ -44,6 +45,7 @@ pub(super) struct TenantChange {
     /// Maximum number of waiting jobs; 0 means no limit.
     max_pending: Option<u64>,
     max_pending_per_user: Option<u64>,
+    idle: Option<IdlePolicyChange>,
     default_priority_class: Nullable<String>,
     /// Users who may manage its jobs.
     owners: Option<Vec<String>>,
@@ -66,6 +68,9 @@ impl Resource for view::Tenant {
     }
 
     async fn set(cx: &Context, name: String, change: TenantChange, create: bool) -> Result<(), Problem> {
+        if change.idle.is_some() {
+            cx.rpc.require_level(3, &["idle"]).await?;
+        }
         let newer = [
             ("max_pending_per_user", change.max_pending_per_user.is_some()),
             ("default_priority_class", change.default_priority_class.0.is_some()),
@@ -90,6 +95,7 @@ impl Resource for view::Tenant {
             max_pending: change.max_pending,
             max_limit_ms: change.max_limit_ms,
             max_pending_per_user: change.max_pending_per_user,
+            idle: change.idle.map(IdlePolicyChange::into_proto),
             default_priority_class: change.default_priority_class.null_as_empty(),
             owners: change.owners.map(|names| v1::Names { names }),
             members: change.members.map(|names| v1::Names { names }),

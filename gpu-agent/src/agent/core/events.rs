@@ -158,6 +158,11 @@ pub enum Action {
         token: u64,
         limit_ms: u64,
     },
+    /// A message for the job's output; empty = the last one no longer applies.
+    Notice {
+        token: u64,
+        text: String,
+    },
     Report(Vec<v1::ReportItem>),
     /// The leader has acknowledged the end of these attempts.
     Forget(Vec<u64>),

@@ -641,6 +641,12 @@ impl Core {
                         actions.push(Action::Limit { token, limit_ms });
                     }
                 }
+                Step::Notice { token, text } => {
+                    if let Some(part) = self.parts.get_mut(&token) {
+                        part.notice.clone_from(&text);
+                        actions.push(Action::Notice { token, text });
+                    }
+                }
                 Step::Decline { token } => {
                     let never = RankState::Ended(Outcome::NeverStarted);
                     if let Some(part) = self.parts.get_mut(&token) {

@@ -135,6 +135,8 @@ pub struct Part {
     pub grace_ms: u64,
     /// The time limit that the shims enforce, 0 = none; `None` = not known since the agent's restart.
     pub limit_ms: Option<u64>,
+    /// The leader's last message that was passed to a shim.
+    pub notice: String,
     /// By local rank.
     pub ranks: Vec<RankState>,
     /// MASTER_PORT chosen here; 0 = none.
@@ -181,6 +183,7 @@ impl Part {
             ttl_ms: lease.ttl_ms,
             grace_ms: lease.kill_grace_ms.min(lease.ttl_ms / 4),
             limit_ms: Some(lease.limit_ms),
+            notice: String::new(),
             ranks: vec![rank; lease.ranks as usize],
             port: 0,
             open: false,

@@ -21,6 +21,8 @@ pub enum Step {
     Stop { token: u64, signal: u8, grace_ms: u64 },
     /// The job's time limit has changed; 0 = none.
     Limit { token: u64, limit_ms: u64 },
+    /// The leader's message for the job's output has changed.
+    Notice { token: u64, text: String },
     /// The attempt is to end and never started here, so its GPUs are free at once. Its container may be under way.
     Decline { token: u64 },
 }
@@ -52,6 +54,9 @@ pub fn reconcile(desired: &[DesiredLease], actual: &BTreeMap<u64, Part>, ended: 
                 let is_there = part.is_alive() && !part.ranks.contains(&RankState::Launching);
                 if is_there && part.limit_ms != Some(lease.limit_ms) {
                     steps.push(Step::Limit { token, limit_ms: lease.limit_ms });
+                }
+                if is_there && part.notice != lease.notice {
+                    steps.push(Step::Notice { token, text: lease.notice.clone() });
                 }
                 if lease.go && !part.open && part.ranks.contains(&RankState::Waiting) {
                     steps.push(Step::Open { token });

@@ -377,6 +377,7 @@ impl Agent {
                 self.open(token, nodes, (&master_addr, master_port), master_waits);
             }
             Action::Stop { token, signal, grace_ms } => self.shims.stop(token, signal, grace_ms),
+            Action::Notice { token, text } => self.shims.notice(token, text),
             Action::Limit { token, limit_ms } => self.shims.limit(token, limit_ms),
             Action::Report(items) => self.report(items),
             Action::Forget(tokens) => {

@@ -267,6 +267,17 @@ impl Shims {
         }
     }
 
+    /// Passes a message to the first rank that is running. A shim of an earlier release ignores it.
+    pub fn notice(&self, token: u64, text: String) {
+        let Some((_, shim)) = self.for_attempt(token).into_iter().next() else { return };
+        self.pages.write(&shim.dir.clone(), move || {
+            if let Err(error) = record::write_atomically(&shim.dir.join(record::NOTICE), text.as_bytes(), false) {
+                tracing::warn!(token, %error, "cannot pass a notice to the job");
+            }
+            shim.wake();
+        });
+    }
+
     /// Opens the barrier, and reports each rank that starts. `late`: the environment that is known only by then.
     pub fn open(&self, token: u64, late: &[(&'static str, String)]) {
         let text: String = late.iter().map(|(name, value)| format!("{name}={value}\n")).collect();

@@ -13,7 +13,7 @@ use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
 use rustix::cmsg_space;
-use rustix::event::{PollFd, PollFlags, poll};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
@@ -106,21 +106,28 @@ impl Target {
     }
 }
 
+const NOTE_POLL_INTERVAL: Timespec = Timespec { tv_sec: 5, tv_nsec: 0 };
+
 /// Copies what the rank writes for files of its user, until all its processes have closed the pipes, or `ends` is closed. What
-/// a file does not take goes to the log. `notes`: lines of Ares for the end of the file of errors, which comes last.
+/// a file does not take goes to the log. `notes`: lines of Ares for the file of errors, which comes last.
 pub fn copy(way: &OwnedFd, ends: &OwnedFd, mut log: Log, notes: &Receiver<String>, user: Option<&User>) {
     let mut flows: Vec<Redirection> = iter::from_fn(|| Redirection::receive(way)).collect();
     let mut buffer = vec![0; CHUNK_BYTES];
     while flows.iter().any(|flow| flow.from.is_some()) {
         let mut fds = vec![PollFd::new(ends, PollFlags::IN)];
         fds.extend(flows.iter().filter_map(|flow| flow.from.as_ref()).map(|from| PollFd::new(from, PollFlags::IN)));
-        if !matches!(poll(&mut fds, None), Ok(_) | Err(Errno::INTR)) {
+        if !matches!(poll(&mut fds, Some(&NOTE_POLL_INTERVAL)), Ok(_) | Err(Errno::INTR)) {
             std::thread::sleep(Duration::from_millis(10));
         }
         let is_over = !fds[0].revents().is_empty();
         drop(fds);
+        // Taken before the pipes are drained, so that a note follows the output that preceded it.
+        let pending: String = notes.try_iter().collect();
         for Redirection { from, to } in &mut flows {
             from.take_if(|from| output::drain(from, &mut buffer, |data| to.take(data, user, &mut log)));
+        }
+        if let Some(errors) = flows.last_mut().filter(|_| !pending.is_empty()) {
+            let _ = errors.to.write(pending.as_bytes(), user);
         }
         if is_over {
             break;

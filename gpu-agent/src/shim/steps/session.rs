@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -29,8 +30,7 @@ const CHUNK_BYTES: usize = 32 << 10;
 const MAX_CONSECUTIVE_READS: usize = 16;
 /// What a piece takes beside its data.
 const CHUNK_OVERHEAD_BYTES: usize = 128;
-/// Longest wait where nothing is due.
-const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(3_600);
+const NOTICE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How soon to look again for what comes without an event.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the end of a job waits until clients have received all output.
@@ -365,10 +365,13 @@ impl Session {
     }
 
     /// Serves the terminal of a rank until `ends` is closed. If its caller is gone for good, the rank's command is ended.
-    pub fn serve(mut self, ends: &OwnedFd, log: Log, grace: Duration) {
+    pub fn serve(mut self, ends: &OwnedFd, log: Log, grace: Duration, notices: &Receiver<String>) {
         self.log = Some(log);
         let (mut was_left, mut ending) = (false, None::<Termination>);
-        while !self.poll_once(&[ends.as_fd()], ending.as_ref().map_or(IDLE_POLL_INTERVAL, Termination::wait)) {
+        while !self.poll_once(&[ends.as_fd()], ending.as_ref().map_or(NOTICE_POLL_INTERVAL, Termination::wait)) {
+            for notice in notices.try_iter() {
+                self.take(notice.as_bytes(), false);
+            }
             if self.is_abandoned() && !was_left {
                 was_left = true;
                 self.take(b"\r\n[ares: the terminal of this job was closed, and the job ends with it]\r\n", false);

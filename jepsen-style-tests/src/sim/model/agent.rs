@@ -234,6 +234,7 @@ impl World {
                     self.shim_looks(agent, key);
                 }
             }
+            Action::Notice { .. } => {}
             Action::Limit { token, limit_ms } => {
                 let keys: Vec<_> = machine.shims.range((token, 0)..=(token, u32::MAX)).map(|(key, _)| *key).collect();
                 for key in keys {

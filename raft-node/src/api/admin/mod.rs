@@ -2,5 +2,6 @@
 
 pub(super) mod change_log;
 pub(super) mod cluster;
+mod idle_policy;
 mod reservations;
 mod tenants;

@@ -11,6 +11,7 @@ use statemachine::{GpuTypeId, State, TenantId};
 use tonic::{Request, Response, Status};
 
 use super::change_log::Author;
+use super::idle_policy;
 use crate::api::Api;
 use crate::api::jobs::view;
 use crate::api::requests::{FieldErrors, request_id};
@@ -106,6 +107,7 @@ impl v1::tenants_server::Tenants for Api {
             turn_gpu_ms: request.turn_gpu_ms,
             turn_run_ms: request.turn_run_ms,
             turn_wait_ms: request.turn_wait_ms,
+            idle: request.idle.map(idle_policy::from_proto).transpose()?,
             default_class: request.default_priority_class,
             max_priority: request.max_priority.map(|most| Some(most).filter(|most| *most < i32::MAX)),
             lease_ms: request.lease_ms,
@@ -130,6 +132,7 @@ impl v1::tenants_server::Tenants for Api {
             turn_gpu_ms: planning.turn_gpu_ms,
             turn_run_ms: planning.turn_run_ms,
             turn_wait_ms: planning.turn_wait_ms,
+            idle: Some(idle_policy::to_proto(&[&planning.idle])),
             default_priority_class: planning.default_class,
             max_priority: planning.max_priority,
             trace_collector: planning.trace_collector,
@@ -254,6 +257,7 @@ fn set_tenant(request: v1::SetTenantRequest) -> Result<SetTenant, Status> {
         default_limit_ms: request.default_limit_ms,
         max_limit_ms: request.max_limit_ms,
         max_pending: request.max_pending,
+        idle: request.idle.map(idle_policy::from_proto).transpose()?,
         max_pending_per_user: request.max_pending_per_user,
         default_class: request.default_priority_class,
         owners: request.owners.map(|owners| owners.names),
@@ -307,6 +311,7 @@ fn show(state: &State, tenant: &Tenant, depth: u32, share: Share) -> v1::Tenant 
         default_limit_ms: policy.default_limit_ms,
         max_limit_ms: policy.max_limit_ms,
         max_pending: policy.max_pending,
+        idle: Some(idle_policy::to_proto(&state.idle_policies(tenant))),
         max_pending_per_user: state.max_pending_per_user(tenant),
         default_priority_class: policy.default_class.clone(),
         owners: policy.owners.clone(),

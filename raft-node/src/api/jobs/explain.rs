@@ -10,6 +10,7 @@ use scheduling::explain::why::{Holder, Suggestion, Why, why_after};
 use scheduling::plan::Cache;
 use scheduling::{Forecast, Start};
 use statemachine::command::{Command, PlacementPart, SubmitJob};
+use statemachine::jobs::idle::RECLAIMED;
 use statemachine::record::{AttemptRow, Job, Phase, StoredReply, VerdictKind};
 use statemachine::{Cmd, Entry, JobId, Outcome, Reply, State, TaskKey};
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -124,7 +125,7 @@ fn answer(state: &State, reader: Option<&Person>, why: Option<Why>, job: JobId) 
         revision: state.meta.rev.0,
         now_unix_ms: state.meta.wall_ms,
         has_partners: !state.partners.is_empty() || !state.index.leavers.is_empty(),
-        assumes: exclusions(state, reader, job, why.is_some()),
+        assumes: exclusions(state, reader, job, why.is_some()).into_iter().chain(idle_warning(state, job)).collect(),
         ..Default::default()
     };
     match why {
@@ -134,6 +135,11 @@ fn answer(state: &State, reader: Option<&Person>, why: Option<Why>, job: JobId) 
             None => about,
         },
     }
+}
+
+fn idle_warning(state: &State, id: JobId) -> Option<String> {
+    let Phase::Leased { token } = state.tasks.get(&TaskKey::only(id))?.value.phase else { return None };
+    Some(state.leases.get(&token)?.value.active_idle_warning()?.message())
 }
 
 /// The nodes that the job avoids because it or its array failed there, if the reader may know how attempts ended.
@@ -198,11 +204,13 @@ fn to_proto(state: &State, reader: Option<&Person>, why: Why, about: v1::Why) ->
     let last = last_attempt(state, reader, JobId(about.job_id));
     let launch = last.as_ref().filter(|_| tries_again);
     let launch = launch.and_then(|last| Some((failed_launch(state, last)?, advice_after(last))));
+    let reclaimed = last.as_ref().filter(|last| last.text.starts_with(RECLAIMED)).and_then(|last| last.preemptor);
     // Why the job was sent back to wait.
     let sent_back = last.filter(|last| last.verdict == VerdictKind::Preempted || last.verdict.is_of_machine());
     let sent_back = sent_back.map(|last| {
         let has_guarantees = state.tenants.iter().any(|(_, tenant)| !tenant.policy.guaranteed.is_empty());
         let chosen = match last.preemptor {
+            Some(_) if reclaimed.is_some() => "",
             Some(_) if has_guarantees => {
                 "; Ares first preempts jobs that run above their tenant's guarantee, starting with those that \
                  lose the least work"
@@ -214,7 +222,15 @@ fn to_proto(state: &State, reader: Option<&Person>, why: Why, about: v1::Why) ->
     });
     let (reason, advice) = match launch {
         Some((text, advice)) => (format!("{text}; {}", why.reason), advice.to_owned()),
-        None => (why.reason.to_string(), why.reason.advice().to_owned()),
+        None => match reclaimed.filter(|_| *why.reason == Reason::held_by_user()) {
+            Some(other) => (
+                format!(
+                    "preempted for job {other} because its GPUs were idle, and held so that it does not idle again"
+                ),
+                format!("ares release {0} queues it again; ares cancel {0} ends it", about.job_id),
+            ),
+            None => (why.reason.to_string(), why.reason.advice().to_owned()),
+        },
     };
     v1::Why {
         code: why.reason.code().to_owned(),

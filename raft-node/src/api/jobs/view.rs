@@ -65,6 +65,7 @@ pub fn live_with(
         shown.started_clock_ms = lease.began_ms().unwrap_or_default();
         shown.parts = lease.parts.iter().filter_map(|part| placed(state, part)).collect();
         shown.placement_why = why(state, lease, tables);
+        shown.idle_warning = lease.idle_notice().unwrap_or_default();
         if let Some(told) = pulling(state, lease, shown.spec.as_ref().map_or("", |spec| &spec.image)) {
             (shown.reason, shown.reason_code) = (told, PULLING.to_owned());
         }

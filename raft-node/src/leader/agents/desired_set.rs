@@ -53,6 +53,7 @@ pub(super) fn desired_lease(
     let origin = job.origin();
     let at_home = origin.and_then(|origin| origin.task.as_ref()).map(|(array, index, _)| (*array, *index));
     let (array, task_index) = job.element().map(|it| (it.array, it.index)).or(at_home).unwrap_or_default();
+    let is_first_running = lease.parts[..at].iter().all(Part::all_exited);
     Some(v1::DesiredLease {
         token: token.0,
         job_id: lease.task.job.0,
@@ -83,6 +84,7 @@ pub(super) fn desired_lease(
         checkpoint_signal: u32::from(spec.checkpoint_signal()),
         restore_from: restore_from(state, lease),
         devices: part.devices.iter().map(|(of, bits)| (of.to_owned(), bits)).collect(),
+        notice: lease.idle_notice().filter(|_| is_first_running).unwrap_or_default(),
         master_waits: master_waits(state, lease),
         peers: peers(state, lease),
     })

@@ -16,6 +16,15 @@ pub(super) struct MailMessage {
 }
 
 impl MailMessage {
+    pub(super) fn idle(state: &State, id: JobId, detail: &str) -> Option<Self> {
+        Some(Self {
+            job: id,
+            to: state.mail_recipients(id)?.to_owned(),
+            subject: in_one_line(&format!("Ares job {id} ({}) is idle", state.jobs.get(&id)?.value.spec.name)),
+            body: format!("Job       {id}\nIdle      {detail}\nMore      ares why {id}\n"),
+        })
+    }
+
     /// `wall_ms`: when it happened.
     pub(super) fn compose(state: &State, due: &DueMail<'_>, wall_ms: i64) -> Self {
         let DueMail { id, job, to, result } = *due;

@@ -9,7 +9,7 @@ mod program;
 use std::sync::Arc;
 use std::time::Duration;
 
-use statemachine::{Revision, State};
+use statemachine::{JobId, Revision, State};
 
 use super::LeaderContext;
 use message::MailMessage;
@@ -33,6 +33,12 @@ pub(super) async fn run(context: Arc<LeaderContext>, mailer: Mailer, mut seen: R
         }
         letters(&state, seen).into_iter().for_each(|letter| mailer.send(letter));
         seen = state.meta.rev;
+    }
+}
+
+pub(super) fn send_idle_notice(mailer: &Mailer, state: &State, job: JobId, detail: &str) {
+    if let Some(message) = MailMessage::idle(state, job, detail) {
+        mailer.send(message);
     }
 }
 

@@ -5,6 +5,7 @@
 use super::tenant;
 use crate::command::context::DONE;
 use crate::command::{Code, Rejection, Reply, SetPolicy};
+use crate::record::IdlePolicyChange;
 use crate::settings::{Planning, UNLIMITED_LEASE_TTL_MS};
 use crate::spec::MAX_LIMIT_MS;
 use crate::state::State;
@@ -28,6 +29,7 @@ const LEASE_TTL_RANGE_MS: std::ops::RangeInclusive<u64> = 120_000..=24 * 3_600_0
 const MAX_URL_BYTES: usize = 512;
 
 pub(crate) fn set(state: &mut State, set: &SetPolicy) -> Result<Reply, Rejection> {
+    check_idle(state, set.idle.as_deref())?;
     let now = &state.meta.settings.planning;
     let planning = Planning {
         order: set.order.unwrap_or(now.order),
@@ -39,6 +41,7 @@ pub(crate) fn set(state: &mut State, set: &SetPolicy) -> Result<Reply, Rejection
         turn_gpu_ms: set.turn_gpu_ms.unwrap_or(now.turn_gpu_ms),
         turn_run_ms: set.turn_run_ms.unwrap_or(now.turn_run_ms),
         turn_wait_ms: set.turn_wait_ms.unwrap_or(now.turn_wait_ms),
+        idle: now.idle.updated(set.idle.as_deref()),
         default_class: set.default_class.clone().unwrap_or_else(|| now.default_class.clone()),
         max_priority: set.max_priority.unwrap_or(now.max_priority),
         lease_ms: set.lease_ms.unwrap_or(now.lease_ms),
@@ -60,6 +63,15 @@ pub(crate) fn set(state: &mut State, set: &SetPolicy) -> Result<Reply, Rejection
     state.meta.settings.planning = planning;
     state.meta.policy = state.meta.policy.saturating_add(1);
     DONE
+}
+
+pub(super) fn check_idle(state: &State, change: Option<&IdlePolicyChange>) -> Result<(), Rejection> {
+    let Some(IdlePolicyChange { set, .. }) = change else { return Ok(()) };
+    if let Some(class) = set.exempt_classes.iter().flatten().find(|class| !state.priorities.contains(class)) {
+        return Err(tenant::unknown_priority(class));
+    }
+    let errors = set.validation_errors();
+    if errors.is_empty() { Ok(()) } else { Err(Rejection::new(Code::InvalidSpec, errors.join("; "))) }
 }
 
 impl Planning {

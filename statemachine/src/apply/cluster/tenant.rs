@@ -45,6 +45,7 @@ pub(crate) fn set(state: &mut State, set: &SetTenant) -> Result<Reply, Rejection
     }
     state.gpu_types_left(types.into_iter(), 0)?;
     check_place(state, known, parent)?;
+    super::policy::check_idle(state, set.idle.as_deref())?;
     if let Some(class) = set.default_class.as_deref().filter(|class| !class.is_empty()) {
         check_default(state, class, &set.name, known.or(parent))?;
     }
@@ -355,6 +356,7 @@ fn changed(
     policy.limit.gpus = set.limit_gpus.unwrap_or(policy.limit.gpus);
     policy.limit.cores = set.limit_cores.unwrap_or(policy.limit.cores);
     policy.limit.mem_mib = set.limit_mem_mib.unwrap_or(policy.limit.mem_mib);
+    policy.idle = policy.idle.updated(set.idle.as_deref());
     policy.weight = set.weight.unwrap_or(policy.weight);
     policy.may_borrow = set.may_borrow.unwrap_or(policy.may_borrow);
     policy.default_limit_ms = set.default_limit_ms.unwrap_or(policy.default_limit_ms);

@@ -298,6 +298,7 @@ fn build_lease(state: &State, place: &TaskPlacement, masks: &[u128], ttl_ms: u64
         paused_ms: state.meta.paused_ms,
         told_start_ms: 0,
         consumed: Consumption::default(),
+        idle_warning: None,
         fetch: ImagePull::default(),
     }
 }

@@ -5,6 +5,7 @@ pub(super) mod confirm_dead;
 pub(super) mod expire;
 pub(super) mod extend;
 pub(super) mod grant;
+pub(super) mod idle;
 pub(super) mod preempt;
 pub(super) mod report;
 pub(super) mod timeout;

@@ -12,6 +12,7 @@ use super::grant;
 use crate::command::context::{Ctx, DONE};
 use crate::command::{Code, PlacementPart, Preempt, Rejection, Reply, stale};
 use crate::id::*;
+use crate::jobs::idle::RECLAIMED;
 use crate::jobs::lease::Ruling;
 use crate::jobs::preemption::{Ground, Headroom, PreemptionRights};
 use crate::nodes::fit;
@@ -24,7 +25,12 @@ const MAX_VICTIMS: usize = 1_024;
 /// Claims at any time.
 const MAX_CLAIMS: usize = 1_000;
 
-pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, preempt: &Preempt) -> Result<Reply, Rejection> {
+pub(crate) fn apply(
+    state: &mut State,
+    ctx: &mut Ctx<'_>,
+    preempt: &Preempt,
+    check_rights: impl Fn(&State, &Preempt, &Amounts) -> Result<Vec<Ground>, Rejection>,
+) -> Result<Reply, Rejection> {
     let preempt = &for_next_task(state, preempt)?;
     let task = preempt.task;
     check_counts(state, preempt)?;
@@ -45,6 +51,7 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, preempt: &Preempt) -> 
             format!("made room for job {}, of priority {priority} over {}", task.job, victim.spec.priority)
         }
         Ground::Reclaim => format!("made room for job {}: tenant {tenant:?} takes what is guaranteed to it", task.job),
+        Ground::Idle => format!("{RECLAIMED} for job {}", task.job),
         Ground::Turn => format!("made room for job {}, whose turn it is", task.job),
     };
     let mut endings = Vec::new();
@@ -60,6 +67,10 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, preempt: &Preempt) -> 
     state.keep_claim(task, Claim { parts, victims, amounts, until_ms });
     for (token, id, ground, text) in endings {
         state.change_job(ctx, id, |state, ctx| {
+            if ground == Ground::Idle {
+                // It would otherwise restart only to idle again.
+                state.jobs.update(&id, |job| job.value.holds.user = true);
+            }
             let ruling = Ruling::new(VerdictKind::Preempted, text).making_room_for(task.job, ground == Ground::Turn);
             state.decide(ctx, token, ruling)
         })?;
@@ -125,7 +136,7 @@ fn fits_without(
 }
 
 /// The ground on which each victim may be ended.
-fn check_rights(state: &State, preempt: &Preempt, amounts: &Amounts) -> Result<Vec<Ground>, Rejection> {
+pub(crate) fn check_rights(state: &State, preempt: &Preempt, amounts: &Amounts) -> Result<Vec<Ground>, Rejection> {
     let no_ground = || {
         let detail = format!(
             "job {} may end no other: neither its priority nor a guarantee nor a turn says so",

@@ -77,6 +77,7 @@ fn rebuild(state: &State, id: JobId, token: Token, gang: &[(NodeId, PastPart)]) 
         paused_ms: began_ms - granted_ms,
         told_start_ms: began_ms,
         consumed: Consumption::default(),
+        idle_warning: None,
         fetch: ImagePull::default(),
     })
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::outcome::VerdictKind;
 use crate::encoding::extension::Extension;
 use crate::id::*;
-use crate::record::{Amounts, Devices, Exit};
+use crate::record::{Amounts, Devices, Exit, IdleWarning};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
@@ -19,6 +19,8 @@ pub struct Lease {
     pub started_ms: Option<u64>,
     pub ttl_ms: u64,
     pub verdict: Option<Verdict>,
+    #[serde(with = "Extension::<122>")]
+    pub idle_warning: Option<Box<IdleWarning>>,
     /// Where rank 0 listens. Set at Go for several nodes, at Started for a single one.
     pub master: Option<Master>,
     /// Ordered by rank: each part holds the ranks from its `first_rank` on.

@@ -39,6 +39,8 @@ pub(super) fn name(command: &Command) -> &'static str {
         Command::RemovePriority { .. } => "remove_priority",
         Command::SetPolicy(_) => "set_policy",
         Command::Preempt(_) => "preempt",
+        Command::WarnIdle { .. } => "warn_idle",
+        Command::ReclaimIdle(_) => "reclaim_idle",
         Command::Checkpoint { .. } => "checkpoint",
         Command::CreateReservation(_) => "create_reservation",
         Command::EndReservation { .. } => "end_reservation",
@@ -283,6 +285,8 @@ pub(super) fn commands() -> Vec<Command> {
         Command::ExtendLeases { tokens: vec![Token(7), Token(300)], ttl_ms: 70_000 },
         Command::ReserveUpload { digest: "ab".repeat(32), size: 70_000 },
         Command::ConfirmUpload { digest: "ab".repeat(32), serial: 300 },
+        Command::WarnIdle { tokens: vec![Token(7), Token(300)], is_idle: true },
+        Command::ReclaimIdle(Preempt { task: TaskKey::only(JobId(300)), victims: vec![Token(7)], parts: Vec::new() }),
     ]
 }
 

@@ -239,6 +239,7 @@ pub(super) fn lease(phase: LeasePhase) -> Lease {
         paused_ms: 0,
         told_start_ms: 0,
         consumed: Consumption::default(),
+        idle_warning: None,
         fetch: ImagePull::default(),
     }
 }

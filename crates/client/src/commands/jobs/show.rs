@@ -164,6 +164,7 @@ fn print_state(job: &v1::Job, name: &str) {
     } else if !job.reason.contains(&job.loan_remark) {
         line("Last loan", &job.loan_remark);
     }
+    line("Idle", &job.idle_warning);
     line("Starts by", &moment(job.latest_start_unix_ms));
 }
 

@@ -1,5 +1,6 @@
 //! Commands that configure scheduling: tenants, priorities, licenses, partitions and reservations.
 
+mod idle_policy;
 pub mod license;
 pub mod partition;
 pub mod policy;

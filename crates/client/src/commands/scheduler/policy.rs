@@ -2,18 +2,19 @@
 
 use std::process::ExitCode;
 
-use api_model::view::{self, or_never};
+use api_model::view::{or_never, self};
 use proto::v1;
 
+use crate::connect::{client, runtime};
 use crate::connect::calls::read_mode;
 use crate::connect::feature_level::needs_level;
 use crate::connect::refusal::by_options;
-use crate::connect::{client, runtime};
 use crate::exit::{Failure, Outcome};
 use crate::global::Global;
+use crate::output::{Format, self};
 use crate::output::humanize::spelled;
-use crate::output::{self, Format};
 use crate::values::{duration_ms, duration_or_none_ms, size_mib};
+use super::idle_policy::{IdleArgs, self};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -69,6 +70,8 @@ struct Set {
     /// Priority class for jobs that do not set one, which determines their preemption and time slicing; "" for none
     #[arg(long, value_name = "NAME")]
     default_priority_class: Option<String>,
+    #[command(flatten)]
+    idle: IdleArgs,
     /// Highest --priority allowed without a priority class, or `any`. In an open cluster this only prevents mistakes,
     /// since any user can change it
     #[arg(long, allow_negative_numbers = true, value_name = "N")]
@@ -100,6 +103,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         Verb::Set(set) => {
             let (request, client) = (request(*set)?, client(&global)?);
             let newer = [
+                (request.idle.is_some(), "an idle policy", 3),
                 (request.default_priority_class.is_some(), "--default-priority-class", 2),
                 (request.max_priority.is_some(), "--max-priority", 2),
                 (request.lease_ms.is_some(), "--lease", 2),
@@ -149,6 +153,7 @@ fn request(set: Set) -> Result<v1::SetPolicyRequest, Failure> {
         turn_gpu_ms: or_none("--turn-gpu-time", set.turn_gpu_time.as_deref())?,
         turn_run_ms: timed("--turn-run", set.turn_run.as_deref())?,
         turn_wait_ms: unless_never("--turn-wait", set.turn_wait.as_deref())?,
+        idle: set.idle.into_change()?,
         default_priority_class: set.default_priority_class,
         max_priority: max_priority.transpose()?,
         lease_ms: set.lease.as_deref().map(|text| crate::values::lease_ms("--lease", text)).transpose()?,
@@ -198,6 +203,7 @@ fn show(global: &Global) -> Outcome {
                 None => println!("              any number without a class"),
             }
             println!("Lease         {} by default", spelled(policy.lease_ms));
+            println!("Idle GPUs     {}", idle_policy::describe(policy.idle.as_ref()));
             if let Some(v1::UploadLimits { max_mib, max_files, quota_mib, keep_ms }) = policy.uploads {
                 println!("Uploads       up to {max_mib} MiB and {max_files} files each, and {quota_mib} MiB per user");
                 println!("              kept for {} after their last job", spelled(keep_ms));

@@ -7,6 +7,7 @@ use api_model::view;
 use proto::v1;
 use serde_json::json;
 
+use super::idle_policy::{self, IdleArgs};
 use crate::connect::calls::read_mode;
 use crate::connect::feature_level::needs_level;
 use crate::connect::refusal::by_options;
@@ -92,6 +93,8 @@ struct Set {
     /// Priority class for jobs that do not set one; "" inherits it from the parent or from `ares policy`
     #[arg(long, value_name = "NAME")]
     default_priority_class: Option<String>,
+    #[command(flatten)]
+    idle: IdleArgs,
     /// Users who can manage the jobs of the tenant and its subtenants, in a secure cluster; +NAME adds one, -NAME
     /// removes one, "" clears the list
     #[arg(long, value_name = "NAMES", allow_hyphen_values = true)]
@@ -153,6 +156,7 @@ fn change(set: Set, create: bool, global: &Global) -> Outcome {
         .collect();
     let newer = [
         (request.max_pending_per_user.is_some(), "--max-pending-per-user", 2),
+        (request.idle.is_some(), "an idle policy", 3),
         (request.default_priority_class.is_some(), "--default-priority-class", 2),
         (request.owners.is_some(), "--owners", 2),
         (request.members.is_some(), "--members", 2),
@@ -255,6 +259,7 @@ fn request(set: Set, create: bool) -> Result<v1::SetTenantRequest, Failure> {
         max_limit_ms,
         max_pending: set.max_pending,
         max_pending_per_user: set.max_pending_per_user,
+        idle: set.idle.into_change()?,
         default_priority_class: set.default_priority_class,
         owners: set.owners.map(|names| v1::Names { names: listed(&names) }),
         members: set.members.map(|names| v1::Names { names: listed(&names) }),
@@ -264,7 +269,7 @@ fn request(set: Set, create: bool) -> Result<v1::SetTenantRequest, Failure> {
 }
 
 /// `alice,bob`.
-fn listed(names: &str) -> Vec<String> {
+pub(super) fn listed(names: &str) -> Vec<String> {
     names.split(',').map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect()
 }
 
@@ -349,6 +354,7 @@ fn show(name: &str, global: &Global) -> Outcome {
                 ("May wait", &pending),
                 ("Priority", class),
                 ("Promised", &promised(tenant)),
+                ("Idle GPUs", &idle_policy::describe(tenant.idle.as_ref())),
                 ("Owners", &people(&tenant.owners, "none")),
                 ("Members", &people(&tenant.members, "all users")),
                 ("Used", &hours(tenant.usage_gpu_ms)),

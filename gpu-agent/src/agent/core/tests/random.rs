@@ -97,7 +97,7 @@ impl World {
                         *at = deadline.max(*at);
                     }
                 }
-                Action::Limit { token, .. } => {
+                Action::Notice { token, .. } | Action::Limit { token, .. } => {
                     prop_assert!(self.alive.contains_key(&token), "token {token} got a limit, but is gone");
                 }
                 Action::Stop { token, .. } => {
