@@ -22,8 +22,8 @@ use tokio::task::JoinHandle;
 
 use super::lifecycle::{agent_code, replica_failure};
 
-/// How long the agent has to register with the replica.
-const REGISTER_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the agent has to register with the replica. Opening the GPU driver alone may take 30 s.
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(120);
 /// Why a job with an image waits that no machine can run.
 const NO_CONTAINERS: &str = "NO_CONTAINERS";
 /// How long jobs have to end before their temporary directory is removed.
