@@ -10,12 +10,13 @@ use crate::output::humanize::{counted, numbered, to_come};
 /// The answer as text, with a summary in the first line.
 pub fn lines(why: &v1::Why) -> Vec<String> {
     let job = if why.job_id == 0 { "It".to_owned() } else { format!("Job {}", why.job_id) };
+    let notes = why.assumes.iter().map(|note| row("Note", note));
     if why.code.is_empty() && matches!(why.state.as_str(), "LOST" | "PREEMPTED") {
         let until = "its next attempt can start once this attempt's processes are confirmed stopped";
-        return vec![format!("{job} is {}: {until}. If that takes long, check ares nodes.", why.state)];
+        let summary = format!("{job} is {}: {until}. If that takes long, check ares nodes.", why.state);
+        return [summary].into_iter().chain(notes).collect();
     }
     if why.code.is_empty() {
-        let notes = why.assumes.iter().map(|note| row("Note", note));
         return [format!("{job} is not pending: it is {}.", why.state)].into_iter().chain(notes).collect();
     }
     if !why.parts.is_empty() {

@@ -2,6 +2,7 @@
 
 pub mod policy;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +15,12 @@ use self::policy::{CALL_TIMEOUT_MS, Policy};
 use super::{LeaderContext, external_program};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The audit log's texts for the start and the failure of a call.
+const STARTED: &str = "fencing started";
+const FAILED: &str = "fencing failed";
+/// How far back [`recent_failures`] looks. A failed call is repeated for as long as the node is silent.
+const RECENT_MS: i64 = 3 * CALL_TIMEOUT_MS as i64;
+const RECENT_AUDIT_ENTRIES: u64 = 1_000;
 
 #[derive(Clone, Debug)]
 pub struct Fencing {
@@ -49,11 +56,26 @@ pub fn confirmations(before: &State, node: NodeId) -> Vec<Command> {
     std::iter::once(silent).chain(tokens.map(|token| Command::ConfirmDead { node, token: Some(token) })).collect()
 }
 
+/// The nodes whose latest fencing call failed, by name, with the time of the failure.
+pub fn recent_failures(state: &State) -> BTreeMap<String, String> {
+    let since = statemachine::text::utc(state.meta.wall_ms - RECENT_MS);
+    let entries = state.audit_entries(state.last_audit_number().saturating_sub(RECENT_AUDIT_ENTRIES), &since);
+    let mut failures = BTreeMap::new();
+    for (entry, _) in entries.filter(|(entry, _)| entry.user == FENCING_ACTOR && entry.change != STARTED) {
+        match entry.subject.strip_prefix("node ") {
+            Some(node) if entry.change.starts_with(FAILED) => failures.insert(node.to_owned(), entry.time),
+            Some(node) => failures.remove(node),
+            None => None,
+        };
+    }
+    failures
+}
+
 async fn fence(context: Arc<LeaderContext>, program: PathBuf, before: State, node: NodeId) {
     let name = before.node_name(node);
     let subject = format!("node {name}");
     // Only a leader with a quorum can commit this.
-    if !audit(&context, &subject, "fencing started").await {
+    if !audit(&context, &subject, STARTED).await {
         return;
     }
     let mut command = tokio::process::Command::new(program);
@@ -69,7 +91,7 @@ async fn fence(context: Arc<LeaderContext>, program: PathBuf, before: State, nod
     if let Err(error) = &result {
         tracing::warn!(node = name, error, "fencing failed");
     }
-    let change = result.as_ref().map_or_else(|error| format!("fencing failed: {error}"), |()| "fenced".to_owned());
+    let change = result.as_ref().map_or_else(|error| format!("{FAILED}: {error}"), |()| "fenced".to_owned());
     audit(&context, &subject, &change).await;
     let mut commands = confirmations(&before, node).into_iter();
     if result.is_ok()
