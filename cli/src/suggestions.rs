@@ -16,8 +16,8 @@ const TERMINAL: &str =
 /// How other schedulers let a job be named.
 const JOB: [&str; 4] = ["-j", "--job", "--jobs", "--jobid"];
 const STREAMS: [&str; 6] = ["--stderr", "--err", "--error", "-e", "--stdout", "--out"];
-const TIMES: [&str; 4] = ["--since", "--since-time", "--timestamps", "-t"];
-const NO_TIMES: &str = "the output has the job's own lines alone, without times: -n LINES prints the last ones";
+const TIMES: [&str; 2] = ["--since", "--since-time"];
+const NO_TIMES: &str = "use --timestamps to show the time of each line, or -n LINES for the last lines";
 const CHOOSING: [&str; 6] = ["--failed", "--state", "--name", "--me", "--user", "--label"];
 const ONE_JOB: &str =
     "ares logs takes an id: ares history --name NAME lists jobs, and ares wait ARRAY names the tasks that failed";

@@ -1,12 +1,15 @@
 //! What commands print: data on stdout in every format, talk on stderr.
 
+mod diagnosis;
+
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::MetadataExt;
 use std::process::Stdio;
 
+use serde_json::Value;
+
 use crate::cluster::{Cluster, Running, run};
 use crate::inside::Terminal;
-use serde_json::Value;
 
 #[test]
 fn every_command_prints_what_it_knows() {
@@ -264,7 +267,7 @@ fn logs_of_ranks_and_attempts(cluster: &Cluster) {
         &format!("Job {job} is not pending: it is FAILED."),
         "Ended      FAILED (attempt 2, ",
         "exit code 3",
-        &format!("ares logs {job} prints all of it"),
+        &format!("ares logs {job} -r 0 --attempt 1"),
     ];
     cluster.ares(&["why", &job]).ok().shows(&ended);
     let lines = cluster.submit(&[], "seq 30000");

@@ -116,7 +116,7 @@ fn a_failure_leads_to_its_output(cluster: &Cluster) {
     cluster.ares(&["wait", &gang]).code(3);
     cluster.ares(&["logs", &gang]).ok().says(&[&format!("rank 1 failed. See its output with ares logs {gang} -r 1")]);
     assert_eq!(cluster.ares(&["logs", &gang, "-r", "1"]).ok().err, "");
-    cluster.ares(&["why", &gang]).ok().shows(&[&format!("ares logs {gang} -r 1 --lines 20")]);
+    cluster.ares(&["why", &gang]).ok().shows(&[&format!("ares logs {gang} -r 1 --attempt 1")]);
     for option in ["--failed", "--name"] {
         cluster.ares(&["logs", option, &gang]).code(2).says(&["ares history --name", "ares wait ARRAY"]);
     }

@@ -414,6 +414,15 @@ fn a_jobs_output_is_for_its_owner_the_owners_of_its_tenant_and_operators() {
         by(reader, &cluster, &["fetch", job, "model"]).refused(4, &told);
         by(reader, &cluster, &["wait", job]).ok();
     }
+    let failed =
+        by(&alice, &cluster, &["submit", "--tenant=vision", "--retries=0", "--", "sh", "-c", "echo secret; exit 1"])
+            .ok()
+            .out;
+    cluster.until_state(failed.trim_end(), "FAILED");
+    for (reader, may_read) in [(&alice, true), (&carol, true), (&bob, false), (&victor, false)] {
+        let why = by(reader, &cluster, &["why", failed.trim_end()]).ok();
+        assert_eq!(why.out.contains("secret"), may_read, "{why:?}");
+    }
 
     // A command in it could read and write all that she can.
     let job = by(&alice, &cluster, &["submit", "--tenant", "vision", "--", "sleep", "600"]).ok().out;

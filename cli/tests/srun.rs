@@ -148,7 +148,7 @@ fn logs_of_batch_jobs(site: &Site) {
     assert_eq!(terminal.code(), Some(0));
     let told = ["its script exited with 1", "or the file's path if it cannot be read here"];
     ares(&["wait", &job]).code(1).says(&told);
-    ares(&["why", &job]).ok().shows(&told);
+    ares(&["why", &job]).ok().shows(&[told[0], "| two"]);
 
     let array = site.batch(&["-a", "0-1", "--wrap=echo first; echo $SLURM_ARRAY_TASK_ID"]);
     let shared = site.batch(&["-a", "0-1", "-o", "shared", "--wrap=echo $SLURM_ARRAY_TASK_ID"]);

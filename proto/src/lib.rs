@@ -15,6 +15,7 @@ pub mod hex;
 pub mod image;
 mod interfaces;
 pub mod lease;
+mod log_chunk;
 pub mod members;
 pub mod named;
 pub mod names;

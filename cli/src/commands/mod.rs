@@ -90,7 +90,7 @@ pub enum Command {
     Update(update::Args),
     /// Show the details of a job
     Show(show::Args),
-    /// Explain why a job is pending, when it will start and how to start it sooner
+    /// Explain why a job is pending or has failed, or which of its ranks hangs
     #[command(after_help = why::AFTER_HELP)]
     Why(OneJob),
     /// List pending and running jobs in scheduling order

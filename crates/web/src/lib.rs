@@ -8,6 +8,7 @@
 
 mod api;
 pub mod dashboard;
+pub mod diagnosis;
 mod extract;
 mod guard;
 pub mod local;

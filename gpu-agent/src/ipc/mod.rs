@@ -3,3 +3,4 @@
 pub mod control_page;
 pub mod deadline_signal;
 pub mod record;
+pub mod time_index;

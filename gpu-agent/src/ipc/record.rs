@@ -34,6 +34,8 @@ pub const GO: &str = "go";
 pub const NOTICE: &str = "notice";
 pub const EXIT: &str = "exit";
 pub const LOG: &str = "log";
+/// A capped copy of what the rank wrote to the job's output files, in the format of the log.
+pub const REDIRECTED: &str = "redirected";
 /// Extension of the file that replaces the directory of an attempt that left no output and no files.
 pub const PACKED: &str = "packed";
 /// Extension of a file that is still being written.

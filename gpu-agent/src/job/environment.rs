@@ -12,7 +12,7 @@ use job_runtime::variables::{ATTEMPT_DIR, INITIAL_USER, NODE_VARIABLES, OWNER};
 use job_runtime::{slurm_env, sweep_item};
 use proto::{restore, v1};
 
-use super::{ares_on_path, attachments, rocm};
+use super::{ares_on_path, attachments, rocm, torchrun};
 use crate::ipc::record::User;
 
 pub const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -96,6 +96,10 @@ pub fn for_rank(
         env.extend(theirs.into_iter().map(|(name, value)| (name.to_owned(), value)));
     }
     let rank = lease.first_rank + local;
+    // srun exports a batch script's environment to other nodes and to containers, where the path does not exist.
+    if !body.attached.as_ref().is_some_and(|attached| attached.once || attached.slurm) {
+        torchrun::set_error_file(&mut env, Path::new(machine.attempt_dir), rank);
+    }
     let mut ours: Vec<(&str, String)> = vec![
         ("ARES_JOB_ID", lease.job_id.to_string()),
         ("ARES_JOB_NAME", lease.job_name.clone()),
@@ -331,7 +335,8 @@ mod tests {
             RESERVED_VARIABLES.iter().chain(&RANK_VARIABLES).map(|name| (*name, "own")).collect();
         let env = env(1, &own, None, 29_500);
         assert!(!env.values().any(|value| value == "own"), "{env:?}");
-        let others = ["ARES_SERVER", "ARES_CA", "HOME", "LANG", "PATH", "PYTHONUNBUFFERED", "TMPDIR"];
+        let others =
+            ["ARES_SERVER", "ARES_CA", "HOME", "LANG", "PATH", "PYTHONUNBUFFERED", "TMPDIR", "TORCHELASTIC_ERROR_FILE"];
         let ours = env.keys().map(String::as_str).filter(|name| !others.contains(name)).count();
         assert_eq!(ours, RESERVED_VARIABLES.len() + RANK_VARIABLES.len(), "{env:?}");
     }

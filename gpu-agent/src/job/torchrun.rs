@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use job_runtime::variables::TORCHRUN_VARIABLES;
 use proto::v1;
@@ -12,6 +12,20 @@ use proto::v1;
 const LAUNCHERS: [&str; 3] = ["torchrun", "torch.distributed.run", "torch.distributed.launch"];
 const MAX_SCRIPT_BYTES: u64 = 1 << 18;
 const MAX_SCRIPTS: usize = 8;
+const ERROR_FILE_VARIABLE: &str = "TORCHELASTIC_ERROR_FILE";
+const ERROR_FILE_PREFIX: &str = "work/.ares-error-";
+
+/// Where torchrun, or a function with torch's `@record`, writes the exception that ended a rank.
+pub fn error_file(attempt_dir: &Path, rank: u32) -> PathBuf {
+    attempt_dir.join(format!("{ERROR_FILE_PREFIX}{rank}.json"))
+}
+
+/// Keeps the job's own value, unless that was inherited from the job that submitted it.
+pub fn set_error_file(env: &mut BTreeMap<String, String>, attempt_dir: &Path, rank: u32) {
+    if env.get(ERROR_FILE_VARIABLE).is_none_or(|path| path.contains(ERROR_FILE_PREFIX)) {
+        env.insert(ERROR_FILE_VARIABLE.to_owned(), error_file(attempt_dir, rank).display().to_string());
+    }
+}
 
 /// Whether the command runs once on each of several nodes. Slurm sets no defaults, so its scripts get none.
 pub fn applies(lease: &v1::DesiredLease, body: &v1::JobBody) -> bool {

@@ -6,6 +6,7 @@
 mod array;
 mod attempt;
 mod cluster;
+mod diagnosis;
 mod federation;
 mod format;
 #[cfg(test)]
@@ -22,6 +23,7 @@ mod why;
 pub use array::*;
 pub use attempt::*;
 pub use cluster::*;
+pub use diagnosis::*;
 pub use federation::*;
 pub use format::*;
 pub use job::*;

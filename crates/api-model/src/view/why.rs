@@ -7,6 +7,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::attempt::Part;
+use super::diagnosis::Diagnosis;
 use super::format::{Timestamp, non_empty, non_zero};
 
 /// Why a job waits, when it starts, and what would start it sooner: as `ares why JOB -o json` prints it.
@@ -25,6 +26,9 @@ pub struct Why {
     pub placement: Vec<Part>,
     pub now: Option<Timestamp>,
     pub revision: u64,
+    /// Present if the job is running or has a failed attempt, and the caller may read its logs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub diagnosis: Option<Diagnosis>,
 }
 
 impl Why {
@@ -43,6 +47,7 @@ impl Why {
             placement: why.parts.iter().map(Part::new).collect(),
             now: Timestamp::optional(why.now_unix_ms),
             revision: why.revision,
+            diagnosis: None,
         }
     }
 }

@@ -35,12 +35,12 @@ pub async fn copy(
     let mut offset = match which.lines {
         None => 0,
         // If the position can't be found, everything is printed.
-        Some(lines) => last_lines(&follower.client, &source, which.rank, lines).await.unwrap_or_default(),
+        Some(lines) => last_lines(&follower.client, &source, which, lines).await.unwrap_or_default(),
     };
     let mut tail_bytes = which.tail_bytes;
     if which.from_byte > 0 {
         if tail_bytes > 0 {
-            let end = end_of(&follower.client, &source, which.rank, std::mem::take(&mut tail_bytes)).await;
+            let end = end_of(&follower.client, &source, which, std::mem::take(&mut tail_bytes)).await;
             offset = end.map_or(0, |(start, _)| start);
         }
         offset = offset.max(which.from_byte);
@@ -56,6 +56,9 @@ pub async fn copy(
             follow: which.follow && !ended,
             tail_bytes,
             permit: source.permit.clone(),
+            timestamps: which.timestamps,
+            redirected: which.redirected,
+            report: false,
         };
         let start = offset;
         let failure = match read(&follower.client, &source, request, &mut printer, &mut offset).await {
@@ -150,10 +153,10 @@ fn absent(job_id: u64, source: &Source, status: Option<tonic::Status>) -> Failur
 }
 
 /// The offset at which the last lines begin: reads a growing part of the end until it holds them.
-async fn last_lines(client: &Client, source: &Source, rank: u32, lines: u32) -> Result<u64, tonic::Status> {
+async fn last_lines(client: &Client, source: &Source, which: OutputSelector, lines: u32) -> Result<u64, tonic::Status> {
     let mut tail_bytes = 64 << 10;
     loop {
-        let (start, bytes) = end_of(client, source, rank, tail_bytes).await?;
+        let (start, bytes) = end_of(client, source, which, tail_bytes).await?;
         let Some(before) = (lines as usize).checked_sub(1) else { return Ok(start + bytes.len() as u64) };
         let text = bytes.strip_suffix(b"\n").unwrap_or(&bytes);
         let breaks = text.iter().enumerate().rev().filter(|(_, byte)| **byte == b'\n');
@@ -171,14 +174,15 @@ async fn last_lines(client: &Client, source: &Source, rank: u32, lines: u32) -> 
 pub async fn end_of(
     client: &Client,
     source: &Source,
-    rank: u32,
+    OutputSelector { rank, redirected, .. }: OutputSelector,
     tail_bytes: u64,
 ) -> Result<(u64, Vec<u8>), tonic::Status> {
     let transport = client
         .transport_to_agent(&source.address)
         .map_err(|error| tonic::Status::invalid_argument(error.to_string()))?;
     let permit = source.permit.clone();
-    let request = v1::ReadLogRequest { token: source.token, rank, tail_bytes, permit, ..Default::default() };
+    let request =
+        v1::ReadLogRequest { token: source.token, rank, tail_bytes, permit, redirected, ..Default::default() };
     let mut agent = AgentLogsClient::new(transport);
     let mut chunks = in_time(client, agent.read_log(request)).await?.into_inner();
     let (mut start, mut bytes) = (None, Vec::new());
@@ -226,7 +230,7 @@ async fn read(
     let chunks = in_time(client, agent.read_log(request)).await?.into_inner();
     // The machine may have pulled an image until now.
     output::clear();
-    pass_on(chunks, hasty, offset, |bytes| printer.print(bytes)).await
+    pass_on(chunks, hasty, offset, |chunk| printer.print_chunk(chunk)).await
 }
 
 /// Prints chunks as they come, and takes none after one that could not be printed. `hasty`: waits for each no longer than
@@ -235,7 +239,7 @@ pub async fn pass_on(
     mut chunks: impl Stream<Item = Result<v1::LogChunk, tonic::Status>> + Unpin,
     hasty: Option<&Client>,
     offset: &mut u64,
-    mut print: impl FnMut(&[u8]) -> io::Result<()>,
+    mut print: impl FnMut(&v1::LogChunk) -> io::Result<()>,
 ) -> Result<CopyProgress, tonic::Status> {
     loop {
         let next = async { chunks.next().await.transpose() };
@@ -244,7 +248,7 @@ pub async fn pass_on(
             None => next.await,
         };
         let Some(chunk) = next? else { return Ok(CopyProgress::Part) };
-        if let Err(error) = print(&chunk.data) {
+        if let Err(error) = print(&chunk) {
             return Ok(CopyProgress::Unread(error));
         }
         *offset = chunk.offset + chunk.data.len() as u64;

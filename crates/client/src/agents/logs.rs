@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::future::try_join_all;
+use futures::future::{try_join, try_join_all};
 use proto::{Client, v1};
 use scheduling::explain::reason::PULLING;
 use tokio_stream::StreamExt;
@@ -192,6 +192,16 @@ async fn copy_rank(
 ) -> Result<bool, Failure> {
     let which = OutputSelector { names_files: crate::messages::output_files::file_patterns(job).is_some(), ..which };
     match files {
+        // The files themselves have no timestamps.
+        _ if which.timestamps && which.names_files => {
+            let read = |redirected| {
+                copy(follower, job.id, source.clone(), OutputSelector { redirected, ..which }, job.result.is_some())
+            };
+            match which.follow {
+                true => try_join(read(false), read(true)).await.map(|(log, files)| log && files),
+                false => Ok(read(false).await? && read(true).await?),
+            }
+        }
         Some(printed) => copy_with_file(follower, job, source, which, printed).await,
         None => copy(follower, job.id, source, which, job.result.is_some()).await,
     }
@@ -222,7 +232,7 @@ pub async fn show_end(follower: &Follower, job: &v1::Job, rank: u32) -> Result<(
     const LINES: usize = 20;
     let which = OutputSelector { rank, tail_bytes: 16_384, ..Default::default() };
     let Some(source) = source(follower, job, which).await? else { return Ok(()) };
-    let end = end_of(&follower.client, &source, rank, which.tail_bytes).await;
+    let end = end_of(&follower.client, &source, which, which.tail_bytes).await;
     let (_, bytes) = end.map_err(|status| gone(&source, Some(status)))?;
     let text = String::from_utf8_lossy(&bytes);
     let lines: Vec<&str> = text.lines().collect();
@@ -247,9 +257,9 @@ mod tests {
         let (taken, printed) = (Cell::new(0), Cell::new(0));
         let endless = std::iter::repeat_with(|| {
             taken.set(taken.get() + 1);
-            Ok(v1::LogChunk { data: b"y\n".as_slice().into(), offset: 2 * (taken.get() - 1), end: false })
+            Ok(v1::LogChunk { data: b"y\n".as_slice().into(), offset: 2 * (taken.get() - 1), ..Default::default() })
         });
-        let print = |_: &[u8]| {
+        let print = |_: &v1::LogChunk| {
             printed.set(printed.get() + 1);
             if printed.get() < 3 { Ok(()) } else { Err(io::Error::from(io::ErrorKind::BrokenPipe)) }
         };

@@ -2,6 +2,8 @@
 
 use std::io::{self, IsTerminal};
 
+use proto::v1;
+
 use super::source::OutputSelector;
 use crate::output;
 
@@ -27,13 +29,24 @@ pub struct Printer {
     is_own: bool,
     /// Nothing of the process itself has come so far.
     is_at_begin: bool,
+    timestamps: bool,
     lines: Option<Lines>,
 }
 
 impl Printer {
     pub fn new(which: OutputSelector) -> Self {
-        let lines = label(which).map(|label| Lines::new(&label, io::stdout().is_terminal()));
-        Self { is_own: which.is_own, is_at_begin: which.names_files, lines }
+        let lines = label(which)
+            .or(which.timestamps.then(String::new))
+            .map(|label| Lines::new(&label, io::stdout().is_terminal()));
+        Self { is_own: which.is_own, is_at_begin: which.names_files, timestamps: which.timestamps, lines }
+    }
+
+    pub fn print_chunk(&mut self, chunk: &v1::LogChunk) -> io::Result<()> {
+        let Some(lines) = self.lines.as_mut().filter(|_| self.timestamps) else { return self.print(&chunk.data) };
+        let text: Vec<u8> =
+            chunk.timed_segments().flat_map(|(unix_ms, bytes)| lines.add_timed(unix_ms, bytes)).collect();
+        output::raw(&text);
+        Ok(())
     }
 
     pub fn print(&mut self, mut bytes: &[u8]) -> io::Result<()> {
@@ -67,7 +80,10 @@ impl Drop for Printer {
     }
 }
 
-struct Lines {
+/// Splits output into lines, and prefixes them.
+pub(super) struct Lines {
+    /// Of the current line; empty without `--timestamps`.
+    timestamp: String,
     label: Vec<u8>,
     /// Of a line without an end so far.
     begun: Vec<u8>,
@@ -78,12 +94,13 @@ struct Lines {
 }
 
 impl Lines {
-    fn new(label: &str, is_terminal: bool) -> Self {
-        Self { label: format!("{label}: ").into_bytes(), begun: Vec::new(), is_terminal, has_returned: false }
+    pub(super) fn new(label: &str, is_terminal: bool) -> Self {
+        let label = if label.is_empty() { Vec::new() } else { format!("{label}: ").into_bytes() };
+        Self { timestamp: String::new(), label, begun: Vec::new(), is_terminal, has_returned: false }
     }
 
     /// The lines that end within these bytes.
-    fn add(&mut self, bytes: &[u8]) -> Vec<u8> {
+    pub(super) fn add(&mut self, bytes: &[u8]) -> Vec<u8> {
         let is_terminal = self.is_terminal;
         let is_end = |byte: &u8| *byte == b'\n' || is_terminal && *byte == b'\r';
         let mut text = Vec::new();
@@ -96,7 +113,16 @@ impl Lines {
         text
     }
 
-    fn rest(&mut self) -> Vec<u8> {
+    /// Adds at most one line. A line has the time of its first byte, or `-` if that is unknown.
+    fn add_timed(&mut self, unix_ms: i64, bytes: &[u8]) -> Vec<u8> {
+        if self.begun.is_empty() {
+            let time = jiff::Timestamp::from_millisecond(unix_ms).ok().filter(|_| unix_ms != 0);
+            self.timestamp = time.map_or("- ".to_owned(), |time| format!("{time:.3} "));
+        }
+        self.add(bytes)
+    }
+
+    pub(super) fn rest(&mut self) -> Vec<u8> {
         if self.begun.is_empty() { Vec::new() } else { self.line() }
     }
 
@@ -114,7 +140,7 @@ impl Lines {
         self.has_returned = self.is_terminal && line.ends_with(b"\r");
         let clear = if self.is_terminal { CLEAR } else { b"" };
         let end: &[u8] = if line.ends_with(b"\n") || self.has_returned { b"" } else { b"\n" };
-        [clear, &self.label, &line, end].concat()
+        [clear, self.timestamp.as_bytes(), &self.label, &line, end].concat()
     }
 }
 

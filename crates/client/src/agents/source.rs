@@ -31,6 +31,10 @@ pub struct OutputSelector {
     pub task: Option<JobRef>,
     /// The output begins with lines of its machine, which name the files that take it.
     pub names_files: bool,
+    /// Prefixes each line with the time at which it was written.
+    pub timestamps: bool,
+    /// Selects the node's copy of what went to output files, instead of the log.
+    pub redirected: bool,
 }
 
 /// How long an agent that does not answer is asked again, once only its answer is missing.

@@ -18,6 +18,7 @@ use tonic::{Code, Status, Streaming};
 
 use super::log_stream::copy;
 use super::logs::each_attempt;
+use super::printer::Lines;
 use super::source::{OutputSelector, Source, agent_timeout, check_rank, in_time, is_refusal, source};
 use crate::connect::calls::{known, read_mode};
 use crate::connect::follow::Follower;
@@ -188,7 +189,7 @@ pub async fn run_session(
         printed: 0,
         told: 0,
         end: None,
-        printer: Printer::start(),
+        printer: Printer::start(console.is_shared.then_some(rank)),
         input: Input::default(),
         is_resized: false,
         signals: Vec::new(),
@@ -541,11 +542,20 @@ struct Printer {
 }
 
 impl Printer {
-    fn start() -> Self {
+    /// With a rank, prints whole lines that are prefixed with it.
+    fn start(rank: Option<u32>) -> Self {
         let (pieces, waiting) = std::sync::mpsc::channel::<FromStep>();
         let (tell, printed) = mpsc::unbounded_channel();
         std::thread::spawn(move || {
-            for piece in waiting {
+            let mut labelled = rank.map(|rank| [(); 2].map(|()| Lines::new(&rank.to_string(), false)));
+            for mut piece in waiting {
+                for (lines, bytes) in labelled.iter_mut().flatten().zip([&mut piece.output, &mut piece.errors]) {
+                    let mut text = lines.add(bytes);
+                    if piece.end.is_some() {
+                        text.extend(lines.rest());
+                    }
+                    *bytes = text.into();
+                }
                 let _ = io::stderr().write_all(&piece.errors);
                 let written = output::while_read(&piece.output).map(|()| piece.number);
                 let is_over = written.is_err();

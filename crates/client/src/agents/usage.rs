@@ -145,6 +145,7 @@ mod tests {
             mem_mib: 100,
             peak_mem_mib: 200,
             seen_ms_ago: 0,
+            power_mw: None,
         };
         let rank = |rank| v1::MeasuredRank { rank, mem_mib: 30, peak_mem_mib: 40, cpu_ms: 1_000 };
         let told = v1::MeasureReply {

@@ -2,6 +2,7 @@
 
 pub(crate) mod accepted;
 pub(crate) mod attempts;
+pub(crate) mod diagnosis;
 pub(crate) mod draining;
 pub(crate) mod enforcement;
 pub(crate) mod failed_tasks;

@@ -112,6 +112,8 @@ pub struct Console {
     outlives: bool,
     /// SIGTERM is for the command, whose last output and exit code this process waits for.
     pub stands_in: bool,
+    /// Several commands run at once. They get no input and no job control, and their lines are labelled.
+    pub is_shared: bool,
     /// `None` = the caller listens to them itself.
     signals: Option<Signals>,
     was_interrupted: bool,
@@ -127,6 +129,7 @@ impl Console {
             is_terminal,
             outlives: false,
             stands_in: false,
+            is_shared: false,
             signals,
             was_interrupted: false,
             noticed: None,
@@ -145,6 +148,11 @@ impl Console {
 
     /// The command runs, and gets what is typed or piped from now on.
     pub fn begin(&mut self) -> io::Result<()> {
+        if self.is_shared {
+            // A closed channel reads as the end of the input.
+            self.input = Some(mpsc::channel(1).1);
+            return Ok(());
+        }
         if self.noticed.is_none() {
             self.noticed = Some(ConsoleSignals {
                 quit: signal(SignalKind::quit())?,

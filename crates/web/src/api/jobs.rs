@@ -193,7 +193,9 @@ async fn wait_for_end(rpc: &RpcClient, id: u64, until: Instant) -> Result<v1::Jo
 }
 
 pub(super) async fn why(cx: Context, Params(JobPath { id }): Params<JobPath>) -> Result<Json<view::Why>, Problem> {
-    Ok(Json(view::Why::new(&explain(&cx.rpc, id).await?)))
+    let why = view::Why::new(&explain(&cx.rpc, id).await?);
+    let _permit = cx.state.stream_permit()?;
+    Ok(Json(view::Why { diagnosis: crate::diagnosis::for_caller(&cx.rpc, &*cx.state.host, id).await, ..why }))
 }
 
 async fn explain(rpc: &RpcClient, id: u64) -> Result<v1::Why, Problem> {

@@ -151,7 +151,7 @@ impl LogReader {
                 false => source.call(chunks.message()).await?,
             };
             match chunk {
-                Some(v1::LogChunk { data, offset, end }) => {
+                Some(v1::LogChunk { data, offset, end, .. }) => {
                     (self.offset, self.tail_bytes) = (offset + data.len() as u64, 0);
                     if end {
                         self.leave(attempt);
@@ -206,6 +206,7 @@ impl LogReader {
             follow: self.params.follow && source.is_live,
             tail_bytes: self.tail_bytes,
             permit: source.permit.clone(),
+            ..Default::default()
         };
         let mut agent = AgentLogsClient::new(source.agent(&*self.host)?);
         let is_last = job.result.is_some() && kept.last() == Some(&source.attempt);

@@ -31,7 +31,6 @@ use axum::http::Method;
 use serde_json::json;
 
 use crate::openapi::Operation;
-
 use jobs::JobAction;
 
 pub(crate) fn operations() -> Vec<Operation> {
@@ -57,7 +56,7 @@ fn job_operations() -> Vec<Operation> {
         Operation::new(Method::GET, "/v1/jobs/{id}", "showJob", jobs::show)
             .summary("Get a job, optionally waiting for it to end"),
         Operation::new(Method::GET, "/v1/jobs/{id}/why", "whyJob", jobs::why)
-            .summary("Explain why a job is waiting and when it will start"),
+            .summary("Explain why a job is pending or failed, or what its ranks are doing"),
         Operation::new(Method::POST, "/v1/jobs/{id}/cancel", "cancelJob", act(JobAction::Cancel))
             .summary("Cancel a job")
             .idempotent(),

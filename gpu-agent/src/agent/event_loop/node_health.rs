@@ -79,6 +79,7 @@ impl Agent {
         loads.iter().for_each(|(gpu, load)| self.core.record_load(gpu, *load));
         self.meter.observe(self.core.running_attempts(), &loads);
         self.meter.history.record(self.core.running_attempts(), &self.facts.gpus, &loads);
+        self.meter.observe_power(|gpu| self.conditions.power_mw(gpu));
         let heard = self.backend.drain_health();
         heard
             .iter()

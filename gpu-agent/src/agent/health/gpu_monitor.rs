@@ -121,6 +121,10 @@ impl GpuMonitor {
         (0..).zip(gpus).filter_map(told).collect()
     }
 
+    pub fn power_mw(&self, gpu: &str) -> Option<u32> {
+        self.lock().gpus.get(gpu)?.vitals.power_mw
+    }
+
     /// Why this GPU gets no new job for now.
     pub fn unavailable_reason(&self, gpu: &str) -> Option<String> {
         let state = self.lock();

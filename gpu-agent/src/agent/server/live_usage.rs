@@ -32,6 +32,7 @@ struct Gpu {
     looks: u64,
     busy_sum: u64,
     peak_mib: u64,
+    power_mw: Option<u32>,
 }
 
 /// The latest sample of an attempt's ranks.
@@ -56,14 +57,25 @@ impl UsageMeter {
             let mut gpus = before.remove(&token).unwrap_or_default();
             let is_told = |load: &Load| load.busy_pct.is_some() || load.used_mib > 0;
             for (uuid, load) in loads.iter().filter(|(uuid, load)| own.contains(uuid) && is_told(load)) {
-                let gpu =
-                    gpus.entry(uuid.clone()).or_insert(Gpu { last: *load, at, looks: 0, busy_sum: 0, peak_mib: 0 });
+                let gpu = gpus.entry(uuid.clone()).or_insert(Gpu {
+                    last: *load,
+                    at,
+                    looks: 0,
+                    busy_sum: 0,
+                    peak_mib: 0,
+                    power_mw: None,
+                });
                 (gpu.last, gpu.at, gpu.peak_mib) = (*load, at, gpu.peak_mib.max(load.used_mib));
                 gpu.looks += u64::from(load.busy_pct.is_some());
                 gpu.busy_sum += u64::from(load.busy_pct.unwrap_or(0));
             }
             running.insert(token, gpus);
         }
+    }
+
+    /// Records the latest power draw of the GPUs in use, which `read` looks up by UUID.
+    pub fn observe_power(&self, read: impl Fn(&str) -> Option<u32>) {
+        lock(&self.running).values_mut().flatten().for_each(|(uuid, gpu)| gpu.power_mw = read(uuid));
     }
 
     /// Samples the processes of all attempts periodically, to track their peaks.
@@ -125,6 +137,7 @@ impl UsageMeter {
             mean_busy_pct: gpu.busy_sum.checked_div(gpu.looks).and_then(|mean| u32::try_from(mean).ok()),
             mem_mib: gpu.last.used_mib,
             peak_mem_mib: gpu.peak_mib,
+            power_mw: gpu.power_mw,
             seen_ms_ago: gpu.at.elapsed().as_millis() as u64,
         };
         let gpus = lock(&self.running).get(&token).into_iter().flatten().map(told).collect();

@@ -5,7 +5,7 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -33,6 +33,7 @@ use trust::{AllowedAccounts, PeerInfo, Role, Tls, Via};
 
 use super::authorization::Authorizer;
 use super::live_usage::UsageMeter;
+use super::rank_report::ClockSkew;
 use super::stdin::StdinPipes;
 use crate::agent::data_dir::attempts::{Attempts, is_lock_held};
 use crate::agent::data_dir::retention::RemovalReason;
@@ -173,11 +174,17 @@ impl AgentLogs for NodeService {
             appear(&dir, &request).await?;
         }
         let left = self.check_reader(request.token, request.permit.as_ref(), caller.as_ref())?;
+        if request.report {
+            let report = block_in_place(|| self.rank_report(&request))?;
+            let chunk = LogChunk { report: Some(report), ..Default::default() };
+            return Ok(Response::new(Box::pin(tokio_stream::once(Ok(chunk)))));
+        }
+        let skew = self.clock_skew();
         // What is there now is sent whole. A follower goes on with another permit.
         let left = if request.follow { left } else { Duration::MAX };
         let (chunks, stream) = mpsc::channel(MAX_BUFFERED_CHUNKS);
         tokio::spawn(async move {
-            if let Ok(Err(error)) = tokio::time::timeout(left, send(&dir, &request, &chunks)).await {
+            if let Ok(Err(error)) = tokio::time::timeout(left, send(&dir, &request, skew, &chunks)).await {
                 let status = Status::internal(format!("{}: {error}", dir.display()));
                 let _ = chunks.send(Err(status)).await;
             }
@@ -256,8 +263,13 @@ pub fn has_ended(dir: &Path) -> bool {
     dir.join(record::EXIT).exists() || !is_lock_held(dir) || ControlPage::holds(&dir.join(record::CONTROL))
 }
 
-async fn send(dir: &Path, request: &ReadLogRequest, chunks: &mpsc::Sender<Result<LogChunk, Status>>) -> io::Result<()> {
-    let path = dir.join(record::LOG);
+async fn send(
+    dir: &Path,
+    request: &ReadLogRequest,
+    skew: ClockSkew,
+    chunks: &mpsc::Sender<Result<LogChunk, Status>>,
+) -> io::Result<()> {
+    let path = dir.join(if request.redirected { record::REDIRECTED } else { record::LOG });
     let mut file: Option<File> = None;
     let mut offset = request.offset;
     loop {
@@ -271,7 +283,7 @@ async fn send(dir: &Path, request: &ReadLogRequest, chunks: &mpsc::Sender<Result
         let next = file.as_ref().map_or(offset, |file| after_hole(file, offset));
         if next > offset {
             let data = Bytes::from(format!("\n[ares: {} bytes of output are left out here]\n", next - offset));
-            let chunk = LogChunk { offset: next - data.len() as u64, data, end: false };
+            let chunk = LogChunk { offset: next - data.len() as u64, data, ..Default::default() };
             if chunks.send(Ok(chunk)).await.is_err() {
                 return Ok(());
             }
@@ -283,7 +295,7 @@ async fn send(dir: &Path, request: &ReadLogRequest, chunks: &mpsc::Sender<Result
         };
         if data.is_empty() {
             if ended || !request.follow {
-                let _ = chunks.send(Ok(LogChunk { data, offset, end: ended })).await;
+                let _ = chunks.send(Ok(LogChunk { data, offset, end: ended, ..Default::default() })).await;
                 return Ok(());
             }
             tokio::select! {
@@ -293,7 +305,9 @@ async fn send(dir: &Path, request: &ReadLogRequest, chunks: &mpsc::Sender<Result
             continue;
         }
         let length = data.len() as u64;
-        if chunks.send(Ok(LogChunk { data, offset, end: false })).await.is_err() {
+        let times =
+            if request.timestamps { block_in_place(|| skew.times(&path, offset..offset + length)) } else { Vec::new() };
+        if chunks.send(Ok(LogChunk { data, offset, times, ..Default::default() })).await.is_err() {
             return Ok(());
         }
         offset += length;
@@ -301,7 +315,7 @@ async fn send(dir: &Path, request: &ReadLogRequest, chunks: &mpsc::Sender<Result
 }
 
 /// `None` = the rank has written nothing yet, or never started.
-fn open(path: &PathBuf) -> io::Result<Option<File>> {
+pub(super) fn open(path: &Path) -> io::Result<Option<File>> {
     // The log may belong to the job's user, whose lock on it must not stop the agent.
     match File::options().read(true).custom_flags(OFlags::NONBLOCK.bits() as i32).open(path) {
         Ok(file) => Ok(Some(file)),

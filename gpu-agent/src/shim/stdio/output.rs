@@ -8,7 +8,7 @@
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::{MetadataExt, fchown};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
@@ -18,7 +18,9 @@ use rustix::fs::{FallocateFlags, OFlags, fallocate, fcntl_setfl};
 use rustix::io::Errno;
 use rustix::pipe::{PipeFlags, pipe_with};
 
+use crate::clock::wall_ms;
 use crate::ipc::record::{self, User};
+use crate::ipc::time_index::TimeIndexWriter;
 use crate::sys::disk_space::DiskSpace;
 use crate::sys::file_size;
 
@@ -28,6 +30,8 @@ const MAX_CONSECUTIVE_READS: usize = 16;
 const BLOCK: u64 = 4 << 10;
 /// The least number of bytes to free at a time.
 const MIN_PUNCH_BYTES: u64 = 64 << 10;
+/// The limit of the copy of what goes to output files.
+const REDIRECTED_LIMIT_BYTES: u64 = 2 << 20;
 
 const NO_ROOM: &str = "the disk of this machine was full";
 const LIMIT: &str = "the log had reached its limit";
@@ -131,6 +135,7 @@ pub(super) fn write_to(file: &mut File, data: &[u8]) -> (usize, Option<io::Error
 pub struct Log {
     path: PathBuf,
     file: File,
+    times: TimeIndexWriter,
     length: u64,
     /// In bytes; 0 = none.
     limit: u64,
@@ -148,9 +153,27 @@ pub struct Log {
 
 impl Log {
     pub fn open(path: &Path, limit: u64) -> io::Result<Self> {
-        let file = OpenOptions::new().create(true).append(true).open(path)?;
+        let file = OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
+        let times = TimeIndexWriter::new(path, limit);
         let (path, length) = (path.to_owned(), file.metadata()?.len());
-        Ok(Self { path, file, length, limit, most: u64::MAX, given_back: 0, missing: 0, why: NO_ROOM, closed: false })
+        Ok(Self {
+            path,
+            file,
+            times,
+            length,
+            limit,
+            most: u64::MAX,
+            given_back: 0,
+            missing: 0,
+            why: NO_ROOM,
+            closed: false,
+        })
+    }
+
+    /// Opens the copy of what goes to output files. Those may be shared or overwritten, and have no timestamps.
+    pub(super) fn open_redirected(&self) -> io::Result<Self> {
+        let limit = if self.limit == 0 { REDIRECTED_LIMIT_BYTES } else { self.limit.min(REDIRECTED_LIMIT_BYTES) };
+        Ok(Self { most: self.most, ..Self::open(&self.path.with_file_name(record::REDIRECTED), limit)? })
     }
 
     pub fn take(&mut self, data: &[u8]) {
@@ -178,12 +201,16 @@ impl Log {
     fn measure(&mut self) {
         let length = self.file.metadata().map_or(self.length, |file| file.len());
         if length < self.length {
-            (self.length, self.given_back, self.closed) = (length, 0, false);
+            (self.given_back, self.closed) = (0, false);
+            let _ = self.times.clear();
         }
+        // Other threads append to the log too.
+        self.length = length;
     }
 
     /// Returns how many bytes the disk took.
     fn write(&mut self, data: &[u8]) -> u64 {
+        let _ = self.times.record(self.length, wall_ms());
         let (written, _) = write_to(&mut self.file, data);
         self.length += written as u64;
         written as u64

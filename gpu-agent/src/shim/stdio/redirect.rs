@@ -93,8 +93,11 @@ impl Target {
         }
     }
 
-    fn take(&mut self, data: &[u8], user: Option<&User>, log: &mut Log) {
+    fn take(&mut self, data: &[u8], user: Option<&User>, log: &mut Log, copy: Option<&mut Log>) {
         let (written, refused) = if self.is_closed { (0, None) } else { self.write(data, user) };
+        if let Some(copy) = copy.filter(|_| written > 0 && self.name != "/dev/null") {
+            copy.take(&data[..written]);
+        }
         if let Some(error) = refused {
             self.is_closed = true;
             let told = format!("\n[ares: output continues here, since writing to {} failed: {error}]\n", self.name);
@@ -113,6 +116,7 @@ const NOTE_POLL_INTERVAL: Timespec = Timespec { tv_sec: 5, tv_nsec: 0 };
 pub fn copy(way: &OwnedFd, ends: &OwnedFd, mut log: Log, notes: &Receiver<String>, user: Option<&User>) {
     let mut flows: Vec<Redirection> = iter::from_fn(|| Redirection::receive(way)).collect();
     let mut buffer = vec![0; CHUNK_BYTES];
+    let mut copy = log.open_redirected().ok();
     while flows.iter().any(|flow| flow.from.is_some()) {
         let mut fds = vec![PollFd::new(ends, PollFlags::IN)];
         fds.extend(flows.iter().filter_map(|flow| flow.from.as_ref()).map(|from| PollFd::new(from, PollFlags::IN)));
@@ -124,7 +128,7 @@ pub fn copy(way: &OwnedFd, ends: &OwnedFd, mut log: Log, notes: &Receiver<String
         // Taken before the pipes are drained, so that a note follows the output that preceded it.
         let pending: String = notes.try_iter().collect();
         for Redirection { from, to } in &mut flows {
-            from.take_if(|from| output::drain(from, &mut buffer, |data| to.take(data, user, &mut log)));
+            from.take_if(|from| output::drain(from, &mut buffer, |data| to.take(data, user, &mut log, copy.as_mut())));
         }
         if let Some(errors) = flows.last_mut().filter(|_| !pending.is_empty()) {
             let _ = errors.to.write(pending.as_bytes(), user);
@@ -142,6 +146,7 @@ pub fn copy(way: &OwnedFd, ends: &OwnedFd, mut log: Log, notes: &Receiver<String
     for flow in &flows {
         flow.to.sync(user, &mut log);
     }
+    copy.into_iter().for_each(Log::close);
     log.close();
 }
 

@@ -1,16 +1,19 @@
 //! `ares exec`: runs a command within a job that runs.
 
 use std::path::Path;
+use std::process::ExitCode;
 
+use futures::future::join_all;
 use proto::v1::StepStart;
 use proto::v1::step_call::What;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::agents::signal::STANDS_IN;
-use crate::agents::steps::{conclude, run_session, running};
+use crate::agents::source::Source;
+use crate::agents::steps::{conclude, current, run_session, running};
 use crate::connect::follow::Follower;
 use crate::connect::{client, runtime};
-use crate::exit::{Failure, Outcome};
+use crate::exit::{CONFLICT, Failure, Outcome};
 use crate::global::Global;
 use crate::job::environment;
 use crate::process::signals::Signals;
@@ -26,6 +29,10 @@ pub struct Args {
     /// Run alongside this rank (process number) of the job
     #[arg(long, short = 'r', default_value_t = 0, value_name = "N")]
     rank: u32,
+    /// Run alongside every rank at once, without stdin, prefixing each line with its rank. Returns the exit code of the
+    /// lowest rank on which the command failed
+    #[arg(long, conflicts_with_all = ["rank", "pty"])]
+    all_ranks: bool,
     /// Allocate a terminal, as needed for a shell; press Ctrl-] three times to detach
     #[arg(long)]
     pty: bool,
@@ -51,10 +58,11 @@ or the job ends. Returns the command's exit code.
 EXAMPLES:
   ares exec 17 -- nvidia-smi  # inspect the GPUs of job 17
   ares exec 17 --pty -- bash  # open a shell inside the job
-  ares exec 17 --gpus 1 -- python3 eval.py";
+  ares exec 17 --gpus 1 -- python3 eval.py
+  ares exec 17 --all-ranks -- hostname";
 
 pub fn run(args: Args, global: Global) -> Outcome {
-    let Args { job, rank, pty, gpus, env, chdir, command } = args;
+    let Args { job, rank, all_ranks, pty, gpus, env, chdir, command } = args;
     if !chdir.is_empty() && Path::new(&chdir).is_relative() {
         return Err(
             Failure::usage(format!("--chdir {chdir:?} is not an absolute path")).advise("start the path with /")
@@ -71,6 +79,9 @@ pub fn run(args: Args, global: Global) -> Outcome {
     runtime()?.block_on(async {
         let job_id = job.resolve(&follower.client).await?;
         let source = running(&follower, job_id, rank).await?;
+        if all_ranks {
+            return run_on_all_ranks(&follower, source, &start).await;
+        }
         let attempt = (job_id, source.token);
         let mut console = Console::new(pty, Some(Signals::unless_nohup()?));
         console.stands_in = std::env::var_os(STANDS_IN).is_some();
@@ -88,4 +99,31 @@ pub fn run(args: Args, global: Global) -> Outcome {
         }
         conclude(&follower, over, attempt, rank).await
     })
+}
+
+/// `first` is where rank 0 runs. A failure on one rank does not interrupt the others.
+async fn run_on_all_ranks(follower: &Follower, first: Source, start: &StepStart) -> Outcome {
+    let job = current(follower, first.job_id).await?;
+    if job.token != first.token {
+        return Err(Failure::new(CONFLICT, format!("the attempt of job {} has ended", job.id)));
+    }
+    let ranks = job.parts.iter().flat_map(|part| (0..part.ranks).map(move |local| (part, part.first_rank + local)));
+    let sessions = ranks.map(async |(part, rank)| {
+        let source = Source { node: part.node.clone(), address: part.address.clone(), ..first.clone() };
+        let mut console = Console::new(false, Some(Signals::unless_nohup()?));
+        console.is_shared = true;
+        run_session(follower, source, rank, What::Start(start.clone()), &mut console).await?.outcome(job.id, rank)
+    });
+    let mut failed = Vec::new();
+    for (rank, outcome) in join_all(sessions).await.into_iter().enumerate() {
+        let report =
+            |failure: Failure| Failure { message: format!("rank {rank}: {}", failure.message), ..failure }.report();
+        let code = outcome.unwrap_or_else(report);
+        failed.extend((code != ExitCode::SUCCESS).then(|| (rank.to_string(), code)));
+    }
+    let (ranks, codes): (Vec<_>, Vec<_>) = failed.into_iter().unzip();
+    if !ranks.is_empty() {
+        eprintln!("The command failed on these ranks: {}.", ranks.join(", "));
+    }
+    Ok(codes.first().copied().unwrap_or(ExitCode::SUCCESS))
 }

@@ -38,6 +38,9 @@ pub struct Args {
     /// Show the output of all ranks, prefixing each line with its rank
     #[arg(long, conflicts_with = "rank")]
     all_ranks: bool,
+    /// Prefix each line with the time at which it was written, in UTC
+    #[arg(long, short = 't')]
+    timestamps: bool,
     /// Show the output of this attempt [default: the latest]
     #[arg(long, value_name = "N")]
     attempt: Option<u32>,
@@ -61,6 +64,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         tail_bytes: args.tail,
         lines: args.lines,
         all_ranks: args.all_ranks,
+        timestamps: args.timestamps,
         ..Default::default()
     };
     // Behind the output it is seen, but followed output may go on for days.

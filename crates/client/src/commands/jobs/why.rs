@@ -1,20 +1,21 @@
-//! `ares why`: why a job waits, when it starts, and what would start it sooner.
+//! `ares why`: why a job is pending or has failed, or what its ranks are doing.
 
 use std::process::ExitCode;
 
 use api_model::view;
-use proto::v1;
+use proto::{Client, abroad, v1};
 
+use crate::agents::source::readable;
 use crate::array::label;
-use crate::connect::calls::{known, read_mode};
+use crate::connect::calls::{known, named, read_mode};
 use crate::connect::{client, runtime};
-use crate::exit::{Failure, Outcome};
+use crate::exit::{Failure, NOT_ALLOWED, Outcome};
 use crate::global::Global;
 use crate::messages::attempts::could_not_start;
 use crate::messages::outcome::{ending, failed_rank, more_time};
 use crate::messages::output_files::caveat;
 use crate::messages::why::{lines, row};
-use crate::messages::{draining, enforcement, failed_tasks, partners, unreachable_nodes};
+use crate::messages::{diagnosis, draining, enforcement, failed_tasks, partners, unreachable_nodes};
 use crate::output::{self, Format};
 use crate::selectors::OneJob;
 
@@ -25,20 +26,27 @@ now, the latest that they use their full time limits. Any replica can answer,
 using the scheduler's own logic, and each suggested change is checked the same
 way. Reason codes are listed in docs/reference/cli.md.
 
+For a failed job, quotes the first error across ranks and attempts. For a running
+job, compares its ranks. Both require permission to read the job's logs.
+
 EXAMPLES:
   ares why 17
   ares why last  # explain your latest job";
 
 pub fn run(args: OneJob, global: Global) -> Outcome {
     let client = client(&global)?;
-    let (why, starts, more) = runtime()?.block_on(async {
+    let (why, starts, more, found) = runtime()?.block_on(async {
         let job_id = args.job.resolve(&client).await?;
         let request = v1::WhyJobRequest { job_id, read: read_mode(args.stale) };
         let why = client.why_job(request).await.map_err(|error| known(error, job_id))?;
         let asked = partners::fetch_estimates(&client, &why).await;
         let mut more = partners::lines(&asked, why.now_unix_ms);
+        let job = client.get_job(v1::GetJobRequest { job_id, read: read_mode(args.stale) }).await.unwrap_or_default();
+        // A permit for the logs needs a leader.
+        let is_wanted = global.output != Format::Name && !args.stale && web::diagnosis::applies(&job);
+        let found = if is_wanted { diagnose(&client, &job).await } else { Ok(None) };
+        let has_error = matches!(&found, Ok(Some(found)) if found.first_error.is_some());
         if global.output == Format::Table && why.code.is_empty() {
-            let job = client.get_job(v1::GetJobRequest { job_id, ..Default::default() }).await.unwrap_or_default();
             more = unreachable_nodes::lines(&client, &job).await.iter().map(|(name, told)| row(name, told)).collect();
             more.extend(draining::drain_notice(&client, &job).await.map(|told| row("Draining", &format!("{told}."))));
             more.extend(enforcement::describe_limits(&client, &job).await.iter().map(|told| row("Limits", told)));
@@ -49,13 +57,17 @@ pub fn run(args: OneJob, global: Global) -> Outcome {
             more.extend(
                 failed_tasks::first_unstarted(&client, &job).await.map(|told| row("Not run", &format!("{told}."))),
             );
-            more.extend(ended(&job));
+            more.extend(ended(&job, has_error));
         }
-        Ok::<_, Failure>((why, asked.starts, more))
+        match &found {
+            Ok(found) => more.extend(found.iter().flat_map(|found| diagnosis::lines(&label(&job), found))),
+            Err(failure) => more.push(row("Note", &format!("no diagnosis: {}", failure.message))),
+        }
+        Ok::<_, Failure>((why, asked.starts, more, found.unwrap_or_default()))
     })?;
     match global.output {
         Format::Json | Format::Jsonl => {
-            let mut json = view::to_json(view::Why::new(&why));
+            let mut json = view::to_json(view::Why { diagnosis: found, ..view::Why::new(&why) });
             if why.has_partners {
                 let starts = starts.iter().map(|start| view::to_json(view::RemoteStart::new(start, why.now_unix_ms)));
                 json["elsewhere"] = starts.collect();
@@ -68,12 +80,30 @@ pub fn run(args: OneJob, global: Global) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-/// How a job ended, and the command that prints its output.
-fn ended(job: &v1::Job) -> Vec<String> {
+async fn diagnose(client: &Client, job: &v1::Job) -> Result<Option<view::Diagnosis>, Failure> {
+    if !job.details_for.is_empty() {
+        return Err(Failure::new(NOT_ALLOWED, "it requires permission to read the job's logs"));
+    }
+    let job = readable(client, job.id).await?;
+    let names = job.attempts.iter().flat_map(|past| &past.nodes).chain(job.parts.iter().map(|part| &part.node));
+    let nodes = client.list_nodes(named(names)).await?.nodes;
+    let connect = |name: &str| {
+        let node = nodes.iter().find(|node| node.name == name || node.former_names.iter().any(|former| former == name));
+        let address = node.map(|node| node.address.as_str()).or(abroad::header(name).map(|_| name))?;
+        client.transport_to_agent(address).ok()
+    };
+    Ok(web::diagnosis::diagnose(&job, &connect).await)
+}
+
+/// How a job ended, and the command that prints its output. A diagnosis names its own, which may be for another rank.
+fn ended(job: &v1::Job, is_diagnosed: bool) -> Vec<String> {
     let Some((end, more)) = ending(job) else { return Vec::new() };
     let mut lines = vec![row("Ended", &format!("{end}."))];
-    lines.extend(more.iter().map(|more| row("", more)));
+    lines.extend(more.iter().filter(|more| !(is_diagnosed && more.starts_with("ares logs"))).map(|more| row("", more)));
     lines.extend(more_time(job).map(|told| row("", &told)));
+    if is_diagnosed {
+        return lines;
+    }
     let has_output = job.array.is_none() && job.attempts.last().is_some_and(|last| could_not_start(last).is_none());
     let name = label(job);
     let logs = failed_rank(job).map_or(format!("ares logs {name}"), |rank| format!("ares logs {name} -r {rank}"));

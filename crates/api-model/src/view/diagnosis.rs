@@ -1,0 +1,67 @@
+//! Why a job failed, and what the ranks of a running job are doing.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::format::Timestamp;
+
+/// Derived from the job's output on request, for callers who may read its logs.
+#[derive(Default, Serialize, JsonSchema)]
+pub struct Diagnosis {
+    /// The finding in one sentence.
+    pub summary: String,
+    /// The attempt that the summary describes.
+    pub attempt: u32,
+    /// The rank to look at first.
+    pub rank: Option<u32>,
+    /// The global rank of a process that a launcher such as torchrun started under that rank.
+    pub worker: Option<u32>,
+    /// The first error across ranks and attempts.
+    pub first_error: Option<RankError>,
+    /// The error of the last failed attempt, if it is a different one.
+    pub last_error: Option<RankError>,
+    /// The ranks of the running attempt.
+    pub ranks: Vec<RankStatus>,
+    /// Evidence that is missing, such as that of an unreachable node.
+    pub notes: Vec<String>,
+}
+
+/// The error that ended an attempt.
+#[derive(Serialize, JsonSchema)]
+pub struct RankError {
+    pub attempt: u32,
+    /// Null if the attempt stalled and no rank stands out.
+    pub rank: Option<u32>,
+    /// The global rank of a process that a launcher such as torchrun started under this rank.
+    pub worker: Option<u32>,
+    pub node: Option<String>,
+    pub time: Option<Timestamp>,
+    /// CUDA_OUT_OF_MEMORY, HOST_OUT_OF_MEMORY, NCCL_TIMEOUT, COLLECTIVE_TIMEOUT, MISSING_MODULE, DISK_FULL, PEER_LOST
+    /// or STALLED; null for other errors.
+    pub cause: Option<String>,
+    pub summary: String,
+    /// The error message, or else how the process ended.
+    pub message: String,
+    /// The error message with the end of its traceback, or else the rank's last lines.
+    pub quote: Vec<String>,
+    pub advice: Option<String>,
+}
+
+#[derive(Default, Serialize, JsonSchema)]
+pub struct RankStatus {
+    pub rank: u32,
+    pub node: String,
+    /// RUNNING, EXITED or UNKNOWN.
+    pub state: String,
+    /// The age of its last output.
+    pub silent_ms: Option<u64>,
+    pub last_line: Option<String>,
+    /// Host memory.
+    pub mem_mib: Option<u64>,
+    /// The mean over its GPUs, like the next two.
+    pub gpu_busy_pct: Option<u64>,
+    pub gpu_mem_mib: Option<u64>,
+    pub power_watts: Option<u64>,
+    /// How it differs from the other ranks.
+    pub differs: Vec<String>,
+}
