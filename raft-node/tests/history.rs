@@ -345,7 +345,7 @@ async fn run_tasks(replica: &Replica, array: JobId, tasks: u32) {
             fit::request_on(&state.nodes.get(&node).unwrap().value, &state.jobs.get(&array).unwrap().value.spec.shape);
         let cores_by_numa = vec![u16::try_from(cores).expect("few")];
         let (gpu_order, devices) = Default::default();
-        let part = PlacementPart { node, epoch, gpu_order, cores_by_numa, mem_mib, devices };
+        let part = PlacementPart { node, epoch, gpu_order, cores_by_numa, mem_mib, devices, share: None };
         let place = TaskPlacement { task: state.front_task(array), attempt: 1, parts: vec![part] };
         let plan = Command::Plan(Plan { base_index: 0, places: vec![place] });
         let Reply::Plan(answers) = propose(replica, plan).await else { panic!("a plan") };

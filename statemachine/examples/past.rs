@@ -59,7 +59,8 @@ fn main() {
         let place = |reply: Reply| {
             let Reply::Stored(StoredReply::Job(job)) = reply else { panic!("{reply:?}") };
             let (gpu_order, devices) = Default::default();
-            let part = PlacementPart { node, epoch, gpu_order, cores_by_numa: vec![1], mem_mib: 1_024, devices };
+            let part =
+                PlacementPart { node, epoch, gpu_order, cores_by_numa: vec![1], mem_mib: 1_024, devices, share: None };
             TaskPlacement { task: TaskKey::only(job), attempt: 1, parts: vec![part] }
         };
         let places = past.apply(submissions).into_iter().map(place).collect();

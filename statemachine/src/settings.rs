@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::extension::Extension;
-use crate::record::{IdlePolicy, UploadLimits};
+use crate::record::{GpuSharing, IdlePolicy, UploadLimits};
 
 /// Default lease of jobs below feature level 2, in ms; servers put it into the submission.
 pub const LEVEL_1_LEASE_TTL_MS: u64 = 300_000;
@@ -51,6 +51,8 @@ pub struct Planning {
     pub trace_collector: String,
     #[serde(with = "Extension::<117>")]
     pub uploads: UploadLimits,
+    #[serde(with = "Extension::<130>")]
+    pub gpu_sharing: GpuSharing,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -97,6 +99,7 @@ impl Default for Planning {
             lease_ms: 0,
             trace_collector: String::new(),
             uploads: UploadLimits::default(),
+            gpu_sharing: GpuSharing::default(),
         }
     }
 }

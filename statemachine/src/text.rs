@@ -17,6 +17,11 @@ pub fn span(ms: u64) -> String {
     }
 }
 
+/// GPU thousandths as a decimal number: `2`, `0.25`.
+pub fn gpus(milli: u64) -> String {
+    format!("{}.{:03}", milli / 1_000, milli % 1_000).trim_end_matches('0').trim_end_matches('.').to_owned()
+}
+
 const DAY_MS: i64 = 86_400_000;
 
 /// Year, month and day in UTC.

@@ -16,6 +16,7 @@ use statemachine::auth::machine_keys::ShutOut;
 use statemachine::command::*;
 use statemachine::keyspace::user_keys::USER_PREFIX;
 use statemachine::keyspace::{self, KeyRange, Keyspace, Kv};
+use statemachine::nodes::fit;
 use statemachine::nodes::network_domain::{Level, Topology};
 use statemachine::record::*;
 use statemachine::settings::Settings;
@@ -27,7 +28,6 @@ use crate::world::*;
 use generators::*;
 use op::{Op, ops};
 use replies::ReplyLog;
-use statemachine::nodes::fit;
 
 fn pick<T: Clone>(from: &[T], nth: u8) -> Option<T> {
     (!from.is_empty()).then(|| from[usize::from(nth) % from.len()].clone())
@@ -117,6 +117,19 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
                 _ => request_at(now, n),
             });
             return Some((id, Command::SubmitJob(Box::new(submit))));
+        }
+        Op::Share { .. } if state.meta.level < 3 => return None,
+        Op::Share { kind: kind @ 0..24 } => {
+            Command::SetPolicy(SetPolicy { gpu_sharing: pick(&GpuSharing::ALL, *kind), ..SetPolicy::default() })
+        }
+        Op::Share { kind } => {
+            let mut submit =
+                job(share(pick(&[ShareSize::Milli(250), ShareSize::Milli(600), ShareSize::MemMib(30_000)], *kind)?));
+            submit.priority_class = pick(&["", "low", "high"], kind / 3)?.into();
+            if state.index.tenant_by_name.contains_key(tenant_name(kind / 64)) {
+                submit.tenant = tenant_name(kind / 64).into();
+            }
+            Command::SubmitJob(Box::new(submit))
         }
         Op::Cancel { pick: nth } => Command::Cancel { job: pick(&jobs, *nth)? },
         Op::Steer { pick: nth, how } => {
@@ -539,7 +552,7 @@ fn random_logs_reach_what_matters() {
     let (mut verdicts, mut states, mut codes) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     let (mut preempted, mut checkpoints, mut inside, mut sent_away) = (0, 0, 0, 0);
     let (mut together, mut chosen, mut torn, mut grown, mut cancelled, mut held) = (0, 0, 0, 0, 0, 0);
-    let (mut forgotten, mut acts) = ([0; 3], 0);
+    let (mut forgotten, mut acts, mut shared) = ([0; 3], 0, 0);
     let mut reclaimed = 0;
     let mut missing: Vec<String> = Vec::new();
     // Some of these come once in a few hundred logs, and each new kind of operation changes all that are drawn.
@@ -578,6 +591,7 @@ fn random_logs_reach_what_matters() {
                     let own = |place: &TaskPlacement| spec(place).is_some_and(|spec| !spec.reservation().is_empty());
                     let near =
                         |place: &TaskPlacement| spec(place).is_some_and(|spec| spec.shape.required_level().is_some());
+                    shared += again.nodes.iter().filter(|(id, _)| again.gpu_holders(**id, 0).count() > 1).count();
                     together += granted.clone().filter(|(place, _)| near(place)).count();
                     let open = |place: &TaskPlacement| spec(place).is_some_and(|spec| spec.shape.is_open());
                     let cut = |place: &TaskPlacement| open(place) && place.parts.len() > 1;
@@ -618,6 +632,7 @@ fn random_logs_reach_what_matters() {
             ("a hold of some tasks of an array", held),
             ("an idle reclaim", reclaimed),
             ("room made", preempted),
+            ("two leases on one GPU", shared),
             ("four checkpoints", checkpoints / 4),
             ("a hundred audit records", usize::from(acts > 100)),
         ];

@@ -200,7 +200,7 @@ fn idle(
             name: job.spec.name.to_string(),
             user: user.to_owned(),
             tenant: tenant.to_owned(),
-            gpu_type: lease.amounts.gpus.keys().next().map_or("", |id| state.gpu_type_name(*id)).to_owned(),
+            gpu_type: lease.amounts.gpu_milli.keys().next().map_or("", |id| state.gpu_type_name(*id)).to_owned(),
             gpus: gpus.held,
             idle_gpus: gpus.idle,
             idle_ms: gpus.idle_ms,

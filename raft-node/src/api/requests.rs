@@ -343,6 +343,7 @@ pub(super) fn past_part(part: v1::PastPart, present: ArrivalContext) -> Option<P
         checkpoint: statemachine::apply::check_checkpoint_path(&part.checkpoint)
             .is_ok()
             .then_some((part.checkpoint, part.checkpoint_step)),
+        share_milli: 0,
     };
     fields.done(past).ok()
 }

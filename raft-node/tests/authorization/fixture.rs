@@ -103,6 +103,7 @@ impl Site {
             cores_by_numa: vec![1],
             mem_mib: 1_024,
             devices: Default::default(),
+            share: None,
         };
         let places = vec![TaskPlacement { task: TaskKey::only(job), attempt: 1, parts: vec![part] }];
         let Reply::Plan(mut granted) = self.run("", Command::Plan(Plan { base_index: 0, places })).await else {

@@ -35,7 +35,7 @@ impl State {
             let others = OTHERS.to_owned();
             let has_others = self.totals.contains(&others);
             // Open leases may have been shown among the others: they stay there.
-            let is_shown = has_others && !top.used.gpus.is_empty();
+            let is_shown = has_others && !top.used.gpu_milli.is_empty();
             if is_shown || self.totals.len() - usize::from(has_others) >= MAX_TENANTS {
                 name = others;
             }
@@ -59,14 +59,11 @@ impl State {
     pub(crate) fn count_attempt(&mut self, tenant: TenantId, lease: &Lease, verdict: VerdictKind) {
         let (course, held_ms) =
             (self.course(lease, Some(verdict)), self.meta.real_ms().saturating_sub(lease.taken_ms()));
-        let of_type = |(id, count): (&GpuTypeId, &u32)| {
-            let spent = course.spent(&course.whole(), *count, 0);
-            (
-                self.gpu_type_name(*id).to_owned(),
-                ResourceTime { held_ms: held_ms.saturating_mul(u64::from(*count)), ..spent },
-            )
+        let of_type = |(id, milli): (&GpuTypeId, &u32)| {
+            let spent = course.spent(&course.whole(), *milli, 0);
+            (self.gpu_type_name(*id).to_owned(), ResourceTime { held_ms: gpu_ms(held_ms, u64::from(*milli)), ..spent })
         };
-        let by_type: Vec<(String, ResourceTime)> = lease.amounts.gpus.iter().map(of_type).collect();
+        let by_type: Vec<(String, ResourceTime)> = lease.amounts.gpu_milli.iter().map(of_type).collect();
         self.count(tenant, |totals| {
             let attempts = totals.attempts.entry(verdict).or_default();
             *attempts = attempts.saturating_add(1);
@@ -88,8 +85,8 @@ impl State {
         let mut open: BTreeMap<(TenantId, GpuTypeId), u64> = BTreeMap::new();
         for (_, Versioned { value: lease, .. }) in self.leases.iter() {
             let Some(job) = self.jobs.get(&lease.task.job) else { continue };
-            for (id, count) in &lease.amounts.gpus {
-                let held_ms = real_ms.saturating_sub(lease.taken_ms()).saturating_mul(u64::from(*count));
+            for (id, milli) in &lease.amounts.gpu_milli {
+                let held_ms = gpu_ms(real_ms.saturating_sub(lease.taken_ms()), u64::from(*milli));
                 let sum = open.entry((job.value.tenant, *id)).or_default();
                 *sum = sum.saturating_add(held_ms);
             }

@@ -45,20 +45,21 @@ impl AttemptTimes {
         self.held.clone()
     }
 
-    /// What so many GPUs and cores used of it within this time.
-    pub(super) fn spent(&self, within: &Range<i64>, gpus: u32, cores: u32) -> ResourceTime {
+    /// What so many GPU thousandths and cores used of it within this time.
+    pub(super) fn spent(&self, within: &Range<i64>, gpu_milli: u32, cores: u32) -> ResourceTime {
         let of = |part: &Range<i64>, count: u32| {
             let ms = part.end.min(within.end).saturating_sub(part.start.max(within.start));
             u64::try_from(ms).unwrap_or(0).saturating_mul(u64::from(count))
         };
-        let (held_ms, ran_ms) = (of(&self.held, gpus), of(&self.ran, gpus));
+        let of_gpus = |part| gpu_ms(of(part, 1), gpu_milli.into());
+        let (held_ms, ran_ms) = (of_gpus(&self.held), of_gpus(&self.ran));
         let whole = u128::from(self.gpus.looks) * 100;
         let busy_ms = (u128::from(ran_ms) * u128::from(self.gpus.busy_sum)).checked_div(whole);
         ResourceTime {
             held_ms,
             measured_ms: busy_ms.map_or(0, |_| held_ms),
             busy_ms: busy_ms.map_or(0, |ms| u64::try_from(ms).map_or(ran_ms, |ms| ms.min(ran_ms))),
-            lost_ms: of(&self.lost, gpus),
+            lost_ms: of_gpus(&self.lost),
             core_ms: of(&self.held, cores),
             ended: [0; 5],
         }
@@ -106,7 +107,7 @@ impl State {
         outcome: Option<TaskOutcome>,
     ) -> Vec<(Account, ResourceTime)> {
         let Some(job) = self.jobs.get(&lease.task.job).map(|job| &job.value) else { return Vec::new() };
-        let gpus = &lease.amounts.gpus;
+        let gpus = &lease.amounts.gpu_milli;
         let types = gpus.iter().map(|(id, count)| (self.gpu_type_name(*id), *count));
         let types = types.chain(gpus.is_empty().then_some(("", 0)));
         let (first, last) = (day_of(course.held.start), day_of(course.held.end));

@@ -220,7 +220,7 @@ fn named_in_memory(state: &State, last: u32) -> Option<BTreeSet<NameKey>> {
     let amounts = amounts.chain(state.claims.iter().map(|(_, claim)| &claim.amounts));
     let tenants = || state.tenants.iter().map(|(_, tenant)| tenant);
     let amounts = amounts.chain(tenants().flat_map(|tenant| [&tenant.used, &tenant.used_at_change]));
-    let types = amounts.flat_map(|amounts| amounts.gpus.keys());
+    let types = amounts.flat_map(|amounts| amounts.gpu_milli.keys());
     let types = types.chain(tenants().flat_map(|tenant| tenant.policy.guaranteed.keys()));
     let types = types.chain(tenants().flat_map(|tenant| tenant.policy.limit.by_type.keys()));
     let types = types.chain(state.nodes.iter().flat_map(|(_, node)| node.value.gpus.iter().map(|gpu| &gpu.gpu_type)));

@@ -118,6 +118,7 @@ fn policy(planning: &Planning) -> Values {
         lease_ms,
         trace_collector,
         uploads,
+        gpu_sharing,
     } = planning;
     vec![
         ("order", order.name().to_owned()),
@@ -141,6 +142,7 @@ fn policy(planning: &Planning) -> Values {
         ("upload-files", uploads.max_files.to_string()),
         ("upload-quota", format!("{}MiB", uploads.quota_mib)),
         ("upload-keep", span(uploads.keep_ms)),
+        ("gpu-sharing", gpu_sharing.name().to_owned()),
     ]
 }
 

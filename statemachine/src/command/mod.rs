@@ -18,15 +18,15 @@ use crate::encoding::extension::Extension;
 use crate::federation::Federate;
 use crate::id::*;
 use crate::record::{
-    Class, Consumption, DeviceLinks, Devices, GpuHealth, History, IdlePolicyChange, KillStrength, Partition, Role,
-    StoredReply, UploadLimits, VerdictKind,
+    Class, Consumption, DeviceLinks, Devices, GpuHealth, GpuSharing, History, IdlePolicyChange, KillStrength,
+    Partition, Role, StoredReply, UploadLimits, VerdictKind,
 };
-pub use crate::record::{PlacementPart, RankExit};
 use crate::settings::OrderBy;
-pub use requirements::{NewGpus, RequirementsUpdate};
-pub use submit::{SubmitJob, default_retry};
 use txn::{Txn, TxnReply};
 
+pub use crate::record::{PlacementPart, RankExit};
+pub use requirements::{NewGpus, RequirementsUpdate};
+pub use submit::{SubmitJob, default_retry};
 /// One entry of the replicated log: time and randomness from the leader, then commands of many clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
@@ -322,6 +322,8 @@ pub struct SetPolicy {
     /// A limit of 0 stays unchanged.
     #[serde(with = "Extension::<113>")]
     pub uploads: Option<UploadLimits>,
+    #[serde(with = "Extension::<131>")]
+    pub gpu_sharing: Option<GpuSharing>,
 }
 
 /// Changes a submitted job's spec; absent fields keep their values.

@@ -149,6 +149,15 @@ pub const FIELDS: &[Field] = &[
     Field { number: 120, of: "Policy", name: "idle", level: 3 },
     Field { number: 121, of: "SetTenant", name: "idle", level: 3 },
     Field { number: 122, of: "Lease", name: "idle_warning", level: 3 },
+    Field { number: 123, of: "Selector", name: "gpu_share", level: 3 },
+    Field { number: 124, of: "Part", name: "share", level: 3 },
+    Field { number: 125, of: "PlacementPart", name: "share", level: 3 },
+    Field { number: 126, of: "Alloc", name: "shared", level: 3 },
+    Field { number: 127, of: "Amounts", name: "fractions", level: 3 },
+    Field { number: 128, of: "PartView", name: "share_milli", level: 3 },
+    Field { number: 129, of: "PastPart", name: "share_milli", level: 3 },
+    Field { number: 130, of: "Planning", name: "gpu_sharing", level: 3 },
+    Field { number: 131, of: "SetPolicy", name: "gpu_sharing", level: 3 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

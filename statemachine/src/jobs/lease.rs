@@ -10,7 +10,7 @@ use planted::{Bug, planted};
 
 use super::preemption::Loss;
 use super::retry::{self, REQUEUED_BY};
-use super::time_slicing::gpus_of;
+use super::time_slicing::gpu_milli_of;
 use super::transition::{self, AttemptCounter, CloseFacts, Trigger};
 use crate::command::context::Ctx;
 use crate::command::{Rejection, decided, default_retry, stale};
@@ -402,14 +402,14 @@ impl State {
             // Other ranks often fail first, since they miss this one.
             row.text = self.starved(lease, rank);
         }
-        let (run_ms, gpus) = (self.booked_run_ms(lease), gpus_of(lease));
+        let (run_ms, gpu_milli) = (self.booked_run_ms(lease), gpu_milli_of(lease));
         let turn_gpu_ms = self.meta.settings.planning.turn_gpu_ms;
         let most = if self.meta.level < 2 { MAX_ATTEMPT_ROWS_LEVEL_1 } else { MAX_ATTEMPT_ROWS };
         self.tasks.update(&lease.task, |task| {
             let task = &mut task.value;
             task.phase = next.phase.clone();
             task.charge(next.burns);
-            task.had.add(run_ms, gpus, turn_gpu_ms);
+            task.had.add(run_ms, gpu_milli, turn_gpu_ms);
             if row.preemptor.is_some() && next.burns == Some(AttemptCounter::Preempted) {
                 let count = if verdict.for_turn { &mut task.had.given } else { &mut task.displaced };
                 *count = count.saturating_add(1);

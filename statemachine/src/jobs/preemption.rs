@@ -16,7 +16,7 @@ use std::borrow::Cow;
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::time_slicing::gpus_of;
+use super::time_slicing::gpu_milli_of;
 use crate::command::{Code, PlacementPart, Rejection, TaskPlacement, decided, stale};
 use crate::id::*;
 use crate::nodes::fit::{self, cores_of};
@@ -130,14 +130,15 @@ impl<'a> PreemptionRights<'a> {
         let (by_class, by_turn) = (state.preempts_by_class(job), state.may_take_turn(task, job));
         let incoming = state.incoming();
         let within = |(id, tenant): &(TenantId, &Tenant)| {
-            let of = |sums: &BTreeMap<TenantId, Amounts>, gpu_type| sums.get(id).map_or(0, |sum| sum.of_type(gpu_type));
+            let of =
+                |sums: &BTreeMap<TenantId, Amounts>, gpu_type| sums.get(id).map_or(0, |sum| sum.milli_of(gpu_type));
             let coming = |gpu_type| of(&incoming, gpu_type).saturating_add(of(planned, gpu_type));
             let fits = |(gpu_type, count): (&GpuTypeId, &u32)| {
-                let used = tenant.used.of_type(*gpu_type).saturating_add(coming(*gpu_type));
-                let guaranteed = tenant.policy.guaranteed.get(gpu_type).copied().unwrap_or(0);
+                let used = tenant.used.milli_of(*gpu_type).saturating_add(coming(*gpu_type));
+                let guaranteed = tenant.policy.guaranteed_milli(*gpu_type).unwrap_or(0);
                 used.saturating_add(*count) <= guaranteed
             };
-            !asks.gpus.is_empty() && asks.gpus.iter().all(fits)
+            !asks.gpu_milli.is_empty() && asks.gpu_milli.iter().all(fits)
         };
         let reclaims_for = state.tenant_chain(job.tenant).find(within).map(|(id, _)| id);
         if !by_class && !by_turn && reclaims_for.is_none() {
@@ -182,7 +183,7 @@ impl<'a> PreemptionRights<'a> {
         let job = &state.jobs.get(&lease.task.job).ok_or(Protection::Gone)?.value;
         let below = || state.tenant_chain(job.tenant).take_while(|(id, _)| !self.chain.contains(id));
         let guaranteed = |gpu_type| below().any(|(_, tenant)| tenant.policy.guaranteed.contains_key(gpu_type));
-        let borrows = || lease.amounts.gpus.keys().any(guaranteed);
+        let borrows = || lease.amounts.gpu_milli.keys().any(guaranteed);
         let equal = || job.spec.priority == self.priority && (self.chain.first() == Some(&job.tenant) || borrows());
         let by_turn = self.by_turn && equal() && state.gives_turn(lease);
         if !by_turn {
@@ -199,12 +200,12 @@ impl<'a> PreemptionRights<'a> {
         if self.made_room_for.contains(&lease.task.job) {
             return Err(Protection::MadeRoomForIt);
         }
-        let of_types = |(id, tenant)| lease.amounts.gpus.iter().map(move |(of, count)| (id, tenant, *of, *count));
+        let of_types = |(id, tenant)| lease.amounts.gpu_milli.iter().map(move |(of, count)| (id, tenant, *of, *count));
         let loses = || below().flat_map(of_types);
         let keeps = |(id, tenant, gpu_type, count): (TenantId, &Tenant, GpuTypeId, u32)| {
-            let Some(guaranteed) = tenant.policy.guaranteed.get(&gpu_type) else { return true };
-            let leaving = self.leaving.get(&id).map_or(0, |amounts| amounts.of_type(gpu_type));
-            let left = tenant.used.of_type(gpu_type).saturating_sub(leaving);
+            let Some(guaranteed) = tenant.policy.guaranteed_milli(gpu_type) else { return true };
+            let leaving = self.leaving.get(&id).map_or(0, |amounts| amounts.milli_of(gpu_type));
+            let left = tenant.used.milli_of(gpu_type).saturating_sub(leaving);
             self.reach != Reach::Borrowed && left >= guaranteed.saturating_add(count)
         };
         if loses().all(keeps) {
@@ -304,10 +305,9 @@ impl State {
         let checkpoint_ms = checkpoint.filter(|it| it.attempt == lease.attempt).map(|it| it.clock_ms);
         let since_ms = checkpoint_ms.unwrap_or(started_ms).max(started_ms);
         let ms = self.ended_ms(lease).saturating_sub(since_ms);
-        let gpus = u64::from(gpus_of(lease));
         let cores: u64 = lease.parts.iter().map(|part| u64::from(cores_of(&part.cores_by_numa))).sum();
         Loss {
-            gpu_ms: ms.saturating_mul(gpus),
+            gpu_ms: gpu_ms(ms, gpu_milli_of(lease)),
             core_ms: ms.saturating_mul(cores),
             checkpoint_ms: checkpoint_ms.map(|at| at.saturating_sub(started_ms)),
             started: true,
@@ -455,7 +455,7 @@ impl State {
             kept.mem_free_mib = kept.mem_free_mib.saturating_sub(part.mem_mib);
         }
         let mut free = alloc.clone();
-        free.free_gpus &= !kept.free_gpus;
+        self.claimed(node, task).for_each(|(_, part)| free.take_gpus(mask_of(part), part.share));
         free.devices_free.take(&kept.devices_free);
         for (free, kept) in free.cores_free.iter_mut().zip(&kept.cores_free) {
             *free = free.saturating_sub(*kept);
@@ -481,12 +481,12 @@ impl State {
             let Some(lease) = self.leases.get(token).filter(|lease| !self.is_draining(&lease.value)) else { continue };
             let here = |part: &&Part| part.node == node && part.state != PartState::Released;
             if let Some(part) = lease.value.parts.iter().find(here) {
-                alloc.take_share(part);
+                alloc.take_resources(part);
                 alloc.leases.push(*token);
             }
         }
         for (_, part) in self.claimed(node, task) {
-            alloc.free_gpus &= !mask_of(part);
+            alloc.take_gpus(mask_of(part), part.share);
             alloc.devices_free.take(&part.devices);
             for (free, cores) in alloc.cores_free.iter_mut().zip(&part.cores_by_numa) {
                 *free = free.saturating_sub(*cores);

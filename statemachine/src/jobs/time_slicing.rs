@@ -52,7 +52,7 @@ impl State {
             return None;
         }
         let left_gpu_ms = if had.turn { 0 } else { planning.turn_gpu_ms.saturating_sub(had.gpu_ms) };
-        let had_in_ms = left_gpu_ms.checked_div(u64::from(gpus_of(lease)))?;
+        let had_in_ms = left_gpu_ms.saturating_mul(MILLI_PER_GPU.into()).checked_div(gpu_milli_of(lease))?;
         let run_ms = planning.turn_run_ms.saturating_mul(u64::from(had.given) + 1);
         Some(started_ms.saturating_add(had_in_ms.max(run_ms)))
     }
@@ -108,13 +108,13 @@ impl State {
 
 impl TimeSliceUsage {
     /// Adds an attempt that ended.
-    pub(crate) fn add(&mut self, run_ms: u64, gpus: u32, turn_gpu_ms: u64) {
+    pub(crate) fn add(&mut self, run_ms: u64, gpu_milli: u64, turn_gpu_ms: u64) {
         self.run_ms = self.run_ms.saturating_add(run_ms);
-        self.gpu_ms = self.gpu_ms.saturating_add(run_ms.saturating_mul(u64::from(gpus)));
+        self.gpu_ms = self.gpu_ms.saturating_add(gpu_ms(run_ms, gpu_milli));
         self.turn = turn_gpu_ms > 0 && self.gpu_ms >= turn_gpu_ms;
     }
 }
 
-pub(crate) fn gpus_of(lease: &Lease) -> u32 {
-    lease.parts.iter().map(|part| part.gpus.count_ones()).sum()
+pub(crate) fn gpu_milli_of(lease: &Lease) -> u64 {
+    lease.parts.iter().map(|part| u64::from(part.gpu_milli())).sum()
 }

@@ -119,6 +119,7 @@ impl State {
                     first_rank: part.first_rank,
                     ranks: part.ranks,
                     gpus: part.gpu_order.iter().filter_map(|slot| self.gpu_uuid(part.node, *slot)).collect(),
+                    share_milli: part.share_milli(),
                 })
                 .collect(),
         }

@@ -48,7 +48,7 @@ pub(super) fn job(state: &State, id: JobId, job: &Job, body: Option<&Body>) -> S
     // Only an open shape can be doubled.
     let doublings = job.spec.doublings();
     let types = state.requested_gpu_types(shape);
-    object(json!({
+    let mut value = json!({
         "job_id": id.0,
         "name": name,
         "user": state.user_name(job.user),
@@ -96,7 +96,13 @@ pub(super) fn job(state: &State, id: JobId, job: &Job, body: Option<&Body>) -> S
         "request_id": job.request.map(|id| id.to_string()),
         "submitted_clock_ms": job.submitted_clock_ms,
         "submitted_wall_ms": job.submitted_wall_ms,
-    }))
+    });
+    match shape.gpu_share() {
+        None => {}
+        Some(ShareSize::Milli(milli)) => value["gpu_share_milli"] = milli.into(),
+        Some(ShareSize::MemMib(mib)) => value["gpu_share_mib"] = mib.into(),
+    }
+    object(value)
 }
 
 fn container(container: &Container) -> Value {
@@ -182,12 +188,16 @@ pub(super) fn lease(state: &State, name: Token, view: &LeaseView) -> String {
         let known = state.nodes.get(&part.node).map(|node| node.value.gpus.as_slice()).unwrap_or_default();
         let name =
             |uuid: &GpuUuid| known.iter().find(|gpu| gpu.uuid == *uuid).map_or_else(|| uuid.to_string(), gpu_name);
-        json!({
+        let mut value = json!({
             "node": state.node_name(part.node),
             "first_rank": part.first_rank,
             "ranks": part.ranks,
             "gpus": part.gpus.iter().map(name).collect::<Vec<_>>(),
-        })
+        });
+        if part.share_milli > 0 {
+            value["gpu_share_milli"] = part.share_milli.into();
+        }
+        value
     });
     let phase = match view.phase {
         LeasePhase::Prepare => "PREPARE",

@@ -6,7 +6,9 @@
 use std::cmp::Reverse;
 
 use crate::id::{GpuTypeId, Token};
-use crate::record::{Alloc, Devices, Gpu, GpuHealth, Node, NodeAdmin, Part, PartState, PlacementPart};
+use crate::record::{
+    Alloc, Devices, Gpu, GpuHealth, GpuShare, MILLI_PER_GPU, Node, NodeAdmin, Part, PartState, PlacementPart,
+};
 use crate::spec::{Shape, accepts};
 
 /// Memory in MiB of a rank that asks for none and uses no GPU.
@@ -61,12 +63,15 @@ pub struct NodeCapacity {
     pub gpus: u32,
     pub cores: u32,
     pub mem_mib: u64,
+    /// Memory of the largest GPU.
+    pub gpu_mem_mib: u32,
 }
 
 impl NodeCapacity {
     pub fn from_node(node: &Node) -> Self {
         let gpus = u32::try_from(node.gpus.len()).unwrap_or(u32::MAX);
-        Self { gpus, cores: cores_of(&node.cores_by_numa), mem_mib: node.mem_mib }
+        let gpu_mem_mib = node.gpus.iter().map(|gpu| gpu.mem_mib).max().unwrap_or(0);
+        Self { gpus, cores: cores_of(&node.cores_by_numa), mem_mib: node.mem_mib, gpu_mem_mib }
     }
 
     /// Cores and memory (MiB) that one part of `shape` takes on such a machine, for all its ranks. If the shape names
@@ -75,18 +80,20 @@ impl NodeCapacity {
     pub fn request(&self, shape: &Shape) -> (u32, u64) {
         let ranks = u32::from(shape.ranks_per_node);
         let gpus = shape.gpus_per_node();
-        let all_gpus = u64::from(self.gpus).max(1);
+        let portion = |total: u64| {
+            let of_gpus = total.saturating_mul(u64::from(gpus)) / u64::from(self.gpus).max(1);
+            let Some(request) = shape.share_request() else { return of_gpus };
+            let milli = GpuShare::milli_or_full(request.on_gpu(self.gpu_mem_mib));
+            of_gpus.saturating_mul(milli.into()) / u64::from(MILLI_PER_GPU)
+        };
         let cores = match (shape.cores_per_rank, gpus) {
             (0, 0) => ranks,
-            (0, gpus) => {
-                let share = u64::from(self.cores) * u64::from(gpus) / all_gpus;
-                u32::try_from(share).unwrap_or(u32::MAX).max(1)
-            }
+            (0, _) => u32::try_from(portion(self.cores.into())).unwrap_or(u32::MAX).max(1),
             (each, _) => u32::from(each).saturating_mul(ranks),
         };
         let mem_mib = match (shape.mem_mib_per_rank, gpus) {
             (0, 0) => DEFAULT_MEM_MIB.saturating_mul(u64::from(ranks)),
-            (0, gpus) => self.mem_mib.saturating_mul(u64::from(gpus)) / all_gpus,
+            (0, _) => portion(self.mem_mib),
             (each, _) => each.saturating_mul(u64::from(ranks)),
         };
         (cores, mem_mib)
@@ -103,7 +110,16 @@ pub fn usable_gpus(node: &Node, alloc: &Alloc, types: &[GpuTypeId]) -> u128 {
     healthy_gpus(node, types) & alloc.free_gpus
 }
 
-/// The same as if the machine had no leases.
+/// Healthy GPUs of one type with room for the shape: free ones and, for a share, those with enough left.
+pub fn gpus_for(node: &Node, alloc: &Alloc, shape: &Shape, gpu_type: GpuTypeId) -> u128 {
+    let with_room = match shape.share_request() {
+        None => alloc.free_gpus,
+        Some(request) => request.on_node(node, gpu_type).map_or(0, |share| alloc.gpus_with_room(share)),
+    };
+    healthy_gpus(node, &[gpu_type]) & with_room
+}
+
+/// Healthy GPUs of an accepted type, free or not.
 pub fn healthy_gpus(node: &Node, types: &[GpuTypeId]) -> u128 {
     gpus_that(node, types, |gpu| gpu.health == GpuHealth::Ok)
 }
@@ -144,7 +160,7 @@ pub fn room_for(node: &Node, alloc: &Alloc, shape: &Shape) -> Result<u128, NoFit
     }
     let mut most = 0;
     for gpu_type in acceptable_types(node, shape) {
-        let usable = usable_gpus(node, alloc, &[gpu_type]);
+        let usable = gpus_for(node, alloc, shape, gpu_type);
         if usable.count_ones() >= gpus {
             return Ok(usable);
         }
@@ -193,7 +209,7 @@ pub fn fit(
 ) -> Result<(u128, Option<GpuTypeId>), NoFit> {
     ready(node)?;
     allowed(node, shape)?;
-    let (mask, gpu_type) = fit_gpus(node, alloc, shape, &part.gpu_order)?;
+    let (mask, gpu_type) = fit_gpus(node, alloc, shape, part)?;
     fit_devices(alloc, shape, &part.devices)?;
     fit_cores(node, alloc, shape, &part.cores_by_numa)?;
     let (_, mem_mib) = request_on(node, shape);
@@ -218,7 +234,14 @@ fn allowed(node: &Node, shape: &Shape) -> Result<(), NoFit> {
     refusal.map_or(Ok(()), |why| Err(NoFit::NotAllowed(why)))
 }
 
-fn fit_gpus(node: &Node, alloc: &Alloc, shape: &Shape, order: &[u8]) -> Result<(u128, Option<GpuTypeId>), NoFit> {
+fn fit_gpus(
+    node: &Node,
+    alloc: &Alloc,
+    shape: &Shape,
+    part: &PlacementPart,
+) -> Result<(u128, Option<GpuTypeId>), NoFit> {
+    let order = &part.gpu_order;
+    let with_room = part.share.map_or(alloc.free_gpus, |share| alloc.gpus_with_room(share));
     let needs = shape.gpus_per_node();
     if u32::try_from(order.len()) != Ok(needs) {
         return Err(NoFit::Shape(format!("gpu_order names {} slots, must be {needs}", order.len())));
@@ -234,7 +257,7 @@ fn fit_gpus(node: &Node, alloc: &Alloc, shape: &Shape, order: &[u8]) -> Result<(
         if gpu.health != GpuHealth::Ok {
             return Err(NoFit::Unhealthy(*slot, gpu.health));
         }
-        if alloc.free_gpus & bit == 0 {
+        if with_room & bit == 0 {
             return Err(NoFit::Taken(*slot));
         }
         if !shape.accepts(gpu.gpu_type) {
@@ -244,6 +267,12 @@ fn fit_gpus(node: &Node, alloc: &Alloc, shape: &Shape, order: &[u8]) -> Result<(
             return Err(NoFit::Shape(format!("GPU slot {slot} is of another type than the slots before it")));
         }
         mask |= bit;
+    }
+    let too_small = || NoFit::Shape("the GPU has less memory than the job requests".into());
+    let share = shape.share_request().zip(of_type).map(|(request, of)| request.on_node(node, of).ok_or_else(too_small));
+    let share = share.transpose()?;
+    if part.share != share {
+        return Err(NoFit::Shape(format!("share is {:?}, must be {share:?}", part.share)));
     }
     Ok((mask, of_type))
 }
@@ -349,7 +378,7 @@ pub(crate) fn alloc_of<'a>(
         alloc.take(token, part);
     }
     for orphan in orphans {
-        alloc.free_gpus &= !orphan.gpus;
+        alloc.take_gpus(orphan.gpus, None);
         alloc.devices_free.take(&orphan.devices);
         alloc.orphans.push(orphan);
     }
@@ -359,9 +388,9 @@ pub(crate) fn alloc_of<'a>(
 impl Alloc {
     /// Takes what a part holds. `leases` stays sorted by token.
     pub(crate) fn take(&mut self, token: Token, part: &Part) {
-        self.take_share(part);
-        for slot in &part.gpu_order {
-            self.holders.insert(*slot, token);
+        self.take_resources(part);
+        if part.share.is_none() {
+            self.holders.extend(part.gpu_order.iter().map(|slot| (*slot, token)));
         }
         if let Err(place) = self.leases.binary_search(&token) {
             self.leases.insert(place, token);
@@ -369,8 +398,8 @@ impl Alloc {
     }
 
     /// The same, without recording the lease.
-    pub(crate) fn take_share(&mut self, part: &Part) {
-        self.free_gpus &= !part.gpus;
+    pub(crate) fn take_resources(&mut self, part: &Part) {
+        self.take_gpus(part.gpus, part.share);
         self.devices_free.take(&part.devices);
         for (free, cores) in self.cores_free.iter_mut().zip(&part.cores_by_numa) {
             *free = free.saturating_sub(*cores);
@@ -511,6 +540,7 @@ mod tests {
                 cores_by_numa: vec![1],
                 mem_mib: DEFAULT_MEM_MIB,
                 devices,
+                share: None,
             };
             fit(&node, &alloc, &shape, &part).map(|_| ())
         };

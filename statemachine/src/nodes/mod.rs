@@ -2,6 +2,7 @@
 
 pub mod fit;
 pub mod gpu_memory;
+mod gpu_share;
 pub mod license;
 pub mod network_domain;
 pub(crate) mod prerequisites;

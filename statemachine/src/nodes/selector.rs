@@ -139,7 +139,14 @@ impl Selector {
 
     /// What the job's user wrote about machines.
     pub fn user_specified(&self) -> Self {
-        Self { account: String::new(), things: BTreeSet::new(), containers: false, uploads: false, ..self.clone() }
+        Self {
+            account: String::new(),
+            things: BTreeSet::new(),
+            containers: false,
+            uploads: false,
+            gpu_share: None,
+            ..self.clone()
+        }
     }
 
     /// The condition that keeps a machine out. A fixed text, because the planner asks this for each machine.
@@ -164,6 +171,9 @@ impl Selector {
         }
         if self.uploads && node.has_old_agent() {
             return Some("its agent is too old for a job with an upload");
+        }
+        if self.gpu_share.is_some() && node.has_old_agent() {
+            return Some("its agent is too old for a GPU share");
         }
         if node.lacks.contains(&self.account) {
             return Some(NO_ACCOUNT);
@@ -232,6 +242,7 @@ impl fmt::Display for Selector {
         told.extend(sizes.values().flatten().map(|gb| format!("--gpu-type *-{gb}gb")));
         told.extend(self.containers.then(|| "--image".to_owned()));
         told.extend(self.uploads.then(|| "--upload (agent 0.3.0 or later)".to_owned()));
+        told.extend(self.gpu_share.map(|request| format!("{} (agent 0.3.0 or later)", request.size)));
         f.write_str(&told.join(" "))
     }
 }
@@ -270,6 +281,7 @@ mod tests {
             uploads: false,
             things: ["program train".into()].into(),
             gpu_memory: GpuMemory::default(),
+            gpu_share: None,
         };
         let told = "--constraint rack=r1|ssd --nodelist a,b --exclude c --device fpga:2 --device tpu:1 --image";
         assert_eq!(selector.to_string(), told);

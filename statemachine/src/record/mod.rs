@@ -33,6 +33,7 @@ pub use jobs::task::*;
 pub use loan::*;
 pub use meta::*;
 pub use nodes::device::*;
+pub use nodes::gpu_share::*;
 pub use nodes::node::*;
 pub use nodes::partition::*;
 pub use nodes::reservation::*;

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::{Consumption, Devices, RankExit, TaskResult};
+use crate::encoding::extension::Extension;
 use crate::id::*;
 
 /// Exists from a restore until the results that waited for it are committed.
@@ -47,6 +48,9 @@ pub struct PastPart {
     pub consumed: Consumption,
     /// Path and step.
     pub checkpoint: Option<(String, u64)>,
+    /// Thousandths of a shared GPU; 0 = whole GPUs.
+    #[serde(with = "Extension::<129>")]
+    pub share_milli: u16,
 }
 
 /// The newest known attempt of a job, while reconciliation has not decided on it.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{IdlePolicy, WaitObjective};
+use super::{IdlePolicy, MILLI_PER_GPU, WaitObjective, to_milli};
 use crate::encoding::extension::Extension;
 use crate::id::*;
 
@@ -86,6 +86,15 @@ impl Default for Policy {
 }
 
 impl Policy {
+    /// The guarantees in thousandths of a GPU, the unit of [`Amounts`].
+    pub fn guarantees_milli(&self) -> impl Iterator<Item = (GpuTypeId, u32)> {
+        self.guaranteed.iter().map(|(gpu_type, gpus)| (*gpu_type, to_milli(*gpus)))
+    }
+
+    pub fn guaranteed_milli(&self, gpu_type: GpuTypeId) -> Option<u32> {
+        self.guaranteed.get(&gpu_type).copied().map(to_milli)
+    }
+
     /// Something limits what the tenant may use.
     pub fn is_bounded(&self) -> bool {
         self.limit != Ceiling::default() || !self.may_borrow
@@ -103,25 +112,60 @@ pub struct Ceiling {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredAmounts", into = "StoredAmounts")]
 pub struct Amounts {
-    /// Has no zeros.
-    pub gpus: BTreeMap<GpuTypeId, u32>,
+    /// Thousandths of GPUs. Has no zeros.
+    pub gpu_milli: BTreeMap<GpuTypeId, u32>,
     pub cores: u32,
     pub mem_mib: u64,
 }
 
+/// The released format counts whole GPUs.
+#[derive(Serialize, Deserialize)]
+struct StoredAmounts {
+    gpus: BTreeMap<GpuTypeId, u32>,
+    cores: u32,
+    mem_mib: u64,
+    /// Thousandths in addition to `gpus`.
+    #[serde(with = "Extension::<127>")]
+    fractions: BTreeMap<GpuTypeId, u32>,
+}
+
+impl From<Amounts> for StoredAmounts {
+    fn from(Amounts { gpu_milli: mut gpus, cores, mem_mib }: Amounts) -> Self {
+        let fractions =
+            gpus.iter().map(|(id, milli)| (*id, milli % MILLI_PER_GPU)).filter(|(_, milli)| *milli > 0).collect();
+        gpus.values_mut().for_each(|milli| *milli /= MILLI_PER_GPU);
+        Self { gpus, cores, mem_mib, fractions }
+    }
+}
+
+impl From<StoredAmounts> for Amounts {
+    fn from(StoredAmounts { mut gpus, cores, mem_mib, fractions }: StoredAmounts) -> Self {
+        for (id, count) in &mut gpus {
+            *count = to_milli(*count).saturating_add(fractions.get(id).copied().unwrap_or(0));
+        }
+        Self { gpu_milli: gpus, cores, mem_mib }
+    }
+}
+
 impl Amounts {
+    /// GPUs of all types, rounded up.
     pub fn all_gpus(&self) -> u64 {
-        self.gpus.values().map(|count| u64::from(*count)).sum()
+        self.all_milli().div_ceil(MILLI_PER_GPU.into())
     }
 
-    pub fn of_type(&self, gpu_type: GpuTypeId) -> u32 {
-        self.gpus.get(&gpu_type).copied().unwrap_or(0)
+    pub fn all_milli(&self) -> u64 {
+        self.gpu_milli.values().map(|count| u64::from(*count)).sum()
+    }
+
+    pub fn milli_of(&self, gpu_type: GpuTypeId) -> u32 {
+        self.gpu_milli.get(&gpu_type).copied().unwrap_or(0)
     }
 
     pub fn add(&mut self, other: &Amounts) {
-        for (gpu_type, count) in &other.gpus {
-            let sum = self.gpus.entry(*gpu_type).or_default();
+        for (gpu_type, count) in &other.gpu_milli {
+            let sum = self.gpu_milli.entry(*gpu_type).or_default();
             *sum = sum.saturating_add(*count);
         }
         self.cores = self.cores.saturating_add(other.cores);
@@ -129,12 +173,12 @@ impl Amounts {
     }
 
     pub fn take(&mut self, other: &Amounts) {
-        for (gpu_type, count) in &other.gpus {
-            let left = self.of_type(*gpu_type).saturating_sub(*count);
+        for (gpu_type, count) in &other.gpu_milli {
+            let left = self.milli_of(*gpu_type).saturating_sub(*count);
             if left == 0 {
-                self.gpus.remove(gpu_type);
+                self.gpu_milli.remove(gpu_type);
             } else {
-                self.gpus.insert(*gpu_type, left);
+                self.gpu_milli.insert(*gpu_type, left);
             }
         }
         self.cores = self.cores.saturating_sub(other.cores);

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::violation::{Violation, must};
 use crate::audit::{AuditEntry, hash};
 use crate::id::*;
-use crate::jobs::preemption::mask_of;
 use crate::jobs::runtime_estimate::MAX_USERS;
 use crate::keyspace::user_keys::{self, MAX_KEYS, MAX_TOTAL_BYTES, MAX_WATCH_HISTORY_BYTES};
 use crate::nodes::fit::MAX_GPUS;
@@ -182,6 +181,10 @@ impl State {
             lease.parts.len() == usize::from(shape.nodes) && ranks == shape.ranks() && equal
         });
         must(whole, "gang_whole", || format!("lease {token} does not hold its whole gang"))?;
+        let wants_share = shape.is_some_and(|shape| shape.gpu_share().is_some());
+        must(lease.parts.iter().all(|part| (part.share_milli() > 0) == wants_share), "gang_whole", || {
+            format!("lease {token} and its job differ on sharing a GPU")
+        })?;
         // The machine may have registered with other labels since the grant.
         let stands = |part: &Part| {
             let node = self.nodes.get(&part.node);
@@ -227,21 +230,34 @@ impl State {
             format!("node {id} counts {alloc:?}, its leases give {counted:?}")
         })?;
         self.check_withheld(id)?;
-        let mut taken = 0u128;
-        let parts = alloc.leases.iter().filter_map(|token| self.leases.get(token)).flat_map(|lease| &lease.value.parts);
-        for gpus in
-            parts.filter(|part| part.node == id).map(|part| part.gpus).chain(alloc.orphans.iter().map(|o| o.gpus))
-        {
-            must(taken & gpus == 0, "gpu_in_one_lease", || format!("node {id} has GPUs {:b} twice", taken & gpus))?;
-            taken |= gpus;
-        }
-        self.check_devices(id, alloc)?;
-        for (slot, token) in &alloc.holders {
-            let Some(uuid) = self.gpu_uuid(id, *slot) else { continue };
-            let fence = self.gpu_tokens.get(&uuid).map(|fence| fence.value);
-            must(fence >= Some(*token), "token_grows", || {
-                format!("node {id} slot {slot} is held by {token}, its fence is {fence:?}")
+        self.check_gpus(id, alloc)?;
+        self.check_devices(id, alloc)
+    }
+
+    /// The shares of a GPU sum to at most 1, where a whole GPU counts as 1. No holder is newer than the GPU's fence.
+    fn check_gpus(&self, id: NodeId, alloc: &Alloc) -> Result<(), Violation> {
+        let orphaned = alloc.orphans.iter().fold(0, |mask, orphan| mask | orphan.gpus);
+        let mut held: BTreeMap<u8, u32> = BTreeMap::new();
+        for token in &alloc.leases {
+            let Some(part) = self.leases.get(token).and_then(|it| it.value.parts.iter().find(|part| part.node == id))
+            else {
+                continue;
+            };
+            must(part.share.is_some() || part.gpus & orphaned == 0, "gpu_in_one_lease", || {
+                format!("node {id} has an orphan on a GPU of lease {token}")
             })?;
+            for slot in &part.gpu_order {
+                let milli = held.entry(*slot).or_default();
+                *milli += GpuShare::milli_or_full(part.share);
+                must(*milli <= MILLI_PER_GPU, "gpu_in_one_lease", || {
+                    format!("node {id} has granted {milli} thousandths of GPU {slot}")
+                })?;
+                let Some(uuid) = self.gpu_uuid(id, *slot) else { continue };
+                let fence = self.gpu_tokens.get(&uuid).map(|fence| fence.value);
+                must(fence >= Some(*token), "token_grows", || {
+                    format!("node {id} slot {slot} is held by {token}, its fence is {fence:?}")
+                })?;
+            }
         }
         Ok(())
     }
@@ -413,7 +429,7 @@ impl State {
 
     /// Claimed resources are free or drain, belong to one claim only, and their task waits.
     fn check_claims(&self) -> Result<(), Violation> {
-        let mut kept: BTreeMap<NodeId, (u128, Devices)> = BTreeMap::new();
+        let mut kept: BTreeMap<NodeId, (BTreeMap<u8, u32>, Devices)> = BTreeMap::new();
         let waiting: BTreeSet<JobId> = match self.claims.is_empty() {
             true => BTreeSet::new(),
             false => self.index.queue.keys().map(|key| key.task.job).collect(),
@@ -423,18 +439,19 @@ impl State {
             let waits = waiting.contains(&task.job) && self.task_to_start(task.job, nth) == Some(*task);
             must(waits, "claim_kept", || format!("job {} has a claim and does not wait", task.job))?;
             for part in &claim.parts {
-                let mask = mask_of(part);
                 let (gpus, devices) = kept.entry(part.node).or_default();
-                must(*gpus & mask == 0 && devices.common(&part.devices).is_empty(), "claim_kept", || {
-                    format!("node {} has GPUs {:b} or devices kept for two tasks", part.node, *gpus & mask)
+                must(devices.common(&part.devices).is_empty(), "claim_kept", || {
+                    format!("node {} has devices kept for two tasks", part.node)
                 })?;
-                *gpus |= mask;
                 devices.add(&part.devices);
-                let holders = self.allocs.get(&part.node).map(|alloc| alloc.holders.clone()).unwrap_or_default();
-                for token in part.gpu_order.iter().filter_map(|slot| holders.get(slot)) {
-                    let drains = self.leases.get(token).is_some_and(|lease| lease.value.verdict.is_some());
-                    must(drains, "claim_kept", || {
-                        format!("node {} has GPUs that are kept for job {} in lease {token}", part.node, task.job)
+                for slot in &part.gpu_order {
+                    let stays =
+                        |token: &Token| self.leases.get(token).is_some_and(|lease| lease.value.verdict.is_none());
+                    let staying = self.gpu_holders(part.node, *slot).filter(|(token, _)| stays(token));
+                    let milli = gpus.entry(*slot).or_insert_with(|| staying.map(|(_, held)| held.gpu_milli()).sum());
+                    *milli += GpuShare::milli_or_full(part.share);
+                    must(*milli <= MILLI_PER_GPU, "claim_kept", || {
+                        format!("node {} has no room on GPU {slot} for the claim of job {}", part.node, task.job)
                     })?;
                 }
             }

@@ -31,6 +31,7 @@ mod commands;
 mod devices;
 mod events;
 mod federation;
+mod gpu_shares;
 mod idle;
 mod samples;
 mod updates;
@@ -193,7 +194,7 @@ fn records_are_encoded_as_they_were() {
     golden.record("alloc", &alloc());
     golden.record("class", &class());
     let parent = Some(TenantId(0));
-    let amounts = Amounts { gpus: [(GpuTypeId(1), 300)].into(), cores: 4, mem_mib: 5 };
+    let amounts = Amounts { gpu_milli: [(GpuTypeId(1), 300_000)].into(), cores: 4, mem_mib: 5 };
     let tenant = Tenant {
         name: "a".into(),
         parent,
@@ -233,6 +234,7 @@ fn records_are_encoded_as_they_were() {
         cores_by_numa: vec![4],
         mem_mib: 5,
         devices: Devices::default(),
+        share: None,
     };
     golden.record("claim", &Claim { parts: vec![part], victims: vec![Token(9)], amounts, until_ms: 7 });
     let window = |whom, begun| Reservation {
@@ -306,6 +308,7 @@ fn records_are_encoded_as_they_were() {
     accounting::records(&mut golden);
     uploads::records(&mut golden);
     idle::records(&mut golden);
+    gpu_shares::records(&mut golden);
     golden.check();
 }
 

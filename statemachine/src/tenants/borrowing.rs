@@ -27,9 +27,9 @@ impl Borrowed {
             let stays = lease.value.verdict.is_none() && !leaving.contains(token);
             let Some(job) = state.jobs.get(&lease.value.task.job).filter(|_| stays) else { continue };
             for (id, tenant) in state.tenant_chain(job.value.tenant) {
-                for (gpu_type, count) in &lease.value.amounts.gpus {
-                    let Some(guaranteed) = tenant.policy.guaranteed.get(gpu_type) else { continue };
-                    let left = left.entry((id, *gpu_type)).or_insert(*guaranteed);
+                for (gpu_type, count) in &lease.value.amounts.gpu_milli {
+                    let Some(guaranteed) = tenant.policy.guaranteed_milli(*gpu_type) else { continue };
+                    let left = left.entry((id, *gpu_type)).or_insert(guaranteed);
                     if let Some(rest) = left.checked_sub(*count) {
                         *left = rest;
                         found.covered.insert(*token);
@@ -60,7 +60,7 @@ impl Borrowed {
         let chain = state.tenant_chain(state.jobs.get(&lease.task.job)?.value.tenant);
         chain.take_while(|(id, _)| !is_shared(*id)).find_map(|(id, tenant)| {
             let covers = |of: &GpuTypeId| tenant.policy.guaranteed.contains_key(of) && !self.has(token, id, *of);
-            lease.amounts.gpus.keys().any(covers).then_some(tenant.name.as_str())
+            lease.amounts.gpu_milli.keys().any(covers).then_some(tenant.name.as_str())
         })
     }
 }

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use crate::id::*;
-use crate::record::Lease;
 pub use crate::record::{Amounts, Ceiling, Policy, Tenant, Usage};
+use crate::record::{GpuShare, Lease, MILLI_PER_GPU, PartResources, to_milli};
 use crate::state::State;
 
 /// Default limit on one user's waiting jobs in a tenant: a tenth of the jobs that the cluster has room for.
@@ -21,9 +21,9 @@ impl Usage {
         let since_ms = now_ms.saturating_sub(self.at_ms);
         let step_ms = (half_life_ms / DECAY_STEPS).max(1);
         let steps = now_ms.saturating_sub(self.decayed_ms) / step_ms;
-        let later = |sum: u64, used: u64| decay(sum, steps).saturating_add(decayed_use(used, since_ms, step_ms));
-        self.gpu_ms = later(self.gpu_ms, used.all_gpus());
-        self.core_ms = later(self.core_ms, u64::from(used.cores));
+        self.gpu_ms =
+            decay(self.gpu_ms, steps).saturating_add(gpu_use(used, |gpus| decayed_use(gpus, since_ms, step_ms)));
+        self.core_ms = decay(self.core_ms, steps).saturating_add(decayed_use(used.cores.into(), since_ms, step_ms));
         self.at_ms = self.at_ms.max(now_ms);
         // The rest of a step counts towards the next one.
         self.decayed_ms = self.decayed_ms.saturating_add(steps.saturating_mul(step_ms));
@@ -45,6 +45,12 @@ impl Usage {
         self.decayed_ms = self.decayed_ms.saturating_add(steps.saturating_mul(step_ms));
         self
     }
+}
+
+/// Extends a measure of whole GPUs to fractions. Whole GPUs must round exactly as on replicas of earlier releases.
+fn gpu_use(used: &Amounts, of_whole: impl Fn(u64) -> u64) -> u64 {
+    let (milli, unit) = (used.all_milli(), u64::from(MILLI_PER_GPU));
+    of_whole(milli / unit).saturating_add(of_whole(milli % unit) / unit)
 }
 
 /// The use that counts after `since_ms` of constant use, with decay.
@@ -81,7 +87,7 @@ fn decay(value: u64, steps: u64) -> u64 {
     left
 }
 
-/// The bound of a tenant that a grant would exceed.
+/// The bound of a tenant that a grant would exceed. GPUs are in thousandths.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QuotaHit {
     pub tenant: TenantId,
@@ -97,6 +103,27 @@ pub enum Resource {
     GpusOf(GpuTypeId),
     Cores,
     MemMib,
+}
+
+impl Resource {
+    /// The amount that stands for one GPU, core or MiB.
+    pub fn unit(self) -> u64 {
+        if self.is_gpu() { MILLI_PER_GPU.into() } else { 1 }
+    }
+
+    fn is_gpu(self) -> bool {
+        matches!(self, Self::Gpus | Self::GpusOf(_))
+    }
+}
+
+impl QuotaHit {
+    /// `used`, `asks` and `limit` for a message.
+    pub fn numbers(&self) -> [String; 3] {
+        let format = |amount: u64| if self.what.is_gpu() { crate::text::gpus(amount) } else { amount.to_string() };
+        // The size of a share by memory is unknown until it is placed.
+        let asks = if self.what.is_gpu() && self.asks == 1 { "a fraction".to_owned() } else { format(self.asks) };
+        [format(self.used), asks, format(self.limit)]
+    }
 }
 
 impl Tenant {
@@ -115,14 +142,19 @@ impl Tenant {
     pub(crate) fn over(&self, id: TenantId) -> Option<QuotaHit> {
         let grown = |now: u32, then: u32| if now > then { now } else { 0 };
         let mut asks = Amounts {
-            gpus: self.used.gpus.iter().map(|(id, now)| (*id, grown(*now, self.used_at_change.of_type(*id)))).collect(),
+            gpu_milli: self
+                .used
+                .gpu_milli
+                .iter()
+                .map(|(id, now)| (*id, grown(*now, self.used_at_change.milli_of(*id))))
+                .collect(),
             cores: grown(self.used.cores, self.used_at_change.cores),
             mem_mib: if self.used.mem_mib > self.used_at_change.mem_mib { self.used.mem_mib } else { 0 },
         };
-        if self.used.all_gpus() <= self.used_at_change.all_gpus() {
+        if self.used.all_milli() <= self.used_at_change.all_milli() {
             // Some GPUs may have been exchanged for another type: only bounds of single types count.
             let bounded = |id: &GpuTypeId| self.limit_of(*id).is_some();
-            asks.gpus.retain(|id, _| bounded(id) && self.policy.limit.gpus.is_none());
+            asks.gpu_milli.retain(|id, _| bounded(id) && self.policy.limit.gpus.is_none());
         }
         self.hit(id, &Amounts::default(), &asks)
     }
@@ -134,11 +166,12 @@ impl Tenant {
             (asks > 0 && used.saturating_add(asks) > limit).then_some(QuotaHit { tenant: id, what, used, asks, limit })
         };
         let limit = &self.policy.limit;
-        let of_type = asks.gpus.iter().find_map(|(gpu_type, count)| {
-            let bound = self.limit_of(*gpu_type).map(u64::from);
-            over(Resource::GpusOf(*gpu_type), u64::from(used.of_type(*gpu_type)), u64::from(*count), bound)
+        let in_milli = |gpus| u64::from(to_milli(gpus));
+        let of_type = asks.gpu_milli.iter().find_map(|(gpu_type, count)| {
+            let bound = self.limit_of(*gpu_type).map(in_milli);
+            over(Resource::GpusOf(*gpu_type), u64::from(used.milli_of(*gpu_type)), u64::from(*count), bound)
         });
-        over(Resource::Gpus, used.all_gpus(), asks.all_gpus(), limit.gpus.map(u64::from))
+        over(Resource::Gpus, used.all_milli(), asks.all_milli(), limit.gpus.map(in_milli))
             .or(of_type)
             .or_else(|| over(Resource::Cores, u64::from(used.cores), u64::from(asks.cores), limit.cores.map(u64::from)))
             .or_else(|| over(Resource::MemMib, used.mem_mib, asks.mem_mib, limit.mem_mib))
@@ -197,17 +230,18 @@ impl State {
             Resource::Cores => "cores".to_owned(),
             Resource::MemMib => "MiB".to_owned(),
         };
-        let QuotaHit { used, asks, limit, .. } = hit;
+        let [used, asks, limit] = hit.numbers();
         format!("tenant {name:?} uses {used} of its {limit} {unit}, {asks} more would pass the limit")
     }
 
     /// The resources that a placement takes.
-    pub fn amounts_of<'a>(&self, parts: impl Iterator<Item = (NodeId, &'a [u8], &'a [u16], u64)>) -> Amounts {
+    pub fn amounts_of<'a>(&self, parts: impl Iterator<Item = PartResources<'a>>) -> Amounts {
         let mut sum = Amounts::default();
-        for (node, slots, cores, mem_mib) in parts {
+        for (node, slots, share, cores, mem_mib) in parts {
             let gpus = self.nodes.get(&node).map(|node| node.value.gpus.as_slice()).unwrap_or_default();
             for gpu in slots.iter().filter_map(|slot| gpus.get(usize::from(*slot))) {
-                *sum.gpus.entry(gpu.gpu_type).or_default() += 1;
+                let milli = sum.gpu_milli.entry(gpu.gpu_type).or_default();
+                *milli = milli.saturating_add(GpuShare::milli_or_full(share));
             }
             sum.cores = sum.cores.saturating_add(crate::nodes::fit::cores_of(cores));
             sum.mem_mib = sum.mem_mib.saturating_add(mem_mib);
@@ -234,7 +268,7 @@ impl State {
             let skew = use_from(charged_from_ms).saturating_sub(use_from(lease.taken_ms()));
             decayed_use(used, since_ms, step_ms).saturating_add(skew)
         };
-        let (gpu_ms, core_ms) = (refund(lease.amounts.all_gpus()), refund(lease.amounts.cores.into()));
+        let (gpu_ms, core_ms) = (gpu_use(&lease.amounts, refund), refund(lease.amounts.cores.into()));
         self.account(tenant, |own, used| {
             own.leases = own.leases.saturating_sub(used);
             own.used.take(&lease.amounts);
@@ -319,7 +353,7 @@ mod tests {
     use super::*;
 
     fn gpus(count: u32) -> Amounts {
-        Amounts { gpus: [(GpuTypeId(1), count)].into(), cores: count, mem_mib: 0 }
+        Amounts { gpu_milli: [(GpuTypeId(1), to_milli(count))].into(), cores: count, mem_mib: 0 }
     }
 
     #[test]
@@ -362,7 +396,7 @@ mod tests {
         tenant.policy.may_borrow = false;
         assert_eq!(tenant.hit(TenantId(1), &tenant.used, &gpus(1)), None);
         let hit = tenant.hit(TenantId(1), &tenant.used, &gpus(2)).expect("over its guarantee");
-        assert_eq!((hit.what, hit.used, hit.asks, hit.limit), (Resource::GpusOf(GpuTypeId(1)), 3, 2, 4));
+        assert_eq!((hit.what, hit.used, hit.asks, hit.limit), (Resource::GpusOf(GpuTypeId(1)), 3_000, 2_000, 4_000));
         tenant.policy.limit.cores = Some(3);
         assert_eq!(tenant.hit(TenantId(1), &tenant.used, &gpus(1)).map(|hit| hit.what), Some(Resource::Cores));
     }

@@ -155,6 +155,9 @@ pub fn registration(
 ) -> RegisterNode {
     let mut register = machine(&format!("n{n}"), n + 1, gpus);
     register.boot_id = [boot; 16];
+    if fate % 8 != 7 {
+        register.version = "0.3.0".into();
+    }
     register.fence_new = fence_new;
     // Two of three machines stand in one rack, until one is carried away.
     let rack = if fate.is_multiple_of(5) { 2 } else { n / 2 };
@@ -232,8 +235,15 @@ pub fn wild(token: u64, node: u32, job: u64, epoch: u64, which: u8) -> Command {
         6 => Command::Member { replica: epoch, level: u16::from(which) },
         _ => {
             let devices = [("fpga".to_owned(), epoch)].into_iter().collect();
-            let part =
-                PlacementPart { node, epoch, gpu_order: vec![which], cores_by_numa: vec![], mem_mib: epoch, devices };
+            let part = PlacementPart {
+                node,
+                epoch,
+                gpu_order: vec![which],
+                cores_by_numa: vec![],
+                mem_mib: epoch,
+                devices,
+                share: None,
+            };
             let place = TaskPlacement { task: TaskKey { job, index: node.0 }, attempt: node.0, parts: vec![part] };
             Command::Plan(Plan { base_index: epoch, places: vec![place] })
         }

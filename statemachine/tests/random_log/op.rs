@@ -146,6 +146,10 @@ pub enum Op {
     },
     /// Ends the entry: what follows sees its effect.
     Cut,
+    /// Submits a job with a GPU share or, for a few kinds, changes who may share.
+    Share {
+        kind: u8,
+    },
 }
 
 pub fn ops() -> impl Strategy<Value = Vec<Op>> {
@@ -153,6 +157,7 @@ pub fn ops() -> impl Strategy<Value = Vec<Op>> {
         6 => (any::<u8>(), proptest::option::of(0..12u8), any::<bool>(), any::<u8>())
             .prop_map(|(kind, request, stale, terms)| Op::Submit { kind, request, stale, terms }),
         2 => any::<u8>().prop_map(|pick| Op::Cancel { pick }),
+        3 => any::<u8>().prop_map(|kind| Op::Share { kind }),
         3 => (any::<u8>(), 0..4u8).prop_map(|(pick, how)| Op::Steer { pick, how }),
         8 => (proptest::collection::vec((any::<u8>(), any::<u8>()), 1..4), any::<u8>())
             .prop_map(|(picks, twist)| Op::Place { picks, twist }),

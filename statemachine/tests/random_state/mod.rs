@@ -288,6 +288,7 @@ fn lease(random: &mut Random, job: JobId, node: NodeId) -> Lease {
         state: PartState::Prepared { port: 700 },
         exits: vec![RankExit { rank: 1, exit: Exit { code: 0, signal: 9 }, cause: ExitCause::Stopped, ended_ms: 0 }],
         devices: devices(random),
+        share: None,
     };
     Lease {
         task: TaskKey::only(job),

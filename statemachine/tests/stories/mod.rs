@@ -11,6 +11,7 @@ mod fault_attribution;
 mod gang_layout;
 mod gangs;
 mod gpu_drain;
+mod gpu_shares;
 mod hold_tasks;
 mod holds;
 mod jobs;

@@ -123,7 +123,9 @@ impl World {
     fn part_of(&self, id: NodeId, alloc: &Alloc, shape: &Shape) -> PlacementPart {
         let node = &self.state.nodes.get(&id).unwrap().value;
         let (cores, mem_mib) = fit::request_on(node, shape);
-        let usable = fit::usable_gpus(node, alloc, &shape.gpu_types);
+        let share = shape.share_request().and_then(|request| request.on_gpu(node.gpus.first()?.mem_mib));
+        let usable = fit::healthy_gpus(node, &shape.gpu_types)
+            & share.map_or(alloc.free_gpus, |share| alloc.gpus_with_room(share));
         let free = (0..128u8).filter(|slot| usable & (1 << slot) != 0);
         PlacementPart {
             node: id,
@@ -132,6 +134,7 @@ impl World {
             cores_by_numa: fit::take_cores(alloc, cores, &[]).unwrap_or_else(|| vec![u16::try_from(cores).unwrap()]),
             mem_mib,
             devices: fit::take_devices(node, &alloc.devices_free, shape).unwrap_or_default(),
+            share,
         }
     }
 
@@ -219,6 +222,12 @@ pub fn job(shape: Shape) -> SubmitJob {
         hold: false,
         priority_class: String::new(),
     }
+}
+
+pub fn share(size: ShareSize) -> Shape {
+    let mut shape = gpus(1);
+    shape.machines.get_or_insert_default().gpu_share = Some(ShareRequest::new(size));
+    shape
 }
 
 pub fn one_gpu() -> SubmitJob {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use statemachine::command::PlacementPart;
 use statemachine::nodes::fit;
 use statemachine::nodes::network_domain::Path;
-use statemachine::record::{Alloc, Node};
+use statemachine::record::{Alloc, Node, to_milli};
 use statemachine::spec::Shape;
 use statemachine::{GpuTypeId, NodeId};
 
@@ -68,8 +68,13 @@ impl<'a> StartSearch<'a> {
     ) -> bool {
         let (Some(rivals), Some(gpu_type)) = (self.rivals, gpu_type) else { return true };
         let slots = fit::healthy_gpus(node, &[gpu_type]);
-        let count = |alloc: &Alloc| (alloc.free_gpus & slots).count_ones();
-        let free = (count(now), count(then).saturating_sub(shape.gpus_per_node()));
+        let milli = |alloc: &Alloc| {
+            let shared = alloc.shared.iter().filter(|(slot, _)| slots & (1 << **slot) != 0);
+            to_milli((alloc.free_gpus & slots).count_ones())
+                + shared.map(|(_, rest)| u32::from(rest.milli)).sum::<u32>()
+        };
+        let needed = shape.gpu_milli_on(node, gpu_type) / u32::from(shape.nodes.max(1));
+        let free = (milli(now), milli(then).saturating_sub(needed));
         let before = self.beside.get(&domain).unwrap_or(rivals);
         let Some(taken) = before.beside((gpu_type, slots), ended, free) else { return false };
         if shape.nodes > 1 {
@@ -235,7 +240,7 @@ fn look_at<'a>(
             holding.give_back(node, &mut free);
             ended += 1;
         }
-        if holdings.len() - ended >= limit || (free.free_gpus & healthy).count_ones() < shape.gpus_per_node() {
+        if holdings.len() - ended >= limit || (free.free_gpus & healthy).count_ones() < shape.whole_gpus_per_node() {
             continue;
         }
         if found.len() == types.len() || soonest.is_late(shape, time) {

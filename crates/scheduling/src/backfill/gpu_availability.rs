@@ -41,7 +41,7 @@ impl GpuAvailability {
             *steps += machines.state.nodes.len() as u64;
             of_types(machines, &shape.gpu_types)
         });
-        let Some(prospect) = by_count.get_mut(shape.gpus_per_node() as usize) else { return Cow::default() };
+        let Some(prospect) = by_count.get_mut(shape.whole_gpus_per_node() as usize) else { return Cow::default() };
         if !prospect.is_sorted {
             prospect.machines.sort_unstable();
             prospect.is_sorted = true;
@@ -51,7 +51,7 @@ impl GpuAvailability {
 }
 
 fn of_few(machines: &Machines<'_>, shape: &Shape, few: &[NodeId]) -> Vec<(u64, NodeId)> {
-    let gpus = shape.gpus_per_node() as usize;
+    let gpus = shape.whole_gpus_per_node() as usize;
     let first = |id: &NodeId| {
         let node = machines.state.nodes.get(id).filter(|node| is_in_service(machines, *id, &node.value))?;
         let times = free_at(machines, *id, &node.value, &shape.gpu_types);
@@ -84,7 +84,8 @@ fn of_types(machines: &Machines<'_>, types: &[GpuTypeId]) -> Vec<AvailableNodes>
     by_count
 }
 
-/// The times at which a machine has more usable GPUs than before, with their number.
+/// The times at which a machine has more usable GPUs than before, with their number. A shared GPU counts from
+/// the end of its first share, so these are lower bounds.
 fn free_at(machines: &Machines<'_>, id: NodeId, node: &Node, types: &[GpuTypeId]) -> Vec<(u64, usize)> {
     let Some((_, alloc)) = machines.node(id) else { return Vec::new() };
     let healthy = fit::healthy_gpus(node, types);

@@ -6,6 +6,8 @@
 //! A first job that is within the guarantee stays so if its start rests on that: one later GPU would take its right to
 //! end others. So does a job while others make room for it: a later one would be the older attempt, and it would count
 //! as borrowing.
+//!
+//! GPUs are counted in thousandths.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -160,12 +162,12 @@ pub(crate) fn without_fillers(
     gpu_type: GpuTypeId,
 ) -> Option<(u64, State)> {
     let tenant = state.tenants.get(&job.tenant)?;
-    let most = tenant.policy.guaranteed.get(&gpu_type)?.checked_sub(shape.gpus())?;
-    let lacking = tenant.used.of_type(gpu_type).checked_sub(most).filter(|lacking| *lacking > 0)?;
+    let most = tenant.policy.guaranteed_milli(gpu_type)?.checked_sub(shape.gpu_milli())?;
+    let lacking = tenant.used.milli_of(gpu_type).checked_sub(most).filter(|lacking| *lacking > 0)?;
     let mut gone = Amounts::default();
     let (within_ms, _) = fillers(state, job).into_iter().find(|(_, lease)| {
         gone.add(&lease.amounts);
-        gone.of_type(gpu_type) >= lacking
+        gone.milli_of(gpu_type) >= lacking
     })?;
     let mut then = state.clone();
     for (id, _) in state.tenant_chain(job.tenant) {
@@ -184,9 +186,9 @@ fn spare(
 ) -> Option<u32> {
     let tenant = state.tenants.get(&job.tenant).filter(|tenant| !tenant.policy.guaranteed.is_empty())?;
     let used = used(planned, job.tenant, tenant);
-    let used = |of: GpuTypeId| used.of_type(of).saturating_sub(gone.of_type(of));
-    let accepted = tenant.policy.guaranteed.iter().filter(|(gpu_type, _)| shape.accepts(**gpu_type));
-    accepted.filter_map(|(of, most)| most.checked_sub(used(*of).saturating_add(shape.gpus()))).max()
+    let used = |of: GpuTypeId| used.milli_of(of).saturating_sub(gone.milli_of(of));
+    let accepted = tenant.policy.guarantees_milli().filter(|(gpu_type, _)| shape.accepts(*gpu_type));
+    accepted.filter_map(|(of, most)| most.checked_sub(used(of).saturating_add(shape.gpu_milli()))).max()
 }
 
 /// Until when a machine is expected back that failed under the task's last attempt.
@@ -200,12 +202,12 @@ fn back_ms(state: &State, task: TaskKey) -> Option<u64> {
 /// leaves of that then. `None` if it is already, if that is unknown, if the tenant borrows, or if no other tenant
 /// waits.
 pub(crate) fn within(state: &State, job: &Job, shape: &Shape, steps: &mut u64) -> Option<(u64, u32)> {
-    let (tenant, gpus) = (state.tenants.get(&job.tenant)?, shape.gpus());
-    let lacks = |(gpu_type, guaranteed): (&GpuTypeId, &u32)| {
-        let left = guaranteed.checked_sub(tenant.used.of_type(*gpu_type))?;
-        (shape.accepts(*gpu_type) && gpus <= *guaranteed).then_some((gpus.saturating_sub(left), *gpu_type))
+    let (tenant, gpus) = (state.tenants.get(&job.tenant)?, shape.gpu_milli());
+    let lacks = |(gpu_type, guaranteed): (GpuTypeId, u32)| {
+        let left = guaranteed.checked_sub(tenant.used.milli_of(gpu_type))?;
+        (shape.accepts(gpu_type) && gpus <= guaranteed).then_some((gpus.saturating_sub(left), gpu_type))
     };
-    let (mut lacking, gpu_type) = tenant.policy.guaranteed.iter().filter_map(lacks).min()?;
+    let (mut lacking, gpu_type) = tenant.policy.guarantees_milli().filter_map(lacks).min()?;
     if lacking == 0 || waiting_tenants(state).nth(1).is_none() {
         return None;
     }
@@ -213,7 +215,7 @@ pub(crate) fn within(state: &State, job: &Job, shape: &Shape, steps: &mut u64) -
     let is_own = |id: JobId| state.jobs.get(&id).is_some_and(|other| other.value.tenant == job.tenant);
     let own = state.leases.iter().map(|(_, lease)| &lease.value).filter(|lease| is_own(lease.task.job));
     let mut ends: Vec<(u64, u32)> =
-        own.filter_map(|lease| Some((lease_end_ms(state, lease)?, lease.amounts.of_type(gpu_type)))).collect();
+        own.filter_map(|lease| Some((lease_end_ms(state, lease)?, lease.amounts.milli_of(gpu_type)))).collect();
     ends.sort_unstable();
     ends.into_iter().find_map(|(end_ms, freed)| {
         let spare = freed.checked_sub(lacking);

@@ -6,6 +6,8 @@
 //!
 //! A tenant takes again no more GPUs than its waiting jobs ask for. Once GPUs idle for a job, it counts only if these
 //! would fill all that it uses of its guarantee: a single job that borrows must not take the machines that were kept.
+//!
+//! GPUs are counted in thousandths, also in GPU time.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -85,8 +87,8 @@ impl<'a> GuaranteedDemand<'a> {
         for id in jobs {
             let Some(job) = state.jobs.get(&id).map(|job| &job.value) else { continue };
             let (of_task, tasks) = (gpu_ms(job), job.array().map_or(1, |(array, progress)| progress.unheld(array)));
-            self.jobs.insert(id, (guaranteed, of_task, job.spec.shape.gpus()));
-            wants = wants.saturating_add(job.spec.shape.gpus().saturating_mul(tasks));
+            self.jobs.insert(id, (guaranteed, of_task, job.spec.shape.gpu_milli()));
+            wants = wants.saturating_add(job.spec.shape.gpu_milli().saturating_mul(tasks));
             work = work.saturating_add(of_task * u128::from(tasks));
         }
         let sum = self.work.entry(guaranteed).or_default();
@@ -128,8 +130,8 @@ impl<'a> GuaranteedDemand<'a> {
     }
 
     fn lasts(&self, id: TenantId, tenant: &Tenant, used: &Amounts) -> bool {
-        let guaranteed = tenant.policy.guaranteed.iter();
-        let due: u64 = guaranteed.map(|(gpu_type, most)| u64::from(used.of_type(*gpu_type).min(*most))).sum();
+        let guaranteed = tenant.policy.guarantees_milli();
+        let due: u64 = guaranteed.map(|(gpu_type, most)| u64::from(used.milli_of(gpu_type).min(most))).sum();
         self.work.get(&id).is_some_and(|work| *work > u128::from(due) * u128::from(MIN_DEMAND_DURATION_MS))
     }
 
@@ -147,11 +149,11 @@ impl<'a> GuaranteedDemand<'a> {
         }
         let mut uses = BTreeMap::new();
         for (id, other, used) in self.others(state, tenant, planned) {
-            for (gpu_type, guaranteed) in &other.policy.guaranteed {
-                let gpus = used.of_type(*gpu_type);
-                let (due, wants) = (gpus.min(*guaranteed), self.wants.get(&id).copied().unwrap_or(0));
+            for (gpu_type, guaranteed) in other.policy.guarantees_milli() {
+                let gpus = used.milli_of(gpu_type);
+                let (due, wants) = (gpus.min(guaranteed), self.wants.get(&id).copied().unwrap_or(0));
                 if !is_promised || wants >= due {
-                    uses.insert((id, *gpu_type), GuaranteeUse { gpus, due, wants });
+                    uses.insert((id, gpu_type), GuaranteeUse { gpus, due, wants });
                 }
             }
         }
@@ -162,7 +164,7 @@ impl<'a> GuaranteedDemand<'a> {
 /// GPU time in ms that one task takes. One that is not soon over counts as endless, since it can't be divided.
 fn gpu_ms(job: &Job) -> u128 {
     let length_ms = job.spec.length_ms().filter(|length| *length <= MIN_DEMAND_DURATION_MS).unwrap_or(ENDLESS_MS);
-    u128::from(job.spec.shape.gpus()) * u128::from(length_ms)
+    u128::from(job.spec.shape.gpu_milli()) * u128::from(length_ms)
 }
 
 /// GPUs of one type that a tenant uses, and how many of these it may have again at once when jobs of it end.
@@ -205,7 +207,7 @@ impl CompetingTenants<'_> {
         let mut lost: BTreeMap<TenantId, u32> = BTreeMap::new();
         for (_, holding) in ended {
             if let Some((tenant, _)) = self.key_of(holding, gpu_type) {
-                *lost.entry(tenant).or_default() += (holding.gpus() & slots).count_ones();
+                *lost.entry(tenant).or_default() += holding.gpu_milli(slots);
             }
         }
         let free = self.free.get(&gpu_type).copied().unwrap_or(0).saturating_sub(now).saturating_add(then);
@@ -233,7 +235,7 @@ impl CompetingTenants<'_> {
         holdings.sort_by_key(|(end, _)| Reverse(*end));
         let mut stay = 0;
         for (_, holding) in holdings.into_iter().filter(|(_, holding)| self.key_of(holding, gpu_type).is_some()) {
-            let gpus = holding.gpus() & slots;
+            let gpus = holding.gpus() & slots & !stay;
             if let Some(rest) = most.checked_sub(gpus.count_ones()) {
                 (most, stay) = (rest, stay | gpus);
             }

@@ -68,7 +68,15 @@ fn returning<'a>(state: &'a State, held: &AllocationIndex) -> Vec<RequeuedTask<'
 fn again(part: &Part) -> PlacementPart {
     let (gpu_order, cores_by_numa, devices) =
         (part.gpu_order.clone(), part.cores_by_numa.clone(), part.devices.clone());
-    PlacementPart { node: part.node, epoch: part.epoch, gpu_order, cores_by_numa, mem_mib: part.mem_mib, devices }
+    PlacementPart {
+        node: part.node,
+        epoch: part.epoch,
+        gpu_order,
+        cores_by_numa,
+        mem_mib: part.mem_mib,
+        devices,
+        share: part.share,
+    }
 }
 
 impl Cycle<'_> {
@@ -89,7 +97,7 @@ impl Cycle<'_> {
             let Some((job, Some(_))) = waiting_task(state, task) else { continue };
             let shape = self.shape_of(task.job, job);
             let first = HeadJob::staying(state, (task, job, shape), None, &BTreeMap::new());
-            if let Some(first) = first.filter(|_| shape.gpus() > 1 && job.array().is_none()) {
+            if let Some(first) = first.filter(|_| self.machines.can_be_overtaken(shape) && job.array().is_none()) {
                 self.keep_within(job.tenant, HeadroomCause::Returned, first);
             }
         }
@@ -105,7 +113,7 @@ impl Cycle<'_> {
             let shape = self.shape_of(task.job, job);
             let (of_job, coming) = ((task.job, job, shape), self.promised.by_tenant());
             let first = HeadJob::returning(self.machines.state, of_job, (back_ms, &counts), coming);
-            if let Some(first) = first.filter(|_| shape.gpus() > 1) {
+            if let Some(first) = first.filter(|_| self.machines.can_be_overtaken(shape)) {
                 self.keep_within(job.tenant, HeadroomCause::Returning, first);
             }
             let until_ms = job.spec.length_ms().map_or(u64::MAX, |length| back_ms.saturating_add(length));

@@ -33,7 +33,11 @@ impl<'a> Cycle<'a> {
             self.plan_start(task, job, shape);
         }
         // No job passes one that asks for the least. The optimistic estimate lets all that runs end.
-        if shape.gpus() < 2 || self.machines.hasty || job.array().is_some() || !self.firsts.is_first(job.tenant) {
+        if !self.machines.can_be_overtaken(shape)
+            || self.machines.hasty
+            || job.array().is_some()
+            || !self.firsts.is_first(job.tenant)
+        {
             return;
         }
         let start = self.plan.planned_starts.get(before);
@@ -44,7 +48,7 @@ impl<'a> Cycle<'a> {
         let staying =
             || HeadJob::staying(state, (task, job, shape), start, planned).filter(|_| self.starts_per_pool > 0);
         // What this plan has started for the tenant may hold the spare GPUs.
-        let started: u32 = planned.get(&job.tenant).map_or(0, |takes| takes.gpus.values().sum());
+        let started: u32 = planned.get(&job.tenant).map_or(0, |takes| takes.gpu_milli.values().sum());
         let beyond = |(at_ms, spare): (u64, u32)| HeadJob::beyond(task.job, (at_ms, spare.saturating_sub(started)));
         if let Some(first) = within.map(beyond).or_else(staying) {
             self.keep_within(job.tenant, HeadroomCause::InOrder, first);
@@ -67,7 +71,7 @@ impl<'a> Cycle<'a> {
         };
         let is_kept_from = |first: &HeadJob| {
             let is_itself = || job_of(first).is_some_and(|first| first.seq == job.seq);
-            shape.gpus() > first.spare && !is_itself() && self.machines.room_until(&job.spec) > first.within_ms
+            shape.gpu_milli() > first.spare && !is_itself() && self.machines.room_until(&job.spec) > first.within_ms
         };
         let before =
             self.firsts.for_tenant(job.tenant).filter(|(kept, first)| kept.is_by_order() || stands_before(first));
@@ -120,7 +124,8 @@ impl<'a> Cycle<'a> {
     /// Keeps room under its tenant's limit for a job that this holds back, from the time on at which it can start.
     pub(crate) fn reserve_quota(&mut self, task: TaskKey, job: &Job, shape: &Shape, hit: &QuotaHit) {
         // No job passes one that asks for the least. The optimistic estimate lets all that runs end.
-        if hit.asks < 2 || is_never(hit) || self.machines.hasty || !self.allowances.is_first(hit.tenant) {
+        let least = if self.machines.has_shares() { 0 } else { hit.what.unit() };
+        if hit.asks <= least || is_never(hit) || self.machines.hasty || !self.allowances.is_first(hit.tenant) {
             return;
         }
         let state = self.machines.state;

@@ -32,6 +32,7 @@ pub(crate) fn bottleneck(machines: &Machines<'_>, cache: &mut Cache, shape: &Sha
     let own = own.map(|selector| Selector {
         containers: selector.containers,
         uploads: selector.uploads,
+        gpu_share: selector.gpu_share,
         ..selector.user_specified()
     });
     let own = own.filter(|own| !own.is_empty()).map(|own| cache.fleet.chosen(&own));
@@ -207,6 +208,7 @@ impl BottleneckQuery<'_> {
         let Some((step, tally)) = short else { return String::new() };
         let (ClosestNode { node, has }, needs) = (tally.best(self.state), self.needs(tally.nearest()));
         match step {
+            Step::Gpus if needs.share.is_some() => format!("GPU memory: {node} has {has} MiB"),
             Step::Gpus if needs.types.is_empty() => format!("GPUs: {node} has {has}, it needs {}", needs.gpus),
             Step::Gpus => format!("{} GPUs: {node} has {has}, it needs {}", needs.types.join(" or "), needs.gpus),
             Step::Cores => format!("cores: {node} has {has}, it needs {}", needs.cores),
@@ -332,6 +334,7 @@ impl BottleneckQuery<'_> {
         Requirements {
             machines: self.shape.nodes.into(),
             gpus: self.shape.gpus_per_node(),
+            share: self.shape.share_request(),
             types: type_names(self.state, &self.shape.gpu_types),
             cores,
             mem_mib,

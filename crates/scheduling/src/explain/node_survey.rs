@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use statemachine::nodes::network_domain::Path;
+use statemachine::record::ShareRequest;
 use statemachine::spec::Shape;
 use statemachine::{GpuTypeId, NodeId, State};
 
@@ -133,13 +134,16 @@ impl SurveyQuery<'_> {
         let mut known: Option<(Mask, &NodeSignature, (Step, u64))> = None;
         for alike in machines {
             let face = alike.face;
-            let gpus = self.most(|gpu_type| face.kind(gpu_type).map_or(0, |kind| kind.present));
+            let gpus = self.most(|gpu_type| {
+                face.kind(gpu_type).filter(|kind| self.is_large_enough(kind)).map_or(0, |kind| kind.present)
+            });
             let same = known.filter(|(of, other, _)| (*of, other.class, other.total) == (gpus, face.class, face.total));
             let lack = same.map_or_else(
                 || self.first_lack(state, choices, face, (gpus, face.total.cores, face.total.mem_mib)),
                 |(.., lack)| lack,
             );
             known = Some((gpus, face, lack));
+            let lack = self.for_share(face, lack, |kind, _| kind.mem_mib.into());
             if survey.count(alike, lack) {
                 let sound = |gpu_type| face.kind(gpu_type).map_or(0, GpusOfType::healthy);
                 let most = self.types.iter().map(|gpu_type| sound(*gpu_type)).max().unwrap_or(0);
@@ -159,11 +163,14 @@ impl SurveyQuery<'_> {
         let mut survey = self.new_survey();
         for alike in machines.iter().filter(|alike| alike.face.service == ServiceState::In) {
             let face = alike.face;
-            let gpus = self.most(|gpu_type| face.kind(gpu_type).map_or(0, |kind| kind.usable));
+            let gpus = self.most(|gpu_type| face.kind(gpu_type).map_or(0, |kind| self.with_room(face, kind)));
             let lack = match face.short_device(self.shape) {
                 Some((_, free)) if gpus.count_ones() >= self.shape.gpus_per_node() => (Step::Devices, free.into()),
                 _ => self.first_lack(state, choices, face, (gpus, face.cores_free, face.mem_free_mib)),
             };
+            let lack = self.for_share(face, lack, |kind, request| {
+                if self.is_large_enough(kind) { face.largest_free_milli(kind, request.user()).into() } else { 0 }
+            });
             let is_full = lack == (Step::Fits, 0) && face.is_full;
             if survey.count(alike, if is_full { (Step::Leases, 0) } else { lack }) {
                 survey.add(state, self.shape, alike, false);
@@ -172,6 +179,30 @@ impl SurveyQuery<'_> {
             survey.unhealthy += sick.sum::<u32>() * count_of(alike);
         }
         survey
+    }
+
+    fn is_large_enough(&self, kind: &GpusOfType) -> bool {
+        self.shape.share_request().is_none_or(|request| request.on_gpu(kind.mem_mib).is_some())
+    }
+
+    /// The usable GPUs. For a share it does not matter which GPU has room, so that is all or none.
+    fn with_room(&self, face: &NodeSignature, kind: &GpusOfType) -> Mask {
+        let Some(request) = self.shape.share_request() else { return kind.usable };
+        let fits =
+            request.on_gpu(kind.mem_mib).is_some_and(|share| share.milli <= face.largest_free_milli(kind, share.user));
+        if fits { kind.present } else { 0 }
+    }
+
+    /// For a share that lacks a GPU, replaces the number of GPUs by the best `measure` of one.
+    fn for_share(
+        &self,
+        face: &NodeSignature,
+        lack: (Step, u64),
+        measure: impl Fn(&GpusOfType, ShareRequest) -> u64,
+    ) -> (Step, u64) {
+        let (Some(request), Step::Gpus) = (self.shape.share_request(), lack.0) else { return lack };
+        let kinds = self.types.iter().filter_map(|gpu_type| face.kind(*gpu_type));
+        (Step::Gpus, kinds.map(|kind| measure(kind, request)).max().unwrap_or(0))
     }
 
     fn new_survey<'a>(&self) -> Survey<'a> {

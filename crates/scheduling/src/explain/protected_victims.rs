@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use statemachine::jobs::preemption::PreemptionRights;
 use statemachine::record::Lease;
-use statemachine::tenants::quota::Amounts;
 use statemachine::{State, TaskKey, Token};
 
 use super::reason::{id_of, span};
 use super::start_estimate::{DEFAULT_BUDGET, ForecastContext, TaskForecast};
 use crate::plan::cache::Cache;
 use crate::plan::outcome::PlannedStart;
+use crate::preemption::victims::asks;
 
 /// Maximum number of cycles that are planned for one task. With more times to try than these can tell apart, a later
 /// one is told.
@@ -109,10 +109,10 @@ fn times(state: &State, task: TaskKey) -> Vec<u64> {
     let mut rights = BTreeMap::new();
     let until_ms = |(token, lease): (&Token, &Lease)| {
         let until_ms = state.protected_until_ms(lease)?;
-        let gpu_type = lease.amounts.gpus.keys().copied().find(|gpu_type| shape.accepts(*gpu_type));
+        let gpu_type = lease.amounts.gpu_milli.keys().copied().find(|gpu_type| shape.accepts(*gpu_type));
         let rights = rights.entry(gpu_type).or_insert_with(|| {
-            let gpus = gpu_type.filter(|_| shape.gpus() > 0).map(|of| (of, shape.gpus())).into_iter().collect();
-            PreemptionRights::new(&open, task, &Amounts { gpus, ..Amounts::default() }, &BTreeMap::new())
+            let asks = asks(&open, &shape, gpu_type.filter(|_| shape.gpus() > 0));
+            PreemptionRights::new(&open, task, &asks, &BTreeMap::new())
         });
         rights.as_ref()?.against(*token).is_ok().then_some(until_ms)
     };

@@ -19,7 +19,7 @@ pub(crate) fn requirements_of(state: &State, shape: &Shape, allowed: Option<(u32
     let (cores, mem_mib) = (shape.cores_per_rank.into(), shape.mem_mib_per_rank);
     let (types, within) = (type_names(state, &shape.gpu_types), shape.required_level());
     let (machines, gpus, inside) = (shape.nodes.into(), shape.gpus_per_node(), String::new());
-    Requirements { machines, gpus, types, cores, mem_mib, within, allowed, inside }
+    Requirements { machines, gpus, share: shape.share_request(), types, cores, mem_mib, within, allowed, inside }
 }
 
 pub(crate) fn type_names<'a>(state: &State, types: impl IntoIterator<Item = &'a GpuTypeId>) -> Vec<String> {
@@ -50,6 +50,7 @@ pub(crate) fn wider(shape: &Shape) -> Vec<(String, Option<Box<Selector>>)> {
         devices: selector.devices.clone(),
         containers: selector.containers,
         uploads: selector.uploads,
+        gpu_share: selector.gpu_share,
         things: selector.things.clone(),
         ..Selector::default()
     };

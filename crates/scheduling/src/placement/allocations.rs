@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use statemachine::collections::table::Table;
 use statemachine::command::PlacementPart;
-use statemachine::record::{Alloc, Devices, Lease, Node, Part, PartState, Versioned};
+use statemachine::jobs::preemption::mask_of;
+use statemachine::record::{Alloc, Devices, GpuShare, Lease, Node, Part, PartState, Versioned};
 use statemachine::{NodeId, State, TenantId, Token};
 
 /// Times from here on mean "after jobs without a time limit": the n-th such job of a machine, the oldest first, is
@@ -50,6 +51,7 @@ pub(crate) struct Allocation {
     tenant: TenantId,
     end: End,
     gpus: u128,
+    share: Option<GpuShare>,
     cores_by_numa: Vec<u16>,
     mem_mib: u64,
     devices: Devices,
@@ -69,7 +71,7 @@ impl Allocation {
     pub(crate) fn from_placement(part: &PlacementPart, end: End, tenant: TenantId) -> Self {
         let gpus = part.gpu_order.iter().fold(0, |mask, slot| mask | 1 << slot);
         let (cores_by_numa, devices) = (part.cores_by_numa.clone(), part.devices.clone());
-        Self { tenant, end, gpus, cores_by_numa, mem_mib: part.mem_mib, devices }
+        Self { tenant, end, gpus, share: part.share, cores_by_numa, mem_mib: part.mem_mib, devices }
     }
 
     pub(crate) fn tenant(&self) -> TenantId {
@@ -80,8 +82,13 @@ impl Allocation {
         self.gpus
     }
 
+    /// The thousandths that it holds of these GPUs.
+    pub(crate) fn gpu_milli(&self, slots: u128) -> u32 {
+        (self.gpus & slots).count_ones() * GpuShare::milli_or_full(self.share)
+    }
+
     pub(crate) fn take_from(&self, alloc: &mut Alloc) {
-        alloc.free_gpus &= !self.gpus;
+        alloc.take_gpus(self.gpus, self.share);
         for (free, cores) in alloc.cores_free.iter_mut().zip(&self.cores_by_numa) {
             *free = free.saturating_sub(*cores);
         }
@@ -91,7 +98,7 @@ impl Allocation {
 
     /// Gives back no more than the machine has: it may have registered again with less than its parts hold.
     pub(crate) fn give_back(&self, node: &Node, alloc: &mut Alloc) {
-        alloc.free_gpus |= self.gpus;
+        alloc.release_gpus(self.gpus, self.share);
         for ((free, cores), all) in alloc.cores_free.iter_mut().zip(&self.cores_by_numa).zip(&node.cores_by_numa) {
             *free = free.saturating_add(*cores).min(*all);
         }
@@ -104,14 +111,12 @@ impl Allocation {
 pub(crate) fn free_of(alloc: &Alloc) -> Alloc {
     let Alloc { free_gpus, mem_free_mib, .. } = *alloc;
     let (cores_free, devices_free) = (alloc.cores_free.clone(), alloc.devices_free.clone());
-    Alloc { free_gpus, mem_free_mib, cores_free, devices_free, ..Alloc::default() }
+    Alloc { free_gpus, mem_free_mib, cores_free, devices_free, shared: alloc.shared.clone(), ..Alloc::default() }
 }
 
 /// Takes what the part holds.
 pub(crate) fn take(alloc: &mut Alloc, part: &PlacementPart) {
-    for slot in &part.gpu_order {
-        alloc.free_gpus &= !(1 << slot);
-    }
+    alloc.take_gpus(mask_of(part), part.share);
     for (free, cores) in alloc.cores_free.iter_mut().zip(&part.cores_by_numa) {
         *free = free.saturating_sub(*cores);
     }
@@ -121,7 +126,7 @@ pub(crate) fn take(alloc: &mut Alloc, part: &PlacementPart) {
 
 /// Leaves what is free in both.
 pub(crate) fn lower(free: &mut Alloc, other: &Alloc) {
-    free.free_gpus &= other.free_gpus;
+    free.intersect_gpus(other);
     for (free, other) in free.cores_free.iter_mut().zip(&other.cores_free) {
         *free = (*free).min(*other);
     }
@@ -137,6 +142,8 @@ pub(crate) struct AllocationIndex {
     on: BTreeMap<NodeId, Vec<(Token, Allocation)>>,
     /// The leases that have ended by the fault of a machine, and still drain.
     lost: BTreeSet<Token>,
+    /// The leases that hold a share of a GPU.
+    shares: BTreeSet<Token>,
     /// `Meta::paused_ms` of the state.
     paused_ms: u64,
 }
@@ -159,6 +166,7 @@ impl AllocationIndex {
                 }
             }
             self.lost.remove(&token);
+            self.shares.remove(&token);
             let Some(lease) = state.leases.get(&token) else { continue };
             if lease.value.verdict.as_ref().is_some_and(|verdict| verdict.kind.is_of_machine()) {
                 self.lost.insert(token);
@@ -167,10 +175,16 @@ impl AllocationIndex {
             let tenant = state.jobs.get(&lease.value.task.job).map(|job| job.value.tenant).unwrap_or_default();
             for part in lease.value.parts.iter().filter(|part| part.state != PartState::Released) {
                 let (gpus, cores_by_numa, mem_mib) = (part.gpus, part.cores_by_numa.clone(), part.mem_mib);
+                if part.share.is_some() {
+                    self.shares.insert(token);
+                }
                 let devices = part.devices.clone();
                 let here = self.on.entry(part.node).or_default();
                 let at = here.partition_point(|(of, _)| *of <= token);
-                here.insert(at, (token, Allocation { tenant, end, gpus, cores_by_numa, mem_mib, devices }));
+                here.insert(
+                    at,
+                    (token, Allocation { tenant, end, gpus, share: part.share, cores_by_numa, mem_mib, devices }),
+                );
             }
         }
         self.leases = state.leases.clone();
@@ -185,6 +199,10 @@ impl AllocationIndex {
     /// The leases of `on`, in the same order.
     pub fn tokens_on(&self, id: NodeId) -> impl Iterator<Item = Token> {
         self.on.get(&id).into_iter().flatten().map(|(token, _)| *token)
+    }
+
+    pub fn has_shares(&self) -> bool {
+        !self.shares.is_empty()
     }
 
     pub fn lost(&self) -> impl Iterator<Item = Token> {

@@ -14,6 +14,7 @@ use statemachine::record::{Alloc, Node, NodeAdmin};
 use statemachine::spec::Shape;
 use statemachine::{GpuTypeId, NodeId, State};
 
+use super::fragmentation::Loss;
 use super::free_resources::{Machines, gpu_request};
 use super::node_filter::AllowedNodes;
 use super::node_groups::Fleet;
@@ -373,11 +374,13 @@ fn path_for<'a>(state: &'a State, shape: &Shape, node: NodeId) -> Option<Path<'a
     state.nodes.get(&node).map(|node| node.value.path())
 }
 
-/// How well the candidates of a gang fit, less is better: free GPUs on the machines, then the lowest bandwidth.
-fn fit_of(seats: &[Candidate]) -> (u32, Reverse<u32>) {
+/// How well the candidates of a gang fit, less is better: fragmentation, free GPUs, then the lowest bandwidth.
+fn fit_of(seats: &[Candidate]) -> (Option<Loss>, u32, Reverse<u32>, Option<NodeId>) {
     let free = seats.iter().map(|seat| seat.offer.gpus_free).sum();
     let slowest = seats.iter().map(|seat| seat.offer.gbps.0).min().unwrap_or(0);
-    (free, Reverse(slowest))
+    // Equal losses go by node, because using up one GPU type first packs worse.
+    let (loss, node) = seats.first().and_then(|seat| Some((seat.offer.loss?, seat.node))).unzip();
+    (loss, free, Reverse(slowest), node)
 }
 
 /// What a machine with this signature offers to the shape at this bar.
@@ -387,13 +390,13 @@ fn offers_of(
     face: &NodeSignature,
     (shape, bar): (&Shape, u64),
 ) -> FitScores {
-    let Some(alone) = &face.alone else { return offers(machines.state, choices, face, shape) };
+    let Some(alone) = &face.alone else { return offers(machines, choices, face, shape) };
     let beside = if face.has_room() { machines.signature_beside(alone.node, bar) } else { None };
-    beside.map_or_else(Vec::new, |beside| offers(machines.state, choices, &beside, shape))
+    beside.map_or_else(Vec::new, |beside| offers(machines, choices, &beside, shape))
 }
 
 /// What a machine with this signature offers to the shape, if its job may use the machine.
-fn offers(state: &State, choices: &mut GpuSelectionCache, face: &NodeSignature, shape: &Shape) -> FitScores {
+fn offers(machines: &Machines<'_>, choices: &mut GpuSelectionCache, face: &NodeSignature, shape: &Shape) -> FitScores {
     let (cores, mem_mib) = face.total.request(shape);
     if !face.has_room() || face.cores_free < cores || face.mem_free_mib < mem_mib {
         return Vec::new();
@@ -401,27 +404,42 @@ fn offers(state: &State, choices: &mut GpuSelectionCache, face: &NodeSignature, 
     if face.short_device(shape).is_some() {
         return Vec::new();
     }
-    let cores_free = face.cores_free;
     let splits_devices = face.splits_devices(shape);
     let devices_free: u32 = face.devices_free.values().sum();
     let gpus_present = || face.kinds.iter().map(|kind| kind.present.count_ones()).sum::<u32>();
     let is_risky = face.is_on_probation && (shape.nodes > 1 || shape.gpus_per_node() > gpus_present() / 2);
     let is_reliable = !face.is_on_probation;
-    let offer_of =
-        |gpus_free, gbps| FitScore { splits_devices, is_risky, devices_free, gpus_free, gbps, is_reliable, cores_free };
+    let offer_of = |loss: Option<Loss>, gpus_free, gbps| FitScore {
+        splits_devices,
+        is_risky,
+        devices_free,
+        loss,
+        gpus_free,
+        gbps,
+        is_reliable,
+        // The loss covers cores; packing them as well would strand GPUs.
+        cores_free: if loss.is_some() { 0 } else { face.cores_free },
+    };
+    let mix = (shape.nodes == 1 && machines.has_shares()).then(|| machines.mix());
+    let loss = |kind: &node_signature::GpusOfType, gpus| mix.map(|mix| mix.loss_of_whole(face, kind, gpus, cores));
     let Some(want) = gpu_request(shape) else {
         // Jobs without GPUs go where the fewest GPUs are free: those may need the cores.
         let gpus_free = face.kinds.iter().map(|kind| kind.usable.count_ones()).sum();
-        return vec![(None, offer_of(gpus_free, Reverse(0)))];
+        let loss = face.kinds.iter().filter_map(|kind| loss(kind, 0)).max();
+        return vec![(None, offer_of(loss, gpus_free, Reverse(0)))];
     };
     let offer = |kind: &node_signature::GpusOfType| {
         let gpus_free = kind.usable.count_ones();
+        if let Some(request) = shape.share_request() {
+            let (loss, _) = machines.mix().best_gpu(face, kind, request.on_gpu(kind.mem_mib)?, cores)?;
+            return Some((Some(kind.gpu_type), offer_of(Some(loss), gpus_free, Reverse(0))));
+        }
         if gpus_free < want.gpus {
             return None;
         }
-        let choice = choices.choose(state, face.class, kind.usable, want).as_ref().ok()?;
+        let choice = choices.choose(machines.state, face.class, kind.usable, want).as_ref().ok()?;
         let gbps = Reverse(choice.mbps / 1_000);
-        Some((Some(kind.gpu_type), offer_of(gpus_free, gbps)))
+        Some((Some(kind.gpu_type), offer_of(loss(kind, want.gpus), gpus_free, gbps)))
     };
     // In the order of the shape's types, else of the slots.
     match shape.gpu_types.is_empty() {
@@ -432,7 +450,7 @@ fn offers(state: &State, choices: &mut GpuSelectionCache, face: &NodeSignature, 
 
 /// The same for one machine with so much free.
 fn offers_on(
-    state: &State,
+    machines: &Machines<'_>,
     choices: &mut GpuSelectionCache,
     shape: &Shape,
     (node, alloc): (&Node, &Alloc),
@@ -440,7 +458,7 @@ fn offers_on(
     if node.admin != NodeAdmin::Ready || !shape.allows(node) {
         return Vec::new();
     }
-    offers(state, choices, &NodeSignature::with_free(state, node, alloc), shape)
+    offers(machines, choices, &NodeSignature::with_free(machines.state, node, alloc), shape)
 }
 
 /// The candidates of a machine with so much free, by the type of the GPUs.
@@ -450,7 +468,7 @@ pub(crate) fn candidates_on(
     shape: &Shape,
     (id, node, alloc): (NodeId, &Node, &Alloc),
 ) -> Vec<(Option<GpuTypeId>, Candidate)> {
-    let offers = offers_on(machines.state, &mut cache.choices, shape, (node, alloc));
+    let offers = offers_on(machines, &mut cache.choices, shape, (node, alloc));
     offers.into_iter().map(|(gpu_type, offer)| (gpu_type, Candidate { offer, node: id })).collect()
 }
 
@@ -465,6 +483,6 @@ pub(crate) fn is_candidate(
         return false;
     }
     let (Some(want), Some(gpu_type)) = (gpu_request(shape), gpu_type) else { return true };
-    let usable = fit::usable_gpus(node, alloc, &[gpu_type]);
+    let usable = fit::gpus_for(node, alloc, shape, gpu_type);
     usable.count_ones() >= want.gpus && cache.choices.choose(machines.state, node.class, usable, want).is_ok()
 }

@@ -2,18 +2,19 @@
 //! for waiting tasks. `statemachine::nodes::fit` decides what fits.
 
 use std::borrow::Cow;
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use statemachine::command::PlacementPart;
 use statemachine::nodes::fit;
-use statemachine::record::{Alloc, Node};
+use statemachine::record::{Alloc, GpuShare, Node};
 use statemachine::spec::{JobSpec, Shape};
 use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId, Token};
 
 use super::allocations::{self, Allocation, AllocationIndex, End, ReservedPart};
+use super::fragmentation::WorkloadMix;
 use super::node_signature::NodeSignature;
 use super::reservations::{self, Window};
 use crate::topology::gpu_selection::GpuRequest;
@@ -55,6 +56,7 @@ pub(crate) struct Machines<'a> {
     made_room: Vec<PlacementPart>,
     /// Signatures of the machines where something is kept, until these lose more.
     faces: RefCell<BTreeMap<NodeId, Signatures>>,
+    mix: OnceCell<WorkloadMix<'a>>,
 }
 
 /// By bar and reservation.
@@ -87,9 +89,24 @@ impl<'a> Machines<'a> {
             not_before_ms: 0,
             made_room: Vec::new(),
             faces: RefCell::default(),
+            mix: OnceCell::new(),
         };
         machines.set_aside();
         machines
+    }
+
+    /// Some running job holds a share of a GPU.
+    pub(crate) fn has_shares(&self) -> bool {
+        self.held.has_shares()
+    }
+
+    pub(crate) fn mix(&self) -> &WorkloadMix<'a> {
+        self.mix.get_or_init(|| WorkloadMix::new(self.state))
+    }
+
+    /// Other jobs may need fewer GPUs than this shape, and so overtake it.
+    pub(crate) fn can_be_overtaken(&self, shape: &Shape) -> bool {
+        shape.gpus() > u32::from(!self.has_shares())
     }
 
     /// Keeps the machines of each reservation whole for its time.
@@ -356,17 +373,38 @@ impl<'a> Machines<'a> {
         gpu_type: Option<GpuTypeId>,
     ) -> Option<PlacementPart> {
         let (cores, mem_mib) = fit::request_on(node, shape);
+        let share = match shape.share_request() {
+            Some(request) => Some(request.on_node(node, gpu_type?)?),
+            None => None,
+        };
         let gpu_order = match (gpu_request(shape), gpu_type) {
             (Some(want), Some(gpu_type)) => {
-                let usable = fit::usable_gpus(node, alloc, &[gpu_type]);
+                let usable = match share {
+                    Some(share) => self.best_for_share((node, alloc), gpu_type, share, cores)?,
+                    None => fit::usable_gpus(node, alloc, &[gpu_type]),
+                };
                 choices.choose(self.state, node.class, usable, want).as_ref().ok()?.order.clone()
             }
             _ => Vec::new(),
         };
         let cores_by_numa = cores_beside(node, alloc, cores, &gpu_order)?;
         let devices = fit::take_devices(node, &alloc.devices_free, shape)?;
-        let part = PlacementPart { node: id, epoch: node.epoch, gpu_order, cores_by_numa, mem_mib, devices };
+        let part = PlacementPart { node: id, epoch: node.epoch, gpu_order, cores_by_numa, mem_mib, devices, share };
         fit::fit(node, alloc, shape, &part).is_ok().then_some(part)
+    }
+
+    /// The GPUs of a node on which the share causes the least fragmentation.
+    fn best_for_share(
+        &self,
+        (node, alloc): (&Node, &Alloc),
+        gpu_type: GpuTypeId,
+        share: GpuShare,
+        cores: u32,
+    ) -> Option<u128> {
+        let signature = NodeSignature::with_free(self.state, node, alloc);
+        let (_, free_milli) = self.mix().best_gpu(&signature, signature.kind(gpu_type)?, share, cores)?;
+        let slots = (0..node.gpus.len() as u8).filter(|slot| alloc.free_milli(*slot, share.user) == free_milli);
+        Some(slots.fold(0, |mask, slot| mask | 1 << slot) & fit::healthy_gpus(node, &[gpu_type]))
     }
 
     /// Takes a part of a job of this tenant out of what is free, until it ends.

@@ -12,7 +12,7 @@ use statemachine::collections::table::Table;
 use statemachine::nodes::fit::NodeCapacity;
 use statemachine::nodes::network_domain::Level;
 use statemachine::nodes::selector::Selector;
-use statemachine::record::{Alloc, Node, NodeAdmin, Versioned};
+use statemachine::record::{Alloc, MILLI_PER_GPU, Node, NodeAdmin, Versioned};
 use statemachine::spec::Shape;
 use statemachine::tenants::quota::Amounts;
 use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey};
@@ -264,8 +264,8 @@ impl Fleet {
     fn count(&mut self, node: Option<&Node>, is_new: bool) {
         let Some(node) = node else { return };
         let total = NodeCapacity::from_node(node);
-        let mut has = Amounts { gpus: BTreeMap::new(), cores: total.cores, mem_mib: total.mem_mib };
-        node.gpus.iter().for_each(|gpu| *has.gpus.entry(gpu.gpu_type).or_default() += 1);
+        let mut has = Amounts { gpu_milli: BTreeMap::new(), cores: total.cores, mem_mib: total.mem_mib };
+        node.gpus.iter().for_each(|gpu| *has.gpu_milli.entry(gpu.gpu_type).or_default() += MILLI_PER_GPU);
         let present: BTreeSet<GpuTypeId> =
             node.gpus.iter().filter(|gpu| gpu.is_present()).map(|gpu| gpu.gpu_type).collect();
         if is_new {
@@ -292,14 +292,17 @@ impl Fleet {
         &self.capacity
     }
 
-    /// Healthy GPUs in service that are free and kept for no task. The fleet must have followed the plan.
+    /// Thousandths of healthy GPUs in service that are free and not reserved. The fleet must have followed the plan.
     pub fn free(&self, machines: &Machines<'_>) -> BTreeMap<GpuTypeId, u32> {
         let bar = machines.bar_of_tasks(u64::MAX);
         let mut sums: BTreeMap<GpuTypeId, u32> = BTreeMap::new();
         for (_, group) in self.groups().filter(|(_, group)| group.face.service == ServiceState::In) {
             let beside = group.face.alone.and_then(|alone| machines.signature_beside(alone.node, bar));
-            for kind in &beside.as_ref().unwrap_or(&group.face).kinds {
-                *sums.entry(kind.gpu_type).or_default() += kind.usable.count_ones() * group.nodes.len() as u32;
+            let face = beside.as_ref().unwrap_or(&group.face);
+            for kind in &face.kinds {
+                let shared: u32 = face.remainders(kind).map(|rest| u32::from(rest.milli)).sum();
+                let milli = kind.usable.count_ones() * MILLI_PER_GPU + shared;
+                *sums.entry(kind.gpu_type).or_default() += milli * group.nodes.len() as u32;
             }
         }
         sums

@@ -1,9 +1,9 @@
 //! The attributes of a node that matter for placement. Nodes with equal signatures are interchangeable.
 
 use statemachine::nodes::fit::{MAX_GPUS, NodeCapacity, cores_of};
-use statemachine::record::{Alloc, Counts, GpuHealth, Node};
+use statemachine::record::{Alloc, Counts, GpuHealth, GpuShare, Node};
 use statemachine::spec::Shape;
-use statemachine::{ClassId, GpuTypeId, NodeId, State};
+use statemachine::{ClassId, GpuTypeId, NodeId, State, UserId};
 
 use crate::topology::links::Mask;
 
@@ -20,6 +20,8 @@ pub(crate) struct NodeSignature {
     pub mem_free_mib: u64,
     /// By GPU type, in the order of the slots.
     pub kinds: Vec<GpusOfType>,
+    /// What is left of healthy shared GPUs, sorted.
+    shared: Vec<(GpuTypeId, GpuShare)>,
     /// Other devices that are free, by type.
     pub devices_free: Counts,
     /// The most of these that are linked with each other, for the types whose links are declared.
@@ -47,6 +49,8 @@ pub(crate) struct GpusOfType {
     pub sick: u32,
     /// Unhealthy, free or not.
     pub unhealthy: u32,
+    /// Memory of the smallest one.
+    pub mem_mib: u32,
 }
 
 /// Tells a machine where something is kept from all others. The counts change with each change of the plan there.
@@ -76,10 +80,18 @@ impl NodeSignature {
         let mut kinds: Vec<GpusOfType> = Vec::new();
         for (slot, gpu) in node.gpus.iter().take(MAX_GPUS).enumerate() {
             let at = kinds.iter().position(|kind| kind.gpu_type == gpu.gpu_type).unwrap_or_else(|| {
-                kinds.push(GpusOfType { gpu_type: gpu.gpu_type, present: 0, usable: 0, sick: 0, unhealthy: 0 });
+                kinds.push(GpusOfType {
+                    gpu_type: gpu.gpu_type,
+                    present: 0,
+                    usable: 0,
+                    sick: 0,
+                    unhealthy: 0,
+                    mem_mib: u32::MAX,
+                });
                 kinds.len() - 1
             });
             let (kind, bit) = (&mut kinds[at], 1 << slot);
+            kind.mem_mib = kind.mem_mib.min(gpu.mem_mib);
             kind.present |= if gpu.is_present() { bit } else { 0 };
             kind.unhealthy += u32::from(gpu.is_present() && gpu.health != GpuHealth::Ok);
             if alloc.free_gpus & bit != 0 {
@@ -88,6 +100,12 @@ impl NodeSignature {
                 kind.sick += u32::from(!is_healthy);
             }
         }
+        let mut shared = Vec::new();
+        for (slot, rest) in alloc.shared.iter().filter(|(_, rest)| rest.milli > 0) {
+            let healthy = node.gpus.get(usize::from(*slot)).filter(|gpu| gpu.health == GpuHealth::Ok);
+            shared.extend(healthy.map(|gpu| (gpu.gpu_type, *rest)));
+        }
+        shared.sort_unstable();
         Self {
             total: NodeCapacity::from_node(node),
             class: node.class,
@@ -97,6 +115,7 @@ impl NodeSignature {
             cores_free: cores_of(&alloc.cores_free),
             mem_free_mib: alloc.mem_free_mib,
             kinds,
+            shared,
             devices_free: alloc.devices_free.counts(),
             linked_free: node.linked.most_of(&alloc.devices_free),
             alone,
@@ -130,6 +149,19 @@ impl NodeSignature {
     pub fn splits_devices(&self, shape: &Shape) -> bool {
         let mut asked = shape.devices().into_iter().flatten();
         asked.any(|(of, needs)| self.linked_free.get(of).is_some_and(|most| most < needs))
+    }
+
+    /// What is left of each shared GPU of this type.
+    pub fn remainders(&self, kind: &GpusOfType) -> impl Iterator<Item = GpuShare> {
+        self.shared.iter().filter(|(gpu_type, _)| *gpu_type == kind.gpu_type).map(|(_, rest)| *rest)
+    }
+
+    /// The largest share with this `GpuShare::user` that fits on a GPU of this type.
+    pub fn largest_free_milli(&self, kind: &GpusOfType, user: Option<UserId>) -> u16 {
+        if kind.usable != 0 {
+            return GpuShare::FULL;
+        }
+        self.remainders(kind).filter(|rest| rest.user == user).map(|rest| rest.milli).max().unwrap_or(0)
     }
 
     pub fn kind(&self, gpu_type: GpuTypeId) -> Option<&GpusOfType> {

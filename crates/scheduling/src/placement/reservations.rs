@@ -38,6 +38,7 @@ pub(crate) fn whole(id: NodeId, node: &Node) -> PlacementPart {
         cores_by_numa: node.cores_by_numa.clone(),
         mem_mib: node.mem_mib,
         devices: node.devices.clone(),
+        share: None,
     }
 }
 

@@ -193,7 +193,7 @@ impl<'a> Cycle<'a> {
                 self.coming.add(state, tenant, &place.parts);
                 self.allowances.add(state, tenant, &takes, until_ms);
                 self.licenses.take(&self.machines, spec);
-                self.firsts.take(tenant, takes.gpus.values().sum(), until_ms);
+                self.firsts.take(tenant, takes.gpu_milli.values().sum(), until_ms);
                 for part in &place.parts {
                     self.machines.take(part, end, tenant);
                 }

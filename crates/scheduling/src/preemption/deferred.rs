@@ -46,12 +46,13 @@ impl<'a> Cycle<'a> {
         let state = self.machines.state;
         let filled = without_fillers(state, (job, shape), gpu_type);
         let (from_ms, then) = filled.as_ref().map_or((0, state), |(within_ms, then)| (*within_ms, then));
-        let mut rights = PreemptionRights::new(then, task, &asks(shape, Some(gpu_type)), self.coming.by_tenant())?;
+        let mut rights =
+            PreemptionRights::new(then, task, &asks(state, shape, Some(gpu_type)), self.coming.by_tenant())?;
         rights.set_reach(Reach::Borrowed);
         self.victims.iter().for_each(|token| rights.count(*token));
         let open = self.open.as_ref()?.leases();
         self.steps += open.len() as u64;
-        let has_type = |token: &Token| lease(state, *token).is_some_and(|lease| lease.amounts.of_type(gpu_type) > 0);
+        let has_type = |token: &Token| lease(state, *token).is_some_and(|lease| lease.amounts.milli_of(gpu_type) > 0);
         let mut others: Vec<Token> =
             open.iter().copied().filter(|token| has_type(token) && !self.victims.contains(token)).collect();
         others.sort_unstable_by_key(|token| Reverse(*token));

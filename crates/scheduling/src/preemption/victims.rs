@@ -18,7 +18,7 @@ use statemachine::command::{PlacementPart, Preempt};
 use statemachine::jobs::preemption::{Headroom, PreemptionRights, Reach};
 use statemachine::nodes::fit;
 use statemachine::nodes::network_domain::Path;
-use statemachine::record::{Alloc, Lease, Node, NodeAdmin, PartState};
+use statemachine::record::{Alloc, GpuShare, Lease, Node, NodeAdmin, PartState, ShareRequest, ShareSize};
 use statemachine::spec::{JobSpec, Shape};
 use statemachine::tenants::quota::Amounts;
 use statemachine::{GpuTypeId, NodeId, State, TaskKey, TenantId, Token};
@@ -190,7 +190,7 @@ pub(crate) fn choose_victims(
     }
     let mut best: Option<(Cost, Preempt)> = None;
     for gpu_type in types_of(&cache.fleet, shape) {
-        let asks = asks(shape, gpu_type);
+        let asks = asks(state, shape, gpu_type);
         let Some(mut rights) = PreemptionRights::new(state, task, &asks, before.coming) else { continue };
         before.victims.iter().for_each(|token| rights.count(*token));
         let (spared, cost) = (BTreeSet::new(), BTreeMap::new());
@@ -224,15 +224,24 @@ pub(crate) fn types_of(fleet: &Fleet, shape: &Shape) -> Vec<Option<GpuTypeId>> {
     if shape.gpus_per_node() == 0 {
         return vec![None];
     }
-    let registered = &fleet.capacity().gpus;
+    let registered = &fleet.capacity().gpu_milli;
     if shape.gpu_types.is_empty() {
         return registered.keys().copied().filter(|gpu_type| shape.accepts(*gpu_type)).map(Some).collect();
     }
     shape.gpu_types.iter().copied().filter(|wanted| registered.contains_key(wanted)).map(Some).collect()
 }
 
-pub(crate) fn asks(shape: &Shape, gpu_type: Option<GpuTypeId>) -> Amounts {
-    Amounts { gpus: gpu_type.map(|gpu_type| (gpu_type, shape.gpus())).into_iter().collect(), ..Amounts::default() }
+/// The GPUs by which a job's right to preempt is judged. A share by memory counts as on the smallest GPU that can hold
+/// it, so that the right holds wherever it is placed.
+pub(crate) fn asks(state: &State, shape: &Shape, gpu_type: Option<GpuTypeId>) -> Amounts {
+    let milli = |gpu_type| match shape.share_request() {
+        Some(request @ ShareRequest { size: ShareSize::MemMib(_), .. }) => {
+            let nodes = state.nodes.iter().map(|(_, node)| &node.value).filter(|node| shape.allows(node));
+            GpuShare::milli_or_full(nodes.filter_map(|node| request.on_node(node, gpu_type)).max())
+        }
+        _ => shape.gpu_milli(),
+    };
+    Amounts { gpu_milli: gpu_type.map(|of| (of, milli(of))).into_iter().collect(), ..Amounts::default() }
 }
 
 impl VictimSearch<'_, '_> {
@@ -396,7 +405,7 @@ impl VictimSearch<'_, '_> {
         let Some(gpu_type) = self.gpu_type else { return true };
         let mut most = self.open.most.borrow_mut();
         let most = *most.entry(id).or_insert_with(|| self.open.most_gpus(self.machines.state, id, self.task));
-        (most & fit::healthy_gpus(node, &[gpu_type])).count_ones() >= self.shape.gpus_per_node()
+        (most & fit::healthy_gpus(node, &[gpu_type])).count_ones() >= self.shape.whole_gpus_per_node()
     }
 
     /// The leases that may be ended on a machine. Notes their costs.
@@ -477,7 +486,8 @@ impl VictimSearch<'_, '_> {
         }
         let Some(node) = self.machines.state.nodes.get(&node) else { return true };
         let (cores, mem_mib) = fit::request_on(&node.value, self.shape);
-        self.headroom.hit(&Amounts { cores, mem_mib, ..asks(self.shape, self.gpu_type) }, victims).is_none()
+        let gpu_milli = self.gpu_type.map(|of| (of, self.shape.gpu_milli_on(&node.value, of))).into_iter().collect();
+        self.headroom.hit(&Amounts { gpu_milli, cores, mem_mib }, victims).is_none()
     }
 
     fn fits_in(&self, cache: &mut Cache, id: NodeId, alloc: &Alloc) -> bool {
@@ -490,7 +500,7 @@ impl VictimSearch<'_, '_> {
         let state = self.machines.state;
         let leaving = victims.iter().chain(self.spoken_for).copied();
         let here: Vec<Token> = leaving.filter(|token| is_on(state, *token, node)).collect();
-        let enough = |alloc: &Alloc| alloc.free_gpus.count_ones() >= self.shape.gpus_per_node();
+        let enough = |alloc: &Alloc| alloc.free_gpus.count_ones() >= self.shape.whole_gpus_per_node();
         let mut alloc = if here.is_empty() {
             self.open.drained(state, node, self.task).as_ref().filter(|alloc| enough(alloc))?.clone()
         } else {

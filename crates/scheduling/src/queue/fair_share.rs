@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use statemachine::record::{Job, Phase, Task, Tenant};
+use statemachine::record::{Job, MILLI_PER_GPU, Phase, Task, Tenant};
 use statemachine::settings::OrderBy;
 use statemachine::spec::{JobSpec, Shape};
 use statemachine::state::QueueKey;
@@ -354,8 +354,8 @@ impl<'a> Order<'a> {
     }
 
     fn has_guaranteed_left(&self, id: TenantId, account: &Tenant) -> bool {
-        let mut guaranteed = account.policy.guaranteed.iter();
-        guaranteed.any(|(gpu_type, guaranteed)| self.used_by(id, account).of_type(*gpu_type) < *guaranteed)
+        let mut guaranteed = account.policy.guarantees_milli();
+        guaranteed.any(|(gpu_type, guaranteed)| self.used_by(id, account).milli_of(gpu_type) < guaranteed)
     }
 
     /// The GPUs are within the guarantee of this tenant.
@@ -417,7 +417,7 @@ pub(crate) fn walk<'a>(
 ) -> impl Iterator<Item = QueueKey> + 'a {
     let known = OrderContext { capacity: capacity(state), could_run: &mut |_| true, memory };
     let mut order = Order::with_context(state, Position::default(), known);
-    let most = order.capacity.gpus.iter().max_by_key(|(_, count)| **count).map(|(gpu_type, _)| *gpu_type);
+    let most = order.capacity.gpu_milli.iter().max_by_key(|(_, count)| **count).map(|(gpu_type, _)| *gpu_type);
     std::iter::from_fn(move || {
         let key = order.next()?;
         for _ in 0..starts(key.task.job) {
@@ -496,10 +496,10 @@ fn urgency(state: &State, key: QueueKey, aged: bool) -> u64 {
 /// What a gang would take before its machines are known, with GPUs of its first accepted type or of the cluster's
 /// commonest.
 fn wants(shape: &Shape, most: Option<GpuTypeId>) -> Amounts {
-    let gpus = shape.gpus();
+    let gpus = shape.gpu_milli();
     let gpu_type = shape.gpu_types.first().copied().or(most).filter(|_| gpus > 0);
     Amounts {
-        gpus: gpu_type.map(|gpu_type| (gpu_type, gpus)).into_iter().collect(),
+        gpu_milli: gpu_type.map(|gpu_type| (gpu_type, gpus)).into_iter().collect(),
         cores: shape.ranks().saturating_mul(u32::from(shape.cores_per_rank)),
         mem_mib: u64::from(shape.ranks()).saturating_mul(shape.mem_mib_per_rank),
     }
@@ -507,11 +507,11 @@ fn wants(shape: &Shape, most: Option<GpuTypeId>) -> Amounts {
 
 /// The GPUs are within the tenant's guarantee, for some accepted type.
 pub(crate) fn is_within_guarantee(account: &Tenant, used: &Amounts, shape: &Shape) -> bool {
-    let gpus = shape.gpus();
-    let fits = |(gpu_type, guaranteed): (&GpuTypeId, &u32)| {
-        shape.accepts(*gpu_type) && used.of_type(*gpu_type).saturating_add(gpus) <= *guaranteed
+    let gpus = shape.gpu_milli();
+    let fits = |(gpu_type, guaranteed): (GpuTypeId, u32)| {
+        shape.accepts(gpu_type) && used.milli_of(gpu_type).saturating_add(gpus) <= guaranteed
     };
-    gpus > 0 && account.policy.guaranteed.iter().any(fits)
+    gpus > 0 && account.policy.guarantees_milli().any(fits)
 }
 
 fn shape_of(state: &State, task: TaskKey) -> Option<&Shape> {
@@ -523,7 +523,7 @@ fn capacity(state: &State) -> Amounts {
     let mut sum = Amounts::default();
     for (_, node) in state.nodes.iter() {
         for gpu in &node.value.gpus {
-            *sum.gpus.entry(gpu.gpu_type).or_default() += 1;
+            *sum.gpu_milli.entry(gpu.gpu_type).or_default() += MILLI_PER_GPU;
         }
         sum.cores = sum.cores.saturating_add(node.value.cores_by_numa.iter().map(|cores| u32::from(*cores)).sum());
         sum.mem_mib = sum.mem_mib.saturating_add(node.value.mem_mib);
@@ -572,9 +572,9 @@ fn share(standing: &TreeNodeState, capacity: &Amounts, half_life_ms: u64) -> u64
     let part = |used: u128, all: u64| if all == 0 { 0 } else { used / u128::from(all) };
     let (used, past) = (&standing.used, &standing.past);
     let of_type = used
-        .gpus
+        .gpu_milli
         .iter()
-        .map(|(gpu_type, count)| part(u128::from(*count) * SHARE_SCALE, u64::from(capacity.of_type(*gpu_type))));
+        .map(|(gpu_type, count)| part(u128::from(*count) * SHARE_SCALE, u64::from(capacity.milli_of(*gpu_type))));
     let cores = part(u128::from(used.cores) * SHARE_SCALE, u64::from(capacity.cores));
     let memory = part(u128::from(used.mem_mib) * SHARE_SCALE, capacity.mem_mib);
     let now = of_type.chain([cores, memory]).max().unwrap_or(0);

@@ -43,12 +43,12 @@ impl PlannedUsage {
         if !is_bounded(state, tenant) {
             return None;
         }
-        let gpus = shape.gpus();
+        let gpus = shape.gpu_milli();
         let cores = shape.ranks() * u32::from(shape.cores_per_rank);
         let mem_mib = u64::from(shape.ranks()).saturating_mul(shape.mem_mib_per_rank);
         let hit = |of_type: Option<GpuTypeId>| {
-            let gpus = of_type.map(|gpu_type| (gpu_type, gpus)).into_iter().collect();
-            let asks = Amounts { gpus, cores, mem_mib };
+            let gpu_milli = of_type.map(|gpu_type| (gpu_type, gpus)).into_iter().collect();
+            let asks = Amounts { gpu_milli, cores, mem_mib };
             never_within(state, tenant, &asks).or_else(|| state.quota_hit(tenant, &asks, &self.0))
         };
         let hit = match (gpus, &*shape.gpu_types) {
@@ -69,8 +69,8 @@ impl PlannedUsage {
         if shape.gpus() == 0 || !shape.gpu_types.is_empty() || shape.mix_types || !is_bounded(state, tenant) {
             return None;
         }
-        let types = capacity.gpus.keys().filter(|gpu_type| shape.accepts(**gpu_type));
-        self.hit_by_all(state, tenant, types.map(|gpu_type| (Some(*gpu_type), shape.gpus(), 0, 0)))
+        let types = capacity.gpu_milli.keys().filter(|gpu_type| shape.accepts(**gpu_type));
+        self.hit_by_all(state, tenant, types.map(|gpu_type| (Some(*gpu_type), shape.gpu_milli(), 0, 0)))
     }
 
     /// The limit that the gang exceeds on each of the machines that have its GPUs, with the cores and memory that it
@@ -90,7 +90,9 @@ impl PlannedUsage {
                 0 => vec![None],
                 _ => fit::acceptable_types(node, shape).into_iter().filter(has).map(Some).collect(),
             };
-            types.into_iter().map(move |gpu_type| (gpu_type, shape.gpus(), cores, mem_mib))
+            types
+                .into_iter()
+                .map(move |gpu_type| (gpu_type, gpu_type.map_or(0, |of| shape.gpu_milli_on(node, of)), cores, mem_mib))
         });
         self.hit_by_all(state, tenant, ways.filter(|way| seen.insert(*way)))
     }
@@ -98,7 +100,7 @@ impl PlannedUsage {
     /// `None` if one of these ways to run is within all limits. Of the limits one that time lifts, if there is one.
     fn hit_by_all(&self, state: &State, tenant: TenantId, ways: impl Iterator<Item = GangDemand>) -> Option<Reason> {
         let hit = |(gpu_type, gpus, cores, mem_mib): GangDemand| {
-            let asks = Amounts { gpus: gpu_type.map(|of| (of, gpus)).into_iter().collect(), cores, mem_mib };
+            let asks = Amounts { gpu_milli: gpu_type.map(|of| (of, gpus)).into_iter().collect(), cores, mem_mib };
             never_within(state, tenant, &asks).or_else(|| state.quota_hit(tenant, &asks, &self.0))
         };
         let hits: Option<Vec<QuotaHit>> = ways.map(hit).collect();
@@ -106,7 +108,7 @@ impl PlannedUsage {
     }
 }
 
-/// What a gang takes in all: the type and number of its GPUs, cores, and MiB.
+/// What a gang takes in all: the type and thousandths of its GPUs, cores, and MiB.
 type GangDemand = (Option<GpuTypeId>, u32, u32, u64);
 
 /// The limit that a gang which takes any type of GPUs exceeds with each type that the machines have.
@@ -117,7 +119,7 @@ pub(crate) fn never_with_any_type(state: &State, tenant: TenantId, shape: &Shape
     let gpus = state.nodes.iter().flat_map(|(_, node)| &node.value.gpus);
     let (mut seen, mut first) = (BTreeSet::new(), None);
     for gpu_type in gpus.map(|gpu| gpu.gpu_type).filter(|gpu_type| !gpu_type.is_slice() && seen.insert(*gpu_type)) {
-        let asks = Amounts { gpus: [(gpu_type, shape.gpus())].into_iter().collect(), cores: 0, mem_mib: 0 };
+        let asks = Amounts { gpu_milli: [(gpu_type, shape.gpu_milli())].into_iter().collect(), cores: 0, mem_mib: 0 };
         first.get_or_insert(never_within(state, tenant, &asks)?);
     }
     first.map(|hit| reason(state, hit))
@@ -157,8 +159,8 @@ pub(crate) fn reason(state: &State, hit: QuotaHit) -> Reason {
 /// Tells what the tenant uses now. What goes to jobs before this one may count, too.
 fn passed(state: &State, hit: &QuotaHit) -> String {
     let uses = |tenant: &Tenant| match hit.what {
-        Resource::Gpus => tenant.used.all_gpus(),
-        Resource::GpusOf(gpu_type) => tenant.used.of_type(gpu_type).into(),
+        Resource::Gpus => tenant.used.all_milli(),
+        Resource::GpusOf(gpu_type) => tenant.used.milli_of(gpu_type).into(),
         Resource::Cores => tenant.used.cores.into(),
         Resource::MemMib => tenant.used.mem_mib,
     };
@@ -169,16 +171,16 @@ fn passed(state: &State, hit: &QuotaHit) -> String {
 
 /// `tenant "a" may never use more than 4 GPUs, and this job needs 6: it can't start`.
 fn never(state: &State, hit: &QuotaHit) -> String {
-    let QuotaHit { what, asks, limit, .. } = hit;
+    let [_, asks, limit] = hit.numbers();
     let name = state.tenants.get(&hit.tenant).map_or("", |tenant| tenant.name.as_str());
-    let plural = if *limit == 1 { "" } else { "s" };
-    let unit = match what {
+    let plural = if hit.limit == hit.what.unit() { "" } else { "s" };
+    let unit = match &hit.what {
         Resource::Gpus => format!("GPU{plural}"),
         Resource::GpusOf(gpu_type) => format!("{} GPU{plural}", state.gpu_type_name(*gpu_type)),
         Resource::Cores => format!("core{plural}"),
         Resource::MemMib => "MiB".to_owned(),
     };
     let may =
-        if *limit == 0 { format!("may use no {unit}") } else { format!("may never use more than {limit} {unit}") };
+        if hit.limit == 0 { format!("may use no {unit}") } else { format!("may never use more than {limit} {unit}") };
     format!("tenant {name:?} {may}, and this job needs {asks}: it cannot start")
 }

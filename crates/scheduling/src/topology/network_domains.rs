@@ -13,6 +13,8 @@ use statemachine::record::Node;
 use statemachine::spec::Shape;
 use statemachine::{NodeId, State};
 
+use crate::placement::fragmentation::Loss;
+
 /// A machine with room, in the order of best fit, then the oldest node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Candidate {
@@ -28,6 +30,8 @@ pub(crate) struct FitScore {
     /// A large job on a machine on probation.
     pub is_risky: bool,
     pub devices_free: u32,
+    /// Set for single-node jobs while GPUs are shared.
+    pub loss: Option<Loss>,
     pub gpus_free: u32,
     pub gbps: Reverse<u32>,
     /// Of machines that fit a small job equally well, those on probation come first.

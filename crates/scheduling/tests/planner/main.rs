@@ -6,6 +6,7 @@ mod devices;
 mod domains;
 mod failures;
 mod gang_layout;
+mod gpu_shares;
 mod guarantee_enforcement;
 mod idle;
 mod node_selection;

@@ -172,6 +172,7 @@ impl<'a> Cluster<'a> {
                 cores_by_numa: fit::take_cores(alloc, cores, &[])?,
                 mem_mib,
                 devices: Default::default(),
+                share: None,
             })
         };
         let parts = machines.iter().map(part).collect::<Option<_>>()?;

@@ -113,6 +113,7 @@ impl v1::tenants_server::Tenants for Api {
             lease_ms: request.lease_ms,
             trace_collector: request.trace_collector.as_deref().map(collector).transpose()?,
             uploads: request.uploads.map(uploads::limits_from_proto),
+            gpu_sharing: None,
         };
         self.commit_operator_change(&author, id, Command::SetPolicy(set)).await?;
         Ok(Response::new(v1::SetPolicyReply {}))
@@ -318,7 +319,7 @@ fn show(state: &State, tenant: &Tenant, depth: u32, share: Share) -> v1::Tenant 
         members: policy.members.clone(),
         start_within_ms: policy.promise.within_ms,
         start_share_ppm: policy.promise.share_ppm,
-        used_gpus: by_type(&tenant.used.gpus),
+        used_gpus: by_type(&tenant.used.gpu_milli.iter().map(|(of, milli)| (*of, milli.div_ceil(1_000))).collect()),
         used_cores: tenant.used.cores,
         used_mem_mib: tenant.used.mem_mib,
         live_jobs: tenant.live_jobs,

@@ -32,7 +32,7 @@ pub(super) fn write_metrics(page: &mut Page, state: &State, heard: &LoadSnapshot
         }
     }
     for (_, lease) in state.leases.iter() {
-        if let Some(of) = lease.value.amounts.gpus.keys().next() {
+        if let Some(of) = lease.value.amounts.gpu_milli.keys().next() {
             sums.entry(*of).or_default().held_idle +=
                 u64::from(heard.idleness(state, &lease.value, IDLE_THRESHOLD_MS).idle);
         }

@@ -7,7 +7,7 @@ use scheduling::plan::{Limits, Plan};
 use statemachine::collections::table::Table;
 use statemachine::command::PlacementPart;
 use statemachine::event::Change;
-use statemachine::record::{Alloc, Claim, Devices, Job, Node, Versioned};
+use statemachine::record::{Alloc, Claim, Devices, GpuShare, Job, Node, Versioned};
 use statemachine::spec::{JobSpec, Shape};
 use statemachine::{NodeId, Revision, State, TaskKey, TenantId};
 
@@ -58,6 +58,8 @@ impl FirstBlocked {
 #[derive(PartialEq, Eq)]
 struct FreeCapacity {
     gpus: u128,
+    /// `take` leaves it unchanged, so another cycle follows one that places a share.
+    shared: BTreeMap<u8, GpuShare>,
     cores: Vec<u16>,
     mem_mib: u64,
     devices: Devices,
@@ -68,7 +70,14 @@ impl FreeCapacity {
     fn of(alloc: &Alloc) -> Self {
         let (cores, leases) = (alloc.cores_free.clone(), alloc.leases.len());
         let devices = alloc.devices_free.clone();
-        Self { gpus: alloc.free_gpus, cores, mem_mib: alloc.mem_free_mib, devices, leases }
+        Self {
+            gpus: alloc.free_gpus,
+            shared: alloc.shared.clone(),
+            cores,
+            mem_mib: alloc.mem_free_mib,
+            devices,
+            leases,
+        }
     }
 
     fn take(&mut self, part: &PlacementPart) {

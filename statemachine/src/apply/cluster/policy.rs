@@ -47,6 +47,7 @@ pub(crate) fn set(state: &mut State, set: &SetPolicy) -> Result<Reply, Rejection
         lease_ms: set.lease_ms.unwrap_or(now.lease_ms),
         trace_collector: set.trace_collector.clone().unwrap_or_else(|| now.trace_collector.clone()),
         uploads: set.uploads.map_or(now.uploads, |change| now.uploads.updated(change)),
+        gpu_sharing: set.gpu_sharing.unwrap_or(now.gpu_sharing),
     };
     if let Some(class) =
         set.default_class.as_ref().filter(|class| !class.is_empty() && !state.priorities.contains(class))
@@ -59,6 +60,9 @@ pub(crate) fn set(state: &mut State, set: &SetPolicy) -> Result<Reply, Rejection
     }
     if now.trace_collector.is_empty() && !planning.trace_collector.is_empty() {
         state.meta.traced_rev = state.meta.rev;
+    }
+    if planning.gpu_sharing != state.meta.settings.planning.gpu_sharing {
+        state.set_gpu_sharing(planning.gpu_sharing);
     }
     state.meta.settings.planning = planning;
     state.meta.policy = state.meta.policy.saturating_add(1);

@@ -104,6 +104,7 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>
         unmet: parents.unmet,
     };
     job.delay(parents.delayed_wall_ms);
+    job.set_gpu_sharing(state.meta.settings.planning.gpu_sharing);
     state.count_submitted(tenant);
     ctx.emit(Change::JobSubmitted { job: id });
     let mut body = submit.body;
@@ -265,6 +266,7 @@ fn check_fields(state: &State, submit: &SubmitJob) -> Result<(), Rejection> {
     wrong.text("name", &spec.name, settings.name_bytes);
     check_gpu_types(&mut wrong, spec, &submit.gpu_types);
     check_slices(&mut wrong, spec, &submit.gpu_types);
+    wrong.0.extend(state.gpu_share_error(spec, &submit.gpu_types));
     check_counts(&mut wrong, &spec.shape);
     if state.meta.level >= 2 {
         check_numbers(&mut wrong, spec);
@@ -307,6 +309,7 @@ pub(super) fn check_needs(state: &State, spec: &JobSpec, gpu_types: &[String]) -
     let mut wrong = FieldErrors::default();
     check_gpu_types(&mut wrong, spec, gpu_types);
     check_slices(&mut wrong, spec, gpu_types);
+    wrong.0.extend(state.gpu_share_error(spec, gpu_types));
     check_counts(&mut wrong, &spec.shape);
     check_numbers(&mut wrong, spec);
     check_sizes(&mut wrong, spec);

@@ -100,6 +100,10 @@ fn reshape(state: &State, id: JobId, needs: &RequirementsUpdate, spec: &mut JobS
     (shape.nodes, shape.ranks_per_node, shape.gpus_per_rank) = (nodes, ranks, gpus_per_rank);
     shape.cores_per_rank = needs.cores_per_rank.unwrap_or(shape.cores_per_rank);
     shape.mem_mib_per_rank = needs.mem_mib_per_rank.unwrap_or(shape.mem_mib_per_rank);
+    if needs.gpus.is_some() && shape.gpu_share().is_some() {
+        shape.machines.get_or_insert_default().gpu_share = None;
+        shape.machines.take_if(|machines| machines.is_empty());
+    }
     if let Some(constraint) = &needs.constraint {
         shape.machines.get_or_insert_default().constraint = constraint.clone();
         shape.machines.take_if(|machines| machines.is_empty());

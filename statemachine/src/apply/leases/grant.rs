@@ -144,8 +144,8 @@ pub(super) fn waiting_job(state: &State, key: TaskKey) -> Result<&Job, Rejection
 
 impl PlacementPart {
     /// What `State::amounts_of` needs of a part.
-    pub fn takes(&self) -> (NodeId, &[u8], &[u16], u64) {
-        (self.node, &self.gpu_order, &self.cores_by_numa, self.mem_mib)
+    pub fn takes(&self) -> PartResources<'_> {
+        (self.node, &self.gpu_order, self.share, &self.cores_by_numa, self.mem_mib)
     }
 }
 
@@ -282,6 +282,7 @@ fn build_lease(state: &State, place: &TaskPlacement, masks: &[u128], ttl_ms: u64
         state: PartState::Held,
         exits: Vec::new(),
         devices: part.devices.clone(),
+        share: part.share,
     });
     Lease {
         task: place.task,
@@ -312,7 +313,11 @@ fn take_parts(state: &mut State, token: Token, tenant: TenantId, lease: &Lease) 
 
 pub(crate) fn fence_gpus(state: &mut State, ctx: &mut Ctx<'_>, token: Token, parts: &[Part]) {
     let slots = parts.iter().flat_map(|part| part.gpu_order.iter().map(|slot| (part.node, *slot)));
-    let gpus: Vec<GpuUuid> = slots.filter_map(|(node, slot)| state.gpu_uuid(node, slot)).collect();
+    let mut gpus: Vec<GpuUuid> = slots.filter_map(|(node, slot)| state.gpu_uuid(node, slot)).collect();
+    if parts.iter().any(|part| part.share.is_some()) {
+        // After a restore the shares of a GPU are adopted in any order, and its fence must not decrease.
+        gpus.retain(|gpu| state.gpu_tokens.get(gpu).is_none_or(|fence| fence.value < token));
+    }
     for gpu in &gpus {
         let raised = state.gpu_tokens.update(gpu, |fence| {
             fence.value = token;

@@ -1,10 +1,11 @@
 //! GpuHealth: facts about one GPU, and the action that the server decided on.
 //!
-//! Refuses NOT_FOUND (node, slot), EPOCH_STALE. `end_lease` gives the lease on the GPU the verdict GPU_FAULT. Emits the
-//! node.
+//! Refuses NOT_FOUND (node, slot), EPOCH_STALE. `end_lease` gives each lease on the GPU the verdict GPU_FAULT. Emits
+//! the node.
 
 use crate::command::context::{Ctx, DONE};
 use crate::command::{Code, GpuHealthChange, Rejection, Reply};
+use crate::id::Token;
 use crate::jobs::lease::Ruling;
 use crate::record::*;
 use crate::state::State;
@@ -41,15 +42,14 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, change: &GpuHealthChan
     }
     if change.end_lease {
         state.note_node_fault(change.node);
-        end_lease(state, ctx, change);
+        let holders: Vec<Token> = state.gpu_holders(change.node, change.slot).map(|(token, _)| token).collect();
+        holders.into_iter().for_each(|token| end_lease(state, ctx, change, token));
     }
     state.show_node(ctx, change.node);
     DONE
 }
 
-fn end_lease(state: &mut State, ctx: &mut Ctx<'_>, change: &GpuHealthChange) {
-    let Some(alloc) = state.allocs.get(&change.node) else { return };
-    let Some(token) = alloc.holders.get(&change.slot).copied() else { return };
+fn end_lease(state: &mut State, ctx: &mut Ctx<'_>, change: &GpuHealthChange, token: Token) {
     let Some(job) = state.leases.get(&token).map(|lease| lease.value.task.job) else { return };
     let text = format!("GPU slot {}{}: {}", change.slot, state.on_node(change.node), change.reason);
     let ruling = Ruling::new(VerdictKind::GpuFault, text);

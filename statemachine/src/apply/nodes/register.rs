@@ -583,7 +583,10 @@ fn find_orphans(state: &mut State, ctx: &mut Ctx<'_>, register: &RegisterNode, i
     for part in register.running.iter().filter(|part| alloc.leases.binary_search(&part.token).is_err()) {
         let slots = part.gpus.iter().filter_map(|uuid| slot_of.get(uuid));
         let gpus = slots.fold(0u128, |mask, slot| mask | 1 << slot) & !taken;
-        taken |= gpus;
+        // Orphans may share a GPU with each other and with leases. Each blocks all of it until it is gone.
+        if state.meta.level < 3 {
+            taken |= gpus;
+        }
         let devices = part.devices.common(&devices_free);
         devices_free.take(&devices);
         orphans.entry(part.token).or_insert(Orphan { token: part.token, job: part.job, gpus, devices });

@@ -87,6 +87,11 @@ fn rebuild_part(state: &State, spec: &JobSpec, id: NodeId, past: &PastPart) -> O
     let slot = |uuid: &GpuUuid| node.gpus.iter().take(MAX_GPUS).position(|gpu| gpu.uuid == *uuid)?.try_into().ok();
     let gpu_order: Vec<u8> = past.gpus.iter().map(slot).collect::<Option<_>>()?;
     let gpus = gpu_order.iter().fold(0u128, |mask, slot| mask | 1 << slot);
+    let share = match (spec.shape.share_request(), past.share_milli) {
+        (None, 0) => None,
+        (Some(request), milli @ 1..=GpuShare::FULL) => Some(GpuShare { milli, user: request.user() }),
+        _ => return None,
+    };
     let orphan = alloc.orphans.iter().find(|orphan| orphan.token == past.token);
     if let Some(orphan) = orphan {
         let excludes = |it: &Reservation| it.begun.is_some_and(|at| at < past.token) && it.name != spec.reservation();
@@ -96,7 +101,13 @@ fn rebuild_part(state: &State, spec: &JobSpec, id: NodeId, past: &PastPart) -> O
         let is_taken = others.iter().any(|other| other.gpus & gpus != 0)
             || gpu_order.iter().any(|slot| alloc.holders.contains_key(slot));
         let devices = past.devices.common(&state.count_alloc(id, &alloc.leases, others)?.devices_free);
-        let owns_all = is_newest && !is_taken && orphan.job == past.job && devices == past.devices;
+        let has_gpus = share.map_or(is_newest && !is_taken, |share| {
+            // Its neighbours may be newer, or still be orphans.
+            let held: u32 =
+                gpu_order.iter().flat_map(|slot| state.gpu_holders(id, *slot)).map(|(_, part)| part.gpu_milli()).sum();
+            held + u32::from(share.milli) <= MILLI_PER_GPU
+        });
+        let owns_all = has_gpus && orphan.job == past.job && devices == past.devices;
         let has_room = alloc.leases.len() < state.meta.settings.leases_per_node as usize;
         if !past.is_running || !owns_all || !has_room || state.reserved_on(id).any(|(_, it)| excludes(it)) {
             return None;
@@ -114,6 +125,7 @@ fn rebuild_part(state: &State, spec: &JobSpec, id: NodeId, past: &PastPart) -> O
         state: if orphan.is_some() { PartState::Started } else { PartState::Exited },
         exits: Vec::new(),
         devices: past.devices.clone(),
+        share,
     })
 }
 

@@ -87,10 +87,13 @@ fn learn(state: &mut State, ctx: &mut Ctx<'_>, history: &History, part: &PastPar
 
 /// The old cluster had released the parts that held this attempt's GPUs before it, even if their agent has no exit records.
 fn release_displaced(state: &mut State, ctx: &mut Ctx<'_>, id: NodeId, part: &PastPart) {
-    let (Some(node), Some(alloc)) = (state.nodes.get(&id), state.allocs.get(&id)) else { return };
-    let is_reused = |slot: u8| node.value.gpus.get(usize::from(slot)).is_some_and(|gpu| part.gpus.contains(&gpu.uuid));
-    let holders = alloc.holders.iter().filter(|(slot, holder)| **holder < part.token && is_reused(**slot));
-    for token in holders.map(|(_, token)| *token).collect::<Vec<_>>() {
+    let Some(node) = state.nodes.get(&id) else { return };
+    let reused = (0..=u8::MAX).zip(&node.value.gpus).filter(|(_, gpu)| part.gpus.contains(&gpu.uuid));
+    let holders = reused.flat_map(|(slot, _)| state.gpu_holders(id, slot));
+    let could_coexist =
+        |held: &Part| part.share_milli > 0 && held.gpu_milli() + u32::from(part.share_milli) <= MILLI_PER_GPU;
+    let displaced = holders.filter(|(token, held)| *token < part.token && !could_coexist(held));
+    for token in displaced.map(|(token, _)| token).collect::<Vec<_>>() {
         if let Some(job) = state.leases.get(&token).map(|lease| lease.value.task.job) {
             state.change_job(ctx, job, |state, ctx| state.release_part(ctx, token, id));
         }

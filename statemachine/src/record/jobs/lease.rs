@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::outcome::VerdictKind;
 use crate::encoding::extension::Extension;
 use crate::id::*;
-use crate::record::{Amounts, Devices, Exit, IdleWarning};
+use crate::record::{Amounts, Devices, Exit, GpuShare, IdleWarning};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
@@ -160,7 +160,7 @@ pub struct Verdict {
     pub in_vain: bool,
 }
 
-/// A lease's share on one node.
+/// A lease's resources on one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Part {
     pub node: NodeId,
@@ -180,16 +180,32 @@ pub struct Part {
     /// All ranks of the part share them.
     #[serde(with = "Extension::<58>")]
     pub devices: Devices,
+    /// Set if the part holds only a share of its one GPU.
+    #[serde(with = "Extension::<124>")]
+    pub share: Option<GpuShare>,
 }
 
+/// A part's node, GPU slots, GPU share, cores by NUMA domain, and memory in MiB.
+pub type PartResources<'a> = (NodeId, &'a [u8], Option<GpuShare>, &'a [u16], u64);
+
 impl Part {
+    /// Thousandths of all its GPUs together.
+    pub fn gpu_milli(&self) -> u32 {
+        self.gpus.count_ones() * GpuShare::milli_or_full(self.share)
+    }
+
+    /// Thousandths of its share; 0 = whole GPUs.
+    pub fn share_milli(&self) -> u16 {
+        self.share.map_or(0, |share| share.milli)
+    }
+
     pub fn all_exited(&self) -> bool {
         self.exits.len() >= usize::from(self.ranks)
     }
 
     /// What `State::amounts_of` needs of a part.
-    pub fn takes(&self) -> (NodeId, &[u8], &[u16], u64) {
-        (self.node, &self.gpu_order, &self.cores_by_numa, self.mem_mib)
+    pub fn takes(&self) -> PartResources<'_> {
+        (self.node, &self.gpu_order, self.share, &self.cores_by_numa, self.mem_mib)
     }
 }
 
@@ -251,4 +267,6 @@ pub struct PlacementPart {
     pub mem_mib: u64,
     #[serde(with = "Extension::<59>")]
     pub devices: Devices,
+    #[serde(with = "Extension::<125>")]
+    pub share: Option<GpuShare>,
 }

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::encoding::extension::Extension;
 use crate::id::*;
 use crate::record::{Exit, Holds, LeasePhase, Master, TaskOutcome, VerdictKind};
 
@@ -95,4 +96,7 @@ pub struct PartView {
     pub ranks: u16,
     /// In rank order.
     pub gpus: Vec<GpuUuid>,
+    /// Thousandths of a shared GPU; 0 = whole GPUs.
+    #[serde(with = "Extension::<128>")]
+    pub share_milli: u16,
 }

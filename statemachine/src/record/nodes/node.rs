@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::encoding::extension::Extension;
 use crate::id::*;
-use crate::record::{DeviceLinks, Devices};
+use crate::record::{DeviceLinks, Devices, GpuShare};
 
 /// What registration and health reports change about a machine. Grants rewrite `Alloc` only, which is smaller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -177,7 +177,7 @@ pub struct Alloc {
     pub free_gpus: u128,
     pub cores_free: Vec<u16>,
     pub mem_free_mib: u64,
-    /// The lease that holds each taken slot.
+    /// The lease of each slot that is held whole. `State::gpu_holders` includes shares.
     pub holders: BTreeMap<u8, Token>,
     /// Leases with a part here that is not Released.
     pub leases: Vec<Token>,
@@ -185,6 +185,9 @@ pub struct Alloc {
     pub orphans: Vec<Orphan>,
     #[serde(with = "Extension::<56>")]
     pub devices_free: Devices,
+    /// The remainder of each shared GPU, by slot.
+    #[serde(with = "Extension::<126>")]
+    pub shared: BTreeMap<u8, GpuShare>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::encoding::extension::Extension;
 use crate::id::GpuTypeId;
-use crate::record::Counts;
+use crate::record::{Counts, ShareRequest};
 
 /// A machine must pass all conditions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -34,6 +34,9 @@ pub struct Selector {
     /// Only nodes whose agent can unpack an upload.
     #[serde(with = "Extension::<115>")]
     pub uploads: bool,
+    /// The job takes only a share of its one GPU, on a node whose agent supports that.
+    #[serde(with = "Extension::<123>")]
+    pub gpu_share: Option<ShareRequest>,
 }
 
 /// The memory that a job needs on each GPU. `gpu_memory` has the rules.

@@ -96,6 +96,7 @@ pub(super) fn commands() -> Vec<Command> {
         cores_by_numa: vec![4],
         mem_mib: 5,
         devices: Devices::default(),
+        share: None,
     };
     let gpu = |health| GpuFacts {
         uuid: GpuUuid([7; 16]),

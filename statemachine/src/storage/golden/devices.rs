@@ -34,6 +34,7 @@ pub(super) fn records(golden: &mut Golden) {
         cores_by_numa: vec![4],
         mem_mib: 5,
         devices: some(),
+        share: None,
     };
     let claim = Claim { parts: vec![part], victims: vec![Token(9)], amounts: Amounts::default(), until_ms: 7 };
     golden.record("claim.devices", &claim);

@@ -55,7 +55,13 @@ fn changes() -> Vec<Change> {
         granted_ms: 3,
         started_ms: Some(4),
         ttl_ms: 5,
-        parts: vec![PartView { node: NodeId(1), first_rank: 2, ranks: 3, gpus: vec![GpuUuid([4; 16])] }],
+        parts: vec![PartView {
+            node: NodeId(1),
+            first_rank: 2,
+            ranks: 3,
+            gpus: vec![GpuUuid([4; 16])],
+            share_milli: 0,
+        }],
     };
     let shown = [
         ShownState::Pending,

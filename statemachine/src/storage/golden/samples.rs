@@ -189,7 +189,7 @@ pub(super) const HEALTHS: [GpuHealth; 6] = [
     GpuHealth::Gone,
 ];
 
-fn part(state: PartState) -> Part {
+pub(super) fn part(state: PartState) -> Part {
     Part {
         node: NodeId(4),
         epoch: 5,
@@ -202,6 +202,7 @@ fn part(state: PartState) -> Part {
         state,
         exits: CAUSES.map(|cause| RankExit { rank: 9, exit: EXIT, cause, ended_ms: 0 }).into(),
         devices: Devices::default(),
+        share: None,
     }
 }
 
@@ -235,7 +236,7 @@ pub(super) fn lease(phase: LeasePhase) -> Lease {
         }),
         master: Some(Master { node: NodeId(4), port: 29_500 }),
         parts: parts.map(part).into(),
-        amounts: Amounts { gpus: [(GpuTypeId(1), 300)].into(), cores: 4, mem_mib: 5 },
+        amounts: Amounts { gpu_milli: [(GpuTypeId(1), 300_000)].into(), cores: 4, mem_mib: 5 },
         paused_ms: 0,
         told_start_ms: 0,
         consumed: Consumption::default(),
@@ -308,6 +309,7 @@ pub(super) fn alloc() -> Alloc {
         leases: vec![Token(5), Token(6)],
         orphans: vec![Orphan { token: Token(4), job: JobId(3), gpus: 4, devices: Devices::default() }],
         devices_free: Devices::default(),
+        shared: Default::default(),
     }
 }
 

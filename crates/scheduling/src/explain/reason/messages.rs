@@ -3,7 +3,8 @@
 use std::fmt;
 
 use statemachine::nodes::network_domain::Level;
-use statemachine::record::Holds;
+use statemachine::record::{Holds, ShareSize};
+use statemachine::text;
 
 use super::{ClosestNode, Reason, Requirements, Shortfall, UnavailableNodes, span};
 use crate::topology::describe::gbps;
@@ -49,7 +50,11 @@ impl fmt::Display for Reason {
             }
             Reason::GpusBusy { needs, ready, best, unhealthy, away } => {
                 write!(f, "needs {needs}; {}", ready_now(needs, *ready, "the GPUs"))?;
-                write!(f, "{} {} free on {}", best_of(*ready), best.has, best.node)?;
+                let has = if needs.share.is_some() { text::gpus(best.has) } else { best.has.to_string() };
+                write!(f, "{} {has} free on {}", best_of(*ready), best.node)?;
+                if needs.share.is_some_and(|request| request.user().is_some()) {
+                    f.write_str("; only jobs of the same user may share a GPU")?;
+                }
                 if *unhealthy > 0 {
                     write!(f, "; {unhealthy} {} unhealthy", plural(*unhealthy, "GPU is", "GPUs are"))?;
                 }
@@ -220,6 +225,9 @@ fn no_such_type(f: &mut fmt::Formatter<'_>, wanted: &[String], present: &[String
 fn never(f: &mut fmt::Formatter<'_>, needs: &Requirements, lack: &Shortfall) -> fmt::Result {
     let largest = "no node is large enough; the largest,";
     match lack {
+        Shortfall::Gpus(best) if needs.share.is_some() => {
+            write!(f, "needs {needs}; {largest} {}, has {} MiB per GPU", best.node, best.has)
+        }
         Shortfall::Gpus(best) => write!(f, "needs {needs}; {largest} {}, has {}", best.node, best.has),
         Shortfall::Cores(best) => {
             write!(f, "needs {}; {largest} {}, has {}", needs.and(&needs.cores()), best.node, best.has)
@@ -267,9 +275,14 @@ impl fmt::Display for Requirements {
 impl Requirements {
     /// The same with something else that it needs on each machine: "8 GPUs and 64 cores on one machine".
     fn and(&self, more: &str) -> String {
+        let count = match self.share.map(|request| request.size) {
+            None => self.gpus.to_string(),
+            Some(ShareSize::Milli(milli)) => text::gpus(milli.into()),
+            Some(ShareSize::MemMib(mib)) => format!("{mib} MiB of one"),
+        };
         let gpus = match self.types.as_slice() {
-            [] => format!("{} {}", self.gpus, plural(self.gpus, "GPU", "GPUs")),
-            types => format!("{} {}", self.gpus, types.join(" or ")),
+            [] => format!("{count} {}", plural(self.gpus, "GPU", "GPUs")),
+            types => format!("{count} {}", types.join(" or ")),
         };
         let each = match (self.gpus, more) {
             (0, more) => more.to_owned(),
@@ -285,7 +298,8 @@ impl Requirements {
             (machines, each) => format!("{machines} nodes with {each} each"),
         };
         text.extend(self.within.map(|level| format!(" in one {}", level.name())));
-        text.extend(self.allowed.map(|(allowed, all)| format!(" among {allowed} of {all} nodes")));
+        let allowed = self.allowed.filter(|(allowed, all)| self.share.is_none() || allowed < all);
+        text.extend(allowed.map(|(allowed, all)| format!(" among {allowed} of {all} nodes")));
         if !self.inside.is_empty() {
             text.push_str(" in reservation ");
             text.push_str(&self.inside);

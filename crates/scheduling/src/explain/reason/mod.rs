@@ -6,7 +6,7 @@ mod messages;
 pub(crate) use messages::describe_window;
 use statemachine::jobs::gang_layout::NearestLayouts;
 use statemachine::nodes::network_domain::Level;
-use statemachine::record::Holds;
+use statemachine::record::{Holds, ShareRequest};
 use statemachine::spec::AfterKind;
 use statemachine::tenants::quota::QuotaHit;
 pub use statemachine::text::span;
@@ -332,6 +332,8 @@ pub struct Requirements {
     pub machines: u32,
     /// GPUs on each.
     pub gpus: u32,
+    /// With a share, `ClosestNode::has` counts free thousandths of a GPU, or its MiB if the job can never fit.
+    pub share: Option<ShareRequest>,
     /// Accepted types; empty = any.
     pub types: Vec<String>,
     /// Cores and MiB on the machine that `best` names.

@@ -7,17 +7,17 @@ use std::collections::BTreeSet;
 
 use statemachine::jobs::preemption::{PreemptionRights, Protection, Reach};
 use statemachine::nodes::fit;
-use statemachine::record::{Job, Node, NodeAdmin, Tenant};
+use statemachine::record::{Job, Node, NodeAdmin, Tenant, to_milli};
 use statemachine::spec::Shape;
 use statemachine::tenants::borrowing::Borrowed;
-use statemachine::tenants::quota::Amounts;
-use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId, Token};
+use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId, Token, text};
 
 use crate::backfill::guaranteed_demand::is_owed;
 use crate::explain::protected_victims::{ProtectionExpiry, without_timed_protection};
 use crate::explain::reason::{Reason, id_of, span};
 use crate::explain::start_estimate::TaskForecast;
 use crate::placement::allocations;
+use crate::preemption::victims;
 
 /// Maximum number of machines that are named.
 const MAX_LISTED_NODES: usize = 3;
@@ -54,7 +54,7 @@ impl<'a> PendingJob<'a> {
         let Some((tenant, gpu_type, most)) = self.guarantees().find(|guarantee| self.is_within(*guarantee)) else {
             return self.exceeds().filter(|_| reason.ends_with_time());
         };
-        let (uses, gpu_type) = (tenant.used.of_type(gpu_type), self.state.gpu_type_name(gpu_type));
+        let (uses, gpu_type) = (text::gpus(tenant.used.milli_of(gpu_type).into()), self.state.gpu_type_name(gpu_type));
         let why = self.obstacle(reason, reprieve);
         Some(format!("{} is within its guarantee (it uses {uses} of {most} {gpu_type}), but {why}", tenant.name))
     }
@@ -69,8 +69,14 @@ impl<'a> PendingJob<'a> {
         all.filter(move |(_, gpu_type, _)| shape.gpus() > 0 && shape.accepts(*gpu_type))
     }
 
+    /// The GPU thousandths that the tenant would use with this job.
+    fn milli_with_job(&self, tenant: &Tenant, gpu_type: GpuTypeId) -> u32 {
+        let asks = victims::asks(self.state, self.shape, Some(gpu_type));
+        tenant.used.milli_of(gpu_type).saturating_add(asks.milli_of(gpu_type))
+    }
+
     fn is_within(&self, (tenant, gpu_type, most): (&Tenant, GpuTypeId, u32)) -> bool {
-        tenant.used.of_type(gpu_type).saturating_add(self.shape.gpus()) <= most
+        self.milli_with_job(tenant, gpu_type) <= to_milli(most)
     }
 
     /// Says that the job is beyond its guarantee, if jobs of other tenants run.
@@ -79,8 +85,9 @@ impl<'a> PendingJob<'a> {
         let (tenant, gpu_type, most) = self.guarantees().next()?;
         let is_others = |job: JobId| state.jobs.get(&job).is_some_and(|other| other.value.tenant != self.job.tenant);
         let others_run = state.leases.iter().any(|(_, lease)| is_others(lease.value.task.job));
-        let asks = tenant.used.of_type(gpu_type).saturating_add(self.shape.gpus());
-        let later = self.later_in_guarantee(gpu_type, asks.saturating_sub(most));
+        let asks = self.milli_with_job(tenant, gpu_type);
+        let later = self.later_in_guarantee(gpu_type, asks.saturating_sub(to_milli(most)));
+        let asks = text::gpus(asks.into());
         let later = later.map_or_else(String::new, |jobs| {
             format!("; it would be within the guarantee without {jobs}, submitted later")
         });
@@ -91,13 +98,13 @@ impl<'a> PendingJob<'a> {
         })
     }
 
-    /// The running jobs of its tenant that were submitted after it, the youngest first, that have so many GPUs
-    /// together.
+    /// The running jobs of its tenant that were submitted after it, the youngest first, that have so many GPU
+    /// thousandths together.
     fn later_in_guarantee(&self, gpu_type: GpuTypeId, gpus: u32) -> Option<String> {
         let is_later = |other: &Job| other.tenant == self.job.tenant && other.seq > self.job.seq;
         let (mut found, mut lacking) = (Vec::new(), gpus);
         for (token, lease) in self.state.leases.range(..).rev() {
-            let has = lease.value.amounts.of_type(gpu_type);
+            let has = lease.value.amounts.milli_of(gpu_type);
             if has > 0 && self.state.jobs.get(&lease.value.task.job).is_some_and(|other| is_later(&other.value)) {
                 found.push(*token);
                 lacking = lacking.saturating_sub(has);
@@ -214,7 +221,7 @@ impl<'a> PendingJob<'a> {
         let (state, open) = (self.state, without_timed_protection(self.state));
         let victims: Vec<Token> = self.look.preempts.iter().flat_map(|made| &made.victims).copied().collect();
         let of_type = |(_, gpu_type, _): (&Tenant, GpuTypeId, u32)| {
-            let asks = Amounts { gpus: [(gpu_type, self.shape.gpus())].into(), ..Amounts::default() };
+            let asks = victims::asks(state, self.shape, Some(gpu_type));
             let mut rights = PreemptionRights::new(&open, self.task, &asks, &self.look.coming)?;
             rights.set_reach(reach);
             victims.iter().for_each(|token| rights.count(*token));

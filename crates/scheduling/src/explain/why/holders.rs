@@ -24,6 +24,8 @@ pub struct Holder {
     pub job: JobId,
     pub node: NodeId,
     pub gpus: u32,
+    /// Thousandths of its one GPU; 0 = whole GPUs.
+    pub share_milli: u16,
     pub cores: u32,
     pub mem_mib: u64,
     /// Other devices, and of the license that the task lacks.
@@ -74,6 +76,7 @@ pub(super) fn holders(
             job,
             node: NodeId(0),
             gpus: 0,
+            share_milli: 0,
             cores: 0,
             mem_mib: 0,
             devices: Counts::new(),
@@ -141,6 +144,7 @@ pub(super) fn of_lease((state, unheard): (&State, &BTreeSet<NodeId>), lease: &Le
         job: lease.task.job,
         node: part.node,
         gpus: part.gpus.count_ones(),
+        share_milli: part.share_milli(),
         cores: fit::cores_of(&part.cores_by_numa),
         mem_mib: part.mem_mib,
         devices: part.devices.counts(),
@@ -156,6 +160,7 @@ fn starting(place: &TaskPlacement) -> impl Iterator<Item = Holder> + '_ {
         job: place.task.job,
         node: part.node,
         gpus: part.gpu_order.len() as u32,
+        share_milli: part.share.map_or(0, |share| share.milli),
         cores: fit::cores_of(&part.cores_by_numa),
         mem_mib: part.mem_mib,
         devices: part.devices.counts(),
@@ -180,6 +185,7 @@ fn ahead(state: &State, look: &TaskForecast, reason: &Reason, nodes: &[NodeId]) 
         job: last.task.job,
         node: NodeId(0),
         gpus: last.parts.iter().map(|part| part.gpu_order.len() as u32).sum(),
+        share_milli: last.parts.iter().find_map(|part| part.share).map_or(0, |share| share.milli),
         cores: last.parts.iter().map(|part| fit::cores_of(&part.cores_by_numa)).sum(),
         mem_mib: last.parts.iter().map(|part| part.mem_mib).sum(),
         devices: Counts::new(),
@@ -207,8 +213,8 @@ fn of_tenant((state, unheard): (&State, &BTreeSet<NodeId>), hit: &QuotaHit) -> V
         tenant.is_some_and(|tenant| state.tenant_chain(tenant).any(|(id, _)| id == hit.tenant))
     };
     let counts = |lease: &Lease| match hit.what {
-        Resource::Gpus => !lease.amounts.gpus.is_empty(),
-        Resource::GpusOf(gpu_type) => lease.amounts.of_type(gpu_type) > 0,
+        Resource::Gpus => !lease.amounts.gpu_milli.is_empty(),
+        Resource::GpusOf(gpu_type) => lease.amounts.milli_of(gpu_type) > 0,
         Resource::Cores | Resource::MemMib => true,
     };
     let leases = state.leases.iter().filter(|(_, lease)| counts(&lease.value) && belongs(lease.value.task.job));

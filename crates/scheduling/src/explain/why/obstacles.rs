@@ -65,7 +65,7 @@ impl PendingJob<'_> {
         if running.is_empty() {
             return Some("it cannot preempt: no running job has a --preemptible priority class".to_owned());
         }
-        let rights = PreemptionRights::new(state, self.task, &asks(self.shape, None), &self.look.coming)?;
+        let rights = PreemptionRights::new(state, self.task, &asks(state, self.shape, None), &self.look.coming)?;
         let mut tenants = BTreeSet::new();
         for (token, other) in running.into_iter().filter(|(_, other)| other.spec.priority < job.spec.priority) {
             if rights.against(token) != Err(Protection::Guarantee) {

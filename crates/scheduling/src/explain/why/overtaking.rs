@@ -86,7 +86,7 @@ impl PendingJob<'_> {
             return format!(", probably since it started within the guarantee of {tenant}");
         }
         let tenants = state.tenants.get(&first.tenant).zip(state.tenants.get(&job.tenant));
-        let is_smaller = first.spec.shape.gpus() < self.shape.gpus();
+        let is_smaller = first.spec.shape.gpu_milli() < self.shape.gpu_milli();
         let why = match tenants.filter(|_| is_fair && first.tenant != job.tenant) {
             Some((theirs, own)) if uses_less_now(state, theirs, own) => "fair share favoured its tenant",
             None if first.spec.priority > job.spec.priority => return ": its priority is higher".to_owned(),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use statemachine::nodes::fit::{is_unfit, request_on};
 use statemachine::nodes::network_domain::Topology;
-use statemachine::record::{Job, Node, NodeAdmin};
+use statemachine::record::{Job, MILLI_PER_GPU, Node, NodeAdmin};
 use statemachine::spec::{JobSpec, Shape};
 use statemachine::state::{SchedulingClass, Waiter};
 use statemachine::tenants::quota::Resource;
@@ -216,7 +216,7 @@ fn other_types(state: &State, shape: &Shape) -> Vec<(GpuTypeId, String)> {
     let gpus = state.nodes.iter().flat_map(|(_, node)| &node.value.gpus).filter(|gpu| gpu.is_present());
     let types: BTreeSet<GpuTypeId> = gpus.map(|gpu| gpu.gpu_type).collect();
     // A rank can use only one slice.
-    let may_be = |gpu_type: &GpuTypeId| shape.gpus_per_rank == 1 || !gpu_type.is_slice();
+    let may_be = |gpu_type: &GpuTypeId| shape.gpus_per_rank == 1 && shape.gpu_share().is_none() || !gpu_type.is_slice();
     let others = types.into_iter().filter(|gpu_type| !shape.gpu_types.contains(gpu_type) && may_be(gpu_type));
     others.take(4).map(|gpu_type| (gpu_type, state.gpu_type_name(gpu_type).to_owned())).collect()
 }
@@ -280,7 +280,7 @@ fn other_shapes(shape: &Shape, reason: &Reason, owed: u64) -> Vec<(SuggestionKin
     let machines = u64::from(shape.nodes);
     let (ready, room) = match reason {
         Reason::Quota { hit, .. } if matches!(hit.what, Resource::Gpus | Resource::GpusOf(_)) => {
-            let left = if is_never(hit) { hit.limit } else { hit.limit.saturating_sub(hit.used) };
+            let left = if is_never(hit) { hit.limit } else { hit.limit.saturating_sub(hit.used) } / hit.what.unit();
             (u32::try_from(left / u64::from(gpus)).unwrap_or(u32::MAX), left / machines.max(1))
         }
         Reason::GpusBusy { ready, best, .. } => (*ready, best.has),
@@ -307,7 +307,9 @@ fn other_shapes(shape: &Shape, reason: &Reason, owed: u64) -> Vec<(SuggestionKin
 fn guaranteed(state: &State, tenant: TenantId, shape: &Shape) -> u64 {
     let left = state.tenant_chain(tenant).flat_map(|(_, tenant)| {
         let accepted = tenant.policy.guaranteed.iter().filter(|(gpu_type, _)| shape.accepts(**gpu_type));
-        accepted.map(|(gpu_type, guaranteed)| guaranteed.saturating_sub(tenant.used.of_type(*gpu_type)))
+        accepted.map(|(gpu_type, guaranteed)| {
+            guaranteed.saturating_sub(tenant.used.milli_of(*gpu_type).div_ceil(MILLI_PER_GPU))
+        })
     });
     left.max().unwrap_or(0).into()
 }
@@ -386,7 +388,7 @@ fn other_tenants<'a>(state: &'a State, task: TaskKey, reason: &Reason) -> impl I
 /// The limit that binds, raised by what is missing.
 fn raised_limit(state: &State, reason: &Reason) -> Option<Alternative> {
     let Reason::Quota { hit, .. } = reason else { return None };
-    let wanted = hit.used.saturating_add(hit.asks);
+    let wanted = hit.used.saturating_add(hit.asks).div_ceil(hit.what.unit());
     let name = &state.tenants.get(&hit.tenant)?.name;
     let count = u32::try_from(wanted).ok()?;
     let mut raised = state.clone();
