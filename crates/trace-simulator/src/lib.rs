@@ -36,11 +36,11 @@ pub struct Options {
 /// Runs each pool of the trace under the policy.
 pub fn run(trace: &Trace, policy: &Policy, options: Options) -> Result<Schedule, SimulationError> {
     let mut schedule = Schedule::new(trace.jobs.len());
-    let (scheduler, shares) = (policy.scheduler_for(trace), shares(trace, options.pooled));
+    let shares = shares(trace, options.pooled);
     for pool in trace::pools::pools(trace, options.pooled).iter().filter(|pool| !pool.jobs.is_empty()) {
-        let of_pool = match scheduler {
+        let of_pool = match policy.scheduler {
             Scheduler::Planner => planner::driver::simulate(&planner::from_trace::workload(trace, pool, &shares))?,
-            Scheduler::Baseline(queue) => baseline::queue::simulate(trace, pool, queue, policy.score, options.seed),
+            Scheduler::Baseline(queue, score) => baseline::queue::simulate(trace, pool, queue, score, options.seed),
         };
         schedule.merge(of_pool, &pool.jobs);
     }

@@ -1,7 +1,6 @@
 //! The policies by name: which waiting jobs start, and on which machines.
 
 use crate::placement::score::Score;
-use crate::trace::Trace;
 
 /// Which waiting jobs of a pool start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,30 +20,24 @@ pub enum Queue {
 pub enum Scheduler {
     /// `scheduling::plan`, which also chooses the machines.
     Planner,
-    Baseline(Queue),
+    Baseline(Queue, Score),
 }
 
-/// A scheduler and a placement score under one name.
+/// A named scheduler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
     pub name: &'static str,
     pub scheduler: Scheduler,
-    pub score: Score,
     pub about: &'static str,
 }
 
 const fn baseline(name: &'static str, queue: Queue, score: Score, about: &'static str) -> Policy {
-    Policy { name, scheduler: Scheduler::Baseline(queue), score, about }
+    Policy { name, scheduler: Scheduler::Baseline(queue, score), about }
 }
 
 impl Policy {
     pub const ALL: [Policy; 11] = [
-        Policy {
-            name: "default",
-            scheduler: Scheduler::Planner,
-            score: Score::LeastLoss,
-            about: "the Ares scheduler (fractional GPUs or --saturate: ratio; least shared-GPU waste)",
-        },
+        Policy { name: "default", scheduler: Scheduler::Planner, about: "the Ares scheduler" },
         baseline(
             "ratio",
             Queue::ResponseRatio,
@@ -66,15 +59,6 @@ impl Policy {
         baseline("gpu-clustering", Queue::FifoSkip, Score::GpuClustering, "fifo-skip; groups jobs of the same size"),
         baseline("fgd", Queue::FifoSkip, Score::Fgd, "fifo-skip; fragmentation gradient descent (ATC '23)"),
     ];
-
-    /// The planner allocates whole GPUs, so a trace with fractions gets the nearest baseline instead.
-    pub fn scheduler_for(&self, trace: &Trace) -> Scheduler {
-        let has_fractions = trace.jobs.iter().any(|job| job.request.is_share());
-        match self.scheduler {
-            Scheduler::Planner if has_fractions => Scheduler::Baseline(Queue::ResponseRatio),
-            scheduler => scheduler,
-        }
-    }
 
     pub fn by_name(name: &str) -> Option<Policy> {
         Self::ALL.iter().find(|policy| policy.name == name).copied()

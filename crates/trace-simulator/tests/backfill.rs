@@ -6,6 +6,7 @@ mod traces;
 use std::collections::BTreeMap;
 
 use trace_simulator::baseline::profile::Profile;
+use trace_simulator::placement::score::Score;
 use trace_simulator::policy::{Policy, Queue, Scheduler};
 use trace_simulator::rng::Rng;
 use trace_simulator::schedule::Schedule;
@@ -32,7 +33,7 @@ fn run(trace: &Trace, policy: &Policy, options: Options) -> Schedule {
 }
 
 fn policy(queue: Queue) -> Policy {
-    Policy { scheduler: Scheduler::Baseline(queue), ..Policy::by_name("easy").expect("a policy") }
+    Policy { scheduler: Scheduler::Baseline(queue, Score::BestFit), ..Policy::by_name("easy").expect("a policy") }
 }
 
 /// By job, the seconds that it waited.

@@ -4,7 +4,7 @@
 mod traces;
 
 use trace_simulator::placement::saturation::saturate;
-use trace_simulator::placement::score::Score;
+use trace_simulator::policy::Policy;
 use trace_simulator::resources::{Capacity, Free, Request, Slot};
 use trace_simulator::trace::{Trace, read, read_untimed};
 use traces::unpacked;
@@ -15,8 +15,10 @@ fn list(name: &str) -> Trace {
 }
 
 /// Median of the allocated percent at 130 % arrived over that many seeds, in hundredths.
-fn median(trace: &Trace, score: Score, seeds: u64, shuffled: bool) -> u32 {
-    let last = |seed| saturate(trace, score, 130, seed, shuffled).alloc.last().map_or(0, |(_, alloc)| *alloc);
+fn median(trace: &Trace, policy: &str, seeds: u64, shuffled: bool) -> u32 {
+    let policy = Policy::by_name(policy).expect("a policy");
+    let last =
+        |seed| saturate(trace, &policy, 130, seed, shuffled).unwrap().alloc.last().map_or(0, |(_, alloc)| *alloc);
     let mut all: Vec<u32> = (0..seeds).map(last).collect();
     all.sort_unstable();
     (all[(all.len() - 1) / 2] + all[all.len() / 2]) / 2
@@ -27,19 +29,20 @@ fn median(trace: &Trace, score: Score, seeds: u64, shuffled: bool) -> u32 {
 #[ignore = "needs ARES_TEST_DATA"]
 fn one_seed_fills_as_published() {
     let trace = list("default");
-    for (score, published) in [(Score::Random, 8_739), (Score::BestFit, 9_311), (Score::Fgd, 9_540)] {
+    for (score, published) in [("random", 8_739), ("best-fit", 9_311), ("fgd", 9_540)] {
         let ours = median(&trace, score, 1, true);
         assert!(ours.abs_diff(published) <= 75, "{score:?}: {ours} hundredths, published {published}");
     }
 }
 
-/// The default policy's score fills more than the published FGD, here by one seed on the smallest list of shares.
+/// On every fourth node, so that a debug build stays short.
 #[test]
 #[ignore = "needs ARES_TEST_DATA"]
-fn the_default_score_fills_more_than_fgd() {
-    let trace = list("gpushare40");
-    let (fgd, ours) = (median(&trace, Score::Fgd, 1, true), median(&trace, Score::LeastLoss, 1, true));
-    assert!(ours >= fgd + 15 && ours >= 9_414, "{ours} hundredths, fgd {fgd}");
+fn the_planner_fills_at_least_as_well_as_fgd() {
+    let mut trace = list("default");
+    trace.machines = trace.machines.into_iter().step_by(4).collect();
+    let (fgd, planner) = (median(&trace, "fgd", 1, true), median(&trace, "default", 1, true));
+    assert!(planner >= fgd, "{planner} hundredths, fgd {fgd}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Placement heuristics from the literature, the placement of GPU fractions, and the experiment that compares them.
+//! Placement heuristics from the literature, and the experiment that compares them with the planner.
 
 pub(crate) mod allocator;
 pub mod fragmentation;

@@ -1,8 +1,11 @@
 //! How much of a cluster can be filled: jobs drawn from a list arrive until their GPU demand is a multiple of the
 //! cluster, nothing ends, what does not fit is dropped (Weng et al., ATC '23, section 6).
 
+use crate::SimulationError;
 use crate::placement::fragmentation::WorkloadMix;
-use crate::placement::score::{NodeScorer, Score};
+use crate::placement::score::NodeScorer;
+use crate::planner::fill::fill;
+use crate::policy::{Policy, Scheduler};
 use crate::resources::{MILLI_PER_GPU, NodePool, Request};
 use crate::rng::Rng;
 use crate::trace::Trace;
@@ -18,7 +21,13 @@ pub struct Saturation {
 
 /// Runs the experiment once. The published one has `arrive_percent` = 130. `shuffle_nodes` draws the order of the
 /// machines, too.
-pub fn saturate(trace: &Trace, score: Score, arrive_percent: u64, seed: u64, shuffle_nodes: bool) -> Saturation {
+pub fn saturate(
+    trace: &Trace,
+    policy: &Policy,
+    arrive_percent: u64,
+    seed: u64,
+    shuffle_nodes: bool,
+) -> Result<Saturation, SimulationError> {
     let mut rng = Rng::new(seed);
     let mut machines = trace.machines.clone();
     machines.retain(|machine| machine.gpus > 0);
@@ -29,20 +38,27 @@ pub fn saturate(trace: &Trace, score: Score, arrive_percent: u64, seed: u64, shu
     let mut world = NodePool::new(machines);
     let capacity = world.gpus() * u64::from(MILLI_PER_GPU);
     let arrivals = draw(&requests, capacity * arrive_percent / 100, &mut rng);
-    let kinds = WorkloadMix::of(requests.iter());
-    let mut scorer = NodeScorer::new(score, kinds, world.machines.len());
-    let (mut arrived, mut allocated) = (0u64, 0u64);
-    let mut outcome = Saturation::default();
-    for request in &arrivals {
-        let chosen = scorer.choose(&world, request, &mut |n| rng.below(n));
-        match chosen {
-            Some((node, slot)) => {
+    let placed = match policy.scheduler {
+        Scheduler::Planner => fill(world.machines, &arrivals)?,
+        Scheduler::Baseline(_, score) => {
+            let mut scorer = NodeScorer::new(score, WorkloadMix::of(requests.iter()), world.machines.len());
+            let place = |request| {
+                let Some((node, slot)) = scorer.choose(&world, request, &mut |n| rng.below(n)) else { return false };
                 world.take(node, request, slot);
                 scorer.touched(node, request);
-                allocated += request.total_milli_of_gpus();
-                outcome.placed += 1;
-            }
-            None => outcome.dropped += 1,
+                true
+            };
+            arrivals.iter().map(place).collect()
+        }
+    };
+    let (mut arrived, mut allocated) = (0u64, 0u64);
+    let mut outcome = Saturation::default();
+    for (request, is_placed) in arrivals.iter().zip(placed) {
+        if is_placed {
+            allocated += request.total_milli_of_gpus();
+            outcome.placed += 1;
+        } else {
+            outcome.dropped += 1;
         }
         let before = arrived * 100 / capacity.max(1);
         arrived += request.total_milli_of_gpus();
@@ -50,7 +66,7 @@ pub fn saturate(trace: &Trace, score: Score, arrive_percent: u64, seed: u64, shu
             outcome.alloc.push((percent as u32, (allocated * 10_000 / capacity.max(1)) as u32));
         }
     }
-    outcome
+    Ok(outcome)
 }
 
 impl Request {

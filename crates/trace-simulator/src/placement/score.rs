@@ -23,8 +23,6 @@ pub enum Score {
     Fgd,
     /// Least growth of fragmentation, exactly.
     FgdExact,
-    /// Least growth of what the usual jobs will not use.
-    LeastLoss,
 }
 
 /// Cores of the largest machine, thousandths, and GPUs: the published norms of `BestFit`.
@@ -120,7 +118,6 @@ impl NodeScorer {
             Score::GpuPacking => (-gpu_packing(machine, free, request), tightest),
             Score::GpuClustering => (-gpu_clustering(&self.sizes[node], free, request), tightest),
             Score::Fgd => self.least(free, request, |after| -self.kinds.points(machine, free, after)),
-            Score::LeastLoss => self.least(free, request, |after| self.kinds.loss(machine, free, after)),
             Score::FgdExact => {
                 let before = self.kinds.fragments(machine, free);
                 self.least(free, request, |after| self.kinds.fragments(machine, after) - before)

@@ -8,7 +8,9 @@ use statemachine::command::{
 };
 use statemachine::nodes::fit;
 use statemachine::nodes::selector::Selector;
-use statemachine::record::{Array, Class, Exit, ExitCause, GpuHealth, KillStrength, PciClass, StoredReply};
+use statemachine::record::{
+    Array, Class, Exit, ExitCause, GpuHealth, KillStrength, PciClass, ShareRequest, ShareSize, StoredReply,
+};
 use statemachine::settings::Settings;
 use statemachine::spec::{Body, JobOptions, JobSpec, Retry, Shape};
 use statemachine::{Cmd, Code, Command, Entry, GpuUuid, JobId, LEVEL, NodeId, Outcome, Reply, State, Token};
@@ -79,7 +81,10 @@ impl<'a> Cluster<'a> {
         for machine in &self.workload.machines {
             let mut nodes = Vec::new();
             for _ in 0..node_count(machine) {
-                let request = registration(self.state.nodes.len(), machine);
+                let mut request = registration(self.state.nodes.len(), machine);
+                if self.workload.has_gpu_types {
+                    request.gpus.iter_mut().for_each(|gpu| gpu.gpu_type = type_name(machine.gpu_type.into()));
+                }
                 match self.execute(Command::RegisterNode(Box::new(request)))? {
                     Reply::Registered { node, .. } => nodes.push(node),
                     other => return Err(unexpected(&other)),
@@ -129,10 +134,13 @@ impl<'a> Cluster<'a> {
         let array = submission.array.map(|_| Array { ranges: vec![(0, tasks as u32 - 1)], throttle: 0 });
         let user = user_name(submission.user);
         let is_tenant = workload.guarantees.get(submission.user as usize).is_some_and(|gpus| *gpus > 0);
+        // A list of types would state a preference, which traces lack. The machine set restricts such a job.
+        let types = submission.gang.per_machine.types;
+        let names_type = workload.has_gpu_types && types.is_power_of_two() && shape.gpus() > 0;
         let request = SubmitJob {
             tenant: if is_tenant { user.clone() } else { DEFAULT_TENANT.into() },
             queue: "default".into(),
-            gpu_types: Vec::new(),
+            gpu_types: Vec::from_iter(names_type.then(|| type_name(types.trailing_zeros()))),
             spec: JobSpec {
                 name: "job".into(),
                 // A running job goes first if it cannot be pinned to its machines.
@@ -247,6 +255,10 @@ fn user_name(user: u32) -> String {
     format!("user{user}")
 }
 
+fn type_name(gpu_type: u32) -> String {
+    format!("{GPU_TYPE}{gpu_type}")
+}
+
 fn set_label(set: usize) -> String {
     format!("set{set}")
 }
@@ -273,7 +285,12 @@ fn shape(workload: &Workload, gang: Gang) -> Option<Shape> {
     let unsplit = workload.candidates(gang).filter(|machine| !is_split(machine)).count();
     let nodes_per_machine = if unsplit < gang.machines as usize { request.gpus.max(1) } else { 1 };
     let is_restricted = workload.machine_sets[gang.machine_set].len() < workload.machines.len();
-    let selector = Selector { constraint: set_label(gang.machine_set).parse().ok()?, ..Selector::default() };
+    let selector = Selector {
+        constraint: if is_restricted { set_label(gang.machine_set).parse().ok()? } else { Default::default() },
+        gpu_share: (request.is_share() && gang.machines == 1)
+            .then(|| ShareRequest::new(ShareSize::Milli(request.milli.max(1) as u16))),
+        ..Selector::default()
+    };
     Some(Shape {
         nodes: gang.machines.checked_mul(nodes_per_machine)?.try_into().ok()?,
         ranks_per_node: 1,
@@ -284,7 +301,7 @@ fn shape(workload: &Workload, gang: Gang) -> Option<Shape> {
         mem_mib_per_rank: (u64::from(request.mem_mib / nodes_per_machine) * MEMORY_SCALE).max(1),
         min_bandwidth_mbps: 0,
         topology: None,
-        machines: is_restricted.then(|| Box::new(selector)),
+        machines: (!selector.is_empty()).then(|| Box::new(selector)),
     })
 }
 

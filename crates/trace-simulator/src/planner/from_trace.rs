@@ -28,7 +28,7 @@ pub fn workload(trace: &Trace, pool: &Pool, shares: &[u64]) -> Workload {
 }
 
 /// One machine if any has enough GPUs. Otherwise the fewest that can hold the request in equal parts, rounded up.
-fn gang(workload: &mut Workload, request: Request) -> Gang {
+pub(super) fn gang(workload: &mut Workload, request: Request) -> Gang {
     let machines = (0u32..).zip(&workload.machines);
     let accepted = machines.filter(|(_, machine)| request.gpus == 0 || request.accepts(machine.gpu_type));
     let largest = accepted.clone().map(|(_, machine)| machine.gpus).max().unwrap_or(0);

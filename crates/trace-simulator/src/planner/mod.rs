@@ -6,6 +6,7 @@
 
 mod cluster;
 pub mod driver;
+pub mod fill;
 pub mod from_trace;
 #[cfg(test)]
 mod tests;

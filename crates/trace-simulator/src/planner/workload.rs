@@ -15,6 +15,8 @@ pub struct Workload {
     pub jobs: Vec<Job>,
     /// Jobs submitted earlier wait until this time.
     pub first_cycle_s: u64,
+    /// Nodes register their GPU types instead of a common one. Guarantees then have no effect.
+    pub has_gpu_types: bool,
 }
 
 #[derive(Clone, Debug)]

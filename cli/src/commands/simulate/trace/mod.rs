@@ -58,14 +58,11 @@ pub(super) fn run(jobs: &Path, nodes: &Path, args: &Args, global: &Global) -> Ou
 fn run_policy(trace: &Trace, policy: &Policy, args: &Args) -> Result<PolicyResult, Failure> {
     let began = Instant::now();
     let measurement = match args.saturate {
-        Some(percent) => Measurement::Filled(saturate(trace, policy.score, percent, args.seed, !args.listed_order)),
+        Some(percent) => Measurement::Filled(
+            saturate(trace, policy, percent, args.seed, !args.listed_order)
+                .map_err(|error| Failure::usage(error.to_string()))?,
+        ),
         None => {
-            if policy.scheduler_for(trace) != policy.scheduler {
-                eprintln!(
-                    "ares: a cluster's planner does not place GPU fractions; policy {} queues these jobs as ratio does.",
-                    policy.name
-                );
-            }
             let schedule = simulate(trace, policy, Options { seed: args.seed, pooled: args.pooled })
                 .map_err(|error| Failure::usage(error.to_string()))?;
             let shortfall = args.pooled.then(|| schedule.shortfall(trace, &shares(trace, true)));
