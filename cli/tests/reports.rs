@@ -131,6 +131,37 @@ fn run_a_known_load(cluster: &Cluster) {
 }
 
 #[test]
+fn a_budget_blocks_jobs_and_the_efficiency_report_counts_a_dead_node() {
+    let mut cluster = Cluster::start();
+    cluster.agent("gpus", &["--gpus", "sim:dgx1-v100"]);
+    let at = cluster.servers[0].clone();
+    cluster.ares(&["tenant", "create", "lab", "--budget", "10"]).ok();
+    cluster.ares(&["tenant", "set", "lab", "--budget", "NaN"]).refused(2, &["invalid --budget"]);
+    cluster.ares(&["tenant", "set", "lab", "--budget", "1e30"]).refused(2, &["cannot exceed"]);
+    let options = ["--tenant", "lab", "--gpus", "2", "--time-limit", "3h"];
+    let (first, finish) = cluster.submit_gated(&options, "true");
+    cluster.until_state(&first, "RUNNING");
+    let second = cluster.submit(&options, "true");
+    cluster.ares(&["why", &second]).ok().shows(&["needs 6 GPU hours", "of 10 GPU hours left", "--time-limit 1h55m"]);
+    cluster.ares(&["report", "budget"]).ok().shows(&["BALANCE", "10.00", "4.00"]);
+    assert_eq!(document(&at, "/v1/report/budget")["tenants"][0]["budget_gpu_ms"], 36_000_000);
+    assert_eq!(ask(&at, "PUT /v1/tenants/lab", "", r#"{"budget_gpu_ms": null}"#).0, 200);
+    cluster.until_state(&second, "SUCCEEDED");
+    finish();
+    cluster.until_state(&first, "SUCCEEDED");
+
+    cluster.kill_agent("gpus");
+    let total = || document(&at, "/v1/report/efficiency")["total"].clone();
+    cluster.until("the node counts as out of service", |_| total()["out_of_service_gpu_ms"] != 0);
+    let total = &cluster.json(&["report", "efficiency"])["total"];
+    let part = |name: &str| total[format!("{name}_gpu_ms")].as_u64().expect("a number");
+    assert_eq!(["busy", "idle", "lost", "free", "out_of_service"].map(part).iter().sum::<u64>(), part("capacity"));
+    assert!(part("busy") + part("idle") > 0 && part("free") > 0, "{total}");
+    cluster.ares(&["report", "efficiency"]).ok().shows(&["Held but idle", "100.0 %"]);
+    assert!(page(&at, "/usage").contains("<title>Out of service: "));
+}
+
+#[test]
 fn a_known_load_stands_in_the_report_of_each_replica_also_after_restarts_and_a_restore() {
     let mut cluster = three_replicas();
     cluster.ares(&["tenant", "create", "lab", "--start-within", "15m", "--start-share", "99.5"]).ok();

@@ -94,6 +94,7 @@ impl Rpc {
             | Rpc::ReportsGetUsage
             | Rpc::ReportsGetIdle
             | Rpc::ReportsGetService
+            | Rpc::ReportsGetEfficiency
             | Rpc::PeopleListPeople
             | Rpc::PeopleListTokens
             | Rpc::LocksValidate

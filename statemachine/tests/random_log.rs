@@ -3,6 +3,7 @@
 //! after it are a later list.
 
 mod accounting;
+mod budgets;
 mod generators;
 mod idle;
 mod op;
@@ -260,6 +261,14 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
         }
         Op::Retain { bucket } => Command::Retain { bucket: u32::from(*bucket) },
         Op::Wild { token, node, job, epoch, which } => wild(*token, *node, *job, *epoch, *which),
+        Op::Budget { tenant, gpu_ms } => {
+            let (name, budget_gpu_ms) = (tenant_name(*tenant).into(), Some(Some(*gpu_ms)));
+            Command::SetTenant(Box::new(SetTenant { name, budget_gpu_ms, ..SetTenant::default() }))
+        }
+        Op::Reachability { node } => Command::RecordReachability {
+            unreachable: vec![pick(&nodes, *node)?],
+            reachable: vec![NodeId((*node).into())],
+        },
         Op::Tenant { name, remove: true, .. } => Command::RemoveTenant { name: tenant_name(*name).into() },
         Op::Tenant { name, parent, limit, remove: false } => {
             let exists = state.index.tenant_by_name.contains_key(tenant_name(*name));

@@ -123,6 +123,7 @@ calls! {
     AnyReplica unary get_usage(v1::GetUsageRequest) -> v1::UsageReport = ReportsGetUsage;
     Leader unary get_idle(v1::GetIdleRequest) -> v1::IdleReport = ReportsGetIdle;
     AnyReplica unary get_service(v1::GetServiceRequest) -> v1::ServiceReport = ReportsGetService;
+    AnyReplica unary get_efficiency(v1::GetEfficiencyRequest) -> v1::EfficiencyReport = ReportsGetEfficiency;
     Leader unary mark_state(v1::MarkStateRequest) -> v1::MarkStateReply = AuditMarkState;
     AnyReplica streaming save_snapshot(v1::SaveSnapshotRequest) -> Streaming<v1::SnapshotPart> = AuditSaveSnapshot;
     AnyReplica unary list_records(v1::ListRecordsRequest) -> v1::ListRecordsReply = AuditListRecords;

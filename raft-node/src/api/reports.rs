@@ -7,7 +7,7 @@ use proto::{error, reason, v1};
 use statemachine::State;
 use statemachine::accounting::{DEFAULT_REPORT_DAYS, Days, Grouping, WaitStats};
 use statemachine::auth::redaction::Reader;
-use statemachine::record::{Account, ResourceTime, Sum, Tenant, WAIT_BOUNDS_MS};
+use statemachine::record::{Account, GpuTime, ResourceTime, Sum, Tenant, WAIT_BOUNDS_MS};
 use statemachine::text::{span, utc};
 use tonic::{Request, Response, Status};
 
@@ -37,6 +37,15 @@ impl v1::reports_server::Reports for Api {
         let state = self.read(v1::ReadMode::default().into()).await?;
         let heard = context.loads.snapshot(&context.silent_nodes(&state));
         made(move || idle(&state, &heard, person.as_ref().map(Person::reader), &asked)).await
+    }
+
+    async fn get_efficiency(
+        &self,
+        request: Request<v1::GetEfficiencyRequest>,
+    ) -> Result<Response<v1::EfficiencyReport>, Status> {
+        let request = request.into_inner();
+        let state = self.read(request.read).await?;
+        made(move || efficiency(&state, &request)).await
     }
 
     async fn get_service(
@@ -210,6 +219,32 @@ fn idle(
     report.jobs.sort_by_key(|job| Reverse(job.idle_ms.saturating_mul(job.idle_gpus.into())));
     report.jobs.truncate(MAX_IDLE_JOBS);
     Ok(report)
+}
+
+fn efficiency(state: &State, request: &v1::GetEfficiencyRequest) -> Result<v1::EfficiencyReport, Status> {
+    if state.meta.level < 3 {
+        let message = format!("the efficiency report needs feature level 3, but the cluster uses {}", state.meta.level);
+        return Err(error::refusal(reason::LEVEL_TOO_OLD, message));
+    }
+    let (days, rows) = state.efficiency(days(state, request.since_unix_ms, request.until_unix_ms)?);
+    let mut total = GpuTime::default();
+    rows.values().for_each(|time| total.add(time));
+    let convert = |time: &GpuTime| v1::GpuTime {
+        capacity_gpu_ms: time.capacity_ms,
+        busy_gpu_ms: time.busy_ms,
+        idle_gpu_ms: time.idle_ms,
+        lost_gpu_ms: time.lost_ms,
+        free_gpu_ms: time.free_ms(),
+        out_of_service_gpu_ms: time.out_of_service_ms,
+        unmeasured_gpu_ms: time.unmeasured_ms,
+    };
+    let rows = rows.iter().map(|(period, time)| v1::EfficiencyRow { period: period.text(), time: Some(convert(time)) });
+    Ok(v1::EfficiencyReport {
+        since_unix_ms: days.since_ms(),
+        until_unix_ms: days.until_ms(),
+        rows: rows.collect(),
+        total: Some(convert(&total)),
+    })
 }
 
 fn service(state: &State, asked: &v1::GetServiceRequest) -> Result<v1::ServiceReport, Status> {

@@ -1,10 +1,11 @@
 //! The leader's timer: each round it proposes the commands that are due. Expiry is always a command in the log, so that
 //! all replicas apply it at the same point.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use statemachine::{Cmd, Command, Revision, State};
+use statemachine::{Cmd, Command, NodeId, Revision, State};
 
 use super::LeaderContext;
 use super::liveness::lease_expiry::LeaseTracker;
@@ -15,6 +16,8 @@ pub const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 const EXPIRY_CHECK_ROUNDS: u64 = 5;
 /// Rounds between two checks for compaction and retention.
 const HOUSEKEEPING_ROUNDS: u64 = 100;
+/// Nodes per command, so that it fits into a log entry.
+const MAX_REACHABILITY_CHANGES: usize = 4_096;
 /// The actor that the log shows for the leader's own commands.
 pub const ACTOR: &str = "ares";
 
@@ -28,6 +31,10 @@ pub(super) async fn run(context: Arc<LeaderContext>) {
         let mut commands = due(&state, &mut context.lease_tracker(), round, now_ms, cluster_now_ms);
         let wall_ms = context.replica.wall_ms(&context.leadership);
         commands.extend(calendar_due(&state, wall_ms).filter(|tick| !commands.contains(tick)));
+        // The first such round comes after the heartbeat timeout, so a new leader knows which nodes are silent.
+        if round % HOUSEKEEPING_ROUNDS == HOUSEKEEPING_ROUNDS - 1 {
+            commands.extend(reachability_changes(&state, &context.silent_nodes(&state)));
+        }
         propose(&context, commands).await;
     }
 }
@@ -50,6 +57,15 @@ pub fn due(state: &State, keeper: &mut LeaseTracker, round: u64, now_ms: u64, cl
 /// A tick, once the wall clock has reached the next begin time or deadline.
 pub fn calendar_due(state: &State, wall_now_ms: i64) -> Option<Command> {
     state.next_due_wall_ms().filter(|due| *due <= wall_now_ms).map(|_| Command::Tick)
+}
+
+/// Records which GPU nodes are silent, where the state differs.
+fn reachability_changes(state: &State, silent: &BTreeSet<NodeId>) -> Option<Command> {
+    let changed =
+        state.node_capacity.iter().filter(|(id, node)| node.gpus > 0 && node.is_unreachable != silent.contains(id));
+    let (unreachable, reachable): (Vec<_>, Vec<_>) =
+        changed.map(|(id, _)| *id).take(MAX_REACHABILITY_CHANGES).partition(|id| silent.contains(id));
+    (!unreachable.is_empty() || !reachable.is_empty()).then_some(Command::RecordReachability { unreachable, reachable })
 }
 
 /// Compacts events that left the event ring, and drops the oldest hour of history once it is past its retention.

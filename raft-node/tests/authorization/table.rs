@@ -36,7 +36,8 @@ pub fn of_rpc(rpc: Rpc) -> Access {
         JobsGetJob | JobsListJobs | JobsListTasks | JobsWhyJob | KeyspaceGet | KeyspaceWatch | LocksValidate
         | MetricsScrape | OverviewsGetOverview | ClusterListNodes | ClusterListUnheard | TenantsListTenants
         | TenantsListPriorities | TenantsGetPolicy | TenantsListLicenses | TenantsListPartitions
-        | ReservationsListReservations | ReportsGetUsage | ReportsGetIdle | ReportsGetService | PeopleListPeople
+        | ReservationsListReservations | ReportsGetUsage | ReportsGetIdle | ReportsGetService | ReportsGetEfficiency
+        | PeopleListPeople
         | PeopleListTokens | ClustersListClusters | ClustersFindGuest | ClustersAskElsewhere | ClustersListJobsElsewhere
         | EtcdKVRange | EtcdWatchWatch | EtcdLeaseLeaseTimeToLive => Access::AtLeast(Viewer),
 

@@ -1,6 +1,7 @@
 //! Accounting, from feature level 2 on: resource use (`usage`) and queue waits (`wait_times`) by day (`periods`), and
 //! counters for monitoring (`totals`). `apply` writes them, so all replicas and backups agree.
 
+mod efficiency;
 mod periods;
 mod totals;
 mod usage;
@@ -13,8 +14,9 @@ pub use wait_times::{DEFAULT_REPORT_DAYS, WaitStats};
 
 use crate::id::TenantId;
 use crate::record::{WAIT_BOUNDS_MS, WaitObjective};
-use crate::state::State;
 use crate::state::violation::{Violation, must};
+use crate::state::{HOUR_MS, State};
+use crate::tenants::budget::MAX_BUDGET_GPU_HOURS;
 
 /// All of a tenant's jobs, in parts per million.
 pub const WHOLE_PPM: u32 = 1_000_000;
@@ -45,12 +47,16 @@ impl State {
             must(adds_up, "accounts_add_up", || format!("tenant {name} has {totals:?}"))?;
         }
         for (_, tenant) in self.tenants.iter() {
+            let budget = tenant.policy.budget_gpu_ms;
+            must(budget <= Some(MAX_BUDGET_GPU_HOURS * HOUR_MS), "policy_in_bounds", || {
+                format!("tenant {} has a budget of {budget:?}", tenant.name)
+            })?;
             let promise = tenant.policy.promise;
             let is_sound = WAIT_BOUNDS_MS.contains(&promise.within_ms) && (1..=WHOLE_PPM).contains(&promise.share_ppm);
             must(is_sound || promise == WaitObjective::default(), "policy_in_bounds", || {
                 format!("tenant {} is promised {promise:?}", tenant.name)
             })?;
         }
-        Ok(())
+        self.check_gpu_time()
     }
 }

@@ -54,7 +54,7 @@ impl Period {
     }
 
     /// Sorts before all of its rows.
-    fn first_key(self) -> Account {
+    pub(super) fn first_key(self) -> Account {
         Account { period: self, tenant: String::new(), gpu_type: String::new(), user: String::new() }
     }
 
@@ -88,6 +88,12 @@ impl Days {
         Self { first: end.saturating_sub(days), end }
     }
 
+    /// The calendar month that contains this time.
+    pub fn month_of(unix_ms: i64) -> Self {
+        let day = day_of(unix_ms);
+        Self { first: first_of_month(day), end: next_month(day) }
+    }
+
     pub fn since_ms(self) -> i64 {
         midnight_ms(self.first)
     }
@@ -114,7 +120,7 @@ impl Days {
     }
 
     /// The rows of these days, and of the months that begin on them.
-    pub(super) fn rows<V: Clone>(self, table: &Table<Account, V>) -> impl Iterator<Item = (&Account, &V)> {
+    pub(crate) fn rows<V: Clone>(self, table: &Table<Account, V>) -> impl Iterator<Item = (&Account, &V)> {
         let of = |period: fn(u32) -> Period| table.range(period(self.first).first_key()..period(self.end).first_key());
         of(Period::Month).chain(of(Period::Day))
     }

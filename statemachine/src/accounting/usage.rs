@@ -10,7 +10,7 @@ use crate::record::*;
 use crate::state::State;
 
 /// Of a longer attempt only so much is booked: more is not kept.
-const MAX_BOOKED_DURATION_MS: u64 = (RETENTION_DAYS + 31 * RETENTION_MONTHS) as u64 * DAY_MS.unsigned_abs();
+pub(super) const MAX_BOOKED_DURATION_MS: u64 = (RETENTION_DAYS + 31 * RETENTION_MONTHS) as u64 * DAY_MS.unsigned_abs();
 
 /// By what the rows of a report differ.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -94,7 +94,7 @@ impl State {
     }
 
     /// Real time of the attempt's newest checkpoint.
-    fn checkpointed_ms(&self, lease: &Lease) -> Option<u64> {
+    pub(super) fn checkpointed_ms(&self, lease: &Lease) -> Option<u64> {
         let checkpoint = self.tasks.get(&lease.task)?.value.checkpoint.as_deref()?;
         (checkpoint.attempt == lease.attempt).then_some(checkpoint.clock_ms)
     }
@@ -136,6 +136,7 @@ impl State {
         if !self.keeps_accounts() {
             return;
         }
+        self.book_gpu_time(self.attempt_gpu_time(lease, Some(verdict)));
         let course = self.course(lease, Some(verdict));
         for (account, spent) in self.rows_of(lease, &course, outcome) {
             book(&mut self.spent, account, &spent);

@@ -29,7 +29,6 @@ use planted::{Bug, planted};
 use crate::audit::Draft;
 use crate::command::context::{Ctx, unknown_node};
 use crate::command::*;
-pub use crate::encoding::LEVEL;
 use crate::event::Change;
 use crate::id::*;
 use crate::record::*;
@@ -42,9 +41,10 @@ use federation::partners;
 use jobs::{cancel, cancel_tasks, dependencies, hold, hold_tasks, update};
 use kv::{compact, lock, session, txn};
 use leases::{checkpoint, confirm_dead, expire, extend, grant, idle, preempt, report, timeout};
-use nodes::{drain, gpu_drain, gpu_health, partition, register, remove, reservation};
+use nodes::{drain, gpu_drain, gpu_health, partition, reachability, register, remove, reservation};
 use restore::reconcile;
 
+pub use crate::encoding::LEVEL;
 /// The entry needs a newer binary. This replica must stop: if it skipped the entry, its state would differ from the
 /// others'.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -96,6 +96,7 @@ impl State {
         self.raise_level(entry.level);
         let (before_ms, before_wall_ms) = (self.meta.clock_ms, self.meta.wall_ms);
         self.meta.move_on(entry.clock_ms, entry.wall_ms);
+        let capacity_inputs = self.capacity_inputs();
         dependencies::follow_clock(self, entry.salt, before_wall_ms);
         timers::fire_timers(self, entry.salt);
         let outcomes =
@@ -103,6 +104,7 @@ impl State {
         timers::run_chores(self, entry.salt);
         interning::forget_unused(self, before_ms);
         uploads::expire(self, before_ms);
+        self.update_capacity(&capacity_inputs);
         #[cfg(debug_assertions)]
         self.check_now_and_then();
         Ok(outcomes)
@@ -212,6 +214,9 @@ impl State {
             Command::GpuAdmin { node, gpu, out } => gpu_drain::apply(self, ctx, node, gpu, out.as_deref()),
             Command::SetLicense { name, count } => license::set(self, &name, count),
             Command::SetPartition { name, partition } => partition::set(self, &name, partition.as_ref()),
+            Command::RecordReachability { unreachable, reachable } => {
+                reachability::apply(self, &unreachable, &reachable)
+            }
             Command::Traced { rev } => trace_cursor::apply(self, rev),
             Command::History(history) => reconcile::apply(self, ctx, &history),
             Command::ExtendLeases { tokens, ttl_ms } => extend::apply(self, ctx, &tokens, ttl_ms),

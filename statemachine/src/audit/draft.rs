@@ -136,6 +136,7 @@ impl Draft {
             | Command::History(_)
             | Command::Txn(_)
             | Command::Traced { .. }
+            | Command::RecordReachability { .. }
             // The replica that removes another one leaves a note.
             | Command::ShutOut(ShutOut::Replica { .. }) => return None,
         };

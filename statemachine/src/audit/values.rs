@@ -161,13 +161,14 @@ fn tenant(state: &State, tenant: &Tenant) -> Values {
         max_pending,
         idle,
         max_pending_per_user,
+        budget_gpu_ms,
         default_class,
         owners,
         members,
         promise,
     } = &tenant.policy;
     let parent = tenant.parent.and_then(|id| state.tenants.get(&id));
-    vec![
+    let mut values = vec![
         ("parent", or_none(parent.map(|parent| &parent.name))),
         ("weight", weight.to_string()),
         ("guarantee", by_type(guaranteed)),
@@ -186,7 +187,11 @@ fn tenant(state: &State, tenant: &Tenant) -> Values {
         ("members", text(&members.join(","))),
         ("start-within", or_none((promise.within_ms > 0).then(|| span(promise.within_ms)))),
         ("start-share", or_none((promise.share_ppm > 0).then(|| f64::from(promise.share_ppm) / 10_000.0))),
-    ]
+    ];
+    if state.meta.level >= 3 {
+        values.push(("budget", or_none(budget_gpu_ms.map(|ms| ms as f64 / 3_600_000.0))));
+    }
+    values
 }
 
 fn priority(state: &State, priority: &Priority) -> Values {

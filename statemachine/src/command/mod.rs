@@ -231,6 +231,11 @@ pub enum Command {
     },
     /// Preempts attempts whose idle warning is overdue, and holds their jobs.
     ReclaimIdle(Preempt),
+    /// Nodes that stopped or resumed sending heartbeats, for the efficiency report.
+    RecordReachability {
+        unreachable: Vec<NodeId>,
+        reachable: Vec<NodeId>,
+    },
 }
 
 impl Command {
@@ -241,7 +246,7 @@ impl Command {
             Command::Invite(_) | Command::Accept(_) => 2,
             Command::SetPerson { .. } | Command::CreateToken(_) | Command::RevokeToken { .. } => 2,
             Command::WarnIdle { .. } | Command::ReclaimIdle(_) => 3,
-            Command::History(_) | Command::ExtendLeases { .. } => 3,
+            Command::History(_) | Command::ExtendLeases { .. } | Command::RecordReachability { .. } => 3,
             Command::ReserveUpload { .. } | Command::ConfirmUpload { .. } => 3,
             Command::ShutOut(_) => 2,
             Command::Note { .. } | Command::Txn(_) | Command::GpuAdmin { .. } | Command::SetLicense { .. } => 2,
@@ -409,6 +414,9 @@ pub struct SetTenant {
     pub start_within_ms: Option<u64>,
     #[serde(with = "Extension::<77>")]
     pub start_share_ppm: Option<u32>,
+    /// `Some(None)` removes the budget.
+    #[serde(with = "Extension::<133>")]
+    pub budget_gpu_ms: Option<Option<u64>>,
 }
 
 /// Creates or replaces a named priority.

@@ -158,6 +158,9 @@ pub const FIELDS: &[Field] = &[
     Field { number: 129, of: "PastPart", name: "share_milli", level: 3 },
     Field { number: 130, of: "Planning", name: "gpu_sharing", level: 3 },
     Field { number: 131, of: "SetPolicy", name: "gpu_sharing", level: 3 },
+    Field { number: 132, of: "Policy", name: "budget_gpu_ms", level: 3 },
+    Field { number: 133, of: "SetTenant", name: "budget_gpu_ms", level: 3 },
+    Field { number: 134, of: "Meta", name: "capacity", level: 3 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

@@ -134,3 +134,48 @@ impl ResourceTime {
         self.busy_ms <= self.measured_ms && self.measured_ms <= self.held_ms && self.lost_ms <= self.held_ms
     }
 }
+
+/// The whole cluster's GPU time in a period, in GPU-ms. What remains of the capacity was free.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GpuTime {
+    pub capacity_ms: u64,
+    pub busy_ms: u64,
+    /// The part of `busy_ms` that is only assumed, for lack of load data.
+    pub unmeasured_ms: u64,
+    pub idle_ms: u64,
+    /// Held since the last checkpoint by attempts that failed or were preempted.
+    pub lost_ms: u64,
+    pub out_of_service_ms: u64,
+}
+
+impl Sum for GpuTime {
+    fn add(&mut self, more: &Self) {
+        self.capacity_ms = self.capacity_ms.saturating_add(more.capacity_ms);
+        self.busy_ms = self.busy_ms.saturating_add(more.busy_ms);
+        self.unmeasured_ms = self.unmeasured_ms.saturating_add(more.unmeasured_ms);
+        self.idle_ms = self.idle_ms.saturating_add(more.idle_ms);
+        self.lost_ms = self.lost_ms.saturating_add(more.lost_ms);
+        self.out_of_service_ms = self.out_of_service_ms.saturating_add(more.out_of_service_ms);
+    }
+}
+
+/// What a node contributes to the [`CapacityMeter`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeCapacity {
+    pub gpus: u64,
+    /// Thousandths of a GPU that no lease holds and no job can get.
+    pub out_milli: u64,
+    pub is_unreachable: bool,
+}
+
+/// The sum of all [`NodeCapacity`] records, which has not changed since it was last booked.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CapacityMeter {
+    pub gpus: u64,
+    pub out_milli: u64,
+    /// Real time at which recording began.
+    pub started_ms: u64,
+    /// Real time and Unix time of the last booking.
+    pub booked_ms: u64,
+    pub booked_wall_ms: i64,
+}

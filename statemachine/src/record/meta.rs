@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Federation, Invitation, License, Partition, Reconciliation};
+use super::{CapacityMeter, Federation, Invitation, License, Partition, Reconciliation};
 use crate::encoding::extension::Extension;
 use crate::id::*;
 use crate::settings::{DEFAULT_LEASE_TTL_MS, LEVEL_1_LEASE_TTL_MS, Settings, UNLIMITED_LEASE_TTL_MS};
@@ -89,6 +89,9 @@ pub struct Meta {
     /// Serial number of the next upload.
     #[serde(with = "Extension::<116>")]
     pub next_upload: u64,
+    /// `None` until the cluster has a node at feature level 3.
+    #[serde(with = "Extension::<134>")]
+    pub capacity: Option<CapacityMeter>,
 }
 
 impl Meta {

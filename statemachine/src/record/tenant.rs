@@ -63,6 +63,9 @@ pub struct Policy {
     /// How soon the jobs of this tenant and of those below it are to start. It is measured, and changes no order.
     #[serde(with = "Extension::<75>")]
     pub promise: WaitObjective,
+    /// GPU time that this tenant and its descendants may use per calendar month.
+    #[serde(with = "Extension::<132>")]
+    pub budget_gpu_ms: Option<u64>,
 }
 
 impl Default for Policy {
@@ -81,6 +84,7 @@ impl Default for Policy {
             owners: Vec::new(),
             members: Vec::new(),
             promise: WaitObjective::default(),
+            budget_gpu_ms: None,
         }
     }
 }

@@ -64,6 +64,9 @@ pub struct State {
     pub waits: Table<Account, Waits>,
     /// The same as counters, by the name of a top tenant.
     pub totals: Table<String, Totals>,
+    /// The whole cluster's GPU time by day, under keys without names; empty below level 3.
+    pub gpu_time: Table<Account, GpuTime>,
+    pub node_capacity: Table<NodeId, NodeCapacity>,
     /// Other clusters that this one trusts, by name.
     pub partners: Table<String, Partner>,
     /// The jobs that they have lent to this one.

@@ -491,6 +491,8 @@ fn log_entries_are_encoded_as_they_were() {
         assert_eq!(codec::decode_entry(&bytes).as_ref(), Ok(&entry));
         golden.bytes(sample, &bytes);
     }
+    let budget = Entry { level: 3, clock_ms: 1, wall_ms: 2, salt: 3, cmds: accounting::budget_commands() };
+    golden.bytes("set_tenant.budget", &codec::encode_entry(&budget));
     let rename = Entry { level: 3, clock_ms: 1, wall_ms: 2, salt: 3, cmds: updates::rename() };
     golden.bytes("update_job.name", &codec::encode_entry(&rename));
     golden.bytes("empty", &codec::encode_entry(&Entry { level: 1, clock_ms: 0, wall_ms: 0, salt: 0, cmds: vec![] }));

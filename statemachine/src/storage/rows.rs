@@ -147,4 +147,6 @@ tables! {
     Partner partners;
     Guest guests;
     Upload uploads;
+    GpuTime gpu_time;
+    NodeCapacity node_capacity;
 }

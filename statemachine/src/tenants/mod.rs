@@ -1,4 +1,5 @@
-//! The tenant tree: quotas, guarantees and fair-share usage.
+//! The tenant tree: quotas, budgets, guarantees and fair-share usage.
 
 pub mod borrowing;
+pub mod budget;
 pub mod quota;

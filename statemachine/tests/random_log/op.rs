@@ -94,6 +94,14 @@ pub enum Op {
         limit: u8,
         remove: bool,
     },
+    /// This and the next one are inserted by `budgets`.
+    Budget {
+        tenant: u8,
+        gpu_ms: u64,
+    },
+    Reachability {
+        node: u8,
+    },
     Preempt {
         pick: u8,
         victims: Vec<u8>,

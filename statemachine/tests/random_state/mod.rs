@@ -124,6 +124,10 @@ fn change(state: &mut State, random: &mut Random) {
             let (home_job, job) = (JobId(count), JobId(1));
             let guest = Guest { home_job, job, wish: Wish::Keep, why: name(4), last: None, at_ms: count };
             state.guests.insert(GuestKey { home: [2; 16], is_filed: count % 2 == 1, loan: Token(count % 7) }, guest);
+            state.gpu_time.insert(account.clone(), GpuTime { capacity_ms: count, ..GpuTime::default() });
+            state
+                .node_capacity
+                .insert(NodeId((count % 7) as u32), NodeCapacity { gpus: count, ..NodeCapacity::default() });
             state.spent.insert(account.clone(), ResourceTime { held_ms: count, ..ResourceTime::default() });
             state.waits.insert(account, Waits { started_ms: count, ..Waits::default() });
             state.queues.insert(QueueId(random.below(9) as u16), Queue { name: random.text(9), tenant: TenantId(1) });

@@ -254,3 +254,81 @@ fn a_repetition_from_another_span_is_the_same_request() {
         assert_eq!(submit(span), Outcome::Replayed(StoredReply::Job(JobId(1))));
     }
 }
+
+/// Busy, of that unmeasured, idle, lost, free, out of service and capacity, in GPU hours.
+fn efficiency(world: &World) -> [u64; 7] {
+    let mut sum = GpuTime::default();
+    world.state.efficiency(ALL).1.values().for_each(|time| sum.add(time));
+    let parts = [
+        sum.busy_ms,
+        sum.unmeasured_ms,
+        sum.idle_ms,
+        sum.lost_ms,
+        sum.free_ms(),
+        sum.out_of_service_ms,
+        sum.capacity_ms,
+    ];
+    assert!(parts.iter().all(|ms| ms % HOUR == 0), "{sum:?}");
+    parts.map(|ms| ms / HOUR)
+}
+
+#[test]
+fn efficiency_splits_held_time_by_load_and_checkpoint() {
+    let (mut world, node) = site();
+    let job = world.submit(job_in_tenant("vision", 4));
+    let token = start(&mut world, job, node);
+    world.wait(3 * HOUR);
+    world.run(Command::Checkpoint { token, path: "/saved".into(), step: 1 });
+    world.wait(2 * HOUR);
+    assert_eq!(efficiency(&world), [20, 20, 0, 0, 20, 0, 40]);
+    let consumed = Consumption { gpus: GpuUse { looks: 10, busy_sum: 750, peak_mib: 1 }, ..Default::default() };
+    let item = ReportItem { token, what: ended(0, 1, 1), began_ms: 0, consumed };
+    world.report_item(node, world.epoch(node), item).expect("a live part");
+    assert_eq!(efficiency(&world), [9, 0, 3, 8, 20, 0, 40]);
+    run(&mut world, one_gpu(), node, HOUR);
+    assert_eq!(efficiency(&world), [10, 1, 3, 8, 27, 0, 48]);
+}
+
+#[test]
+fn efficiency_follows_nodes_that_join_drain_fail_and_leave() {
+    let (mut world, first) = site();
+    let (second, _) = world.register(machine("n2", 2, 4));
+    let job = world.submit(one_gpu());
+    let token = start(&mut world, job, second);
+    world.run(Command::NodeAdmin { node: second, out: Some(NodeOut { reason: "fans".into(), evict_in_ms: None }) });
+    world.wait(HOUR);
+    assert_eq!(efficiency(&world), [1, 1, 0, 0, 8, 3, 12], "a held GPU of a draining node counts once");
+    world.report(second, token, ended(0, 1, 0)).expect("a live part");
+    world.run(Command::RecordReachability { unreachable: vec![first, NodeId(99)], reachable: vec![] });
+    world.wait(HOUR);
+    assert_eq!(efficiency(&world), [1, 1, 0, 0, 8, 15, 24]);
+    world.run(Command::RecordReachability { unreachable: vec![], reachable: vec![first] });
+    assert_eq!(World::code(&world.run(Command::RemoveNode { node: second })), None);
+    let machines = Machines { names: ["n1".to_owned()].into(), ..Machines::default() };
+    let window = CreateReservation {
+        name: "firmware".into(),
+        maintenance: true,
+        machines,
+        duration_ms: HOUR,
+        ..Default::default()
+    };
+    assert_eq!(World::code(&world.run(Command::CreateReservation(Box::new(window)))), None);
+    world.wait(HOUR);
+    // Longer than daily rows are kept.
+    world.wait(3_000 * HOUR);
+    assert_eq!(efficiency(&world), [1, 1, 0, 0, 24_008, 23, 24_032]);
+}
+
+#[test]
+fn efficiency_is_recorded_from_level_3_on() {
+    let mut world = World::new();
+    world.level = 2;
+    let (node, _) = world.register(machine("n1", 1, 8));
+    let job = world.submit(one_gpu());
+    start(&mut world, job, node);
+    assert!(world.state.meta.capacity.is_none() && world.state.node_capacity.is_empty());
+    world.level = 3;
+    world.wait(DAY);
+    world.wait(HOUR);
+    assert_eq!(efficiency(&world), [1, 1, 0, 0, 7, 0, 8]);
+}

@@ -240,6 +240,7 @@ fn a_tenant_is_printed_as_before() {
         members: vec!["alice".into()],
         start_within_ms: 900_000,
         start_share_ppm: 950_000,
+        budget: Some(v1::Budget { budget_gpu_ms: 3_600_000_000, ..Default::default() }),
     };
     check("tenant", &to_json(Tenant::new(&tenant)));
 }

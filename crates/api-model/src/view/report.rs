@@ -211,3 +211,88 @@ impl TenantService {
 pub fn is_promise_kept(service: &v1::TenantService) -> Option<bool> {
     service.share_ppm.filter(|_| service.target_ppm > 0).map(|share_ppm| share_ppm >= service.target_ppm)
 }
+
+/// The output of `ares report efficiency -o json`.
+#[derive(Serialize, JsonSchema)]
+pub struct EfficiencyReport {
+    pub since: Timestamp,
+    pub until: Timestamp,
+    pub rows: Vec<GpuTime>,
+    pub total: GpuTime,
+}
+
+impl EfficiencyReport {
+    pub fn new(report: &v1::EfficiencyReport) -> Self {
+        Self {
+            since: Timestamp::or_epoch(report.since_unix_ms),
+            until: Timestamp::or_epoch(report.until_unix_ms),
+            rows: report.rows.iter().map(|row| GpuTime::new(&row.period, row.time.unwrap_or_default())).collect(),
+            total: GpuTime::new("", report.total.unwrap_or_default()),
+        }
+    }
+}
+
+/// Busy, idle, lost, free and out-of-service time add up to the capacity.
+#[derive(Serialize, JsonSchema)]
+pub struct GpuTime {
+    /// A day in UTC, or a month where days are no longer kept; null in the total.
+    pub period: Option<String>,
+    pub capacity_gpu_ms: u64,
+    pub busy_gpu_ms: u64,
+    pub idle_gpu_ms: u64,
+    /// Held since the last checkpoint by attempts that failed or were preempted.
+    pub lost_gpu_ms: u64,
+    pub free_gpu_ms: u64,
+    pub out_of_service_gpu_ms: u64,
+    /// The part of the busy time that is only assumed: the attempt is still running, or its GPUs reported no load.
+    pub unmeasured_gpu_ms: u64,
+}
+
+impl GpuTime {
+    fn new(period: &str, time: v1::GpuTime) -> Self {
+        Self {
+            period: non_empty(period),
+            capacity_gpu_ms: time.capacity_gpu_ms,
+            busy_gpu_ms: time.busy_gpu_ms,
+            idle_gpu_ms: time.idle_gpu_ms,
+            lost_gpu_ms: time.lost_gpu_ms,
+            free_gpu_ms: time.free_gpu_ms,
+            out_of_service_gpu_ms: time.out_of_service_gpu_ms,
+            unmeasured_gpu_ms: time.unmeasured_gpu_ms,
+        }
+    }
+}
+
+/// The output of `ares report budget -o json`.
+#[derive(Serialize, JsonSchema)]
+pub struct BudgetReport {
+    /// Only tenants that have a budget.
+    pub tenants: Vec<Budget>,
+}
+
+impl BudgetReport {
+    pub fn new(tenants: &[v1::Tenant]) -> Self {
+        Self { tenants: tenants.iter().filter_map(Budget::new).collect() }
+    }
+}
+
+/// A tenant's GPU-hour budget in the current month (UTC), including its subtenants.
+#[derive(Serialize, JsonSchema)]
+pub struct Budget {
+    pub tenant: String,
+    pub month: String,
+    pub budget_gpu_ms: u64,
+    pub used_gpu_ms: u64,
+    /// What running and preempting jobs may still use.
+    pub committed_gpu_ms: u64,
+    /// The budget minus used and committed time; negative if it is overdrawn.
+    pub balance_gpu_ms: i64,
+}
+
+impl Budget {
+    fn new(tenant: &v1::Tenant) -> Option<Self> {
+        let v1::Budget { month, budget_gpu_ms, used_gpu_ms, committed_gpu_ms, balance_gpu_ms } =
+            tenant.budget.clone()?;
+        Some(Self { tenant: tenant.name.clone(), month, budget_gpu_ms, used_gpu_ms, committed_gpu_ms, balance_gpu_ms })
+    }
+}

@@ -19,6 +19,8 @@ pub struct Tenant {
     pub limit_by_type: HashMap<String, u32>,
     pub limit_cores: Option<u32>,
     pub limit_mem_mib: Option<u64>,
+    /// GPU time per calendar month; the budget report has the balance.
+    pub budget_gpu_ms: Option<u64>,
     pub may_borrow: bool,
     pub default_limit_ms: u64,
     pub max_limit_ms: u64,
@@ -53,6 +55,7 @@ impl Tenant {
             limit_by_type: tenant.limit_by_type.clone(),
             limit_cores: tenant.limit_cores,
             limit_mem_mib: tenant.limit_mem_mib,
+            budget_gpu_ms: tenant.budget.as_ref().map(|budget| budget.budget_gpu_ms),
             may_borrow: tenant.may_borrow,
             default_limit_ms: tenant.default_limit_ms,
             max_limit_ms: tenant.max_limit_ms,

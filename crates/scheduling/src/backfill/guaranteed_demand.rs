@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use statemachine::record::{Job, Tenant};
 use statemachine::spec::Shape;
 use statemachine::state::QueueKey;
+use statemachine::tenants::budget::Budgets;
 use statemachine::tenants::quota::Amounts;
 use statemachine::{GpuTypeId, JobId, State, TaskKey, TenantId};
 
@@ -63,11 +64,12 @@ impl<'a> GuaranteedDemand<'a> {
         if !has_guarantees(state) {
             return owed;
         }
+        let mut budgets = Budgets::default();
         for waiting in waiting_tenants(state) {
             let guaranteed = state.tenant_chain(waiting).filter(|(_, above)| !above.policy.guaranteed.is_empty());
             if let Some((id, tenant)) = guaranteed.last() {
                 owed.tenants.insert(id, tenant);
-                owed.add_work(state, waiting, id);
+                owed.add_work(state, &mut budgets, waiting, id);
             }
         }
         let above = |(id, _): (&TenantId, &Tenant)| {
@@ -79,11 +81,17 @@ impl<'a> GuaranteedDemand<'a> {
     }
 
     /// Adds up the waiting jobs of one tenant for the one that is guaranteed their GPUs.
-    fn add_work(&mut self, state: &State, waiting: TenantId, guaranteed: TenantId) {
+    fn add_work(&mut self, state: &State, budgets: &mut Budgets, waiting: TenantId, guaranteed: TenantId) {
         let all = state.index.queue.range(QueueKey::first_of(waiting)..).map(|(key, ())| key);
-        let jobs: Vec<JobId> =
+        let mut jobs: Vec<JobId> =
             all.take_while(|key| key.tenant == waiting).take(MAX_JOBS_SCANNED + 1).map(|key| key.task.job).collect();
-        let (mut work, mut wants) = if jobs.len() > MAX_JOBS_SCANNED { (UNBOUNDED_GPU_MS, u32::MAX) } else { (0, 0) };
+        let has_more = jobs.len() > MAX_JOBS_SCANNED;
+        let mut is_affordable = |job: &Job| budgets.shortfall(state, job, job.spec.shape.gpu_milli().into()).is_none();
+        jobs.retain(|id| {
+            state.claims.contains(&state.front_task(*id))
+                || state.jobs.get(id).is_some_and(|job| is_affordable(&job.value))
+        });
+        let (mut work, mut wants) = if has_more && !jobs.is_empty() { (UNBOUNDED_GPU_MS, u32::MAX) } else { (0, 0) };
         for id in jobs {
             let Some(job) = state.jobs.get(&id).map(|job| &job.value) else { continue };
             let (of_task, tasks) = (gpu_ms(job), job.array().map_or(1, |(array, progress)| progress.unheld(array)));

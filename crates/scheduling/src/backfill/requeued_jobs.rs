@@ -95,6 +95,9 @@ impl Cycle<'_> {
         }
         for task in tasks {
             let Some((job, Some(_))) = waiting_task(state, task) else { continue };
+            if self.budgets.shortfall(state, job, job.spec.shape.gpu_milli().into()).is_some() {
+                continue;
+            }
             let shape = self.shape_of(task.job, job);
             let first = HeadJob::staying(state, (task, job, shape), None, &BTreeMap::new());
             if let Some(first) = first.filter(|_| self.machines.can_be_overtaken(shape) && job.array().is_none()) {
@@ -107,6 +110,10 @@ impl Cycle<'_> {
     pub(crate) fn keep_for_returning(&mut self) {
         for RequeuedTask { task, job, back_ms, nodes, held, counts } in returning(self.machines.state, &self.cache.held)
         {
+            let (state, gpu_milli) = (self.machines.state, job.spec.shape.gpu_milli().into());
+            if self.budgets.shortfall_beyond(state, job, gpu_milli, counts.all_milli()).is_some() {
+                continue;
+            }
             self.plan.has_returning = true;
             self.steps += nodes.len() as u64;
             self.machines.set_job(&job.spec);

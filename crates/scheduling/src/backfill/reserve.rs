@@ -109,6 +109,8 @@ impl<'a> Cycle<'a> {
                 let takes = state.amounts_of(start.parts.iter().map(PlacementPart::takes));
                 let of_job = (job.tenant, &takes);
                 self.allowances.keep(state, of_job, start.start_ms, &self.planned, &mut self.steps);
+                // Otherwise later jobs could spend the balance, and the nodes would have idled for nothing.
+                self.budgets.commit(state, job, takes.all_milli());
                 self.plan.planned_starts.push(start);
             }
             Err(found_ms) => {
@@ -165,7 +167,7 @@ impl<'a> Cycle<'a> {
         let by_ms = by_limits.as_ref().map_or(u64::MAX, |start| start.at_ms);
         let sooner = is_planned.then(|| self.start_by_deferred_preemption((task, job), shape, by_ms)).flatten();
         let Some((start, victims)) = sooner.or(by_limits.map(|start| (start, Vec::new()))) else { return Err(None) };
-        if is_planned && !is_kept(state, job, &start) {
+        if is_planned && (!is_kept(state, job, &start) || self.over_budget(job, &start.parts).is_some()) {
             return Err(Some(start.at_ms));
         }
         let (length_ms, _) = self.machines.length_of(&job.spec);

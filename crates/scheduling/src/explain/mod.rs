@@ -17,6 +17,7 @@ use std::sync::Arc;
 use statemachine::record::{Job, Loan, Phase, Wish};
 use statemachine::spec::{AfterKind, Shape};
 use statemachine::state::Index;
+use statemachine::tenants::budget::Budgets;
 use statemachine::{NodeId, State, TaskKey, TenantId};
 
 use crate::placement::free_resources::Machines;
@@ -79,6 +80,8 @@ pub fn infeasibility(state: &State, cache: &mut Cache, job: &Job) -> Option<Reas
     let (unheard, shape) = (BTreeSet::new(), state.smallest_layout(&job.spec));
     cache.begin(state, &unheard);
     let of_tenant = PlannedUsage::default().hit_by_shape(state, job.tenant, &shape).filter(Reason::is_infeasible);
+    let of_budget = Budgets::default().shortfall(state, job, shape.gpu_milli().into()).map(Reason::Budget);
+    let of_tenant = of_tenant.or(of_budget.filter(Reason::is_infeasible));
     let of_license = || lack_now(state, &job.spec).filter(Reason::is_infeasible);
     of_tenant.or_else(|| never_with_any_type(state, job.tenant, &shape)).or_else(of_license).or_else(|| {
         let mut machines = Machines::new(state, cache.held.clone(), &unheard);
@@ -93,6 +96,7 @@ pub struct Explainer<'a> {
     machines: Machines<'a>,
     cache: &'a mut Cache,
     by_shape: BTreeMap<&'a Shape, Arc<Reason>>,
+    budgets: Budgets,
     /// The limit of a tenant that holds such jobs back on each machine.
     limits: BTreeMap<(TenantId, &'a Shape), Option<Arc<Reason>>>,
     /// The forecast of a whole cycle, which knows the planner's own reasons.
@@ -107,6 +111,7 @@ impl<'a> Explainer<'a> {
             machines: Machines::new(state, cache.held.clone(), unheard),
             cache,
             by_shape: BTreeMap::new(),
+            budgets: Budgets::default(),
             limits: BTreeMap::new(),
             outlook: None,
         }
@@ -154,6 +159,9 @@ impl<'a> Explainer<'a> {
             let shape = spec.shape_of(claim.parts.len(), gpus).unwrap_or(Cow::Borrowed(shape));
             let needs = requirements_of(state, &shape, self.cache.fleet.allowed(&shape));
             return Some(Arc::new(Reason::Preempting { needs, victims }));
+        }
+        if let Some(shortfall) = self.budgets.shortfall(state, job, shape.gpu_milli().into()) {
+            return Some(Arc::new(Reason::Budget(shortfall)));
         }
         let of_tenant = PlannedUsage::default().hit_by_shape(state, job.tenant, shape);
         if let Some(reason) = of_tenant.or_else(|| never_with_any_type(state, job.tenant, shape)) {

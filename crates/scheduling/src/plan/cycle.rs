@@ -6,6 +6,7 @@ use std::sync::Arc;
 use statemachine::jobs::node_exclusion::Exclusions;
 use statemachine::nodes::selector::Selector;
 use statemachine::spec::Shape;
+use statemachine::tenants::budget::Budgets;
 use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId, Token};
 
 use super::cache::Cache;
@@ -99,6 +100,8 @@ pub(crate) struct Cycle<'a> {
     /// Of the last cycle.
     pub memory: Arc<Memory>,
     pub licenses: Licenses,
+    /// The balances after this plan's placements, preemptions and planned starts.
+    pub budgets: Budgets,
     pub pools: BTreeMap<Pool, PoolAttempts<'a>>,
     pub prospects: GpuAvailability,
     /// Most planned starts of a pool.
@@ -221,6 +224,7 @@ impl<'a> Cycle<'a> {
             idling: limits.memory.idling.clone().filter(|(job, _)| waiting_task(state, TaskKey::only(*job)).is_some()),
             memory: limits.memory.clone(),
             licenses: Licenses::default(),
+            budgets: Budgets::default(),
             pools: BTreeMap::new(),
             prospects: GpuAvailability::default(),
             starts_per_pool: limits.planned_starts.unwrap_or(state.meta.settings.planning.reservations),

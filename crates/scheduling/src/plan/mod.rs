@@ -141,6 +141,11 @@ impl<'a> Cycle<'a> {
         let sizes = self.sizes_of(task.job, job);
         // The largest shape that fits starts. Without room the job waits for the smallest.
         let (shape, larger) = sizes.split_last()?;
+        // Checked first: nothing is reserved or preempted for a job that its budget blocks.
+        if let Some(shortfall) = self.budgets.shortfall(state, job, shape.gpu_milli().into()) {
+            self.plan.reasons.push((task, Arc::new(Reason::Budget(shortfall))));
+            return None;
+        }
         if let Some(reason) = reservations::not_yet(state, spec) {
             let reason = self.infeasibility_in_reservation(spec, shape).unwrap_or_else(|| Arc::new(reason));
             if reason.ends_with_time() && self.may_plan_start(job, shape) {
@@ -175,7 +180,8 @@ impl<'a> Cycle<'a> {
             }
             let record = waiting_task(state, task)?.1;
             Some(self.place(task, (spec, size), record, bar).and_then(|place| {
-                let now = self.promised.hit_by(state, tenant, &place.parts);
+                let now =
+                    self.over_budget(job, &place.parts).or_else(|| self.promised.hit_by(state, tenant, &place.parts));
                 let hit = now.or_else(|| {
                     let then = self.allowances.hit_by(state, tenant, &place.parts, until_ms);
                     leaves_too_little |= then.is_some();
@@ -189,6 +195,7 @@ impl<'a> Cycle<'a> {
         match placed {
             Ok(place) => {
                 let takes = self.planned.add(state, tenant, &place.parts);
+                self.budgets.commit(state, job, takes.all_milli());
                 self.promised.add(state, tenant, &place.parts);
                 self.coming.add(state, tenant, &place.parts);
                 self.allowances.add(state, tenant, &takes, until_ms);
@@ -222,6 +229,14 @@ impl<'a> Cycle<'a> {
                 None
             }
         }
+    }
+
+    /// A placement can cost more than the job's smallest shape: the job may be elastic, or request a share by memory.
+    pub(crate) fn over_budget(&mut self, job: &Job, parts: &[PlacementPart]) -> Option<Reason> {
+        let state = self.machines.state;
+        self.budgets.lowest(state, job.tenant)?;
+        let takes = state.amounts_of(parts.iter().map(PlacementPart::takes));
+        self.budgets.shortfall(state, job, takes.all_milli()).map(Reason::Budget)
     }
 
     /// The task for which room is sought; `None` if it is being made already. For an array that is the first task for
@@ -284,6 +299,9 @@ impl<'a> Cycle<'a> {
             let is_array = state.has_many_claims(task.job);
             let (tenant, spec) = (job.tenant, &job.spec);
             let parts = self.free_parts(*task, claim, spec);
+            let claimed_milli = claim.amounts.all_milli();
+            let parts =
+                parts.filter(|_| self.budgets.shortfall_beyond(state, job, claimed_milli, claimed_milli).is_none());
             let parts = parts.filter(|_| self.licenses.lack(&self.machines, spec).is_none());
             match parts.filter(|parts| self.planned.hit_by(state, tenant, parts).is_none()) {
                 Some(parts) => {
@@ -371,12 +389,16 @@ impl<'a> Cycle<'a> {
             self.hopeless.insert(equal, spec.priority);
             return None;
         };
+        if let Some(reason) = self.over_budget(job, &made.parts) {
+            return Some(reason);
+        }
         if let Some(first) = HeadJob::clearing(state, (task.job, job, shape), self.coming.by_tenant()) {
             self.keep_within(tenant, HeadroomCause::Clearing, first);
         }
         self.victims.extend(&made.victims);
         self.promised.add(state, tenant, &made.parts);
-        self.coming.add(state, tenant, &made.parts);
+        let takes = self.coming.add(state, tenant, &made.parts);
+        self.budgets.commit(state, job, takes.all_milli());
         self.licenses.keep(&self.machines, (task.job, spec), (state.meta.clock_ms, false));
         let until_ms = self.room_until_ms(job);
         made.parts.iter().for_each(|part| self.machines.keep_room(part, until_ms, true));

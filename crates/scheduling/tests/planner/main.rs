@@ -1,6 +1,7 @@
 //! The planner on small sites, topic by topic. One program for all of them, since building one for each takes minutes.
 
 mod arrays;
+mod budgets;
 mod cache;
 mod devices;
 mod domains;

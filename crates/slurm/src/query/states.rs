@@ -54,7 +54,7 @@ const OTHERS: [(&str, &str); 10] = [
     ("STOPPED", "ST"),
 ];
 /// What keeps a job waiting, by the codes of Ares. Another code is about resources.
-const REASONS: [(&str, &str); 16] = [
+const REASONS: [(&str, &str); 17] = [
     ("HELD", "JobHeldUser"),
     ("DEPENDENCY", "Dependency"),
     ("BEGIN_TIME", "BeginTime"),
@@ -66,6 +66,7 @@ const REASONS: [(&str, &str); 16] = [
     ("NODES_OUT", "ReqNodeNotAvail"),
     ("LICENSES_BUSY", "Licenses"),
     ("QUOTA", "AssocGrpGRES"),
+    ("BUDGET", "AssocGrpGRESMinutes"),
     ("MAINTENANCE", "ReqNodeNotAvail"),
     ("SET_ASIDE", "Reservation"),
     ("RESERVATION_AHEAD", "Reservation"),

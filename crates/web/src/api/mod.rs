@@ -180,6 +180,10 @@ fn monitoring_operations() -> Vec<Operation> {
             .summary("List running jobs with idle GPUs"),
         Operation::new(Method::GET, "/v1/report/service", "reportService", reports::service)
             .summary("Report how long each tenant's jobs waited to start"),
+        Operation::new(Method::GET, "/v1/report/efficiency", "reportEfficiency", reports::efficiency)
+            .summary("All GPU time, split into busy, idle, lost, free and out of service"),
+        Operation::new(Method::GET, "/v1/report/budget", "reportBudget", reports::budget)
+            .summary("This month's balance of each tenant that has a GPU-hour budget"),
         Operation::new(Method::GET, "/v1/cluster", "showCluster", system::cluster)
             .summary("Get the status of this replica and its cluster"),
         Operation::new(Method::GET, "/version", "showVersion", system::version).summary("Get this replica's version"),

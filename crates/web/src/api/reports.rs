@@ -97,3 +97,29 @@ pub(super) async fn service(
     let request = v1::GetServiceRequest { since_unix_ms, until_unix_ms, tenant, within_ms, ..Default::default() };
     Ok(Json(view::ServiceReport::new(&cx.rpc.read(call!(reports, get_service, request)).await?)))
 }
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(super) struct EfficiencyParams {
+    /// The first day (UTC), such as 2026-11 or 2026-11-25; the last 30 days by default.
+    #[schemars(length(max = 64))]
+    since: Option<String>,
+    /// The exclusive end, in the same forms; now by default.
+    #[schemars(length(max = 64))]
+    until: Option<String>,
+}
+
+pub(super) async fn efficiency(
+    cx: Context,
+    Params(params): Params<EfficiencyParams>,
+) -> Result<Json<view::EfficiencyReport>, Problem> {
+    let since_unix_ms = unix_ms("since", params.since.as_deref())?;
+    let until_unix_ms = unix_ms("until", params.until.as_deref())?;
+    let request = v1::GetEfficiencyRequest { since_unix_ms, until_unix_ms, ..Default::default() };
+    Ok(Json(view::EfficiencyReport::new(&cx.rpc.read(call!(reports, get_efficiency, request)).await?)))
+}
+
+pub(super) async fn budget(cx: Context) -> Result<Json<view::BudgetReport>, Problem> {
+    let reply = cx.rpc.read(call!(tenants, list_tenants, v1::ListTenantsRequest::default())).await?;
+    Ok(Json(view::BudgetReport::new(&reply.tenants)))
+}

@@ -35,6 +35,9 @@ pub(super) struct TenantChange {
     #[schemars(range(max = u32::MAX))]
     limit_cores: Nullable<u64>,
     limit_mem_mib: Nullable<u64>,
+    /// GPU time per calendar month (UTC), including subtenants; null: no budget.
+    #[schemars(range(max = 3_600_000_000_000_000u64))]
+    budget_gpu_ms: Nullable<u64>,
     may_borrow: Option<bool>,
     /// Default time limit for jobs; 0 means none.
     #[schemars(range(max = MAX_DURATION_MS))]
@@ -71,6 +74,7 @@ impl Resource for view::Tenant {
         if change.idle.is_some() {
             cx.rpc.require_level(3, &["idle"]).await?;
         }
+        cx.rpc.require_level(3, change.budget_gpu_ms.0.map(|_| "budget_gpu_ms").as_slice()).await?;
         let newer = [
             ("max_pending_per_user", change.max_pending_per_user.is_some()),
             ("default_priority_class", change.default_priority_class.0.is_some()),
@@ -90,6 +94,7 @@ impl Resource for view::Tenant {
             limit_gpus: change.limit_gpus.0.map(|value| v1::Bound { value }),
             limit_cores: change.limit_cores.0.map(|value| v1::Bound { value }),
             limit_mem_mib: change.limit_mem_mib.0.map(|value| v1::Bound { value }),
+            budget_gpu_ms: change.budget_gpu_ms.0.map(|value| v1::Bound { value }),
             may_borrow: change.may_borrow,
             default_limit_ms: change.default_limit_ms,
             max_pending: change.max_pending,

@@ -5,6 +5,7 @@ mod assets;
 mod attention;
 pub(crate) mod cache;
 mod cluster;
+mod efficiency;
 mod format;
 mod gpu_plots;
 mod job;

@@ -9,18 +9,18 @@ use proto::v1::tenants_client::TenantsClient;
 use super::layout::{Tab, View, beneath, table};
 use super::request::PageRequest;
 use super::summary::counted;
-use super::{format, map, query};
+use super::{efficiency, format, map, query};
 use crate::problem::Problem;
 use crate::rpc::RpcClient;
 use crate::theme::grouped;
 use crate::theme::plots::{Axis, Series, lines, rounded_up};
 
 /// Most rows of a table.
-const MAX_ROWS: usize = 100;
+pub(super) const MAX_ROWS: usize = 100;
 /// The days that a report may be of, and what its rows may differ by; the first is the default.
 const PERIOD_DAYS: [i64; 3] = [30, 7, 90];
 const GROUPINGS: [(&str, &str); 3] = [("tenant", "Tenant"), ("user", "User"), ("gpu-type", "GPU type")];
-const DAY_MS: i64 = 86_400_000;
+pub(super) const DAY_MS: i64 = 86_400_000;
 
 fn reports(rpc: RpcClient) -> ReportsClient<RpcClient> {
     ReportsClient::new(rpc).max_decoding_message_size(proto::client::MAX_MESSAGE)
@@ -42,6 +42,8 @@ pub(super) async fn view(visit: &PageRequest<'_>) -> Result<View, Problem> {
     let daily = rpc.read(|rpc| async move { reports(rpc).get_usage(daily.clone()).await }).await;
     let request = &v1::GetServiceRequest { read, since_unix_ms, ..Default::default() };
     let service = rpc.read(|rpc| async move { reports(rpc).get_service(request.clone()).await }).await;
+    let request = v1::GetEfficiencyRequest { read, since_unix_ms, until_unix_ms: 0 };
+    let gpu_time = rpc.read(|rpc| async move { reports(rpc).get_efficiency(request).await }).await;
     let idle = rpc.read(|rpc| async move { reports(rpc).get_idle(v1::GetIdleRequest::default()).await }).await;
     let since = view::time(since_unix_ms).chars().take(10).collect::<String>();
     let main = html! {
@@ -52,6 +54,11 @@ pub(super) async fn view(visit: &PageRequest<'_>) -> Result<View, Problem> {
             } }
         }
         @if let Ok(used) = &used { p.lead { (summary(used, days)) } }
+        section.card {
+            div.head { h2 { "Efficiency" } code { "ares report efficiency --since " (since) } }
+            (render_report(&gpu_time, |report| efficiency::breakdown(report, since_unix_ms, days)))
+        }
+        (efficiency::budgets(&tenants))
         section.card {
             div.head {
                 h2 { "GPU hours" }
@@ -77,7 +84,7 @@ fn render_report<T>(report: &Result<T, Problem>, write: impl FnOnce(&T) -> Marku
     report.as_ref().map_or_else(|problem| html! { p.soft { (format::sentence(&problem.detail)) } }, write)
 }
 
-fn hours(ms: u64) -> String {
+pub(super) fn hours(ms: u64) -> String {
     match ms as f64 / 3_600_000.0 {
         few @ ..100.0 => format!("{few:.1}"),
         many => grouped(many.round() as u64),
@@ -86,9 +93,9 @@ fn hours(ms: u64) -> String {
 
 fn summary(report: &v1::UsageReport, days: i64) -> String {
     let total = report.total.unwrap_or_default();
-    let jobs = if report.partial { "The jobs that you may see" } else { "Jobs" };
+    let jobs = if report.partial { "Jobs visible to you" } else { "Jobs" };
     let busy = total.busy_gpu_ms.saturating_mul(100).checked_div(total.measured_gpu_ms);
-    let busy = busy.map(|busy| format!("; where it was measured, their GPUs were busy {busy} % of the time"));
+    let busy = busy.map(|busy| format!("; where measured, their GPUs were busy {busy} % of the time"));
     format!("{jobs} held {} GPU hours in {days} days{}.", hours(total.held_gpu_ms), busy.unwrap_or_default())
 }
 
@@ -101,7 +108,7 @@ fn of_rows(report: &v1::UsageReport, head: &str) -> Markup {
                 th scope="row" { ([&row.tenant, &row.user, &row.gpu_type].into_iter().find(|name| !name.is_empty()).map_or("none", String::as_str)) }
                 td.n { (hours(usage.held_gpu_ms)) }
                 td { (map::share(usage.held_gpu_ms, all)) }
-                td { @if usage.measured_gpu_ms == 0 { span.soft { "not known" } } @else { (map::share(usage.busy_gpu_ms, usage.measured_gpu_ms)) } }
+                td { @if usage.measured_gpu_ms == 0 { span.soft { "unknown" } } @else { (map::share(usage.busy_gpu_ms, usage.measured_gpu_ms)) } }
                 td.n { (hours(usage.lost_gpu_ms)) }
                 td.n { (grouped(usage.succeeded)) }
                 td.n { (grouped(usage.failed + usage.timed_out)) }
@@ -109,13 +116,13 @@ fn of_rows(report: &v1::UsageReport, head: &str) -> Markup {
         }
     };
     html! {
-        @if report.rows.is_empty() { p.soft { "No job ran in these days." } }
-        @else { (table("GPU hours", &[head, "#Held", "Of all", "Busy", "#Lost", "#Jobs succeeded", "#Failed"], rows)) }
+        @if report.rows.is_empty() { p.soft { "No job ran in this period." } }
+        @else { (table("GPU hours", &[head, "#Held", "Share", "Busy", "#Lost", "#Jobs succeeded", "#Failed"], rows)) }
         (more(report.rows.len()))
     }
 }
 
-fn more(rows: usize) -> Markup {
+pub(super) fn more(rows: usize) -> Markup {
     html! { @if rows > MAX_ROWS { p.soft { "And " (rows - MAX_ROWS) " more." } } }
 }
 
@@ -130,7 +137,7 @@ fn of_days(report: &v1::UsageReport, since_unix_ms: i64, days: i64) -> Markup {
     let write = |value: f64| grouped(value.abs() as u64);
     let x = Axis { label: "days ago".to_owned(), from: (1 - days) as f64, to: 0.0, log: false, write };
     let y = Axis { label: String::new(), from: 0.0, to, log: false, write };
-    let plot = lines("GPU hours held", "each day of UTC", &x, &y, &[Series { name: "held".to_owned(), points }]);
+    let plot = lines("GPU hours held", "per day (UTC)", &x, &y, &[Series { name: "held".to_owned(), points }]);
     html! {
         div.plots { (PreEscaped(plot)) }
         (beneath("The plot", &["Day", "#GPU hours"], html! { @for row in &report.rows {
@@ -153,8 +160,8 @@ fn of_idle(report: &v1::IdleReport) -> Markup {
     html! {
         p {
             "Idle for " (format::span(report.for_ms as i64)) " or more: " (grouped(report.idle_gpus)) " of "
-            (counted(report.held_gpus, "held GPU")) @if report.partial { " that you may see" } "."
-            @if report.unmeasured_gpus > 0 { " No agent tells of " (grouped(report.unmeasured_gpus)) "." }
+            (counted(report.held_gpus, "held GPU")) @if report.partial { " visible to you" } "."
+            @if report.unmeasured_gpus > 0 { " No load data for " (grouped(report.unmeasured_gpus)) "." }
         }
         @if !report.jobs.is_empty() { (table("Idle GPUs", &["Job", "User", "#Idle GPUs", "#For"], rows)) }
         (more(report.jobs.len()))
@@ -162,7 +169,7 @@ fn of_idle(report: &v1::IdleReport) -> Markup {
 }
 
 fn of_service(report: &v1::ServiceReport) -> Markup {
-    let span = |ms: Option<u64>| ms.map_or("not known".to_owned(), |ms| format::span(ms as i64));
+    let span = |ms: Option<u64>| ms.map_or("unknown".to_owned(), |ms| format::span(ms as i64));
     let percent = |ppm: u32| format!("{} %", f64::from(ppm / 100) / 100.0);
     let rows = html! {
         @for tenant in report.tenants.iter().take(MAX_ROWS) {
@@ -178,9 +185,9 @@ fn of_service(report: &v1::ServiceReport) -> Markup {
             }
         }
     };
-    let heads = ["Tenant", "#Jobs started", "#Half within", "#95 % within", "Promise", "In time"];
+    let heads = ["Tenant", "#Jobs started", "#50 % within", "#95 % within", "Target", "On time"];
     html! {
-        @if report.tenants.is_empty() { p.soft { "No job started in these days." } } @else { (table("Waits", &heads, rows)) }
+        @if report.tenants.is_empty() { p.soft { "No job started in this period." } } @else { (table("Waits", &heads, rows)) }
         (more(report.tenants.len()))
     }
 }
@@ -201,7 +208,7 @@ fn of_tenants(tenants: &[v1::Tenant]) -> Markup {
             }
         }
     };
-    let heads = ["Tenant", "#GPUs held", "#Guaranteed", "#Jobs that run", "#Others", "Fair share", "Used lately"];
+    let heads = ["Tenant", "#GPUs held", "#Guaranteed", "#Running jobs", "#Pending jobs", "Fair share", "Recent usage"];
     html! {
         (table("Tenants", &heads, rows))
         (more(tenants.len()))

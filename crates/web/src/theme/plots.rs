@@ -35,6 +35,14 @@ impl Axis {
         ((scale(value) - from) / (to - from).max(f64::EPSILON)).clamp(0.0, 1.0)
     }
 
+    fn across(&self, value: f64) -> f64 {
+        LEFT + self.part(value) * (WIDTH - LEFT - RIGHT)
+    }
+
+    fn down(&self, value: f64) -> f64 {
+        TOP + (1.0 - self.part(value)) * (HEIGHT - TOP - BOTTOM)
+    }
+
     fn ticks(&self) -> Vec<f64> {
         if self.log {
             let (from, to) = (self.from.log10().ceil() as i32, self.to.log10().floor() as i32);
@@ -61,11 +69,45 @@ pub fn rounded_up(most: f64) -> f64 {
 /// A figure with a head, lines and a legend.
 pub fn lines(head: &str, about: &str, x: &Axis, y: &Axis, series: &[Series]) -> String {
     let mut svg = String::new();
-    let across = |value: f64| LEFT + x.part(value) * (WIDTH - LEFT - RIGHT);
-    let down = |value: f64| TOP + (1.0 - y.part(value)) * (HEIGHT - TOP - BOTTOM);
+    for (at, line) in series.iter().enumerate() {
+        let points = line.points.iter().map(|(at_x, at_y)| format!("{:.1},{:.1}", x.across(*at_x), y.down(*at_y)));
+        let points = points.collect::<Vec<_>>().join(" ");
+        let _ = write!(
+            svg,
+            r#"<polyline class="line s{}" points="{points}"><title>{}</title></polyline>"#,
+            at % COLOURS,
+            escaped(&line.name)
+        );
+    }
+    figure(head, about, x, y, series, &svg)
+}
+
+/// A figure with stacked columns. All series have the same x values, at least 1 apart.
+pub fn stacked(head: &str, about: &str, x: &Axis, y: &Axis, series: &[Series]) -> String {
+    let mut svg = String::new();
+    let mut sums = vec![0.0; series.first().map_or(0, |first| first.points.len())];
+    for (index, layer) in series.iter().enumerate() {
+        for ((at, value), sum) in layer.points.iter().zip(&mut sums).filter(|((_, value), _)| *value > 0.0) {
+            let (left, top) = (x.across(at - 0.4), y.down(*sum + value));
+            let (width, height) = (x.across(at + 0.4) - left, y.down(*sum) - top);
+            *sum += value;
+            let _ = write!(
+                svg,
+                r#"<rect class="bar s{}" x="{left:.1}" y="{top:.1}" width="{width:.1}" height="{height:.1}"><title>{}: {value:.1}</title></rect>"#,
+                index % COLOURS,
+                escaped(&layer.name)
+            );
+        }
+    }
+    figure(head, about, x, y, series, &svg)
+}
+
+/// Adds axes, a caption and a legend to the marks that draw the series.
+fn figure(head: &str, about: &str, x: &Axis, y: &Axis, series: &[Series], marks: &str) -> String {
+    let mut svg = String::new();
     let floor = HEIGHT - BOTTOM;
     for tick in y.ticks() {
-        let at = down(tick);
+        let at = y.down(tick);
         let _ = write!(svg, r#"<line class="grid" x1="{LEFT}" x2="{}" y1="{at:.1}" y2="{at:.1}"/>"#, WIDTH - RIGHT);
         let _ = write!(
             svg,
@@ -76,7 +118,7 @@ pub fn lines(head: &str, about: &str, x: &Axis, y: &Axis, series: &[Series]) -> 
         );
     }
     for tick in x.ticks() {
-        let at = across(tick);
+        let at = x.across(tick);
         let _ = write!(svg, r#"<line class="grid" x1="{at:.1}" x2="{at:.1}" y1="{TOP}" y2="{floor}"/>"#);
         let _ = write!(
             svg,
@@ -93,16 +135,7 @@ pub fn lines(head: &str, about: &str, x: &Axis, y: &Axis, series: &[Series]) -> 
         HEIGHT - 6.0,
         escaped(&x.label)
     );
-    for (at, line) in series.iter().enumerate() {
-        let points = line.points.iter().map(|(x, y)| format!("{:.1},{:.1}", across(*x), down(*y)));
-        let points = points.collect::<Vec<_>>().join(" ");
-        let _ = write!(
-            svg,
-            r#"<polyline class="line s{}" points="{points}"><title>{}</title></polyline>"#,
-            at % COLOURS,
-            escaped(&line.name)
-        );
-    }
+    svg.push_str(marks);
     let legend = series
         .iter()
         .enumerate()

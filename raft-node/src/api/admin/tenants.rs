@@ -6,6 +6,7 @@ use proto::v1;
 use statemachine::command::{Command, SetPolicy, SetPriority, SetTenant};
 use statemachine::record::{License, Partition};
 use statemachine::settings::OrderBy;
+use statemachine::tenants::budget::Balance;
 use statemachine::tenants::quota::{Share, Tenant};
 use statemachine::{GpuTypeId, State, TenantId};
 use tonic::{Request, Response, Status};
@@ -254,6 +255,7 @@ fn set_tenant(request: v1::SetTenantRequest) -> Result<SetTenant, Status> {
         limit_gpus,
         limit_cores,
         limit_mem_mib: request.limit_mem_mib.map(|bound| bound.value),
+        budget_gpu_ms: request.budget_gpu_ms.map(|bound| bound.value),
         may_borrow: request.may_borrow,
         default_limit_ms: request.default_limit_ms,
         max_limit_ms: request.max_limit_ms,
@@ -271,6 +273,7 @@ fn set_tenant(request: v1::SetTenantRequest) -> Result<SetTenant, Status> {
 /// All tenants, parents before their children, and those of one parent by name.
 fn tree(state: &State) -> Vec<v1::Tenant> {
     let shares = state.shares();
+    let balances = state.balances();
     let mut below: BTreeMap<Option<TenantId>, Vec<(&str, TenantId)>> = BTreeMap::new();
     for (id, tenant) in state.tenants.iter().filter(|(_, tenant)| !tenant.removed) {
         below.entry(tenant.parent).or_default().push((&tenant.name, *id));
@@ -286,14 +289,14 @@ fn tree(state: &State) -> Vec<v1::Tenant> {
     push(&mut open, None, 0);
     while let Some((id, depth)) = open.pop() {
         if let Some(tenant) = state.tenants.get(&id) {
-            shown.push(show(state, tenant, depth, shares.get(&id).copied().unwrap_or_default()));
+            shown.push(show(state, tenant, depth, shares.get(&id).copied().unwrap_or_default(), balances.get(&id)));
         }
         push(&mut open, Some(id), depth + 1);
     }
     shown
 }
 
-fn show(state: &State, tenant: &Tenant, depth: u32, share: Share) -> v1::Tenant {
+fn show(state: &State, tenant: &Tenant, depth: u32, share: Share, balance: Option<&Balance>) -> v1::Tenant {
     let by_type = |counts: &BTreeMap<GpuTypeId, u32>| -> HashMap<String, u32> {
         counts.iter().map(|(gpu_type, count)| (view::gpu_type(state, *gpu_type), *count)).collect()
     };
@@ -308,6 +311,13 @@ fn show(state: &State, tenant: &Tenant, depth: u32, share: Share) -> v1::Tenant 
         limit_gpus: policy.limit.gpus,
         limit_cores: policy.limit.cores,
         limit_mem_mib: policy.limit.mem_mib,
+        budget: balance.map(|balance| v1::Budget {
+            month: balance.month.text(),
+            budget_gpu_ms: balance.budget_ms,
+            used_gpu_ms: balance.used_ms,
+            committed_gpu_ms: balance.committed_ms,
+            balance_gpu_ms: balance.available_ms(),
+        }),
         may_borrow: policy.may_borrow,
         default_limit_ms: policy.default_limit_ms,
         max_limit_ms: policy.max_limit_ms,

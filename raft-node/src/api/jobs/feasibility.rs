@@ -16,8 +16,9 @@ use crate::replica::Replica;
 /// Most answers that are kept; at the limit all are dropped.
 const MAX_CACHE_ENTRIES: usize = 4_096;
 
-/// What the answer depends on: the tenant, the reservation, the shape, how often its GPUs may be doubled, and licenses.
-type CacheKey = (TenantId, String, Shape, u8, Counts);
+/// What the answer depends on: the tenant, the reservation, the shape, how often its GPUs may be doubled, licenses,
+/// and the time limit.
+type CacheKey = (TenantId, String, Shape, u8, Counts, u64);
 
 #[derive(Clone, Default)]
 pub struct FeasibilityCache {
@@ -35,7 +36,11 @@ struct CachedResults {
 /// Whether two jobs that stay in this cluster get the same answer.
 pub fn ask_alike(one: &Job, other: &Job) -> bool {
     let is_plain = |job: &Job| job.spec.terms.is_none();
-    is_plain(one) && is_plain(other) && one.tenant == other.tenant && one.spec.shape == other.spec.shape
+    is_plain(one)
+        && is_plain(other)
+        && one.tenant == other.tenant
+        && one.spec.shape == other.spec.shape
+        && one.spec.limit_ms == other.spec.limit_ms
 }
 
 impl FeasibilityCache {
@@ -72,5 +77,5 @@ impl FeasibilityCache {
 fn asked(job: &Job) -> CacheKey {
     let spec = &job.spec;
     let licenses = spec.licenses().cloned().unwrap_or_default();
-    (job.tenant, spec.reservation().to_owned(), spec.shape.clone(), spec.doublings(), licenses)
+    (job.tenant, spec.reservation().to_owned(), spec.shape.clone(), spec.doublings(), licenses, spec.limit_ms)
 }

@@ -103,12 +103,14 @@ impl SettledPlan {
             left.entry(part.node).or_insert(before).take(part);
         }
         let (mut waiting, mut barred) = (BTreeSet::new(), BTreeMap::new());
-        let mut has_exclusions = false;
+        let mut depends_on_time = false;
         for (task, reason) in &plan.reasons {
             let job = &state.jobs.get(&task.job)?.value;
             match **reason {
                 // Other jobs of this shape may use the excluded nodes, and an exclusion ends without an event.
-                _ if !state.exclusions(task.job, job).is_empty() => has_exclusions = true,
+                _ if !state.exclusions(task.job, job).is_empty() => depends_on_time = true,
+                // A new month begins without an event, too.
+                Reason::Budget(_) => depends_on_time = true,
                 // Quotas and licenses say nothing about the shape, and a shorter job may fit before a window.
                 Reason::Quota { .. } | Reason::LicensesBusy { .. } | Reason::SetAside { .. } => {}
                 _ if !job.spec.reservation().is_empty() => {}
@@ -123,7 +125,7 @@ impl SettledPlan {
             }
         }
         let keeps_ms = plan.steps.clamp(ORDER_TTL_MS.0, ORDER_TTL_MS.1);
-        let order_keeps = (has_exclusions || !barred.is_empty()).then(|| state.meta.clock_ms.saturating_add(keeps_ms));
+        let order_keeps = (depends_on_time || !barred.is_empty()).then(|| state.meta.clock_ms.saturating_add(keeps_ms));
         Some(Self {
             nodes: state.nodes.clone(),
             allocs: state.allocs.clone(),

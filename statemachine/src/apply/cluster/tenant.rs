@@ -12,7 +12,8 @@ use crate::command::{Code, Rejection, Reply, SetPriority, SetTenant};
 use crate::id::*;
 use crate::record::*;
 use crate::spec::MAX_LIMIT_MS;
-use crate::state::State;
+use crate::state::{HOUR_MS, State};
+use crate::tenants::budget::MAX_BUDGET_GPU_HOURS;
 use crate::tenants::quota::{MAX_TENANT_DEPTH, Policy, Tenant};
 
 const WEIGHT_RANGE: std::ops::RangeInclusive<u32> = 1..=1_000_000;
@@ -283,6 +284,9 @@ fn height(state: &State, id: TenantId) -> usize {
 
 fn check_numbers(set: &SetTenant) -> Result<(), Rejection> {
     let mut wrong = Vec::new();
+    if set.budget_gpu_ms.flatten() > Some(MAX_BUDGET_GPU_HOURS * HOUR_MS) {
+        wrong.push(format!("a budget cannot exceed {MAX_BUDGET_GPU_HOURS} GPU hours"));
+    }
     if let Some(weight) = set.weight.filter(|weight| !WEIGHT_RANGE.contains(weight)) {
         wrong.push(format!("weight is {weight}, must be {} to {}", WEIGHT_RANGE.start(), WEIGHT_RANGE.end()));
     }
@@ -357,6 +361,7 @@ fn changed(
     policy.limit.cores = set.limit_cores.unwrap_or(policy.limit.cores);
     policy.limit.mem_mib = set.limit_mem_mib.unwrap_or(policy.limit.mem_mib);
     policy.idle = policy.idle.updated(set.idle.as_deref());
+    policy.budget_gpu_ms = set.budget_gpu_ms.unwrap_or(policy.budget_gpu_ms);
     policy.weight = set.weight.unwrap_or(policy.weight);
     policy.may_borrow = set.may_borrow.unwrap_or(policy.may_borrow);
     policy.default_limit_ms = set.default_limit_ms.unwrap_or(policy.default_limit_ms);

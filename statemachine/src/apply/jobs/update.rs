@@ -7,7 +7,7 @@
 //!
 //! Refuses NOT_FOUND, CONFLICT (the task of an array that has not started, or a limit that the running attempt has
 //! passed), ALREADY_ENDED, NOT_OWNER, ROLE_NEEDED; INVALID_SPEC for a limit above the tenant's or the longest, and for
-//! other wrong fields; DEADLINE_TOO_SOON; PRIORITY_UNKNOWN, PRIORITY_DENIED.
+//! other wrong fields; DEADLINE_TOO_SOON; PRIORITY_UNKNOWN, PRIORITY_DENIED; QUOTA for more time than a budget has left.
 
 use super::{ownership, submit, update_requirements};
 use crate::apply::calendar;
@@ -113,6 +113,7 @@ pub(crate) fn another_limit(
             format!("job {id} is running, and other jobs are planned around its end: only an operator can extend it");
         return Err(Rejection::new(Code::RoleNeeded, detail));
     }
+    state.check_budget_for_limit(job, lease, limit_ms)?;
     let ran_ms = state.run_ms(lease);
     // A job is ended by Cancel, not by a limit that was meant to be added or had the wrong unit.
     if (1..=ran_ms).contains(&limit_ms) && lease.verdict.is_none() {

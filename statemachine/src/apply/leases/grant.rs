@@ -3,7 +3,7 @@
 //!
 //! Per placement: TASK_GONE, ATTEMPT_MOVED, NODE_NOT_READY, EPOCH_MOVED, GPU_TAKEN, GPU_UNHEALTHY, NO_FIT (also for
 //! lack of a license), LIMIT, CLAIMED (kept for another task), RESERVED (set aside in that time), QUOTA at any level of
-//! the tenants. Emits the lease, the fences of its job and GPUs, and the task's state.
+//! the tenants (also for a budget). Emits the lease, the fences of its job and GPUs, and the task's state.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,6 +21,7 @@ use crate::nodes::network_domain::Level;
 use crate::record::*;
 use crate::spec::{JobSpec, Shape};
 use crate::state::State;
+use crate::tenants::budget::Budgets;
 
 /// Placements of one command; bounds its work and its events.
 const MAX_PLACEMENTS: usize = 4_096;
@@ -30,10 +31,16 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, plan: &Plan) -> Result
         let detail = format!("places has {} items, the limit is {MAX_PLACEMENTS}", plan.places.len());
         return Err(Rejection::new(Code::Limit, detail));
     }
-    Ok(Reply::Plan(plan.places.iter().map(|place| grant(state, ctx, place)).collect()))
+    let mut budgets = Budgets::default();
+    Ok(Reply::Plan(plan.places.iter().map(|place| grant(state, ctx, &mut budgets, place)).collect()))
 }
 
-fn grant(state: &mut State, ctx: &mut Ctx<'_>, place: &TaskPlacement) -> Result<Token, Rejection> {
+fn grant(
+    state: &mut State,
+    ctx: &mut Ctx<'_>,
+    budgets: &mut Budgets,
+    place: &TaskPlacement,
+) -> Result<Token, Rejection> {
     let job = check_task(state, place)?;
     let (claimant, masks) = check_room(state, &job.spec, place)?;
     let amounts = state.amounts_of(place.parts.iter().map(PlacementPart::takes));
@@ -49,6 +56,11 @@ fn grant(state: &mut State, ctx: &mut Ctx<'_>, place: &TaskPlacement) -> Result<
     if let Some(lack) = state.license_lack(&job.spec) {
         return Err(Rejection::new(Code::NoFit, lack.to_string()));
     }
+    let claimed_milli = state.claims.get(&claimant).map_or(0, |claim| claim.amounts.all_milli());
+    if let Some(shortfall) = budgets.shortfall_beyond(state, job, amounts.all_milli(), claimed_milli) {
+        return Err(shortfall.into());
+    }
+    budgets.commit(state, job, amounts.all_milli().saturating_sub(claimed_milli));
     let (ttl_ms, tenant, ranks) = (job.spec.lease_ttl_ms, job.tenant, job.spec.shape.ranks_per_node);
     let token = state.mint().ok_or_else(|| Rejection::new(Code::Limit, "fencing tokens are used up"))?;
 

@@ -19,6 +19,7 @@ use crate::nodes::fit;
 use crate::record::*;
 use crate::spec::{JobSpec, Shape};
 use crate::state::State;
+use crate::tenants::budget::Budgets;
 
 /// Leases that one command may end; bounds its work and its events.
 const MAX_VICTIMS: usize = 1_024;
@@ -37,6 +38,9 @@ pub(crate) fn apply(
     let job = grant::waiting_job(state, state.front_of(task))?;
     check_room(state, preempt, &job.spec)?;
     let amounts = state.amounts_of(preempt.parts.iter().map(PlacementPart::takes));
+    if let Some(shortfall) = Budgets::default().shortfall(state, job, amounts.all_milli()) {
+        return Err(shortfall.into());
+    }
     let headroom = Headroom::new(state, task, &BTreeMap::new(), []);
     if let Some(hit) = headroom.hit(&amounts, &preempt.victims) {
         return Err(Rejection::new(Code::Quota, state.quota_text(&hit)));

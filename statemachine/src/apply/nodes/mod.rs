@@ -4,6 +4,7 @@ pub(super) mod drain;
 pub(super) mod gpu_drain;
 pub(super) mod gpu_health;
 pub(super) mod partition;
+pub(super) mod reachability;
 pub(super) mod register;
 pub(super) mod remove;
 pub(crate) mod rename;

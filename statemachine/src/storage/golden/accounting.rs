@@ -20,6 +20,20 @@ pub(super) fn records(golden: &mut Golden) {
     golden.record("totals", &Totals { submitted: 300, ended: [1, 2, 3, 4, 5], attempts, waits, gpus });
     let policy = Policy { promise: WaitObjective { within_ms: 900_000, share_ppm: 950_000 }, ..Policy::default() };
     golden.record("tenant.promise", &Tenant { policy, ..Tenant::default() });
+    let policy = Policy { budget_gpu_ms: Some(1 << 40), ..Policy::default() };
+    golden.record("tenant.budget", &Tenant { policy, ..Tenant::default() });
+    let time = GpuTime {
+        capacity_ms: 1 << 40,
+        busy_ms: 70_000,
+        unmeasured_ms: 300,
+        idle_ms: 4,
+        lost_ms: 5,
+        out_of_service_ms: 6,
+    };
+    golden.record("gpu_time", &time);
+    golden.record("node_capacity", &NodeCapacity { gpus: 8, out_milli: 7_750, is_unreachable: true });
+    let meter = CapacityMeter { gpus: 8, out_milli: 7_750, started_ms: 1, booked_ms: 300, booked_wall_ms: 1 << 40 };
+    golden.record("meta.capacity", &Meta { capacity: Some(meter), ..Meta::default() });
     let mut released = job();
     released.rare.get_or_insert_default().eligible_wall_ms = 1_800_000_000_000;
     golden.record("job.eligible", &versioned(released));
@@ -43,6 +57,11 @@ pub(super) fn keys(golden: &mut Golden) {
         assert_eq!(Account::take(&key.bytes()).as_ref(), Some(key));
         golden.bytes(&format!("key.account.{nth}"), &key.bytes());
     }
+}
+
+pub(super) fn budget_commands() -> Vec<Cmd> {
+    let set = SetTenant { name: "a".into(), budget_gpu_ms: Some(Some(1 << 40)), ..SetTenant::default() };
+    vec![Cmd { request: None, actor: "operator".into(), body: Command::SetTenant(set.into()) }]
 }
 
 pub(super) fn sample_commands() -> Vec<Cmd> {

@@ -60,6 +60,7 @@ pub(super) fn name(command: &Command) -> &'static str {
         Command::SetLicense { .. } => "set_license",
         Command::SetPartition { .. } => "set_partition",
         Command::Traced { .. } => "traced",
+        Command::RecordReachability { .. } => "record_reachability",
         Command::Federate(_) => "federate",
         Command::History(_) => "history",
         Command::ExtendLeases { .. } => "extend_leases",
@@ -288,6 +289,7 @@ pub(super) fn commands() -> Vec<Command> {
         Command::ConfirmUpload { digest: "ab".repeat(32), serial: 300 },
         Command::WarnIdle { tokens: vec![Token(7), Token(300)], is_idle: true },
         Command::ReclaimIdle(Preempt { task: TaskKey::only(JobId(300)), victims: vec![Token(7)], parts: Vec::new() }),
+        Command::RecordReachability { unreachable: vec![NodeId(300)], reachable: vec![NodeId(1)] },
     ]
 }
 

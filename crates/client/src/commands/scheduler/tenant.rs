@@ -75,6 +75,10 @@ struct Set {
     /// Maximum memory in use, such as 4TiB, or `none`
     #[arg(long, value_name = "SIZE")]
     limit_mem: Option<String>,
+    /// GPU hours that the tenant and its subtenants can use per calendar month (UTC), or `none`. GPU jobs then need a
+    /// time limit that fits the balance
+    #[arg(long, value_name = "GPU_HOURS")]
+    budget: Option<String>,
     /// Allow the tenant to exceed its guarantee while no other tenant needs the GPUs [default: true]
     #[arg(long, value_name = "true|false")]
     may_borrow: Option<bool>,
@@ -155,6 +159,7 @@ fn change(set: Set, create: bool, global: &Global) -> Outcome {
         .flat_map(|types| types.counts.keys().cloned())
         .collect();
     let newer = [
+        (request.budget_gpu_ms.is_some(), "--budget", 3),
         (request.max_pending_per_user.is_some(), "--max-pending-per-user", 2),
         (request.idle.is_some(), "an idle policy", 3),
         (request.default_priority_class.is_some(), "--default-priority-class", 2),
@@ -254,6 +259,7 @@ fn request(set: Set, create: bool) -> Result<v1::SetTenantRequest, Failure> {
         limit_gpus: set.limit_gpus.map(|text| bound(&text, |text| number("--limit-gpus", text))).transpose()?,
         limit_cores: set.limit_cores.map(|text| bound(&text, |text| number("--limit-cores", text))).transpose()?,
         limit_mem_mib: limit_mem,
+        budget_gpu_ms: set.budget.map(|text| bound(&text, budget_gpu_ms)).transpose()?,
         may_borrow: set.may_borrow,
         default_limit_ms,
         max_limit_ms,
@@ -277,6 +283,15 @@ pub(super) fn listed(names: &str) -> Vec<String> {
 fn bound(text: &str, read: impl Fn(&str) -> Result<u64, Failure>) -> Result<v1::Bound, Failure> {
     let value = if text == "none" { None } else { Some(read(text)?) };
     Ok(v1::Bound { value })
+}
+
+/// `5000`, `0.5`, `5000h`.
+fn budget_gpu_ms(text: &str) -> Result<u64, Failure> {
+    match text.strip_suffix('h').unwrap_or(text).parse::<f64>() {
+        Ok(hours) if hours.is_finite() && hours >= 0.0 => Ok((hours * 3_600_000.0).round() as u64),
+        _ => Err(Failure::usage(format!("invalid --budget {text:?}"))
+            .advise("use a number of GPU hours, such as 5000, or none")),
+    }
 }
 
 fn number(option: &str, text: &str) -> Result<u64, Failure> {
@@ -349,6 +364,7 @@ fn show(name: &str, global: &Global) -> Outcome {
                 ("Guaranteed", &by_type(&tenant.guaranteed)),
                 ("Uses", &uses(tenant)),
                 ("Limit", &limits(tenant)),
+                ("Budget", &tenant.budget.as_ref().map_or("none".to_owned(), budget)),
                 ("May borrow", if tenant.may_borrow { "yes" } else { "no" }),
                 ("Time limit", &limit),
                 ("May wait", &pending),
@@ -365,6 +381,11 @@ fn show(name: &str, global: &Global) -> Outcome {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn budget(budget: &v1::Budget) -> String {
+    let left = hours(budget.balance_gpu_ms.try_into().unwrap_or(0));
+    format!("{} GPU hours per month; {left} left for {}", hours(budget.budget_gpu_ms), budget.month)
 }
 
 fn promised(tenant: &v1::Tenant) -> String {

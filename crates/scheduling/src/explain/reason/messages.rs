@@ -132,6 +132,7 @@ impl fmt::Display for Reason {
                 f.write_str(held(*holds))?;
                 ends_in_ms.map_or(Ok(()), |ms| write!(f, "; the hold ends in {} at the latest", coming(ms)))
             }
+            Reason::Budget(shortfall) => write!(f, "{shortfall}"),
             Reason::Quota { text, .. } | Reason::Elsewhere { text } | Reason::Lent { text } => f.write_str(text),
             Reason::LicensesBusy { name, needs, all, .. } if needs > all => {
                 write!(f, "needs {needs} of license {name}; the cluster has {all}")

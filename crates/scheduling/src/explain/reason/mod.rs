@@ -8,6 +8,7 @@ use statemachine::jobs::gang_layout::NearestLayouts;
 use statemachine::nodes::network_domain::Level;
 use statemachine::record::{Holds, ShareRequest};
 use statemachine::spec::AfterKind;
+use statemachine::tenants::budget::BudgetShortfall;
 use statemachine::tenants::quota::QuotaHit;
 pub use statemachine::text::span;
 use statemachine::{JobId, State};
@@ -168,6 +169,7 @@ pub enum Reason {
         hit: QuotaHit,
         text: String,
     },
+    Budget(Box<BudgetShortfall>),
     /// Too few of a license are free, or these are kept for another job.
     LicensesBusy {
         name: String,
@@ -285,6 +287,11 @@ pub const CODES: &[(&str, &str, &str)] = &[
         "QUOTA",
         "its tenant or a parent tenant has reached a limit",
         "wait, request fewer resources, or ask an operator to raise the limit",
+    ),
+    (
+        "BUDGET",
+        "its GPUs for its whole time limit exceed what is left of a tenant's monthly budget",
+        "shorten the --time-limit, wait for next month, or ask an operator to raise the budget",
     ),
     (
         "LICENSES_BUSY",
@@ -418,6 +425,7 @@ impl Reason {
             Reason::Preempting { .. } => "PREEMPTING",
             Reason::Held { .. } | Reason::Reconciling { .. } => "HELD",
             Reason::Quota { .. } => "QUOTA",
+            Reason::Budget(_) => "BUDGET",
             Reason::LicensesBusy { .. } => "LICENSES_BUSY",
             Reason::Dependency { .. } => "DEPENDENCY",
             Reason::BeginTime { .. } => "BEGIN_TIME",
@@ -454,6 +462,12 @@ impl Reason {
             }
             Reason::LicensesBusy { needs, all, .. } if needs > all => {
                 return "reduce the request to what the cluster has";
+            }
+            Reason::Budget(shortfall) if shortfall.cost_ms.is_none() => {
+                return "set a time limit: ares update JOB --time-limit TIME";
+            }
+            Reason::Budget(shortfall) if shortfall.is_permanent() => {
+                return "shorten the --time-limit, request fewer GPUs, or ask an operator to raise the budget";
             }
             Reason::Reserved { may_end: true, .. } => return "wait",
             Reason::Constraint { gone, .. } if !gone.is_empty() => {
@@ -503,6 +517,7 @@ impl Reason {
             | Reason::Containers { .. } => true,
             Reason::Account { away, .. } | Reason::Lacking { away, .. } => *away == UnavailableNodes::default(),
             Reason::Quota { hit, .. } => is_never(hit),
+            Reason::Budget(shortfall) => shortfall.is_permanent(),
             Reason::LicensesBusy { needs, all, .. } => needs > all,
             _ => false,
         }

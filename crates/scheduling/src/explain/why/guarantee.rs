@@ -133,6 +133,7 @@ impl<'a> PendingJob<'a> {
                 "a tenant limit still applies; an operator can raise it: ares tenant set".to_owned()
             }
             Reason::LicensesBusy { .. } => "jobs are not preempted for licenses".to_owned(),
+            Reason::Budget(_) => "the budget also applies to guaranteed GPUs".to_owned(),
             Reason::ReservationAhead { .. } => "it waits for its reservation".to_owned(),
             Reason::SetAside { name, .. } => format!("reservation {name} takes precedence over guarantees"),
             _ if self.look.reason.is_none() => "too many jobs are ahead of it in the queue".to_owned(),

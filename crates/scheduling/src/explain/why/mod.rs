@@ -17,6 +17,7 @@ use statemachine::command::TaskPlacement;
 use statemachine::nodes::fit;
 use statemachine::record::{Claim, Gpu, GpuHealth, Job, Node, NodeAdmin};
 use statemachine::spec::Shape;
+use statemachine::tenants::budget::Budgets;
 use statemachine::{JobId, NodeId, State, TaskKey};
 
 use super::protected_victims::ProtectionExpiry;
@@ -175,6 +176,10 @@ pub fn why_after(
     holders.truncate(MAX_LISTED_HOLDERS);
     assumes.extend(kept);
     assumes.extend(with_containers(state, job));
+    let shows_balance = matches!(&*reason, Reason::Budget(shortfall) if !shortfall.is_permanent());
+    if shape.gpus() > 0 && !shows_balance {
+        assumes.extend(Budgets::default().lowest(state, job.tenant).map(ToString::to_string));
+    }
     Some(Why { reason, holders, soonest, latest, assumes, placed: look.placed, changes })
 }
 

@@ -147,6 +147,8 @@ fn alternatives(
     let shape = &*state.smallest_layout(&job.spec);
     let now_ms = match reason {
         Reason::Reserved { fits_ms, .. } | Reason::SetAside { fits_ms, .. } => *fits_ms,
+        // A job without a time limit is not advised to commit the whole balance.
+        Reason::Budget(shortfall) => shortfall.cost_ms.map(|_| shortfall.affordable_limit_ms),
         _ => None,
     };
     // The job starts later with the first one, and may run for longer.

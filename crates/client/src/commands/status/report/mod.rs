@@ -1,5 +1,7 @@
 //! `ares report`: what GPUs were used for, which of them are held and do nothing, and how long jobs waited.
 
+mod budget;
+mod efficiency;
 mod idle;
 mod service;
 mod usage;
@@ -19,6 +21,7 @@ EXAMPLES:
   ares report usage           # GPU hours by tenant for the last 30 days
   ares report usage --month 2026-11 --by tenant,user -o csv
   ares report usage --since 7d --by day,gpu-type --tenant vision
+  ares report efficiency      # where all GPU hours went
   ares report idle --for 30m  # jobs whose GPUs have been idle for 30 minutes
   ares report service         # wait times compared with their targets")]
 pub struct Args {
@@ -34,6 +37,10 @@ enum Verb {
     Idle(idle::Args),
     /// Show how long each tenant's jobs waited to start, compared with its target
     Service(service::Args),
+    /// Split all GPU hours into busy, idle, lost, free and out of service
+    Efficiency(efficiency::Args),
+    /// Show this month's balance of each tenant that has a GPU-hour budget
+    Budget,
 }
 
 pub fn run(args: Args, global: Global) -> Outcome {
@@ -41,6 +48,8 @@ pub fn run(args: Args, global: Global) -> Outcome {
         Verb::Usage(args) => usage::run(args, &global),
         Verb::Idle(args) => idle::run(args, &global),
         Verb::Service(args) => service::run(args, &global),
+        Verb::Efficiency(args) => efficiency::run(args, &global),
+        Verb::Budget => budget::run(&global),
     }
 }
 

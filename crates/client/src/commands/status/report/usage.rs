@@ -97,7 +97,7 @@ fn printed(report: &v1::UsageReport) -> RenderedReport {
     }
 }
 
-fn hours(ms: u64) -> f64 {
+pub(super) fn hours(ms: u64) -> f64 {
     ms as f64 / 3_600_000.0
 }
 
