@@ -49,6 +49,7 @@ mod simulate;
 mod slow_disks;
 mod slurm;
 mod srun;
+mod stalls;
 mod standard_clients;
 mod start;
 mod steering;

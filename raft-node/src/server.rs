@@ -109,7 +109,12 @@ async fn start_services(mut options: Options) -> Result<Running, ServerError> {
     tasks.spawn(follow_members(options.dir.clone(), replica.clone(), token.clone()));
     tasks.spawn(metadata_files::keep(options.dir.clone()));
     tasks.spawn(rbac::name_missing_founder(replica.clone()));
-    let board = LeaderHandle::new(options.mail_program.clone().map(leader::mail::Mailer::new), options.fencing.clone());
+    let webhook = options.webhook.clone().map(leader::notices::Webhook::start);
+    let board = LeaderHandle::new(
+        options.mail_program.clone().map(leader::mail::Mailer::new),
+        webhook,
+        options.fencing.clone(),
+    );
     let leader = tokio::spawn(leader::run(replica.clone(), board.clone()));
     let api = Api::new(replica.clone(), board, token.clone());
     tasks.spawn(api.touch.clone().run(replica.clone()));

@@ -150,6 +150,7 @@ async fn options(dir: &TempDir, mode: Mode) -> Options {
         insecure: false,
         snapshot_entries: None,
         mail_program: None,
+        webhook: None,
         fencing: None,
         access: Default::default(),
         accept_copy: false,

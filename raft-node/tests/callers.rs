@@ -47,6 +47,7 @@ fn options(dir: &Path, mode: Mode, token: Option<&str>) -> Options {
         insecure: false,
         snapshot_entries: None,
         mail_program: None,
+        webhook: None,
         fencing: None,
         access: Default::default(),
         accept_copy: false,

@@ -28,6 +28,7 @@ async fn replica_at(listen: &str, dir: &tempfile::TempDir, name: &str, join: Opt
         insecure: true,
         snapshot_entries: None,
         mail_program: None,
+        webhook: None,
         fencing: None,
         access: Default::default(),
         accept_copy: false,

@@ -46,6 +46,7 @@ impl ReplicaSlot {
             insecure: false,
             snapshot_entries: None,
             mail_program: None,
+            webhook: None,
             fencing: None,
             access: Default::default(),
             accept_copy: false,

@@ -3,7 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::extension::Extension;
+use crate::id::JobId;
 use crate::record::{GpuSharing, IdlePolicy, UploadLimits};
+use crate::spec::StallLimits;
 
 /// Default lease of jobs below feature level 2, in ms; servers put it into the submission.
 pub const LEVEL_1_LEASE_TTL_MS: u64 = 300_000;
@@ -46,6 +48,8 @@ pub struct Planning {
     /// Default lease of jobs; 0 = [`DEFAULT_LEASE_TTL_MS`].
     #[serde(with = "Extension::<22>")]
     pub lease_ms: u64,
+    #[serde(with = "Extension::<139>")]
+    pub stall: StallDefaults,
     /// The URL to which the leader sends the trace of each job that ends; empty = none.
     #[serde(with = "Extension::<79>")]
     pub trace_collector: String,
@@ -97,11 +101,20 @@ impl Default for Planning {
             default_class: String::new(),
             max_priority: None,
             lease_ms: 0,
+            stall: StallDefaults::default(),
             trace_collector: String::new(),
             uploads: UploadLimits::default(),
             gpu_sharing: GpuSharing::default(),
         }
     }
+}
+
+/// The site's stall limits for jobs that set none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StallDefaults {
+    pub limits: StallLimits,
+    /// Earlier jobs are exempt from the timeout: their users had no reason to opt out.
+    pub first_job: JobId,
 }
 
 /// Limits and waits that `apply` reads from the state.

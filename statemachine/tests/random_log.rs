@@ -208,6 +208,14 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
                 tokens: vec![token, Token(u64::from(*twist))],
             }
         }
+        Op::Stall { pick: nth, kind } => match (pick(&tokens, *nth), u64::from(*nth) * 1_000, kind) {
+            (None, ms, _) | (_, ms, 0) => {
+                Command::SetPolicy(SetPolicy { stall_timeout_ms: Some(ms / 8), ..SetPolicy::default() })
+            }
+            (Some(token), silent_ms, 1) => Command::Stall { token, change: StallChange::Flag { silent_ms } },
+            (Some(token), _, 2) => Command::Stall { token, change: StallChange::Clear },
+            (Some(token), silent_ms, _) => Command::Stall { token, change: StallChange::End { silent_ms } },
+        },
         Op::Due { pick: nth, limit } => {
             let cause = if *limit { DueCause::TimeLimit } else { DueCause::StartTimeout };
             Command::LeaseDue { token: pick(&tokens, *nth)?, cause }

@@ -192,6 +192,7 @@ impl Dev {
             insecure: false,
             snapshot_entries: None,
             mail_program: None,
+            webhook: None,
             fencing: None,
             accept_copy: false,
             secure: false,

@@ -14,6 +14,7 @@ use gpu_agent::sys::{cpu_time, descriptors, file_size};
 use proto::Secret;
 use raft_node::does_not_last;
 use raft_node::leader::fencing::Fencing;
+use raft_node::leader::notices::{NoticeKind, WebhookOptions};
 use raft_node::server::{self, Access, ExitReason, Mode, Options};
 use trust::{AllowedAccounts, SiteCertificate};
 use web::{PublicUrl, Site};
@@ -88,6 +89,12 @@ pub struct Args {
     /// ADDRESS; set it on every replica [default: none]
     #[arg(long, value_name = "PROGRAM")]
     mail_program: Option<PathBuf>,
+    /// File with the URL of a Slack-compatible webhook that receives notices about jobs; set it on every replica
+    #[arg(long, value_name = "FILE")]
+    webhook_url_file: Option<PathBuf>,
+    /// Notices to post, comma-separated: ended, failed, stalled, idle [default: all]
+    #[arg(long, value_name = "KIND", value_delimiter = ',', requires = "webhook_url_file")]
+    webhook_notices: Vec<NoticeKind>,
     /// Program that powers off an unresponsive node, so that its jobs can restart elsewhere immediately. Run as PROGRAM
     /// NODE, it must exit with 0 only once the node is off; set it on every replica [default: none]
     #[arg(long, value_name = "PROGRAM")]
@@ -101,6 +108,12 @@ pub struct Args {
 }
 
 impl Args {
+    fn webhook(&self) -> Result<Option<WebhookOptions>, Failure> {
+        let options =
+            self.webhook_url_file.as_ref().map(|file| WebhookOptions::load(file, self.webhook_notices.clone()));
+        options.transpose().map_err(|error| Failure::usage(error).about("--webhook-url-file"))
+    }
+
     fn fencing(&self) -> Result<Option<Fencing>, Failure> {
         let Some(program) = &self.fence_program else { return Ok(None) };
         if !program.is_file() || rustix::fs::access(program, rustix::fs::Access::EXEC_OK).is_err() {
@@ -121,6 +134,7 @@ impl Args {
         places
             .chain(others.map(|failure| failure.about("--join")))
             .chain(self.site().err())
+            .chain(self.webhook().err())
             .chain(self.fencing().err())
             .collect()
     }
@@ -149,6 +163,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let files = [
         ("--config", &args.config),
         ("--mail-program", &args.mail_program),
+        ("--webhook-url-file", &args.webhook_url_file),
         ("--tls-cert", &args.tls_cert),
         ("--tls-key", &args.tls_key),
     ];
@@ -156,6 +171,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         again.extend(file.iter().flat_map(|file| [OsString::from(option), file.into()]));
     }
     again.extend(args.public_url.iter().map(|url| format!("--public-url={url}").into()));
+    again.extend(args.webhook_notices.iter().map(|kind| format!("--webhook-notices={}", kind.name()).into()));
     again.extend(args.allow_accounts.iter().map(|accounts| format!("--allow-accounts={accounts}").into()));
     if args.insecure {
         again.push("--insecure".into());
@@ -164,6 +180,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         again.extend([OsString::from("--log"), global.log.into()]);
     }
     let options = Options {
+        webhook: args.webhook()?,
         access: Access { site: args.site()?, accounts: args.allow_accounts },
         dir: args.dir,
         mode: match (args.bootstrap, args.join.is_empty()) {

@@ -35,6 +35,7 @@ pub fn ares(args: &[&str]) -> Command {
         command.env_remove(name);
     }
     command.env("USER", USER).args(args).stdin(Stdio::null());
+    command.env("NO_PROXY", "127.0.0.1");
     command.env("XDG_CACHE_HOME", env!("CARGO_TARGET_TMPDIR")).env("XDG_CONFIG_HOME", "/var/empty");
     command
 }

@@ -12,6 +12,7 @@ pub mod node;
 mod recovery;
 pub mod server;
 pub mod shutdown;
+mod stalls;
 mod uploads;
 
 use std::collections::BTreeMap;

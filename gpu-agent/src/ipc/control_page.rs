@@ -14,6 +14,8 @@ use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 
 use rustix::mm::{MapFlags, ProtFlags, mlock, mmap, munmap};
 
+use super::activity::Activity;
+
 const BYTES: usize = 4096;
 const MAGIC: u64 = 0x0001_4c52_5443_5241; // "ARCTRL", version 1
 
@@ -27,6 +29,8 @@ struct Page {
     /// Length of `held`; 0 = empty.
     held_bytes: AtomicU64,
     held: [AtomicU8; HELD_BYTES],
+    /// The fields of [`Activity`]. Shims of earlier releases leave them 0.
+    activity: [AtomicU64; 3],
     /// When the rank's command started, in ms of CLOCK_BOOTTIME; 0 = not yet, or the shim is of an earlier release.
     started_at: AtomicU64,
     /// Number of a process that the shim may not kill; 0 = none.
@@ -35,7 +39,7 @@ struct Page {
     limit: AtomicU64,
 }
 
-const HELD_BYTES: usize = BYTES - size_of::<[u64; 9]>();
+const HELD_BYTES: usize = BYTES - size_of::<[u64; 12]>();
 const _: () = assert!(size_of::<Page>() == BYTES);
 
 const UNIQUE: usize = 16;
@@ -199,6 +203,23 @@ impl ControlPage {
 
     pub fn set_started_at(&self, at: u64) {
         self.page().started_at.store(at, Ordering::Release);
+        self.page().activity[0].fetch_max(at, Ordering::AcqRel);
+    }
+
+    /// `None` = the rank has not started, or its shim does not record output.
+    pub fn activity(&self) -> Option<Activity> {
+        let [at, seconds, longest_pause_ms] = self.page().activity.each_ref().map(|word| word.load(Ordering::Acquire));
+        (at > 0).then_some(Activity { at, seconds, longest_pause_ms })
+    }
+
+    /// Writes without a mapping, so that a failing disk causes no SIGBUS. Concurrent writers record nearly the same.
+    pub fn record_output(rank_dir: &Path, now: u64) -> io::Result<()> {
+        let file = OpenOptions::new().read(true).write(true).open(rank_dir.join(super::record::CONTROL))?;
+        let (offset, mut words) = (offset_of!(Page, activity) as u64, [[0; 8]; 3]);
+        file.read_exact_at(words.as_flattened_mut(), offset)?;
+        let [at, seconds, longest_pause_ms] = words.map(u64::from_ne_bytes);
+        let new = Activity { at, seconds, longest_pause_ms }.with_output_at(now);
+        file.write_all_at([new.at, new.seconds, new.longest_pause_ms].map(u64::to_ne_bytes).as_flattened(), offset)
     }
 
     /// Whether the page at `path` holds an outcome. It reads the file without a mapping: the file system may be

@@ -119,6 +119,7 @@ impl Shim {
         // All others too: a job may send any to its parent, as servers do that are ready.
         SigSet::all().thread_block()?;
         let control = Arc::new(ControlPage::open(&dir.join(record::CONTROL))?);
+        crate::ipc::activity::track(dir);
         Ok(Self {
             deadline: Deadline::from_control(control.clone()),
             control,

@@ -11,6 +11,7 @@ from typing import Any
 from . import _options
 
 UNLIMITED_LEASE_MS = 3_155_760_000_000
+_OFF = ("off", "unlimited", "0", 0)
 # The nodes run Linux, whatever the client does.
 SIGNALS = {"HUP": 1, "INT": 2, "QUIT": 3, "USR1": 10, "USR2": 12, "ALRM": 14, "TERM": 15, "CONT": 18, "URG": 23}
 
@@ -79,6 +80,12 @@ def _boolean(value: Any) -> bool:
     if not isinstance(value, bool):
         raise ValueError("expected true or false, without quotes")
     return value
+
+
+def _ms_with_unit(value: object) -> int:
+    if str(value).isdigit():
+        raise ValueError("a unit is required, as in 10m")
+    return _ms(value)
 
 
 def _ms(value: Any) -> int:
@@ -157,6 +164,8 @@ FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "image": ("image", lambda value: text(value).removeprefix("docker://")),
     "label": ("labels", _pairs),
     "lease_ttl": ("lease_ttl_ms", lambda value: UNLIMITED_LEASE_MS if value == "unlimited" else _ms(value)),
+    "stall_timeout": ("stall_timeout_ms", lambda value: UNLIMITED_LEASE_MS if value in _OFF else _ms_with_unit(value)),
+    "stall_startup": ("stall_startup_ms", _ms_with_unit),
     "mail_type": ("mail_types", _mail_types),
     "max_price": ("max_price", lambda value: float(text(value))),
     "mem": ("mem_mib_per_rank", _mib),

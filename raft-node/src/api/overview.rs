@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 
 use proto::v1::{self, GpuState};
 use scheduling::Forecast;
+use scheduling::explain::Explainer;
+use scheduling::plan::Cache;
 use statemachine::record::{GpuHealth, Node, NodeAdmin, PartState, Role};
 use statemachine::state::TimerKind;
 use statemachine::{NodeId, State, UserId};
@@ -17,6 +19,7 @@ use tonic::{Request, Response, Status};
 use super::Api;
 use super::admin::cluster::hidden_nodes;
 use super::jobs::filter::ListQuery;
+use super::jobs::view;
 use super::nodes::idle_gpus;
 use crate::auth::authenticate::{AuthMethod, Person};
 
@@ -106,6 +109,17 @@ impl Api {
         })
     }
 
+    fn stalled(&self, state: &State, reader: &Person) -> v1::JobsGlance {
+        let leases = state.leases.iter().map(|(_, lease)| &lease.value);
+        let stalled: Vec<_> = leases.filter(|it| it.stalled_since_wall_ms != 0 && it.verdict.is_none()).collect();
+        let (unheard, mut cache) = (BTreeSet::new(), Cache::with(&self.tables));
+        let mut reasons = Explainer::new(state, &mut cache, &unheard);
+        let first = stalled.iter().take(MAX_LISTED_JOBS).filter_map(|lease| {
+            view::live_with(state, Some(reader), (lease.task.job, None), &mut reasons, &self.tables)
+        });
+        glance(stalled.len() as u64, (first.collect(), String::new()))
+    }
+
     fn overview(&self, state: &State, outlook: &Arc<Forecast>) -> v1::Overview {
         let stranger = Person { name: String::new(), role: Role::None, by: AuthMethod::Account };
         let list = ListQuery { state, reader: Some(&stranger), filter: Default::default(), ended: false, brief: true };
@@ -125,10 +139,10 @@ impl Api {
             machines,
             users,
             running: Some(glance(state.leases.len() as u64, running)),
+            stalled: Some(self.stalled(state, &stranger)),
             waiting: Some(glance(now.waiting_jobs, waiting)),
             hopeless: outlook.reasons().filter(|reason| reason.is_infeasible()).count() as u64,
             trend: self.overviews.trend().iter().copied().chain([now]).collect(),
-            ..Default::default()
         }
     }
 }

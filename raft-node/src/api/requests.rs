@@ -315,6 +315,7 @@ fn consumed(told: Option<v1::Consumption>, present: ArrivalContext) -> Consumpti
         peak_mib: told.peak_mem_mib,
         cpu_ms: told.cpu_ms,
         starved: told.starved_rank,
+        stalled: false,
         gpus,
         oom_killed: told.oom_killed_rank,
         run_ms: if present.level < 3 { 0 } else { told.run_ms },

@@ -10,7 +10,7 @@ use statemachine::nodes::selector::{GpuMemory, Selector};
 use statemachine::record::{Array, Counts, FederationPolicy, Job};
 use statemachine::settings::LEVEL_1_LEASE_TTL_MS;
 use statemachine::spec::{
-    After, AfterKind, Body, Container, JobOptions, JobSpec, MAX_NICE, Mount, Retry, Shape, Warning,
+    After, AfterKind, Body, Container, JobOptions, JobSpec, MAX_NICE, Mount, Retry, Shape, StallLimits, Warning,
 };
 use statemachine::{JobId, State};
 use tonic::Status;
@@ -51,6 +51,8 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
         array,
         nice,
         no_requeue,
+        stall_timeout_ms,
+        stall_startup_ms,
         devices,
         abroad,
     } = job;
@@ -102,6 +104,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
         doublings: doublings(&shape, &mut fields),
         nice: self::nice(nice, &mut fields),
         no_requeue,
+        stall: StallLimits { timeout_ms: stall_timeout_ms, startup_ms: stall_startup_ms },
         // Named among the devices until the job is stored.
         licenses: Counts::new(),
         // Of jobs that are submitted by their old ones.
@@ -138,6 +141,9 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
     let upload = upload.map(|upload| uploads::from_proto(upload, &cwd, level, &mut fields));
     if upload.is_some() {
         spec.shape.machines.get_or_insert_default().uploads = true;
+    }
+    if spec.stall().has_timeout() {
+        spec.shape.machines.get_or_insert_default().activity_reports = true;
     }
     fields.done(SubmitJob {
         tenant: non_empty(tenant, "default"),
@@ -460,6 +466,8 @@ fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>) -> v1::Jo
         checkpoint_signal: u32::from(spec.checkpoint_signal()),
         nice: i32::from(spec.nice()),
         no_requeue: spec.no_requeue(),
+        stall_timeout_ms: spec.stall().timeout_ms,
+        stall_startup_ms: spec.stall().startup_ms,
         reservation: spec.reservation().to_owned(),
         array: spec.array().map(|array| v1::Array { ranges: ranges(&array.ranges), throttle: array.throttle }),
         devices: shape

@@ -59,6 +59,7 @@ fn audit_notes(state: &State, preempt: &Preempt) -> Vec<Command> {
 fn announce(context: &LeaderContext, mailer: Option<&Mailer>, before: &State, command: &Command) {
     let send = |job, detail: &str| {
         tracing::info!(%job, "idle: {detail}");
+        context.notify(job, super::notices::NoticeKind::Idle, detail);
         if let Some(mailer) = mailer {
             mail::send_idle_notice(mailer, before, job, detail);
         }

@@ -8,8 +8,10 @@ pub mod histogram;
 mod idle;
 pub mod liveness;
 pub mod mail;
+pub mod notices;
 pub mod planning;
 mod rate_limiter;
+mod stalls;
 pub mod timer;
 pub mod traces;
 
@@ -69,6 +71,8 @@ pub struct LeaderContext {
     pub admitting: tokio::sync::Mutex<Cache>,
     lender: Mutex<Lender>,
     nowhere: NegativeCache,
+    stalls: Mutex<stalls::StallDetector>,
+    webhook: Option<notices::Webhook>,
     beats: heartbeats::PendingHeartbeats,
     /// Notified when the planner may use a node again that was unheard.
     heard: Notify,
@@ -80,7 +84,7 @@ pub struct LeaderContext {
 }
 
 impl LeaderContext {
-    fn new(leadership: Leadership, replica: Replica) -> Self {
+    fn new(leadership: Leadership, replica: Replica, webhook: Option<notices::Webhook>) -> Self {
         let keeper = LeaseTracker::new(&replica.state(), 0);
         Self {
             leadership,
@@ -95,6 +99,8 @@ impl LeaderContext {
             admitting: Default::default(),
             lender: Mutex::default(),
             nowhere: NegativeCache::default(),
+            stalls: Mutex::default(),
+            webhook,
             beats: heartbeats::PendingHeartbeats::default(),
             heard: Notify::new(),
             planned: Mutex::default(),
@@ -171,12 +177,17 @@ pub struct LeaderHandle {
     pub plans: Arc<DurationHistogram>,
     /// `None`: this replica has no mail program.
     pub mailer: Option<mail::Mailer>,
+    webhook: Option<notices::Webhook>,
     fencing: Option<fencing::Fencing>,
 }
 
 impl LeaderHandle {
-    pub fn new(mailer: Option<mail::Mailer>, fencing: Option<fencing::Fencing>) -> Self {
-        Self { mailer, fencing, ..Self::default() }
+    pub fn new(
+        mailer: Option<mail::Mailer>,
+        webhook: Option<notices::Webhook>,
+        fencing: Option<fencing::Fencing>,
+    ) -> Self {
+        Self { mailer, webhook, fencing, ..Self::default() }
     }
 
     pub fn context(&self) -> Option<Arc<LeaderContext>> {
@@ -232,16 +243,17 @@ async fn serve(
     kept: &PlannerCache,
 ) {
     tracing::info!(term = leadership.term, "began to lead");
-    let context = Arc::new(LeaderContext::new(leadership, replica.clone()));
+    let context = Arc::new(LeaderContext::new(leadership, replica.clone(), board.webhook.clone()));
     let mut loops = JoinSet::new();
-    if let Some(mailer) = &board.mailer {
-        loops.spawn(mail::run(context.clone(), mailer.clone(), replica.with_state(|state| state.meta.rev)));
+    if board.mailer.is_some() || board.webhook.is_some() {
+        loops.spawn(notices::run(context.clone(), board.mailer.clone(), replica.with_state(|state| state.meta.rev)));
     }
     if let Some(fencing) = board.fencing.clone() {
         loops.spawn(fencing::run(context.clone(), fencing));
     }
     board.put(Some(context.clone()));
     loops.spawn(heartbeats::run(context.clone()));
+    loops.spawn(stalls::run(context.clone()));
     loops.spawn(timer::run(context.clone()));
     loops.spawn(idle::run(context.clone(), board.mailer.clone()));
     loops.spawn(streams::run(context.clone()));

@@ -33,6 +33,8 @@ pub struct Options {
     pub accept_copy: bool,
     /// Sends the mail of jobs while this replica leads.
     pub mail_program: Option<PathBuf>,
+    /// Receives notices about jobs while this replica leads.
+    pub webhook: Option<crate::leader::notices::WebhookOptions>,
     /// Fences silent nodes while this replica leads.
     pub fencing: Option<crate::leader::fencing::Fencing>,
     pub access: Access,

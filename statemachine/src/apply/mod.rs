@@ -40,7 +40,7 @@ use cluster::{feature_level, history_retention, license, policy, tenant, trace_c
 use federation::partners;
 use jobs::{cancel, cancel_tasks, dependencies, hold, hold_tasks, update};
 use kv::{compact, lock, session, txn};
-use leases::{checkpoint, confirm_dead, expire, extend, grant, idle, preempt, report, timeout};
+use leases::{checkpoint, confirm_dead, expire, extend, grant, idle, preempt, report, stall, timeout};
 use nodes::{drain, gpu_drain, gpu_health, partition, reachability, register, remove, reservation};
 use restore::reconcile;
 
@@ -220,6 +220,7 @@ impl State {
             Command::Traced { rev } => trace_cursor::apply(self, rev),
             Command::History(history) => reconcile::apply(self, ctx, &history),
             Command::ExtendLeases { tokens, ttl_ms } => extend::apply(self, ctx, &tokens, ttl_ms),
+            Command::Stall { token, change } => stall::apply(self, ctx, token, change),
             Command::Federate(change) => partners::apply(self, ctx, &change),
         }
     }

@@ -131,6 +131,7 @@ impl Draft {
             | Command::WarnIdle { .. }
             | Command::Checkpoint { .. }
             | Command::ExtendLeases { .. }
+| Command::Stall { .. }
             | Command::ReserveUpload { .. }
             | Command::ConfirmUpload { .. }
             | Command::History(_)

@@ -116,6 +116,7 @@ fn policy(planning: &Planning) -> Values {
         default_class,
         max_priority,
         lease_ms,
+        stall,
         trace_collector,
         uploads,
         gpu_sharing,
@@ -133,6 +134,8 @@ fn policy(planning: &Planning) -> Values {
         ("turn-wait", span(*turn_wait_ms)),
         ("default-priority-class", text(default_class)),
         ("max-priority", or_none(*max_priority)),
+        ("stall-timeout", span(stall.limits.timeout_ms)),
+        ("stall-startup", span(stall.limits.startup_ms)),
         (
             "lease",
             if *lease_ms == crate::settings::UNLIMITED_LEASE_TTL_MS { "unlimited".to_owned() } else { span(*lease_ms) },

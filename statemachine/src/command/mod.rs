@@ -27,6 +27,7 @@ use txn::{Txn, TxnReply};
 pub use crate::record::{PlacementPart, RankExit};
 pub use requirements::{NewGpus, RequirementsUpdate};
 pub use submit::{SubmitJob, default_retry};
+
 /// One entry of the replicated log: time and randomness from the leader, then commands of many clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
@@ -236,6 +237,21 @@ pub enum Command {
         unreachable: Vec<NodeId>,
         reachable: Vec<NodeId>,
     },
+    /// The leader's finding about the silence of a running attempt.
+    Stall {
+        token: Token,
+        change: StallChange,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StallChange {
+    /// It has been silent for much longer than usual.
+    Flag { silent_ms: u64 },
+    /// It is active again.
+    Clear,
+    /// It has exceeded its stall timeout.
+    End { silent_ms: u64 },
 }
 
 impl Command {
@@ -247,6 +263,7 @@ impl Command {
             Command::SetPerson { .. } | Command::CreateToken(_) | Command::RevokeToken { .. } => 2,
             Command::WarnIdle { .. } | Command::ReclaimIdle(_) => 3,
             Command::History(_) | Command::ExtendLeases { .. } | Command::RecordReachability { .. } => 3,
+            Command::Stall { .. } => 3,
             Command::ReserveUpload { .. } | Command::ConfirmUpload { .. } => 3,
             Command::ShutOut(_) => 2,
             Command::Note { .. } | Command::Txn(_) | Command::GpuAdmin { .. } | Command::SetLicense { .. } => 2,
@@ -321,6 +338,11 @@ pub struct SetPolicy {
     pub max_priority: Option<Option<i32>>,
     #[serde(with = "Extension::<23>")]
     pub lease_ms: Option<u64>,
+    /// 0 = none, as for the next field.
+    #[serde(with = "Extension::<140>")]
+    pub stall_timeout_ms: Option<u64>,
+    #[serde(with = "Extension::<141>")]
+    pub stall_startup_ms: Option<u64>,
     /// Empty = none.
     #[serde(with = "Extension::<80>")]
     pub trace_collector: Option<String>,

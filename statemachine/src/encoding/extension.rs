@@ -161,6 +161,13 @@ pub const FIELDS: &[Field] = &[
     Field { number: 132, of: "Policy", name: "budget_gpu_ms", level: 3 },
     Field { number: 133, of: "SetTenant", name: "budget_gpu_ms", level: 3 },
     Field { number: 134, of: "Meta", name: "capacity", level: 3 },
+    Field { number: 135, of: "JobOptions", name: "stall", level: 3 },
+    Field { number: 136, of: "Selector", name: "activity_reports", level: 3 },
+    Field { number: 137, of: "Lease", name: "stalled_since_wall_ms", level: 3 },
+    Field { number: 138, of: "Consumption", name: "stalled", level: 3 },
+    Field { number: 139, of: "Planning", name: "stall", level: 3 },
+    Field { number: 140, of: "SetPolicy", name: "stall_timeout_ms", level: 3 },
+    Field { number: 141, of: "SetPolicy", name: "stall_startup_ms", level: 3 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

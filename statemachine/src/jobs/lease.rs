@@ -337,8 +337,9 @@ impl State {
         let job = &self.jobs.get(&lease.task.job)?.value;
         let task = &self.tasks.get(&lease.task)?.value;
         let (spec, settings) = (&job.spec.retry, &self.meta.settings);
-        let wanted =
-            spec.on_exit.is_empty() || verdict.exit.is_some_and(|exit| spec.on_exit.contains(&exit.shell_code()));
+        let wanted = spec.on_exit.is_empty()
+            || lease.consumed.stalled
+            || verdict.exit.is_some_and(|exit| spec.on_exit.contains(&exit.shell_code()));
         let nth = match verdict.kind {
             VerdictKind::Lost => u32::from(task.used.lost),
             VerdictKind::LaunchNode | VerdictKind::GpuFault => u32::from(task.excused_in_row).saturating_add(1),
@@ -398,7 +399,7 @@ impl State {
             stay: None,
         };
         let cause = row.cause();
-        if let Some(rank) = lease.consumed.starved.filter(|_| cause.is_some()) {
+        if let Some(rank) = lease.consumed.starved.filter(|_| cause == Some(EndCause::OutOfMemory)) {
             // Other ranks often fail first, since they miss this one.
             row.text = self.starved(lease, rank);
         }

@@ -25,7 +25,7 @@ impl MailType {
         }
     }
 
-    fn is_about(self, result: &TaskResult) -> bool {
+    pub fn is_about(self, result: &TaskResult) -> bool {
         match (self, result.outcome) {
             (MailType::Begin, _) | (MailType::Fail, TaskOutcome::Succeeded) => false,
             (MailType::Fail, TaskOutcome::Cancelled) => result.cause.is_some(),

@@ -12,6 +12,7 @@ pub mod node_exclusion;
 pub mod preemption;
 pub(crate) mod retry;
 pub mod runtime_estimate;
+mod stall;
 mod time_slicing;
 pub(crate) mod transition;
 pub mod view;

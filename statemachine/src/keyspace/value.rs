@@ -41,6 +41,7 @@ pub(super) fn job(state: &State, id: JobId, job: &Job, body: Option<&Body>) -> S
         doublings: _,
         nice,
         no_requeue: _,
+        stall: _,
         licenses,
         again_of,
         abroad,
@@ -150,6 +151,7 @@ impl EndCause {
         match self {
             EndCause::Deadline => "DEADLINE",
             EndCause::Parent(_) => "PARENT",
+            EndCause::Stalled => "STALLED",
             EndCause::OutOfMemory => "OUT_OF_MEMORY",
         }
     }
@@ -158,7 +160,7 @@ impl EndCause {
     pub fn parent(self) -> Option<JobId> {
         match self {
             EndCause::Parent(job) => Some(job),
-            EndCause::Deadline | EndCause::OutOfMemory => None,
+            EndCause::Deadline | EndCause::OutOfMemory | EndCause::Stalled => None,
         }
     }
 }

@@ -8,9 +8,9 @@ use std::str::FromStr;
 
 use crate::record::Node;
 use crate::record::nodes::selector::Term;
-pub use crate::record::nodes::selector::{Constraint, GpuMemory, Selector};
 use crate::spec::Shape;
 
+pub use crate::record::nodes::selector::{Constraint, GpuMemory, Selector};
 /// Longest constraint, in bytes.
 const MAX_CONSTRAINT_BYTES: usize = 1_024;
 /// Maximum number of terms of a constraint, in all its alternatives.
@@ -144,6 +144,7 @@ impl Selector {
             things: BTreeSet::new(),
             containers: false,
             uploads: false,
+            activity_reports: false,
             gpu_share: None,
             ..self.clone()
         }
@@ -168,6 +169,9 @@ impl Selector {
         }
         if self.containers && !node.runs_containers() {
             return Some("it runs no containers, and the job has an image");
+        }
+        if self.activity_reports && node.has_old_agent() {
+            return Some("its agent is too old for a job with a stall timeout");
         }
         if self.uploads && node.has_old_agent() {
             return Some("its agent is too old for a job with an upload");
@@ -241,6 +245,7 @@ impl fmt::Display for Selector {
         told.extend((*min_mib > 0).then(|| format!("--min-gpu-mem {min_mib}MiB")));
         told.extend(sizes.values().flatten().map(|gb| format!("--gpu-type *-{gb}gb")));
         told.extend(self.containers.then(|| "--image".to_owned()));
+        told.extend(self.activity_reports.then(|| "--stall-timeout (agent 0.3.0 or later)".to_owned()));
         told.extend(self.uploads.then(|| "--upload (agent 0.3.0 or later)".to_owned()));
         told.extend(self.gpu_share.map(|request| format!("{} (agent 0.3.0 or later)", request.size)));
         f.write_str(&told.join(" "))
@@ -278,6 +283,7 @@ mod tests {
             account: "ann".into(),
             devices: [("fpga".to_owned(), 2), ("tpu".to_owned(), 1)].into(),
             containers: true,
+            activity_reports: false,
             uploads: false,
             things: ["program train".into()].into(),
             gpu_memory: GpuMemory::default(),

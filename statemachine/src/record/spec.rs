@@ -65,6 +65,17 @@ pub struct JobOptions {
     /// The job fails instead of restarting after a preemption, a lost node or a GPU fault.
     #[serde(with = "Extension::<111>")]
     pub no_requeue: bool,
+    #[serde(with = "Extension::<135>")]
+    pub stall: StallLimits,
+}
+
+/// When a silent attempt is ended. In a job, 0 stands for the site's default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StallLimits {
+    /// Longest time without output or a checkpoint, or [`Self::OFF`].
+    pub timeout_ms: u64,
+    /// Run time before which the timeout ends no attempt.
+    pub startup_ms: u64,
 }
 
 /// The last change of a job's spec.
@@ -123,6 +134,10 @@ impl AfterKind {
 impl JobSpec {
     pub fn no_requeue(&self) -> bool {
         self.terms.as_ref().is_some_and(|terms| terms.no_requeue)
+    }
+
+    pub fn stall(&self) -> StallLimits {
+        self.terms.as_ref().map(|terms| terms.stall).unwrap_or_default()
     }
 
     pub fn begin_wall_ms(&self) -> i64 {

@@ -34,6 +34,7 @@ mod federation;
 mod gpu_shares;
 mod idle;
 mod samples;
+mod stalls;
 mod updates;
 mod uploads;
 
@@ -309,6 +310,7 @@ fn records_are_encoded_as_they_were() {
     uploads::records(&mut golden);
     idle::records(&mut golden);
     gpu_shares::records(&mut golden);
+    stalls::records(&mut golden);
     golden.check();
 }
 

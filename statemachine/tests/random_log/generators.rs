@@ -116,6 +116,7 @@ pub fn some_consumption(fate: u8) -> Consumption {
             Consumption {
                 peak_mib: fate.into(),
                 cpu_ms: u64::MAX / 2,
+                stalled: false,
                 starved,
                 gpus,
                 oom_killed: fate.is_multiple_of(2).then_some(0),

@@ -42,6 +42,10 @@ pub enum Op {
         part: u8,
         twist: u8,
     },
+    Stall {
+        pick: u8,
+        kind: u8,
+    },
     Due {
         pick: u8,
         limit: bool,
@@ -180,6 +184,7 @@ pub fn ops() -> impl Strategy<Value = Vec<Op>> {
             .prop_map(|(pick, part, what, code, twist)| Op::Report { pick, part, what, code, twist }),
         2 => (any::<u8>(), 0..3u8, any::<u8>()).prop_map(|(pick, part, twist)| Op::Silent { pick, part, twist }),
         1 => (any::<u8>(), any::<bool>()).prop_map(|(pick, limit)| Op::Due { pick, limit }),
+        2 => (any::<u8>(), 0..6u8).prop_map(|(pick, kind)| Op::Stall { pick, kind }),
         1 => (0..4u8, any::<bool>()).prop_map(|(node, all)| Op::ConfirmDead { node, all }),
         1 => (0..4u8, 0..6u8, 0..6u8, any::<bool>())
             .prop_map(|(node, slot, health, end_lease)| Op::Health { node, slot, health, end_lease }),

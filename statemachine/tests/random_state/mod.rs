@@ -311,6 +311,7 @@ fn lease(random: &mut Random, job: JobId, node: NodeId) -> Lease {
         consumed: Consumption::default(),
         idle_warning: None,
         fetch: ImagePull::default(),
+        stalled_since_wall_ms: 0,
     }
 }
 

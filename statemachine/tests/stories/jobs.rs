@@ -161,6 +161,7 @@ fn a_job_without_enough_memory_is_tried_again_only_where_that_may_help() {
             let consumed = Consumption {
                 peak_mib: 4_096 * u64::from(rank),
                 cpu_ms: 5_000,
+                stalled: false,
                 run_ms: 0,
                 starved,
                 gpus,

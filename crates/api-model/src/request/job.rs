@@ -202,6 +202,23 @@ pub struct JobRequest {
     #[schemars(description = format!("From SIGTERM to SIGKILL, at most a quarter of the lease; \
         by default {}, or that quarter", defaults::KILL_GRACE_MS))]
     pub kill_grace: Input<u64>,
+    /// Fail the attempt if no rank writes output or records a checkpoint for this long, such as 10m, or `off`. It is
+    /// retried according to --retries [default: see `ares policy show`]
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "TIME", help_heading = TIME)]
+    #[serde(rename = "stall_timeout_ms")]
+    #[schemars(range(min = 5_000, max = proto::lease::UNLIMITED_MS))]
+    #[schemars(
+        description = "An attempt fails as STALLED after this long without output or a checkpoint; the maximum \
+        turns that off; the default is in /v1/policy"
+    )]
+    pub stall_timeout: Input<u64>,
+    /// Startup allowance: the stall timeout ends no attempt that has run for less than this [default: see `ares policy
+    /// show`]
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "TIME", help_heading = TIME)]
+    #[serde(rename = "stall_startup_ms")]
+    #[schemars(range(max = MAX_DURATION_MS))]
+    #[schemars(description = "Run time before which the stall timeout ends no attempt; the default is in /v1/policy")]
+    pub stall_startup: Input<u64>,
     /// Signal that asks the job to save its work when it is preempted or requeued, such as USR1 [default: TERM]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "SIGNAL", help_heading = TIME)]
     #[schemars(range(max = 31))]
@@ -480,6 +497,8 @@ impl JobRequest {
             time_limit,
             lease_ttl,
             kill_grace,
+            stall_timeout,
+            stall_startup,
             checkpoint_signal,
             signal,
             retries,
@@ -615,6 +634,8 @@ impl JobRequest {
             shape: Some(shape),
             devices: device_counts(devices),
             limit_ms: time_limit.value(),
+            stall_timeout_ms: stall_timeout.value(),
+            stall_startup_ms: stall_startup.value(),
             lease_ttl_ms,
             kill_grace_ms: match kill_grace.value() {
                 0 => defaults::kill_grace_ms(lease_ttl_ms),

@@ -51,6 +51,8 @@ impl Flags {
             array,
             nice,
             no_requeue,
+            stall_timeout_ms,
+            stall_startup_ms,
             devices,
             abroad,
         } = spec;
@@ -133,6 +135,8 @@ impl Flags {
         flags.text_if(limit_ms > 0, "--time-limit", spelled(limit_ms));
         flags.text_if(lease_ttl_ms > 0, "--lease-ttl", spelled(lease_ttl_ms));
         flags.text_if(!has_default_grace, "--kill-grace", spelled(kill_grace_ms));
+        flags.text_if(stall_timeout_ms > 0, "--stall-timeout", spelled(stall_timeout_ms));
+        flags.text_if(stall_startup_ms > 0, "--stall-startup", spelled(stall_startup_ms));
         flags.push_if(checkpoint_signal > 0, "--checkpoint-signal", FlagValue::Signal(checkpoint_signal));
         flags.0.extend(warning.map(|warning| ("--signal", FlagValue::Warning(warning))));
         flags.text_if(max != defaults::RETRIES, "--retries", max);
@@ -215,6 +219,8 @@ pub fn level_requirements(spec: &v1::JobSpec) -> Vec<LevelRequirement> {
     let federated = "a job in another cluster";
     [
         (3, "--no-requeue", "no_requeue", spec.no_requeue),
+        (3, "--stall-timeout", "stall_timeout_ms", spec.stall_timeout_ms > 0),
+        (3, "--stall-startup", "stall_startup_ms", spec.stall_startup_ms > 0),
         (2, "--nice", "nice", spec.nice != 0),
         (2, "--after after:ID", "after", spec.after.iter().any(|after| after.kind == "after")),
         (2, "--device", "devices", !spec.devices.is_empty()),
@@ -267,6 +273,8 @@ pub const FIELD_FLAGS: &[(&str, &str)] = &[
     ("limit_ms", "--time-limit"),
     ("lease_ttl_ms", "--lease-ttl"),
     ("kill_grace_ms", "--kill-grace"),
+    ("stall_timeout_ms", "--stall-timeout"),
+    ("stall_startup_ms", "--stall-startup"),
     ("retry.max", "--retries"),
     ("retry.on_exit", "--retry-on"),
     ("retry.initial_ms", "--retry-initial"),

@@ -129,6 +129,7 @@ fn job() -> v1::Job {
         details_for: "alice, carol".into(),
         ended_clock_ms: 70_000,
         again_of: 12,
+        stalled_since_unix_ms: 1_800_000_030_000,
         lent: Some(v1::Lent {
             cluster: "berlin".into(),
             job_id: 7,

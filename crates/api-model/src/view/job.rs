@@ -80,6 +80,12 @@ pub struct Job {
     pub lease_ttl_ms: u64,
     /// From SIGTERM to SIGKILL.
     pub kill_grace_ms: u64,
+    /// Longest time without output or a checkpoint; null is the site's default, and 100 years is off.
+    pub stall_timeout_ms: Option<u64>,
+    /// Run time before which the stall timeout ends no attempt; null is the site's default.
+    pub stall_startup_ms: Option<u64>,
+    /// Its last output or checkpoint, while it is flagged as stalled.
+    pub stalled_since: Option<Timestamp>,
     /// The signal that tells a preempted attempt to save its work; null is SIGTERM.
     pub checkpoint_signal: Option<u32>,
     /// The reservation on whose machines it runs.
@@ -204,6 +210,13 @@ pub struct Job {
     pub home: Option<String>,
 }
 
+/// "stalled: no output for 14m", for a job that is flagged.
+pub fn stall_warning(job: &v1::Job, now_unix_ms: i64) -> Option<String> {
+    let silent_ms = u64::try_from(now_unix_ms.saturating_sub(non_zero(job.stalled_since_unix_ms)?)).unwrap_or(0);
+    let unit_ms = if silent_ms < 120_000 { 1_000 } else { 60_000 };
+    Some(format!("stalled: no output for {}", super::spelled(silent_ms - silent_ms % unit_ms)))
+}
+
 impl Job {
     /// Has the run time only if the job has ended.
     pub fn new(job: &v1::Job) -> Self {
@@ -236,6 +249,8 @@ impl Job {
             array: _,
             nice,
             no_requeue,
+            stall_timeout_ms,
+            stall_startup_ms,
             devices,
             abroad,
         } = job.spec.clone().unwrap_or_default();
@@ -301,6 +316,9 @@ impl Job {
             lease_ttl_ms,
             kill_grace_ms,
             checkpoint_signal: non_zero(checkpoint_signal),
+            stall_timeout_ms: non_zero(stall_timeout_ms),
+            stall_startup_ms: non_zero(stall_startup_ms),
+            stalled_since: Timestamp::optional(job.stalled_since_unix_ms),
             reservation: non_empty(&reservation),
             begin: Timestamp::optional(begin_unix_ms),
             deadline: Timestamp::optional(deadline_unix_ms),

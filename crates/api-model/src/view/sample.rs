@@ -28,6 +28,8 @@ pub fn spec() -> v1::JobSpec {
         limit_ms: 3_600_000,
         lease_ttl_ms: 40_000,
         kill_grace_ms: 9_000,
+        stall_timeout_ms: 600_000,
+        stall_startup_ms: 1_800_000,
         retry: Some(v1::Retry { max: 3, initial_ms: 2_000, mult_milli: 1_500, max_ms: 60_000, on_exit: vec![1, 137] }),
         labels: HashMap::from([("team".into(), "vision".into())]),
         tenant: "lab".into(),

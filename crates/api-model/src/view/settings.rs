@@ -160,6 +160,10 @@ pub struct Policy {
     pub turn_wait: String,
     pub idle: Option<IdlePolicy>,
     pub lease: String,
+    /// The default for jobs; 0 is none.
+    pub stall_timeout_ms: u64,
+    /// The default for jobs; 0 is none.
+    pub stall_startup_ms: u64,
     pub default_priority_class: Option<String>,
     pub max_priority: Option<i32>,
     pub trace_collector: Option<String>,
@@ -186,6 +190,8 @@ impl Policy {
             turn_run_ms: policy.turn_run_ms,
             turn_wait_ms: policy.turn_wait_ms,
             lease_ms: policy.lease_ms,
+            stall_timeout_ms: policy.stall_timeout_ms,
+            stall_startup_ms: policy.stall_startup_ms,
             aged_after: or_never(policy.aged_after_ms),
             min_run: spelled(policy.min_run_ms),
             claim: spelled(policy.claim_ms),

@@ -147,7 +147,7 @@ mod tests {
             seen_ms_ago: 0,
             power_mw: None,
         };
-        let rank = |rank| v1::MeasuredRank { rank, mem_mib: 30, peak_mem_mib: 40, cpu_ms: 1_000 };
+        let rank = |rank| v1::MeasuredRank { rank, mem_mib: 30, peak_mem_mib: 40, cpu_ms: 1_000, ..Default::default() };
         let told = v1::MeasureReply {
             ranks: vec![rank(0), rank(1)],
             gpus: (0..seen).map(gpu).collect(),

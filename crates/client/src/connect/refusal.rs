@@ -72,6 +72,8 @@ pub fn with_options(message: &str) -> String {
         ("retry.max_ms", "--retry-max"),
         ("lease_ttl_ms", "--lease-ttl"),
         ("kill_grace_ms", "--kill-grace"),
+        ("stall_timeout_ms", "--stall-timeout"),
+        ("stall_startup_ms", "--stall-startup"),
         ("evict_in_ms", "--evict-after"),
         ("duration_ms", "--duration"),
         ("limit_ms", "--time-limit"),

@@ -16,7 +16,7 @@ use crate::exit::Failure;
 use crate::input::stdin::is_waiting;
 use crate::output::humanize::signal_number;
 use crate::settings::{self, Start};
-use crate::values::{duration_ms, lease_ms, optional_ms, rate_mbps, size_mib, unix_ms};
+use crate::values::{duration_ms, lease_ms, optional_ms, rate_mbps, size_mib, stall_timeout_ms, unix_ms, with_unit_ms};
 
 /// The lease that release 0.1.0 sent if the user named none.
 const LEGACY_LEASE_TTL_MS: u64 = 300_000;
@@ -209,6 +209,8 @@ impl JobArgs {
         let mut request = self.request.clone();
         request.lease_ttl.parse_optional(|text| lease_ms("--lease-ttl", text))?;
         request.kill_grace.parse_optional(|text| duration_ms("--kill-grace", text))?;
+        request.stall_timeout.parse_optional(stall_timeout_ms)?;
+        request.stall_startup.parse_optional(|text| with_unit_ms("--stall-startup", text))?;
         request.mem.parse_optional(|text| size_mib("--mem", text))?;
         request.min_gpu_mem.parse_optional(|text| {
             let mib = size_mib("--min-gpu-mem", text)?;

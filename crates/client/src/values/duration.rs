@@ -88,6 +88,15 @@ pub fn of_slurm(text: &str) -> Option<String> {
     })
 }
 
+/// A stall timeout. It needs a unit: 10 seconds in place of 10 minutes would end a healthy job.
+pub fn stall_timeout_ms(text: &str) -> Result<u64, Failure> {
+    match text {
+        "off" | "0" | proto::lease::UNLIMITED => Ok(proto::lease::UNLIMITED_MS),
+        _ => with_unit_ms("--stall-timeout", text)
+            .map_err(|failure| failure.advise("use a duration such as 10m, or off")),
+    }
+}
+
 /// The length of a lease, which may be `unlimited`.
 pub fn lease_ms(option: &str, text: &str) -> Result<u64, Failure> {
     if text.eq_ignore_ascii_case(proto::lease::UNLIMITED) {

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 
 use crate::exit::Failure;
 
-pub use duration::{duration_ms, duration_or_none_ms, lease_ms, of_slurm, optional_ms, with_unit_ms};
+pub use duration::{duration_ms, duration_or_none_ms, lease_ms, of_slurm, optional_ms, stall_timeout_ms, with_unit_ms};
 pub use share::{percent, share_ppm};
 pub use size::{rate_mbps, size_mib, spelled_mib};
 pub use time::{here, since_ms, unix_ms, until_ms};

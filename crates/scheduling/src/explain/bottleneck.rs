@@ -31,6 +31,7 @@ pub(crate) fn bottleneck(machines: &Machines<'_>, cache: &mut Cache, shape: &Sha
     let own = shape.machines.as_ref().filter(|selector| !selector.account.is_empty() || !selector.things.is_empty());
     let own = own.map(|selector| Selector {
         containers: selector.containers,
+        activity_reports: selector.activity_reports,
         uploads: selector.uploads,
         gpu_share: selector.gpu_share,
         ..selector.user_specified()

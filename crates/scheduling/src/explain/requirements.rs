@@ -49,6 +49,7 @@ pub(crate) fn wider(shape: &Shape) -> Vec<(String, Option<Box<Selector>>)> {
         account: selector.account.clone(),
         devices: selector.devices.clone(),
         containers: selector.containers,
+        activity_reports: selector.activity_reports,
         uploads: selector.uploads,
         gpu_share: selector.gpu_share,
         things: selector.things.clone(),

@@ -75,6 +75,9 @@ pub async fn options(client: &Client, line: &Line, name: &str) -> Result<Vec<Str
         );
     }
     words.extend(preemption_options(line, &site)?);
+    for option in ["stall-timeout", "stall-startup"] {
+        words.extend(line.value(option).map(|value| format!("--{option}={value}")));
+    }
     after_namesakes(client, &mut words).await?;
     words.extend(labels::options(line.value("comment"), size.tasks));
     // Where the cluster chooses the number of machines, there may be several.

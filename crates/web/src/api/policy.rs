@@ -38,6 +38,10 @@ pub(super) struct PolicyChange {
     /// 0 selects the default.
     lease_ms: Option<u64>,
     idle: Option<IdlePolicyChange>,
+    /// The default for jobs; 0: none.
+    stall_timeout_ms: Option<u64>,
+    /// The default for jobs; 0: none.
+    stall_startup_ms: Option<u64>,
     default_priority_class: Nullable<String>,
     /// Applies to jobs without a priority class; null means no limit.
     max_priority: Nullable<i32>,
@@ -96,6 +100,9 @@ pub(super) async fn set(
     ];
     let newer: Vec<_> = newer.into_iter().filter_map(|(field, is_set)| is_set.then_some(field)).collect();
     cx.rpc.require_level_2(&newer).await?;
+    if change.stall_timeout_ms.or(change.stall_startup_ms).is_some() {
+        cx.rpc.require_level(3, &["a stall setting"]).await?;
+    }
     let uploads = v1::UploadLimits {
         max_mib: change.upload_size_mib.unwrap_or(0),
         max_files: change.upload_files.unwrap_or(0),
@@ -121,6 +128,8 @@ pub(super) async fn set(
         default_priority_class: change.default_priority_class.null_as_empty(),
         max_priority: change.max_priority.0.map(|most| most.unwrap_or(i32::MAX)),
         lease_ms: change.lease_ms,
+        stall_timeout_ms: change.stall_timeout_ms,
+        stall_startup_ms: change.stall_startup_ms,
         trace_collector: None,
         uploads,
     };

@@ -49,6 +49,7 @@ use super::node::privileges;
 use super::server::authorization::ClusterTime;
 use super::server::live_usage::UsageMeter;
 use super::shutdown::{self, Shutdown, Stage};
+use super::stalls::ActivityMonitor;
 use super::uploads::Uploads;
 use super::{Error, ExitReason, Options};
 use crate::clock::{self, boot_ms};
@@ -203,6 +204,7 @@ struct Agent {
     /// Highest token ever started here.
     max_token: u64,
     shims: Shims,
+    activity: ActivityMonitor,
     checkpoints: CheckpointRelay,
     history: History,
     ports: Arc<Mutex<Ports>>,
@@ -327,6 +329,7 @@ impl Agent {
                 if let Some(v1::leader_message::What::Ack(ack)) = &message.what {
                     self.clock.compare(clock::wall_ms(), ack.wall_unix_ms);
                     self.time.update(ack.wall_unix_ms);
+                    self.activity.request_stacks(&ack.dump_stacks);
                     if let Ok(members) = ack.members.parse() {
                         self.client.learn(members);
                     }
@@ -408,6 +411,7 @@ impl Agent {
             ca: self.renewal.ca(),
             uses_ca: self.renewal.is_certified(),
             takes_changes: true,
+            activity: self.activity.report(),
             loads: self.conditions.last_loads(&self.facts.gpus),
         }
     }

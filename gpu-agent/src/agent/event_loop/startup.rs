@@ -61,6 +61,7 @@ use crate::agent::server::authorization::{Authorizer, ClusterTime};
 use crate::agent::server::live_usage::UsageMeter;
 use crate::agent::server::logs::{self, NodeService};
 use crate::agent::server::stdin::{CLAIM_TIMEOUT, StdinPipes};
+use crate::agent::stalls::ActivityMonitor;
 use crate::agent::uploads::Uploads;
 use crate::agent::{Error, Options};
 use crate::discovery::GpuBackend;
@@ -205,6 +206,7 @@ impl Agent {
             senders,
             inbox,
             troubles: LogThrottle::default(),
+            activity: ActivityMonitor::default(),
             session: None,
             sessions: 0,
             cluster,
@@ -362,6 +364,7 @@ impl Agent {
             tokio::spawn(self.checkpoints.clone().run(self.client.clone())),
             lane.spawn(self.turnover.clone().watch(gpus)),
             lane.spawn(self.undying.clone().watch(self.shims.clone())),
+            lane.spawn(self.activity.clone().watch(self.shims.clone())),
             lane.spawn(self.accounts.clone().watch(self.senders.events.clone())),
             lane.spawn(self.needs.clone().watch(self.senders.events.clone())),
             lane.spawn(self.access.clone().watch()),

@@ -18,6 +18,7 @@ use crate::agent::core::part::RankState;
 use crate::agent::data_dir::attempts::{ended, is_lock_held, read_foreign_record};
 use crate::agent::health::other_agents::attempt_of;
 use crate::clock::boot_ms;
+use crate::ipc::activity::Activity;
 use crate::ipc::control_page::{ControlPage, Phase, Stop};
 use crate::ipc::deadline_signal;
 use crate::ipc::record::{self, Containment, Pid, UnsavedOutcome, is_damaged, is_gone};
@@ -50,6 +51,14 @@ struct Shim {
     pidfd: AsyncFd<OwnedFd>,
     dir: PathBuf,
     containment: Containment,
+}
+
+/// A running rank whose shim records its output.
+pub struct TrackedRank {
+    pub token: u64,
+    pub shim_pid: i32,
+    pub dir: PathBuf,
+    pub activity: Activity,
 }
 
 /// What keeps a rank from its end.
@@ -331,6 +340,19 @@ impl Shims {
     /// The token and process number of each shim.
     pub fn pids(&self) -> Vec<(u64, i32)> {
         self.lock().iter().map(|(key, shim)| (key.0, shim.pid.number)).collect()
+    }
+
+    /// Sorted by token. Empty while the disk fails, since the records may be outdated.
+    pub fn tracked_ranks(&self) -> Vec<TrackedRank> {
+        if self.pages.is_hung() || self.pages.files.write_error().is_some() {
+            return Vec::new();
+        }
+        let shims = self.lock().clone();
+        let rank = |((token, _), shim): (Key, Arc<Shim>)| {
+            let activity = shim.control.activity().filter(|_| shim.control.held().is_none())?;
+            Some(TrackedRank { token, shim_pid: shim.pid.number, dir: shim.dir.clone(), activity })
+        };
+        shims.into_iter().filter_map(rank).collect()
     }
 
     fn for_attempt(&self, token: u64) -> Vec<(Key, Arc<Shim>)> {

@@ -9,8 +9,10 @@ use proto::v1::{MeasureReply, MeasuredGpu, MeasuredRank};
 use crate::agent::data_dir::attempts::Attempts;
 use crate::agent::data_dir::gpu_history::GpuRecorder;
 use crate::agent::health::gpu_monitor::POLL_INTERVAL;
+use crate::clock::boot_ms;
 use crate::discovery::telemetry::Load;
-use crate::ipc::record::{ExitRecord, Outcome};
+use crate::ipc::control_page::{ControlPage, Phase};
+use crate::ipc::record::{CONTROL, ExitRecord, Outcome};
 use crate::shim::usage::sample::ProcessSnapshot;
 
 /// Process scans take at most 1/N of the time, however often clients ask.
@@ -117,7 +119,9 @@ impl UsageMeter {
             };
             let seen = known.each.entry(rank).or_default();
             let (peak_mem_mib, cpu_ms) = (seen.peak_mem_mib.max(peak_mib), seen.cpu_ms.max(cpu_ms));
-            *seen = MeasuredRank { rank, mem_mib, peak_mem_mib, cpu_ms };
+            let page = ControlPage::open(&dir.join(CONTROL)).ok().filter(|page| page.phase() == Phase::Started);
+            let silent_ms = page.and_then(|page| page.activity()).map(|activity| boot_ms().saturating_sub(activity.at));
+            *seen = MeasuredRank { rank, mem_mib, peak_mem_mib, cpu_ms, silent_ms };
         }
     }
 

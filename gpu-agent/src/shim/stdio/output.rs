@@ -110,7 +110,10 @@ pub(super) fn drain(reader: &OwnedFd, buffer: &mut [u8], mut take: impl FnMut(&[
     for _ in 0..MAX_CONSECUTIVE_READS {
         match rustix::io::read(reader, &mut buffer[..]) {
             Ok(0) => return true,
-            Ok(length) => take(&buffer[..length]),
+            Ok(length) => {
+                crate::ipc::activity::note_output();
+                take(&buffer[..length]);
+            }
             Err(Errno::INTR) => {}
             Err(_) => return false,
         }

@@ -289,6 +289,7 @@ impl Session {
     }
 
     fn take(&mut self, data: &[u8], is_errors: bool) {
+        crate::ipc::activity::note_output();
         if let Some(log) = &mut self.log {
             log.take(data);
         }

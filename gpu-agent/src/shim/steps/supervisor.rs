@@ -23,6 +23,7 @@ use super::session::{FLUSH_TIMEOUT, POLL_INTERVAL, Session};
 use super::socket::{self, socket_name};
 use super::terminal;
 use super::termination::Termination;
+use crate::ipc::activity;
 use crate::ipc::record::{Attachments, Containment, Exit, Failure, Spec, User};
 use crate::shim::bootstrap::{take_stdin, take_stdout};
 use crate::shim::exec::{self, ChildStdio, ExecResult, Starting};
@@ -52,6 +53,9 @@ pub fn main(dir: &Path) -> io::Result<()> {
     let _ = poll(&mut [PollFd::new(&caller, PollFlags::IN)], Some(&REQUEST_TIMEOUT));
     let call = socket::try_receive::<ToStep>(&caller)?.and_then(|first| first.call).unwrap_or_default();
     let Some(step_call::What::Start(start)) = call.what else { return Ok(()) };
+    if !start.env.contains_key(activity::UNTRACKED_STEP) {
+        activity::track(dir);
+    }
     match Step::prepare(dir, spec, &start, &caller) {
         Ok(Some(step)) => step.run(dir, caller, container.as_ref()),
         Ok(None) => Ok(()),

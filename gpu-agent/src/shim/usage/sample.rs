@@ -33,7 +33,7 @@ impl ProcessSnapshot {
     }
 
     /// Each process comes once, even if numbers were used again while the list was read.
-    fn below(&self, top: i32) -> Vec<i32> {
+    pub fn below(&self, top: i32) -> Vec<i32> {
         let (mut found, mut at) = (vec![top], 0);
         while let Some(pid) = found.get(at).copied() {
             found.extend(self.0.get(&pid).into_iter().flatten().filter(|child| **child != top));

@@ -62,6 +62,7 @@ pub fn live_with(
     }
     if let Some((token, lease)) = task.and_then(|task| live_lease(state, task)) {
         shown.token = token;
+        shown.stalled_since_unix_ms = if lease.verdict.is_none() { lease.stalled_since_wall_ms } else { 0 };
         shown.started_clock_ms = lease.began_ms().unwrap_or_default();
         shown.parts = lease.parts.iter().filter_map(|part| placed(state, part)).collect();
         shown.placement_why = why(state, lease, tables);

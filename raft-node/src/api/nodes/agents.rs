@@ -291,6 +291,7 @@ async fn listen(
         context.remarks.record(from, &message.remark);
         context.loads.record(from, &message.loads);
         context.certificates.record(from, &message);
+        context.stalls().record(from, message.activity, context.now_ms());
         context.receive(ReceivedHeartbeat {
             node: from,
             epoch: message.epoch,

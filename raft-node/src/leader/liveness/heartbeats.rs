@@ -81,13 +81,18 @@ fn answer(context: &LeaderContext, beats: &[ReceivedHeartbeat]) {
     if !ending.is_empty() {
         context.offer(&ending);
     }
+    let overdue = context.stalls().overdue();
     let state = context.replica.state();
     // The keeper stays locked until the answers are sent, so that no end is proposed in between.
     let keeper = context.lease_tracker();
     // Their ends were proposed after `ending` was read: their next heartbeats are answered instead.
     let late = &keeper.ending_nodes() - &ending;
     for beat in beats.iter().filter(|beat| !late.contains(&beat.node)) {
-        beat.link.send(answer_to(&keeper, &state, beat.node, beat.epoch, beat.number));
+        let mut answer = answer_to(&keeper, &state, beat.node, beat.epoch, beat.number);
+        if let v1::leader_message::What::Ack(ack) = &mut answer {
+            ack.dump_stacks = ack.tokens.iter().copied().filter(|token| overdue.contains(token)).collect();
+        }
+        beat.link.send(answer);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use statemachine::jobs::mail::DueMail;
 use statemachine::jobs::view::ShownState;
-use statemachine::record::{EndCause, Exit, TaskOutcome, TaskResult};
+use statemachine::record::{EndCause, Exit, Job, TaskOutcome, TaskResult};
 use statemachine::text::{span, utc};
 use statemachine::{JobId, State, TaskKey};
 
@@ -35,10 +35,7 @@ impl MailMessage {
             .get(&TaskKey::only(id))
             .map(|task| &task.value)
             .filter(|task| result.is_some() && task.attempt > 0);
-        let tasks = job.array().filter(|_| result.is_some()).map(|(_, progress)| {
-            let counts = TaskOutcome::ALL.into_iter().zip(progress.ended).filter(|(_, count)| *count > 0);
-            counts.map(|(outcome, count)| format!("{count} {}", name(outcome))).collect::<Vec<_>>().join(", ")
-        });
+        let tasks = result.and_then(|_| task_counts(job));
         let lines = [
             ("Job", Some(id.to_string())),
             ("Name", Some(job.spec.name.to_string())),
@@ -61,12 +58,19 @@ impl MailMessage {
     }
 }
 
-fn name(outcome: TaskOutcome) -> &'static str {
+/// For an array: how its tasks ended.
+pub(crate) fn task_counts(job: &Job) -> Option<String> {
+    let counts = TaskOutcome::ALL.into_iter().zip(job.array()?.1.ended).filter(|(_, count)| *count > 0);
+    Some(counts.map(|(outcome, count)| format!("{count} {}", name(outcome))).collect::<Vec<_>>().join(", "))
+}
+
+pub(crate) fn name(outcome: TaskOutcome) -> &'static str {
     ShownState::from(outcome).name()
 }
 
-fn cause(result: &TaskResult) -> Option<String> {
+pub(crate) fn cause(result: &TaskResult) -> Option<String> {
     Some(match (result.cause, result.exit.filter(|exit| !exit.ok())) {
+        (Some(EndCause::Stalled), _) => "it exceeded its stall timeout".to_owned(),
         (Some(EndCause::Deadline), _) => "it could not meet its deadline".to_owned(),
         (Some(EndCause::Parent(parent)), _) => format!("job {parent} did not end as required"),
         (Some(EndCause::OutOfMemory), _) => "it needed more memory than it asked for".to_owned(),

@@ -45,6 +45,7 @@ pub(crate) fn set(state: &mut State, set: &SetPolicy) -> Result<Reply, Rejection
         default_class: set.default_class.clone().unwrap_or_else(|| now.default_class.clone()),
         max_priority: set.max_priority.unwrap_or(now.max_priority),
         lease_ms: set.lease_ms.unwrap_or(now.lease_ms),
+        stall: state.updated_stall_defaults(set),
         trace_collector: set.trace_collector.clone().unwrap_or_else(|| now.trace_collector.clone()),
         uploads: set.uploads.map_or(now.uploads, |change| now.uploads.updated(change)),
         gpu_sharing: set.gpu_sharing.unwrap_or(now.gpu_sharing),
@@ -88,6 +89,7 @@ impl Planning {
                 self.trace_collector.len()
             ));
         }
+        wrong.extend(self.stall.limits.validation_error());
         if self.reservations > MAX_PLANNED_STARTS {
             wrong.push(format!("reservations is {}, the limit is {MAX_PLANNED_STARTS}", self.reservations));
         }

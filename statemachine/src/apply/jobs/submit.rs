@@ -388,6 +388,9 @@ fn check_numbers(wrong: &mut FieldErrors, spec: &JobSpec) {
     if retries > MAX_RETRIES {
         wrong.push(format!("retry.max is {retries}, the limit is {MAX_RETRIES}"));
     }
+    if let Some(error) = spec.stall().validation_error() {
+        wrong.push(error);
+    }
     if nice.unsigned_abs() > MAX_NICE.unsigned_abs() {
         wrong.push(format!("nice is {nice}, must be -{MAX_NICE} to {MAX_NICE}"));
     }

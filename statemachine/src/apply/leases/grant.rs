@@ -313,6 +313,7 @@ fn build_lease(state: &State, place: &TaskPlacement, masks: &[u128], ttl_ms: u64
         consumed: Consumption::default(),
         idle_warning: None,
         fetch: ImagePull::default(),
+        stalled_since_wall_ms: 0,
     }
 }
 

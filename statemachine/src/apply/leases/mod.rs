@@ -8,4 +8,5 @@ pub(super) mod grant;
 pub(super) mod idle;
 pub(super) mod preempt;
 pub(super) mod report;
+pub(super) mod stall;
 pub(super) mod timeout;

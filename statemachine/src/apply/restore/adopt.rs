@@ -79,6 +79,7 @@ fn rebuild(state: &State, id: JobId, token: Token, gang: &[(NodeId, PastPart)]) 
         consumed: Consumption::default(),
         idle_warning: None,
         fetch: ImagePull::default(),
+        stalled_since_wall_ms: 0,
     })
 }
 

@@ -38,6 +38,9 @@ pub struct Lease {
     pub consumed: Consumption,
     #[serde(with = "Extension::<65>")]
     pub fetch: ImagePull,
+    /// Time of the last output or checkpoint, while the attempt is flagged as stalled; 0 = not flagged.
+    #[serde(with = "Extension::<137>")]
+    pub stalled_since_wall_ms: i64,
 }
 
 /// Machines that fetch the image of the attempt's job.
@@ -57,6 +60,9 @@ pub struct Consumption {
     pub cpu_ms: u64,
     /// The rank that was ended since it needed more memory than the job asked for.
     pub starved: Option<u32>,
+    /// The attempt was ended by its stall timeout.
+    #[serde(with = "Extension::<138>")]
+    pub stalled: bool,
     #[serde(with = "Extension::<67>")]
     pub gpus: GpuUse,
     /// A rank in which a process was killed for lack of memory, whether the rank failed or not. It decides nothing.

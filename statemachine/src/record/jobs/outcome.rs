@@ -33,6 +33,8 @@ pub enum EndCause {
     Parent(JobId),
     /// A rank needed more memory than the job asked for.
     OutOfMemory,
+    /// No rank wrote output or recorded a checkpoint within the stall timeout.
+    Stalled,
 }
 
 /// How a process ended.

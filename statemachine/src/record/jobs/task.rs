@@ -127,6 +127,9 @@ pub struct AttemptRow {
 impl AttemptRow {
     /// What made the attempt fail, where that is known.
     pub fn cause(&self) -> Option<EndCause> {
+        if self.verdict == VerdictKind::Failed && self.consumed.stalled {
+            return Some(EndCause::Stalled);
+        }
         let is_starved = self.verdict == VerdictKind::Failed && self.consumed.starved.is_some();
         is_starved.then_some(EndCause::OutOfMemory)
     }

@@ -37,6 +37,9 @@ pub struct Selector {
     /// The job takes only a share of its one GPU, on a node whose agent supports that.
     #[serde(with = "Extension::<123>")]
     pub gpu_share: Option<ShareRequest>,
+    /// Only nodes whose agent reports output activity, for a job with a stall timeout.
+    #[serde(with = "Extension::<136>")]
+    pub activity_reports: bool,
 }
 
 /// The memory that a job needs on each GPU. `gpu_memory` has the rules.

@@ -64,6 +64,7 @@ pub(super) fn name(command: &Command) -> &'static str {
         Command::Federate(_) => "federate",
         Command::History(_) => "history",
         Command::ExtendLeases { .. } => "extend_leases",
+        Command::Stall { .. } => "stall",
         Command::ReserveUpload { .. } => "reserve_upload",
         Command::ConfirmUpload { .. } => "confirm_upload",
     }
@@ -290,6 +291,7 @@ pub(super) fn commands() -> Vec<Command> {
         Command::WarnIdle { tokens: vec![Token(7), Token(300)], is_idle: true },
         Command::ReclaimIdle(Preempt { task: TaskKey::only(JobId(300)), victims: vec![Token(7)], parts: Vec::new() }),
         Command::RecordReachability { unreachable: vec![NodeId(300)], reachable: vec![NodeId(1)] },
+        Command::Stall { token: Token(7), change: StallChange::End { silent_ms: 70_000 } },
     ]
 }
 

@@ -242,6 +242,7 @@ pub(super) fn lease(phase: LeasePhase) -> Lease {
         consumed: Consumption::default(),
         idle_warning: None,
         fetch: ImagePull::default(),
+        stalled_since_wall_ms: 0,
     }
 }
 

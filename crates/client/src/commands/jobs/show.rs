@@ -152,6 +152,7 @@ fn print_state(job: &v1::Job, name: &str) {
     let id = if job.array_job_id == 0 { job.id.to_string() } else { format!("{}, job {}", array::label(job), job.id) };
     line("Job", &format!("{id} ({name})"));
     line("State", &state);
+    line("Warning", &view::stall_warning(job, jiff::Timestamp::now().as_millisecond()).unwrap_or_default());
     if let Some(progress) = &job.array {
         line("Array", &array::summary(progress));
         line("Held", &array::all_indexes(&job.held_indexes));
@@ -193,6 +194,8 @@ fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
         array: _,
         nice,
         no_requeue,
+        stall_timeout_ms,
+        stall_startup_ms,
         devices,
         abroad,
     } = spec;
@@ -230,6 +233,9 @@ fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
         line("Signal", &format!("{signal} is sent before a requeue, so that the job can save its work"));
     }
     line("Retries", &format!("{}, {} used", retry.map_or(0, |retry| retry.max), job.retries_used));
+    let stall = [("timeout", stall_timeout_ms), ("startup allowance", stall_startup_ms)];
+    let stall = stall.iter().filter(|(_, ms)| *ms > 0).map(|(name, ms)| format!("{name} {}", view::spelled(*ms)));
+    line("Stall", &stall.collect::<Vec<_>>().join(", "));
     line("Reserved", &reservation);
     line("Begin", &moment(begin_unix_ms));
     line("Deadline", &moment(deadline_unix_ms));

@@ -14,7 +14,7 @@ use crate::exit::{Failure, Outcome};
 use crate::global::Global;
 use crate::output::humanize::spelled;
 use crate::output::{self, Format};
-use crate::values::{duration_ms, duration_or_none_ms, size_mib};
+use crate::values::{duration_ms, duration_or_none_ms, size_mib, stall_timeout_ms, with_unit_ms};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -80,6 +80,13 @@ struct Set {
     /// restart when their node stops responding; 2m to 24h, or `unlimited`
     #[arg(long, value_name = "TIME")]
     lease: Option<String>,
+    /// Default stall timeout, such as 30m, or `off`. A new or shorter one applies only to jobs submitted afterwards;
+    /// interactive jobs are exempt
+    #[arg(long, value_name = "TIME")]
+    stall_timeout: Option<String>,
+    /// Default startup allowance, during which the stall timeout ends no attempt, such as 1h, or 0
+    #[arg(long, value_name = "TIME")]
+    stall_startup: Option<String>,
     /// OpenTelemetry collector that receives a trace of each finished job, such as `http://collector:4318`; "" for none
     #[arg(long, value_name = "URL")]
     trace_collector: Option<String>,
@@ -108,6 +115,8 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 (request.max_priority.is_some(), "--max-priority", 2),
                 (request.lease_ms.is_some(), "--lease", 2),
                 (request.lease_ms == Some(proto::lease::UNLIMITED_MS), "--lease unlimited", 3),
+                (request.stall_timeout_ms.is_some(), "--stall-timeout", 3),
+                (request.stall_startup_ms.is_some(), "--stall-startup", 3),
                 (request.trace_collector.is_some(), "--trace-collector", 2),
                 (request.uploads.is_some(), "an upload limit", 3),
             ];
@@ -142,6 +151,7 @@ fn request(set: Set) -> Result<v1::SetPolicyRequest, Failure> {
         quota_mib: sized("--upload-quota", set.upload_quota.as_deref())?,
         keep_ms: timed("--upload-keep", set.upload_keep.as_deref())?.unwrap_or(0),
     };
+    let startup_ms = |text| if text == "0" { Ok(0) } else { with_unit_ms("--stall-startup", text) };
     let request = v1::SetPolicyRequest {
         request_id: Default::default(),
         order: set.order,
@@ -157,6 +167,8 @@ fn request(set: Set) -> Result<v1::SetPolicyRequest, Failure> {
         default_priority_class: set.default_priority_class,
         max_priority: max_priority.transpose()?,
         lease_ms: set.lease.as_deref().map(|text| crate::values::lease_ms("--lease", text)).transpose()?,
+        stall_timeout_ms: set.stall_timeout.as_deref().map(stall_timeout_ms).transpose()?,
+        stall_startup_ms: set.stall_startup.as_deref().map(startup_ms).transpose()?,
         trace_collector: set.trace_collector.map(|url| if url == "none" { String::new() } else { url }),
         uploads: (uploads != v1::UploadLimits::default()).then_some(uploads),
     };
@@ -204,6 +216,9 @@ fn show(global: &Global) -> Outcome {
             }
             println!("Lease         {} by default", spelled(policy.lease_ms));
             println!("Idle GPUs     {}", idle_policy::describe(policy.idle.as_ref()));
+            let timeout =
+                if policy.stall_timeout_ms == 0 { "off".to_owned() } else { spelled(policy.stall_timeout_ms) };
+            println!("Stall timeout {timeout} by default; startup allowance {}", spelled(policy.stall_startup_ms));
             if let Some(v1::UploadLimits { max_mib, max_files, quota_mib, keep_ms }) = policy.uploads {
                 println!("Uploads       up to {max_mib} MiB and {max_files} files each, and {quota_mib} MiB per user");
                 println!("              kept for {} after their last job", spelled(keep_ms));

@@ -299,7 +299,7 @@ fn row(job: &v1::Job, ran: Option<Ran>, silent: &SilentNodes, long: bool) -> Row
             format!("held: {}; the others: {}", array::indexes(&job.held_indexes), reason(job, now))
         }
         None if nodes.is_empty() => reason(job, now),
-        None => nodes,
+        None => view::stall_warning(job, now).map(|warning| format!("{nodes} ({warning})")).unwrap_or(nodes),
     });
     Row { name: job.id.to_string(), cells, json: view::to_json(view::Job::with_run_time(job, ran)) }
 }

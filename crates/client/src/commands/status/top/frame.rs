@@ -11,6 +11,7 @@ use crate::output::{aligned, visible, wrapped};
 
 /// Of the overview: machines in trouble that it names.
 const MAX_UNHEALTHY_NODES: usize = 3;
+const MAX_STALLED_JOBS: usize = 3;
 /// Characters of a name in a column.
 const MAX_NAME_CHARS: usize = 24;
 const BOLD: &str = "1";
@@ -60,6 +61,7 @@ impl<'a> Frame<'a> {
         match shown {
             Pane::Overview => {
                 add(&mut lines, self.troubles(MAX_UNHEALTHY_NODES));
+                add(&mut lines, self.stalled());
                 let map = self.map(left(&lines) / 2);
                 add(&mut lines, map);
                 let jobs = self.jobs(left(&lines));
@@ -102,6 +104,17 @@ impl<'a> Frame<'a> {
             self.styled(colour, &(if self.has_unicode { sign } else { ascii }).repeat(run.len()))
         };
         marks.chunk_by(|one, next| one == next).map(run).collect()
+    }
+
+    fn stalled(&self) -> Vec<String> {
+        let Some(stalled) = &self.overview.stalled else { return Vec::new() };
+        let line = |job: &v1::Job| {
+            let warning = view::stall_warning(job, self.overview.now_unix_ms)?;
+            Some(self.styled("1;33", &self.fitted(&format!("! job {} of {} {warning}", label(job), job.user))))
+        };
+        let more = stalled.count.saturating_sub(MAX_STALLED_JOBS as u64);
+        let more = (more > 0).then(|| format!("  and {}: ares queue", counted(more, "more stalled job")));
+        stalled.first.iter().take(MAX_STALLED_JOBS).filter_map(line).chain(more).collect()
     }
 
     fn troubles(&self, most: usize) -> Vec<String> {
@@ -176,7 +189,11 @@ impl<'a> Frame<'a> {
                     0 => (if job.reason_code.is_empty() { "-" } else { "?" }).to_owned(),
                     start => summary::within(start, now),
                 },
-                if job.reason.is_empty() { nodes.join(",") } else { reason(job, now) },
+                if job.reason.is_empty() {
+                    view::stall_warning(job, now).unwrap_or_else(|| nodes.join(","))
+                } else {
+                    reason(job, now)
+                },
             ]
         };
         let heads = ["JOB", "NAME", "USER", "STATE", "GPUS", "STARTS", "REASON / NODES"].map(str::to_owned).to_vec();
