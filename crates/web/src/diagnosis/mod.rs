@@ -193,7 +193,7 @@ impl Collector<'_> {
                 is_placeholder: false,
                 unavailable: report.as_ref().err().map(|status| status.message().to_owned()),
                 report: report.unwrap_or_default(),
-                silent_ms: None,
+                silent_ms: measured.and_then(|measured| measured.silent_ms),
                 mem_mib: measured.map(|measured| measured.mem_mib),
                 gpus: usage.gpus.iter().filter(|gpu| uuids.contains(&gpu.uuid)).cloned().collect(),
             });

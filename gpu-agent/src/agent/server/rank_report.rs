@@ -1,6 +1,5 @@
 //! Collects the evidence for `ares why` about one rank. The caller interprets it.
 
-use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -9,17 +8,16 @@ use std::path::Path;
 use proto::v1;
 
 use super::logs::{self, NodeService};
+use crate::agent::stalls::waits;
 use crate::clock::wall_ms;
-use crate::ipc::record::{self, Cause, ExitRecord, Outcome, PROC, Pid};
+use crate::ipc::record::{self, Cause, ExitRecord, Outcome};
 use crate::ipc::time_index;
 use crate::job::torchrun;
-use crate::shim::isolation::process_scan;
 use crate::sys::credentials::as_user;
-use crate::sys::{dir_tree, kernel_text};
+use crate::sys::dir_tree;
 
 const MAX_TAIL_BYTES: u64 = 256 << 10;
 const MAX_LINES: usize = 4_000;
-const MAX_PROCESSES: usize = 256;
 /// A smaller difference from the cluster's clock may be the latency of a heartbeat.
 const MIN_SKEW_MS: i64 = 2_000;
 
@@ -57,9 +55,9 @@ impl NodeService {
             report.oom_killed = used.out_of_memory || used.oom_killed;
             report.ended_unix_ms = skew.correct(wall_ms);
             report.error_file = self.error_file(request.token, request.rank).unwrap_or_default().into();
-        } else {
-            report.waits = waits(&dir);
         }
+        let waits = if report.exit.is_some() { waits::load(&dir).unwrap_or_default() } else { waits::sample(&dir) };
+        report.waits = waits.into_iter().map(|(worker, state)| v1::ProcessWait { worker, state }).collect();
         for name in [record::LOG, record::REDIRECTED] {
             report.lines.extend(tail(&dir.join(name), request.tail_bytes.min(MAX_TAIL_BYTES), skew)?);
         }
@@ -83,41 +81,4 @@ fn tail(path: &Path, bytes: u64, skew: ClockSkew) -> io::Result<Vec<v1::OutputLi
     let mut data = vec![0; (end - offset) as usize];
     file.read_exact_at(&mut data, offset)?;
     Ok(v1::LogChunk { data: data.into(), offset, times: skew.times(path, offset..end), ..Default::default() }.lines())
-}
-
-/// Where the rank's main process is blocked, or each of its torchrun workers. Wrappers that wait for a child are skipped.
-fn waits(dir: &Path) -> Vec<v1::ProcessWait> {
-    let children = |pid| process_scan::children(Path::new(PROC), pid);
-    let shim = Pid::read(dir).ok().filter(Pid::is_alive);
-    let mut queue: VecDeque<i32> = shim.into_iter().flat_map(|shim| children(shim.number)).collect();
-    let mut found = BTreeMap::new();
-    for _ in 0..MAX_PROCESSES {
-        let Some(pid) = queue.pop_front() else { break };
-        queue.extend(children(pid));
-        if let Some(state) = wait_state(pid) {
-            found.entry(worker_rank(pid)).or_insert(state);
-        }
-    }
-    if found.len() > 1 {
-        found.remove(&None);
-    }
-    found.into_iter().map(|(worker, state)| v1::ProcessWait { worker, state }).collect()
-}
-
-fn wait_state(pid: i32) -> Option<String> {
-    let read = |name| kernel_text::read(format!("{PROC}/{pid}/{name}")).ok();
-    let (stat, channel) = (read("stat")?, read("wchan").unwrap_or_default());
-    match (record::stat_fields(&stat).next()?, channel.trim()) {
-        ("Z" | "X", _) | (_, "do_wait") => None,
-        ("R", _) => Some("running".into()),
-        ("T" | "t", _) => Some("stopped".into()),
-        (_, "" | "0") => Some("blocked".into()),
-        (_, function) => Some(format!("blocked in {function}")),
-    }
-}
-
-fn worker_rank(pid: i32) -> Option<u32> {
-    let environment = kernel_text::read(format!("{PROC}/{pid}/environ")).ok()?;
-    let value = |prefix: &str| environment.split('\0').find_map(|entry| entry.strip_prefix(prefix));
-    value("TORCHELASTIC_RUN_ID=").and(value("RANK="))?.parse().ok()
 }

@@ -3,6 +3,7 @@
 
 mod redirected;
 mod stacks;
+pub mod waits;
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -81,7 +82,10 @@ impl ActivityMonitor {
         for (token, tasks) in shared.dumps.iter_mut().filter(|(_, tasks)| tasks.is_empty()) {
             for rank in ranks.iter().filter(|rank| rank.token == *token) {
                 let (dir, pids) = (rank.dir.clone(), processes.below(rank.shim_pid));
-                tasks.push(spawn_blocking(move || stacks::dump(&dir, &pids)));
+                tasks.push(spawn_blocking(move || {
+                    let _ = waits::save(&dir);
+                    stacks::dump(&dir, &pids);
+                }));
             }
         }
         offsets

@@ -57,6 +57,7 @@ pub fn run(args: OneJob, global: Global) -> Outcome {
             more.extend(
                 failed_tasks::first_unstarted(&client, &job).await.map(|told| row("Not run", &format!("{told}."))),
             );
+            more.extend(view::stall_warning(&job, why.now_unix_ms).map(|warning| row("Warning", &warning)));
             more.extend(ended(&job, has_error));
         }
         match &found {
