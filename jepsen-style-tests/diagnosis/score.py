@@ -43,7 +43,7 @@ def cluster() -> Iterator[Path]:
         try:
             run(SCRIPTS / "up", "--replicas", "1", "--allow-accounts", "own")
             variables = run("bash", "-c", '. "$ARES_DIR/env" && env -0').split("\0")[:-1]
-            os.environ.update(variable.split("=", 1) for variable in variables)
+            os.environ.update(dict(variable.split("=", 1) for variable in variables))
             options = ["--gpus", "sim:dgx1-v100", *(["--allow-root-jobs"] if os.geteuid() == 0 else [])]
             for node in ("n1", "n2"):
                 run(SCRIPTS / "join", os.environ["ARES_SERVER"], "--name", node, *options)

@@ -2,11 +2,13 @@
 //!
 //! The first rank to exit is often a victim: it loses its connection while the culprit is still shutting down.
 
+use std::ops::Range;
+
 use api_model::view::{RankError, Timestamp};
 use proto::v1;
 
 use super::causes::HOST_OUT_OF_MEMORY;
-use super::output::{self, Error, MAX_TEARDOWN_MS};
+use super::output::{self, Error, MAX_TEARDOWN_MS, Output};
 use super::{Evidence, outliers, process_name};
 
 const STALLED: &str = "STALLED";
@@ -92,9 +94,35 @@ impl Process<'_> {
     }
 }
 
-fn processes<'a>(attempt: &v1::Attempt, rank: &'a Evidence) -> Vec<Process<'a>> {
+fn all_processes<'a>(attempt: &v1::Attempt, ranks: &'a [Evidence]) -> Vec<Process<'a>> {
+    let outputs: Vec<(&Evidence, Output)> = ranks
+        .iter()
+        .filter(|rank| !rank.is_placeholder)
+        .map(|rank| (rank, output::parse(&rank.report.lines)))
+        .collect();
+    // A torchrun that is stopped prints no summary, so its silent workers are inferred from the number per rank.
+    let count = outputs.iter().map(|(_, output)| output.worker_pids.len() as u32).max().unwrap_or(0);
+    let is_uniform = count > 0
+        && outputs.iter().all(|(rank, output)| {
+            output.errors.keys().flatten().chain(output.workers.keys()).all(|worker| worker / count == rank.rank)
+        });
+    let mut all = Vec::new();
+    for (rank, output) in outputs {
+        let has_workers = !output.worker_pids.is_empty() || output.errors.keys().any(Option::is_some);
+        let count = if is_uniform && has_workers { count } else { 0 };
+        all.extend(processes(attempt, rank, output, rank.rank * count..(rank.rank + 1) * count));
+    }
+    all
+}
+
+fn processes<'a>(
+    attempt: &v1::Attempt,
+    rank: &'a Evidence,
+    output: Output,
+    expected_workers: Range<u32>,
+) -> Vec<Process<'a>> {
     let report = &rank.report;
-    let output::Output { mut errors, workers, last_lines } = output::parse(&report.lines);
+    let Output { mut errors, workers, last_lines, .. } = output;
     // The cluster has recorded one exit, which helps if that agent is unreachable or of an older release.
     let is_recorded = attempt.has_exit && attempt.text.starts_with(&format!("rank {} ", rank.rank));
     let recorded_error = || output::parse_error_file(&report.error_file);
@@ -107,7 +135,7 @@ fn processes<'a>(attempt: &v1::Attempt, rank: &'a Evidence) -> Vec<Process<'a>> 
         error: if errors.is_empty() { recorded_error() } else { errors.remove(&None) },
         last_lines,
     };
-    if workers.is_empty() && errors.keys().all(|label| *label == Some(rank.rank)) {
+    if workers.is_empty() && expected_workers.is_empty() && errors.keys().all(|label| *label == Some(rank.rank)) {
         main.error = errors.into_values().next().or(main.error);
         return vec![main];
     }
@@ -125,12 +153,16 @@ fn processes<'a>(attempt: &v1::Attempt, rank: &'a Evidence) -> Vec<Process<'a>> 
         all.push(main.clone());
     }
     all.extend(errors.into_iter().map(|(worker, error)| Process { worker, error: Some(error), ..main.clone() }));
+    for worker in expected_workers.map(Some) {
+        if all.iter().all(|process| process.worker != worker) {
+            all.push(Process { worker, error: None, ..main.clone() });
+        }
+    }
     all
 }
 
 pub(super) fn root_cause(attempt: &v1::Attempt, ranks: &[Evidence]) -> Option<RankError> {
-    let all: Vec<_> =
-        ranks.iter().filter(|rank| !rank.is_placeholder).flat_map(|rank| processes(attempt, rank)).collect();
+    let all = all_processes(attempt, ranks);
     let with_role = |role| all.iter().filter(move |process| process.role() == role);
     let first = |role| with_role(role).min_by_key(|process| (process.unix_ms() == 0, process.unix_ms()));
     if attempt.cause == STALLED {

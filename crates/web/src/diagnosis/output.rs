@@ -1,6 +1,6 @@
 //! Parses the end of one rank's output: the errors of each process, and torchrun's summary of its workers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use proto::v1;
 
@@ -56,6 +56,8 @@ pub(super) struct Output {
     /// By the global rank that torch prefixes to a traceback; `None` for lines without a prefix.
     pub errors: BTreeMap<Option<u32>, Error>,
     pub workers: BTreeMap<u32, WorkerExit>,
+    /// The workers that torchrun signalled or listed.
+    pub worker_pids: BTreeSet<i32>,
     /// The last lines before any shutdown messages of torchrun.
     pub last_lines: Vec<String>,
 }
@@ -171,7 +173,7 @@ fn number_after(text: &str, key: &str) -> Option<i32> {
 
 pub(super) fn parse(lines: &[v1::OutputLine]) -> Output {
     let (mut output, mut streams) = (Output::default(), BTreeMap::<_, Stream>::new());
-    let (mut worker, mut signalled_pids, mut shutdown_ms) = (None, Vec::new(), None);
+    let (mut worker, mut shutdown_ms) = (None, None);
     // What follows a stall timeout is stack dumps and the reaction to being stopped.
     let lines =
         lines.iter().take_while(|line| !(line.text.starts_with("[ares: ") && line.text.contains("stall timeout")));
@@ -181,13 +183,13 @@ pub(super) fn parse(lines: &[v1::OutputLine]) -> Output {
         if text.contains("elastic")
             && ["closing signal", "death signal", "failed (exitcode"].iter().any(|it| text.contains(it))
         {
-            signalled_pids.extend(number_after(text, "Sending process "));
+            output.worker_pids.extend(number_after(text, "Sending process "));
             shutdown_ms.get_or_insert(line.unix_ms);
         } else if let Some(rank) = number_after(text, "  rank      : ") {
             worker = u32::try_from(rank).ok();
         } else if let Some((code, worker)) = number_after(text, "  exitcode  : ").zip(worker) {
             let exit = v1::Exit { code: code.max(0), signal: code.min(0).unsigned_abs() };
-            let stopped = number_after(text, "(pid: ").is_some_and(|pid| signalled_pids.contains(&pid));
+            let stopped = number_after(text, "(pid: ").is_some_and(|pid| !output.worker_pids.insert(pid));
             output.workers.insert(worker, WorkerExit { exit, stopped, unix_ms: shutdown_ms.unwrap_or(line.unix_ms) });
         } else if !text.is_empty() {
             streams.entry(rank).or_default().push(line.unix_ms, text);

@@ -61,6 +61,15 @@ fn torchruns_root_cause_may_be_a_victim() {
 }
 
 #[test]
+fn the_silent_worker_of_a_stopped_torchrun_is_inferred() {
+    let signals = "elastic] Sending process 7 closing signal\nelastic] Sending process 8 closing signal";
+    let first = format!("[rank0]: {PEER}\n[rank1]: {PEER}\n{signals}");
+    let second = format!("[rank3]: {PEER}\n{signals}");
+    let error = blame(&[rank(0, STOPPED, &[(99, &first)]), rank(1, STOPPED, &[(99, &second)])]);
+    assert_eq!((error.rank, error.worker), (Some(1), Some(2)));
+}
+
+#[test]
 fn causes_are_recognized() {
     for (text, cause) in [
         (" 3%|#  [rank0]: torch.OutOfMemoryError: CUDA out of memory.", Some("CUDA_OUT_OF_MEMORY")),
