@@ -4,11 +4,13 @@
 //! - `planner` runs them through the product's own scheduler.
 //! - `baseline` and `placement` are the policies from the literature that it is compared with.
 //! - `slurm` compares a Slurm accounting log with what the planner would have done.
+//! - `lab` measures the features that reduce waste, on a synthetic week.
 
 #![forbid(unsafe_code)]
 
 pub mod baseline;
 mod interner;
+pub mod lab;
 pub mod placement;
 mod planner;
 pub mod policy;

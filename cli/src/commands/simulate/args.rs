@@ -9,10 +9,10 @@ use trace_simulator::policy::Policy;
 pub struct Args {
     /// Job trace with the columns id, submit_s, duration_s, gpus and optionally gpu_milli, cpus, mem_mib, tenant,
     /// requested_s, gpu_type
-    #[arg(long, value_name = "FILE", required_unless_present = "sacct")]
+    #[arg(long, value_name = "FILE", required_unless_present_any = ["sacct", "lab"])]
     pub(super) jobs: Option<PathBuf>,
     /// Node list with the columns name, gpus and optionally gpu_type, cpus, mem_mib
-    #[arg(long, value_name = "FILE", required_unless_present = "sacct")]
+    #[arg(long, value_name = "FILE", required_unless_present_any = ["sacct", "lab"])]
     pub(super) nodes: Option<PathBuf>,
     /// Output of `sacct -a -P`; compares what Slurm did with what Ares would have done
     #[arg(long, value_name = "FILE")]
@@ -21,6 +21,10 @@ pub struct Args {
     /// Output of `scontrol show node -o`, for --sacct; without it, only nodes that ran jobs are simulated
     #[arg(long, requires = "sacct", value_name = "FILE")]
     pub(super) scontrol_nodes: Option<PathBuf>,
+    /// Simulate a synthetic lab's week with and without stall timeouts, idle reclaim, budgets and GPU shares
+    #[arg(long, conflicts_with_all = ["jobs", "nodes", "sacct", "scontrol_nodes", "policies", "html", "waits"])]
+    #[arg(conflicts_with_all = ["saturate", "listed_order", "pooled", "window", "jitter"])]
+    pub(super) lab: bool,
     /// Policy to simulate; repeat to compare several [default: default]
     #[arg(long = "policy", value_name = "NAME", value_parser = policy)]
     pub(super) policies: Vec<Policy>,

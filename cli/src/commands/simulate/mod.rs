@@ -3,6 +3,7 @@
 
 mod args;
 mod export;
+mod lab;
 mod plots;
 mod slurm;
 mod trace;
@@ -14,6 +15,7 @@ use client::global::Global;
 
 pub fn run(args: Args, global: Global) -> Outcome {
     match (&args.jobs, &args.nodes, &args.sacct) {
+        _ if args.lab => lab::run(args.seed, &global),
         (_, _, Some(log)) => slurm::run(log, &args, &global),
         (Some(jobs), Some(nodes), None) => trace::run(jobs, nodes, &args, &global),
         _ => Err(Failure::usage("no job list or node list was given").advise("use --jobs and --nodes")),

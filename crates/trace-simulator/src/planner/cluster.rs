@@ -2,21 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use statemachine::command::{
-    GpuFacts, PartReport, PlacementPart, Plan, RankExit, RegisterNode, Report, ReportItem, SetPriority, SetTenant,
-    SubmitJob, TaskPlacement, default_retry,
-};
+use statemachine::{Cmd, Code, Command, Entry, GpuUuid, JobId, LEVEL, NodeId, Outcome, Reply, State, Token};
+use statemachine::command::{GpuFacts, PartReport, PlacementPart, Plan, RankExit, RegisterNode, Report, ReportItem, SetPriority, SetTenant, SubmitJob, TaskPlacement, default_retry};
 use statemachine::nodes::fit;
 use statemachine::nodes::selector::Selector;
-use statemachine::record::{
-    Array, Class, Exit, ExitCause, GpuHealth, KillStrength, PciClass, ShareRequest, ShareSize, StoredReply,
-};
+use statemachine::record::{Array, Class, Exit, ExitCause, GpuHealth, KillStrength, PciClass, ShareRequest, ShareSize, StoredReply};
 use statemachine::settings::Settings;
 use statemachine::spec::{Body, JobOptions, JobSpec, Retry, Shape};
-use statemachine::{Cmd, Code, Command, Entry, GpuUuid, JobId, LEVEL, NodeId, Outcome, Reply, State, Token};
 
-use super::workload::{Gang, Job, SimulationError, Workload};
 use crate::resources::Capacity;
+use super::workload::{Gang, Job, SimulationError, Submission, Workload};
 
 /// A machine with more GPUs is registered as one node per GPU, each with all of its cores and memory. Traces describe a
 /// whole pool as one such machine, and the planner's search for the best GPUs of a node is exponential in their number.
@@ -40,13 +35,13 @@ const WALL_EPOCH_MS: i64 = 1_700_000_000_000;
 
 /// How the ranks of an attempt end.
 #[derive(Clone, Copy)]
-pub(super) enum Termination {
+pub enum Termination {
     Success,
     Failure,
     Preempted,
 }
 
-pub(super) struct Cluster<'a> {
+pub struct Cluster<'a> {
     pub state: State,
     workload: &'a Workload,
     /// The nodes of each machine.
@@ -128,7 +123,19 @@ impl<'a> Cluster<'a> {
 
     /// Submits a job, or an array of `tasks` such jobs. Returns `None` if it can never run.
     pub fn submit(&mut self, job: &Job, tasks: usize) -> Result<Option<JobId>, SimulationError> {
-        let (workload, submission) = (self.workload, job.submission);
+        self.submit_with(job.submission, tasks, |request| {
+            // A running job goes first if it cannot be pinned to its machines.
+            request.spec.priority = job.running_on.is_some().into();
+        })
+    }
+
+    pub fn submit_with(
+        &mut self,
+        submission: Submission,
+        tasks: usize,
+        adjust: impl FnOnce(&mut SubmitJob),
+    ) -> Result<Option<JobId>, SimulationError> {
+        let workload = self.workload;
         let shape = self.shapes.entry(submission.gang).or_insert_with(|| shape(workload, submission.gang));
         let Some(shape) = shape.clone() else { return Ok(None) };
         let array = submission.array.map(|_| Array { ranges: vec![(0, tasks as u32 - 1)], throttle: 0 });
@@ -137,14 +144,13 @@ impl<'a> Cluster<'a> {
         // A list of types would state a preference, which traces lack. The machine set restricts such a job.
         let types = submission.gang.per_machine.types;
         let names_type = workload.has_gpu_types && types.is_power_of_two() && shape.gpus() > 0;
-        let request = SubmitJob {
+        let mut request = SubmitJob {
             tenant: if is_tenant { user.clone() } else { DEFAULT_TENANT.into() },
             queue: "default".into(),
             gpu_types: Vec::from_iter(names_type.then(|| type_name(types.trailing_zeros()))),
             spec: JobSpec {
                 name: "job".into(),
-                // A running job goes first if it cannot be pinned to its machines.
-                priority: job.running_on.is_some().into(),
+                priority: 0,
                 shape,
                 limit_ms: submission.limit_s.map_or(0, |limit_s| limit_s.clamp(1, MAX_LIMIT_S) * 1_000),
                 lease_ttl_ms: 0,
@@ -157,6 +163,7 @@ impl<'a> Cluster<'a> {
             hold: false,
             priority_class: if submission.preemptible { PREEMPTIBLE_CLASS.into() } else { String::new() },
         };
+        adjust(&mut request);
         match self.apply(&user, Command::SubmitJob(Box::new(request)))? {
             Outcome::Done(Reply::Stored(StoredReply::Job(id))) => Ok(Some(id)),
             Outcome::Rejected(rejection) if rejection.code == Code::NeverFits => Ok(None),
@@ -231,7 +238,11 @@ impl<'a> Cluster<'a> {
 
     /// Applies a command that must succeed.
     pub fn execute(&mut self, command: Command) -> Result<Reply, SimulationError> {
-        match self.apply(ACTOR, command)? {
+        self.execute_as(ACTOR, command)
+    }
+
+    pub fn execute_as(&mut self, actor: &str, command: Command) -> Result<Reply, SimulationError> {
+        match self.apply(actor, command)? {
             Outcome::Done(reply) => Ok(reply),
             other => Err(unexpected(&other)),
         }
@@ -251,7 +262,7 @@ fn unexpected(response: &dyn std::fmt::Debug) -> SimulationError {
     SimulationError(format!("unexpected response of the state machine: {response:?}"))
 }
 
-fn user_name(user: u32) -> String {
+pub fn user_name(user: u32) -> String {
     format!("user{user}")
 }
 

@@ -4,7 +4,7 @@
 //! `workload` is the input, `cluster` stands in for the leader and the agents, and `driver` is the event loop.
 //! `from_trace` converts a job trace; `crate::slurm` converts an accounting log.
 
-mod cluster;
+pub mod cluster;
 pub mod driver;
 pub mod fill;
 pub mod from_trace;
