@@ -5,23 +5,23 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use proto::v1::{GpuState, self};
+use proto::v1::{self, GpuState};
 use scheduling::Forecast;
 use scheduling::explain::Explainer;
 use scheduling::plan::Cache;
-use statemachine::{NodeId, State, UserId};
 use statemachine::record::{GpuHealth, Node, NodeAdmin, PartState, Role};
 use statemachine::state::TimerKind;
+use statemachine::{NodeId, State, UserId};
 use tokio::sync::Mutex;
 use tokio::time::MissedTickBehavior;
 use tonic::{Request, Response, Status};
 
-use crate::auth::authenticate::{AuthMethod, Person};
 use super::Api;
 use super::admin::cluster::hidden_nodes;
-use super::jobs::view;
 use super::jobs::filter::ListQuery;
+use super::jobs::view;
 use super::nodes::idle_gpus;
+use crate::auth::authenticate::{AuthMethod, Person};
 
 /// An overview is reused for `CACHE_TTL_FACTOR` times as long as it took, within these bounds.
 const CACHE_TTL_FACTOR: u32 = 50;

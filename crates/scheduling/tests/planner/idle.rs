@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use scheduling::idle::IdleMonitor;
 use scheduling::{Limits, Reason};
 use statemachine::command::{Preempt, SetPolicy, SetTenant};
-use statemachine::record::{IdleMode, IdlePolicy, IdlePolicyChange, Lease};
+use statemachine::record::{IdleMode, IdlePolicy, IdlePolicyChange, Lease, ShareRequest, ShareSize};
 use statemachine::spec::Shape;
 use statemachine::{Code, Command, JobId, NodeId, Outcome, Token};
 
@@ -163,6 +163,21 @@ fn a_brief_spike_defers_a_reclaim_but_keeps_the_warning() {
     lab.submit(gpus(1));
     assert_eq!(lab.pass(1, |_, _| Some(20)), []);
     assert_eq!(lab.pass(1, idle), [token]);
+}
+
+#[test]
+fn only_the_necessary_shares_of_an_idle_gpu_are_reclaimed() {
+    let share = |milli| {
+        let mut shape = gpus(1);
+        shape.machines.get_or_insert_default().gpu_share = Some(ShareRequest::new(ShareSize::Milli(milli)));
+        shape
+    };
+    let mut lab = Lab::new(IdleMode::Preempt);
+    lab.run(gpus(7));
+    let shares = [250; 4].map(|milli| lab.run(share(milli)));
+    let shared = lab.lease(shares[0]).parts[0].gpu_order[0];
+    lab.submit(share(500));
+    assert_eq!(lab.pass(DUE, |_, slot| Some(if slot == shared { 0 } else { 100 })).len(), 2);
 }
 
 #[test]

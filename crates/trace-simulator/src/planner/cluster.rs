@@ -2,16 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use statemachine::{Cmd, Code, Command, Entry, GpuUuid, JobId, LEVEL, NodeId, Outcome, Reply, State, Token};
-use statemachine::command::{GpuFacts, PartReport, PlacementPart, Plan, RankExit, RegisterNode, Report, ReportItem, SetPriority, SetTenant, SubmitJob, TaskPlacement, default_retry};
+use statemachine::command::{
+    GpuFacts, PartReport, PlacementPart, Plan, RankExit, RegisterNode, Report, ReportItem, SetPriority, SetTenant,
+    SubmitJob, TaskPlacement, default_retry,
+};
 use statemachine::nodes::fit;
 use statemachine::nodes::selector::Selector;
-use statemachine::record::{Array, Class, Exit, ExitCause, GpuHealth, KillStrength, PciClass, ShareRequest, ShareSize, StoredReply};
+use statemachine::record::{
+    Array, Class, Exit, ExitCause, GpuHealth, KillStrength, PciClass, ShareRequest, ShareSize, StoredReply,
+};
 use statemachine::settings::Settings;
 use statemachine::spec::{Body, JobOptions, JobSpec, Retry, Shape};
+use statemachine::{Cmd, Code, Command, Entry, GpuUuid, JobId, LEVEL, NodeId, Outcome, Reply, State, Token};
 
-use crate::resources::Capacity;
 use super::workload::{Gang, Job, SimulationError, Submission, Workload};
+use crate::resources::Capacity;
 
 /// A machine with more GPUs is registered as one node per GPU, each with all of its cores and memory. Traces describe a
 /// whole pool as one such machine, and the planner's search for the best GPUs of a node is exponential in their number.

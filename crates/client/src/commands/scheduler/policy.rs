@@ -2,19 +2,19 @@
 
 use std::process::ExitCode;
 
-use api_model::view::{or_never, self};
+use api_model::view::{self, or_never};
 use proto::v1;
 
-use crate::connect::{client, runtime};
+use super::idle_policy::{self, IdleArgs};
 use crate::connect::calls::read_mode;
 use crate::connect::feature_level::needs_level;
 use crate::connect::refusal::by_options;
+use crate::connect::{client, runtime};
 use crate::exit::{Failure, Outcome};
 use crate::global::Global;
-use crate::output::{Format, self};
 use crate::output::humanize::spelled;
+use crate::output::{self, Format};
 use crate::values::{duration_ms, duration_or_none_ms, size_mib, stall_timeout_ms, with_unit_ms};
-use super::idle_policy::{IdleArgs, self};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
