@@ -1,5 +1,7 @@
 //! Devices that a site declares for its machines, and licenses, on a cluster of real processes.
 
+mod gpu_shares;
+
 use std::fs;
 
 use serde_json::{Value, json};

@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::cluster::{Cluster, ares, run};
 
 /// Tells the simulated machine to fail.
-fn say(cluster: &Cluster, line: &str) {
+pub fn say(cluster: &Cluster, line: &str) {
     let mut stream = UnixStream::connect(cluster.path("gpus").join("sim.sock")).expect("it listens");
     writeln!(stream, "{line}").expect("it reads");
     let mut answer = String::new();

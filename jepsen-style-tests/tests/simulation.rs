@@ -5,7 +5,9 @@ use std::process::Command;
 
 use jepsen_style_tests::shrink;
 use jepsen_style_tests::sim;
-use jepsen_style_tests::sim::coverage::{KEY_REFUSED, NAME_FREED, NAME_KEPT, ROLE_GAINED, ROLE_LOST, ROTATED};
+use jepsen_style_tests::sim::coverage::{
+    GPU_SHARED, KEY_REFUSED, NAME_FREED, NAME_KEPT, ROLE_GAINED, ROLE_LOST, ROTATED,
+};
 use jepsen_style_tests::sim::setup::Setup;
 use jepsen_style_tests::sim::shrink::Corpus;
 
@@ -51,12 +53,20 @@ fn what_was_found_once_is_not_found_again() {
 }
 
 #[test]
+fn jobs_share_gpus_under_faults() {
+    let setup = Setup { shares: true, ..Setup::from_seed(3, Some(60)) };
+    let report = sim::run(&setup, &sim::faults_of(&setup, &[]), false);
+    assert_eq!(report.failure, None, "{}", report.tail);
+    assert!(report.sometimes.0.contains_key(GPU_SHARED));
+}
+
+#[test]
 fn a_secure_cluster_keeps_roles_and_keys_through_its_faults() {
     let kinds = ["crash_leader", "troubled_gpu", "change_role", "lose_key", "old_disk", "rotate"].map(str::to_owned);
     let mut missing = vec![ROLE_GAINED, ROLE_LOST, NAME_KEPT, NAME_FREED, KEY_REFUSED, ROTATED];
     let mut idle = kinds.to_vec();
     for seed in 1..=10 {
-        let setup = Setup { jobs: 60, ..Setup::from_seed(seed, Some(60)) };
+        let setup = Setup { jobs: 60, shares: false, ..Setup::from_seed(seed, Some(60)) };
         let report = sim::run(&setup, &sim::faults_of(&setup, &kinds), false);
         assert_eq!(report.failure, None, "seed {seed}\n{}", report.tail);
         missing.retain(|what| !report.sometimes.0.contains_key(*what));

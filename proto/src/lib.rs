@@ -11,6 +11,7 @@ pub mod desired;
 pub mod devices;
 pub mod error;
 pub mod filter;
+pub mod gpu_share;
 pub mod hex;
 pub mod image;
 mod interfaces;

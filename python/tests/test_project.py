@@ -41,6 +41,15 @@ def test_options_override_defaults(file: Path) -> None:
     assert changed == {**kept, "gpus_per_node": 8, "mem_mib_per_rank": 1024}
 
 
+def test_a_gpu_share_and_a_count_override_each_other(file: Path) -> None:
+    file.write_text("gpus = 0.25")
+    assert _options.fields(_project.find().apply({})) == {"gpu_share": 0.25}
+    assert _options.fields(_project.find().apply({"gpu_mem": "2G"})) == {"gpu_mem_mib": 2048}
+    file.write_text('gpu-mem = "10G"')
+    assert _options.fields(_project.find().apply({})) == {"gpu_mem_mib": 10240}
+    assert _options.fields(_project.find().apply({"gpus": 2})) == {"gpus": 2}
+
+
 def test_a_bad_file_is_rejected_and_an_unsafe_one_ignored(file: Path) -> None:
     file.write_text("gpu = 1")
     with pytest.raises(ValueError, match=r"ares\.toml: gpu: unknown key"):

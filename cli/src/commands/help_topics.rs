@@ -88,6 +88,8 @@ Variables set in a job:
   ARES_NODE, ARES_NODES, ARES_GPUS, ARES_LIMIT_MS, ARES_KILL_GRACE_MS
                         node name, and the attempt's node count, GPU count, time limit and grace
                         period (0 for none)
+  ARES_GPU_SHARE, ARES_GPU_MEM_MIB
+                        with a share of a GPU: its fraction and its memory limit
   ARES_RESTORE_FROM     latest checkpoint that an earlier attempt, or the job being resubmitted,
                         recorded with `ares checkpoint done`
   SLURM_JOB_ID and other Slurm variables

@@ -122,7 +122,7 @@ async fn await_idle(client: &Client, name: &str, is_affected: impl Fn(&v1::Gpu) 
         if let Some(gpu) = affected().find(|gpu| gpu.health == "OK") {
             return Err(Failure::new(FAILURE, format!("GPU {} was released during the drain", named(&node, gpu))));
         }
-        let jobs: Vec<u64> = affected().filter(|gpu| gpu.token != 0).map(|gpu| gpu.job_id).collect();
+        let jobs: Vec<u64> = affected().flat_map(v1::Gpu::job_ids).collect();
         if jobs.is_empty() {
             return Ok(node.epoch);
         }

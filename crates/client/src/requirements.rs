@@ -53,6 +53,10 @@ impl Needs {
             Some(Gpus::Types(..)) => {
                 return Err(Failure::usage("--gpus and --gpu-type both specify GPU types").advise("omit --gpu-type"));
             }
+            Some(Gpus::Share(..)) => {
+                return Err(Failure::usage("a pending job cannot be changed to a share of a GPU")
+                    .advise("cancel it, then use ares resubmit ID with --gpus"));
+            }
             Some(Gpus::Machine(machine)) => {
                 return Err(Failure::usage(format!("--gpus {machine:?} is not a number of GPUs")));
             }

@@ -10,6 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::parse::{Event, EventKind, Header, Job, Lease, Outcome, Revision};
 use crate::{Counterexample, Counts, Fact};
 
+const MILLI_PER_GPU: u64 = 1_000;
+
 /// Position of an event in the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Position {
@@ -91,7 +93,8 @@ pub(crate) struct Model {
     open_of_job: BTreeMap<u64, u64>,
     /// By token. A closed lease never reappears.
     closed: BTreeMap<u64, Position>,
-    holder: BTreeMap<String, u64>,
+    /// The tokens that hold each GPU.
+    holders: BTreeMap<String, BTreeSet<u64>>,
     gpu_fence: BTreeMap<String, (u64, Position)>,
     job_fence: BTreeMap<u64, (u64, Position)>,
     lock_token: BTreeMap<String, u64>,
@@ -113,7 +116,7 @@ impl Model {
             open: BTreeMap::new(),
             open_of_job: BTreeMap::new(),
             closed: BTreeMap::new(),
-            holder: BTreeMap::new(),
+            holders: BTreeMap::new(),
             gpu_fence: BTreeMap::new(),
             job_fence: BTreeMap::new(),
             lock_token: BTreeMap::new(),
@@ -223,7 +226,7 @@ impl Model {
         self.next_attempt(&held, is_grant)?;
         self.gpus_free(&held)?;
         for gpu in lease.parts.iter().flat_map(|part| &part.gpus) {
-            self.holder.insert(gpu.clone(), lease.token);
+            self.holders.entry(gpu.clone()).or_default().insert(lease.token);
         }
         self.open_of_job.insert(lease.job_id, lease.token);
         let attempt = Attempt { at, number: lease.attempt, token: lease.token };
@@ -333,18 +336,38 @@ impl Model {
     fn gpus_free(&mut self, held: &OpenLease) -> Verdict {
         let mut seen = BTreeSet::new();
         for part in &held.lease.parts {
+            if part.gpu_share_milli.is_some() && (held.lease.parts.len(), part.gpus.len()) != (1, 1) {
+                let what = format!("The share of lease {} is not on exactly one GPU", held.lease.token);
+                return broken("gpu_in_one_lease", what, vec![held.to_fact()], GPU_SHARED);
+            }
             for gpu in &part.gpus {
                 if !seen.insert(gpu) {
                     let what = format!("Lease {} has GPU {gpu} twice", held.lease.token);
                     return broken("gpu_in_one_lease", what, vec![held.to_fact()], GPU_SHARED);
                 }
-                let other = self.holder.get(gpu).and_then(|token| self.open.get(token));
-                let Some(other) = other else { continue };
+                let tokens = self.holders.get(gpu).into_iter().flatten();
+                let mut others: Vec<&OpenLease> = tokens.filter_map(|token| self.open.get(token)).collect();
+                let Some(&other) = others.first() else { continue };
                 // The nodes of a gang release their parts one by one, before the lease closes; on a single node the
                 // lease's end is the release.
                 if other.lease.parts.len() > 1 {
                     self.counts.handed_on += 1;
+                    self.holders.remove(gpu);
                     continue;
+                }
+                others.push(held);
+                match others
+                    .iter()
+                    .map(|open| open.lease.parts.first()?.gpu_share_milli.map(u64::from))
+                    .sum::<Option<u64>>()
+                {
+                    Some(..=MILLI_PER_GPU) => continue,
+                    Some(milli) => {
+                        let what = format!("The shares of GPU {gpu} of {} sum to {milli} thousandths", part.node);
+                        let facts = others.into_iter().map(OpenLease::to_fact).collect();
+                        return broken("gpu_in_one_lease", what, facts, GPU_SHARED);
+                    }
+                    None => {}
                 }
                 let what = format!(
                     "GPU {gpu} of {} is in lease {} of job {} and in lease {} of job {}",
@@ -361,8 +384,8 @@ impl Model {
         let Some(held) = self.open.remove(&token) else { return Ok(()) };
         self.open_of_job.remove(&held.lease.job_id);
         for gpu in held.lease.parts.iter().flat_map(|part| &part.gpus) {
-            if self.holder.get(gpu) == Some(&token) {
-                self.holder.remove(gpu);
+            if let Some(holders) = self.holders.get_mut(gpu) {
+                holders.remove(&token);
             }
         }
         Ok(())

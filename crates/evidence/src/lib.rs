@@ -1,6 +1,6 @@
 //! Judges an exported history of a cluster: does each job have at most one committed result and each GPU at most one
-//! lease, do tokens and attempts grow, are gangs whole? It shares no code with the state machine, so a fault there
-//! can't hide here. `parse` parses the file; `invariants` holds the invariants.
+//! lease, or shares that sum to at most 1? Do tokens and attempts grow, are gangs whole? It shares no code with the
+//! state machine, so a fault there cannot hide here. `parse` parses the file; `invariants` holds the invariants.
 //!
 //! A history is JSON lines: first a [`Header`], then the changes of the keyspace in order, as
 //! `ares watch / --prefix -o jsonl` prints them. Without a header it counts as an excerpt whose beginning is unknown.

@@ -103,6 +103,8 @@ pub(crate) struct Part {
     pub first_rank: u64,
     pub ranks: u64,
     pub gpus: Vec<String>,
+    /// Its share of its GPU in thousandths; `None` = whole GPUs.
+    pub gpu_share_milli: Option<u16>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]

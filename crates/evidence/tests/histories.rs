@@ -47,6 +47,14 @@ impl HistoryBuilder {
         self.revision(&events)
     }
 
+    /// A new job with a share of the GPU of `ONE`. Its token is its ID.
+    fn share(self, job: u64, milli: u16) -> Self {
+        let mut lease = lease(job, job, 1, ONE);
+        lease["parts"][0]["gpu_share_milli"] = milli.into();
+        let fence = json!({ "job_id": job, "token": job.to_string() });
+        self.job(job, 1, 1).revision(&[(&format!("/fencing/job/{job}"), fence), (&format!("/leases/{job}"), lease)])
+    }
+
     fn shown(self, job: u64, token: u64, attempt: u64, parts: &[(&str, &[&str])]) -> Self {
         self.revision(&[(&format!("/leases/{token}"), lease(job, token, attempt, parts))])
     }
@@ -288,4 +296,15 @@ fn what_is_no_history_is_refused_with_line_and_column() {
     assert_eq!(at(&format!(r#"{{"key":"/state/1","type":"PUT","value":{deep}"#)).0, 2);
     let long = vec![b' '; 17 << 20];
     assert!(refused(&long).2.contains("longer than"));
+}
+
+#[test]
+fn shares_of_a_gpu_sum_to_at_most_one_and_exclude_whole_leases() {
+    let full = || HistoryBuilder::new().share(1, 250).share(2, 750);
+    assert_eq!(full().closed(1).share(3, 250).holds().grants, 3);
+    assert_eq!(full().share(3, 1).broken().facts.len(), 3);
+    let whole_first = HistoryBuilder::new().job(1, 1, 1).grant(1, 1, 1, ONE).share(2, 1);
+    for history in [full().closed(1).share(3, 251), full().closed(2).job(3, 1, 1).grant(3, 3, 1, ONE), whole_first] {
+        assert_eq!(history.broken().invariant, "gpu_in_one_lease");
+    }
 }

@@ -261,9 +261,10 @@ impl GpuBackend for AmdBackend {
     fn occupancy(&self) -> Result<Vec<Occupancy>, BackendError> {
         let processes = numbered(&self.root.join(PROCESSES));
         let on = |gpu: KfdGpu| {
-            let has_memory = |path: &Path| number_in(&path.join(format!("vram_{}", gpu.id))) > 0;
-            let pids = processes.iter().filter(|(_, path)| has_memory(path)).map(|(pid, _)| *pid as u32).collect();
-            Occupancy { gpu_uuid: gpu.uuid, used_mib: None, pids }
+            let mib = |path: &Path| number_in(&path.join(format!("vram_{}", gpu.id))).div_ceil(1 << 20);
+            let used = processes.iter().map(|(pid, path)| (*pid as u32, mib(path))).filter(|(_, mib)| *mib > 0);
+            let (pids, process_mib) = used.map(|(pid, mib)| (pid, (pid, mib))).unzip();
+            Occupancy { gpu_uuid: gpu.uuid, used_mib: None, pids, process_mib }
         };
         Ok(self.found().into_iter().map(on).collect())
     }

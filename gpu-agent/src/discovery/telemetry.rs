@@ -1,5 +1,7 @@
 //! A GPU's health counters, load and processes, as the driver reports them.
 
+use std::collections::BTreeMap;
+
 use nvml_wrapper::bitmasks::device::ThrottleReasons;
 use nvml_wrapper::enum_wrappers::device::{EccCounter, MemoryError, TemperatureSensor};
 use nvml_wrapper::enums::device::{SampleValue, UsedGpuMemory};
@@ -22,6 +24,13 @@ pub struct Load {
     pub busy_pct: Option<u32>,
     /// Memory in use; 0 = not reported.
     pub used_mib: u64,
+}
+
+impl Load {
+    /// With a share's own memory, if given. The utilization stays that of the whole GPU.
+    pub fn of_share(self, share_mib: Option<u64>) -> Self {
+        Self { used_mib: share_mib.unwrap_or(self.used_mib), ..self }
+    }
 }
 
 /// The health of one GPU. Values that the driver does not report count as healthy.
@@ -68,6 +77,8 @@ pub struct Occupancy {
     pub used_mib: Option<u64>,
     /// Compute processes other than desktop programs, as numbered in the driver's PID namespace.
     pub pids: Vec<u32>,
+    /// Memory by PID, for the compute and graphics processes whose usage the driver reports.
+    pub process_mib: BTreeMap<u32, u64>,
 }
 
 /// Reads the condition of a whole GPU. `load`: of the slice, if it is about one.
@@ -137,5 +148,10 @@ pub(super) fn occupancy(gpu_uuid: String, device: &Device<'_>, board: &Device<'_
     let mut compute = device.running_compute_processes().unwrap_or_default();
     compute.extend(device.mps_running_compute_processes().unwrap_or_default());
     let pids = compute.iter().filter(|process| !is_desktop(process)).map(|process| process.pid).collect();
-    Occupancy { gpu_uuid, used_mib, pids }
+    let memory = |process: &ProcessInfo| match process.used_gpu_memory {
+        UsedGpuMemory::Used(bytes) => Some((process.pid, bytes >> 20)),
+        UsedGpuMemory::Unavailable => None,
+    };
+    let process_mib = graphics.iter().chain(&compute).filter_map(memory).collect();
+    Occupancy { gpu_uuid, used_mib, pids, process_mib }
 }

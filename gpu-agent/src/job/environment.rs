@@ -10,7 +10,7 @@ use std::path::Path;
 
 use job_runtime::variables::{ATTEMPT_DIR, INITIAL_USER, NODE_VARIABLES, OWNER};
 use job_runtime::{slurm_env, sweep_item};
-use proto::{restore, v1};
+use proto::{gpu_share, restore, v1};
 
 use super::{ares_on_path, attachments, rocm, torchrun};
 use crate::ipc::record::User;
@@ -127,6 +127,14 @@ pub fn for_rank(
             ("LOCAL_WORLD_SIZE", lease.ranks.to_string()),
             ("GROUP_RANK", lease.node_rank.to_string()),
         ]);
+    }
+    if lease.gpu_share_milli > 0 {
+        ours.push(("ARES_GPU_SHARE", gpu_share::fraction(lease.gpu_share_milli).to_string()));
+        ours.push(("ARES_GPU_MEM_MIB", lease.gpu_mem_limit_mib.to_string()));
+        // By default JAX and TensorFlow take most of the GPU's memory at startup.
+        for (name, value) in [("XLA_PYTHON_CLIENT_PREALLOCATE", "false"), ("TF_FORCE_GPU_ALLOW_GROWTH", "true")] {
+            env.entry(name.to_owned()).or_insert_with(|| value.to_owned());
+        }
     }
     if lease.array_job_id != 0 {
         ours.push(("ARES_ARRAY_JOB_ID", lease.array_job_id.to_string()));

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use gpu_agent::ipc::record::Exit;
+use proto::gpu_share::MILLI_PER_GPU;
 use proto::v1::DesiredLease;
 use raft_node::leader::agents::desired_set::gpu_uuids;
 use statemachine::command::{Code, Outcome, Reply};
@@ -13,7 +14,7 @@ use statemachine::record::{AttemptRow, Element, Part, PartState, StoredReply, Ta
 use statemachine::spec::AfterKind;
 use statemachine::{Command, Entry, JobId, NodeId, RequestId, Revision, SessionId, State, TaskKey, Token};
 
-use super::coverage::DEVICE_GIVEN;
+use super::coverage::{DEVICE_GIVEN, GPU_SHARED};
 use super::event::Event;
 use super::model::agent::AGENTS_PER_RACK;
 use super::model::machine::Key;
@@ -30,6 +31,8 @@ struct Rank {
     world: u32,
     nodes: u32,
     gpus: Vec<String>,
+    /// Thousandths of each of them.
+    milli: u32,
     devices: HashMap<String, u64>,
     began: bool,
     excused_until: u64,
@@ -367,7 +370,8 @@ impl World {
         let apart = machines.len() == parts.len() && (shape.nodes == 0 || machines.len() == usize::from(shape.nodes));
         let equal = gpus.iter().all(|count| *count == gpus[0] && count.is_multiple_of(each));
         let has = gpus.iter().sum::<u32>();
-        let whole = apart && equal && (0..=doublings).any(|times| has == asked << times);
+        let shares_as_asked = parts.iter().all(|part| part.share.is_some() == shape.gpu_share().is_some());
+        let whole = apart && equal && shares_as_asked && (0..=doublings).any(|times| has == asked << times);
         let (wish, ranks) = (shape.clone(), parts.len() as u32 * each);
         let uuids = parts.iter().filter_map(|part| Some((part, &state.nodes.get(&part.node)?.value)));
         let uuids = uuids.flat_map(|(part, node)| gpu_uuids(node, part));
@@ -439,7 +443,9 @@ impl World {
         if given > 0 {
             self.sometimes.hit("a job that gave its place for another's turn came to its end");
         }
-        if had.gpu_ms < TURN_RUN_MS * given * (given + 1) / 2 {
+        let shape = self.replicas[at].state.jobs.get(&key.job).map(|job| &job.value.spec.shape);
+        let milli = shape.filter(|shape| shape.gpu_share().is_some()).map_or(MILLI_PER_GPU, |shape| shape.gpu_milli());
+        if had.gpu_ms < statemachine::record::gpu_ms(TURN_RUN_MS, milli.into()) * given * (given + 1) / 2 {
             let text = format!("job {} gave its place {given} times and had {} GPU-ms", key.job, had.gpu_ms);
             self.violate("turns_bounded", text);
         }
@@ -457,6 +463,7 @@ impl World {
             world: lease.world_size,
             nodes: lease.nodes,
             gpus,
+            milli: if lease.gpu_share_milli == 0 { MILLI_PER_GPU } else { lease.gpu_share_milli },
             devices: lease.devices.clone(),
             began: false,
             excused_until: 0,
@@ -524,15 +531,18 @@ impl World {
             return;
         }
         let mut found = None;
+        let mut others_milli = 0;
         for other_id in &self.audit.alive {
             let Some(other) = self.audit.ranks.get(other_id) else { continue };
             if other_id.1 == id.1 || !self.counts(*other_id, other) {
                 continue;
             }
+            let common = rank.gpus.iter().find(|gpu| other.gpus.contains(gpu));
+            others_milli += common.map_or(0, |_| other.milli);
             if other.job == rank.job {
                 let text = format!("job {}: tokens {} and {} run at once", rank.job, other_id.1, id.1);
                 found = Some(("one_attempt_alive", text));
-            } else if let Some(gpu) = rank.gpus.iter().find(|gpu| other.gpus.contains(gpu)) {
+            } else if let Some(gpu) = common.filter(|_| rank.milli + others_milli > MILLI_PER_GPU) {
                 let text = format!("{gpu} runs tokens {} and {} at once", other_id.1, id.1);
                 found = Some(("gpu_in_one_lease", text));
             } else if other_id.0 == id.0 && rank.shares_a_device(other) {
@@ -542,6 +552,8 @@ impl World {
         }
         if let Some((invariant, text)) = found {
             self.violate(invariant, text);
+        } else if others_milli > 0 {
+            self.sometimes.hit(GPU_SHARED);
         }
     }
 

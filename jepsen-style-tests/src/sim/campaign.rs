@@ -153,6 +153,7 @@ fn tell(plan: &Plan, report: &Report) {
         seconds: report.setup.safety_ms / 1_000,
         jobs: report.setup.jobs,
         agents: report.setup.agents,
+        shares: report.setup.shares,
         invariant: failure.invariant.clone(),
         faults: super::faults_of(&report.setup, &plan.only),
     };

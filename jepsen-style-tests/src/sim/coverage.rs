@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 pub const DEVICE_GIVEN: &str = "a job started with a device";
+pub const GPU_SHARED: &str = "two jobs ran on one GPU";
 pub const PEER_LOST: &str = "a rank lost a peer to a fault";
 pub const RESUMED: &str = "an attempt resumed from a checkpoint";
 pub const FENCED: &str = "a silent node was fenced";
@@ -28,6 +29,7 @@ pub const REQUIRED: &[&str] = &[
     "a job was cut over several machines",
     "a job started on slices of GPUs",
     DEVICE_GIVEN,
+    GPU_SHARED,
     PEER_LOST,
     RESUMED,
     FENCED,

@@ -130,7 +130,8 @@ pub fn hunt(bug: Bug, first: u64, seeds: u64) -> Caught {
                 .failure
                 .map(|failure| failure.invariant);
         }
-        let setup = Setup::from_seed(seed, None);
+        // Shares leave room on GPUs, which hides double grants.
+        let setup = Setup { shares: false, ..Setup::from_seed(seed, None) };
         let faults = super::faults_of(&setup, &only);
         super::run_for(&setup, &faults, breaks(bug)).failure.map(|failure| failure.invariant)
     });

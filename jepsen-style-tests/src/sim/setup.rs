@@ -28,6 +28,8 @@ pub struct Setup {
     pub snapshot_every: u64,
     /// How long request ids are kept, in ms; runs that outlive it send old ones again.
     pub request_keep_ms: u64,
+    /// Some jobs request a share of a GPU.
+    pub shares: bool,
 }
 
 impl Setup {
@@ -51,6 +53,7 @@ impl Setup {
             stays_broken: rng.chance(500),
             snapshot_every: rng.pick(&[50, 200, 1_000]),
             request_keep_ms: if safety_ms > 600_000 { 60_000 } else { 24 * 3_600_000 },
+            shares: seed % 4 == 3,
         }
     }
 }

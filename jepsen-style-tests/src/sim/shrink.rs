@@ -18,6 +18,8 @@ pub struct Corpus {
     pub seconds: u64,
     pub jobs: usize,
     pub agents: usize,
+    #[serde(default)]
+    pub shares: bool,
     /// The invariant that was broken when it was found.
     pub invariant: String,
     pub faults: Vec<Timed>,
@@ -26,7 +28,7 @@ pub struct Corpus {
 impl Corpus {
     pub fn setup(&self) -> Setup {
         let setup = Setup::from_seed(self.seed, Some(self.seconds));
-        Setup { jobs: self.jobs, agents: self.agents, ..setup }
+        Setup { jobs: self.jobs, agents: self.agents, shares: self.shares, ..setup }
     }
 
     pub fn run(&self, loud: bool) -> Report {

@@ -22,8 +22,9 @@ class Fields(TypedDict, total=False):
     exclude: Sequence[str]
     git_commit: str
     gpu_ids: str
+    gpu_mem_mib: int
+    gpu_share: float
     gpu_types: Sequence[str]
-    gpus: int
     gpus_per_node: int
     gpus_per_rank: int
     hold: bool

@@ -118,7 +118,8 @@ def _warning(value: Any) -> dict[str, int]:
 
 def _gpus(value: str) -> dict[str, Any]:
     choices = [it.strip().rpartition(":") for it in value.removeprefix("gpu:").split("|")]
-    counts, types = {_integer(count) for _, _, count in choices}, [name for name, _, _ in choices if name]
+    counts = {float(count) if re.fullmatch(r"0?\.\d+", count) else _integer(count) for _, _, count in choices}
+    types = [name for name, _, _ in choices if name]
     if len(counts) > 1:
         raise ValueError("all GPU types must have the same count")
     return {"gpus": counts.pop(), **({"gpu_types": types} if types else {})}
@@ -160,6 +161,7 @@ FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "data": ("data_mib", lambda value: _amounts(value, _mib, "")),
     "device": ("devices", lambda value: _amounts(value, _integer, "1")),
     "env": ("env", _env),
+    "gpu_mem": ("gpu_mem_mib", _options._mib),
     "gpu_type": ("gpu_types", names),
     "image": ("image", lambda value: text(value).removeprefix("docker://")),
     "label": ("labels", _pairs),

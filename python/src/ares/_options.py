@@ -26,6 +26,7 @@ class Options(Fields, total=False):
     """What a job can ask for. Defaults come from ares.toml, or else are those of `ares submit`.
 
         gpus=2            GPUs in all; gpu_types=["h100", "a100"] names acceptable types, the best first
+        gpus=0.25         a share of one GPU; gpu_mem="10GiB" sizes it by memory
         cores=8           for each process
         mem="16GiB"       for each process, which fails if it needs more
         time_limit="30m"  or "1h30m", seconds, or a timedelta
@@ -40,6 +41,8 @@ class Options(Fields, total=False):
     """
 
     time_limit: str | float | timedelta
+    gpus: float
+    gpu_mem: str
     cores: int
     mem: str
     begin: str | datetime
@@ -88,6 +91,8 @@ def moment(time: str | datetime | timedelta | None) -> str | None:
 def fields(options: Mapping[str, Any]) -> dict[str, Any]:
     """The options as JSON. The cluster judges them."""
     found = {name: value for name, value in options.items() if value is not None}
+    if isinstance(gpus := found.get("gpus"), float) and 0 < gpus < 1 and "gpu_share" not in found:
+        found["gpu_share"] = found.pop("gpus")
     if isinstance(indexes := found.get("array"), range):
         if not indexes:
             raise ValueError(f"array={indexes!r}: expected at least one index")
@@ -150,4 +155,5 @@ SHORT: dict[str, tuple[str, Any]] = {
     "time_limit": ("limit_ms", _ms),
     "cores": ("cores_per_rank", _plain),
     "mem": ("mem_mib_per_rank", _mib),
+    "gpu_mem": ("gpu_mem_mib", _mib),
 }

@@ -24,10 +24,14 @@ FILE_NAME = "ares.toml"
 # No pattern exports these: they would be wrong on a node.
 HOST_VARIABLES = re.compile("ARES_.*|HOME|USER|LOGNAME|SHELL|PWD|OLDPWD|SHLVL|_|HOSTNAME|TMPDIR|TERM|SSH_AUTH_SOCK")
 TORCHRUN_VARIABLES = ("PET_NNODES", "PET_NODE_RANK", "PET_MASTER_ADDR", "PET_MASTER_PORT")
+GPU_COUNTS = {"gpus", "gpus_per_node", "gpus_per_rank"}
+GPU_SHARES = {"gpu_share", "gpu_mem", "gpu_mem_mib"}
 # An option on one side overrides the defaults on the other.
 ALTERNATIVES = (
     ({"gpus"}, {"nodes", "gpus_per_node", "gpus_per_rank"}),
     ({"gpus_per_node"}, {"gpus_per_rank"}),
+    (GPU_SHARES, GPU_COUNTS),
+    ({"gpu_share"}, {"gpu_mem", "gpu_mem_mib"}),
     ({"priority"}, {"priority_class"}),
     ({"anywhere"}, {"clusters", "region"}),
     ({"directory"}, {"upload"}),
@@ -52,7 +56,7 @@ class Project:
         if "directory" in given and not os.path.isabs(options["directory"]):
             overridden.discard("upload")
         merged = {name: value for name, value in self.defaults.items() if name not in overridden} | dict(options)
-        if self.defaults.get("gpus") and not merged.keys() & {"gpus", "gpus_per_node", "gpus_per_rank"}:
+        if self.defaults.get("gpus") and not merged.keys() & (GPU_COUNTS | GPU_SHARES):
             warnings.warn(f"nodes overrides gpus in {FILE_NAME}: set gpus_per_node to get GPUs", stacklevel=3)
         for name in {"env", "labels", "container_env"} & given & self.defaults.keys():
             merged[name] = {**self.defaults[name], **options[name]}

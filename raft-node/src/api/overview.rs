@@ -9,7 +9,7 @@ use proto::v1::{self, GpuState};
 use scheduling::Forecast;
 use scheduling::explain::Explainer;
 use scheduling::plan::Cache;
-use statemachine::record::{GpuHealth, Node, NodeAdmin, PartState, Role};
+use statemachine::record::{GpuHealth, MILLI_PER_GPU, Node, NodeAdmin, PartState, Role};
 use statemachine::state::TimerKind;
 use statemachine::{NodeId, State, UserId};
 use tokio::sync::Mutex;
@@ -217,9 +217,19 @@ fn machine(state: &State, id: NodeId, node: &Node, silent: bool) -> v1::MachineG
     }
 }
 
+/// What one user holds.
+#[derive(Default)]
+struct Holdings {
+    milli: u64,
+    /// Indexes of the node and of the slot.
+    slots: Vec<(usize, usize)>,
+    /// Indexes of the node and of the share.
+    shares: Vec<(usize, usize)>,
+}
+
 /// Writes the job and the user of each held GPU into the machines, which are in the order of their ids. Returns the users.
 fn note_holders(state: &State, machines: &mut [v1::MachineGlance]) -> Vec<v1::UserGlance> {
-    let mut held: BTreeMap<UserId, Vec<(usize, usize)>> = BTreeMap::new();
+    let mut held: BTreeMap<UserId, Holdings> = BTreeMap::new();
     for (_, lease) in state.leases.iter() {
         let id = lease.value.task.job;
         let Some(user) = state.jobs.get(&id).map(|job| job.value.user) else { continue };
@@ -229,19 +239,33 @@ fn note_holders(state: &State, machines: &mut [v1::MachineGlance]) -> Vec<v1::Us
             for slot in slots.filter(|slot| machine.gpus.get(*slot) == Some(&GpuState::Held.into())) {
                 machine.jobs.resize(machine.gpus.len(), 0);
                 machine.users.resize(machine.gpus.len(), 0);
-                machine.jobs[slot] = id.0;
-                held.entry(user).or_default().push((at, slot));
+                let own = held.entry(user).or_default();
+                own.milli += part.share.map_or(u64::from(MILLI_PER_GPU), |share| share.milli.into());
+                if machine.jobs[slot] == 0 {
+                    machine.jobs[slot] = id.0;
+                    own.slots.push((at, slot));
+                }
+                if let Some(share) = part.share {
+                    own.shares.push((at, machine.shares.len()));
+                    machine.shares.push(v1::ShareGlance {
+                        slot: slot as u32,
+                        job_id: id.0,
+                        user: 0,
+                        milli: share.milli.into(),
+                    });
+                }
             }
         }
     }
     let mut held: Vec<_> = held.into_iter().collect();
-    held.sort_by_key(|(_, gpus)| Reverse(gpus.len()));
-    let glance = |(index, (user, gpus)): (u32, (UserId, Vec<(usize, usize)>))| {
-        gpus.iter().for_each(|(at, slot)| machines[*at].users[*slot] = index);
+    held.sort_by_key(|(_, own)| Reverse(own.milli));
+    let glance = |(index, (user, own)): (u32, (UserId, Holdings))| {
+        own.shares.iter().for_each(|(at, share)| machines[*at].shares[*share].user = index);
+        own.slots.iter().for_each(|(at, slot)| machines[*at].users[*slot] = index);
         v1::UserGlance {
             name: state.user_name(user).to_owned(),
-            gpus: gpus.len() as u64,
-            gpus_milli: gpus.len() as u64 * 1_000,
+            gpus: own.milli.div_ceil(MILLI_PER_GPU.into()),
+            gpus_milli: own.milli,
         }
     };
     (0..).zip(held).map(glance).collect()

@@ -318,6 +318,7 @@ fn consumed(told: Option<v1::Consumption>, present: ArrivalContext) -> Consumpti
         stalled: false,
         gpus,
         oom_killed: told.oom_killed_rank,
+        gpu_overrun_mib: if present.level < 3 { 0 } else { told.gpu_overrun_mib },
         run_ms: if present.level < 3 { 0 } else { told.run_ms },
     }
 }
@@ -344,7 +345,7 @@ pub(super) fn past_part(part: v1::PastPart, present: ArrivalContext) -> Option<P
         checkpoint: statemachine::apply::check_checkpoint_path(&part.checkpoint)
             .is_ok()
             .then_some((part.checkpoint, part.checkpoint_step)),
-        share_milli: 0,
+        share_milli: lease.gpu_share_milli.try_into().ok()?,
     };
     fields.done(past).ok()
 }

@@ -7,7 +7,7 @@ use statemachine::apply::{MAX_GANG_NODES, MAX_GPU_TYPES, MAX_RANKS_PER_NODE, MAX
 use statemachine::command::{SubmitJob, default_retry};
 use statemachine::nodes::network_domain::Topology;
 use statemachine::nodes::selector::{GpuMemory, Selector};
-use statemachine::record::{Array, Counts, FederationPolicy, Job};
+use statemachine::record::{Array, Counts, FederationPolicy, Job, ShareRequest, ShareSize};
 use statemachine::settings::LEVEL_1_LEASE_TTL_MS;
 use statemachine::spec::{
     After, AfterKind, Body, Container, JobOptions, JobSpec, MAX_NICE, Mount, Retry, Shape, StallLimits, Warning,
@@ -125,6 +125,9 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
     };
     let warning = warning.unwrap_or_default();
     let signal = fields.narrow("warning.signal", warning.signal, MAX_SIGNAL.into());
+    if let Some(size) = gpu_share(&shape, level, &mut fields) {
+        spec.shape.machines.get_or_insert_default().gpu_share = Some(ShareRequest::new(size));
+    }
     let gpu_types = shape.gpu_types;
     if gpu_types.len() > MAX_GPU_TYPES {
         fields.refuse("shape.gpu_types", format!("{} types; at most {MAX_GPU_TYPES}", gpu_types.len()));
@@ -167,6 +170,19 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
         hold,
         priority_class,
     })
+}
+
+/// `apply` checks that the rest of the job suits a share.
+fn gpu_share(shape: &v1::Shape, level: u16, fields: &mut FieldErrors) -> Option<ShareSize> {
+    let field = if shape.gpu_share_mib > 0 { "shape.gpu_share_mib" } else { "shape.gpu_share_milli" };
+    let size = match (shape.gpu_share_milli, shape.gpu_share_mib) {
+        (0, 0) => return None,
+        _ if level < 3 => Err("a share of a GPU needs feature level 3: see ares cluster level"),
+        (milli, 0) => milli.try_into().map(ShareSize::Milli).or(Err("more than one GPU")),
+        (0, mib) => mib.try_into().map(ShareSize::MemMib).or(Err("larger than any GPU")),
+        _ => Err("a share is either a fraction or a memory size, not both"),
+    };
+    size.map_err(|error| fields.refuse(field, error)).ok()
 }
 
 fn read_abroad(abroad: v1::Abroad) -> Box<FederationPolicy> {
@@ -411,6 +427,8 @@ fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>) -> v1::Jo
             nodelist: shape.machines.iter().flat_map(|it| it.only.iter().cloned()).collect(),
             most_gpus_per_rank: most_gpus_per_rank(spec),
             min_gpu_mem_mib: shape.min_gpu_mem_mib(),
+            gpu_share_milli: if let Some(ShareSize::Milli(milli)) = shape.gpu_share() { milli.into() } else { 0 },
+            gpu_share_mib: if let Some(ShareSize::MemMib(mib)) = shape.gpu_share() { mib.into() } else { 0 },
             exclude: shape.machines.iter().flat_map(|it| it.without.iter().cloned()).collect(),
         }),
         limit_ms: spec.limit_ms,

@@ -168,6 +168,7 @@ pub const FIELDS: &[Field] = &[
     Field { number: 139, of: "Planning", name: "stall", level: 3 },
     Field { number: 140, of: "SetPolicy", name: "stall_timeout_ms", level: 3 },
     Field { number: 141, of: "SetPolicy", name: "stall_startup_ms", level: 3 },
+    Field { number: 142, of: "Consumption", name: "gpu_overrun_mib", level: 3 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

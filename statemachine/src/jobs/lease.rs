@@ -403,6 +403,9 @@ impl State {
             // Other ranks often fail first, since they miss this one.
             row.text = self.starved(lease, rank);
         }
+        if cause == Some(EndCause::GpuMemory) {
+            row.text = self.describe_gpu_overrun(lease);
+        }
         let (run_ms, gpu_milli) = (self.booked_run_ms(lease), gpu_milli_of(lease));
         let turn_gpu_ms = self.meta.settings.planning.turn_gpu_ms;
         let most = if self.meta.level < 2 { MAX_ATTEMPT_ROWS_LEVEL_1 } else { MAX_ATTEMPT_ROWS };
@@ -472,7 +475,8 @@ impl State {
 /// it goes on from a checkpoint, and a job that lists the exits to be retried is taken at its word.
 fn is_short_of_memory(job: &Job, task: &Task, lease: &Lease, verdict: &Verdict) -> bool {
     let has_left = task.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.attempt == lease.attempt);
-    let is_starved = verdict.kind == VerdictKind::Failed && lease.consumed.starved.is_some();
+    let is_starved =
+        verdict.kind == VerdictKind::Failed && (lease.consumed.starved.is_some() || lease.consumed.gpu_overrun_mib > 0);
     is_starved && !has_left && job.spec.retry.on_exit.is_empty()
 }
 

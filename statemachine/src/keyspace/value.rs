@@ -153,6 +153,7 @@ impl EndCause {
             EndCause::Parent(_) => "PARENT",
             EndCause::Stalled => "STALLED",
             EndCause::OutOfMemory => "OUT_OF_MEMORY",
+            EndCause::GpuMemory => "GPU_MEMORY",
         }
     }
 
@@ -160,7 +161,7 @@ impl EndCause {
     pub fn parent(self) -> Option<JobId> {
         match self {
             EndCause::Parent(job) => Some(job),
-            EndCause::Deadline | EndCause::OutOfMemory | EndCause::Stalled => None,
+            EndCause::Deadline | EndCause::OutOfMemory | EndCause::Stalled | EndCause::GpuMemory => None,
         }
     }
 }

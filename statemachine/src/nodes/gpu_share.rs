@@ -131,7 +131,21 @@ impl Job {
     }
 }
 
+impl Part {
+    /// The GPU memory that a share may use; 0 for whole GPUs.
+    pub fn gpu_mem_limit_mib(&self, node: &Node) -> u64 {
+        let gpu = self.gpu_order.first().and_then(|slot| node.gpus.get(usize::from(*slot)));
+        gpu.map_or(0, |gpu| (u64::from(gpu.mem_mib) * u64::from(self.share_milli())).div_ceil(MILLI_PER_GPU.into()))
+    }
+}
+
 impl State {
+    pub(crate) fn describe_gpu_overrun(&self, lease: &Lease) -> String {
+        let limit = |part: &Part| Some(part.gpu_mem_limit_mib(&self.nodes.get(&part.node)?.value));
+        let (used_mib, limit_mib) = (lease.consumed.gpu_overrun_mib, lease.parts.first().and_then(limit).unwrap_or(0));
+        format!("it used {used_mib} MiB of GPU memory, and its share allows {limit_mib} MiB")
+    }
+
     /// The leases on a GPU, oldest first: one that holds all of it, or any number of shares.
     pub fn gpu_holders(&self, node: NodeId, slot: u8) -> impl Iterator<Item = (Token, &Part)> {
         let tokens = self.allocs.get(&node).map_or(&[][..], |alloc| match alloc.holders.get(&slot) {

@@ -175,6 +175,8 @@ fn records_are_encoded_as_they_were() {
     starved.attempts = [AttemptRow { consumed, ..attempt(VerdictKind::Failed) }].into();
     starved.result = Some(TaskResult { cause: Some(EndCause::OutOfMemory), ..result(TaskOutcome::Failed) });
     golden.record("task.out_of_memory", &versioned(starved));
+    golden
+        .record("consumption.gpu_overrun", &(Consumption { gpu_overrun_mib: 70_000, ..consumed }, EndCause::GpuMemory));
     for kill in [KillStrength::PidNamespace, KillStrength::Cgroup, KillStrength::Weak] {
         golden.record(&format!("node.{kill:?}"), &versioned(node(NodeAdmin::Ready, kill)));
     }

@@ -121,6 +121,7 @@ pub fn some_consumption(fate: u8) -> Consumption {
                 gpus,
                 oom_killed: fate.is_multiple_of(2).then_some(0),
                 run_ms: u64::from(fate % 4) * 500,
+                gpu_overrun_mib: 0,
             }
         }
     }

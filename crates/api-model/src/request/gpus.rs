@@ -3,12 +3,16 @@
 use std::fmt;
 use std::str::FromStr;
 
+use proto::gpu_share::MILLI_PER_GPU;
+
 /// How many GPUs a job wants or, only for `ares dev`, which machine to simulate.
 #[derive(Clone, Debug)]
 pub enum Gpus {
     Count(GpuCount),
     /// This many GPUs of one of these types, the first that has them.
     Types(Vec<String>, GpuCount),
+    /// Thousandths of one GPU, of one of these types or of any.
+    Share(Vec<String>, u32),
     Machine(String),
 }
 
@@ -24,17 +28,50 @@ impl FromStr for Gpus {
         if text.contains(':') {
             return parse_types(text);
         }
-        text.parse().map(Gpus::Count)
+        match parse_share(text)? {
+            Some(milli) => Ok(Gpus::Share(Vec::new(), milli)),
+            None => text.parse().map(Gpus::Count),
+        }
+    }
+}
+
+impl Gpus {
+    /// The GPU types that it names.
+    pub fn types(&self) -> &[String] {
+        match self {
+            Self::Types(types, _) | Self::Share(types, _) => types,
+            Self::Count(_) | Self::Machine(_) => &[],
+        }
+    }
+}
+
+/// Thousandths of a GPU, rounded down so that six shares of 1/6 fit.
+pub(super) fn share_milli(fraction: f64) -> u32 {
+    const ROUNDING_ERROR: f64 = 1e-9;
+    (fraction * f64::from(MILLI_PER_GPU) + ROUNDING_ERROR) as u32
+}
+
+/// `None` if the text is not a decimal fraction.
+fn parse_share(text: &str) -> Result<Option<u32>, String> {
+    match text.parse().ok().filter(|_| text.contains('.')).map(share_milli) {
+        milli @ (None | Some(1..MILLI_PER_GPU)) => Ok(milli),
+        Some(_) => Err("expected an integer, or a share of one GPU from 0.001 to 0.999".to_owned()),
     }
 }
 
 /// `h100:8|a100:8`.
 fn parse_types(text: &str) -> Result<Gpus, String> {
     let mut types: Vec<(String, GpuCount)> = Vec::new();
+    let mut shares = Vec::new();
     for part in text.split('|').map(str::trim) {
         let read = part.split_once(':').filter(|(name, _)| !name.is_empty());
         let (name, count) = read.ok_or_else(|| format!("{part:?} is no TYPE:N; write such as 'h100:8|a100:8'"))?;
-        types.push((name.to_owned(), count.parse()?));
+        let share = parse_share(count)?;
+        types.push((name.to_owned(), if share.is_some() { GpuCount::exactly(1) } else { count.parse()? }));
+        shares.push(share);
+    }
+    if shares.iter().any(|share| *share != shares[0]) {
+        return Err("all types need the same share; --gpu-mem sizes a share by memory".to_owned());
     }
     let count = types[0].1;
     if let Some((name, other)) = types.iter().find(|(_, other)| *other != count) {
@@ -44,7 +81,11 @@ fn parse_types(text: &str) -> Result<Gpus, String> {
              name one count, or submit a job for each"
         ));
     }
-    Ok(Gpus::Types(types.into_iter().map(|(name, _)| name).collect(), count))
+    let names = types.into_iter().map(|(name, _)| name).collect();
+    Ok(match shares[0] {
+        Some(milli) => Gpus::Share(names, milli),
+        None => Gpus::Types(names, count),
+    })
 }
 
 /// From `least` to `most` GPUs, where `most` is `least` doubled some number of times.
@@ -111,6 +152,19 @@ mod tests {
             ("eight", "a number of GPUs is expected, not \"eight\""),
         ] {
             assert_eq!(text.parse::<GpuCount>(), Err(wanted.to_owned()), "{text}");
+        }
+    }
+
+    #[test]
+    fn every_share_is_parsed_as_it_is_printed() {
+        for milli in 1..MILLI_PER_GPU {
+            let text = crate::view::format_gpus(milli.into());
+            assert!(matches!(text.parse(), Ok(Gpus::Share(_, parsed)) if parsed == milli), "{text}");
+        }
+        assert!(matches!("0.16667".parse(), Ok(Gpus::Share(_, 166))));
+        assert!(matches!("t4:.5|l4:0.5".parse(), Ok(Gpus::Share(types, 500)) if types == ["t4", "l4"]));
+        for text in ["1.5", "1.0", "0.0", "0.0009", "-0.5", "0.5..1", "nan", "t4:0.5|l4:1", "t4:0.5|l4:0.25"] {
+            assert!(text.parse::<Gpus>().is_err(), "{text}");
         }
     }
 }

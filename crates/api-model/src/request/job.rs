@@ -9,6 +9,7 @@ use proto::v1;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+use super::gpus::share_milli;
 use super::values::{MAX_DURATION_MS, at_least, device_counts, on_or_off, parse_device, parse_price};
 use super::{Dependency, GpuCount, Gpus, Input, Items, Mount, Warning, defaults, json, mail};
 use crate::schema::request_conventions;
@@ -38,14 +39,21 @@ pub struct JobRequest {
     #[schemars(description = "By default the file that the command names")]
     pub name: String,
     /// Total number of GPUs, split evenly over as few nodes as possible: a count (8), a range (8..32, as many as are
-    /// available), or alternatives by type ('h100:8|a100:8')
+    /// available), alternatives by type ('h100:8|a100:8'), or a share of one GPU (0.25)
     #[arg(long, conflicts_with_all = ["gpus_per_node", "nodes"], value_name = "N", allow_negative_numbers = true)]
     #[arg(help_heading = MACHINES)]
     #[serde(deserialize_with = "json::gpus")]
     #[schemars(with = "u32")]
     #[schemars(description = "GPUs in all, on as few machines as hold them in equal parts; in place of nodes, \
-        gpus_per_node and gpus_per_rank")]
+        gpus_per_node and gpus_per_rank. For part of a GPU, use gpu_share")]
     pub gpus: Vec<Gpus>,
+    /// Request a share of one GPU by memory, such as 10G; the job is killed if it uses more
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "SIZE", help_heading = MACHINES)]
+    #[arg(conflicts_with_all = ["gpus_per_node", "nodes"])]
+    #[serde(rename = "gpu_mem_mib")]
+    #[schemars(range(max = u32::MAX))]
+    #[schemars(description = "A share of one GPU by memory, in place of gpus; the job is killed if it uses more")]
+    pub gpu_mem: Input<u64>,
     /// Number of nodes
     #[arg(long, short = 'N', default_value_t = 1, value_name = "N", value_parser = at_least(1))]
     #[arg(help_heading = MACHINES, allow_negative_numbers = true)]
@@ -407,6 +415,10 @@ pub struct JobRequest {
     #[arg(skip)]
     #[schemars(range(max = 65_535))]
     pub gpus_per_rank: u32,
+    /// A share of one GPU, such as 0.25, in place of gpus; the job is killed if it uses more of the GPU's memory
+    #[arg(skip)]
+    #[schemars(range(min = 0.001, max = 0.999))]
+    pub gpu_share: Option<f64>,
     /// With array or items: most tasks that run at once; 0 is no limit
     #[arg(skip)]
     pub array_limit: u32,
@@ -437,13 +449,22 @@ pub struct JobRequest {
 }
 
 impl JobRequest {
-    /// The count and the types of the last `--gpus` that has a count.
+    /// The count and the types of the last `--gpus` that has a count. A share counts as one GPU.
     pub fn total_gpus(&self) -> Option<(GpuCount, &[String])> {
         self.gpus.iter().rev().find_map(|gpus| match gpus {
             Gpus::Count(count) => Some((*count, [].as_slice())),
             Gpus::Types(types, count) => Some((*count, types.as_slice())),
+            Gpus::Share(types, _) => Some((GpuCount::exactly(1), types.as_slice())),
             Gpus::Machine(_) => None,
         })
+    }
+
+    /// The share of a GPU in thousandths, unless the job requests whole GPUs or a share by memory.
+    pub fn gpu_share_milli(&self) -> Option<u32> {
+        match self.gpus.iter().rfind(|gpus| !matches!(gpus, Gpus::Machine(_))) {
+            Some(Gpus::Share(_, milli)) => Some(*milli),
+            _ => self.gpu_share.map(share_milli),
+        }
     }
 
     /// Whether the job may run in another cluster.
@@ -462,10 +483,13 @@ impl JobRequest {
     /// If an [`Input`] from the command line has not been parsed.
     pub fn into_spec(self) -> v1::JobSpec {
         let is_federated = self.is_federated();
+        let gpu_share_milli = self.gpu_share_milli().unwrap_or(0);
         let (total, types) = self.total_gpus().map(|(count, types)| (count, types.to_vec())).unwrap_or_default();
         let Self {
             name,
             gpus: _,
+            gpu_share: _,
+            gpu_mem,
             nodes,
             gpus_per_node,
             ranks_per_node,
@@ -545,7 +569,9 @@ impl JobRequest {
         } = self;
 
         let ranks_per_node = ranks_per_node.max(1);
+        let gpu_share_mib = gpu_mem.value();
         let (nodes, gpus_per_rank) = match (total.least, gpus_per_node) {
+            _ if gpu_share_milli > 0 || gpu_share_mib > 0 => (nodes.max(1), 1),
             (0, 0) => (nodes, gpus_per_rank),
             (0, per_node) => (nodes.max(1), per_node / ranks_per_node),
             // The cluster chooses the number of nodes.
@@ -561,6 +587,8 @@ impl JobRequest {
             cores_per_rank: cores,
             mem_mib_per_rank: mem.value(),
             min_gpu_mem_mib: min_gpu_mem.value(),
+            gpu_share_milli,
+            gpu_share_mib,
             min_bandwidth_mbps: min_bandwidth.value(),
             topology,
             constraint,

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use crate::view::spelled;
+use crate::view::{format_gpus, spelled};
 use proto::v1;
 
 use super::{GpuCount, defaults, format_mount, format_price};
@@ -56,6 +56,7 @@ impl Flags {
             devices,
             abroad,
         } = spec;
+        let is_share = shape.as_ref().is_some_and(v1::Shape::is_gpu_share);
         let v1::Shape {
             nodes,
             ranks_per_node,
@@ -63,6 +64,8 @@ impl Flags {
             most_gpus_per_rank,
             gpu_types,
             min_gpu_mem_mib,
+            gpu_share_milli,
+            gpu_share_mib,
             mix_types,
             cores_per_rank,
             mem_mib_per_rank,
@@ -110,9 +113,11 @@ impl Flags {
 
         let mut flags = Self::default();
         flags.text("--name", name);
-        flags.text_if(nodes == 0, "--gpus", gpus);
+        flags.text_if(gpu_share_milli > 0, "--gpus", format_gpus(gpu_share_milli.into()));
+        flags.push_if(gpu_share_mib > 0, "--gpu-mem", FlagValue::Mib(gpu_share_mib));
+        flags.text_if(nodes == 0 && !is_share, "--gpus", gpus);
         flags.text_if(nodes > 1, "--nodes", nodes);
-        flags.text_if(nodes > 0 && gpus.least > 0, "--gpus-per-node", gpus.least);
+        flags.text_if(nodes > 0 && gpus.least > 0 && !is_share, "--gpus-per-node", gpus.least);
         flags.text_if(ranks > 1, "--ranks-per-node", ranks);
         flags.text("--gpu-type", gpu_types.join(","));
         flags.push_if(min_gpu_mem_mib > 0, "--min-gpu-mem", FlagValue::Mib(min_gpu_mem_mib));
@@ -224,6 +229,8 @@ pub fn level_requirements(spec: &v1::JobSpec) -> Vec<LevelRequirement> {
         (2, "--nice", "nice", spec.nice != 0),
         (2, "--after after:ID", "after", spec.after.iter().any(|after| after.kind == "after")),
         (2, "--device", "devices", !spec.devices.is_empty()),
+        (3, "a share of a GPU", "gpu_share", spec.shape.as_ref().is_some_and(|shape| shape.gpu_share_milli > 0)),
+        (3, "--gpu-mem", "gpu_mem_mib", spec.shape.as_ref().is_some_and(|shape| shape.gpu_share_mib > 0)),
         (2, "--gpu-ids", "gpu_ids", body.gpu_indexes),
         (2, "--rank-variables", "rank_variables", body.no_rank_variables),
         (2, "--image", "image", !spec.image.is_empty()),
@@ -262,6 +269,8 @@ pub const FIELD_FLAGS: &[(&str, &str)] = &[
     ("shape.gpus_per_rank", "--gpus"),
     ("shape.most_gpus_per_rank", "--gpus"),
     ("shape.gpu_types", "--gpu-type"),
+    ("shape.gpu_share_milli", "--gpus"),
+    ("shape.gpu_share_mib", "--gpu-mem"),
     ("shape.min_gpu_mem_mib", "--min-gpu-mem"),
     ("shape.cores_per_rank", "--cores"),
     ("mem_mib_per_rank", "--mem"),
@@ -303,6 +312,8 @@ pub const FIELD_FLAGS: &[(&str, &str)] = &[
 const FIELD_KEYS: &[(&str, &str)] = &[
     ("data", "data_mib"),
     ("argv", "command"),
+    ("gpu_share_milli", "gpu_share"),
+    ("gpu_share_mib", "gpu_mem_mib"),
     ("cwd", "directory"),
     ("retry.max", "retries"),
     ("retry.initial_ms", "retry_initial_ms"),

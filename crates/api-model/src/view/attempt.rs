@@ -6,7 +6,7 @@ use proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::format::{non_empty, non_zero, time, token};
+use super::format::{gpu_share, non_empty, non_zero, time, token};
 
 #[derive(Serialize, JsonSchema)]
 pub struct Attempt {
@@ -65,6 +65,9 @@ pub struct Part {
     pub ranks: u32,
     pub gpus: Vec<u32>,
     pub gpu_uuids: Vec<String>,
+    /// Its share of its one GPU; null for whole GPUs.
+    pub gpu_share: Option<f64>,
+    pub gpu_mem_limit_mib: Option<u64>,
     pub cores: u32,
     pub mem_mib: u64,
     pub devices: HashMap<String, Vec<u32>>,
@@ -79,6 +82,8 @@ impl Part {
             ranks: part.ranks,
             gpus: part.gpu_slots.clone(),
             gpu_uuids: part.gpu_uuids.clone(),
+            gpu_share: gpu_share(part.gpu_share_milli),
+            gpu_mem_limit_mib: non_zero(part.gpu_mem_limit_mib),
             cores: part.cores,
             mem_mib: part.mem_mib,
             devices: part.devices.iter().map(|(kind, devices)| (kind.clone(), devices.numbers.clone())).collect(),

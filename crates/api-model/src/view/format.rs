@@ -52,6 +52,16 @@ pub fn or_never(ms: u64) -> String {
     if ms == 0 { "never".to_owned() } else { spelled(ms) }
 }
 
+/// `0.25` or `8`, from thousandths of a GPU.
+pub fn format_gpus(milli: u64) -> String {
+    proto::gpu_share::fraction(milli).to_string()
+}
+
+/// `None` for whole GPUs.
+pub(super) fn gpu_share(milli: u32) -> Option<f64> {
+    non_zero(milli).map(proto::gpu_share::fraction)
+}
+
 pub(super) fn token(token: u64) -> Option<String> {
     (token != 0).then(|| token.to_string())
 }

@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::array::Array;
 use super::attempt::{Attempt, Checkpoint, JobResult, Part};
 use super::federation::{Loan, price};
-use super::format::{Timestamp, non_empty, non_zero, token};
+use super::format::{Timestamp, gpu_share, non_empty, non_zero, token};
 use super::run_time::{Ran, gpu_ms};
 
 pub const JOB_STATES: [&str; 11] = [
@@ -130,6 +130,10 @@ pub struct Job {
     pub gpus_per_rank: u32,
     /// For a range of GPUs: up to where gpus_per_rank is doubled.
     pub most_gpus_per_rank: Option<u32>,
+    /// The share of one GPU that it requests, such as 0.25; gpus_per_rank is then 1.
+    pub gpu_share: Option<f64>,
+    /// The same for a share by memory.
+    pub gpu_mem_mib: Option<u64>,
     /// Acceptable types, the best first; empty is any.
     pub gpu_types: Vec<String>,
     /// Usable memory that each GPU must have.
@@ -270,6 +274,8 @@ impl Job {
             exclude,
             most_gpus_per_rank,
             min_gpu_mem_mib,
+            gpu_share_milli,
+            gpu_share_mib,
         } = shape.unwrap_or_default();
         let v1::Body {
             argv,
@@ -341,6 +347,8 @@ impl Job {
             gpus_per_rank,
             most_gpus_per_rank: non_zero(most_gpus_per_rank),
             min_gpu_mem_mib: non_zero(min_gpu_mem_mib),
+            gpu_share: gpu_share(gpu_share_milli),
+            gpu_mem_mib: non_zero(gpu_share_mib),
             gpu_types,
             mix_types,
             min_bandwidth_mbps: non_zero(min_bandwidth_mbps),

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use proto::gpu_share::fraction;
 use proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -75,6 +76,8 @@ pub struct Gpu {
     pub reason: Option<String>,
     pub token: Option<String>,
     pub job: Option<u64>,
+    /// If jobs share it; token and job then name the oldest.
+    pub shares: Vec<GpuShare>,
 }
 
 impl Gpu {
@@ -89,7 +92,22 @@ impl Gpu {
             reason: non_empty(&gpu.reason),
             token: token(gpu.token),
             job: non_zero(gpu.job_id),
+            shares: gpu.shares.iter().map(GpuShare::new).collect(),
         }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct GpuShare {
+    pub job: u64,
+    pub token: String,
+    pub share: f64,
+}
+
+impl GpuShare {
+    fn new(share: &v1::GpuShare) -> Self {
+        Self { job: share.job_id, token: share.token.to_string(), share: fraction(share.milli) }
     }
 }
 

@@ -1,6 +1,9 @@
 //! The run time and GPU time of a job.
 
+use proto::gpu_share::MILLI_PER_GPU;
 use proto::{Client, v1};
+
+use super::format::format_gpus;
 
 /// When the newest attempt of a job started, and how long it has run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +49,16 @@ pub fn gpus(job: &v1::Job) -> Option<u32> {
     gpus_of_each(job).or_else(|| u32::try_from(has).ok().filter(|has| *has > 0))
 }
 
+/// The job's share of a GPU: `0.25`, or `10G` while a share by memory is not placed. `None` for whole GPUs.
+pub fn share_of(job: &v1::Job) -> Option<String> {
+    let shape = job.spec.as_ref()?.shape.as_ref().filter(|shape| shape.is_gpu_share())?;
+    Some(match (job.parts.first().map_or(shape.gpu_share_milli, |part| part.gpu_share_milli), shape.gpu_share_mib) {
+        (0, mib) if mib.is_multiple_of(1_024) => format!("{}G", mib / 1_024),
+        (0, mib) => format!("{mib}M"),
+        (milli, _) => format_gpus(milli.into()),
+    })
+}
+
 /// GPU time of all attempts. `None` where that is not known: the record of an ended attempt lacks the number of its GPUs.
 pub fn gpu_ms(job: &v1::Job, ran: Option<Ran>) -> Option<i64> {
     let now = match ran {
@@ -55,6 +68,11 @@ pub fn gpu_ms(job: &v1::Job, ran: Option<Ran>) -> Option<i64> {
     };
     let before = job.attempts.iter().map(run_ms).fold(0, i64::saturating_add);
     let used = |ms: i64, gpus: Option<u32>| if ms == 0 { Some(0) } else { Some(ms.saturating_mul(gpus?.into())) };
+    if let Some(shape) = job.spec.as_ref().and_then(|spec| spec.shape.as_ref()).filter(|shape| shape.is_gpu_share()) {
+        let now = used(now, job.parts.first().map(|part| part.gpu_share_milli))?;
+        let before = used(before, Some(shape.gpu_share_milli).filter(|milli| *milli > 0))?;
+        return Some(now.saturating_add(before) / i64::from(MILLI_PER_GPU));
+    }
     Some(used(now, gpus(job))?.saturating_add(used(before, gpus_of_each(job))?))
 }
 

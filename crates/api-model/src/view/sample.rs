@@ -24,6 +24,9 @@ pub fn spec() -> v1::JobSpec {
             exclude: vec!["n3".into()],
             most_gpus_per_rank: 8,
             min_gpu_mem_mib: 71_680,
+            // A gang cannot have a share.
+            gpu_share_milli: 0,
+            gpu_share_mib: 0,
         }),
         limit_ms: 3_600_000,
         lease_ttl_ms: 40_000,

@@ -33,6 +33,8 @@ pub struct Tenant {
     pub start_within_ms: Option<u64>,
     pub start_share_ppm: Option<u32>,
     pub used_gpus: HashMap<String, u32>,
+    /// In thousandths; used_gpus is rounded up.
+    pub used_gpu_milli: HashMap<String, u64>,
     pub used_cores: u32,
     pub used_mem_mib: u64,
     pub live_jobs: u64,
@@ -68,6 +70,7 @@ impl Tenant {
             start_within_ms: non_zero(tenant.start_within_ms),
             start_share_ppm: non_zero(tenant.start_share_ppm),
             used_gpus: tenant.used_gpus.clone(),
+            used_gpu_milli: tenant.used_gpu_milli.clone(),
             used_cores: tenant.used_cores,
             used_mem_mib: tenant.used_mem_mib,
             live_jobs: tenant.live_jobs,
@@ -159,6 +162,8 @@ pub struct Policy {
     pub turn_run: String,
     pub turn_wait: String,
     pub idle: Option<IdlePolicy>,
+    /// Whose jobs may share a GPU: anyone, same-user or off.
+    pub gpu_sharing: Option<String>,
     pub lease: String,
     /// The default for jobs; 0 is none.
     pub stall_timeout_ms: u64,
@@ -199,6 +204,7 @@ impl Policy {
             turn_run: spelled(policy.turn_run_ms),
             turn_wait: or_never(policy.turn_wait_ms),
             idle: policy.idle.as_ref().map(IdlePolicy::new),
+            gpu_sharing: non_empty(&policy.gpu_sharing),
             lease: spelled(policy.lease_ms),
             default_priority_class: non_empty(&policy.default_priority_class),
             max_priority: policy.max_priority,

@@ -61,7 +61,7 @@ impl JobArgs {
     pub fn machine(&self) -> Option<String> {
         self.request.gpus.iter().find_map(|gpus| match gpus {
             Gpus::Machine(machine) => Some(machine.clone()),
-            Gpus::Count(_) | Gpus::Types(..) => None,
+            Gpus::Count(_) | Gpus::Types(..) | Gpus::Share(..) => None,
         })
     }
 
@@ -73,7 +73,11 @@ impl JobArgs {
 
     /// Whether the options name a number of GPUs.
     pub fn requests_gpus(&self) -> bool {
-        self.request.total_gpus().is_some() || self.request.gpus_per_node > 0
+        self.request.total_gpus().is_some() || self.request.gpus_per_node > 0 || self.requests_share()
+    }
+
+    fn requests_share(&self) -> bool {
+        self.request.gpu_share_milli().is_some() || !self.request.gpu_mem.text().is_empty()
     }
 
     pub fn has_image(&self) -> bool {
@@ -212,13 +216,8 @@ impl JobArgs {
         request.stall_timeout.parse_optional(stall_timeout_ms)?;
         request.stall_startup.parse_optional(|text| with_unit_ms("--stall-startup", text))?;
         request.mem.parse_optional(|text| size_mib("--mem", text))?;
-        request.min_gpu_mem.parse_optional(|text| {
-            let mib = size_mib("--min-gpu-mem", text)?;
-            match text.ends_with(char::is_alphabetic) {
-                true => Ok(mib),
-                false => Err(Failure::usage(format!("--min-gpu-mem {text:?} needs a unit")).advise("for example, 70G")),
-            }
-        })?;
+        request.min_gpu_mem.parse_optional(|text| gpu_memory_mib("--min-gpu-mem", text))?;
+        request.gpu_mem.parse_optional(|text| gpu_memory_mib("--gpu-mem", text))?;
         request.min_bandwidth.parse_optional(rate_mbps)?;
         request.time_limit.parse_optional(|text| duration_ms("--time-limit", text))?;
         request.checkpoint_signal.parse_optional(|text| parse_signal("--checkpoint-signal", text))?;
@@ -302,6 +301,13 @@ impl JobArgs {
 
     fn check_numbers(&self) -> Result<(), Failure> {
         let JobRequest { gpus_per_node, ranks_per_node: ranks, retry_multiplier, .. } = self.request;
+        if self.requests_share() && ranks > 1 {
+            return Err(Failure::usage("a share of a GPU runs a single rank").advise("remove --ranks-per-node"));
+        }
+        if self.request.total_gpus().is_some() && !self.request.gpu_mem.text().is_empty() {
+            return Err(Failure::usage("--gpu-mem requests a share of one GPU, and cannot be combined with --gpus")
+                .advise("--min-gpu-mem selects whole GPUs by their memory"));
+        }
         let gpus = self.request.total_gpus().map_or(gpus_per_node, |(count, _)| count.least);
         if !gpus.is_multiple_of(ranks) {
             return Err(Failure::usage(format!(
@@ -313,6 +319,15 @@ impl JobArgs {
             return Err(Failure::usage(format!("--retry-multiplier {retry_multiplier} must be from 1 to 100")));
         }
         Ok(())
+    }
+}
+
+/// Requires a unit, since a plain number is more likely meant as GB than as MiB.
+fn gpu_memory_mib(option: &str, text: &str) -> Result<u64, Failure> {
+    let mib = size_mib(option, text)?;
+    match text.ends_with(char::is_alphabetic) {
+        true => Ok(mib),
+        false => Err(Failure::usage(format!("{option} {text:?} needs a unit")).advise("for example, 10G")),
     }
 }
 

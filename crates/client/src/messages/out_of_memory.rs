@@ -1,5 +1,6 @@
 //! What to do about a job that needed more memory than it asked for.
 
+use proto::gpu_share::OVERRUN_CAUSE;
 use proto::v1;
 
 use crate::values::spelled_mib;
@@ -16,6 +17,12 @@ pub fn next_mib(shape: &v1::Shape) -> u64 {
 
 /// The hint for such a job.
 pub fn hint(job: &v1::Job) -> Option<String> {
+    if job.result.as_ref()?.cause == OVERRUN_CAUSE {
+        let (id, gib) = (crate::array::label(job), job.attempts.last()?.peak_gpu_mem_mib / 1_024 + 1);
+        return Some(format!(
+            "Request a larger share: ares resubmit {id} --gpu-mem {gib}G, or --gpus 1 for a whole GPU."
+        ));
+    }
     let mib = next_mib(job.spec.as_ref()?.shape.as_ref()?);
     (was_short(job) && mib > 0).then(|| format!("Submit it again with more, such as --mem {}.", spelled_mib(mib)))
 }

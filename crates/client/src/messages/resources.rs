@@ -1,8 +1,10 @@
 //! What a job asks for, in words.
 
+use api_model::view::format_gpus;
 use proto::v1;
 
 use crate::output::humanize::counted;
+use crate::values::spelled_mib;
 
 /// `2 nodes x 1 rank x 8 GPUs of type h100`, `16 GPUs on as few nodes as hold them x 1 rank`.
 pub fn describe_shape(shape: &v1::Shape) -> String {
@@ -11,6 +13,11 @@ pub fn describe_shape(shape: &v1::Shape) -> String {
         [] => String::new(),
         types => format!(" of type {}", types.join(" or ")),
     };
+    match (shape.gpu_share_milli, shape.gpu_share_mib) {
+        (0, 0) => {}
+        (0, mib) => return format!("{} of a shared GPU{types}", spelled_mib(mib)),
+        (milli, _) => return format!("{} of a shared GPU{types}", format_gpus(milli.into())),
+    }
     if shape.nodes == 0 {
         let least = shape.ranks_per_node * shape.gpus_per_rank;
         let gpus = match shape.ranks_per_node * shape.most_gpus_per_rank {

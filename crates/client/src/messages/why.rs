@@ -57,7 +57,9 @@ pub fn row(name: &str, value: &str) -> String {
 /// `code`: what the job waits for. A job with GPUs may also hold the cores, the memory or the devices that it lacks.
 fn held_by(holder: &v1::Holder, code: &str, now: i64) -> String {
     let mut parts = Vec::new();
-    if holder.gpus > 0 {
+    if holder.gpu_share_milli > 0 {
+        parts.push(format!("{} GPU", api_model::view::format_gpus(holder.gpu_share_milli.into())));
+    } else if holder.gpus > 0 {
         parts.push(counted(holder.gpus, "GPU"));
         parts.extend((code == "CORES_BUSY").then(|| format!("with {}", counted(holder.cores, "core"))));
         parts.extend((code == "MEM_BUSY").then(|| format!("with {} MiB", holder.mem_mib)));

@@ -40,7 +40,11 @@ impl Directive {
     /// Whether it makes an option of lower precedence pointless, although the parser accepts both together.
     fn supersedes(&self, other: &str) -> bool {
         match (self.option.as_str(), other) {
-            ("gpus", "gpu-type") => self.values().any(|value| matches!(value.parse(), Ok(Gpus::Types(..)))),
+            ("gpus", "gpu-type") => {
+                self.values().any(|value| value.parse::<Gpus>().is_ok_and(|gpus| !gpus.types().is_empty()))
+            }
+            ("gpus", "gpu-mem") => self.values().any(|value| !matches!(value.parse(), Ok(Gpus::Machine(_)))),
+            ("gpu-mem", "gpus") => true,
             // A relative directory is one within the upload.
             ("chdir", "upload") => self.values().any(|dir| dir.starts_with('/')),
             ("upload", "chdir") => self.words.iter().any(|word| !word.ends_with('=')),

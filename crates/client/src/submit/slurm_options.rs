@@ -5,8 +5,11 @@
 
 use std::ops::Range;
 
+use api_model::view::format_gpus;
 use job_runtime::sweep_item::Word;
+use proto::gpu_share::MILLI_PER_GPU;
 
+use super::slurm_site::SiteSettings;
 use crate::values::{of_slurm, size_mib, spelled_mib};
 
 /// Slurm's options with a counterpart, and those of pyxis: long name, short name, and the option of Ares. Those without one
@@ -101,8 +104,9 @@ const LACKING: [(&str, &str, &str); 11] = [
     ("--container-remap-root", "", "containers always run under your own account"),
 ];
 /// Generic resources that are no devices.
-const SHARES: [&str; 3] = ["mps", "shard", "tmpdisk"];
-const NO_SHARES: &str = "GPU fractions and disk space cannot be reserved";
+const SHARES: [&str; 2] = ["mps", "tmpdisk"];
+const NO_SHARES: &str = "MPS and disk space cannot be reserved; --gres=shard:N requests part of a GPU";
+const SHARD: &str = "--gres=shard";
 const UNKNOWN: &str = "Ares has no equivalent";
 /// Options behind which no value stands.
 const FLAGS: [&str; 16] = [
@@ -222,8 +226,15 @@ fn long(name: &str) -> String {
 pub fn translated(options: Vec<SlurmOption>, said: &[String]) -> Vec<(SlurmOption, Translation)> {
     let options = effective(options);
     let asked = RequestContext::of(&options, said);
+    let has_shards = options.iter().any(|option| option.name == SHARD);
     let fate = |theirs: &SlurmOption| {
         let name = theirs.name.as_str();
+        if name == SHARD {
+            return translate_shards(&theirs.value, &asked).map_or_else(Translation::Lacking, Translation::Same);
+        }
+        if name == "--nodes" && has_shards {
+            return Translation::Same(Vec::new());
+        }
         if let Some(device) = name.strip_prefix("--gres=") {
             let is_share = SHARES.contains(&device.split(':').next().unwrap_or_default());
             return if is_share {
@@ -277,6 +288,7 @@ fn effective(options: Vec<SlurmOption>) -> Vec<SlurmOption> {
             let one = one.trim_start_matches("gres").trim_start_matches([':', '/']);
             let (name, value) = match one.split_once(':').unwrap_or((one, "1")) {
                 ("gpu", count) => ("--gpus-per-node".to_owned(), count.to_owned()),
+                ("shard", count) => (SHARD.to_owned(), count.to_owned()),
                 _ => (format!("--gres={one}"), String::new()),
             };
             SlurmOption { name, value, at: theirs.at.clone() }
@@ -349,6 +361,23 @@ fn translate(theirs: &str, ours: &str, value: &str, asked: &RequestContext) -> V
         }
         _ => one(value),
     }
+}
+
+/// `2` or `a100:2` shards as a share of one GPU.
+fn translate_shards(value: &str, asked: &RequestContext) -> Result<Vec<String>, &'static str> {
+    let per_gpu = SiteSettings::shards_per_gpu().ok_or("the site's slurm.toml cannot be read")?;
+    let (kind, count) = gpus(value);
+    if asked.gpus > 0 {
+        return Err("request either shards or whole GPUs");
+    }
+    if count == 0 || kind != Some(value) && value.rsplit(':').next() != Some(&count.to_string()) {
+        return Err("the number of shards must be a positive integer");
+    }
+    if asked.nodes > 1 || count > per_gpu {
+        return Err("a job's shards must fit on one GPU; see shards-per-gpu in slurm.toml");
+    }
+    let share = format!("--gpus={}", format_gpus((count * MILLI_PER_GPU / per_gpu).into()));
+    Ok(std::iter::once(share).chain(kind.map(|kind| format!("--gpu-type={}", kind.to_ascii_lowercase()))).collect())
 }
 
 /// `a100:2`, `gpu:2`, `2(S:0)`: the type, if one is named, and the number.
@@ -443,6 +472,12 @@ mod tests {
             ("--licenses=matlab:2,solver", "--device=matlab:2,solver"),
             ("--gres=gpu:1,fpga:2,mps:50 -L solver", "--gpus=1 --device=fpga:2 [--gres=mps:50] --device=solver"),
             ("--gres=none", ""),
+            ("-N1 --gres=shard:A100:3", "--gpus=0.75 --gpu-type=a100"),
+            ("--gres=shard", "--gpus=0.25"),
+            ("--gres=shard:4", "--gpus=1"),
+            ("--gres=shard:5", "[--gres=shard]"),
+            ("--gres=shard:1.5", "[--gres=shard]"),
+            ("-N2 --gres=shard:1", "[--gres=shard]"),
             (
                 "--container-image=nvcr.io#nvidia/cuda:12 --container-mounts=/a:/b:ro,/c --container-workdir /b",
                 "--image=nvcr.io/nvidia/cuda:12 --mount=/a:/b:ro --mount=/c --workdir=/b",

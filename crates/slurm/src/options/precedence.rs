@@ -64,9 +64,9 @@ impl Line {
     }
 }
 
-/// `gpu`, `gpu:2`, `gres/gpu:a100:2`.
+/// `gpu`, `gpu:2`, `gres/gpu:a100:2`, `shard:1`.
 fn is_gpu(resource: &str) -> bool {
-    resource.split([':', '/']).any(|word| word == "gpu")
+    resource.split([':', '/']).any(|word| word == "gpu" || word == "shard")
 }
 
 #[cfg(test)]

@@ -60,7 +60,7 @@ pub const SHARED: &[Opt] = &[
     opt("gpus-per-node", '\0', Value, Yes),
     opt("gpus-per-socket", '\0', Value, No("--gpus-per-node")),
     opt("gpus-per-task", '\0', Value, Yes),
-    opt("gres", '\0', Value, But("gpu and the devices of machines; no shares of GPUs, such as mps")),
+    opt("gres", '\0', Value, But("gpu, shard and declared devices; not mps")),
     opt("gres-flags", '\0', Value, Idle),
     opt("help", 'h', Nothing, Yes),
     opt("hint", '\0', Value, Idle),

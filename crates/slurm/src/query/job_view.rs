@@ -6,8 +6,10 @@ use api_model::view::{self, Ran};
 use client::array::{all_indexes, never_started, nth_of, unheld};
 use client::output::humanize::{numbered, parent};
 use client::partitions;
+use client::submit::slurm_site::SiteSettings;
 use job_runtime::output_pattern::expand_pattern;
 use job_runtime::slurm_env::hostlist;
+use proto::gpu_share::MILLI_PER_GPU;
 use proto::v1;
 
 use super::labels;
@@ -288,6 +290,10 @@ impl SlurmJob {
         nodes.iter().try_fold((0, 0), |(cores, mem_mib), name| {
             let node = machines.get(name)?;
             let all = u32::try_from(node.gpus.len()).ok().filter(|all| *all > 0)?;
+            let (gpus, all) = match self.shape.gpu_share_milli {
+                0 => (gpus, all),
+                milli => (milli, all * MILLI_PER_GPU),
+            };
             Some((cores + (node.cores * gpus / all).max(1), mem_mib + node.mem_mib * u64::from(gpus) / u64::from(all)))
         })
     }
@@ -330,15 +336,26 @@ impl SlurmJob {
     pub fn tres(&self) -> String {
         let mem_mib = self.mem_mib();
         let mem = if mem_mib == 0 { String::new() } else { format!(",mem={}", self.unit.size(mem_mib)) };
-        let gpus = if self.gpus == 0 { String::new() } else { format!(",gres/gpu={}", self.gpus) };
+        let (gres, count) = self.gres();
+        let gpus = if count == 0 { String::new() } else { format!(",gres/{gres}={count}") };
         let cpus = self.cpus();
         format!("cpu={cpus}{mem},node={},billing={cpus}{gpus}", self.node_count())
     }
 
+    /// Its GPUs, or its share of one in shards, rounded up.
+    fn gres(&self) -> (&'static str, u32) {
+        if !self.shape.is_gpu_share() {
+            return ("gpu", self.gpus);
+        }
+        let milli = self.job.parts.first().map_or(self.shape.gpu_share_milli, |part| part.gpu_share_milli);
+        ("shard", (milli * SiteSettings::shards_per_gpu().unwrap_or(1)).div_ceil(MILLI_PER_GPU).max(1))
+    }
+
     /// `gres/gpu:2`; empty without GPUs.
     pub fn gres_of_node(&self) -> String {
-        let gpus = self.gpus / self.node_count().max(1);
-        if gpus == 0 { String::new() } else { format!("gres/gpu:{gpus}") }
+        let (gres, count) = self.gres();
+        let gpus = count / self.node_count().max(1);
+        if gpus == 0 { String::new() } else { format!("gres/{gres}:{gpus}") }
     }
 
     pub fn run_s(&self) -> i64 {

@@ -89,7 +89,7 @@ impl State {
             "TIMED_OUT" => Self::Timeout,
             "CANCELLED" | "SKIPPED" if cause == "DEADLINE" => Self::Deadline,
             "CANCELLED" | "SKIPPED" => Self::Cancelled,
-            _ if cause == "OUT_OF_MEMORY" => Self::OutOfMemory,
+            _ if cause == "OUT_OF_MEMORY" || cause == proto::gpu_share::OVERRUN_CAUSE => Self::OutOfMemory,
             _ if ["LOST", "GPU_FAULT"].contains(&verdict) => Self::NodeFail,
             _ if verdict == "PREEMPTED" => Self::Preempted,
             _ => Self::Failed,

@@ -14,6 +14,7 @@ pub fn take_all(words: &mut Vec<String>, machines: &[&v1::Node]) -> bool {
     let lists = |option: &str, name: &str| value(option).map(|list| list.split(',').any(|one| one == name));
     // Where the cluster chooses the number of machines, any with a GPU may do.
     let gpus = number("--gpus-per-node=").or_else(|| number("--gpus=").map(|all| all.min(1)));
+    let gpus = gpus.or(words.iter().any(|word| word.starts_with("--gpus=0.")).then_some(1));
     let is_able = |node: &&v1::Node| {
         let of_type = node.gpus.iter().filter(|gpu| lists("--gpu-type=", &gpu.r#type).unwrap_or(true));
         of_type.count() >= gpus.unwrap_or(0) as usize

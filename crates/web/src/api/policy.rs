@@ -57,6 +57,9 @@ pub(super) struct PolicyChange {
     /// How long an unused upload is kept.
     #[schemars(range(min = 1))]
     upload_keep_ms: Option<u64>,
+    /// Whose jobs may share a GPU.
+    #[schemars(extend("enum" = ["anyone", "same-user", "off"]))]
+    gpu_sharing: Option<String>,
 }
 
 /// What happens to jobs with idle GPUs. Omitted fields are unchanged.
@@ -113,6 +116,9 @@ pub(super) async fn set(
     if uploads.is_some() {
         cx.rpc.require_level(3, &["an upload limit"]).await?;
     }
+    if change.gpu_sharing.is_some() {
+        cx.rpc.require_level(3, &["gpu_sharing"]).await?;
+    }
     let request = v1::SetPolicyRequest {
         request_id: cx.request_id()?,
         order: change.order,
@@ -120,6 +126,7 @@ pub(super) async fn set(
         aged_after_ms: change.aged_after_ms,
         min_run_ms: change.min_run_ms,
         preemptions: change.preemptions,
+        gpu_sharing: change.gpu_sharing,
         claim_ms: change.claim_ms,
         turn_gpu_ms: change.turn_gpu_ms,
         turn_run_ms: change.turn_run_ms,

@@ -81,6 +81,10 @@ fn check_gpus(request: &JobRequest) -> Result<(), Problem> {
         0 => ("gpus_per_node", gpus_per_node, "gpus_per_rank", false),
         gpus => ("gpus", gpus, "nodes, gpus_per_node or gpus_per_rank", nodes > 0 || gpus_per_node > 0),
     };
+    let shares = [("gpu_share", request.gpu_share.is_some()), ("gpu_mem_mib", request.gpu_mem != Input::Value(0))];
+    if let Some((share, _)) = shares.into_iter().find(|(_, is_set)| *is_set && (gpus > 0 || gpus_per_rank > 1)) {
+        return Err(Problem::invalid_field(share, "a share of a GPU cannot be combined with a GPU count"));
+    }
     if gpus > 0 && (has_others || gpus_per_rank > 0) {
         return Err(Problem::invalid_field(field, format!("{gpus} cannot be combined with {others}")));
     }
@@ -273,5 +277,14 @@ mod tests {
         let other =
             translate(error::refusal(reason::QUOTA_PENDING, "tenant \"lab\" has 9 jobs that wait, its limit is 9"));
         assert_eq!(other.fields, [("tenant".to_owned(), "\"lab\" has 9 jobs that wait, its limit is 9".to_owned())]);
+    }
+
+    #[test]
+    fn a_share_replaces_the_gpu_count() {
+        let shape = |job| spec(job).expect("valid").shape.expect("a shape");
+        let (fraction, memory) = (shape(json!({ "gpu_share": 0.25 })), shape(json!({ "gpu_mem_mib": 10_240 })));
+        assert_eq!((fraction.gpus_per_rank, fraction.gpu_share_milli), (1, 250));
+        assert_eq!((memory.gpus_per_rank, memory.gpu_share_mib), (1, 10_240));
+        assert!(spec(json!({ "gpu_share": 0.25, "gpus": 2 })).is_err());
     }
 }

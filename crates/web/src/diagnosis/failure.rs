@@ -168,6 +168,9 @@ pub(super) fn root_cause(attempt: &v1::Attempt, ranks: &[Evidence]) -> Option<Ra
     if attempt.cause == STALLED {
         return Some(stall(attempt, ranks));
     }
+    if attempt.cause == proto::gpu_share::OVERRUN_CAUSE {
+        return Some(gpu_overrun(attempt));
+    }
     let only_bystander = || with_role(Role::Bystander).next().filter(|_| with_role(Role::Bystander).count() == 1);
     let victim = first(Role::Victim);
     let process =
@@ -201,6 +204,23 @@ pub(super) fn root_cause(attempt: &v1::Attempt, ranks: &[Evidence]) -> Option<Ra
         quote: error.map_or(&process.last_lines, |error| &error.quote).clone(),
         advice: cause.map(|cause| cause.advice.to_owned()),
     })
+}
+
+/// The agent killed the job, so its output does not show the cause.
+fn gpu_overrun(attempt: &v1::Attempt) -> RankError {
+    let message = "the job exceeded its share of GPU memory".to_owned();
+    RankError {
+        attempt: attempt.attempt,
+        rank: Some(0),
+        worker: None,
+        node: attempt.nodes.first().cloned(),
+        time: None,
+        cause: Some(attempt.cause.clone()),
+        summary: format!("{message}, with {} MiB", attempt.peak_gpu_mem_mib),
+        message,
+        quote: Vec::new(),
+        advice: Some("request a larger share with --gpu-mem, or stay below ARES_GPU_MEM_MIB".to_owned()),
+    }
 }
 
 fn stall(attempt: &v1::Attempt, ranks: &[Evidence]) -> RankError {

@@ -119,18 +119,12 @@ impl History {
         };
         let Grant { attempt, nodes, cores_by_numa, mem_mib } = grant.unwrap_or_default();
         let lease = v1::DesiredLease {
-            token,
-            job_id: live.job_id,
             attempt,
             nodes,
-            first_rank: live.first_rank,
-            ranks: live.ranks,
-            gpu_uuids: live.gpus,
             cores_by_numa,
             mem_mib,
-            devices: live.devices.into_iter().collect(),
             ttl_ms: unsettled.map_or(ttl_ms, |part| part.ttl_ms),
-            ..Default::default()
+            ..live.to_lease(token)
         };
         let (part, now) = match unsettled {
             Some(part) => (part.clone(), boot_ms()),

@@ -79,6 +79,11 @@ pub enum Event {
         token: u64,
         why: String,
     },
+    /// What the processes of a share use of its GPU.
+    GpuMemory {
+        token: u64,
+        used_mib: u64,
+    },
     /// An unresolved attempt is resolved. `deadline`: that of its shims, 0 = none is alive.
     Found {
         token: u64,

@@ -210,6 +210,12 @@ impl Core {
         self.parts.values().any(|part| part.is_alive() && part.has(gpu))
     }
 
+    /// The live attempts that have a share, with their GPU.
+    pub fn shares(&self) -> BTreeMap<u64, String> {
+        let shares = self.parts.iter().filter(|(_, part)| part.share.is_some() && part.is_alive());
+        shares.filter_map(|(token, part)| Some((*token, part.gpus.first()?.clone()))).collect()
+    }
+
     /// This GPU has failed: its jobs are not to blame for what follows.
     pub fn record_gpu_fault(&mut self, gpu: &str) {
         self.parts.values_mut().filter(|part| part.has(gpu)).for_each(|part| part.is_excused = true);
@@ -220,10 +226,10 @@ impl Core {
         self.parts.values_mut().filter(|part| part.has(gpu)).for_each(|part| part.record_load(load));
     }
 
-    /// The attempts whose processes run, with their GPUs.
-    pub fn running_attempts(&self) -> impl Iterator<Item = (u64, &[String])> {
+    /// The attempts whose processes run, with their GPUs and, for a share, its own GPU memory.
+    pub fn running_attempts(&self) -> impl Iterator<Item = (u64, &[String], Option<u64>)> {
         let parts = self.parts.iter().filter(|(_, part)| part.is_alive() && part.has_started());
-        parts.map(|(token, part)| (*token, part.gpus.as_slice()))
+        parts.map(|(token, part)| (*token, part.gpus.as_slice(), part.share.map(|_| part.share_used_mib)))
     }
 
     /// The current deadline of an attempt whose launch was delayed; `None` = it must not start any more. Without a
@@ -379,6 +385,11 @@ impl Core {
             Event::Rank { token, local, rank } => {
                 if let Some(part) = self.parts.get_mut(&token) {
                     part.update_rank(local as usize, rank, now);
+                }
+            }
+            Event::GpuMemory { token, used_mib } => {
+                if self.parts.get_mut(&token).is_some_and(|part| part.record_gpu_memory(used_mib)) {
+                    actions.push(Action::Stop { token, signal: part::SIGKILL, grace_ms: 0 });
                 }
             }
             Event::Found { token, part, deadline } => {

@@ -6,12 +6,15 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use proto::v1;
 
+use crate::agent::data_dir::fence::GpuShare;
 use crate::discovery::telemetry::Load;
 use crate::ipc::record::{Cause, Exit, Failure, Outcome, Pid};
 use crate::preflight::requirements::UnmetRequirement;
 
 /// The cause of an end after a fault of one of the part's GPUs.
 const GPU_FAULT: &str = "GPU_FAULT";
+pub(super) const SIGKILL: u8 = 9;
+
 const HUNG: &str = "access to the job's directory or command hangs: check its file system";
 /// Longest explanation of a failed launch, in characters.
 const MAX_FAILURE_CHARS: usize = 500;
@@ -129,6 +132,11 @@ pub struct Part {
     pub job_id: u64,
     pub first_rank: u32,
     pub gpus: Vec<String>,
+    pub share: Option<GpuShare>,
+    /// What the processes of a share used of its GPU in the last sample.
+    pub share_used_mib: u64,
+    /// The GPU memory for which it was killed, more than its share; 0 = it was not.
+    overrun_mib: u64,
     /// Others, as in the lease.
     pub devices: HashMap<String, u64>,
     pub ttl_ms: u64,
@@ -179,6 +187,9 @@ impl Part {
             job_id: lease.job_id,
             first_rank: lease.first_rank,
             gpus: lease.gpu_uuids.clone(),
+            share: GpuShare::from_lease(lease),
+            share_used_mib: 0,
+            overrun_mib: 0,
             devices: lease.devices.clone(),
             ttl_ms: lease.ttl_ms,
             grace_ms: lease.kill_grace_ms.min(lease.ttl_ms / 4),
@@ -309,6 +320,9 @@ impl Part {
             let (exit, cause, at) = self.ranks.get(*local as usize)?.exit()?;
             let is_own_failure = cause == Cause::Own.as_str() && (exit.code != 0 || exit.signal != 0);
             let cause = if self.is_excused && is_own_failure { GPU_FAULT } else { cause };
+            // The job's own failure, even if a shell outlived its killed child and exited with 0.
+            let killed = (Exit { code: 0, signal: SIGKILL }, Cause::Own.as_str());
+            let (exit, cause) = if self.was_killed_for_overrun() { killed } else { (exit, cause) };
             Some(v1::RankExit {
                 rank: self.first_rank + local,
                 exit: Some(v1::Exit { code: exit.code, signal: u32::from(exit.signal) }),
@@ -328,7 +342,28 @@ impl Part {
             self.on_gpus.looks += 1;
             self.on_gpus.busy_sum += u64::from(busy_pct);
         }
-        self.on_gpus.peak_mib = self.on_gpus.peak_mib.max(load.used_mib);
+        if self.share.is_none() {
+            self.on_gpus.peak_mib = self.on_gpus.peak_mib.max(load.used_mib);
+        }
+    }
+
+    /// Records the GPU memory of its own processes, and returns whether it must be killed. A part that is stopping already
+    /// keeps its grace period.
+    pub fn record_gpu_memory(&mut self, used_mib: u64) -> bool {
+        self.share_used_mib = used_mib;
+        self.on_gpus.peak_mib = self.on_gpus.peak_mib.max(used_mib);
+        let is_over = self.share.is_some_and(|share| (1..used_mib).contains(&share.limit_mib));
+        let must_kill = is_over && self.is_alive() && self.has_started() && !self.stopping;
+        if must_kill {
+            (self.stopping, self.overrun_mib) = (true, used_mib);
+        }
+        must_kill
+    }
+
+    /// False if it ended for another reason before the signal arrived.
+    fn was_killed_for_overrun(&self) -> bool {
+        self.overrun_mib > 0
+            && self.ranks.iter().filter_map(RankState::exit).any(|(_, cause, _)| cause == Cause::Stopped.as_str())
     }
 
     /// What the ranks used that have ended.
@@ -338,6 +373,7 @@ impl Part {
             gpu_looks: looks,
             gpu_busy_sum: busy_sum,
             peak_gpu_mem_mib: peak_mib,
+            gpu_overrun_mib: if self.was_killed_for_overrun() { self.overrun_mib } else { 0 },
             ..Default::default()
         };
         for (rank, state) in (self.first_rank..).zip(&self.ranks) {
@@ -561,5 +597,21 @@ mod tests {
         part.ranks = vec![exited(0), RankState::Vanished];
         assert!(part.is_dead());
         assert_eq!(part.due(), vec![ReportKind::Exited { ranks: vec![0], released: false }]);
+    }
+
+    #[test]
+    fn an_overrun_fails_a_share_unless_it_ends_first() {
+        for (cause, signal, overrun_mib) in [(Cause::Stopped, 9, 101), (Cause::Own, 0, 0)] {
+            let lease =
+                v1::DesiredLease { ranks: 1, gpu_share_milli: 250, gpu_mem_limit_mib: 100, ..Default::default() };
+            let mut part = Part::new(&lease, RankState::Started);
+            part.record_load(Load { busy_pct: Some(50), used_mib: 400 });
+            assert_eq!([100, 101, 101].map(|mib| part.record_gpu_memory(mib)), [false, true, false]);
+            let exit = Exit { code: 0, signal: 0 };
+            part.ranks[0] = RankState::Ended(Outcome::Exited { exit, cause, at: 1, used: Default::default() });
+            let (reported, used) = (&part.exits(2)[0], part.consumed());
+            assert_eq!((reported.cause.as_str(), reported.exit), ("OWN", Some(v1::Exit { code: 0, signal })));
+            assert_eq!((used.gpu_overrun_mib, used.peak_gpu_mem_mib), (overrun_mib, 101));
+        }
     }
 }

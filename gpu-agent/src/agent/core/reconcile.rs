@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use proto::gpu_share::MILLI_PER_GPU;
 use proto::v1::DesiredLease;
 
 use super::part::{Part, RankState};
@@ -38,6 +39,7 @@ pub fn reconcile(desired: &[DesiredLease], actual: &BTreeMap<u64, Part>, ended: 
             stop(&mut steps, *token, part, (SIGTERM, part.grace_ms));
         }
     }
+    let mut new_shares = Vec::new();
     for lease in desired {
         let token = lease.token;
         match actual.get(&token) {
@@ -64,8 +66,11 @@ pub fn reconcile(desired: &[DesiredLease], actual: &BTreeMap<u64, Part>, ended: 
             }
             None if ended(token) => {}
             None if !lease.stop.is_empty() => steps.push(Step::Decline { token }),
-            None if gpu_in_use(lease, actual) => {}
-            None => steps.push(Step::Launch { token, open: is_open(lease) }),
+            None if gpu_in_use(lease, actual, &new_shares) => {}
+            None => {
+                new_shares.extend((lease.gpu_share_milli > 0).then_some(lease));
+                steps.push(Step::Launch { token, open: is_open(lease) });
+            }
         }
     }
     steps
@@ -93,8 +98,15 @@ fn signal_of(lease: &DesiredLease) -> u8 {
     }
 }
 
-fn gpu_in_use(lease: &DesiredLease, actual: &BTreeMap<u64, Part>) -> bool {
-    lease.gpu_uuids.iter().any(|gpu| actual.values().any(|part| part.has(gpu) && part.is_alive()))
+/// Whether a GPU has no room for the lease beside the live parts and the shares that are about to start.
+fn gpu_in_use(lease: &DesiredLease, actual: &BTreeMap<u64, Part>, new_shares: &[&DesiredLease]) -> bool {
+    let needed = if lease.gpu_share_milli == 0 { MILLI_PER_GPU } else { lease.gpu_share_milli };
+    lease.gpu_uuids.iter().any(|gpu| {
+        let live = actual.values().filter(|part| part.has(gpu) && part.is_alive());
+        let held = live.map(|part| part.share.map_or(MILLI_PER_GPU, |share| share.milli));
+        let starting = new_shares.iter().filter(|new| new.gpu_uuids.contains(gpu)).map(|new| new.gpu_share_milli);
+        held.chain(starting).fold(needed, u32::saturating_add) > MILLI_PER_GPU
+    })
 }
 
 #[cfg(test)]
@@ -219,5 +231,17 @@ mod tests {
         let mut actual = with(&want[0], RankState::Started);
         actual.get_mut(&1).unwrap().ranks[0] = RankState::Vanished;
         assert_eq!(reconcile(&want, &actual, never), vec![Step::Stop { token: 1, signal: 15, grace_ms: 7 }]);
+    }
+
+    #[test]
+    fn a_lease_waits_until_a_stale_one_leaves_room_on_its_gpu() {
+        let on_gpu =
+            |token, gpu_share_milli| DesiredLease { gpu_uuids: vec!["g".into()], gpu_share_milli, ..lease(token) };
+        for (stale, wanted, expected) in [(500, [250, 250], 2), (500, [500, 500], 1), (0, [1, 1], 0), (1, [0, 0], 0)] {
+            let desired = [on_gpu(2, wanted[0]), on_gpu(3, wanted[1])];
+            let steps = reconcile(&desired, &with(&on_gpu(1, stale), RankState::Started), never);
+            let launches = steps.iter().filter(|step| matches!(step, Step::Launch { .. })).count();
+            assert_eq!(launches, expected, "{wanted:?} beside {stale}");
+        }
     }
 }

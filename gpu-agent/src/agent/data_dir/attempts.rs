@@ -528,7 +528,10 @@ mod tests {
         );
         let kept: AttemptRecord = serde_json::from_str(text).unwrap();
         let devices = Default::default();
-        assert_eq!(kept.live, FenceEntry { job_id: 7, first_rank: 2, ranks: 1, gpus: vec!["g".into()], devices });
+        assert_eq!(
+            kept.live,
+            FenceEntry { job_id: 7, first_rank: 2, ranks: 1, gpus: vec!["g".into()], devices, share: None }
+        );
         assert_eq!(serde_json::to_string(&kept).unwrap(), text);
     }
 

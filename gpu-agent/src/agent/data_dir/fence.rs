@@ -37,6 +37,22 @@ pub struct FenceEntry {
     /// Others, as in the lease.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub devices: BTreeMap<String, u64>,
+    /// `None` = whole GPUs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub share: Option<GpuShare>,
+}
+
+/// A part's share of its one GPU.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GpuShare {
+    pub milli: u32,
+    pub limit_mib: u64,
+}
+
+impl GpuShare {
+    pub fn from_lease(lease: &DesiredLease) -> Option<Self> {
+        (lease.gpu_share_milli > 0).then_some(Self { milli: lease.gpu_share_milli, limit_mib: lease.gpu_mem_limit_mib })
+    }
 }
 
 impl FenceEntry {
@@ -47,6 +63,23 @@ impl FenceEntry {
             ranks: lease.ranks,
             gpus: lease.gpu_uuids.clone(),
             devices: lease.devices.clone().into_iter().collect(),
+            share: GpuShare::from_lease(lease),
+        }
+    }
+
+    /// The fields of the lease that the entry keeps.
+    pub fn to_lease(&self, token: u64) -> DesiredLease {
+        let share = self.share.unwrap_or_default();
+        DesiredLease {
+            token,
+            job_id: self.job_id,
+            first_rank: self.first_rank,
+            ranks: self.ranks,
+            gpu_uuids: self.gpus.clone(),
+            gpu_share_milli: share.milli,
+            gpu_mem_limit_mib: share.limit_mib,
+            devices: self.devices.clone().into_iter().collect(),
+            ..Default::default()
         }
     }
 }
@@ -64,6 +97,10 @@ pub struct FenceState {
     pub floor: u64,
     /// Highest token that each GPU has had.
     pub gpus: BTreeMap<String, u64>,
+    /// For each GPU that has had a share: the highest token that held it whole. Only that token fences shares, which may
+    /// start in any order. An older agent drops this map, and so fences more.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub last_whole: BTreeMap<String, u64>,
     pub live: BTreeMap<u64, FenceEntry>,
     /// The file was found damaged, which has not been reported to the leader yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -87,19 +124,19 @@ struct FileStamp {
 
 impl FenceState {
     /// Whether this attempt may be started here; changes nothing.
-    pub fn check(&self, token: u64, gpus: &[String]) -> Result<(), Refusal> {
+    pub fn check(&self, token: u64, entry: &FenceEntry) -> Result<(), Refusal> {
         if self.live.contains_key(&token) {
             return Err(Refusal::StartedBefore { token });
         }
         if token <= self.floor {
             return Err(Refusal::BelowFloor { token, floor: self.floor });
         }
-        for gpu in gpus {
-            match self.gpus.get(gpu) {
+        for gpu in &entry.gpus {
+            match entry.share.and(self.last_whole.get(gpu)).or(self.gpus.get(gpu)) {
                 Some(newer) if *newer > token => {
                     return Err(Refusal::GpuNewer { token, gpu: gpu.clone(), newer: *newer });
                 }
-                Some(same) if *same == token => return Err(Refusal::StartedBefore { token }),
+                _ if self.gpus.get(gpu) == Some(&token) => return Err(Refusal::StartedBefore { token }),
                 _ => {}
             }
         }
@@ -111,6 +148,11 @@ impl FenceState {
         for gpu in &live.gpus {
             // An agent that starts adds attempts that it finds, also behind newer ones.
             let newest = self.gpus.entry(gpu.clone()).or_default();
+            if live.share.is_some() {
+                self.last_whole.entry(gpu.clone()).or_insert(*newest);
+            } else if let Some(whole) = self.last_whole.get_mut(gpu) {
+                *whole = token.max(*whole);
+            }
             *newest = token.max(*newest);
         }
         self.max_token = self.max_token.max(token);
@@ -211,8 +253,8 @@ impl Fence {
     }
 
     /// Whether this attempt may be started here; changes nothing.
-    pub fn check(&self, token: u64, gpus: &[String]) -> Result<(), Refusal> {
-        self.content.check(token, gpus)
+    pub fn check(&self, token: u64, entry: &FenceEntry) -> Result<(), Refusal> {
+        self.content.check(token, entry)
     }
 
     /// Records the attempt; [`Fence::save`] must follow before it starts.
@@ -311,7 +353,7 @@ mod tests {
 
     fn live(gpus: &[&str]) -> FenceEntry {
         let gpus = gpus.iter().map(|gpu| (*gpu).to_owned()).collect();
-        FenceEntry { job_id: 1, first_rank: 0, ranks: 1, gpus, devices: BTreeMap::new() }
+        FenceEntry { job_id: 1, first_rank: 0, ranks: 1, gpus, devices: BTreeMap::new(), share: None }
     }
 
     #[test]
@@ -319,16 +361,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (mut fence, found) = Fence::open(dir.path(), "b1", true).unwrap();
         assert_eq!(found, FenceStatus::Fresh);
-        fence.check(7, &["g0".into()]).unwrap();
+        fence.check(7, &live(&["g0"])).unwrap();
         fence.add(7, live(&["g0"]));
         fence.save().unwrap();
         let (mut fence, found) = Fence::open(dir.path(), "b1", false).unwrap();
         assert_eq!(found, FenceStatus::Intact);
-        assert_eq!(fence.check(7, &["g0".into()]), Err(Refusal::StartedBefore { token: 7 }));
+        assert_eq!(fence.check(7, &live(&["g0"])), Err(Refusal::StartedBefore { token: 7 }));
         fence.forget(7);
-        assert_eq!(fence.check(7, &["g0".into()]), Err(Refusal::StartedBefore { token: 7 }));
-        assert!(matches!(fence.check(6, &["g0".into()]), Err(Refusal::GpuNewer { newer: 7, .. })));
-        fence.check(8, &["g0".into()]).unwrap();
+        assert_eq!(fence.check(7, &live(&["g0"])), Err(Refusal::StartedBefore { token: 7 }));
+        assert!(matches!(fence.check(6, &live(&["g0"])), Err(Refusal::GpuNewer { newer: 7, .. })));
+        fence.check(8, &live(&["g0"])).unwrap();
         assert_eq!(fence.content.max_token, 7);
     }
 
@@ -351,7 +393,10 @@ mod tests {
         cut_before_the_rename(dir.path());
         for _ in 0..2 {
             let (mut fence, found) = Fence::open(dir.path(), "b2", false).unwrap();
-            assert_eq!((found, fence.check(7, &[])), (FenceStatus::Intact, Err(Refusal::StartedBefore { token: 7 })));
+            assert_eq!(
+                (found, fence.check(7, &live(&[]))),
+                (FenceStatus::Intact, Err(Refusal::StartedBefore { token: 7 }))
+            );
             fence.prepare().unwrap();
         }
     }
@@ -405,7 +450,7 @@ mod tests {
         let mut content = FenceState::default();
         content.add(9, live(&["g0"]));
         content.add(7, live(&["g0", "g1"]));
-        assert!(matches!(content.check(8, &["g0".into()]), Err(Refusal::GpuNewer { newer: 9, .. })));
+        assert!(matches!(content.check(8, &live(&["g0"])), Err(Refusal::GpuNewer { newer: 9, .. })));
         content.check(8, &["g1".into()]).unwrap();
     }
 
@@ -444,5 +489,26 @@ mod tests {
             bytes[at] ^= 1 << bit;
             prop_assert!(decode(&bytes).is_err());
         }
+    }
+
+    #[test]
+    fn shares_start_in_any_order_but_never_across_a_whole_lease() {
+        let dir = tempfile::tempdir().unwrap();
+        let whole = live(&["g0"]);
+        let share = FenceEntry { share: Some(GpuShare { milli: 250, limit_mib: 4_096 }), ..whole.clone() };
+        let (mut fence, _) = Fence::open(dir.path(), "b", true).unwrap();
+        fence.add(5, whole.clone());
+        fence.add(9, share.clone());
+        fence.save().unwrap();
+
+        let (mut fence, _) = Fence::open(dir.path(), "b", false).unwrap();
+        assert_eq!(FenceEntry::from_lease(&fence.content.live[&9].to_lease(9)), share);
+        fence.forget(9);
+        assert_eq!(fence.check(8, &share), Ok(()));
+        assert_eq!(fence.check(9, &share), Err(Refusal::StartedBefore { token: 9 }));
+        assert!(matches!(fence.check(8, &whole), Err(Refusal::GpuNewer { newer: 9, .. })));
+        assert!(matches!(fence.check(4, &share), Err(Refusal::GpuNewer { newer: 5, .. })));
+        fence.add(10, whole);
+        assert!(matches!(fence.check(8, &share), Err(Refusal::GpuNewer { newer: 10, .. })));
     }
 }

@@ -103,17 +103,17 @@ impl GpuRecorder {
     /// Buffers the `loads` of the GPUs of `running` attempts. `gpus` are the node's, by slot.
     pub fn record<'a>(
         &self,
-        running: impl Iterator<Item = (u64, &'a [String])>,
+        running: impl Iterator<Item = (u64, &'a [String], Option<u64>)>,
         gpus: &[v1::GpuFacts],
         loads: &[(String, Load)],
     ) {
         let (mut buffer, boot_ms) = (lock(&self.buffer), boot_ms());
-        for (token, held) in running {
+        for (token, held, share_mib) in running {
             let reported = loads.iter().filter(|(_, load)| *load != Load::default());
             buffer.extend(reported.filter_map(|(uuid, load)| {
                 let index = held.iter().position(|held| held == uuid)?;
                 let (slot, gpu) = (0..).zip(gpus).find(|(_, gpu)| gpu.uuid == *uuid)?;
-                Some(Sample { token, boot_ms, index, slot, total_mib: gpu.mem_mib, load: *load })
+                Some(Sample { token, boot_ms, index, slot, total_mib: gpu.mem_mib, load: load.of_share(share_mib) })
             }));
         }
         buffer.truncate(MAX_BUFFERED_SAMPLES);
@@ -206,7 +206,7 @@ mod tests {
         for used_mib in [900, 300] {
             let recorder = GpuRecorder::new(attempts.clone());
             let loads = ["a", "b"].map(|uuid| (uuid.to_owned(), Load { busy_pct: None, used_mib }));
-            recorder.record([(7, &lease.gpu_uuids[..])].into_iter(), &gpus, &loads);
+            recorder.record([(7, &lease.gpu_uuids[..], None)].into_iter(), &gpus, &loads);
             assert_eq!(peaks(&recorder), [(1, Some(900))]);
             recorder.flush();
         }

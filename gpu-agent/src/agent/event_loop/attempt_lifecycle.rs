@@ -117,6 +117,9 @@ impl Agent {
                     None
                 }
                 Some(part) if !part.has_run() => None,
+                Some(part) if part.share.is_some() && part.gpus.iter().any(|gpu| self.core.uses(gpu)) => {
+                    Some((part.job_id, Vec::new()))
+                }
                 Some(part) => Some((part.job_id, part.gpus.clone())),
                 None if !self.turnover.is_unchecked(token) => None,
                 None => attempts.read_record(token).ok().map(|kept| (kept.live.job_id, kept.live.gpus)),

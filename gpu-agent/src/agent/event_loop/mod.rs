@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use proto::client::{Client, Identity as Caller};
 use proto::v1;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinHandle;
 
 use super::cluster::advertised_address::AdvertisedAddress;
@@ -32,6 +32,7 @@ use super::data_dir::io_watchdog::{IoRuntime, IoWatchdog};
 use super::health::dir_access::DirAccess;
 use super::health::driver_upgrade::DriverMonitor;
 use super::health::gpu_monitor::GpuMonitor;
+use super::health::gpu_shares::Shares;
 use super::health::other_agents::OtherAgents;
 use super::health::pid_namespaces::NamespaceMonitor;
 use super::health::prolog_epilog::PrologEpilog;
@@ -226,6 +227,7 @@ struct Agent {
     files: IoWatchdog,
     neighbours: OtherAgents,
     driver: DriverMonitor,
+    shares: watch::Sender<Shares>,
     conditions: GpuMonitor,
     meter: UsageMeter,
     turnover: PrologEpilog,
@@ -307,6 +309,8 @@ impl Agent {
                 }
             }
             Event::Equipped(program) => self.label(*program),
+            // The attempt may have a share whose neighbour ends next.
+            Event::Found { token, part, .. } if part.is_alive() => self.turnover.adopt(*token, &part.gpus),
             _ => {}
         }
         Ok(true)

@@ -15,7 +15,7 @@ use crate::agent::health::gpu_monitor::GpuMonitor;
 use crate::agent::health::other_agents::OtherAgents;
 use crate::agent::health::prolog_epilog::PrologEpilog;
 use crate::agent::health::report_queue::{TransientState, UnfitReason};
-use crate::agent::health::{facts, warnings};
+use crate::agent::health::{facts, gpu_shares, warnings};
 use crate::agent::launch::launcher::LauncherRequest;
 use crate::clock::boot_ms;
 use crate::discovery::Fault;
@@ -75,6 +75,7 @@ impl Agent {
     }
 
     fn take_faults(&mut self) {
+        self.shares.send_replace(self.core.shares());
         let loads = self.conditions.take_loads();
         loads.iter().for_each(|(gpu, load)| self.core.record_load(gpu, *load));
         self.meter.observe(self.core.running_attempts(), &loads);
@@ -204,7 +205,8 @@ impl Agent {
         let (lacks, unreached) = (self.needs.warning(), self.unreached.warning());
         let told =
             [undying, self.accounts.warning(), lacks, unreached, self.clock.warning(), self.driver.warning(), hidden];
-        told.into_iter().flatten().chain(self.containers.warning()).collect::<Vec<_>>().join("; ")
+        let shares = gpu_shares::warning(&*self.backend, &self.shares.borrow());
+        told.into_iter().flatten().chain(self.containers.warning()).chain(shares).collect::<Vec<_>>().join("; ")
     }
 
     /// Reports what has changed of the GPUs, and of whether the machine can take new work. Nothing goes out beside a registration: that

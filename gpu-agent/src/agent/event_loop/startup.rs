@@ -33,6 +33,7 @@ use crate::agent::data_dir::retention::ClockStability;
 use crate::agent::health::dir_access::DirAccess;
 use crate::agent::health::driver_upgrade::DriverMonitor;
 use crate::agent::health::gpu_monitor::GpuMonitor;
+use crate::agent::health::gpu_shares::ShareMonitor;
 use crate::agent::health::other_agents::{OtherAgents, alive_in};
 use crate::agent::health::pid_namespaces::NamespaceMonitor;
 use crate::agent::health::prolog_epilog::PrologEpilog;
@@ -218,6 +219,7 @@ impl Agent {
             files,
             neighbours: OtherAgents::new(&facts.gpus),
             driver: DriverMonitor::new(&hardware.notes),
+            shares: Default::default(),
             conditions: GpuMonitor::default(),
             meter,
             turnover,
@@ -353,6 +355,12 @@ impl Agent {
         let registered = gpu_rescan::Registered::new(&hardware.gpus, &hardware.links, hardware.nvlink_domain);
         let gpus = self.facts.gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
         let lane = &self.lane.handle;
+        let shares = ShareMonitor {
+            backend: self.backend.clone(),
+            shims: self.shims.clone(),
+            turnover: self.turnover.clone(),
+            events: self.senders.events.clone(),
+        };
         let mut watches = vec![
             tokio::spawn(gpu_rescan::watch(self.backend.clone(), registered, self.gpus_changed.clone())),
             tokio::spawn(self.driver.clone().watch(self.gpu_signal.clone())),
@@ -363,6 +371,7 @@ impl Agent {
             )),
             tokio::spawn(self.checkpoints.clone().run(self.client.clone())),
             lane.spawn(self.turnover.clone().watch(gpus)),
+            lane.spawn(shares.watch(self.shares.subscribe())),
             lane.spawn(self.undying.clone().watch(self.shims.clone())),
             lane.spawn(self.activity.clone().watch(self.shims.clone())),
             lane.spawn(self.accounts.clone().watch(self.senders.events.clone())),

@@ -7,6 +7,7 @@ mod failure_streak;
 pub mod gpu_monitor;
 pub mod gpu_rescan;
 pub mod gpu_reset;
+pub(super) mod gpu_shares;
 mod gpu_users;
 pub mod other_agents;
 pub(super) mod pid_namespaces;

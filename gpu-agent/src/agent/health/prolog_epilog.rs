@@ -50,7 +50,7 @@ pub struct FinishedAttempt {
 
 #[derive(Default)]
 struct State {
-    /// Work that follows an attempt, by its token: it concerns these GPUs, or the whole machine.
+    /// Work before or after an attempt, by its token: it concerns these GPUs, or the whole machine.
     under_way: BTreeMap<u64, Option<Vec<String>>>,
     /// Users of the attempts that this agent started.
     users: BTreeMap<u64, String>,
@@ -145,30 +145,29 @@ impl PrologEpilog {
 
     /// Waits until the machine is ready for the attempt. An error says why it can't take it.
     pub async fn run_prolog(&self, lease: &DesiredLease, user: &str) -> Result<(), String> {
-        while self.lock().is_busy(&lease.gpu_uuids) {
-            tokio::time::sleep(GPU_POLL_INTERVAL / 10).await;
-        }
-        self.find_outside_use(&lease.gpu_uuids).await;
-        if let Some(left) = self.lock().left_on(&lease.gpu_uuids) {
-            return Err(left);
-        }
-        // It may have been cancelled and forgotten meanwhile.
-        {
-            let mut state = self.lock();
-            if state.users.contains_key(&lease.token) {
-                state.leased.insert(lease.token, lease.gpu_uuids.clone());
+        let gpus = loop {
+            while self.lock().is_busy(&lease.gpu_uuids) {
+                tokio::time::sleep(GPU_POLL_INTERVAL / 10).await;
             }
-        }
-        let about =
-            CheckContext { job_id: lease.job_id, user: user.to_owned(), gpus: lease.gpu_uuids.clone(), input: None };
+            self.find_outside_use(&lease.gpu_uuids).await;
+            let mut state = self.lock();
+            // Another share of the GPU may have started or ended during the sample.
+            if !state.is_busy(&lease.gpu_uuids) {
+                break state.admit(lease)?;
+            }
+        };
+        let _under_way = WorkGuard(self, lease.token);
+        let about = CheckContext { job_id: lease.job_id, user: user.to_owned(), gpus, input: None };
         self.check(CheckPhase::Before, about).await
     }
 
     /// Begins what has to follow an attempt; call this before the next one can begin. `idle`: GPUs that no attempt uses.
-    pub fn start_epilog(&self, over: FinishedAttempt, idle: impl FnOnce() -> Vec<String>, lane: &Handle) {
+    pub fn start_epilog(&self, mut over: FinishedAttempt, idle: impl FnOnce() -> Vec<String>, lane: &Handle) {
         let mut state = self.lock();
         let user = state.users.remove(&over.token);
         state.leased.remove(&over.token);
+        // A shared GPU is checked after its last job.
+        over.gpus.retain(|gpu| !state.is_leased(gpu));
         if !state.ended.insert(over.token) {
             return;
         }
@@ -301,18 +300,22 @@ impl PrologEpilog {
             return;
         }
         let sample = self.sample(free).await;
-        let mut state = self.lock();
-        let before = state.outside.clone();
         for (process, Occupancy { gpu_uuid, .. }) in sample {
             // An attempt may have started during the sample.
-            match process.filter(|_| state.is_free(&gpu_uuid)) {
-                Some(process) => {
-                    state.outside.insert(gpu_uuid, format!("{IN_USE}: process {process} uses it outside Ares"))
-                }
-                None => state.outside.remove(&gpu_uuid),
-            };
+            let is_free = self.lock().is_free(&gpu_uuid);
+            self.set_outside_use(&gpu_uuid, process.filter(|_| is_free));
         }
-        if state.outside != before {
+    }
+
+    /// Records the process that uses a GPU without belonging to a job, or that there is none.
+    pub fn set_outside_use(&self, gpu: &str, process: Option<String>) {
+        let reason = process.map(|process| format!("{IN_USE}: process {process} uses it outside Ares"));
+        let before = match &reason {
+            _ if self.is_shared => return,
+            Some(reason) => self.lock().outside.insert(gpu.to_owned(), reason.clone()),
+            None => self.lock().outside.remove(gpu),
+        };
+        if before != reason {
             self.changed.notify_one();
         }
     }
@@ -424,9 +427,27 @@ impl State {
         gpus.iter().find_map(|gpu| self.dirty.get(gpu).or_else(|| self.outside.get(gpu)).cloned())
     }
 
+    /// Begins the attempt's prolog, and returns the GPUs to check: those that no other job is using.
+    fn admit(&mut self, lease: &DesiredLease) -> Result<Vec<String>, String> {
+        if let Some(left) = self.left_on(&lease.gpu_uuids) {
+            return Err(left);
+        }
+        let mut gpus = lease.gpu_uuids.clone();
+        gpus.retain(|gpu| lease.gpu_share_milli == 0 || !self.is_leased(gpu));
+        // It may have been cancelled and forgotten meanwhile.
+        if self.users.contains_key(&lease.token) {
+            self.leased.insert(lease.token, lease.gpu_uuids.clone());
+        }
+        self.under_way.insert(lease.token, Some(gpus.clone()));
+        Ok(gpus)
+    }
+
+    fn is_leased(&self, gpu: &str) -> bool {
+        self.leased.values().flatten().any(|leased| leased == gpu)
+    }
+
     fn is_free(&self, gpu: &str) -> bool {
-        let is_leased = self.leased.values().flatten().any(|leased| leased == gpu);
-        !is_leased && !self.dirty.contains_key(gpu) && !self.is_busy(&[gpu.to_owned()])
+        !self.is_leased(gpu) && !self.dirty.contains_key(gpu) && !self.is_busy(&[gpu.to_owned()])
     }
 
     /// What is left on a GPU without a job, with the word for it. `program`: a process on it.
@@ -540,7 +561,7 @@ mod tests {
     fn memory_and_processes_of_no_job_are_told() {
         let mut state = State::default();
         let mut left = |used_mib, program: Option<&str>| {
-            let on = Occupancy { gpu_uuid: "GPU-a".into(), used_mib, pids: Vec::new() };
+            let on = Occupancy { gpu_uuid: "GPU-a".into(), used_mib, ..Occupancy::default() };
             state.judge(&on, program.map(str::to_owned)).unwrap_or_default()
         };
         assert_eq!(left(Some(700), None), "", "as the agent found it");

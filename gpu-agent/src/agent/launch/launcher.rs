@@ -268,8 +268,9 @@ impl Launcher {
         if self.attempts.exists(lease.token).map_err(Fault::node("attempts' directory"))? {
             return Err(Fault { node: true, why: Refusal::StartedBefore { token: lease.token }.to_string() });
         }
-        self.fence.check(lease.token, &lease.gpu_uuids).map_err(|why| Fault { node: true, why: why.to_string() })?;
-        self.fence.add(lease.token, FenceEntry::from_lease(lease));
+        let entry = FenceEntry::from_lease(lease);
+        self.fence.check(lease.token, &entry).map_err(|why| Fault { node: true, why: why.to_string() })?;
+        self.fence.add(lease.token, entry);
         Ok(())
     }
 

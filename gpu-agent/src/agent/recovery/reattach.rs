@@ -90,7 +90,8 @@ pub fn repair_fence(
     }
     for (token, gpus) in lost {
         // Enough to end its processes, and to say so.
-        fence.add(token, FenceEntry { job_id: 0, first_rank: 0, ranks: 1, gpus, devices: BTreeMap::new() });
+        fence
+            .add(token, FenceEntry { job_id: 0, first_rank: 0, ranks: 1, gpus, devices: BTreeMap::new(), share: None });
     }
     Ok(FenceStatus::Damaged)
 }
@@ -205,15 +206,7 @@ pub fn retry_until_resolved(
 fn kept(site: &ReattachContext, live: Option<&FenceEntry>, token: u64) -> io::Result<AttemptRecord> {
     match (site.attempts.read_record(token), live) {
         (Err(error), Some(live)) if is_gone(&error) || is_damaged(&error) => {
-            let lease = DesiredLease {
-                job_id: live.job_id,
-                first_rank: live.first_rank,
-                ranks: live.ranks,
-                gpu_uuids: live.gpus.clone(),
-                devices: live.devices.clone().into_iter().collect(),
-                ..Default::default()
-            };
-            Ok(AttemptRecord::new(&lease, 0, false, &site.boot, Containment::Weak))
+            Ok(AttemptRecord::new(&live.to_lease(token), 0, false, &site.boot, Containment::Weak))
         }
         (read, _) => read,
     }
@@ -233,17 +226,7 @@ fn say_unread(token: u64, error: &io::Error) {
 
 /// `None` = the attempt has a live, unkillable process, so it must not be reported as dead.
 fn part(site: &ReattachContext, token: u64, kept: &AttemptRecord) -> io::Result<Option<Part>> {
-    let lease = DesiredLease {
-        token,
-        job_id: kept.live.job_id,
-        first_rank: kept.live.first_rank,
-        ranks: kept.live.ranks,
-        gpu_uuids: kept.live.gpus.clone(),
-        devices: kept.live.devices.clone().into_iter().collect(),
-        ttl_ms: kept.ttl_ms,
-        kill_grace_ms: kept.grace_ms,
-        ..Default::default()
-    };
+    let lease = DesiredLease { ttl_ms: kept.ttl_ms, kill_grace_ms: kept.grace_ms, ..kept.live.to_lease(token) };
     let mut part = Part::new(&lease, RankState::Vanished);
     part.limit_ms = None;
     for local in 0..kept.live.ranks {

@@ -51,14 +51,15 @@ impl UsageMeter {
     }
 
     /// Records which attempts run on which GPUs, and the GPU samples since the last call.
-    pub fn observe<'a>(&self, parts: impl Iterator<Item = (u64, &'a [String])>, loads: &[(String, Load)]) {
+    pub fn observe<'a>(&self, parts: impl Iterator<Item = (u64, &'a [String], Option<u64>)>, loads: &[(String, Load)]) {
         let mut running = lock(&self.running);
         let mut before = std::mem::take(&mut *running);
         let at = Instant::now();
-        for (token, own) in parts {
+        for (token, own, share_mib) in parts {
             let mut gpus = before.remove(&token).unwrap_or_default();
             let is_told = |load: &Load| load.busy_pct.is_some() || load.used_mib > 0;
             for (uuid, load) in loads.iter().filter(|(uuid, load)| own.contains(uuid) && is_told(load)) {
+                let load = &load.of_share(share_mib);
                 let gpu = gpus.entry(uuid.clone()).or_insert(Gpu {
                     last: *load,
                     at,

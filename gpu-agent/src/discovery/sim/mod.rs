@@ -86,6 +86,8 @@ pub enum Verb {
     },
     /// Memory is in use on it, and a process if one is named.
     Dirty { gpu: u32, mib: u64, pid: Option<u32> },
+    /// A process uses this much of its memory; 0 = no longer.
+    Process { gpu: u32, pid: u32, mib: u64 },
     /// It is busy for this part of the time, with so much of its memory in use by its job, and draws so much power.
     Load { gpu: u32, busy: u32, mib: u64, watts: Option<u32>, celsius: Option<u32> },
     /// It fails when it is tested.
@@ -247,6 +249,7 @@ impl Verb {
             | Verb::Fabric { gpu }
             | Verb::Asks { gpu, .. }
             | Verb::Dirty { gpu, .. }
+            | Verb::Process { gpu, .. }
             | Verb::Load { gpu, .. }
             | Verb::Weak { gpu }
             | Verb::Reset { gpu } => Some(*gpu),
@@ -273,6 +276,12 @@ impl InjectedFaults {
             Verb::Dirty { mib, pid, .. } => {
                 self.occupancy =
                     Occupancy { used_mib: Some(*mib), pids: pid.iter().copied().collect(), ..Occupancy::default() };
+            }
+            Verb::Process { pid, mib, .. } => {
+                let Occupancy { pids, process_mib, .. } = &mut self.occupancy;
+                process_mib.insert(*pid, *mib);
+                process_mib.retain(|_, mib| *mib > 0);
+                *pids = process_mib.keys().copied().collect();
             }
             Verb::Load { busy, mib, watts, celsius, .. } => {
                 self.vitals.load = Load { busy_pct: Some(*busy), used_mib: *mib };
@@ -309,8 +318,8 @@ impl GpuBackend for SimBackend {
     fn occupancy(&self) -> Result<Vec<Occupancy>, BackendError> {
         self.answers("processes")?;
         let on = |slot: usize| {
-            let Occupancy { used_mib, pids, .. } = self.sick(slot).occupancy;
-            Occupancy { gpu_uuid: self.gpus[slot].uuid.clone(), used_mib: used_mib.or(Some(0)), pids }
+            let Occupancy { used_mib, pids, process_mib, .. } = self.sick(slot).occupancy;
+            Occupancy { gpu_uuid: self.gpus[slot].uuid.clone(), used_mib: used_mib.or(Some(0)), pids, process_mib }
         };
         Ok(self.present().into_iter().map(on).collect())
     }

@@ -63,15 +63,7 @@ impl World {
             let settled = !fence_new && !machine.disk.fence.live.contains_key(&token);
             let kept = machine.disk.attempts.get(&token).cloned().or_else(|| {
                 let live = machine.disk.fence.live.get(&token)?;
-                let lease = v1::DesiredLease {
-                    token,
-                    job_id: live.job_id,
-                    first_rank: live.first_rank,
-                    ranks: live.ranks,
-                    gpu_uuids: live.gpus.clone(),
-                    devices: live.devices.clone().into_iter().collect(),
-                    ..Default::default()
-                };
+                let lease = live.to_lease(token);
                 Some(AttemptDir { lease, open: false, port: 0, boot, exits: Default::default() })
             });
             let Some(kept) = kept else { continue };
@@ -358,7 +350,7 @@ impl World {
         for launch in launches {
             let lease = &launch.lease;
             let fine = !machine.disk.attempts.contains_key(&lease.token)
-                && machine.disk.fence.check(lease.token, &lease.gpu_uuids).is_ok();
+                && machine.disk.fence.check(lease.token, &FenceEntry::from_lease(lease)).is_ok();
             if fine && !bad {
                 machine.disk.fence.add(lease.token, FenceEntry::from_lease(lease));
                 taken.push(launch);

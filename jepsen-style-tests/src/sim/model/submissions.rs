@@ -3,7 +3,7 @@
 use statemachine::command::{SetPriority, SubmitJob};
 use statemachine::nodes::network_domain::{Level, Topology};
 use statemachine::nodes::selector::Selector;
-use statemachine::record::Array;
+use statemachine::record::{Array, ShareRequest, ShareSize};
 use statemachine::spec::{Body, JobOptions, JobSpec, Retry, Shape};
 
 use super::agent::{AGENTS_PER_RACK, DEVICE, SLICE};
@@ -126,6 +126,14 @@ pub fn draw_submission(rng: &mut Rng, setup: &Setup, n: usize) -> (SubmitJob, bo
     let sliced = free && gpus_per_rank == 1 && rng.chance(200);
     if free && !sliced && n >= FIRST && n % 16 == 5 {
         spec.shape.machines.get_or_insert_default().devices = [(DEVICE.to_owned(), 1)].into();
+    }
+    if setup.shares && !sliced && spec.shape.gpus() == 1 && rng.chance(700) {
+        let size = if rng.chance(250) {
+            ShareSize::MemMib(10_240)
+        } else {
+            ShareSize::Milli(rng.pick(&[100, 250, 500, 500, 750]))
+        };
+        spec.shape.machines.get_or_insert_default().gpu_share = Some(ShareRequest::new(size));
     }
     let command = SubmitJob {
         tenant: "default".into(),

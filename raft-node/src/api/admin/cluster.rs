@@ -437,7 +437,7 @@ impl Api {
             cores_free: sum(&alloc.cores_free),
             mem_mib: node.mem_mib,
             mem_free_mib: alloc.mem_free_mib,
-            gpus: (0u8..).zip(&node.gpus).map(|(slot, gpu)| view_gpu(state, alloc, slot, gpu)).collect(),
+            gpus: (0u8..).zip(&node.gpus).map(|(slot, gpu)| view_gpu(state, id, slot, gpu)).collect(),
             kill: enum_names::kill(node.kill).to_owned(),
             cores_by_numa: node.cores_by_numa.iter().map(|cores| u32::from(*cores)).collect(),
             links: state.classes.get(&node.class).map(links),
@@ -540,9 +540,14 @@ fn shown(members: Vec<Member>) -> Vec<v1::Member> {
         .collect()
 }
 
-fn view_gpu(state: &State, alloc: &statemachine::record::Alloc, slot: u8, gpu: &statemachine::record::Gpu) -> v1::Gpu {
-    let token = alloc.holders.get(&slot).copied();
-    let job = token.and_then(|token| state.leases.get(&token)).map(|lease| lease.value.task.job);
+fn view_gpu(state: &State, node: NodeId, slot: u8, gpu: &statemachine::record::Gpu) -> v1::Gpu {
+    let holders = state.gpu_holders(node, slot).map(|(token, part)| v1::GpuShare {
+        token: token.0,
+        job_id: state.leases.get(&token).map_or(0, |lease| lease.value.task.job.0),
+        milli: part.share_milli().into(),
+    });
+    let mut holders = holders.peekable();
+    let v1::GpuShare { token, job_id, .. } = holders.peek().copied().unwrap_or_default();
     v1::Gpu {
         slot: u32::from(slot),
         uuid: enum_names::gpu_uuid(gpu),
@@ -551,8 +556,9 @@ fn view_gpu(state: &State, alloc: &statemachine::record::Alloc, slot: u8, gpu: &
         numa: u32::from(gpu.numa),
         health: gpu.health.name().to_owned(),
         reason: if gpu.health == GpuHealth::Ok { String::new() } else { gpu.reason.clone() },
-        token: token.unwrap_or_default().0,
-        job_id: job.unwrap_or_default().0,
+        token,
+        job_id,
+        shares: holders.filter(|holder| holder.milli > 0).collect(),
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use proto::v1;
 use statemachine::command::{Command, SetPolicy, SetPriority, SetTenant};
-use statemachine::record::{License, Partition};
+use statemachine::record::{GpuSharing, License, Partition};
 use statemachine::settings::OrderBy;
 use statemachine::tenants::budget::Balance;
 use statemachine::tenants::quota::{Share, Tenant};
@@ -13,10 +13,9 @@ use tonic::{Request, Response, Status};
 
 use super::change_log::Author;
 use super::idle_policy;
-use crate::api::Api;
 use crate::api::jobs::view;
 use crate::api::requests::{FieldErrors, request_id};
-use crate::api::uploads;
+use crate::api::{Api, uploads};
 use crate::leader::traces;
 
 #[tonic::async_trait]
@@ -116,7 +115,7 @@ impl v1::tenants_server::Tenants for Api {
             stall_startup_ms: request.stall_startup_ms,
             trace_collector: request.trace_collector.as_deref().map(collector).transpose()?,
             uploads: request.uploads.map(uploads::limits_from_proto),
-            gpu_sharing: None,
+            gpu_sharing: request.gpu_sharing.as_deref().map(gpu_sharing).transpose()?,
         };
         self.commit_operator_change(&author, id, Command::SetPolicy(set)).await?;
         Ok(Response::new(v1::SetPolicyReply {}))
@@ -141,6 +140,7 @@ impl v1::tenants_server::Tenants for Api {
             max_priority: planning.max_priority,
             stall_timeout_ms: planning.stall.limits.timeout_ms,
             stall_startup_ms: planning.stall.limits.startup_ms,
+            gpu_sharing: if self.replica.level() < 3 { "" } else { planning.gpu_sharing.name() }.to_owned(),
             trace_collector: planning.trace_collector,
             uploads: (self.replica.level() >= 3).then(|| uploads::limits_to_proto(planning.uploads)),
             lease_ms,
@@ -334,6 +334,7 @@ fn show(state: &State, tenant: &Tenant, depth: u32, share: Share, balance: Optio
         start_within_ms: policy.promise.within_ms,
         start_share_ppm: policy.promise.share_ppm,
         used_gpus: by_type(&tenant.used.gpu_milli.iter().map(|(of, milli)| (*of, milli.div_ceil(1_000))).collect()),
+        used_gpu_milli: by_type(&tenant.used.gpu_milli).into_iter().map(|(name, milli)| (name, milli.into())).collect(),
         used_cores: tenant.used.cores,
         used_mem_mib: tenant.used.mem_mib,
         live_jobs: tenant.live_jobs,
@@ -344,4 +345,13 @@ fn show(state: &State, tenant: &Tenant, depth: u32, share: Share, balance: Optio
         used_ppm: share.used_ppm,
         owed_gpu_ms: share.owed_gpu_ms,
     }
+}
+
+fn gpu_sharing(name: &str) -> Result<GpuSharing, Status> {
+    let mut fields = FieldErrors::default();
+    let sharing = GpuSharing::ALL.into_iter().find(|sharing| sharing.name() == name);
+    if sharing.is_none() {
+        fields.refuse("gpu_sharing", format!("{name:?}; expected anyone, same-user or off"));
+    }
+    fields.done(sharing.unwrap_or_default())
 }

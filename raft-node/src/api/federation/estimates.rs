@@ -34,7 +34,10 @@ pub(super) fn needs(state: &State, id: JobId) -> Option<v1::EstimateRequest> {
     let shape = v1::Shape { exclude: Vec::new(), ..shape? };
     let needs_container = job.spec.shape.machines.as_ref().is_some_and(|machines| machines.containers);
     let needs_upload = job.spec.shape.machines.as_ref().is_some_and(|machines| machines.uploads);
-    let is_local = !shape.nodelist.is_empty() || !job.spec.reservation().is_empty() || job.origin().is_some();
+    let is_local = shape.is_gpu_share()
+        || !shape.nodelist.is_empty()
+        || !job.spec.reservation().is_empty()
+        || job.origin().is_some();
     let needs = v1::EstimateRequest {
         shape: Some(shape),
         limit_ms,

@@ -220,7 +220,7 @@ fn read_news(news: v1::GuestNews) -> Result<GuestStatus, Status> {
 
 fn tried(tried: RemoteAttempt) -> v1::GuestAttempt {
     let (nodes, gpus): (Vec<String>, Vec<Vec<u8>>) = tried.machines.into_iter().unzip();
-    let Consumption { peak_mib, cpu_ms, starved, gpus: used, oom_killed, run_ms: _, stalled: _ } = tried.consumed;
+    let Consumption { peak_mib, cpu_ms, starved, gpus: used, oom_killed, .. } = tried.consumed;
     let attempt = v1::Attempt {
         attempt: tried.attempt,
         token: tried.lease.0,
@@ -255,6 +255,7 @@ fn read_tried(v1::GuestAttempt { attempt, gpus }: v1::GuestAttempt) -> RemoteAtt
         starved: attempt.oom_killed_rank.filter(|_| !attempt.cause.is_empty()),
         gpus: GpuUse { looks, busy_sum, peak_mib: attempt.peak_gpu_mem_mib },
         oom_killed: attempt.oom_killed_rank,
+        gpu_overrun_mib: 0,
         run_ms: 0,
     };
     // A verdict of a later release ends the attempt all the same.

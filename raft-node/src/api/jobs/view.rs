@@ -335,6 +335,8 @@ fn placed(state: &State, part: &Part) -> Option<v1::PlacedPart> {
         node: node.name.clone(),
         address: node.address.clone(),
         gpu_uuids: gpu_uuids(node, part),
+        gpu_share_milli: part.share_milli().into(),
+        gpu_mem_limit_mib: part.gpu_mem_limit_mib(node),
         gpu_slots: part.gpu_order.iter().map(|slot| u32::from(*slot)).collect(),
         first_rank: part.first_rank,
         ranks: u32::from(part.ranks),
@@ -354,7 +356,7 @@ pub fn device_numbers(devices: &Devices) -> HashMap<String, v1::DeviceNumbers> {
 fn why(state: &State, lease: &Lease, tables: &BandwidthCache) -> Vec<String> {
     let line = |part: &Part| {
         let node = &state.nodes.get(&part.node)?.value;
-        if part.gpus == 0 {
+        if part.gpus == 0 || part.share.is_some() {
             return None;
         }
         let table = tables.for_class(state.classes.get(&node.class)?);

@@ -132,8 +132,10 @@ fn tenants(state: &State) -> Vec<([String; 2], f64)> {
     for (place, tenant) in top.enumerate() {
         let name = if place < MAX_TENANT_SERIES { tenant.name.as_str() } else { OTHERS };
         let guaranteed: u64 = tenant.policy.guaranteed.values().map(|count| u64::from(*count)).sum();
-        for (kind, count) in [("used", tenant.used.all_gpus()), ("guaranteed", guaranteed)] {
-            *told.entry([name.to_owned(), kind.to_owned()]).or_default() += count as f64;
+        for (kind, count) in
+            [("used", proto::gpu_share::fraction(tenant.used.all_milli())), ("guaranteed", guaranteed as f64)]
+        {
+            *told.entry([name.to_owned(), kind.to_owned()]).or_default() += count;
         }
     }
     told.into_iter().collect()

@@ -68,6 +68,8 @@ pub(super) fn desired_lease(
         node_rank: at as u32,
         nodes: lease.parts.len() as u32,
         gpu_uuids: gpu_uuids(node, part),
+        gpu_share_milli: part.share_milli().into(),
+        gpu_mem_limit_mib: part.gpu_mem_limit_mib(node),
         gpus_per_rank: (part.gpu_order.len() / usize::from(part.ranks.max(1))) as u32,
         cores_by_numa: part.cores_by_numa.iter().map(|cores| u32::from(*cores)).collect(),
         mem_mib: part.mem_mib,

@@ -73,6 +73,7 @@ pub(crate) fn cause(result: &TaskResult) -> Option<String> {
         (Some(EndCause::Stalled), _) => "it exceeded its stall timeout".to_owned(),
         (Some(EndCause::Deadline), _) => "it could not meet its deadline".to_owned(),
         (Some(EndCause::Parent(parent)), _) => format!("job {parent} did not end as required"),
+        (Some(EndCause::GpuMemory), _) => "it used more GPU memory than its share".to_owned(),
         (Some(EndCause::OutOfMemory), _) => "it needed more memory than it asked for".to_owned(),
         (None, Some(Exit { code, signal: 0 })) => format!("exit code {code}"),
         (None, Some(Exit { signal, .. })) => format!("signal {signal}"),

@@ -71,6 +71,9 @@ pub struct Consumption {
     /// The longest run time of a rank, by its node's monotonic clock; 0 = not reported.
     #[serde(with = "Extension::<103>")]
     pub run_ms: u64,
+    /// The GPU memory for which the agent killed a share; 0 = it did not.
+    #[serde(with = "Extension::<142>")]
+    pub gpu_overrun_mib: u64,
 }
 
 /// How an attempt used its GPUs, as its agents saw it from time to time.
@@ -106,6 +109,7 @@ impl Consumption {
         self.oom_killed = self.oom_killed.or(more.oom_killed);
         self.run_ms = self.run_ms.max(more.run_ms);
         self.gpus.add(more.gpus);
+        self.gpu_overrun_mib = self.gpu_overrun_mib.max(more.gpu_overrun_mib);
     }
 }
 

@@ -35,6 +35,8 @@ pub enum EndCause {
     OutOfMemory,
     /// No rank wrote output or recorded a checkpoint within the stall timeout.
     Stalled,
+    /// It used more GPU memory than its share.
+    GpuMemory,
 }
 
 /// How a process ended.

@@ -131,7 +131,8 @@ impl AttemptRow {
             return Some(EndCause::Stalled);
         }
         let is_starved = self.verdict == VerdictKind::Failed && self.consumed.starved.is_some();
-        is_starved.then_some(EndCause::OutOfMemory)
+        let is_overrun = self.verdict == VerdictKind::Failed && self.consumed.gpu_overrun_mib > 0;
+        is_overrun.then_some(EndCause::GpuMemory).or(is_starved.then_some(EndCause::OutOfMemory))
     }
 }
 

@@ -282,6 +282,8 @@ fn print_machines(shape: &v1::Shape) {
         gpus_per_rank: _,
         gpu_types: _,
         most_gpus_per_rank: _,
+        gpu_share_milli: _,
+        gpu_share_mib: _,
         // In `each_rank`.
         cores_per_rank: _,
         mem_mib_per_rank: _,
@@ -320,6 +322,9 @@ fn print_course(job: &v1::Job, ran: Option<Ran>) {
     }
     for part in &job.parts {
         line("Placement", &format!("{} ({})", placement(part), part.state));
+        if part.gpu_mem_limit_mib > 0 {
+            line("GPU limit", &format!("{} MiB", part.gpu_mem_limit_mib));
+        }
     }
     for why in &job.placement_why {
         line("  because", why);

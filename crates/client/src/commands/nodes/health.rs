@@ -52,7 +52,8 @@ fn of_node(node: &v1::Node) -> Row {
 }
 
 fn of_gpu(node: &v1::Node, gpu: &v1::Gpu) -> Row {
-    let job = if gpu.job_id == 0 { "-".to_owned() } else { gpu.job_id.to_string() };
+    let jobs: Vec<String> = gpu.job_ids().iter().map(u64::to_string).collect();
+    let job = if jobs.is_empty() { "-".to_owned() } else { jobs.join(",") };
     Row {
         name: named(node, gpu),
         cells: vec![node.name.clone(), gpu.slot.to_string(), gpu.health.clone(), job, gpu.reason.clone()],

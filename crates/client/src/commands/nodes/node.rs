@@ -46,6 +46,16 @@ pub fn list(args: ListArgs, global: Global) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
+/// ` +0.75 shared`: what is left of the GPUs that jobs share.
+fn free_shares(node: &v1::Node) -> String {
+    let shared = node.gpus.iter().filter(|gpu| !gpu.shares.is_empty() && gpu.health == "OK");
+    let held = shared.map(|gpu| gpu.shares.iter().map(|share| share.milli).sum());
+    match held.map(|milli| u64::from(proto::gpu_share::MILLI_PER_GPU.saturating_sub(milli))).sum() {
+        0 => String::new(),
+        milli => format!(" +{} shared", view::format_gpus(milli)),
+    }
+}
+
 fn row(node: &v1::Node, format: Format) -> Row {
     let free = node.gpus.iter().filter(|gpu| gpu.token == 0 && gpu.health == "OK").count();
     let mut types: Vec<&str> = Vec::new();
@@ -68,7 +78,7 @@ fn row(node: &v1::Node, format: Format) -> Row {
         cells: vec![
             node.name.clone(),
             node.state.clone(),
-            format!("{free}/{}", node.gpus.len()),
+            format!("{free}/{}{}", node.gpus.len(), free_shares(node)),
             kind,
             format!("{}/{}", node.cores_free, node.cores),
             format!("{}/{} MiB", node.mem_free_mib, node.mem_mib),

@@ -33,8 +33,13 @@ pub fn of_node(name: &str, global: &Global) -> Outcome {
         if node.simulated { ", simulated" } else { "" }
     );
     let rows = node.gpus.iter().map(|gpu| {
-        let holder =
-            if gpu.job_id == 0 { "free".to_owned() } else { format!("job {} (token {})", gpu.job_id, gpu.token) };
+        let share =
+            |share: &proto::v1::GpuShare| format!("job {} ({})", share.job_id, view::format_gpus(share.milli.into()));
+        let holder = match gpu.shares.as_slice() {
+            [] if gpu.job_id == 0 => "free".to_owned(),
+            [] => format!("job {} (token {})", gpu.job_id, gpu.token),
+            shares => shares.iter().map(share).collect::<Vec<_>>().join(", "),
+        };
         vec![
             gpu.slot.to_string(),
             gpu.r#type.clone(),

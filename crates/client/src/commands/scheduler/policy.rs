@@ -67,6 +67,9 @@ struct Set {
     /// Total wait after which a time-sliced job goes first and no longer yields, such as 64h, or `never`
     #[arg(long, value_name = "TIME")]
     turn_wait: Option<String>,
+    /// Whose jobs may share a GPU (--gpus 0.25, --gpu-mem); shares have no hardware isolation. Running jobs are unaffected
+    #[arg(long, value_name = "WHO", value_parser = ["anyone", "same-user", "off"])]
+    gpu_sharing: Option<String>,
     /// Priority class for jobs that do not set one, which determines their preemption and time slicing; "" for none
     #[arg(long, value_name = "NAME")]
     default_priority_class: Option<String>,
@@ -113,6 +116,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 (request.idle.is_some(), "an idle policy", 3),
                 (request.default_priority_class.is_some(), "--default-priority-class", 2),
                 (request.max_priority.is_some(), "--max-priority", 2),
+                (request.gpu_sharing.is_some(), "--gpu-sharing", 3),
                 (request.lease_ms.is_some(), "--lease", 2),
                 (request.lease_ms == Some(proto::lease::UNLIMITED_MS), "--lease unlimited", 3),
                 (request.stall_timeout_ms.is_some(), "--stall-timeout", 3),
@@ -159,6 +163,7 @@ fn request(set: Set) -> Result<v1::SetPolicyRequest, Failure> {
         aged_after_ms: unless_never("--aged-after", set.aged_after.as_deref())?,
         min_run_ms: or_none("--min-run", set.min_run.as_deref())?,
         preemptions: set.preemptions,
+        gpu_sharing: set.gpu_sharing,
         claim_ms: timed("--claim", set.claim.as_deref())?,
         turn_gpu_ms: or_none("--turn-gpu-time", set.turn_gpu_time.as_deref())?,
         turn_run_ms: timed("--turn-run", set.turn_run.as_deref())?,
@@ -207,6 +212,9 @@ fn show(global: &Global) -> Outcome {
                     spelled(policy.turn_run_ms),
                     or_never(policy.turn_wait_ms)
                 ),
+            }
+            if !policy.gpu_sharing.is_empty() {
+                println!("GPU sharing   {}", policy.gpu_sharing);
             }
             let class = policy.default_priority_class.as_str();
             println!("Priority      {} by default", if class.is_empty() { "no class" } else { class });

@@ -406,9 +406,9 @@ fn indented(tenant: &v1::Tenant) -> String {
 }
 
 /// `4 a100, 8 h100`.
-fn by_type(counts: &HashMap<String, u32>) -> String {
-    let mut pairs: Vec<(&String, &u32)> = counts.iter().collect();
-    pairs.sort();
+fn by_type(counts: &HashMap<String, impl std::fmt::Display>) -> String {
+    let mut pairs: Vec<_> = counts.iter().collect();
+    pairs.sort_by_key(|(slug, _)| *slug);
     let texts: Vec<String> = pairs.iter().map(|(slug, count)| format!("{count} {slug}")).collect();
     if texts.is_empty() { "-".to_owned() } else { texts.join(", ") }
 }
@@ -417,7 +417,10 @@ fn uses(tenant: &v1::Tenant) -> String {
     match (tenant.used_gpus.is_empty(), tenant.used_cores) {
         (true, 0) => "-".to_owned(),
         (true, cores) => format!("{cores} cores"),
-        (false, _) => by_type(&tenant.used_gpus),
+        (false, _) if tenant.used_gpu_milli.is_empty() => by_type(&tenant.used_gpus),
+        (false, _) => by_type(
+            &tenant.used_gpu_milli.iter().map(|(slug, milli)| (slug.clone(), view::format_gpus(*milli))).collect(),
+        ),
     }
 }
 

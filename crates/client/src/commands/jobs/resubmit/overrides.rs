@@ -129,7 +129,7 @@ impl Overrides {
 
     fn parse(&self, old: &v1::JobSpec) -> Result<JobArgs, Failure> {
         let body = old.body.as_ref().ok_or_else(|| Failure::new(CONFLICT, "only its owner can resubmit a job"))?;
-        let has_total = old.shape.as_ref().is_some_and(|shape| shape.nodes == 0);
+        let has_total = old.shape.as_ref().is_some_and(|shape| shape.nodes == 0 || shape.is_gpu_share());
         if has_total && self.has("nodes") && !self.has("gpus-per-node") {
             return Err(Failure::usage("--nodes replaces the job's --gpus").advise("add --gpus-per-node"));
         }

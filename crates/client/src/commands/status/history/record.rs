@@ -1,6 +1,6 @@
 //! An ended job as a line: for people, programs and spreadsheets.
 
-use api_model::view::{Ran, gpu_ms, gpus, time};
+use api_model::view::{Ran, gpu_ms, gpus, share_of, time};
 use proto::v1;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -120,7 +120,7 @@ pub fn cells(job: &v1::Job, record: &Record) -> Vec<String> {
         or_none(ran.map(|ran| minute(ran.started_unix_ms))),
         or_none(ran.map(|ran| output::age(ran.run_ms))),
         minute(job.ended_unix_ms),
-        or_none(record.gpus.map(|gpus| gpus.to_string())),
+        or_none(record.gpus.map(|gpus| share_of(job).unwrap_or(gpus.to_string()))),
         if record.is_array { "-".to_owned() } else { hours(record.gpu_ms) },
         or_none(record.gpu_busy_pct.map(|busy| format!("{busy}%"))),
         or_none(record.peak_gpu_mem_mib.map(|mib| format!("{:.1}GiB", mib as f64 / 1_024.0))),

@@ -263,6 +263,9 @@ fn ends(job: &v1::Job, ran: Option<Ran>) -> String {
 
 /// The job's GPUs, or the range that it asks for until it has some.
 fn gpus(job: &v1::Job) -> String {
+    if let Some(share) = view::share_of(job) {
+        return share;
+    }
     if let Some(gpus) = view::gpus(job) {
         return gpus.to_string();
     }
