@@ -141,6 +141,25 @@ fn pages_and_top_tell_the_cluster_and_forms_steer_jobs() {
     get(&waiting).tells(&[&format!("It was cancelled by {USER}.")]);
 }
 
+#[test]
+fn a_failed_job_opens_on_its_failing_rank_and_waiting_tasks_are_pending() {
+    let cluster = Cluster::with_machines();
+    let get = |path: &str| ask(&cluster.servers[0], &format!("GET {path}"), &[], "").is(200);
+    let script = "[ $RANK = 1 ] || exec sleep 600; echo \"ValueError: <img src=$RANK>\"; exit 1";
+    let job = cluster.submit(&["--gpus", "2", "--ranks-per-node", "2"], script);
+    cluster.until_state(&job, "FAILED");
+    cluster.until("the page quotes the error, and shows that rank's output", |_| {
+        let page = get(&format!("/jobs/{job}")).page;
+        page.contains("<pre>ValueError: &lt;img src=1&gt;") && page.contains("logs?rank=1&amp;attempt=1")
+    });
+    assert!(get(&format!("/jobs/{job}?rank=0")).page.contains("logs?rank=0&amp;attempt=1"));
+
+    let array = cluster.submit(&["--array", "0-3%1"], "exec sleep 600");
+    cluster.until_state(&format!("{array}_0"), "RUNNING");
+    get("/queue?state=PENDING").tells(&[&format!("3 tasks waiting{USER}pending")]);
+    assert!(!get("/queue?state=RUNNING").tells(&[&format!("{array}_0")]).page.contains("tasks waiting"));
+}
+
 /// `ares open`, until the value is gone.
 struct Opened(Child);
 

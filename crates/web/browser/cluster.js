@@ -3,6 +3,7 @@
 import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
 import { existsSync, mkdtempSync, openSync, readFileSync, rmSync } from "node:fs";
+import { connect } from "node:net";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { createInterface } from "node:readline";
@@ -54,6 +55,12 @@ export class Cluster {
   agent(name, gpus) {
     const flags = ["--name", name, "--gpus", gpus, "--allow-root-jobs", "--containers", "off"];
     this.start(ARES, "agent", "--dir", join(this.dir, name), ...flags);
+  }
+
+  /** Sets the load of a simulated node's eight GPUs. @param {string} name @param {number} busy @param {number} mib */
+  async load(name, busy, mib) {
+    const lines = Array.from({ length: 8 }, (_, gpu) => `${JSON.stringify({ do: "load", gpu, busy, mib })}\n`);
+    await once(connect(join(this.dir, name, "sim.sock")).end(lines.join("")).resume(), "close");
   }
 
   /** @param {number[]} counts machines, used ones, and waiting jobs */

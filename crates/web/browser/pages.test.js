@@ -90,7 +90,10 @@ test("a small cluster", async (t) => {
   cluster.agent("dgx", "sim:dgx1-v100");
   await cluster.scene(48, 48, 9);
   const submit = (/** @type {string[]} */ ...args) => cluster.ares("submit", "--gpu-type", "v100", "--time-limit", "10m", ...args);
-  const failed = await submit("--gpus", "1", "--retries", "1", "--name", "prepare", "--", "sh", "-c", "echo no such file; exit 3");
+  const crash = "[ $RANK = 1 ] || exec sleep 600; echo ValueError: bad shard; exit 3";
+  const failed = await submit("--gpus", "2", "--ranks-per-node", "2", "--retries", "1", "--name", "prepare", "--", "sh", "-c", crash);
+  await until("it has failed", async () => (await cluster.json("show", failed)).state === "FAILED");
+  await cluster.load("dgx", 80, 2048);
   // It ends with the test's directory, whatever becomes of its agent.
   const script = `echo '${HOSTILE}'; while [ -d "$0" ]; do echo step $((step += 1)); sleep 1; done`;
   const runs = await submit("--gpus", "6", "--name", HOSTILE, "--", "sh", "-c", script, cluster.dir);
@@ -117,6 +120,20 @@ test("a small cluster", async (t) => {
     await tells(page, "#log", new RegExp(`step ${lines.length + 3}\n`));
     assert.ok((await text(page, "h1")).includes(HOSTILE));
     assert.equal(await page.$("main img"), null);
+  });
+
+  await t.test("a running job has a plot for each GPU, and an elapsed time", async () => {
+    await page.goto(`${at}/jobs/${runs}`);
+    await tells(page, "#gpus", /Mean load 80 %Peak memory 2 GiB/);
+    assert.deepEqual(await page.$$eval("path.load", (all) => all.map((area) => area.getBBox().height)), Array(6).fill(80));
+    await page.goto(`${at}/queue?node=dgx`);
+    await tells(page, ".jobs", /\d+ (s|min) elapsed/);
+  });
+
+  await t.test("a failed job opens on the failing rank of its first attempt", async () => {
+    await page.goto(`${at}/jobs/${failed}`);
+    await tells(page, "#diagnosis", /First error attempt 1, rank 1.*ValueError: bad shard/s);
+    await tells(page, "#log", /ValueError: bad shard/);
   });
 
   await t.test("the GPUs of a job light up together", async () => {

@@ -10,7 +10,7 @@ use super::format::{self, moment, span};
 use super::layout::{self, Tab, View, facts, table};
 use super::request::PageRequest;
 use super::summary::{counted, within};
-use super::{gpu_plots, map, query};
+use super::{diagnosis, gpu_plots, map, query};
 use crate::api::jobs::{self, JobAction};
 use crate::api::tasks::task_offset;
 use crate::guard;
@@ -121,6 +121,7 @@ pub(super) async fn view(visit: &PageRequest<'_>, job_id: u64) -> Result<View, P
             @if job.result.is_none() { (actions(visit, &job)) }
         }
         p.lead id="verdict" { (verdict(&job, why.as_ref(), ran)) }
+        @if !job.idle_warning.is_empty() { p.alarm { (format::sentence(&job.idle_warning)) } }
         @if let Some(why) = &why { (reasons(why)) }
         (failures)
         (activity)
@@ -139,9 +140,12 @@ async fn activity(visit: &PageRequest<'_>, job: &v1::Job) -> Markup {
         return html! {};
     }
     let chosen = |field: &str| visit.query.get(field).parse::<u32>().ok();
-    let (attempt, rank) = (chosen("attempt").unwrap_or(job.attempt), chosen("rank").unwrap_or(0));
+    let found = crate::diagnosis::for_caller(&visit.rpc, visit.host, job.id).await;
+    let attempt = chosen("attempt").or(found.as_ref().map(|found| found.attempt)).unwrap_or(job.attempt);
+    let rank = chosen("rank").or_else(|| diagnosis::suspect(found.as_ref()?, attempt)).unwrap_or(0);
     let plots = if view::gpus(job) == Some(0) { None } else { gpu_plots::card(visit, job.id, attempt, rank).await };
     html! {
+        @if let Some(found) = &found { (diagnosis::card(job.id, found)) }
         @if let Some(plots) = plots { (plots) }
         (output(job, attempt, rank))
     }

@@ -6,6 +6,7 @@ mod attention;
 pub(crate) mod cache;
 mod cluster;
 mod efficiency;
+mod diagnosis;
 mod format;
 mod gpu_plots;
 mod job;
@@ -23,24 +24,24 @@ mod usage;
 use std::sync::Arc;
 
 use axum::body::Body;
+use axum::http::{Method, Response, StatusCode};
 use axum::http::header::ORIGIN;
 use axum::http::request::Parts;
-use axum::http::{Method, Response, StatusCode};
 use maud::html;
 
-use crate::api::jobs::JobAction;
+use assets::Asset;
 use crate::guard;
+use crate::api::jobs::JobAction;
 use crate::problem::Problem;
 use crate::rpc::RpcClient;
 use crate::state::Host;
 use crate::validation::percent_decode;
-use assets::Asset;
-pub(crate) use cache::PageCache;
 use layout::{Page, Tab, View};
-pub(crate) use login::apply_cookie;
 use query::Query;
 use request::PageRequest;
 
+pub(crate) use cache::PageCache;
+pub(crate) use login::apply_cookie;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Route {
     Overview,

@@ -4,20 +4,24 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use proto::v1;
-use statemachine::record::PartState;
+use statemachine::record::{IdleMode, PartState};
 use statemachine::{JobId, State};
 
 use crate::leader::agents::gpu_utilization::{IDLE_THRESHOLD_MS, LoadSnapshot};
 
-/// The parts with GPUs that have been idle for `IDLE_THRESHOLD_MS` of their attempt, grouped by job.
+/// The parts with GPUs that have been idle for `IDLE_THRESHOLD_MS` of their attempt, grouped by job. All GPUs of
+/// a job that the idle policy has warned count too.
 pub(super) fn find(state: &State, loads: &LoadSnapshot) -> Vec<v1::IdlePart> {
     let mut found = Vec::new();
     for lease in state.leases.iter().map(|(_, lease)| &lease.value) {
         let run_ms = lease.began_ms().map_or(0, |began_ms| state.meta.real_ms().saturating_sub(began_ms));
+        let warning = lease.active_idle_warning().filter(|warning| warning.rule.mode != IdleMode::DryRun);
+        let warned_ms =
+            warning.map(|it| state.meta.clock_ms.saturating_sub(it.clock_ms).saturating_add(it.rule.window_ms));
         for part in lease.parts.iter().filter(|part| part.state != PartState::Released) {
             let idle = |slot: &u8| {
-                let idle_ms = loads.get(part.node, usize::from(*slot))?.idle_ms?.min(run_ms);
-                (idle_ms >= IDLE_THRESHOLD_MS).then_some((u32::from(*slot), idle_ms))
+                let idle_ms = loads.get(part.node, usize::from(*slot))?.idle_ms.map(|ms| ms.min(run_ms));
+                Some((u32::from(*slot), idle_ms.filter(|ms| *ms >= IDLE_THRESHOLD_MS).max(warned_ms)?))
             };
             let (slots, spans): (Vec<u32>, Vec<u64>) = part.gpu_order.iter().filter_map(idle).unzip();
             if let Some(idle_ms) = spans.into_iter().min() {
