@@ -19,6 +19,10 @@ pub(super) fn card(overview: &v1::Overview) -> Markup {
             })) }
         }
         (group(nodes.iter().copied().map(node), nodes.len() as u64, "more node", "ares node health"))
+        @if let Some(stalled) = &overview.stalled {
+            @let jobs = stalled.first.iter().map(|job| stalled_job(job, overview.now_unix_ms));
+            (group(jobs, stalled.count, "more stalled job", "ares queue"))
+        }
         (group(overview.idle.iter().map(idle_job), overview.idle_count, "more idle job", "ares report idle"))
         @if overview.hopeless > 0 {
             ul.marked { (item(Mark::Gone, html! {
@@ -57,6 +61,12 @@ fn node(node: &v1::MachineGlance) -> Markup {
 
 fn job_link(id: u64, name: &str, user: &str) -> Markup {
     html! { a href=(query::of_job(id)) { "Job " (id) } " (" bdi { (name) } ", " bdi { (user) } ")" }
+}
+
+fn stalled_job(job: &v1::Job, now: i64) -> Markup {
+    let link = job_link(job.id, super::job::name(job), &job.user);
+    let span = format::span(now.saturating_sub(job.stalled_since_unix_ms));
+    item(Mark::Silent, html! { (link) " is stalled: no output for " (span) })
 }
 
 fn idle_job(job: &v1::IdleGlance) -> Markup {

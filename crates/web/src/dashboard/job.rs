@@ -121,6 +121,7 @@ pub(super) async fn view(visit: &PageRequest<'_>, job_id: u64) -> Result<View, P
             @if job.result.is_none() { (actions(visit, &job)) }
         }
         p.lead id="verdict" { (verdict(&job, why.as_ref(), ran)) }
+        @if let Some(warning) = view::stall_warning(&job, status.now_unix_ms) { p.alarm { (format::sentence(&warning)) } }
         @if !job.idle_warning.is_empty() { p.alarm { (format::sentence(&job.idle_warning)) } }
         @if let Some(why) = &why { (reasons(why)) }
         (failures)
@@ -142,7 +143,10 @@ async fn activity(visit: &PageRequest<'_>, job: &v1::Job) -> Markup {
     let chosen = |field: &str| visit.query.get(field).parse::<u32>().ok();
     let found = crate::diagnosis::for_caller(&visit.rpc, visit.host, job.id).await;
     let attempt = chosen("attempt").or(found.as_ref().map(|found| found.attempt)).unwrap_or(job.attempt);
-    let rank = chosen("rank").or_else(|| diagnosis::suspect(found.as_ref()?, attempt)).unwrap_or(0);
+    // A healthy job's outlier can change with each refresh, which must not switch the output.
+    let is_healthy = job.token != 0 && attempt == job.attempt && job.stalled_since_unix_ms == 0;
+    let suspect = found.as_ref().filter(|_| !is_healthy).and_then(|found| diagnosis::suspect(found, attempt));
+    let rank = chosen("rank").or(suspect).unwrap_or(0);
     let plots = if view::gpus(job) == Some(0) { None } else { gpu_plots::card(visit, job.id, attempt, rank).await };
     html! {
         @if let Some(found) = &found { (diagnosis::card(job.id, found)) }

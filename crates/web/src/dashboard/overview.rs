@@ -134,6 +134,20 @@ mod tests {
         }
     }
 
+    #[test]
+    fn stalled_and_idle_jobs_need_attention() {
+        let mut overview = cluster(2);
+        overview.machines[1].idle_slots = vec![0];
+        overview.idle = vec![v1::IdleGlance { job_id: 7, gpus: 1, idle_ms: 720_000, ..Default::default() }];
+        let job = v1::Job { id: 8, stalled_since_unix_ms: overview.now_unix_ms - 840_000, ..Default::default() };
+        overview.stalled = Some(v1::JobsGlance { count: 1, first: vec![job], ..Default::default() });
+        let page = view(&overview).main.into_string();
+        for text in ["is stalled: no output for 14 min", "has left 1 GPU idle for 12 min", "1 held but idle"] {
+            assert!(page.contains(text), "no {text:?} in {page}");
+        }
+        assert!(summary::sentence(&overview).starts_with("2 of 4 GPUs are held"));
+    }
+
     #[tokio::test]
     async fn what_users_typed_stays_text_and_ten_thousand_machines_are_a_small_page() {
         use axum::http::HeaderValue;

@@ -90,6 +90,10 @@ impl History {
         let at = (elapsed_ms / self.interval_ms) as usize;
         let series = self.gpus.entry(sample.index).or_default();
         (series.slot, series.total_mib) = (sample.slot, sample.total_mib);
+        // Polls are slightly more than an interval apart, so a single skipped point is not a gap.
+        if at == series.points.len() + 1 {
+            series.points.push(Point::new(sample.load));
+        }
         series.points.resize(series.points.len().max(at + 1), Point::default());
         series.points[at] = Point::new(sample.load).merge(&series.points[at]);
     }
