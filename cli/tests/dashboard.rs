@@ -97,7 +97,7 @@ fn pages_and_top_tell_the_cluster_and_forms_steer_jobs() {
     get(&running).is(200).tells(&["Running for", " on gpus.", "6 GPUs (#", "GPU usage"]);
     get("/queue").is(200).tells(&[" elapsed", "starts within"]);
     get(&waiting).is(200).tells(&["Waiting: needs 4 GPUs", &format!("job {runs} ("), "Sign in to manage this job"]);
-    get("/machines/gpus").is(200).tells(&[&format!("job {runs} of {USER}"), "NV2", "quarantined"]);
+    get("/machines/gpus").is(200).tells(&[&format!("job {runs} ({USER})"), "NV2", "quarantined"]);
     get("/machines/cores").is(200).tells(&["0 jobs"]);
     get("/map?by=user").is(200).tells(&["2 nodes with 8 GPUs", "gpus v100", USER]);
     get("/usage").is(200).tells(&["GPU hours in 30 days", "0 of 6 held GPUs", "default"]);

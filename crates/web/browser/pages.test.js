@@ -98,6 +98,7 @@ test("a small cluster", async (t) => {
   const script = `echo '${HOSTILE}'; while [ -d "$0" ]; do echo step $((step += 1)); sleep 1; done`;
   const runs = await submit("--gpus", "6", "--name", HOSTILE, "--", "sh", "-c", script, cluster.dir);
   await until("it runs", async () => (await cluster.json("show", runs)).state === "RUNNING");
+  for (const share of ["0.25", "0.5"]) await submit("--gpus", share, "--", "sh", "-c", script, cluster.dir);
   const waits = await submit("--gpus", "4", "--name", "train", "--", "true");
   const page = await visitor(t);
 
@@ -134,6 +135,12 @@ test("a small cluster", async (t) => {
     await page.goto(`${at}/jobs/${failed}`);
     await tells(page, "#diagnosis", /First error attempt 1, rank 1.*ValueError: bad shard/s);
     await tells(page, "#log", /ValueError: bad shard/);
+  });
+
+  await t.test("the map shows GPU types, and a band for each share", async () => {
+    await page.goto(`${at}/map`);
+    assert.equal(await text(page, ".machine .name"), "dgx v100");
+    assert.deepEqual(await page.$$eval(".bands rect", (all) => all.map((band) => band.getBBox().height).sort()), [250, 500]);
   });
 
   await t.test("the GPUs of a job light up together", async () => {

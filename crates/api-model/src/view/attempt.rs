@@ -157,11 +157,12 @@ impl Checkpoint {
     }
 }
 
-/// The GPUs of a part in prose: `1 GPU (#0)`, `2 GPUs (#0, #3)`. `None` if it has none.
+/// The GPUs of a part in prose: `1 GPU (#0)`, `0.25 GPU (#1)`, `2 GPUs (#0, #3)`. `None` if it has none.
 pub fn placed_gpus(part: &v1::PlacedPart) -> Option<String> {
     let slots: Vec<String> = part.gpu_slots.iter().map(|slot| format!("#{slot}")).collect();
     let amount = match slots.len() {
         0 => return None,
+        _ if part.gpu_share_milli > 0 => format!("{} GPU", super::format_gpus(part.gpu_share_milli.into())),
         1 => "1 GPU".to_owned(),
         count => format!("{count} GPUs"),
     };

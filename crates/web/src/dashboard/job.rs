@@ -272,8 +272,9 @@ fn described(job: &v1::Job, ran: Option<Ran>) -> Markup {
         (
             "GPUs",
             html! {
-                @if let Some(gpus) = view::gpus(job) { (gpus) } @else { "as many as fit" }
-                @if !shape.gpu_types.is_empty() { " of " (shape.gpu_types.join(" or ")) }
+                @if let Some(share) = view::share_of(job) { "a " (share) " share of one GPU" }
+                @else if let Some(gpus) = view::gpus(job) { (gpus) } @else { "as many as fit" }
+                @if !shape.gpu_types.is_empty() { " (" (shape.gpu_types.join(" or ")) ")" }
             },
         ),
         ("GPU hours", html! { @if let Some(hours) = gpu_hours { (format!("{hours:.1}")) } }),

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
+use api_model::view::format_gpus;
 use maud::{Markup, PreEscaped, html};
+use proto::gpu_share::MILLI_PER_GPU;
 use proto::v1;
 
 use super::format;
@@ -132,37 +134,83 @@ pub(super) fn cell(mark: Mark) -> Markup {
 }
 
 fn letter(user: usize) -> (String, char) {
-    LETTERS.get(user).map_or(("cell s8".to_owned(), '·'), |letter| (format!("cell s{user}"), *letter))
+    LETTERS.get(user).map_or(("s8".to_owned(), '·'), |letter| (format!("s{user}"), *letter))
 }
 
 fn lettered(user: usize) -> Markup {
     let (class, letter) = letter(user);
-    html! { span class=(class) data-letter=(letter) aria-hidden="true" {} }
+    html! { span class={ "cell " (class) } data-letter=(letter) aria-hidden="true" {} }
 }
 
-/// The job that holds a slot, the index of its user, and the user's name.
-pub(super) fn holder<'a>(
-    overview: &'a v1::Overview,
-    machine: &v1::MachineGlance,
-    slot: usize,
-) -> Option<(u64, usize, &'a str)> {
-    let (job, user) = (*machine.jobs.get(slot).filter(|job| **job != 0)?, *machine.users.get(slot)? as usize);
-    Some((job, user, &overview.users.get(user)?.name))
+/// A job that holds a GPU or a share of it.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Holder<'a> {
+    job: u64,
+    user_index: usize,
+    user: &'a str,
+    /// `None` for the whole GPU.
+    share_milli: Option<u32>,
+}
+
+impl Holder<'_> {
+    /// ` (ann)`, or ` (ann, 0.25 GPU)`.
+    fn detail(&self) -> String {
+        let share = self.share_milli.map(|milli| format!(", {} GPU", format_gpus(milli.into())));
+        format!(" ({}{})", self.user, share.unwrap_or_default())
+    }
+}
+
+pub(super) fn holders<'a>(overview: &'a v1::Overview, machine: &v1::MachineGlance, slot: usize) -> Vec<Holder<'a>> {
+    let holder = |job: u64, user: u32, share_milli| {
+        let user_index = user as usize;
+        Some(Holder { job, user_index, user: &overview.users.get(user_index)?.name, share_milli })
+    };
+    let shares = machine.shares.iter().filter(|share| share.slot as usize == slot);
+    let shares: Vec<_> = shares.filter_map(|share| holder(share.job_id, share.user, Some(share.milli))).collect();
+    let whole = || holder(*machine.jobs.get(slot).filter(|job| **job != 0)?, *machine.users.get(slot)?, None);
+    if shares.is_empty() { Vec::from_iter(whole()) } else { shares }
+}
+
+pub(super) fn holder_links(holders: &[Holder<'_>]) -> Markup {
+    html! {
+        @for (nth, holder) in holders.iter().enumerate() {
+            @if nth > 0 { ", " } (format::job(holder.job)) bdi { (holder.detail()) }
+        }
+    }
+}
+
+/// A shared GPU fills from the bottom, with one band per job.
+fn gpu(overview: &v1::Overview, machine: &v1::MachineGlance, slot: usize, mark: Mark, by_user: bool) -> Markup {
+    let holders = holders(overview, machine, slot);
+    let mut title = format!("GPU #{slot}, {}: {}", summary::gpu_type(machine, slot), mark.word());
+    title.extend(holders.iter().map(|holder| format!("\njob {}{}", holder.job, holder.detail())));
+    match holders.as_slice() {
+        [] => html! { span class={ "cell " (class(mark)) } title=(title) {} },
+        [Holder { job, user_index, share_milli: None, .. }] => {
+            let (colour, letter) = letter(*user_index);
+            html! {
+                a class={ "cell " (if by_user { &colour } else { class(mark) }) } href=(query::of_job(*job)) tabindex="-1"
+                    data-job=(job) data-letter=[by_user.then_some(letter)] title=(title) {}
+            }
+        }
+        shares => {
+            let bands = shares.iter().scan(MILLI_PER_GPU, |top, holder| {
+                *top = top.saturating_sub(holder.share_milli?);
+                Some((*top, holder))
+            });
+            html! {
+                a class={ "cell bands " (if by_user { "grey" } else { class(mark) }) }
+                    href=(query::of_machine(&machine.name)) tabindex="-1" title=(title) {
+                    svg viewBox={ "0 0 1 " (MILLI_PER_GPU) } preserveAspectRatio="none" { @for (top, holder) in bands {
+                        rect class=[by_user.then(|| letter(holder.user_index).0)] y=(top) width="1" height=[holder.share_milli] {}
+                    } }
+                }
+            }
+        }
+    }
 }
 
 fn rack(overview: &v1::Overview, part: &Part<'_>, by_user: bool) -> Markup {
-    let gpu = |machine: &v1::MachineGlance, slot: usize, mark: Mark| match holder(overview, machine, slot) {
-        Some((job, user, name)) => {
-            let (class, letter) = if by_user { letter(user) } else { (format!("cell {}", class(mark)), ' ') };
-            html! {
-                a class=(class) href=(query::of_job(job)) tabindex="-1" data-job=(job) data-letter=[by_user.then_some(letter)]
-                    title={ "GPU #" (slot) ", " (summary::gpu_type(machine, slot)) ", " (mark.word()) ": job " (job) " of " (name) } {}
-            }
-        }
-        None => {
-            html! { span class={ "cell " (class(mark)) } title={ "GPU #" (slot) ", " (summary::gpu_type(machine, slot)) ": " (mark.word()) } {} }
-        }
-    };
     html! {
         div.rack {
             @if !part.machines[0].rack.is_empty() { b { (part.name) } }
@@ -172,7 +220,7 @@ fn rack(overview: &v1::Overview, part: &Part<'_>, by_user: bool) -> Markup {
                         span { (machine.name) } " " small { (type_names(std::slice::from_ref(machine))) }
                     }
                     span.gpus {
-                        @for (slot, mark) in Mark::of_gpus(machine).enumerate() { (gpu(machine, slot, mark)) }
+                        @for (slot, mark) in Mark::of_gpus(machine).enumerate() { (gpu(overview, machine, slot, mark, by_user)) }
                         @if machine.gpus.is_empty() { small { "no GPUs" } }
                         @let mark = Mark::of_machine(machine);
                         @if mark >= Mark::Sick && !Mark::of_gpus(machine).any(|gpu| gpu >= Mark::Sick) {
@@ -240,7 +288,7 @@ fn types(machines: &[v1::MachineGlance]) -> Markup {
 }
 
 fn row_of_machine(overview: &v1::Overview, machine: &v1::MachineGlance) -> Markup {
-    let mut jobs: Vec<_> = (0..machine.jobs.len()).filter_map(|slot| holder(overview, machine, slot)).collect();
+    let mut jobs: Vec<_> = (0..machine.jobs.len()).flat_map(|slot| holders(overview, machine, slot)).collect();
     jobs.sort_unstable();
     jobs.dedup();
     html! {
@@ -250,9 +298,7 @@ fn row_of_machine(overview: &v1::Overview, machine: &v1::MachineGlance) -> Marku
             td { (type_names(std::slice::from_ref(machine))) }
             td { (Mark::of_machine(machine).word()) }
             (counts(&Tally::of_gpus(std::slice::from_ref(machine))))
-            td.text { @for (nth, (job, _, user)) in jobs.into_iter().enumerate() {
-                @if nth > 0 { ", " } (format::job(job)) " of " bdi { (user) }
-            } }
+            td.text { (holder_links(&jobs)) }
         }
     }
 }
@@ -275,8 +321,8 @@ fn users(overview: &v1::Overview) -> Markup {
         @for user in overview.users.iter().take(MAX_LISTED_USERS) {
             tr {
                 td { (format::user(&user.name)) }
-                td.n { (grouped(user.gpus)) }
-                td.share { (share(user.gpus, all)) }
+                td.n { (format_gpus(user.gpus_milli)) }
+                td.share { (share(user.gpus_milli, all * u64::from(MILLI_PER_GPU))) }
             }
         }
     };

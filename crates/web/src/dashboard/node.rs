@@ -83,7 +83,7 @@ fn gpus(overview: &v1::Overview, machine: &v1::MachineGlance, node: &v1::Node) -
                 td { (map::cell(mark(machine, slot))) " " (mark(machine, slot).word()) }
                 td { (gpu.r#type) }
                 td.n { (memory(gpu.mem_mib.into())) }
-                td { @if let Some((job, _, user)) = map::holder(overview, machine, slot) { (format::job(job)) " of " (format::user(user)) } }
+                td.text { (map::holder_links(&map::holders(overview, machine, slot))) }
                 td.text { (format::badge(&gpu.health)) " " (gpu.reason) }
             }
         }

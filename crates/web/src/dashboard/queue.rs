@@ -150,7 +150,7 @@ pub(super) fn jobs<'a>(label: &str, jobs: impl Iterator<Item = &'a v1::Job>, now
                 }
                 td { (format::user(&job.user)) }
                 td { (format::badge(if job.stalled_since_unix_ms == 0 { view::listed_state(job) } else { "STALLED" })) }
-                td.n data-unit="GPUs" { (view::gpus(job).map_or("?".to_owned(), |gpus| gpus.to_string())) }
+                td.n data-unit="GPUs" { (summary::gpu_count(job)) }
                 td { (time(job, now, clock)) }
                 td.text { (place_or_reason(job)) }
             }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use api_model::view;
 use proto::v1::{self, GpuState};
 
 use crate::theme::grouped;
@@ -50,6 +51,7 @@ impl Mark {
     pub fn of_gpus(machine: &v1::MachineGlance) -> impl Iterator<Item = Self> {
         (0..).zip(machine.gpus()).map(|(slot, state)| match state {
             GpuState::Held if machine.idle_slots.contains(&slot) => Mark::Idle,
+            GpuState::Held if machine.shares.iter().any(|share| share.slot == slot) => Mark::Shared,
             GpuState::Held => Mark::Held,
             GpuState::Free => Mark::Free,
             GpuState::SetAside => Mark::SetAside,
@@ -151,6 +153,11 @@ pub(super) fn gpu_type(machine: &v1::MachineGlance, slot: usize) -> &str {
 /// `1 node`, `1,200 nodes`.
 pub fn counted(count: u64, what: &str) -> String {
     format!("{} {what}{}", grouped(count), if count == 1 { "" } else { "s" })
+}
+
+/// A job's GPUs in a table: `8`, `0.25`, or `?` until the number is decided.
+pub fn gpu_count(job: &v1::Job) -> String {
+    view::share_of(job).unwrap_or_else(|| view::gpus(job).map_or("?".to_owned(), |gpus| gpus.to_string()))
 }
 
 fn are(count: u64) -> &'static str {
