@@ -30,13 +30,13 @@ const GPU_IDS: [&str; 2] = ["uuid", "index"];
 #[serde(default, deny_unknown_fields)]
 #[schemars(rename = "Submission", extend("required" = ["command"]), transform = request_conventions)]
 #[schemars(
-    description = "A job to submit. The names are those of Job, and what is left out has the default of ares submit"
+    description = "A job to submit. Field names match Job, and omitted fields have the same defaults as in ares submit"
 )]
 pub struct JobRequest {
     /// Job name [default: derived from the command]
     #[arg(long, short = 'J', default_value = "", hide_default_value = true)]
     #[schemars(length(max = 128))]
-    #[schemars(description = "By default the file that the command names")]
+    #[schemars(description = "Defaults to the name of the file that the command runs")]
     pub name: String,
     /// Total number of GPUs, split evenly over as few nodes as possible: a count (8), a range (8..32, as many as are
     /// available), alternatives by type ('h100:8|a100:8'), or a share of one GPU (0.25)
@@ -58,19 +58,19 @@ pub struct JobRequest {
     #[arg(long, short = 'N', default_value_t = 1, value_name = "N", value_parser = at_least(1))]
     #[arg(help_heading = MACHINES, allow_negative_numbers = true)]
     #[schemars(range(max = 4_096))]
-    #[schemars(description = "Machines; 0 leaves their number to the cluster")]
+    #[schemars(description = "Number of nodes; 0 lets the scheduler choose")]
     pub nodes: u32,
     /// Number of GPUs per node
     #[arg(long, default_value_t = 0, value_name = "N", value_parser = at_least(0))]
     #[arg(help_heading = MACHINES, allow_negative_numbers = true)]
     #[schemars(range(max = 112))]
-    #[schemars(description = "GPUs on each machine, which its processes share evenly")]
+    #[schemars(description = "GPUs per node, divided evenly among its ranks")]
     pub gpus_per_node: u32,
     /// Number of processes (ranks) per node; the node's GPUs are split evenly among them
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = at_least(1))]
     #[arg(help_heading = MACHINES, allow_negative_numbers = true)]
     #[schemars(range(max = 1_024))]
-    #[schemars(description = "Processes on each machine; by default 1")]
+    #[schemars(description = "Ranks per node; defaults to 1")]
     pub ranks_per_node: u32,
     /// Acceptable GPU types in order of preference, such as h100,a100 or a100-80gb
     #[arg(long, value_delimiter = ',', value_name = "TYPE", help_heading = MACHINES)]
@@ -80,7 +80,7 @@ pub struct JobRequest {
     /// Usable memory that each GPU must have, such as 70G
     #[arg(long, default_value = "", hide_default_value = true, value_name = "SIZE", help_heading = MACHINES)]
     #[serde(rename = "min_gpu_mem_mib")]
-    #[schemars(description = "Usable memory that each GPU must have")]
+    #[schemars(description = "Minimum usable memory per GPU")]
     pub min_gpu_mem: Input<u64>,
     /// Allow the job's nodes to have different GPU types
     #[arg(long, help_heading = MACHINES)]
@@ -90,13 +90,13 @@ pub struct JobRequest {
     #[arg(help_heading = MACHINES, allow_negative_numbers = true)]
     #[serde(rename = "cores_per_rank")]
     #[schemars(range(max = 4_096))]
-    #[schemars(description = "Cores of each process; by default a share by its GPUs, or 1")]
+    #[schemars(description = "Cores per rank; by default proportional to its GPUs, or 1")]
     pub cores: u32,
     /// Memory to reserve per process, including its children, such as 512MiB or 16GiB; if they exceed it, the largest
     /// is killed [default: no limit; reserves a share proportional to its GPUs, or 1GiB without GPUs]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "SIZE", help_heading = MACHINES)]
     #[serde(rename = "mem_mib_per_rank")]
-    #[schemars(description = "Where a process needs more with all that it starts, the largest of them is killed")]
+    #[schemars(description = "Memory per rank, including child processes; above it, the largest process is killed")]
     pub mem: Input<u64>,
     /// Run the command only on the first node, like a batch script; the other nodes stay allocated for the steps it
     /// launches
@@ -107,23 +107,23 @@ pub struct JobRequest {
     #[arg(long, default_value = "uuid", value_name = "uuid|index", value_parser = GPU_IDS, help_heading = MACHINES)]
     #[arg(hide_possible_values = true)]
     #[schemars(extend("enum" = GPU_IDS))]
-    #[schemars(description = "What CUDA_VISIBLE_DEVICES holds; by default uuid")]
+    #[schemars(description = "How CUDA_VISIBLE_DEVICES identifies GPUs; defaults to uuid")]
     pub gpu_ids: String,
     /// Set RANK, LOCAL_RANK, WORLD_SIZE and related variables; use `off` for frameworks that launch their own processes
     #[arg(long, default_value = "on", value_name = "on|off", value_parser = on_or_off(), help_heading = MACHINES)]
     #[arg(hide_possible_values = true)]
-    #[schemars(description = "Whether it finds RANK, WORLD_SIZE and their like; by default true")]
+    #[schemars(description = "Whether to set RANK, WORLD_SIZE and related variables; defaults to true")]
     pub rank_variables: Option<bool>,
     /// Minimum predicted bandwidth between the job's GPUs on a node, such as 100GB/s
     #[arg(long, default_value = "", hide_default_value = true, value_name = "RATE", help_heading = MACHINES)]
     #[serde(rename = "min_bandwidth_mbps")]
-    #[schemars(description = "Least bandwidth between its GPUs on a machine")]
+    #[schemars(description = "Minimum bandwidth between the job's GPUs on a node")]
     pub min_bandwidth: Input<u32>,
     /// Request non-GPU devices (per node) or licenses (per job), such as fpga:2; may be repeated
     #[arg(long = "device", value_delimiter = ',', value_name = "TYPE:N", value_parser = parse_device, help_heading = MACHINES)]
     #[serde(deserialize_with = "json::entries")]
     #[schemars(with = "HashMap<String, u32>")]
-    #[schemars(description = "Other devices of each machine, and licenses of the cluster")]
+    #[schemars(description = "Other devices per node, and cluster-wide licenses")]
     pub devices: Vec<(String, u32)>,
     /// Keep the job within one block, rack or switch: rack:require (wait for one) or rack:prefer (if possible)
     #[arg(long, default_value = "", hide_default_value = true, value_name = "LEVEL:HOW", help_heading = MACHINES)]
@@ -138,7 +138,7 @@ pub struct JobRequest {
     /// Do not use these nodes
     #[arg(long, value_delimiter = ',', value_name = "NODE", help_heading = MACHINES)]
     #[schemars(length(max = 128))]
-    #[schemars(description = "None of these machines; at most 128 names with nodelist")]
+    #[schemars(description = "Nodes to avoid; at most 128 names, including those in nodelist")]
     pub exclude: Vec<String>,
     /// Job priority; higher values are scheduled first
     #[arg(long, short = 'p', default_value_t = 0, allow_negative_numbers = true, value_name = "N")]
@@ -149,58 +149,58 @@ pub struct JobRequest {
     pub nice: i32,
     /// Priority class to use instead of --priority (see `ares priority list`)
     #[arg(long, default_value = "", hide_default_value = true, value_name = "NAME", conflicts_with = "priority")]
-    #[schemars(description = "One of /v1/priorities, in place of priority")]
+    #[schemars(description = "A class from /v1/priorities; replaces priority")]
     pub priority_class: String,
     /// Tenant whose share and limits the job counts against (see `ares tenant list`) [default: default]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TENANT")]
-    #[schemars(description = "The tenant that it counts for; by default the tenant default")]
+    #[schemars(description = "The tenant to charge; defaults to the tenant named default")]
     pub tenant: String,
     /// Run on this reservation's nodes, during its time window (see `ares reservation list`)
     #[arg(long, default_value = "", hide_default_value = true, value_name = "NAME", help_heading = TIME)]
-    #[schemars(description = "Runs on the machines of this one of /v1/reservations, in its time")]
+    #[schemars(description = "Run within this reservation from /v1/reservations")]
     pub reservation: String,
     /// Submit a job array with one task per index, passed in ARES_TASK_INDEX: 0-99 (100 tasks), 1,4,7-9, 0-15:4 (every
     /// fourth) or 0-999%50 (50 at a time)
     #[arg(long, value_name = "INDEXES")]
     #[schemars(length(min = 1, max = 64))]
-    #[schemars(description = "A task for each index in these ranges, such as [[0, 99]]")]
+    #[schemars(description = "Run one task per index in these ranges, such as [[0, 99]]")]
     pub array: Option<Input<Vec<[u32; 2]>>>,
     /// Hold the job until you run `ares release`
     #[arg(long, short = 'H', help_heading = TIME)]
-    #[schemars(description = "Waits until it is released")]
+    #[schemars(description = "Hold the job until it is released")]
     pub hold: bool,
     /// Earliest start time, such as now+1h, 08:30 or 2026-11-25T08:30
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TIME", help_heading = TIME)]
     #[serde(deserialize_with = "json::unix_ms")]
     #[schemars(with = "String", extend("format" = "date-time"))]
-    #[schemars(description = "Starts no sooner")]
+    #[schemars(description = "Earliest start time")]
     pub begin: Input<i64>,
     /// Cancel the job once it can no longer start by this time or, with --time-limit, finish by it
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TIME", help_heading = TIME)]
     #[serde(deserialize_with = "json::unix_ms")]
     #[schemars(with = "String", extend("format" = "date-time"))]
-    #[schemars(description = "Is cancelled if it can't end by then")]
+    #[schemars(description = "Cancel the job if it cannot finish by this time")]
     pub deadline: Input<i64>,
     /// Wait for other jobs, comma-separated: afterok:ID (succeeded), afterany:ID (finished), afternotok:ID (did not
     /// succeed), aftercorr:ID (matching array task succeeded) or after:ID+MINUTES (time since it started). ID can be an
     /// array task (17_5) or `last` (your latest job)
     #[arg(long, value_delimiter = ',', value_name = "KIND:ID", help_heading = TIME)]
     #[schemars(length(max = 64))]
-    #[schemars(description = "Jobs that must end before it starts; with the kind after, start")]
+    #[schemars(description = "Jobs that must end first, or start first if the kind is after")]
     pub after: Vec<Input<Dependency>>,
     /// Maximum run time per attempt, such as 90s, 30m, 2h or 1-12:00:00 (1 day, 12 hours) [default: none]
     #[arg(long, short = 't', default_value = "", hide_default_value = true, value_name = "TIME", help_heading = TIME)]
     #[serde(rename = "limit_ms")]
     #[schemars(range(max = MAX_DURATION_MS))]
-    #[schemars(description = "Longest run time of an attempt; 0 is the tenant's default")]
+    #[schemars(description = "Time limit per attempt; 0 selects the tenant's default")]
     pub time_limit: Input<u64>,
     /// How long the job keeps running if its node loses contact with the cluster: 10s to 24h, or `unlimited`
     /// [default: see `ares policy show`]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TIME", help_heading = TIME)]
     #[serde(rename = "lease_ttl_ms")]
     #[schemars(range(min = 10_000, max = proto::lease::UNLIMITED_MS))]
-    #[schemars(description = "How long an attempt goes on without contact to the replicas: up to 86400000, or the \
-        maximum for no expiry; by default as /v1/policy says")]
+    #[schemars(description = "How long an attempt keeps running without reaching the replicas: up to 86400000, or \
+                              the maximum value for no expiry; the default is in /v1/policy")]
     pub lease_ttl: Input<u64>,
     #[arg(help = format!("Time between SIGTERM and SIGKILL for the job to save its work, at most a quarter of the lease \
         [default: {}, capped at that maximum]", spelled(defaults::KILL_GRACE_MS)))]
@@ -230,15 +230,17 @@ pub struct JobRequest {
     /// Signal that asks the job to save its work when it is preempted or requeued, such as USR1 [default: TERM]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "SIGNAL", help_heading = TIME)]
     #[schemars(range(max = 31))]
-    #[schemars(description = "The signal that tells a preempted attempt to save its work, neither 9 nor 19; by \
-        default SIGTERM")]
+    #[schemars(
+        description = "Signal that asks a preempted attempt to save its work; cannot be 9 or 19, and defaults \
+                              to SIGTERM"
+    )]
     pub checkpoint_signal: Input<u32>,
     /// Send SIGNAL this long before the time limit, such as USR1@10m, to the job's processes that handle it [default
     /// time: 1m]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "SIGNAL@TIME", help_heading = TIME)]
     #[serde(rename = "warning")]
     #[schemars(with = "Warning")]
-    #[schemars(description = "A signal before the time limit, by its number, for the processes that catch it")]
+    #[schemars(description = "Signal to send, by number, before the time limit to processes that handle it")]
     pub signal: Input<Option<Warning>>,
     #[arg(help = format!("Retries after a non-zero exit [default: {} for submit, 0 for run and dev]", defaults::RETRIES))]
     #[arg(long, value_name = "N", value_parser = at_least(0), help_heading = TIME, allow_negative_numbers = true)]
@@ -275,7 +277,7 @@ pub struct JobRequest {
     #[arg(long, short = 'e', value_name = "NAME=VALUE")]
     #[serde(deserialize_with = "json::input_entries")]
     #[schemars(with = "HashMap<String, String>")]
-    #[schemars(description = "Variables of its environment, which has none of the caller's")]
+    #[schemars(description = "Environment variables; none are inherited from the caller")]
     pub env: Vec<Input<(String, String)>>,
     /// Read variables from a file of NAME=VALUE lines; --env overrides them
     #[arg(long, value_name = "FILE")]
@@ -293,24 +295,23 @@ pub struct JobRequest {
     /// to a path in it, with --pty, or with `ares dev`; otherwise a new directory on the node]
     #[arg(long, short = 'D', default_value = "", hide_default_value = true, value_name = "DIR")]
     #[serde(rename = "directory")]
-    #[schemars(description = "Where it starts, from / on, which must be on its machines; by default a fresh \
-        directory")]
+    #[schemars(description = "Absolute working directory, which must exist on the nodes; defaults to a new directory")]
     pub chdir: String,
     /// Add a label to the job
     #[arg(long, short = 'l', value_name = "NAME=VALUE")]
     #[serde(rename = "labels", deserialize_with = "json::input_entries")]
     #[schemars(with = "HashMap<String, String>")]
-    #[schemars(description = "At most 32; a key and a value have up to 128 bytes each")]
+    #[schemars(description = "At most 32 labels, with keys and values of up to 128 bytes each")]
     pub label: Vec<Input<(String, String)>>,
     /// Events to send email for, comma-separated: BEGIN, END, FAIL, TIME_LIMIT, ALL or NONE. An array sends one message
     /// for all its tasks
     #[arg(long, value_delimiter = ',', value_name = "TYPE", value_parser = mail::parse_type)]
     #[serde(rename = "mail_types")]
-    #[schemars(description = "When mail is sent, if the site has a mail program: BEGIN, END, FAIL, TIME_LIMIT")]
+    #[schemars(description = "Events that send mail, if the site has configured it: BEGIN, END, FAIL, TIME_LIMIT")]
     pub mail_type: Vec<String>,
     /// Email recipients, comma-separated [default: your username]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "ADDRESS")]
-    #[schemars(description = "Addresses with commas between them; without it the name of the user")]
+    #[schemars(description = "Comma-separated addresses; defaults to the user name")]
     pub mail_user: String,
     /// Run in a snapshot of DIR, without what .gitignore and .aresignore exclude [default DIR: the current directory]
     #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = ".", help_heading = FILES)]
@@ -340,11 +341,11 @@ pub struct JobRequest {
     pub from_json: Option<String>,
     /// Write the job's output to this file, such as logs/%x-%j.out [default: keep it for `ares logs`]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "FILE", help_heading = FILES)]
-    #[schemars(description = "A file that takes its output in place of the log, from / on; %j is its id")]
+    #[schemars(description = "Absolute path of a file that receives the output instead of the log; %j is the job ID")]
     pub stdout: String,
     /// Write the job's stderr to a separate file [default: same as --stdout]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "FILE", help_heading = FILES)]
-    #[schemars(description = "The same for its stderr alone; by default as stdout")]
+    #[schemars(description = "Separate file for stderr; defaults to stdout")]
     pub stderr: String,
     /// Whether the first attempt overwrites the output files (the default) or appends to them; later attempts always
     /// append
@@ -355,23 +356,23 @@ pub struct JobRequest {
     /// Run the job in this container image, such as debian:12 or nvcr.io/nvidia/pytorch:24.07-py3. The current
     /// directory is mounted and used as the working directory
     #[arg(long, default_value = "", hide_default_value = true, value_name = "IMAGE", help_heading = CONTAINER)]
-    #[schemars(description = "The image of a container that it runs in")]
+    #[schemars(description = "Container image to run in")]
     pub image: String,
     /// Mount a file or directory from the node in the container, at the same path or at DST; `ro` makes it read-only
     #[arg(long, value_name = "SRC[:DST[:ro]]", help_heading = CONTAINER)]
     #[serde(rename = "mounts")]
     #[schemars(length(max = 64))]
-    #[schemars(description = "Paths of the machine that its container shows")]
+    #[schemars(description = "Node paths to mount in the container")]
     pub mount: Vec<Input<Mount>>,
     /// Working directory inside the container
     #[arg(long, default_value = "", hide_default_value = true, value_name = "DIR", help_heading = CONTAINER)]
-    #[schemars(description = "Where it starts in its container; by default as directory")]
+    #[schemars(description = "Working directory in the container; defaults to directory")]
     pub workdir: String,
     /// Set an environment variable, overriding the image's value (which --env does not)
     #[arg(long, value_name = "NAME=VALUE", help_heading = CONTAINER)]
     #[serde(deserialize_with = "json::input_entries")]
     #[schemars(with = "HashMap<String, String>")]
-    #[schemars(description = "Variables that go before those of the image, which go before env")]
+    #[schemars(description = "Variables that override the image's, which in turn override env")]
     pub container_env: Vec<Input<(String, String)>>,
     /// Run in a partner cluster if the job would start much sooner; sends its command, environment and upload
     #[arg(long, conflicts_with_all = ["cluster", "region"], help_heading = CLUSTERS)]
@@ -379,7 +380,7 @@ pub struct JobRequest {
     /// Run in one of these clusters (see `ares clusters`); the local cluster is used only if listed
     #[arg(long, value_delimiter = ',', value_name = "NAME", help_heading = CLUSTERS)]
     #[serde(rename = "clusters")]
-    #[schemars(description = "It runs in one of these clusters; in this one only if it is named")]
+    #[schemars(description = "Clusters that may run the job; the local one only if it is listed")]
     pub cluster: Vec<String>,
     /// Run in a cluster in this region
     #[arg(long, value_name = "REGION", help_heading = CLUSTERS)]
@@ -388,26 +389,29 @@ pub struct JobRequest {
     #[arg(long, value_name = "PRICE", value_parser = parse_price, help_heading = CLUSTERS)]
     #[serde(deserialize_with = "json::price")]
     #[schemars(with = "f64", range(min = 0, max = 40_000_000))]
-    #[schemars(description = "The most that a partner may ask for a GPU hour")]
+    #[schemars(description = "Maximum price that a partner may charge per GPU hour")]
     pub max_price: Option<u32>,
     /// Dataset that the job copies if a cluster lacks it, such as imagenet:150GiB; the copy time counts as waiting time
     /// when choosing a cluster. May be repeated
     #[arg(long, value_delimiter = ',', value_name = "NAME:SIZE", help_heading = CLUSTERS)]
     #[serde(rename = "data_mib", deserialize_with = "json::input_entries")]
     #[schemars(with = "HashMap<String, u64>")]
-    #[schemars(description = "Data sets that it copies where a cluster lacks them, which counts as waiting")]
+    #[schemars(description = "Data sets that the job copies if a cluster lacks them; copying counts as waiting time")]
     pub data: Vec<Input<(String, u64)>>,
     /// Take the job back if the partner cluster is unreachable for this long, at least 30s; the partner stops it first
     /// [default: never]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TIME", help_heading = CLUSTERS)]
     #[serde(rename = "return_after_ms")]
     #[schemars(range(max = MAX_DURATION_MS))]
-    #[schemars(description = "It comes back from a partner that is silent for so long, at least 30000; 0 = never")]
+    #[schemars(
+        description = "Take the job back from a partner that is unreachable for this long; at least 30000, or \
+                              0 for never"
+    )]
     pub return_after: Input<u64>,
     /// Command to run, and its arguments
     #[arg(last = true, value_name = "COMMAND")]
     #[schemars(length(min = 1, max = 4_096))]
-    #[schemars(description = "The program and its arguments; no shell reads them")]
+    #[schemars(description = "The program and its arguments, run without a shell")]
     pub command: Vec<String>,
 
     // Fields without a flag. The command line derives them from other flags and from files.
@@ -435,8 +439,8 @@ pub struct JobRequest {
     /// The values of a sweep.
     #[arg(skip)]
     #[schemars(with = "Vec<serde_json::Value>", length(min = 1))]
-    #[schemars(description = "A task for each value, from index 0 on: it finds the value as it is written in \
-        ARES_TASK_ITEM, and as arguments behind the command")]
+    #[schemars(description = "Run one task per value, from index 0; each gets its value verbatim in ARES_TASK_ITEM, \
+                              and as arguments after the command")]
     pub items: Option<Items>,
     /// Inode of a working directory that the client chose; 0 if the user named it.
     #[arg(skip)]

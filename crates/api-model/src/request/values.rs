@@ -13,17 +13,17 @@ use crate::schema::request_conventions;
 /// Ten years.
 pub(super) const MAX_DURATION_MS: u64 = 315_360_000_000;
 
-/// A job that another one waits for
+/// A dependency on another job
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Parent", extend("examples" = [{"job": 17, "kind": "afterok"}]), transform = request_conventions)]
 pub struct Dependency {
-    /// It has succeeded; has ended; has not succeeded; its task of the same index has succeeded; has started
+    /// In order: the job succeeded; it ended; it did not succeed; its task with the same index succeeded; it started
     #[schemars(extend("enum" = Dependency::KINDS))]
     pub kind: String,
-    /// Its id
+    /// The job's ID
     pub job: u64,
-    /// With after: how long after the start
+    /// For the kind after: the delay after that job starts
     #[serde(default)]
     #[schemars(range(max = MAX_DURATION_MS))]
     pub delay_ms: u64,

@@ -31,10 +31,10 @@ impl Array {
 pub struct ArrayTask {
     pub job: u64,
     pub index: u32,
-    /// What a task is about: its value of items, with integers beyond 64 bits rounded, or its line as a string; null
-    /// without either.
+    /// The task's value from items (integers beyond 64 bits are rounded), or its line as a string; null if it has
+    /// neither.
     pub item: Value,
-    /// Its value of items as exact JSON text; null without one.
+    /// The task's value from items as exact JSON text, or null.
     pub item_json: Option<String>,
 }
 

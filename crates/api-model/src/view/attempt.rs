@@ -15,11 +15,11 @@ pub struct Attempt {
     pub verdict: String,
     pub exit: Option<Exit>,
     pub nodes: Vec<String>,
-    /// Cluster time: only its differences count.
+    /// Cluster time; only differences are meaningful.
     pub granted_clock_ms: u64,
-    /// Cluster time: only its differences count.
+    /// Cluster time; only differences are meaningful.
     pub started_clock_ms: u64,
-    /// Cluster time: only its differences count.
+    /// Cluster time; only differences are meaningful.
     pub ended_clock_ms: u64,
     pub text: Option<String>,
     pub preemptor: Option<u64>,
@@ -57,7 +57,7 @@ impl Attempt {
     }
 }
 
-/// What one machine gives to a job; gpus are its slots there.
+/// A job's allocation on one node; gpus lists the slots.
 #[derive(Serialize, JsonSchema)]
 pub struct Part {
     pub node: String,
@@ -125,9 +125,9 @@ impl JobResult {
 
 #[derive(Serialize, JsonSchema)]
 pub struct Exit {
-    /// 0 also where a signal ended the process.
+    /// Also 0 if a signal killed the process.
     pub code: i32,
-    /// 0 = the process ended by itself.
+    /// 0 if the process exited by itself.
     pub signal: u32,
 }
 

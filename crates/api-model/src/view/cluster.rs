@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::format::non_empty;
 
-/// The replica that answers, as `ares cluster status -o json` prints each.
+/// The responding replica, as in `ares cluster status -o json`.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Cluster")]
 pub struct ReplicaStatus {

@@ -26,59 +26,59 @@ pub const JOB_STATES: [&str; 11] = [
     "SKIPPED",
 ];
 
-/// A job, as `ares show JOB -o json` prints it, without where its output is.
+/// A job, as in `ares show JOB -o json` but without the location of its output.
 #[derive(Serialize, JsonSchema)]
 pub struct Job {
-    /// Its number; no other job has had it.
+    /// The job's ID, which is never reused.
     pub id: u64,
-    /// The name that it was given, or else that of the file that it runs.
+    /// The given name, or the name of the file that the job runs.
     pub name: String,
-    /// The progress of an array; for its tasks, the array and the index in it.
+    /// For an array, its progress; for a task, its array and index.
     pub array: Option<Array>,
     /// The user that submitted it.
     pub user: String,
-    /// The tenant that it counts for.
+    /// The tenant that is charged.
     pub tenant: String,
     /// Always default: there is one queue.
     pub queue: String,
     /// Higher numbers go first.
     pub priority: i32,
-    /// Among jobs of one priority lower numbers go first.
+    /// Among jobs of equal priority, lower numbers go first.
     pub nice: i32,
     /// It fails instead of restarting after a preemption, a lost node or a GPU fault.
     pub no_requeue: bool,
-    /// The name of its priority; null if it has only a number.
+    /// The priority class; null if the priority is only a number.
     pub priority_class: Option<String>,
-    /// SUCCEEDED and those behind it are final.
+    /// SUCCEEDED and the states listed after it are final.
     #[schemars(extend("enum" = JOB_STATES))]
     pub state: String,
-    /// The verdict of its attempt while the processes end, such as CANCELLED.
+    /// The attempt's verdict while its processes are stopping, such as CANCELLED.
     pub ending: Option<String>,
-    /// Why it waits, in words.
+    /// Why the job is waiting.
     pub reason: Option<String>,
-    /// The same as a stable code.
+    /// The reason as a stable code.
     pub reason_code: Option<String>,
     /// The warning that its GPUs are idle.
     pub idle_warning: Option<String>,
-    /// While it waits: its latest start if all others keep to their limits; null if that is not known.
+    /// A waiting job's latest start, assuming that other jobs keep to their time limits; null if unknown.
     pub latest_start: Option<Timestamp>,
-    /// The number of its newest attempt, from 1 on; 0 before the first.
+    /// The latest attempt's number, starting at 1; 0 before the first.
     pub attempt: u32,
-    /// The fencing token of the attempt that runs, as decimal text.
+    /// The running attempt's fencing token, as a decimal string.
     pub token: Option<String>,
-    /// How often it is tried again after failures of its own.
+    /// Maximum retries after the job's own failures.
     pub retries: Option<u32>,
-    /// How many of these are used.
+    /// Retries used so far.
     pub retries_used: u32,
     /// Attempts that were preempted for another job.
     pub made_room: u32,
     /// The newest checkpoint that an attempt recorded.
     pub checkpoint: Option<Checkpoint>,
-    /// Longest run time of an attempt; 0 is no limit.
+    /// Time limit per attempt; 0 means no limit.
     pub limit_ms: u64,
-    /// How long an attempt goes on without contact to the replicas.
+    /// How long an attempt keeps running without reaching the replicas.
     pub lease_ttl_ms: u64,
-    /// From SIGTERM to SIGKILL.
+    /// Time between SIGTERM and SIGKILL.
     pub kill_grace_ms: u64,
     /// Longest time without output or a checkpoint; null is the site's default, and 100 years is off.
     pub stall_timeout_ms: Option<u64>,
@@ -86,129 +86,129 @@ pub struct Job {
     pub stall_startup_ms: Option<u64>,
     /// Its last output or checkpoint, while it is flagged as stalled.
     pub stalled_since: Option<Timestamp>,
-    /// The signal that tells a preempted attempt to save its work; null is SIGTERM.
+    /// Signal that asks a preempted attempt to save its work; null means SIGTERM.
     pub checkpoint_signal: Option<u32>,
-    /// The reservation on whose machines it runs.
+    /// The reservation that the job runs in.
     pub reservation: Option<String>,
-    /// It starts no sooner.
+    /// Earliest start time.
     pub begin: Option<Timestamp>,
-    /// It is cancelled if it can't end by then.
+    /// The job is cancelled if it cannot finish by this time.
     pub deadline: Option<Timestamp>,
-    /// The jobs that it waits for.
+    /// The job's dependencies.
     pub after: Vec<Dependency>,
-    /// The job that it runs again.
+    /// The job that this one is a resubmission of.
     pub again_of: Option<u64>,
-    /// Other devices of each machine, and licenses of the cluster.
+    /// Other devices per node, and cluster-wide licenses.
     pub devices: HashMap<String, u32>,
-    /// Its labels, by which lists choose.
+    /// Labels, which listings can filter by.
     pub labels: HashMap<String, String>,
     /// The program and its arguments.
     pub command: Option<Vec<String>>,
-    /// The id of its submission.
+    /// The submission's request ID.
     pub request_id: Option<String>,
     /// When the cluster accepted it.
     pub submitted: Timestamp,
-    /// When it ended; null while it has not.
+    /// When it ended; null until then.
     pub ended: Option<Timestamp>,
-    /// The machines of the attempt that runs; empty without one.
+    /// The running attempt's nodes; empty if none is running.
     pub placement: Vec<Part>,
-    /// Why these GPUs were chosen, a line for each machine.
+    /// Why these GPUs were chosen, one line per node.
     pub placement_why: Vec<String>,
-    /// How it ended; null while it has not.
+    /// How it ended; null until then.
     pub result: Option<JobResult>,
-    /// Its attempts that are over, the oldest first; the last 20.
+    /// The last 20 finished attempts, oldest first.
     pub attempts: Vec<Attempt>,
     /// The revision of its submission.
     pub create_revision: u64,
     /// The revision of its newest change.
     pub mod_revision: u64,
-    /// Machines that it asks for; null leaves their number to the cluster.
+    /// Requested nodes; null lets the scheduler choose.
     pub nodes: Option<u32>,
-    /// Processes on each machine.
+    /// Ranks per node.
     pub ranks_per_node: u32,
-    /// GPUs of each process; where nodes is null, ranks_per_node times this is its GPUs in all.
+    /// GPUs per rank. If nodes is null, the job's total is this times ranks_per_node.
     pub gpus_per_rank: u32,
-    /// For a range of GPUs: up to where gpus_per_rank is doubled.
+    /// For a GPU range, the limit up to which gpus_per_rank is doubled.
     pub most_gpus_per_rank: Option<u32>,
     /// The share of one GPU that it requests, such as 0.25; gpus_per_rank is then 1.
     pub gpu_share: Option<f64>,
     /// The same for a share by memory.
     pub gpu_mem_mib: Option<u64>,
-    /// Acceptable types, the best first; empty is any.
+    /// Acceptable GPU types in order of preference; empty allows any.
     pub gpu_types: Vec<String>,
-    /// Usable memory that each GPU must have.
+    /// Minimum usable memory per GPU.
     pub min_gpu_mem_mib: Option<u64>,
-    /// Whether its machines may have GPUs of different types.
+    /// Whether the job's nodes may have different GPU types.
     pub mix_types: bool,
-    /// Least bandwidth between its GPUs on a machine.
+    /// Minimum bandwidth between the job's GPUs on a node.
     pub min_bandwidth_mbps: Option<u32>,
-    /// Cores of each process; null is a share by its GPUs, or 1.
+    /// Cores per rank; null means proportional to its GPUs, or 1.
     pub cores_per_rank: Option<u32>,
-    /// Memory of each process; null is a share by its GPUs, or 1024.
+    /// Memory per rank; null means proportional to its GPUs, or 1024.
     pub mem_mib_per_rank: Option<u64>,
-    /// How close its machines are, such as rack:require.
+    /// How close together the nodes must be, such as rack:require.
     pub topology: Option<String>,
-    /// Machines by their labels.
+    /// Selects nodes by label.
     pub constraint: Option<String>,
-    /// Only these machines; empty is any.
+    /// Allowed nodes; empty allows any.
     pub nodelist: Vec<String>,
-    /// None of these machines.
+    /// Excluded nodes.
     pub exclude: Vec<String>,
-    /// The image of the container that it runs in.
+    /// The container image.
     pub image: Option<String>,
-    /// Paths of the machine that its container shows.
+    /// Node paths mounted in the container.
     pub mounts: Vec<Mount>,
-    /// Where it starts in its container.
+    /// Working directory in the container.
     pub workdir: Option<String>,
     /// Digest of the snapshot that it runs in.
     pub upload: Option<String>,
-    /// Where it starts within the snapshot; null is the top.
+    /// Working directory within the snapshot; null means its root.
     pub upload_directory: Option<String>,
-    /// Of the snapshot. It ends in -dirty if tracked files had changed.
+    /// The snapshot's commit, ending in -dirty if tracked files had changed.
     pub git_commit: Option<String>,
-    /// Where it starts; null is a fresh directory.
+    /// Working directory; null means a new directory.
     pub directory: Option<String>,
-    /// The file that takes its output in place of the log.
+    /// File that receives the output instead of the log.
     pub stdout: Option<String>,
-    /// The file for its stderr alone.
+    /// Separate file for stderr.
     pub stderr: Option<String>,
-    /// What CUDA_VISIBLE_DEVICES holds: uuid or index.
+    /// How CUDA_VISIBLE_DEVICES identifies GPUs: uuid or index.
     pub gpu_ids: &'static str,
-    /// Whether it finds RANK, WORLD_SIZE and their like.
+    /// Whether RANK, WORLD_SIZE and related variables are set.
     pub rank_variables: bool,
-    /// Whether its command runs on its first machine alone.
+    /// Whether the command runs only on the first node.
     pub once: bool,
-    /// slurm: its processes find the variables of Slurm.
+    /// slurm if Slurm's environment variables are set.
     pub compat: Option<&'static str>,
-    /// When mail is sent about it.
+    /// Events that send mail.
     pub mail_types: Vec<String>,
-    /// Where that goes; null: to the name of its user.
+    /// Mail recipients; null means the user name.
     pub mail_user: Option<String>,
-    /// Whether it has the terminal of its user.
+    /// Whether the job is attached to its user's terminal.
     pub terminal: bool,
     /// A signal before the time limit.
     pub warning: Option<Warning>,
-    /// Set if the caller may not see all of the job: the people who may.
+    /// If details are hidden from the caller, the users who may see them.
     pub details_for: Option<String>,
     /// When its newest attempt started.
     pub started: Option<Timestamp>,
     /// How long its newest attempt ran.
     pub run_ms: Option<i64>,
-    /// GPU time of all its attempts; null for an array, and where it is not known.
+    /// GPU time of all attempts; null for an array, or if unknown.
     pub gpu_ms: Option<i64>,
     /// It may run in any partner cluster.
     pub anywhere: bool,
-    /// The clusters that it named.
+    /// The requested clusters.
     pub clusters: Vec<String>,
-    /// The region that it named.
+    /// The requested region.
     pub region: Option<String>,
-    /// The most that a partner may ask for a GPU hour.
+    /// Maximum price that a partner may charge per GPU hour.
     pub max_price: Option<f64>,
-    /// Data sets that it copies where a cluster lacks them.
+    /// Data sets that the job copies if a cluster lacks them.
     pub data_mib: HashMap<String, u64>,
-    /// It comes back from a partner that is silent for so long.
+    /// The job is taken back from a partner that is unreachable for this long.
     pub return_after_ms: Option<u64>,
-    /// The partner cluster that has it now, and its id there once that is known.
+    /// The partner cluster that currently has the job, and its ID there once known.
     pub lent: Option<Loan>,
     /// For a partner's job that runs here: its name there, such as munich/17.
     pub home: Option<String>,

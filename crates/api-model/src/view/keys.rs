@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::format::token;
 
-/// A key with its value as JSON, not as a string that holds JSON.
+/// A key and its value, as JSON rather than a JSON-encoded string.
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
 pub struct KeyValue {

@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::format::{non_empty, non_zero, time, token};
 
-/// A machine, as `ares nodes -o json` prints it.
+/// A node, as in `ares nodes -o json`.
 #[derive(Serialize, JsonSchema)]
 pub struct Node {
     pub id: u32,

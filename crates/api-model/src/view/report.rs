@@ -30,7 +30,7 @@ pub struct UsageReport {
     pub by: Vec<String>,
     pub rows: Vec<Usage>,
     pub total: Usage,
-    /// The caller may not see all people's use.
+    /// Some users' usage is hidden from the caller.
     pub partial: bool,
 }
 
@@ -47,7 +47,7 @@ impl UsageReport {
     }
 }
 
-/// Times are sums over GPUs or cores. A row has the names by which its report is grouped.
+/// Times are summed over GPUs or cores. Each row includes the fields that the report is grouped by.
 #[derive(Serialize, JsonSchema)]
 pub struct Usage {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -61,11 +61,11 @@ pub struct Usage {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gpu_type: Option<Option<String>>,
     pub held_gpu_ms: u64,
-    /// Of ended attempts whose agents told how busy the GPUs were.
+    /// GPU time of finished attempts whose load was measured.
     pub measured_gpu_ms: u64,
-    /// Of the measured time.
+    /// The busy part of the measured time.
     pub busy_gpu_ms: u64,
-    /// Since the last checkpoint of attempts that were preempted or lost.
+    /// GPU time since the last checkpoint of preempted or lost attempts.
     pub lost_gpu_ms: u64,
     pub core_ms: u64,
     pub succeeded: u64,
@@ -105,7 +105,7 @@ pub struct IdleReport {
     pub held_gpus: u64,
     pub idle_gpus: u64,
     pub unmeasured_gpus: u64,
-    /// The caller may not see all people's use.
+    /// Some users' usage is hidden from the caller.
     pub partial: bool,
 }
 
@@ -170,7 +170,7 @@ impl ServiceReport {
     }
 }
 
-/// The waits of a tenant and of those below it; shares are in parts per million.
+/// Wait times of a tenant and its subtenants; shares are in parts per million.
 #[derive(Serialize, JsonSchema)]
 pub struct TenantService {
     pub tenant: String,

@@ -84,7 +84,7 @@ impl Tenant {
     }
 }
 
-/// A named priority, as `ares priority list -o json` prints it.
+/// A priority class, as in `ares priority list -o json`.
 #[derive(Serialize, JsonSchema)]
 pub struct Priority {
     pub name: String,
@@ -142,7 +142,7 @@ impl License {
     }
 }
 
-/// As `ares policy show -o json` prints it: each duration in ms, and as options take it.
+/// The policy, as in `ares policy show -o json`. Durations are given both in ms and in command-line syntax.
 #[derive(Serialize, JsonSchema)]
 pub struct Policy {
     pub order: String,
@@ -172,11 +172,11 @@ pub struct Policy {
     pub default_priority_class: Option<String>,
     pub max_priority: Option<i32>,
     pub trace_collector: Option<String>,
-    /// Of one upload, uncompressed.
+    /// Limit per upload, uncompressed.
     pub upload_size_mib: Option<u64>,
-    /// Of one upload.
+    /// Limit per upload.
     pub upload_files: Option<u64>,
-    /// Of one user's uploads, compressed.
+    /// Limit on each user's uploads, compressed.
     pub upload_quota_mib: Option<u64>,
     /// How long an unused upload is kept.
     pub upload_keep_ms: Option<u64>,
@@ -248,7 +248,7 @@ pub struct Reservation {
     pub start: Timestamp,
     pub end: Timestamp,
     pub requeue: bool,
-    /// Attempts of other jobs on its machines.
+    /// Other jobs' attempts on the reserved nodes.
     pub strangers: u32,
     pub reason: Option<String>,
 }

@@ -8,7 +8,7 @@ use serde::Serialize;
 #[schemars(inline)]
 pub struct NodeUsage {
     pub node: String,
-    /// Why the machine's figures are not known.
+    /// Why the node's usage is unavailable.
     pub error: Option<String>,
     pub ranks: Vec<RankUsage>,
     pub gpus: Vec<GpuUsage>,
@@ -55,7 +55,7 @@ pub struct GpuUsage {
     pub mean_busy_pct: Option<u32>,
     pub mem_mib: Option<u64>,
     pub peak_mem_mib: Option<u64>,
-    /// The agent looks every 10 s.
+    /// Sampled every 10 s.
     pub seen_ms_ago: Option<u64>,
 }
 

@@ -10,7 +10,7 @@ use super::attempt::Part;
 use super::diagnosis::Diagnosis;
 use super::format::{Timestamp, non_empty, non_zero};
 
-/// Why a job waits, when it starts, and what would start it sooner: as `ares why JOB -o json` prints it.
+/// Why a job is waiting, when it will start, and what would start it sooner, as in `ares why JOB -o json`.
 #[derive(Serialize, JsonSchema)]
 pub struct Why {
     pub job: Option<u64>,
@@ -103,14 +103,14 @@ impl Alternative {
 #[derive(Serialize, JsonSchema)]
 pub struct Submitted {
     pub id: u64,
-    /// The key was used before, for this job.
+    /// This job was already submitted with the same idempotency key.
     pub replayed: bool,
     pub revision: u64,
     pub request_id: String,
     pub directory: Option<String>,
-    /// Why no machine of the cluster could run it; it waits for others.
+    /// Why no current node can run the job; it waits for new nodes.
     pub hopeless: Option<String>,
-    /// With why=true.
+    /// Present with why=true.
     pub why: Option<Why>,
 }
 
