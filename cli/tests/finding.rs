@@ -103,7 +103,7 @@ fn an_agent_in_a_replicas_directory_is_told_so() {
     let agent = ["agent", "--allow-root-jobs", "--join-token", &cluster.token, "--dir"];
     let mut command = cluster.command(&agent);
     command.arg(cluster.path("r0"));
-    run(command).refused(5, &["must be a local replica's directory", "--dir"]);
+    run(command).refused(5, &["is the directory of a replica", "--dir"]);
     assert!(!cluster.path("r0").join("machine").exists());
 }
 

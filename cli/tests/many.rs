@@ -142,7 +142,7 @@ fn beside_its_tasks(cluster: &Cluster, sweep: &str) {
         let again = again.says(&["only those tasks are resubmitted", &format!("runs task 4 of array {sweep} again")]);
         cluster.ares(&["wait", again.out.trim_end()]).says(&["1 task: 1 failed"]);
     }
-    let whole = cluster.ares(&["resubmit", sweep]).ok().says(&["with 5 tasks that succeeded", "runs tasks 0-7"]);
+    let whole = cluster.ares(&["resubmit", sweep]).ok().says(&["including 5 tasks that succeeded", "runs tasks 0-7"]);
     cluster.ares(&["wait", whole.out.trim_end()]).says(&["8 tasks"]);
 }
 

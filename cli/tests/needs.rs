@@ -25,7 +25,7 @@ fn gpus_and_parents(site: &Site) {
     cluster.ares(&["update", &job, "--gpu-type", "h100"]).ok().says(&["8 GPUs of type h100"]);
     cluster.ares(&["update", &job, "--cores", "5000"]).refused(2, &["--cores"]);
     let options = ["update", &job, "--gpus", "5", "--gpu-type", "any", "--mem", "100M"];
-    cluster.ares(&options).ok().says(&["x 5 GPUs now", "100 MiB"]);
+    cluster.ares(&options).ok().says(&["x 5 GPUs; per rank", "100 MiB"]);
     cluster.until_state(&job, "SUCCEEDED");
     assert_eq!(cluster.ares(&["logs", &job]).ok().out.trim(), "5");
     cluster.ares(&["cancel", &first]).ok();

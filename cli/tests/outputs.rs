@@ -116,7 +116,7 @@ fn queue_reasons(cluster: &Cluster) {
     let queue = cluster.ares(&["queue"]).ok().shows(&[
         "JOB  NAME",
         "NODES / REASON",
-        "needs 64 GPUs split evenly across nodes; no set of nodes fits such a split, 8 on one node would fit",
+        "needs 64 GPUs split evenly across nodes; no set of nodes fits such a split, 8 on one machine would fit",
         "needs 8 GPUs on one node; best has 6 free on gpus",
     ]);
     assert!(queue.err.is_empty());

@@ -37,7 +37,7 @@ fn maintenance(cluster: &Cluster) {
     });
     let why = cluster.json(&["why", &long]);
     let text = why["reason"].as_str().expect("a reason");
-    assert!(text.contains("kept for maintenance spring, which begins in"), "{text}");
+    assert!(text.contains("held for maintenance spring, which begins in"), "{text}");
     assert!(text.contains("with a time limit of"), "{text}");
     let latest = time(&why["latest"]);
     assert!(latest.as_millisecond() >= end.as_millisecond() - 50, "{latest} steps over {end}");

@@ -258,7 +258,7 @@ mod tests {
     fn one_index_is_no_number_of_tasks() {
         let told = |text: &str| parse(text).ok().and_then(|array| single_task_hint(&array)).unwrap_or_default();
         assert_eq!(told("200"), "--array 200 creates a single task with index 200. Use --array 0-199 for 200 tasks.");
-        assert!(told("200%10").ends_with("--array 0-199 is 200 tasks."));
+        assert!(told("200%10").ends_with("--array 0-199 for 200 tasks."));
         assert_eq!(["0", "1", "0-199", "3,5"].map(told), [""; 4]);
         assert!(parse("0-999:2").is_err_and(|failure| failure.advice.contains("$((ARES_TASK_INDEX * 2))")));
     }

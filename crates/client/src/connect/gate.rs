@@ -114,7 +114,7 @@ mod tests {
         };
         let advice = told(LOGIN_NEEDED);
         assert!(advice.starts_with("ares gate, which authenticates local users, is not responding: /run/ares/gate"));
-        assert!(advice.contains("or connect without it: ares login USER@HOST"), "{advice}");
+        assert!(advice.contains("or connect without it: get a token with ares login USER@HOST"), "{advice}");
         assert!(!told(proto::reason::ROLE_NEEDED).contains("gate"));
     }
 

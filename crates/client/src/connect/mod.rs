@@ -121,7 +121,7 @@ fn silent(address: &str, left: Duration) {
 }
 
 fn stranger(address: &str) {
-    eprintln!("Ignoring {address}: it belongs to another cluster than the other replicas. See ares cluster status.");
+    eprintln!("{address} belongs to another cluster than the other replicas, and is ignored. See ares cluster status.");
 }
 
 pub fn servers(global: &Global) -> Result<Vec<String>, Failure> {

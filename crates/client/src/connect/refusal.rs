@@ -142,7 +142,7 @@ mod tests {
         let (_, advice) = message_and_advice(reason::CONFLICT, "tenant \"vision\" exists already");
         assert_eq!(advice, "change it with ares tenant set vision");
         let (_, advice) = message_and_advice(reason::CONFLICT, "reservation \"spring\" exists already");
-        assert!(advice.ends_with("ares reservation delete spring"), "{advice}");
+        assert!(advice.ends_with("ares reservation delete spring first"), "{advice}");
     }
 
     #[test]

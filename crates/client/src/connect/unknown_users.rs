@@ -18,7 +18,7 @@ fn without_account(names: Vec<String>) -> Option<String> {
     (!strangers.is_empty()).then(|| {
         let names = strangers.join(", ");
         format!(
-            "This machine has no account {names}. Check the spelling, unless the name is used on other hosts or in \
+            "This machine has no account {names}: check the spelling, unless the name is used on other hosts or in \
              tokens."
         )
     })

@@ -71,7 +71,8 @@ fn a_job_that_waits_follows_the_machines() {
     let job = site.submit(any_nodes().gpus(8), 0, &[]);
     assert_eq!(site.reason(job).code(), "NO_NODES");
     site.join("v", mock_v100());
-    let wanted = "needs 8 GPUs split evenly across nodes; no set of nodes fits such a split, 4 on one node would fit";
+    let wanted =
+        "needs 8 GPUs split evenly across nodes; no set of nodes fits such a split, 4 on one machine would fit";
     assert_eq!(site.reason(job).to_string(), wanted);
     assert_eq!(site.plan().reasons[0].1.to_string(), wanted);
     site.join("w", mock_v100());

@@ -86,7 +86,7 @@ fn who_would_run_into_a_maintenance_waits_and_is_told_what_would_help() {
         let reason = site.reason(job);
         assert_eq!(reason.code(), "MAINTENANCE");
         let text = reason.to_string();
-        assert!(text.contains("kept for maintenance spring, which begins in 10 min and ends in 15 min"), "{text}");
+        assert!(text.contains("held for maintenance spring, which begins in 10 min and ends in 15 min"), "{text}");
         assert!(text.contains("with a time limit of 9 min 49 s or less"), "{text}");
         let answer = why::why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard).unwrap();
         assert!(matches!(answer.soonest, Start::At(at) if at >= now_ms + 15 * MINUTE - 100), "{:?}", answer.soonest);
@@ -97,7 +97,7 @@ fn who_would_run_into_a_maintenance_waits_and_is_told_what_would_help() {
     assert!((15 * MINUTE - 100..=15 * MINUTE).contains(&at), "{at} from {now_ms}");
     site.wait_ms(10 * MINUTE);
     let text = site.reason(long).to_string();
-    assert!(text.contains("kept for maintenance spring, which ends in 5 min"), "{text}");
+    assert!(text.contains("held for maintenance spring, which ends in 5 min"), "{text}");
     assert!(!text.contains("time limit"), "{text}");
     site.wait_ms(5 * MINUTE);
     assert_eq!(placed(&site.plan()), [long, endless]);
@@ -236,7 +236,7 @@ fn a_job_that_its_reservation_could_never_hold_is_told_before_that_begins() {
     let whole = site.submit_inside("demo", gpus(8), MINUTE);
     let fits = site.submit_inside("demo", gpus(4), MINUTE);
     let in_parts = "needs 8 GPUs split evenly across nodes in reservation demo; no set of nodes fits such a split, 4 \
-         on one node would fit";
+         on one machine would fit";
     let on_one = "needs 8 GPUs on one node in reservation demo; no node is large enough; the largest, n2, has 4";
     for (job, wanted) in [(parts, in_parts), (whole, on_one)] {
         let record = &site.state.jobs.get(&job).expect("submitted").value;

@@ -261,7 +261,7 @@ mod tests {
         };
         let mut broken = good();
         change(&mut broken[1], |reply| reply.broken = "result_once".to_owned());
-        failed(&broken, FAILURE, "replica 2 breaks result_once");
+        failed(&broken, FAILURE, "replica 2 violates result_once");
         let mut stale = good();
         change(&mut stale[2], |reply| reply.running_digest = "bb".to_owned());
         failed(&stale, FAILURE, "replica 3's running digest");
