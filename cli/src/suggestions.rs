@@ -509,7 +509,7 @@ mod tests {
             ("nodes --state=idle", "Use ares nodes -o json with"),
             ("nodes -w n1", "ares nodes n1 n2 lists only those nodes"),
             ("queue --json", "Did you mean -o json?"),
-            ("logs --since 1h 3", "-n LINES prints the last ones"),
+            ("logs --since 1h 3", "-n LINES for the last lines"),
             ("run LR=1 -- x", "-e to set a variable: ares run -e "),
             ("submit --name my job -- x", "Quote values that contain spaces"),
             ("run 'python3 train.py'", "goes after --: ares run -- python3 train.py"),

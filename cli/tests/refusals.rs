@@ -129,7 +129,7 @@ fn too_large_a_request(cluster: &Cluster) {
     let three = ["submit", "--", "true", &part, &part, &part];
     cluster.ares(&three).refused(2, &["300018 bytes, the limit is 262144"]);
     let ten = [&["submit", "--", "true"] as &[&str], &[part.as_str(); 10]].concat();
-    cluster.ares(&ten).refused(2, &["TOO_LARGE", "the limit is", "smaller"]);
+    cluster.ares(&ten).refused(2, &["TOO_LARGE", "the limit is", "Reduce the request"]);
 }
 
 fn used_request_ids(cluster: &Cluster) {

@@ -53,7 +53,7 @@ fn a_transfer_names_the_new_leader_and_an_election_is_no_firewall() {
     let status = cluster.ares(&["cluster", "status"]).ok().shows(&["DOWN", "Connection refused"]);
     assert!(!status.err.contains("firewall"), "{}", status.err);
     assert!(!status.out.contains("no replica answered"), "{}", status.out);
-    let named = format!("The replica at {} leads.", cluster.servers[leader]);
+    let named = format!("The replica at {} is the leader.", cluster.servers[leader]);
     let members = transfer.says(&[&named]).json();
     let new = members.as_array().and_then(|all| all.iter().find(|member| member["api"] == cluster.servers[leader]));
     assert!(new.is_some_and(|new| new["matched_index"].as_u64() > Some(0)), "{members}");

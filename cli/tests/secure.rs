@@ -116,7 +116,7 @@ fn a_lost_machine_is_shut_out_until_it_is_invited_again() {
     let job = cluster.submit(&["--gpus", "1"], "exec sleep 600");
     cluster.until_state(&job, "RUNNING");
     let dead = ["node", "confirm-dead", "gpus"];
-    cluster.ares(&dead).refused(5, &["the agent of gpus was heard ", "if the node is off, try again in "]);
+    cluster.ares(&dead).refused(5, &["the agent of gpus sent a heartbeat ", "if the node is off, try again in "]);
     cluster.ares(&["node", "remove", "gpus", "--shut-out"]).ok().says(&["gpus is barred from the cluster"]);
     cluster.ares(&dead).ok().says(&["is confirmed dead"]);
     cluster.until("the job may start elsewhere", |cluster| cluster.json(&["show", &job])["state"] != "RUNNING");

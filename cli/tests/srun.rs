@@ -155,7 +155,7 @@ fn logs_of_batch_jobs(site: &Site) {
     assert_eq!(sorted(&ares(&["logs", "-f", &shared]).ok().out), ["0", "1"]);
     ares(&["wait", &array]).ok();
     assert_eq!(ares(&["logs", "-n1", &array]).ok().out, format!("{array}_0: 0\n{array}_1: 1\n"));
-    site.run(&["sbatch", "-A", "mylab", "--wrap=true"]).code(1).says(&["; name one of "]);
+    site.run(&["sbatch", "-A", "mylab", "--wrap=true"]).code(1).says(&["; choose a tenant from "]);
 }
 
 /// Also if its terminal is closed, or it is killed.

@@ -460,7 +460,7 @@ mod tests {
                 "[[device]]\ntype = \"a,b\"\n",
                 "FILE, line 1: type of a device must be a number or a string without commas",
             ),
-            ("[[device]]\ntype = true\n", "type of a device is a text"),
+            ("[[device]]\ntype = true\n", "type of a device must be a number or a string"),
             ("[[device]]\ntype = \"a\"\nlinked = [[0, true]]\n", "linked of a device must be lists of numbers"),
         ] {
             let told = refused(text, Service::Agent);
