@@ -46,6 +46,13 @@ fn the_planner_fills_at_least_as_well_as_fgd() {
 }
 
 #[test]
+fn the_planner_drops_shares_that_do_not_fit() {
+    let jobs = "id,submit_s,duration_s,gpus,gpu_milli\na,0,1,1,300\n";
+    let trace = read(("jobs", jobs), ("nodes", "name,gpus\nn,2\n")).unwrap();
+    assert_eq!(median(&trace, "default", 1, true), 9_000);
+}
+
+#[test]
 fn what_is_taken_comes_back() {
     let machine = Capacity { gpus: 2, gpu_type: 0, cpus: 8_000, mem_mib: 1_024 };
     let share = |milli| Request { gpus: 1, milli, cpus: 1_000, mem_mib: 1, types: 0 };

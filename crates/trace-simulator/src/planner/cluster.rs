@@ -176,6 +176,14 @@ impl<'a> Cluster<'a> {
         }
     }
 
+    /// Cancels a job as its user.
+    pub fn cancel(&mut self, job: JobId, user: u32) -> Result<(), SimulationError> {
+        match self.apply(&user_name(user), Command::Cancel { job })? {
+            Outcome::Done(_) => Ok(()),
+            other => Err(unexpected(&other)),
+        }
+    }
+
     /// A plan that puts a job on the given machines; `None` if it does not fit there.
     pub fn pin(&self, job: JobId, machines: &[u32]) -> Option<Plan> {
         let shape = &self.state.jobs.get(&job)?.value.spec.shape;

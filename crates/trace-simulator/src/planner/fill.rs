@@ -14,6 +14,7 @@ use crate::resources::{Capacity, Request};
 
 /// Arrivals between two planning cycles. They are placed in order, with no lookahead.
 const JOBS_PER_CYCLE: usize = 32;
+const USER: u32 = 0;
 
 /// Returns whether each arrival was placed.
 pub fn fill(mut machines: Vec<Capacity>, arrivals: &[Request]) -> Result<Vec<bool>, SimulationError> {
@@ -26,7 +27,7 @@ pub fn fill(mut machines: Vec<Capacity>, arrivals: &[Request]) -> Result<Vec<boo
     for request in arrivals {
         let request = Request { cpus: request.cpus.saturating_mul(scale), ..*request };
         let gang = *gangs.entry(request).or_insert_with(|| gang(&mut workload, request));
-        let submission = Submission { submit_s: 0, user: 0, gang, limit_s: None, preemptible: false, array: None };
+        let submission = Submission { submit_s: 0, user: USER, gang, limit_s: None, preemptible: false, array: None };
         workload.jobs.push(Job { submission, runtime_s: 0, fails: false, running_on: None });
     }
 
@@ -51,7 +52,7 @@ pub fn fill(mut machines: Vec<Capacity>, arrivals: &[Request]) -> Result<Vec<boo
             let is_placed = plan.places.iter().any(|place| Some(place.task.job) == id);
             placed.push(is_placed);
             if let Some(job) = id.filter(|_| !is_placed) {
-                cluster.execute(Command::Cancel { job })?;
+                cluster.cancel(job, USER)?;
             }
         }
     }
