@@ -114,13 +114,18 @@ pub(super) async fn view(visit: &PageRequest<'_>, job_id: u64) -> Result<View, P
         _ => Ran::of_ended(&job),
     };
     let failures = failures(visit, &job).await?;
-    let activity = activity(visit, &job).await;
+    let found = match crate::diagnosis::applies(&job) {
+        true => crate::diagnosis::for_caller(&visit.rpc, visit.host, job.id).await,
+        false => None,
+    };
+    let is_diagnosed = found.as_ref().is_some_and(|found| found.first_error.is_some());
+    let activity = activity(visit, &job, found).await;
     let main = html! {
         div.head {
             h1 { span.soft { "Job " (label(&job)) } " " bdi { (name(&job)) } " " (format::badge(&job.state)) }
             @if job.result.is_none() { (actions(visit, &job)) }
         }
-        p.lead id="verdict" { (verdict(&job, why.as_ref(), ran)) }
+        p.lead id="verdict" { (verdict(&job, why.as_ref(), ran, is_diagnosed)) }
         @if let Some(warning) = view::stall_warning(&job, status.now_unix_ms) { p.alarm { (format::sentence(&warning)) } }
         @if !job.idle_warning.is_empty() { p.alarm { (format::sentence(&job.idle_warning)) } }
         @if let Some(why) = &why { (reasons(why)) }
@@ -136,12 +141,11 @@ pub(super) async fn view(visit: &PageRequest<'_>, job_id: u64) -> Result<View, P
 }
 
 /// What the agents know about a job that has started, for users who may read its output.
-async fn activity(visit: &PageRequest<'_>, job: &v1::Job) -> Markup {
+async fn activity(visit: &PageRequest<'_>, job: &v1::Job, found: Option<view::Diagnosis>) -> Markup {
     if job.attempt == 0 || job.array.is_some() || !job.details_for.is_empty() {
         return html! {};
     }
     let chosen = |field: &str| visit.query.get(field).parse::<u32>().ok();
-    let found = crate::diagnosis::for_caller(&visit.rpc, visit.host, job.id).await;
     let attempt = chosen("attempt").or(found.as_ref().map(|found| found.attempt)).unwrap_or(job.attempt);
     // A healthy job's outlier can change with each refresh, which must not switch the output.
     let is_healthy = job.token != 0 && attempt == job.attempt && job.stalled_since_unix_ms == 0;
@@ -156,13 +160,16 @@ async fn activity(visit: &PageRequest<'_>, job: &v1::Job) -> Markup {
 }
 
 /// What a person wants to know first.
-fn verdict(job: &v1::Job, why: Option<&v1::Why>, ran: Option<Ran>) -> Markup {
+fn verdict(job: &v1::Job, why: Option<&v1::Why>, ran: Option<Ran>, is_diagnosed: bool) -> Markup {
     let after = ran.map(|ran| format!(" after {}", span(ran.run_ms))).unwrap_or_default();
     let state = job.state.to_lowercase().replace('_', " ");
     let on = format::machines(job.parts.iter().map(|part| &part.node));
     html! {
         @if let Some(result) = &job.result {
-            @if ["CANCELLED", "SKIPPED"].contains(&&*job.state) { "It was " } @else { "It " } (state) (after) (cause(job, result)) "."
+            @if ["CANCELLED", "SKIPPED"].contains(&&*job.state) { "It was " } @else { "It " } (state) (after)
+            // The first rank to exit may only have lost its peer, so the diagnosis takes precedence.
+            @if !is_diagnosed || job.state != "FAILED" || !result.cause.is_empty() { (cause(job, result)) }
+            "."
         } @else if let Some(tasks) = job.array.as_ref().filter(|tasks| tasks.open > 0) {
             (counted(tasks.tasks.into(), "task")) ": " (progress(tasks)) "."
             @if let Some(why) = why { " The next task is waiting: " (why.reason.trim_end_matches('.')) "." }
