@@ -46,7 +46,7 @@ fn a_job_that_runs_is_told_as_it_is_and_gets_signals(site: &Site) {
     site.until_written("notes", "saved", 2);
     cluster.ares(&["cancel", "--signal", "USR2", &job]).refused(5, &["catches USR2, so it was not sent"]);
     cluster.ares(&["cancel", "--signal", "KILL", &job]).refused(2, &["omit --signal"]);
-    cluster.ares(&["update", &job, "-t", "90"]).refused(2, &["Write 90m for minutes"]);
+    cluster.ares(&["update", &job, "-t", "90"]).refused(2, &["Use 90m for minutes"]);
     assert_eq!(read(&site.here, "notes"), "up\nsaved\nsaved\n");
 
     cluster.ares(&["requeue", &job]).ok();
@@ -141,7 +141,7 @@ fn dev_tells_what_the_machine_lacks_and_what_it_has() {
     let refused = dev(&["-N", "2", "-c", "4000", "--mem", "30000G"]).code(2);
     let refused = refused.says(&["asks for 2 machines and 4000 cores and 30000GiB of memory"]);
     assert!(!refused.err.contains("GPU"), "{refused:?}");
-    let advised = refused.err.split_once("Write ").and_then(|(_, rest)| rest.split_once(" instead"));
+    let advised = refused.err.split_once("Use ").and_then(|(_, rest)| rest.split_once(" instead"));
     dev(&advised.expect("options").0.split(' ').collect::<Vec<_>>()).ok();
     dev(&["--array", "0-2"]).refused(2, &["ares dev without a command to start a local cluster"]);
 }
