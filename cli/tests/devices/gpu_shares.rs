@@ -93,7 +93,7 @@ fn a_gpu_fault_requeues_all_shares_and_the_history_verifies() {
     }
     cluster.ares(&["verify"]).ok();
     let history = cluster.path("history");
-    std::fs::write(&history, cluster.ares(&["history", "export"]).ok().out).expect("written");
+    cluster.ares(&["history", "export", &history.to_string_lossy()]).ok();
     cluster.ares(&["verify", "--history", &history.to_string_lossy()]).ok();
 
     cluster.ares(&["policy", "set", "--gpu-sharing", "off"]).ok();
