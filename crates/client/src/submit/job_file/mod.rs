@@ -113,8 +113,12 @@ fn with_files(words: &[String], line: &Line) -> Result<Option<ExpandedArgs>, Fai
     let title =
         command.title.filter(|_| !names.iter().chain(wishes.iter().map(|wish| &wish.option)).any(|it| it == "name"));
     let counting = wishes.iter().filter(|wish| !goes_before(line, &said, wish)).flat_map(|wish| &wish.words);
-    let requests_gpus = counting.clone().any(|word| word.starts_with("--gpus")) || has("gpus") || has("gpus-per-node");
-    let with_gpus = files.iter().find(|(_, wishes)| wishes.iter().any(|wish| wish.option == "gpus"));
+    let requests_gpus = counting.clone().any(|word| word.starts_with("--gpus") || word.starts_with("--gpu-mem"))
+        || has("gpus")
+        || has("gpus-per-node")
+        || has("gpu-mem");
+    let with_gpus =
+        files.iter().find(|(_, wishes)| wishes.iter().any(|wish| wish.option == "gpus" || wish.option == "gpu-mem"));
     if let Some((source, _)) = with_gpus.filter(|_| !requests_gpus) {
         warnings
             .push(format!("--nodes overrides gpus in {}, so the job gets no GPUs. Add --gpus-per-node.", source.name));
