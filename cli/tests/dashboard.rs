@@ -146,7 +146,7 @@ fn a_failed_job_opens_on_its_failing_rank_and_waiting_tasks_are_pending() {
     let cluster = Cluster::with_machines();
     let get = |path: &str| ask(&cluster.servers[0], &format!("GET {path}"), &[], "").is(200);
     let script = "[ $RANK = 1 ] || exec sleep 600; echo \"ValueError: <img src=$RANK>\"; exit 1";
-    let job = cluster.submit(&["--gpus", "2", "--ranks-per-node", "2"], script);
+    let job = cluster.submit(&["--gpus", "2", "--ranks-per-node", "2", "--retries", "0"], script);
     cluster.until_state(&job, "FAILED");
     cluster.until("the page quotes the error, and shows that rank's output", |_| {
         let page = get(&format!("/jobs/{job}")).page;
