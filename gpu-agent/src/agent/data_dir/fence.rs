@@ -451,7 +451,7 @@ mod tests {
         content.add(9, live(&["g0"]));
         content.add(7, live(&["g0", "g1"]));
         assert!(matches!(content.check(8, &live(&["g0"])), Err(Refusal::GpuNewer { newer: 9, .. })));
-        content.check(8, &["g1".into()]).unwrap();
+        content.check(8, &live(&["g1"])).unwrap();
     }
 
     #[test]
