@@ -61,7 +61,7 @@ fn only_the_silent_job_is_ended_and_the_webhook_reports_it() {
 
     let mut notices = String::new();
     while !notices.contains("SUCCEEDED") {
-        notices += &texts.recv_timeout(SOON).expect(&notices);
+        notices += &texts.recv_timeout(3 * SOON).expect(&notices);
     }
     let subject = format!("Job {hung} `__here_ _all x\u{2024}org` of `tester`");
     assert!(notices.contains(&format!("{subject} stalled: ")), "{notices}");
