@@ -112,7 +112,7 @@ fn a_lost_machine_is_shut_out_until_it_is_invited_again() {
         works(cluster);
     };
     join(&mut cluster);
-    cluster.ares(&["node", "remove", "gpus"]).refused(5, &["the agent of gpus answers", "--shut-out"]);
+    cluster.ares(&["node", "remove", "gpus"]).refused(5, &["the agent of gpus is running", "--shut-out"]);
     let job = cluster.submit(&["--gpus", "1"], "exec sleep 600");
     cluster.until_state(&job, "RUNNING");
     let dead = ["node", "confirm-dead", "gpus"];
