@@ -87,7 +87,7 @@ fn slurm_and_ares_stand_side_by_side() {
         "3.7 h",
         "gains",
         "1 QOSMaxJobsPerUserLimit",
-        "2 jobs still waited when the log was made",
+        "2 jobs were still pending when the log was saved",
         "In practice, shorter waits change what they submit.",
     ]);
     assert_eq!(site.simulate(&["-o", "name"]).ok().out, "cy\nann\nbob\n");
@@ -164,7 +164,7 @@ fn what_is_missing_is_named_with_the_command_to_type() {
     Site::of("JobID    JobName\n------- --------\n17 train\n").simulate(&[]).misused(&["made without -P", command]);
     let site = Site::of(LOG);
     fs::write(site.path("nodes.txt"), "PARTITION AVAIL\n").expect("written");
-    site.with_nodes(&[]).misused(&["nodes.txt is no list of machines", "scontrol show node -o > nodes.txt"]);
+    site.with_nodes(&[]).misused(&["nodes.txt is not a node list", "scontrol show node -o > nodes.txt"]);
     site.simulate(&["--policy", "easy"]).misused(&["--sacct", "--policy"]);
     run(ares(&["simulate"])).misused(&["--jobs <FILE>", "--nodes <FILE>"]);
 }

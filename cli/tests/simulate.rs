@@ -130,11 +130,11 @@ fn wrong_input_is_named_with_file_line_and_column() {
     wrong("id,submit_s,duration_s,gpus\na,0,5,1\nb,,5,1\n", &["line 3, column submit_s: it is empty"]);
     wrong("id,submit_s,duration_s,gpus\na,0,,1\n", &["line 2, column duration_s: it is empty"]);
     wrong("id,submit_s,duration_s,gpus\n,0,5,1\n", &["line 2, column id: it is empty"]);
-    wrong("id,submit_s,gpus\n", &["line 1, column duration_s: the head line does not have it"]);
-    wrong("id,submit_s,duration_s,gpus\na,0,5,1,7\n", &["line 2", "5 fields, the head line names 4"]);
+    wrong("id,submit_s,gpus\n", &["line 1, column duration_s: the header does not have it"]);
+    wrong("id,submit_s,duration_s,gpus\na,0,5,1,7\n", &["line 2", "5 fields, the header has 4"]);
     Lists::of(JOBS, "name,gpus\nn,\n").simulate(&[]).refused(2, &["nodes.csv, line 2, column gpus"]);
     Lists::of("id,submit_s,duration_s,gpus\n", NODES).simulate(&[]).refused(2, &["has no job to run"]);
-    Lists::of(JOBS, "name,gpus\n").simulate(&[]).refused(2, &["nodes.csv", "no machine"]);
+    Lists::of(JOBS, "name,gpus\n").simulate(&[]).refused(2, &["nodes.csv", "no node"]);
 
     let lists = Lists::of(JOBS, NODES);
     simulate(Path::new("/nowhere/jobs.csv"), &lists.path("nodes.csv"), &[])

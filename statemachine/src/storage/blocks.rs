@@ -161,7 +161,7 @@ fn read_exactly(file: &mut impl Read, path: &Path, offset: &mut u64, into: &mut 
             Ok(())
         }
         Err(err) if err.kind() == std::io::ErrorKind::UnexpectedEof => {
-            Err(StorageError::damaged(path, "read", format!("it ends behind offset {offset}, inside a block")))
+            Err(StorageError::damaged(path, "read", format!("it is truncated after offset {offset}, inside a block")))
         }
         Err(err) => Err(err).at(path, "read"),
     }

@@ -112,7 +112,7 @@ impl EventPages {
         let mut events = Vec::new();
         let damaged = |what: String| StorageError::damaged(store.dir(), "read events of", what);
         store.scan(Tag::Event, &[], &mut |key, payload, chunks| {
-            let first = EventKey::take(key).ok_or_else(|| damaged(format!("{key:02x?} is no key of events")))?;
+            let first = EventKey::take(key).ok_or_else(|| damaged(format!("{key:02x?} is not a valid event key")))?;
             for row in RowReader(&payload) {
                 let (_, bytes) = row.map_err(damaged)?;
                 events.push(codec::decode_record(bytes).at(store.dir(), "read events of")?);

@@ -152,7 +152,7 @@ fn from_image(dir: &Path, log: LogBounds) -> Result<Option<(State, StateImage)>,
                 return Ok(Some((state, image)));
             }
             drop(image);
-            let error = format!("it is at log index {}, the log begins behind it", state.meta.applied.index);
+            let error = format!("it is at log index {}, but the log starts later", state.meta.applied.index);
             move_aside(&path, &error)?;
             Ok(None)
         }

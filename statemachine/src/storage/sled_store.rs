@@ -167,7 +167,7 @@ impl Store {
     /// Opens the store in `dir`, or creates it. A panic inside sled becomes an error.
     pub fn open(dir: &Path) -> Result<Self, StorageError> {
         if let Ok(why) = fs::read_to_string(dir.join(GIVEN_UP)) {
-            return Err(StorageError::damaged(dir, "open the image in", format!("it was given up: {why}")));
+            return Err(StorageError::damaged(dir, "open the image in", format!("it was abandoned: {why}")));
         }
         remove_unfinished_snapshots(dir)?;
         forget_what_was_read(dir)?;
@@ -218,7 +218,11 @@ impl Store {
         match fs::read_dir(&blobs) {
             Ok(mut entries) => match entries.next() {
                 None => Ok(()),
-                Some(_) => Err(StorageError::damaged(&blobs, "persist", "a value went to a file that is never synced")),
+                Some(_) => Err(StorageError::damaged(
+                    &blobs,
+                    "persist",
+                    "a database value was written to an unsynced blob file, so a crash could lose it",
+                )),
             },
             Err(err) if err.kind() == std::io::ErrorKind::NotFound => Ok(()),
             Err(err) => Err(err).at(&blobs, "list"),
@@ -296,13 +300,13 @@ impl Store {
                 let chunks = u16::from_le_bytes([head[0], head[1]]);
                 let joined = self.join(tag, key, chunks)?;
                 if codec::hash_row(tag, key, &joined).to_le_bytes() != head[2..] {
-                    return Err(self.damaged(tag, key, "its chunks are not of one version"));
+                    return Err(self.damaged(tag, key, "its chunks have different versions"));
                 }
                 (unpack(&joined), chunks)
             }
             _ => (unpack(payload), 0),
         };
-        let payload = payload.ok_or_else(|| self.damaged(tag, key, "it does not unpack"))?;
+        let payload = payload.ok_or_else(|| self.damaged(tag, key, "it cannot be decompressed"))?;
         Ok((payload, chunks))
     }
 
@@ -343,7 +347,10 @@ impl Store {
         let noted = fs::write(&note, format!("{operation}: {what}")).and_then(|()| File::open(&note)?.sync_all());
         match noted {
             Ok(()) => {
-                format!("{what}; restart this replica: it makes a new image from a snapshot or from another replica")
+                format!(
+                    "{what}; restart this replica: it rebuilds its database from a snapshot or from another \
+                     replica"
+                )
             }
             // The next failed read tries again.
             Err(error) => format!("{what} (and {} could not be written: {error})", note.display()),
@@ -607,6 +614,6 @@ mod tests {
         assert!(error.contains("restart this replica"), "{error}");
         drop(store);
         let error = Store::open(dir.path()).err().expect("given up").to_string();
-        assert!(error.contains("it was given up: read: "), "{error}");
+        assert!(error.contains("it was abandoned: read: "), "{error}");
     }
 }

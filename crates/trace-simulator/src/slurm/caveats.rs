@@ -38,39 +38,42 @@ impl Caveat {
     const fn name_and_description(self) -> (&'static str, &'static str) {
         match self {
             Caveat::Unreadable => ("unreadable", "rows can't be read"),
-            Caveat::CutOff => ("cut_off", "row is cut, since the file ends in it"),
+            Caveat::CutOff => ("cut_off", "row is incomplete because the file is truncated"),
             Caveat::StillWaiting => {
-                ("still_waiting", "jobs still waited when the log was made, so their run time is unknown")
+                ("still_waiting", "jobs were still pending when the log was saved, so their run time is unknown")
             }
             Caveat::NeverStarted => ("never_started", "jobs ended before they started"),
             Caveat::NoMachine => ("no_machine", "jobs ask for more than the machines of their partition have"),
             Caveat::Begun => ("begun", "jobs ran before the log begins; they stay where they were until they end"),
             Caveat::KeptBack => (
                 "kept_back",
-                "jobs were kept back by a limit, a reservation or a licence, not by busy machines; Ares may start them \
-                 when Slurm did",
+                "jobs waited for a limit, a reservation or a licence, not for nodes; Ares starts them no earlier \
+                 than Slurm did",
             ),
             Caveat::Later => (
                 "later",
-                "jobs waited first for another job, a begin time or a release; all count from when Slurm let them start",
+                "jobs waited for a dependency, a begin time or a release; their wait counts from when they \
+                 became eligible",
             ),
-            Caveat::Unfinished => {
-                ("unfinished", "jobs still ran when the log was made; they are taken to use their whole time limit")
-            }
+            Caveat::Unfinished => (
+                "unfinished",
+                "jobs were still running when the log was saved; they are assumed to use their whole time \
+                     limit",
+            ),
             Caveat::NoLimit => {
-                ("no_limit", "jobs have no time limit, or that of their partition, which a log does not tell")
+                ("no_limit", "jobs have no time limit, or a partition's limit that the log does not record")
             }
             Caveat::Features => (
                 "features",
-                "jobs ask for features or types that the list of machines does not tell; any machine of their partition \
-                 will do",
+                "jobs request features or GPU types that the node list lacks; they may use any node of their \
+                 partition",
             ),
             Caveat::StartedAgain => {
                 ("started_again", "jobs are further attempts after a requeue; each counts as a job")
             }
             Caveat::Interrupted => (
                 "interrupted",
-                "jobs were ended by a lost machine or for another job; they run as long here, and end as they did",
+                "jobs ended by node failure or preemption; the simulation keeps their run time and outcome",
             ),
             Caveat::Components => ("components", "jobs are components of a heterogeneous job; each starts by itself"),
             Caveat::Shares => ("shares", "jobs have shares of GPUs (gres/shard, gres/mps), which count as no GPU"),

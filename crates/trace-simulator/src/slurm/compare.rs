@@ -363,14 +363,14 @@ fn why(change: Change, ares: &WaitStats, overtakes: &Overtakes) -> &'static str 
         Change::Gains => match most(&overtakes.made) {
             Some(Cause::Backfill) => "fit into gaps that larger jobs leave",
             Some(Cause::Shorter) => "run shorter than the jobs that they pass",
-            Some(Cause::FairShare) => "go before those of users with more running",
+            Some(Cause::FairShare) => "start before those of users with more running jobs",
             None => "all jobs before them are done sooner",
         },
         Change::Loses => match most(&overtakes.suffered) {
             Some(Cause::Backfill) => "ask for much at a time: smaller jobs use the gaps before them",
             Some(Cause::Shorter) => "run longer than the jobs that pass them",
-            Some(Cause::FairShare) => "go behind those of users with less running",
-            None => "had a priority with Slurm that a log does not tell",
+            Some(Cause::FairShare) => "start after those of users with fewer running jobs",
+            None => "had a Slurm priority that the log does not record",
         },
     }
 }

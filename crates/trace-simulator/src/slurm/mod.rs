@@ -32,7 +32,7 @@ pub fn compare(log: (&str, &str), nodes: Option<(&str, &str)>) -> Result<Compari
     }
     if nodes.is_none() && read.machines.names.is_empty() {
         return Err(InputError::in_log(format!(
-            "{} has no column NodeList, which tells the machines where no list of them is given",
+            "{} has no column NodeList, which is needed when no node list is given",
             log.0
         )));
     }

@@ -213,12 +213,12 @@ fn logs_may_be_put_together() {
 fn a_file_that_is_no_such_log_is_refused_with_what_it_lacks() {
     let refused = |text: &str| read("month.txt", text).expect_err(text);
     for (text, what) in [
-        ("", "has no head line with JobID"),
-        ("17|ann|COMPLETED\n", "has no head line with JobID"),
+        ("", "has no header with JobID"),
+        ("17|ann|COMPLETED\n", "has no header with JobID"),
         ("{\"jobs\": []}", "was made with --json"),
         (&HEAD.replace("Timelimit|", ""), "has no column Timelimit"),
         (HEAD, "has no job that ran"),
-        (&format!("{HEAD}17|ann\n"), "line 2: 2 fields, the head line names 11"),
+        (&format!("{HEAD}17|ann\n"), "line 2: 2 fields, the header has 11"),
         (&format!("{HEAD}{}", row("1", "COMPLETED", ["tomorrow", "", "", ""], "")), "line 2: Submit is \"tomorrow\""),
     ] {
         let error = refused(text);

@@ -1,4 +1,4 @@
-//! Reads lists of jobs and machines: tables with a head line, where an empty field is unknown. Errors name the file,
+//! Reads lists of jobs and machines: tables with a header, where an empty field is unknown. Errors name the file,
 //! the line and the column. The caller opens, unpacks and decodes the files.
 
 use super::table::{Row, Table, TraceError};
@@ -44,7 +44,7 @@ fn lists(jobs: (&str, &str), nodes: (&str, &str), timed: bool) -> Result<Trace, 
     let table = Table::find(nodes.0, nodes.1, NODE_COLUMNS, 2)?;
     let machines = table.rows()?.iter().map(|row| read_machine(row, &mut types)).collect::<Result<Vec<_>, _>>()?;
     if machines.is_empty() {
-        let what = "there is no machine below the head line; write one a line".to_owned();
+        let what = "there is no node below the header; list one per line".to_owned();
         return Err(TraceError { file: nodes.0.to_owned(), line: 2, column: "name".to_owned(), what });
     }
     let mut tenants = Interner::default();
@@ -65,7 +65,7 @@ fn read_machine(row: &Row<'_>, types: &mut Vec<String>) -> Result<Capacity, Trac
         types.len() - 1
     });
     if at >= 64 {
-        return Err(row.error("gpu_type", format!("{name:?} is the 65th type; at most 64 are told apart")));
+        return Err(row.error("gpu_type", format!("{name:?} is the 65th type; the limit is 64")));
     }
     let gpus = row.number("gpus")?.ok_or_else(|| row.error("gpus", "it is empty; write 0 for none".to_owned()))?;
     Ok(Capacity {

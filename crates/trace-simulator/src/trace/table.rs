@@ -1,5 +1,5 @@
 //! Reads tables as programs, people and spreadsheets save them: with commas, semicolons, tabs or bars, quotes, titles
-//! above the head line, sums below the last, and numbers as a country writes them. Refuses what may mean two things.
+//! above the header, sums below the last, and numbers as a country writes them. Refuses what may mean two things.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use csv::{ReaderBuilder, StringRecord};
 
 /// In the order in which they are tried.
 const SEPARATORS: [u8; 4] = *b",;\t|";
-/// Most lines in which the head line is looked for.
+/// Most lines in which the header is looked for.
 const MAX_TITLE_LINES: usize = 50;
 /// Names of a row of sums.
 const TOTAL_ROW_LABELS: [&str; 14] = [
@@ -30,7 +30,7 @@ const TOTAL_ROW_LABELS: [&str; 14] = [
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TraceError {
     pub file: String,
-    /// From 1, the head line included.
+    /// From 1, the header included.
     pub line: usize,
     pub column: String,
     pub what: String,
@@ -42,14 +42,14 @@ impl std::fmt::Display for TraceError {
     }
 }
 
-/// A table whose head line was found.
+/// A table whose header was found.
 pub struct Table<'a> {
     file: &'a str,
     text: &'a str,
     separator: u8,
     /// Where each known column is.
     columns: BTreeMap<&'static str, usize>,
-    /// The number of columns in the head line, and the name of the last.
+    /// The number of columns in the header, and the name of the last.
     width: usize,
     last: String,
     records: Vec<StringRecord>,
@@ -94,7 +94,7 @@ impl<'a> Table<'a> {
                 }
             }
         }
-        let what = format!("the head line does not have it; it needs {}", known[..needed].join(", "));
+        let what = format!("the header does not have it; it needs {}", known[..needed].join(", "));
         Err(TraceError { file: file.to_owned(), line: line_at(text, nearest.1), column: nearest.2.to_owned(), what })
     }
 
@@ -137,7 +137,7 @@ fn columns(
                 columns.insert(*name, *at);
             }
             _ => {
-                let what = "the head line has it twice; rename the one that is not meant".to_owned();
+                let what = "the header has it twice; rename the one that is not meant".to_owned();
                 let line = line_at(text, offset(head));
                 return Err(TraceError { file: file.to_owned(), line, column: (*name).to_owned(), what });
             }
@@ -178,11 +178,11 @@ impl<'a> Row<'a> {
         TraceError { file: self.table.file.to_owned(), line, column: column.to_owned(), what }
     }
 
-    /// A line has no more cells than the head line, and its quotes are closed.
+    /// A line has no more cells than the header, and its quotes are closed.
     fn check(&self) -> Result<(), TraceError> {
         let Table { width, last, text, .. } = self.table;
         if self.cells.iter().skip(*width).any(|cell| !cell.trim().is_empty()) {
-            let what = format!("{} fields, the head line names {width}", self.cells.len());
+            let what = format!("{} fields, the header has {width}", self.cells.len());
             return Err(self.error(last, what));
         }
         if let Some(at) = self.cells.iter().position(|cell| cell.contains(['\n', '\r'])) {

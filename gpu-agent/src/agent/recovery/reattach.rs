@@ -311,7 +311,10 @@ mod tests {
         assert_eq!(catch_up(FenceStatus::Intact, &[8]).0, FenceStatus::Intact);
         let (found, content) = catch_up(FenceStatus::Intact, &[9, 8]);
         assert_eq!((found, content.live.len()), (FenceStatus::Damaged, 2), "of one that runs all was lost");
-        assert!(content.check(9, &[]).is_err() && content.gpus["g0"] == 9, "it is never started again");
+        assert!(
+            content.check(9, &FenceEntry::from_lease(&lease(9))).is_err() && content.gpus["g0"] == 9,
+            "it is never started again"
+        );
         assert_eq!(catch_up(FenceStatus::Intact, &[9, 8]).0, FenceStatus::Intact, "told once");
     }
 }

@@ -198,7 +198,7 @@ impl Snapshot {
             each(row.at(&path, "read")?, bytes)
         })?;
         if sum != check {
-            return Err(StorageError::damaged(&path, "read", "the sum of its rows is wrong"));
+            return Err(StorageError::damaged(&path, "read", "the checksum of its rows is wrong"));
         }
         Ok(())
     }

@@ -82,7 +82,7 @@ pub(crate) struct Row<'h, 'a> {
 }
 
 impl Header {
-    /// `None` if the line names no job's id, and so is no head line. Names are separated by what stands behind the first.
+    /// `None` if the line names no job's id, and so is no header. Names are separated by what stands behind the first.
     pub fn find(line: &str) -> Option<Self> {
         let line = line.trim_start();
         let begin = line.find(|c: char| !c.is_ascii_alphanumeric()).unwrap_or(line.len());
@@ -127,7 +127,7 @@ impl Header {
 
     /// The row with these cells; the error says why they are none.
     pub fn row<'h, 'a>(&'h self, cells: &'h [&'a str]) -> Result<Row<'h, 'a>, String> {
-        let wrong = || Err(format!("{} fields, the head line names {}", cells.len(), self.width));
+        let wrong = || Err(format!("{} fields, the header has {}", cells.len(), self.width));
         if cells.len() < self.width {
             return wrong();
         }
@@ -156,7 +156,7 @@ mod tests {
     const ALL: &str = "JobID|User|State|Submit|Start|End|Timelimit|AllocTRES";
 
     fn refused(head: &str) -> String {
-        Header::find(head).expect("a head line").check("month.txt").expect_err(head).what
+        Header::find(head).expect("a header").check("month.txt").expect_err(head).what
     }
 
     #[test]
@@ -179,13 +179,13 @@ mod tests {
 
     #[test]
     fn a_separator_in_a_jobs_name_moves_no_column() {
-        let head = Header::find("JobID|JobName|User").expect("a head line");
+        let head = Header::find("JobID|JobName|User").expect("a header");
         let mut cells = Vec::new();
         head.split("17|a|b|c|ann", &mut cells);
         let Ok(row) = head.row(&cells) else { panic!("it is a row") };
         assert_eq!((row.get(Column::Job), row.get(Column::User), row.get(Column::State)), ("17", "ann", ""));
-        assert!(head.row(&["17", "a"]).is_err_and(|why| why == "2 fields, the head line names 3"));
-        let between = Header::find("JobID|JobName|User|WorkDir").expect("a head line");
+        assert!(head.row(&["17", "a"]).is_err_and(|why| why == "2 fields, the header has 3"));
+        let between = Header::find("JobID|JobName|User|WorkDir").expect("a header");
         assert!(between.row(&["17", "a", "b", "ann", "/"]).is_err());
     }
 }

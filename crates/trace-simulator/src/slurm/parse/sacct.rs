@@ -9,7 +9,7 @@ use crate::resources::{MILLI_PER_GPU, Request, UNBOUNDED};
 use crate::slurm::caveats::{Caveat, Caveats};
 use crate::slurm::error::{InputError, MAX_JOBS, MAX_MACHINES};
 
-/// Most lines in which the head line is looked for: a shell or a person may have written above it.
+/// Most lines in which the header is looked for: a shell or a person may have written above it.
 const MAX_PREAMBLE_LINES: usize = 50;
 
 /// How the reasons begin that keep a job from free machines, in Slurm's words.
@@ -92,9 +92,7 @@ pub(crate) fn read(file: &str, text: &str) -> Result<Log, InputError> {
     let end = if text.contains('\n') { '\n' } else { '\r' };
     let mut lines = text.split(end).enumerate().filter(|(_, line)| !line.trim().is_empty()).peekable();
     let Some(mut head) = lines.by_ref().take(MAX_PREAMBLE_LINES).find_map(|(_, line)| Header::find(line)) else {
-        return Err(InputError::in_log(format!(
-            "{file} has no head line with JobID, which sacct prints unless told -n"
-        )));
+        return Err(InputError::in_log(format!("{file} has no header with JobID: run sacct without -n")));
     };
     head.check(file)?;
     let mut log = Log::default();

@@ -23,7 +23,7 @@ pub(crate) fn read<'a>(file: &str, text: &'a str) -> Result<Vec<Node<'a>>, Input
     // What is cut at the end has no resources.
     let nodes: Vec<Node<'a>> = blocks.filter_map(node).collect();
     match nodes.len() {
-        0 => Err(InputError::in_nodes(format!("{file} is no list of machines by scontrol"))),
+        0 => Err(InputError::in_nodes(format!("{file} is not a node list from scontrol"))),
         more if more > MAX_MACHINES => {
             Err(InputError::in_nodes(format!("{file} has more than {MAX_MACHINES} machines")))
         }
