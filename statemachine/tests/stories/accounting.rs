@@ -268,7 +268,7 @@ fn efficiency(world: &World) -> [u64; 7] {
         sum.out_of_service_ms,
         sum.capacity_ms,
     ];
-    assert!(parts.iter().all(|ms| ms % HOUR == 0), "{sum:?}");
+    assert!(parts.iter().all(|ms| ms.is_multiple_of(HOUR)), "{sum:?}");
     parts.map(|ms| ms / HOUR)
 }
 
