@@ -59,6 +59,8 @@ class Fields(TypedDict, total=False):
     retry_on: Sequence[int]
     return_after_ms: int
     script: str
+    stall_startup_ms: int
+    stall_timeout_ms: int
     tenant: str
     topology: str
     upload_directory: str
