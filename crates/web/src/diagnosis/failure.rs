@@ -8,7 +8,7 @@ use api_model::view::{RankError, Timestamp};
 use proto::v1;
 
 use super::causes::HOST_OUT_OF_MEMORY;
-use super::output::{self, Error, MAX_TEARDOWN_MS, Output};
+use super::output::{self, Error, MAX_CASCADE_MS, MAX_TEARDOWN_MS, Output};
 use super::{Evidence, outliers, process_name};
 
 const STALLED: &str = "STALLED";
@@ -143,7 +143,7 @@ fn processes<'a>(
     for (worker, output::WorkerExit { exit, stopped, unix_ms }) in workers {
         // torch labels only Python exceptions, and only once the process group exists.
         let unlabelled =
-            || main.error.clone().filter(|error| !stopped && !(exit.signal == SIGKILL && error.is_secondary()));
+            || main.error.clone().filter(|error| !(stopped || exit.signal == SIGKILL && error.is_secondary()));
         let (worker, error) = (Some(worker), errors.remove(&Some(worker)).or_else(unlabelled));
         all.push(Process { worker, exit: Some(exit), stopped, ended_unix_ms: unix_ms, error, ..main.clone() });
     }
@@ -161,8 +161,18 @@ fn processes<'a>(
     all
 }
 
+/// A process that was still alive when another died of its own, unrelated error had handled its earlier one.
+fn forget_survived_errors(all: &mut [Process<'_>]) {
+    let fatal = all.iter().filter(|process| process.has_failed()).filter_map(Process::fatal_error);
+    let Some(first_ms) = fatal.filter(|error| !error.is_secondary()).map(|error| error.unix_ms).min() else { return };
+    for process in all.iter_mut().filter(|process| process.stopped) {
+        process.error.take_if(|error| !error.is_secondary() && first_ms.saturating_sub(error.unix_ms) > MAX_CASCADE_MS);
+    }
+}
+
 pub(super) fn root_cause(attempt: &v1::Attempt, ranks: &[Evidence]) -> Option<RankError> {
-    let all = all_processes(attempt, ranks);
+    let mut all = all_processes(attempt, ranks);
+    forget_survived_errors(&mut all);
     let with_role = |role| all.iter().filter(move |process| process.role() == role);
     let first = |role| with_role(role).min_by_key(|process| (process.unix_ms() == 0, process.unix_ms()));
     if attempt.cause == STALLED {

@@ -14,6 +14,8 @@ const MESSAGE_MS: i64 = 50;
 const MIN_LINES_TO_CONTINUE: usize = 3;
 /// The longest time from a fatal error to the exit.
 pub(super) const MAX_TEARDOWN_MS: i64 = 60_000;
+/// An exception that comes this long after another error is not its consequence.
+pub(super) const MAX_CASCADE_MS: i64 = 2_000;
 
 const TRACEBACK: &str = "Traceback (most recent call last):";
 const CHAINED: [&str; 2] = ["During handling of the above exception", "The above exception was the direct cause"];
@@ -30,6 +32,8 @@ pub(super) struct Error {
     /// Ends with the message.
     pub quote: Vec<String>,
     later_lines: usize,
+    /// It has a traceback, and was not raised during cleanup.
+    is_raised: bool,
 }
 
 impl Error {
@@ -69,6 +73,8 @@ struct Stream {
     /// The start time and the lines of an unfinished traceback.
     traceback: Option<(i64, Vec<String>)>,
     is_chained: bool,
+    /// The next traceback is from a destructor or an exit handler.
+    is_cleanup: bool,
 }
 
 impl Stream {
@@ -83,6 +89,8 @@ impl Stream {
             }
         } else if contains_any(&CHAINED) {
             self.is_chained = true;
+        } else if text.starts_with("Exception ignored") {
+            self.is_cleanup = true;
         } else if contains_any(&SHUTDOWN) {
             (self.traceback, self.is_chained) = (None, false);
         } else if is_exception(text, self.traceback.is_some())
@@ -101,7 +109,9 @@ impl Stream {
         let has_traceback = self.traceback.is_some();
         let (unix_ms, mut quote) = self.traceback.take().unwrap_or((unix_ms, Vec::new()));
         quote.push(clip(text));
-        let error = Error { unix_ms, cause: causes::recognize(text), quote: last_lines(quote), later_lines: 0 };
+        let is_raised = !std::mem::take(&mut self.is_cleanup) && has_traceback;
+        let error =
+            Error { unix_ms, cause: causes::recognize(text), quote: last_lines(quote), later_lines: 0, is_raised };
         let is_chained = std::mem::take(&mut self.is_chained);
         match self.errors.last_mut() {
             // A collective in a `finally` block does not replace the original error.
@@ -121,8 +131,11 @@ impl Stream {
     /// The first of the errors with which the output ends.
     fn final_error(mut self) -> Option<Error> {
         let last = self.errors.pop()?;
-        let is_final =
-            |error: &Error| !error.has_continued() && last.unix_ms.saturating_sub(error.unix_ms) <= MAX_TEARDOWN_MS;
+        let window_ms = if last.is_raised { MAX_CASCADE_MS } else { MAX_TEARDOWN_MS };
+        let is_final = |error: &Error| {
+            let was_only_logged = !error.is_raised && last.is_raised && !last.is_secondary();
+            !was_only_logged && !error.has_continued() && last.unix_ms.saturating_sub(error.unix_ms) <= window_ms
+        };
         self.errors.into_iter().rev().take_while(is_final).last().or(Some(last))
     }
 }

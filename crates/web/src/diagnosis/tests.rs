@@ -54,6 +54,21 @@ fn the_earliest_unhandled_error_counts() {
 }
 
 #[test]
+fn an_error_handled_shortly_before_does_not_hide_the_fatal_one() {
+    let raised = |error| format!("Traceback (most recent call last):\n{error}");
+    let (fatal, caught) = (raised("KeyError: 1"), raised("ModuleNotFoundError: No module named 'apex'"));
+    let cleanup = format!("Exception ignored in atexit callback\n{}", raised("OSError: closed"));
+    for ranks in [
+        vec![rank(0, 1, &[(99, "CUDA out of memory, halving the batch"), (99, &fatal)])],
+        vec![rank(0, 1, &[(96, &caught), (99, &fatal)])],
+        vec![rank(0, STOPPED, &[(96, &caught)]), rank(1, 1, &[(99, &fatal)])],
+        vec![rank(0, 1, &[(90, &fatal), (99, &cleanup)])],
+    ] {
+        assert_eq!(blame(&ranks).message, "KeyError: 1");
+    }
+}
+
+#[test]
 fn torchruns_root_cause_may_be_a_victim() {
     let error = blame(&[rank(0, 1, &[(98, &format!("[rank1]: {PEER}")), (99, TORCHRUN)])]);
     assert_eq!(error.worker, Some(2));
