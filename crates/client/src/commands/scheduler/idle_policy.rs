@@ -5,7 +5,7 @@ use proto::v1;
 
 use super::tenant::listed;
 use crate::exit::Failure;
-use crate::values::duration_ms;
+use crate::values::with_unit_ms;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct IdleArgs {
@@ -31,8 +31,8 @@ impl IdleArgs {
     pub fn into_change(self) -> Result<Option<v1::IdlePolicyChange>, Failure> {
         let change = v1::IdlePolicyChange {
             mode: self.idle,
-            window_ms: self.idle_window.map(|text| duration_ms("--idle-window", &text)).transpose()?,
-            grace_ms: self.idle_grace.map(|text| duration_ms("--idle-grace", &text)).transpose()?,
+            window_ms: self.idle_window.map(|text| with_unit_ms("--idle-window", &text)).transpose()?,
+            grace_ms: self.idle_grace.map(|text| with_unit_ms("--idle-grace", &text)).transpose()?,
             threshold_pct: self.idle_threshold,
             exempt_classes: self.idle_exempt.map(|names| v1::Names { names: listed(&names) }),
         };
