@@ -216,7 +216,8 @@ fn no_number(error: &clap::Error, option: &str, value: &str, args: &[OsString]) 
         None => source.is::<ParseFloatError>(),
     };
     let name = option.split(' ').next().unwrap_or_default();
-    let failure = Failure::usage(format!("{name} must be a number, not {value:?}"));
+    let kind = if value.contains('.') && value.parse::<f64>().is_ok() { "whole number" } else { "number" };
+    let failure = Failure::usage(format!("{name} must be a {kind}, not {value:?}"));
     is_word.then(|| match name {
         "--priority" => failure.advise(NO_PARTITIONS),
         "--timeout" if is_verb(args, "wait") => failure.advise(GIVES_UP),

@@ -173,7 +173,7 @@ fn a_replica_joins_by_invitation() {
     let options = ["--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0"];
     let elsewhere = cluster.path("third").display().to_string();
     run(ares(&["join", at, invitation, "--dir", &elsewhere, "--", "--bootstrap"]))
-        .refused(2, &["behind --", "--bootstrap"]);
+        .refused(2, &["after --", "--bootstrap"]);
     // A start that fails uses no invitation up: the same line may be typed again.
     let taken = ["--listen", &cluster.servers[0], "--peer-listen", "127.0.0.1:0"];
     run(ares(&[&["join", at, invitation, "--dir", &dir, "--"], &taken[..]].concat()))

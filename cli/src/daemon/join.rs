@@ -164,7 +164,7 @@ fn read(verb: &str, dir: &Path, options: &[OsString]) -> Result<Cli, Failure> {
         true => "--dir must come before the --".to_owned(),
         false => format!("ares help {verb} lists the options allowed there"),
     };
-    Err(Failure::usage(format!("behind --: {}", in_one_line(&error))).advise(advice))
+    Err(Failure::usage(format!("after --: {}", in_one_line(&error))).advise(advice))
 }
 
 /// The join token, with which a replica gets the CA's key and joins the group; `None` if it has joined before.

@@ -217,7 +217,7 @@ mod tests {
             assert_eq!(judged.map(|judged| judged.err().unwrap_or_default()), refused, "{shown:?}");
         }
         let late = authorize(Rpc::JobsGetJob, &by_token(), &state, 3 * HOUR_MS).expect_err("it ended");
-        assert!(late.message().contains("\"grafana\" ended"), "{late}");
+        assert!(late.message().contains("\"grafana\" expired"), "{late}");
         let said = |rpc| authorize(rpc, &by_token(), &state, 2).expect_err("a viewer's").message().to_owned();
         let alice = "you are alice (by the token \"grafana\"), a viewer; this requires";
         assert_eq!(

@@ -509,7 +509,9 @@ mod tests {
             mistakes.collect::<Vec<_>>().join("\n")
         };
         assert!(judge("my-agent.toml", "dir = \"/d\"\n").is_ok_and(|remarks| remarks.is_empty()));
-        assert!(judge("server.toml", "listen = \"127.0.0.1:1\"\n").is_ok_and(|remarks| remarks[0].contains("no dir")));
+        assert!(
+            judge("server.toml", "listen = \"127.0.0.1:1\"\n").is_ok_and(|remarks| remarks[0].contains("not set dir"))
+        );
         assert!(told(judge("server.toml", "listen = \"nowhere\"\n")).contains("\"nowhere\" is not a valid address"));
         assert!(told(judge("server.toml", "secure = true\n")).contains("server.toml"), "it needs bootstrap");
         assert!(told(judge("other.toml", "")).contains("ares server or ares agent"));

@@ -32,6 +32,7 @@ pub struct Launch {
 }
 
 #[derive(Clone, Debug, PartialEq)]
+#[allow(clippy::large_enum_variant, reason = "few events are queued at a time")]
 pub enum Event {
     Tick,
     Registered(v1::RegisterReply),
