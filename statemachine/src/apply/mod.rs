@@ -45,6 +45,7 @@ use nodes::{drain, gpu_drain, gpu_health, partition, reachability, register, rem
 use restore::reconcile;
 
 pub use crate::encoding::LEVEL;
+
 /// The entry needs a newer binary. This replica must stop: if it skipped the entry, its state would differ from the
 /// others'.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -330,6 +330,11 @@ pub(crate) fn fence_gpus(state: &mut State, ctx: &mut Ctx<'_>, token: Token, par
     if parts.iter().any(|part| part.share.is_some()) {
         // After a restore the shares of a GPU are adopted in any order, and its fence must not decrease.
         gpus.retain(|gpu| state.gpu_tokens.get(gpu).is_none_or(|fence| fence.value < token));
+        // One command can grant several shares of a GPU, but a key changes at most once per revision.
+        if gpus.iter().any(|gpu| state.gpu_tokens.get(gpu).is_some_and(|fence| fence.mod_rev == ctx.rev)) {
+            ctx.changes
+                .retain(|change| !matches!(change, Change::GpusFenced { gpus: earlier, .. } if *earlier == gpus));
+        }
     }
     for gpu in &gpus {
         let raised = state.gpu_tokens.update(gpu, |fence| {
