@@ -371,15 +371,13 @@ type List = (Revision, BTreeMap<String, Kv>);
 
 const DAY_MS: u64 = 24 * 3_600_000;
 
+/// The settings at the start of every log.
+fn settings() -> Settings {
+    Settings { excused_in_row: 4, excused_in_sum: 9, requests: 6, history_keep_ms: 10 * DAY_MS, ..Settings::default() }
+}
+
 fn play(ops: &[Op]) -> (World, Vec<List>) {
-    let settings = Settings {
-        excused_in_row: 4,
-        excused_in_sum: 9,
-        requests: 6,
-        history_keep_ms: 10 * DAY_MS,
-        ..Settings::default()
-    };
-    let mut world = World::with(settings);
+    let mut world = World::with(settings());
     for (name, value, preempts) in [("low", -1, false), ("high", 3, true)] {
         let set = SetPriority { name: name.into(), create: true, value, tenants: vec![], preempts, preemptible: true };
         world.run(Command::SetPriority(set));
@@ -459,7 +457,7 @@ proptest! {
     #[test]
     fn replay_equal(ops in ops(), cut in any::<prop::sample::Index>()) {
         let (world, _) = play(&ops);
-        let fresh = || State::new([7; 16], world.state.meta.settings.clone());
+        let fresh = || State::new([7; 16], settings());
         let mut whole = fresh();
         replay(&world.log, &mut whole);
         let middle = cut.index(world.log.len());
@@ -593,7 +591,7 @@ fn random_logs_reach_what_matters() {
         checkpoints += world.state.tasks.iter().filter(|(_, task)| task.value.checkpoint.is_some()).count();
         let rows = world.state.tasks.iter().flat_map(|(_, task)| &task.value.attempts);
         sent_away += rows.filter(|row| row.text.starts_with("reservation ")).count();
-        let mut again = State::new([7; 16], world.state.meta.settings.clone());
+        let mut again = State::new([7; 16], settings());
         for entry in &world.log {
             for (cmd, outcome) in entry.cmds.iter().zip(again.apply(entry).expect("a known level")) {
                 preempted += usize::from(matches!((&cmd.body, &outcome), (Command::Preempt(_), Outcome::Done(_))));
@@ -657,6 +655,9 @@ fn random_logs_reach_what_matters() {
         for (kind, due, seen) in [("verdict", VERDICTS, &verdicts), ("state", STATES, &states), ("code", CODES, &codes)]
         {
             missing.extend(due.split(' ').filter(|name| !seen.contains(name)).map(|name| format!("{kind} {name}")));
+        }
+        if played % 100 == 99 {
+            println!("missing after log {played}: {missing:?}");
         }
         if missing.is_empty() {
             return println!("all was reached by log {played}");

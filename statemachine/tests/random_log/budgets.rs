@@ -64,7 +64,7 @@ fn no_grant_overdraws_a_budget_and_capacity_follows_the_nodes() {
             all.extend_from_slice(chunk);
         }
         let (world, _) = play(&all);
-        let (mut state, mut capacity_ms) = (State::new([7; 16], world.state.meta.settings.clone()), 0);
+        let (mut state, mut capacity_ms) = (State::new([7; 16], super::settings()), 0);
         for (entry, cmd) in world.log.iter().flat_map(|entry| entry.cmds.iter().map(move |cmd| (entry, cmd))) {
             capacity_ms += gpus(&state) * (entry.clock_ms - state.meta.clock_ms);
             let outcome = state.apply(&Entry { cmds: vec![cmd.clone()], ..*entry }).unwrap().remove(0);

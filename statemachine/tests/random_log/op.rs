@@ -217,5 +217,10 @@ pub fn ops() -> impl Strategy<Value = Vec<Op>> {
         5 => (0..2u8).prop_map(|digest| Op::Upload { digest }),
         12 => Just(Op::Cut),
     ];
-    proptest::collection::vec(op, 1..160)
+    // Two thirds of the logs begin with all nodes registered, or gangs would rarely find theirs.
+    (0..3u8, any::<[u8; 3]>(), proptest::collection::vec(op, 1..160)).prop_map(|(start, fates, ops)| {
+        let register =
+            |(machine, fate)| Op::Register { machine, boot: 0, gpus: 4, fate, fence_new: false, max_token: 0 };
+        (0..3).zip(fates).map(register).chain([Op::Cut]).filter(|_| start > 0).chain(ops).collect()
+    })
 }
