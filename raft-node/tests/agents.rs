@@ -320,7 +320,7 @@ async fn a_machine_with_a_new_name_is_listed_once() {
     let job = v1::JobSpec { shape, body, ..Default::default() };
     let four = v1::SubmitJobRequest::new(job, "u");
     let why = jobs.preview_job(four).await.expect("answered").into_inner();
-    assert!(why.reason.contains("the cluster has 3 such"), "{why:?}");
+    assert!(why.reason.contains("the cluster has 3 of that kind"), "{why:?}");
     running.stop().await;
 }
 

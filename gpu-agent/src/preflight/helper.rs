@@ -83,7 +83,7 @@ impl PreflightRequest {
         let whose = (self.user.as_ref().map_or(working_dir::UNNAMED_USER, |user| &user.name), &*self.node);
         if let Some(closed) = first_inaccessible_dir(&self.attempts) {
             let why = format!(
-                "{} can't enter {} on {}, a parent of the job's directory",
+                "{} cannot enter {} on {}, a parent of the job's directory",
                 whose.0,
                 closed.display(),
                 self.node

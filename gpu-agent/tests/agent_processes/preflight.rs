@@ -68,10 +68,10 @@ async fn a_closed_directory_above_those_of_jobs_is_told_until_it_is_open() {
     set_mode(0o700);
     site.start(&leader.addr);
     let unfit = leader.until("it is told", |state| Some(state.unfit.clone()).filter(|unfit| !unfit.is_empty())).await;
-    assert!(unfit.starts_with("DIR_CLOSED: nobody") && unfit.contains("chmod o+x"), "{unfit}");
+    assert!(unfit.starts_with("DIR_CLOSED: jobs run as nobody") && unfit.contains("chmod o+x"), "{unfit}");
     leader.grant("gpu1", lease(811), &["ls"]);
     let failed = leader.failure(811).await;
-    assert!(failed.node_fault && failed.why.contains("can't enter"), "{failed:?}");
+    assert!(failed.node_fault && failed.why.contains("cannot enter"), "{failed:?}");
     set_mode(0o711);
     leader.until("it is open", |state| (state.unfit == "OK").then_some(())).await;
     leader.grant("gpu1", lease(812), &["ls"]);

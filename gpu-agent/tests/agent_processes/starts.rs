@@ -72,7 +72,7 @@ async fn a_job_starts_where_it_was_submitted_if_that_directory_is_here() {
         let work = work(token);
         assert!(told.starts_with(&format!("ares: started in {}, since ", work.display())), "{told}");
         assert!(told.contains(why) && told.contains(&cwd_text) && told.contains("gpu1"), "{told}");
-        assert!(told.ends_with("; use -D to choose"), "{told}");
+        assert!(told.ends_with("; use -D to choose the directory"), "{told}");
         assert_eq!(rest, format!("{}\n", work.display()));
         assert_eq!(site.log(token, 1), rest, "it is said once on a machine");
     }
