@@ -8,15 +8,14 @@ use statemachine::*;
 
 /// Replays the log on a new state.
 pub fn compare(log: &[Entry], mut state: State) {
-    let (mut gpus, mut held_ms) = (BTreeMap::<Token, u64>::new(), BTreeMap::<Token, u64>::new());
+    let (mut milli, mut held_ms) = (BTreeMap::<Token, u64>::new(), BTreeMap::<Token, u64>::new());
     let mut counted = BTreeMap::new();
     for entry in log {
         for (cmd, outcome) in entry.cmds.iter().zip(state.apply(entry).expect("a known level")) {
             match (&cmd.body, outcome) {
                 (Command::Plan(plan), Outcome::Done(Reply::Plan(tokens))) => {
-                    let count =
-                        |place: &TaskPlacement| place.parts.iter().map(|part| part.gpu_order.len() as u64).sum::<u64>();
-                    gpus.extend(
+                    let count = |place: &TaskPlacement| place.parts.iter().map(held_milli).sum::<u64>();
+                    milli.extend(
                         plan.places.iter().zip(tokens).filter_map(|(it, token)| Some((token.ok()?, count(it)))),
                     );
                 }
@@ -25,7 +24,7 @@ pub fn compare(log: &[Entry], mut state: State) {
             }
         }
         let attempts = state.tasks.iter().flat_map(|(_, task)| &task.value.attempts);
-        held_ms.extend(attempts.map(|row| (row.token, gpus[&row.token] * (row.ended_ms - row.granted_ms))));
+        held_ms.extend(attempts.map(|row| (row.token, row.ended_ms - row.granted_ms)));
         for (tenant, totals) in state.totals_at(state.meta.real_ms()) {
             let now = counters(&totals);
             let before = counted.insert(tenant, now).unwrap_or_default();
@@ -33,7 +32,15 @@ pub fn compare(log: &[Entry], mut state: State) {
         }
     }
     let booked_ms: u64 = state.spent.iter().map(|(_, spent)| spent.held_ms).sum();
-    assert_eq!(booked_ms, held_ms.values().sum::<u64>());
+    let exact_ms: u64 = held_ms.iter().map(|(token, ms)| ms * milli[token] / 1_000).sum();
+    // A share's time is rounded down once for each day.
+    let shares = held_ms.iter().filter(|(token, _)| !milli[*token].is_multiple_of(1_000));
+    let rounding_ms: u64 = shares.map(|(_, ms)| ms.div_ceil(super::DAY_MS)).sum();
+    assert!((booked_ms..=booked_ms + rounding_ms).contains(&exact_ms), "{booked_ms} booked, {exact_ms} held");
+}
+
+fn held_milli(part: &PlacementPart) -> u64 {
+    part.gpu_order.len() as u64 * u64::from(GpuShare::milli_or_full(part.share))
 }
 
 fn counters(totals: &Totals) -> [u64; 5] {
