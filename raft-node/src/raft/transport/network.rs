@@ -301,7 +301,9 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
         // Keeps the snapshot, and the log behind it, until the follower has it.
         let _held = snapshot.snapshot.clone();
         let (moves, sent) = watch::channel(Instant::now());
-        let missing = missing_files(&mut client, &snapshot.snapshot).await;
+        let missing = missing_files(&mut client, &snapshot.snapshot)
+            .await
+            .map_err(|status| streaming(self.failed(RPCTypes::InstallSnapshot, READ_INDEX_TIMEOUT, status)))?;
         let parts = snapshot_parts(header, snapshot.snapshot, missing).inspect(move |_| {
             moves.send_replace(Instant::now());
         });
@@ -335,15 +337,18 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
 }
 
 /// The snapshot's files that the follower lacks; `None`: all, as far as it can tell.
-async fn missing_files(client: &mut Client, files: &SnapshotFiles) -> Option<Vec<String>> {
+async fn missing_files(client: &mut Client, files: &SnapshotFiles) -> Result<Option<Vec<String>>, Status> {
     let request = MissingFilesRequest { manifest: files.manifest_bytes().into() };
     // The first call may find the connection to a follower that has restarted since. The first release does not have this call.
     for _ in 0..2 {
-        if let Ok(reply) = with_timeout(READ_INDEX_TIMEOUT, client.missing_files(request.clone())).await {
-            return Some(reply.into_inner().names);
+        match with_timeout(READ_INDEX_TIMEOUT, client.missing_files(request.clone())).await {
+            Ok(reply) => return Ok(Some(reply.into_inner().names)),
+            // Otherwise a follower that comes up a moment later would be sent all history again.
+            Err(status) if status.code() == Code::Unavailable => return Err(status),
+            Err(_) => {}
         }
     }
-    None
+    Ok(None)
 }
 
 fn streaming(err: RPCError<TypeConfig>) -> StreamingError<TypeConfig> {
