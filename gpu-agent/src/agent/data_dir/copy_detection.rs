@@ -201,7 +201,7 @@ mod tests {
             let other = running_jobs_warning(dir.path(), "another boot", "n1");
             shim.kill().unwrap();
             shim.wait().unwrap();
-            assert_eq!(told.contains("(17): each") && told.contains(&format!("kill {number};")), is_moved, "{told}");
+            assert_eq!(told.contains("(17). Each") && told.contains(&format!("kill {number};")), is_moved, "{told}");
             assert!(other.is_none() && running_jobs_warning(dir.path(), "this boot", "n1").is_none());
         }
     }

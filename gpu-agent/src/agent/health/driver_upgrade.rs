@@ -92,7 +92,7 @@ mod tests {
     #[test]
     fn a_driver_that_does_not_start_is_no_missing_driver() {
         let told = |note: &str| DriverMonitor::new(&[note.to_owned()]).warning();
-        assert!(told(&format!("{NOT_STARTED}: version mismatch")).unwrap().contains("version mismatch (after"));
+        assert!(told(&format!("{NOT_STARTED}: version mismatch")).unwrap().contains("version mismatch (reboot"));
         assert_eq!(told("no NVIDIA driver: its library could not be loaded"), None);
     }
 
