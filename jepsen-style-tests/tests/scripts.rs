@@ -145,12 +145,15 @@ fn an_agent_that_keeps_its_old_name_runs_and_holds_up_no_other() {
         let machine = [&*server, "--name", name, "--gpus", "sim:rtx4090x8"];
         scripts.done("join", &[&machine[..], rights].concat());
     }
-    let (submitted, job) = scripts.ares("submit --nodelist m1 -- sleep 3");
+    let gate = tempfile::NamedTempFile::new().expect("a temporary file");
+    gate.as_file().lock().expect("locked");
+    let (submitted, job) = scripts.ares(&format!("submit --nodelist m1 -- flock {} true", gate.path().display()));
     assert!(submitted);
     scripts.until("the job runs", |scripts| scripts.ares(&format!("show {}", job.trim())).1.contains("RUNNING"));
     for name in ["m1", "m2"] {
         scripts.done("kill", &[name]);
     }
+    gate.as_file().unlock().expect("unlocked");
     let agents = scripts.place().join("agents");
     let has_ended = |_: &Scripts| {
         let attempts = std::fs::read_dir(agents.join("m1/data/attempts")).expect("it ran there").flatten();
