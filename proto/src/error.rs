@@ -107,6 +107,8 @@ pub struct Failure {
 
 impl From<Status> for Failure {
     fn from(status: Status) -> Self {
+        // A replica may have passed on the failure of its own connection.
+        let status = normalize(status);
         let info = status.get_details_error_info();
         let (reason, leader) = match info {
             Some(info) if info.domain == DOMAIN => (info.reason, info.metadata.get(LEADER).cloned()),
@@ -120,6 +122,15 @@ impl From<Status> for Failure {
             retry_after: status.get_details_retry_info().and_then(|info| info.retry_delay),
         }
     }
+}
+
+/// h2 drops a whole connection that has too many cancelled calls or unread small frames. tonic reports that as
+/// RESOURCE_EXHAUSTED, which reads as a refusal although the call may have taken effect. Real refusals have details.
+pub(crate) fn normalize(status: Status) -> Status {
+    if status.code() == Code::ResourceExhausted && status.details().is_empty() {
+        return Status::unavailable(describe(&status));
+    }
+    status
 }
 
 /// How tonic begins to tell of an answer that is plain HTTP.

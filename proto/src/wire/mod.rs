@@ -19,6 +19,8 @@ use tonic::transport::{self, Endpoint};
 use tower::{Service, ServiceExt, service_fn};
 use trust::{Role, Tls};
 
+use crate::error::normalize;
+
 pub use connector::encrypt;
 
 /// A silent connection is pinged after this time, and closed if the ping takes as long again.
@@ -105,10 +107,10 @@ impl Service<Request<Body>> for Channel {
         async move {
             let channel = shared.channel();
             let response = (*channel).clone().oneshot(request).await;
-            let response = response.map_err(|error| Status::from_error(Box::new(error)))?;
+            let response = response.map_err(|error| normalize(Status::from_error(Box::new(error))))?;
             let hold_channel = move |status: Status| {
                 let _in_use = &channel;
-                status
+                normalize(status)
             };
             Ok(response.map(|body| Body::new(body.map_err(hold_channel))))
         }

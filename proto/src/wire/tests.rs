@@ -168,6 +168,27 @@ async fn a_broken_connection_fails_its_own_calls_alone() {
 }
 
 #[tokio::test]
+async fn a_call_ended_by_an_http2_limit_is_retried() {
+    let (channel, _listener, mut served) = connected(TEST_TIMEOUT).await;
+    let call = ask(&channel, saying("before the response"));
+    served.next().await.1.send_reset(Reason::ENHANCE_YOUR_CALM);
+    let early = call.await.unwrap().unwrap_err();
+
+    let call = tokio::spawn(channel.clone().oneshot(Request::post("/a/b").body(saying("during it")).unwrap()));
+    let mut stream = served.next().await.1.send_response(Response::new(()), false).unwrap();
+    let response = call.await.unwrap().unwrap();
+    stream.send_reset(Reason::ENHANCE_YOUR_CALM);
+    let late = response.collect().await.unwrap_err();
+
+    assert_eq!([early.code(), late.code()], [Code::Unavailable; 2]);
+    let relayed = Status::resource_exhausted(early.message());
+    for status in [early, late, relayed] {
+        assert_eq!(classify(&status.into()), Some(Event::Lost));
+    }
+    assert_eq!(classify(&crate::error::refusal(crate::reason::QUOTA, "over quota").into()), None);
+}
+
+#[tokio::test]
 async fn a_server_that_stops_answers_its_calls_while_new_ones_go_to_the_next() {
     let (channel, listener, mut old) = connected(TEST_TIMEOUT).await;
     let (first, last) = (ask(&channel, saying("first")), ask(&channel, saying("last")));
