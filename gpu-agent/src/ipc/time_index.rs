@@ -14,6 +14,8 @@ use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 const EXTENSION: &str = "times";
 const ENTRY_BYTES: u64 = 16;
 const PUNCH_BYTES: u64 = 64 << 10;
+/// The index may take this fraction of the log's limit.
+const LIMIT_DIVISOR: u64 = 16;
 
 pub struct TimeIndexWriter {
     path: PathBuf,
@@ -25,7 +27,8 @@ pub struct TimeIndexWriter {
 }
 
 impl TimeIndexWriter {
-    pub fn new(log: &Path, limit: u64) -> Self {
+    pub fn new(log: &Path, log_limit: u64) -> Self {
+        let limit = log_limit.div_ceil(LIMIT_DIVISOR);
         Self { path: log.with_extension(EXTENSION), file: None, limit, last_ms: 0 }
     }
 
@@ -39,7 +42,7 @@ impl TimeIndexWriter {
             empty => empty.insert(File::options().create(true).append(true).mode(0o600).open(&self.path)?),
         };
         file.write_all([offset, now_ms].map(u64::to_le_bytes).as_flattened())?;
-        let (length, kept) = (file.metadata()?.len(), (self.limit / 2).next_multiple_of(PUNCH_BYTES));
+        let (length, kept) = (file.metadata()?.len(), self.limit.div_ceil(2).next_multiple_of(PUNCH_BYTES));
         if kept > 0 && length / 2 > kept && length.is_multiple_of(PUNCH_BYTES) {
             fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, kept, length - 2 * kept)?;
         }
@@ -83,7 +86,7 @@ mod tests {
     fn finds_times_on_both_sides_of_a_dropped_middle() {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("log");
-        let mut index = TimeIndexWriter::new(&log, 2 * PUNCH_BYTES);
+        let mut index = TimeIndexWriter::new(&log, 2 << 20);
         if (0..20_000).try_for_each(|line| index.record(line * 10, line + 1)).is_err() {
             eprintln!("SKIPPED: finds_times_on_both_sides: this file system cannot punch holes");
             return;
