@@ -412,6 +412,8 @@ async fn an_attempt_that_left_nothing_takes_one_inode() {
     let mut site = TestNode::new("n1");
     let scripts = [(381, "echo done"), (382, "touch model"), (383, "true"), (384, "exit 3")];
     run_two_days_ago(&mut site, &leader, &scripts).await;
+    // An agent that cannot trust its clock removes nothing, even if the host's disk is nearly full.
+    std::fs::remove_file(site.dir.path().join("clock")).unwrap();
     let attempts = Attempts::open(site.dir.path()).unwrap();
     // Each test has a process of its own.
     std::env::set_current_dir(attempts.work(383)).unwrap();
