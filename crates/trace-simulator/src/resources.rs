@@ -1,7 +1,6 @@
 //! The machines of a simulation: what each has, what is free, and what a request takes.
 
-/// Thousandths of one GPU.
-pub const MILLI_PER_GPU: u32 = 1_000;
+pub use statemachine::record::MILLI_PER_GPU;
 
 /// Stands for a quantity that the source does not state. It never binds.
 pub const UNBOUNDED: u32 = u32::MAX / 4;
