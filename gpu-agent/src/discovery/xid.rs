@@ -104,10 +104,10 @@ impl Recovery {
         match code {
             0 => Self::NotNeeded,
             1 => Self::Immediate(Remedy::Reset),
-            2 => Self::Immediate(Remedy::Reboot),
             3 | 4 => Self::AfterDrain(Remedy::Reset),
             5 => Self::AfterDrain(Remedy::RecoverImex),
-            _ => Self::AfterDrain(Remedy::Reboot),
+            // 2 is a node reboot. Driver 615 adds a bus reset and a system reboot.
+            _ => Self::Immediate(Remedy::Reboot),
         }
     }
 
@@ -266,7 +266,7 @@ mod tests {
             [None, reset, reboot, None, reset]
         );
         assert_eq!([48, 157, 161].map(|xid| remedy(xid, Some(0))), [reset, None, None]);
-        assert_eq!(Recovery::from_code(7).remedy(), reboot, "an action of a later driver");
+        assert_eq!(remedy(145, Some(7)), reboot, "an action of a later driver");
     }
 
     #[test]
