@@ -88,11 +88,15 @@ fn fabric_and_link_faults_from_before_the_start_are_detected() {
     node.set("gpu2/fabric/status", "Unknown Error");
     assert_eq!(conditions(&node), ["2 NO_FABRIC", "5 NVLINK_DOWN"]);
 
-    let node = Recording::open("qx-a100");
-    for switch in recorded("lspci.nn.a100").lines().filter(|line| line.contains("[0680]: NVIDIA")) {
-        node.set(format!("sys/bus/pci/devices/{}/vendor", &switch[..12]), "0x10de");
-        node.set(format!("sys/bus/pci/devices/{}/class", &switch[..12]), "0x068000");
-    }
+    let with_switches = |name| {
+        let node = Recording::open(name);
+        for switch in recorded("lspci.nn.a100").lines().filter(|line| line.contains("[0680]: NVIDIA")) {
+            node.set(format!("sys/bus/pci/devices/{}/vendor", &switch[..12]), "0x10de");
+            node.set(format!("sys/bus/pci/devices/{}/class", &switch[..12]), "0x068000");
+        }
+        node
+    };
+    let node = with_switches("qx-a100");
     assert_eq!(conditions(&node), ["0 NO_FABRIC"], "in a container the links decide");
     node.set("gpu0/nvlinks", "12");
     assert_eq!(conditions(&node), [""; 0]);
@@ -100,6 +104,11 @@ fn fabric_and_link_faults_from_before_the_start_are_detected() {
     assert_eq!(conditions(&node), ["0 NO_FABRIC"]);
     node.set("proc/900/comm", "nv-fabricmanage\n");
     assert_eq!(conditions(&node), [""; 0]);
+
+    let node = with_switches("a100-sxm4-v12");
+    assert_eq!(conditions(&node), [""; 0], "MIG slices have no links");
+    node.set("proc/2/comm", "kthreadd\n");
+    assert_eq!(conditions(&node), ["0 NO_FABRIC", "1 NO_FABRIC", "2 NO_FABRIC", "3 NO_FABRIC"]);
 }
 
 #[test]

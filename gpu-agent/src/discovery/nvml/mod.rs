@@ -521,8 +521,9 @@ fn readings(nvml: &Nvml, root: &Path, slots: &mut Slots) -> Result<Vec<Reading>,
         let off_fabric = match gpu.fabric {
             Fabric::Failed => true,
             // HGX boards before Hopper need the fabric manager too, but report no fabric state.
-            Fabric::Unreported if !gpu.is_slice() && name.contains("SXM") && *has_switch => {
-                !has_manager.unwrap_or(!ends.is_empty())
+            Fabric::Unreported if name.contains("SXM") && *has_switch => {
+                // MIG disables the links, so they say nothing about a slice.
+                !has_manager.unwrap_or(gpu.is_slice() || !ends.is_empty())
             }
             _ => false,
         };
