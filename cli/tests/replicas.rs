@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use crate::cluster::{Cluster, ares, processes, run, skipped};
+use crate::reports::leader;
 
 const PORTS: [&str; 4] = ["--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0"];
 
@@ -34,12 +35,6 @@ fn a_check_misses_replicas_that_were_removed() {
     cluster.join();
     cluster.ares(&check).ok();
     cluster.ares(&["cluster", "status", "--replicas", "3"]).misused(&["--check"]);
-}
-
-fn leader(cluster: &Cluster) -> usize {
-    let all = cluster.json(&["cluster", "status"]);
-    let leads = all.as_array().and_then(|all| all.iter().find(|status| status["role"] == "LEADER")).expect("a leader");
-    cluster.servers.iter().position(|server| leads["address"] == server.as_str()).expect("one of the cluster")
 }
 
 #[test]

@@ -5,7 +5,7 @@ mod leases;
 pub mod quorum;
 
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api_model::view;
 use proto::{Client, Patience, Secret, names, reason, v1};
@@ -194,12 +194,27 @@ fn transfer(global: &Global, replica_id: u64) -> Result<Vec<v1::Member>, Failure
     runtime()?.block_on(async {
         let members = client.transfer_leader(v1::ReplicaRequest { replica_id }).await?.members;
         // Only the new leader knows how much each member has. The transfer is done, whatever becomes of this question.
-        let Some(now) = leader_status(&client).await.ok().filter(|now| !now.leader_addr.is_empty()) else {
+        let Some(now) = new_leader_status(&client).await else {
             return Ok(members);
         };
         eprintln!("The replica at {} is the leader.", now.leader_addr);
         Ok(now.members)
     })
+}
+
+/// Right after a transfer, a replica may know no leader or still name the old one. If the new leader can't be reached in
+/// time, this returns another replica's status.
+async fn new_leader_status(client: &Client) -> Option<v1::StatusReply> {
+    const POLL_INTERVAL: Duration = Duration::from_millis(50);
+    let deadline = Instant::now() + QUORUM_TIMEOUT;
+    loop {
+        let status = leader_status(client).await.ok()?;
+        let has_replicated = |member: &v1::Member| member.replica_id == status.leader_id && member.matched_index > 0;
+        if status.members.iter().any(has_replicated) || Instant::now() >= deadline {
+            return Some(status).filter(|status| !status.leader_addr.is_empty());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// With fewer voting replicas the cluster stops when one goes.
