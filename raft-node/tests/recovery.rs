@@ -21,13 +21,16 @@ async fn write(group: &Group, requests: std::ops::Range<u64>) {
     }
 }
 
-/// A group with so much behind it that every log is purged.
+/// A group with so much behind it that every log is purged. No snapshot is being written, so its files can be damaged.
 async fn with_purged_logs(size: usize) -> Group {
     let group = Group::with(size, ENTRIES).await;
     write(&group, 0..250).await;
-    let purged =
-        until(SOON, || group.running().all(|(_, replica)| replica.metrics().purged_index > ENTRIES).then_some(()));
-    assert!(purged.await.is_some(), "every log is purged");
+    let is_settled = |replica: &Replica| {
+        let metrics = replica.metrics();
+        metrics.purged_index > ENTRIES && metrics.last_log_index < metrics.snapshot_index + ENTRIES
+    };
+    let settled = until(SOON, || group.running().all(|(_, replica)| is_settled(replica)).then_some(()));
+    assert!(settled.await.is_some(), "every log is purged and no snapshot is due");
     group
 }
 
