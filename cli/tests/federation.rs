@@ -27,6 +27,16 @@ fn partner(cluster: &Cluster) -> Value {
     cluster.json(&["clusters"])[1].clone()
 }
 
+/// Repeats a query until it prints all `texts`. Queries leave out a partner that responds too slowly.
+fn until_shown(cluster: &Cluster, args: &[&str], texts: &[&str]) -> String {
+    let mut out = String::new();
+    cluster.until(&format!("{args:?} shows {texts:?}"), |cluster| {
+        out = cluster.ares(args).ok().out;
+        texts.iter().all(|text| out.contains(text))
+    });
+    out
+}
+
 #[test]
 fn partners_see_each_other_and_work_on_alone() {
     let (munich, mut berlin) = (Cluster::with_machines(), Cluster::with_machines());
@@ -47,14 +57,15 @@ fn partners_see_each_other_and_work_on_alone() {
     let runs = munich.submit(&["--gpus", "8"], "sleep 600");
     munich.until_state(&runs, "RUNNING");
     let waits = munich.submit(&["--gpus", "8"], "true");
-    munich.ares(&["why", &waits]).ok().shows(&["Elsewhere  berlin: such a job, submitted there, would start now"]);
+    until_shown(&munich, &["why", &waits], &["Elsewhere  berlin: such a job, submitted there, would start now"]);
     let held = munich.submit(&["--gpus", "8", "--hold"], "true");
     assert_eq!(munich.json(&["why", &held])["elsewhere"], json!([]), "it does not wait for room");
     let theirs = berlin.submit(&["--gpus", "1", "-t", "1h", "--name", "theirs"], "sleep 600 # private");
     berlin.until_state(&theirs, "RUNNING");
-    munich.ares(&["why", &waits]).ok().shows(&["berlin: such a job, submitted there, would start by"]);
-    munich.ares(&["queue", "--clusters"]).ok().shows(&[&format!("berlin/{theirs}"), "theirs"]);
-    let all = munich.json(&["queue", "--clusters"]);
+    until_shown(&munich, &["why", &waits], &["berlin: such a job, submitted there, would start by"]);
+    until_shown(&munich, &["queue", "--clusters"], &[&format!("berlin/{theirs}"), "theirs"]);
+    let all = until_shown(&munich, &["queue", "--clusters", "-o", "json"], &["theirs"]);
+    let all: Value = serde_json::from_str(&all).expect("JSON");
     assert!(all[3]["cluster"] == "berlin" && !all.to_string().contains("private"), "{all}");
 
     berlin.kill_replica(0);
@@ -92,7 +103,7 @@ fn secure_partners_follow_each_others_replicas() {
     munich.kill_replica(0);
     let job = munich.ares(&["submit", "--hold", "--", "true"]).ok().out.trim().to_owned();
     berlin.until("berlin hears the new leader", |berlin| partner(berlin)["waiting_jobs"] == 1);
-    berlin.ares(&["queue", "--clusters"]).ok().shows(&[&format!("munich/{job}")]);
+    until_shown(&berlin, &["queue", "--clusters"], &[&format!("munich/{job}")]);
     assert_eq!(partner(&munich)["state"], "OK", "the new leader has asked");
 
     let ask = async |key: String| {
@@ -124,7 +135,7 @@ fn a_job_runs_in_a_partner_and_is_followed_at_home() {
 
     let script = "echo $ARES_HOME_JOB $ARES_FENCING_TOKEN $ARES_ATTEMPT $SEED; echo 42 >answer; [ $ARES_ATTEMPT = 2 ]";
     let job = munich.submit(&["--cluster", "berlin", "--gpus", "2", "-e", "SEED=7"], script);
-    munich.ares(&["why", &job]).ok().shows(&["ELSEWHERE", "berlin: it runs no jobs of munich"]);
+    until_shown(&munich, &["why", &job], &["ELSEWHERE", "berlin: it runs no jobs of munich"]);
     admin(&berlin, &["host", "munich", "--account", "root"]).refused(2, &["not root"]);
     admin(&berlin, &["host", "munich", "--account", "guest"]).ok();
     munich.ares(&["wait", &job]).ok();
@@ -159,7 +170,7 @@ fn a_job_runs_in_a_partner_and_is_followed_at_home() {
     munich.ares(&["exec", &long, "--", "true"]).refused(5, &["is lent to berlin"]);
     let behind = munich.submit(&["--cluster", "berlin", "--gpus", "8"], "true");
     munich.until("it waits in berlin", |munich| munich.json(&["show", &behind])["lent"]["id"].is_u64());
-    munich.ares(&["why", &behind]).ok().shows(&["LENT", "berlin: it waits (GPUS_BUSY)"]);
+    until_shown(&munich, &["why", &behind], &["LENT", "berlin: it waits (GPUS_BUSY)"]);
     munich.ares(&["update", &behind, "--time-limit", "1h"]).refused(5, &["is lent to berlin"]);
     admin(&munich, &["write-off", "berlin"]).refused(5, &["responded", "--force"]);
     munich.ares(&["clusters", "leave", "berlin"]).ok().says(&["will end once the jobs already lent have finished"]);
@@ -182,7 +193,7 @@ fn jobs_leave_a_full_cluster_and_come_back_from_one_that_is_gone() {
     munich.until_state(&fits, "RUNNING");
     assert_eq!(munich.json(&["show", &fits])["lent"], Value::Null, "it starts at home");
     let small_gain = munich.submit(&["--anywhere", "--gpus", "4", "-t", "1m"], "true");
-    munich.ares(&["why", &small_gain]).ok().shows(&["berlin: it would start now", "10 min"]);
+    until_shown(&munich, &["why", &small_gain], &["berlin: it would start now", "10 min"]);
     let later = munich.submit(&["--cluster", "berlin"], "true");
     munich.ares(&["wait", &later]).ok();
     assert_eq!(munich.json(&["show", &small_gain])["state"], "PENDING", "five minutes are no gain");
