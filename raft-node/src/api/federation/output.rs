@@ -9,7 +9,7 @@ use proto::v1::agent_logs_client::AgentLogsClient;
 use proto::{abroad, error, reason, v1};
 use statemachine::record::{Job, Phase, Task};
 use statemachine::{JobId, NodeId, State, TaskKey, Token};
-use tonic::{Request, Status, Streaming};
+use tonic::{Code, Request, Status, Streaming};
 
 use super::links::PartnerLink;
 use crate::api::Api;
@@ -22,6 +22,12 @@ fn missing(what: impl Into<String>) -> Status {
 /// A refusal of the partner or its agent keeps its code, which tells the client whether to wait.
 pub(super) fn passed_on(link: &PartnerLink, error: proto::Error) -> Status {
     match error {
+        // Without a reason, clients take this code for a broken connection. Other reasons, such as NOT_LEADER, are dropped
+        // because clients would apply them to this cluster.
+        proto::Error::Refused { code: Code::ResourceExhausted, reason, message, .. } => {
+            let limit = reason::find(&reason).filter(|reason| reason.code == Code::ResourceExhausted);
+            error::refusal(*limit.unwrap_or(&reason::BUSY), message)
+        }
         proto::Error::Refused { code, message, .. } => Status::new(code, message),
         other => Status::unavailable(format!("cluster {}: {other}", link.name)),
     }
