@@ -5,6 +5,7 @@ mod agent_route;
 mod attempts;
 mod calls;
 mod identity;
+mod jitter;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -21,6 +22,7 @@ use attempts::Attempts;
 pub use attempts::classify;
 use identity::ascii;
 pub use identity::{CA, CALLER, CLUSTER, Identity, JOIN_TOKEN, PASS_ON, PROVEN, RELAY_TO, Transport, USER};
+pub use jitter::Jitter;
 
 use crate::error::Error;
 use crate::members::Members;
@@ -95,6 +97,7 @@ struct ClientState {
     leader: Option<String>,
     /// A leader that other replicas name but that this client can't reach, and when that was noticed.
     unreached: Option<(String, Instant)>,
+    jitter: Jitter,
     members: Option<Members>,
     /// The cluster that has answered this client, in hex. Its ids of jobs mean other jobs in another one, so the client stays with it.
     answered: Option<String>,
@@ -224,6 +227,21 @@ impl Client {
         known.leader.take_if(|leader| leader == addr);
     }
 
+    /// Adds a random delay to each backoff of this client and its clones, including calls in progress. The timeout of an
+    /// attempt is raised to the longest such delay: abandoning it sooner would only add load.
+    pub fn set_jitter(&self, jitter: Jitter) {
+        self.known().jitter = jitter;
+    }
+
+    /// Draws a delay within the limit of [`Client::set_jitter`].
+    pub fn jitter(&self) -> Duration {
+        self.jitter_limit().mul_f64(rand::random())
+    }
+
+    fn jitter_limit(&self) -> Duration {
+        self.known().jitter.limit(Instant::now())
+    }
+
     /// The last leader that answered, `host:port`.
     pub fn leader(&self) -> Option<String> {
         self.known().leader.clone()
@@ -261,7 +279,7 @@ impl Client {
 
     /// A transport to one replica, connected when it is first used.
     pub fn transport(&self, addr: &str) -> Result<Transport, Error> {
-        self.transport_to(addr, Role::Replica, (false, None), !self.shared.servers.iter().any(|given| given == addr))
+        self.transport_to(addr, Role::Replica, (None, None), !self.shared.servers.iter().any(|given| given == addr))
     }
 
     /// The same for an agent. Its calls go through a replica if the node is unreachable.
@@ -269,7 +287,7 @@ impl Client {
         let Some(machine) = crate::abroad::header(addr) else {
             let router = AgentRouter { client: self.clone(), address: addr.to_owned(), is_exclusive: false };
             let router = (!self.shared.servers.is_empty()).then(|| Box::new(router));
-            return Ok(Transport { router, ..self.transport_to(addr, Role::Agent, (false, None), true)? });
+            return Ok(Transport { router, ..self.transport_to(addr, Role::Agent, (None, None), true)? });
         };
         // A partner's machine, through one replica after the other.
         let (silent, mut servers) = (self.silent(), self.servers());
@@ -282,7 +300,7 @@ impl Client {
             known.next_abroad - 1
         };
         let server = servers.iter().cycle().nth(turn % servers.len().max(1)).map_or("", String::as_str);
-        self.transport_to(server, Role::Replica, (false, ascii("machine", machine)?), true)
+        self.transport_to(server, Role::Replica, (None, ascii("machine", machine)?), true)
     }
 
     /// `known_only`: name the known cluster, so that another cluster that took over the address refuses the call.
@@ -290,7 +308,7 @@ impl Client {
         &self,
         addr: &str,
         role: Role,
-        (passed_on, abroad): (bool, Option<AsciiMetadataValue>),
+        (unreachable_leader, abroad): (Option<AsciiMetadataValue>, Option<AsciiMetadataValue>),
         known_only: bool,
     ) -> Result<Transport, Error> {
         let mut known = self.known();
@@ -303,7 +321,7 @@ impl Client {
                 channel
             }
         };
-        let mut identity = Identity { passed_on, abroad, ..known.identity.clone() };
+        let mut identity = Identity { unreachable_leader, abroad, ..known.identity.clone() };
         if role == Role::Agent {
             // A machine that runs jobs could call with them in the person's name.
             (identity.token, identity.join_token) = (None, None);
@@ -323,7 +341,7 @@ impl Client {
     async fn lives_beside(&self, stranger: &str) -> bool {
         const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
         for server in self.shared.servers.iter().filter(|server| *server != stranger) {
-            let Ok(transport) = self.transport_to(server, Role::Replica, (false, None), true) else { continue };
+            let Ok(transport) = self.transport_to(server, Role::Replica, (None, None), true) else { continue };
             let mut replica = v1::cluster_client::ClusterClient::new(transport);
             if matches!(tokio::time::timeout(PROBE_TIMEOUT, replica.status(v1::StatusRequest {})).await, Ok(Ok(_))) {
                 return true;
@@ -332,11 +350,11 @@ impl Client {
         false
     }
 
-    /// Whether calls should ask followers to forward them to the leader.
-    fn needs_relay(&self) -> bool {
+    /// The leader to which followers should forward this client's calls.
+    fn unreachable_leader(&self) -> Option<String> {
         let mut known = self.known();
         known.unreached.take_if(|(_, since)| since.elapsed() >= LEADER_RETRY_DELAY);
-        known.unreached.is_some()
+        known.unreached.as_ref().map(|(leader, _)| leader.clone())
     }
 
     fn silent(&self) -> Vec<String> {

@@ -39,12 +39,16 @@ async fn replica_at(listen: &str, dir: &tempfile::TempDir, name: &str, join: Opt
 }
 
 pub async fn submit(at: &Running, passed_on: bool) -> Result<u64, Status> {
+    submit_with(at, passed_on.then_some("1")).await
+}
+
+async fn submit_with(at: &Running, pass_on: Option<&str>) -> Result<u64, Status> {
     let body = v1::Body { argv: vec!["true".to_owned()], ..Default::default() };
     let job = v1::JobSpec { body: Some(body), ..Default::default() };
     let submit = v1::SubmitJobRequest::new(job, "u");
     let mut request = Request::new(submit);
-    if passed_on {
-        request.metadata_mut().insert(PASS_ON, "1".parse().expect("plain ASCII"));
+    if let Some(value) = pass_on {
+        request.metadata_mut().insert(PASS_ON, value.parse().expect("plain ASCII"));
     }
     let mut client = JobsClient::connect(format!("http://{}", at.api_addr)).await.expect("it listens");
     client.submit_job(request).await.map(|reply| reply.into_inner().job_id)
@@ -61,6 +65,10 @@ async fn a_follower_passes_on_what_asks_for_it() {
     assert!(refused.message().contains(&leader.api_addr), "{refused}");
     let first = retrying(|| submit(&follower, true)).await.expect("passed on");
     assert!(retrying(|| submit(&leader, true)).await.expect("it leads itself") > first);
+
+    retrying(|| submit_with(&follower, Some(&leader.api_addr))).await.expect("the unreachable leader still leads");
+    let redirect = submit_with(&follower, Some("127.0.0.1:1")).await.expect_err("it names a previous leader");
+    assert_eq!(proto::Failure::from(redirect).reason, proto::reason::NOT_LEADER.name);
     follower.stop().await;
     leader.stop().await;
 }

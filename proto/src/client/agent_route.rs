@@ -110,7 +110,7 @@ impl AgentRouter {
     }
 
     fn through(&self, server: &str) -> Result<Transport, Error> {
-        let mut transport = self.client.transport_to(server, Role::Replica, (false, None), true)?;
+        let mut transport = self.client.transport_to(server, Role::Replica, (None, None), true)?;
         transport.identity.relay_to = ascii("agent's address", &self.address)?;
         Ok(transport)
     }

@@ -69,7 +69,8 @@ impl<'a> Attempts<'a> {
             event = match self.retry.step(event, self.began.elapsed().as_millis() as u64) {
                 Action::GiveUp => return Err(give_up(self.last, self.sent, &self.servers)),
                 Action::Wait { ms } => {
-                    tokio::time::sleep(Duration::from_millis(ms)).await;
+                    let left = self.client.patience.call.saturating_sub(self.began.elapsed());
+                    tokio::time::sleep((Duration::from_millis(ms) + self.client.jitter()).min(left)).await;
                     Event::Ready
                 }
                 Action::Call { addr, timeout_ms } => {
@@ -98,8 +99,8 @@ impl<'a> Attempts<'a> {
         let has_answered = self.client.known().answered.is_some();
         let known_only = has_answered || self.client.shared.servers.len() > 1 || !self.is_given(addr);
         // Some questions are the leader's alone, as a follower tells.
-        let passed_on = (self.to_leader || self.named.is_some()) && self.client.needs_relay();
-        self.client.transport_to(addr, Role::Replica, (passed_on, None), known_only)
+        let leader = self.client.unreachable_leader().filter(|_| self.to_leader || self.named.is_some());
+        self.client.transport_to(addr, Role::Replica, (leader.and_then(|leader| leader.parse().ok()), None), known_only)
     }
 
     /// Whether the client was given this address, and did not learn it.
@@ -248,8 +249,8 @@ impl<'a> Attempts<'a> {
 
 fn retry(client: &Client, servers: Vec<String>, first: Option<String>, start: usize) -> Retry {
     let ms = |time: Duration| time.as_millis() as u64;
-    Retry::new(servers, first, start, ms(client.patience.call), ms(client.patience.attempt))
-        .doubling_to(ms(client.longest_attempt))
+    let attempt = client.patience.attempt.max(client.jitter_limit());
+    Retry::new(servers, first, start, ms(client.patience.call), ms(attempt)).doubling_to(ms(client.longest_attempt))
 }
 
 /// What a failed attempt means for the next one; `None`: a refusal that another attempt would only repeat.

@@ -16,7 +16,8 @@ use crate::wire::{Channel, Received};
 
 /// Metadata of every call once the caller knows its cluster: the id in hex.
 pub const CLUSTER: &str = "ares-cluster";
-/// Metadata that asks a follower to forward the call to the leader, which the client can't reach.
+/// Metadata that asks a follower to forward the call to the leader, which the client can't reach. The value is that
+/// leader's address, or `1` for any leader.
 pub const PASS_ON: &str = "ares-pass-on";
 /// Metadata that asks a replica to relay the call to the agent with this address.
 pub const RELAY_TO: &str = "ares-relay-to";
@@ -60,7 +61,7 @@ pub struct Identity {
     pub(super) user: Option<AsciiMetadataValue>,
     /// `Bearer`, and the person's access token.
     pub(super) token: Option<AsciiMetadataValue>,
-    pub(super) passed_on: bool,
+    pub(super) unreachable_leader: Option<AsciiMetadataValue>,
     pub(super) relay_to: Option<AsciiMetadataValue>,
     /// The machine in a partner cluster that the call is for.
     pub(super) abroad: Option<AsciiMetadataValue>,
@@ -124,15 +125,15 @@ impl Service<Request<Body>> for Transport {
             let direct = Self { channel: self.channel.clone(), identity: self.identity.clone(), router: None };
             return router.clone().call(direct, request);
         }
-        let Identity { cluster, join_token, user, token, passed_on, relay_to, abroad, tls: _ } = &self.identity;
-        let passed_on = passed_on.then(|| AsciiMetadataValue::from_static("1"));
+        let Identity { cluster, join_token, user, token, unreachable_leader, relay_to, abroad, tls: _ } =
+            &self.identity;
         let said = [
             (CLUSTER, cluster),
             (JOIN_TOKEN, join_token),
             (USER, user),
             ("authorization", token),
             (crate::abroad::HEADER, abroad),
-            (PASS_ON, &passed_on),
+            (PASS_ON, unreachable_leader),
             (RELAY_TO, relay_to),
         ];
         let mut metadata = MetadataMap::from_headers(std::mem::take(request.headers_mut()));

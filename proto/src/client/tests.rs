@@ -55,11 +55,11 @@ async fn a_leader_that_is_not_reached_is_asked_through_others() {
         _ => Some(Status::ok("")),
     };
     assert_eq!(call(&client, true, answer).await.unwrap(), 2);
-    assert!(client.needs_relay());
+    assert_eq!(client.unreachable_leader().as_deref(), Some("127.0.0.1:9"));
     let answer =
         |number| Some(if number == 0 { crate::error::not_leader(Some("127.0.0.1:9")) } else { Status::ok("") });
     call(&client, true, answer).await.unwrap();
-    assert!(!client.needs_relay(), "it is reached again");
+    assert_eq!(client.unreachable_leader(), None, "it is reached again");
 }
 
 #[tokio::test]
@@ -67,7 +67,7 @@ async fn so_is_a_question_that_the_leader_alone_answers() {
     let (client, tries) = (client(4_000), std::sync::Mutex::new(Vec::new()));
     let ask = |transport: Transport| {
         let mut tries = tries.lock().unwrap();
-        tries.push(transport.identity.passed_on);
+        tries.push(transport.identity.unreachable_leader.is_some_and(|leader| leader == "127.0.0.1:9"));
         std::future::ready(match tries.len() {
             1 => Err(crate::error::not_leader(Some("127.0.0.1:9"))),
             2 => Err(Status::unavailable("tcp connect error")),
@@ -78,6 +78,18 @@ async fn so_is_a_question_that_the_leader_alone_answers() {
     // Another question stays with the replica that gets it.
     client.read_call(ask).await.unwrap();
     assert_eq!(*tries.lock().unwrap(), [false, false, true, false]);
+}
+
+#[tokio::test]
+async fn jitter_delays_a_call_in_progress_but_not_beyond_its_deadline() {
+    let client = client(500);
+    let no_leader = |number| {
+        assert_eq!(number, 0, "the retry was not delayed");
+        client.clone().set_jitter(Jitter::new(Duration::from_secs(u32::MAX.into()), None));
+        Some(crate::error::not_leader(None))
+    };
+    let result = tokio::time::timeout(Duration::from_secs(60), call(&client, true, no_leader)).await.unwrap();
+    assert_eq!(result.unwrap_err().reason(), reason::NO_QUORUM.name);
 }
 
 #[tokio::test]

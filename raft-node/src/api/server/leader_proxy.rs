@@ -14,7 +14,7 @@ use proto::{Rpc, error};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::header::AUTHORIZATION;
-use tonic::codegen::http::{Request, Response};
+use tonic::codegen::http::{HeaderValue, Request, Response};
 use tower::Service;
 use trust::{PeerInfo, Role, Via};
 
@@ -54,6 +54,12 @@ impl<S> LeaderProxy<S> {
         Some(channel)
     }
 
+    /// A client that failed to reach a previous leader is redirected. Otherwise every failover would leave the agents'
+    /// sessions running through followers. A value that is not an address matches any leader.
+    fn names_current_leader(&self, value: &HeaderValue) -> bool {
+        !value.as_bytes().contains(&b':') || self.api.leader_addr().is_some_and(|leader| *value == leader)
+    }
+
     /// Whether a client of etcd needs this replica for the call: such clients ask any replica for anything. A call with the
     /// header was passed on before.
     fn is_for_any(request: &Request<Body>) -> bool {
@@ -86,7 +92,9 @@ where
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let met = request.extensions().get::<PeerInfo>().cloned();
-        let is_asked = request.headers_mut().remove(PASS_ON).is_some() || Self::is_for_any(&request);
+        let unreachable = request.headers_mut().remove(PASS_ON);
+        let is_asked =
+            unreachable.is_some_and(|leader| self.names_current_leader(&leader)) || Self::is_for_any(&request);
         let asks = is_asked || self.is_stuck_here(&request, met.as_ref());
         // This replica refuses the call itself, whichever one leads.
         let refuses = |met: &PeerInfo| self.api.replica.is_secure() && met.via == Via::Exposed;
