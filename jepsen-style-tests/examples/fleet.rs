@@ -16,6 +16,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 struct Cli {
     #[arg(long)]
     agents: usize,
+    /// Number of the first agent, for a fleet of several processes
+    #[arg(long, default_value_t = 0)]
+    first: usize,
     /// Machines that join in a second
     #[arg(long, default_value_t = 1_000.0)]
     rate: f64,
@@ -32,7 +35,12 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let cli = Cli::parse();
     gpu_agent::sys::descriptors::raise();
     let spread = Duration::try_from_secs_f64(cli.agents as f64 / cli.rate)?;
-    let fleet = Fleet::start(&cli.server, &Identity::new(&cli.cluster, &cli.join_token)?, cli.agents, spread);
+    let fleet = Fleet::start(
+        &cli.server,
+        &Identity::new(&cli.cluster, &cli.join_token)?,
+        cli.first..cli.first + cli.agents,
+        spread,
+    );
     while writeln!(std::io::stdout(), "{}", serde_json::to_string(&fleet.census())?).is_ok() {
         tokio::time::sleep(Duration::from_millis(500)).await;
     }

@@ -5,21 +5,30 @@ from .cluster import ARES, Cluster, cpu_s, example, rss_kib, say
 
 # Three times as long as a machine may be silent and still get work: a lease that a change of the leader endangers would end.
 LEASE = "20s"
+# An agent may connect to every replica, and the agents of a process share its open file limit.
+AGENTS_PER_PROCESS = 5_000
 
 
 class Fleet:
     """Simulated machines, and the newest of their figures."""
 
     def __init__(self, cluster, machines):
-        self.process = subprocess.Popen([example("fleet"), "--agents", str(machines)], env=cluster.env, stdout=subprocess.PIPE, text=True)
-        cluster.agents.append(self.process)
-        self.census, self.at = {}, 0.0
-        threading.Thread(target=self.read, daemon=True).start()
-        cluster.until(lambda: self.census["heard"] == machines, "all machines", within=300)
+        self.reports = {}
+        for first in range(0, machines, AGENTS_PER_PROCESS):
+            agents = min(AGENTS_PER_PROCESS, machines - first)
+            args = ["--first", str(first), "--agents", str(agents)]
+            process = subprocess.Popen([example("fleet"), *args], env=cluster.env, stdout=subprocess.PIPE, text=True)
+            cluster.agents.append(process)
+            threading.Thread(target=self.read, args=(first, process), daemon=True).start()
+            cluster.until(lambda: self.reports[first]["heard"] == agents, "all machines", within=300)
 
-    def read(self):
-        for line in self.process.stdout:
-            self.census, self.at = json.loads(line), time.monotonic()
+    def read(self, first, process):
+        for line in process.stdout:
+            report = json.loads(line)
+            self.reports[first] = {**report, "oldest_ack": time.monotonic() - report["longest_silence_ms"] / 1e3}
+
+    def all(self, name):
+        return [report[name] for report in self.reports.values()]
 
 
 def seconds_of(cluster, *args):
@@ -43,7 +52,7 @@ def of_size(machines):
         figures = {"join_cpu_s": round(sum(cluster.cpu_all_s()), 1)}
         began = time.monotonic()
         cluster.ares("submit", "--array", f"1-{machines}", "--gpus", "8", "--lease-ttl", LEASE, "--", "sleep", "1d")
-        cluster.until(lambda: fleet.census["running"] == machines, "a job on each machine", within=300)
+        cluster.until(lambda: sum(fleet.all("running")) == machines, "a job on each machine", within=300)
         figures["start_all_s"] = round(time.monotonic() - began, 1)
         load(cluster, "--clients", "8", "--batch", "50", "--seconds", "600", "--jobs", str(10 * machines))
         last = cluster.ares("submit", "--gpus", "8", "--", "true")
@@ -65,13 +74,13 @@ def of_size(machines):
         killed = time.monotonic()
         del cluster.replicas[at]
         # Half a second later no answer of the old leader is under way.
-        cluster.until(lambda: fleet.at - fleet.census["longest_silence_ms"] / 1e3 > killed + 0.5, "all machines again", within=120)
-        figures["heard_again_s"] = round(fleet.at - killed, 1)
+        cluster.until(lambda: min(fleet.all("oldest_ack")) > killed + 0.5, "all machines again", within=120)
+        figures["heard_again_s"] = round(time.monotonic() - killed, 1)
         time.sleep(max(0, killed + 10 - time.monotonic()))
         figures["submit_p99_s"] = round(load(cluster, "--clients", "4", "--seconds", "3")["p99_ms"] / 1e3, 4)
         time.sleep(max(0, killed + 25 - time.monotonic()))
         figures["replica_mib"] = round(max(most_kib, *map(rss_kib, cluster.replicas.values())) / 1024)
-        ended = fleet.census["started"] - fleet.census["running"]
+        ended = sum(fleet.all("started")) - sum(fleet.all("running"))
         say(figure="fleet", machines=machines, waiting=10 * machines, leases_ended=ended, **figures)
         if ended:
             sys.exit("leases have ended")

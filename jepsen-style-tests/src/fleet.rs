@@ -2,6 +2,7 @@
 //! process: a job whose command is `true` ends at once, every other one runs until it is stopped or its lease ends.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -13,6 +14,7 @@ use gpu_agent::agent::core::part::RankState;
 use gpu_agent::agent::core::{Action, AttemptListing, Core, Event, Launch};
 use gpu_agent::clock::boot_ms;
 use gpu_agent::ipc::record::{Cause, Exit, Outcome, ResourceUsage};
+use proto::client::Jitter;
 use proto::{Client, Identity, reason, v1};
 use serde::Serialize;
 use tokio::sync::mpsc;
@@ -51,16 +53,17 @@ pub struct FleetStats {
 }
 
 impl Fleet {
-    /// Starts the agents `n00000`, `n00001` ..., one after the other within `spread`.
-    pub fn start(servers: &[String], identity: &Identity, agents: usize, spread: Duration) -> Self {
+    /// Starts the agents with these numbers (`n00000`, `n00001` ...), one after the other within `spread`.
+    pub fn start(servers: &[String], identity: &Identity, numbers: Range<usize>, spread: Duration) -> Self {
+        let agents = numbers.len();
         let machines: Vec<Arc<AgentStats>> = (0..agents).map(|_| Arc::default()).collect();
         let mut tasks = JoinSet::new();
-        for (number, figures) in machines.iter().enumerate() {
+        for (index, figures) in machines.iter().enumerate() {
             let client = Client::new(servers.to_vec(), identity.clone()).with_patience(RPC_TIMEOUTS);
-            let (figures, wait) = (figures.clone(), spread.mul_f64(number as f64 / agents as f64));
+            let (figures, wait) = (figures.clone(), spread.mul_f64(index as f64 / agents as f64));
             tasks.spawn(async move {
                 tokio::time::sleep(wait).await;
-                run(number, client, figures).await;
+                run(numbers.start + index, client, figures).await;
             });
         }
         Self { machines, _agents: tasks }
@@ -126,6 +129,7 @@ async fn run(number: usize, client: Client, figures: Arc<AgentStats>) {
             }
             agent.act(action);
         }
+        agent.client.set_jitter(Jitter::new(agent.core.max_jitter(), agent.core.time_to_renew(now)));
         agent.figures.running.store(agent.parts.values().filter(|part| part.has_started).count() as u64, Relaxed);
     }
 }
@@ -154,11 +158,7 @@ impl Agent {
     fn act(&mut self, action: Action) {
         match action {
             Action::Register(listing) => self.register(listing),
-            Action::Doubt => {
-                if let Some(leader) = self.session.as_ref().and_then(|session| session.leader.as_ref()) {
-                    self.client.found_silent(leader);
-                }
-            }
+            Action::Doubt => self.session.iter().for_each(Session::doubt),
             Action::Connect => {
                 self.sessions += 1;
                 let (hello, told) = (self.message(0, Vec::new()), self.told.clone());

@@ -31,6 +31,10 @@ pub struct State {
     /// The newest heartbeat's.
     pub remark: String,
     pub muted: bool,
+    /// New sessions and fetches get no response; `stalled_calls` counts them.
+    pub stalls: bool,
+    pub stalled_calls: u64,
+    pub sessions: u64,
     pub takes_no_reports: bool,
     pub reports_refused: u64,
     pub supersede: bool,
@@ -219,6 +223,8 @@ impl Agents for Leader {
         if self.state().is_gone {
             return Err(proto::error::refusal(proto::reason::STOPPING, "it is gone"));
         }
+        self.stall().await;
+        self.state().sessions += 1;
         let mut up = request.into_inner();
         let (down, stream) = mpsc::channel(64);
         let leader = self.clone();
@@ -272,6 +278,7 @@ impl Agents for Leader {
         &self,
         request: Request<v1::FetchBodiesRequest>,
     ) -> Result<Response<v1::FetchBodiesReply>, Status> {
+        self.stall().await;
         let state = self.state();
         let bodies = request.into_inner().job_ids.iter().filter_map(|job| state.bodies.get(job).cloned()).collect();
         Ok(Response::new(v1::FetchBodiesReply { bodies }))
@@ -310,6 +317,13 @@ impl Leader {
         });
         state.registrations.push(request);
         Ok(v1::RegisterReply { node_id: at as u32 + 1, epoch: state.epochs, ..reply })
+    }
+
+    async fn stall(&self) {
+        if self.state().stalls {
+            self.state().stalled_calls += 1;
+            std::future::pending::<()>().await;
+        }
     }
 
     async fn commit(&self) {

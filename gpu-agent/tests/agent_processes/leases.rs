@@ -16,6 +16,7 @@ tests![
     the_deadline_kills_the_job_although_the_agent_is_stopped,
     the_deadline_kills_the_job_although_the_agent_is_dead,
     a_job_that_heeds_sigterm_ends_a_grace_before_its_deadline,
+    a_slow_session_renews_leases_until_another_can_be_opened,
     a_stop_is_a_signal_and_after_the_grace_a_kill,
     a_script_saves_although_it_waits_for_a_program,
     what_saves_its_work_keeps_the_processes_that_it_needs,
@@ -116,6 +117,23 @@ async fn a_job_that_heeds_sigterm_ends_a_grace_before_its_deadline() {
     assert_eq!((exits[0].exit.as_ref().unwrap().code, exits[0].cause.as_str()), (4, "LEASE_END"));
     assert!(recorded_exit(&site, 203).await.0 < control(&site, 203).deadline());
     assert!(site.log(203, 0).ends_with("saved\n"), "{}", site.log(203, 0));
+}
+
+async fn a_slow_session_renews_leases_until_another_can_be_opened() {
+    let leader = Leader::start().await;
+    let mut site = TestNode::new("n1");
+    deaf(&mut site, &leader, lease(290)).await;
+    leader.state().stalls = true;
+    leader.state().muted = true;
+    leader.until("the agent looks for another leader", |state| (state.stalled_calls > 0).then_some(())).await;
+    leader.state().muted = false;
+    let (control, wanted) = (control(&site, 290), boot_ms() + lease(290).ttl_ms);
+    until("the lease is renewed", || control.deadline() >= wanted).await;
+
+    let sessions = leader.state().sessions;
+    leader.state().stalls = false;
+    leader.state().muted = true;
+    leader.until("a silent session is replaced", |state| (state.sessions > sessions).then_some(())).await;
 }
 
 async fn a_stop_is_a_signal_and_after_the_grace_a_kill() {

@@ -2,20 +2,23 @@
 //! each call to the leader; each answer becomes an event.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use futures::FutureExt;
+use futures::future::{Fuse, FusedFuture};
 use proto::client::Patience;
 use proto::desired::Mirror;
 use proto::{Client, reason, v1};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use trust::PLAINTEXT;
 
 /// Messages buffered for the network. A heartbeat that finds the buffer full is not sent, and so not acknowledged.
 const MAX_OUTBOX_MESSAGES: usize = 16;
-/// Wait after the end of a session, or after a failed attempt to open one.
+/// Wait after the end of a session, or after a failed attempt to open one. The client's jitter is added.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 /// Time limits for one attempt at one replica, and for a call with all its attempts.
 pub const RPC_TIMEOUTS: Patience = Patience { call: Duration::from_secs(15), attempt: Duration::from_secs(2) };
@@ -75,6 +78,7 @@ pub enum SessionEvent {
 pub struct Session {
     pub number: u64,
     task: JoinHandle<()>,
+    doubted: Arc<Notify>,
     pub outbox: Option<mpsc::Sender<v1::AgentMessage>>,
     /// Address of the leader with which the session was opened.
     pub leader: Option<String>,
@@ -97,24 +101,48 @@ impl Session {
         troubles: LogThrottle,
     ) -> Self {
         let client = client.with_patience(RPC_TIMEOUTS);
+        let doubted = Arc::new(Notify::new());
+        let doubts = doubted.clone();
         let task = tokio::spawn(async move {
-            if let Err(error) = hold(&client, hello, number, &told).await
-                && troubles.should_log(&error)
-            {
-                tracing::info!(%error, "the session with the leader ended");
+            if let Err(error) = hold(&client, hello, number, &told, &doubts, &troubles).await {
+                if troubles.should_log(&error) {
+                    tracing::info!(%error, "the session with the leader ended");
+                }
+                tokio::time::sleep(RECONNECT_DELAY + client.jitter()).await;
             }
-            tokio::time::sleep(RECONNECT_DELAY).await;
             let _ = told.send((number, SessionEvent::Closed)).await;
         });
-        Self { number, task, outbox: None, leader: None }
+        Self { number, task, doubted, outbox: None, leader: None }
+    }
+
+    /// Closes the session once a leader responds to a probe, unless an acknowledgement arrives first. Closing it right
+    /// away would discard the late acknowledgements of an overloaded leader, and add to its load.
+    pub fn doubt(&self) {
+        self.doubted.notify_one();
     }
 }
 
+/// Returns when a leader responds or the call fails. The session's `leader` is tried last.
+async fn probe(client: &Client, leader: Option<&str>, troubles: &LogThrottle) {
+    tokio::time::sleep(client.jitter()).await;
+    if let Some(leader) = leader {
+        if troubles.should_log(leader) {
+            tracing::warn!(leader, "the leader does not acknowledge heartbeats; asking the other replicas");
+        }
+        client.found_silent(leader);
+    }
+    // In every release, only the leader serves this call. The next session reports any error.
+    let _ = client.fetch_bodies(v1::FetchBodiesRequest::default()).await;
+}
+
+/// Runs the session. `Ok`: it should be replaced without delay.
 async fn hold(
     client: &Client,
     hello: v1::AgentMessage,
     number: u64,
     told: &mpsc::Sender<(u64, SessionEvent)>,
+    doubts: &Notify,
+    troubles: &LogThrottle,
 ) -> Result<(), String> {
     let slot: Arc<Mutex<Option<mpsc::Sender<v1::AgentMessage>>>> = Arc::default();
     let opened = client.leader_call(|transport| {
@@ -139,12 +167,28 @@ async fn hold(
         }
     };
     let outbox = slot.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).take();
-    let Some(outbox) = outbox else { return Ok(()) };
-    let _ = told.send((number, SessionEvent::Opened(outbox, client.leader()))).await;
+    let outbox = outbox.ok_or("no stream was opened")?;
+    let leader = client.leader();
+    let _ = told.send((number, SessionEvent::Opened(outbox, leader.clone()))).await;
     let mut mirror = Mirror::default();
+    let mut probing = pin!(Fuse::terminated());
     loop {
-        match stream.message().await {
+        let message = tokio::select! {
+            biased;
+            () = doubts.notified() => {
+                if probing.is_terminated() {
+                    probing.set(probe(client, leader.as_deref(), troubles).fuse());
+                }
+                continue;
+            }
+            message = stream.message() => message,
+            () = &mut probing => return Ok(()),
+        };
+        match message {
             Ok(Some(v1::LeaderMessage { what })) => {
+                if matches!(what, Some(v1::leader_message::What::Ack(_))) {
+                    probing.set(Fuse::terminated());
+                }
                 let what = what.map(|what| mirror.whole(what).ok_or("lease updates were missed")).transpose()?;
                 let _ = told.send((number, SessionEvent::Message(v1::LeaderMessage { what }))).await;
             }

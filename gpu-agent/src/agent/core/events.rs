@@ -121,7 +121,8 @@ impl Event {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
     Register(AttemptListing),
-    /// The leader of the present session does not answer: ask it after all other replicas.
+    /// An acknowledgement is overdue: look for a leader that responds. The session stays open meanwhile, and
+    /// [`Event::Disconnected`] follows if it is to be replaced.
     Doubt,
     /// Open a session with the leader, and close the present one.
     Connect,

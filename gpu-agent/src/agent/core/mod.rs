@@ -11,6 +11,7 @@ mod tests;
 mod unresolved;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use proto::{reason, v1};
 
@@ -26,11 +27,15 @@ use unresolved::UnresolvedAttempts;
 
 /// Heartbeat interval if the leader names none.
 pub const HEARTBEAT_MS: u64 = 2_000;
-/// After this many intervals without an acknowledgement the session ends, and another replica is asked.
+/// After this many intervals without an acknowledgement the agent looks for another leader.
 const MAX_MISSED_HEARTBEATS: u64 = 2;
 /// The same limit as a share of the shortest lease on this machine: the rest of the lease must suffice to find the next
-/// leader. It doubles with each session that acknowledges nothing, since the leader may be slow and not dead.
+/// leader. It doubles with each consecutive timeout, since the leader may be slow and not dead.
 const ACK_TIMEOUT_LEASE_DIVISOR: u64 = 8;
+/// After a failover, agents spread their reconnects so that replicas see about this many per second.
+const RECONNECTS_PER_SECOND: u64 = 2_000;
+/// Below the time after which a new leader considers a node silent.
+const MAX_JITTER_MS: u64 = 5_000;
 /// With more attempts than this on their way to a start, reports wait a millisecond for each, up to a limit.
 const BATCH_THRESHOLD: u64 = 8;
 const MAX_BATCH_DELAY_MS: u64 = 100;
@@ -80,6 +85,8 @@ pub struct Core {
     /// The leader knows a newer epoch of this node, or none.
     is_stale: bool,
     cluster_id: String,
+    /// The cluster's size, from the last acknowledgement.
+    nodes: u32,
     heartbeat_ms: u64,
     keeper: LeaseTracker,
     connected: bool,
@@ -87,7 +94,7 @@ pub struct Core {
     last_beat: u64,
     /// Since when this session waits for an acknowledgement; `None` = its newest heartbeat is acknowledged.
     unheard_since: Option<u64>,
-    /// Consecutive sessions that acknowledged nothing.
+    /// Consecutive acknowledgement timeouts.
     silences: u32,
     /// Highest (generation, index) of an accepted desired set.
     seen: (u32, u64),
@@ -123,6 +130,7 @@ impl Core {
             epoch: 0,
             is_stale: false,
             cluster_id: String::new(),
+            nodes: 0,
             heartbeat_ms: HEARTBEAT_MS,
             keeper: LeaseTracker::default(),
             connected: false,
@@ -460,6 +468,7 @@ impl Core {
                 let is_newest = ack.heartbeat >= self.keeper.number();
                 self.unheard_since = (!is_newest).then_some(now);
                 self.silences = 0;
+                self.nodes = ack.nodes;
                 self.beat_first = false;
                 let moved = self.keeper.acked(ack.heartbeat, &ack.tokens, now);
                 actions.extend(moved.into_iter().map(|(token, deadline)| Action::Extend { token, deadline }));
@@ -713,9 +722,9 @@ impl Core {
             return;
         }
         if self.unheard_since.is_some_and(|since| now.saturating_sub(since) > self.patience()) {
-            self.connected = false;
+            self.unheard_since = Some(now);
             self.silences += 1;
-            actions.extend([Action::Doubt, Action::Connect]);
+            actions.push(Action::Doubt);
             return;
         }
         // A heartbeat that is under way serves the waiting start as well.
@@ -727,6 +736,19 @@ impl Core {
             let tokens = self.parts.iter().filter(|(_, part)| part.is_alive()).map(|(token, _)| *token).collect();
             actions.push(Action::Heartbeat { number: self.keeper.beat(now), tokens });
         }
+    }
+
+    /// The longest random delay before a reconnect or a retry.
+    pub fn max_jitter(&self) -> Duration {
+        Duration::from_millis((u64::from(self.nodes) * 1_000 / RECONNECTS_PER_SECOND).min(MAX_JITTER_MS))
+    }
+
+    /// The time until the first attempt gets SIGTERM, unless its lease is renewed.
+    pub fn time_to_renew(&self, now: u64) -> Option<Duration> {
+        let alive = self.parts.iter().filter(|(_, part)| part.is_alive());
+        let left =
+            alive.filter_map(|(token, part)| Some(self.keeper.deadline(*token)?.saturating_sub(now + part.grace_ms)));
+        left.min().map(Duration::from_millis)
     }
 
     /// How long a heartbeat may stay unacknowledged, in ms.

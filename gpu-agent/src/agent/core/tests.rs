@@ -268,8 +268,27 @@ fn heartbeats_go_out_every_interval_and_silence_leads_to_another_replica() {
     for now in [3_000, 5_000, 7_000] {
         assert!(heartbeat(&core.step(Event::Tick, now)).is_some());
     }
-    assert_eq!(core.step(Event::Tick, 9_000), vec![Action::Doubt, Action::Connect]);
-    assert_eq!(core.step(Event::Tick, 9_100), vec![], "once");
+    assert_eq!(core.step(Event::Tick, 9_000), vec![Action::Doubt]);
+    let actions = core.step(Event::Tick, 9_100);
+    assert!(actions.len() == 1 && heartbeat(&actions).is_some(), "the leader may only be slow: {actions:?}");
+    assert_eq!(core.step(Event::Disconnected, 9_200), vec![Action::Connect]);
+}
+
+#[test]
+fn jitter_grows_with_the_cluster() {
+    let mut core = core();
+    for (nodes, jitter_ms) in [(0, 0), (2, 1), (1_000, 500), (20_000, 5_000)] {
+        let ack = v1::HeartbeatAck { epoch: core.epoch(), incarnation: 1, nodes, ..Default::default() };
+        core.step(message(What::Ack(ack)), 3_000);
+        assert_eq!(core.max_jitter().as_millis(), jitter_ms, "{nodes} nodes");
+    }
+}
+
+#[test]
+fn a_lease_must_be_renewed_before_its_grace_period() {
+    assert_eq!(core().time_to_renew(2_000), None);
+    let left = [2_000, 10_500].map(|now| running(7).time_to_renew(now).map(|left| left.as_millis()));
+    assert_eq!(left, [Some(8_000), Some(0)]);
 }
 
 /// With a lease of 10 s, the rank is told to end 7.5 s after the last acknowledged heartbeat.

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, mpsc as blocking};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use proto::client::{Client, Identity as Caller};
+use proto::client::{Client, Identity as Caller, Jitter};
 use proto::v1;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinHandle;
@@ -138,6 +138,7 @@ async fn event_loop(options: Options, mut stop: BoxFuture<'_, ()>) -> Result<Exi
             agent.take_health();
         }
         let actions = agent.core.steps(events, boot_ms());
+        agent.client.set_jitter(Jitter::new(agent.core.max_jitter(), agent.core.time_to_renew(boot_ms())));
         news_of.into_iter().for_each(|token| agent.start_epilog(token));
         for action in actions {
             if let Some(left) = agent.act(action)? {
@@ -356,14 +357,7 @@ impl Agent {
     fn act(&mut self, action: Action) -> Result<Option<ExitReason>, Error> {
         match action {
             Action::Register(listing) => self.register(listing),
-            Action::Doubt => {
-                if let Some(leader) = self.session.as_ref().and_then(|session| session.leader.as_ref()) {
-                    if self.troubles.should_log(leader) {
-                        tracing::warn!(leader, "the leader does not acknowledge heartbeats; asking the other replicas");
-                    }
-                    self.client.found_silent(leader);
-                }
-            }
+            Action::Doubt => self.session.iter().for_each(Session::doubt),
             Action::Connect => {
                 self.sessions += 1;
                 let (hello, told) = (self.message(0, Vec::new()), self.senders.sessions.clone());

@@ -173,8 +173,8 @@ impl World {
         let Some(process) = machine.agent.as_deref_mut() else { return };
         match action {
             Action::Register(listing) => self.register(agent, listing),
-            // Its calls choose their replicas by themselves.
-            Action::Doubt => {}
+            // As if another leader responded at once. Its calls choose their replicas by themselves.
+            Action::Doubt => self.agent_step(agent, Told::Disconnected),
             // No job here has an image.
             Action::Contain { .. } => {}
             Action::Connect => {

@@ -110,6 +110,7 @@ pub fn answer_to(
             heartbeat: number,
             tokens: tokens.into_iter().map(|token| token.0).collect(),
             incarnation: state.meta.generation,
+            nodes: state.nodes.len() as u32,
             ..Default::default()
         }),
         HeartbeatResponse::Reregister { superseded, reason } => {
