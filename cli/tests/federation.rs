@@ -157,8 +157,12 @@ fn a_job_runs_in_a_partner_and_is_followed_at_home() {
         (["--region", "europe", "--gpus", "1"], "berlin: it is not in region europe"),
         (["--cluster", "berlin", "--gpus", "64"], "berlin: it has 8 such GPUs, the job needs 64"),
     ] {
-        let waits = munich.ares(&[&["submit"], &options[..], &["--", "true"]].concat()).ok().says(&["WARNING", why]);
-        munich.ares(&["cancel", waits.out.trim()]).ok();
+        // The reason depends on a recent response from berlin.
+        munich.until(why, |munich| {
+            let waits = munich.ares(&[&["submit"], &options[..], &["--", "true"]].concat()).ok();
+            munich.ares(&["cancel", waits.out.trim()]).ok();
+            waits.err.contains("WARNING") && waits.err.contains(why)
+        });
     }
     berlin.ares(&["clusters", "set", "--price", "v10=1"]).ok().says(&["type v100 have no price"]);
     let array = munich.submit(&["--cluster", "berlin", "--array", "3-5"], "echo task $ARES_TASK_INDEX");
