@@ -193,7 +193,13 @@ async fn hold(
                 let _ = told.send((number, SessionEvent::Message(v1::LeaderMessage { what }))).await;
             }
             Ok(None) => return Err("the leader closed it".into()),
-            Err(status) => return Err(status.message().to_owned()),
+            Err(status) => {
+                // Keep-alive can close the stream during the probe's delay. The next session must not start at this leader.
+                if let Some(leader) = leader.as_deref().filter(|_| !probing.is_terminated()) {
+                    client.found_silent(leader);
+                }
+                return Err(status.message().to_owned());
+            }
         }
     }
 }
