@@ -97,8 +97,13 @@ fn machines_come_back_to_a_restored_cluster_by_its_old_token() {
 fn a_copy_beside_its_original_is_named_in_both_logs() {
     let cluster = Cluster::start();
     let (original, copy) = (cluster.path("r0"), cluster.path("copy"));
-    let copied = Command::new("cp").arg("-a").args([&original, &copy]).status().expect("cp runs");
-    assert!(copied.success());
+    cluster.until("the replica changes no file during the copy", |_| {
+        let _ = std::fs::remove_dir_all(&copy);
+        let succeeds = |program, flags| {
+            Command::new(program).arg(flags).args([&original, &copy]).status().expect("it runs").success()
+        };
+        original.join("members.json").exists() && succeeds("cp", "-a") && succeeds("diff", "-rq")
+    });
     let mut command = ares(&["server", "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.2:0", "--dir"]);
     command.arg(&copy);
     let refused = run(command).code(5).says(&["has the same id", "127.0.0.2:"]);

@@ -106,7 +106,11 @@ fn copy(from: &Path) -> tempfile::TempDir {
     let to = tempfile::tempdir().expect("a directory");
     for item in std::fs::read_dir(from).expect("list") {
         let path = item.expect("list").path();
-        std::fs::copy(&path, to.path().join(path.file_name().expect("a name"))).expect("copy");
+        match std::fs::copy(&path, to.path().join(path.file_name().expect("a name"))) {
+            // The log's thread has renamed or purged it since the listing.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return copy(from),
+            copied => copied.expect("copy"),
+        };
     }
     to
 }

@@ -158,9 +158,15 @@ async fn why_it_stops(replica: &Replica) -> String {
     why.clone().unwrap_or_default()
 }
 
-fn copy(from: &Path, to: &Path) {
-    let copied = Program::new("cp").arg("-a").arg(from).arg(to).status().expect("cp runs");
-    assert!(copied.success());
+/// Copies a running replica's directory, and repeats that if a file changed meanwhile.
+async fn copy(from: &Path, to: &Path) {
+    let succeeds =
+        |program, flags| Program::new(program).arg(flags).args([from, to]).status().expect("it runs").success();
+    let copied = until(SOON, || {
+        let _ = std::fs::remove_dir_all(to);
+        (from.join("members.json").exists() && succeeds("cp", "-a") && succeeds("diff", "-rq")).then_some(())
+    });
+    copied.await.expect("a consistent copy");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -169,7 +175,7 @@ async fn a_copy_beside_its_original_is_refused() {
     group.open_session(1).await;
     let original = (group.leader().await + 1) % 3;
     let beside = group.add_place().await;
-    copy(&group.places[original].dir, &group.places[beside].dir);
+    copy(&group.places[original].dir, &group.places[beside].dir).await;
     let refused = group.start(beside, Mode::Resume).await.expect_err("the original runs");
     let there = group.places[original].peer_addr.to_string();
     assert!(matches!(&refused, StartError::Twice { there: at, .. } if *at == there), "{refused}");
