@@ -235,11 +235,7 @@ impl Client {
 
     /// Draws a delay within the limit of [`Client::set_jitter`].
     pub fn jitter(&self) -> Duration {
-        self.jitter_limit().mul_f64(rand::random())
-    }
-
-    fn jitter_limit(&self) -> Duration {
-        self.known().jitter.limit(Instant::now())
+        self.known().jitter.limit(Instant::now()).mul_f64(rand::random())
     }
 
     /// The last leader that answered, `host:port`.
@@ -267,7 +263,8 @@ impl Client {
 
     fn attempts(&self, target: Target) -> Attempts<'_> {
         if target == Target::Leader || self.stays {
-            return Attempts::new(self, self.leader(), 0, target == Target::Leader);
+            let start = self.known().jitter.first_replica();
+            return Attempts::new(self, self.leader(), start, target == Target::Leader);
         }
         let start = {
             let mut known = self.known();

@@ -60,9 +60,10 @@ const MIN_RETRY_BUDGET_MS: u64 = 100;
 /// One call's path through the replicas.
 #[derive(Clone, Debug)]
 pub struct Retry {
-    /// Silent replicas last.
+    /// Replicas that were silent at the start come last.
     servers: Vec<String>,
     silent: Vec<String>,
+    start: usize,
     at: usize,
     target: Option<String>,
     /// Replicas asked since the last wait.
@@ -92,6 +93,7 @@ impl Retry {
         let at = if servers.is_empty() { 0 } else { start % servers.len() };
         Self {
             servers,
+            start,
             silent: Vec::new(),
             at,
             target: first,
@@ -115,12 +117,21 @@ impl Retry {
     pub fn after_others(mut self, silent: Vec<String>) -> Self {
         let (last, mut order): (Vec<String>, _) =
             std::mem::take(&mut self.servers).into_iter().partition(|server| silent.contains(server));
-        self.at = if order.is_empty() { self.at } else { self.at % order.len() };
+        if let Some(first) = self.start.checked_rem(order.len()) {
+            order.rotate_left(first);
+            self.at = 0;
+        }
         order.extend(last);
         self.servers = order;
         self.target.take_if(|target| silent.contains(target));
         self.silent = silent;
         self
+    }
+
+    /// Updates the silent replicas during the call. Otherwise one that has frozen since would be preferred, round after
+    /// round, to a leader that was slow once.
+    pub fn set_silent(&mut self, silent: Vec<String>) {
+        self.silent = silent;
     }
 
     /// Which replicas may still take the call once all were asked; `None`: all of them. Without any of these the call ends
@@ -154,8 +165,14 @@ impl Retry {
                 self.wait(now_ms)
             }
             Event::Unreachable => {
+                let was_leader = self.target.is_some();
                 self.next_server(now_ms);
-                self.call_unasked(now_ms)
+                // The follower that named the leader can relay, whereas a silent replica may cost a whole timeout.
+                if was_leader && self.unasked().is_some_and(|at| self.silent.contains(&self.servers[at])) {
+                    self.wait(now_ms)
+                } else {
+                    self.call_unasked(now_ms)
+                }
             }
             Event::Stranger | Event::Unknown | Event::Barred => {
                 let stranger = self.target.take().unwrap_or_else(|| self.servers[self.at].clone());
@@ -188,10 +205,11 @@ impl Retry {
 
     /// Drops the named leader that failed; without one, moves on in the list.
     fn next_server(&mut self, now_ms: u64) {
-        let answering = self.servers.iter().filter(|server| !self.silent.contains(server)).count();
-        let round = if now_ms < SKIP_SILENT_PERIOD_MS && answering > 0 { answering } else { self.servers.len() };
-        if self.target.take().is_none() && round > 0 {
-            self.at = (self.at + 1) % round;
+        let all = self.servers.len();
+        if self.target.take().is_none() && all > 0 {
+            let is_skipped = |at: &usize| now_ms < SKIP_SILENT_PERIOD_MS && self.silent.contains(&self.servers[*at]);
+            let next = (1..=all).map(|step| (self.at + step) % all).find(|at| !is_skipped(at));
+            self.at = next.unwrap_or((self.at + 1) % all);
         }
     }
 
@@ -315,6 +333,52 @@ mod tests {
 
         let mut retry = Retry::new(vec!["a".into()], Some("a".into()), 0, 10_000, 1_000).after_others(vec!["a".into()]);
         assert_eq!(retry.step(Event::Ready, 0), call("a"), "there is no other");
+    }
+
+    #[test]
+    fn a_frozen_replica_costs_one_timeout_whichever_replicas_were_silent() {
+        let servers = ["a", "b", "c", "d", "e"].map(String::from);
+        for (frozen, leader) in (0..25).map(|n| (&servers[n / 5], &servers[n % 5])).filter(|(a, b)| a != b) {
+            for (mask, start) in (0..32).flat_map(|mask| (0..5).map(move |start| (mask, start))) {
+                let mut silent: Vec<_> = (0..5).filter(|n| mask >> n & 1 == 1).map(|n| servers[n].clone()).collect();
+                let mut retry = Retry::new(servers.to_vec(), None, start, 10_000, 1_000).after_others(silent.clone());
+                let (mut event, mut now) = (Event::Ready, 0);
+                while now < 2_000 {
+                    (event, now) = match retry.step(event, now) {
+                        Action::Call { addr, .. } if addr == *leader => break,
+                        Action::Call { addr, timeout_ms } if addr == *frozen => {
+                            silent.push(addr);
+                            (Event::Lost, now + timeout_ms)
+                        }
+                        Action::Call { addr, .. } => {
+                            silent.retain(|server| *server != addr);
+                            (Event::NotLeader(Some(leader.clone())), now + 1)
+                        }
+                        Action::Wait { ms } => (Event::Ready, now + ms),
+                        Action::GiveUp => panic!("there is time"),
+                    };
+                    retry.set_silent(silent.clone());
+                }
+                assert!(now < 2_000, "frozen {frozen}, leader {leader}, silent {mask:05b}, start {start}");
+            }
+        }
+    }
+
+    #[test]
+    fn calls_start_evenly_at_the_responsive_replicas() {
+        for (start, first) in ["b", "c", "b", "c"].into_iter().enumerate() {
+            let mut retry = Retry::new(retry().servers, None, start, 10_000, 1_000).after_others(vec!["a".into()]);
+            assert_eq!(retry.step(Event::Ready, 0), call(first));
+        }
+    }
+
+    #[test]
+    fn a_follower_is_asked_to_relay_before_a_silent_replica_is_tried() {
+        let mut retry = retry().after_others(vec!["a".into()]);
+        assert_eq!(retry.step(Event::Ready, 0), call("b"));
+        assert_eq!(retry.step(Event::NotLeader(Some("c".into())), 1), call("c"));
+        assert_eq!(retry.step(Event::Unreachable, 1_001), Action::Wait { ms: INITIAL_BACKOFF_MS });
+        assert_eq!(retry.step(Event::Ready, 1_011), call("b"));
     }
 
     #[test]

@@ -172,6 +172,7 @@ impl<'a> Attempts<'a> {
         if matches!(next, Event::Lost | Event::Unreachable) && asked.elapsed() >= SILENCE_THRESHOLD {
             self.client.known().silent.insert(addr.to_owned(), Instant::now());
         }
+        self.retry.set_silent(self.client.silent());
         self.note_no_leader(addr, &next);
         self.note_barred(&next);
         self.keep(failure, next == Event::Lost);
@@ -249,7 +250,7 @@ impl<'a> Attempts<'a> {
 
 fn retry(client: &Client, servers: Vec<String>, first: Option<String>, start: usize) -> Retry {
     let ms = |time: Duration| time.as_millis() as u64;
-    let attempt = client.patience.attempt.max(client.jitter_limit());
+    let attempt = client.patience.attempt.max(client.known().jitter.max);
     Retry::new(servers, first, start, ms(client.patience.call), ms(attempt)).doubling_to(ms(client.longest_attempt))
 }
 

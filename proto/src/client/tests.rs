@@ -81,6 +81,21 @@ async fn so_is_a_question_that_the_leader_alone_answers() {
 }
 
 #[tokio::test]
+async fn a_leader_that_was_slow_is_reached_although_a_follower_is_frozen() {
+    let servers = ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"];
+    let timeouts = Patience { call: Duration::from_secs(60), attempt: Duration::from_millis(600) };
+    let client = Client::new(servers.map(String::from).into(), Identity::default()).with_patience(timeouts);
+    client.found_silent(servers[2]);
+    let response = |attempt| match attempt {
+        0 => None,
+        1 => Some(crate::error::not_leader(Some(servers[2]))),
+        _ => Some(Status::ok("")),
+    };
+    call(&client, true, response).await.unwrap();
+    assert_eq!(client.leader().as_deref(), Some(servers[2]));
+}
+
+#[tokio::test]
 async fn jitter_delays_a_call_in_progress_but_not_beyond_its_deadline() {
     let client = client(500);
     let no_leader = |number| {

@@ -13,6 +13,7 @@ mod unresolved;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use proto::client::Jitter;
 use proto::{reason, v1};
 
 use super::data_dir::fence::FenceEntry;
@@ -32,10 +33,6 @@ const MAX_MISSED_HEARTBEATS: u64 = 2;
 /// The same limit as a share of the shortest lease on this machine: the rest of the lease must suffice to find the next
 /// leader. It doubles with each consecutive timeout, since the leader may be slow and not dead.
 const ACK_TIMEOUT_LEASE_DIVISOR: u64 = 8;
-/// After a failover, agents spread their reconnects so that replicas see about this many per second.
-const RECONNECTS_PER_SECOND: u64 = 2_000;
-/// Below the time after which a new leader considers a node silent.
-const MAX_JITTER_MS: u64 = 5_000;
 /// With more attempts than this on their way to a start, reports wait a millisecond for each, up to a limit.
 const BATCH_THRESHOLD: u64 = 8;
 const MAX_BATCH_DELAY_MS: u64 = 100;
@@ -740,7 +737,7 @@ impl Core {
 
     /// The longest random delay before a reconnect or a retry.
     pub fn max_jitter(&self) -> Duration {
-        Duration::from_millis((u64::from(self.nodes) * 1_000 / RECONNECTS_PER_SECOND).min(MAX_JITTER_MS))
+        Jitter::max_for_nodes(self.nodes)
     }
 
     /// The time until the first attempt gets SIGTERM, unless its lease is renewed.
