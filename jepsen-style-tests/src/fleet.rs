@@ -138,8 +138,8 @@ impl Agent {
     fn heard(&mut self, number: u64, told: SessionEvent) -> Option<Event> {
         let session = self.session.as_mut().filter(|session| session.number == number)?;
         Some(match told {
-            SessionEvent::Opened(outbox, leader) => {
-                (session.outbox, session.leader) = (Some(outbox), leader);
+            SessionEvent::Opened(stream) => {
+                session.stream = Some(stream);
                 Event::Connected
             }
             SessionEvent::Message(message) => {
@@ -149,7 +149,7 @@ impl Agent {
                 Event::FromLeader(message)
             }
             SessionEvent::Closed | SessionEvent::Removed(_) => {
-                session.outbox = None;
+                session.stream = None;
                 Event::Disconnected
             }
         })
@@ -165,8 +165,8 @@ impl Agent {
                 self.session = Some(Session::open(&self.client, hello, self.sessions, told, LogThrottle::default()));
             }
             Action::Heartbeat { number, tokens } => {
-                if let Some(outbox) = self.session.as_ref().and_then(|session| session.outbox.as_ref()) {
-                    let _ = outbox.try_send(self.message(number, tokens));
+                if let Some(session) = &self.session {
+                    session.send(self.message(number, tokens));
                 }
             }
             Action::Fetch(job_ids) => self.ask(|client| async move {

@@ -31,10 +31,14 @@ pub struct State {
     /// The newest heartbeat's.
     pub remark: String,
     pub muted: bool,
-    /// New sessions and fetches get no response; `stalled_calls` counts them.
+    /// New sessions wait while this is set; `stalled_calls` counts them.
     pub stalls: bool,
     pub stalled_calls: u64,
     pub sessions: u64,
+    /// The next heartbeat ends its stream.
+    pub closes_stream: bool,
+    /// Messages with heartbeat number 0.
+    pub hellos: u64,
     pub takes_no_reports: bool,
     pub reports_refused: u64,
     pub supersede: bool,
@@ -236,6 +240,7 @@ impl Agents for Leader {
                     message = up.message() => {
                         let Ok(Some(message)) = message else { return };
                         if leader.state().is_gone { return }
+                        if std::mem::take(&mut leader.state().closes_stream) { return }
                         let first = agent.is_none();
                         agent = leader.answer(&message, &down).await;
                         if first { leader.send_desired(&agent, &down).await; }
@@ -278,7 +283,6 @@ impl Agents for Leader {
         &self,
         request: Request<v1::FetchBodiesRequest>,
     ) -> Result<Response<v1::FetchBodiesReply>, Status> {
-        self.stall().await;
         let state = self.state();
         let bodies = request.into_inner().job_ids.iter().filter_map(|job| state.bodies.get(job).cloned()).collect();
         Ok(Response::new(v1::FetchBodiesReply { bodies }))
@@ -322,7 +326,7 @@ impl Leader {
     async fn stall(&self) {
         if self.state().stalls {
             self.state().stalled_calls += 1;
-            std::future::pending::<()>().await;
+            self.until("the end of the stall", |state| (!state.stalls).then_some(())).await;
         }
     }
 
@@ -344,6 +348,7 @@ impl Leader {
             let mut state = self.state();
             let (_, name) = state.nodes.get(message.node_id as usize - 1)?.clone();
             state.heartbeats += 1;
+            state.hellos += u64::from(message.heartbeat == 0);
             state.remark.clone_from(&message.remark);
             let tokens = state.leases.get(&name).into_iter().flatten().map(|lease| lease.token).collect();
             let what = if state.supersede {

@@ -17,6 +17,7 @@ tests![
     the_deadline_kills_the_job_although_the_agent_is_dead,
     a_job_that_heeds_sigterm_ends_a_grace_before_its_deadline,
     a_slow_session_renews_leases_until_another_can_be_opened,
+    a_replacement_stream_survives_the_end_of_the_old_one,
     a_stop_is_a_signal_and_after_the_grace_a_kill,
     a_script_saves_although_it_waits_for_a_program,
     what_saves_its_work_keeps_the_processes_that_it_needs,
@@ -134,6 +135,29 @@ async fn a_slow_session_renews_leases_until_another_can_be_opened() {
     leader.state().stalls = false;
     leader.state().muted = true;
     leader.until("a silent session is replaced", |state| (state.sessions > sessions).then_some(())).await;
+}
+
+async fn a_replacement_stream_survives_the_end_of_the_old_one() {
+    let leader = Leader::start().await;
+    let mut site = TestNode::new("n1");
+    deaf(&mut site, &leader, lease(291)).await;
+    leader.state().stalls = true;
+    leader.state().muted = true;
+    leader.until("the agent opens a replacement", |state| (state.stalled_calls > 0).then_some(())).await;
+    // Each registration starts a session of its own.
+    let restarts = || {
+        let state = leader.state();
+        state.hellos as i64 - state.registrations.len() as i64
+    };
+    let before = restarts();
+    leader.state().closes_stream = true;
+    leader.until("the old stream ends", |state| (!state.closes_stream).then_some(())).await;
+    leader.state().muted = false;
+    leader.state().stalls = false;
+
+    leader.grant("n1", lease(292), &["true"]);
+    leader.exits(292).await;
+    assert!(restarts() <= before, "the agent started over");
 }
 
 async fn a_stop_is_a_signal_and_after_the_grace_a_kill() {

@@ -10,10 +10,12 @@ use futures::FutureExt;
 use futures::future::{Fuse, FusedFuture};
 use proto::client::Patience;
 use proto::desired::Mirror;
+use proto::v1::agents_client::AgentsClient;
 use proto::{Client, reason, v1};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
 use trust::PLAINTEXT;
 
 /// Messages buffered for the network. A heartbeat that finds the buffer full is not sent, and so not acknowledged.
@@ -66,22 +68,27 @@ impl LogThrottle {
 
 /// A session's messages to the agent. They carry the session's `number`, since those of an older session are ignored.
 pub enum SessionEvent {
-    /// The sender for the session's messages, and the leader's address.
-    Opened(mpsc::Sender<v1::AgentMessage>, Option<String>),
+    /// Replaces the session's previous stream, if any.
+    Opened(StreamHandle),
     Message(v1::LeaderMessage),
     Closed,
     /// The cluster has removed this machine.
     Removed(proto::Error),
 }
 
+/// The sending half of a stream to the leader.
+pub struct StreamHandle {
+    /// The replica that accepted the stream.
+    pub leader: Option<String>,
+    outbox: mpsc::Sender<v1::AgentMessage>,
+    doubted: Arc<Notify>,
+}
+
 /// A session under way; it ends when this is dropped.
 pub struct Session {
     pub number: u64,
     task: JoinHandle<()>,
-    doubted: Arc<Notify>,
-    pub outbox: Option<mpsc::Sender<v1::AgentMessage>>,
-    /// Address of the leader with which the session was opened.
-    pub leader: Option<String>,
+    pub stream: Option<StreamHandle>,
 }
 
 impl Drop for Session {
@@ -97,110 +104,129 @@ impl Session {
         client: &Client,
         hello: v1::AgentMessage,
         number: u64,
-        told: mpsc::Sender<(u64, SessionEvent)>,
-        troubles: LogThrottle,
+        events: mpsc::Sender<(u64, SessionEvent)>,
+        throttle: LogThrottle,
     ) -> Self {
-        let client = client.with_patience(RPC_TIMEOUTS);
-        let doubted = Arc::new(Notify::new());
-        let doubts = doubted.clone();
-        let task = tokio::spawn(async move {
-            if let Err(error) = hold(&client, hello, number, &told, &doubts, &troubles).await {
-                if troubles.should_log(&error) {
-                    tracing::info!(%error, "the session with the leader ended");
-                }
-                tokio::time::sleep(RECONNECT_DELAY + client.jitter()).await;
-            }
-            let _ = told.send((number, SessionEvent::Closed)).await;
-        });
-        Self { number, task, doubted, outbox: None, leader: None }
+        let task = SessionTask { client: client.with_patience(RPC_TIMEOUTS), number, events, throttle };
+        Self { number, task: tokio::spawn(task.run(hello)), stream: None }
     }
 
-    /// Closes the session once a leader responds to a probe, unless an acknowledgement arrives first. Closing it right
+    /// Drops the message if the stream is closed or its buffer is full. The core notices the missing acknowledgement.
+    pub fn send(&self, message: v1::AgentMessage) {
+        if let Some(stream) = &self.stream {
+            let _ = stream.outbox.try_send(message);
+        }
+    }
+
+    /// Replaces the stream once a leader accepts a new one, unless an acknowledgement arrives first. Closing it right
     /// away would discard the late acknowledgements of an overloaded leader, and add to its load.
     pub fn doubt(&self) {
-        self.doubted.notify_one();
-    }
-}
-
-/// Returns when a leader responds or the call fails. The session's `leader` is tried last.
-async fn probe(client: &Client, leader: Option<&str>, troubles: &LogThrottle) {
-    tokio::time::sleep(client.jitter()).await;
-    if let Some(leader) = leader {
-        if troubles.should_log(leader) {
-            tracing::warn!(leader, "the leader does not acknowledge heartbeats; asking the other replicas");
+        if let Some(stream) = &self.stream {
+            stream.doubted.notify_one();
         }
-        client.found_silent(leader);
     }
-    // In every release, only the leader serves this call. The next session reports any error.
-    let _ = client.fetch_bodies(v1::FetchBodiesRequest::default()).await;
 }
 
-/// Runs the session. `Ok`: it should be replaced without delay.
-async fn hold(
-    client: &Client,
-    hello: v1::AgentMessage,
+struct Stream {
+    handle: StreamHandle,
+    inbox: Streaming<v1::LeaderMessage>,
+}
+
+struct SessionTask {
+    client: Client,
     number: u64,
-    told: &mpsc::Sender<(u64, SessionEvent)>,
-    doubts: &Notify,
-    troubles: &LogThrottle,
-) -> Result<(), String> {
-    let slot: Arc<Mutex<Option<mpsc::Sender<v1::AgentMessage>>>> = Arc::default();
-    let opened = client.leader_call(|transport| {
-        // Each attempt has a stream of its own; the last one becomes the session's.
-        let (outbox, queue) = mpsc::channel(MAX_OUTBOX_MESSAGES);
-        let _ = outbox.try_send(hello.clone());
-        *slot.lock().unwrap_or_else(|poisoned| poisoned.into_inner()) = Some(outbox);
-        async move {
-            let mut agents =
-                v1::agents_client::AgentsClient::new(transport).max_decoding_message_size(proto::client::MAX_MESSAGE);
-            agents.session(ReceiverStream::new(queue)).await
-        }
-    });
-    let mut stream = match opened.await {
-        Ok(stream) => stream,
-        Err(error) => {
-            let text = with_advice(&error);
-            if is_removed(&error) {
-                let _ = told.send((number, SessionEvent::Removed(error))).await;
+    events: mpsc::Sender<(u64, SessionEvent)>,
+    throttle: LogThrottle,
+}
+
+impl SessionTask {
+    async fn run(self, hello: v1::AgentMessage) {
+        let mut next = self.connect(Some(&hello)).await;
+        let error = loop {
+            match next {
+                Ok(stream) => next = self.receive(stream).await,
+                Err(error) => break error,
             }
-            return Err(text);
-        }
-    };
-    let outbox = slot.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).take();
-    let outbox = outbox.ok_or("no stream was opened")?;
-    let leader = client.leader();
-    let _ = told.send((number, SessionEvent::Opened(outbox, leader.clone()))).await;
-    let mut mirror = Mirror::default();
-    let mut probing = pin!(Fuse::terminated());
-    loop {
-        let message = tokio::select! {
-            biased;
-            () = doubts.notified() => {
-                if probing.is_terminated() {
-                    probing.set(probe(client, leader.as_deref(), troubles).fuse());
-                }
-                continue;
-            }
-            message = stream.message() => message,
-            () = &mut probing => return Ok(()),
         };
-        match message {
-            Ok(Some(v1::LeaderMessage { what })) => {
-                if matches!(what, Some(v1::leader_message::What::Ack(_))) {
-                    probing.set(Fuse::terminated());
-                }
-                let what = what.map(|what| mirror.whole(what).ok_or("lease updates were missed")).transpose()?;
-                let _ = told.send((number, SessionEvent::Message(v1::LeaderMessage { what }))).await;
+        if self.throttle.should_log(&error) {
+            tracing::info!(%error, "the session with the leader ended");
+        }
+        tokio::time::sleep(RECONNECT_DELAY + self.client.jitter()).await;
+        self.emit(SessionEvent::Closed).await;
+    }
+
+    async fn emit(&self, event: SessionEvent) {
+        let _ = self.events.send((self.number, event)).await;
+    }
+
+    async fn connect(&self, hello: Option<&v1::AgentMessage>) -> Result<Stream, String> {
+        let opened = self.client.leader_call(|transport| async move {
+            let (outbox, queue) = mpsc::channel(MAX_OUTBOX_MESSAGES);
+            if let Some(hello) = hello {
+                let _ = outbox.try_send(hello.clone());
             }
-            Ok(None) => return Err("the leader closed it".into()),
-            Err(status) => {
-                // Keep-alive can close the stream during the probe's delay. The next session must not start at this leader.
-                if let Some(leader) = leader.as_deref().filter(|_| !probing.is_terminated()) {
-                    client.found_silent(leader);
+            let mut agents = AgentsClient::new(transport).max_decoding_message_size(proto::client::MAX_MESSAGE);
+            Ok(agents.session(ReceiverStream::new(queue)).await?.map(|inbox| (outbox, inbox)))
+        });
+        match opened.await {
+            Ok((outbox, inbox)) => {
+                let handle = StreamHandle { leader: self.client.leader(), outbox, doubted: Arc::default() };
+                Ok(Stream { handle, inbox })
+            }
+            Err(error) => {
+                let text = with_advice(&error);
+                if is_removed(&error) {
+                    self.emit(SessionEvent::Removed(error)).await;
                 }
-                return Err(status.message().to_owned());
+                Err(text)
             }
         }
+    }
+
+    /// Opens a second stream, trying `leader` last. Nothing is sent on it yet: a leader sends desired sets to the stream
+    /// with the newest message, and the agent may still keep the first one.
+    async fn connect_replacement(&self, leader: Option<&str>) -> Result<Stream, String> {
+        tokio::time::sleep(self.client.jitter()).await;
+        if let Some(leader) = leader {
+            if self.throttle.should_log(leader) {
+                tracing::warn!(leader, "the leader does not acknowledge heartbeats; asking the other replicas");
+            }
+            self.client.found_silent(leader);
+        }
+        self.connect(None).await
+    }
+
+    /// Forwards the leader's messages to the agent. Returns the stream's replacement.
+    async fn receive(&self, Stream { handle, mut inbox }: Stream) -> Result<Stream, String> {
+        let (leader, doubted) = (handle.leader.clone(), handle.doubted.clone());
+        self.emit(SessionEvent::Opened(handle)).await;
+        let mut mirror = Mirror::default();
+        let mut replacement = pin!(Fuse::terminated());
+        let error = loop {
+            let message = tokio::select! {
+                biased;
+                () = doubted.notified() => {
+                    if replacement.is_terminated() {
+                        replacement.set(self.connect_replacement(leader.as_deref()).fuse());
+                    }
+                    continue;
+                }
+                message = inbox.message() => message,
+                stream = &mut replacement => return stream,
+            };
+            let what = match message {
+                Ok(Some(message)) => message.what,
+                Ok(None) => break "the leader closed it".to_owned(),
+                Err(status) => break status.message().to_owned(),
+            };
+            if matches!(what, Some(v1::leader_message::What::Ack(_))) {
+                replacement.set(Fuse::terminated());
+            }
+            let what = what.map(|what| mirror.whole(what).ok_or("lease updates were missed")).transpose()?;
+            self.emit(SessionEvent::Message(v1::LeaderMessage { what })).await;
+        };
+        // Keep-alive closes all streams to a frozen leader at once. Starting over would double the next leader's load.
+        if replacement.is_terminated() { Err(error) } else { replacement.await }
     }
 }
 

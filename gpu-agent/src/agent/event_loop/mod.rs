@@ -321,12 +321,12 @@ impl Agent {
     fn heard(&mut self, number: u64, told: SessionEvent) -> Option<Event> {
         let session = self.session.as_mut().filter(|session| session.number == number)?;
         Some(match told {
-            SessionEvent::Opened(outbox, leader) => {
-                let hidden = leader.as_ref().and_then(|leader| warnings::unreachable(&self.options, leader));
+            SessionEvent::Opened(stream) => {
+                let hidden = stream.leader.as_ref().and_then(|leader| warnings::unreachable(&self.options, leader));
                 if let Some(why) = hidden.filter(|why| self.troubles.should_log(why)) {
                     tracing::warn!("this machine can't be reached: {why}");
                 }
-                (session.outbox, session.leader) = (Some(outbox), leader);
+                session.stream = Some(stream);
                 self.health.resend_now();
                 Event::Connected
             }
@@ -344,7 +344,7 @@ impl Agent {
                 Event::FromLeader(message)
             }
             SessionEvent::Closed => {
-                session.outbox = None;
+                session.stream = None;
                 Event::Disconnected
             }
             SessionEvent::Removed(error) => {
@@ -364,10 +364,8 @@ impl Agent {
                 self.session = Some(Session::open(&self.client, hello, self.sessions, told, self.troubles.clone()));
             }
             Action::Heartbeat { number, tokens } => {
-                let message = self.message(number, tokens);
-                if let Some(outbox) = self.session.as_ref().and_then(|session| session.outbox.as_ref()) {
-                    // A full outbox drops the heartbeat; the core notices the missing acknowledgement.
-                    let _ = outbox.try_send(message);
+                if let Some(session) = &self.session {
+                    session.send(self.message(number, tokens));
                 }
             }
             Action::Fetch(job_ids) => self.fetch(job_ids),

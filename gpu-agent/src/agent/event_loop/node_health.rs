@@ -199,7 +199,7 @@ impl Agent {
 
     /// Warnings for operators about a machine that still takes jobs.
     pub(super) fn remark(&self) -> String {
-        let leader = self.session.as_ref().and_then(|session| session.leader.as_ref());
+        let leader = self.session.as_ref().and_then(|session| session.stream.as_ref()?.leader.as_ref());
         let hidden = leader.and_then(|leader| warnings::unreachable(&self.options, leader));
         let undying = self.undying.warning(|token| self.core.job_of(token));
         let (lacks, unreached) = (self.needs.warning(), self.unreached.warning());
