@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use proto::client::Jitter;
 use statemachine::{NodeId, State};
 
 use crate::leader::liveness::HEARTBEAT_TIMEOUT_MS;
@@ -34,6 +35,7 @@ pub struct Decision {
 impl Policy {
     /// Call this about once a second.
     pub fn decide(&mut self, state: &State, keeper: &LeaseTracker, after_ms: u64, now_ms: u64) -> Decision {
+        let after_ms = after_ms.saturating_add(jitter_allowance_ms(state));
         self.last_call_ms.retain(|_, at_ms| now_ms < *at_ms + WINDOW_MS);
         let unheard = keeper.silent_nodes(state, now_ms);
         let silence_ms = |node: &NodeId| keeper.heard_ms_ago(*node, now_ms);
@@ -64,6 +66,12 @@ impl Policy {
         }
         decision
     }
+}
+
+/// In a large cluster a healthy agent stays silent for longer: both its timeout and its delay before the next attempt grow
+/// to the maximum jitter. Rounded down to the interval of decisions.
+fn jitter_allowance_ms(state: &State) -> u64 {
+    (2 * Jitter::max_for_nodes(state.nodes.len() as u32)).as_secs() * 1_000
 }
 
 #[cfg(test)]
@@ -113,6 +121,26 @@ mod tests {
     fn a_leader_that_was_isolated_or_frozen_waits_for_stragglers() {
         assert_eq!(calls(0..300, true, |second, node| (10..100 + 8 * u64::from(node)).contains(&second)), []);
         assert_eq!(calls((0..10).chain(100..300), true, |second, node| node == 1 && (10..130).contains(&second)), []);
+    }
+
+    #[test]
+    fn a_large_cluster_allows_for_the_jitter_of_its_agents() {
+        let mut world = World::new();
+        let (silent, _) = world.register(machine("n1", 1, 1));
+        let job = world.submit(one_gpu());
+        world.place(job, &[silent]).unwrap();
+        let (mut state, others) = (world.state.clone(), (2..=2_000).map(NodeId));
+        for node in others.clone() {
+            state.nodes.insert(node, world.state.nodes.get(&silent).unwrap().clone());
+        }
+        let (mut tracker, mut policy) = (LeaseTracker::new(&state, 0), Policy::default());
+        let fenced_at = (0..20).find(|second| {
+            for node in others.clone() {
+                tracker.record_heartbeat(&state, node, 1, second * 1_000);
+            }
+            policy.decide(&state, &tracker, 10_000, second * 1_000).fence == [silent]
+        });
+        assert_eq!(fenced_at, Some(12));
     }
 
     #[test]
