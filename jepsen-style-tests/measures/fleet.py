@@ -1,5 +1,5 @@
 """Many machines, each with a job that runs, and ten jobs that wait for each."""
-import json, math, subprocess, sys, threading, time
+import json, math, signal, subprocess, sys, threading, time
 
 from .cluster import ARES, Cluster, cpu_s, example, rss_kib, say
 
@@ -46,7 +46,7 @@ def load(cluster, *args):
     return json.loads(out)
 
 
-def of_size(machines):
+def of_size(machines, freeze):
     with Cluster(agents=0) as cluster:
         fleet = Fleet(cluster, machines)
         figures = {"join_cpu_s": round(sum(cluster.cpu_all_s()), 1)}
@@ -70,7 +70,12 @@ def of_size(machines):
         figures["watch_s"] = seconds_of(cluster, "watch", "/state/", "--prefix", "--from", str(revision), "--count", "1")
         most_kib = max(map(rss_kib, cluster.replicas.values()))
 
-        cluster.kill(at)
+        if freeze:
+            cluster.replicas[at].send_signal(signal.SIGSTOP)
+            # It is killed with the agents at the end.
+            cluster.agents.append(cluster.replicas[at])
+        else:
+            cluster.kill(at)
         killed = time.monotonic()
         del cluster.replicas[at]
         # Half a second later no answer of the old leader is under way.
@@ -89,5 +94,5 @@ def of_size(machines):
 
 def fleet(options):
     machines = options.machines or 10_000
-    small, large = of_size(machines // 10), of_size(machines)
+    small, large = of_size(machines // 10, options.freeze), of_size(machines, options.freeze)
     say(figure="fleet", exponents={name: round(math.log10(large[name] / small[name]), 2) for name in large if small[name]})
