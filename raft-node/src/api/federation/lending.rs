@@ -58,10 +58,10 @@ impl Api {
         }
     }
 
-    /// Until there is no partner.
+    /// Until there is no partner and all tasks have ended: a task notifies its partner only after removing it.
     async fn keep_settling(&self, context: &Arc<LeaderContext>) {
         let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::new());
-        while self.replica.with_state(|state| !state.partners.is_empty()) {
+        while !tasks.is_empty() || self.replica.with_state(|state| !state.partners.is_empty()) {
             while tasks.try_join_next().is_some() {}
             running.retain(|_, task: &mut tokio::task::AbortHandle| !task.is_finished());
             for PartnerLink { name, .. } in self.links() {
