@@ -225,7 +225,7 @@ impl SessionTask {
             let what = what.map(|what| mirror.whole(what).ok_or("lease updates were missed")).transpose()?;
             self.emit(SessionEvent::Message(v1::LeaderMessage { what })).await;
         };
-        // Keep-alive closes all streams to a frozen leader at once. Starting over would double the next leader's load.
+        // Keep-alive closes all streams to a frozen leader at once. Starting over would add to the next leader's load.
         if replacement.is_terminated() { Err(error) } else { replacement.await }
     }
 }

@@ -121,8 +121,8 @@ impl Event {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
     Register(AttemptListing),
-    /// An acknowledgement is overdue: look for a leader that responds. The session stays open meanwhile, and
-    /// [`Event::Disconnected`] follows if it is to be replaced.
+    /// An acknowledgement is overdue: open a second stream, and keep the first meanwhile. Unless the acknowledgement
+    /// arrives, [`Event::Connected`] follows on success, and [`Event::Disconnected`] on failure.
     Doubt,
     /// Open a session with the leader, and close the present one.
     Connect,
