@@ -354,11 +354,13 @@ fn stored_values_and_keys_are_encoded_as_they_were() {
 /// A released replica would accept an addition to its level and then fail to decode it. Additions need a higher level.
 #[test]
 fn released_feature_levels_are_frozen() {
-    const RELEASED_LEVEL: u16 = 2;
-    let fields = crate::encoding::extension::FIELDS.iter().filter(|field| field.level <= RELEASED_LEVEL);
-    assert_eq!(fields.count(), 102);
-    let released = commands().into_iter().filter(|command| command.level() <= RELEASED_LEVEL);
-    assert_eq!(released.map(|command| name(&command)).collect::<std::collections::BTreeSet<_>>().len(), 49);
+    for (level, field_count, command_count) in [(2, 102, 49), (3, 142, 57)] {
+        let fields = crate::encoding::extension::FIELDS.iter().filter(|field| field.level <= level);
+        assert_eq!(fields.count(), field_count, "fields up to level {level}");
+        let released = commands().into_iter().filter(|command| command.level() <= level);
+        let names: std::collections::BTreeSet<_> = released.map(|command| name(&command)).collect();
+        assert_eq!(names.len(), command_count, "commands up to level {level}");
+    }
 }
 
 #[test]
