@@ -1,21 +1,7 @@
 //! Texts that `apply` writes into the state. Replicas of different releases must write the same ones, so such a text
 //! changes only with the feature level.
 
-/// The two largest units: `16 h 51 min`, `90 s`.
-pub fn span(ms: u64) -> String {
-    let seconds = ms / 1_000;
-    let two = |large: u64, a: &str, small: u64, b: &str| match small {
-        0 => format!("{large} {a}"),
-        _ => format!("{large} {a} {small} {b}"),
-    };
-    match seconds {
-        0 if ms > 0 => format!("{ms} ms"),
-        0..120 => format!("{seconds} s"),
-        120..3_600 => two(seconds / 60, "min", seconds % 60, "s"),
-        3_600..172_800 => two(seconds / 3_600, "h", seconds % 3_600 / 60, "min"),
-        _ => two(seconds / 86_400, "d", seconds % 86_400 / 3_600, "h"),
-    }
-}
+pub use vocabulary::text::span;
 
 /// GPU thousandths as a decimal number: `2`, `0.25`.
 pub fn gpus(milli: u64) -> String {

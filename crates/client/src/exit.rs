@@ -180,7 +180,7 @@ fn clocks(word: &str, message: &str, now_ms: i64) -> Option<String> {
     let mut numbers = message.split(' ').filter_map(|word| word.parse::<i64>().ok());
     let first = numbers.next()?;
     // To the minute, since the call itself took time.
-    let about = |ms: i64| scheduling::explain::reason::span(ms.max(0).unsigned_abs().div_ceil(60_000) * 60_000);
+    let about = |ms: i64| vocabulary::text::span(ms.max(0).unsigned_abs().div_ceil(60_000) * 60_000);
     if word == reason::REQUEST_FROM_FUTURE.name {
         return Some(format!("this machine's clock is {} ahead of the cluster's", about(first.saturating_mul(1_000))));
     }

@@ -5,6 +5,8 @@
 
 use std::ops::RangeInclusive;
 
+pub use vocabulary::compat::RECLAIMED;
+
 use super::preemption::mask_of;
 use crate::id::Token;
 use crate::record::*;
@@ -18,9 +20,6 @@ const DEFAULT_THRESHOLD_PCT: u32 = 1;
 /// Agents sample their GPUs every 10 s.
 const PERIOD_RANGE_MS: RangeInclusive<u64> = 10_000..=7 * 24 * 3_600_000;
 const THRESHOLD_RANGE_PCT: RangeInclusive<u32> = 1..=50;
-
-/// How the verdict of a reclaimed attempt begins.
-pub const RECLAIMED: &str = "idle GPUs reclaimed";
 
 impl IdlePolicy {
     pub(crate) fn updated(&self, change: Option<&IdlePolicyChange>) -> Self {

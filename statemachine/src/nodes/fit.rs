@@ -5,6 +5,8 @@
 
 use std::cmp::Reverse;
 
+pub use vocabulary::compat::{LIVES, RENAMED, is_unfit};
+
 use crate::id::{GpuTypeId, Token};
 use crate::record::{
     Alloc, Devices, Gpu, GpuHealth, GpuShare, MILLI_PER_GPU, Node, NodeAdmin, Part, PartState, PlacementPart,
@@ -15,27 +17,6 @@ use crate::spec::{Shape, accepts};
 pub const DEFAULT_MEM_MIB: u64 = 1_024;
 /// GPUs of one machine: the bits of a `u128`.
 pub const MAX_GPUS: usize = 128;
-
-/// First words of the reasons for which a machine's own agent takes it out of service, and back once they are over.
-const UNFIT: [&str; 10] = [
-    "DISK_FULL",
-    "DISK_HANGS",
-    "READ_ONLY",
-    "ADDRESS_GONE",
-    "ROOT_JOBS",
-    "CAP_KILL",
-    "DIR_CLOSED",
-    "NO_NAMESPACES",
-    "CHECK_FAILED",
-    RENAMED,
-];
-/// The same for a name that a machine had before.
-pub const RENAMED: &str = "RENAMED";
-
-/// Whether the machine's agent, not an operator, ends this reason.
-pub fn is_unfit(reason: &str) -> bool {
-    UNFIT.iter().any(|word| reason.starts_with(word))
-}
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoFit {
@@ -411,9 +392,6 @@ impl Alloc {
 #[cfg(test)]
 #[path = "../../tests/world/shapes.rs"]
 mod shapes;
-
-/// In the reason of a silent node whose machine has another agent by now: an operator must not take the machine for dead.
-pub const LIVES: &str = "its machine lives";
 
 #[cfg(test)]
 mod tests {

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use proto::v1::agent_logs_client::AgentLogsClient;
 use proto::{Client, v1};
-use scheduling::explain::reason::PULLING;
 use tokio_stream::{Stream, StreamExt};
 use tonic::Code;
+use vocabulary::pending::PULLING;
 
 use super::printer::Printer;
 use super::source::{OutputSelector, Source, agent_timeout, gone, in_time, is_refusal, readable};

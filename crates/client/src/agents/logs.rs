@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use futures::future::{try_join, try_join_all};
 use proto::{Client, v1};
-use scheduling::explain::reason::PULLING;
 use tokio_stream::StreamExt;
+use vocabulary::pending::PULLING;
 
 use super::log_stream::{copy, end_of};
 use super::output_files::{PrintedOffsets, copy_with_file};

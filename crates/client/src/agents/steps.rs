@@ -11,10 +11,10 @@ use proto::Client;
 use proto::v1::agent_steps_client::AgentStepsClient;
 use proto::v1::step_call::What;
 use proto::v1::{self, FromStep, StepCall, StepEnd, ToStep};
-use scheduling::explain::reason::PULLING;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
+use vocabulary::pending::PULLING;
 
 use super::log_stream::copy;
 use super::logs::each_attempt;

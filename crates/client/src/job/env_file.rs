@@ -105,7 +105,7 @@ fn split_line(text: &str) -> (&str, &str) {
 
 #[cfg(test)]
 mod tests {
-    use trace_simulator::rng::Rng;
+    use rand::prelude::*;
 
     use super::*;
 
@@ -140,8 +140,9 @@ mod tests {
     fn random_values_round_trip_and_random_files_do_not_panic() {
         const PIECES: [&str; 13] = ["A", "A=", " ", "#", "'", "\"", "\\", "${", "}", "\n", "ü", "\u{a0}", "export "];
         for seed in 0..2_000 {
-            let mut rng = Rng::new(seed);
-            let text: String = (0..rng.below(12)).map(|_| PIECES[rng.below(PIECES.len())]).collect();
+            let mut rng = StdRng::seed_from_u64(seed);
+            let text: String =
+                (0..rng.random_range(0..12)).map(|_| PIECES[rng.random_range(0..PIECES.len())]).collect();
             assert!(value(&text).err().is_none_or(|message| message.starts_with(".env, line ")), "seed {seed}");
             let escaped = text.replace('\\', "\\\\").replace('"', "\\\"").replace('$', "\\$");
             assert_eq!(value(&format!("A=\"{escaped}\"\n")), Ok(text), "seed {seed}");

@@ -40,7 +40,7 @@ pub fn starts_again(job: &v1::Job, over: &v1::Attempt) -> Option<String> {
     if over.verdict.starts_with("LAUNCH_FAILED") {
         return None;
     }
-    if over.text.starts_with(scheduling::idle::RECLAIMED) {
+    if over.text.starts_with(vocabulary::compat::RECLAIMED) {
         return Some(format!(
             "Attempt {} was preempted for job {} because its GPUs were idle; ares release {} restarts the job.",
             over.attempt,

@@ -58,7 +58,7 @@ pub fn moment(unix_ms: i64) -> String {
 
 /// `16 h 51 min`, `90 s`.
 pub fn span(ms: i64) -> String {
-    scheduling::explain::reason::span(ms.max(0).unsigned_abs())
+    vocabulary::text::span(ms.max(0).unsigned_abs())
 }
 
 /// A time limit as text, if there is one.

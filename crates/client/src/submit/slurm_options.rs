@@ -400,7 +400,7 @@ fn least(value: &str) -> &str {
 /// `n[01-03,7],m1`: the names one by one. A longer list stays as it is.
 fn machines(list: &str) -> String {
     const MAX_HOSTLIST_NODES: usize = 128;
-    trace_simulator::slurm::machines(list, MAX_HOSTLIST_NODES).map_or_else(|| list.to_owned(), |names| names.join(","))
+    vocabulary::hostlist::expand(list, MAX_HOSTLIST_NODES).map_or_else(|| list.to_owned(), |names| names.join(","))
 }
 
 /// The size multiplied by `times` and divided by `parts`.

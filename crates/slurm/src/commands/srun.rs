@@ -15,7 +15,6 @@ use client::submit::slurm_options;
 use job_runtime::huge_pages;
 use job_runtime::rocm::VISIBLE_DEVICES;
 use proto::v1;
-use trace_simulator::slurm::machines;
 
 use super::common::COMMON;
 use crate::container::standalone::{without_options, wrap_command};
@@ -294,7 +293,8 @@ fn typed(line: &Line) -> &[ParsedOption] {
 fn wanted(line: &Line, job_nodes: usize) -> Result<LayoutRequest, SlurmError> {
     let list = |name: &str| {
         let named = line.value(name).unwrap_or_default();
-        machines(named, 100_000).ok_or_else(|| SlurmError::new(format!("'{named}' invalid entry for --{name}")))
+        vocabulary::hostlist::expand(named, 100_000)
+            .ok_or_else(|| SlurmError::new(format!("'{named}' invalid entry for --{name}")))
     };
     let is_typed = |name: &str| typed(line).iter().any(|said| said.name == name);
     let options = GpuOptions::parse(line)?;

@@ -1,7 +1,6 @@
 //! Which jobs are chosen by options such as `--account` and `--nodelist`.
 
 use nix::unistd::{Uid, User};
-use trace_simulator::slurm::machines;
 
 use super::job_view::SlurmJob;
 use crate::error::SlurmError;
@@ -30,7 +29,7 @@ pub fn users(line: &Line) -> Vec<String> {
 /// The machines of `--nodelist`.
 pub fn nodes(line: &Line) -> Result<Vec<String>, SlurmError> {
     let named = line.value("nodelist").unwrap_or_default();
-    machines(named, MAX_HOSTLIST_NODES)
+    vocabulary::hostlist::expand(named, MAX_HOSTLIST_NODES)
         .ok_or_else(|| SlurmError::new(format!("'{named}' invalid entry for --nodelist")))
 }
 

@@ -212,7 +212,7 @@ mod tests {
     fn each_code_has_a_reason() {
         let told = ["GPUS_BUSY", "HELD", "NEVER", ""].map(|code| reason(State::Pending, code));
         assert_eq!(told, ["Resources", "JobHeldUser", "BadConstraints", "None"]);
-        let known = |code: &str| scheduling::explain::reason::CODES.iter().any(|(ours, ..)| *ours == code);
+        let known = |code: &str| vocabulary::pending::CODES.iter().any(|(ours, ..)| *ours == code);
         let ours = REASONS.iter().map(|(code, _)| *code).chain(INFEASIBLE);
         assert_eq!(ours.filter(|code| !known(code)).collect::<Vec<_>>(), [""; 0]);
     }

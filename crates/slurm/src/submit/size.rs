@@ -1,7 +1,6 @@
 //! Derives a job's node and task counts from the options that imply them. All nodes of a job get the same resources.
 
 use proto::v1;
-use trace_simulator::slurm::machines;
 
 use crate::error::SlurmError;
 use crate::options::getopt::Line;
@@ -48,8 +47,10 @@ impl Size {
         };
         let by_tasks = split(tasks, per_node.or(cluster.iter().map(capacity).max()));
         let by_gpus = split(gpus.total, gpus.per_node.or(cluster.iter().map(|node| usable(node)).max()));
-        let listed =
-            line.value("nodelist").and_then(|list| machines(list, 4_096)).map_or(0, |names| names.len() as u32);
+        let listed = line
+            .value("nodelist")
+            .and_then(|list| vocabulary::hostlist::expand(list, 4_096))
+            .map_or(0, |names| names.len() as u32);
         let needed = by_tasks.max(by_gpus).max(listed);
 
         let is_open = gpus.total.is_some() && gpus.per_node.or(tasks).or(per_node).is_none() && listed == 0;

@@ -14,7 +14,7 @@ mod tests;
 pub use caveats::{Caveat, Caveats, Treatment};
 pub use compare::{Change, ComparedJob, Comparison, Group, GroupBy, Usage, WaitStats};
 pub use error::{InputError, Remedy};
-pub use parse::fields::{JobId, Part, machines};
+pub use parse::fields::{JobId, Part};
 use parse::{rows, sacct, scontrol};
 
 /// The command that writes a log with all columns, for the days from the first up to the second one.

@@ -10,9 +10,6 @@ use crate::id::{NodeId, TaskKey, Token};
 use crate::record::{Checkpoint, VerdictKind};
 use crate::state::State;
 
-/// Longest path. Kernels allow 4 KiB, but each task in memory may hold a path.
-const MAX_CHECKPOINT_PATH_BYTES: usize = 1_024;
-
 /// The actor of a checkpoint that an agent relays.
 pub const RELAY_ACTOR: &str = "checkpoint relay";
 
@@ -25,14 +22,7 @@ pub(crate) fn apply(state: &mut State, ctx: &Ctx<'_>, token: Token, path: &str, 
 }
 
 pub fn check_checkpoint_path(path: &str) -> Result<(), Rejection> {
-    if path.is_empty() || path.len() > MAX_CHECKPOINT_PATH_BYTES {
-        let detail = format!("path has {} bytes, must have 1 to {MAX_CHECKPOINT_PATH_BYTES}", path.len());
-        return Err(Rejection::new(Code::InvalidSpec, detail));
-    }
-    if path.chars().any(char::is_control) {
-        return Err(Rejection::new(Code::InvalidSpec, "path has a control character"));
-    }
-    Ok(())
+    vocabulary::checkpoint::check_path(path).map_err(|detail| Rejection::new(Code::InvalidSpec, detail))
 }
 
 impl State {

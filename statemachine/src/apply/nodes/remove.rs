@@ -3,15 +3,14 @@
 //!
 //! Refuses NOT_FOUND, CONFLICT (a job has not ended there), LIMIT. Emits the end of the node's keys.
 
+pub use vocabulary::compat::REMOVED;
+
 use crate::command::context::{Ctx, DONE, unknown_node};
 use crate::command::{Code, Rejection, Reply};
 use crate::event::Change;
 use crate::id::*;
 use crate::record::*;
 use crate::state::State;
-
-/// The reason text of a removed machine that registered again.
-pub const REMOVED: &str = "removed by an operator; ares node resume takes it back";
 
 pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, id: NodeId) -> Result<Reply, Rejection> {
     let node = state.nodes.get(&id).ok_or_else(|| unknown_node(id))?.value.clone();

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use job_runtime::checkpoint_log::{Checkpoint, CheckpointLog, Response};
 use job_runtime::variables::ATTEMPT_DIR;
 use proto::{reason, v1};
-use statemachine::apply::check_checkpoint_path;
+use vocabulary::checkpoint::check_path;
 
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, NOT_FOUND, Outcome};
@@ -59,7 +59,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let path = whole(path)?;
     let own = std::env::var_os(ATTEMPT_DIR).map(PathBuf::from);
     let is_own = own.as_ref().is_some_and(|own| is_below(Path::new(&path), own));
-    check_checkpoint_path(&path).map_err(|rejection| refused(rejection.code.name(), rejection.detail))?;
+    check_path(&path).map_err(|detail| refused(proto::reason::INVALID_SPEC.name, detail))?;
     let log = own.filter(|_| variable("ARES_LEASE") == Some(token)).map(|dir| CheckpointLog::in_dir(&dir));
     match log {
         Some(log) if log.record(&Checkpoint::new(path.clone(), step)).is_ok() => {

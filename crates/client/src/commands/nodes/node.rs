@@ -4,8 +4,8 @@ use std::process::ExitCode;
 
 use api_model::view;
 use proto::{Client, reason, v1};
-use scheduling::explain::why::gpus_back;
-use statemachine::nodes::fit::LIVES;
+use vocabulary::compat::{self, LIVES};
+use vocabulary::text::gpu_repair_advice;
 
 use crate::connect::calls::{named, no_node, read_mode};
 use crate::connect::refusal::by_options;
@@ -133,8 +133,7 @@ fn draining(node: &v1::Node) -> Option<String> {
 /// What brings a machine back that is out of service; `None` if it comes back by itself, or its reason says how.
 fn way_back(node: &v1::Node) -> Option<String> {
     const TOLD: [&str; 4] = ["by itself", "ares node resume", "ares invite", "since the restore"];
-    let is_told =
-        statemachine::nodes::fit::is_unfit(&node.reason) || TOLD.iter().any(|words| node.reason.contains(words));
+    let is_told = compat::is_unfit(&node.reason) || TOLD.iter().any(|words| node.reason.contains(words));
     (node.state == "OUT" && !is_told).then(|| format!("ares node resume {} returns it to service", node.name))
 }
 
@@ -258,7 +257,7 @@ fn remedy(node: &v1::Node) -> Option<String> {
     // An operator took it out, and its reason says how it comes back.
     let is_told = |gpu: &v1::Gpu| gpu.reason.contains("ares gpu release");
     if node.gpus.iter().any(|gpu| has_error(gpu) && !is_told(gpu)) {
-        return Some(gpus_back(&node.name));
+        return Some(gpu_repair_advice(&node.name));
     }
     let is_gone = node.gpus.iter().any(|gpu| gpu.health == "GONE");
     is_gone.then(|| "reboot to recover a lost GPU; if it was removed or repartitioned, restart the agent".to_owned())
@@ -361,7 +360,7 @@ async fn remove(client: &Client, node: String, shut_out: bool) -> Result<NodeCha
         request_id: proto::request_id(),
         node: node.clone(),
         // A leader of release 0.1.0 ignores `remove`, and takes an empty reason for "back in service".
-        out_reason: statemachine::REMOVED.to_owned(),
+        out_reason: compat::REMOVED.to_owned(),
         remove: true,
         shut_out,
         ..Default::default()
@@ -446,9 +445,7 @@ mod tests {
             Some("ares node resume n7 returns it to service")
         );
         let shut_out = "shut out by an operator; ares invite lets it join again";
-        for reason in
-            ["DISK_FULL: no room", statemachine::REMOVED, shut_out, "jobs 1 failed; it is tried again by itself"]
-        {
+        for reason in ["DISK_FULL: no room", compat::REMOVED, shut_out, "jobs 1 failed; it is tried again by itself"] {
             assert_eq!((back("OUT", reason), back("READY", "")), (None, None), "{reason}");
         }
         let told = node("OUT", 1, Some(1_200_000)).unwrap_or_default();

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use trace_simulator::rng::Rng;
+use rand::prelude::*;
 
 use super::parse::JobFile;
 use crate::exit::Failure;
@@ -35,16 +35,17 @@ const BREAKS: [&str; 16] =
     ["'", "\"", "\\", "\n", "\r", "#", "=", ",", "[", "]", "-", ":", "{", "9999999999", "é", "\n#ARES "];
 
 /// A script, and the options of Ares that its lines stand for.
-fn draw(rng: &mut Rng) -> (String, Vec<String>) {
+fn draw(rng: &mut StdRng) -> (String, Vec<String>) {
     let (mut text, mut wanted, mut last) = ("#!/bin/sh".to_owned(), Vec::new(), "");
     let mut options = ["--name", "--chdir", "--tenant", "--constraint", "--stdout"];
-    rng.shuffle(&mut options);
+    options.shuffle(rng);
     for ours in options {
         let forms: Vec<_> = FORMS.iter().filter(|(.., option)| *option == ours).collect();
-        let (mark, form, _) = *forms[rng.below(forms.len())];
-        let pieces = rng.below(6);
-        let value: String = std::iter::once("x").chain((0..pieces).map(|_| PIECES[rng.below(PIECES.len())])).collect();
-        text += &match rng.below(4) {
+        let (mark, form, _) = *forms[rng.random_range(0..forms.len())];
+        let pieces = rng.random_range(0..6);
+        let value: String =
+            std::iter::once("x").chain((0..pieces).map(|_| PIECES[rng.random_range(0..PIECES.len())])).collect();
+        text += &match rng.random_range(0..4) {
             0 | 1 if last == mark => "\t".to_owned(),
             0 => format!("  # it's\n\n{mark} "),
             _ => format!("\n{mark}\t"),
@@ -57,11 +58,11 @@ fn draw(rng: &mut Rng) -> (String, Vec<String>) {
 }
 
 /// The text as different editors save it.
-fn saved(text: &str, rng: &mut Rng) -> Vec<u8> {
-    let text = text.replace('\n', ["\n", "\r\n", "\r"][rng.below(3)]);
+fn saved(text: &str, rng: &mut StdRng) -> Vec<u8> {
+    let text = text.replace('\n', ["\n", "\r\n", "\r"][rng.random_range(0..3)]);
     let marked = format!("\u{feff}{text}");
     let utf16 = |order: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(order).collect::<Vec<u8>>();
-    match rng.below(4) {
+    match rng.random_range(0..4) {
         0 => text.into_bytes(),
         1 => marked.as_bytes().to_vec(),
         2 => utf16(u16::to_le_bytes),
@@ -70,11 +71,11 @@ fn saved(text: &str, rng: &mut Rng) -> Vec<u8> {
 }
 
 /// The text with a few mistakes.
-fn broken(mut text: String, rng: &mut Rng) -> String {
-    for _ in 0..1 + rng.below(5) {
-        let from = text.floor_char_boundary(rng.below(text.len()));
-        let until = text.floor_char_boundary((from + rng.below(12)).min(text.len())).max(from);
-        text.replace_range(from..until, BREAKS[rng.below(BREAKS.len())]);
+fn broken(mut text: String, rng: &mut StdRng) -> String {
+    for _ in 0..1 + rng.random_range(0..5) {
+        let from = text.floor_char_boundary(rng.random_range(0..=text.len()));
+        let until = text.floor_char_boundary((from + rng.random_range(0..12)).min(text.len())).max(from);
+        text.replace_range(from..until, BREAKS[rng.random_range(0..BREAKS.len())]);
     }
     text
 }
@@ -91,7 +92,7 @@ fn a_script_asks_for_what_was_written_in_any_form() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("job.sh");
     for seed in 0..200 {
-        let mut rng = Rng::new(seed);
+        let mut rng = StdRng::seed_from_u64(seed);
         let (text, mut wanted) = draw(&mut rng);
         fs::write(&path, saved(&text, &mut rng)).expect("a file");
         let source = Source::read(&path.display().to_string()).unwrap_or_else(|refusal| panic!("{seed}: {refusal:?}"));
@@ -113,7 +114,7 @@ fn no_text_breaks_the_reading() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("job.toml");
     for seed in 0..300 {
-        let mut rng = Rng::new(seed);
+        let mut rng = StdRng::seed_from_u64(seed);
         let text = broken(draw(&mut rng).0.replacen("#!/bin/sh\n", LINES, 1), &mut rng);
         judge(parse_directives(&Source { name: "job.sh".into(), text: text.clone() }, &[], &[]), seed, &text);
         let text = broken(FILE.to_owned(), &mut rng);

@@ -19,6 +19,7 @@ use statemachine::record::{Claim, Gpu, GpuHealth, Job, Node, NodeAdmin};
 use statemachine::spec::Shape;
 use statemachine::tenants::budget::Budgets;
 use statemachine::{JobId, NodeId, State, TaskKey};
+use vocabulary::text::gpu_repair_advice;
 
 use super::protected_victims::ProtectionExpiry;
 use super::reason::{Reason, span};
@@ -381,13 +382,9 @@ fn sick(node: &Node, shape: &Shape) -> Option<String> {
     };
     let faults: Vec<String> = faults.iter().map(told).collect();
     let has_failed = |gpu: &Gpu| gpu.is_faulty() && !node.withheld.contains_key(&gpu.uuid);
-    let then = if node.gpus.iter().any(has_failed) { format!("; {}", gpus_back(&node.name)) } else { String::new() };
+    let then =
+        if node.gpus.iter().any(has_failed) { format!("; {}", gpu_repair_advice(&node.name)) } else { String::new() };
     Some(format!("{} has too few healthy GPUs: {}{then}", node.name, faults.join("; ")))
-}
-
-/// What brings GPUs with a fault back into service.
-pub fn gpus_back(node: &str) -> String {
-    format!("reboot the node, or run ares node resume {node} --gpus once the GPUs are repaired")
 }
 
 /// Names a silent machine on which room was made for the job.

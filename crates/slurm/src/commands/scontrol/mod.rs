@@ -14,7 +14,6 @@ use client::requirements::Needs;
 use client::selectors::{JobSelector, ResolvedJobs, Target, TaskAction};
 use job_runtime::slurm_env::hostlist;
 use proto::{Client, v1};
-use trace_simulator::slurm::machines;
 
 use super::common::{COMMON, VERSION, print_all};
 use crate::error::SlurmError;
@@ -143,7 +142,8 @@ fn hosts(list: &str) -> Result<Vec<String>, SlurmError> {
     if list.is_empty() {
         return Err(SlurmError::new("host list is empty"));
     }
-    machines(&list, MAX_HOSTLIST_NODES).ok_or_else(|| SlurmError::new(format!("Invalid hostlist: {list}")))
+    vocabulary::hostlist::expand(&list, MAX_HOSTLIST_NODES)
+        .ok_or_else(|| SlurmError::new(format!("Invalid hostlist: {list}")))
 }
 
 /// All things, or those that are named.
@@ -151,7 +151,7 @@ fn chosen<T>(all: Vec<T>, name: fn(&T) -> &String, names: &str, kind: &str) -> R
     if names.is_empty() {
         return Ok(all);
     }
-    let wanted = machines(names, MAX_HOSTLIST_NODES).unwrap_or_default();
+    let wanted = vocabulary::hostlist::expand(names, MAX_HOSTLIST_NODES).unwrap_or_default();
     let found: Vec<T> = all.into_iter().filter(|one| wanted.contains(name(one))).collect();
     if found.is_empty() { Err(SlurmError::named(format!("{kind} {names} not found"))) } else { Ok(found) }
 }

@@ -220,7 +220,8 @@ impl Log {
         if let Some(known) = self.list_of.get(text) {
             return Ok(*known);
         }
-        let names = if text == "None assigned" { Some(Vec::new()) } else { fields::machines(text, MAX_MACHINES) };
+        let names =
+            if text == "None assigned" { Some(Vec::new()) } else { vocabulary::hostlist::expand(text, MAX_MACHINES) };
         let names = names.ok_or_else(|| format!("NodeList is {text:?}"))?;
         let place = self.lists.len() as u32;
         self.lists.push(names.iter().map(|name| self.machines.intern(name)).collect());

@@ -1,0 +1,69 @@
+//! Slurm's hostlist syntax.
+
+/// The names in `gpu[01-04,07],login1`, unless there are more than `limit`.
+pub fn expand(text: &str, limit: usize) -> Option<Vec<String>> {
+    let mut names = Vec::new();
+    let mut rest = text;
+    while !rest.is_empty() {
+        let mut is_inside = false;
+        let ends = |c: char| {
+            is_inside = if is_inside { c != ']' } else { c == '[' };
+            c == ',' && !is_inside
+        };
+        let end = rest.find(ends).unwrap_or(rest.len());
+        names.extend(expand_item(&rest[..end], limit)?);
+        if names.len() > limit {
+            return None;
+        }
+        rest = rest[end..].trim_start_matches(',');
+    }
+    Some(names)
+}
+
+fn expand_item(item: &str, limit: usize) -> Option<Vec<String>> {
+    let mut names = vec![String::new()];
+    let mut rest = item;
+    while let Some((before, after)) = rest.split_once('[') {
+        let (ranges, behind) = after.split_once(']')?;
+        let numbers: Vec<Vec<String>> = ranges.split(',').map(|range| numbers(range, limit)).collect::<Option<_>>()?;
+        let numbers = numbers.concat();
+        if names.len() * numbers.len() > limit {
+            return None;
+        }
+        let with = |name: &String| numbers.iter().map(|number| format!("{name}{before}{number}")).collect::<Vec<_>>();
+        names = names.iter().flat_map(with).collect();
+        rest = behind;
+    }
+    names.iter_mut().for_each(|name| name.push_str(rest));
+    Some(names)
+}
+
+/// `07` to `12` of `07-12`, each with as many digits as the first.
+fn numbers(range: &str, limit: usize) -> Option<Vec<String>> {
+    let (first, last) = range.split_once('-').unwrap_or((range, range));
+    let (width, first, last) = (first.len(), digits(first)?, digits(last)?);
+    let few = first <= last && last - first < limit as u64;
+    few.then(|| (first..=last).map(|number| format!("{number:0width$}")).collect())
+}
+
+/// A whole number of at most 12 digits, so that sums and products stay small.
+pub fn digits(text: &str) -> Option<u64> {
+    let is_number = (1..=12).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit());
+    if is_number { text.parse().ok() } else { None }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hostlists_are_expanded() {
+        let names = |text: &str| expand(text, 100).map(|names| names.join(" "));
+        assert_eq!(names("gpu[01-03,07],login1").as_deref(), Some("gpu01 gpu02 gpu03 gpu07 login1"));
+        assert_eq!(names("r[1-2]n[09-10]x").as_deref(), Some("r1n09x r1n10x r2n09x r2n10x"));
+        assert_eq!(names("").as_deref(), Some(""));
+        for text in ["n[1-2", "n[2-1]", "n[1-200]", "r[1-20]n[1-20]", "n[a]"] {
+            assert_eq!(names(text), None, "{text}");
+        }
+    }
+}

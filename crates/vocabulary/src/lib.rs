@@ -1,0 +1,10 @@
+//! Codes, causes and text formats that servers and clients share. This crate has no dependencies, so clients do not
+//! rebuild when the state machine or the scheduler changes.
+
+#![forbid(unsafe_code)]
+
+pub mod checkpoint;
+pub mod compat;
+pub mod hostlist;
+pub mod pending;
+pub mod text;
