@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use jepsen_style_tests::cluster::process::ares;
+use test_cluster::wait;
 
 struct Scripts {
     dir: tempfile::TempDir,
@@ -61,13 +62,8 @@ impl Scripts {
     }
 
     fn until(&self, what: &str, holds: impl Fn(&Self) -> bool) {
-        for _ in 0..200 {
-            if holds(self) {
-                return;
-            }
-            std::thread::sleep(std::time::Duration::from_millis(200));
-        }
-        panic!("not in time: {what}; {:?}", self.leaders());
+        let held = wait::poll(wait::TIMEOUT, || holds(self).then_some(()));
+        assert!(held.is_some(), "not in time: {what}; {:?}", self.leaders());
     }
 }
 

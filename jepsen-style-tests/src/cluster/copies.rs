@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::process::Process;
-use super::{Cluster, WAIT_TIMEOUT, read_env};
+use super::{Cluster, WAIT_TIMEOUT};
 
 impl Cluster {
     /// Copies the directory of a replica or an agent that is down to a place of its own.
@@ -54,12 +54,9 @@ impl Cluster {
         let any = format!("{}:0", self.host(&format!("r{at}")));
         let (api, peer) = addresses.unwrap_or_else(|| (any.clone(), any));
         self.start_replica(at, &["--listen", &api, "--peer-listen", &peer], &[]);
-        let env = self.replica_dir(at).join("env");
-        let own = || read_env(&env).get("ARES_SERVER").and_then(|all| all.split(',').next().map(str::to_owned));
-        let moved =
-            self.try_until("it has another address", WAIT_TIMEOUT, async |_| own().is_some_and(|own| own != before.0));
+        let moved = self.try_until("it has another address", WAIT_TIMEOUT, async |_| self.env(at).address != before.0);
         moved.await.map_err(|error| format!("replica {at}: {error}\n{}", self.replica_log(at)))?;
-        self.addresses[at] = own().unwrap_or_default();
+        self.addresses[at] = self.env(at).address;
         let known = self
             .try_until("the group knows its address", WAIT_TIMEOUT, async |cluster| cluster.member(at).await.is_some());
         known.await.map_err(|error| format!("replica {at}: {error}\n{}", self.replica_log(at)))?;

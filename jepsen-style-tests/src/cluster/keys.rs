@@ -1,18 +1,17 @@
 //! The keys of a secure cluster, as its operator and its users have them.
 
-use std::collections::BTreeMap;
-
 use proto::{Client, Identity, Patience, v1};
+use test_cluster::data_dir::ReplicaEnv;
 use trust::{AccessToken, Tls};
 
 use super::process::{Process, ProcessContext};
-use super::{Cluster, WAIT_TIMEOUT, read_env};
+use super::{Cluster, WAIT_TIMEOUT};
 
 impl Cluster {
     /// From now on machines are started with the CA and the join token that this `env` of a replica names.
-    pub(super) fn take_keys(&mut self, env: &BTreeMap<String, String>) {
-        self.join_token.clone_from(&env["ARES_JOIN_TOKEN"]);
-        self.ca = env.get("ARES_CA").cloned().unwrap_or_default();
+    pub(super) fn take_keys(&mut self, env: &ReplicaEnv) {
+        self.join_token.clone_from(&env.join_token);
+        self.ca.clone_from(&env.ca);
     }
 
     /// Starts a replica that is down as one that asks the others for the CA's key.
@@ -25,19 +24,21 @@ impl Cluster {
     pub fn begin_rotation(&self, at: usize) -> Process {
         let dir = self.replica_dir(at);
         let args = ["cluster", "rotate", "--dir", dir.to_str().expect("a plain path")];
-        Process::start(&ProcessContext::default(), &args, &[], &self.log("rotate"))
+        ProcessContext::default().start(&args, &[], &self.log("rotate"))
     }
 
     /// Waits until all replicas name one CA and one join token, other ones than before, and takes these.
     pub async fn take_rotated_keys(&mut self) -> Result<(), String> {
-        let env = |at: usize| read_env(&self.replica_dir(at).join("env"));
-        let keys = |at: usize| ["ARES_CA", "ARES_JOIN_TOKEN"].map(|name| env(at).remove(name).unwrap_or_default());
+        let keys = |at: usize| {
+            let env = self.env(at);
+            [env.ca, env.join_token]
+        };
         let are_new = self.try_until("all replicas name the same new keys", WAIT_TIMEOUT, async |_| {
             let first = keys(0);
             first[0] != self.ca && first[1] != self.join_token && (1..self.setup.replicas).all(|at| keys(at) == first)
         });
         are_new.await?;
-        let env = env(0);
+        let env = self.env(0);
         self.take_keys(&env);
         Ok(())
     }

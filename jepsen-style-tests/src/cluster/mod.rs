@@ -8,8 +8,11 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 use proto::{Client, Identity, Patience, v1};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use tempfile::TempDir;
+use test_cluster::data_dir::ReplicaEnv;
+use test_cluster::process::kill_leftovers;
+pub use test_cluster::process::processes;
 
 use crate::checkers::ledger::FenceLeft;
 use disk::Disk;
@@ -132,20 +135,23 @@ impl Cluster {
         self.start_replica(at, &flags, &[]);
         let env = self.env_of(at).await?;
         self.addresses.truncate(at);
-        // Its own address comes first.
-        self.addresses.push(env["ARES_SERVER"].split(',').next().unwrap_or_default().to_owned());
-        self.cluster_id = env["ARES_CLUSTER"].clone();
+        self.addresses.push(env.address.clone());
+        self.cluster_id.clone_from(&env.cluster_id);
         self.take_keys(&env);
         Ok(())
     }
 
     /// What a replica wrote for clients and agents when it became a member.
-    async fn env_of(&self, at: usize) -> Result<BTreeMap<String, String>, String> {
+    async fn env_of(&self, at: usize) -> Result<ReplicaEnv, String> {
         let env = self.replica_dir(at).join("env");
         self.try_until("its env file is there", WAIT_TIMEOUT, async |_| env.is_file())
             .await
             .map_err(|error| format!("replica {at} did not start: {error}\n{}", self.replica_log(at)))?;
-        Ok(read_env(&env))
+        Ok(self.env(at))
+    }
+
+    fn env(&self, at: usize) -> ReplicaEnv {
+        ReplicaEnv::read(&self.replica_dir(at)).expect("a complete env file")
     }
 
     /// Takes a replica out of the group, alive or dead: started again with its old directory, it is no member.
@@ -257,12 +263,7 @@ impl Cluster {
         let is_agent = !(0..self.setup.replicas).any(|at| name == format!("r{at}"));
         let hidden = if is_agent { others.chain(&self.disks).map(Disk::mounted_at).collect() } else { Vec::new() };
         let ca = [("ARES_CA".to_owned(), self.ca.clone())];
-        Process::start(
-            &ProcessContext { network, hidden },
-            &args,
-            &[&self.setup.env, &ca[..], env].concat(),
-            &self.log(name),
-        )
+        ProcessContext { network, hidden }.start(&args, &[&self.setup.env, &ca[..], env].concat(), &self.log(name))
     }
 
     fn host(&self, name: &str) -> Ipv4Addr {
@@ -553,11 +554,7 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         self.agents.clear();
         self.replicas.clear();
-        // Shims outlive their agents by design: here their jobs end with the test.
-        let below = format!("{}/", self.dir.path().display());
-        for pid in processes(|args| args.iter().any(|arg| arg.starts_with(&below))) {
-            let _ = kill_process(pid, Signal::KILL);
-        }
+        kill_leftovers(self.dir.path());
     }
 }
 
@@ -599,22 +596,6 @@ impl Drop for ClusterPermit {
     }
 }
 
-/// Live processes by their command line.
-pub fn processes(wanted: impl Fn(&[String]) -> bool) -> Vec<Pid> {
-    let Ok(entries) = std::fs::read_dir("/proc") else { return Vec::new() };
-    let mut found = Vec::new();
-    for entry in entries.flatten() {
-        let Some(number) = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else { continue };
-        let Ok(line) = std::fs::read(entry.path().join("cmdline")) else { continue };
-        let args: Vec<String> =
-            line.split(|byte| *byte == 0).map(|arg| String::from_utf8_lossy(arg).into_owned()).collect();
-        if wanted(&args) {
-            found.extend(Pid::from_raw(number));
-        }
-    }
-    found
-}
-
 fn tail(text: &str) -> String {
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(5)..].join("\n")
@@ -624,11 +605,4 @@ fn tail(text: &str) -> String {
 fn own_loopback() -> Ipv4Addr {
     let [_, _, high, low] = std::process::id().to_be_bytes();
     Ipv4Addr::new(127, high, low, 2)
-}
-
-/// `export NAME=VALUE` lines.
-fn read_env(path: &Path) -> BTreeMap<String, String> {
-    let text = std::fs::read_to_string(path).expect("the env file is readable");
-    let pairs = text.lines().filter_map(|line| line.strip_prefix("export ")?.split_once('='));
-    pairs.map(|(name, value)| (name.to_owned(), value.trim_matches('\'').to_owned())).collect()
 }

@@ -1,13 +1,12 @@
-//! One process of the cluster: started in a directory, its output in a file, ended by signals. Builds the binary first.
+//! Builds the `ares` binary, and starts it in a machine's namespaces.
 
-use std::fs::{File, OpenOptions};
-use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::sync::LazyLock;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use test_cluster::process::Captured;
+pub use test_cluster::process::Process;
 
 use super::disk;
 use super::network::Network;
@@ -56,104 +55,27 @@ pub struct ProcessContext<'a> {
     pub hidden: Vec<&'a Path>,
 }
 
-/// A running `ares` process; killed when dropped.
-#[derive(Debug)]
-pub struct Process {
-    child: Child,
-    log: PathBuf,
-}
-
-impl Process {
-    /// Starts `ares` with the arguments; what it prints is appended to `log`.
-    pub fn start(place: &ProcessContext<'_>, args: &[&str], env: &[(String, String)], log: &Path) -> Self {
-        let open = || -> File { OpenOptions::new().create(true).append(true).open(log).expect("the log opens") };
-        let mut command = Command::new(ares());
-        command.args(args).envs(env.iter().map(|(name, value)| (name, value)));
-        command.stdin(Stdio::null()).stdout(open()).stderr(open());
-        let spawn = || match place.network {
-            Some((network, name)) => network.spawn(name, &mut command),
-            None => command.spawn(),
-        };
-        let child = disk::without(&place.hidden, spawn);
-        let child = child.unwrap_or_else(|error| panic!("{}: {error}", ares().display()));
-        Self { child, log: log.to_owned() }
-    }
-
-    pub fn pid(&self) -> Pid {
-        Pid::from_child(&self.child)
-    }
-
-    pub fn signal(&self, signal: Signal) {
-        // A process that is gone already is fine: the caller looks at what follows.
-        let _ = kill_process(self.pid(), signal);
-    }
-
-    /// SIGKILL, and gone when it returns.
-    pub fn kill(mut self) {
-        self.signal(Signal::KILL);
-        let _ = self.child.wait();
-    }
-
-    /// SIGTERM, and its exit code (128 + signal if one ended it) when it ends in time.
-    pub fn terminate(mut self, within: Duration) -> Result<i32, String> {
-        self.signal(Signal::TERM);
-        self.ended(within)
-    }
-
-    /// Waits until the process ends by itself: its exit code.
-    pub fn ended(&mut self, within: Duration) -> Result<i32, String> {
-        let deadline = Instant::now() + within;
-        loop {
-            if let Some(status) = self.child.try_wait().expect("its status can be read") {
-                return Ok(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default()));
-            }
-            if Instant::now() >= deadline {
-                return Err(format!("it did not end within {within:?}; its log:\n{}", self.log_text()));
-            }
-            std::thread::sleep(Duration::from_millis(10));
-        }
-    }
-
-    pub fn is_running(&mut self) -> bool {
-        matches!(self.child.try_wait(), Ok(None))
-    }
-
-    /// State letter in /proc: `T` is stopped.
-    pub fn state(&self) -> Option<char> {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid())).ok()?;
-        stat.rsplit_once(") ")?.1.chars().next()
-    }
-
-    pub fn log_text(&self) -> String {
-        std::fs::read_to_string(&self.log).unwrap_or_default()
+impl ProcessContext<'_> {
+    /// Starts `ares`, and appends its output to `log`.
+    pub fn start(&self, args: &[&str], env: &[(String, String)], log: &Path) -> Process {
+        let mut command = command(args);
+        command.envs(env.iter().map(|(name, value)| (name, value)));
+        Process::start_with(command, log, |command| {
+            disk::without(&self.hidden, || match self.network {
+                Some((network, name)) => network.spawn(name, command),
+                None => command.spawn(),
+            })
+        })
     }
 }
 
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
+/// Runs `ares` to completion, and panics after `timeout`.
+pub fn run(args: &[&str], timeout: Duration) -> Output {
+    Captured::start(command(args)).output(timeout)
 }
 
-/// Runs `ares` to its end, at most `within`, and returns what it printed.
-pub fn run(args: &[&str], within: Duration) -> Output {
-    let mut child = Command::new(ares())
-        .args(args)
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap_or_else(|error| panic!("{}: {error}", ares().display()));
-    let deadline = Instant::now() + within;
-    // What these commands print fits the pipes.
-    while child.try_wait().expect("its status can be read").is_none() {
-        if Instant::now() >= deadline {
-            let _ = child.kill();
-            let output = child.wait_with_output().expect("its output");
-            panic!("ares {args:?} did not end within {within:?}: {output:?}");
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    child.wait_with_output().expect("its output")
+fn command(args: &[&str]) -> Command {
+    let mut command = Command::new(ares());
+    command.args(args).stdin(Stdio::null());
+    command
 }

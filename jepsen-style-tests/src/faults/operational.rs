@@ -127,7 +127,7 @@ pub async fn clone_agent(cluster: &mut Cluster, name: &'static str) -> Result<In
     let node = busy(cluster, name).await;
     let before = epoch(cluster, node).await?;
     let dir = cluster.copy_of(node, &format!("{node}-clone"))?;
-    let clone = cluster.agent_beside(node, &dir, GPUS);
+    let mut clone = cluster.agent_beside(node, &dir, GPUS);
     tokio::time::sleep(TAKEOVER_DURATION).await;
     let log = clone.log_text();
     clone.kill();
