@@ -1,0 +1,6 @@
+//! The HTTP API, the dashboard and third-party clients.
+
+mod dashboard;
+pub mod http;
+mod operations;
+mod standard_clients;

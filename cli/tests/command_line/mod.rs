@@ -1,0 +1,10 @@
+//! Parsing, output, errors and exit codes.
+
+mod accuracy;
+mod completion;
+mod docs;
+mod errors;
+mod exit_codes;
+mod interrupts;
+mod offline_errors;
+mod output;

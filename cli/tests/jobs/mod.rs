@@ -1,0 +1,16 @@
+//! Submitting, running and controlling jobs.
+
+mod bulk_operations;
+mod checkpoints;
+mod containers;
+mod control;
+mod fence;
+pub mod interactive;
+pub mod process_environment;
+mod project;
+mod scripts;
+mod stalls;
+pub mod submission_context;
+mod updates;
+mod uploads;
+mod workflows;

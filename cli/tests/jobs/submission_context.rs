@@ -1,0 +1,328 @@
+//! What a job takes along from where its user stands: the directory, the activated environment, the input. And its owner.
+
+use std::fs;
+use std::io::Write;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use test_cluster::wait;
+
+use crate::harness::{Cluster, Ran, Running, ares, run};
+use sha2::{Digest, Sha256};
+
+#[test]
+fn a_job_begins_as_its_user_expects() {
+    let cluster = Cluster::with_machines();
+    let here = cluster.path("project");
+    fs::create_dir(&here).expect("a directory");
+    fs::write(here.join("note.txt"), "from here\n").expect("a file");
+    let here = here.canonicalize().expect("it is there");
+    directories(&cluster, &here);
+    settings(&cluster, &here);
+    environments(&cluster);
+    request_ids(&cluster);
+    gpus_of_a_process(&cluster);
+    checkpoints(&cluster);
+    scripts(&cluster, &here);
+    outputs(&cluster);
+}
+
+pub fn in_dir(cluster: &Cluster, dir: &Path, args: &[&str], env: &[(&str, &str)]) -> Ran {
+    let mut command = cluster.command(args);
+    command.current_dir(dir).env_remove("PWD").envs(env.iter().copied());
+    run(command)
+}
+
+fn directories(cluster: &Cluster, here: &Path) {
+    let text = here.display().to_string();
+    let ran = |args: &[&str], env: &[(&str, &str)]| in_dir(cluster, here, args, env);
+    let named = ran(&["run", "--", "cat", "note.txt"], &[]).ok().says(&[&format!("It starts in {text}.")]);
+    assert_eq!(named.out, "from here\n");
+    let fresh = ran(&["run", "--", "pwd"], &[]).ok().says(&["It starts in an empty directory; see ares init."]);
+    assert_ne!(fresh.out.trim_end(), text);
+    let whole = format!("{text}/note.txt");
+    for command in [
+        &["sh", "-c", "cat note.txt; pwd"] as &[&str],
+        &["sh", "-c", "cat \"$0\"; pwd", &whole],
+        &["sh", "-c", "LINE=\"$(sed -n 1p note.txt)\"; echo \"$LINE\"; pwd"],
+        &["sh", "-c", "cat \"$PWD/note.txt\"; pwd"],
+    ] {
+        let ran = ran(&[&["run", "--"], command].concat(), &[]).ok();
+        assert_eq!(ran.out, format!("from here\n{text}\n"), "{command:?}");
+    }
+    assert_eq!(ran(&["run", "--", "pwd"], &[("ARES_START", "here")]).ok().out.trim_end(), text);
+    assert_ne!(ran(&["run", "--", "cat", "note.txt"], &[("ARES_START", "fresh")]).code, 0);
+    ran(&["run", "--", "pwd"], &[("ARES_START", "there")]).refused(2, &["\"there\" is not a valid start mode"]);
+
+    let submitted = ran(&["submit", "-o", "json", "--", "cat", "note.txt"], &[]).json();
+    assert_eq!(submitted["directory"], text.as_str());
+    let id = submitted["id"].to_string();
+    cluster.ares(&["wait", &id]).ok();
+    assert_eq!(cluster.ares(&["logs", &id]).ok().out, "from here\n");
+    assert_eq!(cluster.json(&["show", &id])["directory"], text.as_str());
+}
+
+fn settings(cluster: &Cluster, here: &Path) {
+    let kept = cluster.path("settings").display().to_string();
+    let ran = |args: &[&str], env: &[(&str, &str)]| {
+        in_dir(cluster, here, args, &[&[("XDG_CONFIG_HOME", &*kept)], env].concat())
+    };
+    ran(&["config", "start", "here"], &[]).ok();
+    assert_eq!(ran(&["config", "start"], &[]).ok().out, "here\n");
+    ran(&["config"], &[]).ok().shows(&["start   here", "config.toml", "export  -", "ARES_SERVER"]);
+    assert_eq!(ran(&["run", "--", "pwd"], &[]).ok().out.trim_end(), here.display().to_string());
+    assert_ne!(ran(&["run", "--", "pwd"], &[("ARES_START", "fresh")]).ok().out.trim_end(), here.display().to_string());
+    ran(&["config", "start", "fresh"], &[("ARES_START", "here")])
+        .ok()
+        .says(&["ARES_START=here overrides this setting."]);
+    ran(&["config", "start", "there"], &[]).refused(2, &["Use here or fresh"]);
+    ran(&["config", "server", "nowhere"], &[]).refused(2, &["\"nowhere\" is not a valid address"]);
+    ran(&["config", "server", &cluster.servers[0]], &[]).ok();
+    // Without the variable the setting is what is asked.
+    let mut command = ares(&["nodes", "-o", "name"]);
+    command.env("XDG_CONFIG_HOME", &kept);
+    run(command).ok().shows(&["gpus\n"]);
+    ran(&["config", "start", ""], &[]).ok();
+    assert_eq!(ran(&["config", "start"], &[]).ok().out, "\n");
+}
+
+fn environments(cluster: &Cluster) {
+    let venv = cluster.path("venv");
+    let bin = venv.join("bin");
+    fs::create_dir_all(&bin).expect("a directory");
+    let (venv, bin) = (venv.display().to_string(), bin.display().to_string());
+    let path = format!("{bin}:{}", std::env::var("PATH").unwrap_or_default());
+    let env = [("VIRTUAL_ENV", &*venv), ("PATH", &*path), ("SECRET", "s3"), ("PROJECT", "p")];
+    let get = |options: &[&str]| {
+        in_dir(cluster, &cluster.path("."), &[&["run"], options, &["--", "env"]].concat(), &env).ok().out
+    };
+    let plain = get(&[]);
+    assert!(plain.contains(&format!("VIRTUAL_ENV={venv}\n")) && !plain.contains("SECRET"), "{plain}");
+    let again = ["Again      ares submit ", "  activate the job's environment (VIRTUAL_ENV) first, or use"];
+    let job = in_dir(cluster, &cluster.path("."), &["submit", "--", "env"], &env).ok().out.trim_end().to_owned();
+    cluster.ares(&["wait", &job]).ok();
+    cluster.ares(&["show", &job]).ok().shows(&again);
+    assert!(!get(&["--export", "none"]).contains("VIRTUAL_ENV"));
+    let named = get(&["--export", "PROJECT"]);
+    assert!(named.contains("PROJECT=p\n") && named.contains("VIRTUAL_ENV=") && !named.contains("SECRET"), "{named}");
+    let all = get(&["--export=ALL", "-e", "PROJECT=q"]);
+    assert!(all.contains("SECRET=s3\n") && all.contains("PROJECT=q\n"), "{all}");
+    cluster.ares(&["submit", "--export", "GONE", "--", "true"]).refused(2, &["your environment has no such variable"]);
+    cluster.ares(&["submit", "--export", "A=1", "--", "true"]).refused(2, &["To set a variable, use --env A=1"]);
+}
+
+/// `nightly` of two users is two jobs. What release 0.1.0 submitted under a text is found again.
+fn request_ids(cluster: &Cluster) {
+    let submit = |user: &str, id: &str| {
+        let args = ["submit", "--request-id", id, "--", "true"];
+        in_dir(cluster, &cluster.path("."), &args, &[("USER", user)]).ok().out
+    };
+    let first = submit("ann", "nightly");
+    assert_ne!(submit("bob", "nightly"), first);
+    assert_eq!(submit("ann", "nightly"), first);
+
+    let digest: [u8; 16] = Sha256::digest(b"weekly")[..16].try_into().expect("16 bytes");
+    let id = uuid::Uuid::new_v8(digest).to_string();
+    // As that release left it to the cluster, and its own lease.
+    let args = ["submit", "--request-id", &id, "--kill-grace", "5s", "--lease-ttl", "5m", "--", "true"];
+    let former = in_dir(cluster, &cluster.path("."), &args, &[("USER", "ann")]).ok().out;
+    assert_eq!(submit("ann", &id), former, "said again by its own id");
+    assert_eq!(submit("ann", "weekly"), former, "it was submitted before an upgrade");
+    assert_ne!(submit("bob", "weekly"), former);
+}
+
+fn gpus_of_a_process(cluster: &Cluster) {
+    let options = ["submit", "--gpus", "2", "--gpu-ids", "index", "--rank-variables", "off", "--", "true"];
+    let shown = cluster.json(&["show", cluster.ares(&options).ok().out.trim_end()]);
+    assert_eq!((&shown["gpu_ids"], &shown["rank_variables"]), (&"index".into(), &false.into()), "{shown}");
+}
+
+/// The next attempt may start elsewhere: it gets the whole path, of a file that is there.
+fn checkpoints(cluster: &Cluster) {
+    let ares = env!("CARGO_BIN_EXE_ares");
+    let job = |script: &str| cluster.ares(&["run", "--", "sh", "-c", script]);
+    let saved = job(&format!("pwd; : >ck.pt; '{ares}' checkpoint done ck.pt")).ok();
+    let dir = saved.out.lines().next().expect("a line").to_owned();
+    saved.shows(&[&format!("{dir}/ck.pt is in this attempt's own directory"), "shared storage"]);
+    let shared = cluster.path("ck.pt");
+    std::fs::write(&shared, "").expect("a file");
+    let quiet = job(&format!("'{ares}' checkpoint done --wait '{}'", shared.display())).ok();
+    assert_eq!(quiet.out, "");
+    job(&format!("'{ares}' checkpoint done missing.pt"))
+        .code(3)
+        .shows(&["ares: /", "/missing.pt does not exist: no checkpoint"]);
+}
+
+/// Behind `--` a script is read when its job starts, and what it asks for is not read at all.
+fn scripts(cluster: &Cluster, here: &Path) {
+    fs::write(here.join("job.sh"), "#!/bin/sh\n#SBATCH --gres=gpu:2 --time=10\ntrue\n").expect("a file");
+    let submit = |args: &[&str]| in_dir(cluster, here, &[&["submit"], args].concat(), &[]);
+    let hint = "The #SBATCH lines in job.sh are ignored after --. To use them: ares submit --hold job.sh";
+    let held = submit(&["--hold", "--", "sh", "job.sh"]).ok().says(&[hint, "Edits to job.sh before the job starts"]);
+    cluster.ares(&["cancel", held.out.trim_end()]).ok();
+    let same = submit(&["--gpus", "2", "--time-limit", "10m", "--", "sh", "job.sh"]).ok();
+    assert_eq!(same.err, "");
+    fs::write(here.join("lr.py"), "import os\nlr = os.environ.get('LR', '1e-3')\n").expect("a file");
+    fs::create_dir(here.join("tools")).expect("a directory");
+    fs::write(here.join("tools/mytool"), "").expect("a file");
+    let path = format!("{}:{}", here.join("tools").display(), std::env::var("PATH").unwrap_or_default());
+    let env = [("LR", "0.1"), ("PYTHONPATH", "/x"), ("PATH", &*path)];
+    let held = |command: &[&str]| {
+        let held = in_dir(cluster, here, &[&["submit", "--hold", "--"], command].concat(), &env).ok();
+        cluster.ares(&["cancel", held.out.trim_end()]).ok();
+        held
+    };
+    held(&["python3", "lr.py"]).says(&["lr.py reads LR, which is not exported to the job. Add --export LR."]);
+    held(&["sh", "-c", "python3 lr.py"]).says(&["lr.py reads LR, ", "--export PYTHONPATH."]);
+    // The machines are this one, and have the program as well.
+    assert_eq!(held(&["mytool"]).err, "");
+    submit(&["--", "./jb.sh"]).refused(2, &["there is no ./jb.sh in ", "nothing was submitted"]);
+    submit(&["--retries", "0", "--", "python3", "trian.py"]).ok().says(&["There is no trian.py in this directory."]);
+}
+
+/// Where the output lies, and until when.
+fn outputs(cluster: &Cluster) {
+    let job = cluster.submit(&["--gpus", "1"], "true");
+    cluster.ares(&["wait", &job]).ok();
+    let token = cluster.json(&["show", &job])["result"]["token"].as_str().expect("a token").to_owned();
+    let lies = format!("Output     on gpus in {}/{token}, until ", cluster.path("gpus/attempts").display());
+    cluster.ares(&["show", &job]).ok().shows(&[&lies]);
+    let output = &cluster.json(&["show", &job])["output"];
+    assert_eq!(output["directory"], format!("{}/{token}", cluster.path("gpus/attempts").display()));
+    assert!(output["node"] == "gpus" && output["kept_until"].as_str().is_some_and(|until| until.ends_with('Z')));
+}
+
+pub fn piped(cluster: &Cluster, args: &[&str], input: &[u8]) -> Ran {
+    let (reader, mut writer) = std::io::pipe().expect("a pipe");
+    writer.write_all(input).expect("it has room");
+    drop(writer);
+    let mut command = cluster.command(args);
+    command.stdin(reader);
+    run(command)
+}
+
+#[test]
+fn input_reaches_the_job_that_reads_it() {
+    let cluster = &Cluster::with_gpu_node();
+    piped(cluster, &["run", "--", "sh"], b"exit 4").code(4);
+    let large = b"0123456789abcdef\n".repeat(3_000);
+    assert_eq!(piped(cluster, &["run", "--", "wc", "-c"], &large).ok().out.trim(), "51000");
+    piped(cluster, &["submit", "--", "wc"], b"exit 4")
+        .ok()
+        .says(&["Piped input is not forwarded", "ares run for that"]);
+    let pointless =
+        ["reads its script from standard input, which a submitted job does not have", "Use ares run, which forwards"];
+    piped(cluster, &["submit", "--", "sh"], b"exit 4").refused(2, &pointless);
+    piped(cluster, &["submit"], b"exit 4")
+        .refused(2, &["no command is given. Use ares run -- bash for a piped script, or put the command after"]);
+
+    // What the job leaves is still there for the shell.
+    let list = cluster.path("list");
+    fs::write(&list, "one\ntwo\nthree\n").expect("a file");
+    let mut command = Command::new("sh");
+    let script = "while read x; do \"$0\" run -- true && echo $x; done";
+    command.args(["-c", script, env!("CARGO_BIN_EXE_ares")]).env("ARES_SERVER", &cluster.servers[0]);
+    command.stdin(fs::File::open(&list).expect("there"));
+    assert_eq!(run(command).ok().out, "one\ntwo\nthree\n");
+
+    // The same of a job that reads some of it, from a file and from a pipe.
+    let script = "{ \"$0\" run -- sh -c 'read x; echo got $x' 2>/dev/null; cat; }";
+    let from_file = format!("{script} <\"$1\"");
+    let from_pipe = format!("cat \"$1\" | {script}");
+    for script in [from_file, from_pipe] {
+        let mut command = Command::new("sh");
+        command.args(["-c", &script, env!("CARGO_BIN_EXE_ares")]).arg(&list).env("ARES_SERVER", &cluster.servers[0]);
+        assert_eq!(run(command).ok().out, "got one\ntwo\nthree\n", "{script}");
+    }
+    let ended = piped(cluster, &["run", "--", "true"], b"unread").ok();
+    assert!(!ended.err.contains("gets no input"), "{ended:?}");
+}
+
+/// The job takes that for the end of its input, and succeeds with a part of it.
+#[test]
+fn a_run_whose_input_ends_with_its_agent_does_not_exit_with_0() {
+    let mut cluster = Cluster::with_machines();
+    for (round, end) in [Cluster::kill_agent, Cluster::stop_agent].into_iter().enumerate() {
+        let (reader, mut writer) = std::io::pipe().expect("a pipe");
+        writer.write_all(b"one\n").expect("it has room");
+        let got = cluster.path(&format!("got{round}"));
+        let mut command = cluster.command(&["run", "--nodelist", "cores", "--", "tee", &got.to_string_lossy()]);
+        command.stdin(reader);
+        let running = Running::start(command);
+        cluster.until("the job has read a line", |_| fs::read(&got).is_ok_and(|got| got == b"one\n"));
+        end(&mut cluster, "cores");
+        cluster.agent("cores", &[]);
+        running.ended().code(74).shows(&["one"]).says(&["was truncated after 4 bytes", "SUCCEEDED"]);
+    }
+}
+
+/// The input comes late, as of a program that computes first. Ares can't know whether the job wants it.
+#[test]
+fn a_run_tells_of_input_that_comes_after_its_agents_restart() {
+    let mut cluster = Cluster::with_machines();
+    for (round, end) in [Cluster::kill_agent, Cluster::stop_agent].into_iter().enumerate() {
+        let (reader, mut writer) = std::io::pipe().expect("a pipe");
+        let [runs, go, told] = ["runs", "go", "told"].map(|name| cluster.path(&format!("{name}{round}")));
+        let script = format!("touch '{}'; until [ -e '{}' ]; do sleep 0.1; done; wc -c", runs.display(), go.display());
+        let mut command = cluster.command(&["run", "--nodelist", "cores", "--", "sh", "-c", &script]);
+        command.stdin(reader).stdout(Stdio::null()).stderr(fs::File::create(&told).expect("a file"));
+        let mut running = command.spawn().expect("it starts");
+        cluster.until("the job runs", |_| runs.exists());
+        std::thread::sleep(Duration::from_millis(500));
+        end(&mut cluster, "cores");
+        cluster.agent("cores", &[]);
+        std::thread::sleep(Duration::from_millis(1_500));
+        writer.write_all(b"late\n").expect("it has room");
+        cluster.until("the warning", |_| {
+            fs::read_to_string(&told).is_ok_and(|told| told.contains("gets no input on cores"))
+        });
+        fs::write(&go, "").expect("a file");
+        assert!(running.wait().expect("it ends").success());
+    }
+}
+
+/// As the README promises.
+#[test]
+fn dev_starts_where_its_user_stands() {
+    let here = tempfile::tempdir().expect("a directory");
+    let mut command = ares(&["dev", "--", "pwd"]);
+    command.current_dir(here.path()).env_remove("PWD");
+    let real = here.path().canonicalize().expect("there").display().to_string();
+    assert_eq!(run(command).ok().out.trim_end(), real);
+}
+
+/// The first machine can't launch, and the next attempt is over before its client has looked for the first one's log.
+#[test]
+fn the_output_is_that_of_the_attempt_that_ran() {
+    let mut cluster = Cluster::start();
+    cluster.agent("broken", &[]);
+    let is_ready = |cluster: &Cluster, count: usize| cluster.nodes().len() == count;
+    cluster.until("the first machine is there", |cluster| is_ready(cluster, 1));
+    let attempts = cluster.path("broken").join("attempts");
+    fs::remove_dir_all(&attempts).expect("it has run nothing");
+    fs::write(&attempts, "").expect("a file in its place");
+    let running = Running::start(cluster.command(&["run", "--", "echo", "hello"]));
+    cluster.until("a launch has failed", |cluster| {
+        cluster.json(&["queue", "--all"]).as_array().is_some_and(|jobs| jobs.iter().any(|job| job["attempt"] != 0))
+    });
+    cluster.agent("sound", &[]);
+    let ran = running.ended().ok();
+    assert_eq!(ran.out, "hello\n", "{ran:?}");
+}
+
+/// A window that is closed, a connection that drops.
+#[test]
+fn dev_ends_its_job_in_order_when_the_terminal_is_closed() {
+    let here = tempfile::tempdir().expect("a directory");
+    let script = "trap 'sleep 0.3; echo saved >state; exit 0' TERM; echo runs >state; while :; do sleep 0.1; done";
+    let mut command = ares(&["dev", "--", "sh", "-c", script]);
+    command.args(["sh", "./."]).current_dir(here.path()).env_remove("PWD");
+    let running = Running::start(command);
+    let state = here.path().join("state");
+    let says = |text: &str| fs::read_to_string(&state).is_ok_and(|said| said.trim() == text);
+    wait::until("the job starts", || says("runs"));
+    running.signal(rustix::process::Signal::HUP);
+    running.ended().code(129);
+    assert!(says("saved"));
+}

@@ -1,0 +1,179 @@
+//! Sick GPUs and machines: what their jobs, users and operators get to see.
+
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+
+use serde_json::Value;
+
+use crate::harness::{Cluster, ares, run};
+
+/// Tells the simulated machine to fail.
+pub fn say(cluster: &Cluster, line: &str) {
+    let mut stream = UnixStream::connect(cluster.path("gpus").join("sim.sock")).expect("it listens");
+    writeln!(stream, "{line}").expect("it reads");
+    let mut answer = String::new();
+    BufReader::new(stream).read_line(&mut answer).expect("it answers");
+    assert_eq!(answer, "ok\n", "{line}");
+}
+
+fn write_check(path: &Path, script: &str) {
+    std::fs::create_dir_all(path.parent().expect("a directory")).expect("made");
+    std::fs::write(path, format!("#!/bin/sh\n{script}\n")).expect("written");
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).expect("its owner's");
+}
+
+#[test]
+fn a_job_leaves_a_sick_gpu_without_losing_a_retry() {
+    let cluster = Cluster::with_gpu_node();
+    let job = cluster.submit(&["--gpus", "1"], "[ \"$ARES_ATTEMPT\" = 2 ] || sleep 600");
+    cluster.until_state(&job, "RUNNING");
+    let slot = cluster.json(&["show", &job])["placement"][0]["gpus"][0].as_u64().expect("a GPU");
+    say(&cluster, &format!(r#"{{"do":"xid","gpu":{slot},"code":48}}"#));
+    cluster.ares(&["wait", &job]).ok();
+
+    let shown = cluster.json(&["show", &job]);
+    let first = &shown["attempts"][0];
+    assert_eq!((&shown["retries_used"], &first["verdict"]), (&0.into(), &"GPU_FAULT".into()), "{shown}");
+    let told = "XID 48: double-bit memory error; reset it: ares gpu reset GPU-";
+    cluster.ares(&["show", &job]).ok().shows(&[told]);
+    let place = format!("gpus:{slot}");
+    cluster.ares(&["nodes", "gpus"]).ok().shows(&["7/8", &format!("GPU {slot} QUARANTINED: {told}")]);
+    cluster.ares(&["node", "health"]).ok().shows(&["QUARANTINED", told]);
+    assert!(cluster.ares(&["-o", "name", "node", "health"]).ok().out.lines().any(|line| line == place));
+    cluster.ares(&["gpu", "release", &place]).ok().says(&["is back in service"]);
+    cluster.ares(&["nodes", "gpus"]).ok().shows(&["8/8"]);
+}
+
+#[test]
+fn a_machine_takes_its_drain_its_sick_gpus_and_its_output_along_to_another_name() {
+    let mut cluster = Cluster::with_gpu_node();
+    let earlier = cluster.submit(&["--gpus", "1"], "echo before");
+    cluster.ares(&["wait", &earlier]).ok();
+    say(&cluster, r#"{"do":"xid","gpu":1,"code":48}"#);
+    cluster.until("the fault is known", |cluster| cluster.ares(&["node", "health"]).out.contains("XID 48"));
+    cluster.ares(&["gpu", "quarantine", "gpus:3", "--reason", "odd results"]).ok();
+    cluster.ares(&["node", "drain", "gpus", "--reason", "broken PSU"]).ok();
+    cluster.stop_agent("gpus");
+    let mut agent = ares(&["agent", "--name", "n07", "--gpus", "sim:dgx1-v100", "--allow-root-jobs"]);
+    agent.args(["--containers", "off", "--join-token", &cluster.token, "--server", &cluster.servers[0]]);
+    agent.arg("--dir").arg(cluster.path("gpus"));
+    cluster.machine("gpus", agent);
+    cluster.until("it has its new name", |cluster| cluster.ares(&["nodes", "-o", "name"]).out.contains("n07"));
+    cluster.ares(&["nodes", "n07"]).ok().shows(&["OUT", "broken PSU"]);
+    cluster.ares(&["node", "resume", "n07"]).ok();
+    cluster.ares(&["nodes", "n07"]).ok().shows(&["READY", "6/8", "XID 48", "ares gpu release n07:3"]);
+    cluster.until("the old name is gone", |cluster| !cluster.ares(&["nodes", "-o", "name"]).out.contains("gpus"));
+    assert_eq!(cluster.ares(&["logs", &earlier]).ok().out, "before\n");
+    cluster.ares(&["show", &earlier]).ok().shows(&["on gpus: SUCCEEDED", "Output     on n07 in /"]);
+    let served = crate::observability::reports::page(&cluster.servers[0], &format!("/v1/jobs/{earlier}/logs"));
+    assert!(served.contains("before"), "{served}");
+    cluster.ares(&["audit"]).ok().shows(&["node n07", "renamed from gpus"]);
+}
+
+#[test]
+fn an_operator_takes_one_gpu_out_and_puts_it_back() {
+    let cluster = Cluster::with_gpu_node();
+    let out = ["gpu", "quarantine", "gpus:5", "--reason", "odd results"];
+    cluster.ares(&out).ok().says(&["GPU gpus:5 accepts no new jobs"]);
+    let back = "odd results; ares gpu release gpus:5 brings it back";
+    cluster.ares(&["node", "health", "gpus"]).ok().shows(&[back]);
+    let job = cluster.submit(&["--gpus", "8"], "true");
+    cluster.until("the job's user is told", |cluster| cluster.ares(&["why", &job]).ok().out.contains(back));
+    // Its machine has seven others.
+    let small = cluster.submit(&["--gpus", "1"], "true");
+    cluster.ares(&["wait", &small]).ok();
+    cluster.ares(&["node", "resume", "gpus", "--gpus"]).ok().says(&[back]);
+    say(&cluster, r#"{"do":"xid","gpu":5,"code":79}"#);
+    let both = "odd results; meanwhile XID 79";
+    cluster.until("a fault shows beside it", |cluster| cluster.ares(&["node", "health"]).out.contains(both));
+    cluster.ares(&["gpu", "release", "gpus:5"]).ok().says(&["is back in service"]);
+    cluster.ares(&["wait", &job]).ok();
+    cluster.ares(&["gpu", "release", "gpus:9"]).refused(3, &["there is no GPU \"gpus:9\""]);
+}
+
+/// Two GPUs have a fault and one is taken out by an operator, while each has left the fabric.
+#[test]
+fn a_gpu_that_is_released_shows_the_trouble_that_it_still_has() {
+    let cluster = Cluster::with_machines();
+    let health = |cluster: &Cluster| cluster.ares(&["node", "health"]).out;
+    cluster.ares(&["gpu", "quarantine", "gpus:2", "--reason", "odd results"]).ok();
+    for gpu in [0, 1] {
+        say(&cluster, &format!(r#"{{"do":"xid","gpu":{gpu},"code":48}}"#));
+        // A milder error does not take its place.
+        say(&cluster, &format!(r#"{{"do":"xid","gpu":{gpu},"code":94}}"#));
+    }
+    (0..4).for_each(|gpu| say(&cluster, &format!(r#"{{"do":"fabric","gpu":{gpu}}}"#)));
+    cluster.until("the trouble of the fourth is known", |cluster| health(cluster).contains("NO_FABRIC"));
+    assert_eq!(["NO_FABRIC", "XID 48"].map(|word| health(&cluster).matches(word).count()), [1, 2]);
+
+    let job = cluster.submit(&["--nodes", "1", "--gpus-per-node", "5"], "true");
+    for gpu in ["gpus:0", "gpus:2"] {
+        cluster.ares(&["gpu", "release", gpu]).ok().says(&["is still out of service: DRAIN_WHEN_IDLE: NO_FABRIC"]);
+    }
+    cluster.ares(&["node", "resume", "gpus", "--gpus"]).ok().says(&["4 of its 8 GPUs stay out of service"]);
+    assert_eq!(cluster.json(&["show", &job])["attempt"], 0, "it never had a fifth GPU");
+    (0..4).for_each(|gpu| say(&cluster, &format!(r#"{{"do":"reset","gpu":{gpu}}}"#)));
+    cluster.until("all are back", |cluster| cluster.ares(&["nodes", "gpus"]).out.contains("8/8"));
+    cluster.ares(&["wait", &job]).ok();
+}
+
+#[test]
+fn a_fault_that_no_leader_has_heard_of_outlives_its_agent() {
+    let mut cluster = Cluster::with_gpu_node();
+    let replicas = 0..cluster.servers.len();
+    replicas.clone().for_each(|at| cluster.kill_replica(at));
+    say(&cluster, r#"{"do":"xid","gpu":1,"code":48}"#);
+    let kept = cluster.path("gpus").join("unheard-faults");
+    cluster.until("the agent has noted it", |_| kept.exists());
+    cluster.kill_agent("gpus");
+    replicas.for_each(|at| cluster.restart_replica(at));
+    cluster.agent("gpus", &["--gpus", "sim:dgx1-v100"]);
+    cluster.until("the fault is known", |cluster| cluster.ares(&["node", "health"]).out.contains("XID 48"));
+    cluster.until("it is kept no longer", |_| !kept.exists());
+}
+
+#[test]
+fn a_machine_whose_check_fails_sends_its_jobs_elsewhere() {
+    let mut cluster = Cluster::start();
+    let checks = cluster.path("check.d");
+    let check = checks.join("before.d/fans");
+    write_check(&check, "echo fan 2 stands still; exit 1");
+    cluster.agent("a", &["--gpus", "sim:dgx1-v100", "--check-dir", checks.to_str().expect("UTF-8")]);
+    let job = cluster.submit(&["--gpus", "1"], "true");
+    let is = |state: &str, why: &str, cluster: &Cluster| {
+        let nodes = cluster.json(&["nodes"]);
+        let is_so = |node: &Value| {
+            node["name"] == "a" && node["state"] == state && node["reason"].as_str().unwrap_or_default().contains(why)
+        };
+        nodes.as_array().is_some_and(|nodes| nodes.iter().any(is_so))
+    };
+    let why = "CHECK_FAILED: fans (before.d): fan 2 stands still";
+    cluster.until("the machine is out of service", |cluster| is("OUT", why, cluster));
+
+    cluster.agent("b", &["--gpus", "sim:dgx1-v100"]);
+    cluster.ares(&["wait", &job]).ok();
+    let shown = cluster.json(&["show", &job]);
+    let attempts = shown["attempts"].as_array().expect("a list");
+    let nodes = [attempts.first(), attempts.last()].map(|attempt| attempt.map(|attempt| attempt["nodes"][0].clone()));
+    assert_eq!(nodes, [Some("a".into()), Some("b".into())], "{shown}");
+    assert_eq!(shown["retries_used"], 0, "{shown}");
+
+    cluster.ares(&["node", "drain", "a"]).ok();
+    cluster.ares(&["node", "resume", "a"]).ok().says(&["It cannot accept jobs yet", why]);
+    assert!(is("OUT", why, &cluster));
+
+    write_check(&check, "exit 0");
+    cluster.until("the node comes back by itself", |cluster| is("READY", "", cluster));
+}
+
+#[test]
+fn the_gpus_of_a_machine_are_tested_without_a_cluster() {
+    let test = |args: &[&str]| run(ares(&[&["-o", "json", "gpu", "test", "--gpus", "sim:hgx-h100"], args].concat()));
+    let all = test(&[]).json();
+    assert_eq!(all.as_array().map(Vec::len), Some(8), "{all}");
+    let one = test(&["3"]).json();
+    assert_eq!((&one[0]["gpu"], &one[0]["nvlinks"], &one[0]["health"]), (&3.into(), &18.into(), &"OK".into()), "{one}");
+    test(&["8"]).refused(3, &["this machine has no GPU 8"]);
+}

@@ -1,0 +1,38 @@
+//! Leases that outlast an outage.
+
+use crate::harness::Cluster;
+
+#[test]
+fn an_extended_lease_outlasts_an_outage_that_ends_another() {
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", &["--gpus", "sim:dgx1-v100"]);
+    let (extended, finish_extended) = cluster.submit_gated(&["--lease-ttl", "20s"], "true");
+    cluster.ares(&["cluster", "extend-leases", "2d"]).code(2).says(&["24 h"]);
+    cluster.until("the node confirms", |cluster| cluster.ares(&["cluster", "extend-leases", "1h"]).code == 0);
+    let (unlimited, finish_unlimited) = cluster.submit_gated(&["--lease-ttl", "unlimited"], "true");
+    let mark = cluster.path("runs");
+    let script = format!("trap 'rm \"{0}\"; exit' TERM; : >'{0}'; while :; do sleep 0.2; done", mark.display());
+    let control = cluster.submit(&["--lease-ttl", "30s"], &script);
+    cluster.until("the third job runs", |_| mark.exists());
+    cluster.kill_replica(0);
+    cluster.until("its lease ends", |_| !mark.exists());
+    finish_extended();
+    finish_unlimited();
+    cluster.restart_replica(0);
+    cluster.ares(&["cancel", &control]).ok();
+    for job in [&extended, &unlimited] {
+        cluster.until_state(job, "SUCCEEDED");
+        assert_eq!(cluster.json(&["show", job])["attempt"], 1);
+    }
+    cluster.until_state(&control, "CANCELLED");
+}
+
+#[test]
+fn an_extension_names_a_node_that_has_just_died() {
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", &["--gpus", "sim:dgx1-v100"]);
+    let (_, finish) = cluster.submit_gated(&[], "true");
+    cluster.kill_agent("n1");
+    cluster.ares(&["cluster", "extend-leases", "1h"]).code(1).says(&["the leases on n1 were not extended"]);
+    finish();
+}

@@ -1,0 +1,8 @@
+//! Agents, their GPUs and their health.
+
+pub mod health;
+mod leases;
+mod nvml;
+mod prerequisites;
+mod service;
+mod setup;

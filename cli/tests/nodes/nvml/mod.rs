@@ -1,0 +1,211 @@
+//! The NVIDIA backend against recordings of real nodes, by itself and in an agent.
+
+mod recording;
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
+use gpu_agent::agent::health::facts;
+use gpu_agent::agent::health::gpu_monitor::GpuMonitor;
+use gpu_agent::discovery::{self, GpuBackend};
+use test_cluster::wait;
+
+use crate::harness::{Cluster, Running, SOON, account, ares, run};
+use recording::{Recording, recorded};
+
+/// What an agent that starts now finds, as `SLOT CODE`.
+fn conditions(node: &Recording) -> Vec<String> {
+    let (monitor, readings) = (GpuMonitor::default(), node.backend().vitals().unwrap());
+    monitor.observe(Ok(readings.clone()));
+    assert_eq!(monitor.take_faults(), []);
+    let reasons = readings.iter().filter_map(|gpu| Some((gpu.slot, monitor.unavailable_reason(&gpu.gpu_uuid)?)));
+    reasons.map(|(slot, reason)| format!("{slot} {}", reason.split(':').next().unwrap())).collect()
+}
+
+/// The slots whose jobs an XID event ends.
+fn victims(node: &Recording, backend: &dyn GpuBackend, event: &str) -> Vec<u32> {
+    node.set("xid", event);
+    let events = wait::poll(SOON, || Some(backend.drain_health()).filter(|events| !events.is_empty()));
+    let events = events.unwrap_or_else(|| panic!("no event for {event}"));
+    events.iter().filter_map(facts::from_event).filter(|fact| fact.end_lease).map(|fact| fact.slot).collect()
+}
+
+fn start_agent(node: &Recording) -> Cluster {
+    let mut cluster = Cluster::start();
+    let mut agent = ares(&["agent", "--name", "n1", "--allow-root-jobs", "--containers", "off"]);
+    agent.args(["--join-token", &cluster.token, "--server", &cluster.servers[0]]);
+    agent.arg("--dir").arg(cluster.path("n1")).env("LD_LIBRARY_PATH", node.root());
+    cluster.machine("n1", agent);
+    await_nodes(&cluster, "READY");
+    cluster
+}
+
+fn await_nodes(cluster: &Cluster, text: &str) {
+    cluster.until(text, |cluster| cluster.ares(&["nodes"]).out.contains(text));
+}
+
+#[test]
+#[ignore = "needs ARES_TEST_DATA"]
+fn recorded_nodes_are_discovered_and_healthy() {
+    for (name, count, gpu_type, mib) in [
+        ("qx-a100", 1, "a100", 40_442),
+        ("qx-h100", 8, "h100", 81_079),
+        ("qx-b200", 8, "b200", 182_631),
+        ("qx-gb300", 4, "gb300", 283_261),
+        ("qx-l40s", 1, "l40s", 45_459),
+        ("qx-t4", 1, "t4", 14_912),
+        ("a10g", 1, "a10g", 22_593),
+        ("a100-sxm4-v12", 4, "a100-1g.20gb", 19_968),
+        ("gtx-1070-ti", 1, "gtx1070ti", 4_096),
+        ("quadro-p400", 1, "p400", 1_998),
+        ("rtx-3090-v12", 1, "rtx3090", 24_260),
+    ] {
+        let node = Recording::open(name);
+        let inventory = discovery::survey(&node.backend()).unwrap().inventory;
+        let first = inventory.gpus.first().map(|gpu| (gpu.gpu_type.as_str(), gpu.memory_mib));
+        assert_eq!((inventory.gpus.len(), first), (count, Some((gpu_type, mib))), "{name}: {inventory:?}");
+        assert_eq!(inventory.nvlink_domain.is_some(), name == "qx-gb300", "{name}");
+        assert_eq!(conditions(&node), [""; 0], "{name}");
+    }
+}
+
+#[test]
+#[ignore = "needs ARES_TEST_DATA"]
+fn fabric_and_link_faults_from_before_the_start_are_detected() {
+    let node = Recording::open("qx-h100");
+    (0..8).for_each(|gpu| node.set(format!("gpu{gpu}/nvlinks"), if gpu == 5 { "0" } else { "18" }));
+    node.set("gpu2/fabric/status", "Unknown Error");
+    assert_eq!(conditions(&node), ["2 NO_FABRIC", "5 NVLINK_DOWN"]);
+
+    let with_switches = |name| {
+        let node = Recording::open(name);
+        for switch in recorded("lspci.nn.a100").lines().filter(|line| line.contains("[0680]: NVIDIA")) {
+            node.set(format!("sys/bus/pci/devices/{}/vendor", &switch[..12]), "0x10de");
+            node.set(format!("sys/bus/pci/devices/{}/class", &switch[..12]), "0x068000");
+        }
+        node
+    };
+    let node = with_switches("qx-a100");
+    assert_eq!(conditions(&node), ["0 NO_FABRIC"], "in a container the links decide");
+    node.set("gpu0/nvlinks", "12");
+    assert_eq!(conditions(&node), [""; 0]);
+    node.set("proc/2/comm", "kthreadd\n");
+    assert_eq!(conditions(&node), ["0 NO_FABRIC"]);
+    node.set("proc/900/comm", "nv-fabricmanage\n");
+    assert_eq!(conditions(&node), [""; 0]);
+
+    let node = with_switches("a100-sxm4-v12");
+    assert_eq!(conditions(&node), [""; 0], "MIG slices have no links");
+    node.set("proc/2/comm", "kthreadd\n");
+    assert_eq!(conditions(&node), ["0 NO_FABRIC", "1 NO_FABRIC", "2 NO_FABRIC", "3 NO_FABRIC"]);
+}
+
+#[test]
+#[ignore = "needs ARES_TEST_DATA"]
+fn an_xid_ends_only_the_jobs_that_it_affects() {
+    let node = Recording::open("qx-gb200");
+    let backend = node.backend();
+    backend.listen();
+    assert!(victims(&node, &backend, "1 145 -1").is_empty());
+    node.set("gpu1/gpu_recovery_action", "Reset");
+    assert_eq!(victims(&node, &backend, "1 154 -1"), [1], "the action changed after the error");
+    node.set("gpu2/gpu_recovery_action", "N/A");
+    assert_eq!(victims(&node, &backend, "2 149 -1"), [2]);
+
+    let node = Recording::open("a100-sxm4-v12");
+    let backend = node.backend();
+    backend.listen();
+    assert_eq!(victims(&node, &backend, "0 94 5"), [2]);
+    assert_eq!(victims(&node, &backend, "0 48 -1"), [0, 1, 2, 3]);
+    assert_eq!(victims(&node, &backend, "0 95 5"), [0, 1, 2, 3], "uncontained");
+    node.set("gpu0/ecc_errors/volatile/dram_uncorrectable", "1");
+    let monitor = GpuMonitor::default();
+    monitor.observe(backend.vitals());
+    let ended: Vec<bool> =
+        monitor.take_faults().iter().filter_map(facts::from_event).map(|fact| fact.end_lease).collect();
+    assert_eq!(ended, [false; 4], "the counter names no slice");
+}
+
+#[test]
+#[ignore = "needs ARES_TEST_DATA"]
+fn memory_that_a_gpu_shares_with_the_host_counts_once() {
+    let node = Recording::open("qx-gb200");
+    for (id, cpus, kib) in [(0, "0-7", 20 << 20), (2, "", 100 << 20)] {
+        node.set(format!("sys/devices/system/node/node{id}/cpulist"), cpus);
+        node.set(format!("sys/devices/system/node/node{id}/meminfo"), &format!("Node {id} MemTotal: {kib} kB"));
+    }
+    let backend = node.backend();
+    let memory = || (backend.host().unwrap().memory_mib, backend.occupancy().unwrap()[0].used_mib);
+    assert_eq!(memory(), (120 << 10, Some(0)));
+    node.set("gpu0/numa_node", "2");
+    assert_eq!(memory(), (20 << 10, None));
+    node.set("gpu0/fb_memory_usage/total", "N/A");
+    assert_eq!(backend.inventory().unwrap().gpus[0].memory_mib, 120 << 10, "as on a GB10");
+}
+
+#[test]
+#[ignore = "needs ARES_TEST_DATA"]
+fn a_workstations_gpu_takes_jobs_beside_a_browser_but_not_beside_a_computation() {
+    let node = Recording::open("rtx-4000-sff-ada-v13");
+    let python = "gpu0/processes/process_info2";
+    node.set(format!("{python}/pid"), &std::process::id().to_string());
+    let cluster = start_agent(&node);
+    await_nodes(&cluster, &format!("of user {} uses it outside Ares", account()));
+    let job = cluster.submit(&["--gpus", "1", "--min-gpu-mem", "19G", "--gpu-type", "rtx4000sffada-20gb"], "true");
+    let too_large = cluster.submit(&["--gpus", "1", "--min-gpu-mem", "70G"], "true");
+    assert_eq!(cluster.json(&["show", &job])["state"], "PENDING");
+    node.set(format!("{python}/type"), "");
+    cluster.until_state(&job, "SUCCEEDED");
+    cluster.ares(&["run", "--gpus", "1", "--", "true"]).ok();
+    cluster.ares(&["why", &too_large]).ok().shows(&["--min-gpu-mem 71680MiB"]);
+}
+
+#[test]
+#[ignore = "needs ARES_TEST_DATA"]
+fn gpus_of_a_late_driver_are_registered_and_can_be_reset() {
+    let node = Recording::open("qx-gb200");
+    let uuid = fs::read_to_string(node.root().join("gpu0/uuid")).unwrap();
+    node.set("gpu0/uuid", "N/A");
+    let cluster = start_agent(&node);
+    node.set("gpu0/uuid", &uuid);
+    await_nodes(&cluster, "4/4");
+    let domain = "switch=00000001-0000-0000-0000-000000000001.2";
+    let (job, finish) = cluster.submit_gated(&["--gpus", "4", "--constraint", domain], "true");
+    cluster.until_state(&job, "RUNNING");
+
+    // Like the real one, it fails while any process has the driver open.
+    node.set("nvidia-smi", "#!/bin/sh\nexec flock -n \"$LD_LIBRARY_PATH\" echo \"$@\"\n");
+    fs::set_permissions(node.root().join("nvidia-smi"), PermissionsExt::from_mode(0o755)).unwrap();
+    let reset = |gpu: &str| {
+        let mut command = cluster.command(&["gpu", "reset", gpu, "--dir"]);
+        command.arg(cluster.path("n1")).env("LD_LIBRARY_PATH", node.root());
+        command.env("PATH", format!("{}:/usr/bin:/bin", node.root().display()));
+        command
+    };
+    run(reset("n2:0")).code(3).says(&["Name a GPU of this node"]);
+    node.compile("libcuda", "-DBAD_MEMORY=0");
+    let draining = Running::start(reset("0"));
+    await_nodes(&cluster, "drained for ares gpu reset");
+    finish();
+    draining.ended().code(1).says(&[&format!("--gpu-reset -i {uuid}"), "the test after the reset failed"]);
+    assert_eq!(cluster.json(&["show", &job])["state"], "SUCCEEDED");
+    await_nodes(&cluster, "3/4");
+
+    let (bystander, finish) = cluster.submit_gated(&["--gpus", "1"], "[ \"$ARES_ATTEMPT\" = 1 ]");
+    cluster.until_state(&bystander, "RUNNING");
+    node.compile("libcuda", "-DBAD_MEMORY=-1");
+    run(reset(&uuid)).ok();
+    await_nodes(&cluster, "3/4");
+
+    // The agent keeps serving its jobs while the driver hangs after a reset.
+    node.set("nvidia-smi", "#!/bin/sh\ntouch \"$LD_LIBRARY_PATH/hang\"\nexit 1\n");
+    fs::set_permissions(node.root().join("nvidia-smi"), PermissionsExt::from_mode(0o755)).unwrap();
+    run(reset(&uuid)).code(1).says(&["nvidia-smi failed"]);
+    cluster.until("the driver hangs", |_| node.root().join("hanging").exists());
+    cluster.ares(&["exec", &bystander, "--", "true"]).ok();
+    fs::remove_file(node.root().join("hang")).unwrap();
+
+    finish();
+    cluster.ares(&["wait", &bystander]).ok();
+    await_nodes(&cluster, "3/4");
+}

@@ -1,0 +1,109 @@
+//! Shutdowns, `ares doctor` and the CA key in backups. `packaging/try-vm` tests them under real systemd.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+
+use rustix::process::{Signal, kill_process};
+
+use crate::harness::{Cluster, ares, processes, run};
+
+fn path(cluster: &Cluster, name: &str) -> String {
+    cluster.path(name).display().to_string()
+}
+
+/// A command as a service, with a `systemctl` that prints the file `state`.
+fn as_service(cluster: &Cluster, args: &[&str]) -> Command {
+    let systemctl = cluster.path("systemctl");
+    if !systemctl.exists() {
+        fs::write(&systemctl, "#!/bin/sh\ncat \"${0%/*}/state\"\n").unwrap();
+        fs::set_permissions(&systemctl, fs::Permissions::from_mode(0o755)).unwrap();
+    }
+    let mut command = cluster.command(args);
+    command.env("INVOCATION_ID", "1").env("PATH", format!("{}:/usr/bin:/bin", path(cluster, "")));
+    command.env("ARES_JOIN_TOKEN", &cluster.token);
+    command
+}
+
+#[test]
+fn a_shutdown_stops_jobs_once_with_or_without_their_agent() {
+    let mut cluster = Cluster::start();
+    let (config, events) = (path(&cluster, "agent.toml"), path(&cluster, "events"));
+    let settings = format!("dir = {:?}\nallow-root-jobs = true\ncontainers = 'off'", path(&cluster, "node"));
+    fs::write(&config, settings).unwrap();
+    let start = |cluster: &mut Cluster| cluster.machine("node", as_service(cluster, &["agent", "--config", &config]));
+    let stop = |cluster: &Cluster, state: &str| {
+        fs::write(cluster.path("state"), state).unwrap();
+        processes(&config).into_iter().for_each(|agent| kill_process(agent, Signal::TERM).unwrap_or(()));
+        cluster.until("the agent has exited", |_| processes(&config).is_empty());
+    };
+    let stop_jobs = |cluster: &Cluster| run(as_service(cluster, &["stop-jobs", "--config", &config])).ok();
+    let logged = || fs::read_to_string(&events).unwrap_or_default().replace('\n', " ");
+    let script = format!(
+        "exec >>'{events}'; trap 'echo signal; stop=1' USR1; cat /proc/$PPID/comm; \
+         until [ $stop ]; do sleep 0.1; done; sleep 1; echo saved"
+    );
+    start(&mut cluster);
+    let job = cluster.submit(&["--checkpoint-signal", "USR1"], &script);
+    cluster.until("the job runs", |_| logged() == "ares-shim ");
+    stop(&cluster, "stopping");
+    assert_eq!(logged(), "ares-shim signal saved ");
+    cluster.until_state(&job, "PENDING");
+    cluster.ares(&["nodes"]).ok().shows(&["the node is shutting down"]);
+
+    fs::remove_file(&events).unwrap();
+    start(&mut cluster);
+    cluster.until("the job runs again", |_| logged() == "ares-shim ");
+    stop(&cluster, "running");
+    stop_jobs(&cluster);
+    assert_eq!(logged(), "ares-shim ");
+    fs::write(cluster.path("state"), "stopping").unwrap();
+    stop_jobs(&cluster);
+    assert_eq!(logged(), "ares-shim signal saved ");
+}
+
+#[test]
+fn doctor_reports_unreachable_nodes_and_replicas() {
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", &[]);
+    cluster.until_node(0, "READY");
+    let dir = path(&cluster, "n1");
+    let statuses = |cluster: &Cluster| {
+        let report = cluster.ares(&["doctor", "--dir", &dir, "-o", "json"]).out;
+        assert!(!report.contains(&cluster.token));
+        let report: serde_json::Value = serde_json::from_str(&report).unwrap();
+        ["replicas", "nodes"].map(|check| report["checks"][check]["status"].clone())
+    };
+    assert_eq!(statuses(&cluster), ["ok", "ok"]);
+    cluster.ares(&["doctor", "--dir", &path(&cluster, "missing")]).code(2).says(&["not an accessible directory"]);
+    cluster.ares(&["gpu", "reset", "0", "--dir", &dir]).code(1).says(&["GPUs cannot be reset"]);
+    cluster.ares(&["submit", "--gpus=1", "--min-gpu-mem=141", "--", "true"]).code(2).says(&["needs a unit"]);
+    cluster.kill_agent("n1");
+    assert_eq!(statuses(&cluster), ["ok", "warning"]);
+    cluster.kill_replica(0);
+    cluster.ares(&["doctor", "--dir", &dir, "--timeout", "1"]).code(1).shows(&["Fix: start ares-replica"]);
+}
+
+#[test]
+fn a_backup_includes_the_ca_key_on_request() {
+    let cluster = Cluster::founded(&["--bootstrap", "--secure"]);
+    let [plain, full, restored, key, wrong] =
+        ["plain", "full", "restored", "r0/ca.key", "wrong"].map(|name| path(&cluster, name));
+    let save = |args: &[&str]| cluster.ares(&[&["backup", "save", "--join-token", &cluster.token], args].concat());
+    save(&[&plain]).ok().says(&["ca.key, which is not in the backup", "--ca-key"]);
+    fs::write(&wrong, trust::Key::generate().unwrap().to_bytes()).unwrap();
+    save(&[&full, "--ca-key", &wrong, "--timeout", "2"]).code(2).says(&["this cluster's key"]);
+    save(&[&full, "--ca-key", &key]).ok();
+    assert_eq!(cluster.path("full/ca.key").metadata().unwrap().permissions().mode() & 0o077, 0);
+    run(ares(&["backup", "restore", &full, "--dir", &restored])).ok();
+    assert_eq!(fs::read(cluster.path("restored/ca.key")).unwrap(), fs::read(key).unwrap());
+
+    assert_eq!(cluster.json(&["backup", "inspect", &plain])["has_ca_key"], false);
+    assert_eq!(cluster.json(&["backup", "inspect", &full])["has_ca_key"], true);
+    for invalid in [b"x\n".to_vec(), fs::read(wrong).unwrap()] {
+        fs::write(cluster.path("full/ca.key"), invalid).unwrap();
+        run(ares(&["backup", "inspect", &full])).code(1).says(&["full/ca.key"]);
+        run(ares(&["backup", "restore", &full, "--dir", &path(&cluster, "refused")])).code(1).says(&["full/ca.key"]);
+        assert!(!cluster.path("refused").exists());
+    }
+}

@@ -1,0 +1,137 @@
+//! Clients and agents find their cluster when the replica that they were given is gone.
+
+use crate::harness::{Cluster, ares, run};
+
+#[test]
+fn what_was_told_of_one_replica_outlives_it() {
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", &[]);
+    cluster.until_node(0, "READY");
+    cluster.join();
+    cluster.join();
+    let first = cluster.servers[0].clone();
+    let told_of_first = |args: &[&str]| {
+        let mut command = ares(args);
+        command.env("ARES_SERVER", &first);
+        run(command)
+    };
+    told_of_first(&["queue"]).ok();
+    cluster.until("the file for clients names all replicas", |cluster| {
+        let env = std::fs::read_to_string(cluster.path("r1").join("env")).unwrap_or_default();
+        cluster.servers.iter().all(|server| env.contains(server))
+    });
+    cluster.until("the agent keeps all replicas", |cluster| {
+        let kept = std::fs::read_to_string(cluster.path("n1").join("replicas")).unwrap_or_default();
+        cluster.servers.iter().all(|server| kept.contains(server))
+    });
+    cluster.kill_replica(0);
+    told_of_first(&["cluster", "status"]).ok().shows(&[&cluster.servers[1], &cluster.servers[2]]);
+    let job = told_of_first(&["submit", "--", "true"]).ok().out.trim().to_owned();
+    told_of_first(&["wait", &job]).ok();
+}
+
+#[test]
+fn a_replica_installed_anew_takes_no_jobs_of_its_old_cluster() {
+    let mut cluster = Cluster::start();
+    cluster.join();
+    cluster.join();
+    assert_eq!(cluster.submit(&["--hold"], "true"), "1");
+    cluster.install_anew(0);
+    let stranger = format!("{} belongs to another cluster", cluster.servers[0]);
+    let mut told = false;
+    for id in 2..8 {
+        let ran = cluster.ares(&["submit", "--hold", "--", "true"]).ok();
+        assert_eq!(ran.out.trim_end(), id.to_string(), "the ids go on: {ran:?}");
+        told |= ran.err.contains(&stranger);
+    }
+    assert!(told, "the one that is left out is named");
+    cluster.ares(&["cluster", "status"]).ok().shows(&["OTHER CLUSTER"]).says(&[&stranger, "--join"]);
+    // All of them anew: what the client knew of the old cluster is no hindrance.
+    cluster.kill_replica(1);
+    cluster.kill_replica(2);
+    assert_eq!(cluster.ares(&["submit", "--hold", "--", "true"]).ok().out.trim_end(), "1");
+}
+
+#[test]
+fn a_client_stays_with_the_cluster_that_has_answered_it() {
+    let mut cluster = Cluster::start();
+    let client = proto::Client::new(cluster.servers.clone(), proto::Identity::default());
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let job = || runtime.block_on(client.get_job(proto::v1::GetJobRequest { job_id: 1, ..Default::default() }));
+    assert_eq!(cluster.submit(&["--hold"], "true"), "1");
+    job().expect("its own job");
+    cluster.install_anew(0);
+    let mut command = ares(&["submit", "--hold", "--", "true"]);
+    command.env("ARES_SERVER", &cluster.servers[0]);
+    assert_eq!(run(command).ok().out.trim_end(), "1");
+    assert_eq!(job().expect_err("job 1 is another one there").reason(), proto::reason::CLUSTER_MISMATCH.name);
+}
+
+#[test]
+fn an_agent_of_another_cluster_at_a_machines_address_shows_no_output() {
+    let port = std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a free port");
+    let with_job = |text: &str| {
+        let mut cluster = Cluster::start();
+        cluster.agent("n1", &["--listen", &port.to_string()]);
+        cluster.ares(&["run", "--", "echo", text]).ok();
+        cluster
+    };
+    let mut ours = with_job("ours");
+    ours.kill_agent("n1");
+    let _theirs = with_job("theirs");
+    let mut command = ares(&["logs", "1"]);
+    command.env("ARES_SERVER", &ours.servers[0]);
+    let ran = run(command);
+    assert!(ran.out.is_empty() && ran.err.contains("belongs to cluster"), "{ran:?}");
+}
+
+#[test]
+fn an_agent_in_the_directory_of_another_clusters_is_told_so() {
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", &[]);
+    cluster.until_node(0, "READY");
+    cluster.kill_agent("n1");
+    let other = Cluster::start();
+    let mut command = other.command(&["agent", "--allow-root-jobs", "--join-token", &other.token, "--dir"]);
+    command.arg(cluster.path("n1"));
+    run(command).refused(5, &["belongs to an agent of cluster", &cluster.id, &other.id, "another directory"]);
+}
+
+#[test]
+fn an_agent_in_a_replicas_directory_is_told_so() {
+    let cluster = Cluster::start();
+    let agent = ["agent", "--allow-root-jobs", "--join-token", &cluster.token, "--dir"];
+    let mut command = cluster.command(&agent);
+    command.arg(cluster.path("r0"));
+    run(command).refused(5, &["is the directory of a replica", "--dir"]);
+    assert!(!cluster.path("r0").join("machine").exists());
+}
+
+/// A job ends while its agent is down, and another machine takes the name for good.
+#[test]
+fn a_machine_whose_name_was_taken_comes_back_under_another_one() {
+    let mut cluster = Cluster::start();
+    let agent = |cluster: &Cluster, dir: &str, name: &str| {
+        let mut command =
+            cluster.command(&["agent", "--allow-root-jobs", "--join-token", &cluster.token, "--name", name]);
+        command.arg("--dir").arg(cluster.path(dir));
+        command
+    };
+    let command = agent(&cluster, "old", "m1");
+    cluster.machine("old", command);
+    let is_ready =
+        |cluster: &Cluster, name: &str| cluster.nodes().iter().any(|node| node.name == name && node.state == "READY");
+    cluster.until("the machine is ready", |cluster| is_ready(cluster, "m1"));
+    let (job, proceed) = cluster.submit_gated(&["--lease-ttl", "10s", "--kill-grace", "2s"], "true");
+    cluster.kill_agent("old");
+    proceed();
+    let command = agent(&cluster, "new", "m1");
+    cluster.machine("new", command);
+    cluster.until_state(&job, "SUCCEEDED");
+    assert_eq!(cluster.json(&["show", &job])["attempt"], 2, "the first end was never told");
+
+    let command = agent(&cluster, "old", "m1-old");
+    cluster.machine("old", command);
+    cluster.until("it is back", |cluster| is_ready(cluster, "m1-old") && is_ready(cluster, "m1"));
+    assert_eq!(std::fs::read_to_string(cluster.path("old").join("name")).unwrap_or_default(), "m1-old");
+}

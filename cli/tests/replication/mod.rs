@@ -1,0 +1,7 @@
+//! Replica groups, their recovery and federation.
+
+mod discovery;
+mod federation;
+mod recovery;
+mod slow_disks;
+mod startup;

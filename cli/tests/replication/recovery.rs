@@ -1,0 +1,133 @@
+//! A cluster that lost its majority, and one that goes on from a copy: the machines of before come back by themselves.
+
+use std::path::Path;
+use std::process::Command;
+
+use test_cluster::data_dir::try_copy;
+use test_cluster::process::Process;
+
+use crate::harness::{Cluster, ares, run};
+
+/// Starts a replica outside the cluster's own list.
+fn start_replica(dir: &Path) -> Process {
+    let mut command = ares(&["server", "--dir"]);
+    command.arg(dir);
+    Process::start(command, &dir.with_extension("log"))
+}
+
+#[test]
+fn the_last_replica_goes_on_with_its_jobs_and_machines() {
+    let mut cluster = Cluster::start();
+    cluster.join();
+    cluster.join();
+    let is_there = std::net::TcpListener::bind("[::1]:0").is_ok();
+    cluster.agent("n1", if is_there { &["--listen", "[::1]:0"] } else { &[] });
+    cluster.until_ready(1);
+    cluster.ares(&["run", "--", "echo", "read by its address"]).ok().shows(&["read by its address"]);
+    let job = cluster.submit(&["--hold"], "true");
+    let dir = cluster.path("r1");
+    let recover = |name: &str| {
+        let mut command = ares(&["cluster", "recover", "--from-survivor"]);
+        command.arg(cluster.path(name));
+        run(command)
+    };
+    recover("r1").refused(5, &["in use", "Stop the replica"]);
+    recover("r7").refused(5, &["not a replica's directory"]);
+    cluster.kill_replica(0);
+    cluster.kill_replica(2);
+    cluster.kill_replica(1);
+    let mut command = ares(&["cluster", "recover", "--from-survivor"]);
+    command.arg(&dir);
+    let server = cluster.servers[1].clone();
+    run(command).ok().shows(&["generation", "ares server --dir", &server]).says(&[
+        "WARNING",
+        "lost",
+        &cluster.servers[0],
+    ]);
+    let _server = start_replica(&dir.with_file_name("r1-recovered"));
+    cluster.until_ready(1);
+    assert_eq!(cluster.json(&["show", &job])["state"], "PENDING");
+    // The old generation stays down.
+    let mut old = ares(&["server", "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0", "--dir"]);
+    old.arg(&dir);
+    run(old).refused(5, &["was removed"]);
+}
+
+#[test]
+fn machines_come_back_to_a_restored_cluster_by_its_old_token() {
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", &[]);
+    cluster.until_ready(1);
+    let (copy, new) = (cluster.path("copy"), cluster.path("restored"));
+    let mut save = cluster.command(&["cluster", "snapshot", "save", "--join-token", &cluster.token]);
+    save.arg(&copy);
+    run(save).ok();
+    cluster.kill_replica(0);
+    let mut restore: Command = ares(&["cluster", "snapshot", "restore", "--listen", &cluster.servers[0]]);
+    restore.args(["--peer-listen", "127.0.0.1:0"]).arg(&copy).arg("--dir").arg(&new);
+    run(restore).misused(&["names no port"]);
+    let peer =
+        std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port").to_string();
+    let mut restore = ares(&["cluster", "snapshot", "restore", "--listen", &cluster.servers[0]]);
+    restore.args(["--peer-listen", &peer]).arg(&copy).arg("--dir").arg(&new);
+    run(restore).ok().shows(&["reconnect automatically"]);
+    let _server = start_replica(&new);
+    cluster.until_ready(1);
+
+    let mut everywhere = ares(&["cluster", "snapshot", "restore", "--listen", "0.0.0.0:7401"]);
+    everywhere.args(["--peer-listen", "0.0.0.0:7400"]).arg(&copy).arg("--dir").arg(cluster.path("everywhere"));
+    let told = run(everywhere).ok();
+    assert!(!told.out.contains("that know 0.0.0.0"), "agents can't reach it there: {told:?}");
+}
+
+#[test]
+fn a_copy_beside_its_original_is_named_in_both_logs() {
+    let cluster = Cluster::start();
+    let (original, copy) = (cluster.path("r0"), cluster.path("copy"));
+    cluster.until("the replica changes no file during the copy", |_| try_copy(&original, &copy));
+    let mut command = ares(&["server", "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.2:0", "--dir"]);
+    command.arg(&copy);
+    let refused = run(command).code(5).says(&["has the same id", "127.0.0.2:"]);
+    assert!(!refused.err.contains("accept-copy"), "{refused:?}");
+    let log = std::fs::read_to_string(original.with_extension("log")).expect("it has one");
+    assert!(log.contains("another process was started") && log.contains("127.0.0.2:"), "{log}");
+}
+
+#[test]
+fn a_restored_cluster_adopts_what_ran_since_the_backup() {
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", &[]);
+    cluster.agent("n2", &[]);
+    // A restored cluster waits only for the nodes of its backup.
+    cluster.until("both have joined", |cluster| cluster.nodes().len() == 2);
+    let [starts, gate, copy, new] =
+        ["starts", "gate", "copy", "new"].map(|name| cluster.path(name).display().to_string());
+    let short = cluster.submit(&["--hold"], &format!("echo short >>'{starts}'"));
+    let script = format!(
+        "ares checkpoint done --wait step-1; echo gang >>'{starts}'; while [ -e '{gate}' ]; do sleep 0.1; done"
+    );
+    std::fs::write(&gate, "").expect("a file");
+    let gang = cluster.submit(&["--hold", "--nodes", "2"], &script);
+    cluster.ares(&["cluster", "snapshot", "save", &copy, "--join-token", &cluster.token]).ok();
+    cluster.ares(&["release", &short, &gang]).ok();
+    cluster.until_state(&short, "SUCCEEDED");
+    let count = || std::fs::read_to_string(&starts).unwrap_or_default().lines().count();
+    cluster.until("the gang runs", |_| count() == 3);
+    let members = cluster.json(&["cluster", "members"]);
+    cluster.kill_replica(0);
+    cluster.kill_agent("n2");
+
+    let addresses =
+        ["--listen", &cluster.servers[0], "--peer-listen", members[0]["peer"].as_str().expect("an address")];
+    run(ares(&[&["cluster", "snapshot", "restore", &copy, "--dir", &new], &addresses[..]].concat())).ok();
+    let _server = start_replica(Path::new(&new));
+    cluster.until("n1 has reported", |cluster| cluster.ares(&["why", &gang]).out.contains("waiting for n2 to report"));
+    cluster.agent("n2", &[]);
+    cluster.until_state(&gang, "RUNNING");
+    cluster.until_state(&short, "SUCCEEDED");
+    assert_eq!(cluster.json(&["show", &gang])["checkpoint"]["path"], "step-1");
+    std::fs::remove_file(&gate).expect("the gate");
+    cluster.until_state(&gang, "SUCCEEDED");
+    assert_eq!(count(), 3, "nothing ran again");
+    cluster.ares(&["verify"]).ok();
+}

@@ -1,0 +1,8 @@
+//! Placement, preemption and reservations.
+
+mod devices;
+mod gpu_layouts;
+mod preemption;
+mod racks;
+mod reservations;
+mod topology;

@@ -1,0 +1,8 @@
+//! Authentication, authorization and keys.
+
+pub mod accounts;
+mod audit;
+pub mod authentication;
+mod clock_skew;
+mod key_rotation;
+pub mod ports;

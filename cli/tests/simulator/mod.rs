@@ -1,0 +1,4 @@
+//! `ares simulate`.
+
+mod sacct;
+mod traces;

@@ -1,0 +1,4 @@
+//! The Slurm-compatible commands.
+
+pub mod commands;
+mod srun;
