@@ -41,7 +41,7 @@ fn unpacked(name: &str) -> Vec<(String, TempDir)> {
 #[test]
 #[ignore = "needs ARES_TEST_DATA"]
 fn copies_are_written_again_with_the_same_bytes() {
-    for name in ["copy", "busy-copy"] {
+    for name in ["copy", "busy-copy", "level3/copy"] {
         for (from, dir) in unpacked(name) {
             let old = Snapshot::kept_at(&dir.path().join("copy")).expect("a copy");
             old.verify().expect("its files are whole");
@@ -108,9 +108,15 @@ fn undo_purge(dir: &Path) {
 #[tokio::test]
 #[ignore = "needs ARES_TEST_DATA"]
 async fn a_log_replays_from_its_first_entry_to_the_digest_of_then() {
-    let levels = unpacked("replica").into_iter().map(|(_, intact)| opened(&intact.path().join("data")).meta.level);
-    for (((from, replica), (_, copy)), level) in unpacked("replica").into_iter().zip(unpacked("copy")).zip(levels) {
-        let (dir, copy) = (replica.path().join("data"), Snapshot::kept_at(&copy.path().join("copy")).expect("a copy"));
+    replay_from_start("replica", "data", "copy").await;
+    replay_from_start("level3/cluster", "r1/data", "level3/copy").await;
+}
+
+/// Replays the log of the replica directory `data` in each `archive`, and compares the state with its `backup`.
+async fn replay_from_start(archive: &str, data: &str, backup: &str) {
+    let levels = unpacked(archive).into_iter().map(|(_, intact)| opened(&intact.path().join(data)).meta.level);
+    for (((from, replica), (_, copy)), level) in unpacked(archive).into_iter().zip(unpacked(backup)).zip(levels) {
+        let (dir, copy) = (replica.path().join(data), Snapshot::kept_at(&copy.path().join("copy")).expect("a copy"));
         let identity = DataDir::lock(&dir).expect("it is free").identity().expect("it is a replica's");
         let mut state = State::new(identity.expect("an identity").cluster.0, Settings::default());
         undo_purge(&dir);
@@ -134,5 +140,19 @@ async fn busy_replicas_open_and_their_logs_lead_from_a_copy_to_their_images() {
             replay(&mut state, &dir, image.meta.applied.index).await;
             assert_eq!(state.digest_from_scratch(), image.digest_from_scratch(), "{from}, {name}");
         }
+    }
+}
+
+/// A lease extension and an unlimited lease follow the backup.
+#[tokio::test]
+#[ignore = "needs ARES_TEST_DATA"]
+async fn a_level_3_log_replays_from_its_backup_to_its_image() {
+    for ((from, cluster), (_, backup)) in unpacked("level3/cluster").into_iter().zip(unpacked("level3/copy")) {
+        let dir = cluster.path().join("r1/data");
+        let image = opened(&dir);
+        let mut state = Snapshot::kept_at(&backup.path().join("copy")).expect("a backup").load().expect("it opens");
+        assert!(image.meta.applied.index > state.meta.applied.index, "{from} has entries after the backup");
+        replay(&mut state, &dir, image.meta.applied.index).await;
+        assert_eq!(state.digest_from_scratch(), image.digest_from_scratch(), "{from}");
     }
 }
