@@ -1,6 +1,7 @@
 //! How a refusal crosses the wire: a gRPC status with google.rpc details, built by servers and read by clients.
 
-use std::collections::HashMap;
+use std::cell::Cell;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use tonic::{Code, Status};
@@ -16,6 +17,17 @@ pub const LEADER: &str = "leader";
 /// A refusal, with the status code of its reason.
 pub fn refusal(reason: Reason, message: impl Into<String>) -> Status {
     Status::with_error_details(reason.code, message, details(reason, HashMap::new()))
+}
+
+/// A refusal with `ErrorInfo.metadata`.
+pub fn refusal_with_metadata(reason: Reason, message: impl Into<String>, metadata: BTreeMap<String, String>) -> Status {
+    Status::with_error_details(reason.code, message, details(reason, metadata.into_iter().collect()))
+}
+
+/// The `ErrorInfo.metadata` of a refusal; `None` for other statuses.
+pub fn metadata(status: &Status) -> Option<BTreeMap<String, String>> {
+    let info = status.get_details_error_info().filter(|info| info.domain == DOMAIN)?;
+    Some(info.metadata.into_iter().collect())
 }
 
 /// NOT_LEADER, with the leader's address if it is known.
@@ -93,6 +105,51 @@ impl Error {
             _ => "",
         }
     }
+}
+
+/// An [`Error`] with its `ErrorInfo.metadata`, which is empty unless the call was refused.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{error}")]
+#[non_exhaustive]
+pub struct DetailedError {
+    pub error: Error,
+    pub metadata: BTreeMap<String, String>,
+}
+
+impl From<Error> for DetailedError {
+    fn from(error: Error) -> Self {
+        Self { error, metadata: BTreeMap::new() }
+    }
+}
+
+impl From<Status> for DetailedError {
+    fn from(status: Status) -> Self {
+        Self { metadata: metadata(&status).unwrap_or_default(), error: Failure::from(status).into() }
+    }
+}
+
+tokio::task_local! {
+    /// The metadata of the latest refusal within [`detailed`]. A new field in `Error` would break programs that construct
+    /// or match it.
+    static METADATA: Cell<BTreeMap<String, String>>;
+}
+
+/// Awaits a single client call, and adds the refusal's metadata to its error: `detailed(client.submit_job(request))`.
+pub async fn detailed<T>(call: impl Future<Output = Result<T, Error>>) -> Result<T, DetailedError> {
+    let attach = |error| match error {
+        Error::Refused { .. } => DetailedError { error, metadata: METADATA.with(Cell::take) },
+        _ => error.into(),
+    };
+    METADATA.scope(Cell::default(), futures::TryFutureExt::map_err(call, attach)).await
+}
+
+/// Passes a refusal's metadata to the enclosing [`detailed`], if any.
+pub(crate) fn record_metadata(status: &Status) {
+    let _ = METADATA.try_with(|slot| {
+        if let Some(metadata) = metadata(status) {
+            slot.set(metadata);
+        }
+    });
 }
 
 /// A status, taken apart for the retry logic and for messages to users.
@@ -188,6 +245,18 @@ impl From<Failure> for Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn concurrent_calls_keep_their_own_metadata() {
+        let call = async |value: &str| {
+            let status = refusal_with_metadata(reason::CONFLICT, "no", [("key".into(), value.into())].into());
+            record_metadata(&status);
+            tokio::task::yield_now().await;
+            Err::<(), Error>(Failure::from(status).into())
+        };
+        let (a, b) = tokio::join!(detailed(call("a")), detailed(call("b")));
+        assert_eq!([a, b].map(|result| result.unwrap_err().metadata["key"].clone()), ["a", "b"]);
+    }
 
     #[test]
     fn a_refusal_of_very_much_stays_small() {

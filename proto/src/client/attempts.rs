@@ -1,7 +1,8 @@
 //! One call with all its attempts at the replicas, and what the client learns from each.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 use trust::{AccessToken, Role, is_permanent_error};
 
@@ -133,6 +134,7 @@ impl<'a> Attempts<'a> {
     }
 
     fn refusal(&self, addr: &str, status: Status) -> Failure {
+        crate::error::record_metadata(&status);
         let said = status.metadata().clone();
         let mut failure = Failure::from(status);
         if self.to_leader && failure.reason == reason::DISK_FULL.name {
