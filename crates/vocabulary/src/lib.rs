@@ -3,8 +3,11 @@
 
 #![forbid(unsafe_code)]
 
+mod cause;
 pub mod checkpoint;
 pub mod compat;
 pub mod hostlist;
 pub mod pending;
 pub mod text;
+
+pub use cause::{Cause, Metadata};

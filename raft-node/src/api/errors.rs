@@ -6,6 +6,7 @@ use proto::error;
 use proto::reason::{self, Reason};
 use statemachine::Rejection;
 use tonic::Status;
+use vocabulary::Cause;
 
 use super::Api;
 use crate::feature_level::LevelError;
@@ -20,7 +21,14 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// list of reasons.
 pub fn rejected(rejection: &Rejection) -> Status {
     let reason: Reason = reason::find(rejection.code.name()).copied().unwrap_or(reason::INVALID_ARGUMENT);
-    error::refusal(reason, rejection.detail.clone())
+    let metadata = rejection.cause.as_deref().map(Cause::metadata).unwrap_or_default();
+    error::refusal_with_metadata(reason, &rejection.detail, metadata)
+}
+
+/// A refusal that sends its cause as metadata.
+pub fn with_cause(reason: Reason, cause: Cause, message: &str) -> Status {
+    debug_assert!(vocabulary::compat::has_released_wording(&cause, message), "released clients parse {message:?}");
+    error::refusal_with_metadata(reason, message, cause.metadata())
 }
 
 /// The status for a command without an outcome.
@@ -75,7 +83,15 @@ pub fn membership(api: &Api, error: MemberError) -> Status {
 #[cfg(test)]
 mod tests {
     use proto::reason;
-    use statemachine::Code;
+    use statemachine::{Code, Rejection};
+    use vocabulary::Cause;
+
+    #[test]
+    fn a_rejection_sends_its_cause() {
+        let rejection =
+            Rejection::new(Code::Conflict, "this cluster has no name yet").with_cause(Cause::ClusterNameNeeded);
+        assert_eq!(proto::error::metadata(&super::rejected(&rejection)), Some(Cause::ClusterNameNeeded.metadata()));
+    }
 
     #[test]
     fn the_wire_has_each_code_of_the_state_machine() {

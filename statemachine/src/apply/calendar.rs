@@ -1,6 +1,8 @@
 //! Calendar rules, the only ones that follow wall time: a job's begin time, the last moment at which it may start, and
 //! the windows of reservations. Once a begin time has been reached, setting the wall clock back does not undo it.
 
+use vocabulary::Cause;
+
 use super::nodes::reservation;
 use crate::command::context::Ctx;
 use crate::command::{Code, Rejection};
@@ -27,7 +29,9 @@ pub(super) fn check_start(spec: &JobSpec, earliest_ms: i64) -> Result<(), Reject
         spec.deadline_wall_ms(),
         spec.limit_ms
     );
-    Err(Rejection::new(Code::DeadlineTooSoon, detail))
+    let cause =
+        Cause::DeadlineTooSoon { deadline_ms: spec.deadline_wall_ms(), start_ms: earliest_ms, limit_ms: spec.limit_ms };
+    Err(Rejection::new(Code::DeadlineTooSoon, detail).with_cause(cause))
 }
 
 /// Fires the rules due by the entry's wall time, oldest first, at most `limit`.

@@ -8,6 +8,7 @@
 //! They are kept as a span of their own (`Leap`) instead.
 
 use planted::{Bug, planted};
+use vocabulary::Cause;
 
 use crate::command::{Cmd, Code, Command, Rejection};
 use crate::id::RequestId;
@@ -62,20 +63,23 @@ fn refuse_new(state: &State, id: RequestId) -> Option<Rejection> {
         let horizon = state.meta.request_horizon_wall_ms;
         if own_ms <= horizon {
             let detail = format!("request_id was made at {own_ms} ms, ids up to {horizon} ms were forgotten");
-            return Some(Rejection::new(Code::RequestExpired, detail));
+            let cause = Cause::RequestExpired { created_ms: own_ms, horizon_ms: horizon };
+            return Some(Rejection::new(Code::RequestExpired, detail).with_cause(cause));
         }
         let forgotten = |leap: &&Leap| (leap.from_wall_ms..=leap.to_wall_ms).contains(&own_ms);
         if let Some(leap) = state.meta.leaps.iter().find(forgotten) {
             let (from, to) = (leap.from_wall_ms, leap.to_wall_ms);
             let detail = format!("request_id was made at {own_ms} ms, ids from {from} to {to} ms were forgotten");
-            return Some(Rejection::new(Code::RequestExpired, detail));
+            let cause = Cause::RequestExpired { created_ms: own_ms, horizon_ms: to };
+            return Some(Rejection::new(Code::RequestExpired, detail).with_cause(cause));
         }
         let ahead = own_ms.saturating_sub(wall_ms);
         if ahead > i64::try_from(settings.request_future_ms).unwrap_or(i64::MAX) {
             let (ahead_s, limit_s) = (ahead / 1_000, settings.request_future_ms / 1_000);
             let detail =
                 format!("request_id was made {ahead_s} s ahead of the cluster's clock, the limit is {limit_s} s");
-            return Some(Rejection::new(Code::RequestFromFuture, detail));
+            let cause = Cause::RequestFromFuture { ahead_s };
+            return Some(Rejection::new(Code::RequestFromFuture, detail).with_cause(cause));
         }
     }
     let full = u64::try_from(state.requests.len()).is_ok_and(|len| len >= settings.requests);

@@ -12,6 +12,7 @@ pub mod txn;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use vocabulary::Cause;
 
 use crate::auth::rbac::CreateToken;
 use crate::encoding::extension::Extension;
@@ -657,11 +658,27 @@ pub struct Rejection {
     pub code: Code,
     /// Names the field, the value and the limit.
     pub detail: String,
+    /// Sent to the client as error metadata, and never stored.
+    #[serde(skip)]
+    pub cause: Option<Box<Cause>>,
 }
 
 impl Rejection {
     pub fn new(code: Code, detail: impl Into<String>) -> Self {
-        Self { code, detail: detail.into() }
+        Self { code, detail: detail.into(), cause: None }
+    }
+
+    pub(crate) fn already_exists(kind: &str, name: &str) -> Self {
+        Self::new(Code::Conflict, format!("{kind} {name:?} exists already"))
+            .with_cause(Cause::AlreadyExists { kind: kind.to_owned(), name: name.to_owned() })
+    }
+
+    pub fn with_cause(self, cause: Cause) -> Self {
+        debug_assert!(
+            vocabulary::compat::has_released_wording(&cause, &self.detail),
+            "released clients parse {self:?}"
+        );
+        Self { cause: Some(Box::new(cause)), ..self }
     }
 }
 

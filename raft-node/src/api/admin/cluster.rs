@@ -10,6 +10,8 @@ use statemachine::nodes::fit::is_unfit;
 use statemachine::record::{Alloc, Gpu, GpuHealth, Node, NodeAdmin, Versioned};
 use statemachine::{Cmd, LEVEL, MachineKey, NodeId, RELEASED, REMOVED, State, Token};
 use tonic::{Request, Response, Status};
+use vocabulary::Cause;
+use vocabulary::compat::AGENT_SILENT;
 
 use super::change_log::Author;
 use crate::api::jobs::planned_starts;
@@ -339,7 +341,7 @@ impl Api {
         let what = format!(
             "the agent of {name} sent a heartbeat {heard_s} s ago: if the node is off, try again in {left_s} s"
         );
-        Some(error::refusal(reason::NOT_STUCK, what))
+        Some(crate::api::errors::with_cause(reason::NOT_STUCK, Cause::RecentHeartbeat { retry_in_s: left_s }, &what))
     }
 
     /// Ends the attempts on a machine that is silent or was shut out at once: the operator confirms that it is dead, so the
@@ -412,7 +414,7 @@ impl Api {
         let conflict = context.map(|context| context.rivals.conflict_message(node)).unwrap_or_default();
         let (word, reason, evict_ms) = match &node.admin {
             NodeAdmin::Out { reason, evict_ms, .. } if silent => {
-                ("OUT", format!("{reason}; its agent is silent"), *evict_ms)
+                ("OUT", format!("{reason}; {AGENT_SILENT}"), *evict_ms)
             }
             NodeAdmin::Out { reason, evict_ms, .. } => ("OUT", reason.clone(), *evict_ms),
             NodeAdmin::Ready if silent => ("SILENT", silence(&conflict), None),

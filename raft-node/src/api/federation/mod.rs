@@ -18,6 +18,7 @@ pub(super) use links::PartnerLinks;
 use proto::{error, reason};
 use statemachine::record::PairKey;
 use tonic::Status;
+use vocabulary::Cause;
 
 /// A field of 32 hex digits.
 fn sixteen(field: &str, text: &str) -> Result<[u8; 16], Status> {
@@ -34,8 +35,9 @@ fn check_alike(own: &str, theirs: &str) -> Result<(), Status> {
     if own.is_empty() == theirs.is_empty() {
         return Ok(());
     }
-    Err(error::refusal(
+    Err(super::errors::with_cause(
         reason::CONFLICT,
+        Cause::SecurityMismatch,
         "one of the two clusters is secure and the other open; partners must use the same mode",
     ))
 }

@@ -5,6 +5,7 @@ use statemachine::JobId;
 use statemachine::federation::{Federate, INVITATION_TTL_MS};
 use statemachine::record::{Hosting, Partner};
 use tonic::{Request, Response, Status};
+use vocabulary::Cause;
 
 use super::links::{self, INTERACTIVE_TIMEOUT};
 use super::{check_alike, pair_key, sixteen, summary};
@@ -159,7 +160,7 @@ impl v1::clusters_server::Clusters for Api {
             .glance(glance)
             .await
             .map(Response::new)
-            .map_err(passed_on)
+            .map_err(|error| passed_on(error.into()))
     }
 }
 
@@ -169,20 +170,25 @@ impl Api {
         let (id, key) = (request_id(&request.request_id)?, pair_key(&request.key)?);
         let cluster = sixteen("cluster_id", &request.cluster_id)?;
         self.context()?;
-        let conflict = |what: String| Err(error::refusal(reason::CONFLICT, what));
+        let conflict = |cause, message: &str| Err(crate::api::errors::with_cause(reason::CONFLICT, cause, message));
         let state = self.read(v1::ReadMode::Linearizable as i32).await?;
         match state.partner(&cluster) {
             Some((name, known)) if known.key == key => return Ok(name.clone()),
-            Some((name, _)) => return conflict(format!("this cluster has that partner already, as {name}")),
-            None if cluster == state.meta.cluster => {
-                return conflict("this cluster cannot accept its own invitation".into());
+            Some((name, _)) => {
+                return conflict(Cause::AlreadyPartner, &format!("this cluster has that partner already, as {name}"));
             }
-            None if state.meta.federation.name.is_empty() => return conflict("this cluster has no name yet".into()),
+            None if cluster == state.meta.cluster => {
+                return conflict(Cause::OwnInvitation, "this cluster cannot accept its own invitation");
+            }
+            None if state.meta.federation.name.is_empty() => {
+                return conflict(Cause::ClusterNameNeeded, "this cluster has no name yet");
+            }
             None => check_alike(&self.own_ca(), &request.ca)?,
         }
         let client = links::client(&cluster, request.addresses.clone(), &request.ca)?;
         let meet = v1::MeetRequest { secret: request.secret, key: request.key.clone(), summary: Some(self.summary()) };
-        let (theirs, place) = summary::validate_summary(Some(client.meet(meet).await.map_err(passed_on)?))?;
+        let (theirs, place) =
+            summary::validate_summary(Some(error::detailed(client.meet(meet)).await.map_err(passed_on)?))?;
         let partner = Partner::new(cluster, key, request.addresses, place);
         match self
             .commit_operator_change(author, id, Federate::Join { name: theirs.name.clone(), partner }.into())
@@ -199,10 +205,19 @@ impl Api {
 }
 
 /// What went wrong with a partner, in terms that don't make this cluster's client look for another replica.
-fn passed_on(error: proto::Error) -> Status {
+fn passed_on(error::DetailedError { error, metadata, .. }: error::DetailedError) -> Status {
+    let is_unreachable =
+        matches!(error, proto::Error::Unreachable(_)) || error.reason() == reason::CLUSTER_MISMATCH.name;
+    let cause = match Cause::from_refusal(&metadata, &error.to_string()) {
+        Some(Cause::AlreadyPartner) => Some(Cause::RemoteAlreadyPartner),
+        Some(Cause::PartnerNameTaken) => Some(Cause::RemotePartnerNameTaken),
+        cause @ Some(Cause::ClusterNameNeeded | Cause::SecurityMismatch) => cause,
+        _ => is_unreachable.then_some(Cause::PartnerUnreachable),
+    };
+    let metadata = cause.as_ref().map(Cause::metadata).unwrap_or_default();
     let is_invitation = error.reason() == reason::INVITATION_REFUSED.name;
     let reason = if is_invitation { reason::INVITATION_REFUSED } else { reason::CONFLICT };
-    error::refusal(reason, format!("the other cluster: {error}"))
+    error::refusal_with_metadata(reason, format!("the other cluster: {error}"), metadata)
 }
 
 /// Whether the partner does not know this cluster any more.

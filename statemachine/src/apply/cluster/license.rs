@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use vocabulary::Cause;
+
 use crate::apply::interning::is_slug;
 use crate::command::context::DONE;
 use crate::command::{Code, Rejection, Reply};
@@ -74,5 +76,6 @@ fn unknown(state: &State, name: &str) -> Rejection {
     let known = if told.is_empty() { "none".to_owned() } else { told.join(", ") };
     let name = crate::text::clip(name);
     let detail = format!("{name:?} is neither a device of a machine nor a license; known: {known}");
-    Rejection::new(Code::NotFound, detail)
+    let cause = Cause::UnknownDevice { name };
+    Rejection::new(Code::NotFound, detail).with_cause(cause)
 }

@@ -30,7 +30,7 @@ pub(crate) fn set(state: &mut State, set: &SetTenant) -> Result<Reply, Rejection
     check_name(state, "tenant", &set.name)?;
     let known = state.index.tenant_by_name.get(&set.name).copied();
     match (known, set.create) {
-        (Some(_), true) => return Err(conflict(format!("tenant {:?} exists already", set.name))),
+        (Some(_), true) => return Err(Rejection::already_exists("tenant", &set.name)),
         (None, false) => return Err(unknown(state, &set.name)),
         _ => {}
     }
@@ -97,7 +97,7 @@ pub(crate) fn set_priority(state: &mut State, set: &SetPriority) -> Result<Reply
     check_name(state, "priority", &set.name)?;
     let known = state.priorities.contains(&set.name);
     if known && set.create {
-        return Err(conflict(format!("priority {:?} exists already", set.name)));
+        return Err(Rejection::already_exists("priority", &set.name));
     }
     if !known && !set.create {
         return Err(unknown_priority(&set.name));

@@ -5,6 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use vocabulary::Cause;
+
 use super::{host, lend};
 use crate::apply::cluster::tenant;
 use crate::apply::interning::is_slug;
@@ -207,13 +209,13 @@ fn check_new(state: &State, name: &str, partner: &Partner, is_again: bool) -> Re
         );
     }
     if name == own {
-        return refuse(Code::Conflict, format!("both clusters have the name {name}"));
+        return conflict(Cause::ClusterNameNeeded, format!("both clusters have the name {name}"));
     }
     match state.partner(&partner.cluster) {
         Some((known, _)) if is_again && known == name => Ok(()),
-        Some((known, _)) => refuse(Code::Conflict, format!("{own} has this partner already, as {known}")),
+        Some((known, _)) => conflict(Cause::AlreadyPartner, format!("{own} has this partner already, as {known}")),
         None if state.partners.contains(&name.to_owned()) => {
-            refuse(Code::Conflict, format!("{own} has another partner with the name {name}"))
+            conflict(Cause::PartnerNameTaken, format!("{own} has another partner with the name {name}"))
         }
         None if state.partners.len() >= MAX_PARTNERS => {
             refuse(Code::Limit, format!("{own} has {MAX_PARTNERS} partners, the limit"))
@@ -223,7 +225,15 @@ fn check_new(state: &State, name: &str, partner: &Partner, is_again: bool) -> Re
 }
 
 fn check_named(state: &State) -> Result<(), Rejection> {
-    if state.meta.federation.name.is_empty() { refuse(Code::Conflict, "this cluster has no name yet") } else { Ok(()) }
+    if state.meta.federation.name.is_empty() {
+        conflict(Cause::ClusterNameNeeded, "this cluster has no name yet")
+    } else {
+        Ok(())
+    }
+}
+
+fn conflict(cause: Cause, detail: impl Into<String>) -> Result<(), Rejection> {
+    Err(Rejection::new(Code::Conflict, detail).with_cause(cause))
 }
 
 fn check_slug(what: &str, text: &str) -> Result<(), Rejection> {

@@ -7,6 +7,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use vocabulary::Cause;
+
 use super::dependencies;
 use crate::apply::cluster::{license, tenant};
 use crate::apply::federation::job_policy;
@@ -266,7 +268,7 @@ fn check_fields(state: &State, submit: &SubmitJob) -> Result<(), Rejection> {
     wrong.text("name", &spec.name, settings.name_bytes);
     check_gpu_types(&mut wrong, spec, &submit.gpu_types);
     check_slices(&mut wrong, spec, &submit.gpu_types);
-    wrong.0.extend(state.gpu_share_error(spec, &submit.gpu_types));
+    wrong.messages.extend(state.gpu_share_error(spec, &submit.gpu_types));
     check_counts(&mut wrong, &spec.shape);
     if state.meta.level >= 2 {
         check_numbers(&mut wrong, spec);
@@ -291,7 +293,7 @@ fn check_fields(state: &State, submit: &SubmitJob) -> Result<(), Rejection> {
     if signal > MAX_SIGNAL || UNCATCHABLE.contains(&signal) {
         wrong.push(format!("checkpoint_signal is {signal}, must be 1 to {MAX_SIGNAL} and none of {UNCATCHABLE:?}"));
     }
-    wrong.0.extend(time_limit_error(spec.limit_ms));
+    wrong.messages.extend(time_limit_error(spec.limit_ms));
     check_retry(&mut wrong, &spec.retry);
     check_labels(&mut wrong, &spec.labels, settings);
     check_parents(&mut wrong, spec.after());
@@ -300,7 +302,7 @@ fn check_fields(state: &State, submit: &SubmitJob) -> Result<(), Rejection> {
         wrong.push(array);
     }
     check_body(&mut wrong, &submit.body, settings);
-    wrong.0.extend(submit.body.attached.as_ref().and_then(|attached| attached.validation_error(spec.array())));
+    wrong.messages.extend(submit.body.attached.as_ref().and_then(|attached| attached.validation_error(spec.array())));
     wrong.done()
 }
 
@@ -309,11 +311,13 @@ pub(super) fn check_needs(state: &State, spec: &JobSpec, gpu_types: &[String]) -
     let mut wrong = FieldErrors::default();
     check_gpu_types(&mut wrong, spec, gpu_types);
     check_slices(&mut wrong, spec, gpu_types);
-    wrong.0.extend(state.gpu_share_error(spec, gpu_types));
+    wrong.messages.extend(state.gpu_share_error(spec, gpu_types));
     check_counts(&mut wrong, &spec.shape);
     check_numbers(&mut wrong, spec);
     check_sizes(&mut wrong, spec);
-    wrong.0.extend(spec.shape.machines.as_ref().and_then(|selector| selector.validation_error(spec.shape.nodes)));
+    wrong
+        .messages
+        .extend(spec.shape.machines.as_ref().and_then(|selector| selector.validation_error(spec.shape.nodes)));
     wrong.done()?;
     check_shape(&spec.shape, &state.meta.settings)?;
     state.gpu_types_left(gpu_types.iter().map(String::as_str), interning::GPU_TYPES_RESERVED_FOR_NODES)
@@ -465,6 +469,9 @@ fn check_body(wrong: &mut FieldErrors, body: &Body, settings: &Settings) {
     for (field, len) in [("argv", body.argv.len()), ("env", body.env.len())] {
         if len > MAX_BODY_STRINGS {
             wrong.push(format!("{field} has {len} entries, the limit is {MAX_BODY_STRINGS}"));
+            if field == "argv" {
+                wrong.cause.get_or_insert(Cause::TooManyArguments { count: len, limit: MAX_BODY_STRINGS });
+            }
         }
     }
     let mounts = body.container.mounts.len();
@@ -478,6 +485,7 @@ fn check_body(wrong: &mut FieldErrors, body: &Body, settings: &Settings) {
     let size = u64::try_from(body.size()).unwrap_or(u64::MAX);
     if size > settings.body_bytes {
         wrong.push(format!("argv, env and cwd hold {size} bytes, the limit is {}", settings.body_bytes));
+        wrong.cause.get_or_insert(Cause::BodyTooLarge { bytes: size, limit: settings.body_bytes });
         return;
     }
     let nul = |text: &String| text.contains('\0');
@@ -518,11 +526,15 @@ fn check_shape(shape: &Shape, settings: &Settings) -> Result<(), Rejection> {
 
 /// Collects the texts of wrong fields.
 #[derive(Default)]
-struct FieldErrors(Vec<String>);
+struct FieldErrors {
+    messages: Vec<String>,
+    /// The cause of the first error that has one.
+    cause: Option<Cause>,
+}
 
 impl FieldErrors {
     fn push(&mut self, what: String) {
-        self.0.push(what);
+        self.messages.push(what);
     }
 
     fn text(&mut self, field: &str, text: &str, limit: u32) {
@@ -535,6 +547,13 @@ impl FieldErrors {
     }
 
     fn done(self) -> Result<(), Rejection> {
-        if self.0.is_empty() { Ok(()) } else { Err(Rejection::new(Code::InvalidSpec, self.0.join("; "))) }
+        if self.messages.is_empty() {
+            return Ok(());
+        }
+        let rejection = Rejection::new(Code::InvalidSpec, self.messages.join("; "));
+        Err(match self.cause {
+            Some(cause) => rejection.with_cause(cause),
+            None => rejection,
+        })
     }
 }

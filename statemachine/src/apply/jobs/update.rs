@@ -9,6 +9,8 @@
 //! passed), ALREADY_ENDED, NOT_OWNER, ROLE_NEEDED; INVALID_SPEC for a limit above the tenant's or the longest, and for
 //! other wrong fields; DEADLINE_TOO_SOON; PRIORITY_UNKNOWN, PRIORITY_DENIED; QUOTA for more time than a budget has left.
 
+use vocabulary::Cause;
+
 use super::{ownership, submit, update_requirements};
 use crate::apply::calendar;
 use crate::command::context::{Ctx, DONE};
@@ -118,7 +120,8 @@ pub(crate) fn another_limit(
     // A job is ended by Cancel, not by a limit that was meant to be added or had the wrong unit.
     if (1..=ran_ms).contains(&limit_ms) && lease.verdict.is_none() {
         let detail = format!("limit_ms is {limit_ms}, the job has run for {ran_ms}");
-        return Err(Rejection::new(Code::Conflict, detail));
+        let cause = Cause::LimitElapsed { limit_ms, elapsed_ms: ran_ms };
+        return Err(Rejection::new(Code::Conflict, detail).with_cause(cause));
     }
     calendar::check_start(&spec, state.meta.wall_ms.saturating_sub_unsigned(ran_ms))?;
     Ok(limit_ms)

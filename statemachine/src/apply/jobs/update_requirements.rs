@@ -5,6 +5,8 @@
 //! job that has started before, for a parent that has ended otherwise than required, and for a circle; LIMIT if too
 //! many jobs would have to be searched for a circle.
 
+use vocabulary::Cause;
+
 use super::dependencies::{self, Parents};
 use super::submit;
 use crate::apply::nodes::reservation;
@@ -34,7 +36,8 @@ pub(super) fn validate(
     let only_labels = state.meta.level >= 3
         && *needs == (RequirementsUpdate { labels: needs.labels.clone(), ..RequirementsUpdate::default() });
     if !only_labels && matches!(task.map(|task| &task.phase), Some(Phase::Leased { .. })) {
-        return conflict(format!("job {id} is running: its resources can change only while it waits"));
+        let detail = format!("job {id} is running: its resources can change only while it waits");
+        return Err(Rejection::new(Code::Conflict, detail).with_cause(Cause::JobRunning));
     }
     if !only_labels && job.array().is_some_and(|(array, progress)| progress.left(array) == 0) {
         return conflict(format!("all tasks of array {id} have started"));

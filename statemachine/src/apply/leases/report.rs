@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use planted::{Bug, planted};
+use vocabulary::compat::RETRIED;
 
 use crate::command::context::Ctx;
 use crate::command::*;
@@ -286,8 +287,7 @@ impl State {
             let reason = format!("launches of {limit} different jobs failed by its fault: {jobs}");
             NodeAdmin::Out { reason, evict_ms: None, back_ms: 0 }
         } else {
-            let reason =
-                format!("jobs {jobs} could not be started here, the last one: {why}; it is tried again by itself");
+            let reason = format!("jobs {jobs} could not be started here, the last one: {why}; {RETRIED}");
             let back_ms = self.meta.clock_ms.saturating_add(LAUNCH_FAILURE_COOLDOWN_MS);
             NodeAdmin::Out { reason: clip(&reason), evict_ms: None, back_ms }
         };

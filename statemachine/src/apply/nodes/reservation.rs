@@ -6,6 +6,8 @@
 
 use std::collections::BTreeSet;
 
+use vocabulary::Cause;
+
 use crate::apply::cluster::tenant;
 use crate::apply::interning;
 use crate::command::context::{Ctx, DONE};
@@ -30,7 +32,7 @@ const MAX_USER_BYTES: u32 = 256;
 pub(crate) fn create(state: &mut State, ctx: &mut Ctx<'_>, create: &CreateReservation) -> Result<Reply, Rejection> {
     check_fields(state, create)?;
     if state.index.reservation_by_name.contains_key(&create.name) {
-        return Err(Rejection::new(Code::Conflict, format!("reservation {:?} exists already", create.name)));
+        return Err(Rejection::already_exists("reservation", &create.name));
     }
     if state.reservations.len() >= MAX_RESERVATIONS {
         return Err(Rejection::new(Code::Limit, format!("there are {MAX_RESERVATIONS} reservations, the limit")));
@@ -184,7 +186,8 @@ fn choose(state: &State, machines: &Machines, window: &Reservation) -> Result<BT
     let wanted = machines.count as usize;
     if matching.is_empty() || matching.len() < wanted {
         let detail = format!("{} machines match, the reservation needs {}", matching.len(), wanted.max(1));
-        return Err(Rejection::new(Code::NoFit, detail));
+        let cause = Cause::TooFewNodes { matching: matching.len(), needed: wanted.max(1) };
+        return Err(Rejection::new(Code::NoFit, detail).with_cause(cause));
     }
     if wanted > 0 {
         let clashes = |id: &NodeId| {
@@ -223,7 +226,15 @@ fn check_apart(state: &State, window: &Reservation) -> Result<(), Rejection> {
         window.start_wall_ms,
         window.end_wall_ms
     );
-    Err(Rejection::new(Code::Conflict, detail))
+    let cause = Cause::ReservationOverlap {
+        node: state.node_name(node).to_string(),
+        other: other.name.clone(),
+        other_start_ms: other.start_wall_ms,
+        other_end_ms: other.end_wall_ms,
+        start_ms: window.start_wall_ms,
+        end_ms: window.end_wall_ms,
+    };
+    Err(Rejection::new(Code::Conflict, detail).with_cause(cause))
 }
 
 /// Ends each running attempt there as PREEMPTED, except those of the reservation's own jobs.

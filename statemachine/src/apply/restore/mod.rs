@@ -23,6 +23,8 @@
 mod adopt;
 pub(super) mod reconcile;
 
+use vocabulary::compat::UNHEARD;
+
 use super::federation::{host, lend};
 use super::kv::session;
 use crate::command::context::{Ctx, DONE};
@@ -45,8 +47,6 @@ const JOB_END: u64 = 1 << 48;
 /// The leader measures silence in the same way: a process is dead after its lease, the clocks' drift and the kill.
 const DRIFT_PERCENT: u64 = 1;
 const KILL_MARGIN_MS: u64 = 2_000;
-/// The reason text of a machine that has not registered since the restore.
-const UNHEARD: &str = "its agent has not registered since the restore from a backup";
 
 pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, generation: u32, within_ms: u16) -> Result<Reply, Rejection> {
     check_generation(state, generation)?;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+pub use vocabulary::compat::SHUT_OUT;
 
 use crate::encoding::extension::Extension;
 use crate::id::*;
@@ -103,7 +104,7 @@ impl Node {
         for (slot, gpu) in self.gpus.iter_mut().enumerate().filter(|(_, gpu)| gpu.is_present()) {
             if let Some(reason) = self.withheld.get(&gpu.uuid) {
                 (gpu.health, gpu.xid) = (GpuHealth::Quarantined, 0);
-                gpu.reason = format!("{reason}; ares gpu release {name}:{slot} brings it back");
+                gpu.reason = vocabulary::compat::manual_quarantine(reason, name, slot);
             }
         }
     }
@@ -123,9 +124,6 @@ pub enum NodeAdmin {
         back_ms: u64,
     },
 }
-
-/// The reason text of a machine that was shut out.
-pub const SHUT_OUT: &str = "shut out by an operator; ares invite lets it join again";
 
 impl NodeAdmin {
     /// The cluster refuses the machine's certificate, and no operator's word alone brings it back.

@@ -360,3 +360,28 @@ fn coming(ms: u64) -> String {
 fn plural(count: u32, one: &'static str, more: &'static str) -> &'static str {
     if count == 1 { one } else { more }
 }
+
+#[cfg(test)]
+mod tests {
+    use statemachine::JobId;
+    use statemachine::record::Holds;
+    use statemachine::spec::AfterKind;
+    use vocabulary::compat;
+
+    use super::Reason;
+
+    #[test]
+    fn clients_can_parse_pending_reasons() {
+        let held = |holds| Reason::Held { holds, ends_in_ms: None };
+        for reason in [
+            held(Holds { restore: true, ..Holds::default() }),
+            held(Holds { partners: true, ..Holds::default() }),
+            Reason::Reconciling { nodes: "n1".into() },
+        ] {
+            assert!(compat::is_restore_hold(&reason.to_string()), "{reason}");
+        }
+        assert!(compat::starts_soon(&Reason::Soon.to_string()));
+        let dependency = Reason::Dependency { first: (AfterKind::Ok, JobId(7)), parents: 1 };
+        assert_eq!(compat::awaited_job(&dependency.to_string()), Some("7"));
+    }
+}
