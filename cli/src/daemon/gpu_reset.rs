@@ -16,6 +16,7 @@ use client::global::Global;
 use gpu_agent::agent::health::gpu_reset::{Connection, Greeting};
 use gpu_agent::discovery::BackendError;
 use proto::{Client, v1};
+use vocabulary::compat;
 
 const REASON: &str = "drained for ares gpu reset";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -76,7 +77,7 @@ pub fn run(args: Args, global: &Global) -> Outcome {
 }
 
 fn has_manual_quarantine(gpu: &v1::Gpu) -> bool {
-    gpu.reason.contains("ares gpu release") && !gpu.reason.starts_with(REASON)
+    compat::is_manual_quarantine(&gpu.reason) && !gpu.reason.starts_with(REASON)
 }
 
 async fn read_node(client: &Client, name: &str) -> Result<v1::Node, Failure> {

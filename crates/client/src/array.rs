@@ -12,16 +12,27 @@ pub const MAX_RANGES: usize = 64;
 pub fn parse(text: &str) -> Result<v1::Array, Failure> {
     const MANY: &str = "number the tasks without gaps, and let each compute its value: \
                         -- sh -c 'python3 train.py $((ARES_TASK_INDEX * 2))'";
-    read(text, MAX_RANGES).map_err(|what| {
-        let is_long = what.starts_with("it has more than ");
-        let advice = if is_long { MANY } else { "for example, 0-99, 1,4,7-9, 0-15:4 or 0-999%50" };
-        Failure::usage(format!("--array {text:?}: {what}")).advise(advice)
-    })
+    let usage = |what| Failure::usage(format!("--array {text:?}: {what}"));
+    let array = read_syntax(text, MAX_RANGES)
+        .map_err(|what| usage(what).advise("for example, 0-99, 1,4,7-9, 0-15:4 or 0-999%50"))?;
+    check_range_count(array, MAX_RANGES).map_err(|what| usage(what).advise(MANY))
 }
 
 /// Reads `0-99`, `1,4,7-9`, `0-15:4` (each fourth), with `%N` for at most N at a time. An error says what is wrong.
 /// `most`: ranges.
 pub fn read(text: &str, most: usize) -> Result<v1::Array, String> {
+    check_range_count(read_syntax(text, most)?, most)
+}
+
+fn check_range_count(array: v1::Array, most: usize) -> Result<v1::Array, String> {
+    if array.ranges.len() > most {
+        return Err(format!("it has more than the maximum of {most} ranges"));
+    }
+    Ok(array)
+}
+
+/// Stops expanding a stepped range once it exceeds `most`.
+fn read_syntax(text: &str, most: usize) -> Result<v1::Array, String> {
     let number =
         |text: &str| text.parse::<u32>().map_err(|_| format!("{text:?} is not an index from 0 to {}", u32::MAX));
     let (list, throttle) = match text.split_once('%') {
@@ -61,9 +72,6 @@ pub fn read(text: &str, most: usize) -> Result<v1::Array, String> {
         return Err(format!("index {} appears twice", pair[1].first));
     }
     join(&mut ranges);
-    if ranges.len() > most {
-        return Err(format!("it has more than the maximum of {most} ranges"));
-    }
     Ok(v1::Array { ranges, throttle })
 }
 

@@ -7,8 +7,10 @@
 
 use std::process::ExitCode;
 
+use proto::error::DetailedError;
 use proto::{Error, reason, v1};
 use trust::{PLAINTEXT, is_permanent_error};
+use vocabulary::Cause;
 
 pub const FAILURE: u8 = 1;
 pub const USAGE: u8 = 2;
@@ -39,13 +41,21 @@ pub struct Failure {
     pub advice: String,
     /// Lines of a file that show the place of the mistake.
     pub excerpt: String,
+    pub cause: Option<Box<Cause>>,
 }
 
 pub type Outcome = Result<ExitCode, Failure>;
 
 impl Failure {
     pub fn new(code: u8, message: impl Into<String>) -> Self {
-        Self { code, reason: String::new(), message: message.into(), advice: String::new(), excerpt: String::new() }
+        Self {
+            code,
+            reason: String::new(),
+            message: message.into(),
+            advice: String::new(),
+            excerpt: String::new(),
+            cause: None,
+        }
     }
 
     pub fn usage(message: impl Into<String>) -> Self {
@@ -128,7 +138,7 @@ const LOOK_FOR_CLUSTER: &str = "set your cluster's address with ares config serv
 fn unlike(told: &str) -> &'static str {
     if told.contains(PLAINTEXT) {
         "if this cluster is meant to be open, unset ARES_CA and clear the setting with ares config ca \"\""
-    } else if told.contains("cluster CA") {
+    } else if trust::is_ca_mismatch(told) {
         "if the CA has changed, run ares login NAME@HOST, where HOST runs a replica, or set ARES_CA or ares config \
          ca from a replica's DIR/env. If this is the wrong cluster, correct --server"
     } else {
@@ -138,6 +148,12 @@ fn unlike(told: &str) -> &'static str {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
+        DetailedError::from(error).into()
+    }
+}
+
+impl From<DetailedError> for Failure {
+    fn from(DetailedError { error, metadata, .. }: DetailedError) -> Self {
         use tonic::Code;
         match error {
             Error::Unreachable(text) if is_permanent_error(&text) => {
@@ -168,26 +184,29 @@ impl From<Error> for Failure {
                     true => through_sudo("ARES_JOIN_TOKEN", advice),
                     false => advice.to_owned(),
                 };
-                let message = clocks(&word, &message, jiff::Timestamp::now().as_millisecond()).unwrap_or(message);
-                Failure { reason: word, advice, ..Failure::new(exit, message) }
+                let cause = Cause::from_refusal(&metadata, &message).map(Box::new);
+                let now_ms = jiff::Timestamp::now().as_millisecond();
+                let message = cause.as_ref().and_then(|cause| clock_skew(cause, now_ms)).unwrap_or(message);
+                Failure { reason: word, advice, cause, ..Failure::new(exit, message) }
             }
         }
     }
 }
 
 /// Explains a refused request id by this machine's clock: the id holds its time, and is refused if that is wrong.
-fn clocks(word: &str, message: &str, now_ms: i64) -> Option<String> {
-    let mut numbers = message.split(' ').filter_map(|word| word.parse::<i64>().ok());
-    let first = numbers.next()?;
+fn clock_skew(cause: &Cause, now_ms: i64) -> Option<String> {
     // To the minute, since the call itself took time.
     let about = |ms: i64| vocabulary::text::span(ms.max(0).unsigned_abs().div_ceil(60_000) * 60_000);
-    if word == reason::REQUEST_FROM_FUTURE.name {
-        return Some(format!("this machine's clock is {} ahead of the cluster's", about(first.saturating_mul(1_000))));
+    match *cause {
+        Cause::RequestFromFuture { ahead_s } => {
+            Some(format!("this machine's clock is {} ahead of the cluster's", about(ahead_s.saturating_mul(1_000))))
+        }
+        // An id that was made just now can't have expired: the clock is wrong.
+        Cause::RequestExpired { created_ms, horizon_ms } if now_ms.abs_diff(created_ms) < 60_000 => {
+            Some(format!("this machine's clock is more than {} behind the cluster's", about(horizon_ms - created_ms)))
+        }
+        _ => None,
     }
-    // An id that was made just now can't have expired: the clock is wrong.
-    let is_new = word == reason::REQUEST_EXPIRED.name && (now_ms - first).abs() < 60_000;
-    let forgotten = numbers.next_back().filter(|_| is_new)?;
-    Some(format!("this machine's clock is more than {} behind the cluster's", about(forgotten - first)))
 }
 
 impl From<std::io::Error> for Failure {
@@ -267,14 +286,12 @@ mod tests {
 
     #[test]
     fn a_wrong_clock_is_told_as_such() {
-        let ahead = "request_id was made 431999 s ahead of the cluster's clock, the limit is 300 s";
-        let told = clocks("REQUEST_FROM_FUTURE", ahead, 0);
-        assert_eq!(told.as_deref(), Some("this machine's clock is 5 d ahead of the cluster's"));
-        let behind = "request_id was made at 1000000 ms, ids up to 8200000 ms were forgotten";
-        let told = clocks("REQUEST_EXPIRED", behind, 1_000_500);
-        assert_eq!(told.as_deref(), Some("this machine's clock is more than 2 h behind the cluster's"));
-        assert_eq!(clocks("REQUEST_EXPIRED", behind, 9_000_000), None, "a former id");
-        assert_eq!(clocks("QUOTA", behind, 0), None);
+        let ahead = clock_skew(&Cause::RequestFromFuture { ahead_s: 431_999 }, 0).unwrap();
+        expect_test::expect!["this machine's clock is 5 d ahead of the cluster's"].assert_eq(&ahead);
+        let expired = Cause::RequestExpired { created_ms: 1_000_000, horizon_ms: 8_200_000 };
+        expect_test::expect!["this machine's clock is more than 2 h behind the cluster's"]
+            .assert_eq(&clock_skew(&expired, 1_000_500).unwrap());
+        assert_eq!(clock_skew(&expired, 9_000_000), None, "an old id");
     }
 
     #[test]

@@ -35,7 +35,7 @@ pub use error::TlsError;
 pub use invitation::{Invitation, generate_secret};
 pub use signed_pass::{ACCOUNT_PASS_TTL_MS, Holder, Pass};
 pub use site_certificate::SiteCertificate;
-pub use tls::{Connection, PLAINTEXT, Tls, is_permanent_error};
+pub use tls::{Connection, PLAINTEXT, Tls, is_ca_mismatch, is_permanent_error};
 
 /// What a certificate admits its machine as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

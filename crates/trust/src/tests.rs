@@ -82,6 +82,7 @@ async fn another_ca_and_another_role_are_refused() {
     let client = Tls::for_client(authority.ca()).unwrap();
     let refused = meet(&client, &machine(&other, Role::Replica), Role::Replica).await.1.unwrap_err();
     assert!(refused.to_string().contains(&format!("not of cluster CA {}", authority.ca())), "{refused}");
+    assert!(crate::is_ca_mismatch(&refused.to_string()), "{refused}");
     let refused = meet(&client, &agent, Role::Replica).await.1.unwrap_err();
     assert!(refused.to_string().contains("not a replica's"), "{refused}");
     // A machine of another cluster that has this one's fingerprint.

@@ -130,6 +130,11 @@ pub fn is_permanent_error(told: &str) -> bool {
     told.contains(PLAINTEXT) || told.contains(CERTIFICATE)
 }
 
+/// Whether [`Tls::connect`] failed because another CA issued the peer's certificate.
+pub fn is_ca_mismatch(message: &str) -> bool {
+    message.contains("not of cluster CA")
+}
+
 /// The error's text; a refusal by our own verifier without what rustls writes around it.
 fn error_message(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {

@@ -14,6 +14,7 @@ use serde::Serialize;
 use serde_json::Value;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
+use vocabulary::Cause;
 
 use crate::response;
 
@@ -180,10 +181,19 @@ impl IntoResponse for Problem {
 impl From<Status> for Problem {
     fn from(status: Status) -> Self {
         let violations = status.get_details_bad_request().map(|wrong| wrong.field_violations).unwrap_or_default();
+        let cause =
+            proto::error::metadata(&status).and_then(|metadata| Cause::from_refusal(&metadata, status.message()));
         let Failure { code, reason, message, retry_after, .. } = Failure::from(status);
-        let detail = match reason == reason::REQUEST_MISMATCH.name {
-            true => "this Idempotency-Key was already used for a different request".to_owned(),
-            false => message,
+        let detail = match cause {
+            Some(Cause::DeadlineTooSoon { deadline_ms, start_ms, limit_ms }) => {
+                let [deadline, start] = [deadline_ms, start_ms].map(api_model::view::time);
+                let limit = if limit_ms == 0 { String::new() } else { format!(" and may run {limit_ms} ms") };
+                format!("deadline_wall_ms is {deadline}; the job starts at {start} at the earliest{limit}")
+            }
+            _ if reason == reason::REQUEST_MISMATCH.name => {
+                "this Idempotency-Key was already used for a different request".to_owned()
+            }
+            _ => message,
         };
         Self {
             status: status_of(code),

@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::future::{try_join, try_join_all};
 use proto::{Client, v1};
 use tokio_stream::StreamExt;
+use vocabulary::Cause;
 use vocabulary::pending::PULLING;
 
 use super::log_stream::{copy, end_of};
@@ -16,12 +17,9 @@ use crate::exit::{Failure, NOT_FOUND, sentence};
 use crate::messages::attempts::{could_not_start, failed_otherwise, placement, starts_again};
 use crate::messages::pending_reason;
 
-/// Why a job has no output: if it has ended, and if not.
-const NOT_STARTED: [&str; 2] = ["ended before it started", "has not started"];
-
-/// Whether [`stream_job`] failed for that.
+/// Whether [`stream_job`] failed because the job never started.
 pub fn has_not_started(failure: &Failure) -> bool {
-    failure.code == NOT_FOUND && NOT_STARTED.iter().any(|what| failure.message.contains(what))
+    failure.cause.as_deref() == Some(&Cause::JobNotStarted)
 }
 
 /// Writes the output to stdout; with `follow` that of the current and all later attempts, until the job has ended. With
@@ -109,17 +107,15 @@ pub async fn each_attempt(
                 attempt.iter().filter(|_| !is_followed).for_each(|attempt| eprintln!("{attempt}"));
             } else if !which.follow && last_token == 0 {
                 let (what, then) = match ended {
-                    true => (NOT_STARTED[0], format!("see ares show {job_id} for the reason")),
+                    true => ("ended before it started", format!("see ares show {job_id} for the reason")),
                     false => (
-                        NOT_STARTED[1],
+                        "has not started",
                         format!("wait for output with ares logs -f {job_id}, or see ares why {job_id}"),
                     ),
                 };
-                return Err(Failure::new(
-                    NOT_FOUND,
-                    format!("job {job_id} has no output: it {what}, and is {}", job.state),
-                )
-                .advise(then));
+                let failure =
+                    Failure::new(NOT_FOUND, format!("job {job_id} has no output: it {what}, and is {}", job.state));
+                return Err(Failure { cause: Some(Box::new(Cause::JobNotStarted)), ..failure }.advise(then));
             }
             if ended || !which.follow {
                 // Its log may be there, and empty.

@@ -1,6 +1,9 @@
 //! The cluster's refusals in the terms of the command line, with what to type next. Those of a submission are in
 //! `job::submission`.
 
+use proto::error::DetailedError;
+use vocabulary::{Cause, compat};
+
 use crate::exit::Failure;
 use crate::output::humanize::span;
 use crate::output::time;
@@ -9,49 +12,70 @@ use crate::values::here;
 const OTHER_WINDOW: &str = "choose another time or other nodes; see ares reservation list";
 
 /// The refusal of an operator's setting.
-pub fn by_options(error: proto::Error) -> Failure {
+pub fn by_options(error: DetailedError) -> Failure {
     let failure = Failure::from(error);
-    if let Some(message) = overlap(&failure.message) {
-        return Failure { message, ..failure }.advise(OTHER_WINDOW);
-    }
-    let message = with_options(&failure.message);
+    let message = describe(&failure);
     let option = message.split(' ').next().filter(|word| word.starts_with("--"));
-    let advice = option.map(|option| format!("correct {option}")).or_else(|| next(&message));
-    let failure = Failure { message, ..failure };
-    match advice {
-        Some(advice) => failure.advise(advice),
-        None => failure,
+    let advice = failure.cause.as_deref().and_then(hint).or_else(|| option.map(|option| format!("correct {option}")));
+    Failure { message, advice: advice.unwrap_or(failure.advice), ..failure }
+}
+
+/// The refusal's message, with option names and readable times.
+pub fn describe(failure: &Failure) -> String {
+    match failure.cause.as_deref() {
+        Some(Cause::ReservationOverlap { node, other, other_start_ms, other_end_ms, start_ms, end_ms }) => {
+            let [from, to, start, end] = [other_start_ms, other_end_ms, start_ms, end_ms].map(|ms| time(*ms));
+            format!("node {node} is set aside by {other:?} from {from} to {to}, which overlaps {start} to {end}")
+        }
+        Some(&Cause::DeadlineTooSoon { deadline_ms, start_ms, limit_ms }) => {
+            missed_deadline(deadline_ms, start_ms, limit_ms.cast_signed())
+        }
+        _ => with_options(&failure.message),
     }
 }
 
-/// `... is set aside by "a" from 1 to 9 (wall time, ms), which overlaps 2 to 3`, with times that people read.
-fn overlap(message: &str) -> Option<String> {
-    let (theirs, ours) = message.split_once(" (wall time, ms), which overlaps ")?;
-    let (what, theirs) = theirs.rsplit_once(" from ")?;
-    let window = |text: &str| {
-        let (start, end) = text.split_once(" to ")?;
-        Some(format!("{} to {}", time(start.parse().ok()?), time(end.parse().ok()?)))
+/// Advice that is more specific than that of the refusal's reason.
+pub fn hint(cause: &Cause) -> Option<String> {
+    let hint: &str = match cause {
+        Cause::AlreadyExists { kind, name } => &match kind.as_str() {
+            "reservation" => format!("choose another name, or run ares reservation delete {name} first"),
+            "priority" => format!("change it with ares priority set {name} --value N"),
+            _ => format!("change it with ares {kind} set {name}"),
+        },
+        Cause::ReservationOverlap { .. } => OTHER_WINDOW,
+        Cause::TooFewNodes { .. } => {
+            "request fewer or different nodes; ares nodes -o json lists their GPU types and labels"
+        }
+        Cause::DeadlineTooSoon { .. } => "correct --deadline",
+        Cause::UnknownDevice { .. } => {
+            "check --device against ares nodes (devices) and ares license list (licenses); request GPUs with --gpus"
+        }
+        Cause::TooManyArguments { .. } => "pass the directory instead of its files, or a file that lists them",
+        Cause::BodyTooLarge { .. } => {
+            "pass long text in a file; run a long script by its path: ares submit -- ./job.sh"
+        }
+        Cause::LimitElapsed { .. } => {
+            "the limit counts from the start of the attempt; use -t +30m to extend it by 30 minutes"
+        }
+        Cause::ClusterNameNeeded => "give this cluster a unique name with --name NAME",
+        Cause::SecurityMismatch => "run ares cluster secure on the open cluster first",
+        Cause::RemotePartnerNameTaken => {
+            "choose another --name; if that partner is gone, the other cluster's admin can remove it with ares \
+             clusters leave NAME"
+        }
+        Cause::RemoteAlreadyPartner => "end that partnership in the other cluster first: ares clusters leave NAME",
+        Cause::AlreadyPartner | Cause::PartnerNameTaken => "end that partnership first: ares clusters leave NAME",
+        Cause::PartnerUnreachable => {
+            "use the client addresses of the inviting cluster, and check that this cluster's replicas can reach them"
+        }
+        Cause::OwnInvitation => "run this command in the other cluster",
+        _ => return None,
     };
-    Some(format!("{what} from {}, which overlaps {}", window(theirs)?, window(ours)?))
-}
-
-/// What to type after refusals whose reason has only general advice.
-fn next(message: &str) -> Option<String> {
-    if message.contains(" machines match, the reservation needs ") {
-        return Some(
-            "request fewer or different nodes; ares nodes -o json lists their GPU types and labels".to_owned(),
-        );
-    }
-    let (kind, name) = message.strip_suffix("\" exists already")?.split_once(" \"")?;
-    Some(match kind {
-        "reservation" => format!("choose another name, or run ares reservation delete {name} first"),
-        "priority" => format!("change it with ares priority set {name} --value N"),
-        _ => format!("change it with ares {kind} set {name}"),
-    })
+    Some(hint.to_owned())
 }
 
 /// Replaces fields in ms by their options, and their values by readable durations.
-pub fn with_options(message: &str) -> String {
+fn with_options(message: &str) -> String {
     // A name that ends with another name stands before it, since they are replaced in turn.
     const OPTIONS: &[(&str, &str)] = &[
         ("start_within_ms", "--start-within"),
@@ -92,21 +116,16 @@ pub fn with_options(message: &str) -> String {
             named.split(' ').map(word).collect::<Vec<_>>().join(" ")
         }
     };
-    let words = |clause: &str| match clause
-        .strip_prefix("argv has ")
-        .and_then(|rest| rest.split_once(" entries, the limit is "))
-    {
-        Some((has, most)) => format!("the command has {has} arguments, the limit is {most}"),
-        None => by_option(clause),
+    let words = |clause: &str| match compat::parse_cause(clause) {
+        Some(Cause::TooManyArguments { count, limit }) => {
+            format!("the command has {count} arguments, the limit is {limit}")
+        }
+        _ => by_option(clause),
     };
-    deadline(message).unwrap_or_else(|| message.split("; ").map(words).collect::<Vec<_>>().join("; "))
+    message.split("; ").map(words).collect::<Vec<_>>().join("; ")
 }
 
-/// Puts `deadline_wall_ms is 9; the job starts at 5 at the earliest and may run 8 ms` into times of the user's zone.
-fn deadline(message: &str) -> Option<String> {
-    let rest = message.strip_prefix("deadline_wall_ms is ")?;
-    let numbers = rest.split([' ', ';']).filter_map(|word| word.parse().ok()).collect::<Vec<i64>>();
-    let [deadline, start, limit] = numbers[..] else { return None };
+fn missed_deadline(deadline: i64, start: i64, limit: i64) -> String {
     let what = match limit {
         0 => format!("the job starts at {} at the earliest", clock(start, deadline)),
         _ => format!(
@@ -115,7 +134,7 @@ fn deadline(message: &str) -> Option<String> {
             clock(start + limit, deadline)
         ),
     };
-    Some(format!("--deadline {} is too soon: {what}", clock(deadline, start + limit)))
+    format!("--deadline {} is too soon: {what}", clock(deadline, start + limit))
 }
 
 /// The time of day in this zone, with the date if the other time is on another day.
@@ -128,21 +147,46 @@ fn clock(unix_ms: i64, other_ms: i64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use expect_test::expect;
     use proto::{error, reason};
 
     use super::*;
+    use crate::job::submission::explain_refusal;
 
     fn message_and_advice(reason: reason::Reason, message: &str) -> (String, String) {
-        let failure = by_options(proto::Failure::from(error::refusal(reason, message)).into());
+        let failure = by_options(error::refusal(reason, message).into());
         (failure.message, failure.advice)
     }
 
     #[test]
-    fn a_name_that_exists_is_told_with_the_command_that_changes_it() {
+    fn servers_without_metadata_get_hints() {
         let (_, advice) = message_and_advice(reason::CONFLICT, "tenant \"vision\" exists already");
-        assert_eq!(advice, "change it with ares tenant set vision");
+        expect!["change it with ares tenant set vision"].assert_eq(&advice);
         let (_, advice) = message_and_advice(reason::CONFLICT, "reservation \"spring\" exists already");
-        assert!(advice.ends_with("ares reservation delete spring first"), "{advice}");
+        expect!["choose another name, or run ares reservation delete spring first"].assert_eq(&advice);
+    }
+
+    #[test]
+    fn reworded_messages_keep_their_hints() {
+        let reworded = |reason, cause: Cause| error::refusal_with_metadata(reason, "reworded", cause.metadata()).into();
+        let failures = [
+            by_options(reworded(
+                reason::CONFLICT,
+                Cause::AlreadyExists { kind: "priority".into(), name: "low".into() },
+            )),
+            explain_refusal(reworded(reason::NOT_FOUND, Cause::UnknownDevice { name: "fpga".into() })),
+            explain_refusal(reworded(reason::INVALID_SPEC, Cause::TooManyArguments { count: 9, limit: 8 })),
+            explain_refusal(reworded(reason::INVALID_SPEC, Cause::BodyTooLarge { bytes: 9, limit: 8 })),
+            explain_refusal(reworded(reason::CONFLICT, Cause::LimitElapsed { limit_ms: 1, elapsed_ms: 2 })),
+        ];
+        expect![[r#"
+            5: change it with ares priority set low --value N
+            3: check --device against ares nodes (devices) and ares license list (licenses); request GPUs with --gpus
+            2: pass the directory instead of its files, or a file that lists them
+            2: pass long text in a file; run a long script by its path: ares submit -- ./job.sh
+            5: the limit counts from the start of the attempt; use -t +30m to extend it by 30 minutes
+        "#]]
+        .assert_eq(&failures.map(|failure| format!("{}: {}\n", failure.code, failure.advice)).concat());
     }
 
     #[test]
@@ -185,12 +229,13 @@ mod tests {
         assert_eq!(with_options(said), "the command has 5002 arguments, the limit is 4096; retry.max is 3");
         let at = |text: &str| here().unwrap_or(jiff::tz::TimeZone::UTC).to_timestamp(text.parse().unwrap()).unwrap();
         let (deadline, start) = (at("2026-11-25T13:53:44"), at("2026-11-25T13:53:39"));
-        let said = |limit: u32| {
-            let (deadline, start) = (deadline.as_millisecond(), start.as_millisecond());
-            with_options(&format!(
+        let said =
+            |limit: u32| {
+                let (deadline, start) = (deadline.as_millisecond(), start.as_millisecond());
+                message_and_advice(reason::DEADLINE_TOO_SOON, &format!(
                 "deadline_wall_ms is {deadline}; the job starts at {start} at the earliest and may run {limit} ms"
-            ))
-        };
+)).0
+            };
         assert_eq!(
             said(3_600_000),
             "--deadline 13:53:44 is too soon: with a time limit of 1 h the job ends at 14:53:39 at the earliest"

@@ -1,10 +1,11 @@
 //! What a cluster makes of a job's description: it may be too old for some options, and refuse others.
 
 use api_model::request::{FIELD_FLAGS, level_requirements};
+use proto::error::DetailedError;
 use proto::{Client, trace, umask, v1};
 
 use crate::connect::feature_level::{check_level, level};
-use crate::connect::refusal::with_options;
+use crate::connect::refusal::{describe, hint};
 use crate::exit::{Failure, USAGE};
 
 /// Replicas of an earlier release silently drop fields that they don't know. So a job with such fields first asks for
@@ -39,9 +40,6 @@ pub async fn adapt_to_level(client: &Client, spec: &mut v1::JobSpec) -> Result<(
     Ok(())
 }
 
-const UNKNOWN_DEVICE_ADVICE: &str =
-    "check --device against ares nodes (devices) and ares license list (licenses); request GPUs with --gpus";
-
 /// The message with options in place of the wire's names, such as `shape.nodes`. A plain name may be a word of the text.
 fn with_flag_names(message: &str) -> String {
     let word = |word: &str| {
@@ -53,26 +51,24 @@ fn with_flag_names(message: &str) -> String {
 }
 
 /// The failure of a refused submission, with the options for the fields that the refusal names.
-pub fn explain_refusal(error: proto::Error) -> Failure {
+pub fn explain_refusal(error: DetailedError) -> Failure {
     let mut failure = Failure::from(error);
-    let message = std::mem::take(&mut failure.message);
-    if failure.code != USAGE {
-        failure.message = with_flag_names(&message);
-        let is_device = message.contains(" is neither a device of a machine nor a license");
-        return if is_device { failure.advise(UNKNOWN_DEVICE_ADVICE) } else { failure };
+    if let Some(hint) = failure.cause.as_deref().and_then(hint) {
+        failure.advice = hint;
     }
-    failure.message = with_flag_names(&with_options(&message));
+    let message = failure.message.clone();
+    if failure.code != USAGE && failure.cause.is_none() {
+        return Failure { message: with_flag_names(&message), ..failure };
+    }
+    failure.message = with_flag_names(&describe(&failure));
+    if failure.code != USAGE {
+        return failure;
+    }
     let named = |field: &str| message.split([' ', ':', ';', ',', '(', ')']).any(|word| word == field);
     let flags: Vec<&str> = FIELD_FLAGS.iter().filter(|(field, _)| named(field)).map(|(_, flag)| *flag).collect();
     match flags.as_slice() {
         flags if failure.reason == proto::reason::NOT_IMPLEMENTED_YET.name => {
             failure.advise(format!("omit {}", flags.join(", ")))
-        }
-        [] if message.contains("argv has ") => {
-            failure.advise("pass the directory instead of its files, or a file that lists them")
-        }
-        [] if message.contains("env and cwd hold ") => {
-            failure.advise("pass long text in a file; run a long script by its path: ares submit -- ./job.sh")
         }
         [] => failure,
         flags => failure.advise(format!("correct {}", flags.join(", "))),

@@ -6,6 +6,7 @@ use api_model::request::{Items, item_line};
 use job_runtime::sweep_item::{Item, words};
 use proto::{Message, v1};
 use serde_json::value::RawValue;
+use vocabulary::Cause;
 
 use crate::exit::Failure;
 use crate::input::excerpt::Source;
@@ -67,7 +68,8 @@ pub fn size_failure(body: &v1::Body, refusal: &Failure) -> Option<Failure> {
     let bytes = attached.items.len();
     // The state, the log and gRPC have a limit each, and the highest one that is passed refuses it.
     let is_size = refusal.reason == proto::reason::TOO_LARGE.name
-        || ["env and cwd hold ", "message length too large"].iter().any(|message| refusal.message.contains(message));
+        || matches!(refusal.cause.as_deref(), Some(Cause::BodyTooLarge { .. }))
+        || refusal.message.contains("message length too large");
     (is_size && 2 * bytes > body.encoded_len()).then(|| {
         let message = format!(
             "the sweep has {} KiB; the limit is {MAX_BODY_KIB} KiB, including the command",

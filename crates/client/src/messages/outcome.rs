@@ -1,6 +1,7 @@
 //! How a job ended.
 
 use proto::v1;
+use vocabulary::compat;
 
 use super::out_of_memory;
 use super::output_files::caveat;
@@ -62,9 +63,9 @@ fn of_script(job: &v1::Job, text: &str) -> String {
     let body = job.spec.as_ref().and_then(|spec| spec.body.as_ref()).filter(|body| body.no_rank_variables);
     let attached = body.and_then(|body| body.attached.as_ref());
     let is_batch = attached.is_some_and(|attached| !attached.script.is_empty() && (attached.once || is_alone));
-    text.strip_prefix("rank 0 ")
-        .filter(|_| is_batch)
-        .map_or_else(|| text.to_owned(), |rest| format!("its script {rest}"))
+    compat::split_rank(text)
+        .filter(|(rank, _)| *rank == 0 && is_batch)
+        .map_or_else(|| text.to_owned(), |(_, rest)| format!("its script {rest}"))
 }
 
 /// Where an ended job ran last, and what went wrong.
@@ -153,8 +154,7 @@ fn cut_short(job: &v1::Job, result: &v1::Result) -> Option<String> {
 
 /// The rank whose failure ended the job, unless it is rank 0, whose output is shown anyway.
 pub fn failed_rank(job: &v1::Job) -> Option<u32> {
-    let text = job.attempts.last()?.text.strip_prefix("rank ")?;
-    text.split(' ').next()?.parse().ok().filter(|rank| *rank > 0)
+    compat::split_rank(&job.attempts.last()?.text).map(|(rank, _)| rank).filter(|rank| *rank > 0)
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Why a job waits.
 
 use proto::v1;
+use vocabulary::compat;
 
 use super::attempts::could_not_start;
 use crate::output::humanize::to_come;
@@ -23,7 +24,7 @@ pub fn reason(job: &v1::Job, now: i64) -> String {
 
 /// The line about a job that waits, for a command that follows it; `None` = it starts soon, or does not wait.
 pub fn line(job: &v1::Job) -> Option<String> {
-    let waits = !job.reason.is_empty() && !job.reason.starts_with("fits");
+    let waits = !job.reason.is_empty() && !compat::starts_soon(&job.reason);
     waits.then(|| {
         let reason = reason(job, jiff::Timestamp::now().as_millisecond());
         let verb = if reason.starts_with("waits ") { "" } else { "waits: " };
@@ -34,9 +35,7 @@ pub fn line(job: &v1::Job) -> Option<String> {
 /// The cluster's reason. If no machine satisfies a constraint, the reason holds only counts, so the text explains the
 /// constraint instead.
 pub fn plain(reason: &str) -> String {
-    let constraint = reason.split_once("among 0 of ").and_then(|(_, rest)| rest.split_once(" by --constraint "));
-    let Some((_, constraint)) = constraint else { return reason.to_owned() };
-    let constraint = constraint.split("; ").next().unwrap_or_default();
+    let Some(constraint) = compat::unsatisfied_constraint(reason) else { return reason.to_owned() };
     format!(
         "no node satisfies --constraint {constraint}. Constraints match node labels (see ares nodes -o json); to \
          request a GPU type, use --gpu-type"

@@ -1,6 +1,7 @@
 //! The answer to why a job waits, when it starts, and what would start it sooner.
 
 use proto::v1;
+use vocabulary::compat;
 
 use super::attempts::placement;
 use super::pending_reason::plain;
@@ -35,7 +36,7 @@ pub fn lines(why: &v1::Why) -> Vec<String> {
 
 /// The cluster's advice, with the id of the job that it means.
 fn advice(why: &v1::Why) -> String {
-    let parent = why.reason.strip_prefix("waits for job ").and_then(|rest| rest.split(' ').next());
+    let parent = compat::awaited_job(&why.reason);
     match parent.filter(|_| why.advice.ends_with("ares why")) {
         Some(parent) => format!("{} {parent}", why.advice),
         None => why.advice.clone(),

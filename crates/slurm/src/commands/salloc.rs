@@ -10,6 +10,7 @@ use client::global::Global;
 use client::process::signals::Signals;
 use job_runtime::huge_pages;
 use job_runtime::slurm_env::variables;
+use proto::error::detailed;
 use proto::v1;
 
 use super::common::COMMON;
@@ -78,7 +79,8 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         let request = v1::SubmitJobRequest::new(spec.clone(), user());
         let failed = |fault: SlurmError| fault.with_context("Job submit/allocate failed");
         let (steps, mut signals) = (tempfile::tempdir()?, Signals::with_terminal()?);
-        let reply = signals.outlast(client.submit_job(request)).await?.map_err(|error| failed(refused(error)))?;
+        let reply =
+            signals.outlast(detailed(client.submit_job(request))).await?.map_err(|error| failed(refused(error)))?;
         client::job::mail::no_program_warning(&reply, &spec).iter().for_each(|warning| eprintln!("salloc: {warning}"));
         let job_id = reply.job_id;
         eprintln!("salloc: Pending job allocation {job_id}");

@@ -14,6 +14,7 @@ use client::process::signals::Signals;
 use client::submit::slurm_options;
 use job_runtime::huge_pages;
 use job_runtime::rocm::VISIBLE_DEVICES;
+use proto::error::detailed;
 use proto::v1;
 
 use super::common::COMMON;
@@ -388,7 +389,10 @@ async fn alone(line: &Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let spec = request::described(&client, &without_options(line), job_name(line), holder).await.map_err(failed)?;
     let mut signals = Signals::unless_nohup()?;
     let request = v1::SubmitJobRequest::new(spec.clone(), user());
-    let reply = signals.outlast(client.submit_job(request)).await?.map_err(|error| failed(request::refused(error)))?;
+    let reply = signals
+        .outlast(detailed(client.submit_job(request)))
+        .await?
+        .map_err(|error| failed(request::refused(error)))?;
     let (job_id, follower) = (reply.job_id, Follower::new(&client, global).answered());
     client::job::mail::no_program_warning(&reply, &spec).iter().for_each(|warning| eprintln!("srun: {warning}"));
     if !reply.hopeless.is_empty() {

@@ -17,6 +17,7 @@ use client::submit::slurm_options::{self, SlurmOption, Translation, in_their_wor
 use client::submit::slurm_site::SiteSettings;
 use client::values::{optional_ms, size_mib};
 use job_runtime::task_setup::LIMITS;
+use proto::error::DetailedError;
 use proto::{Client, v1};
 
 use super::size::Size;
@@ -218,7 +219,7 @@ async fn smallest_spec(client: &Client, line: &Line, name: &str, program: &Progr
 }
 
 /// The refusal of a submission.
-pub fn refused(error: proto::Error) -> SlurmError {
+pub fn refused(error: DetailedError) -> SlurmError {
     in_theirs(submission::explain_refusal(error))
 }
 

@@ -3,7 +3,6 @@
 use std::sync::LazyLock;
 
 use api_model::request::{Input, Items, JobRequest, LevelRequirement, field_key, level_requirements};
-use api_model::view;
 use proto::{error, reason, v1};
 use serde::Deserialize;
 use serde_json::Value;
@@ -127,16 +126,14 @@ fn check_federation(request: &JobRequest) -> Result<(), Problem> {
     }
 }
 
-/// The cluster's refusal of this body, with the fields that it has, and times as it writes them.
+/// The cluster's refusal of this body, with the fields that it has.
 pub(crate) fn as_sent(problem: Problem, body: &Value) -> Problem {
     let problem = with_text_fields(with_request_keys(problem), body);
     // With more ranks the cluster speaks of another number than was sent.
     let has_one_rank = body["ranks_per_node"].as_u64().is_none_or(|ranks| ranks <= 1);
     let gpus = ["gpus", "gpus_per_node"].into_iter().find(|field| body.get(field).is_some() && has_one_rank);
     let is_of_class = problem.reason == reason::PRIORITY_UNKNOWN.name;
-    let is_of_times = problem.reason == reason::DEADLINE_TOO_SOON.name;
     let sent = |text: &String| match gpus {
-        _ if is_of_times => with_times(text),
         _ if is_of_class && text.starts_with("priority") => text.replacen("priority", "priority_class", 1),
         Some(gpus) => text.replace("gpus_per_rank", gpus),
         None => text.clone(),
@@ -167,19 +164,6 @@ fn with_text_fields(mut problem: Problem, body: &Value) -> Problem {
     problem.fields.extend(found);
     problem.detail = problem.detail.replace("env and directory hold", "env, directory, script and items hold");
     problem
-}
-
-/// `is 1577836800000; the job starts at 1798237537219 at the earliest`, with times that people read.
-fn with_times(text: &str) -> String {
-    // A job without a time limit.
-    let words: Vec<&str> = text.trim_end_matches(" and may run 0 ms").split(' ').collect();
-    let convert = |(at, word): (usize, &&str)| {
-        let number = word.trim_end_matches(';');
-        let is_time = at > 0 && ["is", "at"].contains(&words[at - 1]);
-        let time = number.parse::<i64>().ok().filter(|_| is_time);
-        time.map_or_else(|| (*word).to_owned(), |ms| format!("{}{}", view::time(ms), &word[number.len()..]))
-    };
-    words.iter().enumerate().map(convert).collect::<Vec<_>>().join(" ")
 }
 
 /// The cluster's refusal of a submission, in the names of its fields.

@@ -6,6 +6,7 @@ use std::ops::Range;
 
 use api_model::view::{RankError, Timestamp};
 use proto::v1;
+use vocabulary::compat;
 
 use super::causes::HOST_OUT_OF_MEMORY;
 use super::output::{self, Error, MAX_CASCADE_MS, MAX_TEARDOWN_MS, Output};
@@ -124,7 +125,8 @@ fn processes<'a>(
     let report = &rank.report;
     let Output { mut errors, workers, last_lines, .. } = output;
     // The cluster has recorded one exit, which helps if that agent is unreachable or of an older release.
-    let is_recorded = attempt.has_exit && attempt.text.starts_with(&format!("rank {} ", rank.rank));
+    let is_recorded =
+        attempt.has_exit && compat::split_rank(&attempt.text).is_some_and(|(failed, _)| failed == rank.rank);
     let recorded_error = || output::parse_error_file(&report.error_file);
     let mut main = Process {
         rank,

@@ -246,7 +246,7 @@ pub fn with_advice(error: &proto::Error) -> String {
              ares invite prints, or start the agent with ARES_CA and ARES_JOIN_TOKEN from a replica's DIR/env"
             .to_owned();
     }
-    if text.contains("the cluster has a new CA") {
+    if trust::is_ca_mismatch(&text) {
         return format!(
             "{text}. If the cluster was restored, give its replica the latest ca.key and restart it. If this \
              node's certificate.json is outdated, restore the newest one; or, once its jobs have ended, remove \

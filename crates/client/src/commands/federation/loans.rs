@@ -1,5 +1,6 @@
 //! What an admin decides about loans: whose jobs run here, and that a partner is gone.
 
+use proto::error::detailed;
 use proto::v1;
 
 use super::refused;
@@ -53,7 +54,7 @@ pub fn host(args: Host, global: &Global) -> Result<String, Failure> {
     let request = v1::HostClusterRequest { request_id: proto::request_id(), name, account, tenant };
     let reply = runtime()?.block_on(async {
         needs_level(&client, &[(true, "ares clusters", 2)]).await?;
-        client.host_cluster(request).await.map_err(refused)
+        detailed(client.host_cluster(request)).await.map_err(refused)
     })?;
     eprintln!("{told}");
     Ok(reply.name)
@@ -72,7 +73,7 @@ pub fn write_off(WriteOff { partner: name, force, join_token }: WriteOff, global
             .advise("recall jobs safely with ares requeue, or use --force to write the cluster off anyway"));
         }
         let request = v1::WriteOffClusterRequest { request_id: proto::request_id(), name: name.clone() };
-        client.write_off_cluster(request).await.map_err(refused)
+        detailed(client.write_off_cluster(request)).await.map_err(refused)
     })?;
     let jobs: Vec<String> = reply.job_ids.iter().map(u64::to_string).collect();
     let jobs = if jobs.is_empty() {

@@ -7,6 +7,7 @@ mod loans;
 use std::process::ExitCode;
 
 use api_model::request::parse_price;
+use proto::error::{DetailedError, detailed};
 use proto::{Client, Secret, reason, v1};
 use serde_json::json;
 
@@ -135,7 +136,7 @@ fn set_all(Set { own, price, data }: Set, global: &Global) -> Result<String, Fai
             warn_of_gaps(&client, prices).await?;
         }
         let request = v1::SetClusterRequest { request_id: proto::request_id(), prices, data, ..Default::default() };
-        client.set_cluster(request).await.map(|reply| reply.name).map_err(refused)
+        detailed(client.set_cluster(request)).await.map(|reply| reply.name).map_err(refused)
     })?;
     eprintln!("Settings updated; see ares clusters.");
     Ok(name)
@@ -158,7 +159,7 @@ async fn set(client: &Client, Own { name, region }: Own) -> Result<String, Failu
         return Ok(String::new());
     }
     let request = v1::SetClusterRequest { request_id: proto::request_id(), name, region, ..Default::default() };
-    Ok(client.set_cluster(request).await.map_err(refused)?.name)
+    Ok(detailed(client.set_cluster(request)).await.map_err(refused)?.name)
 }
 
 fn draw() -> Result<String, Failure> {
@@ -170,8 +171,7 @@ fn invite(admin: Admin, global: &Global) -> Outcome {
     let secret_hash = trust::hash(secret.as_bytes()).to_vec().into();
     let reply = runtime()?.block_on(async {
         set(&client, admin.own).await?;
-        client
-            .invite_cluster(v1::InviteClusterRequest { request_id: proto::request_id(), secret_hash })
+        detailed(client.invite_cluster(v1::InviteClusterRequest { request_id: proto::request_id(), secret_hash }))
             .await
             .map_err(refused)
     })?;
@@ -202,8 +202,8 @@ fn join(addresses: &str, invitation: &Secret, admin: Admin, global: &Global) -> 
     let v1::ClusterReply { name } = runtime()?.block_on(async {
         let before = named(&client).await?;
         set(&client, admin.own).await?;
-        let joined = client.join_cluster(request).await;
-        if joined.as_ref().is_err_and(|error| matches!(error, proto::Error::Refused { .. })) {
+        let joined = detailed(client.join_cluster(request)).await;
+        if joined.as_ref().is_err_and(|error| matches!(error.error, proto::Error::Refused { .. })) {
             set(&client, before).await?;
         }
         joined.map_err(refused)
@@ -225,7 +225,7 @@ async fn named(client: &Client) -> Result<Own, Failure> {
 
 fn leave(name: String, global: &Global) -> Result<String, Failure> {
     let request = v1::LeaveClusterRequest { request_id: proto::request_id(), name: name.clone() };
-    match runtime()?.block_on(client(global)?.leave_cluster(request)).map_err(refused)? {
+    match runtime()?.block_on(detailed(client(global)?.leave_cluster(request))).map_err(refused)? {
         v1::LeaveClusterReply { waits: true, .. } => eprintln!(
             "The partnership with {name} will end once the jobs already lent have finished; no more will be lent. \
              If {name} is permanently gone, run ares clusters write-off {name}"
@@ -240,37 +240,19 @@ fn leave(name: String, global: &Global) -> Result<String, Failure> {
     Ok(name)
 }
 
-fn refused(error: proto::Error) -> Failure {
-    let says = |words: &str| error.to_string().contains(words);
-    let is_theirs = says("the other cluster: ");
-    let advice = match error.reason() {
-        _ if says("has no name") || says("both clusters have the name") => {
-            "give this cluster a unique name with --name NAME"
-        }
-        _ if says("secure and the other open") => "run ares cluster secure on the open cluster first",
-        _ if says("another partner") && is_theirs => {
-            "choose another --name; if that partner is gone, the other cluster's admin can remove it with ares \
-             clusters leave NAME"
-        }
-        _ if says("partner already") && is_theirs => {
-            "end that partnership in the other cluster first: ares clusters leave NAME"
-        }
-        _ if says("partner already") || says("another partner") => {
-            "end that partnership first: ares clusters leave NAME"
-        }
-        _ if is_theirs && (says("no replica answered") || says("replica belongs to cluster"))
-            || says("clients and agents use") =>
-        {
-            "use the client addresses of the inviting cluster, and check that this cluster's replicas can reach them"
-        }
-        _ if says("invitation itself") || says("its own invitation") => "run this command in the other cluster",
+fn refused(error: DetailedError) -> Failure {
+    let failure = Failure::from(error);
+    if let Some(hint) = failure.cause.as_deref().and_then(crate::connect::refusal::hint) {
+        return failure.advise(hint);
+    }
+    let advice = match failure.reason.as_str() {
         name if name == reason::INVITATION_REFUSED.name => {
             "create a new invitation in the other cluster with ares clusters invite"
         }
         name if name == reason::NOT_FOUND.name || name == reason::CONFLICT.name => {
             "list the partners with ares clusters"
         }
-        _ => return error.into(),
+        _ => return failure,
     };
-    Failure::from(error).advise(advice)
+    failure.advise(advice)
 }

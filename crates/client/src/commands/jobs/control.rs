@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use proto::{Client, v1};
+use vocabulary::compat;
 
 use crate::array;
 use crate::connect::calls::known;
@@ -293,12 +294,9 @@ async fn name(client: &Client, job: JobRef) -> String {
     task.map_or_else(|| job.to_string(), |task| format!("{job} ({task})"))
 }
 
-/// In the reason of a job that a restore holds.
-const RESTORED: &str = "restored from a backup";
-
 /// After a restore, an attempt that the snapshot doesn't know may still run on a machine whose agent has not come back.
 fn warn_after_restore(job: JobRef, reason: &str) {
-    if reason.contains(RESTORED) {
+    if compat::is_restore_hold(reason) {
         eprintln!(
             "Job {job} may run twice: it could still be running on a node that has not reconnected since the \
              restore. Left on hold, it would start automatically once that is ruled out."
@@ -324,7 +322,7 @@ fn ends_already(job: JobRef, ending: &str, failure: Failure) -> Failure {
 
 /// What is told of a job that can't start yet though it was just released; `before` and `after`: the job around that.
 fn still_waits(job: JobRef, before: &v1::Job, after: &v1::Job) -> Option<String> {
-    if after.reason.contains(RESTORED) {
+    if compat::is_restore_hold(&after.reason) {
         let then = format!(
             "If nothing from before the restore is still running, run ares release {job} again to end that hold now"
         );

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use api_model::request::defaults::RETRIES;
 use api_model::view;
+use proto::error::{DetailedError, detailed};
 use proto::{Client, v1};
 
 use crate::array;
@@ -39,7 +40,7 @@ pub fn run(mut args: SubmitArgs, global: Global) -> Outcome {
         let warnings = args.job.sweep_warning().into_iter().chain(args.job.export_warning(&submission.spec));
         warnings.for_each(|warning| eprintln!("{warning}"));
         if args.dry_run {
-            let why = client.preview_job(submission.request()).await.map_err(explain_refusal)?;
+            let why = detailed(client.preview_job(submission.request())).await.map_err(explain_refusal)?;
             return Ok(preview(&why, global.output));
         }
         let again = submission.again();
@@ -93,8 +94,8 @@ impl Submission<'_> {
     }
 
     async fn submit(&self) -> Result<v1::SubmitJobReply, Failure> {
-        let submitted = match self.client.submit_job(self.request()).await {
-            Err(error) if self.is_named && error.reason() == proto::reason::REQUEST_MISMATCH.name => {
+        let submitted = match detailed(self.client.submit_job(self.request())).await {
+            Err(error) if self.is_named && error.error.reason() == proto::reason::REQUEST_MISMATCH.name => {
                 self.repeated().await?.ok_or(error)
             }
             submitted => submitted,
@@ -137,8 +138,8 @@ impl Submission<'_> {
     }
 
     /// The refusal, with what to do.
-    async fn refusal(&self, error: proto::Error) -> Failure {
-        let is_used = error.reason() == proto::reason::REQUEST_MISMATCH.name;
+    async fn refusal(&self, error: DetailedError) -> Failure {
+        let is_used = error.error.reason() == proto::reason::REQUEST_MISMATCH.name;
         let failure = explain_refusal(error);
         if failure.code == TIMED_OUT {
             return failure.advise(self.again());

@@ -3,12 +3,13 @@
 
 use std::process::ExitCode;
 
+use proto::error::{DetailedError, detailed};
 use proto::{Client, v1};
 use serde_json::json;
+use vocabulary::Cause;
 
 use crate::connect::calls::{known, read_mode};
 use crate::connect::feature_level::needs_level;
-use crate::connect::refusal::with_options;
 use crate::connect::{client, run_time, runtime, user};
 use crate::exit::{CONFLICT, Failure, Outcome};
 use crate::global::Global;
@@ -228,7 +229,7 @@ async fn update(client: &Client, job: JobRef, to: &NewValues<'_>) -> Result<u64,
         name: None,
     };
     to.needs.bound(client, &mut request).await?;
-    let reply = client.update_job(request).await.map_err(|error| refusal(job, job_id, error))?;
+    let reply = detailed(client.update_job(request)).await.map_err(|error| refusal(job, job_id, error))?;
     if !reply.hopeless.is_empty() {
         eprintln!("WARNING: job {job} cannot run now: {}. It waits until that changes.", reply.hopeless);
     }
@@ -290,23 +291,19 @@ fn place(name: JobRef, spec: &v1::JobSpec) -> String {
     format!("Job {name} has priority {}{class}{nice} now.", spec.priority)
 }
 
-fn refusal(job: JobRef, job_id: u64, error: proto::Error) -> Failure {
-    const FROM_START: &str = "the limit counts from the start of the attempt; use -t +30m to extend it by 30 minutes";
-    match &error {
-        _ if error.reason() == proto::reason::NOT_FOUND.name => known(error, job_id),
-        // The job has run for longer.
-        proto::Error::Refused { message, .. }
-            if message.starts_with("limit_ms is ") && message.contains(" has run for ") =>
-        {
-            let message = with_options(message);
-            Failure { message, ..Failure::from(error) }.advise(FROM_START)
+fn refusal(job: JobRef, job_id: u64, error: DetailedError) -> Failure {
+    if error.error.reason() == proto::reason::NOT_FOUND.name {
+        return known(error.error, job_id);
+    }
+    let failure = explain_refusal(error);
+    match (failure.cause.as_deref(), job.array()) {
+        (Some(Cause::JobRunning), _) => {
+            failure.advise(format!("run ares hold {job} and ares requeue {job} first, to stop it and keep it pending"))
         }
-        proto::Error::Refused { message, .. } if message.ends_with("only while it waits") => explain_refusal(error)
-            .advise(format!("run ares hold {job} and ares requeue {job} first, to stop it and keep it pending")),
-        _ => match job.array().filter(|_| error.reason() == proto::reason::CONFLICT.name) {
-            Some(array) => explain_refusal(error).advise(instead("update", array, &job)),
-            None => explain_refusal(error),
-        },
+        (None, Some(array)) if failure.reason == proto::reason::CONFLICT.name => {
+            failure.advise(instead("update", array, &job))
+        }
+        _ => failure,
     }
 }
 
@@ -347,7 +344,7 @@ mod tests {
             message: "limit_ms is 4000, the job has run for 7200000".to_owned(),
             retry_after: None,
         };
-        let failure = refusal("17_5".parse().expect("a task"), 23, error);
+        let failure = refusal("17_5".parse().expect("a task"), 23, error.into());
         assert_eq!(failure.message, "--time-limit is 4 s, the job has run for 2 h");
         assert!(failure.code == CONFLICT && failure.advice.contains("-t +30m to extend"), "{}", failure.advice);
     }

@@ -3,7 +3,9 @@
 use std::process::ExitCode;
 
 use api_model::view;
+use proto::error::{DetailedError, detailed};
 use proto::{Client, reason, v1};
+use vocabulary::Cause;
 use vocabulary::compat::{self, LIVES};
 use vocabulary::text::gpu_repair_advice;
 
@@ -112,7 +114,7 @@ fn devices(node: &v1::Node) -> Option<String> {
 
 /// The jobs of a silent machine, which wait for its lease to end, or for the operator's word.
 fn left_behind(node: &v1::Node) -> Option<String> {
-    let is_silent = node.state == "SILENT" || node.reason.contains("its agent is silent");
+    let is_silent = node.state == "SILENT" || node.reason.contains(compat::AGENT_SILENT);
     let jobs = counted(Some(node.leases).filter(|left| *left > 0 && is_silent)?, "job");
     let name = &node.name;
     Some(match node.reason.contains(LIVES) {
@@ -132,9 +134,8 @@ fn draining(node: &v1::Node) -> Option<String> {
 
 /// What brings a machine back that is out of service; `None` if it comes back by itself, or its reason says how.
 fn way_back(node: &v1::Node) -> Option<String> {
-    const TOLD: [&str; 4] = ["by itself", "ares node resume", "ares invite", "since the restore"];
-    let is_told = compat::is_unfit(&node.reason) || TOLD.iter().any(|words| node.reason.contains(words));
-    (node.state == "OUT" && !is_told).then(|| format!("ares node resume {} returns it to service", node.name))
+    (node.state == "OUT" && !compat::explains_recovery(&node.reason))
+        .then(|| format!("ares node resume {} returns it to service", node.name))
 }
 
 /// `21:41 (in 20 min)`
@@ -218,9 +219,9 @@ enum Verb {
 }
 
 /// No job waits for the operator's word about this machine.
-fn not_stuck(error: proto::Error, node: &str) -> Failure {
+fn not_stuck(error: DetailedError, node: &str) -> Failure {
     let failure = Failure::from(error);
-    if failure.message.contains("try again in ") {
+    if matches!(failure.cause.as_deref(), Some(Cause::RecentHeartbeat { .. })) {
         return failure.advise("");
     }
     match failure.reason == reason::NOT_STUCK.name {
@@ -255,7 +256,7 @@ fn remedy(node: &v1::Node) -> Option<String> {
     let has_error =
         |gpu: &v1::Gpu| gpu.health == "QUARANTINED" || gpu.health == "DRAIN_WHEN_IDLE" && gpu.reason.contains("XID");
     // An operator took it out, and its reason says how it comes back.
-    let is_told = |gpu: &v1::Gpu| gpu.reason.contains("ares gpu release");
+    let is_told = |gpu: &v1::Gpu| compat::is_manual_quarantine(&gpu.reason);
     if node.gpus.iter().any(|gpu| has_error(gpu) && !is_told(gpu)) {
         return Some(gpu_repair_advice(&node.name));
     }
@@ -331,7 +332,7 @@ async fn drain(
         evict_in_ms,
         ..Default::default()
     };
-    client.set_node_admin(admin).await.map_err(by_options)?;
+    detailed(client.set_node_admin(admin)).await.map_err(by_options)?;
     let what = match (evict_in_ms, dropped) {
         (None, None) => "accepts no new jobs; running jobs continue".to_owned(),
         (None, Some(in_ms)) => {
@@ -405,7 +406,7 @@ async fn left_reservations(client: &Client, node: &str, before: Option<Vec<v1::R
 async fn confirm_dead(client: &Client, node: String, token: Option<u64>) -> Result<NodeChange, Failure> {
     let (request_id, token) = (proto::request_id(), token.unwrap_or_default());
     let request = v1::ConfirmDeadRequest { request_id, node: node.clone(), token };
-    client.confirm_dead(request).await.map_err(|error| not_stuck(error, &node))?;
+    detailed(client.confirm_dead(request)).await.map_err(|error| not_stuck(error, &node))?;
     let what = "is confirmed dead: its attempts are marked lost, and its jobs may start elsewhere";
     Ok(NodeChange { node, what: what.to_owned(), also: None })
 }

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use api_model::view;
+use proto::error::{DetailedError, detailed};
 use proto::v1;
 use serde_json::json;
 
@@ -46,7 +47,7 @@ fn set(name: String, count: u32, global: &Global) -> Outcome {
     runtime()?.block_on(async {
         needs_level(&client, &[(true, "ares license set", 2)]).await?;
         let request = v1::SetLicenseRequest { request_id: proto::request_id(), name: name.clone(), count };
-        client.set_license(request).await.map_err(refused)?;
+        detailed(client.set_license(request)).await.map_err(refused)?;
         Ok::<_, Failure>(())
     })?;
     match count {
@@ -61,7 +62,7 @@ fn set(name: String, count: u32, global: &Global) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-fn refused(error: proto::Error) -> Failure {
+fn refused(error: DetailedError) -> Failure {
     let failure = by_options(error);
     match failure.code {
         NOT_FOUND => failure.advise("see ares license list"),

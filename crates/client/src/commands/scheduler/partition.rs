@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use api_model::view;
+use proto::error::{DetailedError, detailed};
 use proto::v1;
 use serde_json::json;
 
@@ -90,12 +91,12 @@ fn change(partition: v1::Partition, remove: bool, global: &Global) -> Result<(),
         needs_level(&client, &[(true, "ares partition set", 2)]).await?;
         let partition = Some(partition);
         let request = v1::SetPartitionRequest { request_id: proto::request_id(), partition, remove };
-        client.set_partition(request).await.map_err(refused)?;
+        detailed(client.set_partition(request)).await.map_err(refused)?;
         Ok(())
     })
 }
 
-fn refused(error: proto::Error) -> Failure {
+fn refused(error: DetailedError) -> Failure {
     let failure = by_options(error);
     match failure.code {
         NOT_FOUND => failure.advise("see ares partition list"),

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use api_model::view::{self, or_never};
+use proto::error::detailed;
 use proto::v1;
 
 use super::idle_policy::{self, IdleArgs};
@@ -126,7 +127,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
             ];
             runtime()?.block_on(async {
                 needs_level(&client, &newer).await?;
-                client.set_policy(request).await.map_err(by_options)
+                detailed(client.set_policy(request)).await.map_err(by_options)
             })?;
             eprintln!("The policy is changed.");
             show(&global)

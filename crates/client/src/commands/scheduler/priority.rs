@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use api_model::view;
+use proto::error::detailed;
 use proto::v1;
 use serde_json::json;
 
@@ -82,7 +83,7 @@ fn change(set: Set, create: bool, global: &Global) -> Outcome {
         preemptible: set.preemptible,
     };
     let request = v1::SetPriorityRequest { request_id: proto::request_id(), create, priority: Some(priority) };
-    runtime()?.block_on(client(global)?.set_priority(request)).map_err(by_options)?;
+    runtime()?.block_on(detailed(client(global)?.set_priority(request))).map_err(by_options)?;
     done(global, &name, if create { "is created" } else { "is changed" })
 }
 

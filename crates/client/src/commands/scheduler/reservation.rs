@@ -4,6 +4,7 @@
 use std::process::ExitCode;
 
 use api_model::view::{self, reservation_state};
+use proto::error::detailed;
 use proto::v1;
 use serde_json::json;
 
@@ -157,7 +158,7 @@ fn create(asked: Create, global: &Global) -> Outcome {
         if request.start_unix_ms > 0 {
             request.start_unix_ms += ahead_ms(&client, &asked.start).await?;
         }
-        client.create_reservation(request).await.map_err(by_options)
+        detailed(client.create_reservation(request)).await.map_err(by_options)
     })?;
     let made = reply.reservation.unwrap_or_default();
     eprintln!(

@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::process::ExitCode;
 
 use api_model::view;
+use proto::error::detailed;
 use proto::v1;
 use serde_json::json;
 
@@ -170,7 +171,7 @@ fn change(set: Set, create: bool, global: &Global) -> Outcome {
     ];
     let (whose, warnings) = runtime()?.block_on(async {
         needs_level(&client, &newer).await?;
-        client.set_tenant(request).await.map_err(by_options)?;
+        detailed(client.set_tenant(request)).await.map_err(by_options)?;
         if types.is_empty() && !has_people {
             return Ok::<_, Failure>((None, [None, None]));
         }

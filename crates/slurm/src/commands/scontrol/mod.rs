@@ -13,6 +13,7 @@ use client::partitions;
 use client::requirements::Needs;
 use client::selectors::{JobSelector, ResolvedJobs, Target, TaskAction};
 use job_runtime::slurm_env::hostlist;
+use proto::error::detailed;
 use proto::{Client, v1};
 
 use super::common::{COMMON, VERSION, print_all};
@@ -296,7 +297,8 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
                 request.needs.get_or_insert_default().labels.extend(labels::replace_comment(&now.labels, comment));
             }
             needs.bound(&client, &mut request).await?;
-            let hopeless = client.update_job(request).await.map_err(crate::submit::request::refused)?.hopeless;
+            let hopeless =
+                detailed(client.update_job(request)).await.map_err(crate::submit::request::refused)?.hopeless;
             if !hopeless.is_empty() {
                 eprintln!("scontrol: job {job_id} cannot run on the current nodes and will wait: {hopeless}");
             }

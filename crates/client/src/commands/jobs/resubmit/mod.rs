@@ -7,6 +7,7 @@ mod overrides;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
+use proto::error::detailed;
 use proto::{Client, v1};
 use serde_json::json;
 
@@ -168,7 +169,10 @@ pub fn run(mut args: Args, global: Global) -> Outcome {
         if args.dry_run {
             for old in &olds {
                 let request = v1::SubmitJobRequest::new(changes.spec(&client, old.id, true).await?, user());
-                super::submit::preview(&client.preview_job(request).await.map_err(explain_refusal)?, global.output);
+                super::submit::preview(
+                    &detailed(client.preview_job(request)).await.map_err(explain_refusal)?,
+                    global.output,
+                );
             }
             return Ok(code);
         }
@@ -366,7 +370,7 @@ async fn submit(
         let _words = InterruptMessage::install(&format!(
             "ares: interrupted; job {job_id} may have been resubmitted. Check with ares queue --me."
         ));
-        let reply = client.resubmit_job(request).await.map_err(explain_refusal)?;
+        let reply = detailed(client.resubmit_job(request)).await.map_err(explain_refusal)?;
         // At once, so that no id is lost if a later call fails.
         eprintln!("{}", resubmitted_message(reply.job_id, job_id, ranges));
         goes_on(&reply, !ranges.is_empty()).iter().for_each(|told| eprintln!("{told}"));
