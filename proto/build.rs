@@ -68,7 +68,24 @@ fn main() -> Result<(), Box<dyn Error>> {
     // A call moves its request dozens of times, and a job has over a kilobyte.
     let generated = generated.boxed(".ares.v1.SubmitJobRequest.job").boxed(".ares.v1.ResubmitJobRequest.job");
     generated.codec_path("crate::codec::Codec").compile_fds(descriptors)?;
+    for package in ["ares.v1", "etcdserverpb"] {
+        let path = Path::new(&out).join(format!("{package}.rs"));
+        std::fs::write(&path, erase_unary_handlers(&std::fs::read_to_string(&path)?)?)?;
+    }
     Ok(())
+}
+
+/// Makes the generated servers use `codec::erased`, since tonic's generator has no hook for it.
+fn erase_unary_handlers(mut rest: &str) -> Result<String, &'static str> {
+    const UNEXPECTED: &str = "tonic's generated servers have changed: update erase_unary_handlers";
+    let mut code = String::new();
+    while let Some((before, after)) = rest.split_once("grpc.unary(method, req)") {
+        let (head, setup) = before.rsplit_once("crate::codec::Codec::default()").ok_or(UNEXPECTED)?;
+        code.extend([head, "crate::codec::erased::Codec", setup]);
+        code.push_str("grpc.unary(crate::codec::erased::Handler::new(method), req)");
+        rest = after;
+    }
+    if code.is_empty() { Err(UNEXPECTED) } else { Ok(code + rest) }
 }
 
 fn rust_type(message: &str, is_stream: bool) -> String {

@@ -1,6 +1,8 @@
 //! prost's codec with small buffers. tonic makes two of 8 KiB at each end of a call, where most messages have some hundred bytes,
 //! and a leader keeps them for each agent's stream. They grow as needed.
 
+pub mod erased;
+
 use std::marker::PhantomData;
 
 use prost::Message;

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use futures::future::BoxFuture;
+use futures::{FutureExt, TryFutureExt};
 use proto::client::{CLUSTER, MAX_MESSAGE, PASS_ON, USER, classify};
 use proto::retry::{Action, Event, Retry};
 use proto::v1::cluster_client::ClusterClient;
@@ -28,6 +29,8 @@ use crate::problem::Problem;
 
 /// The replica's services, with all that stands in front of them.
 pub(crate) type GrpcService = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
+
+type AnyResponse = Box<dyn std::any::Any + Send>;
 
 /// How long a request goes on while no leader answers: longer than an election.
 const CALL_TIMEOUT_MS: u64 = 10_000;
@@ -123,8 +126,9 @@ impl RpcClient {
     /// The answer to a call that changes nothing. It is repeated while no leader answers.
     pub(crate) async fn read<T, F, Fut>(&self, call: F) -> Result<T, Problem>
     where
-        F: Fn(Self) -> Fut,
-        Fut: Future<Output = Result<tonic::Response<T>, Status>>,
+        T: Send + 'static,
+        F: Fn(Self) -> Fut + Sync,
+        Fut: Future<Output = Result<tonic::Response<T>, Status>> + Send,
     {
         self.retry(call).await.map_err(|(status, _)| status.into())
     }
@@ -132,8 +136,9 @@ impl RpcClient {
     /// The same for a change. Its request id makes sure that it takes effect once.
     pub(crate) async fn change<T, F, Fut>(&self, call: F) -> Result<T, Problem>
     where
-        F: Fn(Self) -> Fut,
-        Fut: Future<Output = Result<tonic::Response<T>, Status>>,
+        T: Send + 'static,
+        F: Fn(Self) -> Fut + Sync,
+        Fut: Future<Output = Result<tonic::Response<T>, Status>> + Send,
     {
         let unknown = || {
             let what = "the outcome is unknown: retry with the same Idempotency-Key to find out";
@@ -146,9 +151,19 @@ impl RpcClient {
     /// Also returns whether an earlier attempt may have taken effect, if none was answered.
     async fn retry<T, F, Fut>(&self, call: F) -> Result<T, (Status, bool)>
     where
-        F: Fn(Self) -> Fut,
-        Fut: Future<Output = Result<tonic::Response<T>, Status>>,
+        T: Send + 'static,
+        F: Fn(Self) -> Fut + Sync,
+        Fut: Future<Output = Result<tonic::Response<T>, Status>> + Send,
     {
+        let attempt = |rpc| call(rpc).map_ok(|response| Box::new(response.into_inner()) as AnyResponse).boxed();
+        Ok(*self.retry_erased(&attempt).await?.downcast().expect("the response type of `call`"))
+    }
+
+    /// Not generic over the call, so that the loop is compiled once.
+    async fn retry_erased<'a>(
+        &self,
+        call: &(dyn Fn(Self) -> BoxFuture<'a, Result<AnyResponse, Status>> + Sync),
+    ) -> Result<AnyResponse, (Status, bool)> {
         let (began, mut rpc) = (Instant::now(), self.clone());
         // This replica finds the leader by itself, so there is one address to ask.
         let mut retry = Retry::new(vec!["here".to_owned()], None, 0, CALL_TIMEOUT_MS, ATTEMPT_TIMEOUT_MS);
@@ -163,7 +178,7 @@ impl RpcClient {
                 Action::Call { timeout_ms, .. } => {
                     let answer = tokio::time::timeout(Duration::from_millis(timeout_ms), call(rpc.clone())).await;
                     last = match answer {
-                        Ok(Ok(answer)) => return Ok(answer.into_inner()),
+                        Ok(Ok(answer)) => return Ok(answer),
                         Ok(Err(status)) => status,
                         Err(_) => Status::new(Code::DeadlineExceeded, "the cluster did not respond in time"),
                     };
