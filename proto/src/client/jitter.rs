@@ -1,6 +1,8 @@
 //! Random delays that keep thousands of clients from retrying at once.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 /// After a failover, agents spread their reconnects so that replicas see about this many per second.
 const RECONNECTS_PER_SECOND: u64 = 2_000;

@@ -32,7 +32,7 @@ fn client(call_ms: u64) -> Client {
     Client::new(servers, Identity::default()).with_patience(patience)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_leader_over_a_bound_is_still_the_leader() {
     for over in [reason::BUSY, reason::DISK_FULL] {
         let client = client(400);
@@ -46,7 +46,7 @@ async fn a_leader_over_a_bound_is_still_the_leader() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_is_not_reached_is_asked_through_others() {
     let client = client(4_000);
     let answer = |number| match number {
@@ -62,7 +62,7 @@ async fn a_leader_that_is_not_reached_is_asked_through_others() {
     assert_eq!(client.unreachable_leader(), None, "it is reached again");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn so_is_a_question_that_the_leader_alone_answers() {
     let (client, tries) = (client(4_000), std::sync::Mutex::new(Vec::new()));
     let ask = |transport: Transport| {
@@ -80,7 +80,7 @@ async fn so_is_a_question_that_the_leader_alone_answers() {
     assert_eq!(*tries.lock().unwrap(), [false, false, true, false]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_was_slow_is_reached_although_a_follower_is_frozen() {
     let servers = ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"];
     let timeouts = Patience { call: Duration::from_secs(60), attempt: Duration::from_millis(600) };
@@ -95,7 +95,7 @@ async fn a_leader_that_was_slow_is_reached_although_a_follower_is_frozen() {
     assert_eq!(client.leader().as_deref(), Some(servers[2]));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn jitter_delays_a_call_in_progress_but_not_beyond_its_deadline() {
     let client = client(500);
     let no_leader = |number| {
@@ -107,7 +107,7 @@ async fn jitter_delays_a_call_in_progress_but_not_beyond_its_deadline() {
     assert_eq!(result.unwrap_err().reason(), reason::NO_QUORUM.name);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_a_read_met_does_not_make_the_leader_forgotten() {
     let client = client(2_000);
     call(&client, true, |_| Some(Status::ok(""))).await.unwrap();
@@ -117,7 +117,7 @@ async fn what_a_read_met_does_not_make_the_leader_forgotten() {
     assert!(client.leader().is_some());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_pass_that_has_ended_is_renewed_once_a_call() {
     let mut client = client(2_000);
     client.on_ended = Some(|| format!("ares-t-{}", "0".repeat(64)).parse().ok());
@@ -129,7 +129,7 @@ async fn a_pass_that_has_ended_is_renewed_once_a_call() {
     assert_eq!(refused.reason(), reason::LOGIN_NEEDED.name);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_ca_that_a_replica_names_in_plaintext_counts_for_all_others() {
     let named = || {
         let mut answer = Response::new(());
@@ -149,7 +149,7 @@ async fn the_ca_that_a_replica_names_in_plaintext_counts_for_all_others() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_client_that_follows_its_cluster_outlives_the_replica_that_it_was_given() {
     let kept: Arc<Mutex<Vec<String>>> = Arc::default();
     let note = kept.clone();
@@ -171,7 +171,7 @@ async fn a_client_that_follows_its_cluster_outlives_the_replica_that_it_was_give
     assert_eq!(client.leader().as_deref(), Some("127.0.0.1:2"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn another_cluster_at_a_members_old_address_is_no_answer() {
     let members = "c0ffee 1.7 127.0.0.1:1,127.0.0.1:2".parse().ok();
     let given = vec!["127.0.0.1:1".to_owned()];
@@ -183,7 +183,7 @@ async fn another_cluster_at_a_members_old_address_is_no_answer() {
     assert!(matches!(error, Error::Unreachable(_)), "{error:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn no_connection_to_another_cluster_is_kept() {
     let client = Client::new(vec!["127.0.0.1:1".to_owned()], Identity::new("c0ffee", "").unwrap());
     let other = |_| Some(crate::error::refusal(reason::CLUSTER_MISMATCH, "another one"));
@@ -191,7 +191,7 @@ async fn no_connection_to_another_cluster_is_kept() {
     assert!(client.known().channels.is_empty());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_replica_without_tls_is_told_though_others_are_down() {
     let client = client(300);
     let plain = || Status::unavailable(format!("tls connect error: {PLAINTEXT}"));
@@ -200,7 +200,7 @@ async fn a_replica_without_tls_is_told_though_others_are_down() {
     assert!(matches!(&error, Error::Unreachable(text) if text.contains(PLAINTEXT)), "{error:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_replica_of_another_ca_is_told_though_the_last_attempt_had_no_answer() {
     let client = client(300);
     let other = || Status::unavailable("tls connect error: its certificate is not of cluster CA 00");
@@ -209,7 +209,7 @@ async fn a_replica_of_another_ca_is_told_though_the_last_attempt_had_no_answer()
 }
 
 /// Reserved for documentation: no machine has these addresses, and no connection is made here.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_refusal_that_will_not_change_comes_at_once() {
     let servers = ["192.0.2.1:1", "192.0.2.2:1", "192.0.2.3:1"].map(str::to_owned).to_vec();
     let client = Client::new(servers, Identity::default());
@@ -223,7 +223,7 @@ async fn a_refusal_that_will_not_change_comes_at_once() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_call_outlives_one_frozen_replica() {
     let client = client(1_000);
     let answer = |number| (number > 0).then(|| Status::ok(""));

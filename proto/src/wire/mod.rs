@@ -68,27 +68,18 @@ impl Shared {
 impl Channel {
     /// `addr` is `host:port`. With `tls`, the peer must have the given role.
     pub fn lazy(addr: &str, connect_timeout: Duration, tls: Option<(Tls, Role)>) -> Result<Self, InvalidUri> {
-        Self::with_keep_alive(addr, connect_timeout, KEEP_ALIVE_INTERVAL, tls)
+        let authority = addr.split('/').next().unwrap_or(addr);
+        let endpoint = Endpoint::from(format!("http://{authority}").parse::<Uri>()?)
+            .keep_alive_while_idle(true)
+            .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+            .keep_alive_timeout(KEEP_ALIVE_INTERVAL);
+        Ok(Self(Arc::new(Shared { endpoint, connect_timeout, tls, channels: Mutex::default() })))
     }
 
     /// A channel to the same peer that shares no connection with this one.
     pub(crate) fn separate(&self) -> Self {
         let (endpoint, connect_timeout, tls) = (self.0.endpoint.clone(), self.0.connect_timeout, self.0.tls.clone());
         Self(Arc::new(Shared { endpoint, connect_timeout, tls, channels: Mutex::default() }))
-    }
-
-    fn with_keep_alive(
-        addr: &str,
-        connect_timeout: Duration,
-        interval: Duration,
-        tls: Option<(Tls, Role)>,
-    ) -> Result<Self, InvalidUri> {
-        let authority = addr.split('/').next().unwrap_or(addr);
-        let endpoint = Endpoint::from(format!("http://{authority}").parse::<Uri>()?)
-            .keep_alive_while_idle(true)
-            .http2_keep_alive_interval(interval)
-            .keep_alive_timeout(interval);
-        Ok(Self(Arc::new(Shared { endpoint, connect_timeout, tls, channels: Mutex::default() })))
     }
 }
 

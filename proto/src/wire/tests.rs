@@ -12,7 +12,7 @@ use h2::{Reason, RecvStream};
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, StreamBody};
 use prost::bytes::Bytes;
-use tokio::io::{AsyncReadExt, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncReadExt, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::{mpsc, oneshot};
 use tonic::body::Body;
@@ -20,7 +20,7 @@ use tonic::codegen::http::{Request, Response};
 use tonic::{Code, Status};
 use tower::ServiceExt;
 
-use super::connector::{Socket, connect};
+use super::connector::{Socket, Stream, connect};
 use super::*;
 use crate::client::{classify, never_connected};
 use crate::retry::Event;
@@ -40,6 +40,10 @@ impl Served {
     async fn by(listener: &TcpListener) -> Self {
         let stream = listener.accept().await.unwrap().0;
         stream.set_nodelay(true).unwrap();
+        Self::over(stream).await
+    }
+
+    async fn over(stream: impl Stream + 'static) -> Self {
         let mut connection = Builder::new().max_concurrent_streams(5).handshake(stream).await.unwrap();
         let ((pass, calls), (go_away, mut told)) = (mpsc::unbounded_channel(), oneshot::channel());
         let task = tokio::spawn(async move {
@@ -75,12 +79,9 @@ async fn echo((request, mut answer): Call) {
     answer.send_response(Response::new(()), false).unwrap().send_data(bytes.into(), true).unwrap();
 }
 
-async fn pair(keep_alive: Duration) -> (Channel, TcpListener) {
+async fn pair() -> (Channel, TcpListener) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    (
-        Channel::with_keep_alive(&listener.local_addr().unwrap().to_string(), TEST_TIMEOUT, keep_alive, None).unwrap(),
-        listener,
-    )
+    (Channel::lazy(&listener.local_addr().unwrap().to_string(), TEST_TIMEOUT, None).unwrap(), listener)
 }
 
 fn saying(text: &str) -> Body {
@@ -98,8 +99,8 @@ fn ask(channel: &Channel, body: Body) -> tokio::task::JoinHandle<Result<Bytes, S
 }
 
 /// A channel that has had one answer, so it knows the server's limit.
-async fn connected(keep_alive: Duration) -> (Channel, TcpListener, Served) {
-    let (channel, listener) = pair(keep_alive).await;
+async fn connected() -> (Channel, TcpListener, Served) {
+    let (channel, listener) = pair().await;
     let served = reached(&channel, &listener).await;
     (channel, listener, served)
 }
@@ -117,7 +118,7 @@ async fn reached(channel: &Channel, listener: &TcpListener) -> Served {
 async fn endless_streams_do_not_block_later_calls() {
     use crate::server::{self, MAX_STREAMS, Port};
 
-    let (channel, listener) = pair(TEST_TIMEOUT).await;
+    let (channel, listener) = pair().await;
     let endless = service_fn(|_| async { Ok::<_, Status>(Response::new(of_pieces(futures::stream::pending()))) });
     let incoming = server::incoming(listener, Port::Api, None, trust::AllowedAccounts::All);
     tokio::spawn(server::builder(TEST_TIMEOUT, TEST_TIMEOUT).serve_with_incoming(endless, incoming));
@@ -133,7 +134,7 @@ async fn endless_streams_do_not_block_later_calls() {
 
 #[tokio::test]
 async fn calls_beyond_the_servers_limit_wait_on_the_one_connection() {
-    let (channel, _listener, mut served) = connected(TEST_TIMEOUT).await;
+    let (channel, _listener, mut served) = connected().await;
     let calls: Vec<_> = (0..300).map(|number| ask(&channel, saying(&number.to_string()))).collect();
     for _ in &calls {
         served.echo().await;
@@ -157,7 +158,7 @@ async fn a_call_that_found_no_server_says_so_and_the_next_tries_again() {
 
 #[tokio::test]
 async fn a_broken_connection_fails_its_own_calls_alone() {
-    let (channel, listener, mut served) = connected(TEST_TIMEOUT).await;
+    let (channel, listener, mut served) = connected().await;
     let call = ask(&channel, saying("lost"));
     let _unanswered = served.next().await;
     served.task.abort();
@@ -169,7 +170,7 @@ async fn a_broken_connection_fails_its_own_calls_alone() {
 
 #[tokio::test]
 async fn a_call_ended_by_an_http2_limit_is_retried() {
-    let (channel, _listener, mut served) = connected(TEST_TIMEOUT).await;
+    let (channel, _listener, mut served) = connected().await;
     let call = ask(&channel, saying("before the response"));
     served.next().await.1.send_reset(Reason::ENHANCE_YOUR_CALM);
     let early = call.await.unwrap().unwrap_err();
@@ -190,7 +191,7 @@ async fn a_call_ended_by_an_http2_limit_is_retried() {
 
 #[tokio::test]
 async fn a_server_that_stops_answers_its_calls_while_new_ones_go_to_the_next() {
-    let (channel, listener, mut old) = connected(TEST_TIMEOUT).await;
+    let (channel, listener, mut old) = connected().await;
     let (first, last) = (ask(&channel, saying("first")), ask(&channel, saying("last")));
     let (one, other) = (old.next().await, old.next().await);
     drop(old.go_away.take());
@@ -214,35 +215,52 @@ async fn a_server_that_stops_answers_its_calls_while_new_ones_go_to_the_next() {
     assert_eq!(last.await.unwrap().unwrap(), "last");
 }
 
-#[tokio::test]
-async fn a_server_that_answers_no_ping_is_given_up() {
-    let (channel, listener) = pair(Duration::from_secs(1)).await;
-    let call = ask(&channel, saying("anyone?"));
-    let _silent = listener.accept().await.unwrap();
-    assert_eq!(classify(&call.await.unwrap().unwrap_err().into()), Some(Event::Lost));
-    reached(&channel, &listener).await;
+/// A channel over in-memory streams, and the server's ends. Paused time would advance while a real socket is idle.
+fn in_memory() -> (Channel, mpsc::UnboundedReceiver<DuplexStream>) {
+    let channel = Channel::lazy("127.0.0.1:1", TEST_TIMEOUT, None).unwrap();
+    let (sender, accepted) = mpsc::unbounded_channel();
+    let connector = service_fn(move |_| {
+        let (client, server) = tokio::io::duplex(64 << 10);
+        future::ready(sender.send(server).map(|()| hyper_util::rt::TokioIo::new(client)))
+    });
+    channel.0.channels.lock().unwrap().push(Arc::new(channel.0.endpoint.connect_with_connector_lazy(connector)));
+    (channel, accepted)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
+async fn a_server_that_answers_no_ping_is_given_up() {
+    let ((channel, mut accepted), start) = (in_memory(), tokio::time::Instant::now());
+    let call = ask(&channel, saying("anyone?"));
+    let _silent = accepted.recv().await.unwrap();
+    assert_eq!(classify(&call.await.unwrap().unwrap_err().into()), Some(Event::Lost));
+    assert_eq!(start.elapsed().as_secs(), 2 * KEEP_ALIVE_INTERVAL.as_secs());
+    let call = ask(&channel, saying("again"));
+    let mut served = Served::over(accepted.recv().await.unwrap()).await;
+    served.echo().await;
+    assert_eq!(call.await.unwrap().unwrap(), "again");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_server_that_answers_pings_may_take_its_time() {
-    const TEST_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
-    let (channel, _listener, mut served) = connected(TEST_KEEP_ALIVE_INTERVAL).await;
+    let (channel, mut accepted) = in_memory();
     let call = ask(&channel, saying("slow"));
-    tokio::time::sleep(TEST_KEEP_ALIVE_INTERVAL * 7 / 2).await;
+    let mut served = Served::over(accepted.recv().await.unwrap()).await;
+    tokio::time::sleep(KEEP_ALIVE_INTERVAL * 100).await;
     served.echo().await;
     assert_eq!(call.await.unwrap().unwrap(), "slow");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stream_of_requests_waits_for_its_reader_and_arrives_whole() {
     const PIECE: usize = 50_000;
-    let (channel, _listener, mut served) = connected(TEST_TIMEOUT).await;
+    let (channel, mut accepted) = in_memory();
     let taken = Arc::new(AtomicUsize::new(0));
     let counted = taken.clone();
     // More than any window, each way.
     let pieces = (0..200).map(|number| Bytes::from(vec![number; PIECE]));
     let body = stream::iter(pieces.clone()).inspect(move |_| _ = counted.fetch_add(1, Ordering::Relaxed));
     let call = ask(&channel, of_pieces(body));
+    let mut served = Served::over(accepted.recv().await.unwrap()).await;
     let unread = served.next().await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert!(taken.load(Ordering::Relaxed) <= 3, "{taken:?} pieces for a window of 64 KiB");
@@ -252,7 +270,7 @@ async fn a_stream_of_requests_waits_for_its_reader_and_arrives_whole() {
 
 #[tokio::test]
 async fn the_server_hears_of_a_caller_that_gives_up() {
-    let (channel, _listener, mut served) = connected(TEST_TIMEOUT).await;
+    let (channel, _listener, mut served) = connected().await;
     for body in [saying("one message"), of_pieces(stream::pending())] {
         let call = ask(&channel, body);
         let (_request, mut answer) = served.next().await;
@@ -263,7 +281,7 @@ async fn the_server_hears_of_a_caller_that_gives_up() {
 
 #[tokio::test]
 async fn a_stream_of_requests_is_dropped_when_the_server_has_answered_in_full() {
-    let (channel, _listener, mut served) = connected(TEST_TIMEOUT).await;
+    let (channel, _listener, mut served) = connected().await;
     let (more, pieces) = mpsc::channel(1);
     let call = ask(&channel, of_pieces(tokio_stream::wrappers::ReceiverStream::new(pieces)));
     let (request, mut answer) = served.next().await;
@@ -275,7 +293,7 @@ async fn a_stream_of_requests_is_dropped_when_the_server_has_answered_in_full() 
 
 #[tokio::test]
 async fn the_connection_ends_with_the_channel_and_its_last_call() {
-    let (channel, _listener, mut served) = connected(TEST_TIMEOUT).await;
+    let (channel, _listener, mut served) = connected().await;
     let call = ask(&channel, saying("last"));
     drop(channel);
     served.echo().await;

@@ -88,12 +88,11 @@ mod tests {
         future.now_or_never().is_none()
     }
 
-    /// However slow the test is, its time does not run out.
     fn gather(window: &Window, commands: usize) -> impl Future {
-        window.gather(commands, Instant::now() + Duration::from_secs(3_600))
+        window.gather(commands, Instant::now())
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_further_entry_waits_until_one_returns() {
         let (window, mut places) = (Window::default(), Vec::new());
         while places.len() < MAX_PARTIAL_ENTRIES {
@@ -108,7 +107,7 @@ mod tests {
         assert_eq!(window.taken(), MAX_PARTIAL_ENTRIES);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn behind_many_commands_an_entry_waits_for_as_many() {
         let window = Window::default();
         let few = window.enter().await.with_commands(BATCHING_THRESHOLD - 1);
@@ -122,7 +121,7 @@ mod tests {
         assert!(!waits(gathers));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn entries_that_do_not_return_hold_up_others_only_for_a_while() {
         let (window, mut places) = (Window::default(), Vec::new());
         while places.len() < MAX_IN_FLIGHT {

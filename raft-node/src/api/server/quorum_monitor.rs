@@ -57,10 +57,10 @@ impl QuorumMonitor {
 mod tests {
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_watcher_hears_of_a_lost_group() {
         let touch = QuorumMonitor::default();
-        assert!(tokio::time::timeout(Duration::from_millis(10), touch.lost()).await.is_err());
+        assert!(tokio::time::timeout(QUORUM_TIMEOUT * 2, touch.lost()).await.is_err());
         touch.0.send_replace(false);
         assert_eq!(touch.lost().await.code(), tonic::Code::Unavailable);
     }

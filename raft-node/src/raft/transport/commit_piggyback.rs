@@ -62,19 +62,19 @@ mod tests {
         with_next_entries(appends.map(append)).map(|append| append.leader_commit.unwrap().index)
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn only_empty_appends_after_a_large_one_are_replaced() {
         let appends = [(1, BUSY_BYTES), (2, 0), (3, 0), (4, 1), (5, 0), (6, BUSY_BYTES), (7, BUSY_BYTES), (8, 0)];
         assert_eq!(commits(iter(appends)).collect::<Vec<_>>().await, [1, 4, 5, 6, 7, 8]);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn the_newest_commit_is_told_though_no_entries_follow() {
         let told = commits(iter([(1, BUSY_BYTES), (2, 0), (3, 0)]).chain(pending()));
         assert_eq!(told.take(2).collect::<Vec<_>>().await, [1, 3]);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn the_commit_of_a_small_entry_does_not_wait() {
         let mut told = pin!(commits(iter([(1, BUSY_BYTES - 1), (2, 0)]).chain(pending())));
         assert_eq!([(); 2].map(|()| told.next().now_or_never().flatten()), [Some(1), Some(2)]);
