@@ -12,15 +12,13 @@ use planted::{Bug, planted};
 use tokio::sync::{Notify, oneshot, watch};
 
 use crate::raft::Raft;
-use crate::raft::openraft_config::MAX_ELECTION_TIMEOUT_MS;
+use crate::raft::election_timeout::ElectionTimeout;
 use crate::raft::state::machine::Applied;
 use crate::raft::transport::pool::Pool;
 use crate::raft::types::Peer;
 
 /// How long a reader waits for a round, and then for apply to reach its index.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a round waits for its own answers: as long as openraft does for its.
-const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_millis(MAX_ELECTION_TIMEOUT_MS);
 /// Readers that may wait at once; each costs ~100 bytes.
 const MAX_WAITERS: usize = 65_536;
 
@@ -154,7 +152,8 @@ async fn leader_round(raft: &Raft, pool: &Pool) -> Result<u64, ReadError> {
     let members = raft.metrics().borrow_watched().membership_config.clone();
     let voters = members.membership().get_joint_config();
     let majority = pool.roll_call.majority(read_at.leader_id, round, voters);
-    tokio::time::timeout(QUORUM_CHECK_TIMEOUT, majority).await.map_err(|_| ReadError::NoQuorum)?;
+    // openraft waits equally long for its own responses.
+    tokio::time::timeout(ElectionTimeout::of(raft).duration(), majority).await.map_err(|_| ReadError::NoQuorum)?;
     Ok(read_at.index)
 }
 

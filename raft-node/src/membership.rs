@@ -8,6 +8,8 @@ use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{ChangeMembers, Instant, RaftMetrics, ServerState};
 
 use crate::proposer;
+use crate::raft::Raft;
+use crate::raft::election_timeout::ElectionTimeout;
 use crate::raft::maintenance::{self, ChangeError};
 use crate::raft::types::{Peer, TypeConfig};
 use crate::replica::{Digest, Replica};
@@ -160,8 +162,8 @@ impl Replica {
         }
         // A replica that died a moment ago still counts as alive, and the change would begin but never end. So its
         // silence must show first.
-        tokio::time::sleep(maintenance::LIVENESS_TIMEOUT).await;
-        if let Some(why) = self.leading(|metrics| loses_quorum(metrics, id))? {
+        tokio::time::sleep(maintenance::liveness_timeout(&self.inner.raft)).await;
+        if let Some(why) = self.leading(|metrics| loses_quorum(&self.inner.raft, metrics, id))? {
             return Err(MemberError::Refused(why));
         }
         self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id])), false).await
@@ -169,13 +171,14 @@ impl Replica {
 
     /// Hands leadership to `chosen`, or to the most up-to-date voter. Returns when another replica leads; an error if it is not the chosen one.
     pub async fn transfer(&self, chosen: Option<u64>) -> Result<(), MemberError> {
+        let raft = &self.inner.raft;
         let to = match chosen {
             None => self
-                .leading(maintenance::successor)?
+                .leading(|metrics| maintenance::successor(raft, metrics))?
                 .ok_or_else(|| MemberError::Refused("no other voter is alive".to_owned()))?,
             Some(to) => {
                 let (voter, alive) =
-                    self.leading(|metrics| (is_voter(metrics, to), maintenance::is_alive(metrics, to)))?;
+                    self.leading(|metrics| (is_voter(metrics, to), maintenance::is_alive(raft, metrics, to)))?;
                 if !voter || !alive {
                     let what = if voter { "does not answer" } else { "is no voter" };
                     return Err(MemberError::Refused(format!("{} {what}", self.called(to))));
@@ -186,12 +189,11 @@ impl Replica {
         if to == self.id() {
             return Ok(());
         }
-        let raft = &self.inner.raft;
         raft.trigger().transfer_leader(to).await.map_err(|_| MemberError::Stopped)?;
         let mut metrics = raft.metrics();
         let me = self.id();
         let moved = metrics.wait_until(|metrics| metrics.current_leader.is_some_and(|leader| leader != me));
-        match tokio::time::timeout(TRANSFER_TIMEOUT, moved).await {
+        match tokio::time::timeout(ElectionTimeout::of(raft).extend(TRANSFER_TIMEOUT), moved).await {
             Ok(Ok(metrics)) => match metrics.current_leader.filter(|leader| chosen.is_some() && *leader != to) {
                 Some(other) => {
                     let (to, other) = (self.called(to), self.called(other));
@@ -277,14 +279,14 @@ fn members_of(metrics: &RaftMetrics<TypeConfig>) -> Vec<Member> {
 }
 
 /// Why the voters without `id` would have no quorum. The change itself also needs a majority of the present voters.
-fn loses_quorum(metrics: &RaftMetrics<TypeConfig>, id: u64) -> Option<String> {
+fn loses_quorum(raft: &Raft, metrics: &RaftMetrics<TypeConfig>, id: u64) -> Option<String> {
     let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
     let rest: BTreeSet<u64> = voters.iter().copied().filter(|voter| *voter != id).collect();
     if rest.is_empty() {
         return Some(format!("replica {id} is the only voter and cannot be removed"));
     }
     for (set, what) in [(&rest, "the rest"), (&voters, "the group")] {
-        let alive = set.iter().filter(|voter| maintenance::is_alive(metrics, **voter)).count();
+        let alive = set.iter().filter(|voter| maintenance::is_alive(raft, metrics, **voter)).count();
         let needed = set.len() / 2 + 1;
         if alive < needed {
             return Some(format!(

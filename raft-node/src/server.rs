@@ -162,6 +162,7 @@ async fn start_replica(
         start.allowed_accounts = options.access.accounts.clone().unwrap_or_default();
         start.ca = options.ca;
         start.accept_copy = options.accept_copy;
+        start.election_timeout = options.election_timeout;
         start.snapshot_entries = options.snapshot_entries.unwrap_or(start.snapshot_entries);
         let reached = peer.advertised(&peer.listen);
         start.peer_advertise = (peer.host.is_some() || reached != peer.listen).then_some(reached);

@@ -32,11 +32,12 @@ pub fn connect_lazy(endpoint: Endpoint, tls: Option<Tls>) -> Channel {
     http.enforce_http(false);
     http.set_nodelay(true);
     http.set_tcp_user_timeout(Some(DELIVERY_TIMEOUT));
-    http.set_connect_timeout(Some(HOSTNAME_CONNECT_TIMEOUT));
+    let timeout = endpoint.get_connect_timeout().unwrap_or_default().max(HOSTNAME_CONNECT_TIMEOUT);
+    http.set_connect_timeout(Some(timeout));
     http.set_happy_eyeballs_timeout(Some(names::NEXT));
     let is_address = |host: &str| host.starts_with('[') || host.parse::<IpAddr>().is_ok();
     let by_name = !endpoint.uri().host().is_some_and(is_address);
-    let endpoint = if by_name { endpoint.connect_timeout(HOSTNAME_CONNECT_TIMEOUT) } else { endpoint };
+    let endpoint = if by_name { endpoint.connect_timeout(timeout) } else { endpoint };
     if let Some(tls) = tls {
         let encrypted = http.and_then(move |io| encrypt(io, tls, Role::Replica, DELIVERY_TIMEOUT));
         return endpoint.keep_alive_timeout(KEEP_ALIVE_TIMEOUT).connect_with_connector_lazy(encrypted);

@@ -139,23 +139,10 @@ async fn submit(at: &Running) -> JobId {
 }
 
 async fn options(dir: &TempDir, mode: Mode) -> Options {
-    crate::support::slots::acquire();
     Options {
-        dir: dir.path().join("replica"),
-        mode,
-        join_token: None,
         listen: Some("127.0.0.1:0".into()),
         peer_listen: Some(free_addr().await.to_string()),
-        advertise: None,
-        insecure: false,
-        snapshot_entries: None,
-        mail_program: None,
-        webhook: None,
-        fencing: None,
-        access: Default::default(),
-        accept_copy: false,
-        secure: false,
-        ca: None,
+        ..crate::support::server_options(dir.path().join("replica"), mode)
     }
 }
 

@@ -36,23 +36,11 @@ const SOON: Duration = Duration::from_secs(60);
 const REPLICA: &str = "ares-replica";
 
 fn options(dir: &Path, mode: Mode, token: Option<&str>) -> Options {
-    crate::support::slots::acquire();
     Options {
-        dir: dir.to_owned(),
-        mode,
         join_token: token.map(Into::into),
         listen: Some("127.0.0.1:0".into()),
         peer_listen: Some("127.0.0.1:0".into()),
-        advertise: None,
-        insecure: false,
-        snapshot_entries: None,
-        mail_program: None,
-        webhook: None,
-        fencing: None,
-        access: Default::default(),
-        accept_copy: false,
-        secure: false,
-        ca: None,
+        ..crate::support::server_options(dir.to_owned(), mode)
     }
 }
 

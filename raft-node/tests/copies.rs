@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use crate::support::stalls::retrying;
 use crate::support::{Group, SOON, session, until};
@@ -79,9 +79,11 @@ async fn went_back() -> WentBack {
     WentBack { group, whole, old, away }
 }
 
-async fn leader_within(group: &Group, seconds: u64) -> Option<usize> {
-    until(Duration::from_secs(seconds), || group.running().find(|(_, replica)| replica.is_leader()).map(|(n, _)| n))
-        .await
+async fn leader_within(group: &Group, election_timeouts: u32) -> Option<usize> {
+    until(group.election_timeout.duration() * election_timeouts, || {
+        group.running().find(|(_, replica)| replica.is_leader()).map(|(n, _)| n)
+    })
+    .await
 }
 
 fn sessions(group: &Group, n: usize) -> usize {
@@ -95,7 +97,7 @@ async fn a_majority_with_an_old_copy_waits_for_who_has_everything() {
     let copied = std::fs::read(&place).expect("it said where it lay");
     group.resume(old).await;
     group.resume(away).await;
-    assert_eq!(leader_within(&group, 3).await, None, "these two lack what was acknowledged");
+    assert_eq!(leader_within(&group, 6).await, None, "these two lack what was acknowledged");
     group.resume(whole).await;
     for request in 0..ALL + 1 {
         group.open_session(request).await;
@@ -244,7 +246,7 @@ async fn a_copy_waits_for_members_that_joined_since_it_was_made() {
     for n in away {
         group.resume(n).await;
     }
-    assert_eq!(leader_within(&group, 3).await, None, "these three lack what was acknowledged");
+    assert_eq!(leader_within(&group, 6).await, None, "these three lack what was acknowledged");
     for n in new {
         group.resume(n).await;
     }
@@ -267,7 +269,7 @@ async fn a_copy_from_before_any_other_joined_does_not_lead_alone() {
     group.kill(leader).await;
     put_back(&aside, &group.places[0].dir);
     group.resume(0).await;
-    assert_eq!(leader_within(&group, 5).await, None, "one member knows of another that is silent");
+    assert_eq!(leader_within(&group, 8).await, None, "one member knows of another that is silent");
     group.resume(leader).await;
     group.open_session(2).await;
     group.assert_equal().await;

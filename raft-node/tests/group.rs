@@ -417,7 +417,7 @@ async fn a_partitioned_followers_return_deposes_no_leader() {
     wire.cut(true);
     for request in 0..30 {
         retrying(|| group.replica(leader).propose(session(request))).await.expect("two of three commit");
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        tokio::time::sleep(group.election_timeout.duration() / 5).await;
     }
     let alone = group.replica(third).metrics();
     assert!(alone.applied_index < group.replica(leader).metrics().applied_index, "it was cut off");
@@ -537,7 +537,8 @@ async fn acknowledged_writes_survive_kills_under_load() {
         let leader = group.leader().await;
         let victim = if round % 2 == 0 { leader } else { (leader + 1 + round / 2 % 2) % 3 };
         group.kill(victim).await;
-        tokio::time::sleep(Duration::from_millis(900)).await;
+        group.leader().await;
+        tokio::time::sleep(Duration::from_millis(400)).await;
         stop.store(true, Ordering::Release);
         for writer in writers {
             acknowledged.extend(writer.await.expect("ran"));

@@ -17,23 +17,15 @@ pub async fn replica(dir: &tempfile::TempDir, name: &str, join: Option<&Running>
 }
 
 async fn replica_at(listen: &str, dir: &tempfile::TempDir, name: &str, join: Option<&Running>) -> Running {
-    crate::support::slots::acquire();
     let options = Options {
-        dir: dir.path().join(name),
-        mode: join.map_or(Mode::Bootstrap, |first| Mode::Join(vec![first.api_addr.clone()])),
         join_token: join.map(|first| first.join_token.clone()),
         listen: Some(listen.into()),
         peer_listen: Some(listen.into()),
-        advertise: None,
         insecure: true,
-        snapshot_entries: None,
-        mail_program: None,
-        webhook: None,
-        fencing: None,
-        access: Default::default(),
-        accept_copy: false,
-        secure: false,
-        ca: None,
+        ..crate::support::server_options(
+            dir.path().join(name),
+            join.map_or(Mode::Bootstrap, |first| Mode::Join(vec![first.api_addr.clone()])),
+        )
     };
     server::start(options).await.expect("it starts")
 }

@@ -32,26 +32,14 @@ struct Group {
 
 impl ReplicaSlot {
     async fn start(dir: PathBuf, mode: Mode, join_token: Option<&str>) -> Self {
-        crate::support::slots::acquire();
         let is_new = mode != Mode::Resume;
         let listen = if is_new { Some(free_addr().await.to_string()) } else { None };
         let peer_listen = if is_new { Some(free_addr().await.to_string()) } else { None };
         let options = Options {
-            dir: dir.clone(),
-            mode,
             join_token: join_token.map(Into::into),
             listen,
             peer_listen,
-            advertise: None,
-            insecure: false,
-            snapshot_entries: None,
-            mail_program: None,
-            webhook: None,
-            fencing: None,
-            access: Default::default(),
-            accept_copy: false,
-            secure: false,
-            ca: None,
+            ..crate::support::server_options(dir.clone(), mode)
         };
         let began = Instant::now();
         let running = loop {

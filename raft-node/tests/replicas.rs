@@ -6,6 +6,7 @@ mod backup;
 mod callers;
 mod connections;
 mod copies;
+mod election_timeout;
 mod etcd;
 mod group;
 mod history;

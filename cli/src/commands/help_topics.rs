@@ -58,6 +58,8 @@ Variables that ares reads (the flag on the right overrides the variable):
   NO_COLOR         disable colour in logs
   USER, LOGNAME    username recorded on your jobs in an open cluster
   TZ               time zone for times such as 08:30 (default: the host's)
+  ARES_ELECTION_TIMEOUT
+                   a replica's Raft election timeout                --election-timeout
   NOTIFY_SOCKET, WATCHDOG_USEC, JOURNAL_STREAM
                    set by systemd for a service
 

@@ -183,21 +183,10 @@ impl Dev {
         // Jobs call the cluster too, for checkpoints and locks.
         let allowed_accounts = args.allow_accounts.clone().with(args.run_as.as_deref());
         let options = Options {
-            dir: replica_dir.clone(),
-            mode: if known { Mode::Resume } else { Mode::Bootstrap },
-            join_token: None,
             listen: Some(args.listen.clone()),
             peer_listen: Some("127.0.0.1:0".to_owned()),
-            advertise: None,
-            insecure: false,
-            snapshot_entries: None,
-            mail_program: None,
-            webhook: None,
-            fencing: None,
-            accept_copy: false,
-            secure: false,
-            ca: None,
             access: Access { accounts: Some(allowed_accounts.clone()), ..Access::default() },
+            ..Options::new(replica_dir.clone(), if known { Mode::Resume } else { Mode::Bootstrap })
         };
         let running = server::start(options).await.map_err(|error| replica_failure(error, &replica_dir))?;
         let root = rustix::process::getuid().is_root();

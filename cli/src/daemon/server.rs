@@ -15,6 +15,7 @@ use proto::Secret;
 use raft_node::does_not_last;
 use raft_node::leader::fencing::Fencing;
 use raft_node::leader::notices::{NoticeKind, WebhookOptions};
+use raft_node::raft::election_timeout::ElectionTimeout;
 use raft_node::server::{self, Access, ExitReason, Mode, Options};
 use trust::{AllowedAccounts, SiteCertificate};
 use web::{PublicUrl, Site};
@@ -102,6 +103,10 @@ pub struct Args {
     /// Power off a node with jobs once it has been unresponsive for this long, at least 10s [default: 45s]
     #[arg(long, value_name = "TIME", requires = "fence_program")]
     fence_after: Option<String>,
+    /// Raft's election timeout, from 300ms to 2s. Raise it on every replica for slow disks or distant replicas; a
+    /// failover takes up to twice as long [default: 300ms]
+    #[arg(long, env = "ARES_ELECTION_TIMEOUT", value_name = "TIME")]
+    election_timeout: Option<String>,
     /// Take a snapshot every N log entries, so that tests can purge a short log
     #[arg(long, hide = true, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     snapshot_entries: Option<u64>,
@@ -125,6 +130,15 @@ impl Args {
         }
     }
 
+    fn election_timeout(&self) -> Result<ElectionTimeout, Failure> {
+        let Some(text) = self.election_timeout.as_deref().filter(|text| !text.is_empty()) else {
+            return Ok(ElectionTimeout::DEFAULT);
+        };
+        let (min, max) = ElectionTimeout::RANGE_MS.into_inner();
+        ElectionTimeout::from_millis(client::values::duration_ms("--election-timeout", text)?)
+            .ok_or_else(|| Failure::usage(format!("--election-timeout {text:?} must be between {min}ms and {max}ms")))
+    }
+
     /// All mistakes that show without a start, each with the name of its option.
     pub fn validate(&self) -> Vec<Failure> {
         let places = [("--listen", &self.listen), ("--peer-listen", &self.peer_listen)];
@@ -136,6 +150,7 @@ impl Args {
             .chain(self.site().err())
             .chain(self.webhook().err())
             .chain(self.fencing().err())
+            .chain(self.election_timeout().err())
             .collect()
     }
 
@@ -173,6 +188,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     again.extend(args.public_url.iter().map(|url| format!("--public-url={url}").into()));
     again.extend(args.webhook_notices.iter().map(|kind| format!("--webhook-notices={}", kind.name()).into()));
     again.extend(args.allow_accounts.iter().map(|accounts| format!("--allow-accounts={accounts}").into()));
+    again.extend(args.election_timeout.iter().map(|timeout| format!("--election-timeout={timeout}").into()));
     if args.insecure {
         again.push("--insecure".into());
     }
@@ -180,6 +196,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         again.extend([OsString::from("--log"), global.log.into()]);
     }
     let options = Options {
+        election_timeout: args.election_timeout()?,
         webhook: args.webhook()?,
         access: Access { site: args.site()?, accounts: args.allow_accounts },
         dir: args.dir,

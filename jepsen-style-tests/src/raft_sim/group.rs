@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use raft_node::log;
+use raft_node::raft::election_timeout::ElectionTimeout;
 use raft_node::replica::{Mode, Options, Peer, Replica};
 use raft_node::simulated::{self, PORT, disk};
 
@@ -31,6 +32,7 @@ pub type Running = Rc<RefCell<BTreeMap<u64, Replica>>>;
 pub struct Sizes {
     pub replicas: u64,
     pub snapshot_entries: u64,
+    pub election_timeout: ElectionTimeout,
     pub segment_bytes: u64,
     pub tail_bytes: usize,
     /// Between two syncs of a healthy disk.
@@ -153,6 +155,7 @@ impl Group {
             peer_advertise: Some(peer_addr),
             insecure: true,
             snapshot_entries: self.sizes.snapshot_entries,
+            election_timeout: self.sizes.election_timeout,
             log: log::Options {
                 segment_bytes: self.sizes.segment_bytes,
                 tail_bytes: self.sizes.tail_bytes,
@@ -346,6 +349,7 @@ impl Sizes {
         Self {
             replicas: if rng.chance(700) { 3 } else { 5 },
             snapshot_entries: rng.range(60, 400),
+            election_timeout: ElectionTimeout::from_millis(if seed % 8 == 7 { 500 } else { 300 }).expect("in range"),
             segment_bytes: rng.range(8, 64) << 10,
             tail_bytes: rng.range(4, 256) as usize * 1_024,
             sync_every: Duration::from_millis(rng.range(2, 16)),

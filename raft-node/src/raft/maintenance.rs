@@ -11,6 +11,7 @@ use openraft::{ChangeMembers, Instant as _, RaftMetrics, ServerState};
 use tokio::sync::{Mutex, MutexGuard, watch};
 
 use super::Raft;
+use super::election_timeout::ElectionTimeout;
 use super::openraft_config::SNAPSHOT_BYTES;
 use super::state::machine::Shared;
 use super::transport::pool::Pool;
@@ -29,8 +30,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_LEARNER_LAG: u64 = 1_000;
 /// A disk that made nothing durable for this long is stuck; slow disks take a second.
 const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// A replica that has not answered for this long does not count as alive: three election timeouts.
-pub const LIVENESS_TIMEOUT: Duration = Duration::from_millis(900);
+/// A replica that has not answered for this long does not count as alive, with the default election timeout.
+const LIVENESS_TIMEOUT: Duration = Duration::from_millis(900);
 /// A membership change is given up after this time. It may still happen later.
 pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -167,7 +168,7 @@ impl MembershipChanges {
             let (voters, moved) = {
                 let metrics = self.raft.metrics();
                 let metrics = metrics.borrow_watched();
-                (next_voters(&metrics), self.moved(&metrics))
+                (next_voters(&self.raft, &metrics), self.moved(&metrics))
             };
             if !moved.is_empty() {
                 match self.make(ChangeMembers::SetNodes(moved.clone()), true).await {
@@ -199,37 +200,42 @@ impl MembershipChanges {
 }
 
 /// The learners to promote; an empty set completes a change that was left half done.
-fn next_voters(metrics: &RaftMetrics<TypeConfig>) -> Option<BTreeSet<u64>> {
+fn next_voters(raft: &Raft, metrics: &RaftMetrics<TypeConfig>) -> Option<BTreeSet<u64>> {
     if metrics.state != ServerState::Leader || metrics.membership_config != metrics.committed_membership_config {
         return None;
     }
     if metrics.membership_config.membership().get_joint_config().len() > 1 {
         return Some(BTreeSet::new());
     }
-    caught_up_learner(metrics).map(|id| BTreeSet::from([id]))
+    caught_up_learner(raft, metrics).map(|id| BTreeSet::from([id]))
 }
 
-fn caught_up_learner(metrics: &RaftMetrics<TypeConfig>) -> Option<u64> {
+fn caught_up_learner(raft: &Raft, metrics: &RaftMetrics<TypeConfig>) -> Option<u64> {
     let (replication, last) = (metrics.replication.as_ref()?, metrics.last_log_index?);
     metrics.membership_config.membership().learner_ids().find(|id| {
         let matched = replication.get(id).copied().flatten();
-        matched.is_some_and(|matched| matched.index + MAX_LEARNER_LAG >= last) && is_alive(metrics, *id)
+        matched.is_some_and(|matched| matched.index + MAX_LEARNER_LAG >= last) && is_alive(raft, metrics, *id)
     })
 }
 
+/// How long a replica may be silent and still count as alive.
+pub fn liveness_timeout(raft: &Raft) -> Duration {
+    ElectionTimeout::of(raft).extend(LIVENESS_TIMEOUT)
+}
+
 /// Whether a replica answered recently, as the leader sees it.
-pub fn is_alive(metrics: &RaftMetrics<TypeConfig>, id: u64) -> bool {
+pub fn is_alive(raft: &Raft, metrics: &RaftMetrics<TypeConfig>, id: u64) -> bool {
     if id == metrics.id {
         return true;
     }
     let heard = metrics.heartbeat.as_ref().and_then(|heard| heard.get(&id).copied().flatten());
-    heard.is_some_and(|heard| heard.elapsed() < LIVENESS_TIMEOUT)
+    heard.is_some_and(|heard| heard.elapsed() < liveness_timeout(raft))
 }
 
 /// The live voter that has most of the log, except this replica.
-pub fn successor(metrics: &RaftMetrics<TypeConfig>) -> Option<u64> {
+pub fn successor(raft: &Raft, metrics: &RaftMetrics<TypeConfig>) -> Option<u64> {
     let replication = metrics.replication.as_ref()?;
-    let others = metrics.membership_config.voter_ids().filter(|id| *id != metrics.id && is_alive(metrics, *id));
+    let others = metrics.membership_config.voter_ids().filter(|id| *id != metrics.id && is_alive(raft, metrics, *id));
     others.max_by_key(|id| replication.get(id).copied().flatten())
 }
 
@@ -279,7 +285,7 @@ pub async fn step_down_while<F: Future<Output = bool>>(
         let to = {
             let metrics = raft.metrics();
             let metrics = metrics.borrow_watched();
-            (metrics.state == ServerState::Leader).then(|| successor(&metrics)).flatten()
+            (metrics.state == ServerState::Leader).then(|| successor(&raft, &metrics)).flatten()
         };
         if let Some(to) = to
             && fits(to).await
@@ -305,7 +311,11 @@ pub async fn step_down_when_stuck(raft: Raft, mut durable: watch::Receiver<Optio
             let metrics = raft.metrics();
             let metrics = metrics.borrow_watched();
             let leads = metrics.state == ServerState::Leader;
-            (leads.then(|| successor(&metrics)).flatten(), metrics.last_log_index, metrics.running_state.is_err())
+            (
+                leads.then(|| successor(&raft, &metrics)).flatten(),
+                metrics.last_log_index,
+                metrics.running_state.is_err(),
+            )
         };
         if is_over {
             return;

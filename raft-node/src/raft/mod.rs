@@ -2,6 +2,7 @@
 //! group.
 
 pub mod election_guards;
+pub mod election_timeout;
 pub mod maintenance;
 pub mod openraft_config;
 pub mod snapshot;

@@ -4,13 +4,8 @@
 use openraft::{Config, SnapshotPolicy};
 use planted::{Bug, planted};
 
-/// Time between two heartbeats of the leader, in ms.
-pub const HEARTBEAT_INTERVAL_MS: u64 = 50;
-/// A follower campaigns after the leader's lease (`MAX_ELECTION_TIMEOUT_MS`) and a random time in this range, in ms. So
-/// a new leader is elected within ~600 ms of the old one's death, and a disk that is slow for 100 ms causes no
-/// election.
-pub const MIN_ELECTION_TIMEOUT_MS: u64 = 150;
-pub const MAX_ELECTION_TIMEOUT_MS: u64 = 300;
+use super::election_timeout::ElectionTimeout;
+
 /// A snapshot is made after this many log entries, or after [`SNAPSHOT_BYTES`] of them.
 pub const SNAPSHOT_ENTRIES: u64 = 50_000;
 /// Bytes of log after which a snapshot is made.
@@ -19,12 +14,12 @@ pub const SNAPSHOT_BYTES: u64 = 256 << 20;
 pub const MAX_APPEND_ENTRIES: u64 = 64;
 
 /// The settings of a replica. `snapshot_entries` is [`SNAPSHOT_ENTRIES`] by default.
-pub fn config(cluster: &str, snapshot_entries: u64) -> Result<Config, openraft::ConfigError> {
+pub fn config(cluster: &str, snapshot_entries: u64, timeout: ElectionTimeout) -> Result<Config, openraft::ConfigError> {
     let config = Config {
         cluster_name: cluster.to_owned(),
-        heartbeat_interval: HEARTBEAT_INTERVAL_MS,
-        election_timeout_min: MIN_ELECTION_TIMEOUT_MS,
-        election_timeout_max: MAX_ELECTION_TIMEOUT_MS,
+        heartbeat_interval: timeout.heartbeat_interval_ms(),
+        election_timeout_min: timeout.min_campaign_delay_ms(),
+        election_timeout_max: timeout.as_millis(),
         max_payload_entries: MAX_APPEND_ENTRIES,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(snapshot_entries),
         // openraft must not purge by itself: the log may be purged only below the persisted image, too
@@ -65,13 +60,16 @@ mod tests {
 
     #[test]
     fn the_settings_are_safe_and_valid() {
-        assert_safe(&config("c", SNAPSHOT_ENTRIES).expect("valid"));
+        for ms in ElectionTimeout::RANGE_MS {
+            let timeout = ElectionTimeout::from_millis(ms).expect("in range");
+            assert_safe(&config("c", SNAPSHOT_ENTRIES, timeout).expect("valid"));
+        }
     }
 
     #[test]
     #[should_panic(expected = "must not resume its term")]
     fn a_leader_that_would_resume_its_term_is_refused() {
-        let mut unsafe_one = config("c", SNAPSHOT_ENTRIES).expect("valid");
+        let mut unsafe_one = config("c", SNAPSHOT_ENTRIES, ElectionTimeout::DEFAULT).expect("valid");
         unsafe_one.enable_leader_restore = None;
         assert_safe(&unsafe_one);
     }
@@ -79,7 +77,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "Pre-Vote")]
     fn a_group_without_pre_vote_is_refused() {
-        let mut unsafe_one = config("c", SNAPSHOT_ENTRIES).expect("valid");
+        let mut unsafe_one = config("c", SNAPSHOT_ENTRIES, ElectionTimeout::DEFAULT).expect("valid");
         unsafe_one.enable_pre_vote = None;
         assert_safe(&unsafe_one);
     }

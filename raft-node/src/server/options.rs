@@ -8,6 +8,7 @@ use trust::{AllowedAccounts, Ca};
 use web::Site;
 
 use crate::auth::ca_key;
+use crate::raft::election_timeout::ElectionTimeout;
 use crate::replica::StartError;
 
 /// How to run a replica.
@@ -29,6 +30,7 @@ pub struct Options {
     pub ca: Option<Ca>,
     /// Log entries between two snapshots; `None`: the default.
     pub snapshot_entries: Option<u64>,
+    pub election_timeout: ElectionTimeout,
     /// Accepts a copied or restored directory as the replica's own, whatever it lacks.
     pub accept_copy: bool,
     /// Sends the mail of jobs while this replica leads.
@@ -69,6 +71,28 @@ pub enum ServerError {
 }
 
 impl Options {
+    /// The defaults, for a replica in `dir`.
+    pub fn new(dir: PathBuf, mode: Mode) -> Self {
+        Self {
+            dir,
+            mode,
+            join_token: None,
+            listen: None,
+            peer_listen: None,
+            advertise: None,
+            insecure: false,
+            secure: false,
+            ca: None,
+            snapshot_entries: None,
+            election_timeout: ElectionTimeout::DEFAULT,
+            accept_copy: false,
+            mail_program: None,
+            webhook: None,
+            fencing: None,
+            access: Access::default(),
+        }
+    }
+
     /// Whether the replica belongs to a secure cluster, or will.
     pub(super) fn is_secure(&self) -> bool {
         let becomes = match self.mode {

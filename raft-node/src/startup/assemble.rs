@@ -141,7 +141,8 @@ impl Core {
         let ReplicaInputs { options, home, identity, keys, peer } = given;
         let tls = keys.as_ref().map(|keys| keys.tls.clone());
         let cluster = identity.cluster.to_string();
-        let pool = Pool::new(identity.replica, &cluster, peer.clone(), &options.join_token, tls);
+        let pool =
+            Pool::new(identity.replica, &cluster, peer.clone(), &options.join_token, tls, options.election_timeout);
         peer_discovery::ensure_alone(&pool, home).await?;
         // Must come before any write into the directory.
         let place = look_where_it_lies(options, home).await?;
@@ -149,7 +150,7 @@ impl Core {
         if keys.is_none() && shared.with_state(State::is_secure) {
             return Err(ca_key::missing(&options.dir));
         }
-        let mut config = openraft_config::config(&cluster, options.snapshot_entries)
+        let mut config = openraft_config::config(&cluster, options.snapshot_entries, options.election_timeout)
             .map_err(|err| internal("configure Raft")(err.to_string()))?;
         config.enable_elect = place != DirOrigin::Copy;
         let network = Network::new(pool.clone(), log.reader());

@@ -8,6 +8,7 @@ use trust::{AllowedAccounts, Ca, Tls};
 
 use crate::data_dir::identity::IdentityError;
 use crate::log;
+use crate::raft::election_timeout::ElectionTimeout;
 use crate::raft::openraft_config;
 
 /// How to start.
@@ -35,6 +36,7 @@ pub struct Options {
     pub accept_copy: bool,
     /// Log entries between two snapshots.
     pub snapshot_entries: u64,
+    pub election_timeout: ElectionTimeout,
     pub log: log::Options,
 }
 
@@ -54,6 +56,7 @@ impl Options {
             allowed_accounts: AllowedAccounts::All,
             accept_copy: false,
             snapshot_entries: openraft_config::SNAPSHOT_ENTRIES,
+            election_timeout: ElectionTimeout::DEFAULT,
             log: log::Options::default(),
         }
     }

@@ -1,7 +1,6 @@
 //! A group of replicas in one process, on loopback, with real logs and images in temporary directories; and as much of the cluster's API as
 //! a joining replica needs.
 
-pub mod slots;
 pub mod stalls;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -18,7 +17,9 @@ use proto::v1::{
 };
 use raft_node::membership::MemberError;
 use raft_node::proposer::ProposeError;
+use raft_node::raft::election_timeout::ElectionTimeout;
 use raft_node::replica::{Mode, Options, Peer, Replica, StartError};
+use raft_node::server;
 use statemachine::{Cmd, Command, Outcome, RequestId};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -31,6 +32,16 @@ use tracing_subscriber::prelude::*;
 
 /// Patience for what takes milliseconds on a quiet machine.
 pub const SOON: Duration = Duration::from_secs(60);
+
+/// Long enough that unoptimised replicas keep their leader on a loaded host.
+fn election_timeout() -> ElectionTimeout {
+    ElectionTimeout::from_millis(1_000).expect("in range")
+}
+
+/// The options of a whole server in a test.
+pub fn server_options(dir: PathBuf, mode: server::Mode) -> server::Options {
+    server::Options { election_timeout: election_timeout(), ..server::Options::new(dir, mode) }
+}
 
 /// The cluster's API as far as joining goes.
 #[derive(Clone)]
@@ -120,6 +131,8 @@ pub struct Group {
     pub places: Vec<ReplicaSlot>,
     /// Entries between snapshots.
     pub snapshot_entries: u64,
+    /// Applies to replicas that start from now on.
+    pub election_timeout: ElectionTimeout,
 }
 
 /// A port that was free a moment ago, on an address that few others use: on 127.0.0.1, where connections come from, one of them may have
@@ -139,10 +152,10 @@ impl Group {
     }
 
     pub async fn with(size: usize, snapshot_entries: u64) -> Self {
-        slots::acquire();
         init_tracing();
         let root = tempfile::tempdir().expect("a directory");
-        let mut group = Self { _root: root, places: Vec::new(), snapshot_entries };
+        let mut group =
+            Self { _root: root, places: Vec::new(), snapshot_entries, election_timeout: election_timeout() };
         for n in 0..size {
             group.add_place().await;
             let mode = if n == 0 { Mode::Bootstrap } else { group.join_mode(0) };
@@ -171,6 +184,7 @@ impl Group {
         options.join_token = "secret".into();
         options.peer_advertise = place.advertise.map(|addr| addr.to_string());
         options.snapshot_entries = self.snapshot_entries;
+        options.election_timeout = self.election_timeout;
         options.log.reserve_bytes = 1 << 20;
         options
     }

@@ -4,6 +4,7 @@
 //! So the answer to a request for a vote may take long ([`Runtime`]), and a replica that was slow to save a vote neither begins
 //! nor supports another election for twice that time ([`ElectionPacer`]). With fast disks neither has any effect.
 
+use std::cell::Cell;
 use std::future::Future;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -12,7 +13,7 @@ use openraft::impls::TokioRuntime;
 use openraft::{AsyncRuntime, OptionalSend};
 
 use crate::mutex::locked;
-use crate::raft::openraft_config::MIN_ELECTION_TIMEOUT_MS;
+use crate::raft::election_timeout::ElectionTimeout;
 
 /// How long a voter may take, and the longest pause between two elections.
 pub const VOTE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -47,6 +48,15 @@ impl ElectionPacer {
 #[derive(Debug)]
 pub struct Runtime(TokioRuntime);
 
+thread_local!(static ELECTION_TIMEOUT: Cell<ElectionTimeout> = const { Cell::new(ElectionTimeout::DEFAULT) });
+
+impl Runtime {
+    /// Must be called on each thread that runs Raft, because openraft passes no configuration to its runtime.
+    pub(crate) fn configure_thread(timeout: ElectionTimeout) {
+        ELECTION_TIMEOUT.set(timeout);
+    }
+}
+
 impl AsyncRuntime for Runtime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
@@ -61,10 +71,8 @@ impl AsyncRuntime for Runtime {
     type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(limit: Duration, future: F) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(
-            if limit == Duration::from_millis(MIN_ELECTION_TIMEOUT_MS) { VOTE_TIMEOUT } else { limit },
-            future,
-        )
+        let is_vote = limit == Duration::from_millis(ELECTION_TIMEOUT.get().min_campaign_delay_ms());
+        TokioRuntime::timeout(if is_vote { VOTE_TIMEOUT } else { limit }, future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {

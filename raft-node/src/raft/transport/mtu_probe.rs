@@ -12,7 +12,8 @@ use tokio::time::Instant;
 
 use super::pool::Pool;
 use crate::raft::Raft;
-use crate::raft::maintenance::LIVENESS_TIMEOUT;
+use crate::raft::election_timeout::ElectionTimeout;
+use crate::raft::maintenance::liveness_timeout;
 use crate::raft::types::TypeConfig;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -21,8 +22,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time until the next try if the last one changed nothing; it doubles after each.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(300);
-/// How long the leader stays silent, so that the others elect one: some election timeouts.
-const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the leader stays silent once the others have had time to start an election.
+const STEP_DOWN_MARGIN: Duration = Duration::from_millis(2_400);
 
 /// Tracks whether the commit point moves.
 struct Progress {
@@ -32,13 +33,13 @@ struct Progress {
 
 impl Progress {
     /// Whether this replica leads and stands still.
-    fn stands_still(&mut self, metrics: &RaftMetrics<TypeConfig>, now: Instant) -> bool {
+    fn stands_still(&mut self, raft: &Raft, metrics: &RaftMetrics<TypeConfig>, now: Instant) -> bool {
         let committed = metrics.local_committed.map(|id| id.index);
         let waits = metrics.state == ServerState::Leader && metrics.last_log_index > committed;
         if !waits || committed != self.committed {
             *self = Self { committed, moved: now };
         }
-        let answers = metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() < LIVENESS_TIMEOUT);
+        let answers = metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() < liveness_timeout(raft));
         now - self.moved >= STALL_TIMEOUT && answers
     }
 }
@@ -70,7 +71,7 @@ pub async fn give_way(raft: Raft, pool: Pool) {
         if metrics.running_state.is_err() {
             return;
         }
-        if !progress.stands_still(&metrics, Instant::now()) {
+        if !progress.stands_still(&raft, &metrics, Instant::now()) {
             if metrics.state != ServerState::Leader {
                 pause = INITIAL_BACKOFF;
             }
@@ -94,7 +95,8 @@ pub async fn give_way(raft: Raft, pool: Pool) {
             pool.be_silent(true);
             let mut metrics = raft.metrics();
             let resigned = metrics.wait_until(|metrics| metrics.state != ServerState::Leader);
-            if tokio::time::timeout(STEP_DOWN_TIMEOUT, resigned).await.is_err() {
+            let timeout = ElectionTimeout::of(&raft).duration() * 2 + STEP_DOWN_MARGIN;
+            if tokio::time::timeout(timeout, resigned).await.is_err() {
                 tracing::warn!("no other replica was elected; remaining the leader");
             }
             pool.be_silent(false);

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tonic::{Code, Status};
 
 use super::commit_piggyback::with_next_entries;
-use super::pool::{CONNECT_TIMEOUT, Client, Pool, READ_INDEX_TIMEOUT, SNAPSHOT_TIMEOUT, TrafficClass, with_timeout};
+use super::pool::{CONNECT_TIMEOUT, Client, Pool, SNAPSHOT_TIMEOUT, TrafficClass, with_timeout};
 use super::wire::{self, AppendResponse, SnapshotHeader, Wire, WireError};
 use crate::log::LogReader;
 use crate::mutex::locked;
@@ -301,9 +301,9 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
         // Keeps the snapshot, and the log behind it, until the follower has it.
         let _held = snapshot.snapshot.clone();
         let (moves, sent) = watch::channel(Instant::now());
-        let missing = missing_files(&mut client, &snapshot.snapshot)
+        let missing = missing_files(&mut client, &snapshot.snapshot, self.pool.request_timeout())
             .await
-            .map_err(|status| streaming(self.failed(RPCTypes::InstallSnapshot, READ_INDEX_TIMEOUT, status)))?;
+            .map_err(|status| streaming(self.failed(RPCTypes::InstallSnapshot, self.pool.request_timeout(), status)))?;
         let parts = snapshot_parts(header, snapshot.snapshot, missing).inspect(move |_| {
             moves.send_replace(Instant::now());
         });
@@ -337,11 +337,15 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
 }
 
 /// The snapshot's files that the follower lacks; `None`: all, as far as it can tell.
-async fn missing_files(client: &mut Client, files: &SnapshotFiles) -> Result<Option<Vec<String>>, Status> {
+async fn missing_files(
+    client: &mut Client,
+    files: &SnapshotFiles,
+    timeout: Duration,
+) -> Result<Option<Vec<String>>, Status> {
     let request = MissingFilesRequest { manifest: files.manifest_bytes().into() };
     // The first call may find the connection to a follower that has restarted since. The first release does not have this call.
     for _ in 0..2 {
-        match with_timeout(READ_INDEX_TIMEOUT, client.missing_files(request.clone())).await {
+        match with_timeout(timeout, client.missing_files(request.clone())).await {
             Ok(reply) => return Ok(Some(reply.into_inner().names)),
             // Otherwise a follower that comes up a moment later would be sent all history again.
             Err(status) if status.code() == Code::Unavailable => return Err(status),

@@ -33,6 +33,7 @@ use super::wire;
 use crate::mutex::locked;
 use crate::raft::election_guards::quorum_check::QuorumCheck;
 use crate::raft::election_guards::slow_disks::ElectionPacer;
+use crate::raft::election_timeout::ElectionTimeout;
 use crate::raft::types::{Peer, StoredMembership};
 use crate::sockets;
 
@@ -59,7 +60,7 @@ const HISTORY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a peer may take to list its uploads, or to start sending one.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a read index may take: the leader asks a quorum for it.
-pub(super) const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a replica may take to identify itself.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long an introduction may take. The receiver checks whether another process has the caller's id, which takes up
@@ -133,13 +134,21 @@ pub struct Pool {
     pub roll_call: QuorumCheck,
     /// `None` in an open cluster.
     tls: Option<Tls>,
+    election_timeout: ElectionTimeout,
     /// Serves all connections, whichever task asks for one first: a busy API must not delay heartbeats.
     runtime: Handle,
 }
 
 impl Pool {
     /// `cluster`: the cluster's id in hex. Must be called within Raft's runtime.
-    pub fn new(me: u64, cluster: &str, own: Peer, join_token: &Secret, tls: Option<Tls>) -> Self {
+    pub fn new(
+        me: u64,
+        cluster: &str,
+        own: Peer,
+        join_token: &Secret,
+        tls: Option<Tls>,
+        election_timeout: ElectionTimeout,
+    ) -> Self {
         // 0 stands for a program that does not send this number.
         let process = rand::random_range(1..=u64::MAX);
         let cluster = MetadataValue::try_from(cluster).expect("hex is ASCII");
@@ -161,8 +170,14 @@ impl Pool {
             ballot: ElectionPacer::default(),
             roll_call: QuorumCheck::default(),
             tls,
+            election_timeout,
             runtime: Handle::current(),
         }
+    }
+
+    /// The timeout of a small request to a peer.
+    pub(super) fn request_timeout(&self) -> Duration {
+        self.election_timeout.extend(READ_INDEX_TIMEOUT)
     }
 
     pub fn me(&self) -> u64 {
@@ -213,7 +228,7 @@ impl Pool {
                 Some(channel) => channel.clone(),
                 None => {
                     let _inside = self.runtime.enter();
-                    let channel = connect_lazy(addr, self.tls.clone())?;
+                    let channel = connect_lazy(addr, self.tls.clone(), self.election_timeout)?;
                     channels.insert((addr.to_owned(), lane), channel.clone());
                     channel
                 }
@@ -227,14 +242,14 @@ impl Pool {
     /// Asks the leader for a read index: a read that began before this call must wait until it is applied.
     pub async fn read_index(&self, leader: u64, peer: &Peer) -> Result<u64, Status> {
         let mut client = self.client(leader, &peer.peer_addr, TrafficClass::Control)?;
-        let reply = with_timeout(READ_INDEX_TIMEOUT, client.read_index(ReadIndexRequest {})).await?;
+        let reply = with_timeout(self.request_timeout(), client.read_index(ReadIndexRequest {})).await?;
         Ok(reply.into_inner().index)
     }
 
     /// Asks a peer about its program.
     pub async fn program(&self, of: u64, peer: &Peer) -> Result<PeerVersion, Status> {
         let mut client = self.client(of, &peer.peer_addr, TrafficClass::Control)?;
-        match with_timeout(READ_INDEX_TIMEOUT, client.known_level(KnownLevelRequest {})).await {
+        match with_timeout(self.request_timeout(), client.known_level(KnownLevelRequest {})).await {
             Ok(reply) => {
                 let KnownLevelReply { level, other_token } = reply.into_inner();
                 Ok(PeerVersion { level: u16::try_from(level).unwrap_or(u16::MAX), other_token })
@@ -248,7 +263,7 @@ impl Pool {
     /// Asks a peer for its newest membership; `None` if its program is too old to tell.
     pub async fn membership(&self, of: u64, peer: &Peer) -> Result<Option<StoredMembership>, Status> {
         let mut client = self.client(of, &peer.peer_addr, TrafficClass::Control)?;
-        match with_timeout(READ_INDEX_TIMEOUT, client.membership(MembershipRequest {})).await {
+        match with_timeout(self.request_timeout(), client.membership(MembershipRequest {})).await {
             Ok(reply) => wire::open(reply.into_inner()).map(Some).map_err(|err| Status::data_loss(err.to_string())),
             Err(status) if status.code() == Code::Unimplemented => Ok(None),
             Err(status) => Err(status),
@@ -258,21 +273,23 @@ impl Pool {
     /// Asks a replica for its keys, or orders it to use others.
     pub async fn renew(&self, of: u64, peer: &Peer, order: KeysOrder) -> Result<KeysHeld, Status> {
         let mut client = self.client(of, &peer.peer_addr, TrafficClass::Control)?;
-        let limit = if order.stage() == KeyStage::Unknown { READ_INDEX_TIMEOUT } else { RENEW_TIMEOUT };
+        let limit = if order.stage() == KeyStage::Unknown { self.request_timeout() } else { RENEW_TIMEOUT };
         Ok(with_timeout(limit, client.renew(order)).await?.into_inner())
     }
 
     /// Asks the replica at an address for its process.
     pub async fn identify(&self, id: u64, addr: &str) -> Result<IdentifyReplicaReply, Status> {
         let mut client = self.client_at(id, addr, TrafficClass::Control)?;
-        Ok(with_timeout(IDENTIFY_TIMEOUT, client.identify(IdentifyReplicaRequest {})).await?.into_inner())
+        Ok(with_timeout(self.election_timeout.extend(IDENTIFY_TIMEOUT), client.identify(IdentifyReplicaRequest {}))
+            .await?
+            .into_inner())
     }
 
     /// Whether replica `id` is at an address, for programs without [`Pool::identify`]. They refuse calls that are meant
     /// for another replica.
     pub async fn is_at(&self, id: u64, addr: &str) -> Result<bool, Status> {
         let mut client = self.client_at(id, addr, TrafficClass::Control)?;
-        let asked = with_timeout(READ_INDEX_TIMEOUT, client.read_index(ReadIndexRequest {})).await;
+        let asked = with_timeout(self.request_timeout(), client.read_index(ReadIndexRequest {})).await;
         Ok(asked.err().is_none_or(|status| status.code() != Code::FailedPrecondition))
     }
 
@@ -343,11 +360,11 @@ impl Pool {
     }
 }
 
-fn connect_lazy(addr: &str, tls: Option<Tls>) -> Result<Channel, Status> {
+fn connect_lazy(addr: &str, tls: Option<Tls>, election_timeout: ElectionTimeout) -> Result<Channel, Status> {
     let endpoint = Endpoint::from_shared(format!("http://{addr}"))
         .map_err(|err| Status::invalid_argument(format!("peer address {addr:?}: {err}")))?;
     let endpoint = endpoint
-        .connect_timeout(if tls.is_some() { TLS_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT })
+        .connect_timeout(election_timeout.extend(if tls.is_some() { TLS_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT }))
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW)
@@ -376,7 +393,8 @@ mod tests {
         let (of_raft, stands_still) = (runtime(), runtime());
         let listener = of_raft.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
         let peer = Peer { peer_addr: listener.local_addr().unwrap().to_string(), api_addr: String::new() };
-        let pool = of_raft.block_on(async { Pool::new(1, "00", peer.clone(), &Secret::default(), None) });
+        let pool = of_raft
+            .block_on(async { Pool::new(1, "00", peer.clone(), &Secret::default(), None, ElectionTimeout::DEFAULT) });
         stands_still.block_on(async { pool.client(2, &peer.peer_addr, TrafficClass::Control).map(drop) }).unwrap();
         of_raft.block_on(async {
             tokio::spawn(async move { pool.program(2, &peer).await.map(drop) });
