@@ -94,14 +94,14 @@ use_binary() {
 # Builds or updates the default binary.
 build_binary() {
   command -v cargo >/dev/null || die "cargo is not there, and ARES_BIN names no ares binary: install Rust from https://rustup.rs"
-  local profile=dev
+  local -a selection=(--workspace --bin ares)
   if [[ $(default_binary) == */release/ares ]]; then
-    profile=release
+    selection=(--release --package cli)
     say "Updating the release binary."
   else
-    say "Building ares without optimisation; the first build takes a few minutes. For real workloads, use cargo build --release."
+    say "Building ares without optimisation; the first build takes a few minutes. For real workloads, use cargo build --release -p cli."
   fi
-  (cd -- "$REPO" && cargo build --profile "$profile" --package cli) >&2 || die "the build failed"
+  (cd -- "$REPO" && cargo build "${selection[@]}") >&2 || die "the build failed"
 }
 
 # ------------------------------------------------------------------------------------------------------------- processes

@@ -15,7 +15,7 @@ def example(name):
     beside = pathlib.Path(ARES).parent / "examples" / name
     path = beside if beside.exists() else ROOT / "target/release/examples" / name
     if not path.exists():
-        sys.exit(f"{path} is missing: cargo build --release --workspace --bin ares --example {name}")
+        sys.exit(f"{path} is missing: cargo build --release --workspace --exclude workspace-hack --bin ares --example {name}")
     return path
 
 

@@ -1,0 +1,230 @@
+# shellcheck shell=bash
+# The steps of .ci/run, which exports REPO, TARGET, WORK, CLUSTER and ARES_BIN.
+
+source .ci/tools.sh
+
+# Columns: group, name, lane, timeout in seconds, command. The steps of a lane run in this order.
+step_table() {
+  cat <<'END'
+gate       format           rust     120  cargo fmt --all --check
+gate       clippy           rust    3600  cargo clippy --workspace --all-targets --locked -- -D warnings
+gate       tools            scripts  900  fetch_packages
+gate       lint-scripts     scripts  600  .ci/lint-scripts
+gate       lint-python      scripts  600  check_python --lint
+gate       lint-workflows   scripts  600  lint_workflows
+gate       dependencies     scripts  600  .ci/dependencies
+gate       build            build   3600  cargo test --workspace --locked --no-run
+gate       build-reuse      build    900  check_build_reuse
+gate       binary           build     60  check_binary
+-          release-build    build   5400  cargo build --release --package cli --locked
+gate       tests            tests   3000  run_tests
+gate       quickstart       cluster  600  try_quickstart
+gate       stored-data      cluster 1200  with_data jepsen-style-tests/released --stored
+gate       short-faults     cluster  900  jepsen-style-tests/run short
+gate       data-tests       cluster  900  with_data run_data_tests
+gate       fixed-seeds      cluster  900  simulate_fixed_seeds
+simulation sim-cluster      compute 5400  simulate_clusters
+simulation sim-federation   compute 3600  simulate_federation
+simulation sim-raft         compute 3600  simulate_raft
+simulation planted          compute 3600  jepsen-style-tests/run planted
+simulation clippy-simulated compute 2400  lint_simulated
+simulation estimates        compute 3600  with_data try_estimates
+faults     federation       cluster  800  cluster-scripts/federation check --jobs 30 --restore munich --restore berlin
+faults     training         cluster 1200  jepsen-style-tests/run training --fence-after 30
+faults     laptop           cluster 1800  as_root python3 jepsen-style-tests/laptop.py
+faults     diagnosis        cluster 3600  try_diagnosis
+interfaces digits           cluster  900  env -C examples/digits python3 -m unittest test_digits
+interfaces tour             cluster  400  cluster-scripts/tour
+interfaces tour-operations  cluster  800  cluster-scripts/tour docs/admin/operations.md
+interfaces tour-federation  cluster  400  cluster-scripts/tour docs/admin/federation.md
+interfaces python           cluster  900  check_python
+interfaces http-fuzz        cluster 1800  crates/web/fuzz
+interfaces slurm-programs   cluster 1800  packaging/try-slurm
+interfaces browser          cluster 1800  crates/web/browser/try
+interfaces examples         cluster 3600  examples/try
+interfaces slurm-comparison cluster 3600  as_root jepsen-style-tests/slurm/nightly
+interfaces clippy-client    compute 1200  cargo clippy --workspace --bin ares --no-default-features --locked -- -D warnings
+interfaces rustdoc          compute 2400  document
+release    proto-api        compute 2400  .ci/proto-api
+release    upgrades         cluster 2400  with_data jepsen-style-tests/released
+release    packages         cluster 1200  packaging/try
+release    pgo-training     cluster  900  jepsen-style-tests/figures training
+release    cargo-install    cluster 5400  try_cargo_install
+release    vm               cluster 7200  as_root try_vm
+gate       leftovers        last      60  no_process_left
+END
+}
+
+with_data() {
+  if [[ -n ${ARES_TEST_DATA:-} ]]; then "$@"; else echo "SKIPPED: $*, which needs ARES_TEST_DATA"; fi
+}
+
+as_root() {
+  if ((EUID == 0)); then "$@"; else echo "SKIPPED: $*, which needs root"; fi
+}
+
+# Exit code 77 means that it printed SKIPPED.
+check_python() {
+  python/check "$@" || (($? == 77))
+}
+
+lint_workflows() {
+  PATH=$PATH:$TARGET/actionlint/bin
+  if command -v actionlint >/dev/null ||
+    timeout 240 micromamba create --quiet --yes --prefix "$TARGET/actionlint" --channel conda-forge actionlint=1.7; then
+    actionlint .github/workflows/*.yml
+  else
+    echo "SKIPPED: the workflow files, which need actionlint or micromamba"
+  fi
+}
+
+# Also covers the code of statemachine and gpu-agent that is compiled only without debug assertions.
+lint_simulated() {
+  cargo clippy --package raft-node --package jepsen-style-tests --lib --examples --features raft-node/simulated,jepsen-style-tests/simulated \
+    --config profile.dev.package.statemachine.debug-assertions=false --config profile.dev.package.gpu-agent.debug-assertions=false \
+    --locked -- -D warnings
+}
+
+# With the variables that `cargo clippy` sets, cargo reuses the metadata of that step.
+document() {
+  RUSTC_WORKSPACE_WRAPPER=$(rustc --print sysroot)/bin/clippy-driver CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__ \
+    RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
+}
+
+check_build_reuse() {
+  local package
+  is_fresh build --workspace --bin ares --example faults
+  is_fresh build --workspace --bin ares
+  for package in $(cargo tree --workspace --depth 0 --prefix none --locked | cut -d ' ' -f 1); do
+    is_fresh test --package "$package" --no-run
+  done
+  if cargo tree --package client --package slurm --prefix none --locked | grep '^statemachine '; then
+    echo "client or slurm depends on statemachine, so every edit there would rebuild it"
+    return 1
+  fi
+}
+
+is_fresh() {
+  cargo "$@" --quiet --locked --message-format json | awk '/"fresh":false/ { exit 1 }' && return
+  echo "cargo $* does not reuse the workspace's build: see crates/workspace-hack"
+  return 1
+}
+
+check_binary() {
+  echo "ares is position-independent (ELF type 3)."
+  (($(od -An -tu2 -j16 -N2 "$TARGET/debug/ares") == 3))
+  echo "jepsen-style-tests/help.txt is current."
+  COLUMNS=100 "$TARGET/debug/examples/faults" --help </dev/null 2>&1 | diff - <(jepsen-style-tests/run --help)
+}
+
+run_tests() {
+  has_prometheus || echo "SKIPPED: the tests of metrics, alerts and Grafana, which need Prometheus"
+  ARES_BIN=$TARGET/debug/ares cargo test --workspace --locked --no-fail-fast
+}
+
+# Other ignored tests are started by hand, or by another test.
+run_data_tests() {
+  local -a names
+  mapfile -t names < <(find {.,crates}/*/tests -name '*.rs' -exec \
+    sed -n '/#\[ignore = "needs ARES_TEST_DATA"\]/,/fn /s/^.*fn \([a-z0-9_]*\).*/\1/p' {} +)
+  cargo test --workspace --tests --locked --no-fail-fast -- --ignored "${names[@]}" 2>&1 | tee -- "$WORK/data-tests"
+  echo "${#names[@]} tests need the test data."
+  [[ $(count_tests passed "$WORK/data-tests") -eq ${#names[@]} ]]
+}
+
+# Usage: count_tests passed|failed LOG...
+count_tests() {
+  sed -n "s/^test result: .* \([0-9]*\) $1;.*/\1/p" "${@:2}" | awk '{ sum += $1 } END { print sum + 0 }'
+}
+
+simulate_fixed_seeds() {
+  "$TARGET/debug/examples/faults" sim --seed 4 --seeds 8
+  "$TARGET/debug/examples/faults" sim --tier federation --seeds 8
+}
+
+# The first 100 seeds must reach every coverage condition.
+simulate_clusters() {
+  jepsen-style-tests/run sim --seeds 100 --jobs 2
+  jepsen-style-tests/run sim --seed "$(date +%s)" --seeds 400 --wall-seconds 40 --jobs 2
+}
+
+simulate_federation() {
+  local seed
+  jepsen-style-tests/run sim --tier federation --seeds 100 --jobs 2
+  # Regression seeds: a restore accepted the wrong result.
+  for seed in 1082 1302 1475 1542 1755 1763 1821 1849 1899; do
+    jepsen-style-tests/run sim --tier federation --seed "$seed" --seeds 1
+  done
+}
+
+simulate_raft() {
+  jepsen-style-tests/run sim --tier raft --replay jepsen-style-tests/corpus/raft
+  jepsen-style-tests/run sim --tier raft --seed "$(date +%s)" --seeds 40 --wall-seconds 45 --jobs 2
+}
+
+# Names the simulator's packages and features, to reuse its optimised planner.
+try_estimates() {
+  cargo test --config jepsen-style-tests/simulation.toml --package jepsen-style-tests --package trace-simulator \
+    --features jepsen-style-tests/simulated,jepsen-style-tests/planted --test estimates --locked -- --ignored --nocapture
+}
+
+# Runs it twice, in a directory with a space in its name, and then two of the commands that it suggests.
+try_quickstart() {
+  # Even idle, unoptimised replicas take CPU time from the other steps.
+  trap 'cluster-scripts/down --dir "$CLUSTER"' EXIT
+  for _ in 1 2; do
+    cluster-scripts/quickstart --dir "$CLUSTER" 2>&1 | tee -- "$WORK/quickstart"
+    has 'test accuracy 9[5-9]'
+    has 'SUCCEEDED, attempt 1, fencing token [1-9]'
+  done
+  local -a lines
+  mapfile -t lines < <(sed -n 's/^  \(source .*\)/\1/p' "$WORK/quickstart")
+  [[ ${#lines[@]} -eq 3 ]]
+  paste_line "${lines[0]}"
+  has 'which led'
+  has '^Result .*SUCCEEDED by attempt 1 with token'
+  paste_line "${lines[2]}"
+  has 'the existing job'
+  [[ $(grep -c '^[0-9][0-9]*$' "$WORK/pasted") -eq 2 && $(grep '^[0-9][0-9]*$' "$WORK/pasted" | sort -u | wc -l) -eq 1 ]]
+}
+
+paste_line() {
+  printf '$ %s\n' "$1"
+  (cd / && bash -c "$1") 2>&1 | tee -- "$WORK/pasted" "$WORK/quickstart"
+}
+
+has() {
+  grep -q -- "$1" "$WORK/quickstart" && return
+  echo "no line matches: $1"
+  return 1
+}
+
+try_diagnosis() {
+  python3 -m venv "$WORK/torch"
+  "$WORK/torch/bin/pip" install --quiet torch
+  "$WORK/torch/bin/python" jepsen-style-tests/diagnosis/score.py
+}
+
+try_cargo_install() {
+  CARGO_TARGET_DIR=$TARGET packaging/try --cargo-install
+}
+
+try_vm() {
+  env -u ARES_BIN packaging/build --out "$WORK/packages"
+  packaging/try-vm "$WORK"/packages/*.deb
+}
+
+# Processes of programs built here, or with the example as working directory: one line each.
+our_processes() {
+  QUOTING_STYLE=literal stat -c %N /proc/[0-9]*/exe /proc/[0-9]*/cwd 2>/dev/null |
+    grep -F -e "/exe -> $TARGET/" -e "/cwd -> $REPO/examples/digits" | sort || true
+}
+
+no_process_left() {
+  cluster-scripts/down --dir "$CLUSTER" --purge
+  our_processes >"$WORK/after"
+  if grep -v -x -F -f "$WORK/before" "$WORK/after"; then
+    echo "these processes were left behind"
+    return 1
+  fi
+}

@@ -1,0 +1,48 @@
+# shellcheck shell=bash
+# Installs the programs that the checks need. Sourced by steps.sh.
+
+has_prometheus() {
+  prometheus --version >/dev/null 2>&1 && promtool --version >/dev/null 2>&1
+}
+
+faketime_library() {
+  compgen -G "$TARGET/debian/usr/lib/*/faketime/libfaketimeMT.so.1"
+}
+
+# Prometheus checks the metrics, alerts and Grafana dashboard, and libfaketime skews clocks. Servers are only unpacked,
+# because installing them would start a service. Tests skip what is unavailable.
+fetch_packages() {
+  command -v apt-get >/dev/null || return 0
+  local -a get=(timeout 90 apt-get -qq -o APT::Sandbox::User="$(id -un)") unpack=() install=()
+  local package
+  # promtool is a package of its own from Debian 13 on.
+  has_prometheus || unpack+=(prometheus promtool)
+  faketime_library >/dev/null || unpack+=(libfaketime)
+  command -v shellcheck >/dev/null || unpack+=(shellcheck)
+  command -v nginx >/dev/null || unpack+=(nginx)
+  command -v keyctl >/dev/null || install+=(keyutils)
+  command -v mpicc.openmpi >/dev/null || install+=(openmpi-bin libopenmpi-dev)
+  command -v mpicc.mpich >/dev/null || install+=(mpich libmpich-dev libpmi2-0-dev)
+  command -v mksquashfs >/dev/null || install+=(squashfs-tools)
+  command -v skopeo >/dev/null || install+=(skopeo)
+  command -v ip >/dev/null || install+=(iproute2)
+  command -v ssh >/dev/null || install+=(openssh-client)
+  command -v sshd >/dev/null || unpack+=(openssh-server openssh-sftp-server)
+  command -v haproxy >/dev/null || unpack+=(haproxy)
+  ((${#unpack[@]} + ${#install[@]} > 0)) || return 0
+  mkdir -p -- "$WORK/debs" "$TARGET/debian"
+  cd -- "$WORK/debs" || return
+  if [[ $EUID -eq 0 ]]; then
+    "${get[@]}" update || return 0
+    # The libraries of the unpacked servers.
+    mapfile -t -O "${#install[@]}" install < <(apt-cache depends nginx haproxy openssh-server | awk '$1 == "Depends:" && $2 ~ /^lib/ { print $2 }')
+    DEBIAN_FRONTEND=noninteractive apt-get -qq install --no-install-recommends --no-upgrade "${install[@]}" >/dev/null || true
+  fi
+  for package in "${unpack[@]}"; do "${get[@]}" download "$package" || true; done
+  find . -name '*.deb' -exec dpkg-deb --extract {} "$TARGET/debian" ';'
+  # A server that lacks a library counts as missing.
+  for package in "$TARGET"/debian/usr/sbin/{nginx,haproxy}; do "$package" -v >/dev/null 2>&1 || rm -f -- "$package"; done
+  package=$TARGET/debian/usr/sbin/sshd
+  # From OpenSSH 9.8 on, sshd runs only when installed.
+  if ! "$package" -V 2>/dev/null || [[ -e $TARGET/debian/usr/lib/openssh/sshd-session ]]; then rm -f -- "$package"; fi
+}

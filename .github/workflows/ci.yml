@@ -1,0 +1,47 @@
+name: CI
+
+on:
+  push:
+  pull_request:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  check:
+    name: ${{ matrix.group }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: ${{ matrix.group == 'gate' && 90 || 330 }}
+    strategy:
+      fail-fast: false
+      matrix:
+        group: >-
+          ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request')
+          && '["gate"]' || '["simulation", "faults", "interfaces", "release"]') }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          # The API check builds the released commits.
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+      - run: rustup toolchain install
+      - name: Let the tests' other accounts run the binary and create user namespaces
+        run: |
+          chmod o+x "$HOME"
+          sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - name: Run the checks as root, which network and disk faults need
+        env:
+          GROUP: ${{ matrix.group }}
+          FLAG: ${{ matrix.group == 'release' && '--release' || '' }}
+        run: sudo --preserve-env env "PATH=$PATH" .ci/run ${FLAG:+"$FLAG"} "$GROUP"
+      - name: Check security advisories
+        if: ${{ !cancelled() && matrix.group == 'release' }}
+        run: sudo --preserve-env env "PATH=$PATH" .ci/dependencies --fetch
