@@ -1,7 +1,6 @@
 //! Where replicas are, and which process is which replica: moves with and without a leader, copies of a directory, removed replicas.
 
 use std::path::Path;
-use std::process::Command as Program;
 
 use raft_node::data_dir::LOG_DIR;
 use raft_node::membership::MemberError;
@@ -160,12 +159,7 @@ async fn why_it_stops(replica: &Replica) -> String {
 
 /// Copies a running replica's directory, and repeats that if a file changed meanwhile.
 async fn copy(from: &Path, to: &Path) {
-    let succeeds =
-        |program, flags| Program::new(program).arg(flags).args([from, to]).status().expect("it runs").success();
-    let copied = until(SOON, || {
-        let _ = std::fs::remove_dir_all(to);
-        (from.join("members.json").exists() && succeeds("cp", "-a") && succeeds("diff", "-rq")).then_some(())
-    });
+    let copied = until(SOON, || test_cluster::data_dir::try_copy(from, to).then_some(()));
     copied.await.expect("a consistent copy");
 }
 
