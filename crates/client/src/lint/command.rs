@@ -127,6 +127,15 @@ pub fn attached_script(body: &v1::Body) -> Option<&str> {
     body.attached.as_ref().map(|attached| attached.script.as_str()).filter(|script| !script.is_empty())
 }
 
+/// The text of the job's script, attached or local, if it is a shell script.
+pub fn shell_script_text(body: &v1::Body, here: &Path) -> Option<String> {
+    let (name, text) = match attached_script(body) {
+        Some(text) => (body.argv.first()?.as_str(), text.to_owned()),
+        None => script(body, here).and_then(|name| Some((name, beginning(name, here)?)))?,
+    };
+    slurm_usage::is_of_a_shell(body, name, &text).then_some(text)
+}
+
 /// What shows in the job's script and in the options before it. `file` as in `of_scripts`.
 fn of_file(body: &v1::Body, file: Option<(&str, &str)>, place: &SubmitContext) -> Vec<String> {
     let link_dir = |program: &str| {

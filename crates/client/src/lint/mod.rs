@@ -1,5 +1,6 @@
 //! Mistakes in a job's command that show before it is submitted, and what to write instead.
 
+mod accelerate;
 pub(crate) mod command;
 pub mod corrections;
 mod ignored_directives;
@@ -31,7 +32,9 @@ pub fn check_command(spec: &v1::JobSpec) -> Result<Vec<String>, Failure> {
     // What stands behind a script is its own.
     options.truncate(Line::read(&options).map_or(options.len(), |line| line.next));
     let Some(body) = of_machines(spec) else {
-        return Ok(spec.body.as_ref().map(|body| in_an_image(body, &options)).unwrap_or_default());
+        let mut hints = spec.body.as_ref().map(|body| in_an_image(body, &options)).unwrap_or_default();
+        hints.extend(accelerate::missing_flags_hint(spec, spec.body.as_ref().and_then(command::attached_script)));
+        return Ok(hints);
     };
     let path = std::env::var_os("PATH").unwrap_or_default();
     let Some(here) = begins_in(body) else { return Ok(Vec::new()) };
@@ -52,6 +55,7 @@ pub fn check_command(spec: &v1::JobSpec) -> Result<Vec<String>, Failure> {
     command::check_program(body, &place, starts_now)?;
     let mut told = command::lint_command(body, &place)?;
     told.extend(unexpanded_variables::in_options(&options));
+    told.extend(accelerate::missing_flags_hint(spec, command::shell_script_text(body, &here).as_deref()));
     Ok(told)
 }
 
