@@ -1,160 +1,240 @@
-"""Trains a checkpointing gang without retries through faults, and compares its weights with an undisturbed run.
+"""Interrupts a checkpointing job under each launcher, and checks that it loses no work.
 
-Gradients are summed by torch.distributed with gloo if python3 has torch, else by the ring of examples/digits.
+See docs/reference/launchers.md for the rows, the columns and the checks.
 """
 
 import argparse
+import contextlib
+import dataclasses
+import json
+import os
 import shutil
 import signal
 import sys
 import tempfile
-from collections.abc import Callable
+import time
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import NamedTuple
 
-from testbed import Testbed, until
+import network
+from interruptions import COMPLETION, MATRIX, RECOVERY, Column, Interruption
+from job import Job
+from launchers import LAUNCHERS, LOCAL_IMAGE, Launcher, Workload
+from testbed import ABORTED, Cluster, Failure, Testbed, require
 
-GANG = ("--nodes=2", "--gpus-per-node=8", "--ranks-per-node=1")
-
-
-class Event(NamedTuple):
-    kind: str
-    step: int
-    token: int
-    time: float
-
-
-def require(holds: object, otherwise: str) -> None:
-    if not holds:
-        raise RuntimeError(otherwise)
+MIN_GRACE = 16
+PYTHON_PROBE = """
+import importlib.util, json, sys
+print(json.dumps([sys.executable, sys.prefix, sys.base_prefix, bool(importlib.util.find_spec("torch"))]))
+"""
 
 
-class Run:
-    def __init__(self, bed: Testbed, name: str, *steps: str) -> None:
-        self.bed, self.dir = bed, bed.dir / name
-        self.dir.mkdir()
-        (self.dir / "events").touch()
-        worker = (sys.executable, "-B", str(Path(__file__).with_name("worker.py")), str(self.dir), *steps)
-        self.job = bed.ares("submit", *GANG, "--retries=0", "--priority-class=low", "--", *worker)
+class Table:
+    def __init__(self, launchers: Sequence[Launcher], interruptions: Sequence[Interruption], outage: int) -> None:
+        self.launchers, self.interruptions, self.outage = launchers, [*interruptions, COMPLETION], outage
+        self.cells: dict[tuple[Launcher, Interruption], str] = {}
 
-    def events(self, *kinds: str) -> list[Event]:
-        rows = [line.split() for line in (self.dir / "events").read_text().split("\n")[:-1]]
-        return [Event(row[0], int(row[1]), int(row[2]), float(row[3])) for row in rows if row[0] in kinds]
+    def record(self, launcher: Launcher, interruption: Interruption, failure: str | None) -> None:
+        self.cells[launcher, interruption] = "FAIL" if failure else "ok"
+        if failure:
+            print(f"FAIL: {launcher.name}, {interruption.name}: {failure}", flush=True)
 
-    def await_next(self, kind: str) -> Event:
-        seen = len(self.events(kind))
-        until(f"rank 0 logs {kind}", lambda: self.events(kind)[seen:])
-        return self.events(kind)[seen]
+    def run(self, cluster: Cluster, workload: Workload, launchers: Sequence[Launcher]) -> None:
+        """Takes one job per launcher through all columns, since starting is costly. A job that fails is replaced."""
+        jobs: dict[Launcher, Job] = {}
+        retries = sum(interruption.expected.retries for interruption in self.interruptions)
+        try:
+            for interruption in self.interruptions:
+                if interruption.needs_network and not network.is_available():
+                    print(f"SKIPPED: {interruption.name}, which needs root, iproute2 and network namespaces")
+                    continue
+                new = [launcher for launcher in launchers if launcher not in jobs]
+                for launcher in new:
+                    try:
+                        jobs[launcher] = Job(cluster, workload, launcher, retries)
+                    except Failure as failure:
+                        self.record(launcher, interruption, str(failure))
+                if new and isinstance(cluster, Testbed):
+                    shutil.rmtree(cluster.dir / "backup", ignore_errors=True)
+                    cluster.ares("cluster", "snapshot", "save", str(cluster.dir / "backup"))
+                column = Column(cluster, list(jobs.values()), self.outage)
+                self.run_column(column, interruption)
+                for job in column.failures:
+                    jobs.pop(job.launcher).cancel()
+        finally:
+            if not isinstance(cluster, Testbed):
+                for job in jobs.values():
+                    job.cancel()
 
-    def node_of(self, rank: int) -> str:
-        return str(self.bed.json("show", self.job)["placement"][rank]["node"])
+    def run_column(self, column: Column, interruption: Interruption) -> None:
+        column.each(Job.begin_cell)
+        start = time.time()
+        try:
+            if len(column.failures) < len(column.jobs):
+                interruption.inject(column)
+        except Failure as failure:
+            column.failures = dict.fromkeys(column.jobs, str(failure)) | column.failures
+        column.each(lambda job: job.check(interruption.expected))
+        for job in column.jobs:
+            problem = column.failures.get(job)
+            self.record(job.launcher, interruption, problem and f"{problem} [{job.dir.name}]")
+        losses = [job.seconds_lost(start) for job in column.jobs if job not in column.failures]
+        summary = f"{interruption.name}: {len(losses)} of {len(column.jobs)} passed in {time.time() - start:.0f} s"
+        print(f"{summary}, delayed by up to {max(losses):.0f} s" if losses else summary, flush=True)
 
-    def result(self) -> str:
-        self.bed.ares("wait", self.job)
-        return (self.dir / "result").read_text()
-
-    def node_dies(self) -> None:
-        node = self.node_of(1)
-        self.bed.power_off(node)
-        self.await_next("resumed")
-        text = self.bed.json("show", self.job)["attempts"][-1]["text"]
-        require(node in text and "fenced" in text, f"the attempt does not blame {node}: {text}")
-        require(f"node {node}" in self.bed.ares("audit") and "fenced" in self.bed.ares("audit"), "no audit record")
-        self.bed.power_on(node)
-
-    def agent_hangs(self) -> None:
-        node = self.node_of(0)
-        self.bed.processes[node].send_signal(signal.SIGSTOP)
-        self.await_next("resumed")
-        self.bed.processes[node].wait()
-        self.bed.power_on(node)
-
-    def outage(self) -> None:
-        self.bed.kill_replica()
-        for _ in range(3):
-            self.await_next("recorded")
-        self.bed.start_replica()
-
-    def node_restarts_during_outage(self) -> None:
-        node = self.node_of(0)
-        self.bed.kill_replica()
-        recorded = self.await_next("recorded")
-        self.bed.power_off(node)
-        self.bed.power_on(node)
-        self.bed.start_replica()
-        require(self.await_next("resumed").step >= recorded.step, "a checkpoint that the node had recorded was lost")
-
-    def preemption(self) -> None:
-        self.bed.ares("submit", *GANG, "--priority-class=urgent", "--", "sleep", "1")
-        self.await_next("resumed")
-
-    def restore(self) -> None:
-        bed = self.bed
-        peer = bed.json("cluster", "members")[0]["peer"]
-        bed.kill_replica()
-        bed.data = bed.dir / "restored"
-        addresses = (f"--listen={bed.env['ARES_SERVER']}", f"--peer-listen={peer}")
-        bed.ares("cluster", "snapshot", "restore", str(bed.dir / "backup"), f"--dir={bed.data}", *addresses)
-        bed.start_replica()
-
-    def survive(self, fault: Callable[[], None], restarts: int) -> None:
-        """Prints how long the fault delayed the training, at its usual pace."""
-        before, attempts = self.events("step")[-1], len(self.events("resumed"))
-        fault()
-        self.bed.await_nodes()
-        self.await_next("replicated")
-        steps = self.events("step")
-        pace = (steps[16].time - steps[0].time) / 16
-        lost = steps[-1].time - before.time - (steps[-1].step - before.step) * pace
-        name, restarted = fault.__name__.replace("_", " "), len(self.events("resumed")) - attempts
-        print(f"{name:<28} {max(lost, 0):5.1f} s lost, restarts: {restarted}", flush=True)
-        require(restarted == restarts, f"{name}: expected {restarts} restarts")
-
-    def check_events(self) -> None:
-        token = acknowledged = 0
-        for event in self.events("step", "replicated", "resumed"):
-            require(event.token >= token, f"two attempts ran at once: {event}")
-            require(event.step >= acknowledged, f"checkpoint {acknowledged} was lost: {event}")
-            token, acknowledged = event.token, event.step if event.kind == "replicated" else acknowledged
+    def __str__(self) -> str:
+        rows = [["launcher", *(interruption.name for interruption in self.interruptions)]]
+        for launcher in self.launchers:
+            rows.append([launcher.name, *(self.cells.get((launcher, column), "-") for column in self.interruptions)])
+        widths = [max(len(row[i]) for row in rows) for i in range(len(rows[0]))]
+        return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
 
 
-def train(bed: Testbed) -> None:
-    bed.start()
-    bed.ares("policy", "set", "--lease=unlimited", "--min-run=0s")
-    bed.ares("priority", "create", "low", "--value=0", "--preemptible")
-    bed.ares("priority", "create", "urgent", "--value=100", "--preempts")
-    run = Run(bed, "disturbed")
-    bed.ares("cluster", "snapshot", "save", str(bed.dir / "backup"))
-    until("the gang trains", lambda: run.events("step")[17:])
-    run.survive(run.node_dies, 1)
-    run.survive(run.outage, 0)
-    run.survive(run.preemption, 1)
-    run.survive(run.node_restarts_during_outage, 1)
-    run.survive(run.restore, 0)
-    run.survive(run.agent_hangs, 1)
-    run.survive(run.preemption, 1)
-    (run.dir / "stop").touch()
-    result = run.result()
-    run.check_events()
-    steps, backend, weights = result.split()
-    require(Run(bed, "undisturbed", steps).result() == result, "the weights differ from an undisturbed run")
-    bed.ares("verify")
-    print(f"VALID: {steps} steps over {backend}, weights {weights[:16]} as in an undisturbed run")
+def parse_args() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="jepsen-style-tests/run training", description=__doc__)
+    add = parser.add_argument
+    rows, columns = [row.name for row in LAUNCHERS], [column.name for column in MATRIX + RECOVERY]
+    add("--launchers", nargs="+", choices=rows, default=rows, metavar="NAME", help="any of: %(choices)s")
+    add("--interruptions", nargs="+", choices=columns, metavar="NAME", help="any of: %(choices)s")
+    add(
+        "--environment",
+        type=Path,
+        default=os.environ.get("ARES_TRAINING_ENV"),
+        metavar="DIR",
+        help="venv or conda environment with torch, accelerate and uv (default: ARES_TRAINING_ENV, or search PATH)",
+    )
+    add("--backend", choices=("ring", "gloo", "nccl"), help="default: nccl on real GPUs, gloo with torch, else ring")
+    add("--grace", type=int, default=72, metavar="SECONDS", help="a slow save takes half of it (default: %(default)s)")
+    add("--outage", type=int, default=75, metavar="SECONDS", help="of the replica or an agent (default: %(default)s)")
+    add("--fence-after", type=int, default=45, metavar="SECONDS", help="default: 45, as for a replica")
+    add("--parallel", type=int, default=len(rows), metavar="N", help="launchers to test at a time (default: all)")
+    add("--nodes", type=int, choices=(1, 2), default=2, help="nodes for a job's two ranks (default: %(default)s)")
+    add = parser.add_argument_group("acceptance test").add_argument
+    add("--existing-cluster", type=Path, metavar="DIR", help="test your own cluster, whose nodes share this directory")
+    add("--image", help="registry image for the launcher `image`")
+    add("--step-image", metavar="IMAGE", help="srun's --container-image for the launcher `step-container`")
+    add("--submit-option", action="append", default=[], metavar="OPTION", help="as in --submit-option=--tenant=ops")
+    args = parser.parse_args()
+    if args.grace < MIN_GRACE or args.parallel < 1:
+        parser.error(f"--grace must be at least {MIN_GRACE}, and --parallel at least 1")
+    if args.environment and not (args.environment / "bin/python3").exists():
+        parser.error(f"{args.environment} has no bin/python3")
+    if args.existing_cluster:
+        default = [column.name for column in MATRIX if not column.needs_testbed]
+        if not set(args.interruptions or ()) <= set(default):
+            parser.error(f"an existing cluster supports only these interruptions: {', '.join(default)}")
+        if not args.existing_cluster.is_dir():
+            parser.error(f"{args.existing_cluster} is not a directory")
+    else:
+        # It only stands in for preemption.
+        default = [name for name in columns if name != "requeue"]
+        if args.image or args.step_image:
+            parser.error("--image and --step-image need --existing-cluster")
+    args.interruptions = args.interruptions or default
+    return args
+
+
+def create_workload(args: argparse.Namespace, directory: Path) -> Workload:
+    cluster = Cluster()
+    programs = [directory / "bin", *([args.environment.resolve() / "bin"] if args.environment else [])]
+    path = os.pathsep.join([*map(str, programs), os.environ["PATH"]])
+    python = shutil.which("python3", path=path) or sys.executable
+    python, prefix, base_prefix, has_torch = json.loads(cluster.run(python, "-c", PYTHON_PROBE))
+    gpu_nodes = [node for node in cluster.json("nodes") if node["gpus"]] if args.existing_cluster else []
+    has_real_gpus = any(not node["simulated"] for node in gpu_nodes)
+    backend = args.backend or ("nccl" if has_real_gpus else "gloo" if has_torch else "ring")
+    require(has_torch or backend == "ring", f"{backend} needs torch, which {python} lacks: use --environment")
+    if not has_torch and not args.backend:
+        print("SKIPPED: DataLoader and gloo, which need torch")
+    read_only = sorted({prefix, base_prefix, cluster.binary})
+    workload = Workload(
+        dir=directory,
+        ares=cluster.binary,
+        python=python,
+        prefix=prefix,
+        path=path,
+        backend=backend,
+        nodes=args.nodes,
+        gpus=bool(gpu_nodes),
+        grace=args.grace,
+        mounts=[*(f"{source}:{source}:ro" for source in read_only), f"{directory}:{directory}"],
+        image=args.image,
+        step_image=args.step_image,
+        options=args.submit_option,
+    )
+    workload.install()
+    if not args.existing_cluster:
+        workload.build_images()
+    return workload
+
+
+@contextlib.contextmanager
+def open_cluster(args: argparse.Namespace, workload: Workload, launchers: Sequence[Launcher]) -> Iterator[Cluster]:
+    if args.existing_cluster:
+        yield Cluster()
+        return
+    # Outside the workload's directory, so that containers do not see the agents' files.
+    root = workload.dir.parent
+    bed = Testbed(root / f"c{len(list(root.iterdir()))}", args.fence_after)
+    try:
+        if any(launcher.name == "image" for launcher in launchers):
+            bed.import_image(workload.dir / "rootfs.tar", LOCAL_IMAGE)
+        bed.start()
+        yield bed
+        bed.ares("verify")
+    finally:
+        bed.stop()
+
+
+def run_table(args: argparse.Namespace, workload: Workload, table: Table) -> None:
+    available = []
+    for launcher in table.launchers:
+        if missing := workload.missing(launcher):
+            print(f"SKIPPED: the launcher {launcher.name}, which needs {missing}")
+        else:
+            available.append(launcher)
+    try:
+        for start in range(0, len(available), args.parallel):
+            batch = available[start : start + args.parallel]
+            with open_cluster(args, workload, batch) as cluster:
+                table.run(cluster, workload, batch)
+    finally:
+        print(f"\n{table}\n", flush=True)
+
+
+def run(args: argparse.Namespace, workload: Workload) -> None:
+    launchers = [launcher for launcher in LAUNCHERS if launcher.name in args.launchers]
+    with_gpus = dataclasses.replace(workload, gpus=True)
+    results: list[str] = []
+    for rows, columns, variant in ((launchers, MATRIX, workload), (launchers[:1], RECOVERY, with_gpus)):
+        if selected := [column for column in columns if column.name in args.interruptions]:
+            table = Table(rows, selected, args.outage)
+            run_table(args, variant, table)
+            results += table.cells.values()
+    require(results, "no cell ran")
+    require("FAIL" not in results, f"{results.count('FAIL')} of {len(results)} cells failed")
+    print(f"VALID: {len(results)} cells over {workload.backend}")
+
+
+def abort(*_: object) -> None:
+    ABORTED.set()
+    sys.exit("INVALID: interrupted")
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="jepsen-style-tests/run training", description=__doc__)
-    parser.add_argument("--fence-after", type=int, default=45, metavar="SECONDS", help="default: 45, as for a replica")
-    fence_after = parser.parse_args().fence_after
-    bed = Testbed(Path(tempfile.mkdtemp(prefix="ares-training-")).resolve(), fence_after)
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    args = parse_args()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, abort)
+    if not args.existing_cluster:
+        for name in [name for name in os.environ if name.startswith("ARES_") and name != "ARES_BIN"]:
+            del os.environ[name]
+    root = Path(tempfile.mkdtemp(prefix="ares-training-", dir=args.existing_cluster)).resolve()
+    (root / "jobs").mkdir()
     try:
-        train(bed)
-    except RuntimeError as error:
-        sys.exit(f"INVALID: {error}. Logs are in {bed.dir}")
-    finally:
-        bed.stop()
-    shutil.rmtree(bed.dir)
+        run(args, create_workload(args, root / "jobs"))
+    except Failure as failure:
+        sys.exit(f"INVALID: {failure}. Logs are in {root}")
+    shutil.rmtree(root)
 
 
 if __name__ == "__main__":

@@ -1,87 +1,181 @@
-"""One rank of a gang that trains the digits model, records checkpoints and deletes older ones.
+"""One of two ranks that train with data loader workers and record checkpoints. Usage: worker.py BACKEND ARES
 
-Usage: worker.py DIR [STEPS]. Without STEPS it trains slowly until DIR/stop exists. Like any real rank, it crashes when
-it loses a peer. Rank 0 appends its events to DIR/events.
+It saves on SIGUSR1, and saves and exits on SIGTERM. Like any real rank, it crashes when it loses its peer. It logs to
+TOKEN-RANK.events in the working directory, where the test controls it with these files:
+
+  save       record a checkpoint
+  crash      rank 1 kills itself
+  finish     exit successfully
+  save-time  seconds from SIGTERM until the checkpoint is complete
+  linger     after that checkpoint, stay alive until killed
 """
 
-import hashlib
+import dataclasses
+import fcntl
 import importlib
-import importlib.util
+import itertools
+import json
 import os
-import pickle
-import random
+import signal
 import subprocess
 import sys
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
+from typing import TextIO
 
-STEP_INTERVAL = 0.25
-CHECKPOINT_STEPS = 8
-BATCH_SIZE = 16
-PEER_TIMEOUT = 300
+from model import WORLD_SIZE, Model, Shard
+
+STEP_INTERVAL = 0.5
+MAX_STEPS = 1_000_000
+LOADER_WORKERS = 2
+PEER_TIMEOUT = 600
+# torchrun's own store listens on MASTER_PORT.
+RING_PORT_OFFSET = -10_000
+
+if "OMPI_COMM_WORLD_RANK" in os.environ:
+    RANK_VARIABLES = ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_LOCAL_RANK")
+elif "SLURM_STEP_ID" in os.environ and "TORCHELASTIC_RUN_ID" not in os.environ:
+    RANK_VARIABLES = ("SLURM_PROCID", "SLURM_LOCALID")
+else:
+    RANK_VARIABLES = ("RANK", "LOCAL_RANK")
+RANK, LOCAL_RANK = (int(os.environ[name]) for name in RANK_VARIABLES)
+TOKEN = int(os.environ["ARES_FENCING_TOKEN"])
+
+AllReduce = Callable[[list[float]], list[float]]
 
 
-def connect(rank: int, size: int) -> tuple[str, Callable[[list[float]], list[float]]]:
-    """Returns the backend's name and its all-reduce."""
-    if importlib.util.find_spec("torch") is None:
-        master = (os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
-        identity = {"token": os.environ["ARES_FENCING_TOKEN"]}
-        ring = importlib.import_module("ring").join(rank, size, master, identity, PEER_TIMEOUT, PEER_TIMEOUT)
-        return "ring", ring.all_reduce
+def log(kind: str, step: int = 0, detail: str = "") -> None:
+    with open(f"{TOKEN}-{RANK}.events", "a") as events:
+        events.write(json.dumps([time.time(), TOKEN, RANK, kind, step, detail]) + "\n")
+
+
+def take_request(name: str) -> bool:
+    try:
+        os.unlink(name)
+    except FileNotFoundError:
+        return False
+    return True
+
+
+def handle_signals() -> dict[int, float]:
+    """Returns the flags that the handlers set: the time at which each signal first arrived."""
+    received: dict[int, float] = {}
+    for number in (signal.SIGTERM, signal.SIGUSR1):
+        signal.signal(number, lambda number, _: received.setdefault(number, time.monotonic()))
+    return received
+
+
+def log_signals() -> None:
+    """Logs every delivery. A Python handler would run only once for all that arrive during a collective."""
+    reader, writer = os.pipe()
+    os.set_blocking(writer, False)
+    signal.set_wakeup_fd(writer)
+
+    def read() -> None:
+        while True:
+            log(signal.Signals(os.read(reader, 1)[0]).name)
+
+    threading.Thread(target=read, daemon=True).start()
+
+
+def fork_loader(steps: range) -> TextIO:
+    reader, writer = os.pipe()
+    if os.fork() == 0:
+        try:
+            os.close(reader)
+            for step in steps:
+                os.write(writer, f"{Shard(RANK)[step]}\n".encode())
+        finally:
+            os._exit(0)
+    os.close(writer)
+    return os.fdopen(reader)
+
+
+def load_samples(backend: str, steps: range) -> Iterator[list[float]]:
+    if backend == "ring":
+        pipes = [fork_loader(steps[worker::LOADER_WORKERS]) for worker in range(LOADER_WORKERS)]
+        return (json.loads(pipe.readline()) for pipe in itertools.cycle(pipes))
+    data = importlib.import_module("torch.utils.data")
+    loader: Iterable[list[float]] = data.DataLoader(
+        Shard(RANK), batch_size=None, sampler=steps, num_workers=LOADER_WORKERS
+    )
+    return iter(loader)
+
+
+def connect_ring() -> AllReduce:
+    master = (os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]) + RING_PORT_OFFSET)
+    ring = importlib.import_module("ring").join(RANK, WORLD_SIZE, master, {"token": TOKEN}, PEER_TIMEOUT, PEER_TIMEOUT)
+    all_reduce: AllReduce = ring.all_reduce
+    return all_reduce
+
+
+def connect_torch(backend: str) -> AllReduce:
     torch = importlib.import_module("torch")
-    os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
-    torch.distributed.init_process_group("gloo")
+    if backend == "nccl":
+        torch.cuda.set_device(LOCAL_RANK)
+    torch.distributed.init_process_group(backend, rank=RANK, world_size=WORLD_SIZE)
 
     def all_reduce(values: list[float]) -> list[float]:
-        tensor = torch.tensor(values, dtype=torch.float64)
+        tensor = torch.tensor(values, dtype=torch.float64, device="cuda" if backend == "nccl" else "cpu")
         torch.distributed.all_reduce(tensor)
         return list(tensor.tolist())
 
-    return "gloo", all_reduce
+    return all_reduce
 
 
-def log(directory: Path, kind: str, step: int) -> None:
-    if os.environ["RANK"] == "0":
-        with (directory / "events").open("a") as events:
-            events.write(f"{kind} {step} {os.environ['ARES_FENCING_TOKEN']} {time.monotonic()}\n")
+def save(model: Model, ares: str, not_before: float = 0) -> None:
+    """Every rank writes and renames a file. Rank 0 records its own, and deletes older ones once that is replicated."""
+    path = Path(f"{TOKEN}-{model.step}.ckpt{RANK}").resolve()
+    partial = Path(f"{path}.partial")
+    partial.write_text(json.dumps(dataclasses.asdict(model)))
+    time.sleep(max(0, not_before - time.monotonic()))
+    partial.rename(path)
+    if RANK == 0:
+        done = subprocess.run([ares, "checkpoint", "done", path], capture_output=True, text=True)
+        if done.returncode:
+            sys.exit(f"ares checkpoint done exited with {done.returncode}: {done.stderr}")
+        log("recorded" if done.stderr else "replicated", model.step)
+        if not done.stderr:
+            for older in set(path.parent.glob("*.ckpt0")) - {path}:
+                older.unlink()
 
 
-def save(directory: Path, step: int, model: object) -> None:
-    path = directory / f"{step}-{os.environ['ARES_FENCING_TOKEN']}.ckpt"
-    path.write_bytes(pickle.dumps((step, model)))
-    notice = subprocess.run(["ares", "checkpoint", "done", path], check=True, capture_output=True).stderr
-    log(directory, "recorded" if notice else "replicated", step)
-    if not notice:
-        for older in set(directory.glob("*.ckpt")) - {path}:
-            older.unlink()
-
-
-def main(directory: Path, steps: int) -> None:
-    sys.path.append(str(Path(__file__).resolve().parents[2] / "examples/digits"))
-    digits = importlib.import_module("train")
-    rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-    shard = digits.read_shard(digits.DATA, rank, size)
+def main(backend: str, ares: str) -> None:
+    # Loader workers inherit the lock, so the test can detect survivors on other hosts.
+    fcntl.flock(os.open(f"{TOKEN}-{RANK}.lock", os.O_CREAT | os.O_RDWR, 0o666), fcntl.LOCK_EX)
     restore = os.environ.get("ARES_RESTORE_FROM")
-    step, model = pickle.loads(Path(restore).read_bytes()) if restore else (0, digits.Model(random.Random(1)))
-    backend, all_reduce = connect(rank, size)
-    log(directory, "resumed", step)
-    stop = 0.0
-    while not stop:
-        step += 1
-        batch = random.Random(step).sample(range(shard.train_total), BATCH_SIZE)
-        gradient, _ = model.gradient([shard.train[image] for image in batch if image in shard.train])
-        *gradient, stop = all_reduce([*gradient, float(step == steps or (directory / "stop").exists())])
-        model.step([value / BATCH_SIZE for value in gradient], 0.03)
-        log(directory, "step", step)
-        if rank == 0 and not steps:
-            time.sleep(STEP_INTERVAL)
-            if step % CHECKPOINT_STEPS == 0:
-                save(directory, step, model)
-    if rank == 0:
-        weights = hashlib.sha256(repr((model.hidden, model.output)).encode()).hexdigest()
-        (directory / "result").write_text(f"{step} {backend} {weights}")
+    model = Model(**json.loads(Path(restore).read_text())) if restore else Model()
+    received = handle_signals()
+    samples = load_samples(backend, range(model.step, MAX_STEPS))
+    log_signals()
+    all_reduce = connect_ring() if backend == "ring" else connect_torch(backend)
+    log("resumed", model.step, os.environ["ARES_NODE"])
+    for sample in samples:
+        flags = (signal.SIGTERM in received, signal.SIGUSR1 in received, RANK == 0 and take_request("finish"))
+        *gradient, terminated, warned, finished = all_reduce([*model.gradient(sample), *map(float, flags)])
+        model.update(gradient)
+        log("step", model.step, model.digest())
+        if finished:
+            return
+        if terminated == WORLD_SIZE:
+            save(model, ares, received[signal.SIGTERM] + float(Path("save-time").read_text()))
+            log("saved", model.step)
+            while Path("linger").exists():
+                log("lingering")
+                time.sleep(STEP_INTERVAL)
+            return
+        if warned == WORLD_SIZE:
+            del received[signal.SIGUSR1]
+            save(model, ares)
+            log("warned", model.step)
+        elif RANK == 0 and take_request("save"):
+            save(model, ares)
+        elif RANK == 1 and take_request("crash"):
+            signal.raise_signal(signal.SIGKILL)
+        time.sleep(STEP_INTERVAL)
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), int(sys.argv[2]) if sys.argv[2:] else 0)
+    main(*sys.argv[1:])
