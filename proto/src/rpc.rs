@@ -141,6 +141,7 @@ impl Rpc {
 
             Rpc::JobsCancelJob
             | Rpc::JobsCancelTasks
+            | Rpc::JobsKillJob
             | Rpc::JobsHoldJob
             | Rpc::JobsReleaseJob
             | Rpc::JobsHoldTasks

@@ -132,6 +132,7 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
             }
             Command::SubmitJob(Box::new(submit))
         }
+        Op::Cancel { pick: nth } if nth % 3 == 0 => Command::Kill { job: pick(&jobs, *nth)?, ranges: Vec::new() },
         Op::Cancel { pick: nth } => Command::Cancel { job: pick(&jobs, *nth)? },
         Op::Steer { pick: nth, how } => {
             let job = pick(&jobs, *nth)?;
@@ -149,7 +150,11 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
                 // Of an array or its tasks, mostly.
                 3 if nth % 4 > 0 && array.is_some() => {
                     let ranges = vec![(0, u32::from(nth % 3)), (5, 5 + u32::from(nth % 8))];
-                    Command::CancelTasks { array: state.body_id(job), ranges }
+                    if nth % 5 == 0 {
+                        Command::Kill { job: array?, ranges }
+                    } else {
+                        Command::CancelTasks { array: array?, ranges }
+                    }
                 }
                 3 => {
                     let order = NewOrder {

@@ -7,6 +7,7 @@ pub(super) mod explain;
 pub(super) mod feasibility;
 pub(super) mod filter;
 pub(super) mod history;
+mod kill;
 mod lease_extension;
 mod pagination;
 pub(super) mod planned_starts;
@@ -100,6 +101,16 @@ impl v1::jobs_server::Jobs for Api {
         let ranges = ranges.iter().map(|range| (range.first, range.last)).collect();
         self.commit(Some(id), user, Command::CancelTasks { array: JobId(array_job_id), ranges }).await?;
         Ok(Response::new(v1::CancelTasksReply {}))
+    }
+
+    async fn kill_job(&self, request: Request<v1::KillJobRequest>) -> Result<Response<v1::KillJobReply>, Status> {
+        let (person, v1::KillJobRequest { request_id, job_id, user, ranges }) = requests::split_caller(request);
+        let job = JobId(job_id);
+        let (id, user) = self.owner(person, &request_id, job, &user)?;
+        let ranges: Vec<_> = ranges.iter().map(|range| (range.first, range.last)).collect();
+        let before = self.replica.state();
+        self.commit(Some(id), user, Command::Kill { job, ranges: ranges.clone() }).await?;
+        Ok(Response::new(v1::KillJobReply { warning: kill::warning(&before, job, &ranges).unwrap_or_default() }))
     }
 
     async fn hold_job(&self, request: Request<v1::SteerJobRequest>) -> Result<Response<v1::SteerJobReply>, Status> {

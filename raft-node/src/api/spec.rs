@@ -10,7 +10,8 @@ use statemachine::nodes::selector::{GpuMemory, Selector};
 use statemachine::record::{Array, Counts, FederationPolicy, Job, ShareRequest, ShareSize};
 use statemachine::settings::LEVEL_1_LEASE_TTL_MS;
 use statemachine::spec::{
-    After, AfterKind, Body, Container, JobOptions, JobSpec, MAX_NICE, Mount, Retry, Shape, StallLimits, Warning,
+    After, AfterKind, Body, Container, JobOptions, JobSpec, MAX_NICE, Mount, Retry, Shape, SignalScope, StallLimits,
+    Warning,
 };
 use statemachine::{JobId, State};
 use tonic::Status;
@@ -71,6 +72,9 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
         input,
         gpu_indexes,
         no_rank_variables,
+        signal_scope,
+        batch_signal,
+        auto_rank_variables,
         terminal,
         warning,
         attached,
@@ -140,6 +144,10 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
     } else if shape.min_gpu_mem_mib > 0 && spec.shape.gpus_per_rank == 0 {
         fields.refuse("shape.min_gpu_mem_mib", "set without GPUs; ask for at least one GPU");
     }
+    let signal_scope = read_signal_scope(&signal_scope, &mut fields);
+    if auto_rank_variables && no_rank_variables {
+        fields.refuse("body.auto_rank_variables", "cannot be combined with no_rank_variables");
+    }
     let attached = attachments::from_proto(attached, &mut fields);
     let upload = upload.map(|upload| uploads::from_proto(upload, &cwd, level, &mut fields));
     if upload.is_some() {
@@ -161,6 +169,9 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
             input,
             gpu_indexes,
             no_rank_variables,
+            signal_scope,
+            batch_signal,
+            auto_rank_variables,
             container,
             terminal,
             warning: Warning { signal, before_ms: warning.before_ms },
@@ -459,6 +470,9 @@ fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>) -> v1::Jo
             input: body.input,
             gpu_indexes: body.gpu_indexes,
             no_rank_variables: body.no_rank_variables,
+            signal_scope: signal_scope(body),
+            batch_signal: body.batch_signal,
+            auto_rank_variables: body.auto_rank_variables,
             mounts: mounts(&body.container),
             workdir: body.container.workdir.clone(),
             container_env: names(&body.container.env),
@@ -506,6 +520,26 @@ fn names(env: &BTreeMap<String, String>) -> HashMap<String, String> {
 pub(super) fn warning(body: &Body) -> Option<v1::Warning> {
     let Warning { signal, before_ms } = body.warning;
     (signal > 0).then(|| v1::Warning { signal: u32::from(signal), before_ms })
+}
+
+fn read_signal_scope(name: &str, fields: &mut FieldErrors) -> SignalScope {
+    match name {
+        "" | "auto" => SignalScope::Auto,
+        "first" => SignalScope::First,
+        "all" => SignalScope::All,
+        _ => {
+            fields.refuse("body.signal_scope", format!("{name:?}; expected auto, first or all"));
+            SignalScope::Auto
+        }
+    }
+}
+
+pub(super) fn signal_scope(body: &Body) -> String {
+    match body.signal_scope {
+        SignalScope::Auto => String::new(),
+        SignalScope::First => "first".to_owned(),
+        SignalScope::All => "all".to_owned(),
+    }
 }
 
 /// 0: the job takes a fixed number of GPUs.

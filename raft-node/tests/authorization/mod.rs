@@ -80,9 +80,8 @@ impl<'a> Caller<'a> {
         let session = async || self.site.session().await;
         // Requests that begin with the same fields share an arm.
         match rpc {
-            JobsCancelJob | JobsHoldJob | JobsReleaseJob | JobsRequeueJob | JobsUpdateJob | JobsResubmitJob => {
-                self.send(rpc, v1::SteerJobRequest { request_id, job_id, user }).await
-            }
+            JobsCancelJob | JobsKillJob | JobsHoldJob | JobsReleaseJob | JobsRequeueJob | JobsUpdateJob
+            | JobsResubmitJob => self.send(rpc, v1::SteerJobRequest { request_id, job_id, user }).await,
             JobsCancelTasks | JobsHoldTasks | JobsReleaseTasks => {
                 self.send(rpc, v1::SteerJobRequest { request_id, job_id, ..Default::default() }).await
             }

@@ -47,7 +47,7 @@ pub fn of_rpc(rpc: Rpc) -> Access {
         // WatchJob: with a permit for the output.
         JobsCancelJob | JobsCancelTasks | JobsHoldJob | JobsReleaseJob | JobsHoldTasks | JobsReleaseTasks
         | JobsRequeueJob | JobsUpdateJob | JobsWatchJob | LocksKeepAlive | LocksEndSession | LocksAcquire | LocksRelease
-        | EtcdLeaseLeaseRevoke | EtcdLeaseLeaseKeepAlive => Access::OwnerOr(Operator),
+        | JobsKillJob | EtcdLeaseLeaseRevoke | EtcdLeaseLeaseKeepAlive => Access::OwnerOr(Operator),
         JobsPermitSteps => Access::OwnerOr(Admin),
         JobsResubmitJob => Access::OwnerOnly,
         JobsRecordCheckpoint => Access::Attempt,
@@ -89,9 +89,9 @@ pub fn of_route(method: &str, path: &str) -> (Access, &'static str) {
         | ("get", ["nodes" | "tenants" | "priorities" | "reservations" | "report" | "metrics", ..])
         | ("get", ["policy" | "keys" | "events"]) => (Access::AtLeast(Viewer), ""),
         ("post", ["jobs" | "preview"]) => (Access::AtLeast(User), r#"{"command": ["true"], "gpus": 1}"#),
-        ("post", ["jobs", _, "cancel" | "hold" | "release" | "requeue"]) => (owner, ""),
+        ("post", ["jobs", _, "cancel" | "kill" | "hold" | "release" | "requeue"]) => (owner, ""),
         ("post", ["jobs", _, "update"]) => (owner, r#"{"nice": 1}"#),
-        ("post", ["jobs", _, "cancel-tasks"]) => (owner, r#"{"indexes": [[0, 0]]}"#),
+        ("post", ["jobs", _, "cancel-tasks" | "kill-tasks"]) => (owner, r#"{"indexes": [[0, 0]]}"#),
         ("post", ["jobs", _, "resubmit"]) => (Access::OwnerOnly, "{}"),
         ("post", ["nodes", _, "drain"]) => (operator, r#"{"reason": "a fan"}"#),
         ("post", ["nodes", _, "resume"]) | ("delete", ["tenants" | "priorities" | "reservations", _]) => (operator, ""),

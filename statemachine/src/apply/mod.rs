@@ -38,7 +38,7 @@ use crate::storage::codec::DecodedEntry;
 use auth::{invitation, revoke_machine, roles_and_tokens};
 use cluster::{feature_level, history_retention, license, policy, tenant, trace_cursor};
 use federation::partners;
-use jobs::{cancel, cancel_tasks, dependencies, hold, hold_tasks, update};
+use jobs::{cancel, cancel_tasks, dependencies, hold, hold_tasks, kill, update};
 use kv::{compact, lock, session, txn};
 use leases::{checkpoint, confirm_dead, expire, extend, grant, idle, preempt, report, stall, timeout};
 use nodes::{drain, gpu_drain, gpu_health, partition, reachability, register, remove, reservation};
@@ -206,6 +206,7 @@ impl State {
             Command::Invite(invite) => invitation::invite(self, &invite),
             Command::Accept(accept) => invitation::accept(self, &accept),
             Command::CancelTasks { array, ranges } => cancel_tasks::apply(self, ctx, array, &ranges),
+            Command::Kill { job, ranges } => kill::apply(self, ctx, job, &ranges),
             Command::HoldTasks { array, ranges, held } => hold_tasks::apply(self, ctx, array, &ranges, held),
             Command::SetPerson { name, role } => roles_and_tokens::set(self, ctx, &name, role),
             Command::CreateToken(create) => roles_and_tokens::create_token(self, ctx, &create),

@@ -91,6 +91,10 @@ impl Draft {
             Command::CancelTasks { array, ranges } => {
                 (job_of_other(state, actor, *array)?, format!("tasks {} cancelled", indexes(ranges)))
             }
+            Command::Kill { job, ranges } => {
+                let tasks = if ranges.is_empty() { String::new() } else { format!("tasks {} ", indexes(ranges)) };
+                (job_of_other(state, actor, *job)?, format!("{tasks}killed"))
+            }
             Command::HoldTasks { array, ranges, held } => {
                 let what = if *held { "held" } else { "released" };
                 (job_of_other(state, actor, *array)?, format!("tasks {} {what}", indexes(ranges)))

@@ -243,6 +243,12 @@ pub enum Command {
         token: Token,
         change: StallChange,
     },
+    /// Cancels a job without a grace period.
+    Kill {
+        job: JobId,
+        /// Inclusive ranges of array indexes; empty = the whole job.
+        ranges: Vec<(u32, u32)>,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -265,6 +271,7 @@ impl Command {
             Command::WarnIdle { .. } | Command::ReclaimIdle(_) => 3,
             Command::History(_) | Command::ExtendLeases { .. } | Command::RecordReachability { .. } => 3,
             Command::Stall { .. } => 3,
+            Command::Kill { .. } => 4,
             Command::ReserveUpload { .. } | Command::ConfirmUpload { .. } => 3,
             Command::ShutOut(_) => 2,
             Command::Note { .. } | Command::Txn(_) | Command::GpuAdmin { .. } | Command::SetLicense { .. } => 2,

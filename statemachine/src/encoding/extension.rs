@@ -169,6 +169,10 @@ pub const FIELDS: &[Field] = &[
     Field { number: 140, of: "SetPolicy", name: "stall_timeout_ms", level: 3 },
     Field { number: 141, of: "SetPolicy", name: "stall_startup_ms", level: 3 },
     Field { number: 142, of: "Consumption", name: "gpu_overrun_mib", level: 3 },
+    Field { number: 143, of: "Body", name: "signal_scope", level: 4 },
+    Field { number: 144, of: "Body", name: "batch_signal", level: 4 },
+    Field { number: 145, of: "Body", name: "auto_rank_variables", level: 4 },
+    Field { number: 146, of: "Lease", name: "killed", level: 4 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

@@ -333,6 +333,23 @@ pub struct Body {
     pub warning: Warning,
     #[serde(with = "Extension::<114>")]
     pub upload: Option<Box<Upload>>,
+    #[serde(with = "Extension::<143>")]
+    pub signal_scope: SignalScope,
+    /// The warning signal goes only to the first process of rank 0.
+    #[serde(with = "Extension::<144>")]
+    pub batch_signal: bool,
+    /// Like `no_rank_variables`, but only in an attempt with a single rank.
+    #[serde(with = "Extension::<145>")]
+    pub auto_rank_variables: bool,
+}
+
+/// Which processes of a rank get its stop and warning signals.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SignalScope {
+    #[default]
+    Auto,
+    First,
+    All,
 }
 
 /// A signal before the time limit, for the processes of each rank that catch it.

@@ -29,8 +29,8 @@ struct IndexEntries {
     bound: Option<JobId>,
 }
 
-/// The last fields are the TTL and whether it has an idle warning.
-type ShownLease = (Token, LeasePhase, Option<VerdictKind>, Option<Master>, u64, bool);
+/// The last fields are the TTL, whether it has an idle warning, and whether it was killed.
+type ShownLease = (Token, LeasePhase, Option<VerdictKind>, Option<Master>, u64, bool, bool);
 
 /// What the keyspace shows of a job, and what else a change must be compared by.
 #[derive(PartialEq, Eq)]
@@ -152,6 +152,7 @@ impl State {
                     lease.master,
                     lease.ttl_ms,
                     lease.idle_warning.is_some(),
+                    lease.killed,
                 )
             }),
             _ => None,

@@ -171,6 +171,10 @@ impl State {
         self.check_idle(token, lease)?;
         must(named, "lease_iff_running", || format!("lease {token} is not its task's"))?;
         must(token <= self.meta.token, "token_grows", || format!("lease {token} is above the counter"))?;
+        let is_stopped = || self.jobs.get(&lease.task.job).is_some_and(|job| self.is_stopped(&job.value));
+        must(!lease.killed || is_stopped(), "killed_is_cancelled", || {
+            format!("lease {token} is killed, but its job is not cancelled")
+        })?;
         let spec = self.jobs.get(&lease.task.job).map(|job| &job.value.spec);
         let gpus = lease.parts.iter().map(|part| part.gpu_order.len()).sum();
         let shape = spec.and_then(|spec| spec.shape_of(lease.parts.len(), gpus));

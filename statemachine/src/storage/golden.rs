@@ -313,6 +313,12 @@ fn records_are_encoded_as_they_were() {
     idle::records(&mut golden);
     gpu_shares::records(&mut golden);
     stalls::records(&mut golden);
+    golden.record("lease.killed", &Lease { killed: true, ..lease(LeasePhase::Running) });
+    for signal_scope in [crate::spec::SignalScope::First, crate::spec::SignalScope::All] {
+        golden.record(&format!("body.signal_scope.{signal_scope:?}"), &Body { signal_scope, ..body() });
+    }
+    golden.record("body.batch_signal", &Body { batch_signal: true, ..body() });
+    golden.record("body.auto_rank_variables", &Body { auto_rank_variables: true, ..body() });
     golden.check();
 }
 

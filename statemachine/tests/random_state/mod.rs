@@ -312,6 +312,7 @@ fn lease(random: &mut Random, job: JobId, node: NodeId) -> Lease {
         idle_warning: None,
         fetch: ImagePull::default(),
         stalled_since_wall_ms: 0,
+        killed: false,
     }
 }
 

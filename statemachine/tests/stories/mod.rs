@@ -15,6 +15,7 @@ mod gpu_shares;
 mod hold_tasks;
 mod holds;
 mod jobs;
+mod kill;
 mod limits;
 mod loans;
 mod machine_keys;

@@ -54,6 +54,8 @@ pub(super) fn desired_lease(
     let at_home = origin.and_then(|origin| origin.task.as_ref()).map(|(array, index, _)| (*array, *index));
     let (array, task_index) = job.element().map(|it| (it.array, it.index)).or(at_home).unwrap_or_default();
     let is_first_running = lease.parts[..at].iter().all(Part::all_exited);
+    let stop = stop(lease, part);
+    let kill = lease.killed && !stop.is_empty();
     Some(v1::DesiredLease {
         token: token.0,
         job_id: lease.task.job.0,
@@ -77,9 +79,11 @@ pub(super) fn desired_lease(
         mem_limit_mib: if state.meta.level < 2 { 0 } else { spec.shape.mem_mib_per_rank },
         limit_ms: spec.limit_ms,
         ttl_ms: lease.ttl_ms,
-        kill_grace_ms: spec.kill_grace_ms,
+        // Agents up to 0.3.0 ignore `kill`, but use this value if they have not sent the stop signal yet.
+        kill_grace_ms: if kill { 0 } else { spec.kill_grace_ms },
         go: lease.phase >= LeasePhase::Go,
-        stop: stop(lease, part),
+        stop,
+        kill,
         master_addr,
         master_port,
         job_name: name_inside(state, lease.task.job, job),

@@ -19,23 +19,28 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result<R
     if let Some((array, index)) = ownership::waiting_task(state, id) {
         return cancel_tasks::apply(state, ctx, array, &[(index, index)]);
     }
-    let job = ownership::live_job(state, ctx, id)?;
-    // A guest may have been stopped only from starting again.
-    if job.stop().is_some() && job.origin().is_none_or(|origin| origin.is_cancelled) {
-        return DONE;
+    if !is_cancelled(ownership::live_job(state, ctx, id)?) {
+        state.change_job(ctx, id, |state, ctx| stop_job(state, ctx, id));
     }
-    state.change_job(ctx, id, |state, ctx| {
-        let by = state.intern_user(ctx.actor);
-        let stop = Stop { by, rev: ctx.rev };
-        state.jobs.update(&id, |job| {
-            let rare = job.value.rare.get_or_insert_default();
-            rare.stop = Some(stop);
-            rare.origin.iter_mut().for_each(|origin| origin.is_cancelled = true);
-        });
-        state.begin_sweep(id);
-        stop_task(state, ctx, id, ctx.actor);
-    });
     DONE
+}
+
+pub(super) fn is_cancelled(job: &Job) -> bool {
+    // A guest may have been stopped only from starting again.
+    job.stop().is_some() && job.origin().is_none_or(|origin| origin.is_cancelled)
+}
+
+/// Must be called inside `change_job`.
+pub(super) fn stop_job(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) {
+    let by = state.intern_user(ctx.actor);
+    let stop = Stop { by, rev: ctx.rev };
+    state.jobs.update(&id, |job| {
+        let rare = job.value.rare.get_or_insert_default();
+        rare.stop = Some(stop);
+        rare.origin.iter_mut().for_each(|origin| origin.is_cancelled = true);
+    });
+    state.begin_sweep(id);
+    stop_task(state, ctx, id, ctx.actor);
 }
 
 /// Cancels tasks of arrays that were cancelled as a whole or in part, at most `steps` of them. Returns the steps that

@@ -6,6 +6,7 @@ pub(super) mod cancel_tasks;
 pub(super) mod dependencies;
 pub(super) mod hold;
 pub(super) mod hold_tasks;
+pub(super) mod kill;
 pub(super) mod ownership;
 pub(super) mod submit;
 pub(super) mod update;

@@ -314,6 +314,7 @@ fn build_lease(state: &State, place: &TaskPlacement, masks: &[u128], ttl_ms: u64
         idle_warning: None,
         fetch: ImagePull::default(),
         stalled_since_wall_ms: 0,
+        killed: false,
     }
 }
 

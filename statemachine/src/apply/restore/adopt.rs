@@ -80,6 +80,7 @@ fn rebuild(state: &State, id: JobId, token: Token, gang: &[(NodeId, PastPart)]) 
         idle_warning: None,
         fetch: ImagePull::default(),
         stalled_since_wall_ms: 0,
+        killed: false,
     })
 }
 

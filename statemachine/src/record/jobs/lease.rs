@@ -41,6 +41,9 @@ pub struct Lease {
     /// Time of the last output or checkpoint, while the attempt is flagged as stalled; 0 = not flagged.
     #[serde(with = "Extension::<137>")]
     pub stalled_since_wall_ms: i64,
+    /// The job was killed, so the attempt gets no grace period, or loses the rest of it.
+    #[serde(with = "Extension::<146>")]
+    pub killed: bool,
 }
 
 /// Machines that fetch the image of the attempt's job.

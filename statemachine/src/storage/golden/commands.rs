@@ -65,6 +65,7 @@ pub(super) fn name(command: &Command) -> &'static str {
         Command::History(_) => "history",
         Command::ExtendLeases { .. } => "extend_leases",
         Command::Stall { .. } => "stall",
+        Command::Kill { .. } => "kill",
         Command::ReserveUpload { .. } => "reserve_upload",
         Command::ConfirmUpload { .. } => "confirm_upload",
     }
@@ -292,6 +293,7 @@ pub(super) fn commands() -> Vec<Command> {
         Command::ReclaimIdle(Preempt { task: TaskKey::only(JobId(300)), victims: vec![Token(7)], parts: Vec::new() }),
         Command::RecordReachability { unreachable: vec![NodeId(300)], reachable: vec![NodeId(1)] },
         Command::Stall { token: Token(7), change: StallChange::End { silent_ms: 70_000 } },
+        Command::Kill { job: JobId(300), ranges: vec![(0, 9), (300, u32::MAX)] },
     ]
 }
 

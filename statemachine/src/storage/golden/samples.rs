@@ -243,6 +243,7 @@ pub(super) fn lease(phase: LeasePhase) -> Lease {
         idle_warning: None,
         fetch: ImagePull::default(),
         stalled_since_wall_ms: 0,
+        killed: false,
     }
 }
 
