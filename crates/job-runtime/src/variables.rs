@@ -6,6 +6,22 @@ pub const ATTEMPT_DIR: &str = "ARES_ATTEMPT_DIR";
 /// Defaults for torchrun in a job on several nodes.
 pub const TORCHRUN_VARIABLES: [&str; 4] = ["PET_NNODES", "PET_NODE_RANK", "PET_MASTER_ADDR", "PET_MASTER_PORT"];
 
+/// torchrun's `--rdzv-conf`.
+pub const TORCHRUN_RENDEZVOUS: &str = "PET_RDZV_CONF";
+
+/// Seconds after which torchrun kills the workers that it has signalled.
+pub const TORCHRUN_SHUTDOWN_TIMEOUT: &str = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT";
+
+/// The fraction of a GPU's memory that JAX may allocate.
+pub const XLA_MEMORY_FRACTION: &str = "XLA_PYTHON_CLIENT_MEM_FRACTION";
+
+/// Whether Ares derives this variable's default from the job, so that a job submitted from it must not inherit it.
+pub fn is_job_default(name: &str, has_gpu_share: bool) -> bool {
+    TORCHRUN_VARIABLES.contains(&name)
+        || [TORCHRUN_RENDEZVOUS, TORCHRUN_SHUTDOWN_TIMEOUT].contains(&name)
+        || has_gpu_share && name == XLA_MEMORY_FRACTION
+}
+
 /// Always inherited from the agent.
 pub const NODE_VARIABLES: [&str; 5] = ["PATH", "LANG", "TZ", "LD_LIBRARY_PATH", "SSL_CERT_FILE"];
 

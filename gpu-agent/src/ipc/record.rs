@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::control_page::ControlPage;
 use crate::clock;
+pub use crate::shim::graceful_stop::SignalScope;
 use crate::sys::kernel_text;
 
 pub const PROC: &str = "/proc";
@@ -108,6 +109,12 @@ pub struct Spec {
     /// Replaces SIGTERM when the node shuts down; 0 = none.
     #[serde(default)]
     pub checkpoint_signal: u8,
+    #[serde(default)]
+    pub signal_scope: SignalScope,
+    /// The warning signal, and a checkpoint signal derived from it, go only to the first process of rank 0. Set for
+    /// every rank of the job.
+    #[serde(default)]
+    pub batch_signal: bool,
     #[serde(default)]
     pub attached: Attachments,
 }
@@ -713,6 +720,8 @@ mod tests {
             terminal: true,
             warning: Warning { signal: 12, before_ms: 9 },
             checkpoint_signal: 10,
+            signal_scope: SignalScope::First,
+            batch_signal: true,
             attached: Attachments {
                 stdout: Some(Sink { path: "/out".into(), replaces: true }),
                 ..Attachments::default()

@@ -8,7 +8,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use job_runtime::variables::{ATTEMPT_DIR, INITIAL_USER, NODE_VARIABLES, OWNER};
+use job_runtime::variables::{
+    ATTEMPT_DIR, INITIAL_USER, NODE_VARIABLES, OWNER, TORCHRUN_SHUTDOWN_TIMEOUT, XLA_MEMORY_FRACTION,
+};
 use job_runtime::{slurm_env, sweep_item};
 use proto::{gpu_share, restore, v1};
 
@@ -71,6 +73,7 @@ pub fn for_rank(
     }
     // Python buffers its output in blocks unless it writes to a terminal, and a user could not follow the log.
     env.entry("PYTHONUNBUFFERED".to_owned()).or_insert_with(|| "1".to_owned());
+    env.entry(TORCHRUN_SHUTDOWN_TIMEOUT.to_owned()).or_insert_with(|| torchrun::shutdown_timeout_s(lease).to_string());
     // Set only as a default: the job may reach the cluster at another address than its agent.
     for (name, value) in [("ARES_SERVER", machine.servers), ("ARES_CLUSTER", machine.cluster), ("ARES_CA", machine.ca)]
     {
@@ -118,7 +121,8 @@ pub fn for_rank(
         ("CUDA_VISIBLE_DEVICES", devices(machine, body, visible(lease, body, local)).join(",")),
         ("CUDA_DEVICE_ORDER", "PCI_BUS_ID".to_owned()),
     ];
-    if !body.no_rank_variables {
+    let omits_rank_variables = body.no_rank_variables || body.auto_rank_variables && lease.world_size <= 1;
+    if !omits_rank_variables {
         // A job that starts its own workers would take any of these for another launcher's.
         ours.extend([
             ("RANK", rank.to_string()),
@@ -134,6 +138,10 @@ pub fn for_rank(
         // By default JAX and TensorFlow take most of the GPU's memory at startup.
         for (name, value) in [("XLA_PYTHON_CLIENT_PREALLOCATE", "false"), ("TF_FORCE_GPU_ALLOW_GROWTH", "true")] {
             env.entry(name.to_owned()).or_insert_with(|| value.to_owned());
+        }
+        // JAX rejects an environment that has both names.
+        if !env.contains_key("XLA_CLIENT_MEM_FRACTION") {
+            env.entry(XLA_MEMORY_FRACTION.to_owned()).or_insert_with(|| xla_memory_fraction(lease));
         }
     }
     if lease.array_job_id != 0 {
@@ -155,6 +163,13 @@ pub fn for_rank(
     }
     env.extend(ours.into_iter().map(|(name, value)| (name.to_owned(), value)));
     env.into_iter().collect()
+}
+
+/// Caps XLA's allocator, which doubles its regions and would outgrow the share. The CUDA context and libraries count
+/// against the share too, so they are left 1 GiB, or a quarter of a small share.
+fn xla_memory_fraction(lease: &v1::DesiredLease) -> String {
+    let headroom = (1_024.0 / lease.gpu_mem_limit_mib as f64).min(0.25);
+    format!("{:.4}", gpu_share::fraction(lease.gpu_share_milli) * (1.0 - headroom))
 }
 
 /// The address of rank 0. An IPv6 address has brackets only before a port.
@@ -343,8 +358,17 @@ mod tests {
             RESERVED_VARIABLES.iter().chain(&RANK_VARIABLES).map(|name| (*name, "own")).collect();
         let env = env(1, &own, None, 29_500);
         assert!(!env.values().any(|value| value == "own"), "{env:?}");
-        let others =
-            ["ARES_SERVER", "ARES_CA", "HOME", "LANG", "PATH", "PYTHONUNBUFFERED", "TMPDIR", "TORCHELASTIC_ERROR_FILE"];
+        let others = [
+            "ARES_SERVER",
+            "ARES_CA",
+            "HOME",
+            "LANG",
+            "PATH",
+            "PYTHONUNBUFFERED",
+            "TMPDIR",
+            "TORCHELASTIC_ERROR_FILE",
+            TORCHRUN_SHUTDOWN_TIMEOUT,
+        ];
         let ours = env.keys().map(String::as_str).filter(|name| !others.contains(name)).count();
         assert_eq!(ours, RESERVED_VARIABLES.len() + RANK_VARIABLES.len(), "{env:?}");
     }
@@ -368,6 +392,31 @@ mod tests {
         assert!(["RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK"].iter().all(|name| !env.contains_key(*name)));
         assert_eq!((env["NODE_RANK"].as_str(), env["LOCAL_RANK"].as_str()), ("1", "own"));
         assert_eq!((env["MASTER_PORT"].as_str(), env["ARES_NODES"].as_str()), ("29500", "2"));
+    }
+
+    fn variable(lease: &v1::DesiredLease, body: &v1::JobBody, name: &str) -> Option<String> {
+        BTreeMap::from_iter(for_rank(&bare(), lease, body, 0, 7)).remove(name)
+    }
+
+    #[test]
+    fn auto_omits_the_rank_variables_of_a_single_rank() {
+        let auto = v1::JobBody { auto_rank_variables: true, ..body(&[]) };
+        let single = v1::DesiredLease { ranks: 1, world_size: 1, ..Default::default() };
+        for name in RANK_VARIABLES {
+            assert!(variable(&single, &auto, name).is_none() && variable(&lease(), &auto, name).is_some(), "{name}");
+        }
+        assert_eq!(variable(&single, &auto, "MASTER_PORT").as_deref(), Some("7"));
+    }
+
+    #[test]
+    fn framework_defaults_follow_the_lease_unless_the_job_sets_them() {
+        let share =
+            v1::DesiredLease { kill_grace_ms: 90_500, gpu_share_milli: 200, gpu_mem_limit_mib: 16_384, ..lease() };
+        for (name, default) in [(TORCHRUN_SHUTDOWN_TIMEOUT, "91"), (XLA_MEMORY_FRACTION, "0.1875")] {
+            assert_eq!(variable(&share, &body(&[]), name).as_deref(), Some(default));
+            assert_eq!(variable(&share, &body(&[(name, "1")]), name).as_deref(), Some("1"));
+        }
+        assert_eq!(variable(&share, &body(&[("XLA_CLIENT_MEM_FRACTION", "0.1")]), XLA_MEMORY_FRACTION), None);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use job_runtime::variables::TORCHRUN_VARIABLES;
+use job_runtime::variables::{TORCHRUN_RENDEZVOUS, TORCHRUN_VARIABLES};
 use proto::v1;
 
 const LAUNCHERS: [&str; 3] = ["torchrun", "torch.distributed.run", "torch.distributed.launch"];
@@ -27,6 +27,12 @@ pub fn set_error_file(env: &mut BTreeMap<String, String>, attempt_dir: &Path, ra
     }
 }
 
+/// How long torchrun waits for its workers after a signal: the grace period, but no less than its own default.
+pub fn shutdown_timeout_s(lease: &v1::DesiredLease) -> u64 {
+    const TORCH_DEFAULT_S: u64 = 30;
+    lease.kill_grace_ms.div_ceil(1_000).max(TORCH_DEFAULT_S)
+}
+
 /// Whether the command runs once on each of several nodes. Slurm sets no defaults, so its scripts get none.
 pub fn applies(lease: &v1::DesiredLease, body: &v1::JobBody) -> bool {
     let is_batch = body.attached.as_ref().is_some_and(|attached| attached.once || attached.slurm);
@@ -40,9 +46,21 @@ pub fn add_defaults(env: &mut BTreeMap<String, String>, argv: &[String], stored:
     let named = words(&command).filter(|word| word.ends_with(".sh")).map(Path::new);
     let scripts = stored.into_iter().chain(named).take(MAX_SCRIPTS).filter_map(read_script);
     let text = std::iter::once(command.clone()).chain(scripts).collect::<Vec<_>>().join("\n");
+    if env.get("NODE_RANK").is_some_and(|rank| rank == "0") && has_endpoint_at_master(&text) {
+        // Otherwise torchrun hosts the c10d store only if the node's host name resolves to the endpoint.
+        env.entry(TORCHRUN_RENDEZVOUS.to_owned()).or_insert_with(|| "is_host=1".to_owned());
+    }
     for (name, value) in TORCHRUN_VARIABLES.into_iter().zip(defaults(env, &text).into_iter().flatten()) {
         env.entry(name.to_owned()).or_insert(value);
     }
+}
+
+/// Whether the text names a rendezvous endpoint, and each one is `$MASTER_ADDR`.
+fn has_endpoint_at_master(text: &str) -> bool {
+    let words: Vec<&str> = words(text).collect();
+    let options = words.windows(2).filter(|pair| ["--rdzv-endpoint", "--rdzv_endpoint"].contains(&pair[0]));
+    let mut hosts = options.filter_map(|pair| pair[1].split(':').next()).peekable();
+    hosts.peek().is_some() && hosts.all(|host| ["$MASTER_ADDR", "${MASTER_ADDR}"].contains(&host))
 }
 
 fn read_script(path: &Path) -> Option<String> {
@@ -104,6 +122,21 @@ mod tests {
             ("torchrun --standalone prepare.py\ntorchrun x.py", "1:2 1 n1 7"),
         ] {
             assert_eq!(variables(command, &[]), expected, "{command}");
+        }
+    }
+
+    #[test]
+    fn node_0_hosts_a_rendezvous_at_the_master_address() {
+        for (rank, options, is_host) in [
+            ("0", "--rdzv-endpoint $MASTER_ADDR:$MASTER_PORT", true),
+            ("0", r#"--rdzv_endpoint="${MASTER_ADDR}:29400""#, true),
+            ("1", "--rdzv-endpoint $MASTER_ADDR:$MASTER_PORT", false),
+            ("0", "--rdzv-endpoint store:29400", false),
+            ("0", "", false),
+        ] {
+            let mut env = BTreeMap::from([("NODE_RANK".to_owned(), rank.to_owned())]);
+            add_defaults(&mut env, &[format!("torchrun --rdzv-backend c10d {options} x.py")], None);
+            assert_eq!(env.contains_key(TORCHRUN_RENDEZVOUS), is_host, "{rank} {options}");
         }
     }
 

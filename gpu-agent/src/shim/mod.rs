@@ -10,7 +10,7 @@
 pub mod bootstrap;
 pub mod deadline_watchdog;
 pub mod exec;
-mod graceful_stop;
+pub(crate) mod graceful_stop;
 pub mod isolation;
 mod process_tree;
 mod reap;

@@ -649,6 +649,7 @@ impl Core {
                 Step::Stop { token, signal, grace_ms } => {
                     if let Some(part) = self.parts.get_mut(&token) {
                         part.stopping = true;
+                        part.killed = signal == part::SIGKILL;
                         actions.push(Action::Stop { token, signal, grace_ms });
                     }
                 }

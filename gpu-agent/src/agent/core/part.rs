@@ -153,6 +153,8 @@ pub struct Part {
     pub open: bool,
     /// A stop was passed on to the shims.
     pub stopping: bool,
+    /// That stop was a SIGKILL.
+    pub killed: bool,
     /// A GPU of it failed: no rank that fails from now on is to blame.
     pub is_excused: bool,
     /// Of its container, once that is made.
@@ -199,6 +201,7 @@ impl Part {
             port: 0,
             open: false,
             stopping: false,
+            killed: false,
             is_excused: false,
             root: None,
             is_prepared: false,

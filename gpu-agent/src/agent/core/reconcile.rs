@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use proto::gpu_share::MILLI_PER_GPU;
 use proto::v1::DesiredLease;
 
-use super::part::{Part, RankState};
+use super::part::{Part, RankState, SIGKILL};
 use crate::shim::state_machine::SIGTERM;
 
 /// The verdict that sends a job back to the queue.
@@ -43,6 +43,7 @@ pub fn reconcile(desired: &[DesiredLease], actual: &BTreeMap<u64, Part>, ended: 
     for lease in desired {
         let token = lease.token;
         match actual.get(&token) {
+            Some(part) if lease.kill => stop(&mut steps, token, part, (SIGKILL, 0)),
             Some(part) if !lease.stop.is_empty() => {
                 stop(&mut steps, token, part, (signal_of(lease), lease.kill_grace_ms));
             }
@@ -81,11 +82,12 @@ fn is_open(lease: &DesiredLease) -> bool {
     lease.nodes == 1 || lease.go
 }
 
-/// Stops a part once. If its shims are still starting, the stop follows when they are there.
+/// Stops a part once; only a kill may follow. If its shims are still starting, the stop follows when they are there.
 fn stop(steps: &mut Vec<Step>, token: u64, part: &Part, (signal, grace_ms): (u8, u64)) {
+    let is_sent = if signal == SIGKILL { part.killed } else { part.stopping };
     if part.is_preparing() {
         steps.push(Step::Decline { token });
-    } else if part.is_alive() && !part.stopping && !part.ranks.contains(&RankState::Launching) {
+    } else if part.is_alive() && !is_sent && !part.ranks.contains(&RankState::Launching) {
         steps.push(Step::Stop { token, signal, grace_ms });
     }
 }
@@ -185,6 +187,16 @@ mod tests {
         assert_eq!(reconcile(&[], &actual, never), vec![Step::Stop { token: 1, signal: 15, grace_ms: 7 }]);
         actual.get_mut(&1).unwrap().stopping = true;
         assert_eq!(reconcile(&[], &actual, never), vec![]);
+    }
+
+    #[test]
+    fn a_kill_follows_a_stop_once() {
+        let want = [DesiredLease { stop: "PREEMPTED".into(), kill: true, ..lease(1) }];
+        let mut actual = with(&want[0], RankState::Started);
+        actual.get_mut(&1).unwrap().stopping = true;
+        assert_eq!(reconcile(&want, &actual, never), vec![Step::Stop { token: 1, signal: 9, grace_ms: 0 }]);
+        actual.get_mut(&1).unwrap().killed = true;
+        assert_eq!(reconcile(&want, &actual, never), vec![]);
     }
 
     #[test]
