@@ -145,3 +145,13 @@ fn operators_set_what_the_commands_show() {
     assert!(ask(&cluster, "GET /docs", "", 200).contains("PUT /v1/tenants/{name}"));
     assert!(ask_with(&cluster, "GET /v1/jobs", "Ares-Cluster: 00\r\n", "", 409).contains("CLUSTER_MISMATCH"));
 }
+
+#[test]
+fn jobs_and_tasks_can_be_killed() {
+    let cluster = Cluster::start();
+    let job = cluster.submit(&["--hold", "--array", "0-3"], "true");
+    let response = sent(&cluster, &format!("POST /v1/jobs/{job}/kill-tasks"), &json!({ "indexes": [[2, 2]] }), 200);
+    assert_eq!(response, json!({ "warning": null }));
+    ask(&cluster, &format!("POST /v1/jobs/{job}/kill"), "", 200);
+    cluster.until_state(&job, "CANCELLED");
+}

@@ -309,6 +309,7 @@ fn a_job_gets_a_signal_before_its_time_limit() {
     let slurms = submit("B:USR1@120").ok().out;
     let shown = cluster.json(&["show", slurms.trim()]);
     assert_eq!(shown["warning"], serde_json::json!({ "signal": 10, "before_ms": 120_000 }), "{shown}");
+    assert_eq!(shown["batch_signal"], true, "{shown}");
     submit("USR1@10m").refused(2, &["the time limit is only 5m"]);
     submit("LOUD@1m").refused(2, &["\"LOUD\" is not a valid signal"]);
     submit("KILL@1m").refused(2, &["--signal is 9"]);

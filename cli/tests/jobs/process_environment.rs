@@ -269,3 +269,40 @@ fn ranks_steps_and_containers_get_no_keys_or_capabilities_of_the_agent() {
         cluster.ares(&["cancel", &job]).ok();
     }
 }
+
+#[test]
+fn launch_options_reach_the_job_and_its_steps() {
+    let site = Site::new();
+    let step = r#"ares exec $ARES_JOB_ID --gpus 0 -- printenv CUDA_VISIBLE_DEVICES TORCH_ELASTIC_SHUTDOWN_TIMEOUT"#;
+    let options = "--gpus 2 --rank-variables auto --signal-scope all --lease-ttl 10m --kill-grace 2m";
+    let script = format!(r#""$ARES" run {options} -- sh -c 'echo ${{LOCAL_RANK-unset}}; {step} </dev/null'"#);
+    assert_eq!(shell(&site, &script), "unset\n\n120\n");
+}
+
+#[test]
+fn a_kill_skips_or_ends_the_grace_period() {
+    let mut cluster = Cluster::start();
+    start_agent(&mut cluster, r#"exec "$@""#, &["--containers", "off"]);
+    for (name, first, restarts) in
+        [("running", None, false), ("cancelled", Some("cancel"), false), ("requeued", Some("requeue"), true)]
+    {
+        let notes = cluster.path(name);
+        let script =
+            format!("exec >>'{}'; trap 'echo term' TERM; echo up; while :; do sleep 0.1; done", notes.display());
+        let job = cluster.submit(&["--ranks-per-node", "2", "--lease-ttl", "1h", "--kill-grace", "10m"], &script);
+        let count = |cluster: &Cluster, word: &str| read(&cluster.path(""), name).matches(word).count();
+        cluster.until("both ranks run", |cluster| count(cluster, "up") == 2);
+        if let Some(verb) = first {
+            cluster.ares(&[verb, &job]).ok();
+            cluster.until("the grace period begins", |cluster| count(cluster, "term") >= 2);
+        }
+        if restarts {
+            cluster.kill_agent("n1");
+        }
+        assert_eq!(cluster.json(&["cancel", "--signal", "KILL", &job])["cancelled"][0].to_string(), job);
+        if restarts {
+            start_agent(&mut cluster, r#"exec "$@""#, &["--containers", "off"]);
+        }
+        cluster.until_state(&job, "CANCELLED");
+    }
+}

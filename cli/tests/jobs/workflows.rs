@@ -45,7 +45,7 @@ fn a_job_that_runs_is_told_as_it_is_and_gets_signals(site: &Site) {
     site.out(&["scancel", "-s", "USR1", &job]);
     site.until_written("notes", "saved", 2);
     cluster.ares(&["cancel", "--signal", "USR2", &job]).refused(5, &["catches USR2, so it was not sent"]);
-    cluster.ares(&["cancel", "--signal", "KILL", &job]).refused(2, &["omit --signal"]);
+    cluster.ares(&["cancel", "--signal", "STOP", &job]).refused(2, &["omit --signal"]);
     cluster.ares(&["update", &job, "-t", "90"]).refused(2, &["Use 90m for minutes"]);
     assert_eq!(read(&site.here, "notes"), "up\nsaved\nsaved\n");
 

@@ -8,6 +8,7 @@ import math
 import os
 import tempfile
 import time
+import warnings
 from collections.abc import Iterable, Iterator
 from datetime import timedelta
 from pathlib import Path, PurePosixPath
@@ -163,6 +164,24 @@ class Job:
     def cancel_tasks(self, first: int, last: int | None = None) -> None:
         """Ends the tasks of this array from index `first` to `last`, started or not."""
         self._steer("cancel-tasks", {"indexes": [[first, first if last is None else last]]})
+
+    def kill(self) -> bool:
+        """Cancels the job and sends SIGKILL at once, even during its grace period. False if it had already ended."""
+        try:
+            self._kill("kill")
+        except Refused as refusal:
+            if refusal.reason != "ALREADY_ENDED":
+                raise
+            return False
+        return True
+
+    def kill_tasks(self, first: int, last: int | None = None) -> None:
+        """Like `cancel_tasks`, without a grace period."""
+        self._kill("kill-tasks", {"indexes": [[first, first if last is None else last]]})
+
+    def _kill(self, operation: str, body: object = None) -> None:
+        if warning := self._transport.json(Request("POST", f"{self._path}/{operation}", body=body))["warning"]:
+            warnings.warn(warning, stacklevel=3)
 
     def hold(self) -> None:
         """Keeps it from starting."""

@@ -21,6 +21,8 @@ def translate(key: str, value: Any, root: Path) -> dict[str, Any]:
     match key:
         case "gpus":
             return _gpus(text(value))
+        case "rank_variables":
+            return _rank_variables(value)
         case "chdir":
             return {"directory": path(value, root)}
         case "upload":
@@ -113,7 +115,13 @@ def _signal(value: Any) -> int:
 
 def _warning(value: Any) -> dict[str, int]:
     name, _, before = text(value).partition("@")
-    return {"signal": _signal(name), "before_ms": _ms(before or "1m")}
+    batch = {"batch": True} if name.startswith("B:") else {}
+    return {"signal": _signal(name), "before_ms": _ms(before or "1m"), **batch}
+
+
+def _rank_variables(value: Any) -> dict[str, bool]:
+    choice = _match("(on|always)|off|(auto)", value, "on, off or auto")
+    return {"auto_rank_variables": True} if choice[2] else {"rank_variables": bool(choice[1])}
 
 
 def _gpus(value: str) -> dict[str, Any]:
@@ -149,7 +157,7 @@ def _same(parse: Callable[[Any], Any], *keys: str, suffix: str = "") -> dict[str
 # The field and the parser for each key.
 FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     **_same(text, "name", "gpu_ids", "topology", "constraint", "priority_class", "tenant", "reservation"),
-    **_same(text, "mail_user", "stdout", "stderr", "workdir", "region", "begin", "deadline"),
+    **_same(text, "mail_user", "stdout", "stderr", "workdir", "region", "begin", "deadline", "signal_scope"),
     **_same(_integer, "nodes", "gpus_per_node", "ranks_per_node", "priority", "nice", "retries"),
     **_same(_boolean, "mix_types", "hold", "anywhere", "no_requeue", "no_requeue"),
     **_same(names, "nodelist", "exclude"),
@@ -174,7 +182,6 @@ FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "min_bandwidth": ("min_bandwidth_mbps", _mbps),
     "min_gpu_mem": ("min_gpu_mem_mib", _options._mib),
     "output": ("stdout", text),
-    "rank_variables": ("rank_variables", lambda value: bool(_match("(on)|off", value, "on or off")[1])),
     "retry_on": ("retry_on", lambda value: [_integer(it) for it in names(value)]),
     "signal": ("warning", _warning),
     "time_limit": ("limit_ms", _ms),

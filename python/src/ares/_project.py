@@ -24,6 +24,7 @@ FILE_NAME = "ares.toml"
 # No pattern exports these: they would be wrong on a node.
 HOST_VARIABLES = re.compile("ARES_.*|HOME|USER|LOGNAME|SHELL|PWD|OLDPWD|SHLVL|_|HOSTNAME|TMPDIR|TERM|SSH_AUTH_SOCK")
 TORCHRUN_VARIABLES = ("PET_NNODES", "PET_NODE_RANK", "PET_MASTER_ADDR", "PET_MASTER_PORT")
+JOB_DEFAULTS = (*TORCHRUN_VARIABLES, "PET_RDZV_CONF", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT")
 GPU_COUNTS = {"gpus", "gpus_per_node", "gpus_per_rank"}
 GPU_SHARES = {"gpu_share", "gpu_mem", "gpu_mem_mib"}
 # An option on one side overrides the defaults on the other.
@@ -35,6 +36,7 @@ ALTERNATIVES = (
     ({"priority"}, {"priority_class"}),
     ({"anywhere"}, {"clusters", "region"}),
     ({"directory"}, {"upload"}),
+    ({"rank_variables"}, {"auto_rank_variables"}),
 )
 
 
@@ -144,7 +146,9 @@ def _exported(names: list[str]) -> dict[str, str]:
     if any("=" in name for name in names):
         raise ValueError("expected names or patterns; use env to set a value")
     pattern = "|".join(".*" if it.lower() == "all" else re.escape(it).replace(r"\*", ".*") for it in names)
-    outer = TORCHRUN_VARIABLES if "ARES_JOB_ID" in os.environ else ()
+    outer = list(JOB_DEFAULTS) if "ARES_JOB_ID" in os.environ else []
+    if outer and "ARES_GPU_SHARE" in os.environ:
+        outer.append("XLA_PYTHON_CLIENT_MEM_FRACTION")
     return {
         name: value
         for name, value in os.environ.items()

@@ -10,8 +10,8 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::gpus::share_milli;
-use super::values::{MAX_DURATION_MS, at_least, device_counts, on_or_off, parse_device, parse_price};
-use super::{Dependency, GpuCount, Gpus, Input, Items, Mount, Warning, defaults, json, mail};
+use super::values::{MAX_DURATION_MS, at_least, device_counts, parse_device, parse_price, rank_variables};
+use super::{Dependency, GpuCount, Gpus, Input, Items, Mount, RankVariables, Warning, defaults, json, mail};
 use crate::schema::request_conventions;
 use crate::view::spelled;
 
@@ -23,6 +23,7 @@ const CONTAINER: &str = "Containers";
 const CLUSTERS: &str = "Partner clusters";
 
 const GPU_IDS: [&str; 2] = ["uuid", "index"];
+const SIGNAL_SCOPES: [&str; 3] = ["auto", "first", "all"];
 
 /// What to run, and on what.
 #[derive(Clone, Debug, Default, clap::Args, Deserialize, JsonSchema)]
@@ -109,11 +110,13 @@ pub struct JobRequest {
     #[schemars(extend("enum" = GPU_IDS))]
     #[schemars(description = "How CUDA_VISIBLE_DEVICES identifies GPUs; defaults to uuid")]
     pub gpu_ids: String,
-    /// Set RANK, LOCAL_RANK, WORLD_SIZE and related variables; use `off` for frameworks that launch their own processes
-    #[arg(long, default_value = "on", value_name = "on|off", value_parser = on_or_off(), help_heading = MACHINES)]
-    #[arg(hide_possible_values = true)]
+    /// Set RANK, LOCAL_RANK, WORLD_SIZE and related variables: `on` (or `always`), `off` for frameworks that launch
+    /// their own processes, or `auto` to set them only if the job has several ranks
+    #[arg(long, default_value = "on", value_name = "on|off|auto", value_parser = rank_variables())]
+    #[arg(help_heading = MACHINES, hide_possible_values = true)]
     #[schemars(description = "Whether to set RANK, WORLD_SIZE and related variables; defaults to true")]
-    pub rank_variables: Option<bool>,
+    #[schemars(with = "Option<bool>")]
+    pub rank_variables: Option<RankVariables>,
     /// Minimum predicted bandwidth between the job's GPUs on a node, such as 100GB/s
     #[arg(long, default_value = "", hide_default_value = true, value_name = "RATE", help_heading = MACHINES)]
     #[serde(rename = "min_bandwidth_mbps")]
@@ -242,6 +245,13 @@ pub struct JobRequest {
     #[schemars(with = "Warning")]
     #[schemars(description = "Signal to send, by number, before the time limit to processes that handle it")]
     pub signal: Input<Option<Warning>>,
+    /// Which processes of a rank get stop and warning signals: `auto` signals each handler once, even behind a launcher
+    /// that forwards signals; `first` only the command itself; `all` every process at once
+    #[arg(long, default_value = "auto", value_name = "auto|first|all", value_parser = SIGNAL_SCOPES)]
+    #[arg(hide_possible_values = true, help_heading = TIME)]
+    #[schemars(extend("enum" = SIGNAL_SCOPES))]
+    #[schemars(description = "Which processes of a rank get stop and warning signals; defaults to auto")]
+    pub signal_scope: String,
     #[arg(help = format!("Retries after a non-zero exit [default: {} for submit, 0 for run and dev]", defaults::RETRIES))]
     #[arg(long, value_name = "N", value_parser = at_least(0), help_heading = TIME, allow_negative_numbers = true)]
     #[schemars(range(max = 1_000))]
@@ -423,6 +433,9 @@ pub struct JobRequest {
     #[arg(skip)]
     #[schemars(range(min = 0.001, max = 0.999))]
     pub gpu_share: Option<f64>,
+    /// Omit the rank variables if the job has a single rank
+    #[arg(skip)]
+    pub auto_rank_variables: bool,
     /// With array or items: most tasks that run at once; 0 is no limit
     #[arg(skip)]
     pub array_limit: u32,
@@ -505,6 +518,7 @@ impl JobRequest {
             once,
             gpu_ids,
             rank_variables,
+            auto_rank_variables,
             min_bandwidth,
             devices,
             topology,
@@ -529,6 +543,7 @@ impl JobRequest {
             stall_startup,
             checkpoint_signal,
             signal,
+            signal_scope,
             retries,
             retry_initial,
             retry_multiplier,
@@ -619,6 +634,11 @@ impl JobRequest {
             mail_types: mail_type,
             mail_user,
         };
+        let rank_variables = match rank_variables.unwrap_or_default() {
+            RankVariables::On if auto_rank_variables => RankVariables::Auto,
+            mode => mode,
+        };
+        let warning = signal.value();
         let body = v1::Body {
             argv: command,
             env: env.into_iter().map(Input::value).collect(),
@@ -627,8 +647,11 @@ impl JobRequest {
             input: false,
             terminal: false,
             gpu_indexes: gpu_ids == "index",
-            no_rank_variables: rank_variables == Some(false),
-            warning: signal.value().map(v1::Warning::from),
+            no_rank_variables: rank_variables == RankVariables::Off,
+            auto_rank_variables: rank_variables == RankVariables::Auto,
+            signal_scope: if signal_scope == "auto" { String::new() } else { signal_scope },
+            batch_signal: warning.is_some_and(|warning| warning.batch),
+            warning: warning.map(v1::Warning::from),
             mounts: mount.into_iter().map(|mount| mount.value().into()).collect(),
             workdir,
             container_env: container_env.into_iter().map(Input::value).collect(),

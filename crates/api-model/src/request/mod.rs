@@ -20,5 +20,7 @@ mod values;
 pub use gpus::{GpuCount, Gpus};
 pub use input::Input;
 pub use job::JobRequest;
-pub use spec::{FIELD_FLAGS, FlagValue, Flags, LevelRequirement, field_key, level_requirements};
-pub use values::{Dependency, Items, Mount, Warning, format_mount, format_price, item_line, parse_price};
+pub use spec::{FIELD_FLAGS, FlagValue, Flags, LevelRequirement, downgrade, field_key, level_requirements};
+pub use values::{
+    Dependency, Items, Mount, RankVariables, Warning, format_mount, format_price, item_line, parse_price,
+};

@@ -16,7 +16,7 @@ pub enum FlagValue {
     Mib(u64),
     DataSets(HashMap<String, u64>),
     Signal(u32),
-    Warning(v1::Warning),
+    Warning { warning: v1::Warning, batch: bool },
     Indexes(v1::Array),
 }
 
@@ -83,6 +83,9 @@ impl Flags {
             input: _,
             gpu_indexes,
             no_rank_variables,
+            signal_scope,
+            batch_signal,
+            auto_rank_variables,
             mounts,
             workdir,
             container_env: _,
@@ -131,6 +134,7 @@ impl Flags {
         flags.text("--device", sorted_pairs(devices, ':').join(","));
         flags.text_if(gpu_indexes, "--gpu-ids", "index");
         flags.text_if(no_rank_variables, "--rank-variables", "off");
+        flags.text_if(auto_rank_variables, "--rank-variables", "auto");
         flags.text_if(priority_class.is_empty() && priority != 0, "--priority", priority);
         flags.text("--priority-class", priority_class);
         flags.text_if(nice != 0, "--nice", nice);
@@ -143,7 +147,8 @@ impl Flags {
         flags.text_if(stall_timeout_ms > 0, "--stall-timeout", spelled(stall_timeout_ms));
         flags.text_if(stall_startup_ms > 0, "--stall-startup", spelled(stall_startup_ms));
         flags.push_if(checkpoint_signal > 0, "--checkpoint-signal", FlagValue::Signal(checkpoint_signal));
-        flags.0.extend(warning.map(|warning| ("--signal", FlagValue::Warning(warning))));
+        flags.0.extend(warning.map(|warning| ("--signal", FlagValue::Warning { warning, batch: batch_signal })));
+        flags.text("--signal-scope", signal_scope);
         flags.text_if(max != defaults::RETRIES, "--retries", max);
         flags.text_if(initial_ms != defaults::RETRY_INITIAL_MS, "--retry-initial", spelled(initial_ms));
         flags.text_if(multiplier != defaults::RETRY_MULTIPLIER, "--retry-multiplier", multiplier);
@@ -223,6 +228,9 @@ pub fn level_requirements(spec: &v1::JobSpec) -> Vec<LevelRequirement> {
     let v1::Abroad { clusters, region, .. } = spec.abroad.as_ref().unwrap_or(&empty.2);
     let federated = "a job in another cluster";
     [
+        (4, "--signal-scope", "signal_scope", !body.signal_scope.is_empty()),
+        (4, "--signal B:", "warning", body.batch_signal),
+        (4, "--rank-variables auto", "auto_rank_variables", body.auto_rank_variables),
         (3, "--no-requeue", "no_requeue", spec.no_requeue),
         (3, "--stall-timeout", "stall_timeout_ms", spec.stall_timeout_ms > 0),
         (3, "--stall-startup", "stall_startup_ms", spec.stall_startup_ms > 0),
@@ -254,10 +262,26 @@ pub fn level_requirements(spec: &v1::JobSpec) -> Vec<LevelRequirement> {
     .collect()
 }
 
+/// Rewrites the fields that have a substitute at a lower feature level. `B:` was always accepted and ignored there, and
+/// `--rank-variables auto` becomes `on` or `off` unless the number of ranks depends on the placement.
+pub fn downgrade(spec: &mut v1::JobSpec, level: u32) {
+    let Some(body) = spec.body.as_mut().filter(|_| level < 4) else { return };
+    body.batch_signal = false;
+    let Some(shape) = spec.shape.as_ref().filter(|_| body.auto_rank_variables) else { return };
+    let has_several_ranks = shape.nodes > 1 || shape.ranks_per_node > 1;
+    let may_be_spread = shape.nodes == 0 && shape.gpus_per_rank.max(shape.most_gpus_per_rank) > 1;
+    if has_several_ranks || !may_be_spread {
+        (body.auto_rank_variables, body.no_rank_variables) = (false, !has_several_ranks);
+    }
+}
+
 /// The flag for each field that the cluster may name in a refusal.
 pub const FIELD_FLAGS: &[(&str, &str)] = &[
     ("gpu_indexes", "--gpu-ids"),
     ("no_rank_variables", "--rank-variables"),
+    ("auto_rank_variables", "--rank-variables"),
+    ("signal_scope", "--signal-scope"),
+    ("batch_signal", "--signal"),
     ("array", "--array"),
     ("checkpoint_signal", "--checkpoint-signal"),
     ("warning.signal", "--signal"),

@@ -53,3 +53,17 @@ fn items_stay_verbatim_and_make_an_array() {
     let attached = spec.body.and_then(|body| body.attached).expect("items");
     assert_eq!(attached.items, "123456789012345678901234567890\n{\"lr\": 1e-4}");
 }
+
+#[test]
+fn level_3_gets_substitutes_for_batch_signals_and_auto_rank_variables() {
+    for (nodes, gpus, is_auto, is_off) in
+        [(1, 4, false, true), (0, 1, false, true), (2, 4, false, false), (0, 4, true, false)]
+    {
+        let warning = json!({ "signal": 10, "before_ms": 1, "batch": true });
+        let request = json!({ "nodes": nodes, "gpus_per_rank": gpus, "auto_rank_variables": true, "warning": warning });
+        let mut spec = serde_json::from_str::<JobRequest>(&request.to_string()).unwrap().into_spec();
+        super::downgrade(&mut spec, 3);
+        let body = spec.body.unwrap();
+        assert_eq!((body.batch_signal, body.auto_rank_variables, body.no_rank_variables), (false, is_auto, is_off));
+    }
+}

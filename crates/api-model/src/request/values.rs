@@ -77,11 +77,31 @@ pub struct Warning {
     pub signal: u32,
     #[schemars(range(min = 1))]
     pub before_ms: u64,
+    /// Signal only the first process of rank 0; ignored below feature level 4
+    #[serde(default)]
+    pub batch: bool,
 }
 
 impl From<Warning> for v1::Warning {
-    fn from(Warning { signal, before_ms }: Warning) -> Self {
+    fn from(Warning { signal, before_ms, batch: _ }: Warning) -> Self {
         Self { signal, before_ms }
+    }
+}
+
+/// When a job gets RANK, WORLD_SIZE and related variables.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(from = "bool")]
+pub enum RankVariables {
+    #[default]
+    On,
+    Off,
+    /// Only if it has several ranks.
+    Auto,
+}
+
+impl From<bool> for RankVariables {
+    fn from(is_on: bool) -> Self {
+        if is_on { Self::On } else { Self::Off }
     }
 }
 
@@ -122,8 +142,12 @@ pub(super) fn at_least(minimum: i64) -> RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(minimum..)
 }
 
-pub(super) fn on_or_off() -> impl TypedValueParser<Value = bool> {
-    PossibleValuesParser::new(["on", "off"]).map(|text| text == "on")
+pub(super) fn rank_variables() -> impl TypedValueParser<Value = RankVariables> {
+    PossibleValuesParser::new(["on", "off", "auto", "always"]).map(|text| match text.as_str() {
+        "off" => RankVariables::Off,
+        "auto" => RankVariables::Auto,
+        _ => RankVariables::On,
+    })
 }
 
 /// Parses a device or license: `fpga:2`, or `fpga` for one.

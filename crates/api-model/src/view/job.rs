@@ -176,6 +176,12 @@ pub struct Job {
     pub gpu_ids: &'static str,
     /// Whether RANK, WORLD_SIZE and related variables are set.
     pub rank_variables: bool,
+    /// Whether they are omitted from an attempt with a single rank.
+    pub auto_rank_variables: bool,
+    /// Which processes of a rank get stop and warning signals: auto, first or all.
+    pub signal_scope: String,
+    /// Whether the warning signal goes only to the first process of rank 0.
+    pub batch_signal: bool,
     /// Whether the command runs only on the first node.
     pub once: bool,
     /// slurm if Slurm's environment variables are set.
@@ -285,6 +291,9 @@ impl Job {
             input: _,
             gpu_indexes,
             no_rank_variables,
+            signal_scope,
+            batch_signal,
+            auto_rank_variables,
             attached,
             mounts,
             workdir,
@@ -369,6 +378,9 @@ impl Job {
             stderr: non_empty(&attached.stderr),
             gpu_ids: if gpu_indexes { "index" } else { "uuid" },
             rank_variables: !no_rank_variables,
+            auto_rank_variables,
+            signal_scope: if signal_scope.is_empty() { "auto".to_owned() } else { signal_scope },
+            batch_signal,
             once: attached.once,
             compat: attached.slurm.then_some("slurm"),
             mail_types: attached.mail_types.clone(),

@@ -45,6 +45,9 @@ pub fn spec() -> v1::JobSpec {
             input: true,
             gpu_indexes: true,
             no_rank_variables: true,
+            auto_rank_variables: false,
+            signal_scope: "first".into(),
+            batch_signal: true,
             attached: Some(v1::Attached {
                 script: "#!/bin/sh\n".into(),
                 items: "a\nb".into(),

@@ -47,6 +47,18 @@ pub async fn cancel(client: &Client, job_id: u64, user: String) -> Result<(), Fa
     }
 }
 
+/// The feature level that [`kill`] needs.
+pub const KILL_LEVEL: u32 = 4;
+
+/// Cancels a job, or the array tasks in `ranges`, without a grace period. Prints a warning if some processes keep theirs.
+pub async fn kill(client: &Client, job_id: u64, ranges: Vec<v1::IndexRange>, user: String) -> Result<(), Error> {
+    let reply = client.kill_job(v1::KillJobRequest { request_id: proto::request_id(), job_id, user, ranges }).await?;
+    if !reply.warning.is_empty() {
+        eprintln!("ares: warning: {}", reply.warning);
+    }
+    Ok(())
+}
+
 /// The leader's own status, whose members carry the matched indexes; if the leader can't be reached, another replica's.
 pub async fn leader_status(client: &Client) -> Result<v1::StatusReply, Error> {
     let any = client.status(v1::StatusRequest {}).await?;

@@ -335,9 +335,9 @@ fn gpu_memory_mib(option: &str, text: &str) -> Result<u64, Failure> {
 fn parse_warning(text: &str, time_limit: &str) -> Result<Warning, Failure> {
     const OPTION: &str = "--signal";
     let (name, before) = text.split_once('@').unwrap_or((text, "1m"));
-    // Slurm's `B:USR1` is for the script's shell alone. Here that gets it, too.
-    let name = name.strip_prefix("B:").unwrap_or(name);
-    let warning = Warning { signal: parse_signal(OPTION, name)?, before_ms: duration_ms(OPTION, before)? };
+    // Slurm's `B:USR1` is for the script's shell alone.
+    let (name, batch) = name.strip_prefix("B:").map_or((name, false), |name| (name, true));
+    let warning = Warning { signal: parse_signal(OPTION, name)?, before_ms: duration_ms(OPTION, before)?, batch };
     if (1..=warning.before_ms).contains(&optional_ms("--time-limit", time_limit)?) {
         let what = format!("--signal {text}: the time limit is only {time_limit}");
         return Err(Failure::usage(what).advise("use a shorter time after @"));

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 
-use job_runtime::variables::TORCHRUN_VARIABLES;
+use job_runtime::variables::is_job_default;
 use proto::filter::is_like;
 
 use crate::exit::Failure;
@@ -48,8 +48,9 @@ impl Export {
     /// The exported variables. A named variable that is not set is left out, or refused if `strict`.
     fn select(&self, own: &BTreeMap<String, String>, strict: bool) -> Result<HashMap<String, String>, Failure> {
         let mut env = HashMap::new();
-        // Defaults for torchrun belong to the job that this command runs in.
-        let is_outer = |name: &str| own.contains_key("ARES_JOB_ID") && TORCHRUN_VARIABLES.contains(&name);
+        // Defaults for frameworks belong to the job that this command runs in.
+        let is_outer =
+            |name: &str| own.contains_key("ARES_JOB_ID") && is_job_default(name, own.contains_key("ARES_GPU_SHARE"));
         let is_portable = |name: &str| !HOST_VARIABLES.contains(&name) && !name.starts_with("ARES_") && !is_outer(name);
         let matches = |name: &str| self.all || self.names.iter().any(|pattern| is_like(name, pattern));
         let selected = own.iter().filter(|(name, _)| is_portable(name) && matches(name));

@@ -39,8 +39,8 @@ fn format_flag(flag: &str, value: FlagValue) -> Option<Vec<String>> {
             sets.join(",")
         }
         FlagValue::Signal(signal) => signal_name(signal)?.to_owned(),
-        FlagValue::Warning(v1::Warning { signal, before_ms }) => {
-            format!("{}@{}", signal_name(signal)?, spelled(before_ms))
+        FlagValue::Warning { warning: v1::Warning { signal, before_ms }, batch } => {
+            format!("{}{}@{}", if batch { "B:" } else { "" }, signal_name(signal)?, spelled(before_ms))
         }
         FlagValue::Indexes(v1::Array { ranges, throttle: 0 }) => all_indexes(&ranges),
         FlagValue::Indexes(v1::Array { ranges, throttle }) => format!("{}%{throttle}", all_indexes(&ranges)),

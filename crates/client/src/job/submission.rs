@@ -1,6 +1,6 @@
 //! What a cluster makes of a job's description: it may be too old for some options, and refuse others.
 
-use api_model::request::{FIELD_FLAGS, level_requirements};
+use api_model::request::{FIELD_FLAGS, downgrade, level_requirements};
 use proto::error::DetailedError;
 use proto::{Client, trace, umask, v1};
 
@@ -12,18 +12,24 @@ use crate::exit::{Failure, USAGE};
 /// the cluster's feature level: below theirs, an option that the user gave is refused, and a field that ares added is
 /// left out. One of those is the span in which ares runs. The umask is added at every level.
 pub async fn adapt_to_level(client: &Client, spec: &mut v1::JobSpec) -> Result<(), Failure> {
-    let newer: Vec<_> = level_requirements(spec).iter().map(|field| (true, field.flag, field.level)).collect();
     let body = spec.body.get_or_insert_default();
     umask::export(&mut body.env);
     let [parent, state] = [trace::PARENT, trace::STATE].map(|name| std::env::var(name).ok());
     let traced = trace::variables(parent.as_deref(), state.as_deref());
     let is_plain = body.cwd_inode == 0 && !body.input && body.attached.is_none() && traced.is_empty();
-    if newer.is_empty() && is_plain {
+    if is_plain && level_requirements(spec).is_empty() {
         return Ok(());
     }
     let level = level(client).await?;
+    downgrade(spec, level);
+    // `ares init` writes this option, so a refusal would block the whole project.
+    if level < 4 && std::mem::take(&mut spec.body.get_or_insert_default().auto_rank_variables) {
+        eprintln!("--rank-variables auto needs feature level 4, so this job uses on. For a single process, pass off.");
+    }
+    let newer: Vec<_> = level_requirements(spec).iter().map(|field| (true, field.flag, field.level)).collect();
     check_level(level, &newer)?;
     if level < 2 {
+        let body = spec.body.get_or_insert_default();
         if body.cwd_inode != 0 {
             // Without the inode a machine can't tell whether it has the same directory.
             (body.cwd, body.cwd_inode) = (String::new(), 0);

@@ -6,6 +6,7 @@ pub mod corrections;
 mod ignored_directives;
 mod missing_variables;
 pub(crate) mod script_startup;
+pub(crate) mod single_rank;
 mod slurm_usage;
 mod sweep_items;
 mod unexpanded_variables;

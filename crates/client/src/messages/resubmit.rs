@@ -119,6 +119,7 @@ mod tests {
             "submit --gpu-ids index --rank-variables off -p -3 --nice 5 --tenant lab --reservation r -- x",
             "submit --priority-class low --array 0-9,12%4 -t 90m --lease-ttl 1h --kill-grace 2m -- x",
             "submit --checkpoint-signal USR1 --retries 0 --retry-initial 5s --retry-multiplier 1.5 -- x",
+            "submit --rank-variables auto --signal B:USR1@10m --signal-scope first -- x",
             "submit --signal USR1@10m -t 2h -- x",
             "submit --device solver --device fpga:2 -- x",
             "submit --retry-max 1h --retry-on 3,4 -l a=b -l c='d e' --lease-ttl 20s -- x -- y",

@@ -6,7 +6,7 @@ use proto::{Client, reason, v1};
 
 use super::job::{JobRef, array_of};
 use crate::array::{MAX_RANGES, all_indexes, all_without, indexes, intersection, join, nth_of, unstarted};
-use crate::connect::calls::{known, read_mode, tasks_that_ended};
+use crate::connect::calls::{kill, known, read_mode, tasks_that_ended};
 use crate::connect::feature_level::{GatedOption, level, needs_level};
 use crate::connect::user;
 use crate::exit::{CONFLICT, Failure, NOT_FOUND};
@@ -190,6 +190,21 @@ impl Tasks {
             Err(failure) if is_done && failure.reason == reason::ALREADY_ENDED.name => Ok(()),
             done => done,
         }
+    }
+
+    /// Fails with ALREADY_ENDED only if all of the tasks have ended.
+    pub async fn kill(&self, client: &Client) -> Result<(), Failure> {
+        let named = self.named(&array_of(client, self.array.number(), self).await?)?;
+        let ranges = if self.ranges.len() <= MAX_RANGES { &self.ranges } else { &named };
+        let (mut killed, mut ended) = (false, None);
+        for batch in ranges.chunks(MAX_RANGES) {
+            match kill(client, self.array.number(), batch.to_vec(), user()).await {
+                Ok(()) => killed = true,
+                Err(error) if error.reason() == reason::ALREADY_ENDED.name => ended = Some(error),
+                Err(error) => return Err(error.into()),
+            }
+        }
+        ended.filter(|_| !killed).map_or(Ok(()), |error| Err(error.into()))
     }
 
     /// What the array leaves out once these tasks, which have not started, are cancelled, too.

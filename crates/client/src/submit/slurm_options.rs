@@ -347,8 +347,12 @@ fn translate(theirs: &str, ours: &str, value: &str, asked: &RequestContext) -> V
         "--time" => one(&of_slurm(value).unwrap_or_else(|| value.to_owned())),
         "--nodes" => one(least(value)),
         "--nodelist" | "--exclude" => one(&machines(value)),
-        // `B:USR1@60`: in Ares all processes that catch it get it, the script's shell among them.
-        "--signal" => one(value.rsplit(':').next().unwrap_or(value)),
+        // Of the prefixes `B:`, `R:` and `RB:`, only B has an equivalent.
+        "--signal" => match value.rsplit_once(':') {
+            Some((prefix, signal)) if prefix.contains(['B', 'b']) => one(&format!("B:{signal}")),
+            Some((_, signal)) => one(signal),
+            None => one(value),
+        },
         "--no-requeue" => one("0"),
         "--comment" => one(&format!("comment={value}")),
         "--hold" => vec![ours.to_owned()],
@@ -461,7 +465,7 @@ mod tests {
             ("--gpus-per-node=4 --gpus-per-task=1 --ntasks-per-node=4", "--gpus=4"),
             ("--time=10 -c 2 -t 20", "--cores=2 --time-limit=20m"),
             ("-d afterok:12:13 --time=UNLIMITED", "--after=afterok:12:13"),
-            ("--no-requeue --signal=B:USR1@60 -H", "--retries=0 --signal=USR1@60 --hold"),
+            ("--no-requeue --signal=B:USR1@60 -H", "--retries=0 --signal=B:USR1@60 --hold"),
             ("--nodelist=n[08-10],m1", "--nodelist=n08,n09,n10,m1"),
             ("--gres=gpu:a100:2(S:0)", "--gpus=2 --gpu-type=a100"),
             ("--export=ALL,FOO=1 --comment='a b'", "--export=all --env=FOO=1 --label=comment=a b"),

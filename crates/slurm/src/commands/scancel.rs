@@ -4,7 +4,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use client::agents::signal::SignalTarget;
-use client::connect::calls::cancel;
+use client::connect::calls::{KILL_LEVEL, cancel, kill};
+use client::connect::feature_level::level;
 use client::connect::{client, runtime, shown_user, user};
 use client::exit::{Failure, NOT_ALLOWED, NOT_FOUND};
 use client::global::Global;
@@ -111,7 +112,11 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         true => chosen()?.into_iter().map(target).collect(),
         false => named.iter().map(|named| (named.id, named.indexes.clone())).collect(),
     };
-    let ends = stream::iter(targets).map(|target| end(&client, target)).buffered(MAX_CONCURRENT);
+    let kills = signal.is_some() && runtime.block_on(level(&client))? >= KILL_LEVEL;
+    if signal.is_some() && !kills {
+        eprintln!("scancel: warning: KILL needs feature level {KILL_LEVEL}; cancelling with the usual grace period");
+    }
+    let ends = stream::iter(targets).map(|target| end(&client, target, kills)).buffered(MAX_CONCURRENT);
     let faults: Vec<SlurmError> = runtime.block_on(ends.filter_map(async |ended| ended.err()).collect());
     faults.iter().for_each(|fault| eprintln!("{}", fault.lines(PROGRAM.name)));
     Ok(if faults.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -201,8 +206,9 @@ async fn choose(client: &Client, line: &Line, named: &[SlurmJobRef]) -> Result<V
 }
 
 /// Clients also cancel what has ended, and what was never there.
-async fn end(client: &Client, (job_id, ranges): Target) -> Result<(), SlurmError> {
+async fn end(client: &Client, (job_id, ranges): Target, kills: bool) -> Result<(), SlurmError> {
     let ended = match ranges.is_empty() {
+        _ if kills => kill(client, job_id, ranges, user()).await.map_err(Failure::from),
         true => cancel(client, job_id, user()).await,
         false => {
             let request_id = proto::request_id();

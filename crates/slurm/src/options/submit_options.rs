@@ -111,7 +111,7 @@ pub const SHARED: &[Opt] = &[
     opt("resv-ports", '\0', Perhaps, Idle),
     opt("runtime", '\0', Value, No(NO_IMAGE)),
     opt("segment", '\0', Value, No(TOGETHER)),
-    opt("signal", '\0', Value, But("the script's shell also receives the signal if it traps it")),
+    opt("signal", '\0', Value, But("without B:, a script that traps the signal also receives it")),
     opt("sockets-per-node", '\0', Value, Idle),
     opt("spread-job", '\0', Nothing, Idle),
     opt("stall-startup", '\0', Value, But("Ares only: as for ares submit")),

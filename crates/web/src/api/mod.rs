@@ -9,6 +9,7 @@ mod files;
 mod job_ids;
 pub(crate) mod jobs;
 mod keys;
+mod kill;
 mod logs;
 mod nodes;
 mod params;
@@ -84,6 +85,12 @@ fn job_operations() -> Vec<Operation> {
             .description("Each task is a job: task n of array A, counting from 0, has the ID A + 1 + n."),
         Operation::new(Method::POST, "/v1/jobs/{id}/cancel-tasks", "cancelTasks", tasks::cancel)
             .summary("Cancel array tasks, whether or not they have started")
+            .idempotent(),
+        Operation::new(Method::POST, "/v1/jobs/{id}/kill", "killJob", kill::job)
+            .summary("Cancel a job and send SIGKILL at once, even during its grace period")
+            .idempotent(),
+        Operation::new(Method::POST, "/v1/jobs/{id}/kill-tasks", "killTasks", kill::tasks)
+            .summary("Cancel array tasks and send SIGKILL at once")
             .idempotent(),
     ]
 }

@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use api_model::request::{Input, Items, JobRequest, LevelRequirement, field_key, level_requirements};
+use api_model::request::{Input, Items, JobRequest, LevelRequirement, downgrade, field_key, level_requirements};
 use proto::{error, reason, v1};
 use serde::Deserialize;
 use serde_json::Value;
@@ -18,10 +18,11 @@ pub(crate) async fn job_spec(
 ) -> Result<v1::JobSpec, Problem> {
     request.items = verbatim_items(body_text)?;
     let validation = validate(&request);
-    let spec = request.into_spec();
-    let requirements = level_requirements(&spec);
-    if !requirements.is_empty() {
-        check_level(requirements, rpc.status().await?.level.max(1))?;
+    let mut spec = request.into_spec();
+    if !level_requirements(&spec).is_empty() {
+        let level = rpc.status().await?.level.max(1);
+        downgrade(&mut spec, level);
+        check_level(level_requirements(&spec), level)?;
     }
     validation.map(|()| spec)
 }

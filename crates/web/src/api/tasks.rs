@@ -93,19 +93,25 @@ pub(super) struct SomeTasks {
     indexes: Vec<[u32; 2]>,
 }
 
+impl SomeTasks {
+    pub(super) fn into_ranges(self) -> Result<Vec<v1::IndexRange>, Problem> {
+        if let Some([first, last]) = self.indexes.iter().find(|[first, last]| first > last) {
+            return Err(Problem::invalid_field(
+                "indexes",
+                format!("[{first}, {last}]; the first index must not exceed the last"),
+            ));
+        }
+        Ok(self.indexes.into_iter().map(|[first, last]| v1::IndexRange { first, last }).collect())
+    }
+}
+
 pub(super) async fn cancel(
     cx: Context,
     Params(JobPath { id }): Params<JobPath>,
-    JsonBody(SomeTasks { indexes }, _): JsonBody<SomeTasks>,
+    JsonBody(tasks, _): JsonBody<SomeTasks>,
 ) -> Result<NoContent, Problem> {
-    if let Some([first, last]) = indexes.iter().find(|[first, last]| first > last) {
-        return Err(Problem::invalid_field(
-            "indexes",
-            format!("[{first}, {last}]; the first index must not exceed the last"),
-        ));
-    }
+    let ranges = tasks.into_ranges()?;
     cx.rpc.require_level_2(&["cancel-tasks"]).await?;
-    let ranges = indexes.into_iter().map(|[first, last]| v1::IndexRange { first, last }).collect();
     let (request_id, user) = (cx.request_id()?, cx.user.clone());
     let request = v1::CancelTasksRequest { request_id, array_job_id: id, ranges, user };
     cx.rpc.change(call!(jobs, cancel_tasks, request)).await?;

@@ -18,7 +18,8 @@ use crate::selectors::{Jobs, Target, each_page};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Instead of cancelling, send this signal, such as USR1, to the job processes that handle it
+    /// Instead of cancelling, send this signal, such as USR1, to the job processes that handle it. KILL cancels the
+    /// jobs and kills them at once, even during their grace period
     #[arg(long, value_name = "SIGNAL")]
     signal: Option<String>,
     #[command(flatten)]
@@ -28,7 +29,10 @@ pub struct Args {
 pub fn run(args: Args, global: Global) -> Outcome {
     let Some(text) = &args.signal else { return control::run(control::Args { jobs: args.jobs }, Verb::Cancel, global) };
     let signal = signal_number(text).and_then(|number| Some((number, signal_name(number)?)));
-    let signal = signal.filter(|(_, name)| !["KILL", "STOP"].contains(name)).ok_or_else(|| {
+    if matches!(signal, Some((_, "KILL"))) {
+        return control::run(control::Args { jobs: args.jobs }, Verb::Kill, global);
+    }
+    let signal = signal.filter(|(_, name)| *name != "STOP").ok_or_else(|| {
         Failure::usage(format!("--signal {text:?} is not a signal that a process can catch"))
             .advise("for example, USR1; omit --signal to cancel the jobs")
     })?;

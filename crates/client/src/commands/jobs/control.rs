@@ -8,7 +8,7 @@ use proto::{Client, v1};
 use vocabulary::compat;
 
 use crate::array;
-use crate::connect::calls::known;
+use crate::connect::calls::{KILL_LEVEL, kill, known};
 use crate::connect::feature_level::needs_level;
 use crate::connect::{client, runtime, user};
 use crate::exit::{Failure, Outcome};
@@ -33,12 +33,15 @@ EXAMPLES:
   ares cancel 17_50-99               # cancel tasks 50 to 99 of array 17
   ares cancel 40-60                  # cancel your jobs with IDs from 40 to 60
   ares cancel --signal USR1 17       # send a signal without cancelling
+  ares cancel --signal KILL 17       # cancel without a grace period
   ares cancel --me                   # cancel all your jobs
   ares cancel -t pending -n 'eval*'  # cancel your pending jobs with matching names";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb {
     Cancel,
+    /// Cancel without a grace period.
+    Kill,
     Hold,
     Release,
     Requeue,
@@ -63,7 +66,7 @@ impl Verb {
     /// The key of the changed jobs in JSON.
     fn done(self) -> &'static str {
         match self {
-            Verb::Cancel => "cancelled",
+            Verb::Cancel | Verb::Kill => "cancelled",
             Verb::Hold => "held",
             Verb::Release => "released",
             Verb::Requeue => "requeued",
@@ -73,7 +76,7 @@ impl Verb {
     /// `None` for a cancel.
     fn steer(self) -> Option<TaskAction> {
         match self {
-            Verb::Cancel => None,
+            Verb::Cancel | Verb::Kill => None,
             Verb::Hold => Some(TaskAction::Hold),
             Verb::Release => Some(TaskAction::Release),
             Verb::Requeue => Some(TaskAction::Requeue),
@@ -84,6 +87,7 @@ impl Verb {
     fn told_of_tasks(self) -> &'static str {
         match self {
             Verb::Cancel => "are being cancelled",
+            Verb::Kill => "are being killed",
             Verb::Hold => "do not start until they are released",
             Verb::Release => "may start",
             Verb::Requeue => "have not started, and keep their places in the queue",
@@ -92,7 +96,7 @@ impl Verb {
 
     fn name(self) -> &'static str {
         match self {
-            Verb::Cancel => "cancel",
+            Verb::Cancel | Verb::Kill => "cancel",
             Verb::Hold => "hold",
             Verb::Release => "release",
             Verb::Requeue => "requeue",
@@ -103,6 +107,7 @@ impl Verb {
     fn begin(self) -> &'static str {
         match self {
             Verb::Cancel => "Cancelling",
+            Verb::Kill => "Killing",
             Verb::Hold => "Holding",
             Verb::Release => "Releasing",
             Verb::Requeue => "Requeueing",
@@ -114,6 +119,8 @@ impl Verb {
         let what = match (self, jobs) {
             (Verb::Cancel, 1) => "is being cancelled",
             (Verb::Cancel, _) => "are being cancelled",
+            (Verb::Kill, 1) => "is being killed",
+            (Verb::Kill, _) => "are being killed",
             (Verb::Hold, 1) => "does not start until it is released",
             (Verb::Hold, _) => "do not start until they are released",
             (Verb::Release, _) => "may start",
@@ -127,7 +134,7 @@ impl Verb {
     fn refused(self, job: JobRef, failure: Failure) -> Failure {
         if failure.reason == proto::reason::ALREADY_ENDED.name {
             return failure.advise(match self {
-                Verb::Cancel => format!("see ares show {job} for its result"),
+                Verb::Cancel | Verb::Kill => format!("see ares show {job} for its result"),
                 _ => format!("ares resubmit {job} runs it again"),
             });
         }
@@ -144,6 +151,7 @@ impl Verb {
     fn tell(self, job: &str, waits: Option<String>) {
         let what = match (self, waits) {
             (Verb::Cancel, _) => "is being cancelled".to_owned(),
+            (Verb::Kill, _) => "is being killed".to_owned(),
             (Verb::Hold, _) => "does not start until it is released; anything already running continues".to_owned(),
             (Verb::Release, Some(waits)) => waits,
             (Verb::Release, None) => "may start".to_owned(),
@@ -156,6 +164,7 @@ impl Verb {
 pub fn run(args: Args, verb: Verb, global: Global) -> Outcome {
     let client = client(&global)?;
     runtime()?.block_on(async {
+        needs_level(&client, &[(verb == Verb::Kill, "--signal KILL", KILL_LEVEL)]).await?;
         let found = args.jobs.find(&client, false).await?;
         found.left_out().iter().for_each(|others| eprintln!("{others}"));
         if found.targets.is_empty() {
@@ -213,6 +222,7 @@ async fn change(client: &Client, verb: Verb, target: Target) -> Result<ChangedJo
 async fn change_tasks(client: &Client, verb: Verb, some: Tasks) -> Result<(Option<Tasks>, Vec<JobRef>), Failure> {
     match verb.steer() {
         Some(how) => some.steer(client, how).await,
+        None if verb == Verb::Kill => some.kill(client).await.map(|()| (Some(some.clone()), Vec::new())),
         None => some.cancel(client).await.map(|()| (Some(some.clone()), Vec::new())),
     }
 }
@@ -341,6 +351,7 @@ async fn steer(client: &Client, verb: Verb, job: JobRef) -> Result<(u64, Option<
     let steer = v1::SteerJobRequest { request_id: request_id.clone(), job_id, user: user.clone() };
     let done = match verb {
         Verb::Cancel => client.cancel_job(v1::CancelJobRequest { request_id, job_id, user }).await.map(drop),
+        Verb::Kill => kill(client, job_id, Vec::new(), user).await,
         Verb::Hold => client.hold_job(steer).await.map(drop),
         Verb::Release => client.release_job(steer).await.map(drop),
         Verb::Requeue => client.requeue_job(steer).await.map(drop),

@@ -19,6 +19,7 @@ use crate::input::stdin::{is_piped, is_waiting};
 use crate::job::directory;
 use crate::job::submission::{adapt_to_level, explain_refusal};
 use crate::lint;
+use crate::lint::single_rank::unused_gpus_hint;
 use crate::messages::accepted::{infeasible_warning, launched_twice, unlimited};
 use crate::messages::attempts::could_not_start;
 use crate::messages::out_of_memory;
@@ -105,7 +106,7 @@ pub async fn submit_and_stream(
     let (has_input, told) = (body.input, directory::describe(&body));
     lint::check_command(&spec)?.iter().for_each(|slip| eprintln!("{slip}"));
     unlimited(&spec).iter().for_each(|slip| eprintln!("{slip}"));
-    launched_twice(&spec).iter().for_each(|slip| eprintln!("{slip}"));
+    launched_twice(&spec).into_iter().chain(unused_gpus_hint(&spec)).for_each(|slip| eprintln!("{slip}"));
     let quiet = view.quiet;
     let limit = limited(spec.limit_ms).map(|limit| format!(", with a time limit of {limit}")).unwrap_or_default();
     let request = v1::SubmitJobRequest::new(spec.clone(), user());

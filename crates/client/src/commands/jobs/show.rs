@@ -226,9 +226,11 @@ fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
     line("Limit", &limit);
     line("Requeue", if no_requeue { "only on request" } else { "" });
     if let Some((signal, before_ms)) = body.warning.and_then(|it| Some((signal_name(it.signal)?, it.before_ms))) {
-        line("  before it", &format!("{signal}, {}", span(i64::try_from(before_ms).unwrap_or(i64::MAX))));
+        let target = if body.batch_signal { ", to the first process only" } else { "" };
+        line("  before it", &format!("{signal}, {}{target}", span(i64::try_from(before_ms).unwrap_or(i64::MAX))));
     }
     line("Grace", &format!("{} from SIGTERM to SIGKILL", span(kill_grace_ms as i64)));
+    line("  scope", &body.signal_scope);
     if let Some(signal) = signal_name(checkpoint_signal) {
         line("Signal", &format!("{signal} is sent before a requeue, so that the job can save its work"));
     }

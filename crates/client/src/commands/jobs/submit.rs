@@ -17,6 +17,7 @@ use crate::global::Global;
 use crate::input::stdin::is_waiting;
 use crate::job::submission::{adapt_to_level, explain_refusal};
 use crate::job::{JobArgs, directory, request_id, sweep};
+use crate::lint::single_rank::unused_gpus_hint;
 use crate::lint::{self, command};
 use crate::messages::accepted::{infeasible_warning, is_blocked, launched_twice, status, unlimited};
 use crate::messages::outcome;
@@ -238,7 +239,7 @@ fn warn(spec: &v1::JobSpec) -> Result<(), Failure> {
         .advise("use ares run, which forwards piped input, or save the script to a file and submit that"));
     }
     let slips = lint::check_command(spec)?.into_iter().chain(spec.array.as_ref().and_then(array::single_task_hint));
-    let slips = slips.chain(sweep::comment_hint(&body)).chain(launched_twice(spec));
+    let slips = slips.chain(sweep::comment_hint(&body)).chain(launched_twice(spec)).chain(unused_gpus_hint(spec));
     slips.chain(unlimited(spec).map(str::to_owned)).for_each(|slip| eprintln!("{slip}"));
     Ok(())
 }

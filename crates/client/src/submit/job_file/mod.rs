@@ -234,7 +234,7 @@ mod tests {
         let typed = line(&[("job.sh", with_file)], "run --pty HERE/job.sh").map(|(words, _)| words);
         assert_eq!(
             typed.as_deref(),
-            Ok("run --time-limit=10m --signal=USR1@60 --pty -- job.sh"),
+            Ok("run --time-limit=10m --signal=B:USR1@60 --pty -- job.sh"),
             "it writes to the terminal"
         );
     }
