@@ -6,7 +6,7 @@ use std::process::Command;
 use jepsen_style_tests::shrink;
 use jepsen_style_tests::sim;
 use jepsen_style_tests::sim::coverage::{
-    GPU_SHARED, KEY_REFUSED, NAME_FREED, NAME_KEPT, ROLE_GAINED, ROLE_LOST, ROTATED,
+    GPU_SHARED, GRACE_CUT, KEY_REFUSED, NAME_FREED, NAME_KEPT, ROLE_GAINED, ROLE_LOST, ROTATED,
 };
 use jepsen_style_tests::sim::setup::Setup;
 use jepsen_style_tests::sim::shrink::Corpus;
@@ -58,6 +58,16 @@ fn jobs_share_gpus_under_faults() {
     let report = sim::run(&setup, &sim::faults_of(&setup, &[]), false);
     assert_eq!(report.failure, None, "{}", report.tail);
     assert!(report.sometimes.0.contains_key(GPU_SHARED));
+}
+
+#[test]
+fn kills_end_grace_periods_under_faults() {
+    assert!((1..=5).any(|seed| {
+        let setup = Setup { kills: true, ..Setup::from_seed(seed, Some(60)) };
+        let report = sim::run(&setup, &sim::faults_of(&setup, &[]), false);
+        assert_eq!(report.failure, None, "seed {seed}\n{}", report.tail);
+        report.sometimes.0.contains_key(GRACE_CUT)
+    }));
 }
 
 #[test]

@@ -154,6 +154,7 @@ fn tell(plan: &Plan, report: &Report) {
         jobs: report.setup.jobs,
         agents: report.setup.agents,
         shares: report.setup.shares,
+        kills: report.setup.kills,
         invariant: failure.invariant.clone(),
         faults: super::faults_of(&report.setup, &plan.only),
     };

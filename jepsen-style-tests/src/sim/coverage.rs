@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 pub const DEVICE_GIVEN: &str = "a job started with a device";
 pub const GPU_SHARED: &str = "two jobs ran on one GPU";
+pub const GRACE_CUT: &str = "a kill ended a grace period";
 pub const PEER_LOST: &str = "a rank lost a peer to a fault";
 pub const RESUMED: &str = "an attempt resumed from a checkpoint";
 pub const FENCED: &str = "a silent node was fenced";

@@ -131,7 +131,7 @@ pub fn hunt(bug: Bug, first: u64, seeds: u64) -> Caught {
                 .map(|failure| failure.invariant);
         }
         // Shares leave room on GPUs, which hides double grants.
-        let setup = Setup { shares: false, ..Setup::from_seed(seed, None) };
+        let setup = Setup { shares: false, kills: false, ..Setup::from_seed(seed, None) };
         let faults = super::faults_of(&setup, &only);
         super::run_for(&setup, &faults, breaks(bug)).failure.map(|failure| failure.invariant)
     });

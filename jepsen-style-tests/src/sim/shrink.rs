@@ -20,6 +20,8 @@ pub struct Corpus {
     pub agents: usize,
     #[serde(default)]
     pub shares: bool,
+    #[serde(default)]
+    pub kills: bool,
     /// The invariant that was broken when it was found.
     pub invariant: String,
     pub faults: Vec<Timed>,
@@ -28,7 +30,7 @@ pub struct Corpus {
 impl Corpus {
     pub fn setup(&self) -> Setup {
         let setup = Setup::from_seed(self.seed, Some(self.seconds));
-        Setup { jobs: self.jobs, agents: self.agents, shares: self.shares, ..setup }
+        Setup { jobs: self.jobs, agents: self.agents, shares: self.shares, kills: self.kills, ..setup }
     }
 
     pub fn run(&self, loud: bool) -> Report {

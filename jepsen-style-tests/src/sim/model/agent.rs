@@ -221,6 +221,9 @@ impl World {
                 let keys: Vec<_> = machine.shims.range((token, 0)..=(token, u32::MAX)).map(|(key, _)| *key).collect();
                 for key in keys {
                     if let Some(shim) = self.machines[agent].shims.get_mut(&key) {
+                        if grace_ms == 0 && shim.watch.is_in_grace() {
+                            self.sometimes.hit(crate::sim::coverage::GRACE_CUT);
+                        }
                         shim.stop = Some(Stop { signal, grace_ms });
                     }
                     self.shim_looks(agent, key);

@@ -459,6 +459,12 @@ impl World {
                     );
                 }
             }
+            (UserAction::Cancel(n), Some(_)) if self.setup.kills => {
+                if let Some(job) = self.users.jobs[n].job {
+                    let kill = Command::Kill { job, ranges: Vec::new() };
+                    self.wish_after(1_000 + n as u64 % 4 * 50_000, UserAction::Operate(Box::new(kill)));
+                }
+            }
             (UserAction::OpenSession(n), answer) => self.session_opened(n, answer),
             (UserAction::KeepAlive(n), answer) => self.session_kept(n, answer),
             (UserAction::Acquire(n), _) => {
