@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use proto::upload::next_chunk;
 use proto::{Client, Error, hex, v1};
@@ -24,8 +24,8 @@ const MAX_CACHE_BYTES: u64 = 4 << 30;
 const CACHE_TTL: Duration = Duration::from_secs(24 * 3_600);
 /// An archive is not evicted sooner after its last use.
 const MIN_CACHE_TTL: Duration = Duration::from_secs(120);
-/// How long failed downloads are retried.
-const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(900);
+/// How often a refused download is retried. An outage is waited out for as long as the attempt lives.
+const MAX_REFUSALS: u32 = 900;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub struct Cache {
@@ -49,7 +49,7 @@ impl Cache {
     ) -> Result<File, Failure> {
         let digest = upload.upload.clone().unwrap_or_default().digest;
         let path = self.dir.join(hex::encode(&Sha256::digest(format!("{digest} {}", upload.owner))));
-        let deadline = Instant::now() + DOWNLOAD_TIMEOUT;
+        let mut refusals = 0;
         let _guard = self.lock(&path).lock_owned().await;
         let open = || {
             let (path, digest) = (path.clone(), digest.clone());
@@ -62,11 +62,11 @@ impl Cache {
         // Replicas refuse larger archives, but those of a partner have limits of their own.
         let max_bytes = upload.limits.map_or(0, |limits| (limits.max_mib << 21) + (limits.max_files << 10));
         loop {
-            let failure = match self.download(job_id, &path, max_bytes).await {
+            let failure = match self.download(job_id, &path, max_bytes, &mut refusals).await {
                 Ok(()) => return open().await.map_err(|error| download_failure(error, false)),
                 Err(failure) => failure,
             };
-            if failure.node_fault || failure.in_vain || !is_wanted() || Instant::now() > deadline {
+            if failure.node_fault || failure.in_vain || !is_wanted() || refusals > MAX_REFUSALS {
                 return Err(failure);
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -81,11 +81,11 @@ impl Cache {
         lock
     }
 
-    async fn download(&self, job_id: u64, path: &Path, max_bytes: u64) -> Result<(), Failure> {
-        let mut chunks =
-            self.client.download_upload(v1::DownloadUploadRequest { job_id }).await.map_err(|error| {
-                download_failure(&error, matches!(error, Error::Refused { code: Code::DataLoss, .. }))
-            })?;
+    async fn download(&self, job_id: u64, path: &Path, max_bytes: u64, refusals: &mut u32) -> Result<(), Failure> {
+        let mut chunks = self.client.download_upload(v1::DownloadUploadRequest { job_id }).await.map_err(|error| {
+            *refusals += u32::from(matches!(error, Error::Refused { code, .. } if code != Code::Unavailable));
+            download_failure(&error, matches!(error, Error::Refused { code: Code::DataLoss, .. }))
+        })?;
         tokio::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir).await.map_err(node_fault)?;
         let (mut file, mut bytes) = (tokio::fs::File::create(path).await.map_err(node_fault)?, 0);
         while let Some(data) =

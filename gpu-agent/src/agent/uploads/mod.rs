@@ -147,7 +147,8 @@ impl Uploads {
         let unpack = || unpack::unpack(archive, &tree, limits, |path, meta| manifest.write_all(&record(path, meta)?));
         as_user(user, unpack).map_err(node_fault)?.map_err(|error| {
             // Any other error may be caused by the archive, and a user must not be able to take a node out of service.
-            let node_fault = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::ReadOnlyFilesystem);
+            let node_fault = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::ReadOnlyFilesystem)
+                || error.raw_os_error() == Some(nix::libc::EIO);
             Failure {
                 node_fault,
                 in_vain: error.raw_os_error().is_none(),
