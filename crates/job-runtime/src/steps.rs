@@ -1,5 +1,6 @@
 //! What the agent and its clients agree on about steps: commands that run inside a running job.
 
+use std::io;
 use std::time::Duration;
 
 use crate::rocm;
@@ -11,6 +12,9 @@ pub const PREFERRED: &str = "ARES_PREFERRED_GPUS";
 /// Among the variables of a step: processes that leave its process group outlive it, and end with the job. The shim
 /// removes the variable, so a step that sees it runs under an older shim.
 pub const KEEP_BACKGROUND: &str = "ARES_KEEP_BACKGROUND";
+/// Among the variables of a step: a UUID that marks it as part of the job's work. Such a *durable* step starts once
+/// however often the request is repeated, and waits for a disconnected client as long as the lease would last.
+pub const DURABLE_ID: &str = "ARES_DURABLE_STEP";
 
 /// The variables by which a command sees these GPUs alone.
 pub fn gpu_variables(gpus: &[String], are_amds: bool) -> Vec<(String, String)> {
@@ -24,9 +28,34 @@ pub const SCRATCH_DIR: &str = ".ares-steps";
 /// How long a caller has to come back. Then its step is ended.
 pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
+const DISK_RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// Repeats an operation on a step's bookkeeping files while the disk is full, which must not fail the job.
+pub fn retry_while_full<T>(mut operation: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    let mut is_reported = false;
+    loop {
+        match operation() {
+            Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
+                if !std::mem::replace(&mut is_reported, true) {
+                    eprintln!("ares: waiting for disk space to start the step: {error}");
+                }
+                std::thread::sleep(DISK_RETRY_DELAY);
+            }
+            result => return result,
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_full_disk_is_retried() {
+        let mut errors = [io::ErrorKind::StorageFull, io::ErrorKind::NotFound].into_iter();
+        let result = retry_while_full(|| errors.next().map_or(Ok(()), |kind| Err(kind.into())));
+        assert_eq!(result.unwrap_err().kind(), io::ErrorKind::NotFound);
+    }
 
     #[test]
     fn a_step_selects_gpus_as_its_rank_does() {

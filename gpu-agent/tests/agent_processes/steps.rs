@@ -24,6 +24,7 @@ tests![
     a_step_on_a_terminal_has_its_size_and_its_keys,
     steps_share_the_jobs_gpus_or_have_some_for_themselves,
     a_step_goes_on_while_the_agent_starts_anew,
+    a_repeated_request_starts_a_durable_step_once,
     steps_end_with_their_job,
     a_step_ends_when_its_caller_says_so,
     a_job_with_a_terminal_is_typed_to,
@@ -101,6 +102,19 @@ impl StepCaller {
 
 pub fn shell(script: &str) -> StepStart {
     StepStart { argv: ["sh", "-c", script].map(str::to_owned).to_vec(), ..Default::default() }
+}
+
+async fn a_repeated_request_starts_a_durable_step_once() {
+    let (_leader, _site, address) = busy(830, lease(830)).await;
+    let env = [(job_runtime::steps::DURABLE_ID.to_owned(), uuid::Uuid::now_v7().to_string())].into();
+    let start = What::Start(StepStart { env, ..shell("echo $$; read line") });
+    let mut first = Talk::with(&address, 830, start.clone()).await;
+    first.until(|talk| !talk.output.is_empty()).await;
+    for what in [start, What::Step(first.step)] {
+        let mut again = Talk::with(&address, 830, what).await;
+        again.until(|talk| !talk.output.is_empty()).await;
+        assert_eq!((again.step, &again.output), (first.step, &first.output));
+    }
 }
 
 /// A machine with a job that sleeps, and the address of its agent.

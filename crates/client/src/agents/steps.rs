@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use job_runtime::steps::RECONNECT_TIMEOUT;
+use job_runtime::steps::{DURABLE_ID, RECONNECT_TIMEOUT};
 use nix::sys::signal::Signal;
 use proto::Client;
 use proto::v1::agent_steps_client::AgentStepsClient;
@@ -174,10 +174,20 @@ pub async fn run_session(
     follower: &Follower,
     source: Source,
     rank: u32,
-    what: What,
+    mut what: What,
     console: &mut Console,
 ) -> Result<SessionEnd, Failure> {
+    let mut is_durable = false;
+    if let What::Start(start) = &mut what
+        && (console.stands_in || std::env::var_os("ARES_LEASE").is_some())
+    {
+        start.env.insert(DURABLE_ID.to_owned(), uuid::Uuid::now_v7().to_string());
+        is_durable = true;
+    }
     let talk = StepSession {
+        is_durable,
+        is_terminating: false,
+        unknown_since: None,
         follower,
         source,
         rank,
@@ -214,6 +224,12 @@ struct StepSession<'a> {
     rank: u32,
     what: What,
     permit: Option<v1::Permit>,
+    /// A job depends on the step, so outages are waited out: see [`DURABLE_ID`].
+    is_durable: bool,
+    /// SIGTERM was sent. It is repeated after a reconnect, since a step acts only on the first.
+    is_terminating: bool,
+    /// Since when the agent has responded that it does not run the attempt.
+    unknown_since: Option<Instant>,
     has_begun: bool,
     /// The command has answered the present call.
     is_open: bool,
@@ -234,19 +250,23 @@ impl StepSession<'_> {
     async fn go_on(mut self, console: &mut Console) -> Result<SessionEnd, Failure> {
         let mut heard_at = Instant::now();
         let mut has_new_permit = false;
+        // Signals for a running durable step wait for the next connection.
+        let mut deferred = None;
         loop {
             if self.permit.is_none() && !has_new_permit {
-                match until_stopped(console, permit(self.follower, self.source.job_id)).await {
+                match until_stopped(console, &mut deferred, permit(self.follower, self.source.job_id)).await {
                     Ok(permit) => self.permit = permit?,
                     Err(code) => return Ok(SessionEnd::Stopped(code)),
                 }
                 has_new_permit = true;
             }
-            let failed = match until_stopped(console, self.call()).await {
+            let failed = match until_stopped(console, &mut deferred, self.call()).await {
                 Err(code) => return Ok(SessionEnd::Stopped(code)),
                 Ok(Err(status)) => status,
                 Ok(Ok(line)) => {
+                    self.signals.extend(deferred.take().into_iter().flatten());
                     let listened = self.listen(console, line).await;
+                    deferred = self.defers_signals().then(Vec::new);
                     heard_at = Instant::now();
                     has_new_permit = false;
                     match listened {
@@ -257,7 +277,7 @@ impl StepSession<'_> {
                             continue;
                         }
                         // A second call would start a second step.
-                        Err(status) if matches!(self.what, What::Start(_)) => {
+                        Err(status) if matches!(self.what, What::Start(_)) && !self.is_durable => {
                             return match status.code() {
                                 Code::NotFound => {
                                     Ok(SessionEnd::Gone { has_begun: false, why: status.message().into() })
@@ -277,11 +297,17 @@ impl StepSession<'_> {
             if let Some(over) = self.judge(&failed, heard_at.elapsed()).await? {
                 return Ok(over);
             }
+            // The permit may expire during a long outage.
+            has_new_permit = false;
             let pause = (heard_at.elapsed() / 10).clamp(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
-            if let Err(code) = until_stopped(console, tokio::time::sleep(pause)).await {
+            if let Err(code) = until_stopped(console, &mut deferred, tokio::time::sleep(pause)).await {
                 return Ok(SessionEnd::Stopped(code));
             }
         }
+    }
+
+    fn defers_signals(&self) -> bool {
+        self.is_durable && self.has_begun
     }
 
     async fn call(&self) -> Result<StepStream, Status> {
@@ -318,7 +344,13 @@ impl StepSession<'_> {
             return gone(failed.message());
         }
         let is_passing = is_unknown || is_cut(failed);
-        if !is_passing || silent >= patience {
+        self.unknown_since = is_unknown.then(|| self.unknown_since.unwrap_or_else(Instant::now));
+        let has_timed_out = match self.unknown_since {
+            _ if !self.is_durable => silent >= patience,
+            Some(since) => since.elapsed() >= patience,
+            None => silent >= patience.max(self.follower.outage_timeout()),
+        };
+        if !is_passing || has_timed_out {
             return Err(self.refused(failed));
         }
         if !is_unknown && silent < LIVENESS_CHECK_DELAY {
@@ -359,6 +391,9 @@ impl StepSession<'_> {
         let cut = || Status::unavailable("the connection was lost");
         self.is_open = false;
         self.input.send_again();
+        if self.is_terminating && !self.signals.contains(&Signal::SIGTERM) {
+            self.signals.push(Signal::SIGTERM);
+        }
         loop {
             if self.printed == self.had
                 && let Some(end) = self.end.take()
@@ -371,7 +406,9 @@ impl StepSession<'_> {
                 heard = from.message(), if self.end.is_none() => {
                     let heard = heard?.ok_or_else(cut)?;
                     if heard.taken_over {
-                        return Ok(Some(SessionEnd::Replaced));
+                        // An agent that was frozen may still deliver this client's earlier calls.
+                        let reconnects = self.is_durable && !console.is_terminal;
+                        return if reconnects { Err(cut()) } else { Ok(Some(SessionEnd::Replaced)) };
                     }
                     self.hear(heard, console)?;
                     None
@@ -424,6 +461,7 @@ impl StepSession<'_> {
         let (input, input_ends) = self.input.next();
         let size = std::mem::take(&mut self.is_resized).then(terminal::size);
         let signal = if self.signals.is_empty() { 0 } else { linux_number(self.signals.remove(0)) };
+        self.is_terminating |= signal == linux_number(Signal::SIGTERM);
         self.told = self.printed;
         ToStep { input: input.into(), input_ends, size, signal, seen: self.printed, ..Default::default() }
     }
@@ -435,7 +473,7 @@ impl StepSession<'_> {
             Event::Input(piece) => self.input.add(piece),
             Event::Resized => self.is_resized = console.is_terminal,
             // The command does not run yet.
-            Event::Signal(_) if !self.is_open => return ends(INTERRUPTED),
+            Event::Signal(_) if !self.is_open && !self.defers_signals() => return ends(INTERRUPTED),
             Event::Signal(signal) => self.signals.push(signal),
             Event::Ends(code) => return ends(code),
             Event::Leaves(code) => {
@@ -455,7 +493,7 @@ impl StepSession<'_> {
 }
 
 /// Whether the agent was not reached, or could not answer yet.
-fn is_cut(status: &Status) -> bool {
+pub(super) fn is_cut(status: &Status) -> bool {
     let codes = [Code::Unavailable, Code::Unknown, Code::Internal, Code::Cancelled, Code::DeadlineExceeded];
     codes.contains(&status.code())
 }
@@ -465,15 +503,20 @@ fn ends(code: u8) -> Option<(ToStep, Option<SessionEnd>)> {
     Some((ToStep { ends: true, ..Default::default() }, Some(SessionEnd::Stopped(code))))
 }
 
-/// Waits for an answer, unless this process is to end before: with this code.
-async fn until_stopped<T>(console: &mut Console, answer: impl Future<Output = T>) -> Result<T, u8> {
+/// Waits for an answer, unless this process is to end before: with this code. Signals for the command end it too, unless
+/// `deferred` collects them.
+async fn until_stopped<T>(
+    console: &mut Console,
+    deferred: &mut Option<Vec<Signal>>,
+    answer: impl Future<Output = T>,
+) -> Result<T, u8> {
     tokio::pin!(answer);
     loop {
         tokio::select! {
             answer = &mut answer => return Ok(answer),
             event = console.next(false) => match event {
                 Event::Ends(code) | Event::Leaves(code) => return Err(code),
-                Event::Signal(_) => return Err(INTERRUPTED),
+                Event::Signal(signal) => deferred.as_mut().ok_or(INTERRUPTED)?.push(signal),
                 Event::Pauses => console.pause(),
                 Event::Input(_) | Event::Resized => {}
             },

@@ -12,7 +12,7 @@ use crate::exit::Failure;
 use crate::global::Global;
 
 /// Longer than any job.
-const UNLIMITED_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 86_400);
+pub(super) const UNLIMITED_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 86_400);
 /// After this long without an answer the user is told.
 const NOTICE_DELAY: Duration = Duration::from_secs(10);
 
@@ -36,6 +36,11 @@ impl Follower {
     pub fn answered(self) -> Self {
         self.answered.set(true);
         self
+    }
+
+    /// How long to wait out an outage: the user's timeout, or practically forever.
+    pub fn outage_timeout(&self) -> Duration {
+        self.then.call
     }
 
     /// Makes a call about this job.

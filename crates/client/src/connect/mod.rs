@@ -35,7 +35,18 @@ const DEFAULT_TIMEOUT: u64 = 15;
 
 /// A client of the cluster that the options name.
 pub fn client(global: &Global) -> Result<Client, Failure> {
-    client_with_token(global, &Secret::default())
+    let mut client = client_with_token(global, &Secret::default())?;
+    if global.timeout.is_none() && is_within_attempt(global) {
+        // An outage must not fail the job. If it outlasts the lease, the shim ends this process.
+        client.patience.call = follow::UNLIMITED_TIMEOUT;
+    }
+    Ok(client)
+}
+
+/// Whether this process belongs to a job, and calls the replicas in the job's environment.
+fn is_within_attempt(global: &Global) -> bool {
+    std::env::var_os("ARES_LEASE").is_some()
+        && std::env::var("ARES_SERVER").is_ok_and(|servers| servers == global.server.join(","))
 }
 
 /// The same for calls that need the join token.

@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-use client::agents::signal::exec_command;
+use client::agents::signal::{STANDS_IN, exec_command};
 use client::connect::follow::Follower;
 use client::messages::outcome::ending;
 use proto::{Client, v1};
@@ -39,6 +39,8 @@ impl Holder {
         let mut command = exec_command(job_id, 0)?;
         // Ctrl-C is for the tasks.
         command.args(["--", "sh", "-c", TELLS]).process_group(0);
+        // It waits out an outage, as the tasks do.
+        command.env(STANDS_IN, "1");
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
         child.stdin.as_mut().map_or(Ok(()), |pipe| pipe.write_all(b"."))?;
         Ok(Self(child))

@@ -87,6 +87,11 @@ impl NodeService {
     /// Connects to the step's supervisor, or to the shim that starts one.
     fn reach(&self, call: &StepCall) -> Result<OwnedFd, Status> {
         let (dir, token) = (self.attempts.rank_dir(call.token, call.rank), call.token);
+        if let Some(What::Start(start)) = &call.what
+            && let Some(Ok(started)) = socket::durable_name(start).map(|name| socket::connect_to(&dir, &name))
+        {
+            return Ok(started);
+        }
         let name = match &call.what {
             Some(What::Start(_)) => SOCKET.to_owned(),
             Some(What::Step(step)) => socket_name(*step),
@@ -119,11 +124,16 @@ impl NodeService {
     }
 }
 
-async fn pass(step: &AsyncFd<OwnedFd>, message: &ToStep) -> io::Result<()> {
+pub(super) async fn pass(step: &AsyncFd<OwnedFd>, message: &impl Message) -> io::Result<()> {
     let tell = |step: &OwnedFd| -> io::Result<()> {
         if socket::try_send(step, message)? { Ok(()) } else { Err(io::ErrorKind::WouldBlock.into()) }
     };
     step.async_io(Interest::WRITABLE, tell).await
+}
+
+pub(super) async fn receive<T: Message + Default>(link: &AsyncFd<OwnedFd>) -> io::Result<T> {
+    let receive = |link: &OwnedFd| socket::try_receive(link)?.ok_or_else(|| io::ErrorKind::WouldBlock.into());
+    link.async_io(Interest::READABLE, receive).await
 }
 
 /// Until the caller is gone.
@@ -139,10 +149,7 @@ async fn up(step: &AsyncFd<OwnedFd>, mut said: Streaming<ToStep>) {
 
 /// Until the step is gone.
 async fn down(step: &AsyncFd<OwnedFd>, told: &mpsc::Sender<Result<FromStep, Status>>) {
-    let hear = |step: &OwnedFd| -> io::Result<FromStep> {
-        socket::try_receive(step)?.ok_or_else(|| io::ErrorKind::WouldBlock.into())
-    };
-    while let Ok(message) = step.async_io(Interest::READABLE, hear).await {
+    while let Ok(message) = receive(step).await {
         if told.send(Ok(message)).await.is_err() {
             return;
         }

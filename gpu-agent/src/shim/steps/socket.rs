@@ -6,7 +6,9 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use job_runtime::steps::DURABLE_ID;
 use proto::Message;
+use proto::v1::StepStart;
 use rustix::io::Errno;
 use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketAddrUnix, SocketFlags, SocketType, accept_with, bind, connect, listen,
@@ -71,6 +73,12 @@ pub fn try_receive<T: Message + Default>(link: impl AsFd) -> io::Result<Option<T
 /// The socket of a step's callers. 0 = those of the rank's own terminal.
 pub fn socket_name(step: u32) -> String {
     if step == 0 { "terminal".to_owned() } else { format!("step-{step}") }
+}
+
+/// The name under which a repeated request finds the socket of a durable step. `None` for other steps.
+pub fn durable_name(start: &StepStart) -> Option<String> {
+    let id = uuid::Uuid::try_parse(start.env.get(DURABLE_ID)?).ok()?;
+    Some(format!("start-{id}"))
 }
 
 #[cfg(test)]

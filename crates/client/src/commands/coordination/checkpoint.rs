@@ -88,10 +88,11 @@ pub fn run(args: Args, global: Global) -> Outcome {
 fn await_replication(log: &CheckpointLog, timeout: Duration) -> Result<(), Failure> {
     let began = Instant::now();
     while began.elapsed() < timeout {
-        match log.newest()? {
-            None | Some((_, Some(Response::Replicated))) => return Ok(()),
-            Some((_, Some(Response::Refused { reason, message }))) => return Err(refused(&reason, message)),
-            Some((_, None)) => std::thread::sleep(POLL_INTERVAL),
+        match log.newest() {
+            Ok(None | Some((_, Some(Response::Replicated)))) => return Ok(()),
+            Ok(Some((_, Some(Response::Refused { reason, message })))) => return Err(refused(&reason, message)),
+            // The checkpoint is recorded, so a read error on the agent's disk must not fail the job.
+            Ok(Some((_, None))) | Err(_) => std::thread::sleep(POLL_INTERVAL),
         }
     }
     eprintln!("ares: the checkpoint is recorded on this node; the agent will relay it when the cluster responds.");
