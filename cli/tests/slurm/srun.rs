@@ -36,6 +36,28 @@ fn srun_and_salloc_make_jobs_of_their_own() {
     within_other_jobs(&site);
 }
 
+#[test]
+fn tasks_get_one_signal_although_the_script_forwards_it() {
+    let site = Site::new();
+    site.script(
+        "task.sh",
+        "trap 'echo term' TERM\necho ready\nuntil [ -e forwarded ]; do sleep 0.1; done 2>/dev/null\nsleep 0.5; echo saved",
+    );
+    // It forwards only when the tasks have handled the first signal, so that the kernel cannot merge the two.
+    site.script(
+        "job.sh",
+        "trap 'until [ -e forward ]; do sleep 0.1; done; kill $!; : >forwarded' TERM\nsrun -l sh task.sh &\nwait; wait",
+    );
+    let job = site.batch(&["-N2", "-o", "out", "job.sh"]);
+    site.until_written("out", "ready", 2);
+    site.out(&["scancel", &job]);
+    site.until_written("out", ": term", 2);
+    site.script("forward", "");
+    site.cluster.until_state(&job, "CANCELLED");
+    let text = read(&site.here, "out");
+    assert_eq!([": term", ": saved"].map(|word| text.matches(word).count()), [2, 2], "{text}");
+}
+
 fn steps_inherit_cpus_per_task(site: &Site) {
     site.script("meet.sh", "echo $SLURMD_NODENAME >>met\nuntil [ $(wc -l <met) = 2 ]; do sleep 0.1; done");
     site.batch(&[

@@ -11,6 +11,7 @@ pub mod huge_pages;
 pub mod output_pattern;
 pub mod rocm;
 pub mod script;
+pub mod signal_notice;
 pub mod slurm_env;
 pub mod steps;
 pub mod sweep_item;

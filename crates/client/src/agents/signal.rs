@@ -12,6 +12,8 @@ pub enum SignalTarget {
     Steps,
     /// The same of one step.
     Step(u32),
+    /// Those of one step that catch it, as for `Catching`.
+    StepHandlers(u32),
     /// The batch script's shell alone.
     Batch,
     /// Those that catch it, but for workers that only read data: a shell or a `tee` around the program would die of it.
@@ -54,6 +56,10 @@ for dir in /proc/[0-9]*; do
     id=${dir#/proc/}
     case "$id:$(cat "$dir/comm")" in "$$":* | *:srun) continue ;; esac
     case "$2:$line$own$line" in
+        catching:[0-9]*"${line}SLURM_STEP_ID=${2#*:}$line"*) ;;
+        catching:[0-9]*) continue ;;
+    esac
+    case "$2:$line$own$line" in
         "catching:"*"${line}ARES_NODE=$ARES_NODE$line"*)
             [ $(($(caught "$id") >> ($3 - 1) & 1)) = 1 ] && ! reads_data "$id" && kill -s "$1" "$id" ;;
         [0-9]*"${line}SLURM_STEP_ID=$2$line"*) kill -s "$1" "$id" ;;
@@ -78,6 +84,7 @@ pub fn sender(job_id: u64, rank: u32, signal: u32, whom: SignalTarget) -> io::Re
     let whom = match whom {
         SignalTarget::Steps => "steps".to_owned(),
         SignalTarget::Step(number) => number.to_string(),
+        SignalTarget::StepHandlers(number) => format!("catching:{number}"),
         SignalTarget::Batch => "batch".to_owned(),
         SignalTarget::Catching => "catching".to_owned(),
         SignalTarget::All => "all".to_owned(),

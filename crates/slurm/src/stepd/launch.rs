@@ -9,6 +9,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
 
 use client::agents::signal::{STANDS_IN, exec_command};
+use job_runtime::signal_notice;
 use job_runtime::slurm_env::hostlist;
 
 use super::protocol::{self, Message, Setup};
@@ -134,7 +135,10 @@ fn wait_until_ready(world: &World, events: &Receiver<Event>) -> Result<Vec<Vec<S
 fn route(world: World, events: &Receiver<Event>, inputs: &[ChildStdin]) -> Option<(u8, String)> {
     let mut router = Router::new(world);
     let mut send = |node: usize, message: &Message, payload: &[u8]| {
-        let _ = protocol::write(&inputs[node], message, payload);
+        // A task that exits during the job's grace period must not get the others killed while they save.
+        if !matches!(message, Message::Abort { .. }) || signal_notice::stop_signal().is_none() {
+            let _ = protocol::write(&inputs[node], message, payload);
+        }
     };
     for event in events {
         match event {

@@ -19,8 +19,9 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-use job_runtime::steps::SCRATCH_DIR;
+use job_runtime::steps::{SCRATCH_DIR, retry_while_full};
 use job_runtime::variables::ATTEMPT_DIR;
+use nix::sys::signal::{SigSet, Signal};
 
 use crate::container;
 pub use launch::run_step;
@@ -51,7 +52,8 @@ pub fn main(args: &[OsString]) -> ExitCode {
 pub fn scratch_dir() -> io::Result<PathBuf> {
     let attempt = std::env::var_os(ATTEMPT_DIR).ok_or_else(|| io::Error::other(format!("{ATTEMPT_DIR} is not set")))?;
     let dir = Path::new(&attempt).join("work").join(SCRATCH_DIR);
-    DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(context(format!("cannot create {dir:?}")))?;
+    retry_while_full(|| DirBuilder::new().recursive(true).mode(0o700).create(&dir))
+        .map_err(context(format!("cannot create {dir:?}")))?;
     Ok(dir)
 }
 
@@ -63,11 +65,12 @@ pub fn proc_dir() -> io::Result<PathBuf> {
 /// Makes a child get SIGTERM when the calling thread exits.
 pub fn end_with_parent(command: &mut Command) -> &mut Command {
     let prepare = || -> io::Result<()> {
+        SigSet::from(Signal::SIGTERM).thread_unblock()?;
         #[cfg(target_os = "linux")]
         rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))?;
         Ok(())
     };
-    // SAFETY: between fork and exec it makes one system call.
+    // SAFETY: between fork and exec it makes two system calls.
     unsafe { command.pre_exec(prepare) }
 }
 

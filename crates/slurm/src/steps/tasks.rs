@@ -12,9 +12,11 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use client::agents::signal::{STANDS_IN, SignalTarget, exec_command};
+use client::exit::TERMINATED;
 use job_runtime::huge_pages;
 use job_runtime::output_pattern::expand_pattern;
 use job_runtime::rocm::VISIBLE_DEVICES;
+use job_runtime::signal_notice;
 use job_runtime::slurm_env::{compress_counts, hostlist};
 use job_runtime::steps::{PREFERRED, gpu_variables};
 use job_runtime::task_setup::SHARED_GPUS;
@@ -25,6 +27,7 @@ use super::gpu_binding::GpuBinding;
 use super::layout::{Gpus, NodeTasks};
 use super::signal::send;
 use crate::error::SlurmError;
+use crate::stepd::uplink::unpoisoned;
 
 /// Variables of one machine or process, which must not follow a task to another one.
 const OF_MACHINE: [&str; 13] = [
@@ -42,8 +45,11 @@ const OF_MACHINE: [&str; 13] = [
     "TMPDIR",
     "_",
 ];
-/// From SIGTERM to SIGKILL for tasks that are ended since another one failed.
+/// From SIGTERM to SIGKILL for local tasks that srun ends, unless the job's grace period is longer.
 const KILL_GRACE_PERIOD: Duration = Duration::from_secs(30);
+
+/// Reaches [`Step::wait`] from the signal thread, once tasks are being started.
+static EVENTS: Mutex<Option<mpsc::Sender<Event>>> = Mutex::new(None);
 
 /// Where the tasks' output goes, or their input comes from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -109,10 +115,13 @@ struct Task<'a> {
     local: u32,
 }
 
-/// How a task ended.
-struct TaskExit {
-    rank: u32,
-    status: io::Result<ExitStatus>,
+enum Event {
+    TaskExit {
+        rank: u32,
+        status: io::Result<ExitStatus>,
+    },
+    /// srun got SIGTERM.
+    Terminate,
 }
 
 /// A task that runs, and the threads that pass on what it prints.
@@ -125,18 +134,34 @@ fn signal_all(running: &BTreeMap<u32, Pid>, signal: Signal) {
 }
 
 impl Step {
-    /// From now on SIGUSR1 and SIGUSR2 for srun go to its tasks, as batch scripts expect that pass a warning on. They are
-    /// waited for and not caught, since the warning of `--signal` goes to each process that catches it: tasks would get it
-    /// twice. Call it while there is no other thread.
+    /// From now on SIGUSR1, SIGUSR2 and SIGTERM for srun go to its tasks, unless the shims have already delivered them.
+    /// They are blocked rather than caught, so that a shim does not take srun for a process with work to save. Call this
+    /// while there is no other thread.
     pub fn pass_signals_on(&self) -> io::Result<()> {
-        let signals = Signal::SIGUSR1 | Signal::SIGUSR2;
+        let signals = Signal::SIGUSR1 | Signal::SIGUSR2 | Signal::SIGTERM;
         signals.thread_block()?;
-        let (job_id, whom) = (self.job_id, SignalTarget::Step(self.number));
+        signal_notice::listen()?;
+        let (job_id, whom) = (self.job_id, SignalTarget::StepHandlers(self.number));
         let ranks: Vec<u32> = self.parts.iter().map(|part| part.place.rank).collect();
         thread::spawn(move || {
             while let Ok(signal) = signals.wait() {
-                let faults = ranks.iter().filter_map(|rank| send(job_id, *rank, signal.as_str(), whom).err());
-                faults.for_each(|fault| eprintln!("{}", fault.lines("srun")));
+                if signal_notice::repeats_warning(signal) {
+                    continue;
+                }
+                if signal == Signal::SIGTERM {
+                    if unpoisoned(EVENTS.lock()).as_ref().is_none_or(|events| events.send(Event::Terminate).is_err()) {
+                        std::process::exit(TERMINATED.into());
+                    }
+                } else if signal_notice::stop_signal() != Some(signal) {
+                    // An unreachable node must not delay the others.
+                    for &rank in &ranks {
+                        thread::spawn(move || {
+                            if let Err(error) = send(job_id, rank, signal.as_str(), whom) {
+                                eprintln!("{}", error.lines("srun"));
+                            }
+                        });
+                    }
+                }
             }
         });
         Ok(())
@@ -146,6 +171,7 @@ impl Step {
     pub fn run(&self) -> Result<u8, SlurmError> {
         let tasks = self.tasks();
         let (ended, endings) = mpsc::channel();
+        *unpoisoned(EVENTS.lock()) = Some(ended.clone());
         let mut running: BTreeMap<u32, Pid> = BTreeMap::new();
         let mut inputs = Vec::new();
         for task in &tasks {
@@ -160,7 +186,7 @@ impl Step {
                 let status = child.wait();
                 // Its last lines come before the news of its end.
                 readers.into_iter().for_each(|reader| drop(reader.join()));
-                ended.send(TaskExit { rank, status })
+                ended.send(Event::TaskExit { rank, status })
             });
         }
         drop(ended);
@@ -170,34 +196,53 @@ impl Step {
         Ok(self.wait(&tasks, &endings, running))
     }
 
-    fn wait(&self, tasks: &[Task<'_>], endings: &mpsc::Receiver<TaskExit>, mut running: BTreeMap<u32, Pid>) -> u8 {
+    fn wait(&self, tasks: &[Task<'_>], endings: &mpsc::Receiver<Event>, mut running: BTreeMap<u32, Pid>) -> u8 {
         /// The longest wait of one call.
         const WAIT_TIMEOUT: Duration = Duration::from_secs(3_600);
-        let (mut highest, mut signal) = (0, Signal::SIGTERM);
+        let (mut highest, mut is_terminating) = (0, false);
         let mut deadline = self.limit.map(|limit| Instant::now() + limit);
         while !running.is_empty() {
             let left = deadline.map_or(WAIT_TIMEOUT, |at| at.saturating_duration_since(Instant::now()));
             match endings.recv_timeout(left.min(WAIT_TIMEOUT)) {
-                Ok(TaskExit { rank, status }) => {
+                Ok(Event::TaskExit { rank, status }) => {
                     running.remove(&rank);
                     let code = self.report_failure(tasks, rank, status);
                     highest = highest.max(code);
                     let patience = if code != 0 && self.ends_together { Some(Duration::ZERO) } else { self.patience };
-                    let at = patience.map(|patience| Instant::now() + patience);
+                    let at = patience.filter(|_| !is_terminating).map(|patience| Instant::now() + patience);
                     deadline = deadline.into_iter().chain(at).min();
                 }
-                Err(mpsc::RecvTimeoutError::Timeout) if left.is_zero() => {
-                    if signal == Signal::SIGTERM {
-                        eprintln!("srun: Terminating StepId={}.{}", self.job_id, self.number);
+                Ok(Event::Terminate) => {
+                    highest = highest.max(TERMINATED);
+                    if !is_terminating {
+                        deadline = Some(Instant::now());
                     }
-                    signal_all(&running, signal);
-                    (signal, deadline) = (Signal::SIGKILL, Some(Instant::now() + KILL_GRACE_PERIOD));
+                }
+                // The shims have signalled the tasks, and enforce the grace period.
+                Err(mpsc::RecvTimeoutError::Timeout) if signal_notice::stop_signal().is_some() => deadline = None,
+                Err(mpsc::RecvTimeoutError::Timeout) if left.is_zero() && is_terminating => {
+                    // A remote task is killed on its node. Killing its proxy could leave it running.
+                    let local = tasks.iter().filter(|task| task.part.place.is_here);
+                    for pid in local.filter_map(|task| running.get(&task.rank)) {
+                        let _ = kill(*pid, Signal::SIGKILL);
+                    }
+                    deadline = None;
+                }
+                Err(mpsc::RecvTimeoutError::Timeout) if left.is_zero() => {
+                    eprintln!("srun: Terminating StepId={}.{}", self.job_id, self.number);
+                    signal_all(&running, Signal::SIGTERM);
+                    (is_terminating, deadline) = (true, Instant::now().checked_add(self.grace_period()));
                 }
                 Err(mpsc::RecvTimeoutError::Timeout) => {}
                 Err(mpsc::RecvTimeoutError::Disconnected) => break,
             }
         }
         highest
+    }
+
+    fn grace_period(&self) -> Duration {
+        let of_job = self.env.get("ARES_KILL_GRACE_MS").and_then(|ms| ms.parse().ok());
+        KILL_GRACE_PERIOD.max(Duration::from_millis(of_job.unwrap_or(0)))
     }
 
     /// Tells a failure, and returns the exit code.
@@ -551,6 +596,17 @@ mod tests {
             let lines = std::fs::read_to_string(&file).unwrap_or_default().lines().count();
             assert_eq!(lines, if appends { 8 } else { 4 });
         }
+    }
+
+    #[test]
+    fn a_second_failure_does_not_shorten_the_grace_period() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let script = "case $SLURM_PROCID in 0) until [ -e ready ]; do sleep 0.02; done; exit 3;; 1) exec sleep 60;; esac; \
+                      trap 'sleep 0.3; : >saved; exit' TERM; : >ready; while :; do sleep 0.02; done";
+        let mut step = Step { ends_together: true, ..step(dir.path(), script) };
+        step.parts[0].tasks = 3;
+        assert_eq!(step.run(), Ok(TERMINATED));
+        assert!(dir.path().join("saved").exists());
     }
 
     #[test]
