@@ -3,8 +3,7 @@
 use std::fs;
 use std::io::Write;
 use std::path::Path;
-use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::process::Command;
 
 use test_cluster::wait;
 
@@ -239,9 +238,8 @@ fn input_reaches_the_job_that_reads_it() {
     assert!(!ended.err.contains("gets no input"), "{ended:?}");
 }
 
-/// The job takes that for the end of its input, and succeeds with a part of it.
 #[test]
-fn a_run_whose_input_ends_with_its_agent_does_not_exit_with_0() {
+fn piped_input_resumes_after_an_agent_restart() {
     let mut cluster = Cluster::with_machines();
     for (round, end) in [Cluster::kill_agent, Cluster::stop_agent].into_iter().enumerate() {
         let (reader, mut writer) = std::io::pipe().expect("a pipe");
@@ -253,33 +251,27 @@ fn a_run_whose_input_ends_with_its_agent_does_not_exit_with_0() {
         cluster.until("the job has read a line", |_| fs::read(&got).is_ok_and(|got| got == b"one\n"));
         end(&mut cluster, "cores");
         cluster.agent("cores", &[]);
-        running.ended().code(74).shows(&["one"]).says(&["was truncated after 4 bytes", "SUCCEEDED"]);
+        writer.write_all(b"two\n").expect("it has room");
+        drop(writer);
+        running.ended().ok();
+        assert_eq!(fs::read(&got).expect("a file"), b"one\ntwo\n");
     }
 }
 
-/// The input comes late, as of a program that computes first. Ares can't know whether the job wants it.
 #[test]
-fn a_run_tells_of_input_that_comes_after_its_agents_restart() {
+fn a_job_that_first_reads_after_an_agent_restart_gets_its_input() {
     let mut cluster = Cluster::with_machines();
-    for (round, end) in [Cluster::kill_agent, Cluster::stop_agent].into_iter().enumerate() {
-        let (reader, mut writer) = std::io::pipe().expect("a pipe");
-        let [runs, go, told] = ["runs", "go", "told"].map(|name| cluster.path(&format!("{name}{round}")));
-        let script = format!("touch '{}'; until [ -e '{}' ]; do sleep 0.1; done; wc -c", runs.display(), go.display());
-        let mut command = cluster.command(&["run", "--nodelist", "cores", "--", "sh", "-c", &script]);
-        command.stdin(reader).stdout(Stdio::null()).stderr(fs::File::create(&told).expect("a file"));
-        let mut running = command.spawn().expect("it starts");
-        cluster.until("the job runs", |_| runs.exists());
-        std::thread::sleep(Duration::from_millis(500));
-        end(&mut cluster, "cores");
-        cluster.agent("cores", &[]);
-        std::thread::sleep(Duration::from_millis(1_500));
-        writer.write_all(b"late\n").expect("it has room");
-        cluster.until("the warning", |_| {
-            fs::read_to_string(&told).is_ok_and(|told| told.contains("gets no input on cores"))
-        });
-        fs::write(&go, "").expect("a file");
-        assert!(running.wait().expect("it ends").success());
-    }
+    let [input, runs, go] = ["input", "runs", "go"].map(|name| cluster.path(name));
+    fs::write(&input, "late\n").expect("a file");
+    let script = format!(": >'{}'; until [ -e '{}' ]; do sleep 0.1; done; grep -q late", runs.display(), go.display());
+    let mut command = cluster.command(&["run", "--nodelist", "cores", "--", "sh", "-c", &script]);
+    command.stdin(fs::File::open(&input).expect("a file"));
+    let running = Running::start(command);
+    cluster.until("the job runs", |_| runs.exists());
+    cluster.kill_agent("cores");
+    fs::write(&go, "").expect("a file");
+    cluster.agent("cores", &[]);
+    running.ended().ok();
 }
 
 /// As the README promises.

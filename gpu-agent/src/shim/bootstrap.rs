@@ -24,7 +24,7 @@ pub(super) struct RankLaunch {
     /// Held until the shim exits.
     pub(super) lock: OwnedFd,
     pub(super) spec: Spec,
-    /// Standard input of the rank; `None` = none.
+    /// The listening socket for the rank's standard input, if it reads any.
     pub(super) input: Option<OwnedFd>,
     /// Of the rank's container.
     pub(super) container: Option<Container>,
@@ -78,7 +78,7 @@ pub(super) fn take_stdin() -> io::Result<OwnedFd> {
     Ok(lock)
 }
 
-/// If the rank reads input, its pipe arrives as standard output.
+/// If the rank reads input, the socket for it arrives as standard output.
 pub(super) fn take_stdout() -> io::Result<OwnedFd> {
     let pipe = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdout(), 10)?;
     rustix::stdio::dup2_stdout(File::options().write(true).open("/dev/null")?)?;

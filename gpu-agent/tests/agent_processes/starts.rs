@@ -17,7 +17,7 @@ tests![
     a_job_starts_where_it_was_submitted_if_that_directory_is_here,
     an_activated_environment_comes_along,
     a_job_reads_what_its_client_has_once_it_waits_for_it,
-    an_input_ends_with_its_client_and_with_the_agent,
+    input_ends_with_the_call_of_a_client_that_cannot_resume,
     a_large_input_arrives_whole,
     ranks_of_one_machine_share_a_pid_namespace,
     what_a_rank_leaves_behind_ends_with_it_beside_the_others,
@@ -162,7 +162,7 @@ async fn a_job_reads_what_its_client_has_once_it_waits_for_it() {
     assert!(!client.is_asked().await);
 }
 
-async fn an_input_ends_with_its_client_and_with_the_agent() {
+async fn input_ends_with_the_call_of_a_client_that_cannot_resume() {
     let leader = Leader::start().await;
     let mut site = TestNode::new("n1");
     site.start(&leader.addr);
@@ -181,9 +181,7 @@ async fn an_input_ends_with_its_client_and_with_the_agent() {
     assert!(stays.is_asked().await);
     leader.started(224).await;
     site.kill_agent();
-    for token in [223, 224] {
-        site.until_log(token, 0, |log| log == "over\n").await;
-    }
+    site.until_log(223, 0, |log| log == "over\n").await;
     // One that never waits for input leaves it to its client.
     site.start(&leader.addr);
     let address = leader.registered(2).await.machine.unwrap().address;
@@ -193,8 +191,11 @@ async fn an_input_ends_with_its_client_and_with_the_agent() {
     let mut unused = Client::of(&address, 225).await.unwrap();
     site.release(225);
     assert!(!unused.is_asked().await);
-    let refused = Client::of(&address, 223).await.err().unwrap();
-    assert!(refused.message().contains("has restarted"), "{refused:?}");
+    // Unclaimed input has outlived the agent.
+    let mut late = Client::of(&address, 224).await.unwrap();
+    assert!(late.is_asked().await);
+    late.say("").await;
+    site.until_log(224, 0, |log| log == "over\n").await;
 }
 
 async fn a_large_input_arrives_whole() {

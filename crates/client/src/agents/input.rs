@@ -19,6 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
 use super::source::readable;
+use super::steps::is_cut;
 use crate::connect::calls::cancel;
 use crate::connect::user;
 use crate::exit::{IO_ERROR, Outcome};
@@ -28,6 +29,9 @@ use crate::input::stdin::{MAX_CHUNK_BYTES, Peek, is_waiting};
 const MAX_REPLAY_BYTES: usize = 64 << 20;
 /// How long to wait, after the job's end, for its agent to say how much the job read.
 const FINAL_ACK_TIMEOUT: Duration = Duration::from_secs(2);
+const RECONNECT_DELAY: Duration = Duration::from_millis(250);
+/// How long a reconnect waits for the agent's current address and a new permit.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Looks at the input in its own thread, and only when asked.
 struct Reader {
@@ -61,6 +65,7 @@ impl Reader {
 /// The input, including what earlier attempts were sent.
 struct Input {
     reader: Reader,
+    /// All bytes seen, or only the last piece once `lost` is set.
     read: Vec<u8>,
     /// Bytes that were looked at, and how many of them the job has read.
     seen: usize,
@@ -82,8 +87,10 @@ impl Input {
 
     /// The input after the first `at` bytes, which the job has read; empty at the end.
     async fn after(&mut self, at: usize) -> io::Result<Vec<u8>> {
-        if !self.lost && at < self.read.len() {
-            return Ok(self.read[at..self.read.len().min(at + MAX_CHUNK_BYTES)].to_vec());
+        let start = at.checked_sub(self.seen - self.read.len());
+        let start = start.ok_or_else(|| io::Error::other("the job requests input that is no longer buffered"))?;
+        if start < self.read.len() {
+            return Ok(self.read[start..self.read.len().min(start + MAX_CHUNK_BYTES)].to_vec());
         }
         if self.ended {
             return Ok(Vec::new());
@@ -95,7 +102,7 @@ impl Input {
         self.is_open.store(self.seen > self.taken, Ordering::Release);
         self.lost |= self.read.len() + piece.len() > MAX_REPLAY_BYTES;
         match self.lost {
-            true => self.read = Vec::new(),
+            true => self.read = piece.clone(),
             false => self.read.extend(&piece),
         }
         Ok(piece)
@@ -121,8 +128,8 @@ struct InputTarget {
     permit: Option<v1::Permit>,
 }
 
-/// Passes stdin to each attempt of the job in turn, while `following` waits for the job's end. A job takes input that is cut off
-/// for all of it, so its success is then not the command's.
+/// Passes stdin to each attempt of the job in turn, while `following` waits for the job's end. Under an agent up to
+/// 0.3.0 a job can succeed on truncated input, but the command then fails.
 pub async fn pass_on(client: &Client, job_id: u64, following: impl Future<Output = Outcome>) -> Outcome {
     let Ok(stdin) = io::stdin().as_fd().try_clone_to_owned() else { return following.await };
     let input = Input::new(stdin);
@@ -195,6 +202,15 @@ impl Drop for SendTask {
     }
 }
 
+/// The transfer to one attempt, across reconnects.
+struct Transfer {
+    client_id: String,
+    /// In bytes; `None` until the job asks for input.
+    sent: Option<usize>,
+    /// The node keeps the input open while this client is disconnected.
+    is_resumable: bool,
+}
+
 async fn send(client: &Client, job_id: u64, place: &InputTarget, input: &Mutex<Input>) {
     let mut input = input.lock().await;
     if input.lost {
@@ -206,22 +222,40 @@ async fn send(client: &Client, job_id: u64, place: &InputTarget, input: &Mutex<I
         return;
     }
     input.is_cut.store(false, Ordering::Release);
-    let (mut sent, mut place) = (None, place.clone());
+    let mut place = place.clone();
+    let mut transfer = Transfer { client_id: uuid::Uuid::now_v7().to_string(), sent: None, is_resumable: false };
     loop {
-        let Err(status) = attempt(client, &place, &mut input, &mut sent).await else { return };
-        if let Some(sent) = sent {
+        let Err(status) = attempt(client, &place, &mut input, &mut transfer).await else { return };
+        // The attempt may not have started yet, and a permit expires.
+        let is_transient = is_cut(&status)
+            || status.code() == Code::NotFound
+            || status.code() == Code::PermissionDenied && place.permit.is_some();
+        if let Some(sent) = transfer.sent.filter(|_| !(is_transient && transfer.is_resumable)) {
             eprintln!("The input of job {job_id} was truncated after {sent} bytes: {}.", status.message());
             input.is_cut.store(true, Ordering::Release);
+            // No further attempt could get the whole input either.
+            if status.code() == Code::DataLoss
+                && let Err(failure) = cancel(client, job_id, user()).await
+            {
+                failure.report();
+            }
             return;
         }
         match status.code() {
-            Code::PermissionDenied if place.permit.is_some() => {
-                // It has ended.
-                place.permit = readable(client, job_id).await.ok().and_then(|job| job.permit);
-                tokio::time::sleep(Duration::from_millis(100)).await;
+            _ if is_transient => {
+                tokio::time::sleep(RECONNECT_DELAY).await;
+                let Ok(Ok(job)) = tokio::time::timeout(LOOKUP_TIMEOUT, readable(client, job_id)).await else {
+                    continue;
+                };
+                if job.token == place.token {
+                    // A restarted agent may listen on another port.
+                    let part = job.parts.into_iter().find(|part| part.first_rank == 0);
+                    place.address = part.map_or(place.address, |part| part.address);
+                    place.permit = job.permit;
+                } else if job.attempts.iter().any(|ended| ended.token == place.token) {
+                    return input.take(transfer.sent.unwrap_or(0));
+                }
             }
-            // The job's processes, or the agent, have not started yet, or have just ended.
-            Code::NotFound | Code::Unavailable => tokio::time::sleep(Duration::from_millis(100)).await,
             code => {
                 // An attempt that ended before it read anything needs no input; this task then ends with the job.
                 tokio::time::sleep(Duration::from_secs(1)).await;
@@ -239,19 +273,25 @@ async fn send(client: &Client, job_id: u64, place: &InputTarget, input: &Mutex<I
     }
 }
 
-/// One call to the agent, until the input or the attempt has ended. `sent`: bytes; `None` until the job asks for some.
+/// One call to the agent, until the input or the attempt has ended.
 async fn attempt(
     client: &Client,
     place: &InputTarget,
     input: &mut Input,
-    sent: &mut Option<usize>,
+    Transfer { client_id, sent, is_resumable }: &mut Transfer,
 ) -> Result<(), tonic::Status> {
     let transport =
         client.transport_to_agent(&place.address).map_err(|error| tonic::Status::unavailable(error.to_string()))?;
     let (pieces, stream) = mpsc::channel(2);
     let gone = |_| tonic::Status::unavailable("the connection was lost");
     let permit = place.permit.clone();
-    let first = v1::InputPiece { token: place.token, gives_back: true, permit, ..Default::default() };
+    let first = v1::InputPiece {
+        token: place.token,
+        gives_back: true,
+        permit,
+        client_id: client_id.clone(),
+        ..Default::default()
+    };
     pieces.send(first).await.map_err(gone)?;
     let mut wanted = AgentLogsClient::new(transport).send_input(ReceiverStream::new(stream)).await?.into_inner();
     let (mut pieces, mut is_asked) = (Some(pieces), false);
@@ -264,6 +304,11 @@ async fn attempt(
                     input.take(usize::try_from(asked.read).unwrap_or(usize::MAX));
                     return Ok(());
                 }
+                Some(Ok(v1::InputWanted { resume_at: Some(offset), .. })) => {
+                    *is_resumable = true;
+                    *sent = sent.map(|sent| sent.min(usize::try_from(offset).unwrap_or(usize::MAX)));
+                    continue;
+                }
                 Some(Ok(_)) => {
                     sent.get_or_insert(0);
                     is_asked = pieces.is_some();
@@ -272,10 +317,14 @@ async fn attempt(
                 Some(Err(status)) => break Err(status),
                 None => break Err(tonic::Status::unavailable("its agent has stopped")),
             },
-            data = input.after(sent.unwrap_or(0)), if is_asked => data.unwrap_or_else(|error| {
-                eprintln!("Cannot read standard input: {error}. Closing the job's input.");
-                Vec::new()
-            }),
+            data = input.after(sent.unwrap_or(0)), if is_asked => match data {
+                Ok(data) => data,
+                Err(error) if *sent == Some(0) => {
+                    eprintln!("Cannot read standard input: {error}. Closing the job's input.");
+                    Vec::new()
+                }
+                Err(error) => break Err(tonic::Status::data_loss(format!("cannot read standard input: {error}"))),
+            },
         };
         let is_last = data.is_empty();
         (*sent, is_asked) = (sent.map(|sent| sent + data.len()), false);
@@ -286,6 +335,9 @@ async fn attempt(
         // The agent ends the call once it has received everything.
         pieces.take_if(|_| is_last);
     };
+    if *is_resumable {
+        return end;
+    }
     // Without the agent's word on how much was read, all that was sent counts.
     input.take(sent.unwrap_or(0));
     if pieces.is_some() { end } else { Ok(()) }
@@ -350,7 +402,9 @@ mod tests {
                         _ => break,
                     }
                 }
-                let _ = out.send(Ok(InputWanted { is_over: true, read: all.len() as u64 - leaves })).await;
+                let _ = out
+                    .send(Ok(InputWanted { is_over: true, read: all.len() as u64 - leaves, ..Default::default() }))
+                    .await;
                 let _ = got.send((token, all)).await;
             });
             Ok(Response::new(ReceiverStream::new(wanted)))
@@ -369,6 +423,18 @@ mod tests {
         send(&client, 1, &InputTarget { node: "n1".into(), address, token, permit: None }, input).await;
         serving.abort();
         given.recv().await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn the_last_piece_can_be_resent_beyond_the_replay_limit() {
+        let (reader, mut writer) = std::io::pipe().unwrap();
+        let mut input = Input { lost: true, ..Input::new(reader.into()) };
+        for (at, piece) in [(0, b"one"), (3, b"two")] {
+            std::io::Write::write_all(&mut writer, piece).unwrap();
+            assert_eq!(input.after(at).await.unwrap(), piece);
+        }
+        assert_eq!(input.after(4).await.unwrap(), b"wo");
+        assert!(input.after(2).await.is_err());
     }
 
     #[tokio::test]

@@ -61,7 +61,6 @@ use crate::agent::recovery::{exit_journals, foreign_namespace};
 use crate::agent::server::authorization::{Authorizer, ClusterTime};
 use crate::agent::server::live_usage::UsageMeter;
 use crate::agent::server::logs::{self, NodeService};
-use crate::agent::server::stdin::{CLAIM_TIMEOUT, StdinPipes};
 use crate::agent::stalls::ActivityMonitor;
 use crate::agent::uploads::Uploads;
 use crate::agent::{Error, Options};
@@ -127,7 +126,6 @@ impl Agent {
         let renewal = CertRenewal::new(&options)?;
         let (tls, key) = admission.map(|admission| (admission.tls, admission.key)).unzip();
         let cluster = Arc::new(Mutex::new(joined.cluster.clone()));
-        let inputs = StdinPipes::new(attempts.clone(), CLAIM_TIMEOUT);
         let named = (&*machine.name, tls.is_some());
         let forker = Zygote::new(&options.shim);
         let needs = Preflight::new(named, &identity.dir, attempts.root(), machine.accounts.clone(), forker.clone());
@@ -136,7 +134,7 @@ impl Agent {
         }
         let access = DirAccess::new(attempts.root(), &machine.accounts);
         let meter = UsageMeter::new(attempts.clone());
-        let logs = (inputs.clone(), attempts.clone(), needs.clone(), meter.clone());
+        let logs = (attempts.clone(), needs.clone(), meter.clone());
         let (address, time) = serve_logs(&options, &identity, logs, cluster.clone(), &lane.handle, tls.clone()).await?;
         let facts = machine.facts(&options, &identity, address.port());
         let namespace = machine.namespace();
@@ -181,7 +179,6 @@ impl Agent {
         let work = WorkerResources {
             fence,
             attempts,
-            inputs,
             cpus,
             boot,
             key,
@@ -274,7 +271,7 @@ impl Agent {
 
     /// Starts the launcher, and the caretaker of the agent's disk.
     fn start_threads(&self, work: WorkerResources) -> Result<(), Error> {
-        let WorkerResources { fence, attempts, inputs, cpus, boot, key, containment, enforced, .. } = work;
+        let WorkerResources { fence, attempts, cpus, boot, key, containment, enforced, .. } = work;
         let WorkerResources { numa_of_gpu, rocr, devices, settled, queue, .. } = work;
         let (options, facts) = (&self.options, &self.facts);
         self.disk.subscribe(self.gpu_signal.clone());
@@ -326,7 +323,6 @@ impl Agent {
             setup,
             fence,
             attempts,
-            inputs,
             arrivals,
             checkpoints: self.checkpoints.clone(),
             cpus,
@@ -401,7 +397,6 @@ impl Agent {
 struct WorkerResources {
     fence: Fence,
     attempts: Attempts,
-    inputs: StdinPipes,
     cpus: CpuAllocator,
     boot: String,
     /// The machine's, in a secure cluster.
@@ -636,7 +631,7 @@ fn in_thread(name: &'static str, work: impl FnOnce() + Send + 'static) -> Result
 async fn serve_logs(
     options: &Options,
     identity: &Identity,
-    (inputs, attempts, needs, meter): (StdinPipes, Attempts, Preflight, UsageMeter),
+    (attempts, needs, meter): (Attempts, Preflight, UsageMeter),
     cluster: Arc<Mutex<String>>,
     lane: &Handle,
     tls: Option<Tls>,
@@ -656,7 +651,7 @@ async fn serve_logs(
     };
     let time = ClusterTime::default();
     let readers = Authorizer { tls: tls.clone(), time: time.clone() };
-    let logs = NodeService { attempts, inputs, cluster: Box::new(cluster), identity, readers, needs, meter };
+    let logs = NodeService { attempts, cluster: Box::new(cluster), identity, readers, needs, meter };
     logs::serve(logs, listener, lane, tls, options.allowed_accounts.clone());
     Ok((address, time))
 }

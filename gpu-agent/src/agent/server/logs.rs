@@ -34,7 +34,7 @@ use trust::{AllowedAccounts, PeerInfo, Role, Tls, Via};
 use super::authorization::Authorizer;
 use super::live_usage::UsageMeter;
 use super::rank_report::ClockSkew;
-use super::stdin::StdinPipes;
+use super::stdin;
 use crate::agent::data_dir::attempts::{Attempts, is_lock_held};
 use crate::agent::data_dir::retention::RemovalReason;
 use crate::agent::launch::preflight_policy::Preflight;
@@ -57,7 +57,6 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
 pub struct NodeService {
     pub attempts: Attempts,
-    pub inputs: StdinPipes,
     /// The joined cluster's id; empty before the first registration.
     pub cluster: Box<dyn Fn() -> String + Send + Sync>,
     pub identity: IdentifyReply,
@@ -116,7 +115,7 @@ impl AgentLogs for NodeService {
         let began = Instant::now();
         let input = loop {
             let taken = match self.check_reader(first.token, first.permit.as_ref(), caller.as_ref()) {
-                Ok(_) => block_in_place(|| self.inputs.take(first.token)),
+                Ok(_) => block_in_place(|| stdin::connect(&self.attempts, first.token)),
                 // The attempt is not here yet, so its user is not known.
                 Err(status) if status.code() == Code::NotFound => None,
                 Err(status) => Some(Err(status)),
@@ -132,7 +131,7 @@ impl AgentLogs for NodeService {
         };
         let (wanted, stream) = mpsc::channel(MAX_BUFFERED_CHUNKS);
         if let Some(input) = input {
-            tokio::spawn(input.forward(pieces, wanted, first.gives_back));
+            stdin::forward(input, first, pieces, wanted).await?;
         }
         Ok(Response::new(ReceiverStream::new(stream)))
     }

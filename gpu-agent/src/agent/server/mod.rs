@@ -5,7 +5,6 @@ pub mod authorization;
 mod job_ports;
 pub mod live_usage;
 pub mod logs;
-mod pipe_readers;
 mod rank_report;
 pub mod stdin;
 mod steps;

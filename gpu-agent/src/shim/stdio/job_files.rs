@@ -83,7 +83,7 @@ impl Sinks {
 fn opened(sink: &Sink, way: &OwnedFd, what: &str, node: &str) -> Option<OwnedFd> {
     let shown = sink.path.display();
     let (pipe, told) = match create(sink).and_then(|file| hand_over(way, &file, &sink.path)) {
-        Ok(pipe) => (Some(pipe), format!("ares: its {what} is in {shown}\n")),
+        Ok(pipe) => (Some(pipe), format!("{}{shown}\n", vocabulary::compat::output_file_prefix(what))),
         Err(error) => {
             (None, format!("ares: its {what} stays in this log, since {shown} can't be written on {node}: {error}\n"))
         }

@@ -31,6 +31,11 @@ pub fn find_reader(shim: i32, pipe: u64) -> Option<i32> {
     descendants(shim).into_iter().find(|pid| is_waiting_to_read(*pid, pipe))
 }
 
+/// Whether a process below `shim` is known to wait for the pipe.
+pub fn has_certain_reader(shim: i32, pipe: u64) -> bool {
+    descendants(shim).into_iter().any(|pid| process(&Path::new(PROC).join(pid.to_string()), pipe) == WaitState::Yes)
+}
+
 /// Whether this process waits to read the pipe, or may do so.
 pub fn is_waiting_to_read(pid: i32, pipe: u64) -> bool {
     process(&Path::new(PROC).join(pid.to_string()), pipe) != WaitState::No
