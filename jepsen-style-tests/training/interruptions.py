@@ -73,11 +73,18 @@ def replica_outage(column: Column) -> None:
 
 
 def absent_agent(column: Column) -> None:
+    """Stops the agents of both nodes: checkpoints go through the first, and remote tasks through the second."""
     bed = column.bed
-    column.require_ranks_on(bed.victim)
-    bed.processes[bed.victim].terminate()
-    bed.processes[bed.victim].wait()
-    ride_out(column, column.outage_seconds, lambda: bed.power_on(bed.victim))
+    nodes = (NODES[0], bed.victim)
+
+    def start_agents() -> None:
+        for node in nodes:
+            bed.power_on(node)
+
+    for node in nodes:
+        bed.processes[node].terminate()
+        bed.processes[node].wait()
+    ride_out(column, column.outage_seconds, start_agents)
 
 
 def brief_cut(column: Column) -> None:

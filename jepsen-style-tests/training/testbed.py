@@ -100,9 +100,10 @@ class Testbed(Cluster):
         self.start_replica("--bootstrap", f"--listen={host}:0", "--peer-listen=127.0.0.1:0")
         until("the replica is up", (self.data / "env").exists, timeout=60)
         self.env.update(word.partition("=")[::2] for word in (self.data / "env").read_text().split() if "=" in word)
+        # The order of registration decides which node gets rank 0.
         for node in NODES:
             self.power_on(node)
-        self.await_nodes(*NODES)
+            self.await_nodes(node)
         self.ares("node", "drain", self.spare)
         self.ares("policy", "set", "--lease=unlimited", "--min-run=0s")
         self.ares("priority", "create", "low", "--value=0", "--preemptible")
