@@ -46,3 +46,18 @@ fetch_packages() {
   # From OpenSSH 9.8 on, sshd runs only when installed.
   if ! "$package" -V 2>/dev/null || [[ -e $TARGET/debian/usr/lib/openssh/sshd-session ]]; then rm -f -- "$package"; fi
 }
+
+install_podman() {
+  command -v podman >/dev/null && return
+  ((EUID == 0)) && timeout 90 apt-get -qq update &&
+    DEBIAN_FRONTEND=noninteractive apt-get -qq install --no-install-recommends podman runc >/dev/null
+}
+
+# Usage: install_torch DIR. conda-forge has a build without CUDA's libraries.
+install_torch() {
+  local -a packages=(python=3.12 pytorch-cpu=2.13 accelerate=1.13 uv=0.12 'libblas=*=*openblas')
+  [[ -e $1/installed && $(<"$1/installed") == "${packages[*]}" ]] && return
+  rm -rf -- "$1"
+  timeout 900 micromamba create --quiet --yes --no-pyc --prefix "$1" --channel conda-forge "${packages[@]}" &&
+    "$1/bin/python3" -c 'import accelerate, torch' && echo "${packages[*]}" >"$1/installed"
+}
