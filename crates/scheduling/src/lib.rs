@@ -11,6 +11,7 @@
 #![forbid(unsafe_code)]
 
 mod backfill;
+mod compact;
 pub mod explain;
 pub mod idle;
 mod placement;

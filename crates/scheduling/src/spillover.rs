@@ -8,6 +8,7 @@ use statemachine::federation::loans::{Intake, LATE_START_TIMEOUT_MS, MAX_MOVES, 
 use statemachine::record::{FederationPolicy, Job};
 use statemachine::{Cmd, Entry, JobId, NodeId, State, TaskKey};
 
+use crate::compact::CompactSort;
 use crate::explain::infeasibility;
 use crate::{Cache, Forecast, Start};
 
@@ -187,7 +188,7 @@ impl SpilloverGroup {
         // The lot also decides among equals.
         let turn = lot.checked_rem(best.len() as u64).unwrap_or(0);
         best.rotate_left(turn as usize);
-        best.sort_by_key(|partner| Reverse(partner.free_gpus(&self.gpu_types)));
+        best.sort_compact(|partner| Reverse(partner.free_gpus(&self.gpu_types)));
         best.truncate(SHORTLIST_SIZE);
         let with_room = best.iter().filter(|partner| has_room(partner)).count();
         // Where one partner has room it is always asked; the other one is by lot.

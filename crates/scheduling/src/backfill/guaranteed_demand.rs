@@ -19,6 +19,7 @@ use statemachine::tenants::budget::Budgets;
 use statemachine::tenants::quota::Amounts;
 use statemachine::{GpuTypeId, JobId, State, TaskKey, TenantId};
 
+use crate::compact::CompactCollect;
 use crate::placement::allocations::{Allocation, ENDLESS_MS};
 use crate::plan::outcome::Plan;
 use crate::queue::fair_share::{is_within_guarantee, waiting_tenants};
@@ -131,7 +132,7 @@ impl<'a> GuaranteedDemand<'a> {
         tenant: TenantId,
         planned: &BTreeMap<TenantId, Amounts>,
     ) -> Vec<(TenantId, &'a Tenant, Amounts)> {
-        let own: BTreeSet<TenantId> = state.tenant_chain(tenant).map(|(id, _)| id).collect();
+        let own: BTreeSet<TenantId> = state.tenant_chain(tenant).map(|(id, _)| id).collect_compact();
         let others = self.tenants.iter().filter(|(id, _)| !own.contains(id));
         let others = others.map(|(id, other)| (*id, *other, used(planned, *id, other)));
         others.filter(|(id, other, used)| self.lasts(*id, other, used)).collect()

@@ -12,6 +12,7 @@ use statemachine::tenants::quota::Amounts;
 use statemachine::{NodeId, State, TaskKey};
 
 use super::guarantee_headroom::{HeadJob, HeadroomCause};
+use crate::compact::CompactCollect;
 use crate::placement::allocations::{AllocationIndex, lease_end_ms};
 use crate::plan::cycle::Cycle;
 use crate::plan::outcome::PlannedStart;
@@ -87,7 +88,7 @@ impl Cycle<'_> {
         if self.machines.hasty || self.starts_per_pool == 0 {
             return;
         }
-        let mut tasks: BTreeSet<TaskKey> = self.memory.planned.iter().copied().map(TaskKey::only).collect();
+        let mut tasks: BTreeSet<TaskKey> = self.memory.planned.iter().copied().map(TaskKey::only).collect_compact();
         // A new leader remembers none. Such a job has run, so it is among the oldest.
         for (tenant, _) in state.tenants.iter().filter(|(_, tenant)| !tenant.policy.guaranteed.is_empty()) {
             let keys = state.index.queue.range(QueueKey::first_of(*tenant)..).map(|(key, ())| key);

@@ -8,6 +8,7 @@ use statemachine::{GpuTypeId, NodeId, State};
 use super::node_survey::{FittingNodes, Step, Survey, SurveyQuery, Tally, name_of};
 use super::reason::{ClosestNode, Reason, Requirements, Shortfall, UnavailableNodes};
 use super::requirements::{describe_selector, removed_nodes, type_names};
+use crate::compact::CompactSort;
 use crate::placement::free_resources::Machines;
 use crate::placement::node_filter::AllowedNodes;
 use crate::placement::node_groups::{EquivalentNodes, Fleet};
@@ -287,7 +288,7 @@ impl BottleneckQuery<'_> {
     fn apart(&self, now: &Survey<'_>, away: UnavailableNodes) -> Reason {
         let mut rooms: Vec<(String, u32)> =
             now.rooms.iter().map(|(domain, room)| (name_of(domain), room.able)).collect();
-        rooms.sort_by(|a, b| b.1.cmp(&a.1).then_with(|| a.0.cmp(&b.0)));
+        rooms.sort_compact(|(name, room)| (std::cmp::Reverse(*room), name.clone()));
         let more = rooms.len().saturating_sub(MAX_LISTED_NAMES);
         rooms.truncate(MAX_LISTED_NAMES);
         Reason::Topology { needs: self.needs(None), rooms, more: u32::try_from(more).unwrap_or(u32::MAX), away }

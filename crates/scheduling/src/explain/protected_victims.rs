@@ -9,6 +9,7 @@ use statemachine::{State, TaskKey, Token};
 
 use super::reason::{id_of, span};
 use super::start_estimate::{DEFAULT_BUDGET, ForecastContext, TaskForecast};
+use crate::compact::CompactCollect;
 use crate::plan::cache::Cache;
 use crate::plan::outcome::PlannedStart;
 use crate::preemption::victims::asks;
@@ -117,6 +118,6 @@ fn times(state: &State, task: TaskKey) -> Vec<u64> {
         rights.as_ref()?.against(*token).is_ok().then_some(until_ms)
     };
     let leases = state.leases.iter().map(|(token, lease)| (token, &lease.value));
-    let times: BTreeSet<u64> = leases.filter_map(until_ms).collect();
+    let times: BTreeSet<u64> = leases.filter_map(until_ms).collect_compact();
     times.into_iter().collect()
 }

@@ -8,6 +8,7 @@ use statemachine::{JobId, NodeId, State, TaskKey};
 use super::protected_victims::ProtectionExpiry;
 use super::reason::Reason;
 use super::start_estimate::{DEFAULT_BUDGET, ForecastContext, Start, TaskForecast, start_from_ms};
+use crate::compact::{CompactCollect, CompactSort};
 use crate::placement::allocations::ENDLESS_MS;
 use crate::placement::gang_layout::ShapeArena;
 use crate::plan::cache::Cache;
@@ -92,17 +93,18 @@ impl Forecast {
     fn compute(mut cycle: Cycle<'_>, steps: u64) -> (Self, Vec<TaskKey>) {
         let (starts, _) = cycle.estimate(steps, None);
         let promises = cycle.plan.promises();
-        let overtaken = cycle.unkept.iter().filter(|(_, before)| *before < promises).map(|(task, _)| *task).collect();
+        let overtaken =
+            cycle.unkept.iter().filter(|(_, before)| *before < promises).map(|(task, _)| *task).collect_compact();
         let (state, memory) = (cycle.machines.state, cycle.memory.clone());
         let Plan { places, mut reasons, preempts_from, .. } = cycle.plan;
         let may_end = |task: &TaskKey| state.jobs.get(&task.job).is_some_and(|job| state.may_preempt(&job.value));
         let waits = reasons.iter().filter(|(_, reason)| reason.ends_with_time()).map(|(task, _)| *task);
         let patient = waits.filter(may_end).take(preempts_from.map_or(0, |_| MAX_SINGLE_FORECASTS)).collect();
-        reasons.sort_unstable_by_key(|(task, _)| *task);
+        reasons.sort_compact(|(task, _)| *task);
         let outlook = Self {
             waiting: reasons,
-            starts: starts.into_iter().map(|(task, start)| (task, start.start_ms)).collect(),
-            placed: places.into_iter().map(|place| place.task).collect(),
+            starts: starts.into_iter().map(|(task, start)| (task, start.start_ms)).collect_compact(),
+            placed: places.into_iter().map(|place| place.task).collect_compact(),
             memory,
             patient,
         };

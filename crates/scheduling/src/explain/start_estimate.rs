@@ -14,6 +14,7 @@ use statemachine::tenants::quota::Amounts;
 use statemachine::{JobId, NodeId, State, TaskKey, TenantId, Token};
 
 use super::reason::Reason;
+use crate::compact::CompactCollect;
 use crate::placement::allocations::{ENDLESS_MS, reported_end_ms};
 use crate::placement::gang_layout::ShapeArena;
 use crate::plan::cache::Cache;
@@ -118,7 +119,7 @@ impl TaskForecast {
             preempts,
             coming,
             later: starts,
-            kept_for: planned_starts.into_iter().map(|start| start.task.job).collect(),
+            kept_for: planned_starts.into_iter().map(|start| start.task.job).collect_compact(),
             behind: behind.map(|first| first.job),
             steps,
             cut_short,
@@ -171,7 +172,7 @@ impl<'a> Cycle<'a> {
         self.licenses.give_back();
         let reasons = std::mem::take(&mut self.plan.reasons);
         let mut starts: BTreeMap<TaskKey, PlannedStart> =
-            self.plan.planned_starts.iter().map(|kept| (kept.task, kept.clone())).collect();
+            self.plan.planned_starts.iter().map(|kept| (kept.task, kept.clone())).collect_compact();
         let asked = asked.and_then(|task| state.jobs.get(&task.job)).map(|job| &job.value.spec.shape);
         let waits = reasons.iter().filter(|(_, reason)| reason.ends_with_time());
         let jobs = waits.filter_map(|(task, _)| Some((*task, waiting_task(state, *task)?.0)));

@@ -17,6 +17,7 @@ use super::reason::Reason;
 use super::requirements::requirements_of;
 use crate::backfill::guarantee_headroom::HeadJob;
 use crate::backfill::guaranteed_demand::is_owed;
+use crate::compact::CompactSort;
 use crate::placement::allocations::ENDLESS_MS;
 use crate::placement::candidates::{Candidates, has_enough};
 use crate::placement::free_resources::Machines;
@@ -246,7 +247,7 @@ fn set_aside<'a>(machines: &Machines<'a>, (spec, shape): (&JobSpec, &Shape)) -> 
     let others = first.iter().filter(|window| window.is_none()).count();
     let mut barred: Vec<Window<'a>> = first.into_iter().flatten().collect();
     // The reservations that begin last leave the most time.
-    barred.sort_by_key(|window| Reverse(window.from_ms));
+    barred.sort_compact(|window| Reverse(window.from_ms));
     let binding = barred.get(needed.saturating_sub(others + 1)).or(barred.last())?;
     Some((*binding, others >= needed))
 }

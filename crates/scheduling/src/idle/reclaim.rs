@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use statemachine::command::{Preempt, TaskPlacement};
 use statemachine::{Cmd, Command, Entry, NodeId, Outcome, State, TaskKey, Token};
 
+use crate::compact::CompactCollect;
 use crate::plan::{Cache, Limits, plan};
 
 /// Each job that is tried costs a planning cycle, and so does each attempt to spare a victim.
@@ -30,7 +31,7 @@ impl Search<'_> {
         if starts.iter().all(|start| start.victims.is_empty()) {
             return None;
         }
-        let start_anyway: BTreeSet<TaskKey> = self.starts_without(&[]).iter().map(|start| start.task).collect();
+        let start_anyway: BTreeSet<TaskKey> = self.starts_without(&[]).iter().map(|start| start.task).collect_compact();
         let gains = starts.into_iter().filter(|start| !start.victims.is_empty() && !start_anyway.contains(&start.task));
         gains.take(MAX_JOBS_TRIED).find_map(|start| self.minimize(&start).filter(&is_valid))
     }
@@ -55,13 +56,13 @@ impl Search<'_> {
         let state = self.state;
         let plan =
             plan(&state.with_leases_freed(&[self.freed, leases].concat()), self.cache, self.limits, self.unheard);
-        let leases: BTreeSet<&Token> = leases.iter().collect();
+        let leases: BTreeSet<&Token> = leases.iter().collect_compact();
         let with_victims = |TaskPlacement { task, parts, .. }| {
             let on_nodes = parts.iter().filter_map(|part| state.allocs.get(&part.node)).flat_map(|alloc| &alloc.leases);
             let is_victim = |token: &Token| {
                 leases.contains(token) && state.leases.get(token).is_some_and(|lease| lease.value.holds_gpu_of(&parts))
             };
-            let victims: BTreeSet<Token> = on_nodes.copied().filter(is_victim).collect();
+            let victims: BTreeSet<Token> = on_nodes.copied().filter(is_victim).collect_compact();
             Preempt { task, victims: victims.into_iter().collect(), parts }
         };
         plan.places.into_iter().map(with_victims).collect()

@@ -6,6 +6,7 @@ use statemachine::command::{self, PlacementPart, TaskPlacement};
 use statemachine::state::{Holders, SchedulingClass, Waiter};
 use statemachine::{JobId, State, TaskKey, Token};
 
+use crate::compact::CompactCollect;
 use crate::explain::reason::Reason;
 use crate::placement::allocations::ENDLESS_MS;
 use crate::queue::fair_share::Position;
@@ -88,7 +89,7 @@ impl Plan {
             let is_told = has_several && start.known_start_ms().is_some();
             if is_told { idle > 0 } else { needed > 0 && idle * 5 >= needed * 4 }
         };
-        let firm = self.planned_starts.iter().filter(is_firm).map(|start| start.task.job).collect();
+        let firm = self.planned_starts.iter().filter(is_firm).map(|start| start.task.job).collect_compact();
         let planned =
             self.planned_starts.iter().map(|start| start.task.job).chain(self.firsts.iter().copied()).collect();
         let machines = |start: &PlannedStart| start.parts.iter().map(|part| part.node).take(MAX_SPARED_NODES).collect();

@@ -12,6 +12,7 @@ use statemachine::{GpuTypeId, State, TaskKey, Token};
 use super::victims::{asks, types_of};
 use crate::backfill::earliest_start::FutureStart;
 use crate::backfill::guarantee_headroom::without_fillers;
+use crate::compact::{CompactCollect, CompactSort};
 use crate::placement::allocations::{ENDLESS_MS, lease_end_ms};
 use crate::plan::cycle::Cycle;
 
@@ -55,9 +56,9 @@ impl<'a> Cycle<'a> {
         let has_type = |token: &Token| lease(state, *token).is_some_and(|lease| lease.amounts.milli_of(gpu_type) > 0);
         let mut others: Vec<Token> =
             open.iter().copied().filter(|token| has_type(token) && !self.victims.contains(token)).collect();
-        others.sort_unstable_by_key(|token| Reverse(*token));
+        others.sort_compact(|token| Reverse(*token));
         let mut together = rights.clone();
-        let cleared: BTreeSet<Token> = others.into_iter().filter(|token| take(&mut together, *token)).collect();
+        let cleared: BTreeSet<Token> = others.into_iter().filter(|token| take(&mut together, *token)).collect_compact();
         if cleared.is_empty() {
             return None;
         }

@@ -13,6 +13,7 @@ use statemachine::tenants::borrowing::Borrowed;
 use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId, Token, text};
 
 use crate::backfill::guaranteed_demand::is_owed;
+use crate::compact::CompactSort;
 use crate::explain::protected_victims::{ProtectionExpiry, without_timed_protection};
 use crate::explain::reason::{Reason, id_of, span};
 use crate::explain::start_estimate::TaskForecast;
@@ -272,7 +273,7 @@ impl<'a> PendingJob<'a> {
             return Some(PreemptionEffect::Free);
         }
         // The youngest first: those are the ones that borrow.
-        others.sort_unstable_by_key(|token| Reverse(*token));
+        others.sort_compact(|token| Reverse(*token));
         let mut stay: Vec<(Token, Protection)> = Vec::new();
         // Asked before the copy is made, so that the copy knows which leases borrow.
         let alone: Vec<_> = others.iter().map(|token| rights.against(*token)).collect();
@@ -292,7 +293,7 @@ impl<'a> PendingJob<'a> {
         }
         // The first that is needed even if all behind it end. One that is safe for a time is named only if no other
         // must end.
-        stay.sort_by_key(|(_, protection)| matches!(protection, Protection::LeastRun { .. }));
+        stay.sort_compact(|(_, protection)| matches!(protection, Protection::LeastRun { .. }));
         let mut gone = here.clone();
         let needed = stay.into_iter().find(|(token, _)| {
             gone.retain(|other| other != token);

@@ -10,6 +10,7 @@ use statemachine::spec::Shape;
 use statemachine::tenants::quota::{QuotaHit, Resource};
 use statemachine::{JobId, NodeId, State, TaskKey, Token};
 
+use crate::compact::{CompactCollect, CompactSort};
 use crate::explain::reason::{ClosestNode, Reason, is_never};
 use crate::explain::start_estimate::TaskForecast;
 use crate::placement::allocations::{self, reported_end_ms};
@@ -84,7 +85,7 @@ pub(super) fn holders(
             waits: true,
         });
     }
-    holders.sort_by_key(|holder| (Reverse(holder.gpus), holder.job, holder.node));
+    holders.sort_compact(|holder| (Reverse(holder.gpus), holder.job, holder.node));
     holders
 }
 
@@ -114,7 +115,7 @@ fn on_node(
     let by_then = |lease: &Lease| end_ms(lease).is_none_or(|end| end <= start_ms);
     let mut ending: Vec<(Token, &Lease)> =
         tokens.iter().filter_map(lease).filter(|(_, lease)| by_then(lease)).collect();
-    ending.sort_by_key(|(token, lease)| Reverse((end_ms(lease).unwrap_or(u64::MAX), *token)));
+    ending.sort_compact(|(token, lease)| Reverse((end_ms(lease).unwrap_or(u64::MAX), *token)));
     let first = look.before.iter().flat_map(|place| &place.parts).filter(|part| part.node == id);
     let fits = |leaving: &[Token]| {
         let (node, alloc) = (state.nodes.get(&id), state.free_after(id, leaving, task));
@@ -197,7 +198,7 @@ fn ahead(state: &State, look: &TaskForecast, reason: &Reason, nodes: &[NodeId]) 
 /// Of the running jobs the one that ends last, without those that will make room.
 pub(super) fn last_to_end(state: &State, look: &TaskForecast, holders: &[Holder]) -> Option<JobId> {
     let victims = look.start.iter().flat_map(|start| &start.victims).filter_map(|token| state.leases.get(token));
-    let victims: BTreeSet<JobId> = victims.map(|lease| lease.value.task.job).collect();
+    let victims: BTreeSet<JobId> = victims.map(|lease| lease.value.task.job).collect_compact();
     let running = holders.iter().filter(|holder| !holder.waits && !victims.contains(&holder.job));
     running.max_by_key(|holder| (holder.ends_ms.unwrap_or(u64::MAX), Reverse(holder.job))).map(|holder| holder.job)
 }

@@ -9,6 +9,7 @@ use statemachine::spec::JobSpec;
 use statemachine::{JobId, State, TaskKey, TenantId};
 
 use crate::backfill::guaranteed_demand::is_owed;
+use crate::compact::CompactCollect;
 use crate::explain::reason::span;
 use crate::explain::start_estimate::{TaskForecast, is_wholly_before, may_meet};
 use crate::queue::fair_share::uses_less_now;
@@ -70,13 +71,13 @@ impl<'a> JobsAhead<'a> {
 
     /// The first job of another tenant that goes before this one here, and not by the other order.
     pub fn only_here(&self, other: &JobsAhead<'_>, job: &Job) -> Option<(JobId, &'a Job)> {
-        let there: BTreeSet<JobId> = other.all().map(|(id, _)| id).collect();
+        let there: BTreeSet<JobId> = other.all().map(|(id, _)| id).collect_compact();
         self.all().find(|(id, first)| first.tenant != job.tenant && !there.contains(id))
     }
 
     /// How many start before the task. All tasks of an array count that stands before it.
     pub fn count(&self, state: &State, of: (TaskKey, &Job)) -> usize {
-        let waiting: BTreeMap<JobId, &Job> = self.waiting.iter().copied().collect();
+        let waiting: BTreeMap<JobId, &Job> = self.waiting.iter().copied().collect_compact();
         let tasks = |(id, first): (JobId, &Job)| {
             let array = first.array().filter(|_| is_wholly_before(state, (id, first), of));
             let placed = || self.starting.iter().filter(|(other, _)| *other == id).count();

@@ -27,6 +27,7 @@ use super::start_estimate::{DEFAULT_BUDGET, ForecastContext, Start, TaskForecast
 use crate::backfill::guaranteed_demand::GuaranteedDemand;
 use crate::backfill::reserve::is_kept;
 use crate::backfill::{earliest_start, guarantee_headroom};
+use crate::compact::CompactCollect;
 use crate::explain::reason_with;
 use crate::placement::allocations::ENDLESS_MS;
 use crate::plan::cache::Cache;
@@ -229,7 +230,7 @@ fn assumptions(
         }
     }
     let endless = holders.iter().filter(|holder| holder.ends_ms.is_none() && !holder.waits);
-    let endless = endless.map(|holder| holder.job).collect::<BTreeSet<_>>().len();
+    let endless = endless.map(|holder| holder.job).collect_compact::<BTreeSet<_>>().len();
     if endless > 0 && look.start.as_ref().is_some_and(|start| start.known_start_ms().is_none()) {
         let have = if endless == 1 { "has" } else { "have" };
         assumes.push(format!(

@@ -9,6 +9,7 @@ use statemachine::{JobId, NodeId, State, TaskKey};
 
 use super::Holder;
 use super::jobs_ahead::JobsAhead;
+use crate::compact::CompactCollect;
 use crate::explain::reason::{id_of, span};
 use crate::explain::start_estimate::{DEFAULT_BUDGET, ForecastContext, Start, TaskForecast};
 use crate::plan::cache::Cache;
@@ -53,7 +54,7 @@ pub(crate) fn order_change_note(
 /// The state in which the tenants of these running jobs no longer use what the jobs have. Their machines stay taken.
 fn without(state: &State, holders: &[Holder]) -> State {
     let running = holders.iter().filter(|holder| !holder.waits);
-    let ending: BTreeSet<(JobId, NodeId)> = running.map(|holder| (holder.job, holder.node)).collect();
+    let ending: BTreeSet<(JobId, NodeId)> = running.map(|holder| (holder.job, holder.node)).collect_compact();
     let (mut then, usage) = (state.clone(), state.usage_now());
     for (_, lease) in state.leases.iter() {
         let lease = &lease.value;

@@ -10,6 +10,7 @@ use statemachine::tenants::borrowing::Borrowed;
 use statemachine::{JobId, NodeId, Token};
 
 use super::guarantee::PendingJob;
+use crate::compact::CompactSort;
 use crate::explain::reason::id_of;
 use crate::placement::allocations::{ENDLESS_MS, reported_end_ms};
 use crate::queue::fair_share::uses_less_now;
@@ -41,7 +42,7 @@ impl PendingJob<'_> {
         if found.is_empty() {
             return Vec::new();
         }
-        found.sort_by_key(|(end_ms, id, ..)| (*end_ms, *id));
+        found.sort_compact(|(end_ms, id, ..)| (*end_ms, *id));
         let borrowed = Borrowed::without(state, &BTreeSet::new());
         let named = found.iter().take(MAX_LISTED_JOBS).map(|(_, id, token, first)| {
             format!("job {}, submitted later, went first{}", id_of(state, *id), self.ground(*token, first, &borrowed))

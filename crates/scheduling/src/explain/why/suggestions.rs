@@ -10,6 +10,7 @@ use statemachine::state::{SchedulingClass, Waiter};
 use statemachine::tenants::quota::Resource;
 use statemachine::{GpuTypeId, State, TaskKey, TenantId};
 
+use crate::compact::{CompactCollect, CompactSort};
 use crate::explain::reason::{Reason, Shortfall, is_never};
 use crate::explain::requirements::wider;
 use crate::explain::start_estimate::{ForecastContext, Start, StepBudget, TaskForecast};
@@ -119,7 +120,7 @@ pub(crate) fn suggest(
         }
     }
     // Immediate starts come first; equal ones stay in the order of their cost.
-    found.sort_by_key(|change| change.start);
+    found.sort_compact(|change| change.start);
     found.truncate(MAX_SUGGESTIONS);
     found
 }
@@ -216,7 +217,7 @@ fn other_types(state: &State, shape: &Shape) -> Vec<(GpuTypeId, String)> {
         return Vec::new();
     }
     let gpus = state.nodes.iter().flat_map(|(_, node)| &node.value.gpus).filter(|gpu| gpu.is_present());
-    let types: BTreeSet<GpuTypeId> = gpus.map(|gpu| gpu.gpu_type).collect();
+    let types: BTreeSet<GpuTypeId> = gpus.map(|gpu| gpu.gpu_type).collect_compact();
     // A rank can use only one slice.
     let may_be = |gpu_type: &GpuTypeId| shape.gpus_per_rank == 1 && shape.gpu_share().is_none() || !gpu_type.is_slice();
     let others = types.into_iter().filter(|gpu_type| !shape.gpu_types.contains(gpu_type) && may_be(gpu_type));
@@ -292,7 +293,7 @@ fn other_shapes(shape: &Shape, reason: &Reason, owed: u64) -> Vec<(SuggestionKin
         _ => (0, 0),
     };
     let fewer = |counts: &[u64], of: u64| {
-        let below: BTreeSet<u64> = counts.iter().copied().filter(|count| (1..of).contains(count)).collect();
+        let below: BTreeSet<u64> = counts.iter().copied().filter(|count| (1..of).contains(count)).collect_compact();
         below.into_iter().rev()
     };
     let counts = fewer(&[ready.into(), machines / 2, machines / 4, 1], machines);
