@@ -184,7 +184,7 @@ impl From<DetailedError> for Failure {
                     true => through_sudo("ARES_JOIN_TOKEN", advice),
                     false => advice.to_owned(),
                 };
-                let cause = Cause::from_refusal(&metadata, &message).map(Box::new);
+                let cause = Cause::from_refusal(&metadata, &word, &message).map(Box::new);
                 let now_ms = jiff::Timestamp::now().as_millisecond();
                 let message = cause.as_ref().and_then(|cause| clock_skew(cause, now_ms)).unwrap_or(message);
                 Failure { reason: word, advice, cause, ..Failure::new(exit, message) }

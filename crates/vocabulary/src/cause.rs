@@ -93,10 +93,10 @@ causes! {
 
 impl Cause {
     /// Reads a refusal's metadata. Falls back to its message, since servers up to 0.3.0 send no cause.
-    pub fn from_refusal(metadata: &Metadata, message: &str) -> Option<Self> {
+    pub fn from_refusal(metadata: &Metadata, reason: &str, message: &str) -> Option<Self> {
         match metadata.get(CAUSE) {
             Some(name) => Self::from_values(name, metadata),
-            None => compat::parse_cause(message),
+            None => compat::parse_cause(message).filter(|cause| compat::fits_reason(cause, reason)),
         }
     }
 }
@@ -109,9 +109,10 @@ mod tests {
     fn metadata_takes_precedence_over_the_message() {
         let cause = Cause::TooFewNodes { matching: 1, needed: 2 };
         let (mut metadata, message) = (cause.metadata(), "this cluster has no name yet");
-        assert_eq!(Cause::from_refusal(&metadata, message), Some(cause));
+        assert_eq!(Cause::from_refusal(&metadata, "CONFLICT", message), Some(cause));
         metadata.insert(CAUSE.into(), "FROM_A_LATER_RELEASE".into());
-        assert_eq!(Cause::from_refusal(&metadata, message), None);
-        assert_eq!(Cause::from_refusal(&Metadata::new(), message), Some(Cause::ClusterNameNeeded));
+        assert_eq!(Cause::from_refusal(&metadata, "CONFLICT", message), None);
+        assert_eq!(Cause::from_refusal(&Metadata::new(), "CONFLICT", message), Some(Cause::ClusterNameNeeded));
+        assert_eq!(Cause::from_refusal(&Metadata::new(), "TENANT_UNKNOWN", message), None);
     }
 }

@@ -46,6 +46,11 @@ pub fn parse_cause(message: &str) -> Option<Cause> {
         .find_map(|(name, pattern)| matches(pattern, message).find_map(|values| Cause::from_values(name, &values)))
 }
 
+/// The patterns without a fixed start are all conflicts. In other refusals they could match a name that the user typed.
+pub(crate) fn fits_reason(cause: &Cause, reason: &str) -> bool {
+    reason == "CONFLICT" || !REFUSALS.iter().any(|(name, pattern)| *name == cause.name() && pattern.starts_with("{}"))
+}
+
 /// Whether a message still has the released wording of its cause, if there is one. Producers assert this in debug builds.
 pub fn has_released_wording(cause: &Cause, message: &str) -> bool {
     let mut patterns = REFUSALS.iter().filter(|(name, _)| *name == cause.name()).peekable();
@@ -156,6 +161,31 @@ pub fn unsatisfied_constraint(reason: &str) -> Option<&str> {
     reason.split_once("among 0 of ")?.1.split_once(" by --constraint ")?.1.split("; ").next()
 }
 
+/// Begins the lines of a job's log that say where its output goes.
+pub const OUTPUT_FILE_NOTICE: &str = "ares: its ";
+
+/// What precedes the path in such a line.
+pub fn output_file_prefix(stream: &str) -> String {
+    format!("{OUTPUT_FILE_NOTICE}{stream} is in ")
+}
+
+/// Whether the agent wrote this line of a job's log.
+pub fn is_log_notice(line: &str) -> bool {
+    line.starts_with("[ares: ") || line.starts_with(OUTPUT_FILE_NOTICE)
+}
+
+/// In the notices that precede a stalled job's stacks.
+pub const STALL_TIMEOUT: &str = "stall timeout";
+
+pub fn is_stall_notice(line: &str) -> bool {
+    line.starts_with("[ares: ") && line.contains(STALL_TIMEOUT)
+}
+
+/// The node that an audit record's subject names.
+pub fn audited_node(subject: &str) -> Option<&str> {
+    subject.strip_prefix("node ")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -167,7 +197,7 @@ mod tests {
             let cause = parse_cause(&message).expect(pattern);
             assert_eq!(cause.name(), *name);
             assert!(has_released_wording(&cause, &message) && !has_released_wording(&cause, "reworded"));
-            assert_eq!(Cause::from_refusal(&cause.metadata(), ""), Some(cause));
+            assert_eq!(Cause::from_refusal(&cause.metadata(), "", ""), Some(cause));
         }
     }
 

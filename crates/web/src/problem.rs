@@ -181,9 +181,9 @@ impl IntoResponse for Problem {
 impl From<Status> for Problem {
     fn from(status: Status) -> Self {
         let violations = status.get_details_bad_request().map(|wrong| wrong.field_violations).unwrap_or_default();
-        let cause =
-            proto::error::metadata(&status).and_then(|metadata| Cause::from_refusal(&metadata, status.message()));
+        let metadata = proto::error::metadata(&status);
         let Failure { code, reason, message, retry_after, .. } = Failure::from(status);
+        let cause = metadata.and_then(|metadata| Cause::from_refusal(&metadata, &reason, &message));
         let detail = match cause {
             Some(Cause::DeadlineTooSoon { deadline_ms, start_ms, limit_ms }) => {
                 let [deadline, start] = [deadline_ms, start_ms].map(api_model::view::time);

@@ -13,7 +13,7 @@ const MAX_LINE_BYTES: usize = 64 << 10;
 const CLEAR: &[u8] = output::TO_END.as_bytes();
 
 /// Begins the lines by which a machine tells which files take a job's output.
-const OF_FILES: &[u8] = b"ares: its ";
+const OF_FILES: &[u8] = vocabulary::compat::OUTPUT_FILE_NOTICE.as_bytes();
 
 /// What stands before each line: `3` for a process, `17_5` for a task, `17_5 3` for a process of a task.
 fn label(which: OutputSelector) -> Option<String> {

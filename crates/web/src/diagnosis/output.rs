@@ -188,9 +188,8 @@ pub(super) fn parse(lines: &[v1::OutputLine]) -> Output {
     let (mut output, mut streams) = (Output::default(), BTreeMap::<_, Stream>::new());
     let (mut worker, mut shutdown_ms) = (None, None);
     // What follows a stall timeout is stack dumps and the reaction to being stopped.
-    let lines =
-        lines.iter().take_while(|line| !(line.text.starts_with("[ares: ") && line.text.contains("stall timeout")));
-    for line in lines.filter(|line| !line.text.starts_with("[ares: ") && !line.text.starts_with("ares: its ")) {
+    let lines = lines.iter().take_while(|line| !vocabulary::compat::is_stall_notice(&line.text));
+    for line in lines.filter(|line| !vocabulary::compat::is_log_notice(&line.text)) {
         let whole = plain(&line.text);
         let (rank, text) = strip_labels(&whole);
         if text.contains("elastic")

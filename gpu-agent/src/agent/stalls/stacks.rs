@@ -9,6 +9,7 @@ use std::{fs, io};
 
 use proto::v1::step_call::What;
 use proto::v1::{FromStep, StepCall, StepStart, ToStep};
+use vocabulary::compat::STALL_TIMEOUT;
 
 use crate::ipc::activity::UNTRACKED_STEP;
 use crate::ipc::record::{self, PROC};
@@ -29,8 +30,8 @@ pub(super) fn dump(rank_dir: &Path, pids: &[i32]) {
     for pid in pids.iter().filter_map(|pid| python_pid(*pid)).take(MAX_PROCESSES) {
         let stacks = py_spy(rank_dir, &pid, deadline);
         let text = match &stacks {
-            Ok(stacks) => format!("\n[ares: stacks of process {pid} at the stall timeout]\n{stacks}"),
-            Err(error) => format!("\n[ares: stall timeout reached; cannot save stacks with py-spy: {error}]\n"),
+            Ok(stacks) => format!("\n[ares: stacks of process {pid} at the {STALL_TIMEOUT}]\n{stacks}"),
+            Err(error) => format!("\n[ares: {STALL_TIMEOUT} reached; cannot save stacks with py-spy: {error}]\n"),
         };
         if let Ok(mut log) = Log::open(&rank_dir.join(record::LOG), 0) {
             log.take(text.as_bytes());

@@ -208,7 +208,7 @@ impl Api {
 fn passed_on(error::DetailedError { error, metadata, .. }: error::DetailedError) -> Status {
     let is_unreachable =
         matches!(error, proto::Error::Unreachable(_)) || error.reason() == reason::CLUSTER_MISMATCH.name;
-    let cause = match Cause::from_refusal(&metadata, &error.to_string()) {
+    let cause = match Cause::from_refusal(&metadata, error.reason(), &error.to_string()) {
         Some(Cause::AlreadyPartner) => Some(Cause::RemoteAlreadyPartner),
         Some(Cause::PartnerNameTaken) => Some(Cause::RemotePartnerNameTaken),
         cause @ Some(Cause::ClusterNameNeeded | Cause::SecurityMismatch) => cause,

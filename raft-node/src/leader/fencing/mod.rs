@@ -62,7 +62,7 @@ pub fn recent_failures(state: &State) -> BTreeMap<String, String> {
     let entries = state.audit_entries(state.last_audit_number().saturating_sub(RECENT_AUDIT_ENTRIES), &since);
     let mut failures = BTreeMap::new();
     for (entry, _) in entries.filter(|(entry, _)| entry.user == FENCING_ACTOR && entry.change != STARTED) {
-        match entry.subject.strip_prefix("node ") {
+        match vocabulary::compat::audited_node(&entry.subject) {
             Some(node) if entry.change.starts_with(FAILED) => failures.insert(node.to_owned(), entry.time),
             Some(node) => failures.remove(node),
             None => None,
