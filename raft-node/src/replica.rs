@@ -18,6 +18,7 @@ use crate::linearizable_read::{ReadError, Reads};
 use crate::log::Log;
 use crate::proposer::{self, ProposeError, Proposer};
 use crate::raft::Raft;
+use crate::raft::election_timeout::ElectionTimeout;
 use crate::raft::maintenance::MembershipChanges;
 use crate::raft::state::history_repair::{HistoryRepairer, RepairError};
 use crate::raft::state::image_writer::Writer;
@@ -271,7 +272,8 @@ impl Replica {
     pub async fn shutdown(&self) {
         let Some(parts) = self.take_parts() else { return };
         self.inner.proposer.close(DRAIN_TIMEOUT).await;
-        if let Err(err) = tokio::time::timeout(HANDOVER_TIMEOUT, self.transfer(None)).await.unwrap_or(Ok(())) {
+        let timeout = ElectionTimeout::of(&self.inner.raft).extend(HANDOVER_TIMEOUT);
+        if let Err(err) = tokio::time::timeout(timeout, self.transfer(None)).await.unwrap_or(Ok(())) {
             tracing::debug!(%err, "no leadership was handed over");
         }
         let Parts { image_writer, stop_server, runtime, home } = parts;

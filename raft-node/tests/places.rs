@@ -221,7 +221,7 @@ async fn a_voter_that_waits_for_a_snapshot_counts_in_quorum_checks() {
     group.resume(late).await;
     group.kill(1 - leader).await;
     let since = std::time::Instant::now();
-    while since.elapsed() < std::time::Duration::from_secs(2) || group.replica(leader).read_index().await.is_err() {
+    while since.elapsed() < group.election_timeout.duration() * 5 || group.replica(leader).read_index().await.is_err() {
         assert!(since.elapsed() < SOON, "two of three are up: {:#?}", group.replica(leader).metrics());
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }

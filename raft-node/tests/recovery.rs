@@ -103,9 +103,8 @@ async fn until_it_has_a_state_it_takes_no_part() {
     let start = tokio::spawn(Replica::start(options));
     // The second has all that was acknowledged, but it would need the vote of the first.
     group.resume(1).await;
-    tokio::time::sleep(Duration::from_millis(300)).await;
-    // Of a leader it may know from before.
-    assert!(!group.replica(1).is_leader() || start.is_finished(), "{:#?}", group.replica(1).metrics());
+    until(SOON, || (group.replica(1).is_leader() || start.is_finished()).then_some(())).await;
+    assert!(start.is_finished(), "{:#?}", group.replica(1).metrics());
     let waited = tokio::time::timeout(SOON, start).await.expect("it found the state").expect("ran");
     let first = waited.expect("it starts");
     let there = until(SOON, || (first.is_leader() || group.replica(1).is_leader()).then_some(()));

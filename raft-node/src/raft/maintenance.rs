@@ -232,11 +232,13 @@ pub fn is_alive(raft: &Raft, metrics: &RaftMetrics<TypeConfig>, id: u64) -> bool
     heard.is_some_and(|heard| heard.elapsed() < liveness_timeout(raft))
 }
 
-/// The live voter that has most of the log, except this replica.
+/// The live voter that has most of the log, except this replica. Ties go to the latest response, because a voter that
+/// just died still counts as alive.
 pub fn successor(raft: &Raft, metrics: &RaftMetrics<TypeConfig>) -> Option<u64> {
     let replication = metrics.replication.as_ref()?;
     let others = metrics.membership_config.voter_ids().filter(|id| *id != metrics.id && is_alive(raft, metrics, *id));
-    others.max_by_key(|id| replication.get(id).copied().flatten())
+    let heard = |id: &u64| metrics.heartbeat.as_ref()?.get(id).copied().flatten().map(|at| *at);
+    others.max_by_key(|id| (replication.get(id).copied().flatten(), heard(id)))
 }
 
 /// Reports a full disk when the log or the image waits for space. The image may wait while the log still has room in
