@@ -16,7 +16,8 @@ PR_SET_CHILD_SUBREAPER = 36
 def main() -> int:
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     command = subprocess.Popen(sys.argv[2:])
-    signal.signal(signal.SIGTERM, lambda *_: os.kill(command.pid, signal.SIGTERM))
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        signal.signal(number, lambda *_: os.kill(command.pid, signal.SIGTERM))
     with Path(sys.argv[1]).open("w") as report:
         pid = status = 0
         while pid != command.pid:

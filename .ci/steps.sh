@@ -10,6 +10,7 @@ gate       format           rust     120  cargo fmt --all --check
 gate       clippy           rust    3600  cargo clippy --workspace --all-targets --locked -- -D warnings
 gate       tools            scripts  900  fetch_packages
 gate       lint-scripts     scripts  600  .ci/lint-scripts
+gate       guide-cases      scripts   60  jepsen-style-tests/frameworks/guide.py --list
 gate       lint-python      scripts  600  check_python --lint
 gate       lint-workflows   scripts  600  lint_workflows
 gate       dependencies     scripts  600  .ci/dependencies
@@ -21,6 +22,7 @@ gate       tests            tests   3000  run_tests
 gate       quickstart       cluster  600  try_quickstart
 gate       stored-data      cluster 1200  with_data jepsen-style-tests/released --stored
 gate       short-faults     cluster  900  jepsen-style-tests/run short
+gate       short-training   cluster  600  try_short_training
 gate       data-tests       cluster  900  with_data run_data_tests
 gate       fixed-seeds      cluster  900  simulate_fixed_seeds
 simulation sim-cluster      compute 5400  simulate_clusters
@@ -30,7 +32,7 @@ simulation planted          compute 3600  jepsen-style-tests/run planted
 simulation clippy-simulated compute 2400  lint_simulated
 simulation estimates        compute 3600  with_data try_estimates
 faults     federation       cluster  800  cluster-scripts/federation check --jobs 30 --restore munich --restore berlin
-faults     training         cluster 1200  jepsen-style-tests/run training --fence-after 30
+faults     training         cluster 3600  try_training
 faults     laptop           cluster 1800  as_root python3 jepsen-style-tests/laptop.py
 faults     diagnosis        cluster 3600  try_diagnosis
 interfaces digits           cluster  900  env -C examples/digits python3 -m unittest test_digits
@@ -42,6 +44,7 @@ interfaces http-fuzz        cluster 1800  crates/web/fuzz
 interfaces slurm-programs   cluster 1800  packaging/try-slurm
 interfaces browser          cluster 1800  crates/web/browser/try
 interfaces examples         cluster 3600  examples/try
+interfaces frameworks       cluster 3600  as_root jepsen-style-tests/frameworks/guide.py
 interfaces slurm-comparison cluster 3600  as_root jepsen-style-tests/slurm/nightly
 interfaces clippy-client    compute 1200  cargo clippy --workspace --bin ares --no-default-features --locked -- -D warnings
 interfaces rustdoc          compute 2400  document
@@ -120,6 +123,7 @@ check_binary() {
 run_tests() {
   has_prometheus || echo "SKIPPED: the tests of metrics, alerts and Grafana, which need Prometheus"
   ARES_BIN=$TARGET/debug/ares cargo test --workspace --locked --no-fail-fast
+  (($(count_tests passed "$WORK/tests.log") > 0))
 }
 
 # Other ignored tests are started by hand, or by another test.
@@ -197,6 +201,20 @@ has() {
   grep -q -- "$1" "$WORK/quickstart" && return
   echo "no line matches: $1"
   return 1
+}
+
+try_short_training() {
+  jepsen-style-tests/run training --backend ring --grace 24 --outage 20 \
+    --launchers tee make srun mpirun --interruptions replica-outage preemption crashed-rank
+}
+
+# The run prints SKIPPED for whatever could not be installed.
+try_training() {
+  install_podman || true
+  if [[ -z ${ARES_TRAINING_ENV:-} ]] && install_torch "$TARGET/training"; then
+    export ARES_TRAINING_ENV=$TARGET/training
+  fi
+  jepsen-style-tests/run training --fence-after 30
 }
 
 try_diagnosis() {

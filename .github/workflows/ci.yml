@@ -33,6 +33,15 @@ jobs:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
       - run: rustup toolchain install
+      - name: Download past releases and public traces
+        if: ${{ vars.ARES_TEST_DATA_URL != '' }}
+        env:
+          URL: ${{ vars.ARES_TEST_DATA_URL }}
+        shell: bash
+        run: |
+          mkdir "$RUNNER_TEMP/data"
+          curl --fail --silent --show-error --location "$URL" | tar -xz -C "$RUNNER_TEMP/data"
+          echo "ARES_TEST_DATA=$RUNNER_TEMP/data" >>"$GITHUB_ENV"
       - name: Let the tests' other accounts run the binary and create user namespaces
         run: |
           chmod o+x "$HOME"
@@ -40,8 +49,8 @@ jobs:
       - name: Run the checks as root, which network and disk faults need
         env:
           GROUP: ${{ matrix.group }}
-          FLAG: ${{ matrix.group == 'release' && '--release' || '' }}
-        run: sudo --preserve-env env "PATH=$PATH" .ci/run ${FLAG:+"$FLAG"} "$GROUP"
+          RELEASE: ${{ matrix.group == 'release' && 'yes' || '' }}
+        run: sudo --preserve-env env "PATH=$PATH" .ci/run ${RELEASE:+--release quickstart short-faults} "$GROUP"
       - name: Check security advisories
         if: ${{ !cancelled() && matrix.group == 'release' }}
         run: sudo --preserve-env env "PATH=$PATH" .ci/dependencies --fetch
