@@ -34,6 +34,7 @@ use crate::clock;
 use crate::discovery::cuda_selftest;
 use crate::ipc::record::{self, Containment};
 use crate::preflight::helper;
+use graceful_stop::on_request;
 use isolation::containment;
 use isolation::enter_container::Container;
 
@@ -65,6 +66,7 @@ pub fn main(args: &[OsString]) -> i32 {
         [flag, gpus] if flag == cuda_selftest::TEST_FLAG => return cuda_selftest::main(&gpus.to_string_lossy()),
         [flag, dir] if flag == steps::STEP_FLAG => steps::supervisor::main(Path::new(dir)),
         [flag, ranks @ ..] if flag == shared_namespace::SHARED_NAMESPACE_FLAG => shared_namespace::launch(ranks),
+        [flag, args @ ..] if flag == on_request::SIGNAL_FLAG => on_request::main(args),
         [dir] | [dir, _] => bootstrap::launch(Path::new(dir)),
         _ => Err(io::Error::other("shim is an internal command of the agent; it takes the directory of one rank")),
     };

@@ -6,9 +6,10 @@ use std::fs;
 use std::iter::successors;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use nix::sys::prctl::get_child_subreaper;
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::isolation::process_scan::descendants;
@@ -16,15 +17,19 @@ use crate::sys::{SELF_EXE, kernel_text};
 
 const SHELLS: [&str; 12] =
     ["sh", "bash", "dash", "ash", "zsh", "ksh", "mksh", "yash", "fish", "busybox", "csh", "tcsh"];
-/// It catches signals only to send them to all that it runs, workers that read data included. Those are told one by one
-/// here, so it counts as if it caught none.
+/// Catches signals only to forward them to its whole group, so a warning would kill the processes without a handler.
 const TIMEOUT: &str = "timeout";
+/// `PF_FORKNOEXEC` in the flags of /proc/PID/stat.
+const FORKED_WITHOUT_EXEC: u64 = 0x40;
+/// /proc reports CPU time in units of `USER_HZ`, which is 100.
+const MS_PER_TICK: u64 = 10;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Process {
     pub pid: i32,
     pub group: i32,
     pub is_shell: bool,
+    pub cpu_time: Duration,
     parent: i32,
     session: i32,
     has_terminal: bool,
@@ -32,7 +37,12 @@ pub struct Process {
     name: String,
     caught: u64,
     ignored: u64,
-    blocked: u64,
+    /// `None` if it is hidden, as for another user's process.
+    executable: Option<PathBuf>,
+    is_fork: bool,
+    is_stopped: bool,
+    is_traced: bool,
+    threads: u64,
 }
 
 impl Process {
@@ -41,7 +51,8 @@ impl Process {
         let stat = kernel_text::read(format!("/proc/{pid}/stat")).ok()?;
         let status = kernel_text::read(format!("/proc/{pid}/status")).ok()?;
         let process = Self::parse(pid, &stat, &status)?;
-        Some(Self { is_shell: is_shell(pid, &process.name), ..process })
+        let executable = fs::read_link(format!("/proc/{pid}/exe")).ok();
+        Some(Self { is_shell: is_shell(executable.as_deref(), &process.name), executable, ..process })
     }
 
     fn parse(pid: i32, stat: &str, status: &str) -> Option<Self> {
@@ -51,6 +62,7 @@ impl Process {
             let line = status.lines().find_map(|line| line.strip_prefix(name))?;
             u64::from_str_radix(line.trim(), 16).ok()
         };
+        let number = |index: usize| fields.get(index)?.parse::<u64>().ok();
         let process = Self {
             pid,
             group: fields.get(2)?.parse().ok()?,
@@ -62,7 +74,12 @@ impl Process {
             name: head.split_once('(')?.1.to_owned(),
             caught: mask("SigCgt:")?,
             ignored: mask("SigIgn:")?,
-            blocked: mask("SigBlk:")?,
+            cpu_time: Duration::from_millis((number(11)? + number(12)?) * MS_PER_TICK),
+            executable: None,
+            is_fork: number(6)? & FORKED_WITHOUT_EXEC != 0,
+            is_stopped: matches!(fields.first(), Some(&("T" | "t"))),
+            is_traced: mask("TracerPid:").is_some_and(|tracer| tracer != 0),
+            threads: number(17)?,
         };
         (!matches!(fields.first(), Some(&("Z" | "X")))).then_some(process)
     }
@@ -76,13 +93,23 @@ impl Process {
         self.caught & bit(signal) != 0 && self.name != TIMEOUT
     }
 
-    /// Whether it sends the signal to what it runs. Such programs catch the signal, or block it and read it in other ways.
-    fn passes_on(&self, signal: Signal) -> bool {
-        (self.caught | self.blocked) & bit(signal) != 0 && self.name != TIMEOUT && !self.is_shell
+    /// Whether it is alive and not stopped.
+    pub fn is_running(&self) -> bool {
+        Self::read(self.pid).is_some_and(|now| now.started == self.started && !now.is_stopped)
     }
 
-    fn dies_of(&self, signal: Signal) -> bool {
-        !self.catches(signal) && self.ignored & bit(signal) == 0
+    pub fn send(&self, signal: Signal) {
+        let _ = kill(Pid::from_raw(self.pid), signal);
+    }
+
+    /// Whether it appears to run its ancestor's program: it is a fork, or has the same executable and handlers. Only the
+    /// signals that ask a program to stop or save count, since libraries install handlers for others.
+    pub fn is_copy_of(&self, ancestor: &Self) -> bool {
+        let compared = [Signal::SIGHUP, Signal::SIGQUIT, Signal::SIGTERM, Signal::SIGUSR1, Signal::SIGUSR2];
+        self.is_fork && self.parent == ancestor.pid
+            || self.executable.is_some()
+                && self.executable == ancestor.executable
+                && compared.into_iter().all(|signal| self.catches(signal) == ancestor.catches(signal))
     }
 
     /// On a terminal a shell ignores the signal, and ends when the terminal is closed.
@@ -103,10 +130,9 @@ impl Process {
 }
 
 /// By its program, since a script that is started by its own name has that name. Another user's program may not be shown.
-fn is_shell(pid: i32, name: &str) -> bool {
+fn is_shell(executable: Option<&Path>, name: &str) -> bool {
     let name = if name.ends_with(".sh") { "sh" } else { name };
-    let program = fs::read_link(format!("/proc/{pid}/exe")).ok();
-    let program = program.as_deref().and_then(Path::file_name).map_or(name.into(), |program| program.to_string_lossy());
+    let program = executable.and_then(Path::file_name).map_or(name.into(), |program| program.to_string_lossy());
     let is_version = |letter: char| letter.is_ascii_digit() || ".-".contains(letter);
     SHELLS.contains(&program.trim_end_matches(" (deleted)").trim_end_matches(is_version))
 }
@@ -124,7 +150,7 @@ fn pipes(pid: i32) -> BTreeSet<PathBuf> {
     files.filter(|file| file.as_os_str().as_encoded_bytes().starts_with(b"pipe:")).collect()
 }
 
-/// Processes at one moment, and how they descend from each other.
+/// A snapshot of processes. Parents come before their children.
 #[derive(Clone, Debug, Default)]
 pub struct ProcessTree(pub Vec<Process>);
 
@@ -134,34 +160,49 @@ impl ProcessTree {
         Self(descendants(Pid::this().as_raw()).into_iter().filter_map(Process::read).collect())
     }
 
-    /// Those of a rank or a step that get this signal from here. `first`: the number of its first process, and of that one's
-    /// group and session. One in another group belongs to them, unless a program above it gets the signal, and so passes
-    /// it on: `torchrun` and `tini` give what they run a group of its own.
-    pub fn for_signal(first: i32, signal: Signal) -> Self {
+    /// The processes of a rank or a step. `first` is the ID of its first process, its group and its session.
+    pub fn of(first: i32) -> Self {
         let all = Self::here();
-        let is_one = |process: &&Process| {
-            process.group == first
-                || process.has_terminal && process.session == first
-                || all.ancestors(process).any(|above| above.pid == first)
-                    && !all.ancestors(process).any(|above| above.passes_on(signal))
-        };
-        Self(all.0.iter().filter(is_one).cloned().collect())
+        let belongs = |it: &Process| it.pid == first || it.group == first || it.has_terminal && it.session == first;
+        Self(all.0.iter().filter(|it| belongs(it) || all.ancestors(it).any(belongs)).cloned().collect())
     }
 
-    /// Those that have left `first` for good, as a daemon does: this process has adopted them. Keepers of steps are none.
+    /// These processes and their descendants. Only the given ones count as having signal handlers.
+    pub fn with_handlers(handlers: &[i32]) -> Self {
+        let mut pids = Vec::new();
+        for &handler in handlers {
+            if !pids.contains(&handler) {
+                let below = descendants(handler);
+                pids.retain(|pid| !below.contains(pid));
+                pids.push(handler);
+                pids.extend(below);
+            }
+        }
+        let mask = |it: Process| Process { caught: if handlers.contains(&it.pid) { it.caught } else { 0 }, ..it };
+        Self(pids.into_iter().filter_map(Process::read).map(mask).collect())
+    }
+
+    /// Processes outside this tree that daemonised and were adopted by this process. Step supervisors don't count.
     pub fn daemons(&self, first: i32) -> Vec<Process> {
         if Pid::this().as_raw() != 1 && get_child_subreaper() != Ok(true) {
             return Vec::new();
         }
         let (all, own) = (Self::here(), fs::read_link(SELF_EXE).ok());
-        let is_keeper = |process: &Process| fs::read_link(format!("/proc/{}/exe", process.pid)).ok() == own;
-        let adopted = all.0.iter().filter(|it| all.parent(it).is_none() && it.pid != first && !is_keeper(it));
+        let adopted = all.0.iter().filter(|it| all.parent(it).is_none() && it.pid != first && it.executable != own);
         let is_other = |process: &&Process| self.0.iter().all(|known| known.pid != process.pid);
         all.with_all_below(adopted.collect()).into_iter().filter(is_other).cloned().collect()
     }
 
+    pub fn get(&self, pid: i32) -> Option<&Process> {
+        self.0.iter().find(|process| process.pid == pid)
+    }
+
+    pub fn is_below(&self, process: &Process, ancestor: &Process) -> bool {
+        self.ancestors(process).any(|it| it.pid == ancestor.pid)
+    }
+
     fn parent(&self, process: &Process) -> Option<&Process> {
-        self.0.iter().find(|other| other.pid == process.parent)
+        self.get(process.parent)
     }
 
     /// The nearest one first.
@@ -180,23 +221,19 @@ impl ProcessTree {
         found
     }
 
-    /// Those that catch the signal, but for workers that only read data.
-    pub fn savers(&self, signal: Signal) -> impl Iterator<Item = &Process> {
-        self.0.iter().filter(move |process| process.catches(signal) && !self.reads_data(process))
-    }
-
-    /// Shells that would die of the signal, and have one of these processes below them.
-    pub fn shells_above(&self, savers: &[Process], signal: Signal) -> Vec<i32> {
-        let above = savers.iter().flat_map(|saver| self.ancestors(saver));
-        let found: BTreeSet<i32> =
-            above.filter(|above| above.is_shell && above.dies_of(signal)).map(|shell| shell.pid).collect();
-        found.into_iter().collect()
+    /// The savers' ancestors that only wait for a child, so that freezing them holds up nothing. A debugger also waits,
+    /// but its child needs it. A process that ignores the signal is meant to continue.
+    pub fn waiting_ancestors(&self, savers: &[Process], signal: Signal) -> Vec<Process> {
+        let is_traced = self.0.iter().any(|process| process.is_traced);
+        let waits = |it: &&Process| it.is_shell || !is_traced && it.threads == 1 && it.waits_for_child();
+        let others = self.0.iter().filter(|it| !savers.contains(it) && it.ignored & bit(signal) == 0);
+        others.filter(|it| savers.iter().any(|saver| self.is_below(saver, it))).filter(waits).cloned().collect()
     }
 
     /// Whether this is a worker of a PyTorch DataLoader. It has nothing to save, and its program fails without it; it
     /// catches SIGTERM only to end quietly when its parent sends it. Newer versions name the process; older ones are
     /// known by these fault handlers, which the parent lacks.
-    fn reads_data(&self, process: &Process) -> bool {
+    pub fn loads_data(&self, process: &Process) -> bool {
         let faults = bit(Signal::SIGBUS) | bit(Signal::SIGSEGV) | bit(Signal::SIGFPE);
         process.name == "pt_data_worker"
             || process.caught & faults == faults
@@ -213,14 +250,12 @@ impl ProcessTree {
             input.is_ok_and(|input| written.contains(&input))
         };
         let found = self.with_all_below(children.filter(|child| !reads_it(child)).collect());
-        found.into_iter().filter(|process| !self.reads_data(process)).cloned().collect()
+        found.into_iter().filter(|process| !self.loads_data(process)).cloned().collect()
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use std::process::{Command, Stdio};
-
+pub(super) mod tests {
     use super::*;
 
     const STATUS: &str =
@@ -230,13 +265,21 @@ mod tests {
     /// No process of this machine has a higher number.
     const MOST: i32 = 1 << 22;
 
-    fn process(number: i32, parent: i32, name: &str, catches: &[Signal]) -> Process {
+    pub fn process(number: i32, parent: i32, name: &str, catches: &[Signal]) -> Process {
         let caught = catches.iter().fold(0, |mask, signal| mask | bit(*signal));
         let (pid, parent, is_shell) = (MOST + number, MOST + parent, SHELLS.contains(&name));
-        Process { pid, parent, name: name.to_owned(), is_shell, caught, ..Process::default() }
+        Process {
+            pid,
+            parent,
+            name: name.to_owned(),
+            executable: Some(name.into()),
+            is_shell,
+            caught,
+            ..Process::default()
+        }
     }
 
-    fn numbers(processes: &[Process]) -> Vec<i32> {
+    pub fn numbers(processes: &[Process]) -> Vec<i32> {
         processes.iter().map(|process| process.pid - MOST).collect()
     }
 
@@ -252,12 +295,9 @@ mod tests {
 
     #[test]
     fn a_shell_is_known_by_its_program() {
-        let mut shell = Command::new("sh").args(["-c", "read x"]).stdin(Stdio::piped()).spawn().unwrap();
-        assert!(is_shell(shell.id() as i32, "train"));
-        drop(shell.stdin.take());
-        shell.wait().unwrap();
-        assert!(!is_shell(std::process::id() as i32, "bash"));
-        assert!(is_shell(i32::MAX, "job.sh") && is_shell(i32::MAX, "ksh93") && !is_shell(i32::MAX, "python3.12"));
+        assert!(is_shell(Some(Path::new("/usr/bin/dash")), "train"));
+        assert!(!is_shell(Some(Path::new("/usr/bin/python3")), "bash"));
+        assert!(is_shell(None, "job.sh") && is_shell(None, "ksh93") && !is_shell(None, "python3.12"));
     }
 
     #[test]
@@ -271,9 +311,9 @@ mod tests {
             process(7, 3, "python3", &[TERM]),
             process(8, 2, "timeout", &[TERM]),
         ]);
-        let savers: Vec<Process> = all.savers(TERM).cloned().collect();
+        let savers: Vec<Process> = all.0.iter().filter(|it| it.catches(TERM) && !all.loads_data(it)).cloned().collect();
         assert_eq!(numbers(&savers), [3, 7]);
-        assert_eq!(all.shells_above(&savers, TERM), [MOST + 2]);
+        assert_eq!(numbers(&all.waiting_ancestors(&savers, TERM)), [2]);
         assert_eq!(numbers(&all.awaited(&all.0[1])), [7]);
     }
 

@@ -7,6 +7,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 use std::{fs, io};
 
+use job_runtime::signal_notice::Notice;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::unistd::Pid;
@@ -15,14 +16,16 @@ use rustix::time::{Itimerspec, TimerfdFlags, TimerfdTimerFlags, Timespec, timerf
 
 use super::deadline_watchdog::{Alarm, Deadline};
 use super::exec::{self, ChildStdio, ExecResult, OutputPipes, Starting};
-use super::graceful_stop::{self, GracefulStop};
+use super::graceful_stop::{self, Delivery, GracefulStop, SignalScope};
 use super::isolation::enter_container::Container;
 use super::isolation::{cgroup_limits, containment, process_scan};
+use super::process_tree::ProcessTree;
 use super::reap::{Reaped, has_children, reap};
 use super::state_machine::{ShimAction, ShimCore, ShimEvent};
+use super::stdio::input::{Input, InputThread};
 use super::stdio::output::{self, Log, Output};
 use super::stdio::redirect;
-use super::steps::session::Session;
+use super::steps::session::{Session, outage_timeout};
 use super::steps::{self, Steps, socket, terminal};
 use super::usage::accounting::UsageTracker;
 use crate::clock::{self, boot_ms, leap, wall_ms};
@@ -50,6 +53,13 @@ fn of_log(error: io::Error) -> Failure {
 fn late_environment(dir: &Path) -> Vec<(String, String)> {
     let text = fs::read_to_string(dir.join(record::GO)).unwrap_or_default();
     text.lines().filter_map(|line| line.split_once('=')).map(|(k, v)| (k.to_owned(), v.to_owned())).collect()
+}
+
+/// If only the first process gets a signal, srun has to forward it to its tasks.
+fn notify_srun(notice: Notice, scope: SignalScope) {
+    if scope != SignalScope::First {
+        notice.send(process_scan::descendants(Pid::this().as_raw()));
+    }
 }
 
 /// What a rank writes to.
@@ -81,7 +91,9 @@ pub(super) struct Shim {
     told: Option<OwnedFd>,
     rank: Option<Pid>,
     starting: Option<Starting>,
+    /// The listening socket for standard input, until the rank starts.
     input: Option<OwnedFd>,
+    input_thread: Option<InputThread>,
     container: Option<Container>,
     output: Option<Output>,
     /// What the thread for the output will need. Many tasks end so soon that they do without.
@@ -94,6 +106,8 @@ pub(super) struct Shim {
     notice: String,
     /// Set from a stop signal until the processes that save their work have ended.
     saving: Option<GracefulStop>,
+    /// Set while a time limit warning is being delivered.
+    warning: Option<Delivery>,
     /// Names of processes that were alive when the rank's own process ended.
     left: Vec<String>,
     /// [`oom::kill_count`] before the rank's start, where no group counts for the rank.
@@ -135,6 +149,7 @@ impl Shim {
             rank: None,
             starting: None,
             input,
+            input_thread: None,
             container,
             output: None,
             early: None,
@@ -142,6 +157,7 @@ impl Shim {
             terminal: None,
             notice: String::new(),
             saving: None,
+            warning: None,
             left: Vec::new(),
             killed_before: None,
             gauge: None,
@@ -175,7 +191,8 @@ impl Shim {
             };
             self.set_alarm(at);
             self.saving.take_if(|saving| !self.watch.is_in_grace() || !saving.advance());
-            if self.saving.is_some() {
+            self.warning.take_if(|warning| !warning.advance());
+            if self.saving.is_some() || self.warning.is_some() {
                 at = at.min(boot_ms() + graceful_stop::POLL_INTERVAL_MS);
             }
             at = self.gauge.as_ref().and_then(UsageTracker::next_sample).map_or(at, |look| at.min(look));
@@ -260,13 +277,17 @@ impl Shim {
         self.killed_before =
             if held.iter().any(|group| group.of == Resource::Memory) { None } else { oom::kill_count() };
         self.set_alarm(self.deadline.at());
+        let (input, stdin) = match self.input.take().map(Input::open).transpose() {
+            Ok(opened) => opened.unzip(),
+            Err(error) => return self.fail(Failure::node_fault(format!("creating the stdin pipe: {error}"))),
+        };
         let started = match self.spec.terminal {
             true => {
                 self.start_on_terminal(&held).map(|(starting, session)| (starting, Writer::Terminal(Box::new(session))))
             }
             false => {
                 let late = late_environment(&self.dir);
-                exec::start(&self.spec, &held, late, self.input.take(), self.container.as_ref(), &self.deadline)
+                exec::start(&self.spec, &held, late, stdin, self.container.as_ref(), &self.deadline)
                     .map(|(starting, sources)| (starting, Writer::Pipes(sources)))
             }
         };
@@ -281,6 +302,10 @@ impl Shim {
             containment::kill_all(&self.spec.containment, self.rank);
             return self.fail(Failure::node_fault(format!("cannot start its deadline thread: {error}")));
         }
+        if let Some(Err(error)) = input.map(|input| self.serve_input(input)) {
+            containment::kill_all(&self.spec.containment, self.rank);
+            return self.fail(Failure::node_fault(format!("cannot start its input thread: {error}")));
+        }
         match writer {
             Writer::Pipes(OutputPipes { log: reader, files: None }) => {
                 file_size::raise();
@@ -290,6 +315,18 @@ impl Shim {
             }
             writer => self.copy_output(writer, log),
         }
+    }
+
+    fn serve_input(&mut self, input: Input) -> io::Result<()> {
+        let (control, rank, log) = (self.control.clone(), self.rank, self.dir.join(record::LOG));
+        let abort = move || {
+            if let Ok(mut log) = Log::open(&log, 0) {
+                log.take(b"\n[ares: the job was killed because it waits for input from a client that is gone]\n");
+            }
+            let _ = rank.map(|rank| nix::sys::signal::killpg(rank, Signal::SIGKILL));
+        };
+        self.input_thread = Some(input.spawn(move || outage_timeout(&control), abort)?);
+        Ok(())
     }
 
     /// Starts the thread for the output, unless the rank is young and has written nothing.
@@ -379,14 +416,20 @@ impl Shim {
     fn signal(&mut self, number: u8) {
         if let (Some(rank), Ok(signal)) = (self.rank, Signal::try_from(i32::from(number))) {
             let grace_ms = self.watch.next_wake().map_or(0, |killed_at| killed_at.saturating_sub(boot_ms()));
-            self.saving = GracefulStop::begin(rank, signal, Duration::from_millis(grace_ms));
+            self.warning = None;
+            notify_srun(Notice::Stop(signal), self.spec.signal_scope);
+            self.saving = GracefulStop::begin(rank, signal, Duration::from_millis(grace_ms), self.spec.signal_scope);
             self.steps.stop(signal != Signal::SIGTERM);
         }
     }
 
-    fn warn(&self, number: u8) {
-        let Ok(signal) = Signal::try_from(i32::from(number)) else { return };
-        if !graceful_stop::warn(signal) {
+    fn warn(&mut self, number: u8) {
+        let (Some(rank), Ok(signal)) = (self.rank, Signal::try_from(i32::from(number))) else { return };
+        let scope = if self.spec.batch_signal { SignalScope::First } else { self.spec.signal_scope };
+        drop(self.warning.take());
+        notify_srun(Notice::Warning(signal), scope);
+        self.warning = graceful_stop::warn(&ProcessTree::here(), rank, signal, scope);
+        if self.warning.is_none() {
             self.note(&format!(
                 "\n[ares: the time limit is near; {signal} was not sent because no process handles it]\n"
             ));
@@ -410,6 +453,7 @@ impl Shim {
         if let Some(DeferredOutput { reader, log, .. }) = self.early.take() {
             output::copy_rest(&reader, log);
         }
+        drop(self.input_thread.take());
         let (outcome, last_line) = self.measured(outcome);
         containment::remove_cgroup(&self.spec.containment);
         cgroup_limits::remove_cgroups(&cgroup_limits::paths(&self.spec.limits, &self.spec.cpus));

@@ -26,7 +26,7 @@ pub const STANDS_IN: &str = "ARES_FOR_TASK";
 
 /// Sends the signal `$1` to the processes of this attempt that `$2` means. It and its own helpers ignore the signal. srun
 /// is left out, since it would pass the signal on to tasks that have it. `$3` is the signal's number; a line is printed for each
-/// process that got it.
+/// process that got it. The node's `ares` sends it to handlers so that none gets it twice; up to 0.3.0, it can't.
 const SEND: &str = r#"
 trap '' "$1" 2>/dev/null
 line='
@@ -46,6 +46,7 @@ reads_data() {
             [ $(($(caught "$parent") & faults)) = 0 ]
     }
 }
+handlers=
 for dir in /proc/[0-9]*; do
     own=$(tr '\0' '\n' <"$dir/environ")
     case "$line$own$line" in
@@ -61,7 +62,7 @@ for dir in /proc/[0-9]*; do
     esac
     case "$2:$line$own$line" in
         "catching:"*"${line}ARES_NODE=$ARES_NODE$line"*)
-            [ $(($(caught "$id") >> ($3 - 1) & 1)) = 1 ] && ! reads_data "$id" && kill -s "$1" "$id" ;;
+            [ $(($(caught "$id") >> ($3 - 1) & 1)) = 1 ] && ! reads_data "$id" && handlers="$handlers $id" ;;
         [0-9]*"${line}SLURM_STEP_ID=$2$line"*) kill -s "$1" "$id" ;;
         [0-9]* | catching:*) continue ;;
         all:* | "steps:"*"${line}SLURM_STEP_ID="*) kill -s "$1" "$id" ;;
@@ -69,6 +70,7 @@ for dir in /proc/[0-9]*; do
         *) leads "$id" "$(cat "$dir/stat")" && kill -s "$1" "$id" ;;
     esac && echo
 done 2>/dev/null
+[ -z "$handlers" ] || ares shim --signal "$3" $handlers 2>/dev/null || kill -s "$1" $handlers 2>/dev/null
 exit 0
 "#;
 

@@ -34,7 +34,7 @@ use crate::agent::health::unreported_faults;
 use crate::agent::node::cgroup_support::CgroupSupport;
 use crate::agent::node::custom_devices::Devices;
 use crate::agent::recovery::foreign_namespace;
-use crate::agent::server::stdin::StdinPipes;
+use crate::agent::server::stdin;
 use crate::agent::uploads;
 use crate::ipc::control_page::ControlPage;
 use crate::ipc::record::{self, ContainerSpec, Containment, Mount, Spec, User, Warning};
@@ -122,7 +122,6 @@ pub struct Launcher {
     /// The fence file that the write for those replaced. While it is open, they don't wait for the file system to free it.
     pub former: Option<File>,
     pub attempts: Attempts,
-    pub inputs: StdinPipes,
     pub arrivals: StartMonitor,
     pub checkpoints: CheckpointRelay,
     pub cpus: CpuAllocator,
@@ -347,13 +346,11 @@ impl Launcher {
         kept.user.clone_from(&launch.body.user);
         kept.pid_namespace = foreign_namespace::pid_namespace();
         kept.cpus = cpus.iter().flatten().copied().collect();
-        // The pipe must exist before the directory: a client that finds a directory without a pipe concludes that the
-        // attempt reads no input.
-        let reads = launch.body.input && lease.first_rank == 0;
-        let input =
-            reads.then(|| self.inputs.make(token)).transpose().map_err(Fault::node("creating the stdin pipe"))?;
         let under_way = self.files.begin("making an attempt's directory", &self.attempts.dir(token));
         self.attempts.make(token, &kept, user).map_err(Fault::node("attempt's directory"))?;
+        let reads = launch.body.input && lease.first_rank == 0;
+        let input = reads.then(|| stdin::listen(&self.attempts, token));
+        let input = input.transpose().map_err(Fault::node("creating the stdin socket"))?;
         if launch.body.upload.is_some() {
             uploads::install(&self.attempts, token).map_err(Fault::node("upload"))?;
         }
@@ -370,9 +367,6 @@ impl Launcher {
         });
         let orders: Vec<Result<Prepared, Fault>> = orders.collect();
         drop(under_way);
-        if reads {
-            self.runtime.spawn(self.inputs.clone().close_unclaimed(token));
-        }
         self.ports_of.insert(token, port);
         let _ = self.events.send(Event::PortChosen { token, port });
         let attempt = SpawnedAttempt { token, port, first_rank: lease.first_rank };
@@ -459,7 +453,8 @@ impl Launcher {
         let cwd = uploads::subdirectory(body)
             .map_or_else(|| PathBuf::from(&body.cwd), |dir| self.attempts.work(token).join(dir));
         let own_cwd = cwd.as_os_str().is_empty();
-        let v1::Warning { signal, before_ms } = body.warning.unwrap_or_default();
+        let v1::Warning { signal, before_ms } =
+            body.warning.filter(|_| rank == 0 || !body.batch_signal).unwrap_or_default();
         let script = attachments::script(body).map(|(name, _)| self.attempts.script(token, name));
         let spec = Spec {
             argv: attachments::command(body, script.as_deref(), rank),
@@ -484,6 +479,12 @@ impl Launcher {
             terminal: attachments::has_terminal(body, rank),
             warning: Warning { signal: u8::try_from(signal).unwrap_or(0), before_ms },
             checkpoint_signal: u8::try_from(launch.lease.checkpoint_signal).unwrap_or(0),
+            signal_scope: match body.signal_scope.as_str() {
+                "first" => record::SignalScope::First,
+                "all" => record::SignalScope::All,
+                _ => record::SignalScope::Auto,
+            },
+            batch_signal: body.batch_signal,
             attached: attachments::for_rank(lease, body, script, &setup.node_name, rank),
         };
         let owner = user.filter(|_| setup.accounts.isolates_users());
@@ -520,7 +521,6 @@ impl Launcher {
         for token in &tokens {
             self.fence.forget(*token);
             self.expected.remove(token);
-            self.inputs.forget(*token);
             self.checkpoints.forget(*token);
             self.cpus.release(*token);
             self.ports_of.remove(token);

@@ -17,6 +17,8 @@ use rustix::io::Errno;
 
 use super::termination::Termination;
 use super::{socket, terminal};
+use crate::clock::boot_ms;
+use crate::ipc::control_page::ControlPage;
 use crate::shim::stdio::output::Log;
 
 /// Bytes of output that wait for the caller; then the command waits.
@@ -35,6 +37,12 @@ const NOTICE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the end of a job waits until clients have received all output.
 pub const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long to wait for a client that a job depends on, and that has just disconnected. An outage that lasts longer ends
+/// the lease, so if the attempt still runs by then, the client is dead.
+pub fn outage_timeout(lease: &ControlPage) -> Duration {
+    Duration::from_millis(lease.deadline().saturating_sub(boot_ms())) + RECONNECT_TIMEOUT
+}
 
 /// What a command writes to.
 struct Source {
@@ -67,6 +75,9 @@ pub struct Session {
     step: u32,
     caller: Option<Caller>,
     alone_since: Option<Instant>,
+    reconnect_timeout: Duration,
+    /// Set for a durable step.
+    lease: Option<ControlPage>,
     is_detached: bool,
     is_told_to_end: bool,
     sources: Vec<Source>,
@@ -105,6 +116,8 @@ impl Session {
             step,
             caller: None,
             alone_since: Some(Instant::now()),
+            reconnect_timeout: RECONNECT_TIMEOUT,
+            lease: None,
             is_detached: false,
             is_told_to_end: false,
             sources,
@@ -126,6 +139,11 @@ impl Session {
         self.caller = Some(Caller { is_known: true, ..Caller::new(link) });
         self.alone_since = None;
         self
+    }
+
+    /// Waits for a disconnected caller as long as this lease would last.
+    pub fn make_durable(&mut self, lease: ControlPage) {
+        self.lease = Some(lease);
     }
 
     /// Waits until there is something to do, at most this long, and does it. True = one of the other files is ready.
@@ -162,12 +180,12 @@ impl Session {
     /// How long the caller still has to come back.
     fn left_alone(&self) -> Option<Duration> {
         let since = self.alone_since.filter(|_| !self.is_detached)?;
-        RECONNECT_TIMEOUT.checked_sub(since.elapsed()).filter(|left| !left.is_zero())
+        self.reconnect_timeout.checked_sub(since.elapsed()).filter(|left| !left.is_zero())
     }
 
     /// The caller is gone for good, or wants the command to end.
     pub fn is_abandoned(&self) -> bool {
-        let is_gone = self.alone_since.is_some_and(|since| since.elapsed() >= RECONNECT_TIMEOUT);
+        let is_gone = self.alone_since.is_some_and(|since| since.elapsed() >= self.reconnect_timeout);
         self.is_told_to_end || is_gone && !self.is_detached
     }
 
@@ -204,6 +222,7 @@ impl Session {
 
     fn lose(&mut self) {
         self.caller = None;
+        self.reconnect_timeout = self.lease.as_ref().map_or(RECONNECT_TIMEOUT, outage_timeout);
         self.alone_since.get_or_insert_with(Instant::now);
     }
 
@@ -376,7 +395,8 @@ impl Session {
             if self.is_abandoned() && !was_left {
                 was_left = true;
                 self.take(b"\r\n[ares: the terminal of this job was closed, and the job ends with it]\r\n", false);
-                ending = self.leader().map(|leader| Termination::begin(leader, Signal::SIGTERM, grace));
+                ending =
+                    self.leader().map(|leader| Termination::begin(leader, Signal::SIGTERM, grace, Default::default()));
             }
             if ending.as_mut().is_some_and(Termination::advance) {
                 ending = None;
@@ -433,6 +453,20 @@ mod tests {
     fn texts(pieces: &[FromStep]) -> Vec<(u64, &[u8], &[u8])> {
         let has_output = |piece: &&FromStep| piece.number > 0;
         pieces.iter().filter(has_output).map(|piece| (piece.number, &piece.output[..], &piece.errors[..])).collect()
+    }
+
+    #[test]
+    fn a_durable_step_waits_for_its_caller_as_long_as_the_lease() {
+        let dir = tempfile::tempdir().unwrap();
+        let (ours, _theirs) = terminal::open(None).unwrap();
+        let mut session = Session::from_terminal(socket::open(dir.path(), STEP).unwrap(), 1, ours).unwrap();
+        session.lose();
+        assert!(session.left_alone().unwrap() <= RECONNECT_TIMEOUT);
+        let page = dir.path().join("control");
+        ControlPage::create(&page, boot_ms() + 900_000, true).unwrap();
+        session.make_durable(ControlPage::open(&page).unwrap());
+        session.lose();
+        assert!(session.left_alone().unwrap() > Duration::from_secs(900));
     }
 
     #[test]

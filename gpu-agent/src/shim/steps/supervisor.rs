@@ -4,12 +4,13 @@
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use job_runtime::gpu_claims::{Claim, claim};
 use job_runtime::rocm;
-use job_runtime::steps::{DEVICES, KEEP_BACKGROUND, PREFERRED, gpu_variables};
+use job_runtime::steps::{DEVICES, DURABLE_ID, KEEP_BACKGROUND, PREFERRED, gpu_variables, retry_while_full};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, killpg};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
@@ -24,7 +25,8 @@ use super::socket::{self, socket_name};
 use super::terminal;
 use super::termination::Termination;
 use crate::ipc::activity;
-use crate::ipc::record::{Attachments, Containment, Exit, Failure, Spec, User};
+use crate::ipc::control_page::ControlPage;
+use crate::ipc::record::{Attachments, CONTROL, Containment, Exit, Failure, Spec, User};
 use crate::shim::bootstrap::{take_stdin, take_stdout};
 use crate::shim::exec::{self, ChildStdio, ExecResult, Starting};
 use crate::shim::isolation::containment;
@@ -56,12 +58,25 @@ pub fn main(dir: &Path) -> io::Result<()> {
     if !start.env.contains_key(activity::UNTRACKED_STEP) {
         activity::track(dir);
     }
-    match Step::prepare(dir, spec, &start, &caller) {
+    // Binding the name decides which of several copies of a request starts the step.
+    let name = socket::durable_name(&start);
+    let bound = name.as_deref().map(|name| retry_while_full(|| Ok((name, socket::open(dir, name)?))));
+    let durable = match bound.transpose() {
+        Ok(durable) => durable,
+        // The client retries, and the agent then connects it to that step.
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Ok(()),
+        Err(error) => return refuse(&caller, error.to_string()),
+    };
+    let result = match Step::prepare(dir, spec, &start, &caller, durable) {
         Ok(Some(step)) => step.run(dir, caller, container.as_ref()),
         Ok(None) => Ok(()),
         Err(error) => refuse(&caller, error.to_string()),
-    }
+    };
+    result.and(name.map_or(Ok(()), |name| fs::remove_file(dir.join(name))))
 }
+
+/// The socket of a durable step, and its name.
+type DurableSocket<'a> = (&'a str, OwnedFd);
 
 /// Tells the caller why there is no step.
 pub fn refuse(caller: &OwnedFd, failure: String) -> io::Result<()> {
@@ -85,7 +100,7 @@ fn claimed(dir: &Path, spec: &Spec, start: &StepStart, caller: &OwnedFd) -> io::
     }
     let mut is_told = false;
     loop {
-        if let Some(claim) = claim(dir.parent().unwrap_or(dir), &all, count)? {
+        if let Some(claim) = retry_while_full(|| claim(dir.parent().unwrap_or(dir), &all, count))? {
             return Ok(Some(claim));
         }
         if !is_told {
@@ -103,7 +118,7 @@ fn claimed(dir: &Path, spec: &Spec, start: &StepStart, caller: &OwnedFd) -> io::
 fn ordered(mut spec: Spec, start: &StepStart, claim: &Claim) -> Spec {
     spec.argv.clone_from(&start.argv);
     super::task_setup::drop_replaced(&mut spec.env, start);
-    let named = start.env.iter().filter(|(name, _)| *name != PREFERRED && *name != KEEP_BACKGROUND);
+    let named = start.env.iter().filter(|(name, _)| ![PREFERRED, KEEP_BACKGROUND, DURABLE_ID].contains(&name.as_str()));
     spec.env.extend(named.map(|(name, value)| (name.clone(), value.clone())));
     if !claim.gpus.is_empty() {
         spec.env.extend(gpu_variables(&claim.gpus, spec.has_amd_gpus));
@@ -131,7 +146,13 @@ struct Step {
 
 impl Step {
     /// `None` = its caller has left.
-    fn prepare(dir: &Path, spec: Spec, start: &StepStart, caller: &OwnedFd) -> io::Result<Option<Self>> {
+    fn prepare(
+        dir: &Path,
+        spec: Spec,
+        start: &StepStart,
+        caller: &OwnedFd,
+        durable: Option<DurableSocket<'_>>,
+    ) -> io::Result<Option<Self>> {
         let Some(claim) = claimed(dir, &spec, start, caller)? else { return Ok(None) };
         let spec = ordered(spec, start, &claim);
         let mut mask = SigSet::empty();
@@ -140,8 +161,8 @@ impl Step {
         mask.add(super::USE_CHECKPOINT_SIGNAL);
         mask.thread_block()?;
         let signals = SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
-        let (number, listener) = listen(dir)?;
-        let (session, ends) = match start.terminal {
+        let (number, listener) = retry_while_full(|| listen(dir, durable.as_ref()))?;
+        let (mut session, ends) = match start.terminal {
             Some(size) => {
                 let (ours, theirs) = terminal::open(spec.user.as_ref())?;
                 terminal::resize(&ours, size);
@@ -150,6 +171,9 @@ impl Step {
             }
             None => pipes(listener, number, spec.user.as_ref())?,
         };
+        if durable.is_some() {
+            session.make_durable(ControlPage::open(&dir.join(CONTROL))?);
+        }
         // Claimed GPUs are released with the step, so no process may stay on them.
         let keeps_background = start.env.contains_key(KEEP_BACKGROUND) && start.gpus == 0;
         Ok(Some(Self { spec, claim, signals, number, session, ends, keeps_background }))
@@ -180,11 +204,15 @@ impl Step {
 }
 
 /// The first number that no other step of the rank has, and a socket for callers that come back.
-fn listen(dir: &Path) -> io::Result<(u32, OwnedFd)> {
+fn listen(dir: &Path, durable: Option<&DurableSocket<'_>>) -> io::Result<(u32, OwnedFd)> {
     let mut step = 1;
     loop {
-        match socket::open(dir, &socket_name(step)) {
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse => step += 1,
+        let listener = match durable {
+            Some((name, listener)) => symlink(name, dir.join(socket_name(step))).and_then(|()| listener.try_clone()),
+            None => socket::open(dir, &socket_name(step)),
+        };
+        match listener {
+            Err(error) if matches!(error.kind(), io::ErrorKind::AddrInUse | io::ErrorKind::AlreadyExists) => step += 1,
             listener => return Ok((step, listener?)),
         }
     }
@@ -288,13 +316,19 @@ impl<'a> Running<'a> {
         if is_to_end && self.keeps_background {
             let _ = killpg(self.command, Signal::SIGKILL);
         } else if is_to_end && self.ending.is_none() && self.exit.is_none() {
-            self.ending =
-                Some(Termination::begin(self.command, self.stop_signal, Duration::from_millis(self.spec.grace_ms)));
+            self.ending = Some(Termination::begin(
+                self.command,
+                self.stop_signal,
+                Duration::from_millis(self.spec.grace_ms),
+                self.spec.signal_scope,
+            ));
         }
         let is_late = self.ending.as_mut().is_some_and(Termination::advance);
         let is_over =
             self.exit.is_some_and(|(_, ended)| session.is_drained() || ended.elapsed() >= OUTPUT_DRAIN_TIMEOUT);
-        if is_late || is_over {
+        // As in a rank, a launcher's exit does not end the grace period of the processes below it.
+        let is_in_grace = self.ending.as_ref().is_some_and(|ending| ends_with_job || ending.is_saving());
+        if is_late || is_over && !is_in_grace {
             // The command's number may be another process's once it has ended.
             containment::kill_all(&Containment::Weak, self.exit.is_none().then_some(self.command));
         }

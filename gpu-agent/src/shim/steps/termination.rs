@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 
-use crate::shim::graceful_stop::{GracefulStop, POLL_INTERVAL_MS};
+use crate::shim::graceful_stop::{GracefulStop, POLL_INTERVAL_MS, SignalScope};
 
 pub struct Termination {
     /// While processes save their work.
@@ -15,8 +15,12 @@ pub struct Termination {
 
 impl Termination {
     /// `group`: the command's process group.
-    pub fn begin(group: Pid, signal: Signal, grace: Duration) -> Self {
-        Self { saving: GracefulStop::begin(group, signal, grace), kill_at: Instant::now() + grace }
+    pub fn begin(group: Pid, signal: Signal, grace: Duration, scope: SignalScope) -> Self {
+        Self { saving: GracefulStop::begin(group, signal, grace, scope), kill_at: Instant::now() + grace }
+    }
+
+    pub fn is_saving(&self) -> bool {
+        self.saving.is_some()
     }
 
     /// How soon to go on.

@@ -36,9 +36,10 @@ pub struct Args {
     /// Allocate a terminal, as needed for a shell; press Ctrl-] three times to detach
     #[arg(long)]
     pty: bool,
-    /// Use this many of the rank's GPUs, not shared with other commands that request GPUs [default: all are visible]
-    #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "N")]
-    gpus: u32,
+    /// Use this many of the rank's GPUs, not shared with other commands that request GPUs; 0 hides them all
+    /// [default: all are visible]
+    #[arg(long, value_name = "N")]
+    gpus: Option<u32>,
     /// Set an environment variable in addition to the job's; NAME without a value passes on your current value
     #[arg(long, short = 'e', value_name = "NAME=VALUE")]
     env: Vec<String>,
@@ -74,8 +75,18 @@ pub fn run(args: Args, global: Global) -> Outcome {
         terminal::demand()?;
         terminal::describe(&mut env);
     }
+    if gpus == Some(0) {
+        // In the request, 0 means all GPUs. Variables also work with older agents.
+        for name in ["CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"] {
+            env.entry(name.to_owned()).or_default();
+        }
+    }
+    let gpus = gpus.unwrap_or(0);
     let start = StepStart { argv: command, env, cwd: chdir, gpus, terminal: pty.then(terminal::size) };
     let follower = Follower::new(&client(&global)?, &global);
+    let stands_in = std::env::var_os(STANDS_IN).is_some();
+    // srun has already reached the cluster.
+    let follower = if stands_in { follower.answered() } else { follower };
     runtime()?.block_on(async {
         let job_id = job.resolve(&follower.client).await?;
         let source = running(&follower, job_id, rank).await?;
@@ -84,8 +95,9 @@ pub fn run(args: Args, global: Global) -> Outcome {
         }
         let attempt = (job_id, source.token);
         let mut console = Console::new(pty, Some(Signals::unless_nohup()?));
-        console.stands_in = std::env::var_os(STANDS_IN).is_some();
+        console.stands_in = stands_in;
         if console.stands_in {
+            job_runtime::signal_notice::listen()?;
             // The task gets a checkpoint signal on its own node. With these handlers, which stay installed, this node waits
             // until the task has saved its work.
             for kind in [SignalKind::user_defined1(), SignalKind::user_defined2()] {

@@ -1,0 +1,222 @@
+//! Stops a rank or a step so that each process that saves work gets one signal, and the whole grace period.
+//!
+//! 1. The *savers* get the signal first ([`roles`]). Copies that they forward to each other are merged ([`delivery`]).
+//! 2. A *launcher* gets it when the handlers below it have exited. Any earlier, it would forward a second signal or
+//!    start its own kill timer. It may have work to save too, so it also gets it near the end of the grace period.
+//! 3. Processes without a handler get it last, because savers may need them: `tee`, or a data loader's workers.
+//!
+//! A shell or `make` that waits for a saver is frozen meanwhile, or it would start its next command. A saver that is
+//! blocked on a child without a handler would wait until both are killed, so that child gets the signal sooner: after
+//! 300 ms under a shell, which runs its trap only then, and otherwise for the last quarter of the grace period.
+//!
+//! Stopped processes are continued, so that they can save. An interactive shell ignores the signal and gets SIGHUP.
+
+mod delivery;
+pub mod on_request;
+mod roles;
+#[cfg(test)]
+mod tests;
+
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
+use serde::{Deserialize, Serialize};
+
+pub use self::delivery::Delivery;
+use self::roles::Roles;
+use super::isolation::process_scan::descendants;
+use super::process_tree::{Process, ProcessTree};
+
+/// Interval between calls of [`GracefulStop::advance`] or [`Delivery::advance`].
+pub const POLL_INTERVAL_MS: u64 = 50;
+/// How long a shell's foreground command has to exit by itself, as the `sleep` in a loop does.
+const SHELL_CHILD_TIMEOUT: Duration = Duration::from_millis(300);
+/// The most grace that a launcher gets while its workers still run. It is less than torchrun's 30 s kill timer.
+const MAX_LAUNCHER_GRACE: Duration = Duration::from_secs(25);
+/// The same for a launcher whose workers have clearly done the work.
+const IDLE_LAUNCHER_GRACE: Duration = Duration::from_secs(2);
+
+/// Which processes get a job's signals.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SignalScope {
+    #[default]
+    Auto,
+    /// The first process, and the others when it has exited.
+    First,
+    /// All processes at once.
+    All,
+}
+
+/// A stop that waits for processes to save their work.
+#[derive(Debug)]
+pub struct GracefulStop {
+    signal: Signal,
+    first: i32,
+    /// The processes before the signal.
+    tree: ProcessTree,
+    daemons: Vec<Process>,
+    /// Live handlers that have the signal.
+    savers: Vec<Process>,
+    /// Handlers that don't have it yet, and when they get it at the latest.
+    launchers: Vec<(Process, Instant)>,
+    frozen: Vec<Process>,
+    delivery: Delivery,
+    waits: Vec<Wait>,
+    last_quarter: Instant,
+    /// Processes without a handler that have the signal.
+    terminated: Vec<i32>,
+}
+
+/// A saver that may be blocked on its children.
+#[derive(Debug)]
+struct Wait {
+    saver: Process,
+    children: Vec<Process>,
+    deadline: Instant,
+}
+
+impl Wait {
+    fn is_blocked(&self, tree: &ProcessTree) -> bool {
+        // A child that started after the signal is part of the save.
+        self.saver.is_shell
+            || self.saver.waits_for_child() && descendants(self.saver.pid).iter().all(|pid| tree.get(*pid).is_some())
+    }
+}
+
+impl GracefulStop {
+    /// Starts to stop the process `first` and its descendants; the caller kills them after `grace`. Returns `None` if
+    /// all of them got the signal at once.
+    pub fn begin(first: Pid, signal: Signal, grace: Duration, scope: SignalScope) -> Option<Self> {
+        let (group, kill_at) = (first.as_raw(), Instant::now() + grace);
+        let tree = ProcessTree::of(group);
+        let daemons = tree.daemons(group);
+        let Roles { savers, launchers } = match scope {
+            SignalScope::Auto => Roles::of(&tree, signal),
+            SignalScope::First => {
+                let first = tree.get(group).filter(|it| !it.ends_with_terminal(signal));
+                Roles { savers: first.cloned().into_iter().collect(), launchers: Vec::new() }
+            }
+            SignalScope::All => Roles::default(),
+        };
+        if savers.is_empty() {
+            terminate(daemons.iter(), signal);
+            // This also reaches processes that started after the scan.
+            let _ = killpg(first, signal);
+            terminate(tree.0.iter().filter(|it| it.group != group || it.ends_with_terminal(signal)), signal);
+            let _ = killpg(first, Signal::SIGCONT);
+            return None;
+        }
+        let frozen = tree.waiting_ancestors(&savers, signal);
+        for process in &tree.0 {
+            process.send(if frozen.contains(process) { Signal::SIGSTOP } else { Signal::SIGCONT });
+        }
+        let deadline = |launcher: Process| {
+            let limit = if roles::only_launches(&tree, &launcher) { IDLE_LAUNCHER_GRACE } else { MAX_LAUNCHER_GRACE };
+            (launcher, kill_at - limit.min(grace / 4))
+        };
+        let launchers = launchers.into_iter().map(deadline).collect();
+        let last_quarter = kill_at - grace / 4;
+        let waits = savers.iter().filter(|_| scope == SignalScope::Auto);
+        let waits = waits.map(|saver| wait_of(&tree, saver, last_quarter)).collect();
+        let delivery = Delivery::begin(&tree, &savers, signal, grace / 4);
+        let terminated = Vec::new();
+        Some(Self {
+            signal,
+            first: group,
+            tree,
+            daemons,
+            savers,
+            launchers,
+            frozen,
+            delivery,
+            waits,
+            last_quarter,
+            terminated,
+        })
+    }
+
+    /// Returns whether a handler is still running. If none is, signals the remaining processes.
+    pub fn advance(&mut self) -> bool {
+        self.delivery.advance();
+        self.savers.retain(Process::is_alive);
+        self.launchers.retain(|(launcher, _)| launcher.is_alive());
+        self.signal_due_launchers();
+        if self.handlers().next().is_some() {
+            self.unblock_handlers();
+            return true;
+        }
+        let current = ProcessTree::of(self.first);
+        let detached =
+            self.tree.0.iter().chain(&self.daemons).filter(|it| current.get(it.pid).is_none() && it.is_alive());
+        terminate(current.0.iter().chain(detached).filter(|it| !self.terminated.contains(&it.pid)), self.signal);
+        false
+    }
+
+    fn handlers(&self) -> impl Iterator<Item = &Process> {
+        self.savers.iter().chain(self.launchers.iter().map(|(launcher, _)| launcher))
+    }
+
+    fn has_handler_below(&self, process: &Process) -> bool {
+        self.handlers().any(|handler| self.tree.is_below(handler, process))
+    }
+
+    fn signal_due_launchers(&mut self) {
+        let now = Instant::now();
+        let is_due = |(launcher, deadline): &(Process, Instant)| now >= *deadline || !self.has_handler_below(launcher);
+        let (due, later): (Vec<_>, Vec<_>) = self.launchers.iter().cloned().partition(is_due);
+        self.launchers = later;
+        for (launcher, _) in due {
+            self.waits.push(wait_of(&self.tree, &launcher, self.last_quarter));
+            terminate([&launcher].into_iter(), self.signal);
+            self.frozen.retain(|frozen| *frozen != launcher);
+            self.savers.push(launcher);
+        }
+    }
+
+    /// Signals the processes without a handler that keep a handler from exiting.
+    fn unblock_handlers(&mut self) {
+        let now = Instant::now();
+        let waits = std::mem::take(&mut self.waits);
+        let is_due = |wait: &Wait| now >= wait.deadline && !self.handlers().any(|it| wait.children.contains(it));
+        let (due, later): (Vec<Wait>, Vec<Wait>) = waits.into_iter().partition(is_due);
+        self.waits = later;
+        let blocked = due.iter().filter(|wait| self.savers.contains(&wait.saver) && wait.is_blocked(&self.tree));
+        let thawed = self.frozen.iter().filter(|frozen| {
+            !self.has_handler_below(frozen) && self.savers.iter().any(|saver| self.tree.is_below(frozen, saver))
+        });
+        let candidates: Vec<i32> = blocked.flat_map(|wait| &wait.children).chain(thawed).map(|it| it.pid).collect();
+        let is_target = |it: &&Process| candidates.contains(&it.pid) && !self.terminated.contains(&it.pid);
+        let targets: Vec<&Process> = self.tree.0.iter().filter(is_target).collect();
+        terminate(targets.iter().copied().filter(|it| it.is_alive()), self.signal);
+        self.terminated.extend(targets.iter().map(|it| it.pid));
+    }
+}
+
+fn wait_of(tree: &ProcessTree, saver: &Process, last_quarter: Instant) -> Wait {
+    let deadline = if saver.is_shell { Instant::now() + SHELL_CHILD_TIMEOUT } else { last_quarter };
+    Wait { saver: saver.clone(), children: tree.awaited(saver), deadline }
+}
+
+/// Sends a warning to the handlers in `tree`; it would kill other processes. Returns `None` if there is no handler.
+pub fn warn(tree: &ProcessTree, first: Pid, signal: Signal, scope: SignalScope) -> Option<Delivery> {
+    let handlers = tree.0.iter().filter(|process| process.catches(signal)).cloned();
+    let targets: Vec<Process> = match scope {
+        SignalScope::Auto => {
+            // No process exits after a warning, so a launcher that may have work of its own can't wait for its turn.
+            let Roles { savers, launchers } = Roles::of(tree, signal);
+            savers.into_iter().chain(launchers.into_iter().filter(|it| !roles::only_launches(tree, it))).collect()
+        }
+        SignalScope::First => handlers.filter(|process| process.pid == first.as_raw()).collect(),
+        SignalScope::All => handlers.collect(),
+    };
+    let max_delay = if scope == SignalScope::Auto { Duration::MAX } else { Duration::ZERO };
+    (!targets.is_empty()).then(|| Delivery::begin(tree, &targets, signal, max_delay))
+}
+
+/// All processes get the signal before a stopped one is continued.
+fn terminate<'a>(processes: impl Iterator<Item = &'a Process>, signal: Signal) {
+    let processes: Vec<&Process> = processes.collect();
+    processes.iter().for_each(|it| it.send(if it.ends_with_terminal(signal) { Signal::SIGHUP } else { signal }));
+    processes.iter().for_each(|it| it.send(Signal::SIGCONT));
+}

@@ -1,0 +1,111 @@
+//! Decides which signal handlers save work, and which belong to launchers such as `uv run`, `torchrun` or `make`.
+//!
+//! A handler with no other one below it is a saver. One above a saver is a launcher, unless it takes part in the work:
+//! it is the same program as that saver, it computes, or it is a script with a trap.
+
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+
+use crate::shim::process_tree::{Process, ProcessTree};
+
+/// More CPU time than a launcher needs to start, even if it imports PyTorch.
+const STARTUP_CPU_TIME: Duration = Duration::from_secs(30);
+/// A launcher that polls its workers or relays their output uses less than this fraction of a worker's CPU time.
+const LAUNCHER_CPU_DIVISOR: u32 = 20;
+/// Shorter CPU times are too noisy to compare.
+const MIN_COMPARABLE_CPU_TIME: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+pub(super) struct Roles {
+    pub savers: Vec<Process>,
+    pub launchers: Vec<Process>,
+}
+
+impl Roles {
+    pub(super) fn of(tree: &ProcessTree, signal: Signal) -> Self {
+        let mut roles = Self::default();
+        // Children come before their parents.
+        for process in tree.0.iter().rev().filter(|it| it.catches(signal) && !is_helper(tree, it, signal)) {
+            let below: Vec<&Process> = roles.savers.iter().filter(|saver| tree.is_below(saver, process)).collect();
+            let saves = below.is_empty()
+                || below.iter().any(|saver| saver.is_copy_of(process))
+                || computes(tree, process)
+                || process.is_shell && !would_clean_up_early(tree, process, &below);
+            if saves { &mut roles.savers } else { &mut roles.launchers }.push(process.clone());
+        }
+        roles
+    }
+}
+
+/// Whether the launcher's descendants have clearly done the work, so that it has little or nothing to save.
+pub(super) fn only_launches(tree: &ProcessTree, launcher: &Process) -> bool {
+    !launcher.is_shell && busiest_descendant(tree, launcher) > launcher.cpu_time.max(MIN_COMPARABLE_CPU_TIME)
+}
+
+fn computes(tree: &ProcessTree, process: &Process) -> bool {
+    process.cpu_time >= STARTUP_CPU_TIME && process.cpu_time >= busiest_descendant(tree, process) / LAUNCHER_CPU_DIVISOR
+}
+
+fn busiest_descendant(tree: &ProcessTree, process: &Process) -> Duration {
+    tree.0.iter().filter(|it| tree.is_below(it, process)).map(|it| it.cpu_time).max().unwrap_or_default()
+}
+
+/// Whether a saver needs this handler alive: a data loader's worker, or a service that it shields from signals in a
+/// separate process group, such as a metrics uploader.
+fn is_helper(tree: &ProcessTree, process: &Process, signal: Signal) -> bool {
+    tree.loads_data(process)
+        || tree.ancestors(process).any(|owner| {
+            owner.catches(signal)
+                && owner.group != process.group
+                && owner.cpu_time > process.cpu_time
+                && !process.is_copy_of(owner)
+                && computes(tree, owner)
+        })
+}
+
+/// With an EXIT trap, bash catches every fatal signal, and runs the trap without waiting for its foreground command.
+fn would_clean_up_early(tree: &ProcessTree, shell: &Process, savers: &[&Process]) -> bool {
+    shell.catches(Signal::SIGSEGV) && {
+        let foreground = tree.awaited(shell);
+        savers.iter().all(|saver| foreground.contains(saver))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shim::process_tree::tests::{numbers, process};
+
+    const TERM: Signal = Signal::SIGTERM;
+
+    /// The savers in a chain of handlers, numbered from 1. Each has a program, CPU seconds and a process group.
+    fn savers(chain: &[(&str, u64, i32)]) -> Vec<i32> {
+        let link = |(number, &(program, cpu_s, group))| {
+            let mut process = process(number, number - 1, program, &[TERM]);
+            (process.cpu_time, process.group) = (Duration::from_secs(cpu_s), group);
+            process
+        };
+        numbers(&Roles::of(&ProcessTree((1..).zip(chain).map(link).collect()), TERM).savers)
+    }
+
+    #[test]
+    fn launchers_are_recognised_at_any_age() {
+        assert_eq!(savers(&[("runner", 0, 1), ("elastic", 9, 1), ("trainer", 1, 2)]), [3]);
+        assert_eq!(savers(&[("elastic", 400, 1), ("trainer", 86_400, 2)]), [2]);
+        assert_eq!(savers(&[("make", 0, 1), ("make", 0, 1), ("trainer", 0, 1)]), [3]);
+    }
+
+    #[test]
+    fn a_parent_that_takes_part_in_the_work_saves_at_once() {
+        assert_eq!(savers(&[("runner", 0, 1), ("trainer", 0, 1), ("trainer", 900, 1)]), [3, 2]);
+        assert_eq!(savers(&[("trainer", 600, 1), ("simulator", 3_000, 1)]), [2, 1]);
+        assert_eq!(savers(&[("bash", 0, 1), ("runner", 0, 1), ("trainer", 5, 1)]), [3, 1]);
+    }
+
+    #[test]
+    fn a_trainers_detached_service_outlives_the_save() {
+        assert_eq!(savers(&[("elastic", 9, 1), ("trainer", 600, 2), ("uploader", 5, 3)]), [2]);
+        assert_eq!(savers(&[("trainer", 600, 1), ("trainer", 500, 2)]), [2, 1]);
+    }
+}
