@@ -111,8 +111,7 @@ pub struct Spec {
     pub checkpoint_signal: u8,
     #[serde(default)]
     pub signal_scope: SignalScope,
-    /// The warning signal, and a checkpoint signal derived from it, go only to the first process of rank 0. Set for
-    /// every rank of the job.
+    /// The warning goes only to the first process.
     #[serde(default)]
     pub batch_signal: bool,
     #[serde(default)]
