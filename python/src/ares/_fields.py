@@ -11,6 +11,7 @@ class Fields(TypedDict, total=False):
 
     anywhere: bool
     array_limit: int
+    auto_rank_variables: bool
     checkpoint_signal: int
     clusters: Sequence[str]
     constraint: str
@@ -59,10 +60,11 @@ class Fields(TypedDict, total=False):
     retry_on: Sequence[int]
     return_after_ms: int
     script: str
+    signal_scope: str
     stall_startup_ms: int
     stall_timeout_ms: int
     tenant: str
     topology: str
     upload_directory: str
-    warning: Mapping[str, int]
+    warning: Mapping[str, bool | int]
     workdir: str
