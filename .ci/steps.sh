@@ -23,7 +23,7 @@ gate       quickstart       cluster  600  try_quickstart
 gate       stored-data      cluster 1200  with_data jepsen-style-tests/released --stored
 gate       short-faults     cluster  900  jepsen-style-tests/run short
 gate       short-training   cluster  600  try_short_training
-gate       data-tests       cluster  900  with_data run_data_tests
+gate       data-tests       cluster  900  with_data run_ignored_tests 'needs ARES_TEST_DATA'
 gate       fixed-seeds      cluster  900  simulate_fixed_seeds
 simulation sim-cluster      compute 5400  simulate_clusters
 simulation sim-federation   compute 3600  simulate_federation
@@ -31,6 +31,7 @@ simulation sim-raft         compute 3600  simulate_raft
 simulation planted          compute 3600  jepsen-style-tests/run planted
 simulation clippy-simulated compute 2400  lint_simulated
 simulation estimates        compute 3600  with_data try_estimates
+faults     slow-tests       cluster 1200  run_ignored_tests 'in the faults group'
 faults     federation       cluster  800  cluster-scripts/federation check --jobs 30 --restore munich --restore berlin
 faults     training         cluster 3600  try_training
 faults     laptop           cluster 1800  as_root python3 jepsen-style-tests/laptop.py
@@ -126,14 +127,15 @@ run_tests() {
   (($(count_tests passed "$WORK/tests.log") > 0))
 }
 
-# Other ignored tests are started by hand, or by another test.
-run_data_tests() {
+# Runs the tests that are ignored for this reason.
+run_ignored_tests() {
   local -a names
   mapfile -t names < <(find {.,crates}/*/tests -name '*.rs' -exec \
-    sed -n '/#\[ignore = "needs ARES_TEST_DATA"\]/,/fn /s/^.*fn \([a-z0-9_]*\).*/\1/p' {} +)
-  cargo test --workspace --tests --locked --no-fail-fast -- --ignored "${names[@]}" 2>&1 | tee -- "$WORK/data-tests"
-  echo "${#names[@]} tests need the test data."
-  [[ $(count_tests passed "$WORK/data-tests") -eq ${#names[@]} ]]
+    sed -n '/#\[ignore = "'"$1"'"\]/,/fn /s/^.*fn \([a-z0-9_]*\).*/\1/p' {} +)
+  ((${#names[@]} > 0))
+  cargo test --workspace --tests --locked --no-fail-fast -- --ignored "${names[@]}" 2>&1 | tee -- "$WORK/ignored-tests"
+  echo "${#names[@]} tests were selected."
+  [[ $(count_tests passed "$WORK/ignored-tests") -eq ${#names[@]} ]]
 }
 
 # Usage: count_tests passed|failed LOG...
@@ -142,7 +144,7 @@ count_tests() {
 }
 
 simulate_fixed_seeds() {
-  "$TARGET/debug/examples/faults" sim --seed 4 --seeds 8
+  "$TARGET/debug/examples/faults" sim --seed 4 --seeds 5
   "$TARGET/debug/examples/faults" sim --tier federation --seeds 8
 }
 

@@ -9,6 +9,7 @@ use proto::v1;
 const MACHINES: u64 = 100;
 
 #[test]
+#[ignore = "in the faults group"]
 fn a_fleet_keeps_its_leases_when_the_leader_is_killed() {
     block_on(async {
         let mut cluster = Cluster::start(3).await;

@@ -32,6 +32,7 @@ fn example(name: &str) -> PathBuf {
 }
 
 #[test]
+#[ignore = "in the faults group"]
 fn the_leader_is_killed_during_the_digits_gang_which_ends_once_in_attempt_1() {
     block_on(async {
         let mut cluster = Cluster::start(3).await;
@@ -150,6 +151,7 @@ fn an_agent_stopped_past_its_lease_loses_its_job_and_its_late_report_is_refused(
 }
 
 #[test]
+#[ignore = "in the faults group"]
 fn each_task_of_an_array_runs_once_while_the_leader_is_killed_and_a_cancel_ends_all() {
     block_on(async {
         let mut cluster = Cluster::start(3).await;

@@ -155,6 +155,7 @@ const COMMAND: usize = 20_000;
 const SLOW: Link = Link { loss: 0.0, delay: Duration::ZERO, rate: Some(64 << 10), longest: None };
 
 #[test]
+#[ignore = "in the faults group"]
 fn a_replica_joins_over_64_kib_a_second() {
     if let Err(why) = Network::available() {
         eprintln!("SKIPPED: no slow link, that needs root, ip and /dev/net/tun: {why}");

@@ -16,6 +16,7 @@ async fn nothing_lost_and_equal(cluster: &Cluster, acks: &[Ack]) {
 }
 
 #[test]
+#[ignore = "in the faults group"]
 fn a_random_replica_is_killed_25_times_under_load_and_no_acknowledged_job_is_lost() {
     block_on(async {
         let mut cluster = Cluster::start(3).await;

@@ -164,6 +164,7 @@ fn an_agent_that_keeps_its_old_name_runs_and_holds_up_no_other() {
 }
 
 #[test]
+#[ignore = "in the faults group"]
 fn an_upgrade_goes_over_one_by_one_and_a_job_goes_on() {
     let scripts = Scripts::up();
     let (_, servers) = scripts.ares("cluster status -o name");
