@@ -208,3 +208,12 @@ def test_within_a_job_the_client_calls_as_its_owner(site: Site, monkeypatch: pyt
     job = site.client().submit(["true"], hold=True)
     assert job.show()["user"] == "ada"
     assert job.cancel()
+
+
+def test_a_job_waits_out_an_outage_of_its_own_cluster_only(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ARES_INITIAL_SERVER", "127.0.0.1:1")
+    monkeypatch.setenv("ARES_SERVER", "127.0.0.1:1")
+    assert Cluster()._transport.patience_s == float("inf")
+    assert Cluster(patience=5)._transport.patience_s == 5
+    monkeypatch.setenv("ARES_SERVER", "127.0.0.1:2")
+    assert Cluster()._transport.patience_s == 60

@@ -35,7 +35,8 @@ class Cluster:
     token     for a secure cluster. By default ARES_TOKEN, ARES_TOKEN_FILE, or that of `ares login` or `ares gate`
     ca        the fingerprint of a secure cluster's CA, or the file of its certificate. A token names it by itself
     user      whom an open cluster takes you for; by default your account, and within a job its owner
-    patience  seconds for which a request goes from replica to replica before it raises `Unreachable`
+    patience  seconds for which a request goes from replica to replica before it raises `Unreachable`; by default
+              60, and unlimited in a job that calls its own cluster
     project   whether jobs take their defaults from the nearest ares.toml
     """
 
@@ -46,10 +47,15 @@ class Cluster:
         token: str | None = None,
         ca: str | os.PathLike[str] | None = None,
         user: str | None = None,
-        patience: float = 60.0,
+        patience: float | None = None,
         project: bool = True,
     ) -> None:
-        self._transport = Transport(_settings.find(servers, token, ca, user), patience)
+        self._timeout_s = 60.0 if patience is None else patience
+        # If an outage outlasts the job's lease, its node ends this process.
+        unlimited = patience is None and not servers and _settings.calls_own_cluster()
+        self._transport = Transport(
+            _settings.find(servers, token, ca, user), float("inf") if unlimited else self._timeout_s
+        )
         self._find_project = _project.find if project else _project.Project
 
     def _with_defaults(self, options: Mapping[str, Any]) -> dict[str, Any]:

@@ -386,7 +386,7 @@ class Executor(concurrent.futures.Executor):
                     raise
                 since = time.monotonic()
             except Refused as refusal:
-                if refusal.reason != AGENT_SILENT or time.monotonic() > since + self.cluster._transport.patience_s:
+                if refusal.reason != AGENT_SILENT or time.monotonic() > since + self.cluster._timeout_s:
                     raise
                 time.sleep(0.5)
 

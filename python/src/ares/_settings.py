@@ -30,6 +30,12 @@ class Settings:
     cluster_id: str
 
 
+def calls_own_cluster() -> bool:
+    """Whether this process belongs to a job, and ARES_SERVER still names that job's replicas."""
+    initial = os.environ.get("ARES_INITIAL_SERVER")
+    return bool(initial) and initial == os.environ.get("ARES_SERVER")
+
+
 def find(
     servers: str | Sequence[str] | None, token: str | None, ca: str | os.PathLike[str] | None, user: str | None
 ) -> Settings:
