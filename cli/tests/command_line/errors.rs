@@ -225,7 +225,9 @@ fn without_a_quorum_every_call_says_so() {
     }
     submitted.refused(6, &["NO_QUORUM", "majority"]);
     ask(&["get", "/jobs/1"]).refused(6, &["NO_QUORUM"]);
-    ask(&["lock", "acquire", "x"]).refused(6, &["NO_QUORUM"]);
+    // The outcome is also unknown if the timeout interrupts an attempt.
+    let settled = |args: &[&str]| (0..5).map(|_| ask(args)).find(|ran| ran.code != 7).expect("a definite outcome");
+    settled(&["lock", "acquire", "x"]).refused(6, &["NO_QUORUM"]);
     ask(&["queue", "--stale"]).ok();
     let status = ask(&["cluster", "status"]).ok().shows(&["DOWN"]);
     assert_eq!(status.out.contains("LEADER"), status.out.contains("has no quorum"), "{status:?}");
@@ -234,7 +236,7 @@ fn without_a_quorum_every_call_says_so() {
     // Whichever of the two led: the one that is left keeps its group.
     let dead = members.as_array().expect("a list").iter().find(|member| member["api"] == cluster.servers[1].as_str());
     let dead = dead.expect("it was a member")["replica_id"].as_str().expect("text").to_owned();
-    let removal = ask(&["cluster", "remove", &dead]);
+    let removal = settled(&["cluster", "remove", &dead]);
     assert!(removal.code == 5 || removal.code == 6, "{removal:?}");
     removal.says(&["quorum"]);
 }

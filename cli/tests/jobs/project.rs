@@ -115,7 +115,7 @@ fn uploads_last_until_replaced(cluster: &Cluster, root: &Path) {
     }
 
     for upload in ["--upload=.", "--upload="] {
-        let mut submit = cluster.command(&words(&format!("submit {upload} -H --gpus 2 -t 1h -- python3 src/main.py")));
+        let mut submit = cluster.command(&words(&format!("submit {upload} -H --gpus 1 -t 1h -- python3 src/main.py")));
         submit.current_dir(root).env_remove("PYTHONPATH");
         let terminal = Terminal::start(submit);
         terminal.shows("For details: ares why ");

@@ -58,6 +58,21 @@ fn tasks_get_one_signal_although_the_script_forwards_it() {
     assert_eq!([": term", ": saved"].map(|word| text.matches(word).count()), [2, 2], "{text}");
 }
 
+#[test]
+fn a_trap_can_end_tasks_that_have_no_handler() {
+    let site = Site::new();
+    site.script(
+        "job.sh",
+        "trap 'kill $!; wait; echo copied; sleep 600' TERM\nsrun sh -c 'echo ready; exec sleep 600' &\nwait",
+    );
+    let job = site.batch(&["-o", "out", "job.sh"]);
+    site.until_written("out", "ready", 1);
+    site.out(&["scancel", &job]);
+    site.until_written("out", "copied", 1);
+    site.out(&["scancel", "-s", "KILL", &job]);
+    site.cluster.until_state(&job, "CANCELLED");
+}
+
 fn steps_inherit_cpus_per_task(site: &Site) {
     site.script("meet.sh", "echo $SLURMD_NODENAME >>met\nuntil [ $(wc -l <met) = 2 ]; do sleep 0.1; done");
     site.batch(&[

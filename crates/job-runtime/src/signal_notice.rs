@@ -10,7 +10,7 @@ use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction
 use rustix::time::{ClockId, clock_gettime};
 
 /// The name of the processes that get notices.
-const PROCESS_NAME: &CStr = c"srun";
+pub const PROCESS_NAME: &CStr = c"srun";
 const STOP_FLAG: usize = 0x100;
 const WARNING_FLAG: usize = 0x200;
 const SIGNAL_MASK: usize = 0xff;

@@ -30,14 +30,14 @@ pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
 const DISK_RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Repeats an operation on a step's bookkeeping files while the disk is full, which must not fail the job.
-pub fn retry_while_full<T>(mut operation: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+/// Repeats an operation on a step's bookkeeping files while the disk is full or failing, which must not fail the job.
+pub fn retry_on_disk_fault<T>(mut operation: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     let mut is_reported = false;
     loop {
         match operation() {
-            Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
+            Err(error) if is_disk_fault(&error) => {
                 if !std::mem::replace(&mut is_reported, true) {
-                    eprintln!("ares: waiting for disk space to start the step: {error}");
+                    eprintln!("ares: waiting for the node's disk to start the step: {error}");
                 }
                 std::thread::sleep(DISK_RETRY_DELAY);
             }
@@ -46,14 +46,21 @@ pub fn retry_while_full<T>(mut operation: impl FnMut() -> io::Result<T>) -> io::
     }
 }
 
+fn is_disk_fault(error: &io::Error) -> bool {
+    use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
+    matches!(error.kind(), StorageFull | QuotaExceeded | ReadOnlyFilesystem)
+        || error.raw_os_error() == Some(nix::libc::EIO)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn only_a_full_disk_is_retried() {
-        let mut errors = [io::ErrorKind::StorageFull, io::ErrorKind::NotFound].into_iter();
-        let result = retry_while_full(|| errors.next().map_or(Ok(()), |kind| Err(kind.into())));
+    fn only_a_disk_fault_is_retried() {
+        let mut errors =
+            [io::ErrorKind::StorageFull, io::ErrorKind::ReadOnlyFilesystem, io::ErrorKind::NotFound].into_iter();
+        let result = retry_on_disk_fault(|| errors.next().map_or(Ok(()), |kind| Err(kind.into())));
         assert_eq!(result.unwrap_err().kind(), io::ErrorKind::NotFound);
     }
 

@@ -31,15 +31,19 @@ pub const OWNER: &str = "ARES_OWNER";
 /// The USER that the job started with. Clients take any other USER as a deliberate choice, and ignore [`OWNER`].
 pub const INITIAL_USER: &str = "ARES_INITIAL_USER";
 
+/// The ARES_SERVER that the job started with. Its commands wait out an outage of these replicas, but not of others.
+pub const INITIAL_SERVER: &str = "ARES_INITIAL_SERVER";
+
 /// Variables that each rank gets, whatever the job sets. A task of an array also has ARES_ARRAY_JOB_ID, and on a machine
 /// with AMD's GPUs there are ROCR_VISIBLE_DEVICES and HIP_VISIBLE_DEVICES.
-pub const RESERVED_VARIABLES: [&str; 19] = [
+pub const RESERVED_VARIABLES: [&str; 20] = [
     "ARES_JOB_ID",
     "ARES_JOB_NAME",
     "ARES_TASK_INDEX",
     "ARES_ATTEMPT",
     "ARES_FENCING_TOKEN",
     "ARES_LEASE",
+    INITIAL_SERVER,
     "ARES_NODE",
     ATTEMPT_DIR,
     "ARES_LEASE_TTL_MS",

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use job_runtime::variables::{
-    ATTEMPT_DIR, INITIAL_USER, NODE_VARIABLES, OWNER, TORCHRUN_SHUTDOWN_TIMEOUT, XLA_MEMORY_FRACTION,
+    ATTEMPT_DIR, INITIAL_SERVER, INITIAL_USER, NODE_VARIABLES, OWNER, TORCHRUN_SHUTDOWN_TIMEOUT, XLA_MEMORY_FRACTION,
 };
 use job_runtime::{slurm_env, sweep_item};
 use proto::{gpu_share, restore, v1};
@@ -110,6 +110,7 @@ pub fn for_rank(
         ("ARES_ATTEMPT", lease.attempt.to_string()),
         ("ARES_FENCING_TOKEN", if lease.fencing_token == 0 { lease.token } else { lease.fencing_token }.to_string()),
         ("ARES_LEASE", lease.token.to_string()),
+        (INITIAL_SERVER, env.get("ARES_SERVER").cloned().unwrap_or_default()),
         ("ARES_NODE", machine.name.to_owned()),
         (ATTEMPT_DIR, machine.attempt_dir.to_owned()),
         ("ARES_LEASE_TTL_MS", lease.ttl_ms.to_string()),

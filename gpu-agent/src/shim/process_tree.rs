@@ -8,6 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use job_runtime::signal_notice;
 use nix::sys::prctl::get_child_subreaper;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -37,6 +38,7 @@ pub struct Process {
     name: String,
     caught: u64,
     ignored: u64,
+    blocked: u64,
     /// `None` if it is hidden, as for another user's process.
     executable: Option<PathBuf>,
     is_fork: bool,
@@ -73,6 +75,7 @@ impl Process {
             started: fields.get(19)?.parse().ok()?,
             name: head.split_once('(')?.1.to_owned(),
             caught: mask("SigCgt:")?,
+            blocked: mask("SigBlk:")?,
             ignored: mask("SigIgn:")?,
             cpu_time: Duration::from_millis((number(11)? + number(12)?) * MS_PER_TICK),
             executable: None,
@@ -98,18 +101,32 @@ impl Process {
         Self::read(self.pid).is_some_and(|now| now.started == self.started && !now.is_stopped)
     }
 
+    /// Whether it is in its session's first group. If another group has a stopped process, a shell with job control
+    /// moves on, and the kernel sends it SIGHUP when its parent exits.
+    pub fn can_be_paused(&self) -> bool {
+        self.group == self.session
+    }
+
     pub fn send(&self, signal: Signal) {
         let _ = kill(Pid::from_raw(self.pid), signal);
     }
 
-    /// Whether it appears to run its ancestor's program: it is a fork, or has the same executable and handlers. Only the
-    /// signals that ask a program to stop or save count, since libraries install handlers for others.
-    pub fn is_copy_of(&self, ancestor: &Self) -> bool {
-        let compared = [Signal::SIGHUP, Signal::SIGQUIT, Signal::SIGTERM, Signal::SIGUSR1, Signal::SIGUSR2];
-        self.is_fork && self.parent == ancestor.pid
-            || self.executable.is_some()
-                && self.executable == ancestor.executable
-                && compared.into_iter().all(|signal| self.catches(signal) == ancestor.catches(signal))
+    /// Whether it handles SIGHUP or SIGQUIT. Launchers do, to forward them; programs that save rarely do.
+    pub fn handles_terminal_signals(&self) -> bool {
+        self.catches(Signal::SIGHUP) || self.catches(Signal::SIGQUIT)
+    }
+
+    pub fn is_fork_of(&self, parent: &Self) -> bool {
+        self.is_fork && self.parent == parent.pid
+    }
+
+    pub fn shares_executable_with(&self, other: &Self) -> bool {
+        self.executable.is_some() && self.executable == other.executable
+    }
+
+    /// Whether it is Ares's srun, which forwards signals to its tasks without a handler.
+    pub fn is_srun_that_forwards(&self, signal: Signal) -> bool {
+        self.blocked & bit(signal) != 0 && self.name.as_bytes() == signal_notice::PROCESS_NAME.to_bytes()
     }
 
     /// On a terminal a shell ignores the signal, and ends when the terminal is closed.
@@ -201,6 +218,11 @@ impl ProcessTree {
         self.ancestors(process).any(|it| it.pid == ancestor.pid)
     }
 
+    /// Whether its parent is a shell with job control, which would take a stop for the end of the command.
+    fn is_under_job_control(&self, process: &Process) -> bool {
+        self.parent(process).is_some_and(|it| it.is_shell && it.group != process.group && it.session == process.session)
+    }
+
     fn parent(&self, process: &Process) -> Option<&Process> {
         self.get(process.parent)
     }
@@ -226,7 +248,10 @@ impl ProcessTree {
     pub fn waiting_ancestors(&self, savers: &[Process], signal: Signal) -> Vec<Process> {
         let is_traced = self.0.iter().any(|process| process.is_traced);
         let waits = |it: &&Process| it.is_shell || !is_traced && it.threads == 1 && it.waits_for_child();
-        let others = self.0.iter().filter(|it| !savers.contains(it) && it.ignored & bit(signal) == 0);
+        let others = self
+            .0
+            .iter()
+            .filter(|it| !savers.contains(it) && it.ignored & bit(signal) == 0 && !self.is_under_job_control(it));
         others.filter(|it| savers.iter().any(|saver| self.is_below(saver, it))).filter(waits).cloned().collect()
     }
 

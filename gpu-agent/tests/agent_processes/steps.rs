@@ -108,10 +108,10 @@ async fn a_repeated_request_starts_a_durable_step_once() {
     let (_leader, _site, address) = busy(830, lease(830)).await;
     let env = [(job_runtime::steps::DURABLE_ID.to_owned(), uuid::Uuid::now_v7().to_string())].into();
     let start = What::Start(StepStart { env, ..shell("echo $$; read line") });
-    let mut first = Talk::with(&address, 830, start.clone()).await;
+    let mut first = StepCaller::with(&address, 830, start.clone()).await;
     first.until(|talk| !talk.output.is_empty()).await;
     for what in [start, What::Step(first.step)] {
-        let mut again = Talk::with(&address, 830, what).await;
+        let mut again = StepCaller::with(&address, 830, what).await;
         again.until(|talk| !talk.output.is_empty()).await;
         assert_eq!((again.step, &again.output), (first.step, &first.output));
     }

@@ -45,8 +45,7 @@ pub fn client(global: &Global) -> Result<Client, Failure> {
 
 /// Whether this process belongs to a job, and calls the replicas in the job's environment.
 fn is_within_attempt(global: &Global) -> bool {
-    std::env::var_os("ARES_LEASE").is_some()
-        && std::env::var("ARES_SERVER").is_ok_and(|servers| servers == global.server.join(","))
+    std::env::var(job_runtime::variables::INITIAL_SERVER).is_ok_and(|servers| servers == global.server.join(","))
 }
 
 /// The same for calls that need the join token.

@@ -10,7 +10,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
 use std::time::Duration;
 
-use job_runtime::steps::retry_while_full;
+use job_runtime::steps::retry_on_disk_fault;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -40,7 +40,7 @@ pub fn run() -> io::Result<()> {
     (Signal::SIGUSR1 | Signal::SIGUSR2).thread_block()?;
     let uplink = Arc::new(Uplink::from_stdout()?);
     let (Setup { world, node, mpi, container }, _) = protocol::read(io::stdin().lock())?;
-    let dir = retry_while_full(|| tempfile::tempdir_in(scratch_dir()?))?;
+    let dir = retry_on_disk_fault(|| tempfile::tempdir_in(scratch_dir()?))?;
     let ids = task_ids(container.as_ref());
     let container = container.as_ref().map(Container::start).transpose()?;
     // Tasks that are being stopped need their container and MPI until they have saved their work.
@@ -57,7 +57,7 @@ pub fn run() -> io::Result<()> {
     let (handle, proc) = (File::open(dir.path())?, proc_dir()?.display().to_string());
     let socket = format!("{proc}/fd/{}/socket", handle.as_raw_fd());
     let (sender, events) = mpsc::channel();
-    listen(retry_while_full(|| UnixListener::bind(&socket))?, sender);
+    listen(retry_on_disk_fault(|| UnixListener::bind(&socket))?, sender);
     let wrapper = vec![format!("{proc}/exe"), SUBCOMMAND.to_owned(), "task".to_owned(), socket];
     daemon.uplink.send(&Message::Ready { wrapper, warning }, &[]);
 

@@ -19,7 +19,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-use job_runtime::steps::{SCRATCH_DIR, retry_while_full};
+use job_runtime::steps::{SCRATCH_DIR, retry_on_disk_fault};
 use job_runtime::variables::ATTEMPT_DIR;
 use nix::sys::signal::{SigSet, Signal};
 
@@ -52,7 +52,7 @@ pub fn main(args: &[OsString]) -> ExitCode {
 pub fn scratch_dir() -> io::Result<PathBuf> {
     let attempt = std::env::var_os(ATTEMPT_DIR).ok_or_else(|| io::Error::other(format!("{ATTEMPT_DIR} is not set")))?;
     let dir = Path::new(&attempt).join("work").join(SCRATCH_DIR);
-    retry_while_full(|| DirBuilder::new().recursive(true).mode(0o700).create(&dir))
+    retry_on_disk_fault(|| DirBuilder::new().recursive(true).mode(0o700).create(&dir))
         .map_err(context(format!("cannot create {dir:?}")))?;
     Ok(dir)
 }

@@ -6,7 +6,7 @@ use std::io;
 use std::path::PathBuf;
 
 use job_runtime::gpu_claims::{Claim, claim};
-use job_runtime::steps::retry_while_full;
+use job_runtime::steps::retry_on_disk_fault;
 use job_runtime::variables::ATTEMPT_DIR;
 use tempfile::TempDir;
 
@@ -27,7 +27,7 @@ impl Claims {
         let Some(dir) = named(STEPS_DIR).or_else(|| Some(named(ATTEMPT_DIR)?.join("work/.srun"))) else {
             return Self::alone();
         };
-        retry_while_full(|| create_dir_all(&dir))?;
+        retry_on_disk_fault(|| create_dir_all(&dir))?;
         Ok(Self { dir, _own: None })
     }
 
@@ -39,7 +39,7 @@ impl Claims {
 
     /// Held while a step chooses, so that no two take a part each and wait for the rest.
     pub fn choosing(&self) -> io::Result<File> {
-        let file = retry_while_full(|| File::create(self.dir.join("choice")))?;
+        let file = retry_on_disk_fault(|| File::create(self.dir.join("choice")))?;
         file.lock()?;
         Ok(file)
     }
@@ -48,13 +48,13 @@ impl Claims {
     pub fn next_step(&self) -> io::Result<u32> {
         let path = self.dir.join("steps");
         let next = read_to_string(&path).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
-        retry_while_full(|| write(&path, format!("{}\n", next + 1)))?;
+        retry_on_disk_fault(|| write(&path, format!("{}\n", next + 1)))?;
         Ok(next)
     }
 
     /// So many of these cores or GPUs. `None`: too few are free.
     pub fn take(&self, all: &[String], count: u32) -> io::Result<Option<Claim>> {
-        retry_while_full(|| claim(&self.dir, &all.iter().map(String::as_str).collect::<Vec<_>>(), count as usize))
+        retry_on_disk_fault(|| claim(&self.dir, &all.iter().map(String::as_str).collect::<Vec<_>>(), count as usize))
     }
 }
 

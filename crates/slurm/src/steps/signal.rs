@@ -1,7 +1,11 @@
 //! Sends a signal to a job's processes, with Slurm's error messages.
 
+use std::fs;
+
 use client::agents::signal::{SignalTarget, reached, sender};
 use client::output::humanize::{signal_name, signal_number};
+use nix::sys::signal::Signal;
+use nix::unistd::Pid;
 
 use crate::error::SlurmError;
 
@@ -11,4 +15,15 @@ pub fn send(job_id: u64, rank: u32, signal: &str, whom: SignalTarget) -> Result<
     let number = number.ok_or_else(|| SlurmError::new(format!("Unknown job signal: {signal}")))?;
     reached(&mut sender(job_id, rank, number, whom)?)
         .map_err(|why| SlurmError::new(format!("Kill job error on job id {job_id}: {why}")))
+}
+
+/// Whether this process or one of its descendants has a handler for SIGTERM.
+pub(super) fn handles_sigterm(pid: Pid) -> bool {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let caught = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigCgt:")?.trim(), 16).ok());
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let children: String =
+        threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok()).collect();
+    caught.is_some_and(|mask| mask & (1 << (Signal::SIGTERM as u32 - 1)) != 0)
+        || children.split_ascii_whitespace().flat_map(str::parse).map(Pid::from_raw).any(handles_sigterm)
 }

@@ -25,7 +25,7 @@ use nix::unistd::Pid;
 
 use super::gpu_binding::GpuBinding;
 use super::layout::{Gpus, NodeTasks};
-use super::signal::send;
+use super::signal::{handles_sigterm, send};
 use crate::error::SlurmError;
 use crate::stepd::uplink::unpoisoned;
 
@@ -47,6 +47,9 @@ const OF_MACHINE: [&str; 13] = [
 ];
 /// From SIGTERM to SIGKILL for local tasks that srun ends, unless the job's grace period is longer.
 const KILL_GRACE_PERIOD: Duration = Duration::from_secs(30);
+
+/// Nodes stop a job at slightly different times. srun waits this long for its own notice before it reacts to an exit.
+const STOP_SKEW: Duration = Duration::from_secs(2);
 
 /// Reaches [`Step::wait`] from the signal thread, once tasks are being started.
 static EVENTS: Mutex<Option<mpsc::Sender<Event>>> = Mutex::new(None);
@@ -199,6 +202,7 @@ impl Step {
     fn wait(&self, tasks: &[Task<'_>], endings: &mpsc::Receiver<Event>, mut running: BTreeMap<u32, Pid>) -> u8 {
         /// The longest wait of one call.
         const WAIT_TIMEOUT: Duration = Duration::from_secs(3_600);
+        let skew = if self.parts.iter().all(|part| part.place.is_here) { Duration::ZERO } else { STOP_SKEW };
         let (mut highest, mut is_terminating) = (0, false);
         let mut deadline = self.limit.map(|limit| Instant::now() + limit);
         while !running.is_empty() {
@@ -209,13 +213,21 @@ impl Step {
                     let code = self.report_failure(tasks, rank, status);
                     highest = highest.max(code);
                     let patience = if code != 0 && self.ends_together { Some(Duration::ZERO) } else { self.patience };
-                    let at = patience.filter(|_| !is_terminating).map(|patience| Instant::now() + patience);
+                    let at = patience.filter(|_| !is_terminating).map(|patience| Instant::now() + patience.max(skew));
                     deadline = deadline.into_iter().chain(at).min();
                 }
                 Ok(Event::Terminate) => {
                     highest = highest.max(TERMINATED);
-                    if !is_terminating {
-                        deadline = Some(Instant::now());
+                    match signal_notice::stop_signal() {
+                        _ if is_terminating => {}
+                        None => deadline = Some(Instant::now()),
+                        // So far, the shim has signalled only the processes that handle its signal.
+                        Some(stop) => {
+                            let others =
+                                running.values().filter(|pid| stop != Signal::SIGTERM || !handles_sigterm(**pid));
+                            others.for_each(|pid| _ = kill(*pid, Signal::SIGTERM));
+                            is_terminating = true;
+                        }
                     }
                 }
                 // The shims have signalled the tasks, and enforce the grace period.

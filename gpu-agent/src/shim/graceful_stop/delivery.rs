@@ -17,10 +17,17 @@ const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct Delivery(Vec<(Process, Instant)>);
 
 impl Delivery {
-    pub(super) fn begin(tree: &ProcessTree, targets: &[Process], signal: Signal, max_delay: Duration) -> Self {
+    pub(super) fn begin(
+        tree: &ProcessTree,
+        targets: &[Process],
+        frozen: &[Process],
+        signal: Signal,
+        max_delay: Duration,
+    ) -> Self {
         let depth = |target| tree.ancestors(target).filter(|ancestor| targets.contains(ancestor)).count() as u32;
         let window = FORWARD_WINDOW.min(max_delay / targets.iter().map(depth).fold(1, u32::max));
-        let (held, outermost): (Vec<_>, Vec<_>) = targets.iter().partition(|it| !(window * depth(it)).is_zero());
+        let (held, outermost): (Vec<_>, Vec<_>) =
+            targets.iter().partition(|it| !(window * depth(it)).is_zero() && it.can_be_paused());
         held.iter().for_each(|process| process.send(Signal::SIGSTOP));
         // While SIGSTOP is only pending, the kernel would deliver a signal with a lower number first.
         let deadline = Instant::now() + STOP_TIMEOUT.min(window);
@@ -28,7 +35,14 @@ impl Delivery {
             std::thread::sleep(Duration::from_millis(1));
         }
         held.iter().chain(&outermost).for_each(|process| process.send(signal));
-        Self(held.into_iter().map(|process| (process.clone(), Instant::now() + window * depth(process))).collect())
+        outermost.iter().for_each(|process| process.send(Signal::SIGCONT));
+        let mut schedule = Vec::new();
+        for process in held {
+            // su and sudo stop themselves when their child stops.
+            let stopped = tree.ancestors(process).filter(|it| !frozen.contains(it)).chain([process]);
+            schedule.extend(stopped.map(|it| (it.clone(), Instant::now() + window * depth(process))));
+        }
+        Self(schedule)
     }
 
     /// Continues the processes that are due. Returns whether any is still stopped.

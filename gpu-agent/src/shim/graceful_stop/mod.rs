@@ -108,7 +108,7 @@ impl GracefulStop {
             return None;
         }
         let frozen = tree.waiting_ancestors(&savers, signal);
-        for process in &tree.0 {
+        for process in tree.0.iter().filter(|it| !savers.contains(it)) {
             process.send(if frozen.contains(process) { Signal::SIGSTOP } else { Signal::SIGCONT });
         }
         let deadline = |launcher: Process| {
@@ -119,7 +119,7 @@ impl GracefulStop {
         let last_quarter = kill_at - grace / 4;
         let waits = savers.iter().filter(|_| scope == SignalScope::Auto);
         let waits = waits.map(|saver| wait_of(&tree, saver, last_quarter)).collect();
-        let delivery = Delivery::begin(&tree, &savers, signal, grace / 4);
+        let delivery = Delivery::begin(&tree, &savers, &frozen, signal, grace / 4);
         let terminated = Vec::new();
         Some(Self {
             signal,
@@ -200,18 +200,28 @@ fn wait_of(tree: &ProcessTree, saver: &Process, last_quarter: Instant) -> Wait {
 
 /// Sends a warning to the handlers in `tree`; it would kill other processes. Returns `None` if there is no handler.
 pub fn warn(tree: &ProcessTree, first: Pid, signal: Signal, scope: SignalScope) -> Option<Delivery> {
-    let handlers = tree.0.iter().filter(|process| process.catches(signal)).cloned();
-    let targets: Vec<Process> = match scope {
-        SignalScope::Auto => {
-            // No process exits after a warning, so a launcher that may have work of its own can't wait for its turn.
-            let Roles { savers, launchers } = Roles::of(tree, signal);
-            savers.into_iter().chain(launchers.into_iter().filter(|it| !roles::only_launches(tree, it))).collect()
-        }
-        SignalScope::First => handlers.filter(|process| process.pid == first.as_raw()).collect(),
-        SignalScope::All => handlers.collect(),
+    let automatic = || {
+        // No process exits after a warning, so a launcher that may have work of its own can't wait for its turn.
+        let Roles { savers, launchers } = Roles::of(tree, signal);
+        savers.into_iter().chain(launchers.into_iter().filter(|it| !roles::only_launches(tree, it)))
     };
-    let max_delay = if scope == SignalScope::Auto { Duration::MAX } else { Duration::ZERO };
-    (!targets.is_empty()).then(|| Delivery::begin(tree, &targets, signal, max_delay))
+    let targets: Vec<Process> = match scope {
+        SignalScope::Auto => automatic().collect(),
+        SignalScope::First => match tree.get(first.as_raw())? {
+            first if first.catches(signal) || first.is_srun_that_forwards(signal) => vec![first.clone()],
+            // Forward it on the script's behalf.
+            first => {
+                let sruns = tree.0.iter().filter(|it| it.is_srun_that_forwards(signal)).cloned();
+                let is_direct = |it: &Process| {
+                    tree.is_below(it, first) && !tree.ancestors(it).any(|it| it.is_srun_that_forwards(signal))
+                };
+                automatic().chain(sruns).filter(is_direct).collect()
+            }
+        },
+        SignalScope::All => tree.0.iter().filter(|it| it.catches(signal)).cloned().collect(),
+    };
+    let max_delay = if scope == SignalScope::All { Duration::ZERO } else { Duration::MAX };
+    (!targets.is_empty()).then(|| Delivery::begin(tree, &targets, &[], signal, max_delay))
 }
 
 /// All processes get the signal before a stopped one is continued.

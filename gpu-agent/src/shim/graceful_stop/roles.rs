@@ -1,7 +1,7 @@
 //! Decides which signal handlers save work, and which belong to launchers such as `uv run`, `torchrun` or `make`.
 //!
 //! A handler with no other one below it is a saver. One above a saver is a launcher, unless it takes part in the work:
-//! it is the same program as that saver, it computes, or it is a script with a trap.
+//! it is the same kind of program as that saver, it computes, or it is the script that runs the saver.
 
 use std::time::Duration;
 
@@ -29,9 +29,11 @@ impl Roles {
         for process in tree.0.iter().rev().filter(|it| it.catches(signal) && !is_helper(tree, it, signal)) {
             let below: Vec<&Process> = roles.savers.iter().filter(|saver| tree.is_below(saver, process)).collect();
             let saves = below.is_empty()
-                || below.iter().any(|saver| saver.is_copy_of(process))
+                || below.iter().any(|saver| is_peer(process, saver))
                 || computes(tree, process)
-                || process.is_shell && !would_clean_up_early(tree, process, &below);
+                || process.is_shell
+                    && !roles.launchers.iter().any(|launcher| tree.is_below(launcher, process))
+                    && !would_clean_up_early(tree, process, &below);
             if saves { &mut roles.savers } else { &mut roles.launchers }.push(process.clone());
         }
         roles
@@ -43,8 +45,16 @@ pub(super) fn only_launches(tree: &ProcessTree, launcher: &Process) -> bool {
     !launcher.is_shell && busiest_descendant(tree, launcher) > launcher.cpu_time.max(MIN_COMPARABLE_CPU_TIME)
 }
 
+/// torchrun also shares its interpreter with its workers, but it handles more signals than they do.
+fn is_peer(ancestor: &Process, saver: &Process) -> bool {
+    saver.is_fork_of(ancestor)
+        || saver.shares_executable_with(ancestor)
+            && [Signal::SIGHUP, Signal::SIGQUIT].into_iter().all(|it| saver.catches(it) || !ancestor.catches(it))
+}
+
 fn computes(tree: &ProcessTree, process: &Process) -> bool {
-    process.cpu_time >= STARTUP_CPU_TIME && process.cpu_time >= busiest_descendant(tree, process) / LAUNCHER_CPU_DIVISOR
+    let minimum = if process.handles_terminal_signals() { STARTUP_CPU_TIME } else { MIN_COMPARABLE_CPU_TIME };
+    process.cpu_time >= minimum && process.cpu_time >= busiest_descendant(tree, process) / LAUNCHER_CPU_DIVISOR
 }
 
 fn busiest_descendant(tree: &ProcessTree, process: &Process) -> Duration {
@@ -58,8 +68,8 @@ fn is_helper(tree: &ProcessTree, process: &Process, signal: Signal) -> bool {
         || tree.ancestors(process).any(|owner| {
             owner.catches(signal)
                 && owner.group != process.group
-                && owner.cpu_time > process.cpu_time
-                && !process.is_copy_of(owner)
+                && owner.cpu_time > process.cpu_time * 2
+                && !process.is_fork_of(owner)
                 && computes(tree, owner)
         })
 }
@@ -82,7 +92,8 @@ mod tests {
     /// The savers in a chain of handlers, numbered from 1. Each has a program, CPU seconds and a process group.
     fn savers(chain: &[(&str, u64, i32)]) -> Vec<i32> {
         let link = |(number, &(program, cpu_s, group))| {
-            let mut process = process(number, number - 1, program, &[TERM]);
+            let signals: &[Signal] = if program == "elastic" { &[TERM, Signal::SIGHUP] } else { &[TERM] };
+            let mut process = process(number, number - 1, program, signals);
             (process.cpu_time, process.group) = (Duration::from_secs(cpu_s), group);
             process
         };
@@ -100,12 +111,14 @@ mod tests {
     fn a_parent_that_takes_part_in_the_work_saves_at_once() {
         assert_eq!(savers(&[("runner", 0, 1), ("trainer", 0, 1), ("trainer", 900, 1)]), [3, 2]);
         assert_eq!(savers(&[("trainer", 600, 1), ("simulator", 3_000, 1)]), [2, 1]);
-        assert_eq!(savers(&[("bash", 0, 1), ("runner", 0, 1), ("trainer", 5, 1)]), [3, 1]);
+        assert_eq!(savers(&[("bash", 0, 1), ("runner", 0, 1), ("trainer", 5, 1)]), [3]);
+        assert_eq!(savers(&[("bash", 0, 1), ("trainer", 5, 1)]), [2, 1]);
     }
 
     #[test]
     fn a_trainers_detached_service_outlives_the_save() {
         assert_eq!(savers(&[("elastic", 9, 1), ("trainer", 600, 2), ("uploader", 5, 3)]), [2]);
+        assert_eq!(savers(&[("trainer", 3, 1), ("uploader", 0, 2)]), [1]);
         assert_eq!(savers(&[("trainer", 600, 1), ("trainer", 500, 2)]), [2, 1]);
     }
 }

@@ -149,6 +149,7 @@ def handle(*_):
 signal.signal(signal.SIGTERM, handle)
 if "other" in role: signal.signal(signal.SIGHUP, handle)
 child = subprocess.Popen(sys.argv[2:], start_new_session="detaches" in role) if sys.argv[2:] else open("ready", "w")
+if "mirrors" in role and os.WIFSTOPPED(os.waitpid(child.pid, os.WUNTRACED)[1]): os.kill(os.getpid(), signal.SIGSTOP)
 while not signals or "stays" in role: time.sleep(0.02)
 time.sleep(0.5)
 log("saved")
@@ -167,8 +168,8 @@ impl Chain {
         fs::write(dir.path().join("chain.py"), CHAIN).unwrap();
         fs::write(dir.path().join("events"), "").unwrap();
         let script = script.replace("run ", "python3 chain.py ");
-        let mut command = command_with_default_signals("bash");
-        let first = command.args(["-c", &script]).current_dir(&dir).process_group(0).spawn().unwrap();
+        let mut command = command_with_default_signals("setsid");
+        let first = command.args(["bash", "-c", &script]).current_dir(&dir).spawn().unwrap();
         wait_until("the innermost process is ready", || dir.path().join("ready").exists());
         let tree = ProcessTree::of(first.id() as i32);
         wait_until("all processes wait", || tree.0.iter().all(|process| is_asleep(process.pid)));
@@ -213,6 +214,7 @@ fn a_launcher_gets_the_signal_after_its_worker_has_saved() {
 fn forwarded_signals_are_merged() {
     for script in [
         "exec run a:forwards run b:forwards run c:",
+        "trap exit TERM; timeout 600 run a: run b: run c: & wait",
         "exec run a:detaches run b: run c:",
         "trap 'kill $!; wait' TERM; run a: run b:forwards run c: & wait",
     ] {
@@ -256,5 +258,18 @@ fn a_warning_reaches_each_handler_once() {
         let mut warning = warn(&chain.tree, chain.pid(), TERM, scope).unwrap();
         wait_until("the child saves", || !warning.advance() && chain.events().contains("b-saved"));
         assert_eq!(chain.events(), "a-signal b-signal b-saved", "{scope:?}");
+    }
+}
+
+#[test]
+fn a_warning_leaves_no_parent_confused_or_stopped() {
+    for (script, scope, last) in [
+        ("set -m; trap : TERM; run a:; echo status-$? >>events", SignalScope::Auto, "status-0"),
+        ("exec run a:mirrors run b:", SignalScope::Auto, "a-saved"),
+        ("run a:; echo status-$? >>events", SignalScope::First, "status-0"),
+    ] {
+        let chain = Chain::start(script);
+        let mut warning = warn(&chain.tree, chain.pid(), TERM, scope).unwrap();
+        wait_until(script, || !warning.advance() && chain.events().contains(last));
     }
 }

@@ -16,7 +16,7 @@ use rustix::fs::{OFlags, fcntl_setfl, fstat};
 use rustix::io::ioctl_fionread;
 use rustix::pipe::{PipeFlags, pipe_with};
 
-use super::pipe_readers::{find_reader, has_certain_reader, is_waiting_to_read};
+use super::pipe_readers::{find_reader, has_blocked_reader, is_waiting_to_read};
 use crate::shim::steps::session::FLUSH_TIMEOUT;
 use crate::shim::steps::socket;
 
@@ -93,7 +93,7 @@ impl Input {
             outage = self.client.is_none().then(|| outage.unwrap_or_else(|| (Instant::now(), timeout())));
             if outage.is_some_and(|(since, timeout)| since.elapsed() >= timeout)
                 && self.is_drained()
-                && has_certain_reader(std::process::id() as i32, self.inode)
+                && has_blocked_reader(std::process::id() as i32, self.inode)
                 && let Some(abort) = abort.take()
             {
                 abort();

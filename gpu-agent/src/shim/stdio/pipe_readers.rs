@@ -31,9 +31,19 @@ pub fn find_reader(shim: i32, pipe: u64) -> Option<i32> {
     descendants(shim).into_iter().find(|pid| is_waiting_to_read(*pid, pipe))
 }
 
-/// Whether a process below `shim` is known to wait for the pipe.
-pub fn has_certain_reader(shim: i32, pipe: u64) -> bool {
-    descendants(shim).into_iter().any(|pid| process(&Path::new(PROC).join(pid.to_string()), pipe) == WaitState::Yes)
+/// Whether a process below `shim` can't continue without input. One that polls the pipe or reads it in another thread,
+/// as mpirun and srun do, may never need any.
+pub fn has_blocked_reader(shim: i32, pipe: u64) -> bool {
+    descendants(shim).into_iter().any(|pid| {
+        let proc = Path::new(PROC).join(pid.to_string());
+        let call = fs::read_to_string(proc.join("syscall")).unwrap_or_default();
+        let mut words = call.split_ascii_whitespace();
+        let is_read =
+            matches!(words.next().map(str::parse), Some(Ok(libc::SYS_read | libc::SYS_readv | libc::SYS_splice)));
+        let fd = words.next().and_then(|word| u64::from_str_radix(word.trim_start_matches("0x"), 16).ok());
+        let file = fd.filter(|_| is_read).and_then(|fd| fs::read_link(proc.join(format!("fd/{fd}"))).ok());
+        file.is_some_and(|file| file == Path::new(&format!("pipe:[{pipe}]")))
+    })
 }
 
 /// Whether this process waits to read the pipe, or may do so.
@@ -187,6 +197,7 @@ mod tests {
         assert!((0..10).all(|_| super::find_reader(at, pipe).is_none()), "sleep reads nothing");
         fs::write(go, "").unwrap();
         assert!(becomes(true, || super::find_reader(at, pipe).is_some()), "cat does");
+        assert!(becomes(true, || has_blocked_reader(at, pipe)));
         drop(writer);
         assert!(becomes(true, || descendants(at).iter().any(sleeps)));
         assert!(super::find_reader(at, pipe).is_none());

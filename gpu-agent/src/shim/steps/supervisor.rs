@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use job_runtime::gpu_claims::{Claim, claim};
 use job_runtime::rocm;
-use job_runtime::steps::{DEVICES, DURABLE_ID, KEEP_BACKGROUND, PREFERRED, gpu_variables, retry_while_full};
+use job_runtime::steps::{DEVICES, DURABLE_ID, KEEP_BACKGROUND, PREFERRED, gpu_variables, retry_on_disk_fault};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, killpg};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
@@ -60,7 +60,7 @@ pub fn main(dir: &Path) -> io::Result<()> {
     }
     // Binding the name decides which of several copies of a request starts the step.
     let name = socket::durable_name(&start);
-    let bound = name.as_deref().map(|name| retry_while_full(|| Ok((name, socket::open(dir, name)?))));
+    let bound = name.as_deref().map(|name| retry_on_disk_fault(|| Ok((name, socket::open(dir, name)?))));
     let durable = match bound.transpose() {
         Ok(durable) => durable,
         // The client retries, and the agent then connects it to that step.
@@ -100,7 +100,7 @@ fn claimed(dir: &Path, spec: &Spec, start: &StepStart, caller: &OwnedFd) -> io::
     }
     let mut is_told = false;
     loop {
-        if let Some(claim) = retry_while_full(|| claim(dir.parent().unwrap_or(dir), &all, count))? {
+        if let Some(claim) = retry_on_disk_fault(|| claim(dir.parent().unwrap_or(dir), &all, count))? {
             return Ok(Some(claim));
         }
         if !is_told {
@@ -161,7 +161,7 @@ impl Step {
         mask.add(super::USE_CHECKPOINT_SIGNAL);
         mask.thread_block()?;
         let signals = SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
-        let (number, listener) = retry_while_full(|| listen(dir, durable.as_ref()))?;
+        let (number, listener) = retry_on_disk_fault(|| listen(dir, durable.as_ref()))?;
         let (mut session, ends) = match start.terminal {
             Some(size) => {
                 let (ours, theirs) = terminal::open(spec.user.as_ref())?;
