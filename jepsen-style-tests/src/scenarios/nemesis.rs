@@ -128,6 +128,8 @@ fn condition(plan: &Plan, fault: Fault, rng: &mut StdRng) -> Option<(Fault, Link
 
 // -------------------------------------------------------------------------------------------------------------- faults
 
+const MAX_STRIKES_WITHOUT_EFFECT: u32 = 5;
+
 /// Strikes and strikes that took effect, by kind.
 type Effects = BTreeMap<Fault, (u32, u32)>;
 
@@ -136,17 +138,20 @@ async fn strike_in_turns(plan: &Plan, cluster: &mut Cluster, history: &History) 
     let mut effects = Effects::new();
     let end = Instant::now() + plan.duration;
     let mut turn = Vec::new();
-    let mut first = true;
     loop {
         if turn.is_empty() {
-            if !first && Instant::now() >= end {
-                break;
-            }
             turn = plan.faults.clone();
             turn.shuffle(&mut rng);
         }
-        let Some(fault) = turn.pop().filter(|_| first || Instant::now() < end) else { break };
-        first &= !turn.is_empty();
+        // A strike can miss, as when the chosen agent has no job at that moment. Such a fault is repeated in overtime.
+        let is_due = |fault: &Fault| {
+            let (strikes, took) = effects.get(fault).copied().unwrap_or_default();
+            Instant::now() < end || took == 0 && strikes < MAX_STRIKES_WITHOUT_EFFECT
+        };
+        if !plan.faults.iter().any(is_due) {
+            break;
+        }
+        let Some(fault) = turn.pop().filter(is_due) else { continue };
         tokio::time::sleep(Duration::from_millis(rng.random_range(500..2_000))).await;
         let under = condition(plan, fault, &mut rng);
         let name =
