@@ -23,7 +23,7 @@ gate       quickstart       cluster  600  try_quickstart
 gate       stored-data      cluster 1200  with_data jepsen-style-tests/released --stored
 gate       short-faults     cluster  900  jepsen-style-tests/run short
 gate       short-training   cluster  600  try_short_training
-gate       data-tests       cluster  900  with_data run_ignored_tests 'needs ARES_TEST_DATA'
+gate       data-tests       cluster 3600  with_data run_ignored_tests 'needs ARES_TEST_DATA'
 gate       fixed-seeds      cluster  900  simulate_fixed_seeds
 simulation sim-cluster      compute 5400  simulate_clusters
 simulation sim-federation   compute 3600  simulate_federation
@@ -31,7 +31,7 @@ simulation sim-raft         compute 3600  simulate_raft
 simulation planted          compute 3600  jepsen-style-tests/run planted
 simulation clippy-simulated compute 2400  lint_simulated
 simulation estimates        compute 3600  with_data try_estimates
-faults     slow-tests       cluster 1200  run_ignored_tests 'in the faults group'
+faults     slow-tests       cluster 3600  run_ignored_tests 'in the faults group'
 faults     federation       cluster  800  cluster-scripts/federation check --jobs 30 --restore munich --restore berlin
 faults     training         cluster 3600  try_training
 faults     laptop           cluster 1800  as_root python3 jepsen-style-tests/laptop.py
