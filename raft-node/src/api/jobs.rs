@@ -309,6 +309,7 @@ async fn watch(
                     return;
                 }
             };
+            last.held_gpu_ms = next.held_gpu_ms;
             if next != last {
                 last = next;
                 break;

@@ -41,8 +41,8 @@ impl GpuTime {
         self.capacity_ms.saturating_sub(self.held_ms()).saturating_sub(self.out_of_service_ms)
     }
 
-    /// A gang is charged for all its GPUs until its last rank exits, even if some were released, and then reused or taken
-    /// out of service. Free time absorbs that overlap; on a day without enough of it, held time takes precedence.
+    /// Below feature level 4, a gang is charged for GPUs that it has released, even if they are reused or out of service.
+    /// Free time absorbs that overlap; on a day without enough of it, held time takes precedence.
     fn resolve_overlap(&mut self) {
         self.capacity_ms = self.capacity_ms.max(self.held_ms());
         self.out_of_service_ms = self.out_of_service_ms.min(self.capacity_ms - self.held_ms());
@@ -148,7 +148,8 @@ impl State {
         use VerdictKind::{Cancelled, Succeeded, TimedOut};
         let gpu_milli = lease.amounts.all_milli();
         let Some(meter) = self.meta.capacity.filter(|_| gpu_milli > 0) else { return Vec::new() };
-        let held = self.course(lease, verdict).whole();
+        let course = self.course(lease, verdict);
+        let held = course.whole();
         let started_ms = lease.began_ms().map_or(held.end, |ms| self.wall_of(ms));
         let lost_from_ms = match verdict {
             None | Some(Succeeded | Cancelled | TimedOut) => held.end,
@@ -156,7 +157,7 @@ impl State {
             Some(_) => self.checkpointed_ms(lease).map_or(held.start, |ms| self.wall_of(ms)),
         };
         let load = verdict.map_or_else(GpuUse::default, |_| lease.consumed.gpus);
-        let gpu_ms = |times: Range<i64>| gpu_ms(length_ms(times), gpu_milli);
+        let gpu_ms = |times: Range<i64>| course.gpu_ms(&times);
         let time = |times: Range<i64>| {
             let kept_until_ms = times.end.min(lost_from_ms);
             let kept_ms = gpu_ms(times.start..kept_until_ms);

@@ -1,8 +1,11 @@
 //! Accounting, from feature level 2 on: resource use (`usage`) and queue waits (`wait_times`) by day (`periods`), and
-//! counters for monitoring (`totals`). `apply` writes them, so all replicas and backups agree.
+//! counters for monitoring (`totals`). `apply` writes them, so all replicas and backups agree. `held` defines the
+//! GPU time that an attempt is charged, and `remote` adds that in partner clusters.
 
 mod efficiency;
+mod held;
 mod periods;
+pub(crate) mod remote;
 mod totals;
 mod usage;
 mod wait_times;
@@ -57,6 +60,7 @@ impl State {
                 format!("tenant {} is promised {promise:?}", tenant.name)
             })?;
         }
+        self.check_returned()?;
         self.check_gpu_time()
     }
 }

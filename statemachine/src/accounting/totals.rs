@@ -16,9 +16,13 @@ pub const MAX_GPU_TYPES: usize = 16;
 pub const OTHERS: &str = "other";
 
 impl Totals {
-    fn of_type(&mut self, name: &str) -> &mut ResourceTime {
+    fn type_key(&self, name: &str) -> String {
         let is_own = self.gpus.contains_key(name) || self.gpus.len() < MAX_GPU_TYPES;
-        self.gpus.entry(if is_own { name } else { OTHERS }.to_owned()).or_default()
+        if is_own { name } else { OTHERS }.to_owned()
+    }
+
+    pub(super) fn of_type(&mut self, name: &str) -> &mut ResourceTime {
+        self.gpus.entry(self.type_key(name)).or_default()
     }
 }
 
@@ -55,19 +59,28 @@ impl State {
         self.count(tenant, |totals| totals.ended[place] = totals.ended[place].saturating_add(1));
     }
 
-    /// Counts an attempt whose lease closes, while its tenant still has the GPUs.
-    pub(crate) fn count_attempt(&mut self, tenant: TenantId, lease: &Lease, verdict: VerdictKind) {
-        let (course, held_ms) =
-            (self.course(lease, Some(verdict)), self.meta.real_ms().saturating_sub(lease.taken_ms()));
-        let of_type = |(id, milli): (&GpuTypeId, &u32)| {
-            let spent = course.spent(&course.whole(), *milli, 0);
-            (self.gpu_type_name(*id).to_owned(), ResourceTime { held_ms: gpu_ms(held_ms, u64::from(*milli)), ..spent })
+    /// Counts an attempt whose lease closes, while its tenant still has the GPUs. The held time has included the open
+    /// lease as it was `recorded` and must not decrease, so what exceeds the charge is counted as a refund.
+    pub(crate) fn count_attempt(&mut self, tenant: TenantId, lease: &Lease, recorded: &Lease, verdict: VerdictKind) {
+        let refunds = self.meta.level >= 4;
+        let course = self.course(if refunds { lease } else { recorded }, Some(verdict));
+        let of_type = |id: &GpuTypeId| {
+            let spent = course.spent(&course.whole(), Some(*id));
+            let held_ms = recorded.gpu_ms(0..self.meta.real_ms(), Some(*id));
+            let refund_ms = held_ms.saturating_sub(spent.held_ms);
+            (self.gpu_type_name(*id).to_owned(), ResourceTime { held_ms, ..spent }, refund_ms)
         };
-        let by_type: Vec<(String, ResourceTime)> = lease.amounts.gpu_milli.iter().map(of_type).collect();
+        let by_type: Vec<(String, ResourceTime, u64)> = lease.amounts.gpu_milli.keys().map(of_type).collect();
         self.count(tenant, |totals| {
             let attempts = totals.attempts.entry(verdict).or_default();
             *attempts = attempts.saturating_add(1);
-            by_type.iter().for_each(|(name, spent)| totals.of_type(name).add(spent));
+            for (name, spent, refund_ms) in by_type {
+                totals.of_type(&name).add(&spent);
+                if refunds && refund_ms > 0 {
+                    let sum = totals.refunded_ms.entry(totals.type_key(&name)).or_default();
+                    *sum = sum.saturating_add(refund_ms);
+                }
+            }
         });
     }
 
@@ -85,8 +98,8 @@ impl State {
         let mut open: BTreeMap<(TenantId, GpuTypeId), u64> = BTreeMap::new();
         for (_, Versioned { value: lease, .. }) in self.leases.iter() {
             let Some(job) = self.jobs.get(&lease.task.job) else { continue };
-            for (id, milli) in &lease.amounts.gpu_milli {
-                let held_ms = gpu_ms(real_ms.saturating_sub(lease.taken_ms()), u64::from(*milli));
+            for id in lease.amounts.gpu_milli.keys() {
+                let held_ms = lease.gpu_ms(0..real_ms, Some(*id));
                 let sum = open.entry((job.value.tenant, *id)).or_default();
                 *sum = sum.saturating_add(held_ms);
             }

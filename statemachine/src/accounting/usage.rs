@@ -6,6 +6,7 @@ use std::ops::Range;
 
 use super::periods::{DAY_MS, Days, RETENTION_DAYS, RETENTION_MONTHS, book, day_of, midnight_ms};
 use crate::auth::redaction::Reader;
+use crate::id::GpuTypeId;
 use crate::record::*;
 use crate::state::State;
 
@@ -33,25 +34,35 @@ pub struct UsageKey {
 }
 
 /// The times of an attempt, as Unix times in ms.
-pub(super) struct AttemptTimes {
+pub(super) struct AttemptTimes<'a> {
+    lease: &'a Lease,
+    /// `held.end` in real time.
+    ended_ms: u64,
     held: Range<i64>,
     ran: Range<i64>,
     lost: Range<i64>,
     gpus: GpuUse,
 }
 
-impl AttemptTimes {
+impl AttemptTimes<'_> {
     pub(super) fn whole(&self) -> Range<i64> {
         self.held.clone()
     }
 
-    /// What so many GPU thousandths and cores used of it within this time.
-    pub(super) fn spent(&self, within: &Range<i64>, gpu_milli: u32, cores: u32) -> ResourceTime {
-        let of = |part: &Range<i64>, count: u32| {
-            let ms = part.end.min(within.end).saturating_sub(part.start.max(within.start));
-            u64::try_from(ms).unwrap_or(0).saturating_mul(u64::from(count))
-        };
-        let of_gpus = |part| gpu_ms(of(part, 1), gpu_milli.into());
+    /// The real times at which two ranges of Unix time overlap.
+    fn overlap(&self, part: &Range<i64>, within: &Range<i64>) -> Range<u64> {
+        let real_ms = |unix_ms: i64| self.ended_ms.saturating_add_signed(unix_ms.saturating_sub(self.held.end));
+        real_ms(part.start.max(within.start))..real_ms(part.end.min(within.end))
+    }
+
+    /// The GPU time of all types within this range.
+    pub(super) fn gpu_ms(&self, within: &Range<i64>) -> u64 {
+        self.lease.gpu_ms(self.overlap(&self.held, within), None)
+    }
+
+    /// What its GPUs of one type, or of all, used within this range.
+    pub(super) fn spent(&self, within: &Range<i64>, gpu_type: Option<GpuTypeId>) -> ResourceTime {
+        let of_gpus = |part: &Range<i64>| self.lease.gpu_ms(self.overlap(part, within), gpu_type);
         let (held_ms, ran_ms) = (of_gpus(&self.held), of_gpus(&self.ran));
         let whole = u128::from(self.gpus.looks) * 100;
         let busy_ms = (u128::from(ran_ms) * u128::from(self.gpus.busy_sum)).checked_div(whole);
@@ -60,8 +71,7 @@ impl AttemptTimes {
             measured_ms: busy_ms.map_or(0, |_| held_ms),
             busy_ms: busy_ms.map_or(0, |ms| u64::try_from(ms).map_or(ran_ms, |ms| ms.min(ran_ms))),
             lost_ms: of_gpus(&self.lost),
-            core_ms: of(&self.held, cores),
-            ended: [0; 5],
+            ..ResourceTime::default()
         }
     }
 }
@@ -77,8 +87,22 @@ impl State {
         self.meta.wall_ms.saturating_sub_unsigned(self.meta.real_ms().saturating_sub(real_ms))
     }
 
+    /// The inverse of [`State::wall_of`].
+    pub(crate) fn real_of(&self, wall_ms: i64) -> u64 {
+        self.meta.real_ms().saturating_add_signed(wall_ms.saturating_sub(self.meta.wall_ms))
+    }
+
+    pub(super) fn account_of(&self, job: &Job, day: u32, gpu_type: &str) -> Account {
+        Account {
+            period: Period::Day(day),
+            tenant: self.name_of_tenant(job.tenant).to_owned(),
+            gpu_type: gpu_type.to_owned(),
+            user: self.user_name(job.user).to_owned(),
+        }
+    }
+
     /// `verdict`: `None` while the lease is open; how busy its GPUs were is told at its end.
-    pub(super) fn course(&self, lease: &Lease, verdict: Option<VerdictKind>) -> AttemptTimes {
+    pub(super) fn course<'a>(&self, lease: &'a Lease, verdict: Option<VerdictKind>) -> AttemptTimes<'a> {
         use VerdictKind::*;
         let ended_ms = self.ended_ms(lease);
         let taken_ms = lease.taken_ms().clamp(ended_ms.saturating_sub(MAX_BOOKED_DURATION_MS), ended_ms);
@@ -86,6 +110,8 @@ impl State {
         let is_lost = matches!(verdict, Some(Lost | LaunchNode | GpuFault | Preempted));
         let kept_ms = self.checkpointed_ms(lease).unwrap_or(taken_ms);
         AttemptTimes {
+            lease,
+            ended_ms,
             held: from(taken_ms),
             ran: from(lease.began_ms().unwrap_or(ended_ms)),
             lost: from(if is_lost { kept_ms } else { ended_ms }),
@@ -103,28 +129,24 @@ impl State {
     fn rows_of(
         &self,
         lease: &Lease,
-        course: &AttemptTimes,
+        course: &AttemptTimes<'_>,
         outcome: Option<TaskOutcome>,
     ) -> Vec<(Account, ResourceTime)> {
         let Some(job) = self.jobs.get(&lease.task.job).map(|job| &job.value) else { return Vec::new() };
         let gpus = &lease.amounts.gpu_milli;
-        let types = gpus.iter().map(|(id, count)| (self.gpu_type_name(*id), *count));
-        let types = types.chain(gpus.is_empty().then_some(("", 0)));
+        let types = gpus.keys().map(|id| (self.gpu_type_name(*id), Some(*id)));
+        let types = types.chain(gpus.is_empty().then_some(("", None)));
         let (first, last) = (day_of(course.held.start), day_of(course.held.end));
         let mut rows = Vec::new();
-        for (nth, (gpu_type, count)) in types.enumerate() {
+        for (nth, (name, gpu_type)) in types.enumerate() {
             for day in first..=last {
-                let cores = if nth == 0 { lease.amounts.cores } else { 0 };
-                let mut spent = course.spent(&(midnight_ms(day)..midnight_ms(day) + DAY_MS), count, cores);
+                let within = midnight_ms(day)..midnight_ms(day) + DAY_MS;
+                let core_ms = if nth == 0 { lease.core_ms(course.overlap(&course.held, &within)) } else { 0 };
+                let mut spent = ResourceTime { core_ms, ..course.spent(&within, gpu_type) };
                 if let Some(outcome) = outcome.filter(|_| nth == 0 && day == last) {
                     spent.ended[outcome_index(outcome)] = 1;
                 }
-                let account = Account {
-                    period: Period::Day(day),
-                    tenant: self.name_of_tenant(job.tenant).to_owned(),
-                    gpu_type: gpu_type.to_owned(),
-                    user: self.user_name(job.user).to_owned(),
-                };
+                let account = self.account_of(job, day, name);
                 rows.extend((spent != ResourceTime::default()).then_some((account, spent)));
             }
         }
@@ -189,10 +211,13 @@ impl State {
             sums.entry(key).or_default().add(spent);
         };
         days.rows(&self.spent).for_each(|(account, spent)| add(account, spent));
-        for (_, lease) in self.leases.iter() {
-            let rows = self.rows_of(&lease.value, &self.course(&lease.value, None), None);
-            let is_asked = |account: &Account| matches!(account.period, Period::Day(day) if days.has(day));
-            rows.iter().filter(|(account, _)| is_asked(account)).for_each(|(account, spent)| add(account, spent));
+        let leases = self.leases.iter().map(|(_, lease)| &lease.value);
+        let local = leases.map(|lease| self.rows_of(lease, &self.course(lease, None), None));
+        let remote = self.lent_jobs().filter_map(|job| Some(self.remote_rows(job, &self.live_remote_use(job)?)));
+        for (account, spent) in local.chain(remote).flatten() {
+            if matches!(account.period, Period::Day(day) if days.has(day)) {
+                add(&account, &spent);
+            }
         }
         (days, sums)
     }

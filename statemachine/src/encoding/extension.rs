@@ -173,6 +173,12 @@ pub const FIELDS: &[Field] = &[
     Field { number: 144, of: "Body", name: "batch_signal", level: 4 },
     Field { number: 145, of: "Body", name: "auto_rank_variables", level: 4 },
     Field { number: 146, of: "Lease", name: "killed", level: 4 },
+    Field { number: 147, of: "Lease", name: "returned", level: 4 },
+    Field { number: 148, of: "Tenant", name: "returned", level: 4 },
+    Field { number: 149, of: "Task", name: "held_gpu_ms", level: 4 },
+    Field { number: 150, of: "AttemptRow", name: "gpu_milli", level: 4 },
+    Field { number: 151, of: "RemoteAttempt", name: "gpu_milli", level: 4 },
+    Field { number: 152, of: "Totals", name: "refunded_ms", level: 4 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

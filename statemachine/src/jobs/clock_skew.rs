@@ -3,7 +3,7 @@
 //! Time without a leader is measured by wall clocks. A leader that starts with its clock far ahead therefore records an
 //! outage that never happened, which would be charged to every running attempt.
 
-use crate::record::Lease;
+use crate::record::{Lease, Returned};
 use crate::state::State;
 
 /// Smaller differences are explained by report latency and staggered ranks.
@@ -20,6 +20,16 @@ impl State {
         let skew_ms = excess_ms.min(self.meta.paused_ms.saturating_sub(lease.paused_ms));
         let told_start_ms = lease.since_ms().saturating_add(skew_ms).min(began_ms);
         let paused_ms = lease.paused_ms.saturating_add(skew_ms);
-        (skew_ms > TOLERANCE_MS).then(|| Lease { paused_ms, told_start_ms, ..lease.clone() })
+        // A part that was released before the clock jumped moves with the grant.
+        let returned = lease.returned.iter().map(|part| Returned {
+            at_ms: part.at_ms.saturating_add(paused_ms.saturating_sub(part.paused_ms).min(skew_ms)),
+            ..part.clone()
+        });
+        (skew_ms > TOLERANCE_MS).then(|| Lease {
+            paused_ms,
+            told_start_ms,
+            returned: returned.collect(),
+            ..lease.clone()
+        })
     }
 }

@@ -138,7 +138,7 @@ impl State {
             lease.parts.iter().for_each(|part| state.recount(part.node));
             if let Some(job) = self.jobs.get(&lease.task.job) {
                 state.index.count_lease(*token, &job.value, false);
-                state.discharge(job.value.tenant, lease, lease.taken_ms());
+                state.discharge(job.value.tenant, lease, lease);
             }
         }
         state

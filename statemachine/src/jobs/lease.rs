@@ -211,6 +211,8 @@ impl State {
         self.give_back(node, token);
         if open == Some(false) {
             self.close(ctx, token);
+        } else {
+            self.return_part(token, node);
         }
     }
 
@@ -293,9 +295,8 @@ impl State {
         if let Some(job) = self.jobs.get(&lease.task.job) {
             let tenant = job.value.tenant;
             self.index.count_lease(token, &job.value, false);
-            // These counters have included the open lease, and must never decrease.
-            self.count_attempt(tenant, recorded, verdict.kind);
-            self.discharge(tenant, lease, recorded.taken_ms());
+            self.count_attempt(tenant, lease, recorded, verdict.kind);
+            self.discharge(tenant, lease, recorded);
         }
         let breaks_gpus = self.count_gpu_fault(ctx, lease, verdict.kind);
         let Some(facts) = self.close_facts(ctx, lease, &verdict, breaks_gpus) else { return };
@@ -304,6 +305,7 @@ impl State {
         let outcome = if let Phase::Ended { outcome } = next.phase { Some(outcome) } else { None };
         self.book_attempt(lease, verdict.kind, outcome);
         let cause = self.write_attempt(token, lease, &verdict, &next);
+        self.record_gpu_time(lease);
         self.update_suspects(lease, verdict.kind);
         if next.hold {
             self.jobs.update(&lease.task.job, |job| job.value.holds.launch = true);
@@ -397,6 +399,7 @@ impl State {
             lost_gpu_ms: loss.gpu_ms,
             consumed: lease.consumed,
             stay: None,
+            gpu_milli: 0,
         };
         let cause = row.cause();
         if let Some(rank) = lease.consumed.starved.filter(|_| cause == Some(EndCause::OutOfMemory)) {
@@ -514,6 +517,7 @@ impl Task {
             displaced: 0,
             checkpoint: None,
             had: TimeSliceUsage::default(),
+            held_gpu_ms: 0,
         }
     }
 

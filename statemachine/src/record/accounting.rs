@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::VerdictKind;
+use crate::encoding::extension::Extension;
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -52,7 +53,7 @@ pub struct Account {
 /// What attempts used. Times are sums over their GPUs, or cores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResourceTime {
-    /// From the grant to the end of the last process.
+    /// See `Lease::gpu_ms`.
     pub held_ms: u64,
     /// Of that, the time of attempts whose agents told how busy the GPUs were.
     pub measured_ms: u64,
@@ -98,6 +99,9 @@ pub struct Totals {
     pub waits: Waits,
     /// By GPU type. Here an attempt holds its GPUs until they are free again.
     pub gpus: BTreeMap<String, ResourceTime>,
+    /// By GPU type: the portion of the held time that was not charged, after a late report or a wrong clock.
+    #[serde(with = "Extension::<152>")]
+    pub refunded_ms: BTreeMap<String, u64>,
 }
 
 fn add_each<const N: usize>(sums: &mut [u64; N], more: &[u64; N]) {

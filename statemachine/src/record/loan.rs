@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::{Consumption, EndCause, Exit, TaskOutcome, VerdictKind};
+use crate::encoding::extension::Extension;
 use crate::id::*;
 
 /// The clusters that a job may run in, its own among them. The default is any.
@@ -126,6 +127,9 @@ pub struct RemoteAttempt {
     pub exit: Option<Exit>,
     pub text: String,
     pub consumed: Consumption,
+    /// Thousandths of GPUs that it was granted; 0 = not reported.
+    #[serde(with = "Extension::<151>")]
+    pub gpu_milli: u32,
 }
 
 /// Where in a partner an attempt ran.

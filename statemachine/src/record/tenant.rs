@@ -26,6 +26,9 @@ pub struct Tenant {
     pub usage: Usage,
     /// The tenant is removed, but keeps its record so that its old jobs have a name.
     pub removed: bool,
+    /// The portion of `used` that released parts have given back. It adds nothing to `usage`.
+    #[serde(with = "Extension::<148>")]
+    pub returned: Amounts,
 }
 
 /// What operators decide about a tenant.

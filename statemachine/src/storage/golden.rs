@@ -216,6 +216,7 @@ fn records_are_encoded_as_they_were() {
         },
         used: amounts.clone(),
         used_at_change: Amounts::default(),
+        returned: Amounts::default(),
         usage: Usage { gpu_ms: 1 << 50, core_ms: 2, at_ms: 3, decayed_ms: 4 },
         removed: true,
     };

@@ -1,8 +1,8 @@
 //! Monthly GPU-hour budgets. A task starts only if its GPUs for its whole time limit fit the balance of its tenant and
 //! of every ancestor. Running jobs are never stopped, so the time that they may still use is *committed*.
 //!
-//! No balance is stored. It is derived from the accounts, leases and claims, so it agrees with the usage report, and a
-//! new month needs no reset.
+//! No balance is stored. It is derived from the accounts, leases, loans and claims, so it agrees with the usage report,
+//! and a new month needs no reset.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -146,6 +146,27 @@ impl Budgets {
         Some(Box::new(BudgetShortfall { balance, cost_ms, affordable_limit_ms }))
     }
 
+    /// What keeps a task of the job from being lent to a partner.
+    pub fn loan_shortfall(&mut self, state: &State, job: &Job) -> Option<Box<BudgetShortfall>> {
+        state.budgeted_chain(job.tenant).next().filter(|_| state.meta.level >= 4)?;
+        self.shortfall(state, job, job.spec.max_gpu_milli().into())
+    }
+
+    /// Commits the cost of lending a task of the job, if it fits.
+    pub(crate) fn admit_loan(&mut self, state: &State, job: &Job) -> bool {
+        let fits = self.loan_shortfall(state, job).is_none();
+        if fits {
+            self.commit(state, job, job.spec.max_gpu_milli().into());
+        }
+        fits
+    }
+
+    /// Whether a lent job may start no further attempt. The balance includes its live attempt or, without one, the next.
+    pub(crate) fn recalls(&mut self, state: &State, job: &Job) -> bool {
+        let is_charged = state.meta.level >= 4 && job.spec.shape.gpus() > 0;
+        is_charged && self.lowest(state, job.tenant).is_some_and(|balance| balance.available_ms() < 0)
+    }
+
     /// Counts a task of the job that the state does not show yet.
     pub fn commit(&mut self, state: &State, job: &Job, gpu_milli: u64) {
         for id in state.budgeted_chain(job.tenant) {
@@ -194,21 +215,33 @@ impl State {
             charge(*id, booked.remove(tenant.name.as_str()).unwrap_or(0), 0, false);
         }
 
-        let elapsed_ms = self.meta.wall_ms.abs_diff(days.since_ms());
-        let month_start_ms = self.meta.real_ms().saturating_sub(elapsed_ms);
+        let month_start_ms = self.real_of(days.since_ms());
         for lease in self.leases.iter().map(|(_, lease)| &lease.value) {
             let gpu_milli = lease.amounts.all_milli();
             let Some(job) = self.jobs.get(&lease.task.job).filter(|_| gpu_milli > 0) else { continue };
-            let held_ms = self.ended_ms(lease).saturating_sub(lease.taken_ms().max(month_start_ms));
+            let ended_ms = self.ended_ms(lease);
             let limit_ms = job.value.spec.limit_ms;
             let remaining_ms = match limit_ms {
                 0 => days.until_ms().abs_diff(self.meta.wall_ms),
                 _ => self.remaining_ms(lease, limit_ms),
             };
             // The sum is rounded once, so that the balance does not change while the attempt runs.
-            let (used_ms, total_ms) =
-                (gpu_ms(held_ms, gpu_milli), gpu_ms(held_ms.saturating_add(remaining_ms), gpu_milli));
+            let from_ms = month_start_ms.min(ended_ms);
+            let [used_ms, total_ms] =
+                [0, remaining_ms].map(|ms| lease.gpu_ms(from_ms..ended_ms.saturating_add(ms), None));
             charge(job.value.tenant, used_ms, total_ms.saturating_sub(used_ms), limit_ms == 0);
+        }
+
+        for job in self.lent_jobs().filter(|job| job.spec.shape.gpus() > 0) {
+            let live = job.loan().and_then(|loan| loan.live.as_ref());
+            let gpu_milli = live.map_or_else(|| job.spec.max_gpu_milli(), |live| live.granted_milli(&job.spec)).into();
+            let (used_ms, earlier_ms) =
+                self.live_remote_use(job).map_or((0, 0), |used| (used.gpu_ms, used.before(month_start_ms)));
+            let committed_ms = match job.spec.limit_ms {
+                0 => gpu_ms(days.until_ms().abs_diff(self.meta.wall_ms), gpu_milli),
+                limit_ms => gpu_ms(limit_ms, gpu_milli).saturating_sub(used_ms),
+            };
+            charge(job.tenant, used_ms.saturating_sub(earlier_ms), committed_ms, job.spec.limit_ms == 0);
         }
 
         for (task, claim) in self.claims.iter() {
@@ -226,7 +259,7 @@ impl State {
 
     /// Rejects a longer time limit for a running attempt unless the additional time fits the balance.
     pub(crate) fn check_budget_for_limit(&self, job: &Job, lease: &Lease, limit_ms: u64) -> Result<(), Rejection> {
-        let (old_ms, gpu_milli) = (job.spec.limit_ms, lease.amounts.all_milli());
+        let (old_ms, gpu_milli) = (job.spec.limit_ms, lease.held().all_milli());
         if gpu_milli == 0 || old_ms == 0 || (1..=old_ms).contains(&limit_ms) {
             return Ok(());
         }

@@ -257,36 +257,36 @@ impl State {
         });
     }
 
-    /// Takes a closed lease off the counts of its tenant and those above it, with the time that it was held for an
-    /// agent that was away. It was charged from `charged_from_ms` on, which is before its grant if that was corrected
-    /// for clock skew.
-    pub(crate) fn discharge(&mut self, tenant: TenantId, lease: &Lease, charged_from_ms: u64) {
-        let (since_ms, step_ms) =
-            (self.since_end_ms(lease), (self.meta.settings.usage_half_life_ms / DECAY_STEPS).max(1));
-        let refund = |used: u64| {
-            let use_from = |from_ms: u64| decayed_use(used, self.meta.real_ms().saturating_sub(from_ms), step_ms);
-            let skew = use_from(charged_from_ms).saturating_sub(use_from(lease.taken_ms()));
-            decayed_use(used, since_ms, step_ms).saturating_add(skew)
-        };
-        let (gpu_ms, core_ms) = (gpu_use(&lease.amounts, refund), refund(lease.amounts.cores.into()));
+    /// Takes a closed lease off the counts of its tenant and those above it. Their usage has grown by the lease as it was
+    /// `recorded`; what exceeds the charge, after a late report or clock skew, is refunded.
+    pub(crate) fn discharge(&mut self, tenant: TenantId, lease: &Lease, recorded: &Lease) {
+        let (now_ms, ended_ms) = (self.meta.real_ms(), self.ended_ms(lease));
+        let step_ms = (self.meta.settings.usage_half_life_ms / DECAY_STEPS).max(1);
+        let held = lease.held();
+        let returned = lease.returned.iter().zip(&recorded.returned);
+        let returned = returned.map(|(part, recorded)| (&part.amounts, part.at_ms.min(ended_ms), recorded.at_ms));
+        let (mut gpu_ms, mut core_ms) = (0u64, 0u64);
+        for (amounts, due_until_ms, charged_until_ms) in returned.chain([(&*held, ended_ms, now_ms)]) {
+            let refund = |used: u64| {
+                let use_from = |from_ms: u64| decayed_use(used, now_ms.saturating_sub(from_ms), step_ms);
+                let skew = use_from(recorded.taken_ms()).saturating_sub(use_from(lease.taken_ms()));
+                use_from(due_until_ms).saturating_add(skew).saturating_sub(use_from(charged_until_ms))
+            };
+            gpu_ms = gpu_ms.saturating_add(gpu_use(amounts, refund));
+            core_ms = core_ms.saturating_add(refund(amounts.cores.into()));
+        }
         self.account(tenant, |own, used| {
             own.leases = own.leases.saturating_sub(used);
             own.used.take(&lease.amounts);
+            lease.returned.iter().for_each(|part| own.returned.take(&part.amounts));
             own.usage.gpu_ms = own.usage.gpu_ms.saturating_sub(gpu_ms);
             own.usage.core_ms = own.usage.core_ms.saturating_sub(core_ms);
         });
     }
 
-    /// Counts GPU time in a partner cluster towards the share of the tenant and those above it.
-    pub(crate) fn charge_remote(&mut self, tenant: TenantId, gpu_ms: u64) {
-        if gpu_ms > 0 {
-            self.account(tenant, |own, _| own.usage.gpu_ms = own.usage.gpu_ms.saturating_add(gpu_ms));
-        }
-    }
-
     /// Brings usage up to date at each level, then applies `change`: with 1 for the tenant itself, 0 for those above
     /// it.
-    fn account(&mut self, tenant: TenantId, change: impl Fn(&mut Tenant, u64)) {
+    pub(crate) fn account(&mut self, tenant: TenantId, change: impl Fn(&mut Tenant, u64)) {
         let now = self.usage_now();
         let chain: Vec<TenantId> = self.tenant_chain(tenant).map(|(id, _)| id).collect();
         for id in chain {
@@ -315,7 +315,7 @@ impl State {
     pub fn usage_now(&self) -> impl Fn(&Tenant) -> Usage + use<> {
         let (now_ms, half_life_ms) = (self.meta.real_ms(), self.meta.settings.usage_half_life_ms);
         let at = if self.meta.level >= 2 { Usage::at } else { Usage::at_first };
-        move |tenant| at(tenant.usage, now_ms, &tenant.used, half_life_ms)
+        move |tenant| at(tenant.usage, now_ms, &tenant.held(), half_life_ms)
     }
 
     /// The shares of all tenants that were not removed, as of the state's clock.

@@ -276,6 +276,7 @@ fn task(random: &mut Random) -> Task {
         displaced: 0,
         checkpoint: None,
         had: TimeSliceUsage::default(),
+        held_gpu_ms: 0,
     }
 }
 
@@ -313,6 +314,7 @@ fn lease(random: &mut Random, job: JobId, node: NodeId) -> Lease {
         fetch: ImagePull::default(),
         stalled_since_wall_ms: 0,
         killed: false,
+        returned: Vec::new(),
     }
 }
 

@@ -90,6 +90,7 @@ fn job() -> v1::Job {
             text: "rank 4 failed".into(),
             preemptor_id: 18,
             lost_gpu_ms: 480_000,
+            gpu_milli: 0,
             peak_mem_mib: 4_096,
             cpu_ms: 70_000,
             cause: "OUT_OF_MEMORY".into(),
@@ -131,6 +132,7 @@ fn job() -> v1::Job {
         details_for: "alice, carol".into(),
         ended_clock_ms: 70_000,
         again_of: 12,
+        held_gpu_ms: None,
         stalled_since_unix_ms: 1_800_000_030_000,
         lent: Some(v1::Lent {
             cluster: "berlin".into(),

@@ -133,10 +133,11 @@ impl<'a> Explainer<'a> {
             return Some(Arc::new(Reason::Backoff { attempt, in_ms }));
         }
         if let Some(loan) = job.loan() {
-            return loan.live.is_none().then(|| Arc::new(lent(state, job, loan)));
+            return loan.live.is_none().then(|| Arc::new(lent(state, job, loan, &mut self.budgets)));
         }
         if job.holds.elsewhere && !job.holds.anywhere() && job.ended.is_none() {
-            return Some(Arc::new(of_array(state, job).unwrap_or_else(|| elsewhere(job))));
+            let of_budget = || self.budgets.loan_shortfall(state, job).map(Reason::Budget);
+            return Some(Arc::new(of_array(state, job).or_else(of_budget).unwrap_or_else(|| elsewhere(job))));
         }
         if task.is_none_or(|task| task.phase == Phase::Pending) && job.holds.any() {
             return Some(Arc::new(held(state, job)));
@@ -219,9 +220,9 @@ fn of_array(state: &State, job: &Job) -> Option<Reason> {
     full.then_some(Reason::ArrayLimit { open: progress.open, limit })
 }
 
-fn lent(state: &State, job: &Job, loan: &Loan) -> Reason {
+fn lent(state: &State, job: &Job, loan: &Loan, budgets: &mut Budgets) -> Reason {
     let Loan { cluster, guest, .. } = loan;
-    let text = match (state.wish(job, loan), loan.seen) {
+    let text = match (state.wish(job, loan, budgets), loan.seen) {
         (Wish::Cancel, _) => format!("cancelled; it ends once {cluster} confirms that its processes have exited"),
         (Wish::Return | Wish::Requeue, _) => format!("recalled from {cluster}, which has not released it yet"),
         (Wish::Keep, None) => format!("offered to {cluster}, which has not answered yet"),

@@ -232,6 +232,7 @@ fn tried(tried: RemoteAttempt) -> v1::GuestAttempt {
         started_clock_ms: tried.started_ms.unwrap_or_default(),
         ended_clock_ms: tried.ended_ms,
         text: tried.text,
+        gpu_milli: tried.gpu_milli,
         peak_mem_mib: peak_mib,
         cpu_ms,
         cause: starved.map(|_| EndCause::OutOfMemory.name()).unwrap_or_default().to_owned(),
@@ -275,6 +276,7 @@ fn read_tried(v1::GuestAttempt { attempt, gpus }: v1::GuestAttempt) -> RemoteAtt
         verdict: (!attempt.verdict.is_empty()).then_some(verdict),
         exit: attempt.exit.map(read_exit),
         text: plain(&attempt.text),
+        gpu_milli: attempt.gpu_milli,
         consumed,
     }
 }

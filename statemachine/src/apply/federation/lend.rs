@@ -5,6 +5,7 @@
 use planted::{Bug, planted};
 
 use super::host;
+use crate::accounting::remote::RemoteUse;
 use crate::command::context::Ctx;
 use crate::event::Change;
 use crate::federation::loans::{Holdings, Lend, MAX_GUEST_ATTEMPTS, MAX_LOANS, MAX_OFFERS, Statement, TOKENS_PER_LOAN};
@@ -13,11 +14,16 @@ use crate::jobs::lease::{MAX_ATTEMPT_ROWS, Ruling};
 use crate::jobs::transition::Trigger;
 use crate::record::*;
 use crate::state::State;
+use crate::tenants::budget::Budgets;
 use crate::text::clip;
 
 pub(super) fn lend(state: &mut State, ctx: &mut Ctx<'_>, lends: &[Lend]) {
+    let mut budgets = Budgets::default();
     for lend in lends.iter().take(MAX_OFFERS) {
         let Some((partner, to_life)) = borrower(state, lend) else { continue };
+        if !state.jobs.get(&lend.job).is_some_and(|job| budgets.admit_loan(state, &job.value)) {
+            continue;
+        }
         let last = Token(state.meta.token.0.saturating_add(TOKENS_PER_LOAN));
         if last.generation() != state.meta.token.generation() {
             return;
@@ -182,7 +188,7 @@ pub(super) fn stop_asking(state: &mut State, ctx: &mut Ctx<'_>, name: &str) {
 /// Writes the guest's attempts, its checkpoint and its use into the job. `now_ms`: the partner's real time.
 fn mirror(state: &mut State, ctx: &mut Ctx<'_>, id: JobId, news: &GuestStatus, now_ms: u64) {
     let Some((job, loan)) = state.jobs.get(&id).and_then(|job| Some((&job.value, job.value.loan()?))) else { return };
-    let (key, tenant, most_retries, mut loan) = (TaskKey::only(id), job.tenant, job.spec.retry.max, loan.clone());
+    let (key, most_retries, mut loan) = (TaskKey::only(id), job.spec.retry.max, loan.clone());
     let (real_ms, stamp) =
         (state.meta.real_ms(), GuestVersion { attempts: news.stamp.attempts.min(MAX_GUEST_ATTEMPTS), ..news.stamp });
     let here = |at_ms: u64| real_ms.saturating_sub(now_ms.saturating_sub(at_ms));
@@ -197,6 +203,10 @@ fn mirror(state: &mut State, ctx: &mut Ctx<'_>, id: JobId, news: &GuestStatus, n
         state.note_begin(id, token);
         ctx.emit(Change::JobFenced { task: key, token });
     }
+    let charged_attempts = loan.attempts().saturating_sub(loan.live.is_some().into());
+    let ended = news.tried.iter().filter(|tried| tried.verdict.is_some() && tried.attempt > charged_attempts);
+    let times = ended.map(|tried| here(tried.granted_ms)..here(tried.ended_ms));
+    let times = times.reduce(|first, next| first.start..next.end).unwrap_or(real_ms..real_ms);
     (loan.seen, loan.guest, loan.live) = (Some(stamp), news.guest, None);
     for tried in news.tried.iter().filter(|tried| (1..=stamp.attempts).contains(&tried.attempt)) {
         let (granted_ms, started_ms) = (here(tried.granted_ms), tried.started_ms.map(here));
@@ -215,7 +225,7 @@ fn mirror(state: &mut State, ctx: &mut Ctx<'_>, id: JobId, news: &GuestStatus, n
             task.checkpoint = Some(Checkpoint { path, attempt, clock_ms: here(stamp.checkpoint_ms), step }.into());
         }
     });
-    state.charge_remote(tenant, news.gpu_ms.saturating_sub(loan.gpu_ms));
+    state.charge_remote(id, &RemoteUse { times, gpu_ms: news.gpu_ms.saturating_sub(loan.gpu_ms) });
     (loan.retries, loan.gpu_ms) = (loan.retries.max(news.retries), loan.gpu_ms.max(news.gpu_ms));
     if stamp.attempts > 0 {
         loan.waits_since_ms = state.meta.clock_ms;
@@ -228,6 +238,7 @@ fn mirror(state: &mut State, ctx: &mut Ctx<'_>, id: JobId, news: &GuestStatus, n
 
 fn write_attempt(state: &mut State, id: JobId, loan: &Loan, tried: &RemoteAttempt, verdict: VerdictKind) {
     let machines = tried.machines.iter().map(|(name, _)| name.clone()).collect();
+    let job = state.jobs.get(&id).filter(|_| state.meta.level >= 4);
     let row = AttemptRow {
         attempt: loan.attempts_before.saturating_add(tried.attempt),
         token: loan.token(tried.attempt),
@@ -240,6 +251,7 @@ fn write_attempt(state: &mut State, id: JobId, loan: &Loan, tried: &RemoteAttemp
         text: clip(&tried.text),
         preemptor: None,
         lost_gpu_ms: 0,
+        gpu_milli: job.map_or(0, |job| tried.granted_milli(&job.value.spec)),
         consumed: tried.consumed,
         stay: Some(Box::new(GuestLocation {
             cluster: loan.cluster.clone(),
@@ -257,6 +269,9 @@ fn write_attempt(state: &mut State, id: JobId, loan: &Loan, tried: &RemoteAttemp
 
 /// Closes the job's loan. An attempt whose end was not told is LOST.
 pub(crate) fn close(state: &mut State, id: JobId, remark: &str) -> Option<Loan> {
+    if let Some(used) = state.live_remote_use(&state.jobs.get(&id)?.value).filter(|_| state.meta.level >= 4) {
+        state.charge_remote(id, &used);
+    }
     let loan = state.jobs.update(&id, |job| {
         job.value.holds.away = false;
         let lending = job.value.lending_mut();

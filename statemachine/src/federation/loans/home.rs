@@ -8,6 +8,7 @@ use crate::id::*;
 use crate::record::spec::JobOptions;
 use crate::record::*;
 use crate::state::State;
+use crate::tenants::budget::Budgets;
 
 /// Bytes of commands and variables in one ledger, beyond its first offer.
 const MAX_OFFER_BYTES: usize = 128 << 10;
@@ -26,7 +27,8 @@ impl State {
     /// The jobs and arrays that may leave and wait for room alone: by priority, then oldest first.
     pub fn leavers(&self) -> impl Iterator<Item = (JobId, &Job)> {
         let jobs = self.index.leavers.iter().filter_map(|(_, _, id)| Some((*id, &self.jobs.get(id)?.value)));
-        jobs.filter(|(_, job)| !self.is_kept_back(job))
+        let mut budgets = Budgets::default();
+        jobs.filter(move |(_, job)| !self.is_kept_back(job) && budgets.loan_shortfall(self, job).is_none())
     }
 
     /// Its array may keep a job from starting.
@@ -47,9 +49,9 @@ impl State {
             lease_ms: if is_asking { self.meta.finite_lease_ms(own.asking_lease_ms) } else { 0 },
             ..Ledger::default()
         };
-        let mut bytes = 0;
+        let (mut bytes, mut budgets) = (0, Budgets::default());
         for (id, job, loan) in self.loans_to(partner.cluster) {
-            let wish = self.wish(job, loan);
+            let wish = self.wish(job, loan, &mut budgets);
             ledger.lease_ms = ledger.lease_ms.max(self.meta.finite_lease_ms(job.spec.lease_ttl_ms));
             ledger.loans.push(LedgerEntry { loan: loan.id, to_life: loan.to_life, wish, seen: loan.seen });
             let is_due = loan.seen.is_none() && wish == Wish::Keep && loan.id > own.life;
@@ -63,7 +65,7 @@ impl State {
     }
 
     /// What home wants of the guest.
-    pub fn wish(&self, job: &Job, loan: &Loan) -> Wish {
+    pub fn wish(&self, job: &Job, loan: &Loan, budgets: &mut Budgets) -> Wish {
         let (moves, skipped_by) = job.lending().map_or((0, None), |lending| (lending.moves, lending.skipped_by));
         let waited_ms = self.meta.clock_ms.saturating_sub(loan.waits_since_ms);
         let is_late = loan.live.is_none()
@@ -72,6 +74,7 @@ impl State {
             () if self.is_stopped(job) || skipped_by.is_some() => Wish::Cancel,
             () if loan.is_recalled => Wish::Requeue,
             () if job.holds.user || self.is_kept_back(job) || is_late && moves < MAX_MOVES => Wish::Return,
+            () if budgets.recalls(self, job) => Wish::Return,
             () => Wish::Keep,
         }
     }
@@ -121,6 +124,9 @@ impl State {
     pub fn learned(&self, name: &str, mut statement: Statement) -> Option<Statement> {
         let partner = self.partners.get(&name.to_owned()).filter(|partner| self.believes(partner, &statement))?;
         statement.news.retain(|news| self.is_moved_by(partner, news).is_some());
+        if self.meta.level < 4 {
+            statement.news.iter_mut().flat_map(|news| &mut news.tried).for_each(|tried| tried.gpu_milli = 0);
+        }
         statement.holdings.take_if(|_| !self.meta.federation.asking.contains(name));
         if let Some(Holdings { guests, has_more, .. }) = &mut statement.holdings {
             guests.retain(|(loan, job)| self.may_adopt(*job, *loan));

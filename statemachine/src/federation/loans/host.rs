@@ -168,6 +168,7 @@ impl State {
                 exit: row.exit,
                 text: row.text.clone(),
                 consumed: row.consumed,
+                gpu_milli: row.gpu_milli,
             }
         });
         let live = self.lease_of(guest.job).and_then(|token| {
@@ -179,6 +180,7 @@ impl State {
                 machines: lease.parts.iter().map(machine).collect(),
                 granted_ms: lease.taken_ms(),
                 started_ms: lease.began_ms(),
+                gpu_milli: if self.meta.level >= 4 { lease.parts.iter().map(Part::gpu_milli).sum() } else { 0 },
                 ..RemoteAttempt::default()
             })
         });
@@ -186,7 +188,7 @@ impl State {
         GuestStatus {
             tried: past.chain(live).collect(),
             retries: task.used.retries,
-            gpu_ms: task.had.gpu_ms,
+            gpu_ms: task.guest_gpu_ms(),
             checkpoint: own.map(|checkpoint| (checkpoint.path.clone(), checkpoint.step, checkpoint.attempt)),
             ..news
         }

@@ -44,6 +44,19 @@ pub struct Lease {
     /// The job was killed, so the attempt gets no grace period, or loses the rest of it.
     #[serde(with = "Extension::<146>")]
     pub killed: bool,
+    /// The portion of `amounts` that released parts have given back, oldest first.
+    #[serde(with = "Extension::<147>")]
+    pub returned: Vec<Returned>,
+}
+
+/// Resources that a gang released while its lease stayed open.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Returned {
+    /// Real time.
+    pub at_ms: u64,
+    /// `Meta::paused_ms` at that time.
+    pub paused_ms: u64,
+    pub amounts: Amounts,
 }
 
 /// Machines that fetch the image of the attempt's job.

@@ -31,6 +31,9 @@ pub struct Task {
     /// The newest checkpoint that an attempt recorded.
     pub checkpoint: Option<Box<Checkpoint>>,
     pub had: TimeSliceUsage,
+    /// GPU time of the attempts that ended at feature level 4 or above, including those no longer in `attempts`.
+    #[serde(with = "Extension::<149>")]
+    pub held_gpu_ms: u64,
 }
 
 impl Task {
@@ -122,6 +125,9 @@ pub struct AttemptRow {
     /// Set if it ran in a partner cluster; `nodes` is empty then.
     #[serde(with = "Extension::<100>")]
     pub stay: Option<Box<GuestLocation>>,
+    /// Thousandths of GPUs that it was granted; 0 if it ended below feature level 4.
+    #[serde(with = "Extension::<150>")]
+    pub gpu_milli: u32,
 }
 
 impl AttemptRow {

@@ -17,7 +17,18 @@ pub(super) fn records(golden: &mut Golden) {
     golden.record("waits", &waits);
     golden.record("waits.bounds", &WAIT_BOUNDS_MS);
     let (attempts, gpus) = ([(VerdictKind::Lost, 300)].into(), [("h100".into(), spent)].into());
-    golden.record("totals", &Totals { submitted: 300, ended: [1, 2, 3, 4, 5], attempts, waits, gpus });
+    golden.record(
+        "totals",
+        &Totals { submitted: 300, ended: [1, 2, 3, 4, 5], attempts, waits, gpus, ..Totals::default() },
+    );
+    golden.record("totals.refunded", &Totals { refunded_ms: [("h100".into(), 300)].into(), ..Totals::default() });
+    let amounts = Amounts { gpu_milli: [(GpuTypeId(1), 8_000)].into(), cores: 4, mem_mib: 5 };
+    golden.record("tenant.returned", &Tenant { returned: amounts.clone(), ..Tenant::default() });
+    let returned = vec![Returned { at_ms: 70_000, paused_ms: 300, amounts }];
+    golden.record("lease.returned", &Lease { returned, ..lease(LeasePhase::Running) });
+    let attempts = [AttemptRow { gpu_milli: 490, ..attempt(VerdictKind::Failed) }].into();
+    golden.record("task.held", &Task { held_gpu_ms: 70_000, attempts, ..task(Phase::Pending) });
+    golden.record("remote_attempt.gpus", &RemoteAttempt { gpu_milli: 490, ..RemoteAttempt::default() });
     let policy = Policy { promise: WaitObjective { within_ms: 900_000, share_ppm: 950_000 }, ..Policy::default() };
     golden.record("tenant.promise", &Tenant { policy, ..Tenant::default() });
     let policy = Policy { budget_gpu_ms: Some(1 << 40), ..Policy::default() };

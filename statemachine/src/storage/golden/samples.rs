@@ -134,6 +134,7 @@ pub(super) fn attempt(verdict: VerdictKind) -> AttemptRow {
         lost_gpu_ms: 1 << 40,
         consumed: Consumption::default(),
         stay: None,
+        gpu_milli: 0,
     }
 }
 
@@ -162,6 +163,7 @@ pub(super) fn task(phase: Phase) -> Task {
         displaced: 8,
         checkpoint: Some(Checkpoint { path: "/c".into(), attempt: 2, clock_ms: 3, step: 300 }.into()),
         had: TimeSliceUsage { gpu_ms: 300, run_ms: 301, turn: true, given: 9 },
+        held_gpu_ms: 0,
     }
 }
 
@@ -244,6 +246,7 @@ pub(super) fn lease(phase: LeasePhase) -> Lease {
         fetch: ImagePull::default(),
         stalled_since_wall_ms: 0,
         killed: false,
+        returned: Vec::new(),
     }
 }
 
