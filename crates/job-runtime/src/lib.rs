@@ -15,5 +15,6 @@ pub mod signal_notice;
 pub mod slurm_env;
 pub mod steps;
 pub mod sweep_item;
+pub mod task_log;
 pub mod task_setup;
 pub mod variables;

@@ -59,6 +59,7 @@ pub async fn copy(
             timestamps: which.timestamps,
             redirected: which.redirected,
             report: false,
+            task: which.step_task,
         };
         let start = offset;
         let failure = match read(&follower.client, &source, request, &mut printer, &mut offset).await {
@@ -174,7 +175,7 @@ async fn last_lines(client: &Client, source: &Source, which: OutputSelector, lin
 pub async fn end_of(
     client: &Client,
     source: &Source,
-    OutputSelector { rank, redirected, .. }: OutputSelector,
+    OutputSelector { rank, redirected, step_task: task, .. }: OutputSelector,
     tail_bytes: u64,
 ) -> Result<(u64, Vec<u8>), tonic::Status> {
     let transport = client
@@ -182,7 +183,7 @@ pub async fn end_of(
         .map_err(|error| tonic::Status::invalid_argument(error.to_string()))?;
     let permit = source.permit.clone();
     let request =
-        v1::ReadLogRequest { token: source.token, rank, tail_bytes, permit, redirected, ..Default::default() };
+        v1::ReadLogRequest { token: source.token, rank, tail_bytes, permit, redirected, task, ..Default::default() };
     let mut agent = AgentLogsClient::new(transport);
     let mut chunks = in_time(client, agent.read_log(request)).await?.into_inner();
     let (mut start, mut bytes) = (None, Vec::new());

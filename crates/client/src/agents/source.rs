@@ -35,6 +35,8 @@ pub struct OutputSelector {
     pub timestamps: bool,
     /// Selects the node's copy of what went to output files, instead of the log.
     pub redirected: bool,
+    /// Selects the output of an srun task on the rank's node.
+    pub step_task: Option<v1::StepTaskId>,
 }
 
 /// How long an agent that does not answer is asked again, once only its answer is missing.

@@ -1,0 +1,1 @@
+//! Finds the cause of a failed or hung job in its output.

@@ -1,0 +1,103 @@
+//! Sends the output and exit of an srun task to the shim on the task's node, which stores them for `ares why` and
+//! `ares logs`. srun is the sender for its own children, and the step's supervisor for a task on another node.
+//!
+//! A datagram consists of a sender ID, a tag and a payload. Recording is best effort and never fails a task.
+
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::net::UnixDatagram;
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::fs::{Mode, OFlags};
+use serde::{Deserialize, Serialize};
+
+/// In the rank's directory.
+pub const SOCKET: &str = "task-log";
+/// Among the variables of a step: its [`Task`] as JSON. The shim removes the variable.
+pub const VARIABLE: &str = "ARES_STEP_TASK";
+pub const MAX_DATAGRAM_BYTES: usize = MAX_OUTPUT_BYTES + size_of::<SenderId>() + 1;
+const MAX_OUTPUT_BYTES: usize = 32 << 10;
+const MAX_TASK_BYTES: usize = 4 << 10;
+const SEND_TIMEOUT: Duration = Duration::from_secs(2);
+const START: u8 = 1;
+const OUTPUT: u8 = 2;
+const EXIT: u8 = 3;
+
+pub type SenderId = [u8; 16];
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Task {
+    pub step: u32,
+    pub task: u32,
+    /// From `--output` and `--error`.
+    pub files: Vec<String>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskExit {
+    pub code: i32,
+    pub signal: u32,
+    /// Ares or srun signalled it before it ended.
+    pub stopped: bool,
+}
+
+pub enum Event<'a> {
+    Start(Task),
+    Output(&'a [u8]),
+    Exit(TaskExit),
+}
+
+pub fn decode(datagram: &[u8]) -> Option<(SenderId, Event<'_>)> {
+    let (sender, rest) = datagram.split_first_chunk()?;
+    let event = match rest.split_first()? {
+        (&START, json) if json.len() <= MAX_TASK_BYTES => Event::Start(serde_json::from_slice(json).ok()?),
+        (&OUTPUT, data) => Event::Output(data),
+        (&EXIT, json) => Event::Exit(serde_json::from_slice(json).ok()?),
+        _ => return None,
+    };
+    Some((*sender, event))
+}
+
+/// Calls `open` with a path of the socket that is short enough for a socket address.
+pub fn with_address<T>(rank_dir: &Path, open: impl FnOnce(&str) -> io::Result<T>) -> io::Result<T> {
+    // The job's user may search the directory, but not read it.
+    #[cfg(target_os = "linux")]
+    let access = OFlags::PATH;
+    #[cfg(not(target_os = "linux"))]
+    let access = OFlags::RDONLY;
+    let dir = rustix::fs::open(rank_dir, access | OFlags::CLOEXEC, Mode::empty())?;
+    open(&format!("/proc/self/fd/{}/{SOCKET}", dir.as_raw_fd()))
+}
+
+pub struct Recorder {
+    id: SenderId,
+    socket: UnixDatagram,
+}
+
+impl Recorder {
+    /// Fails under a shim up to release 0.3.0.
+    pub fn start(rank_dir: &Path, task: &Task) -> io::Result<Self> {
+        let socket = UnixDatagram::unbound()?;
+        with_address(rank_dir, |address| socket.connect(address))?;
+        socket.set_write_timeout(Some(SEND_TIMEOUT))?;
+        let recorder = Self { id: uuid::Uuid::now_v7().into_bytes(), socket };
+        recorder.send(START, &serde_json::to_vec(task)?);
+        Ok(recorder)
+    }
+
+    pub fn output(&self, data: &[u8]) {
+        data.chunks(MAX_OUTPUT_BYTES).for_each(|chunk| self.send(OUTPUT, chunk));
+    }
+
+    pub fn exit(&self, exit: TaskExit) {
+        self.send(EXIT, &serde_json::to_vec(&exit).unwrap_or_default());
+    }
+
+    fn send(&self, tag: u8, payload: &[u8]) {
+        let datagram = [&self.id[..], &[tag], payload].concat();
+        let sent = rustix::io::retry_on_intr(|| rustix::io::write(&self.socket, &datagram));
+        // The shim's disk may hang. After one timeout, datagrams are dropped until it receives again.
+        let _ = self.socket.set_nonblocking(sent.is_err());
+    }
+}
