@@ -173,3 +173,30 @@ tests:
         values: _x10 7 8 9x7 stale
     alert_rule_test:
       - { eval_time: 40m, alertname: AresAttemptsLost }
+  - name: a budget that is nearly spent
+    interval: 1m
+    input_series:
+      - series: ares_budget_gpu_seconds{job="ares", instance="r1", tenant="low"}
+        values: 100x30
+      - series: ares_budget_used_gpu_seconds{job="ares", instance="r1", tenant="low"}
+        values: 80x30
+      - series: ares_budget_committed_gpu_seconds{job="ares", instance="r1", tenant="low"}
+        values: 15x30
+      - series: ares_budget_gpu_seconds{job="ares", instance="r1", tenant="ample"}
+        values: 100x30
+      - series: ares_budget_used_gpu_seconds{job="ares", instance="r1", tenant="ample"}
+        values: 80x30
+      - series: ares_budget_committed_gpu_seconds{job="ares", instance="r1", tenant="ample"}
+        values: 5x30
+      - series: ares_budget_gpu_seconds{job="ares", instance="r1", tenant="blocked"}
+        values: 0x30
+      - series: ares_budget_used_gpu_seconds{job="ares", instance="r1", tenant="blocked"}
+        values: 80x30
+      - series: ares_budget_committed_gpu_seconds{job="ares", instance="r1", tenant="blocked"}
+        values: 0x30
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: AresBudgetLow
+        exp_alerts:
+          - exp_labels: { severity: warning, job: ares, tenant: low }
+            exp_annotations: { summary: "low has used or committed 95% of this month's GPU hours." }

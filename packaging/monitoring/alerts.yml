@@ -83,3 +83,13 @@ groups:
           severity: warning
         annotations:
           summary: "Only {{ $value | humanizePercentage }} of the jobs of {{ $labels.tenant }} have started as soon as promised."
+      - alert: AresBudgetLow
+        expr: |
+          max by (job, tenant) (
+            (ares_budget_used_gpu_seconds + ares_budget_committed_gpu_seconds) / (ares_budget_gpu_seconds > 0)
+          ) > 0.9
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.tenant }} has used or committed {{ $value | humanizePercentage }} of this month's GPU hours."

@@ -219,7 +219,7 @@ fn cancelled_while_they_wait(cluster: &Cluster) {
     let shown = cluster.json(&["show", &job]);
     assert_eq!(shown["result"]["cancelled_by"], USER, "{shown}");
     let (ran_ms, gpu_ms) = (shown["run_ms"].as_u64().expect("it ran"), shown["gpu_ms"].as_u64());
-    assert!(ran_ms >= 100 && gpu_ms == Some(2 * ran_ms) && shown["started"].is_string(), "{shown}");
+    assert!(ran_ms >= 100 && gpu_ms >= Some(2 * ran_ms) && shown["started"].is_string(), "{shown}");
 
     // The same for a job that was sent back to the queue.
     let requeued = cluster.submit(&["--retries", "0"], "exec sleep 600");

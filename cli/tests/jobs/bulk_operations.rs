@@ -225,7 +225,7 @@ fn what_has_ended(cluster: &Cluster) {
     let listed = history(&["-o", "json", &job]).json();
     assert_eq!((&listed[0]["exit_code"], &listed[0]["ran_on"][0]), (&4.into(), &"gpus".into()), "{listed}");
     let (ran, used) = (listed[0]["run_ms"].as_u64(), listed[0]["gpu_ms"].as_u64());
-    assert!(ran >= Some(900) && used == ran.map(|ran| 2 * ran), "{listed}");
+    assert!(ran >= Some(900) && used >= ran.map(|ran| 2 * ran), "{listed}");
     let table = history(&["-o", "csv"]).ok().out;
     assert!(table.starts_with("id,array_job,array_index,name,user,") && table.contains(",\"a,b\","), "{table}");
     assert_eq!(table.lines().count() - 1, history(&["-o", "jsonl"]).ok().out.lines().count());

@@ -147,6 +147,7 @@ fn prometheus_draws_the_dashboard_and_sees_no_counter_fall_when_the_leader_dies(
     let mut cluster = three_replicas();
     let prometheus = Prometheus::beside(&mut cluster);
     cluster.ares(&["tenant", "set", "default", "--start-within", "15m"]).ok();
+    cluster.ares(&["tenant", "create", "metered", "--parent", "default", "--budget", "100"]).ok();
     cluster.submit(&["--hold"], "true");
     cluster.submit(&["--gpus", "2"], "sleep 600");
     let run_one = |cluster: &Cluster, ended: u32| {

@@ -224,6 +224,9 @@ fn accounts(site: &Site) {
     let of_user = site.out(&["sacctmgr", "-n", "-s", "list", "user", USER, "format=account%256"]);
     assert_eq!(of_user.split_whitespace().collect::<Vec<_>>(), ["default", "lab"]);
     assert_eq!(site.out(&["sshare", "-nP", "-A", "lab", "-o", "Account,RawShares"]), "lab|3");
+    site.cluster.ares(&["tenant", "set", "lab", "--budget", "10"]).ok();
+    assert_eq!(site.out(&["sshare", "-nP", "-A", "lab", "-o", "GrpTRESMins"]), "gres/gpu=600");
+    site.cluster.ares(&["tenant", "set", "lab", "--budget", "none"]).ok();
     let job = site.batch(&["-H", "-A", "lab", "--wrap=true"]);
     assert_eq!(site.out(&["squeue", "-h", "--account=lab", "-o", "%i %a %q"]), format!("{job} lab normal"));
 }

@@ -2,9 +2,12 @@
 
 use client::connect::gate::explain_failure;
 use client::exit::{FAILURE, Failure, TIMED_OUT, UNAVAILABLE};
+use proto::reason;
 
 const NO_CONTACT: &str = "Unable to contact slurm controller (connect failure)";
 const NO_ANSWER: &str = "Socket timed out on send/recv operation";
+/// These refusals have the exit code of an outage, but Slurm's clients must not retry them as one.
+const LIMITS: [&str; 4] = [reason::QUOTA.name, reason::QUOTA_PENDING.name, reason::LIMIT.name, reason::STATE_FULL.name];
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct SlurmError {
@@ -62,7 +65,7 @@ impl From<Failure> for SlurmError {
         let advice = if failure.advice.is_empty() { String::new() } else { format!("; {}", failure.advice) };
         let told = format!("{}{advice}", failure.message);
         let theirs = match failure.code {
-            UNAVAILABLE => NO_CONTACT,
+            UNAVAILABLE if !LIMITS.contains(&failure.reason.as_str()) => NO_CONTACT,
             TIMED_OUT => NO_ANSWER,
             _ => return Self::new(told),
         };
@@ -85,6 +88,13 @@ impl From<std::io::Error> for SlurmError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_limit_is_not_reported_as_an_outage() {
+        let text =
+            |reason: &str| SlurmError::from(Failure { reason: reason.into(), ..Failure::new(UNAVAILABLE, "why") }).text;
+        assert_eq!(["QUOTA", "QUOTA_PENDING", "NO_QUORUM"].map(text), ["why", "why", NO_CONTACT]);
+    }
 
     #[test]
     fn clients_find_the_words_that_they_look_for() {

@@ -40,7 +40,7 @@ impl JobSpec {
 
 impl RemoteAttempt {
     /// Partners below feature level 4 don't report what they granted.
-    pub(crate) fn granted_milli(&self, spec: &JobSpec) -> u32 {
+    pub fn granted_milli(&self, spec: &JobSpec) -> u32 {
         if self.gpu_milli > 0 { self.gpu_milli } else { spec.max_gpu_milli() }
     }
 }

@@ -1,5 +1,6 @@
 //! A job between its home and a partner, as stories. The simulation's federation tier has them under faults.
 
+use super::charges::{accounts, set_budget};
 use crate::world::*;
 use statemachine::command::*;
 use statemachine::federation::Federate;
@@ -322,4 +323,37 @@ fn a_cancel_does_not_overwrite_the_result_that_a_restored_partner_has_yet_to_col
     pair.there.wait(60_000);
     pair.settle();
     assert_eq!(pair.home.shown(job), "SUCCEEDED");
+}
+
+fn one_minute() -> SubmitJob {
+    let mut job = anywhere();
+    (job.spec.limit_ms, job.spec.retry.max) = (60_000, 3);
+    job
+}
+
+#[test]
+fn loans_need_and_commit_the_budget() {
+    let mut pair = Pair::new();
+    set_budget(&mut pair.home, 90_000);
+    let jobs = [anywhere(), one_minute(), one_minute()].map(|job| pair.home.submit(job));
+    let lends = jobs.map(|job| Lend { job, partner: "berlin".into(), within_ms: None });
+    pair.home.run(Federate::Lend(lends.into()).into());
+    let state = &pair.home.state;
+    assert_eq!(jobs.map(|job| state.jobs.get(&job).unwrap().value.loan().is_some()), [false, true, false]);
+    assert_eq!(state.leavers().count(), 0);
+}
+
+#[test]
+fn a_guest_is_charged_at_home_and_returns_when_its_retry_exceeds_the_budget() {
+    let mut pair = Pair::new();
+    set_budget(&mut pair.home, 90_000);
+    let (job, _, lease) = pair.running(one_minute());
+    pair.home.wait(40_000);
+    pair.there.wait(40_000);
+    assert_eq!(accounts(&pair.home, job)[..3], [40_000; 3]);
+    assert_eq!(pair.ledger().loans[0].wish, Wish::Keep);
+    pair.end(lease, 1);
+    pair.settle();
+    assert_eq!(accounts(&pair.home, job), [40_000; 5]);
+    assert_eq!((pair.ledger().loans.len(), pair.home.shown(job).as_str()), (0, "PENDING"));
 }

@@ -5,6 +5,7 @@ mod arrays;
 mod audit;
 mod bulk_operations;
 mod cancel_tasks;
+mod charges;
 mod deduplication;
 mod devices;
 mod fault_attribution;

@@ -197,7 +197,7 @@ fn a_cancelled_child_is_forgotten_by_its_parent() {
 // ------------------------------------------------------------------------------------------------- without a leader
 
 /// For so long no leader writes: the next one goes on with cluster time where the last entry left it.
-fn without_a_leader(world: &mut World, ms: u32) {
+pub fn without_a_leader(world: &mut World, ms: u32) {
     world.wall_ahead_ms += i64::from(ms);
     let term = world.state.meta.applied.term + 1;
     world.state.set_applied(LogPosition { term, leader: 1, index: 0 });

@@ -43,37 +43,50 @@ fn gpus_of_each(job: &v1::Job) -> Option<u32> {
     is_fixed.then(|| shape.nodes.max(1) * shape.ranks_per_node * shape.gpus_per_rank)
 }
 
-/// The GPUs that the job has or will get. `None` for one that takes as many as there is room for, and has none now.
+/// The GPU thousandths of the live attempt or, once the job has ended, of its last one.
+pub fn granted_milli(job: &v1::Job) -> Option<u32> {
+    let of_part = |part: &v1::PlacedPart| match part.gpu_share_milli {
+        0 => part.gpu_slots.len() as u32 * MILLI_PER_GPU,
+        milli => milli,
+    };
+    let last = job.attempts.last().filter(|_| job.result.is_some() && job.parts.is_empty());
+    Some(last.map_or_else(|| job.parts.iter().map(of_part).sum(), |last| last.gpu_milli)).filter(|milli| *milli > 0)
+}
+
+/// The GPUs that the job has, had or will get. `None` for a range of GPUs whose grant is unknown.
 pub fn gpus(job: &v1::Job) -> Option<u32> {
-    let has: usize = job.parts.iter().map(|part| part.gpu_slots.len()).sum();
-    gpus_of_each(job).or_else(|| u32::try_from(has).ok().filter(|has| *has > 0))
+    gpus_of_each(job).or_else(|| Some(granted_milli(job)?.div_ceil(MILLI_PER_GPU)))
 }
 
 /// The job's share of a GPU: `0.25`, or `10G` while a share by memory is not placed. `None` for whole GPUs.
 pub fn share_of(job: &v1::Job) -> Option<String> {
     let shape = job.spec.as_ref()?.shape.as_ref().filter(|shape| shape.is_gpu_share())?;
-    Some(match (job.parts.first().map_or(shape.gpu_share_milli, |part| part.gpu_share_milli), shape.gpu_share_mib) {
+    Some(match (granted_milli(job).unwrap_or(shape.gpu_share_milli), shape.gpu_share_mib) {
         (0, mib) if mib.is_multiple_of(1_024) => format!("{}G", mib / 1_024),
         (0, mib) => format!("{mib}M"),
         (milli, _) => format_gpus(milli.into()),
     })
 }
 
-/// GPU time of all attempts. `None` where that is not known: the record of an ended attempt lacks the number of its GPUs.
+/// GPU time of all attempts, as the cluster charged it. Below feature level 4, it is estimated from their run time; that
+/// gives `None` if the size of a grant is unknown.
 pub fn gpu_ms(job: &v1::Job, ran: Option<Ran>) -> Option<i64> {
-    let now = match ran {
-        Some(ran) if job.token != 0 => ran.run_ms,
-        None if job.started_clock_ms > 0 => return None,
-        _ => 0,
+    let estimate = |ms: i64, milli: Option<u32>| match ms {
+        0 => Some(0),
+        _ => Some(ms.saturating_mul(milli?.into()) / i64::from(MILLI_PER_GPU)),
     };
-    let before = job.attempts.iter().map(run_ms).fold(0, i64::saturating_add);
-    let used = |ms: i64, gpus: Option<u32>| if ms == 0 { Some(0) } else { Some(ms.saturating_mul(gpus?.into())) };
-    if let Some(shape) = job.spec.as_ref().and_then(|spec| spec.shape.as_ref()).filter(|shape| shape.is_gpu_share()) {
-        let now = used(now, job.parts.first().map(|part| part.gpu_share_milli))?;
-        let before = used(before, Some(shape.gpu_share_milli).filter(|milli| *milli > 0))?;
-        return Some(now.saturating_add(before) / i64::from(MILLI_PER_GPU));
-    }
-    Some(used(now, gpus(job))?.saturating_add(used(before, gpus_of_each(job))?))
+    let requested = match job.spec.as_ref().and_then(|spec| spec.shape.as_ref()).filter(|shape| shape.is_gpu_share()) {
+        Some(shape) => Some(shape.gpu_share_milli).filter(|milli| *milli > 0),
+        None => gpus_of_each(job).map(|gpus| gpus.saturating_mul(MILLI_PER_GPU)),
+    };
+    let charged = match (job.held_gpu_ms, ran) {
+        (Some(ms), _) => ms.try_into().unwrap_or(i64::MAX),
+        (None, Some(ran)) if job.token != 0 => estimate(ran.run_ms, requested.or_else(|| granted_milli(job)))?,
+        (None, None) if job.started_clock_ms > 0 => return None,
+        (None, _) => 0,
+    };
+    let unrecorded = job.attempts.iter().filter(|attempt| attempt.gpu_milli == 0);
+    Some(charged.saturating_add(estimate(unrecorded.map(run_ms).fold(0, i64::saturating_add), requested)?))
 }
 
 /// Attempts are timed by the cluster's clock. This relates it to wall time.
@@ -115,6 +128,25 @@ impl Clock {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn gpu_time_is_the_charge_plus_an_estimate_for_attempts_before_level_4() {
+        let attempt = v1::Attempt { started_clock_ms: 1_000, ended_clock_ms: 5_000, ..Default::default() };
+        let job = |gpu_share_milli, gpu_share_mib, grants: &[u32]| v1::Job {
+            spec: Some(v1::JobSpec {
+                shape: Some(v1::Shape { gpu_share_milli, gpu_share_mib, ..Default::default() }),
+                ..Default::default()
+            }),
+            attempts: grants.iter().map(|&gpu_milli| v1::Attempt { gpu_milli, ..attempt.clone() }).collect(),
+            result: Some(v1::Result::default()),
+            held_gpu_ms: Some(2_100),
+            ..Default::default()
+        };
+        let by_memory = job(0, 40_000, &[500]);
+        assert_eq!((gpu_ms(&by_memory, None), share_of(&by_memory).as_deref()), (Some(2_100), Some("0.5")));
+        assert_eq!(gpu_ms(&job(500, 0, &[0, 500]), None), Some(4_100));
+        assert_eq!(gpu_ms(&job(0, 40_000, &[0, 500]), None), None);
+    }
 
     #[test]
     fn a_running_attempt_and_one_that_another_will_follow_are_timed() {

@@ -47,9 +47,10 @@ struct Row {
     priority: i32,
     share: u32,
     host: String,
+    budget_gpu_ms: Option<u64>,
 }
 
-static COLUMNS: [Column<Row>; 16] = [
+static COLUMNS: [Column<Row>; 17] = [
     column("Account", 10, |row| row.name.clone()),
     column("AdminLevel", 9, |_| "None".to_owned()),
     column("Cluster", 10, |_| CLUSTER.to_owned()),
@@ -59,6 +60,7 @@ static COLUMNS: [Column<Row>; 16] = [
     column("DefaultQOS", 9, |_| NORMAL.to_owned()),
     column("Description", 20, |row| row.name.clone()),
     column("Fairshare", 9, |row| row.share.to_string()),
+    column("GrpTRESMins", 13, |row| row.budget_gpu_ms.map(super::sshare::gpu_minutes).unwrap_or_default()),
     column("Name", 10, |row| row.name.clone()),
     column("Organization", 20, |row| row.parent.clone()),
     column("ParentName", 10, |row| row.parent.clone()),
@@ -156,6 +158,7 @@ async fn accounts(client: &Client) -> Result<Vec<Row>, proto::Error> {
         name: tenant.name,
         parent: or(&tenant.parent, "root"),
         share: tenant.weight,
+        budget_gpu_ms: tenant.budget.map(|budget| budget.budget_gpu_ms),
         ..Row::default()
     };
     Ok(reply.tenants.into_iter().map(row).collect())

@@ -19,7 +19,7 @@ const OPTIONS: &[Opt] = &[
     opt("all", 'a', Nothing, Idle),
     opt("clusters", 'M', Value, But("ares is the only cluster")),
     opt("format", 'o', Value, Yes),
-    opt("long", 'l', Nothing, Idle),
+    opt("long", 'l', Nothing, But("adds the budget and its committed part")),
     opt("noheader", 'n', Nothing, Yes),
     opt("parsable", 'p', Nothing, Yes),
     opt("parsable2", 'P', Nothing, Yes),
@@ -46,7 +46,18 @@ fn part(ppm: u32) -> String {
     format!("{:.6}", f64::from(ppm) / 1_000_000.0)
 }
 
-static COLUMNS: [Column<Row>; 7] = [
+/// A figure of the account's budget; empty without one.
+fn of_budget(row: &Row, gpu_ms: fn(&v1::Budget) -> u64) -> String {
+    row.0.budget.as_ref().map(gpu_ms).map(gpu_minutes).unwrap_or_default()
+}
+
+pub(super) fn gpu_minutes(gpu_ms: u64) -> String {
+    format!("gres/gpu={}", gpu_ms / 60_000)
+}
+
+const DEFAULT_FORMAT: &str = "Account,User,RawShares,NormShares,RawUsage,EffectvUsage,FairShare";
+
+static COLUMNS: [Column<Row>; 10] = [
     column("Account", -20, |row| row.0.name.clone()),
     column("User", 10, |row| row.1.clone()),
     column("RawShares", 10, |row| row.0.weight.to_string()),
@@ -58,10 +69,14 @@ static COLUMNS: [Column<Row>; 7] = [
         let (used, fair) = (f64::from(row.0.used_ppm), f64::from(row.0.fair_ppm.max(1)));
         format!("{:.6}", (-used / fair).exp2())
     }),
+    column("GrpTRESMins", 30, |row| of_budget(row, |budget| budget.budget_gpu_ms)),
+    column("GrpTRESRaw", 30, |row| of_budget(row, |budget| budget.used_gpu_ms)),
+    column("TRESRunMins", 30, |row| of_budget(row, |budget| budget.committed_gpu_ms)),
 ];
 
 pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
-    let format = line.value("format").unwrap_or("Account,User,RawShares,NormShares,RawUsage,EffectvUsage,FairShare");
+    let long = format!("{DEFAULT_FORMAT},GrpTRESMins,TRESRunMins");
+    let format = line.value("format").unwrap_or(if line.has("long") { &long } else { DEFAULT_FORMAT });
     let table = Table::new(format, &COLUMNS, &line)?;
     let client = client(global)?;
     let (tenants, user) = runtime()?.block_on(async {

@@ -181,7 +181,8 @@ impl SlurmJob {
                 _ => State::Requeued,
             };
             let ran = started.map(|started_unix_ms| Ran { started_unix_ms, run_ms });
-            Self { job, ran, was: Some(was), had: self.attempts_had.get(at).copied().flatten(), ..self.clone() }
+            let gpus = view::granted_milli(&job).map_or(self.gpus, |milli| milli.div_ceil(MILLI_PER_GPU));
+            Self { job, gpus, ran, was: Some(was), had: self.attempts_had.get(at).copied().flatten(), ..self.clone() }
         };
         let own = usize::from(self.job.result.is_some());
         attempts.iter().take(attempts.len().saturating_sub(own)).enumerate().map(row).collect()
@@ -281,20 +282,20 @@ impl SlurmJob {
 
     /// Works these shares out, by the machines as they are now.
     pub fn find_shares(&mut self, machines: &HashMap<String, v1::Node>) {
-        self.attempts_had = self.job.attempts.iter().map(|attempt| self.share_of(&attempt.nodes, machines)).collect();
+        self.attempts_had = self.job.attempts.iter().map(|attempt| self.share_of(attempt, machines)).collect();
         self.had = self.attempts_had.last().copied().flatten().filter(|_| self.job.result.is_some());
     }
 
-    fn share_of(&self, nodes: &[String], machines: &HashMap<String, v1::Node>) -> Option<(u32, u64)> {
-        let gpus = self.gpus.checked_div(nodes.len() as u32)?;
-        nodes.iter().try_fold((0, 0), |(cores, mem_mib), name| {
+    fn share_of(&self, attempt: &v1::Attempt, machines: &HashMap<String, v1::Node>) -> Option<(u32, u64)> {
+        let milli = [attempt.gpu_milli, self.shape.gpu_share_milli].into_iter().find(|milli| *milli > 0);
+        let milli = milli.unwrap_or(self.gpus * MILLI_PER_GPU).checked_div(attempt.nodes.len() as u32)?;
+        attempt.nodes.iter().try_fold((0, 0), |(cores, mem_mib), name| {
             let node = machines.get(name)?;
-            let all = u32::try_from(node.gpus.len()).ok().filter(|all| *all > 0)?;
-            let (gpus, all) = match self.shape.gpu_share_milli {
-                0 => (gpus, all),
-                milli => (milli, all * MILLI_PER_GPU),
-            };
-            Some((cores + (node.cores * gpus / all).max(1), mem_mib + node.mem_mib * u64::from(gpus) / u64::from(all)))
+            let all = u32::try_from(node.gpus.len()).ok().filter(|all| *all > 0)? * MILLI_PER_GPU;
+            Some((
+                cores + (node.cores * milli / all).max(1),
+                mem_mib + node.mem_mib * u64::from(milli) / u64::from(all),
+            ))
         })
     }
 
@@ -347,7 +348,7 @@ impl SlurmJob {
         if !self.shape.is_gpu_share() {
             return ("gpu", self.gpus);
         }
-        let milli = self.job.parts.first().map_or(self.shape.gpu_share_milli, |part| part.gpu_share_milli);
+        let milli = view::granted_milli(&self.job).unwrap_or(self.shape.gpu_share_milli);
         ("shard", (milli * SiteSettings::shards_per_gpu().unwrap_or(1)).div_ceil(MILLI_PER_GPU).max(1))
     }
 

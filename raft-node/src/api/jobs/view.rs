@@ -85,6 +85,7 @@ fn parts_abroad((id, job): (JobId, &Job), cluster: &str, live: &RemoteAttempt) -
         node: remote_machine_name(cluster, name),
         address: proto::abroad::address(id.0, nth),
         gpu_slots: slots.iter().map(|slot| u32::from(*slot)).collect(),
+        gpu_share_milli: job.spec.shape.gpu_share().map_or(0, |_| live.granted_milli(&job.spec)),
         first_rank: nth as u32 * ranks,
         ranks,
         state: enum_names::part_state(state).to_owned(),

@@ -6,6 +6,7 @@ use statemachine::State;
 use statemachine::accounting::{DEFAULT_REPORT_DAYS, Days, MAX_TENANTS, WHOLE_PPM};
 use statemachine::jobs::view::ShownState;
 use statemachine::record::{ResourceTime, TaskOutcome, Tenant, Totals, VerdictKind, WAIT_BOUNDS_MS};
+use statemachine::tenants::budget::Balance;
 
 use super::text_format::{Kind, Page};
 
@@ -27,6 +28,7 @@ pub(super) fn write_metrics(page: &mut Page, state: &State, held_until_ms: u64) 
         jobs(page, &totals);
         gpu_times(page, &totals);
         service_levels(page, state);
+        budgets(page, state);
     }
 }
 
@@ -82,6 +84,33 @@ fn gpu_times(page: &mut Page, totals: &BTreeMap<String, Totals>) {
     tell("ares_gpu_busy_seconds_total", "Measured GPU time during which a kernel ran.", |spent| spent.busy_ms);
     let help = "GPU time since the last checkpoint of attempts that were preempted or lost.";
     tell("ares_gpu_lost_seconds_total", help, |spent| spent.lost_ms);
+    let refunds = totals.iter().flat_map(|(tenant, its)| {
+        its.gpus.keys().map(move |gpu_type| {
+            ([tenant.clone(), gpu_type.clone()], seconds(its.refunded_ms.get(gpu_type).copied().unwrap_or(0)))
+        })
+    });
+    let help = "Allocated GPU time that was not charged, after a late report or a wrong clock.";
+    page.labeled(Kind::Counter, "ares_gpu_refunded_seconds_total", help, ["tenant", "type"], refunds);
+}
+
+/// Of the budgets that are closest to exhaustion, which are those that alerts need. A budget of zero is deliberate.
+fn budgets(page: &mut Page, state: &State) {
+    let live = state.balances().into_iter().filter(|(id, _)| state.tenants.get(id).is_some_and(|it| !it.removed));
+    let mut balances: Vec<Balance> = live.map(|(_, balance)| balance).collect();
+    balances.sort_by_key(|balance| {
+        let left_ppm =
+            (i128::from(balance.available_ms()) * i128::from(WHOLE_PPM)).checked_div(balance.budget_ms.into());
+        left_ppm.unwrap_or(i128::MAX)
+    });
+    balances.truncate(MAX_TENANTS);
+    let mut gauge = |name: &str, help: &str, ms: fn(&Balance) -> u64| {
+        let values = balances.iter().map(|balance| ([balance.tenant.clone()], seconds(ms(balance))));
+        page.labeled(Kind::Gauge, name, help, ["tenant"], values);
+    };
+    gauge("ares_budget_gpu_seconds", "A tenant's monthly budget.", |balance| balance.budget_ms);
+    gauge("ares_budget_used_gpu_seconds", "GPU time charged to the budget this month.", |balance| balance.used_ms);
+    let help = "GPU time that admitted jobs may still use before their time limits.";
+    gauge("ares_budget_committed_gpu_seconds", help, |balance| balance.committed_ms);
 }
 
 /// Of the oldest tenants that have a promise.
