@@ -95,8 +95,9 @@ pub struct Args {
     /// Directory of site checks; programs in its before.d and after.d run before and after each job
     #[arg(long, value_name = "DIR", default_value = site_checks::DIR)]
     check_dir: PathBuf,
-    /// Container runtime for jobs with --image; auto tries podman, then docker, then apptainer
-    #[arg(long, value_name = "PROGRAM", default_value = "auto", value_parser = ["auto", "podman", "docker", "apptainer", "off"])]
+    /// Container runtime for jobs with --image; auto tries podman, then docker, then apptainer; steps allows only
+    /// the containers of srun, and off allows none
+    #[arg(long, value_name = "PROGRAM", default_value = "auto", value_parser = ["auto", "podman", "docker", "apptainer", "steps", "off"])]
     containers: String,
     /// How long to keep an image pulled for a job after its last use
     #[arg(long, default_value = "30d", value_name = "TIME")]
@@ -274,6 +275,7 @@ fn serve(args: Args, global: Global) -> Result<(ExitReason, Option<PathBuf>), Fa
         hold,
         checks: args.check_dir,
         containers,
+        step_containers: args.containers != "off",
         keep_images,
         image_space: image_space.map(|mib| mib << 20),
         ..gpu_agent::Options::new(servers, args.dir)

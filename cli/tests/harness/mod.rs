@@ -165,7 +165,10 @@ impl Cluster {
         let mut command = ares(&["agent", "--name", name, "--allow-root-jobs", "--join-token", &self.token]);
         command.arg("--server").arg(self.servers.join(",")).arg("--dir").arg(&dir).args(flags);
         // A trial of the machine's own programs takes longer than most tests.
-        command.env("ARES_CA", &self.ca).args(["--containers", "off"]);
+        command.env("ARES_CA", &self.ca);
+        if !flags.contains(&"--containers") {
+            command.args(["--containers", "steps"]);
+        }
         self.machine(name, command);
     }
 

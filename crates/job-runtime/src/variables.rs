@@ -3,6 +3,9 @@
 /// The variable that names an attempt's directory, which is unique among all agents of a machine; a token is not.
 pub const ATTEMPT_DIR: &str = "ARES_ATTEMPT_DIR";
 
+/// Set on a node whose agent runs with `--containers off`.
+pub const CONTAINERS_OFF: &str = "ARES_CONTAINERS_OFF";
+
 /// Defaults for torchrun in a job on several nodes.
 pub const TORCHRUN_VARIABLES: [&str; 4] = ["PET_NNODES", "PET_NODE_RANK", "PET_MASTER_ADDR", "PET_MASTER_PORT"];
 

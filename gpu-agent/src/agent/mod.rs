@@ -14,6 +14,7 @@ pub mod server;
 pub mod shutdown;
 mod stalls;
 mod uploads;
+pub mod workers;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -112,6 +113,8 @@ pub struct Options {
     pub devices: Vec<DeviceDeclaration>,
     /// By which programs jobs may run in containers.
     pub containers: RuntimeChoice,
+    /// Whether `srun` and `sbatch` may start their own containers, which need no engine.
+    pub step_containers: bool,
     /// Receives the result of each probe of the container engines.
     pub engine_status: watch::Sender<EngineStatus>,
     /// Notify this when the node shuts down: the agent stops its jobs and exits.
@@ -155,6 +158,7 @@ impl Options {
             frees_within: prolog_epilog::DEFAULT_GPU_RELEASE_TIMEOUT,
             devices: Vec::new(),
             containers: RuntimeChoice::None,
+            step_containers: true,
             engine_status: watch::Sender::default(),
             shutdown: Arc::default(),
             keep_images: containers::DEFAULT_IMAGE_TTL,

@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use job_runtime::variables::{
-    ATTEMPT_DIR, INITIAL_SERVER, INITIAL_USER, NODE_VARIABLES, OWNER, TORCHRUN_SHUTDOWN_TIMEOUT, XLA_MEMORY_FRACTION,
+    ATTEMPT_DIR, CONTAINERS_OFF, INITIAL_SERVER, INITIAL_USER, NODE_VARIABLES, OWNER, TORCHRUN_SHUTDOWN_TIMEOUT,
+    XLA_MEMORY_FRACTION,
 };
 use job_runtime::{slurm_env, sweep_item};
 use proto::{gpu_share, restore, v1};
@@ -48,6 +49,7 @@ pub struct PartContext<'a> {
     pub rocr: &'a BTreeMap<String, String>,
     /// Variables of declared devices.
     pub devices: Vec<(String, String)>,
+    pub step_containers: bool,
     /// The agent's own environment.
     pub inherited: &'a dyn Fn(&str) -> Option<String>,
     /// Variables of the image that the part runs in, if it does.
@@ -144,6 +146,9 @@ pub fn for_rank(
         if !env.contains_key("XLA_CLIENT_MEM_FRACTION") {
             env.entry(XLA_MEMORY_FRACTION.to_owned()).or_insert_with(|| xla_memory_fraction(lease));
         }
+    }
+    if !machine.step_containers {
+        ours.push((CONTAINERS_OFF, "1".to_owned()));
     }
     if lease.array_job_id != 0 {
         ours.push(("ARES_ARRAY_JOB_ID", lease.array_job_id.to_string()));
@@ -323,6 +328,7 @@ mod tests {
             devices: Vec::new(),
             inherited: &inherited,
             image: None,
+            step_containers: true,
         };
         for_rank(&machine, &lease(), body, local, port).into_iter().collect()
     }
@@ -495,6 +501,7 @@ mod tests {
             devices: Vec::new(),
             inherited: &|_| None,
             image: None,
+            step_containers: true,
         }
     }
 

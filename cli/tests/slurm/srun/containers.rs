@@ -51,12 +51,21 @@ fn steps_run_in_containers() {
     if !can_run_containers() {
         return;
     }
-    let site = Site::new();
+    let mut site = Site::new();
     build_image(&site);
     variables_and_mounts(&site);
     named_and_saved_containers(&site);
     image_from_a_registry(&site);
     cancelled_tasks_keep_their_container(&site);
+    a_node_with_containers_off_starts_none(&mut site);
+}
+
+fn a_node_with_containers_off_starts_none(site: &mut Site) {
+    site.cluster.agent("plain", &["--containers", "off"]);
+    site.cluster.until("the node registers", |cluster| cluster.ares(&["nodes", "-o", "name"]).out.contains("plain"));
+    let ran = site.run(&["srun", "-w", "plain", "--container-image=./image.sqsh", "id"]);
+    assert_ne!(ran.code, 0, "{ran:?}");
+    ran.says(&["--containers off"]);
 }
 
 fn variables_and_mounts(site: &Site) {

@@ -31,6 +31,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use job_runtime::huge_pages;
+use job_runtime::variables::CONTAINERS_OFF;
 use nix::unistd::{getegid, geteuid};
 use serde::{Deserialize, Serialize};
 
@@ -59,6 +60,9 @@ pub struct Entry {
 
 impl Container {
     pub fn start(options: &Options) -> io::Result<Self> {
+        if std::env::var_os(CONTAINERS_OFF).is_some() {
+            return Err(io::Error::other("containers are disabled on this node: its agent runs with --containers off"));
+        }
         let rootfs = Rootfs::prepare(options)?;
         let options = &Options { mounts: rootfs.mounts(&options.mounts)?, ..options.clone() };
         // A child creates the namespaces, because this process still needs the node's files.

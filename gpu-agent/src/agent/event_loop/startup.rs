@@ -30,6 +30,7 @@ use crate::agent::data_dir::fence::{Fence, FenceStatus};
 use crate::agent::data_dir::io_watchdog::{IoRuntime, IoWatchdog};
 use crate::agent::data_dir::owner_stamp::{self, OwnerStamp};
 use crate::agent::data_dir::retention::ClockStability;
+use crate::agent::data_dir::trash::Trash;
 use crate::agent::health::dir_access::DirAccess;
 use crate::agent::health::driver_upgrade::DriverMonitor;
 use crate::agent::health::gpu_monitor::GpuMonitor;
@@ -63,6 +64,7 @@ use crate::agent::server::live_usage::UsageMeter;
 use crate::agent::server::logs::{self, NodeService};
 use crate::agent::stalls::ActivityMonitor;
 use crate::agent::uploads::Uploads;
+use crate::agent::workers::Workers;
 use crate::agent::{Error, Options};
 use crate::discovery::GpuBackend;
 use crate::ipc::record::Containment;
@@ -132,7 +134,7 @@ impl Agent {
         if let Err(error) = ares_on_path::link(&ares_on_path::bin_dir(attempts.root())) {
             tracing::warn!(%error, "failed to link the ares binary: jobs find ares only if it is on their PATH");
         }
-        let access = DirAccess::new(attempts.root(), &machine.accounts);
+        let access = DirAccess::new(attempts.clone(), &machine.accounts);
         let meter = UsageMeter::new(attempts.clone());
         let logs = (attempts.clone(), needs.clone(), meter.clone());
         let (address, time) = serve_logs(&options, &identity, logs, cluster.clone(), &lane.handle, tls.clone()).await?;
@@ -285,7 +287,7 @@ impl Agent {
                 machine: facts.name.clone(),
                 address: facts.address.clone(),
             },
-            attempts.clone(),
+            Trash { attempts: attempts.clone(), runtime: self.lane.handle.clone() },
             options.keep_output,
             self.disk.clone(),
             self.orders.clone(),
@@ -312,6 +314,7 @@ impl Agent {
             forker: self.forker.clone(),
             containment,
             containers: containers::dir_of(&self.identity.dir),
+            step_containers: options.step_containers,
             enforced,
             numa_of_gpu,
             rocr,
@@ -457,6 +460,7 @@ impl DataDir {
         let (mut fence, found) = Fence::open(&identity.dir, &boot, identity.fresh).map_err(Error::io("fence file"))?;
         let found = if identity.is_put_back { FenceStatus::Damaged } else { found };
         let attempts = Attempts::open(&identity.dir).map_err(Error::io("attempts' directory"))?;
+        let attempts = attempts.with_workers(Workers::new(&options.shim));
         if let Err(error) = exit_journals::restore(&attempts, &fence.content) {
             tracing::error!(%error, "the exit journals of release 0.2.0 could not be replayed: tasks that ended just before a power cut may count as lost");
         }

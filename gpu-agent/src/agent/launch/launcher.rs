@@ -38,7 +38,7 @@ use crate::agent::server::stdin;
 use crate::agent::uploads;
 use crate::ipc::control_page::ControlPage;
 use crate::ipc::record::{self, ContainerSpec, Containment, Mount, Spec, User, Warning};
-use crate::job::{ares_on_path, attachments, environment, rocm};
+use crate::job::{ares_on_path, attachments, environment};
 use crate::shim::isolation::enter_container::DEVICES;
 use crate::sys::descriptors;
 use crate::sys::disk_space::DiskSpace;
@@ -102,6 +102,7 @@ pub struct Setup {
     pub containment: Containment,
     /// The agent's directory for containers.
     pub containers: PathBuf,
+    pub step_containers: bool,
     pub enforced: CgroupSupport,
     /// NUMA domain of each GPU, by UUID.
     pub numa_of_gpu: BTreeMap<String, usize>,
@@ -320,15 +321,10 @@ impl Launcher {
         if let Some(why) = self.setup.devices.missing(&launch.lease) {
             return Err(Fault { node: true, why });
         }
-        let user = self.setup.accounts.user_for_job(&launch.body.user).map_err(|refusal| match refusal {
+        self.setup.accounts.user_for_job(&launch.body.user).map_err(|refusal| match refusal {
             NoAccount::Account(why) => Fault { node: true, why: format!("{ACCOUNT}: {why}") },
             NoAccount::Unknown(why) => Fault { node: true, why },
-        })?;
-        let needs_kfd = !self.setup.rocr.is_empty() && !launch.lease.gpu_uuids.is_empty();
-        if needs_kfd && let Some(why) = rocm::access_error(rocm::KFD_PATH.as_ref(), user.as_ref()) {
-            return Err(Fault { node: false, why });
-        }
-        Ok(user)
+        })
     }
 
     fn start(&mut self, launch: &Launch, user: Option<&User>) -> Result<(), Fault> {
@@ -433,6 +429,7 @@ impl Launcher {
         }
         limits.devices.extend(setup.devices.denied_files(lease));
         let machine = environment::PartContext {
+            step_containers: self.setup.step_containers,
             name: &setup.node_name,
             host: &setup.host,
             user,
@@ -475,6 +472,7 @@ impl Launcher {
             input: body.input && rank == 0,
             limits,
             has_amd_gpus: !setup.rocr.is_empty(),
+            needs_kfd: !setup.rocr.is_empty() && !lease.gpu_uuids.is_empty(),
             inside: launch.root.as_ref().map(|root| self.inside(token, root, body)),
             terminal: attachments::has_terminal(body, rank),
             warning: Warning { signal: u8::try_from(signal).unwrap_or(0), before_ms },
