@@ -1,5 +1,4 @@
-//! Attributes the processes on shared GPUs to attempts. A process belongs to the attempt whose shim it descends from;
-//! memory that cannot be attributed counts against nobody.
+//! Measures the GPU memory of each share. Memory that cannot be attributed to an attempt counts against nobody.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,12 +8,12 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
 
 use super::gpu_users;
+use super::process_owners::ProcessOwners;
 use super::prolog_epilog::PrologEpilog;
 use crate::agent::core::Event;
 use crate::agent::launch::shims::Shims;
 use crate::agent::recovery::foreign_namespace::pid_namespace;
 use crate::discovery::GpuBackend;
-use crate::shim::usage::sample::ancestry;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -60,8 +59,8 @@ impl ShareMonitor {
     fn sample(&self, shares: &Shares, streaks: &BTreeMap<u32, u32>) -> BTreeMap<u32, u32> {
         // An unresponsive driver is reported elsewhere.
         let gpus = self.backend.occupancy().unwrap_or_default();
-        let shims: BTreeMap<i32, u64> = self.shims.pids().into_iter().map(|(token, pid)| (pid, token)).collect();
-        let owner = |pid: u32| ancestry(pid.try_into().ok()?).find_map(|pid| shims.get(&pid).copied());
+        let owners = ProcessOwners::read(self.shims.rank_dirs());
+        let owner = |pid: u32| owners.owner(pid.try_into().ok()?);
         let mut seen = BTreeMap::new();
         for gpu in gpus.iter().filter(|gpu| shares.values().any(|uuid| *uuid == gpu.gpu_uuid)) {
             let processes: Vec<_> = gpu.process_mib.iter().map(|(pid, mib)| (owner(*pid), *mib)).collect();

@@ -11,6 +11,7 @@ pub(super) mod gpu_shares;
 mod gpu_users;
 pub mod other_agents;
 pub(super) mod pid_namespaces;
+mod process_owners;
 pub(super) mod prolog_epilog;
 pub(super) mod report_queue;
 pub mod site_checks;

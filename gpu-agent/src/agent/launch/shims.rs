@@ -342,6 +342,11 @@ impl Shims {
         self.lock().iter().map(|(key, shim)| (key.0, shim.pid.number)).collect()
     }
 
+    /// The token, shim PID and directory of each rank.
+    pub fn rank_dirs(&self) -> Vec<(u64, i32, PathBuf)> {
+        self.lock().iter().map(|(key, shim)| (key.0, shim.pid.number, shim.dir.clone())).collect()
+    }
+
     /// Sorted by token. Empty while the disk fails, since the records may be outdated.
     pub fn tracked_ranks(&self) -> Vec<TrackedRank> {
         if self.pages.is_hung() || self.pages.files.write_error().is_some() {

@@ -8,6 +8,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::ipc::record;
+use crate::shim::usage::sample::ProcessSnapshot;
 use crate::sys::kernel_text;
 
 /// Returns the first one that this process may not kill.
@@ -30,16 +31,7 @@ pub fn children(proc: &Path, of: i32) -> Vec<i32> {
 
 /// All descendants of a process.
 pub fn descendants(of: i32) -> Vec<i32> {
-    let parents: Vec<(i32, i32)> =
-        processes(record::PROC).unwrap_or_default().into_iter().filter_map(|pid| Some((pid, parent(pid)?))).collect();
-    let mut found = vec![of];
-    let mut at = 0;
-    while at < found.len() {
-        let above = found[at];
-        found.extend(parents.iter().filter(|(_, parent)| *parent == above).map(|(pid, _)| *pid));
-        at += 1;
-    }
-    found.split_off(1)
+    ProcessSnapshot::now().below(of)
 }
 
 /// The numbers of all processes.
@@ -54,7 +46,7 @@ pub fn processes(proc: &str) -> io::Result<Vec<i32>> {
     Ok(found)
 }
 
-fn parent(pid: i32) -> Option<i32> {
+pub fn parent(pid: i32) -> Option<i32> {
     let stat = kernel_text::read(format!("/proc/{pid}/stat")).ok()?;
     record::stat_fields(&stat).nth(1)?.parse().ok()
 }

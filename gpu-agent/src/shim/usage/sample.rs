@@ -72,14 +72,6 @@ impl ProcessSnapshot {
     }
 }
 
-/// The process and its ancestors, nearest first. Empty if it does not exist.
-pub fn ancestry(pid: i32) -> impl Iterator<Item = i32> {
-    /// PIDs that are reused during the walk could form a cycle.
-    const MAX_DEPTH: usize = 1_024;
-    let with_parent = |pid: i32| Some((pid, Stat::for_pid(pid)?.parent));
-    std::iter::successors(with_parent(pid), move |(_, parent)| with_parent(*parent)).map(|(pid, _)| pid).take(MAX_DEPTH)
-}
-
 /// Of the groups that were made for the rank, the one that counts its memory.
 fn memory_group(dir: &Path) -> Option<Group> {
     let path = record::groups(dir).into_iter().find(|path| path.join("memory.stat").exists())?;
