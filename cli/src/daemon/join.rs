@@ -23,7 +23,7 @@ use trust::{Invitation, Key, Role, Tls};
 
 use super::lifecycle::{INVITED, admitted, agent_failure, replica_failure};
 use super::service::{ConfigEdit, Service};
-use super::{file_advice, gate_files};
+use super::{file_advice, gate_files, invitation};
 use crate::Cli;
 
 #[derive(Debug, clap::Args)]
@@ -34,7 +34,7 @@ pub struct Args {
     /// Address of any replica
     #[arg(value_name = "HOST:PORT")]
     at: String,
-    /// Invitation printed by `ares invite`
+    /// Invitation printed by `ares invite`; @FILE reads it from a file, and - from stdin
     #[arg(value_name = "INVITATION")]
     invitation: Secret,
     /// Data directory on this host [default: from the service's configuration file in /etc/ares, in which case an agent
@@ -50,7 +50,7 @@ pub struct Args {
 
 pub fn run(mut args: Args, _: Global) -> Outcome {
     let at = address(&args.at)?;
-    let invitation: Invitation = args.invitation.expose().parse().map_err(|error: String| Failure::usage(error))?;
+    let invitation = invitation::read(&args.invitation)?;
     let mut next = Command::new(std::env::current_exe()?);
     next.env_remove("ARES_SERVER").env_remove("ARES_CLUSTER").env_remove("ARES_CA").env_remove("ARES_JOIN_TOKEN");
     match invitation.role {

@@ -12,6 +12,7 @@ pub mod gate;
 mod gate_files;
 pub mod gpu_reset;
 pub mod gpu_test;
+mod invitation;
 pub mod join;
 mod lifecycle;
 mod new_group;

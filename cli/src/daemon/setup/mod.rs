@@ -28,7 +28,7 @@ use trust::{Invitation, Role};
 
 use super::lifecycle::agent_failure;
 use super::service::{ConfigEdit, Service};
-use super::{gate_files, join};
+use super::{gate_files, invitation, join};
 use process::{account, ares, capture, enable};
 use replica::{ADDRESS_MANUAL, DEFAULT_PEER_PORT, Replica, port};
 
@@ -43,7 +43,8 @@ pub struct Args {
     /// A replica of the cluster to join [default: create a cluster, unless this machine belongs to one]
     #[arg(value_name = "HOST:PORT", requires = "invitation")]
     at: Option<String>,
-    /// An invitation from ares setup or ares invite, for a node, a replica or a login node
+    /// An invitation from ares setup or ares invite, for a node, a replica or a login node; @FILE reads it from a file,
+    /// and - from stdin
     #[arg(value_name = "INVITATION")]
     invitation: Option<Secret>,
     /// The replica's address for clients and agents [default: 0.0.0.0:7401]
@@ -71,7 +72,7 @@ type Invited = (String, Invitation);
 
 pub fn run(args: Args, global: Global) -> Outcome {
     let invited = match args.at.as_deref().zip(args.invitation.as_ref()) {
-        Some((at, text)) => Some((address(at)?, text.expose().parse::<Invitation>().map_err(Failure::usage)?)),
+        Some((at, text)) => Some((address(at)?, invitation::read(text)?)),
         None => None,
     };
     if !rustix::process::geteuid().is_root() {

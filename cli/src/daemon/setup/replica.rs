@@ -1,6 +1,7 @@
 //! Sets up the replica's service.
 
 use std::ffi::OsString;
+use std::io::Write;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
@@ -48,7 +49,9 @@ impl Replica {
         let first_start = match invited {
             None if !self.exists() => Some(command.args(["server", "--bootstrap", "--secure"])),
             Some((at, invitation)) if !self.is_initialized() => {
-                Some(command.args(["join", at, &invitation.expose(), "--dir"]).arg(&self.dir).arg("--"))
+                let (reader, mut writer) = std::io::pipe()?;
+                writeln!(writer, "{}", invitation.expose())?;
+                Some(command.stdin(reader).args(["join", at, "-", "--dir"]).arg(&self.dir).arg("--"))
             }
             _ => None,
         };
