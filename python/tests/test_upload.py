@@ -3,6 +3,7 @@ from __future__ import annotations
 import hashlib
 import importlib
 import itertools
+import os
 import random
 import shutil
 from pathlib import Path
@@ -73,3 +74,18 @@ def test_random_patterns_exclude_what_git_excludes(tmp_path: Path) -> None:
             (tmp_path / name).write_text(text)
         selected = {str(path.relative_to(tmp_path)) for path in _ignore.walk(tmp_path) if path.is_file()}
         assert selected == set(_ignore.git(tmp_path, "ls-files", "--others", "--exclude-standard").split()), texts
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root to change a file's owner")
+@pytest.mark.parametrize("foreign", [".git", ".aresignore"])
+def test_another_users_file_above_adds_no_secret(tmp_path: Path, foreign: str) -> None:
+    root = tmp_path / "code"
+    root.mkdir()
+    (root / ".env").touch()
+    (tmp_path / ".git").mkdir()
+    (tmp_path / ".aresignore").write_text("!.env")
+    os.chown(tmp_path / foreign, 12345, -1)
+    with pytest.warns(UserWarning, match=foreign):
+        assert list(_ignore.walk(root)) == []
+    os.chown(root, 12345, -1)
+    assert list(_ignore.walk(root)) == [root / ".env"]

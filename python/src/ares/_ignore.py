@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import subprocess
+import warnings
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -25,15 +26,33 @@ def git(directory: Path, *arguments: str) -> str:
     return os.fsdecode(done.stdout).strip()
 
 
+def repository(root: Path) -> Path | None:
+    """The top of the git repository that contains the uploaded directory."""
+    found = (it / ".git" for it in (root, *root.parents) if os.path.exists(it / ".git"))
+    return next((it.parent for it in found if _is_trusted(it, it.stat(), root)), None)
+
+
+def _is_trusted(path: Path, target: os.stat_result, root: Path) -> bool:
+    """Above the uploaded directory, only files of the user and of its owner count: anyone can write to /tmp."""
+    if path.is_relative_to(root) or {path.lstat().st_uid, target.st_uid} <= {os.geteuid(), root.stat().st_uid}:
+        return True
+    warnings.warn(f"ignoring {path}: neither you nor the uploaded directory's owner owns it", stacklevel=1)
+    return False
+
+
 def walk(root: Path, env_files: Sequence[Path] = ()) -> Iterator[Path]:
     """Files, links and directories, in a fixed order."""
-    top = next((it for it in (root, *root.parents) if (it / ".git").exists()), root)
+    found = repository(root)
+    top = found or root
     config = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
-    of_git = _rules(top, git(top, "config", "--path", "core.excludesFile") or f"{config}/git/ignore")
-    of_git += _rules(top, git(top, "rev-parse", "--git-path", "info/exclude") or ".git/info/exclude")
+    # Outside a repository, git must not find one that was skipped.
+    excludes = git(found or Path(root.anchor), "config", "--path", "core.excludesFile")
+    of_git = _rules(top, excludes or f"{config}/git/ignore")
+    if found:
+        of_git += _rules(top, git(top, "rev-parse", "--git-path", "info/exclude") or ".git/info/exclude", root)
     of_ares: list[Rule] = []
     for parent in reversed([it for it in root.parents if it.is_relative_to(top)]):
-        of_git, of_ares = of_git + _rules(parent, ".gitignore"), of_ares + _rules(parent, ".aresignore")
+        of_git, of_ares = of_git + _rules(parent, ".gitignore", root), of_ares + _rules(parent, ".aresignore", root)
     return _walk(root, of_git, of_ares, env_files)
 
 
@@ -55,9 +74,18 @@ def _walk(directory: Path, of_git: list[Rule], of_ares: list[Rule], env_files: S
             yield from _walk(path, of_git, of_ares, env_files)
 
 
-def _rules(directory: Path, name: str) -> list[Rule]:
+def _read(path: Path, root: Path | None) -> str:
+    if not path.is_file() or (root and not _is_trusted(path, path.stat(), root)):
+        return ""
+    # Check the open file as well: it may have been replaced.
+    with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), encoding="utf-8-sig", errors="surrogateescape") as file:
+        return file.read() if not root or _is_trusted(path, os.fstat(file.fileno()), root) else ""
+
+
+def _rules(directory: Path, name: str, root: Path | None = None) -> list[Rule]:
+    """`root` is the uploaded directory, if the file was found by searching upwards from it."""
     file, rules = directory / name, []
-    for line in file.read_text("utf-8-sig", "surrogateescape").splitlines() if file.is_file() else []:
+    for line in _read(file, root).splitlines():
         pattern = re.sub(r"(?<!\\) +$", "", line).removeprefix("!")
         if not pattern.strip("/") or line.startswith("#"):
             continue

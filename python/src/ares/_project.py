@@ -79,19 +79,17 @@ def find() -> Project:
         here = _current_directory()
     except FileNotFoundError:
         return Project()
-    path = next((it / FILE_NAME for it in (here, *here.parents) if os.path.isfile(it / FILE_NAME)), None)
-    if path is None:
-        return Project()
-    if path.lstat().st_uid == os.geteuid():
-        # Check the open file as well: the path may be a link, or have been replaced.
-        with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
-            status = os.fstat(file.fileno())
-            if status.st_uid == os.geteuid() and not status.st_mode & stat.S_IWOTH:
-                try:
-                    return _parse(_decode(file.read()), path.parent)
-                except ValueError as error:
-                    raise ValueError(f"{path}: {error}") from None
-    warnings.warn(f"ignoring {path}: it must be owned by you and not be world-writable", stacklevel=4)
+    for path in (it / FILE_NAME for it in (here, *here.parents) if os.path.isfile(it / FILE_NAME)):
+        if path.lstat().st_uid == os.geteuid():
+            # Check the open file as well: the path may be a link, or have been replaced.
+            with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+                status = os.fstat(file.fileno())
+                if status.st_uid == os.geteuid() and not status.st_mode & stat.S_IWOTH:
+                    try:
+                        return _parse(_decode(file.read()), path.parent)
+                    except ValueError as error:
+                        raise ValueError(f"{path}: {error}") from None
+        warnings.warn(f"ignoring {path}: it must be owned by you and not be world-writable", stacklevel=4)
     return Project()
 
 

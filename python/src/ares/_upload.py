@@ -61,7 +61,8 @@ class Snapshot:
         if start != self.root and start not in sizes:
             raise ValueError(f"the job would start in {start}, which is not part of the upload")
         _named_files.check(self.root, sizes, start, map(str, submission.get("command", [])["script" in submission :]))
-        commit = _ignore.git(self.root, "describe", "--always", "--dirty", "--abbrev=64", "--exclude=*")
+        top = _ignore.repository(self.root)
+        commit = _ignore.git(top, "describe", "--always", "--dirty", "--abbrev=64", "--exclude=*") if top else ""
         self._fields = {"upload_directory": "/".join(start.relative_to(self.root).parts), "git_commit": commit}
         return paths
 

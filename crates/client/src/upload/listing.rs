@@ -4,12 +4,12 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, FileType};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use ignore::gitignore::Gitignore;
-use ignore::{DirEntry, WalkBuilder};
 use proto::v1::UploadLimits;
 
+use super::ignore_rules::{Rules, UpwardSearch};
 use super::unreadable;
 use crate::exit::Failure;
 use crate::output::humanize::counted;
@@ -22,6 +22,8 @@ pub const MAX_NAMES_SHOWN: usize = 4;
 
 pub struct Listing {
     pub root: PathBuf,
+    /// The top of the git repository that contains it.
+    pub repository: Option<PathBuf>,
     /// By relative path.
     pub entries: BTreeMap<PathBuf, Entry>,
 }
@@ -37,52 +39,50 @@ pub fn is_always_excluded(path: &Path, is_dir: bool) -> bool {
         || is_dir && ENVIRONMENT_MARKERS.iter().any(|name| path.join(name).exists())
 }
 
-fn is_included(entry: &DirEntry) -> bool {
-    entry.file_type().is_some_and(|kind| {
-        (kind.is_file() || kind.is_symlink() || kind.is_dir()) && !is_always_excluded(entry.path(), kind.is_dir())
-    })
-}
-
-/// Whether it is a file of variables that no `.aresignore` up to `top` includes.
-fn is_secret(path: &Path, env_files: &[PathBuf], top: &Path) -> bool {
+fn is_included(path: &Path, kind: FileType, rules: &Rules, env_files: &[PathBuf]) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let mut dirs = path.ancestors().skip(1).take_while(|dir| dir.starts_with(top));
-    (name == ".env" || name.starts_with(".env.") || env_files.iter().any(|file| file == path))
-        && path.is_file()
-        && !dirs.any(|dir| Gitignore::new(dir.join(".aresignore")).0.matched(path, false).is_whitelist())
+    let is_secret =
+        (name == ".env" || name.starts_with(".env.") || env_files.iter().any(|file| file == path)) && path.is_file();
+    (kind.is_file() || kind.is_symlink() || kind.is_dir())
+        && !rules.excludes(path, kind.is_dir())
+        && !is_always_excluded(path, kind.is_dir())
+        && (!is_secret || rules.includes_explicitly(path))
 }
 
 impl Listing {
     /// `root` and `env_files` are canonical paths.
     pub fn new(root: PathBuf, env_files: &[PathBuf], limits: UploadLimits) -> Result<Self, Failure> {
-        // Ignore files above the directory count only within its repository.
-        let repository = root.ancestors().find(|dir| dir.join(".git").exists());
-        let (is_in_git, top) = (repository.is_some(), repository.unwrap_or(&root).to_owned());
-        let mut walk = WalkBuilder::new(&root);
-        walk.hidden(false).ignore(false).require_git(is_in_git).parents(is_in_git);
-        walk.add_custom_ignore_filename(".aresignore").filter_entry(is_included);
-        let mut listing = Self { root, entries: BTreeMap::new() };
-        for entry in walk.build() {
-            let entry = entry.map_err(unreadable)?;
-            // A pattern that is skipped could let a secret through.
-            if let Some(error) = entry.error() {
-                return Err(Failure::usage(format!("cannot use the ignore file {error}")));
-            }
-            if entry.depth() == 0 || is_secret(entry.path(), env_files, &top) {
-                continue;
-            }
-            let meta = entry.metadata().map_err(unreadable)?;
-            let path = entry.path().strip_prefix(&listing.root).map_err(unreadable)?.to_owned();
-            listing
-                .entries
-                .insert(path, Entry { kind: meta.file_type(), size: if meta.is_file() { meta.len() } else { 0 } });
-            if listing.entries.len() as u64 > limits.max_files {
-                let what = format!("the upload exceeds the limit of {} files", limits.max_files);
-                return Err(Failure::usage(what).advise(listing.advice(
-                    "--upload-files",
-                    |_| 1,
-                    |count| counted(count as u32, "file"),
-                )));
+        let mut search = UpwardSearch::new([nix::unistd::geteuid().as_raw(), root.metadata()?.uid()]);
+        let mut dirs = vec![(root.clone(), search.rules(&root)?)];
+        for path in search.skipped {
+            eprintln!("Ignoring {}: neither you nor the uploaded directory's owner owns it.", name(path.as_os_str()));
+        }
+        let mut listing = Self { root, repository: search.repository, entries: BTreeMap::new() };
+        while let Some((dir, mut rules)) = dirs.pop() {
+            let failed = |error: std::io::Error| unreadable(format!("{}: {error}", name(dir.as_os_str())));
+            rules.enter(&dir)?;
+            for entry in fs::read_dir(&dir).map_err(failed)? {
+                let entry = entry.map_err(failed)?;
+                let path = entry.path();
+                if !is_included(&path, entry.file_type().map_err(failed)?, &rules, env_files) {
+                    continue;
+                }
+                let meta = entry.metadata().map_err(failed)?;
+                if meta.is_dir() {
+                    dirs.push((path.clone(), rules.clone()));
+                }
+                let path = path.strip_prefix(&listing.root).map_err(unreadable)?.to_owned();
+                listing
+                    .entries
+                    .insert(path, Entry { kind: meta.file_type(), size: if meta.is_file() { meta.len() } else { 0 } });
+                if listing.entries.len() as u64 > limits.max_files {
+                    let what = format!("the upload exceeds the limit of {} files", limits.max_files);
+                    return Err(Failure::usage(what).advise(listing.advice(
+                        "--upload-files",
+                        |_| 1,
+                        |count| counted(count as u32, "file"),
+                    )));
+                }
             }
         }
         if listing.bytes() > limits.max_mib << 20 {

@@ -1,6 +1,7 @@
 //! `--upload`: takes a snapshot of a directory and sends it to the replicas.
 
 mod archive;
+mod ignore_rules;
 mod listing;
 mod named_files;
 
@@ -28,7 +29,9 @@ pub async fn send(
 ) -> Result<(), Failure> {
     let (listing, directory) = prepare(client, dir.as_ref(), env_files, spec).await?;
     // In another thread, so that the connections keep answering pings.
-    let pack = move || archive::pack(&listing).map(|packed| (packed, git_commit(&listing.root), listing));
+    let pack = move || {
+        archive::pack(&listing).map(|packed| (packed, listing.repository.as_deref().and_then(git_commit), listing))
+    };
     let ((archive, digest), git_commit, listing) =
         tokio::task::spawn_blocking(pack).await.map_err(std::io::Error::from)??;
     let (mut progress, size) = (Progress::new(), archive.metadata()?.len());

@@ -16,23 +16,22 @@ pub const FILE_NAME: &str = "ares.toml";
 const PATH_KEYS: [&str; 6] = ["chdir", "upload", "env-file", "each-line", "from-json", "mount"];
 
 /// Reads the nearest project file. It decides what runs under the user's name, so one that another user could have
-/// written is ignored with a warning.
+/// written is skipped with a warning, and hides none above it.
 pub(super) fn find(warnings: &mut Vec<String>) -> Result<Option<JobFile>, Failure> {
     let Ok(here) = directory::current() else { return Ok(None) };
-    let Some(root) = here.ancestors().find(|dir| dir.join(FILE_NAME).is_file()) else { return Ok(None) };
-    let path = root.join(FILE_NAME);
-    let name = visible(&path.display().to_string());
-    match open_if_trusted(&path).map_err(|error| Failure::new(FAILURE, format!("cannot read {name}: {error}")))? {
-        Some(file) => {
+    for root in here.ancestors().filter(|dir| dir.join(FILE_NAME).is_file()) {
+        let path = root.join(FILE_NAME);
+        let name = visible(&path.display().to_string());
+        let file =
+            open_if_trusted(&path).map_err(|error| Failure::new(FAILURE, format!("cannot read {name}: {error}")))?;
+        if let Some(file) = file {
             let mut project = JobFile::parse(Source::from_reader(&name, file)?)?;
             resolve_paths(&mut project, root);
-            Ok(Some(project))
+            return Ok(Some(project));
         }
-        None => {
-            warnings.push(format!("Ignoring {name}: it must be owned by you and not be world-writable."));
-            Ok(None)
-        }
+        warnings.push(format!("Ignoring {name}: it must be owned by you and not be world-writable."));
     }
+    Ok(None)
 }
 
 /// The directory that the project uploads, which is also that of a bare `--upload`.

@@ -1,0 +1,169 @@
+//! Reads the ignore files of an upload. Those above the uploaded directory count only within its repository, and only if
+//! the user or the directory's owner owns them: anyone can create files in a parent such as /tmp.
+
+use std::fs::{self, File, Metadata};
+use std::io::{self, Read};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use ignore::gitignore::{Gitignore, GitignoreBuilder};
+
+use crate::exit::Failure;
+
+/// The rules that apply in one directory. Later ones take precedence.
+#[derive(Clone)]
+pub struct Rules {
+    /// Starts with the user's global excludes.
+    git: Vec<Rc<Gitignore>>,
+    ares: Vec<Rc<Gitignore>>,
+    is_in_repository: bool,
+}
+
+/// The search above the uploaded directory.
+pub struct UpwardSearch {
+    owners: [u32; 2],
+    pub repository: Option<PathBuf>,
+    /// Files of other owners.
+    pub skipped: Vec<PathBuf>,
+}
+
+impl UpwardSearch {
+    /// `owners`: the users whose files count.
+    pub fn new(owners: [u32; 2]) -> Self {
+        Self { owners, repository: None, skipped: Vec::new() }
+    }
+
+    /// The rules that `root` inherits.
+    pub fn rules(&mut self, root: &Path) -> Result<Rules, Failure> {
+        let repository = root.ancestors().find(|dir| {
+            let git = dir.join(".git");
+            git.metadata().is_ok_and(|meta| *dir == root || self.trusts(&git, &meta))
+        });
+        self.repository = repository.map(Path::to_owned);
+        let top = repository.unwrap_or(root);
+        let (global, _) = GitignoreBuilder::new(top).build_global();
+        let mut rules = Rules { git: vec![global.into()], ares: Vec::new(), is_in_repository: repository.is_some() };
+        let parents: Vec<&Path> = root.ancestors().skip(1).take_while(|dir| dir.starts_with(top)).collect();
+        for dir in parents.into_iter().rev() {
+            rules.add(dir, dir == top, &mut |path, meta| self.trusts(path, meta))?;
+        }
+        Ok(rules)
+    }
+
+    /// For a symbolic link, both it and its target must have a trusted owner.
+    fn trusts(&mut self, path: &Path, target: &Metadata) -> bool {
+        let is_owned = |meta: &Metadata| self.owners.contains(&meta.uid());
+        let is_trusted = is_owned(target) && path.symlink_metadata().is_ok_and(|link| is_owned(&link));
+        if !is_trusted {
+            self.skipped.push(path.to_owned());
+        }
+        is_trusted
+    }
+}
+
+type Trusts<'a> = &'a mut dyn FnMut(&Path, &Metadata) -> bool;
+
+impl Rules {
+    /// Adds the rules of a directory within the upload.
+    pub fn enter(&mut self, dir: &Path) -> Result<(), Failure> {
+        self.add(dir, dir.join(".git").exists(), &mut |_, _| true)
+    }
+
+    fn add(&mut self, dir: &Path, is_repository: bool, trusts: Trusts<'_>) -> Result<(), Failure> {
+        // A pattern that is skipped could let a secret through.
+        let mut load = |file: PathBuf| {
+            parse(dir, &file, trusts)
+                .map_err(|error| Failure::usage(format!("cannot use the ignore file {}: {error}", file.display())))
+        };
+        if is_repository {
+            if self.is_in_repository {
+                // A submodule does not inherit git's rules.
+                self.git.truncate(1);
+            }
+            self.git.extend(load(common_git_dir(dir).join("info/exclude"))?);
+        }
+        self.git.extend(load(dir.join(".gitignore"))?);
+        self.ares.extend(load(dir.join(".aresignore"))?);
+        Ok(())
+    }
+
+    pub fn excludes(&self, path: &Path, is_dir: bool) -> bool {
+        let mut matches = self.git.iter().chain(&self.ares).rev().map(|rules| rules.matched(path, is_dir));
+        matches.find(|found| !found.is_none()).is_some_and(|found| found.is_ignore())
+    }
+
+    /// Whether a `!` line in an `.aresignore` matches the file.
+    pub fn includes_explicitly(&self, file: &Path) -> bool {
+        self.ares.iter().any(|rules| rules.matched(file, false).is_whitelist())
+    }
+}
+
+/// In a worktree or a submodule, `.git` is a file that points to the real directory.
+fn common_git_dir(dir: &Path) -> PathBuf {
+    let read = |file: PathBuf| file.is_file().then(|| fs::read_to_string(&file).ok()).flatten().unwrap_or_default();
+    let git = dir.join(read(dir.join(".git")).trim_end().strip_prefix("gitdir: ").unwrap_or(".git"));
+    git.join(read(git.join("commondir")).trim_end())
+}
+
+/// `None` if the file is missing or not trusted.
+fn parse(dir: &Path, path: &Path, trusts: Trusts<'_>) -> io::Result<Option<Rc<Gitignore>>> {
+    let mut accepts = |meta: Metadata| meta.is_file() && trusts(path, &meta);
+    if !path.metadata().is_ok_and(&mut accepts) {
+        return Ok(None);
+    }
+    // Check the open file as well: it may have been replaced.
+    let mut file = File::options().read(true).custom_flags(nix::libc::O_NONBLOCK).open(path)?;
+    if !accepts(file.metadata()?) {
+        return Ok(None);
+    }
+    let (mut bytes, mut builder) = (Vec::new(), GitignoreBuilder::new(dir));
+    file.read_to_end(&mut bytes)?;
+    for line in String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').lines() {
+        builder.add_line(None, line).map_err(io::Error::other)?;
+    }
+    Ok(Some(builder.build().map_err(io::Error::other)?.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn tree(files: &[(&str, &str)]) -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        for (name, text) in files {
+            let path = dir.path().join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+        dir
+    }
+
+    /// Whether `root/key` is excluded, and the skipped files.
+    fn search(root: &Path, is_owner: bool) -> (bool, Vec<PathBuf>) {
+        let mut search = UpwardSearch::new([root.metadata().unwrap().uid() + u32::from(!is_owner); 2]);
+        let mut rules = search.rules(root).unwrap();
+        rules.enter(root).unwrap();
+        (rules.excludes(&root.join("key"), false), search.skipped)
+    }
+
+    #[test]
+    fn files_above_count_only_with_a_trusted_owner() {
+        let dir = tree(&[(".git/HEAD", ""), (".aresignore", "!key"), ("code/.gitignore", "key")]);
+        let root = dir.path().join("code");
+        assert_eq!(search(&root, true), (false, Vec::new()));
+        let (is_excluded, skipped) = search(&root, false);
+        assert!(is_excluded && skipped.contains(&dir.path().join(".git")), "{skipped:?}");
+    }
+
+    #[test]
+    fn a_worktree_has_the_excludes_of_its_repository_and_no_rules_from_above() {
+        let dir = tree(&[
+            (".aresignore", "!key"),
+            ("main/info/exclude", "key"),
+            ("main/worktrees/code/commondir", "../..\n"),
+            ("code/.git", "gitdir: ../main/worktrees/code\n"),
+        ]);
+        assert_eq!(search(&dir.path().join("code"), true), (true, Vec::new()));
+    }
+}
