@@ -13,6 +13,7 @@ pub mod rocm;
 pub mod script;
 pub mod signal_notice;
 pub mod slurm_env;
+pub mod stall_pattern;
 pub mod steps;
 pub mod sweep_item;
 pub mod task_log;

@@ -61,6 +61,8 @@ class Fields(TypedDict, total=False):
     return_after_ms: int
     script: str
     signal_scope: str
+    stall_file: str
+    stall_pattern: str
     stall_startup_ms: int
     stall_timeout_ms: int
     tenant: str

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use job_runtime::output_pattern::{PATTERN_LETTERS, expand_pattern};
+use job_runtime::stall_pattern::LineMatcher;
 use proto::{reason, umask, v1};
 use statemachine::apply::{MAX_GANG_NODES, MAX_GPU_TYPES, MAX_RANKS_PER_NODE, MAX_RETRIES, MAX_SIGNAL};
 use statemachine::command::{SubmitJob, default_retry};
@@ -11,7 +13,7 @@ use statemachine::record::{Array, Counts, FederationPolicy, Job, ShareRequest, S
 use statemachine::settings::LEVEL_1_LEASE_TTL_MS;
 use statemachine::spec::{
     After, AfterKind, Body, Container, JobOptions, JobSpec, MAX_NICE, Mount, Retry, Shape, SignalScope, StallLimits,
-    Warning,
+    StatedProgress, Warning,
 };
 use statemachine::{JobId, State};
 use tonic::Status;
@@ -74,6 +76,8 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
         no_rank_variables,
         signal_scope,
         batch_signal,
+        stall_pattern,
+        stall_file,
         auto_rank_variables,
         terminal,
         warning,
@@ -156,6 +160,10 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
     if spec.stall().has_timeout() {
         spec.shape.machines.get_or_insert_default().activity_reports = true;
     }
+    let progress = read_progress(stall_pattern, stall_file, &mut fields);
+    if progress.is_some() {
+        spec.shape.machines.get_or_insert_default().stated_progress = true;
+    }
     fields.done(SubmitJob {
         tenant: non_empty(tenant, "default"),
         queue: non_empty(queue, "default"),
@@ -171,6 +179,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
             no_rank_variables,
             signal_scope,
             batch_signal,
+            progress,
             auto_rank_variables,
             container,
             terminal,
@@ -472,6 +481,8 @@ fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>) -> v1::Jo
             no_rank_variables: body.no_rank_variables,
             signal_scope: signal_scope(body),
             batch_signal: body.batch_signal,
+            stall_pattern: body.stall_pattern().to_owned(),
+            stall_file: body.stall_file().to_owned(),
             auto_rank_variables: body.auto_rank_variables,
             mounts: mounts(&body.container),
             workdir: body.container.workdir.clone(),
@@ -520,6 +531,22 @@ fn names(env: &BTreeMap<String, String>) -> HashMap<String, String> {
 pub(super) fn warning(body: &Body) -> Option<v1::Warning> {
     let Warning { signal, before_ms } = body.warning;
     (signal > 0).then(|| v1::Warning { signal: u32::from(signal), before_ms })
+}
+
+fn read_progress(pattern: String, file: String, fields: &mut FieldErrors) -> Option<Box<StatedProgress>> {
+    const MAX_PATH_BYTES: usize = 1_024;
+    if pattern.is_empty() && file.is_empty() {
+        return None;
+    }
+    if let Err(error) = LineMatcher::new(&pattern) {
+        fields.refuse("body.stall_pattern", error.to_string());
+    }
+    if file.len() > MAX_PATH_BYTES || file.contains('\0') {
+        fields.refuse("body.stall_file", format!("must be a path of at most {MAX_PATH_BYTES} bytes"));
+    } else if let Err(unknown) = expand_pattern(&file, |letter| PATTERN_LETTERS.contains(letter).then(String::new)) {
+        fields.refuse("body.stall_file", format!("unknown placeholder {unknown:?}; write %% for a percent sign"));
+    }
+    Some(Box::new(StatedProgress { pattern, file }))
 }
 
 fn read_signal_scope(name: &str, fields: &mut FieldErrors) -> SignalScope {

@@ -179,6 +179,8 @@ pub const FIELDS: &[Field] = &[
     Field { number: 150, of: "AttemptRow", name: "gpu_milli", level: 4 },
     Field { number: 151, of: "RemoteAttempt", name: "gpu_milli", level: 4 },
     Field { number: 152, of: "Totals", name: "refunded_ms", level: 4 },
+    Field { number: 153, of: "Body", name: "progress", level: 4 },
+    Field { number: 154, of: "Selector", name: "stated_progress", level: 4 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

@@ -145,6 +145,7 @@ impl Selector {
             containers: false,
             uploads: false,
             activity_reports: false,
+            stated_progress: false,
             gpu_share: None,
             ..self.clone()
         }
@@ -172,6 +173,9 @@ impl Selector {
         }
         if self.activity_reports && node.has_old_agent() {
             return Some("its agent is too old for a job with a stall timeout");
+        }
+        if self.stated_progress && (node.has_old_agent() || node.version == "0.3.0") {
+            return Some("its agent is too old for --stall-pattern and --stall-file");
         }
         if self.uploads && node.has_old_agent() {
             return Some("its agent is too old for a job with an upload");
@@ -246,6 +250,7 @@ impl fmt::Display for Selector {
         told.extend(sizes.values().flatten().map(|gb| format!("--gpu-type *-{gb}gb")));
         told.extend(self.containers.then(|| "--image".to_owned()));
         told.extend(self.activity_reports.then(|| "--stall-timeout (agent 0.3.0 or later)".to_owned()));
+        told.extend(self.stated_progress.then(|| "--stall-pattern or --stall-file (agent 0.4.0 or later)".to_owned()));
         told.extend(self.uploads.then(|| "--upload (agent 0.3.0 or later)".to_owned()));
         told.extend(self.gpu_share.map(|request| format!("{} (agent 0.3.0 or later)", request.size)));
         f.write_str(&told.join(" "))
@@ -284,6 +289,7 @@ mod tests {
             devices: [("fpga".to_owned(), 2), ("tpu".to_owned(), 1)].into(),
             containers: true,
             activity_reports: false,
+            stated_progress: false,
             uploads: false,
             things: ["program train".into()].into(),
             gpu_memory: GpuMemory::default(),

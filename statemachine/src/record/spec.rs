@@ -341,6 +341,15 @@ pub struct Body {
     /// Like `no_rank_variables`, but only in an attempt with a single rank.
     #[serde(with = "Extension::<145>")]
     pub auto_rank_variables: bool,
+    #[serde(with = "Extension::<153>")]
+    pub progress: Option<Box<StatedProgress>>,
+}
+
+/// `--stall-pattern` and `--stall-file`, one of which may be empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StatedProgress {
+    pub pattern: String,
+    pub file: String,
 }
 
 /// Which processes of a rank get its stop and warning signals.
@@ -362,12 +371,21 @@ pub struct Warning {
 }
 
 impl Body {
+    pub fn stall_pattern(&self) -> &str {
+        self.progress.as_ref().map_or("", |progress| &progress.pattern)
+    }
+
+    pub fn stall_file(&self) -> &str {
+        self.progress.as_ref().map_or("", |progress| &progress.file)
+    }
+
     /// Bytes of user text, which the limits count.
     pub fn size(&self) -> usize {
         self.cwd.len()
             + self.argv.iter().map(String::len).sum::<usize>()
             + bytes_of(&self.env)
             + self.container.size()
+            + self.progress.as_ref().map_or(0, |it| it.pattern.len() + it.file.len())
             + self.upload.as_ref().map_or(0, |it| it.digest.len() + it.directory.len() + it.git_commit.len())
             + self.attached.as_ref().map_or(0, |attached| attached.size())
     }

@@ -320,6 +320,8 @@ fn records_are_encoded_as_they_were() {
     }
     golden.record("body.batch_signal", &Body { batch_signal: true, ..body() });
     golden.record("body.auto_rank_variables", &Body { auto_rank_variables: true, ..body() });
+    let progress = crate::spec::StatedProgress { pattern: "^step".into(), file: "train.log".into() };
+    golden.record("body.progress", &Body { progress: Some(Box::new(progress)), ..body() });
     golden.check();
 }
 

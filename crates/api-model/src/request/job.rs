@@ -230,6 +230,12 @@ pub struct JobRequest {
     #[schemars(range(max = MAX_DURATION_MS))]
     #[schemars(description = "Run time before which the stall timeout ends no attempt; the default is in /v1/policy")]
     pub stall_startup: Input<u64>,
+    /// For the stall timeout, count only lines that match this regular expression, such as '^step'
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "REGEX", help_heading = TIME)]
+    pub stall_pattern: String,
+    /// For the stall timeout, count changes of this file or directory instead of output; %j is the job ID
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "PATH", help_heading = TIME)]
+    pub stall_file: String,
     /// Signal that asks the job to save its work when it is preempted or requeued, such as USR1 [default: TERM]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "SIGNAL", help_heading = TIME)]
     #[schemars(range(max = 31))]
@@ -541,6 +547,8 @@ impl JobRequest {
             kill_grace,
             stall_timeout,
             stall_startup,
+            stall_pattern,
+            stall_file,
             checkpoint_signal,
             signal,
             signal_scope,
@@ -651,6 +659,8 @@ impl JobRequest {
             auto_rank_variables: rank_variables == RankVariables::Auto,
             signal_scope: if signal_scope == "auto" { String::new() } else { signal_scope },
             batch_signal: warning.is_some_and(|warning| warning.batch),
+            stall_pattern,
+            stall_file,
             warning: warning.map(v1::Warning::from),
             mounts: mount.into_iter().map(|mount| mount.value().into()).collect(),
             workdir,

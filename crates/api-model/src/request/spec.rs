@@ -85,6 +85,8 @@ impl Flags {
             no_rank_variables,
             signal_scope,
             batch_signal,
+            stall_pattern,
+            stall_file,
             auto_rank_variables,
             mounts,
             workdir,
@@ -146,6 +148,8 @@ impl Flags {
         flags.text_if(!has_default_grace, "--kill-grace", spelled(kill_grace_ms));
         flags.text_if(stall_timeout_ms > 0, "--stall-timeout", spelled(stall_timeout_ms));
         flags.text_if(stall_startup_ms > 0, "--stall-startup", spelled(stall_startup_ms));
+        flags.text("--stall-pattern", stall_pattern);
+        flags.text("--stall-file", stall_file);
         flags.push_if(checkpoint_signal > 0, "--checkpoint-signal", FlagValue::Signal(checkpoint_signal));
         flags.0.extend(warning.map(|warning| ("--signal", FlagValue::Warning { warning, batch: batch_signal })));
         flags.text("--signal-scope", signal_scope);
@@ -228,6 +232,8 @@ pub fn level_requirements(spec: &v1::JobSpec) -> Vec<LevelRequirement> {
     let v1::Abroad { clusters, region, .. } = spec.abroad.as_ref().unwrap_or(&empty.2);
     let federated = "a job in another cluster";
     [
+        (4, "--stall-pattern", "stall_pattern", !body.stall_pattern.is_empty()),
+        (4, "--stall-file", "stall_file", !body.stall_file.is_empty()),
         (4, "--signal-scope", "signal_scope", !body.signal_scope.is_empty()),
         (4, "--signal B:", "warning", body.batch_signal),
         (4, "--rank-variables auto", "auto_rank_variables", body.auto_rank_variables),
@@ -308,6 +314,8 @@ pub const FIELD_FLAGS: &[(&str, &str)] = &[
     ("kill_grace_ms", "--kill-grace"),
     ("stall_timeout_ms", "--stall-timeout"),
     ("stall_startup_ms", "--stall-startup"),
+    ("stall_pattern", "--stall-pattern"),
+    ("stall_file", "--stall-file"),
     ("retry.max", "--retries"),
     ("retry.on_exit", "--retry-on"),
     ("retry.initial_ms", "--retry-initial"),

@@ -84,6 +84,10 @@ pub struct Job {
     pub stall_timeout_ms: Option<u64>,
     /// Run time before which the stall timeout ends no attempt; null is the site's default.
     pub stall_startup_ms: Option<u64>,
+    /// Only lines that match this regular expression reset the stall timeout.
+    pub stall_pattern: Option<String>,
+    /// Changes of this file reset the stall timeout.
+    pub stall_file: Option<String>,
     /// Its last output or checkpoint, while it is flagged as stalled.
     pub stalled_since: Option<Timestamp>,
     /// Signal that asks a preempted attempt to save its work; null means SIGTERM.
@@ -293,6 +297,8 @@ impl Job {
             no_rank_variables,
             signal_scope,
             batch_signal,
+            stall_pattern,
+            stall_file,
             auto_rank_variables,
             attached,
             mounts,
@@ -333,6 +339,8 @@ impl Job {
             checkpoint_signal: non_zero(checkpoint_signal),
             stall_timeout_ms: non_zero(stall_timeout_ms),
             stall_startup_ms: non_zero(stall_startup_ms),
+            stall_pattern: non_empty(&stall_pattern),
+            stall_file: non_empty(&stall_file),
             stalled_since: Timestamp::optional(job.stalled_since_unix_ms),
             reservation: non_empty(&reservation),
             begin: Timestamp::optional(begin_unix_ms),

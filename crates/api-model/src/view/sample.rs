@@ -48,6 +48,8 @@ pub fn spec() -> v1::JobSpec {
             auto_rank_variables: false,
             signal_scope: "first".into(),
             batch_signal: true,
+            stall_pattern: "^step".into(),
+            stall_file: "train.log".into(),
             attached: Some(v1::Attached {
                 script: "#!/bin/sh\n".into(),
                 items: "a\nb".into(),

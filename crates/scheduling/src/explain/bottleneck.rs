@@ -33,6 +33,7 @@ pub(crate) fn bottleneck(machines: &Machines<'_>, cache: &mut Cache, shape: &Sha
     let own = own.map(|selector| Selector {
         containers: selector.containers,
         activity_reports: selector.activity_reports,
+        stated_progress: selector.stated_progress,
         uploads: selector.uploads,
         gpu_share: selector.gpu_share,
         ..selector.user_specified()

@@ -50,6 +50,7 @@ pub(crate) fn wider(shape: &Shape) -> Vec<(String, Option<Box<Selector>>)> {
         devices: selector.devices.clone(),
         containers: selector.containers,
         activity_reports: selector.activity_reports,
+        stated_progress: selector.stated_progress,
         uploads: selector.uploads,
         gpu_share: selector.gpu_share,
         things: selector.things.clone(),

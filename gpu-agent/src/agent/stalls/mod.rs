@@ -105,5 +105,6 @@ fn summarize(ranks: &[TrackedRank], now: u64) -> Option<PartActivity> {
         active_seconds: busiest.activity.seconds,
         longest_pause_ms: busiest.activity.longest_pause_ms,
         stacks_dumped: false,
+        output_silent_ms: None,
     })
 }

@@ -220,6 +220,8 @@ fn body_of(state: &State, id: JobId) -> Option<v1::JobBody> {
         no_rank_variables: body.no_rank_variables,
         signal_scope: spec::signal_scope(body),
         batch_signal: body.batch_signal,
+        stall_pattern: body.stall_pattern().to_owned(),
+        stall_file: body.stall_file().to_owned(),
         auto_rank_variables: body.auto_rank_variables,
         image: body.container.image.clone(),
         mounts: spec::mounts(&body.container),

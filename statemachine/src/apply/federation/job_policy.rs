@@ -47,7 +47,7 @@ fn wrong(abroad: &FederationPolicy, submit: &SubmitJob) -> Option<String> {
         (names_machines, "shape.nodelist"),
         (!submit.spec.reservation().is_empty(), "a reservation"),
         (submit.spec.no_requeue(), "no_requeue"),
-        (submit.spec.stall() != Default::default(), "a stall setting"),
+        (submit.spec.stall() != Default::default() || submit.body.progress.is_some(), "a stall setting"),
         (submit.body.terminal, "a terminal"),
         (submit.body.input, "piped input"),
     ];

@@ -40,6 +40,9 @@ pub struct Selector {
     /// Only nodes whose agent reports output activity, for a job with a stall timeout.
     #[serde(with = "Extension::<136>")]
     pub activity_reports: bool,
+    /// Only nodes whose agent supports `--stall-pattern` and `--stall-file`.
+    #[serde(with = "Extension::<154>")]
+    pub stated_progress: bool,
 }
 
 /// The memory that a job needs on each GPU. `gpu_memory` has the rules.

@@ -9,6 +9,7 @@ pub(super) fn records(golden: &mut Golden) {
     let limits = StallLimits { timeout_ms: 600_000, startup_ms: 70_000 };
     golden.record("options.stall", &JobOptions { stall: limits, ..JobOptions::default() });
     golden.record("selector.activity_reports", &Selector { activity_reports: true, ..Selector::default() });
+    golden.record("selector.stated_progress", &Selector { stated_progress: true, ..Selector::default() });
     let consumed = Consumption { stalled: true, ..Consumption::default() };
     golden.record("lease.stalled", &Lease { stalled_since_wall_ms: 300, consumed, ..lease(LeasePhase::Running) });
     golden.record("cause.stalled", &EndCause::Stalled);

@@ -237,7 +237,9 @@ fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
     line("Retries", &format!("{}, {} used", retry.map_or(0, |retry| retry.max), job.retries_used));
     let stall = [("timeout", stall_timeout_ms), ("startup allowance", stall_startup_ms)];
     let stall = stall.iter().filter(|(_, ms)| *ms > 0).map(|(name, ms)| format!("{name} {}", view::spelled(*ms)));
-    line("Stall", &stall.collect::<Vec<_>>().join(", "));
+    let stated = [("pattern", &body.stall_pattern), ("file", &body.stall_file)];
+    let stated = stated.iter().filter(|(_, text)| !text.is_empty()).map(|(name, text)| format!("{name} {text}"));
+    line("Stall", &stall.chain(stated).collect::<Vec<_>>().join(", "));
     line("Reserved", &reservation);
     line("Begin", &moment(begin_unix_ms));
     line("Deadline", &moment(deadline_unix_ms));
