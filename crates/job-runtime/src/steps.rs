@@ -24,6 +24,8 @@ pub fn gpu_variables(gpus: &[String], are_amds: bool) -> Vec<(String, String)> {
 
 /// In an attempt's work directory: unpacked images and other files that the agent removes when the attempt ends.
 pub const SCRATCH_DIR: &str = ".ares-steps";
+/// In that directory: a step could not unpack its image because the disk was full.
+pub const DISK_FULL_MARKER: &str = "disk-full";
 
 /// How long a caller has to come back. Then its step is ended.
 pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);

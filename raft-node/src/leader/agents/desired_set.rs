@@ -80,10 +80,11 @@ pub(super) fn desired_lease(
         limit_ms: spec.limit_ms,
         ttl_ms: lease.ttl_ms,
         // Agents up to 0.3.0 ignore `kill`, but use this value if they have not sent the stop signal yet.
-        kill_grace_ms: if kill { 0 } else { spec.kill_grace_ms },
+        kill_grace_ms: if kill { 0 } else { lease.grace_cap.map_or(spec.kill_grace_ms, |cap| cap.grace_ms) },
         go: lease.phase >= LeasePhase::Go,
         stop,
         kill,
+        inspect: state.meta.level >= 4,
         master_addr,
         master_port,
         job_name: name_inside(state, lease.task.job, job),
