@@ -92,7 +92,7 @@ class Testbed(Cluster):
         self.data = directory / "replica"
         self.victim, self.spare = NODES[1:]
         self.network = network.Network(NODES) if network.is_available() else None
-        self.containers = "off"
+        self.containers = "steps"
         self.fence_after = fence_after
 
     def start(self) -> None:

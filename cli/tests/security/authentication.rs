@@ -31,7 +31,9 @@ fn machines_join_a_secure_cluster_by_invitation() {
         run(ares(&[&["join", at, invitation, "--dir", &dir, "--"], &wrong[..]].concat())).refused(2, &[told]);
     }
     assert!(!cluster.path("gpus").exists(), "nothing was begun, and the invitation is as good as new");
-    cluster.machine("gpus", ares(&[&["join", at, invitation, "--dir", &dir, "--"], &FLAGS[..]].concat()));
+    std::fs::write(cluster.path("invitation"), format!("{invitation}\n")).expect("a file");
+    let from_file = format!("@{}", cluster.path("invitation").display());
+    cluster.machine("gpus", ares(&[&["join", at, from_file.as_str(), "--dir", &dir, "--"], &FLAGS[..]].concat()));
     works(&cluster);
 
     let second = cluster.path("second").display().to_string();

@@ -67,7 +67,7 @@ impl State {
     /// What the job's live attempt in a partner has used. The time limit bounds it, since the partner may be silent.
     pub(crate) fn live_remote_use(&self, job: &Job) -> Option<RemoteUse> {
         let live = job.loan()?.live.as_ref()?;
-        let limit_ms = if job.spec.limit_ms == 0 { u64::MAX } else { job.spec.limit_ms };
+        let limit_ms = if job.spec.limit_ms == 0 { u64::MAX } else { job.spec.counted_ms(self.meta.level) };
         let held_ms = self.meta.real_ms().saturating_sub(live.granted_ms).min(limit_ms);
         let times = live.granted_ms..live.granted_ms.saturating_add(held_ms);
         Some(RemoteUse { times, gpu_ms: gpu_ms(held_ms, live.granted_milli(&job.spec).into()) })
