@@ -2,6 +2,7 @@
 //!
 //! `discovery` reports the machine's hardware; it owns no lease and starts no process. `agent` joins the cluster, runs
 //! attempts and keeps their leases. `shim` is the small process behind each rank, which outlives the agent.
+//! `worker` is the short-lived process that handles a job's files with the job's uid.
 //! What the agent shares with the commands that run inside jobs is in the `job-runtime` crate.
 //!
 //! The shim never imports the agent. What both use is in `ipc`, `job`, `preflight` and `sys`, which import neither.
@@ -16,5 +17,6 @@ pub mod shim;
 pub mod sys;
 #[cfg(test)]
 mod testing;
+pub mod worker;
 
 pub use agent::{Error, ExitReason, Options, run};

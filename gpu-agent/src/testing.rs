@@ -33,3 +33,12 @@ pub fn command_with_default_signals(program: &str) -> Command {
     }
     command
 }
+
+/// Runs `work` in a thread with this uid, if the test runs as root.
+pub fn in_thread_of<T: Send>(uid: u32, work: impl FnOnce() -> T + Send) -> T {
+    let run = || {
+        crate::sys::credentials::Credentials { uid, gid: uid, groups: Vec::new() }.assume().unwrap();
+        work()
+    };
+    std::thread::scope(|scope| scope.spawn(run).join().unwrap())
+}

@@ -98,6 +98,9 @@ pub struct Spec {
     /// Its GPUs are AMD's, which have variables of their own.
     #[serde(default)]
     pub has_amd_gpus: bool,
+    /// The attempt was granted AMD GPUs.
+    #[serde(default)]
+    pub needs_kfd: bool,
     /// The container that the rank runs in.
     #[serde(default)]
     pub inside: Option<ContainerSpec>,
@@ -114,6 +117,9 @@ pub struct Spec {
     /// The warning goes only to the first process.
     #[serde(default)]
     pub batch_signal: bool,
+    /// Empty = none.
+    #[serde(default)]
+    pub stall_pattern: String,
     #[serde(default)]
     pub attached: Attachments,
 }
@@ -708,6 +714,7 @@ mod tests {
                 ..Limits::default()
             },
             has_amd_gpus: true,
+            needs_kfd: true,
             inside: Some(ContainerSpec {
                 holder: Pid { number: 7, start: 300 },
                 lock: "/l".into(),
@@ -721,6 +728,7 @@ mod tests {
             checkpoint_signal: 10,
             signal_scope: SignalScope::First,
             batch_signal: true,
+            stall_pattern: "^step".into(),
             attached: Attachments {
                 stdout: Some(Sink { path: "/out".into(), replaces: true }),
                 ..Attachments::default()

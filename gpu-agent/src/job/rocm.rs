@@ -10,7 +10,6 @@ use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
 
 use crate::ipc::record::{DeniedDevices, User};
-use crate::sys::credentials::as_user;
 
 /// Major number of /dev/dri.
 const DRM_MAJOR: u32 = 226;
@@ -19,10 +18,9 @@ pub const KFD: &str = "kfd";
 pub const KFD_PATH: &str = "/dev/kfd";
 
 /// Why the job's account (`None` = the agent's) cannot open this device. ROCm would find no GPU, and many programs would
-/// then run on the CPU.
+/// then run on the CPU. Call it with that account's credentials.
 pub fn access_error(device: &Path, user: Option<&User>) -> Option<String> {
-    let access = as_user(user, || accessat(CWD, device, Access::READ_OK | Access::WRITE_OK, AtFlags::EACCESS));
-    if access.ok()? != Err(Errno::ACCESS) {
+    if accessat(CWD, device, Access::READ_OK | Access::WRITE_OK, AtFlags::EACCESS) != Err(Errno::ACCESS) {
         return None;
     }
     let gid = device.metadata().ok()?.gid();
@@ -65,7 +63,7 @@ mod tests {
         };
         let error = |mode| {
             device.as_file().set_permissions(PermissionsExt::from_mode(mode)).unwrap();
-            access_error(device.path(), Some(&user))
+            crate::testing::in_thread_of(user.uid, || access_error(device.path(), Some(&user)))
         };
         assert_eq!(error(0o666), None);
         assert!(error(0o060).is_some_and(|error| error.starts_with("ann cannot open") && error.contains("group")));

@@ -5,11 +5,8 @@ use std::time::Duration;
 
 use rustix::fs::stat;
 use rustix::io::Errno;
-use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
-
-use crate::ipc::record::User;
 
 /// Threads that look at a time. All of them may wait for a file system that never answers.
 const MAX_THREADS: usize = 64;
@@ -53,17 +50,6 @@ pub async fn run_probe<T: Send + 'static>(
     }
 }
 
-/// Makes a single-threaded helper process the user's, for good. `None` = it is already. The user can then signal it, so
-/// the agent's own threads use [`crate::sys::credentials`].
-pub fn become_user(user: Option<&User>) -> rustix::io::Result<()> {
-    let Some(user) = user else { return Ok(()) };
-    let groups: Vec<Gid> = user.groups.iter().map(|gid| Gid::from_raw(*gid)).collect();
-    let (uid, gid) = (Uid::from_raw(user.uid), Gid::from_raw(user.gid));
-    set_thread_groups(&groups)?;
-    set_thread_res_gid(gid, gid, gid)?;
-    set_thread_res_uid(uid, uid, uid)
-}
-
 /// The outermost ancestor of `dir`, or `dir` itself, that this thread may not enter.
 pub fn first_inaccessible_dir(dir: &Path) -> Option<&Path> {
     let mut way: Vec<&Path> = dir.ancestors().collect();
@@ -80,8 +66,8 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
-    async fn a_user_is_barred_where_its_own_processes_would_be() {
+    #[test]
+    fn a_user_is_barred_where_its_own_processes_would_be() {
         if !geteuid().is_root() {
             eprintln!("SKIPPED: a_user_is_barred_where_its_own_processes_would_be: needs root");
             return;
@@ -90,17 +76,10 @@ mod tests {
         fs::set_permissions(root.path(), Permissions::from_mode(0o711)).unwrap();
         let (closed, dir) = (root.path().join("p"), root.path().join("p/data"));
         fs::create_dir_all(&dir).unwrap();
-        let (home, shell) = ("/".into(), "/bin/sh".into());
-        let user = User { name: "ann".into(), uid: 54_321, gid: 54_321, groups: vec![54_321], home, shell };
         for (mode, wanted) in [(0o700, Some(closed.clone())), (0o711, None)] {
             fs::set_permissions(&closed, Permissions::from_mode(mode)).unwrap();
-            let (user, dir) = (user.clone(), dir.clone());
-            let found = run_probe(Duration::from_secs(20), move || {
-                crate::sys::credentials::as_user(Some(&user), || first_inaccessible_dir(&dir).map(Path::to_owned))
-                    .unwrap()
-            });
-            assert_eq!(found.await.found().unwrap(), wanted, "{mode:o}");
-            assert!(geteuid().is_root(), "this thread keeps its rights");
+            let found = crate::testing::in_thread_of(54_321, || first_inaccessible_dir(&dir).map(Path::to_owned));
+            assert_eq!(found, wanted, "{mode:o}");
         }
     }
 

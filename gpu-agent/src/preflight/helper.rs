@@ -7,18 +7,18 @@ use std::os::unix::net;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use nix::sys::prctl;
 use nix::sys::signal::{SigHandler, Signal, signal};
 use nix::unistd::alarm;
 use proto::{Message, v1};
 use serde::{Deserialize, Serialize};
 
-use super::fs_probe::{become_user, first_inaccessible_dir};
+use super::fs_probe::first_inaccessible_dir;
 use super::mounts::mount_point;
 use super::requirements::{UnmetRequirement, first_unmet};
 use crate::ipc::record::User;
 use crate::job::ares_on_path::bin_dir;
 use crate::job::working_dir;
+use crate::sys::credentials::Credentials;
 
 /// How long one waits for its next question. Its fork counts only where tasks follow each other faster than this.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -68,9 +68,7 @@ impl PreflightRequest {
     }
 
     fn take_rights(&self) -> io::Result<()> {
-        become_user(self.user.as_ref())?;
-        // Its memory is the agent's, whatever fs.suid_dumpable lets the user read.
-        Ok(self.user.iter().try_for_each(|_| prctl::set_dumpable(false))?)
+        self.user.iter().try_for_each(|user| Credentials::from(user).assume())
     }
 
     fn answer(&self, mut to: impl Write) -> io::Result<()> {

@@ -26,17 +26,18 @@ use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabiliti
 
 use super::deadline_watchdog::Deadline;
 use super::isolation::enter_container::{self, Container};
-use super::isolation::{cgroup_limits, containment, keyring, process_marker};
+use super::isolation::{cgroup_limits, containment, effective_user, keyring, process_marker};
 use super::stdio::job_files::{self, Sinks};
 use super::stdio::{output, redirect};
 use crate::ipc::record::{Containment, Failure, Group, Spec};
-use crate::job::{exec_diagnosis, working_dir};
-use crate::sys::{core_dumps, credentials, descriptors, oom};
+use crate::job::{exec_diagnosis, rocm, working_dir};
+use crate::sys::{core_dumps, descriptors, oom};
 
 /// The step at which the child failed. What its container is to show counts as the directory.
 const STEP_RIGHTS: u8 = 1;
 const STEP_DIRECTORY: u8 = 2;
 const STEP_EXEC: u8 = 3;
+const STEP_DEVICE: u8 = 4;
 /// Maximum size of the child's answer, which is written and read in one call.
 const MAX_REPLY_BYTES: usize = 4096;
 /// How often, and after what pause, a script is tried again that another process still seems to write: the agent may have
@@ -238,7 +239,7 @@ impl Child<'_> {
         let (told, sinks) = match self.container.zip(self.spec.inside.as_ref()) {
             Some((container, inside)) => {
                 // They are files of the machine, which the container may not show.
-                let sinks = credentials::as_user(self.spec.user.as_ref(), open_sinks)
+                let sinks = effective_user::as_user(self.spec.user.as_ref(), open_sinks)
                     .map_err(enter_container::EnterError::of_machine)?;
                 let (start, told) = container.enter(self.spec, inside)?;
                 self.take_rights().map_err(ExecError::at(STEP_RIGHTS))?;
@@ -255,6 +256,11 @@ impl Child<'_> {
                 (self.enter_directory()?, open_sinks())
             }
         };
+        if self.spec.needs_kfd
+            && let Some(why) = rocm::access_error(rocm::KFD_PATH.as_ref(), self.spec.user.as_ref())
+        {
+            return Err(ExecError { step: STEP_DEVICE, errno: Errno::EACCES, why });
+        }
         env.entry("PWD".to_owned()).or_insert_with(|| self.directory(told.is_some()).display().to_string());
         let told = [told, working_dir::activate(&mut env, &self.spec.node)];
         if self.spec.tells {
@@ -444,6 +450,7 @@ fn judge(spec: &Spec, step: u8, errno: Errno, told: &str) -> Failure {
         (STEP_EXEC, Errno::ETXTBSY) => {
             Failure { node_fault: false, in_vain: false, why: format!("command {program:?} is being written: {error}") }
         }
+        (STEP_DEVICE, _) => Failure { in_vain: false, ..job(told.to_owned()) },
         (STEP_DIRECTORY, _) => job(directory()),
         (STEP_EXEC, Errno::ENOENT | Errno::EACCES) if !told.is_empty() => job(told.to_owned()),
         (STEP_EXEC, Errno::ENOENT) => {
@@ -462,7 +469,14 @@ fn judge(spec: &Spec, step: u8, errno: Errno, told: &str) -> Failure {
             | Errno::EINVAL
             | Errno::ELIBBAD,
         ) => job(format!("command {program:?} can't be executed: {error}")),
-        (STEP_EXEC, _) => Failure::node_fault(format!("starting {program:?}: {error}")),
+        // Below feature level 4 this text can become the node's public reason, so it names no path.
+        (STEP_EXEC, Errno::ENOMEM | Errno::EAGAIN | Errno::ENFILE) => {
+            Failure::node_fault(format!("starting the command: {error}"))
+        }
+        // Such as EIO, which a truncated executable causes as well as a failing file server.
+        (STEP_EXEC, _) => {
+            Failure { node_fault: false, in_vain: false, why: format!("command {program:?} can't be loaded: {error}") }
+        }
         _ if !told.is_empty() => Failure::node_fault(told.to_owned()),
         _ => Failure::node_fault(format!("preparing the rank's process: {error}")),
     }

@@ -63,6 +63,7 @@ pub fn main(args: &[OsString]) -> i32 {
         [flag, kind, holder @ ..] if flag == PROBE_FLAG => probe(&kind.to_string_lossy(), holder.first()),
         [flag] if flag == zygote::ZYGOTE_FLAG => zygote::main(),
         [flag] if flag == PREFLIGHT_FLAG => helper::main(),
+        [flag, name] if flag == crate::worker::FLAG => crate::worker::main(&name.to_string_lossy()),
         [flag, gpus] if flag == cuda_selftest::TEST_FLAG => return cuda_selftest::main(&gpus.to_string_lossy()),
         [flag, dir] if flag == steps::STEP_FLAG => steps::supervisor::main(Path::new(dir)),
         [flag, ranks @ ..] if flag == shared_namespace::SHARED_NAMESPACE_FLAG => shared_namespace::launch(ranks),

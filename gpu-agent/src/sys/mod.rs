@@ -4,7 +4,7 @@ pub(crate) mod core_dumps;
 pub mod cpu_time;
 pub mod credentials;
 pub mod descriptors;
-pub(crate) mod dir_tree;
+pub mod dir_tree;
 pub mod disk_space;
 pub mod file_size;
 pub(crate) mod hidepid;

@@ -4,19 +4,26 @@ use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};
 
+use gpu_agent::agent::data_dir::attempts::Attempts;
+use gpu_agent::shim::isolation::process_scan::descendants;
+use gpu_agent::worker::read::Span;
+use nix::mount::{MsFlags, mount, umount};
 use proto::v1::agent_files_client::AgentFilesClient;
 use proto::v1::{FetchFilesRequest, JobBody};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use tonic::Code;
 
 use crate::fake_leader::{Leader, lease};
-use crate::test_node::{TestNode, is_root};
+use crate::test_node::{TestNode, is_root, signal, until};
 use crate::tests;
 
 tests![
     what_a_job_left_is_listed_and_fetched,
     fetch_sends_more_files_than_the_agent_may_open,
-    fetch_reads_with_the_rights_of_the_job
+    fetch_reads_with_the_rights_of_the_job,
+    cleanup_keeps_other_users_files_and_mounts,
+    a_worker_is_confined_and_its_death_fails_the_download,
+    named_files_are_read_within_bounds
 ];
 
 pub async fn fetch(
@@ -121,4 +128,96 @@ async fn fetch_reads_with_the_rights_of_the_job() {
     }
     leader.grant("gpu1", lease(704), &["true"]);
     leader.exits(704).await;
+}
+
+/// Runs a script to its end as `nobody`. Returns the agent's address too.
+async fn run_as_nobody(test: &str, token: u64, script: &str) -> Option<(Leader, TestNode, String)> {
+    if !is_root() {
+        eprintln!("SKIPPED: {test}: needs root");
+        return None;
+    }
+    let (leader, mut site) = (Leader::start().await, TestNode::with("gpu1", &["as=nobody"]));
+    site.start(&leader.addr);
+    let address = leader.registered(1).await.machine.unwrap().address;
+    leader.grant("gpu1", lease(token), &["sh", "-c", script]);
+    leader.exits(token).await;
+    Some((leader, site, address))
+}
+
+async fn cleanup_keeps_other_users_files_and_mounts() {
+    let (test, script) =
+        ("cleanup_keeps_other_users_files_and_mounts", "mkdir -p a/b mount z; touch a/b/f z/f; chmod 0 a");
+    let Some((leader, mut site, _)) = run_as_nobody(test, 705, script).await else { return };
+    site.kill_agent();
+    let (attempts, data) = (site.dir.path().join("attempts"), tempfile::tempdir().unwrap());
+    let work = attempts.join("705/work");
+    fs::create_dir(work.join("foreign")).unwrap();
+    fs::write(work.join("foreign/thesis"), "").unwrap();
+    fs::write(data.path().join("set"), "").unwrap();
+    fs::set_permissions(data.path(), Permissions::from_mode(0o777)).unwrap();
+    // As after a removal that release 0.3.0 began.
+    chown(&work, Some(0), None).unwrap();
+    if let Err(error) = mount(Some(data.path()), &work.join("mount"), None::<&str>, MsFlags::MS_BIND, None::<&str>) {
+        return eprintln!("SKIPPED: {test}: needs to mount: {error}");
+    }
+    let mut site = site.and(&["keep=50"]);
+    site.start(&leader.addr);
+    until("the attempt is removed", || !attempts.join("705").exists()).await;
+    let mut paths = fs::read_dir(&attempts).unwrap().map(|entry| entry.unwrap().path());
+    let trash = paths.find(|path| path.extension().is_some_and(|it| it == "trash")).unwrap();
+    until("the job's own files are deleted", || !trash.join("a").exists() && !trash.join("z").exists()).await;
+    until("the worker has exited", || worker(&site, "delete").is_none()).await;
+    umount(&trash.join("mount")).unwrap();
+    assert!(trash.join("foreign/thesis").exists() && data.path().join("set").exists());
+
+    fs::remove_file(trash.join("foreign/thesis")).unwrap();
+    site.kill_agent();
+    site.start(&leader.addr);
+    until("the next agent deletes the rest", || !trash.exists()).await;
+}
+
+fn worker(site: &TestNode, operation: &str) -> Option<i32> {
+    let arguments = |pid: &i32| fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    descendants(site.agent_pid()).into_iter().find(|pid| arguments(pid).ends_with(&format!("--worker\0{operation}\0")))
+}
+
+async fn a_worker_is_confined_and_its_death_fails_the_download() {
+    let test = "a_worker_is_confined_and_its_death_fails_the_download";
+    let Some((_leader, site, address)) = run_as_nobody(test, 706, "truncate -s 1G large").await else { return };
+    let mut files = AgentFilesClient::connect(format!("http://{address}")).await.unwrap();
+    let mut stream =
+        files.fetch_files(FetchFilesRequest { token: 706, ..Default::default() }).await.unwrap().into_inner();
+    stream.message().await.unwrap();
+    let pid = worker(&site, "fetch").unwrap();
+    let text = ["status", "limits"].map(|name| fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap()).concat();
+    let numbers = |key: &str| -> Vec<u64> {
+        let line = text.lines().find_map(|line| line.strip_prefix(key)).unwrap();
+        line.split_whitespace().filter_map(|word| word.parse().ok()).collect()
+    };
+    assert_eq!(numbers("Uid:"), [65_534; 4]);
+    assert_eq!(numbers("CapPrm:"), [0]);
+    assert!(numbers("VmData:")[0] << 10 < numbers("Max data size")[1] / 2, "{text}");
+    signal(pid, "STOP");
+    assert_eq!(fetch(&address, 706, "", true).await.unwrap().len(), 1);
+    signal(pid, "KILL");
+    while let Ok(piece) = stream.message().await {
+        assert!(piece.is_some(), "a truncated download must not succeed");
+    }
+}
+
+async fn named_files_are_read_within_bounds() {
+    let script = "printf abcdef >text; truncate -s 1G large; mkfifo pipe; ln -s text link";
+    let Some((_leader, site, _)) = run_as_nobody("named_files_are_read_within_bounds", 707, script).await else {
+        return;
+    };
+    let attempts = Attempts::open(site.dir.path()).unwrap();
+    let path = |name: &str| attempts.work(707).join(name);
+    let tails = ["text", "pipe", "link", "../part", "missing"].map(|name| (path(name), Span::Tail(2)));
+    let files = attempts.read_files(707, tails.into()).await.unwrap();
+    let found: Vec<_> = files.into_iter().flatten().map(|file| (file.offset, file.data)).collect();
+    assert_eq!(found, [(4, b"ef".to_vec())]);
+    let files = attempts.read_files(707, vec![(path("large"), Span::Head(u64::MAX)); 9]).await.unwrap();
+    assert_eq!(files.iter().flatten().map(|file| file.data.len()).sum::<usize>(), 4 << 20);
+    let stats = attempts.stat_files(707, vec![path("link"), path("missing")]).await.unwrap();
+    assert_eq!((stats[0].map(|stat| stat.len), stats[1]), (Some(6), None));
 }

@@ -23,6 +23,7 @@ use super::fence::FenceEntry;
 use super::gpu_history::History;
 use super::retention::{EndedAttempt, RemovalReason};
 use crate::agent::core::part::RankState;
+use crate::agent::workers::Workers;
 use crate::ipc::record::{self, Containment, ExitRecord, PackedExits, User, is_damaged, is_gone, write_atomically};
 use crate::sys::credentials::Credentials;
 use crate::sys::dir_tree;
@@ -84,13 +85,22 @@ pub struct AttemptRecord {
 #[derive(Clone, Debug)]
 pub struct Attempts {
     root: PathBuf,
+    workers: Workers,
 }
 
 impl Attempts {
     pub fn open(dir: &Path) -> io::Result<Self> {
         let root = dir.join(ATTEMPTS);
         make_dir(&root, 0o711)?;
-        Ok(Self { root })
+        Ok(Self { root, workers: Workers::default() })
+    }
+
+    pub fn with_workers(self, workers: Workers) -> Self {
+        Self { workers, ..self }
+    }
+
+    pub fn workers(&self) -> &Workers {
+        &self.workers
     }
 
     /// The directory of all attempts.
@@ -275,14 +285,11 @@ impl Attempts {
         names
     }
 
-    /// What the attempt takes of the disk.
+    /// What the attempt takes of the disk, without the content of its work directory.
     pub(super) fn usage(&self, token: u64) -> dir_tree::Usage {
-        dir_tree::usage(&[self.dir(token), self.packed(token)])
-    }
-
-    /// Bytes in the attempt's work directory alone.
-    pub fn work_bytes(&self, token: u64) -> u64 {
-        dir_tree::usage(&[self.work(token)]).bytes
+        let entries = fs::read_dir(self.dir(token)).into_iter().flatten().flatten();
+        let own: Vec<PathBuf> = entries.filter(|entry| entry.file_name() != WORK).map(|entry| entry.path()).collect();
+        dir_tree::usage(&own) + dir_tree::usage_to_depth(&[self.dir(token), self.work(token), self.packed(token)], 0)
     }
 
     /// Adds lines `TOKEN MS WHY`, the newest last. Drops the older half once the file exceeds REMOVED_BYTES.
@@ -320,18 +327,14 @@ impl Attempts {
         })
     }
 
-    /// Removes what the steps of an ended attempt have unpacked.
-    pub fn remove_step_scratch(&self, token: u64) -> io::Result<()> {
-        let work = self.work(token);
-        // A job with the agent's own user can replace the directory with a link.
-        let is_dir = work.symlink_metadata().is_ok_and(|metadata| metadata.is_dir());
-        if is_dir { dir_tree::remove(&work.join(job_runtime::steps::SCRATCH_DIR)) } else { Ok(()) }
+    /// Fails unless the work directory is empty or missing.
+    fn remove_empty_work(&self, token: u64) -> io::Result<()> {
+        fs::remove_dir(self.work(token)).or_else(|error| if is_gone(&error) { Ok(()) } else { Err(error) })
     }
 
-    /// Removes the attempt's directory, including what the job left in directories without write permission.
+    /// Removes the attempt's records and logs. Its work directory must have been discarded.
     pub fn remove(&self, token: u64) -> io::Result<()> {
-        // The work directory goes first, so that nothing of the job comes to lie beside the records.
-        dir_tree::remove(&self.work(token))?;
+        self.remove_empty_work(token)?;
         dir_tree::remove(&self.dir(token))?;
         dir_tree::remove(&self.packed(token))
     }
@@ -433,7 +436,7 @@ impl Attempts {
             exits.insert(rank.to_string(), ended);
         }
         // Makes room for the packed file on a full disk, and fails if the user has put a file there since the check.
-        fs::remove_dir(self.work(token)).or_else(|error| if is_gone(&error) { Ok(()) } else { Err(error) })?;
+        self.remove_empty_work(token)?;
         let history = PackedHistory { gpu_history: self.read_gpu_history(token)? };
         let packed = Packed { kept, exits: PackedExits { exits }, history };
         let path = self.packed(token);
@@ -449,7 +452,8 @@ impl Attempts {
             let is_empty = match entry.file_name().to_str() {
                 Some(name) if DISPOSABLE.contains(&name) => true,
                 _ if !entry.file_type()?.is_dir() => false,
-                Some(name) if name.parse::<u32>().is_ok() => has_empty_log(&entry.path())?,
+                Some(WORK) => !self.has_files(token)?,
+                Some(name) if name.parse::<u32>().is_ok() => has_empty_log(&entry.path())? && !entry.path().join(crate::ipc::task_record::TASKS).try_exists()?,
                 _ => fs::read_dir(entry.path())?.next().is_none(),
             };
             if !is_empty {

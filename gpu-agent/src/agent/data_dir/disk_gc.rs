@@ -5,23 +5,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
+use tokio::runtime::Handle;
 use tokio::sync::Notify;
+use tokio::task::JoinHandle;
 
 use super::attempts::Attempts;
 use super::fence::keep_spare;
 use super::io_watchdog::{IoWatchdog, is_out_of_space};
 use super::owner_stamp::OwnerStamp;
 use super::retention::{DAY_MS, EndedAttempt, RemovalReason, evictable, expired};
+use super::trash::Trash;
 use crate::agent::Error;
 use crate::agent::launch::launcher::LauncherRequest;
 use crate::agent::recovery::exit_journals;
 use crate::agent::server::logs::format_minute;
 use crate::clock::{boot_ms, wall_ms};
-use crate::sys::dir_tree::{self, Usage};
+use crate::sys::dir_tree::Usage;
 use crate::sys::disk_space::{DiskSpace, Shortage};
+use crate::worker::tree::Measure;
 
 /// Time between two checks of the disk.
 const GC_INTERVAL: Duration = Duration::from_secs(10);
@@ -29,6 +33,12 @@ const GC_INTERVAL: Duration = Duration::from_secs(10);
 const PACK_AFTER_MS: u64 = 5 * 60 * 1_000;
 /// Most time spent on packing in one check.
 const PACK_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a check waits for workers. Later checks pick up the results of slower ones.
+const WORKER_WAIT: Duration = Duration::from_secs(1);
+const WORKER_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How long eviction is postponed for unfinished measurements and deletions, without which it removes too much.
+const MAX_EVICTION_DELAY: Duration = Duration::from_secs(60);
+const TRASH_SWEEP_INTERVAL: Duration = Duration::from_secs(6 * 3_600);
 /// Bytes below which a job is not named as the one that filled the disk.
 const MIN_CULPRIT_BYTES: u64 = 1 << 20;
 /// Longest path in a reason, in bytes; a whole reason has room for 512.
@@ -83,6 +93,12 @@ pub struct DiskGc {
     pub orders: Sender<LauncherRequest>,
     files: IoWatchdog,
     old: BTreeMap<u64, EndedAttempt>,
+    trash: Trash,
+    next_sweep: Instant,
+    deletions: Vec<JoinHandle<()>>,
+    /// The content of work directories; unset while a worker measures it.
+    work_usage: BTreeMap<u64, Arc<OnceLock<Usage>>>,
+    eviction_postponed: Option<Instant>,
     /// Ended attempts that have not been considered for packing: the time of the end, and the token.
     to_pack: BTreeSet<(u64, u64)>,
     writer: OwnerStamp,
@@ -131,7 +147,7 @@ impl DiskGc {
     pub fn new(
         dir: &Path,
         mut writer: OwnerStamp,
-        attempts: Attempts,
+        trash: Trash,
         keep: Duration,
         disk: DiskStatus,
         orders: Sender<LauncherRequest>,
@@ -144,7 +160,12 @@ impl DiskGc {
         Self {
             dir: dir.to_owned(),
             boot,
-            attempts,
+            attempts: trash.attempts.clone(),
+            trash,
+            next_sweep: Instant::now(),
+            deletions: Vec::new(),
+            work_usage: BTreeMap::new(),
+            eviction_postponed: None,
             keep,
             disk,
             orders,
@@ -180,8 +201,16 @@ impl DiskGc {
 
     /// Registers an ended attempt for removal. An attempt that was never started has no directory.
     fn learn(&mut self, token: u64) {
-        if let Err(error) = self.attempts.remove_step_scratch(token) {
-            tracing::warn!(token, %error, "failed to remove the containers of an attempt's steps");
+        self.work_usage.remove(&token);
+        if let Some(delete) = self.attempts.step_scratch(token)
+            && let Ok(owner) = self.attempts.owner(token)
+        {
+            let workers = self.attempts.workers().clone();
+            self.trash.runtime.spawn(async move {
+                if let Err(error) = workers.run(&owner, delete).await {
+                    tracing::warn!(token, %error, "failed to remove the containers of an attempt's steps");
+                }
+            });
         }
         match self.attempts.retention_info(token) {
             Ok(old) => {
@@ -214,6 +243,11 @@ impl DiskGc {
         if let Err(error) = exit_journals::remove_settled(&self.attempts, |token| self.old.contains_key(&token)) {
             tracing::debug!(%error, "failed to remove the exit journals of release 0.2.0");
         }
+        if Instant::now() >= self.next_sweep {
+            self.trash.sweep();
+            self.next_sweep = Instant::now() + TRASH_SWEEP_INTERVAL;
+        }
+        self.deletions.retain(|task| !task.is_finished());
         if steady_ms >= keep_ms.min(DAY_MS)
             && let Some(running) = self.running()
         {
@@ -223,6 +257,8 @@ impl DiskGc {
             {
                 let enough = self.enough(Usage { bytes, inodes: space.inodes_to_free() }, &running, now, keep_ms);
                 self.remove(enough, now, RemovalReason::Disk);
+            } else {
+                self.eviction_postponed = None;
             }
         }
         self.pack(now);
@@ -284,19 +320,15 @@ impl DiskGc {
     /// Finds the job that holds most of the disk, and tells its user or an operator how to free the space at once.
     fn find_holder(&mut self, free: u64) {
         let tokens = self.attempts.tokens().unwrap_or_default();
-        // The sizes of most ended attempts are known already.
+        self.measure(&tokens);
         let known = |token: u64| self.old.get(&token).and_then(|old| old.bytes);
-        let held: Vec<(u64, u64)> = tokens
-            .into_iter()
-            .map(|token| (known(token).unwrap_or_else(|| self.attempts.usage(token).bytes), token))
-            .collect();
-        for (bytes, token) in &held {
-            self.old.entry(*token).and_modify(|old| old.bytes = Some(*bytes));
-        }
-        let Some((_, token)) = held.into_iter().max() else { return };
-        let bytes = self.attempts.usage(token).bytes;
-        let is_over = self.old.contains_key(&token);
-        self.old.entry(token).and_modify(|old| old.bytes = Some(bytes));
+        let held = tokens.into_iter().map(|token| (known(token).unwrap_or_else(|| self.usage(token).bytes), token));
+        let Some((bytes, token)) = held.max() else { return };
+        let (work_bytes, is_over) = (self.measured(token).unwrap_or_default().bytes, self.old.contains_key(&token));
+        // Running jobs keep writing, and the user may delete this attempt's files, so the next check measures them again.
+        self.work_usage
+            .retain(|other, usage| usage.get().is_none() || (*other != token && self.old.contains_key(other)));
+        self.old.entry(token).and_modify(|old| old.bytes = None);
         let Some(old) = self.attempts.retention_info(token).ok().filter(|_| bytes >= MIN_CULPRIT_BYTES) else { return };
         if self.told == Some((token, is_over)) {
             return;
@@ -306,26 +338,50 @@ impl DiskGc {
             old.ended_ms.saturating_add(u64::try_from(self.keep.as_millis()).unwrap_or(u64::MAX).min(DAY_MS));
         let holder = describe_largest_user(
             &self.attempts.dir(token),
-            (free, bytes, self.attempts.work_bytes(token)),
+            (free, bytes, work_bytes),
             (old.job_id, &self.attempts.read_record(token).map(|kept| kept.user).unwrap_or_default()),
             is_over.then_some(stays_ms),
         );
         *self.disk.holder.lock().unwrap_or_else(|poisoned| poisoned.into_inner()) = holder;
     }
 
-    /// The first attempts that may be removed, as many as together hold what is `missing`.
-    fn enough(&mut self, mut missing: Usage, running: &BTreeSet<u64>, now: u64, keep_ms: u64) -> Vec<u64> {
-        for token in evictable(&self.old, running, now, keep_ms) {
-            if let Some(old) = self.old.get_mut(&token).filter(|old| old.bytes.is_none()) {
-                old.bytes = Some(self.attempts.usage(token).bytes);
+    /// Starts a worker for each work directory of unknown size. Returns whether all sizes are known.
+    fn measure(&mut self, tokens: &[u64]) -> bool {
+        for &token in tokens {
+            self.work_usage.entry(token).or_insert_with(|| start_measuring(&self.attempts, token, &self.trash.runtime));
+        }
+        let is_complete = wait_briefly(|| tokens.iter().all(|token| self.measured(*token).is_some()));
+        for &token in tokens {
+            if let Some(work) = self.measured(token)
+                && let Some(old) = self.old.get_mut(&token)
+            {
+                old.bytes.get_or_insert_with(|| (self.attempts.usage(token) + work).bytes);
             }
         }
+        is_complete
+    }
+
+    fn measured(&self, token: u64) -> Option<Usage> {
+        self.work_usage.get(&token)?.get().copied()
+    }
+
+    fn usage(&self, token: u64) -> Usage {
+        self.attempts.usage(token) + self.measured(token).unwrap_or_default()
+    }
+
+    /// The first attempts that may be removed, as many as together hold what is `missing`.
+    fn enough(&mut self, mut missing: Usage, running: &BTreeSet<u64>, now: u64, keep_ms: u64) -> Vec<u64> {
+        let is_settled = self.measure(&evictable(&self.old, running, now, keep_ms)) && self.deletions.is_empty();
+        if !is_settled && self.eviction_postponed.get_or_insert_with(Instant::now).elapsed() < MAX_EVICTION_DELAY {
+            return Vec::new();
+        }
+        self.eviction_postponed = None;
         let mut enough = evictable(&self.old, running, now, keep_ms);
         enough.retain(|token| {
             let wanted = missing.bytes > 0 || missing.inodes > 0;
             missing.bytes = missing.bytes.saturating_sub(self.old[token].bytes.unwrap_or(0));
             if missing.inodes > 0 {
-                missing.inodes = missing.inodes.saturating_sub(self.attempts.usage(*token).inodes);
+                missing.inodes = missing.inodes.saturating_sub(self.usage(*token).inodes);
             }
             wanted
         });
@@ -339,15 +395,26 @@ impl DiskGc {
     }
 
     /// If the disk is full (true), removes these attempts' work directories. Their records still bar a second start.
-    fn make_room_for_fence(&self, tokens: &[u64]) -> bool {
+    fn make_room_for_fence(&mut self, tokens: &[u64]) -> bool {
         let is_full = self.space().is_some_and(|space| space.shortage(None).is_some());
         if is_full {
-            for token in tokens {
-                // An error recurs, and is logged, when the attempt is removed.
-                let _ = dir_tree::remove(&self.attempts.work(*token));
-            }
+            self.discard_work(tokens);
         }
         is_full
+    }
+
+    fn discard_work(&mut self, tokens: &[u64]) {
+        for &token in tokens {
+            match self.trash.discard(&self.attempts.work(token), self.attempts.owner(token).ok()) {
+                Ok(task) => self.deletions.extend(task),
+                Err(error) => tracing::warn!(token, %error, "failed to discard a work directory"),
+            }
+            self.work_usage.remove(&token);
+        }
+        wait_briefly(|| {
+            self.deletions.retain(|task| !task.is_finished());
+            self.deletions.is_empty()
+        });
     }
 
     /// Removes old attempts. The fence file is raised first, so that none of them can start again.
@@ -359,17 +426,43 @@ impl DiskGc {
         }
         let noted = self.attempts.note_removed(&tokens, now, why);
         tracing::info!(attempts = tokens.len(), ?why, "removing old output");
+        self.discard_work(&tokens);
         for &token in &tokens {
             if let Err(error) = self.attempts.remove(token) {
                 tracing::warn!(token, %error, "failed to remove old output");
+                // Retries when it is due again.
+                self.old.entry(token).and_modify(|old| (old.ended_ms, old.bytes) = (now, None));
+            } else {
+                self.old.remove(&token);
             }
-            self.old.remove(&token);
         }
         // A full disk has room for the note only now.
         if let Err(error) = noted.or_else(|_| self.attempts.note_removed(&tokens, now, why)) {
             tracing::warn!(%error, "failed to record why old output was removed");
         }
     }
+}
+
+/// A directory that cannot be measured counts as empty.
+fn start_measuring(attempts: &Attempts, token: u64, runtime: &Handle) -> Arc<OnceLock<Usage>> {
+    let Some(Ok(owner)) = attempts.has_files(token).unwrap_or(false).then(|| attempts.owner(token)) else {
+        return Arc::new(Usage::default().into());
+    };
+    let usage = Arc::new(OnceLock::new());
+    let (result, workers, measure) = (usage.clone(), attempts.workers().clone(), Measure(attempts.work(token)));
+    runtime.spawn(async move { result.set(workers.run(&owner, measure).await.unwrap_or_default()) });
+    usage
+}
+
+fn wait_briefly(mut is_done: impl FnMut() -> bool) -> bool {
+    let began = Instant::now();
+    while !is_done() {
+        if began.elapsed() > WORKER_WAIT {
+            return false;
+        }
+        std::thread::sleep(WORKER_POLL_INTERVAL);
+    }
+    true
 }
 
 #[cfg(test)]

@@ -8,5 +8,8 @@ pub mod fence;
 mod file_id;
 pub mod gpu_history;
 pub mod io_watchdog;
+mod job_files;
+pub(super) mod lease_extensions;
 pub(super) mod owner_stamp;
 pub mod retention;
+pub(crate) mod trash;

@@ -35,8 +35,8 @@ use crate::agent::health::dir_access::DirAccess;
 use crate::agent::health::driver_upgrade::DriverMonitor;
 use crate::agent::health::gpu_monitor::GpuMonitor;
 use crate::agent::health::gpu_shares::ShareMonitor;
+use crate::agent::health::launch_check::LaunchCheck;
 use crate::agent::health::other_agents::{OtherAgents, alive_in};
-use crate::agent::health::pid_namespaces::NamespaceMonitor;
 use crate::agent::health::prolog_epilog::PrologEpilog;
 use crate::agent::health::report_queue::HealthReports;
 use crate::agent::health::unkillable::UnkillableMonitor;
@@ -61,7 +61,7 @@ use crate::agent::recovery::reattach::{ReattachContext, attach_all, repair_fence
 use crate::agent::recovery::{exit_journals, foreign_namespace};
 use crate::agent::server::authorization::{Authorizer, ClusterTime};
 use crate::agent::server::live_usage::UsageMeter;
-use crate::agent::server::logs::{self, NodeService};
+use crate::agent::server::logs::{self, NodeServer, NodeService};
 use crate::agent::stalls::ActivityMonitor;
 use crate::agent::uploads::Uploads;
 use crate::agent::workers::Workers;
@@ -101,7 +101,7 @@ impl Agent {
         options.ca = directory.admission.as_ref().map(|admission| admission.tls.ca());
         let is_busy = !directory.fence.content.live.is_empty();
         let machine = NodeSetup::look(&options, &directory.identity, is_busy).await?;
-        let namespace = machine.namespace();
+        let containment = machine.containment.clone();
         let hardware = machine.hardware.clone();
         let (mut agent, work) = Self::assemble(options, files, lane, directory, machine).await?;
         agent.load_unreported_faults(unreported_faults::read(&agent.identity.dir, &work.boot));
@@ -112,7 +112,7 @@ impl Agent {
         agent.start_threads(work)?;
         tokio::spawn(systemd_settings::warn_about_settings(cpu_seconds));
         let _ = agent.senders.events.send(Event::Tick);
-        agent.looks = agent.watches(namespace, hardware);
+        agent.looks = agent.watches(containment, hardware);
         Ok(agent)
     }
 
@@ -136,8 +136,9 @@ impl Agent {
         }
         let access = DirAccess::new(attempts.clone(), &machine.accounts);
         let meter = UsageMeter::new(attempts.clone());
-        let logs = (attempts.clone(), needs.clone(), meter.clone());
-        let (address, time) = serve_logs(&options, &identity, logs, cluster.clone(), &lane.handle, tls.clone()).await?;
+        let activity = ActivityMonitor::new(attempts.clone());
+        let logs = (attempts.clone(), needs.clone(), meter.clone(), activity.clone());
+        let (address, time, server) = serve_logs(&options, &identity, logs, cluster.clone(), tls.clone()).await?;
         let facts = machine.facts(&options, &identity, address.port());
         let namespace = machine.namespace();
 
@@ -173,7 +174,7 @@ impl Agent {
                 tracing::debug!(token, %error, "failed to create the attempt's checkpoint log");
             }
         }
-        let history = History::new(attempts.clone(), lane.handle.clone());
+        let history = History::new(&identity.dir, attempts.clone(), lane.handle.clone());
         let max_token = fence.content.max_token;
         let weakly_held = if namespace.is_some() { weakly_held(&attempts, &fence, &boot) } else { BTreeMap::new() };
         let turnover = PrologEpilog::new(&options, &facts.name, backend.clone(), attempts.clone());
@@ -198,6 +199,7 @@ impl Agent {
             core,
             client,
             max_token,
+            attempts: work.attempts.clone(),
             shims,
             checkpoints,
             history,
@@ -206,7 +208,7 @@ impl Agent {
             senders,
             inbox,
             troubles: LogThrottle::default(),
-            activity: ActivityMonitor::default(),
+            activity,
             session: None,
             sessions: 0,
             cluster,
@@ -223,11 +225,12 @@ impl Agent {
             meter,
             turnover,
             lane,
+            server,
             health: HealthReports::default(),
             unheard_kept: Vec::new(),
             looks: Vec::new(),
             home: AdvertisedAddress::new(&options, &facts.host),
-            namespaces: NamespaceMonitor::default(),
+            launch_check: LaunchCheck::default(),
             undying: UnkillableMonitor::default(),
             clock: ClockSkew::default(),
             time,
@@ -344,9 +347,10 @@ impl Agent {
         in_thread("launcher", move || launcher.run(queue))
     }
 
-    /// Starts the tasks that look after this machine. `namespace`: the kind that holds ranks together, if one does.
-    fn watches(&self, namespace: Option<&'static str>, hardware: Hardware) -> Vec<JoinHandle<()>> {
-        if namespace.is_some() && !crate::shim::isolation::pid_range::is_supported() {
+    /// Starts the tasks that look after this machine.
+    fn watches(&self, containment: Containment, hardware: Hardware) -> Vec<JoinHandle<()>> {
+        if matches!(containment, Containment::PidNamespace { .. }) && !crate::shim::isolation::pid_range::is_supported()
+        {
             tracing::warn!(
                 "this kernel has no ns_last_pid: all jobs get the same PIDs, so their temporary files can collide; --containment cgroup avoids that"
             );
@@ -368,7 +372,9 @@ impl Agent {
                 self.options.look_every,
                 self.gpu_signal.clone(),
             )),
+            tokio::spawn(self.launch_check.clone().watch(self.options.shim.clone(), containment)),
             tokio::spawn(self.checkpoints.clone().run(self.client.clone())),
+            tokio::spawn(self.server.revocations.clone().run(self.client.clone())),
             lane.spawn(self.turnover.clone().watch(gpus)),
             lane.spawn(shares.watch(self.shares.subscribe())),
             lane.spawn(self.undying.clone().watch(self.shims.clone())),
@@ -384,9 +390,6 @@ impl Agent {
         if hardware.vendor == Some(Vendor::Nvidia) && !self.options.awake {
             let (dir, node) = (self.identity.dir.clone(), self.facts.name.clone());
             watches.push(lane.spawn(gpu_reset::serve(dir, node, self.backend.clone(), self.gpus_changed.clone())));
-        }
-        if let Some(kind) = namespace {
-            watches.push(tokio::spawn(self.namespaces.clone().watch(self.options.shim.clone(), kind)));
         }
         if let Some(program) = self.others() {
             let own = self.identity.dir.clone();
@@ -635,11 +638,10 @@ fn in_thread(name: &'static str, work: impl FnOnce() + Send + 'static) -> Result
 async fn serve_logs(
     options: &Options,
     identity: &Identity,
-    (attempts, needs, meter): (Attempts, Preflight, UsageMeter),
+    (attempts, needs, meter, activity): (Attempts, Preflight, UsageMeter, ActivityMonitor),
     cluster: Arc<Mutex<String>>,
-    lane: &Handle,
     tls: Option<Tls>,
-) -> Result<(SocketAddr, ClusterTime), Error> {
+) -> Result<(SocketAddr, ClusterTime, NodeServer), Error> {
     let what = format!("--listen {}", options.listen);
     let listener = TcpListener::bind(options.listen).await.map_err(|error| names::not_bound(options.listen, error));
     let listener = listener.map_err(Error::io(what.clone()))?;
@@ -654,10 +656,10 @@ async fn serve_logs(
         left_running: Vec::new(),
     };
     let time = ClusterTime::default();
-    let readers = Authorizer { tls: tls.clone(), time: time.clone() };
-    let logs = NodeService { attempts, cluster: Box::new(cluster), identity, readers, needs, meter };
-    logs::serve(logs, listener, lane, tls, options.allowed_accounts.clone());
-    Ok((address, time))
+    let readers = Authorizer { tls, time: time.clone() };
+    let logs = NodeService { attempts, cluster: Box::new(cluster), identity, readers, needs, meter, activity };
+    let server = logs::serve(logs, listener, options.allowed_accounts.clone()).map_err(Error::io("threads"))?;
+    Ok((address, time, server))
 }
 
 fn say_containment(containment: &Containment) {

@@ -35,6 +35,7 @@ use crate::agent::node::cgroup_support::CgroupSupport;
 use crate::agent::node::custom_devices::Devices;
 use crate::agent::recovery::foreign_namespace;
 use crate::agent::server::stdin;
+use crate::agent::stalls::stated::ProgressRule;
 use crate::agent::uploads;
 use crate::ipc::control_page::ControlPage;
 use crate::ipc::record::{self, ContainerSpec, Containment, Mount, Spec, User, Warning};
@@ -483,12 +484,15 @@ impl Launcher {
                 _ => record::SignalScope::Auto,
             },
             batch_signal: body.batch_signal,
+            stall_pattern: body.stall_pattern.clone(),
             attached: attachments::for_rank(lease, body, script, &setup.node_name, rank),
         };
         let owner = user.filter(|_| setup.accounts.isolates_users());
         let (dir, lock) = self.attempts.make_rank(token, rank, owner).map_err(Fault::node("rank's directory"))?;
         ControlPage::create(&dir.join(record::CONTROL), launch.deadline, launch.open)
             .map_err(Fault::node("control page"))?;
+        let stall_file = attachments::expand_path(&body.stall_file, lease, body, &setup.node_name, rank);
+        ProgressRule::save(&dir, &spec, stall_file).map_err(Fault::node("rank's directory"))?;
         Ok(Prepared { dir, lock, spec })
     }
 

@@ -8,21 +8,22 @@ use std::process::Stdio;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::process::Command;
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::zygote_client::Zygote;
 use crate::agent::containers::subprocess::clean_command;
+use crate::agent::workers::Slots;
 use crate::ipc::record::User;
 use crate::preflight::fs_probe::ProbeResult;
 use crate::preflight::helper::{PreflightRequest, PreflightResult, line_of};
 use crate::shim::PREFLIGHT_FLAG;
 use crate::shim::zygote::Request;
+use crate::worker::MAX_FRAME_BYTES;
 
-/// Processes that look at a time.
+/// Concurrent helpers per account.
 const MAX_HELPERS: usize = 64;
 
 /// A connection to a helper process. Each request and response is a line of JSON.
@@ -31,19 +32,20 @@ type Connection = BufReader<UnixStream>;
 /// Makes the processes, and knows the one that has answered last.
 pub struct HelperPool {
     forker: Zygote,
+    slots: Slots<Option<u32>>,
     /// With the user whose rights it has.
     last: Mutex<Option<(Option<User>, Connection)>>,
 }
 
 impl HelperPool {
     pub fn new(forker: Zygote) -> Self {
-        Self { forker, last: Mutex::default() }
+        Self { forker, slots: Slots::default(), last: Mutex::default() }
     }
 
     /// `patience`: how long the look may take.
     pub async fn check(&self, question: &PreflightRequest, patience: Duration) -> ProbeResult<PreflightResult> {
-        static FREE: Semaphore = Semaphore::const_new(MAX_HELPERS);
-        let Ok(Ok(_permit)) = timeout(patience, FREE.acquire()).await else { return ProbeResult::Unasked };
+        let slot = self.slots.acquire(question.user.as_ref().map(|user| user.uid), MAX_HELPERS);
+        let Ok(Ok(_permit)) = timeout(patience, slot).await else { return ProbeResult::Unasked };
         match timeout(patience, self.answer(question, patience)).await {
             Ok(Ok(found)) => ProbeResult::Found(found),
             Ok(Err(error)) => {
@@ -83,7 +85,7 @@ impl HelperPool {
 
     async fn hear(&self, mut link: Connection, question: &PreflightRequest) -> io::Result<PreflightResult> {
         let mut said = String::new();
-        link.read_line(&mut said).await?;
+        (&mut link).take(MAX_FRAME_BYTES as u64).read_line(&mut said).await?;
         let found = serde_json::from_str(&said)?;
         *self.last() = Some((question.user.clone(), link));
         Ok(found)

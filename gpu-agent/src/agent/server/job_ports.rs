@@ -2,9 +2,9 @@
 //! a port counts as the attempt's only if one of its processes holds the listening socket.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
-use std::{fs, io};
 
 use proto::{error, reason};
 use tokio::net::{TcpSocket, TcpStream};
@@ -14,9 +14,10 @@ use trust::socket_owner::{self, Owner, SocketEntry};
 
 use super::logs::missing;
 use crate::agent::data_dir::attempts::{AttemptRecord, Attempts};
-use crate::ipc::record::{PROC, Pid};
+use crate::agent::workers::{self, Workers};
+use crate::ipc::record::Pid;
 use crate::shim::isolation::process_scan::descendants;
-use crate::sys::credentials::{Credentials, as_user};
+use crate::worker::sockets::{CreateSocket, ListSockets};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_SUGGESTED_PORTS: usize = 8;
@@ -24,7 +25,9 @@ const MAX_SUGGESTED_PORTS: usize = 8;
 pub async fn connect(attempts: &Attempts, token: u64, port: u32) -> Result<TcpStream, Status> {
     let record = block_in_place(|| attempts.read_record(token).map_err(|_| missing(attempts, token)))?;
     let listeners = block_in_place(socket_owner::listeners);
-    let held = block_in_place(|| socket_inodes(attempts, token, &record))?;
+    let (owner, pids) = block_in_place(|| (attempts.owner(token), processes(attempts, token, &record)));
+    let (owner, inodes) = (owner?, listeners.iter().map(|it| it.inode).collect());
+    let held = attempts.workers().run(&owner, ListSockets { pids, inodes }).await?;
     let own: Vec<&SocketEntry> = listeners.iter().filter(|it| held.contains(&it.inode)).collect();
     let is_exclusive = |listeners: &[SocketEntry], address| {
         listeners.iter().all(|it| held.contains(&it.inode) || !accepts(it.local, address))
@@ -35,7 +38,7 @@ pub async fn connect(attempts: &Attempts, token: u64, port: u32) -> Result<TcpSt
             if u32::from(address.port()) != port || !is_exclusive(&listeners, address) {
                 continue;
             }
-            match connect_as(record.credentials.clone(), address).await {
+            match connect_as(attempts.workers(), &owner, address).await {
                 Ok(stream) => {
                     // The job may have closed the port meanwhile, and another user may have taken it.
                     let now = block_in_place(socket_owner::listeners);
@@ -52,19 +55,10 @@ pub async fn connect(attempts: &Attempts, token: u64, port: u32) -> Result<TcpSt
     Err(error::refusal(reason::NOT_FOUND, failure))
 }
 
-/// The sockets that the attempt's processes hold.
-fn socket_inodes(attempts: &Attempts, token: u64, record: &AttemptRecord) -> io::Result<BTreeSet<u64>> {
+fn processes(attempts: &Attempts, token: u64, record: &AttemptRecord) -> Vec<i32> {
     let ranks = record.live.first_rank..record.live.first_rank + record.live.ranks;
     let shims = ranks.filter_map(|rank| Pid::read(&attempts.rank_dir(token, rank)).ok()).filter(Pid::is_alive);
-    let processes: Vec<i32> = shims.flat_map(|shim| descendants(shim.number)).collect();
-    let inode = |entry: fs::DirEntry| -> Option<u64> {
-        fs::read_link(entry.path()).ok()?.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
-    };
-    // Root may lack CAP_SYS_PTRACE.
-    as_user(record.credentials.clone(), || {
-        let directories = processes.iter().filter_map(|pid| fs::read_dir(format!("{PROC}/{pid}/fd")).ok());
-        directories.flatten().flatten().filter_map(inode).collect()
-    })
+    shims.flat_map(|shim| descendants(shim.number)).collect()
 }
 
 /// Where a listener with this address may be reachable.
@@ -83,8 +77,9 @@ fn accepts(listener: SocketAddr, address: SocketAddr) -> bool {
 }
 
 /// The socket belongs to the job's user, since servers and firewalls may trust its owner.
-async fn connect_as(user: Option<Credentials>, address: SocketAddr) -> io::Result<TcpStream> {
-    let socket = as_user(user, || if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() })??;
+async fn connect_as(workers: &Workers, owner: &workers::Owner, address: SocketAddr) -> io::Result<TcpStream> {
+    let worker = workers.start(owner, CreateSocket { ipv6: address.is_ipv6() }).await?;
+    let socket = TcpSocket::from_std_stream(worker.into_descriptor().await?.into());
     // Fails for another host's address, on which a job can listen with IP_FREEBIND.
     socket.bind(SocketAddr::new(address.ip(), 0))?;
     tokio::time::timeout(CONNECT_TIMEOUT, socket.connect(address)).await?

@@ -1,20 +1,20 @@
-//! The archives that this node has downloaded. Each is verified whenever it is opened, so none needs to be synced.
+//! The archives that this node has downloaded. A worker verifies each before it unpacks it, so none needs to be synced.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, Seek};
+use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, SystemTime};
 
 use proto::upload::next_chunk;
 use proto::{Client, Error, hex, v1};
 use sha2::{Digest, Sha256};
 use tokio::io::AsyncWriteExt;
-use tokio::task::spawn_blocking;
+use tokio::task::{block_in_place, spawn_blocking};
 use tonic::Code;
 
 use super::node_fault;
+use crate::agent::workers::Slots;
 use crate::ipc::record::Failure;
 use crate::sys::disk_space::DiskSpace;
 
@@ -28,57 +28,53 @@ const MIN_CACHE_TTL: Duration = Duration::from_secs(120);
 const MAX_REFUSALS: u32 = 900;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+#[derive(PartialEq, Eq)]
+pub struct Archive {
+    pub path: PathBuf,
+    inode: u64,
+}
+
 pub struct Cache {
     dir: PathBuf,
     client: Client,
     /// A lock for each archive that is being opened.
-    locks: Mutex<BTreeMap<PathBuf, Weak<tokio::sync::Mutex<()>>>>,
+    locks: Slots<PathBuf>,
 }
 
 impl Cache {
     pub fn new(agent_dir: &Path, client: Client) -> Self {
-        Self { dir: agent_dir.join(DIR), client, locks: Mutex::default() }
+        Self { dir: agent_dir.join(DIR), client, locks: Slots::default() }
     }
 
-    /// Downloads the archive unless it is here.
+    /// Downloads the archive unless a copy other than `damaged` is here.
     pub async fn open(
         &self,
         job_id: u64,
         upload: &v1::JobUpload,
-        is_wanted: impl Fn() -> bool,
-    ) -> Result<File, Failure> {
+        damaged: Option<&Archive>,
+    ) -> Result<Archive, Failure> {
         let digest = upload.upload.clone().unwrap_or_default().digest;
         let path = self.dir.join(hex::encode(&Sha256::digest(format!("{digest} {}", upload.owner))));
         let mut refusals = 0;
-        let _guard = self.lock(&path).lock_owned().await;
-        let open = || {
-            let (path, digest) = (path.clone(), digest.clone());
-            async move { spawn_blocking(move || open_verified(&path, &digest)).await? }
-        };
-        if let Ok(file) = open().await {
-            return Ok(file);
+        let _guard = self.locks.acquire(path.clone(), 1).await.map_err(node_fault)?;
+        if let Ok(archive) = block_in_place(|| touch(&path))
+            && Some(&archive) != damaged
+        {
+            return Ok(archive);
         }
         self.evict().await;
         // Replicas refuse larger archives, but those of a partner have limits of their own.
         let max_bytes = upload.limits.map_or(0, |limits| (limits.max_mib << 21) + (limits.max_files << 10));
         loop {
             let failure = match self.download(job_id, &path, max_bytes, &mut refusals).await {
-                Ok(()) => return open().await.map_err(|error| download_failure(error, false)),
+                Ok(()) => return block_in_place(|| touch(&path)).map_err(|error| download_failure(error, false)),
                 Err(failure) => failure,
             };
-            if failure.node_fault || failure.in_vain || !is_wanted() || refusals > MAX_REFUSALS {
+            if failure.node_fault || failure.in_vain || refusals > MAX_REFUSALS {
                 return Err(failure);
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
-    }
-
-    fn lock(&self, path: &Path) -> Arc<tokio::sync::Mutex<()>> {
-        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
-        locks.retain(|_, lock| lock.strong_count() > 0);
-        let lock = locks.get(path).and_then(Weak::upgrade).unwrap_or_default();
-        locks.insert(path.to_owned(), Arc::downgrade(&lock));
-        lock
     }
 
     async fn download(&self, job_id: u64, path: &Path, max_bytes: u64, refusals: &mut u32) -> Result<(), Failure> {
@@ -87,7 +83,9 @@ impl Cache {
             download_failure(&error, matches!(error, Error::Refused { code: Code::DataLoss, .. }))
         })?;
         tokio::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir).await.map_err(node_fault)?;
-        let (mut file, mut bytes) = (tokio::fs::File::create(path).await.map_err(node_fault)?, 0);
+        // A worker may be reading the previous copy.
+        let partial = path.with_extension("partial");
+        let (mut file, mut bytes) = (tokio::fs::File::create(&partial).await.map_err(node_fault)?, 0);
         while let Some(data) =
             next_chunk(&mut chunks).await.map_err(|status| download_failure(status.message(), false))?
         {
@@ -99,7 +97,7 @@ impl Cache {
             file.flush().await.map_err(node_fault)?;
         }
         tracing::info!(job_id, bytes, "downloaded an upload");
-        Ok(())
+        block_in_place(|| fs::rename(partial, path)).map_err(node_fault)
     }
 
     /// Removes the least recently used archives, and all idle ones if the disk is short of space.
@@ -126,21 +124,13 @@ impl Cache {
     }
 }
 
-fn download_failure(error: impl std::fmt::Display, in_vain: bool) -> Failure {
+pub(super) fn download_failure(error: impl std::fmt::Display, in_vain: bool) -> Failure {
     Failure { node_fault: false, in_vain, why: format!("cannot download the upload: {error}") }
 }
 
-fn open_verified(path: &Path, digest: &str) -> io::Result<File> {
-    let (mut reader, mut hash) = (BufReader::with_capacity(1 << 16, File::open(path)?), Sha256::new());
-    while !reader.fill_buf()?.is_empty() {
-        hash.update(reader.buffer());
-        reader.consume(reader.buffer().len());
-    }
-    if hex::encode(&hash.finalize()) != digest {
-        return Err(io::Error::other("it does not match its digest"));
-    }
-    let mut file = reader.into_inner();
+/// Marks the archive as recently used.
+fn touch(path: &Path) -> io::Result<Archive> {
+    let file = File::open(path)?;
     file.set_modified(SystemTime::now())?;
-    file.rewind()?;
-    Ok(file)
+    Ok(Archive { path: path.to_owned(), inode: file.metadata()?.ino() })
 }

@@ -1,13 +1,11 @@
-//! Gives each attempt its own copy of its job's upload. The archive is downloaded once per node, and unpacked with the
-//! user's rights into a staging directory, which becomes the attempt's work directory at launch.
+//! Gives each attempt its own copy of its job's upload. The archive is downloaded once per node, and unpacked by a
+//! worker into a staging directory, which becomes the attempt's work directory at launch.
 
 mod cache;
-pub mod manifest;
-mod unpack;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, BufWriter, Write};
+use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -16,25 +14,30 @@ use std::time::Duration;
 
 use proto::{Client, v1};
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
 use tokio::sync::mpsc::UnboundedSender;
-use tokio::task::spawn_blocking;
+use tokio::sync::oneshot;
+use tokio::task::{block_in_place, spawn_blocking};
 
 use super::containers::Containers;
 use super::core::Event;
 use super::core::part::Container;
 use super::data_dir::attempts::Attempts;
+use super::data_dir::trash::Trash;
 use super::launch::accounts::{ACCOUNT, Accounts, Refusal};
+use super::workers::Owner;
 use crate::ipc::record::{Failure, User};
-use crate::sys::credentials::as_user;
+use crate::sys::credentials::Credentials;
 use crate::sys::dir_tree;
+use crate::worker::manifest::{self, Prune};
+use crate::worker::unpack::{Limits, Outcome, Unpack};
 use cache::Cache;
 
 /// Of a staging directory, which lies beside the attempts so that it can be renamed.
 const STAGING_EXTENSION: &str = "upload";
 /// The unpacked files within it.
 const TREE: &str = "tree";
-const MAX_CONCURRENT_UNPACKS: usize = 4;
+/// Of an archive that turns out to be damaged or evicted.
+const MAX_UNPACK_TRIES: usize = 3;
 /// After this long the leader is told, which suspends the start timeout.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
@@ -45,9 +48,11 @@ pub struct Uploads {
     accounts: Accounts,
     events: UnboundedSender<Event>,
     runtime: Handle,
-    unpacking: Semaphore,
-    /// Attempts with an upload that are not forgotten yet. Held briefly, since the agent's loop takes it.
-    wanted: Mutex<BTreeSet<u64>>,
+    /// Held while a staging directory is created or swept, since an attempt of an earlier agent may be staged again.
+    staging_lock: tokio::sync::Mutex<()>,
+    /// Attempts with an upload that are not forgotten yet. Held briefly, since the agent's loop takes it. Dropping a
+    /// sender cancels the staging.
+    wanted: Mutex<BTreeMap<u64, oneshot::Sender<()>>>,
 }
 
 fn staging_dir(attempts: &Attempts, token: u64) -> PathBuf {
@@ -71,6 +76,17 @@ fn node_fault(error: impl std::fmt::Display) -> Failure {
     Failure::node_fault(format!("cannot store the upload: {error}"))
 }
 
+fn unpack_failure(error: io::Error) -> Failure {
+    // Any other error may be caused by the archive, and a user must not be able to take a node out of service.
+    let node_fault = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::ReadOnlyFilesystem)
+        || error.raw_os_error() == Some(nix::libc::EIO);
+    Failure {
+        node_fault,
+        in_vain: error.kind() == io::ErrorKind::Other,
+        why: format!("cannot unpack the upload: {error}"),
+    }
+}
+
 impl Uploads {
     pub fn new(
         dir: &Path,
@@ -80,32 +96,41 @@ impl Uploads {
         events: UnboundedSender<Event>,
         runtime: Handle,
     ) -> Arc<Self> {
-        let (cache, unpacking) = (Cache::new(dir, client), Semaphore::new(MAX_CONCURRENT_UNPACKS));
-        Arc::new(Self { cache, attempts, accounts, events, runtime, unpacking, wanted: Mutex::default() })
+        let (cache, staging_lock) = (Cache::new(dir, client), Default::default());
+        Arc::new(Self { cache, attempts, accounts, events, runtime, staging_lock, wanted: Mutex::default() })
     }
 
     /// Prepares an attempt's upload and then its container, of which it has at least one.
     pub fn prepare(self: &Arc<Self>, token: u64, body: v1::JobBody, containers: Containers) {
         let Some(upload) = body.upload.clone() else { return containers.make(token, body) };
-        self.wanted().insert(token);
+        let (cancel, cancelled) = oneshot::channel();
+        self.wanted().insert(token, cancel);
         let uploads = self.clone();
         self.runtime.spawn(async move {
             let report = |container| drop(uploads.events.send(Event::Container { token, container }));
-            let mut staging = pin!(uploads.stage(token, body.job_id, body.user.clone(), upload));
-            let staged = match tokio::time::timeout(REPORT_DELAY, &mut staging).await {
-                Ok(staged) => staged,
-                Err(_) => {
-                    report(Container::Fetching);
-                    staging.await
+            let (job_id, user) = (body.job_id, body.user.clone());
+            let staging = async {
+                let mut staging = pin!(uploads.stage(token, job_id, user, upload));
+                match tokio::time::timeout(REPORT_DELAY, &mut staging).await {
+                    Ok(staged) => staged,
+                    Err(_) => {
+                        report(Container::Fetching);
+                        staging.await
+                    }
                 }
+            };
+            let staged = tokio::select! {
+                staged = staging => Some(staged),
+                _ = cancelled => None,
             };
             // Under the lock, so that no container is made after its attempt was forgotten.
             let wanted = uploads.wanted();
             match staged {
-                _ if !wanted.contains(&token) => uploads.clean_up(token),
-                Err(failure) => report(Container::Failed(failure)),
-                Ok(()) if body.image.is_empty() => report(Container::Unneeded),
-                Ok(()) => containers.make(token, body),
+                _ if !wanted.contains_key(&token) => uploads.clean_up(token),
+                None => {}
+                Some(Err(failure)) => report(Container::Failed(failure)),
+                Some(Ok(())) if body.image.is_empty() => report(Container::Unneeded),
+                Some(Ok(())) => containers.make(token, body),
             }
         });
     }
@@ -117,58 +142,74 @@ impl Uploads {
         name: String,
         upload: v1::JobUpload,
     ) -> Result<(), Failure> {
-        let accounts = self.accounts.clone();
+        let (accounts, submitter) = (self.accounts.clone(), name.clone());
         let user = spawn_blocking(move || accounts.user_for_job(&name)).await.map_err(node_fault)?;
         let user = user.map_err(|refusal| match refusal {
             Refusal::Account(why) => Failure::node_fault(format!("{ACCOUNT}: {why}")),
             Refusal::Unknown(why) => Failure::node_fault(why),
         })?;
-        let archive = self.cache.open(job_id, &upload, || self.wanted().contains(&token)).await?;
-        let (_permit, uploads) = (self.unpacking.acquire().await, self.clone());
-        let unpack = move || uploads.unpack(token, archive, user.as_ref(), upload.limits.unwrap_or_default());
-        spawn_blocking(unpack).await.map_err(node_fault)?
+        let credentials =
+            user.as_ref().map_or_else(Credentials::current, |user| Ok(user.into())).map_err(node_fault)?;
+        let (owner, staging) = (Owner { user: submitter, credentials }, staging_dir(&self.attempts, token));
+        let guard = self.staging_lock.lock().await;
+        block_in_place(|| self.create_staging(&staging, user.as_ref())).map_err(node_fault)?;
+        drop(guard);
+        let v1::UploadLimits { max_mib, max_files, .. } = upload.limits.unwrap_or_default();
+        let mut damaged = None;
+        for _ in 0..MAX_UNPACK_TRIES {
+            let archive = self.cache.open(job_id, &upload, damaged.as_ref()).await?;
+            let unpack = Unpack {
+                archive: archive.path.clone(),
+                digest: upload.upload.clone().unwrap_or_default().digest,
+                tree: staging.join(TREE),
+                manifest: staging.join(manifest::FILE),
+                limits: Limits { max_mib, max_files },
+            };
+            if self.attempts.workers().run(&owner, unpack).await.map_err(unpack_failure)? == Outcome::Unpacked {
+                return Ok(());
+            }
+            damaged = Some(archive);
+        }
+        Err(cache::download_failure("it does not match its digest", false))
     }
 
-    fn unpack(&self, token: u64, archive: File, user: Option<&User>, limits: v1::UploadLimits) -> Result<(), Failure> {
-        let staging = staging_dir(&self.attempts, token);
+    fn create_staging(&self, staging: &Path, user: Option<&User>) -> io::Result<()> {
         let tree = staging.join(TREE);
-        let create = || {
-            dir_tree::remove(&staging)?;
-            DirBuilder::new().mode(0o711).create(&staging)?;
-            DirBuilder::new().mode(0o700).create(&tree)?;
-            chown(&tree, user.map(|user| user.uid), user.map(|user| user.gid))?;
-            File::options().create_new(true).write(true).mode(0o600).open(staging.join(manifest::FILE))
-        };
-        let mut manifest = BufWriter::new(create().map_err(node_fault)?);
-        let record = |path: &Path, meta: &fs::Metadata| match self.wanted().contains(&token) {
-            true => Ok(manifest::entry(path, meta)),
-            false => Err(io::Error::other("the attempt has ended")),
-        };
-        let unpack = || unpack::unpack(archive, &tree, limits, |path, meta| manifest.write_all(&record(path, meta)?));
-        as_user(user, unpack).map_err(node_fault)?.map_err(|error| {
-            // Any other error may be caused by the archive, and a user must not be able to take a node out of service.
-            let node_fault = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::ReadOnlyFilesystem)
-                || error.raw_os_error() == Some(nix::libc::EIO);
-            Failure {
-                node_fault,
-                in_vain: error.raw_os_error().is_none(),
-                why: format!("cannot unpack the upload: {error}"),
-            }
-        })?;
-        manifest.flush().map_err(node_fault)
+        self.remove_staging(staging)?;
+        DirBuilder::new().mode(0o711).create(staging)?;
+        DirBuilder::new().mode(0o700).create(&tree)?;
+        chown(&tree, user.map(|user| user.uid), user.map(|user| user.gid))?;
+        File::options().create_new(true).write(true).mode(0o600).open(staging.join(manifest::FILE)).map(drop)
+    }
+
+    fn remove_staging(&self, staging: &Path) -> io::Result<()> {
+        if !staging.try_exists()? {
+            return Ok(());
+        }
+        Trash { attempts: self.attempts.clone(), runtime: self.runtime.clone() }.discard(&staging.join(TREE), None)?;
+        dir_tree::remove(&staging.join(manifest::FILE))?;
+        fs::remove_dir(staging)
     }
 
     /// Call this before [`Containers::forget`].
     pub fn forget(self: &Arc<Self>, tokens: &[u64]) {
         let mut wanted = self.wanted();
-        tokens.iter().filter(|token| wanted.remove(token)).for_each(|token| self.clean_up(*token));
+        tokens.iter().filter(|token| wanted.remove(token).is_some()).for_each(|token| self.clean_up(*token));
     }
 
-    fn clean_up(&self, token: u64) {
-        let attempts = self.attempts.clone();
-        self.runtime.spawn_blocking(move || {
-            if let Err(error) = dir_tree::remove(&staging_dir(&attempts, token)).and(manifest::prune(&attempts, token))
-            {
+    async fn remove_files(&self, token: u64) -> io::Result<()> {
+        let attempts = &self.attempts;
+        let owner =
+            block_in_place(|| self.remove_staging(&staging_dir(attempts, token)).and_then(|()| attempts.owner(token)))?;
+        let manifest = attempts.dir(token).join(manifest::FILE);
+        attempts.workers().run(&owner, Prune { work: attempts.work(token), manifest: manifest.clone() }).await?;
+        tokio::fs::remove_file(manifest).await
+    }
+
+    fn clean_up(self: &Arc<Self>, token: u64) {
+        let uploads = self.clone();
+        self.runtime.spawn(async move {
+            if let Err(error) = uploads.remove_files(token).await {
                 tracing::debug!(token, %error, "failed to remove the upload of an ended attempt");
             }
         });
@@ -177,11 +218,10 @@ impl Uploads {
     /// Evicts cached archives, and removes the staging directories of earlier agents.
     pub async fn watch(self: Arc<Self>) {
         loop {
-            // With all permits, since an attempt that an earlier agent was staging may be staged again.
-            let permits = self.unpacking.acquire_many(MAX_CONCURRENT_UNPACKS as u32).await;
+            let guard = self.staging_lock.lock().await;
             let uploads = self.clone();
             let _ = spawn_blocking(move || uploads.remove_abandoned()).await;
-            drop(permits);
+            drop(guard);
             self.cache.evict().await;
             tokio::time::sleep(CLEANUP_INTERVAL).await;
         }
@@ -191,13 +231,13 @@ impl Uploads {
         let paths = fs::read_dir(self.attempts.root()).into_iter().flatten().flatten().map(|entry| entry.path());
         for path in paths.filter(|path| path.extension().is_some_and(|it| it == STAGING_EXTENSION)) {
             let token = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
-            if token.is_some_and(|token| !self.wanted().contains(&token)) {
-                let _ = dir_tree::remove(&path);
+            if token.is_some_and(|token| !self.wanted().contains_key(&token)) {
+                let _ = self.remove_staging(&path);
             }
         }
     }
 
-    fn wanted(&self) -> MutexGuard<'_, BTreeSet<u64>> {
+    fn wanted(&self) -> MutexGuard<'_, BTreeMap<u64, oneshot::Sender<()>>> {
         self.wanted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -27,9 +27,9 @@ use rustix::thread::{
     set_capabilities,
 };
 
+use super::effective_user::as_user;
 use crate::ipc::record::{ContainerSpec, PROC, Pid, Spec, User};
 use crate::job::working_dir::{self, is_image_dir};
-use crate::sys::credentials::as_user;
 
 /// Shown in every container: a rank reaches the same devices as without one, and its limits hold for them.
 pub const DEVICES: &str = "/dev";

@@ -21,8 +21,9 @@ use rustix::net::{
 };
 
 use super::output::{self, CHUNK_BYTES, Log};
+use crate::ipc::activity::StreamActivity;
 use crate::ipc::record::{self, User};
-use crate::sys::credentials::as_user;
+use crate::shim::isolation::effective_user::as_user;
 
 /// Longest file name that is sent to the shim.
 const MAX_NAME_BYTES: usize = 4 << 10;
@@ -56,6 +57,7 @@ struct Target {
     name: String,
     /// It has refused some of the output. The rest goes to the log.
     is_closed: bool,
+    activity: StreamActivity,
 }
 
 impl Redirection {
@@ -75,7 +77,10 @@ impl Redirection {
         }
         let (file, from) = (files.pop()?, files.pop()?);
         let name = String::from_utf8_lossy(&name[..length]).into_owned();
-        Some(Self { from: Some(from), to: Target { file: file.into(), name, is_closed: false } })
+        Some(Self {
+            from: Some(from),
+            to: Target { file: file.into(), name, is_closed: false, activity: StreamActivity::default() },
+        })
     }
 }
 
@@ -94,6 +99,7 @@ impl Target {
     }
 
     fn take(&mut self, data: &[u8], user: Option<&User>, log: &mut Log, copy: Option<&mut Log>) {
+        self.activity.note(data);
         let (written, refused) = if self.is_closed { (0, None) } else { self.write(data, user) };
         if let Some(copy) = copy.filter(|_| written > 0 && self.name != "/dev/null") {
             copy.take(&data[..written]);

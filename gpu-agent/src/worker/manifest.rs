@@ -6,12 +6,12 @@ use std::fs::{self, File, Metadata};
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
+use serde::{Deserialize, Serialize};
 
-use crate::agent::data_dir::attempts::Attempts;
-use crate::sys::credentials::as_user;
+use super::{Channel, Class, Operation};
 
 /// In the attempt's directory.
 pub const FILE: &str = "upload-manifest";
@@ -27,13 +27,14 @@ pub fn entry(path: &Path, meta: &Metadata) -> Vec<u8> {
 pub struct Manifest(HashSet<Vec<u8>>);
 
 impl Manifest {
-    /// Empty if the attempt has none.
-    pub fn read(attempts: &Attempts, token: u64) -> Self {
+    pub fn open(path: &Path) -> io::Result<File> {
         // A job with the agent's own account can put a link or a pipe in its place.
-        let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits() as i32;
-        let file = File::options().read(true).custom_flags(flags).open(attempts.dir(token).join(FILE));
+        File::options().read(true).custom_flags((OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed()).open(path)
+    }
+
+    pub fn read(file: File) -> Self {
         let mut bytes = Vec::new();
-        let _ = file.and_then(|file| file.take(MAX_BYTES).read_to_end(&mut bytes));
+        let _ = file.take(MAX_BYTES).read_to_end(&mut bytes);
         Self(bytes.split_inclusive(|byte| *byte == 0).map(<[u8]>::to_vec).collect())
     }
 
@@ -48,10 +49,24 @@ impl Manifest {
 }
 
 /// Removes the unchanged files of an ended attempt, or an array would keep a copy of them for each task.
-pub fn prune(attempts: &Attempts, token: u64) -> io::Result<()> {
-    let (manifest, work) = (Manifest::read(attempts, token), attempts.work(token).canonicalize()?);
-    let Some(user) = attempts.read_record(token)?.credentials else { return Ok(()) };
-    as_user(Some(user), || {
+#[derive(Serialize, Deserialize)]
+pub struct Prune {
+    pub work: PathBuf,
+    pub manifest: PathBuf,
+}
+
+impl Operation for Prune {
+    const NAME: &'static str = "prune";
+    const CLASS: Class = Class::Cleanup;
+    type Handles = File;
+    type Output = ();
+
+    fn open(&self) -> io::Result<Self::Handles> {
+        Manifest::open(&self.manifest)
+    }
+
+    fn run(self, manifest: Self::Handles, _: &mut Channel) -> io::Result<Self::Output> {
+        let (manifest, work) = (Manifest::read(manifest), self.work.canonicalize()?);
         for path in manifest.paths() {
             let file = work.join(path);
             // The job may have moved a directory elsewhere, and left a link in its place.
@@ -61,7 +76,6 @@ pub fn prune(attempts: &Attempts, token: u64) -> io::Result<()> {
                 let _ = file.ancestors().skip(1).take_while(|dir| *dir != work).try_for_each(fs::remove_dir);
             }
         }
-        io::Result::Ok(())
-    })??;
-    fs::remove_file(attempts.dir(token).join(FILE))
+        Ok(())
+    }
 }

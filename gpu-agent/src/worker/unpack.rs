@@ -2,14 +2,18 @@
 
 use std::cell::Cell;
 use std::fs::{self, File, Metadata};
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, Write};
 use std::os::unix::fs::{OpenOptionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use flate2::read::MultiGzDecoder;
-use proto::v1::UploadLimits;
+use proto::hex;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 use tar::EntryType;
+
+use super::{Channel, Class, Operation, manifest};
 
 /// Of one entry. The tar crate reads long names into memory.
 const MAX_HEADER_BYTES: u64 = 64 << 10;
@@ -17,6 +21,61 @@ const MAX_HEADER_BYTES: u64 = 64 << 10;
 const MAX_PATH_BYTES: usize = 64 << 20;
 /// Files are dated back, so that even an immediate write changes their modification time.
 const BACKDATE: Duration = Duration::from_secs(2);
+
+#[derive(Serialize, Deserialize)]
+pub struct Unpack {
+    pub archive: PathBuf,
+    pub digest: String,
+    pub tree: PathBuf,
+    pub manifest: PathBuf,
+    pub limits: Limits,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub struct Limits {
+    pub max_mib: u64,
+    /// Of the archive's entries, and of the files, directories and links that they create.
+    pub max_files: u64,
+}
+
+#[derive(PartialEq, Eq, Serialize, Deserialize)]
+pub enum Outcome {
+    Unpacked,
+    /// The archive is missing or does not match its digest. Nothing was created.
+    BadArchive,
+}
+
+impl Operation for Unpack {
+    const NAME: &'static str = "unpack";
+    const CLASS: Class = Class::Launch;
+    type Handles = (Option<File>, File);
+    type Output = Outcome;
+
+    fn open(&self) -> io::Result<Self::Handles> {
+        Ok((File::open(&self.archive).ok(), File::options().write(true).open(&self.manifest)?))
+    }
+
+    fn run(self, (archive, entries): Self::Handles, _: &mut Channel) -> io::Result<Self::Output> {
+        let Some(archive) = archive.filter(|file| digest(file).is_ok_and(|digest| digest == self.digest)) else {
+            return Ok(Outcome::BadArchive);
+        };
+        let mut entries = BufWriter::new(entries);
+        unpack(archive, &self.tree, self.limits, |path, meta| entries.write_all(&manifest::entry(path, meta)))?;
+        entries.flush()?;
+        Ok(Outcome::Unpacked)
+    }
+}
+
+/// Rewinds the file afterwards.
+fn digest(file: &File) -> io::Result<String> {
+    let (mut reader, mut hash) = (BufReader::with_capacity(1 << 16, file), Sha256::new());
+    while !reader.fill_buf()?.is_empty() {
+        hash.update(reader.buffer());
+        reader.consume(reader.buffer().len());
+    }
+    reader.rewind()?;
+    Ok(hex::encode(&hash.finalize()))
+}
 
 /// Like [`Read::take`], with a limit that can be reset while the tar crate owns the reader.
 struct Limited<'a, R>(R, &'a Cell<u64>);
@@ -30,10 +89,10 @@ impl<R: Read> Read for Limited<'_, R> {
 }
 
 /// Calls `created` for each file and link, with its relative path.
-pub fn unpack(
+fn unpack(
     archive: impl Read,
     root: &Path,
-    limits: UploadLimits,
+    limits: Limits,
     mut created: impl FnMut(&Path, &Metadata) -> io::Result<()>,
 ) -> io::Result<()> {
     let allowance = Cell::new(MAX_HEADER_BYTES);
@@ -41,24 +100,28 @@ pub fn unpack(
         tar::Archive::new(Limited(BufReader::with_capacity(1 << 16, MultiGzDecoder::new(archive)), &allowance));
     let (modified, mut parent) = (SystemTime::now() - BACKDATE, PathBuf::new());
     let (mut bytes, mut path_bytes) = (0u64, 0);
+    let Limits { max_mib, max_files } = limits;
+    let too_large = || io::Error::other(format!("it exceeds the limit of {max_mib} MiB or {max_files} files"));
+    let mut inodes = 0..max_files;
+    let mut count_inode = || inodes.next().map(drop).ok_or_else(too_large);
     for (count, entry) in (1u64..).zip(archive.entries()?) {
         let mut entry = entry?;
         let path: PathBuf = entry.path()?.components().filter(|part| *part != Component::CurDir).collect();
         (bytes, path_bytes) = (bytes.saturating_add(entry.size()), path_bytes + path.as_os_str().len());
-        if count > limits.max_files || bytes > limits.max_mib << 20 || path_bytes > MAX_PATH_BYTES {
-            let UploadLimits { max_mib, max_files, .. } = limits;
-            return Err(io::Error::other(format!("it exceeds the limit of {max_mib} MiB or {max_files} files")));
+        if count > max_files || bytes > max_mib << 20 || path_bytes > MAX_PATH_BYTES {
+            return Err(too_large());
         }
         if !path.components().all(|part| matches!(part, Component::Normal(_))) {
             return Err(io::Error::other(format!("{path:?} is outside its directory")));
         }
         if let Some(other) = path.parent().filter(|other| *other != parent) {
-            create_dirs(root, other)?;
+            create_dirs(root, other, &mut count_inode)?;
             parent = other.to_owned();
         }
         let target = root.join(&path);
         match entry.header().entry_type() {
             EntryType::Regular => {
+                count_inode()?;
                 let mode = entry.header().mode()? & 0o755 | 0o600;
                 let mut file = File::options().write(true).create_new(true).mode(mode).open(target)?;
                 allowance.set(entry.size());
@@ -67,10 +130,11 @@ pub fn unpack(
                 created(&path, &file.metadata()?)?;
             }
             EntryType::Symlink => {
+                count_inode()?;
                 symlink(entry.link_name()?.unwrap_or_default(), &target)?;
                 created(&path, &target.symlink_metadata()?)?;
             }
-            EntryType::Directory => create_dirs(root, &path)?,
+            EntryType::Directory => create_dirs(root, &path, &mut count_inode)?,
             // From `git archive`.
             EntryType::XGlobalHeader => {}
             _ => return Err(io::Error::other(format!("{path:?} is not a file, directory or symbolic link"))),
@@ -80,14 +144,14 @@ pub fn unpack(
     Ok(())
 }
 
-fn create_dirs(root: &Path, path: &Path) -> io::Result<()> {
+fn create_dirs(root: &Path, path: &Path, count_inode: &mut impl FnMut() -> io::Result<()>) -> io::Result<()> {
     let mut dir = root.to_owned();
     for name in path {
         dir.push(name);
         match dir.symlink_metadata() {
             Ok(meta) if meta.is_dir() => {}
             Ok(_) => return Err(io::Error::other(format!("{path:?} is not a directory"))),
-            Err(_) => fs::create_dir(&dir)?,
+            Err(_) => count_inode().and_then(|()| fs::create_dir(&dir))?,
         }
     }
     Ok(())
@@ -104,7 +168,7 @@ mod tests {
 
     use super::*;
 
-    const LIMITS: UploadLimits = UploadLimits { max_mib: 1, max_files: 4, quota_mib: 0, keep_ms: 0 };
+    const LIMITS: Limits = Limits { max_mib: 1, max_files: 4 };
 
     /// Each entry has a type, a name, and a link's target or a file's content. Unpacks into `in`, beside `out/x`.
     fn unpacked(entries: &[(EntryType, &str, &str)]) -> (tempfile::TempDir, io::Result<()>) {
@@ -145,6 +209,16 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn implied_directories_count(paths in prop::collection::btree_set("([ab]/){0,5}f", 1..4)) {
+            let names: std::collections::BTreeSet<_> = paths.iter().flat_map(|it| Path::new(it).ancestors()).collect();
+            let entries: Vec<_> = paths.iter().map(|path| (EntryType::Regular, path.as_str(), "")).collect();
+            let (dir, result) = unpacked(&entries);
+            // Both counts include the root.
+            prop_assert_eq!(result.is_ok(), names.len() <= 5);
+            prop_assert!(crate::sys::dir_tree::usage(&[dir.path().join("in")]).inodes <= 5);
+        }
+
         #[test]
         fn nothing_is_written_outside(entries in prop::collection::vec((
             select(vec![EntryType::Regular, EntryType::Symlink, EntryType::Directory, EntryType::Link]),

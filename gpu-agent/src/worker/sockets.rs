@@ -1,0 +1,69 @@
+//! The parts of `ares forward` that need the job's credentials.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{self, IoSlice};
+use std::mem::MaybeUninit;
+use std::os::fd::AsFd;
+
+use rustix::net::{
+    AddressFamily, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, SocketFlags, SocketType, sendmsg, socket_with,
+};
+use serde::{Deserialize, Serialize};
+
+use super::{Channel, Class, Operation};
+use crate::ipc::record::PROC;
+
+/// Finds which of the socket `inodes` these processes hold. Root may lack CAP_SYS_PTRACE to see that.
+#[derive(Serialize, Deserialize)]
+pub struct ListSockets {
+    pub pids: Vec<i32>,
+    pub inodes: BTreeSet<u64>,
+}
+
+impl Operation for ListSockets {
+    const NAME: &'static str = "list-sockets";
+    const CLASS: Class = Class::Query;
+    type Handles = ();
+    type Output = BTreeSet<u64>;
+
+    fn open(&self) -> io::Result<Self::Handles> {
+        Ok(())
+    }
+
+    fn run(self, (): Self::Handles, _: &mut Channel) -> io::Result<Self::Output> {
+        let inode = |entry: fs::DirEntry| -> Option<u64> {
+            fs::read_link(entry.path()).ok()?.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
+        };
+        let directories = self.pids.iter().filter_map(|pid| fs::read_dir(format!("{PROC}/{pid}/fd")).ok());
+        Ok(directories.flatten().flatten().filter_map(inode).filter(|inode| self.inodes.contains(inode)).collect())
+    }
+}
+
+/// Passes a non-blocking TCP socket to the agent, ahead of any frame. Firewalls see the credentials of its creator.
+#[derive(Serialize, Deserialize)]
+pub struct CreateSocket {
+    pub ipv6: bool,
+}
+
+impl Operation for CreateSocket {
+    const NAME: &'static str = "create-socket";
+    const CLASS: Class = Class::Query;
+    type Handles = ();
+    type Output = ();
+
+    fn open(&self) -> io::Result<Self::Handles> {
+        Ok(())
+    }
+
+    fn run(self, (): Self::Handles, channel: &mut Channel) -> io::Result<Self::Output> {
+        let family = if self.ipv6 { AddressFamily::INET6 } else { AddressFamily::INET };
+        let socket = socket_with(family, SocketType::STREAM, SocketFlags::NONBLOCK, None)?;
+        let descriptors = [socket.as_fd()];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut control = SendAncillaryBuffer::new(&mut space);
+        control.push(SendAncillaryMessage::ScmRights(&descriptors));
+        sendmsg(channel.0.get_ref(), &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)?;
+        Ok(())
+    }
+}
