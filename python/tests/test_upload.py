@@ -63,6 +63,7 @@ def test_random_patterns_exclude_what_git_excludes(tmp_path: Path) -> None:
         tmp_path.joinpath(*parts).touch()
     _ignore.git(tmp_path, "init")
     rng, names = random.Random(1), ["a", "b", "c", "*", "**", "?", "*.x", "a*", "[ab]", "[!a]", "[a-c]b", r"\c"]
+    names += ["*a*", "*?*b", "**/a/**"]
 
     def pattern() -> str:
         path = "/".join(rng.choices(names, k=rng.randint(1, 3)))

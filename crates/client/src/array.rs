@@ -7,6 +7,8 @@ use crate::output::humanize::counted;
 
 /// Most ranges in one array: the cluster's limit.
 pub const MAX_RANGES: usize = 64;
+/// Before adjacent ranges are joined.
+const MAX_EXPANDED_RANGES: usize = 1 << 20;
 
 /// The value of `--array`.
 pub fn parse(text: &str) -> Result<v1::Array, Failure> {
@@ -65,6 +67,9 @@ fn read_syntax(text: &str, most: usize) -> Result<v1::Array, String> {
                 let each = (first..=last).step_by(step as usize).take(most + 1);
                 ranges.extend(each.map(|index| v1::IndexRange { first: index, last: index }));
             }
+        }
+        if ranges.len() > MAX_EXPANDED_RANGES {
+            return Err(format!("it has more than the maximum of {most} ranges"));
         }
     }
     ranges.sort_unstable_by_key(|range| range.first);

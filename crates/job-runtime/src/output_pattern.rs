@@ -8,6 +8,9 @@ pub const PATTERN_LETTERS: &str = "jJAaNntxu";
 /// Most zeros that a name asks for, as in `%4t`.
 const MAX_PAD_WIDTH: usize = 10;
 
+/// No file has a longer path, so expansion stops here and opening the result fails.
+const MAX_PATH_BYTES: usize = 4_096;
+
 /// The letters that stand behind a `%`.
 pub fn pattern_letters(pattern: &str) -> String {
     let letters = RefCell::new(String::new());
@@ -33,10 +36,13 @@ pub fn expand_pattern(pattern: &str, value: impl Fn(char) -> Option<String>) -> 
         };
         let value = value.ok_or_else(|| format!("%{digits}{}", letter.map(String::from).unwrap_or_default()))?;
         let width = digits.parse::<usize>().unwrap_or(0).min(MAX_PAD_WIDTH);
-        name.push_str(&format!("{value:0>width$}"));
+        if name.len() < MAX_PATH_BYTES {
+            name.push_str(&format!("{value:0>width$}"));
+        }
         rest = &letters[letter.map_or(0, char::len_utf8)..];
     }
     name.push_str(rest);
+    name.truncate(name.ceil_char_boundary(MAX_PATH_BYTES));
     Ok(name)
 }
 

@@ -40,7 +40,9 @@ pub fn hostlist<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
 
 /// The number with at least so many digits.
 fn padded(number: u64, width: usize) -> String {
-    format!("{number:0width$}")
+    // `format!` panics on a width above 65,535.
+    let digits = number.to_string();
+    "0".repeat(width.saturating_sub(digits.len())) + &digits
 }
 
 /// `2(x3),1`: a number for each machine.

@@ -19,6 +19,8 @@ mod commands;
 mod container;
 mod error;
 mod format;
+#[cfg(test)]
+mod fuzz_tests;
 mod mpi;
 mod options;
 mod query;

@@ -1,6 +1,9 @@
 //! Slurm's hostlist syntax.
 
-/// The names in `gpu[01-04,07],login1`, unless there are more than `limit`.
+/// As in DNS.
+const MAX_NAME_BYTES: usize = 255;
+
+/// The names in `gpu[01-04,07],login1`, unless there are more than `limit` or one is too long.
 pub fn expand(text: &str, limit: usize) -> Option<Vec<String>> {
     let mut names = Vec::new();
     let mut rest = text;
@@ -23,27 +26,30 @@ pub fn expand(text: &str, limit: usize) -> Option<Vec<String>> {
 fn expand_item(item: &str, limit: usize) -> Option<Vec<String>> {
     let mut names = vec![String::new()];
     let mut rest = item;
+    let longest = |names: &[String]| names.iter().map(String::len).max().unwrap_or(0);
     while let Some((before, after)) = rest.split_once('[') {
         let (ranges, behind) = after.split_once(']')?;
-        let numbers: Vec<Vec<String>> = ranges.split(',').map(|range| numbers(range, limit)).collect::<Option<_>>()?;
-        let numbers = numbers.concat();
-        if names.len() * numbers.len() > limit {
+        let numbers: Vec<_> = ranges.split(',').map(numbers).collect::<Option<_>>()?;
+        let numbers: Vec<String> = numbers.into_iter().flatten().take(limit.saturating_add(1)).collect();
+        if names.len() * numbers.len() > limit || longest(&names) + before.len() > MAX_NAME_BYTES {
             return None;
         }
         let with = |name: &String| numbers.iter().map(|number| format!("{name}{before}{number}")).collect::<Vec<_>>();
         names = names.iter().flat_map(with).collect();
         rest = behind;
     }
+    if longest(&names) + rest.len() > MAX_NAME_BYTES {
+        return None;
+    }
     names.iter_mut().for_each(|name| name.push_str(rest));
     Some(names)
 }
 
 /// `07` to `12` of `07-12`, each with as many digits as the first.
-fn numbers(range: &str, limit: usize) -> Option<Vec<String>> {
+fn numbers(range: &str) -> Option<impl Iterator<Item = String> + use<>> {
     let (first, last) = range.split_once('-').unwrap_or((range, range));
     let (width, first, last) = (first.len(), digits(first)?, digits(last)?);
-    let few = first <= last && last - first < limit as u64;
-    few.then(|| (first..=last).map(|number| format!("{number:0width$}")).collect())
+    (first <= last).then(|| (first..=last).map(move |number| format!("{number:0width$}")))
 }
 
 /// A whole number of at most 12 digits, so that sums and products stay small.

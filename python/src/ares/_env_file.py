@@ -15,17 +15,20 @@ ENTRY = re.compile(
 )
 SKIPPED = re.compile(r"(?:[\s\ufeff]|#.*)*")
 REFERENCE = r"\$\{([^}]*\})?"
+# Of all references in a file together, since each line can double a value.
+MAX_EXPANSION = 1 << 20
 
 
 def parse(text: str, env: dict[str, str]) -> None:
     """Adds the file's variables to `env`."""
-    at = 0
+    at = expanded = 0
 
     def error(cause: str) -> ValueError:
         line = 1 + text.count("\n", 0, at)
         return ValueError(f"line {line}: {cause}")
 
     def expand(match: re.Match[str]) -> str:
+        nonlocal expanded
         if match[0].startswith("\\"):
             return match[0][1].replace("n", "\n")
         name = (match[1] or "")[:-1]
@@ -33,6 +36,9 @@ def parse(text: str, env: dict[str, str]) -> None:
         if value is None:
             shown = name if re.fullmatch(r"\w+", name, re.ASCII) else "..."
             raise error(f"${{{shown}}} must name a variable that is set; use single quotes for literal text")
+        expanded += len(value)
+        if expanded > MAX_EXPANSION:
+            raise error(f"variables expand to more than {MAX_EXPANSION >> 20} MiB")
         return value
 
     while (skipped := SKIPPED.match(text, at)) and (at := skipped.end()) < len(text):

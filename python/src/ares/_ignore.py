@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import re
 import subprocess
@@ -11,6 +12,9 @@ from pathlib import Path
 
 ALWAYS_EXCLUDED = (".git", "__pycache__")
 ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta")
+MAX_FILE_CHARS = 1 << 20
+MAX_PATTERN_CHARS = 4096
+ANY_DIRECTORIES, ANY_CHARACTERS = "(?:[^/]*/)*?", "[^/]*?"
 TOKEN = re.compile(r"(?<![^/])\*{2,}(?:/|$)|\*+|\[[!^]?\]?[^\]]*\]|\\.|.")
 
 # Matches absolute paths, with a slash after directories; and whether it excludes them. The last match decides.
@@ -79,7 +83,10 @@ def _read(path: Path, root: Path | None) -> str:
         return ""
     # Check the open file as well: it may have been replaced.
     with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), encoding="utf-8-sig", errors="surrogateescape") as file:
-        return file.read() if not root or _is_trusted(path, os.fstat(file.fileno()), root) else ""
+        text = file.read(MAX_FILE_CHARS + 1) if not root or _is_trusted(path, os.fstat(file.fileno()), root) else ""
+    if len(text) > MAX_FILE_CHARS or any(len(line) > MAX_PATTERN_CHARS for line in text.splitlines()):
+        raise ValueError(f"{path}: the file or one of its lines is too long")
+    return text
 
 
 def _rules(directory: Path, name: str, root: Path | None = None) -> list[Rule]:
@@ -89,20 +96,35 @@ def _rules(directory: Path, name: str, root: Path | None = None) -> list[Rule]:
         pattern = re.sub(r"(?<!\\) +$", "", line).removeprefix("!")
         if not pattern.strip("/") or line.startswith("#"):
             continue
-        start = re.escape(directory.as_posix().rstrip("/")) + ("/" if "/" in pattern[:-1] else "/(?:.*/)?")
+        start = re.escape(directory.as_posix().rstrip("/")) + "/"
+        tokens = [ANY_DIRECTORIES] * ("/" not in pattern[:-1]) + list(map(_regex, TOKEN.finditer(pattern.strip("/"))))
         end = "(?<!/)/" if pattern.endswith("/") else "(?<!/)/?"
         try:
-            rules.append((re.compile(start + TOKEN.sub(_regex, pattern.strip("/")) + end, re.DOTALL), line[0] != "!"))
+            rules.append((re.compile(start + _join(tokens, itertools.count()) + end, re.DOTALL), line[0] != "!"))
         except re.error as error:
             raise ValueError(f"{file}: invalid pattern {line!r}") from error
     return rules
+
+
+def _join(tokens: list[str], groups: Iterator[int]) -> str:
+    """Text between two wildcards keeps its first match, since backtracking into it takes exponential time."""
+    separator = next((it for it in (ANY_DIRECTORIES, "/", ANY_CHARACTERS) if it in tokens), None)
+    if separator is None:
+        return "".join(tokens)
+    cuts = [-1, *(at for at, token in enumerate(tokens) if token == separator), len(tokens)]
+    first, *inner, last = (_join(tokens[start + 1 : end], groups) for start, end in itertools.pairwise(cuts))
+    if separator == "/":
+        return "/".join([first, *inner, last])
+    # Python 3.10 has no atomic groups.
+    atomic = (f"(?=(?P<g{n}>{separator}{part}))(?P=g{n})" for part, n in zip(inner, groups, strict=False))
+    return first + "".join(atomic) + separator + last
 
 
 def _regex(match: re.Match[str]) -> str:
     token, pattern = match[0], match.string
     if token[0] == "*":
         is_rest = len(token) > 1 and match.end() == len(pattern) and pattern[: match.start()][-1:] in "/"
-        return "(?:.*/)?" if token[-1] == "/" else ".+" if is_rest else "[^/]*"
+        return ANY_DIRECTORIES if token[-1] == "/" else ".+" if is_rest else ANY_CHARACTERS
     if token[0] == "[" and len(token) > 2:
         return "(?!/)[" + re.sub("^!", "^", token[1:]).replace("[", r"\[")
     return "[^/]" if token == "?" else re.escape(token.removeprefix("\\"))

@@ -137,8 +137,8 @@ def _ms(duration: str | float | timedelta) -> int:
     if not isinstance(duration, str):
         # Rounded up, since 0 is no limit at all.
         return math.ceil(duration * 1000)
-    part = rf"\s*({NUMBER})\s*(ms|[dhms])\s*"
-    if not re.fullmatch(f"(?:{part})+", duration):
+    part = rf"({NUMBER})\s*(ms|[dhms])\s*"
+    if not re.fullmatch(f"(?:{part})+", duration.lstrip()):
         raise ValueError(f"time_limit={duration!r}: expected a duration with units, such as 90s, 30m, 1h30m or 2d")
     return math.ceil(sum(float(number) * DURATIONS_MS[unit] for number, unit in re.findall(part, duration)))
 

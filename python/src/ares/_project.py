@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import fnmatch
 import os
 import re
 import stat
@@ -11,7 +12,7 @@ import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 from . import _env_file, _job_file, _options
 
@@ -21,6 +22,7 @@ else:
     import tomli as tomllib
 
 FILE_NAME = "ares.toml"
+MAX_FILE_BYTES = 16 << 20
 # No pattern exports these: they would be wrong on a node.
 HOST_VARIABLES = re.compile("ARES_.*|HOME|USER|LOGNAME|SHELL|PWD|OLDPWD|SHLVL|_|HOSTNAME|TMPDIR|TERM|SSH_AUTH_SOCK")
 TORCHRUN_VARIABLES = ("PET_NNODES", "PET_NODE_RANK", "PET_MASTER_ADDR", "PET_MASTER_PORT")
@@ -86,7 +88,7 @@ def find() -> Project:
                 status = os.fstat(file.fileno())
                 if status.st_uid == os.geteuid() and not status.st_mode & stat.S_IWOTH:
                     try:
-                        return _parse(_decode(file.read()), path.parent)
+                        return _parse(_read(file), path.parent)
                     except ValueError as error:
                         raise ValueError(f"{path}: {error}") from None
         warnings.warn(f"ignoring {path}: it must be owned by you and not be world-writable", stacklevel=4)
@@ -99,7 +101,10 @@ def _current_directory() -> Path:
     return named if named.is_absolute() and named.resolve() == real else real
 
 
-def _decode(data: bytes) -> str:
+def _read(file: BinaryIO) -> str:
+    data = file.read(MAX_FILE_BYTES + 1)
+    if len(data) > MAX_FILE_BYTES:
+        raise ValueError(f"larger than {MAX_FILE_BYTES >> 20} MiB")
     is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     return re.sub(r"\r\n?", "\n", data.decode("utf-16" if is_utf16 else "utf-8-sig"))
 
@@ -135,7 +140,8 @@ def _parse(text: str, root: Path) -> Project:
 
 def _read_env_file(path: str, env: dict[str, str]) -> None:
     try:
-        _env_file.parse(_decode(Path(path).read_bytes()), env)
+        with open(path, "rb") as file:
+            _env_file.parse(_read(file), env)
     except ValueError as error:
         raise ValueError(f"{path}, {error}") from None
 
@@ -143,7 +149,9 @@ def _read_env_file(path: str, env: dict[str, str]) -> None:
 def _exported(names: list[str]) -> dict[str, str]:
     if any("=" in name for name in names):
         raise ValueError("expected names or patterns; use env to set a value")
-    pattern = "|".join(".*" if it.lower() == "all" else re.escape(it).replace(r"\*", ".*") for it in names)
+    # Only * is special. fnmatch's expressions don't backtrack exponentially.
+    globs = ("*" if it.lower() == "all" else re.sub(r"[?\[]", r"[\g<0>]", it) for it in names)
+    pattern = "|".join(map(fnmatch.translate, globs))
     outer = list(JOB_DEFAULTS) if "ARES_JOB_ID" in os.environ else []
     if outer and "ARES_GPU_SHARE" in os.environ:
         outer.append("XLA_PYTHON_CLIENT_MEM_FRACTION")

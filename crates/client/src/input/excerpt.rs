@@ -23,7 +23,7 @@ impl Source {
     pub fn read(name: &str) -> Result<Self, Failure> {
         let (name, text) = match name {
             "-" | "/dev/stdin" => ("stdin", file::piped()?),
-            _ => (name, file::text(Path::new(name))?),
+            _ => (name, file::source(Path::new(name))?),
         };
         Self::new(name, text)
     }

@@ -14,10 +14,24 @@ const WORKBOOKS: [&[u8]; 2] = [b"PK\x03\x04", b"\xd0\xcf\x11\xe0"];
 
 /// Most bytes of a file, unpacked.
 const MAX_FILE_BYTES: u64 = 2 << 30;
+/// Of scripts, job files, sweeps and env files, whose parsers need a multiple of their input.
+const MAX_SOURCE_BYTES: u64 = 16 << 20;
 
 /// A file's text; gzip is recognized by its first bytes.
 pub fn text(path: &Path) -> Result<String, Failure> {
-    valid(&path.display().to_string(), &bytes(path)?)
+    valid(&path.display().to_string(), &bytes(path, MAX_FILE_BYTES)?)
+}
+
+/// Like [`text`], for a file that describes a job.
+pub fn source(path: &Path) -> Result<String, Failure> {
+    valid(&path.display().to_string(), &bytes(path, MAX_SOURCE_BYTES)?)
+}
+
+fn check_size(name: impl std::fmt::Display, bytes: &[u8], limit: u64) -> Result<(), Failure> {
+    if bytes.len() as u64 <= limit {
+        return Ok(());
+    }
+    Err(Failure::usage(format!("{name} is larger than {} MiB", limit >> 20)).advise("split or shorten it"))
 }
 
 /// The text that is piped to this command.
@@ -28,7 +42,8 @@ pub fn piped() -> Result<String, Failure> {
 /// The text of an open file. `name` is used in errors.
 pub fn read_text(name: &str, reader: impl Read) -> Result<String, Failure> {
     let mut bytes = Vec::new();
-    reader.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
+    reader.take(MAX_SOURCE_BYTES + 1).read_to_end(&mut bytes)?;
+    check_size(name, &bytes, MAX_SOURCE_BYTES)?;
     valid(name, &bytes)
 }
 
@@ -41,7 +56,7 @@ fn valid(name: &str, bytes: &[u8]) -> Result<String, Failure> {
 
 /// The same for what a program printed: signs that are no text, as in a name that was cut, are replaced.
 pub fn printed(path: &Path) -> Result<String, Failure> {
-    let bytes = bytes(path)?;
+    let bytes = bytes(path, MAX_FILE_BYTES)?;
     match encoding(&bytes) {
         // Without a copy, since a log is large.
         (encoding, 0) if encoding == UTF_8 => {
@@ -51,22 +66,19 @@ pub fn printed(path: &Path) -> Result<String, Failure> {
     }
 }
 
-fn bytes(path: &Path) -> Result<Vec<u8>, Failure> {
+fn bytes(path: &Path, limit: u64) -> Result<Vec<u8>, Failure> {
     let unread = |error: std::io::Error| {
         let code = if error.kind() == std::io::ErrorKind::NotFound { NOT_FOUND } else { FAILURE };
         Failure::new(code, format!("cannot read {}: {error}", path.display()))
     };
     let mut bytes = Vec::new();
-    File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)).map_err(unread)?;
+    File::open(path).and_then(|file| file.take(limit + 1).read_to_end(&mut bytes)).map_err(unread)?;
     if bytes.starts_with(&[0x1f, 0x8b]) {
         let mut unpacked = Vec::new();
-        MultiGzDecoder::new(bytes.as_slice()).take(MAX_FILE_BYTES + 1).read_to_end(&mut unpacked).map_err(unread)?;
+        MultiGzDecoder::new(bytes.as_slice()).take(limit + 1).read_to_end(&mut unpacked).map_err(unread)?;
         bytes = unpacked;
     }
-    if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(Failure::usage(format!("{} is larger than {} GiB", path.display(), MAX_FILE_BYTES >> 30))
-            .advise("export a shorter period or fewer columns"));
-    }
+    check_size(path.display(), &bytes, limit)?;
     if WORKBOOKS.iter().any(|begin| bytes.starts_with(begin)) {
         return Err(Failure::usage(format!("{} is a spreadsheet workbook, not a text table", path.display()))
             .advise("save the sheet as CSV and use that file"));
@@ -120,5 +132,11 @@ mod tests {
             assert_eq!(decoded(&bytes), Ok(text.to_owned()));
         }
         assert_eq!(decoded(b"id,tenant\na,J\xfcrgen\n"), Err((2, "a,J\u{fffd}rgen".to_owned())));
+    }
+
+    #[test]
+    fn endless_input_is_refused() {
+        assert!(read_text("stdin", std::io::repeat(b'a')).is_err());
+        assert!(source(Path::new("/dev/zero")).is_err());
     }
 }

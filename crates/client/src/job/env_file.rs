@@ -5,6 +5,9 @@ use std::collections::HashMap;
 use crate::exit::{Failure, USAGE};
 use crate::input::excerpt::Source;
 
+/// Of all `${NAME}` in a file together, since each line can double a value.
+const MAX_EXPANSION_BYTES: usize = 1 << 20;
+
 /// Reads the files in order. Later values override earlier ones.
 pub fn read(paths: &[String]) -> Result<HashMap<String, String>, Failure> {
     let mut env = HashMap::new();
@@ -19,14 +22,14 @@ pub fn read(paths: &[String]) -> Result<HashMap<String, String>, Failure> {
 }
 
 fn parse(source: &Source, env: &mut HashMap<String, String>) -> Result<(), Failure> {
-    let mut rest = source.text.as_str();
+    let (mut rest, mut budget) = (source.text.as_str(), MAX_EXPANSION_BYTES);
     loop {
         // Concatenated files have a byte order mark each.
         rest = rest.trim_start_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
         if rest.is_empty() {
             return Ok(());
         }
-        rest = parse_entry(rest, env).map_err(|cause| {
+        rest = parse_entry(rest, env, &mut budget).map_err(|cause| {
             let line = 1 + source.text[..source.text.len() - rest.len()].matches('\n').count();
             Failure::usage(format!("{}, line {line}: {cause}", source.name))
         })?;
@@ -34,7 +37,7 @@ fn parse(source: &Source, env: &mut HashMap<String, String>) -> Result<(), Failu
 }
 
 /// Parses one assignment or comment, and returns the text after it.
-fn parse_entry<'a>(text: &'a str, env: &mut HashMap<String, String>) -> Result<&'a str, String> {
+fn parse_entry<'a>(text: &'a str, env: &mut HashMap<String, String>, budget: &mut usize) -> Result<&'a str, String> {
     let (line, rest) = split_line(text);
     if line.starts_with('#') {
         return Ok(rest);
@@ -49,7 +52,7 @@ fn parse_entry<'a>(text: &'a str, env: &mut HashMap<String, String>) -> Result<&
     let (value, rest) = match start.chars().next() {
         Some('“' | '‘' | '„') => return Err("use straight quotes instead of typographic ones".into()),
         Some(quote @ ('"' | '\'')) => {
-            let (value, after) = parse_value(&start[1..], Some(quote), env)?;
+            let (value, after) = parse_value(&start[1..], Some(quote), env, budget)?;
             let (tail, rest) = split_line(after);
             if !tail.trim().is_empty() && !tail.trim().starts_with('#') {
                 return Err("unexpected text after the closing quote".into());
@@ -59,7 +62,7 @@ fn parse_entry<'a>(text: &'a str, env: &mut HashMap<String, String>) -> Result<&
         _ => {
             let (value, _) = split_line(right);
             let end = [" #", "\t#"].into_iter().filter_map(|comment| value.find(comment)).min();
-            (parse_value(value[..end.unwrap_or(value.len())].trim(), None, env)?.0, rest)
+            (parse_value(value[..end.unwrap_or(value.len())].trim(), None, env, budget)?.0, rest)
         }
     };
     env.insert(name.to_owned(), value);
@@ -71,6 +74,7 @@ fn parse_value<'a>(
     text: &'a str,
     quote: Option<char>,
     env: &HashMap<String, String>,
+    budget: &mut usize,
 ) -> Result<(String, &'a str), String> {
     let (mut value, mut chars) = (String::new(), text.chars());
     while let Some(c) = chars.next() {
@@ -83,8 +87,12 @@ fn parse_value<'a>(
             },
             '$' if quote != Some('\'') && chars.as_str().starts_with('{') => {
                 let (name, rest) = chars.as_str()[1..].split_once('}').ok_or_else(|| unset(""))?;
-                value
-                    .push_str(&env.get(name).cloned().or_else(|| std::env::var(name).ok()).ok_or_else(|| unset(name))?);
+                let expansion =
+                    env.get(name).cloned().or_else(|| std::env::var(name).ok()).ok_or_else(|| unset(name))?;
+                *budget = budget
+                    .checked_sub(expansion.len())
+                    .ok_or_else(|| format!("variables expand to more than {} MiB", MAX_EXPANSION_BYTES >> 20))?;
+                value.push_str(&expansion);
                 chars = rest.chars();
             }
             _ => value.push(c),
@@ -147,5 +155,12 @@ mod tests {
             let escaped = text.replace('\\', "\\\\").replace('"', "\\\"").replace('$', "\\$");
             assert_eq!(value(&format!("A=\"{escaped}\"\n")), Ok(text), "seed {seed}");
         }
+    }
+
+    #[test]
+    fn expansion_is_bounded() {
+        let doubled = |times| value(&format!("A=x\n{}", "A=${A}${A}\n".repeat(times)));
+        assert_eq!(doubled(10).map(|value| value.len()), Ok(1 << 10));
+        assert!(doubled(21).is_err());
     }
 }

@@ -11,6 +11,8 @@ use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
 use crate::exit::Failure;
 
+const MAX_FILE_BYTES: u64 = 1 << 20;
+
 /// The rules that apply in one directory. Later ones take precedence.
 #[derive(Clone)]
 pub struct Rules {
@@ -113,12 +115,14 @@ fn parse(dir: &Path, path: &Path, trusts: Trusts<'_>) -> io::Result<Option<Rc<Gi
         return Ok(None);
     }
     // Check the open file as well: it may have been replaced.
-    let mut file = File::options().read(true).custom_flags(nix::libc::O_NONBLOCK).open(path)?;
+    let file = File::options().read(true).custom_flags(nix::libc::O_NONBLOCK).open(path)?;
     if !accepts(file.metadata()?) {
         return Ok(None);
     }
     let (mut bytes, mut builder) = (Vec::new(), GitignoreBuilder::new(dir));
-    file.read_to_end(&mut bytes)?;
+    if file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_FILE_BYTES {
+        return Err(io::Error::other(format!("it is larger than {} MiB", MAX_FILE_BYTES >> 20)));
+    }
     for line in String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').lines() {
         builder.add_line(None, line).map_err(io::Error::other)?;
     }

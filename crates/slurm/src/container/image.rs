@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use job_runtime::steps::DISK_FULL_MARKER;
 use serde::Deserialize;
 use tempfile::TempDir;
 
@@ -29,6 +30,15 @@ impl Rootfs {
             // Fails before the step has done work that it could not save.
             temporary_file_beside(file)?;
         }
+        Self::unpack(options).inspect_err(|error| {
+            if error.kind() == io::ErrorKind::StorageFull {
+                // If this fails too, the disk is still full, and the agent sees that itself.
+                let _ = scratch_dir().and_then(|dir| File::create(dir.join(DISK_FULL_MARKER)));
+            }
+        })
+    }
+
+    fn unpack(options: &Options) -> io::Result<Self> {
         let unpack = |dir: &Path| match &options.image {
             Some(Image::Squashfs(file)) => unsquash(file, &dir.join(ROOT)),
             Some(Image::Registry(name)) => pull(name, &dir.join(ROOT)).map_err(context(format!("cannot pull {name}"))),
@@ -149,12 +159,15 @@ fn pull(name: &str, root: &Path) -> io::Result<()> {
         run(command.arg(format!("dir:{}", dir.display())), &[0])
     })?;
     let path = |blob: &Blob| dir.join(blob.digest.rsplit([':', '/']).next().unwrap_or_default());
-    let manifest: Manifest = serde_json::from_slice(&fs::read(dir.join("manifest.json"))?)?;
+    let manifest: Manifest = serde_json::from_str(&image_config::read(dir.join("manifest.json"))?)?;
     fs::create_dir(root)?;
     for layer in &manifest.layers {
         layers::apply(BufReader::new(File::open(path(layer))?), root)?;
     }
-    layers::apply(io::Cursor::new(image_config::as_layer(&fs::read(path(&manifest.config))?)?), root)
+    layers::apply(
+        io::Cursor::new(image_config::as_layer(image_config::read(path(&manifest.config))?.as_bytes())?),
+        root,
+    )
 }
 
 /// Runs a tool, which must exit with one of these codes.
@@ -166,5 +179,8 @@ pub fn run(command: &mut Command, success: &[i32]) -> io::Result<()> {
         return Ok(());
     }
     let message = String::from_utf8_lossy(&output.stderr).trim().replace(char::is_control, " ");
-    Err(io::Error::other(format!("{tool} failed ({}): {message}", output.status)))
+    // The tools have no exit code for a full disk.
+    let is_full = message.to_lowercase().contains("no space left on device");
+    let kind = if is_full { io::ErrorKind::StorageFull } else { io::ErrorKind::Other };
+    Err(io::Error::new(kind, format!("{tool} failed ({}): {message}", output.status)))
 }

@@ -2,8 +2,9 @@
 //! .sqsh image, so that images from a registry need no other handling.
 
 use std::collections::BTreeMap;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::{env, fs, io};
+use std::{env, fs};
 
 use client::output::humanize::quoted;
 use serde_json::Value;
@@ -16,6 +17,17 @@ pub const RC: &str = "/etc/rc";
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Prefixes of the variables that describe the allocation, which no image overrides.
 const RESERVED: [&str; 5] = ["SLURM", "ARES_", "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"];
+const MAX_FILE_BYTES: u64 = 16 << 20;
+
+/// Reads a text file of an image, which could be a pipe or a link to /dev/zero.
+pub fn read(path: impl AsRef<Path>) -> io::Result<String> {
+    let (meta, mut bytes) = (fs::metadata(&path)?, Vec::new());
+    if !meta.is_file() || meta.len() > MAX_FILE_BYTES {
+        return Err(io::Error::other(format!("{:?} is too large or not a regular file", path.as_ref())));
+    }
+    fs::File::open(path)?.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
 
 /// Converts an OCI image configuration into a layer with the two files.
 pub fn as_layer(json: &[u8]) -> io::Result<Vec<u8>> {
@@ -29,7 +41,7 @@ pub fn as_layer(json: &[u8]) -> io::Result<Vec<u8>> {
 
 /// The image's working directory, unless it is /. Call it inside the container.
 pub fn workdir() -> Option<PathBuf> {
-    let rc = fs::read_to_string(RC).ok()?;
+    let rc = read(RC).ok()?;
     let (dir, _) = rc.lines().find_map(|line| line.strip_prefix("cd \""))?.split_once('"')?;
     (dir != "/").then(|| dir.into())
 }
@@ -40,7 +52,7 @@ pub fn environment(keep: &[String], home: &Path) -> BTreeMap<String, Option<Stri
     let mut changes = BTreeMap::from([("LANG", None), ("LANGUAGE", None), ("LC_ALL", None)]);
     changes.extend([("PATH", Some(DEFAULT_PATH)), ("HOME", home.to_str())]);
     changes.extend((!env::temp_dir().is_dir()).then_some(("TMPDIR", Some("/tmp"))));
-    let text = String::from_utf8_lossy(&fs::read(ENVIRONMENT).unwrap_or_default()).into_owned();
+    let text = read(ENVIRONMENT).unwrap_or_default();
     changes.extend(
         text.trim_start_matches('\u{feff}').lines().filter_map(variable).map(|(name, value)| (name, Some(value))),
     );

@@ -1,7 +1,8 @@
 //! Applies the layers of an OCI image to a directory, without ever changing a file outside it.
 
+use std::cell::Cell;
 use std::fs::{self, Permissions};
-use std::io::{self, Read, Seek};
+use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -11,9 +12,48 @@ use tar::{Archive, EntryType};
 const WHITEOUT: &str = ".wh.";
 /// After [`WHITEOUT`]: deletes all that the lower layers have in the directory.
 const OPAQUE: &str = ".wh..opq";
+/// Of one entry. The tar crate reads long names and attributes into memory.
+const MAX_HEADER_BYTES: usize = 1 << 20;
+/// Per layer, including the directories that paths imply.
+const MAX_ENTRIES: usize = 10_000_000;
+
+/// Fails once it has read more than the cell allows. Seeking is free.
+struct Limited<'a, R>(R, &'a Cell<usize>);
+
+impl<R: Read> Read for Limited<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.0.read(buffer)?;
+        self.1.set(self.1.get().checked_sub(count).ok_or_else(|| io::Error::other("a layer's header is too long"))?);
+        Ok(count)
+    }
+}
+
+impl<R: Seek> Seek for Limited<'_, R> {
+    fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
+        self.0.seek(position)
+    }
+}
+
+/// Reads only the headers. A layer is not compressed, so its size bounds the data that it writes.
+fn check_limits(layer: impl Read + Seek, max_entries: usize) -> io::Result<()> {
+    let (allowance, mut previous, mut count) = (Cell::new(MAX_HEADER_BYTES), PathBuf::new(), 0);
+    for entry in Archive::new(Limited(layer, &allowance)).entries_with_seek()? {
+        let path = entry?.path()?.into_owned();
+        let shared = path.iter().zip(&previous).take_while(|(one, other)| one == other).count();
+        count += (path.iter().count() - shared).max(1);
+        if count > max_entries {
+            return Err(io::Error::other(format!("a layer has more than {max_entries} entries")));
+        }
+        previous = path;
+        allowance.set(MAX_HEADER_BYTES);
+    }
+    Ok(())
+}
 
 pub fn apply(mut layer: impl Read + Seek, root: &Path) -> io::Result<()> {
     let root = &root.canonicalize()?;
+    check_limits(&mut layer, MAX_ENTRIES)?;
+    layer.rewind()?;
     // Deletions go first, because they must not affect this layer's files.
     for entry in Archive::new(&mut layer).entries_with_seek()? {
         let entry = entry?;
@@ -105,6 +145,23 @@ mod tests {
         add(&root, &["out/.wh.file", "out/.wh..wh..opq", "link"])?;
         assert!(add(&root, &["out/file"]).is_err() && add(&root, &[".wh..."]).is_err());
         assert_eq!(fs::read_to_string(outside)?, "old");
+        Ok(())
+    }
+
+    #[test]
+    fn headers_and_implied_directories_are_bounded() -> io::Result<()> {
+        let fits = |files: &[(&str, &str)]| build(files).map(|layer| check_limits(io::Cursor::new(layer), 4).is_ok());
+        let large = "x".repeat(MAX_HEADER_BYTES + 1);
+        assert!(fits(&[("a/b/c", &large), ("a/b/d", "")])?);
+        assert!(!fits(&[(&large, "")])?);
+        for text in crate::stepd::random_texts(&["a/", "b/", "f,"]) {
+            let text = text + "f";
+            let files: Vec<_> = text.split(',').map(|path| (path, "")).collect();
+            let names: std::collections::BTreeSet<_> =
+                files.iter().flat_map(|(path, _)| Path::new(path).ancestors()).collect();
+            // The names include the root.
+            assert!(names.len() <= 5 || !fits(&files)?, "{text}");
+        }
         Ok(())
     }
 }

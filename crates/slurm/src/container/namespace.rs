@@ -129,7 +129,7 @@ fn in_chroot<T>(root: &Path, action: impl FnOnce() -> io::Result<T>) -> io::Resu
 
 /// Adds a line to /etc/passwd or /etc/group, unless the ID has one.
 fn add_account(path: &str, name: &str, id: u32, rest: &str) -> io::Result<()> {
-    let (known, id) = (fs::read_to_string(path).unwrap_or_default(), id.to_string());
+    let (known, id) = (super::image_config::read(path).unwrap_or_default(), id.to_string());
     if known.lines().any(|line| line.split(':').nth(2) == Some(&id)) {
         return Ok(());
     }

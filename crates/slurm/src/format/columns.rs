@@ -35,6 +35,7 @@ pub enum Piece<T: 'static> {
 
 /// The width of a column in a long format that names none.
 const WIDTH: usize = 20;
+pub const MAX_WIDTH: u16 = u16::MAX;
 
 /// `%.18i %t|`: a dot aligns to the right, and without a width nothing is cut. Unknown letters stay as text, and are returned,
 /// too.
@@ -50,7 +51,7 @@ pub fn by_letters<T: 'static>(format: &str, fields: &'static [Field<T>]) -> (Vec
         let is_right = part.starts_with('.');
         let sized = part.strip_prefix('.').unwrap_or(part);
         let named = sized.trim_start_matches(|c: char| c.is_ascii_digit());
-        let width = sized[..sized.len() - named.len()].parse().unwrap_or(0);
+        let width = sized[..sized.len() - named.len()].parse::<usize>().unwrap_or(0).min(MAX_WIDTH.into());
         let mut rest = named.chars();
         let letter = rest.next();
         match fields.iter().find(|field| letter.is_some() && field.letter == letter) {
@@ -76,7 +77,7 @@ pub fn by_names<T: 'static>(format: &str, fields: &'static [Field<T>]) -> (Vec<P
             Some((name, size)) => {
                 let sized = size.strip_prefix('.').unwrap_or(size);
                 let behind = sized.trim_start_matches(|c: char| c.is_ascii_digit());
-                let width = sized[..sized.len() - behind.len()].parse().unwrap_or(0);
+                let width = sized[..sized.len() - behind.len()].parse::<usize>().unwrap_or(0).min(MAX_WIDTH.into());
                 (name, width, size.starts_with('.'), behind)
             }
         };

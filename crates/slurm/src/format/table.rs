@@ -37,9 +37,10 @@ pub struct Table<T: 'static> {
 impl<T: 'static> Table<T> {
     /// The options `--parsable`, `--parsable2`, `--delimiter` and `--noheader` of the line count.
     pub fn new(format: &str, known: &'static [Column<T>], line: &Line) -> Result<Self, SlurmError> {
+        let widest = i32::from(super::columns::MAX_WIDTH);
         let one = |named: &str| {
             let (name, width) = match named.split_once('%') {
-                Some((name, width)) => (name, width.parse::<i32>().ok()),
+                Some((name, width)) => (name, width.parse::<i32>().ok().map(|width| width.clamp(-widest, widest))),
                 None => (named, None),
             };
             // The beginning of a name is enough.

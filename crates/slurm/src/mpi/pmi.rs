@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, BufReader, Write};
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
 use super::World;
 use super::pmi_wire::{self, Fields, Version};
@@ -11,6 +11,9 @@ use crate::stepd::protocol::{Group, Message};
 use crate::stepd::uplink::{Uplink, unpoisoned};
 
 const MAX_VALUE_BYTES: usize = 1_024;
+/// Of all that a node's tasks put, with an allowance for each entry's overhead.
+const MAX_PUT_BYTES: usize = 256 << 20;
+const ENTRY_OVERHEAD_BYTES: usize = 64;
 
 pub struct Server {
     world: World,
@@ -27,6 +30,7 @@ struct State {
     unpublished: Fields,
     /// By session and key: a task may run several MPI programs in turn.
     node_attributes: BTreeMap<(u32, String), String>,
+    put_bytes: usize,
     in_barrier: usize,
     barriers_passed: u64,
 }
@@ -72,7 +76,16 @@ impl Server {
             (Version::Two, None) => reply_v2(&[("found", "FALSE")]),
         };
         let state = || unpoisoned(self.state.lock());
+        let exceeds_limit = |mut state: MutexGuard<'_, State>| {
+            state.put_bytes += field("key").len() + field("value").len() + ENTRY_OVERHEAD_BYTES;
+            state.put_bytes > MAX_PUT_BYTES
+        };
         match command {
+            "put" | "kvs-put" | "info-putnodeattr" if exceeds_limit(state()) => {
+                self.uplink
+                    .abort(1, format!("task {rank} exceeded the {} MiB of PMI data per node", MAX_PUT_BYTES >> 20));
+                String::new()
+            }
             "init" => {
                 *session += 1;
                 self.uplink.initialized(rank);

@@ -4,10 +4,14 @@ use crate::error::SlurmError;
 
 /// Bounds the expansion and the nesting. The cluster's own limit on terms is lower.
 const MAX_SIZE: usize = 64;
+const MAX_BYTES: usize = 4_096;
 
 /// `[a|b]` requests the same feature on all nodes, which Ares can only guarantee for a single node.
 pub fn expand(text: &str, is_single_node: bool) -> Result<String, SlurmError> {
     let invalid = |why: &str| SlurmError::new(format!("Invalid feature specification {text:?}: {why}"));
+    if text.len() > MAX_BYTES {
+        return Err(SlurmError::new(format!("Invalid feature specification: longer than {MAX_BYTES} bytes")));
+    }
     if text.contains('*') {
         return Err(invalid("node counts are not supported"));
     }

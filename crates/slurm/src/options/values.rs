@@ -7,6 +7,8 @@ use rustix::process::getrlimit;
 use super::getopt::Line;
 use crate::error::SlurmError;
 
+const MAX_NODE_COUNTS: usize = 1 << 16;
+
 /// The acceptable node counts of `--nodes` in ascending order: `2`, `2-4`, `2,4,8` or `2-8:2`. Empty without it.
 pub fn node_counts(line: &Line) -> Result<Vec<u32>, SlurmError> {
     let Some(text) = line.value("nodes") else { return Ok(Vec::new()) };
@@ -19,7 +21,10 @@ pub fn node_counts(line: &Line) -> Result<Vec<u32>, SlurmError> {
     };
     let ranges: Option<Vec<_>> = text.split(',').map(range).collect();
     let ranges = ranges.ok_or_else(|| SlurmError::new("Invalid numeric value for --nodes."))?;
-    let mut counts: Vec<u32> = ranges.into_iter().flatten().collect();
+    let mut counts: Vec<u32> = ranges.into_iter().flatten().take(MAX_NODE_COUNTS + 1).collect();
+    if counts.len() > MAX_NODE_COUNTS {
+        return Err(SlurmError::new("Too many values for --nodes."));
+    }
     counts.sort_unstable();
     Ok(counts)
 }

@@ -4,6 +4,9 @@ use crate::error::SlurmError;
 use crate::options::getopt::Line;
 use crate::options::values::GpuOptions;
 
+/// More than a node has tasks, so later masks would never be used.
+const MAX_MASKS: usize = 1 << 16;
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum GpuBinding {
     #[default]
@@ -45,7 +48,7 @@ impl GpuBinding {
                     let radix = if kind == "mask_gpu" || value.starts_with("0x") { 16 } else { 10 };
                     let value = u128::from_str_radix(value.trim_start_matches("0x"), radix).ok()?;
                     let mask = if kind == "mask_gpu" { value } else { 1u128.checked_shl(value.try_into().ok()?)? };
-                    masks.extend(std::iter::repeat_n(mask, count(repeat)?));
+                    masks.extend(std::iter::repeat_n(mask, count(repeat)?.min(MAX_MASKS - masks.len())));
                 }
                 Some(Self::Masks(masks))
             }
@@ -64,5 +67,20 @@ impl GpuBinding {
             }
         };
         gpus.iter().enumerate().filter(|(position, _)| is_bound(*position)).map(|(_, gpu)| gpu.clone()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn random_lists_are_bounded() {
+        let gpus = ["a".to_owned(), "b".to_owned()];
+        for text in crate::stepd::random_texts(&["1", ",0", ",1*65535", "*", "0x"]) {
+            let Some(binding) = GpuBinding::parse(&format!("map_gpu:0{text}")) else { continue };
+            assert!(matches!(&binding, GpuBinding::Masks(masks) if masks.len() <= MAX_MASKS), "{text}");
+            assert!(binding.select(&gpus, 70_000).len() <= 1, "{text}");
+        }
     }
 }
