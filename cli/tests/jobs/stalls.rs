@@ -46,10 +46,20 @@ fn only_the_silent_job_is_ended_and_the_webhook_reports_it() {
     cluster.ares(&["policy", "set", "--stall-timeout", "10s"]).ok();
 
     let busy = "while sleep 1; do echo step; done";
+    cluster.ares(&["submit", "--stall-pattern", "(step", "--", "true"]).refused(2, &["--stall-pattern"]);
+    cluster.ares(&["submit", "--stall-file", "%q", "--", "true"]).refused(2, &["--stall-file"]);
     let healthy = [
         cluster.submit(&["--ranks-per-node", "2"], &format!("[ $RANK = 1 ] || sleep 600; {busy}")),
         cluster.submit(&["--stdout", &path("out")], busy),
         cluster.submit(&[], &format!("{busy} >'{}'", path("redirected"))),
+        cluster.submit(&[], &format!("{busy} | grep -v warning")),
+        cluster.submit(&[], &format!("while sleep 1; do echo step >>'{}'; done", path("appended"))),
+        cluster.submit(&["--stall-pattern", "^step"], busy),
+        cluster.submit(&["--stall-pattern", "^step"], &format!("{busy} >'{}'", path("matched"))),
+        cluster.submit(
+            &["--stall-file", "beat-%j"],
+            &format!("cd '{}'; while sleep 1; do touch beat-$ARES_JOB_ID; done", path("")),
+        ),
         cluster.submit(&["--stall-timeout", "off"], "sleep 600"),
         cluster.submit(&["--stall-startup", "1h"], "sleep 600"),
     ];
@@ -72,6 +82,23 @@ fn only_the_silent_job_is_ended_and_the_webhook_reports_it() {
     for job in healthy {
         let job = cluster.json(&["show", &job]);
         assert!(job["state"] == "RUNNING" && job["attempt"] == 1, "{job}");
+    }
+}
+
+#[test]
+fn unrelated_output_does_not_keep_a_job_alive() {
+    let mut cluster = Cluster::founded(&["--bootstrap"]);
+    cluster.agent("gpus", &["--gpus", "sim:dgx1-v100"]);
+    let noise = "while sleep 1; do echo waiting; done";
+    let submit = |option, script| cluster.submit(&["--retries=0", "--stall-timeout=5s", option], script);
+    let stated = ["--stall-pattern=^step", "--stall-file=missing"].map(|option| submit(option, noise));
+    let inspected = submit("--stall-startup=10s", "sleep 600");
+    cluster.until_state(&inspected, "RUNNING");
+    // Returns when the job ends.
+    let _ = cluster.ares(&["exec", &inspected, "--", "sh", "-c", noise]);
+    for job in stated.iter().chain([&inspected]) {
+        cluster.until_state(job, "FAILED");
+        assert_eq!(cluster.json(&["show", job])["attempts"][0]["cause"], "STALLED");
     }
 }
 

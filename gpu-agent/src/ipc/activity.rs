@@ -1,16 +1,20 @@
 //! When a rank writes output. The record is in its control page, so it survives a restart of the agent.
 
+use std::ffi::CStr;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use job_runtime::stall_pattern::LineMatcher;
+
 use super::control_page::ControlPage;
 use crate::clock::boot_ms;
 
-/// Marks a step whose output is no sign of the job's progress.
-pub const UNTRACKED_STEP: &str = "ARES_STEP_UNTRACKED";
+/// The process name of a step's supervisor if the step is no sign of the job's progress.
+pub const UNTRACKED_STEP_NAME: &CStr = c"ares-exec";
 const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,22 +40,47 @@ impl Activity {
 
 /// A shim or a step's supervisor serves a single rank.
 static RANK_DIR: OnceLock<PathBuf> = OnceLock::new();
+static STALL_PATTERN: OnceLock<String> = OnceLock::new();
 
-/// Makes [`note_output`] count for this rank.
-pub fn track(rank_dir: &Path) {
+/// Makes the streams of this process count for a rank.
+pub fn track(rank_dir: &Path, stall_pattern: &str) {
     RANK_DIR.get_or_init(|| rank_dir.to_owned());
+    if !stall_pattern.is_empty() {
+        STALL_PATTERN.get_or_init(|| stall_pattern.to_owned());
+    }
+}
+
+/// Records the activity of one output stream. The thread that copies it also matches it, so a slow pattern delays only
+/// the job's own output.
+#[derive(Default)]
+pub struct StreamActivity(Option<Box<LineMatcher>>);
+
+impl StreamActivity {
+    pub fn note(&mut self, data: &[u8]) {
+        note_output(STALL_PATTERN.get().is_some_and(|pattern| {
+            if self.0.is_none() {
+                self.0 = LineMatcher::new(pattern).ok().map(Box::new);
+            }
+            self.0.as_mut().is_none_or(|matcher| matcher.feed(data))
+        }));
+    }
 }
 
 /// Never blocks: a thread writes the record, since the disk may hang.
-pub fn note_output() {
+fn note_output(is_match: bool) {
+    static HAS_MATCH: AtomicBool = AtomicBool::new(false);
     static WRITER: Mutex<Option<SyncSender<()>>> = Mutex::new(None);
     let Some(dir) = RANK_DIR.get() else { return };
+    HAS_MATCH.fetch_or(is_match, Ordering::AcqRel);
     let mut writer = WRITER.lock().unwrap_or_else(PoisonError::into_inner);
     if writer.is_none() {
         let (sender, outputs) = sync_channel(1);
         let spawned = thread::Builder::new().name("activity".into()).spawn(move || {
             for () in outputs {
                 let _ = ControlPage::record_output(dir, boot_ms());
+                if HAS_MATCH.swap(false, Ordering::AcqRel) {
+                    let _ = ControlPage::record_match(dir, boot_ms());
+                }
                 thread::sleep(MIN_WRITE_INTERVAL);
             }
         });

@@ -29,6 +29,8 @@ struct Page {
     /// Length of `held`; 0 = empty.
     held_bytes: AtomicU64,
     held: [AtomicU8; HELD_BYTES],
+    /// The last output that matched the stall pattern, in ms of CLOCK_BOOTTIME; 0 = none.
+    matched_at: AtomicU64,
     /// The fields of [`Activity`]. Shims of earlier releases leave them 0.
     activity: [AtomicU64; 3],
     /// When the rank's command started, in ms of CLOCK_BOOTTIME; 0 = not yet, or the shim is of an earlier release.
@@ -39,7 +41,7 @@ struct Page {
     limit: AtomicU64,
 }
 
-const HELD_BYTES: usize = BYTES - size_of::<[u64; 12]>();
+const HELD_BYTES: usize = BYTES - size_of::<[u64; 13]>();
 const _: () = assert!(size_of::<Page>() == BYTES);
 
 const UNIQUE: usize = 16;
@@ -220,6 +222,16 @@ impl ControlPage {
         let [at, seconds, longest_pause_ms] = words.map(u64::from_ne_bytes);
         let new = Activity { at, seconds, longest_pause_ms }.with_output_at(now);
         file.write_all_at([new.at, new.seconds, new.longest_pause_ms].map(u64::to_ne_bytes).as_flattened(), offset)
+    }
+
+    /// The last output that matched the stall pattern, or else the rank's start.
+    pub fn matched_at(&self) -> u64 {
+        self.page().matched_at.load(Ordering::Acquire).max(self.started_at().unwrap_or(0))
+    }
+
+    pub fn record_match(rank_dir: &Path, now: u64) -> io::Result<()> {
+        let file = OpenOptions::new().write(true).open(rank_dir.join(super::record::CONTROL))?;
+        file.write_all_at(&now.to_ne_bytes(), offset_of!(Page, matched_at) as u64)
     }
 
     /// Whether the page at `path` holds an outcome. It reads the file without a mapping: the file system may be

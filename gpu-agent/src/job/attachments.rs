@@ -60,6 +60,33 @@ pub fn for_rank(
     let Some(attached) = body.attached.as_ref().filter(|_| !only_holds(body, rank)) else {
         return Attachments { torchrun_defaults, ..Attachments::default() };
     };
+    let sink = |pattern: &str| {
+        let letters = pattern_letters(pattern);
+        let has = |wanted: &[char]| letters.contains(wanted);
+        // What a terminal shows stays there. And machines that share a file over a network would write over each other's lines: it
+        // is the first one's.
+        if pattern.is_empty() || has_terminal(body, rank) || lease.node_rank > 0 && !has(&['N', 'n', 't']) {
+            return None;
+        }
+        let has_one_writer = (lease.ranks <= 1 || has(&['t'])) && (lease.array_job_id == 0 || has(&['j', 'J', 'a']));
+        Some(Sink {
+            path: expand_path(pattern, lease, body, node, rank)?,
+            replaces: has_one_writer && lease.attempt <= 1 && !attached.appends,
+        })
+    };
+    let stdout = sink(&attached.stdout);
+    let stderr = if attached.stderr.is_empty() { stdout.clone() } else { sink(&attached.stderr) };
+    Attachments { script: script.unwrap_or_default(), stdout, stderr, torchrun_defaults }
+}
+
+/// Fills in placeholders such as `%j`. `None` for an empty or invalid pattern.
+pub fn expand_path(
+    pattern: &str,
+    lease: &v1::DesiredLease,
+    body: &v1::JobBody,
+    node: &str,
+    rank: u32,
+) -> Option<PathBuf> {
     // A partner's job may write into a directory of its home, where this cluster's id is that of another job.
     let job = if lease.home_job_id == 0 { lease.job_id } else { lease.home_job_id };
     let array = if lease.array_job_id == 0 { job } else { lease.array_job_id };
@@ -76,23 +103,7 @@ pub fn for_rank(
             _ => return None,
         })
     };
-    let sink = |pattern: &str| {
-        let letters = pattern_letters(pattern);
-        let has = |wanted: &[char]| letters.contains(wanted);
-        // What a terminal shows stays there. And machines that share a file over a network would write over each other's lines: it
-        // is the first one's.
-        if pattern.is_empty() || has_terminal(body, rank) || lease.node_rank > 0 && !has(&['N', 'n', 't']) {
-            return None;
-        }
-        let has_one_writer = (lease.ranks <= 1 || has(&['t'])) && (lease.array_job_id == 0 || has(&['j', 'J', 'a']));
-        Some(Sink {
-            path: expand_pattern(pattern, value).ok()?.into(),
-            replaces: has_one_writer && lease.attempt <= 1 && !attached.appends,
-        })
-    };
-    let stdout = sink(&attached.stdout);
-    let stderr = if attached.stderr.is_empty() { stdout.clone() } else { sink(&attached.stderr) };
-    Attachments { script: script.unwrap_or_default(), stdout, stderr, torchrun_defaults }
+    expand_pattern(pattern, value).ok().filter(|path| !path.is_empty()).map(PathBuf::from)
 }
 
 /// A value that adds no directory to a path.

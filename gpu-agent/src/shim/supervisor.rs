@@ -26,6 +26,7 @@ use super::stdio::input::{Input, InputThread};
 use super::stdio::output::{self, Log, Output};
 use super::stdio::redirect;
 use super::steps::session::{Session, outage_timeout};
+use super::steps::task_logs::TaskLogs;
 use super::steps::{self, Steps, socket, terminal};
 use super::usage::accounting::UsageTracker;
 use crate::clock::{self, boot_ms, leap, wall_ms};
@@ -115,6 +116,7 @@ pub(super) struct Shim {
     /// From the rank's start until its end.
     gauge: Option<UsageTracker>,
     steps: Steps,
+    task_logs: TaskLogs,
 }
 
 impl Shim {
@@ -133,7 +135,7 @@ impl Shim {
         // All others too: a job may send any to its parent, as servers do that are ready.
         SigSet::all().thread_block()?;
         let control = Arc::new(ControlPage::open(&dir.join(record::CONTROL))?);
-        crate::ipc::activity::track(dir);
+        crate::ipc::activity::track(dir, &spec.stall_pattern);
         Ok(Self {
             deadline: Deadline::from_control(control.clone()),
             control,
@@ -144,6 +146,7 @@ impl Shim {
             signals: SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?,
             timer: timerfd_create(clock::timer_clock(), TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?,
             dir: dir.to_owned(),
+            task_logs: TaskLogs::open(dir, spec.user.as_ref()),
             spec,
             told: Some(told),
             rank: None,
@@ -183,6 +186,10 @@ impl Shim {
                 self.step(self.page())?;
             }
             self.copy_output_if_due()?;
+            // No thread may exist before the rank is forked.
+            if self.gauge.is_some() {
+                self.task_logs.start_if_needed(&self.dir, self.spec.output_limit);
+            }
             for seen in ended {
                 self.step(seen)?;
             }
@@ -454,6 +461,7 @@ impl Shim {
             output::copy_rest(&reader, log);
         }
         drop(self.input_thread.take());
+        self.task_logs.finish(OUTPUT_DRAIN_TIMEOUT);
         let (outcome, last_line) = self.measured(outcome);
         containment::remove_cgroup(&self.spec.containment);
         cgroup_limits::remove_cgroups(&cgroup_limits::paths(&self.spec.limits, &self.spec.cpus));
@@ -595,6 +603,7 @@ impl Shim {
         if self.takes_steps() {
             fds.extend(self.steps.listener().map(|listener| PollFd::new(listener, PollFlags::IN)));
         }
+        fds.extend(self.task_logs.poll_fd().filter(|_| self.gauge.is_some()));
         match poll(&mut fds, leap::wake().as_ref()) {
             Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
             Err(error) => Err(error.into()),

@@ -56,9 +56,11 @@ struct Shim {
 /// A running rank whose shim records its output.
 pub struct TrackedRank {
     pub token: u64,
+    pub rank: u32,
     pub shim_pid: i32,
     pub dir: PathBuf,
     pub activity: Activity,
+    pub matched_at: u64,
 }
 
 /// What keeps a rank from its end.
@@ -353,9 +355,16 @@ impl Shims {
             return Vec::new();
         }
         let shims = self.lock().clone();
-        let rank = |((token, _), shim): (Key, Arc<Shim>)| {
+        let rank = |((token, rank), shim): (Key, Arc<Shim>)| {
             let activity = shim.control.activity().filter(|_| shim.control.held().is_none())?;
-            Some(TrackedRank { token, shim_pid: shim.pid.number, dir: shim.dir.clone(), activity })
+            Some(TrackedRank {
+                token,
+                rank,
+                shim_pid: shim.pid.number,
+                dir: shim.dir.clone(),
+                activity,
+                matched_at: shim.control.matched_at(),
+            })
         };
         shims.into_iter().filter_map(rank).collect()
     }

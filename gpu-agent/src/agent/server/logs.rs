@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::Stream;
+use futures::{Stream, TryFutureExt};
 use proto::server::{self, Port};
 use proto::v1::agent_files_server::AgentFilesServer;
 use proto::v1::agent_logs_server::{AgentLogs, AgentLogsServer};
@@ -23,23 +23,27 @@ use proto::v1::{
 use proto::{error, reason};
 use rustix::fs::{OFlags, SeekFrom, seek};
 use tokio::net::TcpListener;
-use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::block_in_place;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::service::InterceptorLayer;
+use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status, Streaming};
-use trust::{AllowedAccounts, PeerInfo, Role, Tls, Via};
+use trust::{AllowedAccounts, PeerInfo};
 
+use super::admission::Admission;
 use super::authorization::Authorizer;
 use super::live_usage::UsageMeter;
 use super::rank_report::ClockSkew;
+use super::revocations::Revocations;
 use super::stdin;
 use crate::agent::data_dir::attempts::{Attempts, is_lock_held};
+use crate::agent::data_dir::io_watchdog::IoRuntime;
 use crate::agent::data_dir::retention::RemovalReason;
 use crate::agent::launch::preflight_policy::Preflight;
+use crate::agent::stalls::ActivityMonitor;
 use crate::ipc::control_page::ControlPage;
 use crate::ipc::record;
+use crate::ipc::task_record::{TaskRecord, task_dir};
 
 /// Largest piece of a log in one message.
 const MAX_CHUNK_BYTES: usize = 64 << 10;
@@ -47,7 +51,7 @@ const MAX_CHUNK_BYTES: usize = 64 << 10;
 /// holes.
 const MIN_HOLE_BYTES: u64 = 16 << 10;
 /// Pieces buffered for a slow reader.
-const MAX_BUFFERED_CHUNKS: usize = 4;
+const MAX_BUFFERED_CHUNKS: usize = 1;
 /// Time between two checks of a followed log.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long to wait for a rank's directory: the leader reports RUNNING at the same moment, so a reader may come first.
@@ -63,38 +67,32 @@ pub struct NodeService {
     pub readers: Authorizer,
     pub needs: Preflight,
     pub meter: UsageMeter,
+    pub activity: ActivityMonitor,
 }
 
-/// Serves logs, input, left files and steps on the agent's port. `tls`: of a secure cluster.
-pub fn serve(logs: NodeService, listener: TcpListener, lane: &Handle, tls: Option<Tls>, allowed: AllowedAccounts) {
-    let logs = Arc::new(logs);
-    let serving = server::builder(KEEPALIVE_INTERVAL, KEEPALIVE_INTERVAL)
-        .layer(InterceptorLayer::new(admit(tls.clone())))
-        .add_service(AgentLogsServer::from_arc(logs.clone()))
-        .add_service(AgentFilesServer::from_arc(logs.clone()))
-        .add_service(AgentStepsServer::from_arc(logs))
-        .serve_with_incoming(server::incoming(listener, Port::Agent, tls, allowed));
-    lane.spawn(async move {
-        if let Err(error) = serving.await {
-            tracing::error!(%error, "the log service ended");
-        }
-    });
+/// The agent's running server, which stops on drop.
+pub struct NodeServer {
+    pub revocations: Arc<Revocations>,
+    /// Users' requests share no thread with leases, launches, exits or checkpoints.
+    _runtime: IoRuntime,
 }
 
-/// Refuses readers that would get output in plaintext on another machine. Of the cluster's machines only replicas call here,
-/// until they are removed.
-fn admit(tls: Option<Tls>) -> impl Fn(Request<()>) -> Result<Request<()>, Status> + Clone {
-    move |mut request| {
-        server::admit(request.extensions_mut())?;
-        let met = request.extensions().get::<PeerInfo>().filter(|met| met.via != Via::Exposed);
-        let met = met.ok_or_else(error::tls_needed)?;
-        let is_shut_out = |key| tls.as_ref().is_some_and(|tls| tls.is_revoked(key));
-        if met.via == Via::Tls(Some(Role::Agent)) || met.key.as_ref().is_some_and(is_shut_out) {
-            let what = "the agent accepts requests only from users and replicas";
-            return Err(error::refusal(reason::ROLE_NEEDED, what));
-        }
-        Ok(request)
-    }
+/// Serves logs, input, left files and steps on the agent's port.
+pub fn serve(service: NodeService, listener: TcpListener, allowed: AllowedAccounts) -> io::Result<NodeServer> {
+    let (runtime, service, revocations) = (IoRuntime::open()?, Arc::new(service), Arc::<Revocations>::default());
+    let tls = service.readers.tls.clone();
+    let admission = Admission::new(tls.clone(), service.readers.time.clone(), revocations.clone());
+    runtime.handle.spawn(admission.clone().abort_revoked_calls());
+    let routes = Routes::new(AgentLogsServer::from_arc(service.clone()))
+        .add_service(AgentFilesServer::from_arc(service.clone()))
+        .add_service(AgentStepsServer::from_arc(service))
+        .prepare();
+    let serving = server::builder(KEEPALIVE_INTERVAL, KEEPALIVE_INTERVAL).serve_with_incoming(
+        tower::service_fn(move |request| admission.clone().respond(routes.clone(), request)),
+        server::incoming(listener, Port::Agent, tls, allowed),
+    );
+    runtime.handle.spawn(serving.inspect_err(|error| tracing::error!(%error, "the log service ended")));
+    Ok(NodeServer { revocations, _runtime: runtime })
 }
 
 type Chunks = Pin<Box<dyn Stream<Item = Result<LogChunk, Status>> + Send>>;
@@ -173,6 +171,10 @@ impl AgentLogs for NodeService {
             appear(&dir, &request).await?;
         }
         let left = self.check_reader(request.token, request.permit.as_ref(), caller.as_ref())?;
+        if let Some(id) = request.task.filter(|id| block_in_place(|| !task_dir(&dir, id.step, id.task).exists())) {
+            let text = format!("rank {} has no record of task {}.{}", request.rank, id.step, id.task);
+            return Err(error::refusal(reason::NOT_FOUND, text));
+        }
         if request.report {
             let report = block_in_place(|| self.rank_report(&request))?;
             let chunk = LogChunk { report: Some(report), ..Default::default() };
@@ -268,11 +270,18 @@ async fn send(
     skew: ClockSkew,
     chunks: &mpsc::Sender<Result<LogChunk, Status>>,
 ) -> io::Result<()> {
-    let path = dir.join(if request.redirected { record::REDIRECTED } else { record::LOG });
+    let task = request.task.map(|id| task_dir(dir, id.step, id.task));
+    let path = task.as_deref().unwrap_or(dir).join(if request.redirected { record::REDIRECTED } else { record::LOG });
+    let task_has_ended =
+        || task.as_deref().is_some_and(|dir| TaskRecord::read(dir).is_none_or(|task| task.exit.is_some()));
     let mut file: Option<File> = None;
     let mut offset = request.offset;
     loop {
-        let ended = block_in_place(|| has_ended(dir));
+        // Reads nothing ahead for a stalled client.
+        if chunks.reserve().await.is_err() {
+            return Ok(());
+        }
+        let ended = block_in_place(|| has_ended(dir) || task_has_ended());
         if file.is_none() {
             file = block_in_place(|| open(&path))?;
             if let (Some(file), true) = (&file, request.tail_bytes > 0) {

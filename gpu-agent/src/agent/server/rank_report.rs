@@ -4,6 +4,7 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use proto::v1;
 
@@ -11,13 +12,17 @@ use super::logs::{self, NodeService};
 use crate::agent::stalls::waits;
 use crate::clock::wall_ms;
 use crate::ipc::record::{self, Cause, ExitRecord, Outcome};
+use crate::ipc::task_record::TaskRecord;
 use crate::ipc::time_index;
 use crate::job::torchrun;
-use crate::sys::credentials::as_user;
-use crate::sys::dir_tree;
+use crate::worker::read::Span;
 
 const MAX_TAIL_BYTES: u64 = 256 << 10;
 const MAX_LINES: usize = 4_000;
+/// Enough for the end of a traceback, however many tasks share a report.
+const MIN_TASK_TAIL_BYTES: u64 = 4 << 10;
+/// Limits the number of lines, each of which has an overhead.
+const MIN_MEAN_LINE_BYTES: u64 = 32;
 /// A smaller difference from the cluster's clock may be the latency of a heartbeat.
 const MIN_SKEW_MS: i64 = 2_000;
 
@@ -46,7 +51,8 @@ impl NodeService {
     /// Blocks while it reads files.
     pub(super) fn rank_report(&self, request: &v1::ReadLogRequest) -> io::Result<v1::RankReport> {
         let (dir, skew) = (self.attempts.rank_dir(request.token, request.rank), self.clock_skew());
-        let mut report = v1::RankReport::default();
+        let mut report =
+            v1::RankReport { progress: self.activity.progress(request.token, request.rank), ..Default::default() };
         if let Ok(Some(ExitRecord { outcome: Outcome::Exited { exit, cause, used, .. }, wall_ms, .. })) =
             ExitRecord::read(&dir)
         {
@@ -56,8 +62,20 @@ impl NodeService {
             report.ended_unix_ms = skew.correct(wall_ms);
             report.error_file = self.error_file(request.token, request.rank).unwrap_or_default().into();
         }
-        let waits = if report.exit.is_some() { waits::load(&dir).unwrap_or_default() } else { waits::sample(&dir) };
-        report.waits = waits.into_iter().map(|(worker, state)| v1::ProcessWait { worker, state }).collect();
+        let mut live = report.exit.is_none().then(|| waits::sample(&dir));
+        let mut waits_of = |dir: &Path| -> Vec<v1::ProcessWait> {
+            let waits = live.as_mut().map_or_else(|| waits::load(dir).ok(), |live| live.remove(dir));
+            waits.into_iter().flatten().map(|(worker, state)| v1::ProcessWait { worker, state }).collect()
+        };
+        report.waits = waits_of(&dir);
+        let tasks = TaskRecord::list(&dir);
+        let unsuccessful = tasks.iter().filter(|task| task.exit != Some(Default::default())).count().max(1) as u64;
+        for record in tasks {
+            let share = if record.exit == Some(Default::default()) { 0 } else { MAX_TAIL_BYTES / unsuccessful };
+            let (task_dir, bytes) = (record.dir(&dir), share.max(MIN_TASK_TAIL_BYTES).min(request.tail_bytes));
+            let task = task_report(record, &task_dir, &report, waits_of(&task_dir), bytes, skew)?;
+            report.tasks.push(task);
+        }
         for name in [record::LOG, record::REDIRECTED] {
             report.lines.extend(tail(&dir.join(name), request.tail_bytes.min(MAX_TAIL_BYTES), skew)?);
         }
@@ -68,10 +86,44 @@ impl NodeService {
 
     /// The job controls this file, so it is read with the job's credentials, and without following links.
     fn error_file(&self, token: u64, rank: u32) -> Option<Vec<u8>> {
-        let credentials = self.attempts.read_record(token).ok()?.credentials?;
         let path = torchrun::error_file(&self.attempts.dir(token).canonicalize().ok()?, rank);
-        as_user(Some(credentials), || dir_tree::read(&path)).ok()?.ok()
+        // Most ranks write none, and need no worker.
+        path.symlink_metadata().ok()?;
+        let read = self.attempts.read_files(token, vec![(path, Span::Head(MAX_TAIL_BYTES))]);
+        Some(tokio::runtime::Handle::current().block_on(read).ok()?.pop()??.data)
     }
+}
+
+fn task_report(
+    task: TaskRecord,
+    dir: &Path,
+    rank: &v1::RankReport,
+    waits: Vec<v1::ProcessWait>,
+    tail_bytes: u64,
+    skew: ClockSkew,
+) -> io::Result<v1::StepTaskReport> {
+    let unix_ms = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    let log = dir.join(record::LOG);
+    let mut lines = tail(&log, tail_bytes, skew)?;
+    lines.drain(..lines.len().saturating_sub((tail_bytes / MIN_MEAN_LINE_BYTES) as usize));
+    let mut report = v1::RankReport { lines, waits, oom_killed: rank.oom_killed, ..Default::default() };
+    // A task without an exit of its own was killed with the rank.
+    report.exit = task.exit.map(|exit| v1::Exit { code: exit.code, signal: exit.signal });
+    report.stopped = task.exit.map_or(rank.exit.is_some(), |exit| exit.stopped);
+    report.ended_unix_ms = task.exit.map_or(rank.ended_unix_ms, |_| skew.correct(task.ended_ms));
+    // What follows a stall timeout is the reaction to being stopped.
+    if let Some(stalled) = waits::saved_at(dir).filter(|_| rank.stopped) {
+        report.lines.retain(|line| line.unix_ms <= skew.correct(unix_ms(stalled)));
+        report.stopped = true;
+    }
+    let written = log.metadata().and_then(|log| log.modified()).ok().filter(|_| report.ended_unix_ms == 0);
+    Ok(v1::StepTaskReport {
+        id: Some(v1::StepTaskId { step: task.task.step, task: task.task.task }),
+        report: Some(report),
+        files: task.task.files,
+        started_unix_ms: skew.correct(task.started_ms),
+        silent_ms: written.map(|at| wall_ms().saturating_sub(unix_ms(at))),
+    })
 }
 
 fn tail(path: &Path, bytes: u64, skew: ClockSkew) -> io::Result<Vec<v1::OutputLine>> {

@@ -1,23 +1,25 @@
-//! Samples the output activity of running attempts for the heartbeats, and dumps stacks on request. Only the leader sees
+//! Samples the progress of running attempts for the heartbeats, and dumps stacks on request. Only the leader sees
 //! all ranks of a gang, so it decides what has stalled.
 
-mod redirected;
 mod stacks;
+pub mod stated;
+mod tracker;
 pub mod waits;
+mod writes;
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use proto::v1::{ActivityReport, PartActivity};
+use proto::v1::{ActivityReport, PartActivity, RankProgress};
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use super::launch::shims::{Shims, TrackedRank};
+use super::data_dir::attempts::Attempts;
+use super::launch::shims::Shims;
 use crate::clock::boot_ms;
-use crate::ipc::control_page::ControlPage;
 use crate::shim::usage::sample::ProcessSnapshot;
-use redirected::Offsets;
+use tracker::ProgressTracker;
 
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
@@ -25,18 +27,36 @@ const MAX_SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 const DUTY_CYCLE_DIVISOR: u32 = 200;
 
 /// Clones share the state.
-#[derive(Clone, Default)]
-pub struct ActivityMonitor(Arc<Mutex<Shared>>);
+#[derive(Clone)]
+pub struct ActivityMonitor {
+    shared: Arc<Mutex<Shared>>,
+    attempts: Attempts,
+}
+
+/// By token.
+type Trackers = BTreeMap<u64, ProgressTracker>;
 
 #[derive(Default)]
 struct Shared {
     sampled_at: u64,
     parts: Vec<PartActivity>,
+    /// By token and rank.
+    sources: BTreeMap<(u64, u32), RankProgress>,
     /// The requested dumps by token, each with its tasks once it has begun.
     dumps: BTreeMap<u64, Vec<JoinHandle<()>>>,
 }
 
 impl ActivityMonitor {
+    pub fn new(attempts: Attempts) -> Self {
+        Self { shared: Arc::default(), attempts }
+    }
+
+    pub fn progress(&self, token: u64, rank: u32) -> Option<RankProgress> {
+        let shared = self.lock();
+        let source = shared.sources.get(&(token, rank))?.clone();
+        Some(RankProgress { age_ms: source.age_ms + boot_ms().saturating_sub(shared.sampled_at), ..source })
+    }
+
     pub fn report(&self) -> Option<ActivityReport> {
         let shared = self.lock();
         let is_done = |tasks: &Vec<JoinHandle<()>>| !tasks.is_empty() && tasks.iter().all(JoinHandle::is_finished);
@@ -55,30 +75,28 @@ impl ActivityMonitor {
     }
 
     pub async fn watch(self, shims: Shims) {
-        let (mut offsets, mut interval) = (Offsets::default(), MIN_SAMPLE_INTERVAL);
+        let (mut trackers, mut interval) = (Trackers::new(), MIN_SAMPLE_INTERVAL);
         loop {
             tokio::time::sleep(interval).await;
             let (monitor, shims, began) = (self.clone(), shims.clone(), Instant::now());
-            let Ok(next) = spawn_blocking(move || monitor.sample(&shims, &offsets)).await else { return };
-            offsets = next;
+            let Ok(next) = spawn_blocking(move || monitor.sample(&shims, trackers)).await else { return };
+            trackers = next;
             interval = (began.elapsed() * DUTY_CYCLE_DIVISOR).clamp(MIN_SAMPLE_INTERVAL, MAX_SAMPLE_INTERVAL);
         }
     }
 
-    fn sample(&self, shims: &Shims, before: &Offsets) -> Offsets {
-        let (now, processes, mut offsets) = (boot_ms(), LazyCell::new(ProcessSnapshot::now), Offsets::default());
-        let mut ranks = shims.tracked_ranks();
-        for rank in &mut ranks {
-            let own = redirected::offsets(&processes.below(rank.shim_pid));
-            if !own.is_subset(before) {
-                rank.activity.at = boot_ms();
-                let _ = ControlPage::record_output(&rank.dir, rank.activity.at);
-            }
-            offsets.extend(own);
+    fn sample(&self, shims: &Shims, mut before: Trackers) -> Trackers {
+        let (now, processes, mut trackers) = (boot_ms(), LazyCell::new(ProcessSnapshot::now), Trackers::new());
+        let (mut ranks, mut parts, mut sources) = (shims.tracked_ranks(), Vec::new(), BTreeMap::new());
+        for ranks in ranks.chunk_by_mut(|one, next| one.token == next.token) {
+            let token = ranks[0].token;
+            let mut tracker = before.remove(&token).unwrap_or_default();
+            parts.extend(tracker.sample(ranks, &processes, &self.attempts, now));
+            sources.extend(tracker.sources(now).map(|(rank, source)| ((token, rank), source)));
+            trackers.insert(token, tracker);
         }
-        let attempts = ranks.chunk_by(|one, next| one.token == next.token);
         let mut shared = self.lock();
-        (shared.sampled_at, shared.parts) = (now, attempts.filter_map(|ranks| summarize(ranks, now)).collect());
+        (shared.sampled_at, shared.parts, shared.sources) = (now, parts, sources);
         for (token, tasks) in shared.dumps.iter_mut().filter(|(_, tasks)| tasks.is_empty()) {
             for rank in ranks.iter().filter(|rank| rank.token == *token) {
                 let (dir, pids) = (rank.dir.clone(), processes.below(rank.shim_pid));
@@ -88,23 +106,10 @@ impl ActivityMonitor {
                 }));
             }
         }
-        offsets
+        trackers
     }
 
     fn lock(&self) -> MutexGuard<'_, Shared> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-fn summarize(ranks: &[TrackedRank], now: u64) -> Option<PartActivity> {
-    let busiest = ranks.iter().max_by_key(|rank| rank.activity.seconds)?;
-    Some(PartActivity {
-        token: busiest.token,
-        ranks: ranks.len() as u32,
-        silent_ms: now.saturating_sub(ranks.iter().map(|rank| rank.activity.at).max()?),
-        active_seconds: busiest.activity.seconds,
-        longest_pause_ms: busiest.activity.longest_pause_ms,
-        stacks_dumped: false,
-        output_silent_ms: None,
-    })
 }

@@ -11,7 +11,6 @@ use proto::v1::step_call::What;
 use proto::v1::{FromStep, StepCall, StepStart, ToStep};
 use vocabulary::compat::STALL_TIMEOUT;
 
-use crate::ipc::activity::UNTRACKED_STEP;
 use crate::ipc::record::{self, PROC};
 use crate::shim::stdio::output::Log;
 use crate::shim::steps::{SOCKET, socket};
@@ -53,7 +52,6 @@ fn python_pid(pid: i32) -> Option<String> {
 fn py_spy(rank_dir: &Path, pid: &str, deadline: Instant) -> io::Result<String> {
     let start = StepStart {
         argv: ["py-spy", "dump", "--nonblocking", "--pid", pid].map(str::to_owned).into(),
-        env: [(UNTRACKED_STEP.to_owned(), "1".to_owned())].into(),
         ..Default::default()
     };
     let call = StepCall { what: Some(What::Start(start)), ..Default::default() };

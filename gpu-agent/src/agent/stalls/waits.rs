@@ -1,45 +1,56 @@
 //! Where a rank's processes are blocked. `ares why` compares this across the ranks of a silent job.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 use std::{fs, io};
 
 use crate::ipc::record::{self, PROC, Pid};
+use crate::ipc::task_record::task_dir;
 use crate::shim::isolation::process_scan;
 use crate::sys::kernel_text;
 
-/// In the rank's directory: the sample taken at the stall timeout.
+/// In the directory of a rank or task: the sample taken at the stall timeout.
 const SAVED: &str = "waits";
-const MAX_PROCESSES: usize = 256;
+const MAX_PROCESSES: usize = 4_096;
 
 /// The state of each process, with its global rank if it is a torchrun worker.
 pub type Waits = Vec<(Option<u32>, String)>;
 
 pub(super) fn save(dir: &Path) -> io::Result<()> {
-    record::write_atomically(&dir.join(SAVED), &serde_json::to_vec(&sample(dir))?, false)
+    for (dir, waits) in sample(dir) {
+        record::write_atomically(&dir.join(SAVED), &serde_json::to_vec(&waits)?, false)?;
+    }
+    Ok(())
+}
+
+pub fn saved_at(dir: &Path) -> Option<SystemTime> {
+    fs::metadata(dir.join(SAVED)).ok()?.modified().ok()
 }
 
 pub fn load(dir: &Path) -> io::Result<Waits> {
     Ok(serde_json::from_slice(&fs::read(dir.join(SAVED))?)?)
 }
 
-/// Where the rank's main process is blocked, or each of its torchrun workers. Wrappers that wait for a child are skipped.
-pub fn sample(dir: &Path) -> Waits {
+/// By the directory of the rank and of each srun task: where its main process is blocked, or each of its torchrun workers.
+/// Wrappers that wait for a child are skipped.
+pub fn sample(dir: &Path) -> BTreeMap<PathBuf, Waits> {
     let children = |pid| process_scan::children(Path::new(PROC), pid);
     let shim = Pid::read(dir).ok().filter(Pid::is_alive);
     let mut queue: VecDeque<i32> = shim.into_iter().flat_map(|shim| children(shim.number)).collect();
-    let mut found = BTreeMap::new();
+    let mut found = BTreeMap::<PathBuf, BTreeMap<_, _>>::new();
     for _ in 0..MAX_PROCESSES {
         let Some(pid) = queue.pop_front() else { break };
         queue.extend(children(pid));
         if let Some(state) = wait_state(pid) {
-            found.entry(worker_rank(pid)).or_insert(state);
+            let (task, worker) = identify(pid, dir);
+            found.entry(task.unwrap_or_else(|| dir.to_owned())).or_default().entry(worker).or_insert(state);
         }
     }
-    if found.len() > 1 {
-        found.remove(&None);
+    for waits in found.values_mut().filter(|waits| waits.len() > 1) {
+        waits.remove(&None);
     }
-    found.into_iter().collect()
+    found.into_iter().map(|(dir, waits)| (dir, waits.into_iter().collect())).collect()
 }
 
 fn wait_state(pid: i32) -> Option<String> {
@@ -54,8 +65,13 @@ fn wait_state(pid: i32) -> Option<String> {
     }
 }
 
-fn worker_rank(pid: i32) -> Option<u32> {
-    let environment = kernel_text::read(format!("{PROC}/{pid}/environ")).ok()?;
+/// The directory of the process's srun task, and its global rank under torchrun or mpirun.
+fn identify(pid: i32, rank_dir: &Path) -> (Option<PathBuf>, Option<u32>) {
+    let environment = kernel_text::read(format!("{PROC}/{pid}/environ")).unwrap_or_default();
     let value = |prefix: &str| environment.split('\0').find_map(|entry| entry.strip_prefix(prefix));
-    value("TORCHELASTIC_RUN_ID=").and(value("RANK="))?.parse().ok()
+    let number = |prefix: &str| value(prefix)?.parse::<u32>().ok();
+    let task = number("SLURM_STEP_ID=").zip(number("SLURM_PROCID=")).map(|(step, task)| task_dir(rank_dir, step, task));
+    let worker = value("TORCHELASTIC_RUN_ID=").and(number("RANK=")).or(number("OMPI_COMM_WORLD_RANK="));
+    // srun's proxy for a task on another node has that task's variables, but no directory here.
+    (task.filter(|dir| dir.exists()), worker)
 }

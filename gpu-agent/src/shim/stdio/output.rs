@@ -19,6 +19,7 @@ use rustix::io::Errno;
 use rustix::pipe::{PipeFlags, pipe_with};
 
 use crate::clock::wall_ms;
+use crate::ipc::activity::StreamActivity;
 use crate::ipc::record::{self, User};
 use crate::ipc::time_index::TimeIndexWriter;
 use crate::sys::disk_space::DiskSpace;
@@ -83,14 +84,18 @@ impl Output {
 }
 
 fn copy(reader: &OwnedFd, ends: &OwnedFd, mut log: Log) {
-    let mut buffer = vec![0; CHUNK_BYTES];
+    let (mut buffer, mut activity) = (vec![0; CHUNK_BYTES], StreamActivity::default());
     loop {
         let mut fds = [PollFd::new(reader, PollFlags::IN), PollFd::new(ends, PollFlags::IN)];
         if !matches!(poll(&mut fds, None), Ok(_) | Err(Errno::INTR)) {
             std::thread::sleep(Duration::from_millis(10));
         }
         let over = !fds[1].revents().is_empty();
-        if drain(reader, &mut buffer, |data| log.take(data)) || over {
+        let take = |data: &[u8]| {
+            activity.note(data);
+            log.take(data);
+        };
+        if drain(reader, &mut buffer, take) || over {
             return log.close();
         }
     }
@@ -110,10 +115,7 @@ pub(super) fn drain(reader: &OwnedFd, buffer: &mut [u8], mut take: impl FnMut(&[
     for _ in 0..MAX_CONSECUTIVE_READS {
         match rustix::io::read(reader, &mut buffer[..]) {
             Ok(0) => return true,
-            Ok(length) => {
-                crate::ipc::activity::note_output();
-                take(&buffer[..length]);
-            }
+            Ok(length) => take(&buffer[..length]),
             Err(Errno::INTR) => {}
             Err(_) => return false,
         }
@@ -175,8 +177,13 @@ impl Log {
 
     /// Opens the copy of what goes to output files. Those may be shared or overwritten, and have no timestamps.
     pub(super) fn open_redirected(&self) -> io::Result<Self> {
-        let limit = if self.limit == 0 { REDIRECTED_LIMIT_BYTES } else { self.limit.min(REDIRECTED_LIMIT_BYTES) };
-        Ok(Self { most: self.most, ..Self::open(&self.path.with_file_name(record::REDIRECTED), limit)? })
+        self.open_copy(&self.path.with_file_name(record::REDIRECTED), REDIRECTED_LIMIT_BYTES)
+    }
+
+    /// Opens another log within the limits of this one.
+    pub(crate) fn open_copy(&self, path: &Path, limit: u64) -> io::Result<Self> {
+        let limit = if self.limit == 0 { limit } else { self.limit.min(limit) };
+        Ok(Self { most: self.most, ..Self::open(path, limit)? })
     }
 
     pub fn take(&mut self, data: &[u8]) {

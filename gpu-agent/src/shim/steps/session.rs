@@ -9,15 +9,17 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use job_runtime::steps::RECONNECT_TIMEOUT;
+use job_runtime::task_log::{Recorder, TaskExit};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
-use proto::v1::{FromStep, StepEnd, ToStep};
+use proto::v1::{Exit, FromStep, StepEnd, ToStep};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
 use super::termination::Termination;
 use super::{socket, terminal};
 use crate::clock::boot_ms;
+use crate::ipc::activity::StreamActivity;
 use crate::ipc::control_page::ControlPage;
 use crate::shim::stdio::output::Log;
 
@@ -48,6 +50,13 @@ pub fn outage_timeout(lease: &ControlPage) -> Duration {
 struct Source {
     from: OwnedFd,
     is_errors: bool,
+    activity: StreamActivity,
+}
+
+impl Source {
+    fn new(from: OwnedFd, is_errors: bool) -> Self {
+        Self { from, is_errors, activity: StreamActivity::default() }
+    }
 }
 
 struct Caller {
@@ -97,16 +106,20 @@ pub struct Session {
     signals: Vec<u32>,
     /// Of a rank.
     log: Option<Log>,
+    /// Set for a task of srun.
+    pub(super) recorder: Option<Recorder>,
+    /// The command was signalled to stop before it ended.
+    pub(super) was_stopped: bool,
 }
 
 impl Session {
     pub fn from_terminal(listener: OwnedFd, step: u32, terminal: OwnedFd) -> io::Result<Self> {
-        let sources = vec![Source { from: terminal.try_clone()?, is_errors: false }];
+        let sources = vec![Source::new(terminal.try_clone()?, false)];
         Ok(Self { is_terminal: true, ..Self::new(listener, step, sources, terminal) })
     }
 
     pub fn from_pipes(listener: OwnedFd, step: u32, [output, errors]: [OwnedFd; 2], input: OwnedFd) -> Self {
-        let sources = vec![Source { from: output, is_errors: false }, Source { from: errors, is_errors: true }];
+        let sources = vec![Source::new(output, false), Source::new(errors, true)];
         Self::new(listener, step, sources, input)
     }
 
@@ -131,6 +144,8 @@ impl Session {
             count: 0,
             signals: Vec::new(),
             log: None,
+            recorder: None,
+            was_stopped: false,
         }
     }
 
@@ -294,7 +309,10 @@ impl Session {
                     return;
                 }
                 match rustix::io::read(&self.sources[at].from, &mut buffer[..]) {
-                    Ok(length) if length > 0 => self.take(&buffer[..length], self.sources[at].is_errors),
+                    Ok(length) if length > 0 => {
+                        self.sources[at].activity.note(&buffer[..length]);
+                        self.take(&buffer[..length], self.sources[at].is_errors);
+                    }
                     Err(Errno::AGAIN) => break,
                     Err(Errno::INTR) => {}
                     // The end. A terminal has an error in its place.
@@ -308,10 +326,10 @@ impl Session {
     }
 
     fn take(&mut self, data: &[u8], is_errors: bool) {
-        crate::ipc::activity::note_output();
         if let Some(log) = &mut self.log {
             log.take(data);
         }
+        self.recorder.iter().for_each(|recorder| recorder.output(data));
         let data = Bytes::copy_from_slice(data);
         self.push(match is_errors {
             true => FromStep { errors: data, ..Default::default() },
@@ -379,6 +397,11 @@ impl Session {
         while !self.is_drained() && !self.is_abandoned() && (before != Some(self.count) || !self.has_room()) {
             before = Some(self.count);
             self.poll_once(&[], POLL_INTERVAL);
+        }
+        if let Some(recorder) = self.recorder.take() {
+            let Exit { code, signal } = end.exit.unwrap_or(Exit { code: 1, signal: 0 });
+            recorder.output(end.failure.as_bytes());
+            recorder.exit(TaskExit { code, signal, stopped: self.was_stopped });
         }
         self.push(FromStep { end: Some(end), ..Default::default() });
         self.tell();

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use job_runtime::gpu_claims::{Claim, claim};
 use job_runtime::rocm;
 use job_runtime::steps::{DEVICES, DURABLE_ID, KEEP_BACKGROUND, PREFERRED, gpu_variables, retry_on_disk_fault};
+use job_runtime::task_log::{self, Recorder};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, killpg};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
@@ -55,8 +56,11 @@ pub fn main(dir: &Path) -> io::Result<()> {
     let _ = poll(&mut [PollFd::new(&caller, PollFlags::IN)], Some(&REQUEST_TIMEOUT));
     let call = socket::try_receive::<ToStep>(&caller)?.and_then(|first| first.call).unwrap_or_default();
     let Some(step_call::What::Start(start)) = call.what else { return Ok(()) };
-    if !start.env.contains_key(activity::UNTRACKED_STEP) {
-        activity::track(dir);
+    // Only steps that do the job's work count as progress. Tasks from an older srun are not durable.
+    if start.env.contains_key(DURABLE_ID) || start.env.contains_key("SLURM_PROCID") {
+        activity::track(dir, &spec.stall_pattern);
+    } else {
+        prctl::set_name(activity::UNTRACKED_STEP_NAME)?;
     }
     // Binding the name decides which of several copies of a request starts the step.
     let name = socket::durable_name(&start);
@@ -118,7 +122,10 @@ fn claimed(dir: &Path, spec: &Spec, start: &StepStart, caller: &OwnedFd) -> io::
 fn ordered(mut spec: Spec, start: &StepStart, claim: &Claim) -> Spec {
     spec.argv.clone_from(&start.argv);
     super::task_setup::drop_replaced(&mut spec.env, start);
-    let named = start.env.iter().filter(|(name, _)| ![PREFERRED, KEEP_BACKGROUND, DURABLE_ID].contains(&name.as_str()));
+    let named = start
+        .env
+        .iter()
+        .filter(|(name, _)| ![PREFERRED, KEEP_BACKGROUND, DURABLE_ID, task_log::VARIABLE].contains(&name.as_str()));
     spec.env.extend(named.map(|(name, value)| (name.clone(), value.clone())));
     if !claim.gpus.is_empty() {
         spec.env.extend(gpu_variables(&claim.gpus, spec.has_amd_gpus));
@@ -174,6 +181,8 @@ impl Step {
         if durable.is_some() {
             session.make_durable(ControlPage::open(&dir.join(CONTROL))?);
         }
+        let task = start.env.get(task_log::VARIABLE).and_then(|json| serde_json::from_str::<task_log::Task>(json).ok());
+        session.recorder = task.and_then(|task| Recorder::start(dir, &task).ok());
         // Claimed GPUs are released with the step, so no process may stay on them.
         let keeps_background = start.env.contains_key(KEEP_BACKGROUND) && start.gpus == 0;
         Ok(Some(Self { spec, claim, signals, number, session, ends, keeps_background }))
@@ -285,6 +294,7 @@ impl<'a> Running<'a> {
             others.extend(self.starting.iter().map(AsFd::as_fd));
             session.poll_once(&others, self.wait());
         }
+        session.was_stopped = self.ending.is_some();
         let exit = self.exit.map(|(exit, _)| v1::Exit { code: exit.code, signal: u32::from(exit.signal) });
         match self.failure {
             Some(failure) => StepEnd { exit: None, failure },

@@ -1,5 +1,6 @@
 //! Flags and ends attempts that have gone silent.
 
+mod correlation;
 mod detector;
 #[cfg(test)]
 mod tests;
@@ -43,10 +44,10 @@ async fn propose(context: &LeaderContext, state: &State, token: Token, change: S
     let Ok((Outcome::Done(_), _)) = context.replica.propose_in(cmd, context.leadership.term).await else { return };
     let (silent_ms, action) = match change {
         StallChange::Flag { silent_ms } => (silent_ms, "is still running"),
-        StallChange::End { silent_ms } => (silent_ms, "is being stopped"),
+        StallChange::End { silent_ms } | StallChange::EndInOutage { silent_ms } => (silent_ms, "is being stopped"),
         StallChange::Clear => return,
     };
-    let detail = format!("no output or checkpoint for {}; attempt {} {action}", span(silent_ms), lease.attempt);
+    let detail = format!("no progress for {}; attempt {} {action}", span(silent_ms), lease.attempt);
     tracing::info!(job = %lease.task.job, "stalled: {detail}");
     context.notify(lease.task.job, NoticeKind::Stalled, &detail);
 }

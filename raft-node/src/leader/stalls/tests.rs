@@ -108,6 +108,24 @@ fn progress_and_gaps_in_the_data_restart_the_timeout() {
 }
 
 #[test]
+fn stated_progress_is_judged_only_by_agents_that_support_it() {
+    let mut submit = limited(MINUTE, 0);
+    submit.body.progress.get_or_insert_default().file = "train.log".into();
+    let mut gang = Gang::start(0, submit);
+    gang.parts[0].output_silent_ms = Some(0);
+    assert_eq!(gang.pass(10, 2), "running");
+    gang.parts[1].output_silent_ms = Some(0);
+    assert_eq!(gang.pass(2, 2), "ended");
+}
+
+#[test]
+fn background_writes_do_not_hide_the_flag() {
+    let mut gang = Gang::start(0, limited(0, 0));
+    gang.parts.iter_mut().for_each(|part| part.output_silent_ms = Some(10 * MINUTE));
+    assert_eq!(gang.pass(1, 2), "flagged");
+}
+
+#[test]
 fn the_site_default_spares_opted_out_interactive_and_earlier_jobs() {
     let mut allocation = limited(0, 0);
     allocation.body.argv = vec!["sleep".into(), "infinity".into()];
@@ -132,4 +150,37 @@ fn the_flag_follows_the_rhythm_and_survives_an_election() {
     assert_eq!(gang.pass(1, 2), "running");
     gang.parts[0].active_seconds = 3;
     assert_eq!(gang.pass(20, 2), "running");
+}
+
+#[test]
+fn jobs_that_fall_silent_together_get_more_time_and_a_free_restart() {
+    let (mut world, mut detector) = (World::new(), StallDetector::default());
+    world.run(site_default(MINUTE));
+    let (node, _) = world.register(machine("a", 1, 2));
+    let jobs = [(); 2].map(|()| world.submit(one_gpu()));
+    let tokens = jobs.map(|job| world.place(job, &[node]).unwrap());
+    tokens.iter().for_each(|token| world.report(node, *token, PartReport::Started { port: 1 }).unwrap());
+    let mut ends = Vec::new();
+    for now_ms in (0..=6 * MINUTE).step_by(STEP_MS as usize) {
+        world.wait(STEP_MS);
+        // The second job outlives the outage, and later hangs by itself.
+        let silences = [now_ms, if now_ms < 2 * MINUTE { now_ms } else { now_ms.saturating_sub(5 * MINUTE) }];
+        let part = |(token, silent_ms): (&Token, u64)| PartActivity {
+            token: token.0,
+            ranks: 1,
+            silent_ms,
+            active_seconds: 100,
+            stacks_dumped: true,
+            ..Default::default()
+        };
+        let parts = tokens.iter().zip(silences).map(part).collect();
+        detector.record(node, Some(ActivityReport { age_ms: 0, parts }), now_ms);
+        for (token, change) in detector.due(&world.state, now_ms) {
+            world.run(Command::Stall { token, change });
+            let _ = world.report(node, token, ended(0, 1, 1));
+            ends.push((token, now_ms));
+        }
+    }
+    assert_eq!(ends, [(tokens[0], 4 * MINUTE), (tokens[1], 6 * MINUTE)]);
+    assert_eq!(jobs.map(|job| (world.task(job).used.lost, world.task(job).used.retries)), [(1, 0), (0, 1)]);
 }

@@ -7,7 +7,7 @@ use crate::command::context::{Ctx, DONE};
 use crate::command::{Code, Rejection, Reply, StallChange, decided, stale};
 use crate::id::Token;
 use crate::jobs::lease::Ruling;
-use crate::record::VerdictKind;
+use crate::record::{Consumption, Evidence, Finding, VerdictKind};
 use crate::state::State;
 use crate::text::span;
 
@@ -26,13 +26,24 @@ pub(crate) fn apply(
     let since_wall_ms = match change {
         StallChange::Flag { silent_ms } => state.meta.wall_ms.saturating_sub_unsigned(silent_ms),
         StallChange::Clear => 0,
-        StallChange::End { silent_ms } => {
+        StallChange::End { silent_ms } | StallChange::EndInOutage { silent_ms } => {
             let job = lease.task.job;
             let limits = state.stall_limits(job).filter(|it| it.is_exceeded(silent_ms, run_ms)).ok_or_else(not_due)?;
             let (silence, timeout) = (span(silent_ms), span(limits.timeout_ms));
-            let text = format!("no output or checkpoint for {silence} (--stall-timeout is {timeout})");
+            let text = match state.meta.level {
+                ..4 => format!("no output or checkpoint for {silence} (--stall-timeout is {timeout})"),
+                _ => format!(
+                    "no progress for {silence} (--stall-timeout is {timeout}); any Python stacks are in `ares logs {job} \
+                     --attempt {}`; --stall-pattern and --stall-file define progress",
+                    lease.attempt
+                ),
+            };
             state.change_job(ctx, job, |state, ctx| {
                 state.leases.update(&token, |lease| lease.value.consumed.stalled = true);
+                if matches!(change, StallChange::EndInOutage { .. }) {
+                    let evidence = Some(Evidence { finding: Finding::SharedStall, rank: 0 });
+                    state.consume(token, Consumption { evidence, ..Consumption::default() });
+                }
                 state.decide(ctx, token, Ruling::new(VerdictKind::Failed, text))
             })?;
             0
