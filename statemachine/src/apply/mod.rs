@@ -18,7 +18,7 @@ mod timers;
 mod uploads;
 
 pub use interning::MAX_GANG_NODES;
-pub use jobs::submit::{MAX_GPU_TYPES, MAX_RANKS_PER_NODE, MAX_RETRIES, MAX_SIGNAL};
+pub use jobs::submit::{MAX_GPU_TYPES, MAX_RANKS_PER_NODE, MAX_RETRIES, MAX_SIGNAL, would_accept};
 pub use leases::checkpoint::{RELAY_ACTOR, check_checkpoint_path};
 pub use leases::expire::FENCING_ACTOR;
 pub use nodes::gpu_health::RELEASED;
@@ -41,7 +41,7 @@ use federation::partners;
 use jobs::{cancel, cancel_tasks, dependencies, hold, hold_tasks, kill, update};
 use kv::{compact, lock, session, txn};
 use leases::{checkpoint, confirm_dead, expire, extend, grant, idle, preempt, report, stall, timeout};
-use nodes::{drain, gpu_drain, gpu_health, partition, reachability, register, remove, reservation};
+use nodes::{drain, fencing, gpu_drain, gpu_health, partition, reachability, register, remove, reservation};
 use restore::reconcile;
 
 pub use crate::encoding::LEVEL;
@@ -216,6 +216,7 @@ impl State {
             Command::GpuAdmin { node, gpu, out } => gpu_drain::apply(self, ctx, node, gpu, out.as_deref()),
             Command::SetLicense { name, count } => license::set(self, &name, count),
             Command::SetPartition { name, partition } => partition::set(self, &name, partition.as_ref()),
+            Command::RecordFencing { node, boot_id, status } => fencing::apply(self, node, boot_id, status),
             Command::RecordReachability { unreachable, reachable } => {
                 reachability::apply(self, &unreachable, &reachable)
             }

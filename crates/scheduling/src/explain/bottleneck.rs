@@ -105,11 +105,13 @@ impl BottleneckQuery<'_> {
             Some(away) => away,
             None => {
                 let idle = asked.survey_idle(self.state, choices, &self.idle);
-                if let Some(bound) = self.bound_if_idle(choices, asked, &idle) {
+                let open = self.open.as_ref().map(|open| asked.survey_idle(self.state, choices, open));
+                let usable = open.as_ref().unwrap_or(&idle);
+                if let Some(bound) = self.bound_if_idle(choices, asked, &idle, usable) {
                     return bound;
                 }
                 able.note(self.shape, types, idle.all.away());
-                idle.all.away()
+                usable.all.away()
             }
         };
         let needed = u32::from(self.shape.nodes);
@@ -124,25 +126,25 @@ impl BottleneckQuery<'_> {
         }
     }
 
-    /// What would keep the shape waiting even if all machines were idle.
+    /// What would keep the shape waiting even if all machines were idle. `usable`: those in its reservation, or all.
     fn bound_if_idle(
         &self,
         choices: &mut GpuSelectionCache,
         asked: SurveyQuery<'_>,
         idle: &Survey<'_>,
+        usable: &Survey<'_>,
     ) -> Option<(Closeness, Reason)> {
         let needed = u32::from(self.shape.nodes);
         if let Some((able, reason)) = self.kept_out(choices, asked, idle) {
             return Some(((false, false, Step::Allowed, able, 0), reason));
         }
-        let open = self.open.as_ref().map(|open| asked.survey_idle(self.state, choices, open));
-        if let Some(short) = self.short_if_idle(open.as_ref().unwrap_or(idle), needed) {
+        if let Some(short) = self.short_if_idle(usable, needed) {
             return Some(short);
         }
-        let out = self.nodes_out(idle, needed)?;
+        let out = self.nodes_out(usable, needed)?;
         // Machines in service that lack the user's account may be in the way as well: they are sooner put right.
         let is_out = |idle: &Survey<'_>| self.nodes_out(idle, needed).is_some();
-        let reason = self.lacking(choices, asked, is_out, idle.all.away()).unwrap_or(out);
+        let reason = self.lacking(choices, asked, is_out, usable.all.away()).unwrap_or(out);
         Some(((true, false, Step::Gpus, 0, 0), reason))
     }
 

@@ -20,6 +20,7 @@ use statemachine::state::Index;
 use statemachine::tenants::budget::Budgets;
 use statemachine::{NodeId, State, TaskKey, TenantId};
 
+use crate::placement::forbidden_nodes::without_forbidden;
 use crate::placement::free_resources::Machines;
 use crate::placement::gang_layout::with_nearest_layouts;
 use crate::placement::reservations;
@@ -73,10 +74,6 @@ pub fn feasibility_snapshot(state: &State) -> State {
 /// Why the job can't run on the machines that there are, were all of them idle and in service; `None` if it can, and
 /// while there is no machine at all.
 pub fn infeasibility(state: &State, cache: &mut Cache, job: &Job) -> Option<Reason> {
-    if job.spec.reservation().is_empty() && !state.reservations.is_empty() {
-        // Reservations end.
-        return infeasibility(&State { reservations: Default::default(), ..feasibility_snapshot(state) }, cache, job);
-    }
     let (unheard, shape) = (BTreeSet::new(), state.smallest_layout(&job.spec));
     cache.begin(state, &unheard);
     let of_tenant = PlannedUsage::default().hit_by_shape(state, job.tenant, &shape).filter(Reason::is_infeasible);
@@ -88,6 +85,7 @@ pub fn infeasibility(state: &State, cache: &mut Cache, job: &Job) -> Option<Reas
         machines.set_job(&job.spec);
         Some(with_nearest_layouts(state, &job.spec, &bottleneck(&machines, cache, &shape)))
             .filter(Reason::is_infeasible)
+            .or_else(|| without_forbidden(&machines, cache, job, &shape)?.err())
     })
 }
 
@@ -174,8 +172,12 @@ impl<'a> Explainer<'a> {
         if !spec.reservation().is_empty() {
             // Shapes are explained by all machines, but this job may use only those of its reservation.
             let known = self.outlook.as_ref().and_then(|outlook| outlook.reason(key)).cloned();
-            return Some(known.unwrap_or(Arc::new(Reason::Soon)));
+            return known.or_else(|| {
+                self.machines.set_job(spec);
+                Some(Arc::new(bottleneck(&self.machines, self.cache, &state.smallest_layout(spec))))
+            });
         }
+        self.machines.set_job(spec);
         let explained = || {
             let reason = bottleneck(&self.machines, self.cache, &state.smallest_layout(spec));
             Arc::new(with_nearest_layouts(state, spec, &reason))

@@ -464,7 +464,10 @@ fn signature_of(state: &State, unheard: &BTreeSet<NodeId>, id: NodeId, node: &No
 
 /// The signature by what the plan has left there.
 fn planned_signature(machines: &Machines<'_>, id: NodeId) -> Option<NodeSignature> {
-    let (node, alloc) = machines.node(id)?;
+    let Some((node, alloc)) = machines.node(id) else {
+        // A feasibility snapshot has no allocations.
+        return Some(signature_of(machines.state, machines.unheard, id, &machines.state.nodes.get(&id)?.value));
+    };
     let (parts, kept) = machines.changes_on(id);
     let alone = (kept > 0).then_some(UniqueTag { node: id, parts, kept });
     let is_full = !machines.has_lease_left(id, TaskKey::only(JobId(0)));

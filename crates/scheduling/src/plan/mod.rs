@@ -5,11 +5,11 @@
 //! start* (EASY backfill, Lifka 1995): the earliest time at which machines have room for it, by the time limits of
 //! running jobs. The machines are kept for it from then on. Tasks behind it start if they end before that time or leave
 //! what is kept alone, so none delays it. Each cycle plans these starts anew. None is planned more than a day ahead, or
-//! behind jobs without a time limit, until the job has aged (`is_kept`). None counts on GPUs that other tenants go on
-//! to use within their guarantees (`guaranteed_demand`). A job without a time limit does not go before one of its
-//! tenant and priority that has a planned start (`tenant_queue`): that start would be unknown from then on. Under a
-//! tenant's limit the same holds: what comes free is kept for the first job that the limit holds back
-//! (`quota_headroom`), and so are licenses (`licenses`) and room within a guarantee (`guarantee_headroom`).
+//! behind jobs without a time limit, until the job has aged (`is_kept`) or is overtaken (`starvation`). None counts on
+//! GPUs that other tenants go on to use within their guarantees (`guaranteed_demand`). A job without a time limit does
+//! not go before one of its tenant and priority that has a planned start (`tenant_queue`): that start would be unknown
+//! from then on. Under a tenant's limit the same holds: what comes free is kept for the first job that the limit holds
+//! back (`quota_headroom`), and so are licenses (`licenses`) and room within a guarantee (`guarantee_headroom`).
 //!
 //! An operator's reservation keeps its machines for its own jobs (`reservations`). Other jobs start there only if they
 //! end before it begins, and a job that names it runs only there, in its time.
@@ -134,11 +134,18 @@ impl<'a> Cycle<'a> {
     /// read only when it could be placed.
     fn try_start(&mut self, task: TaskKey, job: &'a Job) -> Option<Amounts> {
         let state = self.machines.state;
-        let (tenant, spec) = (job.tenant, &job.spec);
+        if !self.skipped.is_empty() && self.skipped.contains(&state.array_or_self(task.job)) {
+            return None;
+        }
         self.idling.take_if(|(first, _)| *first == task.job);
         let claimant = self.claimant(task, job)?;
-        self.machines.set_job(spec);
+        self.machines.set_job(&job.spec);
         let sizes = self.sizes_of(task.job, job);
+        self.try_sizes(task, claimant, job, sizes)
+    }
+
+    fn try_sizes(&mut self, task: TaskKey, claimant: TaskKey, job: &'a Job, sizes: &'a [Shape]) -> Option<Amounts> {
+        let (state, tenant, spec) = (self.machines.state, job.tenant, &job.spec);
         // The largest shape that fits starts. Without room the job waits for the smallest.
         let (shape, larger) = sizes.split_last()?;
         // Checked first: nothing is reserved or preempted for a job that its budget blocks.
@@ -149,13 +156,13 @@ impl<'a> Cycle<'a> {
         if let Some(reason) = reservations::not_yet(state, spec) {
             let reason = self.infeasibility_in_reservation(spec, shape).unwrap_or_else(|| Arc::new(reason));
             if reason.ends_with_time() && self.may_plan_start(job, shape) {
-                self.plan_start(task, job, shape);
+                self.plan_start(task, job, shape, 0);
             }
             self.plan.reasons.push((task, reason));
             return None;
         }
         if let Some(reason) = self.licenses.lack(&self.machines, spec) {
-            self.keep_licenses(task, job);
+            self.keep_licenses(task, job, shape);
             self.plan.reasons.push((task, Arc::new(reason)));
             return None;
         }
@@ -169,6 +176,7 @@ impl<'a> Cycle<'a> {
         let bar = self.machines.bar(until_ms);
         // What a planned start needs of the tenant's limit, not what is used now, keeps it from starting.
         let mut leaves_too_little = false;
+        let mut is_forbidden_there = false;
         let mut placed_as = |size: &'a Shape| {
             let of_types = || self.planned.hit_by_types(state, tenant, size, self.cache.fleet.capacity());
             if let Some(reason) = self.planned.hit_by_shape(state, tenant, size).or_else(of_types) {
@@ -182,6 +190,7 @@ impl<'a> Cycle<'a> {
             Some(self.place(task, (spec, size), record, bar).and_then(|place| {
                 let now =
                     self.over_budget(job, &place.parts).or_else(|| self.promised.hit_by(state, tenant, &place.parts));
+                is_forbidden_there |= now.as_ref().is_some_and(Reason::is_infeasible);
                 let hit = now.or_else(|| {
                     let then = self.allowances.hit_by(state, tenant, &place.parts, until_ms);
                     leaves_too_little |= then.is_some();
@@ -211,6 +220,9 @@ impl<'a> Cycle<'a> {
                 Some(takes)
             }
             Err(reason) => {
+                if is_forbidden_there && let Some(permitted) = self.permitted_sizes(job, sizes) {
+                    return self.try_sizes(task, claimant, job, permitted);
+                }
                 let making = reason.ends_for_room().then(|| self.try_preempt(claimant, job, shape)).flatten();
                 let reason = match making {
                     Some(made) => Arc::new(made),
@@ -386,7 +398,10 @@ impl<'a> Cycle<'a> {
         let asked = (task, spec, shape);
         let made = victims::choose_victims(&self.machines, self.cache, (open, before), asked, &mut self.steps);
         let Some(made) = made else {
-            self.hopeless.insert(equal, spec.priority);
+            // A deadline rules out victims that other jobs can wait for.
+            if spec.latest_start_wall_ms().is_none() {
+                self.hopeless.insert(equal, spec.priority);
+            }
             return None;
         };
         if let Some(reason) = self.over_budget(job, &made.parts) {

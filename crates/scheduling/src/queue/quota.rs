@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use statemachine::command::PlacementPart;
 use statemachine::nodes::fit;
+use statemachine::record::Node;
 use statemachine::spec::Shape;
 use statemachine::tenants::quota::{Amounts, QuotaHit, Resource, Tenant};
 use statemachine::{GpuTypeId, State, TenantId};
@@ -81,24 +82,17 @@ impl PlannedUsage {
         }
         let mut seen = BTreeSet::new();
         let nodes = state.nodes.iter().map(|(_, node)| &node.value).filter(|node| shape.allows(node));
-        let ways = nodes.flat_map(|node| {
-            let (cores, mem_mib) = fit::request_on(node, shape);
-            let (cores, mem_mib) =
-                (cores.saturating_mul(shape.nodes.into()), mem_mib.saturating_mul(shape.nodes.into()));
-            let has = move |of: &GpuTypeId| fit::present_gpus(node, &[*of]).count_ones() >= shape.gpus_per_node();
-            let types: Vec<Option<GpuTypeId>> = match shape.gpus() {
-                0 => vec![None],
-                _ => fit::acceptable_types(node, shape).into_iter().filter(has).map(Some).collect(),
-            };
-            types
-                .into_iter()
-                .map(move |gpu_type| (gpu_type, gpu_type.map_or(0, |of| shape.gpu_milli_on(node, of)), cores, mem_mib))
-        });
+        let ways = nodes.flat_map(|node| demands_on(node, shape));
         self.hit_by_all(state, tenant, ways.filter(|way| seen.insert(*way)))
     }
 
     /// `None` if one of these ways to run is within all limits. Of the limits one that time lifts, if there is one.
-    fn hit_by_all(&self, state: &State, tenant: TenantId, ways: impl Iterator<Item = GangDemand>) -> Option<Reason> {
+    pub fn hit_by_all(
+        &self,
+        state: &State,
+        tenant: TenantId,
+        ways: impl Iterator<Item = GangDemand>,
+    ) -> Option<Reason> {
         let hit = |(gpu_type, gpus, cores, mem_mib): GangDemand| {
             let asks = Amounts { gpu_milli: gpu_type.map(|of| (of, gpus)).into_iter().collect(), cores, mem_mib };
             never_within(state, tenant, &asks).or_else(|| state.quota_hit(tenant, &asks, &self.0))
@@ -109,7 +103,21 @@ impl PlannedUsage {
 }
 
 /// What a gang takes in all: the type and thousandths of its GPUs, cores, and MiB.
-type GangDemand = (Option<GpuTypeId>, u32, u32, u64);
+pub(crate) type GangDemand = (Option<GpuTypeId>, u32, u32, u64);
+
+/// What the gang takes on nodes like this one, for each GPU type that it could use there.
+pub(crate) fn demands_on(node: &Node, shape: &Shape) -> impl Iterator<Item = GangDemand> {
+    let (cores, mem_mib) = fit::request_on(node, shape);
+    let (cores, mem_mib) = (cores.saturating_mul(shape.nodes.into()), mem_mib.saturating_mul(shape.nodes.into()));
+    let has = move |of: &GpuTypeId| fit::present_gpus(node, &[*of]).count_ones() >= shape.gpus_per_node();
+    let types: Vec<Option<GpuTypeId>> = match shape.gpus() {
+        0 => vec![None],
+        _ => fit::acceptable_types(node, shape).into_iter().filter(has).map(Some).collect(),
+    };
+    types
+        .into_iter()
+        .map(move |gpu_type| (gpu_type, gpu_type.map_or(0, |of| shape.gpu_milli_on(node, of)), cores, mem_mib))
+}
 
 /// The limit that a gang which takes any type of GPUs exceeds with each type that the machines have.
 pub(crate) fn never_with_any_type(state: &State, tenant: TenantId, shape: &Shape) -> Option<Reason> {
@@ -137,7 +145,7 @@ pub(crate) fn has_guarantees(state: &State) -> bool {
 }
 
 /// The tenant, or one above it, has a limit.
-fn is_bounded(state: &State, tenant: TenantId) -> bool {
+pub(crate) fn is_bounded(state: &State, tenant: TenantId) -> bool {
     state.tenant_chain(tenant).any(|(_, tenant)| tenant.policy.is_bounded())
 }
 

@@ -1,5 +1,6 @@
 //! The planner on small sites, topic by topic. One program for all of them, since building one for each takes minutes.
 
+mod advice;
 mod arrays;
 mod budgets;
 mod cache;
@@ -8,10 +9,12 @@ mod domains;
 mod failures;
 mod gang_layout;
 mod gpu_shares;
+mod grace;
 mod guarantee_enforcement;
 mod idle;
 mod node_selection;
 mod order;
+mod overtaking;
 mod planned_starts;
 mod preemption;
 mod properties;

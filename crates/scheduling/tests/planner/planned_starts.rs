@@ -56,7 +56,7 @@ fn who_would_delay_the_first_that_waits_does_not_start() {
         assert!(
             reason.to_string().starts_with(&format!(
                 "needs 1 GPU on one node; the free capacity is reserved for job {gang}, which starts in 10 min 10 s \
-                 at the latest; with a time limit of 9 min 59 s or less it would start now"
+                 at the latest; it can backfill only with a time limit of 9 min 59 s or less"
             )),
             "{reason}"
         );

@@ -18,7 +18,7 @@ const MINUTE: u64 = 60_000;
 const GRACE: u64 = 10_000;
 
 /// A maintenance of these machines that begins in `from_ms`; all machines where none are named.
-fn maintenance(site: &Site, name: &str, nodes: &[&str], (from_ms, duration_ms): (u64, u64)) -> CreateReservation {
+pub fn maintenance(site: &Site, name: &str, nodes: &[&str], (from_ms, duration_ms): (u64, u64)) -> CreateReservation {
     CreateReservation {
         name: name.into(),
         maintenance: true,
@@ -164,7 +164,7 @@ fn the_time_limit_that_is_told_fits_before_the_next_job_and_the_reservation() {
         let answer = ask(&site, job);
         let text = answer.reason.to_string();
         assert_eq!(answer.reason.code(), code);
-        assert!(text.ends_with("; with a time limit of 119 s or less it would start now"), "{text}");
+        assert!(text.ends_with("with a time limit of 119 s or less"), "{text}");
         assert!(answer.changes.iter().any(|change| change.ask == "--time-limit 1m" && change.start == Start::Now));
         // The job's start is behind the reservation, which its reason does not always tell.
         let is_told = answer.assumes.iter().any(|line| line.starts_with("it starts after reservation show"));

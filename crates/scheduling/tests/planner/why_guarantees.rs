@@ -63,7 +63,7 @@ fn no_time_limit_is_proposed_where_the_other_job_may_end_this_one() {
     let [low, plain] = ["low", ""].map(|class| site.submit_of(class, "default", gpus(2)));
     let in_vain = |job| format!("a time limit does not help, since job {job} may preempt this one");
     assert!(site.reason(low).to_string().ends_with(&in_vain(urgent)), "{}", site.reason(low));
-    assert!(site.reason(plain).to_string().ends_with("it would start now"), "{}", site.reason(plain));
+    assert!(site.reason(plain).to_string().ends_with(" or less"), "{}", site.reason(plain));
 
     // For what is guaranteed to its tenant, as soon as the first job has run for a minute.
     let mut site = with_guarantee(1, 8);

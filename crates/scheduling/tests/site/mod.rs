@@ -136,7 +136,7 @@ impl Site {
         self.registered(register)
     }
 
-    fn registration(&self, name: &str, machine: MachineModel, labels: &[(&str, &str)]) -> RegisterNode {
+    pub fn registration(&self, name: &str, machine: MachineModel, labels: &[(&str, &str)]) -> RegisterNode {
         let id = self.state.nodes.len() as u8 + 1;
         let gpus = (0..machine.class.gpus).map(|slot| GpuFacts {
             uuid: GpuUuid([id, slot, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, (self.state.nodes.len() >> 8) as u8]),
@@ -175,7 +175,7 @@ impl Site {
         }
     }
 
-    fn registered(&mut self, register: RegisterNode) -> NodeId {
+    pub fn registered(&mut self, register: RegisterNode) -> NodeId {
         match self.done(Command::RegisterNode(Box::new(register))) {
             Reply::Registered { node, .. } => node,
             other => panic!("{other:?}"),
@@ -303,7 +303,7 @@ impl Site {
         self.submitted(submit)
     }
 
-    fn submitted(&mut self, submit: SubmitJob) -> JobId {
+    pub fn submitted(&mut self, submit: SubmitJob) -> JobId {
         match self.done(Command::SubmitJob(Box::new(submit))) {
             Reply::Stored(StoredReply::Job(job)) => job,
             other => panic!("{other:?}"),

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use vocabulary::Cause;
+use vocabulary::grace::FREE_GRACE_MS;
 
 use super::dependencies;
 use crate::apply::cluster::{license, tenant};
@@ -129,6 +130,18 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>
     Ok(Reply::Stored(StoredReply::Job(id)))
 }
 
+/// Whether the job's user could submit it with this tenant, shape and time limit. For the suggestions of `ares why`.
+pub fn would_accept(state: &State, job: &Job) -> bool {
+    let (user, spec) = (state.user_name(job.user), &job.spec);
+    let class = spec.terms.as_ref().map_or("", |terms| terms.class.as_str());
+    tenant::check_member(state, user, job.tenant).is_ok()
+        && check_shape(&spec.shape, &state.meta.settings).is_ok()
+        && time_limit(state, spec.limit_ms, spec, job.tenant).is_ok_and(|limit_ms| limit_ms == spec.limit_ms)
+        && (class.is_empty() || tenant::priority_of(state, class, job.tenant).is_ok())
+        && reservation::check_submission(state, user, job.tenant, spec).is_ok()
+        && calendar::check_deadline(state, spec).is_ok()
+}
+
 /// An open shape (a number of GPUs on any number of machines) is fixed to one machine if a present machine could hold
 /// it or it can't be split. Otherwise it stays open, and each plan splits it.
 pub(super) fn nodes_for_good(state: &State, spec: &JobSpec) -> u16 {
@@ -188,7 +201,7 @@ fn check_pending_of(state: &State, user: &str, id: TenantId, tenant: &Tenant) ->
 /// Fills in the tenant's time limit, the site's lease and the priority class where the submission names none.
 fn complete_spec(state: &State, mut spec: JobSpec, class: &str, tenant: TenantId) -> Result<JobSpec, Rejection> {
     license::split_licenses_from_devices(state, &mut spec)?;
-    spec.limit_ms = time_limit(state, spec.limit_ms, tenant)?;
+    spec.limit_ms = time_limit(state, spec.limit_ms, &spec, tenant)?;
     spec.lease_ttl_ms = lease_ttl_ms(state, &spec);
     set_priority(state, class, tenant, &mut spec)?;
     Ok(spec)
@@ -221,23 +234,27 @@ fn lease_ttl_ms(state: &State, spec: &JobSpec) -> u64 {
 }
 
 /// The job's own time limit if the tenants allow it. Without one: the nearest tenant's default, at most the shortest
-/// maximum.
-pub(crate) fn time_limit(state: &State, own_ms: u64, tenant: TenantId) -> Result<u64, Rejection> {
-    let longest = state.tenant_chain(tenant).map(|(_, tenant)| (tenant.policy.max_limit_ms, tenant));
-    let longest = longest.filter(|(ms, _)| *ms > 0).min_by_key(|(ms, _)| *ms);
-    if own_ms == 0 {
-        let mut defaults = state.tenant_chain(tenant).map(|(_, tenant)| tenant.policy.default_limit_ms);
-        let default_ms = defaults.find(|ms| *ms > 0);
-        let longest_ms = longest.map(|(ms, _)| ms);
-        return Ok(default_ms.into_iter().chain(longest_ms).min().unwrap_or(0));
-    }
-    match longest.filter(|(ms, _)| own_ms > *ms) {
-        None => Ok(own_ms),
-        Some((ms, tenant)) => {
-            let detail = format!("limit_ms is {own_ms}, the limit of tenant {:?} is {ms}", tenant.name);
-            Err(Rejection::new(Code::InvalidSpec, detail))
-        }
-    }
+/// maximum. The counted part of the spec's grace period must fit that maximum too.
+pub(crate) fn time_limit(state: &State, own_ms: u64, spec: &JobSpec, tenant: TenantId) -> Result<u64, Rejection> {
+    let defaults = state.tenant_chain(tenant).map(|(_, tenant)| tenant.policy.default_limit_ms);
+    let limit_ms = std::iter::once(own_ms).chain(defaults).find(|ms| *ms > 0);
+    let maxima = state.tenant_chain(tenant).map(|(_, tenant)| (tenant.policy.max_limit_ms, &tenant.name));
+    let Some((max_ms, name)) = maxima.filter(|(ms, _)| *ms > 0).min_by_key(|(ms, _)| *ms) else {
+        return Ok(limit_ms.unwrap_or(0));
+    };
+    let allowed_ms = max_ms.saturating_sub(spec.counted_grace_ms(state.meta.level));
+    let detail = if own_ms > max_ms {
+        format!("limit_ms is {own_ms}, the limit of tenant {name:?} is {max_ms}")
+    } else if own_ms.max(1) > allowed_ms {
+        format!(
+            "kill_grace_ms is {}, but the time limit and the grace period beyond {FREE_GRACE_MS} must fit into \
+             {max_ms}, the maximum of tenant {name:?}",
+            spec.kill_grace_ms
+        )
+    } else {
+        return Ok(limit_ms.map_or(allowed_ms, |ms| ms.min(allowed_ms)));
+    };
+    Err(Rejection::new(Code::InvalidSpec, detail))
 }
 
 fn check_room(state: &State, submit: &SubmitJob) -> Result<(), Rejection> {

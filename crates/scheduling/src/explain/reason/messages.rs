@@ -163,7 +163,7 @@ impl fmt::Display for Reason {
 
 /// Tells the time limit with which the job would end before the machines are needed.
 fn write_fits(f: &mut fmt::Formatter<'_>, fits_ms: Option<u64>) -> fmt::Result {
-    let fits = |ms: u64| write!(f, "; with a time limit of {} or less it would start now", span(ms));
+    let fits = |ms: u64| write!(f, "; it can backfill only with a time limit of {} or less", span(ms));
     fits_ms.filter(|ms| *ms >= 1_000).map_or(Ok(()), fits)
 }
 

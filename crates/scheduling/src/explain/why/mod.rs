@@ -28,12 +28,12 @@ use crate::backfill::guaranteed_demand::GuaranteedDemand;
 use crate::backfill::reserve::is_kept;
 use crate::backfill::{earliest_start, guarantee_headroom};
 use crate::compact::CompactCollect;
-use crate::explain::reason_with;
+use crate::explain::{infeasibility, reason_with};
 use crate::placement::allocations::ENDLESS_MS;
 use crate::plan::cache::Cache;
 use crate::plan::recover_memory::recall;
 use crate::queue::fair_share::{is_aged, waiting_task};
-use crate::queue::quota::{PlannedUsage, never_with_any_type};
+use crate::queue::quota::PlannedUsage;
 use crate::queue::tenant_queue::Memory;
 use guarantee::PendingJob;
 pub use holders::Holder;
@@ -96,7 +96,7 @@ pub fn why_after(
             let busy = reason.ends_with_time();
             let on_all =
                 || busy.then(|| PlannedUsage::default().hit_on_all_machines(state, job.tenant, &shape)).flatten();
-            let limit = never_with_any_type(state, job.tenant, &shape).or_else(on_all);
+            let limit = (!reason.is_infeasible()).then(|| infeasibility(state, cache, job)).flatten().or_else(on_all);
             look.start.take_if(|_| limit.is_some());
             limit.map_or(reason, Arc::new)
         }
@@ -308,8 +308,8 @@ fn outranked(
 /// Machines are kept for the start that was found.
 fn kept_start(state: &State, job: &Job, look: &TaskForecast) -> bool {
     look.start.as_ref().is_some_and(|start| {
-        let start = earliest_start::FutureStart { at_ms: start.start_ms, parts: start.parts.clone() };
-        is_kept(state, job, &start)
+        let found = earliest_start::FutureStart { at_ms: start.start_ms, parts: start.parts.clone() };
+        look.kept_for.contains(&start.task.job) || is_kept(state, job, &found)
     })
 }
 

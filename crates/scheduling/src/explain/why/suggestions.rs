@@ -2,15 +2,16 @@
 
 use std::collections::BTreeSet;
 
+use statemachine::apply::would_accept;
 use statemachine::nodes::fit::{is_unfit, request_on};
 use statemachine::nodes::network_domain::Topology;
 use statemachine::record::{Job, MILLI_PER_GPU, Node, NodeAdmin};
 use statemachine::spec::{JobSpec, Shape};
-use statemachine::state::{SchedulingClass, Waiter};
 use statemachine::tenants::quota::Resource;
 use statemachine::{GpuTypeId, State, TaskKey, TenantId};
 
 use crate::compact::{CompactCollect, CompactSort};
+use crate::explain::infeasibility;
 use crate::explain::reason::{Reason, Shortfall, is_never};
 use crate::explain::requirements::wider;
 use crate::explain::start_estimate::{ForecastContext, Start, StepBudget, TaskForecast};
@@ -109,7 +110,10 @@ pub(crate) fn suggest(
         );
         let start = look.start();
         steps += look.steps;
-        if is_sooner(start, to_beat) {
+        // An estimated start does not check the limits that depend on the node.
+        let job = instead.state.jobs.get(&task.job).filter(|_| start != Start::Now);
+        if is_sooner(start, to_beat) && job.is_none_or(|job| infeasibility(&instead.state, cache, &job.value).is_none())
+        {
             best.push((instead.kind, start));
             found.push(Suggestion { ask: instead.ask, start });
         }
@@ -141,9 +145,7 @@ fn alternatives(
 ) -> Vec<Alternative> {
     let mut all = Vec::new();
     let mut with = |kind: SuggestionKind, ask: String, change: &dyn Fn(&mut JobSpec)| {
-        let mut state = state.clone();
-        state.jobs.update(&task.job, |job| change(&mut job.value.spec));
-        all.push(Alternative { kind, ask, state });
+        all.push(Alternative { kind, ask, state: with_change(state, task, |job| change(&mut job.spec)) });
     };
     let shape = &*state.smallest_layout(&job.spec);
     let now_ms = match reason {
@@ -187,10 +189,25 @@ fn alternatives(
     for (kind, other) in other_shapes(shape, reason, guaranteed(state, job.tenant, shape)) {
         with(kind, flags(shape, &other), &move |spec| spec.shape = other.clone());
     }
+    let is_accepted = |Alternative { state, .. }: &Alternative| {
+        state.jobs.get(&task.job).is_some_and(|job| would_accept(state, &job.value))
+    };
+    all.retain(is_accepted);
     all.extend(returns(state));
-    all.extend(other_tenants(state, task, reason));
+    all.extend(other_tenants(state, task, reason).filter(is_accepted));
     all.extend(raised_limit(state, reason));
     all
+}
+
+/// The job is queued anew, since its position depends on its tenant and time limit.
+fn with_change(state: &State, task: TaskKey, change: impl FnOnce(&mut Job)) -> State {
+    let mut changed = state.clone();
+    changed.jobs.update(&task.job, |job| change(&mut job.value));
+    if let Some((old, new)) = waiter_of(state, task).zip(waiter_of(&changed, task)) {
+        changed.index.dequeue(&old);
+        changed.index.enqueue(new);
+    }
+    changed
 }
 
 /// The time limit to propose where a job fits for so long, also as a person types it: `30s`, `9m`, `1h30m`, `20h`. The
@@ -378,12 +395,7 @@ fn other_tenants<'a>(state: &'a State, task: TaskKey, reason: &Reason) -> impl I
     let differs = move |id: TenantId| own.is_some_and(|own| own.kin.tenant != id && is_users(id, own.kin.user));
     let others = state.tenants.iter().filter(move |(id, tenant)| binds && differs(**id) && !tenant.removed);
     others.take(MAX_TENANTS_TRIED).map(move |(id, tenant)| {
-        let mut other = state.clone();
-        if let Some(own) = own {
-            other.index.dequeue(&own);
-            other.index.enqueue(Waiter { kin: SchedulingClass { tenant: *id, ..own.kin }, ..own });
-        }
-        other.jobs.update(&task.job, |job| job.value.tenant = *id);
+        let other = with_change(state, task, |job| job.tenant = *id);
         Alternative { kind: SuggestionKind::Tenant, ask: format!("--tenant {}", tenant.name), state: other }
     })
 }
@@ -403,7 +415,10 @@ fn raised_limit(state: &State, reason: &Reason) -> Option<Alternative> {
         Resource::GpusOf(gpu_type) => {
             tenant.policy.limit.by_type.insert(gpu_type, count);
             tenant.policy.may_borrow = true;
-            format!("--limit-types {}:{count} --may-borrow true", state.gpu_type_name(gpu_type))
+            // The option replaces the limits of all types.
+            let limits = tenant.policy.limit.by_type.iter();
+            let limits: Vec<_> = limits.map(|(id, count)| format!("{}:{count}", state.gpu_type_name(*id))).collect();
+            format!("--limit-types {} --may-borrow true", limits.join(","))
         }
         Resource::Cores => {
             tenant.policy.limit.cores = Some(count);
