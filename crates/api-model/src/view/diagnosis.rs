@@ -10,10 +10,12 @@ use super::format::Timestamp;
 pub struct Diagnosis {
     /// The finding in one sentence.
     pub summary: String,
-    /// The attempt that the summary describes.
+    /// The attempt that the summary describes; 0 for an array.
     pub attempt: u32,
     /// The rank to look at first.
     pub rank: Option<u32>,
+    /// Set if the process is an srun task on that rank's node.
+    pub task: Option<StepTask>,
     /// The global rank of a process that a launcher such as torchrun started under that rank.
     pub worker: Option<u32>,
     /// The first error across ranks and attempts.
@@ -22,22 +24,28 @@ pub struct Diagnosis {
     pub last_error: Option<RankError>,
     /// The ranks of the running attempt.
     pub ranks: Vec<RankStatus>,
-    /// Evidence that is missing, such as that of an unreachable node.
+    /// The tasks of its running srun steps, without memory and GPU metrics.
+    pub tasks: Vec<RankStatus>,
+    /// For an array: its failed tasks by error, the largest group first.
+    pub groups: Vec<ErrorGroup>,
+    /// Evidence that is missing, such as that of an unreachable node, and what resets the stall timer.
     pub notes: Vec<String>,
 }
 
 /// The error that ended an attempt.
-#[derive(Serialize, JsonSchema)]
+#[derive(Default, Serialize, JsonSchema)]
 pub struct RankError {
     pub attempt: u32,
     /// Null if the attempt stalled and no rank stands out.
     pub rank: Option<u32>,
+    /// Set if the process is an srun task on that rank's node.
+    pub task: Option<StepTask>,
     /// The global rank of a process that a launcher such as torchrun started under this rank.
     pub worker: Option<u32>,
     pub node: Option<String>,
     pub time: Option<Timestamp>,
-    /// CUDA_OUT_OF_MEMORY, HOST_OUT_OF_MEMORY, NCCL_TIMEOUT, COLLECTIVE_TIMEOUT, MISSING_MODULE, DISK_FULL, PEER_LOST
-    /// or STALLED; null for other errors.
+    /// CUDA_OUT_OF_MEMORY, HOST_OUT_OF_MEMORY, NCCL_TIMEOUT, COLLECTIVE_TIMEOUT, MISSING_MODULE, DISK_FULL, PEER_LOST,
+    /// SHARED_MEMORY_FULL, WRITE_FAILED, GPU_MEMORY or STALLED; null for other errors.
     pub cause: Option<String>,
     pub summary: String,
     /// The error message, or else how the process ended.
@@ -50,6 +58,8 @@ pub struct RankError {
 #[derive(Default, Serialize, JsonSchema)]
 pub struct RankStatus {
     pub rank: u32,
+    /// Set if the process is an srun task on that rank's node.
+    pub task: Option<StepTask>,
     pub node: String,
     /// RUNNING, EXITED or UNKNOWN.
     pub state: String,
@@ -64,4 +74,35 @@ pub struct RankStatus {
     pub power_watts: Option<u64>,
     /// How it differs from the other ranks.
     pub differs: Vec<String>,
+}
+
+/// A task of srun.
+#[derive(Clone, PartialEq, Serialize, JsonSchema)]
+pub struct StepTask {
+    pub step: u32,
+    pub task: u32,
+    /// From srun's --output and --error.
+    pub files: Vec<String>,
+}
+
+impl StepTask {
+    /// As `ares logs --task` takes it.
+    pub fn label(&self) -> String {
+        format!("{}.{}", self.step, self.task)
+    }
+}
+
+/// Tasks of an array that failed in the same way.
+#[derive(Serialize, JsonSchema)]
+pub struct ErrorGroup {
+    /// That of the first task.
+    pub error: RankError,
+    pub tasks: Vec<FailedTask>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct FailedTask {
+    pub index: u32,
+    /// Its parameters, if the array is a sweep.
+    pub item: Option<String>,
 }
