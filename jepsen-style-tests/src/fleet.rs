@@ -186,6 +186,9 @@ impl Agent {
             Action::Extend { token, deadline } => {
                 self.parts.entry(token).and_modify(|part| part.deadline = deadline);
             }
+            Action::Probe { token, .. } => {
+                let _ = self.events.send(Event::Probed { token, finding: v1::Finding::Unspecified });
+            }
             Action::Open { token, .. } => self.start(token),
             Action::Stop { token, signal, .. } => self.end(token, Exit { code: 0, signal }, Cause::Stopped),
             // These machines have no program for containers, and the leader ends what overruns its limit.

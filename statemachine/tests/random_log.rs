@@ -219,6 +219,7 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
             }
             (Some(token), silent_ms, 1) => Command::Stall { token, change: StallChange::Flag { silent_ms } },
             (Some(token), _, 2) => Command::Stall { token, change: StallChange::Clear },
+            (Some(token), silent_ms, 3) => Command::Stall { token, change: StallChange::EndInOutage { silent_ms } },
             (Some(token), silent_ms, _) => Command::Stall { token, change: StallChange::End { silent_ms } },
         },
         Op::Due { pick: nth, limit } => {
@@ -278,6 +279,11 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
             let (name, budget_gpu_ms) = (tenant_name(*tenant).into(), Some(Some(*gpu_ms)));
             Command::SetTenant(Box::new(SetTenant { name, budget_gpu_ms, ..SetTenant::default() }))
         }
+        Op::Reachability { node } if node % 3 == 2 => Command::RecordFencing {
+            node: pick(&nodes, *node)?,
+            boot_id: [1; 16],
+            status: statemachine::record::FenceStatus::Fenced { epoch: 1 },
+        },
         Op::Reachability { node } => Command::RecordReachability {
             unreachable: vec![pick(&nodes, *node)?],
             reachable: vec![NodeId((*node).into())],

@@ -9,7 +9,7 @@ use statemachine::apply::{MAX_NODE_NAME_BYTES, MAX_NUMA_DOMAINS};
 use statemachine::command::*;
 use statemachine::nodes::fit::MAX_GPUS;
 use statemachine::record::PastPart;
-use statemachine::record::{Class, Consumption, DeviceLinks, Devices, Exit, GpuUse, Nic};
+use statemachine::record::{Class, Consumption, DeviceLinks, Devices, Evidence, Exit, Finding, GpuUse, Nic};
 use statemachine::{JobId, MachineKey, NodeId, RequestId, State, Token, is_slice_name};
 use tonic::{Request, Status};
 
@@ -320,7 +320,32 @@ fn consumed(told: Option<v1::Consumption>, present: ArrivalContext) -> Consumpti
         oom_killed: told.oom_killed_rank,
         gpu_overrun_mib: if present.level < 3 { 0 } else { told.gpu_overrun_mib },
         run_ms: if present.level < 3 { 0 } else { told.run_ms },
+        evidence: evidence(&told).filter(|_| present.level >= 4),
     }
+}
+
+fn evidence(consumption: &v1::Consumption) -> Option<Evidence> {
+    let finding = match consumption.finding() {
+        v1::Finding::Unspecified => return None,
+        v1::Finding::Gpu => Finding::Gpu,
+        v1::Finding::Node => Finding::Node,
+        v1::Finding::Network => Finding::Network,
+        v1::Finding::Storage => Finding::Storage,
+        v1::Finding::DiskFull => Finding::DiskFull,
+    };
+    Some(Evidence { finding, rank: consumption.finding_rank })
+}
+
+/// The newest of the extensions that an agent reports, as far as the feature level can store them.
+pub fn extension_reports(state: &State, stored: &[v1::LeaseExtension]) -> Vec<statemachine::record::ExtensionReport> {
+    use statemachine::record::{ExtensionReport, LeaseExtension};
+    const MAX_GENERATIONS: usize = 64;
+    let reports = stored.iter().rev().take(MAX_GENERATIONS).map(|it| ExtensionReport {
+        generation: it.generation,
+        extension: LeaseExtension { ttl_ms: it.ttl_ms.min(proto::lease::UNLIMITED_MS), next_node: it.next_node_id },
+        node: NodeId(it.node_id),
+    });
+    if state.meta.level >= 4 { reports.collect() } else { Vec::new() }
 }
 
 /// `None` if it is malformed: one damaged record must not keep the node from reporting the others.

@@ -16,6 +16,8 @@ pub const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 const EXPIRY_CHECK_ROUNDS: u64 = 5;
 /// Rounds between two checks for compaction and retention.
 const HOUSEKEEPING_ROUNDS: u64 = 100;
+/// Rounds between two checks for nodes that fell silent or returned.
+const REACHABILITY_ROUNDS: u64 = 10;
 /// Nodes per command, so that it fits into a log entry.
 const MAX_REACHABILITY_CHANGES: usize = 4_096;
 /// The actor that the log shows for the leader's own commands.
@@ -32,7 +34,7 @@ pub(super) async fn run(context: Arc<LeaderContext>) {
         let wall_ms = context.replica.wall_ms(&context.leadership);
         commands.extend(calendar_due(&state, wall_ms).filter(|tick| !commands.contains(tick)));
         // The first such round comes after the heartbeat timeout, so a new leader knows which nodes are silent.
-        if round % HOUSEKEEPING_ROUNDS == HOUSEKEEPING_ROUNDS - 1 {
+        if round >= HOUSEKEEPING_ROUNDS && round.is_multiple_of(REACHABILITY_ROUNDS) {
             commands.extend(reachability_changes(&state, &context.silent_nodes(&state)));
         }
         propose(&context, commands).await;
@@ -59,10 +61,12 @@ pub fn calendar_due(state: &State, wall_now_ms: i64) -> Option<Command> {
     state.next_due_wall_ms().filter(|due| *due <= wall_now_ms).map(|_| Command::Tick)
 }
 
-/// Records which GPU nodes are silent, where the state differs.
-fn reachability_changes(state: &State, silent: &BTreeSet<NodeId>) -> Option<Command> {
-    let changed =
-        state.node_capacity.iter().filter(|(id, node)| node.gpus > 0 && node.is_unreachable != silent.contains(id));
+/// Records which nodes are silent, where the state differs. Below level 4, only GPU nodes matter.
+pub fn reachability_changes(state: &State, silent: &BTreeSet<NodeId>) -> Option<Command> {
+    let changed = state
+        .node_capacity
+        .iter()
+        .filter(|(id, node)| (node.gpus > 0 || state.meta.level >= 4) && node.is_unreachable != silent.contains(id));
     let (unreachable, reachable): (Vec<_>, Vec<_>) =
         changed.map(|(id, _)| *id).take(MAX_REACHABILITY_CHANGES).partition(|id| silent.contains(id));
     (!unreachable.is_empty() || !reachable.is_empty()).then_some(Command::RecordReachability { unreachable, reachable })

@@ -249,6 +249,12 @@ pub enum Command {
         /// Inclusive ranges of array indexes; empty = the whole job.
         ranges: Vec<(u32, u32)>,
     },
+    /// The result of fencing a node during this boot.
+    RecordFencing {
+        node: NodeId,
+        boot_id: [u8; 16],
+        status: crate::record::FenceStatus,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -259,6 +265,8 @@ pub enum StallChange {
     Clear,
     /// It has exceeded its stall timeout.
     End { silent_ms: u64 },
+    /// The same, but unrelated jobs fell silent with it.
+    EndInOutage { silent_ms: u64 },
 }
 
 impl Command {
@@ -270,6 +278,8 @@ impl Command {
             Command::SetPerson { .. } | Command::CreateToken(_) | Command::RevokeToken { .. } => 2,
             Command::WarnIdle { .. } | Command::ReclaimIdle(_) => 3,
             Command::History(_) | Command::ExtendLeases { .. } | Command::RecordReachability { .. } => 3,
+            Command::Stall { change: StallChange::EndInOutage { .. }, .. } => 4,
+            Command::RecordFencing { .. } => 4,
             Command::Stall { .. } => 3,
             Command::Kill { .. } => 4,
             Command::ReserveUpload { .. } | Command::ConfirmUpload { .. } => 3,
@@ -331,6 +341,9 @@ pub struct SetPolicy {
     /// 0 = no job is preempted for another one.
     pub preemptions: Option<u32>,
     pub claim_ms: Option<u64>,
+    /// 0 = no cap.
+    #[serde(with = "Extension::<156>")]
+    pub preempt_grace_ms: Option<u64>,
     /// 0 = no turns.
     pub turn_gpu_ms: Option<u64>,
     pub turn_run_ms: Option<u64>,

@@ -181,6 +181,14 @@ pub const FIELDS: &[Field] = &[
     Field { number: 152, of: "Totals", name: "refunded_ms", level: 4 },
     Field { number: 153, of: "Body", name: "progress", level: 4 },
     Field { number: 154, of: "Selector", name: "stated_progress", level: 4 },
+    Field { number: 155, of: "Planning", name: "preempt_grace_ms", level: 4 },
+    Field { number: 156, of: "SetPolicy", name: "preempt_grace_ms", level: 4 },
+    Field { number: 157, of: "Lease", name: "grace_cap", level: 4 },
+    Field { number: 158, of: "Consumption", name: "evidence", level: 4 },
+    Field { number: 159, of: "Node", name: "last_outage", level: 4 },
+    Field { number: 160, of: "Meta", name: "lease_extensions", level: 4 },
+    Field { number: 161, of: "History", name: "lease_extensions", level: 4 },
+    Field { number: 162, of: "Node", name: "fence_status", level: 4 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

@@ -1,8 +1,6 @@
 //! How a lease ends, in three steps: it is *decided* (its verdict), *drains* part by part, and is *closed* with
-//! the release of its last part. Closing it writes the task's next state and its only result.
-//!
-//! Ranks crash when they lose a peer, usually long before the peer's node is known to be lost. So FAILED stops the
-//! other ranks at once, but is provisional until the lease closes: a fault of a node or GPU replaces it.
+//! the release of its last part. Closing it writes the task's next state and its only result. `blame` decides who
+//! is at fault.
 //!
 //! Callers must run these functions inside [`State::change_job`] of the lease's job.
 
@@ -65,11 +63,10 @@ impl State {
     /// Gives the lease its verdict. The first one in log order stands, except that a machine fault replaces FAILED.
     pub(crate) fn decide(&mut self, ctx: &Ctx<'_>, token: Token, ruling: Ruling) -> Result<(), Rejection> {
         let lease = &self.leases.get(&token).ok_or_else(|| stale(token))?.value;
-        let outranks_failure = self.meta.level >= 3 && ruling.kind.is_of_machine() && !planted(Bug::FirstExitDecides);
         let clock_ms = match &lease.verdict {
             None => self.meta.clock_ms,
             // The grace period began with the first verdict.
-            Some(first) if first.kind == VerdictKind::Failed && outranks_failure => first.clock_ms,
+            Some(first) if self.overrules(ruling.kind, first.kind) => first.clock_ms,
             Some(first) => return Err(decided(token, first.kind)),
         };
         let verdict = Verdict {
@@ -87,80 +84,9 @@ impl State {
         Ok(())
     }
 
-    /// Decides by exits: failure at the first bad one, success once every rank of every part has exited with 0, or the
-    /// first rank of a job that runs once.
-    pub(crate) fn decide_by_exits(&mut self, ctx: &Ctx<'_>, token: Token, news: &[RankExit], node: NodeId) {
-        let Some(lease) = self.leases.get(&token) else { return };
-        let is_bad = |exit: &&RankExit| match exit.cause {
-            ExitCause::Own => !exit.exit.ok(),
-            ExitCause::Stopped if self.meta.level < 3 => !exit.exit.ok(),
-            // Without a verdict, the agent stopped it: a sibling's shim died, or a leader withdrew the lease.
-            ExitCause::Stopped => lease.value.verdict.is_none(),
-            ExitCause::TimeLimit | ExitCause::LeaseEnd | ExitCause::GpuFault => true,
-        };
-        let mut rulings: Vec<Ruling> =
-            news.iter().filter(is_bad).map(|bad| self.ruling_of_exit(&lease.value, bad, node)).collect();
-        if rulings.is_empty() {
-            let text = match lease.value.parts.iter().all(Part::all_exited) {
-                true => "every rank exited 0",
-                false if self.is_over(&lease.value) => "its command exited 0",
-                false => return,
-            };
-            rulings.push(Ruling::new(VerdictKind::Succeeded, text).with_exit(Exit { code: 0, signal: 0 }));
-        }
-        for ruling in rulings {
-            // The exits are recorded even if an earlier verdict stands.
-            let _ = self.decide(ctx, token, ruling);
-        }
-    }
-
-    fn ruling_of_exit(&self, lease: &Lease, bad: &RankExit, node: NodeId) -> Ruling {
-        let (rank, on_node) = (bad.rank, self.on_node(node));
-        let text = match bad.exit {
-            Exit { signal: 0, code } => format!("rank {rank} exited with {code}"),
-            Exit { signal, .. } => format!("rank {rank} was ended by signal {signal}"),
-        };
-        let (kind, text) = match bad.cause {
-            ExitCause::Stopped if self.meta.level >= 3 => {
-                (VerdictKind::Lost, format!("rank {rank} was stopped{on_node}: another rank or the lease was lost"))
-            }
-            ExitCause::Own | ExitCause::Stopped => (VerdictKind::Failed, text),
-            ExitCause::TimeLimit if self.is_by_former_limit(lease) => {
-                (VerdictKind::Lost, format!("rank {rank} was ended at the job's former time limit"))
-            }
-            ExitCause::TimeLimit => (VerdictKind::TimedOut, format!("rank {rank} reached the time limit")),
-            ExitCause::LeaseEnd if self.meta.level < 2 => {
-                (VerdictKind::Lost, format!("rank {rank} outlived its lease"))
-            }
-            ExitCause::LeaseEnd => {
-                let why = "its lease ended, or its machine or the agent's service was stopped";
-                (VerdictKind::Lost, format!("rank {rank} was cut off{on_node}: {why}"))
-            }
-            ExitCause::GpuFault => (VerdictKind::GpuFault, format!("{text} after a GPU fault{on_node}")),
-        };
-        Ruling::new(kind, text).on(node).with_exit(bad.exit)
-    }
-
     /// " on NAME" for the text of a verdict. Empty below level 3, whose texts are frozen.
     pub(crate) fn on_node(&self, node: NodeId) -> String {
         if self.meta.level < 3 { String::new() } else { format!(" on {}", self.node_name(node)) }
-    }
-
-    /// Whether the first rank has exited, and the job ends with it.
-    fn is_over(&self, lease: &Lease) -> bool {
-        let attached = self.body(lease.task.job).and_then(|body| body.attached.as_ref());
-        let mut exits = lease.parts.iter().flat_map(|part| &part.exits);
-        attached.is_some_and(|attached| attached.once) && exits.any(|exit| exit.rank == 0)
-    }
-
-    /// An agent of an earlier release does not learn of a longer limit and ends the job at the former one. That is
-    /// assumed if the attempt's run time is nearer to the former limit than to the present one.
-    fn is_by_former_limit(&self, lease: &Lease) -> bool {
-        let Some(job) = self.jobs.get(&lease.task.job) else { return false };
-        let former_ms = job.value.changed().map_or(0, |changed| changed.former_limit_ms);
-        let limit_ms = job.value.spec.limit_ms;
-        let is_longer = former_ms > 0 && (limit_ms == 0 || limit_ms > former_ms);
-        is_longer && (limit_ms == 0 || self.run_ms(lease) < former_ms.midpoint(limit_ms))
     }
 
     /// Frees the part's GPUs, cores and memory. The last part closes the lease. If a part is released before all its
@@ -269,29 +195,7 @@ impl State {
         let recorded = &lease.value;
         let corrected = self.without_clock_skew(recorded);
         let lease = corrected.as_ref().unwrap_or(recorded);
-        let verdict = lease.verdict.clone().unwrap_or_else(|| Verdict {
-            kind: VerdictKind::Succeeded,
-            rev: ctx.rev,
-            clock_ms: self.meta.clock_ms,
-            exit: Some(Exit { code: 0, signal: 0 }),
-            node: None,
-            preemptor: None,
-            for_turn: false,
-            text: String::new(),
-            in_vain: false,
-        });
-        // A guest is stopped so that it goes back: work that it has done counts.
-        let is_stopped = |job: &Job| self.is_stopped(job) && job.origin().is_none();
-        // A script that ends with a requeue of its own job may exit before the signal arrives.
-        let is_requeued_by_owner = |job: &Job| {
-            self.meta.level >= 3
-                && verdict.text.strip_prefix(REQUEUED_BY).is_some_and(|by| by.trim_start() == self.user_name(job.user))
-        };
-        let stands = self
-            .jobs
-            .get(&lease.task.job)
-            .is_some_and(|job| is_stopped(&job.value) || is_requeued_by_owner(&job.value));
-        let verdict = if stands { verdict } else { soften(lease, verdict) };
+        let (verdict, evidence) = self.final_verdict(ctx, lease);
         if let Some(job) = self.jobs.get(&lease.task.job) {
             let tenant = job.value.tenant;
             self.index.count_lease(token, &job.value, false);
@@ -304,9 +208,11 @@ impl State {
         let Some(next) = transition::next(phase, Trigger::Close { verdict: verdict.kind, facts }) else { return };
         let outcome = if let Phase::Ended { outcome } = next.phase { Some(outcome) } else { None };
         self.book_attempt(lease, verdict.kind, outcome);
-        let cause = self.write_attempt(token, lease, &verdict, &next);
+        let cause = self.write_attempt(token, lease, &verdict, evidence, &next);
         self.record_gpu_time(lease);
-        self.update_suspects(lease, verdict.kind);
+        if next.burns != Some(AttemptCounter::Refused) {
+            self.update_suspects(lease, verdict.kind);
+        }
         if next.hold {
             self.jobs.update(&lease.task.job, |job| job.value.holds.launch = true);
         }
@@ -381,6 +287,7 @@ impl State {
         token: Token,
         lease: &Lease,
         verdict: &Verdict,
+        evidence: Option<Evidence>,
         next: &transition::Next,
     ) -> Option<EndCause> {
         let preempted = verdict.kind == VerdictKind::Preempted;
@@ -397,7 +304,7 @@ impl State {
             text: if preempted { loss.append_to(&verdict.text) } else { verdict.text.clone() },
             preemptor: verdict.preemptor.filter(|_| preempted),
             lost_gpu_ms: loss.gpu_ms,
-            consumed: lease.consumed,
+            consumed: Consumption { evidence, ..lease.consumed },
             stay: None,
             gpu_milli: 0,
         };
@@ -481,19 +388,6 @@ fn is_short_of_memory(job: &Job, task: &Task, lease: &Lease, verdict: &Verdict) 
     let is_starved =
         verdict.kind == VerdictKind::Failed && (lease.consumed.starved.is_some() || lease.consumed.gpu_overrun_mib > 0);
     is_starved && !has_left && job.spec.retry.on_exit.is_empty()
-}
-
-/// Turns PREEMPTED into SUCCEEDED if every rank exited with 0 by itself, before it was told to stop: the work was done.
-/// An exit after the signal does not count, since training scripts exit with 0 once they have saved a checkpoint.
-fn soften(lease: &Lease, verdict: Verdict) -> Verdict {
-    let done = |exit: &RankExit| exit.exit.ok() && exit.cause == ExitCause::Own;
-    let whole = lease.parts.iter().all(|part| part.all_exited() && part.exits.iter().all(done));
-    match verdict.kind {
-        VerdictKind::Preempted if whole => {
-            Verdict { kind: VerdictKind::Succeeded, exit: Some(Exit { code: 0, signal: 0 }), ..verdict }
-        }
-        _ => verdict,
-    }
 }
 
 /// The exit that the result shows: the verdict's, or the first bad one of any rank.

@@ -2,9 +2,11 @@
 
 pub mod array;
 mod attachments;
+pub mod blame;
 mod clock_skew;
 pub mod gang_layout;
 mod gpu_faults;
+mod grace;
 pub mod idle;
 pub(crate) mod lease;
 pub mod mail;

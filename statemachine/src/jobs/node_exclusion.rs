@@ -33,10 +33,6 @@ impl Exclusions {
     }
 }
 
-fn is_failure(verdict: VerdictKind) -> bool {
-    matches!(verdict, VerdictKind::Failed | VerdictKind::LaunchJob)
-}
-
 impl State {
     pub fn exclusions(&self, id: JobId, job: &Job) -> Exclusions {
         Exclusions {
@@ -52,9 +48,15 @@ impl State {
         suspects.filter(|(_, suspect)| suspect.until_ms > self.meta.clock_ms).map(|(node, suspect)| (*node, *suspect))
     }
 
+    fn counts_against_node(&self, verdict: VerdictKind) -> bool {
+        matches!(verdict, VerdictKind::Failed | VerdictKind::LaunchJob)
+            || verdict == VerdictKind::LaunchNode && self.meta.level >= 4
+    }
+
     fn failed_on(&self, id: JobId) -> Option<NodeId> {
         let task = &self.tasks.get(&TaskKey::only(id))?.value;
-        let last = task.attempts.back().filter(|last| self.meta.level >= 3 && is_failure(last.verdict))?;
+        let last =
+            task.attempts.back().filter(|last| self.meta.level >= 3 && self.counts_against_node(last.verdict))?;
         task.avoid.back().copied().filter(|node| last.nodes == [*node])
     }
 
@@ -72,7 +74,7 @@ impl State {
         let job = self.jobs.get(&array).filter(|_| self.meta.level >= 3);
         let Some((_, progress)) = job.and_then(|job| job.value.array()) else { return };
         let is_cleared = verdict == VerdictKind::Succeeded && progress.suspects.contains_key(&node);
-        if !is_cleared && !is_failure(verdict) {
+        if !is_cleared && !self.counts_against_node(verdict) {
             return;
         }
         let mut suspects = progress.suspects.clone();

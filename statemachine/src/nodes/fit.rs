@@ -434,6 +434,8 @@ mod tests {
             enforced: Default::default(),
             withheld: Default::default(),
             probation: Default::default(),
+            fence_status: Default::default(),
+            last_outage: None,
             devices: [("fpga".to_owned(), 0b1101), ("tpu".to_owned(), 1)].into_iter().collect(),
             linked: Default::default(),
         }

@@ -96,6 +96,14 @@ fn records_are_encoded_as_they_were() {
     golden.record("meta.site", &Meta { level: 2, settings, ..meta() });
     let reconciliation = Some(Reconciliation { awaited: [NodeId(4), NodeId(300)].into() });
     golden.record("meta.reconciliation", &Meta { level: 3, reconciliation, ..meta() });
+    let extension = LeaseExtension { ttl_ms: 70_000, next_node: 301 };
+    let past = [(7, PastExtension { extension, first_added: 4, reported: [NodeId(300)].into() })].into();
+    let lease_extensions = LeaseExtensions { current: extension, past };
+    golden.record("meta.lease_extensions", &Meta { level: 4, lease_extensions, ..meta() });
+    let lease_extensions = vec![ExtensionReport { generation: 7, extension, node: NodeId(300) }];
+    golden.record("history.lease_extensions", &crate::record::History { lease_extensions, ..Default::default() });
+    let survivor = Node { fence_status: FenceStatus::Survived, ..node(NodeAdmin::Ready, KillStrength::Weak) };
+    golden.record("node.fence_status", &versioned(survivor));
     let partners_without_history = ["berlin".to_owned()].into();
     golden.record("meta.partners_without_history", &Meta { level: 3, partners_without_history, ..meta() });
     let parts = Recovered::Parts([(NodeId(4), (300, commands::past_part()))].into());
@@ -186,6 +194,8 @@ fn records_are_encoded_as_they_were() {
     let lacks = ["ann".into(), "bob".into()].into();
     golden.record("node.lacks", &versioned(Node { lacks, ..node(NodeAdmin::Ready, KillStrength::Weak) }));
     let probation = Probation { until_ms: 70_000, awaits_return: true };
+    let last_outage = Some(Outage { from_ms: 300, until_ms: Some(70_000), epoch: 2 });
+    golden.record("node.outage", &versioned(Node { last_outage, ..node(NodeAdmin::Ready, KillStrength::Weak) }));
     golden.record("node.probation", &versioned(Node { probation, ..node(NodeAdmin::Ready, KillStrength::Weak) }));
     let key = MachineKey([7; 32]);
     golden.record("node.key", &versioned(Node { key, ..node(NodeAdmin::Ready, KillStrength::Weak) }));
@@ -314,6 +324,10 @@ fn records_are_encoded_as_they_were() {
     idle::records(&mut golden);
     gpu_shares::records(&mut golden);
     stalls::records(&mut golden);
+    let grace_cap = Some(GraceCap { from_ms: 70_000, grace_ms: 300 });
+    golden.record("lease.grace_cap", &Lease { grace_cap, ..lease(LeasePhase::Running) });
+    golden.record("planning.preempt_grace", &Planning { preempt_grace_ms: 300, ..Planning::default() });
+    golden.record("set_policy.preempt_grace", &SetPolicy { preempt_grace_ms: Some(300), ..SetPolicy::default() });
     golden.record("lease.killed", &Lease { killed: true, ..lease(LeasePhase::Running) });
     for signal_scope in [crate::spec::SignalScope::First, crate::spec::SignalScope::All] {
         golden.record(&format!("body.signal_scope.{signal_scope:?}"), &Body { signal_scope, ..body() });

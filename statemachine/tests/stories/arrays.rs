@@ -241,8 +241,8 @@ fn what_is_no_array_is_refused_with_field_value_and_limit() {
 }
 
 #[test]
-fn an_array_counts_as_one_job_against_a_machine() {
-    let mut world = World::new();
+fn an_array_counts_as_one_job_against_a_machine_at_level_3() {
+    let mut world = World { level: 3, ..World::new() };
     let (node, _) = world.register(machine("n1", 1, 8));
     let id = world.submit(array(&[(0, 9)], 0));
     for _ in 0..4 {

@@ -161,3 +161,102 @@ fn a_requeue_loop_backs_off_until_an_attempt_runs_for_a_minute() {
         assert_eq!((backoffs_s, world.task(job).used.retries), (expected_s, 0));
     }
 }
+
+impl Gang {
+    /// All ranks exit with this code, and n2 releases its part last.
+    fn end(&mut self, code: i32, consumed: Consumption) -> VerdictKind {
+        self.report(0, ended(0, 2, code));
+        self.report(1, PartReport::Exited { exits: exits(2, 2, code, ExitCause::Own), released: false });
+        let item = ReportItem { token: self.token, what: PartReport::Released, began_ms: 0, consumed };
+        self.world.report_item(self.nodes[1], self.world.epoch(self.nodes[1]), item).unwrap();
+        self.world.task(self.job).attempts.back().unwrap().verdict
+    }
+
+    fn restart_after(&mut self, ms: u64) {
+        self.world.wait(ms);
+        self.token = self.world.place(self.job, &self.nodes).unwrap();
+        for report in [PartReport::Prepared { port: 1 }, PartReport::Started { port: 1 }] {
+            (0..2).for_each(|part| self.report(part, report.clone()));
+        }
+    }
+}
+
+fn found(finding: Finding) -> Consumption {
+    Consumption { evidence: Some(Evidence { finding, rank: 2 }), ..Consumption::default() }
+}
+
+#[test]
+fn evidence_excuses_only_an_unexplained_failure() {
+    for (code, consumed, verdict, is_excused) in [
+        (1, found(Finding::Gpu), VerdictKind::GpuFault, true),
+        (1, found(Finding::Network), VerdictKind::Lost, true),
+        (1, Consumption { starved: Some(2), ..found(Finding::Node) }, VerdictKind::Failed, false),
+        (0, found(Finding::Gpu), VerdictKind::Succeeded, false),
+    ] {
+        let mut gang = Gang::running(4);
+        assert_eq!(gang.end(code, consumed), verdict);
+        let task = gang.world.task(gang.job);
+        let signs =
+            [task.result.is_none(), task.attempts[0].consumed.evidence.is_some(), task.avoid == [gang.nodes[1]]];
+        assert_eq!((signs, task.used.retries), ([is_excused; 3], 0));
+    }
+}
+
+#[test]
+fn evidence_revives_no_cancelled_or_timed_out_job() {
+    for (cause, state) in [(ExitCause::Own, "CANCELLED"), (ExitCause::TimeLimit, "TIMED_OUT")] {
+        let mut gang = Gang::running(4);
+        gang.report(0, PartReport::Exited { exits: exits(0, 1, 1, cause), released: false });
+        if cause == ExitCause::Own {
+            gang.world.run(Command::Cancel { job: gang.job });
+        }
+        gang.end(1, found(Finding::Network));
+        assert_eq!(gang.world.shown(gang.job), state);
+    }
+}
+
+#[test]
+fn permanent_evidence_excuses_a_few_failures_a_day() {
+    use statemachine::jobs::blame::{MAX_DISK_FULL_EXCUSES, MAX_EXCUSES};
+    for (finding, limit) in [(Finding::Network, MAX_EXCUSES), (Finding::DiskFull, MAX_DISK_FULL_EXCUSES)] {
+        let mut gang = Gang::running(4);
+        for nth in 0..=limit {
+            assert_eq!(gang.end(1, found(finding)), VerdictKind::Lost);
+            gang.restart_after(if nth == 0 { DAY_MS } else { 600_000 });
+        }
+        gang.end(1, found(finding));
+        assert_eq!(gang.world.shown(gang.job), "FAILED");
+    }
+}
+
+#[test]
+fn a_recent_outage_excuses_only_the_attempt_that_it_hit() {
+    use VerdictKind::{Failed, Lost};
+    for (level, minutes, verdict) in [(4, 10, Lost), (4, 16, Failed), (3, 0, Failed)] {
+        let mut gang = Gang::running(level);
+        gang.world.run(Command::RecordReachability { unreachable: vec![gang.nodes[1]], reachable: vec![] });
+        gang.world.wait(600_000);
+        gang.world.run(Command::RecordReachability { unreachable: vec![], reachable: vec![gang.nodes[1]] });
+        gang.world.wait(minutes * 60_000);
+        assert_eq!(gang.end(1, Consumption::default()), verdict);
+        if verdict == Lost {
+            gang.restart_after(10_000);
+            assert_eq!(gang.end(1, Consumption::default()), Failed);
+        }
+    }
+}
+
+#[test]
+fn failed_launches_move_the_job_and_leave_the_node_in_service() {
+    let mut world = World::new();
+    let (node, _) = world.register(machine("n1", 1, 1));
+    for _ in 0..5 {
+        let id = world.submit(one_gpu());
+        let token = world.place(id, &[node]).unwrap();
+        let failed = PartReport::LaunchFailed { fault: LaunchFault::Node, why: "EIO".into(), in_vain: false };
+        world.report(node, token, failed).unwrap();
+        world.report(node, token, PartReport::Released).unwrap();
+        assert_eq!(world.state.exclusions(id, &world.state.jobs.get(&id).unwrap().value).of_retry, Some(node));
+    }
+    assert_eq!(world.state.nodes.get(&node).unwrap().value.admin, NodeAdmin::Ready);
+}

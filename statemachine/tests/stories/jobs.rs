@@ -167,6 +167,7 @@ fn a_job_without_enough_memory_is_tried_again_only_where_that_may_help() {
                 gpus,
                 oom_killed: starved,
                 gpu_overrun_mib: 0,
+                evidence: None,
             };
             let (epoch, what) = (world.epoch(node), ended(rank, 1, 1));
             let _ = world.report_item(node, epoch, ReportItem { token, what, began_ms: 0, consumed });
@@ -385,8 +386,8 @@ fn a_directory_that_does_not_answer_burns_a_retry() {
 }
 
 #[test]
-fn a_node_that_fails_launches_of_three_jobs_is_taken_out_for_a_while() {
-    let mut world = World::new();
+fn a_node_that_fails_launches_of_three_jobs_is_taken_out_for_a_while_at_level_3() {
+    let mut world = World { level: 3, ..World::new() };
     let (node, _) = world.register(machine("n1", 1, 1));
     let fail = |world: &mut World, id| {
         let token = world.place(id, &[node]).unwrap();

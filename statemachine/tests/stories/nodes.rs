@@ -129,7 +129,7 @@ fn a_gang_that_does_not_start_names_its_culprits() {
     world.run(Command::LeaseDue { token, cause: DueCause::StartTimeout });
     assert_eq!(world.shown(id), "STARTING ending=LAUNCH_FAILED_BY_NODE");
     assert_eq!(world.state.job_view(id).unwrap().verdict_text, "not started in time: b");
-    assert_eq!(world.state.nodes.get(&nodes[1]).unwrap().value.launch_fails, [id]);
+    assert_eq!(world.state.leases.get(&token).unwrap().value.verdict.as_ref().unwrap().node, Some(nodes[1]));
     for node in nodes {
         world.report(node, token, PartReport::Released).unwrap();
     }

@@ -2,6 +2,7 @@
 
 use proto::v1;
 
+use super::inspection::Probe;
 use super::part::{Container, ContainerRoot, Part, RankState};
 use crate::agent::containers::RuntimeKind;
 use crate::preflight::requirements::UnmetRequirement;
@@ -79,6 +80,11 @@ pub enum Event {
     Apart {
         token: u64,
         why: String,
+    },
+    /// The result of one [`Action::Probe`]; `Unspecified` = it found no fault.
+    Probed {
+        token: u64,
+        finding: v1::Finding,
     },
     /// What the processes of a share use of its GPU.
     GpuMemory {
@@ -169,6 +175,11 @@ pub enum Action {
     Notice {
         token: u64,
         text: String,
+    },
+    /// Look for a fault that explains the failure of this attempt.
+    Probe {
+        token: u64,
+        probe: Probe,
     },
     Report(Vec<v1::ReportItem>),
     /// The leader has acknowledged the end of these attempts.

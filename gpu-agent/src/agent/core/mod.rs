@@ -3,6 +3,7 @@
 
 pub mod events;
 pub mod finished;
+pub mod inspection;
 pub mod lease;
 pub mod part;
 pub mod reconcile;
@@ -221,9 +222,11 @@ impl Core {
         shares.filter_map(|(token, part)| Some((*token, part.gpus.first()?.clone()))).collect()
     }
 
-    /// This GPU has failed: its jobs are not to blame for what follows.
-    pub fn record_gpu_fault(&mut self, gpu: &str) {
-        self.parts.values_mut().filter(|part| part.has(gpu)).for_each(|part| part.is_excused = true);
+    /// Records a fault of one GPU, or of the whole node, as evidence for the attempts that it affects.
+    pub fn observe(&mut self, finding: v1::Finding, gpu: Option<&str>, now: u64) {
+        for part in self.parts.values_mut().filter(|part| gpu.is_none_or(|gpu| part.has(gpu))) {
+            part.inspection.observe(finding, now);
+        }
     }
 
     /// Counts how much a GPU is used for the attempt that runs there.
@@ -278,6 +281,9 @@ impl Core {
             return actions;
         }
         self.settle(now, &mut actions);
+        for (token, part) in &mut self.parts {
+            actions.extend(part.inspect(now).into_iter().map(|probe| Action::Probe { token: *token, probe }));
+        }
         self.register_if_due(now, &mut actions);
         if self.serves() {
             self.reconcile(now, &mut actions);
@@ -392,6 +398,11 @@ impl Core {
                     part.update_rank(local as usize, rank, now);
                 }
             }
+            Event::Probed { token, finding } => {
+                if let Some(part) = self.parts.get_mut(&token) {
+                    part.inspection.record_probe(finding, now);
+                }
+            }
             Event::GpuMemory { token, used_mib } => {
                 if self.parts.get_mut(&token).is_some_and(|part| part.record_gpu_memory(used_mib)) {
                     actions.push(Action::Stop { token, signal: part::SIGKILL, grace_ms: 0 });
@@ -492,6 +503,9 @@ impl Core {
             let begun: BTreeSet<u64> = set.begun.into_iter().collect();
             for lease in &set.leases {
                 self.learn(lease);
+                if let Some(part) = self.parts.get_mut(&lease.token) {
+                    part.inspection.update(lease);
+                }
                 // This agent has forgotten a start of its own: the machine was set back to a snapshot with its memory.
                 if begun.contains(&lease.token) && self.is_to_start(lease) {
                     self.finish(lease.token, Finished { at: now, ..Finished::default() });
@@ -601,8 +615,9 @@ impl Core {
         for (token, part) in &self.parts {
             let never = part.ranks.iter().all(|rank| matches!(rank, RankState::Ended(Outcome::NeverStarted)));
             // A failed launch is listed as running, so that the leader keeps the attempt until the report with the
-            // reason arrives.
-            if part.is_alive() || (part.failure().is_some() && !part.is_dead()) {
+            // reason arrives. So is a part that waits for its probes.
+            let has_report = part.failure().is_some() || part.inspection.is_pending();
+            if part.is_alive() || (has_report && !part.is_dead()) {
                 listing.running.push(v1::RunningPart {
                     token: *token,
                     job_id: part.job_id,
@@ -650,6 +665,7 @@ impl Core {
                     if let Some(part) = self.parts.get_mut(&token) {
                         part.stopping = true;
                         part.killed = signal == part::SIGKILL;
+                        part.stop_grace_ms = grace_ms;
                         actions.push(Action::Stop { token, signal, grace_ms });
                     }
                 }

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use proto::v1;
 
+use super::inspection::{Inspection, Probe};
 use crate::agent::data_dir::fence::GpuShare;
 use crate::discovery::telemetry::Load;
 use crate::ipc::record::{Cause, Exit, Failure, Outcome, Pid};
@@ -155,8 +156,9 @@ pub struct Part {
     pub stopping: bool,
     /// That stop was a SIGKILL.
     pub killed: bool,
-    /// A GPU of it failed: no rank that fails from now on is to blame.
-    pub is_excused: bool,
+    /// The grace period of that stop.
+    pub stop_grace_ms: u64,
+    pub inspection: Inspection,
     /// Of its container, once that is made.
     pub root: Option<ContainerRoot>,
     /// Its upload and its container are ready.
@@ -202,7 +204,8 @@ impl Part {
             open: false,
             stopping: false,
             killed: false,
-            is_excused: false,
+            stop_grace_ms: 0,
+            inspection: Inspection::new(lease),
             root: None,
             is_prepared: false,
             apart: None,
@@ -263,12 +266,23 @@ impl Part {
 
     /// Whether all ranks did their work; `None` = some were stopped, or did not run.
     pub fn succeeded(&self) -> Option<bool> {
-        let own =
-            |rank: &RankState| rank.exit().filter(|(_, cause, _)| *cause == Cause::Own.as_str() && !self.is_excused);
+        let own = |rank: &RankState| {
+            rank.exit().filter(|(_, cause, _)| *cause == Cause::Own.as_str() && !self.inspection.has_gpu_fault())
+        };
         let did = |rank: &RankState| own(rank).map(|(exit, ..)| exit.code == 0 && exit.signal == 0);
         let all: Vec<Option<bool>> = self.ranks.iter().map(did).collect();
         let has_failed = all.contains(&Some(false));
         if has_failed { Some(false) } else { all.iter().all(Option::is_some).then_some(true) }
+    }
+
+    /// Returns the probes to start, if the job is about to be blamed for a failure.
+    pub fn inspect(&mut self, now: u64) -> Vec<Probe> {
+        let has_failed = self.ranks.iter().any(|rank| match rank {
+            RankState::Ended(Outcome::Exited { exit, cause: Cause::Own, .. }) => exit.code != 0 || exit.signal != 0,
+            RankState::Ended(Outcome::LaunchFailed { node_fault, in_vain, .. }) => !node_fault && !in_vain,
+            _ => false,
+        });
+        self.inspection.advance(has_failed, self.is_alive(), now)
     }
 
     /// Applies an update of a rank's state.
@@ -277,6 +291,9 @@ impl Part {
         let started_at = rank.started_at().unwrap_or(now);
         if let Some(known) = self.ranks.get_mut(local) {
             known.advance(rank);
+            if *known == RankState::Hung {
+                self.inspection.observe(v1::Finding::Storage, now);
+            }
         }
         if !had_started && self.has_started() && self.started_at == 0 {
             self.started_at = started_at;
@@ -322,7 +339,7 @@ impl Part {
         let exit = |local: &u32| {
             let (exit, cause, at) = self.ranks.get(*local as usize)?.exit()?;
             let is_own_failure = cause == Cause::Own.as_str() && (exit.code != 0 || exit.signal != 0);
-            let cause = if self.is_excused && is_own_failure { GPU_FAULT } else { cause };
+            let cause = if self.inspection.overrides_exit_cause() && is_own_failure { GPU_FAULT } else { cause };
             // The job's own failure, even if a shell outlived its killed child and exited with 0.
             let killed = (Exit { code: 0, signal: SIGKILL }, Cause::Own.as_str());
             let (exit, cause) = if self.was_killed_for_overrun() { killed } else { (exit, cause) };
@@ -379,6 +396,9 @@ impl Part {
             gpu_overrun_mib: if self.was_killed_for_overrun() { self.overrun_mib } else { 0 },
             ..Default::default()
         };
+        if let Some(finding) = self.inspection.finding() {
+            (sum.finding, sum.finding_rank) = (finding.into(), self.first_rank);
+        }
         for (rank, state) in (self.first_rank..).zip(&self.ranks) {
             let RankState::Ended(Outcome::Exited { used, .. }) = state else { continue };
             sum.peak_mem_mib = sum.peak_mem_mib.max(used.peak_mib);
@@ -408,7 +428,7 @@ impl Part {
         if !self.told.started && self.has_started() {
             says.push(ReportKind::Started { port: self.port });
         }
-        let over = !self.is_alive() && !self.is_dead();
+        let over = !self.is_alive() && !self.is_dead() && !self.inspection.is_pending();
         let untold = |local: &u32| !self.told.exits.contains(local) && self.ranks[*local as usize].exit().is_some();
         let exited: Vec<u32> = (0..self.ranks.len() as u32).filter(untold).collect();
         if !exited.is_empty() {
@@ -583,10 +603,10 @@ mod tests {
         part.ranks = vec![exited(0), exited(1)];
         assert_eq!(causes(&part), ["OWN", "OWN"]);
         assert_eq!((part.succeeded(), part.has_run()), (Some(false), true));
-        part.is_excused = true;
+        part.inspection.observe(v1::Finding::Gpu, 0);
         assert_eq!(causes(&part), ["OWN", GPU_FAULT]);
         assert_eq!(part.succeeded(), None);
-        part.is_excused = false;
+        part.inspection = Inspection::default();
         part.ranks[1] = exited(0);
         assert_eq!(part.succeeded(), Some(true));
         part.ranks[1] = RankState::Ended(Outcome::NeverStarted);

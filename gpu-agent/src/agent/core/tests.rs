@@ -1,5 +1,6 @@
 //! Unit tests of the state machine, one event at a time. `random` delivers events in any order.
 
+mod inspection;
 mod random;
 
 use proto::v1::leader_message::What;

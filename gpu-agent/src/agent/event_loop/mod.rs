@@ -3,6 +3,7 @@
 
 mod attempt_lifecycle;
 mod node_health;
+mod probes;
 mod registration;
 mod startup;
 
@@ -27,14 +28,15 @@ use super::cluster::session::{LogThrottle, Session, SessionEvent, for_report, wi
 use super::containers::Containers;
 use super::core::part::RankState;
 use super::core::{Action, Core, Event};
+use super::data_dir::attempts::Attempts;
 use super::data_dir::disk_gc::DiskStatus;
 use super::data_dir::io_watchdog::{IoRuntime, IoWatchdog};
 use super::health::dir_access::DirAccess;
 use super::health::driver_upgrade::DriverMonitor;
 use super::health::gpu_monitor::GpuMonitor;
 use super::health::gpu_shares::Shares;
+use super::health::launch_check::LaunchCheck;
 use super::health::other_agents::OtherAgents;
-use super::health::pid_namespaces::NamespaceMonitor;
 use super::health::prolog_epilog::PrologEpilog;
 use super::health::report_queue::HealthReports;
 use super::health::unkillable::UnkillableMonitor;
@@ -49,6 +51,7 @@ use super::launch::zygote_client::Zygote;
 use super::node::privileges;
 use super::server::authorization::ClusterTime;
 use super::server::live_usage::UsageMeter;
+use super::server::logs::NodeServer;
 use super::shutdown::{self, Shutdown, Stage};
 use super::stalls::ActivityMonitor;
 use super::uploads::Uploads;
@@ -133,7 +136,7 @@ async fn event_loop(options: Options, mut stop: BoxFuture<'_, ()>) -> Result<Exi
             continue;
         }
         let news_of: Vec<u64> = events.iter().filter_map(Event::rank_event_token).collect();
-        if !news_of.is_empty() {
+        if !news_of.is_empty() || events.iter().any(|event| matches!(event, Event::Probed { .. })) {
             // An error of its GPU may be why it ended, and then excuses it.
             agent.take_health();
         }
@@ -206,6 +209,7 @@ struct Agent {
     /// Highest token ever started here.
     max_token: u64,
     shims: Shims,
+    attempts: Attempts,
     activity: ActivityMonitor,
     checkpoints: CheckpointRelay,
     history: History,
@@ -234,12 +238,13 @@ struct Agent {
     turnover: PrologEpilog,
     /// Runs the tasks that may wait for a file.
     lane: IoRuntime,
+    server: NodeServer,
     health: HealthReports,
     /// The faults that the directory has for the next agent.
     unheard_kept: Vec<v1::GpuHealthFact>,
     looks: Vec<JoinHandle<()>>,
     home: AdvertisedAddress,
-    namespaces: NamespaceMonitor,
+    launch_check: LaunchCheck,
     undying: UnkillableMonitor,
     clock: ClockSkew,
     time: ClusterTime,
@@ -303,11 +308,14 @@ impl Agent {
                     .iter()
                     .any(|rank| matches!(rank, RankState::Ended(Outcome::LaunchFailed { node_fault: true, .. })))
                 {
-                    self.namespaces.request_recheck();
+                    self.launch_check.request_recheck();
                     let forker = self.forker.clone();
                     self.lane.handle.spawn_blocking(move || forker.renew());
                     self.containers.request_recheck(*token);
                 }
+            }
+            Event::Rank { rank: RankState::Ended(Outcome::LaunchFailed { node_fault: true, .. }), .. } => {
+                self.launch_check.request_recheck();
             }
             Event::Equipped(program) => self.label(*program),
             // The attempt may have a share whose neighbour ends next.
@@ -334,6 +342,7 @@ impl Agent {
                 if let Some(v1::leader_message::What::Ack(ack)) = &message.what {
                     self.clock.compare(clock::wall_ms(), ack.wall_unix_ms);
                     self.time.update(ack.wall_unix_ms);
+                    self.history.record_extension(ack);
                     self.activity.request_stacks(&ack.dump_stacks);
                     if let Ok(members) = ack.members.parse() {
                         self.client.learn(members);
@@ -378,6 +387,7 @@ impl Agent {
             Action::Stop { token, signal, grace_ms } => self.shims.stop(token, signal, grace_ms),
             Action::Notice { token, text } => self.shims.notice(token, text),
             Action::Limit { token, limit_ms } => self.shims.limit(token, limit_ms),
+            Action::Probe { token, probe } => self.probe(token, probe),
             Action::Report(items) => self.report(items),
             Action::Forget(tokens) => {
                 let had_any = !self.weakly_held.is_empty();

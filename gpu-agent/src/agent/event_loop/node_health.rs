@@ -98,6 +98,7 @@ impl Agent {
         let failed: Vec<v1::GpuHealthFact> =
             failed.iter().filter_map(|(gpu, why)| facts::from_failed_test(&self.facts.gpus, gpu, why)).collect();
         self.note_health(failed);
+        self.observe_conditions();
     }
 
     /// What has changed of the reasons for which healthy GPUs get no new work.
@@ -118,7 +119,9 @@ impl Agent {
             facts.retain(|fact| !fact.end_lease || fact.xid != 0);
             facts.iter_mut().for_each(|fact| fact.end_lease = false);
         }
-        facts.iter().filter(|fact| fact.end_lease).for_each(|fact| self.core.record_gpu_fault(&fact.gpu_uuid));
+        for fault in facts.iter().filter(|fact| fact.end_lease || fact.health == "QUARANTINED") {
+            self.core.observe(v1::Finding::Gpu, Some(&fault.gpu_uuid), boot_ms());
+        }
         self.health.add(facts);
     }
 
@@ -188,8 +191,8 @@ impl Agent {
             let disk = "the disk with the directory of its agent";
             return Some((facts::DISK_FULL, format!("{disk} {}, and jobs start once {then}", lack.description())));
         }
-        if let Some(why) = self.namespaces.refused() {
-            return Some(("NO_NAMESPACES", format!("{why}; the node comes back by itself once that is fixed")));
+        if let Some((word, why)) = self.launch_check.failure() {
+            return Some((word, format!("{why}; the node comes back by itself once that is fixed")));
         }
         if let Some(why) = self.turnover.refusal() {
             return Some((facts::CHECK_FAILED, why));

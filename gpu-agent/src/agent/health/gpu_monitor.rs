@@ -24,7 +24,11 @@ const XID_DEDUP_SAMPLES: u32 = 2;
 
 /// Clones share the state.
 #[derive(Clone, Default)]
-pub struct GpuMonitor(Arc<Mutex<State>>);
+pub struct GpuMonitor {
+    state: Arc<Mutex<State>>,
+    /// When the last recheck began. Locked during every poll, so that readings are applied in order.
+    polling: Arc<tokio::sync::Mutex<Option<Instant>>>,
+}
 
 #[derive(Default)]
 struct State {
@@ -55,6 +59,7 @@ impl GpuMonitor {
     pub async fn watch(self, backend: Arc<dyn GpuBackend>, every: Duration, changed: Arc<Notify>) {
         loop {
             tokio::time::sleep(every).await;
+            let _polling = self.polling.lock().await;
             let looking = Arc::clone(&backend);
             let Ok(read) = tokio::task::spawn_blocking(move || looking.vitals()).await else { return };
             self.observe(read);
@@ -62,7 +67,25 @@ impl GpuMonitor {
         }
     }
 
+    /// Polls for faults now. Callers that wait together share one poll.
+    pub async fn recheck(&self, backend: Arc<dyn GpuBackend>) {
+        let requested = Instant::now();
+        let mut began = self.polling.lock().await;
+        if began.is_some_and(|began| began > requested) {
+            return;
+        }
+        *began = Some(Instant::now());
+        if let Ok(read) = tokio::task::spawn_blocking(move || backend.vitals()).await {
+            self.record(read, false);
+        }
+    }
+
     pub fn observe(&self, read: Result<Vec<Reading>, BackendError>) {
+        self.record(read, true);
+    }
+
+    /// Only periodic samples count towards averages and durations.
+    fn record(&self, read: Result<Vec<Reading>, BackendError>, is_periodic: bool) {
         let mut state = self.lock();
         let State { gpus, loads, faults, hangs } = &mut *state;
         *hangs = match &read {
@@ -73,11 +96,14 @@ impl GpuMonitor {
         gpus.values_mut().for_each(|known| known.is_read = false);
         let now = Instant::now();
         for Reading { gpu_uuid, slot, vitals } in read.unwrap_or_default() {
-            loads.push((gpu_uuid.clone(), vitals.load));
             let known = gpus.entry(gpu_uuid.clone()).or_default();
             known.is_read = true;
             known.idle = (vitals.load.busy_pct == Some(0)).then(|| (known.idle.map_or(now, |(first, _)| first), now));
             let found = known.see(vitals, gpu_uuid.starts_with("MIG-"));
+            if is_periodic {
+                loads.push((gpu_uuid.clone(), vitals.load));
+                known.count_sample();
+            }
             faults.extend(found.into_iter().map(|judgement| HealthEvent {
                 gpu_uuid: gpu_uuid.clone(),
                 slot,
@@ -125,6 +151,12 @@ impl GpuMonitor {
         self.lock().gpus.get(gpu)?.vitals.power_mw
     }
 
+    /// Whether this GPU has a condition that can crash a job. Throttling is none.
+    pub fn is_broken(&self, gpu: &str) -> bool {
+        let state = self.lock();
+        state.hangs.is_some() || state.gpus.get(gpu).is_some_and(GpuCondition::is_broken)
+    }
+
     /// Why this GPU gets no new job for now.
     pub fn unavailable_reason(&self, gpu: &str) -> Option<String> {
         let state = self.lock();
@@ -134,7 +166,7 @@ impl GpuMonitor {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -148,15 +180,23 @@ impl GpuCondition {
         if now.remap_failed && !self.vitals.remap_failed {
             faults.push(xid::REMAP_FAILED);
         }
+        self.most_nvlinks = self.most_nvlinks.max(now.nvlinks).max(now.expected_nvlinks);
+        self.vitals = now;
+        faults
+    }
+
+    fn count_sample(&mut self) {
         self.told = self.told.saturating_sub(1);
-        (self.slow, self.calm) = match now.too_hot || now.power_brake {
+        (self.slow, self.calm) = match self.vitals.too_hot || self.vitals.power_brake {
             true => (self.slow.saturating_add(1), 0),
             false => (0, self.calm.saturating_add(1)),
         };
         self.is_slow = self.slow >= THROTTLED_SAMPLES || self.is_slow && self.calm < RECOVERY_SAMPLES;
-        self.most_nvlinks = self.most_nvlinks.max(now.nvlinks).max(now.expected_nvlinks);
-        self.vitals = now;
-        faults
+    }
+
+    fn is_broken(&self) -> bool {
+        let now = &self.vitals;
+        now.off_fabric || now.asks.is_some() || now.nvlinks < self.most_nvlinks || now.remap_pending
     }
 
     fn why(&self, gpu: &str) -> Option<String> {
@@ -227,6 +267,7 @@ mod tests {
         ] {
             assert!(see(&conditions, vitals).is_empty());
             assert_eq!(why(&conditions), word);
+            assert_eq!(conditions.is_broken(GPU), !word.is_empty());
         }
         conditions.observe(Err(BackendError::Unresponsive { call: "inventory", seconds: 30 }));
         assert_eq!(why(&conditions), DRIVER_HANGS);

@@ -211,6 +211,13 @@ impl PrologEpilog {
         });
     }
 
+    /// Returns once the checks after this attempt have ended, or at once if there are none.
+    pub async fn await_epilog(&self, token: u64) {
+        while self.lock().under_way.contains_key(&token) {
+            tokio::time::sleep(GPU_POLL_INTERVAL / 10).await;
+        }
+    }
+
     /// Whether an agent before this one has left the checks after this attempt unfinished, or failing.
     pub fn is_unchecked(&self, token: u64) -> bool {
         self.checks.has_programs(CheckPhase::After) && self.note(token).exists()

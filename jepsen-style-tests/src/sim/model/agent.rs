@@ -230,6 +230,10 @@ impl World {
                 }
             }
             Action::Notice { .. } => {}
+            Action::Probe { token, .. } => {
+                let event = Box::new(Told::Probed { token, finding: v1::Finding::Unspecified });
+                self.after(1_000, Event::Agent { agent, life, event });
+            }
             Action::Limit { token, limit_ms } => {
                 let keys: Vec<_> = machine.shims.range((token, 0)..=(token, u32::MAX)).map(|(key, _)| *key).collect();
                 for key in keys {

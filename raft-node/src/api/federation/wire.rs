@@ -257,6 +257,7 @@ fn read_tried(v1::GuestAttempt { attempt, gpus }: v1::GuestAttempt) -> RemoteAtt
         gpus: GpuUse { looks, busy_sum, peak_mib: attempt.peak_gpu_mem_mib },
         oom_killed: attempt.oom_killed_rank,
         gpu_overrun_mib: 0,
+        evidence: None,
         run_ms: 0,
     };
     // A verdict of a later release ends the attempt all the same.

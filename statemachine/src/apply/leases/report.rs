@@ -7,21 +7,16 @@
 use std::collections::BTreeSet;
 
 use planted::{Bug, planted};
-use vocabulary::compat::RETRIED;
 
 use crate::command::context::Ctx;
 use crate::command::*;
 use crate::id::*;
-use crate::jobs::lease::Ruling;
-use crate::jobs::retry::jitter;
+use crate::jobs::blame::launch::{lacks, launch_failed, unreached};
 use crate::record::*;
 use crate::state::State;
-use crate::text::clip;
 
 /// Items of one command; bounds its work and its events.
 const MAX_ITEMS: usize = 4_096;
-/// How long a machine gets no work after launches failed on it.
-const LAUNCH_FAILURE_COOLDOWN_MS: u64 = 600_000;
 
 pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, report: &Report) -> Result<Reply, Rejection> {
     if report.items.len() > MAX_ITEMS {
@@ -215,85 +210,6 @@ pub(crate) fn exited(
         state.decide_by_exits(ctx, token, &news, node);
     }
     news
-}
-
-fn launch_failed(
-    state: &mut State,
-    ctx: &mut Ctx<'_>,
-    (token, node): (Token, NodeId),
-    (fault, in_vain): (LaunchFault, bool),
-    why: &str,
-) -> Result<(), Rejection> {
-    let kind = match fault {
-        LaunchFault::Job => VerdictKind::LaunchJob,
-        LaunchFault::Node => VerdictKind::LaunchNode,
-    };
-    let no_account = fault == LaunchFault::Node && state.is_of_account(why);
-    if no_account {
-        state.note_no_account(token, node);
-    }
-    state.decide(ctx, token, Ruling::new(kind, why).on(node).in_vain(in_vain))?;
-    if fault == LaunchFault::Node && !no_account {
-        state.blame_launch(ctx, token, node, why);
-    }
-    Ok(())
-}
-
-/// Not the machine's fault, which may lack by intent what few jobs need.
-fn lacks(
-    state: &mut State,
-    ctx: &Ctx<'_>,
-    (token, node): (Token, NodeId),
-    what: &str,
-    why: &str,
-) -> Result<(), Rejection> {
-    let job = state.leases.get(&token).map(|lease| lease.value.task.job).filter(|_| !what.is_empty());
-    if let Some(job) = job {
-        state.note_lack(token, node, what.to_owned());
-        state.keep_to(job, what);
-    }
-    state.decide(ctx, token, Ruling::new(VerdictKind::LaunchNode, why).on(node))
-}
-
-/// Either of the two may be at fault, and each may be sound for jobs that need it alone. The next attempt avoids one of
-/// them by lot, so that later ones find machines that can meet.
-fn unreached(state: &mut State, ctx: &Ctx<'_>, (token, node): (Token, NodeId), why: &str) -> Result<(), Rejection> {
-    let lease = &state.leases.get(&token).ok_or_else(|| stale(token))?.value;
-    let first = lease.parts.first().map_or(node, |part| part.node);
-    let avoided = if jitter(ctx.salt, lease.task, lease.attempt).is_multiple_of(2) { first } else { node };
-    let text = format!("{} can't reach {} {why}", state.node_name(node), state.node_name(first));
-    state.decide(ctx, token, Ruling::new(VerdictKind::LaunchNode, text).on(avoided))
-}
-
-impl State {
-    /// Counts a launch that failed by the node's fault. Failures of `node_launch_fails` different jobs take the node
-    /// out for a while.
-    pub(crate) fn blame_launch(&mut self, ctx: &mut Ctx<'_>, token: Token, node: NodeId, why: &str) {
-        // An array counts as one job: its tasks alone can't take a machine out.
-        let Some(job) = self.leases.get(&token).map(|lease| self.body_id(lease.value.task.job)) else { return };
-        let limit = usize::from(self.meta.settings.node_launch_fails);
-        let out = self.nodes.update(&node, |node| {
-            let node = &mut node.value;
-            if node.launch_fails.contains(&job) || node.launch_fails.len() >= limit {
-                return false;
-            }
-            node.launch_fails.push(job);
-            node.launch_fails.len() >= limit && node.admin == NodeAdmin::Ready
-        });
-        let Some(failed) = self.nodes.get(&node).filter(|_| out == Some(true)) else { return };
-        let jobs: Vec<String> = failed.value.launch_fails.iter().map(ToString::to_string).collect();
-        let jobs = jobs.join(", ");
-        let admin = if self.meta.level < 2 {
-            let reason = format!("launches of {limit} different jobs failed by its fault: {jobs}");
-            NodeAdmin::Out { reason, evict_ms: None, back_ms: 0 }
-        } else {
-            let reason = format!("jobs {jobs} could not be started here, the last one: {why}; {RETRIED}");
-            let back_ms = self.meta.clock_ms.saturating_add(LAUNCH_FAILURE_COOLDOWN_MS);
-            NodeAdmin::Out { reason: clip(&reason), evict_ms: None, back_ms }
-        };
-        self.set_admin(node, admin);
-        self.show_node(ctx, node);
-    }
 }
 
 impl Part {

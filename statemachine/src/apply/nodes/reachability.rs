@@ -1,13 +1,31 @@
 //! RecordReachability: the leader reports nodes that stopped or resumed sending heartbeats, so that the efficiency
-//! report does not count a dead node's GPUs as free. It changes no key, and skips unknown nodes.
+//! report does not count a dead node's GPUs as free, and jobs are not blamed for the outage. It changes no key, and
+//! skips unknown nodes.
 
 use crate::command::context::DONE;
 use crate::command::{Rejection, Reply};
 use crate::id::NodeId;
+use crate::record::Outage;
 use crate::state::State;
 
 pub(crate) fn apply(state: &mut State, unreachable: &[NodeId], reachable: &[NodeId]) -> Result<Reply, Rejection> {
-    unreachable.iter().for_each(|node| state.recount_capacity(*node, true));
-    reachable.iter().for_each(|node| state.recount_capacity(*node, false));
+    unreachable.iter().for_each(|node| record(state, *node, true));
+    reachable.iter().for_each(|node| record(state, *node, false));
     DONE
+}
+
+fn record(state: &mut State, id: NodeId, is_unreachable: bool) {
+    state.recount_capacity(id, is_unreachable);
+    if state.meta.level < 4 {
+        return;
+    }
+    let now_ms = state.meta.clock_ms;
+    state.nodes.update(&id, |node| {
+        let node = &mut node.value;
+        match (node.last_outage.as_mut().filter(|outage| outage.until_ms.is_none()), is_unreachable) {
+            (None, true) => node.last_outage = Some(Outage { from_ms: now_ms, until_ms: None, epoch: node.epoch }),
+            (Some(outage), false) => outage.until_ms = Some(now_ms),
+            _ => {}
+        }
+    });
 }

@@ -437,6 +437,7 @@ fn write_node(
     let old = state.nodes.get(&id).cloned();
     let booted = old.as_ref().is_some_and(|old| old.value.boot_id != register.boot_id);
     let gpus = slots.records(state, register.cores_by_numa.len());
+    let fence_status = old.as_ref().map(|old| old.value.fence_status).unwrap_or_default();
     let mut node = Node {
         name: register.name.clone(),
         address: register.address.clone(),
@@ -461,7 +462,9 @@ fn write_node(
         withheld: old.as_ref().map(|old| old.value.withheld.clone()).unwrap_or_default(),
         devices: register.devices.clone(),
         linked: register.linked.clone(),
+        last_outage: old.as_ref().and_then(|old| old.value.last_outage),
         probation: old.as_ref().map(|old| old.value.probation).unwrap_or_default(),
+        fence_status: if booted { fence_status.after_reboot() } else { fence_status },
     };
     node.withhold();
     state.forget_lacks(id);

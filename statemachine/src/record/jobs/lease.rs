@@ -44,6 +44,9 @@ pub struct Lease {
     /// The job was killed, so the attempt gets no grace period, or loses the rest of it.
     #[serde(with = "Extension::<146>")]
     pub killed: bool,
+    /// Set if a preemption has shortened the grace period.
+    #[serde(with = "Extension::<157>")]
+    pub grace_cap: Option<GraceCap>,
     /// The portion of `amounts` that released parts have given back, oldest first.
     #[serde(with = "Extension::<147>")]
     pub returned: Vec<Returned>,
@@ -57,6 +60,13 @@ pub struct Returned {
     /// `Meta::paused_ms` at that time.
     pub paused_ms: u64,
     pub amounts: Amounts,
+}
+
+/// The grace period that is left from the cluster time of a preemption.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GraceCap {
+    pub from_ms: u64,
+    pub grace_ms: u64,
 }
 
 /// Machines that fetch the image of the attempt's job.
@@ -90,6 +100,34 @@ pub struct Consumption {
     /// The GPU memory for which the agent killed a share; 0 = it did not.
     #[serde(with = "Extension::<142>")]
     pub gpu_overrun_mib: u64,
+    /// In a lease: the most specific evidence so far. In a closed attempt: the evidence that excused its failure.
+    #[serde(with = "Extension::<158>")]
+    pub evidence: Option<Evidence>,
+}
+
+/// An infrastructure fault that coincided with an attempt's failure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Evidence {
+    pub finding: Finding,
+    /// A rank on the affected node.
+    pub rank: u32,
+}
+
+/// Ordered by how well each explains a failure, best first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Finding {
+    Gpu,
+    /// A health check of the node failed.
+    Node,
+    /// The node missed its heartbeats.
+    Outage,
+    /// The node could not reach that of rank 0.
+    Network,
+    /// A file system hung or rejected writes.
+    Storage,
+    /// Unrelated jobs fell silent together.
+    SharedStall,
+    DiskFull,
 }
 
 /// How an attempt used its GPUs, as its agents saw it from time to time.
@@ -126,6 +164,7 @@ impl Consumption {
         self.run_ms = self.run_ms.max(more.run_ms);
         self.gpus.add(more.gpus);
         self.gpu_overrun_mib = self.gpu_overrun_mib.max(more.gpu_overrun_mib);
+        self.evidence = self.evidence.into_iter().chain(more.evidence).min();
     }
 }
 
@@ -166,7 +205,7 @@ pub struct Master {
     pub port: u16,
 }
 
-/// Why a lease ends. The first verdict in log order stands, except that a machine fault replaces FAILED.
+/// Why a lease ends. The first verdict in log order stands, unless `jobs::blame` revises it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verdict {
     pub kind: VerdictKind,

@@ -56,6 +56,37 @@ pub struct Node {
     pub linked: DeviceLinks,
     #[serde(with = "Extension::<105>")]
     pub probation: Probation,
+    #[serde(with = "Extension::<162>")]
+    pub fence_status: FenceStatus,
+    #[serde(with = "Extension::<159>")]
+    pub last_outage: Option<Outage>,
+}
+
+/// A period without heartbeats, in cluster time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Outage {
+    pub from_ms: u64,
+    /// `None` while it lasts.
+    pub until_ms: Option<u64>,
+    /// The node's epoch when it began.
+    pub epoch: u64,
+}
+
+/// What the fence program has claimed about a node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FenceStatus {
+    #[default]
+    Unfenced,
+    /// The program reported the node off in this epoch, and the node has not booted since.
+    Fenced { epoch: u64 },
+    /// The node responded afterwards without a reboot, so the program can't be trusted.
+    Survived,
+}
+
+impl FenceStatus {
+    pub fn after_reboot(self) -> Self {
+        if self == Self::Survived { self } else { Self::Unfenced }
+    }
 }
 
 /// The time after a fault in which a node is likely to fail again. `probation` has the rules.

@@ -246,6 +246,7 @@ pub(super) fn lease(phase: LeasePhase) -> Lease {
         fetch: ImagePull::default(),
         stalled_since_wall_ms: 0,
         killed: false,
+        grace_cap: None,
         returned: Vec::new(),
     }
 }
@@ -283,6 +284,8 @@ pub(super) fn node(admin: NodeAdmin, kill: KillStrength) -> Node {
         enforced: Default::default(),
         withheld: Default::default(),
         probation: Default::default(),
+        fence_status: Default::default(),
+        last_outage: None,
         devices: Devices::default(),
         linked: DeviceLinks::default(),
     }

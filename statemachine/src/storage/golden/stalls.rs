@@ -14,6 +14,9 @@ pub(super) fn records(golden: &mut Golden) {
     golden.record("lease.stalled", &Lease { stalled_since_wall_ms: 300, consumed, ..lease(LeasePhase::Running) });
     golden.record("cause.stalled", &EndCause::Stalled);
     golden.record("stall.flags", &vec![StallChange::Flag { silent_ms: 300 }, StallChange::Clear]);
+    golden.record("stall.in_outage", &StallChange::EndInOutage { silent_ms: 300 });
+    let evidence = Some(Evidence { finding: Finding::SharedStall, rank: 3 });
+    golden.record("consumption.evidence", &Consumption { evidence, ..consumed });
     let set = SetPolicy { stall_timeout_ms: Some(600_000), stall_startup_ms: Some(0), ..SetPolicy::default() };
     golden.record("set_policy.stall", &set);
     let mut meta = Meta::default();

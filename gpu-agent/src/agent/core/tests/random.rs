@@ -106,6 +106,7 @@ impl World {
                     }
                 }
                 Action::Report(items) => self.reports.push(items.len()),
+                Action::Probe { token, .. } => self.asked.push(Event::Probed { token, finding: v1::Finding::Node }),
                 Action::Open { .. } => {}
                 Action::Doubt | Action::Connect | Action::Forget(_) | Action::Leave(_) => {}
             }
@@ -119,7 +120,7 @@ impl World {
             2 => {
                 self.token += 1;
                 self.index += 1;
-                self.leases.push(lease(self.token));
+                self.leases.push(v1::DesiredLease { inspect: pick.is_multiple_of(2), ..lease(self.token) });
                 Some(desired_of(1, self.epoch, self.index, self.leases.clone()))
             }
             3 if !self.leases.is_empty() => {

@@ -1,0 +1,103 @@
+//! Collects evidence of infrastructure faults for one part. If the attempt fails, the part's release waits for fresh
+//! probes and carries the finding; the state machine decides what it excuses. Pure.
+
+use proto::v1::{DesiredLease, Finding};
+
+/// How long after it was last seen a condition can explain a failure.
+const CONDITION_TTL_MS: u64 = 900_000;
+/// Longest wait for probes. The epilog may take 20 s for the GPUs to be freed, and 20 s for the site's checks.
+const PROBE_TIMEOUT_MS: u64 = 45_000;
+const FAILED: &str = "FAILED";
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Probe {
+    /// Does the node of rank 0 still answer on the port that it did at the start?
+    Peer { host: String, port: u32 },
+    /// Poll the GPUs and the disk, and wait for the epilog.
+    Node,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Inspection {
+    /// The leader weighs findings.
+    is_enabled: bool,
+    /// The attempt has failed, here or on another node.
+    has_failed: bool,
+    peer: Option<(String, u32)>,
+    is_peer_probed: bool,
+    pending_probes: u8,
+    /// Set once no rank is left and the node is probed.
+    deadline: Option<u64>,
+    /// The best finding, and when it was last seen.
+    finding: Option<(Finding, u64)>,
+}
+
+impl Inspection {
+    pub fn new(lease: &DesiredLease) -> Self {
+        let mut inspection = Self::default();
+        inspection.update(lease);
+        inspection
+    }
+
+    pub fn update(&mut self, lease: &DesiredLease) {
+        self.is_enabled = lease.inspect;
+        self.has_failed |= lease.stop == FAILED;
+        if self.peer.is_none() && lease.first_rank > 0 && lease.master_port > 0 {
+            self.peer = Some((lease.master_addr.clone(), lease.master_port));
+        }
+    }
+
+    /// Records a condition of the node or of the part's GPUs, unless the inspection is over.
+    pub fn observe(&mut self, finding: Finding, now: u64) {
+        let is_over = self.deadline.is_some() && self.pending_probes == 0;
+        if finding != Finding::Unspecified && !is_over && self.finding.is_none_or(|(best, _)| finding <= best) {
+            self.finding = Some((finding, now));
+        }
+    }
+
+    pub fn record_probe(&mut self, finding: Finding, now: u64) {
+        self.observe(finding, now);
+        self.pending_probes = self.pending_probes.saturating_sub(1);
+    }
+
+    /// Returns the probes to start. The peer is probed at once, since a partition may heal during the grace period.
+    pub fn advance(&mut self, has_failed: bool, is_alive: bool, now: u64) -> Vec<Probe> {
+        let mut probes = Vec::new();
+        if !self.has_failed {
+            self.finding.take_if(|(_, seen)| now.saturating_sub(*seen) > CONDITION_TTL_MS);
+        }
+        self.has_failed |= has_failed;
+        if !self.has_failed || !self.is_enabled {
+            return probes;
+        }
+        if !std::mem::replace(&mut self.is_peer_probed, true) {
+            probes.extend(self.peer.clone().map(|(host, port)| Probe::Peer { host, port }));
+        }
+        if !is_alive && self.deadline.is_none() {
+            self.deadline = Some(now + PROBE_TIMEOUT_MS);
+            probes.push(Probe::Node);
+        }
+        self.pending_probes += probes.len() as u8;
+        if self.deadline.is_some_and(|deadline| now >= deadline) {
+            self.pending_probes = 0;
+        }
+        probes
+    }
+
+    pub fn is_pending(&self) -> bool {
+        self.pending_probes > 0
+    }
+
+    pub fn finding(&self) -> Option<Finding> {
+        self.finding.filter(|_| self.has_failed).map(|(finding, _)| finding)
+    }
+
+    pub fn has_gpu_fault(&self) -> bool {
+        matches!(self.finding, Some((Finding::Gpu, _)))
+    }
+
+    /// Below feature level 4, a GPU fault must be reported as the cause of the exits.
+    pub fn overrides_exit_cause(&self) -> bool {
+        !self.is_enabled && self.has_gpu_fault()
+    }
+}

@@ -1,0 +1,76 @@
+//! The probes between an attempt's failure and its release.
+
+use proto::v1::Finding;
+
+use super::*;
+use crate::agent::core::inspection::Probe;
+
+/// The second part of a gang.
+fn second_part(stop: &str) -> Vec<v1::DesiredLease> {
+    let (stop, master_addr) = (stop.into(), "n1".into());
+    vec![v1::DesiredLease { inspect: true, first_rank: 1, master_addr, master_port: 9, stop, ..lease(7) }]
+}
+
+fn inspected() -> Core {
+    let mut core = running(7);
+    core.step(desired(6, second_part("")), 1_200);
+    core
+}
+
+fn exit(code: i32) -> Event {
+    Event::Rank { token: 7, local: 0, rank: ended(code) }
+}
+
+/// Takes a step and acknowledges its report. Returns its probes, and the finding if it released the part.
+fn step(core: &mut Core, event: Event, now: u64) -> (Vec<Probe>, Option<Finding>) {
+    let actions = core.step(event, now);
+    let items = items(&actions);
+    core.step(Event::Reported(vec![String::new(); items.len()]), now);
+    let consumed = items.into_iter().find_map(|item| match item.what? {
+        report_item::What::Exited(exited) => exited.consumed,
+        report_item::What::Released(released) => released.consumed,
+        _ => None,
+    });
+    let probes = actions.into_iter().filter_map(|action| match action {
+        Action::Probe { probe, .. } => Some(probe),
+        _ => None,
+    });
+    (probes.collect(), consumed.map(|it| it.finding()))
+}
+
+#[test]
+fn a_success_is_released_at_once_without_a_finding() {
+    let mut core = inspected();
+    core.observe(Finding::Node, None, 1_300);
+    assert_eq!(step(&mut core, exit(0), 1_400), (vec![], Some(Finding::Unspecified)));
+}
+
+#[test]
+fn a_failure_elsewhere_probes_the_peer_at_once_and_the_node_after_the_exit() {
+    let mut core = inspected();
+    let probed = |finding| Event::Probed { token: 7, finding };
+    let peer = Probe::Peer { host: "n1".into(), port: 9 };
+    assert_eq!(step(&mut core, desired(7, second_part("FAILED")), 1_300), (vec![peer], None));
+    assert_eq!(step(&mut core, exit(0), 1_400), (vec![Probe::Node], None));
+    assert_eq!(step(&mut core, probed(Finding::Network), 1_500), (vec![], None));
+    assert_eq!(step(&mut core, probed(Finding::DiskFull), 1_600), (vec![], Some(Finding::Network)));
+}
+
+#[test]
+fn probes_time_out_and_only_recent_conditions_count() {
+    for (exit_at, finding) in [(600_000, Finding::Node), (1_000_000, Finding::Unspecified)] {
+        let mut core = inspected();
+        core.observe(Finding::Node, None, 1_300);
+        core.observe(Finding::Gpu, Some("GPU-other"), 1_300);
+        assert_eq!(step(&mut core, exit(1), exit_at).1, None);
+        assert_eq!(step(&mut core, Event::Tick, exit_at + 45_000), (vec![], Some(finding)));
+    }
+}
+
+#[test]
+fn a_registration_does_not_release_a_part_that_is_being_probed() {
+    let mut core = inspected();
+    step(&mut core, exit(1), 1_300);
+    let listing = registers(&core.step(Event::Regained, 1_400)).unwrap();
+    assert_eq!((listing.running.len(), listing.finished.len()), (1, 0));
+}

@@ -1,0 +1,133 @@
+//! Decides who is at fault for the end of an attempt. Agents and the leader only supply evidence.
+//!
+//! A crash is usually reported before its cause is known. So FAILED stops the other ranks at once, but is provisional:
+//! the loss of a node or GPU replaces it, and the remaining evidence is weighed when the lease closes. That evidence is
+//! circumstantial, and a job can produce some of it, so it excuses only a few failures.
+
+mod exits;
+pub(crate) mod launch;
+
+use planted::{Bug, planted};
+
+use super::retry::REQUEUED_BY;
+use crate::command::context::Ctx;
+use crate::record::*;
+use crate::state::State;
+use crate::text::clip;
+
+/// Failures of a task that evidence excuses within the period. GPU faults have their own limit, in `gpu_faults`.
+pub const MAX_EXCUSES: usize = 5;
+/// Fewer, because the job may be what fills one disk after another.
+pub const MAX_DISK_FULL_EXCUSES: usize = 2;
+const EXCUSE_PERIOD_MS: u64 = 86_400_000;
+/// How long after its end an outage can explain a failure. PyTorch's NCCL collectives time out after ten minutes.
+const OUTAGE_WINDOW_MS: u64 = 900_000;
+
+impl State {
+    /// Whether a later verdict replaces the first one while the lease is open.
+    pub(super) fn overrules(&self, later: VerdictKind, first: VerdictKind) -> bool {
+        first == VerdictKind::Failed && later.is_of_machine() && self.meta.level >= 3 && !planted(Bug::FirstExitDecides)
+    }
+
+    /// The verdict with which the lease closes, and the evidence that excused its failure.
+    pub(super) fn final_verdict(&self, ctx: &Ctx<'_>, lease: &Lease) -> (Verdict, Option<Evidence>) {
+        let verdict = lease.verdict.clone().unwrap_or_else(|| Verdict {
+            kind: VerdictKind::Succeeded,
+            rev: ctx.rev,
+            clock_ms: self.meta.clock_ms,
+            exit: Some(Exit { code: 0, signal: 0 }),
+            node: None,
+            preemptor: None,
+            for_turn: false,
+            text: String::new(),
+            in_vain: false,
+        });
+        if let Some(evidence) = self.excuse(lease, &verdict) {
+            return (self.blame_infrastructure(lease, verdict, evidence), Some(evidence));
+        }
+        // A guest is stopped so that it goes back: work that it has done counts.
+        let is_stopped = |job: &Job| self.is_stopped(job) && job.origin().is_none();
+        // A script that ends with a requeue of its own job may exit before the signal arrives.
+        let is_requeued_by_owner = |job: &Job| {
+            self.meta.level >= 3
+                && verdict.text.strip_prefix(REQUEUED_BY).is_some_and(|by| by.trim_start() == self.user_name(job.user))
+        };
+        let stands = self
+            .jobs
+            .get(&lease.task.job)
+            .is_some_and(|job| is_stopped(&job.value) || is_requeued_by_owner(&job.value));
+        (if stands { verdict } else { soften(lease, verdict) }, None)
+    }
+
+    fn excuse(&self, lease: &Lease, verdict: &Verdict) -> Option<Evidence> {
+        let is_failure = matches!(verdict.kind, VerdictKind::Failed | VerdictKind::LaunchJob);
+        let is_proven = verdict.in_vain || lease.consumed.starved.is_some() || lease.consumed.gpu_overrun_mib > 0;
+        if !is_failure || is_proven || self.meta.level < 4 || planted(Bug::FirstExitDecides) {
+            return None;
+        }
+        // A faulty GPU does not keep a command from starting.
+        let reported =
+            lease.consumed.evidence.filter(|it| it.finding != Finding::Gpu || verdict.kind == VerdictKind::Failed);
+        let evidence = reported.into_iter().chain(self.outage_evidence(lease, verdict)).min()?;
+        let attempts = self.tasks.get(&lease.task)?.value.attempts.iter();
+        let recent = attempts.filter(|row| self.meta.real_ms().saturating_sub(row.ended_ms) < EXCUSE_PERIOD_MS);
+        let used: Vec<Finding> =
+            recent.filter_map(|row| Some(row.consumed.evidence?.finding)).filter(|it| *it != Finding::Gpu).collect();
+        let is_allowed = match evidence.finding {
+            Finding::Gpu => true,
+            _ if used.len() >= MAX_EXCUSES => false,
+            Finding::DiskFull => used.iter().filter(|it| **it == Finding::DiskFull).count() < MAX_DISK_FULL_EXCUSES,
+            _ => true,
+        };
+        is_allowed.then_some(evidence)
+    }
+
+    /// Finds a node that fell silent under the attempt, shortly before it failed or stalled.
+    fn outage_evidence(&self, lease: &Lease, verdict: &Verdict) -> Option<Evidence> {
+        let stall = self.stall_limits(lease.task.job).filter(|_| lease.consumed.stalled);
+        let failed_ms = verdict.clock_ms.saturating_sub(stall.map_or(0, |limits| limits.timeout_ms));
+        lease.parts.iter().find_map(|part| {
+            let node = &self.nodes.get(&part.node)?.value;
+            let outage = node.last_outage.filter(|outage| outage.from_ms >= lease.granted_ms)?;
+            let is_recent =
+                outage.until_ms.is_none_or(|until_ms| failed_ms.saturating_sub(until_ms) <= OUTAGE_WINDOW_MS);
+            // A new epoch shows that the agent was down, which affects only a job that starts steps on other nodes.
+            let is_relevant = outage.epoch == node.epoch || lease.parts.len() > 1;
+            (is_recent && is_relevant).then_some(Evidence { finding: Finding::Outage, rank: part.first_rank })
+        })
+    }
+
+    fn blame_infrastructure(&self, lease: &Lease, verdict: Verdict, Evidence { finding, rank }: Evidence) -> Verdict {
+        let node_of = |rank| lease.parts.iter().find(|part| part.has_rank(rank)).map(|part| part.node);
+        let [name, first] = [rank, 0].map(|rank| node_of(rank).map_or("a node", |node| self.node_name(node)));
+        let cause = match finding {
+            Finding::Gpu => format!("GPU fault on {name}"),
+            Finding::Node => format!("a health check failed on {name}"),
+            Finding::Outage => format!("{name} stopped responding"),
+            Finding::Network => format!("{name} could not reach {first}"),
+            Finding::Storage => format!("a file system failed on {name}"),
+            Finding::SharedStall => "other jobs fell silent at the same time".to_owned(),
+            Finding::DiskFull => format!("the disk of {name} was full"),
+        };
+        let kind = match (verdict.kind, finding) {
+            (VerdictKind::LaunchJob, _) => VerdictKind::LaunchNode,
+            (_, Finding::Gpu) => VerdictKind::GpuFault,
+            _ => VerdictKind::Lost,
+        };
+        let node = node_of(rank).filter(|_| finding != Finding::SharedStall);
+        Verdict { kind, node, text: clip(&format!("{cause}: {}", verdict.text)), ..verdict }
+    }
+}
+
+/// Turns PREEMPTED into SUCCEEDED if every rank exited with 0 by itself, before it was told to stop: the work was done.
+/// An exit after the signal does not count, since training scripts exit with 0 once they have saved a checkpoint.
+fn soften(lease: &Lease, verdict: Verdict) -> Verdict {
+    let done = |exit: &RankExit| exit.exit.ok() && exit.cause == ExitCause::Own;
+    let whole = lease.parts.iter().all(|part| part.all_exited() && part.exits.iter().all(done));
+    match verdict.kind {
+        VerdictKind::Preempted if whole => {
+            Verdict { kind: VerdictKind::Succeeded, exit: Some(Exit { code: 0, signal: 0 }), ..verdict }
+        }
+        _ => verdict,
+    }
+}
