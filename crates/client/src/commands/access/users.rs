@@ -5,10 +5,12 @@ use std::process::ExitCode;
 use proto::v1;
 use serde_json::json;
 
+use super::offboard;
 use crate::connect::calls::read_mode;
 use crate::connect::{client, runtime, unknown_users};
 use crate::exit::{Failure, Outcome};
 use crate::global::Global;
+use crate::output::humanize::counted;
 use crate::output::{self, Format, Row};
 
 #[derive(Debug, clap::Args)]
@@ -18,6 +20,7 @@ permissions of those before it. The default subcommand is `list`.
 
 EXAMPLES:
   ares user set ann operator
+  ares user remove bob              # offboard a user
   ares user set --newcomers viewer  # set the default role")]
 pub struct Args {
     #[command(subcommand)]
@@ -40,11 +43,18 @@ enum Verb {
         #[arg(long, conflicts_with = "role")]
         newcomers: bool,
     },
+    /// Offboard a user: set the role to none, revoke their tokens, end their shells and cancel their jobs
+    Remove {
+        /// Username
+        #[arg(value_name = "NAME")]
+        name: String,
+    },
 }
 
 pub fn run(args: Args, global: Global) -> Outcome {
     match args.verb {
         None | Some(Verb::List) => list(&global),
+        Some(Verb::Remove { name }) => offboard::remove(&global, &name),
         Some(Verb::Set { name, role: Some(role), .. }) => set(&global, name, role),
         Some(Verb::Set { name: role, role: None, .. }) => set(&global, String::new(), role),
     }
@@ -53,10 +63,15 @@ pub fn run(args: Args, global: Global) -> Outcome {
 fn set(global: &Global, name: String, role: String) -> Outcome {
     let whose = if name.is_empty() { "newcomers".to_owned() } else { name.clone() };
     let named = Some(name.clone()).filter(|name| !name.is_empty()).into_iter().collect();
+    let loses_access = !name.is_empty() && role == offboard::NO_ROLE;
     let request = v1::SetPersonRequest { request_id: proto::request_id(), name, role: role.clone() };
     let client = client(global)?;
     runtime()?.block_on(client.set_person(request))?;
     eprintln!("The role of {whose} is {role}.");
+    if loses_access && let Ok(jobs @ [_, ..]) = runtime()?.block_on(offboard::active_jobs(&client, &whose)).as_deref() {
+        let jobs = counted(jobs.len() as u32, "active job");
+        eprintln!("{whose} still has {jobs}. To cancel all jobs and revoke all tokens, run ares user remove {whose}.");
+    }
     if let Some(remark) = unknown_users::remark(&client, named) {
         eprintln!("{remark}");
     }

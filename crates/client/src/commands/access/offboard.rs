@@ -1,0 +1,80 @@
+//! `ares user remove`: takes away a user's role, tokens and jobs. It can be repeated after an interruption.
+
+use std::collections::BTreeSet;
+
+use proto::{Client, reason, v1};
+use serde_json::json;
+
+use crate::connect::{client, runtime, shown_user};
+use crate::exit::{Failure, Outcome};
+use crate::global::Global;
+use crate::output::humanize::counted;
+use crate::output::{self, Format};
+use crate::selectors::{BULK_PAGE_SIZE, bulk, each_page};
+
+pub(super) const NO_ROLE: &str = "none";
+
+pub(super) fn remove(global: &Global, name: &str) -> Outcome {
+    // These stand for the default role and for login nodes.
+    if ["", "*"].contains(&name) {
+        return Err(Failure::usage(format!("{name:?} is not a username")));
+    }
+    let client = &client(global)?;
+    runtime()?.block_on(async {
+        if shown_user(client).await? == name {
+            return Err(Failure::usage("you cannot remove yourself".to_owned()).advise("ask another admin"));
+        }
+        // First, so that the user can add no more tokens or jobs.
+        let role = NO_ROLE.to_owned();
+        client
+            .set_person(v1::SetPersonRequest { request_id: proto::request_id(), name: name.to_owned(), role })
+            .await?;
+        let tokens = revoke_tokens(client, name).await?;
+        let cancel = |job_id| async move {
+            let request = v1::CancelJobRequest { request_id: proto::request_id(), job_id, user: String::new() };
+            client.cancel_job(request).await.map(|_| job_id).map_err(Failure::from)
+        };
+        let (mut jobs, code) = bulk::change(active_jobs(client, name).await?, cancel).await;
+        jobs.sort_unstable();
+        eprintln!(
+            "Removed the role of {name}, revoked {} and cancelled {}. Their shells end within a minute.",
+            counted(tokens.len() as u32, "token"),
+            counted(jobs.len() as u32, "job")
+        );
+        match global.output {
+            Format::Json | Format::Jsonl => {
+                output::json(&json!({ "name": name, "role": NO_ROLE, "revoked": tokens, "cancelled": jobs }));
+            }
+            Format::Name => println!("{name}"),
+            Format::Table => {}
+        }
+        Ok(code)
+    })
+}
+
+async fn revoke_tokens(client: &Client, user: &str) -> Result<Vec<String>, proto::Error> {
+    let tokens = client.list_tokens(v1::ListTokensRequest::default()).await?.tokens;
+    let names: Vec<String> = tokens.into_iter().filter(|token| token.user == user).map(|token| token.name).collect();
+    for name in &names {
+        match client.revoke_token(v1::RevokeTokenRequest { request_id: proto::request_id(), name: name.clone() }).await
+        {
+            Err(error) if error.reason() != reason::NOT_FOUND.name => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(names)
+}
+
+/// The user's pending and running jobs. An array stands for its tasks.
+pub(super) async fn active_jobs(client: &Client, user: &str) -> Result<Vec<u64>, proto::Error> {
+    let filter = Some(v1::JobFilter { users: vec![user.to_owned()], ..Default::default() });
+    let mut ids = BTreeSet::new();
+    each_page(client, v1::ListJobsRequest { filter, limit: BULK_PAGE_SIZE, ..Default::default() }, |page| {
+        // The filter expands wildcards.
+        let own = page.iter().filter(|job| job.user == user && job.result.is_none());
+        ids.extend(own.map(|job| if job.array_job_id == 0 { job.id } else { job.array_job_id }));
+        true
+    })
+    .await?;
+    Ok(ids.into_iter().collect())
+}
