@@ -2,6 +2,7 @@
 //! and a leader keeps them for each agent's stream. They grow as needed.
 
 pub mod erased;
+mod job_lists;
 
 use std::marker::PhantomData;
 

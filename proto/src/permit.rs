@@ -1,5 +1,5 @@
-//! Permits for the output of jobs. A replica signs one for a person who may read it. Agents know no people: they check
-//! the permit, and ask no replica.
+//! Permits for the output of jobs. A replica signs one for a person who may read it. Agents verify it offline, and
+//! ask the leader only whether its grant was revoked.
 
 use std::time::Duration;
 
@@ -26,12 +26,17 @@ impl Permit {
         Ok(Self { terms: terms.into(), signature: signature.into(), certificates })
     }
 
-    /// For how long it still opens the output of this attempt, or why it does not. `now_unix_ms`: the cluster's time.
-    pub fn left(&self, token: u64, now_unix_ms: i64, ca: Ca) -> Result<Duration, &'static str> {
+    /// The terms, if a replica of this cluster signed them. They may have expired.
+    pub fn verify(&self, ca: Ca) -> Result<PermitTerms, &'static str> {
         if !is_signed(Role::Replica, ca, &message(&self.terms), &self.signature, &self.certificates) {
             return Err("the permit was not issued by a replica of this cluster");
         }
-        let terms = PermitTerms::decode(&self.terms[..]).map_err(|_| "the permit can't be read")?;
+        PermitTerms::decode(&self.terms[..]).map_err(|_| "the permit can't be read")
+    }
+
+    /// For how long it still opens the output of this attempt, or why it does not. `now_unix_ms`: the cluster's time.
+    pub fn left(&self, token: u64, now_unix_ms: i64, ca: Ca) -> Result<Duration, &'static str> {
+        let terms = self.verify(ca)?;
         if !terms.tokens.contains(&token) {
             return Err("the permit is for another job");
         }
@@ -58,7 +63,7 @@ mod tests {
     const NOW: i64 = 1_800_000_000_000;
 
     fn by(authority: &Authority, role: Role, tokens: Vec<u64>) -> Permit {
-        let terms = PermitTerms { tokens, given_unix_ms: NOW, steps: false };
+        let terms = PermitTerms { tokens, given_unix_ms: NOW, ..Default::default() };
         Permit::sign(&terms, &authority.issue(role).unwrap()).unwrap()
     }
 

@@ -161,6 +161,7 @@ impl Rpc {
 
             Rpc::ClusterConfirmDead
             | Rpc::ClusterExtendLeases
+            | Rpc::ClusterTestFencing
             | Rpc::ClusterSetNodeAdmin
             | Rpc::ClusterSetGpuAdmin
             | Rpc::ClusterPromoteReplica
@@ -194,6 +195,7 @@ impl Rpc {
             | Rpc::AgentsReportHistory
             | Rpc::AgentsReportHealth
             | Rpc::AgentsFetchBodies
+            | Rpc::AgentsCheckGrants
             | Rpc::UploadsDownload
             | Rpc::AgentsSeek => (Machine, Token),
 
@@ -234,6 +236,7 @@ impl Rpc {
             Rpc::ClusterStatus
             | Rpc::JobsPreviewJob
             | Rpc::JobsPermitSteps
+            | Rpc::AgentsCheckGrants
             | Rpc::AuditSaveSnapshot
             | Rpc::AuditVerifyState
             | Rpc::AuditListRecords

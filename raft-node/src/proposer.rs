@@ -5,6 +5,7 @@
 //! from it (`preview`). Callers decide whether to propose, and apply decides what a command does.
 
 mod preview;
+mod queue;
 mod window;
 
 use std::sync::Arc;
@@ -17,10 +18,11 @@ use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use statemachine::storage::codec::{self, EncodedCmd, EntryHead};
 use statemachine::{Cmd, Command, Outcome};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 
 pub use self::preview::Preview;
 use self::preview::{Reader, may_start_a_job};
+use self::queue::Lane;
 use self::window::{Window, WindowSlot};
 use crate::leadership::Leadership;
 use crate::raft::Raft;
@@ -49,7 +51,7 @@ pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub enum ProposeError {
     #[error("this replica is not the leader{}", .0.as_ref().map(|(id, peer)| format!("; the leader is replica {id} at {}", peer.api_addr)).unwrap_or_default())]
     NotLeader(Option<(u64, Peer)>),
-    #[error("{MAX_QUEUED_COMMANDS} commands are already queued; retry in {retry_ms} ms")]
+    #[error("too many commands are already queued; retry in {retry_ms} ms")]
     Busy { retry_ms: u64 },
     #[error("the database is too far behind the log: the disk cannot keep up; retry in {retry_ms} ms")]
     ImageBehind { retry_ms: u64 },
@@ -94,7 +96,7 @@ struct PendingCommand {
 /// Lets callers propose commands. Clones share the queue.
 #[derive(Clone)]
 pub struct Proposer {
-    queue: mpsc::Sender<PendingCommand>,
+    queue: Arc<queue::Sender<PendingCommand>>,
     leadership: watch::Receiver<Option<Leadership>>,
     obstacles: Obstacles,
     applied: watch::Receiver<Applied>,
@@ -108,7 +110,7 @@ pub struct Proposer {
 
 /// Packs queued commands into entries, until the replica stops.
 pub struct Batcher {
-    queue: mpsc::Receiver<PendingCommand>,
+    queue: queue::Receiver<PendingCommand>,
     /// A command taken from the queue that did not fit into the last entry.
     held: Option<PendingCommand>,
     leadership: watch::Receiver<Option<Leadership>>,
@@ -137,7 +139,7 @@ impl Proposer {
         clocks: PeerClocks,
         obstacles: Obstacles,
     ) -> (Self, Batcher) {
-        let (sender, queue) = mpsc::channel(MAX_QUEUED_COMMANDS);
+        let (sender, queue) = queue::channel();
         let (window, reader) = (Window::default(), Reader::default());
         let packer = Batcher {
             queue,
@@ -168,7 +170,7 @@ impl Proposer {
         const POLL_INTERVAL: Duration = Duration::from_millis(5);
         self.closed.store(true, Ordering::Release);
         let drained = async {
-            while self.queue.capacity() < MAX_QUEUED_COMMANDS || self.window.taken() > 0 {
+            while !self.queue.is_empty() || self.window.taken() > 0 {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
@@ -207,10 +209,16 @@ impl Proposer {
     pub async fn propose_all(&self, cmds: Vec<Cmd>) -> Result<Vec<ResultWithJob>, ProposeError> {
         let until = tokio::time::Instant::now() + PROPOSE_TIMEOUT;
         tokio::time::timeout_at(until, self.ready()).await.unwrap_or(Err(ProposeError::Unknown))?;
-        if self.queue.capacity() < cmds.len() {
-            return Err(ProposeError::Busy { retry_ms: BUSY_RETRY_DELAY_MS });
-        }
-        let queued: Vec<_> = cmds.into_iter().map(|cmd| self.enqueue(cmd, None, None)).collect();
+        // One lane keeps their order.
+        let Some(lane) = cmds.first().map(|cmd| Lane::of(cmd, false)) else { return Ok(Vec::new()) };
+        let mut batch = Vec::with_capacity(cmds.len());
+        let prepare = |cmd: Cmd| -> Queued {
+            let (pending, result) = self.prepare(&cmd, None, None)?;
+            batch.push(pending);
+            Ok(result)
+        };
+        let queued: Vec<_> = cmds.into_iter().map(prepare).collect();
+        self.queue.send_all(&lane, batch, |pending| pending.cmd.len())?;
         let (count, mut answers) = (queued.len(), Vec::with_capacity(queued.len()));
         let all = async {
             for queued in queued {
@@ -242,8 +250,19 @@ impl Proposer {
     }
 
     fn enqueue(&self, cmd: Cmd, term: Option<u64>, raise_to: Option<u16>) -> Queued {
+        let (pending, result) = self.prepare(&cmd, term, raise_to)?;
+        self.queue.send_all(&Lane::of(&cmd, term.is_some()), [pending], |pending| pending.cmd.len())?;
+        Ok(result)
+    }
+
+    fn prepare(
+        &self,
+        cmd: &Cmd,
+        term: Option<u64>,
+        raise_to: Option<u16>,
+    ) -> Result<(PendingCommand, oneshot::Receiver<ResultWithJob>), ProposeError> {
         let limit = if matches!(cmd.body, Command::Txn(_)) { MAX_TXN_BYTES } else { MAX_COMMAND_BYTES };
-        let (may_start_a_job, cmd) = (may_start_a_job(&cmd.body), EncodedCmd::new(&cmd));
+        let (may_start_a_job, cmd) = (may_start_a_job(&cmd.body), EncodedCmd::new(cmd));
         if cmd.len() > limit {
             return Err(ProposeError::TooLarge { bytes: cmd.len(), limit });
         }
@@ -253,11 +272,7 @@ impl Proposer {
             return Err(ProposeError::LevelTooOld { what, needs, level });
         }
         let (answer, answered) = oneshot::channel();
-        match self.queue.try_send(PendingCommand { cmd, term, level, may_start_a_job, answer }) {
-            Ok(()) => Ok(answered),
-            Err(mpsc::error::TrySendError::Full(_)) => Err(ProposeError::Busy { retry_ms: BUSY_RETRY_DELAY_MS }),
-            Err(mpsc::error::TrySendError::Closed(_)) => Err(ProposeError::Stopped),
-        }
+        Ok((PendingCommand { cmd, term, level, may_start_a_job, answer }, answered))
     }
 
     /// Returns once this replica leads. A newly elected leader gets there by itself within a round trip.
@@ -379,7 +394,7 @@ impl Batcher {
         let mut bytes = bytes_of(batch);
         let mut next = Some(first);
         while batch.len() < MAX_ENTRY_COMMANDS && bytes < MAX_ENTRY_BYTES {
-            let Some(next) = next.take().or_else(|| self.queue.try_recv().ok()) else { break };
+            let Some(next) = next.take().or_else(|| self.queue.try_recv()) else { break };
             // The caller has given up, and was told that the outcome is unknown.
             if next.answer.is_closed() {
                 continue;

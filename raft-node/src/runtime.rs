@@ -1,4 +1,4 @@
-//! Raft's own runtime: its threads, its safe end, and a place for blocking work.
+//! The runtimes of Raft and of users' requests, and a place for blocking work.
 
 use std::io;
 
@@ -44,6 +44,13 @@ impl RuntimeGuard {
         runtime.on_thread_start(move || slow_disks::Runtime::configure_thread(election_timeout));
         let runtime = runtime.worker_threads(threads()).thread_name("ares-raft").enable_all().build()?;
         Ok(Self(Some(runtime)))
+    }
+
+    /// A runtime for users' requests, with as many workers as the current one.
+    pub fn for_users() -> io::Result<Self> {
+        let mut runtime = tokio::runtime::Builder::new_multi_thread();
+        runtime.worker_threads(Handle::current().metrics().num_workers());
+        Ok(Self(Some(runtime.thread_name("ares-users").enable_all().build()?)))
     }
 
     pub fn handle(&self) -> &Handle {

@@ -18,15 +18,19 @@ use client::process::signals::{Signals, outlive_log_rotation};
 use gpu_agent::agent::host_name;
 use gpu_agent::agent::server::authorization::ClusterTime;
 use proto::reason::{LOGIN_NEEDED, ROLE_NEEDED};
+use proto::server::Quota;
 use proto::{Client, Identity, Members, Patience, v1};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::OwnedSemaphorePermit;
 use trust::{ACCOUNT_PASS_TTL_MS, AccessToken, Ca, Holder, Key, Pass, is_permanent_error, socket_owner};
 
 use super::gate_files::{DIR, Kept, failed, file};
 
 /// How long the machine's directory of accounts has to answer.
 const ACCOUNT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Half of tokio's blocking threads, and a quarter of the default open file limit.
+const MAX_REQUESTS_PER_ACCOUNT: usize = 256;
 const CALL_TIMEOUTS: Patience = Patience { call: Duration::from_secs(5), attempt: Duration::from_secs(2) };
 /// Time between two looks at the cluster's clock and members, and at what it makes of a pass.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
@@ -171,9 +175,16 @@ impl Gate {
     }
 
     async fn serve(self: Arc<Self>, listener: UnixListener) {
+        let requests = Quota::new(MAX_REQUESTS_PER_ACCOUNT);
         loop {
             match listener.accept().await {
-                Ok((caller, _)) => drop(tokio::spawn(self.clone().answer(caller))),
+                Ok((caller, _)) => {
+                    let permit =
+                        caller.peer_cred().ok().and_then(|peer| requests.try_acquire(&peer.uid().to_string(), 1));
+                    tokio::spawn(self.clone().answer(caller, permit));
+                    // A burst waits in the listen backlog while earlier requests complete.
+                    tokio::task::yield_now().await;
+                }
                 Err(error) => {
                     tracing::warn!(%error, "failed to accept a connection");
                     tokio::time::sleep(RETRY_INTERVAL).await;
@@ -182,8 +193,12 @@ impl Gate {
         }
     }
 
-    async fn answer(self: Arc<Self>, mut caller: UnixStream) {
-        let said = self.pass(&caller).await.unwrap_or_else(|why| format!("{REFUSED}{why}"));
+    async fn answer(self: Arc<Self>, mut caller: UnixStream, permit: Option<OwnedSemaphorePermit>) {
+        let pass = match &permit {
+            Some(_) => self.pass(&caller).await,
+            None => Err(format!("your account has {MAX_REQUESTS_PER_ACCOUNT} pending requests, the limit")),
+        };
+        let said = pass.unwrap_or_else(|why| format!("{REFUSED}{why}"));
         let line = format!("{} {said}\n", self.client.members().join(","));
         if let Err(error) = caller.write_all(line.as_bytes()).await {
             tracing::debug!(%error, "a command did not wait for its answer");

@@ -306,6 +306,32 @@ fn by(token: &str, cluster: &Cluster, args: &[&str]) -> Ran {
 }
 
 #[test]
+#[ignore = "in the faults group"]
+fn a_revocation_ends_a_shell_and_removal_takes_the_rest() {
+    let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
+    cluster.agent("node", &["--run-as", &account()]);
+    let [alice, bob] = ["alice", "bob"].map(|user| token(&cluster, user));
+    let submit =
+        |token, option| by(token, &cluster, &["submit", option, "--", "sleep", "600"]).ok().out.trim().to_owned();
+    let (running, held, other) = (submit(&alice, "--name=a"), submit(&alice, "--hold"), submit(&bob, "--hold"));
+    cluster.until_state(&running, "RUNNING");
+    let started = cluster.path("started");
+    let mut shell = cluster.command(&["exec", &running, "--", "sh", "-c", "touch \"$0\"; sleep 600"]);
+    shell.arg(&started).env("ARES_TOKEN", &alice);
+    let shell = Running::start(shell);
+    cluster.until("the shell runs", |_| started.exists());
+    cluster.ares(&["token", "revoke", "alice"]).ok();
+    shell.ended().code(4);
+    assert_eq!(cluster.json(&["show", &running])["state"], "RUNNING");
+
+    token(&cluster, "alice");
+    assert_eq!(cluster.json(&["user", "remove", "alice"])["revoked"], serde_json::json!(["alice"]));
+    cluster.until_state(&running, "CANCELLED");
+    cluster.until_state(&held, "CANCELLED");
+    by(&bob, &cluster, &["cancel", &other]).ok();
+}
+
+#[test]
 fn people_have_the_rights_of_their_role() {
     let cluster = Cluster::founded(&["--bootstrap", "--secure"]);
     cluster.ares(&["people", "set", "oscar", "operator"]).ok().says(&["This machine has no account oscar: check"]);

@@ -11,6 +11,7 @@ use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use futures::future::BoxFuture;
+use proto::server::calls::FirstMessage;
 use serde_json::Value;
 use tower::ServiceExt;
 use trust::PeerInfo;
@@ -47,15 +48,27 @@ impl App {
     ) -> BoxFuture<'static, Response<tonic::body::Body>> {
         Box::pin(async move {
             let is_head = request.method() == Method::HEAD;
-            let response = self.dispatch(services, request.map(Body::new)).await.into_response();
-            response.map(|body| tonic::body::Body::new(if is_head { Body::empty() } else { body }))
+            let (mut parts, mut body) = request.into_parts();
+            dashboard::apply_cookie(&*self.state.host, &mut parts);
+            let call = match self.state.host.admit(parts.extensions.get(), &parts.headers) {
+                Ok(call) => call,
+                Err(status) => return Problem::from(status).into_response().map(tonic::body::Body::new),
+            };
+            if let Some(call) = &call {
+                body = call.request(body, FirstMessage::SMALL);
+            }
+            let response = self.dispatch(services, Request::from_parts(parts, Body::new(body))).await.into_response();
+            let response = response.map(|body| tonic::body::Body::new(if is_head { Body::empty() } else { body }));
+            match call {
+                Some(call) => response.map(|body| call.response(body)),
+                None => response,
+            }
         })
     }
 
-    async fn dispatch(self, services: GrpcService, request: Request) -> Result<Response, Problem> {
+    async fn dispatch(mut self, services: GrpcService, request: Request) -> Result<Response, Problem> {
         let (mut parts, body) = request.into_parts();
         let host = &*self.state.host;
-        dashboard::apply_cookie(host, &mut parts);
         let peer = parts.extensions.get::<PeerInfo>();
         let rpc = RpcClient::new(services, peer.cloned(), &parts.headers);
         if let Some(page) = dashboard::Route::of(&parts.method, parts.uri.path()) {
@@ -63,7 +76,9 @@ impl App {
         }
         guard::check_change(host, &parts)?;
         let stated = || parts.headers.get(proto::client::USER).map(|name| String::from_utf8_lossy(name.as_bytes()));
-        let user = host.name_of(peer, &parts.headers).unwrap_or_else(|| stated().unwrap_or_default().into_owned());
+        let authenticated = host.name_of(peer, &parts.headers);
+        self.state.user = authenticated.clone().unwrap_or_default();
+        let user = authenticated.unwrap_or_else(|| stated().unwrap_or_default().into_owned());
         let (headers, base_url) = (parts.headers.clone(), guard::base_url(&parts));
         parts.extensions.insert(Context { rpc, state: self.state, headers, user, base_url, openapi: &DOCUMENT });
         Ok(ROUTER.clone().oneshot(Request::from_parts(parts, body)).await.into_response())

@@ -6,14 +6,20 @@ use std::time::Duration;
 use axum::http::HeaderMap;
 use proto::client::Transport;
 use proto::reason;
+use proto::server::Quota;
+use proto::server::calls::Call;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tonic::Status;
 use trust::PeerInfo;
 
 use crate::problem::Problem;
 use crate::sse;
 
 /// Most concurrent long-lived requests: event streams, output, files, and waits for the end of a job.
-const MAX_STREAMS: usize = 1_000;
+const MAX_STREAMS: usize = 4_000;
+const MAX_STREAMS_PER_USER: usize = 1_000;
+
+pub(crate) type StreamPermit = (OwnedSemaphorePermit, OwnedSemaphorePermit);
 
 /// What the HTTP API asks its replica.
 pub trait Host: Send + Sync + 'static {
@@ -30,24 +36,39 @@ pub trait Host: Send + Sync + 'static {
 
     /// The proven name of a caller; `None` in an open cluster, and for strangers.
     fn name_of(&self, met: Option<&PeerInfo>, headers: &HeaderMap) -> Option<String>;
+
+    /// Counts a request against its caller's limits; `None` if there are none.
+    fn admit(&self, _peer: Option<&PeerInfo>, _headers: &HeaderMap) -> Result<Option<Call>, Status> {
+        Ok(None)
+    }
 }
 
 #[derive(Clone)]
 pub(crate) struct AppState {
     pub(crate) host: Arc<dyn Host>,
     streams: Arc<Semaphore>,
+    user_streams: Quota,
+    /// The authenticated user of the current request; empty if there is none.
+    pub(crate) user: String,
 }
 
 impl AppState {
     pub(crate) fn new(host: Arc<dyn Host>) -> Self {
-        Self { host, streams: Arc::new(Semaphore::new(MAX_STREAMS)) }
+        Self {
+            host,
+            streams: Arc::new(Semaphore::new(MAX_STREAMS)),
+            user_streams: Quota::new(MAX_STREAMS_PER_USER),
+            user: String::new(),
+        }
     }
 
     /// Counts a long-lived request until the permit is dropped.
-    pub(crate) fn stream_permit(&self) -> Result<OwnedSemaphorePermit, Problem> {
-        self.streams.clone().try_acquire_owned().map_err(|_| {
-            let what = "this replica has too many open streams and waiting requests: try another replica";
-            proto::error::retry_later(reason::BUSY, what, Duration::from_millis(sse::RETRY_MS)).into()
-        })
+    pub(crate) fn stream_permit(&self) -> Result<StreamPermit, Problem> {
+        self.user_streams.try_acquire(&self.user, 1).zip(self.streams.clone().try_acquire_owned().ok()).ok_or_else(
+            || {
+                let what = "this replica has too many open streams and waiting requests: try another replica";
+                proto::error::retry_later(reason::BUSY, what, Duration::from_millis(sse::RETRY_MS)).into()
+            },
+        )
     }
 }

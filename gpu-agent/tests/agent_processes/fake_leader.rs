@@ -288,6 +288,10 @@ impl Agents for Leader {
         Ok(Response::new(v1::FetchBodiesReply { bodies }))
     }
 
+    async fn check_grants(&self, _: Request<v1::CheckGrantsRequest>) -> Result<Response<v1::CheckGrantsReply>, Status> {
+        Err(Status::unimplemented("an open cluster has no grants"))
+    }
+
     async fn seek(&self, _: Request<v1::SeekRequest>) -> Result<Response<v1::SeekReply>, Status> {
         Ok(Response::new(v1::SeekReply { elsewhere: self.state().elsewhere, later: false }))
     }

@@ -48,7 +48,11 @@ impl Client {
         request: &Q,
     ) -> Result<Streaming<R>, Error> {
         let (rpc, request) = (method.rpc, Bytes::from(request.encode_to_vec()));
-        let attempt = move |transport| {
+        let attempt = move |mut transport: Transport| {
+            // Unread chunks would use up the flow-control window of the connection that renews the agent's leases.
+            if rpc == Rpc::UploadsDownload {
+                transport.channel = transport.channel.separate();
+            }
             let (request, path) = (Request::new(request.clone()), PathAndQuery::from_static(rpc.path()));
             async move { grpc(transport).server_streaming(request, path, PreEncoded(decoder())).await }.boxed()
         };
@@ -104,6 +108,7 @@ calls! {
     Leader unary level(v1::LevelRequest) -> v1::LevelReply = ClusterLevel;
     Leader unary confirm_dead(v1::ConfirmDeadRequest) -> v1::ConfirmDeadReply = ClusterConfirmDead;
     Leader unary extend_leases(v1::ExtendLeasesRequest) -> v1::ExtendLeasesReply = ClusterExtendLeases;
+    Leader unary test_fencing(v1::TestFencingRequest) -> v1::TestFencingReply = ClusterTestFencing;
     Leader unary set_node_admin(v1::SetNodeAdminRequest) -> v1::SetNodeAdminReply = ClusterSetNodeAdmin;
     Leader unary set_gpu_admin(v1::SetGpuAdminRequest) -> v1::SetGpuAdminReply = ClusterSetGpuAdmin;
     Leader unary set_tenant(v1::SetTenantRequest) -> v1::SetTenantReply = TenantsSetTenant;
@@ -143,6 +148,7 @@ calls! {
     AnyReplica unary renew(v1::RenewRequest) -> v1::RenewReply = InvitationsRenew;
     Leader unary fetch_bodies(v1::FetchBodiesRequest) -> v1::FetchBodiesReply = AgentsFetchBodies;
     Leader unary seek(v1::SeekRequest) -> v1::SeekReply = AgentsSeek;
+    Leader unary check_grants(v1::CheckGrantsRequest) -> v1::CheckGrantsReply = AgentsCheckGrants;
     Leader unary list_clusters(v1::ListClustersRequest) -> v1::ListClustersReply = ClustersListClusters;
     Leader unary set_cluster(v1::SetClusterRequest) -> v1::ClusterReply = ClustersSetCluster;
     Leader unary invite_cluster(v1::InviteClusterRequest) -> v1::InviteClusterReply = ClustersInviteCluster;

@@ -1,5 +1,7 @@
 //! Hides the message types of unary RPCs from tonic's server, which would otherwise be compiled once for each RPC.
 
+use std::any::TypeId;
+
 use futures::future::BoxFuture;
 use prost::Message;
 use prost::bytes::Bytes;
@@ -7,7 +9,7 @@ use tonic::codec::{BufferSettings, EncodeBuf, Encoder};
 use tonic::server::UnaryService;
 use tonic::{Request, Response, Status};
 
-use super::Raw;
+use super::{Raw, job_lists};
 
 /// The object-safe part of [`Message`] that a response needs.
 pub trait Encode: Send {
@@ -54,17 +56,20 @@ impl Encoder for Codec {
 type ResponseFuture = BoxFuture<'static, Result<Response<Box<dyn Encode>>, Status>>;
 
 /// Decodes a request and passes it to a typed handler.
-pub struct Handler(Box<dyn FnMut(Request<Bytes>) -> Result<ResponseFuture, prost::DecodeError> + Send>);
+pub struct Handler(Box<dyn FnMut(Request<Bytes>) -> Result<ResponseFuture, Status> + Send>);
 
 impl Handler {
     pub fn new<M, S>(mut handler: S) -> Self
     where
-        M: Message + Default,
+        M: Message + Default + 'static,
         S: UnaryService<M, Response: Message + 'static, Future: Send + 'static> + Send + 'static,
     {
         Self(Box::new(move |request| {
             let (metadata, extensions, bytes) = request.into_parts();
-            let response = handler.call(Request::from_parts(metadata, extensions, M::decode(bytes)?));
+            job_lists::check(TypeId::of::<M>(), &bytes)?;
+            // The same status as from tonic's own decoder.
+            let message = M::decode(bytes).map_err(|error| Status::internal(error.to_string()))?;
+            let response = handler.call(Request::from_parts(metadata, extensions, message));
             Ok(Box::pin(async { Ok(response.await?.map(|message| Box::new(message) as Box<dyn Encode>)) }))
         }))
     }
@@ -75,7 +80,6 @@ impl UnaryService<Bytes> for Handler {
     type Future = ResponseFuture;
 
     fn call(&mut self, request: Request<Bytes>) -> ResponseFuture {
-        // The same status as from tonic's own decoder.
-        self.0(request).unwrap_or_else(|error| Box::pin(std::future::ready(Err(Status::internal(error.to_string())))))
+        self.0(request).unwrap_or_else(|status| Box::pin(std::future::ready(Err(status))))
     }
 }

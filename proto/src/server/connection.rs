@@ -10,7 +10,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Sleep;
 use tonic::transport::server::Connected;
 use trust::socket_owner::Owner;
-use trust::{Accepted, PeerInfo};
+use trust::{Accepted, PeerInfo, Via};
 
 /// The length of the HTTP/2 preface, for which hyper waits without a timeout. After it, keep-alive pings or the header
 /// timeout of HTTP/1 apply.
@@ -23,6 +23,8 @@ pub struct Connection {
     missing: usize,
     deadline: Pin<Box<Sleep>>,
     _permit: OwnedSemaphorePermit,
+    /// Its share of the limits on users' connections.
+    pub(super) user_permits: Vec<OwnedSemaphorePermit>,
 }
 
 /// The request extension that [`admit`](super::admit) reads.
@@ -46,7 +48,13 @@ impl Connection {
             missing: PREFACE_BYTES,
             deadline: Box::pin(tokio::time::sleep(timeout)),
             _permit: permit,
+            user_permits: Vec::new(),
         }
+    }
+
+    /// Whether the client presented the certificate of a replica or an agent.
+    pub fn is_machine(&self) -> bool {
+        matches!(self.stream.connect_info().via, Via::Tls(Some(_)))
     }
 }
 

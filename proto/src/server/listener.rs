@@ -14,8 +14,12 @@ use tokio_stream::wrappers::TcpListenerStream;
 use trust::socket_owner::{self, Owner};
 use trust::{Accepted, AllowedAccounts, Tls};
 
-use super::Connection;
+use super::{Connection, Quota};
 
+/// Of one remote host or local account in a secure cluster, and at most half of a port's. Machines are exempt.
+const MAX_CONNECTIONS_PER_SOURCE: usize = 16_384;
+/// Account lookups take a blocking thread.
+const MAX_LOOKUPS_PER_SOURCE: usize = 8;
 /// For each of the account lookup, the TLS handshake and the HTTP/2 preface.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same while more than half of the connections are taken.
@@ -63,7 +67,7 @@ pub fn incoming(
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let most = usize::try_from(port.connections(files)).unwrap_or(usize::MAX).clamp(1, Semaphore::MAX_PERMITS);
     let (permits, mut logged) = (Arc::new(Semaphore::new(most)), None);
-    let acceptor = Arc::new(Acceptor { tls, allowed });
+    let acceptor = Arc::new(Acceptor::new(tls, allowed, most));
     let handshakes = TcpListenerStream::new(listener).filter_map(back_off).filter_map(move |stream| {
         let timeout = if permits.available_permits() < most / 2 { CROWDED_TIMEOUT } else { HANDSHAKE_TIMEOUT };
         let permit = permits.clone().try_acquire_owned().inspect_err(|_| log_refusal(&mut logged, &stream, most));
@@ -83,9 +87,19 @@ async fn back_off(accepted: io::Result<TcpStream>) -> Option<TcpStream> {
 struct Acceptor {
     tls: Option<Tls>,
     allowed: AllowedAccounts,
+    per_source: Quota,
+    /// Leaves a quarter of the connections to machines.
+    all_users: Arc<Semaphore>,
+    lookups: Quota,
 }
 
 impl Acceptor {
+    fn new(tls: Option<Tls>, allowed: AllowedAccounts, connections: usize) -> Self {
+        let per_source = Quota::new(connections.div_ceil(2).min(MAX_CONNECTIONS_PER_SOURCE));
+        let all_users = Arc::new(Semaphore::new(connections - connections / 4));
+        Self { tls, allowed, per_source, all_users, lookups: Quota::new(MAX_LOOKUPS_PER_SOURCE) }
+    }
+
     /// Finds out which account or machine calls. `None`: the connection ended, or showed another cluster's certificate.
     async fn handshake(
         self: Arc<Self>,
@@ -103,12 +117,30 @@ impl Acceptor {
         let Some(tls) = &self.tls else {
             return Some(Connection::new(Accepted::plain(stream), denied, timeout, permit));
         };
+        let from = stream.peer_addr().ok()?;
+        let source = match owner {
+            Owner::Uid(uid) => uid.to_string(),
+            Owner::Closed | Owner::Unknown => from.ip().to_canonical().to_string(),
+        };
+        let Some(share) = self.per_source.try_acquire(&source, 1) else {
+            tracing::debug!(source, "refused a connection: its host or account has too many");
+            return None;
+        };
+        let is_crowded = share.semaphore().available_permits() < self.per_source.limit() / 2;
+        let timeout = if is_crowded { CROWDED_TIMEOUT } else { timeout };
+        let lookup = async {
+            let _turn = self.lookups.of(&source).acquire_owned().await;
+            owner.account().await
+        };
         // A directory service on another machine may not respond.
-        let account = tokio::time::timeout(timeout, owner.account()).await.unwrap_or_default();
-        let from = stream.peer_addr();
+        let account = tokio::time::timeout(timeout, lookup).await.unwrap_or_default();
         let accepted = tokio::time::timeout(timeout, tls.accept(stream)).await.unwrap_or_else(|late| Err(late.into()));
         let stream = accepted.inspect_err(|error| tracing::debug!(%error, ?from, "a handshake failed")).ok()?;
-        Some(Connection::new(stream.opened_by(account), denied, timeout, permit))
+        let mut connection = Connection::new(stream.opened_by(account), denied, timeout, permit);
+        if !connection.is_machine() {
+            connection.user_permits.extend([share, self.all_users.clone().try_acquire_owned().ok()?]);
+        }
+        Some(connection)
     }
 }
 
@@ -152,6 +184,23 @@ mod tests {
             let opened = std::net::TcpStream::connect_timeout(&listener.local_addr().unwrap(), HANDSHAKE_TIMEOUT);
             assert!(opened.is_ok(), "connection {number}: {opened:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn one_source_gets_half_of_the_connections() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let tls = Tls::for_client(trust::Authority::generate().unwrap().ca()).unwrap();
+        let acceptor = Arc::new(Acceptor::new(Some(tls), AllowedAccounts::All, 2));
+        let connect = async || {
+            let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            client.write_all(b"P").await.unwrap();
+            let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
+            acceptor.clone().handshake(listener.accept().await.unwrap().0, HANDSHAKE_TIMEOUT, permit).await
+        };
+        let first = connect().await.unwrap();
+        assert!(connect().await.is_none());
+        drop(first);
+        assert!(connect().await.is_some());
     }
 
     #[tokio::test]

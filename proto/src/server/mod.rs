@@ -2,8 +2,10 @@
 //!
 //! A server is a [`builder`] that serves [`incoming`] and calls [`admit`] first for each request.
 
+pub mod calls;
 mod connection;
 mod listener;
+mod quota;
 
 use std::time::Duration;
 
@@ -16,6 +18,7 @@ use crate::{error, reason};
 
 pub use connection::{Connection, ConnectionInfo};
 pub use listener::{Port, incoming, listen};
+pub use quota::Quota;
 
 /// Concurrent streams of a connection. Clients of earlier releases put all their calls on one.
 pub const MAX_STREAMS: u32 = 4_096;

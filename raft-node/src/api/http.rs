@@ -2,6 +2,8 @@
 
 use proto::Client;
 use proto::client::{Identity, Transport};
+use proto::server::calls::{Call, Protocol};
+use tonic::Status;
 use tonic::codegen::http::HeaderMap;
 use trust::PeerInfo;
 
@@ -36,6 +38,10 @@ impl web::Host for Api {
         // Another cluster's agent may have taken the address, and has attempts with the same tokens.
         let identity = Identity::new(&self.cluster, "").ok()?.trusting(self.replica.tls());
         Client::new(Vec::new(), identity).transport_to_agent(address).ok()
+    }
+
+    fn admit(&self, peer: Option<&PeerInfo>, headers: &HeaderMap) -> Result<Option<Call>, Status> {
+        self.admit_call(peer, headers, Protocol::Http)
     }
 
     fn name_of(&self, met: Option<&PeerInfo>, headers: &HeaderMap) -> Option<String> {

@@ -254,8 +254,8 @@ impl v1::jobs_server::Jobs for Api {
         self.check_reader(reader, id).await?;
         self.note_reader(reader, id).await?;
         let (out, stream) = mpsc::channel(WATCH_BUFFER);
-        tokio::spawn(watch(self.clone(), person.clone(), request.output, first, applied, out));
-        Ok(Response::new(self.while_known(person, ReceiverStream::new(stream))))
+        tokio::spawn(watch(self.clone(), person, request.output, first, applied, out));
+        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 
     async fn permit_steps(

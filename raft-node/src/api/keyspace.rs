@@ -5,6 +5,7 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use planted::{Bug, planted};
 use proto::{error, reason, v1};
 use statemachine::keyspace::{self, Keyspace};
@@ -25,7 +26,11 @@ const MAX_KEYS_ONLY_PAGE_SIZE: usize = 10_000;
 /// Bytes of a page's keys and values: well below the message limit.
 const MAX_PAGE_BYTES: usize = 2 << 20;
 /// Messages that may wait for a slow watcher; the events themselves stay in the event ring.
-const WATCH_BUFFER: usize = 16;
+const WATCH_BUFFER: usize = 4;
+/// Messages that are built at a time, however far behind a watcher is.
+pub(super) const MAX_WATCH_BATCH: usize = 16;
+/// Reads of keys that one user runs at a time; others wait. Each takes a thread and builds a whole response.
+pub(super) const MAX_SCANS_PER_USER: usize = 4;
 /// How often a watcher whose keys do not change learns the newest revision that it has covered.
 pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -56,8 +61,8 @@ impl v1::keyspace_server::Keyspace for Api {
         };
         check_floor(&state, Revision(seen))?;
         let (out, stream) = mpsc::channel(WATCH_BUFFER);
-        tokio::spawn(watch(self.clone(), person.clone(), request, Revision(seen), out));
-        Ok(Response::new(self.while_known(person, ReceiverStream::new(stream))))
+        tokio::spawn(watch(self.clone(), person, request, Revision(seen), out));
+        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 }
 
@@ -68,10 +73,17 @@ impl Api {
         T: Send + 'static,
         R: Fn(&Keyspace<'_>) -> T + Clone + Send + 'static,
     {
+        let turn = OptionFuture::from(person.map(|person| self.scans.of(&person.name).acquire_owned())).await;
+        let turn = Arc::new(turn);
         let found = self.read_with_repair(|| {
+            let turn = turn.clone();
             let (image, state, person, read) = (self.image(), state.clone(), person.cloned(), read.clone());
             // On a blocking thread: thousands of keys, or history from disk, would stall the other calls of this one.
-            let found = tokio::task::spawn_blocking(move || with_history(&state, &image, person.as_ref(), read));
+            let found = tokio::task::spawn_blocking(move || {
+                // The read outlives a cancelled call.
+                let _turn = turn;
+                with_history(&state, &image, person.as_ref(), read)
+            });
             async { found.await.map_err(|error| Status::internal(format!("the read failed: {error}")))? }
         });
         found.await
@@ -174,14 +186,18 @@ async fn watch(
                 return;
             }
         };
+        let is_partial = replies.len() >= MAX_WATCH_BATCH;
+        seen = replies.last().filter(|_| is_partial).map_or(state.meta.rev, |last| Revision(last.revision));
+        drop(state);
         for reply in replies {
             told = Revision(reply.revision);
             if out.send(Ok(reply)).await.is_err() {
                 return;
             }
         }
-        seen = state.meta.rev;
-        drop(state);
+        if is_partial {
+            continue;
+        }
         tokio::select! {
             changed = applied.changed() => if changed.is_err() { return },
             () = out.closed() => return,
@@ -199,7 +215,7 @@ async fn watch(
     }
 }
 
-/// The changes of the watched keys after `seen`, one message for each revision.
+/// The changes of the watched keys after `seen`, one message for each of up to [`MAX_WATCH_BATCH`] revisions.
 fn changes(
     image: &Result<Arc<StateImage>, Status>,
     state: &State,
@@ -212,6 +228,9 @@ fn changes(
     with_history(state, image, reader, |keyspace| {
         let mut replies: Vec<v1::WatchReply> = Vec::new();
         for event in events {
+            if replies.len() >= MAX_WATCH_BATCH && replies.last().is_some_and(|last| last.revision < event.rev.0) {
+                break;
+            }
             for (key, value) in keyspace.project(event).into_iter().filter(|(key, _)| wanted(key)) {
                 let deleted = value.is_none();
                 let value = value.filter(|_| !request.keys_only).map(keyspace::text).unwrap_or_default();

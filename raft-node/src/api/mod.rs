@@ -23,6 +23,8 @@ mod uploads;
 
 use std::sync::Arc;
 
+use proto::server::Quota;
+use proto::server::calls::Calls;
 use proto::{Secret, error, v1};
 use scheduling::topology::bandwidth::BandwidthCache;
 use statemachine::command::Command;
@@ -67,6 +69,9 @@ pub struct Api {
     hopeless: feasibility::FeasibilityCache,
     figures: metrics::MetricsState,
     links: federation::PartnerLinks,
+    calls: Arc<Calls>,
+    scans: Quota,
+    watches: Quota,
     /// Locked while a whole state is verified: this takes a core for seconds, and any client may ask for it.
     judging: Arc<Mutex<()>>,
 }
@@ -93,6 +98,9 @@ impl Api {
             hopeless,
             figures,
             links: Default::default(),
+            calls: server::admission::open_calls(),
+            scans: Quota::new(keyspace::MAX_SCANS_PER_USER),
+            watches: Quota::new(etcd::watches::MAX_WATCHES_PER_USER),
             judging,
         }
     }

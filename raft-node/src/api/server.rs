@@ -1,5 +1,8 @@
 //! The server for clients and agents: one listener for all gRPC services and for HTTP, with message limits.
+//!
+//! A secure cluster serves users' connections on a runtime of their own, apart from agents and the leader's tasks.
 
+pub(super) mod admission;
 mod health_reflection;
 mod leader_proxy;
 pub mod quorum_monitor;
@@ -10,7 +13,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::TryStreamExt;
+use futures::StreamExt;
 use proto::etcdserverpb::auth_server::AuthServer;
 use proto::etcdserverpb::cluster_server;
 use proto::etcdserverpb::kv_server::KvServer;
@@ -38,7 +41,10 @@ use proto::v1::reservations_server::ReservationsServer;
 use proto::v1::tenants_server::TenantsServer;
 use proto::v1::uploads_server::UploadsServer;
 use tokio::net::TcpListener;
-use tokio::sync::oneshot;
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::service::Routes;
 use tower::ServiceBuilder;
 use web::{Host, Http};
@@ -47,7 +53,9 @@ use super::Api;
 use super::audit::denied_calls::DenialCounter;
 use super::etcd::with_bearer;
 use crate::auth::layer::AuthLayer;
+use crate::runtime::RuntimeGuard;
 use crate::server::Access;
+use admission::Admission;
 use health_reflection::StandardServices;
 use leader_proxy::LeaderProxy;
 use write_batching::BatchingConnection;
@@ -61,7 +69,7 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 pub struct ServerHandle {
     pub addr: SocketAddr,
     stop: Option<oneshot::Sender<()>>,
-    task: tokio::task::JoinHandle<Result<(), tonic::transport::Error>>,
+    task: tokio::task::JoinHandle<()>,
 }
 
 impl ServerHandle {
@@ -81,8 +89,12 @@ pub fn serve(listener: TcpListener, api: Api, Access { accounts, site }: Access)
     let addr = listener.local_addr()?;
     let (stop, stopped) = oneshot::channel::<()>();
     let tls = api.replica.tls().map(|tls| tls.with_site(site.certificate.clone()));
-    let incoming =
-        server::incoming(listener, Port::Api, tls, accounts.unwrap_or_default()).map_ok(BatchingConnection::new);
+    let mut incoming = server::incoming(listener, Port::Api, tls, accounts.unwrap_or_default());
+    let runtime = api.replica.is_secure().then(RuntimeGuard::for_users).transpose()?;
+    let user_runtime = runtime.as_ref().map_or_else(Handle::current, |runtime| runtime.handle().clone());
+    if runtime.is_some() {
+        user_runtime.spawn(api.clone().abort_revoked_calls());
+    }
     let (roll, trend, partners) = (api.roll.clone(), api.clone().note_trend(), api.clone().send_summaries());
     let loans = api.clone().run_lending();
     let auth = AuthLayer::of_clients(&api.cluster, &api.join_token, api.replica.applied());
@@ -91,8 +103,9 @@ pub fn serve(listener: TcpListener, api: Api, Access { accounts, site }: Access)
     let host: Arc<dyn Host> = shared.clone();
     let layers = ServiceBuilder::new()
         .layer_fn(move |inner| Http::new(inner, host.clone(), site.clone()))
-        .layer_fn(|inner| StandardServices::new(inner, shared.clone()))
         .map_request(with_bearer)
+        .layer_fn(|inner| Admission { inner, api: shared.clone(), user_runtime: user_runtime.clone() })
+        .layer_fn(|inner| StandardServices::new(inner, shared.clone()))
         .layer_fn(|inner| LeaderProxy::new(inner, shared.clone()))
         .map_response(move |answer| roll.name_in(answer))
         .layer_fn(|inner| DenialCounter::new(inner, shared.clone()))
@@ -124,14 +137,32 @@ pub fn serve(listener: TcpListener, api: Api, Access { accounts, site }: Access)
         .add_service(AuthServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(AgentsServer::new(api).max_decoding_message_size(MAX_REQUEST))
         .prepare();
-    let server = server::builder(KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL).accept_http1(true);
-    let task = tokio::spawn(server.serve_with_incoming_shutdown(layers.service(routes), incoming, async {
+    let (service, mut servers) = (layers.service(routes), JoinSet::new());
+    let [machines, users] = [&Handle::current(), &user_runtime].map(|runtime| {
+        let (sender, connections) = mpsc::unbounded_channel();
+        let connections = UnboundedReceiverStream::new(connections).map(Ok::<_, std::io::Error>);
+        let server = server::builder(KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL).accept_http1(true);
+        // It shuts down gracefully once the sender is dropped.
+        let serving = server.serve_with_incoming_shutdown(service.clone(), connections, std::future::pending::<()>());
+        servers.spawn_on(serving, runtime);
+        sender
+    });
+    let accept = async move {
+        while let Some(Ok(connection)) = incoming.next().await {
+            let server = if connection.is_machine() { &machines } else { &users };
+            let _ = server.send(BatchingConnection::new(connection));
+        }
+    };
+    let task = tokio::spawn(async move {
         tokio::select! {
+            () = accept => {}
             _ = stopped => {}
             () = trend => {}
             () = partners => {}
             () = loans => {}
         }
-    }));
+        while servers.join_next().await.is_some() {}
+        drop(runtime);
+    });
     Ok(ServerHandle { addr, stop: Some(stop), task })
 }

@@ -21,19 +21,6 @@ pub struct Person {
 }
 
 impl Person {
-    /// Whether the proof still holds, and the person still has a role.
-    pub(crate) fn is_known(&self, state: &State, now_ms: u64) -> bool {
-        let holds = match &self.by {
-            AuthMethod::Account | AuthMethod::Key => true,
-            AuthMethod::Job(_, attempt) => state.leases.contains(attempt),
-            // By the secret, since a new token can take the name of a revoked one.
-            AuthMethod::Login(_, secret) | AuthMethod::Token(_, secret) => {
-                state.token_of(secret).is_some_and(|(_, token)| token.ends_ms > now_ms)
-            }
-        };
-        holds && state.role_of(&self.name) > Role::None
-    }
-
     pub(crate) fn reader(&self) -> Reader<'_> {
         Reader { name: &self.name, role: self.role }
     }

@@ -2,6 +2,7 @@
 
 pub mod authenticate;
 pub(crate) mod ca_key;
+pub(crate) mod grants;
 pub(crate) mod key_rotation;
 pub(crate) mod layer;
 pub(crate) mod node_certificates;

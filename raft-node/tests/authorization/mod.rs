@@ -216,7 +216,7 @@ async fn a_stream_ends_when_a_new_token_takes_the_name_of_its_own() {
     let _connection = caller.api;
     run(&site.running, Command::RevokeToken { name: "alice-admin".into() }).await;
     site.add_token("alice", Role::Admin).await;
-    let end = async { while updates.message().await.unwrap().is_some() {} };
+    let end = async { while let Ok(Some(_)) = updates.message().await {} };
     tokio::time::timeout(TIMEOUT, end).await.expect("the stream ends");
     site.running.stop().await;
 }

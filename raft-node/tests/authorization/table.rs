@@ -56,7 +56,7 @@ pub fn of_rpc(rpc: Rpc) -> Access {
         | ClusterSetGpuAdmin | TenantsSetTenant | TenantsRemoveTenant | TenantsSetPriority | TenantsRemovePriority
         | TenantsSetPolicy | TenantsSetLicense | TenantsSetPartition | ReservationsCreateReservation
         | ReservationsDeleteReservation | AuditMarkState | AuditVerifyState
-        | ClusterExtendLeases | AuditListRecords => Access::AtLeast(Operator),
+        | ClusterExtendLeases | ClusterTestFencing | AuditListRecords => Access::AtLeast(Operator),
 
         // Below that, only a local account manages its own tokens.
         PeopleCreateToken | PeopleRevokeToken
@@ -64,7 +64,7 @@ pub fn of_rpc(rpc: Rpc) -> Access {
         | ClustersSetCluster | ClustersInviteCluster | ClustersJoinCluster | ClustersLeaveCluster | ClustersHostCluster
         | ClustersWriteOffCluster | UploadsExport => Access::AtLeast(Admin),
 
-        AgentsRegister | AgentsSession | AgentsFetchBodies | UploadsDownload => Access::Agents,
+        AgentsRegister | AgentsSession | AgentsFetchBodies | AgentsCheckGrants | UploadsDownload => Access::Agents,
         AgentsReport | AgentsReportHealth | AgentsReportHistory | AgentsSeek => Access::OwnAgent,
         ClusterAddReplica | AuditNote => Access::Replicas,
 

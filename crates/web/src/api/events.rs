@@ -9,7 +9,6 @@ use futures::{Stream, StreamExt, stream};
 use proto::v1;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use tokio::sync::OwnedSemaphorePermit;
 use tonic::Streaming;
 
 use super::job_ids;
@@ -18,6 +17,7 @@ use super::params::JOB_IDS_PATTERN;
 use crate::extract::{Context, Params};
 use crate::problem::Problem;
 use crate::rpc::{RpcClient, call};
+use crate::state::StreamPermit;
 use crate::{response, sse};
 
 #[derive(Default, Deserialize, JsonSchema)]
@@ -84,7 +84,7 @@ fn messages(
     first: String,
     changes: Streaming<v1::WatchReply>,
     jobs: Option<Vec<v1::IdRange>>,
-    permit: OwnedSemaphorePermit,
+    permit: StreamPermit,
 ) -> impl Stream<Item = Result<Bytes, Problem>> {
     let later = stream::unfold((changes, jobs, permit), |(mut changes, jobs, permit)| async move {
         let text = next(&mut changes, jobs.as_deref()).await?;

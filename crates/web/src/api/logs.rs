@@ -14,7 +14,6 @@ use proto::v1;
 use proto::v1::agent_logs_client::AgentLogsClient;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use tokio::sync::OwnedSemaphorePermit;
 use tonic::Streaming;
 
 use super::agent::{self, ATTEMPT_HEADER, RETRY_DELAY, RankAgent};
@@ -23,6 +22,7 @@ use crate::extract::{Context, Params};
 use crate::problem::Problem;
 use crate::rpc::RpcClient;
 use crate::state::Host;
+use crate::state::StreamPermit;
 use crate::{response, sse};
 
 /// The header that tells where in the output an answer begins.
@@ -35,6 +35,10 @@ pub(super) struct LogParams {
     id: u64,
     /// The rank. Defaults to 0.
     rank: u32,
+    /// Only this srun task, which must have run on the rank's node.
+    task: Option<u32>,
+    /// The task's step. Defaults to 0.
+    step: u32,
     /// Defaults to the latest attempt.
     #[schemars(range(min = 1))]
     attempt: Option<u32>,
@@ -73,7 +77,7 @@ struct LogReader {
     tail_bytes: u64,
     open: Option<(RankAgent, Streaming<v1::LogChunk>)>,
     is_done: bool,
-    _permit: OwnedSemaphorePermit,
+    _permit: StreamPermit,
 }
 
 pub(super) async fn read(cx: Context, Params(params): Params<LogParams>) -> Result<Response, Problem> {
@@ -202,6 +206,7 @@ impl LogReader {
         let request = v1::ReadLogRequest {
             token: source.token,
             rank: self.params.rank,
+            task: self.params.task.map(|task| v1::StepTaskId { step: self.params.step, task }),
             offset: self.offset,
             follow: self.params.follow && source.is_live,
             tail_bytes: self.tail_bytes,

@@ -59,7 +59,8 @@ pub(super) async fn put(
             match tokio::time::timeout(READ_TIMEOUT, frames.next()).await {
                 Ok(Some(Ok(frame))) => buffer.extend_from_slice(&frame),
                 Ok(None) => break,
-                _ => return Err(Problem::bad_request("the request body is incomplete".to_owned())),
+                Ok(Some(Err(error))) => return Err(crate::validation::unreadable_body(error.into())),
+                Err(_) => return Err(Problem::bad_request("the request body is incomplete".to_owned())),
             }
         }
         request.offset += request.data.len() as u64;

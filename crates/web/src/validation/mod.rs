@@ -14,6 +14,7 @@ use http_body_util::{BodyExt, LengthLimitError, Limited};
 use percent_encoding::percent_decode_str;
 use proto::reason;
 use serde_json::{Map, Value};
+use tonic::{Code, Status};
 
 use crate::extract::{RawBody, RawParams};
 use crate::problem::Problem;
@@ -148,7 +149,7 @@ async fn body(rules: &Rules, headers: &HeaderMap, body: Body) -> Result<Option<R
     })?;
     let read = read.map_err(|error| match error.is::<LengthLimitError>() {
         true => too_large(&format!("more than {MAX_BODY_BYTES} bytes")),
-        false => Problem::bad_request(format!("the body was interrupted: {error}")),
+        false => unreadable_body(error),
     })?;
     let bytes = read.to_bytes();
     let (mut value, text) = parsed(&bytes).map_err(|what| Problem::invalid_field("body", what))?;
@@ -159,6 +160,17 @@ async fn body(rules: &Rules, headers: &HeaderMap, body: Body) -> Result<Option<R
         Ok(Some(RawBody { json: value, text: text.to_owned() }))
     } else {
         Err(Problem::invalid_fields(errors))
+    }
+}
+
+/// The caller's limits fail a body with a status of their own.
+pub(crate) fn unreadable_body(error: axum::BoxError) -> Problem {
+    let status = Status::from_error(error);
+    let detail = format!("the body was interrupted: {}", status.message());
+    match status.code() {
+        Code::ResourceExhausted | Code::Unauthenticated => status.into(),
+        Code::DeadlineExceeded => Problem::new(StatusCode::REQUEST_TIMEOUT, reason::INVALID_ARGUMENT, detail),
+        _ => Problem::bad_request(detail),
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, mpsc as blocking};
 
 use nix::unistd::geteuid;
 use proto::client::{Client, Identity as Caller};
+use proto::server::Quota;
 use proto::{hex, names, v1};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -657,7 +658,8 @@ async fn serve_logs(
     };
     let time = ClusterTime::default();
     let readers = Authorizer { tls, time: time.clone() };
-    let logs = NodeService { attempts, cluster: Box::new(cluster), identity, readers, needs, meter, activity };
+    let pollers = Quota::new(logs::MAX_POLLERS);
+    let logs = NodeService { attempts, cluster: Box::new(cluster), identity, readers, needs, meter, pollers, activity };
     let server = logs::serve(logs, listener, options.allowed_accounts.clone()).map_err(Error::io("threads"))?;
     Ok((address, time, server))
 }

@@ -15,7 +15,7 @@ use trust::{PeerInfo, Tls};
 use crate::clock::boot_ms;
 
 /// The account that can read all files here anyway.
-const ROOT: &str = "root";
+pub(super) const ROOT: &str = "root";
 
 /// The cluster's time according to the leader, since the local clock may be wrong. Clones share it.
 #[derive(Clone, Debug, Default)]
@@ -114,7 +114,7 @@ mod tests {
     #[test]
     fn a_secure_cluster_asks_for_a_permit_or_the_users_own_account() {
         let authority = Authority::generate().unwrap();
-        let terms = v1::PermitTerms { tokens: vec![7], given_unix_ms: NOW, steps: false };
+        let terms = v1::PermitTerms { tokens: vec![7], given_unix_ms: NOW, ..Default::default() };
         let permit = v1::Permit::sign(&terms, &authority.issue(Role::Replica).unwrap()).unwrap();
         let tls = Tls::for_client(authority.ca()).unwrap();
         let readers = Authorizer { tls: Some(tls.clone()), time: ClusterTime::default() };

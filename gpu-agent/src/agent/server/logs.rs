@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::{Stream, TryFutureExt};
-use proto::server::{self, Port};
+use proto::server::{self, Port, Quota};
 use proto::v1::agent_files_server::AgentFilesServer;
 use proto::v1::agent_logs_server::{AgentLogs, AgentLogsServer};
 use proto::v1::agent_steps_server::AgentStepsServer;
@@ -23,7 +23,7 @@ use proto::v1::{
 use proto::{error, reason};
 use rustix::fs::{OFlags, SeekFrom, seek};
 use tokio::net::TcpListener;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::block_in_place;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
@@ -54,6 +54,8 @@ const MIN_HOLE_BYTES: u64 = 16 << 10;
 const MAX_BUFFERED_CHUNKS: usize = 1;
 /// Time between two checks of a followed log.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Idle followers of one attempt that poll in each interval. More take turns, which bounds their CPU time.
+pub const MAX_POLLERS: usize = 64;
 /// How long to wait for a rank's directory: the leader reports RUNNING at the same moment, so a reader may come first.
 const RANK_DIR_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a silent reader's connection is probed, and how long the reader has to answer.
@@ -67,6 +69,8 @@ pub struct NodeService {
     pub readers: Authorizer,
     pub needs: Preflight,
     pub meter: UsageMeter,
+    /// [`MAX_POLLERS`] per attempt.
+    pub pollers: Quota,
     pub activity: ActivityMonitor,
 }
 
@@ -180,12 +184,12 @@ impl AgentLogs for NodeService {
             let chunk = LogChunk { report: Some(report), ..Default::default() };
             return Ok(Response::new(Box::pin(tokio_stream::once(Ok(chunk)))));
         }
-        let skew = self.clock_skew();
+        let (skew, pollers) = (self.clock_skew(), self.pollers.of(&request.token.to_string()));
         // What is there now is sent whole. A follower goes on with another permit.
         let left = if request.follow { left } else { Duration::MAX };
         let (chunks, stream) = mpsc::channel(MAX_BUFFERED_CHUNKS);
         tokio::spawn(async move {
-            if let Ok(Err(error)) = tokio::time::timeout(left, send(&dir, &request, skew, &chunks)).await {
+            if let Ok(Err(error)) = tokio::time::timeout(left, send(&dir, &request, skew, &pollers, &chunks)).await {
                 let status = Status::internal(format!("{}: {error}", dir.display()));
                 let _ = chunks.send(Err(status)).await;
             }
@@ -268,6 +272,7 @@ async fn send(
     dir: &Path,
     request: &ReadLogRequest,
     skew: ClockSkew,
+    pollers: &Semaphore,
     chunks: &mpsc::Sender<Result<LogChunk, Status>>,
 ) -> io::Result<()> {
     let task = request.task.map(|id| task_dir(dir, id.step, id.task));
@@ -306,8 +311,12 @@ async fn send(
                 let _ = chunks.send(Ok(LogChunk { data, offset, end: ended, ..Default::default() })).await;
                 return Ok(());
             }
+            let next_poll = async {
+                let _turn = pollers.acquire().await;
+                tokio::time::sleep(POLL_INTERVAL).await;
+            };
             tokio::select! {
-                () = tokio::time::sleep(POLL_INTERVAL) => {}
+                () = next_poll => {}
                 () = chunks.closed() => return Ok(()),
             }
             continue;

@@ -1,10 +1,12 @@
 //! The agent's own gRPC server: job logs, standard input, artifacts, steps, forwarded ports and live resource usage.
 
+mod admission;
 mod artifacts;
 pub mod authorization;
 mod job_ports;
 pub mod live_usage;
 pub mod logs;
 mod rank_report;
+pub mod revocations;
 pub mod stdin;
 mod steps;

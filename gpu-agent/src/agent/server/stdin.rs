@@ -9,7 +9,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
-use super::steps::{pass, receive};
+use super::steps::{pass, receive, register};
 use crate::agent::data_dir::attempts::Attempts;
 use crate::ipc::record;
 use crate::shim::steps::socket;
@@ -48,8 +48,7 @@ pub async fn forward(
     pieces: Streaming<InputPiece>,
     wanted: mpsc::Sender<Result<InputWanted, Status>>,
 ) -> Result<(), Status> {
-    // SAFETY: the socket stays open and unchanged for as long as it is registered, since it is never taken out.
-    let shim = unsafe { AsyncFd::register(shim) }.map_err(io::Error::from)?;
+    let shim = register(shim)?;
     let InputPiece { token, gives_back, client_id, .. } = first;
     let can_resume = !client_id.is_empty();
     let handshake = async {

@@ -14,7 +14,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 use tokio::task::block_in_place;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 use trust::PeerInfo;
 
 use super::job_ports;
@@ -44,7 +44,13 @@ impl AgentSteps for NodeService {
         self.check_reader(target.token, target.permit.as_ref(), None)?;
         let socket = job_ports::connect(&self.attempts, target.token, target.port).await?;
         let (outgoing, chunks) = mpsc::channel(tunnel::MAX_BUFFERED_CHUNKS);
-        tokio::spawn(async move { tunnel::copy(socket, &mut incoming, outgoing).await });
+        tokio::spawn(async move {
+            // A write to a port that does not read must not outlast the call.
+            tokio::select! {
+                _ = tunnel::copy(socket, &mut incoming, outgoing.clone()) => {}
+                () = outgoing.closed() => {}
+            }
+        });
         Ok(Response::new(ReceiverStream::new(chunks).map(Ok).boxed()))
     }
 
@@ -65,17 +71,22 @@ impl AgentSteps for NodeService {
             return Err(error::refusal(reason::TOO_LARGE, what));
         }
         let step = block_in_place(|| self.reach(&call))?;
-        // SAFETY: the socket stays open and unchanged for as long as it is registered, since it is never taken out.
-        let step = unsafe { AsyncFd::register(step) }.map_err(io::Error::from)?;
+        let step = register(step)?;
         match pass(&step, &first).await {
             // A shim that has refused the step says why.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
             passed => passed?,
         }
+        let is_own_step = matches!(call.what, Some(What::Start(_)));
         let (told, stream) = mpsc::channel(MAX_BUFFERED_MESSAGES);
         tokio::spawn(async move {
             tokio::select! {
-                () = up(&step, said) => {}
+                result = up(&step, said) => {
+                    // After a revocation the step need not wait for its client to reconnect.
+                    if is_own_step && result.is_err_and(|status| status.code() == Code::PermissionDenied) {
+                        let _ = socket::try_send(step.get_ref(), &ToStep { ends: true, ..Default::default() });
+                    }
+                }
                 () = down(&step, &told) => {}
             }
         });
@@ -124,6 +135,11 @@ impl NodeService {
     }
 }
 
+pub(super) fn register(socket: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+    // SAFETY: the socket stays open and unchanged for as long as it is registered, since it is never taken out.
+    unsafe { AsyncFd::register(socket) }.map_err(io::Error::from)
+}
+
 pub(super) async fn pass(step: &AsyncFd<OwnedFd>, message: &impl Message) -> io::Result<()> {
     let tell = |step: &OwnedFd| -> io::Result<()> {
         if socket::try_send(step, message)? { Ok(()) } else { Err(io::ErrorKind::WouldBlock.into()) }
@@ -137,14 +153,15 @@ pub(super) async fn receive<T: Message + Default>(link: &AsyncFd<OwnedFd>) -> io
 }
 
 /// Until the caller is gone.
-async fn up(step: &AsyncFd<OwnedFd>, mut said: Streaming<ToStep>) {
-    while let Ok(Some(message)) = said.message().await {
+async fn up(step: &AsyncFd<OwnedFd>, mut said: Streaming<ToStep>) -> Result<(), Status> {
+    while let Some(message) = said.message().await? {
         // A packet without bytes would look like the end.
         if message.encoded_len() > 0 && pass(step, &message).await.is_err() {
             // What the step has said last is still on its way down.
             return std::future::pending().await;
         }
     }
+    Ok(())
 }
 
 /// Until the step is gone.

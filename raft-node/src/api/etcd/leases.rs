@@ -54,17 +54,17 @@ impl Lease for Api {
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let (person, mut asked) = requests::split_caller(request);
         let (out, stream) = mpsc::channel(BUFFER);
-        let (api, owner) = (self.clone(), person.clone());
+        let api = self.clone();
         tokio::spawn(async move {
             while let Ok(Some(LeaseKeepAliveRequest { id })) = asked.message().await {
-                let answer = api.keep_lease(owner.as_ref(), id).await;
+                let answer = api.keep_lease(person.as_ref(), id).await;
                 let is_last = answer.is_err();
                 if out.send(answer).await.is_err() || is_last {
                     return;
                 }
             }
         });
-        Ok(Response::new(self.while_known(person, ReceiverStream::new(stream))))
+        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 
     async fn lease_time_to_live(

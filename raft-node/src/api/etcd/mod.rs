@@ -4,7 +4,7 @@
 mod keys;
 mod leases;
 mod members;
-mod watches;
+pub(super) mod watches;
 
 use bytes::Bytes;
 use proto::etcdserverpb::ResponseHeader;

@@ -10,23 +10,25 @@ use proto::etcdserverpb::watch_request::RequestUnion;
 use proto::etcdserverpb::watch_server::Watch;
 use proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use proto::mvccpb::event::EventType;
-use proto::{mvccpb, v1};
+use proto::{Message, error, mvccpb, reason, v1};
 use statemachine::keyspace::{KeyChange, KeyRange};
 use statemachine::{Revision, State};
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, interval_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{shown, signed};
 use crate::api::jobs::history::HistoryReadError;
-use crate::api::keyspace::{PROGRESS_INTERVAL, with_history};
+use crate::api::keyspace::{MAX_WATCH_BATCH, PROGRESS_INTERVAL, with_history};
 use crate::api::security::users::ResponseStream;
 use crate::api::{Api, requests};
 use crate::auth::authenticate::Person;
 
 /// Messages that may wait for a slow client; the events themselves stay in the event ring.
-const BUFFER: usize = 16;
+const BUFFER: usize = 4;
+/// Over all of a user's streams. A watch counts once for each KiB of its request.
+pub(crate) const MAX_WATCHES_PER_USER: usize = 16_384;
 /// Stands for all watches of a stream.
 const ALL_WATCHES: i64 = -1;
 
@@ -37,14 +39,13 @@ impl Watch for Api {
     async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
         let (person, asked) = requests::split_caller(request);
         let (out, stream) = mpsc::channel(BUFFER);
-        let mut watcher =
-            Watcher { api: self.clone(), person: person.clone(), out: out.clone(), watches: BTreeMap::new(), next: 0 };
+        let mut watcher = Watcher { api: self.clone(), person, out: out.clone(), watches: BTreeMap::new(), next: 0 };
         tokio::spawn(async move {
             if let Err(status) = watcher.serve(asked).await {
                 let _ = out.send(Err(status)).await;
             }
         });
-        Ok(Response::new(self.while_known(person, ReceiverStream::new(stream))))
+        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 }
 
@@ -65,6 +66,7 @@ struct WatchState {
     request: WatchCreateRequest,
     /// It has told nothing since the last progress.
     is_quiet: bool,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl WatchState {
@@ -119,12 +121,19 @@ impl Watcher {
     }
 
     async fn begin(&mut self, request: WatchCreateRequest) -> Result<(), Status> {
+        let weight = request.encoded_len().div_ceil(1 << 10).max(1);
+        let limit = || error::refusal(reason::LIMIT, format!("a user can have {MAX_WATCHES_PER_USER} watches"));
+        let reserve = |person: &Person| self.api.watches.try_acquire(&person.name, weight).ok_or_else(limit);
+        let _permit = self.person.as_ref().map(reserve).transpose()?;
+        // A slice would keep the whole message in memory.
+        let [key, range_end] = [&request.key, &request.range_end].map(|bytes| Bytes::copy_from_slice(bytes));
+        let request = WatchCreateRequest { key, range_end, ..request };
         let newest = self.api.read(v1::ReadMode::Linearizable as i32).await?.meta.rev;
         let from = u64::try_from(request.start_revision).ok().and_then(|from| from.checked_sub(1));
         // Without a key it is the first possible one.
         let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key.clone() };
         let span = KeyRange { key, end: request.range_end.clone() };
-        let watched = WatchState { span, seen: from.map_or(newest, Revision), request, is_quiet: true };
+        let watched = WatchState { span, seen: from.map_or(newest, Revision), request, is_quiet: true, _permit };
         let id = self.next;
         self.next += 1;
         self.watches.insert(id, watched);
@@ -133,34 +142,54 @@ impl Watcher {
 
     /// Tells each watch what has changed since the last time, and returns the revision up to which they know all.
     async fn tell_changes(&mut self) -> Result<Revision, Status> {
+        let (newest, mut from) = (self.api.replica.with_state(|state| state.meta.rev), 0);
+        while let Some(next) = self.send_batch(from, newest).await? {
+            from = next;
+        }
+        Ok(newest)
+    }
+
+    /// Sends the next changes of the watches from this ID on. Returns where to continue.
+    async fn send_batch(&mut self, from: i64, newest: Revision) -> Result<Option<i64>, Status> {
         let state = self.api.replica.state();
-        let (floor, newest) = (state.events_floor(), state.meta.rev);
-        let late = self.watches.iter().filter(|(_, watched)| watched.seen < floor).map(|(id, _)| *id);
+        let floor = state.events_floor();
+        let late = self.watches.range(from..).filter(|(_, watched)| watched.seen < floor).map(|(id, _)| *id);
         for id in late.collect::<Vec<_>>() {
             self.watches.remove(&id);
             let compact_revision = signed(floor.0 + 1);
             self.say(WatchResponse { canceled: true, compact_revision, ..self.response(id, newest) }).await?;
         }
-        let changes = self.api.read_with_repair(|| ready(self.changes(&state))).await?;
+        let changes = self.api.read_with_repair(|| ready(self.changes(&state, from, newest))).await?;
         drop(state);
+        let next = changes.last_key_value().filter(|_| changes.len() >= MAX_WATCH_BATCH).map(|((id, _), _)| *id);
         for ((id, rev), events) in changes {
             self.say(WatchResponse { events, ..self.response(id, rev) }).await?;
             if let Some(watched) = self.watches.get_mut(&id) {
-                watched.is_quiet = false;
+                (watched.seen, watched.is_quiet) = (rev, false);
             }
         }
-        for watched in self.watches.values_mut() {
+        for (_, watched) in self.watches.range_mut(from..next.unwrap_or(i64::MAX)) {
             watched.seen = watched.seen.max(newest);
         }
-        Ok(newest)
+        Ok(next)
     }
 
-    /// The events of each watch and revision.
-    fn changes(&self, state: &State) -> Result<BTreeMap<(i64, Revision), Vec<mvccpb::Event>>, HistoryReadError> {
+    /// The events of each watch and revision, for up to [`MAX_WATCH_BATCH`] responses.
+    fn changes(
+        &self,
+        state: &State,
+        from: i64,
+        newest: Revision,
+    ) -> Result<BTreeMap<(i64, Revision), Vec<mvccpb::Event>>, HistoryReadError> {
         with_history(state, &self.api.image(), self.person.as_ref(), |keyspace| {
             let mut changes: BTreeMap<_, Vec<_>> = BTreeMap::new();
-            for (id, watched) in &self.watches {
-                for event in state.events_since(watched.seen).into_iter().flatten() {
+            for (id, watched) in self.watches.range(from..) {
+                for event in
+                    state.events_since(watched.seen).into_iter().flatten().take_while(|event| event.rev <= newest)
+                {
+                    if changes.len() >= MAX_WATCH_BATCH && !changes.contains_key(&(*id, event.rev)) {
+                        return changes;
+                    }
                     let wanted = keyspace.changes(event, &watched.span).into_iter();
                     for change in wanted.filter(|change| watched.wants(change)) {
                         changes.entry((*id, event.rev)).or_default().push(watched.event(change, event.rev));

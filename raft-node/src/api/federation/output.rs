@@ -110,7 +110,7 @@ impl Api {
         let node = state.node_name(node.ok_or_else(|| missing("it knows no such attempt of the job"))?);
         let agent =
             web::Host::agent(self, node).ok_or_else(|| missing(format!("it no longer knows machine {node}")))?;
-        Ok((agent, self.permit_of(vec![token], false)?))
+        Ok((agent, self.permit_of(vec![token], false, None)?))
     }
 
     pub(super) async fn guest_log(&self, request: v1::ReadGuestLogRequest) -> Result<Streaming<v1::LogChunk>, Status> {

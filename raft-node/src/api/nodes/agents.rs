@@ -19,6 +19,7 @@ use super::{health, reconcile};
 use crate::api::jobs::attachments;
 use crate::api::requests::{self, ArrivalContext};
 use crate::api::{Api, MAX_REPLY_BYTES, errors, spec};
+use crate::auth::grants;
 use crate::auth::node_certificates::CallingMachine;
 use crate::leader::agents::duplicate_agents;
 use crate::leader::{AgentStream, AgentStreamReceiver, LeaderContext, ReceivedHeartbeat};
@@ -66,7 +67,7 @@ impl v1::agents_server::Agents for Api {
             Outcome::Done(Reply::Registered { node, epoch }) => {
                 context.rivals.clear(&name);
                 if let Some(parts) = implied_history {
-                    self.commit_history(History { node, epoch, parts, is_last: true }).await?;
+                    self.commit_history(History { node, epoch, parts, is_last: true, ..History::default() }).await?;
                 }
                 Ok(Response::new(requests::register_reply(&state, node, epoch)))
             }
@@ -126,12 +127,14 @@ impl v1::agents_server::Agents for Api {
         request: Request<v1::ReportHistoryRequest>,
     ) -> Result<Response<v1::ReportHistoryReply>, Status> {
         let (present, machine) = (self.present_time(&*self.context()?), CallingMachine::from_request(&request));
-        let v1::ReportHistoryRequest { node_id, epoch, parts, is_last } = request.into_inner();
+        let v1::ReportHistoryRequest { node_id, epoch, parts, is_last, lease_extensions } = request.into_inner();
         let node = NodeId(node_id);
         self.replica.with_state(|state| machine.check(state, node))?;
         if self.replica.with_state(State::wants_history) {
             let parts = parts.into_iter().filter_map(|part| requests::past_part(part, present)).collect();
-            self.commit_history(History { node, epoch, parts, is_last }).await?;
+            let lease_extensions =
+                self.replica.with_state(|state| requests::extension_reports(state, &lease_extensions));
+            self.commit_history(History { node, epoch, parts, is_last, lease_extensions }).await?;
         }
         let undecided = self.replica.with_state(|state| state.undecided_on(node)).iter().map(|token| token.0).collect();
         Ok(Response::new(v1::ReportHistoryReply { undecided }))
@@ -184,6 +187,17 @@ impl v1::agents_server::Agents for Api {
         let wanted = request.into_inner().job_ids.into_iter().filter(is_placed);
         let bodies = wanted.filter_map(|id| body_of(&state, JobId(id)));
         Ok(Response::new(v1::FetchBodiesReply { bodies: bodies.take_while(has_room).collect() }))
+    }
+
+    async fn check_grants(
+        &self,
+        request: Request<v1::CheckGrantsRequest>,
+    ) -> Result<Response<v1::CheckGrantsReply>, Status> {
+        // A deposed leader would take a new token for a revoked one.
+        let state = self.read(v1::ReadMode::Linearizable as i32).await?;
+        let now_ms = self.replica.look_now(|_, now_ms| now_ms);
+        let revoked = request.get_ref().grants.iter().map(|grant| grants::is_revoked(grant, &state, now_ms)).collect();
+        Ok(Response::new(v1::CheckGrantsReply { revoked }))
     }
 
     async fn seek(&self, request: Request<v1::SeekRequest>) -> Result<Response<v1::SeekReply>, Status> {

@@ -67,11 +67,17 @@ impl Api {
 
     /// The job with a permit for the output of its attempts, if there is a reader.
     pub(crate) async fn with_permit(&self, reader: Option<&Person>, job: v1::Job) -> Result<v1::Job, Status> {
-        if reader.is_none() {
-            return Ok(job);
-        }
+        let Some(person) = reader else { return Ok(job) };
         self.check_reader(reader, JobId(job.id)).await?;
-        Ok(v1::Job { permit: self.permit(&job, false)?, ..job })
+        let grant = if person.name == job.user {
+            person.grant(Role::User)
+        } else if person.role >= Role::Operator {
+            person.grant(Role::Operator)
+        } else {
+            let tenant = job.spec.as_ref().map(|spec| spec.tenant.clone()).unwrap_or_default();
+            v1::Grant { tenant, ..person.grant(Role::User) }
+        };
+        Ok(v1::Job { permit: self.permit(&job, false, grant)?, ..job })
     }
 
     /// A permit for steps within the job. They read and write whatever its user can, so neither an operator gets one, nor an
@@ -93,13 +99,17 @@ impl Api {
         if !is_own {
             self.record(person.name.as_str(), format!("job {id} of {user}"), "commands could be run in it");
         }
-        self.permit(job, true)
+        self.permit(job, true, person.grant(if is_own { Role::User } else { Role::Admin }))
     }
 
     /// `None` in an open cluster.
-    fn permit(&self, job: &v1::Job, steps: bool) -> Result<Option<v1::Permit>, Status> {
+    fn permit(&self, job: &v1::Job, steps: bool, mut grant: v1::Grant) -> Result<Option<v1::Permit>, Status> {
         let tokens = job.attempts.iter().map(|attempt| attempt.token).chain([job.token]).filter(|token| *token != 0);
-        self.permit_of(tokens.collect(), steps)
+        // A job's own steps end with its attempt, and must last through the grace period.
+        if grant.attempt == job.token {
+            grant.attempt = 0;
+        }
+        self.permit_of(tokens.collect(), steps, Some(grant))
     }
 
     /// Refuses what an agent would refuse, for a call that this replica relays.
@@ -113,9 +123,14 @@ impl Api {
         left.map(drop).map_err(Status::permission_denied)
     }
 
-    pub(crate) fn permit_of(&self, tokens: Vec<u64>, steps: bool) -> Result<Option<v1::Permit>, Status> {
+    pub(crate) fn permit_of(
+        &self,
+        tokens: Vec<u64>,
+        steps: bool,
+        grant: Option<v1::Grant>,
+    ) -> Result<Option<v1::Permit>, Status> {
         let Some(own) = self.replica.certificate() else { return Ok(None) };
-        let terms = v1::PermitTerms { tokens, given_unix_ms: self.told_ms(), steps };
+        let terms = v1::PermitTerms { tokens, given_unix_ms: self.told_ms(), steps, grant };
         v1::Permit::sign(&terms, own).map(Some).map_err(|error| Status::internal(error.to_string()))
     }
 

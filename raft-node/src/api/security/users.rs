@@ -1,17 +1,14 @@
-//! Manages the users, roles and access tokens of a secure cluster, and applies the caller's role to commands and
-//! streams.
+//! Manages the users, roles and access tokens of a secure cluster, and applies the caller's role to commands.
 
 use std::pin::Pin;
-use std::time::Duration;
 
-use futures::{Stream, StreamExt};
+use futures::Stream;
 use proto::error::invalid_fields;
 use proto::{error, reason, v1};
 use statemachine::auth::rbac::{ACCOUNTS, CreateToken, DEFAULT_ROLE_KEY, abbreviate_names};
 use statemachine::command::Command;
 use statemachine::record::{AccessToken, Role};
 use statemachine::{Cmd, JobId, RequestId, SessionId, State, TenantId, UserId};
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::api::admin::change_log::Author;
@@ -22,8 +19,6 @@ use crate::auth::rbac::explain_rejection;
 
 /// Longest life of a token, in ms: ten years.
 pub(super) const MAX_TOKEN_TTL_MS: u64 = 3_650 * 24 * 3_600_000;
-/// Time between two looks at whether a stream's reader may still read.
-const REAUTHORIZE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The person behind a call, as the layer in front of the services proved it.
 fn person<T>(request: &Request<T>) -> Result<Person, Status> {
@@ -87,22 +82,6 @@ pub(super) fn check_rights(
 pub(crate) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 impl Api {
-    /// Ends a stream soon after its reader's token or role has ended.
-    pub(crate) fn while_known<T: Send + 'static>(
-        &self,
-        person: Option<Person>,
-        answers: ReceiverStream<Result<T, Status>>,
-    ) -> ResponseStream<T> {
-        let Some(person) = person else { return Box::pin(answers) };
-        let replica = self.replica.clone();
-        let ended = async move {
-            while replica.look_now(|state, now_ms| person.is_known(state, now_ms)) {
-                tokio::time::sleep(REAUTHORIZE_INTERVAL).await;
-            }
-        };
-        Box::pin(answers.take_until(ended))
-    }
-
     async fn commit_by(&self, person: &Person, id: RequestId, body: Command) -> Result<Committed, Status> {
         let done = self.commit(Some(id), person.name.clone(), body).await;
         done.map_err(|refusal| explain_rejection(refusal, Some(person)))

@@ -1,6 +1,7 @@
 //! Proxies calls to the leader for clients that can't reach it, such as those behind a load balancer, firewall or
 //! tunnel. This applies to etcd clients and those that request it; others are redirected.
 
+use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
@@ -18,11 +19,17 @@ use tonic::codegen::http::{HeaderValue, Request, Response};
 use tower::Service;
 use trust::{PeerInfo, Role, Via};
 
+use super::admission::CallerName;
 use crate::api::Api;
 use crate::auth::authenticate;
 
 /// How long a connection to the leader may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The cache is cleared at this size. Open calls keep their connections.
+const MAX_CACHED_CHANNELS: usize = 256;
+
+/// By the leader's address and the caller; machines have no name.
+type Channels = HashMap<(String, Option<String>), Channel>;
 
 /// A call that never reached the leader changed nothing there, so the client may try again.
 fn refusal(status: Status) -> Status {
@@ -33,24 +40,27 @@ fn refusal(status: Status) -> Status {
 pub struct LeaderProxy<S> {
     inner: S,
     api: Arc<Api>,
-    /// The leader that was last called.
-    leader: Arc<Mutex<Option<(String, Channel)>>>,
+    /// Callers share no connection, since unread responses would use up its flow-control window.
+    channels: Arc<Mutex<Channels>>,
 }
 
 impl<S> LeaderProxy<S> {
     pub fn new(inner: S, api: Arc<Api>) -> Self {
-        Self { inner, api, leader: Arc::default() }
+        Self { inner, api, channels: Arc::default() }
     }
 
-    fn leader(&self) -> Option<Channel> {
+    fn leader(&self, caller: Option<&CallerName>) -> Option<Channel> {
         let addr = self.api.leader_addr().filter(|_| self.api.board.context().is_none())?;
-        let mut known = self.leader.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, channel)) = known.as_ref().filter(|(known, _)| *known == addr) {
+        let key = (addr, caller.map(|name| name.0.clone()));
+        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(channel) = channels.get(&key) {
             return Some(channel.clone());
         }
         let tls = self.api.replica.tls().map(|tls| (tls, Role::Replica));
-        let channel = Channel::lazy(&addr, CONNECT_TIMEOUT, tls).ok()?;
-        *known = Some((addr, channel.clone()));
+        let channel = Channel::lazy(&key.0, CONNECT_TIMEOUT, tls).ok()?;
+        let is_full = channels.len() >= MAX_CACHED_CHANNELS;
+        channels.retain(|(addr, _), _| *addr == key.0 && !is_full);
+        channels.insert(key, channel.clone());
         Some(channel)
     }
 
@@ -99,7 +109,7 @@ where
         // This replica refuses the call itself, whichever one leads.
         let refuses = |met: &PeerInfo| self.api.replica.is_secure() && met.via == Via::Exposed;
         let asks = asks && !met.as_ref().is_some_and(refuses);
-        let Some(mut leader) = asks.then(|| self.leader()).flatten() else {
+        let Some(mut leader) = asks.then(|| self.leader(request.extensions().get())).flatten() else {
             return Either::Left(self.inner.call(request));
         };
         let caller = met.as_ref().and_then(|met| met.from).map(|addr| addr.ip().to_canonical().to_string());

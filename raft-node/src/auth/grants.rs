@@ -1,0 +1,65 @@
+//! A grant records why a call or a permit was authorised, so that it can be checked again while its streams are open.
+
+use bytes::Bytes;
+use proto::v1::Grant;
+use statemachine::record::Role;
+use statemachine::{State, Token};
+
+use super::authenticate::{AuthMethod, Person};
+
+impl Person {
+    /// A grant that lasts while the credential is valid and the user has at least `role`.
+    pub(crate) fn grant(&self, role: Role) -> Grant {
+        let (credential, attempt) = match &self.by {
+            AuthMethod::Account | AuthMethod::Key => (Bytes::new(), 0),
+            AuthMethod::Job(_, attempt) => (Bytes::new(), attempt.0),
+            // By the hash, since a new token can take the name of a revoked one.
+            AuthMethod::Login(_, hash) | AuthMethod::Token(_, hash) => (Bytes::copy_from_slice(hash), 0),
+        };
+        Grant { user: self.name.clone(), role: role.name().to_owned(), credential, attempt, tenant: String::new() }
+    }
+}
+
+pub(crate) fn is_revoked(grant: &Grant, state: &State, now_ms: u64) -> bool {
+    let has_role = Role::parse(&grant.role).is_some_and(|role| state.role_of(&grant.user) >= role);
+    let token = || state.token_of(grant.credential.as_ref().try_into().ok()?);
+    let has_credential = grant.credential.is_empty() || token().is_some_and(|(_, token)| token.ends_ms > now_ms);
+    // A restored cluster may not have adopted the attempt yet.
+    let has_attempt = grant.attempt == 0 || state.leases.contains(&Token(grant.attempt)) || state.wants_history();
+    let tenant = state.index.tenant_by_name.get(&grant.tenant);
+    let owns_tenant =
+        grant.tenant.is_empty() || tenant.is_some_and(|id| state.owners_of(*id).any(|owner| owner == grant.user));
+    !(has_role && has_credential && has_attempt && owns_tenant)
+}
+
+#[cfg(test)]
+mod tests {
+    use statemachine::auth::rbac::CreateToken;
+    use statemachine::settings::Settings;
+    use statemachine::{Cmd, Command, Entry, JobId, LEVEL};
+
+    use super::*;
+
+    #[test]
+    fn a_grant_ends_with_any_of_its_conditions() {
+        let mut state = State::new([7; 16], Settings::default());
+        let token =
+            CreateToken { name: "t".into(), user: "alice".into(), secret: [1; 32], role: Role::User, lasts_ms: 100 };
+        let bodies = [Command::SetPerson { name: "alice".into(), role: Role::User }, Command::CreateToken(token)];
+        let cmds = bodies.map(|body| Cmd { request: None, actor: "root".into(), body }).into();
+        state.apply(&Entry { level: LEVEL, clock_ms: 1, wall_ms: 1, salt: 9, cmds }).expect("a known level");
+        let grant = |by, role| Person { name: "alice".into(), role, by }.grant(role);
+        let by_token = |hash| grant(AuthMethod::Token("t".into(), [hash; 32]), Role::User);
+        for (grant, now_ms, expected) in [
+            (grant(AuthMethod::Account, Role::User), 2, false),
+            (grant(AuthMethod::Account, Role::Operator), 2, true),
+            (grant(AuthMethod::Job(JobId(1), Token(1)), Role::User), 2, true),
+            (by_token(1), 2, false),
+            (by_token(1), 200, true),
+            (by_token(2), 2, true),
+            (Grant { tenant: "lab".into(), ..by_token(1) }, 2, true),
+        ] {
+            assert_eq!(is_revoked(&grant, &state, now_ms), expected, "{grant:?} at {now_ms}");
+        }
+    }
+}
