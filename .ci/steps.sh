@@ -34,6 +34,7 @@ simulation estimates        compute 3600  with_data try_estimates
 faults     slow-tests       cluster 3600  run_ignored_tests 'in the faults group'
 faults     federation       cluster  800  cluster-scripts/federation check --jobs 30 --restore munich --restore berlin
 faults     training         cluster 3600  try_training
+faults     noisy-neighbour  cluster  600  jepsen-style-tests/run noisy
 faults     laptop           cluster 1800  as_root python3 jepsen-style-tests/laptop.py
 faults     diagnosis        cluster 3600  try_diagnosis
 interfaces digits           cluster  900  env -C examples/digits python3 -m unittest test_digits

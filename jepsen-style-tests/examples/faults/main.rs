@@ -13,7 +13,7 @@ use jepsen_style_tests::checkers::reads;
 use jepsen_style_tests::cluster::disk::Disk;
 use jepsen_style_tests::cluster::network::Network;
 use jepsen_style_tests::faults::{Fault, Prerequisite};
-use jepsen_style_tests::scenarios::{corruption, duplicate_requests, nemesis, powercut, soak};
+use jepsen_style_tests::scenarios::{corruption, duplicate_requests, nemesis, noisy_neighbour, powercut, soak};
 use jepsen_style_tests::verdict::Verdict;
 use jepsen_style_tests::{cluster, html_report};
 
@@ -117,6 +117,8 @@ enum Run {
         #[arg(long, default_value_t = 1)]
         seed: u64,
     },
+    /// One user exceeds the per-caller limits while another's jobs must run on time
+    Noisy,
     /// Send each request id many times at once through all replicas while leaders are killed: one job an id
     Replays {
         #[arg(long, default_value_t = 10_000, value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..))]
@@ -182,6 +184,7 @@ fn main() -> ExitCode {
         Run::Secure { minutes, seed } => {
             vec![secure(Duration::from_secs(60 * minutes), seed, fault_runs().join(format!("secure-{seed}")))]
         }
+        Run::Noisy => vec![print_verdict("noisy", cluster::block_on(noisy_neighbour::run()))],
         Run::Replays { ids, times, seed } => {
             vec![replayed(duplicate_requests::Plan { ids, times, seed, planted: None })]
         }

@@ -6,6 +6,7 @@ use proto::v1;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::disk::Disk;
+use super::process::Process;
 use super::{Cluster, processes};
 use crate::checkers::ledger::FenceLeft;
 
@@ -20,12 +21,17 @@ impl Cluster {
     }
 
     pub fn start_agent(&mut self, name: &str, gpus: &str) {
+        self.start_agent_with(name, gpus, &[]);
+    }
+
+    pub fn start_agent_with(&mut self, name: &str, gpus: &str, flags: &[&str]) {
         let dir = self.dir.path().join(name);
         let servers = self.addresses.join(",");
         let mut args = vec!["agent", "--dir", dir.to_str().expect("a plain path"), "--name", name, "-s", &servers];
         let listen = format!("{}:0", self.host(name));
         args.extend(["--allow-root-jobs", "--join-token", &self.join_token, "--listen", &listen]);
         args.extend(["--containers", "off"]);
+        args.extend(flags);
         if !gpus.is_empty() {
             args.extend(["--gpus", gpus]);
         }
@@ -73,6 +79,10 @@ impl Cluster {
 
     pub fn signal_agent(&self, name: &str, signal: Signal) {
         self.agents[name].signal(signal);
+    }
+
+    pub fn agent_process(&self, name: &str) -> &Process {
+        &self.agents[name]
     }
 
     pub fn agent_log(&self, name: &str) -> String {

@@ -1,5 +1,6 @@
 //! Clients that load a cluster during a run and record what they observe.
 
+pub mod flood;
 pub mod jobs;
 pub mod locks;
 pub mod submissions;
