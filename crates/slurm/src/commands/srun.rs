@@ -30,7 +30,7 @@ use crate::options::values::{GpuOptions, node_counts, propagated_limits};
 use crate::query::lookup;
 use crate::query::states::State;
 use crate::steps::allocation::{HOLDS, Holder, granted, until};
-use crate::steps::claims::Claims;
+use crate::steps::claims::{Claims, STEPS_DIR};
 use crate::steps::gpu_binding::GpuBinding;
 use crate::steps::inheritance::inherit;
 use crate::steps::layout::{AllocatedNode, Gpus, LayoutRequest};
@@ -182,6 +182,8 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         return Err(on_terminal(&wrap_command(&line)?, job_id, &places)?);
     }
     let mut step = step(&line, wanted(&line, places.len())?, job_id, &places)?;
+    // `--jobid` from elsewhere only inspects the job, and does not know which step numbers are taken.
+    step.is_recorded = is_inside || variable(STEPS_DIR).is_some();
     if let Some(job) = &job {
         inherit(&mut step, &line, job, own_node.as_deref())?;
     }
@@ -280,6 +282,7 @@ fn step(line: &Line, wanted: LayoutRequest, job_id: u64, places: &[AllocatedNode
         stderr: sink("error"),
         appends: line.value("open-mode").is_some_and(|mode| mode.starts_with('a')),
         labelled: line.has("label"),
+        is_recorded: true,
         ends_together: line.value("kill-on-bad-exit").is_some_and(|value| value != "0"),
         patience: line.number("wait")?.filter(|wait| *wait > 0).map(|wait| Duration::from_secs(wait.into())),
         limit: limit.filter(|limit| !limit.is_zero()),

@@ -5,5 +5,6 @@ pub mod claims;
 pub mod gpu_binding;
 pub mod inheritance;
 pub mod layout;
+mod relay;
 pub mod signal;
 pub mod tasks;

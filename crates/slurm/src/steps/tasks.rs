@@ -7,8 +7,8 @@ use std::os::fd::AsFd;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::PathBuf;
 use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
-use std::sync::{Mutex, mpsc};
-use std::thread::{self, JoinHandle};
+use std::sync::{Arc, Mutex, mpsc};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use client::agents::signal::{STANDS_IN, SignalTarget, exec_command};
@@ -19,12 +19,15 @@ use job_runtime::rocm::VISIBLE_DEVICES;
 use job_runtime::signal_notice;
 use job_runtime::slurm_env::{compress_counts, hostlist};
 use job_runtime::steps::{PREFERRED, gpu_variables};
+use job_runtime::task_log::{self, Recorder, TaskExit};
 use job_runtime::task_setup::SHARED_GPUS;
+use job_runtime::variables::ATTEMPT_DIR;
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::Pid;
 
 use super::gpu_binding::GpuBinding;
 use super::layout::{Gpus, NodeTasks};
+use super::relay::Relay;
 use super::signal::{handles_sigterm, send};
 use crate::error::SlurmError;
 use crate::stepd::uplink::unpoisoned;
@@ -50,6 +53,9 @@ const KILL_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Nodes stop a job at slightly different times. srun waits this long for its own notice before it reacts to an exit.
 const STOP_SKEW: Duration = Duration::from_secs(2);
+
+/// Each takes up to five file descriptors, and the usual limit is 1,024.
+const MAX_RECORDED_LOCAL_TASKS: u32 = 128;
 
 /// Reaches [`Step::wait`] from the signal thread, once tasks are being started.
 static EVENTS: Mutex<Option<mpsc::Sender<Event>>> = Mutex::new(None);
@@ -102,6 +108,8 @@ pub struct Step {
     pub stderr: Option<Sink>,
     pub appends: bool,
     pub labelled: bool,
+    /// Its tasks appear in `ares why` and `ares logs`.
+    pub is_recorded: bool,
     /// One task that fails ends the others.
     pub ends_together: bool,
     /// So long after the first task the others are ended.
@@ -122,13 +130,13 @@ enum Event {
     TaskExit {
         rank: u32,
         status: io::Result<ExitStatus>,
+        recorder: Option<Arc<Recorder>>,
     },
     /// srun got SIGTERM.
     Terminate,
 }
 
-/// A task that runs, and the threads that pass on what it prints.
-type Running = (Child, Vec<JoinHandle<()>>);
+type Running = (Child, Relay, Option<Arc<Recorder>>);
 
 fn signal_all(running: &BTreeMap<u32, Pid>, signal: Signal) {
     for pid in running.values() {
@@ -178,7 +186,7 @@ impl Step {
         let mut running: BTreeMap<u32, Pid> = BTreeMap::new();
         let mut inputs = Vec::new();
         for task in &tasks {
-            let (mut child, readers) = self.start(task, &tasks).map_err(|fault| {
+            let (mut child, relay, recorder) = self.start(task, &tasks).map_err(|fault| {
                 signal_all(&running, Signal::SIGTERM);
                 fault.with_context(&format!("task {}: {}", task.rank, self.command[0]))
             })?;
@@ -188,8 +196,8 @@ impl Step {
             thread::spawn(move || {
                 let status = child.wait();
                 // Its last lines come before the news of its end.
-                readers.into_iter().for_each(|reader| drop(reader.join()));
-                ended.send(Event::TaskExit { rank, status })
+                relay.finish();
+                ended.send(Event::TaskExit { rank, status, recorder })
             });
         }
         drop(ended);
@@ -208,8 +216,13 @@ impl Step {
         while !running.is_empty() {
             let left = deadline.map_or(WAIT_TIMEOUT, |at| at.saturating_duration_since(Instant::now()));
             match endings.recv_timeout(left.min(WAIT_TIMEOUT)) {
-                Ok(Event::TaskExit { rank, status }) => {
+                Ok(Event::TaskExit { rank, status, recorder }) => {
                     running.remove(&rank);
+                    if let (Some(recorder), Ok(status)) = (recorder, &status) {
+                        let (code, signal) = (status.code().unwrap_or(0), status.signal().unwrap_or(0).unsigned_abs());
+                        let stopped = is_terminating || signal_notice::stop_signal().is_some();
+                        recorder.exit(TaskExit { code, signal, stopped });
+                    }
                     let code = self.report_failure(tasks, rank, status);
                     highest = highest.max(code);
                     let patience = if code != 0 && self.ends_together { Some(Duration::ZERO) } else { self.patience };
@@ -311,17 +324,27 @@ impl Step {
             (None, Sink::File(_) | Sink::OfTask(_)) => stdout.try_clone()?,
             (sink, stdout) => self.sink(sink.as_ref().unwrap_or(stdout), task, tasks, io::stderr())?,
         };
-        if self.labelled {
-            command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        } else {
-            command.stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
-        }
-        let mut child = command.spawn()?;
         let width = tasks.len().saturating_sub(1).to_string().len();
-        let label = format!("{:>width$}: ", task.rank);
-        let stdout = child.stdout.take().map(|from| pass_on(from, label.clone(), stdout));
-        let stderr = child.stderr.take().map(|from| pass_on(from, label, stderr));
-        Ok((child, stdout.into_iter().chain(stderr).collect()))
+        let recorder = self.local_recorder(task).map(Arc::new);
+        let mut relay = Relay::new(self.labelled.then(|| format!("{:>width$}: ", task.rank)), recorder.clone());
+        relay.attach(&mut command, stdout, stderr)?;
+        Ok((command.spawn()?, relay, recorder))
+    }
+
+    fn record(&self, task: &Task<'_>) -> Option<task_log::Task> {
+        let path = |sink: &Sink| match sink {
+            Sink::File(pattern) => Some(self.dir.join(self.name(pattern, task).ok()?).display().to_string()),
+            _ => None,
+        };
+        let mut files: Vec<_> = [&self.stdout].into_iter().chain(&self.stderr).filter_map(path).collect();
+        files.dedup();
+        self.is_recorded.then_some(task_log::Task { step: self.number, task: task.rank, files })
+    }
+
+    fn local_recorder(&self, task: &Task<'_>) -> Option<Recorder> {
+        let is_wanted = task.part.place.is_here && task.local < MAX_RECORDED_LOCAL_TASKS;
+        let attempt_dir = PathBuf::from(self.env.get(ATTEMPT_DIR).filter(|_| is_wanted)?);
+        Recorder::start(&attempt_dir.join(task.part.place.rank.to_string()), &self.record(task)?).ok()
     }
 
     fn here(&self, task: &Task<'_>) -> Command {
@@ -356,6 +379,9 @@ impl Step {
             command.args([format!("--gpus={}", gpus.len()), format!("--env={PREFERRED}={}", places.join(","))]);
         }
         command.args(self.remote_setup.iter().map(|(name, value)| format!("--env={name}={value}")));
+        if let Some(record) = self.record(task) {
+            command.arg(format!("--env={}={}", task_log::VARIABLE, serde_json::to_string(&record)?));
+        }
         let own: BTreeMap<String, String> = self.variables(task).into_iter().collect();
         for name in self.env.keys().filter(|name| travels(name)).chain(own.keys()) {
             command.args(["--env", name]);
@@ -499,41 +525,6 @@ fn hand_out(mut from: impl Read, mut tasks: Vec<ChildStdin>) {
     }
 }
 
-/// Passes lines on with a label before each. A progress bar, which returns to the beginning of its line, does not wait for
-/// the line's end.
-fn pass_on(mut from: impl Read + Send + 'static, label: String, mut to: impl Write + Send + 'static) -> JoinHandle<()> {
-    /// Long writes to a pipe are not atomic.
-    static WRITING: Mutex<()> = Mutex::new(());
-    thread::spawn(move || {
-        let (mut buffer, mut begun) = (vec![0; 64 << 10], Vec::new());
-        loop {
-            let count = from.read(&mut buffer).unwrap_or(0);
-            begun.extend_from_slice(&buffer[..count]);
-            let text = labelled(&mut begun, &label, count == 0);
-            let _turn = WRITING.lock();
-            if to.write_all(&text).and_then(|()| to.flush()).is_err() || count == 0 {
-                break;
-            }
-        }
-    })
-}
-
-/// Takes the lines that have their end out of `begun`, or all.
-fn labelled(begun: &mut Vec<u8>, label: &str, all: bool) -> Vec<u8> {
-    let (mut text, mut taken) = (Vec::new(), 0);
-    for (at, byte) in begun.iter().enumerate() {
-        let next = begun.get(at + 1);
-        // Of `\r\n` the second ends the line.
-        if *byte == b'\n' || *byte == b'\r' && next.is_some_and(|next| *next != b'\n') || all && next.is_none() {
-            text.extend_from_slice(label.as_bytes());
-            text.extend_from_slice(&begun[taken..=at]);
-            taken = at + 1;
-        }
-    }
-    begun.drain(..taken);
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -565,6 +556,7 @@ mod tests {
             stderr: None,
             appends: false,
             labelled: false,
+            is_recorded: false,
             ends_together: false,
             patience: None,
             limit: None,
@@ -589,13 +581,6 @@ mod tests {
             assert_eq!(step.run(), Ok(0));
             assert_eq!(told(0), expected);
         }
-    }
-
-    #[test]
-    fn a_progress_bar_gets_its_label_at_once() {
-        let mut begun = b"a\r\n1 %\r2 %".to_vec();
-        assert_eq!(labelled(&mut begun, "0: ", false), b"0: a\r\n0: 1 %\r");
-        assert_eq!((labelled(&mut begun, "0: ", true), begun), (b"0: 2 %".to_vec(), Vec::new()));
     }
 
     #[test]

@@ -453,7 +453,9 @@ impl Attempts {
                 Some(name) if DISPOSABLE.contains(&name) => true,
                 _ if !entry.file_type()?.is_dir() => false,
                 Some(WORK) => !self.has_files(token)?,
-                Some(name) if name.parse::<u32>().is_ok() => has_empty_log(&entry.path())? && !entry.path().join(crate::ipc::task_record::TASKS).try_exists()?,
+                Some(name) if name.parse::<u32>().is_ok() => {
+                    has_empty_log(&entry.path())? && !entry.path().join(crate::ipc::task_record::TASKS).try_exists()?
+                }
                 _ => fs::read_dir(entry.path())?.next().is_none(),
             };
             if !is_empty {

@@ -5,6 +5,7 @@
 pub mod session;
 pub mod socket;
 pub mod supervisor;
+pub(super) mod task_logs;
 pub(super) mod task_setup;
 pub mod terminal;
 mod termination;

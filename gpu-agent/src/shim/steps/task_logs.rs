@@ -1,0 +1,165 @@
+//! Stores what [`job_runtime::task_log`] sends. The job controls the datagrams, so all that they cause is bounded.
+
+use std::fs::{self, DirBuilder, Permissions};
+use std::io;
+use std::net::Shutdown;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt, chown};
+use std::os::unix::net::UnixDatagram;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use job_runtime::task_log::{self, Event, MAX_DATAGRAM_BYTES, SOCKET, SenderId, Task};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::retry_on_intr;
+
+use crate::clock::wall_ms;
+use crate::ipc::activity::StreamActivity;
+use crate::ipc::record::{LOG, User};
+use crate::ipc::task_record::TaskRecord;
+use crate::shim::stdio::output::{Log, Output};
+
+/// Per rank. A new task replaces one that has ended.
+const MAX_RECORDED_TASKS: usize = 256;
+const TASK_LOG_BYTES: u64 = 1 << 20;
+
+pub struct TaskLogs {
+    /// Until the first datagram: most jobs never need the thread.
+    idle: Option<UnixDatagram>,
+    thread: Option<Output>,
+}
+
+impl TaskLogs {
+    pub fn open(rank_dir: &Path, user: Option<&User>) -> Self {
+        let bind = || -> io::Result<UnixDatagram> {
+            let socket = task_log::with_address(rank_dir, |address| UnixDatagram::bind(address))?;
+            socket.set_nonblocking(true)?;
+            fs::set_permissions(rank_dir.join(SOCKET), Permissions::from_mode(0o600))?;
+            user.map_or(Ok(()), |user| chown(rank_dir.join(SOCKET), Some(user.uid), None))?;
+            Ok(socket)
+        };
+        Self { idle: bind().ok(), thread: None }
+    }
+
+    pub fn poll_fd(&self) -> Option<PollFd<'_>> {
+        self.idle.as_ref().map(|socket| PollFd::new(socket, PollFlags::IN))
+    }
+
+    pub fn start_if_needed(&mut self, rank_dir: &Path, output_limit: u64) {
+        let is_readable = self.poll_fd().is_some_and(|fd| poll(&mut [fd], Some(&Timespec::default())) == Ok(1));
+        if let Some(socket) = self.idle.take_if(|_| is_readable)
+            && let Ok(log) = Log::open(&rank_dir.join(LOG), output_limit)
+        {
+            let rank_dir = rank_dir.to_owned();
+            let serve = move |ends: &OwnedFd, rank_log: Log| {
+                Store { rank_dir, rank_log, entries: Vec::new() }.serve(&socket, ends);
+            };
+            self.thread = Output::run(log, serve).ok();
+        }
+    }
+
+    pub fn finish(&mut self, timeout: Duration) {
+        if let Some(thread) = self.thread.take() {
+            thread.finish(timeout);
+        }
+    }
+}
+
+struct Entry {
+    sender: SenderId,
+    record: TaskRecord,
+    /// Until the task exits.
+    log: Option<Log>,
+    activity: StreamActivity,
+}
+
+struct Store {
+    rank_dir: PathBuf,
+    rank_log: Log,
+    /// The oldest first.
+    entries: Vec<Entry>,
+}
+
+impl Store {
+    fn serve(mut self, socket: &UnixDatagram, ends: &OwnedFd) {
+        let (mut buffer, mut is_over) = (vec![0; MAX_DATAGRAM_BYTES], false);
+        while !is_over {
+            let mut fds = [PollFd::new(socket, PollFlags::IN), PollFd::new(ends, PollFlags::IN)];
+            is_over = retry_on_intr(|| poll(&mut fds, None)).is_err() || !fds[1].revents().is_empty();
+            if is_over {
+                let _ = socket.shutdown(Shutdown::Read);
+            }
+            while let Ok(length @ 1..) = socket.recv(&mut buffer) {
+                // A full disk costs only the record.
+                let _ = task_log::decode(&buffer[..length]).map(|(sender, event)| self.apply(sender, event));
+            }
+        }
+    }
+
+    fn apply(&mut self, sender: SenderId, event: Event<'_>) -> io::Result<()> {
+        match (event, self.entries.iter_mut().rfind(|entry| entry.sender == sender)) {
+            (Event::Start(task), _) => self.start(sender, task)?,
+            (Event::Output(data), Some(Entry { log: Some(log), activity, .. })) => {
+                activity.note(data);
+                log.take(data);
+            }
+            (Event::Exit(exit), Some(entry)) => {
+                entry.log.take().into_iter().for_each(Log::close);
+                entry.activity = StreamActivity::default();
+                (entry.record.exit, entry.record.ended_ms) = (Some(exit), wall_ms());
+                entry.record.write(&self.rank_dir)?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn start(&mut self, sender: SenderId, task: Task) -> io::Result<()> {
+        let records = || self.entries.iter().map(|entry| &entry.record);
+        // sruns on different nodes number their steps independently.
+        let same = records().position(|record| (record.task.step, record.task.task) == (task.step, task.task));
+        if same.is_some() || self.entries.len() >= MAX_RECORDED_TASKS {
+            let ended = same.or_else(|| records().position(|record| record.exit.is_some()));
+            let Some(index) = ended.filter(|index| self.entries[*index].log.is_none()) else { return Ok(()) };
+            fs::remove_dir_all(self.entries.remove(index).record.dir(&self.rank_dir))?;
+        }
+        let record = TaskRecord { task, started_ms: wall_ms(), exit: None, ended_ms: 0 };
+        let dir = record.dir(&self.rank_dir);
+        DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
+        let log = self.rank_log.open_copy(&dir.join(LOG), TASK_LOG_BYTES).ok();
+        let written = record.write(&self.rank_dir);
+        self.entries.push(Entry { sender, record, log, activity: StreamActivity::default() });
+        written
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use job_runtime::task_log::{Recorder, TaskExit};
+
+    use super::*;
+    use crate::ipc::task_record::task_dir;
+
+    #[test]
+    fn a_running_task_outlasts_duplicates_garbage_and_many_later_tasks() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        let mut logs = TaskLogs::open(dir, None);
+        let start = |step| Recorder::start(dir, &Task { step, ..Default::default() }).unwrap();
+        let running = start(0);
+        logs.start_if_needed(dir, 0);
+        start(0).output(b"duplicate");
+        for length in 0..40 {
+            UnixDatagram::unbound().unwrap().send_to(&vec![length % 4; length.into()], dir.join(SOCKET)).unwrap();
+        }
+        (1..300).for_each(|step| start(step).exit(TaskExit::default()));
+        running.output(&[b'x'; 70_000]);
+        running.exit(TaskExit { code: 3, ..Default::default() });
+        logs.finish(Duration::from_secs(60));
+
+        assert_eq!(TaskRecord::list(dir).len(), MAX_RECORDED_TASKS);
+        assert!(task_dir(dir, 299, 0).exists() && !task_dir(dir, 1, 0).exists());
+        assert_eq!(fs::read(task_dir(dir, 0, 0).join(LOG)).unwrap(), [b'x'; 70_000]);
+        assert_eq!(TaskRecord::read(&task_dir(dir, 0, 0)).unwrap().exit.unwrap().code, 3);
+    }
+}
