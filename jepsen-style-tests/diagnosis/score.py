@@ -10,6 +10,7 @@ import contextlib
 import json
 import os
 import random
+import shlex
 import subprocess
 import sys
 import tempfile
@@ -47,6 +48,7 @@ def cluster() -> Iterator[Path]:
             options = ["--gpus", "sim:dgx1-v100", *(["--allow-root-jobs"] if os.geteuid() == 0 else [])]
             for node in ("n1", "n2"):
                 run(SCRIPTS / "join", os.environ["ARES_SERVER"], "--name", node, *options)
+            run("ares", "slurm-links", work)
             yield Path(work)
         finally:
             run(SCRIPTS / "down", "--purge")
@@ -56,7 +58,8 @@ def await_diagnosis(job: str, hangs: bool) -> Any:
     deadline = time.monotonic() + TIMEOUT_S
     while time.monotonic() < deadline:
         why = query("why", job)
-        ranks = why.get("diagnosis", {}).get("ranks", [])
+        found = why.get("diagnosis", {})
+        ranks = found.get("tasks") or found.get("ranks", [])
         is_silent = ranks and all(
             "step" in (rank["last_line"] or "") and (rank["silent_ms"] or 0) >= HANG_SILENCE_MS for rank in ranks
         )
@@ -71,7 +74,7 @@ def trial(seed: int, faults: tuple[str, ...], work: Path, verbose: bool) -> bool
     fault = faults[seed % len(faults)]
     nodes, ranks, workers = rng.choice(LAYOUTS)
     culprit = rng.randrange(nodes * ranks * max(workers, 1))
-    options = [f"--nodes={nodes}", f"--ranks-per-node={ranks}", "--retries=0", "--env=GLOO_SOCKET_IFNAME=lo"]
+    options = [f"--nodes={nodes}", "--retries=0", "--env=GLOO_SOCKET_IFNAME=lo"]
     to_file = rng.random() < 0.3
     if to_file:
         options.append(f"--stdout={work}/%j-%n.out")
@@ -79,12 +82,21 @@ def trial(seed: int, faults: tuple[str, ...], work: Path, verbose: bool) -> bool
     if workers and nodes == 1:
         launcher.append("--standalone")
     arguments = map(str, (fault, culprit, rng.randrange(2, 20), rng.random() < 0.5))
-    job = run("ares", "submit", *options, "--", sys.executable, *launcher, HERE / "gang.py", *arguments).strip()
+    command = [sys.executable, *launcher, str(HERE / "gang.py"), *arguments]
+    uses_srun = rng.random() < 0.5 and not (workers and nodes > 1)
+    if uses_srun:
+        task = f"RANK=$SLURM_PROCID WORLD_SIZE=$SLURM_NTASKS exec {shlex.join(command)}"
+        command = [f"{work}/srun", "--overlap", f"--ntasks={nodes * ranks}", "sh", "-c", task]
+        options += ["--once", "--compat=slurm", f"--cores={ranks}"]
+    else:
+        options.append(f"--ranks-per-node={ranks}")
+    job = run("ares", "submit", *options, "--", *command).strip()
 
     diagnosis = await_diagnosis(job, fault in HANGS)
     expected = (culprit // workers, culprit) if workers else (culprit, None)
-    is_right = (diagnosis["rank"], diagnosis["worker"]) == expected
-    layout = f"{nodes=} {ranks=} {workers=} {to_file=}"
+    index = (diagnosis["task"] or {}).get("task") if uses_srun else diagnosis["rank"]
+    is_right = (index, diagnosis["worker"]) == expected
+    layout = f"{nodes=} {ranks=} {workers=} {to_file=} {uses_srun=}"
     print(f"{'ok' if is_right else 'WRONG'}: {seed=} {fault} in {culprit}, {layout}: {diagnosis['summary']}")
     if verbose or not is_right:
         print(run("ares", "why", job), run("ares", "logs", job, "--all-ranks", "--timestamps"))

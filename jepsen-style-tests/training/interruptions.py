@@ -228,7 +228,7 @@ MATRIX = (
     Interruption(requeue, Expected("PREEMPTED", saves=True), needs_testbed=False),
     Interruption(time_limit, Expected("TIMED_OUT", saves=True, warned=True), needs_testbed=False),
     Interruption(cancel, Expected("CANCELLED", saves=True), needs_testbed=False),
-    Interruption(crashed_rank, Expected("FAILED", retries=1), needs_testbed=False),
+    Interruption(crashed_rank, Expected("FAILED", retries=1, culprit=1), needs_testbed=False),
     Interruption(dead_node, Expected("LOST")),
     Interruption(network_cut, Expected("LOST"), needs_network=True),
 )

@@ -40,6 +40,8 @@ class Expected:
     saves: bool = False
     warned: bool = False
     retries: int = 0
+    # The rank of worker.py that `ares why` must name.
+    culprit: int | None = None
 
     @property
     def ends_job(self) -> bool:
@@ -142,7 +144,8 @@ class Job:
     def check(self, expected: Expected) -> None:
         """Waits until the job has recovered, and reports every check that fails."""
         problems = []
-        for check in (self.check_recovery, self.check_signals, self.check_grace, self.check_history, self.check_exit):
+        checks = (self.check_recovery, self.check_signals, self.check_grace, self.check_history, self.check_exit)
+        for check in (*checks, self.check_diagnosis):
             try:
                 check(expected)
             except Failure as failure:
@@ -220,6 +223,19 @@ class Job:
                     fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
                 except BlockingIOError:
                     raise Failure(f"rank {rank} or one of its loader workers is still running") from None
+
+    def check_diagnosis(self, expected: Expected) -> None:
+        """The right process is named, with its node, and a silent death gets no cause."""
+        if expected.culprit is None:
+            return
+        diagnosis = self.cluster.json("why", self.id)["diagnosis"]
+        error = diagnosis["last_error"] or diagnosis["first_error"]
+        require(error, f"ares why finds no error: {diagnosis['notes']}")
+        index = error["task"]["task"] if error["task"] else error["rank"]
+        named = (error["worker"] if self.launcher.spawns_ranks else index, error["node"], error["cause"])
+        node = self.rank_events(expected.culprit, "resumed")[0].detail
+        require(named == (expected.culprit, node, None), f"ares why says: {error['summary']} ({error['cause']})")
+        require(bool(error["task"]) == self.launcher.uses_steps, f"ares why names no srun task: {error['summary']}")
 
     def cancel(self) -> None:
         (self.dir / "linger").unlink(missing_ok=True)

@@ -197,8 +197,8 @@ fn why_and_when(cluster: &Cluster) {
     let reply = cluster.json(&["submit", "--gpus", "1", "--", "true"]);
     assert_eq!(reply["why"]["code"], "RESERVED", "{reply}");
     cluster.ares(&["cancel", &whole, &reply["id"].to_string()]).ok();
-    cluster.ares(&["why", &whole]).ok().shows(&["is not pending: it is CANCELLED"]);
-    cluster.ares(&["why", "1"]).ok().shows(&["Job 1 is not pending: it is RUNNING."]);
+    cluster.ares(&["why", &whole]).ok().shows(&["is CANCELLED"]);
+    cluster.ares(&["why", "1"]).ok().shows(&["Job 1 is RUNNING"]);
     cluster.ares(&["why", "999"]).refused(3, &["there is no job 999"]);
 }
 
@@ -264,7 +264,7 @@ fn logs_of_ranks_and_attempts(cluster: &Cluster) {
     cluster.ares(&["wait", &otherwise]).code(2).says(&[&earlier]);
     cluster.ares(&["logs", &otherwise]).ok().says(&["This is attempt 2 of 2. ", &earlier]);
     let ended = [
-        &format!("Job {job} is not pending: it is FAILED."),
+        &format!("Job {job} is FAILED: "),
         "Ended      FAILED (attempt 2, ",
         "exit code 3",
         &format!("ares logs {job} -r 0 --attempt 1"),

@@ -14,6 +14,8 @@ fn why_names_the_rank_at_fault() {
     cluster.until_node(1, "READY");
     the_first_error_outlives_retries_and_output_files(&cluster);
     the_error_file_is_read_unless_it_is_a_link(&cluster);
+    srun_tasks_have_their_own_output_and_exit(&cluster);
+    a_sweep_is_grouped_by_error(&cluster);
 
     let job = cluster.submit(&["--nodes", "2"], "echo ready; until [ -e quit ]; do sleep 0.3; done");
     cluster.until_state(&job, "RUNNING");
@@ -66,5 +68,41 @@ fn the_error_file_is_read_unless_it_is_a_link(cluster: &Cluster) {
             cluster.submit(&["--retries", "0"], &format!("{write}; {command} e \"$TORCHELASTIC_ERROR_FILE\"; exit 1"));
         cluster.until_state(&job, "FAILED");
         assert_eq!(cluster.json(&["why", &job])["diagnosis"]["first_error"]["quote"], quote);
+    }
+}
+
+fn srun_tasks_have_their_own_output_and_exit(cluster: &Cluster) {
+    let dir = cluster.path("steps").display().to_string();
+    cluster.ares(&["slurm-links", &dir]).ok();
+    let task = "echo task $SLURM_PROCID; until [ -e go ]; do sleep 0.1; done
+        [ $SLURM_PROCID = 3 ] && echo MemoryError || echo Connection closed by peer; exit 1";
+    let script = format!("cd {dir}; ./srun false; ./srun -n4 --overlap -o out.%t sh -c '{task}'");
+    let job =
+        cluster.submit(&["--nodes", "2", "--cores", "2", "--once", "--compat", "slurm", "--retries", "0"], &script);
+    cluster.until("all tasks have printed", |cluster| {
+        let tasks = &cluster.json(&["why", &job])["diagnosis"]["tasks"];
+        (0..4).all(|task| tasks[task]["last_line"] == format!("task {task}"))
+    });
+    assert_eq!(cluster.ares(&["logs", &job, "--task", "1"]).ok().out, "task 1\n");
+    std::fs::write(format!("{dir}/go"), "").expect("the directory exists");
+    cluster.until_state(&job, "FAILED");
+    let error = &get(cluster, &format!("/v1/jobs/{job}/why"))["diagnosis"]["first_error"];
+    let found = json!([error["rank"], error["task"]["step"], error["task"]["task"], error["cause"]]);
+    assert_eq!(found, json!([1, 1, 3, "HOST_OUT_OF_MEMORY"]), "{error}");
+    let file = std::fs::read_to_string(error["task"]["files"][0].as_str().expect("a path")).expect("srun wrote it");
+    assert_eq!([cluster.ares(&["logs", &job, "--task", "1.3"]).ok().out, file], ["task 3\nMemoryError\n"; 2]);
+}
+
+fn a_sweep_is_grouped_by_error(cluster: &Cluster) {
+    let items = cluster.path("items");
+    std::fs::write(&items, "lr=0.1\ncrash\nlr=25\nfine\n").expect("a file");
+    let script = "case $ARES_TASK_ITEM in lr*) echo ValueError: bad $ARES_TASK_ITEM; exit 1;; crash) exit 3;; esac";
+    let job = cluster.submit(&["--retries", "0", "--each-line", &items.display().to_string()], script);
+    cluster.until_state(&job, "FAILED");
+    let expected =
+        json!([[{"index": 0, "item": "lr=0.1"}, {"index": 2, "item": "lr=25"}], [{"index": 1, "item": "crash"}]]);
+    for why in [cluster.json(&["why", &job]), get(cluster, &format!("/v1/jobs/{job}/why"))] {
+        let groups = why["diagnosis"]["groups"].as_array().expect("a list");
+        assert_eq!(groups.iter().map(|group| group["tasks"].clone()).collect::<serde_json::Value>(), expected);
     }
 }

@@ -26,7 +26,7 @@ pub struct Why {
     pub placement: Vec<Part>,
     pub now: Option<Timestamp>,
     pub revision: u64,
-    /// Present if the job is running or has a failed attempt, and the caller may read its logs.
+    /// Present if the job is running or has a failed attempt or task, and the caller may read its logs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub diagnosis: Option<Diagnosis>,
 }

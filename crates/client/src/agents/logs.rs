@@ -186,6 +186,9 @@ async fn copy_rank(
     which: OutputSelector,
     files: Option<&PrintedOffsets>,
 ) -> Result<bool, Failure> {
+    if which.step_task.is_some() {
+        return copy(follower, job.id, source, which, job.result.is_some()).await;
+    }
     let which = OutputSelector { names_files: crate::messages::output_files::file_patterns(job).is_some(), ..which };
     match files {
         // The files themselves have no timestamps.

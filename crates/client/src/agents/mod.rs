@@ -11,5 +11,6 @@ pub(crate) mod output_location;
 mod printer;
 pub mod signal;
 pub mod source;
+pub(crate) mod step_tasks;
 pub(crate) mod steps;
 pub mod usage;

@@ -11,6 +11,11 @@ use crate::output::humanize::{counted, numbered, to_come};
 /// The answer as text, with a summary in the first line.
 pub fn lines(why: &v1::Why) -> Vec<String> {
     let job = if why.job_id == 0 { "It".to_owned() } else { format!("Job {}", why.job_id) };
+    lines_about(&job, why)
+}
+
+/// `job` is the subject of the summary, such as `Job 17_3`.
+pub fn lines_about(job: &str, why: &v1::Why) -> Vec<String> {
     let notes = why.assumes.iter().map(|note| row("Note", note));
     if why.code.is_empty() && matches!(why.state.as_str(), "LOST" | "PREEMPTED") {
         let until = "its next attempt can start once this attempt's processes are confirmed stopped";
@@ -18,7 +23,7 @@ pub fn lines(why: &v1::Why) -> Vec<String> {
         return [summary].into_iter().chain(notes).collect();
     }
     if why.code.is_empty() {
-        return [format!("{job} is not pending: it is {}.", why.state)].into_iter().chain(notes).collect();
+        return [format!("{job} is {}.", why.state)].into_iter().chain(notes).collect();
     }
     if !why.parts.is_empty() {
         let starts = if why.job_id == 0 { "would start" } else { "starts" };

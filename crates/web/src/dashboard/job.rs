@@ -23,6 +23,8 @@ const LOG_TAIL_BYTES: u32 = 65_536;
 const MAX_LISTED_NODES: usize = 64;
 /// Most tasks of an array that are linked, for each way to end.
 const MAX_LINKED_TASKS: usize = 100;
+/// In a refresh: the number of failed tasks that the page has grouped. Their logs are read again only if that changes.
+const GROUPED_HEADER: &str = "ares-grouped";
 
 const ACTIONS: [(JobAction, &str); 4] = [
     (JobAction::Hold, "hold"),
@@ -114,11 +116,15 @@ pub(super) async fn view(visit: &PageRequest<'_>, job_id: u64) -> Result<View, P
         _ => Ran::of_ended(&job),
     };
     let failures = failures(visit, &job).await?;
-    let found = match crate::diagnosis::applies(&job) {
+    let failed = crate::diagnosis::sweep::failed_count(&job);
+    let is_grouped =
+        failed > 0 && visit.parts.headers.get(GROUPED_HEADER).is_some_and(|count| *count == failed.to_string());
+    let found = match crate::diagnosis::applies(&job) && !is_grouped {
         true => crate::diagnosis::for_caller(&visit.rpc, visit.host, job.id).await,
         false => None,
     };
     let is_diagnosed = found.as_ref().is_some_and(|found| found.first_error.is_some());
+    let groups = found.as_ref().filter(|found| !found.groups.is_empty()).map(|found| diagnosis::card(job.id, found));
     let activity = activity(visit, &job, found).await;
     let main = html! {
         div.head {
@@ -129,6 +135,9 @@ pub(super) async fn view(visit: &PageRequest<'_>, job_id: u64) -> Result<View, P
         @if let Some(warning) = view::stall_warning(&job, status.now_unix_ms) { p.alarm { (format::sentence(&warning)) } }
         @if !job.idle_warning.is_empty() { p.alarm { (format::sentence(&job.idle_warning)) } }
         @if let Some(why) = &why { (reasons(why)) }
+        @if is_grouped || groups.is_some() {
+            div id="groups" data-failed=(failed) data-keep[is_grouped] { @if let Some(card) = groups { (card) } }
+        }
         (failures)
         (activity)
         section.card { h2 { "Details" } (described(&job, ran)) }
@@ -150,12 +159,13 @@ async fn activity(visit: &PageRequest<'_>, job: &v1::Job, found: Option<view::Di
     // A healthy job's outlier can change with each refresh, which must not switch the output.
     let is_healthy = job.token != 0 && attempt == job.attempt && job.stalled_since_unix_ms == 0;
     let suspect = found.as_ref().filter(|_| !is_healthy).and_then(|found| diagnosis::suspect(found, attempt));
-    let rank = chosen("rank").or(suspect).unwrap_or(0);
+    let task = chosen("task").map(|task| view::StepTask { step: chosen("step").unwrap_or(0), task, files: Vec::new() });
+    let (rank, task) = chosen("rank").map(|rank| (rank, task.as_ref())).or(suspect).unwrap_or_default();
     let plots = if view::gpus(job) == Some(0) { None } else { gpu_plots::card(visit, job.id, attempt, rank).await };
     html! {
         @if let Some(found) = &found { (diagnosis::card(job.id, found)) }
         @if let Some(plots) = plots { (plots) }
-        (output(job, attempt, rank))
+        (output(job, attempt, rank, task))
     }
 }
 
@@ -170,6 +180,7 @@ fn verdict(job: &v1::Job, why: Option<&v1::Why>, ran: Option<Ran>, is_diagnosed:
             // The first rank to exit may only have lost its peer, so the diagnosis takes precedence.
             @if !is_diagnosed || job.state != "FAILED" || !result.cause.is_empty() { (cause(job, result)) }
             "."
+            @if let Some(tasks) = &job.array { " Of its " (counted(tasks.tasks.into(), "task")) ", " (progress(tasks)) "." }
         } @else if let Some(tasks) = job.array.as_ref().filter(|tasks| tasks.open > 0) {
             (counted(tasks.tasks.into(), "task")) ": " (progress(tasks)) "."
             @if let Some(why) = why { " The next task is waiting: " (why.reason.trim_end_matches('.')) "." }
@@ -351,12 +362,13 @@ fn attempts(job: &v1::Job) -> Markup {
     table("Attempts", &["Attempt", "Result", "Nodes", "#Ran", "GPU load", "#GPU memory", "#Memory", "Reason"], rows)
 }
 
-fn output(job: &v1::Job, attempt: u32, rank: u32) -> Markup {
-    let whole = format!("/v1/jobs/{}/logs?rank={rank}&attempt={attempt}", job.id);
+fn output(job: &v1::Job, attempt: u32, rank: u32, task: Option<&view::StepTask>) -> Markup {
+    let whole = format!("/v1/jobs/{}/logs?rank={rank}&attempt={attempt}{}", job.id, query::of_step_task(task));
+    let selector = task.map_or(format!("--rank {rank}"), |task| format!("--task {}", task.label()));
     html! {
         section.card id="output" {
             div.head {
-                h2 { "Output" }
+                h2 { "Output" @if let Some(task) = task { " " span.soft { "task " (task.label()) } } }
                 form.fields action={ (query::of_job(job.id)) "#output" } {
                     label.check { "Rank" input type="number" name="rank" min="0" value=(rank); }
                     label.check { "Attempt" input type="number" name="attempt" min="1" max=(job.attempt) value=(attempt); }
@@ -367,7 +379,7 @@ fn output(job: &v1::Job, attempt: u32, rank: u32) -> Markup {
                 data-source={ (whole) "&tail=" (LOG_TAIL_BYTES) "&follow=true" } {}
             p.soft {
                 a href=(whole) { "Full output as text" } ", or "
-                code { "ares logs " (job.id) " --rank " (rank) " --attempt " (attempt) }
+                code { "ares logs " (job.id) " " (selector) " --attempt " (attempt) }
             }
         }
     }

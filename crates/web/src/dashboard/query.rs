@@ -51,6 +51,11 @@ pub(crate) fn of_rank(id: u64, attempt: u32, rank: u32) -> String {
     format!("/jobs/{id}?attempt={attempt}&rank={rank}")
 }
 
+/// The fields to append to the address of a rank's page or output.
+pub(crate) fn of_step_task(task: Option<&api_model::view::StepTask>) -> String {
+    task.map(|task| format!("&step={}&task={}", task.step, task.task)).unwrap_or_default()
+}
+
 pub(crate) fn of_task(array: u64, index: u32) -> String {
     format!("/jobs/{array}_{index}")
 }

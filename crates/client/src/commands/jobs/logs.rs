@@ -9,7 +9,8 @@ use proto::v1;
 use crate::agents::log_stream::fetch_job;
 use crate::agents::logs::{has_not_started, stream_job};
 use crate::agents::output_files::PrintedOffsets;
-use crate::agents::source::{OutputSelector, has_writers};
+use crate::agents::source::{OutputSelector, check_rank, has_writers};
+use crate::agents::step_tasks::TaskSelector;
 use crate::array::{indexes, intersection, join, never_started, nth_of, unstarted, without};
 use crate::connect::follow::Follower;
 use crate::connect::{client, runtime};
@@ -38,6 +39,9 @@ pub struct Args {
     /// Show the output of all ranks, prefixing each line with its rank
     #[arg(long, conflicts_with = "rank")]
     all_ranks: bool,
+    /// Show the output of this srun task [default step: the latest that has it]
+    #[arg(long, conflicts_with_all = ["rank", "all_ranks"], value_name = "[STEP.]N")]
+    task: Option<TaskSelector>,
     /// Prefix each line with the time at which it was written, in UTC
     #[arg(long, short = 't')]
     timestamps: bool,
@@ -70,15 +74,16 @@ pub fn run(args: Args, global: Global) -> Outcome {
     // Behind the output it is seen, but followed output may go on for days.
     let hint = in_lines(args.tail);
     hint.iter().filter(|_| which.follow).for_each(|hint| eprintln!("{hint}"));
-    let code = runtime()?.block_on(print(&follower, args.job, which))?;
+    let code = runtime()?.block_on(print(&follower, args.job, args.task, which))?;
     hint.iter().filter(|_| !which.follow).for_each(|hint| eprintln!("{hint}"));
     Ok(code)
 }
 
-async fn print(follower: &Follower, word: JobSelector, which: OutputSelector) -> Outcome {
+async fn print(follower: &Follower, word: JobSelector, task: Option<TaskSelector>, which: OutputSelector) -> Outcome {
     let client = &follower.client;
     let named = match word.resolve_alias(client).await? {
         JobSelector::Job(named) => named,
+        JobSelector::Tasks(_) if task.is_some() => return Err(Failure::usage("--task requires a single job")),
         JobSelector::Tasks(some) => {
             let ranges = some.of_array(client).await?;
             return of_tasks(follower, &fetch_job(follower, some.array.number()).await?, &ranges, which).await;
@@ -89,6 +94,11 @@ async fn print(follower: &Follower, word: JobSelector, which: OutputSelector) ->
         }
     };
     let mut job = fetch_job(follower, named.resolve(client).await?).await?;
+    if let Some(task) = task {
+        check_rank(&job, 0)?;
+        stream_job(follower, job.id, task.locate(follower, &job, which).await?, None).await?;
+        return Ok(ExitCode::SUCCESS);
+    }
     if let Some(array) = job.spec.as_ref().and_then(|spec| spec.array.as_ref()) {
         return of_tasks(follower, &job, &array.ranges, which).await;
     }

@@ -4,17 +4,18 @@ use std::process::ExitCode;
 
 use api_model::view;
 use proto::{Client, abroad, v1};
+use web::diagnosis::sweep;
 
 use crate::agents::source::readable;
 use crate::array::label;
-use crate::connect::calls::{known, named, read_mode};
+use crate::connect::calls::{known, named, read_mode, tasks_that_ended};
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, NOT_ALLOWED, Outcome};
 use crate::global::Global;
 use crate::messages::attempts::could_not_start;
 use crate::messages::outcome::{ending, failed_rank, more_time};
 use crate::messages::output_files::caveat;
-use crate::messages::why::{lines, row};
+use crate::messages::why::{lines_about, row};
 use crate::messages::{diagnosis, draining, enforcement, failed_tasks, partners, unreachable_nodes};
 use crate::output::{self, Format};
 use crate::selectors::OneJob;
@@ -27,7 +28,8 @@ using the scheduler's own logic, and each suggested change is checked the same
 way. Reason codes are listed in docs/reference/cli.md.
 
 For a failed job, quotes the first error across ranks and attempts. For a running
-job, compares its ranks. Both require permission to read the job's logs.
+job, compares its ranks or srun tasks. For an array, groups its failed tasks by
+error. These require permission to read the job's logs.
 
 EXAMPLES:
   ares why 17
@@ -35,7 +37,7 @@ EXAMPLES:
 
 pub fn run(args: OneJob, global: Global) -> Outcome {
     let client = client(&global)?;
-    let (why, starts, more, found) = runtime()?.block_on(async {
+    let (why, starts, lines, found) = runtime()?.block_on(async {
         let job_id = args.job.resolve(&client).await?;
         let request = v1::WhyJobRequest { job_id, read: read_mode(args.stale) };
         let why = client.why_job(request).await.map_err(|error| known(error, job_id))?;
@@ -60,11 +62,20 @@ pub fn run(args: OneJob, global: Global) -> Outcome {
             more.extend(view::stall_warning(&job, why.now_unix_ms).map(|warning| row("Warning", &warning)));
             more.extend(ended(&job, has_error));
         }
+        let name = if job.id == 0 { job_id.to_string() } else { label(&job) };
+        let mut lines = lines_about(&format!("Job {name}"), &why);
         match &found {
-            Ok(found) => more.extend(found.iter().flat_map(|found| diagnosis::lines(&label(&job), found))),
+            // A waiting job's answer is why it waits.
+            Ok(Some(found)) if why.code.is_empty() && ["FAILED", "RUNNING"].contains(&why.state.as_str()) => {
+                lines[0] = output::visible(&format!("Job {name} is {}: {}.", why.state, found.summary));
+                lines.extend(diagnosis::errors(&name, found, &found.summary));
+            }
+            Ok(found) => more.extend(found.iter().flat_map(|found| diagnosis::errors(&name, found, ""))),
             Err(failure) => more.push(row("Note", &format!("no diagnosis: {}", failure.message))),
         }
-        Ok::<_, Failure>((why, asked.starts, more, found.unwrap_or_default()))
+        lines.extend(more);
+        lines.extend(found.iter().flatten().flat_map(diagnosis::tables));
+        Ok::<_, Failure>((why, asked.starts, lines, found.unwrap_or_default()))
     })?;
     match global.output {
         Format::Json | Format::Jsonl => {
@@ -76,7 +87,7 @@ pub fn run(args: OneJob, global: Global) -> Outcome {
             output::json(&json)
         }
         Format::Name => println!("{}", if why.code.is_empty() { &why.state } else { &why.code }),
-        Format::Table => lines(&why).iter().chain(&more).for_each(|line| println!("{line}")),
+        Format::Table => lines.iter().for_each(|line| println!("{line}")),
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -85,7 +96,8 @@ async fn diagnose(client: &Client, job: &v1::Job) -> Result<Option<view::Diagnos
     if !job.details_for.is_empty() {
         return Err(Failure::new(NOT_ALLOWED, "it requires permission to read the job's logs"));
     }
-    let job = readable(client, job.id).await?;
+    // An array names no nodes, which lists them all.
+    let job = if job.array.is_some() { job.clone() } else { readable(client, job.id).await? };
     let names = job.attempts.iter().flat_map(|past| &past.nodes).chain(job.parts.iter().map(|part| &part.node));
     let nodes = client.list_nodes(named(names)).await?.nodes;
     let connect = |name: &str| {
@@ -93,6 +105,11 @@ async fn diagnose(client: &Client, job: &v1::Job) -> Result<Option<view::Diagnos
         let address = node.map(|node| node.address.as_str()).or(abroad::header(name).map(|_| name))?;
         client.transport_to_agent(address).ok()
     };
+    if job.array.is_some() {
+        let failed = tasks_that_ended(client, job.id, &sweep::OUTCOMES).await?;
+        let fetch = |id| async move { readable(client, id).await.ok() };
+        return Ok(Some(sweep::diagnose(&job, &failed, fetch, &connect).await));
+    }
     Ok(web::diagnosis::diagnose(&job, &connect).await)
 }
 

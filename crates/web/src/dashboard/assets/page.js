@@ -44,7 +44,7 @@ function morph(old, fresh) {
   for (const { name, value } of fresh.attributes) {
     if (old.getAttribute(name) !== value) old.setAttribute(name, value);
   }
-  if (old.id === "log") return;
+  if (old.id === "log" || old.hasAttribute("data-keep")) return;
   // A button that the reader is about to press must not become another one.
   /** @param {Node} node */
   const kind = (node) => `${node.nodeName} ${node instanceof Element ? [node.id, node.getAttribute("action")] : ""}`;
@@ -72,7 +72,7 @@ function removed(node) {
 
 /** Whether the page is up to date now. @param {HTMLElement} main */
 async function refresh(main) {
-  const headers = { "If-None-Match": main.dataset.etag ?? "" };
+  const headers = { "If-None-Match": main.dataset.etag ?? "", "Ares-Grouped": byId("groups")?.dataset.failed ?? "" };
   const answer = await fetch(location.href, { headers, cache: "no-store", signal: AbortSignal.timeout(PATIENCE) });
   if (answer.status === 304) return true;
   // Other pages have their turn.

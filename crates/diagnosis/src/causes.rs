@@ -1,0 +1,135 @@
+//! The causes of failure that are recognised by their messages.
+
+#[derive(PartialEq, Eq)]
+pub struct Cause {
+    pub code: &'static str,
+    pub advice: &'static str,
+    /// It usually results from a failure in another process.
+    pub is_secondary: bool,
+    /// A line matches a pattern if it contains all of its parts. `^` anchors a part at the start.
+    patterns: &'static [&'static [&'static str]],
+}
+
+pub(crate) const HOST_OUT_OF_MEMORY: Cause = Cause {
+    code: "HOST_OUT_OF_MEMORY",
+    advice: "request more memory with --mem, or use fewer data loader workers",
+    is_secondary: false,
+    patterns: &[
+        &["^MemoryError"],
+        &["ArrayMemoryError"],
+        &["std::bad_alloc"],
+        &["[Errno 12] Cannot allocate memory"],
+        &["node running low on memory"],
+        &["RayOutOfMemoryError"],
+        &["DefaultCPUAllocator", "memory"],
+    ],
+};
+
+pub const PEER_LOST: Cause = Cause {
+    code: "PEER_LOST",
+    advice: "no rank reported an error of its own: check the network between the nodes",
+    is_secondary: true,
+    patterns: &[
+        &["Connection closed by peer"],
+        &["gloo", "Connection re"],
+        &["gloo", "Broken pipe"],
+        &["gloo", "Socket", "closed"],
+        &["ncclRemoteError"],
+        &["remote process exited"],
+        &["NCCL communicator was aborted"],
+        &["DistNetworkError", "Connection"],
+        &["DistNetworkError", "Broken pipe"],
+        &["RendezvousConnectionError"],
+        &["RendezvousClosedError"],
+        // The ring of examples/digits.
+        &["PeerError: lost rank"],
+    ],
+};
+
+const SHARED_MEMORY_FULL: Cause = Cause {
+    code: "SHARED_MEMORY_FULL",
+    advice: "use fewer data loader workers or smaller batches, or have /dev/shm enlarged",
+    is_secondary: false,
+    patterns: &[
+        &["</torch_", NO_SPACE],
+        &["/dev/shm", NO_SPACE],
+        &["shared memory", NO_SPACE],
+        &["out of shared memory"],
+        &["insufficient shared memory"],
+    ],
+};
+
+const DISK_FULL: Cause = Cause {
+    code: "DISK_FULL",
+    advice: "free disk space, or write to another file system",
+    is_secondary: false,
+    patterns: &[&[NO_SPACE], &["Disk quota exceeded"]],
+};
+
+const NO_SPACE: &str = "No space left on device";
+/// These calls report ENOSPC for resources other than a disk.
+const NOT_ON_DISK: [&str; 4] = ["inotify", "posix_fallocate", "SemLock", "shm"];
+
+/// The first match counts.
+const CAUSES: &[Cause] = &[
+    SHARED_MEMORY_FULL,
+    Cause {
+        code: "CUDA_OUT_OF_MEMORY",
+        advice: "reduce the batch size, or request larger GPUs with --min-gpu-mem",
+        is_secondary: false,
+        patterns: &[
+            &["CUDA", "out of memory"],
+            &["Cuda failure", "out of memory"],
+            &["HIP", "out of memory"],
+            &["CUBLAS_STATUS_ALLOC_FAILED"],
+            &["RESOURCE_EXHAUSTED", "Out of memory while trying to allocate"],
+            &["RESOURCE_EXHAUSTED: Failed to allocate request", "on device"],
+        ],
+    },
+    HOST_OUT_OF_MEMORY,
+    Cause {
+        code: "NCCL_TIMEOUT",
+        advice: "check that all ranks run the same collectives; NCCL_DEBUG=INFO logs network errors",
+        is_secondary: true,
+        patterns: &[&["collective operation timeout"], &["WorkNCCL", "timing out"]],
+    },
+    Cause {
+        code: "COLLECTIVE_TIMEOUT",
+        advice: "check that all ranks start, and that they run the same collectives",
+        is_secondary: true,
+        patterns: &[
+            &["Timed out waiting", "operation to complete"],
+            &["DistStoreError", "Timed out"],
+            &["DistStoreError", "Timeout"],
+            &["DistStoreError", "timeout"],
+            &["RendezvousTimeoutError"],
+        ],
+    },
+    Cause {
+        code: "MISSING_MODULE",
+        advice: "install the module, or activate the right environment before you submit",
+        is_secondary: false,
+        patterns: &[&["No module named"]],
+    },
+    DISK_FULL,
+    Cause {
+        code: "WRITE_FAILED",
+        advice: "torch.save could not write its file: check for a full disk or an exceeded quota",
+        is_secondary: false,
+        patterns: &[&["PytorchStreamWriter failed writing"], &["inline_container.cc", "unexpected pos"]],
+    },
+    PEER_LOST,
+];
+
+pub(crate) fn recognize(line: &str) -> Option<&'static Cause> {
+    recognize_raised(line, "")
+}
+
+/// `statement` is the source line that raised the error.
+pub(crate) fn recognize_raised(line: &str, statement: &str) -> Option<&'static Cause> {
+    let has = |part: &&str| part.strip_prefix('^').map_or_else(|| line.contains(part), |start| line.starts_with(start));
+    let cause = CAUSES.iter().find(|cause| cause.patterns.iter().any(|parts| parts.iter().all(has)))?;
+    let is_doubtful =
+        *cause == DISK_FULL && NOT_ON_DISK.iter().any(|call| line.contains(call) || statement.contains(call));
+    (!is_doubtful).then_some(cause)
+}
