@@ -30,6 +30,9 @@ pub struct Planning {
     pub preemptions: u32,
     /// How long a claim lasts beyond its victims' grace.
     pub claim_ms: u64,
+    /// The longest grace period of a preempted attempt; 0 = no cap.
+    #[serde(with = "Extension::<155>")]
+    pub preempt_grace_ms: u64,
     /// GPU time after which a job without a time limit has had its turn; 0 = no turns.
     pub turn_gpu_ms: u64,
     /// Least run time of an attempt before another job's turn may end it. It grows by the same amount each time the job
@@ -92,6 +95,7 @@ impl Default for Planning {
             preemptions: 3,
             // A start takes milliseconds, but a leader change in between takes seconds.
             claim_ms: 60_000,
+            preempt_grace_ms: 0,
             // In one large job log, nine in ten jobs need less GPU time than this. A run of half an hour makes up for a
             // start of a minute.
             turn_gpu_ms: 12_000_000,

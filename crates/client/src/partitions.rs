@@ -40,18 +40,31 @@ pub fn chosen<'a>(all: &'a [v1::Partition], named: &[String]) -> Result<Vec<&'a 
     named.iter().map(one).collect()
 }
 
-/// A job's own constraint and time limit in ms (0 = none) within these partitions.
-pub fn bounded(chosen: &[&v1::Partition], constraint: &str, limit_ms: u64) -> Result<(String, u64), Failure> {
+/// A job's own constraint and time limit in ms (0 = none) within these partitions. A long grace period counts
+/// against their maximum.
+pub fn bounded(
+    chosen: &[&v1::Partition],
+    constraint: &str,
+    limit_ms: u64,
+    grace_ms: u64,
+) -> Result<(String, u64), Failure> {
     let most = |limit: fn(&v1::Partition) -> u64| chosen.iter().map(|partition| limit(partition)).max().unwrap_or(0);
     let is_bounded = chosen.iter().all(|partition| partition.max_limit_ms > 0);
     let max_ms = if is_bounded { most(|partition| partition.max_limit_ms) } else { 0 };
+    let allowed_ms = max_ms.saturating_sub(vocabulary::grace::counted_ms(grace_ms));
     let limit_ms = match (limit_ms, most(|partition| partition.default_limit_ms)) {
-        (0, 0) => max_ms,
+        (0, 0) => allowed_ms,
+        (0, default_ms) if max_ms > 0 => default_ms.min(allowed_ms),
         (0, default_ms) => default_ms,
         (limit_ms, _) => limit_ms,
     };
     if max_ms > 0 && limit_ms > max_ms {
         return Err(Failure::usage("Requested time limit is invalid (missing or exceeds some limit)"));
+    }
+    if max_ms > 0 && limit_ms.max(1) > allowed_ms {
+        return Err(Failure::usage(
+            "Requested time limit is invalid (with the kill grace, it exceeds the partition's limit)",
+        ));
     }
     Ok((within(chosen, constraint), limit_ms))
 }
@@ -105,7 +118,7 @@ pub fn moved(
         return Ok(());
     }
     let limit_ms = request.limit_ms.unwrap_or(job.limit_ms);
-    let (constraint, bounded_ms) = bounded(&chosen(all, named)?, &own, limit_ms)?;
+    let (constraint, bounded_ms) = bounded(&chosen(all, named)?, &own, limit_ms, job.kill_grace_ms)?;
     needs.constraint = Some(constraint);
     needs.labels.insert(LABEL.to_owned(), Some(named.join(",")).filter(|names| names != MAIN).unwrap_or_default());
     if bounded_ms != limit_ms {
@@ -132,8 +145,17 @@ mod tests {
 
     fn effective_bounds(named: &[&str], limit_ms: u64, own: &str) -> Result<(String, u64), String> {
         let (all, named) = (site(), named.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>());
-        let done = chosen(&all, &named).and_then(|chosen| bounded(&chosen, own, limit_ms));
+        let done = chosen(&all, &named).and_then(|chosen| bounded(&chosen, own, limit_ms, 0));
         done.map_err(|failure| failure.message)
+    }
+
+    #[test]
+    fn a_long_grace_period_counts_against_the_maximum() {
+        let all = site();
+        for (limit, grace, expected) in [(10, 5, Some(10)), (10, 6, None), (0, 8, Some(7)), (0, 15, None)] {
+            let result = bounded(&[&all[0]], "", limit * 60_000, grace * 60_000);
+            assert_eq!(result.ok().map(|(_, ms)| ms / 60_000), expected, "{limit} min, {grace} min of grace");
+        }
     }
 
     #[test]

@@ -337,7 +337,7 @@ impl State {
     /// Whether the lease may be ended for some task, as far as the lease itself decides it.
     pub fn may_be_preempted(&self, lease: &Lease) -> Result<(), Protection> {
         if let Some(verdict) = &lease.verdict {
-            return Err(Protection::Decided(verdict.kind));
+            return self.grace_cap_for(lease).map(drop).ok_or(Protection::Decided(verdict.kind));
         }
         let (made, budget) = (self.preemption_count(lease), self.meta.settings.planning.preemptions);
         if made >= budget && (budget == 0 || self.meta.level < 2) {
@@ -466,10 +466,10 @@ impl State {
 
     /// The lease has a verdict and its grace is about to end, so its resources can be counted on.
     pub(crate) fn is_draining(&self, lease: &Lease) -> bool {
-        let grace_ms = self.jobs.get(&lease.task.job).map_or(0, |job| job.value.spec.kill_grace_ms);
-        let by_ms = |verdict: &Verdict| verdict.clock_ms.saturating_add(grace_ms).saturating_add(DRAIN_TIMEOUT_MS);
-        let in_time = lease.verdict.as_ref().is_some_and(|verdict| self.meta.clock_ms <= by_ms(verdict));
-        in_time && lease.parts.iter().all(|part| part.state != PartState::Stuck)
+        lease.verdict.is_some()
+            && self.meta.clock_ms <= self.grace_end_ms(lease).saturating_add(DRAIN_TIMEOUT_MS)
+            && self.grace_cap_for(lease).is_none()
+            && lease.parts.iter().all(|part| part.state != PartState::Stuck)
     }
 
     /// What will be free on a node for the task once the leases in `leaving` and all draining ones are gone. Lists the

@@ -30,7 +30,7 @@ struct IndexEntries {
 }
 
 /// The last fields are the TTL, whether it has an idle warning, and whether it was killed.
-type ShownLease = (Token, LeasePhase, Option<VerdictKind>, Option<Master>, u64, bool, bool);
+type ShownLease = (Token, LeasePhase, Option<VerdictKind>, Option<Master>, u64, bool, bool, Option<GraceCap>);
 
 /// What the keyspace shows of a job, and what else a change must be compared by.
 #[derive(PartialEq, Eq)]
@@ -153,6 +153,7 @@ impl State {
                     lease.ttl_ms,
                     lease.idle_warning.is_some(),
                     lease.killed,
+                    lease.grace_cap,
                 )
             }),
             _ => None,

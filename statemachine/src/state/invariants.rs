@@ -169,6 +169,9 @@ impl State {
         let task = self.tasks.get(&lease.task).map(|task| &task.value);
         let named = task.is_some_and(|task| task.phase == Phase::Leased { token });
         self.check_idle(token, lease)?;
+        must(lease.grace_cap.is_none() || lease.verdict.is_some(), "capped_is_decided", || {
+            format!("lease {token} has a capped grace period, but no verdict")
+        })?;
         must(named, "lease_iff_running", || format!("lease {token} is not its task's"))?;
         must(token <= self.meta.token, "token_grows", || format!("lease {token} is above the counter"))?;
         let is_stopped = || self.jobs.get(&lease.task.job).is_some_and(|job| self.is_stopped(&job.value));

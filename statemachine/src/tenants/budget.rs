@@ -130,7 +130,7 @@ impl Budgets {
         if gpu_milli == 0 {
             return None;
         }
-        let limit_ms = job.spec.limit_ms;
+        let limit_ms = job.spec.counted_ms(state.meta.level);
         let cost_ms = (limit_ms > 0).then(|| gpu_ms(limit_ms, gpu_milli));
         let claimed_ms = gpu_ms(limit_ms, claimed_milli);
         let lowest = self.lowest(state, job.tenant)?;
@@ -142,7 +142,8 @@ impl Budgets {
         let rank = |balance: &&Balance| (cost_ms <= Some(balance.budget_ms), balance.available_ms());
         let mut balance = self.chain(state, job.tenant)?.min_by_key(rank)?.clone();
         balance.committed_ms = balance.committed_ms.saturating_sub(claimed_ms);
-        let affordable_limit_ms = spendable_ms.saturating_mul(MILLI_PER_GPU.into()) / gpu_milli;
+        let affordable_ms = spendable_ms.saturating_mul(MILLI_PER_GPU.into()) / gpu_milli;
+        let affordable_limit_ms = affordable_ms.saturating_sub(job.spec.counted_grace_ms(state.meta.level));
         Some(Box::new(BudgetShortfall { balance, cost_ms, affordable_limit_ms }))
     }
 
@@ -171,7 +172,8 @@ impl Budgets {
     pub fn commit(&mut self, state: &State, job: &Job, gpu_milli: u64) {
         for id in state.budgeted_chain(job.tenant) {
             if let Some(balance) = self.0.get_or_insert_with(|| state.balances()).get_mut(&id) {
-                balance.committed_ms = balance.committed_ms.saturating_add(gpu_ms(job.spec.limit_ms, gpu_milli));
+                balance.committed_ms =
+                    balance.committed_ms.saturating_add(gpu_ms(job.spec.counted_ms(state.meta.level), gpu_milli));
             }
         }
     }
@@ -220,7 +222,7 @@ impl State {
             let gpu_milli = lease.amounts.all_milli();
             let Some(job) = self.jobs.get(&lease.task.job).filter(|_| gpu_milli > 0) else { continue };
             let ended_ms = self.ended_ms(lease);
-            let limit_ms = job.value.spec.limit_ms;
+            let limit_ms = job.value.spec.counted_ms(self.meta.level);
             let remaining_ms = match limit_ms {
                 0 => days.until_ms().abs_diff(self.meta.wall_ms),
                 _ => self.remaining_ms(lease, limit_ms),
@@ -237,7 +239,7 @@ impl State {
             let gpu_milli = live.map_or_else(|| job.spec.max_gpu_milli(), |live| live.granted_milli(&job.spec)).into();
             let (used_ms, earlier_ms) =
                 self.live_remote_use(job).map_or((0, 0), |used| (used.gpu_ms, used.before(month_start_ms)));
-            let committed_ms = match job.spec.limit_ms {
+            let committed_ms = match job.spec.counted_ms(self.meta.level) {
                 0 => gpu_ms(days.until_ms().abs_diff(self.meta.wall_ms), gpu_milli),
                 limit_ms => gpu_ms(limit_ms, gpu_milli).saturating_sub(used_ms),
             };
@@ -246,13 +248,13 @@ impl State {
 
         for (task, claim) in self.claims.iter() {
             if let Some(job) = self.jobs.get(&task.job).map(|job| &job.value) {
-                charge(job.tenant, 0, gpu_ms(job.spec.limit_ms, claim.amounts.all_milli()), false);
+                charge(job.tenant, 0, gpu_ms(job.spec.counted_ms(self.meta.level), claim.amounts.all_milli()), false);
             }
         }
         balances
     }
 
-    /// Counted from the grant, as the accounts do. Time beyond the limit (start-up, kill grace) is charged as it passes.
+    /// Counted from the grant, as the accounts do. Further time (start-up, a short kill grace) is charged as it passes.
     fn remaining_ms(&self, lease: &Lease, limit_ms: u64) -> u64 {
         lease.taken_ms().saturating_add(limit_ms).saturating_sub(self.ended_ms(lease))
     }
@@ -263,7 +265,9 @@ impl State {
         if gpu_milli == 0 || old_ms == 0 || (1..=old_ms).contains(&limit_ms) {
             return Ok(());
         }
-        let extra_ms = self.remaining_ms(lease, limit_ms).saturating_sub(self.remaining_ms(lease, old_ms));
+        let remaining_ms =
+            |ms: u64| self.remaining_ms(lease, ms.saturating_add(job.spec.counted_grace_ms(self.meta.level)));
+        let extra_ms = remaining_ms(limit_ms).saturating_sub(remaining_ms(old_ms));
         let cost_ms = gpu_ms(extra_ms, gpu_milli);
         let detail = match Budgets::default().lowest(self, job.tenant) {
             Some(Balance { tenant, .. }) if limit_ms == 0 => {

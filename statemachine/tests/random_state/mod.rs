@@ -314,6 +314,7 @@ fn lease(random: &mut Random, job: JobId, node: NodeId) -> Lease {
         fetch: ImagePull::default(),
         stalled_since_wall_ms: 0,
         killed: false,
+        grace_cap: None,
         returned: Vec::new(),
     }
 }

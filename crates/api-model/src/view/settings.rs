@@ -151,6 +151,8 @@ pub struct Policy {
     pub min_run_ms: u64,
     pub preemptions: u32,
     pub claim_ms: u64,
+    /// The longest grace period of a preempted job; 0 is no cap.
+    pub preempt_grace_ms: u64,
     pub turn_gpu_ms: u64,
     pub turn_run_ms: u64,
     pub turn_wait_ms: u64,
@@ -191,6 +193,7 @@ impl Policy {
             min_run_ms: policy.min_run_ms,
             preemptions: policy.preemptions,
             claim_ms: policy.claim_ms,
+            preempt_grace_ms: policy.preempt_grace_ms,
             turn_gpu_ms: policy.turn_gpu_ms,
             turn_run_ms: policy.turn_run_ms,
             turn_wait_ms: policy.turn_wait_ms,
@@ -226,12 +229,16 @@ pub struct IdlePolicy {
     pub grace_ms: u64,
     pub threshold_pct: u32,
     pub exempt_classes: Vec<String>,
+    /// Repeats the fields that are inherited or defaults.
+    pub inherited: serde_json::Map<String, serde_json::Value>,
 }
 
 impl IdlePolicy {
     fn new(policy: &v1::IdlePolicy) -> Self {
-        let v1::IdlePolicy { mode, window_ms, grace_ms, threshold_pct, exempt_classes } = policy.clone();
-        Self { mode, window_ms, grace_ms, threshold_pct, exempt_classes }
+        let v1::IdlePolicy { mode, window_ms, grace_ms, threshold_pct, exempt_classes, inherited } = policy.clone();
+        let view = Self { mode, window_ms, grace_ms, threshold_pct, exempt_classes, inherited: serde_json::Map::new() };
+        let values = super::to_json(&view);
+        Self { inherited: inherited.iter().map(|name| (name.clone(), values[name].clone())).collect(), ..view }
     }
 }
 

@@ -87,6 +87,7 @@ fn with_options(message: &str) -> String {
         ("idle_window_ms", "--idle-window"),
         ("idle_grace_ms", "--idle-grace"),
         ("claim_ms", "--claim"),
+        ("preempt_grace_ms", "--preempt-grace"),
         ("turn_gpu_ms", "--turn-gpu-time"),
         ("turn_run_ms", "--turn-run"),
         ("turn_wait_ms", "--turn-wait"),

@@ -170,7 +170,9 @@ fn warn_in_time(words: &mut Vec<String>) -> Result<(), SlurmError> {
 fn within(words: &mut Vec<String>, chosen: &[&v1::Partition]) -> Result<(), SlurmError> {
     let (constraint, limit) = (taken(words, "--constraint="), taken(words, "--time-limit="));
     let limit_ms = optional_ms("--time", &limit)?;
-    let (constraint, limit_ms) = partitions::bounded(chosen, &constraint, limit_ms)?;
+    let grace = words.iter().rev().find_map(|word| word.strip_prefix("--kill-grace=")).unwrap_or_default();
+    let (constraint, limit_ms) =
+        partitions::bounded(chosen, &constraint, limit_ms, optional_ms("--kill-grace", grace)?)?;
     words.extend((!constraint.is_empty()).then(|| format!("--constraint={constraint}")));
     words.extend((limit_ms > 0).then(|| format!("--time-limit={}", spelled(limit_ms))));
     let names = chosen.iter().map(|partition| partition.name.as_str()).collect::<Vec<_>>().join(",");

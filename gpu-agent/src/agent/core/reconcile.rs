@@ -82,9 +82,10 @@ fn is_open(lease: &DesiredLease) -> bool {
     lease.nodes == 1 || lease.go
 }
 
-/// Stops a part once; only a kill may follow. If its shims are still starting, the stop follows when they are there.
+/// Stops a part once; only a kill or a shorter grace period may follow. If its shims are still starting, the stop
+/// follows when they are there.
 fn stop(steps: &mut Vec<Step>, token: u64, part: &Part, (signal, grace_ms): (u8, u64)) {
-    let is_sent = if signal == SIGKILL { part.killed } else { part.stopping };
+    let is_sent = if signal == SIGKILL { part.killed } else { part.stopping && part.stop_grace_ms <= grace_ms };
     if part.is_preparing() {
         steps.push(Step::Decline { token });
     } else if part.is_alive() && !is_sent && !part.ranks.contains(&RankState::Launching) {
@@ -187,6 +188,18 @@ mod tests {
         assert_eq!(reconcile(&[], &actual, never), vec![Step::Stop { token: 1, signal: 15, grace_ms: 7 }]);
         actual.get_mut(&1).unwrap().stopping = true;
         assert_eq!(reconcile(&[], &actual, never), vec![]);
+    }
+
+    #[test]
+    fn only_a_shorter_grace_period_repeats_a_stop() {
+        let want = [DesiredLease { stop: "CANCELLED".into(), ..lease(1) }];
+        let mut actual = with(&want[0], RankState::Started);
+        for (sent_ms, steps) in [(8, vec![Step::Stop { token: 1, signal: 15, grace_ms: 7 }]), (7, vec![]), (6, vec![])]
+        {
+            let part = actual.get_mut(&1).unwrap();
+            (part.stopping, part.stop_grace_ms) = (true, sent_ms);
+            assert_eq!(reconcile(&want, &actual, never), steps);
+        }
     }
 
     #[test]

@@ -104,6 +104,8 @@ impl v1::tenants_server::Tenants for Api {
             min_run_ms: request.min_run_ms,
             preemptions: request.preemptions,
             claim_ms: request.claim_ms,
+            // Below level 4 there is no cap to remove.
+            preempt_grace_ms: request.preempt_grace_ms.filter(|ms| *ms > 0 || self.replica.level() >= 4),
             turn_gpu_ms: request.turn_gpu_ms,
             turn_run_ms: request.turn_run_ms,
             turn_wait_ms: request.turn_wait_ms,
@@ -132,6 +134,7 @@ impl v1::tenants_server::Tenants for Api {
             min_run_ms: planning.min_run_ms,
             preemptions: planning.preemptions,
             claim_ms: planning.claim_ms,
+            preempt_grace_ms: planning.preempt_grace_ms,
             turn_gpu_ms: planning.turn_gpu_ms,
             turn_run_ms: planning.turn_run_ms,
             turn_wait_ms: planning.turn_wait_ms,

@@ -27,7 +27,7 @@ impl State {
                 let Some(limit_ms) = &mut change.limit_ms else { return Ok(()) };
                 let job = ownership::live_job(self, &Ctx::new(self, 0, &cmd.actor, None), change.job)?;
                 // From an operator 0 means no limit; from a user, the tenant's default.
-                *limit_ms = submit::time_limit(self, *limit_ms, job.tenant)?;
+                *limit_ms = submit::time_limit(self, *limit_ms, &job.spec, job.tenant)?;
                 let lease = self.lease_of(change.job).and_then(|token| self.leases.get(&token));
                 update::another_limit(self, false, (change.job, job), lease.map(|lease| &lease.value), *limit_ms)
                     .map(drop)

@@ -38,6 +38,7 @@ pub(crate) fn set(state: &mut State, set: &SetPolicy) -> Result<Reply, Rejection
         min_run_ms: set.min_run_ms.unwrap_or(now.min_run_ms),
         preemptions: set.preemptions.unwrap_or(now.preemptions),
         claim_ms: set.claim_ms.unwrap_or(now.claim_ms),
+        preempt_grace_ms: set.preempt_grace_ms.unwrap_or(now.preempt_grace_ms),
         turn_gpu_ms: set.turn_gpu_ms.unwrap_or(now.turn_gpu_ms),
         turn_run_ms: set.turn_run_ms.unwrap_or(now.turn_run_ms),
         turn_wait_ms: set.turn_wait_ms.unwrap_or(now.turn_wait_ms),
@@ -107,6 +108,9 @@ impl Planning {
         if !CLAIM_TTL_RANGE_MS.contains(&self.claim_ms) {
             let (least, most) = (CLAIM_TTL_RANGE_MS.start(), CLAIM_TTL_RANGE_MS.end());
             wrong.push(format!("claim_ms is {}, must be {least} to {most}", self.claim_ms));
+        }
+        if self.preempt_grace_ms > MAX_LIMIT_MS {
+            wrong.push(format!("preempt_grace_ms is {}, the limit is {MAX_LIMIT_MS}", self.preempt_grace_ms));
         }
         if self.turn_gpu_ms > MAX_TURN_GPU_MS {
             wrong.push(format!("turn_gpu_ms is {}, the limit is {MAX_TURN_GPU_MS}", self.turn_gpu_ms));

@@ -99,7 +99,7 @@ pub(crate) fn another_limit(
         return Err(Rejection::new(Code::InvalidSpec, wrong));
     }
     let by_operator = lease.is_some() && is_operator;
-    let limit_ms = if by_operator { asked_ms } else { submit::time_limit(state, asked_ms, job.tenant)? };
+    let limit_ms = if by_operator { asked_ms } else { submit::time_limit(state, asked_ms, &job.spec, job.tenant)? };
     let present_ms = job.spec.limit_ms;
     if limit_ms == present_ms {
         return Ok(limit_ms);

@@ -315,6 +315,7 @@ fn build_lease(state: &State, place: &TaskPlacement, masks: &[u128], ttl_ms: u64
         fetch: ImagePull::default(),
         stalled_since_wall_ms: 0,
         killed: false,
+        grace_cap: None,
         returned: Vec::new(),
     }
 }

@@ -59,14 +59,13 @@ pub(crate) fn apply(
         Ground::Turn => format!("made room for job {}, whose turn it is", task.job),
     };
     let mut endings = Vec::new();
-    let mut grace_ms = 0;
     for (token, ground) in preempt.victims.iter().zip(grounds) {
         let id = state.leases.get(token).ok_or_else(|| stale(*token))?.value.task.job;
         let victim = &state.jobs.get(&id).ok_or_else(|| stale(*token))?.value;
-        grace_ms = grace_ms.max(victim.spec.kill_grace_ms);
         endings.push((*token, id, ground, told(ground, victim)));
     }
-    let until_ms = state.meta.clock_ms.saturating_add(grace_ms).saturating_add(state.meta.settings.planning.claim_ms);
+    let until_ms =
+        state.vacated_ms(&preempt.victims, &preempt.parts).saturating_add(state.meta.settings.planning.claim_ms);
     let (parts, victims) = (preempt.parts.clone(), preempt.victims.clone());
     state.keep_claim(task, Claim { parts, victims, amounts, until_ms });
     for (token, id, ground, text) in endings {
@@ -76,8 +75,8 @@ pub(crate) fn apply(
                 state.jobs.update(&id, |job| job.value.holds.user = true);
             }
             let ruling = Ruling::new(VerdictKind::Preempted, text).making_room_for(task.job, ground == Ground::Turn);
-            state.decide(ctx, token, ruling)
-        })?;
+            state.preempt_lease(ctx, token, ruling);
+        });
     }
     DONE
 }

@@ -64,7 +64,7 @@ pub(crate) fn evict(state: &mut State, ctx: &mut Ctx<'_>, id: NodeId) {
         let text = format!("{} is out of service: {reason}", state.node_name(id));
         // An earlier verdict stands.
         state.change_job(ctx, job, |state, ctx| {
-            let _ = state.decide(ctx, token, Ruling::new(VerdictKind::Preempted, text));
+            state.preempt_lease(ctx, token, Ruling::new(VerdictKind::Preempted, text));
         });
     }
     state.set_admin(id, NodeAdmin::Out { reason, evict_ms: None, back_ms: 0 });

@@ -249,7 +249,7 @@ fn preempt_others(state: &mut State, ctx: &mut Ctx<'_>, window: &Reservation) {
         let text = format!("reservation {:?} has begun", window.name);
         // An earlier verdict stands.
         state.change_job(ctx, id, |state, ctx| {
-            let _ = state.decide(ctx, token, Ruling::new(VerdictKind::Preempted, text));
+            state.preempt_lease(ctx, token, Ruling::new(VerdictKind::Preempted, text));
         });
     }
 }

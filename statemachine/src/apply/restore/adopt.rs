@@ -81,6 +81,7 @@ fn rebuild(state: &State, id: JobId, token: Token, gang: &[(NodeId, PastPart)]) 
         fetch: ImagePull::default(),
         stalled_since_wall_ms: 0,
         killed: false,
+        grace_cap: None,
         returned: Vec::new(),
     })
 }

@@ -58,6 +58,9 @@ struct Set {
     /// How long resources freed by preemption are held for the preempting job, beyond the preempted jobs' grace period
     #[arg(long, value_name = "TIME")]
     claim: Option<String>,
+    /// Longest grace period of a preempted job, whatever its --kill-grace, such as 5m, or `none` for no cap
+    #[arg(long, value_name = "TIME")]
+    preempt_grace: Option<String>,
     /// Time slice for preemptible jobs without a time limit, in GPU time, such as 200m (200 minutes on one GPU); 0
     /// disables time slicing
     #[arg(long, value_name = "TIME")]
@@ -124,6 +127,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 (request.stall_startup_ms.is_some(), "--stall-startup", 3),
                 (request.trace_collector.is_some(), "--trace-collector", 2),
                 (request.uploads.is_some(), "an upload limit", 3),
+                (request.preempt_grace_ms.is_some(), "--preempt-grace", 4),
             ];
             runtime()?.block_on(async {
                 needs_level(&client, &newer).await?;
@@ -157,6 +161,7 @@ fn request(set: Set) -> Result<v1::SetPolicyRequest, Failure> {
         keep_ms: timed("--upload-keep", set.upload_keep.as_deref())?.unwrap_or(0),
     };
     let startup_ms = |text| if text == "0" { Ok(0) } else { with_unit_ms("--stall-startup", text) };
+    let cap_ms = |text| if text == "none" { Ok(0) } else { with_unit_ms("--preempt-grace", text) };
     let request = v1::SetPolicyRequest {
         request_id: Default::default(),
         order: set.order,
@@ -166,6 +171,7 @@ fn request(set: Set) -> Result<v1::SetPolicyRequest, Failure> {
         preemptions: set.preemptions,
         gpu_sharing: set.gpu_sharing,
         claim_ms: timed("--claim", set.claim.as_deref())?,
+        preempt_grace_ms: set.preempt_grace.as_deref().map(cap_ms).transpose()?,
         turn_gpu_ms: or_none("--turn-gpu-time", set.turn_gpu_time.as_deref())?,
         turn_run_ms: timed("--turn-run", set.turn_run.as_deref())?,
         turn_wait_ms: unless_never("--turn-wait", set.turn_wait.as_deref())?,
@@ -203,6 +209,9 @@ fn show(global: &Global) -> Outcome {
                 policy.preemptions,
                 spelled(policy.min_run_ms)
             );
+            if policy.preempt_grace_ms > 0 {
+                println!("              with a grace period of at most {}", spelled(policy.preempt_grace_ms));
+            }
             println!("Claim         freed resources are held for {} after the grace period", spelled(policy.claim_ms));
             match policy.turn_gpu_ms {
                 0 => println!("Time slices   none"),
