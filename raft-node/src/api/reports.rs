@@ -213,6 +213,7 @@ fn idle(
             gpus: gpus.held,
             idle_gpus: gpus.idle,
             idle_ms: gpus.idle_ms,
+            exempt: state.is_idle_exempt(job),
             nodes: gpus.nodes.iter().take(MAX_IDLE_NODES).map(|node| state.node_name(*node).to_owned()).collect(),
         }));
     }

@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 pub use vocabulary::compat::RECLAIMED;
 
 use super::preemption::mask_of;
-use crate::id::Token;
+use crate::id::{JobId, Token};
 use crate::record::*;
 use crate::state::State;
 use crate::state::violation::{Violation, must};
@@ -116,9 +116,21 @@ impl State {
             return None;
         }
         let job = &self.jobs.get(&lease.task.job)?.value;
-        let (rule, exempt) = IdlePolicy::resolve(&self.idle_policies(self.tenants.get(&job.tenant)?));
-        let is_exempt = job.spec.terms.as_ref().is_some_and(|terms| exempt.contains(&terms.class));
-        (rule.mode != IdleMode::Off && !is_exempt && job.origin().is_none()).then_some(rule)
+        let (rule, _) = IdlePolicy::resolve(&self.idle_policies(self.tenants.get(&job.tenant)?));
+        (rule.mode != IdleMode::Off && !self.is_idle_exempt(job) && job.origin().is_none()).then_some(rule)
+    }
+
+    /// The job may stay idle: its class is exempt, or a tenant has turned the policy off.
+    pub fn is_idle_exempt(&self, job: &Job) -> bool {
+        let Some(tenant) = self.tenants.get(&job.tenant) else { return false };
+        let (_, exempt) = IdlePolicy::resolve(&self.idle_policies(tenant));
+        job.spec.terms.as_ref().is_some_and(|terms| exempt.contains(&terms.class))
+            || self.tenant_chain(job.tenant).find_map(|(_, tenant)| tenant.policy.idle.mode) == Some(IdleMode::Off)
+    }
+
+    /// The array of a task that has begun, or else the job itself.
+    pub fn array_or_self(&self, id: JobId) -> JobId {
+        self.jobs.get(&id).and_then(|job| job.value.element()).map_or(id, |task| task.array)
     }
 
     /// Whether the attempt has a valid warning in this mode, and its grace period and minimum run time are over.

@@ -134,6 +134,8 @@ pub struct IdleJob {
     pub idle_gpus: u32,
     pub idle_ms: u64,
     pub nodes: Vec<String>,
+    /// The idle policy exempts its priority class or its tenant.
+    pub exempt: bool,
 }
 
 impl IdleJob {
@@ -148,6 +150,7 @@ impl IdleJob {
             idle_gpus: job.idle_gpus,
             idle_ms: job.idle_ms,
             nodes: job.nodes.clone(),
+            exempt: job.exempt,
         }
     }
 }

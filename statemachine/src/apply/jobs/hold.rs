@@ -7,7 +7,8 @@
 //! Release ends the user's hold, the hold after too many excused attempts (their count starts anew), and the hold of a
 //! restore (the user thereby confirms that no old attempt runs). From level 2 on that one stays while there is another
 //! to end: the user may only repeat a release that the restore forgot. The hold for an orphan ends by itself. Of an
-//! array it also releases the tasks that were held before they began.
+//! array it also releases the tasks that were held before they began, and from level 4 on those held afterwards, as by
+//! idle reclaim.
 //!
 //! Requeue ends a running attempt as PREEMPTED and cuts a backoff short; a lent job is called back. It refuses
 //! ALREADY_DECIDED if the attempt has a verdict, and CONFLICT for an array. A pending retry may then use the node on
@@ -39,7 +40,20 @@ pub(crate) fn release(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result
     if let Some((array, index)) = ownership::waiting_task(state, id) {
         return hold_tasks::apply(state, ctx, array, &[(index, index)], false);
     }
-    let job = ownership::live_job(state, ctx, id)?;
+    if ownership::live_job(state, ctx, id)?.array().is_some() && state.meta.level >= 4 {
+        let is_held =
+            |job: &Job| job.element().is_some() && job.ended.is_none() && (job.holds.user || job.holds.launch);
+        let held = state.selected_jobs(id, &[]).filter(|(_, job)| is_held(job)).map(|(task, _)| task);
+        for task in held.collect::<Vec<_>>() {
+            end_holds(state, ctx, task);
+        }
+    }
+    end_holds(state, ctx, id);
+    DONE
+}
+
+fn end_holds(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) {
+    let Some(job) = state.jobs.get(&id).map(|job| &job.value).filter(|job| job.ended.is_none()) else { return };
     let (holds, has_held) = (job.holds, job.array().is_some_and(|(_, progress)| !progress.held.is_empty()));
     let has_other = holds.user || holds.launch || has_held;
     let restore = holds.restore && has_other && state.meta.level >= 2;
@@ -57,7 +71,6 @@ pub(crate) fn release(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result
             state.settle_recovered(ctx, id);
         });
     }
-    DONE
 }
 
 pub(crate) fn requeue(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result<Reply, Rejection> {

@@ -35,7 +35,9 @@ pub fn run(args: Args, global: &Global) -> Outcome {
         user: args.user.unwrap_or_default(),
     };
     let report = runtime()?.block_on(client(global)?.get_idle(request))?;
-    let rows: Vec<Row> = report.jobs.iter().map(row).collect();
+    // A list of names is input for commands such as `ares cancel`.
+    let listed = report.jobs.iter().filter(|job| !job.exempt || global.asked != RequestedFormat::Name);
+    let rows: Vec<Row> = listed.map(row).collect();
     RenderedReport {
         document: view::to_json(view::IdleReport::new(&report)),
         heads: texts(&HEADS),
@@ -61,7 +63,7 @@ fn row(job: &v1::IdleJob) -> Row {
             job.user.clone(),
             job.tenant.clone(),
             job.gpu_type.clone(),
-            format!("{} of {}", job.idle_gpus, job.gpus),
+            format!("{} of {}{}", job.idle_gpus, job.gpus, if job.exempt { " (exempt)" } else { "" }),
             output::age(i64::try_from(job.idle_ms).unwrap_or(i64::MAX)),
             job.nodes.join(","),
         ],
