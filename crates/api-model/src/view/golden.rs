@@ -240,6 +240,7 @@ fn a_tenant_is_printed_as_before() {
             grace_ms: 600_000,
             threshold_pct: 1,
             exempt_classes: vec!["service".into()],
+            inherited: vec!["threshold_pct".into()],
         }),
         max_pending_per_user: 100,
         default_priority_class: "normal".into(),

@@ -4,7 +4,9 @@ use api_model::view;
 use proto::v1;
 use schemars::JsonSchema;
 use serde::Deserialize;
+use serde_json::{Map, Value, json};
 
+use super::resource::accept_fields_of;
 use crate::extract::{Context, JsonBody, Nullable};
 use crate::problem::Problem;
 use crate::response::Json;
@@ -17,7 +19,8 @@ pub(super) async fn show(cx: Context) -> Result<Json<view::Policy>, Problem> {
 
 /// Omitted fields are unchanged.
 #[derive(Default, Deserialize, JsonSchema)]
-#[serde(default, deny_unknown_fields)]
+#[serde(default)]
+#[schemars(transform = accept_fields_of::<view::Policy>)]
 pub(super) struct PolicyChange {
     #[schemars(extend("enum" = ["fair", "fifo"]))]
     order: Option<String>,
@@ -30,6 +33,8 @@ pub(super) struct PolicyChange {
     /// Maximum number of times a job can be preempted.
     preemptions: Option<u32>,
     claim_ms: Option<u64>,
+    /// The longest grace period of a preempted job; 0 means no cap.
+    preempt_grace_ms: Option<u64>,
     /// 0 disables time slicing.
     turn_gpu_ms: Option<u64>,
     turn_run_ms: Option<u64>,
@@ -60,6 +65,8 @@ pub(super) struct PolicyChange {
     /// Whose jobs may share a GPU.
     #[schemars(extend("enum" = ["anyone", "same-user", "off"]))]
     gpu_sharing: Option<String>,
+    /// Must be the current one; `ares policy set` changes it.
+    trace_collector: Nullable<String>,
 }
 
 /// What happens to jobs with idle GPUs. Omitted fields are unchanged.
@@ -79,20 +86,59 @@ pub(super) struct IdlePolicyChange {
     threshold_pct: Option<u32>,
     /// Names of priority classes.
     exempt_classes: Option<Vec<String>>,
+    /// As GET returns it. If present, only the fields that differ from it are set, and all others are inherited.
+    inherited: Option<Map<String, Value>>,
 }
 
 impl IdlePolicyChange {
     pub fn into_proto(self) -> v1::IdlePolicyChange {
-        let Self { mode, window_ms, grace_ms, threshold_pct, exempt_classes } = self;
-        let exempt_classes = exempt_classes.map(|names| v1::Names { names });
-        v1::IdlePolicyChange { mode, window_ms, grace_ms, threshold_pct, exempt_classes }
+        let is_own = |name: &str, value: Value| self.inherited.as_ref().and_then(|all| all.get(name)) != Some(&value);
+        let exempt_classes = self.exempt_classes.filter(|names| is_own("exempt_classes", json!(names)));
+        v1::IdlePolicyChange {
+            reset: self.inherited.is_some(),
+            mode: self.mode.filter(|mode| is_own("mode", json!(mode))),
+            window_ms: self.window_ms.filter(|ms| is_own("window_ms", json!(ms))),
+            grace_ms: self.grace_ms.filter(|ms| is_own("grace_ms", json!(ms))),
+            threshold_pct: self.threshold_pct.filter(|pct| is_own("threshold_pct", json!(pct))),
+            exempt_classes: exempt_classes.map(|names| v1::Names { names }),
+        }
     }
+}
+
+/// The durations that GET repeats as text, and the fields that set them.
+const TEXT_DURATIONS: [(&str, &str); 7] = [
+    ("aged_after", "aged_after_ms"),
+    ("min_run", "min_run_ms"),
+    ("claim", "claim_ms"),
+    ("turn_gpu_time", "turn_gpu_ms"),
+    ("turn_run", "turn_run_ms"),
+    ("turn_wait", "turn_wait_ms"),
+    ("lease", "lease_ms"),
+];
+
+/// Refuses attempts to change a setting through a read-only field.
+async fn check_read_only(cx: &Context, change: &PolicyChange, body: &Value) -> Result<(), Problem> {
+    for (text, field) in TEXT_DURATIONS {
+        if body.get(text).is_some() && body.get(field).is_none() {
+            return Err(Problem::invalid_field(text, format!("read-only; set {field}")));
+        }
+    }
+    if let Some(collector) = &change.trace_collector.0
+        && *collector != show(cx.clone()).await?.0.trace_collector
+    {
+        return Err(Problem::invalid_field("trace_collector", "read-only; use ares policy set".to_owned()));
+    }
+    Ok(())
 }
 
 pub(super) async fn set(
     cx: Context,
     JsonBody(change, raw): JsonBody<PolicyChange>,
 ) -> Result<Json<view::Policy>, Problem> {
+    check_read_only(&cx, &change, &raw.json).await?;
+    if change.preempt_grace_ms.is_some_and(|ms| ms > 0) {
+        cx.rpc.require_level(4, &["preempt_grace_ms"]).await?;
+    }
     if change.idle.is_some() {
         cx.rpc.require_level(3, &["idle"]).await?;
     }
@@ -128,6 +174,7 @@ pub(super) async fn set(
         preemptions: change.preemptions,
         gpu_sharing: change.gpu_sharing,
         claim_ms: change.claim_ms,
+        preempt_grace_ms: change.preempt_grace_ms,
         turn_gpu_ms: change.turn_gpu_ms,
         turn_run_ms: change.turn_run_ms,
         turn_wait_ms: change.turn_wait_ms,

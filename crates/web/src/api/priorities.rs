@@ -6,7 +6,7 @@ use proto::v1;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::resource::{NamePath, Resource};
+use super::resource::{NamePath, Resource, accept_fields_of};
 use crate::extract::{Context, Params};
 use crate::problem::Problem;
 use crate::response::Json;
@@ -14,7 +14,7 @@ use crate::rpc::{RpcClient, call};
 
 /// The definition of a priority class.
 #[derive(Clone, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
+#[schemars(transform = accept_fields_of::<view::Priority>)]
 pub(super) struct PriorityChange {
     /// Higher priorities start first.
     value: i32,

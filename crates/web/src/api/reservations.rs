@@ -8,7 +8,7 @@ use proto::v1;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::resource::{NamePath, Resource};
+use super::resource::{NamePath, Resource, accept_fields_of};
 use crate::extract::{Context, Nullable, Params};
 use crate::problem::Problem;
 use crate::response::Json;
@@ -16,13 +16,16 @@ use crate::rpc::{RpcClient, call};
 
 /// List the nodes in nodes, or select them with gpu_type, labels and count.
 #[derive(Clone, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
+#[schemars(transform = accept_fields_of::<view::Reservation>)]
 pub(super) struct NewReservation {
     /// Defaults to now.
     #[schemars(extend("format" = "date-time"))]
     start: Option<String>,
+    /// Either this, or both start and end, are required.
     #[schemars(range(min = 1, max = 31_622_400_000_u64))]
-    duration_ms: u64,
+    duration_ms: Option<u64>,
+    #[schemars(extend("format" = "date-time"))]
+    end: Option<String>,
     /// No job may use the nodes.
     #[serde(default)]
     maintenance: bool,
@@ -61,8 +64,15 @@ impl Resource for view::Reservation {
         Ok(reply.reservations.iter().map(Self::new).collect())
     }
 
-    async fn set(cx: &Context, name: String, change: NewReservation, _create: bool) -> Result<(), Problem> {
-        let start = change.start.and_then(|time| time.parse::<jiff::Timestamp>().ok());
+    async fn set(cx: &Context, name: String, change: NewReservation, create: bool) -> Result<(), Problem> {
+        let [start_ms, end_ms] =
+            [change.start, change.end].map(|time| time?.parse().ok().map(jiff::Timestamp::as_millisecond));
+        let duration_ms = match (change.duration_ms, start_ms, end_ms) {
+            (Some(duration_ms), _, None) => duration_ms,
+            (None, Some(start_ms), Some(end_ms)) if start_ms < end_ms => end_ms.abs_diff(start_ms),
+            (None, _, None) => return Err(Problem::invalid_field("duration_ms", "missing".to_owned())),
+            _ => return Err(Problem::invalid_field("end", "needs an earlier start, and no duration_ms".to_owned())),
+        };
         let request = v1::CreateReservationRequest {
             request_id: cx.request_id()?,
             name,
@@ -73,11 +83,18 @@ impl Resource for view::Reservation {
             gpu_type: change.gpu_type,
             labels: change.labels,
             count: change.count,
-            start_unix_ms: start.map_or(0, jiff::Timestamp::as_millisecond),
-            duration_ms: change.duration_ms,
+            start_unix_ms: start_ms.unwrap_or(0),
+            duration_ms,
             requeue: change.requeue,
             reason: change.reason.null_as_empty().unwrap_or_default(),
         };
+        if !create {
+            let all =
+                cx.rpc.read(call!(reservations, list_reservations, v1::ListReservationsRequest::default())).await?;
+            if all.reservations.iter().any(|existing| is_described_by(existing, &request)) {
+                return Ok(());
+            }
+        }
         let made = cx.rpc.change(call!(reservations, create_reservation, request)).await;
         made.map(drop).map_err(|problem| {
             let detail =
@@ -85,6 +102,26 @@ impl Resource for view::Reservation {
             Problem { detail, ..problem }
         })
     }
+}
+
+fn is_described_by(existing: &v1::Reservation, request: &v1::CreateReservationRequest) -> bool {
+    let v1::Reservation {
+        name, maintenance, tenants, users, nodes, start_unix_ms, end_unix_ms, requeue, reason, ..
+    } = existing.clone();
+    let equivalent = v1::CreateReservationRequest {
+        request_id: request.request_id.clone(),
+        duration_ms: end_unix_ms.abs_diff(start_unix_ms),
+        name,
+        maintenance,
+        tenants,
+        users,
+        nodes,
+        start_unix_ms,
+        requeue,
+        reason,
+        ..Default::default()
+    };
+    equivalent == *request
 }
 
 #[derive(Serialize, JsonSchema)]

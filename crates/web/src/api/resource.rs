@@ -1,7 +1,7 @@
 //! GET and PUT of the resources that operators name: tenants, priorities and reservations.
 
 use proto::reason;
-use schemars::JsonSchema;
+use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -28,6 +28,17 @@ pub(super) trait Resource: Sized {
     async fn list(rpc: &RpcClient) -> Result<Vec<Self>, Problem>;
 
     async fn set(cx: &Context, name: String, change: Self::Change, create: bool) -> Result<(), Problem>;
+}
+
+/// Makes a PUT body accept what GET returns: the other fields of `View` are ignored, and validation refuses the rest.
+pub(super) fn accept_fields_of<View: JsonSchema>(body: &mut Schema) {
+    let view = View::json_schema(&mut SchemaGenerator::default()).to_value();
+    let body = body.ensure_object();
+    body.insert("additionalProperties".to_owned(), false.into());
+    let Some(fields) = body.get_mut("properties").and_then(|fields| fields.as_object_mut()) else { return };
+    for (name, _) in view["properties"].as_object().into_iter().flatten() {
+        fields.entry(name).or_insert_with(|| json!({ "description": "Read-only, and ignored" }));
+    }
 }
 
 async fn find<R: Resource>(rpc: &RpcClient, name: &str) -> Result<Option<R>, Problem> {

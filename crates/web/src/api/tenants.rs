@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::params::MAX_DURATION_MS;
 use super::policy::IdlePolicyChange;
-use super::resource::{NamePath, Resource};
+use super::resource::{NamePath, Resource, accept_fields_of};
 use crate::extract::{Context, Nullable, Params};
 use crate::problem::Problem;
 use crate::response::Json;
@@ -18,7 +18,8 @@ use crate::rpc::{RpcClient, call};
 
 /// Omitted fields are unchanged, or take their defaults in a new tenant.
 #[derive(Clone, Default, Deserialize, JsonSchema)]
-#[serde(default, deny_unknown_fields)]
+#[serde(default)]
+#[schemars(transform = accept_fields_of::<view::Tenant>)]
 pub(super) struct TenantChange {
     /// null makes it a top-level tenant.
     parent: Nullable<String>,
@@ -54,6 +55,11 @@ pub(super) struct TenantChange {
     owners: Option<Vec<String>>,
     /// Users who may submit to it; empty allows everyone.
     members: Option<Vec<String>>,
+    /// The time within which its jobs should start; null means no target.
+    start_within_ms: Nullable<u64>,
+    /// The share of its jobs that should, in parts per million.
+    #[schemars(range(min = 1, max = 1_000_000))]
+    start_share_ppm: Nullable<u32>,
 }
 
 impl Resource for view::Tenant {
@@ -80,6 +86,8 @@ impl Resource for view::Tenant {
             ("default_priority_class", change.default_priority_class.0.is_some()),
             ("owners", change.owners.is_some()),
             ("members", change.members.is_some()),
+            ("start_within_ms", change.start_within_ms.0.is_some()),
+            ("start_share_ppm", change.start_share_ppm.0.is_some()),
         ];
         let newer: Vec<_> = newer.into_iter().filter_map(|(field, is_set)| is_set.then_some(field)).collect();
         cx.rpc.require_level_2(&newer).await?;
@@ -104,8 +112,8 @@ impl Resource for view::Tenant {
             default_priority_class: change.default_priority_class.null_as_empty(),
             owners: change.owners.map(|names| v1::Names { names }),
             members: change.members.map(|names| v1::Names { names }),
-            start_within_ms: None,
-            start_share_ppm: None,
+            start_within_ms: change.start_within_ms.0.map(Option::unwrap_or_default),
+            start_share_ppm: change.start_share_ppm.0.flatten(),
         };
         cx.rpc.change(call!(tenants, set_tenant, request)).await.map(drop)
     }

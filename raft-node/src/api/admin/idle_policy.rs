@@ -13,9 +13,9 @@ pub(super) fn from_proto(change: v1::IdlePolicyChange) -> Result<Box<IdlePolicyC
             proto::error::invalid_fields(&[("idle.mode".to_owned(), format!("must be {expected} or {INHERIT}"))])
         })
     };
-    let reset = change.mode.as_deref() == Some(INHERIT);
+    let reset = change.reset || change.mode.as_deref() == Some(INHERIT);
     let set = IdlePolicy {
-        mode: change.mode.as_deref().filter(|_| !reset).map(parse).transpose()?,
+        mode: change.mode.as_deref().filter(|mode| *mode != INHERIT).map(parse).transpose()?,
         window_ms: change.window_ms,
         grace_ms: change.grace_ms,
         threshold_pct: change.threshold_pct,
@@ -31,7 +31,17 @@ pub(super) fn from_proto(change: v1::IdlePolicyChange) -> Result<Box<IdlePolicyC
 /// The effective policy, from a chain with the nearest policy first.
 pub(super) fn to_proto(chain: &[&IdlePolicy]) -> v1::IdlePolicy {
     let (rule, exempt) = IdlePolicy::resolve(chain);
+    let fields = chain.first().into_iter().flat_map(|own| {
+        [
+            ("mode", own.mode.is_none()),
+            ("window_ms", own.window_ms.is_none()),
+            ("grace_ms", own.grace_ms.is_none()),
+            ("threshold_pct", own.threshold_pct.is_none()),
+            ("exempt_classes", own.exempt_classes.is_none()),
+        ]
+    });
     v1::IdlePolicy {
+        inherited: fields.filter(|(_, is_inherited)| *is_inherited).map(|(name, _)| name.to_owned()).collect(),
         mode: rule.mode.name().to_owned(),
         window_ms: rule.window_ms,
         grace_ms: rule.grace_ms,

@@ -31,6 +31,7 @@ impl IdleArgs {
     pub fn into_change(self) -> Result<Option<v1::IdlePolicyChange>, Failure> {
         let change = v1::IdlePolicyChange {
             mode: self.idle,
+            reset: false,
             window_ms: self.idle_window.map(|text| with_unit_ms("--idle-window", &text)).transpose()?,
             grace_ms: self.idle_grace.map(|text| with_unit_ms("--idle-grace", &text)).transpose()?,
             threshold_pct: self.idle_threshold,

@@ -82,9 +82,26 @@ fn change(set: Set, create: bool, global: &Global) -> Outcome {
         preempts: set.preempts,
         preemptible: set.preemptible,
     };
+    let (runtime, client) = (runtime()?, client(global)?);
+    let before = runtime.block_on(client.list_priorities(v1::ListPrioritiesRequest { read: read_mode(false) }))?;
+    let dropped = before.priorities.iter().find(|old| old.name == name).map(|old| dropped_settings(old, &priority));
     let request = v1::SetPriorityRequest { request_id: proto::request_id(), create, priority: Some(priority) };
-    runtime()?.block_on(detailed(client(global)?.set_priority(request))).map_err(by_options)?;
+    runtime.block_on(detailed(client.set_priority(request))).map_err(by_options)?;
+    for (effect, option) in dropped.unwrap_or_default() {
+        eprintln!("WARNING: priority {name} {effect}. To undo that, repeat the command with {option}.");
+    }
     done(global, &name, if create { "is created" } else { "is changed" })
+}
+
+/// The effect of each setting that a replacement omits, and the option that keeps it.
+fn dropped_settings(old: &v1::Priority, new: &v1::Priority) -> Vec<(&'static str, String)> {
+    let is_opened = !old.tenants.is_empty() && new.tenants.is_empty();
+    let settings = [
+        (is_opened, "is now open to all tenants", format!("--tenants {}", old.tenants.join(","))),
+        (old.preempts && !new.preempts, "no longer preempts", "--preempts".to_owned()),
+        (old.preemptible && !new.preemptible, "is no longer preemptible", "--preemptible".to_owned()),
+    ];
+    settings.into_iter().filter_map(|(is_dropped, effect, option)| is_dropped.then_some((effect, option))).collect()
 }
 
 fn done(global: &Global, name: &str, what: &str) -> Outcome {
@@ -114,4 +131,18 @@ fn list(global: &Global) -> Outcome {
     });
     output::rows(global.output, &["PRIORITY", "VALUE", "PREEMPTS", "PREEMPTIBLE", "TENANTS"], rows.collect());
     Ok(ExitCode::SUCCESS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_omitted_settings_are_reported() {
+        let plain = v1::Priority::default();
+        let rush = v1::Priority { tenants: vec!["a".into(), "b".into()], preempts: true, ..plain.clone() };
+        let options: Vec<String> = dropped_settings(&rush, &plain).into_iter().map(|(_, option)| option).collect();
+        assert_eq!(options, ["--tenants a,b", "--preempts"]);
+        assert!(dropped_settings(&rush, &rush).is_empty() && dropped_settings(&plain, &rush).is_empty());
+    }
 }
