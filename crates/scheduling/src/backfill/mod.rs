@@ -8,3 +8,4 @@ pub(crate) mod guaranteed_demand;
 pub(crate) mod quota_headroom;
 mod requeued_jobs;
 pub(crate) mod reserve;
+pub(crate) mod starvation;

@@ -11,6 +11,7 @@ use statemachine::{JobId, State, TaskKey, TenantId, Token};
 use crate::backfill::earliest_start::{FutureStart, earliest};
 use crate::backfill::guarantee_headroom::{self, HeadJob, HeadroomCause};
 use crate::backfill::guaranteed_demand::{GuaranteedDemand, is_owed};
+use crate::backfill::starvation::has_idle;
 use crate::explain::reason::is_never;
 use crate::placement::allocations::{ENDLESS_MS, runs_indefinitely};
 use crate::plan::cycle::{Cycle, Pool, ReservationScope};
@@ -22,7 +23,10 @@ use crate::queue::tenant_queue::has_endless_below;
 const MAX_STARTS_ABOVE_ENDLESS: u32 = 4;
 
 /// Machines are kept for starts within this time, in ms. For a later start they would idle too long.
-const BACKFILL_HORIZON_MS: u64 = 24 * 3_600_000;
+pub(super) const BACKFILL_HORIZON_MS: u64 = 24 * 3_600_000;
+
+/// Quota and licenses that are reserved from this time on are closed to further jobs without a time limit.
+const BEFORE_ENDLESS_MS: u64 = ENDLESS_MS - 1;
 
 impl<'a> Cycle<'a> {
     /// Plans the start of a task without room. If it is its tenant's first and gets none, keeps room within the
@@ -30,7 +34,7 @@ impl<'a> Cycle<'a> {
     pub(crate) fn keep_start_or_room(&mut self, task: TaskKey, job: &'a Job, shape: &'a Shape) {
         let (state, before) = (self.machines.state, self.plan.planned_starts.len());
         if self.may_plan_start(job, shape) {
-            self.plan_start(task, job, shape);
+            self.plan_start(task, job, shape, 0);
         }
         // No job passes one that asks for the least. The optimistic estimate lets all that runs end.
         if !self.machines.can_be_overtaken(shape)
@@ -43,7 +47,7 @@ impl<'a> Cycle<'a> {
         let start = self.plan.planned_starts.get(before);
         let may = start.is_none() && self.starts_per_pool > 0 && state.meta.settings.planning.order == OrderBy::Fair;
         let within = may.then(|| guarantee_headroom::within(state, job, shape, &mut self.steps)).flatten();
-        let within = within.filter(|(at_ms, _)| *at_ms < state.meta.clock_ms.saturating_add(BACKFILL_HORIZON_MS));
+        let within = within.filter(|(at_ms, _)| is_near(state, *at_ms));
         let planned = self.planned.by_tenant();
         let staying =
             || HeadJob::staying(state, (task, job, shape), start, planned).filter(|_| self.starts_per_pool > 0);
@@ -95,23 +99,42 @@ impl<'a> Cycle<'a> {
         *known.or_insert_with(|| has_endless_below(state, job))
     }
 
-    /// Plans the task's start and keeps the machines, if `is_kept` agrees to it.
-    pub(crate) fn plan_start(&mut self, task: TaskKey, job: &Job, shape: &'a Shape) {
-        let made = self.keep(task, job, shape, true);
-        let state = self.machines.state;
-        let tries = self.pools.entry(pool_of(self.machines.inside(), &job.spec.shape)).or_default();
+    /// Plans the task's start from `from_ms` on and keeps the machines, if `is_kept` agrees to it or the job was
+    /// overtaken. Returns whether it did.
+    pub(crate) fn plan_start(&mut self, task: TaskKey, job: &Job, shape: &'a Shape, from_ms: u64) -> bool {
+        let (state, pool) = (self.machines.state, pool_of(self.machines.inside(), &job.spec.shape));
+        let tries = self.pools.entry(pool.clone()).or_default();
+        let may_protect = self.is_sure || tries.overtaken < self.starts_per_pool && !tries.has_failed_for(shape);
+        let shared = may_protect.then(|| self.start_after_shares(task.job, job, shape)).flatten();
+        let regular = self.keep_from(task, job, (shape, from_ms), true);
+        let is_regular = regular.is_ok();
+        if let (Ok(planned), Some((turnover, start))) = (&regular, shared)
+            && !has_idle(state, &planned.parts)
+        {
+            self.keep_after(turnover, (task.job, job), &start);
+        }
+        let made = regular.or_else(|found_ms| {
+            found_ms
+                .filter(|_| may_protect)
+                .and_then(|_| self.keep_for_overtaken(task, job, shape, from_ms))
+                .ok_or(found_ms)
+        });
+        let tries = self.pools.entry(pool).or_default();
         match made {
             Ok(start) => {
-                tries.made += 1;
+                tries.made += u32::from(is_regular);
+                tries.overtaken += u32::from(!is_regular);
                 if tries.owed.is_none() && is_owed(state, (job.tenant, shape), self.planned.by_tenant()) {
                     tries.owed = Some(job.tenant);
                 }
                 let takes = state.amounts_of(start.parts.iter().map(PlacementPart::takes));
                 let of_job = (job.tenant, &takes);
-                self.allowances.keep(state, of_job, start.start_ms, &self.planned, &mut self.steps);
+                let quota_ms = if is_regular { start.start_ms } else { start.start_ms.min(BEFORE_ENDLESS_MS) };
+                self.allowances.keep(state, of_job, quota_ms, &self.planned, &mut self.steps);
                 // Otherwise later jobs could spend the balance, and the nodes would have idled for nothing.
                 self.budgets.commit(state, job, takes.all_milli());
                 self.plan.planned_starts.push(start);
+                true
             }
             Err(found_ms) => {
                 tries.failed += 1;
@@ -119,12 +142,34 @@ impl<'a> Cycle<'a> {
                     tries.endless.push(shape);
                 }
                 self.unkept.push((task, self.plan.promises()));
+                false
             }
         }
     }
 
+    fn keep_for_overtaken(&mut self, task: TaskKey, job: &Job, shape: &Shape, from_ms: u64) -> Option<PlannedStart> {
+        let turnover = self.turnover(task.job, job)?;
+        let start = self.start_after(turnover, (task.job, job), shape, from_ms)?;
+        if !has_idle(self.machines.state, &start.parts) || self.over_budget(job, &start.parts).is_some() {
+            return None;
+        }
+        self.keep_after(turnover, (task.job, job), &start);
+        self.licenses.keep(&self.machines, (task.job, &job.spec), (start.at_ms.min(BEFORE_ENDLESS_MS), false));
+        Some(PlannedStart { task, start_ms: start.at_ms, parts: start.parts, victims: Vec::new() })
+    }
+
+    /// Renews a planned start while backfilled jobs hold its quota or licenses until `from_ms`. Otherwise the job
+    /// could lose these and its nodes in turn, forever.
+    fn renew_start(&mut self, task: TaskKey, job: &Job, shape: &'a Shape, from_ms: u64) -> bool {
+        let was_planned = self.memory.planned.contains(&task.job) && job.array().is_none();
+        was_planned
+            && is_near(self.machines.state, from_ms)
+            && self.may_plan_start(job, shape)
+            && self.plan_start(task, job, shape, from_ms)
+    }
+
     /// Keeps room under its tenant's limit for a job that this holds back, from the time on at which it can start.
-    pub(crate) fn reserve_quota(&mut self, task: TaskKey, job: &Job, shape: &Shape, hit: &QuotaHit) {
+    pub(crate) fn reserve_quota(&mut self, task: TaskKey, job: &Job, shape: &'a Shape, hit: &QuotaHit) {
         // No job passes one that asks for the least. The optimistic estimate lets all that runs end.
         let least = if self.machines.has_shares() { 0 } else { hit.what.unit() };
         if hit.asks <= least || is_never(hit) || self.machines.hasty || !self.allowances.is_first(hit.tenant) {
@@ -136,19 +181,40 @@ impl<'a> Cycle<'a> {
         let of_job = (job.tenant, &takes);
         let within_ms = self.allowances.within_ms(state, of_job, &self.planned, &mut self.steps);
         let Some(within_ms) = within_ms else { return };
+        if self.renew_start(task, job, shape, within_ms) {
+            return;
+        }
         let start = FutureStart { at_ms: start.at_ms.max(within_ms), ..start };
-        if is_kept(state, job, &start) {
+        if !is_near(state, start.at_ms)
+            && let Some(turnover) = self.turnover(task.job, job)
+            && turnover.frees_quota(state, job, &takes, &mut self.steps)
+            && self.start_after(turnover, (task.job, job), shape, 0).is_some()
+        {
+            self.allowances.keep(state, of_job, start.at_ms.min(BEFORE_ENDLESS_MS), &self.planned, &mut self.steps);
+            self.plan.overtaken.push(task.job);
+        } else if is_kept(state, job, &start) {
             self.allowances.keep(state, of_job, start.at_ms, &self.planned, &mut self.steps);
         }
     }
 
     /// Keeps licenses for the first job that lacks them, from the time on at which enough are free.
-    pub(crate) fn keep_licenses(&mut self, task: TaskKey, job: &Job) {
+    pub(crate) fn keep_licenses(&mut self, task: TaskKey, job: &Job, shape: &'a Shape) {
         if !job.spec.licenses().is_some_and(|licenses| self.licenses.is_first(licenses)) {
             return;
         }
         let Some(at_ms) = self.licenses.free_from(&self.machines, &job.spec, &mut self.steps) else { return };
-        if is_kept(self.machines.state, job, &FutureStart { at_ms, parts: Vec::new() }) {
+        if self.renew_start(task, job, shape, at_ms) {
+            return;
+        }
+        let state = self.machines.state;
+        if !is_near(state, at_ms)
+            && let Some(turnover) = self.turnover(task.job, job)
+            && turnover.frees_licenses(state, job)
+            && self.start_after(turnover, (task.job, job), shape, 0).is_some()
+        {
+            self.licenses.keep(&self.machines, (task.job, &job.spec), (at_ms.min(BEFORE_ENDLESS_MS), true));
+            self.plan.overtaken.push(task.job);
+        } else if is_kept(state, job, &FutureStart { at_ms, parts: Vec::new() }) {
             self.licenses.keep(&self.machines, (task.job, &job.spec), (at_ms, true));
         }
     }
@@ -162,10 +228,21 @@ impl<'a> Cycle<'a> {
         shape: &Shape,
         is_planned: bool,
     ) -> Result<PlannedStart, Option<u64>> {
+        self.keep_from(task, job, (shape, 0), is_planned)
+    }
+
+    fn keep_from(
+        &mut self,
+        task: TaskKey,
+        job: &Job,
+        (shape, from_ms): (&Shape, u64),
+        is_planned: bool,
+    ) -> Result<PlannedStart, Option<u64>> {
         let state = self.machines.state;
-        let by_limits = self.find_start((task.job, job), (shape, 0), is_planned);
+        let by_limits = self.find_start((task.job, job), (shape, from_ms), is_planned);
         let by_ms = by_limits.as_ref().map_or(u64::MAX, |start| start.at_ms);
         let sooner = is_planned.then(|| self.start_by_deferred_preemption((task, job), shape, by_ms)).flatten();
+        let sooner = sooner.filter(|(start, _)| start.at_ms >= from_ms);
         let Some((start, victims)) = sooner.or(by_limits.map(|start| (start, Vec::new()))) else { return Err(None) };
         if is_planned && (!is_kept(state, job, &start) || self.over_budget(job, &start.parts).is_some()) {
             return Err(Some(start.at_ms));
@@ -214,15 +291,18 @@ impl<'a> Cycle<'a> {
 /// long.
 pub(crate) fn is_kept(state: &State, job: &Job, start: &FutureStart) -> bool {
     let aged_after_ms = state.meta.settings.planning.aged_after_ms;
-    let now_ms = state.meta.clock_ms;
     if aged_after_ms == 0 || state.in_line_ms(job) < aged_after_ms {
-        return start.at_ms < now_ms.saturating_add(BACKFILL_HORIZON_MS);
+        return is_near(state, start.at_ms);
     }
     let is_old = |token: &Token| state.leases.get(token).is_some_and(|lease| runs_indefinitely(state, &lease.value));
     let holds =
         |part: &PlacementPart| state.allocs.get(&part.node).is_some_and(|alloc| alloc.leases.iter().any(is_old));
     // A job that takes turns gets no planned start if its time is unknown: the machines would idle.
     start.at_ms < ENDLESS_MS || !state.takes_turns(job) && !start.parts.iter().any(holds)
+}
+
+fn is_near(state: &State, at_ms: u64) -> bool {
+    at_ms < state.meta.clock_ms.saturating_add(BACKFILL_HORIZON_MS)
 }
 
 fn pool_of(inside: ReservationScope, shape: &Shape) -> Pool {

@@ -261,11 +261,8 @@ impl<'a> Cycle<'a> {
             return ENDLESS_MS;
         }
         let end_ms = |lease: &Lease| match &lease.verdict {
-            Some(_) => reported_end_ms(state, unheard, lease).unwrap_or(ENDLESS_MS),
-            None => {
-                let job = state.jobs.get(&lease.task.job);
-                now_ms.saturating_add(job.map_or(0, |job| job.value.spec.kill_grace_ms))
-            }
+            Some(_) if reported_end_ms(state, unheard, lease).is_none() => ENDLESS_MS,
+            _ => state.preempted_end_ms(lease),
         };
         let leases = victims.iter().filter_map(|token| state.leases.get(token));
         leases.map(|lease| end_ms(&lease.value)).fold(now_ms, u64::max)

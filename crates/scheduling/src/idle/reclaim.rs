@@ -1,5 +1,7 @@
 //! Finds a waiting job that would start on idle GPUs, by running the planner on a state in which they are free. Queue
 //! order, quotas, reservations and planned starts therefore apply as usual.
+//!
+//! An array with an overdue idle task reclaims nothing: its next task would most likely idle too.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +9,10 @@ use statemachine::command::{Preempt, TaskPlacement};
 use statemachine::{Cmd, Command, Entry, NodeId, Outcome, State, TaskKey, Token};
 
 use crate::compact::CompactCollect;
-use crate::plan::{Cache, Limits, plan};
+use crate::placement::gang_layout::ShapeArena;
+use crate::plan::cycle::Cycle;
+use crate::plan::{Cache, Limits};
+use crate::preemption::timing::is_in_time;
 
 /// Each job that is tried costs a planning cycle, and so does each attempt to spare a victim.
 const MAX_JOBS_TRIED: usize = 8;
@@ -20,10 +25,13 @@ pub(super) struct Search<'a> {
     pub unheard: &'a BTreeSet<NodeId>,
     /// Leases that count as gone already.
     pub freed: &'a [Token],
+    /// Leases that may be preempted.
+    pub candidates: &'a [Token],
 }
 
 impl Search<'_> {
-    pub fn run(&mut self, candidates: &[Token], is_valid: impl Fn(&Preempt) -> bool) -> Option<Preempt> {
+    pub fn run(&mut self, is_valid: impl Fn(&Preempt) -> bool) -> Option<Preempt> {
+        let (state, candidates) = (self.state, self.candidates);
         if candidates.is_empty() || self.state.index.queue.is_empty() {
             return None;
         }
@@ -33,7 +41,9 @@ impl Search<'_> {
         }
         let start_anyway: BTreeSet<TaskKey> = self.starts_without(&[]).iter().map(|start| start.task).collect_compact();
         let gains = starts.into_iter().filter(|start| !start.victims.is_empty() && !start_anyway.contains(&start.task));
-        gains.take(MAX_JOBS_TRIED).find_map(|start| self.minimize(&start).filter(&is_valid))
+        gains
+            .take(MAX_JOBS_TRIED)
+            .find_map(|start| self.minimize(&start).filter(|preempt| is_in_time(state, preempt) && is_valid(preempt)))
     }
 
     /// Confirms that the task starts if only its victims end, and spares those that it does not need.
@@ -54,8 +64,11 @@ impl Search<'_> {
     /// The tasks that start if these leases end, each with the ones whose GPUs it takes.
     fn starts_without(&mut self, leases: &[Token]) -> Vec<Preempt> {
         let state = self.state;
-        let plan =
-            plan(&state.with_leases_freed(&[self.freed, leases].concat()), self.cache, self.limits, self.unheard);
+        let (freed, shapes) = (state.with_leases_freed(&[self.freed, leases].concat()), ShapeArena::default());
+        let mut cycle = Cycle::new(&freed, self.cache, &shapes, self.limits, self.unheard);
+        let idle = self.candidates.iter().chain(self.freed).filter_map(|token| state.leases.get(token));
+        cycle.skipped.extend(idle.map(|lease| state.array_or_self(lease.value.task.job)));
+        let plan = cycle.run(self.limits, None).plan;
         let leases: BTreeSet<&Token> = leases.iter().collect_compact();
         let with_victims = |TaskPlacement { task, parts, .. }| {
             let on_nodes = parts.iter().filter_map(|part| state.allocs.get(&part.node)).flat_map(|alloc| &alloc.leases);

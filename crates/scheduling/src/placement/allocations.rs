@@ -14,7 +14,7 @@ use statemachine::{NodeId, State, TenantId, Token};
 pub const ENDLESS_MS: u64 = 1 << 45;
 
 /// A job without a known end that has run for a day, in ms, will run for long.
-const DAY_MS: u64 = 24 * 3_600_000;
+pub(crate) const DAY_MS: u64 = 24 * 3_600_000;
 
 /// How long a part may be overdue, in ms, before it counts as one without a limit.
 const OVERDUE_TIMEOUT_MS: u64 = 600_000;
@@ -35,7 +35,7 @@ pub(crate) enum End {
 
 impl End {
     /// The expected end. If that is unknown, since when the part holds its machine.
-    fn seen_at(self, now_ms: u64) -> Result<u64, u64> {
+    pub(crate) fn seen_at(self, now_ms: u64) -> Result<u64, u64> {
         match self {
             End::By(end_ms) => Ok(end_ms),
             End::Due { end_ms, late_ms, .. } if now_ms <= end_ms.saturating_add(late_ms) => Ok(end_ms),
@@ -74,8 +74,25 @@ impl Allocation {
         Self { tenant, end, gpus, share: part.share, cores_by_numa, mem_mib: part.mem_mib, devices }
     }
 
+    /// Its cores and memory as a part on the same node as `beside`.
+    pub(crate) fn cores_and_memory(&self, beside: &PlacementPart) -> PlacementPart {
+        let (cores_by_numa, mem_mib) = (self.cores_by_numa.clone(), self.mem_mib);
+        PlacementPart {
+            cores_by_numa,
+            mem_mib,
+            gpu_order: Vec::new(),
+            devices: Devices::default(),
+            share: None,
+            ..*beside
+        }
+    }
+
     pub(crate) fn tenant(&self) -> TenantId {
         self.tenant
+    }
+
+    pub(crate) fn end(&self) -> End {
+        self.end
     }
 
     pub(crate) fn gpus(&self) -> u128 {
@@ -112,6 +129,14 @@ pub(crate) fn free_of(alloc: &Alloc) -> Alloc {
     let Alloc { free_gpus, mem_free_mib, .. } = *alloc;
     let (cores_free, devices_free) = (alloc.cores_free.clone(), alloc.devices_free.clone());
     Alloc { free_gpus, mem_free_mib, cores_free, devices_free, shared: alloc.shared.clone(), ..Alloc::default() }
+}
+
+/// How many GPUs of a future part are free now, entirely or in part.
+pub(crate) fn idle_gpus(state: &State, part: &PlacementPart) -> usize {
+    let Some(alloc) = state.allocs.get(&part.node) else { return 0 };
+    let is_idle =
+        |slot: u8| alloc.free_gpus >> slot & 1 == 1 || alloc.shared.get(&slot).is_some_and(|rest| rest.milli > 0);
+    part.gpu_order.iter().filter(|slot| is_idle(**slot)).count()
 }
 
 /// Takes what the part holds.
@@ -212,12 +237,12 @@ impl AllocationIndex {
 
 /// The end by the job's limit, counted in real time from the start of its ranks. Once the attempt is decided, the end
 /// of its grace.
-fn due(state: &State, lease: &Lease) -> End {
+pub(crate) fn due(state: &State, lease: &Lease) -> End {
     let Some(job) = state.jobs.get(&lease.task.job) else { return End::By(0) };
     let spec = &job.value.spec;
     let since_ms = lease.started_ms.unwrap_or(lease.granted_ms);
     let end_ms = match &lease.verdict {
-        Some(verdict) => Some(verdict.clock_ms.saturating_add(spec.kill_grace_ms)),
+        Some(_) => Some(state.grace_end_ms(lease)),
         None => {
             spec.length_ms().map(|length| lease.since_ms().saturating_add(length).saturating_sub(state.meta.paused_ms))
         }

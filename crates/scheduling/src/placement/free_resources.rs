@@ -17,6 +17,7 @@ use super::allocations::{self, Allocation, AllocationIndex, End, ReservedPart};
 use super::fragmentation::WorkloadMix;
 use super::node_signature::NodeSignature;
 use super::reservations::{self, Window};
+use crate::backfill::starvation::Turnover;
 use crate::topology::gpu_selection::GpuRequest;
 use crate::topology::gpu_selection_cache::GpuSelectionCache;
 
@@ -38,6 +39,8 @@ pub(crate) struct Machines<'a> {
     pub(crate) hasty: bool,
     /// Leases that count as ending at once, since the examined job may end them.
     pub(crate) cleared: BTreeSet<Token>,
+    /// If set, only the parts that it expects to end do so.
+    pub(crate) turnover: Option<Turnover>,
     left: BTreeMap<NodeId, RemainingResources>,
     /// Machines that lost something, in order. Each view of the machines remembers how far it has read.
     pub(crate) touched: Vec<NodeId>,
@@ -78,6 +81,7 @@ impl<'a> Machines<'a> {
             unheard,
             hasty: false,
             cleared: BTreeSet::new(),
+            turnover: None,
             left: BTreeMap::new(),
             touched: Vec::new(),
             held,
@@ -278,6 +282,8 @@ impl<'a> Machines<'a> {
         let mut holdings = allocations::with_ends(leased.clone().chain(planned), now_ms);
         if self.hasty {
             holdings.iter_mut().take(leased.len()).for_each(|(end, _)| *end = now_ms.saturating_add(1));
+        } else if let Some(turnover) = self.turnover {
+            holdings.iter_mut().filter(|(_, held)| !turnover.expects(held.end())).for_each(|(end, _)| *end = u64::MAX);
         } else if !self.cleared.is_empty() {
             let cleared =
                 holdings.iter_mut().zip(self.held.tokens_on(id)).filter(|(_, token)| self.cleared.contains(token));

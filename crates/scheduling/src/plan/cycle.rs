@@ -127,6 +127,8 @@ pub(crate) struct Cycle<'a> {
     pub hopeless: BTreeMap<PreemptionKey<'a>, i32>,
     /// Tasks of arrays that start, or for which room is made, beside those that have begun.
     pub arrays: BTreeMap<JobId, ArrayStarts>,
+    /// Jobs and whole arrays that this cycle ignores.
+    pub skipped: BTreeSet<JobId>,
     pub steps: u64,
     pub plan: Plan,
 }
@@ -162,6 +164,8 @@ pub(crate) type Pool = (ReservationScope, bool, Vec<GpuTypeId>, Option<Selector>
 #[derive(Default)]
 pub(crate) struct PoolAttempts<'a> {
     pub made: u32,
+    /// Starts planned for overtaken jobs, which `made` does not count.
+    pub overtaken: u32,
     pub failed: u32,
     /// Those that failed because jobs without a time limit must end first.
     pub endless: Vec<&'a Shape>,
@@ -172,12 +176,17 @@ pub(crate) struct PoolAttempts<'a> {
 }
 
 impl PoolAttempts<'_> {
+    /// An earlier job that needs no more got no start, because of jobs without a time limit.
+    pub(crate) fn has_failed_for(&self, shape: &Shape) -> bool {
+        self.endless.iter().any(|than| asks_no_less(shape, than))
+    }
+
     /// A start may be found for the shape, and none before it was passed over.
     pub(crate) fn may_succeed(&mut self, shape: &Shape) -> bool {
         if self.failed < MAX_FAILED_TRIES {
             return true;
         }
-        if self.is_over || self.endless.iter().any(|than| asks_no_less(shape, than)) {
+        if self.is_over || self.has_failed_for(shape) {
             return false;
         }
         self.is_over = self.endless.is_empty() || self.failed >= MAX_FAILED_TRIES_ENDLESS;
@@ -238,6 +247,7 @@ impl<'a> Cycle<'a> {
             coming: PlannedUsage::default(),
             hopeless: BTreeMap::new(),
             arrays: BTreeMap::new(),
+            skipped: BTreeSet::new(),
             steps: 0,
             plan: Plan { base_index: state.meta.applied.index, ..Plan::default() },
         }

@@ -8,7 +8,7 @@ use statemachine::{JobId, State, TaskKey, Token};
 
 use crate::compact::CompactCollect;
 use crate::explain::reason::Reason;
-use crate::placement::allocations::ENDLESS_MS;
+use crate::placement::allocations::{ENDLESS_MS, idle_gpus};
 use crate::queue::fair_share::Position;
 use crate::queue::tenant_queue::Memory;
 
@@ -35,6 +35,8 @@ pub struct Plan {
     pub planned_starts: Vec<PlannedStart>,
     /// The jobs for which room is kept within their tenant's guarantee.
     pub firsts: Vec<JobId>,
+    /// The jobs for which resources are reserved because they were overtaken. Time alone can end that.
+    pub overtaken: Vec<JobId>,
     /// A task is on its way back to the queue, after the fault of a machine. Time alone ends what is kept for it.
     pub has_returning: bool,
     /// Which running jobs end for which tasks.
@@ -75,28 +77,25 @@ impl Plan {
 
     /// What the next cycle has to know of this one, which planned `state`.
     pub fn memory(&self, state: &State) -> Arc<Memory> {
-        if self.planned_starts.is_empty() && self.firsts.is_empty() {
+        if self.planned_starts.is_empty() && self.firsts.is_empty() && self.overtaken.is_empty() {
             return Arc::default();
         }
-        let idle_on = |part: &PlacementPart| {
-            let free = state.allocs.get(&part.node).map_or(0, |alloc| alloc.free_gpus);
-            part.gpu_order.iter().filter(|slot| free >> **slot & 1 == 1).count()
-        };
         let is_firm = |start: &&PlannedStart| {
             let needed: usize = start.parts.iter().map(|part| part.gpu_order.len()).sum();
-            let idle: usize = start.parts.iter().map(idle_on).sum();
+            let idle: usize = start.parts.iter().map(|part| idle_gpus(state, part)).sum();
             let has_several = start.parts.iter().any(|part| part.gpu_order.len() > 1);
             let is_told = has_several && start.known_start_ms().is_some();
             if is_told { idle > 0 } else { needed > 0 && idle * 5 >= needed * 4 }
         };
-        let firm = self.planned_starts.iter().filter(is_firm).map(|start| start.task.job).collect_compact();
+        let firm = self.planned_starts.iter().filter(is_firm).map(|start| start.task.job);
+        let firm = firm.chain(self.overtaken.iter().copied()).collect_compact();
         let planned =
             self.planned_starts.iter().map(|start| start.task.job).chain(self.firsts.iter().copied()).collect();
         let machines = |start: &PlannedStart| start.parts.iter().map(|part| part.node).take(MAX_SPARED_NODES).collect();
         let idling = self.planned_starts.iter().find(is_firm).map(|start| (start.task.job, machines(start)));
         let is_array = |job: JobId| state.jobs.get(&job).is_some_and(|job| job.value.array().is_some());
         let known = self.planned_starts.iter().filter(|start| start.known_start_ms().is_some()).map(|start| start.task);
-        let known = known.chain(self.firsts.iter().copied().map(TaskKey::only));
+        let known = known.chain(self.firsts.iter().chain(&self.overtaken).copied().map(TaskKey::only));
         let told = known.filter(|task| !state.claims.contains(task) && !is_array(task.job));
         let told = told.filter_map(|task| waiter_of(state, task)).collect();
         let mut parts = self.planned_starts.iter().flat_map(|start| &start.parts);

@@ -2,4 +2,5 @@
 //! eligible.
 
 mod deferred;
+pub(crate) mod timing;
 pub(crate) mod victims;

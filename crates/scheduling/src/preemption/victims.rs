@@ -15,7 +15,7 @@ use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
 
 use statemachine::command::{PlacementPart, Preempt};
-use statemachine::jobs::preemption::{Headroom, PreemptionRights, Reach};
+use statemachine::jobs::preemption::{Headroom, Loss, PreemptionRights, Reach};
 use statemachine::nodes::fit;
 use statemachine::nodes::network_domain::Path;
 use statemachine::record::{Alloc, GpuShare, Lease, Node, NodeAdmin, PartState, ShareRequest, ShareSize};
@@ -23,6 +23,7 @@ use statemachine::spec::{JobSpec, Shape};
 use statemachine::tenants::quota::Amounts;
 use statemachine::{GpuTypeId, NodeId, State, TaskKey, TenantId, Token};
 
+use super::timing::{is_in_time, latest_start_ms};
 use crate::placement::candidates::is_candidate;
 use crate::placement::free_resources::Machines;
 use crate::placement::node_filter::AllowedNodes;
@@ -50,7 +51,7 @@ impl Cost {
     const MAX: Cost = Cost { gpu_ms: u64::MAX, core_ms: u64::MAX, leases: u64::MAX };
 
     fn for_lease(state: &State, lease: &Lease) -> Self {
-        let loss = state.loss(lease);
+        let loss = if lease.verdict.is_some() { Loss::default() } else { state.loss(lease) };
         Self { gpu_ms: loss.gpu_ms, core_ms: loss.core_ms, leases: 1 }
     }
 
@@ -91,7 +92,8 @@ impl PreemptibleLeases {
             let lease = &lease.value;
             let Some(job) = state.jobs.get(&lease.task.job) else { continue };
             let by_class = state.is_preemptible(&job.value);
-            if lease.verdict.is_some() || !(by_class || open.guarantees) {
+            let ends_soon = lease.verdict.is_some() && state.grace_cap_for(lease).is_none();
+            if ends_soon || !(by_class || open.guarantees) {
                 continue;
             }
             let (turn_ends_ms, makes_room) = (state.turn_ends_ms(lease), state.may_be_preempted(lease).is_ok());
@@ -155,6 +157,7 @@ struct VictimSearch<'a, 'b> {
     /// Victims for earlier tasks of this cycle.
     spoken_for: &'a BTreeSet<Token>,
     task: TaskKey,
+    spec: &'a JobSpec,
     shape: &'a Shape,
     gpu_type: Option<GpuTypeId>,
     /// When the task would end if it started now. No reservation may begin on its machine before.
@@ -202,6 +205,7 @@ pub(crate) fn choose_victims(
             open,
             spoken_for: before.victims,
             task,
+            spec,
             shape,
             gpu_type,
             until_ms,
@@ -413,7 +417,13 @@ impl VictimSearch<'_, '_> {
         let state = self.machines.state;
         let open = self.open.by_node.get(&node).map(Vec::as_slice).unwrap_or_default();
         *steps += open.len() as u64;
-        let able: Vec<Token> = open.iter().copied().filter(|token| self.may_end(*token)).collect();
+        let by_ms = latest_start_ms(state, self.spec, node);
+        let leaves_in_time = |token: &Token| {
+            by_ms == u64::MAX
+                || state.leases.get(token).is_some_and(|lease| state.preempted_end_ms(&lease.value) <= by_ms)
+        };
+        let able: Vec<Token> =
+            open.iter().copied().filter(|token| self.may_end(*token) && leaves_in_time(token)).collect();
         for token in &able {
             if let Some(lease) = state.leases.get(token) {
                 self.cost.entry(*token).or_insert_with(|| Cost::for_lease(state, &lease.value));
@@ -536,7 +546,8 @@ impl VictimSearch<'_, '_> {
         if self.headroom.hit(&amounts, &victims).is_some() {
             return None;
         }
-        Some((cost, Preempt { task: self.task, victims, parts }))
+        let preempt = Preempt { task: self.task, victims, parts };
+        is_in_time(self.machines.state, &preempt).then_some((cost, preempt))
     }
 }
 

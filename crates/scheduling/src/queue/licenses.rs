@@ -1,6 +1,6 @@
 //! The cluster's licenses as one plan sees them: how many are held at each time, by jobs that run, that the plan
 //! starts, and that go first. A job that lacks one keeps it from the time on at which enough are free, so that none
-//! behind it in the order delays it. Until then no machines are kept for it.
+//! behind it in the order delays it. Until then no machines are kept for it, unless they already were.
 
 use std::collections::BTreeMap;
 

@@ -103,7 +103,7 @@ impl SettledPlan {
             left.entry(part.node).or_insert(before).take(part);
         }
         let (mut waiting, mut barred) = (BTreeSet::new(), BTreeMap::new());
-        let mut depends_on_time = false;
+        let mut depends_on_time = !plan.overtaken.is_empty();
         for (task, reason) in &plan.reasons {
             let job = &state.jobs.get(&task.job)?.value;
             match **reason {
