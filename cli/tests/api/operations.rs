@@ -119,8 +119,22 @@ fn operators_set_what_the_commands_show() {
     assert_eq!((&policy["order"], &policy), (&json!("fifo"), &cluster.json(&["policy", "show"])));
     assert_eq!(get(&cluster, "/v1/priorities")["priorities"], cluster.json(&["priority", "list"]));
 
+    for path in ["policy", "tenants/lab", "priorities/high", "reservations/care"] {
+        let saved = get(&cluster, &format!("/v1/{path}"));
+        assert_eq!(sent(&cluster, &format!("PUT /v1/{path}"), &saved, 200), saved);
+    }
+    let saved = get(&cluster, "/v1/tenants/lab");
+    let mut edited = saved.clone();
+    edited["idle"]["mode"] = json!("warn");
+    edited["start_within_ms"] = json!(60_000);
+    let edited = sent(&cluster, "PUT /v1/tenants/lab", &edited, 200);
+    assert_eq!((&edited["idle"]["mode"], &edited["start_within_ms"]), (&json!("warn"), &json!(60_000)));
+    assert_eq!(sent(&cluster, "PUT /v1/tenants/lab", &saved, 200), saved);
+
     for (request, body, wanted) in [
         ("PUT /v1/tenants/lab", json!({ "weight": 0 }), "weight: 0; at least 1"),
+        ("PUT /v1/tenants/lab", json!({ "wieght": 1 }), "wieght: "),
+        ("PUT /v1/policy", json!({ "min_run": "1m" }), "min_run: "),
         ("PUT /v1/tenants/lab!", json!({}), "name: \"lab!\"; expected 1 to 64 characters"),
         ("PUT /v1/policy", json!({ "reservations": 65 }), "reservations: is 65, the limit is 64"),
         ("PUT /v1/reservations/old", json!({ "start": "2001-01-01T00:00:00Z", "duration_ms": 5_000 }), "start: "),

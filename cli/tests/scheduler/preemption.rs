@@ -76,6 +76,22 @@ fn an_urgent_job_runs_at_once_on_a_full_cluster_and_its_victims_end_once() {
 }
 
 #[test]
+fn the_site_caps_the_grace_period_of_running_and_of_cancelled_victims() {
+    let cluster = site();
+    cluster.ares(&["policy", "set", "--preempt-grace", "1s"]).ok();
+    let log = cluster.path("log");
+    let script = format!("exec >> '{}'; trap 'echo term' TERM; echo up; while :; do sleep 0.05; done", log.display());
+    let options = ["--priority-class", "low", "--gpus", "4", "--lease-ttl", "4h", "--kill-grace", "1h", "--no-requeue"];
+    let [cancelled, _] = [(); 2].map(|()| cluster.submit(&options, &script));
+    until_lines(&cluster, &log, 2);
+    cluster.ares(&["cancel", &cancelled]).ok();
+    until_lines(&cluster, &log, 3);
+    let urgent = cluster.submit(&["--priority-class", "urgent", "--gpus", "8"], "true");
+    cluster.ares(&["wait", &urgent]).ok();
+    assert_eq!(cluster.json(&["show", &cancelled])["state"], "CANCELLED");
+}
+
+#[test]
 fn a_victim_saves_its_work_goes_on_from_there_and_tells_what_happened() {
     let cluster = site();
     let (log, ares) = (cluster.path("log"), env!("CARGO_BIN_EXE_ares"));

@@ -12,7 +12,7 @@ use crate::site::{MachineModel, Site, asked, gpus, mock_v100, pairs};
 
 const HOUR_MS: u64 = 3_600_000;
 
-fn share(size: ShareSize) -> Shape {
+pub fn share(size: ShareSize) -> Shape {
     let mut shape = gpus(1);
     shape.machines.get_or_insert_default().gpu_share = Some(ShareRequest::new(size));
     shape

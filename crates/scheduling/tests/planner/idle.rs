@@ -104,6 +104,24 @@ fn an_idle_job_is_warned_then_preempted_and_held() {
 }
 
 #[test]
+fn an_array_yields_only_to_other_jobs_and_is_released_as_a_whole() {
+    let mut lab = Lab::new(IdleMode::Preempt);
+    let array = lab.site.submit_array("default", gpus(8), 2, 0);
+    let token = lab.start_all()[0];
+    let task = lab.lease(token).task.job;
+    assert_eq!(lab.pass(DUE, idle), []);
+    // It is behind the array's next task in the queue.
+    let other = lab.site.submit(gpus(8), -1, &[]);
+    assert_eq!(lab.pass(1, idle), [token]);
+    lab.site.drain(token);
+    let next = lab.start_all()[0];
+    assert_eq!((lab.lease(next).task.job, lab.site.reason(task)), (other, Reason::held_by_user()));
+    lab.site.command(Command::Release { job: array });
+    assert_eq!(lab.site.reason(task).code(), "GPUS_BUSY");
+    lab.site.state.check().unwrap();
+}
+
+#[test]
 fn only_a_job_that_would_start_causes_a_reclaim() {
     let mut lab = Lab::new(IdleMode::Preempt);
     let (busy, token) = (lab.run(gpus(4)), lab.run(gpus(4)));
@@ -206,6 +224,9 @@ fn tenants_and_classes_override_the_site() {
     lab.submit(gpus(1));
     assert_eq!(lab.pass(DUE, idle), []);
     assert!(lab.lease(exempt).idle_notice().is_none() && lab.lease(warned).idle_notice().is_some());
+    let state = &lab.site.state;
+    let is_exempt = |token| state.is_idle_exempt(&state.jobs.get(&lab.lease(token).task.job).unwrap().value);
+    assert_eq!([exempt, warned].map(is_exempt), [true, false]);
 }
 
 proptest! {
@@ -230,6 +251,7 @@ proptest! {
             for lease in ended {
                 prop_assert!(lease.parts.iter().all(|part| part.gpus & u128::from(busy_slots) == 0));
                 let preemptor = lease.verdict.as_ref().unwrap().preemptor.unwrap();
+                prop_assert_ne!(lab.site.state.array_or_self(lease.task.job), preemptor);
                 prop_assert!(places.iter().any(|place| place.task.job == preemptor && lease.holds_gpu_of(&place.parts)));
             }
             lab.start_all();
