@@ -173,7 +173,10 @@ impl World {
                         .filter(|part| site.state.is_interested_in(part))
                         .cloned()
                         .collect();
-                    self.commit(at, Command::History(History { node, epoch, parts, is_last: true }));
+                    self.commit(
+                        at,
+                        Command::History(History { node, epoch, parts, is_last: true, ..History::default() }),
+                    );
                 }
             }
             other => self.audit.violate("agents_speak", format!("a registration was answered with {other:?}")),

@@ -142,6 +142,7 @@ impl Draft {
             | Command::Txn(_)
             | Command::Traced { .. }
             | Command::RecordReachability { .. }
+            | Command::RecordFencing { .. }
             // The replica that removes another one leaves a note.
             | Command::ShutOut(ShutOut::Replica { .. }) => return None,
         };

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{CapacityMeter, Federation, Invitation, License, Partition, Reconciliation};
+use super::{CapacityMeter, Federation, Invitation, LeaseExtensions, License, Partition, Reconciliation};
 use crate::encoding::extension::Extension;
 use crate::id::*;
 use crate::settings::{DEFAULT_LEASE_TTL_MS, LEVEL_1_LEASE_TTL_MS, Settings, UNLIMITED_LEASE_TTL_MS};
@@ -92,6 +92,8 @@ pub struct Meta {
     /// `None` until the cluster has a node at feature level 3.
     #[serde(with = "Extension::<134>")]
     pub capacity: Option<CapacityMeter>,
+    #[serde(with = "Extension::<160>")]
+    pub lease_extensions: LeaseExtensions,
 }
 
 impl Meta {

@@ -23,6 +23,49 @@ pub struct History {
     pub epoch: u64,
     pub parts: Vec<PastPart>,
     pub is_last: bool,
+    #[serde(with = "Extension::<161>")]
+    pub lease_extensions: Vec<ExtensionReport>,
+}
+
+/// Bounds on the leases that one generation has extended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseExtension {
+    /// 0 = none was extended.
+    pub ttl_ms: u64,
+    /// Only nodes with a lower ID can hold such a lease.
+    pub next_node: u32,
+}
+
+impl LeaseExtension {
+    pub fn merge(&mut self, other: Self) {
+        *self = Self { ttl_ms: self.ttl_ms.max(other.ttl_ms), next_node: self.next_node.max(other.next_node) };
+    }
+}
+
+/// An extension as an agent has stored it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExtensionReport {
+    pub generation: u32,
+    pub extension: LeaseExtension,
+    /// The ID that the agent's node had in that generation.
+    pub node: NodeId,
+}
+
+/// `apply::restore::extensions` has the rules.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseExtensions {
+    pub current: LeaseExtension,
+    /// By generation, beginning with that of the backup.
+    pub past: BTreeMap<u32, PastExtension>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PastExtension {
+    pub extension: LeaseExtension,
+    /// The generation's lowest node ID that the backup lacks.
+    pub first_added: u32,
+    /// The nodes from that ID on that have reported their history.
+    pub reported: BTreeSet<NodeId>,
 }
 
 /// A node's part of an attempt that was granted before the restore.

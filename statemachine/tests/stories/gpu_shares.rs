@@ -124,7 +124,7 @@ fn a_restore_adopts_shares_beside_each_other_newest_first() {
         ..PastPart::default()
     };
     let parts = running.map(|(job, token)| PastPart { job, token, ..common.clone() }).into();
-    world.run(Command::History(History { node, epoch, parts, is_last: true }));
+    world.run(Command::History(History { node, epoch, parts, is_last: true, ..History::default() }));
     assert_eq!(running.map(|(job, _)| world.shown(job)), ["RUNNING"; 3]);
     assert_eq!((free_milli(&world), world.state.gpu_tokens.get(&gpu).unwrap().value), (250, Token(9)));
 }

@@ -285,7 +285,7 @@ fn a_result_from_before_a_restore_is_dropped_if_a_partner_has_lost_its_history()
         }
         let (_, epoch) = pair.home.register(register);
         let parts = vec![PastPart { token, job, is_running: outlives_restore, ..PastPart::default() }];
-        pair.home.run(Command::History(History { node, epoch, parts, is_last: true }));
+        pair.home.run(Command::History(History { node, epoch, parts, is_last: true, ..History::default() }));
         if outlives_restore {
             pair.home.report(node, token, ended(0, 1, 0)).expect("recorded");
         }
@@ -318,7 +318,7 @@ fn a_cancel_does_not_overwrite_the_result_that_a_restored_partner_has_yet_to_col
         consumed: Consumption::default(),
     });
     let (node, epoch) = pair.there.register(register);
-    pair.there.run(Command::History(History { node, epoch, parts: Vec::new(), is_last: true }));
+    pair.there.run(Command::History(History { node, epoch, parts: Vec::new(), is_last: true, ..History::default() }));
     pair.settle();
     pair.there.wait(60_000);
     pair.settle();

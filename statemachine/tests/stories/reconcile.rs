@@ -46,7 +46,7 @@ fn rejoin(world: &mut World, number: u8, mut parts: Vec<PastPart>) {
     let (node, epoch) = world.register(register);
     // The second one is a retry.
     for _ in 0..2 {
-        world.run(Command::History(History { node, epoch, parts: parts.clone(), is_last: true }));
+        world.run(Command::History(History { node, epoch, parts: parts.clone(), is_last: true, ..History::default() }));
     }
 }
 
@@ -175,4 +175,49 @@ fn a_node_that_returns_late_still_relays_the_checkpoint_of_a_lost_attempt() {
     world.place(id, &[NodeId(2)]).unwrap();
     assert_eq!(world.task(id).checkpoint.as_ref().unwrap().path, "late");
     assert_eq!(record(&mut world, apply::RELAY_ACTOR), Some(Code::TokenStale));
+}
+
+/// The node reports that leases were extended when the cluster had `nodes` nodes.
+fn report_extension(world: &mut World, number: u8, generation: u32, ttl_ms: u64, nodes: u32) {
+    let extension = LeaseExtension { ttl_ms, next_node: nodes + 1 };
+    let lease_extensions = vec![ExtensionReport { generation, extension, node: NodeId(number.into()) }];
+    let (node, epoch) = world.register(node(number));
+    world.run(Command::History(History { node, epoch, parts: Vec::new(), is_last: true, lease_extensions }));
+}
+
+fn is_held_after(world: &mut World, job: JobId, wait_ms: u64) -> bool {
+    world.wait(wait_ms);
+    world.state.jobs.get(&job).unwrap().value.holds.restore
+}
+
+#[test]
+fn the_hold_covers_an_extended_lease_while_an_added_node_has_not_reported() {
+    for (nodes, reporting, is_held) in
+        [(2, &[1, 2][..], false), (3, &[1, 2], true), (4, &[1, 2, 4, 5], true), (4, &[4, 1, 2, 3], false)]
+    {
+        let (mut world, job) = site(one_gpu());
+        restore(&mut world);
+        for number in reporting {
+            report_extension(&mut world, *number, 0, 6 * HOUR_MS, nodes);
+        }
+        assert_eq!(is_held_after(&mut world, job, 6 * HOUR_MS), is_held, "{reporting:?} of {nodes}");
+        assert!(!is_held_after(&mut world, job, HOUR_MS));
+    }
+}
+
+#[test]
+fn an_unlimited_extension_holds_jobs_across_restores_until_their_release() {
+    let (mut world, job) = site(one_gpu());
+    let unlimited = statemachine::settings::UNLIMITED_LEASE_TTL_MS;
+    restore(&mut world);
+    report_extension(&mut world, 1, 0, unlimited, 3);
+    world.run(Command::Restore { generation: 2, within_ms: 0 });
+    (1..=2).for_each(|number| rejoin(&mut world, number, Vec::new()));
+    assert!(is_held_after(&mut world, job, 48 * HOUR_MS));
+    assert_eq!(world.state.restore_hold_ms(&world.state.jobs.get(&job).unwrap().value), None);
+
+    world.run(Command::Release { job });
+    world.run(Command::Restore { generation: 3, within_ms: 0 });
+    (1..=2).for_each(|number| report_extension(&mut world, number, 0, unlimited, 3));
+    assert!(!is_held_after(&mut world, job, HOUR_MS), "the backup's cluster had settled that generation");
 }

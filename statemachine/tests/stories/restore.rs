@@ -18,7 +18,7 @@ fn restore(world: &mut World, generation: u32) -> Outcome {
 /// Registers the node, which has nothing to add.
 fn rejoin(world: &mut World, node: RegisterNode) -> (NodeId, u64) {
     let (node, epoch) = world.register(node);
-    world.run(Command::History(History { node, epoch, parts: Vec::new(), is_last: true }));
+    world.run(Command::History(History { node, epoch, parts: Vec::new(), is_last: true, ..History::default() }));
     (node, epoch)
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -14,6 +15,7 @@ use super::reports;
 use crate::agent::core::finished::Finished;
 use crate::agent::core::part::{Part, RankState};
 use crate::agent::data_dir::attempts::{AttemptRecord, Attempts, Grant};
+use crate::agent::data_dir::lease_extensions::LeaseExtensions;
 use crate::clock::{boot_ms, wall_ms};
 use crate::ipc::record::{ExitRecord, Outcome, is_damaged, is_gone};
 
@@ -28,6 +30,7 @@ pub type Unsettled = BTreeMap<u64, Part>;
 #[derive(Clone)]
 pub(crate) struct History {
     attempts: Attempts,
+    extensions: Arc<LeaseExtensions>,
     /// The runtime for file operations, which may hang.
     files: Handle,
     /// The generation of the cluster that has all settled attempts.
@@ -35,8 +38,15 @@ pub(crate) struct History {
 }
 
 impl History {
-    pub fn new(attempts: Attempts, files: Handle) -> Self {
-        Self { attempts, files, reported_to: Arc::default() }
+    pub fn new(dir: &Path, attempts: Attempts, files: Handle) -> Self {
+        Self { attempts, extensions: Arc::new(LeaseExtensions::open(dir)), files, reported_to: Arc::default() }
+    }
+
+    pub fn record_extension(&self, ack: &v1::HeartbeatAck) {
+        if ack.lease_extension.is_some_and(|extension| self.extensions.record(extension)) {
+            let extensions = self.extensions.clone();
+            self.files.spawn_blocking(move || extensions.save());
+        }
     }
 
     /// Registers, and reports the history if the cluster asks for it. Also returns the attempts that are still undecided.
@@ -80,8 +90,8 @@ impl History {
         .into_iter();
         let unsettled = Arc::new(unsettled);
         loop {
-            let (unsettled, parts) = (unsettled.clone(), Vec::new());
-            let mut page = v1::ReportHistoryRequest { node_id: to.node_id, epoch: to.epoch, parts, is_last: false };
+            let unsettled = unsettled.clone();
+            let mut page = v1::ReportHistoryRequest { node_id: to.node_id, epoch: to.epoch, ..Default::default() };
             let fill = move |history: &Self| {
                 let ranks =
                     |parts: &[v1::PastPart]| parts.iter().flat_map(|it| &it.lease).map(|it| it.ranks).sum::<u32>();
@@ -92,6 +102,9 @@ impl History {
                     page.parts.extend(history.read(token, unsettled.get(&token))?);
                 }
                 page.is_last = tokens.len() == 0;
+                if page.is_last {
+                    page.lease_extensions = history.extensions.all();
+                }
                 Ok((page, tokens))
             };
             (page, tokens) = self.on_disk(fill).await?;

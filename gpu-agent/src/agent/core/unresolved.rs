@@ -1,13 +1,16 @@
 //! Attempts whose state a restarted agent does not know. They are neither started nor reported as gone.
 //!
 //! One whose records can't be read may be in good health, or may have succeeded. Registrations list it as running, so that the
-//! leader waits: for one lease, after which its shim has ended it, or until the leader wants it ended.
+//! leader waits: for one lease but at most a day, or until the leader wants it ended.
 
 use std::collections::BTreeMap;
 
 use proto::v1;
 
 use crate::agent::data_dir::fence::FenceEntry;
+
+/// Otherwise an attempt with an unlimited lease would count as running forever.
+const MAX_WAIT_MS: u64 = 24 * 3_600_000;
 
 #[derive(Debug, Default)]
 pub struct UnresolvedAttempts {
@@ -56,10 +59,23 @@ impl UnresolvedAttempts {
         for (token, listed) in &mut self.attempts {
             let lease = desired.iter().find(|lease| lease.token == *token && lease.stop.is_empty());
             let is_over = |listed: &mut AssumedRunning| {
-                lease.is_none_or(|lease| now >= *listed.until.get_or_insert(now.saturating_add(lease.ttl_ms)))
+                lease.is_none_or(|lease| now >= *listed.until.get_or_insert(now + lease.ttl_ms.min(MAX_WAIT_MS)))
             };
             gave_up |= listed.take_if(is_over).is_some();
         }
         gave_up
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unlimited_lease_is_given_up_too() {
+        let desired = [v1::DesiredLease { token: 7, ttl_ms: proto::lease::UNLIMITED_MS, ..Default::default() }];
+        let mut attempts = UnresolvedAttempts::default();
+        attempts.insert(7, Some(FenceEntry::from_lease(&desired[0])));
+        assert_eq!([0, MAX_WAIT_MS - 1, MAX_WAIT_MS].map(|now| attempts.give_up(&desired, now)), [false, false, true]);
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use api_model::view;
 use proto::{error, v1};
+use statemachine::record::Lease;
 use statemachine::{Command, NodeId, Token};
 use tonic::Status;
 
@@ -24,7 +25,14 @@ impl Api {
         if !state.meta.allows_lease(ttl_ms) {
             return Err(error::invalid_fields(&[("lease".into(), "must be 10 s to 24 h, or unlimited".into())]));
         }
-        let unheard = context.silent_nodes(&state);
+        let mut unheard = context.silent_nodes(&state);
+        let grows = |lease: &Lease| lease.ttl_ms < ttl_ms && state.is_extendable(lease);
+        if state.meta.level >= 4 && state.leases.iter().any(|(_, lease)| grows(&lease.value)) {
+            // Agents learn of the extension before it takes effect, so that they can report it after a restore.
+            self.commit(None, author.actor(), Command::ExtendLeases { tokens: Vec::new(), ttl_ms }).await?;
+            let responding = state.nodes.iter().map(|(id, _)| *id).filter(|id| !unheard.contains(id)).collect();
+            unheard.extend(await_heartbeats(&context, responding).await);
+        }
         let ignores =
             |id: &NodeId| unheard.contains(id) || state.nodes.get(id).is_none_or(|it| it.value.has_old_agent());
         let (mut tokens, mut skipped) = (Vec::new(), BTreeSet::new());

@@ -39,7 +39,8 @@ impl Api {
                 page.parts.clear();
             }
         }
-        if is_last && self.replica.with_state(|state| state.awaited_nodes().any(|node| node == page.node)) {
+        let is_awaited = self.replica.with_state(|state| state.awaited_nodes().any(|node| node == page.node));
+        if is_last && (is_awaited || !page.lease_extensions.is_empty()) {
             commit(&History { is_last, ..page }).await?;
         }
         Ok(())

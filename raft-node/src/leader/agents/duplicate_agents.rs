@@ -222,12 +222,14 @@ fn told_to_trade(state: &State, newer: &RegisterNode) -> Option<String> {
 
 /// What an agent hears that must wait. The time is no promise, since a new leader gives each lease its whole time again.
 fn told_to_wait(older: &Node, ours: &str, leases: usize, left_ms: u64) -> String {
+    let when = match left_ms > proto::lease::UNLIMITED_MS / 2 {
+        true => format!("once that node is fenced, or after ares node confirm-dead {}", older.name),
+        false => format!("when they expire, in {} s unless the leader changes", left_ms.div_ceil(1_000)),
+    };
     format!(
         "name {:?} belongs to the unresponsive agent at {}, which may still hold {leases} lease(s). This agent, \
-         at {ours}, replaces it when they expire, in {} s unless the leader changes",
-        older.name,
-        older.address,
-        left_ms.div_ceil(1_000)
+         at {ours}, replaces it {when}",
+        older.name, older.address
     )
 }
 

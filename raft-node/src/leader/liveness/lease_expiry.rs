@@ -234,7 +234,9 @@ impl LeaseTracker {
             // first saw that.
             *self.unnamed.entry((token, node)).or_insert(now_ms)
         };
-        let ttl_ms = lease.value.ttl_ms;
+        // A node that has not reported since a restore may hold a longer lease than the backup shows.
+        let is_unreported = state.meta.reconciliation.as_ref().is_some_and(|it| it.awaited.contains(&node));
+        let ttl_ms = lease.value.ttl_ms.max(if is_unreported { state.past_extension_ms() } else { 0 });
         if planted(Bug::NoMargin) {
             return now_ms > since_ms + ttl_ms;
         }

@@ -178,6 +178,20 @@ fn a_lease_of_the_backup_waits_for_its_node_until_the_job_is_released() {
 }
 
 #[test]
+fn a_lease_of_the_backup_may_have_been_extended_since() {
+    let mut site = Site::new();
+    site.start();
+    site.world.run(Command::ExtendLeases { tokens: Vec::new(), ttl_ms: 100 * TTL_MS });
+    site.world.run(Command::Restore { generation: 9, within_ms: 0 });
+    site.world.run(Command::Release { job: statemachine::JobId(1) });
+    site.keeper = LeaseTracker::new(&site.world.state, 0);
+    for (now_ms, is_ending) in [(0, false), (100 * TTL_MS, false), (102 * TTL_MS, true)] {
+        site.due(now_ms);
+        assert_eq!(site.keeper.is_ending(site.token, site.node), is_ending, "at {now_ms}");
+    }
+}
+
+#[test]
 fn after_a_restore_an_agent_is_sent_to_register_until_another_one_has() {
     let mut site = Site::new();
     site.world.run(Command::Restore { generation: 9, within_ms: 0 });

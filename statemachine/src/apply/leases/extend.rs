@@ -1,17 +1,21 @@
 //! ExtendLeases: raises the TTL of running attempts. A TTL never shrinks, since an agent may already count on it.
-//! Guests keep theirs, on which their home relies.
+//! Guests keep theirs, on which their home relies. Without tokens it only announces the extension (`restore::extensions`).
 //!
 //! Refuses INVALID_SPEC. Emits the leases.
 
 use crate::command::context::{Ctx, DONE};
 use crate::command::{Code, Rejection, Reply};
 use crate::id::Token;
-use crate::record::Lease;
+use crate::record::{Lease, LeaseExtension};
 use crate::state::State;
 
 pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, tokens: &[Token], ttl_ms: u64) -> Result<Reply, Rejection> {
     if !state.meta.allows_lease(ttl_ms) {
         return Err(Rejection::new(Code::InvalidSpec, "a lease must be 10 s to 24 h, or unlimited"));
+    }
+    if state.meta.level >= 4 {
+        let extension = LeaseExtension { ttl_ms, next_node: state.meta.next_node };
+        state.meta.lease_extensions.current.merge(extension);
     }
     for token in tokens {
         let Some(lease) = state.leases.get(token).filter(|lease| state.is_extendable(&lease.value)) else { continue };

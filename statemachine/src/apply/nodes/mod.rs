@@ -1,6 +1,7 @@
 //! Commands that register, drain, reserve and remove nodes, and record the health of their GPUs.
 
 pub(super) mod drain;
+pub(super) mod fencing;
 pub(super) mod gpu_drain;
 pub(super) mod gpu_health;
 pub(super) mod partition;

@@ -7,6 +7,7 @@
 //! | been restored from the same backup in the same minute | tokens begin at the moment, and job ids at a random place |
 //! | given out ids of jobs and sessions, and revisions | the counters jump further than the old cluster can have come |
 //! | started other attempts of known jobs | each live job is on hold `restore` until such an attempt's lease is over |
+//! | extended leases | the hold covers the longest one that agents report (`extensions`) |
 //! | registered agents again | epochs jump: every agent must register anew and list what runs |
 //! | started work on machines | a machine takes no work until its agent has registered |
 //! | lent jobs to partners, or run theirs | rules 5 and 6 of `loans` |
@@ -21,6 +22,7 @@
 //! Refuses GENERATION_STALE, LIMIT. Its work is not bounded: it runs once, before there are clients.
 
 mod adopt;
+mod extensions;
 pub(super) mod reconcile;
 
 use vocabulary::compat::UNHEARD;
@@ -59,6 +61,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, generation: u32, withi
     if state.meta.reconciliation.is_none() && state.meta.federation.asking.is_empty() {
         state.meta.partners_without_history.clear();
     }
+    extensions::begin(state);
     begin_generation(state, ctx, generation, next_job);
     state.meta.token.0 += u64::from(within_ms) * TOKENS_APART;
     hold_live_jobs(state, ctx);
@@ -158,7 +161,11 @@ pub(super) fn next_due_ms(state: &State) -> Option<u64> {
         return reconcile::end_ms(state);
     }
     let (span_ms, _) = state.index.restoring.get_min()?;
-    Some(state.meta.restored_ms.unwrap_or(0).saturating_add(*span_ms))
+    Some(hold_end_ms(state, *span_ms))
+}
+
+fn hold_end_ms(state: &State, span_ms: u64) -> u64 {
+    state.meta.restored_ms.unwrap_or(0).saturating_add(span_ms.max(lease_span_ms(state.unreported_extension_ms())))
 }
 
 /// Ends the `restore` holds whose time is over, at most `limit`.
@@ -177,7 +184,7 @@ pub(super) fn end_holds(state: &mut State, ctx: &mut Ctx<'_>, limit: u32) {
     }
 }
 
-/// How long after the restore an attempt that the backup does not know may still be alive.
+/// How long after the restore an attempt that the backup does not know may still be alive, unless it was extended.
 pub(crate) fn span_ms(job: &Job) -> u64 {
     lease_span_ms(job.spec.lease_ttl_ms)
 }
@@ -190,8 +197,8 @@ pub(crate) fn lease_span_ms(ttl_ms: u64) -> u64 {
 impl State {
     /// Cluster time in ms until the job's hold `restore` ends; `None` without such a hold, or if only a release ends it.
     pub fn restore_hold_ms(&self, job: &Job) -> Option<u64> {
-        let end_ms = self.meta.restored_ms.unwrap_or(0).saturating_add(span_ms(job));
-        (job.holds.restore && job.spec.lease_ttl_ms != UNLIMITED_LEASE_TTL_MS)
+        let end_ms = hold_end_ms(self, span_ms(job));
+        (job.holds.restore && job.spec.lease_ttl_ms.max(self.unreported_extension_ms()) < UNLIMITED_LEASE_TTL_MS)
             .then(|| end_ms.saturating_sub(self.meta.clock_ms))
     }
 

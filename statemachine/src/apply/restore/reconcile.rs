@@ -9,7 +9,7 @@
 //!
 //! Refuses NOT_FOUND, EPOCH_STALE. A repeated page changes nothing.
 
-use super::adopt;
+use super::{adopt, extensions};
 use crate::apply::check_checkpoint_path;
 use crate::apply::federation::lend;
 use crate::apply::leases::report;
@@ -42,6 +42,7 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, history: &History) -> 
         }
     }
     if history.is_last {
+        extensions::learn(state, &history.lease_extensions);
         state.stop_awaiting(history.node);
     }
     DONE

@@ -66,6 +66,7 @@ pub(super) fn name(command: &Command) -> &'static str {
         Command::ExtendLeases { .. } => "extend_leases",
         Command::Stall { .. } => "stall",
         Command::Kill { .. } => "kill",
+        Command::RecordFencing { .. } => "record_fencing",
         Command::ReserveUpload { .. } => "reserve_upload",
         Command::ConfirmUpload { .. } => "confirm_upload",
     }
@@ -285,7 +286,13 @@ pub(super) fn commands() -> Vec<Command> {
         Command::Traced { rev: Revision(70_000) },
         Command::HoldTasks { array: JobId(300), ranges: vec![(0, 9), (300, u32::MAX)], held: true },
         Command::Federate(Box::new(Federate::Leave { name: "berlin".into() })),
-        Command::History(History { node: NodeId(4), epoch: 300, parts: vec![past_part()], is_last: true }),
+        Command::History(History {
+            node: NodeId(4),
+            epoch: 300,
+            parts: vec![past_part()],
+            is_last: true,
+            ..History::default()
+        }),
         Command::ExtendLeases { tokens: vec![Token(7), Token(300)], ttl_ms: 70_000 },
         Command::ReserveUpload { digest: "ab".repeat(32), size: 70_000 },
         Command::ConfirmUpload { digest: "ab".repeat(32), serial: 300 },
@@ -293,6 +300,7 @@ pub(super) fn commands() -> Vec<Command> {
         Command::ReclaimIdle(Preempt { task: TaskKey::only(JobId(300)), victims: vec![Token(7)], parts: Vec::new() }),
         Command::RecordReachability { unreachable: vec![NodeId(300)], reachable: vec![NodeId(1)] },
         Command::Stall { token: Token(7), change: StallChange::End { silent_ms: 70_000 } },
+        Command::RecordFencing { node: NodeId(300), boot_id: [7; 16], status: FenceStatus::Fenced { epoch: 9 } },
         Command::Kill { job: JobId(300), ranges: vec![(0, 9), (300, u32::MAX)] },
     ]
 }

@@ -1,0 +1,91 @@
+//! The lease extensions that the leader has announced. A cluster that is restored from an older backup needs them to know
+//! how long attempts on other nodes may run.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use proto::Message;
+use proto::v1::{LeaseExtension, ReportHistoryRequest};
+
+use super::fence::with_spare;
+use crate::ipc::record::{is_gone, write_atomically};
+
+/// It holds a history page without parts.
+const FILE: &str = "lease-extensions";
+
+pub struct LeaseExtensions {
+    dir: PathBuf,
+    /// One per generation. Never locked during I/O.
+    known: Mutex<Vec<LeaseExtension>>,
+    /// Orders the writes.
+    writer: Mutex<()>,
+    has_failed: AtomicBool,
+}
+
+impl LeaseExtensions {
+    pub fn open(dir: &Path) -> Self {
+        let stored = match fs::read(dir.join(FILE)) {
+            Err(error) if is_gone(&error) => Ok(ReportHistoryRequest::default()),
+            read => read.and_then(|bytes| ReportHistoryRequest::decode(bytes.as_slice()).map_err(io::Error::other)),
+        };
+        let stored = stored.inspect_err(|error| tracing::warn!(%error, "failed to read the lease extensions"));
+        let known = Mutex::new(stored.unwrap_or_default().lease_extensions);
+        Self { dir: dir.to_owned(), known, writer: Mutex::default(), has_failed: AtomicBool::default() }
+    }
+
+    pub fn all(&self) -> Vec<LeaseExtension> {
+        self.known().clone()
+    }
+
+    /// Returns whether [`Self::save`] must follow.
+    pub fn record(&self, new: LeaseExtension) -> bool {
+        let mut known = self.known();
+        let covers = |old: &LeaseExtension| {
+            old.generation == new.generation && old.ttl_ms >= new.ttl_ms && old.next_node_id >= new.next_node_id
+        };
+        let is_new = !known.iter().any(covers);
+        if is_new {
+            known.retain(|old| old.generation != new.generation);
+            known.push(new);
+        }
+        self.has_failed.swap(false, Ordering::Relaxed) || is_new
+    }
+
+    /// Blocks. After a failure, the next [`Self::record`] requests a retry.
+    pub fn save(&self) {
+        let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let bytes = ReportHistoryRequest { lease_extensions: self.all(), ..Default::default() }.encode_to_vec();
+        if let Err(error) = with_spare(&self.dir, || write_atomically(&self.dir.join(FILE), &bytes, true)) {
+            tracing::debug!(%error, "failed to store the lease extensions; retrying");
+            self.has_failed.store(true, Ordering::Relaxed);
+        }
+    }
+
+    fn known(&self) -> MutexGuard<'_, Vec<LeaseExtension>> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_longest_extension_of_each_generation_survives_a_failed_write_and_a_restart() {
+        let parent = tempfile::tempdir().unwrap();
+        let dir = parent.path().join("missing");
+        let extension = |generation, ttl_ms| LeaseExtension { generation, ttl_ms, next_node_id: 3, node_id: 1 };
+        let store = LeaseExtensions::open(&dir);
+        let announced = [extension(0, 10), extension(0, 20), extension(0, 10), extension(7, 10)];
+        assert_eq!(announced.map(|it| store.record(it)), [true, true, false, true]);
+        store.save();
+        assert!(store.record(extension(7, 10)));
+        fs::create_dir(&dir).unwrap();
+        store.save();
+        assert!(!store.record(extension(7, 10)));
+        assert_eq!(LeaseExtensions::open(&dir).all(), [extension(0, 20), extension(7, 10)]);
+    }
+}
