@@ -74,6 +74,16 @@ impl Replica {
         members_of(&self.inner.raft.metrics().borrow_watched())
     }
 
+    /// The sets of voters that each need a majority: two during a membership change.
+    pub(crate) fn voter_sets(&self) -> Vec<BTreeSet<u64>> {
+        self.inner.raft.metrics().borrow_watched().membership_config.membership().get_joint_config().clone()
+    }
+
+    /// Whether this replica leads, and the member has recently acknowledged it.
+    pub(crate) fn is_member_alive(&self, id: u64) -> bool {
+        self.leading(|metrics| maintenance::is_alive(&self.inner.raft, metrics, id)) == Ok(true)
+    }
+
     /// The data of `ares cluster status`, without waiting for other replicas.
     pub fn metrics(&self) -> Metrics {
         let metrics = self.inner.raft.metrics();

@@ -1,4 +1,4 @@
-//! Leases that outlast an outage.
+//! Leases that outlast an outage, and fencing.
 
 use crate::harness::Cluster;
 
@@ -35,4 +35,20 @@ fn an_extension_names_a_node_that_has_just_died() {
     cluster.kill_agent("n1");
     cluster.ares(&["cluster", "extend-leases", "1h"]).code(1).says(&["the leases on n1 were not extended"]);
     finish();
+}
+
+#[test]
+fn a_fencing_test_exposes_a_program_that_does_nothing() {
+    let mut cluster = Cluster::founded(&["--bootstrap", "--fence-program", "/bin/true"]);
+    for node in ["n1", "n2"] {
+        cluster.agent(node, &["--gpus", "sim:dgx1-v100"]);
+    }
+    cluster.until_ready(2);
+    let fails_and_suspends = || {
+        cluster.ares(&["node", "test-fencing", "n1"]).refused(5, &["CONFLICT"]);
+        cluster.nodes().iter().any(|node| node.reason.contains("ares node test-fencing n1"))
+    };
+    assert!(!fails_and_suspends(), "the node is not drained");
+    cluster.ares(&["node", "drain", "n1"]).ok();
+    assert!(fails_and_suspends());
 }

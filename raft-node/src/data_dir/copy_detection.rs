@@ -87,6 +87,11 @@ pub fn does_not_last(dir: &Path) -> Option<&'static str> {
     }
 }
 
+/// [`boot`] in the form in which agents register it.
+pub(crate) fn boot_id() -> Option<[u8; 16]> {
+    proto::hex::decode_id(&boot()?.replace('-', ""))
+}
+
 /// The machine's present boot, by the kernel's random id.
 fn boot() -> Option<String> {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").ok().map(|id| id.trim().to_owned())

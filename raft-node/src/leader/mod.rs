@@ -70,6 +70,7 @@ pub struct LeaderContext {
     /// Locked while guests are planned and taken.
     pub admitting: tokio::sync::Mutex<Cache>,
     lender: Mutex<Lender>,
+    fencing: Mutex<fencing::policy::Policy>,
     nowhere: NegativeCache,
     stalls: Mutex<stalls::StallDetector>,
     webhook: Option<notices::Webhook>,
@@ -98,6 +99,7 @@ impl LeaderContext {
             certificates: Certificates::default(),
             admitting: Default::default(),
             lender: Mutex::default(),
+            fencing: Mutex::default(),
             nowhere: NegativeCache::default(),
             stalls: Mutex::default(),
             webhook,
@@ -118,6 +120,11 @@ impl LeaderContext {
 
     pub fn lease_tracker(&self) -> MutexGuard<'_, LeaseTracker> {
         self.keeper.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    }
+
+    /// Lock it before the lease tracker.
+    pub fn fencing(&self) -> MutexGuard<'_, fencing::policy::Policy> {
+        crate::mutex::locked(&self.fencing)
     }
 
     pub fn lender(&self) -> MutexGuard<'_, Lender> {
@@ -178,7 +185,7 @@ pub struct LeaderHandle {
     /// `None`: this replica has no mail program.
     pub mailer: Option<mail::Mailer>,
     webhook: Option<notices::Webhook>,
-    fencing: Option<fencing::Fencing>,
+    pub fencing: Option<fencing::Fencing>,
 }
 
 impl LeaderHandle {

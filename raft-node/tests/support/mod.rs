@@ -79,6 +79,13 @@ impl Cluster for JoinApi {
         Err(Status::unimplemented("not part of joining"))
     }
 
+    async fn test_fencing(
+        &self,
+        _: Request<proto::v1::TestFencingRequest>,
+    ) -> Result<Response<proto::v1::TestFencingReply>, Status> {
+        Err(Status::unimplemented("not part of joining"))
+    }
+
     async fn extend_leases(
         &self,
         _: Request<proto::v1::ExtendLeasesRequest>,

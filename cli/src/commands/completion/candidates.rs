@@ -282,7 +282,7 @@ mod tests {
         for verb in verbs.split(' ') {
             assert!(is_live(&format!("{verb} ")), "{verb}");
         }
-        for verb in ["drain", "resume", "remove", "confirm-dead"] {
+        for verb in ["drain", "resume", "remove", "confirm-dead", "test-fencing"] {
             assert!(is_live(&format!("node {verb} ")), "{verb}");
         }
         for option in ["--tenant", "--nodelist", "--exclude"] {

@@ -20,7 +20,7 @@ impl World {
         let replica = &mut self.replicas[at];
         let Some(leader) = replica.leadership.as_deref_mut().filter(|_| is_due) else { return };
         let (state, term) = (replica.state.clone(), leader.term);
-        for node in leader.fencing.decide(&state, &leader.keeper, FENCE_AFTER_MS, now_ms).fence {
+        for node in leader.fencing.decide(&state, &leader.keeper, &Default::default(), FENCE_AFTER_MS, now_ms).fence {
             let agent = self.machines.iter().position(|machine| machine.name == state.node_name(node));
             let Some(agent) = agent.filter(|_| self.has_quorum(at, term)) else { continue };
             self.inject(Fault::Reboot { agent, for_ms: 3_000 });

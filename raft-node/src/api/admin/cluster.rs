@@ -18,9 +18,9 @@ use crate::api::jobs::planned_starts;
 use crate::api::nodes::health;
 use crate::api::{Api, enum_names, errors, requests};
 use crate::feature_level::LevelError;
-use crate::leader::LeaderContext;
 use crate::leader::agents::duplicate_agents::{is_renamed, renamed_to};
 use crate::leader::liveness::HEARTBEAT_TIMEOUT_MS;
+use crate::leader::{LeaderContext, fencing};
 use crate::membership::Member;
 use crate::replica::Peer;
 
@@ -175,8 +175,12 @@ impl v1::cluster_server::Cluster for Api {
         }
         let shown = state.nodes.range((after, Bound::Unbounded)).filter(|(id, _)| !hidden.contains(id));
         let mut left = shown.filter(|(_, node)| names.is_empty() || names.contains(&*node.value.name)).peekable();
-        let mut nodes: Vec<v1::Node> =
-            left.by_ref().take(limit).map(|(id, node)| self.node(&state, *id, node, silent.contains(id))).collect();
+        let suspended = self.fencing_suspensions();
+        let mut nodes: Vec<v1::Node> = left
+            .by_ref()
+            .take(limit)
+            .map(|(id, node)| self.node(&state, *id, node, silent.contains(id), suspended.get(id)))
+            .collect();
         for (old, new) in renamed {
             if let Ok(at) = nodes.binary_search_by_key(&new.0, |node| node.id) {
                 nodes[at].former_names.push(state.node_name(old).to_owned());
@@ -196,6 +200,7 @@ impl v1::cluster_server::Cluster for Api {
         Ok(Response::new(v1::ListUnheardReply {
             idle: self.idle_parts(&self.state_now()),
             node_ids,
+            fencing_suspended: self.fencing_suspensions().into_iter().map(|(node, why)| (node.0, why)).collect(),
             kept: context.planner_memory().map(|memory| planned_starts::to_proto(&memory)),
         }))
     }
@@ -205,6 +210,20 @@ impl v1::cluster_server::Cluster for Api {
         request: Request<v1::ExtendLeasesRequest>,
     ) -> Result<Response<v1::ExtendLeasesReply>, Status> {
         self.extend_all_leases(Author::from_request(&request), request.get_ref().ttl_ms).await.map(Response::new)
+    }
+
+    async fn test_fencing(
+        &self,
+        request: Request<v1::TestFencingRequest>,
+    ) -> Result<Response<v1::TestFencingReply>, Status> {
+        let (author, name) = (Author::from_request(&request), request.into_inner().node);
+        let (context, node) = (self.context()?, self.node_by_name(&name)?);
+        let failed = |why: &str| error::refusal(reason::CONFLICT, format!("cannot fence {name}: {why}"));
+        let config = self.board.fencing.as_ref().ok_or_else(|| failed("the leader has no fence program"))?;
+        author.log(&format!("node {name}: fencing test requested"));
+        self.record(author.actor(), format!("node {name}"), "fencing test requested");
+        fencing::test(&context, config, node).await.map_err(|why| failed(&why))?;
+        Ok(Response::new(v1::TestFencingReply {}))
     }
 
     async fn confirm_dead(
@@ -405,7 +424,14 @@ impl Api {
             .ok_or_else(|| error::refusal(reason::NOT_FOUND, format!("no node is named {name:?}")))
     }
 
-    fn node(&self, state: &State, id: NodeId, node: &Versioned<Node>, silent: bool) -> v1::Node {
+    fn node(
+        &self,
+        state: &State,
+        id: NodeId,
+        node: &Versioned<Node>,
+        silent: bool,
+        suspended: Option<&String>,
+    ) -> v1::Node {
         let node = &node.value;
         let context = self.board.context();
         let heard_ms_ago =
@@ -420,8 +446,8 @@ impl Api {
             NodeAdmin::Ready if silent => ("SILENT", silence(&conflict), None),
             NodeAdmin::Ready => ("READY", conflict, None),
         };
-        let reason =
-            [reason, remark.clone()].into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; ");
+        let parts = [reason, remark.clone()].into_iter().chain(fencing::advice::for_node(state, id, suspended));
+        let reason = parts.filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; ");
         let none = Alloc::default();
         let alloc = state.allocs.get(&id).unwrap_or(&none);
         let sum = |cores: &[u16]| cores.iter().map(|cores| u32::from(*cores)).sum::<u32>();

@@ -1,7 +1,6 @@
 //! Explains why a job is pending and estimates its start. The replica plans on its own state, one plan at a time, so
 //! these requests use at most one core.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,7 +12,7 @@ use scheduling::{Forecast, Start};
 use statemachine::command::{Command, PlacementPart, SubmitJob};
 use statemachine::jobs::idle::RECLAIMED;
 use statemachine::record::{AttemptRow, Job, Phase, StoredReply, VerdictKind};
-use statemachine::{Cmd, Entry, JobId, NodeId, Outcome, Reply, State, TaskKey};
+use statemachine::{Cmd, Entry, JobId, Outcome, Reply, State, TaskKey};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tonic::Status;
 
@@ -55,11 +54,12 @@ impl Api {
         self.ask_for_silence().await;
         let kept = self.outlooks.0.clone().lock_owned().await;
         let (unheard, last) = (self.silent_nodes(&state), self.planner_memory(&state));
+        let suspended = self.fencing_suspensions();
         let present = self.planning_state(&state, &unheard).into_owned();
         blocking(kept, move |kept| {
             let why = why_after(&present, &mut kept.cache, state.front_task(job), &unheard, last);
             let mut why = answer(&state, reader.as_ref(), why, job);
-            why.assumes.extend(fencing_failures(&state, job, &unheard));
+            why.assumes.extend(fencing::advice::for_job(&state, job, &unheard, &suspended));
             why
         })
         .await
@@ -144,26 +144,6 @@ fn answer(state: &State, reader: Option<&Person>, why: Option<Why>, job: JobId) 
 fn idle_warning(state: &State, id: JobId) -> Option<String> {
     let Phase::Leased { token } = state.tasks.get(&TaskKey::only(id))?.value.phase else { return None };
     Some(state.leases.get(&token)?.value.active_idle_warning()?.message())
-}
-
-/// The silent nodes that keep the job from restarting because fencing them failed. The error itself is for operators.
-fn fencing_failures(state: &State, id: JobId, silent: &BTreeSet<NodeId>) -> Vec<String> {
-    let holds_job = |node: &&NodeId| {
-        state.allocs.get(*node).is_some_and(|alloc| {
-            let mut leases = alloc.leases.iter().filter_map(|token| state.leases.get(token));
-            leases.any(|lease| lease.value.task.job == id) || alloc.orphans.iter().any(|orphan| orphan.job == id)
-        })
-    };
-    let failures = std::cell::LazyCell::new(|| fencing::recent_failures(state));
-    let notes = silent.iter().filter(holds_job).filter_map(|node| {
-        let name = state.node_name(*node);
-        Some(format!(
-            "fencing of node {name} failed at {}: the job cannot restart until fencing succeeds, its lease expires, or \
-             an operator runs `ares node confirm-dead {name}`. `ares audit` shows the error",
-            failures.get(name)?
-        ))
-    });
-    notes.collect()
 }
 
 /// The nodes that the job avoids because it or its array failed there, if the reader may know how attempts ended.

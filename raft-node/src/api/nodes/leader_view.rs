@@ -2,7 +2,7 @@
 //! their responses neither count on dead nodes nor contradict the leader's plan.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -40,6 +40,7 @@ struct CachedView {
     heard: Option<Instant>,
     idle: Vec<v1::IdlePart>,
     unheard: BTreeSet<NodeId>,
+    fencing_suspended: BTreeMap<NodeId, String>,
     kept: Option<v1::KeptStarts>,
 }
 
@@ -79,11 +80,12 @@ impl Api {
         let mut known = self.silence.known();
         known.asked = Some(Instant::now());
         if let Ok(Ok(reply)) = answer {
-            let v1::ListUnheardReply { node_ids, kept, idle } = reply.into_inner();
+            let v1::ListUnheardReply { node_ids, kept, fencing_suspended, idle } = reply.into_inner();
             known.heard = known.asked;
             known.idle = idle;
             known.unheard = node_ids.into_iter().map(NodeId).collect();
             known.kept = kept;
+            known.fencing_suspended = fencing_suspended.into_iter().map(|(id, why)| (NodeId(id), why)).collect();
         }
     }
 
@@ -106,6 +108,15 @@ impl Api {
         }
         let known = self.silence.known();
         if known.holds() { known.unheard.clone() } else { removed_nodes(state) }
+    }
+
+    /// Why the leader does not fence the nodes that need it.
+    pub(crate) fn fencing_suspensions(&self) -> BTreeMap<NodeId, String> {
+        if let Some(context) = self.board.context() {
+            return context.fencing().suspended().iter().map(|(node, refusal)| (*node, refusal.to_string())).collect();
+        }
+        let known = self.silence.known();
+        if known.holds() { known.fencing_suspended.clone() } else { BTreeMap::new() }
     }
 
     /// The held GPUs that the leader finds idle.

@@ -1,10 +1,13 @@
-//! Decides which silent nodes to fence. Pure: the caller passes the time and runs the program.
+//! Decides which nodes to fence. Pure: the caller passes the time and runs the program.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use proto::client::Jitter;
-use statemachine::{NodeId, State};
+use statemachine::record::{FenceStatus, Lease, Node, NodeAdmin, Part, PartState};
+use statemachine::settings::UNLIMITED_LEASE_TTL_MS;
+use statemachine::{NodeId, State, Token};
 
+use super::quorum::Quorum;
 use crate::leader::liveness::HEARTBEAT_TIMEOUT_MS;
 use crate::leader::liveness::lease_expiry::LeaseTracker;
 
@@ -23,26 +26,58 @@ pub struct Policy {
     trusted_since_ms: u64,
     last_round_ms: u64,
     last_call_ms: BTreeMap<NodeId, u64>,
+    /// When the latest tests began. They don't count towards the limit.
+    last_test_ms: BTreeMap<NodeId, u64>,
+    /// Since when a responding node has had a stranded attempt. Its agent may yet find it.
+    stranded_since_ms: BTreeMap<NodeId, u64>,
+    suspended: BTreeMap<NodeId, Refusal>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Decision {
     pub fence: Vec<NodeId>,
-    /// A limit keeps a node from being fenced.
-    pub is_suspended: bool,
+    /// Nodes that respond although the program reported them off. The caller records that.
+    pub survivors: Vec<NodeId>,
+}
+
+/// Why a node is not fenced.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    #[error("so many nodes are silent that the network may be at fault")]
+    MassSilence,
+    #[error("too many nodes were fenced in the last ten minutes")]
+    RateLimit,
+    #[error("it may run a replica that the quorum needs (see ares cluster status)")]
+    Quorum,
+    #[error("the fence program could read its name as a list or an option (rename the node)")]
+    UnsafeName,
+    #[error("the fence program reported success while {0} stayed on (fix it, then run ares node test-fencing {0})")]
+    Untrusted(String),
+    #[error("it is in use (run ares node drain, and wait until its running jobs have left)")]
+    InUse,
+    #[error("it is silent already, so a test would prove nothing")]
+    AlreadySilent,
+    #[error("it runs the leader, which must outlive the test (run ares cluster transfer first)")]
+    Leader,
 }
 
 impl Policy {
     /// Call this about once a second.
-    pub fn decide(&mut self, state: &State, keeper: &LeaseTracker, after_ms: u64, now_ms: u64) -> Decision {
+    pub fn decide(
+        &mut self,
+        state: &State,
+        keeper: &LeaseTracker,
+        quorum: &Quorum,
+        after_ms: u64,
+        now_ms: u64,
+    ) -> Decision {
         let after_ms = after_ms.saturating_add(jitter_allowance_ms(state));
         self.last_call_ms.retain(|_, at_ms| now_ms < *at_ms + WINDOW_MS);
         let unheard = keeper.silent_nodes(state, now_ms);
         let silence_ms = |node: &NodeId| keeper.heard_ms_ago(*node, now_ms);
         // An idle node holds up no job. After a restore, an agent may just not know the new address.
         let is_busy = |node: &NodeId| {
-            state.allocs.get(node).is_some_and(|alloc| !alloc.leases.is_empty() || !alloc.orphans.is_empty())
-                && state.nodes.get(node).is_some_and(|node| node.value.has_registered())
+            has_attempts(state, *node) && state.nodes.get(node).is_some_and(|node| node.value.has_registered())
         };
         let is_recent =
             |node: &NodeId| silence_ms(node).is_some_and(|ms| ms < WINDOW_MS) && !self.last_call_ms.contains_key(node);
@@ -52,12 +87,31 @@ impl Policy {
         if now_ms - std::mem::replace(&mut self.last_round_ms, now_ms) > HEARTBEAT_TIMEOUT_MS || is_isolated {
             self.trusted_since_ms = now_ms;
         }
-        let mut decision = Decision::default();
-        for node in unheard.into_iter().filter(|node| is_busy(node) && silence_ms(node).unwrap_or(now_ms) >= after_ms) {
-            let last_ms = self.last_call_ms.get(&node);
-            if is_isolated || last_ms.is_none() && self.last_call_ms.len() >= limit {
-                decision.is_suspended = true;
-            } else if now_ms >= self.trusted_since_ms + after_ms
+        let stranded = state.allocs.iter().filter(|(node, alloc)| {
+            !unheard.contains(node) && alloc.leases.iter().any(|token| is_stranded(state, *token, **node))
+        });
+        self.stranded_since_ms =
+            stranded.map(|(node, _)| (*node, self.stranded_since_ms.get(node).copied().unwrap_or(now_ms))).collect();
+        let silent = unheard.iter().filter(|node| is_busy(node) && silence_ms(node).unwrap_or(now_ms) >= after_ms);
+        let stranded = self.stranded_since_ms.iter().filter(|(_, since_ms)| now_ms - **since_ms >= after_ms);
+        let due: Vec<NodeId> = silent.chain(stranded.map(|(node, _)| node)).copied().collect();
+
+        let mut decision = Decision { fence: Vec::new(), survivors: survivors(state, keeper, quorum, now_ms) };
+        let recorded = state.nodes.iter().find(|(_, node)| node.value.fence_status == FenceStatus::Survived);
+        let survivor = recorded.map(|(id, _)| id).or(decision.survivors.first()).copied();
+        self.suspended.clear();
+        for node in due {
+            let last_ms = self.last_call_ms.get(&node).copied();
+            let allowed = match survivor {
+                Some(survivor) => Err(Refusal::Untrusted(state.node_name(survivor).to_owned())),
+                None if is_isolated => Err(Refusal::MassSilence),
+                None if last_ms.is_none() && self.last_call_ms.len() >= limit => Err(Refusal::RateLimit),
+                None if !unheard.contains(&node) && !has_only_unlisted(state, node) => Err(Refusal::InUse),
+                None => self.check_call(state, quorum, node, now_ms),
+            };
+            if let Err(refusal) = allowed {
+                self.suspended.insert(node, refusal);
+            } else if now_ms - self.trusted_since_ms >= after_ms
                 && last_ms.is_none_or(|ms| now_ms > ms + CALL_TIMEOUT_MS)
             {
                 self.last_call_ms.insert(node, now_ms);
@@ -66,6 +120,94 @@ impl Policy {
         }
         decision
     }
+
+    /// The nodes that the last decision found due, and did not allow to be fenced.
+    pub fn suspended(&self) -> &BTreeMap<NodeId, Refusal> {
+        &self.suspended
+    }
+
+    /// Admits an operator's test of the program on this node.
+    pub fn begin_test(
+        &mut self,
+        state: &State,
+        keeper: &LeaseTracker,
+        quorum: &Quorum,
+        id: NodeId,
+        now_ms: u64,
+    ) -> Result<(), Refusal> {
+        let responding = state.nodes.get(&id).filter(|_| !keeper.unusable(state, now_ms).contains(&id));
+        let node = &responding.ok_or(Refusal::AlreadySilent)?.value;
+        if node.admin == NodeAdmin::Ready || has_attempts(state, id) {
+            return Err(Refusal::InUse);
+        }
+        self.check_call(state, quorum, id, now_ms)?;
+        if quorum.has_leader_on(state, node) {
+            return Err(Refusal::Leader);
+        }
+        self.last_test_ms.insert(id, now_ms);
+        Ok(())
+    }
+
+    /// The conditions of every call. Nodes whose calls may still be running count as off.
+    fn check_call(&self, state: &State, quorum: &Quorum, node: NodeId, now_ms: u64) -> Result<(), Refusal> {
+        if !is_safe_argument(state.node_name(node)) {
+            return Err(Refusal::UnsafeName);
+        }
+        let running = self
+            .last_call_ms
+            .iter()
+            .chain(&self.last_test_ms)
+            .filter(|(_, ms)| now_ms <= **ms + CALL_TIMEOUT_MS + HEARTBEAT_TIMEOUT_MS);
+        let off: BTreeSet<NodeId> = running.map(|(node, _)| *node).chain([node]).collect();
+        if quorum.survives(state, &off) { Ok(()) } else { Err(Refusal::Quorum) }
+    }
+}
+
+/// Power tools expand `a,b` and `n[1-9]`, and shells split words and expand patterns.
+fn is_safe_argument(name: &str) -> bool {
+    name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-'))
+}
+
+fn survivors(state: &State, keeper: &LeaseTracker, quorum: &Quorum, now_ms: u64) -> Vec<NodeId> {
+    let unheard = keeper.unusable(state, now_ms);
+    let should_be_off = |node: &Node| match node.fence_status {
+        FenceStatus::Fenced { epoch } => epoch == node.epoch || !quorum.is_single_host(state),
+        FenceStatus::Unfenced | FenceStatus::Survived => false,
+    };
+    state
+        .nodes
+        .iter()
+        .filter(|(id, node)| should_be_off(&node.value) && !unheard.contains(id))
+        .map(|(id, _)| *id)
+        .collect()
+}
+
+fn has_attempts(state: &State, node: NodeId) -> bool {
+    state.allocs.get(&node).is_some_and(|alloc| !alloc.leases.is_empty() || !alloc.orphans.is_empty())
+}
+
+/// The node registered without its part of the lease, so its agent will never report the end of that part.
+pub(super) fn is_unlisted(state: &State, lease: &Lease, id: NodeId) -> bool {
+    state.nodes.get(&id).is_some_and(|node| {
+        let is_stale = |part: &Part| part.epoch != node.value.epoch && part.state != PartState::Released;
+        node.value.has_registered() && lease.parts.iter().any(|part| part.node == id && is_stale(part))
+    })
+}
+
+/// The part is unlisted and never expires. An attempt of a backup doesn't count: it may have ended so long ago that a
+/// healthy node has deleted its records.
+fn is_stranded(state: &State, token: Token, node: NodeId) -> bool {
+    let unlimited = state.leases.get(&token).filter(|lease| lease.value.ttl_ms == UNLIMITED_LEASE_TTL_MS);
+    unlimited.is_some_and(|lease| !state.is_before_restore(token) && is_unlisted(state, &lease.value, node))
+}
+
+/// The node has unlisted parts, and no healthy attempt that fencing would end.
+pub(super) fn has_only_unlisted(state: &State, node: NodeId) -> bool {
+    state.allocs.get(&node).is_some_and(|alloc| {
+        let mut leases = alloc.leases.iter().filter_map(|token| state.leases.get(token));
+        !alloc.leases.is_empty() && leases.all(|lease| is_unlisted(state, &lease.value, node))
+    })
 }
 
 /// In a large cluster a healthy agent stays silent for longer: both its timeout and its delay before the next attempt grow
@@ -75,78 +217,5 @@ fn jitter_allowance_ms(state: &State) -> u64 {
 }
 
 #[cfg(test)]
-mod tests {
-    use statemachine::Command;
-
-    use super::*;
-    use crate::leader::world::{World, machine, one_gpu};
-
-    /// The seconds and nodes of all calls. Nodes 1 to 5 are busy, and 6 is idle.
-    fn calls(
-        seconds: impl Iterator<Item = u64>,
-        succeeds: bool,
-        is_silent: impl Fn(u64, u32) -> bool,
-    ) -> Vec<(u64, u32)> {
-        let mut world = World::new();
-        for n in 1..=6 {
-            let (node, _) = world.register(machine(&format!("n{n}"), n, 1));
-            let job = world.submit(one_gpu());
-            assert!(n == 6 || world.place(job, &[node]).is_ok());
-        }
-        let (mut keeper, mut policy, mut calls) = (LeaseTracker::new(&world.state, 0), Policy::default(), Vec::new());
-        for second in seconds {
-            for node in (1..=6).filter(|node| !is_silent(second, *node)) {
-                keeper.record_heartbeat(&world.state, NodeId(node), 1, second * 1_000);
-            }
-            for node in policy.decide(&world.state, &keeper, 45_000, second * 1_000).fence {
-                calls.push((second, node.0));
-                if succeeds {
-                    let tokens = world.state.allocs.get(&node).unwrap().leases.clone();
-                    world.run(Command::NodeSilent { node, epoch: 1, tokens });
-                }
-            }
-        }
-        calls
-    }
-
-    #[test]
-    fn a_busy_node_is_fenced_after_its_silence_until_a_call_succeeds() {
-        let dead = |second, node| second > 10 && node >= 5;
-        assert_eq!(calls(0..150, true, dead), [(55, 5)]);
-        assert_eq!(calls(0..150, false, dead), [(55, 5), (116, 5)]);
-        assert_eq!(calls(0..150, true, |second, node| dead(second, node) && second < 55), []);
-    }
-
-    #[test]
-    fn a_leader_that_was_isolated_or_frozen_waits_for_stragglers() {
-        assert_eq!(calls(0..300, true, |second, node| (10..100 + 8 * u64::from(node)).contains(&second)), []);
-        assert_eq!(calls((0..10).chain(100..300), true, |second, node| node == 1 && (10..130).contains(&second)), []);
-    }
-
-    #[test]
-    fn a_large_cluster_allows_for_the_jitter_of_its_agents() {
-        let mut world = World::new();
-        let (silent, _) = world.register(machine("n1", 1, 1));
-        let job = world.submit(one_gpu());
-        world.place(job, &[silent]).unwrap();
-        let (mut state, others) = (world.state.clone(), (2..=2_000).map(NodeId));
-        for node in others.clone() {
-            state.nodes.insert(node, world.state.nodes.get(&silent).unwrap().clone());
-        }
-        let (mut tracker, mut policy) = (LeaseTracker::new(&state, 0), Policy::default());
-        let fenced_at = (0..20).find(|second| {
-            for node in others.clone() {
-                tracker.record_heartbeat(&state, node, 1, second * 1_000);
-            }
-            policy.decide(&state, &tracker, 10_000, second * 1_000).fence == [silent]
-        });
-        assert_eq!(fenced_at, Some(12));
-    }
-
-    #[test]
-    fn many_nodes_are_fenced_neither_at_once_nor_in_a_row() {
-        assert_eq!(calls(0..900, true, |second, node| second > 10 && node <= 3), []);
-        let in_a_row = |second, node| node <= 3 && second > 100 * u64::from(node);
-        assert_eq!(calls(0..900, true, in_a_row), [(145, 1), (245, 2), (745, 3)]);
-    }
-}
+#[path = "policy_tests.rs"]
+mod tests;

@@ -154,7 +154,8 @@ impl PeerDiscovery {
     }
 
     pub fn identity(&self) -> IdentifyReplicaReply {
-        IdentifyReplicaReply { process: self.pool.process(), member: self.member.load(Ordering::Relaxed) }
+        let boot_id = crate::data_dir::copy_detection::boot_id().map(Vec::from).unwrap_or_default().into();
+        IdentifyReplicaReply { process: self.pool.process(), member: self.member.load(Ordering::Relaxed), boot_id }
     }
 
     /// Called when another process with this replica's id asks whether this one runs. That process is about to stop.

@@ -1,6 +1,7 @@
 //! `ares nodes` and `ares node`: the machines.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use api_model::view;
 use proto::error::{DetailedError, detailed};
@@ -10,6 +11,7 @@ use vocabulary::compat::{self, LIVES};
 use vocabulary::text::gpu_repair_advice;
 
 use crate::connect::calls::{named, no_node, read_mode};
+use crate::connect::feature_level::needs_level;
 use crate::connect::refusal::by_options;
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, Outcome, sentence};
@@ -216,6 +218,11 @@ enum Verb {
         #[arg(long)]
         token: Option<u64>,
     },
+    /// Power off a drained, empty node with the fence program, and check that it goes silent
+    TestFencing {
+        /// Node name
+        node: String,
+    },
 }
 
 /// No job waits for the operator's word about this machine.
@@ -302,6 +309,7 @@ fn change(verb: Verb, global: &Global) -> Outcome {
             Verb::Resume { node, gpus } => resume(&client, node, gpus).await,
             Verb::Remove { node, shut_out } => remove(&client, node, shut_out).await,
             Verb::ConfirmDead { node, token } => confirm_dead(&client, node, token).await,
+            Verb::TestFencing { node } => test_fencing(client.clone(), node).await,
         }
     })?;
     eprintln!("Node {node} {what}.");
@@ -409,6 +417,16 @@ async fn confirm_dead(client: &Client, node: String, token: Option<u64>) -> Resu
     detailed(client.confirm_dead(request)).await.map_err(|error| not_stuck(error, &node))?;
     let what = "is confirmed dead: its attempts are marked lost, and its jobs may start elsewhere";
     Ok(NodeChange { node, what: what.to_owned(), also: None })
+}
+
+async fn test_fencing(mut client: Client, node: String) -> Result<NodeChange, Failure> {
+    /// Covers the program's timeout and the wait for the node's silence.
+    const TEST_TIMEOUT: Duration = Duration::from_secs(90);
+    needs_level(&client, &[(true, "test-fencing", 4)]).await?;
+    (client.patience.attempt, client.patience.call, client.on_silence) = (TEST_TIMEOUT, TEST_TIMEOUT, None);
+    client.test_fencing(v1::TestFencingRequest { node: node.clone() }).await?;
+    let also = Some(format!("Once it has booted again, run ares node resume {node}."));
+    Ok(NodeChange { node, what: "went down: fencing works".to_owned(), also })
 }
 
 /// The machine of this name, if the cluster tells.

@@ -1,0 +1,55 @@
+//! Whether the replicas keep their quorum when nodes are powered off. A replica runs on the node whose boot ID it shares.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use statemachine::record::Node;
+use statemachine::{NodeId, State};
+
+/// The replicas as the leader sees them, by ID. The default has none to protect.
+#[derive(Clone, Debug, Default)]
+pub struct Quorum {
+    pub leader: u64,
+    /// Agents reach the leader at a loopback address.
+    pub is_loopback: bool,
+    /// Each needs a majority. There are two during a membership change.
+    pub voter_sets: Vec<BTreeSet<u64>>,
+    /// The replicas that respond, including the leader, with their boot IDs. Releases up to 0.3.0 report none.
+    pub alive: BTreeMap<u64, Option<[u8; 16]>>,
+}
+
+impl Quorum {
+    /// A replica whose node is unknown may be on any of them.
+    pub(super) fn survives(&self, state: &State, off: &BTreeSet<NodeId>) -> bool {
+        let boots: Vec<_> = off.iter().filter_map(|id| state.nodes.get(id)).map(|node| node.value.boot_id).collect();
+        let is_single_host = self.is_single_host(state);
+        self.voter_sets.iter().all(|voters| {
+            let (mut safe, mut unknown) = (0, 0usize);
+            for (id, boot) in self.alive.iter().filter(|(id, _)| voters.contains(id)) {
+                match boot {
+                    Some(boot) if !is_single_host => safe += usize::from(!boots.contains(boot)),
+                    Some(_) if *id == self.leader => safe += 1,
+                    _ => unknown += 1,
+                }
+            }
+            safe + unknown.saturating_sub(off.len()) > voters.len() / 2
+        })
+    }
+
+    pub(super) fn has_leader_on(&self, state: &State, node: &Node) -> bool {
+        self.shares_leader_boot(node) && !self.is_single_host(state)
+    }
+
+    /// There are several nodes, and all are processes or containers on the leader's host, as in a trial. The fence program
+    /// then stops less than the host, so boot IDs show neither what it stops nor whether it did.
+    pub(super) fn is_single_host(&self, state: &State) -> bool {
+        let is_local = |node: &Node| self.is_loopback || self.shares_leader_boot(node);
+        let mut nodes = state.nodes.iter().map(|(_, node)| &node.value);
+        // A renamed node has two records.
+        state.nodes.iter().all(|(_, node)| is_local(&node.value))
+            && nodes.next().is_some_and(|first| nodes.any(|node| node.machine_id != first.machine_id))
+    }
+
+    fn shares_leader_boot(&self, node: &Node) -> bool {
+        self.alive.get(&self.leader) == Some(&Some(node.boot_id))
+    }
+}
