@@ -170,11 +170,12 @@ impl StallDetector {
         let is_restarted = excuse.is_some_and(|it| matches!(it.finding, Finding::SharedStall | Finding::Storage));
         let quiet_ms = silence.quiet_ms.or(is_restarted.then_some(MIN_QUIET_MS))?;
         let since_checkpoint_ms = task.checkpoint.as_ref().map(|it| state.meta.real_ms().saturating_sub(it.clock_ms));
-        let silent_ms = silence.length_ms.min(since_checkpoint_ms.unwrap_or(u64::MAX));
+        // A job that still prints is no sign of an outage, even without the progress that it states.
+        let silent_ms = silence.length_ms.min(silence.output_ms).min(since_checkpoint_ms.unwrap_or(u64::MAX));
         Some(Witness {
             job: state.jobs.get(&lease.task.job)?.value.element().map_or(lease.task.job, |element| element.array),
             silent_ms,
-            is_quiet: silent_ms.min(silence.output_ms) >= quiet_ms,
+            is_quiet: silent_ms >= quiet_ms,
             is_at_risk: limits.has_timeout() && silent_ms >= limits.timeout_ms / 2,
         })
     }
