@@ -62,7 +62,8 @@ pub fn run(args: OneJob, global: Global) -> Outcome {
             more.extend(view::stall_warning(&job, why.now_unix_ms).map(|warning| row("Warning", &warning)));
             more.extend(ended(&job, has_error));
         }
-        let name = if job.id == 0 { job_id.to_string() } else { label(&job) };
+        // For a task that has not started, the response is about its array.
+        let name = if job.id == why.job_id { label(&job) } else { why.job_id.to_string() };
         let mut lines = lines_about(&format!("Job {name}"), &why);
         match &found {
             // A waiting job's answer is why it waits.
