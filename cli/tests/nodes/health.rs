@@ -169,6 +169,18 @@ fn a_machine_whose_check_fails_sends_its_jobs_elsewhere() {
 }
 
 #[test]
+fn a_crash_is_excused_if_the_check_after_it_fails() {
+    let mut cluster = Cluster::start();
+    let checks = cluster.path("check.d");
+    write_check(&checks.join("after.d/gpu"), "rm \"$0\"; exit 10");
+    cluster.agent("a", &["--gpus", "sim:dgx1-v100", "--check-dir", checks.to_str().expect("UTF-8")]);
+    let job = cluster.submit(&["--gpus", "1", "--retries", "0"], "exit 1");
+    cluster.until_state(&job, "FAILED");
+    let shown = cluster.json(&["show", &job]);
+    assert_eq!([0, 1].map(|nth| shown["attempts"][nth]["verdict"].clone()), ["GPU_FAULT", "FAILED"], "{shown}");
+}
+
+#[test]
 fn the_gpus_of_a_machine_are_tested_without_a_cluster() {
     let test = |args: &[&str]| run(ares(&[&["-o", "json", "gpu", "test", "--gpus", "sim:hgx-h100"], args].concat()));
     let all = test(&[]).json();

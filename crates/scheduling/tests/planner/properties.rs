@@ -143,6 +143,11 @@ fn shape_of(site: &Site, job: JobId) -> Shape {
     site.state.jobs.get(&job).unwrap().value.spec.shape.clone()
 }
 
+/// After a failed launch, a job waits for another node.
+fn excluded_node(site: &Site, job: JobId) -> Option<NodeId> {
+    site.state.exclusions(job, &site.state.jobs.get(&job).unwrap().value).of_retry
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
@@ -226,7 +231,7 @@ proptest! {
             let shape = shape_of(&site, key.task.job);
             if placed.contains(&key.task) {
                 prop_assert!(!waits.contains(&shape), "{:?} overtook an equal job", key);
-            } else {
+            } else if excluded_node(&site, key.task.job).is_none() {
                 waits.insert(shape);
             }
         }
@@ -248,7 +253,8 @@ proptest! {
             let shape = site.state.smallest_layout(&site.state.jobs.get(&key.task.job).unwrap().value.spec).into_owned();
             let roomy = site.state.nodes.iter().filter(|(id, node)| {
                 let alloc = site.state.allocs.get(id).unwrap();
-                !site.unheard.contains(id) && fit::room_for(&node.value, alloc, &shape).is_ok()
+                let is_excluded = excluded_node(&site, key.task.job) == Some(**id);
+                !is_excluded && !site.unheard.contains(id) && fit::room_for(&node.value, alloc, &shape).is_ok()
             });
             let kept = matches!(site.reason(key.task.job), Reason::Reserved { .. });
             if shape.min_bandwidth_mbps == 0 && shape.nodes == 1 && !kept {
