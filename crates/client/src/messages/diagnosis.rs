@@ -33,6 +33,10 @@ pub fn errors(job: &str, diagnosis: &Diagnosis, headline: &str) -> Vec<String> {
         lines.push(format!("Showing {MAX_LISTED_GROUPS} of {} errors; -o json lists all.", diagnosis.groups.len()));
     }
     lines.extend(diagnosis.notes.iter().map(|note| row("Note", note)));
+    if let Some(task) = diagnosis.task.as_ref().filter(|_| !diagnosis.tasks.is_empty()) {
+        lines.push(row("Output", &format!("ares logs {job} --task {}", task.label())));
+        lines.extend(task.files.iter().map(|file| row("File", file)));
+    }
     if diagnosis.summary != headline && !diagnosis.ranks.is_empty() {
         lines.push(row("Ranks", &diagnosis.summary));
     }
