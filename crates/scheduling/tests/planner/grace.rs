@@ -1,7 +1,7 @@
 //! A long grace period defeats no limit and no preemption.
 
 use statemachine::command::{SetPolicy, SetTenant, SubmitJob, UpdateJob};
-use statemachine::record::VerdictKind;
+use statemachine::record::{Exit, ExitCause, TaskOutcome, VerdictKind};
 use statemachine::{Code, Command, JobId, Outcome, TaskKey, Token};
 
 use crate::reservations::maintenance;
@@ -118,4 +118,17 @@ fn no_job_is_preempted_that_would_leave_too_late() {
         site.submitted(urgent);
         assert_eq!(site.plan().preempts, []);
     }
+}
+
+#[test]
+fn a_job_that_is_preempted_after_its_time_limit_does_not_run_again() {
+    let mut site = site(SetTenant::default());
+    let (id, token) = (site.submitted(job(MINUTE, HOUR)), site.start()[0]);
+    site.started(token);
+    site.wait_ms(10 * MINUTE);
+    site.submit_of("high", "default", gpus(8));
+    preempt(&mut site);
+    site.exited(token, Exit { code: 0, signal: 9 }, ExitCause::TimeLimit);
+    let end = site.state.jobs.get(&id).unwrap().value.ended.as_ref();
+    assert_eq!(end.map(|end| end.outcome), Some(TaskOutcome::TimedOut));
 }

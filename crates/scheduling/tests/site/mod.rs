@@ -404,7 +404,7 @@ impl Site {
         self.exited(token, Exit { code: 0, signal: 15 }, ExitCause::Stopped);
     }
 
-    fn exited(&mut self, token: Token, exit: Exit, cause: ExitCause) {
+    pub fn exited(&mut self, token: Token, exit: Exit, cause: ExitCause) {
         self.report(token, |first, ranks| {
             let ranks = first..first + u32::from(ranks);
             PartReport::Exited {

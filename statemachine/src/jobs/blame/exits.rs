@@ -3,6 +3,7 @@
 use crate::command::context::Ctx;
 use crate::id::{NodeId, Token};
 use crate::jobs::lease::Ruling;
+use crate::jobs::retry::REQUEUED_BY;
 use crate::record::*;
 use crate::state::State;
 
@@ -32,6 +33,28 @@ impl State {
             // The exits are recorded even if an earlier verdict stands.
             let _ = self.decide(ctx, token, ruling);
         }
+    }
+
+    /// A preemption during the grace period after the time limit must not give the job another attempt.
+    pub(super) fn or_timed_out(&self, lease: &Lease, verdict: Verdict) -> Verdict {
+        let is_preempted = verdict.kind == VerdictKind::Preempted && !verdict.text.starts_with(REQUEUED_BY);
+        let mut exits = lease.parts.iter().flat_map(|part| &part.exits);
+        if is_preempted
+            && self.meta.level >= 4
+            && let Some(first) = exits.find(|exit| exit.cause == ExitCause::TimeLimit)
+            && !self.is_by_former_limit(lease)
+        {
+            let text = format!("rank {} reached the time limit", first.rank);
+            return Verdict {
+                kind: VerdictKind::TimedOut,
+                exit: Some(first.exit),
+                preemptor: None,
+                for_turn: false,
+                text,
+                ..verdict
+            };
+        }
+        verdict
     }
 
     fn ruling_of_exit(&self, lease: &Lease, bad: &RankExit, node: NodeId) -> Ruling {

@@ -56,7 +56,7 @@ impl State {
             .jobs
             .get(&lease.task.job)
             .is_some_and(|job| is_stopped(&job.value) || is_requeued_by_owner(&job.value));
-        (if stands { verdict } else { soften(lease, verdict) }, None)
+        (if stands { verdict } else { soften(lease, self.or_timed_out(lease, verdict)) }, None)
     }
 
     fn excuse(&self, lease: &Lease, verdict: &Verdict) -> Option<Evidence> {
