@@ -80,7 +80,11 @@ pub(crate) struct CycleLayouts<'a> {
 }
 
 impl<'a> CycleLayouts<'a> {
-    pub(crate) fn on(shelf: &'a ShapeArena) -> Self {
+    pub(crate) fn on(mut shelf: &'a ShapeArena) -> Self {
+        // An earlier cycle may have used the arena.
+        while let Some(entry) = shelf.0.get() {
+            shelf = &entry.1;
+        }
         Self { known: BTreeMap::new(), reasons: BTreeMap::new(), shelf }
     }
 

@@ -151,7 +151,11 @@ pub(crate) fn is_bounded(state: &State, tenant: TenantId) -> bool {
 
 /// A limit of the tenant, or of one above it, that is lower than what the gang asks for.
 fn never_within(state: &State, tenant: TenantId, asks: &Amounts) -> Option<QuotaHit> {
-    let hits = state.tenant_chain(tenant).filter_map(|(id, tenant)| tenant.hit(id, &tenant.used, asks));
+    // Also without its usage: a limit that is only reached for now would hide the others.
+    let hits = state.tenant_chain(tenant).filter_map(|(id, tenant)| {
+        let now = tenant.hit(id, &tenant.used, asks)?;
+        if is_never(&now) { Some(now) } else { tenant.hit(id, &Amounts::default(), asks) }
+    });
     hits.filter(|hit| hit.what != Resource::GpusOf(GpuTypeId(u16::MAX))).find(is_never)
 }
 

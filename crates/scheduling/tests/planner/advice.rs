@@ -322,3 +322,16 @@ fn a_job_for_any_type_avoids_the_type_that_its_tenant_may_not_use() {
         assert!(ever_starts(&scenario, false), "{scenario:?}");
     }
 }
+
+#[test]
+fn a_forecast_keeps_the_layouts_of_two_jobs_apart() {
+    let open = |gpus| Request { tenant: "a".into(), gpus, ..Request::default() };
+    let scenario = Scenario {
+        nodes: [false, false, true].map(|is_reserved| NodeSetup { is_reserved, ..NodeSetup::default() }).into(),
+        earlier: vec![Request { cores: 64, ..open(8) }],
+        ..Scenario::default()
+    };
+    let mut site = scenario.site();
+    let job = Request { limit_ms: 10 * MINUTE, ..open(12) }.submit(&mut site).unwrap();
+    assert_eq!(site.reason(job).code(), "SET_ASIDE");
+}
