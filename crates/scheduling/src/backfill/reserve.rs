@@ -25,9 +25,6 @@ const MAX_STARTS_ABOVE_ENDLESS: u32 = 4;
 /// Machines are kept for starts within this time, in ms. For a later start they would idle too long.
 pub(super) const BACKFILL_HORIZON_MS: u64 = 24 * 3_600_000;
 
-/// Quota and licenses that are reserved from this time on are closed to further jobs without a time limit.
-const BEFORE_ENDLESS_MS: u64 = ENDLESS_MS - 1;
-
 impl<'a> Cycle<'a> {
     /// Plans the start of a task without room. If it is its tenant's first and gets none, keeps room within the
     /// guarantee.
@@ -129,7 +126,7 @@ impl<'a> Cycle<'a> {
                 }
                 let takes = state.amounts_of(start.parts.iter().map(PlacementPart::takes));
                 let of_job = (job.tenant, &takes);
-                let quota_ms = if is_regular { start.start_ms } else { start.start_ms.min(BEFORE_ENDLESS_MS) };
+                let quota_ms = if is_regular { start.start_ms } else { start.start_ms.min(horizon_ms(state)) };
                 self.allowances.keep(state, of_job, quota_ms, &self.planned, &mut self.steps);
                 // Otherwise later jobs could spend the balance, and the nodes would have idled for nothing.
                 self.budgets.commit(state, job, takes.all_milli());
@@ -154,7 +151,8 @@ impl<'a> Cycle<'a> {
             return None;
         }
         self.keep_after(turnover, (task.job, job), &start);
-        self.licenses.keep(&self.machines, (task.job, &job.spec), (start.at_ms.min(BEFORE_ENDLESS_MS), false));
+        let from_ms = start.at_ms.min(horizon_ms(self.machines.state));
+        self.licenses.keep(&self.machines, (task.job, &job.spec), (from_ms, false));
         Some(PlannedStart { task, start_ms: start.at_ms, parts: start.parts, victims: Vec::new() })
     }
 
@@ -190,7 +188,7 @@ impl<'a> Cycle<'a> {
             && turnover.frees_quota(state, job, &takes, &mut self.steps)
             && self.start_after(turnover, (task.job, job), shape, 0).is_some()
         {
-            self.allowances.keep(state, of_job, start.at_ms.min(BEFORE_ENDLESS_MS), &self.planned, &mut self.steps);
+            self.allowances.keep(state, of_job, horizon_ms(state), &self.planned, &mut self.steps);
             self.plan.overtaken.push(task.job);
         } else if is_kept(state, job, &start) {
             self.allowances.keep(state, of_job, start.at_ms, &self.planned, &mut self.steps);
@@ -212,7 +210,7 @@ impl<'a> Cycle<'a> {
             && turnover.frees_licenses(state, job)
             && self.start_after(turnover, (task.job, job), shape, 0).is_some()
         {
-            self.licenses.keep(&self.machines, (task.job, &job.spec), (at_ms.min(BEFORE_ENDLESS_MS), true));
+            self.licenses.keep(&self.machines, (task.job, &job.spec), (horizon_ms(state), true));
             self.plan.overtaken.push(task.job);
         } else if is_kept(state, job, &FutureStart { at_ms, parts: Vec::new() }) {
             self.licenses.keep(&self.machines, (task.job, &job.spec), (at_ms, true));
@@ -302,7 +300,12 @@ pub(crate) fn is_kept(state: &State, job: &Job, start: &FutureStart) -> bool {
 }
 
 fn is_near(state: &State, at_ms: u64) -> bool {
-    at_ms < state.meta.clock_ms.saturating_add(BACKFILL_HORIZON_MS)
+    at_ms < horizon_ms(state)
+}
+
+/// An overtaken job's quota and licenses are reserved from this time on, so that backfill counts on no later end.
+fn horizon_ms(state: &State) -> u64 {
+    state.meta.clock_ms.saturating_add(BACKFILL_HORIZON_MS)
 }
 
 fn pool_of(inside: ReservationScope, shape: &Shape) -> Pool {
