@@ -47,10 +47,10 @@ impl RuntimeGuard {
     }
 
     /// A runtime for users' requests, with as many workers as the current one.
-    pub fn for_users() -> io::Result<Self> {
+    pub fn for_users(name: &str) -> io::Result<Self> {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         runtime.worker_threads(Handle::current().metrics().num_workers());
-        Ok(Self(Some(runtime.thread_name("ares-users").enable_all().build()?)))
+        Ok(Self(Some(runtime.thread_name(name).enable_all().build()?)))
     }
 
     pub fn handle(&self) -> &Handle {

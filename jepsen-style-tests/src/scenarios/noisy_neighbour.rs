@@ -117,6 +117,7 @@ async fn scenario(verdict: &mut Verdict) -> Result<()> {
         run.flood(flood).await?;
     }
     run.submissions(&noisy).await?;
+    run.cluster.try_settle().await?;
 
     let Run { cluster, verdict, .. } = run;
     if cluster.leader().await != Some(leadership) {
@@ -186,7 +187,7 @@ impl Run<'_> {
         if !seen.contains(reason) {
             self.verdict.violations.push(format!("{name}: expected a refusal with {reason}, got {seen:?}"));
         }
-        self.measure(name).await?;
+        self.measure(&format!("{name} (reached after {} s)", began.elapsed().as_secs())).await?;
         calls.shutdown().await;
         let is_released = async |_: &Cluster| {
             reason == reason::TOO_LARGE.name || probe.send(prober.clone()).await.err().as_deref() != Some(reason)
@@ -223,11 +224,18 @@ impl Run<'_> {
     async fn submissions(&mut self, noisy: &Client) -> Result<()> {
         let job = || v1::SubmitJobRequest::new(v1::JobSpec { hold: true, ..shell_job("true") }, "");
         let batch = v1::SubmitJobsRequest { jobs: std::iter::repeat_with(job).take(1_000).collect() };
-        let repeat = |(client, batch): (Client, v1::SubmitJobsRequest)| async move {
-            while client.submit_jobs(&batch).await.is_ok() {}
+        let (call, leader) = (RawCall::grpc(Rpc::JobsSubmitJobs, &batch), self.connect(Target::Leader).await?);
+        let repeat = |(call, leader): (RawCall, Transport)| async move {
+            loop {
+                if call.send(leader.clone()).await.is_err() {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+            }
         };
-        let _writers: JoinSet<()> = std::iter::repeat_n((noisy.clone(), batch.clone()), 40).map(repeat).collect();
         noisy.submit_jobs(batch).await?;
+        let _writers: JoinSet<()> = std::iter::repeat_n((call.clone(), leader.clone()), 50).map(repeat).collect();
+        // It returns once the others have reached the queue.
+        let _ = call.send(leader).await;
         self.measure("replica, queued writes").await
     }
 }

@@ -15,6 +15,8 @@ use tonic::codegen::http::{Request, Response, StatusCode};
 use tower::ServiceExt;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Between two calls. All at once would stall this program's other clients.
+const RAMP_INTERVAL: Duration = Duration::from_micros(500);
 
 #[derive(Clone)]
 pub struct RawCall {
@@ -66,7 +68,8 @@ impl RawCall {
 
     /// Keeps this many calls open until the result is dropped. Refused ones are retried.
     pub fn flood(&self, transport: &Transport, count: usize) -> JoinSet<()> {
-        let hold = |(call, transport): (Self, Transport)| async move {
+        let hold = |(index, (call, transport)): (usize, (Self, Transport))| async move {
+            tokio::time::sleep(RAMP_INTERVAL * index as u32).await;
             loop {
                 if let Ok(_unread) = call.send(transport.clone()).await {
                     std::future::pending::<()>().await;
@@ -74,6 +77,6 @@ impl RawCall {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         };
-        std::iter::repeat_n((self.clone(), transport.clone()), count).map(hold).collect()
+        std::iter::repeat_n((self.clone(), transport.clone()), count).enumerate().map(hold).collect()
     }
 }

@@ -55,7 +55,7 @@ use super::etcd::with_bearer;
 use crate::auth::layer::AuthLayer;
 use crate::runtime::RuntimeGuard;
 use crate::server::Access;
-use admission::Admission;
+use admission::{Admission, Placement};
 use health_reflection::StandardServices;
 use leader_proxy::LeaderProxy;
 use write_batching::BatchingConnection;
@@ -90,9 +90,12 @@ pub fn serve(listener: TcpListener, api: Api, Access { accounts, site }: Access)
     let (stop, stopped) = oneshot::channel::<()>();
     let tls = api.replica.tls().map(|tls| tls.with_site(site.certificate.clone()));
     let mut incoming = server::incoming(listener, Port::Api, tls, accounts.unwrap_or_default());
-    let runtime = api.replica.is_secure().then(RuntimeGuard::for_users).transpose()?;
-    let user_runtime = runtime.as_ref().map_or_else(Handle::current, |runtime| runtime.handle().clone());
-    if runtime.is_some() {
+    let start = |name| api.replica.is_secure().then(|| RuntimeGuard::for_users(name)).transpose();
+    let runtimes = [start("ares-users")?, start("ares-bulk")?];
+    let [user_runtime, bulk_runtime] =
+        runtimes.each_ref().map(|runtime| runtime.as_ref().map_or_else(Handle::current, |it| it.handle().clone()));
+    let placement = Placement::new(user_runtime.clone(), bulk_runtime);
+    if api.replica.is_secure() {
         user_runtime.spawn(api.clone().abort_revoked_calls());
     }
     let (roll, trend, partners) = (api.roll.clone(), api.clone().note_trend(), api.clone().send_summaries());
@@ -104,7 +107,7 @@ pub fn serve(listener: TcpListener, api: Api, Access { accounts, site }: Access)
     let layers = ServiceBuilder::new()
         .layer_fn(move |inner| Http::new(inner, host.clone(), site.clone()))
         .map_request(with_bearer)
-        .layer_fn(|inner| Admission { inner, api: shared.clone(), user_runtime: user_runtime.clone() })
+        .layer_fn(|inner| Admission { inner, api: shared.clone(), placement: placement.clone() })
         .layer_fn(|inner| StandardServices::new(inner, shared.clone()))
         .layer_fn(|inner| LeaderProxy::new(inner, shared.clone()))
         .map_response(move |answer| roll.name_in(answer))
@@ -162,7 +165,7 @@ pub fn serve(listener: TcpListener, api: Api, Access { accounts, site }: Access)
             () = loans => {}
         }
         while servers.join_next().await.is_some() {}
-        drop(runtime);
+        drop(runtimes);
     });
     Ok(ServerHandle { addr, stop: Some(stop), task })
 }

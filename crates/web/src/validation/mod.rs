@@ -168,7 +168,10 @@ pub(crate) fn unreadable_body(error: axum::BoxError) -> Problem {
     let status = Status::from_error(error);
     let detail = format!("the body was interrupted: {}", status.message());
     match status.code() {
-        Code::ResourceExhausted | Code::Unauthenticated => status.into(),
+        Code::ResourceExhausted | Code::Unauthenticated => {
+            // Without its source, which repeats the message.
+            Status::with_details(status.code(), status.message(), status.details().to_vec().into()).into()
+        }
         Code::DeadlineExceeded => Problem::new(StatusCode::REQUEST_TIMEOUT, reason::INVALID_ARGUMENT, detail),
         _ => Problem::bad_request(detail),
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use proto::server::Quota;
 use proto::server::calls::{self, Call, Calls, FirstMessage, Protocol};
 use proto::v1::Grant;
 use proto::{Rpc, error, reason, server};
@@ -28,12 +29,19 @@ pub struct Admission {
     tls: Option<Tls>,
     time: ClusterTime,
     calls: Calls,
+    turns: Quota,
     revocations: Arc<Revocations>,
 }
 
 impl Admission {
     pub fn new(tls: Option<Tls>, time: ClusterTime, revocations: Arc<Revocations>) -> Arc<Self> {
-        Arc::new(Self { tls, time, calls: Calls::new(MAX_CALLS_PER_USER, MAX_BYTES_PER_USER), revocations })
+        Arc::new(Self {
+            tls,
+            time,
+            calls: Calls::new(MAX_CALLS_PER_USER, MAX_BYTES_PER_USER),
+            turns: Quota::new(1),
+            revocations,
+        })
     }
 
     pub fn respond(
@@ -68,6 +76,9 @@ impl Admission {
         *body = call.request(std::mem::take(body), FirstMessage::SMALL);
         let Some(rpc) = rpc else { return Ok(call) };
         let permit = calls::peek_permit(rpc, body).await?;
+        // Verifying a permit takes CPU time, so a source starts one call for each turn of the runtime.
+        let turn = self.turns.of(&source).acquire_owned().await;
+        tokio::task::yield_now().await;
         let (grant, age) = match (&self.tls, permit, &peer.account) {
             (None, ..) => (None, Duration::MAX),
             (Some(tls), Some(permit), _) => {
@@ -81,6 +92,7 @@ impl Admission {
             }
             _ => return Ok(call),
         };
+        drop(turn);
         self.calls.promote(&call, &source, grant)?;
         if let Some(grant) = call.grant()
             && self.revocations.check(grant, age).await

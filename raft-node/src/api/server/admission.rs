@@ -7,9 +7,11 @@ use std::task::{Context, Poll};
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either};
+use http_body_util::BodyExt;
 use proto::Rpc;
 use proto::client::{CALLER, JOIN_TOKEN};
 use proto::rpc::Caller;
+use proto::server::Quota;
 use proto::server::calls::{self, Call, Calls, FirstMessage, Protocol};
 use statemachine::record::Role;
 use tokio::runtime::Handle;
@@ -27,6 +29,7 @@ use crate::auth::grants;
 const MAX_CALLS_PER_USER: usize = 8_192;
 /// Twice the largest response.
 const MAX_BYTES_PER_USER: usize = 128 << 20;
+const MAX_INTERACTIVE_CALLS: usize = 256;
 
 pub(crate) fn open_calls() -> Arc<Calls> {
     Arc::new(Calls::new(MAX_CALLS_PER_USER, MAX_BYTES_PER_USER))
@@ -82,11 +85,13 @@ impl Api {
     }
 
     /// Wraps the request's body, and attributes a relayed call to the holder of its permit.
-    async fn meter(&self, call: &Call, rpc: Option<Rpc>, request: &mut Request<Body>) -> Result<(), Status> {
-        let caller = match call.grant() {
-            Some(grant) => grant.user.clone(),
-            None => source(request.extensions().get(), request.headers()),
-        };
+    async fn meter(
+        &self,
+        call: &Call,
+        caller: String,
+        rpc: Option<Rpc>,
+        request: &mut Request<Body>,
+    ) -> Result<(), Status> {
         let body = request.body_mut();
         *body = call.request(std::mem::take(body), rpc.map_or(FirstMessage::SMALL, first_message));
         if let Some(rpc) = rpc.filter(|rpc| rpc.takes_permit())
@@ -110,11 +115,25 @@ fn first_message(rpc: Rpc) -> FirstMessage {
     }
 }
 
+/// Where users' calls run. Batches and a caller's calls beyond [`MAX_INTERACTIVE_CALLS`] go to the bulk runtime, with the
+/// tasks that they spawn, so that other users' calls don't queue behind them.
+pub(super) struct Placement {
+    interactive: Handle,
+    bulk: Handle,
+    slots: Quota,
+}
+
+impl Placement {
+    pub fn new(interactive: Handle, bulk: Handle) -> Arc<Self> {
+        Arc::new(Self { interactive, bulk, slots: Quota::new(MAX_INTERACTIVE_CALLS) })
+    }
+}
+
 #[derive(Clone)]
 pub(super) struct Admission<S> {
     pub inner: S,
     pub api: Arc<Api>,
-    pub user_runtime: Handle,
+    pub placement: Arc<Placement>,
 }
 
 impl<S> Service<Request<Body>> for Admission<S>
@@ -138,19 +157,29 @@ where
             Ok(None) => return Either::Left(self.inner.call(request)),
             Err(status) => return Either::Right(std::future::ready(Ok(status.into_http())).boxed()),
         };
+        let caller = call.grant().map_or_else(|| source(peer, request.headers()), |grant| grant.user.clone());
+        let slot = self.placement.slots.try_acquire(&caller, 1).filter(|_| rpc != Some(Rpc::JobsSubmitJobs));
+        let runtime = match slot {
+            None => Some(&self.placement.bulk),
+            // A follower's connection is served by the machines' runtime.
+            Some(_) => is_proxied.then_some(&self.placement.interactive),
+        };
         let (api, inner) = (self.api.clone(), self.inner.clone());
         let response = async move {
-            if let Err(status) = api.meter(&call, rpc, &mut request).await {
+            if let Err(status) = api.meter(&call, caller, rpc, &mut request).await {
                 return Ok(status.into_http());
             }
-            inner.oneshot(request).await.map(|response| response.map(|body| call.response(body)))
+            let hold_slot = move |status: Status| {
+                let _in_use = &slot;
+                status
+            };
+            let response = inner.oneshot(request).await;
+            response.map(|response| response.map(|body| call.response(Body::new(body.map_err(hold_slot)))))
         };
-        if !is_proxied {
-            return Either::Right(response.boxed());
-        }
-        // A user's call on a follower's connection must leave the machines' runtime. Dropping the set cancels it.
+        let Some(runtime) = runtime else { return Either::Right(response.boxed()) };
+        // Dropping the set cancels the call.
         let mut task = tokio::task::JoinSet::new();
-        task.spawn_on(response.boxed(), &self.user_runtime);
+        task.spawn_on(response.boxed(), runtime);
         Either::Right(Box::pin(async move {
             let stopped = || Ok(Status::unavailable("this replica is stopping").into_http());
             task.join_next().await.and_then(Result::ok).unwrap_or_else(stopped)
