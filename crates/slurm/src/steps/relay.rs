@@ -3,8 +3,8 @@
 use std::fs::File;
 use std::io::{self, IsTerminal, PipeReader, PipeWriter, Read, Write};
 use std::os::unix::fs::MetadataExt;
-use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex};
+use std::process::{Child, Command, Stdio};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::thread::{self, JoinHandle};
 
 use client::agents::signal::STANDS_IN;
@@ -16,13 +16,16 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// How soon the exit of a task is noticed if its background processes keep the pipe open.
 const EXIT_POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 500_000_000 };
 
+/// Nothing is written to this pipe, so its readers wait until srun has exited.
+static EXIT_PIPE: LazyLock<io::Result<(PipeReader, PipeWriter)>> = LazyLock::new(io::pipe);
+
 /// The streams of one task.
 pub struct Relay {
     label: Option<String>,
     recorder: Option<Arc<Recorder>>,
     /// Dropped when the task has exited.
     alive: Arc<()>,
-    threads: Vec<JoinHandle<()>>,
+    threads: Vec<JoinHandle<bool>>,
 }
 
 impl Relay {
@@ -34,6 +37,8 @@ impl Relay {
         let identity = |file: &File| file.metadata().map(|metadata| (metadata.dev(), metadata.ino()));
         if self.label.is_none() && (self.recorder.is_none() || stdout.is_terminal()) {
             command.stdout(stdout).stderr(stderr);
+        } else if self.label.is_none() && stderr.is_terminal() {
+            command.stdout(self.pipe_to(stdout)?).stderr(stderr);
         } else if self.label.is_none() && identity(&stdout)? == identity(&stderr)? {
             // One pipe keeps the order of the two streams.
             let pipe = self.pipe_to(stdout)?;
@@ -44,18 +49,40 @@ impl Relay {
         Ok(())
     }
 
-    /// Waits for the last output of a task that has exited.
-    pub fn finish(self) {
+    /// Waits for the last output of a task that has exited. Returns false if some could not be written.
+    pub fn finish(self) -> bool {
         drop(self.alive);
-        self.threads.into_iter().for_each(|thread| drop(thread.join()));
+        let results: Vec<_> = self.threads.into_iter().map(JoinHandle::join).collect();
+        results.iter().all(|result| matches!(result, Ok(true)))
     }
 
     fn pipe_to(&mut self, to: File) -> io::Result<PipeWriter> {
         let (from, writer) = io::pipe()?;
         let (label, recorder, alive) = (self.label.clone(), self.recorder.clone(), Arc::downgrade(&self.alive));
-        let stream = Stream { from, to, label, recorder, partial_line: Vec::new(), has_failed: false };
+        let standby = recorder.as_ref().and_then(|_| Standby::spawn(&from, &to, &EXIT_PIPE.as_ref().ok()?.0).ok());
+        let stream =
+            Stream { from, to, label, recorder, partial_line: Vec::new(), has_failed: false, _standby: standby };
         self.threads.push(thread::Builder::new().spawn(move || stream.run(|| alive.strong_count() > 0))?);
         Ok(writer)
+    }
+}
+
+/// A process that takes over a stream if a signal kills srun. The task then gets SIGTERM, and must not die of SIGPIPE
+/// while it saves its work.
+struct Standby(Child);
+
+impl Standby {
+    fn spawn(from: &PipeReader, to: &File, exit_pipe: &PipeReader) -> io::Result<Self> {
+        const SCRIPT: &str = "trap '' HUP INT QUIT TERM USR1 USR2; read -r _ <&2; exec /bin/cat";
+        let mut shell = Command::new("/bin/sh");
+        shell.args(["-c", SCRIPT]).env_clear();
+        shell.stdin(from.try_clone()?).stdout(to.try_clone()?).stderr(exit_pipe.try_clone()?).spawn().map(Self)
+    }
+}
+
+impl Drop for Standby {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
     }
 }
 
@@ -66,14 +93,16 @@ struct Stream {
     recorder: Option<Arc<Recorder>>,
     partial_line: Vec<u8>,
     has_failed: bool,
+    _standby: Option<Standby>,
 }
 
 impl Stream {
-    fn run(mut self, is_alive: impl Fn() -> bool) {
+    /// Returns false if a write failed.
+    fn run(mut self, is_alive: impl Fn() -> bool) -> bool {
         let mut buffer = vec![0; CHUNK_BYTES];
         while is_alive() || self.label.is_some() || self.poll(Timespec::default()).contains(PollFlags::HUP) {
             if !self.poll(EXIT_POLL_INTERVAL).is_empty() && !self.copy(&mut buffer) {
-                return;
+                return !self.has_failed;
             }
         }
         // The task has left processes behind, which may be saving a checkpoint. They must neither delay srun nor get
@@ -83,6 +112,7 @@ impl Stream {
         }
         let mut cat = Command::new("/bin/cat");
         let _ = cat.env(STANDS_IN, "1").stdin(self.from).stdout(self.to).stderr(Stdio::null()).spawn();
+        !self.has_failed
     }
 
     fn poll(&self, timeout: Timespec) -> PollFlags {
@@ -150,6 +180,17 @@ mod tests {
     }
 
     #[test]
+    fn the_standby_copies_what_is_written_after_srun_has_died() {
+        let [(from, mut task), (output, sink), exit_pipe] = [(); 3].map(|()| io::pipe().unwrap());
+        let sink = File::from(std::os::fd::OwnedFd::from(sink));
+        let _standby = Standby::spawn(&from, &sink, &exit_pipe.0).unwrap();
+        drop((from, sink, exit_pipe));
+        task.write_all(b"saved").unwrap();
+        drop(task);
+        assert_eq!(io::read_to_string(output).unwrap(), "saved");
+    }
+
+    #[test]
     fn a_background_process_keeps_its_output_after_the_task_has_exited() {
         let dir = tempfile::tempdir().unwrap();
         let shim = UnixDatagram::bind(dir.path().join(SOCKET)).unwrap();
@@ -161,7 +202,7 @@ mod tests {
         relay.attach(&mut command, sink.try_clone().unwrap(), sink).unwrap();
         command.status().unwrap();
         drop(command);
-        relay.finish();
+        assert!(relay.finish());
         File::create(dir.path().join("go")).unwrap();
         assert_eq!(io::read_to_string(output).unwrap(), "a\nb\n");
 

@@ -196,7 +196,10 @@ impl Step {
             thread::spawn(move || {
                 let status = child.wait();
                 // Its last lines come before the news of its end.
-                relay.finish();
+                let is_written = relay.finish();
+                // The task never saw the write error, and `srun cmd >result` must not succeed on a full disk.
+                let failure = ExitStatus::from_raw(1 << 8);
+                let status = status.map(|status| if status.success() && !is_written { failure } else { status });
                 ended.send(Event::TaskExit { rank, status, recorder })
             });
         }
@@ -593,6 +596,14 @@ mod tests {
             let lines = std::fs::read_to_string(&file).unwrap_or_default().lines().count();
             assert_eq!(lines, if appends { 8 } else { 4 });
         }
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn lost_output_fails_the_step() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let step = Step { stdout: Sink::File("/dev/full".into()), labelled: true, ..step(dir.path(), "echo a") };
+        assert_eq!(step.run(), Ok(1));
     }
 
     #[test]
