@@ -73,6 +73,13 @@ pub struct Usage {
     pub inodes: u64,
 }
 
+impl Usage {
+    #[must_use]
+    pub fn saturating_sub(self, other: Self) -> Self {
+        Self { bytes: self.bytes.saturating_sub(other.bytes), inodes: self.inodes.saturating_sub(other.inodes) }
+    }
+}
+
 impl Add for Usage {
     type Output = Self;
 

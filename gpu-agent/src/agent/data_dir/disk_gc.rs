@@ -16,7 +16,7 @@ use super::attempts::Attempts;
 use super::fence::keep_spare;
 use super::io_watchdog::{IoWatchdog, is_out_of_space};
 use super::owner_stamp::OwnerStamp;
-use super::retention::{DAY_MS, EndedAttempt, RemovalReason, evictable, expired};
+use super::retention::{DAY_MS, EndedAttempt, RemovalReason, evictable, expired, select_evictions};
 use super::trash::Trash;
 use crate::agent::Error;
 use crate::agent::launch::launcher::LauncherRequest;
@@ -95,7 +95,8 @@ pub struct DiskGc {
     old: BTreeMap<u64, EndedAttempt>,
     trash: Trash,
     next_sweep: Instant,
-    deletions: Vec<JoinHandle<()>>,
+    /// With the space that each will free, if it was measured.
+    deletions: Vec<(JoinHandle<()>, Usage)>,
     /// The content of work directories; unset while a worker measures it.
     work_usage: BTreeMap<u64, Arc<OnceLock<Usage>>>,
     eviction_postponed: Option<Instant>,
@@ -206,11 +207,12 @@ impl DiskGc {
             && let Ok(owner) = self.attempts.owner(token)
         {
             let workers = self.attempts.workers().clone();
-            self.trash.runtime.spawn(async move {
+            let task = self.trash.runtime.spawn(async move {
                 if let Err(error) = workers.run(&owner, delete).await {
                     tracing::warn!(token, %error, "failed to remove the containers of an attempt's steps");
                 }
             });
+            self.deletions.push((task, Usage::default()));
         }
         match self.attempts.retention_info(token) {
             Ok(old) => {
@@ -244,10 +246,10 @@ impl DiskGc {
             tracing::debug!(%error, "failed to remove the exit journals of release 0.2.0");
         }
         if Instant::now() >= self.next_sweep {
-            self.trash.sweep();
+            self.deletions.extend(self.trash.sweep().into_iter().map(|task| (task, Usage::default())));
             self.next_sweep = Instant::now() + TRASH_SWEEP_INTERVAL;
         }
-        self.deletions.retain(|task| !task.is_finished());
+        self.deletions.retain(|(task, _)| !task.is_finished());
         if steady_ms >= keep_ms.min(DAY_MS)
             && let Some(running) = self.running()
         {
@@ -370,22 +372,15 @@ impl DiskGc {
     }
 
     /// The first attempts that may be removed, as many as together hold what is `missing`.
-    fn enough(&mut self, mut missing: Usage, running: &BTreeSet<u64>, now: u64, keep_ms: u64) -> Vec<u64> {
+    fn enough(&mut self, missing: Usage, running: &BTreeSet<u64>, now: u64, keep_ms: u64) -> Vec<u64> {
         let is_settled = self.measure(&evictable(&self.old, running, now, keep_ms)) && self.deletions.is_empty();
         if !is_settled && self.eviction_postponed.get_or_insert_with(Instant::now).elapsed() < MAX_EVICTION_DELAY {
             return Vec::new();
         }
         self.eviction_postponed = None;
-        let mut enough = evictable(&self.old, running, now, keep_ms);
-        enough.retain(|token| {
-            let wanted = missing.bytes > 0 || missing.inodes > 0;
-            missing.bytes = missing.bytes.saturating_sub(self.old[token].bytes.unwrap_or(0));
-            if missing.inodes > 0 {
-                missing.inodes = missing.inodes.saturating_sub(self.usage(*token).inodes);
-            }
-            wanted
-        });
-        enough
+        let missing = self.deletions.iter().map(|(_, usage)| *usage).fold(missing, Usage::saturating_sub);
+        let size = |token| self.measured(token).map(|work| self.attempts.usage(token) + work);
+        select_evictions(evictable(&self.old, running, now, keep_ms), missing, size)
     }
 
     /// Whether the fence file on disk now bars all attempts up to `floor`.
@@ -405,14 +400,15 @@ impl DiskGc {
 
     fn discard_work(&mut self, tokens: &[u64]) {
         for &token in tokens {
+            let usage = self.measured(token).unwrap_or_default();
             match self.trash.discard(&self.attempts.work(token), self.attempts.owner(token).ok()) {
-                Ok(task) => self.deletions.extend(task),
+                Ok(task) => self.deletions.extend(task.map(|task| (task, usage))),
                 Err(error) => tracing::warn!(token, %error, "failed to discard a work directory"),
             }
             self.work_usage.remove(&token);
         }
         wait_briefly(|| {
-            self.deletions.retain(|task| !task.is_finished());
+            self.deletions.retain(|(task, _)| !task.is_finished());
             self.deletions.is_empty()
         });
     }

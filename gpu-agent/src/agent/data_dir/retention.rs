@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::sys::dir_tree::Usage;
+
 /// The output of an ended job stays for at least this long, even on a short disk.
 pub const DAY_MS: u64 = 24 * 3_600 * 1_000;
 /// A wall clock that differs by more than this from the machine's own count of time has leapt.
@@ -54,6 +56,18 @@ pub fn evictable(old: &BTreeMap<u64, EndedAttempt>, running: &BTreeSet<u64>, now
         .collect();
     spare.sort_by_key(|(token, old)| (old.ended_ms / DAY_MS, std::cmp::Reverse(old.bytes), *token));
     spare.into_iter().map(|(token, _)| token).collect()
+}
+
+/// The first candidates that together hold what is `missing`. One of unknown size may hold all of it, so it is the last.
+pub fn select_evictions(mut candidates: Vec<u64>, mut missing: Usage, size: impl Fn(u64) -> Option<Usage>) -> Vec<u64> {
+    candidates.retain(|token| {
+        let is_needed = missing.bytes > 0 || missing.inodes > 0;
+        if is_needed {
+            missing = missing.saturating_sub(size(*token).unwrap_or(missing));
+        }
+        is_needed
+    });
+    candidates
 }
 
 /// How long the wall clock has agreed with the machine's own count of time. If it leaps, through an empty battery or a
@@ -116,6 +130,15 @@ mod tests {
         assert_eq!(evictable(&all, &none, 21 * DAY_MS - 1, 30 * DAY_MS), vec![3, 2, 1]);
         assert_eq!(evictable(&all, &none, 21 * DAY_MS, 30 * DAY_MS), vec![5, 3, 2, 1, 4, 6]);
         assert_eq!(evictable(&all, &BTreeSet::from([3, 6]), 21 * DAY_MS, 30 * DAY_MS), vec![2, 1, 4]);
+    }
+
+    #[test]
+    fn eviction_stops_at_its_target_or_at_an_unknown_size() {
+        let size = |token| (token != 3).then_some(Usage { bytes: 10, inodes: 1 });
+        for (bytes, inodes, expected) in [(0, 0, vec![]), (10, 0, vec![1]), (1, 2, vec![1, 2]), (99, 0, vec![1, 2, 3])]
+        {
+            assert_eq!(select_evictions(vec![1, 2, 3, 4], Usage { bytes, inodes }, size), expected);
+        }
     }
 
     #[test]

@@ -44,13 +44,10 @@ impl Trash {
     }
 
     /// Retries the deletions that failed, or that an earlier agent did not finish.
-    pub fn sweep(&self) {
+    pub fn sweep(&self) -> Vec<JoinHandle<()>> {
         let paths = fs::read_dir(self.attempts.root()).into_iter().flatten().flatten().map(|entry| entry.path());
-        for dir in paths.filter(|path| path.extension().is_some_and(|it| it == EXTENSION)) {
-            if let Ok(owner) = Owner::of_dir(&dir) {
-                self.delete(dir, owner);
-            }
-        }
+        let dirs = paths.filter(|path| path.extension().is_some_and(|it| it == EXTENSION));
+        dirs.filter_map(|dir| Owner::of_dir(&dir).ok().map(|owner| self.delete(dir, owner))).collect()
     }
 
     fn delete(&self, dir: PathBuf, owner: Owner) -> JoinHandle<()> {
