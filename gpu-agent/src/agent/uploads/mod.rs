@@ -36,7 +36,7 @@ use cache::Cache;
 const STAGING_EXTENSION: &str = "upload";
 /// The unpacked files within it.
 const TREE: &str = "tree";
-/// Of an archive that turns out to be damaged or evicted.
+/// The archive may be damaged or evicted, and the worker may be killed.
 const MAX_UNPACK_TRIES: usize = 3;
 /// After this long the leader is told, which suspends the start timeout.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
@@ -151,13 +151,13 @@ impl Uploads {
         let credentials =
             user.as_ref().map_or_else(Credentials::current, |user| Ok(user.into())).map_err(node_fault)?;
         let (owner, staging) = (Owner { user: submitter, credentials }, staging_dir(&self.attempts, token));
-        let guard = self.staging_lock.lock().await;
-        block_in_place(|| self.create_staging(&staging, user.as_ref())).map_err(node_fault)?;
-        drop(guard);
         let v1::UploadLimits { max_mib, max_files, .. } = upload.limits.unwrap_or_default();
         let mut damaged = None;
-        for _ in 0..MAX_UNPACK_TRIES {
+        for tries in 1..=MAX_UNPACK_TRIES {
             let archive = self.cache.open(job_id, &upload, damaged.as_ref()).await?;
+            let guard = self.staging_lock.lock().await;
+            block_in_place(|| self.create_staging(&staging, user.as_ref())).map_err(node_fault)?;
+            drop(guard);
             let unpack = Unpack {
                 archive: archive.path.clone(),
                 digest: upload.upload.clone().unwrap_or_default().digest,
@@ -165,10 +165,13 @@ impl Uploads {
                 manifest: staging.join(manifest::FILE),
                 limits: Limits { max_mib, max_files },
             };
-            if self.attempts.workers().run(&owner, unpack).await.map_err(unpack_failure)? == Outcome::Unpacked {
-                return Ok(());
+            match self.attempts.workers().run(&owner, unpack).await {
+                Ok(Outcome::Unpacked) => return Ok(()),
+                Ok(Outcome::BadArchive) => damaged = Some(archive),
+                // Another job's epilog may kill all of the user's processes.
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && tries < MAX_UNPACK_TRIES => {}
+                Err(error) => return Err(unpack_failure(error)),
             }
-            damaged = Some(archive);
         }
         Err(cache::download_failure("it does not match its digest", false))
     }
