@@ -1,7 +1,6 @@
 //! Starts [`crate::worker`] processes. Users share no queue and no thread pool here: each worker has a thread that spawns,
 //! kills and reaps it. Its user can stop or kill a worker, so every wait has a deadline and every frame a size limit.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::{self, IoSliceMut};
 use std::marker::PhantomData;
@@ -11,13 +10,13 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex, PoisonError, Weak, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use proto::server::Quota;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, Interest};
 use tokio::net::UnixStream;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::containers::subprocess::clean_command;
 use crate::sys::SELF_EXE;
@@ -34,43 +33,18 @@ const BULK_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 #[derive(Clone, Copy)]
 struct Limits {
-    workers: usize,
     queue_timeout: Duration,
     timeout: Duration,
 }
 
 impl Limits {
     fn of(class: Class) -> Self {
-        let (workers, queue_timeout, timeout) = match class {
-            Class::Query => (MAX_WORKERS, QUERY_TIMEOUT, QUERY_TIMEOUT),
-            Class::Download => (MAX_DOWNLOAD_WORKERS, DOWNLOAD_TIMEOUT, DOWNLOAD_TIMEOUT),
-            Class::Launch | Class::Cleanup => (MAX_WORKERS, Duration::MAX, BULK_TIMEOUT),
+        let (queue_timeout, timeout) = match class {
+            Class::Query => (QUERY_TIMEOUT, QUERY_TIMEOUT),
+            Class::Download => (DOWNLOAD_TIMEOUT, DOWNLOAD_TIMEOUT),
+            Class::Launch | Class::Cleanup => (Duration::MAX, BULK_TIMEOUT),
         };
-        Self { workers, queue_timeout, timeout }
-    }
-}
-
-/// A semaphore for each key that is in use.
-#[derive(Debug)]
-pub struct Slots<K>(Mutex<BTreeMap<K, Weak<Semaphore>>>);
-
-impl<K> Default for Slots<K> {
-    fn default() -> Self {
-        Self(Mutex::default())
-    }
-}
-
-impl<K: Ord> Slots<K> {
-    pub async fn acquire(&self, key: K, capacity: usize) -> io::Result<OwnedSemaphorePermit> {
-        self.semaphore(key, capacity).acquire_owned().await.map_err(io::Error::other)
-    }
-
-    fn semaphore(&self, key: K, capacity: usize) -> Arc<Semaphore> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|_, semaphore| semaphore.strong_count() > 0);
-        let semaphore = all.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| Arc::new(Semaphore::new(capacity)));
-        all.insert(key, Arc::downgrade(&semaphore));
-        semaphore
+        Self { queue_timeout, timeout }
     }
 }
 
@@ -83,10 +57,17 @@ pub struct Owner {
 }
 
 /// Clones share the queues.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Workers {
     shim: Arc<[OsString]>,
-    slots: Arc<Slots<(String, u32, Class)>>,
+    slots: Quota,
+    download_slots: Quota,
+}
+
+impl std::fmt::Debug for Workers {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Workers").field("shim", &self.shim).finish_non_exhaustive()
+    }
 }
 
 impl Default for Workers {
@@ -98,7 +79,7 @@ impl Default for Workers {
 impl Workers {
     /// `shim` is [`super::Options::shim`], which names the running binary even after an upgrade has replaced its file.
     pub fn new(shim: &[OsString]) -> Self {
-        Self { shim: shim.into(), slots: Arc::default() }
+        Self { shim: shim.into(), slots: Quota::new(MAX_WORKERS), download_slots: Quota::new(MAX_DOWNLOAD_WORKERS) }
     }
 
     /// Runs an operation that sends no data frames.
@@ -115,10 +96,11 @@ impl Workers {
     }
 
     async fn start_with<O: Operation>(&self, owner: &Owner, operation: O, limits: Limits) -> io::Result<Worker<O>> {
-        let slot = self.slots.acquire((owner.user.clone(), owner.credentials.uid, O::CLASS), limits.workers);
+        let slots = if O::CLASS == Class::Download { &self.download_slots } else { &self.slots };
+        let slot = slots.of(&format!("{:?} {} {}", O::CLASS, owner.credentials.uid, owner.user)).acquire_owned();
         let busy =
             |_| io::Error::new(io::ErrorKind::ResourceBusy, "this user has too many file operations on the node");
-        let slot = tokio::time::timeout(limits.queue_timeout, slot).await.map_err(busy)??;
+        let slot = tokio::time::timeout(limits.queue_timeout, slot).await.map_err(busy)?.map_err(io::Error::other)?;
         let request = serde_json::to_vec(&Request { credentials: owner.credentials.clone(), operation })?;
         let (ours, theirs) = net::UnixStream::pair()?;
         let mut command = clean_command(&self.shim[0]);
@@ -222,10 +204,11 @@ mod tests {
     use io::ErrorKind;
 
     use super::*;
-    use crate::worker::read::StatFiles;
+    use crate::worker::read::ReadFiles;
 
     fn scripted(script: &str) -> Workers {
-        Workers::new(&["sh".into(), "-c".into(), format!("cat >/dev/null; {script}").into()])
+        let workers = Workers::new(&["sh".into(), "-c".into(), format!("cat >/dev/null; {script}").into()]);
+        Workers { slots: Quota::new(1), ..workers }
     }
 
     fn owner(user: &str) -> Owner {
@@ -241,7 +224,7 @@ mod tests {
             (r"\7\0\0\0\0", Some(ErrorKind::InvalidData)),
             (r"\2\0\0\0\11{", Some(ErrorKind::UnexpectedEof)),
         ] {
-            let result = scripted(&format!("printf '{output}' >&0")).run(&owner("ann"), StatFiles(Vec::new())).await;
+            let result = scripted(&format!("printf '{output}' >&0")).run(&owner("ann"), ReadFiles(Vec::new())).await;
             assert_eq!(result.err().map(|error| error.kind()), expected, "{output}");
         }
     }
@@ -250,7 +233,7 @@ mod tests {
     async fn a_stopped_worker_blocks_only_its_user_until_it_is_dropped_or_times_out() {
         let (workers, short, long) = (scripted("kill -STOP $$"), Duration::from_millis(20), Duration::from_secs(60));
         let start = async |user: &str, queue_timeout, timeout| {
-            workers.start_with(&owner(user), StatFiles(Vec::new()), Limits { workers: 1, queue_timeout, timeout }).await
+            workers.start_with(&owner(user), ReadFiles(Vec::new()), Limits { queue_timeout, timeout }).await
         };
         let stopped = start("ann", short, BULK_TIMEOUT).await.unwrap();
         assert_eq!(start("ann", short, long).await.err().unwrap().kind(), ErrorKind::ResourceBusy);

@@ -66,7 +66,6 @@ pub fn main(name: &str) -> io::Result<()> {
         manifest::Prune::NAME => serve::<manifest::Prune>(),
         progress::Scan::NAME => serve::<progress::Scan>(),
         read::ReadFiles::NAME => serve::<read::ReadFiles>(),
-        read::StatFiles::NAME => serve::<read::StatFiles>(),
         sockets::CreateSocket::NAME => serve::<sockets::CreateSocket>(),
         sockets::ListSockets::NAME => serve::<sockets::ListSockets>(),
         tree::Delete::NAME => serve::<tree::Delete>(),

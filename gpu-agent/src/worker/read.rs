@@ -44,24 +44,6 @@ pub struct FileData {
     pub data: Vec<u8>,
 }
 
-#[derive(Serialize, Deserialize)]
-pub struct StatFiles(pub Vec<PathBuf>);
-
-impl Operation for StatFiles {
-    const NAME: &'static str = "stat";
-    const CLASS: Class = Class::Query;
-    type Handles = ();
-    type Output = Vec<Option<FileStat>>;
-
-    fn open(&self) -> io::Result<Self::Handles> {
-        Ok(())
-    }
-
-    fn run(self, (): Self::Handles, _: &mut Channel) -> io::Result<Self::Output> {
-        Ok(self.0.iter().map(|path| path.metadata().ok().map(FileStat::from)).collect())
-    }
-}
-
 /// Sends one data frame per path.
 #[derive(Serialize, Deserialize)]
 pub struct ReadFiles(pub Vec<(PathBuf, Span)>);

@@ -218,6 +218,4 @@ async fn named_files_are_read_within_bounds() {
     assert_eq!(found, [(4, b"ef".to_vec())]);
     let files = attempts.read_files(707, vec![(path("large"), Span::Head(u64::MAX)); 9]).await.unwrap();
     assert_eq!(files.iter().flatten().map(|file| file.data.len()).sum::<usize>(), 4 << 20);
-    let stats = attempts.stat_files(707, vec![path("link"), path("missing")]).await.unwrap();
-    assert_eq!((stats[0].map(|stat| stat.len), stats[1]), (Some(6), None));
 }

@@ -12,7 +12,7 @@ use super::attempts::{AttemptRecord, Attempts};
 use crate::agent::workers::{Frame, Owner, malformed};
 use crate::sys::credentials::Credentials;
 use crate::sys::dir_tree;
-use crate::worker::read::{FileData, FileStat, MAX_PATHS, MAX_TOTAL_BYTES, ReadFiles, Span, StatFiles};
+use crate::worker::read::{FileData, MAX_PATHS, MAX_TOTAL_BYTES, ReadFiles, Span};
 use crate::worker::tree::Delete;
 
 impl Owner {
@@ -48,14 +48,7 @@ impl Attempts {
     }
 
     /// One result for each of the first [`MAX_PATHS`] absolute paths; `None` = missing or inaccessible to the job.
-    pub async fn stat_files(&self, token: u64, mut paths: Vec<PathBuf>) -> io::Result<Vec<Option<FileStat>>> {
-        paths.truncate(MAX_PATHS);
-        let (count, owner) = (paths.len(), block_in_place(|| self.owner(token))?);
-        let stats = self.workers().run(&owner, StatFiles(paths)).await?;
-        if stats.len() == count { Ok(stats) } else { Err(malformed()) }
-    }
-
-    /// Like [`Self::stat_files`], but reads regular files, up to [`MAX_TOTAL_BYTES`] in all.
+    /// Reads only regular files, up to [`MAX_TOTAL_BYTES`] in all.
     pub async fn read_files(&self, token: u64, mut files: Vec<(PathBuf, Span)>) -> io::Result<Vec<Option<FileData>>> {
         files.truncate(MAX_PATHS);
         let (count, owner) = (files.len(), block_in_place(|| self.owner(token))?);

@@ -8,6 +8,7 @@ use std::process::Stdio;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use proto::server::Quota;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::process::Command;
@@ -15,7 +16,6 @@ use tokio::time::timeout;
 
 use super::zygote_client::Zygote;
 use crate::agent::containers::subprocess::clean_command;
-use crate::agent::workers::Slots;
 use crate::ipc::record::User;
 use crate::preflight::fs_probe::ProbeResult;
 use crate::preflight::helper::{PreflightRequest, PreflightResult, line_of};
@@ -32,19 +32,19 @@ type Connection = BufReader<UnixStream>;
 /// Makes the processes, and knows the one that has answered last.
 pub struct HelperPool {
     forker: Zygote,
-    slots: Slots<Option<u32>>,
+    slots: Quota,
     /// With the user whose rights it has.
     last: Mutex<Option<(Option<User>, Connection)>>,
 }
 
 impl HelperPool {
     pub fn new(forker: Zygote) -> Self {
-        Self { forker, slots: Slots::default(), last: Mutex::default() }
+        Self { forker, slots: Quota::new(MAX_HELPERS), last: Mutex::default() }
     }
 
     /// `patience`: how long the look may take.
     pub async fn check(&self, question: &PreflightRequest, patience: Duration) -> ProbeResult<PreflightResult> {
-        let slot = self.slots.acquire(question.user.as_ref().map(|user| user.uid), MAX_HELPERS);
+        let slot = self.slots.of(question.user.as_ref().map_or("", |user| &user.name)).acquire_owned();
         let Ok(Ok(_permit)) = timeout(patience, slot).await else { return ProbeResult::Unasked };
         match timeout(patience, self.answer(question, patience)).await {
             Ok(Ok(found)) => ProbeResult::Found(found),

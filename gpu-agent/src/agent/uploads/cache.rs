@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use proto::server::Quota;
 use proto::upload::next_chunk;
 use proto::{Client, Error, hex, v1};
 use sha2::{Digest, Sha256};
@@ -14,7 +15,6 @@ use tokio::task::{block_in_place, spawn_blocking};
 use tonic::Code;
 
 use super::node_fault;
-use crate::agent::workers::Slots;
 use crate::ipc::record::Failure;
 use crate::sys::disk_space::DiskSpace;
 
@@ -38,12 +38,12 @@ pub struct Cache {
     dir: PathBuf,
     client: Client,
     /// A lock for each archive that is being opened.
-    locks: Slots<PathBuf>,
+    locks: Quota,
 }
 
 impl Cache {
     pub fn new(agent_dir: &Path, client: Client) -> Self {
-        Self { dir: agent_dir.join(DIR), client, locks: Slots::default() }
+        Self { dir: agent_dir.join(DIR), client, locks: Quota::new(1) }
     }
 
     /// Downloads the archive unless a copy other than `damaged` is here.
@@ -56,7 +56,7 @@ impl Cache {
         let digest = upload.upload.clone().unwrap_or_default().digest;
         let path = self.dir.join(hex::encode(&Sha256::digest(format!("{digest} {}", upload.owner))));
         let mut refusals = 0;
-        let _guard = self.locks.acquire(path.clone(), 1).await.map_err(node_fault)?;
+        let _guard = self.locks.of(&path.to_string_lossy()).acquire_owned().await.map_err(node_fault)?;
         if let Ok(archive) = block_in_place(|| touch(&path))
             && Some(&archive) != damaged
         {
