@@ -8,6 +8,7 @@ use jepsen_style_tests::sim;
 use jepsen_style_tests::sim::coverage::{
     GPU_SHARED, GRACE_CUT, KEY_REFUSED, NAME_FREED, NAME_KEPT, ROLE_GAINED, ROLE_LOST, ROTATED,
 };
+use jepsen_style_tests::sim::features::Feature;
 use jepsen_style_tests::sim::setup::Setup;
 use jepsen_style_tests::sim::shrink::Corpus;
 
@@ -54,7 +55,7 @@ fn what_was_found_once_is_not_found_again() {
 
 #[test]
 fn jobs_share_gpus_under_faults() {
-    let setup = Setup { shares: true, ..Setup::from_seed(3, Some(60)) };
+    let setup = Setup::with_features(3, Some(60), [Feature::Shares].into());
     let report = sim::run(&setup, &sim::faults_of(&setup, &[]), false);
     assert_eq!(report.failure, None, "{}", report.tail);
     assert!(report.sometimes.0.contains_key(GPU_SHARED));
@@ -63,7 +64,7 @@ fn jobs_share_gpus_under_faults() {
 #[test]
 fn kills_end_grace_periods_under_faults() {
     assert!((1..=5).any(|seed| {
-        let setup = Setup { kills: true, ..Setup::from_seed(seed, Some(60)) };
+        let setup = Setup::with_features(seed, Some(60), [Feature::Kills].into());
         let report = sim::run(&setup, &sim::faults_of(&setup, &[]), false);
         assert_eq!(report.failure, None, "seed {seed}\n{}", report.tail);
         report.sometimes.0.contains_key(GRACE_CUT)
@@ -76,7 +77,7 @@ fn a_secure_cluster_keeps_roles_and_keys_through_its_faults() {
     let mut missing = vec![ROLE_GAINED, ROLE_LOST, NAME_KEPT, NAME_FREED, KEY_REFUSED, ROTATED];
     let mut idle = kinds.to_vec();
     for seed in 1..=10 {
-        let setup = Setup { jobs: 60, shares: false, ..Setup::from_seed(seed, Some(60)) };
+        let setup = Setup { jobs: 60, ..Setup::with_features(seed, Some(60), [].into()) };
         let report = sim::run(&setup, &sim::faults_of(&setup, &kinds), false);
         assert_eq!(report.failure, None, "seed {seed}\n{}", report.tail);
         missing.retain(|what| !report.sometimes.0.contains_key(*what));

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::Report;
+use super::completeness::COVERED_COMMANDS;
 use super::coverage::REQUIRED;
 use super::faults::schedule::KINDS;
 use super::setup::Setup;
@@ -153,8 +154,7 @@ fn tell(plan: &Plan, report: &Report) {
         seconds: report.setup.safety_ms / 1_000,
         jobs: report.setup.jobs,
         agents: report.setup.agents,
-        shares: report.setup.shares,
-        kills: report.setup.kills,
+        features: report.setup.features.clone(),
         invariant: failure.invariant.clone(),
         faults: super::faults_of(&report.setup, &plan.only),
     };
@@ -203,7 +203,8 @@ pub fn conclude(plan: &Plan, sum: &Summary) -> (String, bool) {
             sum.thin
         );
     }
-    let required = (sum.seeds >= MIN_SEEDS_FOR_COVERAGE && plan.only.is_empty()).then_some(REQUIRED);
+    let conditions: Vec<&str> = REQUIRED.iter().copied().chain(COVERED_COMMANDS.split_whitespace()).collect();
+    let required = (sum.seeds >= MIN_SEEDS_FOR_COVERAGE && plan.only.is_empty()).then_some(&conditions[..]);
     let failed: Vec<u64> = sum.failures.iter().map(|report| report.setup.seed).collect();
     let valid = seeds::conclude(&mut text, &sum.sometimes, required, &failed, (sum.seeds, sum.hash));
     (text, valid)

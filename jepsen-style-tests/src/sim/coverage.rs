@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+pub const ADOPTED: &str = "a restored cluster learnt of a later attempt";
+pub const CONTEST_WON: &str = "a large job started in spite of a sweep";
 pub const DEVICE_GIVEN: &str = "a job started with a device";
 pub const GPU_SHARED: &str = "two jobs ran on one GPU";
 pub const GRACE_CUT: &str = "a kill ended a grace period";
@@ -29,6 +31,8 @@ pub const REQUIRED: &[&str] = &[
     "a job waited for the end of a window",
     "a job was cut over several machines",
     "a job started on slices of GPUs",
+    ADOPTED,
+    CONTEST_WON,
     DEVICE_GIVEN,
     GPU_SHARED,
     PEER_LOST,

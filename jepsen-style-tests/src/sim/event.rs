@@ -34,6 +34,12 @@ pub enum Rpc {
     },
     /// With the key behind the certificate that the machine shows.
     Register(Box<v1::RegisterRequest>, MachineKey),
+    /// Completes the registration that got this reply.
+    History {
+        parts: Vec<v1::PastPart>,
+        extensions: Vec<v1::LeaseExtension>,
+        reply: v1::RegisterReply,
+    },
     Report(v1::ReportRequest),
     Health(v1::ReportHealthRequest),
     Fetch(Vec<u64>),
@@ -63,6 +69,7 @@ pub enum RpcResponse {
     Outcome(Outcome, u64),
     Registered(v1::RegisterReply),
     RegisterRefused,
+    Undecided(Vec<u64>),
     Reported(Vec<String>),
     Refused,
     Bodies(Vec<v1::JobBody>),

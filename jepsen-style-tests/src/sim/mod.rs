@@ -4,9 +4,11 @@
 
 pub mod audit;
 pub mod campaign;
+mod completeness;
 pub mod coverage;
 pub mod event;
 pub mod faults;
+pub mod features;
 pub mod model;
 #[cfg(feature = "planted")]
 pub mod planted_bugs;
@@ -71,7 +73,7 @@ fn watch(mut world: World) -> Report {
         events: world.events,
         simulated_ms: world.now / 1_000,
         started: world.audit.started,
-        entries: world.audit.applied,
+        entries: world.audit.log.applied,
         leaderships: world.audit.leaderships,
         tail: world.trace.tail(),
     }

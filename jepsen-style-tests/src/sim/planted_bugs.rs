@@ -130,8 +130,8 @@ pub fn hunt(bug: Bug, first: u64, seeds: u64) -> Caught {
                 .failure
                 .map(|failure| failure.invariant);
         }
-        // Shares leave room on GPUs, which hides double grants.
-        let setup = Setup { shares: false, kills: false, ..Setup::from_seed(seed, None) };
+        // Features hide these bugs: shares leave room on GPUs, and long leases never expire.
+        let setup = Setup::with_features(seed, None, Default::default());
         let faults = super::faults_of(&setup, &only);
         super::run_for(&setup, &faults, breaks(bug)).failure.map(|failure| failure.invariant)
     });

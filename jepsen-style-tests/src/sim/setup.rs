@@ -1,5 +1,8 @@
 //! What a seed says of a run besides its faults: how large the cluster is, what it is asked to do, and how its clocks run.
 
+use std::collections::BTreeSet;
+
+use super::features::{self, Feature};
 use super::random::Rng;
 
 /// The derived options of one run.
@@ -28,23 +31,26 @@ pub struct Setup {
     pub snapshot_every: u64,
     /// How long request ids are kept, in ms; runs that outlive it send old ones again.
     pub request_keep_ms: u64,
-    /// Some jobs request a share of a GPU.
-    pub shares: bool,
-    /// Users follow their cancels with a kill.
-    pub kills: bool,
+    pub features: BTreeSet<Feature>,
 }
 
 impl Setup {
     /// `seconds`: of the safety phase; `None` = 60, and 900 for every sixteenth seed, so that request ids grow old.
     pub fn from_seed(seed: u64, seconds: Option<u64>) -> Self {
+        Self::with_features(seed, seconds, features::draw(seed))
+    }
+
+    pub fn with_features(seed: u64, seconds: Option<u64>, features: BTreeSet<Feature>) -> Self {
+        // Faults coincide more often in a small cluster.
+        let (agents, jobs) = if features.is_empty() || seed.is_multiple_of(8) { (20, 200) } else { (9, 80) };
         let mut rng = Rng::new(seed, 1);
         let long = rng.chance(60);
         let safety_ms = seconds.map_or(if long { 900_000 } else { 60_000 }, |seconds| seconds * 1_000);
         Self {
             seed,
             replicas: rng.pick(&[3, 3, 3, 4, 5]),
-            agents: 20,
-            jobs: 200,
+            agents,
+            jobs,
             gpus: rng.pick(&[4, 8]),
             safety_ms,
             busy_ms: safety_ms.min(60_000),
@@ -55,9 +61,11 @@ impl Setup {
             stays_broken: rng.chance(500),
             snapshot_every: rng.pick(&[50, 200, 1_000]),
             request_keep_ms: if safety_ms > 600_000 { 60_000 } else { 24 * 3_600_000 },
-            shares: seed % 4 == 3,
-            // Tests rely on the runs of the lowest seeds.
-            kills: seed > 20 && seed % 4 == 1,
+            features,
         }
+    }
+
+    pub fn has(&self, feature: Feature) -> bool {
+        self.features.contains(&feature)
     }
 }

@@ -1,5 +1,6 @@
 //! The shortest schedule that still fails, and its file in the corpus, which tests replay.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -7,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Report;
 use super::faults::schedule::Timed;
+use super::features::Feature;
 use super::setup::Setup;
 use crate::shrink;
 
@@ -19,9 +21,7 @@ pub struct Corpus {
     pub jobs: usize,
     pub agents: usize,
     #[serde(default)]
-    pub shares: bool,
-    #[serde(default)]
-    pub kills: bool,
+    pub features: BTreeSet<Feature>,
     /// The invariant that was broken when it was found.
     pub invariant: String,
     pub faults: Vec<Timed>,
@@ -29,8 +29,8 @@ pub struct Corpus {
 
 impl Corpus {
     pub fn setup(&self) -> Setup {
-        let setup = Setup::from_seed(self.seed, Some(self.seconds));
-        Setup { jobs: self.jobs, agents: self.agents, shares: self.shares, kills: self.kills, ..setup }
+        let setup = Setup::with_features(self.seed, Some(self.seconds), self.features.clone());
+        Setup { jobs: self.jobs, agents: self.agents, ..setup }
     }
 
     pub fn run(&self, loud: bool) -> Report {
@@ -53,7 +53,13 @@ pub fn shrink(found: &Corpus, runs: usize) -> Corpus {
     let faults = shrink::minimize(&found.faults, &mut left, |faults| {
         Corpus { faults: faults.to_vec(), ..found.clone() }.fails()
     });
-    shorten(Corpus { faults, ..found.clone() }, left)
+    let with = |features: &[Feature]| Corpus {
+        features: features.iter().copied().collect(),
+        faults: faults.clone(),
+        ..found.clone()
+    };
+    let features = shrink::minimize(&Vec::from_iter(found.features.clone()), &mut left, |some| with(some).fails());
+    shorten(with(&features), left)
 }
 
 /// Less time, fewer jobs.

@@ -6,13 +6,15 @@ use std::sync::LazyLock;
 
 use scheduling::plan::Cache;
 use scheduling::topology::bandwidth::BandwidthCache;
-use statemachine::State;
 use statemachine::settings::{Planning, Settings};
+use statemachine::{NodeId, State, TaskKey};
 
 use super::audit::Audit;
 use super::coverage::Coverage;
 use super::event::{Endpoint, Event, Queue};
+use super::faults::restore::Backup;
 use super::faults::schedule::Timed;
+use super::features::Feature;
 use super::model::checkpoints::Checkpoints;
 use super::model::machine::SimMachine;
 use super::model::net::{Clock, Net};
@@ -23,8 +25,10 @@ use super::random::Rng;
 use super::setup::Setup;
 use super::trace::Trace;
 
-/// How long after the faults all jobs must have ended.
-const LIVENESS_US: u64 = 400_000_000;
+/// After the faults, the longest time in which no job ends.
+const LIVENESS_US: u64 = 900_000_000;
+/// How long the effects of the last faults may last.
+pub(super) const CALM_AFTER_US: u64 = 40_000_000;
 /// How long after the faults there must be a leader that has accepted a write.
 const LEADER_US: u64 = 5_000_000;
 /// How long a job runs at least before it makes room for another one's turn, in ms of cluster time.
@@ -43,6 +47,10 @@ pub struct Failure {
 
 /// What links carry follows from the class of a machine: the seeds of one process share it.
 static TABLES: LazyLock<BandwidthCache> = LazyLock::new(BandwidthCache::default);
+
+pub(super) fn planner_cache() -> Cache {
+    Cache::with(&TABLES)
+}
 
 pub struct World {
     pub setup: Setup,
@@ -72,6 +80,10 @@ pub struct World {
     pub planner_wrong_until: u64,
     /// The planner's cache of the last leader, for the next one.
     pub planner_cache: Cache,
+    pub backup: Option<Backup>,
+    pub restores: u32,
+    pub storage_hung_until: u64,
+    has_contest: bool,
     pub events: u64,
     ids: u64,
 }
@@ -115,13 +127,18 @@ impl World {
             passed_over: None,
             healed_at: None,
             planner_wrong_until: 0,
-            planner_cache: Cache::with(&TABLES),
+            planner_cache: planner_cache(),
+            backup: None,
+            restores: 0,
+            storage_hung_until: 0,
+            has_contest: false,
             events: 0,
             ids: 0,
         };
         world.after(0, Event::RaftTick);
         for agent in 0..world.setup.agents {
-            let wait = world.rng.range(0, 400_000);
+            let is_added = world.setup.has(Feature::AddedNodes) && agent + 2 >= world.setup.agents;
+            let wait = world.rng.range(0, if is_added { 30_000_000 } else { 400_000 });
             world.after(wait, Event::StartAgent { agent });
         }
         for timed in faults {
@@ -214,6 +231,7 @@ impl World {
 
     /// Liveness: once the faults are over, everything comes to its end in bounded time.
     fn look_for_the_end(&mut self) {
+        self.users.lockers_stop = self.now > self.setup.busy_ms * 1_000 + LEADER_US;
         let Some(healed) = self.healed_at else { return };
         let since = self.now - healed;
         let leads = self.raft.leader.is_some_and(|leader| self.replicas[leader].leadership.is_some());
@@ -222,28 +240,37 @@ impl World {
             return self.violate("liveness", text);
         }
         if since % 10_000_000 < 100_000 {
-            self.operators_clean_up();
+            self.follow_advice();
+            if let Some(state) = self.leader_state().filter(|_| self.has_contest) {
+                self.judge_contest(&state);
+            }
             (0..self.machines.len()).for_each(|agent| self.let_back_in(agent));
         }
-        let wanted = self.users.jobs.iter().any(|job| job.asked && job.job.is_none() && !job.gives_up);
-        let running = self.audit.jobs.values().filter(|ended| !**ended).count();
+        let wanted = self.users.jobs.iter().any(|job| !job.asked || job.job.is_none() && !job.gives_up);
+        let running = self.audit.log.jobs.values().filter(|ended| !**ended).count();
         let settled = self.replicas.iter().all(|replica| !replica.up || replica.applied == self.raft.log.len() as u64);
-        if running == 0 && !wanted && self.calls.is_empty() {
-            self.users.lockers_stop = true;
+        if running == 0 && !wanted && settled && since > LEADER_US && self.calls.is_empty() {
+            let state = self.leader_state().filter(|_| self.setup.has(Feature::Contest) && !self.has_contest);
+            self.has_contest = state.is_some_and(|state| self.begin_contest(&state));
+            self.audit.over = !self.has_contest;
+        } else if self.now > healed.max(self.audit.progress_us) + LIVENESS_US {
+            let jobs = self.leader_state().map(|state| describe_live_jobs(&state)).unwrap_or_default();
+            self.violate("liveness", format!("{running} jobs have not ended; unanswered submissions: {wanted}{jobs}"));
         }
-        if running == 0 && self.users.lockers_stop && settled && since > LEADER_US {
-            self.audit.over = true;
-        } else if since > LIVENESS_US {
-            let stuck = self.audit.jobs.iter().find(|(_, ended)| !**ended).map(|(job, _)| *job);
-            let text = match stuck.and_then(|job| Some((job, self.replicas[self.raft.leader?].state.job_view(job)?))) {
-                Some((job, view)) => {
-                    let argv = self.users.jobs.iter().find(|one| one.job == Some(job)).map(|one| one.argv());
-                    format!("{running} jobs have not ended, as job {job} {argv:?}: {view:?}")
-                }
-                None => format!("{running} jobs have not ended; submissions without an answer: {wanted}"),
-            };
-            self.violate("liveness", text);
-        }
+    }
+
+    fn leader_state(&self) -> Option<State> {
+        self.present_state(self.raft.leader?)
+    }
+
+    /// Whether no fault has any effect at this time.
+    pub fn is_calm_at(&self, at_us: u64) -> bool {
+        self.healed_at.is_some_and(|healed| at_us >= healed + CALM_AFTER_US)
+    }
+
+    pub fn machine_of(&self, state: &State, node: NodeId) -> Option<usize> {
+        let name = state.node_name(node);
+        self.machines.iter().position(|machine| machine.name == name)
     }
 
     // --------------------------------------------------------------------------------------------------- helpers
@@ -263,6 +290,14 @@ impl World {
         let place = if ends { &mut self.failure } else { &mut self.passed_over };
         place.get_or_insert_with(|| Failure { invariant: invariant.to_owned(), detail, at_ms: self.now / 1_000 });
     }
+}
+
+fn describe_live_jobs(state: &State) -> String {
+    let leases = state.leases.iter().take(2).map(|(token, lease)| format!("\n  token {token}: {:?}", lease.value));
+    let pending = state.jobs.iter().filter(|(_, job)| job.value.ended.is_none()).filter_map(|(id, _)| {
+        Some(format!("\n  job {id}: {:?}", scheduling::reason_for(state, TaskKey::only(*id), &Default::default())?))
+    });
+    leases.chain(pending.take(4)).collect()
 }
 
 /// One in so many machines has a GPU in slices, so many of them.
@@ -295,5 +330,8 @@ fn machine(at: usize, setup: &Setup, rng: &mut Rng) -> SimMachine {
         stubborn_until: 0,
         kill_us: 0,
         bad_until: 0,
+        isolated_until: 0,
+        is_dead: false,
+        unseen_ecc: None,
     }
 }

@@ -349,7 +349,7 @@ pub fn extension_reports(state: &State, stored: &[v1::LeaseExtension]) -> Vec<st
 }
 
 /// `None` if it is malformed: one damaged record must not keep the node from reporting the others.
-pub(super) fn past_part(part: v1::PastPart, present: ArrivalContext) -> Option<PastPart> {
+pub fn past_part(part: v1::PastPart, present: ArrivalContext) -> Option<PastPart> {
     let (lease, progress, mut fields) = (part.lease?, part.progress.unwrap_or_default(), FieldErrors::default());
     let past = PastPart {
         token: Token(lease.token),

@@ -11,7 +11,7 @@ pub mod mail;
 pub mod notices;
 pub mod planning;
 mod rate_limiter;
-mod stalls;
+pub mod stalls;
 pub mod timer;
 pub mod traces;
 

@@ -1,44 +1,73 @@
-//! In one seed of four, the leader fences silent nodes, and an operator extends the running leases.
+//! The leader fences silent nodes, and an operator extends the running leases.
 
 use raft_node::leader::fencing::confirmations;
+use raft_node::leader::fencing::quorum::Quorum;
 use statemachine::Command;
 use statemachine::apply::FENCING_ACTOR;
+use statemachine::record::FenceStatus;
+use statemachine::settings::UNLIMITED_LEASE_TTL_MS;
 
 use super::schedule::Fault;
 use crate::sim::coverage::FENCED;
+use crate::sim::features::Feature;
 use crate::sim::model::leader::{Waiter, cmd_of};
 use crate::sim::world::World;
 
 /// Shorter than all leases.
 const FENCE_AFTER_MS: u64 = 7_000;
-const EXTENDED_LEASE_MS: u64 = 25_000;
 
 impl World {
-    /// Part of the leader's duties, which have ten rounds a second.
-    pub(crate) fn fence_and_extend(&mut self, at: usize, round: u64, now_ms: u64) {
-        let is_due = self.setup.seed % 4 == 3 && round.is_multiple_of(10) && self.healed_at.is_none();
+    pub(crate) fn fence_silent_nodes(&mut self, at: usize, now_ms: u64) {
+        let is_due = self.setup.has(Feature::Fencing);
+        let alive = (0..self.replicas.len()).filter(|other| self.answers(at, *other, self.raft.term));
+        let boot_id = |replica| if self.has_replica(replica) { self.boot_id(replica) } else { [0xff; 16] };
+        let quorum = Quorum {
+            leader: at as u64,
+            is_loopback: false,
+            voter_sets: vec![(0..self.replicas.len() as u64).collect()],
+            alive: alive.map(|replica| (replica as u64, Some(boot_id(replica)))).collect(),
+        };
         let replica = &mut self.replicas[at];
         let Some(leader) = replica.leadership.as_deref_mut().filter(|_| is_due) else { return };
         let (state, term) = (replica.state.clone(), leader.term);
-        for node in leader.fencing.decide(&state, &leader.keeper, &Default::default(), FENCE_AFTER_MS, now_ms).fence {
-            let agent = self.machines.iter().position(|machine| machine.name == state.node_name(node));
+        for node in leader.fencing.decide(&state, &leader.keeper, &quorum, FENCE_AFTER_MS, now_ms).fence {
+            let agent = self.machine_of(&state, node);
             let Some(agent) = agent.filter(|_| self.has_quorum(at, term)) else { continue };
             self.inject(Fault::Reboot { agent, for_ms: 3_000 });
+            if 2 * self.replicas.iter().filter(|replica| replica.up).count() <= self.replicas.len() {
+                self.violate("fencing_keeps_quorum", format!("n{agent} was fenced: {}", self.group()));
+            }
             // The program fails for a suspended machine.
             if !self.machines[agent].up {
                 self.sometimes.hit(FENCED);
-                for command in confirmations(&state, node) {
+                let record = state.nodes.get(&node).map(|known| Command::RecordFencing {
+                    node,
+                    boot_id: known.value.boot_id,
+                    status: FenceStatus::Fenced { epoch: known.value.epoch },
+                });
+                for command in record.into_iter().chain(confirmations(&state, node)) {
                     self.enter(at, cmd_of(FENCING_ACTOR, command), Waiter::Duty);
                 }
             }
         }
-        if round == 100 {
-            let tokens = state.leases.iter().map(|(token, _)| *token).collect();
-            self.enter(
-                at,
-                cmd_of("operator", Command::ExtendLeases { tokens, ttl_ms: EXTENDED_LEASE_MS }),
-                Waiter::Duty,
-            );
-        }
+    }
+
+    /// Like the API, it announces the extension, waits for heartbeats, and skips the leases of silent nodes.
+    pub(crate) fn extend_leases(&mut self, at: usize, now_ms: u64) {
+        let replica = &mut self.replicas[at];
+        let Some(leader) = replica.leadership.as_deref_mut() else { return };
+        let (ttl_ms, tokens) = if let Some((ttl_ms, _)) = leader.extension.take_if(|(_, due_ms)| *due_ms <= now_ms) {
+            let silent = leader.keeper.unusable(&replica.state, now_ms);
+            let leases = replica.state.leases.iter();
+            let heard = leases.filter(|(_, lease)| !lease.value.parts.iter().any(|part| silent.contains(&part.node)));
+            (ttl_ms, heard.map(|(token, _)| *token).collect())
+        } else if self.setup.has(Feature::ExtendedLeases) && leader.extension.is_none() && self.rng.chance(150) {
+            let ttl_ms = self.rng.pick(&[25_000, 90_000, 86_400_000, UNLIMITED_LEASE_TTL_MS]);
+            leader.extension = Some((ttl_ms, now_ms + 4_000));
+            (ttl_ms, Vec::new())
+        } else {
+            return;
+        };
+        self.enter(at, cmd_of("operator", Command::ExtendLeases { tokens, ttl_ms }), Waiter::Duty);
     }
 }

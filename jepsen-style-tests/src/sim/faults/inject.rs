@@ -3,6 +3,7 @@
 
 use super::schedule::Fault;
 use crate::sim::event::Event;
+use crate::sim::features::Feature;
 use crate::sim::model::machine::SimMachine;
 use crate::sim::model::net::NetworkPartition;
 use crate::sim::model::users::UserAction;
@@ -144,7 +145,21 @@ impl World {
                     return false;
                 }
                 self.cut_power(agent);
+                if self.has_replica(agent) {
+                    self.crash_replica(agent);
+                }
             }
+            Fault::DeadNode { agent } => {
+                if self.has_replica(agent) || self.machines.iter().filter(|machine| machine.is_dead).count() >= 2 {
+                    return false;
+                }
+                self.cut_power(agent);
+                self.machines[agent].is_dead = true;
+            }
+            Fault::Restore { .. } => return self.take_backup(),
+            Fault::CutLinks { agent, from_replicas, for_ms } => self.cut_links(agent, from_replicas, for_ms),
+            Fault::LateEcc { agent, slot, .. } => return self.corrupt_gpu(agent, slot),
+            Fault::HungStorage { for_ms } => return self.hang_storage(for_ms),
             Fault::Shutdown { agent, .. } => {
                 if self.machines[agent].agent.is_none() || self.machines[agent].asleep_until > now {
                     return false;
@@ -216,6 +231,10 @@ impl World {
         true
     }
 
+    pub(super) fn has_replica(&self, agent: usize) -> bool {
+        self.setup.has(Feature::ReplicasOnNodes) && agent < self.replicas.len()
+    }
+
     fn pause_replica(&mut self, replica: usize, for_ms: u64) -> bool {
         self.replicas[replica].paused_until = self.now + for_ms * 1_000;
         true
@@ -246,7 +265,11 @@ impl World {
             Fault::SlowWords { agent, .. } => {
                 self.net.slow_words_us.remove(&agent);
             }
-            Fault::LateWord { agent, .. } => self.uncut(|cut| *cut == NetworkPartition::Parted(agent)),
+            Fault::LateEcc { agent, .. } => self.poll_gpus(agent),
+            Fault::Restore { down_ms, .. } => self.restore(down_ms),
+            Fault::LateWord { agent, .. } | Fault::CutLinks { agent, from_replicas: true, .. } => {
+                self.uncut(|cut| *cut == NetworkPartition::Parted(agent))
+            }
             Fault::UsersSeeOne { .. } => self.uncut(|cut| matches!(cut, NetworkPartition::UsersSee(_))),
             Fault::CrashReplica { replica, .. } | Fault::Outage { replica, .. } => self.restart_replica(replica),
             Fault::CrashLeader { .. } => {
@@ -258,8 +281,11 @@ impl World {
             Fault::SlowDisk { .. } => self.replicas.iter_mut().for_each(|replica| replica.disk_us = 0),
             Fault::CrashAgent { agent, .. } | Fault::KillAll { agent, .. } => self.start_agent(agent),
             Fault::Reboot { agent, .. } => {
-                self.machines[agent].up = true;
+                self.machines[agent].up = !self.machines[agent].is_dead;
                 self.start_agent(agent);
+                if self.has_replica(agent) {
+                    self.restart_replica(agent);
+                }
             }
             Fault::Shutdown { agent, reboots, .. } => {
                 if reboots && self.machines[agent].up && self.machines[agent].asleep_until <= self.now {
@@ -316,6 +342,7 @@ impl World {
         self.net.cuts.clear();
         self.net.slow_words_us.clear();
         (self.net.loss_permille, self.net.duplicate_permille, self.net.extra_ms) = (0, 0, 0);
+        self.machines.iter_mut().for_each(|machine| machine.up = !machine.is_dead);
         let away = self.setup.stays_broken.then_some(self.setup.seed as usize % self.replicas.len());
         for at in 0..self.replicas.len() {
             self.replicas[at].paused_until = self.replicas[at].paused_until.min(self.now);
@@ -330,7 +357,6 @@ impl World {
         }
         for agent in 0..self.machines.len() {
             let machine = &mut self.machines[agent];
-            machine.up = true;
             machine.agent_paused_until = 0;
             machine.bad_until = 0;
             machine.stubborn_until = 0;

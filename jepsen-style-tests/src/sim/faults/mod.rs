@@ -2,6 +2,8 @@
 
 pub mod fencing;
 pub mod gpu_conditions;
+mod infrastructure;
 pub mod inject;
 pub mod peer_crashes;
+pub mod restore;
 pub mod schedule;

@@ -211,6 +211,30 @@ pub enum Fault {
     Rotate {
         deaths_permille: u64,
     },
+    /// A backup is taken. After a while all replicas are lost, and `down_ms` later restored from it.
+    Restore {
+        down_ms: u64,
+        for_ms: u64,
+    },
+    /// The node is cut off from the other nodes and, as when its switch reboots, perhaps from the replicas.
+    CutLinks {
+        agent: usize,
+        from_replicas: bool,
+        for_ms: u64,
+    },
+    /// A GPU's jobs crash before the agent's poll sees its ECC error.
+    LateEcc {
+        agent: usize,
+        slot: u64,
+        for_ms: u64,
+    },
+    HungStorage {
+        for_ms: u64,
+    },
+    /// The node loses its power for good.
+    DeadNode {
+        agent: usize,
+    },
 }
 
 impl Fault {
@@ -258,6 +282,11 @@ impl Fault {
             Fault::LoseKey { .. } => "lose_key",
             Fault::OldDisk { .. } => "old_disk",
             Fault::Rotate { .. } => "rotate",
+            Fault::Restore { .. } => "restore",
+            Fault::CutLinks { .. } => "cut_links",
+            Fault::LateEcc { .. } => "late_ecc",
+            Fault::HungStorage { .. } => "hung_storage",
+            Fault::DeadNode { .. } => "dead_node",
         }
     }
 
@@ -302,6 +331,10 @@ impl Fault {
             | Fault::TroubledGpu { for_ms, .. }
             | Fault::ChangeRole { for_ms }
             | Fault::LoseKey { for_ms, .. }
+            | Fault::Restore { for_ms, .. }
+            | Fault::CutLinks { for_ms, .. }
+            | Fault::LateEcc { for_ms, .. }
+            | Fault::HungStorage { for_ms }
             | Fault::OldDisk { for_ms, .. } => *for_ms,
             Fault::Transfer
             | Fault::Rotate { .. }
@@ -309,6 +342,7 @@ impl Fault {
             | Fault::KillShim { .. }
             | Fault::LoseFence { .. }
             | Fault::PutBack { .. }
+            | Fault::DeadNode { .. }
             | Fault::LoseGpu { .. } => 0,
         }
     }
@@ -364,19 +398,14 @@ pub const KINDS: &[&str] = &[
     "old_disk",
     "rotate",
     "put_back",
+    "restore",
+    "cut_links",
+    "late_ecc",
+    "hung_storage",
+    "dead_node",
 ];
 /// Kinds that came later: drawn apart, so that the other faults of a seed stay as they were.
-const LATER: &[&str] = &[
-    "shutdown",
-    "sick_gpu",
-    "withhold_gpu",
-    "troubled_gpu",
-    "change_role",
-    "lose_key",
-    "old_disk",
-    "rotate",
-    "put_back",
-];
+const LATER: &[&str] = KINDS.split_at(32).1;
 
 /// The seed's swarm: a random subset of the kinds, each with its own rate. At least five kinds and ten faults, if `only` names no
 /// fewer.
@@ -473,6 +502,12 @@ fn one(kind: &str, setup: &Setup, rng: &mut Rng) -> Fault {
         "lose_key" => Fault::LoseKey { agent, with_disk: rng.chance(500), for_ms: long / 2 },
         "old_disk" => Fault::OldDisk { agent, rekeyed: rng.chance(500), for_ms: long },
         "rotate" => Fault::Rotate { deaths_permille: rng.pick(&[100, 300, 600]) },
+        "restore" => Fault::Restore { down_ms: rng.pick(&[500, 3_000, 15_000]), for_ms: long },
+        // Longer than a collective's timeout.
+        "cut_links" => Fault::CutLinks { agent, from_replicas: rng.chance(500), for_ms: 10_000 + long },
+        "late_ecc" => Fault::LateEcc { agent, slot: rng.below(8), for_ms: rng.range(1, 10_000) },
+        "hung_storage" => Fault::HungStorage { for_ms: long },
+        "dead_node" => Fault::DeadNode { agent },
         _ => Fault::Drain { agent, evict_ms: rng.pick(&[0, 2_000, 60_000]), for_ms: long },
     }
 }

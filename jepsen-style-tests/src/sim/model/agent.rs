@@ -1,6 +1,7 @@
 //! An agent's process: the real [`Core`], and around it what its shell does with files, shims and calls. Mirrors `gpu_agent::agent`'s
 //! `run`, `launcher`, `attach` and `session`, without their IO.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use gpu_agent::agent::core::part::{Part, RankState};
@@ -16,6 +17,7 @@ use proto::v1;
 use super::machine::{AttemptDir, Script, Shim};
 use super::users::Owner;
 use crate::sim::event::{Endpoint, Event, Rpc, RpcResponse, StreamMessage};
+use crate::sim::features::Feature;
 use crate::sim::world::World;
 
 /// Agents' calls give up after this long, a try at one replica after the second.
@@ -35,6 +37,8 @@ pub struct AgentProcess {
     sent_until: u64,
     max_token: u64,
     tick_at: u64,
+    /// The parts at the time of the last registration.
+    unsettled: BTreeMap<u64, Part>,
 }
 
 impl World {
@@ -42,7 +46,7 @@ impl World {
     pub fn start_agent(&mut self, agent: usize) {
         let now = self.now;
         let machine = &mut self.machines[agent];
-        if machine.agent.is_some() || !machine.up {
+        if machine.agent.is_some() || !machine.up || machine.is_dead {
             return;
         }
         machine.life += 1;
@@ -64,7 +68,7 @@ impl World {
             let kept = machine.disk.attempts.get(&token).cloned().or_else(|| {
                 let live = machine.disk.fence.live.get(&token)?;
                 let lease = live.to_lease(token);
-                Some(AttemptDir { lease, open: false, port: 0, boot, exits: Default::default() })
+                Some(AttemptDir { lease, open: false, port: 0, boot, exits: Default::default(), checkpoint: None })
             });
             let Some(kept) = kept else { continue };
             let mut part = Part::new(&kept.lease, RankState::Vanished);
@@ -92,8 +96,15 @@ impl World {
             core.adopt(token, part, deadline, settled, now_ms);
         }
         let max_token = machine.disk.fence.max_token;
-        machine.agent =
-            Some(Box::new(AgentProcess { core, session: 0, conn: None, sent_until: 0, max_token, tick_at: u64::MAX }));
+        machine.agent = Some(Box::new(AgentProcess {
+            core,
+            session: 0,
+            conn: None,
+            sent_until: 0,
+            max_token,
+            tick_at: u64::MAX,
+            unsettled: BTreeMap::new(),
+        }));
         for key in swept {
             self.rank_gone(agent, key);
         }
@@ -141,7 +152,12 @@ impl World {
             return;
         }
         match word {
-            StreamMessage::Message(message) => self.agent_step(agent, Told::FromLeader(message)),
+            StreamMessage::Message(message) => {
+                if let Some(v1::leader_message::What::Ack(ack)) = &message.what {
+                    machine.disk.extensions.extend(ack.lease_extension.map(|it| (it.generation, it)));
+                }
+                self.agent_step(agent, Told::FromLeader(message));
+            }
             StreamMessage::Closed => {
                 process.conn = None;
                 self.agent_step(agent, Told::Disconnected);
@@ -172,11 +188,13 @@ impl World {
         let machine = &mut self.machines[agent];
         let Some(process) = machine.agent.as_deref_mut() else { return };
         match action {
-            Action::Register(listing) => self.register(agent, listing),
+            Action::Register(listing) => {
+                process.unsettled = process.core.unsettled(machine.clock.deadline_ms(self.now));
+                self.register(agent, listing);
+            }
             // As if another leader responded at once. Its calls choose their replicas by themselves.
             Action::Doubt => self.agent_step(agent, Told::Disconnected),
-            // No job here has an image.
-            Action::Contain { .. } => {}
+            Action::Contain { token, .. } => self.download(agent, token),
             Action::Connect => {
                 process.session += 1;
                 let old = process.conn.take();
@@ -189,7 +207,8 @@ impl World {
             }
             Action::Heartbeat { number, tokens } => {
                 let Some((replica, conn)) = process.conn else { return };
-                let message = message(process, number, tokens);
+                let mut message = message(process, number, tokens);
+                message.activity = self.setup.has(Feature::Stalls).then(|| machine.activity(self.now));
                 self.send_beat(agent, replica, conn, message);
             }
             Action::Fetch(jobs) => self.agent_call(agent, Rpc::Fetch(jobs)),
@@ -230,8 +249,8 @@ impl World {
                 }
             }
             Action::Notice { .. } => {}
-            Action::Probe { token, .. } => {
-                let event = Box::new(Told::Probed { token, finding: v1::Finding::Unspecified });
+            Action::Probe { token, probe } => {
+                let event = Box::new(Told::Probed { token, finding: self.probe(agent, token, &probe) });
                 self.after(1_000, Event::Agent { agent, life, event });
             }
             Action::Limit { token, limit_ms } => {
@@ -311,8 +330,21 @@ impl World {
                 self.sometimes.hit("a registration was overtaken by another");
                 Told::Overtaken { epoch: reply.epoch }
             }
-            (Rpc::Register(..), Some(RpcResponse::Registered(reply))) => Told::Registered(reply),
-            (Rpc::Register(..), _) => Told::RegisterFailed,
+            (Rpc::Register(..), Some(RpcResponse::Registered(reply))) if reply.wants_history => {
+                let unsettled = std::mem::take(&mut process.unsettled);
+                let extensions = machine.disk.extensions.values().copied().collect();
+                return self
+                    .agent_call(agent, Rpc::History { parts: self.history(agent, &unsettled), extensions, reply });
+            }
+            (Rpc::Register(..), Some(RpcResponse::Registered(reply))) => {
+                self.agent_step(agent, Told::Undecided(Vec::new()));
+                Told::Registered(reply)
+            }
+            (Rpc::History { reply, .. }, Some(RpcResponse::Undecided(tokens))) => {
+                self.agent_step(agent, Told::Undecided(tokens));
+                Told::Registered(reply.clone())
+            }
+            (Rpc::Register(..) | Rpc::History { .. }, _) => Told::RegisterFailed,
             (Rpc::Report(_), Some(RpcResponse::Reported(refusals))) => Told::Reported(refusals),
             (Rpc::Report(_), _) => Told::ReportFailed { stale_epoch: false },
             (Rpc::Fetch(_), Some(RpcResponse::Bodies(bodies))) => Told::Bodies(bodies),
@@ -400,17 +432,21 @@ impl World {
                 port,
                 boot: machine.boot,
                 exits: Default::default(),
+                checkpoint: None,
             };
             machine.disk.attempts.insert(lease.token, kept);
             let grace_ms = lease.kill_grace_ms.min(lease.ttl_ms / 4);
-            let script = Script::parse(&launch.body.argv);
-            if script.is_none() {
+            let script = Script::parse(&launch.body.argv).map(|script| script.on_node(&lease));
+            let Some(script) = script.filter(|script| !script.is_truncated) else {
+                self.truth(lease.token).is_broken = true;
                 let why = "no such command".to_owned();
-                let rank = RankState::Ended(Outcome::LaunchFailed { node_fault: false, in_vain: false, why });
+                // An I/O error can look like the fault of the node.
+                let node_fault = script.is_some() && lease.attempt <= 2;
+                let rank = RankState::Ended(Outcome::LaunchFailed { node_fault, in_vain: false, why });
                 let ranks = vec![rank; lease.ranks as usize];
                 self.launched(agent, life, &launch, port, ranks);
                 continue;
-            }
+            };
             for local in 0..lease.ranks {
                 let watch = ShimCore::new(grace_ms, lease.limit_ms);
                 let shim = Shim::new(watch, launch.deadline, launch.open, script);
@@ -463,6 +499,10 @@ impl World {
         self.agent_call(agent, Rpc::Health(request));
     }
 
+    pub(crate) fn boot_id(&self, agent: usize) -> [u8; 16] {
+        ((agent as u128) << 64 | u128::from(self.machines[agent].boot)).to_be_bytes()
+    }
+
     pub(crate) fn facts(&self, agent: usize) -> v1::MachineFacts {
         let machine = &self.machines[agent];
         let count = machine.gpus.len();
@@ -476,10 +516,10 @@ impl World {
         };
         v1::MachineFacts {
             name: machine.name.clone(),
-            address: "127.0.0.1:1".into(),
+            address: format!("{}:1", machine.name),
             host: machine.name.clone(),
             machine_id: vec![agent as u8 + 1; 16].into(),
-            boot_id: vec![machine.boot as u8; 16].into(),
+            boot_id: self.boot_id(agent).to_vec().into(),
             version: "0".into(),
             gpus: machine.gpus.iter().enumerate().map(gpu).collect(),
             links: Some(v1::MachineLinks {

@@ -37,6 +37,7 @@ impl World {
         let job = lease.job_id;
         if lease.first_rank + local == 0 && job.is_multiple_of(ONE_IN) {
             let serial = self.fresh();
+            self.machines[agent].disk.attempts.entry(token).and_modify(|dir| dir.checkpoint = Some(serial));
             self.checkpoints.pending.entry((agent, token)).or_insert((job, VecDeque::new())).1.push_back(serial);
         }
     }
@@ -77,7 +78,7 @@ impl World {
             return;
         };
         self.sometimes.hit(RESUMED);
-        if from.parse().unwrap_or(0) < newest {
+        if from.parse().unwrap_or(0) < newest && !(self.restores > 0 && self.has_lost_records()) {
             self.violate(
                 "resumes_from_newest",
                 format!("token {token} of job {job} resumes from {from:?}, not {newest}"),

@@ -12,10 +12,12 @@ use raft_node::leader::agents::affected_nodes::{Affected, AffectedNodes};
 use raft_node::leader::agents::desired_delta::DesiredDelta;
 use raft_node::leader::liveness::heartbeats;
 use raft_node::leader::liveness::lease_expiry::LeaseTracker;
+use raft_node::leader::stalls::StallDetector;
 use raft_node::leader::{fencing, of_silence, timer};
+use scheduling::idle::IdleMonitor;
 use statemachine::command::{Code, RegisterNode};
-use statemachine::record::StoredReply;
-use statemachine::{Cmd, Command, JobId, NodeId, Outcome, Reply};
+use statemachine::record::{History, StoredReply};
+use statemachine::{Cmd, Command, JobId, NodeId, Outcome, Reply, State};
 
 use super::net::Clock;
 use super::planner::Planner;
@@ -58,6 +60,10 @@ pub struct Leadership {
     clock_at_start_ms: u64,
     pub keeper: LeaseTracker,
     pub fencing: fencing::policy::Policy,
+    /// The TTL of an extension that is announced, and when it takes effect.
+    pub extension: Option<(u64, u64)>,
+    pub stalls: StallDetector,
+    pub idle: IdleMonitor,
     pub conns: BTreeMap<u64, Conn>,
     /// The newest stream of each node.
     links: BTreeMap<u32, u64>,
@@ -106,6 +112,9 @@ impl World {
             clock_at_start_ms: replica.state.meta.clock_ms,
             keeper: LeaseTracker::new(&replica.state, 0),
             fencing: Default::default(),
+            extension: None,
+            stalls: StallDetector::default(),
+            idle: IdleMonitor::default(),
             conns: BTreeMap::new(),
             links: BTreeMap::new(),
             touched: AffectedNodes::new(&replica.state),
@@ -124,8 +133,29 @@ impl World {
         if !self.replicas[at].state.leases.is_empty() && self.audit.leaderships > 1 {
             self.sometimes.hit("a new leader gave running leases their grace");
         }
+        if self.audit.leaderships == 1 {
+            self.configure_site(at);
+        }
         self.after(0, Event::Duty { replica: at, leadership: id });
         self.wake_planner(at);
+    }
+
+    fn configure_site(&mut self, at: usize) {
+        for (at_ms, command) in super::site::commands(&self.setup) {
+            match at_ms {
+                0 => self.enter(at, cmd_of("", command), Waiter::Duty),
+                _ => self.at_ms(at_ms, super::users::UserAction::Operate(Box::new(command))),
+            }
+        }
+    }
+
+    /// The state of a leader, with its clocks moved on to the present.
+    pub fn present_state(&self, at: usize) -> Option<State> {
+        let replica = &self.replicas[at];
+        let clock_ms = replica.leadership.as_deref()?.cluster_ms(&replica.clock, self.now);
+        let mut state = replica.state.clone();
+        state.meta.move_on(clock_ms, replica.clock.wall_ms(self.now));
+        Some(state)
     }
 
     pub fn leadership(&mut self, at: usize, id: u64) -> Option<&mut Leadership> {
@@ -163,6 +193,13 @@ impl World {
                 },
                 Err(_) => return self.answer(at, &waiter, RpcResponse::RegisterRefused),
             },
+            Rpc::History { parts, extensions, reply } => {
+                let (state, node) = (&self.replicas[at].state, NodeId(reply.node_id));
+                let parts = parts.iter().filter_map(|part| requests::past_part(part.clone(), self.present(at)));
+                let parts = parts.filter(|part| state.wants_history() && state.is_interested_in(part)).collect();
+                let lease_extensions = requests::extension_reports(state, extensions);
+                Command::History(History { node, epoch: reply.epoch, parts, is_last: true, lease_extensions })
+            }
             Rpc::Report(request) => match requests::report(request.clone(), self.present(at)) {
                 Ok(report) => Command::Report(report),
                 Err(status) => return self.violate("agents_speak", format!("a report was refused: {status}")),
@@ -207,7 +244,8 @@ impl World {
             state.jobs.get(&JobId(*id))?;
             let body = state.body(JobId(*id))?;
             let env = body.env.clone().into_iter().collect();
-            Some(v1::JobBody { job_id: *id, argv: body.argv.clone(), env, ..Default::default() })
+            let upload = body.upload.as_ref().map(|_| Default::default());
+            Some(v1::JobBody { job_id: *id, argv: body.argv.clone(), env, upload, ..Default::default() })
         };
         jobs.iter().filter_map(body).collect()
     }
@@ -272,7 +310,10 @@ impl World {
                 let epoch = replica.state.node_epoch(name);
                 RpcResponse::Registered(requests::register_reply(&replica.state, NodeId(0), epoch))
             }
-            (Rpc::Register(..), _) => RpcResponse::RegisterRefused,
+            (Rpc::History { reply, .. }, Outcome::Done(_)) => RpcResponse::Undecided(
+                replica.state.undecided_on(NodeId(reply.node_id)).iter().map(|it| it.0).collect(),
+            ),
+            (Rpc::Register(..) | Rpc::History { .. }, _) => RpcResponse::RegisterRefused,
             (Rpc::Report(_), Outcome::Done(Reply::Report(answers))) => {
                 let word = |answer: Result<(), statemachine::Rejection>| {
                     answer.err().map(|no| no.code.name().to_owned()).unwrap_or_default()
@@ -411,7 +452,7 @@ impl World {
     pub fn from_agent(&mut self, at: usize, id: u64, message: v1::AgentMessage) {
         let now = self.now;
         let node = message.node_id;
-        let known_epoch = self.audit.epochs.get(&node).copied().unwrap_or(0);
+        let known_epoch = self.audit.log.epochs.get(&node).copied().unwrap_or(0);
         let replica = &mut self.replicas[at];
         let Some(leadership) = replica.leadership.as_deref_mut() else { return };
         let Some(conn) = leadership.conns.get_mut(&id) else { return };
@@ -422,6 +463,7 @@ impl World {
         }
         let now_ms = leadership.now_ms(&replica.clock, now);
         let heard = leadership.keeper.record_heartbeat(&replica.state, NodeId(node), message.epoch, now_ms);
+        leadership.stalls.record(NodeId(node), message.activity, now_ms);
         leadership.beats.push(Beat { conn: id, node, epoch: message.epoch, number: message.heartbeat, known_epoch });
         let gather = !std::mem::replace(&mut leadership.gathering, true);
         let leadership = leadership.id;
@@ -557,10 +599,21 @@ impl World {
         };
         let now_ms = leadership.now_ms(&replica.clock, now);
         let cluster_ms = leadership.cluster_ms(&replica.clock, now);
-        let commands = timer::due(&replica.state, &mut leadership.keeper, leadership.round, now_ms, cluster_ms);
+        let mut commands = timer::due(&replica.state, &mut leadership.keeper, leadership.round, now_ms, cluster_ms);
         leadership.round += 1;
         let round = leadership.round;
-        self.fence_and_extend(at, round, now_ms);
+        commands.extend(timer::calendar_due(&replica.state, replica.clock.wall_ms(now)));
+        if round >= 100 && round.is_multiple_of(10) {
+            let silent = leadership.keeper.silent_nodes(&replica.state, now_ms);
+            commands.extend(timer::reachability_changes(&replica.state, &silent));
+        }
+        if round.is_multiple_of(20) {
+            self.run_monitors(at, now_ms);
+        }
+        if round.is_multiple_of(10) && self.healed_at.is_none() {
+            self.extend_leases(at, now_ms);
+            self.fence_silent_nodes(at, now_ms);
+        }
         for body in commands {
             self.enter(at, cmd_of(timer::ACTOR, body), Waiter::Duty);
         }

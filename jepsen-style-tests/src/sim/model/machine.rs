@@ -3,12 +3,14 @@
 //! auditor.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use gpu_agent::agent::core::part::RankState;
 use gpu_agent::agent::data_dir::fence;
 use gpu_agent::ipc::control_page::Stop;
 use gpu_agent::ipc::record::{Cause, Exit, Outcome};
 use gpu_agent::shim::state_machine::{ShimAction, ShimCore, ShimEvent};
+use serde::{Deserialize, Serialize};
 
 use super::agent::AgentProcess;
 use super::net::Clock;
@@ -18,7 +20,7 @@ use crate::sim::world::World;
 const SLOW_KILLS_PERMILLE: u64 = 150;
 
 /// What a rank of a job does.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Script {
     pub run_ms: u64,
     /// Each rank of a machine runs so much longer than the one before it.
@@ -28,25 +30,56 @@ pub struct Script {
     pub on_term: Option<(u64, i32)>,
     /// Leaves a descendant that ends only when it is killed.
     pub forks: bool,
+    /// Each node of a gang runs so much longer than the one before it.
+    pub node_apart_ms: u64,
+    /// Each attempt runs up to so much longer.
+    pub spread_ms: u64,
+    /// Falls silent instead of exiting.
+    pub hangs: bool,
+    /// Leaves its GPUs idle in its first two attempts.
+    pub is_idle: bool,
+    /// The kernel refuses to execute it.
+    pub is_truncated: bool,
+    /// Runs as rank 0 only.
+    pub runs_once: bool,
 }
 
 impl Script {
+    pub const ENDLESS_MS: u64 = 100_000_000;
+
     pub fn argv(&self) -> Vec<String> {
-        let (term, code) = self.on_term.map_or((String::from("-"), 0), |(ms, code)| (ms.to_string(), code));
-        let (run, apart, own) = (self.run_ms.to_string(), self.apart_ms.to_string(), self.code.to_string());
-        let words = [run, apart, own, term, code.to_string(), u8::from(self.forks).to_string()];
-        std::iter::once("script".to_owned()).chain(words).collect()
+        vec![serde_json::to_string(self).expect("a script has only numbers")]
     }
 
     pub fn parse(argv: &[String]) -> Option<Self> {
-        let [_, run_ms, apart_ms, code, term, term_code, forks] = argv else { return None };
-        Some(Self {
-            run_ms: run_ms.parse().ok()?,
-            apart_ms: apart_ms.parse().ok()?,
-            code: code.parse().ok()?,
-            on_term: term.parse().ok().map(|ms| (ms, term_code.parse().unwrap_or(0))),
-            forks: forks == "1",
-        })
+        let [json] = argv else { return None };
+        serde_json::from_str(json).ok()
+    }
+
+    pub fn is_endless(&self) -> bool {
+        self.run_ms >= Self::ENDLESS_MS
+    }
+
+    /// What the other ranks of a script that runs once do.
+    fn holder() -> Self {
+        Self { hangs: true, on_term: Some((0, 0)), ..Self::default() }
+    }
+
+    pub fn is_holder(&self) -> bool {
+        *self == Self::holder()
+    }
+
+    /// What the ranks of this part do.
+    pub fn on_node(self, lease: &proto::v1::DesiredLease) -> Self {
+        if self.runs_once && lease.first_rank > 0 {
+            return Self::holder();
+        }
+        let spread_ms = crate::sim::random::Rng::new(lease.token, 0).below(self.spread_ms);
+        Self {
+            run_ms: self.run_ms + spread_ms + u64::from(lease.first_rank / lease.ranks) * self.node_apart_ms,
+            is_idle: self.is_idle && lease.attempt <= 2,
+            ..self
+        }
     }
 }
 
@@ -61,12 +94,16 @@ pub struct AttemptDir {
     pub boot: u64,
     /// Ranks by their number on the machine.
     pub exits: BTreeMap<u32, Outcome>,
+    /// The serial number of the newest checkpoint.
+    pub checkpoint: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct Disk {
     pub fence: fence::FenceState,
     pub fence_lost: bool,
+    /// By generation.
+    pub extensions: BTreeMap<u32, proto::v1::LeaseExtension>,
     pub attempts: BTreeMap<u64, AttemptDir>,
 }
 
@@ -76,7 +113,11 @@ pub struct Shim {
     pub stop: Option<Stop>,
     pub open: bool,
     pub started: bool,
-    script: Option<Script>,
+    pub script: Script,
+    /// The time in which it waits for hung storage.
+    pub blocked: Range<u64>,
+    hangs_since: Option<u64>,
+    began_us: u64,
     /// The rank's own process.
     running: bool,
     descendants: bool,
@@ -86,7 +127,7 @@ pub struct Shim {
 }
 
 impl Shim {
-    pub fn new(watch: ShimCore, deadline: u64, open: bool, script: Option<Script>) -> Self {
+    pub fn new(watch: ShimCore, deadline: u64, open: bool, script: Script) -> Self {
         Self {
             watch,
             deadline,
@@ -94,12 +135,23 @@ impl Shim {
             open,
             started: false,
             script,
+            blocked: 0..0,
+            hangs_since: None,
+            began_us: u64::MAX,
             running: false,
             descendants: false,
             exit: None,
             killing: false,
             serial: 0,
         }
+    }
+
+    pub fn active_seconds(&self, now: u64) -> u64 {
+        self.silent_since(now).unwrap_or(now).saturating_sub(self.began_us) / 1_000_000
+    }
+
+    pub fn silent_since(&self, now: u64) -> Option<u64> {
+        self.hangs_since.or(self.blocked.contains(&now).then_some(self.blocked.start))
     }
 }
 
@@ -128,6 +180,12 @@ pub struct SimMachine {
     pub stubborn_until: u64,
     pub kill_us: u64,
     pub bad_until: u64,
+    /// Until this time it reaches no other node.
+    pub isolated_until: u64,
+    /// It never boots again.
+    pub is_dead: bool,
+    /// The slot of a GPU whose error the next poll will find.
+    pub unseen_ecc: Option<u64>,
 }
 
 impl World {
@@ -179,8 +237,9 @@ impl World {
     fn start_rank(&mut self, agent: usize, key: Key) {
         let boot = self.machines[agent].boot;
         let Some(shim) = self.machines[agent].shims.get_mut(&key) else { return };
-        shim.running = true;
-        shim.descendants = shim.script.is_some_and(|script| script.forks);
+        (shim.running, shim.began_us) = (true, self.now);
+        shim.descendants = shim.script.forks;
+        shim.blocked = self.now..self.storage_hung_until;
         let wait = self.rng.range(800, 6_000);
         self.after(wait, Event::Process { agent, boot, key, what: Process::Runs });
         self.rank_began(agent, key);
@@ -189,7 +248,7 @@ impl World {
     fn terminate(&mut self, agent: usize, key: Key) {
         let boot = self.machines[agent].boot;
         let Some(shim) = self.machines[agent].shims.get(&key) else { return };
-        if let Some((wait_ms, code)) = shim.script.and_then(|script| script.on_term) {
+        if let Some((wait_ms, code)) = shim.script.on_term {
             self.after(wait_ms * 1_000 + 200, Event::Process { agent, boot, key, what: Process::Aborts { code } });
         }
     }
@@ -227,20 +286,27 @@ impl World {
             match what {
                 Process::Runs if shim.running => {
                     shim.started = true;
-                    if let Some(script) = shim.script {
-                        let ends = Event::Process { agent, boot, key, what: Process::Ends { code: script.code } };
-                        let run_ms = script.run_ms + u64::from(key.1) * script.apart_ms;
-                        self.after(run_ms * 1_000, ends);
-                    }
+                    let script = shim.script;
+                    let ends = Event::Process { agent, boot, key, what: Process::Ends { code: script.code } };
+                    let run_ms = script.run_ms + u64::from(key.1) * script.apart_ms;
+                    self.after(run_ms * 1_000, ends);
                     self.record_checkpoint(agent, key);
                     self.shim_step(agent, key, ShimEvent::Started);
                     self.tell_rank(agent, key, RankState::Started);
                 }
+                Process::Ends { .. } if shim.blocked.contains(&self.now) => {
+                    self.queue.push(shim.blocked.end, Event::Process { agent, boot, key, what });
+                }
+                Process::Ends { .. } if shim.script.hangs => {
+                    shim.hangs_since = Some(self.now);
+                    let is_broken = shim.running && !shim.script.is_holder();
+                    self.truth(key.0).is_broken |= is_broken;
+                }
                 Process::Ends { code } | Process::Aborts { code } | Process::GivesWay { code } if shim.running => {
                     if matches!(what, Process::Ends { .. }) && code != 0 {
-                        self.audit.own_failures.insert(key.0);
+                        self.audit.truth.entry(key.0).or_default().is_broken = true;
                     }
-                    if matches!(what, Process::GivesWay { .. }) {
+                    if matches!(what, Process::GivesWay { .. }) && !shim.script.is_holder() {
                         self.audit.gave_way.insert(key.0);
                     }
                     let exit = Exit { code, signal: 0 };
@@ -288,8 +354,10 @@ impl World {
         if machine.agent.is_none() {
             self.sometimes.hit("a shim ended its rank after the agent had died");
         }
-        if matches!(outcome, Outcome::Exited { cause: Cause::LeaseEnd | Cause::Interrupted, .. }) {
-            self.crash_peers(key.0);
+        if let Outcome::Exited { cause: cause @ (Cause::LeaseEnd | Cause::Interrupted | Cause::TimeLimit), .. } =
+            outcome
+        {
+            self.crash_peers(key.0, cause.as_str());
         }
         self.tell_rank(agent, key, RankState::Ended(outcome));
     }
@@ -311,7 +379,7 @@ impl World {
         let boot = self.machines[agent].boot;
         let Some(shim) = self.machines[agent].shims.remove(&key) else { return false };
         if shim.running {
-            self.crash_peers(key.0);
+            self.crash_peers(key.0, "a killed shim");
         }
         let alive = shim.running || shim.descendants;
         if !alive {
@@ -352,7 +420,7 @@ impl World {
         let boot = self.machines[agent].boot;
         let asked: Vec<_> = self.machines[agent].shims.iter().map(|(key, shim)| (*key, shim.script)).collect();
         for (key, script) in asked {
-            if let Some((wait_ms, code)) = script.and_then(|script| script.on_term) {
+            if let Some((wait_ms, code)) = script.on_term {
                 let what = Process::GivesWay { code };
                 self.after(wait_ms * 1_000 + 200, Event::Process { agent, boot, key, what });
             }
@@ -373,7 +441,7 @@ impl World {
             self.rank_gone(agent, key);
         }
         for token in running {
-            self.crash_peers(token);
+            self.crash_peers(token, "a power cut");
         }
     }
 

@@ -10,6 +10,7 @@ use statemachine::{Cmd, Entry, LEVEL, State};
 use super::leader::{Leadership, Waiter};
 use super::net::Clock;
 use crate::sim::event::{Endpoint, Event, RpcResponse};
+use crate::sim::features::Feature;
 use crate::sim::world::World;
 
 /// Time between two rounds of the leader's heartbeats, in us.
@@ -101,7 +102,7 @@ impl World {
         2 * answering > self.replicas.len()
     }
 
-    fn answers(&self, replica: usize, other: usize, term: u64) -> bool {
+    pub fn answers(&self, replica: usize, other: usize, term: u64) -> bool {
         let peer = &self.replicas[other];
         let linked = other == replica || self.net.linked(Endpoint::Replica(replica), Endpoint::Replica(other));
         linked && peer.awake(self.now) && peer.voted <= term
@@ -390,7 +391,7 @@ impl World {
             let replica = &mut self.replicas[at];
             replica.snapshot = (replica.state.clone(), index);
         }
-        if index > self.audit.applied {
+        if index > self.audit.log.applied {
             if let Some(entry) = entry.as_deref() {
                 self.trace.say(self.now, || format!("entry {index} term {} {entry:?} -> {outcomes:?}", position.term));
             }
@@ -459,10 +460,25 @@ impl World {
         }
     }
 
+    /// Gives all replicas, which must be down, the backup at this index and the entry that restores it.
+    pub fn rewind_log(&mut self, backup: &State, index: u64, restore: Entry) {
+        let raft = &mut self.raft;
+        raft.term += 1;
+        raft.pending.clear();
+        raft.log.truncate(index as usize);
+        raft.digests.truncate((index / DIGEST_EVERY) as usize);
+        for (index, entry) in [(index + 1, None), (index + 2, Some(Arc::new(restore)))] {
+            raft.log.push(Logged { position: LogPosition { term: raft.term, leader: 0, index }, entry });
+        }
+        for replica in &mut self.replicas {
+            (replica.snapshot, replica.applied, replica.received) = ((backup.clone(), index), index, index + 2);
+        }
+    }
+
     /// Starts a replica from its snapshot and its log: these must give the state that it had.
     pub fn restart_replica(&mut self, at: usize) {
         let replica = &mut self.replicas[at];
-        if replica.up {
+        if replica.up || self.setup.has(Feature::ReplicasOnNodes) && !self.machines[at].up {
             return;
         }
         replica.up = true;

@@ -27,7 +27,7 @@ const STEP_US: u64 = 300_000;
 /// After so long an operator looks at a machine that does not get back in.
 const NOTICED_MS: u64 = 4_000;
 
-/// What there is in a secure cluster, and what the auditor knows of it. Empty in an open one.
+/// What there is in a secure cluster. Empty in an open one.
 #[derive(Default)]
 pub struct Secure {
     /// By machine.
@@ -36,7 +36,11 @@ pub struct Secure {
     /// By replica: its keys, and the CA before that still counts there.
     cas: Vec<(KeyHolder, Option<String>)>,
     rotation: Option<Rotation>,
-    /// By the log: Olga's role, the node and key of each name, and what was shut out.
+}
+
+/// By the log: Olga's role, the node and key of each name, and what was shut out.
+#[derive(Clone, Default)]
+pub struct Rights {
     role: Option<Role>,
     names: BTreeMap<String, (NodeId, MachineKey)>,
     freed: BTreeSet<String>,
@@ -86,7 +90,7 @@ impl World {
     /// An admin gives Olga this role, while her commands on the jobs of another user are under way.
     pub(crate) fn give_role(&mut self, role: Role) {
         self.wish_after(10_000, UserAction::As(ROOT, Box::new(Command::SetPerson { name: OLGA.to_owned(), role })));
-        let live: Vec<_> = self.audit.jobs.iter().filter(|(_, ended)| !**ended).map(|(job, _)| *job).collect();
+        let live: Vec<_> = self.audit.log.jobs.iter().filter(|(_, ended)| !**ended).map(|(job, _)| *job).collect();
         for _ in 0..TRIES.min(live.len()) {
             let (job, wait) = (self.rng.pick(&live), self.rng.tail(30_000));
             self.wish_after(wait, UserAction::As(OLGA, Box::new(Command::Requeue { job })));
@@ -235,7 +239,7 @@ impl World {
 
     /// `role_kept`: a role counts from its entry in the log on. `key_kept`: a name is of one key until that is shut out, for ever.
     pub(crate) fn audit_rights(&mut self, cmd: &Cmd, outcome: &Outcome) {
-        let known = &mut self.secure;
+        let known = &mut self.audit.log.rights;
         match (&cmd.body, outcome) {
             (Command::SetPerson { role, .. }, Outcome::Done(_)) => known.role = Some(*role),
             (Command::Requeue { job }, outcome) if cmd.actor == OLGA => {

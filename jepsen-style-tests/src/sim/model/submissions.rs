@@ -8,6 +8,7 @@ use statemachine::spec::{Body, JobOptions, JobSpec, Retry, Shape};
 
 use super::agent::{AGENTS_PER_RACK, DEVICE, SLICE};
 use super::machine::Script;
+use crate::sim::features::Feature;
 use crate::sim::random::Rng;
 use crate::sim::setup::Setup;
 
@@ -56,7 +57,7 @@ pub fn draw_submission(rng: &mut Rng, setup: &Setup, n: usize) -> (SubmitJob, bo
     let endless = rng.chance(120);
     let script = Script {
         run_ms: match rng.below(10) {
-            _ if endless => 100_000_000,
+            _ if endless => Script::ENDLESS_MS,
             0 => rng.range(1, 50),
             1..=6 => rng.range(200, 8_000),
             _ => rng.range(8_000, 30_000),
@@ -65,6 +66,7 @@ pub fn draw_submission(rng: &mut Rng, setup: &Setup, n: usize) -> (SubmitJob, bo
         code: if rng.chance(200) { rng.pick(&[1, 2, 137]) } else { 0 },
         on_term: rng.chance(700).then(|| (rng.range(5, 4_000), rng.pick(&[143, 0]))),
         forks: rng.chance(150),
+        ..Script::default()
     };
     // The first are there before the classes are: those come a moment later.
     let classes = ["", "", PREEMPTIBLE, PREEMPTIBLE, PREEMPTIBLE, URGENT];
@@ -127,7 +129,7 @@ pub fn draw_submission(rng: &mut Rng, setup: &Setup, n: usize) -> (SubmitJob, bo
     if free && !sliced && n >= FIRST && n % 16 == 5 {
         spec.shape.machines.get_or_insert_default().devices = [(DEVICE.to_owned(), 1)].into();
     }
-    if setup.shares && !sliced && spec.shape.gpus() == 1 && rng.chance(700) {
+    if setup.has(Feature::Shares) && !sliced && spec.shape.gpus() == 1 && rng.chance(700) {
         let size = if rng.chance(250) {
             ShareSize::MemMib(10_240)
         } else {

@@ -4,19 +4,19 @@
 use std::sync::Arc;
 
 use proto::retry::{Action, Event as Tried, Retry};
-use raft_node::api::enum_names::parse_gpu_uuid;
 use statemachine::command::{
     Code, CreateReservation, Machines, Outcome, Reply, RequirementsUpdate, SubmitJob, UpdateJob,
 };
-use statemachine::record::{PartState, StoredReply};
+use statemachine::record::StoredReply;
 use statemachine::spec::{After, AfterKind};
-use statemachine::{Command, GpuUuid, JobId, NodeId, RequestId, SessionId, State};
+use statemachine::{Command, JobId, RequestId, SessionId};
 
 use super::net::EPOCH_MS;
 use super::submissions::{PREEMPTIBLE, URGENT, WINDOWS, draw_submission, priority_of, window_name};
 use crate::sim::event::{Endpoint, Event, Rpc, RpcResponse};
+use crate::sim::features::Feature;
 use crate::sim::random::Rng;
-use crate::sim::world::World;
+use crate::sim::world::{CALM_AFTER_US, World};
 
 const CALL_TIMEOUT_MS: u64 = 15_000;
 const TRY_TIMEOUT_MS: u64 = 5_000;
@@ -84,18 +84,13 @@ pub struct Call {
 /// One job that a user wants run.
 pub struct Submission {
     request: RequestId,
-    command: SubmitJob,
+    user: &'static str,
+    pub command: SubmitJob,
     pub job: Option<JobId>,
     pub asked: bool,
     /// The user stops asking when a call has no answer.
     pub gives_up: bool,
     cancel_request: Option<RequestId>,
-}
-
-impl Submission {
-    pub fn argv(&self) -> &[String] {
-        &self.command.body.argv
-    }
 }
 
 #[derive(Default)]
@@ -211,7 +206,9 @@ impl World {
             let wait =
                 if rng.chance(800) { rng.range(0, 40) } else { rng.range(0, until * 9 / self.setup.jobs as u64) };
             at_ms = (at_ms + wait).min(until);
-            self.draw_job(&mut rng, n, at_ms);
+            let is_late = self.setup.has(Feature::LateLoad) && 2 * n >= self.setup.jobs;
+            let late_ms = self.setup.safety_ms + CALM_AFTER_US / 1_000 + at_ms / 4;
+            self.draw_job(&mut rng, n, if is_late { late_ms } else { at_ms });
         }
         for (at_ms, priority) in [(350, PREEMPTIBLE), (400, URGENT)] {
             self.at_ms(at_ms, UserAction::Operate(Box::new(Command::SetPriority(priority_of(priority)))));
@@ -245,11 +242,13 @@ impl World {
     }
 
     fn draw_job(&mut self, rng: &mut Rng, n: usize, at_ms: u64) {
-        let (command, endless) = draw_submission(rng, &self.setup, n);
+        let (mut command, endless) = draw_submission(rng, &self.setup, n);
+        let user = super::options::add(&self.setup, &mut command, n, at_ms);
         let (limited, is_array) = (command.spec.limit_ms > 0, command.spec.array().is_some());
         let request = request_id(rng, at_ms);
         self.users.jobs.push(Submission {
             request,
+            user,
             command,
             job: None,
             asked: false,
@@ -297,10 +296,16 @@ impl World {
                 // Two of three arrays wait, task by task, for those of an older one.
                 let is_new = !self.users.jobs[*n].asked;
                 let older = if is_new && n % 3 > 0 { self.users.array_before(*n) } else { None };
-                let job = &mut self.users.jobs[*n];
                 if matches!(wish, UserAction::Again(_)) && is_new {
                     return;
                 }
+                if is_new {
+                    self.users.resolve_parents(*n);
+                }
+                if let Some(upload) = &self.users.jobs[*n].command.body.upload {
+                    self.advance_upload(self.users.jobs[*n].user, upload.digest.clone());
+                }
+                let job = &mut self.users.jobs[*n];
                 if let Some((parent, ranges)) = older {
                     job.follow(parent, ranges);
                     // Of the other jobs a few wait for the start of that array's second task.
@@ -391,7 +396,7 @@ impl World {
                 (self.fresh_request(), command)
             }
             UserAction::Acquire(n) | UserAction::Unlock(n) => {
-                let Some(session) = self.users.sessions[*n] else { return };
+                let Some(session) = self.users.sessions[*n].filter(|_| !self.users.lockers_stop) else { return };
                 let name = "lock".to_owned();
                 let command = match wish {
                     UserAction::Acquire(_) => Command::Acquire { session, name },
@@ -405,7 +410,13 @@ impl World {
                 return self.call(owner, Rpc::KeepAlive { session }, CALL_TIMEOUT_MS, TRY_TIMEOUT_MS);
             }
         };
-        let actor = if let UserAction::As(name, _) = wish { name } else { "user" }.to_owned();
+        let actor = match wish {
+            UserAction::As(name, _) => name,
+            // Without an actor, a command may change any job.
+            UserAction::Operate(_) => "",
+            _ => self.users.jobs[wish.number() as usize].user,
+        }
+        .to_owned();
         let owner = Owner::User { wish, floor: self.users.acknowledged };
         self.call(owner, Rpc::Propose { request, actor, command }, CALL_TIMEOUT_MS, TRY_TIMEOUT_MS);
     }
@@ -443,7 +454,7 @@ impl World {
             }
             (UserAction::OtherBody(n), Some(RpcResponse::Outcome(outcome, _))) => {
                 let accepted = !matches!(outcome, Outcome::Rejected(_));
-                if accepted {
+                if accepted && self.restores == 0 {
                     let text = format!("request {n} was answered with {outcome:?} for another body");
                     self.violate("request_once", text);
                 }
@@ -459,7 +470,7 @@ impl World {
                     );
                 }
             }
-            (UserAction::Cancel(n), Some(_)) if self.setup.kills => {
+            (UserAction::Cancel(n), Some(_)) if self.setup.has(Feature::Kills) => {
                 if let Some(job) = self.users.jobs[n].job {
                     let kill = Command::Kill { job, ranges: Vec::new() };
                     self.wish_after(1_000 + n as u64 % 4 * 50_000, UserAction::Operate(Box::new(kill)));
@@ -506,14 +517,35 @@ impl World {
             Outcome::Rejected(no) if no.code == Code::DependencyUnknown && self.users.jobs[n].follows_in_vain() => {
                 self.users.jobs[n].gives_up = true;
             }
-            // No machine with its device has joined yet.
+            Outcome::Rejected(no) if self.is_expected_refusal(n, no.code) => {
+                self.sometimes.hit_code("a submission was refused", no.code.name());
+                self.users.jobs[n].gives_up = true;
+            }
+            // No machine with its device has joined yet, or its upload is not complete.
             Outcome::Rejected(no) if no.code == Code::NotFound => {
+                self.users.jobs[n].gives_up |= self.healed_at.is_some() && self.rng.chance(100);
                 if self.users.jobs[n].job.is_none() && !self.users.jobs[n].gives_up {
                     self.wish_after(2_000_000, UserAction::Submit(n));
                 }
             }
             other => self.violate("request_once", format!("submission {n} was answered with {other:?}")),
         }
+    }
+
+    /// Whether a policy or a restore explains it.
+    fn is_expected_refusal(&self, n: usize, code: Code) -> bool {
+        let has = |feature| self.setup.has(feature);
+        let is_explained = match code {
+            Code::InvalidSpec => has(Feature::MaxTimeLimits) || has(Feature::PolicyChanges) || has(Feature::Sweeps),
+            Code::TenantUnknown | Code::PriorityUnknown | Code::PriorityDenied | Code::NeverFits => {
+                has(Feature::PolicyChanges)
+            }
+            Code::QuotaPending => has(Feature::TenantLimits),
+            Code::DeadlineTooSoon => has(Feature::Calendar),
+            Code::DependencyUnknown | Code::RequestMismatch => self.restores > 0,
+            _ => false,
+        };
+        is_explained && self.users.jobs[n].job.is_none()
     }
 
     fn session_opened(&mut self, n: usize, answer: Option<RpcResponse>) {
@@ -539,69 +571,15 @@ impl World {
         self.wish_after(wait, UserAction::KeepAlive(n));
     }
 
-    /// Operators clean up after the faults: nodes go back in, jobs that were held with their machines go on. For parts whose
-    /// end is not known they look at the machine, and report it.
-    pub fn operators_clean_up(&mut self) {
-        let Some(leader) = self.raft.leader else { return };
-        (0..self.machines.len()).for_each(|agent| self.kill_unrecorded(agent));
-        let state = &self.replicas[leader].state;
-        let out = |node: &statemachine::record::Node| node.admin != statemachine::record::NodeAdmin::Ready;
-        let mut commands: Vec<Command> = state
-            .nodes
-            .iter()
-            .filter(|(_, node)| out(&node.value))
-            .map(|(id, _)| Command::NodeAdmin { node: NodeId(id.0), out: None })
-            .collect();
-        let is_held = |job: &statemachine::record::Job| {
-            job.holds.launch || job.holds.user || job.array().is_some_and(|(_, progress)| !progress.held.is_empty())
-        };
-        let held = state.jobs.iter().filter(|(_, job)| job.value.ended.is_none() && is_held(&job.value));
-        commands.extend(held.map(|(id, _)| Command::Release { job: *id }));
-        commands.extend(state.nodes.iter().flat_map(|(id, node)| self.sound_gpus(*id, &node.value)));
-        commands.extend(self.found_dead(state));
-        commands.extend(ended_windows(state));
-        for command in commands {
-            self.wish_after(1_000, UserAction::Operate(Box::new(command)));
+    /// After a restore. Responses of the old cluster that are still in flight are dropped.
+    pub fn forget_lost_jobs(&mut self) {
+        self.calls.retain(|_, call| !matches!(*call.rpc, Rpc::Read { .. }));
+        self.calls.values_mut().for_each(|call| call.attempt += 1);
+        self.users.acknowledged = 0;
+        for submission in &mut self.users.jobs {
+            submission.gives_up |= submission.job.take_if(|job| !self.audit.log.jobs.contains_key(job)).is_some();
         }
     }
-
-    /// GPUs that are out of service although their machine finds nothing wrong.
-    fn sound_gpus(&self, id: NodeId, node: &statemachine::record::Node) -> Vec<Command> {
-        let machine = self.machines.iter().find(|machine| machine.name == node.name);
-        let told = machine.into_iter().flat_map(|machine| machine.gpus.iter().zip(&machine.gpu_health));
-        let sound = told.filter(|(_, health)| *health == "OK").filter_map(|(uuid, _)| parse_gpu_uuid(uuid));
-        let is_out = |gpu: &GpuUuid| node.gpus.iter().any(|known| known.uuid == *gpu && known.is_faulty());
-        sound.filter(is_out).map(|gpu| Command::GpuAdmin { node: id, gpu, out: None }).collect()
-    }
-
-    /// Stuck parts of which truly no process is left.
-    fn found_dead(&self, state: &State) -> Vec<Command> {
-        let mut dead = Vec::new();
-        for (token, lease) in state.leases.iter() {
-            for part in lease.value.parts.iter().filter(|part| part.state == PartState::Stuck) {
-                let name = state.nodes.get(&part.node).map(|node| &node.value.name);
-                let agent = self.machines.iter().position(|machine| Some(&machine.name) == name);
-                if agent.is_some_and(|agent| self.nothing_runs(agent, token.0)) {
-                    dead.push(Command::ConfirmDead { node: part.node, token: Some(*token) });
-                }
-            }
-        }
-        dead
-    }
-
-    fn nothing_runs(&self, agent: usize, token: u64) -> bool {
-        let machine = &self.machines[agent];
-        let shims = machine.shims.range((token, 0)..=(token, u32::MAX)).next();
-        machine.asleep_until <= self.now && shims.is_none() && !self.audit.runs(agent, token)
-    }
-}
-
-/// Windows that are left, and jobs whose windows have ended: nothing else ends these.
-fn ended_windows(state: &State) -> Vec<Command> {
-    let windows = state.reservations.iter().map(|(_, window)| Command::EndReservation { name: window.name.clone() });
-    let waits = |job: &statemachine::record::Job| job.ended.is_none() && !job.spec.reservation().is_empty();
-    let jobs = state.jobs.iter().filter(|(_, job)| waits(&job.value));
-    windows.chain(jobs.map(|(id, _)| Command::Cancel { job: *id })).collect()
 }
 
 fn site_of(owner: &Owner) -> Endpoint {
@@ -612,6 +590,15 @@ fn site_of(owner: &Owner) -> Endpoint {
 }
 
 impl Users {
+    /// Replaces the numbers of submissions in its dependencies by their job IDs.
+    fn resolve_parents(&mut self, n: usize) {
+        let resolve = |after: &After| Some(After { job: self.jobs[after.job.0 as usize].job?, ..*after });
+        let parents = self.jobs[n].command.spec.after().iter().filter_map(resolve).collect();
+        if let Some(options) = &mut self.jobs[n].command.spec.terms {
+            options.after = parents;
+        }
+    }
+
     /// The newest array before the n-th job that was accepted, with its indexes.
     fn array_before(&self, n: usize) -> Option<(JobId, Vec<(u32, u32)>)> {
         let older = self.jobs[..n].iter().rev();

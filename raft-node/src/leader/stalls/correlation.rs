@@ -10,12 +10,12 @@ const MIN_JOBS: usize = 2;
 /// One in this many jobs must be affected, since some always pause together in a large cluster.
 const SHARE_DIVISOR: usize = 10;
 
-/// An attempt that is known to write regularly.
+/// An attempt that is known to write regularly, or is at risk.
 pub(super) struct Witness {
     /// An array counts as one job, because its tasks have the same bugs.
     pub job: JobId,
     pub silent_ms: u64,
-    /// The silence is longer than its usual pauses.
+    /// It used to write regularly, and has stopped.
     pub is_quiet: bool,
     /// The silence has lasted for half of its stall timeout.
     pub is_at_risk: bool,
@@ -32,7 +32,7 @@ pub(super) fn outage_ms(witnesses: &[Witness]) -> Option<u64> {
     let jobs: BTreeSet<JobId> = witnesses.iter().map(|it| it.job).collect();
     let needed = MIN_JOBS.max(jobs.len() / SHARE_DIVISOR);
     let quiet: BTreeSet<(u64, JobId)> =
-        witnesses.iter().filter(|it| it.is_quiet || it.is_at_risk).map(|it| (length_ms(it), it.job)).collect();
+        witnesses.iter().filter(|it| it.is_quiet).map(|it| (length_ms(it), it.job)).collect();
     at_risk.into_iter().rev().find_map(|silent_ms| {
         let (min_ms, max_ms) =
             (silent_ms.saturating_sub(ONSET_TOLERANCE_MS), silent_ms.saturating_add(ONSET_TOLERANCE_MS));

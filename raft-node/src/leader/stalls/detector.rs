@@ -34,7 +34,7 @@ const MIN_QUIET_MS: u64 = 10_000;
 const OUTAGE_TIMEOUT_FACTOR: u64 = 4;
 
 #[derive(Default)]
-pub(crate) struct StallDetector {
+pub struct StallDetector {
     /// Each node's latest sample, with its time.
     samples: BTreeMap<NodeId, (u64, Vec<PartActivity>)>,
     watches: BTreeMap<Token, Watch>,
@@ -88,7 +88,7 @@ struct Silence {
 }
 
 impl StallDetector {
-    pub(crate) fn record(&mut self, node: NodeId, report: Option<ActivityReport>, now_ms: u64) {
+    pub fn record(&mut self, node: NodeId, report: Option<ActivityReport>, now_ms: u64) {
         match report.and_then(|report| Some((now_ms.checked_sub(report.age_ms)?, report.parts))) {
             Some(sample) => self.samples.insert(node, sample),
             None => self.samples.remove(&node),
@@ -102,7 +102,7 @@ impl StallDetector {
     }
 
     /// `state` must have its clocks moved on to the present.
-    pub(super) fn due(&mut self, state: &State, now_ms: u64) -> Vec<(Token, StallChange)> {
+    pub fn due(&mut self, state: &State, now_ms: u64) -> Vec<(Token, StallChange)> {
         self.samples.retain(|_, (at_ms, _)| now_ms.saturating_sub(*at_ms) <= MAX_SAMPLE_AGE_MS);
         let mut before = std::mem::take(&mut self.watches);
         if now_ms.saturating_sub(std::mem::replace(&mut self.checked_ms, now_ms)) > MAX_SAMPLE_AGE_MS {
@@ -168,16 +168,15 @@ impl StallDetector {
         // A job that was restarted into the same outage has had no chance to write.
         let excuse = task.attempts.back().and_then(|row| row.consumed.evidence);
         let is_restarted = excuse.is_some_and(|it| matches!(it.finding, Finding::SharedStall | Finding::Storage));
-        let quiet_ms = silence.quiet_ms.or(is_restarted.then_some(MIN_QUIET_MS))?;
+        let quiet_ms = silence.quiet_ms.or(is_restarted.then_some(MIN_QUIET_MS));
         let since_checkpoint_ms = task.checkpoint.as_ref().map(|it| state.meta.real_ms().saturating_sub(it.clock_ms));
         // A job that still prints is no sign of an outage, even without the progress that it states.
         let silent_ms = silence.length_ms.min(silence.output_ms).min(since_checkpoint_ms.unwrap_or(u64::MAX));
-        Some(Witness {
-            job: state.jobs.get(&lease.task.job)?.value.element().map_or(lease.task.job, |element| element.array),
-            silent_ms,
-            is_quiet: silent_ms >= quiet_ms,
-            is_at_risk: limits.has_timeout() && silent_ms >= limits.timeout_ms / 2,
-        })
+        let is_at_risk = limits.has_timeout() && silent_ms >= limits.timeout_ms / 2;
+        // An attempt that began during the outage proves nothing, but is its victim too.
+        let is_quiet = quiet_ms.is_some_and(|quiet_ms| is_at_risk || silent_ms >= quiet_ms);
+        let job = state.body_id(lease.task.job);
+        (quiet_ms.is_some() || is_at_risk).then_some(Witness { job, silent_ms, is_quiet, is_at_risk })
     }
 
     /// `None` unless every rank has exited or is in a recent sample.

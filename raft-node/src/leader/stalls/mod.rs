@@ -14,7 +14,7 @@ use statemachine::{Cmd, Command, Outcome, State, Token};
 
 use super::notices::NoticeKind;
 use super::{LeaderContext, timer};
-pub(crate) use detector::StallDetector;
+pub use detector::StallDetector;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 

@@ -1,6 +1,11 @@
 //! The auditor: what must hold, judged from the outside. It follows the log with a simple model of its own, and the simulated machines
 //! tell it which process really ran where and when.
 
+mod accounts;
+mod attempts;
+mod blame;
+mod fairness;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
@@ -8,7 +13,7 @@ use gpu_agent::ipc::record::Exit;
 use proto::gpu_share::MILLI_PER_GPU;
 use proto::v1::DesiredLease;
 use raft_node::leader::agents::desired_set::gpu_uuids;
-use statemachine::command::{Code, Outcome, Reply};
+use statemachine::command::{Code, Outcome, Reply, StallChange};
 use statemachine::event::Change;
 use statemachine::record::{AttemptRow, Element, Part, PartState, StoredReply, TaskOutcome, VerdictKind};
 use statemachine::spec::AfterKind;
@@ -34,7 +39,7 @@ struct Rank {
     /// Thousandths of each of them.
     milli: u32,
     devices: HashMap<String, u64>,
-    began: bool,
+    began_us: Option<u64>,
     excused_until: u64,
 }
 
@@ -46,11 +51,11 @@ impl Rank {
 
 type Id = (usize, u64, u32);
 
-#[derive(Default)]
-pub struct Audit {
+/// What the auditor has learnt from the log.
+#[derive(Clone, Default)]
+pub struct LogModel {
     /// Entries followed.
     pub applied: u64,
-    pub leaderships: u64,
     /// Newest epoch of each node.
     pub epochs: BTreeMap<u32, u64>,
     token: Token,
@@ -60,18 +65,40 @@ pub struct Audit {
     /// Which job each task of an array became.
     tasks: BTreeMap<(JobId, u32), JobId>,
     requests: BTreeMap<RequestId, (Arc<Entry>, usize, StoredReply)>,
-    leases: BTreeMap<Token, u32>,
     results: BTreeMap<JobId, Token>,
+    ended_sessions: BTreeSet<SessionId>,
+    pub rights: super::model::security::Rights,
+    open: BTreeMap<Token, attempts::OpenAttempt>,
+    /// Jobs that must get no token above this one.
+    final_jobs: BTreeMap<JobId, Token>,
+    /// Attempts that were blamed on a healthy cluster.
+    excuses: BTreeMap<JobId, u32>,
+    nodes_out: BTreeSet<NodeId>,
+    /// Tasks for which others were preempted, with the time and the newest token then.
+    preemptors: BTreeMap<TaskKey, (u64, Token)>,
+    /// The GPU time of the ended jobs.
+    charged_ms: BTreeMap<statemachine::TenantId, u64>,
+}
+
+#[derive(Default)]
+pub struct Audit {
+    pub log: LogModel,
+    commands: std::collections::HashSet<std::mem::Discriminant<Command>>,
+    pub leaderships: u64,
+    /// When a user or operator last changed what the planner relies on.
+    changed_us: u64,
+    /// When a job last ended.
+    pub progress_us: u64,
+    /// The ranks that must exit with 0 for a success.
+    leases: BTreeMap<Token, u32>,
     ranks: BTreeMap<Id, Rank>,
     alive: BTreeSet<Id>,
     /// Exits by token and number of the rank in its gang.
     exits: BTreeMap<(u64, u32), Exit>,
     /// Attempts of which a rank ended because its machine was shut down, not by its own.
     pub gave_way: BTreeSet<u64>,
-    /// Attempts of which a rank ran to the end of a failing script.
-    pub own_failures: BTreeSet<u64>,
+    pub truth: BTreeMap<u64, attempts::Truth>,
     pub started: u64,
-    ended_sessions: BTreeSet<SessionId>,
     /// The run is over.
     pub over: bool,
 }
@@ -86,42 +113,67 @@ impl Audit {
 impl World {
     /// The first replica that applied this entry: what it says is compared with the model's word.
     pub fn audit_entry(&mut self, at: usize, index: u64, seen: Revision, entry: Option<&Entry>, outcomes: &[Outcome]) {
-        self.audit.applied = index;
+        self.audit.log.applied = index;
+        let state = &self.replicas[at].state.clone();
         if entry.is_some() && self.raft.log[index as usize - 1].entry.is_some() {
             let shared = self.raft.log[index as usize - 1].entry.clone().unwrap_or_else(|| unreachable!());
             for (place, outcome) in outcomes.iter().enumerate() {
                 self.audit_command(&shared, place, outcome);
                 self.audit_rights(&shared.cmds[place], outcome);
                 self.audit_freed(at, &shared.cmds[place].body);
+                if matches!(outcome, Outcome::Done(_)) {
+                    self.note_applied(state, &shared.cmds[place].body);
+                }
             }
         }
-        let replica = &self.replicas[at];
-        let Ok(events) = replica.state.events_since(seen) else { return };
-        let events: Vec<_> = events.cloned().collect();
+        self.audit_attempts(state);
+        self.audit_claims(state);
+        let Ok(events) = state.events_since(seen) else { return };
         for event in events {
-            self.audit_change(at, &event.what);
+            self.audit_change(at, state, &event.what);
         }
         // Only now: within an entry the events come before their commands here.
         let ended = entry.iter().flat_map(|entry| entry.cmds.iter().zip(outcomes));
         for (cmd, outcome) in ended {
             if let (Command::EndSession { session }, Outcome::Done(_)) = (&cmd.body, outcome) {
-                self.audit.ended_sessions.insert(*session);
+                self.audit.log.ended_sessions.insert(*session);
             }
+        }
+    }
+
+    fn note_applied(&mut self, state: &State, command: &Command) {
+        if self.audit.commands.insert(std::mem::discriminant(command)) {
+            self.sometimes.hit(&super::completeness::condition_of(command));
+        }
+        match command {
+            Command::Cancel { job } | Command::Kill { job, .. } => {
+                self.audit.log.final_jobs.entry(*job).or_insert(state.meta.token);
+            }
+            Command::Stall { token, change: StallChange::End { .. } } => self.note_stall(state, *token),
+            Command::Preempt(preempt) => self.note_preemption(state, preempt, false),
+            Command::ReclaimIdle(preempt) => self.note_preemption(state, preempt, true),
+            Command::SetTenant(_) | Command::UpdateJob(_) | Command::RemoveNode { .. } => {
+                self.audit.changed_us = self.now
+            }
+            Command::Hold { job } | Command::HoldTasks { array: job, .. } | Command::CancelTasks { array: job, .. } => {
+                self.audit.log.preemptors.retain(|task, _| state.body_id(task.job) != *job);
+            }
+            _ => {}
         }
     }
 
     fn audit_command(&mut self, entry: &Arc<Entry>, place: usize, outcome: &Outcome) {
         let cmd = &entry.cmds[place];
         if let Outcome::Done(Reply::Stored(StoredReply::Job(job))) = outcome
-            && self.audit.jobs.insert(*job, false).is_some()
+            && self.audit.log.jobs.insert(*job, false).is_some()
         {
             return self.violate("request_once", format!("job {job} was submitted twice"));
         }
         let Some(request) = cmd.request else { return };
-        let known = self.audit.requests.get(&request);
+        let known = self.audit.log.requests.get(&request);
         match (known, outcome) {
             (None, Outcome::Done(Reply::Stored(reply))) => {
-                self.audit.requests.insert(request, (entry.clone(), place, *reply));
+                self.audit.log.requests.insert(request, (entry.clone(), place, *reply));
             }
             (None, Outcome::Replayed(reply)) => {
                 self.violate("request_once", format!("a new request was answered as known: {reply:?}"));
@@ -151,11 +203,8 @@ impl World {
     fn audit_freed(&mut self, at: usize, command: &Command) {
         let Command::Report(report) = command else { return };
         let state = &self.replicas[at].state;
-        let name = state.nodes.get(&report.node).map(|node| node.value.name.as_str());
-        let Some(agent) = self.machines.iter().position(|machine| Some(machine.name.as_str()) == name) else {
-            return;
-        };
-        for item in &report.items {
+        let Some(agent) = self.machine_of(state, report.node) else { return };
+        for item in report.items.iter().filter(|item| self.audit.log.open.contains_key(&item.token)) {
             let held = state.leases.get(&item.token).is_some_and(|lease| {
                 lease.value.parts.iter().any(|part| part.node == report.node && part.state != PartState::Released)
             });
@@ -172,23 +221,32 @@ impl World {
         }
     }
 
-    fn audit_change(&mut self, at: usize, change: &Change) {
+    fn audit_change(&mut self, at: usize, state: &State, change: &Change) {
         match change {
+            Change::JobFenced { token, task } if state.is_before_restore(*token) => {
+                self.sometimes.hit(super::coverage::ADOPTED);
+                if let Some(element) = state.jobs.get(&task.job).and_then(|job| job.value.element()) {
+                    self.audit.log.tasks.insert((element.array, element.index), task.job);
+                }
+            }
             Change::JobFenced { token, task } => {
-                if *token <= self.audit.token {
-                    let text = format!("job {} got token {token} after {}", task.job, self.audit.token);
+                if *token <= self.audit.log.token {
+                    let text = format!("job {} got token {token} after {}", task.job, self.audit.log.token);
                     return self.violate("token_grows", text);
                 }
-                self.audit.token = *token;
+                self.audit.log.token = *token;
+                self.audit_finality(state, task.job, *token);
                 self.audit_task_of_array(at, task.job);
                 self.audit_windows(at, task.job, *token);
                 self.audit_racks(at, task.job, *token);
                 self.audit_machines(at, task.job, *token);
                 let ranks = self.audit_gang(at, task.job, *token);
-                self.audit.leases.insert(*token, ranks);
+                let attached = state.body(task.job).and_then(|body| body.attached.as_ref());
+                self.audit.leases.insert(*token, if attached.is_some_and(|it| it.once) { 1 } else { ranks });
             }
             Change::NodeShown { node, record } => {
-                let known = self.audit.epochs.insert(node.0, record.epoch).unwrap_or(0);
+                self.audit_node_state(*node, record);
+                let known = self.audit.log.epochs.insert(node.0, record.epoch).unwrap_or(0);
                 if known > record.epoch {
                     self.violate("epoch_grows", format!("node {node} went from epoch {known} to {}", record.epoch));
                 }
@@ -202,28 +260,29 @@ impl World {
                 if record.is_some_and(|task| task.value.attempts.iter().any(sent_away)) {
                     self.sometimes.hit("a job that a window sent away came to its end");
                 }
-                self.audit.jobs.insert(task.job, true);
+                self.audit.log.jobs.insert(task.job, true);
                 let token = result.token.unwrap_or_default();
-                if self.audit.results.insert(task.job, token).is_some() {
+                if self.audit.log.results.insert(task.job, token).is_some() {
                     return self.violate("result_once", format!("job {} has two results", task.job));
                 }
                 self.audit_array(at, task.job);
                 if result.outcome == TaskOutcome::Succeeded {
                     self.audit_success(task.job, token);
                 }
-                self.audit_blame(at, *task);
+                self.audit.progress_us = self.now;
+                self.note_charges(state, task.job);
                 self.audit_retries(at, *task);
                 self.audit_turns(at, *task);
             }
             Change::LockShown { name, holder: Some(holder), .. } => {
-                if self.audit.ended_sessions.contains(&holder.session) {
+                if self.audit.log.ended_sessions.contains(&holder.session) {
                     let text = format!("{name} was given to session {}, which has ended", holder.session);
                     return self.violate("lock_held", text);
                 }
-                if holder.token < self.audit.lock_token {
+                if holder.token < self.audit.log.lock_token {
                     self.violate("token_grows", format!("{name} went back to token {}", holder.token));
                 }
-                self.audit.lock_token = holder.token;
+                self.audit.log.lock_token = holder.token;
             }
             _ => {}
         }
@@ -233,7 +292,7 @@ impl World {
     fn audit_task_of_array(&mut self, at: usize, job: JobId) {
         let element = self.replicas[at].state.jobs.get(&job).and_then(|job| job.value.element());
         let Some(element) = element else { return };
-        let known = *self.audit.tasks.entry((element.array, element.index)).or_insert(job);
+        let known = *self.audit.log.tasks.entry((element.array, element.index)).or_insert(job);
         if known != job {
             let text = format!("task {} of array {} is job {job}, it was {known}", element.index, element.array);
             return self.violate("array_counts", text);
@@ -263,13 +322,14 @@ impl World {
         let Some(job) = self.replicas[at].state.jobs.get(&id).map(|job| &job.value) else { return };
         if let Some(element) = job.element()
             && self.replicas[at].state.array_of(job).is_some_and(|array| array.stop().is_some())
-            && self.audit.tasks.contains_key(&(element.array, element.index))
+            && self.audit.log.tasks.contains_key(&(element.array, element.index))
         {
             self.sometimes.hit("a cancel reached running tasks of an array");
         }
         let Some((_, progress)) = job.array() else { return };
         let state = &self.replicas[at].state;
-        let begun: BTreeSet<JobId> = self.audit.tasks.range((id, 0)..=(id, u32::MAX)).map(|(_, job)| *job).collect();
+        let begun: BTreeSet<JobId> =
+            self.audit.log.tasks.range((id, 0)..=(id, u32::MAX)).map(|(_, job)| *job).collect();
         let live = |task: &&JobId| state.jobs.get(task).is_some_and(|job| job.value.ended.is_none());
         let open = begun.iter().find(live).copied();
         // The one that it followed may have failed, so that it never ran.
@@ -277,7 +337,9 @@ impl World {
         let skipped = tasks.filter(|task| outcome_of(state, *task) == Some(TaskOutcome::Skipped)).count();
         let cancelled = (0..progress.begun).filter(|nth| progress.is_unbegun(*nth)).count();
         let anyway = begun.iter().any(|job| progress.is_unbegun((job.0 - id.0 - 1) as u32));
-        if begun.len() + skipped + cancelled != progress.begun as usize || open.is_some() || anyway {
+        // After a restore, the tasks before a reported one become jobs without an attempt.
+        let adds_up = begun.len() + skipped + cancelled == progress.begun as usize || self.restores > 0;
+        if !adds_up || open.is_some() || anyway {
             let text = format!(
                 "array {id} ended with {progress:?}, {} tasks began (a cancelled one: {anyway}), {skipped} were skipped, {open:?} has not ended",
                 begun.len()
@@ -465,7 +527,7 @@ impl World {
             gpus,
             milli: if lease.gpu_share_milli == 0 { MILLI_PER_GPU } else { lease.gpu_share_milli },
             devices: lease.devices.clone(),
-            began: false,
+            began_us: None,
             excused_until: 0,
         };
         if self.audit.ranks.insert((agent, key.0, key.1), rank).is_some() {
@@ -476,7 +538,7 @@ impl World {
     pub fn rank_began(&mut self, agent: usize, key: Key) {
         let id = (agent, key.0, key.1);
         let Some(rank) = self.audit.ranks.get_mut(&id) else { return };
-        if std::mem::replace(&mut rank.began, true) {
+        if rank.began_us.replace(self.now).is_some() {
             return self.violate("one_attempt_alive", format!("rank {} of token {} was started twice", key.1, key.0));
         }
         let (world, nodes) = (rank.world, rank.nodes);
@@ -498,7 +560,11 @@ impl World {
     }
 
     pub fn rank_gone(&mut self, agent: usize, key: Key) {
-        self.audit.alive.remove(&(agent, key.0, key.1));
+        let id = (agent, key.0, key.1);
+        if let Some(began_us) = self.audit.alive.take(&id).and_then(|id| self.audit.ranks[&id].began_us) {
+            let longest_us = self.audit.truth.entry(key.0).or_default().ran_us.entry(agent).or_default();
+            *longest_us = (*longest_us).max(self.now - began_us);
+        }
     }
 
     /// The machine slept with this process: what it does until its shim has looked at the clock can't be prevented.
@@ -576,6 +642,9 @@ impl World {
             if let Some(job) = lost {
                 return self.violate("nothing_lost", format!("job {job} was acknowledged, replica {at} lacks it"));
             }
+        }
+        if let Some(leader) = self.raft.leader {
+            self.audit_accounts(&self.replicas[leader].state.clone());
         }
         self.replay();
     }

@@ -1,0 +1,77 @@
+//! Follows each attempt from its grant to its close, in the log and on the nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use statemachine::record::{Lease, PartState};
+use statemachine::{State, Token};
+
+use crate::sim::world::World;
+
+/// What really happened to the ranks of an attempt.
+#[derive(Clone, Debug, Default)]
+pub struct Truth {
+    /// A rank crashed, hung or could not be executed, through the job's own fault.
+    pub is_broken: bool,
+    /// It stalled on hung storage, and too few other jobs did so visibly.
+    pub stalled_alone: bool,
+    /// What else made ranks crash.
+    pub crashed_by: BTreeSet<&'static str>,
+    /// The lifetime of the longest rank on each machine, in us.
+    pub ran_us: BTreeMap<usize, u64>,
+}
+
+/// What the log has shown of an open lease.
+#[derive(Clone, Debug)]
+pub(super) struct OpenAttempt {
+    /// As it was granted.
+    pub lease: Lease,
+    pub granted_us: u64,
+    pub preempted_us: Option<u64>,
+    /// For the earlier attempts of its job.
+    pub charged_ms: u64,
+    /// The shortest time limit that it has had.
+    pub limit_ms: u64,
+    /// The cluster's real time at the release of each part.
+    pub released_ms: Vec<Option<u64>>,
+}
+
+impl World {
+    pub(crate) fn truth(&mut self, token: u64) -> &mut Truth {
+        self.audit.truth.entry(token).or_default()
+    }
+
+    pub(super) fn audit_attempts(&mut self, state: &State) {
+        let is_closed = |token: &Token, _: &mut OpenAttempt| !state.leases.contains(token);
+        for (token, attempt) in self.audit.log.open.extract_if(.., is_closed).collect::<Vec<_>>() {
+            let Some(task) = state.tasks.get(&attempt.lease.task) else { continue };
+            let Some(row) = task.value.attempts.iter().rfind(|row| row.token == token) else { continue };
+            self.audit_verdict(state, &attempt, row);
+            self.audit_charge(state, &attempt, row);
+        }
+        for (token, lease) in state.leases.iter() {
+            let lease = &lease.value;
+            if !self.audit.log.open.contains_key(token) && !state.is_before_restore(*token) {
+                self.audit_limits(state, lease);
+            }
+            let attempt = self.audit.log.open.entry(*token).or_insert_with(|| OpenAttempt {
+                lease: lease.clone(),
+                granted_us: self.now,
+                preempted_us: None,
+                charged_ms: state.tasks.get(&lease.task).map_or(0, |task| task.value.held_gpu_ms),
+                limit_ms: u64::MAX,
+                released_ms: vec![None; lease.parts.len()],
+            });
+            if let Some(limit_ms @ 1..) = state.jobs.get(&lease.task.job).map(|job| job.value.spec.limit_ms) {
+                attempt.limit_ms = attempt.limit_ms.min(limit_ms);
+            }
+            if lease.verdict.as_ref().is_some_and(|verdict| verdict.preemptor.is_some()) {
+                attempt.preempted_us.get_or_insert(self.now);
+            }
+            for (part, released_ms) in lease.parts.iter().zip(&mut attempt.released_ms) {
+                if part.state == PartState::Released {
+                    released_ms.get_or_insert(state.meta.real_ms());
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! The site's configuration for a seed's features, and what its operators change during a run.
+
+use statemachine::Command;
+use statemachine::command::{SetPolicy, SetPriority, SetTenant};
+use statemachine::record::{GpuSharing, IdleMode, IdlePolicy, IdlePolicyChange, UploadLimits};
+use statemachine::settings::{OrderBy, UNLIMITED_LEASE_TTL_MS};
+
+use super::submissions::{PREEMPTIBLE, URGENT, priority_of};
+use crate::sim::features::Feature;
+use crate::sim::random::Rng;
+use crate::sim::setup::Setup;
+
+/// `speech` is a child of `lab`. `default` has no limits.
+pub const TEAMS: [&str; 4] = ["default", "vision", "lab", "speech"];
+pub const USERS: [&str; 4] = ["user", "ann", "bob", "eve"];
+pub const LICENSE: &str = "solver";
+
+/// Commands with their times in ms. Those at time 0 must be applied in order.
+pub fn commands(setup: &Setup) -> Vec<(u64, Command)> {
+    if setup.features.is_empty() {
+        return Vec::new();
+    }
+    let rng = &mut Rng::new(setup.seed, 8);
+    let mut all: Vec<_> = TEAMS[1..].iter().map(|name| (0, Command::SetTenant(new_tenant(rng, setup, name)))).collect();
+    all.push((0, Command::SetLicense { name: LICENSE.to_owned(), count: 4 }));
+    all.push((0, Command::SetPolicy(initial_policy(rng, setup))));
+    // Guarantees and limits name a GPU type, which a node must have reported.
+    all.extend(TEAMS[1..].iter().zip(0..).map(|(name, nth)| (1_200 + 50 * nth, quotas(rng, setup, name))));
+    if setup.has(Feature::PolicyChanges) {
+        // Only a tenant without jobs can be removed.
+        all.extend(rng.chance(200).then(|| (600, Command::RemoveTenant { name: TEAMS[1].to_owned() })));
+        all.extend(rng.chance(200).then(|| (600, Command::RemovePriority { name: URGENT.to_owned() })));
+        all.extend((0..10).map(|_| (rng.range(1_500, setup.busy_ms), change(rng, setup))));
+    }
+    all
+}
+
+fn new_tenant(rng: &mut Rng, setup: &Setup, name: &str) -> Box<SetTenant> {
+    Box::new(SetTenant {
+        name: name.to_owned(),
+        create: true,
+        parent: (name == "speech").then(|| "lab".to_owned()),
+        max_limit_ms: setup.has(Feature::MaxTimeLimits).then(|| rng.pick(&[0, 12_000, 40_000])),
+        default_limit_ms: setup.has(Feature::MaxTimeLimits).then(|| rng.pick(&[0, 10_000])),
+        idle: (setup.has(Feature::IdleReclaim) && rng.chance(200)).then(|| idle_policy(rng)),
+        ..SetTenant::default()
+    })
+}
+
+fn quotas(rng: &mut Rng, setup: &Setup, name: &str) -> Command {
+    let quarter = (setup.agents * setup.gpus / 4) as u32;
+    let gpus = |count| [("a100".to_owned(), count)].into();
+    let mut set = SetTenant { name: name.to_owned(), weight: Some(rng.pick(&[1, 1, 3, 100])), ..SetTenant::default() };
+    if setup.has(Feature::Guarantees) {
+        set.guaranteed = Some(gpus(if name == "lab" { 2 * quarter } else { rng.pick(&[2, quarter, quarter]) }));
+        set.may_borrow = Some(rng.chance(850));
+    }
+    if setup.has(Feature::TenantLimits) {
+        match rng.below(6) {
+            0 => set.limit_gpus = Some(Some(rng.pick(&[0, 4, 2 * quarter]))),
+            1 => set.limit_by_type = Some(gpus(rng.pick(&[4, 2 * quarter]))),
+            2 => set.limit_cores = Some(Some(rng.pick(&[48, 256]))),
+            3 => set.limit_mem_mib = Some(Some(1 << 20)),
+            4 => set.max_pending = Some(rng.pick(&[1, 20])),
+            _ => set.max_pending_per_user = Some(rng.pick(&[1, 10])),
+        }
+    }
+    if setup.has(Feature::Budgets) {
+        set.budget_gpu_ms = Some(rng.pick(&[None, Some(0), Some(60_000), Some(400_000), Some(3_600_000)]));
+    }
+    Command::SetTenant(Box::new(set))
+}
+
+fn idle_policy(rng: &mut Rng) -> Box<IdlePolicyChange> {
+    let set = IdlePolicy {
+        mode: Some(if rng.chance(800) { IdleMode::Preempt } else { rng.pick(&IdleMode::ALL) }),
+        window_ms: Some(10_000),
+        grace_ms: Some(10_000),
+        threshold_pct: Some(rng.pick(&[1, 50])),
+        exempt_classes: None,
+    };
+    Box::new(IdlePolicyChange { reset: rng.chance(500), set })
+}
+
+fn initial_policy(rng: &mut Rng, setup: &Setup) -> SetPolicy {
+    let tiny_quota = UploadLimits { quota_mib: 2, ..UploadLimits::default() };
+    SetPolicy {
+        idle: setup.has(Feature::IdleReclaim).then(|| idle_policy(rng)),
+        stall_timeout_ms: setup.has(Feature::Stalls).then(|| rng.pick(&[0, 8_000])),
+        stall_startup_ms: setup.has(Feature::Stalls).then(|| rng.pick(&[0, 10_000])),
+        preempt_grace_ms: setup.has(Feature::LongGrace).then(|| rng.pick(&[0, 1_000, 10_000])),
+        lease_ms: setup.has(Feature::UnlimitedLeases).then_some(UNLIMITED_LEASE_TTL_MS),
+        uploads: (setup.has(Feature::Uploads) && rng.chance(300)).then_some(tiny_quota),
+        ..SetPolicy::default()
+    }
+}
+
+/// The state machine may refuse it.
+fn change(rng: &mut Rng, setup: &Setup) -> Command {
+    let (team, class) = (rng.pick(&TEAMS[1..]), rng.pick(&[PREEMPTIBLE, URGENT]));
+    let mut set = SetPolicy::default();
+    match rng.below(20) {
+        0 => set.order = Some(rng.pick(&OrderBy::ALL)),
+        1 => set.reservations = Some(rng.pick(&[0, 2, 64])),
+        2 => (set.aged_after_ms, set.turn_wait_ms) = (Some(rng.pick(&[0, 60_000])), Some(rng.pick(&[0, 60_000]))),
+        3 => set.min_run_ms = Some(rng.pick(&[0, 5_000, 3_600_000])),
+        4 => set.preemptions = Some(rng.pick(&[0, 1, 1_000])),
+        5 => set.claim_ms = Some(rng.pick(&[10_000, 3_600_000])),
+        6 => (set.turn_gpu_ms, set.turn_run_ms) = (Some(rng.pick(&[0, 1, 60_000])), Some(rng.pick(&[2_000, 10_000]))),
+        7 => set.default_class = Some(class.to_owned()),
+        8 => set.max_priority = Some(rng.pick(&[None, Some(0)])),
+        9 => set.gpu_sharing = Some(rng.pick(&GpuSharing::ALL)),
+        10 => {
+            let exempt = IdlePolicy { exempt_classes: Some(vec![class.to_owned()]), ..IdlePolicy::default() };
+            set.idle = Some(Box::new(IdlePolicyChange { reset: false, set: exempt }));
+        }
+        11 => return Command::SetLicense { name: LICENSE.to_owned(), count: rng.pick(&[0, 1, 8]) },
+        12 => return Command::RemoveTenant { name: team.to_owned() },
+        13 => return Command::RemovePriority { name: class.to_owned() },
+        14 => {
+            let (tenants, preemptible) = (vec![team.to_owned()], rng.chance(500));
+            return Command::SetPriority(SetPriority {
+                create: rng.chance(200),
+                tenants,
+                preemptible,
+                ..priority_of(class)
+            });
+        }
+        15 => {
+            let (name, default_class) = (team.to_owned(), Some(class.to_owned()));
+            return Command::SetTenant(Box::new(SetTenant { name, default_class, ..SetTenant::default() }));
+        }
+        _ => return quotas(rng, setup, team),
+    }
+    Command::SetPolicy(set)
+}

@@ -1,0 +1,35 @@
+//! Uploads: the client's two commands before a submission, and the node's download before a launch.
+
+use gpu_agent::agent::core::part::Container;
+use gpu_agent::ipc::record::Failure;
+use statemachine::Command;
+use statemachine::record::StoredUpload;
+
+use super::users::UserAction;
+use crate::sim::event::Event;
+use crate::sim::world::World;
+
+impl World {
+    /// Takes the upload's next step. The submission is refused and repeated until the archive is durable.
+    pub(super) fn advance_upload(&mut self, user: &'static str, digest: String) {
+        let Some(leader) = self.raft.leader else { return };
+        let command = match self.replicas[leader].state.uploads.get(&StoredUpload::key(user, &digest)) {
+            None => Command::ReserveUpload { digest, size: 1 << 20 },
+            Some(stored) => Command::ConfirmUpload { digest, serial: stored.serial },
+        };
+        self.wish_after(1, UserAction::As(user, Box::new(command)));
+    }
+
+    /// Some downloads outlast the start timeout and the lease.
+    pub(super) fn download(&mut self, agent: usize, token: u64) {
+        let (life, duration_us) = (self.machines[agent].life, self.rng.pick(&[5_000, 5_000, 800_000, 20_000_000]));
+        let result = match self.machines[agent].bad_until > self.now {
+            true => Container::Failed(Failure::node_fault("the disk is full".to_owned())),
+            false => Container::Unneeded,
+        };
+        for (wait, container) in [(1_000, Container::Fetching), (duration_us, result)] {
+            let event = Box::new(gpu_agent::agent::core::Event::Container { token, container });
+            self.after(wait, Event::Agent { agent, life, event });
+        }
+    }
+}
