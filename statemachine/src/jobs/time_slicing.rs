@@ -95,9 +95,13 @@ impl State {
         if !lease.parts.iter().all(Part::all_exited) {
             return now_ms;
         }
-        let ended = |exit: &RankExit| if exit.ended_ms == 0 { now_ms } else { exit.ended_ms };
-        let last_ms = lease.parts.iter().flat_map(|part| &part.exits).map(ended).max().unwrap_or(now_ms);
+        let last_ms =
+            lease.parts.iter().flat_map(|part| &part.exits).map(|exit| self.exit_ms(exit)).max().unwrap_or(now_ms);
         last_ms.max(lease.since_ms()).min(now_ms)
+    }
+
+    pub(crate) fn exit_ms(&self, exit: &RankExit) -> u64 {
+        if exit.ended_ms == 0 { self.meta.real_ms() } else { exit.ended_ms }
     }
 
     /// How long the attempt's GPUs were held after its end, because its agent was away.

@@ -174,7 +174,7 @@ impl Selector {
         if self.activity_reports && node.has_old_agent() {
             return Some("its agent is too old for a job with a stall timeout");
         }
-        if self.stated_progress && (node.has_old_agent() || node.version == "0.3.0") {
+        if self.stated_progress && node.has_agent_before_0_4() {
             return Some("its agent is too old for --stall-pattern and --stall-file");
         }
         if self.uploads && node.has_old_agent() {
@@ -218,6 +218,10 @@ impl Node {
     /// Whether its agent is older than 0.3.0.
     pub fn has_old_agent(&self) -> bool {
         ["0.1.0", "0.2.0"].contains(&self.version.as_str())
+    }
+
+    pub(crate) fn has_agent_before_0_4(&self) -> bool {
+        self.has_old_agent() || self.version == "0.3.0"
     }
 
     /// The machine has a program for containers that works.

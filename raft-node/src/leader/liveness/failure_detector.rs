@@ -75,7 +75,8 @@ impl FailureDetector {
         self.last.get(&node).map(|last| last.at_ms)
     }
 
-    pub(super) fn is_unheard(&self, node: NodeId, epoch: u64, now_ms: u64) -> bool {
+    #[cfg(test)]
+    fn is_unheard(&self, node: NodeId, epoch: u64, now_ms: u64) -> bool {
         !self.last.get(&node).is_some_and(|last| last.holds(epoch, now_ms))
     }
 

@@ -260,6 +260,7 @@ impl LeaseTracker {
 
     fn overdue(&mut self, state: &State, now_ms: u64, cluster_now_ms: u64) -> Vec<Command> {
         let start_timeout_ms = state.meta.settings.start_timeout_ms;
+        let unheard = std::cell::LazyCell::new(|| self.hearing.unusable(state, now_ms));
         let mut commands = Vec::new();
         for (token, lease) in state.leases.iter().filter(|(_, lease)| lease.value.verdict.is_none()) {
             let lease = &lease.value;
@@ -279,11 +280,7 @@ impl LeaseTracker {
                     }
                     // A machine that fell silent may have died before the limit: then the attempt is lost, not timed out.
                     // If the machine lives, its shim ends the attempt in time and reports that.
-                    let is_silent = lease.parts.iter().any(|part| {
-                        let node = state.nodes.get(&part.node);
-                        node.is_some_and(|node| self.hearing.is_unheard(part.node, node.value.epoch, now_ms))
-                    });
-                    if is_silent {
+                    if lease.parts.iter().any(|part| unheard.contains(&part.node)) {
                         continue;
                     }
                     DueCause::TimeLimit

@@ -3,7 +3,6 @@
 use crate::command::context::Ctx;
 use crate::id::{NodeId, Token};
 use crate::jobs::lease::Ruling;
-use crate::jobs::retry::REQUEUED_BY;
 use crate::record::*;
 use crate::state::State;
 
@@ -35,29 +34,7 @@ impl State {
         }
     }
 
-    /// A preemption during the grace period after the time limit must not give the job another attempt.
-    pub(super) fn or_timed_out(&self, lease: &Lease, verdict: Verdict) -> Verdict {
-        let is_preempted = verdict.kind == VerdictKind::Preempted && !verdict.text.starts_with(REQUEUED_BY);
-        let mut exits = lease.parts.iter().flat_map(|part| &part.exits);
-        if is_preempted
-            && self.meta.level >= 4
-            && let Some(first) = exits.find(|exit| exit.cause == ExitCause::TimeLimit)
-            && !self.is_by_former_limit(lease)
-        {
-            let text = format!("rank {} reached the time limit", first.rank);
-            return Verdict {
-                kind: VerdictKind::TimedOut,
-                exit: Some(first.exit),
-                preemptor: None,
-                for_turn: false,
-                text,
-                ..verdict
-            };
-        }
-        verdict
-    }
-
-    fn ruling_of_exit(&self, lease: &Lease, bad: &RankExit, node: NodeId) -> Ruling {
+    pub(super) fn ruling_of_exit(&self, lease: &Lease, bad: &RankExit, node: NodeId) -> Ruling {
         let (rank, on_node) = (bad.rank, self.on_node(node));
         let text = match bad.exit {
             Exit { signal: 0, code } => format!("rank {rank} exited with {code}"),
@@ -85,7 +62,7 @@ impl State {
     }
 
     /// Whether the first rank has exited, and the job ends with it.
-    fn is_over(&self, lease: &Lease) -> bool {
+    pub(super) fn is_over(&self, lease: &Lease) -> bool {
         let attached = self.body(lease.task.job).and_then(|body| body.attached.as_ref());
         let mut exits = lease.parts.iter().flat_map(|part| &part.exits);
         attached.is_some_and(|attached| attached.once) && exits.any(|exit| exit.rank == 0)
@@ -93,7 +70,7 @@ impl State {
 
     /// An agent of an earlier release does not learn of a longer limit and ends the job at the former one. That is
     /// assumed if the attempt's run time is nearer to the former limit than to the present one.
-    fn is_by_former_limit(&self, lease: &Lease) -> bool {
+    pub(super) fn is_by_former_limit(&self, lease: &Lease) -> bool {
         let Some(job) = self.jobs.get(&lease.task.job) else { return false };
         let former_ms = job.value.changed().map_or(0, |changed| changed.former_limit_ms);
         let limit_ms = job.value.spec.limit_ms;

@@ -69,9 +69,9 @@ pub(crate) fn unreached(
 
 impl State {
     /// Counts a launch that failed by the node's fault. Failures of `node_launch_fails` different jobs take the node
-    /// out for a while. Only below level 4: jobs can provoke such failures, so the agent's own checks decide instead.
+    /// out for a while. Jobs can provoke such failures, so an agent that checks its own node decides instead.
     pub(crate) fn blame_launch(&mut self, ctx: &mut Ctx<'_>, token: Token, node: NodeId, why: &str) {
-        if self.meta.level >= 4 {
+        if self.meta.level >= 4 && self.nodes.get(&node).is_none_or(|node| !node.value.has_agent_before_0_4()) {
             return;
         }
         // An array counts as one job: its tasks alone can't take a machine out.

@@ -6,6 +6,7 @@
 
 mod exits;
 pub(crate) mod launch;
+mod time_limit;
 
 use planted::{Bug, planted};
 
@@ -22,6 +23,8 @@ pub const MAX_DISK_FULL_EXCUSES: usize = 2;
 const EXCUSE_PERIOD_MS: u64 = 86_400_000;
 /// How long after its end an outage can explain a failure. PyTorch's NCCL collectives time out after ten minutes.
 const OUTAGE_WINDOW_MS: u64 = 900_000;
+/// How long after a crash its outage may be recorded, an election included.
+const OUTAGE_DETECTION_MS: u64 = 60_000;
 
 impl State {
     /// Whether a later verdict replaces the first one while the lease is open.
@@ -42,6 +45,7 @@ impl State {
             text: String::new(),
             in_vain: false,
         });
+        let verdict = self.review_time_limit(lease, verdict);
         if let Some(evidence) = self.excuse(lease, &verdict) {
             return (self.blame_infrastructure(lease, verdict, evidence), Some(evidence));
         }
@@ -56,7 +60,7 @@ impl State {
             .jobs
             .get(&lease.task.job)
             .is_some_and(|job| is_stopped(&job.value) || is_requeued_by_owner(&job.value));
-        (if stands { verdict } else { soften(lease, self.or_timed_out(lease, verdict)) }, None)
+        (if stands { verdict } else { soften(lease, verdict) }, None)
     }
 
     fn excuse(&self, lease: &Lease, verdict: &Verdict) -> Option<Evidence> {
@@ -86,9 +90,10 @@ impl State {
     fn outage_evidence(&self, lease: &Lease, verdict: &Verdict) -> Option<Evidence> {
         let stall = self.stall_limits(lease.task.job).filter(|_| lease.consumed.stalled);
         let failed_ms = verdict.clock_ms.saturating_sub(stall.map_or(0, |limits| limits.timeout_ms));
+        let onsets = lease.granted_ms..=verdict.clock_ms.saturating_add(OUTAGE_DETECTION_MS);
         lease.parts.iter().find_map(|part| {
             let node = &self.nodes.get(&part.node)?.value;
-            let outage = node.last_outage.filter(|outage| outage.from_ms >= lease.granted_ms)?;
+            let outage = node.last_outage.filter(|outage| onsets.contains(&outage.from_ms))?;
             let is_recent =
                 outage.until_ms.is_none_or(|until_ms| failed_ms.saturating_sub(until_ms) <= OUTAGE_WINDOW_MS);
             // A new epoch shows that the agent was down, which affects only a job that starts steps on other nodes.
