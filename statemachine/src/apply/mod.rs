@@ -99,7 +99,11 @@ impl State {
         self.meta.move_on(entry.clock_ms, entry.wall_ms);
         let capacity_inputs = self.capacity_inputs();
         dependencies::follow_clock(self, entry.salt, before_wall_ms);
-        timers::fire_timers(self, entry.salt);
+        // Deadlines that have passed since a backup must wait for the restore's holds: their jobs may have run in time.
+        let is_restore = matches!(entry.cmds.first(), Some(Cmd { body: Command::Restore { .. }, .. }));
+        if !is_restore || self.meta.level < 4 {
+            timers::fire_timers(self, entry.salt);
+        }
         let outcomes =
             entry.cmds.into_iter().zip(digests).map(|(cmd, digest)| self.run(cmd, digest, entry.salt)).collect();
         timers::run_chores(self, entry.salt);

@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 pub use vocabulary::compat::RECLAIMED;
 
 use super::preemption::mask_of;
-use crate::id::{JobId, Token};
+use crate::id::Token;
 use crate::record::*;
 use crate::state::State;
 use crate::state::violation::{Violation, must};
@@ -126,11 +126,6 @@ impl State {
         let (_, exempt) = IdlePolicy::resolve(&self.idle_policies(tenant));
         job.spec.terms.as_ref().is_some_and(|terms| exempt.contains(&terms.class))
             || self.tenant_chain(job.tenant).find_map(|(_, tenant)| tenant.policy.idle.mode) == Some(IdleMode::Off)
-    }
-
-    /// The array of a task that has begun, or else the job itself.
-    pub fn array_or_self(&self, id: JobId) -> JobId {
-        self.jobs.get(&id).and_then(|job| job.value.element()).map_or(id, |task| task.array)
     }
 
     /// Whether the attempt has a valid warning in this mode, and its grace period and minimum run time are over.

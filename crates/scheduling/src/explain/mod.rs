@@ -244,7 +244,9 @@ fn elsewhere(job: &Job) -> Reason {
 
 /// The hold that applies first: a person's or a fault's, then other jobs, then the begin time.
 pub fn held(state: &State, job: &Job) -> Reason {
-    let holds = job.holds;
+    let mut holds = job.holds;
+    // The orphans of an incomplete gang last as long as the restore's hold, so that is the one to end.
+    holds.orphan &= !holds.restore || state.restore_hold_ms(job).is_some();
     if holds.restore && !holds.user && state.awaited_nodes().next().is_some() {
         let nodes = statemachine::auth::rbac::abbreviate_names(state.awaited_nodes().map(|node| state.node_name(node)));
         return Reason::Reconciling { nodes };

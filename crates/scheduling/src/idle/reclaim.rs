@@ -67,7 +67,7 @@ impl Search<'_> {
         let (freed, shapes) = (state.with_leases_freed(&[self.freed, leases].concat()), ShapeArena::default());
         let mut cycle = Cycle::new(&freed, self.cache, &shapes, self.limits, self.unheard);
         let idle = self.candidates.iter().chain(self.freed).filter_map(|token| state.leases.get(token));
-        cycle.skipped.extend(idle.map(|lease| state.array_or_self(lease.value.task.job)));
+        cycle.skipped.extend(idle.map(|lease| state.body_id(lease.value.task.job)));
         let plan = cycle.run(self.limits, None).plan;
         let leases: BTreeSet<&Token> = leases.iter().collect_compact();
         let with_victims = |TaskPlacement { task, parts, .. }| {

@@ -134,7 +134,7 @@ impl<'a> Cycle<'a> {
     /// read only when it could be placed.
     fn try_start(&mut self, task: TaskKey, job: &'a Job) -> Option<Amounts> {
         let state = self.machines.state;
-        if !self.skipped.is_empty() && self.skipped.contains(&state.array_or_self(task.job)) {
+        if !self.skipped.is_empty() && self.skipped.contains(&state.body_id(task.job)) {
             return None;
         }
         self.idling.take_if(|(first, _)| *first == task.job);

@@ -251,7 +251,7 @@ proptest! {
             for lease in ended {
                 prop_assert!(lease.parts.iter().all(|part| part.gpus & u128::from(busy_slots) == 0));
                 let preemptor = lease.verdict.as_ref().unwrap().preemptor.unwrap();
-                prop_assert_ne!(lab.site.state.array_or_self(lease.task.job), preemptor);
+                prop_assert_ne!(lab.site.state.body_id(lease.task.job), preemptor);
                 prop_assert!(places.iter().any(|place| place.task.job == preemptor && lease.holds_gpu_of(&place.parts)));
             }
             lab.start_all();

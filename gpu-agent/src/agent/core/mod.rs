@@ -449,6 +449,11 @@ impl Core {
         self.cluster_id = reply.cluster_id;
         self.heartbeat_ms = if reply.heartbeat_ms == 0 { HEARTBEAT_MS } else { reply.heartbeat_ms };
         self.keeper.new_epoch();
+        if reply.wants_history {
+            // No registration lists an attempt that never started. If the backup still has it, it must be declined again.
+            self.desired = None;
+            self.finished.retain(|_, end| !end.exits.is_empty());
+        }
         let mut told = listing.dead;
         told.retain(|token| self.parts.remove(token).is_some());
         for token in &told {

@@ -41,21 +41,29 @@ pub(crate) fn release(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result
         return hold_tasks::apply(state, ctx, array, &[(index, index)], false);
     }
     if ownership::live_job(state, ctx, id)?.array().is_some() && state.meta.level >= 4 {
-        let is_held =
-            |job: &Job| job.element().is_some() && job.ended.is_none() && (job.holds.user || job.holds.launch);
+        let has_other = |job: &Job| job.ended.is_none() && has_other_than_restore(job);
+        let keeps_restore = state.jobs.get(&id).is_some_and(|array| has_other(&array.value))
+            || state.selected_jobs(id, &[]).any(|(_, job)| has_other(job));
+        let is_held = |job: &Job| job.element().is_some() && (has_other(job) || job.holds.restore && !keeps_restore);
         let held = state.selected_jobs(id, &[]).filter(|(_, job)| is_held(job)).map(|(task, _)| task);
         for task in held.collect::<Vec<_>>() {
             end_holds(state, ctx, task);
+        }
+        if keeps_restore && !state.jobs.get(&id).is_some_and(|array| has_other(&array.value)) {
+            return DONE;
         }
     }
     end_holds(state, ctx, id);
     DONE
 }
 
+fn has_other_than_restore(job: &Job) -> bool {
+    job.holds.user || job.holds.launch || job.array().is_some_and(|(_, progress)| !progress.held.is_empty())
+}
+
 fn end_holds(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) {
     let Some(job) = state.jobs.get(&id).map(|job| &job.value).filter(|job| job.ended.is_none()) else { return };
-    let (holds, has_held) = (job.holds, job.array().is_some_and(|(_, progress)| !progress.held.is_empty()));
-    let has_other = holds.user || holds.launch || has_held;
+    let (holds, has_other) = (job.holds, has_other_than_restore(job));
     let restore = holds.restore && has_other && state.meta.level >= 2;
     if has_other || holds.restore {
         state.change_job(ctx, id, |state, ctx| {

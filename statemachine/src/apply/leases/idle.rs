@@ -38,7 +38,7 @@ pub(crate) fn check_rights(state: &State, preempt: &Preempt, _: &Amounts) -> Res
         if !lease.holds_gpu_of(&preempt.parts) {
             return reject("holds no GPU that the waiting job would use");
         }
-        if state.meta.level >= 4 && state.array_or_self(lease.task.job) == state.array_or_self(preempt.task.job) {
+        if state.meta.level >= 4 && state.body_id(lease.task.job) == state.body_id(preempt.task.job) {
             return reject("belongs to the same array as the waiting task");
         }
         Ok(Ground::Idle)
