@@ -260,3 +260,44 @@ fn failed_launches_move_the_job_and_leave_the_node_in_service() {
     }
     assert_eq!(world.state.nodes.get(&node).unwrap().value.admin, NodeAdmin::Ready);
 }
+
+/// A gang that has just started, with a limit of ten minutes.
+fn limited_gang() -> Gang {
+    let mut gang = Gang::running(LEVEL);
+    gang.world.run(Command::UpdateJob(UpdateJob { job: gang.job, limit_ms: Some(600_000), ..UpdateJob::default() }));
+    gang
+}
+
+#[test]
+fn the_time_limit_decides_only_if_it_came_first() {
+    let crash: fn(&mut Gang) = |gang| gang.exit(ExitCause::Own);
+    let die: fn(&mut Gang) = |gang| {
+        gang.world.run(Command::RecordReachability { unreachable: vec![gang.nodes[1]], reachable: Vec::new() });
+    };
+    for (event, at_ms, verdict) in [
+        (crash, 100_000, VerdictKind::Failed),
+        (crash, 600_000, VerdictKind::TimedOut),
+        (die, 100_000, VerdictKind::Lost),
+        (die, 605_000, VerdictKind::TimedOut),
+        (Gang::reboot, 100_000, VerdictKind::Lost),
+        (Gang::reboot, 601_000, VerdictKind::TimedOut),
+    ] {
+        let mut gang = limited_gang();
+        gang.world.wait(at_ms);
+        event(&mut gang);
+        gang.world.wait(601_000u64.saturating_sub(at_ms));
+        gang.report(0, PartReport::Exited { exits: exits(0, 2, 143, ExitCause::TimeLimit), released: true });
+        gang.silence();
+        assert_eq!(gang.world.task(gang.job).attempts[0].verdict, verdict, "at {at_ms}");
+    }
+}
+
+#[test]
+fn a_late_report_of_success_is_no_overrun() {
+    let mut gang = limited_gang();
+    gang.world.wait(700_000);
+    assert_eq!(World::code(&gang.world.run(Command::LeaseDue { token: gang.token, cause: DueCause::TimeLimit })), None);
+    gang.report(0, ended(0, 2, 0));
+    gang.report(1, ended(2, 2, 0));
+    assert_eq!(gang.world.shown(gang.job), "SUCCEEDED");
+}

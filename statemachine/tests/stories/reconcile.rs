@@ -221,3 +221,16 @@ fn an_unlimited_extension_holds_jobs_across_restores_until_their_release() {
     (1..=2).for_each(|number| report_extension(&mut world, number, 0, unlimited, 3));
     assert!(!is_held_after(&mut world, job, HOUR_MS), "the backup's cluster had settled that generation");
 }
+
+#[test]
+fn a_job_that_met_its_deadline_after_the_backup_keeps_its_result() {
+    let mut submit = one_gpu();
+    submit.spec.terms.get_or_insert_default().deadline_wall_ms = site(one_gpu()).0.state.meta.wall_ms + 3_600_000;
+    let (mut world, job) = site(submit);
+    world.wall_ahead_ms += 7_200_000;
+    restore(&mut world);
+    rejoin(&mut world, 1, vec![attempt(job, 1, Some(0))]);
+    rejoin(&mut world, 2, Vec::new());
+    world.wait(20_000);
+    assert_eq!(result(&world, job).map(|(outcome, _)| outcome), Some(TaskOutcome::Succeeded));
+}

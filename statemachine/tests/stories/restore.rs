@@ -264,3 +264,10 @@ fn locks_are_had_again_with_a_token_of_the_new_generation() {
     let new = acquire(&mut world);
     assert!(new > old && new.generation() == 3);
 }
+
+#[test]
+fn a_node_id_from_after_the_backup_is_not_reused() {
+    let (mut lost, mut restored) = (World::new(), World::new());
+    restore(&mut restored, 77);
+    assert_ne!(lost.register(machine("n1", 1, 2)).0, restored.register(machine("n2", 2, 2)).0);
+}

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | minted tokens | the generation, their high bits, rises: no old token is ever minted again |
 //! | been restored from the same backup in the same minute | tokens begin at the moment, and job ids at a random place |
-//! | given out ids of jobs and sessions, and revisions | the counters jump further than the old cluster can have come |
+//! | given out ids of jobs, nodes and sessions, and revisions | the counters jump further than the old cluster can have come |
 //! | started other attempts of known jobs | each live job is on hold `restore` until such an attempt's lease is over |
 //! | extended leases | the hold covers the longest one that agents report (`extensions`) |
 //! | registered agents again | epochs jump: every agent must register anew and list what runs |
@@ -42,6 +42,8 @@ const JOB_ID_JUMP: u64 = 1 << 32;
 /// Distance in jobs, and in tokens, between the first ids of two restores in the same minute.
 const JOBS_APART: u64 = 1 << 16;
 const TOKENS_APART: u64 = 1 << 24;
+/// As many as a cluster can have.
+const NODES_APART: u32 = 1 << 15;
 const SESSION_ID_JUMP: u64 = 1 << 32;
 const REVISION_JUMP: u64 = 1 << 32;
 /// Job ids stay below this; the higher bits are reserved.
@@ -101,6 +103,11 @@ fn begin_generation(state: &mut State, ctx: &mut Ctx<'_>, generation: u32, next_
     meta.token = Token::first_of(generation);
     meta.next_job = next_job;
     meta.next_session = meta.next_session.saturating_add(SESSION_ID_JUMP);
+    if meta.level >= 4 {
+        // Otherwise an agent that joined after the backup could pass for the next new node, whose epoch is the same.
+        let place = u32::from(ctx.salt.to_le_bytes()[7]);
+        meta.next_node = meta.next_node.saturating_add((1 + place) * NODES_APART);
+    }
     meta.restored_ms = Some(meta.clock_ms);
 }
 
