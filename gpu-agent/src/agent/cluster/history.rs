@@ -153,6 +153,7 @@ impl History {
     /// Its times are wall times, since it may have run in an earlier boot.
     fn settled(&self, lease: &v1::DesiredLease) -> io::Result<Part> {
         let mut part = Part::new(lease, RankState::Vanished);
+        part.inspection = self.attempts.inspection(lease.token);
         for (number, rank) in (lease.first_rank..).zip(&mut part.ranks) {
             if let Some(mut ended) =
                 if_intact(ExitRecord::read(&self.attempts.rank_dir(lease.token, number)))?.flatten()

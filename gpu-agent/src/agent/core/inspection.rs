@@ -39,6 +39,11 @@ impl Inspection {
         inspection
     }
 
+    /// Continues from what an earlier agent has stored.
+    pub fn resumed(finding: Option<Finding>) -> Self {
+        Self { has_failed: finding.is_some(), finding: finding.map(|finding| (finding, 0)), ..Self::default() }
+    }
+
     pub fn update(&mut self, lease: &DesiredLease) {
         self.is_enabled = lease.inspect;
         self.has_failed |= lease.stop == FAILED;

@@ -22,6 +22,7 @@ use trust::Ca;
 use super::fence::FenceEntry;
 use super::gpu_history::History;
 use super::retention::{EndedAttempt, RemovalReason};
+use crate::agent::core::inspection::Inspection;
 use crate::agent::core::part::RankState;
 use crate::agent::workers::Workers;
 use crate::ipc::record::{self, Containment, ExitRecord, PackedExits, User, is_damaged, is_gone, write_atomically};
@@ -31,6 +32,7 @@ use crate::sys::dir_tree;
 const ATTEMPTS: &str = "attempts";
 const PART: &str = "part";
 const WORK: &str = "work";
+const FINDING: &str = "finding";
 const PASS: &str = "pass";
 const SCRIPT: &str = "script";
 const GPU_HISTORY: &str = "gpu-history";
@@ -110,6 +112,16 @@ impl Attempts {
 
     pub fn dir(&self, token: u64) -> PathBuf {
         self.root.join(token.to_string())
+    }
+
+    /// Keeps the evidence on a failed attempt for the next agent, and for a restored cluster.
+    pub fn save_finding(&self, token: u64, finding: proto::v1::Finding) -> io::Result<()> {
+        write_atomically(&self.dir(token).join(FINDING), finding.as_str_name().as_bytes(), true)
+    }
+
+    pub fn inspection(&self, token: u64) -> Inspection {
+        let name = fs::read_to_string(self.dir(token).join(FINDING)).unwrap_or_default();
+        Inspection::resumed(proto::v1::Finding::from_str_name(&name))
     }
 
     pub fn rank_dir(&self, token: u64, rank: u32) -> PathBuf {

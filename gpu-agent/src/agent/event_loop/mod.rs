@@ -136,12 +136,15 @@ async fn event_loop(options: Options, mut stop: BoxFuture<'_, ()>) -> Result<Exi
             continue;
         }
         let news_of: Vec<u64> = events.iter().filter_map(Event::rank_event_token).collect();
-        if !news_of.is_empty() || events.iter().any(|event| matches!(event, Event::Probed { .. })) {
+        let probed_token = |event: &Event| if let Event::Probed { token, .. } = event { Some(*token) } else { None };
+        let probed: Vec<u64> = events.iter().filter_map(probed_token).collect();
+        if !news_of.is_empty() || !probed.is_empty() {
             // An error of its GPU may be why it ended, and then excuses it.
             agent.take_health();
         }
         let actions = agent.core.steps(events, boot_ms());
         agent.client.set_jitter(Jitter::new(agent.core.max_jitter(), agent.core.time_to_renew(boot_ms())));
+        probed.into_iter().for_each(|token| agent.save_finding(token));
         news_of.into_iter().for_each(|token| agent.start_epilog(token));
         for action in actions {
             if let Some(left) = agent.act(action)? {

@@ -34,6 +34,16 @@ impl Agent {
         }
     }
 
+    pub(super) fn save_finding(&self, token: u64) {
+        let Some(finding) = self.core.part(token).and_then(|part| part.inspection.finding()) else { return };
+        let attempts = self.attempts.clone();
+        tokio::spawn(run_probe(DISK_PROBE_TIMEOUT, move || {
+            if let Err(error) = attempts.save_finding(token, finding) {
+                tracing::debug!(token, %error, "failed to store a finding");
+            }
+        }));
+    }
+
     pub(super) fn probe(&self, token: u64, probe: Probe) {
         let has_gpus = self.core.part(token).is_some_and(|part| !part.gpus.is_empty());
         let (monitor, backend, epilogs) = (self.conditions.clone(), self.backend.clone(), self.turnover.clone());

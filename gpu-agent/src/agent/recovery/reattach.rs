@@ -229,6 +229,7 @@ fn part(site: &ReattachContext, token: u64, kept: &AttemptRecord) -> io::Result<
     let lease = DesiredLease { ttl_ms: kept.ttl_ms, kill_grace_ms: kept.grace_ms, ..kept.live.to_lease(token) };
     let mut part = Part::new(&lease, RankState::Vanished);
     part.limit_ms = None;
+    part.inspection = site.attempts.inspection(token);
     for local in 0..kept.live.ranks {
         let rank = kept.live.first_rank + local;
         let dir = site.attempts.rank_dir(token, rank);
