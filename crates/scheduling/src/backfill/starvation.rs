@@ -108,8 +108,9 @@ impl Cycle<'_> {
     fn turnover_within(&mut self, id: JobId, job: &Job, within_ms: u64) -> Option<Turnover> {
         let state = self.machines.state;
         let (now_ms, is_aged) = (state.meta.clock_ms, is_aged(state, TaskKey::only(id)));
-        // Time slicing serves a larger job without idling GPUs.
-        if self.machines.hasty || state.takes_turns(job) && job.spec.shape.gpus() > 1 && !is_aged {
+        // Time slicing serves a larger job without idling GPUs, but not behind a sweep whose tasks are shorter than a turn.
+        let awaits_turn = state.takes_turns(job) && job.spec.shape.gpus() > 1 && !is_aged;
+        if self.machines.hasty {
             return None;
         }
         let turnover = Turnover {
@@ -121,6 +122,9 @@ impl Cycle<'_> {
         let newest = state.leases.iter().rev().map(|(_, lease)| &lease.value);
         let is_overtaken = newest.take_while(|lease| lease.granted_ms > turnover.queued_ms).any(|lease| {
             self.steps += 1;
+            if awaits_turn && state.body_id(lease.task.job) == lease.task.job {
+                return false;
+            }
             let end = due(state, lease);
             !turnover.is_due(end) && turnover.has_overtaken(end)
         });
