@@ -32,6 +32,8 @@ pub struct Setup {
     /// How long request ids are kept, in ms; runs that outlive it send old ones again.
     pub request_keep_ms: u64,
     pub features: BTreeSet<Feature>,
+    /// Followers apply entries only when their state is needed, which saves time but compares fewer digests.
+    pub lazy_followers: bool,
 }
 
 impl Setup {
@@ -42,7 +44,8 @@ impl Setup {
 
     pub fn with_features(seed: u64, seconds: Option<u64>, features: BTreeSet<Feature>) -> Self {
         // Faults coincide more often in a small cluster.
-        let (agents, jobs) = if features.is_empty() || seed.is_multiple_of(8) { (20, 200) } else { (9, 80) };
+        let is_small = !features.is_empty() && !seed.is_multiple_of(32);
+        let (agents, jobs) = if is_small { (9, 80) } else { (20, 200) };
         let mut rng = Rng::new(seed, 1);
         let long = rng.chance(60);
         let safety_ms = seconds.map_or(if long { 900_000 } else { 60_000 }, |seconds| seconds * 1_000);
@@ -62,6 +65,7 @@ impl Setup {
             snapshot_every: rng.pick(&[50, 200, 1_000]),
             request_keep_ms: if safety_ms > 600_000 { 60_000 } else { 24 * 3_600_000 },
             features,
+            lazy_followers: is_small,
         }
     }
 

@@ -332,6 +332,7 @@ fn machine(at: usize, setup: &Setup, rng: &mut Rng) -> SimMachine {
         bad_until: 0,
         isolated_until: 0,
         is_dead: false,
+        unobserved_until: 0,
         unseen_ecc: None,
     }
 }

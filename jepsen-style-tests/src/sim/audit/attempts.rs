@@ -16,6 +16,7 @@ pub struct Truth {
     pub stalled_alone: bool,
     /// What else made ranks crash.
     pub crashed_by: BTreeSet<&'static str>,
+    pub crashed_us: Option<u64>,
     /// The lifetime of the longest rank on each machine, in us.
     pub ran_us: BTreeMap<usize, u64>,
 }

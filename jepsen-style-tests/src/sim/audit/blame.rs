@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use statemachine::record::{AttemptRow, Node, NodeAdmin, VerdictKind};
 use statemachine::{JobId, NodeId, State, Token};
 
-use super::attempts::OpenAttempt;
+use super::attempts::{OpenAttempt, Truth};
+use crate::sim::faults::infrastructure::{CUT_LINK, ECC_ERROR};
 use crate::sim::world::World;
 
 /// How often a job's own failure may be blamed on a healthy cluster.
@@ -23,7 +24,9 @@ impl World {
             || (0..self.machines.len()).any(|agent| self.audit.runs(agent, row.token.0))
             || truth.ran_us.values().any(|us| us / 990 >= attempt.limit_ms);
         match row.verdict {
-            VerdictKind::Failed | VerdictKind::LaunchJob if !truth.is_broken && !truth.stalled_alone => {
+            VerdictKind::Failed | VerdictKind::LaunchJob
+                if !truth.is_broken && !truth.stalled_alone && !self.left_no_evidence(row.token, &truth) =>
+            {
                 self.violate("faults_are_free", describe());
             }
             VerdictKind::TimedOut if !reached_limit => self.violate("faults_are_free", describe()),
@@ -49,6 +52,14 @@ impl World {
         if (timed_out || no_requeue && is_interrupted) && !state.is_before_restore(row.token) {
             self.audit.log.final_jobs.insert(job, row.token);
         }
+    }
+
+    /// A cut link or an ECC error is known only if an agent is there to probe for it.
+    fn left_no_evidence(&self, token: Token, truth: &Truth) -> bool {
+        let machines = || truth.ran_us.keys().map(|agent| &self.machines[*agent]);
+        [CUT_LINK, ECC_ERROR].iter().any(|cause| truth.crashed_by.contains(cause))
+            && machines().any(|machine| Some(machine.unobserved_until.max(machine.asleep_until)) > truth.crashed_us)
+            && machines().all(|machine| machine.disk.attempts.get(&token.0).is_none_or(|dir| dir.finding.is_none()))
     }
 
     /// Hung storage shows only in the silence of other jobs that used to write, on nodes that the leader hears.

@@ -633,6 +633,7 @@ impl World {
             if !self.replicas[at].up {
                 continue;
             }
+            self.replay_skipped(at);
             let state = &self.replicas[at].state;
             if let Err(violation) = state.check() {
                 return self.violate(violation.invariant, violation.detail);
@@ -651,17 +652,13 @@ impl World {
 
     /// A snapshot and the rest of the log are the whole log.
     fn replay(&mut self) {
-        let at =
-            (0..self.replicas.len()).filter(|at| self.replicas[*at].up).max_by_key(|at| self.replicas[*at].applied);
+        let at = (0..self.replicas.len())
+            .filter(|at| self.replicas[*at].up)
+            .max_by_key(|at| (self.replicas[*at].applied, self.replicas[*at].snapshot.1));
         let Some(at) = at else { return };
         let (mut state, from) = self.replicas[at].snapshot.clone();
         let upto = self.replicas[at].applied;
-        for logged in &self.raft.log[from as usize..upto as usize] {
-            if let Some(entry) = &logged.entry {
-                let _ = state.apply(entry);
-            }
-            state.set_applied(logged.position);
-        }
+        self.raft.replay(&mut state, upto);
         let (own, again) = (self.replicas[at].state.digest(), state.digest_from_scratch());
         if own != again {
             self.violate(

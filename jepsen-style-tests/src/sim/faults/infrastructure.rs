@@ -10,6 +10,9 @@ use crate::sim::features::Feature;
 use crate::sim::model::net::NetworkPartition;
 use crate::sim::world::World;
 
+pub const CUT_LINK: &str = "a cut link";
+pub const ECC_ERROR: &str = "an ECC error";
+
 impl World {
     fn running_on(&self, agent: usize) -> impl Iterator<Item = &proto::v1::DesiredLease> {
         let machine = &self.machines[agent];
@@ -22,8 +25,10 @@ impl World {
         self.net.cuts.extend(from_replicas.then_some(NetworkPartition::Parted(agent)));
         let until = &mut self.machines[agent].isolated_until;
         *until = (*until).max(self.now + for_ms * 1_000);
-        let gangs: Vec<u64> = self.running_on(agent).filter(|lease| lease.nodes > 1).map(|lease| lease.token).collect();
-        gangs.into_iter().for_each(|token| self.crash_peers(token, "a cut link"));
+        let has_peer = |token| (0..self.machines.len()).any(|other| other != agent && self.audit.runs(other, token));
+        let gangs: Vec<u64> =
+            self.running_on(agent).filter(|lease| has_peer(lease.token)).map(|lease| lease.token).collect();
+        gangs.into_iter().for_each(|token| self.crash_peers(token, CUT_LINK));
     }
 
     /// An ECC error crashes the jobs of a GPU before the agent's next poll.
@@ -34,7 +39,7 @@ impl World {
         if tokens.is_empty() || machine.gpu_health[index] != "OK" || machine.unseen_ecc.is_some() {
             return false;
         }
-        tokens.into_iter().for_each(|token| self.crash_peers(token, "an ECC error"));
+        tokens.into_iter().for_each(|token| self.crash_peers(token, ECC_ERROR));
         self.machines[agent].unseen_ecc = Some(slot);
         true
     }

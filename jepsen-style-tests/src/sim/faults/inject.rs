@@ -129,7 +129,8 @@ impl World {
             }
             Fault::PauseAgent { agent, for_ms } => {
                 let until = now + for_ms * 1_000;
-                self.machines[agent].agent_paused_until = until;
+                let machine = &mut self.machines[agent];
+                (machine.agent_paused_until, machine.unobserved_until) = (until, machine.unobserved_until.max(until));
                 return self.machines[agent].agent.is_some();
             }
             Fault::Suspend { agent, for_ms } => {

@@ -2,7 +2,7 @@
 
 pub mod fencing;
 pub mod gpu_conditions;
-mod infrastructure;
+pub mod infrastructure;
 pub mod inject;
 pub mod peer_crashes;
 pub mod restore;

@@ -9,6 +9,7 @@ impl World {
     /// timeout of a collective.
     pub(crate) fn crash_peers(&mut self, token: u64, cause: &'static str) {
         self.truth(token).crashed_by.insert(cause);
+        self.audit.truth.entry(token).or_default().crashed_us.get_or_insert(self.now);
         let mut crashes = Vec::new();
         for (agent, machine) in self.machines.iter().enumerate() {
             for (key, _) in

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use gpu_agent::agent::core::finished::Finished;
+use gpu_agent::agent::core::inspection::Inspection;
 use gpu_agent::agent::core::part::{Part, RankState};
 use proto::v1;
 use statemachine::{Command, Entry, LEVEL, State};
@@ -22,6 +23,7 @@ pub struct Backup {
 
 impl World {
     pub(super) fn take_backup(&mut self) -> bool {
+        (0..self.replicas.len()).for_each(|at| self.replay_skipped(at));
         let newest = self.replicas.iter().find(|replica| replica.up && replica.applied == self.audit.log.applied);
         let Some(replica) = newest.filter(|_| self.backup.is_none()) else { return false };
         self.backup = Some(Backup { state: replica.state.clone(), model: self.audit.log.clone() });
@@ -62,6 +64,7 @@ impl World {
         let parts = machine.disk.attempts.iter().map(|(&token, dir)| {
             let part = unsettled.get(&token).cloned().unwrap_or_else(|| {
                 let mut part = Part::new(&dir.lease, RankState::Vanished);
+                part.inspection = Inspection::resumed(dir.finding);
                 for (local, outcome) in &dir.exits {
                     part.ranks[*local as usize] = RankState::Ended(outcome.clone());
                 }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use gpu_agent::agent::core::inspection::Inspection;
 use gpu_agent::agent::core::part::{Part, RankState};
 use gpu_agent::agent::core::{Action, AttemptListing, Core, Event as Told, Launch};
 use gpu_agent::agent::data_dir::fence::{FenceEntry, FenceState};
@@ -53,6 +54,7 @@ impl World {
         if std::mem::take(&mut machine.disk.fence_lost) {
             machine.disk.fence = FenceState { has_gaps: true, ..FenceState::default() };
         }
+        machine.unobserved_until = now;
         machine.backup = machine.disk.clone();
         let fence_new = machine.disk.fence.has_gaps;
         let (boot, now_ms) = (machine.boot, machine.clock.deadline_ms(now));
@@ -68,7 +70,15 @@ impl World {
             let kept = machine.disk.attempts.get(&token).cloned().or_else(|| {
                 let live = machine.disk.fence.live.get(&token)?;
                 let lease = live.to_lease(token);
-                Some(AttemptDir { lease, open: false, port: 0, boot, exits: Default::default(), checkpoint: None })
+                Some(AttemptDir {
+                    lease,
+                    open: false,
+                    port: 0,
+                    boot,
+                    exits: Default::default(),
+                    checkpoint: None,
+                    finding: None,
+                })
             });
             let Some(kept) = kept else { continue };
             let mut part = Part::new(&kept.lease, RankState::Vanished);
@@ -85,6 +95,7 @@ impl World {
                     swept.push((token, local));
                 }
             }
+            part.inspection = Inspection::resumed(kept.finding);
             part.port = kept.port;
             part.open = kept.open || part.ranks.contains(&RankState::Started);
             attached += u64::from(part.is_alive());
@@ -117,7 +128,7 @@ impl World {
     pub fn kill_agent(&mut self, agent: usize) {
         let machine = &mut self.machines[agent];
         machine.life += 1;
-        machine.agent_paused_until = 0;
+        (machine.agent_paused_until, machine.unobserved_until) = (0, u64::MAX);
         if let Some((replica, conn)) = machine.agent.take().and_then(|process| process.conn) {
             self.hang_up(replica, conn);
         }
@@ -170,7 +181,13 @@ impl World {
         let machine = &mut self.machines[agent];
         let now_ms = machine.clock.deadline_ms(now);
         let Some(process) = machine.agent.as_deref_mut() else { return };
+        let probed = if let Told::Probed { token, .. } = event { Some(token) } else { None };
         let actions = process.core.step(event, now_ms);
+        if let Some((part, dir)) =
+            probed.and_then(|token| process.core.part(token).zip(machine.disk.attempts.get_mut(&token)))
+        {
+            dir.finding = part.inspection.finding();
+        }
         let wake_ms = process.core.next_wake(now_ms);
         let at = machine.clock.when_deadline(wake_ms).max(now + 1_000);
         if at < process.tick_at || process.tick_at <= now {
@@ -433,6 +450,7 @@ impl World {
                 boot: machine.boot,
                 exits: Default::default(),
                 checkpoint: None,
+                finding: None,
             };
             machine.disk.attempts.insert(lease.token, kept);
             let grace_ms = lease.kill_grace_ms.min(lease.ttl_ms / 4);

@@ -390,6 +390,7 @@ impl World {
         match check {
             Check::Beats(beats) => self.acknowledge(at, id, beats),
             Check::Read { from, call, attempt, job } => {
+                self.replay_skipped(at);
                 let state = &self.replicas[at].state;
                 let found = state.jobs.contains(&job) || state.ended_job(job).is_some();
                 let answer = RpcResponse::Seen { revision: state.meta.rev.0, found };

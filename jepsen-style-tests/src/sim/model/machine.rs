@@ -96,6 +96,7 @@ pub struct AttemptDir {
     pub exits: BTreeMap<u32, Outcome>,
     /// The serial number of the newest checkpoint.
     pub checkpoint: Option<u64>,
+    pub finding: Option<proto::v1::Finding>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -184,6 +185,8 @@ pub struct SimMachine {
     pub isolated_until: u64,
     /// It never boots again.
     pub is_dead: bool,
+    /// The end of the last time in which no agent ran here.
+    pub unobserved_until: u64,
     /// The slot of a GPU whose error the next poll will find.
     pub unseen_ecc: Option<u64>,
 }

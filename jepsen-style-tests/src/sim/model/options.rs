@@ -68,7 +68,7 @@ fn add_feature(feature: Feature, rng: &mut Rng, (job, script): (&mut SubmitJob, 
             spec.lease_ttl_ms = spec.lease_ttl_ms.max(4 * spec.kill_grace_ms);
             spec.limit_ms = rng.pick(&[0, 1_000, 5_000]);
             options(spec).checkpoint_signal = rng.pick(&[0, 10]);
-            (script.on_term, script.run_ms) = (None, rng.range(0, 60_000));
+            (script.on_term, script.forks, script.run_ms) = (None, false, rng.range(0, 60_000));
         }
         Feature::Budgets if spec.limit_ms == 0 => spec.limit_ms = rng.range(5_000, 40_000),
         Feature::Stalls => {

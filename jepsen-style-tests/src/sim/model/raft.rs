@@ -21,6 +21,7 @@ const ELECTION_TIMEOUT_TICKS: std::ops::RangeInclusive<u64> = (2, 6).0..=(2, 6).
 const RESEND_US: u64 = 1_500_000;
 /// Digests of the state are compared after so many entries each.
 const DIGEST_EVERY: u64 = 16;
+const CHECKPOINT_EVERY: u64 = 32;
 
 /// A committed entry; a blank one begins a term.
 pub struct Logged {
@@ -49,6 +50,19 @@ pub struct Raft {
     patience: u64,
     /// Digest after the entry with index (i + 1) x DIGEST_EVERY, as the first replica that got there had it.
     digests: Vec<u128>,
+    /// The state at every so many entries, from which followers replay what they skipped.
+    checkpoints: Vec<State>,
+}
+
+impl Raft {
+    pub fn replay(&self, state: &mut State, upto: u64) {
+        for logged in &self.log[state.meta.applied.index as usize..upto as usize] {
+            if let Some(entry) = &logged.entry {
+                let _ = state.apply(entry);
+            }
+            state.set_applied(logged.position);
+        }
+    }
 }
 
 pub struct Replica {
@@ -228,6 +242,7 @@ impl World {
         let before = self.raft.leader;
         self.raft.term = term;
         self.raft.leader = Some(winner);
+        self.replay_skipped(winner);
         self.settle_pending(winner);
         for other in 0..self.replicas.len() {
             if self.answers(winner, other, term) {
@@ -373,7 +388,14 @@ impl World {
     }
 
     pub fn apply_one(&mut self, at: usize) {
-        let index = self.replicas[at].applied + 1;
+        let replica = &mut self.replicas[at];
+        let index = replica.applied + 1;
+        let follows = replica.leadership.is_none() && self.raft.leader != Some(at) && replica.elected.is_none();
+        if self.setup.lazy_followers && follows && index <= self.audit.log.applied {
+            replica.applied = index;
+            return;
+        }
+        self.replay_skipped(at);
         let logged = &self.raft.log[index as usize - 1];
         let (position, entry) = (logged.position, logged.entry.clone());
         let replica = &mut self.replicas[at];
@@ -392,6 +414,9 @@ impl World {
             replica.snapshot = (replica.state.clone(), index);
         }
         if index > self.audit.log.applied {
+            if self.setup.lazy_followers && index.is_multiple_of(CHECKPOINT_EVERY) {
+                self.raft.checkpoints.push(self.replicas[at].state.clone());
+            }
             if let Some(entry) = entry.as_deref() {
                 self.trace.say(self.now, || format!("entry {index} term {} {entry:?} -> {outcomes:?}", position.term));
             }
@@ -404,6 +429,19 @@ impl World {
         if let Some(waiters) = waiters {
             self.answer_waiters(at, waiters, outcomes);
         }
+    }
+
+    /// Brings a lazy follower's state up to its applied index. Must precede any use of that state.
+    pub fn replay_skipped(&mut self, at: usize) {
+        let Replica { state, applied, .. } = &mut self.replicas[at];
+        let skipped = state.meta.applied.index + 1..=*applied;
+        if skipped.is_empty() {
+            return;
+        }
+        if let Some(checkpoint) = self.raft.checkpoints.iter().rfind(|it| skipped.contains(&it.meta.applied.index)) {
+            state.clone_from(checkpoint);
+        }
+        self.raft.replay(state, *applied);
     }
 
     fn compare_digest(&mut self, at: usize, index: u64) {
@@ -465,12 +503,14 @@ impl World {
         let raft = &mut self.raft;
         raft.term += 1;
         raft.pending.clear();
+        raft.checkpoints.retain(|state| state.meta.applied.index <= index);
         raft.log.truncate(index as usize);
         raft.digests.truncate((index / DIGEST_EVERY) as usize);
         for (index, entry) in [(index + 1, None), (index + 2, Some(Arc::new(restore)))] {
             raft.log.push(Logged { position: LogPosition { term: raft.term, leader: 0, index }, entry });
         }
         for replica in &mut self.replicas {
+            replica.state.clone_from(backup);
             (replica.snapshot, replica.applied, replica.received) = ((backup.clone(), index), index, index + 2);
         }
     }

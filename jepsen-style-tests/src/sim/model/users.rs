@@ -536,7 +536,9 @@ impl World {
     fn is_expected_refusal(&self, n: usize, code: Code) -> bool {
         let has = |feature| self.setup.has(feature);
         let is_explained = match code {
-            Code::InvalidSpec => has(Feature::MaxTimeLimits) || has(Feature::PolicyChanges) || has(Feature::Sweeps),
+            Code::InvalidSpec => [Feature::MaxTimeLimits, Feature::PolicyChanges, Feature::Sweeps, Feature::Calendar]
+                .into_iter()
+                .any(has),
             Code::TenantUnknown | Code::PriorityUnknown | Code::PriorityDenied | Code::NeverFits => {
                 has(Feature::PolicyChanges)
             }
