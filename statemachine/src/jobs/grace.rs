@@ -3,10 +3,12 @@
 //! A job can work through its grace period, and can begin one itself by a cancel or a failing rank. So an attempt that
 //! is already ending can still be preempted, which only shortens its grace period.
 
+use std::collections::BTreeSet;
+
 use super::lease::Ruling;
 use crate::command::context::Ctx;
-use crate::id::Token;
-use crate::record::{GraceCap, JobSpec, Lease, PlacementPart};
+use crate::id::{JobId, TaskKey, Token};
+use crate::record::{Claim, GraceCap, JobSpec, Lease, PlacementPart};
 use crate::state::State;
 
 impl JobSpec {
@@ -52,6 +54,27 @@ impl State {
         let draining = on_nodes.filter_map(lease).filter(|lease| self.meta.level >= 4 && self.is_draining(lease));
         let leaving = victims.iter().filter_map(lease).chain(draining);
         leaving.map(|lease| self.preempted_end_ms(lease)).fold(self.meta.clock_ms, u64::max)
+    }
+
+    /// Claims no longer wait for the grace period of this closed lease. One whose GPUs have failed meanwhile would
+    /// otherwise keep its job from other nodes for hours.
+    pub(super) fn shorten_claims(&mut self, closed: &Lease) {
+        if self.meta.level < 4 || self.claims.is_empty() {
+            return;
+        }
+        let on_node =
+            |node| self.index.claims.range((node, TaskKey::only(JobId(0)))..).take_while(move |it| it.0 == node);
+        let tasks: BTreeSet<TaskKey> = closed.parts.iter().flat_map(|part| on_node(part.node)).map(|it| it.1).collect();
+        for task in tasks {
+            let Some(claim) = self.claims.get(&task) else { continue };
+            let until_ms =
+                self.vacated_ms(&claim.victims, &claim.parts).saturating_add(self.meta.settings.planning.claim_ms);
+            if until_ms < claim.until_ms {
+                let claim = Claim { until_ms, ..claim.clone() };
+                self.drop_claim(task);
+                self.keep_claim(task, claim);
+            }
+        }
     }
 
     /// Stops an attempt within the site's cap. An earlier verdict stands. Must be called inside `change_job`.

@@ -192,6 +192,7 @@ impl State {
     /// Removes the lease, and writes the task's next state and, if the task ended, its result.
     fn close(&mut self, ctx: &mut Ctx<'_>, token: Token) {
         let Some(lease) = self.leases.remove(&token) else { return };
+        self.shorten_claims(&lease.value);
         let recorded = &lease.value;
         let corrected = self.without_clock_skew(recorded);
         let lease = corrected.as_ref().unwrap_or(recorded);

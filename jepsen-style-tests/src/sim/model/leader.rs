@@ -182,6 +182,12 @@ impl World {
             Rpc::Checkpoint { token, serial, .. } => {
                 return self.enter(at, super::checkpoints::command(*token, *serial), waiter);
             }
+            // After a restore, a release asserts that no old attempt runs. Nobody knows that until the nodes are back.
+            Rpc::Propose { command: Command::Release { .. }, .. }
+                if self.restores > 0 && !self.is_calm_at(self.now) =>
+            {
+                return;
+            }
             Rpc::Propose { request, actor, command } => {
                 let cmd = Cmd { request: Some(*request), actor: actor.clone(), body: command.clone() };
                 return self.enter(at, cmd, waiter);
