@@ -352,7 +352,9 @@ fn after_hole(file: &File, offset: u64) -> u64 {
 async fn read(file: &File, offset: u64) -> io::Result<Bytes> {
     let file = file.try_clone()?;
     let read = tokio::task::spawn_blocking(move || {
-        let mut buffer = vec![0; MAX_CHUNK_BYTES];
+        // A chunk keeps its whole buffer, also while its follower is idle.
+        let available = file.metadata()?.len().saturating_sub(offset);
+        let mut buffer = vec![0; available.min(MAX_CHUNK_BYTES as u64) as usize];
         let n = file.read_at(&mut buffer, offset)?;
         buffer.truncate(n);
         Ok(Bytes::from(buffer))
