@@ -281,6 +281,8 @@ fn a_time_limit_is_the_leaders_business_only_when_the_shim_is_late() {
     let started = world.state.leases.get(&token).unwrap().value.started_ms.unwrap();
     let mut keeper = LeaseTracker::new(&world.state, 0);
     let at = started + 30_000 + grace_ms + LIMIT_SLACK_MS;
+    assert_eq!(keeper.due(&world.state, 1, at + 1), vec![], "a new leader has not heard the machine yet");
+    keeper.record_heartbeat(&world.state, node, world.epoch(node), 1);
     assert_eq!(keeper.due(&world.state, 1, at), vec![]);
     let silent = LeaseTracker::new(&world.state, 0).due(&world.state, HEARTBEAT_TIMEOUT_MS + 1, at + 1);
     assert_eq!(silent, vec![], "the machine may have died before the limit");
