@@ -254,6 +254,7 @@ pub struct Reservation {
     pub nodes: Vec<String>,
     pub start: Timestamp,
     pub end: Timestamp,
+    pub duration_ms: u64,
     pub requeue: bool,
     /// Other jobs' attempts on the reserved nodes.
     pub strangers: u32,
@@ -271,6 +272,7 @@ impl Reservation {
             nodes: reservation.nodes.clone(),
             start: Timestamp::new(reservation.start_unix_ms),
             end: Timestamp::new(reservation.end_unix_ms),
+            duration_ms: reservation.end_unix_ms.abs_diff(reservation.start_unix_ms),
             requeue: reservation.requeue,
             strangers: reservation.strangers,
             reason: non_empty(&reservation.reason),

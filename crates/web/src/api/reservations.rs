@@ -21,9 +21,9 @@ pub(super) struct NewReservation {
     /// Defaults to now.
     #[schemars(extend("format" = "date-time"))]
     start: Option<String>,
-    /// Either this, or both start and end, are required.
     #[schemars(range(min = 1, max = 31_622_400_000_u64))]
-    duration_ms: Option<u64>,
+    duration_ms: u64,
+    /// If given, it must equal start plus duration_ms.
     #[schemars(extend("format" = "date-time"))]
     end: Option<String>,
     /// No job may use the nodes.
@@ -67,12 +67,10 @@ impl Resource for view::Reservation {
     async fn set(cx: &Context, name: String, change: NewReservation, create: bool) -> Result<(), Problem> {
         let [start_ms, end_ms] =
             [change.start, change.end].map(|time| time?.parse().ok().map(jiff::Timestamp::as_millisecond));
-        let duration_ms = match (change.duration_ms, start_ms, end_ms) {
-            (Some(duration_ms), _, None) => duration_ms,
-            (None, Some(start_ms), Some(end_ms)) if start_ms < end_ms => end_ms.abs_diff(start_ms),
-            (None, _, None) => return Err(Problem::invalid_field("duration_ms", "missing".to_owned())),
-            _ => return Err(Problem::invalid_field("end", "needs an earlier start, and no duration_ms".to_owned())),
-        };
+        let duration_ms = change.duration_ms;
+        if end_ms.is_some() && end_ms != start_ms.map(|ms| ms.saturating_add_unsigned(duration_ms)) {
+            return Err(Problem::invalid_field("end", "must equal start plus duration_ms".to_owned()));
+        }
         let request = v1::CreateReservationRequest {
             request_id: cx.request_id()?,
             name,
