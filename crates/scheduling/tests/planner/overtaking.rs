@@ -81,7 +81,9 @@ fn starts_in_time(resource: Resource, limits_ms: [u64; 3], task_minutes: u64, se
     // Staggered, so that the tasks never end together.
     let mut ends: BTreeMap<Token, u64> = site.start().into_iter().zip(1..).collect();
     assert_eq!(ends.len(), 4, "{resource:?}");
-    let job = site.submit_limited("default", large, 0, &[], large_ms);
+    // The fair order puts short tasks before a job without a limit, unless a GPU idles for it.
+    let may_be_behind = task_ms == 60 * MINUTE && large_ms == 0 && (large.gpus() == 0 || resource == Resource::Quota);
+    let job = site.submit_limited("default", large, may_be_behind.into(), &[], large_ms);
     (1..=task_minutes * 5 / 2 + 2).any(|minute| {
         site.wait_ms(MINUTE);
         ends.iter().filter(|(_, end)| **end == minute).for_each(|(token, _)| site.finish(*token));

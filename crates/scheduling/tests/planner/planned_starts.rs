@@ -317,7 +317,7 @@ fn asks() -> impl Strategy<Value = Vec<Ask>> {
 }
 
 /// No machines are kept for a job that waits for one without a time limit. Once such a one ends, the job may go before those
-/// behind it that were told a start.
+/// behind it that were told a start. So may a job that they have overtaken.
 fn pass_and_withdraw(running: &mut Running, ms: u64, told: &mut BTreeMap<JobId, u64>) {
     let endless = |running: &Running| {
         let jobs = running.site.state.jobs.iter().map(|(_, job)| &job.value);
@@ -325,10 +325,14 @@ fn pass_and_withdraw(running: &mut Running, ms: u64, told: &mut BTreeMap<JobId, 
     };
     let before = endless(running);
     running.pass(ms);
-    if endless(running) == before {
+    if told.keys().all(|job| running.started.contains_key(job)) {
         return;
     }
     let plan = running.site.plan();
+    told.retain(|job, _| running.started.contains_key(job) || plan.overtaken.iter().all(|older| older >= job));
+    if endless(running) == before {
+        return;
+    }
     let waiting = plan.reasons.iter().filter(|(_, reason)| reason.ends_with_time()).map(|(task, _)| task.job);
     let first = waiting.chain(plan.places.iter().map(|place| place.task.job)).min();
     told.retain(|job, _| running.started.contains_key(job) || first.is_none_or(|first| first >= *job));
