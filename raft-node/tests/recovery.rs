@@ -123,9 +123,10 @@ async fn alone_it_waits_for_the_others_and_never_leads_with_less() {
     wreck(&group.places[0].dir);
     let options = group.options(0, Mode::Resume);
     let start = tokio::spawn(Replica::start(options));
+    let damaged = group.places[0].dir.join("snapshots.damaged");
+    until(SOON, || damaged.exists().then_some(())).await.expect("kept for inspection");
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(!start.is_finished(), "with no replica to ask it waits");
-    assert!(group.places[0].dir.join("snapshots.damaged").exists(), "kept for inspection");
     group.resume(1).await;
     group.resume(2).await;
     let first = tokio::time::timeout(SOON, start).await.expect("in time").expect("ran").expect("it starts");

@@ -249,7 +249,7 @@ fn a_recent_outage_excuses_only_the_attempt_that_it_hit() {
 #[test]
 fn failed_launches_move_the_job_and_leave_the_node_in_service() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(RegisterNode { version: "0.4.0".into(), ..machine("n1", 1, 1) });
     for _ in 0..5 {
         let id = world.submit(one_gpu());
         let token = world.place(id, &[node]).unwrap();

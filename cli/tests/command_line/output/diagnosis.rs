@@ -76,7 +76,7 @@ fn srun_tasks_have_their_own_output_and_exit(cluster: &Cluster) {
     cluster.ares(&["slurm-links", &dir]).ok();
     let task = "echo task $SLURM_PROCID; until [ -e go ]; do sleep 0.1; done
         [ $SLURM_PROCID = 3 ] && echo MemoryError || echo Connection closed by peer; exit 1";
-    let script = format!("cd {dir}; ./srun false; ./srun -n4 --overlap -o out.%t sh -c '{task}'");
+    let script = format!("cd '{dir}'; ./srun false; ./srun -n4 --overlap -o out.%t sh -c '{task}'");
     let job =
         cluster.submit(&["--nodes", "2", "--cores", "2", "--once", "--compat", "slurm", "--retries", "0"], &script);
     cluster.until("all tasks have printed", |cluster| {
