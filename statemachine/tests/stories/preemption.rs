@@ -132,9 +132,9 @@ fn a_claim_ends_with_its_time_with_a_cancel_and_with_a_hold() {
         assert!(matches!(world.preempt(urgent, &[token], &[node]), Outcome::Done(_)));
         drain(&mut world, node, token);
         match end {
-            // The grace of the victim and the minute of the policy.
+            // The minute of the policy, since the victim is gone.
             0 => {
-                world.wait(61_999);
+                world.wait(59_999);
                 assert!(!world.state.claims.is_empty());
                 world.wait(1);
             }
