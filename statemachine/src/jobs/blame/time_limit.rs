@@ -59,9 +59,10 @@ impl State {
             true => exits(lease).any(|(_, exit)| exit.rank == 0 && is_done(exit) && self.exit_ms(exit) < signal_ms),
             false => lease.parts.iter().all(Part::all_exited) && exits(lease).all(|(_, exit)| is_done(exit)),
         };
-        let due_ms = lease.since_ms().saturating_add(self.jobs.get(&lease.task.job)?.value.spec.limit_ms);
+        // A rank that ended before the verdict was stopped for another reason.
+        let verdict_ms = verdict.clock_ms.saturating_add(lease.paused_ms);
         let was_stopped =
-            exits(lease).any(|(_, exit)| exit.cause == ExitCause::Stopped && self.exit_ms(exit) >= due_ms);
+            exits(lease).any(|(_, exit)| exit.cause == ExitCause::Stopped && self.exit_ms(exit) >= verdict_ms);
         if verdict.exit.is_none() && was_stopped {
             return None;
         }
