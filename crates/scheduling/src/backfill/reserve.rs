@@ -110,6 +110,9 @@ impl<'a> Cycle<'a> {
         {
             self.keep_after(turnover, (task.job, job), &start);
         }
+        if is_regular && shape.gpus() == 0 {
+            self.keep_position(task.job, job);
+        }
         let made = regular.or_else(|found_ms| {
             found_ms
                 .filter(|_| may_protect)
@@ -192,6 +195,7 @@ impl<'a> Cycle<'a> {
             self.plan.overtaken.push(task.job);
         } else if is_kept(state, job, &start) {
             self.allowances.keep(state, of_job, start.at_ms, &self.planned, &mut self.steps);
+            self.keep_position(task.job, job);
         }
     }
 
@@ -214,6 +218,7 @@ impl<'a> Cycle<'a> {
             self.plan.overtaken.push(task.job);
         } else if is_kept(state, job, &FutureStart { at_ms, parts: Vec::new() }) {
             self.licenses.keep(&self.machines, (task.job, &job.spec), (at_ms, true));
+            self.keep_position(task.job, job);
         }
     }
 

@@ -163,6 +163,14 @@ impl Cycle<'_> {
         has_idle(self.machines.state, &start.parts).then_some((turnover, start))
     }
 
+    /// Keeps an overtaken job's queue position, as idle GPUs do. Its reservation drains the sweep, and an array without
+    /// running tasks could rank first again just when the resources are free.
+    pub(super) fn keep_position(&mut self, id: JobId, job: &Job) {
+        if self.turnover_within(id, job, 0).is_some() {
+            self.plan.overtaken.push(id);
+        }
+    }
+
     /// Reserves the nodes of a start from `start_after`.
     pub(super) fn keep_after(&mut self, turnover: Turnover, (id, job): (JobId, &Job), start: &FutureStart) {
         let until_ms = job.spec.length_ms().map_or(u64::MAX, |length| start.at_ms.saturating_add(length));

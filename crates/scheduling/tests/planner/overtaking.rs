@@ -81,9 +81,7 @@ fn starts_in_time(resource: Resource, limits_ms: [u64; 3], task_minutes: u64, se
     // Staggered, so that the tasks never end together.
     let mut ends: BTreeMap<Token, u64> = site.start().into_iter().zip(1..).collect();
     assert_eq!(ends.len(), 4, "{resource:?}");
-    // The fair order puts short tasks before a job without a limit, unless a GPU idles for it.
-    let may_be_behind = task_ms == 60 * MINUTE && large_ms == 0 && (large.gpus() == 0 || resource == Resource::Quota);
-    let job = site.submit_limited("default", large, may_be_behind.into(), &[], large_ms);
+    let job = site.submit_limited("default", large, 0, &[], large_ms);
     (1..=task_minutes * 5 / 2 + 2).any(|minute| {
         site.wait_ms(MINUTE);
         ends.iter().filter(|(_, end)| **end == minute).for_each(|(token, _)| site.finish(*token));
@@ -108,6 +106,12 @@ proptest! {
         let starved = Resource::ALL.into_iter().filter(|it| !starts_in_time(*it, limits_ms, task_minutes, service_days));
         prop_assert_eq!(starved.collect::<Vec<_>>(), []);
     }
+}
+
+#[test]
+fn short_tasks_do_not_starve_a_job_without_a_time_limit() {
+    let starved = Resource::ALL.into_iter().filter(|it| !starts_in_time(*it, [0, 60 * MINUTE, 0], 5, 0));
+    assert_eq!(starved.collect::<Vec<_>>(), []);
 }
 
 #[test]
