@@ -202,8 +202,9 @@ fn wait_of(tree: &ProcessTree, saver: &Process, last_quarter: Instant) -> Wait {
 pub fn warn(tree: &ProcessTree, first: Pid, signal: Signal, scope: SignalScope) -> Option<Delivery> {
     let automatic = || {
         // No process exits after a warning, so a launcher that may have work of its own can't wait for its turn.
-        let Roles { savers, launchers } = Roles::of(tree, signal);
-        savers.into_iter().chain(launchers.into_iter().filter(|it| !roles::only_launches(tree, it)))
+        let Roles { savers, mut launchers } = Roles::of(tree, signal);
+        launchers.retain(|it| !roles::only_launches(tree, it) && !roles::would_duplicate(tree, it, &savers));
+        savers.into_iter().chain(launchers)
     };
     let targets: Vec<Process> = match scope {
         SignalScope::Auto => automatic().collect(),

@@ -45,6 +45,13 @@ pub(super) fn only_launches(tree: &ProcessTree, launcher: &Process) -> bool {
     !launcher.is_shell && busiest_descendant(tree, launcher) > launcher.cpu_time.max(MIN_COMPARABLE_CPU_TIME)
 }
 
+/// Whether the launcher would forward a copy that can't be merged, as mpirun does to its ranks' process groups.
+pub(super) fn would_duplicate(tree: &ProcessTree, launcher: &Process, savers: &[Process]) -> bool {
+    !launcher.is_shell
+        && launcher.handles_terminal_signals()
+        && savers.iter().any(|saver| tree.is_below(saver, launcher) && !saver.can_be_paused())
+}
+
 /// torchrun also shares its interpreter with its workers, but it handles more signals than they do.
 fn is_peer(ancestor: &Process, saver: &Process) -> bool {
     saver.is_fork_of(ancestor)

@@ -148,6 +148,7 @@ def handle(*_):
     if "kills" in role: child.kill()
 signal.signal(signal.SIGTERM, handle)
 if "other" in role: signal.signal(signal.SIGHUP, handle)
+if "leads" in role: os.setpgid(0, 0)
 child = subprocess.Popen(sys.argv[2:], start_new_session="detaches" in role) if sys.argv[2:] else open("ready", "w")
 if "mirrors" in role and os.WIFSTOPPED(os.waitpid(child.pid, os.WUNTRACED)[1]): os.kill(os.getpid(), signal.SIGSTOP)
 while not signals or "stays" in role: time.sleep(0.02)
@@ -258,6 +259,16 @@ fn a_warning_reaches_each_handler_once() {
         let mut warning = warn(&chain.tree, chain.pid(), TERM, scope).unwrap();
         wait_until("the child saves", || !warning.advance() && chain.events().contains("b-saved"));
         assert_eq!(chain.events(), "a-signal b-signal b-saved", "{scope:?}");
+    }
+}
+
+#[test]
+fn a_warning_reaches_a_worker_in_its_own_process_group_once() {
+    for script in ["exec run a:other,forwards,stays run b:leads", "exec run a:other,forwards,stays,detaches run b:"] {
+        let chain = Chain::start(script);
+        let mut warning = warn(&chain.tree, chain.pid(), TERM, SignalScope::Auto).unwrap();
+        wait_until("the child saves", || !warning.advance() && chain.events().contains("b-saved"));
+        assert_eq!(chain.events().matches("b-signal").count(), 1, "{script}");
     }
 }
 
