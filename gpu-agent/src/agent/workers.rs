@@ -204,7 +204,7 @@ mod tests {
     use io::ErrorKind;
 
     use super::*;
-    use crate::worker::read::ReadFiles;
+    use crate::worker::read::ReadFile;
 
     fn scripted(script: &str) -> Workers {
         let workers = Workers::new(&["sh".into(), "-c".into(), format!("cat >/dev/null; {script}").into()]);
@@ -218,13 +218,13 @@ mod tests {
     #[tokio::test]
     async fn malformed_and_truncated_output_is_an_error() {
         for (output, expected) in [
-            (r#"\2\0\0\0\11{"Ok":[]}"#, None),
+            (r#"\2\0\0\0\13{"Ok":null}"#, None),
             (r"\1\377\377\377\377", Some(ErrorKind::InvalidData)),
             (r"\2\0\0\0\1x", Some(ErrorKind::InvalidData)),
             (r"\7\0\0\0\0", Some(ErrorKind::InvalidData)),
             (r"\2\0\0\0\11{", Some(ErrorKind::UnexpectedEof)),
         ] {
-            let result = scripted(&format!("printf '{output}' >&0")).run(&owner("ann"), ReadFiles(Vec::new())).await;
+            let result = scripted(&format!("printf '{output}' >&0")).run(&owner("ann"), ReadFile::default()).await;
             assert_eq!(result.err().map(|error| error.kind()), expected, "{output}");
         }
     }
@@ -233,7 +233,7 @@ mod tests {
     async fn a_stopped_worker_blocks_only_its_user_until_it_is_dropped_or_times_out() {
         let (workers, short, long) = (scripted("kill -STOP $$"), Duration::from_millis(20), Duration::from_secs(60));
         let start = async |user: &str, queue_timeout, timeout| {
-            workers.start_with(&owner(user), ReadFiles(Vec::new()), Limits { queue_timeout, timeout }).await
+            workers.start_with(&owner(user), ReadFile::default(), Limits { queue_timeout, timeout }).await
         };
         let stopped = start("ann", short, BULK_TIMEOUT).await.unwrap();
         assert_eq!(start("ann", short, long).await.err().unwrap().kind(), ErrorKind::ResourceBusy);

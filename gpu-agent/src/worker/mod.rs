@@ -65,7 +65,7 @@ pub fn main(name: &str) -> io::Result<()> {
         fetch::Fetch::NAME => serve::<fetch::Fetch>(),
         manifest::Prune::NAME => serve::<manifest::Prune>(),
         progress::Scan::NAME => serve::<progress::Scan>(),
-        read::ReadFiles::NAME => serve::<read::ReadFiles>(),
+        read::ReadFile::NAME => serve::<read::ReadFile>(),
         sockets::CreateSocket::NAME => serve::<sockets::CreateSocket>(),
         sockets::ListSockets::NAME => serve::<sockets::ListSockets>(),
         tree::Delete::NAME => serve::<tree::Delete>(),

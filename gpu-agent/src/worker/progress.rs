@@ -1,21 +1,36 @@
 //! Checks a job's files for the progress that it states with `--stall-pattern` and `--stall-file`.
 
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use job_runtime::stall_pattern::LineMatcher;
 use serde::{Deserialize, Serialize};
 
-use super::read::FileStat;
 use super::{Channel, Class, Operation};
 
 /// Text that is still unread after this long counts as progress.
 const TIME_BUDGET: Duration = Duration::from_millis(200);
 const CHUNK_BYTES: usize = 16 << 10;
+/// Files per scan.
+pub const MAX_PATHS: usize = 1_024;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct FileStat {
+    pub inode: u64,
+    pub len: u64,
+    pub modified_ns: i64,
+}
+
+impl From<Metadata> for FileStat {
+    fn from(meta: Metadata) -> Self {
+        let modified_ns = meta.mtime().saturating_mul(1_000_000_000).saturating_add(meta.mtime_nsec());
+        Self { inode: meta.ino(), len: meta.len(), modified_ns }
+    }
+}
 
 #[derive(Serialize, Deserialize)]
 pub struct Scan {

@@ -6,7 +6,6 @@ use std::os::unix::fs::{PermissionsExt, chown};
 
 use gpu_agent::agent::data_dir::attempts::Attempts;
 use gpu_agent::shim::isolation::process_scan::descendants;
-use gpu_agent::worker::read::Span;
 use nix::mount::{MsFlags, mount, umount};
 use proto::v1::agent_files_client::AgentFilesClient;
 use proto::v1::{FetchFilesRequest, JobBody};
@@ -212,10 +211,9 @@ async fn named_files_are_read_within_bounds() {
     };
     let attempts = Attempts::open(site.dir.path()).unwrap();
     let path = |name: &str| attempts.work(707).join(name);
-    let tails = ["text", "pipe", "link", "../part", "missing"].map(|name| (path(name), Span::Tail(2)));
-    let files = attempts.read_files(707, tails.into()).await.unwrap();
-    let found: Vec<_> = files.into_iter().flatten().map(|file| (file.offset, file.data)).collect();
-    assert_eq!(found, [(4, b"ef".to_vec())]);
-    let files = attempts.read_files(707, vec![(path("large"), Span::Head(u64::MAX)); 9]).await.unwrap();
-    assert_eq!(files.iter().flatten().map(|file| file.data.len()).sum::<usize>(), 4 << 20);
+    assert_eq!(attempts.read_file(707, path("text"), 2).await.unwrap(), b"ab");
+    for name in ["pipe", "link", "../part", "missing"] {
+        assert!(attempts.read_file(707, path(name), 2).await.is_err(), "{name}");
+    }
+    assert_eq!(attempts.read_file(707, path("large"), u64::MAX).await.unwrap().len(), 1 << 20);
 }

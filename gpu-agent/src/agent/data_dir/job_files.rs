@@ -12,7 +12,7 @@ use super::attempts::{AttemptRecord, Attempts};
 use crate::agent::workers::{Frame, Owner, malformed};
 use crate::sys::credentials::Credentials;
 use crate::sys::dir_tree;
-use crate::worker::read::{FileData, MAX_PATHS, MAX_TOTAL_BYTES, ReadFiles, Span};
+use crate::worker::read::ReadFile;
 use crate::worker::tree::Delete;
 
 impl Owner {
@@ -47,28 +47,12 @@ impl Attempts {
         Some(Delete { dir, entry: Some(SCRATCH_DIR.into()) })
     }
 
-    /// One result for each of the first [`MAX_PATHS`] absolute paths; `None` = missing or inaccessible to the job.
-    /// Reads only regular files, up to [`MAX_TOTAL_BYTES`] in all.
-    pub async fn read_files(&self, token: u64, mut files: Vec<(PathBuf, Span)>) -> io::Result<Vec<Option<FileData>>> {
-        files.truncate(MAX_PATHS);
-        let (count, owner) = (files.len(), block_in_place(|| self.owner(token))?);
-        let mut worker = self.workers().start(&owner, ReadFiles(files)).await?;
-        let (mut contents, mut bytes) = (Vec::new(), 0);
-        loop {
-            match worker.receive().await? {
-                Frame::Data(data) if contents.len() < count && bytes + data.len() <= MAX_TOTAL_BYTES => {
-                    bytes += data.len();
-                    contents.push(data);
-                }
-                Frame::Done(files) if files.len() == count && contents.len() == count => {
-                    return Ok(files
-                        .into_iter()
-                        .zip(contents)
-                        .map(|(file, data)| Some(FileData { data, ..file? }))
-                        .collect());
-                }
-                _ => return Err(malformed()),
-            }
+    /// Reads the start of a regular file with the job's credentials. The path must be absolute.
+    pub async fn read_file(&self, token: u64, path: PathBuf, max_bytes: u64) -> io::Result<Vec<u8>> {
+        let owner = block_in_place(|| self.owner(token))?;
+        match self.workers().start(&owner, ReadFile { path, max_bytes }).await?.receive().await? {
+            Frame::Data(data) => Ok(data),
+            Frame::Done(()) => Err(malformed()),
         }
     }
 }

@@ -15,7 +15,6 @@ use crate::ipc::record::{self, Cause, ExitRecord, Outcome};
 use crate::ipc::task_record::TaskRecord;
 use crate::ipc::time_index;
 use crate::job::torchrun;
-use crate::worker::read::Span;
 
 const MAX_TAIL_BYTES: u64 = 256 << 10;
 const MAX_LINES: usize = 4_000;
@@ -89,8 +88,7 @@ impl NodeService {
         let path = torchrun::error_file(&self.attempts.dir(token).canonicalize().ok()?, rank);
         // Most ranks write none, and need no worker.
         path.symlink_metadata().ok()?;
-        let read = self.attempts.read_files(token, vec![(path, Span::Head(MAX_TAIL_BYTES))]);
-        Some(tokio::runtime::Handle::current().block_on(read).ok()?.pop()??.data)
+        tokio::runtime::Handle::current().block_on(self.attempts.read_file(token, path, MAX_TAIL_BYTES)).ok()
     }
 }
 

@@ -14,8 +14,7 @@ use crate::agent::data_dir::attempts::Attempts;
 use crate::agent::workers::Frame;
 use crate::clock::boot_ms;
 use crate::ipc::record::{self, PROC, Spec};
-use crate::worker::progress::{Scan, ScanResult, WatchedFile};
-use crate::worker::read::{FileStat, MAX_PATHS};
+use crate::worker::progress::{FileStat, MAX_PATHS, Scan, ScanResult, WatchedFile};
 
 /// In the rank's directory, so that it survives a restart of the agent.
 const RULE: &str = "progress";
