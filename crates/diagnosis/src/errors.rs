@@ -44,6 +44,7 @@ const SHUTDOWN: &[&str] = &["ChildFailedError", "SignalException", "KeyboardInte
 /// Errors that report the failure of another process, which has printed its own.
 const WRAPPERS: &[&str] = &[
     "returned non-zero exit status",
+    "died with <Signals.",
     "terminated with exit code",
     "root cause",
     "EngineDeadError",
@@ -224,9 +225,11 @@ impl ErrorTracker {
         let (Some(error), sequel) = (&mut self.error, &mut self.sequel) else { return };
         if is_detail {
             sequel.quoted_lines -= 1;
+            // Unrelated output can follow at once, so the message must announce the line. NCCL's always has several.
+            if error.message.contains("NCCL") || error.quote.iter().any(|it| !is_indented(it) && it.ends_with(':')) {
+                error.cause = error.cause.or_else(|| causes::recognize(line.text));
+            }
             error.quote.push(clip(line.text));
-            // NCCL names the cause on a later line.
-            error.cause = error.cause.or_else(|| causes::recognize(line.text));
         } else if is_in_message {
             sequel.message_lines -= usize::from(!is_indented(line.text) && error.kind != Kind::Native);
         } else if (line.pid.is_none() || line.pid == sequel.pid) && !is_indented(line.text) {

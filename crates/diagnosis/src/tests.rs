@@ -109,6 +109,8 @@ fn causes_are_recognized() {
         ("  File \"a.py\", line 1\n    SemLock()\nOSError: [Errno 28] No space left on device", None),
         ("torch.OutOfMemoryError: XPU out of memory", None),
         ("CUDA out of memory, halving the batch\nloss is NaN", None),
+        ("KeyError: 1\nNo module named 'wandb', skipping the upload", None),
+        ("ImportError: Failed to import a because of this error:\nNo module named 'b'", Some("MISSING_MODULE")),
         ("UserWarning: No module named 'numpy'\nValueError: 3", None),
     ] {
         assert_eq!(blame(&[rank(0, 1, &[(99, text)])]).cause, cause, "{text}");
@@ -209,6 +211,8 @@ fn the_fatal_error_is_quoted_with_its_location() {
         assert!(error.quote.contains("\"train.py\", line 7"), "{text}");
     }
     let crash = "Fatal Python error: Segmentation fault\nCurrent thread 0x7f:\n  File \"train.py\", line 7 in f";
+    let parent = raised("subprocess.CalledProcessError: Command 'x' died with <Signals.SIGSEGV: 11>.");
+    assert!(blame(&[rank(0, 1, &[(98, crash), (99, &parent)])]).message.starts_with("Fatal Python error"));
     assert!(blame(&[rank(0, -11, &[(99, crash)])]).quote.contains("line 7"));
 }
 
