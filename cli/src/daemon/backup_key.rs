@@ -7,7 +7,7 @@ use std::path::Path;
 use client::connect::{runtime, servers, timeout, tls};
 use client::exit::{FAILURE, Failure};
 use client::global::Global;
-use gpu_agent::ipc::record::write_atomically;
+use job_runtime::atomic_file::{self, Durability};
 use proto::{Client, Identity, v1};
 use trust::{Authority, Key};
 
@@ -33,7 +33,8 @@ pub fn read(file: &Path, global: &Global) -> Result<Vec<u8>, Failure> {
 
 pub fn add(dir: &Path, key: &[u8]) -> Result<(), Failure> {
     let path = dir.join(CA_KEY);
-    write_atomically(&path, key, true).map_err(|error| Failure::new(FAILURE, format!("{}: {error}", path.display())))
+    atomic_file::write_private(&path, key, Durability::Full)
+        .map_err(|error| Failure::new(FAILURE, format!("{}: {error}", path.display())))
 }
 
 /// The backup's key, if it has one, checked against the CA that the backup names.

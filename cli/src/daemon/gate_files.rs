@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use client::connect::tls;
 use client::exit::{FAILURE, Failure};
-use gpu_agent::ipc::record::write_atomically;
+use job_runtime::atomic_file::{self, Durability};
 use proto::{Client, Identity, v1};
 use serde::{Deserialize, Serialize};
 use trust::{Ca, Invitation, Key, from_hex, hex};
@@ -47,7 +47,7 @@ impl Kept {
     }
 
     fn write(&self, dir: &Path) -> io::Result<()> {
-        write_atomically(&file(dir), &serde_json::to_vec_pretty(self)?, true)
+        atomic_file::write_private(&file(dir), &serde_json::to_vec_pretty(self)?, Durability::Full)
     }
 
     /// Notes the cluster's replicas for the next start.

@@ -16,7 +16,7 @@ use client::connect::{address, is_loopback, runtime};
 use client::exit::{FAILURE, Failure, Outcome, in_one_line};
 use client::global::Global;
 use gpu_agent::agent::cluster::{enrollment, identity};
-use gpu_agent::ipc::record;
+use job_runtime::atomic_file::{self, Durability};
 use proto::{Client, Identity, Secret, names, v1};
 use raft_node::server::has_joined;
 use trust::{Invitation, Key, Role, Tls};
@@ -189,7 +189,7 @@ fn key(dir: &Path) -> Result<Key, Failure> {
     let keep_new = || -> io::Result<Key> {
         DirBuilder::new().recursive(true).mode(0o755).create(dir)?;
         let key = Key::generate().map_err(io::Error::other)?;
-        record::write_atomically(&path, &key.to_bytes(), true)?;
+        atomic_file::write_private(&path, &key.to_bytes(), Durability::Full)?;
         Ok(key)
     };
     kept.map_or_else(keep_new, Ok).map_err(|error| {

@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use job_runtime::atomic_file::{self, DEFAULT_MODE, Durability};
 use serde::Deserialize;
 
 use crate::exit::{FAILURE, Failure};
@@ -179,9 +180,7 @@ pub fn set(key: Key, value: &str) -> Result<(), Failure> {
             _ => Ok(()),
         };
     }
-    // Renamed into place, since another command may be reading it.
-    let fresh = path.with_extension(format!("{}.new", std::process::id()));
-    fs::write(&fresh, text).and_then(|()| fs::rename(&fresh, &path)).map_err(failed)
+    atomic_file::write(&path, text.as_bytes(), DEFAULT_MODE, Durability::Unsynced).map_err(failed)
 }
 
 /// The file's text with this value. The value goes first, since after a table's header it would belong to that table.

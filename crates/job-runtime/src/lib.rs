@@ -2,6 +2,7 @@
 //! files in the attempt's directory, and how programs are started. It must stay portable to macOS.
 
 pub mod accounts;
+pub mod atomic_file;
 pub mod ca_rotation;
 pub mod checkpoint_log;
 pub mod fenced_files;

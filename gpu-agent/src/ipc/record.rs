@@ -7,6 +7,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use job_runtime::atomic_file::{self, Durability};
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal, test_kill_process};
@@ -39,8 +40,6 @@ pub const LOG: &str = "log";
 pub const REDIRECTED: &str = "redirected";
 /// Extension of the file that replaces the directory of an attempt that left no output and no files.
 pub const PACKED: &str = "packed";
-/// Extension of a file that is still being written.
-const TEMP_EXTENSION: &str = "new";
 /// Room reserved for an exit record, in bytes: more than it needs.
 const EXIT_BYTES: usize = 4 << 10;
 /// Longest explanation that is held in the control page.
@@ -509,11 +508,15 @@ impl Pid {
     pub fn write(&self, dir: &Path, groups: &[PathBuf]) -> io::Result<()> {
         let groups: String = groups.iter().map(|path| format!("{}\n", path.display())).collect();
         let text = format!("{} {}\n{groups}", self.number, self.start);
-        write_atomically(&dir.join(PID), text.as_bytes(), false)
+        atomic_file::write_private(&dir.join(PID), text.as_bytes(), Durability::Unsynced)
     }
 
     pub fn write_as(&self, dir: &Path, name: &str) -> io::Result<()> {
-        write_atomically(&dir.join(name), format!("{} {}\n", self.number, self.start).as_bytes(), false)
+        atomic_file::write_private(
+            &dir.join(name),
+            format!("{} {}\n", self.number, self.start).as_bytes(),
+            Durability::Unsynced,
+        )
     }
 
     pub fn read(dir: &Path) -> io::Result<Self> {
@@ -577,10 +580,10 @@ impl ExitRecord {
         bytes.resize(bytes.len().max(EXIT_BYTES), b' ');
         let mut options = fs::OpenOptions::new();
         options.write(true).create(true).truncate(false).mode(0o600);
-        let file = options.open(temp_path(&path))?;
+        let file = options.open(atomic_file::temp_path(&path))?;
         file.write_all_at(&bytes, 0)?;
         sync_log(&dir.join(LOG));
-        commit_temp(&path, &file, true)
+        atomic_file::commit_temp(&path, &file, Durability::Full)
     }
 
     /// `None` = no exit record yet.
@@ -612,46 +615,16 @@ pub fn uid_of(process: &Path) -> Option<u32> {
     uids.all(|uid| uid == real).then_some(real)?.parse().ok()
 }
 
-/// Writes a file whole or not at all, readable by the agent's user alone. `sync`: it also survives a power cut.
-pub fn write_atomically(path: &Path, bytes: &[u8], sync: bool) -> io::Result<()> {
-    let mut file = create_temp(path)?;
-    file.write_all(bytes)?;
-    commit_temp(path, &file, sync)
-}
-
-/// The file that is written to take the place of this one.
-pub fn temp_path(path: &Path) -> PathBuf {
-    path.with_extension(TEMP_EXTENSION)
-}
-
-/// Makes the fresh file, which [`commit_temp`] puts into place, readable by the agent's user alone.
+/// Creates a private temporary file for [`atomic_file::commit_temp`]. An existing one keeps its inode, so it can be
+/// reserved in advance.
 pub fn create_temp(path: &Path) -> io::Result<File> {
-    let fresh = temp_path(path);
+    let fresh = atomic_file::temp_path(path);
     let file = match fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&fresh) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => File::create(fresh)?,
         made => return made,
     };
     file.set_permissions(fs::Permissions::from_mode(0o600))?;
     Ok(file)
-}
-
-/// Renames the fresh file into place.
-pub fn commit_temp(path: &Path, file: &File, sync: bool) -> io::Result<()> {
-    if sync {
-        file.sync_all()?;
-    }
-    fs::rename(temp_path(path), path)?;
-    path.parent().filter(|_| sync).map_or(Ok(()), sync_dir)
-}
-
-pub fn sync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all().map_err(|error| match error.kind() {
-        io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported => io::Error::new(
-            error.kind(),
-            format!("the file system of {} can't sync a directory: use one on a local disk", dir.display()),
-        ),
-        _ => error,
-    })
 }
 
 /// Flushes a regular file to its disk, if it has content and its file system supports that.

@@ -3,10 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use job_runtime::atomic_file::{self, Durability};
 use job_runtime::task_log::{Task, TaskExit};
 use serde::{Deserialize, Serialize};
-
-use super::record::write_atomically;
 
 pub const TASKS: &str = "tasks";
 const RECORD: &str = "record";
@@ -30,7 +29,7 @@ impl TaskRecord {
     }
 
     pub fn write(&self, rank_dir: &Path) -> io::Result<()> {
-        write_atomically(&self.dir(rank_dir).join(RECORD), &serde_json::to_vec(self)?, false)
+        atomic_file::write_private(&self.dir(rank_dir).join(RECORD), &serde_json::to_vec(self)?, Durability::Unsynced)
     }
 
     pub fn read(task_dir: &Path) -> Option<Self> {

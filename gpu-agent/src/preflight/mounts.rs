@@ -7,8 +7,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use job_runtime::atomic_file::{self, Durability};
+
 use crate::clock::wall_ms;
-use crate::ipc::record::write_atomically;
 
 const FILE: &str = "mounts";
 /// Mounts that are remembered, and how long after their last use.
@@ -52,7 +53,7 @@ impl Mounts {
         // The agent's directory may hang.
         drop(known);
         if let Ok(text) = text
-            && let Err(error) = write_atomically(&self.path, &text, false)
+            && let Err(error) = atomic_file::write_private(&self.path, &text, Durability::Unsynced)
         {
             tracing::debug!(%error, "failed to record the mounts that jobs use");
         }

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use gpu_agent::ipc::record::write_atomically;
+use job_runtime::atomic_file::{self, Durability};
 
 use crate::fake_leader::Leader;
 use crate::test_node::TestNode;
@@ -17,7 +17,7 @@ fn note(dir: &Path, ms: u64) {
     let note = format!(
         r#"{{"boot":"another","boot_ms":{ms},"wall_ms":{ms},"for_ms":0,"machine":"n1","address":"10.0.0.1:7500"}}"#
     );
-    write_atomically(&dir.join("clock"), note.as_bytes(), false).unwrap();
+    atomic_file::write_private(&dir.join("clock"), note.as_bytes(), Durability::Unsynced).unwrap();
 }
 
 async fn an_agent_leaves_the_directory_of_another_live_machine_alone() {

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use job_runtime::atomic_file::{self, DEFAULT_MODE, Durability};
 use proto::v1;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -270,8 +271,7 @@ async fn lead_with_clocks(cluster: &mut Cluster, at: usize, file: &Path, clock: 
 
 /// Replaces a file in one step: a reader sees the old or the new text.
 fn write(file: &Path, text: &str) -> Result<(), String> {
-    let new = file.with_extension("new");
-    let written = fs::write(&new, text).and_then(|()| fs::rename(&new, file));
+    let written = atomic_file::write(file, text.as_bytes(), DEFAULT_MODE, Durability::Unsynced);
     written.map_err(|error| format!("{}: {error}", file.display()))
 }
 

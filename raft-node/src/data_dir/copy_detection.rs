@@ -13,11 +13,12 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::SystemTime;
 
+use job_runtime::atomic_file::{DEFAULT_MODE, Durability, Replacement};
 use serde::{Deserialize, Serialize};
 
 use super::{IDENTITY, LOG_DIR};
@@ -262,18 +263,9 @@ pub fn mark_original(dir: &Path) -> io::Result<()> {
 
 /// Writes a new file that records its own mark.
 fn write_marked(dir: &Path, name: &str, text: impl FnOnce(Mark) -> serde_json::Result<Vec<u8>>) -> io::Result<()> {
-    let unfinished = dir.join(format!("{name}.new"));
-    if let Err(error) = fs::remove_file(&unfinished)
-        && error.kind() != io::ErrorKind::NotFound
-    {
-        return Err(error);
-    }
-    let mut file = File::create_new(&unfinished)?;
-    let text = text(Mark::of(&file)?)?;
-    file.write_all(&text)?;
-    file.sync_all()?;
-    fs::rename(&unfinished, dir.join(name))?;
-    File::open(dir)?.sync_all()
+    let replacement = Replacement::with_temp(&dir.join(name), dir.join(format!("{name}.new")), DEFAULT_MODE)?;
+    let text = text(Mark::of(replacement.file())?)?;
+    replacement.commit_bytes(&text, Durability::Full)
 }
 
 #[cfg(test)]

@@ -2,10 +2,11 @@
 //! then: an operator may move it, or mount a file system over it, between any check of the path and the next call.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use job_runtime::atomic_file::{self, Durability, PRIVATE_MODE, Replacement};
 use rustix::fs::{AtFlags, Mode, OFlags, fstat, openat, renameat, statat, unlinkat};
 
 #[derive(Debug)]
@@ -53,13 +54,8 @@ impl OpenDir {
 
     /// Writes a file whole or not at all, readable by its owner alone.
     pub(crate) fn write_private(&self, name: &Path, bytes: &[u8]) -> io::Result<()> {
-        let new = name.with_extension("new");
-        let _ = self.remove(&new);
-        let mut file = self.open_with(&new, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, Mode::from(0o600))?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        self.rename(&new, name)?;
-        self.sync()
+        Replacement::in_dir(&self.file, name, atomic_file::temp_path(name), PRIVATE_MODE)?
+            .commit_bytes(bytes, Durability::Full)
     }
 
     pub(crate) fn rename(&self, from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()> {

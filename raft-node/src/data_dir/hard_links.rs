@@ -6,6 +6,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use job_runtime::atomic_file::{self, Durability, PRIVATE_MODE, Replacement};
+
 use super::{IMAGE_DIR, LOG_DIR};
 use crate::log::holds_nothing;
 
@@ -24,20 +26,14 @@ pub(crate) fn find(dir: &Path) -> Vec<PathBuf> {
 pub(crate) fn make_own(path: &Path) -> io::Result<()> {
     if holds_nothing(path) {
         fs::remove_file(path)?;
-    } else {
-        let begun = path.with_file_name(BEGUN);
-        let _ = fs::remove_file(&begun);
-        let copied = copy(path, &begun).and_then(|()| fs::rename(&begun, path));
-        copied.inspect_err(|_| drop(fs::remove_file(&begun)))?;
+        return atomic_file::sync_dir(path.parent().unwrap_or(path));
     }
-    File::open(path.parent().unwrap_or(path))?.sync_all()
-}
-
-fn copy(from: &Path, to: &Path) -> io::Result<()> {
-    fs::copy(from, to)?;
-    let copy = File::open(to)?;
-    copy.set_modified(fs::metadata(from)?.modified()?)?;
-    copy.sync_all()
+    let (mut original, metadata) = (File::open(path)?, fs::metadata(path)?);
+    let copy = Replacement::with_temp(path, path.with_file_name(BEGUN), PRIVATE_MODE)?;
+    io::copy(&mut original, &mut copy.file())?;
+    copy.file().set_permissions(metadata.permissions())?;
+    copy.file().set_modified(metadata.modified()?)?;
+    copy.commit(Durability::Full).map(drop)
 }
 
 #[cfg(test)]

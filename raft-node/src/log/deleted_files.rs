@@ -10,6 +10,7 @@ use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, MetadataExt};
 
+use job_runtime::atomic_file::{DEFAULT_MODE, Durability, Replacement};
 use rustix::fs::{AtFlags, StatxFlags, statx};
 
 use super::LogError;
@@ -54,26 +55,13 @@ impl SegmentFile {
     /// Writes a new file with all data of this one, under the same name.
     pub(super) fn write_again(&self, dir: &OpenDir) -> io::Result<SegmentFile> {
         let name = SegmentFile::name(self.number);
-        let begun = name.replace(".log", ".again");
-        let written = dir.open_or_create(&begun).and_then(|mut file| {
-            copy(&self.file, &mut file)?;
-            dir.rename(&begun, &name)?;
-            dir.sync()?;
-            Ok(file)
-        });
-        if written.is_err() {
-            let _ = dir.remove(&begun);
-        }
-        Ok(SegmentFile { number: self.number, path: self.path.clone(), file: written? })
+        let copy = Replacement::in_dir(&dir.file, name.as_ref(), name.replace(".log", ".again").into(), DEFAULT_MODE)?;
+        // The file position is free to use: a segment's reads and writes pass their offsets.
+        let mut original = &self.file;
+        original.seek(SeekFrom::Start(0))?;
+        io::copy(&mut original, &mut copy.file())?;
+        Ok(SegmentFile { number: self.number, path: self.path.clone(), file: copy.commit(Durability::Full)? })
     }
-}
-
-/// Uses the file's own position, which is free: reads and writes of a segment pass their offsets.
-fn copy(mut from: &File, to: &mut File) -> io::Result<()> {
-    to.set_len(0)?;
-    from.seek(SeekFrom::Start(0))?;
-    io::copy(&mut from, to)?;
-    to.sync_all()
 }
 
 #[cfg(test)]

@@ -9,8 +9,8 @@ use clap::ArgAction;
 use clap::parser::ValueSource;
 use client::exit::{FAILURE, Failure, in_one_line};
 use client::input::file;
+use job_runtime::atomic_file::{Durability, PRIVATE_MODE, Replacement};
 use serde_json::{Value, json};
-use tempfile::NamedTempFile;
 use toml::de::DeTable;
 
 use super::Service;
@@ -21,7 +21,7 @@ use crate::daemon::join::check;
 pub struct ConfigEdit {
     path: PathBuf,
     /// `None` = the file already has these values.
-    replacement: Option<NamedTempFile>,
+    replacement: Option<Replacement<'static>>,
 }
 
 impl ConfigEdit {
@@ -36,14 +36,14 @@ impl ConfigEdit {
         let path = path.canonicalize()?;
         let replacement = (text != before).then(|| write_beside(&path, &text)).transpose();
         let replacement = replacement.map_err(|error| cannot_write(&path, &error))?;
-        let checked = service.validate_copy(replacement.as_ref().map_or(&path, NamedTempFile::path), &path);
+        let checked = service.validate_copy(replacement.as_ref().map_or(&path, Replacement::path), &path);
         checked.err().into_iter().flatten().next().map_or(Ok(Self { path, replacement }), Err)
     }
 
     /// Returns whether the file changed.
     pub fn commit(self) -> Result<bool, Failure> {
         let Some(replacement) = self.replacement else { return Ok(false) };
-        replacement.persist(&self.path).map_err(|error| cannot_write(&self.path, &error.error))?;
+        replacement.commit(Durability::Contents).map_err(|error| cannot_write(&self.path, &error))?;
         eprintln!("Saved the options in {}.", self.path.display());
         Ok(true)
     }
@@ -53,12 +53,11 @@ fn cannot_write(path: &Path, error: &io::Error) -> Failure {
     Failure::new(FAILURE, format!("cannot write {}: {error}", path.display()))
 }
 
-fn write_beside(path: &Path, text: &str) -> io::Result<NamedTempFile> {
-    let (original, mut copy) = (path.metadata()?, NamedTempFile::new_in(path.parent().unwrap_or(path))?);
-    fchown(&copy, Some(original.uid()), Some(original.gid()))?;
-    copy.as_file().set_permissions(original.permissions())?;
-    copy.write_all(text.as_bytes())?;
-    copy.as_file().sync_all()?;
+fn write_beside(path: &Path, text: &str) -> io::Result<Replacement<'static>> {
+    let (original, copy) = (path.metadata()?, Replacement::new(path, PRIVATE_MODE)?);
+    fchown(copy.file(), Some(original.uid()), Some(original.gid()))?;
+    copy.file().set_permissions(original.permissions())?;
+    copy.file().write_all(text.as_bytes())?;
     Ok(copy)
 }
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use client::exit::{FAILURE, Failure};
 use client::output::logging;
-use gpu_agent::ipc::record::write_atomically;
+use job_runtime::atomic_file::{self, Durability};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::spawn_blocking;
 
@@ -73,7 +73,7 @@ impl Reload {
     /// Keeps the present settings in this directory of an agent, which then starts again with others; returns where.
     pub async fn keep_former(&self, dir: &Path) -> io::Result<PathBuf> {
         let (text, path) = (self.before.text().to_owned(), dir.join(FORMER));
-        let keep = move || write_atomically(&path, text.as_bytes(), false).map(|()| path);
+        let keep = move || atomic_file::write_private(&path, text.as_bytes(), Durability::Unsynced).map(|()| path);
         spawn_blocking(keep).await.map_err(io::Error::other)?
     }
 }

@@ -21,7 +21,7 @@ use client::output::{self, Format};
 use client::settings::SYSTEM_FILE;
 use gpu_agent::agent::cluster::enrollment;
 use gpu_agent::agent::cluster::identity::Membership;
-use gpu_agent::ipc::record::write_atomically;
+use job_runtime::atomic_file::{self, Durability};
 use proto::Secret;
 use serde_json::json;
 use trust::{Invitation, Role};
@@ -215,7 +215,7 @@ fn service_dir(service: Service) -> Result<PathBuf, Failure> {
 fn set_default_servers(servers: &str) -> Result<(), Failure> {
     let text =
         format!("# The default cluster of all users; ares setup rewrites this file.\nserver = {}\n", json!(servers));
-    write_atomically(Path::new(SYSTEM_FILE), text.as_bytes(), true)
+    atomic_file::write_private(Path::new(SYSTEM_FILE), text.as_bytes(), Durability::Full)
         .and_then(|()| fs::set_permissions(SYSTEM_FILE, Permissions::from_mode(0o644)))
         .map_err(|error| Failure::new(FAILURE, format!("cannot write {SYSTEM_FILE}: {error}")))
 }

@@ -2,10 +2,10 @@
 //! `ares login` keeps in the user's own directory. Without one, this machine may vouch for the user (see [`gate`]).
 
 use std::fs;
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io;
 use std::path::{Path, PathBuf};
 
+use job_runtime::atomic_file::{self, Durability, PRIVATE_MODE};
 use job_runtime::ca_rotation::read_current_ca;
 use job_runtime::variables::ATTEMPT_DIR;
 use trust::{AccessToken, Ca};
@@ -102,12 +102,9 @@ fn write(name: &str, text: &str) -> Result<PathBuf, Failure> {
     let path = path(name).ok_or_else(|| {
         Failure::new(FAILURE, "cannot find a directory to store your token").advise("set HOME or XDG_CONFIG_HOME")
     })?;
-    let fresh = path.with_extension(format!("{}.new", std::process::id()));
     let write = || {
         path.parent().map_or(Ok(()), fs::create_dir_all)?;
-        let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&fresh)?;
-        file.write_all(text.as_bytes())?;
-        fs::rename(&fresh, &path)
+        atomic_file::write(&path, text.as_bytes(), PRIVATE_MODE, Durability::Unsynced)
     };
     write().map_err(|error| Failure::new(FAILURE, format!("cannot write {}: {error}", path.display())))?;
     Ok(path)

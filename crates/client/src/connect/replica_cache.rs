@@ -6,6 +6,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 use std::{fs, io};
 
+use job_runtime::atomic_file::{self, DEFAULT_MODE, Durability};
 use proto::Members;
 
 fn dir() -> Option<PathBuf> {
@@ -45,10 +46,7 @@ fn read(dir: &Path, servers: &[String]) -> Option<Members> {
 fn write(dir: &Path, servers: &[String], members: &Members) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     for server in servers {
-        // Renamed into place, since another command may be reading it.
-        let fresh = dir.join(format!("{server}.{}", std::process::id()));
-        fs::write(&fresh, format!("{members}\n"))?;
-        fs::rename(&fresh, dir.join(server))?;
+        atomic_file::write(&dir.join(server), format!("{members}\n").as_bytes(), DEFAULT_MODE, Durability::Unsynced)?;
     }
     Ok(())
 }

@@ -1,11 +1,11 @@
 //! Turns an image into a directory, with unsquashfs or skopeo, and a directory back into an image.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::io::{self, BufReader};
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use job_runtime::atomic_file::{self, DEFAULT_MODE, Durability, PRIVATE_MODE, Replacement};
 use job_runtime::steps::DISK_FULL_MARKER;
 use serde::Deserialize;
 use tempfile::TempDir;
@@ -69,9 +69,7 @@ impl Rootfs {
 
     pub fn remember_mounts(&self, mounts: &[Mount]) -> io::Result<()> {
         let Self::Named(dir) = self else { return Ok(()) };
-        let new = tempfile::NamedTempFile::new_in(dir)?;
-        fs::write(&new, serde_json::to_vec(mounts)?)?;
-        Ok(new.persist(dir.join(MOUNTS)).map(drop)?)
+        atomic_file::write(&dir.join(MOUNTS), &serde_json::to_vec(mounts)?, PRIVATE_MODE, Durability::Unsynced)
     }
 
     /// Replaces `file` only with a complete image.
@@ -81,8 +79,7 @@ impl Rootfs {
         let mut command = Command::new("mksquashfs");
         command.arg(self.path()).arg(new.path()).args(["-noappend", "-all-root", "-exit-on-error", "-mem", "256M"]);
         run(command.args(["-processors", &processors()]), &[0])?;
-        new.as_file().sync_all()?;
-        new.persist(file).map(drop).map_err(context(format!("cannot save the container as {file:?}")))
+        new.commit(Durability::Contents).map(drop).map_err(context(format!("cannot save the container as {file:?}")))
     }
 }
 
@@ -100,11 +97,10 @@ fn make_accessible(root: &Path) -> io::Result<()> {
     run(Command::new("chmod").args(["-R", "u+rwX"]).arg(root), &[0])
 }
 
-fn temporary_file_beside(file: &Path) -> io::Result<tempfile::NamedTempFile> {
-    let dir = std::path::absolute(file)?.with_file_name("");
+fn temporary_file_beside(file: &Path) -> io::Result<Replacement<'static>> {
     let created = match file.is_dir() {
         true => Err(io::ErrorKind::IsADirectory.into()),
-        false => tempfile::Builder::new().permissions(Permissions::from_mode(0o666)).tempfile_in(dir),
+        false => Replacement::new(&std::path::absolute(file)?, DEFAULT_MODE),
     };
     created.map_err(context(format!("cannot save the container as {file:?}")))
 }

@@ -6,13 +6,13 @@ use std::io::ErrorKind;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use job_runtime::atomic_file;
 use job_runtime::checkpoint_log::{Checkpoint, CheckpointLog, Response};
 use proto::{Client, Error, reason, v1};
 use tokio::runtime::Handle;
 
 use super::session::LogThrottle;
 use crate::agent::data_dir::attempts::Attempts;
-use crate::ipc::record::sync_dir;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Refusals of the checkpoint itself. Any other error is retried.
@@ -83,7 +83,7 @@ impl CheckpointRelay {
             let newest = self.files.spawn_blocking(move || {
                 // The job can sync the file, but not the directories that lead to it.
                 let dir = relay.attempts.dir(token);
-                if is_first && let Err(error) = dir.ancestors().take(2).try_for_each(sync_dir) {
+                if is_first && let Err(error) = dir.ancestors().take(2).try_for_each(atomic_file::sync_dir) {
                     tracing::warn!(token, %error, "failed to sync the attempt's directory");
                 }
                 relay.pending(token)

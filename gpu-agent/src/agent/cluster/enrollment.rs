@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use job_runtime::atomic_file::{self, Durability};
 use proto::client::{Client, Identity, Patience};
 use proto::v1;
 use serde::{Deserialize, Serialize};
@@ -15,7 +16,7 @@ use trust::{Ca, Certificate, Key, Tls, TlsError, from_hex, hex};
 use super::identity::Membership;
 use super::session::is_removed;
 use crate::agent::{Error, Options};
-use crate::ipc::record::{commit_temp, create_temp};
+use crate::ipc::record::create_temp;
 
 pub(crate) const FILE: &str = "certificate.json";
 /// A certificate that the machine is to use later: see `renewal`.
@@ -166,7 +167,7 @@ async fn trade(dir: &Path, file: &str, tls: Tls, secret: &str, key: &Key, stored
 
 fn keep(path: &Path, mut file: File, stored: &Stored) -> io::Result<()> {
     file.write_all(&serde_json::to_vec_pretty(stored)?)?;
-    commit_temp(path, &file, true)
+    atomic_file::commit_temp(path, &file, Durability::Full)
 }
 
 #[cfg(test)]

@@ -6,13 +6,14 @@ use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use job_runtime::atomic_file::{self, Durability};
 use job_runtime::file_lock::FileLock;
 use proto::{Members, hex};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
 use crate::agent::data_dir::copy_detection::{self, LockStamp};
-use crate::ipc::record::{PROC, write_atomically};
+use crate::ipc::record::PROC;
 
 const LOCK: &str = "lock";
 const MACHINE: &str = "machine";
@@ -204,7 +205,8 @@ impl Membership {
         self.check_cluster(cluster)?;
         let keep = |file: &str, text: &str| {
             let path = self.dir.join(file);
-            write_atomically(&path, text.as_bytes(), true).map_err(|source| Error::Io { path, source })
+            atomic_file::write_private(&path, text.as_bytes(), Durability::Full)
+                .map_err(|source| Error::Io { path, source })
         };
         if self.cluster().is_empty() {
             keep(CLUSTER, cluster)?;
@@ -242,7 +244,8 @@ impl Membership {
             return Ok(());
         }
         let path = self.dir.join(GENERATION);
-        write_atomically(&path, format!("{generation}\n").as_bytes(), true).map_err(|source| Error::Io { path, source })
+        atomic_file::write_private(&path, format!("{generation}\n").as_bytes(), Durability::Full)
+            .map_err(|source| Error::Io { path, source })
     }
 
     /// The cluster's replicas, as last reported.
@@ -252,7 +255,9 @@ impl Membership {
 
     /// Records the replicas for the agent's next start.
     pub fn save_replicas(&self, members: &Members) {
-        if let Err(error) = write_atomically(&self.dir.join(REPLICAS), format!("{members}\n").as_bytes(), true) {
+        if let Err(error) =
+            atomic_file::write_private(&self.dir.join(REPLICAS), format!("{members}\n").as_bytes(), Durability::Full)
+        {
             tracing::warn!(%error, "failed to save the replica addresses");
         }
     }
@@ -298,7 +303,7 @@ fn machine_of(path: &Path, noted: Option<[u8; 16]>) -> Result<([u8; 16], bool), 
     if noted.is_some() {
         tracing::warn!(file = %path.display(), "this file was missing or belonged to another node; rewriting it");
     }
-    write_atomically(path, hex::encode(&machine).as_bytes(), true).map_err(failed)?;
+    atomic_file::write_private(path, hex::encode(&machine).as_bytes(), Durability::Full).map_err(failed)?;
     Ok((machine, noted.is_none()))
 }
 

@@ -5,9 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use job_runtime::atomic_file::{self, Durability};
 use serde::{Deserialize, Serialize};
-
-use crate::ipc::record::write_atomically;
 
 const FILE: &str = "images";
 
@@ -75,7 +74,7 @@ impl ImageCache {
 
     fn save(&self) {
         let text = serde_json::to_vec(&self.known).unwrap_or_default();
-        if let Err(error) = write_atomically(&self.file, &text, false) {
+        if let Err(error) = atomic_file::write_private(&self.file, &text, Durability::Unsynced) {
             tracing::warn!(%error, "failed to write the image list; some images may never be evicted");
         }
     }

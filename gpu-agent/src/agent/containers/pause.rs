@@ -13,6 +13,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use job_runtime::atomic_file::{self, Durability, PRIVATE_MODE, Replacement};
 use rustix::process::geteuid;
 
 use crate::ipc::record::{PROC, Pid, uid_of};
@@ -37,10 +38,9 @@ pub fn write(path: &Path) -> io::Result<()> {
     if fs::read(path).is_ok_and(|known| known == PROGRAM) {
         return Ok(());
     }
-    let fresh = path.with_extension("new");
-    fs::write(&fresh, PROGRAM)?;
-    fs::set_permissions(&fresh, Permissions::from_mode(0o755))?;
-    fs::rename(fresh, path)
+    let replacement = Replacement::with_temp(path, atomic_file::temp_path(path), PRIVATE_MODE)?;
+    replacement.file().set_permissions(Permissions::from_mode(0o755))?;
+    replacement.commit_bytes(PROGRAM, Durability::Unsynced)
 }
 
 /// Makes the file of a holder's lock, and holds that.

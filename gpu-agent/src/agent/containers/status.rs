@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::Path;
 
+use job_runtime::atomic_file::{self, Durability};
 use serde::{Deserialize, Serialize};
 
 use super::RuntimeKind;
-use crate::ipc::record::write_atomically;
 
 const FILE: &str = "engine.json";
 
@@ -28,7 +28,7 @@ impl EngineStatus {
     }
 
     pub(super) fn save(&self, dir: &Path) {
-        let write = || write_atomically(&dir.join(FILE), &serde_json::to_vec(self)?, false);
+        let write = || atomic_file::write_private(&dir.join(FILE), &serde_json::to_vec(self)?, Durability::Unsynced);
         if let Err(error) = write() {
             tracing::debug!(%error, "cannot save the container engine's status");
         }

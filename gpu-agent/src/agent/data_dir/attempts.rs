@@ -13,6 +13,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, chown, fc
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
+use job_runtime::atomic_file::{self, Durability};
 use job_runtime::ca_rotation::CAS;
 use proto::v1::DesiredLease;
 use rustix::fs::{FlockOperation, flock};
@@ -25,7 +26,7 @@ use super::retention::{EndedAttempt, RemovalReason};
 use crate::agent::core::inspection::Inspection;
 use crate::agent::core::part::RankState;
 use crate::agent::workers::Workers;
-use crate::ipc::record::{self, Containment, ExitRecord, PackedExits, User, is_damaged, is_gone, write_atomically};
+use crate::ipc::record::{self, Containment, ExitRecord, PackedExits, User, is_damaged, is_gone};
 use crate::sys::credentials::Credentials;
 use crate::sys::dir_tree;
 
@@ -116,7 +117,7 @@ impl Attempts {
 
     /// Keeps the evidence on a failed attempt for the next agent, and for a restored cluster.
     pub fn save_finding(&self, token: u64, finding: proto::v1::Finding) -> io::Result<()> {
-        write_atomically(&self.dir(token).join(FINDING), finding.as_str_name().as_bytes(), true)
+        atomic_file::write_private(&self.dir(token).join(FINDING), finding.as_str_name().as_bytes(), Durability::Full)
     }
 
     pub fn inspection(&self, token: u64) -> Inspection {
@@ -146,10 +147,18 @@ impl Attempts {
             chown(&work, Some(user.uid), Some(user.gid))?;
         }
         if !matches!(kept.containment, Containment::PidNamespace { .. }) {
-            write_atomically(&dir.join(record::PLACE), dir.display().to_string().as_bytes(), false)?;
+            atomic_file::write_private(
+                &dir.join(record::PLACE),
+                dir.display().to_string().as_bytes(),
+                Durability::Unsynced,
+            )?;
         }
         let credentials = Some(user.map_or_else(Credentials::current, |user| Ok(user.into()))?);
-        write_atomically(&dir.join(PART), &serde_json::to_vec(&AttemptRecord { credentials, ..kept.clone() })?, false)
+        atomic_file::write_private(
+            &dir.join(PART),
+            &serde_json::to_vec(&AttemptRecord { credentials, ..kept.clone() })?,
+            Durability::Unsynced,
+        )
     }
 
     /// Makes the file with the pass of the attempt's processes, which only their user can read.
@@ -189,7 +198,7 @@ impl Attempts {
         let mut file = record::create_temp(&path)?;
         writeln!(file, "{ca} {}", former.join(" "))?;
         file.set_permissions(Permissions::from_mode(0o644))?;
-        record::commit_temp(&path, &file, false)
+        atomic_file::commit_temp(&path, &file, Durability::Unsynced)
     }
 
     /// Makes a rank's directory and returns it with its held lock, which is passed on to the shim. The directory
@@ -231,8 +240,7 @@ impl Attempts {
 
     pub(super) fn write_gpu_history(&self, token: u64, history: &History) -> io::Result<()> {
         let path = self.dir(token).join(GPU_HISTORY);
-        write_atomically(&path, &serde_json::to_vec(history)?, false)
-            .inspect_err(|_| drop(fs::remove_file(record::temp_path(&path))))
+        atomic_file::write_private(&path, &serde_json::to_vec(history)?, Durability::Unsynced)
     }
 
     /// Whether the attempt has a directory or is packed.
@@ -319,7 +327,7 @@ impl Attempts {
         for token in tokens {
             text.push_str(&format!("{token} {now_ms} {why}\n"));
         }
-        write_atomically(&path, text.as_bytes(), false)
+        atomic_file::write_private(&path, text.as_bytes(), Durability::Unsynced)
     }
 
     /// The newest attempt whose records were removed; 0 = none.
@@ -452,8 +460,7 @@ impl Attempts {
         let history = PackedHistory { gpu_history: self.read_gpu_history(token)? };
         let packed = Packed { kept, exits: PackedExits { exits }, history };
         let path = self.packed(token);
-        write_atomically(&path, &serde_json::to_vec(&packed)?, true)
-            .inspect_err(|_| drop(fs::remove_file(record::temp_path(&path))))?;
+        atomic_file::write_private(&path, &serde_json::to_vec(&packed)?, Durability::Full)?;
         dir_tree::remove(&self.dir(token))
     }
 
@@ -566,7 +573,7 @@ mod tests {
         assert!(fs::read_to_string(pass).unwrap() == "ares-p-1\n" && !attempts.may_run(1));
         let (dir, _lock) = attempts.make_rank(1, 0, Some(&owner)).unwrap();
         ControlPage::create(&dir.join(record::CONTROL), 0, false).unwrap();
-        write_atomically(&dir.join(record::GO), b"A=b", false).unwrap();
+        atomic_file::write_private(&dir.join(record::GO), b"A=b", Durability::Unsynced).unwrap();
         let files: Vec<_> = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap()).collect();
         assert!(files.len() >= 5, "{files:?}");
         for file in files {

@@ -13,13 +13,14 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use job_runtime::atomic_file::{self, Durability};
 use planted::{Bug, planted};
 use proto::v1::DesiredLease;
 use serde::{Deserialize, Serialize};
 
 use super::file_id;
 use super::io_watchdog::is_out_of_space;
-use crate::ipc::record::{commit_temp, create_temp, sync_dir, temp_path};
+use crate::ipc::record::create_temp;
 
 const FILE: &str = "fence";
 /// Reserved space for the fence file: removed when the disk is full, and made again once there is room.
@@ -200,7 +201,7 @@ impl Fence {
     pub fn open(dir: &Path, boot: &str, is_new: bool) -> io::Result<(Self, FenceStatus)> {
         let (path, newest) = (dir.join(FILE), newest(dir));
         if newest != path {
-            with_spare(dir, || commit_temp(&path, &File::open(&newest)?, true))?;
+            with_spare(dir, || atomic_file::commit_temp(&path, &File::open(&newest)?, Durability::Full))?;
         }
         let (content, found) = match fs::read(&path) {
             Ok(bytes) => match decode(&bytes) {
@@ -274,26 +275,26 @@ impl Fence {
 
     /// Writes the file so that it outlasts a power cut. On a full disk it uses the reserved space.
     pub fn save(&mut self) -> io::Result<()> {
-        let (path, next, syncs) = (self.path(), self.next.take(), !planted(Bug::FenceNotSynced));
+        let (path, next) = (self.path(), self.next.take());
+        let durability = if planted(Bug::FenceNotSynced) { Durability::Unsynced } else { Durability::Full };
         let write = || {
             let mut file = create_temp(&path)?;
             let mark = file_id::own_mark(&file)?;
             file.write_all(&encode(&self.content, &mark)?)?;
             if next != Some(mark) {
-                return commit_temp(&path, &file, syncs);
+                return atomic_file::commit_temp(&path, &file, durability);
             }
-            file.sync_all()?;
-            commit_temp(&path, &file, false)
+            atomic_file::commit_temp(&path, &file, Durability::Contents)
         };
         // Nothing starts after a write that failed, so the next agent must not go by it.
-        with_spare(&self.dir, write).inspect_err(|_| drop(fs::remove_file(temp_path(&path))))
+        with_spare(&self.dir, write).inspect_err(|_| drop(fs::remove_file(atomic_file::temp_path(&path))))
     }
 
     /// Does one of the two syncs of the next save ahead.
     pub fn prepare(&mut self) -> io::Result<()> {
         if self.next.is_none() && !planted(Bug::FenceNotSynced) {
             let mark = file_id::own_mark(&create_temp(&self.path())?)?;
-            sync_dir(&self.dir)?;
+            atomic_file::sync_dir(&self.dir)?;
             self.next = Some(mark);
         }
         Ok(())
@@ -303,7 +304,7 @@ impl Fence {
 /// The file of an agent's directory that has its newest fence.
 pub fn newest(dir: &Path) -> PathBuf {
     let path = dir.join(FILE);
-    let next = temp_path(&path);
+    let next = atomic_file::temp_path(&path);
     if fs::read(&next).is_ok_and(|bytes| decode(&bytes).is_ok()) { next } else { path }
 }
 
@@ -382,9 +383,9 @@ mod tests {
         fence.prepare().unwrap();
         fence.add(7, live(&["g0"]));
         fence.save().unwrap();
-        fs::rename(&path, temp_path(&path)).unwrap();
+        fs::rename(&path, atomic_file::temp_path(&path)).unwrap();
         fs::rename(older, &path).unwrap();
-        temp_path(&path)
+        atomic_file::temp_path(&path)
     }
 
     #[test]
@@ -427,7 +428,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (mut fence, _) = Fence::open(dir.path(), "b1", true).unwrap();
         fence.prepare().unwrap();
-        fs::remove_file(temp_path(&fence.path())).unwrap();
+        fs::remove_file(atomic_file::temp_path(&fence.path())).unwrap();
         fence.add(7, live(&[]));
         fence.save().unwrap();
         let (fence, found) = Fence::open(dir.path(), "b1", false).unwrap();

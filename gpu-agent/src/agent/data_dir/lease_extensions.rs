@@ -7,11 +7,12 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use job_runtime::atomic_file::{self, Durability};
 use proto::Message;
 use proto::v1::{LeaseExtension, ReportHistoryRequest};
 
 use super::fence::with_spare;
-use crate::ipc::record::{is_gone, write_atomically};
+use crate::ipc::record::is_gone;
 
 /// It holds a history page without parts.
 const FILE: &str = "lease-extensions";
@@ -58,7 +59,9 @@ impl LeaseExtensions {
     pub fn save(&self) {
         let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         let bytes = ReportHistoryRequest { lease_extensions: self.all(), ..Default::default() }.encode_to_vec();
-        if let Err(error) = with_spare(&self.dir, || write_atomically(&self.dir.join(FILE), &bytes, true)) {
+        if let Err(error) =
+            with_spare(&self.dir, || atomic_file::write_private(&self.dir.join(FILE), &bytes, Durability::Full))
+        {
             tracing::debug!(%error, "failed to store the lease extensions; retrying");
             self.has_failed.store(true, Ordering::Relaxed);
         }

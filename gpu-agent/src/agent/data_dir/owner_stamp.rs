@@ -8,10 +8,10 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use job_runtime::atomic_file::{self, Durability};
 use serde::{Deserialize, Serialize};
 
 use super::retention::ClockStability;
-use crate::ipc::record::write_atomically;
 
 const FILE: &str = "clock";
 const PROBE: &str = "clock.now";
@@ -38,7 +38,7 @@ impl OwnerStamp {
     }
 
     pub fn write(&self, dir: &Path) -> io::Result<()> {
-        write_atomically(&dir.join(FILE), &serde_json::to_vec(self)?, false)
+        atomic_file::write_private(&dir.join(FILE), &serde_json::to_vec(self)?, Durability::Unsynced)
     }
 
     fn is_other(&self, boot: &str) -> bool {

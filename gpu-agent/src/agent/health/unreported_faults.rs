@@ -5,11 +5,12 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
+use job_runtime::atomic_file::{self, Durability};
 use proto::Message;
 use proto::v1::{GpuHealthFact, ReportHealthRequest};
 
 use crate::agent::data_dir::fence::with_spare;
-use crate::ipc::record::{is_gone, write_atomically};
+use crate::ipc::record::is_gone;
 
 /// It has the id of the boot in a line, then a report with the faults.
 const FILE: &str = "unheard-faults";
@@ -21,7 +22,7 @@ pub fn write(dir: &Path, boot: &str, faults: Vec<GpuHealthFact>) -> io::Result<(
     }
     let report = ReportHealthRequest { facts: faults, ..Default::default() };
     let bytes = [boot.as_bytes(), b"\n", &report.encode_to_vec()].concat();
-    with_spare(dir, || write_atomically(&dir.join(FILE), &bytes, false))
+    with_spare(dir, || atomic_file::write_private(&dir.join(FILE), &bytes, Durability::Unsynced))
 }
 
 /// Those of this boot.

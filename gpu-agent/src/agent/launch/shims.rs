@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use job_runtime::atomic_file::{self, Durability};
 use rustix::process::{PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, pidfd_send_signal, waitid};
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc::UnboundedSender;
@@ -282,7 +283,9 @@ impl Shims {
     pub fn notice(&self, token: u64, text: String) {
         let Some((_, shim)) = self.for_attempt(token).into_iter().next() else { return };
         self.pages.write(&shim.dir.clone(), move || {
-            if let Err(error) = record::write_atomically(&shim.dir.join(record::NOTICE), text.as_bytes(), false) {
+            if let Err(error) =
+                atomic_file::write_private(&shim.dir.join(record::NOTICE), text.as_bytes(), Durability::Unsynced)
+            {
                 tracing::warn!(token, %error, "cannot pass a notice to the job");
             }
             shim.wake();
@@ -295,7 +298,9 @@ impl Shims {
         for (key, shim) in self.for_attempt(token) {
             let (shims, text) = (self.clone(), text.clone());
             self.pages.write(&shim.dir.clone(), move || {
-                if let Err(error) = record::write_atomically(&shim.dir.join(record::GO), text.as_bytes(), false) {
+                if let Err(error) =
+                    atomic_file::write_private(&shim.dir.join(record::GO), text.as_bytes(), Durability::Unsynced)
+                {
                     // Without this file the rank would not find its gang, so it stays at the barrier; the start timeout
                     // then names this machine.
                     tracing::error!(token, rank = key.1, %error, "failed to release the start barrier");

@@ -5,13 +5,14 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use job_runtime::atomic_file::{self, Durability};
 use nix::unistd::{Uid, geteuid};
 use rustix::io::Errno;
 use rustix::process::{PidfdFlags, getpid, pidfd_open};
 
 use crate::agent::launch::accounts::{Accounts, look_up};
 use crate::agent::{ContainmentChoice, Error, Options};
-use crate::ipc::record::{Containment, Pid, User, write_atomically};
+use crate::ipc::record::{Containment, Pid, User};
 use crate::shim::PROBE_FLAG;
 use crate::shim::isolation::containment::may_kill_in;
 use crate::sys::kernel_text;
@@ -92,7 +93,7 @@ fn find_or_kept(name: &str, kept: &Path) -> Result<User, Error> {
         Ok(user) => {
             if let Ok(text) = serde_json::to_vec(&user)
                 && std::fs::read(kept).ok().as_ref() != Some(&text)
-                && let Err(error) = write_atomically(kept, &text, false)
+                && let Err(error) = atomic_file::write_private(kept, &text, Durability::Unsynced)
             {
                 tracing::debug!(%error, path = %kept.display(), "failed to cache the job account");
             }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use futures::FutureExt;
+use job_runtime::atomic_file::{self, Durability};
 use serde::{Deserialize, Serialize};
 use tokio::task::{JoinHandle, block_in_place};
 
@@ -38,7 +39,7 @@ impl ProgressRule {
         let workdir = spec.inside.as_ref().map(|inside| &inside.workdir).filter(|dir| dir.is_absolute());
         let start_dir = workdir.unwrap_or(&spec.cwd).clone();
         let rule = Self { pattern: spec.stall_pattern.clone(), file, start_dir, in_container: spec.inside.is_some() };
-        record::write_atomically(&rank_dir.join(RULE), &serde_json::to_vec(&rule)?, false)
+        atomic_file::write_private(&rank_dir.join(RULE), &serde_json::to_vec(&rule)?, Durability::Unsynced)
     }
 
     pub(super) fn load(rank_dir: &Path) -> io::Result<Option<Self>> {

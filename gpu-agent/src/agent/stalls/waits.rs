@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use std::{fs, io};
 
+use job_runtime::atomic_file::{self, Durability};
+
 use crate::ipc::record::{self, PROC, Pid};
 use crate::ipc::task_record::task_dir;
 use crate::shim::isolation::process_scan;
@@ -19,7 +21,7 @@ pub type Waits = Vec<(Option<u32>, String)>;
 
 pub(super) fn save(dir: &Path) -> io::Result<()> {
     for (dir, waits) in sample(dir) {
-        record::write_atomically(&dir.join(SAVED), &serde_json::to_vec(&waits)?, false)?;
+        atomic_file::write_private(&dir.join(SAVED), &serde_json::to_vec(&waits)?, Durability::Unsynced)?;
     }
     Ok(())
 }

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
+use job_runtime::atomic_file::{self, Durability};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{FallocateFlags, OFlags, fallocate, fcntl_setfl};
 use rustix::io::Errno;
@@ -269,7 +270,7 @@ impl Log {
         let mut fresh = record::create_temp(&self.path)?;
         io::copy(&mut File::open(format!("/proc/self/fd/{}", self.file.as_raw_fd()))?, &mut fresh)?;
         fchown(&fresh, Some(own.uid()), Some(own.gid()))?;
-        record::commit_temp(&self.path, &fresh, false)
+        atomic_file::commit_temp(&self.path, &fresh, Durability::Unsynced)
     }
 }
 

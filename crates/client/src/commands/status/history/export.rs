@@ -1,11 +1,11 @@
 //! `ares history export`: writes a cluster's events to a file, for `ares verify --history`.
 
-use std::fs::{self, File};
 use std::io::{BufWriter, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 
 use api_model::view;
+use job_runtime::atomic_file::{DEFAULT_MODE, Durability, Replacement};
 use proto::v1;
 use serde_json::json;
 use tokio_stream::StreamExt;
@@ -32,10 +32,8 @@ async fn export(client: &proto::Client, file: &Path, from: u64) -> Result<u64, F
         v1::GetRequest { key: "/jobs/".to_owned(), prefix: true, keys_only: true, limit: 1, ..Default::default() };
     let to = client.get(probe).await?.revision;
     let status = client.status(v1::StatusRequest {}).await?;
-    let mut aside = file.as_os_str().to_owned();
-    aside.push(".unfinished");
-    let aside = PathBuf::from(aside);
-    let mut out = BufWriter::new(File::create(&aside)?);
+    let replacement = Replacement::with_temp(file, file.with_added_extension("unfinished"), DEFAULT_MODE)?;
+    let mut out = BufWriter::new(replacement.file());
     let header = evidence::Header {
         ares_history: evidence::FORMAT,
         cluster_id: status.cluster_id,
@@ -45,18 +43,11 @@ async fn export(client: &proto::Client, file: &Path, from: u64) -> Result<u64, F
         from_the_beginning: from == 1 && status.incarnation == 0,
     };
     writeln!(out, "{}", json!(header))?;
-    let written = write_events(client, &mut out, from, to).await;
-    let finished = written.and_then(|events| {
-        out.flush()?;
-        out.get_ref().sync_all()?;
-        fs::rename(&aside, file)?;
-        Ok(events)
-    });
-    if finished.is_err() {
-        // The first error is the one to report.
-        let _ = fs::remove_file(&aside);
-    }
-    finished
+    let events = write_events(client, &mut out, from, to).await?;
+    out.flush()?;
+    drop(out);
+    replacement.commit(Durability::Contents)?;
+    Ok(events)
 }
 
 async fn write_events(client: &proto::Client, out: &mut impl Write, from: u64, to: u64) -> Result<u64, Failure> {
