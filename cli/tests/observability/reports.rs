@@ -283,9 +283,7 @@ impl Collector {
 #[test]
 fn each_job_leaves_one_trace_though_the_collector_is_away_and_the_leader_dies() {
     let (mut cluster, (collector, at)) = (three_replicas(), Collector::start());
-    cluster
-        .ares(&["policy", "set", "--trace-collector", "https://collector"])
-        .refused(2, &["trace_collector", "plain HTTP"]);
+    cluster.ares(&["policy", "set", "--trace-collector", "grpc://collector"]).refused(2, &["trace_collector"]);
     cluster.ares(&["policy", "set", "--trace-collector", &at]).ok().shows(&[&format!("http://{at}/v1/traces")]);
     let (trace_id, span_id) = ("0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331");
     let submit = |span_id: &str| {

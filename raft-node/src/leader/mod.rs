@@ -5,6 +5,7 @@ pub mod agents;
 mod external_program;
 pub mod fencing;
 pub mod histogram;
+mod http_client;
 mod idle;
 pub mod liveness;
 pub mod mail;

@@ -8,15 +8,14 @@ use std::{fs, thread};
 use proto::Secret;
 use statemachine::JobId;
 use ureq::http::Uri;
-use ureq::tls::{Certificate, TlsConfig};
-use ureq::{Agent, Error};
+use ureq::{Error, Proxy};
 
 use super::NoticeKind;
 use super::digest::Digest;
+use crate::leader::http_client::HttpClient;
 use crate::mutex::locked;
 
 const POST_INTERVAL: Duration = Duration::from_secs(5);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay before each attempt to post a message.
 const ATTEMPT_DELAYS: [Duration; 3] = [Duration::ZERO, Duration::from_secs(5), Duration::from_secs(60)];
 
@@ -64,7 +63,7 @@ impl Webhook {
 }
 
 fn deliver(url: &Secret, digest: &Weak<Mutex<Digest>>) {
-    let client = client();
+    let client = HttpClient::new(Proxy::try_from_env());
     while let Some(payload) = digest.upgrade().map(|digest| locked(&digest).take(Instant::now())) {
         if let Some(Err(error)) = payload.map(|payload| post(&client, url, &payload)) {
             tracing::warn!(error, "failed to post to the webhook; the notices are dropped");
@@ -73,22 +72,11 @@ fn deliver(url: &Secret, digest: &Weak<Mutex<Digest>>) {
     }
 }
 
-#[allow(deprecated, reason = "ring is the only provider in this build")]
-fn client() -> Agent {
-    let roots = rustls_native_certs::load_native_certs().certs;
-    let tls = TlsConfig::builder()
-        .root_certs(roots.iter().map(|der| Certificate::from_der(der).to_owned()).into())
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let config = Agent::config_builder().tls_config(tls.build()).timeout_global(Some(REQUEST_TIMEOUT));
-    config.max_redirects(0).http_status_as_error(false).build().into()
-}
-
-fn post(client: &Agent, url: &Secret, payload: &str) -> Result<(), String> {
+fn post(client: &HttpClient, url: &Secret, payload: &str) -> Result<(), String> {
     let mut failure = String::new();
     for delay in ATTEMPT_DELAYS {
         thread::sleep(delay);
-        let response = client.post(url.expose()).content_type("application/json").send(payload);
-        failure = match response.map(|response| response.status().as_u16()) {
+        failure = match client.post_json(url.expose(), payload) {
             Ok(200..300) => return Ok(()),
             Ok(status @ (429 | 500..)) => format!("HTTP status {status}"),
             Ok(status) => return Err(format!("HTTP status {status}")),

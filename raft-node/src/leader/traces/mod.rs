@@ -5,21 +5,17 @@
 
 mod spans;
 
-use std::error::Error;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
-use proto::names::Names;
 use serde_json::Value;
 use statemachine::storage::{StateImage, StorageError};
 use statemachine::{Change, Cmd, Command, JobId, Revision, State, TaskKey};
-use tonic::codegen::http::header::CONTENT_TYPE;
-use tonic::codegen::http::{Request, StatusCode, Uri};
+use tokio::sync::oneshot;
+use ureq::http::Uri;
 
 use super::LeaderContext;
+use super::http_client::HttpClient;
 use super::timer::ACTOR;
 use crate::runtime::blocking;
 use spans::EndedJob;
@@ -27,8 +23,6 @@ use spans::EndedJob;
 /// Time between two looks for jobs that ended; after failures it doubles, up to the second.
 const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_EXPORT_BACKOFF: Duration = Duration::from_secs(30);
-/// How long the collector has for a batch.
-const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Jobs in one request.
 const MAX_BATCH_JOBS: usize = 256;
 /// Revisions without a job's end after which the state's mark is moved all the same, before their events are gone.
@@ -40,31 +34,26 @@ const PATH: &str = "/v1/traces";
 pub fn url_of(named: &str) -> Result<String, String> {
     let wrong = |what: &str| Err(format!("{named:?} {what}; use a URL such as http://collector:4318"));
     let whole = if named.contains("://") { named.to_owned() } else { format!("http://{named}") };
-    let Ok(uri) = whole.parse::<Uri>() else { return wrong("is no URL") };
+    let Ok(uri) = whole.parse::<Uri>() else { return wrong("is not a URL") };
     let Some(place) = uri.authority().filter(|place| !place.host().is_empty()) else { return wrong("names no host") };
     if place.as_str().contains('@') {
         return Err(
             "it has a password, and all users can read the policy; let a local collector add the credentials".into()
         );
     }
-    if uri.scheme_str() != Some("http") {
-        return wrong("is not plain HTTP: use a local collector to forward traces over TLS or gRPC");
-    }
+    let Some(scheme @ ("http" | "https")) = uri.scheme_str() else { return wrong("is not HTTP or HTTPS") };
     if place.port_u16().is_none() && place.as_str() != place.host() {
         return wrong("has an invalid port");
     }
     let path = uri.path_and_query().map(|path| path.as_str()).filter(|path| *path != "/").unwrap_or(PATH);
-    Ok(format!("http://{place}{path}"))
+    Ok(format!("{scheme}://{place}{path}"))
 }
 
-type Http = Client<HttpConnector<Names>, String>;
-
 pub(super) async fn run(context: Arc<LeaderContext>) {
-    let http: Http = Client::builder(TokioExecutor::new()).build(HttpConnector::new_with_resolver(Names));
     let (mut pause, mut trouble) = (EXPORT_INTERVAL, None);
     loop {
         tokio::time::sleep(pause).await;
-        match send_due(&context, &http).await {
+        match send_due(&context).await {
             Ok(has_more) => {
                 if trouble.take().is_some() {
                     tracing::info!("the collector accepts traces again");
@@ -82,7 +71,7 @@ pub(super) async fn run(context: Arc<LeaderContext>) {
 }
 
 /// Sends one batch. Returns whether more are due.
-async fn send_due(context: &LeaderContext, http: &Http) -> Result<bool, String> {
+async fn send_due(context: &LeaderContext) -> Result<bool, String> {
     let url = context.replica.with_state(|state| state.meta.settings.planning.trace_collector.clone());
     if url.is_empty() {
         return Ok(false);
@@ -98,7 +87,7 @@ async fn send_due(context: &LeaderContext, http: &Http) -> Result<bool, String> 
     for some in jobs.chunks(MAX_BATCH_JOBS) {
         let (replica, state, some) = (replica.clone(), state.clone(), some.to_vec());
         let text = blocking(move || document(&state, replica.image().as_deref(), &some)).await;
-        post(http, &url, text.map_err(|error| error.to_string())?).await?;
+        post(&url, text.map_err(|error| error.to_string())?).await?;
     }
     if marked < floor {
         tracing::warn!(from = %marked, to = %floor, "jobs that ended between these revisions have no trace: their events were compacted");
@@ -146,22 +135,22 @@ fn spans_of(state: &State, image: Option<&StateImage>, id: JobId) -> Result<Vec<
 }
 
 /// `Ok` also if the collector will never take this batch: it must not hold up the later ones.
-async fn post(http: &Http, url: &str, text: String) -> Result<(), String> {
-    let request = Request::post(url).header(CONTENT_TYPE, "application/json").body(text);
-    let answer =
-        tokio::time::timeout(EXPORT_TIMEOUT, http.request(request.map_err(|error| format!("{url}: {error}"))?)).await;
-    let answer = answer.map_err(|_| format!("{url} did not answer within {} s", EXPORT_TIMEOUT.as_secs()))?;
-    let answer = answer.map_err(|error| {
-        let cause = std::iter::successors(Some::<&dyn Error>(&error), |error| (*error).source()).last();
-        format!("{url}: {}", cause.map(ToString::to_string).unwrap_or_default())
-    })?;
-    match answer.status() {
-        status if status.is_success() => Ok(()),
-        status @ (StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE) => {
+async fn post(url: &str, text: String) -> Result<(), String> {
+    // Collectors are usually internal, so the proxy that the webhook needs does not apply.
+    static CLIENT: LazyLock<HttpClient> = LazyLock::new(|| HttpClient::new(None));
+    let (sender, response) = oneshot::channel();
+    let target = url.to_owned();
+    // Not a blocking task, which the runtime would wait for at shutdown.
+    let request = move || drop(sender.send(CLIENT.post_json(&target, &text)));
+    std::thread::Builder::new().spawn(request).map_err(|error| error.to_string())?;
+    let response = response.await.map_err(|error| error.to_string())?;
+    match response.map_err(|error| format!("{url}: {error}"))? {
+        200..300 => Ok(()),
+        status @ (400 | 413) => {
             tracing::warn!(url, %status, "the collector rejected a batch of traces; dropping it");
             Ok(())
         }
-        status => Err(format!("{url} answered {status}")),
+        status => Err(format!("{url} returned HTTP status {status}")),
     }
 }
 
@@ -178,7 +167,10 @@ mod tests {
             assert_eq!(url_of(named).as_deref(), Ok("http://c:4318/v1/traces"));
         }
         assert_eq!(url_of("http://[::1]/otlp?a=b").as_deref(), Ok("http://[::1]/otlp?a=b"));
-        for (named, why) in [("https://c", "TLS"), ("a b", "no URL"), ("c:99999", "port"), ("u:secret@c", "password")] {
+        assert_eq!(url_of("https://c").as_deref(), Ok("https://c/v1/traces"));
+        for (named, why) in
+            [("grpc://c", "HTTP"), ("a b", "not a URL"), ("c:99999", "port"), ("u:secret@c", "password")]
+        {
             assert!(url_of(named).is_err_and(|told| told.contains(why) && !told.contains("secret")), "{named}");
         }
     }

@@ -126,6 +126,11 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 (request.stall_timeout_ms.is_some(), "--stall-timeout", 3),
                 (request.stall_startup_ms.is_some(), "--stall-startup", 3),
                 (request.trace_collector.is_some(), "--trace-collector", 2),
+                (
+                    request.trace_collector.as_ref().is_some_and(|url| url.starts_with("https:")),
+                    "an HTTPS collector",
+                    4,
+                ),
                 (request.uploads.is_some(), "an upload limit", 3),
                 (request.preempt_grace_ms.is_some(), "--preempt-grace", 4),
             ];
