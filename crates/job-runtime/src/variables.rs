@@ -64,3 +64,10 @@ pub const RESERVED_VARIABLES: [&str; 20] = [
 
 /// Further ones, unless the job has `no_rank_variables`.
 pub const RANK_VARIABLES: [&str; 5] = ["RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK"];
+
+/// Colon-separated lists of places to load code from. In a job with an upload, they follow the code into the snapshot.
+pub const SEARCH_PATHS: [&str; 7] =
+    ["PATH", "PYTHONPATH", "LD_LIBRARY_PATH", "LD_PRELOAD", "LIBRARY_PATH", "CPATH", "PKG_CONFIG_PATH"];
+
+/// Marks an entry of a search path that the agent makes absolute. For agents up to 0.3.0 it is a valid relative path.
+pub const START_DIR_PREFIX: &str = "././";
