@@ -27,6 +27,10 @@ pub const SCRATCH_DIR: &str = ".ares-steps";
 /// In that directory: a step could not unpack its image because the disk was full.
 pub const DISK_FULL_MARKER: &str = "disk-full";
 
+/// In the agent's directory: `UID/DIGEST/` holds an image that a step has pulled. Steps lock that directory while they
+/// use it and update its modification time; the agent evicts the others.
+pub const IMAGE_CACHE_DIR: &str = "step-images";
+
 /// How long a caller has to come back. Then its step is ended.
 pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 

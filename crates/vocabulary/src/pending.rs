@@ -17,7 +17,7 @@ pub const CODES: &[(&str, &str, &str)] = &[
     (
         "NO_CONTAINERS",
         "too few nodes that could run it have the container runtime that --image needs",
-        "install podman on suitable nodes; their agents detect it within a minute",
+        "install Docker or podman on suitable nodes; their agents detect it within a minute",
     ),
     (
         "ACCOUNT",

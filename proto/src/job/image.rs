@@ -85,9 +85,25 @@ pub fn full(image: &str) -> String {
     }
 }
 
+/// The [`full`] name without its tag if it has a digest, since the `docker://` transport rejects a name with both.
+pub fn pullable(image: &str) -> String {
+    let full = full(image);
+    let Some((name, digest)) = full.split_once('@') else { return full };
+    let repository = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(path, _)| path);
+    format!("{repository}@{digest}")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_digest_replaces_the_tag() {
+        for name in ["r:5000/a:1@sha256:0", "r:5000/a@sha256:0"] {
+            assert_eq!(pullable(name), "r:5000/a@sha256:0");
+        }
+        assert_eq!(pullable("a:1"), "docker.io/library/a:1");
+    }
 
     #[test]
     fn a_name_is_no_option_and_no_file() {
