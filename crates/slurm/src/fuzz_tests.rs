@@ -4,7 +4,15 @@ use job_runtime::output_pattern::expand_pattern;
 use job_runtime::{slurm_env, sweep_item};
 use vocabulary::hostlist;
 
-use crate::stepd::random_texts;
+/// Seeded random concatenations of these pieces, for tests of parsers.
+pub fn random_texts(pieces: &[&str]) -> Vec<String> {
+    let mut state = 1_u64;
+    let mut piece = || {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        pieces[(state >> 33) as usize % pieces.len()]
+    };
+    (0..2_000).map(|index| (0..index % 9).map(|_| piece()).collect()).collect()
+}
 
 #[test]
 fn host_lists_are_bounded() {

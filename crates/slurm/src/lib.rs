@@ -19,13 +19,16 @@ mod commands;
 mod container;
 mod error;
 mod format;
+mod frames;
 #[cfg(test)]
 mod fuzz_tests;
 mod mpi;
+mod node_process;
 mod options;
 mod query;
 mod stepd;
 mod steps;
 mod submit;
+mod sync;
 
 pub use commands::{Args as LinksArgs, main, run as create_links};

@@ -26,6 +26,7 @@ use client::output::logging;
 use job_runtime::slurm_env::CLUSTER;
 
 use crate::error::SlurmError;
+use crate::node_process::SUBCOMMAND;
 use crate::options::getopt::{Line, Program};
 use crate::options::help::help;
 use crate::options::spellings;
@@ -62,7 +63,7 @@ struct Environment {
 /// Runs the program by whose name this one was called, if Slurm has one of that name.
 pub fn main(args: &[OsString]) -> Option<ExitCode> {
     let name = args.first()?.to_str()?.rsplit('/').next()?;
-    if args.get(1).is_some_and(|word| word == stepd::SUBCOMMAND) && ALL.iter().all(|(it, _)| it.name != name) {
+    if args.get(1).is_some_and(|word| word == SUBCOMMAND) && ALL.iter().all(|(it, _)| it.name != name) {
         return Some(stepd::main(&args[2..]));
     }
     let (program, run) = ALL.iter().find(|(program, _)| program.name == name)?;

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use super::options::{Image, Mount, Options};
 use super::{image_config, layers};
-use crate::stepd::{context, end_with_parent, scratch_dir};
+use crate::node_process::{context, end_with_parent, scratch_dir};
 
 const ROOT: &str = "rootfs";
 const MOUNTS: &str = "mounts.json";

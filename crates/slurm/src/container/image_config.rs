@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn random_values_are_read_literally() {
-        for value in crate::stepd::random_texts(&["=", "\"", "'", "$A", " ", "#", "é"]) {
+        for value in crate::fuzz_tests::random_texts(&["=", "\"", "'", "$A", " ", "#", "é"]) {
             assert_eq!(variable(&format!("A=\"{value}\"")), Some(("A", value.as_str())));
             assert_eq!(variable(&format!("#{value}")), None);
         }

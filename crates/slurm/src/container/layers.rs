@@ -154,7 +154,7 @@ mod tests {
         let large = "x".repeat(MAX_HEADER_BYTES + 1);
         assert!(fits(&[("a/b/c", &large), ("a/b/d", "")])?);
         assert!(!fits(&[(&large, "")])?);
-        for text in crate::stepd::random_texts(&["a/", "b/", "f,"]) {
+        for text in crate::fuzz_tests::random_texts(&["a/", "b/", "f,"]) {
             let text = text + "f";
             let files: Vec<_> = text.split(',').map(|path| (path, "")).collect();
             let names: std::collections::BTreeSet<_> =

@@ -35,7 +35,8 @@ use job_runtime::variables::CONTAINERS_OFF;
 use nix::unistd::{getegid, geteuid};
 use serde::{Deserialize, Serialize};
 
-use crate::stepd::{SUBCOMMAND, proc_dir, protocol};
+use crate::frames;
+use crate::node_process::{SUBCOMMAND, proc_dir};
 use image::Rootfs;
 pub use options::{Options, is_option, suits_agent, warn_if_ignored};
 
@@ -70,8 +71,8 @@ impl Container {
         command.arg0("ares").args([SUBCOMMAND, "mount"]);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let (input, output) = child.stdin.as_ref().zip(child.stdout.as_mut()).ok_or(io::ErrorKind::BrokenPipe)?;
-        protocol::write(input, &(rootfs.path(), options), &[])?;
-        let (created, _): (Result<Entry, String>, _) = protocol::read(BufReader::new(output))?;
+        frames::write(input, &(rootfs.path(), options), &[])?;
+        let (created, _): (Result<Entry, String>, _) = frames::read(BufReader::new(output))?;
         let (mut entry, mut namespaces) = (created.map_err(io::Error::other)?, Vec::new());
         for path in &mut entry.namespaces {
             let namespace = File::open(&path)?;
@@ -96,8 +97,8 @@ pub fn task_ids(container: Option<&Options>) -> (u32, u32) {
 
 /// The child of [`Container::start`]. It keeps the namespaces alive until its input is closed.
 pub fn mount() -> io::Result<()> {
-    let ((root, options), _): ((PathBuf, Options), _) = protocol::read(io::stdin().lock())?;
-    protocol::write(io::stdout(), &namespace::create(&root, &options).map_err(|error| error.to_string()), &[])?;
+    let ((root, options), _): ((PathBuf, Options), _) = frames::read(io::stdin().lock())?;
+    frames::write(io::stdout(), &namespace::create(&root, &options).map_err(|error| error.to_string()), &[])?;
     io::copy(&mut io::stdin(), &mut io::sink()).map(drop)
 }
 

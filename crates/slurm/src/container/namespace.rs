@@ -22,7 +22,7 @@ use rustix::process::{chdir, chroot, fchdir, pivot_root};
 
 use super::options::{Mount, Options};
 use super::{Entry, image, image_config};
-use crate::stepd::{context, proc_dir};
+use crate::node_process::{context, proc_dir};
 
 /// What every container shares with its node, and whether it is read-only.
 const SHARED: [(&str, bool); 5] =

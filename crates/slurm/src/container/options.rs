@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn random_values_are_refused_or_well_formed() {
-        for text in crate::stepd::random_texts(&["/a", ":", ":/b", ":ro", "+rw", "#", "@", "-", "é", "c"]) {
+        for text in crate::fuzz_tests::random_texts(&["/a", ":", ":/b", ":ro", "+rw", "#", "@", "-", "é", "c"]) {
             if let Ok(mount) = Mount::parse(&text) {
                 assert!(mount.target.is_absolute() && mount.read_only == text.contains(":ro"), "{text}");
             }

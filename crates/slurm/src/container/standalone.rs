@@ -11,8 +11,8 @@ use nix::sys::signal::{SigSet, Signal};
 
 use super::{Container, Options, is_option, suits_agent, warn_if_ignored};
 use crate::error::SlurmError;
+use crate::node_process::{EXEC_ON_NODE, context, scratch_dir};
 use crate::options::getopt::Line;
-use crate::stepd::{EXEC_ON_NODE, context, scratch_dir};
 
 /// The line for a job that the agent starts outside any container.
 pub fn without_options(line: &Line) -> Line {

@@ -11,7 +11,7 @@ use std::{fs, io, thread};
 use nix::libc;
 use nix::unistd::geteuid;
 
-use crate::stepd::uplink::unpoisoned;
+use crate::sync::unpoisoned;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A read of the kernel's socket table can miss an entry while other sockets close.

@@ -1,10 +1,12 @@
 //! `srun --mpi`: the process management interfaces through which the ranks of an MPI program find each other.
 
 mod foreign_connections;
+pub mod messages;
 pub mod pmi;
 mod pmi_wire;
 pub mod pmix;
 mod pmix_ffi;
+pub mod uplink;
 
 use serde::{Deserialize, Serialize};
 

@@ -6,9 +6,10 @@ use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
 use super::World;
+use super::messages::{Group, Message};
 use super::pmi_wire::{self, Fields, Version};
-use crate::stepd::protocol::{Group, Message};
-use crate::stepd::uplink::{Uplink, unpoisoned};
+use super::uplink::Uplink;
+use crate::sync::unpoisoned;
 
 const MAX_VALUE_BYTES: usize = 1_024;
 /// Of all that a node's tasks put, with an allowance for each entry's overhead.

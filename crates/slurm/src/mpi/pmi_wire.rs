@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn random_values_round_trip_and_truncated_messages_fail() {
-        for value in crate::stepd::random_texts(&[";", "=", " ", "a", "é", "7", " value="]) {
+        for value in crate::fuzz_tests::random_texts(&[";", "=", " ", "a", "é", "7", " value="]) {
             for version in [Version::One, Version::Two] {
                 let message = encode(version, &[("cmd", "put"), ("value", &value)]).into_bytes();
                 let fields = Fields::from([("cmd".into(), "put".into()), ("value".into(), value.clone())]);

@@ -7,14 +7,14 @@ use std::path::Path;
 use std::ptr::{null, null_mut};
 use std::sync::{Arc, OnceLock};
 
+use super::messages::{Group, Message};
 pub use super::pmix_ffi::LIBRARY_VARIABLE;
 use super::pmix_ffi::{
     Api, Context, ERR_NOT_SUPPORTED, Info, Module, OPERATION_SUCCEEDED, OnData, OnDone, Proc, RANK_WILDCARD, SUCCESS,
     Status,
 };
+use super::uplink::Uplink;
 use super::{Node, World, foreign_connections};
-use crate::stepd::protocol::{Group, Message};
-use crate::stepd::uplink::Uplink;
 
 /// Settings for the server and its clients. A container may have another version of the library, which cannot read
 /// the server's shared memory, and it has no access to MUNGE.

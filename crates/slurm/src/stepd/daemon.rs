@@ -13,15 +13,27 @@ use std::time::Duration;
 use job_runtime::steps::retry_on_disk_fault;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use serde::{Deserialize, Serialize};
 
-use super::protocol::{self, Message, Setup};
 use super::task::{Hello, Settings};
-use super::uplink::Uplink;
-use super::{SUBCOMMAND, proc_dir, scratch_dir};
-use crate::container::{Container, task_ids};
-use crate::mpi::{Mpi, pmi, pmix};
+use crate::container::{Container, Options, task_ids};
+use crate::frames;
+use crate::mpi::messages::Message;
+use crate::mpi::uplink::Uplink;
+use crate::mpi::{Mpi, World, pmi, pmix};
+use crate::node_process::{SUBCOMMAND, proc_dir, scratch_dir};
 
 const TASK_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The first frame to a daemon, which may be of another release: fields can only be added.
+#[derive(Serialize, Deserialize)]
+pub struct Setup {
+    pub world: World,
+    /// The daemon's index in the world's nodes.
+    pub node: usize,
+    pub mpi: Option<Mpi>,
+    pub container: Option<Options>,
+}
 
 enum Event {
     Received(Message, Vec<u8>),
@@ -39,7 +51,7 @@ struct Daemon {
 pub fn run() -> io::Result<()> {
     (Signal::SIGUSR1 | Signal::SIGUSR2).thread_block()?;
     let uplink = Arc::new(Uplink::from_stdout()?);
-    let (Setup { world, node, mpi, container }, _) = protocol::read(io::stdin().lock())?;
+    let (Setup { world, node, mpi, container }, _) = frames::read(io::stdin().lock())?;
     let dir = retry_on_disk_fault(|| tempfile::tempdir_in(scratch_dir()?))?;
     let ids = task_ids(container.as_ref());
     let container = container.as_ref().map(Container::start).transpose()?;
@@ -69,13 +81,13 @@ fn listen(listener: UnixListener, events: Sender<Event>) {
     let tasks = events.clone();
     thread::spawn(move || {
         for socket in listener.incoming().map_while(Result::ok) {
-            if let Ok((hello, _)) = protocol::read(BufReader::new(&socket)) {
+            if let Ok((hello, _)) = frames::read(BufReader::new(&socket)) {
                 let _ = tasks.send(Event::TaskStarted(hello, socket));
             }
         }
     });
     thread::spawn(move || {
-        while let Ok((message, payload)) = protocol::read(io::stdin().lock()) {
+        while let Ok((message, payload)) = frames::read(io::stdin().lock()) {
             let _ = events.send(Event::Received(message, payload));
         }
         let _ = events.send(Event::InputClosed);
@@ -119,7 +131,7 @@ impl Daemon {
         let mut env = self.pmix.map(|pmix| pmix.variables(rank)).transpose()?.unwrap_or_default();
         env.extend(self.pmi.iter().flat_map(|pmi| pmi.variables(rank)));
         let container = self.container.as_ref().map(|container| container.entry.clone());
-        protocol::write(&socket, &Settings { env, has_pmi: self.pmi.is_some(), container }, &[])?;
+        frames::write(&socket, &Settings { env, has_pmi: self.pmi.is_some(), container }, &[])?;
         if let Some(pmi) = self.pmi.clone() {
             thread::spawn(move || match pmi.serve(rank, &socket) {
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {

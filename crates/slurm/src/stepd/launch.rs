@@ -12,12 +12,14 @@ use client::agents::signal::{STANDS_IN, exec_command};
 use job_runtime::signal_notice;
 use job_runtime::slurm_env::hostlist;
 
-use super::protocol::{self, Message, Setup};
+use super::daemon::Setup;
 use super::router::Router;
-use super::{EXEC_ON_NODE, SUBCOMMAND};
 use crate::container::Options;
 use crate::error::SlurmError;
+use crate::frames;
+use crate::mpi::messages::Message;
 use crate::mpi::{Mpi, Node, World, pmix};
+use crate::node_process::{EXEC_ON_NODE, SUBCOMMAND, end_with_parent};
 use crate::options::getopt::Line;
 use crate::steps::layout::AllocatedNode;
 use crate::steps::tasks::{Step, travels};
@@ -91,14 +93,14 @@ fn daemon_command(step: &Step, node: &AllocatedNode) -> io::Result<Command> {
 
 fn spawn(mut command: Command, setup: &Setup, events: Sender<Event>) -> io::Result<Child> {
     let (output, writer) = io::pipe()?;
-    let child = super::end_with_parent(&mut command).stdin(Stdio::piped()).stdout(writer).spawn()?;
+    let child = end_with_parent(&mut command).stdin(Stdio::piped()).stdout(writer).spawn()?;
     if let Some(input) = &child.stdin {
         // An early exit is reported as `Closed`.
-        let _ = protocol::write(input, setup, &[]);
+        let _ = frames::write(input, setup, &[]);
     }
     let (node, mut output) = (setup.node, BufReader::new(output));
     thread::spawn(move || {
-        while let Ok((message, payload)) = protocol::read(&mut output) {
+        while let Ok((message, payload)) = frames::read(&mut output) {
             let _ = events.send(Event::Received(node, message, payload));
         }
         let _ = events.send(Event::Closed(node));
@@ -137,7 +139,7 @@ fn route(world: World, events: &Receiver<Event>, inputs: &[ChildStdin]) -> Optio
     let mut send = |node: usize, message: &Message, payload: &[u8]| {
         // A task that exits during the job's grace period must not get the others killed while they save.
         if !matches!(message, Message::Abort { .. }) || signal_notice::stop_signal().is_none() {
-            let _ = protocol::write(&inputs[node], message, payload);
+            let _ = frames::write(&inputs[node], message, payload);
         }
     };
     for event in events {

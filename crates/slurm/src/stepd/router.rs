@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::protocol::{Group, Message};
 use crate::mpi::World;
+use crate::mpi::messages::{Group, Message};
 
 const PMIX_ERR_NOT_FOUND: i32 = -46;
 

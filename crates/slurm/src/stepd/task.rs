@@ -12,8 +12,9 @@ use job_runtime::huge_pages;
 use rustix::io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
 use serde::{Deserialize, Serialize};
 
-use super::{context, protocol};
 use crate::container::Entry;
+use crate::frames;
+use crate::node_process::context;
 
 /// Shell scripts use the descriptors below this one for their own redirections.
 const MIN_PMI_FD: i32 = 20;
@@ -36,8 +37,8 @@ pub fn run(socket: &Path, words: &[OsString]) -> io::Result<ExitCode> {
     let rank = std::env::var("SLURM_PROCID").ok().and_then(|rank| rank.parse().ok());
     let (Some(rank), [program, args @ ..]) = (rank, words) else { return Err(io::ErrorKind::InvalidInput.into()) };
     let socket = UnixStream::connect(socket).map_err(context("cannot reach the step daemon"))?;
-    protocol::write(&socket, &Hello { rank, pid: std::process::id() as i32 }, &[])?;
-    let (Settings { env, has_pmi, container }, _) = protocol::read(BufReader::new(&socket))?;
+    frames::write(&socket, &Hello { rank, pid: std::process::id() as i32 }, &[])?;
+    let (Settings { env, has_pmi, container }, _) = frames::read(BufReader::new(&socket))?;
     let mut command = match container {
         Some(entry) => entry.command(program)?,
         None => huge_pages::command(program),

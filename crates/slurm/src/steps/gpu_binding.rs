@@ -77,7 +77,7 @@ mod tests {
     #[test]
     fn random_lists_are_bounded() {
         let gpus = ["a".to_owned(), "b".to_owned()];
-        for text in crate::stepd::random_texts(&["1", ",0", ",1*65535", "*", "0x"]) {
+        for text in crate::fuzz_tests::random_texts(&["1", ",0", ",1*65535", "*", "0x"]) {
             let Some(binding) = GpuBinding::parse(&format!("map_gpu:0{text}")) else { continue };
             assert!(matches!(&binding, GpuBinding::Masks(masks) if masks.len() <= MAX_MASKS), "{text}");
             assert!(binding.select(&gpus, 70_000).len() <= 1, "{text}");

@@ -30,7 +30,7 @@ use super::layout::{Gpus, NodeTasks};
 use super::relay::Relay;
 use super::signal::{handles_sigterm, send};
 use crate::error::SlurmError;
-use crate::stepd::uplink::unpoisoned;
+use crate::sync::unpoisoned;
 
 /// Variables of one machine or process, which must not follow a task to another one.
 const OF_MACHINE: [&str; 13] = [

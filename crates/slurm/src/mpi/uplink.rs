@@ -5,10 +5,12 @@ use std::fs::File;
 use std::io;
 use std::mem::ManuallyDrop;
 use std::os::fd::AsFd;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{LockResult, Mutex, PoisonError};
 
-use super::protocol::{self, Message};
+use super::messages::Message;
+use crate::frames;
+use crate::sync::unpoisoned;
 
 type Callback = Box<dyn FnOnce(i32, Vec<u8>) + Send>;
 
@@ -18,10 +20,6 @@ pub struct Uplink {
     next_id: AtomicU32,
     pending: Mutex<BTreeMap<u32, Callback>>,
     initialized: Mutex<BTreeSet<u32>>,
-}
-
-pub fn unpoisoned<T>(result: LockResult<T>) -> T {
-    result.unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Uplink {
@@ -34,7 +32,7 @@ impl Uplink {
 
     pub fn send(&self, message: &Message, payload: &[u8]) {
         // If srun is gone, the daemon learns it from its input.
-        let _ = protocol::write(&*unpoisoned(self.output.lock()), message, payload);
+        let _ = frames::write(&*unpoisoned(self.output.lock()), message, payload);
     }
 
     /// Returns the ID for a request. `callback` gets the status and payload of its response.
