@@ -57,15 +57,35 @@ pub async fn owner_of_half_closed(stream: &TcpStream) -> Owner {
     found.filter(|_| stream.peer_addr().is_ok()).map_or(owner, |it| Owner::Uid(it.uid))
 }
 
+/// The owner of the socket that is connected from `theirs` to `ours`. May block while it reads the kernel's tables.
+pub fn owner_by_addresses(theirs: SocketAddr, ours: SocketAddr) -> Owner {
+    let (theirs, ours) = (plain(theirs), plain(ours));
+    query_kernel(theirs, ours).unwrap_or_else(|| scan_tables(theirs, ours))
+}
+
 async fn look_up(theirs: SocketAddr, ours: SocketAddr) -> Owner {
-    #[cfg(target_os = "linux")]
-    match sock_diag::socket(theirs, ours) {
-        Some(Socket::Of(uid)) => return Owner::Uid(uid),
-        Some(Socket::Unowned) => return Owner::Closed,
-        None => {}
+    match query_kernel(theirs, ours) {
+        Some(owner) => owner,
+        None => tokio::task::spawn_blocking(move || scan_tables(theirs, ours)).await.unwrap_or(Owner::Unknown),
     }
-    let scan = move || PROC_TCP_TABLES.iter().find_map(|list| owner(&fs::read_to_string(list).ok()?, theirs, ours));
-    tokio::task::spawn_blocking(scan).await.ok().flatten().map_or(Owner::Unknown, Owner::Uid)
+}
+
+#[cfg(target_os = "linux")]
+fn query_kernel(theirs: SocketAddr, ours: SocketAddr) -> Option<Owner> {
+    Some(match sock_diag::socket(theirs, ours)? {
+        Socket::Of(uid) => Owner::Uid(uid),
+        Socket::Unowned => Owner::Closed,
+    })
+}
+
+#[cfg(not(target_os = "linux"))]
+fn query_kernel(_: SocketAddr, _: SocketAddr) -> Option<Owner> {
+    None
+}
+
+fn scan_tables(theirs: SocketAddr, ours: SocketAddr) -> Owner {
+    let uid = PROC_TCP_TABLES.iter().find_map(|table| owner(&fs::read_to_string(table).ok()?, theirs, ours));
+    uid.map_or(Owner::Unknown, Owner::Uid)
 }
 
 impl Owner {

@@ -2,7 +2,7 @@
 //! client claims, so this module asks the kernel who owns the other end of each connection.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
+use std::net::{Shutdown, TcpStream};
 use std::os::fd::FromRawFd;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use std::{fs, io, thread};
 
 use nix::libc;
 use nix::unistd::geteuid;
+use trust::socket_owner::{Owner, owner_by_addresses};
 
 use crate::sync::unpoisoned;
 
@@ -34,7 +35,8 @@ pub fn close() {
     for socket in fs::read_dir("/proc/self/fd").into_iter().flatten().flatten().filter_map(duplicate_socket) {
         if let (Ok(local), Ok(peer), Ok(stat)) = (socket.local_addr(), socket.peer_addr(), rustix::fs::fstat(&socket))
             && checked.insert(stat.st_ino)
-            && (0..TABLE_READS).find_map(|_| owner(peer, local)) != Some(geteuid().as_raw())
+            && (0..TABLE_READS).map(|_| owner_by_addresses(peer, local)).find(|owner| *owner != Owner::Unknown)
+                != Some(Owner::Uid(geteuid().as_raw()))
         {
             let _ = socket.shutdown(Shutdown::Both);
             // Requests that have already arrived would remain readable.
@@ -51,22 +53,4 @@ fn duplicate_socket(entry: fs::DirEntry) -> Option<TcpStream> {
         let copy = libc::fcntl(descriptor, libc::F_DUPFD_CLOEXEC, 0);
         (copy >= 0).then(|| TcpStream::from_raw_fd(copy))
     }
-}
-
-/// The uid of the socket that is connected from one address to the other.
-fn owner(from: SocketAddr, to: SocketAddr) -> Option<u32> {
-    const ESTABLISHED: &str = "01";
-    let table = fs::read_to_string(if from.is_ipv4() { "/proc/self/net/tcp" } else { "/proc/self/net/tcp6" }).ok()?;
-    let (_, row) = table.split_once(&format!(": {} {} {ESTABLISHED} ", table_form(from), table_form(to)))?;
-    row.split_whitespace().nth(3)?.parse().ok()
-}
-
-fn table_form(address: SocketAddr) -> String {
-    let octets = match address.ip() {
-        IpAddr::V4(ip) => ip.octets().to_vec(),
-        IpAddr::V6(ip) => ip.octets().to_vec(),
-    };
-    let words: Vec<String> =
-        octets.as_chunks().0.iter().map(|word| format!("{:08X}", u32::from_ne_bytes(*word))).collect();
-    format!("{}:{:04X}", words.concat(), address.port())
 }
