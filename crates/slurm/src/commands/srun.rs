@@ -13,6 +13,7 @@ use client::global::Global;
 use client::process::signals::Signals;
 use client::submit::slurm_options;
 use job_runtime::huge_pages;
+use job_runtime::node_defaults::NodeDefaults;
 use job_runtime::rocm::VISIBLE_DEVICES;
 use proto::error::detailed;
 use proto::v1;
@@ -162,6 +163,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     if line.operands.is_empty() {
         return Err(SlurmError::new("No command given to execute."));
     }
+    let line = container::with_input_variables(line)?;
     validate(&line)?;
     container::warn_if_ignored("srun", &line);
     let named = line.value("jobid").map(str::to_owned).or_else(|| variable("SLURM_JOB_ID"));
@@ -352,7 +354,8 @@ fn environment(line: &Line) -> BTreeMap<String, String> {
     let set = named.iter().filter_map(|word| word.split_once('='));
     let set = set.map(|(name, value)| (name.to_owned(), value.to_owned()));
     let cpus = line.value("cpus-per-task").map(|cpus| ("SLURM_CPUS_PER_TASK".to_owned(), cpus.to_owned()));
-    own.chain(set).chain(cpus).collect()
+    let of_node = NodeDefaults::current().env.clone().into_iter().filter(|_| !gets_all);
+    of_node.chain(own).chain(set).chain(cpus).collect()
 }
 
 /// Puts this terminal at one command of the job. Returns only a failure.

@@ -3,16 +3,18 @@
 use std::fs::{self, File};
 use std::io::{self, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use job_runtime::atomic_file::{self, DEFAULT_MODE, Durability, PRIVATE_MODE, Replacement};
+use job_runtime::mount::Mount;
 use job_runtime::steps::DISK_FULL_MARKER;
-use serde::Deserialize;
 use tempfile::TempDir;
 
-use super::options::{Image, Mount, Options};
-use super::{image_config, layers};
-use crate::node_process::{context, end_with_parent, scratch_dir};
+use super::manifest::Manifest;
+use super::options::{Image, Options};
+use super::tool::run;
+use super::{image_config, layers, registry};
+use crate::node_process::{context, scratch_dir};
 
 const ROOT: &str = "rootfs";
 const MOUNTS: &str = "mounts.json";
@@ -45,7 +47,12 @@ impl Rootfs {
             None => Err(io::Error::other("the job has no container of this name here; --container-image creates it")),
         };
         if let Some(name) = &options.name {
-            return create_once(&format!("container-{name}"), unpack).map(Self::Named);
+            let mut is_new = false;
+            let dir = create_once(&format!("container-{name}"), |dir| unpack(dir).map(|()| is_new = true))?;
+            if options.must_create && !is_new {
+                return Err(io::Error::other(format!("--container-name={name}:create: the container already exists")));
+            }
+            return Ok(Self::Named(dir));
         }
         let dir = tempfile::tempdir_in(scratch_dir()?)?;
         unpack(dir.path())?;
@@ -61,9 +68,13 @@ impl Rootfs {
 
     /// A step that joins a named container without mounts of its own gets those of the last step.
     pub fn mounts(&self, given: &[Mount]) -> io::Result<Vec<Mount>> {
+        let absolute = |mount: &Mount| match mount.is_bind() {
+            true => std::path::absolute(&mount.source).map(|source| Mount { source, ..mount.clone() }),
+            false => Ok(mount.clone()),
+        };
         match fs::read(self.path().with_file_name(MOUNTS)) {
             Ok(last) if given.is_empty() => Ok(serde_json::from_slice(&last)?),
-            _ => given.iter().map(|it| Ok(Mount { source: std::path::absolute(&it.source)?, ..it.clone() })).collect(),
+            _ => given.iter().map(absolute).collect(),
         }
     }
 
@@ -133,50 +144,13 @@ fn unsquash(file: &Path, root: &Path) -> io::Result<()> {
         .map_err(context(format!("cannot unpack {file:?}")))
 }
 
-#[derive(Deserialize)]
-struct Manifest {
-    config: Blob,
-    layers: Vec<Blob>,
-}
-
-#[derive(Deserialize)]
-struct Blob {
-    digest: String,
-}
-
 fn pull(name: &str, root: &Path) -> io::Result<()> {
-    let dir = create_once(&format!("image-{}", name.replace('/', "+")), |dir| {
-        let mut command = Command::new("skopeo");
-        command.args(["copy", "--quiet", "--retry-times=3", "--dest-decompress", &format!("docker://{name}")]);
-        // Without a login session, skopeo would fail on a credentials directory that belongs to root.
-        if std::env::var_os("XDG_RUNTIME_DIR").is_none_or(|dir| fs::read_dir(dir).is_err()) {
-            command.env("XDG_RUNTIME_DIR", scratch_dir()?);
-        }
-        run(command.arg(format!("dir:{}", dir.display())), &[0])
-    })?;
-    let path = |blob: &Blob| dir.join(blob.digest.rsplit([':', '/']).next().unwrap_or_default());
-    let manifest: Manifest = serde_json::from_str(&image_config::read(dir.join("manifest.json"))?)?;
+    let dir = create_once(&format!("image-{}", name.replace('/', "+")), |dir| registry::download(name, dir))?;
+    let manifest = Manifest::read(&dir)?;
     fs::create_dir(root)?;
     for layer in &manifest.layers {
-        layers::apply(BufReader::new(File::open(path(layer))?), root)?;
+        layers::apply(BufReader::new(File::open(dir.join(layer.file()))?), root)?;
     }
-    layers::apply(
-        io::Cursor::new(image_config::as_layer(image_config::read(path(&manifest.config))?.as_bytes())?),
-        root,
-    )
-}
-
-/// Runs a tool, which must exit with one of these codes.
-pub fn run(command: &mut Command, success: &[i32]) -> io::Result<()> {
-    let tool = command.get_program().display().to_string();
-    let output = end_with_parent(command).stdin(Stdio::null()).stdout(Stdio::null()).output();
-    let output = output.map_err(context(format!("cannot run {tool}, which the node needs for this container")))?;
-    if output.status.code().is_some_and(|code| success.contains(&code)) {
-        return Ok(());
-    }
-    let message = String::from_utf8_lossy(&output.stderr).trim().replace(char::is_control, " ");
-    // The tools have no exit code for a full disk.
-    let is_full = message.to_lowercase().contains("no space left on device");
-    let kind = if is_full { io::ErrorKind::StorageFull } else { io::ErrorKind::Other };
-    Err(io::Error::new(kind, format!("{tool} failed ({}): {message}", output.status)))
+    let config = image_config::read(dir.join(manifest.config.file()))?;
+    layers::apply(io::Cursor::new(image_config::as_layer(config.as_bytes())?), root)
 }

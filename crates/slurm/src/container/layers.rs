@@ -1,12 +1,13 @@
 //! Applies the layers of an OCI image to a directory, without ever changing a file outside it.
 
 use std::cell::Cell;
+use std::error::Error;
 use std::fs::{self, Permissions};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
-use tar::{Archive, EntryType};
+use tar::{Archive, Entry, EntryType};
 
 /// Before a file name: deletes that file of the lower layers.
 const WHITEOUT: &str = ".wh.";
@@ -16,6 +17,8 @@ const OPAQUE: &str = ".wh..opq";
 const MAX_HEADER_BYTES: usize = 1 << 20;
 /// Per layer, including the directories that paths imply.
 const MAX_ENTRIES: usize = 10_000_000;
+/// In one path, as in Linux.
+const MAX_SYMLINKS: u32 = 40;
 
 /// Fails once it has read more than the cell allows. Seeking is free.
 struct Limited<'a, R>(R, &'a Cell<usize>);
@@ -57,7 +60,9 @@ pub fn apply(mut layer: impl Read + Seek, root: &Path) -> io::Result<()> {
     // Deletions go first, because they must not affect this layer's files.
     for entry in Archive::new(&mut layer).entries_with_seek()? {
         let entry = entry?;
-        let Some(path) = resolve(root, &entry.path()?) else { continue };
+        let Some(path) = resolve(root, &entry.path()?)?.filter(|path| path.parent().is_some_and(Path::is_dir)) else {
+            continue;
+        };
         match whiteout(&path) {
             Some(OPAQUE) => fs::read_dir(path.with_file_name(""))?.try_for_each(|child| remove(&child?.path()))?,
             Some("" | "." | "..") => return Err(io::Error::other("a layer has an invalid whiteout")),
@@ -73,13 +78,26 @@ pub fn apply(mut layer: impl Read + Seek, root: &Path) -> io::Result<()> {
         if whiteout(&path).is_some() || matches!(entry.header().entry_type(), EntryType::Char | EntryType::Block) {
             continue;
         }
-        entry.unpack_in(root)?;
-        // Later entries must be able to write there.
-        if entry.header().entry_type().is_dir()
-            && let Some(dir) = resolve(root, &path).filter(|dir| is_real_dir(dir))
-        {
-            fs::set_permissions(dir, Permissions::from_mode(entry.header().mode()? | 0o700))?;
-        }
+        unpack(&mut entry, &path, root).map_err(|error| {
+            // The tar crate displays only its own message, without the system's.
+            let cause = std::iter::successors(error.source(), |&cause| cause.source()).last().unwrap_or(&error);
+            io::Error::new(error.kind(), format!("cannot unpack {path:?}: {cause}"))
+        })?;
+    }
+    Ok(())
+}
+
+fn unpack(entry: &mut Entry<'_, impl Read>, path: &Path, root: &Path) -> io::Result<()> {
+    let Some(target) = resolve(root, path)? else { return Ok(()) };
+    fs::create_dir_all(target.with_file_name(""))?;
+    if entry.header().entry_type().is_hard_link() {
+        let original = resolve(root, &entry.link_name()?.unwrap_or_default())?;
+        return fs::hard_link(original.ok_or(io::ErrorKind::InvalidData)?, target);
+    }
+    entry.unpack(&target)?;
+    // Later entries must be able to write there.
+    if entry.header().entry_type().is_dir() && is_real_dir(&target) {
+        fs::set_permissions(target, Permissions::from_mode(entry.header().mode()? | 0o700))?;
     }
     Ok(())
 }
@@ -88,10 +106,34 @@ fn whiteout(path: &Path) -> Option<&str> {
     path.file_name()?.to_str()?.strip_prefix(WHITEOUT)
 }
 
-/// The location of an entry, if its directory exists inside `root`.
-fn resolve(root: &Path, path: &Path) -> Option<PathBuf> {
-    let dir = root.join(path.strip_prefix("/").unwrap_or(path).parent()?).canonicalize().ok()?;
-    (dir.starts_with(root) && dir.is_dir()).then_some(dir.join(path.file_name()?))
+/// The location of an entry, with the links in its directory followed as if `root` were /. `None` if it has no name.
+fn resolve(root: &Path, path: &Path) -> io::Result<Option<PathBuf>> {
+    let Some((parent, name)) = path.parent().zip(path.file_name()) else { return Ok(None) };
+    let mut dir = PathBuf::new();
+    descend(root, &mut dir, parent, &mut 0)?;
+    Ok(Some(root.join(dir).join(name)))
+}
+
+/// Moves `dir`, which is relative to `root` and has no links, along `path`.
+fn descend(root: &Path, dir: &mut PathBuf, path: &Path, links: &mut u32) -> io::Result<()> {
+    use io::ErrorKind::{InvalidInput, NotADirectory, NotFound};
+    for component in path.components() {
+        match component {
+            Component::RootDir => dir.clear(),
+            Component::ParentDir => _ = dir.pop(),
+            Component::CurDir | Component::Prefix(_) => {}
+            Component::Normal(name) => match fs::read_link(root.join(&dir).join(name)) {
+                Ok(_) if *links == MAX_SYMLINKS => return Err(rustix::io::Errno::LOOP.into()),
+                Ok(link) => {
+                    *links += 1;
+                    descend(root, dir, &link, links)?;
+                }
+                Err(error) if matches!(error.kind(), InvalidInput | NotADirectory | NotFound) => dir.push(name),
+                Err(error) => return Err(error),
+            },
+        }
+    }
+    Ok(())
 }
 
 fn is_real_dir(path: &Path) -> bool {
@@ -143,8 +185,33 @@ mod tests {
         std::os::unix::fs::symlink(dir.path(), root.join("out"))?;
         std::os::unix::fs::symlink(&outside, root.join("link"))?;
         add(&root, &["out/.wh.file", "out/.wh..wh..opq", "link"])?;
-        assert!(add(&root, &["out/file"]).is_err() && add(&root, &[".wh..."]).is_err());
+        std::os::unix::fs::symlink("..", root.join("up"))?;
+        std::os::unix::fs::symlink("loop", root.join("loop"))?;
+        add(&root, &["out/file", "up/file"])?;
+        assert!(root.join("file").is_file() && root.join(outside.strip_prefix("/").unwrap()).is_file());
+        assert!(add(&root, &["loop/file"]).is_err() && add(&root, &[".wh..."]).is_err());
         assert_eq!(fs::read_to_string(outside)?, "old");
+        Ok(())
+    }
+
+    #[test]
+    fn a_hard_link_may_name_a_dangling_symlink() -> io::Result<()> {
+        let (root, mut layer) = (tempfile::tempdir()?, tar::Builder::new(Vec::new()));
+        for (kind, path, target) in [(EntryType::Symlink, "a", "/absent"), (EntryType::Link, "b/c", "/a")] {
+            let mut header = tar::Header::new_gnu();
+            header.set_entry_type(kind);
+            header.set_size(0);
+            layer.append_link(&mut header, path, target)?;
+        }
+        apply(io::Cursor::new(layer.into_inner()?), root.path())?;
+        assert_eq!(fs::read_link(root.path().join("b/c"))?, Path::new("/absent"));
+        Ok(())
+    }
+
+    #[test]
+    fn an_error_includes_the_systems_cause() -> io::Result<()> {
+        let error = add(tempfile::tempdir()?.path(), &["a/b", "a"]).unwrap_err();
+        assert!(error.to_string().contains("os error"), "{error}");
         Ok(())
     }
 

@@ -1,14 +1,22 @@
 //! Containers of steps, with the options of pyxis. The job's own processes unpack the image and mount it in a user
 //! namespace. Nothing here is privileged, so a container has no right that its job lacks.
 
+mod cache;
+mod credentials;
+#[cfg(target_os = "linux")]
+mod fake_root;
 mod image;
 #[cfg_attr(not(target_os = "linux"), allow(dead_code))]
 mod image_config;
+mod input_variables;
 mod layers;
+mod manifest;
 #[cfg(target_os = "linux")]
 mod namespace;
 mod options;
+mod registry;
 pub mod standalone;
+mod tool;
 
 #[cfg(not(target_os = "linux"))]
 mod namespace {
@@ -26,8 +34,9 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, BufReader};
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use job_runtime::huge_pages;
@@ -38,6 +47,7 @@ use serde::{Deserialize, Serialize};
 use crate::frames;
 use crate::node_process::{SUBCOMMAND, proc_dir};
 use image::Rootfs;
+pub use input_variables::with_input_variables;
 pub use options::{Options, is_option, suits_agent, warn_if_ignored};
 
 /// A container on this node. All tasks of a step share its namespaces, as MPI's shared memory transports require.
@@ -57,6 +67,7 @@ pub struct Entry {
     /// Changes to the task's variables; `None` removes one.
     env: BTreeMap<String, Option<String>>,
     runs_entrypoint: bool,
+    remaps_root: bool,
 }
 
 impl Container {
@@ -102,6 +113,14 @@ pub fn mount() -> io::Result<()> {
     io::copy(&mut io::stdin(), &mut io::sink()).map(drop)
 }
 
+/// For `ares doctor`: turns the empty directory `root` into a container, and checks that its programs could run.
+pub fn probe(root: &Path) -> io::Result<()> {
+    File::options().write(true).create_new(true).mode(0o700).open(root.join("program"))?;
+    namespace::create(root, &Options::default())?;
+    rustix::fs::access("/program", rustix::fs::Access::EXEC_OK)
+        .map_err(|_| io::Error::other("the file system of the agent's directory is mounted with noexec"))
+}
+
 impl Entry {
     /// Like [`Command::new`], for a program in the container.
     pub fn command(&self, program: &OsStr) -> io::Result<Command> {
@@ -124,6 +143,12 @@ impl Entry {
             let names = [("RANK", "SLURM_PROCID"), ("LOCAL_RANK", "SLURM_LOCALID"), ("WORLD_SIZE", "SLURM_NTASKS")];
             let unset = names.into_iter().filter(|(name, _)| std::env::var_os(name).is_none());
             command.envs(unset.filter_map(|(name, source)| Some((name, std::env::var_os(source)?))));
+            const THREADS: &str = "OMP_NUM_THREADS";
+            let count = |name| std::env::var(name).ok()?.parse::<u32>().ok();
+            let shares_node = count("SLURM_STEP_NUM_TASKS") > count("SLURM_STEP_NUM_NODES");
+            if shares_node && !self.env.contains_key(THREADS) && std::env::var_os(THREADS).is_none() {
+                command.env(THREADS, "1");
+            }
         }
         namespace::enter(command.env("PWD", &self.workdir), self)?;
         Ok(command)

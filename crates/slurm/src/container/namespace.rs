@@ -9,19 +9,23 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use job_runtime::mount::{Mount, NOFAIL, TMPFS, UMOUNT};
+use job_runtime::node_defaults::NodeDefaults;
 use job_runtime::steps::DEVICES;
+use job_runtime::user_namespaces;
 use job_runtime::variables::ATTEMPT_DIR;
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::unistd::{Group, User, getegid, geteuid};
 use rustix::fs::{CWD, statvfs};
 use rustix::mount::{
-    MountFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags, mount_bind_recursive, mount_remount, move_mount,
-    open_tree, unmount,
+    FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags,
+    fsconfig_create, fsconfig_set_string, fsmount, fsopen, mount_bind_recursive, mount_remount, move_mount, open_tree,
+    unmount,
 };
 use rustix::process::{chdir, chroot, fchdir, pivot_root};
 
-use super::options::{Mount, Options};
-use super::{Entry, image, image_config};
+use super::options::Options;
+use super::{Entry, fake_root, image_config, tool};
 use crate::node_process::{context, proc_dir};
 
 /// What every container shares with its node, and whether it is read-only.
@@ -35,14 +39,11 @@ pub fn create(root: &Path, options: &Options) -> io::Result<Entry> {
     let node_home = std::env::home_dir().unwrap_or_else(|| "/tmp".into());
     let home = if options.remap_root { "/root".into() } else { node_home.clone() };
     let step_dir = std::env::current_dir()?;
-    let mounts = mounts(options, Mount { source: node_home, target: home.clone(), read_only: false });
+    let mounts = mounts(options, Mount::bind(node_home, &home, false));
 
     unshare_as(0, 0)?;
-    let open = |Mount { source, .. }: &Mount| {
-        let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
-        open_tree(CWD, source, flags).map_err(context(format!("cannot mount {source:?}")))
-    };
-    let trees = mounts.iter().map(open).collect::<io::Result<Vec<OwnedFd>>>()?;
+    let open = |mount: &Mount| open_source(mount).map_err(context(format!("cannot mount {:?}", mount.source)));
+    let trees = mounts.iter().map(open).collect::<io::Result<Vec<_>>>()?;
     mount_bind_recursive(root, root)?;
     let env = in_chroot(root, || {
         // Most programs run without these, so an image that has no room for them is no error.
@@ -52,8 +53,19 @@ pub fn create(root: &Path, options: &Options) -> io::Result<Entry> {
         let _ =
             user.map(|user| add_account("/etc/passwd", &user.name, uid, &format!("{gid}::{}:/bin/sh", home.display())));
         let _ = group.map(|group| add_account("/etc/group", &group.name, gid, ""));
+        if options.remap_root {
+            fake_root::configure_apt();
+        }
         for (mount, tree) in mounts.iter().zip(trees) {
-            attach(&tree.into(), mount).map_err(context(format!("cannot mount at {:?}", mount.target)))?;
+            let target = &mount.target;
+            if let Some(tree) = tree {
+                attach(&tree.into(), mount).map_err(context(format!("cannot mount at {target:?}")))?;
+            } else if mount.source == Path::new(UMOUNT)
+                && let Err(error) = unmount(target, UnmountFlags::DETACH)
+                && !mount.has(NOFAIL)
+            {
+                return Err(context(format!("cannot unmount {target:?}"))(error));
+            }
         }
         Ok(image_config::environment(&options.keep_env, &home))
     })?;
@@ -65,7 +77,7 @@ pub fn create(root: &Path, options: &Options) -> io::Result<Entry> {
     unmount(".", UnmountFlags::DETACH)?;
     chdir("/")?;
     if options.read_only {
-        remount_read_only("/".as_ref())?;
+        restrict("/".as_ref(), MountFlags::RDONLY)?;
     }
     // A second pair of namespaces gives the tasks their uid, and locks the mounts.
     unshare_as(uid, gid)?;
@@ -73,17 +85,20 @@ pub fn create(root: &Path, options: &Options) -> io::Result<Entry> {
     let workdir = Path::new("/").join(workdir.unwrap_or_default());
     chdir(&workdir).map_err(context(format!("cannot change to {workdir:?} in the container")))?;
     let namespaces = [proc_dir()?.join("ns/user"), proc_dir()?.join("ns/mnt")];
-    Ok(Entry { namespaces, workdir, env, runs_entrypoint: options.entrypoint && Path::new(image_config::RC).is_file() })
+    let runs_entrypoint = options.entrypoint && Path::new(image_config::RC).is_file();
+    Ok(Entry { namespaces, workdir, env, runs_entrypoint, remaps_root: options.remap_root })
 }
 
 /// Makes `command` start in the container.
 pub fn enter(command: &mut Command, entry: &Entry) -> io::Result<()> {
     let (user, mounts) = (File::open(&entry.namespaces[0])?, File::open(&entry.namespaces[1])?);
     let workdir = CString::new(entry.workdir.as_os_str().as_bytes())?;
+    let filter = entry.remaps_root.then(fake_root::Filter::build);
     let enter = move || -> io::Result<()> {
         setns(&user, CloneFlags::CLONE_NEWUSER)?;
         setns(&mounts, CloneFlags::CLONE_NEWNS)?;
         nix::sys::prctl::set_no_new_privs()?;
+        filter.iter().try_for_each(fake_root::Filter::install)?;
         Ok(chdir(workdir.as_c_str())?)
     };
     // SAFETY: between fork and exec it only makes system calls.
@@ -96,12 +111,32 @@ fn mounts(options: &Options, home: Mount) -> Vec<Mount> {
     let attempt = std::env::var_os(ATTEMPT_DIR).map(|dir| (PathBuf::from(dir), false));
     let shared = SHARED.into_iter().map(|(path, read_only)| (PathBuf::from(path), read_only)).chain(attempt);
     let shared = shared.filter(|(path, _)| path.exists());
-    let mut mounts: Vec<Mount> =
-        shared.map(|(path, read_only)| Mount { source: path.clone(), target: path, read_only }).collect();
+    let mut mounts: Vec<Mount> = shared.map(|(path, read_only)| Mount::bind(&path, &path, read_only)).collect();
+    mounts.extend(NodeDefaults::current().mounts.iter().filter(|mount| mount.source.exists()).cloned());
     mounts.extend(options.mount_home.then_some(home));
     mounts.extend_from_slice(&options.mounts);
     mounts.sort_by_key(|mount| mount.target.components().count());
     mounts
+}
+
+/// Returns a detached mount, or `None` if there is nothing to attach.
+fn open_source(mount: &Mount) -> io::Result<Option<OwnedFd>> {
+    let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
+    let tree = match mount.source.to_str() {
+        Some(UMOUNT) => return Ok(None),
+        Some(TMPFS) => create_tmpfs(&mount.flags),
+        _ => open_tree(CWD, &mount.source, flags),
+    };
+    Ok(if mount.has(NOFAIL) { tree.ok() } else { Some(tree?) })
+}
+
+fn create_tmpfs(flags: &[String]) -> rustix::io::Result<OwnedFd> {
+    let tmpfs = fsopen(TMPFS, FsOpenFlags::FSOPEN_CLOEXEC)?;
+    for (key, value) in flags.iter().filter_map(|flag| flag.split_once('=')) {
+        fsconfig_set_string(&tmpfs, key, value)?;
+    }
+    fsconfig_create(&tmpfs)?;
+    fsmount(&tmpfs, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())
 }
 
 /// Enters new namespaces in which this process's uid and gid, the only ones mapped, have these numbers.
@@ -113,7 +148,11 @@ fn unshare_as(uid: u32, gid: u32) -> io::Result<()> {
         fs::write("/proc/self/uid_map", uid_map)?;
         fs::write("/proc/self/gid_map", gid_map)
     };
-    create().map_err(context("containers in steps need unprivileged user namespaces, which this node refuses"))
+    create().map_err(|error: io::Error| {
+        let remedy = user_namespaces::remedy("/".as_ref()).map(|remedy| format!("; an administrator can {remedy}"));
+        let problem = "containers in steps need unprivileged user namespaces, which this node refuses";
+        io::Error::other(format!("{problem}: {error}{}", remedy.unwrap_or_default()))
+    })
 }
 
 /// Runs `action` with the image's symbolic links resolving inside the image.
@@ -151,16 +190,20 @@ fn attach(tree: &File, mount: &Mount) -> io::Result<()> {
         File::options().create(true).append(true).open(&target)?;
     }
     move_mount(tree, "", CWD, &target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
-    if !mount.read_only {
+    let mut flags = MountFlags::empty();
+    flags.set(MountFlags::RDONLY, mount.read_only);
+    flags.set(MountFlags::NODEV, mount.has("nodev"));
+    flags.set(MountFlags::NOEXEC, mount.has("noexec"));
+    if flags.is_empty() {
         return Ok(());
     }
     let (target, table) = (target.canonicalize()?, fs::read("/proc/self/mountinfo")?);
-    remount_read_only(&target)?;
+    restrict(&target, flags)?;
     for point in String::from_utf8_lossy(&table).lines().filter_map(|line| line.split(' ').nth(4)) {
         let point = point.replace(r"\040", " ").replace(r"\011", "\t").replace(r"\012", "\n").replace(r"\134", r"\");
         let point = Path::new(&point);
         if point.starts_with(&target) && point.exists() {
-            match remount_read_only(point) {
+            match restrict(point, flags) {
                 // Another mount covers it.
                 Err(rustix::io::Errno::INVAL) => {}
                 result => result?,
@@ -170,11 +213,12 @@ fn attach(tree: &File, mount: &Mount) -> io::Result<()> {
     Ok(())
 }
 
-fn remount_read_only(point: &Path) -> rustix::io::Result<()> {
+/// Adds flags to a mount.
+fn restrict(point: &Path, flags: MountFlags) -> rustix::io::Result<()> {
     // The kernel refuses to clear these flags in a user namespace.
-    let locked = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
+    let locked = MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     let current = MountFlags::from_bits_truncate(statvfs(point)?.f_flag.bits() as u32);
-    mount_remount(point, (current & locked) | MountFlags::BIND | MountFlags::RDONLY, "")
+    mount_remount(point, (current & locked) | MountFlags::BIND | flags, "")
 }
 
 /// Mounts the node's driver libraries if the job has NVIDIA GPUs. Its cgroup still decides which of them it can open.
@@ -193,5 +237,5 @@ fn add_nvidia_driver(root: &Path, variable: impl Fn(&str) -> Option<String>) -> 
             command.arg(format!("--{capability}"));
         }
     }
-    image::run(command.arg(format!("--ldconfig=@{ldconfig}")).arg(root), &[0])
+    tool::run(command.arg(format!("--ldconfig=@{ldconfig}")).arg(root), &[0])
 }

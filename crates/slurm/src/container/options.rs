@@ -2,18 +2,22 @@
 
 use std::path::PathBuf;
 
+use job_runtime::mount::Mount;
 use serde::{Deserialize, Serialize};
 
 use crate::error::SlurmError;
 use crate::options::getopt::Line;
 
 /// An older node refuses an option that it does not know.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Options {
     /// `None`: the named container must exist.
     pub image: Option<Image>,
     pub name: Option<String>,
+    /// The named container must not exist yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub must_create: bool,
     pub mounts: Vec<Mount>,
     pub workdir: Option<PathBuf>,
     /// Variables of the job that override the image's.
@@ -32,13 +36,6 @@ pub enum Image {
     Registry(String),
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mount {
-    pub source: PathBuf,
-    pub target: PathBuf,
-    pub read_only: bool,
-}
-
 pub fn is_option(name: &str) -> bool {
     name.trim_start_matches("no-").starts_with("container-")
 }
@@ -46,17 +43,24 @@ pub fn is_option(name: &str) -> bool {
 /// Whether the options fit a job's `--image`, which the agent's container engine provides.
 pub fn suits_agent(line: &Line) -> bool {
     let others = ["entrypoint", "mount-home", "name", "readonly", "remap-root", "save"];
+    let needs_step = |text: &String| parse_mount(text).is_ok_and(|mount| mount.as_job_option().is_none());
     !line.value("container-image").is_some_and(is_file)
+        && !line.list("container-mounts").iter().any(needs_step)
         && !others.iter().any(|name| line.has(&format!("container-{name}")))
 }
 
-fn names_container(line: &Line) -> bool {
+pub fn names_container(line: &Line) -> bool {
     line.has("container-image") || line.has("container-name")
 }
 
 pub fn warn_if_ignored(program: &str, line: &Line) {
     for option in line.said.iter().filter(|option| option.name.starts_with("container-") && !names_container(line)) {
         eprintln!("{program}: warning: ignoring --{} without --container-image or --container-name", option.name);
+    }
+    for text in line.list("container-mounts") {
+        for flag in Mount::parse(&text).map(|(_, unknown)| unknown).unwrap_or_default() {
+            eprintln!("{program}: warning: ignoring the unknown flag {flag:?} of the mount {text}");
+        }
     }
 }
 
@@ -81,14 +85,12 @@ impl Options {
             Some("") => Err(invalid(name, "", "a path")),
             value => Ok(value.map(PathBuf::from)),
         };
-        let name = line.value("container-name");
-        if let Some(name) = name.filter(|name| name.is_empty() || name.contains(['/', ':'])) {
-            return Err(invalid("name", name, "a name without / or :"));
-        }
+        let (name, mode) = line.value("container-name").map(parse_name).transpose()?.unzip();
         Ok(Some(Self {
-            image: line.value("container-image").map(Image::parse).transpose()?,
+            image: line.value("container-image").map(Image::parse).transpose()?.filter(|_| mode != Some("exec")),
             name: name.map(str::to_owned),
-            mounts: line.list("container-mounts").iter().map(|text| Mount::parse(text)).collect::<Result<_, _>>()?,
+            must_create: mode == Some("create"),
+            mounts: line.list("container-mounts").iter().map(|text| parse_mount(text)).collect::<Result<_, _>>()?,
             workdir: path("workdir")?,
             keep_env: line.list("container-env"),
             save: path("save")?,
@@ -117,25 +119,15 @@ impl Image {
     }
 }
 
-impl Mount {
-    fn parse(text: &str) -> Result<Self, SlurmError> {
-        /// All but `ro` describe what every mount does.
-        const FLAGS: [&str; 8] = ["ro", "rw", "rbind", "private", "rprivate", "slave", "rslave", "x-create=auto"];
-        let mut parts = text.splitn(3, ':');
-        let source = parts.next().unwrap_or_default();
-        let target = parts.next().unwrap_or(source);
-        let flags: Vec<&str> = parts.flat_map(|flags| flags.split('+')).collect();
-        if source.is_empty()
-            || !target.starts_with('/')
-            || target.split('/').all(|part| ["", ".", ".."].contains(&part))
-        {
-            return Err(invalid("mounts", text, "SRC[:DST[:FLAGS]], where DST is an absolute path below /"));
-        }
-        if !flags.iter().all(|flag| FLAGS.contains(flag)) {
-            return Err(invalid("mounts", text, &format!("flags among {}", FLAGS.join(", "))));
-        }
-        Ok(Self { source: source.into(), target: target.into(), read_only: flags.contains(&"ro") })
-    }
+/// Splits `NAME[:MODE]`.
+fn parse_name(text: &str) -> Result<(&str, &str), SlurmError> {
+    let (name, mode) = text.split_once(':').unwrap_or((text, ""));
+    let is_valid = !name.is_empty() && !name.contains('/') && ["", "auto", "create", "exec", "no_exec"].contains(&mode);
+    is_valid.then_some((name, mode)).ok_or_else(|| invalid("name", text, "NAME[:auto|create|exec|no_exec], without /"))
+}
+
+fn parse_mount(text: &str) -> Result<Mount, SlurmError> {
+    Mount::parse(text).map(|(mount, _)| mount).map_err(|expected| invalid("mounts", text, expected))
 }
 
 #[cfg(test)]
@@ -158,8 +150,8 @@ mod tests {
     #[test]
     fn random_values_are_refused_or_well_formed() {
         for text in crate::fuzz_tests::random_texts(&["/a", ":", ":/b", ":ro", "+rw", "#", "@", "-", "é", "c"]) {
-            if let Ok(mount) = Mount::parse(&text) {
-                assert!(mount.target.is_absolute() && mount.read_only == text.contains(":ro"), "{text}");
+            if let Ok(mount) = parse_mount(&text) {
+                assert!(mount.target.is_absolute() && (!mount.read_only || text.contains(":ro")), "{text}");
             }
             if let Ok(Image::Registry(name)) = Image::parse(&text) {
                 assert!(name.is_ascii() && !name.contains('#') && !name.starts_with('-'), "{text}");

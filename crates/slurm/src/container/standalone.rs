@@ -9,7 +9,8 @@ use std::process::ExitCode;
 
 use nix::sys::signal::{SigSet, Signal};
 
-use super::{Container, Options, is_option, suits_agent, warn_if_ignored};
+use super::options::names_container;
+use super::{Container, Options, is_option, suits_agent, warn_if_ignored, with_input_variables};
 use crate::error::SlurmError;
 use crate::node_process::{EXEC_ON_NODE, context, scratch_dir};
 use crate::options::getopt::Line;
@@ -36,10 +37,11 @@ pub fn wrap_command(line: &Line) -> Result<Line, SlurmError> {
 
 /// Moves the container options into two lines at the top of a batch script, unless the agent provides the container.
 pub fn wrap_script(line: Line, script: &mut String) -> Result<Line, SlurmError> {
-    if suits_agent(&line) {
+    let line = with_input_variables(line)?;
+    warn_if_ignored("sbatch", &line);
+    if names_container(&line) && suits_agent(&line) {
         return Ok(line);
     }
-    warn_if_ignored("sbatch", &line);
     if let Some(launcher) = launcher(&line, "script")? {
         script.insert_str(0, &format!("#!/bin/sh\n{launcher}\n"));
     }

@@ -79,7 +79,10 @@ fn daemon_command(step: &Step, node: &AllocatedNode) -> io::Result<Command> {
         command.arg0("ares").args([SUBCOMMAND, "daemon"]).current_dir(&step.dir);
     } else {
         command = exec_command(step.job_id, node.rank)?;
-        let names = step.env.keys().map(String::as_str).filter(|name| travels(name) || *name == pmix::LIBRARY_VARIABLE);
+        let names = step
+            .portable_variables()
+            .map(String::as_str)
+            .filter(|name| travels(name) || *name == pmix::LIBRARY_VARIABLE);
         for name in names.chain(pmix::SETTINGS.map(|(name, _)| name)) {
             command.args(["--env", name]);
         }

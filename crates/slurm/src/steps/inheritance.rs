@@ -1,6 +1,7 @@
 //! What a step inherits from srun beyond its variables, so that its tasks start alike on every node.
 
 use client::submit::slurm_site::SiteSettings;
+use job_runtime::node_defaults::NodeDefaults;
 use job_runtime::task_setup::{LIMITS, TMPDIR, UNSET};
 use proto::v1;
 
@@ -23,7 +24,8 @@ pub fn inherit(step: &mut Step, line: &Line, job: &v1::Job, own_node: Option<&st
         let site = SiteSettings::load()?;
         let is_from_job = |name: &str| own_node.is_none() && (name.starts_with("SLURM") || site.env.contains_key(name));
         let is_unset = |name: &&str| travels(name) && !step.env.contains_key(*name) && !is_from_job(name);
-        let unset: Vec<&str> = body.env.keys().map(String::as_str).filter(is_unset).collect();
+        let initial = body.env.keys().chain(NodeDefaults::current().env.keys());
+        let unset: Vec<&str> = initial.map(String::as_str).filter(is_unset).collect();
         step.remote_setup.push((UNSET, unset.join(",")));
     }
 

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use client::agents::signal::{STANDS_IN, SignalTarget, exec_command};
 use client::exit::TERMINATED;
 use job_runtime::huge_pages;
+use job_runtime::node_defaults::NodeDefaults;
 use job_runtime::output_pattern::expand_pattern;
 use job_runtime::rocm::VISIBLE_DEVICES;
 use job_runtime::signal_notice;
@@ -386,11 +387,16 @@ impl Step {
             command.arg(format!("--env={}={}", task_log::VARIABLE, serde_json::to_string(&record)?));
         }
         let own: BTreeMap<String, String> = self.variables(task).into_iter().collect();
-        for name in self.env.keys().filter(|name| travels(name)).chain(own.keys()) {
+        for name in self.portable_variables().filter(|name| travels(name)).chain(own.keys()) {
             command.args(["--env", name]);
         }
         command.envs(&self.env).envs(&own).env(STANDS_IN, "1").arg("--").args(self.argv(task));
         Ok(command)
+    }
+
+    /// The names of the step's variables, without this node's defaults: other nodes have their own.
+    pub fn portable_variables(&self) -> impl Iterator<Item = &String> {
+        self.env.iter().filter(|(name, value)| !NodeDefaults::current().provides(name, value)).map(|(name, _)| name)
     }
 
     /// The step's GPUs on a node.
