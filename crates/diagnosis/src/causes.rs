@@ -111,6 +111,12 @@ const CAUSES: &[Cause] = &[
         is_secondary: false,
         patterns: &[&["No module named"]],
     },
+    Cause {
+        code: "GPU_UUID_REJECTED",
+        advice: "the program needs numbers in CUDA_VISIBLE_DEVICES: submit it with --gpu-ids index",
+        is_secondary: false,
+        patterns: &[&["invalid literal for int()", "'GPU-"]],
+    },
     DISK_FULL,
     Cause {
         code: "WRITE_FAILED",

@@ -104,6 +104,7 @@ fn causes_are_recognized() {
         ("  what():  std::bad_alloc", Some("HOST_OUT_OF_MEMORY")),
         ("\x1b[1;35mModuleNotFoundError\x1b[0m: No module named 'x'", Some("MISSING_MODULE")),
         ("cp: error writing 'x': No space left on device", Some("DISK_FULL")),
+        ("ValueError: invalid literal for int() with base 10: 'GPU-52a3'", Some("GPU_UUID_REJECTED")),
         ("RuntimeError: unable to write to file </torch_1_2>: No space left on device", Some("SHARED_MEMORY_FULL")),
         ("RuntimeError: [enforce fail at inline_container.cc:1] . unexpected pos 7 vs 5", Some("WRITE_FAILED")),
         ("  File \"a.py\", line 1\n    SemLock()\nOSError: [Errno 28] No space left on device", None),
