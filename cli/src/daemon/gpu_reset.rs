@@ -18,6 +18,8 @@ use gpu_agent::discovery::BackendError;
 use proto::{Client, v1};
 use vocabulary::compat;
 
+use super::gpu_clients::{holders, nvidia_smi, without_persistence};
+
 const REASON: &str = "drained for ares gpu reset";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the fabric, and then the agent, may take to come back.
@@ -146,11 +148,18 @@ fn reset(args: &Args, boards: &BTreeSet<String>, global: &Global) -> Result<(), 
         None if args.all => command.arg("--gpu-reset"),
         None => command.args(["--gpu-reset", "-i"]).arg(Vec::from_iter(boards.iter().cloned()).join(",")),
     };
-    match command.stdout(io::stderr()).status() {
-        Ok(status) if status.success() => test(args, boards, global),
-        Ok(status) => Err(Failure::new(FAILURE, format!("{program} failed ({status})"))),
-        Err(error) => Err(Failure::new(FAILURE, format!("cannot run {program}: {error}"))),
-    }
+    let mut run = || match command.stdout(io::stderr()).status() {
+        Ok(status) if status.success() => Ok(()),
+        Ok(status) => match holders("/".as_ref(), boards).join(", ").as_str() {
+            "" => Err(format!("{program} failed ({status})")),
+            holders => Err(format!("{program} failed ({status}); the GPUs are held by {holders}")),
+        },
+        Err(error) => Err(format!("cannot run {program}: {error}")),
+    };
+    // Without persistence mode, the driver would forget the settings that a custom command makes.
+    let result = if args.command.is_empty() { without_persistence(nvidia_smi, boards, run) } else { run() };
+    result.map_err(|why| Failure::new(FAILURE, why))?;
+    test(args, boards, global)
 }
 
 fn test(args: &Args, boards: &BTreeSet<String>, global: &Global) -> Result<(), Failure> {

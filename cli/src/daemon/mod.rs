@@ -10,6 +10,7 @@ pub mod doctor;
 mod file_advice;
 pub mod gate;
 mod gate_files;
+mod gpu_clients;
 pub mod gpu_reset;
 pub mod gpu_test;
 mod invitation;
