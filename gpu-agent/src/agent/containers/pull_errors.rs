@@ -3,7 +3,7 @@
 use crate::ipc::record::Failure;
 
 /// What registries and programs say of an image that there is not, or not for this user.
-const JOB_ERRORS: [&str; 16] = [
+const JOB_ERRORS: [&str; 19] = [
     "manifest unknown",
     "manifest_unknown",
     "name unknown",
@@ -20,6 +20,9 @@ const JOB_ERRORS: [&str; 16] = [
     "invalid reference format",
     "must be lowercase",
     "no image found in",
+    ": not found",
+    "no matching manifest",
+    "no match for platform",
 ];
 const NODE_ERRORS: [&str; 4] = ["no space left", "disk quota exceeded", "read-only file system", "permission denied"];
 /// What a missing host sounds like; its name may only be unknown now.
@@ -60,6 +63,8 @@ mod tests {
             "Error response from daemon: pull access denied for x, repository does not exist or may require 'docker login'",
             "Error: reading manifest: errors:\ndenied: requested access to the resource is denied\nunauthorized: authentication required",
             "Error: reading manifest latest in ghcr.io/x/y: denied",
+            "Error response from daemon: failed to resolve reference \"r.io/a:99\": r.io/a:99: not found",
+            "no matching manifest for linux/arm64/v8 in the manifest list entries",
         ] {
             assert_eq!(judge(said), (false, true), "{said}");
         }

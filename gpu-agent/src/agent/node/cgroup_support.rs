@@ -23,6 +23,8 @@ const CONTROL_MINOR: u32 = 255;
 /// The other files of the driver, by their names in /proc/devices.
 const UVM: &str = "nvidia-uvm";
 const CAPS: &str = "nvidia-caps";
+/// Capabilities that an operator grants through the modes of their files, so the cgroup leaves them open.
+const PROFILING_CAPS: [&str; 3] = ["profiler-device", "profiler-context", "trace-device"];
 
 /// A limit that is only tried out: more than a machine has.
 const PROBE_LIMIT_MIB: u64 = 1 << 30;
@@ -136,7 +138,8 @@ impl CgroupSupport {
             let all: Vec<&GpuFiles> = self.files.values().collect();
             return rocm::denied_devices(major(&majors, rocm::KFD), minors(&all), minors(&own));
         }
-        closed(&majors, minors(Path::new("/dev/nvidia-caps")), &own)
+        let system_caps = fs::read_to_string("/proc/driver/nvidia-caps/sys-minors").unwrap_or_default();
+        closed(&majors, minors(Path::new("/dev/nvidia-caps")), &system_caps, &own)
     }
 }
 
@@ -177,15 +180,20 @@ fn major(devices: &str, name: &str) -> Option<u32> {
     numbers.filter(|(_, found)| *found == name).find_map(|(number, _)| number.parse::<u32>().ok())
 }
 
-/// `devices`: the text of /proc/devices; `caps`: the minor numbers that slices have; `own`: the job's GPUs.
-fn closed(devices: &str, caps: Vec<u32>, own: &[&GpuFiles]) -> Vec<DeniedDevices> {
+/// `devices`: the text of /proc/devices; `caps`: the minor numbers of existing capability files; `system_caps`: lines of
+/// `NAME MINOR`; `own`: the job's GPUs.
+fn closed(devices: &str, caps: Vec<u32>, system_caps: &str, own: &[&GpuFiles]) -> Vec<DeniedDevices> {
     let mut open: Vec<u32> = own.iter().map(|files| files.minor).collect();
     if !own.is_empty() {
         open.extend([MODESET_MINOR, CONTROL_MINOR]);
     }
     let mut closed = vec![DeniedDevices::all_except(NVIDIA_MAJOR, open, (0..=CONTROL_MINOR).collect())];
-    let of_slices = own.iter().flat_map(|files| files.caps.iter().copied()).collect();
-    closed.extend(major(devices, CAPS).map(|major| DeniedDevices::all_except(major, of_slices, caps)));
+    let profiling = system_caps.lines().filter_map(|line| {
+        let (_, minor) = line.split_once(' ').filter(|(name, _)| PROFILING_CAPS.contains(name))?;
+        minor.parse::<u32>().ok().filter(|minor| caps.contains(minor) && !own.is_empty())
+    });
+    let open_caps = own.iter().flat_map(|files| files.caps.iter().copied()).chain(profiling).collect();
+    closed.extend(major(devices, CAPS).map(|major| DeniedDevices::all_except(major, open_caps, caps)));
     let uvm = major(devices, UVM).filter(|_| own.is_empty());
     closed.extend(uvm.map(|major| DeniedDevices::all_except(major, Vec::new(), Vec::new())));
     closed
@@ -202,14 +210,16 @@ mod tests {
     fn a_job_opens_the_files_of_its_own_gpus_alone() {
         let files = |minor, caps: &[u32]| GpuFiles { minor, caps: caps.to_vec() };
         let open = |own: &[&GpuFiles]| -> Vec<(u32, Vec<u32>)> {
-            let closed = closed(DEVICES, vec![1, 2, 336, 337], own);
+            let closed = closed(DEVICES, vec![1, 2, 336, 337], "", own);
             closed.into_iter().map(|closed| (closed.major, closed.open)).collect()
         };
         let (gpu, slice) = (files(3, &[]), files(0, &[336, 337]));
         assert_eq!(open(&[&gpu]), [(195, vec![3, 254, 255]), (235, vec![])]);
         assert_eq!(open(&[&slice]), [(195, vec![0, 254, 255]), (235, vec![336, 337])]);
         assert_eq!(open(&[]), [(195, vec![]), (235, vec![]), (508, vec![])], "a job without GPUs sees none");
-        assert_eq!(closed("", Vec::new(), &[]).len(), 1, "the driver may come later");
+        assert_eq!(closed("", Vec::new(), "", &[]).len(), 1, "the driver may come later");
+        let system_caps = "fabric-imex-mgmt 4323\nprofiler-device 4324\nprofiler-context 4325\n";
+        assert_eq!(closed(DEVICES, vec![1, 4323, 4324], system_caps, &[&gpu])[1].open, [4324]);
     }
 
     fn enforced() -> CgroupSupport {
