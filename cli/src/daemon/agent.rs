@@ -17,6 +17,9 @@ use gpu_agent::agent::health::site_checks;
 use gpu_agent::agent::node::custom_devices::{DeviceDeclaration, check_links};
 use gpu_agent::agent::node::privileges;
 use gpu_agent::{ExitReason, discovery};
+use job_runtime::mount::{Mount, is_valid_target};
+use job_runtime::node_defaults::NodeDefaults;
+use job_runtime::variables::{RANK_VARIABLES, RESERVED_VARIABLES};
 use proto::Secret;
 use trust::AllowedAccounts;
 
@@ -68,6 +71,12 @@ pub struct Args {
     /// In the configuration file, use one `[[device]]` table per declaration
     #[arg(long = "device", value_name = "type=TYPE,...")]
     devices: Vec<DeviceDeclaration>,
+    /// Set a variable in every job on this node, unless the job or its image sets it
+    #[arg(long, value_name = "NAME=VALUE", value_parser = parse_variable)]
+    env: Vec<(String, String)>,
+    /// Mount a file or directory in every container on this node, if the job's account can reach it
+    #[arg(long = "mount", value_name = "SRC[:DST[:ro]]", value_parser = parse_mount)]
+    mounts: Vec<Mount>,
     /// Run all jobs as this user; requires root [default: in a secure cluster, the job's owner]
     #[arg(long, value_name = "USER")]
     run_as: Option<String>,
@@ -102,8 +111,9 @@ pub struct Args {
     /// How long to keep an image pulled for a job after its last use
     #[arg(long, default_value = "30d", value_name = "TIME")]
     keep_images: String,
-    /// Disk space for pulled images, such as 500GiB; beyond it, the least recently used are deleted [default: the free
-    /// space minus 10% of the disk]
+    /// Disk space for pulled images, such as 500GiB; beyond it, the least recently used are deleted. It applies
+    /// separately to the engine and to each user's srun cache [default: the free space minus 10% of the disk; for a
+    /// user, at most 20% of the disk]
     #[arg(long, value_name = "SIZE")]
     image_space: Option<String>,
     /// Allow listening on non-loopback addresses without TLS
@@ -113,6 +123,23 @@ pub struct Args {
     /// allow in addition to `own`, such as ann,bob
     #[arg(long, value_name = "ACCOUNTS", default_value = "all")]
     allow_accounts: AllowedAccounts,
+}
+
+fn parse_variable(text: &str) -> Result<(String, String), String> {
+    let is_name = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    let pair = text.split_once('=').filter(|(name, value)| is_name(name) && !value.contains('\0'));
+    let (name, value) = pair.ok_or("expected NAME=VALUE")?;
+    if RESERVED_VARIABLES.contains(&name) || RANK_VARIABLES.contains(&name) {
+        return Err(format!("Ares sets {name} for each job"));
+    }
+    Ok((name.to_owned(), value.to_owned()))
+}
+
+fn parse_mount(text: &str) -> Result<Mount, &'static str> {
+    let mount =
+        client::job::parse_mount(text).ok().filter(|mount| text.starts_with('/') && is_valid_target(&mount.target));
+    let mount = mount.ok_or("expected absolute paths, with DST below /")?;
+    Ok(Mount::bind(mount.source, mount.target, mount.read_only))
 }
 
 /// What the texts of some options mean.
@@ -276,6 +303,7 @@ fn serve(args: Args, global: Global) -> Result<(ExitReason, Option<PathBuf>), Fa
         checks: args.check_dir,
         containers,
         step_containers: args.containers != "off",
+        defaults: NodeDefaults { env: args.env.into_iter().collect(), mounts: args.mounts },
         keep_images,
         image_space: image_space.map(|mib| mib << 20),
         ..gpu_agent::Options::new(servers, args.dir)
@@ -328,5 +356,20 @@ async fn changed(reload: Option<&mut Reload>, dir: &Path) -> PathBuf {
                 tracing::error!("reload rejected: cannot save the current settings in {}: {error}", dir.display())
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_defaults_are_validated() {
+        assert_eq!(parse_variable("NCCL_IB_HCA==mlx5_0,mlx5_1"), Ok(("NCCL_IB_HCA".into(), "=mlx5_0,mlx5_1".into())));
+        assert!(
+            ["A", "=1", "A =1", "A=\0", "RANK=0", "MASTER_PORT=1"].iter().all(|text| parse_variable(text).is_err())
+        );
+        assert_eq!(parse_mount("/a:ro"), Ok(Mount::bind("/a", "/a", true)));
+        assert!(["", "a:/b", "/a:b", "/", "/a:/b:z"].iter().all(|text| parse_mount(text).is_err()));
     }
 }

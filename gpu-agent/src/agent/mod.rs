@@ -13,6 +13,7 @@ mod recovery;
 pub mod server;
 pub mod shutdown;
 mod stalls;
+pub mod trees;
 mod uploads;
 pub mod workers;
 
@@ -25,6 +26,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use job_runtime::node_defaults::NodeDefaults;
 use proto::Secret;
 use tokio::sync::{Notify, watch};
 use trust::Ca;
@@ -115,6 +117,7 @@ pub struct Options {
     pub containers: RuntimeChoice,
     /// Whether `srun` and `sbatch` may start their own containers, which need no engine.
     pub step_containers: bool,
+    pub defaults: NodeDefaults,
     /// Receives the result of each probe of the container engines.
     pub engine_status: watch::Sender<EngineStatus>,
     /// Notify this when the node shuts down: the agent stops its jobs and exits.
@@ -159,6 +162,7 @@ impl Options {
             devices: Vec::new(),
             containers: RuntimeChoice::None,
             step_containers: true,
+            defaults: NodeDefaults::default(),
             engine_status: watch::Sender::default(),
             shutdown: Arc::default(),
             keep_images: containers::DEFAULT_IMAGE_TTL,

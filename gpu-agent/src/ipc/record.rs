@@ -8,6 +8,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use job_runtime::atomic_file::{self, Durability};
+use job_runtime::mount::Mount;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal, test_kill_process};
@@ -34,6 +35,8 @@ pub const SWEPT: &str = "swept";
 pub const GO: &str = "go";
 /// In a rank's directory: the leader's current message for its output.
 pub const NOTICE: &str = "notice";
+/// The same message, for the terminals of each rank's steps.
+pub const TERMINAL_NOTICE: &str = "terminal-notice";
 pub const EXIT: &str = "exit";
 pub const LOG: &str = "log";
 /// A capped copy of what the rank wrote to the job's output files, in the format of the log.
@@ -132,17 +135,13 @@ pub struct ContainerSpec {
     pub image: String,
     /// Paths of this machine that it shows, whatever the job asks for.
     pub always: Vec<PathBuf>,
+    /// The agent's `--mount`s; skipped if the rank's user cannot reach them.
+    #[serde(default)]
+    pub node_mounts: Vec<Mount>,
+    /// The rank's user must be able to reach these.
     pub mounts: Vec<Mount>,
     /// Where the rank starts; empty = in `cwd`.
     pub workdir: PathBuf,
-}
-
-/// A file or directory of this machine, which the rank's user must be able to reach, and where the container shows it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mount {
-    pub source: PathBuf,
-    pub target: PathBuf,
-    pub read_only: bool,
 }
 
 /// A signal before the time limit, for the processes that catch it.
@@ -693,7 +692,8 @@ mod tests {
                 lock: "/l".into(),
                 image: "debian:12".into(),
                 always: vec!["/a".into()],
-                mounts: vec![Mount { source: "/s".into(), target: "/t".into(), read_only: true }],
+                node_mounts: vec![Mount::bind("/n", "/n", false)],
+                mounts: vec![Mount::bind("/s", "/t", true)],
                 workdir: PathBuf::new(),
             }),
             terminal: true,

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use job_runtime::node_defaults::{self, NodeDefaults};
 use job_runtime::variables::{
     ATTEMPT_DIR, CONTAINERS_OFF, INITIAL_SERVER, INITIAL_USER, NODE_VARIABLES, OWNER, TORCHRUN_SHUTDOWN_TIMEOUT,
     XLA_MEMORY_FRACTION,
@@ -50,6 +51,7 @@ pub struct PartContext<'a> {
     /// Variables of declared devices.
     pub devices: Vec<(String, String)>,
     pub step_containers: bool,
+    pub defaults: &'a NodeDefaults,
     /// The agent's own environment.
     pub inherited: &'a dyn Fn(&str) -> Option<String>,
     /// Variables of the image that the part runs in, if it does.
@@ -65,10 +67,14 @@ pub fn for_rank(
     port: u32,
 ) -> Vec<(String, String)> {
     let mut env = inherited(machine);
+    env.extend(machine.defaults.env.clone());
     env.extend(body.env.iter().map(|(name, value)| (name.clone(), value.clone())));
     if let Some(image) = machine.image {
         let container = image.iter().chain(&body.container_env);
         env.extend(container.map(|(name, value)| (name.clone(), value.clone())));
+    }
+    if let Some(upload) = body.upload.as_ref().and_then(|it| it.upload.as_ref()) {
+        super::upload_env::apply(&mut env, upload, &Path::new(machine.attempt_dir).join("work"));
     }
     if let Some(path) = env.get_mut("PATH").filter(|_| machine.image.is_none()) {
         ares_on_path::append(path, machine.program_dir);
@@ -147,6 +153,9 @@ pub fn for_rank(
             env.entry(XLA_MEMORY_FRACTION.to_owned()).or_insert_with(|| xla_memory_fraction(lease));
         }
     }
+    ours.extend(
+        machine.defaults.encode(|name| body.env.contains_key(name)).map(|json| (node_defaults::VARIABLE, json)),
+    );
     if !machine.step_containers {
         ours.push((CONTAINERS_OFF, "1".to_owned()));
     }
@@ -286,6 +295,8 @@ mod tests {
 
     use super::*;
 
+    static NO_DEFAULTS: NodeDefaults = NodeDefaults { env: BTreeMap::new(), mounts: Vec::new() };
+
     fn lease() -> v1::DesiredLease {
         v1::DesiredLease {
             token: 77,
@@ -329,6 +340,7 @@ mod tests {
             inherited: &inherited,
             image: None,
             step_containers: true,
+            defaults: &NO_DEFAULTS,
         };
         for_rank(&machine, &lease(), body, local, port).into_iter().collect()
     }
@@ -502,6 +514,7 @@ mod tests {
             inherited: &|_| None,
             image: None,
             step_containers: true,
+            defaults: &NO_DEFAULTS,
         }
     }
 

@@ -101,6 +101,10 @@ pub fn usage_below(dir: &OwnedFd) -> Usage {
     content_usage(dir, MAX_DEPTH)
 }
 
+pub fn usage_at(parent: &OwnedFd, name: &Path) -> Usage {
+    entry_usage(parent, name, MAX_DEPTH).unwrap_or_default()
+}
+
 fn content_usage(dir: &OwnedFd, depth: usize) -> Usage {
     let names = names(dir).into_iter().flatten().map_while(Result::ok);
     names.filter_map(|name| entry_usage(dir, &name, depth)).fold(Usage::default(), Add::add)

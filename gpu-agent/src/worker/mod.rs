@@ -5,15 +5,20 @@
 //! frame. It is always the agent's own binary, so the protocol has no versions.
 
 pub mod access;
+mod disposable;
 pub mod fetch;
 pub mod manifest;
 pub mod progress;
 pub mod read;
+pub mod seal;
 pub mod sockets;
+pub mod transfer;
+pub mod step_images;
 pub mod tree;
 pub mod unpack;
+mod work_dir;
 
-use std::io::{self, BufReader, BufWriter, Write};
+use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 
@@ -40,6 +45,8 @@ pub const MAX_FRAME_BYTES: usize = 1 << 20;
 pub trait Operation: Serialize + DeserializeOwned {
     const NAME: &'static str;
     const CLASS: Class;
+    /// Bytes follow the request; see [`Channel::input`].
+    const READS_INPUT: bool = false;
     type Handles;
     type Output: Serialize + DeserializeOwned;
 
@@ -55,6 +62,8 @@ pub trait Operation: Serialize + DeserializeOwned {
 pub enum Class {
     Launch,
     Download,
+    Transfer,
+    Sync,
     Query,
     Cleanup,
 }
@@ -63,11 +72,17 @@ pub fn main(name: &str) -> io::Result<()> {
     match name {
         access::FindInaccessible::NAME => serve::<access::FindInaccessible>(),
         fetch::Fetch::NAME => serve::<fetch::Fetch>(),
-        manifest::Prune::NAME => serve::<manifest::Prune>(),
         progress::Scan::NAME => serve::<progress::Scan>(),
         read::ReadFile::NAME => serve::<read::ReadFile>(),
+        seal::Seal::NAME => serve::<seal::Seal>(),
         sockets::CreateSocket::NAME => serve::<sockets::CreateSocket>(),
         sockets::ListSockets::NAME => serve::<sockets::ListSockets>(),
+        step_images::EvictImages::NAME => serve::<step_images::EvictImages>(),
+        transfer::Checksum::NAME => serve::<transfer::Checksum>(),
+        transfer::Merge::NAME => serve::<transfer::Merge>(),
+        transfer::Pack::NAME => serve::<transfer::Pack>(),
+        transfer::Receive::NAME => serve::<transfer::Receive>(),
+        transfer::Snapshot::NAME => serve::<transfer::Snapshot>(),
         tree::Delete::NAME => serve::<tree::Delete>(),
         tree::Measure::NAME => serve::<tree::Measure>(),
         unpack::Unpack::NAME => serve::<unpack::Unpack>(),
@@ -105,32 +120,40 @@ impl From<Error> for io::Error {
 }
 
 /// The worker's end of the socket.
-pub struct Channel(BufWriter<UnixStream>);
+pub struct Channel {
+    input: BufReader<UnixStream>,
+    output: BufWriter<UnixStream>,
+}
 
 impl Channel {
+    pub fn input(&mut self) -> impl Read + '_ {
+        &mut self.input
+    }
+
     /// Sends up to [`MAX_FRAME_BYTES`]. Blocks while the agent does not read.
     pub fn send(&mut self, data: &[u8]) -> io::Result<()> {
         self.write_frame(DATA_FRAME, data)
     }
 
     fn write_frame(&mut self, tag: u8, payload: &[u8]) -> io::Result<()> {
-        self.0.write_all(&[tag])?;
-        self.0.write_all(&(payload.len() as u32).to_be_bytes())?;
-        self.0.write_all(payload)
+        self.output.write_all(&[tag])?;
+        self.output.write_all(&(payload.len() as u32).to_be_bytes())?;
+        self.output.write_all(payload)
     }
 }
 
 fn serve<O: Operation>() -> io::Result<()> {
     prctl::set_name(c"ares-worker")?;
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let Request::<O> { credentials, operation } = serde_json::from_reader(BufReader::new(&socket))?;
-    let mut channel = Channel(BufWriter::new(socket));
+    let mut channel = Channel { input: BufReader::new(socket.try_clone()?), output: BufWriter::new(socket) };
+    let Request { credentials, operation } =
+        Request::<O>::deserialize(&mut serde_json::Deserializer::from_reader(&mut channel.input))?;
     let result = operation.open().and_then(|handles| {
         confine(&credentials)?;
         operation.run(handles, &mut channel)
     });
     channel.write_frame(RESULT_FRAME, &serde_json::to_vec(&result.map_err(Error::from))?)?;
-    channel.0.flush()
+    channel.output.flush()
 }
 
 fn confine(credentials: &Credentials) -> io::Result<()> {

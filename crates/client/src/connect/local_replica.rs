@@ -34,9 +34,21 @@ pub fn data_dir(config: &Path) -> Option<PathBuf> {
 
 /// A string in a service's configuration file, if the user may read the file.
 pub fn setting(config: &Path, key: &str) -> Option<String> {
+    Some(value(config, key)?.as_str()?.into())
+}
+
+/// Like [`setting`], for a key that takes a string or a list of them.
+pub fn list_setting(config: &Path, key: &str) -> Vec<String> {
+    match value(config, key) {
+        Some(toml::Value::String(single)) => vec![single],
+        list => list.and_then(|list| list.try_into().ok()).unwrap_or_default(),
+    }
+}
+
+fn value(config: &Path, key: &str) -> Option<toml::Value> {
     let text = crate::input::file::text(config).ok()?;
     let table: toml::Table = toml::from_str(&text).ok()?;
-    Some(table.get(key).or_else(|| table.get(&key.replace('-', "_")))?.as_str()?.into())
+    table.get(key).or_else(|| table.get(&key.replace('-', "_"))).cloned()
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ pub(super) fn resolve(request: &mut JobRequest) -> Result<(), Failure> {
 }
 
 /// `/data`, `/data:ro`, `data:/d`, `/data:/d:ro`. A relative source is one from here.
-fn parse_mount(text: &str) -> Result<Mount, Failure> {
+pub fn parse_mount(text: &str) -> Result<Mount, Failure> {
     let (places, read_only) = match text.rsplit_once(':') {
         Some((places, "ro")) => (places, true),
         Some((places, "rw")) => (places, false),

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 
+use job_runtime::node_defaults::NodeDefaults;
 use job_runtime::variables::is_job_default;
 use proto::filter::is_like;
 
@@ -54,6 +55,7 @@ impl Export {
         let is_portable = |name: &str| !HOST_VARIABLES.contains(&name) && !name.starts_with("ARES_") && !is_outer(name);
         let matches = |name: &str| self.all || self.names.iter().any(|pattern| is_like(name, pattern));
         let selected = own.iter().filter(|(name, _)| is_portable(name) && matches(name));
+        let selected = selected.filter(|(name, value)| !NodeDefaults::current().provides(name, value));
         env.extend(selected.map(|(name, value)| (name.clone(), value.clone())));
         if self.activated && !self.all {
             env.extend(activated(own));

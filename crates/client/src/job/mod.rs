@@ -18,6 +18,7 @@ pub mod submission;
 pub mod sweep;
 
 pub use args::{FileContext, JobArgs, ProjectDefaults};
+pub use container::parse_mount;
 
 /// Reads options that describe a job, and the command behind `--`, from words without a program's name.
 pub fn parse<'a>(words: impl IntoIterator<Item = &'a str>) -> Result<JobArgs, clap::Error> {

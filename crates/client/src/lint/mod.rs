@@ -3,6 +3,7 @@
 mod accelerate;
 pub(crate) mod command;
 pub mod corrections;
+mod fabric_variables;
 mod ignored_directives;
 mod missing_variables;
 pub(crate) mod script_startup;
@@ -32,9 +33,13 @@ pub fn check_command(spec: &v1::JobSpec) -> Result<Vec<String>, Failure> {
     let mut options: Vec<String> = std::env::args().take_while(|word| word != "--").collect();
     // What stands behind a script is its own.
     options.truncate(Line::read(&options).map_or(options.len(), |line| line.next));
+    let variables =
+        std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+    let fabric_hint = fabric_variables::not_exported_hint(spec, variables);
     let Some(body) = of_machines(spec) else {
         let mut hints = spec.body.as_ref().map(|body| in_an_image(body, &options)).unwrap_or_default();
         hints.extend(accelerate::missing_flags_hint(spec, spec.body.as_ref().and_then(command::attached_script)));
+        hints.extend(fabric_hint);
         return Ok(hints);
     };
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -57,6 +62,7 @@ pub fn check_command(spec: &v1::JobSpec) -> Result<Vec<String>, Failure> {
     let mut told = command::lint_command(body, &place)?;
     told.extend(unexpanded_variables::in_options(&options));
     told.extend(accelerate::missing_flags_hint(spec, command::shell_script_text(body, &here).as_deref()));
+    told.extend(fabric_hint);
     Ok(told)
 }
 

@@ -358,7 +358,10 @@ fn translate(theirs: &str, ours: &str, value: &str, asked: &RequestContext) -> V
         "--hold" => vec![ours.to_owned()],
         // `nvcr.io#nvidia/pytorch:24.07-py3`.
         "--container-image" => one(&value.replacen('#', "/", 1)),
-        "--container-mounts" => value.split(',').map(|mount| format!("{ours}={mount}")).collect(),
+        "--container-mounts" => {
+            let plain = |text: &str| job_runtime::mount::Mount::parse(text).ok()?.0.as_job_option();
+            value.split(',').map(|mount| format!("{ours}={}", plain(mount).as_deref().unwrap_or(mount))).collect()
+        }
         "--container-env" => {
             let set = |name: &str| Some(format!("{ours}={name}={}", std::env::var(name).ok()?));
             value.split(',').filter_map(set).collect()

@@ -80,6 +80,7 @@ pub struct Setup {
     pub keep_images: Duration,
     /// Bytes; `None` = as much as the disk has.
     pub image_space: Option<u64>,
+    pub node_mounts: Vec<BindMount>,
     pub attempts: Attempts,
     pub shim: Vec<OsString>,
     /// What holds ranks together, as the shim's probe calls it.
@@ -165,7 +166,7 @@ impl Containers {
 
     /// Creates an attempt's container, and reports progress as events.
     pub fn make(&self, token: u64, body: v1::JobBody) {
-        let image = proto::image::full(&body.image);
+        let image = proto::image::pullable(&body.image);
         self.state().held.insert(token, image.clone());
         let containers = self.clone();
         let started = in_thread(move || {
@@ -262,7 +263,7 @@ impl Containers {
         {
             tracing::warn!(
                 "apptainer runs the scripts of a job's image as root, and is used only with --containers apptainer: \
-                 install podman unless all users are trusted with root"
+                 install Docker or podman unless all users are trusted with root"
             );
         }
         match self.first_working(&here) {
@@ -270,7 +271,10 @@ impl Containers {
             Err(_) if here.is_empty() => self.set_status(EngineStatus::Missing),
             Err(why) => {
                 if last.is_none() {
-                    tracing::warn!(why, "the container runtime is installed but unusable");
+                    tracing::warn!(
+                        why,
+                        "the container runtime is installed but unusable; sudo ares doctor suggests a fix"
+                    );
                 }
                 self.set_status(EngineStatus::Failed(why));
             }
@@ -498,7 +502,7 @@ impl Containers {
         let cwd = Some(Path::new(&body.cwd)).filter(|cwd| cwd.is_absolute() && !is_image_dir(cwd));
         let same = [Some(attempts), cwd].into_iter().flatten().map(|path| (path.to_owned(), path.to_owned()));
         let mounts = body.mounts.iter().map(|mount| (PathBuf::from(&mount.source), PathBuf::from(&mount.target)));
-        same.chain(mounts).collect()
+        self.0.setup.node_mounts.iter().cloned().chain(same).chain(mounts).collect()
     }
 
     fn tell(&self, token: u64, container: Container) {

@@ -16,12 +16,14 @@ use super::attempts::Attempts;
 use super::fence::keep_spare;
 use super::io_watchdog::{IoWatchdog, is_out_of_space};
 use super::owner_stamp::OwnerStamp;
+use super::pins::Pins;
 use super::retention::{DAY_MS, EndedAttempt, RemovalReason, evictable, expired, select_evictions};
+use super::step_images::ImageEviction;
 use super::trash::Trash;
-use crate::agent::Error;
 use crate::agent::launch::launcher::LauncherRequest;
 use crate::agent::recovery::exit_journals;
 use crate::agent::server::logs::format_minute;
+use crate::agent::{Error, Options};
 use crate::clock::{boot_ms, wall_ms};
 use crate::sys::dir_tree::Usage;
 use crate::sys::disk_space::{DiskSpace, Shortage};
@@ -95,6 +97,7 @@ pub struct DiskGc {
     old: BTreeMap<u64, EndedAttempt>,
     trash: Trash,
     next_sweep: Instant,
+    images: ImageEviction,
     /// With the space that each will free, if it was measured.
     deletions: Vec<(JoinHandle<()>, Usage)>,
     /// The content of work directories; unset while a worker measures it.
@@ -149,7 +152,7 @@ impl DiskGc {
         dir: &Path,
         mut writer: OwnerStamp,
         trash: Trash,
-        keep: Duration,
+        options: &Options,
         disk: DiskStatus,
         orders: Sender<LauncherRequest>,
         files: IoWatchdog,
@@ -167,7 +170,8 @@ impl DiskGc {
             deletions: Vec::new(),
             work_usage: BTreeMap::new(),
             eviction_postponed: None,
-            keep,
+            keep: options.keep_output,
+            images: ImageEviction::new(options.keep_images, options.image_space),
             disk,
             orders,
             files,
@@ -180,7 +184,7 @@ impl DiskGc {
     }
 
     /// Runs until the launcher, which reports ended attempts, is gone.
-    pub fn run(mut self, ended: Receiver<Vec<u64>>) {
+    pub(in crate::agent) fn run(mut self, ended: Receiver<Vec<u64>>, mut pins: Pins) {
         let every = GC_INTERVAL.min(self.keep).max(Duration::from_millis(50));
         let mut looked: Option<Instant> = None;
         loop {
@@ -192,7 +196,7 @@ impl DiskGc {
                     }
                 }
                 Err(RecvTimeoutError::Timeout) => {
-                    self.look();
+                    self.look(&mut pins);
                     looked = Some(Instant::now());
                 }
                 Err(RecvTimeoutError::Disconnected) => return,
@@ -213,6 +217,7 @@ impl DiskGc {
                 }
             });
             self.deletions.push((task, Usage::default()));
+            self.images.request();
         }
         match self.attempts.retention_info(token) {
             Ok(old) => {
@@ -224,7 +229,7 @@ impl DiskGc {
         }
     }
 
-    fn look(&mut self) {
+    fn look(&mut self, pins: &mut Pins) {
         let now = wall_ms();
         let keep_ms = u64::try_from(self.keep.as_millis()).unwrap_or(u64::MAX);
         let steady_ms = self.writer.steady.observe(&self.boot, boot_ms(), now);
@@ -239,6 +244,7 @@ impl DiskGc {
         drop(under_way);
         self.noted |= noted.is_ok();
         self.files.record_write(&noted);
+        self.images.poll(&self.attempts, &self.trash.runtime);
         if self.files.write_error().is_some() {
             return;
         }
@@ -251,10 +257,11 @@ impl DiskGc {
         }
         self.deletions.retain(|(task, _)| !task.is_finished());
         if steady_ms >= keep_ms.min(DAY_MS)
-            && let Some(running) = self.running()
+            && let is_short = self.space().is_some_and(|space| space.to_free().is_some())
+            && let Some(running) = self.protected(pins, is_short, now, keep_ms)
         {
             self.remove(expired(&self.old, &running, now, keep_ms), now, RemovalReason::Age);
-            if let Some(space) = self.space()
+            if let Some(space) = self.space().filter(|_| is_short)
                 && let Some(bytes) = space.to_free()
             {
                 let enough = self.enough(Usage { bytes, inodes: space.inodes_to_free() }, &running, now, keep_ms);
@@ -306,6 +313,16 @@ impl DiskGc {
             self.to_pack.remove(&(ended_ms, token));
             self.old.entry(token).and_modify(|old| old.bytes = None);
         }
+    }
+
+    /// The running and the pinned jobs. Without a leader nothing is removed, unless the disk is full.
+    fn protected(&self, pins: &mut Pins, is_short: bool, now: u64, keep_ms: u64) -> Option<BTreeSet<u64>> {
+        let mut jobs = self.running()?;
+        let due = expired(&self.old, &jobs, now, if is_short { keep_ms.min(DAY_MS) } else { keep_ms });
+        let candidates: Vec<u64> = due.iter().map(|token| self.old[token].job_id).collect();
+        let is_current = pins.refresh(&candidates, &self.trash.runtime);
+        jobs.extend(&pins.jobs);
+        (is_current || self.disk.shortage().is_some()).then_some(jobs)
     }
 
     /// Jobs with an attempt on this machine that has not ended; `None` = the launcher is gone.
@@ -374,6 +391,8 @@ impl DiskGc {
     /// The first attempts that may be removed, as many as together hold what is `missing`.
     fn enough(&mut self, missing: Usage, running: &BTreeSet<u64>, now: u64, keep_ms: u64) -> Vec<u64> {
         let is_settled = self.measure(&evictable(&self.old, running, now, keep_ms)) && self.deletions.is_empty();
+        // Cached images go first, and `missing` may predate their eviction.
+        let is_settled = is_settled && self.images.is_idle();
         if !is_settled && self.eviction_postponed.get_or_insert_with(Instant::now).elapsed() < MAX_EVICTION_DELAY {
             return Vec::new();
         }

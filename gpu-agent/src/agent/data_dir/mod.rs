@@ -11,5 +11,8 @@ pub mod io_watchdog;
 mod job_files;
 pub(super) mod lease_extensions;
 pub(super) mod owner_stamp;
+pub(super) mod pins;
+pub(super) mod results;
 pub mod retention;
+pub mod step_images;
 pub(crate) mod trash;

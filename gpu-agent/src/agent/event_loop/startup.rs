@@ -64,6 +64,8 @@ use crate::agent::server::authorization::{Authorizer, ClusterTime};
 use crate::agent::server::live_usage::UsageMeter;
 use crate::agent::server::logs::{self, NodeServer, NodeService};
 use crate::agent::stalls::ActivityMonitor;
+use crate::agent::data_dir::pins::Pins;
+use crate::agent::trees::Trees;
 use crate::agent::uploads::Uploads;
 use crate::agent::workers::Workers;
 use crate::agent::{Error, Options};
@@ -110,6 +112,7 @@ impl Agent {
         agent.access.check().await;
         agent.label(agent.containers.advertised());
         agent.resume_epilogs(&work.attempts);
+        agent.uploads.finish(work.settled.clone());
         agent.start_threads(work)?;
         tokio::spawn(systemd_settings::warn_about_settings(cpu_seconds));
         let _ = agent.senders.events.send(Event::Tick);
@@ -161,11 +164,12 @@ impl Agent {
             containers_of(&options, &identity, &attempts, &hardware, namespace),
             senders.events.clone(),
         );
+        let trees = Trees::new(attempts.clone(), client.clone(), accounts.clone(), lane.handle.clone());
         let uploads = Uploads::new(
             &identity.dir,
             client.clone(),
             attempts.clone(),
-            accounts.clone(),
+            trees.clone(),
             senders.events.clone(),
             lane.handle.clone(),
         );
@@ -292,7 +296,7 @@ impl Agent {
                 address: facts.address.clone(),
             },
             Trash { attempts: attempts.clone(), runtime: self.lane.handle.clone() },
-            options.keep_output,
+            options,
             self.disk.clone(),
             self.orders.clone(),
             self.files.clone(),
@@ -319,6 +323,7 @@ impl Agent {
             containment,
             containers: containers::dir_of(&self.identity.dir),
             step_containers: options.step_containers,
+            defaults: options.defaults.clone(),
             enforced,
             numa_of_gpu,
             rocr,
@@ -344,7 +349,8 @@ impl Agent {
             membership: self.identity.membership.clone(),
             failed: self.senders.failures.clone(),
         };
-        in_thread("caretaker", move || caretaker.run(over))?;
+        let pins = Pins::new(self.client.clone());
+        in_thread("caretaker", move || caretaker.run(over, pins))?;
         in_thread("launcher", move || launcher.run(queue))
     }
 
@@ -464,7 +470,7 @@ impl DataDir {
         let (mut fence, found) = Fence::open(&identity.dir, &boot, identity.fresh).map_err(Error::io("fence file"))?;
         let found = if identity.is_put_back { FenceStatus::Damaged } else { found };
         let attempts = Attempts::open(&identity.dir).map_err(Error::io("attempts' directory"))?;
-        let attempts = attempts.with_workers(Workers::new(&options.shim));
+        let attempts = attempts.with_boot(&hex::encode(&identity.boot)).with_workers(Workers::new(&options.shim));
         if let Err(error) = exit_journals::restore(&attempts, &fence.content) {
             tracing::error!(%error, "the exit journals of release 0.2.0 could not be replayed: tasks that ended just before a power cut may count as lost");
         }
@@ -507,7 +513,7 @@ impl NodeSetup {
             tracing::warn!("{note}");
         }
         let (hardware, backend) = hardware::discover(options.gpus.as_deref(), &name, identity).await?;
-        tracing::info!(source = %hardware.source, gpus = hardware.gpus.len(), "machine");
+        tracing::info!(source = %hardware.source, gpus = hardware.gpus.len(), "discovered the hardware");
         let (devices, missing) = Devices::find(&options.devices);
         for note in hardware.notes.iter().chain(&missing) {
             tracing::warn!("{note}");
@@ -577,6 +583,7 @@ fn containers_of(
         status: options.engine_status.clone(),
         keep_images: options.keep_images,
         image_space: options.image_space,
+        node_mounts: options.defaults.mounts.iter().map(|mount| (mount.source.clone(), mount.target.clone())).collect(),
         attempts: attempts.clone(),
         shim: options.shim.clone(),
         containment: namespace.unwrap_or("none"),
@@ -595,7 +602,7 @@ fn take_over(
     let _inside = lane.enter();
     let sum = attach_all(site, fence, cpus, core).map_err(Error::io("attempts"))?;
     if sum.all > 0 {
-        tracing::info!(running = sum.running, all = sum.all, "attempts found");
+        tracing::info!(running = sum.running, all = sum.all, "found attempts from before the agent restarted");
     }
     for (token, live) in sum.left_alone {
         retry_until_resolved(site.clone(), token, live, events.clone());

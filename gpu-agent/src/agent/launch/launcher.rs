@@ -9,6 +9,8 @@ use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
+use job_runtime::mount::Mount;
+use job_runtime::node_defaults::NodeDefaults;
 use proto::{Client, Members, v1};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::UnboundedSender;
@@ -29,6 +31,7 @@ use crate::agent::core::{Event, Launch};
 use crate::agent::data_dir::attempts::{AttemptRecord, Attempts, Grant};
 use crate::agent::data_dir::fence::{Fence, FenceEntry, FenceState, Refusal};
 use crate::agent::data_dir::io_watchdog::IoWatchdog;
+use crate::agent::data_dir::step_images;
 use crate::agent::health::dir_access::DirAccess;
 use crate::agent::health::unreported_faults;
 use crate::agent::node::cgroup_support::CgroupSupport;
@@ -38,7 +41,7 @@ use crate::agent::server::stdin;
 use crate::agent::stalls::stated::ProgressRule;
 use crate::agent::uploads;
 use crate::ipc::control_page::ControlPage;
-use crate::ipc::record::{self, ContainerSpec, Containment, Mount, Spec, User, Warning};
+use crate::ipc::record::{self, ContainerSpec, Containment, Spec, User, Warning};
 use crate::job::{ares_on_path, attachments, environment};
 use crate::shim::isolation::enter_container::DEVICES;
 use crate::sys::descriptors;
@@ -104,6 +107,7 @@ pub struct Setup {
     /// The agent's directory for containers.
     pub containers: PathBuf,
     pub step_containers: bool,
+    pub defaults: NodeDefaults,
     pub enforced: CgroupSupport,
     /// NUMA domain of each GPU, by UUID.
     pub numa_of_gpu: BTreeMap<String, usize>,
@@ -345,12 +349,15 @@ impl Launcher {
         kept.cpus = cpus.iter().flatten().copied().collect();
         let under_way = self.files.begin("making an attempt's directory", &self.attempts.dir(token));
         self.attempts.make(token, &kept, user).map_err(Fault::node("attempt's directory"))?;
+        if self.setup.step_containers
+            && let Err(error) = step_images::create_cache(&self.attempts, user)
+        {
+            tracing::debug!(token, %error, "failed to create the image cache of the job's account");
+        }
         let reads = launch.body.input && lease.first_rank == 0;
         let input = reads.then(|| stdin::listen(&self.attempts, token));
         let input = input.transpose().map_err(Fault::node("creating the stdin socket"))?;
-        if launch.body.upload.is_some() {
-            uploads::install(&self.attempts, token).map_err(Fault::node("upload"))?;
-        }
+            uploads::install(&self.attempts, token, &launch.body).map_err(Fault::node("upload"))?;
         if let Some(script) = attachments::script(&launch.body) {
             self.attempts.make_script(token, script, user).map_err(Fault::node("writing the job script"))?;
         }
@@ -431,6 +438,7 @@ impl Launcher {
         limits.devices.extend(setup.devices.denied_files(lease));
         let machine = environment::PartContext {
             step_containers: self.setup.step_containers,
+            defaults: &setup.defaults,
             name: &setup.node_name,
             host: &setup.host,
             user,
@@ -497,16 +505,13 @@ impl Launcher {
     }
 
     fn inside(&self, token: u64, root: &ContainerRoot, body: &v1::JobBody) -> ContainerSpec {
-        let mount = |mount: &v1::Mount| Mount {
-            source: mount.source.clone().into(),
-            target: mount.target.clone().into(),
-            read_only: mount.read_only,
-        };
+        let mount = |mount: &v1::Mount| Mount::bind(&mount.source, &mount.target, mount.read_only);
         ContainerSpec {
             holder: root.holder,
             lock: lock_in(&self.setup.containers, token),
             image: body.image.clone(),
             always: vec![self.attempts.root().to_owned(), DEVICES.into()],
+            node_mounts: self.setup.defaults.mounts.clone(),
             mounts: body.mounts.iter().map(mount).collect(),
             workdir: body.workdir.clone().into(),
         }

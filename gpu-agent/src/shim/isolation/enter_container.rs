@@ -202,6 +202,12 @@ fn settle() -> io::Result<()> {
 /// there.
 fn of_job(spec: &Spec, inside: &ContainerSpec) -> Result<(Vec<BindMount>, Option<String>), EnterError> {
     let mut shown = Vec::new();
+    // First, so that the job's own cover them.
+    for mount in &inside.node_mounts {
+        let opened = BindMount::open(&mount.source, &mount.target);
+        // Only the job's image or mounts can keep one from being attached.
+        shown.extend(opened.map(|opened| BindMount { read_only: mount.read_only, is_jobs: true, ..opened }));
+    }
     let mut told = None;
     if !spec.own_cwd && !is_image_dir(&spec.cwd) {
         let is_there = match spec.cwd_inode {

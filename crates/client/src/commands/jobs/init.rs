@@ -32,7 +32,9 @@ pub fn run(args: Args) -> Outcome {
         return Err(failure(error));
     }
     let place = if args.upload { "an uploaded copy of this project" } else { "your current directory" };
-    eprintln!("Created {FILE_NAME}. Jobs now start in {place}, with your HF_*, WANDB_* and NCCL_* variables.");
+    eprintln!(
+        "Created {FILE_NAME}. Jobs now start in {place}, with your HF_*, WANDB_*, NCCL_*, FI_* and UCX_* variables."
+    );
     Ok(ExitCode::SUCCESS)
 }
 
@@ -47,7 +49,7 @@ start = "here"
 upload = {upload}
 
 # Variables to copy from your environment. Keep secrets there, not in this file.
-export = ["HF_*", "WANDB_*", "NCCL_*"]
+export = ["HF_*", "WANDB_*", "NCCL_*", "FI_*", "UCX_*"]
 
 # Set RANK and LOCAL_RANK only in jobs with several ranks. With them, a single process may use just one of its GPUs.
 rank-variables = "auto"
