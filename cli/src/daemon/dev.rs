@@ -271,7 +271,7 @@ impl Dev {
             Ok(EngineStatus::Failed(why)) => {
                 Err(failure(&format!(": {why}")).advise("repair the engine, or leave --image out"))
             }
-            _ => Err(failure("").advise("install podman, or leave --image out")),
+            _ => Err(failure("").advise("install Docker or podman, or leave --image out")),
         }
     }
 

@@ -88,3 +88,19 @@ pub(super) fn device_permissions(host: &Host) -> Finding {
         ),
     }
 }
+
+pub(super) fn compute_mode(host: &Host) -> Finding {
+    let Some(modes) = (host.run)("nvidia-smi --query-gpu=index,compute_mode --format=csv,noheader") else {
+        return Finding::skipped("nvidia-smi is not available");
+    };
+    let restrictions =
+        [("Exclusive_Process", "only one process, so a second share fails"), ("Prohibited", "no process")];
+    let problem = |(mode, allowed): (&str, &str)| {
+        let gpus = modes.lines().filter_map(|line| line.strip_suffix(mode)?.strip_suffix(", "));
+        let gpus = gpus.collect::<Vec<_>>().join(",");
+        (!gpus.is_empty()).then(|| {
+            (format!("{mode} on GPU {gpus} allows {allowed}"), format!("sudo nvidia-smi -i {gpus} -c DEFAULT"))
+        })
+    };
+    Finding::of_problems(restrictions.into_iter().filter_map(problem).collect(), "several processes can use each GPU")
+}

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod gpus;
+mod job_account;
 mod system;
 #[cfg(test)]
 mod tests;
@@ -10,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use client::connect::local_replica::{data_dir, setting};
+use client::connect::local_replica::{data_dir, list_setting, setting};
 use client::connect::runtime;
 use client::exit::{FAILURE, Failure, Outcome};
 use client::global::Global;
@@ -20,6 +21,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::service::Service;
+use job_account::Account;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -63,6 +65,12 @@ impl Finding {
         Self { status: Status::Warning, detail: detail.into(), fix: Some(fix.into()) }
     }
 
+    /// A warning that lists the problems and their fixes, or `ok` if there are none.
+    fn of_problems(problems: Vec<(String, String)>, ok: impl Into<String>) -> Self {
+        let (details, fixes): (Vec<_>, Vec<_>) = problems.into_iter().unzip();
+        if details.is_empty() { Self::ok(ok) } else { Self::warning(details.join("; "), fixes.join("; ")) }
+    }
+
     fn failed(detail: impl Into<String>, fix: impl Into<String>) -> Self {
         Self { status: Status::Failed, ..Self::warning(detail, fix) }
     }
@@ -101,20 +109,40 @@ pub fn run(args: Args, global: Global) -> Outcome {
         return Err(Failure::usage(format!("--dir {} is not an accessible directory", dir.display())));
     }
     let (host, config) = (Host { root: Path::new("/"), run: &run_command }, Service::Agent.file());
-    let is_off = args.dir.is_none() && setting(&config, "containers").is_some_and(|engine| engine == "off");
-    let dir = args.dir.or_else(|| data_dir(&config));
+    let configured_dir = data_dir(&config);
+    let has_config = configured_dir.is_some() && (args.dir.is_none() || args.dir == configured_dir);
+    let setting = |key| setting(&config, key).filter(|_| has_config || args.dir.is_none());
+    let (allowed, account) = (setting("containers").unwrap_or_default(), Account::choose(setting("run-as")));
+    let as_job = |check: &dyn Fn(&Account) -> Finding| {
+        account.as_ref().map_or_else(|| Finding::skipped("no ordinary account to test with"), check)
+    };
+    let disabled = || Finding::skipped("disabled in agent.toml");
+    let dir = args.dir.or(configured_dir);
+    let steps = match allowed.as_str() {
+        "off" => disabled(),
+        _ => as_job(&|account| job_account::step_containers(&host, account, dir.as_deref())),
+    };
+    let mounts = match allowed.as_str() {
+        "off" => disabled(),
+        _ if has_config => as_job(&|account| job_account::mounts(&host, account, &list_setting(&config, "mount"))),
+        _ => Finding::skipped("cannot read this agent's agent.toml"),
+    };
     let engine = dir.as_deref().map(|dir| EngineStatus::load(&containers::dir_of(dir))).unwrap_or_default();
     let (inventory, cluster) = (gpus::inventory(), runtime()?.block_on(cluster::probe(&global, dir.as_deref())));
     let findings = [
         ("driver", gpus::driver(&host, &inventory)),
         ("fabric-manager", gpus::fabric_manager(&host, &inventory)),
         ("device-permissions", gpus::device_permissions(&host)),
+        ("compute-mode", gpus::compute_mode(&host)),
         ("cgroups", system::cgroups(&host)),
         ("namespaces", system::namespaces(&host, system::probe_namespaces())),
         ("remove-ipc", system::remove_ipc(&host)),
         ("service", system::service(&host)),
         ("limits", system::limits(&host)),
-        ("containers", if is_off { Finding::skipped("disabled in agent.toml") } else { system::containers(engine) }),
+        ("job-access", as_job(&|account| job_account::access(&host, account, dir.as_deref()))),
+        ("containers", if matches!(&*allowed, "off" | "steps") { disabled() } else { system::containers(engine) }),
+        ("step-containers", steps),
+        ("mounts", mounts),
         ("clock", system::clock(&host, cluster.clock_skew_ms)),
         ("replicas", cluster.replicas),
         ("nodes", cluster.nodes),

@@ -4,6 +4,7 @@ use gpu_agent::agent::containers::EngineStatus;
 use gpu_agent::agent::health::warnings::MAX_CLOCK_SKEW_MS;
 use gpu_agent::agent::node::{privileges, systemd_settings};
 use gpu_agent::sys::SELF_EXE;
+use job_runtime::user_namespaces;
 
 use super::{Finding, Host};
 
@@ -35,23 +36,15 @@ pub(super) fn probe_namespaces() -> Result<(), String> {
 }
 
 pub(super) fn namespaces(host: &Host, probe: Result<(), String>) -> Finding {
-    // A sysctl, the value that blocks namespaces, and one that allows them.
-    const SYSCTLS: [(&str, &str, &str); 4] = [
-        ("user/max_pid_namespaces", "0", "65536"),
-        ("user/max_user_namespaces", "0", "65536"),
-        ("kernel/unprivileged_userns_clone", "0", "1"),
-        ("kernel/apparmor_restrict_unprivileged_userns", "1", "0"),
-    ];
-    let blocking = SYSCTLS.iter().find(|(name, blocks, _)| host.read(format!("proc/sys/{name}")) == *blocks);
-    let fix = blocking.map(|(name, _, allows)| format!("sudo sysctl {}={allows}", name.replace('/', ".")));
-    match (probe, fix) {
-        (Ok(()), None) => Finding::ok("PID namespaces work, and user namespaces are enabled"),
-        (Ok(()), Some(fix)) => Finding::ok(format!("PID namespaces work; an agent without root would need {fix}")),
-        (Err(why), fix) => Finding::warning(
-            format!("this account cannot create a job's namespaces: {why}"),
-            fix.as_deref().unwrap_or("run the agent as root; in a container, add CAP_SYS_ADMIN"),
-        ),
-    }
+    let Err(why) = probe else { return Finding::ok("PID namespaces work") };
+    let fix = match host.read("proc/sys/user/max_pid_namespaces").as_str() {
+        "0" => Some("sudo sysctl user.max_pid_namespaces=65536".to_owned()),
+        _ => user_namespaces::remedy(host.root),
+    };
+    Finding::warning(
+        format!("this account cannot create a job's namespaces: {why}"),
+        fix.as_deref().unwrap_or("run the agent as root; in a container, add CAP_SYS_ADMIN"),
+    )
 }
 
 pub(super) fn remove_ipc(host: &Host) -> Finding {
@@ -112,11 +105,7 @@ pub(super) fn limits(host: &Host) -> Finding {
         let fix = "sudo mount -o remount,size=50% /dev/shm".to_owned();
         problems.push((format!("/dev/shm has only {} MiB", bytes >> 20), fix));
     }
-    if problems.is_empty() {
-        return Finding::ok("enough open files, locked memory and shared memory");
-    }
-    let (details, fixes): (Vec<_>, Vec<_>) = problems.into_iter().unzip();
-    Finding::warning(details.join("; "), fixes.join("; "))
+    Finding::of_problems(problems, "enough open files, locked memory and shared memory")
 }
 
 pub(super) fn containers(status: EngineStatus) -> Finding {
@@ -124,12 +113,25 @@ pub(super) fn containers(status: EngineStatus) -> Finding {
         EngineStatus::Unknown => Finding::skipped("the agent has not probed an engine yet, or its result needs sudo"),
         EngineStatus::Working(kind) => Finding::ok(format!("{} passed the agent's last probe", kind.as_str())),
         EngineStatus::Missing => {
-            Finding::warning("no engine, so --image does not work", "install podman, or start Docker")
+            Finding::warning("no engine, so --image does not work", "install and start Docker, or podman 4.1 or later")
         }
-        EngineStatus::Failed(why) => Finding::failed(
-            why,
-            "start or repair the engine (NVIDIA GPUs need nvidia-container-toolkit), then sudo systemctl restart ares-agent",
-        ),
+        EngineStatus::Failed(why) => {
+            Finding::failed(&why, format!("{}; then sudo systemctl restart ares-agent", engine_fix(&why)))
+        }
+    }
+}
+
+/// The engines have no error codes.
+fn engine_fix(error: &str) -> &'static str {
+    if error.contains("could not select device driver") {
+        "install nvidia-container-toolkit and restart Docker"
+    } else if error.contains("stat nvidia.com/gpu") {
+        "podman before 4.1, as on Ubuntu 22.04, cannot use GPUs: install Docker and nvidia-container-toolkit"
+    } else if error.contains("unresolvable CDI devices") {
+        "run sudo nvidia-ctk cdi generate --output=/etc/cdi/nvidia.yaml. With podman 4, as on Ubuntu 24.04, and toolkit \
+         1.19 or later, add --feature-flag no-additional-gids-for-device-nodes, or use Docker"
+    } else {
+        "start or repair the engine (NVIDIA GPUs need nvidia-container-toolkit)"
     }
 }
 

@@ -49,6 +49,29 @@ fn harmful_system_settings_get_their_fixes() {
     assert_fix(system::service(&host), "KillMode=process");
     assert_fix(system::remove_ipc(&host), "RemoveIPC=no");
     assert_fix(system::cgroups(&host), "cgroup_disable=memory");
-    assert_fix(system::namespaces(&host, Err("ENOSPC".into())), "sysctl user.max_user_namespaces=");
+    assert_fix(system::namespaces(&host, Err("ENOSPC".into())), "user.max_user_namespaces=");
     assert_fix(system::clock(&host, Some(61_000)), "set-ntp");
+}
+
+#[test]
+fn stock_ubuntu_gets_specific_fixes() {
+    let engine = |error: &str| system::containers(EngineStatus::Failed(format!("podman: Error: {error}")));
+    assert_fix(engine("stat nvidia.com/gpu=all: no such file or directory"), "install Docker");
+    assert_fix(engine("setting up CDI devices: unresolvable CDI devices nvidia.com/gpu=all"), "--feature-flag");
+    let root = tempfile::tempdir().unwrap();
+    let host = Host { root: root.path(), run: &|_| None };
+    write(host.root, &[("proc/sys/kernel/apparmor_restrict_unprivileged_userns", "1\n")]);
+    assert_fix(system::namespaces(&host, Err("EPERM".into())), "/etc/apparmor.d");
+}
+
+#[test]
+fn exclusive_gpus_and_missing_mounts_are_reported() {
+    let (root, account) = (tempfile::tempdir().unwrap(), Account::choose(None).unwrap());
+    let host = Host { root: root.path(), run: &|_| Some("0, Default\n1, Exclusive_Process\n2, [N/A]".to_owned()) };
+    assert_fix(gpus::compute_mode(&host), "-i 1 -c DEFAULT");
+    write(host.root, &[("etc/nccl.conf", "NCCL_IB_HCA=mlx5")]);
+    let mounts = |mount: &str| job_account::mounts(&host, &account, &[mount.to_owned()]);
+    assert_fix(mounts("/etc/passwd"), "/etc/nccl.conf:ro");
+    assert_fix(mounts("/absent:/etc/nccl.conf"), "/absent");
+    assert_eq!(mounts("/etc/passwd:/etc/nccl.conf:ro").status, Status::Ok);
 }

@@ -21,7 +21,10 @@ pub fn main(args: &[OsString]) -> ExitCode {
     let result = match args {
         [role] if role == "daemon" => daemon::run().map(|()| ExitCode::SUCCESS),
         [role] if role == "mount" => container::mount().map(|()| ExitCode::SUCCESS),
-        [role, root] if role == "probe" => container::probe(root.as_ref()).map(|()| ExitCode::SUCCESS),
+        [role, root] if role == "probe" => {
+            let result = container::probe(root.as_ref()).inspect_err(|error| eprintln!("{error}"));
+            Ok(ExitCode::from(u8::from(result.is_err())))
+        }
         [role, socket, command @ ..] if role == "task" => task::run(socket.as_ref(), command),
         [role, options, command @ ..] if role == "command" => container::standalone::run_command(options, command),
         [role, options, command @ ..] if role == "script" => container::standalone::run_script(options, command),
