@@ -51,6 +51,7 @@ interfaces slurm-comparison cluster 3600  as_root jepsen-style-tests/slurm/night
 interfaces clippy-client    compute 1200  cargo clippy --workspace --bin ares --no-default-features --locked -- -D warnings
 interfaces rustdoc          compute 2400  document
 release    proto-api        compute 2400  .ci/proto-api
+release    aarch64          compute 3600  check_aarch64
 release    upgrades         cluster 2400  with_data jepsen-style-tests/released
 release    packages         cluster 1200  packaging/try
 release    pgo-training     cluster  900  jepsen-style-tests/figures training
@@ -175,7 +176,7 @@ try_estimates() {
     --features jepsen-style-tests/simulated,jepsen-style-tests/planted --test estimates --locked -- --ignored --nocapture
 }
 
-# Runs it twice, in a directory with a space in its name, and then two of the commands that it suggests.
+# Runs it twice, in a directory with a space in its name, and then the commands that it suggests.
 try_quickstart() {
   # Even idle, unoptimised replicas take CPU time from the other steps.
   trap 'cluster-scripts/down --dir "$CLUSTER"' EXIT
@@ -184,20 +185,13 @@ try_quickstart() {
     has 'test accuracy 9[5-9]'
     has 'SUCCEEDED, attempt 1, fencing token [1-9]'
   done
-  local -a lines
-  mapfile -t lines < <(sed -n 's/^  \(source .*\)/\1/p' "$WORK/quickstart")
-  [[ ${#lines[@]} -eq 3 ]]
-  paste_line "${lines[0]}"
-  has 'which led'
-  has '^Result .*SUCCEEDED by attempt 1 with token'
-  paste_line "${lines[2]}"
-  has 'the existing job'
-  [[ $(grep -c '^[0-9][0-9]*$' "$WORK/pasted") -eq 2 && $(grep '^[0-9][0-9]*$' "$WORK/pasted" | sort -u | wc -l) -eq 1 ]]
-}
-
-paste_line() {
-  printf '$ %s\n' "$1"
-  (cd / && bash -c "$1") 2>&1 | tee -- "$WORK/pasted" "$WORK/quickstart"
+  sed -n '/^== Result/,$p' "$WORK/quickstart" >"$WORK/ending"
+  (($(wc -l <"$WORK/ending") < 24))
+  # The dashboard would run until interrupted.
+  bash -exc "$(sed -n '/ares open/d; s/^  //p' "$WORK/ending")" 2>&1 | tee -- "$WORK/quickstart"
+  has '^+ .*/kill leader'
+  sed -i '1,/^+ ares wait/d' "$WORK/quickstart"
+  has 'SUCCEEDED (attempt 1,'
 }
 
 has() {
@@ -224,6 +218,20 @@ try_diagnosis() {
   python3 -m venv "$WORK/torch"
   "$WORK/torch/bin/pip" install --quiet torch
   "$WORK/torch/bin/python" jepsen-style-tests/diagnosis/score.py
+}
+
+# Type-checks the workspace, and runs the container holder, which has assembly code, under emulation.
+check_aarch64() {
+  local target=aarch64-unknown-linux-gnu built
+  if [[ ! -d $(rustc --print target-libdir --target "$target") ]] || ! hash aarch64-linux-gnu-gcc qemu-aarch64; then
+    echo "SKIPPED: aarch64, which needs rustup target add $target, gcc-aarch64-linux-gnu, libc6-dev-arm64-cross and qemu-user"
+    return
+  fi
+  built=$(CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
+    cargo check --workspace --locked --target "$target" --message-format json-render-diagnostics)
+  built=$(sed -n 's|.*"out_dir":"\([^"]*/gpu-agent-[^"]*\)".*|\1|p' <<<"$built")
+  : >"$WORK/holder.lock"
+  timeout 60 qemu-aarch64 "$built/holder" probe "$WORK/holder.lock"
 }
 
 try_cargo_install() {
