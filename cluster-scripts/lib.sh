@@ -563,6 +563,6 @@ signal_target() {
     within 10 none_runs "$TARGET_HOME" || die "$name (process $PID) does not die"
     rm -f -- "$TARGET_HOME/pid"
   fi
-  if [[ $TARGET == leader ]]; then name+=", which led"; fi
+  if [[ $TARGET == leader ]]; then name+=", the leader"; fi
   echo "SIG$1 to $name (process $PID)."
 }

@@ -113,7 +113,7 @@ fn a_parted_leader_is_replaced_until_its_links_are_whole() {
     let scripts = Scripts::up();
     let first = scripts.leaders().pop().expect("one leads");
     let said = scripts.done("partition", &["leader"]);
-    assert!(said.contains("which led, and r"), "{said}");
+    assert!(said.contains("the leader, and r"), "{said}");
     scripts.until("another leads", |scripts| {
         scripts.leaders().last().is_some_and(|last| last.0 > first.0 && last.1 != first.1)
     });

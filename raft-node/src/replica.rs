@@ -282,7 +282,7 @@ impl Replica {
         let raft = self.inner.raft.clone();
         let stopped = runtime.spawn(async move { raft.shutdown().await.is_ok() });
         if !stopped.await.unwrap_or(false) {
-            tracing::warn!("Raft's core did not end in order");
+            tracing::warn!("the Raft core did not shut down cleanly");
         }
         let _ = stop_server.send(());
         on_own_thread(move || {

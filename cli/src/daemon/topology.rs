@@ -16,6 +16,7 @@ use scheduling::topology::gpu_selection::{GpuRequest, choose};
 use scheduling::topology::links::{Mask, slots};
 use scheduling::{Class, Nic, PciClass};
 use serde_json::json;
+use vocabulary::text::memory;
 
 pub fn run(args: Args, global: Global) -> Outcome {
     if let Some(gpus) = args.pick {
@@ -185,9 +186,9 @@ fn of_machine(gpus: Option<&str>, format: Format) -> Outcome {
                 println!("No GPU was found here; --gpus sim:NAME shows a simulated machine.");
                 return Ok(ExitCode::SUCCESS);
             }
-            let rows = gpus.iter().map(|gpu| {
-                vec![gpu.slot.to_string(), gpu.name.clone(), gpu.gpu_type.clone(), format!("{} MiB", gpu.memory_mib)]
-            });
+            let rows = gpus
+                .iter()
+                .map(|gpu| vec![gpu.slot.to_string(), gpu.name.clone(), gpu.gpu_type.clone(), memory(gpu.memory_mib)]);
             output::table(&["GPU", "NAME", "TYPE", "MEMORY"], rows);
             let class = |a: usize, b: usize| match machine.topology.nvlinks[a][b] {
                 _ if a == b => "X".to_owned(),

@@ -93,7 +93,7 @@ fn placed_with_reasons(cluster: &Cluster) -> String {
         "State      RUNNING",
         "Shape      1 node x 1 rank x 2 GPUs",
         "Labels     team=vision",
-        "Limit      2h00m",
+        "Limit      2h",
         "Placement  gpus: rank 0, 2 GPUs (#",
         "because",
         "40 GB/s predicted; the best pair on this node",
@@ -117,7 +117,7 @@ fn queue_reasons(cluster: &Cluster) {
         "JOB  NAME",
         "NODES / REASON",
         "needs 64 GPUs split evenly across nodes; no set of nodes fits such a split, 8 on one machine would fit",
-        "needs 8 GPUs on one node; best has 6 free on gpus",
+        "needs 8 GPUs on one node; the best candidate, gpus, has 6 free",
     ]);
     assert!(queue.err.is_empty());
     let json = cluster.json(&["queue"]);
@@ -167,7 +167,7 @@ fn why_and_when(cluster: &Cluster) {
     let whole = cluster.submit(&["--gpus", "8", "--time-limit", "1h"], "true");
     let said = [
         &format!("Job {whole} waits: GPUS_BUSY."),
-        "Reason     needs 8 GPUs on one node; best has 6 free on gpus",
+        "Reason     needs 8 GPUs on one node; the best candidate, gpus, has 6 free",
         "Do         wait, or request fewer",
         "Held by    job 1 (pair, ",
         "2 GPUs on gpus; ends by ",
@@ -279,7 +279,7 @@ fn logs_of_ranks_and_attempts(cluster: &Cluster) {
     cluster.ares(&["logs", &job, "--attempt", "7"]).refused(3, &["attempt 7 of job", "there is no record of attempt"]);
     cluster.ares(&["show", &job]).ok().shows(&[
         "Command    sh -c 'echo attempt $ARES_ATTEMPT; exit 3'",
-        "Each rank  1 core, 1024 MiB",
+        "Each rank  1 core, 1 GiB",
         "Limit      none",
         "Grace      30 s from SIGTERM to SIGKILL",
         "Retries    1, 1 used",

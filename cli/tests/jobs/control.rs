@@ -92,7 +92,7 @@ fn tenants(cluster: &Cluster) {
     mistyped.says(&["No node has GPUs of type v10"]);
     cluster.ares(&["tenant", "set", "lab", "--limit-types", ""]).ok();
     cluster.ares(&["tenant", "set", "lab", "--max-limit", "3h"]).ok();
-    cluster.ares(&["tenant", "show", "lab"]).ok().shows(&["none, at most 3h00m"]);
+    cluster.ares(&["tenant", "show", "lab"]).ok().shows(&["none, at most 3h"]);
     let long = ["submit", "--tenant", "vision", "--time-limit", "4h", "--", "true"];
     cluster.ares(&long).refused(2, &["--time-limit is 4 h, the limit of tenant \"lab\" is 3 h"]);
 
@@ -112,7 +112,7 @@ fn tenants(cluster: &Cluster) {
     let shares = cluster.json(&["share"]);
     let lab = shares.as_array().and_then(|all| all.iter().find(|tenant| tenant["name"] == "lab")).expect("lab");
     assert!(lab["usage_gpu_ms"].as_u64() > Some(0) && lab["fair_ppm"] == 750_000, "{lab}");
-    cluster.ares(&["share"]).ok().shows(&["75.0 %"]).says(&["half-life of 7d00h"]);
+    cluster.ares(&["share"]).ok().shows(&["75.0 %"]).says(&["half-life of 7d"]);
     cluster.ares(&["tenant", "remove", "vision"]).ok();
     cluster.ares(&["submit", "--tenant", "vision", "--", "true"]).refused(3, &["TENANT_UNKNOWN"]);
 }

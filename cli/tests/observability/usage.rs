@@ -59,7 +59,7 @@ fn a_job_tells_what_it_uses_and_what_it_has_used() {
     assert_eq!((&now["gpus"][1]["busy_pct"], &now["gpus"][1]["mem_mib"]), (&json!(40), &json!(0)), "{now}");
     let by_http = &get(&cluster, &format!("/v1/jobs/{job}/usage"))["usage"][0];
     assert_eq!((&by_http["gpus"][0]["mem_mib"], &by_http["ranks"][0]["rank"]), (&json!(3_072), &json!(0)), "{by_http}");
-    let line = "busy 40 % (40 % on average), 3072 MiB of memory";
+    let line = "busy 40 % (40 % on average), 3 GiB of memory";
     cluster.until("the table has it", |cluster| cluster.ares(&["show", &job]).ok().out.contains(line));
     let row = slurm(&cluster, &["sstat", "-nP", "-j", &format!("{job}.batch"), "-o", "JobID,NTasks,TRESUsageInTot"]);
     row.ok().shows(&[&format!("{job}.batch|1|cpu=00:00:"), ",gres/gpumem=3G,gres/gpuutil=80,mem="]);

@@ -86,8 +86,8 @@ fn a_job_is_on_machines_of_its_own_choice() {
     assert_eq!((&shown["exclude"], &shown["nodelist"]), (&serde_json::json!(["v", "w"]), &serde_json::json!([])));
     cluster.ares(&["show", &waits]).ok().shows(&["Constraint", "rack=r7&ssd", "Not on", "v, w"]);
     let why = cluster.json(&["why", &waits]);
-    let wanted = "needs one node among 0 of 2 nodes by --constraint rack=r7&ssd --exclude v,w; 0 of these could run \
-         it, and 2 of the excluded nodes";
+    let wanted = "needs one node among 0 of 2 nodes allowed by --constraint rack=r7&ssd --exclude v,w; \
+         0 of these could run it, and 2 of the excluded nodes";
     assert_eq!(why["reason"], wanted, "{why}");
     assert_eq!(why["changes"][0]["ask"], "no --constraint rack=r7&ssd --exclude v,w", "{why}");
     // A machine with the labels comes: it starts there.

@@ -314,7 +314,7 @@ impl DataDir {
                 found => found.map(drop),
             };
             if let Err(error) = closed {
-                tracing::warn!(path = %path.display(), %error, "other accounts of this machine may be able to read it");
+                tracing::warn!(path = %path.display(), %error, "failed to restrict permissions; other users may be able to read this path");
             }
         }
     }

@@ -2,6 +2,7 @@
 //! sets. All memory here lives for one term; what must last is in the replicated state.
 
 pub mod agents;
+pub mod checkpoints;
 mod external_program;
 pub mod fencing;
 pub mod histogram;
@@ -250,7 +251,7 @@ async fn serve(
     changes: &mut watch::Receiver<Option<Leadership>>,
     kept: &PlannerCache,
 ) {
-    tracing::info!(term = leadership.term, "began to lead");
+    tracing::info!(term = leadership.term, "became the leader");
     let context = Arc::new(LeaderContext::new(leadership, replica.clone(), board.webhook.clone()));
     let mut loops = JoinSet::new();
     if board.mailer.is_some() || board.webhook.is_some() {
@@ -265,11 +266,13 @@ async fn serve(
     loops.spawn(timer::run(context.clone()));
     loops.spawn(idle::run(context.clone(), board.mailer.clone()));
     loops.spawn(streams::run(context.clone()));
+    loops.spawn(checkpoints::notify_agents(context.clone()));
+    loops.spawn(checkpoints::reconcile(context.clone()));
     loops.spawn(traces::run(context.clone()));
     loops.spawn(planner::run(context.clone(), kept.clone(), board.plans.clone()));
     let _ = changes.changed().await;
     board.put(None);
     context.closed.send_replace(true);
     loops.shutdown().await;
-    tracing::info!(term = context.leadership.term, "no longer leads");
+    tracing::info!(term = context.leadership.term, "no longer the leader");
 }

@@ -96,7 +96,7 @@ impl Shared {
     /// Stops the log for good. Returns the first reason.
     pub(super) fn stop(&self, error: &LogError) -> Arc<str> {
         let cause = self.stopped.get_or_init(|| {
-            tracing::error!(%error, "the log stops");
+            tracing::error!(%error, "the Raft log failed and accepts no more writes");
             error.to_string().into()
         });
         cause.clone()

@@ -55,7 +55,7 @@ impl VoteFiles {
             match decode(&bytes) {
                 Some((VERSION, vote, known)) => good.push((vote, known)),
                 Some((found, ..)) => return Err(LogError::Format { path, found, known: VERSION }),
-                None => tracing::warn!(path = %path.display(), "a copy of the vote is not readable"),
+                None => tracing::warn!(path = %path.display(), "one of the two Raft vote files is unreadable"),
             }
         }
         Ok(match good.into_iter().max() {

@@ -254,7 +254,7 @@ fn start_server(service: PeerService, given: &ReplicaInputs, listener: TcpListen
     tokio::spawn(async move {
         let serve = server.serve_with_incoming(service, sockets::incoming(listener, tls, allowed));
         tokio::select! {
-            served = serve => if let Err(err) = served { tracing::error!(%err, "the peer server ended") },
+            served = serve => if let Err(err) = served { tracing::error!(%err, "the Raft peer server stopped") },
             _ = stopped => {}
         }
     });

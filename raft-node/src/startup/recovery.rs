@@ -97,7 +97,7 @@ async fn go_on(
     log: Arc<Log>,
     recovered: Recovered,
 ) -> Result<(Arc<Log>, Arc<Shared>), StartError> {
-    tracing::info!(source = %recovered.source, applied = recovered.state.meta.applied.index, "the state is recovered");
+    tracing::info!(source = %recovered.source, applied = recovered.state.meta.applied.index, "recovered the state from disk");
     let dir = options.dir.clone();
     let shared = blocking(move || Shared::new(&dir, identity.cluster.0, recovered)).await;
     let shared = shared.map_err(|err| internal("recover")(err.to_string()))?;

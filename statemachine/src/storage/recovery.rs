@@ -241,7 +241,7 @@ fn move_aside(path: &Path, why: &dyn fmt::Display) -> Result<(), StorageError> {
     let aside = path.with_file_name(DAMAGED);
     remove_dir(&aside)?;
     fs::rename(path, &aside).at(path, "move aside")?;
-    tracing::warn!(error = %why, kept_as = %aside.display(), "the image is unusable and was moved aside");
+    tracing::warn!(error = %why, kept_as = %aside.display(), "the database is unusable and was moved aside");
     Ok(())
 }
 

@@ -9,6 +9,7 @@ use proto::{Client, v1};
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 use tonic::Code;
+use vocabulary::text::memory;
 
 use super::output_location::own_permit;
 use crate::output::humanize::span;
@@ -112,20 +113,22 @@ fn of_ranks(ranks: &[v1::MeasuredRank]) -> String {
     let Some(peak) = ranks.iter().map(|rank| rank.peak_mem_mib).max() else { return "no process yet".to_owned() };
     let now: u64 = ranks.iter().map(|rank| rank.mem_mib).sum();
     let cpu = span(i64::try_from(ranks.iter().map(|rank| rank.cpu_ms).sum::<u64>()).unwrap_or(i64::MAX));
-    format!("{now} MiB of memory (peak {peak} MiB per rank), {cpu} of CPU time")
+    format!("{} of memory (peak {} per rank), {cpu} of CPU time", memory(now), memory(peak))
 }
 
-/// `busy 40 % (38 % on average), 30000 MiB of memory (at most 31000 MiB)`; of several GPUs `busy 3 to 40 %`.
+/// `busy 40 % (38 % on average), 30 GiB of memory (peak 31 GiB)`; of several GPUs `busy 3 to 40 %`.
 fn of_gpus(gpus: &[v1::MeasuredGpu]) -> String {
-    let range = |of: fn(&v1::MeasuredGpu) -> Option<u64>| {
-        let (least, most) = (gpus.iter().filter_map(of).min()?, gpus.iter().filter_map(of).max()?);
-        Some(if least == most { most.to_string() } else { format!("{least} to {most}") })
+    let range = |of: fn(&v1::MeasuredGpu) -> Option<u64>, show: fn(u64) -> String| {
+        let (least, most) = (show(gpus.iter().filter_map(of).min()?), show(gpus.iter().filter_map(of).max()?));
+        Some(if least == most { most } else { format!("{least} to {most}") })
     };
-    let busy = range(|gpu| gpu.busy_pct.map(u64::from)).zip(range(|gpu| gpu.mean_busy_pct.map(u64::from)));
+    let number = |value: u64| value.to_string();
+    let busy =
+        range(|gpu| gpu.busy_pct.map(u64::from), number).zip(range(|gpu| gpu.mean_busy_pct.map(u64::from), number));
     let busy = busy.map(|(now, mean)| format!("busy {now} % ({mean} % on average)"));
     let most = |of: fn(&v1::MeasuredGpu) -> u64| gpus.iter().map(of).max().unwrap_or(0);
-    let peak = most(|gpu| gpu.peak_mem_mib);
-    let memory = range(|gpu| Some(gpu.mem_mib)).map(|now| format!("{now} MiB of memory (peak {peak} MiB)"));
+    let peak = memory(most(|gpu| gpu.peak_mem_mib));
+    let memory = range(|gpu| Some(gpu.mem_mib), memory).map(|now| format!("{now} of memory (peak {peak})"));
     let age = Some(most(|gpu| gpu.seen_ms_ago)).filter(|ms| *ms >= STALE_THRESHOLD_MS);
     let age = age.map(|ms| format!("sampled {} ago", span(i64::try_from(ms).unwrap_or(i64::MAX))));
     [busy, memory, age].into_iter().flatten().collect::<Vec<_>>().join(", ")

@@ -2,11 +2,12 @@
 
 use api_model::view;
 use proto::v1;
+use vocabulary::text::memory;
 
 use crate::array::label;
 use crate::output::humanize::counted;
 
-/// `n1: ranks 0-1, 2 GPUs (#0, #1), fpga 0, 4 cores, 8192 MiB`.
+/// `n1: ranks 0-1, 2 GPUs (#0, #1), fpga 0, 4 cores, 8 GiB`.
 pub fn placement(part: &v1::PlacedPart) -> String {
     let ranks = match part.ranks {
         1 => format!("rank {}", part.first_rank),
@@ -20,7 +21,7 @@ pub fn placement(part: &v1::PlacedPart) -> String {
     let mut devices: Vec<_> = part.devices.iter().map(|(of, own)| format!(", {of} {}", listed(&own.numbers))).collect();
     devices.sort_unstable();
     let (devices, cores) = (devices.concat(), counted(part.cores, "core"));
-    format!("{}: {ranks}{gpus}{devices}, {cores}, {} MiB", part.node, part.mem_mib)
+    format!("{}: {ranks}{gpus}{devices}, {cores}, {}", part.node, memory(part.mem_mib))
 }
 
 /// "attempt 10 could not start on gpu1: ...", if the attempt's launch failed.

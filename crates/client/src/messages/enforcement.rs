@@ -13,11 +13,22 @@ pub async fn describe_limits(client: &Client, job: &v1::Job) -> Vec<String> {
     nodes.iter().filter(is_its).filter_map(means).collect()
 }
 
-/// `n1: memory cgroup2, cores cgroup2, devices open`; `None` = the machine does not tell.
+/// `n1: memory limited by cgroup v2, cores not limited`; `None` if the agent is too old to report it.
 fn means(node: &v1::Node) -> Option<String> {
-    let means = |resource: &&str| Some(format!("{resource} {}", node.enforced.get(*resource)?));
+    let means = |resource: &&str| Some(format!("{resource} {}", describe_mechanism(node.enforced.get(*resource)?)));
     let all: Vec<String> = RESOURCES.iter().filter_map(means).collect();
     (!all.is_empty()).then(|| format!("{}: {}", node.name, all.join(", ")))
+}
+
+fn describe_mechanism(code: &str) -> &str {
+    match code {
+        "cgroup1" => "limited by cgroup v1",
+        "cgroup2" => "limited by cgroup v2",
+        "watched" => "limited by polling",
+        "pinned" => "limited by CPU affinity",
+        "open" => "not limited",
+        unknown => unknown,
+    }
 }
 
 #[cfg(test)]
@@ -28,7 +39,7 @@ mod tests {
     fn a_machine_tells_what_it_enforces_in_one_order() {
         let told = [("devices", "open"), ("memory", "watched")].map(|(what, by)| (what.to_owned(), by.to_owned()));
         let node = v1::Node { name: "n1".into(), enforced: told.into(), ..Default::default() };
-        assert_eq!(means(&node).as_deref(), Some("n1: memory watched, devices open"));
+        assert_eq!(means(&node).as_deref(), Some("n1: memory limited by polling, devices not limited"));
         assert_eq!(means(&v1::Node::default()), None, "an agent of an earlier release");
     }
 }

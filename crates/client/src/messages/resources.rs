@@ -2,6 +2,7 @@
 
 use api_model::view::format_gpus;
 use proto::v1;
+use vocabulary::text::memory;
 
 use crate::output::humanize::counted;
 use crate::values::spelled_mib;
@@ -38,8 +39,8 @@ pub fn each_rank(shape: &v1::Shape) -> String {
     };
     let mem = match shape.mem_mib_per_rank {
         0 if has_gpus => "its GPUs' share of memory".to_owned(),
-        0 => "1024 MiB".to_owned(),
-        mem => format!("{mem} MiB"),
+        0 => "1 GiB".to_owned(),
+        mem => memory(mem),
     };
     format!("{cores}, {mem}")
 }

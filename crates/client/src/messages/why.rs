@@ -2,6 +2,7 @@
 
 use proto::v1;
 use vocabulary::compat;
+use vocabulary::text::memory;
 
 use super::attempts::placement;
 use super::pending_reason::plain;
@@ -68,10 +69,10 @@ fn held_by(holder: &v1::Holder, code: &str, now: i64) -> String {
     } else if holder.gpus > 0 {
         parts.push(counted(holder.gpus, "GPU"));
         parts.extend((code == "CORES_BUSY").then(|| format!("with {}", counted(holder.cores, "core"))));
-        parts.extend((code == "MEM_BUSY").then(|| format!("with {} MiB", holder.mem_mib)));
+        parts.extend((code == "MEM_BUSY").then(|| format!("with {}", memory(holder.mem_mib))));
     }
     if holder.gpus == 0 && holder.cores > 0 {
-        parts.push(format!("{} cores, {} MiB", holder.cores, holder.mem_mib));
+        parts.push(format!("{} cores, {}", holder.cores, memory(holder.mem_mib)));
     }
     if ["DEVICES_BUSY", "LICENSES_BUSY"].contains(&code) {
         parts = numbered(&holder.devices);

@@ -233,11 +233,15 @@ pub fn visible(text: &str) -> String {
 /// A duration for users, such as `3m12s`.
 pub fn age(ms: i64) -> String {
     let seconds = ms.max(0) / 1_000;
+    let two_units = |large: i64, large_unit: char, small: i64, small_unit: char| match small {
+        0 => format!("{large}{large_unit}"),
+        _ => format!("{large}{large_unit}{small}{small_unit}"),
+    };
     match seconds {
         0..60 => format!("{seconds}s"),
-        60..3_600 => format!("{}m{:02}s", seconds / 60, seconds % 60),
-        3_600..86_400 => format!("{}h{:02}m", seconds / 3_600, seconds % 3_600 / 60),
-        _ => format!("{}d{:02}h", seconds / 86_400, seconds % 86_400 / 3_600),
+        60..3_600 => two_units(seconds / 60, 'm', seconds % 60, 's'),
+        3_600..86_400 => two_units(seconds / 3_600, 'h', seconds % 3_600 / 60, 'm'),
+        _ => two_units(seconds / 86_400, 'd', seconds % 86_400 / 3_600, 'h'),
     }
 }
 

@@ -33,7 +33,7 @@ fn a_job_waits_for_a_device_and_is_told_which_job_has_it() {
     let second = submit(&mut site, wants("fpga", 1), 0, HOUR_MS);
     assert!(placed(&site).is_empty());
     let told = why(&site.state, &mut Cache::default(), TaskKey::only(second), &site.unheard).expect("it waits");
-    let reason = "needs 1 fpga on one node among 1 of 2 nodes; best has 0 fpga free on n2";
+    let reason = "needs 1 fpga on one node (1 of 2 nodes eligible); the best candidate, n2, has 0 fpga free";
     assert_eq!((told.reason.code(), told.reason.to_string().as_str()), ("DEVICES_BUSY", reason));
     let holders: Vec<(JobId, &Counts)> = told.holders.iter().map(|holder| (holder.job, &holder.devices)).collect();
     assert_eq!(holders, [(first, &Counts::from([("fpga".to_owned(), 2)]))]);

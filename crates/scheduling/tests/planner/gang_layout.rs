@@ -55,7 +55,7 @@ fn a_job_waits_for_the_fewest_machines_and_keeps_them() {
     site.submit_limited("default", on_nodes(2).gpus(1), 0, &["h100"], 60_000);
     assert_eq!(site.start().len(), 1);
     let job = site.submit(any_nodes().gpus(16), 0, &[]);
-    let wanted = "needs 2 nodes with 8 GPUs each; best has 7 free on a";
+    let wanted = "needs 2 nodes with 8 GPUs each; the best candidate, a, has 7 free";
     assert_eq!(site.reason(job).to_string(), wanted);
     let plan = site.plan();
     let kept: Vec<usize> = plan.planned_starts[0].parts.iter().map(|part| part.gpu_order.len()).collect();
@@ -137,7 +137,7 @@ fn an_elastic_job_waits_for_the_least_that_it_takes() {
     site.submit_limited("default", on_nodes(2).gpus(1), 0, &[], 60_000);
     assert_eq!(site.start().len(), 1);
     let job = site.submit_elastic("default", any_nodes().gpus(8), 1, 0);
-    assert_eq!(site.reason(job).to_string(), "needs 8 GPUs on one node; best has 7 free on a");
+    assert_eq!(site.reason(job).to_string(), "needs 8 GPUs on one node; the best candidate, a, has 7 free");
     let plan = site.plan();
     let kept: Vec<usize> = plan.planned_starts[0].parts.iter().map(|part| part.gpu_order.len()).collect();
     assert_eq!((plan.planned_starts[0].task, kept), (TaskKey::only(job), vec![8]));

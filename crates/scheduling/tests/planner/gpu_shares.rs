@@ -43,7 +43,7 @@ fn shares_are_packed_and_never_span_gpus() {
     assert_eq!(site.start().len(), 4);
     let [half, huge] = [Milli(500), MemMib(40_000)].map(|size| site.submit(share(size), 0, &[]));
     assert_reason(&site.reason(half), "GPUS_BUSY", &["0.5 GPU", "0.4 free"]);
-    assert_reason(&site.reason(huge), "NEVER", &["40000 MiB", "32510 MiB"]);
+    assert_reason(&site.reason(huge), "NEVER", &["39.1 GiB", "31.7 GiB"]);
 }
 
 #[test]

@@ -551,7 +551,7 @@ fn what_the_chosen_machine_lacks_is_named() {
     groups.site.join("small", cpu_only());
     let large = Shape { mem_mib_per_rank: 102_400, ..gpus(0) };
     for (shape, lacks) in
-        [(large, "memory: small has 32768 MiB, it needs 102400 MiB"), (gpus(1), "GPUs: small has 0, it needs 1")]
+        [(large, "memory: small has 32 GiB, it needs 100 GiB"), (gpus(1), "GPUs: small has 0, it needs 1")]
     {
         let job = groups.submit("default", on("small", shape), 0);
         let reason = groups.why(job).reason;

@@ -125,8 +125,8 @@ fn who_keeps_too_many_machines_out_is_told_and_what_would_help() {
     let job = site.submit(on(by_labels("rack=r7"), gpus(8)), 0, &[]);
     let reason = site.reason(job);
     assert_eq!(reason.code(), "CONSTRAINT");
-    let text = "needs 8 GPUs on one node among 0 of 3 nodes by --constraint rack=r7; 0 of these could run it, and 3 \
-         of the excluded nodes";
+    let text = "needs 8 GPUs on one node among 0 of 3 nodes allowed by --constraint rack=r7; \
+         0 of these could run it, and 3 of the excluded nodes";
     assert_eq!(reason.to_string(), text);
     let told = why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard).unwrap();
     let asks: Vec<(&str, Start)> = told.changes.iter().map(|change| (&*change.ask, change.start)).collect();
@@ -143,7 +143,7 @@ fn who_keeps_too_many_machines_out_is_told_and_what_would_help() {
     let large = site.submit(on(by_labels("rack=r0"), gpus(9)), 0, &[]);
     let reason = site.reason(large);
     assert_eq!(reason.code(), "NEVER");
-    let text = "needs 9 GPUs on one node among 2 of 3 nodes; no node is large enough; the largest, n0, has 8";
+    let text = "needs 9 GPUs on one node (2 of 3 nodes eligible); no node is large enough; the largest, n0, has 8";
     assert_eq!(reason.to_string(), text);
 }
 
@@ -163,7 +163,7 @@ fn who_has_no_account_on_the_machines_is_told_so_and_others_start_there() {
     assert!(site.start().is_empty());
     let later = site.submit(on(by_labels("rack=r1"), gpus(8)), 0, &[]);
     let text = |among, names| {
-        format!("needs 8 GPUs on one node among {among}; alice has no account that may run jobs on {names}")
+        format!("needs 8 GPUs on one node ({among} eligible); alice has no account that may run jobs on {names}")
     };
     for (job, wanted) in [(job, text("0 of 2 nodes", "n0, n1")), (later, text("0 of 2 nodes", "n1"))] {
         let told = why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard).unwrap();
@@ -191,7 +191,7 @@ fn a_job_waits_for_a_machine_that_has_what_another_one_lacks() {
     assert_eq!(site.reason(next).code(), "GPUS_BUSY");
     site.finish(elsewhere);
     refuse(&mut site);
-    let wanted = "needs 8 GPUs on one node among 0 of 2 nodes; its directory is missing on n0, n1";
+    let wanted = "needs 8 GPUs on one node (0 of 2 nodes eligible); its directory is missing on n0, n1";
     assert_eq!((site.reason(next).code(), site.reason(next).to_string().as_str()), ("LACKING", wanted));
 }
 
@@ -227,7 +227,7 @@ fn a_missing_account_is_told_though_another_machine_is_silent() {
         site.fail_launch_by(tokens[0], "ACCOUNT: there is no account alice here");
     }
     let told = why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard).unwrap();
-    let wanted = "needs 8 GPUs on one node among 1 of 3 nodes; alice has no account that may run jobs on n0, n1; 1 \
+    let wanted = "needs 8 GPUs on one node (1 of 3 nodes eligible); alice has no account that may run jobs on n0, n1; 1 \
          node out of service or silent";
     assert_eq!((told.reason.code(), told.reason.to_string().as_str()), ("ACCOUNT", wanted));
     assert!(told.assumes.contains(&"n2 is not responding".to_owned()), "{:?}", told.assumes);
@@ -283,7 +283,10 @@ fn who_waits_for_machines_of_its_own_has_its_start_kept_there() {
     }
     let job = site.submit_limited("default", on(by_labels("rack=r1"), gpus(8)), 0, &[], 60_000);
     let reason = site.reason(job);
-    assert_eq!(reason.to_string(), "needs 8 GPUs on one node among 2 of 3 nodes; best has 0 free on n1");
+    assert_eq!(
+        reason.to_string(),
+        "needs 8 GPUs on one node (2 of 3 nodes eligible); the best candidate, n1, has 0 free"
+    );
     let plan = site.plan();
     assert_eq!(site.name(plan.planned_starts[0].parts[0].node), "n1");
     let start = Forecast::new(&site.state, &mut Cache::default(), &site.unheard, 100_000).start(TaskKey::only(job));

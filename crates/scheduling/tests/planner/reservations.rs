@@ -128,7 +128,7 @@ fn a_reserved_machine_is_left_to_its_own_jobs_and_these_to_it() {
     let again = site.submit_inside("demo", gpus(1), MINUTE);
     assert_eq!(placed(&site.plan()), []);
     assert_eq!(site.reason(again).code(), "GPUS_BUSY");
-    assert!(site.reason(again).to_string().contains("best has 0 free on n2"), "{}", site.reason(again));
+    assert!(site.reason(again).to_string().contains("the best candidate, n2, has 0 free"), "{}", site.reason(again));
     site.wait_ms(5 * MINUTE);
     assert_eq!(site.reason(again).code(), "RESERVATION_GONE");
 }

@@ -101,7 +101,7 @@ fn a_gang_starts_whole_or_not_at_all() {
     assert_eq!(plan.reasons[0].0, TaskKey::only(gang));
     assert_eq!(
         plan.reasons[0].1.to_string(),
-        "needs 2 nodes with 2 GPUs each; 1 node has the GPUs free, best of the others has 1 free on n01"
+        "needs 2 nodes with 2 GPUs each; 1 node has the GPUs free, the next candidate, n01, has 1 free"
     );
 }
 
@@ -115,7 +115,7 @@ fn larger_job_first_by_priority() {
     assert!(site.placed(&plan, large).is_some());
     assert!(site.placed(&plan, small).is_none());
     assert_eq!(plan.reasons.len(), 1);
-    assert_eq!(plan.reasons[0].1.to_string(), "needs 1 GPU on one node; best has 0 free on n01");
+    assert_eq!(plan.reasons[0].1.to_string(), "needs 1 GPU on one node; the best candidate, n01, has 0 free");
 }
 
 #[test]
@@ -278,7 +278,7 @@ fn the_bandwidth_reason_names_the_best_free_set() {
     assert!(site.plan().places.is_empty());
     assert_eq!(
         site.reason(job).to_string(),
-        "needs 2 GPUs on one node at 30 GB/s or more; best has 10 GB/s among the free GPUs of n01"
+        "needs 2 GPUs on one node at 30 GB/s or more; the best candidate, n01, has 10 GB/s between its free GPUs"
     );
     assert_eq!(site.reason(job).code(), "BANDWIDTH");
 }

@@ -66,7 +66,7 @@ fn a_busy_machine_is_told_with_its_holders_and_their_ends() {
     site.start();
     let job = submit(&mut site, gpus(4), 10 * MINUTE);
     let why = ask(&site, job);
-    assert_eq!(why.reason.to_string(), "needs 4 GPUs on one node; best has 2 free on n01");
+    assert_eq!(why.reason.to_string(), "needs 4 GPUs on one node; the best candidate, n01, has 2 free");
     let holders: Vec<_> =
         why.holders.iter().map(|holder| (holder.job, holder.gpus, holder.ends_ms.is_some())).collect();
     assert_eq!(holders, [(short, 2, true)], "job {long} need not end first");
@@ -162,8 +162,7 @@ fn machines_whose_gpus_are_out_are_told_with_what_brings_them_back() {
     site.start();
     let job = submit(&mut site, gpus(4), 0);
     let why = ask(&site, job);
-    let wanted =
-        "needs 4 GPUs on one node; best has 2 free on n01; 2 GPUs are unhealthy; 1 node has too few healthy GPUs";
+    let wanted = "needs 4 GPUs on one node; the best candidate, n01, has 2 free; 2 GPUs are unhealthy; 1 node has too few healthy GPUs";
     assert_eq!(why.reason.to_string(), wanted);
     let told = "n01 has too few healthy GPUs: GPUs 1, 3 QUARANTINED: fell off the bus; reboot the node, or run ares \
          node resume n01 --gpus once the GPUs are repaired";

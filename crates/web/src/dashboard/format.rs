@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use maud::{Markup, html};
+pub(super) use vocabulary::text::memory;
 
 use super::{query, summary};
 
@@ -29,14 +30,6 @@ pub(super) fn span(ms: i64) -> String {
     match ms.max(0).unsigned_abs() / 1_000 {
         seconds @ ..120 => format!("{seconds} s"),
         seconds => summary::minutes(seconds / 60),
-    }
-}
-
-/// `512 MiB`, `79.6 GiB`.
-pub(super) fn memory(mib: u64) -> String {
-    match mib {
-        ..1_024 => format!("{mib} MiB"),
-        _ => format!("{} GiB", format!("{:.1}", mib as f64 / 1_024.0).trim_end_matches(".0")),
     }
 }
 

@@ -82,7 +82,7 @@ fn gpus(overview: &v1::Overview, machine: &v1::MachineGlance, node: &v1::Node) -
                 th scope="row" title=(gpu.uuid) { (slot) }
                 td { (map::cell(mark(machine, slot))) " " (mark(machine, slot).word()) }
                 td { (gpu.r#type) }
-                td.n { (memory(gpu.mem_mib.into())) }
+                td.n { (memory(gpu.mem_mib)) }
                 td.text { (map::holder_links(&map::holders(overview, machine, slot))) }
                 td.text { (format::badge(&gpu.health)) " " (gpu.reason) }
             }

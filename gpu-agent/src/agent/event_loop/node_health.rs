@@ -87,7 +87,7 @@ impl Agent {
             .filter(|event| facts::from_event(event).is_some())
             .for_each(|event| self.conditions.record_driver_error(&event.gpu_uuid));
         for event in heard.into_iter().chain(self.conditions.take_faults()) {
-            tracing::warn!(gpu = %event.gpu_uuid, what = ?event.what, meaning = event.judgement.meaning, "GPU");
+            tracing::warn!(gpu = %event.gpu_uuid, what = ?event.what, meaning = event.judgement.meaning, "GPU health event");
             if matches!(event.what, Fault::Lost) {
                 // CUDA may renumber the GPUs behind the lost one.
                 self.in_order.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).clear();

@@ -35,7 +35,7 @@ struct Inner {
 impl Mailer {
     pub fn new(program: PathBuf) -> Self {
         if program.is_absolute() && !program.is_file() {
-            tracing::warn!(program = %program.display(), "this mail program is not there: mail is lost while this replica leads");
+            tracing::warn!(program = %program.display(), "mail program not found: no mail is sent while this replica is the leader");
         }
         Self::with_limit(program, Duration::from_millis(PROGRAM_TIMEOUT_MS))
     }
@@ -51,7 +51,7 @@ impl Mailer {
         let was_full = self.0.is_full.swap(place.is_none(), Ordering::Relaxed);
         let Some(place) = place else {
             if !was_full {
-                tracing::warn!(job = %letter.job, "{MAX_QUEUED} mails wait for the mail program: further ones are dropped");
+                tracing::warn!(job = %letter.job, "the mail queue is full ({MAX_QUEUED} messages); dropping new messages");
             }
             return;
         };

@@ -115,7 +115,7 @@ fn due(state: &State) -> (Vec<JobId>, Revision) {
 fn document(state: &State, image: Option<&StateImage>, jobs: &[JobId]) -> String {
     let of_job = |id: &JobId| {
         spans_of(state, image, *id).unwrap_or_else(|error| {
-            tracing::warn!(job = %id, %error, "this job has no trace");
+            tracing::warn!(job = %id, %error, "failed to build the job's trace");
             Vec::new()
         })
     };

@@ -55,7 +55,7 @@ pub(crate) async fn is_whole(files: Snapshot) -> bool {
         } else if files.dir().exists() {
             tracing::error!(%error, "the snapshot is damaged; creating a new one to send");
             if let Err(error) = files.dir().parent().map_or(Ok(()), storage::snapshot::remove_damaged) {
-                tracing::error!(%error, "it could not be removed");
+                tracing::error!(%error, "failed to remove the damaged snapshot");
             }
         }
         false
@@ -78,7 +78,7 @@ fn parts_of(reading: ReadProgress) -> impl Stream<Item = SnapshotPart> + Send + 
                 (SnapshotPart { what: Some(What::Chunk(chunk)), ca: String::new() }, Some(reading))
             }),
             Err(err) => {
-                tracing::warn!(dir = %dir.display(), %err, "a snapshot could not be read to its end");
+                tracing::warn!(dir = %dir.display(), %err, "failed to read a snapshot while sending it");
                 None
             }
         }

@@ -60,7 +60,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFiles) -> io::Result<()> {
         let shared = self.shared.clone();
-        tracing::info!(last = ?meta.last_log_id, dir = %snapshot.dir().display(), "a snapshot is installed");
+        tracing::info!(last = ?meta.last_log_id, dir = %snapshot.dir().display(), "installed a snapshot");
         let installed = blocking(move || shared.when_there_is_room(|| shared.install(&snapshot))).await;
         let installed = installed.map_err(io::Error::other).and_then(|done| done.map_err(io::Error::other));
         installed.inspect_err(|err| self.shared.fail(err.to_string()))

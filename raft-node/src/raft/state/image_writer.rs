@@ -61,7 +61,7 @@ impl Writer {
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            tracing::error!("the image's thread panicked");
+            tracing::error!("the database writer thread panicked");
         }
     }
 }

@@ -299,7 +299,9 @@ fn send_rows(state: &State, image: &StateImage, jobs: Vec<u64>, rows: &mpsc::Sen
                 }
             }
             Ok(None) => {}
-            Err(error) => tracing::warn!(%error, "another replica asks for history that is damaged here, too"),
+            Err(error) => {
+                tracing::warn!(%error, "another replica requested job history that is also damaged on this one")
+            }
         }
     }
 }

@@ -217,7 +217,7 @@ pub fn newest_valid(snapshots: &Path, at_least: u64) -> Result<Option<Snapshot>,
     for id in list(snapshots)?.into_iter().filter(|id| id.0.index >= at_least) {
         match Snapshot::open(snapshots, id).and_then(|snapshot| snapshot.verify().map(|()| snapshot)) {
             Ok(snapshot) => return Ok(Some(snapshot)),
-            Err(error) => tracing::warn!(%error, snapshot = %id, "snapshot does not verify"),
+            Err(error) => tracing::warn!(%error, snapshot = %id, "a snapshot failed verification"),
         }
     }
     Ok(None)
@@ -246,7 +246,7 @@ pub fn remove_damaged(snapshots: &Path) -> Result<(), StorageError> {
             Ok(()) => {}
             Err(error) if error.is_system_error() => return Err(error),
             Err(error) => {
-                tracing::error!(%error, snapshot = %id, "a snapshot is damaged, and is removed");
+                tracing::error!(%error, snapshot = %id, "removing a damaged snapshot");
                 remove(&snapshots.join(id.to_string()))?;
             }
         }

@@ -115,7 +115,7 @@ fn place_bucket(
     unstored.try_for_each(|row| file.push_row(row))?;
 
     if (file.rows, file.sum) != (sums.rows, sums.sum) {
-        tracing::warn!(bucket, found = file.rows, expected = sums.rows, "history differs from its bucket");
+        tracing::warn!(bucket, found = file.rows, expected = sums.rows, "job history failed its integrity check");
         return Err(StorageError { file: path, operation: "write", cause: Cause::Superseded { bucket } });
     }
     Ok(FileEntry::new(&name, file.file.finish(file.sum)?))

@@ -260,7 +260,7 @@ mod tests {
         let all = log(3);
         let logged = |line: &String| json!({ "level": "INFO", "message": line, "target": "audit" }).to_string();
         let of_system = |line: &String| format!("Nov 25 08:30:12 r1 ares[7]: {}", logged(line));
-        let other = ["began to lead".to_owned(), "{\"message\":\"{\"}".to_owned(), "{".to_owned(), "7".to_owned()];
+        let other = ["became the leader".to_owned(), "{\"message\":\"{\"}".to_owned(), "{".to_owned(), "7".to_owned()];
         let lines: Vec<String> = all.iter().map(logged).chain(all.iter().map(of_system)).chain(other).collect();
         assert_eq!(read(&lines).expect("whole").0, read(&all).expect("whole").0);
         let twice = [all[0].clone(), all[0].replace("bob", "eve")];

@@ -9,6 +9,7 @@ use proto::{Client, reason, v1};
 use vocabulary::Cause;
 use vocabulary::compat::{self, LIVES};
 use vocabulary::text::gpu_repair_advice;
+use vocabulary::text::memory_available;
 
 use crate::connect::calls::{named, no_node, read_mode};
 use crate::connect::feature_level::needs_level;
@@ -41,7 +42,7 @@ pub fn list(args: ListArgs, global: Global) -> Outcome {
         return Err(if is_verb { no_node(name).advise(meant) } else { no_node(name) });
     }
     let is_meant = |node: &&v1::Node| args.nodes.is_empty() || args.nodes.contains(&node.name);
-    let heads = ["NODE", "STATE", "GPUS FREE", "TYPE", "CORES FREE", "MEM FREE", "KILL", "REASON"];
+    let heads = ["NODE", "STATE", "GPUS FREE", "TYPE", "CORES FREE", "MEM FREE", "CONTAINMENT", "REASON"];
     output::rows(
         global.output,
         &heads,
@@ -85,7 +86,11 @@ fn row(node: &v1::Node, format: Format) -> Row {
             format!("{free}/{}{}", node.gpus.len(), free_shares(node)),
             kind,
             format!("{}/{}", node.cores_free, node.cores),
-            format!("{}/{} MiB", node.mem_free_mib, node.mem_mib),
+            format!(
+                "{}/{}",
+                memory_available(node.mem_free_mib).trim_end_matches(" GiB"),
+                memory_available(node.mem_mib)
+            ),
             node.kill.clone(),
             reason.collect::<Vec<_>>().join("; "),
         ],

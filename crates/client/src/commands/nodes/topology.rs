@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use api_model::view;
+use vocabulary::text::memory;
 
 use crate::connect::calls::{named, no_node};
 use crate::connect::{client, runtime};
@@ -25,11 +26,11 @@ pub fn of_node(name: &str, global: &Global) -> Outcome {
     }
     let state = if node.reason.is_empty() { node.state.clone() } else { format!("{} ({})", node.state, node.reason) };
     println!(
-        "{} {state}: {} in {}, {} MiB{}",
+        "{} {state}: {} in {}, {}{}",
         node.name,
         counted(node.cores, "core"),
         counted(node.cores_by_numa.len() as u32, "NUMA node"),
-        node.mem_mib,
+        memory(node.mem_mib),
         if node.simulated { ", simulated" } else { "" }
     );
     let rows = node.gpus.iter().map(|gpu| {
@@ -43,7 +44,7 @@ pub fn of_node(name: &str, global: &Global) -> Outcome {
         vec![
             gpu.slot.to_string(),
             gpu.r#type.clone(),
-            format!("{} MiB", gpu.mem_mib),
+            memory(gpu.mem_mib),
             gpu.numa.to_string(),
             gpu.health.clone(),
             holder,

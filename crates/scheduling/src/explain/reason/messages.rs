@@ -5,6 +5,7 @@ use std::fmt;
 use statemachine::nodes::network_domain::Level;
 use statemachine::record::{Holds, ShareSize};
 use statemachine::text;
+use vocabulary::text::{memory_available, memory_needed};
 
 use super::{ClosestNode, Reason, Requirements, Shortfall, UnavailableNodes, span};
 use crate::topology::describe::gbps;
@@ -16,12 +17,16 @@ impl fmt::Display for Reason {
             Reason::NoSuchGpuType { wanted, present } => no_such_type(f, wanted, present),
             Reason::Never { needs, lack } => never(f, needs, lack),
             Reason::Constraint { needs, text, able, others, gone, short } if gone.is_empty() => {
-                write!(f, "needs {needs} by {text}; {able} of these could run it, and {others} of the excluded nodes")?;
+                write!(
+                    f,
+                    "needs {}; {able} of these could run it, and {others} of the excluded nodes",
+                    needs.allowed_by(text)
+                )?;
                 if short.is_empty() { Ok(()) } else { write!(f, "; {short}") }
             }
             Reason::Constraint { needs, text, gone, .. } => {
                 if needs.allowed.is_none_or(|(allowed, _)| allowed > 0) {
-                    write!(f, "needs {needs} by {text}; ")?;
+                    write!(f, "needs {}; ", needs.allowed_by(text))?;
                 }
                 write!(f, "node {} no longer exists", gone.join(" or "))
             }
@@ -31,7 +36,7 @@ impl fmt::Display for Reason {
             Reason::Containers { needs, able, others } => {
                 write!(
                     f,
-                    "needs {needs} that run containers; {able} of these could run it, and {others} of the excluded \
+                    "needs {needs} and a container runtime; {able} of the eligible nodes could run it, and {others} of the excluded \
                      nodes"
                 )
             }
@@ -51,7 +56,7 @@ impl fmt::Display for Reason {
             Reason::GpusBusy { needs, ready, best, unhealthy, away } => {
                 write!(f, "needs {needs}; {}", ready_now(needs, *ready, "the GPUs"))?;
                 let has = if needs.share.is_some() { text::gpus(best.has) } else { best.has.to_string() };
-                write!(f, "{} {has} free on {}", best_of(*ready), best.node)?;
+                write!(f, "{} has {has} free", candidate(*ready, best))?;
                 if needs.share.is_some_and(|request| request.user().is_some()) {
                     f.write_str("; only jobs of the same user may share a GPU")?;
                 }
@@ -62,17 +67,17 @@ impl fmt::Display for Reason {
             }
             Reason::DevicesBusy { needs, of, count, ready, best, away } => {
                 write!(f, "needs {}; {}", needs.and(&format!("{count} {of}")), ready_now(needs, *ready, "them"))?;
-                write!(f, "{} {} {of} free on {}", best_of(*ready), best.has, best.node)?;
+                write!(f, "{} has {} {of} free", candidate(*ready, best), best.has)?;
                 write_away(f, *away)
             }
             Reason::CoresBusy { needs, ready, best, away } => {
                 write!(f, "needs {}; {}", needs.and(&needs.cores()), ready_now(needs, *ready, "the cores"))?;
-                write!(f, "{} {} cores free on {}", best_of(*ready), best.has, best.node)?;
+                write!(f, "{} has {} cores free", candidate(*ready, best), best.has)?;
                 write_away(f, *away)
             }
             Reason::MemBusy { needs, ready, best, away } => {
                 write!(f, "needs {}; {}", needs.and(&needs.memory()), ready_now(needs, *ready, "the memory"))?;
-                write!(f, "{} {} MiB free on {}", best_of(*ready), best.has, best.node)?;
+                write!(f, "{} has {} free", candidate(*ready, best), memory_available(best.has))?;
                 write_away(f, *away)
             }
             Reason::LeasesFull { needs, limit } => {
@@ -85,7 +90,7 @@ impl fmt::Display for Reason {
                     gbps(*wanted_mbps),
                     ready_now(needs, *ready, "such GPUs")
                 )?;
-                write!(f, "{} {} among the free GPUs of {}", best_of(*ready), speed(best), best.node)
+                write!(f, "{} has {} between its free GPUs", candidate(*ready, best), speed(best))
             }
             Reason::Topology { needs, rooms, more, away } => {
                 let rooms: Vec<String> = rooms.iter().map(|(domain, ready)| format!("{domain} has {ready}")).collect();
@@ -122,6 +127,11 @@ impl fmt::Display for Reason {
             Reason::Preempting { needs, victims } => {
                 write!(f, "needs {needs}; {victims} {} being preempted for it", plural(*victims, "job is", "jobs are"))
             }
+            Reason::CheckpointSyncing => f.write_str("on hold until its checkpoint is written to disk"),
+            Reason::CheckpointUnavailable { nodes } if nodes.is_empty() => {
+                f.write_str("on hold: no complete copy of its checkpoint is left")
+            }
+            Reason::CheckpointUnavailable { nodes } => write!(f, "on hold: its checkpoint is on unreachable nodes ({nodes})"),
             Reason::Reconciling { nodes } => {
                 write!(
                     f,
@@ -227,14 +237,20 @@ fn never(f: &mut fmt::Formatter<'_>, needs: &Requirements, lack: &Shortfall) -> 
     let largest = "no node is large enough; the largest,";
     match lack {
         Shortfall::Gpus(best) if needs.share.is_some() => {
-            write!(f, "needs {needs}; {largest} {}, has {} MiB per GPU", best.node, best.has)
+            write!(f, "needs {needs}; {largest} {}, has {} per GPU", best.node, memory_available(best.has))
         }
         Shortfall::Gpus(best) => write!(f, "needs {needs}; {largest} {}, has {}", best.node, best.has),
         Shortfall::Cores(best) => {
             write!(f, "needs {}; {largest} {}, has {}", needs.and(&needs.cores()), best.node, best.has)
         }
         Shortfall::Memory(best) => {
-            write!(f, "needs {}; {largest} {}, has {} MiB", needs.and(&needs.memory()), best.node, best.has)
+            write!(
+                f,
+                "needs {}; {largest} {}, has {}",
+                needs.and(&needs.memory()),
+                best.node,
+                memory_available(best.has)
+            )
         }
         Shortfall::Bandwidth(best) => {
             write!(
@@ -267,7 +283,7 @@ fn never(f: &mut fmt::Formatter<'_>, needs: &Requirements, lack: &Shortfall) -> 
 }
 
 impl fmt::Display for Requirements {
-    /// "8 h100 on one machine", "2 machines with 8 h100 each in one rack among 4 of 20 machines", "one machine".
+    /// "8 h100 on one node", "2 nodes with 8 h100 each in one rack (4 of 20 nodes eligible)", "one node".
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.and(""))
     }
@@ -279,7 +295,7 @@ impl Requirements {
         let count = match self.share.map(|request| request.size) {
             None => self.gpus.to_string(),
             Some(ShareSize::Milli(milli)) => text::gpus(milli.into()),
-            Some(ShareSize::MemMib(mib)) => format!("{mib} MiB of one"),
+            Some(ShareSize::MemMib(mib)) => format!("{} of one", memory_needed(mib)),
         };
         let gpus = match self.types.as_slice() {
             [] => format!("{count} {}", plural(self.gpus, "GPU", "GPUs")),
@@ -300,7 +316,7 @@ impl Requirements {
         };
         text.extend(self.within.map(|level| format!(" in one {}", level.name())));
         let allowed = self.allowed.filter(|(allowed, all)| self.share.is_none() || allowed < all);
-        text.extend(allowed.map(|(allowed, all)| format!(" among {allowed} of {all} nodes")));
+        text.extend(allowed.map(|(allowed, all)| format!(" ({allowed} of {all} nodes eligible)")));
         if !self.inside.is_empty() {
             text.push_str(" in reservation ");
             text.push_str(&self.inside);
@@ -308,12 +324,18 @@ impl Requirements {
         text
     }
 
+    /// Released clients parse "among 0 of" and "by --constraint": see `vocabulary::compat::unsatisfied_constraint`.
+    fn allowed_by(&self, options: &str) -> String {
+        let count = self.allowed.map_or_else(|| "the".to_owned(), |(allowed, all)| format!("{allowed} of {all}"));
+        format!("{} among {count} nodes allowed by {options}", Self { allowed: None, ..self.clone() })
+    }
+
     fn cores(&self) -> String {
         format!("{} {}", self.cores, plural(self.cores, "core", "cores"))
     }
 
     fn memory(&self) -> String {
-        format!("{} MiB", self.mem_mib)
+        memory_needed(self.mem_mib)
     }
 }
 
@@ -327,8 +349,8 @@ fn ready_now(needs: &Requirements, ready: u32, what: &str) -> String {
     }
 }
 
-fn best_of(ready: u32) -> &'static str {
-    if ready == 0 { "best has" } else { "best of the others has" }
+fn candidate(ready: u32, best: &ClosestNode) -> String {
+    format!("the {} candidate, {},", if ready == 0 { "best" } else { "next" }, best.node)
 }
 
 fn write_away(f: &mut fmt::Formatter<'_>, UnavailableNodes { out, sick }: UnavailableNodes) -> fmt::Result {

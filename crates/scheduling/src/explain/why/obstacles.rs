@@ -8,6 +8,7 @@ use statemachine::jobs::preemption::{PreemptionRights, Protection};
 use statemachine::nodes::fit::{self, NoFit};
 use statemachine::record::{Alloc, Job, Node};
 use statemachine::{NodeId, Token};
+use vocabulary::text::{memory_available, memory_needed};
 
 use super::guarantee::PendingJob;
 use crate::explain::reason::{Reason, id_of};
@@ -30,7 +31,9 @@ impl PendingJob<'_> {
             }
             let lack = match fit::room_beside_gpus(node, alloc, self.shape).err()? {
                 NoFit::Cores { needs, free } => format!("{free} of the {needs} cores"),
-                NoFit::Memory { needs, free } => format!("{free} of the {needs} MiB of memory"),
+                NoFit::Memory { needs, free } => {
+                    format!("{} of the {} of memory", memory_available(free), memory_needed(needs))
+                }
                 _ => return None,
             };
             let holders = self.jobs_of(alloc.leases.iter().copied())?;

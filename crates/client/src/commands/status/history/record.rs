@@ -167,7 +167,7 @@ mod tests {
         assert_eq!((&document["array_job"], &document["started"]), (&json!(17), &json!("2027-01-15T07:00:00Z")));
         let cells = cells(&job, &record);
         assert_eq!(cells.len(), HEADS.len());
-        assert_eq!((cells[0].as_str(), cells[6].as_str(), cells[9].as_str()), ("17_2", "1h00m", "8.0"));
+        assert_eq!((cells[0].as_str(), cells[6].as_str(), cells[9].as_str()), ("17_2", "1h", "8.0"));
         assert_eq!(cells[10..12], ["0%", "30.0GiB"]);
         assert_eq!(
             (&document["gpu_busy_pct"], &document["cpu_ms"]),
