@@ -13,6 +13,7 @@ gate       lint-scripts     scripts  600  .ci/lint-scripts
 gate       guide-cases      scripts   60  jepsen-style-tests/frameworks/guide.py --list
 gate       lint-python      scripts  600  check_python --lint
 gate       lint-workflows   scripts  600  lint_workflows
+gate       manual           scripts  600  .ci/manual.py
 gate       dependencies     scripts  600  .ci/dependencies
 gate       build            build   3600  cargo test --workspace --locked --no-run
 gate       build-reuse      build    900  check_build_reuse
@@ -34,6 +35,7 @@ simulation estimates        compute 3600  with_data try_estimates
 faults     slow-tests       cluster 3600  run_ignored_tests 'in the faults group'
 faults     federation       cluster  800  cluster-scripts/federation check --jobs 30 --restore munich --restore berlin
 faults     training         cluster 3600  try_training
+faults     disk-loss        cluster 1800  try_disk_loss
 faults     noisy-neighbour  cluster  600  jepsen-style-tests/run noisy
 faults     laptop           cluster 1800  as_root python3 jepsen-style-tests/laptop.py
 faults     diagnosis        cluster 3600  try_diagnosis
@@ -188,9 +190,9 @@ try_quickstart() {
   sed -n '/^== Result/,$p' "$WORK/quickstart" >"$WORK/ending"
   (($(wc -l <"$WORK/ending") < 24))
   # The dashboard would run until interrupted.
-  bash -exc "$(sed -n '/ares open/d; s/^  //p' "$WORK/ending")" 2>&1 | tee -- "$WORK/quickstart"
-  has '^+ .*/kill leader'
-  sed -i '1,/^+ ares wait/d' "$WORK/quickstart"
+  bash -ec "$(sed -n '/ares open/d; s/^  //p' "$WORK/ending")" 2>&1 | tee -- "$WORK/quickstart"
+  has '^SIGKILL'
+  sed -i '1,/^SIGKILL/d' "$WORK/quickstart"
   has 'SUCCEEDED (attempt 1,'
 }
 
@@ -212,6 +214,12 @@ try_training() {
     export ARES_TRAINING_ENV=$TARGET/training
   fi
   jepsen-style-tests/run training --fence-after 30
+}
+
+try_disk_loss() {
+  python3 -m venv "$WORK/huggingface"
+  "$WORK/huggingface/bin/pip" install --quiet -r examples/requirements.txt
+  "$WORK/huggingface/bin/python" -B jepsen-style-tests/training/disk_loss.py
 }
 
 try_diagnosis() {
