@@ -301,3 +301,13 @@ fn a_late_report_of_success_is_no_overrun() {
     gang.report(1, ended(2, 2, 0));
     assert_eq!(gang.world.shown(gang.job), "SUCCEEDED");
 }
+
+#[test]
+fn an_overrun_that_no_rank_confirms_is_a_loss() {
+    let mut gang = limited_gang();
+    gang.report(0, ended(0, 2, 0));
+    gang.world.wait(700_000);
+    assert_eq!(World::code(&gang.world.run(Command::LeaseDue { token: gang.token, cause: DueCause::TimeLimit })), None);
+    gang.reboot();
+    assert_eq!(gang.world.task(gang.job).attempts[0].verdict, VerdictKind::Lost);
+}

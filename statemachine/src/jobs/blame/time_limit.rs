@@ -52,7 +52,7 @@ impl State {
         (!crashed_earlier).then(|| self.ruling_of_exit(lease, first, part.node))
     }
 
-    /// The attempt had ended by itself, but the report came late.
+    /// The attempt had ended by itself or was lost, but the leader heard of that late.
     fn exit_before_limit(&self, lease: &Lease, verdict: &Verdict) -> Option<Ruling> {
         let signal_ms = self.first_signal_ms(lease);
         let has_finished = match self.is_over(lease) {
@@ -71,8 +71,16 @@ impl State {
                 Ruling::new(VerdictKind::Succeeded, "it exited 0 in time").with_exit(Exit { code: 0, signal: 0 }),
             );
         }
+        if first_at_limit(lease).is_some() {
+            return None;
+        }
+        // Shims enforce the limit before the leader does, so a rank that ran into it would have reported that.
+        if let Some(part) = lease.parts.iter().find(|part| !part.all_exited()) {
+            let text = format!("ranks were lost{}, and none reported the time limit", self.on_node(part.node));
+            return Some(Ruling::new(VerdictKind::Lost, text).on(part.node));
+        }
         let (part, bad) = exits(lease).filter(|(_, exit)| !is_done(exit)).max_by_key(|(_, exit)| exit.cause)?;
-        first_at_limit(lease).is_none().then(|| self.ruling_of_exit(lease, bad, part.node))
+        Some(self.ruling_of_exit(lease, bad, part.node))
     }
 
     /// The other ranks waited for a dead node until the limit.
