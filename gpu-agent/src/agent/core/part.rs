@@ -279,6 +279,8 @@ impl Part {
     pub fn inspect(&mut self, now: u64) -> Vec<Probe> {
         let has_failed = self.ranks.iter().any(|rank| match rank {
             RankState::Ended(Outcome::Exited { exit, cause: Cause::Own, .. }) => exit.code != 0 || exit.signal != 0,
+            // It may have waited for rank 0, whose crash the leader has not passed on yet.
+            RankState::Ended(Outcome::Exited { cause: Cause::TimeLimit, .. }) => self.first_rank > 0,
             RankState::Ended(Outcome::LaunchFailed { node_fault, in_vain, .. }) => !node_fault && !in_vain,
             _ => false,
         });
