@@ -157,6 +157,7 @@ impl Rpc {
             | Rpc::AgentStepsTalk => (Owner, Nothing),
             Rpc::AgentLogsIdentify => (Viewer, Nothing),
             Rpc::AgentFilesLook => (Replica, Nothing),
+            Rpc::AgentTreesRead => (Machine, Nothing),
             Rpc::JobsRecordCheckpoint => (Attempt, Nothing),
 
             Rpc::ClusterConfirmDead
@@ -177,6 +178,8 @@ impl Rpc {
             | Rpc::TenantsSetPolicy
             | Rpc::TenantsSetLicense
             | Rpc::TenantsSetPartition
+            | Rpc::TenantsGetSite
+            | Rpc::TenantsApplySite
             | Rpc::ReservationsCreateReservation
             | Rpc::ReservationsDeleteReservation => (Operator, Nothing),
 
@@ -195,8 +198,11 @@ impl Rpc {
             | Rpc::AgentsReportHistory
             | Rpc::AgentsReportHealth
             | Rpc::AgentsFetchBodies
+            | Rpc::AgentsSyncCheckpoints
             | Rpc::AgentsCheckGrants
             | Rpc::UploadsDownload
+            | Rpc::InputsLocate
+            | Rpc::InputsListPinned
             | Rpc::AgentsSeek => (Machine, Token),
 
             Rpc::PeerAppend
@@ -232,8 +238,10 @@ impl Rpc {
             // And the partners.
             Rpc::ClustersListClusters | Rpc::ClustersAskElsewhere | Rpc::ClustersListJobsElsewhere => false,
             Rpc::PartnersEstimate | Rpc::PartnersGlance | Rpc::PartnersReadGuestLog | Rpc::PartnersFetchGuestFiles => true,
+            Rpc::InputsLocate | Rpc::InputsListPinned => true,
             _ if self.takes_permit() => true,
             Rpc::ClusterStatus
+            | Rpc::TenantsGetSite
             | Rpc::JobsPreviewJob
             | Rpc::JobsPermitSteps
             | Rpc::AgentsCheckGrants

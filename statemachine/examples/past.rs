@@ -179,6 +179,7 @@ fn submission(number: u64) -> Cmd {
         body: Body { argv: command.split(' ').map(str::to_owned).collect(), ..Body::default() },
         hold: false,
         priority_class: String::new(),
+        request_digest: None,
     };
     Cmd { request: None, actor: format!("user-{}", number % USERS), body: Command::SubmitJob(Box::new(submit)) }
 }

@@ -87,6 +87,8 @@ causes! {
     "SECURITY_MISMATCH" SecurityMismatch;
     /// This cluster issued the invitation.
     "OWN_INVITATION" OwnInvitation;
+    /// This object of a site file is invalid. `section` is one of [`crate::site`].
+    "INVALID_SITE_OBJECT" InvalidSiteObject { section: String, name: String };
     /// The job has no output because it has not started. Only the client raises this.
     "JOB_NOT_STARTED" JobNotStarted;
 }

@@ -9,6 +9,7 @@ pub mod compat;
 pub mod grace;
 pub mod hostlist;
 pub mod pending;
+pub mod site;
 pub mod text;
 
 pub use cause::{Cause, Metadata};

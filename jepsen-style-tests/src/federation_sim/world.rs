@@ -171,7 +171,8 @@ impl World {
         let body = Body { argv: vec!["train".into()], ..Body::default() };
         let (tenant, queue, gpu_types, priority_class) =
             ("default".into(), "default".into(), Vec::new(), String::new());
-        let submit = SubmitJob { tenant, queue, gpu_types, spec, body, hold: false, priority_class };
+        let submit =
+            SubmitJob { tenant, queue, gpu_types, spec, body, hold: false, priority_class, request_digest: None };
         self.commit(at, Command::SubmitJob(Box::new(submit)));
     }
 

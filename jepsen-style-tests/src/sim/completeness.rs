@@ -8,7 +8,7 @@ pub const COVERED_COMMANDS: &str = "
     Plan Preempt Tick LeaseDue NodeSilent Stall WarnIdle ReclaimIdle RecordReachability RecordFencing
     RegisterNode Report GpuHealth History ConfirmDead NodeAdmin GpuAdmin RemoveNode ShutOut ExtendLeases Restore
     SetTenant RemoveTenant SetPriority RemovePriority SetPolicy SetLicense CreateReservation EndReservation SetPerson
-    OpenSession EndSession Acquire Unlock";
+    OpenSession EndSession Acquire Unlock ReportCheckpoints ReconcileCheckpoints";
 
 /// The name of its variant.
 pub fn condition_of(command: &Command) -> String {
@@ -31,6 +31,7 @@ mod tests {
         ("Compact Retain", "they need more events, or days, than a run has"),
         ("Invite Accept CreateToken RevokeToken", "there is no TLS or authentication"),
         ("Note Traced Txn", "no job or node depends on them"),
+        ("ApplySite", "it runs the code of SetTenant, SetPolicy and the like, in one step"),
         ("SetPartition", "clients turn a partition into a constraint and a time limit"),
     ];
 
@@ -47,7 +48,8 @@ mod tests {
             "the agent's core prepares a container as it does an upload",
         ),
         (
-            "Shape.gpu_types JobOptions.class JobOptions.licenses Selector.account Selector.things GpuMemory.sizes",
+            "Shape.gpu_types JobOptions.class JobOptions.licenses Selector.account Selector.things GpuMemory.sizes
+             Selector.checkpoints",
             "the state machine fills them in",
         ),
         (
@@ -56,6 +58,7 @@ mod tests {
             "no decision depends on them",
         ),
         ("SetTenant.owners SetTenant.members", "there is no authentication"),
+        ("SubmitJob.request_digest", "the API sets it when it adds job defaults"),
         ("JobOptions.abroad", "the federation tier covers it"),
     ];
 
@@ -90,7 +93,7 @@ mod tests {
 
     #[test]
     fn every_job_option_and_setting_is_generated_or_exempt() {
-        let mut is_used = BTreeMap::from([("After.job".to_owned(), true)]);
+        let mut is_used = BTreeMap::from(["After.job", "JobInput.job"].map(|field| (field.to_owned(), true)));
         for setup in (1..=40).map(|seed| Setup::from_seed(seed, None)) {
             site::commands(&setup).iter().for_each(|(_, command)| note_fields(command, &mut is_used));
             let world = World::new(setup, &[], Trace::new(false));

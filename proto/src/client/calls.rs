@@ -121,6 +121,8 @@ calls! {
     AnyReplica unary list_licenses(v1::ListLicensesRequest) -> v1::ListLicensesReply = TenantsListLicenses;
     Leader unary set_partition(v1::SetPartitionRequest) -> v1::SetPartitionReply = TenantsSetPartition;
     AnyReplica unary list_partitions(v1::ListPartitionsRequest) -> v1::ListPartitionsReply = TenantsListPartitions;
+    AnyReplica unary get_site(v1::GetSiteRequest) -> v1::Site = TenantsGetSite;
+    Leader unary apply_site(v1::ApplySiteRequest) -> v1::ApplySiteReply = TenantsApplySite;
     Leader unary remove_priority(v1::RemovePriorityRequest) -> v1::RemovePriorityReply = TenantsRemovePriority;
     AnyReplica unary list_priorities(v1::ListPrioritiesRequest) -> v1::ListPrioritiesReply = TenantsListPriorities;
     Leader unary create_reservation(v1::CreateReservationRequest) -> v1::CreateReservationReply = ReservationsCreateReservation;
@@ -149,6 +151,7 @@ calls! {
     Leader unary fetch_bodies(v1::FetchBodiesRequest) -> v1::FetchBodiesReply = AgentsFetchBodies;
     Leader unary seek(v1::SeekRequest) -> v1::SeekReply = AgentsSeek;
     Leader unary check_grants(v1::CheckGrantsRequest) -> v1::CheckGrantsReply = AgentsCheckGrants;
+    Leader unary sync_checkpoints(v1::SyncCheckpointsRequest) -> v1::SyncCheckpointsReply = AgentsSyncCheckpoints;
     Leader unary list_clusters(v1::ListClustersRequest) -> v1::ListClustersReply = ClustersListClusters;
     Leader unary set_cluster(v1::SetClusterRequest) -> v1::ClusterReply = ClustersSetCluster;
     Leader unary invite_cluster(v1::InviteClusterRequest) -> v1::InviteClusterReply = ClustersInviteCluster;
@@ -168,6 +171,8 @@ calls! {
     AnyReplica unary estimate(v1::EstimateRequest) -> v1::StartElsewhere = PartnersEstimate;
     AnyReplica unary glance(v1::GlanceRequest) -> v1::ListJobsReply = PartnersGlance;
     AnyReplica streaming download_lent_upload(v1::DownloadLentUploadRequest) -> Streaming<v1::UploadChunk> = PartnersDownloadLentUpload;
+    Leader unary locate_input(v1::LocateInputRequest) -> v1::LocateInputReply = InputsLocate;
+    Leader unary list_pinned(v1::PinnedJobs) -> v1::PinnedJobs = InputsListPinned;
     Leader unary put_upload(v1::PutUploadRequest) -> v1::PutUploadReply = UploadsPut;
     AnyReplica streaming download_upload(v1::DownloadUploadRequest) -> Streaming<v1::UploadChunk> = UploadsDownload;
     AnyReplica streaming export_upload(v1::UploadArchive) -> Streaming<v1::UploadChunk> = UploadsExport;

@@ -13,6 +13,7 @@ mod pagination;
 pub(super) mod planned_starts;
 pub(super) mod resource_update;
 mod resubmit;
+pub(super) mod site_defaults;
 mod submissions;
 pub(super) mod view;
 
@@ -200,8 +201,9 @@ impl v1::jobs_server::Jobs for Api {
     async fn preview_job(&self, request: Request<v1::SubmitJobRequest>) -> Result<Response<v1::Why>, Status> {
         let (person, request) = requests::split_caller(request);
         let user = requests::user(person.as_ref(), &request.user)?;
-        let submit = spec::submit(*request.job.unwrap_or_default(), self.replica.level())?;
+        let submit = self.new_job(&user, *request.job.unwrap_or_default())?;
         let state = self.read(v1::ReadMode::Linearizable as i32).await?;
+        self.check_inputs(person.as_ref(), &submit.body.inputs).await?;
         let body = Command::SubmitJob(Box::new(submit.clone()));
         self.restricted(person.as_ref(), Cmd { request: None, actor: user.clone(), body })?;
         let why = self.preview(state, user, submit).await;

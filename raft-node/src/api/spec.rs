@@ -20,7 +20,7 @@ use tonic::Status;
 
 use super::jobs::attachments;
 use super::requests::FieldErrors;
-use super::uploads;
+use super::{inputs, uploads};
 
 /// Time from SIGTERM to SIGKILL for a job that sets none, in ms.
 const DEFAULT_KILL_GRACE_MS: u64 = 5_000;
@@ -58,6 +58,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
         stall_startup_ms,
         devices,
         abroad,
+        explicit_options: _,
     } = job;
     if !image.is_empty() && level < 2 {
         let what = format!("image: {image:?}; containers need feature level 2, the cluster uses {level}");
@@ -83,6 +84,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
         warning,
         attached,
         upload,
+        inputs,
         // Read by `container`.
         mounts: _,
         workdir: _,
@@ -154,6 +156,11 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
     }
     let attached = attachments::from_proto(attached, &mut fields);
     let upload = upload.map(|upload| uploads::from_proto(upload, &cwd, level, &mut fields));
+    let inputs = inputs::from_proto(inputs, &cwd, &mut fields);
+    if !inputs.is_empty() {
+        spec.await_inputs(&inputs);
+        spec.shape.machines.get_or_insert_default().inputs = true;
+    }
     if upload.is_some() {
         spec.shape.machines.get_or_insert_default().uploads = true;
     }
@@ -186,9 +193,11 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
             warning: Warning { signal, before_ms: warning.before_ms },
             attached,
             upload,
+            inputs,
         },
         hold,
         priority_class,
+        request_digest: None,
     })
 }
 
@@ -490,6 +499,7 @@ fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>) -> v1::Jo
             terminal: body.terminal,
             warning: warning(body),
             attached: body.attached.as_deref().map(attachments::to_proto),
+            inputs: inputs::to_proto(body),
             upload: body.upload.as_deref().map(uploads::to_proto),
         }),
         hold: false,
@@ -520,6 +530,7 @@ fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>) -> v1::Jo
             .flatten()
             .map(|(of, count)| (of.clone(), *count))
             .collect(),
+        explicit_options: Vec::new(),
     }
 }
 
@@ -592,7 +603,7 @@ mod tests {
 
     /// The job as the cluster shows it once it is stored. Names get ids here, as `apply` gives them.
     fn stored(asked: v1::JobSpec) -> v1::JobSpec {
-        let SubmitJob { tenant, queue, gpu_types, mut spec, body, hold, priority_class } =
+        let SubmitJob { tenant, queue, gpu_types, mut spec, body, hold, priority_class, request_digest: _ } =
             submit(asked, LEVEL).expect("valid fields");
         let mut state = State::default();
         state.tenants.insert(TenantId(1), Tenant { name: tenant, ..Tenant::default() });
@@ -634,6 +645,7 @@ mod tests {
         }
         // An upload excludes a working directory.
         open.body.get_or_insert_default().upload = None;
+        open.body.get_or_insert_default().inputs.clear();
         fixed.body.get_or_insert_default().cwd.clear();
         for asked in [open, fixed] {
             let mut wanted = asked.clone();

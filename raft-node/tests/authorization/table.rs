@@ -54,6 +54,7 @@ pub fn of_rpc(rpc: Rpc) -> Access {
 
         ClusterPromoteReplica | ClusterTransferLeader | ClusterLevel | ClusterConfirmDead | ClusterSetNodeAdmin
         | ClusterSetGpuAdmin | TenantsSetTenant | TenantsRemoveTenant | TenantsSetPriority | TenantsRemovePriority
+        | TenantsGetSite | TenantsApplySite
         | TenantsSetPolicy | TenantsSetLicense | TenantsSetPartition | ReservationsCreateReservation
         | ReservationsDeleteReservation | AuditMarkState | AuditVerifyState
         | ClusterExtendLeases | ClusterTestFencing | AuditListRecords => Access::AtLeast(Operator),
@@ -65,7 +66,8 @@ pub fn of_rpc(rpc: Rpc) -> Access {
         | ClustersWriteOffCluster | UploadsExport => Access::AtLeast(Admin),
 
         AgentsRegister | AgentsSession | AgentsFetchBodies | AgentsCheckGrants | UploadsDownload => Access::Agents,
-        AgentsReport | AgentsReportHealth | AgentsReportHistory | AgentsSeek => Access::OwnAgent,
+        InputsLocate | InputsListPinned => Access::Agents,
+        AgentsReport | AgentsReportHealth | AgentsReportHistory | AgentsSeek | AgentsSyncCheckpoints => Access::OwnAgent,
         ClusterAddReplica | AuditNote => Access::Replicas,
 
         PeerAppend | PeerVote | PeerPreVote | PeerSnapshot | PeerMissingFiles | PeerTransferLeader | PeerReadIndex
@@ -74,7 +76,7 @@ pub fn of_rpc(rpc: Rpc) -> Access {
 
         AgentLogsIdentify => Access::AtLeast(Viewer),
         AgentLogsReadLog | AgentLogsSendInput | AgentLogsMeasure | AgentFilesFetchFiles
-        | AgentFilesLook | AgentStepsTalk | AgentStepsForward => Access::Permit,
+        | AgentFilesLook | AgentStepsTalk | AgentStepsForward | AgentTreesRead => Access::Permit,
     }
 }
 

@@ -48,6 +48,7 @@ pub fn submission(number: u64, body: Body) -> Cmd {
         body,
         hold: false,
         priority_class: String::new(),
+        request_digest: None,
     };
     Cmd {
         request: Some(request_id(number)),

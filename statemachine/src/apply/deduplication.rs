@@ -40,7 +40,8 @@ pub(super) fn admit(state: &State, cmd: &Cmd, logged: Option<u128>) -> Admitted 
     let Some((id, logged)) = cmd.request.zip(logged) else { return Admitted::Fresh(None) };
     let untraced = without_trace(state, &cmd.body);
     let body = untraced.as_ref().unwrap_or(&cmd.body);
-    let own = untraced.as_ref().map_or(logged, digest);
+    let before_defaults = if let Command::SubmitJob(submit) = body { submit.request_digest } else { None };
+    let own = before_defaults.unwrap_or_else(|| untraced.as_ref().map_or(logged, digest));
     if let Some(known) = state.requests.get_recent(&id) {
         // Before level 2 a digest had the trace's variables.
         let is_former = |body| former_digest(state, body) == Some(known.body);
@@ -55,6 +56,11 @@ pub(super) fn admit(state: &State, cmd: &Cmd, logged: Option<u128>) -> Admitted 
         Some(rejection) => Admitted::Refused(rejection),
         None => Admitted::Fresh(Some(own)),
     }
+}
+
+/// The digest by which a retry of this command is recognized.
+pub fn request_digest(state: &State, body: &Command) -> u128 {
+    digest(without_trace(state, body).as_ref().unwrap_or(body))
 }
 
 fn refuse_new(state: &State, id: RequestId) -> Option<Rejection> {

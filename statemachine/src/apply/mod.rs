@@ -5,6 +5,7 @@
 
 mod auth;
 mod calendar;
+mod checkpoints;
 mod cluster;
 mod deduplication;
 mod federation;
@@ -17,8 +18,11 @@ pub(crate) mod restore;
 mod timers;
 mod uploads;
 
+pub use deduplication::request_digest;
 pub use interning::MAX_GANG_NODES;
-pub use jobs::submit::{MAX_GPU_TYPES, MAX_RANKS_PER_NODE, MAX_RETRIES, MAX_SIGNAL, would_accept};
+pub use jobs::submit::{
+    MAX_GPU_TYPES, MAX_RANKS_PER_NODE, MAX_RETRIES, MAX_SIGNAL, check_submission, check_submission_fields, would_accept,
+};
 pub use leases::checkpoint::{RELAY_ACTOR, check_checkpoint_path};
 pub use leases::expire::FENCING_ACTOR;
 pub use nodes::gpu_health::RELEASED;
@@ -36,7 +40,7 @@ use crate::settings::Settings;
 use crate::state::State;
 use crate::storage::codec::DecodedEntry;
 use auth::{invitation, revoke_machine, roles_and_tokens};
-use cluster::{feature_level, history_retention, license, policy, tenant, trace_cursor};
+use cluster::{feature_level, history_retention, license, policy, site, tenant, trace_cursor};
 use federation::partners;
 use jobs::{cancel, cancel_tasks, dependencies, hold, hold_tasks, kill, update};
 use kv::{compact, lock, session, txn};
@@ -170,7 +174,9 @@ impl State {
 
     fn dispatch(&mut self, ctx: &mut Ctx<'_>, command: Command) -> Result<Reply, Rejection> {
         match command {
-            Command::SubmitJob(submit) => uploads::submit_and_pin(self, ctx, submit),
+            Command::SubmitJob(submit) => {
+                uploads::submit_and_pin(self, ctx, submit).inspect(|reply| checkpoints::inherit(self, ctx, reply))
+            }
             Command::ReserveUpload { digest, size } => uploads::reserve(self, ctx.actor, digest, size),
             Command::ConfirmUpload { digest, serial } => uploads::confirm(self, ctx.actor, &digest, serial),
             Command::Cancel { job } => cancel::apply(self, ctx, job),
@@ -198,11 +204,14 @@ impl State {
             Command::SetPriority(set) => tenant::set_priority(self, &set),
             Command::RemovePriority { name } => tenant::remove_priority(self, &name),
             Command::Restore { generation, within_ms } => restore::apply(self, ctx, generation, within_ms),
+            Command::ApplySite(change) => site::apply(self, ctx.actor, &change),
             Command::SetPolicy(set) => policy::set(self, &set),
             Command::Preempt(preempt) => preempt::apply(self, ctx, &preempt, preempt::check_rights),
             Command::ReclaimIdle(preempt) => preempt::apply(self, ctx, &preempt, idle::check_rights),
             Command::WarnIdle { tokens, is_idle } => idle::warn(self, ctx, &tokens, is_idle),
             Command::Checkpoint { token, path, step } => checkpoint::apply(self, ctx, token, &path, step),
+            Command::ReportCheckpoints { node, reports } => checkpoints::report(self, ctx, node, &reports),
+            Command::ReconcileCheckpoints { jobs } => checkpoints::reconcile(self, ctx, &jobs),
             Command::CreateReservation(create) => reservation::create(self, ctx, &create),
             Command::EndReservation { name } => reservation::end(self, &name),
             Command::RemoveNode { node } => remove::apply(self, ctx, node),

@@ -134,12 +134,16 @@ impl Draft {
             | Command::ReclaimIdle(_)
             | Command::WarnIdle { .. }
             | Command::Checkpoint { .. }
+            | Command::ReportCheckpoints { .. }
+            | Command::ReconcileCheckpoints { .. }
             | Command::ExtendLeases { .. }
 | Command::Stall { .. }
             | Command::ReserveUpload { .. }
             | Command::ConfirmUpload { .. }
             | Command::History(_)
             | Command::Txn(_)
+            // It writes a record for each object that it changes.
+            | Command::ApplySite(_)
             | Command::Traced { .. }
             | Command::RecordReachability { .. }
             | Command::RecordFencing { .. }

@@ -6,6 +6,7 @@
 
 pub(crate) mod context;
 mod requirements;
+mod site;
 mod submit;
 pub mod txn;
 
@@ -27,6 +28,7 @@ use txn::{Txn, TxnReply};
 
 pub use crate::record::{PlacementPart, RankExit};
 pub use requirements::{NewGpus, RequirementsUpdate};
+pub use site::{ApplySite, Site};
 pub use submit::{SubmitJob, default_retry};
 
 /// One entry of the replicated log: time and randomness from the leader, then commands of many clients.
@@ -255,6 +257,16 @@ pub enum Command {
         boot_id: [u8; 16],
         status: crate::record::FenceStatus,
     },
+    ApplySite(Box<ApplySite>),
+    /// What a node has of these jobs' managed checkpoints.
+    ReportCheckpoints {
+        node: NodeId,
+        reports: Vec<crate::checkpoints::JobReport>,
+    },
+    /// Brings these jobs' managed checkpoints up to date with the nodes and the time.
+    ReconcileCheckpoints {
+        jobs: Vec<JobId>,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -280,8 +292,10 @@ impl Command {
             Command::History(_) | Command::ExtendLeases { .. } | Command::RecordReachability { .. } => 3,
             Command::Stall { change: StallChange::EndInOutage { .. }, .. } => 4,
             Command::RecordFencing { .. } => 4,
+            Command::ApplySite(_) => 4,
             Command::Stall { .. } => 3,
             Command::Kill { .. } => 4,
+            Command::ReportCheckpoints { .. } | Command::ReconcileCheckpoints { .. } => 4,
             Command::ReserveUpload { .. } | Command::ConfirmUpload { .. } => 3,
             Command::ShutOut(_) => 2,
             Command::Note { .. } | Command::Txn(_) | Command::GpuAdmin { .. } | Command::SetLicense { .. } => 2,
@@ -370,6 +384,10 @@ pub struct SetPolicy {
     /// A limit of 0 stays unchanged.
     #[serde(with = "Extension::<113>")]
     pub uploads: Option<UploadLimits>,
+    #[serde(with = "Extension::<171>")]
+    pub checkpoint_size_mib: Option<u64>,
+    #[serde(with = "Extension::<172>")]
+    pub checkpoint_quota_mib: Option<u64>,
     #[serde(with = "Extension::<131>")]
     pub gpu_sharing: Option<GpuSharing>,
 }

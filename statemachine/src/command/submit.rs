@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::encoding::extension::Extension;
 use crate::record::Body;
 use crate::record::spec::{JobSpec, Retry};
 
@@ -18,6 +19,10 @@ pub struct SubmitJob {
     pub hold: bool,
     /// A named priority, whose value replaces the spec's; empty = none.
     pub priority_class: String,
+    /// If the leader added job defaults: the digest of the submission without them, so that a retry is recognized after
+    /// they have changed.
+    #[serde(with = "Extension::<164>")]
+    pub request_digest: Option<u128>,
 }
 
 /// Retries of `ares submit` by default; `run`, `dev` and the Slurm commands use none.

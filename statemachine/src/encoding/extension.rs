@@ -189,6 +189,16 @@ pub const FIELDS: &[Field] = &[
     Field { number: 160, of: "Meta", name: "lease_extensions", level: 4 },
     Field { number: 161, of: "History", name: "lease_extensions", level: 4 },
     Field { number: 162, of: "Node", name: "fence_status", level: 4 },
+    Field { number: 163, of: "Meta", name: "job_defaults", level: 4 },
+    Field { number: 164, of: "SubmitJob", name: "request_digest", level: 4 },
+    Field { number: 165, of: "Body", name: "inputs", level: 4 },
+    Field { number: 166, of: "Selector", name: "inputs", level: 4 },
+    Field { number: 167, of: "Holds", name: "checkpoint", level: 4 },
+    Field { number: 168, of: "Checkpoint", name: "is_managed", level: 4 },
+    Field { number: 169, of: "Selector", name: "checkpoints", level: 4 },
+    Field { number: 170, of: "Planning", name: "checkpoints", level: 4 },
+    Field { number: 171, of: "SetPolicy", name: "checkpoint_size_mib", level: 4 },
+    Field { number: 172, of: "SetPolicy", name: "checkpoint_quota_mib", level: 4 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

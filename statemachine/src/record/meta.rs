@@ -94,6 +94,8 @@ pub struct Meta {
     pub capacity: Option<CapacityMeter>,
     #[serde(with = "Extension::<160>")]
     pub lease_extensions: LeaseExtensions,
+    #[serde(with = "Extension::<163>")]
+    pub job_defaults: JobDefaults,
 }
 
 impl Meta {
@@ -143,6 +145,15 @@ impl Meta {
         let passed_ms = u64::try_from(wall_ms.saturating_sub(self.wall_ms)).unwrap_or(0);
         self.paused_ms.saturating_add(passed_ms.saturating_sub(clock_ms.saturating_sub(self.clock_ms)))
     }
+}
+
+/// The site's job options. The leader adds them to a submission before it proposes it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobDefaults {
+    /// As the operator wrote them, such as `--time-limit=4h`.
+    pub flags: Vec<String>,
+    /// The same as an encoded `ares.v1.JobSpec`, opaque here.
+    pub spec: Vec<u8>,
 }
 
 /// A range of forgotten request ids, by the time within the ids.

@@ -27,6 +27,7 @@ use samples::{
 };
 
 mod accounting;
+mod checkpoints;
 mod commands;
 mod devices;
 mod events;
@@ -102,6 +103,10 @@ fn records_are_encoded_as_they_were() {
     golden.record("meta.lease_extensions", &Meta { level: 4, lease_extensions, ..meta() });
     let lease_extensions = vec![ExtensionReport { generation: 7, extension, node: NodeId(300) }];
     golden.record("history.lease_extensions", &crate::record::History { lease_extensions, ..Default::default() });
+    let job_defaults = crate::record::JobDefaults { flags: vec!["--nice=1".into()], spec: vec![208, 1, 1] };
+    golden.record("meta.job_defaults", &Meta { level: 4, job_defaults, ..meta() });
+    let Command::SubmitJob(submit) = commands().remove(0) else { panic!("the first sample is a submission") };
+    golden.record("submit_job.request_digest", &SubmitJob { request_digest: Some(1 << 127 | 1), ..*submit });
     let survivor = Node { fence_status: FenceStatus::Survived, ..node(NodeAdmin::Ready, KillStrength::Weak) };
     golden.record("node.fence_status", &versioned(survivor));
     let partners_without_history = ["berlin".to_owned()].into();
@@ -321,6 +326,7 @@ fn records_are_encoded_as_they_were() {
     updates::records(&mut golden);
     accounting::records(&mut golden);
     uploads::records(&mut golden);
+    checkpoints::records(&mut golden);
     idle::records(&mut golden);
     gpu_shares::records(&mut golden);
     stalls::records(&mut golden);
@@ -334,6 +340,9 @@ fn records_are_encoded_as_they_were() {
     }
     golden.record("body.batch_signal", &Body { batch_signal: true, ..body() });
     golden.record("body.auto_rank_variables", &Body { auto_rank_variables: true, ..body() });
+    let inputs = vec![crate::spec::JobInput { job: crate::JobId(17), path: "out".into() }];
+    golden.record("body.inputs", &Body { inputs, ..body() });
+    golden.record("selector.inputs", &crate::nodes::selector::Selector { inputs: true, ..Default::default() });
     let progress = crate::spec::StatedProgress { pattern: "^step".into(), file: "train.log".into() };
     golden.record("body.progress", &Body { progress: Some(Box::new(progress)), ..body() });
     golden.check();

@@ -221,6 +221,7 @@ pub fn job(shape: Shape) -> SubmitJob {
         },
         hold: false,
         priority_class: String::new(),
+        request_digest: None,
     }
 }
 

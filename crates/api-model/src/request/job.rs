@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 use super::gpus::share_milli;
 use super::values::{MAX_DURATION_MS, at_least, device_counts, parse_device, parse_price, rank_variables};
-use super::{Dependency, GpuCount, Gpus, Input, Items, Mount, RankVariables, Warning, defaults, json, mail};
+use super::{Dependency, GpuCount, Gpus, Input, Items, JobInput, Mount, RankVariables, Warning, defaults, json, mail};
 use crate::schema::request_conventions;
 use crate::view::spelled;
 
@@ -334,6 +334,13 @@ pub struct JobRequest {
     #[schemars(length(min = 64, max = 64))]
     #[schemars(description = "Digest of an archive from PUT /v1/uploads/{digest}; each attempt runs in its own copy")]
     pub upload: Option<String>,
+    /// Wait for JOB to succeed, and copy its file or directory PATH into this job's directory on each node; may be
+    /// repeated
+    #[arg(long, value_name = "JOB:PATH", help_heading = FILES)]
+    #[serde(rename = "inputs")]
+    #[schemars(length(max = 64))]
+    #[schemars(description = "Results of other jobs to wait for, and to copy into the job's directory on each node")]
+    pub input: Vec<Input<JobInput>>,
     /// Read job options, such as gpus = 2, from a file; the command line and script directives override it
     #[arg(long, value_name = "FILE", help_heading = FILES)]
     #[serde(skip)]
@@ -566,6 +573,7 @@ impl JobRequest {
             mail_type,
             mail_user,
             upload,
+            input,
             upload_directory,
             git_commit,
             file: _,
@@ -666,6 +674,7 @@ impl JobRequest {
             workdir,
             container_env: container_env.into_iter().map(Input::value).collect(),
             attached: (attached != v1::Attached::default()).then_some(attached),
+            inputs: input.into_iter().map(|input| input.value().into()).collect(),
             upload: upload.filter(|digest| !digest.is_empty()).map(|digest| v1::Upload {
                 digest,
                 directory: upload_directory,
@@ -718,6 +727,7 @@ impl JobRequest {
             image,
             body: Some(body),
             abroad: is_federated.then_some(abroad),
+            explicit_options: Vec::new(),
         }
     }
 }

@@ -12,6 +12,7 @@ mod json;
 pub mod mail;
 #[cfg(test)]
 mod python;
+pub mod site_defaults;
 mod spec;
 #[cfg(test)]
 mod tests;
@@ -22,5 +23,6 @@ pub use input::Input;
 pub use job::JobRequest;
 pub use spec::{FIELD_FLAGS, FlagValue, Flags, LevelRequirement, downgrade, field_key, level_requirements};
 pub use values::{
-    Dependency, Items, Mount, RankVariables, Warning, format_mount, format_price, item_line, parse_price,
+    Dependency, Items, JobInput, Mount, RankVariables, Warning, format_input, format_mount, format_price, item_line,
+    parse_price,
 };

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use crate::view::{format_gpus, spelled};
 use proto::v1;
 
-use super::{GpuCount, defaults, format_mount, format_price};
+use super::{GpuCount, defaults, format_input, format_mount, format_price};
 
 /// The value of a flag. Sizes, signals and indexes are formatted by the client, which also parses them.
 #[derive(Debug)]
@@ -55,6 +55,7 @@ impl Flags {
             stall_startup_ms,
             devices,
             abroad,
+            explicit_options: _,
         } = spec;
         let is_share = shape.as_ref().is_some_and(v1::Shape::is_gpu_share);
         let v1::Shape {
@@ -92,6 +93,7 @@ impl Flags {
             workdir,
             container_env: _,
             upload,
+            inputs,
             terminal: _,
             warning,
             attached,
@@ -168,6 +170,7 @@ impl Flags {
             let up = "../".repeat(std::path::Path::new(&upload.directory).iter().count());
             flags.text("--upload", if up.is_empty() { ".".to_owned() } else { up });
         }
+        inputs.iter().for_each(|input| flags.text("--input", format_input(input)));
         flags.text("--stdout", stdout);
         flags.text("--stderr", stderr);
         flags.text_if(appends, "--open-mode", "append");
@@ -234,6 +237,7 @@ pub fn level_requirements(spec: &v1::JobSpec) -> Vec<LevelRequirement> {
     [
         (4, "--stall-pattern", "stall_pattern", !body.stall_pattern.is_empty()),
         (4, "--stall-file", "stall_file", !body.stall_file.is_empty()),
+        (4, "--input", "inputs", !body.inputs.is_empty()),
         (4, "--signal-scope", "signal_scope", !body.signal_scope.is_empty()),
         (4, "--signal B:", "warning", body.batch_signal),
         (4, "--rank-variables auto", "auto_rank_variables", body.auto_rank_variables),
@@ -321,6 +325,7 @@ pub const FIELD_FLAGS: &[(&str, &str)] = &[
     ("retry.initial_ms", "--retry-initial"),
     ("retry.mult_milli", "--retry-multiplier"),
     ("labels", "--label"),
+    ("inputs", "--input"),
     ("body.env", "--env"),
     ("attached.items", "--array"),
     ("attached.stdout", "--stdout"),

@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::array::Array;
-use super::attempt::{Attempt, Checkpoint, JobResult, Part};
+use super::attempt::{Attempt, Checkpoint, CheckpointSnapshot, JobResult, Part};
 use super::federation::{Loan, price};
 use super::format::{Timestamp, gpu_share, non_empty, non_zero, token};
 use super::run_time::{Ran, gpu_ms};
@@ -74,6 +74,10 @@ pub struct Job {
     pub made_room: u32,
     /// The newest checkpoint that an attempt recorded.
     pub checkpoint: Option<Checkpoint>,
+    /// The managed checkpoints that are kept, newest first.
+    pub checkpoint_snapshots: Vec<CheckpointSnapshot>,
+    /// Failed saves, missing copies and fallbacks to an older checkpoint.
+    pub checkpoint_warnings: Vec<String>,
     /// Time limit per attempt; 0 means no limit.
     pub limit_ms: u64,
     /// How long an attempt keeps running without reaching the replicas.
@@ -164,6 +168,8 @@ pub struct Job {
     pub mounts: Vec<Mount>,
     /// Working directory in the container.
     pub workdir: Option<String>,
+    /// Results of other jobs that it reads.
+    pub inputs: Vec<JobInput>,
     /// Digest of the snapshot that it runs in.
     pub upload: Option<String>,
     /// Working directory within the snapshot; null means its root.
@@ -267,6 +273,7 @@ impl Job {
             stall_startup_ms,
             devices,
             abroad,
+            explicit_options: _,
         } = job.spec.clone().unwrap_or_default();
         let (has_body, is_federated) = (body.is_some(), abroad.is_some());
         let v1::Shape {
@@ -305,6 +312,7 @@ impl Job {
             workdir,
             container_env: _,
             upload,
+            inputs,
             terminal,
             warning,
         } = body.unwrap_or_default();
@@ -333,6 +341,8 @@ impl Job {
             retries_used: job.retries_used,
             made_room: job.made_room,
             checkpoint: job.checkpoint.as_ref().map(Checkpoint::new),
+            checkpoint_snapshots: job.checkpoint_snapshots.iter().map(CheckpointSnapshot::new).collect(),
+            checkpoint_warnings: job.checkpoint_warnings.clone(),
             limit_ms,
             lease_ttl_ms,
             kill_grace_ms,
@@ -378,6 +388,7 @@ impl Job {
             image: non_empty(&image),
             mounts: mounts.iter().map(Mount::new).collect(),
             workdir: non_empty(&workdir),
+            inputs: inputs.into_iter().map(|input| JobInput { job: input.job_id, path: input.path }).collect(),
             upload_directory: upload.as_ref().and_then(|upload| non_empty(&upload.directory)),
             git_commit: upload.as_ref().and_then(|upload| non_empty(&upload.git_commit)),
             upload: upload.map(|upload| upload.digest),
@@ -425,6 +436,13 @@ impl Dependency {
     pub fn new(after: &v1::After) -> Self {
         Self { kind: after.kind.clone(), job: after.job_id, delay_ms: non_zero(after.delay_ms) }
     }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct JobInput {
+    pub job: u64,
+    pub path: String,
 }
 
 #[derive(Serialize, JsonSchema)]

@@ -499,5 +499,6 @@ pub fn asked(tenant: &str, shape: Shape, priority: i32, gpu_types: &[&str], limi
         body: Body { argv: vec!["true".into()], ..Body::default() },
         hold: false,
         priority_class: String::new(),
+        request_digest: None,
     }
 }

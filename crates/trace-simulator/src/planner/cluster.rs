@@ -167,6 +167,7 @@ impl<'a> Cluster<'a> {
             body: Body { argv: vec!["true".into()], ..Body::default() },
             hold: false,
             priority_class: if submission.preemptible { PREEMPTIBLE_CLASS.into() } else { String::new() },
+            request_digest: None,
         };
         adjust(&mut request);
         match self.apply(&user, Command::SubmitJob(Box::new(request)))? {

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use api_model::request::JobRequest;
+use api_model::request::site_defaults::explicit_options;
 use api_model::view::{self, Clock, Ran, non_empty};
 use axum::response::NoContent;
 use proto::v1;
@@ -239,6 +240,7 @@ pub(super) async fn preview(cx: Context, JsonBody(job, raw): JsonBody<JobRequest
 
 async fn submit_request(cx: &Context, job: JobRequest, raw: &RawBody) -> Result<v1::SubmitJobRequest, Problem> {
     let mut job = job_spec(&cx.rpc, job, &raw.text).await?;
+    job.explicit_options = explicit_options(&|field| raw.json.get(field).is_some());
     let header = |name: &str| cx.headers.get(name).and_then(|value| value.to_str().ok());
     let mut traced = proto::trace::variables(header("traceparent"), header("tracestate"));
     // Below level 2 a repetition from another span would be another request.

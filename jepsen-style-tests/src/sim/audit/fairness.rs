@@ -6,7 +6,7 @@
 
 use statemachine::command::{Preempt, SetTenant, SubmitJob, default_retry};
 use statemachine::nodes::selector::Selector;
-use statemachine::record::{Array, GpuSharing, NodeAdmin, ShareRequest, ShareSize};
+use statemachine::record::{Array, GpuHealth, GpuSharing, NodeAdmin, ShareRequest, ShareSize};
 use statemachine::settings::OrderBy;
 use statemachine::spec::{Body, JobOptions, JobSpec, Shape};
 use statemachine::{Command, JobId, State, TaskKey};
@@ -53,7 +53,9 @@ impl World {
     pub(crate) fn begin_contest(&mut self, state: &State) -> bool {
         let mut healthy = state.nodes.iter().filter(|(id, node)| {
             let is_up = self.machine_of(state, **id).is_some_and(|agent| self.machines[agent].up);
-            is_up && node.value.admin == NodeAdmin::Ready && !node.value.gpus.iter().any(|gpu| gpu.is_faulty())
+            is_up
+                && node.value.admin == NodeAdmin::Ready
+                && node.value.gpus.iter().all(|gpu| gpu.health == GpuHealth::Ok)
         });
         let policy = &state.meta.settings.planning;
         let is_fair = policy.order == OrderBy::Fair && policy.reservations > 0 && state.reservations.is_empty();
@@ -139,5 +141,6 @@ fn contestant(name: &str, node: &str) -> SubmitJob {
         body: Body { argv: script.argv(), ..Body::default() },
         hold: false,
         priority_class: String::new(),
+        request_digest: None,
     }
 }

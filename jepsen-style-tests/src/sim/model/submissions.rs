@@ -145,6 +145,7 @@ pub fn draw_submission(rng: &mut Rng, setup: &Setup, n: usize) -> (SubmitJob, bo
         body,
         hold: false,
         priority_class,
+        request_digest: None,
     };
     (command, endless)
 }

@@ -4,4 +4,6 @@ pub(super) mod change_log;
 pub(super) mod cluster;
 mod idle_policy;
 mod reservations;
+mod settings;
+mod site;
 mod tenants;

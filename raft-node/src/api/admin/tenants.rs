@@ -3,20 +3,19 @@
 use std::collections::{BTreeMap, HashMap};
 
 use proto::v1;
-use statemachine::command::{Command, SetPolicy, SetPriority, SetTenant};
-use statemachine::record::{GpuSharing, License, Partition};
-use statemachine::settings::OrderBy;
+use statemachine::command::Command;
+use statemachine::record::{License, Partition};
 use statemachine::tenants::budget::Balance;
 use statemachine::tenants::quota::{Share, Tenant};
 use statemachine::{GpuTypeId, State, TenantId};
 use tonic::{Request, Response, Status};
 
 use super::change_log::Author;
-use super::idle_policy;
+use super::settings::{partition, set_policy, set_priority, set_tenant};
+use super::{idle_policy, site};
 use crate::api::jobs::view;
-use crate::api::requests::{FieldErrors, request_id};
+use crate::api::requests::request_id;
 use crate::api::{Api, uploads};
-use crate::leader::traces;
 
 #[tonic::async_trait]
 impl v1::tenants_server::Tenants for Api {
@@ -53,15 +52,7 @@ impl v1::tenants_server::Tenants for Api {
     ) -> Result<Response<v1::SetPriorityReply>, Status> {
         let (author, request) = (Author::from_request(&request), request.into_inner());
         let id = request_id(&request.request_id)?;
-        let class = request.priority.unwrap_or_default();
-        let set = SetPriority {
-            name: class.name,
-            create: request.create,
-            value: class.value,
-            tenants: class.tenants,
-            preempts: class.preempts,
-            preemptible: class.preemptible,
-        };
+        let set = set_priority(request.priority.unwrap_or_default(), request.create);
         self.commit_operator_change(&author, id, Command::SetPriority(set)).await?;
         Ok(Response::new(v1::SetPriorityReply {}))
     }
@@ -96,29 +87,7 @@ impl v1::tenants_server::Tenants for Api {
     async fn set_policy(&self, request: Request<v1::SetPolicyRequest>) -> Result<Response<v1::SetPolicyReply>, Status> {
         let (author, request) = (Author::from_request(&request), request.into_inner());
         let id = request_id(&request.request_id)?;
-        let order = request.order.as_deref().map(order_by).transpose()?;
-        let set = SetPolicy {
-            order,
-            reservations: request.reservations,
-            aged_after_ms: request.aged_after_ms,
-            min_run_ms: request.min_run_ms,
-            preemptions: request.preemptions,
-            claim_ms: request.claim_ms,
-            // Below level 4 there is no cap to remove.
-            preempt_grace_ms: request.preempt_grace_ms.filter(|ms| *ms > 0 || self.replica.level() >= 4),
-            turn_gpu_ms: request.turn_gpu_ms,
-            turn_run_ms: request.turn_run_ms,
-            turn_wait_ms: request.turn_wait_ms,
-            idle: request.idle.map(idle_policy::from_proto).transpose()?,
-            default_class: request.default_priority_class,
-            max_priority: request.max_priority.map(|most| Some(most).filter(|most| *most < i32::MAX)),
-            lease_ms: request.lease_ms,
-            stall_timeout_ms: request.stall_timeout_ms,
-            stall_startup_ms: request.stall_startup_ms,
-            trace_collector: request.trace_collector.as_deref().map(collector).transpose()?,
-            uploads: request.uploads.map(uploads::limits_from_proto),
-            gpu_sharing: request.gpu_sharing.as_deref().map(gpu_sharing).transpose()?,
-        };
+        let set = set_policy(request, self.replica.level())?;
         self.commit_operator_change(&author, id, Command::SetPolicy(set)).await?;
         Ok(Response::new(v1::SetPolicyReply {}))
     }
@@ -135,6 +104,8 @@ impl v1::tenants_server::Tenants for Api {
             preemptions: planning.preemptions,
             claim_ms: planning.claim_ms,
             preempt_grace_ms: planning.preempt_grace_ms,
+            checkpoint_size_mib: (self.replica.level() >= 4).then_some(planning.checkpoints.max_mib),
+            checkpoint_quota_mib: (self.replica.level() >= 4).then_some(planning.checkpoints.quota_mib),
             turn_gpu_ms: planning.turn_gpu_ms,
             turn_run_ms: planning.turn_run_ms,
             turn_wait_ms: planning.turn_wait_ms,
@@ -209,72 +180,14 @@ impl v1::tenants_server::Tenants for Api {
         let partitions = state.meta.partitions.iter().map(shown).collect();
         Ok(Response::new(v1::ListPartitionsReply { partitions }))
     }
-}
 
-fn partition(asked: &v1::Partition) -> Result<Partition, Status> {
-    let mut fields = FieldErrors::default();
-    let constraint = asked.constraint.parse().map_err(|what: String| fields.refuse("constraint", what));
-    fields.done(Partition {
-        constraint: constraint.unwrap_or_default(),
-        default_limit_ms: asked.default_limit_ms,
-        max_limit_ms: asked.max_limit_ms,
-        is_default: asked.is_default,
-    })
-}
+    async fn get_site(&self, request: Request<v1::GetSiteRequest>) -> Result<Response<v1::Site>, Status> {
+        Ok(Response::new(site::to_proto(self.read(request.get_ref().read).await?.site())))
+    }
 
-fn collector(named: &str) -> Result<String, Status> {
-    let url = if named.is_empty() { Ok(String::new()) } else { traces::url_of(named) };
-    url.map_err(|what| proto::error::invalid_fields(&[("trace_collector".to_owned(), what)]))
-}
-
-fn order_by(name: &str) -> Result<OrderBy, Status> {
-    let known = OrderBy::ALL.into_iter().find(|order| order.name() == name);
-    known.ok_or_else(|| {
-        let names = OrderBy::ALL.map(OrderBy::name).join(" or ");
-        proto::error::invalid_fields(&[("order".to_owned(), format!("{name:?}; {names}"))])
-    })
-}
-
-fn set_tenant(request: v1::SetTenantRequest) -> Result<SetTenant, Status> {
-    let mut fields = FieldErrors::default();
-    let counts = |counts: Option<v1::TypeCounts>| {
-        counts.map(|counts| counts.counts.into_iter().map(|(slug, n)| (slug.to_ascii_lowercase(), n)).collect())
-    };
-    let mut narrow = |field: &str, bound: Option<v1::Bound>| {
-        bound.map(|bound| {
-            bound.value.map(|value| {
-                u32::try_from(value).unwrap_or_else(|_| {
-                    fields.refuse(field, format!("{value} is above the limit of {}", u32::MAX));
-                    0
-                })
-            })
-        })
-    };
-    let limit_gpus = narrow("limit_gpus", request.limit_gpus);
-    let limit_cores = narrow("limit_cores", request.limit_cores);
-    fields.done(SetTenant {
-        name: request.name,
-        create: request.create,
-        parent: request.parent,
-        weight: request.weight,
-        guaranteed: counts(request.guaranteed),
-        limit_by_type: counts(request.limit_by_type),
-        limit_gpus,
-        limit_cores,
-        limit_mem_mib: request.limit_mem_mib.map(|bound| bound.value),
-        budget_gpu_ms: request.budget_gpu_ms.map(|bound| bound.value),
-        may_borrow: request.may_borrow,
-        default_limit_ms: request.default_limit_ms,
-        max_limit_ms: request.max_limit_ms,
-        max_pending: request.max_pending,
-        idle: request.idle.map(idle_policy::from_proto).transpose()?,
-        max_pending_per_user: request.max_pending_per_user,
-        default_class: request.default_priority_class,
-        owners: request.owners.map(|owners| owners.names),
-        members: request.members.map(|members| members.names),
-        start_within_ms: request.start_within_ms,
-        start_share_ppm: request.start_share_ppm,
-    })
+    async fn apply_site(&self, request: Request<v1::ApplySiteRequest>) -> Result<Response<v1::ApplySiteReply>, Status> {
+        site::apply(self, request).await.map(Response::new)
+    }
 }
 
 /// All tenants, parents before their children, and those of one parent by name.
@@ -348,13 +261,4 @@ fn show(state: &State, tenant: &Tenant, depth: u32, share: Share, balance: Optio
         used_ppm: share.used_ppm,
         owed_gpu_ms: share.owed_gpu_ms,
     }
-}
-
-fn gpu_sharing(name: &str) -> Result<GpuSharing, Status> {
-    let mut fields = FieldErrors::default();
-    let sharing = GpuSharing::ALL.into_iter().find(|sharing| sharing.name() == name);
-    if sharing.is_none() {
-        fields.refuse("gpu_sharing", format!("{name:?}; expected anyone, same-user or off"));
-    }
-    fields.done(sharing.unwrap_or_default())
 }

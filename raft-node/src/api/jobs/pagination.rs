@@ -439,6 +439,7 @@ mod tests {
             body: Body { argv: vec!["true".into()], ..Body::default() },
             hold: false,
             priority_class: String::new(),
+            request_digest: None,
         }))
     }
 

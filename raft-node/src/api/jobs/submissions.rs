@@ -9,7 +9,7 @@ use statemachine::{Cmd, RequestId};
 use tonic::Status;
 
 use super::feasibility::ask_alike;
-use crate::api::{Api, errors, requests, spec};
+use crate::api::{Api, errors, requests};
 use crate::auth::authenticate::Person;
 use crate::auth::rbac::explain_rejection;
 use crate::proposer::{ProposeError, ProposeResult};
@@ -26,10 +26,8 @@ impl Api {
     pub(super) fn submission(&self, person: Option<&Person>, request: v1::SubmitJobRequest) -> Result<Cmd, Status> {
         let id = requests::request_id(&request.request_id)?;
         let user = requests::user(person, &request.user)?;
-        self.restricted(
-            person,
-            command(id, user, spec::submit(*request.job.unwrap_or_default(), self.replica.level())?),
-        )
+        let submit = self.new_job(&user, *request.job.unwrap_or_default())?;
+        self.restricted(person, command(id, user, submit))
     }
 
     pub(super) async fn submit_one(
@@ -37,11 +35,11 @@ impl Api {
         person: Option<&Person>,
         request: v1::SubmitJobRequest,
     ) -> Result<v1::SubmitJobReply, Status> {
-        let submission = self.submission(person, request)?;
-        match self.submit(person, submission.clone()).await {
+        let submission = self.submission(person, request.clone())?;
+        match self.submit(person, submission).await {
             Err(refusal) if Failure::from(refusal.clone()).reason == reason::REQUEST_MISMATCH.name => {
-                let repeated = self.with_original_umask(submission).await.ok_or(refusal)?;
-                self.submit(person, repeated).await
+                let repeated = self.with_original_umask(request).await.ok_or(refusal)?;
+                self.submit(person, self.submission(person, repeated)?).await
             }
             answer => answer,
         }
@@ -49,23 +47,46 @@ impl Api {
 
     /// The submission with the umask of the job that has its request id, if that differs. The umask does not identify a
     /// request: it may be repeated from another shell, or by a client that sends none.
-    async fn with_original_umask(&self, mut submission: Cmd) -> Option<Cmd> {
+    async fn with_original_umask(&self, mut request: v1::SubmitJobRequest) -> Option<v1::SubmitJobRequest> {
+        let request_id = requests::request_id(&request.request_id).ok()?;
         let state = self.state_now();
-        let StoredReply::Job(id) = state.requests.get(&submission.request?)?.reply else { return None };
+        let StoredReply::Job(id) = state.requests.get(&request_id)?.reply else { return None };
         let (_, mut body) = self.read_with_repair(|| ready(self.records(&state, id))).await.ok()?;
-        let Command::SubmitJob(submit) = &mut submission.body else { return None };
+        let env = &mut request.job.as_mut()?.body.as_mut()?.env;
         let original = body.env.remove_entry(umask::VARIABLE);
-        if submit.body.env.remove_entry(umask::VARIABLE) == original {
+        if env.remove_entry(umask::VARIABLE) == original {
             return None;
         }
-        submit.body.env.extend(original);
-        Some(submission)
+        env.extend(original);
+        Some(request)
     }
 
     pub(super) async fn submit(&self, person: Option<&Person>, submission: Cmd) -> Result<v1::SubmitJobReply, Status> {
+        self.check_files(person, &submission).await?;
         let (answer, made) = self.replica.proposer().propose_job(submission).await;
         let reply = self.submitted(person, answer)?;
         Ok(v1::SubmitJobReply { hopeless: made.map(|made| self.hopeless(&made)).unwrap_or_default(), ..reply })
+    }
+
+    /// Checks what `apply` cannot see: the stored upload, and the sources of inputs. A repeated request is exempt.
+    async fn check_files(&self, person: Option<&Person>, submission: &Cmd) -> Result<(), Status> {
+        let Command::SubmitJob(submit) = &submission.body else { return Ok(()) };
+        let (upload, inputs) = (&submit.body.upload, &submit.body.inputs);
+        let is_known = |id| self.replica.with_state(|state| state.requests.get(&id).is_some());
+        if upload.is_none() && inputs.is_empty() || submission.request.is_some_and(is_known) {
+            return Ok(());
+        }
+        // Boxed, to keep the future of a plain submission small.
+        let check = Box::pin(async {
+            self.context()?;
+            self.check_inputs(person, inputs).await?;
+            for input in inputs {
+                self.note_reader(person, input.job).await?;
+            }
+            let Some(upload) = upload else { return Ok(()) };
+            self.check_upload(&submission.actor, &upload.digest).await
+        });
+        check.await
     }
 
     /// An answer for each request. The whole call fails if repeating it may change one of them.
@@ -79,8 +100,17 @@ impl Api {
             return Err(error::invalid_fields(&[("jobs".to_owned(), what)]));
         }
         let mut submissions = Vec::with_capacity(requests.len());
-        let read = |request| self.submission(person, request).map(|submission| submissions.push(submission)).err();
-        let refusals: Vec<Option<Status>> = requests.into_iter().map(read).collect();
+        let mut refusals = Vec::with_capacity(requests.len());
+        for request in requests {
+            let checked = match self.submission(person, request) {
+                Ok(submission) => self.check_files(person, &submission).await.map(|()| submissions.push(submission)),
+                Err(refusal) => Err(refusal),
+            };
+            match checked {
+                Err(status) if proto::client::classify(&Failure::from(status.clone())).is_some() => return Err(status),
+                checked => refusals.push(checked.err()),
+            }
+        }
         let proposed = self.replica.proposer().propose_all(submissions).await;
         let (answers, made): (Vec<ProposeResult>, Vec<_>) =
             proposed.map_err(|error| errors::not_proposed(self, error))?.into_iter().unzip();

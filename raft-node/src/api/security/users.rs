@@ -39,7 +39,7 @@ fn check_tokens_maker(person: &Person) -> Result<(), Status> {
     Ok(())
 }
 
-fn role(name: &str) -> Result<Role, Status> {
+pub(in crate::api) fn role(name: &str) -> Result<Role, Status> {
     let unknown = || {
         let all = Role::ALL.map(Role::name).join(", ");
         invalid_fields(&[("role".to_owned(), format!("{name:?} is not one of {all}"))])

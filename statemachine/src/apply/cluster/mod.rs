@@ -4,5 +4,6 @@ pub(super) mod feature_level;
 pub(super) mod history_retention;
 pub(super) mod license;
 pub(super) mod policy;
+pub(super) mod site;
 pub(super) mod tenant;
 pub(super) mod trace_cursor;

@@ -255,7 +255,10 @@ fn check_place(state: &State, known: Option<TenantId>, parent: Option<TenantId>)
     }
     let moved = state.tenants.get(&id).is_some_and(|tenant| tenant.parent != parent);
     let uses = state.tenants.get(&id).is_some_and(|tenant| tenant.used != Default::default());
-    if moved && uses {
+    if !moved {
+        return Ok(());
+    }
+    if uses {
         let detail = "the tenant has running jobs: move it once they have ended";
         return Err(Rejection::new(Code::NotEmpty, detail));
     }

@@ -55,10 +55,7 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>
     let tenant = tenant::find(state, &submit.tenant)?;
     tenant::check_member(state, ctx.actor, tenant)?;
     let queue = find_queue(state, &submit.queue)?;
-    check_fields(state, &submit)?;
-    check_shape(&submit.spec.shape, &state.meta.settings)?;
-    check_machines(state, &submit.spec.shape)?;
-    job_policy::check(state, &submit)?;
+    check_submission_fields(state, &submit)?;
     state.gpu_types_left(submit.gpu_types.iter().map(String::as_str), interning::GPU_TYPES_RESERVED_FOR_NODES)?;
     check_room(state, &submit)?;
     check_pending(state, ctx.actor, tenant)?;
@@ -117,6 +114,7 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>
     let bytes = u64::try_from(body.size()).unwrap_or(u64::MAX);
     state.change_job(ctx, id, |state, ctx| {
         state.jobs.insert(id, Versioned::new(ctx.rev, job));
+        state.index.inputs.extend(body.inputs.iter().map(|input| (input.job, id)));
         state.bodies.insert(id, body);
         state.index.body_bytes = state.index.body_bytes.saturating_add(bytes);
         state.tenants.update(&tenant, |tenant| {
@@ -128,6 +126,23 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>
         }
     });
     Ok(Reply::Stored(StoredReply::Job(id)))
+}
+
+/// The checks of a submission that the site's job defaults can affect.
+pub fn check_submission(state: &State, user: &str, submit: &SubmitJob) -> Result<(), Rejection> {
+    let tenant = tenant::find(state, &submit.tenant)?;
+    check_submission_fields(state, submit)?;
+    time_limit(state, submit.spec.limit_ms, &submit.spec, tenant)?;
+    reservation::check_submission(state, user, tenant, &submit.spec)?;
+    calendar::check_deadline(state, &submit.spec)
+}
+
+/// The checks of a submission that depend on neither its user nor its tenant.
+pub fn check_submission_fields(state: &State, submit: &SubmitJob) -> Result<(), Rejection> {
+    check_fields(state, submit)?;
+    check_shape(&submit.spec.shape, &state.meta.settings)?;
+    check_machines(state, &submit.spec.shape)?;
+    job_policy::check(state, submit)
 }
 
 /// Whether the job's user could submit it with this tenant, shape and time limit. For the suggestions of `ares why`.

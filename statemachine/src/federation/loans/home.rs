@@ -31,9 +31,11 @@ impl State {
         jobs.filter(move |(_, job)| !self.is_kept_back(job) && budgets.loan_shortfall(self, job).is_none())
     }
 
-    /// Its array may keep a job from starting.
+    /// Its array may keep a job from starting, and a partner could not restore a managed checkpoint.
     pub(crate) fn is_kept_back(&self, job: &Job) -> bool {
-        self.is_stopped(job) || self.array_of(job).is_some_and(|array| array.holds.user || array.holds.launch)
+        self.is_stopped(job)
+            || job.spec.shape.machines.as_ref().is_some_and(|it| it.checkpoints)
+            || self.array_of(job).is_some_and(|array| array.holds.user || array.holds.launch)
     }
 
     /// `None`: there is no such partner.
@@ -117,7 +119,7 @@ impl State {
             (attached.items, attached.mail) = Default::default();
         }
         let (tenant, queue, priority_class) = Default::default();
-        SubmitJob { tenant, queue, gpu_types, spec, body, hold: false, priority_class }
+        SubmitJob { tenant, queue, gpu_types, spec, body, hold: false, priority_class, request_digest: None }
     }
 
     /// What of a partner's statement changes this state; `None` if nothing does.

@@ -3,7 +3,7 @@
 use super::*;
 use crate::auth::rbac::CreateToken;
 use crate::command::txn::{Compare, KeyOp, Operand, Relation, Txn};
-use crate::command::{Accept, Invite};
+use crate::command::{Accept, ApplySite, Invite, Site};
 use crate::federation::Federate;
 use crate::keyspace::KeyRange;
 
@@ -65,10 +65,13 @@ pub(super) fn name(command: &Command) -> &'static str {
         Command::History(_) => "history",
         Command::ExtendLeases { .. } => "extend_leases",
         Command::Stall { .. } => "stall",
+        Command::ApplySite(_) => "apply_site",
         Command::Kill { .. } => "kill",
         Command::RecordFencing { .. } => "record_fencing",
         Command::ReserveUpload { .. } => "reserve_upload",
         Command::ConfirmUpload { .. } => "confirm_upload",
+        Command::ReportCheckpoints { .. } => "report_checkpoints",
+        Command::ReconcileCheckpoints { .. } => "reconcile_checkpoints",
     }
 }
 
@@ -119,6 +122,7 @@ pub(super) fn commands() -> Vec<Command> {
             body: body(),
             hold: true,
             priority_class: "urgent".into(),
+            request_digest: None,
         })),
         Command::Cancel { job: JobId(1) },
         Command::Plan(Plan {
@@ -301,7 +305,10 @@ pub(super) fn commands() -> Vec<Command> {
         Command::RecordReachability { unreachable: vec![NodeId(300)], reachable: vec![NodeId(1)] },
         Command::Stall { token: Token(7), change: StallChange::End { silent_ms: 70_000 } },
         Command::RecordFencing { node: NodeId(300), boot_id: [7; 16], status: FenceStatus::Fenced { epoch: 9 } },
+        Command::ApplySite(Box::new(ApplySite { site: site(), prune: true, may_change_roles: false })),
         Command::Kill { job: JobId(300), ranges: vec![(0, 9), (300, u32::MAX)] },
+        super::checkpoints::report(),
+        Command::ReconcileCheckpoints { jobs: vec![JobId(300)] },
     ]
 }
 
@@ -327,6 +334,18 @@ pub(super) fn past_part() -> PastPart {
 pub(super) fn partition() -> Partition {
     let constraint = "gpu&rack!=r1".parse().unwrap();
     Partition { constraint, default_limit_ms: 3_600_000, max_limit_ms: 70_000_000, is_default: true }
+}
+
+fn site() -> Site {
+    Site {
+        policy: Some(Default::default()),
+        job_defaults: Some(crate::record::JobDefaults { flags: vec!["--nice=1".into()], spec: vec![208, 1, 1] }),
+        tenants: vec![Default::default()],
+        priorities: vec![Default::default()],
+        partitions: [("gpu".into(), partition())].into(),
+        licenses: [("solver".into(), 300)].into(),
+        roles: [("ann".into(), Role::Viewer)].into(),
+    }
 }
 
 fn txn() -> Txn {

@@ -114,7 +114,16 @@ pub(super) fn loans() -> Vec<Cmd> {
     let news = vec![news(), GuestStatus::default()];
     let statement = Statement { life: Token(1), to_life: Token(2), now_ms: 300, news, holdings };
     let (tenant, queue, gpu_types, priority_class) = Default::default();
-    let submit = SubmitJob { tenant, queue, gpu_types, spec: spec(), body: body(), hold: false, priority_class };
+    let submit = SubmitJob {
+        tenant,
+        queue,
+        gpu_types,
+        spec: spec(),
+        body: body(),
+        hold: false,
+        priority_class,
+        request_digest: None,
+    };
     let (checkpoint, declined) = (Some(("s3://runs/7".into(), 600)), Some("why".into()));
     let intake = Intake {
         life: Token(1),

@@ -2,9 +2,10 @@
 
 use std::process::ExitCode;
 
-use api_model::request::{Flags, format_mount};
+use api_model::request::{Flags, format_input, format_mount};
 use api_model::view::{self, Ran, run_ms};
 use proto::v1;
+use vocabulary::text::memory;
 
 use crate::agents::output_location::{AGENT_TIMEOUT, locate_output};
 use crate::agents::usage::{self, NodeUsage, measure};
@@ -198,6 +199,7 @@ fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
         stall_startup_ms,
         devices,
         abroad,
+        explicit_options: _,
     } = spec;
     let (shape, body) = (shape.unwrap_or_default(), body.unwrap_or_default());
     line("Command", &quoted(&body.argv));
@@ -208,6 +210,7 @@ fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
         line("  commit", &upload.git_commit);
         line("  starts in", &upload.directory);
     }
+    line("Inputs", &body.inputs.iter().map(format_input).collect::<Vec<_>>().join(", "));
     line("Image", &image);
     line("  shows", &body.mounts.iter().map(format_mount).collect::<Vec<_>>().join(", "));
     line("  begins in", &body.workdir);
@@ -302,7 +305,7 @@ fn print_machines(shape: &v1::Shape) {
     line("Shape", &describe_shape(shape));
     line("GPU types", if *mix_types { "may differ between its nodes" } else { "" });
     if *min_gpu_mem_mib > 0 {
-        line("GPU memory", &format!("at least {min_gpu_mem_mib} MiB each"));
+        line("GPU memory", &format!("at least {} each", memory(*min_gpu_mem_mib)));
     }
     if *min_bandwidth_mbps > 0 {
         line("Bandwidth", &format!("at least {} among the GPUs of a node", output::bandwidth(*min_bandwidth_mbps)));
@@ -327,7 +330,7 @@ fn print_course(job: &v1::Job, ran: Option<Ran>) {
     for part in &job.parts {
         line("Placement", &format!("{} ({})", placement(part), part.state));
         if part.gpu_mem_limit_mib > 0 {
-            line("GPU limit", &format!("{} MiB", part.gpu_mem_limit_mib));
+            line("GPU limit", &memory(part.gpu_mem_limit_mib));
         }
     }
     for why in &job.placement_why {
@@ -341,6 +344,11 @@ fn print_attempts(job: &v1::Job) {
         let step = if checkpoint.step == 0 { String::new() } else { format!(", step {}", checkpoint.step) };
         line("Checkpoint", &format!("{} by attempt {}{step}", checkpoint.path, checkpoint.attempt));
     }
+    for snapshot in &job.checkpoint_snapshots {
+        let details = view::describe_snapshot(snapshot, jiff::Timestamp::now().as_millisecond());
+        line("Snapshot", &format!("{}: {details}", snapshot.path));
+    }
+    job.checkpoint_warnings.iter().for_each(|warning| line("Warning", warning));
     if job.made_room > 0 {
         line("Preempted", &format!("{} {}", job.made_room, if job.made_room == 1 { "time" } else { "times" }));
     }
@@ -398,11 +406,11 @@ fn line(name: &str, value: &str) {
     }
 }
 
-/// `at most 612 MiB of memory in a rank, 90 s of CPU time; GPUs busy 87 % of the time, at most 39000 MiB of memory on a GPU`;
+/// `at most 612 MiB of memory in a rank, 90 s of CPU time; GPUs busy 87 % of the time, at most 39 GiB of memory on a GPU`;
 /// empty if its machines did not tell. `limit_mib`: the memory that a rank may have; 0 = any.
 fn used(attempt: &v1::Attempt, limit_mib: u64) -> String {
     let cpu = span(i64::try_from(attempt.cpu_ms).unwrap_or(i64::MAX));
-    let memory = |mib: u64, of: &str| (mib > 0).then(|| format!("at most {mib} MiB of memory {of}"));
+    let memory = |mib: u64, of: &str| (mib > 0).then(|| format!("at most {} of memory {of}", memory(mib)));
     let is_all = limit_mib > 0 && attempt.peak_mem_mib >= limit_mib;
     let of_ranks =
         memory(attempt.peak_mem_mib, if is_all { "in a rank, which is the --mem limit" } else { "in a rank" });

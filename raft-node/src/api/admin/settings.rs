@@ -1,0 +1,120 @@
+//! Converts operators' gRPC requests into commands.
+
+use proto::v1;
+use statemachine::command::{SetPolicy, SetPriority, SetTenant};
+use statemachine::record::{GpuSharing, Partition};
+use statemachine::settings::OrderBy;
+use tonic::Status;
+
+use super::idle_policy;
+use crate::api::requests::FieldErrors;
+use crate::api::uploads;
+use crate::leader::traces;
+
+pub(super) fn set_policy(request: v1::SetPolicyRequest, level: u16) -> Result<SetPolicy, Status> {
+    let order = request.order.as_deref().map(order_by).transpose()?;
+    Ok(SetPolicy {
+        order,
+        reservations: request.reservations,
+        aged_after_ms: request.aged_after_ms,
+        min_run_ms: request.min_run_ms,
+        preemptions: request.preemptions,
+        claim_ms: request.claim_ms,
+        // Below level 4 there is no cap to remove.
+        preempt_grace_ms: request.preempt_grace_ms.filter(|ms| *ms > 0 || level >= 4),
+        turn_gpu_ms: request.turn_gpu_ms,
+        turn_run_ms: request.turn_run_ms,
+        turn_wait_ms: request.turn_wait_ms,
+        idle: request.idle.map(idle_policy::from_proto).transpose()?,
+        default_class: request.default_priority_class,
+        max_priority: request.max_priority.map(|most| Some(most).filter(|most| *most < i32::MAX)),
+        lease_ms: request.lease_ms,
+        stall_timeout_ms: request.stall_timeout_ms,
+        stall_startup_ms: request.stall_startup_ms,
+        trace_collector: request.trace_collector.as_deref().map(collector).transpose()?,
+        uploads: request.uploads.map(uploads::limits_from_proto),
+        checkpoint_size_mib: request.checkpoint_size_mib,
+        checkpoint_quota_mib: request.checkpoint_quota_mib,
+        gpu_sharing: request.gpu_sharing.as_deref().map(gpu_sharing).transpose()?,
+    })
+}
+
+pub(super) fn set_priority(class: v1::Priority, create: bool) -> SetPriority {
+    let v1::Priority { name, value, tenants, preempts, preemptible } = class;
+    SetPriority { name, create, value, tenants, preempts, preemptible }
+}
+
+pub(super) fn set_tenant(request: v1::SetTenantRequest) -> Result<SetTenant, Status> {
+    let mut fields = FieldErrors::default();
+    let counts = |counts: Option<v1::TypeCounts>| {
+        counts.map(|counts| counts.counts.into_iter().map(|(slug, n)| (slug.to_ascii_lowercase(), n)).collect())
+    };
+    let mut narrow = |field: &str, bound: Option<v1::Bound>| {
+        bound.map(|bound| {
+            bound.value.map(|value| {
+                u32::try_from(value).unwrap_or_else(|_| {
+                    fields.refuse(field, format!("{value} is above the limit of {}", u32::MAX));
+                    0
+                })
+            })
+        })
+    };
+    let limit_gpus = narrow("limit_gpus", request.limit_gpus);
+    let limit_cores = narrow("limit_cores", request.limit_cores);
+    fields.done(SetTenant {
+        name: request.name,
+        create: request.create,
+        parent: request.parent,
+        weight: request.weight,
+        guaranteed: counts(request.guaranteed),
+        limit_by_type: counts(request.limit_by_type),
+        limit_gpus,
+        limit_cores,
+        limit_mem_mib: request.limit_mem_mib.map(|bound| bound.value),
+        budget_gpu_ms: request.budget_gpu_ms.map(|bound| bound.value),
+        may_borrow: request.may_borrow,
+        default_limit_ms: request.default_limit_ms,
+        max_limit_ms: request.max_limit_ms,
+        max_pending: request.max_pending,
+        idle: request.idle.map(idle_policy::from_proto).transpose()?,
+        max_pending_per_user: request.max_pending_per_user,
+        default_class: request.default_priority_class,
+        owners: request.owners.map(|owners| owners.names),
+        members: request.members.map(|members| members.names),
+        start_within_ms: request.start_within_ms,
+        start_share_ppm: request.start_share_ppm,
+    })
+}
+
+pub(super) fn partition(request: &v1::Partition) -> Result<Partition, Status> {
+    let mut fields = FieldErrors::default();
+    let constraint = request.constraint.parse().map_err(|what: String| fields.refuse("constraint", what));
+    fields.done(Partition {
+        constraint: constraint.unwrap_or_default(),
+        default_limit_ms: request.default_limit_ms,
+        max_limit_ms: request.max_limit_ms,
+        is_default: request.is_default,
+    })
+}
+
+fn collector(named: &str) -> Result<String, Status> {
+    let url = if named.is_empty() { Ok(String::new()) } else { traces::url_of(named) };
+    url.map_err(|what| proto::error::invalid_fields(&[("trace_collector".to_owned(), what)]))
+}
+
+fn order_by(name: &str) -> Result<OrderBy, Status> {
+    let known = OrderBy::ALL.into_iter().find(|order| order.name() == name);
+    known.ok_or_else(|| {
+        let names = OrderBy::ALL.map(OrderBy::name).join(" or ");
+        proto::error::invalid_fields(&[("order".to_owned(), format!("{name:?}; {names}"))])
+    })
+}
+
+fn gpu_sharing(name: &str) -> Result<GpuSharing, Status> {
+    let mut fields = FieldErrors::default();
+    let sharing = GpuSharing::ALL.into_iter().find(|sharing| sharing.name() == name);
+    if sharing.is_none() {
+        fields.refuse("gpu_sharing", format!("{name:?}; expected anyone, same-user or off"));
+    }
+    fields.done(sharing.unwrap_or_default())
+}

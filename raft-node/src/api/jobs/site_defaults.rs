@@ -1,0 +1,69 @@
+//! Adds the site's job defaults to submissions, whichever client they come from.
+
+use api_model::request::site_defaults::{Key, keys_in, merged};
+use proto::{Message, error, reason, v1};
+use statemachine::State;
+use statemachine::apply::{check_submission, check_submission_fields, request_digest};
+use statemachine::command::{Command, SubmitJob};
+use tonic::Status;
+
+use crate::api::{Api, errors, spec};
+
+impl Api {
+    /// The command for a new job. Resubmitted jobs and partners' jobs keep the defaults that they first got.
+    pub(super) fn new_job(&self, user: &str, job: v1::JobSpec) -> Result<SubmitJob, Status> {
+        let level = self.replica.level();
+        match self.replica.with_state(|state| (!state.meta.job_defaults.flags.is_empty()).then(|| state.clone())) {
+            Some(state) => with_defaults(&state, user, job, level),
+            None => spec::submit(job, level),
+        }
+    }
+}
+
+fn stored_spec(state: &State) -> Result<v1::JobSpec, Status> {
+    v1::JobSpec::decode(state.meta.job_defaults.spec.as_slice())
+        .map_err(|error| error::refusal(reason::INVALID_SPEC, error.to_string()))
+}
+
+/// Refuses defaults that no job could have.
+pub(in crate::api) fn validate(state: &State) -> Result<(), Status> {
+    if state.meta.job_defaults.flags.is_empty() {
+        return Ok(());
+    }
+    let mut sample = v1::JobSpec { image: "sample".to_owned(), ..stored_spec(state)? };
+    sample.body.get_or_insert_default().argv = vec!["true".to_owned()];
+    let shape = sample.shape.get_or_insert_default();
+    shape.gpus_per_rank = shape.gpus_per_rank.max(1);
+    let submit = spec::submit(sample, statemachine::LEVEL)?;
+    check_submission_fields(state, &submit).map_err(|rejection| errors::rejected(&rejection))
+}
+
+/// Skips each default that would get the job refused, such as a time limit above its tenant's maximum.
+fn with_defaults(state: &State, user: &str, job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> {
+    let site = stored_spec(state)?;
+    let mut keys = keys_in(&state.meta.job_defaults.flags);
+    let tenant = if job.tenant.is_empty() { "default" } else { &job.tenant };
+    let mut tenants = state.index.tenant_by_name.get(tenant).into_iter().flat_map(|id| state.tenant_chain(*id));
+    if tenants.any(|(_, tenant)| tenant.policy.default_limit_ms > 0) {
+        keys.retain(|key| key.name != "time-limit");
+    }
+    let attempt = |keys: &[&Key]| {
+        let submit = spec::submit(merged(job.clone(), site.clone(), keys), level).ok()?;
+        check_submission(state, user, &submit).is_ok().then_some(submit)
+    };
+    let completed = attempt(&keys).or_else(|| {
+        let mut kept = Vec::new();
+        for key in keys.iter().copied() {
+            kept.push(key);
+            if attempt(&kept).is_none() {
+                kept.pop();
+            }
+        }
+        attempt(&kept)
+    });
+    let original = spec::submit(job, level);
+    let Some(completed) = completed else { return original };
+    // A job can be valid only with the defaults: one that names a GPU type, and takes the site's count.
+    let request_digest = original.ok().map(|submit| request_digest(state, &Command::SubmitJob(Box::new(submit))));
+    Ok(SubmitJob { request_digest, ..completed })
+}
