@@ -53,8 +53,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         (Some(key), Some(value)) => {
             check(key, &value)?;
             settings::set(key, &value)?;
-            let now = settings::chosen(key)?.unwrap_or_default();
-            if now != value {
+            if let Some(now) = key.variable_value().filter(|now| *now != value) {
                 eprintln!("{}={now} overrides this setting.", key.variable());
             }
         }
@@ -82,7 +81,9 @@ fn show(global: &Global, keys: &[Key]) -> Result<(), Failure> {
         let (value, from) = match (key.variable_value(), kept.get(key)) {
             (Some(value), _) => (Some(value).filter(|value| !value.is_empty()), key.variable()),
             (None, Some(value)) => (Some(value.to_owned()), file.as_str()),
-            (None, None) => (None, "default"),
+            (None, None) => {
+                settings::site_default(key).map_or((None, "default"), |value| (Some(value), settings::SYSTEM_FILE))
+            }
         };
         Row {
             name: value.clone().unwrap_or_default(),

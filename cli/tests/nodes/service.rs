@@ -162,12 +162,12 @@ fn an_agent_takes_over_its_changed_file_while_a_job_runs() {
     hang_up();
     let log = cluster.path("filed.log");
     let says = |text: &str| fs::read_to_string(&log).unwrap_or_default().contains(text);
-    cluster.until("the slip is told", |_| says("line 6: there is no key"));
+    cluster.until("the slip is told", |_| says("line 6, column 1: unknown key"));
     assert_eq!(rack(&cluster), "r1");
 
     write("r2", "run-as = \"no-such-user\"\r\n");
     hang_up();
-    cluster.until("the missing account is told", |_| says("line 6: --run-as no-such-user: no such user"));
+    cluster.until("the missing account is told", |_| says("line 6, column 1: --run-as no-such-user: no such user"));
     // That the port is taken only a new start shows.
     let taken = TcpListener::bind("127.0.0.1:0").and_then(|taken| taken.local_addr().map(|at| (taken, at)));
     let (_taken, at) = taken.expect("a port");
@@ -196,8 +196,11 @@ fn the_file_of_a_service_is_judged_before_it_is_used() {
     };
     judge("dir = \"/var/lib/ares\"\nkeep-output = \"7d\"\n").ok().shows(&["agent.toml: ares agent takes it"]);
     judge("dir = \"/var/lib/ares\"\n\nkeep_outptu = \"7d\"\n")
-        .misused(&["agent.toml, line 3: there is no key \"keep_outptu\". Did you mean keep-output?"]);
+        .misused(&["agent.toml, line 3, column 1: unknown key \"keep_outptu\". Did you mean keep-output?"]);
     judge("dir = \"/var/lib/ares\"\nkeep-output = \"7h\"\n").refused(2, &["--keep-output 7h is less than a day"]);
-    let all = ["line 1: --run-as nobodyy: no such user", "line 2: --gpus sim:nope: no such machine model"];
+    let all = [
+        "line 1, column 1: --run-as nobodyy: no such user",
+        "line 2, column 1: --gpus sim:nope: no such machine model",
+    ];
     judge("run-as = \"nobodyy\"\ngpus = \"sim:nope\"\n").misused(&all);
 }

@@ -31,6 +31,7 @@ macro_rules! print {
 pub mod agents;
 pub mod array;
 pub mod commands;
+pub mod config;
 pub mod connect;
 pub mod exit;
 pub mod global;

@@ -7,7 +7,9 @@ use std::{fs, io};
 use job_runtime::atomic_file::{self, DEFAULT_MODE, Durability};
 use serde::Deserialize;
 
-use crate::exit::{FAILURE, Failure};
+use crate::config;
+use crate::exit::{FAILURE, Failure, NOT_FOUND};
+use crate::input::excerpt::Source;
 
 /// The keys of the file, in display order. Keys of later releases are ignored and left in the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -88,11 +90,11 @@ impl Settings {
     }
 }
 
-/// The variable's value, else the file's.
+/// The variable's value, else the user's, else the site's.
 pub fn chosen(key: Key) -> Result<Option<String>, Failure> {
     match key.variable_value() {
         Some(value) => Ok(Some(value).filter(|value| !value.is_empty())),
-        None => Ok(Settings::load()?.get(key).map(str::to_owned)),
+        None => Ok(Settings::load()?.get(key).map(str::to_owned).or_else(|| site_default(key))),
     }
 }
 
@@ -101,8 +103,19 @@ pub const SYSTEM_FILE: &str = "/etc/ares/client.toml";
 
 /// The replicas in [`SYSTEM_FILE`], comma-separated.
 pub fn system_servers() -> Option<String> {
+    system_value(Key::Server)
+}
+
+fn system_value(key: Key) -> Option<String> {
     let settings = read(Path::new(SYSTEM_FILE)).inspect_err(|failure| eprintln!("ares: {}.", failure.message)).ok()?;
-    settings.get(Key::Server).map(str::to_owned)
+    settings.get(key).map(str::to_owned)
+}
+
+/// The job defaults that depend on the submitter's machine, and so are in [`SYSTEM_FILE`] and not in the cluster.
+pub fn site_default(key: Key) -> Option<String> {
+    // The directory may be closed to users.
+    let is_readable = matches!(key, Key::Start | Key::Export) && Path::new(SYSTEM_FILE).exists();
+    is_readable.then(|| system_value(key)).flatten()
 }
 
 /// The user's rule for jobs that name no directory, if there is one.
@@ -142,22 +155,20 @@ pub fn path() -> Option<PathBuf> {
 }
 
 fn read(path: &Path) -> Result<Settings, Failure> {
-    parse(&text_of(path)?).map_err(|error| {
-        let what = error.lines().last().unwrap_or_default().to_owned();
-        Failure::usage(format!("cannot read {}: {what}", path.display())).advise("correct that file, or remove it")
-    })
+    config::deserialize(&source(path)?).map_err(|failure| failure.advise("correct that file, or remove it"))
 }
 
-fn parse(text: &str) -> Result<Settings, String> {
-    toml::from_str(text).map_err(|error| error.to_string())
+/// Empty if the file does not exist.
+fn source(path: &Path) -> Result<Source, Failure> {
+    Source::from_path(path)
+        .or_else(|failure| if failure.code == NOT_FOUND { Ok(Source::default()) } else { Err(failure) })
 }
 
-fn text_of(path: &Path) -> Result<String, Failure> {
-    match fs::read_to_string(path) {
-        Ok(text) => Ok(text),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        Err(error) => Err(Failure::new(FAILURE, format!("cannot read {}: {error}", path.display()))),
-    }
+/// The text of a settings file with this value; an empty one removes the key.
+pub fn edited(path: &Path, key: Key, value: &str) -> Result<String, Failure> {
+    read(path)?;
+    let value = (!value.is_empty()).then(|| serde_json::Value::from(value));
+    config::with_key(&source(path)?, key.name(), value.as_ref())
 }
 
 /// Sets a key in the user's file; an empty value removes it.
@@ -165,12 +176,7 @@ pub fn set(key: Key, value: &str) -> Result<(), Failure> {
     let path = path().ok_or_else(|| {
         Failure::new(FAILURE, "cannot find a directory to store your settings").advise("set HOME or XDG_CONFIG_HOME")
     })?;
-    read(&path)?;
-    let text = with(&text_of(&path)?, key, value);
-    let kept = parse(&text).ok().filter(|kept| kept.get(key).unwrap_or_default() == value);
-    if kept.is_none() {
-        return Err(Failure::usage(format!("cannot store {:?} in {}", value, path.display())));
-    }
+    let text = edited(&path, key, value)?;
     let failed = |error: io::Error| Failure::new(FAILURE, format!("cannot write {}: {error}", path.display()));
     path.parent().map_or(Ok(()), fs::create_dir_all).map_err(failed)?;
     if text.is_empty() {
@@ -183,31 +189,9 @@ pub fn set(key: Key, value: &str) -> Result<(), Failure> {
     atomic_file::write(&path, text.as_bytes(), DEFAULT_MODE, Durability::Unsynced).map_err(failed)
 }
 
-/// The file's text with this value. The value goes first, since after a table's header it would belong to that table.
-/// Comments stay.
-fn with(text: &str, key: Key, value: &str) -> String {
-    let is_key = |line: &&str| line.split_once('=').is_some_and(|(name, _)| name.trim() == key.name());
-    // A JSON string is also a valid TOML string.
-    let own = (!value.is_empty()).then(|| format!("{} = {}", key.name(), serde_json::Value::from(value)));
-    let others = text.lines().filter(|line| !is_key(line)).map(str::to_owned);
-    own.into_iter().chain(others).map(|line| line + "\n").collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_value_is_set_and_the_rest_stays() {
-        let text = with("# mine\nexport = \"none\"\nlater = 3\n[more]\nx = 1\n", Key::Server, "a:1,b:2");
-        assert_eq!(text, "server = \"a:1,b:2\"\n# mine\nexport = \"none\"\nlater = 3\n[more]\nx = 1\n");
-        let settings = parse(&text).unwrap();
-        assert_eq!((settings.get(Key::Server), settings.get(Key::Export)), (Some("a:1,b:2"), Some("none")));
-        let text = with(&with(&text, Key::Export, "A \"b\" \\ c"), Key::Server, "");
-        assert_eq!(parse(&text).unwrap().get(Key::Export), Some("A \"b\" \\ c"));
-        assert_eq!(parse(&text).unwrap().get(Key::Server), None);
-        assert!(text.contains("# mine\n") && text.contains("later = 3\n"), "{text}");
-    }
 
     #[test]
     fn a_file_that_lost_its_content_is_told() {
@@ -227,6 +211,6 @@ mod tests {
         assert_eq!(read(&path).unwrap(), Settings::default());
         fs::write(&path, "start = here\n").unwrap();
         let failure = read(&path).unwrap_err();
-        assert!(failure.message.starts_with(&format!("cannot read {}: ", path.display())), "{}", failure.message);
+        assert!(failure.message.starts_with(&format!("{}, line 1", path.display())), "{}", failure.message);
     }
 }

@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 
 use clap::ArgAction;
 use clap::parser::ValueSource;
+use client::config::with_key;
 use client::exit::{FAILURE, Failure, in_one_line};
-use client::input::file;
+use client::input::excerpt::Source;
 use job_runtime::atomic_file::{Durability, PRIVATE_MODE, Replacement};
 use serde_json::{Value, json};
-use toml::de::DeTable;
 
 use super::Service;
-use super::config_file::keys;
+use super::config_file::{keys, without_excerpt};
 use crate::daemon::join::check;
 
 /// A validated change. Dropping it leaves the file as it was.
@@ -26,11 +26,12 @@ pub struct ConfigEdit {
 
 impl ConfigEdit {
     pub fn prepare(service: Service, path: &Path, options: &[OsString]) -> Result<Self, Failure> {
-        let before = file::text(path)?;
-        let mut text = before.clone();
+        let mut source = Source::from_path(path)?;
+        let before = source.text.clone();
         for (key, value) in settings(service, options)? {
-            text = with_key(&text, &key, &value).map_err(|why| Failure::usage(format!("{}: {why}", path.display())))?;
+            source.text = with_key(&source, &key, Some(&value)).map_err(without_excerpt)?;
         }
+        let text = source.text;
         // Reports an invalid option by itself, not as a line that the file does not have.
         check(service.verb(), Path::new("/"), options)?;
         let path = path.canonicalize()?;
@@ -61,7 +62,7 @@ fn write_beside(path: &Path, text: &str) -> io::Result<Replacement<'static>> {
     Ok(copy)
 }
 
-/// The options as keys and values. JSON's booleans, strings and arrays are also TOML.
+/// The options as keys and values.
 fn settings(service: Service, options: &[OsString]) -> Result<Vec<(String, Value)>, Failure> {
     let command = service.command();
     // The parser requires --dir, and rejects a second one: moving a service's data takes more than a new key.
@@ -87,24 +88,6 @@ fn settings(service: Service, options: &[OsString]) -> Result<Vec<(String, Value
         Some((option.get_long()?.to_owned(), value))
     };
     Ok(keys(&command).filter_map(setting).collect())
-}
-
-/// Replaces a key's value. A new key goes before the first one, since after a table's header it would be the table's.
-fn with_key(text: &str, key: &str, value: &Value) -> Result<String, String> {
-    let table = DeTable::parse(text).map_err(|error| error.message().to_owned())?.into_inner();
-    let line_start = |at: usize| text[..at].rfind('\n').map_or(0, |newline| newline + 1);
-    let mut edited = text.to_owned();
-    match table.iter().find(|(name, _)| name.get_ref().replace('_', "-") == key) {
-        Some((name, _)) if text[line_start(name.span().start)..].trim_start().starts_with('[') => {
-            return Err(format!("--{key} cannot replace the table {key}; edit the file instead"));
-        }
-        Some((_, old)) => edited.replace_range(old.span(), &value.to_string()),
-        None => {
-            let first = table.keys().map(|name| name.span().start).min().unwrap_or(0);
-            edited.insert_str(line_start(first), &format!("{key} = {value}\n"));
-        }
-    }
-    Ok(edited)
 }
 
 #[cfg(test)]
@@ -137,7 +120,7 @@ mod tests {
             assert!(save(wrong).unwrap_err().message.contains(cause), "{wrong}");
         }
         let text = fs::read_to_string(&path).unwrap();
-        let label = r#"label = ["r=\"1\\","s=2"] # site"#;
+        let label = r#"label = ["r=\"1\\", "s=2"] # site"#;
         let expected = ["# ours", "limit-memory = true", label, "keep_output = \"2d\"", "[[device]]", "type = 'fpga'"];
         assert_eq!(text.lines().collect::<Vec<_>>(), expected);
         assert_eq!((path.metadata().unwrap().mode() & 0o777, dir.path().read_dir().unwrap().count()), (0o640, 1));

@@ -7,13 +7,12 @@ use std::ops::Range;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use clap::error::{ContextKind, ContextValue};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, CommandFactory, Parser};
+use client::config::{self, Table, Value};
 use client::exit::{Failure, in_one_line};
-use client::input::file;
-use client::submit::command_line::{nearest, overrides, typed};
-use toml::de::{DeTable, DeValue};
+use client::input::excerpt::Source;
+use client::submit::command_line::overrides;
 
 use super::rollback;
 use crate::Cli;
@@ -89,7 +88,7 @@ impl Service {
 /// What a file says of one option.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Setting {
-    line: usize,
+    span: Range<usize>,
     /// As it would be typed, such as `--label=rack=r1`.
     words: Vec<String>,
 }
@@ -98,7 +97,7 @@ struct Setting {
 #[derive(Clone, Debug)]
 pub struct File {
     path: PathBuf,
-    text: String,
+    source: Source,
     settings: BTreeMap<String, Setting>,
     /// Keys that were for the first start alone, with their lines.
     over: Vec<(&'static str, usize)>,
@@ -114,33 +113,22 @@ impl File {
 
     /// What the copy says, and all that [`Self::read`] would refuse. Fails if it is no TOML.
     fn scan(copy: &Path, path: &Path, service: Service) -> Result<(Self, Vec<Failure>), Failure> {
-        let text = file::text(copy)?;
-        let line_of = |place: Range<usize>| 1 + text.bytes().take(place.start).filter(|byte| *byte == b'\n').count();
-        let wrong = |line: usize, what: &str| Failure::usage(format!("{}, line {line}: {what}", path.display()));
-        let table = DeTable::parse(&text).map_err(|error| {
-            wrong(error.span().map_or(1, line_of), error.message())
-                .advise("use KEY = VALUE, with strings in straight quotes, such as listen = \"10.0.0.5:7401\"")
-        })?;
+        let source = Source { name: path.display().to_string(), ..Source::from_path(copy)? };
         let command = service.command();
-        let mut entries: Vec<_> = table.get_ref().iter().collect();
-        entries.sort_by_key(|(key, _)| key.span().start);
+        let options: Vec<&Arg> = keys(&command).collect();
         let (mut settings, mut mistakes) = (BTreeMap::new(), Vec::new());
-        for (key, value) in entries {
-            let (name, line) = (key.get_ref().replace('_', "-"), line_of(key.span()));
-            let Some(option) = keys(&command).find(|option| option.get_long() == Some(name.as_str())) else {
-                let what = format!("there is no key {:?}", key.get_ref());
-                mistakes.push(wrong(line, &what).advise(meant(&command, &name)));
-                continue;
-            };
-            match words_of(option, &name, value.get_ref()) {
-                Ok(_) if settings.contains_key(&name) => {
-                    mistakes.push(wrong(line, &format!("{:?} stands there twice", key.get_ref())));
-                }
-                Ok(words) => drop(settings.insert(name, Setting { line, words })),
-                Err(what) => mistakes.push(wrong(line, &what)),
+        for entry in config::parse(&source).map_err(without_excerpt)? {
+            let (name, span) = (entry.name(), entry.span());
+            let words = entry.option(&source, &options, service.verb()).and_then(|option| {
+                words_of(option, &name, &entry.value).map_err(|message| source.error_at(&span, message))
+            });
+            match words {
+                Ok(_) if settings.contains_key(&name) => mistakes.push(without_excerpt(entry.duplicate(&source))),
+                Ok(words) => drop(settings.insert(name, Setting { span, words })),
+                Err(failure) => mistakes.push(without_excerpt(failure)),
             }
         }
-        Ok((Self { path: path.to_owned(), text: text.clone(), settings, over: Vec::new() }, mistakes))
+        Ok((Self { path: path.to_owned(), source, settings, over: Vec::new() }, mistakes))
     }
 
     pub fn path(&self) -> &Path {
@@ -148,7 +136,7 @@ impl File {
     }
 
     pub fn text(&self) -> &str {
-        &self.text
+        &self.source.text
     }
 
     pub fn has(&self, key: &str) -> bool {
@@ -176,19 +164,12 @@ impl File {
     }
 
     fn placed(&self, setting: &Setting, what: &str) -> Failure {
-        Failure::usage(format!("{}, line {}: {what}", self.path.display(), setting.line))
+        without_excerpt(self.source.error_at(&setting.span, what))
     }
 
     /// The setting that the parser refuses.
     fn refused(&self, error: &clap::Error) -> Option<&Setting> {
-        let named = match error.get(ContextKind::InvalidArg)? {
-            ContextValue::String(one) => std::slice::from_ref(one),
-            ContextValue::Strings(all) => all.as_slice(),
-            _ => return None,
-        };
-        // `--listen <HOST:PORT>`
-        let key = |option: &String| option.trim_start_matches('-').split([' ', '=']).next().map(str::to_owned);
-        named.iter().filter_map(key).find_map(|key| self.settings.get(&key))
+        config::refused_options(error).find_map(|name| self.settings.get(name))
     }
 
     /// Parses a command line that has this file's words, and judges it without a start. Refuses it with all mistakes.
@@ -250,42 +231,39 @@ pub(super) fn keys(command: &clap::Command) -> impl Iterator<Item = &Arg> {
     command.get_arguments().filter(|option| option.get_long().is_some_and(|name| !NO_KEYS.contains(&name)))
 }
 
-/// Advice for an unknown key.
-fn meant(command: &clap::Command, wrong: &str) -> String {
-    match nearest(keys(command), wrong) {
-        Some(near) => format!("did you mean {near}?"),
-        None => format!("valid keys are the options of ares {0}: see ares help {0}", command.get_name()),
-    }
+/// A line may hold the join token, and a service's errors go to its log.
+pub(super) fn without_excerpt(failure: Failure) -> Failure {
+    Failure { excerpt: String::new(), ..failure }
 }
 
 /// The words for a value. A device may be a table.
-fn words_of(option: &Arg, name: &str, value: &DeValue<'_>) -> Result<Vec<String>, String> {
+fn words_of(option: &Arg, name: &str, value: &Value<'_>) -> Result<Vec<String>, String> {
     match value {
-        DeValue::Table(table) if name == DEVICE => declared(table).map(|word| vec![word]),
-        DeValue::Array(values) if name == DEVICE => {
+        Value::Table(table) if name == DEVICE => declared(table).map(|word| vec![word]),
+        Value::Array(values) if name == DEVICE => {
             let words = values.iter().map(|value| words_of(option, name, value.get_ref()));
             Ok(words.collect::<Result<Vec<_>, _>>()?.concat())
         }
-        value => typed(option, name, value),
+        value => config::flags(option, value),
     }
 }
 
 /// The word for a `[[device]]`: `--device=count=2,type=fpga`. A key with several values is repeated, and a list of
 /// numbers among these is joined: `linked=0+1`.
-fn declared(table: &DeTable<'_>) -> Result<String, String> {
+fn declared(table: &Table<'_>) -> Result<String, String> {
     let mut words = Vec::new();
     for (key, value) in table {
         let key = key.get_ref();
         let values = match value.get_ref() {
-            DeValue::Array(values) => values.iter().map(|value| value.get_ref()).collect(),
+            Value::Array(values) => values.iter().map(|value| value.get_ref()).collect(),
             value => vec![value],
         };
         for value in values {
             words.push(match value {
-                DeValue::String(text) if !text.contains(',') => format!("{key}={text}"),
-                DeValue::Integer(number) => format!("{key}={number}"),
-                DeValue::Array(group) if key == "linked" => {
-                    let number = |value: &DeValue<'_>| value.as_integer().map(ToString::to_string);
+                Value::String(text) if !text.contains(',') => format!("{key}={text}"),
+                Value::Integer(number) => format!("{key}={number}"),
+                Value::Array(group) if key == "linked" => {
+                    let number = |value: &Value<'_>| value.as_integer().map(ToString::to_string);
                     let numbers: Option<Vec<String>> = group.iter().map(|value| number(value.get_ref())).collect();
                     let wrong = || format!("{key} of a {DEVICE} must be lists of numbers, such as [[0, 1], [2, 3]]");
                     format!("{key}={}", numbers.ok_or_else(wrong)?.join("+"))
@@ -365,11 +343,11 @@ fn leave_first_start(file: &mut File, given: &ArgMatches, dir: Option<&PathBuf>)
         return;
     }
     for name in FIRST_START {
-        let Some(Setting { line, .. }) = file.settings.remove(name).filter(|setting| !setting.words.is_empty()) else {
+        let Some(Setting { span, .. }) = file.settings.remove(name).filter(|setting| !setting.words.is_empty()) else {
             continue;
         };
         if has_begun && name != "secure" {
-            file.over.push((name, line));
+            file.over.push((name, file.source.line_of(span.start)));
         }
     }
 }
@@ -417,16 +395,19 @@ mod tests {
     #[test]
     fn mistakes_are_told_with_their_line() {
         for (text, wanted) in [
-            ("dir = \"/d\"\nlisen = \"a:1\"\n", "FILE, line 2: there is no key \"lisen\" did you mean listen?"),
-            ("# all\r\n\r\nlabels = [\"a=b\"]\r\n", "FILE, line 3: there is no key \"labels\" did you mean label?"),
+            ("dir = \"/d\"\nlisen = \"a:1\"\n", "FILE, line 2, column 1: unknown key \"lisen\" did you mean listen?"),
+            (
+                "# all\r\n\r\nlabels = [\"a=b\"]\r\n",
+                "FILE, line 3, column 1: unknown key \"labels\" did you mean label?",
+            ),
             ("zzz = 1\n", "ares help agent"),
-            ("config = \"other\"\n", "there is no key \"config\""),
-            ("listen = 10.0.0.5:7500\n", "FILE, line 1: "),
+            ("config = \"other\"\n", "unknown key \"config\""),
+            ("listen = 10.0.0.5:7500\n", "FILE, line 1, "),
             ("listen = 10.0.0.5:7500\n", "with strings in straight quotes"),
-            ("\ninsecure = \"yes\"\n", "FILE, line 2: insecure must be true or false, without quotes"),
+            ("\ninsecure = \"yes\"\n", "FILE, line 2, column 1: insecure must be true or false, without quotes"),
             ("listen = [\"a:1\", \"b:1\"]\n", "listen must be a single value, such as listen = \"...\""),
             ("label = { rack = \"r1\" }\n", "label must be a list of strings"),
-            ("run-as = \"a\"\nrun_as = \"b\"\n", "line 2: \"run_as\" stands there twice"),
+            ("run-as = \"a\"\nrun_as = \"b\"\n", "line 2, column 1: duplicate key \"run_as\""),
         ] {
             let told = refused(text, Service::Agent);
             assert!(told.contains(wanted), "{text:?}: {told}");
@@ -458,7 +439,7 @@ mod tests {
         for (text, wanted) in [
             (
                 "[[device]]\ntype = \"a,b\"\n",
-                "FILE, line 1: type of a device must be a number or a string without commas",
+                "FILE, line 1, column 3: type of a device must be a number or a string without commas",
             ),
             ("[[device]]\ntype = true\n", "type of a device must be a number or a string"),
             ("[[device]]\ntype = \"a\"\nlinked = [[0, true]]\n", "linked of a device must be lists of numbers"),
@@ -492,7 +473,10 @@ mod tests {
             expand_args(&words("agent --config FILE", &path)).unwrap_or_else(|failure| panic!("{}", failure.message));
         let error = Cli::try_parse_from(&completed.words).expect_err("no such kind");
         let told = completed.file.and_then(|file| file.locate_error(&error)).expect("it is about the file").message;
-        assert!(told.contains("own.toml, line 3: invalid value 'chroot'") && told.contains("pidns"), "{told}");
+        assert!(
+            told.contains("own.toml, line 3, column 1: invalid value 'chroot'") && told.contains("pidns"),
+            "{told}"
+        );
     }
 
     #[test]
@@ -521,14 +505,14 @@ mod tests {
                     listen = \"192.0.2.1:7500\"\ncontainment = \"chroot\"\nkeep-output = \"7h\"\nserver = [\"h1\"]\n";
         let all = told(judge("agent.toml", text));
         for wanted in [
-            "agent.toml, line 1: there is no key \"lisen\"",
-            "agent.toml, line 3: --run-as no-such-user: no such user on this machine",
-            "agent.toml, line 4: --gpus sim:nope: no such machine model",
-            "agent.toml, line 5: --name \"a b\" is not a valid node name",
-            "agent.toml, line 6: --listen \"192.0.2.1:7500\": this machine does not have this address",
-            "agent.toml, line 7: invalid value 'chroot'",
-            "agent.toml, line 8: --keep-output 7h is less than a day",
-            "agent.toml, line 9: --server: \"h1\" is not a valid address",
+            "agent.toml, line 1, column 1: unknown key \"lisen\"",
+            "agent.toml, line 3, column 1: --run-as no-such-user: no such user on this machine",
+            "agent.toml, line 4, column 1: --gpus sim:nope: no such machine model",
+            "agent.toml, line 5, column 1: --name \"a b\" is not a valid node name",
+            "agent.toml, line 6, column 1: --listen \"192.0.2.1:7500\": this machine does not have this address",
+            "agent.toml, line 7, column 1: invalid value 'chroot'",
+            "agent.toml, line 8, column 1: --keep-output 7h is less than a day",
+            "agent.toml, line 9, column 1: --server: \"h1\" is not a valid address",
         ] {
             assert_eq!(all.matches(wanted).count(), 1, "{wanted}: {all}");
         }

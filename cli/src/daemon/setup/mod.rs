@@ -18,7 +18,7 @@ use client::exit::{CONFLICT, FAILURE, Failure, NOT_ALLOWED, Outcome, TIMED_OUT};
 use client::global::Global;
 use client::output::humanize::quoted;
 use client::output::{self, Format};
-use client::settings::SYSTEM_FILE;
+use client::settings::{self, SYSTEM_FILE};
 use gpu_agent::agent::cluster::enrollment;
 use gpu_agent::agent::cluster::identity::Membership;
 use job_runtime::atomic_file::{self, Durability};
@@ -213,8 +213,7 @@ fn service_dir(service: Service) -> Result<PathBuf, Failure> {
 }
 
 fn set_default_servers(servers: &str) -> Result<(), Failure> {
-    let text =
-        format!("# The default cluster of all users; ares setup rewrites this file.\nserver = {}\n", json!(servers));
+    let text = settings::edited(Path::new(SYSTEM_FILE), settings::Key::Server, servers)?;
     atomic_file::write_private(Path::new(SYSTEM_FILE), text.as_bytes(), Durability::Full)
         .and_then(|()| fs::set_permissions(SYSTEM_FILE, Permissions::from_mode(0o644)))
         .map_err(|error| Failure::new(FAILURE, format!("cannot write {SYSTEM_FILE}: {error}")))

@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use crate::exit::{FAILURE, Failure};
+use crate::input::excerpt::Source;
 
 /// The text of a file that a replica keeps for others in its directory, such as its `env`.
 pub fn read(dir: &Path, name: &str) -> Result<String, Failure> {
@@ -34,21 +35,14 @@ pub fn data_dir(config: &Path) -> Option<PathBuf> {
 
 /// A string in a service's configuration file, if the user may read the file.
 pub fn setting(config: &Path, key: &str) -> Option<String> {
-    Some(value(config, key)?.as_str()?.into())
+    list_setting(config, key).into_iter().next()
 }
 
 /// Like [`setting`], for a key that takes a string or a list of them.
 pub fn list_setting(config: &Path, key: &str) -> Vec<String> {
-    match value(config, key) {
-        Some(toml::Value::String(single)) => vec![single],
-        list => list.and_then(|list| list.try_into().ok()).unwrap_or_default(),
-    }
-}
-
-fn value(config: &Path, key: &str) -> Option<toml::Value> {
-    let text = crate::input::file::text(config).ok()?;
-    let table: toml::Table = toml::from_str(&text).ok()?;
-    table.get(key).or_else(|| table.get(&key.replace('-', "_"))).cloned()
+    let source = Source::from_path(config).unwrap_or_default();
+    let entry = crate::config::parse(&source).unwrap_or_default().into_iter().find(|entry| entry.name() == key);
+    entry.and_then(|entry| crate::config::scalars(key, &entry.value).ok()).unwrap_or_default()
 }
 
 #[cfg(test)]

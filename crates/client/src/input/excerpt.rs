@@ -28,6 +28,16 @@ impl Source {
         Self::new(name, text)
     }
 
+    /// Like [`Self::read`], for a path that is never standard input.
+    pub fn from_path(path: &Path) -> Result<Self, Failure> {
+        Self::new(&path.display().to_string(), file::source(path)?)
+    }
+
+    /// The number of the line that has this byte, from 1.
+    pub fn line_of(&self, offset: usize) -> usize {
+        1 + self.text.bytes().take(offset).filter(|byte| *byte == b'\n').count()
+    }
+
     /// Like [`Self::read`], for an open file.
     pub fn from_reader(name: &str, reader: impl std::io::Read) -> Result<Self, Failure> {
         Self::new(name, file::read_text(name, reader)?)
@@ -75,7 +85,7 @@ fn excerpt(line: &str, number: usize, column: usize, width: usize) -> String {
 }
 
 /// Lines end as on Linux: a shell takes another end for a part of the last word.
-fn with_line_feeds(text: String) -> String {
+pub fn with_line_feeds(text: String) -> String {
     match text.contains('\r') {
         false => text,
         true if text.contains('\n') => text.replace("\r\n", "\n"),

@@ -1,8 +1,6 @@
-//! Options by their definitions in the parser: which ones the words of a command line say, and which words a key of a
-//! file stands for.
+//! Finds the options in a command line, by their definitions in the parser.
 
-use clap::{Arg, ArgAction, Command};
-use toml::de::DeValue;
+use clap::{Arg, Command};
 
 use super::args::parser;
 
@@ -117,40 +115,6 @@ pub fn overrides(command: &Command, said: &Arg, option: &Arg) -> bool {
         command.get_arg_conflicts_with(one).into_iter().any(|excluded| excluded.get_id() == other.get_id())
     };
     said.get_id() == option.get_id() || excludes(said, option) || excludes(option, said)
-}
-
-/// Of these options the one whose name was probably meant.
-pub fn nearest<'a>(options: impl Iterator<Item = &'a Arg>, wrong: &str) -> Option<&'a str> {
-    let likeness = |name: &str| {
-        let is_part = name.contains(wrong) || wrong.contains(name);
-        strsim::jaro(name, wrong) + if is_part { 1.0 } else { 0.0 }
-    };
-    let visible = options.filter(|option| !option.is_hide_set()).filter_map(Arg::get_long);
-    let near = visible.max_by(|one, other| likeness(one).total_cmp(&likeness(other)));
-    near.filter(|near| likeness(near) > 0.6)
-}
-
-/// The words for a value in a file, or why it is none of this option.
-pub fn typed(option: &Arg, name: &str, value: &DeValue<'_>) -> Result<Vec<String>, String> {
-    if !option.get_action().takes_values() {
-        return match value {
-            DeValue::Boolean(true) => Ok(vec![format!("--{name}")]),
-            DeValue::Boolean(false) => Ok(Vec::new()),
-            _ => Err(format!("{name} must be true or false, without quotes")),
-        };
-    }
-    let takes_many = matches!(option.get_action(), ArgAction::Append);
-    let typed = |value: &DeValue<'_>| match value {
-        DeValue::String(text) => Ok(format!("--{name}={text}")),
-        DeValue::Integer(number) => Ok(format!("--{name}={number}")),
-        DeValue::Float(number) => Ok(format!("--{name}={number}")),
-        _ if takes_many => Err(format!("{name} must be a list of strings, such as {name} = [\"...\", \"...\"]")),
-        _ => Err(format!("{name} must be a single value, such as {name} = \"...\"")),
-    };
-    match value {
-        DeValue::Array(values) if takes_many => values.iter().map(|value| typed(value.get_ref())).collect(),
-        value => typed(value).map(|word| vec![word]),
-    }
 }
 
 #[cfg(test)]

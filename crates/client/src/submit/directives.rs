@@ -7,8 +7,9 @@ use api_model::request::Gpus;
 use clap::Arg;
 use job_runtime::sweep_item::{Word, words};
 
-use super::command_line::{self, Line, ParsedOption, nearest, overrides};
+use super::command_line::{self, Line, ParsedOption, overrides};
 use super::slurm_options::{self, SlurmOption, Translation};
+use crate::config::nearest;
 use crate::exit::Failure;
 use crate::input::excerpt::Source;
 use crate::input::shell_script::code;
@@ -19,7 +20,7 @@ const SLURM: &str = "#SBATCH";
 /// Options of which each one counts, wherever it stands.
 pub const ADDED: [&str; 3] = ["env", "label", "container-env"];
 /// Options of which each one counts in the file that says them last.
-const REPEATED: [&str; 3] = ["device", "mount", "env-file"];
+const REPEATED: [&str; 4] = ["device", "mount", "env-file", "input"];
 
 /// An option of Ares that a file asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,7 +7,9 @@ use std::{env, fs};
 use proto::gpu_share::MILLI_PER_GPU;
 use serde::Deserialize;
 
+use crate::config;
 use crate::exit::Failure;
+use crate::input::excerpt::Source;
 use crate::input::shell_script::is_part;
 
 const DEFAULT_PATH: &str = "/etc/ares/slurm.toml";
@@ -38,12 +40,14 @@ impl SiteSettings {
     pub fn load() -> Result<Self, Failure> {
         let named = env::var(PATH_VARIABLE).ok().filter(|path| !path.is_empty());
         let path = named.as_deref().unwrap_or(DEFAULT_PATH);
-        let text = match fs::read_to_string(path) {
-            // The directory also holds the services' files, and may be closed to users.
-            Err(_) if named.is_none() && fs::metadata(path).is_err() => Ok(env::var(INHERITED).unwrap_or_default()),
-            read => read.map_err(|error| error.to_string()),
+        // The directory also holds the services' files, and may be closed to users.
+        let source = match named.is_none() && fs::metadata(path).is_err() {
+            true => Source { name: INHERITED.to_owned(), text: env::var(INHERITED).unwrap_or_default() },
+            false => Source::from_path(path.as_ref())?,
         };
-        text.and_then(Self::parse).map_err(|error| Failure::usage(format!("cannot read {path}: {error}")))
+        let settings: Self = config::deserialize(&source)?;
+        settings.validate().map_err(|error| Failure::usage(error).about(path))?;
+        Ok(Self { text: source.text, ..settings })
     }
 
     /// `None` if the settings cannot be read.
@@ -52,18 +56,16 @@ impl SiteSettings {
         *SHARDS.get_or_init(|| Some(Self::load().ok()?.shards_per_gpu.unwrap_or(DEFAULT_SHARDS_PER_GPU)))
     }
 
-    fn parse(text: String) -> Result<Self, String> {
-        let settings: Self =
-            toml::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| error.message().to_owned())?;
-        if let Some(option) = settings.ignore_options.iter().find(|option| !option.starts_with("--")) {
+    fn validate(&self) -> Result<(), String> {
+        if let Some(option) = self.ignore_options.iter().find(|option| !option.starts_with("--")) {
             return Err(format!("ignore-options: {option:?} must start with --"));
         }
-        if let Some(name) = settings.env.keys().find(|name| name.is_empty() || !name.chars().all(is_part)) {
+        if let Some(name) = self.env.keys().find(|name| name.is_empty() || !name.chars().all(is_part)) {
             return Err(format!("env: {name:?} is not a variable name"));
         }
-        if settings.shards_per_gpu.is_some_and(|shards| !(1..=MILLI_PER_GPU).contains(&shards)) {
+        if self.shards_per_gpu.is_some_and(|shards| !(1..=MILLI_PER_GPU).contains(&shards)) {
             return Err(format!("shards-per-gpu must be from 1 to {MILLI_PER_GPU}"));
         }
-        Ok(Self { text, ..settings })
+        Ok(())
     }
 }

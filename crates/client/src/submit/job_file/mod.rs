@@ -4,17 +4,16 @@
 mod command;
 #[cfg(test)]
 mod fuzz_tests;
-mod parse;
+pub(crate) mod parse;
 pub mod project;
 pub mod schema;
 
 use std::ffi::OsString;
 use std::path::Path;
 
-use clap::error::{ContextKind, ContextValue};
-
 use super::command_line::Line;
 use super::directives::{Directive, ScriptDirectives, goes_before, merged, parse_directives};
+use crate::config;
 use crate::exit::{Failure, in_one_line};
 use crate::input::excerpt::Source;
 use crate::job::environment::Export;
@@ -172,14 +171,7 @@ impl ExpandedArgs {
 
     /// The parser's refusal with the place in a file, if it is about an option there.
     pub fn locate_error(&self, error: &clap::Error) -> Option<Failure> {
-        let named = match error.get(ContextKind::InvalidArg)? {
-            ContextValue::String(one) => std::slice::from_ref(one),
-            ContextValue::Strings(all) => all.as_slice(),
-            _ => return None,
-        };
-        // `--gpus <N>`
-        let name = |option: &String| option.trim_start_matches('-').split([' ', '=']).next().map(str::to_owned);
-        named.iter().filter_map(name).find_map(|name| {
+        config::refused_options(error).find_map(|name| {
             let mut files = self.files.iter().rev();
             files.find_map(|(source, wishes)| {
                 let wish = wishes.iter().rev().find(|wish| wish.option == name)?;

@@ -1,13 +1,12 @@
 //! A job file: each option that describes a job is a key there, and `command` or `script` names what it runs.
 
 use clap::Arg;
-use toml::de::{DeTable, DeValue};
 
+use crate::config::{self, Entry, Value, scalar, scalars};
 use crate::exit::Failure;
 use crate::input::excerpt::Source;
 use crate::job::definitions;
 use crate::settings::{Start, parse_start};
-use crate::submit::command_line::{nearest, typed};
 use crate::submit::directives::{ADDED, Directive};
 
 /// Options that are about files of the command line.
@@ -35,87 +34,45 @@ impl JobFile {
     }
 
     fn fill(&mut self, source: &Source) -> Result<(), Failure> {
-        let table = DeTable::parse(&source.text).map_err(|error| {
-            source
-                .error_at(&error.span().unwrap_or(0..1), error.message())
-                .advise("write KEY = VALUE, with strings in straight quotes, such as time-limit = \"2h\"")
-        })?;
         let definitions = definitions();
-        let mut entries: Vec<_> = table.get_ref().iter().collect();
-        entries.sort_by_key(|(key, _)| key.span().start);
-        for (key, value) in entries {
-            let at = key.span().start..value.span().end;
-            let name = match key.get_ref().replace('_', "-").as_str() {
-                // As in the lines of scripts.
-                "output" => "stdout".to_owned(),
-                name => name.to_owned(),
-            };
-            let wrong = |what: String| source.error_at(&at, what);
-            match name.as_str() {
-                "command" => self.command = words(&name, value.get_ref()).map_err(wrong)?,
-                "script" => self.script = words(&name, value.get_ref()).map_err(wrong)?,
+        for mut entry in config::parse(source)? {
+            // As in the directives of scripts.
+            if entry.key == "output" {
+                entry.key = "stdout".to_owned();
+            }
+            let invalid = |message: String| source.error_at(&entry.span(), message);
+            match entry.key.as_str() {
+                "command" => self.command = scalars("command", &entry.value).map_err(invalid)?,
+                "script" => self.script = scalars("script", &entry.value).map_err(invalid)?,
                 "start" => {
-                    let start = text(value.get_ref()).and_then(|text| parse_start(&text).ok());
-                    self.start = Some(start.ok_or_else(|| wrong("start must be \"here\" or \"fresh\"".to_owned()))?);
+                    let start = scalar(&entry.value).and_then(|text| parse_start(&text).ok());
+                    self.start = Some(start.ok_or_else(|| invalid("start must be \"here\" or \"fresh\"".to_owned()))?);
                 }
-                _ => {
-                    let Some(option) = keys(&definitions).find(|option| option.get_long() == Some(name.as_str()))
-                    else {
-                        let failure = source.error_at(&key.span(), format!("unknown key {:?}", key.get_ref()));
-                        return Err(match nearest(keys(&definitions), &name) {
-                            Some(near) => failure.advise(format!("did you mean {near}?")),
-                            None => failure.advise("the keys are the job options of ares help submit"),
-                        });
-                    };
-                    let words = match value.get_ref() {
-                        DeValue::Table(table) if ADDED.contains(&name.as_str()) => pairs(&name, table),
-                        list @ DeValue::Array(_) if name == "export" => {
-                            words(&name, list).map(|names| vec![format!("--export={}", names.join(","))])
-                        }
-                        DeValue::Boolean(is_on) if name == "upload" => {
-                            Ok(is_on.then(|| "--upload=.".to_owned()).into_iter().collect())
-                        }
-                        value => typed(option, &name, value),
-                    };
-                    self.wishes.push(Directive { option: name.clone(), words: words.map_err(wrong)?, at: at.clone() });
-                }
+                _ => self.wishes.push(directive(source, &definitions, &entry)?),
             }
         }
         Ok(())
     }
 }
 
+/// The flags for an entry that is a job option.
+pub fn directive(source: &Source, definitions: &clap::Command, entry: &Entry<'_>) -> Result<Directive, Failure> {
+    let (option, name) = (entry.option(source, &keys(definitions).collect::<Vec<_>>(), "submit")?, entry.name());
+    let words = match &entry.value {
+        Value::Table(table) if ADDED.contains(&name.as_str()) => {
+            config::pairs(&name, table, '=').map(|pairs| pairs.iter().map(|pair| format!("--{name}={pair}")).collect())
+        }
+        list @ Value::Array(_) if name == "export" => {
+            scalars(&name, list).map(|names| vec![format!("--export={}", names.join(","))])
+        }
+        Value::Boolean(is_on) if name == "upload" => Ok(is_on.then(|| "--upload=.".to_owned()).into_iter().collect()),
+        value => config::flags(option, value),
+    };
+    let words = words.map_err(|message| source.error_at(&entry.span(), message))?;
+    Ok(Directive { option: name, words, at: entry.span() })
+}
+
 /// The options that are keys.
 pub fn keys(definitions: &clap::Command) -> impl Iterator<Item = &Arg> {
     definitions.get_arguments().filter(|option| option.get_long().is_some_and(|name| !NO_KEYS.contains(&name)))
-}
-
-/// `env = { LR = 0.1 }`: a word for each pair.
-fn pairs(name: &str, table: &DeTable<'_>) -> Result<Vec<String>, String> {
-    let mut words = Vec::new();
-    for (key, value) in table.iter() {
-        let (key, value) = (key.get_ref(), text(value.get_ref()));
-        let value = value.ok_or_else(|| format!("{name}.{key} must be a single value, such as {key} = \"...\""))?;
-        words.push(format!("--{name}={key}={value}"));
-    }
-    Ok(words)
-}
-
-/// A word, or a list of them.
-fn words(name: &str, value: &DeValue<'_>) -> Result<Vec<String>, String> {
-    let words = match value {
-        DeValue::Array(values) => values.iter().map(|value| text(value.get_ref())).collect::<Option<Vec<_>>>(),
-        value => text(value).map(|word| vec![word]),
-    };
-    words.ok_or_else(|| format!("{name} must be a list of strings, such as {name} = [\"a\", \"b\"]"))
-}
-
-fn text(value: &DeValue<'_>) -> Option<String> {
-    match value {
-        DeValue::String(text) => Some(text.to_string()),
-        DeValue::Integer(number) => Some(number.to_string()),
-        DeValue::Float(number) => Some(number.to_string()),
-        DeValue::Boolean(is) => Some(is.to_string()),
-        _ => None,
-    }
 }

@@ -4,6 +4,7 @@ use clap::{Arg, ArgAction};
 use serde_json::{Map, Value, json};
 
 use super::parse::keys;
+use crate::config::takes_bool;
 use crate::job::definitions;
 use crate::submit::directives::ADDED;
 
@@ -33,12 +34,12 @@ pub fn schema() -> Value {
     })
 }
 
-fn property(option: &Arg) -> Value {
+pub(crate) fn property(option: &Arg) -> Value {
     let name = option.get_long().unwrap_or_default();
     let values: Vec<String> = option.get_possible_values().iter().map(|value| value.get_name().to_owned()).collect();
     let text = json!(["string", "number"]);
     let mut property = match option.get_action() {
-        action if !action.takes_values() => json!({ "type": "boolean" }),
+        action if !action.takes_values() || takes_bool(option) => json!({ "type": "boolean" }),
         _ if !values.is_empty() => json!({ "enum": values }),
         _ if ADDED.contains(&name) => json!({ "type": ["string", "array", "object"], "items": { "type": "string" } }),
         _ if name == "export" => json!({ "type": ["string", "number", "array"], "items": { "type": "string" } }),
