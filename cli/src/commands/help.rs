@@ -23,7 +23,7 @@ const GROUPS: [(&str, &str); 6] = [
     ("Scripting", "checkpoint fence lock get watch"),
     (
         "Administration",
-        "node gpu tenant priority license partition reservation policy people token invite audit \
+        "node gpu site tenant priority license partition reservation policy people token invite audit \
          cluster backup clusters verify bench",
     ),
     ("Daemon", "setup doctor dev server agent gate join"),

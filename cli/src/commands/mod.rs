@@ -19,7 +19,7 @@ use client::commands::jobs::{
     attach, cancel, control, exec, fetch, forward, init, logs, resubmit, run, show, ssh, submit, update, wait, why,
 };
 use client::commands::nodes::{node, topology};
-use client::commands::scheduler::{license, partition, policy, priority, reservation, tenant};
+use client::commands::scheduler::{license, partition, policy, priority, reservation, site, tenant};
 use client::commands::status::{history, open, queue, report, top};
 use client::exit::{Failure, Outcome};
 use client::global::Global;
@@ -99,6 +99,8 @@ pub enum Command {
     Top(top::Args),
     /// Open the dashboard in your browser, logged in as you
     Open(open::Args),
+    /// Export, compare or apply the cluster's configuration as one file
+    Site(site::Args),
     /// Manage tenants: groups of users with shares, guarantees and limits
     Tenant(tenant::Args),
     /// Manage priority classes and which tenants may use them
@@ -276,6 +278,7 @@ pub fn run(command: Command, global: Global) -> Outcome {
         Command::Queue(args) => queue::run(args, global),
         Command::Top(args) => top::run(args, global),
         Command::Open(args) => open::run(args, global),
+        Command::Site(args) => site::run(args, global),
         Command::Tenant(args) => tenant::run(args, global),
         Command::Priority(args) => priority::run(args, global),
         Command::Clusters(args) => federation::run(args, global),

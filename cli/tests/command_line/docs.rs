@@ -44,6 +44,11 @@ fn the_schema_of_job_files_is_that_of_the_program() {
     compare_with("docs/job.schema.json", |_| run(ares(&["help", "job-schema"])).ok().out);
 }
 
+#[test]
+fn the_site_schema_is_current() {
+    compare_with("docs/site.schema.json", |_| run(ares(&["site", "schema"])).ok().out);
+}
+
 fn compare(name: &str, parts: &[(&str, String)]) {
     compare_with(name, |page| parts.iter().fold(page.to_owned(), |page, (mark, text)| with_part(&page, mark, text)));
 }
@@ -144,7 +149,12 @@ fn roles() -> String {
         (Caller::Invited, "replicas that join"),
         (Caller::Replica, "replicas"),
     ];
-    rules("open to", &rows, |rule| rule.caller, |service| !["AgentLogs", "AgentFiles", "AgentSteps"].contains(&service))
+    rules(
+        "open to",
+        &rows,
+        |rule| rule.caller,
+        |service| !["AgentLogs", "AgentFiles", "AgentSteps", "AgentTrees"].contains(&service),
+    )
 }
 
 /// The calls by one part of their rules, a service's name alone where all of its calls are alike.

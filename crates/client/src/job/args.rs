@@ -6,10 +6,11 @@ use std::path::PathBuf;
 use api_model::request::{Gpus, Input, JobRequest, Warning};
 use proto::{Client, v1};
 
+use super::explicit::ExplicitOptions;
 use super::flags::{parse_pairs, texts};
 use super::{
-    container, default_name, dependencies, directory, env_file, environment, federation, files, mail, python_path,
-    sweep,
+    container, default_name, dependencies, directory, env_file, environment, federation, files, inputs, mail,
+    python_path, sweep,
 };
 use crate::connect::calls::ahead_ms;
 use crate::exit::Failure;
@@ -24,6 +25,9 @@ const LEGACY_LEASE_TTL_MS: u64 = 300_000;
 /// What to run, and on what.
 #[derive(Clone, Debug, clap::Args)]
 pub struct JobArgs {
+    // First, since parsing the request consumes the matches.
+    #[command(flatten)]
+    explicit: ExplicitOptions,
     #[command(flatten)]
     request: JobRequest,
     /// The job is interactive.
@@ -149,11 +153,13 @@ impl JobArgs {
     /// Adjusts times relative to now to the cluster's clock, in case this machine's is wrong, and asks it for the ids of
     /// parents.
     pub async fn resolve_with_cluster(&self, client: &Client, spec: &mut v1::JobSpec) -> Result<(), Failure> {
+        spec.explicit_options.clone_from(&self.explicit.0);
         spec.begin_unix_ms += ahead_ms(client, self.request.begin.text()).await?;
         spec.deadline_unix_ms += ahead_ms(client, self.request.deadline.text()).await?;
         if let Some(parents) = dependencies::resolve_ids(client, &texts(&self.request.after)).await? {
             spec.after = parents;
         }
+        inputs::resolve_ids(client, &self.request.input, spec).await?;
         self.send_upload(client, spec).await
     }
 
@@ -176,6 +182,7 @@ impl JobArgs {
     /// `spec` as these options made it at the time of `first`: `now+1h`, `23:30`, `last` and spans of ids meant something else
     /// then, and a file that the command names may be the job's own output.
     pub fn as_first_submitted(&self, first: v1::JobSpec, mut spec: v1::JobSpec) -> v1::JobSpec {
+        inputs::restore_aliases(&self.request.input, &first, &mut spec);
         let moves = |time: &str| !time.is_empty() && !time.contains('-');
         if moves(self.request.begin.text()) && first.begin_unix_ms != 0 {
             spec.begin_unix_ms = first.begin_unix_ms;
@@ -211,6 +218,9 @@ impl JobArgs {
     /// Parses each [`Input`] and adds what comes from the user's machine. Other fields pass through unchanged.
     fn resolve(&self, start: Option<Start>) -> Result<JobRequest, Failure> {
         let mut request = self.request.clone();
+        // An empty value only overrides a default.
+        request.gpu_type.retain(|name| !name.is_empty());
+        request.mount.retain(|mount| !mount.text().is_empty());
         request.lease_ttl.parse_optional(|text| lease_ms("--lease-ttl", text))?;
         request.kill_grace.parse_optional(|text| duration_ms("--kill-grace", text))?;
         request.stall_timeout.parse_optional(stall_timeout_ms)?;
@@ -233,6 +243,7 @@ impl JobArgs {
         request.deadline.parse(|text| unix_ms("--deadline", text))?;
         request.after =
             dependencies::parse(&texts(&request.after))?.into_iter().map(|it| Input::Value(it.into())).collect();
+        request.input.iter_mut().try_for_each(|input| input.parse(inputs::parse))?;
         files::resolve_array(&mut request)?;
         federation::resolve(&mut request)?;
         mail::resolve(&mut request);
@@ -248,7 +259,7 @@ impl JobArgs {
 
     /// A script, a shell and a container start in the current directory, unless a setting says otherwise.
     fn start(&self, start: Option<Start>) -> Result<Option<Start>, Failure> {
-        if self.upload_dir().is_some() {
+        if self.upload_dir().is_some() || !self.request.input.is_empty() {
             return Ok(Some(Start::Fresh));
         }
         let start = start.or(self.context.start.filter(|_| settings::Key::Start.variable_value().is_none()));

@@ -7,9 +7,10 @@ const PPM_OF_PERCENT: f64 = 10_000.0;
 /// `95`, `99.9%`.
 pub fn share_ppm(option: &str, text: &str) -> Result<u32, Failure> {
     let percent = text.trim_end_matches('%').trim().parse::<f64>().ok();
-    // Below 1 it is more likely meant as a part of the whole.
+    // A bare number below 1 is more likely meant as a fraction.
+    let least = if text.ends_with('%') { 1.0 / PPM_OF_PERCENT } else { 1.0 };
     let ppm =
-        percent.filter(|percent| (1.0..=100.0).contains(percent)).map(|percent| (percent * PPM_OF_PERCENT).round());
+        percent.filter(|percent| (least..=100.0).contains(percent)).map(|percent| (percent * PPM_OF_PERCENT).round());
     ppm.map(|ppm| ppm as u32).ok_or_else(|| {
         Failure::usage(format!("{option} {text:?} is not a percentage from 1 to 100")).advise("for example, 95 or 99.9")
     })

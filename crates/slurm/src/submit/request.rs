@@ -16,12 +16,13 @@ use client::submit::directives::{merged, translated_directive};
 use client::submit::slurm_options::{self, SlurmOption, Translation, in_their_words, translated};
 use client::submit::slurm_site::SiteSettings;
 use client::values::{optional_ms, size_mib};
-use job_runtime::task_setup::LIMITS;
+use job_runtime::slurm_env::compress_counts;
+use job_runtime::task_setup::{LIMITS, OVERRIDE_PREFIX};
 use proto::error::DetailedError;
 use proto::{Client, v1};
 
 use super::size::Size;
-use super::{environment, exclusive};
+use super::{environment, exclusive, segment};
 use crate::error::SlurmError;
 use crate::format::times;
 use crate::options::constraint;
@@ -31,6 +32,7 @@ use crate::options::values::{GpuOptions, node_counts, propagated_limits};
 use crate::query::job_view::{DEFAULT, NORMAL};
 use crate::query::lookup::{self, SlurmJobQuery};
 use crate::query::{labels, nodes};
+use crate::steps::distribution::Distribution;
 use crate::steps::gpu_binding::GpuBinding;
 
 /// What runs in the job.
@@ -45,7 +47,7 @@ pub struct Program {
 /// The options of Ares for a job. `name`: that of one whose user names none.
 pub async fn options(client: &Client, line: &Line, name: &str) -> Result<Vec<String>, SlurmError> {
     let is_alone = line.has("exclusive");
-    let needs_nodes = is_alone || Size::depends_on_cluster(line)?;
+    let needs_nodes = is_alone || line.has("segment") || Size::depends_on_cluster(line)?;
     let partitions = partitions::all(client, needs_nodes).await?;
     // Of several the last option counts, which may be a list.
     let named = line.value("partition").unwrap_or_default().split(',').map(str::trim);
@@ -70,6 +72,16 @@ pub async fn options(client: &Client, line: &Line, name: &str) -> Result<Vec<Str
     let mut words = environment::site_options(&site);
     words.extend(own(client, &explicit, name).await?);
     words.extend(translation(theirs(&explicit))?);
+    if let Some(minimum) = line.number("mincpus")? {
+        let cores = taken(&mut words, "--cores=").parse().unwrap_or(1);
+        words.push(format!("--cores={}", minimum.max(cores)));
+    }
+    if let Some(segment) = line.number("segment")?
+        && segment::needs_one_switch(segment, size.nodes, &machines)?
+    {
+        taken(&mut words, "--topology=");
+        words.push("--topology=switch:require".to_owned());
+    }
     if is_alone && !exclusive::take_all(&mut words, &machines) {
         eprintln!(
             "ares: warning: --exclusive: too few nodes have the same size, so other jobs can use the rest of the larger ones"
@@ -182,6 +194,11 @@ fn within(words: &mut Vec<String>, chosen: &[&v1::Partition]) -> Result<(), Slur
 
 /// Describes the job to the cluster. For a range of nodes, it finds the largest size that could start now.
 pub async fn described(client: &Client, line: &Line, name: &str, program: Program) -> Result<v1::JobSpec, SlurmError> {
+    for option in SHARED.iter().filter(|option| line.has(option.long)) {
+        if let Support::Warns(reason) = option.here {
+            eprintln!("ares: warning: --{} is ignored: {reason}", option.long);
+        }
+    }
     let mut spec = smallest_spec(client, line, name, &program).await?;
     if line.has("use-min-nodes") || line.has("gpus") {
         return Ok(spec);
@@ -206,14 +223,18 @@ pub async fn described(client: &Client, line: &Line, name: &str, program: Progra
 }
 
 async fn smallest_spec(client: &Client, line: &Line, name: &str, program: &Program) -> Result<v1::JobSpec, SlurmError> {
-    let options = options(client, line, name).await?;
-    let words = options.iter().chain(&program.words).map(String::as_str).chain(["--"]);
+    let options = [options(client, line, name).await?, program.words.clone()].concat();
+    let words = options.iter().map(String::as_str).chain(["--"]);
     let read = job::parse(words.chain(program.command.iter().map(String::as_str)));
     let mut job = read.map_err(|error| in_theirs(Failure::usage(in_one_line(&error))))?;
     job.attach(program.script.clone())?;
     job.mail_warning().iter().for_each(|unsent| eprintln!("{unsent}"));
     let mut spec = job.spec(0, Some(Start::Here)).map_err(in_theirs)?;
     job.resolve_with_cluster(client, &mut spec).await?;
+    // `--mem=0` and `--time=0` translate to no flag, but override the site's defaults.
+    for (option, key) in [("mem", "mem"), ("time", "time-limit")] {
+        spec.explicit_options.extend(line.has(option).then(|| key.to_owned()));
+    }
     let is_in_job = std::env::var_os("ARES_JOB_ID").is_some();
     environment::keep_submitters(&mut spec.body.get_or_insert_default().env, &options, is_in_job);
     adapt_to_level(client, &mut spec).await?;
@@ -241,7 +262,11 @@ fn theirs(line: &Line) -> Vec<SlurmOption> {
     };
     let options = line.said.iter().filter(|one| counts(one.name));
     let options = options.filter(|one| !["help", "quiet"].contains(&one.name));
+    // Templates leave options empty, which Slurm takes as not given.
+    let may_be_empty =
+        ["account", "constraint", "dependency", "exclude", "gres", "licenses", "mail-user", "nodelist", "reservation"];
     options
+        .filter(|one| !may_be_empty.contains(&one.name) || line.value(one.name) != Some(""))
         .map(|one| said(one.name, one.value.as_deref().unwrap_or(if one.name == "nice" { "100" } else { "" })))
         .collect()
 }
@@ -274,7 +299,7 @@ async fn own(client: &Client, line: &Line, name: &str) -> Result<Vec<String>, Sl
             words.push(format!("--{name}={}", point(text)?));
         }
     }
-    if let Some(qos) = line.value("qos") {
+    if let Some(qos) = line.value("qos").filter(|qos| !qos.is_empty()) {
         // It is the QOS of jobs that name none, unless the site has a class of that name.
         let is_none = qos == NORMAL && {
             let request = v1::ListPrioritiesRequest { read: read_mode(true) };
@@ -295,17 +320,8 @@ async fn own(client: &Client, line: &Line, name: &str) -> Result<Vec<String>, Sl
         }
     }
     GpuBinding::from_line(line)?;
-    check_distribution(line)?;
+    Distribution::from_line(line)?;
     Ok(words)
-}
-
-pub fn check_distribution(line: &Line) -> Result<(), SlurmError> {
-    match line.value("distribution").filter(|how| !how.starts_with(['*', 'b'])) {
-        Some(how) => {
-            Err(SlurmError::new(format!("--distribution={how} is not supported: tasks use block distribution")))
-        }
-        None => Ok(()),
-    }
 }
 
 /// `ALL,A=1`; in Slurm no other variable comes along with those that are named.
@@ -343,6 +359,14 @@ fn variables(line: &Line, tasks: Option<u32>, words: &[String]) -> Vec<(String, 
     let mib = |option: &str| Some(size_mib("--mem", line.value(option)?).ok()?.to_string());
     let here = directory::current().map(|here| here.display().to_string()).ok();
     let partition = format!("--label={}=", partitions::LABEL);
+    // Without a task count, Slurm reports how many tasks would fit, and mpirun starts that many ranks.
+    let slots_variable = format!("{OVERRIDE_PREFIX}SLURM_TASKS_PER_NODE");
+    let slots = || {
+        let count = |option: &str| ours(option, "")?.parse::<u32>().ok();
+        let each = count("--cores=")?.checked_div(line.number("cpus-per-task").ok()?.unwrap_or(1))?;
+        let nodes = u16::try_from(count("--nodes=")?).ok()?;
+        (each > 1).then(|| compress_counts(&vec![each; nodes.into()]))
+    };
     let set = [
         ("SLURM_NTASKS", number(tasks)),
         ("SLURM_NPROCS", number(tasks)),
@@ -357,6 +381,17 @@ fn variables(line: &Line, tasks: Option<u32>, words: &[String]) -> Vec<(String, 
         ("SLURM_MEM_PER_GPU", mib("mem-per-gpu")),
         ("SLURM_MEM_PER_NODE", mib("mem")),
         ("SLURM_MEM_PER_CPU", mib("mem-per-cpu")),
+        ("SLURM_NTASKS_PER_CORE", given("ntasks-per-core")),
+        ("SLURM_NTASKS_PER_SOCKET", given("ntasks-per-socket")),
+        ("SLURM_THREADS_PER_CORE", given("threads-per-core")),
+        ("SLURM_HINT", given("hint")),
+        ("SLURM_DISTRIBUTION", given("distribution")),
+        ("SLURM_JOB_DEPENDENCY", given("dependency")),
+        ("SLURM_JOB_LICENSES", given("licenses")),
+        ("SLURM_JOB_RESERVATION", given("reservation")),
+        ("SLURM_JOB_SEGMENT_SIZE", given("segment")),
+        ("SLURM_OVERCOMMIT", line.has("overcommit").then(|| "1".to_owned())),
+        (slots_variable.as_str(), slots().filter(|_| tasks.is_none())),
         ("SLURM_SUBMIT_DIR", here),
         ("SLURM_SUBMIT_HOST", Some(rustix::system::uname().nodename().to_string_lossy().into_owned())),
         ("SLURM_JOB_PARTITION", ours(&partition, partitions::MAIN)),

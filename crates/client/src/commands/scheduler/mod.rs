@@ -6,4 +6,5 @@ pub mod partition;
 pub mod policy;
 pub mod priority;
 pub mod reservation;
+pub mod site;
 pub mod tenant;

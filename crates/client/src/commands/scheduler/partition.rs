@@ -43,7 +43,7 @@ enum Verb {
 }
 
 #[derive(Debug, clap::Args)]
-struct SetArgs {
+pub(super) struct SetArgs {
     /// Partition name, 1 to 64 characters (a-z A-Z 0-9 . _ - @)
     partition: String,
     /// Select the partition's nodes by label, as in `ares submit --constraint` [default: all]
@@ -71,17 +71,20 @@ pub fn run(args: Args, global: Global) -> Outcome {
     }
 }
 
-fn set(args: SetArgs, global: &Global) -> Outcome {
+pub(super) fn request(args: &SetArgs) -> Result<v1::Partition, Failure> {
     let limit = |option: &str, text: Option<&str>| text.map_or(Ok(0), |text| duration_or_none_ms(option, text));
-    let partition = v1::Partition {
+    Ok(v1::Partition {
         name: args.partition.clone(),
-        constraint: args.constraint,
+        constraint: args.constraint.clone(),
         default_limit_ms: limit("--default-limit", args.default_limit.as_deref())?,
         max_limit_ms: limit("--max-limit", args.max_limit.as_deref())?,
         is_default: args.default,
         nodes: Vec::new(),
-    };
-    change(partition, false, global)?;
+    })
+}
+
+fn set(args: SetArgs, global: &Global) -> Outcome {
+    change(request(&args)?, false, global)?;
     report_change(&args.partition, "is set: ares partition list shows its nodes", global)
 }
 

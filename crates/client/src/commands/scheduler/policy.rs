@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use api_model::view::{self, or_never};
 use proto::error::detailed;
 use proto::v1;
+use vocabulary::text::memory;
 
 use super::idle_policy::{self, IdleArgs};
 use crate::connect::calls::read_mode;
@@ -37,7 +38,7 @@ enum Verb {
 }
 
 #[derive(Debug, clap::Args)]
-struct Set {
+pub(super) struct Set {
     /// Queue order. `fair` orders tenants by guarantee and share, and each tenant's jobs by priority, --nice, then wait
     /// time relative to expected run time. `fifo` orders all jobs by priority, --nice, then submission time
     #[arg(long, value_name = "fair|fifo")]
@@ -109,6 +110,12 @@ struct Set {
     /// How long an upload is kept after its last job, for ares resubmit; at least 1h
     #[arg(long, value_name = "TIME")]
     upload_keep: Option<String>,
+    /// Maximum size of a managed checkpoint, over all nodes of its job
+    #[arg(long, value_name = "SIZE")]
+    checkpoint_size: Option<String>,
+    /// Maximum total size of the newest managed checkpoints of one user's jobs
+    #[arg(long, value_name = "SIZE")]
+    checkpoint_quota: Option<String>,
 }
 
 pub fn run(args: Args, global: Global) -> Outcome {
@@ -133,6 +140,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 ),
                 (request.uploads.is_some(), "an upload limit", 3),
                 (request.preempt_grace_ms.is_some(), "--preempt-grace", 4),
+                (request.checkpoint_size_mib.or(request.checkpoint_quota_mib).is_some(), "a checkpoint limit", 4),
             ];
             runtime()?.block_on(async {
                 needs_level(&client, &newer).await?;
@@ -144,7 +152,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     }
 }
 
-fn request(set: Set) -> Result<v1::SetPolicyRequest, Failure> {
+pub(super) fn request(set: Set) -> Result<v1::SetPolicyRequest, Failure> {
     let unless_never = |name, text: Option<&str>| match text {
         None => Ok(None),
         Some("never") => Ok(Some(0)),
@@ -188,6 +196,8 @@ fn request(set: Set) -> Result<v1::SetPolicyRequest, Failure> {
         stall_startup_ms: set.stall_startup.as_deref().map(startup_ms).transpose()?,
         trace_collector: set.trace_collector.map(|url| if url == "none" { String::new() } else { url }),
         uploads: (uploads != v1::UploadLimits::default()).then_some(uploads),
+        checkpoint_size_mib: set.checkpoint_size.map(|text| size_mib("--checkpoint-size", &text)).transpose()?,
+        checkpoint_quota_mib: set.checkpoint_quota.map(|text| size_mib("--checkpoint-quota", &text)).transpose()?,
     };
     if request == v1::SetPolicyRequest::default() {
         return Err(Failure::usage("nothing to change").advise(
@@ -242,8 +252,15 @@ fn show(global: &Global) -> Outcome {
             let timeout =
                 if policy.stall_timeout_ms == 0 { "off".to_owned() } else { spelled(policy.stall_timeout_ms) };
             println!("Stall timeout {timeout} by default; startup allowance {}", spelled(policy.stall_startup_ms));
+            if let Some((size, quota)) = policy.checkpoint_size_mib.zip(policy.checkpoint_quota_mib) {
+                println!("Checkpoints   up to {} each, and {} per user", memory(size), memory(quota));
+            }
             if let Some(v1::UploadLimits { max_mib, max_files, quota_mib, keep_ms }) = policy.uploads {
-                println!("Uploads       up to {max_mib} MiB and {max_files} files each, and {quota_mib} MiB per user");
+                println!(
+                    "Uploads       up to {} and {max_files} files each, and {} per user",
+                    memory(max_mib),
+                    memory(quota_mib)
+                );
                 println!("              kept for {} after their last job", spelled(keep_ms));
             }
             if !policy.trace_collector.is_empty() {

@@ -43,7 +43,7 @@ enum Verb {
 }
 
 #[derive(Debug, clap::Args)]
-struct Set {
+pub(super) struct Set {
     /// Priority class name, 1 to 64 characters (a-z A-Z 0-9 . _ - @)
     priority: String,
     /// Priority value; higher values are scheduled first, and jobs without a priority have 0
@@ -73,15 +73,19 @@ pub fn run(args: Args, global: Global) -> Outcome {
     }
 }
 
-fn change(set: Set, create: bool, global: &Global) -> Outcome {
-    let name = set.priority.clone();
-    let priority = v1::Priority {
+pub(super) fn request(set: Set) -> v1::Priority {
+    v1::Priority {
         name: set.priority,
         value: set.value,
         tenants: set.tenants,
         preempts: set.preempts,
         preemptible: set.preemptible,
-    };
+    }
+}
+
+fn change(set: Set, create: bool, global: &Global) -> Outcome {
+    let name = set.priority.clone();
+    let priority = request(set);
     let (runtime, client) = (runtime()?, client(global)?);
     let before = runtime.block_on(client.list_priorities(v1::ListPrioritiesRequest { read: read_mode(false) }))?;
     let dropped = before.priorities.iter().find(|old| old.name == name).map(|old| dropped_settings(old, &priority));

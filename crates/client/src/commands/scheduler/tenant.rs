@@ -7,6 +7,7 @@ use api_model::view;
 use proto::error::detailed;
 use proto::v1;
 use serde_json::json;
+use vocabulary::text::memory;
 
 use super::idle_policy::{self, IdleArgs};
 use crate::connect::calls::read_mode;
@@ -52,7 +53,7 @@ enum Verb {
 }
 
 #[derive(Debug, clap::Args)]
-struct Set {
+pub(super) struct Set {
     /// Tenant name, 1 to 64 characters (a-z A-Z 0-9 . _ - @)
     tenant: String,
     /// Parent tenant; "" for a top-level tenant
@@ -237,7 +238,7 @@ fn more_than_there_is(tenants: &[v1::Tenant], nodes: &[v1::Node]) -> Option<Stri
     })
 }
 
-fn request(set: Set, create: bool) -> Result<v1::SetTenantRequest, Failure> {
+pub(super) fn request(set: Set, create: bool) -> Result<v1::SetTenantRequest, Failure> {
     let types = |option: &str, text: Option<String>| {
         text.map(|text| Ok::<_, Failure>(v1::TypeCounts { counts: counts(option, &text)? })).transpose()
     };
@@ -429,7 +430,7 @@ fn limits(tenant: &v1::Tenant) -> String {
     let gpus = tenant.limit_gpus.map(|count| format!("{count} GPUs"));
     let types = (!tenant.limit_by_type.is_empty()).then(|| by_type(&tenant.limit_by_type));
     let cores = tenant.limit_cores.map(|count| format!("{count} cores"));
-    let mem = tenant.limit_mem_mib.map(|mib| format!("{mib} MiB"));
+    let mem = tenant.limit_mem_mib.map(memory);
     let texts: Vec<String> = [gpus, types, cores, mem].into_iter().flatten().collect();
     if texts.is_empty() { "-".to_owned() } else { texts.join(", ") }
 }
