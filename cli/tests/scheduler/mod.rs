@@ -5,4 +5,5 @@ mod gpu_layouts;
 mod preemption;
 mod racks;
 mod reservations;
+mod site;
 mod topology;

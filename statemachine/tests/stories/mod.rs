@@ -31,6 +31,7 @@ mod rbac;
 mod reconcile;
 mod reservations;
 mod restore;
+mod site;
 mod start_dependencies;
 mod tenants;
 mod time_slicing;

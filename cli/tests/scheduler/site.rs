@@ -1,0 +1,92 @@
+//! The site file, and the job defaults in it.
+
+use std::fs;
+use std::net::TcpListener;
+use std::os::unix::process::CommandExt;
+
+use serde_json::{Value, json};
+
+use crate::api::http::ask;
+use crate::harness::{Cluster, Ran, account, run};
+
+fn site(cluster: &Cluster, args: &[&str], text: &str) -> Ran {
+    fs::write(cluster.path("site.toml"), text).unwrap();
+    cluster.ares(&[&["site"], args, &["site.toml"]].concat())
+}
+
+fn export(cluster: &Cluster) -> String {
+    cluster.ares(&["site", "export"]).ok().out
+}
+
+#[test]
+fn a_three_team_lab_is_rebuilt_from_its_export() {
+    let collector = TcpListener::bind("127.0.0.1:0").unwrap();
+    let lab = include_str!("lab.toml").replace("collector.invalid", &collector.local_addr().unwrap().to_string());
+    let [old, new] = [(); 2].map(|()| Cluster::founded(&["--bootstrap", "--secure"]));
+    site(&old, &["apply"], &lab).ok();
+    assert_eq!(export(&old).replace(&format!("{} = \"admin\"\n", account()), ""), lab);
+    old.ares(&["tenant", "set", "language", "--weight", "4", "--members", "eve"]).ok();
+    old.ares(&["user", "remove", "bob"]).ok();
+    let (exported, empty) = (export(&old), export(&new));
+
+    for (valid, invalid, code) in [
+        ("weight = 3", "weight = 0", 2),
+        ("lease = \"20m\"", "lease = \"1s\"", 2),
+        ("nice = 5", "nice = 99999", 2),
+        ("tenants = [\"vision\", \"language\"]", "tenants = [\"visoin\"]", 3),
+        ("dave = \"none\"", "dave = \"boss\"", 2),
+    ] {
+        let line = 1 + exported.lines().position(|line| line == valid).unwrap();
+        site(&new, &["apply"], &exported.replace(valid, invalid)).code(code).says(&[&format!("line {line},")]);
+    }
+    let planned = site(&new, &["diff"], &exported).code(1).out;
+    assert_eq!(export(&new), empty);
+
+    assert_eq!(site(&new, &["apply"], &exported).ok().out, planned);
+    assert_eq!(export(&new), exported);
+    for command in ["policy", "tenant", "priority", "partition", "license", "people"] {
+        assert_eq!(new.json(&[command, "list"]), old.json(&[command, "list"]), "{command}");
+    }
+    assert_eq!(site(&new, &["apply", "--prune"], &exported).ok().out, "");
+
+    new.ares(&["tenant", "create", "stray"]).ok();
+    site(&new, &["diff"], &exported).ok();
+    assert_eq!(site(&new, &["apply", "--prune", "-o", "name"], &exported).ok().out, "tenants.stray\n");
+}
+
+#[test]
+fn job_defaults_reach_every_client_at_the_lowest_precedence() {
+    let cluster = Cluster::with_gpu_node();
+    let text = "defaults = { time-limit = '4m', nice = 5, gpu-type = 'v100', env = { A = 'site', B = 'site' } }\n\
+                tenants = { own.default-limit = '2m', capped.max-limit = '1m' }";
+    site(&cluster, &["apply"], text).ok();
+    let minutes_and_nice =
+        |id: &str| cluster.job(id.trim()).spec.map(|spec| (spec.limit_ms / 60_000, spec.nice)).unwrap();
+    let native = |options: &[&str]| minutes_and_nice(&cluster.submit(&[&["--hold"], options].concat(), "true"));
+    let http = |body: Value| {
+        let response: Value = serde_json::from_str(&ask(&cluster, "POST /v1/jobs", &body.to_string(), 201)).unwrap();
+        minutes_and_nice(&response["id"].to_string())
+    };
+    let sbatch = |options: &[&str]| {
+        let mut command = cluster.command(&[&["--parsable", "--hold", "--wrap=true"], options].concat());
+        command.arg0("sbatch");
+        minutes_and_nice(&run(command).ok().out)
+    };
+    assert_eq!([native(&[]), sbatch(&[]), http(json!({ "command": ["true"], "hold": true }))], [(4, 5); 3]);
+    assert_eq!(native(&["--nice=0", "--time-limit=9m"]), (9, 0));
+    assert_eq!(sbatch(&["--nice=0", "--time=0"]), (0, 0));
+    assert_eq!(http(json!({ "command": ["true"], "hold": true, "nice": 0 })), (4, 0));
+    assert_eq!([native(&["--tenant=own"]), native(&["--tenant=capped"])], [(2, 5), (1, 5)]);
+
+    let repeatable = |command: &str| cluster.ares(&["submit", "--hold", "--request-id=once", "--", command]);
+    let first = repeatable("true").ok().out;
+    fs::write(cluster.path("ares.toml"), "env.B = 'project'").unwrap();
+    assert_eq!(cluster.ares(&["run", "--", "printenv", "A", "B"]).ok().out, "site\nproject\n");
+    fs::remove_file(cluster.path("ares.toml")).unwrap();
+    for changed in ["defaults.nice = 6", "[defaults]"] {
+        site(&cluster, &["apply"], changed).ok();
+        assert_eq!(repeatable("true").ok().out, first);
+        repeatable("false").says(&["REQUEST_MISMATCH"]);
+    }
+    assert_eq!(native(&[]), (0, 0));
+}
