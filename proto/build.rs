@@ -28,6 +28,8 @@ const FILES: &[&str] = &[
     "clusters",
     "loans",
     "uploads",
+    "checkpoints",
+    "trees",
 ];
 /// The part of etcd's protocol that replicas speak, with the names and numbers that its clients use.
 const ETCD: [&str; 2] = ["etcd/kv.proto", "etcd/rpc.proto"];

@@ -13,6 +13,7 @@ pub mod accounting;
 pub mod apply;
 pub mod audit;
 pub mod auth;
+pub mod checkpoints;
 pub mod collections;
 pub mod command;
 mod encoding;

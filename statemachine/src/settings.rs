@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::encoding::extension::Extension;
 use crate::id::JobId;
-use crate::record::{GpuSharing, IdlePolicy, UploadLimits};
+use crate::record::{CheckpointLimits, GpuSharing, IdlePolicy, UploadLimits};
 use crate::spec::StallLimits;
 
 /// Default lease of jobs below feature level 2, in ms; servers put it into the submission.
@@ -58,6 +58,8 @@ pub struct Planning {
     pub trace_collector: String,
     #[serde(with = "Extension::<117>")]
     pub uploads: UploadLimits,
+    #[serde(with = "Extension::<170>")]
+    pub checkpoints: CheckpointLimits,
     #[serde(with = "Extension::<130>")]
     pub gpu_sharing: GpuSharing,
 }
@@ -108,6 +110,7 @@ impl Default for Planning {
             stall: StallDefaults::default(),
             trace_collector: String::new(),
             uploads: UploadLimits::default(),
+            checkpoints: CheckpointLimits::default(),
             gpu_sharing: GpuSharing::default(),
         }
     }

@@ -1,37 +1,75 @@
 //! The file through which an attempt hands its checkpoints to the agent. It works while the agent or the cluster is down.
 //!
 //! The job's account owns the file, but not its directory. The job appends a line of JSON for each checkpoint, and the
-//! agent one for each response of the cluster.
+//! agent one for each response of the cluster. While it takes a snapshot, the agent also touches the file as a heartbeat.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 /// Only the end of the file is read: a job can make it as long as it likes.
-const TAIL_BYTES: u64 = 8 << 10;
+const TAIL_BYTES: u64 = 16 << 10;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
     pub request_id: [u8; 16],
     pub path: String,
     pub step: u64,
+    /// Set for a managed checkpoint. Agents up to 0.3.0 ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot: Option<SnapshotRequest>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotRequest {
+    /// Relative to the work directory.
+    pub path: String,
+    /// Orders an attempt's snapshots.
+    pub sequence: u64,
 }
 
 impl Checkpoint {
     pub fn new(path: String, step: u64) -> Self {
         // Replicas read no time from a UUIDv8, so it stays valid through an outage and with a wrong clock.
-        Self { request_id: uuid::Uuid::new_v8(uuid::Uuid::now_v7().into_bytes()).into_bytes(), path, step }
+        Self {
+            request_id: uuid::Uuid::new_v8(uuid::Uuid::now_v7().into_bytes()).into_bytes(),
+            path,
+            step,
+            snapshot: None,
+        }
     }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
+    /// The cluster has recorded the path, and has no snapshot.
     Replicated,
-    Refused { reason: String, message: String },
+    Refused {
+        reason: String,
+        message: String,
+    },
+    /// The cluster cannot keep a snapshot. The agent relays the path instead, and responds again.
+    Unmanaged,
+    /// The snapshot is complete, and the job may change the files. Further responses follow.
+    Saved {
+        warning: String,
+    },
+    /// The same, but no other node could store a copy so far.
+    Degraded {
+        warning: String,
+    },
+    Durable {
+        warning: String,
+    },
+    /// There is no snapshot. The job writes this itself if it stops waiting, since its files may change from then on.
+    Failed {
+        message: String,
+    },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -70,6 +108,14 @@ impl CheckpointLog {
 
     pub fn respond(&self, to: &Checkpoint, response: Response) -> io::Result<()> {
         self.append(&Line::Response(to.request_id, response)).map(drop)
+    }
+
+    pub fn touch(&self) -> io::Result<()> {
+        self.open(File::options().append(true))?.set_modified(SystemTime::now())
+    }
+
+    pub fn modified(&self) -> io::Result<SystemTime> {
+        fs::symlink_metadata(&self.0)?.modified()
     }
 
     /// The newest checkpoint, with the cluster's response if there is one.

@@ -12,3 +12,22 @@ pub fn check_path(path: &str) -> Result<(), String> {
     }
     Ok(())
 }
+
+/// Default size limit of a managed checkpoint.
+pub const MAX_SNAPSHOT_BYTES: u64 = 50 << 30;
+
+/// Whether this is a valid path of a managed checkpoint, which stays within the work directory.
+pub fn is_snapshot_path(path: &str) -> bool {
+    check_path(path).is_ok() && (path == "." || path.split('/').all(|part| !matches!(part, "" | "." | "..")))
+}
+
+pub fn size_limit_message(max_bytes: u64) -> String {
+    format!("it exceeds the limit of {} MiB (ares policy set --checkpoint-size)", max_bytes >> 20)
+}
+
+/// Starts the name of each stored tree that holds a shard.
+pub const TREE_PREFIX: &str = "ckpt-";
+
+pub fn tree_name(token: u64, sequence: u64, index: u32) -> String {
+    format!("{TREE_PREFIX}{token}-{sequence}-{index}")
+}

@@ -120,6 +120,7 @@ fn policy(planning: &Planning) -> Values {
         stall,
         trace_collector,
         uploads,
+        checkpoints,
         gpu_sharing,
     } = planning;
     vec![
@@ -147,6 +148,8 @@ fn policy(planning: &Planning) -> Values {
         ("upload-files", uploads.max_files.to_string()),
         ("upload-quota", format!("{}MiB", uploads.quota_mib)),
         ("upload-keep", span(uploads.keep_ms)),
+        ("checkpoint-size", format!("{}MiB", checkpoints.max_mib)),
+        ("checkpoint-quota", format!("{}MiB", checkpoints.quota_mib)),
         ("gpu-sharing", gpu_sharing.name().to_owned()),
     ]
 }

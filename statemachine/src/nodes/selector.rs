@@ -146,6 +146,8 @@ impl Selector {
             uploads: false,
             activity_reports: false,
             stated_progress: false,
+            checkpoints: false,
+            inputs: false,
             gpu_share: None,
             ..self.clone()
         }
@@ -176,6 +178,12 @@ impl Selector {
         }
         if self.stated_progress && node.has_agent_before_0_4() {
             return Some("its agent is too old for --stall-pattern and --stall-file");
+        }
+        if self.inputs && node.has_agent_before_0_4() {
+            return Some("its agent is too old for --input");
+        }
+        if self.checkpoints && node.has_agent_before_0_4() {
+            return Some("its agent is too old to restore the job's checkpoint");
         }
         if self.uploads && node.has_old_agent() {
             return Some("its agent is too old for a job with an upload");
@@ -220,7 +228,7 @@ impl Node {
         ["0.1.0", "0.2.0"].contains(&self.version.as_str())
     }
 
-    pub(crate) fn has_agent_before_0_4(&self) -> bool {
+    pub fn has_agent_before_0_4(&self) -> bool {
         self.has_old_agent() || self.version == "0.3.0"
     }
 
@@ -255,6 +263,8 @@ impl fmt::Display for Selector {
         told.extend(self.containers.then(|| "--image".to_owned()));
         told.extend(self.activity_reports.then(|| "--stall-timeout (agent 0.3.0 or later)".to_owned()));
         told.extend(self.stated_progress.then(|| "--stall-pattern or --stall-file (agent 0.4.0 or later)".to_owned()));
+        told.extend(self.inputs.then(|| "--input (agent 0.4.0 or later)".to_owned()));
+        told.extend(self.checkpoints.then(|| "a managed checkpoint (agent 0.4.0 or later)".to_owned()));
         told.extend(self.uploads.then(|| "--upload (agent 0.3.0 or later)".to_owned()));
         told.extend(self.gpu_share.map(|request| format!("{} (agent 0.3.0 or later)", request.size)));
         f.write_str(&told.join(" "))
@@ -294,6 +304,8 @@ mod tests {
             containers: true,
             activity_reports: false,
             stated_progress: false,
+            checkpoints: false,
+            inputs: false,
             uploads: false,
             things: ["program train".into()].into(),
             gpu_memory: GpuMemory::default(),

@@ -6,6 +6,7 @@
 mod accounting;
 mod audit;
 mod auth;
+mod checkpoint;
 pub(crate) mod event;
 mod idle;
 pub(crate) mod jobs;
@@ -22,6 +23,7 @@ mod upload;
 pub use accounting::*;
 pub use audit::*;
 pub use auth::*;
+pub use checkpoint::*;
 pub use idle::*;
 pub use jobs::array::*;
 pub use jobs::attachments::*;

@@ -61,6 +61,7 @@ impl State {
     ) -> T {
         let before = self.shown(id);
         let answer = change(self, ctx);
+        self.update_checkpoint_hold(id);
         let after = self.shown(id);
         self.move_parents(id, before.as_ref(), after.as_ref());
         let waits = |shown: &Option<VisibleState>| shown.as_ref().is_some_and(|shown| shown.standing.queue.is_some());
@@ -264,6 +265,9 @@ impl State {
                 }
             }
         }
+        for (id, body) in self.bodies.iter() {
+            index.inputs.extend(body.inputs.iter().map(|input| (input.job, *id)));
+        }
         for (key, name) in self.names.iter() {
             match key {
                 NameKey::User(id) => drop(index.user_by_name.insert(name.clone(), *id)),
@@ -272,6 +276,7 @@ impl State {
                 NameKey::Tenant(_) => {}
             }
         }
+        self.checkpoints.iter().for_each(|(job, set)| index.add_checkpoints(*job, set));
         index.access.extend(self.access.iter().map(|(name, token)| (token.secret, name.clone())));
         let removed_replicas = self.removed_machines.iter().filter(|(_, machine)| machine.is_replica);
         index.removed_replicas.extend(removed_replicas.map(|(key, _)| *key));

@@ -36,6 +36,7 @@ impl State {
         self.check_partners()?;
         self.check_guests()?;
         self.check_uploads()?;
+        self.check_checkpoints()?;
         self.check_reservations()?;
         let wrong = self.meta.settings.planning.validation_errors(self.meta.level);
         must(wrong.is_empty(), "policy_in_bounds", || wrong.join("; "))?;

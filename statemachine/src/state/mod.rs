@@ -73,6 +73,8 @@ pub struct State {
     pub guests: Table<GuestKey, Guest>,
     /// By [`StoredUpload::key`].
     pub uploads: Table<String, StoredUpload>,
+    /// Managed checkpoints, which may outlive their job's record. Change it through `store_checkpoints`.
+    pub checkpoints: Table<JobId, CheckpointSet>,
     /// Last token granted for each GPU, for `/fencing/gpu/`.
     pub gpu_tokens: Table<GpuUuid, Versioned<Token>>,
     pub index: Index,
@@ -144,6 +146,8 @@ pub struct Index {
     pub sweeping: OrdSet<JobId>,
     /// (parent, child): arrays, and the arrays whose tasks wait for their tasks (`aftercorr`).
     pub paced: OrdSet<(JobId, JobId)>,
+    /// The job that an input names, and the job or array in memory that has this input.
+    pub inputs: OrdSet<(JobId, JobId)>,
     /// Children in `paced` that a chore has to check.
     pub pacing: OrdSet<JobId>,
     /// Clients' own keys that end with a session.
@@ -158,6 +162,10 @@ pub struct Index {
     pub loans: OrdMap<([u8; 16], Token), JobId>,
     /// Guests that may live only while their home is heard.
     pub bound: OrdSet<JobId>,
+    /// The nodes that have, or are to get, a shard of a job's managed checkpoints.
+    pub checkpoint_nodes: OrdSet<(NodeId, JobId)>,
+    /// The size of each job's newest managed checkpoint, by user.
+    pub checkpoint_bytes: OrdMap<(String, JobId), u64>,
 }
 
 /// Sorts by priority descending, then submission.

@@ -149,4 +149,5 @@ tables! {
     Upload uploads;
     GpuTime gpu_time;
     NodeCapacity node_capacity;
+    Checkpoints checkpoints;
 }

@@ -4,6 +4,7 @@ use statemachine::nodes::fit;
 use statemachine::nodes::selector::Selector;
 use statemachine::spec::Shape;
 use statemachine::{GpuTypeId, NodeId, State};
+use vocabulary::text::{memory_available, memory_needed};
 
 use super::node_survey::{FittingNodes, Step, Survey, SurveyQuery, Tally, name_of};
 use super::reason::{ClosestNode, Reason, Requirements, Shortfall, UnavailableNodes};
@@ -34,6 +35,8 @@ pub(crate) fn bottleneck(machines: &Machines<'_>, cache: &mut Cache, shape: &Sha
         containers: selector.containers,
         activity_reports: selector.activity_reports,
         stated_progress: selector.stated_progress,
+        checkpoints: selector.checkpoints,
+        inputs: selector.inputs,
         uploads: selector.uploads,
         gpu_share: selector.gpu_share,
         ..selector.user_specified()
@@ -213,11 +216,13 @@ impl BottleneckQuery<'_> {
         let Some((step, tally)) = short else { return String::new() };
         let (ClosestNode { node, has }, needs) = (tally.best(self.state), self.needs(tally.nearest()));
         match step {
-            Step::Gpus if needs.share.is_some() => format!("GPU memory: {node} has {has} MiB"),
+            Step::Gpus if needs.share.is_some() => format!("GPU memory: {node} has {}", memory_available(has)),
             Step::Gpus if needs.types.is_empty() => format!("GPUs: {node} has {has}, it needs {}", needs.gpus),
             Step::Gpus => format!("{} GPUs: {node} has {has}, it needs {}", needs.types.join(" or "), needs.gpus),
             Step::Cores => format!("cores: {node} has {has}, it needs {}", needs.cores),
-            Step::Memory => format!("memory: {node} has {has} MiB, it needs {} MiB", needs.mem_mib),
+            Step::Memory => {
+                format!("memory: {node} has {}, it needs {}", memory_available(has), memory_needed(needs.mem_mib))
+            }
             Step::Links => format!("the links between the GPUs of {node} are too slow"),
             Step::Devices | Step::Leases | Step::Together | Step::Allowed | Step::Fits => String::new(),
         }

@@ -138,7 +138,7 @@ impl<'a> Explainer<'a> {
             return Some(Arc::new(of_array(state, job).or_else(of_budget).unwrap_or_else(|| elsewhere(job))));
         }
         if task.is_none_or(|task| task.phase == Phase::Pending) && job.holds.any() {
-            return Some(Arc::new(held(state, job)));
+            return Some(Arc::new(held(state, key.job, job)));
         }
         if let Some(reason) = of_array(state, job) {
             return Some(Arc::new(reason));
@@ -243,7 +243,7 @@ fn elsewhere(job: &Job) -> Reason {
 }
 
 /// The hold that applies first: a person's or a fault's, then other jobs, then the begin time.
-pub fn held(state: &State, job: &Job) -> Reason {
+pub fn held(state: &State, id: statemachine::JobId, job: &Job) -> Reason {
     let mut holds = job.holds;
     // The orphans of an incomplete gang last as long as the restore's hold, so that is the one to end.
     holds.orphan &= !holds.restore || state.restore_hold_ms(job).is_some();
@@ -254,6 +254,13 @@ pub fn held(state: &State, job: &Job) -> Reason {
     if holds.user || holds.launch || holds.orphan || holds.restore || holds.partners {
         let is_timed = !(holds.user || holds.launch || holds.orphan || holds.partners);
         return Reason::Held { holds, ends_in_ms: state.restore_hold_ms(job).filter(|_| is_timed) };
+    }
+    if holds.checkpoint {
+        let Some(snapshot) = state.unavailable_checkpoint(id) else { return Reason::CheckpointSyncing };
+        let holders = snapshot.nonempty_shards().flat_map(|shard| &shard.holders);
+        let absent: std::collections::BTreeSet<_> = holders.filter(|node| !state.serves_checkpoints(**node)).collect();
+        let nodes = statemachine::auth::rbac::abbreviate_names(absent.into_iter().map(|node| state.node_name(*node)));
+        return Reason::CheckpointUnavailable { nodes };
     }
     let mut parents = job.waits_for();
     if let Some(first) = parents.next() {

@@ -51,6 +51,8 @@ pub(crate) fn wider(shape: &Shape) -> Vec<(String, Option<Box<Selector>>)> {
         containers: selector.containers,
         activity_reports: selector.activity_reports,
         stated_progress: selector.stated_progress,
+        checkpoints: selector.checkpoints,
+        inputs: selector.inputs,
         uploads: selector.uploads,
         gpu_share: selector.gpu_share,
         things: selector.things.clone(),

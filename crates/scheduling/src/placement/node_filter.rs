@@ -38,7 +38,7 @@ impl AllowedNodes {
 
 /// What selectors ask of a machine beside its name: its labels, the accounts and things that it lacks, its devices,
 /// its GPU sizes and whether its agent is old.
-type NodeAttributes = (BTreeMap<String, String>, BTreeSet<String>, Counts, BTreeSet<(GpuTypeId, u32)>, bool);
+type NodeAttributes = (BTreeMap<String, String>, BTreeSet<String>, Counts, BTreeSet<(GpuTypeId, u32)>, [bool; 2]);
 
 /// All machines by what selectors ask of them.
 #[derive(Clone, Debug, Default)]
@@ -108,5 +108,11 @@ impl AttributeIndex {
 }
 
 fn marks_of(node: &Node) -> NodeAttributes {
-    (node.labels.clone(), node.lacks.clone(), node.devices.counts(), node.gpu_sizes(), node.has_old_agent())
+    (
+        node.labels.clone(),
+        node.lacks.clone(),
+        node.devices.counts(),
+        node.gpu_sizes(),
+        [node.has_old_agent(), node.has_agent_before_0_4()],
+    )
 }

@@ -5,6 +5,7 @@
 use super::tenant;
 use crate::command::context::DONE;
 use crate::command::{Code, Rejection, Reply, SetPolicy};
+use crate::record::CheckpointLimits;
 use crate::record::IdlePolicyChange;
 use crate::settings::{Planning, UNLIMITED_LEASE_TTL_MS};
 use crate::spec::MAX_LIMIT_MS;
@@ -49,6 +50,10 @@ pub(crate) fn set(state: &mut State, set: &SetPolicy) -> Result<Reply, Rejection
         stall: state.updated_stall_defaults(set),
         trace_collector: set.trace_collector.clone().unwrap_or_else(|| now.trace_collector.clone()),
         uploads: set.uploads.map_or(now.uploads, |change| now.uploads.updated(change)),
+        checkpoints: CheckpointLimits {
+            max_mib: set.checkpoint_size_mib.unwrap_or(now.checkpoints.max_mib),
+            quota_mib: set.checkpoint_quota_mib.unwrap_or(now.checkpoints.quota_mib),
+        },
         gpu_sharing: set.gpu_sharing.unwrap_or(now.gpu_sharing),
     };
     if let Some(class) =

@@ -109,7 +109,7 @@ fn submit_guest(
         state.jobs.update(&id, |job| job.value.rare.get_or_insert_default().origin = Some(Box::new(origin)));
         if let Some((path, step)) = offer.checkpoint.clone() {
             state.touch_task(TaskKey::only(id));
-            let checkpoint = Checkpoint { path, attempt: 0, clock_ms: 0, step };
+            let checkpoint = Checkpoint { path, attempt: 0, clock_ms: 0, step, is_managed: false };
             state.tasks.update(&TaskKey::only(id), |task| task.value.checkpoint = Some(checkpoint.into()));
         }
     });

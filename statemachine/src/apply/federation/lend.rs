@@ -222,7 +222,8 @@ fn mirror(state: &mut State, ctx: &mut Ctx<'_>, id: JobId, news: &GuestStatus, n
             task.used.retries.saturating_add(news.retries.saturating_sub(loan.retries)).min(most_retries);
         if let Some((path, step, attempt)) = news.checkpoint.clone() {
             let attempt = loan.attempts_before.saturating_add(attempt.min(stamp.attempts));
-            task.checkpoint = Some(Checkpoint { path, attempt, clock_ms: here(stamp.checkpoint_ms), step }.into());
+            task.checkpoint =
+                Some(Checkpoint { path, attempt, clock_ms: here(stamp.checkpoint_ms), step, is_managed: false }.into());
         }
     });
     state.charge_remote(id, &RemoteUse { times, gpu_ms: news.gpu_ms.saturating_sub(loan.gpu_ms) });

@@ -8,7 +8,7 @@
 //! restore (the user thereby confirms that no old attempt runs). From level 2 on that one stays while there is another
 //! to end: the user may only repeat a release that the restore forgot. The hold for an orphan ends by itself. Of an
 //! array it also releases the tasks that were held before they began, and from level 4 on those held afterwards, as by
-//! idle reclaim.
+//! idle reclaim. If there is no such hold to end, a job whose managed checkpoint is unavailable starts over.
 //!
 //! Requeue ends a running attempt as PREEMPTED and cuts a backoff short; a lent job is called back. It refuses
 //! ALREADY_DECIDED if the attempt has a verdict, and CONFLICT for an array. A pending retry may then use the node on
@@ -52,6 +52,10 @@ pub(crate) fn release(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result
         if keeps_restore && !state.jobs.get(&id).is_some_and(|array| has_other(&array.value)) {
             return DONE;
         }
+    }
+    let awaits_only_checkpoint = |job: &Job| job.holds.checkpoint && !job.holds.restore && !has_other_than_restore(job);
+    if state.jobs.get(&id).is_some_and(|job| awaits_only_checkpoint(&job.value)) {
+        state.start_over(ctx, id);
     }
     end_holds(state, ctx, id);
     DONE

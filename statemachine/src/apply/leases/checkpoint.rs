@@ -2,7 +2,7 @@
 //! time in which the attempt drains. From level 3 on, an agent may still relay one for a lost attempt until the next is
 //! granted.
 //!
-//! Refuses TOKEN_STALE; INVALID_SPEC (the path). Changes no key.
+//! Refuses TOKEN_STALE; INVALID_SPEC (the path). Supersedes the job's managed checkpoints.
 
 use crate::command::context::{Ctx, DONE};
 use crate::command::{Code, Rejection, Reply};
@@ -13,11 +13,19 @@ use crate::state::State;
 /// The actor of a checkpoint that an agent relays.
 pub const RELAY_ACTOR: &str = "checkpoint relay";
 
-pub(crate) fn apply(state: &mut State, ctx: &Ctx<'_>, token: Token, path: &str, step: u64) -> Result<Reply, Rejection> {
+pub(crate) fn apply(
+    state: &mut State,
+    ctx: &mut Ctx<'_>,
+    token: Token,
+    path: &str,
+    step: u64,
+) -> Result<Reply, Rejection> {
     let (task, attempt, _) = state.checkpointing_attempt(token, ctx.actor == RELAY_ACTOR)?;
     check_checkpoint_path(path)?;
-    let checkpoint = Checkpoint { path: path.to_owned(), attempt, clock_ms: state.meta.real_ms(), step };
+    let checkpoint =
+        Checkpoint { path: path.to_owned(), attempt, clock_ms: state.meta.real_ms(), step, is_managed: false };
     state.tasks.update(&task, |task| task.value.checkpoint = Some(checkpoint.into()));
+    state.discard_snapshots(ctx, task.job, "");
     DONE
 }
 

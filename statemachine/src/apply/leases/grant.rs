@@ -91,6 +91,7 @@ fn grant(
         ctx.emit(Change::JobFenced { task, token });
         fence_gpus(state, ctx, token, &lease.parts);
         state.note_begin(task.job, token);
+        state.choose_restore(task.job, token, place.attempt);
         // With this attempt a guest has used up the tokens of its loan.
         if place.attempt >= loans::MAX_GUEST_ATTEMPTS
             && state.jobs.get(&task.job).is_some_and(|job| job.value.origin().is_some())

@@ -66,7 +66,7 @@ fn learn(state: &mut State, ctx: &mut Ctx<'_>, history: &History, part: &PastPar
     }
     release_displaced(state, ctx, node, part);
     if !is_guest {
-        learn_checkpoint(state, part);
+        learn_checkpoint(state, ctx, part);
     }
     let last_closed = state.tasks.get(&TaskKey::only(id)).and_then(|task| Some(task.value.attempts.back()?.token));
     if token != state.newest_token(id) || last_closed == Some(token) || !state.is_live(id) {
@@ -122,7 +122,7 @@ fn count_attempt(state: &mut State, ctx: &mut Ctx<'_>, part: &PastPart) {
     state.set_recovered(part.job, Some(Recovered::Parts(Default::default())));
 }
 
-fn learn_checkpoint(state: &mut State, part: &PastPart) {
+fn learn_checkpoint(state: &mut State, ctx: &mut Ctx<'_>, part: &PastPart) {
     let Some((path, step)) = part.checkpoint.clone().filter(|it| check_checkpoint_path(&it.0).is_ok()) else { return };
     let clock_ms = state.meta.restored_ms.unwrap_or(0).saturating_add(state.meta.paused_ms);
     let is_newest = part.token == state.newest_token(part.job);
@@ -130,9 +130,13 @@ fn learn_checkpoint(state: &mut State, part: &PastPart) {
         let attempt = if is_newest { task.value.attempt } else { part.attempt.min(task.value.attempt) };
         // One that was recorded since the restore stays.
         if task.value.checkpoint.as_ref().is_none_or(|it| (it.attempt, it.clock_ms) <= (attempt, clock_ms)) {
-            task.value.checkpoint = Some(Checkpoint { path, attempt, clock_ms, step }.into());
+            task.value.checkpoint = Some(Checkpoint { path, attempt, clock_ms, step, is_managed: false }.into());
         }
     });
+    let newest = state.tasks.get(&TaskKey::only(part.job)).and_then(|task| task.value.checkpoint.as_ref());
+    if newest.is_some_and(|checkpoint| !checkpoint.is_managed) {
+        state.discard_snapshots(ctx, part.job, "");
+    }
 }
 
 /// Cluster time at which reconciliation ends; `None` while a node is awaited.
@@ -303,7 +307,7 @@ impl State {
     }
 
     /// Of the job's attempts and loans.
-    fn newest_token(&self, id: JobId) -> Token {
+    pub(crate) fn newest_token(&self, id: JobId) -> Token {
         let fence = self.tasks.get(&TaskKey::only(id)).and_then(|task| Some(task.value.fence.as_ref()?.value));
         fence.max(self.jobs.get(&id).and_then(|job| Some(job.value.lending()?.newest))).unwrap_or_default()
     }

@@ -151,6 +151,9 @@ pub struct Holds {
     /// The cluster was restored from a backup, and a partner has not yet said whether it has the job.
     #[serde(with = "Extension::<99>")]
     pub partners: bool,
+    /// Its managed checkpoint is still being synced, or has no reachable copy.
+    #[serde(with = "Extension::<167>")]
+    pub checkpoint: bool,
 }
 
 impl Holds {
@@ -161,7 +164,14 @@ impl Holds {
 
     /// It waits for something else than room, in whichever cluster.
     pub fn anywhere(self) -> bool {
-        self.launch || self.orphan || self.user || self.begin || self.after || self.restore || self.partners
+        self.launch
+            || self.orphan
+            || self.user
+            || self.begin
+            || self.after
+            || self.restore
+            || self.partners
+            || self.checkpoint
     }
 
     /// A partner cluster may run the job, so it must not end here.
@@ -181,6 +191,7 @@ impl Holds {
             (self.away, "AWAY"),
             (self.elsewhere, "ELSEWHERE"),
             (self.partners, "PARTNERS"),
+            (self.checkpoint, "CHECKPOINT"),
         ];
         words.into_iter().filter(|word| word.0).map(|word| word.1).collect()
     }

@@ -59,6 +59,9 @@ pub struct Checkpoint {
     pub clock_ms: u64,
     /// The job's own step count; 0 = not given.
     pub step: u64,
+    /// The path is that of a [`Snapshot`](crate::record::Snapshot).
+    #[serde(with = "Extension::<168>")]
+    pub is_managed: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

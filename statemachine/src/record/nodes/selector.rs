@@ -43,6 +43,12 @@ pub struct Selector {
     /// Only nodes whose agent supports `--stall-pattern` and `--stall-file`.
     #[serde(with = "Extension::<154>")]
     pub stated_progress: bool,
+    /// Only nodes whose agent can restore a managed checkpoint.
+    #[serde(with = "Extension::<169>")]
+    pub checkpoints: bool,
+    /// Only nodes whose agent supports `--input`.
+    #[serde(with = "Extension::<166>")]
+    pub inputs: bool,
 }
 
 /// The memory that a job needs on each GPU. `gpu_memory` has the rules.

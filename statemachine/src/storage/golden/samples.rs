@@ -161,7 +161,9 @@ pub(super) fn task(phase: Phase) -> Task {
         result: Some(result(TaskOutcome::Failed)),
         fence: Some(versioned(Token(77))),
         displaced: 8,
-        checkpoint: Some(Checkpoint { path: "/c".into(), attempt: 2, clock_ms: 3, step: 300 }.into()),
+        checkpoint: Some(
+            Checkpoint { path: "/c".into(), attempt: 2, clock_ms: 3, step: 300, is_managed: false }.into(),
+        ),
         had: TimeSliceUsage { gpu_ms: 300, run_ms: 301, turn: true, given: 9 },
         held_gpu_ms: 0,
     }

@@ -166,6 +166,12 @@ pub enum Reason {
     Reconciling {
         nodes: String,
     },
+    /// The last attempt's managed checkpoint is still being written to disk.
+    CheckpointSyncing,
+    /// No managed checkpoint has a complete copy on reachable nodes. `nodes` are the unreachable holders.
+    CheckpointUnavailable {
+        nodes: String,
+    },
     Quota {
         hit: QuotaHit,
         text: String,
@@ -304,6 +310,7 @@ impl Reason {
             Reason::ReservationGone { .. } => "RESERVATION_GONE",
             Reason::Preempting { .. } => "PREEMPTING",
             Reason::Held { .. } | Reason::Reconciling { .. } => "HELD",
+            Reason::CheckpointSyncing | Reason::CheckpointUnavailable { .. } => "HELD",
             Reason::Quota { .. } => "QUOTA",
             Reason::Budget(_) => "BUDGET",
             Reason::LicensesBusy { .. } => "LICENSES_BUSY",
@@ -332,6 +339,10 @@ impl Reason {
             }
             Reason::Held { holds, ends_in_ms: None } if holds.restore && !holds.orphan => {
                 return "its lease never expires: run ares release once every node that joined after the backup is back or off";
+            }
+            Reason::CheckpointSyncing => return "wait; it rejoins the queue by itself",
+            Reason::CheckpointUnavailable { .. } => {
+                return "bring back a node with a copy, or run ares release to start over without the checkpoint";
             }
             Reason::Reconciling { .. } => {
                 return "start their agents; for a node that is dead, run ares node confirm-dead NODE";

@@ -1,0 +1,80 @@
+//! ReportCheckpoints and ReconcileCheckpoints store what [`crate::checkpoints`] computes. Both may be repeated.
+//!
+//! Refuses NOT_FOUND (the node). Emits the changes of the jobs' holds.
+
+use crate::checkpoints::{JobReport, MAX_JOBS_PER_COMMAND};
+use crate::command::context::{Ctx, DONE, unknown_node};
+use crate::command::{Rejection, Reply};
+use crate::id::{JobId, NodeId, TaskKey};
+use crate::record::{Checkpoint, CheckpointSet, Snapshot, StoredReply};
+use crate::state::State;
+
+pub(super) fn report(
+    state: &mut State,
+    ctx: &mut Ctx<'_>,
+    node: NodeId,
+    reports: &[JobReport],
+) -> Result<Reply, Rejection> {
+    state.nodes.get(&node).ok_or_else(|| unknown_node(node))?;
+    for report in reports.iter().take(MAX_JOBS_PER_COMMAND) {
+        let previous = state.checkpoints.get(&report.job).and_then(|set| set.saved().next()).map(|it| it.id);
+        let set = state.checkpoints_after(node, report);
+        if let Some(set) = &set
+            && let Some(newest) = set.saved().next().filter(|newest| Some(newest.id) > previous)
+        {
+            record_progress(state, report.job, newest);
+            evict_ended(state, ctx, &set.user, report.job, newest.bytes());
+        }
+        state.store_checkpoints(ctx, report.job, set);
+    }
+    DONE
+}
+
+pub(super) fn reconcile(state: &mut State, ctx: &mut Ctx<'_>, jobs: &[JobId]) -> Result<Reply, Rejection> {
+    for job in jobs.iter().take(MAX_JOBS_PER_COMMAND) {
+        if let Some(set) = state.checkpoints.get(job).cloned() {
+            let set = state.reconciled_checkpoints(*job, set);
+            state.store_checkpoints(ctx, *job, set);
+        }
+    }
+    DONE
+}
+
+/// Preemption, stall detection and accounting read the task's checkpoint.
+fn record_progress(state: &mut State, job: JobId, snapshot: &Snapshot) {
+    let Snapshot { attempt, step, .. } = *snapshot;
+    let checkpoint =
+        Checkpoint { path: snapshot.path.clone(), attempt, clock_ms: state.meta.real_ms(), step, is_managed: true };
+    state.tasks.update(&TaskKey::only(job), |task| task.value.checkpoint = Some(checkpoint.into()));
+}
+
+/// Discards the checkpoints of the user's oldest ended jobs until the job's new one fits the quota.
+fn evict_ended(state: &mut State, ctx: &mut Ctx<'_>, user: &str, job: JobId, bytes: u64) {
+    let others: Vec<(JobId, u64)> = state.checkpoint_usage(user).filter(|(other, _)| *other != job).collect();
+    let mut total = others.iter().map(|(_, bytes)| *bytes).fold(bytes, u64::saturating_add);
+    for (other, bytes) in others {
+        if total > state.meta.settings.planning.checkpoints.quota_bytes() && !state.may_still_run(other) {
+            state.discard_snapshots(ctx, other, "the checkpoint was deleted to stay within the user's quota");
+            total = total.saturating_sub(bytes);
+        }
+    }
+}
+
+/// Gives a resubmitted job the snapshots of the original. The two share the copies on the nodes.
+pub(super) fn inherit(state: &mut State, ctx: &mut Ctx<'_>, submitted: &Reply) {
+    let Reply::Stored(StoredReply::Job(id)) = *submitted else { return };
+    let Some(job) = state.jobs.get_recent(&id).map(|job| &job.value) else { return };
+    // The resubmission sets this, unless it starts afresh.
+    if !job.spec.shape.machines.as_ref().is_some_and(|selector| selector.checkpoints) {
+        return;
+    }
+    let heir = |index: u32| job.spec.array().map_or(Some(id), |array| Some(id.nth_task(array.nth_of(index)?)));
+    let inherited = |old: &CheckpointSet| {
+        let (snapshots, user, task) = (old.saved().rev().cloned().collect(), old.user.clone(), (id, old.task.1));
+        Some((heir(task.1)?, CheckpointSet { user, task, snapshots, watermark: old.watermark, ..Default::default() }))
+    };
+    let own = state.resumable_checkpoints(job.spec.again_of()).filter(|old| old.user == ctx.actor);
+    for (heir, set) in own.filter_map(inherited).collect::<Vec<_>>() {
+        state.store_checkpoints(ctx, heir, Some(set));
+    }
+}

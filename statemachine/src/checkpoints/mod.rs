@@ -1,0 +1,141 @@
+//! Rules for managed checkpoints. A job's next [`CheckpointSet`] is a pure function of the state and of a node's report.
+//! The leader proposes a command only if the result differs, and `apply` evaluates the same function.
+
+mod invariants;
+mod reconcile;
+mod report;
+mod restore;
+
+pub use report::{JobReport, ShardReport};
+
+use crate::command::context::Ctx;
+use crate::id::{JobId, NodeId, Token};
+use crate::record::{CheckpointSet, Node, Snapshot};
+use crate::state::{Index, State};
+
+/// Copies of each shard of a durable snapshot.
+pub const COPIES: usize = 2;
+/// Bounds the work of one command.
+pub const MAX_JOBS_PER_COMMAND: usize = 256;
+/// Retention keeps at most six, but a restored cluster may know parts of more.
+const MAX_SNAPSHOTS: usize = 16;
+
+impl Node {
+    fn stores_checkpoints(&self) -> bool {
+        !self.has_agent_before_0_4() && !self.admin.is_shut_out()
+    }
+
+    fn unreachable_since_ms(&self) -> Option<u64> {
+        self.last_outage.filter(|outage| outage.until_ms.is_none()).map(|outage| outage.from_ms)
+    }
+}
+
+impl State {
+    /// Whether the node can send and receive shards now.
+    pub fn serves_checkpoints(&self, id: NodeId) -> bool {
+        self.nodes
+            .get(&id)
+            .is_some_and(|node| node.value.stores_checkpoints() && node.value.unreachable_since_ms().is_none())
+    }
+
+    pub fn reachable_copies(&self, snapshot: &Snapshot) -> usize {
+        snapshot.copies(|node| self.serves_checkpoints(node))
+    }
+
+    /// [`COPIES`], or 1 in a cluster of one node.
+    pub fn required_copies(&self) -> usize {
+        self.nodes.iter().filter(|(_, node)| node.value.stores_checkpoints()).take(COPIES).count().max(1)
+    }
+
+    /// The jobs of whose checkpoints the node is a holder or a target.
+    pub fn checkpoints_on(&self, node: NodeId) -> impl Iterator<Item = (JobId, &CheckpointSet)> {
+        let jobs = self.index.checkpoint_nodes.range((node, JobId(0))..=(node, JobId(u64::MAX)));
+        jobs.filter_map(|(_, job)| Some((*job, self.checkpoints.get(job)?)))
+    }
+
+    /// The number and nodes of the attempt, if it is the job's latest. It may have ended.
+    pub fn latest_attempt(&self, job: JobId, token: Token) -> Option<(u32, Vec<NodeId>)> {
+        if self.newest_token(job) != token {
+            return None;
+        }
+        if let Some(lease) = self.leases.get(&token) {
+            return Some((lease.value.attempt, lease.value.parts.iter().map(|part| part.node).collect()));
+        }
+        let row = self.tasks.get(&crate::TaskKey::only(job))?.value.attempts.back().filter(|row| row.token == token)?;
+        Some((row.attempt, row.nodes.clone()))
+    }
+
+    /// Whether an attempt on these nodes can have managed checkpoints. A guest's next attempt may be in another cluster.
+    pub fn manages_checkpoints(&self, job: JobId, nodes: &[NodeId]) -> bool {
+        self.meta.level >= 4
+            && self.jobs.get(&job).is_some_and(|job| job.value.origin().is_none())
+            && nodes.iter().filter_map(|node| self.nodes.get(node)).all(|node| !node.value.has_agent_before_0_4())
+    }
+
+    /// The user's jobs with a saved snapshot, and the size of the newest.
+    pub(crate) fn checkpoint_usage(&self, user: &str) -> impl Iterator<Item = (JobId, u64)> {
+        let jobs = (user.to_owned(), JobId(0))..=(user.to_owned(), JobId(u64::MAX));
+        self.index.checkpoint_bytes.range(jobs).map(|((_, job), bytes)| (*job, *bytes))
+    }
+
+    /// Whether the job has not ended. It may be a task that has no record yet.
+    pub(crate) fn may_still_run(&self, id: JobId) -> bool {
+        match self.jobs.get(&id) {
+            Some(job) => job.value.ended.is_none(),
+            None => self.unbegun_task(id).is_some() && self.end_of_unbegun(id).is_none(),
+        }
+    }
+
+    /// Replaces the job's set, and updates the indexes and the job's hold.
+    pub(crate) fn store_checkpoints(&mut self, ctx: &mut Ctx<'_>, job: JobId, set: Option<CheckpointSet>) {
+        self.change_job(ctx, job, |state, _| {
+            if let Some(old) = state.checkpoints.remove(&job) {
+                state.index.remove_checkpoints(job, &old);
+            }
+            if let Some(set) = set {
+                state.index.add_checkpoints(job, &set);
+                state.checkpoints.insert(job, set);
+            }
+        });
+    }
+
+    pub(crate) fn discard_snapshots(&mut self, ctx: &mut Ctx<'_>, job: JobId, warning: &str) {
+        let Some(mut set) = self.checkpoints.get(&job).cloned() else { return };
+        set.clear();
+        warning.clone_into(&mut set.warning);
+        self.store_checkpoints(ctx, job, Some(set));
+    }
+}
+
+impl CheckpointSet {
+    fn clear(&mut self) {
+        self.watermark = self.snapshots.drain(..).map(|snapshot| snapshot.id).fold(self.watermark, Ord::max);
+        self.restore = None;
+    }
+
+    /// Drops the snapshots for which `error` returns a reason.
+    fn reject(&mut self, error: impl Fn(&Snapshot) -> Option<String>) {
+        self.snapshots.retain(|snapshot| {
+            let Some(reason) = error(snapshot) else { return true };
+            self.warning = format!("{} was not saved: {reason}", snapshot.path);
+            self.watermark = self.watermark.max(snapshot.id);
+            false
+        });
+    }
+}
+
+impl Index {
+    pub(crate) fn add_checkpoints(&mut self, job: JobId, set: &CheckpointSet) {
+        self.checkpoint_nodes.extend(set.nodes().map(|node| (node, job)));
+        if let Some(newest) = set.saved().next() {
+            self.checkpoint_bytes.insert((set.user.clone(), job), newest.bytes());
+        }
+    }
+
+    fn remove_checkpoints(&mut self, job: JobId, set: &CheckpointSet) {
+        for node in set.nodes() {
+            self.checkpoint_nodes.remove(&(node, job));
+        }
+        self.checkpoint_bytes.remove(&(set.user.clone(), job));
+    }
+}

@@ -1,0 +1,143 @@
+//! Decides which snapshots are kept, and which nodes copy their shards.
+
+use super::{COPIES, MAX_JOBS_PER_COMMAND};
+use crate::command::Command;
+use crate::id::{JobId, NodeId};
+use crate::nodes::network_domain::Level;
+use crate::record::{CheckpointSet, NodeAdmin, Shard, ShardContent, Snapshot, SnapshotId, TaskOutcome};
+use crate::state::State;
+
+/// How long the checkpoints of an unsuccessful job are kept for a resubmission.
+const KEEP_MS: u64 = 7 * 24 * 3_600_000;
+/// A durable snapshot's copy on an unreachable node is replaced after this long, so that a reboot moves no data.
+const REPLACE_AFTER_MS: u64 = 300_000;
+/// Nodes that are compared for one copy.
+const MAX_CANDIDATES: usize = 128;
+
+impl State {
+    /// The command that the leader should propose, if any set or hold is out of date.
+    pub fn checkpoints_due(&self) -> Option<Command> {
+        let is_due = |job: JobId, set: &CheckpointSet| {
+            self.reconciled_checkpoints(job, set.clone()).as_ref() != Some(set)
+                || self.jobs.get(&job).is_some_and(|it| it.value.holds.checkpoint != self.awaits_checkpoint(job, set))
+        };
+        let due = self.checkpoints.iter().filter(|(job, set)| is_due(**job, set)).map(|(job, _)| *job);
+        let jobs: Vec<JobId> = due.take(MAX_JOBS_PER_COMMAND).collect();
+        (!jobs.is_empty()).then_some(Command::ReconcileCheckpoints { jobs })
+    }
+
+    /// Idempotent. `None` = the set is to be removed.
+    pub(crate) fn reconciled_checkpoints(&self, job: JobId, mut set: CheckpointSet) -> Option<CheckpointSet> {
+        set.reject(|snapshot| self.interruption(snapshot));
+        if !self.may_still_run(job) {
+            let expires_ms = set.ended_ms.get_or_insert(self.meta.clock_ms).saturating_add(KEEP_MS);
+            if expires_ms <= self.meta.clock_ms || matches!(self.ended_job(job), Some((TaskOutcome::Succeeded, _))) {
+                set.clear();
+            }
+            // The watermark is needed while the job has a record.
+            if set.snapshots.is_empty() && !self.jobs.contains(&set.task.0) {
+                return None;
+            }
+        }
+        for snapshot in &mut set.snapshots {
+            snapshot.shards.iter_mut().for_each(|shard| self.trim_shard(shard));
+            snapshot.was_durable = snapshot.was_durable
+                || snapshot.caller.is_none() && self.reachable_copies(snapshot) >= self.required_copies();
+        }
+        let replicated = self.apply_retention(job, &mut set);
+        for snapshot in &mut set.snapshots {
+            let grace_ms = if snapshot.was_durable { REPLACE_AFTER_MS } else { 0 };
+            for shard in snapshot.shards.iter_mut().filter(|shard| shard.content.is_sealed()) {
+                let needs_copy = replicated.contains(&Some(snapshot.id)) && self.lacks_copy(shard, grace_ms);
+                shard.target = needs_copy.then(|| self.choose_target(job, &set.user, shard)).flatten();
+            }
+        }
+        Some(set)
+    }
+
+    /// Why an unconfirmed snapshot cannot be completed.
+    fn interruption(&self, snapshot: &Snapshot) -> Option<String> {
+        snapshot.caller?;
+        if !self.leases.contains(&snapshot.id.token) {
+            return Some("the attempt ended during the snapshot".to_owned());
+        }
+        let pending = snapshot.shards.iter().filter(|shard| shard.content == ShardContent::Pending);
+        let mut peers = pending.filter_map(|shard| shard.target).filter(|node| Some(*node) != snapshot.caller);
+        peers
+            .find(|node| !self.serves_checkpoints(*node))
+            .map(|node| format!("{} is unreachable", self.node_name(node)))
+    }
+
+    /// Forgets removed nodes, replaced copies and old failures.
+    fn trim_shard(&self, shard: &mut Shard) {
+        let is_replaced = shard.holders.iter().filter(|node| self.serves_checkpoints(**node)).count() >= COPIES;
+        shard
+            .holders
+            .retain(|node| if is_replaced { self.serves_checkpoints(*node) } else { self.nodes.contains(node) });
+        if shard.retry_ms <= self.meta.clock_ms {
+            shard.failed.clear();
+        }
+    }
+
+    /// Drops superseded snapshots. Returns those to replicate: the last durable one, and the one in transfer.
+    fn apply_retention(&self, job: JobId, set: &mut CheckpointSet) -> [Option<SnapshotId>; 2] {
+        let id = |snapshot: &Snapshot| snapshot.id;
+        let durable = set.saved().find(|snapshot| snapshot.was_durable).map(id);
+        let newer = || set.saved().filter(|snapshot| Some(snapshot.id) > durable);
+        // The oldest, or frequent saves would keep any transfer from finishing.
+        let in_transfer = newer().rfind(|snapshot| self.has_reachable_shards(snapshot)).map(id);
+        // An attempt that has requested a snapshot is past its restore.
+        let restore =
+            set.restore.as_ref().filter(|it| self.lease_of(job) == Some(it.token) && set.watermark.token < it.token);
+        let kept = [
+            durable,
+            in_transfer,
+            newer().find(|snapshot| snapshot.copies(|_| true) > 0).map(id),
+            newer().find(|snapshot| snapshot.is_captured()).map(id),
+            set.snapshots.last().map(id),
+            restore.map(|restore| restore.snapshot),
+        ];
+        // After a restore from a backup, other nodes may still report the missing shards.
+        let is_partial = |it: &Snapshot| it.caller.is_none() && !it.is_captured() && Some(it.id) > durable;
+        set.snapshots.retain(|snapshot| kept.contains(&Some(snapshot.id)) || is_partial(snapshot));
+        [durable, in_transfer]
+    }
+
+    /// Whether the snapshot can be restored, at least once it is sealed.
+    pub(super) fn has_reachable_shards(&self, snapshot: &Snapshot) -> bool {
+        snapshot.nonempty_shards().all(|shard| shard.holders.iter().any(|node| self.serves_checkpoints(*node)))
+    }
+
+    fn lacks_copy(&self, shard: &Shard, grace_ms: u64) -> bool {
+        let holders = shard.holders.iter().filter_map(|node| self.nodes.get(node)).map(|node| &node.value);
+        let is_recent = |since_ms: u64| self.meta.clock_ms < since_ms.saturating_add(grace_ms);
+        holders.filter(|node| node.stores_checkpoints() && node.unreachable_since_ms().is_none_or(is_recent)).count()
+            < COPIES
+    }
+
+    /// Keeps a usable target. Otherwise prefers a node that is in service, and then one in another rack.
+    fn choose_target(&self, job: JobId, user: &str, shard: &Shard) -> Option<NodeId> {
+        let source = *shard.holders.iter().find(|node| self.serves_checkpoints(**node))?;
+        let is_usable =
+            |id: &NodeId| !shard.holders.contains(id) && !shard.failed.contains(id) && self.serves_checkpoints(*id);
+        if let Some(target) = shard.target.filter(is_usable) {
+            return Some(target);
+        }
+        let rack = self.nodes.get(&source)?.value.domain(Level::Rack);
+        let nodes = self.nodes.range(source..).chain(self.nodes.range(..source));
+        let best = nodes.filter(|(id, _)| is_usable(id)).take(MAX_CANDIDATES).min_by_key(|(id, node)| {
+            let node = &node.value;
+            let spread =
+                xxhash_rust::xxh3::xxh3_64_with_seed([source.0, id.0].map(u32::to_le_bytes).as_flattened(), job.0);
+            (node.lacks.contains(user), node.admin != NodeAdmin::Ready, node.domain(Level::Rack) == rack, spread)
+        });
+        best.map(|(id, _)| *id)
+    }
+
+    /// The shard that keeps the job's newer snapshots from becoming durable, because no node can take a copy of it.
+    pub fn stalled_shard<'a>(&self, set: &'a CheckpointSet) -> Option<&'a Shard> {
+        let newer = set.saved().take_while(|snapshot| !snapshot.was_durable);
+        let in_transfer = newer.filter(|snapshot| self.has_reachable_shards(snapshot)).last()?;
+        in_transfer.shards.iter().find(|it| it.content.is_sealed() && it.target.is_none() && self.lacks_copy(it, 0))
+    }
+}

@@ -1,0 +1,91 @@
+//! Decides which snapshot an attempt starts from, and holds a job that has none to start from.
+
+use crate::command::context::Ctx;
+use crate::id::{JobId, NodeId, TaskKey, Token};
+use crate::record::{CheckpointSet, Job, Snapshot, SnapshotRestore, TaskOutcome};
+use crate::state::State;
+
+impl State {
+    /// The newest snapshot whose shards are all on reachable nodes.
+    fn restore_candidate<'a>(&self, set: &'a CheckpointSet) -> Option<&'a Snapshot> {
+        set.saved().find(|snapshot| self.has_reachable_shards(snapshot))
+    }
+
+    /// The job's newest snapshot, if neither it nor an older one can be restored.
+    pub fn unavailable_checkpoint(&self, job: JobId) -> Option<&Snapshot> {
+        self.checkpoints.get(&job).filter(|set| self.restore_candidate(set).is_none())?.saved().next()
+    }
+
+    pub(super) fn awaits_checkpoint(&self, job: JobId, set: &CheckpointSet) -> bool {
+        self.may_still_run(job)
+            && self.lease_of(job).is_none()
+            && set.saved().next().is_some()
+            && self.restore_candidate(set).is_none_or(|snapshot| self.reachable_copies(snapshot) == 0)
+    }
+
+    /// Derives the job's hold and its need for a new agent from its set. [`State::change_job`] calls it.
+    pub(crate) fn update_checkpoint_hold(&mut self, id: JobId) {
+        let Some(set) = self.checkpoints.get(&id) else { return };
+        let Some(job) = self.jobs.get(&id).map(|job| &job.value) else { return };
+        let is_held = self.awaits_checkpoint(id, set);
+        let is_first =
+            set.saved().next().is_some() && !job.spec.shape.machines.as_ref().is_some_and(|it| it.checkpoints);
+        if job.holds.checkpoint != is_held {
+            self.jobs.update(&id, |job| job.value.holds.checkpoint = is_held);
+        }
+        if is_first {
+            self.jobs.update(&id, |job| job.value.spec.shape.machines.get_or_insert_default().checkpoints = true);
+        }
+    }
+
+    /// Chooses once for the whole gang. If the last copy became unreachable just before the grant, the launch fails.
+    pub(crate) fn choose_restore(&mut self, job: JobId, token: Token, attempt: u32) {
+        let Some(set) = self.checkpoints.get(&job) else { return };
+        let restore = set.saved().next().map(|newest| {
+            let chosen = self.restore_candidate(set).unwrap_or(newest);
+            let notice = match chosen.id == newest.id {
+                true => String::new(),
+                false => format!(
+                    "attempt {attempt} resumes from the older checkpoint {}, because {} has no complete, reachable copy",
+                    chosen.path, newest.path
+                ),
+            };
+            SnapshotRestore { token, snapshot: chosen.id, path: chosen.path.clone(), notice }
+        });
+        self.checkpoints.update(&job, |set| set.restore = restore);
+    }
+
+    pub fn snapshot_restore(&self, job: JobId, token: Token) -> Option<&SnapshotRestore> {
+        self.checkpoints.get(&job)?.restore.as_ref().filter(|restore| restore.token == token)
+    }
+
+    /// Gives up the job's snapshots if none can be restored.
+    pub(crate) fn start_over(&mut self, ctx: &mut Ctx<'_>, job: JobId) {
+        let Some(lost) = self.unavailable_checkpoint(job) else { return };
+        let warning = format!("{} was unavailable, and {} released the job to start over", lost.path, ctx.actor);
+        self.tasks.update(&TaskKey::only(job), |task| task.value.checkpoint = None);
+        self.discard_snapshots(ctx, job, &warning);
+    }
+
+    /// A waiting job that would be left without any checkpoint if the node were removed.
+    pub fn job_with_last_copy_on(&self, node: NodeId) -> Option<JobId> {
+        let depends = |set: &CheckpointSet| {
+            set.saved().any(|it| it.copies(|_| true) > 0) && set.saved().all(|it| it.copies(|other| other != node) == 0)
+        };
+        let mut waiting =
+            self.checkpoints_on(node).filter(|(job, _)| self.may_still_run(*job) && self.lease_of(*job).is_none());
+        waiting.find(|(_, set)| depends(set)).map(|(job, _)| job)
+    }
+
+    /// The sets from which a resubmission of this job or array resumes.
+    pub fn resumable_checkpoints(&self, original: JobId) -> impl Iterator<Item = &CheckpointSet> {
+        let outcome = |id: JobId| {
+            let in_memory = self.jobs.get(&id).map(|job| &job.value).and_then(|job: &Job| job.ended.as_ref());
+            in_memory.map(|end| end.outcome).or_else(|| Some(self.ended_job(id)?.0))
+        };
+        // The IDs of an array's tasks follow its own.
+        let sets = self.checkpoints.range(original..).take_while(move |(_, set)| set.task.0 == original);
+        sets.filter(move |(id, set)| outcome(**id) != Some(TaskOutcome::Succeeded) && set.saved().next().is_some())
+            .map(|(_, set)| set)
+    }
+}

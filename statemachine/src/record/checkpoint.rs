@@ -1,0 +1,166 @@
+//! Managed checkpoints. The state lists them, and the nodes store their bytes.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use vocabulary::checkpoint::MAX_SNAPSHOT_BYTES;
+
+use crate::id::{JobId, NodeId, Token};
+
+/// The managed checkpoints of one job.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckpointSet {
+    pub user: String,
+    /// The job's array and its index there, or the job itself and 0.
+    pub task: (JobId, u32),
+    /// Oldest first.
+    pub snapshots: Vec<Snapshot>,
+    /// Snapshots up to this one are never added again, so that a node's report cannot revive a deleted one.
+    pub watermark: SnapshotId,
+    pub restore: Option<SnapshotRestore>,
+    /// Why the newest snapshot was dropped; empty = it was not.
+    pub warning: String,
+    /// Cluster time at which the job was found to have ended.
+    pub ended_ms: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SnapshotId {
+    pub token: Token,
+    pub sequence: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshot {
+    pub id: SnapshotId,
+    pub attempt: u32,
+    /// Relative to the work directory.
+    pub path: String,
+    pub step: u64,
+    pub wall_ms: i64,
+    /// When the attempt was granted, or `wall_ms` if its lease was gone by then.
+    pub granted_wall_ms: i64,
+    /// The node on which the job waits for the snapshot. `None` once that node has confirmed that the job waited until
+    /// every shard was captured.
+    pub caller: Option<NodeId>,
+    /// Every shard has had enough copies at some time, so older snapshots are obsolete.
+    pub was_durable: bool,
+    /// By node rank.
+    pub shards: Vec<Shard>,
+}
+
+/// One node's files in a snapshot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Shard {
+    pub content: ShardContent,
+    pub holders: BTreeSet<NodeId>,
+    /// The node that is to make the next copy: by capturing a pending shard, or by pulling a sealed one.
+    pub target: Option<NodeId>,
+    /// Targets that failed. They are eligible again at the cluster time `retry_ms`.
+    pub failed: BTreeSet<NodeId>,
+    pub retry_ms: u64,
+    /// The last target's error, until a copy succeeds.
+    pub error: String,
+    /// Counts reports of corruption. Each makes the holders verify their copies.
+    pub audits: u32,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ShardContent {
+    #[default]
+    Pending,
+    /// The node did not have the path.
+    Empty,
+    /// Copied out of the work directory.
+    Captured { bytes: u64 },
+    /// Also hashed and synced.
+    Sealed { bytes: u64, digest: [u8; 32] },
+}
+
+/// The snapshot that the job's latest attempt starts from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotRestore {
+    pub token: Token,
+    pub snapshot: SnapshotId,
+    pub path: String,
+    /// Describes a fallback; empty = this was the newest snapshot.
+    pub notice: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckpointLimits {
+    /// Of one snapshot, with all its shards.
+    pub max_mib: u64,
+    /// Of the newest snapshots of all of a user's jobs.
+    pub quota_mib: u64,
+}
+
+// The defaults are part of the stored format, since an extension field omits them.
+const QUOTA_BYTES: u64 = 500 << 30;
+
+impl Default for CheckpointLimits {
+    fn default() -> Self {
+        Self { max_mib: MAX_SNAPSHOT_BYTES >> 20, quota_mib: QUOTA_BYTES >> 20 }
+    }
+}
+
+impl CheckpointLimits {
+    pub fn max_bytes(self) -> u64 {
+        self.max_mib.saturating_mul(1 << 20)
+    }
+
+    pub fn quota_bytes(self) -> u64 {
+        self.quota_mib.saturating_mul(1 << 20)
+    }
+}
+
+impl CheckpointSet {
+    /// The confirmed snapshots, newest first.
+    pub fn saved(&self) -> impl DoubleEndedIterator<Item = &Snapshot> {
+        self.snapshots.iter().rev().filter(|snapshot| snapshot.caller.is_none())
+    }
+
+    pub fn get(&self, id: SnapshotId) -> Option<&Snapshot> {
+        self.snapshots.iter().find(|snapshot| snapshot.id == id)
+    }
+
+    /// Holders and targets, with repetitions.
+    pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        let shards = self.snapshots.iter().flat_map(|snapshot| &snapshot.shards);
+        shards.flat_map(|shard| shard.holders.iter().copied().chain(shard.target))
+    }
+}
+
+impl Snapshot {
+    pub fn bytes(&self) -> u64 {
+        self.shards.iter().map(|shard| shard.content.bytes()).fold(0, u64::saturating_add)
+    }
+
+    pub fn is_captured(&self) -> bool {
+        self.shards.iter().all(|shard| shard.content != ShardContent::Pending)
+    }
+
+    pub fn nonempty_shards(&self) -> impl Iterator<Item = &Shard> {
+        self.shards.iter().filter(|shard| shard.content != ShardContent::Empty)
+    }
+
+    /// The sealed copies on the given nodes, of the shard that has the fewest.
+    pub fn copies(&self, counts: impl Fn(NodeId) -> bool) -> usize {
+        let copies =
+            |shard: &Shard| shard.holders.iter().filter(|node| shard.content.is_sealed() && counts(**node)).count();
+        self.nonempty_shards().map(copies).min().unwrap_or(0)
+    }
+}
+
+impl ShardContent {
+    pub fn bytes(self) -> u64 {
+        match self {
+            Self::Pending | Self::Empty => 0,
+            Self::Captured { bytes } | Self::Sealed { bytes, .. } => bytes,
+        }
+    }
+
+    pub fn is_sealed(self) -> bool {
+        matches!(self, Self::Sealed { .. })
+    }
+}

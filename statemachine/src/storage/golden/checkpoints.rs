@@ -1,0 +1,69 @@
+//! Samples of managed checkpoints.
+
+use super::Golden;
+use crate::checkpoints::{JobReport, ShardReport};
+use crate::command::{Command, SetPolicy};
+use crate::id::{JobId, NodeId, Token};
+use crate::record::nodes::selector::Selector;
+use crate::record::*;
+use crate::settings::Planning;
+
+const ID: SnapshotId = SnapshotId { token: Token(7), sequence: 70_000 };
+const SEALED: ShardContent = ShardContent::Sealed { bytes: 300, digest: [9; 32] };
+
+pub(super) fn report() -> Command {
+    let shard =
+        ShardReport { snapshot: ID, index: 1, count: 2, attempt: 3, path: "c".into(), step: 4, content: SEALED };
+    let report = JobReport {
+        job: JobId(300),
+        shards: vec![shard],
+        failures: vec![(ID, 0, "full".into())],
+        suspects: vec![(ID, 1)],
+    };
+    Command::ReportCheckpoints { node: NodeId(5), reports: vec![report] }
+}
+
+pub(super) fn records(golden: &mut Golden) {
+    let shard = |content| Shard {
+        content,
+        holders: [NodeId(1)].into(),
+        target: Some(NodeId(2)),
+        failed: [NodeId(3)].into(),
+        retry_ms: 4,
+        error: "full".into(),
+        audits: 5,
+    };
+    let shards =
+        [ShardContent::Pending, ShardContent::Empty, ShardContent::Captured { bytes: 6 }, SEALED].map(shard).into();
+    let snapshot = Snapshot {
+        id: ID,
+        attempt: 1,
+        path: "c".into(),
+        step: 2,
+        wall_ms: 3,
+        granted_wall_ms: 1,
+        caller: Some(NodeId(4)),
+        was_durable: true,
+        shards,
+    };
+    let set = CheckpointSet {
+        user: "ann".into(),
+        task: (JobId(300), 1),
+        snapshots: vec![snapshot],
+        watermark: ID,
+        restore: Some(SnapshotRestore { token: Token(8), snapshot: ID, path: "c".into(), notice: "older".into() }),
+        warning: "large".into(),
+        ended_ms: Some(9),
+    };
+    golden.record("checkpoint_set", &set);
+    golden.record(
+        "checkpoint.is_managed",
+        &Checkpoint { path: "c".into(), attempt: 1, clock_ms: 2, step: 3, is_managed: true },
+    );
+    golden.record("holds.checkpoint", &Holds { checkpoint: true, ..Holds::default() });
+    golden.record("selector.checkpoints", &Selector { checkpoints: true, ..Selector::default() });
+    let checkpoints = CheckpointLimits { max_mib: 300, ..CheckpointLimits::default() };
+    golden.record("planning.checkpoints", &Planning { checkpoints, ..Planning::default() });
+    let policy = SetPolicy { checkpoint_size_mib: Some(1), checkpoint_quota_mib: Some(2), ..SetPolicy::default() };
+    golden.record("set_policy.checkpoints", &policy);
+}
