@@ -1,5 +1,6 @@
 //! Runs of real clusters under faults, and what judges them.
 
+mod checkpoints;
 mod clients;
 mod damage;
 mod fleet;

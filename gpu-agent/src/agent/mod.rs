@@ -1,6 +1,7 @@
 //! The agent joins a cluster, runs attempts, keeps their leases and reports their ends. All its decisions are in the
 //! pure [`core`]; the rest of this module is the I/O around it.
 
+pub mod checkpoints;
 pub mod cluster;
 pub mod containers;
 pub mod core;

@@ -98,7 +98,9 @@ pub fn for_rank(
     }
     let inherited = env.remove(restore::VARIABLE).and_then(|list| restore::read(&list).remove(&lease.task_index));
     env.extend(inherited.map(|path| (RESTORE_FROM.to_owned(), path)));
-    if !lease.restore_from.is_empty() {
+    if lease.restores_snapshot {
+        env.insert(RESTORE_FROM.to_owned(), format!("{}/work/{}", machine.attempt_dir, lease.restore_from));
+    } else if !lease.restore_from.is_empty() {
         env.insert(RESTORE_FROM.to_owned(), lease.restore_from.clone());
     }
     env.extend(machine.devices.iter().cloned());

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures::Stream;
 use proto::v1::agents_server::{Agents, AgentsServer};
+use proto::v1::inputs_server::{Inputs, InputsServer};
 use proto::v1::report_item::What;
 use proto::v1::{self, leader_message};
 use tokio::net::TcpListener;
@@ -53,6 +54,8 @@ pub struct State {
     pub members: String,
     /// Other machines have what agents lack.
     pub elsewhere: bool,
+    /// Jobs whose results are inputs; `None` acts as a leader of release 0.3.0.
+    pub pinned: Option<Vec<u64>>,
     bodies: BTreeMap<u64, v1::JobBody>,
     leases: BTreeMap<String, Vec<v1::DesiredLease>>,
     nodes: Vec<(Vec<u8>, String)>,
@@ -77,7 +80,8 @@ impl Leader {
         let (ending, end) = oneshot::channel();
         let leader = Self { addr, state, changed, end: Arc::new(Mutex::new(Some(ending))) };
         let service = AgentsServer::new(leader.clone());
-        let serving = tonic::transport::Server::builder().add_service(service);
+        let serving =
+            tonic::transport::Server::builder().add_service(service).add_service(InputsServer::new(leader.clone()));
         let serving = serving.serve_with_incoming(TcpListenerStream::new(listener));
         tokio::spawn(async move {
             tokio::select! {
@@ -205,6 +209,18 @@ pub fn lease(token: u64) -> v1::DesiredLease {
 type Down = Pin<Box<dyn Stream<Item = Result<v1::LeaderMessage, Status>> + Send>>;
 
 #[tonic::async_trait]
+impl Inputs for Leader {
+    async fn locate(&self, _: Request<v1::LocateInputRequest>) -> Result<Response<v1::LocateInputReply>, Status> {
+        Err(Status::not_found("no job has inputs"))
+    }
+
+    async fn list_pinned(&self, _: Request<v1::PinnedJobs>) -> Result<Response<v1::PinnedJobs>, Status> {
+        let job_ids = self.state().pinned.clone().ok_or_else(|| Status::unimplemented("unknown method"))?;
+        Ok(Response::new(v1::PinnedJobs { job_ids }))
+    }
+}
+
+#[tonic::async_trait]
 impl Agents for Leader {
     async fn report_history(
         &self,
@@ -290,6 +306,13 @@ impl Agents for Leader {
 
     async fn check_grants(&self, _: Request<v1::CheckGrantsRequest>) -> Result<Response<v1::CheckGrantsReply>, Status> {
         Err(Status::unimplemented("an open cluster has no grants"))
+    }
+
+    async fn sync_checkpoints(
+        &self,
+        _: Request<v1::SyncCheckpointsRequest>,
+    ) -> Result<Response<v1::SyncCheckpointsReply>, Status> {
+        Err(Status::unimplemented("like release 0.3.0"))
     }
 
     async fn seek(&self, _: Request<v1::SeekRequest>) -> Result<Response<v1::SeekReply>, Status> {

@@ -28,6 +28,7 @@ impl Lane {
         let is_system = match cmd.body {
             Command::RegisterNode(_)
             | Command::Report(_)
+            | Command::ReportCheckpoints { .. }
             | Command::History(_)
             | Command::GpuHealth(_)
             | Command::GpuAdmin { .. }

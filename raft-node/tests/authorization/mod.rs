@@ -100,6 +100,9 @@ impl<'a> Caller<'a> {
             AgentsReport | AgentsReportHealth | AgentsReportHistory | AgentsSeek => {
                 self.send(rpc, v1::ReportRequest { node_id, epoch: 1, items: vec![] }).await
             }
+            AgentsSyncCheckpoints => {
+                self.send(rpc, v1::SyncCheckpointsRequest { node: user, ..Default::default() }).await
+            }
             _ => self.send(rpc, ()).await,
         }
     }

@@ -1,5 +1,5 @@
 //! Relays the checkpoints in each attempt's [`CheckpointLog`] to the cluster: in the background, and always before the
-//! attempt's end is reported.
+//! attempt's end is reported. Requests for snapshots are passed to [`Checkpoints`].
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -12,6 +12,8 @@ use proto::{Client, Error, reason, v1};
 use tokio::runtime::Handle;
 
 use super::session::LogThrottle;
+use crate::agent::checkpoints::Checkpoints;
+use crate::agent::checkpoints::core::is_open;
 use crate::agent::data_dir::attempts::Attempts;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -32,6 +34,7 @@ type Tracked = BTreeMap<u64, Arc<tokio::sync::Mutex<Progress>>>;
 /// Clones share their state.
 #[derive(Clone)]
 pub struct CheckpointRelay {
+    pub(in crate::agent) managed: Checkpoints,
     attempts: Attempts,
     /// The runtime for file operations, which may hang.
     files: Handle,
@@ -40,8 +43,8 @@ pub struct CheckpointRelay {
 }
 
 impl CheckpointRelay {
-    pub fn new(attempts: Attempts, files: Handle) -> Self {
-        Self { attempts, files, tracked: Arc::default(), troubles: LogThrottle::default() }
+    pub(in crate::agent) fn new(managed: Checkpoints, attempts: Attempts, files: Handle) -> Self {
+        Self { managed, attempts, files, tracked: Arc::default(), troubles: LogThrottle::default() }
     }
 
     /// Starts relaying for an attempt that has a directory. Blocks on the disk.
@@ -61,14 +64,26 @@ impl CheckpointRelay {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let tokens = self.tracked().keys().copied().collect();
-            if let Err(error) = self.flush(&client, tokens).await {
+            if let Err(error) = self.relay(&client, tokens).await {
                 tracing::debug!(%error, "failed to relay a checkpoint; retrying");
             }
         }
     }
 
     /// Returns when the cluster has responded to the newest checkpoint of each attempt.
-    pub async fn flush(&self, client: &Client, mut tokens: Vec<u64>) -> Result<(), Error> {
+    pub async fn flush(&self, client: &Client, tokens: Vec<u64>) -> Result<(), Error> {
+        // A refusal, as of an unknown node, must not block the registration.
+        if self.managed.has_unreported(&tokens)
+            && let Err(
+                error @ (Error::Unknown(_) | Error::Unreachable(_) | Error::Refused { retry_after: Some(_), .. }),
+            ) = self.managed.sync().await
+        {
+            return Err(error);
+        }
+        self.relay(client, tokens).await
+    }
+
+    async fn relay(&self, client: &Client, mut tokens: Vec<u64>) -> Result<(), Error> {
         tokens.retain(|token| self.tracked().contains_key(token));
         if tokens.is_empty() {
             return Ok(());
@@ -94,10 +109,15 @@ impl CheckpointRelay {
         Ok(())
     }
 
-    /// The attempt's newest checkpoint, if it has no response.
+    /// The attempt's newest checkpoint, if its path is still to be relayed.
     fn pending(&self, token: u64) -> Option<Checkpoint> {
         match self.log(token).newest() {
-            Ok(newest) => newest.filter(|(_, response)| response.is_none()).map(|(checkpoint, _)| checkpoint),
+            Ok(Some((checkpoint, response))) if checkpoint.snapshot.is_some() && is_open(response.as_ref()) => {
+                self.managed.poll(token);
+                None
+            }
+            Ok(Some((checkpoint, None | Some(Response::Unmanaged)))) => Some(checkpoint),
+            Ok(_) => None,
             Err(error) => {
                 if error.kind() != ErrorKind::NotFound && self.troubles.should_log(&error.to_string()) {
                     tracing::warn!(token, %error, "failed to read the attempt's checkpoints");

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use job_runtime::checkpoint_log::CheckpointLog;
+use job_runtime::checkpoint_log::{CheckpointLog, Response};
 use proto::{Client, Error, v1};
 use tokio::runtime::Handle;
 
@@ -144,6 +144,10 @@ impl History {
             None => (self.settled(&lease)?, wall_ms()),
         };
         let newest = CheckpointLog::in_dir(&self.attempts.dir(token)).newest().unwrap_or_default();
+        // Snapshots are reported with the node's copies.
+        let newest = newest.filter(|(it, response)| {
+            it.snapshot.is_none() || matches!(response, Some(Response::Unmanaged | Response::Replicated))
+        });
         let (checkpoint, checkpoint_step) = newest.map(|(it, _)| (it.path, it.step)).unwrap_or_default();
         let (progress, is_running) =
             (Some(Finished::from_part(&part, now).to_proto(token, now)), part.is_alive() && part.has_started());

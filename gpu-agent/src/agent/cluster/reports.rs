@@ -38,6 +38,7 @@ pub async fn register(
     request: v1::RegisterRequest,
     made: u64,
 ) -> Result<v1::RegisterReply, Error> {
+    checkpoints.managed.report_copies().await;
     let ended = request.finished.iter().map(|part| part.token).chain(request.dead.iter().copied());
     checkpoints.flush(client, ended.collect()).await?;
     let call = client.leader_call(|transport| {

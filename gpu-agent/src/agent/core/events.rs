@@ -141,6 +141,8 @@ pub enum Action {
     Contain {
         token: u64,
         body: Box<v1::JobBody>,
+        /// Also restore its managed checkpoint.
+        restores: bool,
     },
     /// Start these attempts after one fence write for all of them. `set`: (generation, index) of the desired set that
     /// asks for them.

@@ -341,6 +341,12 @@ impl Agent {
                 self.health.resend_now();
                 Event::Connected
             }
+            SessionEvent::Message(v1::LeaderMessage {
+                what: Some(v1::leader_message::What::CheckpointsChanged(_)),
+            }) => {
+                self.checkpoints.managed.request_sync();
+                return None;
+            }
             SessionEvent::Message(message) => {
                 if let Some(v1::leader_message::What::Ack(ack)) = &message.what {
                     self.clock.compare(clock::wall_ms(), ack.wall_unix_ms);
@@ -381,7 +387,9 @@ impl Agent {
                 }
             }
             Action::Fetch(job_ids) => self.fetch(job_ids),
-            Action::Contain { token, body } => self.uploads.prepare(token, *body, self.containers.clone()),
+            Action::Contain { token, body, restores } => {
+                self.uploads.prepare(token, self.core.node_id(), *body, restores, self.containers.clone())
+            }
             Action::Launch { set, launches } => self.launch(set, launches),
             Action::Extend { token, deadline } => self.shims.extend(token, deadline),
             Action::Open { token, nodes, master_addr, master_port, master_waits } => {
@@ -466,7 +474,7 @@ impl Agent {
             Stage::Draining => self.health.is_acknowledged(),
             Stage::Stopping => {
                 self.shims.terminate_all();
-                self.shims.pids().is_empty()
+                self.shims.pids().is_empty() && !self.checkpoints.managed.is_sealing()
             }
             Stage::Reporting | Stage::Done => self.core.unsettled(now).is_empty(),
         };

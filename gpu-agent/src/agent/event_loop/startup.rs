@@ -16,6 +16,7 @@ use tokio::task::JoinHandle;
 use trust::{Key, Tls};
 
 use super::{Agent, channels, registration};
+use crate::agent::checkpoints::Checkpoints;
 use crate::agent::cluster::advertised_address::{AdvertisedAddress, advertised_host, host_name};
 use crate::agent::cluster::cert_renewal::CertRenewal;
 use crate::agent::cluster::checkpoint_relay::CheckpointRelay;
@@ -30,6 +31,7 @@ use crate::agent::data_dir::disk_gc::{DiskGc, DiskStatus};
 use crate::agent::data_dir::fence::{Fence, FenceStatus};
 use crate::agent::data_dir::io_watchdog::{IoRuntime, IoWatchdog};
 use crate::agent::data_dir::owner_stamp::{self, OwnerStamp};
+use crate::agent::data_dir::pins::Pins;
 use crate::agent::data_dir::retention::ClockStability;
 use crate::agent::data_dir::trash::Trash;
 use crate::agent::health::dir_access::DirAccess;
@@ -64,7 +66,6 @@ use crate::agent::server::authorization::{Authorizer, ClusterTime};
 use crate::agent::server::live_usage::UsageMeter;
 use crate::agent::server::logs::{self, NodeServer, NodeService};
 use crate::agent::stalls::ActivityMonitor;
-use crate::agent::data_dir::pins::Pins;
 use crate::agent::trees::Trees;
 use crate::agent::uploads::Uploads;
 use crate::agent::workers::Workers;
@@ -165,15 +166,25 @@ impl Agent {
             senders.events.clone(),
         );
         let trees = Trees::new(attempts.clone(), client.clone(), accounts.clone(), lane.handle.clone());
+        let managed = Checkpoints::start(
+            (&identity.dir, &boot),
+            &facts,
+            attempts.clone(),
+            trees.clone(),
+            client.clone(),
+            &lane.handle,
+        )
+        .map_err(Error::io("checkpoints"))?;
         let uploads = Uploads::new(
             &identity.dir,
             client.clone(),
             attempts.clone(),
-            trees.clone(),
+            trees,
+            managed.clone(),
             senders.events.clone(),
             lane.handle.clone(),
         );
-        let checkpoints = CheckpointRelay::new(attempts.clone(), lane.handle.clone());
+        let checkpoints = CheckpointRelay::new(managed, attempts.clone(), lane.handle.clone());
         for token in fence.content.live.keys() {
             if let Err(error) = checkpoints.track(*token) {
                 tracing::debug!(token, %error, "failed to create the attempt's checkpoint log");
@@ -470,7 +481,7 @@ impl DataDir {
         let (mut fence, found) = Fence::open(&identity.dir, &boot, identity.fresh).map_err(Error::io("fence file"))?;
         let found = if identity.is_put_back { FenceStatus::Damaged } else { found };
         let attempts = Attempts::open(&identity.dir).map_err(Error::io("attempts' directory"))?;
-        let attempts = attempts.with_boot(&hex::encode(&identity.boot)).with_workers(Workers::new(&options.shim));
+        let attempts = attempts.with_boot(&boot).with_workers(Workers::new(&options.shim));
         if let Err(error) = exit_journals::restore(&attempts, &fence.content) {
             tracing::error!(%error, "the exit journals of release 0.2.0 could not be replayed: tasks that ended just before a power cut may count as lost");
         }

@@ -1,7 +1,8 @@
-//! Gives each attempt its own copy of its job's upload. The archive is downloaded once per node, and unpacked by a
-//! worker into a staging directory, which becomes the attempt's work directory at launch.
+//! Gives each attempt its own copy of its job's upload and inputs. Workers fill a staging directory, which becomes the
+//! attempt's work directory at launch. An upload's archive is downloaded once per node.
 
 mod cache;
+mod inputs;
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -12,25 +13,27 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use proto::server::Quota;
 use proto::{Client, v1};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 use tokio::task::{block_in_place, spawn_blocking};
 
+use super::checkpoints::Checkpoints;
 use super::containers::Containers;
 use super::core::Event;
 use super::core::part::Container;
 use super::data_dir::attempts::Attempts;
 use super::data_dir::trash::Trash;
-use super::launch::accounts::{ACCOUNT, Accounts, Refusal};
+use super::trees::Trees;
 use super::workers::Owner;
-use crate::ipc::record::{Failure, User};
-use crate::sys::credentials::Credentials;
+use crate::ipc::record::{Failure, is_gone};
 use crate::sys::dir_tree;
-use crate::worker::manifest::{self, Prune};
+use crate::worker::manifest;
 use crate::worker::unpack::{Limits, Outcome, Unpack};
 use cache::Cache;
+use inputs::Inputs;
 
 /// Of a staging directory, which lies beside the attempts so that it can be renamed.
 const STAGING_EXTENSION: &str = "upload";
@@ -42,10 +45,14 @@ const MAX_UNPACK_TRIES: usize = 3;
 const REPORT_DELAY: Duration = Duration::from_secs(1);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
 
-pub struct Uploads {
+pub(super) struct Uploads {
     cache: Cache,
     attempts: Attempts,
-    accounts: Accounts,
+    client: Client,
+    trees: Trees,
+    checkpoints: Checkpoints,
+    /// A lock for each attempt that is being finished.
+    finishing: Quota,
     events: UnboundedSender<Event>,
     runtime: Handle,
     /// Held while a staging directory is created or swept, since an attempt of an earlier agent may be staged again.
@@ -59,9 +66,16 @@ fn staging_dir(attempts: &Attempts, token: u64) -> PathBuf {
     attempts.root().join(format!("{token}.{STAGING_EXTENSION}"))
 }
 
-/// Replaces the attempt's empty work directory with the unpacked upload.
-pub fn install(attempts: &Attempts, token: u64) -> io::Result<()> {
+pub fn is_staged(body: &v1::JobBody) -> bool {
+    body.upload.is_some() || !body.inputs.is_empty()
+}
+
+/// Replaces the attempt's empty work directory with the staged one, if there is one.
+pub fn install(attempts: &Attempts, token: u64, body: &v1::JobBody) -> io::Result<()> {
     let staging = staging_dir(attempts, token);
+    if !is_staged(body) && !staging.try_exists()? {
+        return Ok(());
+    }
     fs::rename(staging.join(manifest::FILE), attempts.dir(token).join(manifest::FILE))?;
     fs::rename(staging.join(TREE), attempts.work(token))?;
     fs::remove_dir(staging)
@@ -92,25 +106,45 @@ impl Uploads {
         dir: &Path,
         client: Client,
         attempts: Attempts,
-        accounts: Accounts,
+        trees: Trees,
+        checkpoints: Checkpoints,
         events: UnboundedSender<Event>,
         runtime: Handle,
     ) -> Arc<Self> {
-        let (cache, staging_lock) = (Cache::new(dir, client), Default::default());
-        Arc::new(Self { cache, attempts, accounts, events, runtime, staging_lock, wanted: Mutex::default() })
+        let (cache, staging_lock, finishing) = (Cache::new(dir, client.clone()), Default::default(), Quota::new(1));
+        Arc::new(Self {
+            cache,
+            attempts,
+            client,
+            trees,
+            checkpoints,
+            finishing,
+            events,
+            runtime,
+            staging_lock,
+            wanted: Mutex::default(),
+        })
     }
 
     /// Prepares an attempt's upload and then its container, of which it has at least one.
-    pub fn prepare(self: &Arc<Self>, token: u64, body: v1::JobBody, containers: Containers) {
-        let Some(upload) = body.upload.clone() else { return containers.make(token, body) };
+    pub fn prepare(
+        self: &Arc<Self>,
+        token: u64,
+        node_id: u32,
+        body: v1::JobBody,
+        restores: bool,
+        containers: Containers,
+    ) {
+        if !is_staged(&body) && !restores {
+            return containers.make(token, body);
+        }
         let (cancel, cancelled) = oneshot::channel();
         self.wanted().insert(token, cancel);
         let uploads = self.clone();
         self.runtime.spawn(async move {
             let report = |container| drop(uploads.events.send(Event::Container { token, container }));
-            let (job_id, user) = (body.job_id, body.user.clone());
             let staging = async {
-                let mut staging = pin!(uploads.stage(token, job_id, user, upload));
+                let mut staging = pin!(uploads.stage(token, node_id, &body, restores));
                 match tokio::time::timeout(REPORT_DELAY, &mut staging).await {
                     Ok(staged) => staged,
                     Err(_) => {
@@ -126,7 +160,7 @@ impl Uploads {
             // Under the lock, so that no container is made after its attempt was forgotten.
             let wanted = uploads.wanted();
             match staged {
-                _ if !wanted.contains_key(&token) => uploads.clean_up(token),
+                _ if !wanted.contains_key(&token) => uploads.finish(vec![token]),
                 None => {}
                 Some(Err(failure)) => report(Container::Failed(failure)),
                 Some(Ok(())) if body.image.is_empty() => report(Container::Unneeded),
@@ -135,29 +169,31 @@ impl Uploads {
         });
     }
 
-    async fn stage(
-        self: &Arc<Self>,
-        token: u64,
-        job_id: u64,
-        name: String,
-        upload: v1::JobUpload,
-    ) -> Result<(), Failure> {
-        let (accounts, submitter) = (self.accounts.clone(), name.clone());
-        let user = spawn_blocking(move || accounts.user_for_job(&name)).await.map_err(node_fault)?;
-        let user = user.map_err(|refusal| match refusal {
-            Refusal::Account(why) => Failure::node_fault(format!("{ACCOUNT}: {why}")),
-            Refusal::Unknown(why) => Failure::node_fault(why),
-        })?;
-        let credentials =
-            user.as_ref().map_or_else(Credentials::current, |user| Ok(user.into())).map_err(node_fault)?;
-        let (owner, staging) = (Owner { user: submitter, credentials }, staging_dir(&self.attempts, token));
+    async fn stage(&self, token: u64, node_id: u32, body: &v1::JobBody, restores: bool) -> Result<(), Failure> {
+        let (owner, staging) = (self.trees.owner(&body.user).await?, staging_dir(&self.attempts, token));
+        match &body.upload {
+            Some(upload) => self.unpack(&owner, &staging, body.job_id, upload).await?,
+            None => self.create_staging(&staging, &owner).await?,
+        }
+        let (tree, manifest) = (staging.join(TREE), &staging.join(manifest::FILE));
+        let Self { client, trees, .. } = self;
+        let inputs = Inputs { client, trees, owner: &owner, job_id: body.job_id, node_id, manifest };
+        for input in &body.inputs {
+            inputs.stage(input, &tree).await?;
+        }
+        if restores {
+            let restored = self.checkpoints.restore(token, &owner, &tree).await;
+            restored.map_err(|error| Failure::node_fault(format!("cannot restore the checkpoint: {error}")))?;
+        }
+        Ok(())
+    }
+
+    async fn unpack(&self, owner: &Owner, staging: &Path, job_id: u64, upload: &v1::JobUpload) -> Result<(), Failure> {
         let v1::UploadLimits { max_mib, max_files, .. } = upload.limits.unwrap_or_default();
         let mut damaged = None;
         for tries in 1..=MAX_UNPACK_TRIES {
-            let archive = self.cache.open(job_id, &upload, damaged.as_ref()).await?;
-            let guard = self.staging_lock.lock().await;
-            block_in_place(|| self.create_staging(&staging, user.as_ref())).map_err(node_fault)?;
-            drop(guard);
+            let archive = self.cache.open(job_id, upload, damaged.as_ref()).await?;
+            self.create_staging(staging, owner).await?;
             let unpack = Unpack {
                 archive: archive.path.clone(),
                 digest: upload.upload.clone().unwrap_or_default().digest,
@@ -165,7 +201,7 @@ impl Uploads {
                 manifest: staging.join(manifest::FILE),
                 limits: Limits { max_mib, max_files },
             };
-            match self.attempts.workers().run(&owner, unpack).await {
+            match self.attempts.workers().run(owner, unpack).await {
                 Ok(Outcome::Unpacked) => return Ok(()),
                 Ok(Outcome::BadArchive) => damaged = Some(archive),
                 // Another job's epilog may kill all of the user's processes.
@@ -176,13 +212,17 @@ impl Uploads {
         Err(cache::download_failure("it does not match its digest", false))
     }
 
-    fn create_staging(&self, staging: &Path, user: Option<&User>) -> io::Result<()> {
-        let tree = staging.join(TREE);
-        self.remove_staging(staging)?;
-        DirBuilder::new().mode(0o711).create(staging)?;
-        DirBuilder::new().mode(0o700).create(&tree)?;
-        chown(&tree, user.map(|user| user.uid), user.map(|user| user.gid))?;
-        File::options().create_new(true).write(true).mode(0o600).open(staging.join(manifest::FILE)).map(drop)
+    async fn create_staging(&self, staging: &Path, owner: &Owner) -> Result<(), Failure> {
+        let _guard = self.staging_lock.lock().await;
+        let create = || {
+            let tree = staging.join(TREE);
+            self.remove_staging(staging)?;
+            DirBuilder::new().mode(0o711).create(staging)?;
+            DirBuilder::new().mode(0o700).create(&tree)?;
+            chown(&tree, Some(owner.credentials.uid), Some(owner.credentials.gid))?;
+            File::options().create_new(true).write(true).mode(0o600).open(staging.join(manifest::FILE)).map(drop)
+        };
+        block_in_place(create).map_err(node_fault)
     }
 
     fn remove_staging(&self, staging: &Path) -> io::Result<()> {
@@ -197,23 +237,25 @@ impl Uploads {
     /// Call this before [`Containers::forget`].
     pub fn forget(self: &Arc<Self>, tokens: &[u64]) {
         let mut wanted = self.wanted();
-        tokens.iter().filter(|token| wanted.remove(token).is_some()).for_each(|token| self.clean_up(*token));
+        for token in tokens {
+            wanted.remove(token);
+            self.finish(vec![*token]);
+        }
     }
 
-    async fn remove_files(&self, token: u64) -> io::Result<()> {
-        let attempts = &self.attempts;
-        let owner =
-            block_in_place(|| self.remove_staging(&staging_dir(attempts, token)).and_then(|()| attempts.owner(token)))?;
-        let manifest = attempts.dir(token).join(manifest::FILE);
-        attempts.workers().run(&owner, Prune { work: attempts.work(token), manifest: manifest.clone() }).await?;
-        tokio::fs::remove_file(manifest).await
-    }
-
-    fn clean_up(self: &Arc<Self>, token: u64) {
+    /// Removes what was staged for these ended attempts, and syncs their results, one by one in the background.
+    pub fn finish(self: &Arc<Self>, tokens: Vec<u64>) {
         let uploads = self.clone();
         self.runtime.spawn(async move {
-            if let Err(error) = uploads.remove_files(token).await {
-                tracing::debug!(token, %error, "failed to remove the upload of an ended attempt");
+            for token in tokens {
+                let _guard = uploads.finishing.of(&token.to_string()).acquire_owned().await;
+                // The next sweep retries this.
+                let _ = block_in_place(|| uploads.remove_staging(&staging_dir(&uploads.attempts, token)));
+                if let Err(error) = uploads.attempts.seal(token).await
+                    && !is_gone(&error)
+                {
+                    tracing::warn!(token, %error, "failed to sync the results of an attempt");
+                }
             }
         });
     }

@@ -5,7 +5,7 @@ use raft_node::api::enum_names::parse_gpu_uuid;
 use scheduling::{Explainer, Forecast, Reason};
 use statemachine::command::SetTenant;
 use statemachine::record::{Job, Node, NodeAdmin, PartState};
-use statemachine::{Command, GpuUuid, JobId, NodeId, State, TaskKey};
+use statemachine::{Command, GpuUuid, JobId, NodeId, State};
 
 use super::machine::Script;
 use super::users::UserAction;
@@ -27,7 +27,7 @@ impl World {
 
         let mut commands = Vec::new();
         for (&id, job) in state.jobs.iter().filter(|(_, job)| job.value.ended.is_none()) {
-            let mut advised = match explainer.reason_for(TaskKey::only(id)) {
+            let mut advised = match explainer.reason_for(state.front_task(id)) {
                 Some(reason) => self.advice_for_pending(&state, id, &job.value, &reason),
                 None => self.advice_for_leased(&state, id),
             };
@@ -54,6 +54,10 @@ impl World {
                     && state.restore_hold_ms(job).map_or(!holds.orphan, |ms| ms > MAX_WAIT_MS) =>
             {
                 release
+            }
+            Reason::CheckpointUnavailable { .. } if self.is_calm_at(self.now) => {
+                self.audit_unavailable(id);
+                Command::Release { job: id }
             }
             Reason::Reconciling { .. } => {
                 return state.awaited_nodes().flat_map(|node| self.confirm_if_off(state, node)).collect();

@@ -271,6 +271,14 @@ impl v1::cluster_server::Cluster for Api {
         }
         if request.remove {
             self.may_be_removed(node, &request.node)?;
+            if let Some(job) = self.replica.with_state(|state| state.job_with_last_copy_on(node)) {
+                let message = format!(
+                    "{} has the last copy of job {job}'s checkpoint: bring the node back, cancel the job, or run \
+                     ares release {job} to start it over",
+                    request.node
+                );
+                return Err(error::refusal(reason::CONFLICT, message));
+            }
         }
         if request.remove && self.replica.level() >= 2 {
             self.commit_operator_change(&author, id, Command::RemoveNode { node }).await?;

@@ -58,9 +58,19 @@ impl Api {
             return Ok((submit, Checkpoints::new()));
         }
         let indexes = submit.spec.array().map(|array| array.ranges.clone()).unwrap_or_default();
-        let found = self.checkpoints(state, checkpoints::OriginalJob { id, job, indexes, inherited }).await?;
+        let is_rerun = |index: &u32| submit.spec.array().is_none_or(|array| array.nth_of(*index).is_some());
+        let sets = state.resumable_checkpoints(submit.spec.again_of()).filter(|set| is_rerun(&set.task.1));
+        let managed: Checkpoints =
+            sets.filter_map(|set| Some((set.task.1, set.saved().next()?.path.clone()))).collect();
+        let original = checkpoints::OriginalJob { id, job, indexes, inherited, managed: managed.clone() };
+        let mut found = self.checkpoints(state, original).await?;
         if !found.is_empty() {
             submit.body.env.insert(restore::VARIABLE.to_owned(), checkpoints::encode_list(&found)?);
+        }
+        if !managed.is_empty() {
+            // This also makes `apply` pass the snapshots on.
+            submit.spec.shape.machines.get_or_insert_default().checkpoints = true;
+            found.extend(managed);
         }
         Ok((submit, found))
     }

@@ -17,6 +17,7 @@ use statemachine::{GpuTypeId, JobId, State, TaskKey, UserId};
 use crate::api::{enum_names, spec};
 use crate::auth::authenticate::Person;
 use crate::leader::agents::desired_set::gpu_uuids;
+use crate::leader::checkpoints;
 
 pub fn user_name(state: &State, user: UserId) -> String {
     state.user_name(user).to_owned()
@@ -102,13 +103,14 @@ pub fn home(origin: &Origin) -> String {
 /// "pulling debian:12 on n1", while machines fetch the image of the attempt's job. `image`: empty if the reader may not know it.
 pub fn pulling(state: &State, lease: &Lease, image: &str) -> Option<String> {
     let nodes = abbreviate_names(lease.fetch.nodes.iter().map(|node| state.node_name(*node)));
-    let has_upload = state.body(lease.task.job).is_some_and(|body| body.upload.is_some());
-    let image = match (image, has_upload) {
-        ("", true) => "its upload".to_owned(),
-        ("", false) => "its image".to_owned(),
-        (image, true) => format!("its upload and {image}"),
-        (image, false) => image.to_owned(),
-    };
+    let body = state.body(lease.task.job);
+    let parts = [
+        body.and_then(|body| body.upload.as_ref()).map(|_| "its upload"),
+        body.and_then(|body| body.inputs.first()).map(|_| "its inputs"),
+        Some(image).filter(|image| !image.is_empty()),
+    ];
+    let parts: Vec<&str> = parts.into_iter().flatten().collect();
+    let image = if parts.is_empty() { "its image".to_owned() } else { parts.join(" and ") };
     (!nodes.is_empty()).then(|| format!("pulling {image} on {nodes}"))
 }
 
@@ -209,6 +211,7 @@ fn shown(
         record.array().map(of).unwrap_or_default()
     };
     let item = record.element().and_then(|element| seen.body?.attached.as_ref()?.item(element.index));
+    let managed = state.checkpoints.get(&id).filter(|_| !seen.is_partial);
     v1::Job {
         id: id.0,
         item: item.unwrap_or_default().to_owned(),
@@ -224,6 +227,8 @@ fn shown(
         create_revision: job.create_rev.0,
         mod_revision: mod_revision.0,
         checkpoint: task.and_then(|task| task.checkpoint.as_deref()).map(checkpoint),
+        checkpoint_snapshots: managed.map(|set| checkpoints::view::snapshots(state, set)).unwrap_or_default(),
+        checkpoint_warnings: managed.map(|set| checkpoints::view::warnings(state, set)).unwrap_or_default(),
         made_room: task.map(|task| u32::from(task.displaced) + u32::from(task.had.given)).unwrap_or_default(),
         request_id: record.request.map(|id| id.to_string()).unwrap_or_default(),
         again_of: record.spec.again_of().0,

@@ -111,7 +111,7 @@ fn reasons(state: &State, outlook: &Forecast) -> Counts<&'static str> {
     let (queued, told): (u64, u64) = (state.index.queue.len() as u64, counts.values().sum());
     *counts.entry("LATER").or_default() += queued.saturating_sub(told);
     for task in state.index.waiting.iter() {
-        let code = state.jobs.get(&task.job).map(|job| held(state, &job.value).code());
+        let code = state.jobs.get(&task.job).map(|job| held(state, task.job, &job.value).code());
         *counts.entry(code.unwrap_or("HELD")).or_default() += 1;
     }
     let retries = state.index.timers.iter().filter(|timer| matches!(timer.what, TimerKind::Retry(_))).count();

@@ -200,6 +200,13 @@ impl v1::agents_server::Agents for Api {
         Ok(Response::new(v1::CheckGrantsReply { revoked }))
     }
 
+    async fn sync_checkpoints(
+        &self,
+        request: Request<v1::SyncCheckpointsRequest>,
+    ) -> Result<Response<v1::SyncCheckpointsReply>, Status> {
+        self.sync_node_checkpoints(request).await.map(Response::new)
+    }
+
     async fn seek(&self, request: Request<v1::SeekRequest>) -> Result<Response<v1::SeekReply>, Status> {
         let context = self.context()?;
         let machine = CallingMachine::from_request(&request);
@@ -244,6 +251,7 @@ fn body_of(state: &State, id: JobId) -> Option<v1::JobBody> {
         terminal: body.terminal,
         warning: spec::warning(body),
         attached: attachments::of_job(job, body),
+        inputs: crate::api::inputs::to_proto(body),
         upload: crate::api::uploads::for_agent(state, job, body),
         name: job.spec.name.to_string(),
     })
@@ -306,6 +314,9 @@ async fn listen(
             link.allow_changes(message.takes_changes);
             context.links.connect(from, link.clone());
             context.offer(&BTreeSet::from([from]));
+            if context.replica.with_state(|state| state.checkpoints_on(from).next().is_some()) {
+                link.send(crate::leader::checkpoints::NOTIFICATION);
+            }
         }
         context.remarks.record(from, &message.remark);
         context.loads.record(from, &message.loads);

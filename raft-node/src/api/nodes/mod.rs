@@ -1,6 +1,7 @@
 //! The agent service, node health, and node liveness as the API reports it.
 
 mod agents;
+mod checkpoints;
 pub mod health;
 pub(super) mod idle_gpus;
 pub(super) mod leader_view;

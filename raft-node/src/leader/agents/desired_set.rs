@@ -53,9 +53,10 @@ pub(super) fn desired_lease(
     let origin = job.origin();
     let at_home = origin.and_then(|origin| origin.task.as_ref()).map(|(array, index, _)| (*array, *index));
     let (array, task_index) = job.element().map(|it| (it.array, it.index)).or(at_home).unwrap_or_default();
-    let is_first_running = lease.parts[..at].iter().all(Part::all_exited);
     let stop = stop(lease, part);
     let kill = lease.killed && !stop.is_empty();
+    let snapshot = state.snapshot_restore(lease.task.job, token);
+    let fallback = snapshot.map(|restore| restore.notice.clone());
     Some(v1::DesiredLease {
         token: token.0,
         job_id: lease.task.job.0,
@@ -89,9 +90,10 @@ pub(super) fn desired_lease(
         master_port,
         job_name: name_inside(state, lease.task.job, job),
         checkpoint_signal: u32::from(spec.checkpoint_signal()),
-        restore_from: restore_from(state, lease),
+        restore_from: snapshot.map_or_else(|| restore_from(state, lease), |restore| restore.path.clone()),
+        restores_snapshot: snapshot.is_some(),
         devices: part.devices.iter().map(|(of, bits)| (of.to_owned(), bits)).collect(),
-        notice: lease.idle_notice().filter(|_| is_first_running).unwrap_or_default(),
+        notice: lease.idle_notice().or(fallback.filter(|_| at == 0)).unwrap_or_default(),
         master_waits: master_waits(state, lease),
         peers: peers(state, lease),
     })
@@ -113,7 +115,7 @@ fn peers(state: &State, lease: &Lease) -> Vec<v1::JobMachine> {
 /// The newest checkpoint of an earlier attempt.
 fn restore_from(state: &State, lease: &Lease) -> String {
     let checkpoint = state.tasks.get(&lease.task).and_then(|task| task.value.checkpoint.as_deref());
-    checkpoint.filter(|it| it.attempt < lease.attempt).map_or_else(String::new, |it| it.path.clone())
+    checkpoint.filter(|it| it.attempt < lease.attempt && !it.is_managed).map_or_else(String::new, |it| it.path.clone())
 }
 
 /// Why the agent must end the lease; empty if it needn't. After a success something is left to stop only of a job that

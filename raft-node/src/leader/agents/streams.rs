@@ -83,6 +83,13 @@ impl AgentStream {
         }
     }
 
+    /// Like [`Self::send`], but leaves room for acknowledgements.
+    fn notify(&self, message: v1::leader_message::What) {
+        if self.acks.capacity() > MAX_PENDING_ACKS / 2 {
+            self.send(message);
+        }
+    }
+
     pub fn allow_changes(&self, allowed: bool) {
         self.desired.takes_changes.store(allowed, Ordering::Relaxed);
     }
@@ -113,6 +120,13 @@ impl AgentStreams {
     /// Whether the node's agent has a stream open.
     pub fn is_connected(&self, node: NodeId) -> bool {
         self.map().contains_key(&node)
+    }
+
+    /// Drops the message unless the node's agent has a stream open.
+    pub fn send(&self, node: NodeId, message: v1::leader_message::What) {
+        if let Some(link) = self.map().get(&node) {
+            link.notify(message);
+        }
     }
 
     /// The node's agent gets nothing more.

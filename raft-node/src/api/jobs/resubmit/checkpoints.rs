@@ -25,6 +25,8 @@ pub struct OriginalJob {
     pub indexes: Vec<(u32, u32)>,
     /// What it was given when it was resubmitted itself.
     pub inherited: Checkpoints,
+    /// Its managed checkpoints that still exist, which the state machine passes on.
+    pub managed: Checkpoints,
 }
 
 impl Api {
@@ -66,7 +68,9 @@ impl OriginalJob {
         for (index, id) in self.started(own) {
             let job = state.jobs.get(&id);
             let outcome = job.and_then(|job| job.value.ended.as_ref()).map(|end| end.outcome);
-            if outcome.or_else(|| state.ended_job(id).map(|(outcome, _)| outcome)) == Some(TaskOutcome::Succeeded) {
+            if outcome.or_else(|| state.ended_job(id).map(|(outcome, _)| outcome)) == Some(TaskOutcome::Succeeded)
+                || self.managed.contains_key(&index)
+            {
                 found.remove(&index);
                 continue;
             }
@@ -75,14 +79,18 @@ impl OriginalJob {
                 let what = format!("at most {MAX_TASKS} unsuccessful tasks can be searched for checkpoints");
                 return Err(too_many(&what).into());
             }
-            let path = |task: &Task| task.checkpoint.as_ref().map(|checkpoint| checkpoint.path.clone());
+            let newest = |task: &Task| task.checkpoint.clone();
             let recorded = if job.is_some() {
-                state.tasks.get(&TaskKey::only(id)).and_then(|task| path(&task.value))
+                state.tasks.get(&TaskKey::only(id)).and_then(|task| newest(&task.value))
             } else {
                 let row = image.as_ref().map_err(Status::clone)?.history(state, id)?;
-                row.and_then(|row| row.task.as_ref().and_then(|task| path(&task.value)))
+                row.and_then(|row| row.task.as_ref().and_then(|task| newest(&task.value)))
             };
-            found.extend(recorded.map(|path| (index, path)));
+            if recorded.as_ref().is_some_and(|checkpoint| checkpoint.is_managed) {
+                let message = format!("the checkpoint of job {id} has been deleted: add --afresh to start over");
+                return Err(error::refusal(reason::CONFLICT, message).into());
+            }
+            found.extend(recorded.map(|checkpoint| (index, checkpoint.path)));
         }
         Ok(found)
     }

@@ -1,0 +1,333 @@
+//! The agent's decisions about managed checkpoints, without I/O or clocks.
+//!
+//! At most one sync is in flight. A copy is deleted only if the leader saw it in a report and did not list it in the reply,
+//! or if it was superseded before the leader listed it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use job_runtime::checkpoint_log::Response;
+use proto::reason::TOKEN_STALE;
+use proto::v1::{self, SnapshotPhase};
+use vocabulary::checkpoint::MAX_SNAPSHOT_BYTES;
+
+/// After this long without the leader, a job on one node saves without it.
+const LOCAL_SAVE_DELAY_MS: u64 = 2_000;
+/// After this long without the leader, a gang continues without a snapshot.
+const GANG_TIMEOUT_MS: u64 = 10_000;
+const MAX_CONCURRENT_PULLS: usize = 4;
+
+/// A shard's token, sequence number and index.
+pub type Key = (u64, u64, u32);
+
+pub fn key_of(shard: &v1::Shard) -> Key {
+    let v1::ShardId { token, sequence, index } = shard.id.unwrap_or_default();
+    (token, sequence, index)
+}
+
+fn id_of((token, sequence, index): Key) -> v1::ShardId {
+    v1::ShardId { token, sequence, index }
+}
+
+/// Each ends with a call of [`Core::finish`].
+#[derive(Clone, Debug, PartialEq)]
+pub enum Operation {
+    /// Copies the path out of the work directory, and fills in `bytes` and `is_empty`.
+    Capture {
+        shard: v1::Shard,
+        max_bytes: u64,
+    },
+    /// Hashes and syncs a captured copy, and fills in `digest`.
+    Seal(v1::Shard),
+    Pull(v1::ShardAssignment),
+    /// Fails if the copy does not match its digest.
+    Verify(v1::Shard),
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum Action {
+    Start(Key, Operation),
+    /// Records a captured copy for a restarted agent. Until it is sealed, it does not survive a reboot.
+    Persist(v1::Shard),
+    Delete(Key),
+    /// Responds to the newest checkpoint of this attempt.
+    Respond(u64, Response),
+}
+
+#[derive(Clone, Debug)]
+struct LocalCopy {
+    shard: v1::Shard,
+    /// The cluster may count on it.
+    is_listed: bool,
+    audits: u32,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Request {
+    shard: v1::Shard,
+    /// The local capture, which is withheld until the other nodes have theirs.
+    captured: Option<Result<v1::Shard, String>>,
+    status: Option<v1::SnapshotStatus>,
+    /// `None` while the job waits.
+    response: Option<Response>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Core {
+    copies: BTreeMap<Key, LocalCopy>,
+    requests: BTreeMap<Key, Request>,
+    assignments: BTreeMap<Key, v1::ShardAssignment>,
+    running: BTreeMap<Key, Operation>,
+    failures: BTreeMap<Key, String>,
+    suspects: BTreeSet<Key>,
+    max_bytes: Option<u64>,
+    /// Returned by the next step.
+    actions: Vec<Action>,
+    needs_sync: bool,
+}
+
+/// Whether further responses follow this one.
+pub fn is_open(response: Option<&Response>) -> bool {
+    matches!(response, None | Some(Response::Saved { .. } | Response::Degraded { .. }))
+}
+
+impl Core {
+    /// `copies` are those on the disk.
+    pub fn new(copies: Vec<v1::Shard>) -> Self {
+        let entry = |shard| (key_of(&shard), LocalCopy { shard, is_listed: true, audits: 0 });
+        Self { needs_sync: !copies.is_empty(), copies: copies.into_iter().map(entry).collect(), ..Self::default() }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.copies.is_empty() && self.requests.is_empty()
+    }
+
+    pub fn is_sealing(&self) -> bool {
+        self.copies.values().any(|copy| copy.shard.digest.is_empty())
+    }
+
+    /// The attempts whose end must not be reported before a sync, or the next attempt could miss their last snapshot.
+    pub fn unreported(&self) -> BTreeSet<u64> {
+        let has_synced = self.max_bytes.is_some();
+        self.copies.iter().filter(|(_, copy)| !has_synced || !copy.is_listed).map(|(key, _)| key.0).collect()
+    }
+
+    /// Whether the attempt is paused for a snapshot.
+    pub fn is_waiting(&self, token: u64) -> bool {
+        self.requests.iter().any(|(key, request)| key.0 == token && request.response.is_none())
+    }
+
+    pub fn request_sync(&mut self) {
+        self.needs_sync = true;
+    }
+
+    /// The shard arrived with the wrong digest.
+    pub fn suspect(&mut self, key: Key) {
+        self.needs_sync |= self.suspects.insert(key);
+    }
+
+    /// The next report, if one is due, without the node's identity. If it fails, call [`Self::request_sync`].
+    pub fn begin_sync(&mut self) -> Option<v1::SyncCheckpointsRequest> {
+        let failure =
+            |(key, message): (&Key, &String)| v1::ShardFailure { id: Some(id_of(*key)), message: message.clone() };
+        let open = self.requests.values().filter(|request| is_open(request.response.as_ref()));
+        std::mem::take(&mut self.needs_sync).then(|| v1::SyncCheckpointsRequest {
+            copies: self.copies.values().map(|copy| copy.shard.clone()).collect(),
+            requests: open.map(|request| request.shard.clone()).collect(),
+            failures: self.failures.iter().map(failure).collect(),
+            suspects: self.suspects.iter().copied().map(id_of).collect(),
+            ..Default::default()
+        })
+    }
+
+    pub fn end_sync(&mut self, sent: &v1::SyncCheckpointsRequest, reply: &v1::SyncCheckpointsReply) {
+        self.max_bytes = Some(reply.max_bytes);
+        self.failures.retain(|key, _| sent.failures.iter().all(|failure| failure.id != Some(id_of(*key))));
+        self.suspects.retain(|key| !sent.suspects.contains(&id_of(*key)));
+        self.assignments =
+            reply.assignments.iter().filter_map(|it| Some((key_of(it.shard.as_ref()?), it.clone()))).collect();
+        for shard in &sent.copies {
+            let key = key_of(shard);
+            let wanted = self.assignments.get(&key).and_then(|it| it.shard.as_ref());
+            let is_wanted =
+                wanted.is_some_and(|it| it.digest == shard.digest || it.digest.is_empty() || shard.digest.is_empty());
+            match self.copies.get_mut(&key) {
+                Some(copy) if is_wanted => copy.is_listed = true,
+                Some(_) => self.delete(key),
+                None => {}
+            }
+        }
+        for (shard, status) in sent.requests.iter().zip(&reply.statuses) {
+            if let Some(request) = self.requests.get_mut(&key_of(shard)) {
+                request.status = Some(status.clone());
+            }
+        }
+    }
+
+    pub fn finish(&mut self, key: Key, result: Result<v1::Shard, String>) {
+        let Some(operation) = self.running.remove(&key) else { return };
+        let is_peer = self.assignments.get(&key).is_some_and(|it| it.capture);
+        match (operation, result) {
+            (Operation::Capture { .. }, result) if !is_peer => match self.requests.get_mut(&key) {
+                Some(request) => request.captured = Some(result),
+                None => self.delete(key),
+            },
+            (_, Err(message)) => {
+                self.delete(key);
+                self.fail(key, message);
+            }
+            (Operation::Capture { .. } | Operation::Pull(_), Ok(shard)) => self.add(shard, true),
+            (Operation::Seal(_) | Operation::Verify(_), Ok(shard)) => match self.copies.get_mut(&key) {
+                Some(copy) => (copy.shard, self.needs_sync) = (shard, true),
+                None => self.delete(key),
+            },
+        }
+    }
+
+    /// Call this after each event. `open` has the newest checkpoint of each attempt, with its response, if that
+    /// [`is_open`]. It must be read after the event: a snapshot is consistent only if the job was still waiting when the
+    /// last shard was captured. `offline_ms` is how long syncs have been without a reply.
+    pub fn step(&mut self, open: Vec<(v1::Shard, Option<Response>)>, offline_ms: u64) -> Vec<Action> {
+        let mut previous = std::mem::take(&mut self.requests);
+        for (shard, response) in open {
+            let key = key_of(&shard);
+            self.needs_sync |= !previous.contains_key(&key);
+            let mut request = previous.remove(&key).unwrap_or(Request { shard, response, ..Request::default() });
+            if is_open(request.response.as_ref())
+                && let Some(response) = self.advance(key, &mut request, offline_ms)
+                && request.response.as_ref() != Some(&response)
+            {
+                request.response = Some(response.clone());
+                self.actions.push(Action::Respond(key.0, response));
+            }
+            self.requests.insert(key, request);
+        }
+        for (key, withdrawn) in previous {
+            self.needs_sync |= !self.copies.contains_key(&key);
+            if withdrawn.captured.is_some() {
+                self.delete(key);
+            }
+        }
+        self.drop_superseded();
+        self.start_operations();
+        std::mem::take(&mut self.actions)
+    }
+
+    fn advance(&mut self, key: Key, request: &mut Request, offline_ms: u64) -> Option<Response> {
+        let phase = request.status.as_ref().map(v1::SnapshotStatus::phase);
+        let message = request.status.as_ref().map(|status| status.message.clone()).unwrap_or_default();
+        match phase {
+            Some(SnapshotPhase::Unmanaged) => return Some(Response::Unmanaged),
+            Some(SnapshotPhase::Saved) => return Some(Response::Saved { warning: message }),
+            Some(SnapshotPhase::Degraded) => return Some(Response::Degraded { warning: message }),
+            Some(SnapshotPhase::Durable) => return Some(Response::Durable { warning: message }),
+            Some(SnapshotPhase::Failed) => return Some(Response::Failed { message }),
+            Some(SnapshotPhase::Stale) => return Some(Response::Refused { reason: TOKEN_STALE.name.into(), message }),
+            Some(SnapshotPhase::Capturing | SnapshotPhase::AwaitsCaller) | None => {}
+        }
+        let (is_alone, is_offline) = (request.shard.count == 1, offline_ms >= LOCAL_SAVE_DELAY_MS);
+        let may_confirm = is_alone || phase == Some(SnapshotPhase::AwaitsCaller);
+        if let Some(Ok(shard)) = request.captured.take_if(|captured| may_confirm && captured.is_ok()) {
+            self.add(shard, false);
+        }
+        if self.copies.contains_key(&key) {
+            let warning = "the checkpoint is saved on this node, and will be copied when the cluster responds";
+            return (is_offline && request.response.is_none()).then(|| Response::Saved { warning: warning.into() });
+        }
+        let error = match &request.captured {
+            Some(Err(message)) => message.clone(),
+            // The job has continued, so its files must not be captured again.
+            _ if request.response.is_some() => phase.map(|_| "its copy was lost".to_owned())?,
+            _ if !may_confirm && offline_ms >= GANG_TIMEOUT_MS => "the cluster is not responding".to_owned(),
+            None if phase.is_some() || is_alone && is_offline => {
+                self.start(key, self.capture(&request.shard));
+                return None;
+            }
+            _ => return None,
+        };
+        let message = format!("{} was not saved: {error}", request.shard.path);
+        self.fail(key, error);
+        Some(Response::Failed { message })
+    }
+
+    /// Bounds the copies that an attempt accumulates during an outage: the newest sealed one stays, and the newest.
+    fn drop_superseded(&mut self) {
+        let is_superseded = |key: Key, copy: &LocalCopy| {
+            let mut newer =
+                self.copies.range(key..).take_while(|(other, _)| other.0 == key.0).filter(|(other, _)| other.1 > key.1);
+            copy.shard.count == 1
+                && newer.any(|(_, newer)| copy.shard.digest.is_empty() || !newer.shard.digest.is_empty())
+        };
+        let unlisted = self.copies.iter().filter(|(key, copy)| !copy.is_listed && !self.running.contains_key(key));
+        for key in unlisted.filter(|(key, copy)| is_superseded(**key, copy)).map(|(key, _)| *key).collect::<Vec<_>>() {
+            self.delete(key);
+            self.needs_sync = true;
+        }
+    }
+
+    fn start_operations(&mut self) {
+        let unsealed = self.copies.values().filter(|copy| copy.shard.digest.is_empty());
+        for shard in unsealed.map(|copy| copy.shard.clone()).collect::<Vec<_>>() {
+            // One per attempt at a time, so that frequent saves are superseded before they cost a sync.
+            let key = key_of(&shard);
+            if !self
+                .running
+                .iter()
+                .any(|(other, operation)| other.0 == key.0 && matches!(operation, Operation::Seal(_)))
+            {
+                self.start(key, Operation::Seal(shard));
+            }
+        }
+        let assignments = std::mem::take(&mut self.assignments);
+        for (key, assignment) in &assignments {
+            if self.running.contains_key(key) || self.failures.contains_key(key) {
+                continue;
+            }
+            let pulls = self.running.values().filter(|operation| matches!(operation, Operation::Pull(_)));
+            let operation = match (self.copies.get_mut(key), &assignment.shard) {
+                (Some(copy), _) if copy.audits != assignment.audits && !copy.shard.digest.is_empty() => {
+                    copy.audits = assignment.audits;
+                    Operation::Verify(copy.shard.clone())
+                }
+                (None, Some(shard)) if assignment.capture => self.capture(shard),
+                (None, _) if !assignment.sources.is_empty() && pulls.count() < MAX_CONCURRENT_PULLS => {
+                    Operation::Pull(assignment.clone())
+                }
+                _ => continue,
+            };
+            self.start(*key, operation);
+        }
+        self.assignments = assignments;
+    }
+
+    fn capture(&self, shard: &v1::Shard) -> Operation {
+        Operation::Capture { shard: shard.clone(), max_bytes: self.max_bytes.unwrap_or(MAX_SNAPSHOT_BYTES) }
+    }
+
+    fn start(&mut self, key: Key, operation: Operation) {
+        self.running.entry(key).or_insert_with(|| {
+            self.actions.push(Action::Start(key, operation.clone()));
+            operation
+        });
+    }
+
+    fn add(&mut self, shard: v1::Shard, is_listed: bool) {
+        if shard.digest.is_empty() {
+            self.actions.push(Action::Persist(shard.clone()));
+        }
+        self.copies.insert(key_of(&shard), LocalCopy { shard, is_listed, audits: 0 });
+        self.needs_sync = true;
+    }
+
+    /// The files of a running operation are deleted when it finishes.
+    fn delete(&mut self, key: Key) {
+        self.copies.remove(&key);
+        if !self.running.contains_key(&key) {
+            self.actions.push(Action::Delete(key));
+        }
+    }
+
+    fn fail(&mut self, key: Key, message: String) {
+        self.failures.insert(key, message);
+        self.needs_sync = true;
+    }
+}

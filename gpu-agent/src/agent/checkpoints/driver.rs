@@ -1,0 +1,240 @@
+//! Turns the [`Core`]'s actions into I/O, and the results into events.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use job_runtime::checkpoint_log::{Checkpoint, CheckpointLog, Response};
+use proto::{Client, Error, v1};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::{JoinSet, block_in_place};
+use tonic::Code;
+use vocabulary::checkpoint::is_snapshot_path;
+
+use super::core::{Action, Core, Key, is_open};
+use super::store::{RETRY_DELAY, Store};
+use crate::agent::data_dir::attempts::Attempts;
+
+/// Makes up for lost notifications.
+const SYNC_INTERVAL: Duration = Duration::from_secs(30);
+
+pub(super) type SyncResult = Result<Arc<v1::SyncCheckpointsReply>, Error>;
+type Waiter = oneshot::Sender<SyncResult>;
+
+pub(super) enum Event {
+    /// Repeats while the attempt runs, and so serves as a timer.
+    Poll(u64),
+    Sync(Option<Waiter>),
+    Synced(Box<v1::SyncCheckpointsRequest>, SyncResult),
+    Finished(Key, Result<v1::Shard, String>),
+    Suspect(Key),
+}
+
+pub(super) struct Summary {
+    pub is_empty: bool,
+    pub is_sealing: bool,
+    pub unreported: BTreeSet<u64>,
+}
+
+impl Summary {
+    pub fn of(core: &Core) -> Self {
+        Self { is_empty: core.is_empty(), is_sealing: core.is_sealing(), unreported: core.unreported() }
+    }
+}
+
+pub(super) struct Driver {
+    core: Core,
+    store: Store,
+    attempts: Attempts,
+    client: Client,
+    node: String,
+    machine_id: Bytes,
+    events: mpsc::UnboundedSender<Event>,
+    tasks: JoinSet<()>,
+    /// Attempts with an open request, and that request once it is read.
+    open: BTreeMap<u64, Option<Checkpoint>>,
+    /// Those who wait for the next sync.
+    waiters: Vec<Waiter>,
+    /// Those who wait for the sync in flight; `None` = there is none.
+    in_flight: Option<Vec<Waiter>>,
+    /// When the first sync since the last reply began.
+    offline_since: Option<Instant>,
+}
+
+impl Driver {
+    pub fn new(
+        core: Core,
+        store: Store,
+        attempts: Attempts,
+        client: Client,
+        facts: &v1::MachineFacts,
+        events: mpsc::UnboundedSender<Event>,
+    ) -> Self {
+        let (node, machine_id) = (facts.name.clone(), facts.machine_id.clone());
+        let (tasks, open, waiters) = Default::default();
+        Self {
+            core,
+            store,
+            attempts,
+            client,
+            node,
+            machine_id,
+            events,
+            tasks,
+            open,
+            waiters,
+            in_flight: None,
+            offline_since: None,
+        }
+    }
+
+    pub async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<Event>, summary: watch::Sender<Summary>) {
+        let (mut timer, mut events) = (tokio::time::interval(SYNC_INTERVAL), Vec::new());
+        loop {
+            tokio::select! {
+                () = summary.closed() => return,
+                _ = inbox.recv_many(&mut events, usize::MAX) => {}
+                _ = timer.tick(), if !self.core.is_empty() => {
+                    timer.reset();
+                    self.core.request_sync();
+                }
+            }
+            let synced: Vec<SyncResult> = events.drain(..).filter_map(|event| self.handle(event)).collect();
+            block_in_place(|| self.step(&summary));
+            // After the step, so that the responses are in the attempts' logs.
+            for result in synced {
+                self.in_flight.take().into_iter().flatten().for_each(|waiter| drop(waiter.send(result.clone())));
+            }
+            self.start_sync();
+            while self.tasks.try_join_next().is_some() {}
+        }
+    }
+
+    fn handle(&mut self, event: Event) -> Option<SyncResult> {
+        match event {
+            Event::Poll(token) => {
+                self.open.entry(token).or_default();
+            }
+            Event::Sync(waiter) => {
+                self.waiters.extend(waiter);
+                self.core.request_sync();
+            }
+            Event::Finished(key, result) => {
+                if let Err(error) = &result {
+                    tracing::warn!(token = key.0, shard = key.2, error, "failed to store a checkpoint");
+                }
+                self.core.finish(key, result);
+            }
+            Event::Suspect(key) => self.core.suspect(key),
+            Event::Synced(request, result) => {
+                match &result {
+                    Ok(reply) => {
+                        self.offline_since = None;
+                        self.core.end_sync(&request, reply);
+                    }
+                    Err(error) => {
+                        tracing::debug!(%error, "failed to report checkpoints; retrying");
+                        self.core.request_sync();
+                    }
+                }
+                return Some(result);
+            }
+        }
+        None
+    }
+
+    fn step(&mut self, summary: &watch::Sender<Summary>) {
+        let mut requests = Vec::new();
+        for token in std::mem::take(&mut self.open).into_keys() {
+            let Ok(Some((checkpoint, response))) = self.log(token).newest() else { continue };
+            if checkpoint.snapshot.is_none() || !is_open(response.as_ref()) {
+                continue;
+            }
+            match self.shard(token, &checkpoint) {
+                Some(shard) => requests.push((shard, response)),
+                None => self.respond(token, &checkpoint, Response::Unmanaged),
+            }
+            self.open.insert(token, Some(checkpoint));
+        }
+        let offline_ms = self.offline_since.map_or(0, |since| since.elapsed().as_millis() as u64);
+        let actions = self.core.step(requests, offline_ms);
+        // Before any response, upon which the job may exit.
+        summary.send_replace(Summary::of(&self.core));
+        for action in actions {
+            self.act(action);
+        }
+        for token in self.open.keys().filter(|token| self.core.is_waiting(**token)) {
+            let _ = self.log(*token).touch();
+        }
+    }
+
+    /// `None` if the request is invalid, or an agent of 0.2.0 or earlier started the attempt.
+    fn shard(&self, token: u64, checkpoint: &Checkpoint) -> Option<v1::Shard> {
+        let request = checkpoint.snapshot.as_ref().filter(|request| is_snapshot_path(&request.path))?;
+        let record = self.attempts.read_record(token).ok()?;
+        let (grant, index) = (record.grant?, record.live.first_rank.checked_div(record.live.ranks)?);
+        Some(v1::Shard {
+            id: Some(v1::ShardId { token, sequence: request.sequence, index }),
+            job_id: record.live.job_id,
+            attempt: grant.attempt,
+            count: grant.nodes,
+            path: request.path.clone(),
+            step: checkpoint.step,
+            ..Default::default()
+        })
+    }
+
+    fn act(&mut self, action: Action) {
+        match action {
+            Action::Start(key, operation) => {
+                let (store, events) = (self.store.clone(), self.events.clone());
+                self.tasks.spawn(async move {
+                    let result = store.run(operation, || drop(events.send(Event::Suspect(key)))).await;
+                    let _ = events.send(Event::Finished(key, result));
+                });
+            }
+            // Sealing writes the descriptor again, and reports its errors.
+            Action::Persist(shard) => drop(self.store.persist(&shard)),
+            Action::Delete(key) => self.store.delete(key),
+            Action::Respond(token, response) => {
+                if let Some(Some(checkpoint)) = self.open.get(&token) {
+                    self.respond(token, checkpoint, response);
+                }
+            }
+        }
+    }
+
+    fn start_sync(&mut self) {
+        let Some(report) = self.in_flight.is_none().then(|| self.core.begin_sync()).flatten() else { return };
+        let request =
+            v1::SyncCheckpointsRequest { node: self.node.clone(), machine_id: self.machine_id.clone(), ..report };
+        let (client, events, is_retry) = (self.client.clone(), self.events.clone(), self.offline_since.is_some());
+        self.in_flight = Some(std::mem::take(&mut self.waiters));
+        self.offline_since.get_or_insert_with(Instant::now);
+        self.tasks.spawn(async move {
+            if is_retry {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            let reply = match client.sync_checkpoints(request.clone()).await {
+                // A leader of 0.3.0 or earlier manages no checkpoints.
+                Err(Error::Refused { code: Code::Unimplemented, .. }) => {
+                    let statuses = vec![v1::SnapshotStatus::default(); request.requests.len()];
+                    Ok(v1::SyncCheckpointsReply { statuses, max_bytes: u64::MAX, ..Default::default() })
+                }
+                reply => reply,
+            };
+            let _ = events.send(Event::Synced(request.into(), reply.map(Arc::new)));
+        });
+    }
+
+    fn respond(&self, token: u64, checkpoint: &Checkpoint, response: Response) {
+        if let Err(error) = self.log(token).respond(checkpoint, response) {
+            tracing::warn!(token, %error, "failed to confirm a checkpoint to the job");
+        }
+    }
+
+    fn log(&self, token: u64) -> CheckpointLog {
+        CheckpointLog::in_dir(&self.attempts.dir(token))
+    }
+}

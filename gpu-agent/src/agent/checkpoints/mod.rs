@@ -1,0 +1,132 @@
+//! Managed checkpoints: captures the snapshots that jobs request, keeps the copies that the leader assigns, and restores
+//! them. [`core`] decides, `driver` runs its loop, and `store` has the files.
+
+pub mod core;
+mod driver;
+mod store;
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use proto::{Client, v1};
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use self::core::{Core, key_of};
+use super::data_dir::attempts::Attempts;
+use super::trees::{Temporary, TreeError, Trees};
+use super::workers::Owner;
+use crate::worker::transfer::Purpose;
+use driver::{Driver, Event, Summary, SyncResult};
+use store::{MAX_TRIES, RETRY_DELAY, Store, summary_of, try_sources};
+
+/// How long a registration waits for the report of the node's copies.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Clones share one driver.
+#[derive(Clone)]
+pub(crate) struct Checkpoints {
+    events: mpsc::UnboundedSender<Event>,
+    summary: watch::Receiver<Summary>,
+    store: Store,
+}
+
+impl Checkpoints {
+    /// Blocks on the disk. The driver ends when the last clone is dropped.
+    pub fn start(
+        (data_dir, boot): (&Path, &str),
+        facts: &v1::MachineFacts,
+        attempts: Attempts,
+        trees: Trees,
+        client: Client,
+        runtime: &Handle,
+    ) -> io::Result<Self> {
+        let store = Store::new(data_dir, boot, trees);
+        let core = Core::new(store.load()?);
+        let ((events, inbox), (publisher, summary)) = (mpsc::unbounded_channel(), watch::channel(Summary::of(&core)));
+        let driver = Driver::new(core, store.clone(), attempts, client, facts, events.clone());
+        runtime.spawn(driver.run(inbox, publisher));
+        Ok(Self { events, summary, store })
+    }
+
+    /// The attempt's log has an open request for a snapshot.
+    pub fn poll(&self, token: u64) {
+        let _ = self.events.send(Event::Poll(token));
+    }
+
+    pub fn request_sync(&self) {
+        let _ = self.events.send(Event::Sync(None));
+    }
+
+    /// Whether a reboot would lose a snapshot.
+    pub fn is_sealing(&self) -> bool {
+        self.summary.borrow().is_sealing
+    }
+
+    /// Whether one of these attempts has saved a snapshot that the cluster may not know.
+    pub fn has_unreported(&self, tokens: &[u64]) -> bool {
+        tokens.iter().any(|token| self.summary.borrow().unreported.contains(token))
+    }
+
+    /// Returns the reply to a report that is made after this call.
+    pub async fn sync(&self) -> SyncResult {
+        let (sender, reply) = oneshot::channel();
+        let _ = self.events.send(Event::Sync(Some(sender)));
+        reply.await.unwrap_or_else(|_| Err(proto::Error::Unknown("the agent is stopping".to_owned())))
+    }
+
+    /// A cluster that was restored from a backup must learn of the node's copies before it restarts their jobs.
+    pub async fn report_copies(&self) {
+        if !self.summary.borrow().is_empty {
+            let _ = tokio::time::timeout(REPORT_TIMEOUT, self.sync()).await;
+        }
+    }
+
+    /// Merges all shards of the attempt's snapshot into its staged work directory. The lowest rank wins a name conflict,
+    /// unless its file predates the attempt: each node also has the files of other ranks from the previous restore.
+    pub async fn restore(&self, token: u64, owner: &Owner, into: &Path) -> Result<(), TreeError> {
+        let (trees, unlisted) = (&self.store.trees, || TreeError::Failed("the cluster no longer lists it".to_owned()));
+        let (mut merged, mut restored, mut tries) = (None::<Temporary>, 0, 1);
+        loop {
+            // Each try gets the current holders, and fresh permits.
+            let reply = self.sync_until_answered().await;
+            let restore = reply.restores.iter().find(|restore| restore.token == token).ok_or_else(unlisted)?;
+            // Copies keep their times in whole seconds.
+            let stale_before = restore.granted_unix_ms / 1_000 + 1;
+            for assignment in restore.shards.iter().rev().skip(restored) {
+                let (key, expected) =
+                    (assignment.shard.as_ref().map(key_of).unwrap_or_default(), summary_of(assignment));
+                let suspect = || drop(self.events.send(Event::Suspect(key)));
+                let pulled = try_sources(
+                    assignment,
+                    |source| trees.pull(owner, source, Some(&expected), Purpose::Restore),
+                    &suspect,
+                )
+                .await;
+                match (pulled, &merged) {
+                    (Ok(tree), Some(merged)) => trees.combine(owner, tree, merged, stale_before).await?,
+                    (Ok(tree), None) => merged = Some(tree),
+                    (Err(error), _) if tries == MAX_TRIES => return Err(error),
+                    (Err(_), _) => break,
+                }
+                (restored, tries) = (restored + 1, 1);
+            }
+            if restored >= restore.shards.len() {
+                return trees.merge(owner, merged.ok_or_else(unlisted)?, into).await;
+            }
+            tries += 1;
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn sync_until_answered(&self) -> Arc<v1::SyncCheckpointsReply> {
+        loop {
+            match self.sync().await {
+                Ok(reply) => return reply,
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+            }
+        }
+    }
+}

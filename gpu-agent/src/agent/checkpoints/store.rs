@@ -1,0 +1,176 @@
+//! Shards on the node's disk. Each is a stored tree, and has a descriptor in the agent's private directory.
+
+use std::collections::BTreeSet;
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use job_runtime::atomic_file::{self, Durability};
+use proto::{Message, v1};
+use tokio::task::block_in_place;
+use vocabulary::checkpoint::{TREE_PREFIX, size_limit_message, tree_name};
+
+use super::core::{Key, Operation, key_of};
+use crate::agent::trees::{Summary, TreeError, Trees};
+use crate::ipc::record::is_gone;
+
+/// Networks fail briefly, and an epilog may kill all of a user's processes.
+pub(super) const MAX_TRIES: u32 = 3;
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+#[derive(Clone)]
+pub(super) struct Store {
+    dir: PathBuf,
+    /// The extension of unsealed copies' descriptors, which are valid only during this boot.
+    boot: String,
+    pub trees: Trees,
+}
+
+fn name_of((token, sequence, index): Key) -> String {
+    tree_name(token, sequence, index)
+}
+
+pub(super) fn summary_of(assignment: &v1::ShardAssignment) -> Summary {
+    let shard = assignment.shard.clone().unwrap_or_default();
+    Summary { bytes: shard.bytes, digest: shard.digest[..].try_into().unwrap_or_default() }
+}
+
+impl Store {
+    pub fn new(data_dir: &Path, boot: &str, trees: Trees) -> Self {
+        Self { dir: data_dir.join("checkpoints"), boot: boot.to_owned(), trees }
+    }
+
+    /// Returns the intact copies, and deletes the remains of others.
+    pub fn load(&self) -> io::Result<Vec<v1::Shard>> {
+        let trees: BTreeSet<String> = self.trees.names()?.into_iter().collect();
+        let mut names = trees.clone();
+        for entry in fs::read_dir(&self.dir).into_iter().flatten() {
+            let path = entry?.path();
+            names.extend(path.file_stem().and_then(|stem| stem.to_str()).map(str::to_owned));
+            if path.extension().is_some_and(|extension| *extension != *self.boot) {
+                let _ = fs::remove_file(path);
+            }
+        }
+        let mut copies = Vec::new();
+        for name in names.iter().filter(|name| name.starts_with(TREE_PREFIX)) {
+            match self
+                .descriptors(name)
+                .iter()
+                .map(fs::read)
+                .find(|read| !read.as_ref().is_err_and(is_gone))
+                .transpose()
+            {
+                Ok(bytes) => match bytes.and_then(|bytes| v1::Shard::decode(&bytes[..]).ok()) {
+                    Some(shard) if name_of(key_of(&shard)) == *name && (shard.is_empty || trees.contains(name)) => {
+                        copies.push(shard)
+                    }
+                    _ => self.delete_named(name),
+                },
+                Err(error) => tracing::warn!(name, %error, "failed to read a checkpoint's descriptor"),
+            }
+        }
+        Ok(copies)
+    }
+
+    /// Of the sealed and of the unsealed copy.
+    fn descriptors(&self, name: &str) -> [PathBuf; 2] {
+        [self.dir.join(name), self.dir.join(name).with_extension(&self.boot)]
+    }
+
+    pub fn persist(&self, shard: &v1::Shard) -> io::Result<()> {
+        let [sealed, unsealed] = self.descriptors(&name_of(key_of(shard)));
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
+        if shard.digest.is_empty() {
+            return fs::write(unsealed, shard.encode_to_vec());
+        }
+        atomic_file::write_private(&sealed, &shard.encode_to_vec(), Durability::Full)?;
+        let _ = fs::remove_file(unsealed);
+        self.dir.parent().map_or(Ok(()), atomic_file::sync_dir)
+    }
+
+    pub fn delete(&self, key: Key) {
+        self.delete_named(&name_of(key));
+    }
+
+    fn delete_named(&self, name: &str) {
+        let results = self.descriptors(name).map(fs::remove_file).into_iter().chain([self.trees.remove(name)]);
+        if let Some(error) = results.filter_map(Result::err).find(|error| !is_gone(error)) {
+            tracing::warn!(name, %error, "failed to delete a checkpoint");
+        }
+    }
+
+    /// Calls `suspect` if another node's copy seems corrupt.
+    pub async fn run(&self, operation: Operation, suspect: impl Fn()) -> Result<v1::Shard, String> {
+        let mut tries = 1;
+        loop {
+            match (self.try_run(&operation, &suspect).await, &operation) {
+                (Err(TreeError::Unreachable(_) | TreeError::Failed(_)), _) if tries < MAX_TRIES => tries += 1,
+                // A worker that cannot run is no evidence against the copy.
+                (Err(TreeError::Unreachable(_) | TreeError::Failed(_)), Operation::Verify(shard)) => {
+                    return Ok(shard.clone());
+                }
+                (Err(TreeError::TooLarge), Operation::Capture { max_bytes, .. }) => {
+                    return Err(size_limit_message(*max_bytes));
+                }
+                (result, _) => return result.map_err(|error| error.to_string()),
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn try_run(&self, operation: &Operation, suspect: &impl Fn()) -> Result<v1::Shard, TreeError> {
+        let sealed = match operation {
+            Operation::Capture { shard, max_bytes } => {
+                let key = key_of(shard);
+                return match self.trees.snapshot(key.0, &shard.path, &name_of(key), *max_bytes).await {
+                    Err(TreeError::NotFound(_)) => Ok(v1::Shard { is_empty: true, ..shard.clone() }),
+                    bytes => Ok(v1::Shard { bytes: bytes?, ..shard.clone() }),
+                };
+            }
+            Operation::Verify(shard) => {
+                let is_intact =
+                    shard.is_empty || self.trees.digest(&name_of(key_of(shard))).await?.digest == shard.digest[..];
+                return if is_intact { Ok(shard.clone()) } else { Err(TreeError::Corrupt) };
+            }
+            Operation::Seal(shard) if shard.is_empty => v1::Shard { digest: vec![0; 32].into(), ..shard.clone() },
+            Operation::Seal(shard) => {
+                let name = name_of(key_of(shard));
+                let (Summary { bytes, digest }, ()) =
+                    tokio::try_join!(self.trees.digest(&name), self.trees.sync(&name))?;
+                v1::Shard { bytes, digest: digest.to_vec().into(), ..shard.clone() }
+            }
+            Operation::Pull(assignment) => {
+                let owner =
+                    self.trees.owner(&assignment.user).await.map_err(|failure| TreeError::Failed(failure.why))?;
+                let expected = summary_of(assignment);
+                try_sources(assignment, |source| self.trees.replicate(&owner, source, &expected), suspect).await?;
+                assignment.shard.clone().unwrap_or_default()
+            }
+        };
+        block_in_place(|| self.persist(&sealed)).map_err(|error| TreeError::Failed(error.to_string()))?;
+        Ok(sealed)
+    }
+}
+
+/// Pulls a shard from the first source that has it intact.
+pub(super) async fn try_sources<'a, T, F: Future<Output = Result<T, TreeError>>>(
+    assignment: &'a v1::ShardAssignment,
+    pull: impl Fn(&'a v1::TreeSource) -> F,
+    suspect: &impl Fn(),
+) -> Result<T, TreeError> {
+    let mut result = Err(TreeError::Unreachable("no reachable node has a copy".to_owned()));
+    for source in &assignment.sources {
+        result = pull(source).await;
+        match &result {
+            Ok(_) | Err(TreeError::DiskFull) => break,
+            Err(error @ (TreeError::Corrupt | TreeError::NotFound(_))) => {
+                tracing::warn!(node = source.node, %error, "a checkpoint's copy is unusable");
+                suspect();
+            }
+            Err(_) => {}
+        }
+    }
+    result
+}

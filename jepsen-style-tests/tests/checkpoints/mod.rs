@@ -1,0 +1,224 @@
+//! Scenarios and seeded schedules for managed checkpoints.
+
+mod model;
+#[path = "../../../statemachine/tests/world/mod.rs"]
+mod world;
+
+use jepsen_style_tests::sim::random::Rng;
+use job_runtime::checkpoint_log::Response;
+use statemachine::Command;
+use statemachine::command::{RegisterNode, SetPolicy};
+
+use model::{Site, node};
+
+fn with_durable(nodes: u8, gang: &[usize]) -> Site {
+    let mut site = Site::new(nodes, gang);
+    site.save();
+    site.settle();
+    assert_eq!(site.durable, 1);
+    site
+}
+
+fn survives_the_loss_of(site: &Site, lost: usize) -> bool {
+    let others = || site.agents.iter().enumerate().filter(|(at, _)| *at != lost).map(|(_, agent)| &agent.disk);
+    let is_stored = |key| others().any(|disk| disk.get(&key).is_some_and(|copy| !copy.digest.is_empty()));
+    let set = site.set();
+    let mut recent = set.saved().filter(|snapshot| snapshot.step >= site.durable);
+    recent.any(|it| (0..it.shards.len() as u32).all(|index| is_stored((it.id.token.0, it.id.sequence, index))))
+}
+
+#[test]
+fn a_durable_checkpoint_is_consistent_and_survives_the_loss_of_any_node() {
+    for seed in 0..40 {
+        let (mut rng, width) = (Rng::new(seed, 0), 1 + seed as usize % 2);
+        let mut site = with_durable(3, &[0, 1][..width]);
+        for _ in 0..400 {
+            let at = rng.below(3) as usize;
+            match rng.below(100) {
+                0..4 => site.save(),
+                4 => site.set_down(at, true),
+                5..10 => site.set_down(at, false),
+                10 => site.world.wait(400_000),
+                _ if site.agents[at].is_down => {}
+                11 => site.restart(at),
+                12 => {
+                    site.agents[at].disk.retain(|_, copy| !copy.digest.is_empty());
+                    site.restart(at);
+                }
+                13 => site.agents[at].is_full = rng.chance(300),
+                14 => {
+                    (site.agents[at].reply, site.agents[at].offline_ms) = (None, 60_000);
+                    site.agents[at].core.request_sync();
+                    site.poll(at);
+                }
+                15..40 => _ = site.work(at),
+                _ => _ = site.exchange(at),
+            }
+            let set = site.set();
+            assert!(set.saved().all(|snapshot| snapshot.bytes() == (width as u64) << 20), "seed {seed}: torn {set:#?}");
+            assert!(set.snapshots.len() <= 6, "seed {seed}: {set:#?}");
+            assert!((0..3).all(|lost| survives_the_loss_of(&site, lost)), "seed {seed}: {set:#?}");
+        }
+        for at in 0..3 {
+            site.set_down(at, false);
+            site.agents[at].is_full = false;
+        }
+        site.settle();
+        site.world.wait(60_000);
+        site.save();
+        site.settle();
+        assert_eq!((site.saved(), site.copies_on_disks()), (vec![(site.step, 2)], 2 * width), "seed {seed}");
+        site.set_down(0, true);
+        site.preempt();
+        assert_eq!(site.start(&[1, 2][..width]), Some(site.step), "seed {seed}");
+    }
+}
+
+#[test]
+fn frequent_saves_do_not_starve_a_transfer_and_a_fallback_is_reported() {
+    let mut site = with_durable(2, &[0]);
+    for _ in 0..5 {
+        site.save();
+        site.settle_on(&[0]);
+    }
+    assert_eq!(site.saved(), [(6, 1), (2, 1), (1, 2)]);
+    site.set_down(0, true);
+    site.preempt();
+    assert_eq!(site.start(&[1]), Some(1));
+    assert!(!site.set().restore.unwrap().notice.is_empty());
+}
+
+#[test]
+fn a_preempted_job_waits_for_its_last_snapshot() {
+    let mut site = with_durable(2, &[0]);
+    site.save();
+    while site.response().is_none() {
+        assert!(site.exchange(0) || site.work(0));
+    }
+    site.preempt();
+    site.run(Command::Release { job: site.job });
+    assert_eq!((site.saved(), site.start(&[1])), (vec![(2, 0), (1, 2)], None));
+    site.settle_on(&[0]);
+    assert_eq!(site.start(&[1]), Some(2));
+}
+
+#[test]
+fn a_job_without_a_reachable_copy_starts_over_only_when_released() {
+    for node_returns in [true, false] {
+        let mut site = Site::new(2, &[0]);
+        site.save();
+        site.settle_on(&[0]);
+        site.preempt();
+        site.set_down(0, true);
+        assert_eq!((site.start(&[1]), site.world.state.job_with_last_copy_on(node(0))), (None, Some(site.job)));
+        match node_returns {
+            true => site.set_down(0, false),
+            false => site.run(Command::Release { job: site.job }),
+        }
+        assert_eq!(site.start(&[1]), Some(node_returns.into()));
+    }
+}
+
+#[test]
+fn limits_and_full_disks_keep_the_previous_checkpoint() {
+    let faults: [fn(&mut Site); 4] = [
+        |site| site.run(Command::SetPolicy(SetPolicy { checkpoint_size_mib: Some(1), ..Default::default() })),
+        |site| site.run(Command::SetPolicy(SetPolicy { checkpoint_quota_mib: Some(1), ..Default::default() })),
+        |site| site.agents[0].is_full = true,
+        |site| site.agents[1].is_full = true,
+    ];
+    for fault in faults {
+        let mut site = with_durable(3, &[0, 1]);
+        fault(&mut site);
+        site.save();
+        site.settle();
+        assert!(matches!(site.response(), Some(Response::Failed { .. })) && !site.set().warning.is_empty());
+        assert_eq!((site.saved(), site.copies_on_disks()), (vec![(1, 2)], 4));
+    }
+    let mut site = with_durable(2, &[0]);
+    site.agents[1].is_full = true;
+    site.save();
+    site.settle();
+    assert!(matches!(site.response(), Some(Response::Degraded { .. })));
+    assert_eq!(site.saved(), [(2, 1), (1, 2)]);
+}
+
+#[test]
+fn corrupt_and_lost_copies_are_replaced() {
+    let mut site = with_durable(3, &[0]);
+    let (key, intact) = site.agents[0].disk.clone().pop_first().unwrap();
+    let intact_copies = |site: &Site| site.agents.iter().filter(|it| it.disk.get(&key) == Some(&intact)).count();
+    site.agents[0].disk.get_mut(&key).unwrap().digest = vec![9; 32].into();
+    site.agents[0].core.suspect(key);
+    site.settle();
+    assert_eq!((intact_copies(&site), site.copies_on_disks()), (2, 2));
+    site.set_down(site.agents.iter().position(|agent| !agent.disk.is_empty()).unwrap(), true);
+    site.settle();
+    assert_eq!(site.saved(), [(1, 1)]);
+    site.world.wait(300_000);
+    site.settle();
+    assert_eq!((site.saved(), intact_copies(&site)), (vec![(1, 2)], 3));
+}
+
+#[test]
+fn an_outage_leaves_one_local_snapshot() {
+    let mut site = with_durable(1, &[0]);
+    site.agents[0].offline_ms = 60_000;
+    for _ in 0..9 {
+        site.save();
+        while site.work(0) {}
+        assert!(matches!(site.response(), Some(Response::Saved { .. })));
+    }
+    assert_eq!((site.copies_on_disks(), site.agents[0].core.unreported().len()), (2, 1));
+    site.settle();
+    assert_eq!((site.saved(), site.durable), (vec![(10, 1)], 10));
+}
+
+#[test]
+fn a_restored_cluster_adopts_newer_snapshots() {
+    for order in [[0, 1, 2], [2, 1, 0], [1, 2, 0]] {
+        let mut site = with_durable(3, &[0, 1]);
+        let backup = site.world.state.clone();
+        site.preempt();
+        site.start(&[1, 2]).unwrap();
+        site.save();
+        site.settle();
+        site.world.state = backup;
+        site.run(Command::Restore { generation: 1, within_ms: 0 });
+        for at in order {
+            site.restart(at);
+            site.settle_on(&[at]);
+        }
+        site.settle();
+        assert_eq!((site.saved(), site.copies_on_disks()), (vec![(2, 2)], 4));
+    }
+}
+
+#[test]
+fn a_resubmitted_job_keeps_the_copies_after_the_original_expires() {
+    let mut site = with_durable(2, &[0]);
+    site.preempt();
+    let mut again = world::one_gpu();
+    again.spec.terms.get_or_insert_default().again_of = site.job;
+    again.spec.shape.machines.get_or_insert_default().checkpoints = true;
+    for (job, sets) in [(site.job, 1), (site.world.submit(again), 0)] {
+        site.run(Command::Cancel { job });
+        site.settle();
+        site.world.wait(7 * 24 * 3_600_000);
+        site.settle();
+        assert_eq!((site.world.state.checkpoints.len(), site.copies_on_disks()), (sets, 2 * sets));
+    }
+}
+
+#[test]
+fn old_agents_neither_store_nor_restore_snapshots() {
+    let mut site = with_durable(1, &[0]);
+    site.world.register(RegisterNode { version: "0.3.0".into(), ..world::machine("n2", 2, 1) });
+    site.preempt();
+    assert_eq!((site.world.state.checkpoints_due(), site.start(&[1])), (None, None));
+    site.job = site.world.submit(world::job(world::on_nodes(2).gpus(1)));
+    site.start(&[0, 1]).unwrap();
+    site.save();
+    site.settle();
+    assert_eq!(site.response(), Some(&Response::Unmanaged));
+}

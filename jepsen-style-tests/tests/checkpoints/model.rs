@@ -1,0 +1,209 @@
+//! The real state machine, leader functions and agent cores of managed checkpoints, with simulated disks and one job.
+
+use std::collections::BTreeMap;
+
+use gpu_agent::agent::checkpoints::core::{Action, Core, Key, Operation, is_open, key_of};
+use job_runtime::checkpoint_log::Response;
+use proto::v1;
+use raft_node::leader::checkpoints::{affected_nodes, sync};
+use statemachine::command::{PartReport, RegisterNode};
+use statemachine::record::CheckpointSet;
+use statemachine::{Command, JobId, NodeId, Token};
+
+use super::world::{self, World};
+
+#[derive(Default)]
+pub struct Agent {
+    pub core: Core,
+    /// A corrupt copy has another digest here than in the core.
+    pub disk: BTreeMap<Key, v1::Shard>,
+    pub operations: Vec<(Key, Operation)>,
+    pub request: Option<(v1::Shard, Option<Response>)>,
+    pub reply: Option<(v1::SyncCheckpointsRequest, v1::SyncCheckpointsReply)>,
+    pub offline_ms: u64,
+    pub is_down: bool,
+    pub is_full: bool,
+}
+
+pub struct Site {
+    pub world: World,
+    pub agents: Vec<Agent>,
+    pub job: JobId,
+    pub token: Token,
+    pub gang: Vec<usize>,
+    /// Also the sequence number and path of the latest request.
+    pub step: u64,
+    /// The last step for which `--wait` would have succeeded.
+    pub durable: u64,
+}
+
+pub fn node(agent: usize) -> NodeId {
+    NodeId(agent as u32 + 1)
+}
+
+impl Site {
+    pub fn new(nodes: u8, gang: &[usize]) -> Self {
+        let mut world = World::new();
+        for n in 1..=nodes {
+            world.register(RegisterNode { version: "0.4.0".into(), ..world::machine(&format!("n{n}"), n, 1) });
+        }
+        let job = world.submit(world::job(world::on_nodes(gang.len() as u16).gpus(1)));
+        let agents = (0..nodes).map(|_| Agent::default()).collect();
+        let mut site = Self { world, agents, job, token: Token(0), gang: Vec::new(), step: 0, durable: 0 };
+        assert_eq!(site.start(gang), Some(0));
+        site
+    }
+
+    pub fn set(&self) -> CheckpointSet {
+        self.world.state.checkpoints.get(&self.job).cloned().unwrap_or_default()
+    }
+
+    /// The steps and copies of the saved snapshots, newest first.
+    pub fn saved(&self) -> Vec<(u64, usize)> {
+        self.set().saved().map(|snapshot| (snapshot.step, self.world.state.reachable_copies(snapshot))).collect()
+    }
+
+    pub fn run(&mut self, command: Command) {
+        let before = self.world.state.checkpoints.clone();
+        assert_eq!(World::code(&self.world.run(command)), None);
+        for node in affected_nodes(&before, &self.world.state.checkpoints) {
+            self.agents[node.0 as usize - 1].core.request_sync();
+        }
+    }
+
+    /// The step from which the attempt resumes; `None` if it is not granted.
+    pub fn start(&mut self, gang: &[usize]) -> Option<u64> {
+        self.token = self.world.place(self.job, &gang.iter().copied().map(node).collect::<Vec<_>>()).ok()?;
+        self.gang = gang.to_vec();
+        Some(self.world.state.snapshot_restore(self.job, self.token).map_or(0, |restore| restore.snapshot.sequence))
+    }
+
+    pub fn preempt(&mut self) {
+        self.run(Command::Requeue { job: self.job });
+        for agent in self.gang.clone() {
+            self.world.report(node(agent), self.token, PartReport::Released).unwrap();
+        }
+        self.world.wait(60_000);
+    }
+
+    pub fn save(&mut self) {
+        self.step += 1;
+        let id = Some(v1::ShardId { token: self.token.0, sequence: self.step, index: 0 });
+        let (job_id, count, step) = (self.job.0, self.gang.len() as u32, self.step);
+        let shard = v1::Shard { id, job_id, attempt: 1, count, path: step.to_string(), step, ..Default::default() };
+        self.agents[self.gang[0]].request = Some((shard, None));
+        self.poll(self.gang[0]);
+    }
+
+    pub fn response(&self) -> Option<&Response> {
+        self.agents[self.gang[0]].request.as_ref()?.1.as_ref()
+    }
+
+    pub fn poll(&mut self, at: usize) {
+        let agent = &mut self.agents[at];
+        let open = agent.request.iter().filter(|(_, response)| is_open(response.as_ref())).cloned().collect();
+        for action in agent.core.step(open, agent.offline_ms) {
+            match action {
+                Action::Start(key, operation) => agent.operations.push((key, operation)),
+                Action::Persist(shard) => drop(agent.disk.insert(key_of(&shard), shard)),
+                Action::Delete(key) => drop(agent.disk.remove(&key)),
+                Action::Respond(_, response) => {
+                    let request = agent.request.as_mut().unwrap();
+                    if matches!(response, Response::Durable { .. }) {
+                        self.durable = request.0.step;
+                    }
+                    request.1 = Some(response);
+                }
+            }
+        }
+    }
+
+    /// Delivers the agent's next report or reply, if there is one.
+    pub fn exchange(&mut self, at: usize) -> bool {
+        if let Some((request, reply)) = self.agents[at].reply.take() {
+            self.agents[at].offline_ms = 0;
+            self.agents[at].core.end_sync(&request, &reply);
+            self.poll(at);
+            return true;
+        }
+        let Some(request) = self.agents[at].core.begin_sync() else { return false };
+        sync::commands(&self.world.state, node(at), &request).into_iter().for_each(|command| self.run(command));
+        let source =
+            |_, holder: NodeId| Some(v1::TreeSource { node: (holder.0 - 1).to_string(), ..Default::default() });
+        let reply = sync::reply(&self.world.state, node(at), &request, source);
+        self.agents[at].reply = Some((request, reply));
+        true
+    }
+
+    /// Finishes the agent's oldest operation, if there is one. A shard has 1 MiB, and one byte more if it is torn.
+    pub fn work(&mut self, at: usize) -> bool {
+        if self.agents[at].operations.is_empty() {
+            return false;
+        }
+        let (key, operation) = self.agents[at].operations.remove(0);
+        let has = |agent: &Agent, shard: &v1::Shard| {
+            !agent.is_down && agent.disk.get(&key).is_some_and(|it| it.digest == shard.digest)
+        };
+        let result = match operation {
+            Operation::Verify(shard) => has(&self.agents[at], &shard).then_some(shard),
+            _ if self.agents[at].is_full => None,
+            Operation::Capture { shard, .. } => {
+                let is_paused = self.step == shard.step && self.response().is_none();
+                Some(v1::Shard { bytes: (1 << 20) + u64::from(!is_paused), ..shard })
+            }
+            Operation::Seal(shard) => Some(v1::Shard { digest: vec![shard.step as u8; 32].into(), ..shard }),
+            Operation::Pull(v1::ShardAssignment { shard, sources, .. }) => {
+                let pulled = shard.filter(|shard| {
+                    sources.iter().any(|it| has(&self.agents[it.node.parse::<usize>().unwrap()], shard))
+                });
+                if pulled.is_none() {
+                    self.agents[at].core.suspect(key);
+                }
+                pulled
+            }
+        };
+        self.agents[at].disk.extend(result.clone().filter(|shard| !shard.digest.is_empty()).map(|shard| (key, shard)));
+        self.agents[at].core.finish(key, result.ok_or_else(|| "failed".to_owned()));
+        self.poll(at);
+        true
+    }
+
+    pub fn restart(&mut self, at: usize) {
+        let Agent { disk, request, .. } = std::mem::take(&mut self.agents[at]);
+        self.agents[at] =
+            Agent { core: Core::new(disk.values().cloned().collect()), disk, request, ..Agent::default() };
+        self.agents[at].core.request_sync();
+        self.poll(at);
+    }
+
+    pub fn set_down(&mut self, at: usize, is_down: bool) {
+        self.agents[at].is_down = is_down;
+        let (unreachable, reachable) = [node(at)].into_iter().partition(|_| is_down);
+        self.run(Command::RecordReachability { unreachable, reachable });
+        self.reconcile();
+    }
+
+    pub fn reconcile(&mut self) {
+        self.world.state.checkpoints_due().into_iter().for_each(|command| self.run(command));
+        assert_eq!(self.world.state.checkpoints_due(), None);
+    }
+
+    /// Runs these agents until they are idle.
+    pub fn settle_on(&mut self, agents: &[usize]) {
+        for _ in 0..1_000 {
+            self.reconcile();
+            if !agents.iter().any(|at| !self.agents[*at].is_down && (self.exchange(*at) || self.work(*at))) {
+                return;
+            }
+        }
+        panic!("no fixed point: {:#?}", self.set());
+    }
+
+    pub fn settle(&mut self) {
+        self.settle_on(&(0..self.agents.len()).collect::<Vec<_>>());
+    }
+
+    pub fn copies_on_disks(&self) -> usize {
+        self.agents.iter().map(|agent| agent.disk.len()).sum()
+    }
+}

@@ -1,0 +1,29 @@
+//! Serves `Agents.SyncCheckpoints`.
+
+use proto::{error, reason, v1};
+use tonic::{Request, Status};
+
+use crate::api::Api;
+use crate::auth::node_certificates::CallingMachine;
+use crate::leader::checkpoints::sync;
+
+impl Api {
+    pub(super) async fn sync_node_checkpoints(
+        &self,
+        request: Request<v1::SyncCheckpointsRequest>,
+    ) -> Result<v1::SyncCheckpointsReply, Status> {
+        self.context()?;
+        let (machine, request) = (CallingMachine::from_request(&request), request.into_inner());
+        // The agent deletes what the reply omits, so a deposed leader must not answer.
+        let state = self.read(v1::ReadMode::Linearizable as i32).await?;
+        let unknown = || error::refusal(reason::NOT_FOUND, "this node has not registered");
+        let node = *state.index.node_by_name.get(&request.node).ok_or_else(unknown)?;
+        machine.check(&state, node)?;
+        state.nodes.get(&node).filter(|it| it.value.machine_id == request.machine_id[..]).ok_or_else(unknown)?;
+        for command in sync::commands(&state, node, &request) {
+            self.commit(None, format!("node {node}"), command).await?;
+        }
+        let state = self.state_now();
+        Ok(sync::reply(&state, node, &request, |tree, holder| self.tree_source(&state, tree, holder, node).ok()))
+    }
+}

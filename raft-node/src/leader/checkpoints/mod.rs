@@ -1,0 +1,67 @@
+//! The leader's part in managed checkpoints: it keeps them in step with the nodes, and notifies the agents of changes.
+
+pub mod sync;
+pub mod view;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use proto::v1;
+use statemachine::collections::table::Table;
+use statemachine::record::CheckpointSet;
+use statemachine::{Cmd, JobId, NodeId};
+
+use super::LeaderContext;
+use super::timer::ACTOR;
+
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
+/// Slow scans stretch the interval, to use about a tenth of a core.
+const PAUSE_FACTOR: u32 = 10;
+const COALESCE_INTERVAL: Duration = Duration::from_millis(10);
+/// A slow agent's stream drops notifications.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+
+pub const NOTIFICATION: v1::leader_message::What =
+    v1::leader_message::What::CheckpointsChanged(v1::CheckpointsChanged {});
+
+type Sets = Table<JobId, CheckpointSet>;
+
+/// The nodes to notify.
+pub fn affected_nodes(before: &Sets, after: &Sets) -> BTreeSet<NodeId> {
+    let changed = after.changed_since(before).flat_map(|job| [before.get(job), after.get(job)]);
+    changed.flatten().flat_map(CheckpointSet::nodes).collect()
+}
+
+pub(super) async fn notify_agents(context: Arc<LeaderContext>) {
+    let (mut applied, mut seen) = (context.replica.applied(), Sets::default());
+    let mut repeat = tokio::time::interval(REPEAT_INTERVAL);
+    loop {
+        tokio::select! {
+            changed = applied.changed() => if changed.is_err() { return },
+            _ = repeat.tick() => seen = Sets::default(),
+        }
+        let sets = context.replica.with_state(|state| state.checkpoints.clone());
+        affected_nodes(&seen, &sets).into_iter().for_each(|node| context.links.send(node, NOTIFICATION));
+        seen = sets;
+        tokio::time::sleep(COALESCE_INTERVAL).await;
+    }
+}
+
+pub(super) async fn reconcile(context: Arc<LeaderContext>) {
+    let mut pause = RECONCILE_INTERVAL;
+    loop {
+        tokio::time::sleep(pause).await;
+        if context.replica.with_state(|state| state.checkpoints.is_empty()) {
+            continue;
+        }
+        let (state, began) = (context.replica.state_now(Some(&context.leadership)), Instant::now());
+        let due = tokio::task::spawn_blocking(move || state.checkpoints_due()).await;
+        pause = (began.elapsed() * PAUSE_FACTOR).max(RECONCILE_INTERVAL);
+        let Ok(Some(body)) = due else { continue };
+        let cmd = Cmd { request: None, actor: ACTOR.to_owned(), body };
+        if let Err(error) = context.replica.propose_in(cmd, context.leadership.term).await {
+            tracing::debug!(%error, "checkpoints were not reconciled");
+        }
+    }
+}

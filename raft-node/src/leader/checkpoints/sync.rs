@@ -1,0 +1,193 @@
+//! Answers an agent's `SyncCheckpoints`, without I/O: first [`commands`] are committed, and then [`reply`] is rendered.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use proto::v1::{self, SnapshotPhase};
+use statemachine::checkpoints::{JobReport, MAX_JOBS_PER_COMMAND, ShardReport};
+use statemachine::record::{CheckpointSet, PartState, Shard, ShardContent, Snapshot, SnapshotId};
+use statemachine::{Command, JobId, NodeId, State, Token, clip};
+use vocabulary::checkpoint::{is_snapshot_path, tree_name};
+
+use super::view::replication_warning;
+
+/// Pulls in one reply, since each costs a signature.
+const MAX_PULLS: usize = 8;
+
+fn split(id: Option<v1::ShardId>) -> (SnapshotId, u32) {
+    let v1::ShardId { token, sequence, index } = id.unwrap_or_default();
+    (SnapshotId { token: Token(token), sequence }, index)
+}
+
+fn content_of(copy: &v1::Shard) -> ShardContent {
+    match copy.digest[..].try_into() {
+        _ if copy.is_empty => ShardContent::Empty,
+        Ok(digest) => ShardContent::Sealed { bytes: copy.bytes, digest },
+        Err(_) => ShardContent::Captured { bytes: copy.bytes },
+    }
+}
+
+/// The parts of the node's report that change the state.
+pub fn commands(state: &State, node: NodeId, request: &v1::SyncCheckpointsRequest) -> Vec<Command> {
+    if state.meta.level < 4 {
+        return Vec::new();
+    }
+    // A resubmitted job shares snapshots with its original.
+    let mut jobs_of = BTreeMap::<SnapshotId, BTreeSet<JobId>>::new();
+    for (job, set) in state.checkpoints_on(node).chain(restoring(state, node).map(|(_, job, set, _)| (job, set))) {
+        set.snapshots.iter().for_each(|snapshot| jobs_of.entry(snapshot.id).or_default().extend([job]));
+    }
+    let copies = request.copies.iter().map(|copy| (copy, content_of(copy)));
+    let mut shards: Vec<_> = request.requests.iter().map(|it| (it, ShardContent::Pending)).chain(copies).collect();
+    shards.retain(|(shard, _)| is_snapshot_path(&shard.path));
+    shards.sort_by_key(|(shard, content)| (split(shard.id), *content == ShardContent::Pending));
+    shards.iter().for_each(|(shard, _)| jobs_of.entry(split(shard.id).0).or_default().extend([JobId(shard.job_id)]));
+
+    let mut reports: BTreeMap<JobId, JobReport> =
+        jobs_of.values().flatten().map(|job| (*job, JobReport { job: *job, ..JobReport::default() })).collect();
+    let mut add = |snapshot: SnapshotId, change: &dyn Fn(&mut JobReport)| {
+        jobs_of.get(&snapshot).into_iter().flatten().for_each(|job| change(reports.entry(*job).or_default()));
+    };
+    for (shard, content) in shards {
+        let ((snapshot, index), &v1::Shard { count, attempt, step, .. }) = (split(shard.id), shard);
+        let shard = ShardReport { snapshot, index, count, attempt, path: shard.path.clone(), step, content };
+        add(snapshot, &|report| report.shards.push(shard.clone()));
+    }
+    for failure in &request.failures {
+        let (snapshot, index) = split(failure.id);
+        add(snapshot, &|report| report.failures.push((snapshot, index, clip(&failure.message))));
+    }
+    for suspect in request.suspects.iter().map(|id| split(Some(*id))) {
+        add(suspect.0, &|report| report.suspects.push(suspect));
+    }
+    let is_change =
+        |report: &JobReport| state.checkpoints_after(node, report).as_ref() != state.checkpoints.get(&report.job);
+    let reports: Vec<JobReport> = reports.into_values().filter(is_change).collect();
+    reports
+        .chunks(MAX_JOBS_PER_COMMAND)
+        .map(|reports| Command::ReportCheckpoints { node, reports: reports.to_vec() })
+        .collect()
+}
+
+/// The attempts on the node that start from a snapshot.
+fn restoring(state: &State, node: NodeId) -> impl Iterator<Item = (Token, JobId, &CheckpointSet, &Snapshot)> {
+    state.allocs.get(&node).into_iter().flat_map(|alloc| &alloc.leases).filter_map(|token| {
+        let job = state.leases.get(token)?.value.task.job;
+        let set = state.checkpoints.get(&job)?;
+        Some((*token, job, set, set.get(state.snapshot_restore(job, *token)?.snapshot)?))
+    })
+}
+
+/// `source` describes how the node reads a tree from a holder.
+pub fn reply(
+    state: &State,
+    node: NodeId,
+    request: &v1::SyncCheckpointsRequest,
+    source: impl Fn(v1::Tree, NodeId) -> Option<v1::TreeSource>,
+) -> v1::SyncCheckpointsReply {
+    let sources = |id: SnapshotId, index: u32, shard: &Shard| -> Vec<v1::TreeSource> {
+        let tree = v1::Tree { name: tree_name(id.token.0, id.sequence, index), ..Default::default() };
+        let mut holders: Vec<NodeId> = shard.holders.iter().copied().collect();
+        holders.retain(|holder| shard.content.is_sealed() && state.serves_checkpoints(*holder));
+        // The local copy comes first, and a gang's reads are spread over the holders.
+        holders.sort_by_key(|holder| (*holder != node, holder.0 ^ node.0));
+        holders.into_iter().filter_map(|holder| source(tree.clone(), holder)).collect()
+    };
+    let sets = state.checkpoints_on(node);
+    let mut snapshots: Vec<_> =
+        sets.flat_map(|(job, set)| set.snapshots.iter().map(move |it| (job, set, it))).collect();
+    snapshots.sort_by_key(|(.., snapshot)| snapshot.wall_ms);
+    let (mut assignments, mut pulls) = (BTreeMap::new(), 0);
+    for (job, set, snapshot) in snapshots {
+        for (index, shard) in (0..).zip(&snapshot.shards) {
+            let is_target = shard.target == Some(node);
+            if !is_target && !shard.holders.contains(&node) {
+                continue;
+            }
+            let assigned =
+                assignments.entry((snapshot.id, index)).or_insert_with(|| assignment(job, set, snapshot, index));
+            assigned.audits = assigned.audits.wrapping_add(shard.audits);
+            assigned.capture |=
+                is_target && shard.content == ShardContent::Pending && snapshot.caller.is_some_and(|it| it != node);
+            if is_target && shard.content.is_sealed() && pulls < MAX_PULLS {
+                assigned.sources = sources(snapshot.id, index, shard);
+                pulls += 1;
+            }
+        }
+    }
+    let is_staging = |token: Token| {
+        let mut parts = state.leases.get(&token).into_iter().flat_map(|lease| &lease.value.parts);
+        parts.any(|part| part.node == node && part.state == PartState::Held)
+    };
+    let restores =
+        restoring(state, node).filter(|(token, ..)| is_staging(*token)).map(|(token, job, set, snapshot)| {
+            let shards = (0..).zip(&snapshot.shards).filter(|(_, shard)| shard.content != ShardContent::Empty);
+            let shards = shards.map(|(index, shard)| v1::ShardAssignment {
+                sources: sources(snapshot.id, index, shard),
+                ..assignment(job, set, snapshot, index)
+            });
+            v1::SnapshotRestore { token: token.0, shards: shards.collect(), granted_unix_ms: snapshot.granted_wall_ms }
+        });
+    let statuses = request.requests.iter().map(|request| status(state, request));
+    v1::SyncCheckpointsReply {
+        assignments: assignments.into_values().collect(),
+        statuses: statuses.map(|(phase, message)| v1::SnapshotStatus { phase: phase.into(), message }).collect(),
+        restores: restores.collect(),
+        max_bytes: state.meta.settings.planning.checkpoints.max_bytes(),
+    }
+}
+
+fn assignment(job: JobId, set: &CheckpointSet, snapshot: &Snapshot, index: u32) -> v1::ShardAssignment {
+    let content = snapshot.shards[index as usize].content;
+    let shard = v1::Shard {
+        id: Some(v1::ShardId { token: snapshot.id.token.0, sequence: snapshot.id.sequence, index }),
+        job_id: job.0,
+        attempt: snapshot.attempt,
+        count: snapshot.shards.len() as u32,
+        path: snapshot.path.clone(),
+        step: snapshot.step,
+        bytes: content.bytes(),
+        digest: if let ShardContent::Sealed { digest, .. } = content {
+            digest.to_vec().into()
+        } else {
+            Default::default()
+        },
+        is_empty: content == ShardContent::Empty,
+    };
+    v1::ShardAssignment { shard: Some(shard), user: set.user.clone(), ..Default::default() }
+}
+
+fn status(state: &State, request: &v1::Shard) -> (SnapshotPhase, String) {
+    let (job, (id, index)) = (JobId(request.job_id), split(request.id));
+    let failed = |reason: &str| (SnapshotPhase::Failed, format!("{} was not saved: {reason}", request.path));
+    let attempt = state.latest_attempt(job, id.token);
+    if state.meta.level < 4 || attempt.as_ref().is_some_and(|(_, nodes)| !state.manages_checkpoints(job, nodes)) {
+        return (SnapshotPhase::Unmanaged, String::new());
+    }
+    let none = CheckpointSet::default();
+    let set = state.checkpoints.get(&job).unwrap_or(&none);
+    // If several nodes request the same path, the last request serves them all.
+    let serves = |it: &&Snapshot| it.id >= id && it.id.token == id.token && it.path == request.path;
+    let Some(snapshot) = set.snapshots.iter().find(serves) else {
+        return match attempt {
+            None if state.is_before_restore(id.token) && state.wants_history() => {
+                failed("the restored cluster has not adopted this attempt yet")
+            }
+            None => (SnapshotPhase::Stale, format!("token {} names no live lease: the attempt is over", id.token)),
+            Some(_) if set.warning.is_empty() => failed("another checkpoint has superseded it"),
+            Some(_) => (SnapshotPhase::Failed, set.warning.clone()),
+        };
+    };
+    let has_peers =
+        (0..).zip(&snapshot.shards).all(|(other, it)| other == index || it.content != ShardContent::Pending);
+    let phase = match snapshot.caller {
+        Some(_) if snapshot.id == id && has_peers => SnapshotPhase::AwaitsCaller,
+        Some(_) => SnapshotPhase::Capturing,
+        None if snapshot.was_durable => SnapshotPhase::Durable,
+        None if snapshot.is_captured() && snapshot.nonempty_shards().any(|it| it.holders.is_empty()) => {
+            return failed("its only copy was lost");
+        }
+        None if state.stalled_shard(set).is_some_and(|shard| !shard.failed.is_empty()) => SnapshotPhase::Degraded,
+        None => SnapshotPhase::Saved,
+    };
+    (phase, replication_warning(state, set).unwrap_or_default())
+}

@@ -1,0 +1,41 @@
+//! Managed checkpoints as users see them.
+
+use std::collections::BTreeSet;
+
+use proto::v1;
+use statemachine::State;
+use statemachine::checkpoints::COPIES;
+use statemachine::record::{CheckpointSet, Snapshot};
+
+pub fn snapshots(state: &State, set: &CheckpointSet) -> Vec<v1::CheckpointSnapshot> {
+    let view = |snapshot: &Snapshot| {
+        let holders = snapshot.nonempty_shards().flat_map(|shard| &shard.holders);
+        let nodes: BTreeSet<&str> = holders.map(|node| state.node_name(*node)).collect();
+        v1::CheckpointSnapshot {
+            path: snapshot.path.clone(),
+            attempt: snapshot.attempt,
+            step: snapshot.step,
+            saved_unix_ms: snapshot.wall_ms,
+            bytes: snapshot.bytes(),
+            copies: state.reachable_copies(snapshot) as u32,
+            nodes: nodes.into_iter().map(str::to_owned).collect(),
+        }
+    };
+    set.saved().map(view).collect()
+}
+
+pub fn warnings(state: &State, set: &CheckpointSet) -> Vec<String> {
+    let fallback = set.restore.as_ref().map(|restore| restore.notice.clone());
+    let all = [fallback, Some(set.warning.clone()), replication_warning(state, set)];
+    all.into_iter().flatten().filter(|warning| !warning.is_empty()).collect()
+}
+
+pub(super) fn replication_warning(state: &State, set: &CheckpointSet) -> Option<String> {
+    set.saved().next()?;
+    let reason = match state.stalled_shard(set) {
+        _ if state.required_copies() < COPIES => "the cluster has no other node to store it",
+        Some(shard) if shard.failed.is_empty() => "no other node is reachable",
+        shard => shard?.error.as_str(),
+    };
+    Some(format!("the checkpoint has only one copy ({reason})"))
+}
