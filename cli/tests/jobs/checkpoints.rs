@@ -1,4 +1,7 @@
-//! Checkpoints while the cluster or the agent is down.
+//! Checkpoints while the cluster or the agent is down, and managed checkpoints under faults.
+
+use std::fs;
+use std::path::PathBuf;
 
 use crate::harness::Cluster;
 
@@ -35,4 +38,89 @@ fn a_checkpoint_during_an_outage_reaches_the_next_attempt() {
 #[test]
 fn a_restarted_agent_relays_a_checkpoint_before_the_end_of_its_attempt() {
     resumes_from_the_newest(true);
+}
+
+fn stored_trees(cluster: &Cluster, node: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(cluster.path(node).join("attempts/trees")).into_iter().flatten().flatten();
+    entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("ckpt-")).map(|entry| entry.path()).collect()
+}
+
+/// Each rank overwrites its own file in one directory. The third attempt prints the files.
+#[test]
+fn a_gang_resumes_after_a_corrupt_copy_and_a_lost_disk() {
+    const NODES: [&str; 3] = ["n1", "n2", "n3"];
+    let mut cluster = Cluster::start();
+    NODES.iter().for_each(|node| cluster.agent(node, &[]));
+    cluster.until_ready(3);
+    cluster.ares(&["policy", "set", "--checkpoint-size", "1M"]).ok();
+    let script = format!(
+        r#"set -e; cd "$ARES_ATTEMPT_DIR/work"; marks='{}'
+        round=$(($(cat ck/0 2>/dev/null || echo 0) + 1))
+        [ $round -le 2 ] || exec echo "node $NODE_RANK has" $(cat "$ARES_RESTORE_FROM"/*)
+        mkdir -p ck; echo $round >ck/$NODE_RANK; touch -d @$((round * 1000)) ck/$NODE_RANK
+        : >"$marks-$round-$NODE_RANK"
+        if [ $NODE_RANK = 0 ]; then
+            until [ -e "$marks-$round-1" ]; do sleep 0.1; done
+            ares checkpoint done --wait ck --step $round
+            head -c 2000000 /dev/zero >ck/0
+            ares checkpoint done ck
+            ares checkpoint done --wait ck || : >"$marks-$round-saved"
+        fi
+        exec sleep 600"#,
+        cluster.path("mark").display()
+    );
+    let job = cluster.submit(&["--nodes", "2", "--retries", "0"], &script);
+    let stop_after = |cluster: &Cluster, round: u64| {
+        cluster.until("the job has saved", |cluster| cluster.path(&format!("mark-{round}-saved")).exists());
+        cluster.until("only that is kept", |cluster| {
+            NODES.iter().flat_map(|node| stored_trees(cluster, node)).count() == 4
+        });
+        let shown = cluster.json(&["show", &job]);
+        let snapshot = &shown["checkpoint_snapshots"][0];
+        assert_eq!((&snapshot["step"], &snapshot["copies"]), (&round.into(), &2.into()), "{shown}");
+        assert_eq!(shown["checkpoint_warnings"].as_array().map(Vec::len), Some(1), "{shown}");
+        let node = cluster.job(&job).parts[0].node.clone();
+        cluster.ares(&["hold", &job]).ok();
+        cluster.ares(&["requeue", &job]).ok();
+        cluster.until_reason(&job, "HELD");
+        node
+    };
+
+    // A node prefers its own copies.
+    let node = stop_after(&cluster, 1);
+    for file in stored_trees(&cluster, &node).iter().flat_map(|tree| fs::read_dir(tree.join("ck")).unwrap()) {
+        fs::write(file.unwrap().path(), "7\n").unwrap();
+    }
+    cluster.ares(&["release", &job]).ok();
+
+    let node = stop_after(&cluster, 2);
+    cluster.kill_agent(&node);
+    fs::remove_dir_all(cluster.path(&node)).unwrap();
+    cluster.ares(&["node", "drain", &node]).ok();
+    cluster.ares(&["release", &job]).ok();
+    cluster.until_state(&job, "SUCCEEDED");
+    cluster.ares(&["logs", &job]).ok().shows(&["node 0 has 2 2", "node 1 has 2 2"]);
+}
+
+#[test]
+fn a_snapshot_from_an_outage_survives_an_agent_restart_and_a_resubmission() {
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", &[]);
+    let saved = cluster.path("saved");
+    let script = format!(
+        r#"set -e; cd "$ARES_ATTEMPT_DIR/work"; [ -z "$ARES_RESTORE_FROM" ] || exec cat "$ARES_RESTORE_FROM"
+        for step in 1 2 3; do echo "step $step" >ck.pt; ares checkpoint done ck.pt; done; : >'{}'; exit 1"#,
+        saved.display()
+    );
+    let (job, start) = cluster.submit_gated(&["--retries", "0"], &script);
+    cluster.kill_replica(0);
+    start();
+    cluster.until("all are saved", |_| saved.exists());
+    cluster.kill_agent("n1");
+    cluster.restart_replica(0);
+    cluster.agent("n1", &[]);
+    cluster.until_state(&job, "FAILED");
+    let again = cluster.ares(&["resubmit", &job]).ok().out.trim_end().to_owned();
+    cluster.until_state(&again, "SUCCEEDED");
+    cluster.ares(&["logs", &again]).ok().shows(&["step 3"]);
 }

@@ -141,9 +141,8 @@ fn gpus_of_a_process(cluster: &Cluster) {
 fn checkpoints(cluster: &Cluster) {
     let ares = env!("CARGO_BIN_EXE_ares");
     let job = |script: &str| cluster.ares(&["run", "--", "sh", "-c", script]);
-    let saved = job(&format!("pwd; : >ck.pt; '{ares}' checkpoint done ck.pt")).ok();
-    let dir = saved.out.lines().next().expect("a line").to_owned();
-    saved.shows(&[&format!("{dir}/ck.pt is in this attempt's own directory"), "shared storage"]);
+    let saved = job(&format!(": >ck.pt; '{ares}' checkpoint done ck.pt")).ok();
+    assert!(!saved.out.contains("not saved") && !saved.out.contains("not copied"), "{}", saved.out);
     let shared = cluster.path("ck.pt");
     std::fs::write(&shared, "").expect("a file");
     let quiet = job(&format!("'{ares}' checkpoint done --wait '{}'", shared.display())).ok();

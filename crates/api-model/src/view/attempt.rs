@@ -6,7 +6,7 @@ use proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::format::{gpu_share, non_empty, non_zero, time, token};
+use super::format::{Timestamp, gpu_share, non_empty, non_zero, time, token};
 
 #[derive(Serialize, JsonSchema)]
 pub struct Attempt {
@@ -155,6 +155,40 @@ impl Checkpoint {
             clock_ms: checkpoint.clock_ms,
         }
     }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct CheckpointSnapshot {
+    /// Relative to the job's directory.
+    pub path: String,
+    pub attempt: u32,
+    pub step: u64,
+    pub saved: Timestamp,
+    pub bytes: u64,
+    /// Complete, synced copies on reachable nodes.
+    pub copies: u32,
+    /// The nodes that store any part of it.
+    pub nodes: Vec<String>,
+}
+
+impl CheckpointSnapshot {
+    pub fn new(snapshot: &v1::CheckpointSnapshot) -> Self {
+        let v1::CheckpointSnapshot { path, attempt, step, saved_unix_ms, bytes, copies, nodes } = snapshot.clone();
+        Self { path, attempt, step, saved: Timestamp::new(saved_unix_ms), bytes, copies, nodes }
+    }
+}
+
+/// The size, age and copies of a managed checkpoint in prose.
+pub fn describe_snapshot(snapshot: &v1::CheckpointSnapshot, now_unix_ms: i64) -> String {
+    let age = vocabulary::text::span(u64::try_from(now_unix_ms - snapshot.saved_unix_ms).unwrap_or(0));
+    let copies = match snapshot.copies {
+        0 => "no synced, reachable copy".to_owned(),
+        1 => "1 copy".to_owned(),
+        count => format!("{count} copies"),
+    };
+    let nodes = if snapshot.nodes.is_empty() { String::new() } else { format!(" ({})", snapshot.nodes.join(", ")) };
+    format!("{}, saved {age} ago, {copies}{nodes}", vocabulary::text::memory(snapshot.bytes.div_ceil(1 << 20)))
 }
 
 /// The GPUs of a part in prose: `1 GPU (#0)`, `0.25 GPU (#1)`, `2 GPUs (#0, #3)`. `None` if it has none.

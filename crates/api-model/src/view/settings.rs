@@ -182,6 +182,10 @@ pub struct Policy {
     pub upload_quota_mib: Option<u64>,
     /// How long an unused upload is kept.
     pub upload_keep_ms: Option<u64>,
+    /// Limit on a managed checkpoint, over all nodes of its job.
+    pub checkpoint_size_mib: Option<u64>,
+    /// Limit on the newest managed checkpoints of each user's jobs.
+    pub checkpoint_quota_mib: Option<u64>,
 }
 
 impl Policy {
@@ -216,6 +220,8 @@ impl Policy {
             upload_files: policy.uploads.map(|limits| limits.max_files),
             upload_quota_mib: policy.uploads.map(|limits| limits.quota_mib),
             upload_keep_ms: policy.uploads.map(|limits| limits.keep_ms),
+            checkpoint_size_mib: policy.checkpoint_size_mib,
+            checkpoint_quota_mib: policy.checkpoint_quota_mib,
         }
     }
 }

@@ -62,6 +62,10 @@ pub(super) struct PolicyChange {
     /// How long an unused upload is kept.
     #[schemars(range(min = 1))]
     upload_keep_ms: Option<u64>,
+    /// Limit on a managed checkpoint, over all nodes of its job.
+    checkpoint_size_mib: Option<u64>,
+    /// Limit on the newest managed checkpoints of each user's jobs.
+    checkpoint_quota_mib: Option<u64>,
     /// Whose jobs may share a GPU.
     #[schemars(extend("enum" = ["anyone", "same-user", "off"]))]
     gpu_sharing: Option<String>,
@@ -139,6 +143,9 @@ pub(super) async fn set(
     if change.preempt_grace_ms.is_some_and(|ms| ms > 0) {
         cx.rpc.require_level(4, &["preempt_grace_ms"]).await?;
     }
+    if change.checkpoint_size_mib.or(change.checkpoint_quota_mib).is_some() {
+        cx.rpc.require_level(4, &["checkpoint_size_mib", "checkpoint_quota_mib"]).await?;
+    }
     if change.idle.is_some() {
         cx.rpc.require_level(3, &["idle"]).await?;
     }
@@ -175,6 +182,8 @@ pub(super) async fn set(
         gpu_sharing: change.gpu_sharing,
         claim_ms: change.claim_ms,
         preempt_grace_ms: change.preempt_grace_ms,
+        checkpoint_size_mib: change.checkpoint_size_mib,
+        checkpoint_quota_mib: change.checkpoint_quota_mib,
         turn_gpu_ms: change.turn_gpu_ms,
         turn_run_ms: change.turn_run_ms,
         turn_wait_ms: change.turn_wait_ms,

@@ -305,6 +305,15 @@ fn described(job: &v1::Job, ran: Option<Ran>) -> Markup {
         ),
         ("Tasks", html! { @if let Some(tasks) = &job.array { (progress(tasks)) } }),
         ("Checkpoint", code(job.checkpoint.as_ref().map_or("", |checkpoint| &checkpoint.path))),
+        (
+            "Snapshots",
+            html! {
+                @for snapshot in &job.checkpoint_snapshots {
+                    div { (code(&snapshot.path)) " " (view::describe_snapshot(snapshot, format::now())) }
+                }
+                @for warning in &job.checkpoint_warnings { div { strong { "Warning: " } (warning) } }
+            },
+        ),
         ("Submitted", moment(job.submitted_unix_ms, true)),
         ("Ended", moment(job.ended_unix_ms, true)),
     ])

@@ -3,28 +3,35 @@
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
-use job_runtime::checkpoint_log::{Checkpoint, CheckpointLog, Response};
+use job_runtime::checkpoint_log::{Checkpoint, CheckpointLog, Response, SnapshotRequest};
 use job_runtime::variables::ATTEMPT_DIR;
 use proto::{reason, v1};
 use vocabulary::checkpoint::check_path;
 
 use crate::connect::{client, runtime};
-use crate::exit::{Failure, NOT_FOUND, Outcome};
+use crate::exit::{FAILURE, Failure, NOT_FOUND, Outcome, TIMED_OUT};
 use crate::global::Global;
 
 /// How long a job waits for replication before it goes on: its GPUs may be idle meanwhile.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a job waits for a snapshot without a heartbeat from its agent.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Inside a job, the checkpoint is recorded on the node and relayed to the cluster,
-so the command also works during an outage. The next attempt gets PATH in
-ARES_RESTORE_FROM. Exits with 5 if the attempt has already ended.
+A PATH inside the job's own directory, as with --upload, is snapshotted on each
+node, copied to a second node, and restored for the next attempt. If that fails,
+the command warns and the previous checkpoint stays; only --wait exits with 1.
+For any other PATH, only the name is recorded, even during an outage.
+
+The next attempt gets PATH in ARES_RESTORE_FROM. Exits with 5 if the attempt has
+already ended.
 
 EXAMPLES:
+  ares checkpoint done out/step-1000
   ares checkpoint done /shared/run7/step-1000.pt --step 1000")]
 pub struct Args {
     #[command(subcommand)]
@@ -41,9 +48,13 @@ enum Verb {
         /// The job's progress counter, such as the training step
         #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "N")]
         step: u64,
-        /// Wait until the cluster has replicated the record, however long an outage lasts
+        /// Wait until the cluster has replicated the record and two nodes have the snapshot, however long an outage lasts
         #[arg(long)]
         wait: bool,
+        /// Record only the path, because the job's own directory is on shared storage
+        #[arg(long, env = "ARES_CHECKPOINT_NO_COPY", hide_env_values = true)]
+        #[arg(value_parser = clap::builder::FalseyValueParser::new())]
+        no_copy: bool,
         /// Fencing token of this attempt
         #[arg(long, env = "ARES_FENCING_TOKEN", hide_env_values = true, value_name = "N")]
         #[arg(value_parser = clap::value_parser!(u64).range(1..))]
@@ -52,22 +63,41 @@ enum Verb {
 }
 
 pub fn run(args: Args, global: Global) -> Outcome {
-    let Verb::Done { path, step, wait, token } = args.verb;
+    let Verb::Done { path, step, wait, no_copy, token } = args.verb;
     // A partner's job has a token of its home's, and this cluster knows the attempt by its lease.
     let variable = |name: &str| std::env::var(name).ok()?.parse::<u64>().ok();
     let token = variable("ARES_LEASE").filter(|_| variable("ARES_FENCING_TOKEN") == Some(token)).unwrap_or(token);
     let path = whole(path)?;
     let own = std::env::var_os(ATTEMPT_DIR).map(PathBuf::from);
-    let is_own = own.as_ref().is_some_and(|own| is_below(Path::new(&path), own));
+    let real = resolve(Path::new(&path));
+    let within = own.as_ref().and_then(|own| real.strip_prefix(resolve(own)).ok());
+    // A link from the attempt's directory to shared storage does not exist in the next attempt.
+    let is_linked = own.as_ref().is_some_and(|own| Path::new(&path).starts_with(own)) && within.is_none();
+    let path = real.to_str().filter(|_| is_linked).map_or(path, str::to_owned);
     check_path(&path).map_err(|detail| refused(proto::reason::INVALID_SPEC.name, detail))?;
     let log = own.filter(|_| variable("ARES_LEASE") == Some(token)).map(|dir| CheckpointLog::in_dir(&dir));
-    match log {
-        Some(log) if log.record(&Checkpoint::new(path.clone(), step)).is_ok() => {
-            let timeout = global.timeout.map_or(REPLICATION_TIMEOUT, Duration::from_secs);
-            await_replication(&log, if wait { Duration::MAX } else { timeout })?;
+    let (checkpoint, limit) = (Checkpoint::new(path.clone(), step), global.timeout.map(Duration::from_secs));
+    let timeout = if wait { Duration::MAX } else { limit.unwrap_or(REPLICATION_TIMEOUT) };
+    let is_own = within.is_some() && !no_copy;
+    let relative = within.filter(|_| is_own).and_then(|path| path.strip_prefix("work").ok()?.to_str());
+    match (log, relative) {
+        (Some(log), Some(relative)) => {
+            match snapshot(&log, checkpoint, relative, wait.then(|| limit.unwrap_or(Duration::MAX)))? {
+                Response::Failed { message } | Response::Degraded { warning: message } if wait => {
+                    return Err(Failure::new(FAILURE, message).advise("any previous checkpoint is kept"));
+                }
+                Response::Failed { message } => return warn(&format!("{message}; any previous checkpoint is kept")),
+                Response::Saved { warning } | Response::Degraded { warning } | Response::Durable { warning } => {
+                    return warn(&warning);
+                }
+                Response::Unmanaged | Response::Replicated | Response::Refused { .. } => {
+                    await_replication(&log, timeout)?
+                }
+            }
         }
+        (Some(log), None) if log.record(&checkpoint).is_ok() => await_replication(&log, timeout)?,
         // Outside the job, under an older agent, or on a full disk.
-        log => {
+        (log, _) => {
             let request =
                 v1::RecordCheckpointRequest { request_id: proto::request_id(), token, path: path.clone(), step };
             runtime()?.block_on(client(&global)?.record_checkpoint(request))?;
@@ -77,11 +107,67 @@ pub fn run(args: Args, global: Global) -> Outcome {
     }
     if is_own {
         eprintln!(
-            "ares: {path} is in this attempt's own directory. The next attempt gets a new directory and may run on \
-             another node: save checkpoints on shared storage, or set the working directory with -D."
+            "ares: {path} is in this attempt's own directory, and was not copied: that needs a path under \
+             $ARES_ATTEMPT_DIR/work, in the job's home cluster, with release 0.4.0 or later. The next attempt may run \
+             on another node: save checkpoints on shared storage, or set the working directory with -D."
         );
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn warn(warning: &str) -> Outcome {
+    if !warning.is_empty() {
+        eprintln!("ares: warning: {warning}");
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Has the agent snapshot a path within the work directory. With `wait`, waits that long for it to become durable. A newer
+/// checkpoint of the attempt stands in for this one.
+fn snapshot(
+    log: &CheckpointLog,
+    checkpoint: Checkpoint,
+    path: &str,
+    wait: Option<Duration>,
+) -> Result<Response, Failure> {
+    let path = if path.is_empty() { "." } else { path };
+    let failed = |reason: &str| Response::Failed { message: format!("{path} was not saved: {reason}") };
+    // The clock orders the requests of different nodes, but may step back.
+    let previous = log.newest().ok().flatten().and_then(|(newest, _)| newest.snapshot).map_or(0, |it| it.sequence);
+    let sequence =
+        (SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64).max(previous.saturating_add(1));
+    let mut newest = Checkpoint { snapshot: Some(SnapshotRequest { path: path.to_owned(), sequence }), ..checkpoint };
+    if let Err(error) = log.record(&newest) {
+        // The agent must not act on a request for which nobody waits.
+        let _ = log.clear();
+        return Ok(failed(&error.to_string()));
+    }
+    let began = Instant::now();
+    let mut heartbeat = (None, began);
+    loop {
+        match log.newest() {
+            Ok(Some((_, Some(Response::Saved { .. })))) if wait.is_some() => {
+                if Some(began.elapsed()) >= wait {
+                    return Err(Failure::new(TIMED_OUT, format!("{path} is saved, but has no second copy yet")));
+                }
+                heartbeat.1 = Instant::now();
+            }
+            Ok(Some((_, Some(response)))) => return Ok(response),
+            Ok(Some((checkpoint, None))) => newest = checkpoint,
+            Ok(None) | Err(_) => {}
+        }
+        let modified = log.modified().ok();
+        if modified != heartbeat.0 {
+            heartbeat = (modified, Instant::now());
+        } else if heartbeat.1.elapsed() >= AGENT_TIMEOUT {
+            let response = failed("the node's agent is not responding");
+            if newest.snapshot.is_some() {
+                let _ = log.respond(&newest, response.clone()).or_else(|_| log.clear());
+            }
+            return Ok(response);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
 }
 
 /// Waits for the response to the newest checkpoint, which may be another rank's by now.
@@ -89,10 +175,13 @@ fn await_replication(log: &CheckpointLog, timeout: Duration) -> Result<(), Failu
     let began = Instant::now();
     while began.elapsed() < timeout {
         match log.newest() {
-            Ok(None | Some((_, Some(Response::Replicated)))) => return Ok(()),
+            Ok(None | Some((_, Some(Response::Replicated | Response::Durable { .. })))) => return Ok(()),
             Ok(Some((_, Some(Response::Refused { reason, message })))) => return Err(refused(&reason, message)),
+            Ok(Some((_, Some(Response::Failed { message })))) if timeout == Duration::MAX => {
+                return Err(Failure::new(FAILURE, message));
+            }
             // The checkpoint is recorded, so a read error on the agent's disk must not fail the job.
-            Ok(Some((_, None))) | Err(_) => std::thread::sleep(POLL_INTERVAL),
+            Ok(Some(_)) | Err(_) => std::thread::sleep(POLL_INTERVAL),
         }
     }
     eprintln!("ares: the checkpoint is recorded on this node; the agent will relay it when the cluster responds.");
@@ -128,10 +217,10 @@ fn is_there(path: &Path) -> bool {
     path.exists() || std::fs::read_dir(dir).is_ok_and(|files| files.flatten().any(of_several))
 }
 
-/// Either path may be a symbolic link.
-fn is_below(path: &Path, dir: &Path) -> bool {
-    let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    path.starts_with(dir) || real(path).starts_with(real(dir))
+/// Follows the symbolic links of an absolute path, whose last component may be only a prefix of file names.
+fn resolve(path: &Path) -> PathBuf {
+    let by_parent = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
+    path.canonicalize().ok().or_else(by_parent).filter(|_| path.is_absolute()).unwrap_or_else(|| path.to_owned())
 }
 
 #[cfg(test)]
