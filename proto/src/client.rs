@@ -301,6 +301,12 @@ impl Client {
         self.transport_to(server, Role::Replica, (None, ascii("machine", machine)?), true)
     }
 
+    /// A new connection to an agent, for a large download. It is never relayed.
+    pub fn bulk_transport_to_agent(&self, addr: &str) -> Result<Transport, Error> {
+        let transport = self.transport_to(addr, Role::Agent, (None, None), true)?;
+        Ok(Transport { channel: transport.channel.bulk(), ..transport })
+    }
+
     /// `known_only`: name the known cluster, so that another cluster that took over the address refuses the call.
     fn transport_to(
         &self,

@@ -36,8 +36,18 @@ impl Permit {
 
     /// For how long it still opens the output of this attempt, or why it does not. `now_unix_ms`: the cluster's time.
     pub fn left(&self, token: u64, now_unix_ms: i64, ca: Ca) -> Result<Duration, &'static str> {
+        self.left_for(|terms| terms.tokens.contains(&token), now_unix_ms, ca)
+    }
+
+    /// Like [`Permit::left`], for whatever `covers` looks for in the terms.
+    pub fn left_for(
+        &self,
+        covers: impl FnOnce(&PermitTerms) -> bool,
+        now_unix_ms: i64,
+        ca: Ca,
+    ) -> Result<Duration, &'static str> {
         let terms = self.verify(ca)?;
-        if !terms.tokens.contains(&token) {
+        if !covers(&terms) {
             return Err("the permit is for another job");
         }
         let left_ms = terms.given_unix_ms.saturating_add(PERMIT_TTL_MS).saturating_sub(now_unix_ms);

@@ -42,7 +42,7 @@ impl Limits {
         let (queue_timeout, timeout) = match class {
             Class::Query => (QUERY_TIMEOUT, QUERY_TIMEOUT),
             Class::Download => (DOWNLOAD_TIMEOUT, DOWNLOAD_TIMEOUT),
-            Class::Launch | Class::Cleanup => (Duration::MAX, BULK_TIMEOUT),
+            Class::Launch | Class::Transfer | Class::Sync | Class::Cleanup => (Duration::MAX, BULK_TIMEOUT),
         };
         Self { queue_timeout, timeout }
     }
@@ -84,10 +84,7 @@ impl Workers {
 
     /// Runs an operation that sends no data frames.
     pub async fn run<O: Operation>(&self, owner: &Owner, operation: O) -> io::Result<O::Output> {
-        match self.start(owner, operation).await?.receive().await? {
-            Frame::Done(output) => Ok(output),
-            Frame::Data(_) => Err(malformed()),
-        }
+        self.start(owner, operation).await?.finish().await
     }
 
     /// Waits for one of the owner's slots; fails with `ResourceBusy` if none comes free in time.
@@ -119,7 +116,9 @@ impl Workers {
         ours.set_nonblocking(true)?;
         let mut socket = UnixStream::from_std(ours)?;
         socket.write_all(&request).await.map_err(interrupted)?;
-        socket.shutdown().await.map_err(interrupted)?;
+        if !O::READS_INPUT {
+            socket.shutdown().await.map_err(interrupted)?;
+        }
         Ok(Worker { socket: BufReader::new(socket), keep_alive, operation: PhantomData })
     }
 }
@@ -153,6 +152,21 @@ pub struct Worker<O> {
 }
 
 impl<O: Operation> Worker<O> {
+    /// Sends input, and restarts the timeout.
+    pub async fn write(&mut self, data: &[u8]) -> io::Result<()> {
+        let _ = self.keep_alive.try_send(());
+        self.socket.write_all(data).await.map_err(interrupted)
+    }
+
+    /// Ends the input, and waits for the result.
+    pub async fn finish(mut self) -> io::Result<O::Output> {
+        let _ = self.socket.shutdown().await;
+        match self.receive().await? {
+            Frame::Done(output) => Ok(output),
+            Frame::Data(_) => Err(malformed()),
+        }
+    }
+
     pub async fn receive(&mut self) -> io::Result<Frame<O::Output>> {
         let tag = self.socket.read_u8().await.map_err(interrupted)?;
         let length = self.socket.read_u32().await.map_err(interrupted)? as usize;

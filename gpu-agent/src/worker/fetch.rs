@@ -6,29 +6,24 @@ use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use proto::Message;
 use proto::v1::{FilePiece, LeftFile};
-use rustix::fs::{Mode, OFlags, ResolveFlags, openat, openat2};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
+use super::disposable::Disposable;
 use super::manifest::Manifest;
+use super::work_dir::{Entry, PERMISSIONS, WorkDir};
 use super::{Channel, Class, Operation};
 use crate::sys::dir_tree;
 
 /// Largest piece of a file in one message.
 const MAX_CHUNK_BYTES: usize = 256 << 10;
-/// Lookups of a path whose names change meanwhile.
-const MAX_LOOKUP_ATTEMPTS: usize = 8;
-/// The bits of a mode that are sent.
-const PERMISSIONS: u32 = 0o777;
 /// Characters of a path in an error message, which travels in a header of limited size.
 const MAX_PATH_CHARS: usize = 300;
-/// Opens for reading, without waiting for the other end of a pipe.
-const READ: OFlags = OFlags::RDONLY.union(OFlags::NONBLOCK).union(OFlags::NOCTTY);
 
 type Pieces<'a> = &'a mut dyn FnMut(FilePiece) -> io::Result<()>;
 
@@ -60,7 +55,7 @@ impl Operation for Fetch {
     }
 
     fn run(self, (root, manifest): Self::Handles, channel: &mut Channel) -> io::Result<Self::Output> {
-        let below = WorkDir { root: root.into(), uploaded: manifest.map(Manifest::read).unwrap_or_default() };
+        let below = WorkDir::results(root, manifest);
         Ok(send(&below, self.path.into(), self.list, &mut |piece| channel.send(&piece.encode_to_vec())))
     }
 }
@@ -69,133 +64,53 @@ pub fn not_found(path: &Path) -> FetchError {
     FetchError::NotFound(format!("there is no {} in the attempt's own directory", path.display()))
 }
 
-/// An attempt's work directory. No file outside it can be opened through this.
-struct WorkDir {
-    root: File,
-    uploaded: Manifest,
-}
-
-/// What a name in the work directory stands for.
-enum Entry {
-    Directory {
-        mode: u32,
-        names: Vec<PathBuf>,
-    },
-    /// Without a handle if it is only listed.
-    File(Metadata, Option<File>),
-    /// A link that is not followed.
-    Link,
-    /// A pipe, a socket or a device.
-    Special,
-    /// An unchanged file of the job's upload.
-    Uploaded,
-}
-
-impl WorkDir {
-    /// Follows links.
-    fn target(&self, path: &Path, list: bool) -> io::Result<Entry> {
-        self.read(path, self.file(path, OFlags::PATH)?.metadata()?, list)
-    }
-
-    /// Follows no link to a directory, which could form a loop.
-    fn child(&self, path: &Path, list: bool) -> io::Result<Entry> {
-        let meta = self.file(path, OFlags::PATH | OFlags::NOFOLLOW)?.metadata()?;
-        if self.uploaded.is_unchanged(path, &meta) {
-            return Ok(Entry::Uploaded);
-        }
-        if !meta.is_symlink() {
-            return self.read(path, meta, list);
-        }
-        match self.file(path, OFlags::PATH).and_then(|target| target.metadata()) {
-            Ok(meta) if meta.is_file() => self.read(path, meta, list),
-            Ok(_) => Ok(Entry::Link),
-            Err(error) => match Errno::from_io_error(&error) {
-                Some(Errno::XDEV | Errno::LOOP | Errno::NOENT | Errno::NOTDIR) => Ok(Entry::Link),
-                _ => Err(error),
-            },
-        }
-    }
-
-    fn read(&self, path: &Path, meta: Metadata, list: bool) -> io::Result<Entry> {
-        if meta.is_dir() {
-            let mut names =
-                dir_tree::names(&self.file(path, READ | OFlags::DIRECTORY)?.into())?.collect::<io::Result<Vec<_>>>()?;
-            names.sort_unstable_by(|a, b| b.cmp(a));
-            return Ok(Entry::Directory { mode: meta.mode() & PERMISSIONS, names });
-        }
-        let file = (meta.is_file() && !list).then(|| self.file(path, READ)).transpose()?;
-        // A running job may have replaced it meanwhile.
-        let meta = file.as_ref().map_or(Ok(meta), File::metadata)?;
-        Ok(if meta.is_file() { Entry::File(meta, file) } else { Entry::Special })
-    }
-
-    fn file(&self, path: &Path, flags: OFlags) -> io::Result<File> {
-        let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
-        let flags = flags | OFlags::CLOEXEC;
-        let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
-        for _ in 0..MAX_LOOKUP_ATTEMPTS {
-            match openat2(&self.root, path, flags, Mode::empty(), resolve) {
-                Err(Errno::AGAIN | Errno::INTR) => {}
-                Err(Errno::NOSYS) => return self.by_components(path, flags),
-                opened => return Ok(opened?.into()),
-            }
-        }
-        Err(io::ErrorKind::ResourceBusy.into())
-    }
-
-    /// For kernels without openat2: follows no links.
-    fn by_components(&self, path: &Path, flags: OFlags) -> io::Result<File> {
-        let mut at: OwnedFd = self.root.try_clone()?.into();
-        for component in path.components() {
-            match component {
-                Component::Normal(name) => at = openat(&at, name, flags | OFlags::NOFOLLOW, Mode::empty())?,
-                Component::CurDir => at = openat(&at, ".", flags, Mode::empty())?,
-                _ => return Err(Errno::XDEV.into()),
-            }
-        }
-        Ok(at.into())
-    }
-}
-
 /// Sends a file, or a directory with all below it, with one file open at a time. Entries that can't be read don't keep
 /// the others from being sent, and make the result an error.
 fn send(below: &WorkDir, requested: PathBuf, list: bool, pieces: Pieces<'_>) -> Result<(), FetchError> {
-    let mut waiting = vec![(requested, 0)];
     // Of the directories above the current entry.
     let mut modes = Vec::new();
     let (mut first_failure, mut failures) = (None, 0);
-    while let Some((path, depth)) = waiting.pop() {
+    for (path, depth, entry) in below.walk(&requested) {
         modes.truncate(depth);
         let is_requested = depth == 0;
         let invalid = |what: &str| FetchError::Invalid(format!("{} {what}", path.display()));
-        let entry = if is_requested { below.target(&path, list) } else { below.child(&path, list) };
-        match entry {
-            Ok(Entry::Directory { mode, names }) => {
+        let name = || Bytes::copy_from_slice(path.as_os_str().as_bytes());
+        let sent = match entry.and_then(|entry| open(below, &path, entry, list)) {
+            Ok((Entry::Directory { mode }, _)) => {
                 modes.push(mode);
-                waiting.extend(names.into_iter().map(|name| (path.join(name), depth + 1)));
+                continue;
             }
-            Ok(Entry::File(meta, file)) => {
-                send_file(header(&path, &meta, &modes), file, pieces).map_err(|error| unreadable(&path, &error, 0))?;
+            Ok((Entry::File(meta), file)) => send_file(header(&path, &meta, &modes), file, pieces),
+            Ok(_) if is_requested => return Err(invalid("is not a regular file")),
+            Ok((Entry::Link(_), _)) => pieces(FilePiece { left_out: name(), ..Default::default() }),
+            Ok((Entry::Disposable(Disposable::Skip), _)) => {
+                pieces(FilePiece { skipped_cache: name(), ..Default::default() })
             }
-            Ok(Entry::Link) => {
-                let left_out = Bytes::copy_from_slice(path.as_os_str().as_bytes());
-                pieces(FilePiece { left_out, ..Default::default() }).map_err(|error| unreadable(&path, &error, 0))?;
-            }
-            Ok(Entry::Special) if is_requested => return Err(invalid("is not a regular file")),
-            Ok(Entry::Special | Entry::Uploaded) => {}
+            Ok((Entry::Special | Entry::Staged | Entry::Disposable(Disposable::Delete), _)) => continue,
             Err(error) => match Errno::from_io_error(&error) {
                 Some(Errno::XDEV) if is_requested => return Err(invalid("is outside the attempt's own directory")),
                 Some(Errno::NOENT | Errno::NOTDIR) if is_requested => return Err(not_found(&path)),
-                // A running job has deleted it.
-                Some(Errno::NOENT) => {}
                 _ => {
                     failures += 1;
                     first_failure.get_or_insert((path, error));
+                    continue;
                 }
             },
-        }
+        };
+        sent.map_err(|error| unreadable(&path, &error, 0))?;
     }
     first_failure.map_or(Ok(()), |(path, error)| Err(unreadable(&path, &error, failures - 1)))
+}
+
+/// Replaces a link to a file by that file, and opens a file unless it is only listed.
+fn open(below: &WorkDir, path: &Path, mut entry: Entry, list: bool) -> io::Result<(Entry, Option<File>)> {
+    if matches!(entry, Entry::Link(_)) {
+        entry = below.follow(path)?.map_or(entry, Entry::File);
+    }
+    if list || !matches!(entry, Entry::File(_)) {
+        return Ok((entry, None));
+    }
+    Ok(below.open_regular(path)?.map_or((Entry::Special, None), |(file, meta)| (Entry::File(meta), Some(file))))
 }
 
 fn unreadable(path: &Path, error: &io::Error, others: usize) -> FetchError {
@@ -219,6 +134,7 @@ fn header(path: &Path, meta: &Metadata, directory_modes: &[u32]) -> LeftFile {
         executable: meta.mode() & 0o100 != 0,
         mode: Some(meta.mode() & PERMISSIONS),
         directory_modes: directory_modes.to_vec(),
+        unsynced: false,
     }
 }
 
@@ -243,7 +159,10 @@ fn send_file(header: LeftFile, file: Option<File>, send: Pieces<'_>) -> io::Resu
 mod tests {
     use std::os::unix::fs::symlink;
 
+    use rustix::fs::OFlags;
+
     use super::*;
+    use crate::worker::work_dir::READ;
 
     #[test]
     fn nothing_outside_the_directory_is_opened() {
@@ -255,7 +174,7 @@ mod tests {
         symlink("../part", work.join("up")).unwrap();
         symlink("/proc/self/environ", work.join("absolute")).unwrap();
         symlink("out/model", work.join("newest")).unwrap();
-        let below = WorkDir { root: File::open(&work).unwrap(), uploaded: Manifest::default() };
+        let below = WorkDir::results(File::open(&work).unwrap(), None);
         let is_open = |path: &str| below.file(Path::new(path), READ).is_ok();
         assert!(is_open("out/model") && is_open("newest") && is_open("out/../out/model"));
         for path in ["up", "absolute", "../part", "out/../../part", "/etc/hostname"] {

@@ -1,4 +1,4 @@
-//! Records what was unpacked, to tell an upload's files from those that the job created or changed.
+//! Records what was unpacked, to tell uploaded files and inputs from those that the job created or changed.
 
 use std::collections::HashSet;
 use std::ffi::OsStr;
@@ -6,12 +6,9 @@ use std::fs::{self, File, Metadata};
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::fs::OFlags;
-use serde::{Deserialize, Serialize};
-
-use super::{Channel, Class, Operation};
 
 /// In the attempt's directory.
 pub const FILE: &str = "upload-manifest";
@@ -46,32 +43,15 @@ impl Manifest {
         let paths = self.0.iter().filter_map(|entry| entry.strip_suffix(b"\0")?.splitn(2, |byte| *byte == b' ').nth(1));
         paths.map(|path| Path::new(OsStr::from_bytes(path)))
     }
-}
 
-/// Removes the unchanged files of an ended attempt, or an array would keep a copy of them for each task.
-#[derive(Serialize, Deserialize)]
-pub struct Prune {
-    pub work: PathBuf,
-    pub manifest: PathBuf,
-}
-
-impl Operation for Prune {
-    const NAME: &'static str = "prune";
-    const CLASS: Class = Class::Cleanup;
-    type Handles = File;
-    type Output = ();
-
-    fn open(&self) -> io::Result<Self::Handles> {
-        Manifest::open(&self.manifest)
-    }
-
-    fn run(self, manifest: Self::Handles, _: &mut Channel) -> io::Result<Self::Output> {
-        let (manifest, work) = (Manifest::read(manifest), self.work.canonicalize()?);
-        for path in manifest.paths() {
+    /// Removes the unchanged files of an ended attempt, or an array would keep a copy of them for each task.
+    pub fn prune(&self, work: &Path) -> io::Result<()> {
+        let work = work.canonicalize()?;
+        for path in self.paths() {
             let file = work.join(path);
             // The job may have moved a directory elsewhere, and left a link in its place.
             let is_in_place = file.parent().is_some_and(|dir| dir.canonicalize().is_ok_and(|real| real == dir));
-            if is_in_place && file.symlink_metadata().is_ok_and(|meta| manifest.is_unchanged(path, &meta)) {
+            if is_in_place && file.symlink_metadata().is_ok_and(|meta| self.is_unchanged(path, &meta)) {
                 fs::remove_file(&file)?;
                 let _ = file.ancestors().skip(1).take_while(|dir| *dir != work).try_for_each(fs::remove_dir);
             }

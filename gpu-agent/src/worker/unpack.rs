@@ -1,10 +1,12 @@
 //! Unpacks an untrusted archive. It never replaces an entry and never follows a link, so nothing lands outside.
 
 use std::cell::Cell;
-use std::fs::{self, File, Metadata};
+use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, Write};
-use std::os::unix::fs::{OpenOptionsExt, symlink};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
 use std::time::{Duration, SystemTime};
 
 use flate2::read::MultiGzDecoder;
@@ -18,9 +20,13 @@ use super::{Channel, Class, Operation, manifest};
 /// Of one entry. The tar crate reads long names into memory.
 const MAX_HEADER_BYTES: u64 = 64 << 10;
 /// Of all paths together, which bounds the manifest.
-const MAX_PATH_BYTES: usize = 64 << 20;
-/// Files are dated back, so that even an immediate write changes their modification time.
-const BACKDATE: Duration = Duration::from_secs(2);
+pub(super) const MAX_PATH_BYTES: usize = 64 << 20;
+/// Files are dated back, so that even an immediate write changes their modification time. They keep their order
+/// for make: each second of an archived time adds a nanosecond, which is less than 5 s in all.
+const BACKDATE: Duration = Duration::from_secs(7);
+const WRITE_BUFFER_BYTES: u64 = 256 << 10;
+const MIN_EARLY_SYNC_BYTES: u64 = 64 << 20;
+const EARLY_SYNC_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Serialize, Deserialize)]
 pub struct Unpack {
@@ -60,7 +66,10 @@ impl Operation for Unpack {
             return Ok(Outcome::BadArchive);
         };
         let mut entries = BufWriter::new(entries);
-        unpack(archive, &self.tree, self.limits, |path, meta| entries.write_all(&manifest::entry(path, meta)))?;
+        let archive = BufReader::with_capacity(1 << 16, MultiGzDecoder::new(archive));
+        unpack(archive, &self.tree, self.limits, Origin::Upload, |path, meta| {
+            entries.write_all(&manifest::entry(path, meta))
+        })?;
         entries.flush()?;
         Ok(Outcome::Unpacked)
     }
@@ -88,16 +97,31 @@ impl<R: Read> Read for Limited<'_, R> {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    Upload,
+    /// Files keep their modes and modification times, which the tree's digest covers.
+    Node {
+        /// The tree will be synced, so large files start on that while they are written.
+        is_durable: bool,
+    },
+}
+
+/// A copy is never setuid, and its owner can always read and write it.
+pub(super) fn copied_mode(mode: u32) -> u32 {
+    mode & 0o777 | 0o600
+}
+
 /// Calls `created` for each file and link, with its relative path.
-fn unpack(
+pub(super) fn unpack(
     archive: impl Read,
     root: &Path,
     limits: Limits,
+    origin: Origin,
     mut created: impl FnMut(&Path, &Metadata) -> io::Result<()>,
 ) -> io::Result<()> {
     let allowance = Cell::new(MAX_HEADER_BYTES);
-    let mut archive =
-        tar::Archive::new(Limited(BufReader::with_capacity(1 << 16, MultiGzDecoder::new(archive)), &allowance));
+    let mut archive = tar::Archive::new(Limited(archive, &allowance));
     let (modified, mut parent) = (SystemTime::now() - BACKDATE, PathBuf::new());
     let (mut bytes, mut path_bytes) = (0u64, 0);
     let Limits { max_mib, max_files } = limits;
@@ -123,10 +147,22 @@ fn unpack(
             EntryType::Regular => {
                 count_inode()?;
                 let mode = entry.header().mode()? & 0o755 | 0o600;
-                let mut file = File::options().write(true).create_new(true).mode(mode).open(target)?;
+                let file = File::options().write(true).create_new(true).mode(mode).open(target)?;
                 allowance.set(entry.size());
-                io::copy(&mut entry, &mut file)?;
-                file.set_modified(modified)?;
+                let mut writer = BufWriter::with_capacity(entry.size().min(WRITE_BUFFER_BYTES) as usize, &file);
+                if origin == (Origin::Node { is_durable: true }) && entry.size() >= MIN_EARLY_SYNC_BYTES {
+                    while_syncing(&file, || io::copy(&mut entry, &mut writer))?;
+                } else {
+                    io::copy(&mut entry, &mut writer)?;
+                }
+                writer.flush()?;
+                let mtime = entry.header().mtime().unwrap_or(0).min(u32::MAX.into());
+                if origin != Origin::Upload {
+                    file.set_permissions(Permissions::from_mode(copied_mode(entry.header().mode()?)))?;
+                    file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(mtime))?;
+                } else {
+                    file.set_modified(modified + Duration::from_nanos(mtime))?;
+                }
                 created(&path, &file.metadata()?)?;
             }
             EntryType::Symlink => {
@@ -142,6 +178,22 @@ fn unpack(
         allowance.set(MAX_HEADER_BYTES);
     }
     Ok(())
+}
+
+/// Keeps the disk busy during `write`. A failed sync is an error, since a later one would not report it again.
+fn while_syncing<T>(file: &File, write: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    thread::scope(|scope| {
+        let (writing, done) = mpsc::channel::<()>();
+        let syncer = thread::Builder::new().spawn_scoped(scope, move || -> io::Result<()> {
+            while done.recv_timeout(EARLY_SYNC_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                file.sync_data()?;
+            }
+            Ok(())
+        })?;
+        let written = write();
+        drop(writing);
+        syncer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).and(written)
+    })
 }
 
 fn create_dirs(root: &Path, path: &Path, count_inode: &mut impl FnMut() -> io::Result<()>) -> io::Result<()> {
@@ -187,7 +239,10 @@ mod tests {
         let (archive, dir) = (tar.into_inner().unwrap().finish().unwrap(), tempfile::tempdir().unwrap());
         ["in", "out"].iter().for_each(|name| fs::create_dir(dir.path().join(name)).unwrap());
         fs::write(dir.path().join("out/x"), "kept").unwrap();
-        let result = unpack(archive.as_slice(), &dir.path().join("in"), LIMITS, |_, _| Ok(()));
+        let result =
+            unpack(MultiGzDecoder::new(archive.as_slice()), &dir.path().join("in"), LIMITS, Origin::Upload, |_, _| {
+                Ok(())
+            });
         (dir, result)
     }
 

@@ -25,6 +25,8 @@ pub use connector::encrypt;
 
 /// A silent connection is pinged after this time, and closed if the ping takes as long again.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
+const BULK_PING_TIMEOUT: Duration = Duration::from_secs(30);
+const BULK_FRAME_BYTES: u32 = 1 << 20;
 
 /// Calls on one connection. At the server's limit, new calls would wait behind streams that never end, such as those of
 /// agents that a follower relays.
@@ -78,7 +80,18 @@ impl Channel {
 
     /// A channel to the same peer that shares no connection with this one.
     pub(crate) fn separate(&self) -> Self {
-        let (endpoint, connect_timeout, tls) = (self.0.endpoint.clone(), self.0.connect_timeout, self.0.tls.clone());
+        self.with_endpoint(self.0.endpoint.clone())
+    }
+
+    /// Like [`Self::separate`], for a large download. On a slow link, the response to a ping queues behind the data.
+    pub(crate) fn bulk(&self) -> Self {
+        self.with_endpoint(
+            self.0.endpoint.clone().max_frame_size(BULK_FRAME_BYTES).keep_alive_timeout(BULK_PING_TIMEOUT),
+        )
+    }
+
+    fn with_endpoint(&self, endpoint: Endpoint) -> Self {
+        let (connect_timeout, tls) = (self.0.connect_timeout, self.0.tls.clone());
         Self(Arc::new(Shared { endpoint, connect_timeout, tls, channels: Mutex::default() }))
     }
 }

@@ -102,13 +102,14 @@ impl Admission {
         Ok(call)
     }
 
-    /// Refuses plaintext from other hosts, other agents, and removed replicas.
+    /// Refuses plaintext from other hosts, removed replicas, and other agents unless they read a tree.
     fn check_peer(&self, request: &mut Request<Body>) -> Result<PeerInfo, Status> {
         server::admit(request.extensions_mut())?;
+        let reads_tree = request.uri().path() == Rpc::AgentTreesRead.path();
         let peer = request.extensions().get::<PeerInfo>().filter(|peer| peer.via != Via::Exposed);
         let peer = peer.ok_or_else(error::tls_needed)?;
         let is_removed = |key| self.tls.as_ref().is_some_and(|tls| tls.is_revoked(key));
-        if peer.via == Via::Tls(Some(Role::Agent)) || peer.key.as_ref().is_some_and(is_removed) {
+        if peer.via == Via::Tls(Some(Role::Agent)) && !reads_tree || peer.key.as_ref().is_some_and(is_removed) {
             return Err(error::refusal(reason::ROLE_NEEDED, "the agent accepts requests only from users and replicas"));
         }
         Ok(peer.clone())

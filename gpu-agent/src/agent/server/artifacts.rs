@@ -17,6 +17,7 @@ use trust::{PeerInfo, Role, Via};
 
 use super::logs::{NodeService, missing};
 use crate::agent::data_dir::attempts::Attempts;
+use crate::agent::data_dir::results::UNSYNCED;
 use crate::agent::workers::{Frame, Owner, Worker};
 use crate::worker::fetch::{Fetch, FetchError, not_found};
 use crate::worker::manifest;
@@ -35,7 +36,9 @@ impl AgentFiles for NodeService {
         let caller = request.extensions().get::<PeerInfo>().cloned();
         let request = request.into_inner();
         self.check_reader(request.token, request.permit.as_ref(), caller.as_ref())?;
-        Ok(Response::new(pieces(self.attempts.clone(), request)))
+        let is_unsynced = block_in_place(|| self.attempts.has_unsynced_results(request.token));
+        let pieces = pieces(self.attempts.clone(), request);
+        Ok(Response::new(if is_unsynced { unsynced(pieces) } else { pieces }))
     }
 
     async fn look(&self, request: Request<LookRequest>) -> Result<Response<LookReply>, Status> {
@@ -84,6 +87,16 @@ fn pieces(attempts: Attempts, request: FetchFilesRequest) -> Pieces {
         attempts.workers().start(&owner, fetch).await.map(Some).map_err(worker_failure)
     };
     stream::once(start).map_ok(|worker| stream::try_unfold(worker, next_piece)).try_flatten().boxed()
+}
+
+/// Sends what is there, since it may well be intact, and then fails. Released clients show the message of `INTERNAL`.
+fn unsynced(pieces: Pieces) -> Pieces {
+    let flag = |mut piece: FilePiece| {
+        piece.file.iter_mut().for_each(|file| file.unsynced = true);
+        piece
+    };
+    let explain = |status: Status| Status::internal(format!("{}; {UNSYNCED}", status.message()));
+    pieces.map_ok(flag).map_err(explain).chain(stream::iter([Err(Status::internal(UNSYNCED))])).boxed()
 }
 
 async fn next_piece(worker: Option<Worker<Fetch>>) -> Result<Option<(FilePiece, Option<Worker<Fetch>>)>, Status> {

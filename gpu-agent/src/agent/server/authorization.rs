@@ -57,13 +57,7 @@ impl Authorizer {
     ) -> Result<Duration, Status> {
         let Some(tls) = &self.tls else { return Ok(Duration::MAX) };
         if let Some(permit) = permit {
-            let unheard = || Status::unavailable("this machine has not heard from the cluster since its agent started");
-            let now_ms = self.time.now_ms().ok_or_else(unheard)?;
-            let refused = |why: &str| error::refusal(reason::NOT_OWNER, why);
-            if trust::signer(&permit.certificates).is_some_and(|replica| tls.is_revoked(&replica)) {
-                return Err(refused("the permit was issued by a replica that was removed from the cluster"));
-            }
-            return permit.left(token, now_ms, tls.ca()).map_err(refused);
+            return self.check_permit(tls, permit, |terms| terms.tokens.contains(&token));
         }
         let user = user()?;
         let account = caller.and_then(|caller| caller.account.as_ref()).map(|account| &*account.name);
@@ -80,6 +74,28 @@ impl Authorizer {
              owner or an operator"
         );
         Err(error::refusal(reason::NOT_OWNER, what))
+    }
+
+    /// Requires a permit for exactly this tree.
+    pub fn authorize_tree(&self, tree: &v1::Tree, permit: Option<&v1::Permit>) -> Result<(), Status> {
+        let Some(tls) = &self.tls else { return Ok(()) };
+        let permit = permit.ok_or_else(|| error::refusal(reason::NOT_OWNER, "the request has no permit"))?;
+        self.check_permit(tls, permit, |terms| terms.tree.as_ref() == Some(tree)).map(drop)
+    }
+
+    fn check_permit(
+        &self,
+        tls: &Tls,
+        permit: &v1::Permit,
+        covers: impl FnOnce(&v1::PermitTerms) -> bool,
+    ) -> Result<Duration, Status> {
+        let unheard = || Status::unavailable("this machine has not heard from the cluster since its agent started");
+        let now_ms = self.time.now_ms().ok_or_else(unheard)?;
+        let refused = |why: &str| error::refusal(reason::NOT_OWNER, why);
+        if trust::signer(&permit.certificates).is_some_and(|replica| tls.is_revoked(&replica)) {
+            return Err(refused("the permit was issued by a replica that was removed from the cluster"));
+        }
+        permit.left_for(covers, now_ms, tls.ca()).map_err(refused)
     }
 
     /// Refuses steps to a caller that is admitted for other things. Steps can do all that the job's user can.
@@ -109,6 +125,20 @@ mod tests {
     fn refusal(readers: &Authorizer, token: u64, permit: Option<&v1::Permit>, caller: Option<&PeerInfo>) -> String {
         let admitted = readers.authorize(token, permit, caller, || Ok("alice".to_owned()));
         admitted.err().map(|status| Failure::from(status).reason).unwrap_or_default()
+    }
+
+    #[test]
+    fn a_permit_for_a_tree_opens_nothing_else() {
+        let authority = Authority::generate().unwrap();
+        let tree = |token, path: &str| v1::Tree { token, path: path.into(), name: String::new() };
+        let terms = v1::PermitTerms { tree: Some(tree(7, "out")), given_unix_ms: NOW, ..Default::default() };
+        let permit = v1::Permit::sign(&terms, &authority.issue(Role::Replica).unwrap()).unwrap();
+        let readers = Authorizer { tls: Tls::for_client(authority.ca()).ok(), time: ClusterTime::default() };
+        readers.time.update(NOW);
+        let trees = [tree(7, "out"), tree(7, "."), tree(8, "out"), v1::Tree { name: "a".into(), ..tree(7, "out") }];
+        assert_eq!(trees.map(|tree| readers.authorize_tree(&tree, Some(&permit)).is_ok()), [true, false, false, false]);
+        assert!(readers.authorize_tree(&tree(7, "out"), None).is_err());
+        assert_eq!(refusal(&readers, 7, Some(&permit), None), reason::NOT_OWNER.name);
     }
 
     #[test]

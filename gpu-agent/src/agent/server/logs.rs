@@ -16,6 +16,7 @@ use proto::server::{self, Port, Quota};
 use proto::v1::agent_files_server::AgentFilesServer;
 use proto::v1::agent_logs_server::{AgentLogs, AgentLogsServer};
 use proto::v1::agent_steps_server::AgentStepsServer;
+use proto::v1::agent_trees_server::AgentTreesServer;
 use proto::v1::{
     IdentifyReply, IdentifyRequest, InputPiece, InputWanted, LogChunk, MeasureReply, MeasureRequest, Permit,
     ReadLogRequest,
@@ -89,13 +90,14 @@ pub fn serve(service: NodeService, listener: TcpListener, allowed: AllowedAccoun
     runtime.handle.spawn(admission.clone().abort_revoked_calls());
     let routes = Routes::new(AgentLogsServer::from_arc(service.clone()))
         .add_service(AgentFilesServer::from_arc(service.clone()))
+        .add_service(AgentTreesServer::from_arc(service.clone()))
         .add_service(AgentStepsServer::from_arc(service))
         .prepare();
     let serving = server::builder(KEEPALIVE_INTERVAL, KEEPALIVE_INTERVAL).serve_with_incoming(
         tower::service_fn(move |request| admission.clone().respond(routes.clone(), request)),
         server::incoming(listener, Port::Agent, tls, allowed),
     );
-    runtime.handle.spawn(serving.inspect_err(|error| tracing::error!(%error, "the log service ended")));
+    runtime.handle.spawn(serving.inspect_err(|error| tracing::error!(%error, "the job output server stopped")));
     Ok(NodeServer { revocations, _runtime: runtime })
 }
 

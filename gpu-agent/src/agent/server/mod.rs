@@ -10,3 +10,4 @@ mod rank_report;
 pub mod revocations;
 pub mod stdin;
 mod steps;
+mod trees;

@@ -172,6 +172,7 @@ fn permit_in(rpc: Rpc, message: &[u8]) -> Option<v1::Permit> {
         Rpc::AgentLogsMeasure => v1::MeasureRequest::decode(message).ok()?.permit,
         Rpc::AgentLogsIdentify => v1::IdentifyRequest::decode(message).ok()?.permit,
         Rpc::AgentFilesFetchFiles => v1::FetchFilesRequest::decode(message).ok()?.permit,
+        Rpc::AgentTreesRead => v1::ReadTreeRequest::decode(message).ok()?.permit,
         Rpc::AgentStepsTalk => v1::ToStep::decode(message).ok()?.call?.permit,
         Rpc::AgentStepsForward => v1::ForwardChunk::decode(message).ok()?.target?.permit,
         _ => {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use proto::{error, reason, v1};
 use statemachine::record::Role;
-use statemachine::{JobId, State, TenantId, UserId};
+use statemachine::{JobId, NodeId, State, TenantId, UserId};
 use tonic::Status;
 
 use super::users::check_rights;
@@ -129,8 +129,31 @@ impl Api {
         steps: bool,
         grant: Option<v1::Grant>,
     ) -> Result<Option<v1::Permit>, Status> {
+        self.sign(v1::PermitTerms { tokens, steps, grant, ..Default::default() })
+    }
+
+    /// How the agent of `reader` gets a tree from that of `holder`.
+    pub(crate) fn tree_source(
+        &self,
+        state: &State,
+        tree: v1::Tree,
+        holder: NodeId,
+        reader: NodeId,
+    ) -> Result<v1::TreeSource, Status> {
+        let (node, tree) = (state.node_name(holder).to_owned(), Some(tree));
+        if holder == reader {
+            return Ok(v1::TreeSource { tree, node, ..Default::default() });
+        }
+        let Some(holder) = state.nodes.get(&holder) else {
+            return Err(error::refusal(reason::NOT_FOUND, format!("node {node} was removed")));
+        };
+        let permit = self.sign(v1::PermitTerms { tree: tree.clone(), ..Default::default() })?;
+        Ok(v1::TreeSource { tree, node, address: holder.value.address.clone(), permit })
+    }
+
+    fn sign(&self, terms: v1::PermitTerms) -> Result<Option<v1::Permit>, Status> {
         let Some(own) = self.replica.certificate() else { return Ok(None) };
-        let terms = v1::PermitTerms { tokens, given_unix_ms: self.told_ms(), steps, grant };
+        let terms = v1::PermitTerms { given_unix_ms: self.told_ms(), ..terms };
         v1::Permit::sign(&terms, own).map(Some).map_err(|error| Status::internal(error.to_string()))
     }
 

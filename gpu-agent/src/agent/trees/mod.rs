@@ -1,0 +1,244 @@
+//! Stores copies of jobs' files in `attempts/trees/NAME`, and pulls them from other nodes. A tree has the layout of the
+//! work directory that it came from, and gets its name only once it is complete. Jobs cannot reach it; workers get a
+//! handle. The agent only passes chunks between a connection and a worker.
+
+mod error;
+pub mod reader;
+
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, chown};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures::{StreamExt, TryStreamExt};
+use job_runtime::atomic_file::sync_dir;
+use proto::v1::agent_trees_client::AgentTreesClient;
+use proto::{Client, v1};
+use tokio::runtime::Handle;
+use tokio::task::{block_in_place, spawn_blocking};
+use tonic::Status;
+use uuid::Uuid;
+
+use super::data_dir::attempts::Attempts;
+use super::data_dir::trash::Trash;
+use super::launch::accounts::{ACCOUNT, Accounts, Refusal};
+use super::workers::Owner;
+use crate::ipc::record::{Failure, is_gone};
+use crate::sys::credentials::Credentials;
+use crate::worker::seal::Seal;
+pub use crate::worker::transfer::Summary;
+use crate::worker::transfer::{Checksum, Merge, Purpose, Receive, Snapshot, Source};
+pub use error::TreeError;
+
+const DIR: &str = "trees";
+/// For each chunk. The first may wait for one of the sender's workers.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+
+#[derive(Clone)]
+pub struct Trees {
+    trash: Trash,
+    client: Client,
+    accounts: Accounts,
+}
+
+/// A tree without a name, which is deleted on drop.
+pub struct Temporary {
+    dir: PathBuf,
+    trash: Trash,
+    /// It was pulled from a single file.
+    pub is_file: bool,
+    /// Of the attempt that it was pulled from.
+    pub launched_unix_s: i64,
+}
+
+impl Drop for Temporary {
+    fn drop(&mut self) {
+        let (trash, dir) = (self.trash.clone(), std::mem::take(&mut self.dir));
+        self.trash.runtime.spawn_blocking(move || trash.discard(&dir, None));
+    }
+}
+
+fn is_name(name: &str) -> bool {
+    !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+}
+
+/// `None` for an invalid name.
+pub fn stored_dir(attempts: &Attempts, name: &str) -> Option<PathBuf> {
+    is_name(name).then(|| attempts.root().join(DIR).join(name))
+}
+
+impl Trees {
+    /// Discards the unfinished trees of an earlier agent.
+    pub fn new(attempts: Attempts, client: Client, accounts: Accounts, runtime: Handle) -> Self {
+        let trees = Self { trash: Trash { attempts, runtime }, client, accounts };
+        for name in trees.entries().unwrap_or_default().iter().filter(|name| !is_name(name)) {
+            let _ = trees.remove(name);
+        }
+        trees
+    }
+
+    fn attempts(&self) -> &Attempts {
+        &self.trash.attempts
+    }
+
+    fn root(&self) -> PathBuf {
+        self.attempts().root().join(DIR)
+    }
+
+    pub fn dir(&self, name: &str) -> PathBuf {
+        self.root().join(name)
+    }
+
+    fn entries(&self) -> io::Result<Vec<String>> {
+        match fs::read_dir(self.root()) {
+            Err(error) if is_gone(&error) => Ok(Vec::new()),
+            entries => entries?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect(),
+        }
+    }
+
+    pub fn names(&self) -> io::Result<Vec<String>> {
+        Ok(self.entries()?.into_iter().filter(|name| is_name(name)).collect())
+    }
+
+    pub fn remove(&self, name: &str) -> io::Result<()> {
+        self.trash.discard(&self.dir(name), None).map(drop)
+    }
+
+    /// The account that this user's jobs have on this node.
+    pub async fn owner(&self, user: &str) -> Result<Owner, Failure> {
+        let (accounts, user) = (self.accounts.clone(), user.to_owned());
+        let lookup = spawn_blocking(move || {
+            let credentials = match accounts.user_for_job(&user) {
+                Ok(Some(account)) => (&account).into(),
+                Ok(None) => Credentials::current().map_err(|error| error.to_string())?,
+                Err(Refusal::Account(why)) => return Err(format!("{ACCOUNT}: {why}")),
+                Err(Refusal::Unknown(why)) => return Err(why),
+            };
+            Ok(Owner { user, credentials })
+        });
+        lookup.await.unwrap_or_else(|error| Err(error.to_string())).map_err(Failure::node_fault)
+    }
+
+    /// Stores a path of an attempt's work directory, without syncing it. Returns its size.
+    pub async fn snapshot(&self, token: u64, path: &str, name: &str, max_bytes: u64) -> Result<u64, TreeError> {
+        let owner = block_in_place(|| self.attempts().owner(token))?;
+        let tree = block_in_place(|| self.temporary(&owner))?;
+        let source = Source { root: self.attempts().work(token), path: path.into(), manifest: None, is_prefix: true };
+        let snapshot = Snapshot { source, target: tree.dir.clone(), max_bytes };
+        let bytes = self.attempts().workers().run(&owner, snapshot).await?;
+        block_in_place(|| self.publish(&tree, name))?;
+        Ok(bytes)
+    }
+
+    /// Reads the whole tree.
+    pub async fn digest(&self, name: &str) -> Result<Summary, TreeError> {
+        let root = self.dir(name);
+        let owner = block_in_place(|| Owner::of_dir(&root))?;
+        Ok(self.attempts().workers().run(&owner, Checksum(Source { root, ..Source::default() })).await?)
+    }
+
+    pub async fn sync(&self, name: &str) -> Result<(), TreeError> {
+        Ok(self.sync_tree(self.dir(name)).await?)
+    }
+
+    async fn sync_tree(&self, dir: PathBuf) -> io::Result<()> {
+        let owner = block_in_place(|| Owner::of_dir(&dir))?;
+        self.attempts().workers().run(&owner, Seal { dir, manifest: None }).await?;
+        block_in_place(|| sync_dir(self.attempts().root()))
+    }
+
+    /// Makes a verified, durable copy of another node's stored tree, under the same name.
+    pub async fn replicate(&self, owner: &Owner, source: &v1::TreeSource, expected: &Summary) -> Result<(), TreeError> {
+        let tree = self.pull(owner, source, Some(expected), Purpose::Store).await?;
+        self.sync_tree(tree.dir.clone()).await?;
+        let name = source.tree.as_ref().map_or("", |tree| &tree.name);
+        Ok(block_in_place(|| self.publish(&tree, name).and_then(|()| sync_dir(&self.root())))?)
+    }
+
+    /// Merges one tree into another. See [`Merge::stale_before`].
+    pub async fn combine(
+        &self,
+        owner: &Owner,
+        tree: Temporary,
+        into: &Temporary,
+        stale_before: i64,
+    ) -> Result<(), TreeError> {
+        let merge = Merge { from: tree.dir.clone(), into: into.dir.clone(), stale_before: Some(stale_before) };
+        Ok(self.attempts().workers().run(owner, merge).await?)
+    }
+
+    /// The tree wins name conflicts.
+    pub async fn merge(&self, owner: &Owner, tree: Temporary, into: &Path) -> Result<(), TreeError> {
+        Ok(self
+            .attempts()
+            .workers()
+            .run(owner, Merge { from: tree.dir.clone(), into: into.to_owned(), stale_before: None })
+            .await?)
+    }
+
+    /// Copies a tree and verifies it against `expected`, or else against the sender's digest.
+    /// [`TreeError::NotFound`] and [`TreeError::Corrupt`] always describe the source.
+    pub async fn pull(
+        &self,
+        owner: &Owner,
+        source: &v1::TreeSource,
+        expected: Option<&Summary>,
+        purpose: Purpose,
+    ) -> Result<Temporary, TreeError> {
+        let mut tree = block_in_place(|| self.temporary(owner)).map_err(TreeError::local)?;
+        let expected_bytes = expected.map(|summary| summary.bytes);
+        let receive = Receive { target: tree.dir.clone(), expected_bytes, purpose };
+        // First, so that a sender never waits in this node's queue.
+        let mut worker = self.attempts().workers().start(owner, receive).await.map_err(TreeError::local)?;
+        let mut chunks = from_source(source, self.open(source)).await?;
+        let mut last = v1::TreeChunk::default();
+        while let Some(chunk) = from_source(source, chunks.try_next()).await? {
+            // The worker's result says why it stopped reading.
+            if worker.write(&chunk.data).await.is_err() {
+                break;
+            }
+            last = chunk;
+        }
+        (tree.is_file, tree.launched_unix_s) = (last.is_file, last.launched_unix_s);
+        match worker.finish().await {
+            Ok(digest) if digest == expected.map_or(&last.digest[..], |summary| &summary.digest[..]) => Ok(tree),
+            Err(error) if error.kind() != io::ErrorKind::Other => Err(TreeError::local(error)),
+            // Also a malformed or oversized archive.
+            _ => Err(TreeError::Corrupt),
+        }
+    }
+
+    async fn open(&self, source: &v1::TreeSource) -> Result<reader::Chunks, Status> {
+        if source.address.is_empty() {
+            return reader::read(self.attempts(), source.tree.clone().unwrap_or_default()).await;
+        }
+        let transport = self.client.bulk_transport_to_agent(&source.address);
+        let mut agent = AgentTreesClient::new(transport.map_err(|error| Status::unavailable(error.to_string()))?);
+        let request = v1::ReadTreeRequest { tree: source.tree.clone(), permit: source.permit.clone() };
+        Ok(agent.read(request).await?.into_inner().boxed())
+    }
+
+    fn temporary(&self, owner: &Owner) -> io::Result<Temporary> {
+        let dir = self.root().join(format!("{}.partial", Uuid::now_v7()));
+        DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
+        let tree = Temporary { dir, trash: self.trash.clone(), is_file: false, launched_unix_s: 0 };
+        chown(&tree.dir, Some(owner.credentials.uid), Some(owner.credentials.gid))?;
+        Ok(tree)
+    }
+
+    fn publish(&self, tree: &Temporary, name: &str) -> io::Result<()> {
+        let dir = stored_dir(self.attempts(), name).ok_or(io::ErrorKind::InvalidFilename)?;
+        self.remove(name)?;
+        fs::rename(&tree.dir, dir)
+    }
+}
+
+async fn from_source<T>(
+    source: &v1::TreeSource,
+    next: impl Future<Output = Result<T, Status>>,
+) -> Result<T, TreeError> {
+    let result = tokio::time::timeout(STALL_TIMEOUT, next).await;
+    let result = result.unwrap_or_else(|_| Err(Status::unavailable("the transfer stalled")));
+    result.map_err(|status| TreeError::remote(source, &status))
+}

@@ -1,0 +1,67 @@
+//! Streams a tree of this node, for another agent or for this one.
+
+use std::io::{self, ErrorKind};
+
+use futures::stream::{self, BoxStream, StreamExt};
+use proto::v1::{Tree, TreeChunk};
+use rustix::io::Errno;
+use tokio::task::block_in_place;
+use tonic::Status;
+
+use super::stored_dir;
+use crate::agent::data_dir::attempts::Attempts;
+use crate::agent::data_dir::results::UNSYNCED;
+use crate::agent::workers::{Frame, Owner, Worker};
+use crate::worker::manifest;
+use crate::worker::transfer::{Pack, Packed, Source};
+
+pub type Chunks = BoxStream<'static, Result<TreeChunk, Status>>;
+
+/// Reads from the worker only as fast as the caller does. Dropping the stream kills the worker.
+pub async fn read(attempts: &Attempts, tree: Tree) -> Result<Chunks, Status> {
+    let launched_unix_s = block_in_place(|| attempts.launched_unix_s(tree.token)).unwrap_or(0);
+    let (owner, pack) = block_in_place(|| prepare(attempts, tree))?;
+    let worker = attempts.workers().start(&owner, pack).await.map_err(status)?;
+    Ok(stream::try_unfold(Some(worker), move |worker| next_chunk(worker, launched_unix_s)).boxed())
+}
+
+fn prepare(attempts: &Attempts, Tree { name, token, path }: Tree) -> Result<(Owner, Pack), Status> {
+    if !name.is_empty() {
+        let root = stored_dir(attempts, &name).ok_or_else(|| Status::invalid_argument("invalid tree name"))?;
+        let owner = Owner::of_dir(&root).map_err(status)?;
+        return Ok((owner, Pack { source: Source { root, ..Source::default() }, with_digest: false }));
+    }
+    let root = attempts.work(token);
+    if !root.try_exists().map_err(status)? && !attempts.is_packed(token) {
+        return Err(Status::data_loss("the job's files were removed"));
+    }
+    if attempts.has_unsynced_results(token) {
+        return Err(Status::data_loss(UNSYNCED));
+    }
+    let manifest = Some(attempts.dir(token).join(manifest::FILE));
+    let source = Source { root, path: path.into(), manifest, is_prefix: false };
+    Ok((attempts.owner(token).map_err(status)?, Pack { source, with_digest: true }))
+}
+
+async fn next_chunk(
+    worker: Option<Worker<Pack>>,
+    launched_unix_s: i64,
+) -> Result<Option<(TreeChunk, Option<Worker<Pack>>)>, Status> {
+    let Some(mut worker) = worker else { return Ok(None) };
+    Ok(Some(match worker.receive().await.map_err(status)? {
+        Frame::Data(data) => (TreeChunk { data: data.into(), ..Default::default() }, Some(worker)),
+        Frame::Done(Packed { digest, is_file }) => {
+            let digest = digest.map(Vec::from).unwrap_or_default().into();
+            (TreeChunk { digest, is_file, launched_unix_s, ..Default::default() }, None)
+        }
+    }))
+}
+
+fn status(error: io::Error) -> Status {
+    match error.kind() {
+        ErrorKind::NotFound => Status::not_found("no such file or directory"),
+        ErrorKind::Other | ErrorKind::PermissionDenied => Status::invalid_argument(error.to_string()),
+        _ if Errno::from_io_error(&error) == Some(Errno::IO) => Status::data_loss(error.to_string()),
+        _ => Status::unavailable(error.to_string()),
+    }
+}

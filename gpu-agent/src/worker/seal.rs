@@ -1,0 +1,105 @@
+//! Reduces a directory to its results, and syncs them.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{OFlags, renameat, syncfs};
+use serde::{Deserialize, Serialize};
+
+use super::disposable::{DELETING, Disposable};
+use super::manifest::Manifest;
+use super::work_dir::{Entry, READ, WorkDir};
+use super::{Channel, Class, Operation};
+use crate::sys::dir_tree;
+
+/// For more entries, syncing the whole file system is faster.
+const MAX_SINGLE_SYNCS: usize = 1_000;
+
+#[derive(Serialize, Deserialize)]
+pub struct Seal {
+    pub dir: PathBuf,
+    /// Nothing is deleted unless this exists.
+    pub manifest: Option<PathBuf>,
+}
+
+impl Operation for Seal {
+    const NAME: &'static str = "seal";
+    const CLASS: Class = Class::Sync;
+    /// The directory, its parent, and the manifest.
+    type Handles = (OwnedFd, File, Option<File>);
+    type Output = ();
+
+    fn open(&self) -> io::Result<Self::Handles> {
+        let manifest = self.manifest.as_ref().and_then(|path| Manifest::open(path).ok());
+        Ok((dir_tree::open_dir(&self.dir)?, File::open(self.dir.parent().unwrap_or(&self.dir))?, manifest))
+    }
+
+    fn run(self, (dir, parent, manifest): Self::Handles, _: &mut Channel) -> io::Result<Self::Output> {
+        if let Some(manifest) = manifest {
+            delete_disposable(&WorkDir::results(dir.try_clone()?, None));
+            // Files that stay only cost space.
+            let _ = Manifest::read(manifest).prune(&self.dir);
+        }
+        if !sync_each(&WorkDir::everything(dir))? {
+            syncfs(&parent)?;
+        }
+        parent.sync_all()
+    }
+}
+
+fn delete_disposable(work: &WorkDir) {
+    for (path, _, entry) in work.walk(Path::new("")) {
+        if matches!(entry, Ok(Entry::Disposable(Disposable::Delete)))
+            && let Some((parent, name)) = path.parent().zip(path.file_name())
+            && let Ok(parent) = work.file(parent, OFlags::PATH)
+            && renameat(&parent, name, &parent, DELETING).is_ok()
+        {
+            let _ = dir_tree::remove_at(&parent.into(), Path::new(DELETING));
+        }
+    }
+}
+
+/// False if there are too many entries, or one cannot be opened.
+fn sync_each(work: &WorkDir) -> io::Result<bool> {
+    let entries: Vec<_> = work.walk(Path::new("")).take(MAX_SINGLE_SYNCS + 1).collect();
+    if entries.len() > MAX_SINGLE_SYNCS {
+        return Ok(false);
+    }
+    for (path, _, entry) in entries {
+        if !matches!(entry, Ok(Entry::Link(_) | Entry::Special)) {
+            let Ok(file) = entry.and_then(|_| work.file(&path, READ)) else { return Ok(false) };
+            file.sync_all()?;
+        }
+    }
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn environments_are_deleted_and_caches_are_listed_only_by_name() {
+        let root = tempfile::tempdir().unwrap();
+        let deleted = [".venv/pyvenv.cfg", "a/env/conda-meta/x", "a/__pycache__/x.pyc", ".ruff_cache/CACHEDIR.TAG"];
+        let (skipped, results) = ([".cache/model", "target/CACHEDIR.TAG"], ["a/model", "pyvenv.cfg", "venv/notes"]);
+        for path in deleted.iter().chain(&skipped).chain(&results).map(|path| root.path().join(path)) {
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, "").unwrap();
+        }
+        let work = WorkDir::results(File::open(root.path()).unwrap(), None);
+        let list = |start: &str| -> Vec<_> {
+            let files = work.walk(Path::new(start)).filter(|(.., entry)| matches!(entry, Ok(Entry::File(_))));
+            files.map(|(path, ..)| path.display().to_string()).collect()
+        };
+        assert_eq!(list(""), results);
+        delete_disposable(&work);
+        assert_eq!(deleted.map(|path| root.path().join(path).exists()), [false; 4]);
+        assert_eq!([list(".cache"), list("target")].concat(), skipped);
+        assert_eq!(list(""), results);
+    }
+}

@@ -1,0 +1,42 @@
+//! Copies directory trees, for [`crate::agent::trees`]. A tree travels as an uncompressed tar archive. The archive is
+//! deterministic, so a copy has the digest of its original. Stored digests depend on its exact bytes.
+
+mod pack;
+mod receive;
+mod snapshot;
+mod source;
+#[cfg(test)]
+mod tests;
+
+use std::io;
+use std::path::Path;
+
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+
+use crate::sys::disk_space::{DiskSpace, Shortage};
+pub use pack::{Checksum, Pack, Packed};
+pub use receive::{Merge, Purpose, Receive};
+pub use snapshot::Snapshot;
+pub use source::Source;
+
+const CHUNK_BYTES: usize = 256 << 10;
+/// Files, directories and links of one tree.
+const MAX_ENTRIES: u64 = 1_000_000;
+
+pub type Digest = [u8; 32];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Summary {
+    /// The sum of the file sizes.
+    pub bytes: u64,
+    pub digest: Digest,
+}
+
+/// Fails with `ENOSPC` well before writing `bytes` would take the node out of service.
+fn check_space(dir: &Path, bytes: u64) -> io::Result<()> {
+    let space = DiskSpace::at(dir)?;
+    let afterwards = DiskSpace { free: space.free.saturating_sub(bytes), ..space };
+    let is_short = [Shortage::Room, Shortage::Inodes].into_iter().any(|kind| afterwards.shortage(Some(kind)).is_some());
+    if is_short { Err(Errno::NOSPC.into()) } else { Ok(()) }
+}

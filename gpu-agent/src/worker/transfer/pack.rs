@@ -1,0 +1,135 @@
+//! Writes a tree's archive, to send it or to compute its digest.
+
+use std::io::{self, Read, Write};
+use std::os::unix::fs::MetadataExt;
+
+use serde::{Deserialize, Serialize};
+use tar::{Builder, EntryType, Header};
+
+use super::source::{Handles, Item, Source, truncated};
+use super::{CHUNK_BYTES, Digest, Summary};
+use crate::worker::unpack::copied_mode;
+use crate::worker::{Channel, Class, Operation};
+
+const TAR_BLOCK_BYTES: u64 = 512;
+
+/// Sends the archive in data frames.
+#[derive(Serialize, Deserialize)]
+pub struct Pack {
+    pub source: Source,
+    pub with_digest: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Packed {
+    pub digest: Option<Digest>,
+    pub is_file: bool,
+}
+
+impl Operation for Pack {
+    const NAME: &'static str = "pack";
+    const CLASS: Class = Class::Download;
+    type Handles = Handles;
+    type Output = Packed;
+
+    fn open(&self) -> io::Result<Self::Handles> {
+        self.source.open()
+    }
+
+    fn run(self, handles: Self::Handles, channel: &mut Channel) -> io::Result<Self::Output> {
+        let mut hasher = self.with_digest.then(blake3::Hasher::new);
+        let (_, is_file) = pack(&self.source, handles, &mut |chunk| {
+            if let Some(hasher) = &mut hasher {
+                hasher.update(chunk);
+            }
+            channel.send(chunk)
+        })?;
+        Ok(Packed { digest: hasher.map(|hasher| hasher.finalize().into()), is_file })
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Checksum(pub Source);
+
+impl Operation for Checksum {
+    const NAME: &'static str = "checksum";
+    const CLASS: Class = Class::Launch;
+    type Handles = Handles;
+    type Output = Summary;
+
+    fn open(&self) -> io::Result<Self::Handles> {
+        self.0.open()
+    }
+
+    fn run(self, handles: Self::Handles, _: &mut Channel) -> io::Result<Self::Output> {
+        let mut hasher = blake3::Hasher::new();
+        let (bytes, _) = pack(&self.0, handles, &mut |chunk| hasher.write_all(chunk))?;
+        Ok(Summary { bytes, digest: hasher.finalize().into() })
+    }
+}
+
+type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> io::Result<()>;
+
+/// Returns the sum of the file sizes, and whether the source is a single file.
+pub(super) fn pack(source: &Source, handles: Handles, sink: Sink<'_>) -> io::Result<(u64, bool)> {
+    let (mut archive, mut bytes) = (Builder::new(Chunks { buffer: vec![0; CHUNK_BYTES], len: 0, sink }), 0);
+    let is_file = source.for_each(handles, |path, item| match item {
+        Item::Directory => archive.append_data(&mut header(EntryType::Directory), path, io::empty()),
+        Item::Link(target) => archive.append_link(&mut header(EntryType::Symlink), path, target),
+        Item::File(file, meta) => {
+            let (mut header, size) = (header(EntryType::Regular), meta.len());
+            header.set_size(size);
+            header.set_mode(copied_mode(meta.mode()));
+            header.set_mtime(u32::try_from(meta.mtime()).unwrap_or(0).into());
+            // The builder would copy the content through a small buffer.
+            archive.append_data(&mut header, path, io::empty())?;
+            if archive.get_mut().append(file.take(size))? < size {
+                return Err(truncated(path));
+            }
+            bytes += size;
+            archive.get_mut().append(io::repeat(0).take(size.next_multiple_of(TAR_BLOCK_BYTES) - size)).map(drop)
+        }
+    })?;
+    archive.into_inner()?.flush()?;
+    Ok((bytes, is_file))
+}
+
+fn header(kind: EntryType) -> Header {
+    let mut header = Header::new_gnu();
+    header.set_entry_type(kind);
+    header.set_size(0);
+    header.set_mode(0o755);
+    header
+}
+
+/// Cuts the archive into equal chunks, on which BLAKE3 is fastest.
+struct Chunks<'a> {
+    buffer: Vec<u8>,
+    len: usize,
+    sink: Sink<'a>,
+}
+
+impl Chunks<'_> {
+    fn append(&mut self, mut reader: impl Read) -> io::Result<u64> {
+        let mut total = 0;
+        loop {
+            if self.len == self.buffer.len() {
+                self.flush()?;
+            }
+            match reader.read(&mut self.buffer[self.len..])? {
+                0 => return Ok(total),
+                count => (self.len, total) = (self.len + count, total + count as u64),
+            }
+        }
+    }
+}
+
+impl Write for Chunks<'_> {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        self.append(data).map(|_| data.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        (self.sink)(&self.buffer[..std::mem::take(&mut self.len)])
+    }
+}

@@ -1,0 +1,142 @@
+//! Unpacks a tree's archive as it arrives, and merges a verified tree into a work directory.
+
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, OFlags, renameat, statat};
+use rustix::process::fchdir;
+use serde::{Deserialize, Serialize};
+
+use super::{CHUNK_BYTES, Digest, MAX_ENTRIES, check_space};
+use crate::sys::dir_tree;
+use crate::worker::unpack::{Limits, Origin, unpack};
+use crate::worker::{Channel, Class, Operation, manifest};
+
+/// Returns the digest of its input.
+#[derive(Serialize, Deserialize)]
+pub struct Receive {
+    /// An empty directory.
+    pub target: PathBuf,
+    pub expected_bytes: Option<u64>,
+    pub purpose: Purpose,
+}
+
+#[derive(PartialEq, Eq, Serialize, Deserialize)]
+pub enum Purpose {
+    /// The tree is synced afterwards.
+    Store,
+    Restore,
+    /// The files are appended to this manifest.
+    Input(PathBuf),
+}
+
+impl Operation for Receive {
+    const NAME: &'static str = "receive";
+    const CLASS: Class = Class::Transfer;
+    const READS_INPUT: bool = true;
+    type Handles = (OwnedFd, Option<File>);
+    type Output = Digest;
+
+    fn open(&self) -> io::Result<Self::Handles> {
+        let manifest = match &self.purpose {
+            Purpose::Input(path) => Some(File::options().append(true).open(path)?),
+            Purpose::Store | Purpose::Restore => None,
+        };
+        Ok((dir_tree::open_dir(&self.target)?, manifest))
+    }
+
+    fn run(self, (target, manifest): Self::Handles, channel: &mut Channel) -> io::Result<Self::Output> {
+        fchdir(target)?;
+        receive(channel.input(), Path::new("."), self.expected_bytes, self.purpose == Purpose::Store, manifest)
+    }
+}
+
+pub(super) fn receive(
+    input: impl Read,
+    root: &Path,
+    expected_bytes: Option<u64>,
+    is_durable: bool,
+    manifest: Option<File>,
+) -> io::Result<Digest> {
+    check_space(root, expected_bytes.unwrap_or(0))?;
+    let mut input = BufReader::with_capacity(CHUNK_BYTES, Incoming { input, root, hasher: blake3::Hasher::new() });
+    let max_mib = expected_bytes.unwrap_or(u64::MAX).saturating_add(1 << 20) >> 20;
+    let mut entries = manifest.map(BufWriter::new);
+    unpack(&mut input, root, Limits { max_mib, max_files: MAX_ENTRIES }, Origin::Node { is_durable }, |path, meta| {
+        entries.as_mut().map_or(Ok(()), |entries| entries.write_all(&manifest::entry(path, meta)))
+    })?;
+    entries.as_mut().map_or(Ok(()), Write::flush)?;
+    // The rest of the end marker.
+    io::copy(&mut (&mut input).take(CHUNK_BYTES as u64), &mut io::sink())?;
+    Ok(input.get_ref().hasher.finalize().into())
+}
+
+/// Hashes the input in whole chunks, and stops before the disk is full.
+struct Incoming<'a, R> {
+    input: R,
+    root: &'a Path,
+    hasher: blake3::Hasher,
+}
+
+impl<R: Read> Read for Incoming<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let mut len = 0;
+        while len < buffer.len() {
+            match self.input.read(&mut buffer[len..])? {
+                0 => break,
+                count => len += count,
+            }
+        }
+        check_space(self.root, len as u64)?;
+        self.hasher.update(&buffer[..len]);
+        Ok(len)
+    }
+}
+
+/// Moves the content of one directory into another. Directories are merged; anything else is replaced, not followed.
+#[derive(Serialize, Deserialize)]
+pub struct Merge {
+    pub from: PathBuf,
+    pub into: PathBuf,
+    /// If set, an entry that was last modified before this Unix time does not replace a newer one.
+    pub stale_before: Option<i64>,
+}
+
+impl Operation for Merge {
+    const NAME: &'static str = "merge";
+    const CLASS: Class = Class::Launch;
+    type Handles = (OwnedFd, OwnedFd);
+    type Output = ();
+
+    fn open(&self) -> io::Result<Self::Handles> {
+        Ok((dir_tree::open_dir(&self.from)?, dir_tree::open_dir(&self.into)?))
+    }
+
+    fn run(self, (from, into): Self::Handles, _: &mut Channel) -> io::Result<Self::Output> {
+        merge(&from, &into, self.stale_before)
+    }
+}
+
+pub(super) fn merge(from: &OwnedFd, into: &OwnedFd, stale_before: Option<i64>) -> io::Result<()> {
+    for name in dir_tree::names(from)?.collect::<io::Result<Vec<_>>>()? {
+        let subdirectory = |parent| match dir_tree::open_entry(parent, &name, OFlags::DIRECTORY) {
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(None),
+            opened => opened.map(Some),
+        };
+        let modified = |parent: &OwnedFd| statat(parent, &name, AtFlags::SYMLINK_NOFOLLOW).map(|stat| stat.st_mtime);
+        let is_stale =
+            |cutoff: i64| matches!((modified(from), modified(into)), (Ok(new), Ok(old)) if new < cutoff.min(old));
+        if let Some((source, target)) = subdirectory(from)?.zip(subdirectory(into)?) {
+            merge(&source, &target, stale_before)?;
+            dir_tree::remove_at(from, &name)?;
+        } else if stale_before.is_some_and(is_stale) {
+            dir_tree::remove_at(from, &name)?;
+        } else {
+            dir_tree::remove_at(into, &name)?;
+            renameat(from, &name, into, &name)?;
+        }
+    }
+    Ok(())
+}

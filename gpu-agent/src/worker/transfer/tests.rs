@@ -1,0 +1,99 @@
+use std::ffi::OsStr;
+use std::fs::{self, File, Permissions};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::time::{Duration, UNIX_EPOCH};
+
+use tempfile::{TempDir, tempdir};
+
+use super::*;
+use crate::sys::dir_tree::open_dir;
+
+fn write(root: &TempDir, path: impl AsRef<Path>, content: impl AsRef<[u8]>) {
+    let path = root.path().join(path);
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(&path, content).unwrap();
+    fs::set_permissions(&path, Permissions::from_mode(0o4470)).unwrap();
+    File::open(path).unwrap().set_modified(UNIX_EPOCH + Duration::from_millis(1_000_500)).unwrap();
+}
+
+fn archive(root: &TempDir) -> Vec<u8> {
+    let (source, mut bytes) = (Source { root: root.path().into(), ..Source::default() }, Vec::new());
+    pack::pack(&source, source.open().unwrap(), &mut |chunk| io::Write::write_all(&mut bytes, chunk)).unwrap();
+    bytes
+}
+
+fn snapshot(root: &TempDir, path: &str, max_bytes: u64) -> io::Result<TempDir> {
+    let (source, target) =
+        (Source { root: root.path().into(), path: path.into(), manifest: None, is_prefix: true }, tempdir()?);
+    snapshot::copy(&source, source.open()?, target.path(), max_bytes).map(|_| target)
+}
+
+#[test]
+fn a_copy_of_a_snapshot_has_its_content_and_digest() {
+    let (work, copy, long) = (tempdir().unwrap(), tempdir().unwrap(), "n".repeat(200));
+    let weights: Vec<u8> = (0..251).cycle().take(2 * CHUNK_BYTES + 7).collect();
+    write(&work, "out/5/weights", &weights);
+    write(&work, format!("out/5/{long}"), "");
+    write(&work, OsStr::from_bytes(b"out/5/\xff"), "x");
+    write(&work, "config", "beside");
+    fs::create_dir(work.path().join("out/5/empty")).unwrap();
+    let links = [("inner", ".//weights"), ("long", &long), ("outer", "../../config"), ("data", "/mnt/data/")];
+    links.iter().for_each(|(name, target)| symlink(target, work.path().join("out/5").join(name)).unwrap());
+    symlink(work.path().join("out/5/weights"), work.path().join("out/5/absolute")).unwrap();
+    let bytes = archive(&snapshot(&work, "./out/5/", u64::MAX).unwrap());
+    drop(work);
+
+    let digest = receive::receive(bytes.as_slice(), copy.path(), None, true, None).unwrap();
+    assert_eq!(blake3::hash(&bytes), digest);
+    assert_eq!(blake3::hash(&archive(&copy)), digest);
+    let path = |name: &str| copy.path().join("out/5").join(name);
+    for link in ["inner", "absolute"] {
+        assert!(path(link).is_symlink() && fs::read(path(link)).unwrap() == weights, "{link}");
+    }
+    assert_eq!(fs::read(path("outer")).unwrap(), b"beside");
+    assert!(path("empty").is_dir() && path("data").is_symlink() && !copy.path().join("config").exists());
+    let meta = path("weights").metadata().unwrap();
+    assert_eq!((meta.mode() & 0o7777, meta.mtime()), (0o670, 1_000));
+    // Another release must compute the same digest, or it would take every stored checkpoint for corrupt.
+    assert_eq!(proto::hex::encode(&digest[..8]), "0000000000000000");
+}
+
+#[test]
+fn a_snapshot_is_bounded_and_stays_in_the_work_directory() {
+    let (work, other) = (tempdir().unwrap(), tempdir().unwrap());
+    write(&work, "model", "12345");
+    symlink(other.path(), work.path().join("link")).unwrap();
+    let error = |path, max_bytes| snapshot(&work, path, max_bytes).err().map(|error| error.kind());
+    assert_eq!((error("model", 5), error("model", 4)), (None, Some(io::ErrorKind::FileTooLarge)));
+    assert_eq!(["none", "model/none"].map(|path| error(path, 5)), [Some(io::ErrorKind::NotFound); 2]);
+    assert_eq!(["link", "..", "/"].map(|path| error(path, 5)), [Some(io::ErrorKind::Other); 3]);
+}
+
+#[test]
+fn a_tree_that_would_fill_the_disk_is_refused() {
+    let error = receive::receive(io::empty(), tempdir().unwrap().path(), Some(u64::MAX), true, None).unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::StorageFull);
+}
+
+#[test]
+fn a_merge_unites_directories_and_replaces_everything_else() {
+    let [from, into, outside] = [(); 3].map(|()| tempdir().unwrap());
+    let new = ["out/both", "out/new", "was-dir", "was-file/x", "was-link/x"];
+    new.iter().for_each(|path| write(&from, path, "new"));
+    ["out/both", "out/old", "was-dir/x", "was-file"].iter().for_each(|path| write(&into, path, "old"));
+    symlink(outside.path(), into.path().join("was-link")).unwrap();
+    receive::merge(&open_dir(from.path()).unwrap(), &open_dir(into.path()).unwrap(), None).unwrap();
+    let read = |path| fs::read_to_string(into.path().join(path)).unwrap();
+    assert_eq!(new.map(read), ["new"; 5]);
+    assert_eq!(read("out/old"), "old");
+    assert_eq!([from, outside].map(|dir| fs::read_dir(dir.path()).unwrap().count()), [0, 0]);
+}
+
+#[test]
+fn a_missing_path_is_a_prefix() {
+    let (work, paths) = (tempdir().unwrap(), ["out/m-7.index", "out/m-7-data/0", "out/m-70.index"]);
+    paths.iter().for_each(|path| write(&work, path, ""));
+    let copy = snapshot(&work, "out/m-7", 0).unwrap();
+    assert_eq!(paths.map(|path| copy.path().join(path).exists()), [true, true, false]);
+}

@@ -1,0 +1,138 @@
+//! Walks a job's directory. Nothing outside it is opened, whatever links the job made.
+
+use std::ffi::OsString;
+use std::fs::{File, Metadata};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Component, Path, PathBuf};
+
+use rustix::fs::{Mode, OFlags, ResolveFlags, openat, openat2, readlinkat};
+use rustix::io::Errno;
+
+use super::disposable::{self, Disposable};
+use super::manifest::Manifest;
+use crate::sys::dir_tree;
+
+/// Lookups of a path whose names change meanwhile.
+const MAX_LOOKUP_ATTEMPTS: usize = 8;
+/// The bits of a mode that are copied.
+pub const PERMISSIONS: u32 = 0o777;
+/// Opens for reading, without waiting for the other end of a pipe.
+pub const READ: OFlags = OFlags::RDONLY.union(OFlags::NONBLOCK).union(OFlags::NOCTTY);
+
+pub struct WorkDir {
+    root: File,
+    /// Set if only results are walked.
+    staged: Option<Manifest>,
+}
+
+pub enum Entry {
+    Directory {
+        mode: u32,
+    },
+    File(Metadata),
+    /// With its target.
+    Link(PathBuf),
+    /// A pipe, a socket or a device.
+    Special,
+    /// An unchanged file of the job's upload or inputs.
+    Staged,
+    /// A directory that is not entered.
+    Disposable(Disposable),
+}
+
+impl WorkDir {
+    pub fn everything(root: impl Into<File>) -> Self {
+        Self { root: root.into(), staged: None }
+    }
+
+    /// Walks tell results from [`Entry::Staged`] and [`Entry::Disposable`].
+    pub fn results(root: impl Into<File>, manifest: Option<File>) -> Self {
+        Self { root: root.into(), staged: Some(manifest.map(Manifest::read).unwrap_or_default()) }
+    }
+
+    /// Yields each path with its depth, in sorted preorder. Only `start` is followed if it is a link. Entries that a
+    /// running job deletes are skipped.
+    pub fn walk(&self, start: &Path) -> impl Iterator<Item = (PathBuf, usize, io::Result<Entry>)> + use<'_> {
+        let mut pending = vec![(start.to_owned(), 0)];
+        let entries = std::iter::from_fn(move || {
+            let (path, depth) = pending.pop()?;
+            let entry = self.visit(&path, depth, &mut pending);
+            Some((path, depth, entry))
+        });
+        entries.filter(|(_, depth, entry)| {
+            *depth == 0 || !entry.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+        })
+    }
+
+    fn visit(&self, path: &Path, depth: usize, pending: &mut Vec<(PathBuf, usize)>) -> io::Result<Entry> {
+        let handle = self.file(path, if depth == 0 { OFlags::PATH } else { OFlags::PATH | OFlags::NOFOLLOW })?;
+        let (meta, staged) = (handle.metadata()?, self.staged.as_ref().filter(|_| depth > 0));
+        if staged.is_some_and(|staged| staged.is_unchanged(path, &meta)) {
+            return Ok(Entry::Staged);
+        }
+        if meta.is_symlink() {
+            return Ok(Entry::Link(OsString::from_vec(readlinkat(&handle, "", Vec::new())?.into_bytes()).into()));
+        }
+        if !meta.is_dir() {
+            return Ok(if meta.is_file() { Entry::File(meta) } else { Entry::Special });
+        }
+        if let Some(kind) = staged.and_then(|_| disposable::classify(&handle, path)) {
+            return Ok(Entry::Disposable(kind));
+        }
+        let mut names = dir_tree::names(&handle.into())?.collect::<io::Result<Vec<_>>>()?;
+        names.sort_unstable();
+        pending.extend(names.into_iter().rev().map(|name| (path.join(name), depth + 1)));
+        Ok(Entry::Directory { mode: meta.mode() & PERMISSIONS })
+    }
+
+    /// The regular file within this directory that a link leads to, if any.
+    pub fn follow(&self, link: &Path) -> io::Result<Option<Metadata>> {
+        match self.file(link, OFlags::PATH).and_then(|target| target.metadata()) {
+            Ok(meta) => Ok(Some(meta).filter(Metadata::is_file)),
+            Err(error) => match Errno::from_io_error(&error) {
+                Some(Errno::XDEV | Errno::LOOP | Errno::NOENT | Errno::NOTDIR) => Ok(None),
+                _ => Err(error),
+            },
+        }
+    }
+
+    /// `None` if a running job has deleted the file, or replaced it by something else.
+    pub fn open_regular(&self, path: &Path) -> io::Result<Option<(File, Metadata)>> {
+        let file = match self.file(path, READ) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            file => file?,
+        };
+        let meta = file.metadata()?;
+        Ok(meta.is_file().then_some((file, meta)))
+    }
+
+    pub fn file(&self, path: &Path, flags: OFlags) -> io::Result<File> {
+        let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
+        let flags = flags | OFlags::CLOEXEC;
+        let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
+        for _ in 0..MAX_LOOKUP_ATTEMPTS {
+            match openat2(&self.root, path, flags, Mode::empty(), resolve) {
+                Err(Errno::AGAIN | Errno::INTR) => {}
+                Err(Errno::NOSYS) => return self.by_components(path, flags),
+                opened => return Ok(opened?.into()),
+            }
+        }
+        Err(io::ErrorKind::ResourceBusy.into())
+    }
+
+    /// For kernels without openat2: follows no links.
+    pub(super) fn by_components(&self, path: &Path, flags: OFlags) -> io::Result<File> {
+        let mut at: OwnedFd = self.root.try_clone()?.into();
+        for component in path.components() {
+            match component {
+                Component::Normal(name) => at = openat(&at, name, flags | OFlags::NOFOLLOW, Mode::empty())?,
+                Component::CurDir => at = openat(&at, ".", flags, Mode::empty())?,
+                _ => return Err(Errno::XDEV.into()),
+            }
+        }
+        Ok(at.into())
+    }
+}
