@@ -94,6 +94,22 @@ impl Api {
         }
     }
 
+    /// Verifies this replica's copy, and repairs it from another one. `apply` refuses an unknown upload.
+    pub(super) async fn check_upload(&self, user: &str, digest: &str) -> Result<(), Status> {
+        let key = StoredUpload::key(user, digest);
+        let stored = self.replica.with_state(|state| state.uploads.get(&key).filter(|it| it.is_durable).map(archive));
+        let Some(stored) = stored else { return Ok(()) };
+        self.replica.inner.uploads.ensure(stored).await.map_err(|status| match status.code() {
+            tonic::Code::DataLoss => {
+                error::refusal(reason::NOT_FOUND, "no replica has an intact copy of the upload: upload it again")
+            }
+            _ => {
+                let message = format!("cannot verify the upload: {}", status.message());
+                error::retry_later(reason::BUSY, message, REPLICATION_WAIT)
+            }
+        })
+    }
+
     pub(super) async fn job_upload(&self, state: &State, id: JobId) -> Result<Chunks, Status> {
         self.replica.inner.uploads.read(archive(state.upload_of(id).ok_or_else(|| no_upload(id))?)).await
     }

@@ -114,8 +114,8 @@ impl Uploads {
     }
 
     async fn copy(&self, archive: &UploadArchive) -> Result<(), Status> {
-        let serial = archive.serial;
-        if self.store.run(move |store| store.has_durably(serial)).await? {
+        let wanted = archive.clone();
+        if self.store.run(move |store| store.has_intact(&wanted)).await? {
             return Ok(());
         }
         let mut failure = Status::data_loss("no replica has the upload");

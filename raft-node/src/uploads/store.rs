@@ -1,10 +1,12 @@
 //! A directory of archives, in a replica or a backup. An archive gets its final name only once it is verified and synced.
 
-use std::collections::BTreeSet;
-use std::fs::{self, DirBuilder, File};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, DirBuilder, File, Metadata};
 use std::io::{self, Read};
-use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -12,9 +14,11 @@ use futures::stream::{self, BoxStream};
 use proto::upload::{CHUNK_BYTES, next_chunk};
 use proto::v1::{UploadArchive, UploadChunk};
 use proto::{error, hex, reason};
+use rustix::io::Errno;
 use sha2::{Digest, Sha256};
 use tonic::{Status, Streaming};
 
+use crate::mutex::locked;
 use crate::runtime::blocking;
 
 pub(crate) const DIR: &str = "uploads";
@@ -22,18 +26,33 @@ const COMPLETE: &str = "tgz";
 const PARTIAL: &str = "part";
 /// Uploads leave this much of the disk to the log, or a tenth of a small one.
 const RESERVED_BYTES: u64 = 512 << 20;
+/// An unchanged archive is not hashed again for this long, such as for each job of a sweep.
+const VERIFIED_TTL: Duration = Duration::from_secs(60);
 
 pub(crate) type Chunks = BoxStream<'static, Result<UploadChunk, Status>>;
 
 #[derive(Clone)]
 pub(crate) struct Store {
     dir: PathBuf,
+    /// By serial number.
+    verified: Arc<Mutex<BTreeMap<u64, (Version, Instant)>>>,
+}
+
+/// A file's inode, size and change time.
+type Version = (u64, u64, i64, i64);
+
+fn version(meta: &Metadata) -> Version {
+    (meta.ino(), meta.len(), meta.ctime(), meta.ctime_nsec())
+}
+
+fn is_damage(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::InvalidData || Errno::from_io_error(error) == Some(Errno::IO)
 }
 
 impl Store {
     /// The directory is created with the first archive.
     pub fn within(parent: &Path) -> Self {
-        Self { dir: parent.join(DIR) }
+        Self { dir: parent.join(DIR), verified: Arc::default() }
     }
 
     /// Runs file operations off the async runtime.
@@ -83,20 +102,49 @@ impl Store {
         self.serials(PARTIAL)?.into_iter().try_for_each(|serial| fs::remove_file(self.path(serial, PARTIAL)))
     }
 
-    /// Syncs the directories, since the writer of the archive may not have got that far.
-    pub fn has_durably(&self, serial: u64) -> io::Result<bool> {
-        if !self.path(serial, COMPLETE).try_exists()? {
+    /// Whether the archive is here, verified and synced. A damaged one is deleted, so that it is sent or copied again.
+    pub fn has_intact(&self, archive: &UploadArchive) -> io::Result<bool> {
+        let reader = match self.open(archive) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+            reader => reader?,
+        };
+        // Concurrent callers wait for one verification.
+        let file = reader.file.try_clone()?;
+        file.lock()?;
+        let meta = file.metadata()?;
+        if meta.nlink() == 0 {
             return Ok(false);
         }
+        let is_current = |(known, at): &(Version, Instant)| *known == version(&meta) && at.elapsed() < VERIFIED_TTL;
+        if locked(&self.verified).get(&archive.serial).is_some_and(is_current) {
+            return Ok(true);
+        }
+        match reader.verify() {
+            Ok(()) => self.mark_intact(archive.serial, &meta).map(|()| true),
+            Err(error) if is_damage(&error) => self.remove_damaged(archive.serial).map(|()| false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Syncs the directories, since the writer of the archive may not have got that far.
+    fn mark_intact(&self, serial: u64, meta: &Metadata) -> io::Result<()> {
         File::open(&self.dir)?.sync_all()?;
         File::open(self.dir.join(".."))?.sync_all()?;
-        Ok(true)
+        let mut verified = locked(&self.verified);
+        verified.retain(|_, (_, at)| at.elapsed() < VERIFIED_TTL);
+        verified.insert(serial, (version(meta), Instant::now()));
+        Ok(())
+    }
+
+    fn remove_damaged(&self, serial: u64) -> io::Result<()> {
+        tracing::error!(serial, "deleting a damaged upload");
+        fs::remove_file(self.path(serial, COMPLETE))
     }
 
     /// Returns how many bytes are here; all of them means verified and synced. Data that would leave a gap is ignored.
     /// Writers of the same archive may overlap.
     pub fn write(&self, archive: &UploadArchive, offset: u64, data: &[u8]) -> io::Result<u64> {
-        if self.has_durably(archive.serial)? {
+        if self.has_intact(archive)? {
             return Ok(archive.size);
         }
         match DirBuilder::new().mode(0o700).create(&self.dir) {
@@ -107,8 +155,9 @@ impl Store {
         let file = File::options().create(true).truncate(false).write(true).open(&partial)?;
         file.lock()?;
         // The previous holder of the lock may have renamed this very file.
-        if self.has_durably(archive.serial)? {
-            return Ok(archive.size);
+        if self.path(archive.serial, COMPLETE).try_exists()? {
+            drop(file);
+            return Ok(if self.has_intact(archive)? { archive.size } else { 0 });
         }
         let (len, disk) = (file.metadata()?.len(), rustix::fs::fstatvfs(&file)?);
         let reserved = RESERVED_BYTES.min(disk.f_blocks.saturating_mul(disk.f_frsize) / 10);
@@ -128,7 +177,7 @@ impl Store {
             return Err(error);
         }
         fs::rename(partial, self.path(archive.serial, COMPLETE))?;
-        Ok(if self.has_durably(archive.serial)? { archive.size } else { 0 })
+        self.mark_intact(archive.serial, &file.metadata()?).map(|()| archive.size)
     }
 
     pub async fn receive(&self, archive: &UploadArchive, mut chunks: Streaming<UploadChunk>) -> Result<(), Status> {
@@ -154,10 +203,7 @@ impl Store {
         let next = move |(store, mut reader): (Self, Reader)| async move {
             let read = move |store: &Self| match reader.next_chunk() {
                 Ok(chunk) => Ok(chunk.map(|data| (UploadChunk { data }, (store.clone(), reader)))),
-                Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                    tracing::error!(serial, "deleting a damaged upload");
-                    fs::remove_file(store.path(serial, COMPLETE)).and(Err(io::Error::other(error)))
-                }
+                Err(error) if is_damage(&error) => store.remove_damaged(serial).and(Err(io::Error::other(error))),
                 Err(error) => Err(error),
             };
             store.run(read).await
