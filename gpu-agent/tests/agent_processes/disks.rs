@@ -345,6 +345,9 @@ async fn output_is_on_disk_before_the_result() {
     let leader = Leader::start().await;
     let mut site = TestNode::new("n1").within(disk.0.path());
     site.start(&leader.addr);
+    leader.grant("n1", lease(350), &["sh", "-c", "mkdir out; echo weights >out/model"]);
+    let attempt = site.dir.path().join("attempts/350");
+    until("its results are synced", || attempt.join("synced").exists()).await;
     let stderr = disk.0.path().join("errors").display().to_string();
     let attached = Some(Attached { stderr, appends: true, ..Default::default() });
     let argv = ["sh", "-c", "echo accuracy; echo warning >&2"].map(str::to_owned).to_vec();
@@ -358,6 +361,7 @@ async fn output_is_on_disk_before_the_result() {
     let log = read(site.rank_dir(351, 0).join("log").strip_prefix(disk.0.path()).unwrap());
     assert!(log.ends_with("accuracy\n"), "{log:?}");
     assert_eq!(read(Path::new("errors")), "warning\n");
+    assert_eq!(read(attempt.join("work/out/model").strip_prefix(disk.0.path()).unwrap()), "weights\n");
 }
 
 /// Runs each script as an attempt, stops the agent, and makes it look as if two days had passed.

@@ -131,6 +131,10 @@ pub(super) async fn fetch(cx: Context, Params(params): Params<FileParams>) -> Re
         let what = format!("{:?} is a directory; /v1/jobs/{}/files lists the files", params.path, params.id);
         return Err(Problem::invalid_field("path", what));
     };
+    if file.unsynced {
+        let message = "the node lost power or rebooted before the file was synced; ares fetch saves what is left of it";
+        return Err(proto::error::refusal(proto::reason::NOT_FOUND, message).into());
+    }
     let attempt = source.attempt;
     // If fewer bytes come than were announced, the reader sees the connection break.
     let data = stream::try_unfold((source, pieces, permit), |(source, mut pieces, permit)| async move {

@@ -11,6 +11,7 @@ use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, chown, fchown};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use job_runtime::atomic_file::{self, Durability};
@@ -22,6 +23,7 @@ use trust::Ca;
 
 use super::fence::FenceEntry;
 use super::gpu_history::History;
+use super::results::SYNCED;
 use super::retention::{EndedAttempt, RemovalReason};
 use crate::agent::core::inspection::Inspection;
 use crate::agent::core::part::RankState;
@@ -31,7 +33,7 @@ use crate::sys::credentials::Credentials;
 use crate::sys::dir_tree;
 
 const ATTEMPTS: &str = "attempts";
-const PART: &str = "part";
+pub(super) const PART: &str = "part";
 const WORK: &str = "work";
 const FINDING: &str = "finding";
 const PASS: &str = "pass";
@@ -83,23 +85,36 @@ pub struct AttemptRecord {
     /// What the job runs as. Releases up to 0.2.0 did not record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<Credentials>,
+    /// See [`Attempts::seal`]. Releases up to 0.3.0 did not sync results.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub syncs_results: bool,
 }
 
 #[derive(Clone, Debug)]
 pub struct Attempts {
     root: PathBuf,
     workers: Workers,
+    /// The ID of the current boot.
+    boot: Arc<str>,
 }
 
 impl Attempts {
     pub fn open(dir: &Path) -> io::Result<Self> {
         let root = dir.join(ATTEMPTS);
         make_dir(&root, 0o711)?;
-        Ok(Self { root, workers: Workers::default() })
+        Ok(Self { root, workers: Workers::default(), boot: Arc::default() })
     }
 
     pub fn with_workers(self, workers: Workers) -> Self {
         Self { workers, ..self }
+    }
+
+    pub fn with_boot(self, boot: &str) -> Self {
+        Self { boot: boot.into(), ..self }
+    }
+
+    pub(super) fn boot(&self) -> &str {
+        &self.boot
     }
 
     pub fn workers(&self) -> &Workers {
@@ -375,6 +390,7 @@ impl AttemptRecord {
             user: String::new(),
             pid_namespace: String::new(),
             credentials: None,
+            syncs_results: true,
         }
     }
 }
@@ -414,7 +430,7 @@ fn make_dir(path: &Path, mode: u32) -> io::Result<()> {
 }
 
 /// Entries of an attempt's directory that the packed file replaces, or that only a running attempt needs.
-const DISPOSABLE: [&str; 6] = [PART, PASS, SCRIPT, GPU_HISTORY, record::INIT, record::PLACE];
+const DISPOSABLE: [&str; 7] = [PART, SYNCED, PASS, SCRIPT, GPU_HISTORY, record::INIT, record::PLACE];
 
 /// `attempts/TOKEN.packed`, which replaces the directory of an attempt that left no output and no files.
 /// [`Attempts::read_record`] and [`ExitRecord::read`] fall back on it. It is durable before the directory is removed,

@@ -123,6 +123,7 @@ async fn list(client: &Client, job_id: u64, source: &Source, global: &Global) ->
             Err(status) => break Err(refused(source, status)),
         };
         left_out.extend(link(&piece));
+        report_cache(&piece);
         let Some(file) = piece.file else { continue };
         let name = String::from_utf8_lossy(&file.path).into_owned();
         let modified = i64::try_from(file.modified_unix_ms).unwrap_or(0);
@@ -138,6 +139,13 @@ async fn list(client: &Client, job_id: u64, source: &Source, global: &Global) ->
     output::rows(global.output, &["FILE", "BYTES", "MODIFIED"], rows);
     without(&left_out).iter().for_each(|told| eprintln!("{told}"));
     outcome
+}
+
+fn report_cache(piece: &v1::FilePiece) {
+    if !piece.skipped_cache.is_empty() {
+        let path = output::visible(&String::from_utf8_lossy(&piece.skipped_cache));
+        eprintln!("Skipped the cache {path}; name it to fetch it.");
+    }
 }
 
 /// The link that this message names as left out.
@@ -183,6 +191,7 @@ async fn copy(client: &Client, source: &Source, path: &Path, to: &Path, force: b
     let mut left_out = Vec::new();
     while let Some(piece) = pieces.message().await.map_err(|status| refused(source, status))? {
         left_out.extend(link(&piece));
+        report_cache(&piece);
         if let Some(file) = piece.file {
             coming = Some(PartialFile::begin(file, &above, to, force)?);
         }
@@ -218,7 +227,10 @@ struct PartialFile {
 
 impl PartialFile {
     fn begin(left: v1::LeftFile, above: &Path, to: &Path, force: bool) -> Result<Self, Failure> {
-        let path = place(to, above, Path::new(OsStr::from_bytes(&left.path)))?;
+        let mut path = place(to, above, Path::new(OsStr::from_bytes(&left.path)))?;
+        if left.unsynced {
+            path.add_extension("unverified");
+        }
         if !force && path.symlink_metadata().is_ok() {
             return Err(exists(&path));
         }
