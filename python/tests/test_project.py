@@ -68,6 +68,15 @@ def test_each_key_is_supported_or_documented_as_unsupported() -> None:
     assert missing <= set(re.findall("`(.*?)`", section))
 
 
+def test_inputs() -> None:
+    expected = {"inputs": [{"job": 17, "path": "a:b"}]}
+    assert _job_file.translate("input", "17:a:b", Path()) == expected
+    for given in ("17:a:b", (17, Path("a:b")), *expected["inputs"]):
+        assert _options.fields({"inputs": [given]}) == expected
+    with pytest.raises(ValueError, match="inputs"):
+        _options.fields({"inputs": ["model.pt"]})
+
+
 def test_env_files() -> None:
     env: dict[str, str] = {}
     _env_file.parse("# note\nexport A = a b # note\nB=x#y\nC= # note\nD='${A}\n'\nE=${B}/z", env)

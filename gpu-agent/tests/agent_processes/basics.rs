@@ -258,11 +258,15 @@ async fn output_stays_by_its_age_and_what_went_is_never_started_again() {
         leader.exits(token).await;
     }
     site.kill_agent();
+    leader.state().pinned = Some(vec![lease(52).job_id]);
     let mut site = site.and(&["keep=1500"]);
     site.start(&leader.addr);
     leader.registered(2).await;
     leader.grant("n1", lease(56), &["sleep", "600"]);
     leader.started(56).await;
+    crate::test_node::until("a newer attempt is removed", || !site.rank_dir(55, 0).exists()).await;
+    assert!(site.rank_dir(52, 0).exists(), "it is an input");
+    leader.state().pinned = None;
     crate::test_node::until("old attempts are removed", || (51..=55).all(|token| !site.rank_dir(token, 0).exists()))
         .await;
     assert!(site.rank_dir(56, 0).exists(), "it runs");

@@ -173,6 +173,7 @@ FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "gpu_mem": ("gpu_mem_mib", _options._mib),
     "gpu_type": ("gpu_types", names),
     "image": ("image", lambda value: text(value).removeprefix("docker://")),
+    "input": ("inputs", lambda value: [_options.job_input(it) for it in texts(value)]),
     "label": ("labels", _pairs),
     "lease_ttl": ("lease_ttl_ms", lambda value: UNLIMITED_LEASE_MS if value == "unlimited" else _ms(value)),
     "stall_timeout": ("stall_timeout_ms", lambda value: UNLIMITED_LEASE_MS if value in _OFF else _ms_with_unit(value)),

@@ -34,6 +34,7 @@ class Options(Fields, total=False):
         directory="/d"    where it starts, on its machine; by default in a fresh directory
         upload="."        runs in a snapshot of this directory, without what .gitignore and .aresignore exclude
         after=[job]       once these have succeeded; or [{"job": job, "kind": "afterany"}]
+        inputs=[(job, "out")]  once that job has succeeded, with a copy of its file or directory; or "17:out"
         name, tenant, priority_class, retries, image, labels, hold
         begin, deadline   a datetime; without a zone it is local time
 
@@ -48,6 +49,7 @@ class Options(Fields, total=False):
     begin: str | datetime
     deadline: str | datetime
     after: Sequence[Parent]
+    inputs: Sequence[tuple[Job | int, str | os.PathLike[str]] | str | Mapping[str, Job | int | str]]
     array: range | Sequence[tuple[int, int]]
     directory: str | os.PathLike[str]
     stdout: str | os.PathLike[str]
@@ -105,6 +107,8 @@ def fields(options: Mapping[str, Any]) -> dict[str, Any]:
     if "after" in found:
         is_list = isinstance(found["after"], Iterable) and not isinstance(found["after"], Mapping | str)
         found["after"] = [_parent(it) for it in (found["after"] if is_list else [found["after"]])]
+    if "inputs" in found:
+        found["inputs"] = [job_input(it) for it in found["inputs"]]
     for name in ("directory", "stdout", "stderr", "upload"):
         if name in found:
             found[name] = os.path.abspath(found[name])
@@ -117,6 +121,15 @@ def _parent(parent: Any) -> dict[str, Any]:
     if not isinstance(id, int):
         raise TypeError(f'after has {parent!r}: expected a Job, its id, or such as {{"job": 17, "kind": "afterany"}}')
     return {**found, "job": id}
+
+
+def job_input(given: Any) -> dict[str, Any]:
+    match given:
+        case str() if parts := re.fullmatch(r"([0-9]+):(.+)", given):
+            return {"job": int(parts[1]), "path": parts[2]}
+        case (job, path) | {"job": job, "path": path} if isinstance(id := getattr(job, "id", job), int):
+            return {"job": id, "path": path}
+    raise ValueError(f'inputs has {given!r}: expected a list of (job, path) or "ID:PATH"')
 
 
 def _plain(value: Any) -> Any:

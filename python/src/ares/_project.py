@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import fnmatch
 import os
 import re
@@ -14,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from . import _env_file, _job_file, _options
+from . import _env_file, _job_file, _options, _text
 
 if sys.version_info >= (3, 11):
     import tomllib
@@ -64,7 +63,7 @@ class Project:
             warnings.warn(f"nodes overrides gpus in {FILE_NAME}: set gpus_per_node to get GPUs", stacklevel=3)
         for name in {"env", "labels", "container_env"} & given & self.defaults.keys():
             merged[name] = {**self.defaults[name], **options[name]}
-        if self.starts_here and not merged.get("upload"):
+        if self.starts_here and not merged.get("upload") and not merged.get("inputs"):
             merged.setdefault("directory", _current_directory())
         for name in {"stdout", "stderr"} & self.defaults.keys() - options.keys():
             merged[name] = _job_file.path(merged[name], Path(merged.get("directory") or "."))
@@ -105,8 +104,7 @@ def _read(file: BinaryIO) -> str:
     data = file.read(MAX_FILE_BYTES + 1)
     if len(data) > MAX_FILE_BYTES:
         raise ValueError(f"larger than {MAX_FILE_BYTES >> 20} MiB")
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return re.sub(r"\r\n?", "\n", data.decode("utf-16" if is_utf16 else "utf-8-sig"))
+    return _text.decode(data)
 
 
 def _parse(text: str, root: Path) -> Project:

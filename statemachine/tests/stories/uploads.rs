@@ -68,3 +68,23 @@ fn the_quota_evicts_only_idle_uploads() {
     assert_eq!(reserve(&mut world, "new", 10), None);
     assert_eq!(kept(&world), ["new", "pinned", "reused"]);
 }
+
+#[test]
+fn an_input_is_pinned_until_its_last_reader_ends() {
+    let mut world = World::new();
+    let [source, first, second] = [0, 1, 2].map(|offset| statemachine::JobId(world.state.meta.next_job + offset));
+    let mut reader = one_gpu();
+    reader.body.inputs = vec![statemachine::spec::JobInput { job: source, path: "out".into() }];
+    reader.spec.await_inputs(&reader.body.inputs);
+    for job in [one_gpu(), reader.clone(), reader] {
+        world.run_as("ann", None, Command::SubmitJob(job.into()));
+    }
+    assert!(!world.state.is_pinned_input(first));
+    for (job, is_pinned) in [(first, true), (second, false)] {
+        world.run_as("ann", None, Command::Cancel { job });
+        assert_eq!(world.state.is_pinned_input(source), is_pinned);
+        world.wait(HOUR);
+        world.state.check().unwrap();
+    }
+    assert!(world.state.index.inputs.is_empty());
+}

@@ -1,0 +1,66 @@
+//! `--input`: a job reads the results of other jobs, wherever they ran.
+
+use std::fs;
+
+use serde_json::json;
+
+use crate::harness::{Cluster, account, run};
+
+#[test]
+fn inputs_cross_nodes_for_those_who_may_fetch_them() {
+    let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
+    for node in ["n1", "n2"] {
+        cluster.agent(node, &["--run-as", &account()]);
+    }
+    cluster.until_ready(2);
+    let produce = "mkdir -p out/env; echo $RANK | tee out/both out/shard$RANK model other out/env/pyvenv.cfg
+        [ $RANK = 1 ] || { echo restored >out/shard1; touch -d yesterday out/shard1; }";
+    let source = cluster.submit(&["--hold", "--nodes=2"], produce);
+    let consume = r#"echo $(find . -type f | sort) $(cat model out/*); echo changed >model"#;
+    let reader = cluster.submit(&["--nodes=2", "--input=last:out", "--input=last:model"], consume);
+    let missing = cluster.submit(&["--input", &format!("{source}:none")], "true");
+    let id: u64 = source.parse().unwrap();
+    cluster.ares(&["update", &reader, "--after", ""]).ok();
+    let shown = cluster.json(&["show", &reader]);
+    assert_eq!(shown["inputs"], json!([{"job": id, "path": "out"}, {"job": id, "path": "model"}]));
+    assert_eq!(shown["after"], json!([{"job": id, "kind": "afterok"}]));
+
+    cluster.ares(&["release", &source]).ok();
+    let again = cluster.ares(&["resubmit", &reader, "--nice=1"]).ok().out;
+    for (job, rank) in [(reader.as_str(), "0"), (again.trim(), "1")] {
+        cluster.ares(&["wait", job]).ok();
+        let log = cluster.ares(&["logs", job, "-r", rank]).ok().out;
+        assert_eq!(log, "./model ./out/both ./out/shard0 ./out/shard1 0 0 0 1\n");
+    }
+    let results = cluster.json(&["fetch", &reader]);
+    assert_eq!(results.as_array().unwrap().iter().map(|file| &file["path"]).collect::<Vec<_>>(), ["model"]);
+    cluster.until_state(&missing, "FAILED");
+    assert_eq!(cluster.job(&missing).attempts.len(), 1);
+
+    let array = cluster.submit(&["--hold", "--array=0-1"], "true");
+    let submit = |input: String| cluster.command(&["submit", "--input", &input, "--", "true"]);
+    for input in [source.clone(), format!("{source}:../part"), format!("{source}:/etc"), format!("{array}:out")] {
+        run(submit(input)).code(2);
+    }
+    run(submit(format!("{array}_1:out"))).ok();
+    let mut by_bob = submit(format!("{source}:out"));
+    by_bob.env("ARES_TOKEN", cluster.ares(&["token", "create", "--user=bob", "--name=bob"]).ok().out.trim());
+    run(by_bob).refused(4, &["NOT_OWNER"]);
+}
+
+#[test]
+fn no_job_is_accepted_against_a_corrupt_upload() {
+    let cluster = Cluster::start();
+    fs::create_dir(cluster.path("project")).unwrap();
+    fs::write(cluster.path("project/file"), "text").unwrap();
+    let submit = || cluster.ares(&["submit", "--upload=project", "--", "true"]).ok().out;
+    let (job, archive) = (submit(), cluster.path("r0/uploads/0.tgz"));
+    let intact = fs::read(&archive).unwrap();
+    let corrupt = || fs::write(&archive, vec![0; intact.len()]).unwrap();
+    cluster.ares(&["cancel", job.trim()]).ok();
+    corrupt();
+    submit();
+    assert_eq!(fs::read(&archive).unwrap(), intact);
+    corrupt();
+    cluster.ares(&["resubmit", job.trim()]).refused(3, &["NOT_FOUND"]);
+}

@@ -1,0 +1,42 @@
+//! Finds the jobs whose results must stay, because an unfinished job names them with `--input`.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use proto::{Client, Error, v1};
+use tokio::runtime::Handle;
+use tonic::Code;
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+const JOBS_PER_REQUEST: usize = 50_000;
+
+pub struct Pins {
+    client: Client,
+    /// From the last response.
+    pub jobs: BTreeSet<u64>,
+}
+
+impl Pins {
+    pub fn new(client: Client) -> Self {
+        Self { client, jobs: BTreeSet::new() }
+    }
+
+    /// Blocks. False if the leader did not respond.
+    pub fn refresh(&mut self, candidates: &[u64], runtime: &Handle) -> bool {
+        let mut pinned = BTreeSet::new();
+        for job_ids in candidates.chunks(JOBS_PER_REQUEST).map(<[u64]>::to_vec) {
+            let client = self.client.clone();
+            let call =
+                async move { tokio::time::timeout(TIMEOUT, client.list_pinned(v1::PinnedJobs { job_ids })).await };
+            // In a task, which is cancelled if the runtime shuts down.
+            match runtime.block_on(runtime.spawn(call)) {
+                Ok(Ok(Ok(reply))) => pinned.extend(reply.job_ids),
+                // A leader of release 0.3.0 or earlier.
+                Ok(Ok(Err(Error::Refused { code: Code::Unimplemented, .. }))) => {}
+                _ => return false,
+            }
+        }
+        self.jobs = pinned;
+        true
+    }
+}

@@ -1,0 +1,111 @@
+//! `--input`: validates a job's inputs, and tells agents where to read them and what to keep.
+
+use std::future::ready;
+use std::path::{Component, Path};
+
+use proto::{error, reason, v1};
+use statemachine::record::{AttemptRow, Body, Job, Role, TaskOutcome};
+use statemachine::spec::JobInput;
+use statemachine::{JobId, NodeId, State, TaskKey};
+use tonic::{Request, Response, Status};
+
+use super::Api;
+use super::jobs::history::HistoryReadError;
+use super::requests::FieldErrors;
+use crate::auth::authenticate::Person;
+use crate::auth::node_certificates::CallingMachine;
+
+const FIELD: &str = "inputs";
+const MAX_INPUTS: usize = 64;
+const MAX_PATH_BYTES: usize = 1_024;
+
+#[tonic::async_trait]
+impl v1::inputs_server::Inputs for Api {
+    async fn locate(&self, request: Request<v1::LocateInputRequest>) -> Result<Response<v1::LocateInputReply>, Status> {
+        let machine = CallingMachine::from_request(&request);
+        let v1::LocateInputRequest { job_id, node_id, input, shard } = request.into_inner();
+        let (state, id) = (self.read(v1::ReadMode::Linearizable as i32).await?, JobId(job_id));
+        let input = input.unwrap_or_default();
+        let is_needed = machine.jobs(&state).is_none_or(|placed| placed.contains(&id))
+            && state.body(id).is_some_and(|body| to_proto(body).contains(&input));
+        // A partner's job names no user of this cluster.
+        let Some(reader) = state.jobs.get(&id).filter(|job| is_needed && job.value.origin().is_none()) else {
+            return Err(error::refusal(reason::NOT_FOUND, format!("the caller runs no job {id} with this input")));
+        };
+        let (job, attempt) = self.read_with_repair(|| ready(self.succeeded(&state, JobId(input.job_id)))).await?;
+        let user = state.user_name(reader.value.user);
+        let role = state.role_of(user);
+        let is_owner = role >= Role::User && state.owners_of_job(job.user, job.tenant).any(|owner| owner == user);
+        if self.replica.is_secure() && !is_owner && role < Role::Operator {
+            return Err(error::refusal(reason::NOT_OWNER, format!("{user} may no longer read that job's files")));
+        }
+        let Some(holder) = attempt.nodes.get(shard as usize) else {
+            return Err(error::refusal(reason::NOT_FOUND, "that job did not run in this cluster"));
+        };
+        let tree = v1::Tree { token: attempt.token.0, path: input.path, name: String::new() };
+        let source = Some(self.tree_source(&state, tree, *holder, NodeId(node_id))?);
+        Ok(Response::new(v1::LocateInputReply { source, shards: attempt.nodes.len() as u32 }))
+    }
+
+    async fn list_pinned(&self, request: Request<v1::PinnedJobs>) -> Result<Response<v1::PinnedJobs>, Status> {
+        let (state, mut jobs) = (self.read(v1::ReadMode::Linearizable as i32).await?, request.into_inner());
+        jobs.job_ids.retain(|id| state.is_pinned_input(JobId(*id)));
+        Ok(Response::new(jobs))
+    }
+}
+
+impl Api {
+    /// Refuses inputs that the submitter could not fetch, and jobs that cannot have results.
+    pub(super) async fn check_inputs(&self, person: Option<&Person>, inputs: &[JobInput]) -> Result<(), Status> {
+        for id in inputs.iter().map(|input| input.job) {
+            let state = self.replica.state();
+            let array = state.unbegun_task(id).map(|(array, _)| array);
+            let (job, body) = self.read_with_repair(|| ready(self.records(&state, array.unwrap_or(id)))).await?;
+            self.check_reader(person, id).await?;
+            let mut fields = FieldErrors::default();
+            if let Some((first, _)) = job.spec.array().filter(|_| array.is_none()).and_then(|it| it.ranges.first()) {
+                fields.refuse(FIELD, format!("job {id} is an array; name one of its tasks, such as {id}_{first}"));
+            } else if !body.cwd.is_empty() && body.cwd_inode == 0 {
+                fields.refuse(FIELD, format!("job {id} runs in {:?}; read its files there", body.cwd));
+            }
+            fields.done(())?;
+        }
+        Ok(())
+    }
+
+    /// A job with the attempt in which it succeeded, from memory or history.
+    fn succeeded(&self, state: &State, id: JobId) -> Result<(Job, AttemptRow), HistoryReadError> {
+        let (job, _) = self.records(state, id)?;
+        let attempt = match state.tasks.get(&TaskKey::only(id)) {
+            Some(task) => task.value.attempts.back().cloned(),
+            None => self.image()?.history(state, id)?.and_then(|row| row.task.as_ref()?.value.attempts.back().cloned()),
+        };
+        match attempt.filter(|_| job.ended.as_ref().is_some_and(|end| end.outcome == TaskOutcome::Succeeded)) {
+            Some(attempt) => Ok((job, attempt)),
+            None => Err(error::refusal(reason::NOT_FOUND, format!("job {id} has no successful attempt")).into()),
+        }
+    }
+}
+
+pub(super) fn from_proto(inputs: Vec<v1::JobInput>, cwd: &str, fields: &mut FieldErrors) -> Vec<JobInput> {
+    if inputs.len() > MAX_INPUTS {
+        fields.refuse(FIELD, format!("{} entries; at most {MAX_INPUTS}", inputs.len()));
+        return Vec::new();
+    }
+    if !inputs.is_empty() && !cwd.is_empty() {
+        fields.refuse(FIELD, "cannot be combined with a working directory on the node");
+    }
+    let is_valid = |path: &str| {
+        (1..=MAX_PATH_BYTES).contains(&path.len())
+            && !path.contains(char::is_control)
+            && Path::new(path).components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir))
+    };
+    if !inputs.iter().all(|input| is_valid(&input.path)) {
+        fields.refuse(FIELD, format!("each path must be relative, without .., and have 1 to {MAX_PATH_BYTES} bytes"));
+    }
+    inputs.into_iter().map(|input| JobInput { job: JobId(input.job_id), path: input.path }).collect()
+}
+
+pub(super) fn to_proto(body: &Body) -> Vec<v1::JobInput> {
+    body.inputs.iter().map(|input| v1::JobInput { job_id: input.job.0, path: input.path.clone() }).collect()
+}
