@@ -97,7 +97,7 @@ fn signals(site: &Site) {
     site.out(&["scancel", &job]);
     site.cluster.until_state(&job, "CANCELLED");
     let text = read(&site.here, "signals");
-    assert_eq!(["usr1", "saved", "error"].map(|word| text.matches(word).count()), [4, 2, 0], "{text}");
+    assert_eq!(["usr1", "saved", "srun: error"].map(|word| text.matches(word).count()), [4, 2, 0], "{text}");
     assert!(text.ends_with("[ares: the job was asked to stop; see ares show for the reason]\n"), "{text}");
 }
 

@@ -133,7 +133,9 @@ pub fn start_variables(lease: &v1::DesiredLease, gpus: &[String], now_ms: u64) -
 fn tasks(lease: &v1::DesiredLease, body: &v1::JobBody, are_ranks: bool) -> Vec<u32> {
     let nodes = lease.nodes.max(1);
     let asked = |name: &str| body.env.get(name).and_then(|value| value.parse::<u32>().ok());
-    let each = if are_ranks { Some(lease.ranks.max(1)) } else { asked("SLURM_NTASKS_PER_NODE") };
+    // With a total, the count per node is only an upper bound.
+    let per_node = asked("SLURM_NTASKS_PER_NODE").filter(|_| asked("SLURM_NTASKS").is_none());
+    let each = if are_ranks { Some(lease.ranks.max(1)) } else { per_node };
     match each {
         Some(each) => vec![each; nodes as usize],
         None => spread(asked("SLURM_NTASKS").unwrap_or(nodes), nodes),

@@ -171,7 +171,7 @@ pub fn output_file_prefix(stream: &str) -> String {
 
 /// Whether the agent wrote this line of a job's log.
 pub fn is_log_notice(line: &str) -> bool {
-    line.starts_with("[ares: ") || line.starts_with(OUTPUT_FILE_NOTICE)
+    ["[ares: ", "slurmstepd: error: *** JOB ", OUTPUT_FILE_NOTICE].iter().any(|prefix| line.starts_with(prefix))
 }
 
 /// In the notices that precede a stalled job's stacks.

@@ -15,6 +15,7 @@ pub mod isolation;
 mod process_tree;
 mod reap;
 pub mod shared_namespace;
+mod slurm;
 pub mod state_machine;
 pub mod stdio;
 pub mod steps;

@@ -2,10 +2,13 @@
 
 mod common;
 mod links;
+#[cfg(test)]
+mod manual_tests;
 mod sacct;
 mod sacctmgr;
 mod salloc;
 mod sbatch;
+mod sbcast;
 mod scancel;
 mod scontrol;
 mod seff;
@@ -29,7 +32,7 @@ use crate::error::SlurmError;
 use crate::node_process::SUBCOMMAND;
 use crate::options::getopt::{Line, Program};
 use crate::options::help::help;
-use crate::options::spellings;
+use crate::options::{input_variables, spellings};
 use crate::stepd;
 use common::VERSION;
 
@@ -37,10 +40,11 @@ pub use links::{Args, run};
 
 type Run = fn(Line, &Global) -> Result<ExitCode, SlurmError>;
 
-static ALL: [(&Program, Run); 13] = [
+static ALL: [(&Program, Run); 14] = [
     (&sbatch::PROGRAM, sbatch::run),
     (&srun::PROGRAM, srun::run),
     (&salloc::PROGRAM, salloc::run),
+    (&sbcast::PROGRAM, sbcast::run),
     (&squeue::PROGRAM, squeue::run),
     (&sinfo::PROGRAM, sinfo::run),
     (&scancel::PROGRAM, scancel::run),
@@ -70,7 +74,8 @@ pub fn main(args: &[OsString]) -> Option<ExitCode> {
     let words = args[1..].iter().map(|word| word.to_string_lossy().into_owned()).collect();
     Some(start(program, *run, words).unwrap_or_else(|fault| {
         eprintln!("{}", fault.lines(name));
-        ExitCode::FAILURE
+        let code = std::env::var("SLURM_EXIT_ERROR").ok().and_then(|code| code.parse::<u8>().ok());
+        code.filter(|code| program.runs_a_command && *code != 0).map_or(ExitCode::FAILURE, ExitCode::from)
     }))
 }
 
@@ -84,12 +89,25 @@ fn start(program: &Program, run: Run, words: Vec<String>) -> Result<ExitCode, Sl
         print!("{}", help(program));
         return Ok(ExitCode::SUCCESS);
     }
-    let line = line.over(program.said_by(|name| std::env::var(name).ok()));
+    let line = if program.runs_a_command {
+        apply_umask_variable();
+        spellings::read_host_files(line)?.over(spellings::parse_variables(program, input_variables::lookup)?)
+    } else {
+        line.over(program.said_by(|name| std::env::var(name).ok()))
+    };
     let named = line.list("clusters");
     if let Some(other) = named.iter().find(|name| ![CLUSTER, "all"].contains(&name.as_str())) {
         return Err(SlurmError::new(format!("No cluster {other:?} known by database.")));
     }
     run(line, &global()?)
+}
+
+/// Jobs and steps inherit this process's umask. In a task, SLURM_UMASK only records srun's and may be outdated.
+fn apply_umask_variable() {
+    let text = std::env::var("SLURM_UMASK").ok().filter(|_| std::env::var_os("SLURM_STEP_ID").is_none());
+    if let Some(mask) = text.as_deref().and_then(proto::umask::parse) {
+        rustix::process::umask(rustix::fs::Mode::from_raw_mode(mask as _));
+    }
 }
 
 fn global() -> Result<Global, SlurmError> {

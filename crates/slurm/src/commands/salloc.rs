@@ -1,15 +1,21 @@
 //! `salloc`: holds machines for a command on this one, such as a shell in which srun starts steps.
 
 use std::collections::BTreeMap;
+use std::io::IsTerminal;
 use std::process::{Command, ExitCode, ExitStatus};
 
 use client::connect::calls::cancel;
 use client::connect::follow::Follower;
 use client::connect::{client, runtime, user};
 use client::global::Global;
+use client::output::humanize::signal_number;
 use client::process::signals::Signals;
+use futures::FutureExt;
 use job_runtime::huge_pages;
 use job_runtime::slurm_env::variables;
+use job_runtime::task_setup::OVERRIDE_PREFIX;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use proto::error::detailed;
 use proto::v1;
 
@@ -18,15 +24,16 @@ use crate::error::SlurmError;
 use crate::options::getopt::Arity::{Nothing, Perhaps, Value};
 use crate::options::getopt::Support::{Idle, No, Yes};
 use crate::options::getopt::{Line, Opt, Program, opt};
+use crate::options::input_variables;
 use crate::options::submit_options::{ALIASES, SHARED};
-use crate::steps::allocation::granted;
+use crate::steps::allocation::{granted, until};
 use crate::steps::claims::STEPS_DIR;
 use crate::submit::request::{self, described, refused};
 
 const OPTIONS: &[Opt] = &[
     opt("bell", '\0', Nothing, Idle),
     opt("immediate", 'I', Perhaps, No("press Ctrl-C to stop waiting")),
-    opt("kill-command", 'K', Perhaps, Idle),
+    opt("kill-command", 'K', Perhaps, Yes),
     opt("no-bell", '\0', Nothing, Idle),
     opt("no-shell", '\0', Nothing, Yes),
     opt("wait-all-nodes", '\0', Value, Idle),
@@ -39,23 +46,7 @@ pub static PROGRAM: Program = Program {
     about: "Allocates nodes while a local command runs, by default a shell.",
     options: &[OPTIONS, SHARED, COMMON],
     aliases: ALIASES,
-    variables: &[
-        ("SALLOC_ACCOUNT", "account"),
-        ("SALLOC_CONSTRAINT", "constraint"),
-        ("SALLOC_CPUS_PER_GPU", "cpus-per-gpu"),
-        ("SALLOC_EXCLUSIVE", "exclusive"),
-        ("SALLOC_GPUS", "gpus"),
-        ("SALLOC_GPUS_PER_NODE", "gpus-per-node"),
-        ("SALLOC_GPUS_PER_TASK", "gpus-per-task"),
-        ("SALLOC_GRES", "gres"),
-        ("SALLOC_MEM_PER_CPU", "mem-per-cpu"),
-        ("SALLOC_MEM_PER_GPU", "mem-per-gpu"),
-        ("SALLOC_MEM_PER_NODE", "mem"),
-        ("SALLOC_PARTITION", "partition"),
-        ("SALLOC_QOS", "qos"),
-        ("SALLOC_RESERVATION", "reservation"),
-        ("SALLOC_TIMELIMIT", "time"),
-    ],
+    variables: input_variables::SALLOC,
     runs_a_command: true,
 };
 
@@ -70,12 +61,17 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let client = client(global)?;
     let shell = || vec![std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".to_owned())];
     let command = if line.operands.is_empty() { shell() } else { line.operands.clone() };
-    let program = line.operands.first().and_then(|word| word.rsplit('/').next()).unwrap_or("interactive");
+    let report = |event: String| {
+        if !line.has("quiet") {
+            eprintln!("salloc: {event}");
+        }
+    };
+    let kill_signal = kill_signal(&line)?;
     // The job only holds its machines.
     let holder = ["sleep", "infinity"].map(str::to_owned).to_vec();
     let holder = request::Program { command: holder, script: String::new(), words: Vec::new() };
     runtime()?.block_on(async {
-        let spec = described(&client, &line, program, holder).await?;
+        let spec = described(&client, &line, "interactive", holder).await?;
         let request = v1::SubmitJobRequest::new(spec.clone(), user());
         let failed = |fault: SlurmError| fault.with_context("Job submit/allocate failed");
         let (steps, mut signals) = (tempfile::tempdir()?, Signals::with_terminal()?);
@@ -83,26 +79,36 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
             signals.outlast(detailed(client.submit_job(request))).await?.map_err(|error| failed(refused(error)))?;
         client::job::mail::no_program_warning(&reply, &spec).iter().for_each(|warning| eprintln!("salloc: {warning}"));
         let job_id = reply.job_id;
-        eprintln!("salloc: Pending job allocation {job_id}");
         let follower = Follower::new(&client, global).answered();
+        let on_delay = || report(format!("Pending job allocation {job_id}"));
         let granted = tokio::select! {
-            granted = granted(&follower, job_id) => granted?,
+            granted = granted(&follower, job_id, on_delay) => granted?,
             code = signals.next() => {
                 cancel(&client, job_id, user()).await?;
                 eprintln!("salloc: Job allocation {job_id} has been revoked.");
                 return Ok(ExitCode::from(code));
             }
         };
-        eprintln!("salloc: Granted job allocation {job_id}");
+        report(format!("Granted job allocation {job_id}"));
         if line.has("no-shell") {
             return Ok(ExitCode::SUCCESS);
         }
         let mut local = tokio::process::Command::from(with_environment(&command, &granted, &spec));
+        if let Some(dir) = line.value("chdir") {
+            local.current_dir(dir);
+        }
+        let mut revoked = std::pin::pin!(until(&follower, job_id, |job| job.token != granted.token).fuse());
         let ended = match local.env(STEPS_DIR, steps.path()).kill_on_drop(true).spawn() {
             // What is typed for the command, such as Ctrl-C, must not end the allocation.
             Ok(mut child) => loop {
                 tokio::select! {
                     ended = child.wait() => break ended,
+                    Ok(_) = &mut revoked => {
+                        report(format!("Job allocation {job_id} has been revoked."));
+                        if let Some((pid, signal)) = child.id().zip(kill_signal) {
+                            let _ = kill(Pid::from_raw(pid as i32), signal);
+                        }
+                    }
                     code = signals.next() => if code != client::exit::INTERRUPTED {
                         let _ = child.start_kill();
                     },
@@ -110,10 +116,22 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
             },
             Err(error) => Err(error),
         };
-        eprintln!("salloc: Relinquishing job allocation {job_id}");
+        report(format!("Relinquishing job allocation {job_id}"));
         cancel(&client, job_id, user()).await?;
         Ok(ExitCode::from(code_of(ended?)))
     })
+}
+
+/// The signal that the command gets if the allocation ends first.
+fn kill_signal(line: &Line) -> Result<Option<Signal>, SlurmError> {
+    let parse = |name: &str| match name {
+        "" if std::io::stdin().is_terminal() => Ok(Signal::SIGHUP),
+        "" => Ok(Signal::SIGTERM),
+        name => signal_number(name)
+            .and_then(|number| Signal::try_from(number as i32).ok())
+            .ok_or_else(|| SlurmError::new(format!("Invalid --kill-command signal: {name}"))),
+    };
+    line.value("kill-command").map(parse).transpose()
 }
 
 fn code_of(ended: ExitStatus) -> u8 {
@@ -140,6 +158,9 @@ fn with_environment(command: &[String], job: &v1::Job, spec: &v1::JobSpec) -> Co
     let body = v1::JobBody { env: body.env, user: job.user.clone(), no_rank_variables: true, ..Default::default() };
     let of_job = variables("", &lease, &body, 0).into_iter().filter(|(name, _)| !OF_PROCESS.contains(name));
     env.extend(of_job.map(|(name, value)| (name.to_owned(), value)));
+    if let Some(slots) = body.env.get(&format!("{OVERRIDE_PREFIX}SLURM_TASKS_PER_NODE")) {
+        env.insert("SLURM_TASKS_PER_NODE".to_owned(), slots.clone());
+    }
     let mut command_of = huge_pages::command(&command[0]);
     command_of.args(&command[1..]).envs(env);
     command_of

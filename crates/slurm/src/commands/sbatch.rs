@@ -24,10 +24,12 @@ use crate::format::times::moment;
 use crate::options::getopt::Arity::{Nothing, Perhaps, Value};
 use crate::options::getopt::Support::{But, Idle, No, Yes};
 use crate::options::getopt::{Line, Opt, Program, opt};
+use crate::options::input_variables;
 use crate::options::spellings;
 use crate::options::submit_options::{ALIASES, SHARED};
 use crate::query::states::INFEASIBLE;
 use crate::submit::request::{self, described, refused};
+use crate::submit::{command_path, environment, login_environment};
 
 const OPTIONS: &[Opt] = &[
     opt("array", 'a', Value, Yes),
@@ -35,14 +37,9 @@ const OPTIONS: &[Opt] = &[
     opt("error", 'e', Value, Yes),
     opt("export", '\0', Value, Yes),
     opt("export-file", '\0', Value, No("pass variables with --export")),
-    opt(
-        "get-user-env",
-        '\0',
-        Perhaps,
-        But("the script gets the node's environment; use #!/bin/bash -l to load a profile"),
-    ),
+    opt("get-user-env", '\0', Perhaps, But("shell scripts get a login's environment whenever --export lacks ALL")),
     opt("gid", '\0', Value, No("jobs run as the submitting user")),
-    opt("ignore-pbs", '\0', Nothing, Idle),
+    opt("ignore-pbs", '\0', Nothing, But("#PBS and #BSUB lines are never read; this silences the warning")),
     opt("input", 'i', Value, But("only /dev/null; redirect input with <FILE in the script")),
     opt("kill-on-invalid-dep", '\0', Value, Idle),
     opt("no-requeue", '\0', Nothing, But("scontrol requeue still works")),
@@ -50,7 +47,7 @@ const OPTIONS: &[Opt] = &[
     opt("output", 'o', Value, Yes),
     opt("parsable", '\0', Nothing, Yes),
     opt("propagate", '\0', Perhaps, But("the default is NONE")),
-    opt("requeue", '\0', Nothing, Yes),
+    opt("requeue", '\0', Perhaps, But("=expedite is an ordinary requeue")),
     opt("test-only", '\0', Nothing, Yes),
     opt("uid", '\0', Value, No("jobs run as the submitting user")),
     opt("wait", 'W', Nothing, Yes),
@@ -64,34 +61,7 @@ pub static PROGRAM: Program = Program {
     about: "Submits a batch script; without one it reads standard input.",
     options: &[OPTIONS, SHARED, COMMON],
     aliases: ALIASES,
-    variables: &[
-        ("SBATCH_ACCOUNT", "account"),
-        ("SBATCH_ARRAY_INX", "array"),
-        ("SBATCH_CONSTRAINT", "constraint"),
-        ("SBATCH_CPUS_PER_GPU", "cpus-per-gpu"),
-        ("SBATCH_ERROR", "error"),
-        ("SBATCH_EXCLUSIVE", "exclusive"),
-        ("SBATCH_EXPORT", "export"),
-        ("SBATCH_GPUS", "gpus"),
-        ("SBATCH_GPUS_PER_NODE", "gpus-per-node"),
-        ("SBATCH_GPUS_PER_TASK", "gpus-per-task"),
-        ("SBATCH_GPU_BIND", "gpu-bind"),
-        ("SBATCH_GRES", "gres"),
-        ("SBATCH_JOB_NAME", "job-name"),
-        ("SBATCH_MEM_PER_CPU", "mem-per-cpu"),
-        ("SBATCH_MEM_PER_GPU", "mem-per-gpu"),
-        ("SBATCH_MEM_PER_NODE", "mem"),
-        ("SBATCH_NO_REQUEUE", "no-requeue"),
-        ("SBATCH_OPEN_MODE", "open-mode"),
-        ("SBATCH_OUTPUT", "output"),
-        ("SBATCH_PARTITION", "partition"),
-        ("SBATCH_QOS", "qos"),
-        ("SBATCH_RESERVATION", "reservation"),
-        ("SBATCH_SIGNAL", "signal"),
-        ("SBATCH_TIMELIMIT", "time"),
-        ("SBATCH_WAIT", "wait"),
-        ("SBATCH_WARN_ON_PREEMPT", "warn-on-preempt"),
-    ],
+    variables: input_variables::SBATCH,
     runs_a_command: true,
 };
 
@@ -101,18 +71,29 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     if let Some(stray) = lines.operands.first() {
         return Err(SlurmError::new(format!("Invalid directive found in batch script: {stray}")));
     }
-    let line = line.over(lines);
+    let line = line.over(spellings::read_host_files(lines)?);
+    if !line.has("ignore-pbs") && ["\n#PBS ", "\n#BSUB "].iter().any(|prefix| script.text.contains(prefix)) {
+        eprintln!("sbatch: warning: #PBS and #BSUB lines are ignored; write them as #SBATCH lines");
+    }
     if line.value("input").is_some_and(|file| file != "/dev/null") {
         return Err(SlurmError::new("--input is not supported: redirect input with <FILE in the script"));
     }
     for refusal in srun_refusals(&script.text) {
         eprintln!("sbatch: warning: a step of this script will fail if reached: {refusal}");
     }
+    if let Some(dir) = command_path::links_dir() {
+        script.text = command_path::restore_after_profile(&script.text, &dir);
+    }
+    if let Some(export) = line.value("export").filter(|_| !line.has("container-image")) {
+        script.text = login_environment::import(&script.text, export);
+    }
     let line = crate::container::standalone::wrap_script(line, &mut script.text)?;
     let client = client(global)?.staying();
     runtime()?.block_on(async {
         let failed = |fault: SlurmError| fault.with_context("Batch job submission failed");
-        let spec = described(&client, &line, &name(&script), program(&line, script)).await.map_err(failed)?;
+        let (name, mut program) = (name(&script), program(&line, script));
+        program.words.extend(environment::batch_options(line.value("export")));
+        let spec = described(&client, &line, &name, program).await.map_err(failed)?;
         let is_waited_for = line.has("wait");
         let request = v1::SubmitJobRequest::new(spec.clone(), user());
         if line.has("test-only") {

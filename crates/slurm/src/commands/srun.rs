@@ -13,7 +13,6 @@ use client::global::Global;
 use client::process::signals::Signals;
 use client::submit::slurm_options;
 use job_runtime::huge_pages;
-use job_runtime::node_defaults::NodeDefaults;
 use job_runtime::rocm::VISIBLE_DEVICES;
 use proto::error::detailed;
 use proto::v1;
@@ -26,30 +25,32 @@ use crate::mpi::{self, Mpi};
 use crate::options::getopt::Arity::{Nothing, Perhaps, Value};
 use crate::options::getopt::Support::{But, Idle, No, Yes};
 use crate::options::getopt::{Line, Opt, ParsedOption, Program, opt};
+use crate::options::input_variables;
 use crate::options::submit_options::{ALIASES, SHARED};
 use crate::options::values::{GpuOptions, node_counts, propagated_limits};
-use crate::query::lookup;
 use crate::query::states::State;
-use crate::steps::allocation::{HOLDS, Holder, granted, until};
+use crate::steps::allocation::{HOLDS, Holder, granted, running_job, until};
 use crate::steps::claims::{Claims, STEPS_DIR};
+use crate::steps::distribution::Distribution;
+use crate::steps::environment::task_environment;
 use crate::steps::gpu_binding::GpuBinding;
 use crate::steps::inheritance::inherit;
 use crate::steps::layout::{AllocatedNode, Gpus, LayoutRequest};
 use crate::steps::tasks::{Sink, Step};
-use crate::submit::environment::rendezvous_options;
+use crate::submit::environment::{REQUESTED_GPUS, rendezvous_options};
 use crate::submit::request;
 use crate::{container, stepd};
 
 const ONE_COMMAND: &str = "all tasks run the same command; branch on $SLURM_PROCID";
 const BESIDE: &str = "use srun COMMAND & to run a step in the background";
-const SHARED_DIR: &str = "put the program in a directory that the job's nodes share";
+const USE_SBCAST: &str = "copy the program with sbcast first";
 const NO_SCRIPTS: &str = "the batch script can run it before and after srun";
 
 const OPTIONS: &[Opt] = &[
     opt("accel-bind", '\0', Value, Idle),
     opt("async", '\0', Nothing, No(BESIDE)),
-    opt("bcast", '\0', Perhaps, No(SHARED_DIR)),
-    opt("bcast-exclude", '\0', Value, No(SHARED_DIR)),
+    opt("bcast", '\0', Perhaps, No(USE_SBCAST)),
+    opt("bcast-exclude", '\0', Value, No(USE_SBCAST)),
     opt("compress", '\0', Perhaps, Idle),
     opt("cpu-bind", '\0', Value, Idle),
     opt("disable-status", 'X', Nothing, Idle),
@@ -58,7 +59,7 @@ const OPTIONS: &[Opt] = &[
     opt("exact", '\0', Nothing, Yes),
     opt("exclusive", '\0', Perhaps, But("the default inside a job: steps do not share cores")),
     opt("export", '\0', Value, Yes),
-    opt("external-launcher", '\0', Perhaps, Idle),
+    opt("external-launcher", '\0', Perhaps, Yes),
     opt("het-group", '\0', Value, No("there are no heterogeneous jobs")),
     opt("ignore-signals", '\0', Value, No("trap '' SIGNAL before srun")),
     opt("immediate", 'I', Perhaps, No("press Ctrl-C to stop waiting")),
@@ -76,7 +77,7 @@ const OPTIONS: &[Opt] = &[
     opt("output", 'o', Value, Yes),
     opt("overlap", '\0', Nothing, Yes),
     opt("parsable", '\0', Nothing, No(BESIDE)),
-    opt("preserve-env", 'E', Nothing, Idle),
+    opt("preserve-env", 'E', Nothing, Yes),
     opt("prolog", '\0', Value, No(NO_SCRIPTS)),
     opt("propagate", '\0', Perhaps, But("the default is NONE outside a job; tasks on srun's node always inherit")),
     opt("pty", '\0', Perhaps, Yes),
@@ -102,26 +103,7 @@ pub static PROGRAM: Program = Program {
     about: "Runs tasks as a step of the current job, or as a new job.",
     options: &[OPTIONS, SHARED, COMMON],
     aliases: ALIASES,
-    variables: &[
-        ("SLURM_ACCOUNT", "account"),
-        ("SLURM_CONSTRAINT", "constraint"),
-        ("SLURM_EXPORT_ENV", "export"),
-        ("SLURM_GPUS_PER_TASK", "gpus-per-task"),
-        ("SLURM_GPU_BIND", "gpu-bind"),
-        ("SLURM_KILL_BAD_EXIT", "kill-on-bad-exit"),
-        ("SLURM_LABELIO", "label"),
-        ("SLURM_MPI_TYPE", "mpi"),
-        ("SLURM_NTASKS", "ntasks"),
-        ("SLURM_NTASKS_PER_GPU", "ntasks-per-gpu"),
-        ("SLURM_NTASKS_PER_NODE", "ntasks-per-node"),
-        ("SLURM_OPEN_MODE", "open-mode"),
-        ("SLURM_OVERLAP", "overlap"),
-        ("SLURM_PARTITION", "partition"),
-        ("SLURM_QOS", "qos"),
-        ("SLURM_RESERVATION", "reservation"),
-        ("SLURM_WAIT", "wait"),
-        ("SRUN_CPUS_PER_TASK", "cpus-per-task"),
-    ],
+    variables: input_variables::SRUN,
     runs_a_command: true,
 };
 
@@ -129,6 +111,7 @@ pub static PROGRAM: Program = Program {
 const OF_STEP: &[&str] = &[
     "chdir",
     "cpus-per-task",
+    "distribution",
     "error",
     "export",
     "gpu-bind",
@@ -143,8 +126,6 @@ const OF_STEP: &[&str] = &[
 ];
 /// Of these a job without steps has no counterpart.
 const OF_TASKS: [&str; 4] = ["error", "input", "label", "output"];
-/// Variables that a task has even with `--export=NONE`.
-const BASE: [&str; 7] = ["HOME", "LOGNAME", "PATH", "SHELL", "TMPDIR", "USER", "LANG"];
 /// Variables that `--pty` leaves as the job has them, so that srun in its shell still starts all tasks.
 const OF_JOB: [&str; 7] =
     ["ARES_NODES", "ARES_GPUS", "NODE_RANK", "SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NNODES", "SLURM_TASKS_PER_NODE"];
@@ -183,7 +164,14 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     if line.has("pty") {
         return Err(on_terminal(&wrap_command(&line)?, job_id, &places)?);
     }
-    let mut step = step(&line, wanted(&line, places.len())?, job_id, &places)?;
+    let layout = wanted(&line, places.len())?;
+    if let Some((nodes, tasks)) = layout.nodes.zip(layout.tasks).filter(|(nodes, tasks)| nodes > tasks) {
+        eprintln!("srun: Warning: can't run {tasks} processes on {nodes} nodes, setting nnodes to {tasks}");
+    }
+    let places = with_default_gpus(places, &layout, |name| {
+        variable(name).filter(|_| variable("SLURM_JOB_ID").as_ref() == Some(&named))
+    });
+    let mut step = step(&line, layout, job_id, &places)?;
     // `--jobid` from elsewhere only inspects the job, and does not know which step numbers are taken.
     step.is_recorded = is_inside || variable(STEPS_DIR).is_some();
     if let Some(job) = &job {
@@ -198,7 +186,7 @@ pub fn validate(line: &Line) -> Result<(), SlurmError> {
     if line.operands.iter().any(|word| word == ":") {
         return Err(SlurmError::new("heterogeneous steps (:) are not supported: start each part with its own srun"));
     }
-    request::check_distribution(line)?;
+    Distribution::from_line(line)?;
     Mpi::parse(line)?;
     container::Options::parse(line)?;
     GpuBinding::from_line(line)?;
@@ -234,11 +222,6 @@ fn gpus() -> Vec<String> {
     listed.split(',').filter(|gpu| !gpu.is_empty()).map(str::to_owned).collect()
 }
 
-fn running_job(job_id: u64, global: &Global) -> Result<v1::Job, SlurmError> {
-    let job = runtime()?.block_on(lookup::job(&client(global)?, job_id))?.filter(|job| !job.parts.is_empty());
-    job.ok_or_else(|| SlurmError::new(format!("Unable to confirm allocation for job {job_id}: it is not running")))
-}
-
 /// `own`: the machine of the job that srun runs on.
 fn places_of(job: &v1::Job, own: Option<&str>) -> Vec<AllocatedNode> {
     let place = |part: &v1::PlacedPart| {
@@ -248,6 +231,20 @@ fn places_of(job: &v1::Job, own: Option<&str>) -> Vec<AllocatedNode> {
         AllocatedNode { name: part.node.clone(), rank: part.first_rank, cores: part.cores.max(1), gpus, is_here }
     };
     job.parts.iter().map(place).collect()
+}
+
+/// A step that requests no GPUs sees as many as the job's variables state, which may be fewer than the job holds.
+fn with_default_gpus(
+    mut places: Vec<AllocatedNode>,
+    layout: &LayoutRequest,
+    job_variable: impl Fn(&str) -> Option<String>,
+) -> Vec<AllocatedNode> {
+    let count = |name: &str| job_variable(name).map(|value| slurm_options::gpus(&value).1 as usize);
+    let per_node = count("SLURM_GPUS_PER_NODE").or(count(REQUESTED_GPUS));
+    if let Some(count) = per_node.or(count("SLURM_GPUS")).filter(|_| layout.gpus == Gpus::Any) {
+        places.iter_mut().for_each(|place| place.gpus.truncate(count));
+    }
+    places
 }
 
 fn step(line: &Line, wanted: LayoutRequest, job_id: u64, places: &[AllocatedNode]) -> Result<Step, SlurmError> {
@@ -266,12 +263,17 @@ fn step(line: &Line, wanted: LayoutRequest, job_id: u64, places: &[AllocatedNode
     };
     let sink = |name: &str| line.value(name).map(Sink::read);
     let limit = line.value("time").map(|text| limit_ms("--time", text)).transpose()?.map(Duration::from_millis);
+    let is_exact =
+        line.has("cpus-per-task") || (line.has("exact") || line.has("exclusive")) && !line.has("cpus-per-gpu");
     Ok(Step {
         job_id,
         number,
         command: line.operands.clone(),
         wrappers: Vec::new(),
-        env: environment(line),
+        env: task_environment(line)?,
+        distribution: Distribution::from_line(line)?,
+        cpus_per_task: is_exact.then_some(wanted.cpus),
+        preserves_counts: line.has("preserve-env"),
         dir: line.value("chdir").map_or_else(std::env::current_dir, std::path::absolute)?,
         gpus: wanted.gpus,
         binding: GpuBinding::from_line(line)?,
@@ -317,6 +319,9 @@ fn wanted(line: &Line, job_nodes: usize) -> Result<LayoutRequest, SlurmError> {
     };
     let counts = node_counts(line)?;
     let nodes = counts.iter().rfind(|count| **count as usize <= job_nodes).or(counts.first()).copied();
+    // The job's own node count is only an upper bound for its steps.
+    let is_narrowed = ["nodelist", "exclude", "relative", "jobid"].into_iter().any(is_typed);
+    let nodes = nodes.filter(|count| is_typed("nodes") || (*count as usize) < job_nodes && !is_narrowed);
     // The job's own number of tasks does not count for a step that names another one for each machine.
     let tasks = line
         .number("ntasks")?
@@ -332,30 +337,13 @@ fn wanted(line: &Line, job_nodes: usize) -> Result<LayoutRequest, SlurmError> {
         named: list("nodelist")?,
         without: list("exclude")?,
         skipped: line.number("relative")?.unwrap_or(0) as usize,
-        overlaps: line.has("overlap"),
+        overlaps: line.has("overlap") || line.has("external-launcher"),
     })
 }
 
 /// The job's cores per task. Only on request, since plain steps that ran side by side in 0.2.0 must not block each other.
 fn inherited_cpus<T: std::str::FromStr>(line: &Line) -> Option<T> {
     variable("SLURM_CPUS_PER_TASK").filter(|_| line.has("exact") || line.has("exclusive"))?.parse().ok()
-}
-
-/// What the tasks get of srun's environment.
-fn environment(line: &Line) -> BTreeMap<String, String> {
-    let named: Vec<&str> = line.value("export").unwrap_or("ALL").split(',').collect();
-    let gets_all = named.iter().any(|name| name.eq_ignore_ascii_case("all"));
-    let is_ours = |name: &str| {
-        ["SLURM", "ARES_", "CUDA_", "ROCR_", "HIP_"].iter().any(|begin| name.starts_with(begin)) || BASE.contains(&name)
-    };
-    let own =
-        std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    let own = own.filter(|(name, _)| gets_all || is_ours(name) || named.contains(&name.as_str()));
-    let set = named.iter().filter_map(|word| word.split_once('='));
-    let set = set.map(|(name, value)| (name.to_owned(), value.to_owned()));
-    let cpus = line.value("cpus-per-task").map(|cpus| ("SLURM_CPUS_PER_TASK".to_owned(), cpus.to_owned()));
-    let of_node = NodeDefaults::current().env.clone().into_iter().filter(|_| !gets_all);
-    of_node.chain(own).chain(set).chain(cpus).collect()
 }
 
 /// Puts this terminal at one command of the job. Returns only a failure.
@@ -431,24 +419,26 @@ async fn run_within(
     follower: &Follower,
     job_id: u64,
 ) -> Result<(u8, bool), SlurmError> {
-    let mut starts = std::pin::pin!(granted(follower, job_id));
-    let job = match tokio::time::timeout(Duration::from_secs(2), &mut starts).await {
-        Ok(job) => job?,
-        Err(_) if line.has("quiet") => starts.await?,
-        Err(_) => {
+    let mut was_queued = false;
+    let on_delay = || {
+        was_queued = !line.has("quiet");
+        if was_queued {
             eprintln!("srun: job {job_id} queued and waiting for resources");
-            let job = starts.await?;
-            eprintln!("srun: job {job_id} has been allocated resources");
-            job
         }
     };
+    let job = granted(follower, job_id, on_delay).await?;
+    if was_queued {
+        eprintln!("srun: job {job_id} has been allocated resources");
+    }
     let holder = Holder::keep(job_id)?;
     let submitted = spec.body.iter().flat_map(|body| &body.env).filter(|(name, _)| name.starts_with("SLURM_"));
     let mut submitted: BTreeMap<String, String> =
         submitted.map(|(name, value)| (name.clone(), value.clone())).collect();
     submitted.insert("SLURM_JOB_NAME".to_owned(), spec.name.clone());
     let line = of_step(line, &submitted);
-    let mut step = step(&line, wanted(&line, job.parts.len())?, job_id, &places_of(&job, None))?;
+    let layout = wanted(&line, job.parts.len())?;
+    let places = with_default_gpus(places_of(&job, None), &layout, |name| submitted.get(name).cloned());
+    let mut step = step(&line, layout, job_id, &places)?;
     step.env.extend(submitted);
     inherit(&mut step, &line, &job, None)?;
     let (tell, ended) = tokio::sync::oneshot::channel();
@@ -465,11 +455,10 @@ async fn run_within(
 
 /// The line without what the job has seen to, and with the numbers of tasks that it was submitted with.
 fn of_step(line: &Line, submitted: &BTreeMap<String, String>) -> Line {
-    let mut said = line.said[..line.inherited].to_vec();
-    said.extend(typed(line).iter().filter(|said| OF_STEP.contains(&said.name)).cloned());
-    said.extend(typed(line).iter().filter(|said| said.name == "mpi" || container::is_option(said.name)).cloned());
+    let is_for_step = |name: &str| OF_STEP.contains(&name) || name == "mpi" || container::is_option(name);
+    let mut said: Vec<_> = line.said.iter().filter(|option| is_for_step(option.name)).cloned().collect();
     said.extend(submitted.get("SLURM_NTASKS").map(|count| ParsedOption { name: "ntasks", value: Some(count.clone()) }));
-    Line { said, ..line.clone() }
+    Line { said, inherited: 0, ..line.clone() }
 }
 
 /// Whether the line describes a single task in an image that the agent's container engine can provide.
@@ -529,8 +518,8 @@ mod tests {
 
     #[test]
     fn tasks_get_the_variables_that_are_named() {
-        let env = environment(&read("--export=NONE,A=1 -c 2 x"));
+        let env = task_environment(&read("--export=NONE,A=1 -c 2 x")).unwrap();
         assert_eq!((env["A"].as_str(), env["SLURM_CPUS_PER_TASK"].as_str()), ("1", "2"));
-        assert!(env.contains_key("PATH") && environment(&read("x")).len() >= env.len() - 2);
+        assert!(env.contains_key("PATH") && task_environment(&read("x")).unwrap().len() >= env.len() - 2);
     }
 }

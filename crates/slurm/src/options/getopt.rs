@@ -95,6 +95,9 @@ impl Program {
                 return None;
             }
             let has_value = self.all().any(|it| it.long == *option && it.takes != Arity::Nothing);
+            if !has_value && ["0", "no", "false"].contains(&value.to_ascii_lowercase().as_str()) {
+                return None;
+            }
             Some(ParsedOption { name: option, value: Some(value).filter(|value| has_value && !value.is_empty()) })
         };
         Line { said: self.variables.iter().filter_map(one).collect(), ..Line::default() }
@@ -111,7 +114,10 @@ impl Program {
         words: impl IntoIterator<Item = String>,
         ignored: &[String],
     ) -> Result<Line, SlurmError> {
-        let line = self.parsed(words, ignored)?;
+        self.refuse_unsupported(self.parsed(words, ignored)?)
+    }
+
+    pub fn refuse_unsupported(&self, line: Line) -> Result<Line, SlurmError> {
         for said in &line.said {
             let option = self.all().find(|option| option.long == said.name);
             if let Some(Support::No(near)) = option.map(|option| option.here) {
@@ -239,6 +245,8 @@ pub enum Support {
     But(&'static str),
     /// Accepted, and nothing depends on it.
     Idle,
+    /// Accepted with this warning at submission, because its missing effect can matter.
+    Warns(&'static str),
     /// Refused; what comes closest.
     No(&'static str),
 }

@@ -20,6 +20,7 @@ pub fn help(program: &Program) -> String {
     text.push_str(&remarks("With a difference:", of(|here| matches!(here, Support::But(_)))));
     let idle = of(|here| here == Support::Idle).map(typed).collect::<Vec<_>>();
     text.push_str(&section("Accepted without effect:", &idle));
+    text.push_str(&remarks("Ignored with a warning:", of(|here| matches!(here, Support::Warns(_)))));
     text.push_str(&remarks("Refused:", of(|here| matches!(here, Support::No(_)))));
     let variables = program.variables.iter().map(|(name, option)| format!("{name}=--{option}")).collect::<Vec<_>>();
     text.push_str(&section("Environment variables that set options:", &variables));
@@ -47,7 +48,9 @@ fn section(head: &str, names: &[String]) -> String {
 /// A line for each option with its remark.
 fn remarks<'a>(head: &str, options: impl Iterator<Item = &'a Opt>) -> String {
     let line = |option: &Opt| {
-        let (Support::But(remark) | Support::No(remark)) = option.here else { return String::new() };
+        let (Support::But(remark) | Support::Warns(remark) | Support::No(remark)) = option.here else {
+            return String::new();
+        };
         format!("  {:<26} {remark}\n", typed(option))
     };
     let lines: String = options.map(line).collect();

@@ -3,6 +3,7 @@
 pub mod constraint;
 pub mod getopt;
 pub mod help;
+pub mod input_variables;
 mod precedence;
 pub mod spellings;
 pub mod submit_options;

@@ -1,5 +1,7 @@
 //! Rewrites options of sbatch, salloc and srun that are another way to write a common one.
 
+use std::collections::BTreeSet;
+
 use client::submit::slurm_site::SiteSettings;
 
 use super::getopt::{Line, ParsedOption, Program};
@@ -7,7 +9,32 @@ use crate::error::SlurmError;
 
 /// Parses a command line into the common spellings, without the options that the site ignores.
 pub fn parse(program: &Program, words: Vec<String>) -> Result<Line, SlurmError> {
-    let mut line = program.read_ignoring(words, &SiteSettings::load()?.ignore_options)?;
+    normalize(program.read_ignoring(words, &SiteSettings::load()?.ignore_options)?)
+}
+
+/// The same for the options that environment variables set.
+pub fn parse_variables(program: &Program, variable: impl Fn(&str) -> Option<String>) -> Result<Line, SlurmError> {
+    let (mut line, ignored) = (program.said_by(variable), SiteSettings::load()?.ignore_options);
+    line.said.retain(|option| !ignored.iter().any(|name| name.trim_matches(['-', '=']) == option.name));
+    program.refuse_unsupported(line).and_then(normalize).map_err(|error| error.with_context("in the environment"))
+}
+
+/// Replaces the paths in `--nodefile`, `--nodelist` and `--exclude` by the names in those files.
+pub fn read_host_files(mut line: Line) -> Result<Line, SlurmError> {
+    for option in &mut line.said {
+        let path = option.value.as_deref().unwrap_or_default();
+        if option.name == "nodefile" || ["nodelist", "exclude"].contains(&option.name) && path.contains('/') {
+            let text = std::fs::read_to_string(path)
+                .map_err(|error| SlurmError::new(format!("--{}: cannot read {path}: {error}", option.name)))?;
+            let names = text.lines().filter_map(|line| line.split('#').next()).flat_map(str::split_whitespace);
+            option.value = Some(Vec::from_iter(names.collect::<BTreeSet<_>>()).join(","));
+            option.name = if option.name == "exclude" { "exclude" } else { "nodelist" };
+        }
+    }
+    Ok(line)
+}
+
+fn normalize(mut line: Line) -> Result<Line, SlurmError> {
     for option in std::mem::take(&mut line.said) {
         let value = option.value.as_deref().unwrap_or_default();
         let mut push = |name, value: &str| line.said.push(ParsedOption { name, value: Some(value.to_owned()) });

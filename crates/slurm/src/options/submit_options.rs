@@ -1,11 +1,10 @@
 //! The options with which sbatch, salloc and srun describe a job. `request` translates them.
 
 use super::getopt::Arity::{Nothing, Perhaps, Value};
-use super::getopt::Support::{But, Idle, No, Yes};
+use super::getopt::Support::{But, Idle, No, Warns, Yes};
 use super::getopt::{Opt, opt};
 
 const NO_BUFFERS: &str = "there are no burst buffers";
-const TOGETHER: &str = "--switches=1 keeps its nodes together";
 const NO_IMAGE: &str = "specify an image with --container-image";
 const OWN_CORES: &str = "a job can use all of its cores; set their number with --cpus-per-task";
 
@@ -20,7 +19,7 @@ pub const SHARED: &[Opt] = &[
     opt("cluster-constraint", '\0', Value, Idle),
     opt("clusters", 'M', Value, But("ares is the only cluster")),
     opt("comment", '\0', Value, Yes),
-    opt("consolidate-segments", '\0', Nothing, No(TOGETHER)),
+    opt("consolidate-segments", '\0', Nothing, Idle),
     opt("constraint", 'C', Value, But("matches node labels, such as ssd or 'rack=r1|rack=r2'")),
     opt("container", '\0', Value, No(NO_IMAGE)),
     opt("container-entrypoint", '\0', Nothing, But("it runs for each task")),
@@ -37,7 +36,7 @@ pub const SHARED: &[Opt] = &[
     opt("container-unshare", '\0', Value, No("a container shares its job's network, IPC and host name")),
     opt("container-workdir", '\0', Value, Yes),
     opt("container-writable", '\0', Nothing, Idle),
-    opt("contiguous", '\0', Nothing, Idle),
+    opt("contiguous", '\0', Nothing, Warns("nodes are chosen by topology, not by name")),
     opt("core-spec", 'S', Value, No(OWN_CORES)),
     opt("cores-per-socket", '\0', Value, Idle),
     opt("cpu-freq", '\0', Value, No("jobs cannot set the CPU frequency")),
@@ -46,14 +45,9 @@ pub const SHARED: &[Opt] = &[
     opt("deadline", '\0', Value, Yes),
     opt("delay-boot", '\0', Value, Idle),
     opt("dependency", 'd', Value, But("after, afterok, afterany, afternotok, aftercorr, singleton; all must hold")),
-    opt("distribution", 'm', Value, But("tasks use block distribution")),
+    opt("distribution", 'm', Value, But("block, cyclic or plane, across nodes only")),
     opt("exclude", 'x', Value, Yes),
-    opt(
-        "exclusive",
-        '\0',
-        Perhaps,
-        But("nodes of the most common size that fits: all cores, and all GPUs unless a number is requested"),
-    ),
+    opt("exclusive", '\0', Perhaps, But("all cores and GPUs, on nodes of the most common size that fits")),
     opt("extra", '\0', Value, Idle),
     opt("extra-node-info", 'B', Value, Idle),
     opt("gpu-bind", '\0', Value, But("closest shows all GPUs of the step; maps and masks count within the step")),
@@ -82,14 +76,14 @@ pub const SHARED: &[Opt] = &[
     opt("mem-per-cpu", '\0', Value, Yes),
     opt("mem-per-gpu", '\0', Value, Yes),
     opt("mem-update", '\0', Value, No("a job keeps the memory that it requested")),
-    opt("mincpus", '\0', Value, No("--cpus-per-task")),
+    opt("mincpus", '\0', Value, Yes),
     opt("network", '\0', Value, Idle),
     opt("nice", '\0', Perhaps, Yes),
     opt("no-container-entrypoint", '\0', Nothing, Idle),
     opt("no-container-mount-home", '\0', Nothing, Idle),
     opt("no-container-remap-root", '\0', Nothing, Idle),
-    opt("no-kill", 'k', Perhaps, Idle),
-    opt("nodefile", 'F', Value, No("--nodelist")),
+    opt("no-kill", 'k', Perhaps, Warns("a job that loses a node is restarted")),
+    opt("nodefile", 'F', Value, But("as --nodelist")),
     opt("nodelist", 'w', Value, But("the job runs only on these nodes; without --nodes, on all of them")),
     opt("nodes", 'N', Value, But("a range gets as many nodes as are free at submission, or else the fewest that fit")),
     opt("ntasks", 'n', Value, Yes),
@@ -98,7 +92,7 @@ pub const SHARED: &[Opt] = &[
     opt("ntasks-per-node", '\0', Value, Yes),
     opt("ntasks-per-socket", '\0', Value, Idle),
     opt("oom-kill-step", '\0', Perhaps, No("srun --kill-on-bad-exit ends a step with its first failure")),
-    opt("overcommit", 'O', Nothing, Idle),
+    opt("overcommit", 'O', Nothing, But("a job still reserves a core for each task; steps may always overcommit")),
     opt("oversubscribe", 's', Nothing, Idle),
     opt("partition", 'p', Value, Yes),
     opt("power", '\0', Value, Idle),
@@ -110,17 +104,17 @@ pub const SHARED: &[Opt] = &[
     opt("reboot", '\0', Nothing, No("nodes are not rebooted for a job")),
     opt("reservation", '\0', Value, Yes),
     opt("resources", '\0', Value, No("--licenses")),
-    opt("resv-ports", '\0', Perhaps, Idle),
+    opt("resv-ports", '\0', Perhaps, Warns("only MASTER_PORT is reserved")),
     opt("runtime", '\0', Value, No(NO_IMAGE)),
-    opt("segment", '\0', Value, No(TOGETHER)),
+    opt("segment", '\0', Value, But("above 1, all nodes share one switch label; refused if no switch has that many")),
     opt("signal", '\0', Value, But("without B:, a script that traps the signal also receives it")),
     opt("sockets-per-node", '\0', Value, Idle),
-    opt("spread-job", '\0', Nothing, Idle),
+    opt("spread-job", '\0', Nothing, Warns("set the number of nodes with --nodes")),
     opt("stall-file", '\0', Value, But("Ares only: as for ares submit")),
     opt("stall-pattern", '\0', Value, But("Ares only: as for ares submit")),
     opt("stall-startup", '\0', Value, But("Ares only: as for ares submit")),
     opt("stall-timeout", '\0', Value, But("Ares only: as for ares submit, such as 10m or off")),
-    opt("spread-segments", '\0', Nothing, No(TOGETHER)),
+    opt("spread-segments", '\0', Nothing, No("all segments of a job share one switch")),
     opt("stepmgr", '\0', Nothing, Idle),
     opt("switches", '\0', Value, But("1 places all nodes under one switch if possible")),
     opt("thread-spec", '\0', Value, No(OWN_CORES)),
@@ -165,12 +159,15 @@ pub const OWN: &[&str] = &[
     "gid",
     "gpu-bind",
     "input",
+    "mincpus",
     "no-requeue",
+    "nodefile",
     "ntasks-per-gpu",
     "open-mode",
     "output",
     "partition",
     "qos",
+    "segment",
     "switches",
     "test-only",
     "tmp",
@@ -200,7 +197,7 @@ mod tests {
             let fate = translated(vec![theirs], &[]).pop().map(|(_, fate)| fate);
             let is_known = match option.here {
                 Yes | But(_) => matches!(fate, None | Some(Translation::Same(_))),
-                Idle | No(_) => !matches!(fate, Some(Translation::Same(ours)) if !ours.is_empty()),
+                Idle | Warns(_) | No(_) => !matches!(fate, Some(Translation::Same(ours)) if !ours.is_empty()),
             };
             assert!(is_known || option.long == "help", "{}", option.long);
         }

@@ -34,6 +34,10 @@ enum Event {
 pub fn run_step(mut step: Step, line: &Line) -> Result<u8, SlurmError> {
     let (mpi, container) = (Mpi::parse(line)?, Options::parse(line)?);
     if mpi.is_none() && container.is_none() {
+        // On other nodes, the shim does this wrapper's work.
+        let local = ["/proc/self/exe", SUBCOMMAND, "exec"].map(str::to_owned);
+        step.wrappers =
+            step.parts.iter().map(|part| if part.place.is_here { local.to_vec() } else { Vec::new() }).collect();
         return step.run();
     }
     let mut setup = Setup { world: world(&step)?, node: 0, mpi, container };

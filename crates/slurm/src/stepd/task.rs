@@ -1,12 +1,12 @@
 //! The wrapper of a task. It becomes the user's command, so signals, streams and the exit status need no relay.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io::{self, BufReader};
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 
 use job_runtime::huge_pages;
 use rustix::io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
@@ -48,5 +48,11 @@ pub fn run(socket: &Path, words: &[OsString]) -> io::Result<ExitCode> {
         fcntl_setfd(&pmi, FdFlags::empty())?;
         command.env("PMI_FD", pmi.as_raw_fd().to_string());
     }
-    Err(context(format!("cannot execute {program:?}"))(command.args(args).envs(env).exec()))
+    exec(command.args(args).envs(env), program)
+}
+
+/// Becomes the task, whose process ID is only known here. Returns only on failure.
+pub fn exec(command: &mut Command, program: &OsStr) -> io::Result<ExitCode> {
+    let error = command.env("SLURM_TASK_PID", std::process::id().to_string()).exec();
+    Err(context(format!("cannot execute {program:?}"))(error))
 }

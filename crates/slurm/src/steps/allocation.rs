@@ -7,11 +7,14 @@ use std::time::Duration;
 
 use client::agents::signal::{STANDS_IN, exec_command};
 use client::connect::follow::Follower;
+use client::connect::{client, runtime};
+use client::global::Global;
 use client::messages::outcome::ending;
 use proto::{Client, v1};
 use tokio_stream::StreamExt;
 
 use crate::error::SlurmError;
+use crate::query::lookup;
 
 /// The script of srun's own job. Through a named pipe it hears one byte when srun is there, and the tasks' exit code when they
 /// have ended. If srun is gone, so is the other end of the pipe.
@@ -54,9 +57,21 @@ impl Holder {
     }
 }
 
-/// Waits until the job has its machines.
-pub async fn granted(follower: &Follower, job_id: u64) -> Result<v1::Job, SlurmError> {
-    let job = until(follower, job_id, |job| job.state == "RUNNING").await?;
+pub fn running_job(job_id: u64, global: &Global) -> Result<v1::Job, SlurmError> {
+    let job = runtime()?.block_on(lookup::job(&client(global)?, job_id))?.filter(|job| !job.parts.is_empty());
+    job.ok_or_else(|| SlurmError::new(format!("Unable to confirm allocation for job {job_id}: it is not running")))
+}
+
+/// Waits until the job has its machines. Calls `on_delay` if it does not start promptly.
+pub async fn granted(follower: &Follower, job_id: u64, on_delay: impl FnOnce()) -> Result<v1::Job, SlurmError> {
+    let mut started = std::pin::pin!(until(follower, job_id, |job| job.state == "RUNNING"));
+    let job = match tokio::time::timeout(Duration::from_secs(2), &mut started).await {
+        Ok(job) => job?,
+        Err(_) => {
+            on_delay();
+            started.await?
+        }
+    };
     match ending(&job) {
         Some((how, _)) => Err(SlurmError::new(format!("Job allocation {job_id} has been revoked: {how}"))),
         None => Ok(job),

@@ -1,5 +1,7 @@
 //! What a step inherits from srun beyond its variables, so that its tasks start alike on every node.
 
+use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
+
 use client::submit::slurm_site::SiteSettings;
 use job_runtime::node_defaults::NodeDefaults;
 use job_runtime::task_setup::{LIMITS, TMPDIR, UNSET};
@@ -30,12 +32,22 @@ pub fn inherit(step: &mut Step, line: &Line, job: &v1::Job, own_node: Option<&st
     }
 
     let own_rank = job.parts.iter().position(|part| Some(part.node.as_str()) == own_node);
+    let address = job.parts.get(own_rank.unwrap_or(0)).and_then(|part| source_address(&part.address));
+    step.env.extend(address.map(|address| ("SLURM_SRUN_COMM_HOST".to_owned(), address.to_string())));
     step.keeps_node_rank = step.env.get("NODE_RANK").is_some_and(|rank| rank.parse().ok() != own_rank);
     // A script may choose the very address that Ares did, and then start one step on each node.
     if !body.attached.is_some_and(|attached| attached.script.contains("MASTER_ADDR=")) {
         move_rendezvous(step, job);
     }
     Ok(())
+}
+
+/// This host's address on the route to an agent. Connecting a UDP socket sends nothing.
+fn source_address(agent: &str) -> Option<IpAddr> {
+    let agent = agent.to_socket_addrs().ok()?.next()?;
+    let socket = UdpSocket::bind(if agent.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
+    socket.connect(agent).ok()?;
+    Some(socket.local_addr().ok()?.ip())
 }
 
 /// Points the default rendezvous address at the step's first node.

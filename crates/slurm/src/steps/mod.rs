@@ -2,6 +2,8 @@
 
 pub mod allocation;
 pub mod claims;
+pub mod distribution;
+pub mod environment;
 pub mod gpu_binding;
 pub mod inheritance;
 pub mod layout;

@@ -27,3 +27,26 @@ pub(super) fn handles_sigterm(pid: Pid) -> bool {
     caught.is_some_and(|mask| mask & (1 << (Signal::SIGTERM as u32 - 1)) != 0)
         || children.split_ascii_whitespace().flat_map(str::parse).map(Pid::from_raw).any(handles_sigterm)
 }
+
+/// How srun reports a task that this signal has killed.
+pub(super) fn description(signal: Signal) -> &'static str {
+    match signal {
+        Signal::SIGABRT => "Aborted",
+        Signal::SIGALRM => "Alarm clock",
+        Signal::SIGBUS => "Bus error",
+        Signal::SIGFPE => "Floating point exception",
+        Signal::SIGHUP => "Hangup",
+        Signal::SIGILL => "Illegal instruction",
+        Signal::SIGINT => "Interrupt",
+        Signal::SIGKILL => "Killed",
+        Signal::SIGPIPE => "Broken pipe",
+        Signal::SIGQUIT => "Quit",
+        Signal::SIGSEGV => "Segmentation fault",
+        Signal::SIGTERM => "Terminated",
+        Signal::SIGUSR1 => "User defined signal 1",
+        Signal::SIGUSR2 => "User defined signal 2",
+        Signal::SIGXCPU => "CPU time limit exceeded",
+        Signal::SIGXFSZ => "File size limit exceeded",
+        other => other.as_str(),
+    }
+}

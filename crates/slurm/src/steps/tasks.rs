@@ -26,29 +26,29 @@ use job_runtime::variables::ATTEMPT_DIR;
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::Pid;
 
+use super::distribution::Distribution;
 use super::gpu_binding::GpuBinding;
 use super::layout::{Gpus, NodeTasks};
 use super::relay::Relay;
-use super::signal::{handles_sigterm, send};
+use super::signal::{description, handles_sigterm, send};
 use crate::error::SlurmError;
 use crate::sync::unpoisoned;
 
 /// Variables of one machine or process, which must not follow a task to another one.
-const OF_MACHINE: [&str; 13] = [
+const OF_MACHINE: [&str; 11] = [
     "CUDA_VISIBLE_DEVICES",
     "ROCR_VISIBLE_DEVICES",
     "HIP_VISIBLE_DEVICES",
-    "HOSTNAME",
     "NODE_RANK",
     "OLDPWD",
     "PWD",
-    "SHLVL",
     "SLURM_GPUS_ON_NODE",
     "SLURM_JOB_GPUS",
     "SLURM_STEP_GPUS",
     "TMPDIR",
     "_",
 ];
+const COUNTS: [&str; 4] = ["SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NNODES", "SLURM_TASKS_PER_NODE"];
 /// From SIGTERM to SIGKILL for local tasks that srun ends, unless the job's grace period is longer.
 const KILL_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
@@ -89,13 +89,18 @@ pub struct Step {
     pub job_id: u64,
     pub number: u32,
     pub command: Vec<String>,
-    /// For each node, the words before the command. Empty if the step has no daemons.
+    /// For each node, the words before the command.
     pub wrappers: Vec<Vec<String>>,
     /// The tasks' variables, beside those of each one.
     pub env: BTreeMap<String, String>,
     pub dir: PathBuf,
     pub gpus: Gpus,
     pub binding: GpuBinding,
+    pub distribution: Distribution,
+    /// `None`: the tasks may use all of the job's cores.
+    pub cpus_per_task: Option<u32>,
+    /// The tasks see the job's [`COUNTS`], not the step's.
+    pub preserves_counts: bool,
     /// It shares its GPUs with other steps.
     pub overlaps: bool,
     /// Variables of [`job_runtime::task_setup`] for tasks on other nodes.
@@ -281,7 +286,7 @@ impl Step {
             Ok(status) if status.success() => return 0,
             Ok(status) => match (status.code(), status.signal().and_then(|number| Signal::try_from(number).ok())) {
                 (Some(code), _) => ((code & 0xff) as u8, format!("Exited with exit code {code}")),
-                (None, Some(signal)) => (128u8.saturating_add(signal as u8), signal.as_str().to_owned()),
+                (None, Some(signal)) => (128u8.saturating_add(signal as u8), description(signal).to_owned()),
                 (None, None) => (1, status.to_string()),
             },
             Err(error) => (1, error.to_string()),
@@ -293,7 +298,9 @@ impl Step {
     fn tasks(&self) -> Vec<Task<'_>> {
         let parts = self.parts.iter().enumerate();
         let of_part = parts.flat_map(|(node, part)| (0..part.tasks).map(move |local| (node, part, local)));
-        of_part.zip(0..).map(|((node, part, local), rank)| Task { part, node, rank, local }).collect()
+        let mut slots: Vec<_> = of_part.collect();
+        slots.sort_by_key(|(.., local)| self.distribution.round(*local));
+        slots.into_iter().zip(0..).map(|((node, part, local), rank)| Task { part, node, rank, local }).collect()
     }
 
     /// The ranks of the tasks on each node.
@@ -360,7 +367,7 @@ impl Step {
         if !self.env.get("PWD").is_some_and(|named| std::fs::canonicalize(named).is_ok_and(|dir| dir == self.dir)) {
             command.env("PWD", &self.dir);
         }
-        let gpus = self.node_gpus(task.part).join(",");
+        let gpus = self.task_gpus(task.part, task.local).join(",");
         command.env_remove("SLURM_STEP_GPUS").envs((!gpus.is_empty()).then_some(("SLURM_STEP_GPUS", gpus)));
         command
     }
@@ -433,8 +440,8 @@ impl Step {
         let all: u32 = counts.iter().sum();
         let nodes = hostlist(self.parts.iter().map(|part| part.place.name.as_str()));
         let number = self.number.to_string();
-        let first = task.rank - task.local;
-        let beside: Vec<String> = (first..first + task.part.tasks).map(|rank| rank.to_string()).collect();
+        let beside: Vec<String> = self.ranks_by_node()[task.node].iter().map(u32::to_string).collect();
+        let cores = self.cpus_per_task.map_or(u32::MAX, |each| each.saturating_mul(task.part.tasks));
         let node_rank = self.env.get("NODE_RANK").filter(|_| self.keeps_node_rank).cloned();
         let gpus = |part| self.node_gpus(part).len();
         let values = [
@@ -454,15 +461,21 @@ impl Step {
             ("SLURM_NPROCS", all.to_string()),
             ("SLURM_NNODES", self.parts.len().to_string()),
             ("SLURM_TASKS_PER_NODE", compress_counts(&counts)),
-            ("SLURM_CPUS_ON_NODE", task.part.place.cores.to_string()),
+            ("SLURM_CPUS_ON_NODE", cores.min(task.part.place.cores).to_string()),
             ("SLURM_STEP_NODELIST", nodes),
             ("SLURM_STEP_NUM_NODES", self.parts.len().to_string()),
             ("SLURM_STEP_NUM_TASKS", all.to_string()),
             ("SLURM_STEP_TASKS_PER_NODE", compress_counts(&counts)),
         ];
-        let launcher = std::env::var("MASTER_ADDR").ok().map(|address| ("SLURM_LAUNCH_NODE_IPADDR", address));
+        let address = self.env.get("SLURM_SRUN_COMM_HOST").or(self.env.get("MASTER_ADDR"));
+        let launcher = ["SLURM_LAUNCH_NODE_IPADDR", "SLURM_SRUN_COMM_HOST"]
+            .into_iter()
+            .filter_map(|name| Some((name, address?.clone())));
+        let values = values
+            .into_iter()
+            .filter(|(name, _)| !(self.preserves_counts && COUNTS.contains(name) && self.env.contains_key(*name)));
         let on_node = (!task.part.place.gpus.is_empty()).then(|| ("SLURM_GPUS_ON_NODE", gpus(task.part).to_string()));
-        values.into_iter().chain(launcher).chain(on_node).map(|(name, value)| (name.to_owned(), value)).collect()
+        values.chain(launcher).chain(on_node).map(|(name, value)| (name.to_owned(), value)).collect()
     }
 
     /// What is typed or piped here goes to one task, or to all.
@@ -556,6 +569,9 @@ mod tests {
             dir: dir.to_owned(),
             gpus: Gpus::OfTask(1),
             binding: GpuBinding::PerTask(1),
+            distribution: Distribution::BLOCK,
+            cpus_per_task: None,
+            preserves_counts: false,
             overlaps: false,
             remote_setup: Vec::new(),
             keeps_node_rank: false,
@@ -585,7 +601,7 @@ mod tests {
         step.command[2] = "echo ${SLURM_STEP_GPUS-unset}".to_owned();
         step.env.insert("SLURM_STEP_GPUS".to_owned(), "inherited".to_owned());
         step.parts[0].place.gpus = std::mem::take(&mut step.parts[0].gpus);
-        for (gpus, expected) in [(Gpus::Any, "GPU-a,GPU-b\n"), (Gpus::Hidden, "unset\n")] {
+        for (gpus, expected) in [(Gpus::Any, "GPU-a\n"), (Gpus::Hidden, "unset\n")] {
             step.gpus = gpus;
             assert_eq!(step.run(), Ok(0));
             assert_eq!(told(0), expected);

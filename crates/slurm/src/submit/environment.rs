@@ -6,6 +6,10 @@ use client::submit::slurm_site::{INHERITED, SiteSettings};
 use job_runtime::task_setup::{OVERRIDE_PREFIX, is_template};
 use job_runtime::variables::RANK_VARIABLES;
 
+use super::command_path::links_dir;
+
+/// The GPUs per node that an exclusive job requested. It holds more, but its steps see only that many by default.
+pub const REQUESTED_GPUS: &str = "SLURM_REQUESTED_GPUS_PER_NODE";
 /// Ares sets these in every job. Slurm does not, so the submitter's values win.
 const RENDEZVOUS: [&str; 4] = ["MASTER_ADDR", "MASTER_PORT", "NODE_RANK", "JAX_COORDINATOR_ADDRESS"];
 /// Settings for srun that users export, as opposed to facts about an enclosing job.
@@ -20,6 +24,18 @@ pub fn site_options(site: &SiteSettings) -> Vec<String> {
     };
     let settings = (!site.text.is_empty()).then(|| format!("--env={INHERITED}={}", site.text));
     site.env.iter().map(option).chain(settings).collect()
+}
+
+/// The `--env` options that only a batch job has. `export`: the value of `--export`.
+pub fn batch_options(export: Option<&str>) -> Vec<String> {
+    let mut options = vec!["--env=ENVIRONMENT=BATCH".to_owned()];
+    if let Some(list) = export {
+        options.push(format!("--env=SLURM_EXPORT_ENV={list}"));
+        if !list.split(',').any(|name| name == "PATH" || name.eq_ignore_ascii_case("all")) {
+            options.extend(links_dir().map(|dir| format!("--env={OVERRIDE_PREFIX}PATH=${{PATH}}:{dir}")));
+        }
+    }
+    options
 }
 
 /// The `--env` options that keep the submitter's rendezvous variables in a job that `ares run` submits.

@@ -1,10 +1,12 @@
-//! `--exclusive`: a job has a machine to itself by all its cores. A job asks for the same of each machine, so one size of
+//! `--exclusive`: a job has a machine to itself by all its cores and GPUs. A job asks for the same of each machine, so one size of
 //! machines is chosen.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use proto::v1;
+
+use super::environment::REQUESTED_GPUS;
 
 /// Changes the options of Ares so that the job fills machines of the most common size among those that could run it.
 /// Returns false if the job needs nodes of several sizes, and so cannot fill them all.
@@ -15,9 +17,10 @@ pub fn take_all(words: &mut Vec<String>, machines: &[&v1::Node]) -> bool {
     // Where the cluster chooses the number of machines, any with a GPU may do.
     let gpus = number("--gpus-per-node=").or_else(|| number("--gpus=").map(|all| all.min(1)));
     let gpus = gpus.or(words.iter().any(|word| word.starts_with("--gpus=0.")).then_some(1));
+    let usable =
+        |node: &v1::Node| node.gpus.iter().filter(|gpu| lists("--gpu-type=", &gpu.r#type).unwrap_or(true)).count();
     let is_able = |node: &&v1::Node| {
-        let of_type = node.gpus.iter().filter(|gpu| lists("--gpu-type=", &gpu.r#type).unwrap_or(true));
-        of_type.count() >= gpus.unwrap_or(0) as usize
+        usable(node) >= gpus.unwrap_or(0) as usize
             && node.cores >= number("--cores=").unwrap_or(0)
             && lists("--nodelist=", &node.name).unwrap_or(true)
             && !lists("--exclude=", &node.name).unwrap_or(false)
@@ -25,7 +28,7 @@ pub fn take_all(words: &mut Vec<String>, machines: &[&v1::Node]) -> bool {
     };
     let able: Vec<&v1::Node> = machines.iter().copied().filter(is_able).collect();
     let mut sizes: BTreeMap<(u32, usize), u32> = BTreeMap::new();
-    able.iter().for_each(|node| *sizes.entry((node.cores, node.gpus.len())).or_default() += 1);
+    able.iter().for_each(|node| *sizes.entry((node.cores, usable(node))).or_default() += 1);
     let nodes = number("--nodes=").unwrap_or(1);
     let at_least = |(cores, all_gpus): (u32, usize)| {
         able.iter().filter(|node| node.cores >= cores && (gpus.is_some() || node.gpus.len() >= all_gpus)).count()
@@ -39,6 +42,15 @@ pub fn take_all(words: &mut Vec<String>, machines: &[&v1::Node]) -> bool {
     let size = common.map(|(size, _)| *size).or_else(|| shares.filter(|size| at_least(*size) >= nodes as usize).max());
     // With too few nodes of any size, the cluster reports what the job lacks.
     let Some((cores, all_gpus)) = size.or(sizes.keys().next().copied()) else { return true };
+    let total = number("--gpus=");
+    let requested = number("--gpus-per-node=").or(total).filter(|count| *count > 0 && common.is_some());
+    if let Some(requested) = requested {
+        let nodes = requested.div_ceil(all_gpus as u32);
+        words.retain(|word| !word.starts_with("--gpus"));
+        words.extend(total.map(|_| format!("--nodes={nodes}")));
+        words.push(format!("--gpus-per-node={all_gpus}"));
+        words.push(format!("--env={REQUESTED_GPUS}={}", requested.div_ceil(nodes)));
+    }
     words.retain(|word| !word.starts_with("--cores="));
     words.push(format!("--cores={}", cores.max(1)));
     words.extend((gpus.is_none() && all_gpus > 0).then(|| format!("--gpus-per-node={all_gpus}")));
@@ -77,7 +89,8 @@ mod tests {
         let nodes = [node("a", 16, 0), node("b", 16, 0), node("c", 96, 8)];
         for (asked, wanted) in [
             ("--nodes=1", "--nodes=1 --cores=16 --exclude=c"),
-            ("--gpus-per-node=4 --cores=8", "--gpus-per-node=4 --cores=96"),
+            ("--gpus-per-node=4 --cores=8", "--gpus-per-node=8 --env=SLURM_REQUESTED_GPUS_PER_NODE=4 --cores=96"),
+            ("--gpus=12", "--nodes=2 --gpus-per-node=8 --env=SLURM_REQUESTED_GPUS_PER_NODE=6 --cores=96"),
             ("--nodelist=c", "--nodelist=c --cores=96 --gpus-per-node=8"),
             ("--constraint=rack!=a&rack!=b", "--constraint=rack!=a&rack!=b --cores=96 --gpus-per-node=8"),
             ("--nodes=3", "--nodes=3 --cores=16"),

@@ -1,6 +1,9 @@
 //! Translates the options of sbatch, salloc and srun into a job.
 
+pub mod command_path;
 pub mod environment;
 mod exclusive;
+pub mod login_environment;
 pub mod request;
+mod segment;
 mod size;

@@ -8,7 +8,7 @@ use job_runtime::steps::{DEVICES, gpu_variables};
 use job_runtime::task_setup::{LIMITS, OVERRIDE_PREFIX, RESOURCES, SHARED_GPUS, TMPDIR, UNSET, is_template};
 use proto::v1::StepStart;
 use rustix::fs::{Access, Mode, access, mkdir};
-use rustix::process::{Rlimit, getgid, getrlimit, getuid, setrlimit};
+use rustix::process::{Rlimit, getrlimit, setrlimit};
 
 /// Removes the rank's variables that a step unsets, and literal overrides of those that it sets. Templates apply anew
 /// on each node.
@@ -23,9 +23,10 @@ pub fn drop_replaced(env: &mut Vec<(String, String)>, step: &StepStart) {
 
 /// Call this just before exec, and only with the rights of the job's user.
 pub fn apply(env: &mut BTreeMap<String, String>, has_amd_gpus: bool) {
+    let devices = if has_amd_gpus { rocm::VISIBLE_DEVICES } else { DEVICES };
     env.remove(UNSET);
     if let Some(positions) = env.remove(SHARED_GPUS) {
-        let listed = env.get(if has_amd_gpus { rocm::VISIBLE_DEVICES } else { DEVICES }).map_or("", String::as_str);
+        let listed = env.get(devices).map_or("", String::as_str);
         let gpu = |position: &str| listed.split(',').nth(position.parse().ok()?).map(str::to_owned);
         let gpus: Vec<String> = positions.split(',').filter_map(gpu).collect();
         env.extend(gpu_variables(&gpus, has_amd_gpus));
@@ -37,8 +38,7 @@ pub fn apply(env: &mut BTreeMap<String, String>, has_amd_gpus: bool) {
         }
     }
     if env.contains_key("SLURM_JOB_ID") {
-        env.insert("SLURM_JOB_UID".to_owned(), getuid().as_raw().to_string());
-        env.insert("SLURM_JOB_GID".to_owned(), getgid().as_raw().to_string());
+        crate::shim::slurm::add_process_variables(env, devices);
     }
     let overrides: Vec<_> = env
         .iter()

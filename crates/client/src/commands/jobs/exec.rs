@@ -1,7 +1,9 @@
 //! `ares exec`: runs a command within a job that runs.
 
+use std::io::Write;
+use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 
 use futures::future::join_all;
 use proto::v1::StepStart;
@@ -10,7 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::agents::signal::STANDS_IN;
 use crate::agents::source::Source;
-use crate::agents::steps::{conclude, current, run_session, running};
+use crate::agents::steps::{SessionEnd, conclude, current, run_session, running};
 use crate::connect::follow::Follower;
 use crate::connect::{client, runtime};
 use crate::exit::{CONFLICT, Failure, Outcome};
@@ -87,7 +89,8 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let stands_in = std::env::var_os(STANDS_IN).is_some();
     // srun has already reached the cluster.
     let follower = if stands_in { follower.answered() } else { follower };
-    runtime()?.block_on(async {
+    let mut fatal_signal = 0;
+    let outcome = runtime()?.block_on(async {
         let job_id = job.resolve(&follower.client).await?;
         let source = running(&follower, job_id, rank).await?;
         if all_ranks {
@@ -106,11 +109,25 @@ pub fn run(args: Args, global: Global) -> Outcome {
         }
         let over = run_session(&follower, source, rank, What::Start(start), &mut console).await?;
         if console.stands_in {
-            // srun tells how its tasks have ended.
+            // srun reports how its tasks have ended.
+            if let SessionEnd::Ended(end) = &over {
+                fatal_signal = end.exit.as_ref().map_or(0, |exit| exit.signal);
+            }
             return over.outcome(job_id, rank);
         }
         conclude(&follower, over, attempt, rank).await
-    })
+    });
+    if fatal_signal != 0 {
+        die_of(fatal_signal);
+    }
+    outcome
+}
+
+/// Ends this process by a signal, without a core dump. The exec resets its handlers. Returns only on failure.
+fn die_of(signal: u32) {
+    let _ = std::io::stdout().flush();
+    let script = format!("ulimit -c 0; kill -{signal} $$; exit $((128 + {signal}))");
+    let _ = Command::new("/bin/sh").args(["-c", &script]).exec();
 }
 
 /// `first` is where rank 0 runs. A failure on one rank does not interrupt the others.

@@ -1,0 +1,49 @@
+//! The variables that all tasks of a step share.
+
+use std::collections::{BTreeMap, HashMap};
+
+use client::submit::slurm_site::SiteSettings;
+use job_runtime::node_defaults::NodeDefaults;
+use job_runtime::variables::{RESERVED_VARIABLES, TORCHRUN_SHUTDOWN_TIMEOUT};
+
+use crate::error::SlurmError;
+use crate::options::getopt::Line;
+
+/// Kept even with `--export=NONE`, since tasks on other nodes get them from their agents.
+const BASE: [&str; 9] =
+    ["HOME", "LOGNAME", "PATH", "SHELL", "TMPDIR", "USER", "LANG", "PYTHONUNBUFFERED", TORCHRUN_SHUTDOWN_TIMEOUT];
+const KEPT_PREFIXES: [&str; 5] = ["SLURM", "ARES_", "CUDA_", "ROCR_", "HIP_"];
+const FROM_OPTIONS: [(&str, &str); 4] = [
+    ("SLURM_CPUS_PER_TASK", "cpus-per-task"),
+    ("SLURM_DISTRIBUTION", "distribution"),
+    ("SLURM_JOB_NAME", "job-name"),
+    ("SLURM_NTASKS_PER_NODE", "ntasks-per-node"),
+];
+
+/// The exported part of srun's environment, and the variables that describe its options.
+pub fn task_environment(line: &Line) -> Result<BTreeMap<String, String>, SlurmError> {
+    let exported: Vec<&str> = line.value("export").unwrap_or("ALL").split(',').collect();
+    let mut env: HashMap<String, String> = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .collect();
+    if !exported.iter().any(|name| name.eq_ignore_ascii_case("all")) {
+        let site = SiteSettings::load()?;
+        env.retain(|name, _| {
+            KEPT_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+                || BASE.iter().chain(&RESERVED_VARIABLES).chain(&exported).any(|kept| *kept == name.as_str())
+                || site.env.contains_key(name)
+        });
+        env = NodeDefaults::current().env.clone().into_iter().chain(env).collect();
+    }
+    let assigned = exported.iter().filter_map(|word| word.split_once('='));
+    let options = FROM_OPTIONS.into_iter().filter_map(|(name, option)| Some((name, line.value(option)?)));
+    env.extend(assigned.chain(options).map(|(name, value)| (name.to_owned(), value.to_owned())));
+    if let Some(plane) = line.value("distribution").and_then(|text| text.strip_prefix("plane=")) {
+        env.insert("SLURM_DISTRIBUTION".to_owned(), "plane".to_owned());
+        env.insert("SLURM_DIST_PLANESIZE".to_owned(), plane.to_owned());
+    }
+    proto::umask::export(&mut env);
+    let umask = env.remove(proto::umask::VARIABLE).map(|mask| ("SLURM_UMASK".to_owned(), mask));
+    env.extend(umask);
+    Ok(env.into_iter().collect())
+}

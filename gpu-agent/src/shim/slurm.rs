@@ -1,0 +1,45 @@
+//! The variables and messages that Slurm's jobs expect from slurmstepd.
+
+use std::collections::BTreeMap;
+
+use jiff::tz::TimeZone;
+use rustix::process::{getgid, getpriority_process, getuid};
+
+use crate::ipc::record::{Cause, Outcome, Spec};
+
+/// Describes the calling process, which is about to execute the command. `devices`: the variable that lists its GPUs.
+pub fn add_process_variables(env: &mut BTreeMap<String, String>, devices: &str) {
+    let mut added = vec![
+        ("SLURM_JOB_UID", getuid().as_raw().to_string()),
+        ("SLURM_JOB_GID", getgid().as_raw().to_string()),
+        ("SLURM_TASK_PID", std::process::id().to_string()),
+        ("SLURM_PRIO_PROCESS", getpriority_process(None).unwrap_or(0).to_string()),
+        ("SLURM_TOPOLOGY_ADDR", env.get("ARES_NODE").cloned().unwrap_or_default()),
+        ("SLURM_TOPOLOGY_ADDR_PATTERN", "node".to_owned()),
+    ];
+    if env.contains_key("SLURM_STEP_ID") {
+        added.extend(env.get(devices).filter(|gpus| !gpus.is_empty()).map(|gpus| ("SLURM_STEP_GPUS", gpus.clone())));
+    } else {
+        added.push(("SLURM_GTIDS", "0".to_owned()));
+        // Unlike in Slurm, a node's name need not resolve.
+        added.push(("HOSTNAME", rustix::system::uname().nodename().to_string_lossy().into_owned()));
+    }
+    env.extend(added.into_iter().map(|(name, value)| (name.to_owned(), value)));
+    env.entry("TMPDIR".to_owned()).or_insert_with(|| "/tmp".to_owned());
+}
+
+/// The line for the output file of a stopped job. Scripts search for it to decide whether to resubmit.
+pub fn cancellation_notice(spec: &Spec, outcome: &Outcome) -> Option<String> {
+    let reason = match outcome {
+        Outcome::Exited { cause: Cause::TimeLimit, .. } => " DUE TO TIME LIMIT",
+        Outcome::Exited { cause: Cause::Stopped, .. } => "",
+        _ => return None,
+    };
+    let (_, job) = spec.env.iter().find(|(name, _)| name == "SLURM_JOB_ID")?;
+    let now = TimeZone::try_system()
+        .unwrap_or(TimeZone::UTC)
+        .to_datetime(jiff::Timestamp::now())
+        .strftime("%Y-%m-%dT%H:%M:%S")
+        .to_string();
+    Some(format!("slurmstepd: error: *** JOB {job} ON {} CANCELLED AT {now}{reason} ***\n", spec.node))
+}
