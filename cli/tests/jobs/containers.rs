@@ -20,7 +20,7 @@ fn a_job_with_an_image_waits_for_a_machine_that_runs_containers_and_for_the_imag
     let mut cluster = Cluster::start();
     cluster.agent("plain", &[]);
     let options = ["--image", "r.example/late:1", "--mount", "/usr:/of/machine:ro", "--container-env", "LR=0.1"];
-    let job = cluster.submit(&options, "cat /note; echo $LR; ls /of/machine | grep -x bin");
+    let job = cluster.submit(&options, "cat /note; echo $LR $HCA; ls /of/machine /of/node | grep -x bin");
     let why = |cluster: &Cluster| cluster.json(&["why", &job]);
     cluster.until("needs a container runtime", |cluster| why(cluster)["code"] == "NO_CONTAINERS");
 
@@ -31,7 +31,7 @@ fn a_job_with_an_image_waits_for_a_machine_that_runs_containers_and_for_the_imag
     let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap_or_default());
     let mut agent = ares(&["agent", "--name", "boxes", "--containers", "podman", "--allow-root-jobs"]);
     agent.args(["--join-token", &cluster.token, "--server", &cluster.servers[0], "--dir"]).arg(cluster.path("boxes"));
-    agent.env("PATH", path);
+    agent.args(["--env=HCA=mlx5", "--env=LR=1", "--mount=/usr:/of/node:ro", "--mount=/absent"]).env("PATH", path);
     cluster.machine("boxes", agent);
     cluster.until("its image is pulled", |cluster| why(cluster)["code"] == "PULLING");
     let told = "pulling r.example/late:1 on boxes";
@@ -56,5 +56,5 @@ fn a_job_with_an_image_waits_for_a_machine_that_runs_containers_and_for_the_imag
     let why = "has no output: attempt 1 could not start on boxes: image r.example/missing:1 can't be pulled";
     cluster.ares(&["logs", gone]).refused(3, &[why]);
     cluster.ares(&["wait", &job]).ok();
-    assert_eq!(cluster.ares(&["logs", &job]).ok().out, "of the image\n0.1\nbin\n");
+    assert_eq!(cluster.ares(&["logs", &job]).ok().out, "of the image\n0.1 mlx5\nbin\nbin\n");
 }

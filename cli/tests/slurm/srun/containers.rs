@@ -6,6 +6,7 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 
+use gpu_agent::sys::disk_space::DiskSpace;
 use serde_json::json;
 
 use crate::harness::{run, skipped};
@@ -38,8 +39,9 @@ pub fn batch(site: &Site, script: &str) -> String {
 /// Creates the directory `image`, and from it `image.sqsh`.
 pub fn build_image(site: &Site) {
     let script = r#"mkdir -p image/etc
-        cp --parents -L /bin/sh /bin/id /bin/sleep $(ldd /bin/sh /bin/id /bin/sleep | grep -o '/[^ ]* ' | sort -u) image
-        printf 'A=image\nB="image"\n' >image/etc/environment
+        set -- /bin/sh /bin/id /bin/sleep /bin/chown
+        cp --parents -L "$@" $(ldd "$@" | grep -o '/[^ ]* ' | sort -u) image
+        printf 'A=image\nB="image"\nPYTORCH_VERSION=2\n' >image/etc/environment
         echo 'cd "/workspace" && exec "$@"' >image/etc/rc
         ln -s /absent image/etc/resolv.conf
         mksquashfs image image.sqsh -noD -noF -mem 64M"#;
@@ -57,7 +59,47 @@ fn steps_run_in_containers() {
     named_and_saved_containers(&site);
     image_from_a_registry(&site);
     cancelled_tasks_keep_their_container(&site);
+    pyxis_variables_and_flags(&site);
+    doctors_probe_fails_without_user_namespaces(&site);
+    each_node_adds_its_own_defaults(&mut site);
     a_node_with_containers_off_starts_none(&mut site);
+}
+
+fn doctors_probe_fails_without_user_namespaces(site: &Site) {
+    let script = r#"mkdir allowed denied
+        "$ares" slurm-step probe "$PWD/allowed"
+        ! unshare -Ur sh -c 'echo 0 >/proc/sys/user/max_user_namespaces; "$0" slurm-step probe "$PWD/denied"' "$ares" 2>&1"#;
+    let output = shell(site, &format!("ares='{}'\n{script}", env!("CARGO_BIN_EXE_ares")));
+    assert!(output.contains("user.max_user_namespaces="), "{output}");
+}
+
+fn pyxis_variables_and_flags(site: &Site) {
+    let script = r#"export PYXIS_CONTAINER_IMAGE=./image.sqsh PYXIS_CONTAINER_REMAP_ROOT=y
+        unset OMP_NUM_THREADS
+        srun --container-name=a:create --container-entrypoint-log \
+            --container-mounts=tmpfs:/t:size=1M,./image:/i:noexec+mkdir,/absent:/a:nofail,umount:/sys \
+            sh -ec 'chown 7:7 /etc; : >/t/new; [ -f /i/bin/id -a ! -x /i/bin/id -a ! -e /sys/fs ]; echo $OMP_NUM_THREADS'
+        srun --container-name=a:exec sh -c '[ -d /t -a ! -e /t/new ]'
+        for name in a:create b:exec; do srun --container-name=$name id 2>/dev/null || echo refused; done"#;
+    assert_eq!(batch(site, script), "1\n1\n1\n1\nrefused\nrefused\n");
+}
+
+fn each_node_adds_its_own_defaults(site: &mut Site) {
+    for name in ["ib1", "ib2"] {
+        fs::write(site.here.join(name), format!("FILE={name}")).expect("a file");
+        let mount = format!("--mount={}:/etc/nccl.conf:ro", site.here.join(name).display());
+        site.cluster.agent(name, &[&format!("--env=HCA={name}"), "--env=OWN=node", &mount, "--mount=/absent"]);
+        site.cluster.until("the node registers", |cluster| cluster.ares(&["nodes", "-o", "name"]).out.contains(name));
+    }
+    let native = ["run", "--nodelist=ib2", "--env=OWN=job", "--", "sh", "-c", "echo $HCA $OWN"];
+    assert_eq!(site.cluster.ares(&native).ok().out, "ib2 job\n");
+    let script = r#"OWN=job srun --container-image=./image.sqsh \
+            sh -c '. /etc/nccl.conf; [ -w /etc/nccl.conf ] || echo $HCA $FILE $OWN' | sort
+        srun --export=NONE sh -c 'echo $HCA' | sort
+        env -u HCA srun sh -c 'echo ${HCA-unset}'"#;
+    site.script("defaults.sh", script);
+    site.batch(&["--wait", "-N2", "-w", "ib1,ib2", "-o", "defaults", "defaults.sh"]);
+    assert_eq!(read(&site.here, "defaults"), "ib1 ib1 job\nib2 ib2 job\nib1\nib2\nunset\nunset\n");
 }
 
 fn a_node_with_containers_off_starts_none(site: &mut Site) {
@@ -119,18 +161,28 @@ fn image_from_a_registry(site: &Site) {
     if !succeeds("command -v skopeo") {
         return skipped("steps in an image from a registry: needs skopeo");
     }
-    let address = serve_image(site);
+    let (address, digest) = (serve_registry(site), publish_image(site, "pulled"));
     let settings = format!("[[registry]]\nlocation = \"{address}\"\ninsecure = true");
     shell(site, &format!("mkdir -p .config/containers; echo '{settings}' >.config/containers/registries.conf"));
-    let srun = format!("HOME=$PWD srun --container-image={address}#team/image:latest --container-entrypoint");
-    assert_eq!(batch(site, &format!("{srun} sh -c 'echo $A $B $PWD'")), "pulled entered /app\n".repeat(4));
+    let run = |suffix: &str| {
+        let srun =
+            format!("HOME=$PWD srun --container-image={address}#team/image:latest{suffix} --container-entrypoint");
+        batch(site, &format!("{srun} sh -c 'echo $A $B $PWD'"))
+    };
+    assert_eq!(run(""), "pulled entered /app\n".repeat(4));
+    // Agents keep no cache on a disk that is low.
+    if DiskSpace::at(&site.here).is_ok_and(|space| space.to_free().is_none()) {
+        shell(site, "rm sha256:*");
+    }
+    assert_eq!(run(&format!("@{digest}")), "pulled entered /app\n".repeat(4));
+    publish_image(site, "moved");
+    assert_eq!(run(""), "moved entered /app\n".repeat(4));
 }
 
-/// Serves the directory `image` as a registry does. Returns the address.
-fn serve_image(site: &Site) -> String {
+/// Tags the directory `image` as `latest`, with this value of the variable A. Returns its digest.
+fn publish_image(site: &Site, value: &str) -> String {
     let entrypoint = ["sh", "-c", "B=entered exec \"$@\"", "sh"];
-    let config =
-        json!({"os": "linux", "config": {"Env": ["A=pulled"], "WorkingDir": "/app", "Entrypoint": entrypoint}});
+    let config = json!({"os": "linux", "config": {"Env": [format!("A={value}")], "WorkingDir": "/app", "Entrypoint": entrypoint}});
     fs::write(site.here.join("config"), config.to_string()).expect("a file");
     shell(site, "tar -C image -czf layer .");
     let blob = |name: &str, kind: &str| {
@@ -141,6 +193,11 @@ fn serve_image(site: &Site) -> String {
     let manifest =
         json!({"schemaVersion": 2, "config": blob("config", "+json"), "layers": [blob("layer", ".tar+gzip")]});
     fs::write(site.here.join("latest"), manifest.to_string()).expect("a file");
+    blob("latest", "")["digest"].as_str().expect("a digest").to_owned()
+}
+
+/// Serves the site's files as a registry does. Returns the address.
+fn serve_registry(site: &Site) -> String {
     let (listener, dir) = (TcpListener::bind("127.0.0.1:0").expect("a port"), site.here.clone());
     let address = listener.local_addr().expect("its address").to_string();
     std::thread::spawn(move || {
