@@ -9,6 +9,7 @@ pub const GPU_SHARED: &str = "two jobs ran on one GPU";
 pub const GRACE_CUT: &str = "a kill ended a grace period";
 pub const PEER_LOST: &str = "a rank lost a peer to a fault";
 pub const RESUMED: &str = "an attempt resumed from a checkpoint";
+pub const SNAPSHOT_RESTORED: &str = "a node restored a managed checkpoint";
 pub const FENCED: &str = "a silent node was fenced";
 pub const ROLE_GAINED: &str = "an operator changed another user's job";
 pub const ROLE_LOST: &str = "a command was refused, for its author was an operator no more";
@@ -37,6 +38,7 @@ pub const REQUIRED: &[&str] = &[
     GPU_SHARED,
     PEER_LOST,
     RESUMED,
+    SNAPSHOT_RESTORED,
     FENCED,
     ROLE_GAINED,
     ROLE_LOST,

@@ -43,6 +43,7 @@ pub enum Rpc {
     Report(v1::ReportRequest),
     Health(v1::ReportHealthRequest),
     Fetch(Vec<u64>),
+    SyncSnapshots(Box<v1::SyncCheckpointsRequest>, MachineKey),
     /// `then`: the call that waits for it.
     Checkpoint {
         token: u64,
@@ -72,6 +73,7 @@ pub enum RpcResponse {
     Undecided(Vec<u64>),
     Reported(Vec<String>),
     Refused,
+    Snapshots(Box<v1::SyncCheckpointsReply>),
     Bodies(Vec<v1::JobBody>),
     Opened {
         replica: usize,
@@ -89,6 +91,7 @@ pub enum RpcResponse {
 #[derive(Debug)]
 pub enum Check {
     Beats(Vec<Beat>),
+    SyncSnapshots(super::model::leader::Waiter),
     Read { from: Endpoint, call: u64, attempt: u32, job: JobId },
     KeepAlive { from: Endpoint, call: u64, attempt: u32, session: SessionId, received_ms: u64 },
 }
@@ -193,6 +196,11 @@ pub enum Event {
         life: u64,
         event: Box<core::Event>,
     },
+    Snapshot {
+        agent: usize,
+        life: u64,
+        event: Box<super::model::snapshots::SnapshotEvent>,
+    },
     StartAgent {
         agent: usize,
     },
@@ -238,6 +246,8 @@ pub enum Event {
 pub enum Process {
     /// It became its command.
     Runs,
+    /// It saves a managed checkpoint.
+    Saves,
     /// It ends by itself.
     Ends { code: i32 },
     /// It ends after a SIGTERM, or because it lost a peer.
@@ -265,6 +275,7 @@ impl Event {
             Event::ToAgent { agent, .. }
             | Event::AgentTick { agent, .. }
             | Event::Agent { agent, .. }
+            | Event::Snapshot { agent, .. }
             | Event::StartAgent { agent }
             | Event::Fence { agent, .. }
             | Event::Spawn { agent, .. } => Some(Endpoint::Agent(*agent)),
@@ -307,6 +318,7 @@ impl Event {
             Event::Planned { replica, plans, .. } => ("planned", *replica as u64, plans.len() as u64),
             Event::AgentTick { agent, at, .. } => ("agent tick", *agent as u64, *at),
             Event::Agent { agent, .. } => ("agent", *agent as u64, 0),
+            Event::Snapshot { agent, .. } => ("snapshot", *agent as u64, 0),
             Event::StartAgent { agent } => ("agent starts", *agent as u64, 0),
             Event::Fence { agent, launches, .. } => ("fence", *agent as u64, launches.len() as u64),
             Event::Spawn { agent, launches, .. } => ("spawn", *agent as u64, launches.len() as u64),

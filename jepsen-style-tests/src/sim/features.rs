@@ -62,6 +62,8 @@ features! {
     BatchScripts,
     /// Operators change the policy, tenants and priority classes while jobs run.
     PolicyChanges,
+    /// Managed checkpoints.
+    Snapshots,
 }
 
 pub fn draw(seed: u64) -> BTreeSet<Feature> {

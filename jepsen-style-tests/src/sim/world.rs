@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use scheduling::plan::Cache;
 use scheduling::topology::bandwidth::BandwidthCache;
 use statemachine::settings::{Planning, Settings};
-use statemachine::{NodeId, State, TaskKey};
+use statemachine::{NodeId, State};
 
 use super::audit::Audit;
 use super::coverage::Coverage;
@@ -217,6 +217,7 @@ impl World {
             Event::Planned { replica, leadership, plans } => self.planned(replica, leadership, plans),
             Event::AgentTick { agent, life, at } => self.agent_tick(agent, life, at),
             Event::Agent { agent, life, event } => self.agent_event(agent, life, *event),
+            Event::Snapshot { agent, life, event } => self.snapshot_event(agent, life, *event),
             Event::StartAgent { agent } => self.start_agent(agent),
             Event::Fence { agent, life, set, launches } => self.fence(agent, life, set, launches),
             Event::Spawn { agent, life, launches } => self.spawn(agent, life, launches),
@@ -245,6 +246,7 @@ impl World {
                 self.judge_contest(&state);
             }
             (0..self.machines.len()).for_each(|agent| self.let_back_in(agent));
+            self.leader_state().iter().for_each(|state| self.repeat_recoveries(state));
         }
         let wanted = self.users.jobs.iter().any(|job| !job.asked || job.job.is_none() && !job.gives_up);
         let running = self.audit.log.jobs.values().filter(|ended| !**ended).count();
@@ -253,10 +255,15 @@ impl World {
             let state = self.leader_state().filter(|_| self.setup.has(Feature::Contest) && !self.has_contest);
             self.has_contest = state.is_some_and(|state| self.begin_contest(&state));
             self.audit.over = !self.has_contest;
-        } else if self.now > healed.max(self.audit.progress_us) + LIVENESS_US {
+        } else if self.now > healed.max(self.audit.progress_us) + LIVENESS_US + self.claim_us() {
             let jobs = self.leader_state().map(|state| describe_live_jobs(&state)).unwrap_or_default();
             self.violate("liveness", format!("{running} jobs have not ended; unanswered submissions: {wanted}{jobs}"));
         }
+    }
+
+    /// How long the policy keeps resources for a job that preempted others, and then cannot start.
+    fn claim_us(&self) -> u64 {
+        self.raft.leader.map_or(0, |at| self.replicas[at].state.meta.settings.planning.claim_ms * 1_000)
     }
 
     fn leader_state(&self) -> Option<State> {
@@ -295,7 +302,7 @@ impl World {
 fn describe_live_jobs(state: &State) -> String {
     let leases = state.leases.iter().take(2).map(|(token, lease)| format!("\n  token {token}: {:?}", lease.value));
     let pending = state.jobs.iter().filter(|(_, job)| job.value.ended.is_none()).filter_map(|(id, _)| {
-        Some(format!("\n  job {id}: {:?}", scheduling::reason_for(state, TaskKey::only(*id), &Default::default())?))
+        Some(format!("\n  job {id}: {:?}", scheduling::reason_for(state, state.front_task(*id), &Default::default())?))
     });
     leases.chain(pending.take(4)).collect()
 }

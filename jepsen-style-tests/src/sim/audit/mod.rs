@@ -5,6 +5,7 @@ mod accounts;
 mod attempts;
 mod blame;
 mod fairness;
+mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -98,6 +99,7 @@ pub struct Audit {
     /// Attempts of which a rank ended because its machine was shut down, not by its own.
     pub gave_way: BTreeSet<u64>,
     pub truth: BTreeMap<u64, attempts::Truth>,
+    pub snapshots: snapshots::SnapshotLedger,
     pub started: u64,
     /// The run is over.
     pub over: bool,
@@ -128,6 +130,7 @@ impl World {
         }
         self.audit_attempts(state);
         self.audit_claims(state);
+        self.audit_snapshots(state);
         let Ok(events) = state.events_since(seen) else { return };
         for event in events {
             self.audit_change(at, state, &event.what);
@@ -150,6 +153,7 @@ impl World {
                 self.audit.log.final_jobs.entry(*job).or_insert(state.meta.token);
             }
             Command::Stall { token, change: StallChange::End { .. } } => self.note_stall(state, *token),
+            Command::Release { job } => self.note_release(state, *job),
             Command::Preempt(preempt) => self.note_preemption(state, preempt, false),
             Command::ReclaimIdle(preempt) => self.note_preemption(state, preempt, true),
             Command::SetTenant(_) | Command::UpdateJob(_) | Command::RemoveNode { .. } => {
@@ -236,6 +240,7 @@ impl World {
                 }
                 self.audit.log.token = *token;
                 self.audit_finality(state, task.job, *token);
+                self.audit_restore_choice(state, task.job, *token);
                 self.audit_task_of_array(at, task.job);
                 self.audit_windows(at, task.job, *token);
                 self.audit_racks(at, task.job, *token);
@@ -261,6 +266,7 @@ impl World {
                     self.sometimes.hit("a job that a window sent away came to its end");
                 }
                 self.audit.log.jobs.insert(task.job, true);
+                self.audit.snapshots.abandon(task.job);
                 let token = result.token.unwrap_or_default();
                 if self.audit.log.results.insert(task.job, token).is_some() {
                     return self.violate("result_once", format!("job {} has two results", task.job));

@@ -7,6 +7,8 @@ use gpu_agent::discovery::telemetry::{Reading, Vitals};
 use gpu_agent::discovery::xid::Remedy;
 use proto::v1;
 use serde::{Deserialize, Serialize};
+use statemachine::State;
+use statemachine::record::GpuHealth;
 
 use crate::sim::world::World;
 
@@ -100,6 +102,23 @@ impl World {
             }
         }
         self.report_health(agent, facts::from_node_state(&gpus, |_| None));
+    }
+
+    /// A real agent repeats its health report until the cluster has it, whereas a simulated call may time out.
+    pub(crate) fn repeat_recoveries(&mut self, state: &State) {
+        for (id, node) in state.nodes.iter() {
+            let Some(agent) = self.machine_of(state, *id) else { continue };
+            let slots = (0..).zip(node.value.gpus.iter().zip(&self.machines[agent].gpu_health));
+            let stale = slots.filter(|(_, (gpu, own))| gpu.health != GpuHealth::Ok && !gpu.is_faulty() && *own == "OK");
+            let recovery = |slot: u32| {
+                let gpu_uuid = self.machines[agent].gpus[slot as usize].clone();
+                v1::GpuHealthFact { slot, gpu_uuid, health: "OK".into(), ..Default::default() }
+            };
+            let facts: Vec<_> = stale.map(|(slot, _)| recovery(slot)).collect();
+            if !facts.is_empty() {
+                self.report_health(agent, facts);
+            }
+        }
     }
 }
 

@@ -198,6 +198,9 @@ impl World {
                 let machine = &mut self.machines[agent];
                 machine.disk = machine.backup.clone();
                 machine.disk.fence.has_gaps = true;
+                if self.restores > 0 {
+                    self.kill_unrecorded(agent);
+                }
                 self.after(1_000_000, Event::StartAgent { agent });
             }
             Fault::LoseGpu { agent, slot } => {

@@ -33,6 +33,8 @@ impl World {
     pub(super) fn restore(&mut self, down_ms: u64) {
         let Some(Backup { state, model }) = self.backup.take().filter(|_| self.healed_at.is_none()) else { return };
         self.restores += 1;
+        // Unsupported: neither the cluster nor their node would have any record of these processes.
+        (0..self.machines.len()).for_each(|agent| self.kill_unrecorded(agent));
         for replica in 0..self.replicas.len() {
             self.crash_replica(replica);
             self.after(down_ms * 1_000, Event::FaultOver(Fault::CrashReplica { replica, for_ms: down_ms }));

@@ -16,6 +16,7 @@ use gpu_agent::shim::state_machine::ShimCore;
 use proto::v1;
 
 use super::machine::{AttemptDir, Script, Shim};
+use super::snapshots::{SnapshotDriver, SnapshotEvent};
 use super::users::Owner;
 use crate::sim::event::{Endpoint, Event, Rpc, RpcResponse, StreamMessage};
 use crate::sim::features::Feature;
@@ -32,6 +33,7 @@ pub const DEVICE: &str = "fpga";
 
 pub struct AgentProcess {
     pub core: Core,
+    pub snapshots: SnapshotDriver,
     session: u64,
     /// The stream under way: replica and its name there.
     conn: Option<(usize, u64)>,
@@ -109,6 +111,7 @@ impl World {
         let max_token = machine.disk.fence.max_token;
         machine.agent = Some(Box::new(AgentProcess {
             core,
+            snapshots: SnapshotDriver::default(),
             session: 0,
             conn: None,
             sent_until: 0,
@@ -116,6 +119,7 @@ impl World {
             tick_at: u64::MAX,
             unsettled: BTreeMap::new(),
         }));
+        self.start_snapshot_driver(agent);
         for key in swept {
             self.rank_gone(agent, key);
         }
@@ -163,6 +167,11 @@ impl World {
             return;
         }
         match word {
+            StreamMessage::Message(v1::LeaderMessage {
+                what: Some(v1::leader_message::What::CheckpointsChanged(_)),
+            }) => {
+                self.snapshot_event(agent, life, SnapshotEvent::Sync(None));
+            }
             StreamMessage::Message(message) => {
                 if let Some(v1::leader_message::What::Ack(ack)) = &message.what {
                     machine.disk.extensions.extend(ack.lease_extension.map(|it| (it.generation, it)));
@@ -211,7 +220,7 @@ impl World {
             }
             // As if another leader responded at once. Its calls choose their replicas by themselves.
             Action::Doubt => self.agent_step(agent, Told::Disconnected),
-            Action::Contain { token, .. } => self.download(agent, token),
+            Action::Contain { token, restores, .. } => self.download(agent, token, restores),
             Action::Connect => {
                 process.session += 1;
                 let old = process.conn.take();
@@ -330,7 +339,13 @@ impl World {
         self.agent_call(agent, Rpc::Register(Box::new(request), self.secure.key_of(agent)));
     }
 
-    pub(super) fn agent_call(&mut self, agent: usize, rpc: Rpc) {
+    fn agent_call(&mut self, agent: usize, rpc: Rpc) {
+        if let Some(rpc) = self.after_snapshots(agent, rpc) {
+            self.send_call(agent, rpc);
+        }
+    }
+
+    pub(super) fn send_call(&mut self, agent: usize, rpc: Rpc) {
         let (life, rpc) = (self.machines[agent].life, self.after_checkpoints(agent, rpc));
         self.call(Owner::Agent { agent, life }, rpc, CALL_TIMEOUT_MS, TRY_TIMEOUT_MS);
     }
@@ -368,6 +383,7 @@ impl World {
             (Rpc::Checkpoint { token, serial, then }, answer) => {
                 return self.relayed(agent, (*token, *serial), then, answer);
             }
+            (Rpc::SyncSnapshots(request, _), response) => return self.end_sync(agent, request, response),
             (Rpc::Fetch(_), _) => Told::BodiesFailed,
             (Rpc::Session { session, .. }, answer) => {
                 if *session != process.session {

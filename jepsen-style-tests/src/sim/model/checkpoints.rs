@@ -9,7 +9,7 @@ use statemachine::{Cmd, Command, Outcome, RequestId, Token};
 
 use super::machine::Key;
 use crate::sim::coverage::RESUMED;
-use crate::sim::event::{Rpc, RpcResponse};
+use crate::sim::event::{Event, Process, Rpc, RpcResponse};
 use crate::sim::world::World;
 
 /// One job in so many records checkpoints.
@@ -31,11 +31,19 @@ pub(super) fn command(token: u64, serial: u64) -> Cmd {
 }
 
 impl World {
-    /// Rank 0 saves when it starts and just before it exits.
+    /// Rank 0 saves when it starts and just before it exits. Managed checkpoints are also saved in between.
     pub(super) fn record_checkpoint(&mut self, agent: usize, (token, local): Key) {
         let Some(lease) = self.machines[agent].disk.attempts.get(&token).map(|kept| &kept.lease) else { return };
         let job = lease.job_id;
-        if lease.first_rank + local == 0 && job.is_multiple_of(ONE_IN) {
+        if lease.first_rank + local > 0 {
+            return;
+        }
+        let (key, boot) = ((token, local), self.machines[agent].boot);
+        if let Some(interval_ms @ 1..) = self.machines[agent].shims.get(&key).map(|shim| shim.script.save_interval_ms) {
+            if self.request_snapshot(agent, token) {
+                self.after(interval_ms * 1_000, Event::Process { agent, boot, key, what: Process::Saves });
+            }
+        } else if job.is_multiple_of(ONE_IN) {
             let serial = self.fresh();
             self.machines[agent].disk.attempts.entry(token).and_modify(|dir| dir.checkpoint = Some(serial));
             self.checkpoints.pending.entry((agent, token)).or_insert((job, VecDeque::new())).1.push_back(serial);
@@ -69,7 +77,7 @@ impl World {
         {
             self.checkpoints.acknowledged.insert((*job, token), serial);
         }
-        self.agent_call(agent, (**then).clone());
+        self.send_call(agent, (**then).clone());
     }
 
     pub(super) fn audit_resume(&mut self, lease: &v1::DesiredLease) {

@@ -13,10 +13,11 @@ use raft_node::leader::agents::desired_delta::DesiredDelta;
 use raft_node::leader::liveness::heartbeats;
 use raft_node::leader::liveness::lease_expiry::LeaseTracker;
 use raft_node::leader::stalls::StallDetector;
-use raft_node::leader::{fencing, of_silence, timer};
+use raft_node::leader::{checkpoints, fencing, of_silence, timer};
 use scheduling::idle::IdleMonitor;
+use statemachine::collections::table::Table;
 use statemachine::command::{Code, RegisterNode};
-use statemachine::record::{History, StoredReply};
+use statemachine::record::{CheckpointSet, History, StoredReply};
 use statemachine::{Cmd, Command, JobId, NodeId, Outcome, Reply, State};
 
 use super::net::Clock;
@@ -68,6 +69,8 @@ pub struct Leadership {
     /// The newest stream of each node.
     links: BTreeMap<u32, u64>,
     touched: AffectedNodes,
+    /// As they were when the agents were last notified.
+    checkpoints: Table<JobId, CheckpointSet>,
     links_due: bool,
     beats: Vec<Beat>,
     gathering: bool,
@@ -118,6 +121,7 @@ impl World {
             conns: BTreeMap::new(),
             links: BTreeMap::new(),
             touched: AffectedNodes::new(&replica.state),
+            checkpoints: Table::default(),
             links_due: false,
             beats: Vec::new(),
             gathering: false,
@@ -219,6 +223,7 @@ impl World {
                 }
                 Err(status) => return self.violate("agents_speak", format!("health facts were refused: {status}")),
             },
+            Rpc::SyncSnapshots(..) => return self.check_quorum(at, Check::SyncSnapshots(waiter)),
             Rpc::Fetch(jobs) => {
                 let bodies = self.bodies(at, jobs);
                 return self.answer(at, &waiter, RpcResponse::Bodies(bodies));
@@ -308,6 +313,7 @@ impl World {
         let now = self.now;
         let replica = &mut self.replicas[at];
         match (rpc, outcome) {
+            (Rpc::SyncSnapshots(request, _), Outcome::Done(_)) => self.sync_reply(at, request),
             (Rpc::Register(..), Outcome::Done(Reply::Registered { node, epoch })) => {
                 RpcResponse::Registered(requests::register_reply(&replica.state, node, epoch))
             }
@@ -394,6 +400,7 @@ impl World {
             return self.after(1_000, Event::Checked { replica: at, leadership: id, began_index: index, check });
         }
         match check {
+            Check::SyncSnapshots(waiter) => self.serve_sync(at, &waiter),
             Check::Beats(beats) => self.acknowledge(at, id, beats),
             Check::Read { from, call, attempt, job } => {
                 self.replay_skipped(at);
@@ -476,6 +483,9 @@ impl World {
         let leadership = leadership.id;
         if first {
             self.offer(at, Some(&BTreeSet::from([NodeId(node)])));
+            if self.replicas[at].state.checkpoints_on(NodeId(node)).next().is_some() {
+                self.say(at, id, checkpoints::NOTIFICATION);
+            }
         }
         if heard {
             self.wake_planner(at);
@@ -583,10 +593,14 @@ impl World {
             return;
         };
         leadership.links_due = false;
+        let before = std::mem::replace(&mut leadership.checkpoints, replica.state.checkpoints.clone());
+        let holders = checkpoints::affected_nodes(&before, &leadership.checkpoints);
+        let streams: Vec<u64> = holders.iter().filter_map(|node| leadership.links.get(&node.0).copied()).collect();
         match leadership.touched.follow(&replica.state) {
             Some(nodes) => self.offer_changes(at, |node| nodes.get(&node)),
             None => self.offer(at, None),
         }
+        streams.into_iter().for_each(|stream| self.say(at, stream, checkpoints::NOTIFICATION));
     }
 
     /// The replica no longer leads. A plan is the same whatever the planner's cache holds, so the next leader goes on with this cache.
@@ -613,6 +627,9 @@ impl World {
         if round >= 100 && round.is_multiple_of(10) {
             let silent = leadership.keeper.silent_nodes(&replica.state, now_ms);
             commands.extend(timer::reachability_changes(&replica.state, &silent));
+        }
+        if round.is_multiple_of(10) && !replica.state.checkpoints.is_empty() {
+            commands.extend(self.present_state(at).and_then(|state| state.checkpoints_due()));
         }
         if round.is_multiple_of(20) {
             self.run_monitors(at, now_ms);

@@ -42,6 +42,8 @@ pub struct Script {
     pub is_truncated: bool,
     /// Runs as rank 0 only.
     pub runs_once: bool,
+    /// The time between managed checkpoints; 0 = it saves none.
+    pub save_interval_ms: u64,
 }
 
 impl Script {
@@ -106,6 +108,7 @@ pub struct Disk {
     /// By generation.
     pub extensions: BTreeMap<u32, proto::v1::LeaseExtension>,
     pub attempts: BTreeMap<u64, AttemptDir>,
+    pub snapshots: super::snapshots::SnapshotDisk,
 }
 
 pub struct Shim {
@@ -274,6 +277,8 @@ impl World {
             () => self.rng.range(20, 15_000),
         };
         if stubborn && alive && wait > 2_000_000 {
+            // The agent hears of a crash only when the rank's last process is gone.
+            machine.unobserved_until = machine.unobserved_until.max(now + wait);
             // Longer than the margin: here the assumption ends, and only the token protects.
             self.excuse(agent, key, u64::MAX);
             self.sometimes.hit("a process outlived its SIGKILL by more than the margin");
@@ -297,6 +302,7 @@ impl World {
                     self.shim_step(agent, key, ShimEvent::Started);
                     self.tell_rank(agent, key, RankState::Started);
                 }
+                Process::Saves if shim.running && shim.hangs_since.is_none() => self.record_checkpoint(agent, key),
                 Process::Ends { .. } if shim.blocked.contains(&self.now) => {
                     self.queue.push(shim.blocked.end, Event::Process { agent, boot, key, what });
                 }

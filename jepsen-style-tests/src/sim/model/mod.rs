@@ -12,6 +12,7 @@ pub mod planner;
 pub mod raft;
 pub mod security;
 pub mod site;
+pub mod snapshots;
 pub mod submissions;
 mod uploads;
 pub mod users;

@@ -4,7 +4,7 @@ use statemachine::JobId;
 use statemachine::command::SubmitJob;
 use statemachine::record::{Array, Upload};
 use statemachine::settings::UNLIMITED_LEASE_TTL_MS;
-use statemachine::spec::{After, AfterKind, JobOptions, JobSpec, StallLimits};
+use statemachine::spec::{After, AfterKind, JobInput, JobOptions, JobSpec, StallLimits};
 
 use super::machine::Script;
 use super::net::EPOCH_MS;
@@ -31,6 +31,7 @@ const USAGE: &[(Feature, u64)] = &[
     (Feature::BrokenPrograms, 150),
     (Feature::UnevenGangs, 500),
     (Feature::BatchScripts, 400),
+    (Feature::Snapshots, 300),
 ];
 
 /// Returns the user who submits it. Its dependencies name earlier submissions by their number.
@@ -95,6 +96,10 @@ fn add_feature(feature: Feature, rng: &mut Rng, (job, script): (&mut SubmitJob, 
         Feature::Dependencies => {
             let kind = rng.pick(&[AfterKind::Ok, AfterKind::Any, AfterKind::NotOk]);
             options(spec).after = vec![After { kind, job: JobId(rng.below(n as u64)) }];
+            if kind == AfterKind::Ok && n.is_multiple_of(2) {
+                body.inputs = vec![JobInput { job: JobId(0), path: "out".to_owned() }];
+                spec.shape.machines.get_or_insert_default().inputs = true;
+            }
         }
         Feature::Resources => {
             let shape = &mut spec.shape;
@@ -113,6 +118,7 @@ fn add_feature(feature: Feature, rng: &mut Rng, (job, script): (&mut SubmitJob, 
         }
         Feature::BrokenPrograms if rng.chance(500) => script.is_truncated = true,
         Feature::BrokenPrograms => (script.run_ms, script.code) = (1, 139),
+        Feature::Snapshots => script.save_interval_ms = rng.pick(&[100, 700, 3_000]),
         Feature::UnevenGangs => script.node_apart_ms = 6_000,
         Feature::BatchScripts if spec.shape.ranks_per_node == 1 => {
             let attached = body.attached.get_or_insert_default();

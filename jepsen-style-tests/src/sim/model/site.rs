@@ -91,6 +91,8 @@ fn initial_policy(rng: &mut Rng, setup: &Setup) -> SetPolicy {
         preempt_grace_ms: setup.has(Feature::LongGrace).then(|| rng.pick(&[0, 1_000, 10_000])),
         lease_ms: setup.has(Feature::UnlimitedLeases).then_some(UNLIMITED_LEASE_TTL_MS),
         uploads: (setup.has(Feature::Uploads) && rng.chance(300)).then_some(tiny_quota),
+        checkpoint_size_mib: setup.has(Feature::Snapshots).then(|| rng.pick(&[2, 1_000, 1_000])),
+        checkpoint_quota_mib: setup.has(Feature::Snapshots).then(|| rng.pick(&[4, 1_000, 1_000])),
         ..SetPolicy::default()
     }
 }

@@ -595,7 +595,10 @@ impl Users {
     /// Replaces the numbers of submissions in its dependencies by their job IDs.
     fn resolve_parents(&mut self, n: usize) {
         let resolve = |after: &After| Some(After { job: self.jobs[after.job.0 as usize].job?, ..*after });
-        let parents = self.jobs[n].command.spec.after().iter().filter_map(resolve).collect();
+        let parents: Vec<After> = self.jobs[n].command.spec.after().iter().filter_map(resolve).collect();
+        // An array's dependency may still be replaced by one on another array.
+        let producer = parents.first().filter(|_| self.jobs[n].command.spec.array().is_none());
+        self.jobs[n].command.body.inputs.retain_mut(|input| producer.map(|it| input.job = it.job).is_some());
         if let Some(options) = &mut self.jobs[n].command.spec.terms {
             options.after = parents;
         }

@@ -1,0 +1,121 @@
+//! Once a job has heard that a checkpoint is durable, that one or a newer one survives the loss of any one node
+//! (`checkpoint_survives`), and the job resumes from it (`resumes_from_newest`).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gpu_agent::agent::checkpoints::core::{Key, key_of};
+use job_runtime::checkpoint_log::Response;
+use proto::v1;
+use statemachine::{JobId, State, Token};
+
+use crate::sim::coverage::SNAPSHOT_RESTORED;
+use crate::sim::model::snapshots::SHARD_BYTES;
+use crate::sim::world::World;
+
+/// A snapshot's token and sequence number.
+type Id = (u64, u64);
+
+#[derive(Default)]
+pub struct SnapshotLedger {
+    jobs: BTreeMap<u64, JobLedger>,
+    /// Jobs to check at the next entry.
+    changed: BTreeSet<u64>,
+}
+
+#[derive(Debug, Default)]
+struct JobLedger {
+    durable: Option<Id>,
+    /// The number of shards of each snapshot.
+    counts: BTreeMap<Id, u32>,
+    /// The machines that sealed a copy and did not delete it. Copies that a fault destroyed still count.
+    holders: BTreeMap<Key, BTreeSet<usize>>,
+    empty: BTreeSet<Key>,
+    /// The job ended or was released to start over, which a restore from a backup cannot undo on the nodes.
+    is_abandoned: bool,
+}
+
+impl JobLedger {
+    /// Whether the durable snapshot or a newer one has only shards that pass the test.
+    fn has_snapshot(&self, test: impl Fn(&Key) -> bool) -> bool {
+        let mut recent = self.counts.iter().filter(|(id, _)| Some(**id) >= self.durable);
+        recent.any(|(id, count)| {
+            (0..*count).map(|index| (id.0, id.1, index)).all(|key| self.empty.contains(&key) || test(&key))
+        })
+    }
+}
+
+impl SnapshotLedger {
+    fn change(&mut self, job: u64) -> &mut JobLedger {
+        self.changed.insert(job);
+        self.jobs.entry(job).or_default()
+    }
+
+    fn promised(&self, job: u64) -> Option<&JobLedger> {
+        self.jobs.get(&job).filter(|ledger| ledger.durable.is_some() && !ledger.is_abandoned)
+    }
+
+    pub fn note_copy(&mut self, agent: usize, shard: &v1::Shard) {
+        let (ledger, key) = (self.change(shard.job_id), key_of(shard));
+        ledger.counts.insert((key.0, key.1), shard.count);
+        ledger.empty.extend(shard.is_empty.then_some(key));
+        ledger.holders.entry(key).or_default().extend((!shard.digest.is_empty()).then_some(agent));
+    }
+
+    pub fn note_deletion(&mut self, agent: usize, shard: &v1::Shard) {
+        self.change(shard.job_id).holders.entry(key_of(shard)).or_default().remove(&agent);
+    }
+
+    pub fn note_response(&mut self, request: &v1::Shard, response: &Response) {
+        if matches!(response, Response::Durable { warning } if warning.is_empty()) {
+            let (ledger, (token, sequence, _)) = (self.change(request.job_id), key_of(request));
+            ledger.durable = ledger.durable.max(Some((token, sequence)));
+        }
+    }
+
+    pub fn abandon(&mut self, job: JobId) {
+        self.jobs.entry(job.0).and_modify(|ledger| ledger.is_abandoned = true);
+    }
+}
+
+impl World {
+    pub(super) fn audit_snapshots(&mut self, state: &State) {
+        for job in std::mem::take(&mut self.audit.snapshots.changed) {
+            if let Some(ledger) = self.audit.snapshots.promised(job)
+                && state.jobs.get(&JobId(job)).is_some_and(|job| job.value.ended.is_none())
+                && !ledger.has_snapshot(|key| ledger.holders.get(key).is_some_and(|holders| holders.len() >= 2))
+            {
+                self.violate("checkpoint_survives", format!("job {job} has {ledger:?}"));
+            }
+        }
+    }
+
+    /// `token` was just granted to the job.
+    pub(super) fn audit_restore_choice(&mut self, state: &State, job: JobId, token: Token) {
+        let Some(ledger) = self.audit.snapshots.promised(job.0) else { return };
+        let chosen = state.snapshot_restore(job, token).map(|it| (it.snapshot.token.0, it.snapshot.sequence));
+        if chosen < ledger.durable && !(self.restores > 0 && self.has_lost_records()) {
+            self.violate("resumes_from_newest", format!("token {token} of job {job} restores {chosen:?}: {ledger:?}"));
+        }
+    }
+
+    pub(crate) fn audit_restored_shards(&mut self, token: u64, shards: &[v1::Shard]) {
+        self.sometimes.hit(SNAPSHOT_RESTORED);
+        if shards.is_empty() || shards.iter().any(|shard| shard.bytes != SHARD_BYTES) {
+            self.violate("checkpoint_survives", format!("token {token} restores a torn snapshot: {shards:?}"));
+        }
+    }
+
+    /// After the faults, `why` says that the job has no checkpoint left.
+    pub(crate) fn audit_unavailable(&mut self, job: JobId) {
+        let exists = |key: &Key| self.machines.iter().any(|it| it.up && it.disk.snapshots.copies.contains_key(key));
+        if let Some(ledger) = self.audit.snapshots.promised(job.0).filter(|ledger| ledger.has_snapshot(exists)) {
+            self.violate("checkpoint_survives", format!("job {job} cannot resume, but has {ledger:?}"));
+        }
+    }
+
+    /// A user has released the job or array, which starts over if it has no reachable checkpoint.
+    pub(super) fn note_release(&mut self, state: &State, released: JobId) {
+        let sets = state.checkpoints.iter().filter(|(job, set)| [**job, set.task.0].contains(&released));
+        sets.filter(|(_, set)| set.snapshots.is_empty()).for_each(|(job, _)| self.audit.snapshots.abandon(*job));
+    }
+}

@@ -1,0 +1,289 @@
+//! Managed checkpoints: jobs that save, and the disk and calls around each agent's real [`Core`]. Mirrors the driver
+//! and store of `gpu_agent::agent::checkpoints`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use gpu_agent::agent::checkpoints::core::{Action, Core, Key, Operation, is_open, key_of};
+use gpu_agent::agent::core::Event as AgentEvent;
+use gpu_agent::agent::core::part::Container;
+use gpu_agent::ipc::record::Failure;
+use job_runtime::checkpoint_log::Response;
+use proto::v1;
+use raft_node::leader::checkpoints::sync;
+use statemachine::NodeId;
+
+use super::leader::{Waiter, cmd_of};
+use crate::sim::event::{Event, Rpc, RpcResponse};
+use crate::sim::features::Feature;
+use crate::sim::world::World;
+
+/// A shard has one byte more if the job wrote to it during the capture.
+pub const SHARD_BYTES: u64 = 1 << 20;
+/// Jobs that run for longer save nothing new.
+const MAX_SAVES: u64 = 4;
+const POLL_INTERVAL_US: u64 = 1_000_000;
+const SYNC_INTERVAL_US: u64 = 30_000_000;
+const MAX_RESTORE_TRIES: u32 = 3;
+
+#[derive(Clone, Debug, Default)]
+pub struct SnapshotDisk {
+    /// With the boot in which each was written.
+    pub copies: BTreeMap<Key, (v1::Shard, u64)>,
+    /// The newest request of each attempt, and its response.
+    requests: BTreeMap<u64, (v1::Shard, Option<Response>)>,
+}
+
+#[derive(Default)]
+pub struct SnapshotDriver {
+    core: Core,
+    /// Waiting for the next sync.
+    waiters: Vec<AfterSync>,
+    /// Waiting for the sync in flight; `None` = there is none.
+    in_flight: Option<Vec<AfterSync>>,
+    offline_since_us: Option<u64>,
+    synced_us: u64,
+}
+
+#[derive(Debug)]
+pub enum AfterSync {
+    /// `is_required`: the call fails if the sync does.
+    Call {
+        rpc: Arc<Rpc>,
+        is_required: bool,
+    },
+    Restore {
+        token: u64,
+        tries: u32,
+    },
+}
+
+#[derive(Debug)]
+pub enum SnapshotEvent {
+    Poll,
+    Sync(Option<AfterSync>),
+    Finished(Key, Operation),
+}
+
+impl World {
+    pub(super) fn start_snapshot_driver(&mut self, agent: usize) {
+        let machine = &mut self.machines[agent];
+        let Some(process) = machine.agent.as_deref_mut().filter(|_| self.setup.has(Feature::Snapshots)) else { return };
+        let SnapshotDisk { copies, requests } = &mut machine.disk.snapshots;
+        copies.retain(|_, (shard, boot)| !shard.digest.is_empty() || *boot == machine.boot);
+        requests.retain(|token, _| machine.disk.fence.live.contains_key(token));
+        process.snapshots.core = Core::new(copies.values().map(|(shard, _)| shard.clone()).collect());
+        self.snapshot_after(0, agent, SnapshotEvent::Poll);
+    }
+
+    pub(super) fn snapshot_after(&mut self, wait_us: u64, agent: usize, event: SnapshotEvent) {
+        self.after(wait_us, Event::Snapshot { agent, life: self.machines[agent].life, event: Box::new(event) });
+    }
+
+    /// `ares checkpoint done`, unless the last call has not returned. Returns whether the job saves again later.
+    pub(super) fn request_snapshot(&mut self, agent: usize, token: u64) -> bool {
+        let disk = &mut self.machines[agent].disk;
+        let Some(lease) = disk.attempts.get(&token).map(|dir| &dir.lease) else { return false };
+        let step = match disk.snapshots.requests.get(&token) {
+            Some((_, None)) => return true,
+            last => last.map_or(1, |(shard, _)| shard.step + 1),
+        };
+        let (job_id, attempt, count) = (lease.job_id, lease.attempt, lease.nodes);
+        let id = Some(v1::ShardId { token, sequence: step, index: 0 });
+        let shard = v1::Shard { id, job_id, attempt, count, path: format!("step-{step}"), step, ..Default::default() };
+        disk.snapshots.requests.insert(token, (shard, None));
+        self.snapshot_after(1_000, agent, SnapshotEvent::Sync(None));
+        step < MAX_SAVES
+    }
+
+    /// Returns the call, unless it must wait for a report of the node's copies.
+    pub(super) fn after_snapshots(&mut self, agent: usize, rpc: Rpc) -> Option<Rpc> {
+        let Some(driver) = self.driver(agent).filter(|driver| !driver.core.is_empty()) else { return Some(rpc) };
+        let tokens: Vec<u64> = match &rpc {
+            Rpc::Report(request) => request.items.iter().map(|item| item.token).collect(),
+            Rpc::Register(request, _) => {
+                request.finished.iter().map(|it| it.token).chain(request.dead.clone()).collect()
+            }
+            _ => return Some(rpc),
+        };
+        let is_required = driver.core.unreported().iter().any(|token| tokens.contains(token));
+        if !is_required && matches!(rpc, Rpc::Report(_)) {
+            return Some(rpc);
+        }
+        self.snapshot_after(0, agent, SnapshotEvent::Sync(Some(AfterSync::Call { rpc: Arc::new(rpc), is_required })));
+        None
+    }
+
+    fn driver(&mut self, agent: usize) -> Option<&mut SnapshotDriver> {
+        self.machines[agent].agent.as_deref_mut().map(|process| &mut process.snapshots)
+    }
+
+    pub(crate) fn snapshot_event(&mut self, agent: usize, life: u64, event: SnapshotEvent) {
+        let (now, is_current) = (self.now, self.machines[agent].life == life);
+        let Some(driver) = self.driver(agent).filter(|_| is_current) else { return };
+        match event {
+            SnapshotEvent::Poll => {
+                if !driver.core.is_empty() && now >= driver.synced_us + SYNC_INTERVAL_US {
+                    driver.core.request_sync();
+                }
+                self.snapshot_after(POLL_INTERVAL_US, agent, SnapshotEvent::Poll);
+            }
+            SnapshotEvent::Sync(waiter) => {
+                driver.waiters.extend(waiter);
+                driver.core.request_sync();
+            }
+            SnapshotEvent::Finished(key, operation) => {
+                let result = self.run_operation(agent, key, operation);
+                result.iter().filter(|shard| !shard.digest.is_empty()).for_each(|shard| self.store_shard(agent, shard));
+                if let Some(driver) = self.driver(agent) {
+                    driver.core.finish(key, result.ok_or_else(|| "the simulated disk or network fails".to_owned()));
+                }
+            }
+        }
+        self.step_snapshots(agent);
+        self.start_sync(agent);
+    }
+
+    fn step_snapshots(&mut self, agent: usize) {
+        let requests = self.machines[agent].disk.snapshots.requests.values();
+        let (open, now) = (requests.filter(|(_, response)| is_open(response.as_ref())).cloned().collect(), self.now);
+        let Some(driver) = self.driver(agent) else { return };
+        for action in driver.core.step(open, driver.offline_since_us.map_or(0, |since| (now - since) / 1_000)) {
+            self.trace.say(now, || format!("n{agent}: {action:?}"));
+            match action {
+                Action::Start(key, operation) => {
+                    let duration_us = self.rng.pick(&[2_000, 2_000, 50_000, 300_000, 3_000_000]);
+                    self.snapshot_after(duration_us, agent, SnapshotEvent::Finished(key, operation));
+                }
+                Action::Persist(shard) => self.store_shard(agent, &shard),
+                Action::Delete(key) => {
+                    if let Some((shard, _)) = self.machines[agent].disk.snapshots.copies.remove(&key) {
+                        self.audit.snapshots.note_deletion(agent, &shard);
+                    }
+                }
+                Action::Respond(token, response) => {
+                    let Some(request) = self.machines[agent].disk.snapshots.requests.get_mut(&token) else { continue };
+                    self.audit.snapshots.note_response(&request.0, &response);
+                    request.1 = Some(response);
+                }
+            }
+        }
+    }
+
+    fn store_shard(&mut self, agent: usize, shard: &v1::Shard) {
+        let machine = &mut self.machines[agent];
+        machine.disk.snapshots.copies.insert(key_of(shard), (shard.clone(), machine.boot));
+        self.audit.snapshots.note_copy(agent, shard);
+    }
+
+    fn run_operation(&mut self, agent: usize, key: Key, operation: Operation) -> Option<v1::Shard> {
+        match operation {
+            Operation::Verify(shard) => self.machines[agent].disk.snapshots.copies.get(&key).map(|_| shard),
+            _ if self.machines[agent].bad_until > self.now => None,
+            // In some gangs, only the first node writes.
+            Operation::Capture { shard, .. } if key.2 > 0 && shard.job_id % 2 == 1 => {
+                Some(v1::Shard { is_empty: true, ..shard })
+            }
+            Operation::Capture { shard, .. } => {
+                let mut requests = self.machines.iter().filter_map(|it| it.disk.snapshots.requests.get(&key.0));
+                let is_torn = requests.any(|(request, response)| request.step > key.1 || response.is_some());
+                Some(v1::Shard { bytes: SHARD_BYTES + u64::from(is_torn), ..shard })
+            }
+            Operation::Seal(shard) => Some(v1::Shard { digest: vec![shard.bytes as u8; 32].into(), ..shard }),
+            Operation::Pull(assignment) => self.pull_shard(agent, &assignment),
+        }
+    }
+
+    fn pull_shard(&mut self, agent: usize, assignment: &v1::ShardAssignment) -> Option<v1::Shard> {
+        let shard = assignment.shard.as_ref()?;
+        for source in &assignment.sources {
+            let (own, holder) = (&self.machines[agent], self.machines.iter().find(|it| it.name == source.node)?);
+            let cut_until = if own.name == holder.name { 0 } else { own.isolated_until.max(holder.isolated_until) };
+            if holder.agent.is_none() || cut_until.max(holder.asleep_until) > self.now {
+                continue;
+            }
+            if holder.disk.snapshots.copies.get(&key_of(shard)).is_some_and(|(copy, _)| copy.digest == shard.digest) {
+                return Some(shard.clone());
+            }
+            self.driver(agent)?.core.suspect(key_of(shard));
+        }
+        None
+    }
+
+    fn start_sync(&mut self, agent: usize) {
+        let (now, node) = (self.now, self.machines[agent].name.clone());
+        let Some(driver) = self.driver(agent).filter(|driver| driver.in_flight.is_none()) else { return };
+        let Some(report) = driver.core.begin_sync() else { return };
+        (driver.in_flight, driver.synced_us) = (Some(std::mem::take(&mut driver.waiters)), now);
+        driver.offline_since_us.get_or_insert(now);
+        let request = Box::new(v1::SyncCheckpointsRequest { node, ..report });
+        self.send_call(agent, Rpc::SyncSnapshots(request, self.secure.key_of(agent)));
+    }
+
+    /// A failed sync is repeated at the next poll.
+    pub(super) fn end_sync(&mut self, agent: usize, sent: &v1::SyncCheckpointsRequest, response: Option<RpcResponse>) {
+        let Some(driver) = self.driver(agent) else { return };
+        let waiters = driver.in_flight.take();
+        let reply = if let Some(RpcResponse::Snapshots(reply)) = &response { Some(&**reply) } else { None };
+        match reply {
+            Some(reply) => {
+                driver.offline_since_us = None;
+                driver.core.end_sync(sent, reply);
+                self.step_snapshots(agent);
+                self.start_sync(agent);
+            }
+            None => driver.core.request_sync(),
+        }
+        for waiter in waiters.into_iter().flatten() {
+            match (waiter, reply) {
+                (AfterSync::Call { rpc, is_required: true }, _) if response.is_none() => {
+                    self.agent_answered(agent, self.machines[agent].life, &rpc, None);
+                }
+                (AfterSync::Call { rpc, .. }, _) => self.send_call(agent, (*rpc).clone()),
+                (AfterSync::Restore { token, tries }, Some(reply)) => self.restore_snapshot(agent, token, tries, reply),
+                (waiter, None) => self.snapshot_after(POLL_INTERVAL_US, agent, SnapshotEvent::Sync(Some(waiter))),
+            }
+        }
+    }
+
+    fn restore_snapshot(&mut self, agent: usize, token: u64, tries: u32, reply: &v1::SyncCheckpointsReply) {
+        let restore = reply.restores.iter().find(|restore| restore.token == token);
+        let pulled: Option<Vec<_>> =
+            restore.and_then(|restore| restore.shards.iter().map(|shard| self.pull_shard(agent, shard)).collect());
+        let container = match pulled {
+            Some(shards) => {
+                self.audit_restored_shards(token, &shards);
+                Container::Unneeded
+            }
+            None if restore.is_some() && tries < MAX_RESTORE_TRIES => {
+                let retry = AfterSync::Restore { token, tries: tries + 1 };
+                return self.snapshot_after(POLL_INTERVAL_US, agent, SnapshotEvent::Sync(Some(retry)));
+            }
+            None => Container::Failed(Failure::node_fault("cannot restore the checkpoint".to_owned())),
+        };
+        self.agent_step(agent, AgentEvent::Container { token, container });
+    }
+
+    /// The leader's side of a sync, after its linearizable read.
+    pub(super) fn serve_sync(&mut self, at: usize, waiter: &Waiter) {
+        let Waiter::Call { rpc, .. } = waiter else { return };
+        let (Rpc::SyncSnapshots(request, key), state) = (&**rpc, &self.replicas[at].state) else { return };
+        let Some(node) = state.index.node_by_name.get(&request.node).filter(|_| state.key_of(&request.node) == *key)
+        else {
+            return self.answer(at, waiter, RpcResponse::Refused);
+        };
+        // No run has more jobs than fit into one command.
+        match sync::commands(state, *node, request).pop() {
+            Some(command) => self.enter(at, cmd_of("agent", command), waiter.clone()),
+            None => self.answer(at, waiter, self.sync_reply(at, request)),
+        }
+    }
+
+    pub(super) fn sync_reply(&self, at: usize, request: &v1::SyncCheckpointsRequest) -> RpcResponse {
+        let state = &self.replicas[at].state;
+        let source =
+            |_, holder: NodeId| Some(v1::TreeSource { node: state.node_name(holder).to_owned(), ..Default::default() });
+        let reply = state.index.node_by_name.get(&request.node).map(|node| sync::reply(state, *node, request, source));
+        reply.map_or(RpcResponse::Refused, |reply| RpcResponse::Snapshots(Box::new(reply)))
+    }
+}
