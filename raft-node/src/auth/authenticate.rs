@@ -11,11 +11,11 @@ use tonic::Status;
 use tonic::codegen::http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
 use trust::{ACCOUNT_PASS_TTL_MS, AccessToken, Account, Holder, Pass, PeerInfo, Via};
 
-/// The person behind a call: the services find it in the request's extensions.
+/// The authenticated user. Services read it from the request's extensions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Person {
     pub name: String,
-    /// The lower one of the person's and the token's.
+    /// The effective role: the lower of the user's role and the credential's.
     pub role: Role,
     pub by: AuthMethod,
 }
@@ -26,7 +26,7 @@ impl Person {
     }
 }
 
-/// How the cluster knows a person.
+/// How a user was authenticated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AuthMethod {
     Account,
@@ -34,9 +34,9 @@ pub enum AuthMethod {
     Token(String, [u8; 32]),
     /// The pass of a job, for the attempt with this fencing token.
     Job(JobId, Token),
-    /// The account on a machine where people log in, by the machine's name among the tokens and its key.
+    /// An account on a login node: the node's name in the token table, and the hash of its key.
     Login(String, [u8; 32]),
-    /// The join token, or a replica's certificate: both come with the CA's key.
+    /// The join token or a replica's certificate. Either gives access to the CA key.
     Key,
 }
 
@@ -52,48 +52,49 @@ impl std::fmt::Display for Person {
     }
 }
 
-/// An admin whom people can ask.
+/// Names an admin to contact, for error messages.
 pub(super) fn an_admin(state: &State) -> &str {
     Some(state.an_admin()).filter(|name| *name != ROOT).unwrap_or("root on a replica's machine")
 }
 
-/// What a call shows for its caller.
+/// The credentials that came with a request.
 #[derive(Debug, Default)]
 pub(crate) struct PresentedCredentials {
     pub(crate) machine: Option<trust::Role>,
-    /// By what the cluster knows this machine.
+    /// The hash that identifies the machine whose certificate was presented.
     pub(crate) key: Option<[u8; 32]>,
     pub(crate) account: Option<Account>,
-    /// The text behind `Bearer`.
+    /// The bearer token in the `Authorization` header.
     pub(crate) token: Option<Secret>,
-    /// The same if it is a pass, or why it is none.
+    /// The result of verifying `token`, if it has the form of a pass.
     pub(crate) pass: Option<Result<Pass, &'static str>>,
-    /// The cluster's own join token, or another text in its place.
+    /// Whether the presented join token is correct; `None` if none was sent.
     pub(crate) join_token: Option<bool>,
 }
 
 impl PresentedCredentials {
-    /// Without the join token. A replica that passes on a call says what its client showed.
-    pub(crate) fn from_request(met: Option<&PeerInfo>, headers: &HeaderMap) -> Self {
-        let machine = machine(met);
+    /// Extracts all credentials except the join token. For a request that a replica forwarded, they are those of the
+    /// original client.
+    pub(crate) fn from_request(peer: Option<&PeerInfo>, headers: &HeaderMap) -> Self {
+        let machine = machine(peer);
         let (machine, key, account) = match headers.get(PROVEN).filter(|_| machine == Some(trust::Role::Replica)) {
-            Some(passed_on) => read(passed_on),
-            None => (machine, met.and_then(|met| met.key), met.and_then(|met| met.account.clone())),
+            Some(header) => parse_forwarded_identity(header),
+            None => (machine, peer.and_then(|peer| peer.key), peer.and_then(|peer| peer.account.clone())),
         };
         let token = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
         let token = token.and_then(|value| value.split_once(' ')).filter(|(way, _)| way.eq_ignore_ascii_case("bearer"));
-        let shown = token.map(|(_, token)| Self::of_token(token.trim())).unwrap_or_default();
-        Self { machine, key, account, ..shown }
+        let bearer = token.map(|(_, token)| Self::of_token(token.trim())).unwrap_or_default();
+        Self { machine, key, account, ..bearer }
     }
 
-    /// Nothing but a token.
+    /// Credentials that consist only of a bearer token.
     pub(crate) fn of_token(token: &str) -> Self {
-        // Here, and not while the state waits: it takes a tenth of a millisecond.
+        // Verifying a pass takes 0.1 ms, so do it before the state is locked.
         Self { token: Some(token.into()), pass: Pass::read(token), ..Self::default() }
     }
 
-    /// The person behind the call. A token goes before the account, so that a script can do with less than its owner's
-    /// rights. The join token is shown only by calls that mean it.
+    /// Identifies the user. A token takes precedence over the local account, so that a script can run with fewer rights
+    /// than its owner. The join token overrides both: clients send it only with requests that need it.
     pub(crate) fn authenticate(&self, state: &State, now_ms: u64) -> Result<Person, Status> {
         if self.join_token == Some(true) || self.machine == Some(trust::Role::Replica) {
             return Ok(Person { name: ROOT.to_owned(), role: Role::Admin, by: AuthMethod::Key });
@@ -134,42 +135,42 @@ impl PresentedCredentials {
 }
 
 /// The role that a machine's certificate proved.
-pub(crate) fn machine(met: Option<&PeerInfo>) -> Option<trust::Role> {
-    match met?.via {
+pub(crate) fn machine(peer: Option<&PeerInfo>) -> Option<trust::Role> {
+    match peer?.via {
         Via::Tls(role) => role,
         Via::Plain | Via::Exposed => None,
     }
 }
 
-/// What a replica says of a client whose call it passes on. Tokens pass on by themselves.
-pub(crate) fn passed_on(met: Option<&PeerInfo>) -> HeaderValue {
-    if let Some(machine) = machine(met) {
-        let key = met.and_then(|met| met.key).map(|key| trust::hex(&key)).unwrap_or_default();
+/// Encodes a client's certificate or account as a header for a forwarded request. Tokens have their own headers.
+pub(crate) fn forwarded_identity(peer: Option<&PeerInfo>) -> HeaderValue {
+    if let Some(machine) = machine(peer) {
+        let key = peer.and_then(|peer| peer.key).map(|key| trust::hex(&key)).unwrap_or_default();
         return HeaderValue::try_from(format!("{} {key}", machine.name())).expect("plain ASCII");
     }
-    let account = met.and_then(|met| met.account.as_ref());
-    let said = account.and_then(|Account { name, is_system }| {
+    let account = peer.and_then(|peer| peer.account.as_ref());
+    let header = account.and_then(|Account { name, is_system }| {
         let kind = if *is_system { SYSTEM } else { ACCOUNT };
-        // Names of accounts may have letters beyond ASCII.
+        // Account names may contain non-ASCII characters.
         HeaderValue::from_bytes(format!("{kind}{name}").as_bytes()).ok()
     });
-    said.unwrap_or(HeaderValue::from_static("none"))
+    header.unwrap_or(HeaderValue::from_static("none"))
 }
 
 const ACCOUNT: &str = "account ";
 const SYSTEM: &str = "system ";
 
-fn read(said: &HeaderValue) -> (Option<trust::Role>, Option<[u8; 32]>, Option<Account>) {
-    let said = std::str::from_utf8(said.as_bytes()).unwrap_or_default();
-    let (first, rest) = said.split_once(' ').unwrap_or((said, ""));
+fn parse_forwarded_identity(header: &HeaderValue) -> (Option<trust::Role>, Option<[u8; 32]>, Option<Account>) {
+    let header = std::str::from_utf8(header.as_bytes()).unwrap_or_default();
+    let (first, rest) = header.split_once(' ').unwrap_or((header, ""));
     if let Some(machine) = trust::Role::ALL.into_iter().find(|role| first == role.name()) {
         return (Some(machine), trust::from_hex(rest).and_then(|key| key.try_into().ok()), None);
     }
-    let of = |kind: &str, is_system| Some(Account { name: said.strip_prefix(kind)?.into(), is_system });
+    let of = |kind: &str, is_system| Some(Account { name: header.strip_prefix(kind)?.into(), is_system });
     (None, None, of(ACCOUNT, false).or_else(|| of(SYSTEM, true)))
 }
 
-/// The person behind a pass, or why there is none.
+/// Identifies the user that a pass represents.
 ///
 /// A node signs passes for the jobs that run on it, and a login machine for its accounts. A compromised machine can act
 /// for these users, but never as an operator or admin.
@@ -186,7 +187,7 @@ fn authenticate_pass(pass: &Pass, state: &State, now_ms: u64) -> Result<Person, 
             let (machine, known) =
                 found.ok_or("the node that signed the credential was revoked, or belongs to another cluster")?;
             let wall_ms = state.meta.wall_ms.saturating_add_unsigned(now_ms.saturating_sub(state.meta.clock_ms));
-            // The clock by which it was signed may have been ahead.
+            // Allow twice the TTL, since the signer's clock may be ahead.
             if known.ends_ms <= now_ms || !(1..=2 * ACCOUNT_PASS_TTL_MS).contains(&ends_unix_ms.saturating_sub(wall_ms))
             {
                 return Err(format!("the credential of {name} on {machine} has expired"));

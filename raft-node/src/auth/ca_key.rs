@@ -14,16 +14,16 @@ use crate::data_dir::identity::write_private;
 use crate::startup::options::{Mode, Options, StartError, group_client, internal};
 
 pub(crate) const FILE: &str = "ca.key";
-/// The same in a cluster that becomes secure. A replica that loses it is one of an open cluster again.
+/// Holds the CA key while an open cluster becomes secure. A replica that loses this file reverts to open mode.
 pub(crate) const NEXT: &str = "next-ca.key";
-/// The key of the CA before, as long as its certificates count.
+/// Holds the previous CA's key while its certificates are still accepted.
 pub(crate) const FORMER: &str = "former-ca.key";
-/// The CA of a copy's cluster: in the copy, and in a directory restored from it until that has started with the key.
-const COPIED: &str = "copied-ca";
+/// Holds the CA fingerprint in a backup, and in a restored directory until the replica first starts with the key.
+const BACKUP_CA: &str = "copied-ca";
 /// The line in `env` that names the CA to clients and agents.
 pub(crate) const ENV_CA: &str = "export ARES_CA=";
 
-/// The CA, and this replica's connections with its certificate.
+/// The CA, this replica's certificate, and the TLS configuration that uses them.
 #[derive(Debug)]
 pub struct Keys {
     pub(crate) authority: Authority,
@@ -39,13 +39,13 @@ impl Keys {
         Ok(Self { authority, own, tls, stage })
     }
 
-    /// Whether callers need rights. Until the cluster is secure, they are believed as in an open one.
+    /// Whether authentication is enforced. A cluster that is still becoming secure trusts callers like an open one.
     pub(crate) fn are_in_force(&self) -> bool {
         self.stage >= KeyStage::Secure
     }
 
-    /// With a certificate that names this replica, by which the others know it until it is removed, and the host at which
-    /// clients reach it.
+    /// Reissues the certificate with this replica's ID, by which peers identify it until it is removed, and with the
+    /// host that clients connect to.
     pub(crate) fn of_replica(self, id: u64, host: &str) -> Result<Self, StartError> {
         let issued = self.authority.issue_to_replica(id, &[host, "localhost", "127.0.0.1", "::1"]);
         let is_lenient = self.stage == KeyStage::Both;
@@ -57,22 +57,22 @@ impl Keys {
 
 /// Whether the directory belongs to a replica of a secure cluster, even if its key was lost.
 pub(crate) fn is_secure(dir: &Path) -> bool {
-    dir.join(FILE).exists() || noted(dir).is_some()
+    dir.join(FILE).exists() || ca_from_env(dir).is_some()
 }
 
-/// The CA that `env` names to clients.
-fn noted(dir: &Path) -> Option<Ca> {
+/// The CA fingerprint in the directory's `env` file.
+fn ca_from_env(dir: &Path) -> Option<Ca> {
     let env = fs::read_to_string(dir.join("env")).ok()?;
     env.lines().find_map(|line| line.strip_prefix(ENV_CA)?.parse().ok())
 }
 
-/// Whether the directory goes on from a copy of a secure cluster, and waits for the key of that cluster.
+/// Whether the directory was restored from a secure cluster's backup and still lacks the CA key.
 pub fn is_awaited(dir: &Path) -> bool {
     fs::metadata(dir.join(FILE)).is_ok_and(|found| found.len() == 0)
 }
 
-/// Makes the key's file, for the user to fill with that of an old replica. So the replica is told from one of an open
-/// cluster before it listens anywhere.
+/// Creates an empty key file for the operator to fill from an old replica. It marks the directory as secure before the
+/// replica opens any port.
 pub(crate) fn await_old(dir: &Path) -> io::Result<()> {
     match OpenOptions::new().write(true).create_new(true).mode(0o600).open(dir.join(FILE)) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
@@ -81,16 +81,16 @@ pub(crate) fn await_old(dir: &Path) -> io::Result<()> {
 }
 
 pub(crate) fn note_copied(dir: &Path, ca: Option<Ca>) -> io::Result<()> {
-    ca.map_or(Ok(()), |ca| write_private(&dir.join(COPIED), format!("{ca}\n").as_bytes()))
+    ca.map_or(Ok(()), |ca| write_private(&dir.join(BACKUP_CA), format!("{ca}\n").as_bytes()))
 }
 
 pub(crate) fn copied(dir: &Path) -> Option<Ca> {
-    fs::read_to_string(dir.join(COPIED)).ok()?.trim().parse().ok()
+    fs::read_to_string(dir.join(BACKUP_CA)).ok()?.trim().parse().ok()
 }
 
-/// Refuses the key of another CA in a restored directory: no machine would come back, and those of that CA would be let in.
-fn check_copied(dir: &Path, keys: &Keys) -> Result<(), StartError> {
-    let (Some(wanted), found, note) = (copied(dir), keys.tls.ca(), dir.join(COPIED)) else { return Ok(()) };
+/// Rejects another CA's key in a restored directory: it would lock out the cluster's nodes and admit that CA's.
+fn check_backup_ca(dir: &Path, keys: &Keys) -> Result<(), StartError> {
+    let (Some(wanted), found, note) = (copied(dir), keys.tls.ca(), dir.join(BACKUP_CA)) else { return Ok(()) };
     if found != wanted {
         let what = format!(
             "it is the key of CA {found}, but this replica was restored from a cluster with CA {wanted}. Copy \
@@ -100,12 +100,12 @@ fn check_copied(dir: &Path, keys: &Keys) -> Result<(), StartError> {
         );
         return Err(StartError::Key { path: dir.join(FILE), what });
     }
-    // The cluster may get another CA from now on.
+    // Check only once, since a rotation may replace the CA later.
     let removed = fs::remove_file(&note).and_then(|()| fs::File::open(dir)?.sync_all());
     removed.map_err(|error| StartError::Key { path: note, what: error.to_string() })
 }
 
-/// The error of a replica of a secure cluster without the key.
+/// The error for a secure cluster's replica that lacks the CA key.
 pub(crate) fn missing(dir: &Path) -> StartError {
     let what = match is_awaited(dir) {
         true => "it is empty: this replica was restored from a secure cluster's backup without the CA key",
@@ -146,11 +146,11 @@ fn authority(dir: &Path, file: &str) -> Result<Option<Authority>, StartError> {
     }
 }
 
-/// The directory's key. A new replica of a secure cluster makes one, or gets it from the replica that it joins, as does
-/// one that lost it.
+/// Loads the CA key. The first replica of a secure cluster generates it. A joining replica, or one that lost the key,
+/// fetches it from the join address.
 pub(crate) async fn find(options: &Options, is_new: bool) -> Result<Option<Keys>, StartError> {
     let keys = find_any(options, is_new).await?;
-    keys.iter().try_for_each(|keys| check_copied(&options.dir, keys))?;
+    keys.iter().try_for_each(|keys| check_backup_ca(&options.dir, keys))?;
     Ok(keys)
 }
 
@@ -158,10 +158,10 @@ async fn find_any(options: &Options, is_new: bool) -> Result<Option<Keys>, Start
     let failed = |what: String| StartError::Key { path: options.dir.join(FILE), what };
     let kept = load_key(&options.dir)?;
     let awaits = is_awaited(&options.dir);
-    let ca = if is_new { options.ca } else { noted(&options.dir).or(options.ca.filter(|_| awaits)) };
+    let ca = if is_new { options.ca } else { ca_from_env(&options.dir).or(options.ca.filter(|_| awaits)) };
     let key = match &options.mode {
         Mode::Join { addr } if options.secure && (is_new || kept.is_none()) => match (kept, ca) {
-            // Left by an earlier try to join.
+            // An earlier join attempt stored this key.
             (Some(kept), ca) if ca.is_none_or(|ca| ca == kept.tls.ca()) => return Ok(Some(kept)),
             (_, Some(ca)) => {
                 let tls = Tls::for_client(ca).map_err(|error| failed(error.to_string()))?;
@@ -180,8 +180,8 @@ async fn find_any(options: &Options, is_new: bool) -> Result<Option<Keys>, Start
     keys.map(Some).map_err(|error| failed(error.to_string()))
 }
 
-/// Gets the key and the join token of the cluster behind `addr`. `secret`: its join token, or nothing if `tls` shows a
-/// replica's certificate.
+/// Fetches the CA key and the join token from the cluster at `addr`. `secret` is the join token, or empty if `tls`
+/// presents a replica's certificate.
 pub(crate) async fn fetch_from_cluster(addr: &str, tls: Tls, secret: &Secret) -> Result<(Key, Secret), StartError> {
     let refused = |error: TlsError| StartError::JoinAnswer { addr: addr.to_owned(), what: error.to_string() };
     let public_key = Key::generate().map_err(refused)?.public().into();
@@ -191,9 +191,9 @@ pub(crate) async fn fetch_from_cluster(addr: &str, tls: Tls, secret: &Secret) ->
     Ok((Key::from_bytes(&reply.ca_key).map_err(refused)?, reply.join_token.into()))
 }
 
-/// Takes the keys over into the directory of a replica that continues in place of another one.
+/// Copies the key files into the directory of a replacement replica.
 pub(crate) fn inherit(from: &Path, to: &Path) -> io::Result<()> {
-    for file in [FILE, FORMER, NEXT, COPIED] {
+    for file in [FILE, FORMER, NEXT, BACKUP_CA] {
         match fs::read(from.join(file)) {
             Ok(key) => write_private(&to.join(file), &key)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}

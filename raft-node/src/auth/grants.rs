@@ -13,7 +13,7 @@ impl Person {
         let (credential, attempt) = match &self.by {
             AuthMethod::Account | AuthMethod::Key => (Bytes::new(), 0),
             AuthMethod::Job(_, attempt) => (Bytes::new(), attempt.0),
-            // By the hash, since a new token can take the name of a revoked one.
+            // Record the hash, since a new token can reuse the name of a revoked one.
             AuthMethod::Login(_, hash) | AuthMethod::Token(_, hash) => (Bytes::copy_from_slice(hash), 0),
         };
         Grant { user: self.name.clone(), role: role.name().to_owned(), credential, attempt, tenant: String::new() }

@@ -2,7 +2,7 @@
 //! (`api::security::key_rotation`). The replica stores the new keys and restarts, so its keys never change while it
 //! runs.
 //!
-//! The first replica makes what is new. The others get it there, over TLS.
+//! The first replica generates the new secrets. The others fetch them from it over TLS.
 
 use std::fmt::Display;
 use std::fs;
@@ -24,12 +24,12 @@ use crate::runtime::blocking;
 /// What a change writes into the replica's directory.
 type PendingWrite = Box<dyn FnOnce(&Path) -> io::Result<()> + Send>;
 
-/// What several files will hold. It is written first, so that all of them change or none.
+/// A journal record of the new keys and join token. It is written first, so that their files change atomically.
 #[derive(Serialize, Deserialize)]
 struct Change {
-    /// In hex, as the other one.
+    /// The CA key, in hex.
     key: String,
-    /// Empty = there is none.
+    /// The previous CA's key, in hex; empty if there is none.
     former: String,
     join_token: String,
 }
@@ -43,7 +43,7 @@ impl Change {
     }
 }
 
-/// Completes a change that a crash has cut off. This must come before the keys are read.
+/// Completes a change that a crash interrupted. Must run before the keys are read.
 pub(crate) fn finish_interrupted(dir: &Path) -> io::Result<()> {
     let path = dir.join(CHANGE);
     let change: Change = match fs::read(&path) {
@@ -71,15 +71,15 @@ fn failed(error: &dyn Display) -> Status {
     Status::internal(format!("failed to change this replica's keys: {error}"))
 }
 
-/// The keys that this replica uses, and its way to others.
+/// Holds this replica's current keys and carries out the leader's rotation orders.
 pub struct KeyRotation {
     dir: PathBuf,
     stage: KeyStage,
-    /// The CA's; empty in an open cluster.
+    /// The CA key; empty in an open cluster.
     key: Vec<u8>,
     tls: Option<Tls>,
     join_token: Secret,
-    /// One order at a time.
+    /// Ensures that only one order runs at a time.
     turn: Mutex<()>,
     is_due: watch::Sender<bool>,
 }
@@ -97,17 +97,17 @@ impl KeyRotation {
         }
     }
 
-    /// Becomes true once the directory has other keys, for which the replica must start again.
+    /// Becomes true once new keys are stored and the replica must restart to use them.
     pub(crate) fn is_due(&self) -> watch::Receiver<bool> {
         self.is_due.subscribe()
     }
 
-    /// Follows an order, if it is one, and says which keys the replica uses until it starts again.
+    /// Stores the keys for the stage that `order` names, if any. Returns the stage and CA in use until the restart.
     pub(crate) async fn take(&self, order: &KeysOrder) -> Result<KeysHeld, Status> {
-        let leaves = || Status::unavailable("this replica is about to restart with new keys");
-        let _turn = self.turn.try_lock().map_err(|_| leaves())?;
+        let restarting = || Status::unavailable("this replica is about to restart with new keys");
+        let _turn = self.turn.try_lock().map_err(|_| restarting())?;
         if *self.is_due.borrow() {
-            return Err(leaves());
+            return Err(restarting());
         }
         let wanted = order.stage();
         if wanted != KeyStage::Unknown && wanted != self.stage {
@@ -149,7 +149,7 @@ impl KeyRotation {
         }
     }
 
-    /// The CA's next key and the next join token: those of the replica that the order names, or else new ones.
+    /// Fetches the next CA key and join token from the replica that the order names, or else generates them.
     async fn find(&self, order: &KeysOrder, keeps_ca: bool) -> Result<(Vec<u8>, Secret), Status> {
         if order.from.is_empty() {
             let make = || -> Result<(Vec<u8>, Secret), TlsError> {
@@ -158,7 +158,7 @@ impl KeyRotation {
             };
             return make().map_err(|error| failed(&error));
         }
-        // A replica without a certificate shows the join token, to this CA alone.
+        // A replica without a certificate presents the join token, and only to a server of this CA.
         let (tls, secret) = match &self.tls {
             Some(tls) => (tls.clone(), Secret::default()),
             None => {
@@ -183,7 +183,7 @@ mod tests {
         fs::write(path(FILE), [1]).expect("written");
         fs::write(path(TOKEN_FILE), "old").expect("written");
         let change = Change { key: "02".into(), former: "01".into(), join_token: "new".into() };
-        // It died before it wrote any of them.
+        // Simulate a crash right after the journal record was written.
         fs::write(path(CHANGE), serde_json::to_vec(&change).expect("encodes")).expect("written");
         for _ in 0..2 {
             finish_interrupted(dir.path()).expect("settled");

@@ -32,19 +32,19 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct AuthLayer {
     /// The cluster's id in hex.
     cluster: Arc<str>,
-    /// On the replicas' port: this replica's id in decimal, which callers must name, and its address for clients.
+    /// Set on the peer port: this replica's ID in decimal, which requests must name, and its client address.
     replica: Option<(Arc<str>, Arc<str>)>,
     join_token: Secret,
     applied: watch::Receiver<Applied>,
     is_secure: bool,
-    /// In a secure cluster, on the port of clients: knows the people and their tokens.
+    /// Set on a secure cluster's client port, to look up users and tokens.
     state: Option<Replica>,
-    /// On the replicas' port: knows which ones were removed.
+    /// Set on the peer port, to look up removed replicas.
     shared: Option<Arc<Shared>>,
 }
 
 impl AuthLayer {
-    /// For the port of clients and agents.
+    /// Creates the layer for the port that clients and agents use.
     pub fn of_clients(cluster: &str, join_token: &Secret, applied: watch::Receiver<Applied>) -> Self {
         Self {
             cluster: cluster.into(),
@@ -57,7 +57,7 @@ impl AuthLayer {
         }
     }
 
-    /// For the port of clients and agents of a secure cluster.
+    /// Enables user authentication, for a secure cluster's client port.
     pub fn authenticating(self, replica: Replica) -> Self {
         Self { is_secure: true, state: Some(replica), ..self }
     }
@@ -70,7 +70,7 @@ impl AuthLayer {
         Self { shared: Some(shared), ..self }
     }
 
-    /// For the port of other replicas; `clients`: the address of the other port.
+    /// Creates the layer for the peer port. `clients` is the address of the client port.
     pub fn of_replicas(
         cluster: &str,
         (me, clients): (u64, &str),
@@ -81,7 +81,7 @@ impl AuthLayer {
         Self { replica, ..Self::of_clients(cluster, join_token, applied) }
     }
 
-    /// This replica, if the call is judged by its state and that may lack a change of rights that was acknowledged.
+    /// Returns the replica if the request needs authorization and local state may lack a committed permission change.
     fn maybe_behind(&self, request: &Request<Body>) -> Option<Replica> {
         let replica = self.state.as_ref().filter(|replica| !replica.is_leader())?;
         let caller = Rpc::at(request.uri().path())?.rule().caller;
@@ -90,61 +90,62 @@ impl AuthLayer {
 
     fn admit(&self, request: &mut Request<Body>) -> Result<(), Status> {
         proto::server::admit(request.extensions_mut())?;
-        let (path, headers, met) = (request.uri().path(), request.headers(), request.extensions().get::<PeerInfo>());
+        let (path, headers, peer) = (request.uri().path(), request.headers(), request.extensions().get::<PeerInfo>());
         self.check_port(headers)?;
         let rpc = Rpc::at(path);
-        // Jobs that began in an open cluster, on a released agent, record their checkpoints without TLS.
+        // Jobs that an older agent started while the cluster was open record their checkpoints without TLS.
         let is_of_job = rpc.is_some_and(|rpc| rpc.rule().caller == Caller::Attempt);
-        if self.is_secure && !is_of_job && met.is_none_or(|met| met.via == Via::Exposed) {
+        if self.is_secure && !is_of_job && peer.is_none_or(|peer| peer.via == Via::Exposed) {
             return Err(error::tls_needed());
         }
-        if self.is_secure && self.replica.is_some() && authenticate::machine(met) != Some(Role::Replica) {
+        if self.is_secure && self.replica.is_some() && authenticate::machine(peer) != Some(Role::Replica) {
             return Err(error::refusal(
                 reason::TLS_NEEDED,
                 "only replicas with a certificate of this cluster may use this port",
             ));
         }
-        // Newer clients rely on this answer when they try a call that this program does not know.
+        // Newer clients rely on this status to detect unsupported methods.
         let rpc =
             rpc.ok_or_else(|| Status::unimplemented(format!("this replica does not support the method {path}")))?;
-        self.check_meant(headers)?;
-        // By its introduction a removed replica learns what happened.
+        self.check_destination(headers)?;
+        // `PeerIntroduce` is exempt, because its response informs a replica of its removal.
         if let Some(shared) = self.shared.as_ref().filter(|_| self.is_secure && rpc != Rpc::PeerIntroduce)
-            && shared.with_state(|state| node_certificates::was_removed(met, state))
+            && shared.with_state(|state| node_certificates::was_removed(peer, state))
         {
             return Err(Status::failed_precondition("this replica was removed from the group"));
         }
-        let shown = headers.get(JOIN_TOKEN).map(|value| value.as_bytes()).unwrap_or_default();
+        let presented = headers.get(JOIN_TOKEN).map(|value| value.as_bytes()).unwrap_or_default();
         if let Some(replica) = &self.state {
-            let join_token = (!shown.is_empty()).then(|| self.join_token.is(shown));
-            let shown = PresentedCredentials { join_token, ..PresentedCredentials::from_request(met, headers) };
+            let join_token = (!presented.is_empty()).then(|| self.join_token.is(presented));
+            let presented = PresentedCredentials { join_token, ..PresentedCredentials::from_request(peer, headers) };
             let (machine, person) = replica.look_now(|state, now_ms| {
-                let machine = CallingMachine::authenticate(met, &shown, state)?;
-                rbac::authorize(rpc, &shown, state, now_ms).map(|person| (machine, person))
+                let machine = CallingMachine::authenticate(peer, &presented, state)?;
+                rbac::authorize(rpc, &presented, state, now_ms).map(|person| (machine, person))
             })?;
             if let Some(person) = person {
                 request.extensions_mut().insert(person);
             }
-            // With each call: a service that finds none takes the cluster for an open one.
+            // Always insert it: a service that finds no `CallingMachine` assumes an open cluster.
             request.extensions_mut().insert(machine);
             return Ok(());
         }
-        // Replicas of a secure cluster have shown their certificate. While the cluster becomes secure, their join tokens
-        // may differ.
+        // A replica's certificate replaces the join token, which may differ between replicas while the cluster becomes
+        // secure.
         if self.is_secure
             || !rpc.rule().proof.is_token(self.applied.borrow().level)
-            || PresentedCredentials::from_request(met, headers).machine == Some(Role::Replica)
+            || PresentedCredentials::from_request(peer, headers).machine == Some(Role::Replica)
         {
             return Ok(());
         }
-        if !self.join_token.is(shown) {
-            let what = if shown.is_empty() { "no join token was sent" } else { "the join token is not this cluster's" };
+        if !self.join_token.is(presented) {
+            let what =
+                if presented.is_empty() { "no join token was sent" } else { "the join token is not this cluster's" };
             return Err(error::refusal(reason::JOIN_TOKEN_REFUSED, what));
         }
         Ok(())
     }
 
-    /// Sends clients that took the replicas' port for theirs to the other one.
+    /// Rejects clients that connected to the peer port, and names the right address.
     fn check_port(&self, headers: &HeaderMap) -> Result<(), Status> {
         match &self.replica {
             Some((_, clients)) if !headers.contains_key(REPLICA) => {
@@ -157,10 +158,10 @@ impl AuthLayer {
 
     /// Refuses a call that names another cluster; a client that does not know its cluster yet names none. Replicas must
     /// name the cluster and the replica that they mean, since an address may have passed to another replica.
-    fn check_meant(&self, headers: &HeaderMap) -> Result<(), Status> {
-        let said = |key: &str| headers.get(key).map(|value| String::from_utf8_lossy(value.as_bytes()));
+    fn check_destination(&self, headers: &HeaderMap) -> Result<(), Status> {
+        let header = |key: &str| headers.get(key).map(|value| String::from_utf8_lossy(value.as_bytes()));
         let Some((replica, _)) = &self.replica else {
-            return match said(CLUSTER) {
+            return match header(CLUSTER) {
                 Some(theirs) if *theirs != *self.cluster => Err(error::refusal(
                     reason::CLUSTER_MISMATCH,
                     format!("this replica belongs to cluster {}, but the request is for {theirs}", self.cluster),
@@ -169,7 +170,7 @@ impl AuthLayer {
             };
         };
         for (key, mine) in [(CLUSTER, &self.cluster), (REPLICA, replica)] {
-            let theirs = said(key).unwrap_or("nothing".into());
+            let theirs = header(key).unwrap_or("nothing".into());
             if *theirs != **mine {
                 return Err(Status::failed_precondition(format!("{key} is {theirs}, this replica has {mine}")));
             }
@@ -212,7 +213,7 @@ where
             let fresh = self.clone();
             let Self { mut inner, auth } = std::mem::replace(self, fresh);
             return Either::Right(Box::pin(async move {
-                // A follower does not wait: it carries out no command.
+                // A follower does not wait here, since it proposes no commands.
                 let Ok(leads) = tokio::time::timeout(CATCH_UP_TIMEOUT, replica.proposer().ensure_leadership()).await
                 else {
                     let what = "this replica was elected, but is not ready to lead yet";
@@ -240,7 +241,7 @@ mod tests {
     fn the_replicas_port_of_a_secure_cluster_goes_by_certificates() {
         let (_, applied) = watch::channel(Applied::default());
         let replicas = AuthLayer::of_replicas("c0", (7, "r1:7401"), &"secret".into(), applied).secured(true);
-        let meant = [(CLUSTER, "c0"), (REPLICA, "7"), (JOIN_TOKEN, "secret")];
+        let headers = [(CLUSTER, "c0"), (REPLICA, "7"), (JOIN_TOKEN, "secret")];
         let no_tls = reason::TLS_NEEDED.name;
         for (via, refused) in [
             (Via::Plain, no_tls),
@@ -251,12 +252,12 @@ mod tests {
             let mut request = Request::new(Body::empty());
             *request.uri_mut() = Rpc::PeerVote.path().parse().expect("a path");
             request.extensions_mut().insert(PeerInfo { from: None, via, key: None, account: None });
-            for (key, value) in meant {
+            for (key, value) in headers {
                 request.headers_mut().insert(key, value.parse().expect("plain ASCII"));
             }
             let refusal = replicas.admit(&mut request).err().map(|status| proto::Failure::from(status).reason);
             assert_eq!(refusal.unwrap_or_default(), refused, "{via:?}");
-            // A client that took the port for its own.
+            // A client that connected to the peer port by mistake.
             request.headers_mut().remove(REPLICA);
             let refusal = replicas.admit(&mut request).expect_err("it is no replica");
             assert!(refusal.message().ends_with("clients and agents use r1:7401"), "{via:?}: {refusal}");

@@ -9,42 +9,42 @@ use trust::PeerInfo;
 
 use super::authenticate::PresentedCredentials;
 
-/// The machine behind an agent's call: the services find it in the request's extensions.
+/// The machine that sent a request. Services read it from the request's extensions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CallingMachine {
     pub(crate) key: MachineKey,
-    /// The machine has shown the cluster's join token.
+    /// Whether the machine presented the cluster's join token.
     pub(crate) has_join_token: bool,
 }
 
 impl CallingMachine {
-    /// An open cluster asks all agents for the join token.
+    /// In an open cluster every agent has passed the join token check.
     const OF_OPEN_CLUSTER: Self = Self { key: MachineKey::NONE, has_join_token: true };
 
     pub(crate) fn from_request<T>(request: &Request<T>) -> Self {
         request.extensions().get().copied().unwrap_or(Self::OF_OPEN_CLUSTER)
     }
 
-    /// Finds out which machine calls a secure cluster. Refuses a removed one, whatever it asks for.
+    /// Identifies the calling machine in a secure cluster. Rejects every request from a removed machine.
     pub(crate) fn authenticate(
-        met: Option<&PeerInfo>,
-        shown: &PresentedCredentials,
+        peer: Option<&PeerInfo>,
+        credentials: &PresentedCredentials,
         state: &State,
     ) -> Result<Self, Status> {
         let removed = |key: Option<[u8; 32]>| state.removed_machines.get(&MachineKey(key?));
-        if let Some(machine) = removed(shown.key) {
+        if let Some(machine) = removed(credentials.key) {
             return Err(error::refusal(reason::MACHINE_REMOVED, machine.rejection_message()));
         }
-        if was_removed(met, state) {
-            // Of a client, which finds another one.
+        if was_removed(peer, state) {
+            // This reason makes the client try another replica.
             return Err(error::refusal(reason::STOPPING, "the replica that forwarded this request was removed"));
         }
-        // Below level 2 no name belongs to a key.
-        let key = shown.key.filter(|_| state.meta.level >= 2).map_or(MachineKey::NONE, MachineKey);
-        Ok(Self { key, has_join_token: shown.join_token == Some(true) })
+        // Below feature level 2, node names are not bound to keys.
+        let key = credentials.key.filter(|_| state.meta.level >= 2).map_or(MachineKey::NONE, MachineKey);
+        Ok(Self { key, has_join_token: credentials.join_token == Some(true) })
     }
 
-    /// What the agent gets in place of an answer if the node belongs to another machine.
+    /// The `Reregister` response to send if `node` belongs to another machine.
     pub(crate) fn corrected(&self, state: &State, node: NodeId, epoch: u64) -> Option<v1::Reregister> {
         let known = &state.nodes.get(&node)?.value;
         (known.key != self.key).then(|| v1::Reregister {
@@ -53,13 +53,13 @@ impl CallingMachine {
         })
     }
 
-    /// Refuses what the machine says of another one's node.
+    /// Rejects a request about another machine's node.
     pub(crate) fn check(&self, state: &State, node: NodeId) -> Result<(), Status> {
         let wrong = self.corrected(state, node, 0);
         wrong.map_or(Ok(()), |wrong| Err(error::refusal(reason::EPOCH_STALE, wrong.reason)))
     }
 
-    /// Whether the lease is placed on this machine, as far as it has a key.
+    /// Whether the lease is placed on this machine. Always true for a machine without a key.
     pub(crate) fn holds(&self, state: &State, token: Token) -> bool {
         let alloc = || state.allocs.get(state.index.node_by_key.get(&self.key)?);
         self.key == MachineKey::NONE || alloc().is_some_and(|alloc| alloc.leases.binary_search(&token).is_ok())
@@ -77,6 +77,6 @@ impl CallingMachine {
 }
 
 /// Whether the machine at the other end of the connection was removed from the cluster.
-pub(crate) fn was_removed(met: Option<&PeerInfo>, state: &State) -> bool {
-    met.and_then(|met| met.key).is_some_and(|key| state.removed_machines.contains(&MachineKey(key)))
+pub(crate) fn was_removed(peer: Option<&PeerInfo>, state: &State) -> bool {
+    peer.and_then(|peer| peer.key).is_some_and(|key| state.removed_machines.contains(&MachineKey(key)))
 }

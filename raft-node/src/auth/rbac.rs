@@ -14,48 +14,51 @@ use trust::socket_owner;
 use super::authenticate::{AuthMethod, Person, PresentedCredentials, an_admin};
 use crate::replica::Replica;
 
-/// The person behind the call, if its rule asks for one; or the refusal.
+/// Checks the credentials against the RPC's rule. Returns the user if the rule requires one.
 pub(crate) fn authorize(
     rpc: Rpc,
-    shown: &PresentedCredentials,
+    credentials: &PresentedCredentials,
     state: &State,
     now_ms: u64,
 ) -> Result<Option<Person>, Status> {
     let needed = match rpc.rule().caller {
         Caller::Anyone => return Ok(None),
         // `api::jobs::checkpoints` decides, since it depends on the attempt.
-        Caller::Attempt => return Ok(shown.authenticate(state, now_ms).ok()),
+        Caller::Attempt => return Ok(credentials.authenticate(state, now_ms).ok()),
         // `api::nodes::relay` checks the permit, as an agent does.
         _ if rpc.takes_permit() => return Ok(None),
         Caller::Machine | Caller::Invited | Caller::Replica => {
-            let is_agent = shown.machine == Some(trust::Role::Agent) && rpc.rule().caller == Caller::Machine;
-            let is_admitted = is_agent || shown.machine == Some(trust::Role::Replica);
-            return if is_admitted { Ok(None) } else { join_token(shown).map(|()| None) };
+            let is_agent = credentials.machine == Some(trust::Role::Agent) && rpc.rule().caller == Caller::Machine;
+            let is_admitted = is_agent || credentials.machine == Some(trust::Role::Replica);
+            return if is_admitted { Ok(None) } else { join_token(credentials).map(|()| None) };
         }
         Caller::Viewer => Role::Viewer,
         Caller::User | Caller::Owner => Role::User,
         Caller::Operator => Role::Operator,
         Caller::Admin => Role::Admin,
     };
-    // A replica with other keys than this one has another join token, too: its certificate counts.
-    let is_replica = shown.machine == Some(trust::Role::Replica);
-    if shown.join_token == Some(false) && !is_replica && rpc.rule().proof.is_token(state.meta.level) {
-        join_token(shown)?;
+    // During key rotation a peer may have a different join token, so its certificate is enough.
+    let is_replica = credentials.machine == Some(trust::Role::Replica);
+    if credentials.join_token == Some(false) && !is_replica && rpc.rule().proof.is_token(state.meta.level) {
+        join_token(credentials)?;
     }
-    let person = shown.authenticate(state, now_ms)?;
+    let person = credentials.authenticate(state, now_ms)?;
     if person.role >= needed {
         return Ok(Some(person));
     }
-    let is = if person.role == Role::None { "without a role here".to_owned() } else { one(person.role) };
-    let way = match state.role_of(&person.name) >= needed {
-        true => person.by.more().to_owned(),
+    let is = if person.role == Role::None { "without a role here".to_owned() } else { with_article(person.role) };
+    let hint = match state.role_of(&person.name) >= needed {
+        true => person.by.full_role_hint().to_owned(),
         false => format!("and {} can make you one", an_admin(state)),
     };
-    Err(error::refusal(reason::ROLE_NEEDED, format!("you are {person}, {is}; this requires {}, {way}", one(needed))))
+    Err(error::refusal(
+        reason::ROLE_NEEDED,
+        format!("you are {person}, {is}; this requires {}, {hint}", with_article(needed)),
+    ))
 }
 
-fn join_token(shown: &PresentedCredentials) -> Result<(), Status> {
-    let what = match shown.join_token {
+fn join_token(credentials: &PresentedCredentials) -> Result<(), Status> {
+    let what = match credentials.join_token {
         Some(true) => return Ok(()),
         Some(false) => "the join token is not this cluster's",
         None => "no join token was sent",
@@ -64,8 +67,8 @@ fn join_token(shown: &PresentedCredentials) -> Result<(), Status> {
 }
 
 impl AuthMethod {
-    /// Where persons have all of their rights that call with fewer.
-    fn more(&self) -> &'static str {
+    /// Explains how a user whose credential limits their role can get the full role.
+    fn full_role_hint(&self) -> &'static str {
         match self {
             AuthMethod::Job(..) => "which you are outside of your jobs",
             AuthMethod::Login(..) => "which you are with a token from ares login",
@@ -74,8 +77,7 @@ impl AuthMethod {
     }
 }
 
-/// A refusal of the state machine, which knows the caller's name alone. If a right was missing, it also tells how the
-/// name was proven.
+/// Adds the authentication method to a permission error from the state machine, which knows only the user's name.
 pub(crate) fn explain_rejection(refusal: Status, person: Option<&Person>) -> Status {
     let Some(person) = person.filter(|_| refusal.code() == Code::PermissionDenied) else { return refusal };
     let failure = Failure::from(refusal.clone());
@@ -85,16 +87,16 @@ pub(crate) fn explain_rejection(refusal: Status, person: Option<&Person>) -> Sta
     }
 }
 
-/// `a user`, `an operator`.
-fn one(role: Role) -> String {
+/// Formats a role as `a user` or `an operator`.
+fn with_article(role: Role) -> String {
     let article = if role >= Role::Operator { "an" } else { "a" };
     format!("{article} {}", role.name())
 }
 
-/// Names the founder if its replica was killed before it did, or if the cluster was an open one: until then root is the only
-/// admin.
+/// Appoints the first admin if the founding replica crashed before doing so, or if the cluster was founded open. Until
+/// then root is the only admin.
 pub(crate) async fn name_missing_founder(replica: Replica) {
-    // A leader has applied all that was ever committed.
+    // Wait for leadership, since only a leader is sure to have applied every committed entry.
     if !replica.is_secure() || replica.leadership().wait_for(Option::is_some).await.is_err() {
         return;
     }
@@ -144,11 +146,11 @@ mod tests {
     use trust::{AccessToken, Account, PeerInfo, Via};
 
     use super::*;
-    use crate::auth::authenticate::passed_on;
+    use crate::auth::authenticate::forwarded_identity;
 
     const HOUR_MS: u64 = 3_600_000;
 
-    /// A cluster that root founded, with an operator and a token of alice for viewing.
+    /// A cluster founded by root, with an operator and a viewer token for alice.
     fn state(token: &AccessToken) -> State {
         let mut state = State::new([7; 16], Settings::default());
         let set = |name: &str, role| Command::SetPerson { name: name.into(), role };
@@ -198,7 +200,7 @@ mod tests {
             Rpc::AuditSaveSnapshot,
             Rpc::AgentsRegister,
         ];
-        for (shown, refused) in [
+        for (credentials, refused) in [
             (PresentedCredentials::default(), ["", login, login, login, login, join]),
             (account("www-data"), ["", login, login, login, login, join]),
             (account("mallory"), ["", role, role, role, role, join]),
@@ -213,43 +215,48 @@ mod tests {
             (PresentedCredentials { join_token: Some(true), ..stranger() }, ["", "", "", "", "", ""]),
             (secret(false), ["", login, login, login, join, join]),
         ] {
-            let judged = calls.map(|rpc| authorize(rpc, &shown, &state, 2).map_err(|no| Failure::from(no).reason));
-            assert_eq!(judged.map(|judged| judged.err().unwrap_or_default()), refused, "{shown:?}");
+            let judged =
+                calls.map(|rpc| authorize(rpc, &credentials, &state, 2).map_err(|no| Failure::from(no).reason));
+            assert_eq!(judged.map(|judged| judged.err().unwrap_or_default()), refused, "{credentials:?}");
         }
         let late = authorize(Rpc::JobsGetJob, &by_token(), &state, 3 * HOUR_MS).expect_err("it ended");
         assert!(late.message().contains("\"grafana\" expired"), "{late}");
-        let said = |rpc| authorize(rpc, &by_token(), &state, 2).expect_err("a viewer's").message().to_owned();
+        let rejection = |rpc| authorize(rpc, &by_token(), &state, 2).expect_err("a viewer's").message().to_owned();
         let alice = "you are alice (by the token \"grafana\"), a viewer; this requires";
         assert_eq!(
-            said(Rpc::ClusterSetNodeAdmin),
+            rejection(Rpc::ClusterSetNodeAdmin),
             format!("{alice} an operator, and root on a replica's machine can make you one")
         );
-        assert_eq!(said(Rpc::JobsSubmitJob), format!("{alice} a user, which you are without this token"));
+        assert_eq!(rejection(Rpc::JobsSubmitJob), format!("{alice} a user, which you are without this token"));
     }
 
     #[test]
     fn a_replica_passes_on_who_called_it() {
-        let met = |via, account| PeerInfo { from: None, via, key: None, account };
+        let peer = |via, account| PeerInfo { from: None, via, key: None, account };
         let alice = Some(Account { name: "alice".into(), is_system: false });
         let ares = Some(Account { name: "ares-müller".into(), is_system: true });
-        let replica = met(Via::Tls(Some(trust::Role::Replica)), None);
+        let replica = peer(Via::Tls(Some(trust::Role::Replica)), None);
         for (client, machine, account) in [
-            (met(Via::Plain, alice.clone()), None, alice),
-            (met(Via::Tls(None), ares.clone()), None, ares),
+            (peer(Via::Plain, alice.clone()), None, alice),
+            (peer(Via::Tls(None), ares.clone()), None, ares),
             (
-                PeerInfo { key: Some([7; 32]), ..met(Via::Tls(Some(trust::Role::Agent)), None) },
+                PeerInfo { key: Some([7; 32]), ..peer(Via::Tls(Some(trust::Role::Agent)), None) },
                 Some(trust::Role::Agent),
                 None,
             ),
-            (met(Via::Tls(None), None), None, None),
+            (peer(Via::Tls(None), None), None, None),
         ] {
             let headers: HeaderMap =
-                [(PROVEN.parse().expect("a name"), passed_on(Some(&client)))].into_iter().collect();
-            let shown = PresentedCredentials::from_request(Some(&replica), &headers);
-            assert_eq!((shown.machine, shown.key, &shown.account), (machine, client.key, &account), "{client:?}");
-            // Only replicas are believed.
-            let shown = PresentedCredentials::from_request(Some(&met(Via::Tls(None), None)), &headers);
-            assert_eq!((shown.machine, shown.account), (None, None), "{client:?}");
+                [(PROVEN.parse().expect("a name"), forwarded_identity(Some(&client)))].into_iter().collect();
+            let credentials = PresentedCredentials::from_request(Some(&replica), &headers);
+            assert_eq!(
+                (credentials.machine, credentials.key, &credentials.account),
+                (machine, client.key, &account),
+                "{client:?}"
+            );
+            // The header is trusted only from replicas.
+            let credentials = PresentedCredentials::from_request(Some(&peer(Via::Tls(None), None)), &headers);
+            assert_eq!((credentials.machine, credentials.account), (None, None), "{client:?}");
         }
     }
 }

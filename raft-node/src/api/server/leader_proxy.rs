@@ -28,7 +28,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The cache is cleared at this size. Open calls keep their connections.
 const MAX_CACHED_CHANNELS: usize = 256;
 
-/// By the leader's address and the caller; machines have no name.
+/// Connections by leader address and caller name, which is `None` for machines.
 type Channels = HashMap<(String, Option<String>), Channel>;
 
 /// A call that never reached the leader changed nothing there, so the client may try again.
@@ -70,19 +70,18 @@ impl<S> LeaderProxy<S> {
         !value.as_bytes().contains(&b':') || self.api.leader_addr().is_some_and(|leader| *value == leader)
     }
 
-    /// Whether a client of etcd needs this replica for the call: such clients ask any replica for anything. A call with the
-    /// header was passed on before.
-    fn is_for_any(request: &Request<Body>) -> bool {
+    /// Whether this is an etcd write that has not been forwarded yet. etcd clients expect any replica to accept it.
+    fn is_etcd_write(request: &Request<Body>) -> bool {
         let rpc = Rpc::at(request.uri().path()).filter(|rpc| rpc.is_etcds() && !rpc.is_read());
         rpc.is_some() && !request.headers().contains_key(CALLER)
     }
 
-    /// Whether a client of a secure cluster needs this replica for the call: without TLS it can't reach a leader on
-    /// another machine, and without a token that one does not know it.
-    fn is_stuck_here(&self, request: &Request<Body>, met: Option<&PeerInfo>) -> bool {
-        let is_by_account = authenticate::machine(met).is_none() && !request.headers().contains_key(AUTHORIZATION);
+    /// Whether a secure cluster's client could not follow a redirect: a remote leader requires TLS, and cannot see its
+    /// local account.
+    fn cannot_redirect(&self, request: &Request<Body>, peer: Option<&PeerInfo>) -> bool {
+        let is_by_account = authenticate::machine(peer).is_none() && !request.headers().contains_key(AUTHORIZATION);
         self.api.replica.is_secure()
-            && met.is_some_and(|met| met.via == Via::Plain || met.account.is_some() && is_by_account)
+            && peer.is_some_and(|peer| peer.via == Via::Plain || peer.account.is_some() && is_by_account)
             && Rpc::at(request.uri().path()).is_some_and(|rpc| !rpc.is_read() && rpc != Rpc::InvitationsAccept)
     }
 }
@@ -101,24 +100,24 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let met = request.extensions().get::<PeerInfo>().cloned();
+        let peer = request.extensions().get::<PeerInfo>().cloned();
         let unreachable = request.headers_mut().remove(PASS_ON);
-        let is_asked =
-            unreachable.is_some_and(|leader| self.names_current_leader(&leader)) || Self::is_for_any(&request);
-        let asks = is_asked || self.is_stuck_here(&request, met.as_ref());
-        // This replica refuses the call itself, whichever one leads.
-        let refuses = |met: &PeerInfo| self.api.replica.is_secure() && met.via == Via::Exposed;
-        let asks = asks && !met.as_ref().is_some_and(refuses);
-        let Some(mut leader) = asks.then(|| self.leader(request.extensions().get())).flatten() else {
+        let is_requested =
+            unreachable.is_some_and(|leader| self.names_current_leader(&leader)) || Self::is_etcd_write(&request);
+        let should_proxy = is_requested || self.cannot_redirect(&request, peer.as_ref());
+        // Never proxy remote plaintext, which this replica rejects itself.
+        let refuses = |peer: &PeerInfo| self.api.replica.is_secure() && peer.via == Via::Exposed;
+        let should_proxy = should_proxy && !peer.as_ref().is_some_and(refuses);
+        let Some(mut leader) = should_proxy.then(|| self.leader(request.extensions().get())).flatten() else {
             return Either::Left(self.inner.call(request));
         };
-        let caller = met.as_ref().and_then(|met| met.from).map(|addr| addr.ip().to_canonical().to_string());
+        let caller = peer.as_ref().and_then(|peer| peer.from).map(|addr| addr.ip().to_canonical().to_string());
         if let Some(caller) = caller.and_then(|caller| caller.parse().ok()) {
             request.headers_mut().insert(CALLER, caller);
         }
         if self.api.replica.tls().is_some() {
             // Without this header the leader would take the call for this replica's own.
-            request.headers_mut().insert(PROVEN, authenticate::passed_on(met.as_ref()));
+            request.headers_mut().insert(PROVEN, authenticate::forwarded_identity(peer.as_ref()));
         }
         Either::Right(
             leader
