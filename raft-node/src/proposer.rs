@@ -1,8 +1,25 @@
-//! The only way into the log: stamps cluster time, wall time and salt, and packs concurrent commands into few entries.
+//! Batches concurrent commands into Raft log entries. Every command enters the log through this module.
 //!
-//! A command goes out at once while few entries and commands are under way. Otherwise it waits a moment, and shares the next entry
-//! with all commands that come meanwhile (`window`). An entry that is alone may wait, too, for the plan that follows
-//! from it (`preview`). Callers decide whether to propose, and apply decides what a command does.
+//! # Protocol
+//!
+//! 1. [`Proposer`] checks that this replica leads, that its disk has space and keeps up, and that the command fits the
+//!    size limit and the feature level. It then queues the command.
+//! 2. `queue` serves commands of agents and the leader first, and users round-robin. A full queue rejects commands.
+//! 3. The single [`Batcher`] task fills an entry. Under light load it sends the entry at once; otherwise it waits
+//!    briefly for more commands (`window`). A lone entry may also wait for the planner's placement (`preview`).
+//! 4. The batcher stamps the entry with cluster time, wall time, a random salt and the feature level, so that applying
+//!    it is deterministic, and hands it to Raft.
+//! 5. Once the entry is committed and applied, each caller receives its command's outcome.
+//!
+//! # Invariants
+//!
+//! - Only the state machine decides what a command does. Its rejection is an outcome, not a [`ProposeError`].
+//! - After [`ProposeError::Unknown`] the command may still take effect, so a retry must reuse its request ID. After any
+//!   other error it has no effect.
+//! - An entry is appended only under the leadership whose clock stamped it.
+//! - A command from [`Proposer::propose_in`] is never appended in another term.
+//! - A request that a follower authorized proposes nothing ([`as_follower`]).
+//! - The queue, the size of an entry and the number of entries in flight are bounded.
 
 mod preview;
 mod queue;
@@ -31,19 +48,19 @@ use crate::raft::state::submitted_jobs::SubmittedJob;
 use crate::raft::types::{ApplyReply, Payload, Peer, TypeConfig};
 use crate::wall_clock::PeerClocks;
 
-/// Most commands in one entry.
+/// Maximum number of commands in one entry.
 pub const MAX_ENTRY_COMMANDS: usize = 1_000;
-/// Most bytes of commands in one entry. A larger command gets an entry of its own.
+/// Maximum total size of an entry's commands. A larger command gets an entry of its own.
 pub const MAX_ENTRY_BYTES: usize = 128 << 10;
 /// Largest command, in bytes.
 pub const MAX_COMMAND_BYTES: usize = 320 << 10;
-/// The same for changes of clients' own keys: a value has up to 1.5 MiB.
+/// Largest keyspace transaction, in bytes. A single value may have 1.5 MiB.
 pub const MAX_TXN_BYTES: usize = 2 << 20;
-/// Commands that may wait for the proposer: a second's work of a fast disk. Further callers are told to try again.
+/// Queue capacity: about a second's work for a fast disk. Further commands fail with [`ProposeError::Busy`].
 pub const MAX_QUEUED_COMMANDS: usize = 65_536;
-/// After this time a refused caller may try again, in ms.
+/// Retry delay suggested to a rejected caller.
 const BUSY_RETRY_DELAY_MS: u64 = 100;
-/// How long a caller waits for its command's answer. Afterwards the outcome is unknown to it.
+/// How long a caller waits for its command's outcome before it gets [`ProposeError::Unknown`].
 pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a command has no outcome. Only after [`ProposeError::Unknown`] may it have taken effect.
@@ -79,7 +96,7 @@ pub struct Obstacles {
 
 /// A command's outcome, and the keyspace's revision after its entry.
 pub type ProposeResult = Result<(Outcome, u64), ProposeError>;
-/// The same, and the job that the outcome names.
+/// A [`ProposeResult`] and the job that its outcome refers to.
 pub type ResultWithJob = (ProposeResult, Option<SubmittedJob>);
 type Queued = Result<oneshot::Receiver<ResultWithJob>, ProposeError>;
 
@@ -125,8 +142,8 @@ tokio::task_local! {
     static ADMITTED_BY_FOLLOWER: ();
 }
 
-/// Runs a call whose caller was judged by a follower's state, which may lack the newest change of rights. It proposes nothing,
-/// even if this replica is elected meanwhile: the client repeats it, and is judged anew.
+/// Runs a request that was authorized against a follower's state, which may lack the latest permission change. Its
+/// proposals fail even if this replica is elected meanwhile, so the client retries and is authorized again.
 pub async fn as_follower<T>(call: impl Future<Output = T>) -> T {
     ADMITTED_BY_FOLLOWER.scope((), call).await
 }
@@ -141,7 +158,7 @@ impl Proposer {
     ) -> (Self, Batcher) {
         let (sender, queue) = queue::channel();
         let (window, reader) = (Window::default(), Reader::default());
-        let packer = Batcher {
+        let batcher = Batcher {
             queue,
             held: None,
             leadership: leadership.clone(),
@@ -152,7 +169,7 @@ impl Proposer {
             raft: raft.clone(),
         };
         let (closed, behind) = (Arc::default(), Arc::default());
-        (Self { queue: sender, leadership, obstacles, applied, window, closed, behind, reader, raft }, packer)
+        (Self { queue: sender, leadership, obstacles, applied, window, closed, behind, reader, raft }, batcher)
     }
 
     /// Commands refused since the start because the image was behind.
@@ -160,12 +177,12 @@ impl Proposer {
         self.behind.load(Ordering::Relaxed)
     }
 
-    /// The next small entry that may let a job start, and before which all others are applied.
+    /// Subscribes to the next small entry that may let a job start and has no other entry in flight before it.
     pub fn preview(&self) -> oneshot::Receiver<Preview> {
         self.reader.wait()
     }
 
-    /// Refuses new commands, and waits until those under way have their answers.
+    /// Rejects new commands, and waits up to `within` for pending ones to complete.
     pub async fn close(&self, within: Duration) {
         const POLL_INTERVAL: Duration = Duration::from_millis(5);
         self.closed.store(true, Ordering::Release);
@@ -184,7 +201,7 @@ impl Proposer {
         self.propose_job(cmd).await.0
     }
 
-    /// The same for a command that makes a job.
+    /// Like [`Proposer::propose`], but also returns the job that the command created.
     pub async fn propose_job(&self, cmd: Cmd) -> ResultWithJob {
         self.propose_within(cmd, None, None).await
     }
@@ -194,22 +211,23 @@ impl Proposer {
         self.propose_within(cmd, None, Some(level)).await.0
     }
 
-    /// Like [`Proposer::propose`], for what a leader concluded in one term. The command never reaches the log in a
-    /// later term, whose leader may know better: a node that was silent may have been heard since.
+    /// Like [`Proposer::propose`], for a decision that is valid only in `term`. A later leader may have newer
+    /// information, such as a heartbeat from a node that was silent.
     pub async fn propose_in(&self, cmd: Cmd, term: u64) -> ProposeResult {
         self.propose_within(cmd, Some(term), None).await.0
     }
 
     async fn propose_within(&self, cmd: Cmd, term: Option<u64>, raise_to: Option<u16>) -> ResultWithJob {
-        let patiently = async { answer_of(self.ready().await.and_then(|()| self.enqueue(cmd, term, raise_to))).await };
-        tokio::time::timeout(PROPOSE_TIMEOUT, patiently).await.unwrap_or(UNKNOWN)
+        let proposal =
+            async { await_result(self.ready().await.and_then(|()| self.enqueue(cmd, term, raise_to))).await };
+        tokio::time::timeout(PROPOSE_TIMEOUT, proposal).await.unwrap_or(UNKNOWN)
     }
 
-    /// Proposes commands in their order, and waits until all are applied. After an error of the whole none was proposed.
+    /// Proposes commands in order, and waits until all are applied. If the outer result is an error, none was proposed.
     pub async fn propose_all(&self, cmds: Vec<Cmd>) -> Result<Vec<ResultWithJob>, ProposeError> {
         let until = tokio::time::Instant::now() + PROPOSE_TIMEOUT;
         tokio::time::timeout_at(until, self.ready()).await.unwrap_or(Err(ProposeError::Unknown))?;
-        // One lane keeps their order.
+        // Use a single lane to preserve the order.
         let Some(lane) = cmds.first().map(|cmd| Lane::of(cmd, false)) else { return Ok(Vec::new()) };
         let mut batch = Vec::with_capacity(cmds.len());
         let prepare = |cmd: Cmd| -> Queued {
@@ -222,7 +240,7 @@ impl Proposer {
         let (count, mut answers) = (queued.len(), Vec::with_capacity(queued.len()));
         let all = async {
             for queued in queued {
-                answers.push(answer_of(queued).await);
+                answers.push(await_result(queued).await);
             }
         };
         let _ = tokio::time::timeout_at(until, all).await;
@@ -230,7 +248,7 @@ impl Proposer {
         Ok(answers)
     }
 
-    /// Returns once this replica takes commands.
+    /// Waits for an elected leader to become ready, and checks that it can accept commands.
     async fn ready(&self) -> Result<(), ProposeError> {
         if self.closed.load(Ordering::Acquire) {
             return Err(ProposeError::Stopped);
@@ -275,7 +293,7 @@ impl Proposer {
         Ok((PendingCommand { cmd, term, level, may_start_a_job, answer }, answered))
     }
 
-    /// Returns once this replica leads. A newly elected leader gets there by itself within a round trip.
+    /// Fails on a follower. On a newly elected leader, waits until it is ready, which takes about one round trip.
     pub(crate) async fn ensure_leadership(&self) -> Result<(), ProposeError> {
         if self.leadership.borrow().is_some() {
             return Ok(());
@@ -299,9 +317,9 @@ impl Proposer {
 
 const UNKNOWN: ResultWithJob = (Err(ProposeError::Unknown), None);
 
-async fn answer_of(queued: Queued) -> ResultWithJob {
+async fn await_result(queued: Queued) -> ResultWithJob {
     match queued {
-        // The packer drops a command only when the replica stops, perhaps after it was proposed.
+        // The batcher drops a command only at shutdown, possibly after proposing it.
         Ok(answered) => answered.await.unwrap_or(UNKNOWN),
         Err(refusal) => (Err(refusal), None),
     }
@@ -326,13 +344,13 @@ impl Batcher {
                     None => return,
                 },
             };
-            let place = self.window.enter().await;
+            let slot = self.window.enter().await;
             // Lets all ready tasks run first, so that calls that arrived in the same packet get into the same entry.
             tokio::task::yield_now().await;
             let mut batch = Vec::new();
             self.fill(&mut batch, first);
             self.gather(&mut batch).await;
-            if let Some(next) = self.show(&batch).await {
+            if let Some(next) = self.offer_preview(&batch).await {
                 self.fill(&mut batch, next);
             }
             // Cloned, so that the channel is not locked while this task waits.
@@ -344,8 +362,8 @@ impl Batcher {
             refuse(late, &ProposeError::NotLeader(leader_hint(&self.raft)));
             if let Some(leadership) = leadership.filter(|_| !batch.is_empty()) {
                 let head = stamp(&leadership, &self.clocks, self.level_of(&batch));
-                let place = place.with_commands(batch.len());
-                drop(tokio::spawn(propose(self.raft.clone(), leadership, head, batch, place)));
+                let slot = slot.with_commands(batch.len());
+                drop(tokio::spawn(propose(self.raft.clone(), leadership, head, batch, slot)));
             }
         }
     }
@@ -354,7 +372,7 @@ impl Batcher {
         batch.iter().map(|waiting| waiting.level).fold(self.applied.borrow().level, u16::max)
     }
 
-    /// Adds the commands that come while the entry waits behind others, until it is full.
+    /// Adds arriving commands until the entry is full or the window releases it.
     async fn gather(&mut self, batch: &mut Vec<PendingCommand>) {
         let since = tokio::time::Instant::now();
         while self.held.is_none() {
@@ -362,7 +380,7 @@ impl Batcher {
                 biased;
                 () = self.window.gather(batch.len(), since) => return,
                 Some(next) = self.queue.recv() => {
-                    // As for the entry's first command.
+                    // Let other ready tasks enqueue their commands first.
                     tokio::task::yield_now().await;
                     self.fill(batch, next);
                 }
@@ -370,8 +388,8 @@ impl Batcher {
         }
     }
 
-    /// Offers a preview of the entry of these commands. Returns the first command that comes while the entry waits.
-    async fn show(&mut self, batch: &[PendingCommand]) -> Option<PendingCommand> {
+    /// Offers the planner a preview of the batch. Returns the first command that arrives during the wait.
+    async fn offer_preview(&mut self, batch: &[PendingCommand]) -> Option<PendingCommand> {
         let is_alone = self.window.taken() == 1 && self.held.is_none();
         if !is_alone || !batch.iter().any(|waiting| waiting.may_start_a_job) {
             return None;
@@ -385,7 +403,7 @@ impl Batcher {
         tokio::select! {
             biased;
             next = self.queue.recv() => next,
-            () = self.reader.show((batch.len(), bytes_of(batch)), entry) => None,
+            () = self.reader.offer_preview((batch.len(), bytes_of(batch)), entry) => None,
         }
     }
 
@@ -395,7 +413,7 @@ impl Batcher {
         let mut next = Some(first);
         while batch.len() < MAX_ENTRY_COMMANDS && bytes < MAX_ENTRY_BYTES {
             let Some(next) = next.take().or_else(|| self.queue.try_recv()) else { break };
-            // The caller has given up, and was told that the outcome is unknown.
+            // The caller timed out or was cancelled, so nobody expects this command to be applied.
             if next.answer.is_closed() {
                 continue;
             }
@@ -406,7 +424,7 @@ impl Batcher {
             }
             batch.push(next);
         }
-        // The entry was full before.
+        // If the entry was already full, keep `first` for the next one.
         self.held = self.held.take().or(next);
     }
 }
@@ -422,11 +440,11 @@ fn refuse(batch: Vec<PendingCommand>, err: &ProposeError) {
 }
 
 /// Proposes one entry and gives each caller its outcome.
-async fn propose(raft: Raft, leadership: Leadership, head: EntryHead, batch: Vec<PendingCommand>, place: WindowSlot) {
+async fn propose(raft: Raft, leadership: Leadership, head: EntryHead, batch: Vec<PendingCommand>, slot: WindowSlot) {
     let (cmds, answers): (Vec<EncodedCmd>, Vec<_>) =
         batch.into_iter().map(|waiting| (waiting.cmd, waiting.answer)).unzip();
     let result = write(&raft, &leadership, &head, cmds).await;
-    drop(place);
+    drop(slot);
     match result {
         Ok(ApplyReply { outcomes, revision, made }) => {
             let mut made = made.into_iter();
@@ -455,10 +473,10 @@ async fn write(
     raft.write(payload).responder(responder).with_leader(leadership.leader).await.map_err(|_| ProposeError::Stopped)?;
     let reply = match written.await {
         Ok(Ok(written)) => written.data,
-        Ok(Err(err)) => return Err(why_not_written(raft, err)),
+        Ok(Err(err)) => return Err(to_propose_error(raft, err)),
         Err(_) => return Err(ProposeError::Unknown),
     };
-    // With fewer answers than commands, a caller would get another one's outcome.
+    // With a wrong number of outcomes, a caller could get another command's.
     if reply.outcomes.len() != wanted {
         tracing::error!(wanted, got = reply.outcomes.len(), "apply did not return a result for every command");
         return Err(ProposeError::Unknown);
@@ -466,7 +484,7 @@ async fn write(
     Ok(reply)
 }
 
-fn why_not_written(raft: &Raft, err: ClientWriteError<TypeConfig>) -> ProposeError {
+fn to_propose_error(raft: &Raft, err: ClientWriteError<TypeConfig>) -> ProposeError {
     match err {
         ClientWriteError::ForwardToLeader(to) => {
             let known = to.leader_id.zip(to.leader_node).filter(|(id, _)| id != raft.node_id());

@@ -1,7 +1,7 @@
-//! Shows the planner an entry before it is proposed, so that a job can be placed in the very entry that submits it or that
-//! frees its room. That saves one of the three writes to the log before a job runs.
+//! Shows the planner an entry before it is proposed, so that a job can be placed in the same entry that submits it or
+//! frees its resources. That saves one of the three log writes before a job runs.
 //!
-//! Nothing rests on a preview: the plan is an ordinary command, which comes later in the log and which apply checks.
+//! Correctness never depends on a preview: the plan is an ordinary command, validated when it is applied.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -13,18 +13,18 @@ use tokio::sync::oneshot;
 
 /// The longest time for which an entry waits for a plan.
 const PLAN_TIMEOUT: Duration = Duration::from_millis(2);
-/// Most commands and bytes of an entry that is shown: the leader applies it twice.
+/// Only small entries are previewed, because the leader applies them twice.
 const MAX_COMMANDS: usize = 16;
 const MAX_BYTES: usize = 16 << 10;
 
-/// An entry that waits until another command comes, until this is dropped, or for `PLAN_TIMEOUT`.
+/// An entry that is held back until another command arrives, this value is dropped, or `PLAN_TIMEOUT` passes.
 pub struct Preview {
     entry: Vec<u8>,
     _holds: oneshot::Sender<()>,
 }
 
 impl Preview {
-    /// What the entry will make of the state, but for the timers that fall due meanwhile.
+    /// Predicts the state after the entry, ignoring timers that expire in the meantime.
     pub fn applied_to(&self, mut state: State) -> Option<State> {
         state.apply_logged(codec::read_entry(&self.entry).ok()?).ok()?;
         Some(state)
@@ -41,20 +41,20 @@ pub(super) fn may_start_a_job(command: &Command) -> bool {
     }
 }
 
-/// The one reader that waits for a preview. Clones share it.
+/// The single subscriber to previews. Clones share it.
 #[derive(Clone, Default)]
 pub(super) struct Reader(Arc<Mutex<Option<oneshot::Sender<Preview>>>>);
 
 impl Reader {
-    /// The reader waits for as long as it keeps the result.
+    /// Subscribes to the next preview. Dropping the receiver cancels the subscription.
     pub fn wait(&self) -> oneshot::Receiver<Preview> {
         let (reader, next) = oneshot::channel();
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(reader);
         next
     }
 
-    /// Shows an entry of so many commands and bytes, if a reader waits. Returns when the entry is to wait no longer.
-    pub async fn show(&self, (commands, bytes): (usize, usize), entry: impl FnOnce() -> Vec<u8>) {
+    /// Sends a small enough entry to the subscriber, if any, and waits until it drops the preview or times out.
+    pub async fn offer_preview(&self, (commands, bytes): (usize, usize), entry: impl FnOnce() -> Vec<u8>) {
         if commands > MAX_COMMANDS || bytes > MAX_BYTES {
             return;
         }

@@ -1,5 +1,5 @@
-//! The commands that wait for an entry. Those of agents and the leader have their own capacity and go first. Users take
-//! turns, and each can fill only a part of their capacity.
+//! The proposer's command queue. Commands from agents and the leader have their own capacity and go first. Users are
+//! served round-robin, and each can fill only part of the capacity that they share.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use super::{BUSY_RETRY_DELAY_MS, MAX_QUEUED_COMMANDS, ProposeError};
 
 const MAX_QUEUED_PER_USER: usize = 32_768;
-/// A user's command takes a slot for each of these that it has begun.
+/// A user's command takes one queue slot per this many bytes, rounded up.
 const SLOT_BYTES: usize = 2 << 10;
 const BUSY: ProposeError = ProposeError::Busy { retry_ms: BUSY_RETRY_DELAY_MS };
 
@@ -23,7 +23,7 @@ pub(super) enum Lane {
 }
 
 impl Lane {
-    /// `is_from_leader`: it is bound to a leader's term.
+    /// `is_from_leader`: the command is bound to a leader's term.
     pub fn of(cmd: &Cmd, is_from_leader: bool) -> Self {
         let is_system = match cmd.body {
             Command::RegisterNode(_)
@@ -58,7 +58,7 @@ pub(super) struct Sender<T> {
 pub(super) struct Receiver<T> {
     channel: mpsc::UnboundedReceiver<(Lane, Entry<T>)>,
     system: VecDeque<Entry<T>>,
-    /// No queue is empty.
+    /// Per-user queues. Empty ones are removed.
     users: BTreeMap<Arc<str>, VecDeque<Entry<T>>>,
     turns: VecDeque<Arc<str>>,
 }

@@ -1,19 +1,20 @@
-//! Limits the entries in flight. An entry costs as much as many commands, so while others are in flight it waits to be
-//! filled.
+//! Limits the entries in flight. An entry has a high fixed cost, so it collects more commands while others are in
+//! flight.
 
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-/// Most entries under way at once: full ones need so many to keep a slow link or disk busy.
+/// Maximum number of entries in flight. It takes this many full entries to saturate a slow link or disk.
 const MAX_IN_FLIGHT: usize = 8;
-/// So many go out without being full: some are stored while others are applied and answered.
+/// Maximum number of partial entries sent without delay. Several let storing overlap with applying and responding.
 const MAX_PARTIAL_ENTRIES: usize = 4;
-/// Behind so many commands or more, an entry waits until it has as many as are under way. Many callers then fall into two halves, of
-/// which one is stored while the other is answered. A few callers would only wait for the disk longer.
+/// With at least this many commands in flight, the next entry waits until it has as many commands as are in flight.
+/// Callers then form two groups: one is stored while the other gets its responses. With fewer, waiting only adds
+/// latency.
 const BATCHING_THRESHOLD: usize = 16;
-/// The longest wait of an entry for further commands.
+/// Maximum time that an entry waits for more commands.
 const MAX_BATCH_DELAY: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
@@ -22,11 +23,11 @@ struct InFlight {
     commands: usize,
 }
 
-/// Clones share the count. One task makes the entries.
+/// Counts the entries and commands in flight. Clones share the counts; only one task may add entries.
 #[derive(Clone, Default)]
 pub(super) struct Window(watch::Sender<InFlight>);
 
-/// An entry's place, until it is dropped.
+/// An entry's slot in the window, released on drop.
 pub(super) struct WindowSlot {
     window: Window,
     commands: usize,
@@ -34,44 +35,44 @@ pub(super) struct WindowSlot {
 
 impl Window {
     pub async fn enter(&self) -> WindowSlot {
-        self.until(|under_way| under_way.entries < MAX_IN_FLIGHT).await;
-        self.0.send_modify(|under_way| under_way.entries += 1);
+        self.until(|in_flight| in_flight.entries < MAX_IN_FLIGHT).await;
+        self.0.send_modify(|in_flight| in_flight.entries += 1);
         WindowSlot { window: self.clone(), commands: 0 }
     }
 
-    /// Places that are taken.
+    /// Number of occupied slots.
     pub fn taken(&self) -> usize {
         self.0.borrow().entries
     }
 
-    /// Returns when the newest entry, which got its place at `since` and has so many commands, is to wait for further ones no longer.
+    /// Waits until the newest entry should be sent, given its number of `commands` and that it got its slot at `since`.
     pub async fn gather(&self, commands: usize, since: Instant) {
         let has_enough = |others: usize| others < BATCHING_THRESHOLD || commands >= others;
         let is_worth_it =
-            self.until(|under_way| under_way.entries <= MAX_PARTIAL_ENTRIES && has_enough(under_way.commands));
+            self.until(|in_flight| in_flight.entries <= MAX_PARTIAL_ENTRIES && has_enough(in_flight.commands));
         let _ = timeout_at(since + MAX_BATCH_DELAY, is_worth_it).await;
     }
 
-    async fn until(&self, holds: impl FnMut(&InFlight) -> bool) {
-        // It fails only without a sender.
-        let _ = self.0.subscribe().wait_for(holds).await;
+    async fn until(&self, condition: impl FnMut(&InFlight) -> bool) {
+        // This cannot fail, since `self` holds the sender.
+        let _ = self.0.subscribe().wait_for(condition).await;
     }
 }
 
 impl WindowSlot {
-    /// Its entry goes out with so many commands.
+    /// Records the number of commands in this slot's entry.
     pub fn with_commands(mut self, commands: usize) -> Self {
         self.commands += commands;
-        self.window.0.send_modify(|under_way| under_way.commands += commands);
+        self.window.0.send_modify(|in_flight| in_flight.commands += commands);
         self
     }
 }
 
 impl Drop for WindowSlot {
     fn drop(&mut self) {
-        self.window.0.send_modify(|under_way| {
-            under_way.entries -= 1;
-            under_way.commands -= self.commands;
+        self.window.0.send_modify(|in_flight| {
+            in_flight.entries -= 1;
+            in_flight.commands -= self.commands;
         });
     }
 }
@@ -94,15 +95,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_further_entry_waits_until_one_returns() {
-        let (window, mut places) = (Window::default(), Vec::new());
-        while places.len() < MAX_PARTIAL_ENTRIES {
-            let place = window.enter().await;
+        let (window, mut slots) = (Window::default(), Vec::new());
+        while slots.len() < MAX_PARTIAL_ENTRIES {
+            let slot = window.enter().await;
             assert!(!waits(gather(&window, 1)));
-            places.push(place.with_commands(1));
+            slots.push(slot.with_commands(1));
         }
         let (_further, mut gathers) = (window.enter().await, pin!(gather(&window, BATCHING_THRESHOLD)));
         assert!(waits(gathers.as_mut()));
-        places.pop();
+        slots.pop();
         assert!(!waits(gathers));
         assert_eq!(window.taken(), MAX_PARTIAL_ENTRIES);
     }
@@ -123,16 +124,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn entries_that_do_not_return_hold_up_others_only_for_a_while() {
-        let (window, mut places) = (Window::default(), Vec::new());
-        while places.len() < MAX_IN_FLIGHT {
-            let place = window.enter().await;
+        let (window, mut slots) = (Window::default(), Vec::new());
+        while slots.len() < MAX_IN_FLIGHT {
+            let slot = window.enter().await;
             window.gather(1, Instant::now()).await;
-            places.push(place.with_commands(BATCHING_THRESHOLD));
-            assert_eq!(window.taken(), places.len());
+            slots.push(slot.with_commands(BATCHING_THRESHOLD));
+            assert_eq!(window.taken(), slots.len());
         }
         let mut enters = pin!(window.enter());
         assert!(waits(enters.as_mut()));
-        places.pop();
+        slots.pop();
         assert!(!waits(enters));
     }
 }
